@@ -112,6 +112,7 @@ actions! {
     KernelRead = "kernel:read", Public, Cluster;
     AddressPoolRead = "address-pool:read", Public, Cluster;
     BackupTargetList = "backup-target:list", Public, Cluster;
+    StorageList = "storage:list", Public, Cluster;
     CaRead = "ca:read", Public, Cluster;
     EventList = "event:list", Public, Cluster;
     StatsList = "stats:list", Public, Cluster;
@@ -174,9 +175,11 @@ actions! {
     VmRestart = "vm:restart", Write, Vm;
     VmFork = "vm:fork", Write, Vm;
     VmRestore = "vm:restore", Write, Vm;
+    VmMoveDisk = "vm:move-disk", Write, Vm;
     VmExec = "vm:exec", Write, Vm;
     VmConsole = "vm:console", Write, Vm;
     VolumeGrow = "volume:grow", Write, Volume;
+    VolumeMove = "volume:move", Write, Volume;
     VolumeExport = "volume:export", Write, Volume;
     VolumeImport = "volume:import", Write, Volume;
     VolumeRestore = "volume:restore", Write, Volume;
@@ -245,6 +248,8 @@ actions! {
     BackupTargetPut = "backup-target:put", Administer, Cluster;
     BackupTargetSync = "backup-target:sync", Administer, Cluster;
     BackupTargetDelete = "backup-target:delete", Administer, Cluster;
+    StoragePut = "storage:put", Administer, Cluster;
+    StorageDelete = "storage:delete", Administer, Cluster;
     TokenList = "token:list", Administer, Cluster;
     TokenCreate = "token:create", Administer, Cluster;
     TokenDelete = "token:delete", Administer, Cluster;

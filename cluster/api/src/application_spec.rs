@@ -202,6 +202,9 @@ pub struct VolumeSpec {
     /// Smallest size in MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_mib: Option<u64>,
+    /// Name of its storage, or `local`. Absent: that of its first VM, or the default of the project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
     /// Several VMs can write to it. Like the labels, this applies only to a new volume.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
@@ -221,9 +224,9 @@ impl VolumeSpec {
 
     /// The request that creates it for an application.
     pub fn request(&self, id: VolumeId, application: &str) -> CreateVolume {
-        let Self { name, size_mib, shared, mut labels, .. } = self.clone();
+        let Self { name, size_mib, storage, shared, mut labels, .. } = self.clone();
         labels.insert(APP_LABEL.into(), application.into());
-        CreateVolume { size_mib, shared, labels, ..CreateVolume::new(id, name) }
+        CreateVolume { size_mib, storage, shared, labels, ..CreateVolume::new(id, name) }
     }
 }
 

@@ -271,6 +271,9 @@ pub struct Mount {
     /// Size in MiB of a volume that is created. Absent: that of the VM's disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_mib: Option<u64>,
+    /// Storage of a volume that is created, or `local`. Absent: that of the VM's disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
     /// Relative path of the folder or file in the volume that is mounted. Absent: the whole volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subpath: Option<String>,

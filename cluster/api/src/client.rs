@@ -27,6 +27,7 @@ mod secret;
 mod service;
 mod share;
 mod state_backup;
+mod storage;
 mod stream;
 mod tls;
 mod transport;

@@ -11,9 +11,12 @@ pub struct DrainedVm {
     pub vm: Option<String>,
     /// Its present node.
     pub node: String,
-    /// The node on which it starts with an empty disk. Absent if it stays.
+    /// The node on which it starts. Absent if it stays.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
+    /// Its disk is on a storage, and moves with it. Otherwise it gets an empty disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_disk: bool,
     /// Why it stays, in words.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,

@@ -22,9 +22,9 @@
 //! * A repetition of `POST /v1/tokens` or `POST /v1/join-tokens` gets 409 and creates nothing, because the
 //!   cluster does not store the secret.
 //! * These changes take several steps: `images:prune`, `cluster:transfer-leader`,
-//!   `cluster:rotate-secret-key`, `config:reload`, `:import` and `:restore` of a volume, and `:attach` and
-//!   `DELETE` of a kept volume. Their response is kept when they have ended, and a repetition before that
-//!   gets 503 with `outcome_unknown`. Below feature level 13 they ignore the key.
+//!   `cluster:rotate-secret-key`, `config:reload`, `PUT` of a storage, `:import` and `:restore` of a volume,
+//!   and `:attach` and `DELETE` of a kept volume. Their response is kept when they have ended, and a
+//!   repetition before that gets 503 with `outcome_unknown`. Below feature level 13 they ignore the key.
 //! * A repetition of `images:pull` gets only the line `done`. Its credentials may differ.
 //! * The key of `config:reload` applies to one node.
 //! * Only the node that has served `cluster:init` or `node:join` keeps that response.
@@ -105,6 +105,7 @@ pub mod share;
 pub mod sizes;
 pub mod state_backup;
 pub mod stats;
+pub mod storage;
 pub mod token;
 pub mod tolerant;
 #[cfg(feature = "client")]

@@ -46,8 +46,8 @@ impl Mount {
     }
 
     fn whole(&self, read_only: bool) -> Self {
-        let (volume, path) = (self.volume.clone(), self.path.clone());
-        Self { volume, path, read_only, size_mib: self.size_mib, ..Self::default() }
+        let (volume, path, storage) = (self.volume.clone(), self.path.clone(), self.storage.clone());
+        Self { volume, path, read_only, size_mib: self.size_mib, storage, ..Self::default() }
     }
 }
 
@@ -63,6 +63,7 @@ impl Attachments {
                 Some(disk) => {
                     disk.read_only &= !mount.writes();
                     disk.size_mib = disk.size_mib.max(mount.size_mib);
+                    disk.storage = disk.storage.take().or_else(|| mount.storage.clone());
                 }
                 None => disks.push(mount.whole(!mount.writes())),
             }
@@ -79,7 +80,7 @@ impl Attachments {
         (is_only && name.ends_with(ANONYMOUS_SUFFIX)).then_some(name)
     }
 
-    /// Whether its data allows no other `on_node_loss` than `wait`.
+    /// Whether its data allows no other `on_node_loss` than `wait`, unless its volumes are on storages.
     pub fn must_wait_for_node(&self) -> bool {
         self.has_local_data() && self.only_anonymous_volume().is_none()
     }

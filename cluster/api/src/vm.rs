@@ -89,6 +89,10 @@ pub struct VmSpec {
     #[serde(default = "disk_default")]
     #[cfg_attr(feature = "openapi", schema(minimum = 16, maximum = 16777216))]
     pub disk_mib: u64,
+    /// Name of the storage that has the VM's disk. A request for a new VM or job may also say `local`, and
+    /// gets the project's default without it. Absent in a response: the disk is on the VM's host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
     /// The defaults that the VM got for sizes that were not stated. If a request for a new VM or job leaves
     /// out a size, the node takes the default of the project and notes it here. With `disk_mib` here, the
     /// disk grows when it gets full.
@@ -169,6 +173,7 @@ impl VmSpec {
             vcpus: vcpus_default(),
             memory_mib: memory_default(),
             disk_mib: disk_default(),
+            storage: None,
             default_sizes: Sizes::default(),
             unstated: Unstated::default(),
             entrypoint: None,
@@ -338,6 +343,15 @@ pub struct VmView {
     /// only if all are folders or anonymous volumes of a compose service.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub saved_volumes: Vec<Mount>,
+    /// Its disk is being moved to another storage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<crate::storage::Moving>,
+    /// It has its disk or volumes on a storage, and no volume on its host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub volumes_on_storages: bool,
+    /// Its disk is or was on a storage. If such a disk outlives the VM, it is the volume `disk-ID`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disk_is_volume: bool,
     /// Its addresses in its first network.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
@@ -385,6 +399,15 @@ impl VmView {
     /// Whether it was created without a start, and has had none since.
     pub fn is_unstarted(&self) -> bool {
         self.start == 0 && self.forked_from.is_none()
+    }
+
+    /// Whether it can have no other `on_node_loss` than `wait` with these attachments. The cluster decides
+    /// about volumes that the VM does not have yet.
+    pub fn must_wait_with(&self, attachments: &Attachments) -> bool {
+        if self.volumes_on_storages {
+            return !attachments.shares.is_empty();
+        }
+        self.disk_is_volume || attachments.must_wait_for_node()
     }
 
     /// Whether the VM is in its phase for this reason. This also works with nodes that send no codes.

@@ -116,7 +116,13 @@ pub struct NamedVolume {
     pub name: String,
     /// Size in MiB.
     pub size_mib: u64,
-    /// Name of its node. Absent until it is used for the first time.
+    /// Name of its storage. Absent: it is on the disk of its node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
+    /// It is being moved to another storage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<crate::storage::Moving>,
+    /// Name of its node. Absent until it is used for the first time. On a storage, the node can change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// Counts its changes by users, from 1.
@@ -207,6 +213,10 @@ pub struct CreateVolume {
     /// which the volume grows when it gets full. A copy cannot be smaller than what it was copied from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_mib: Option<u64>,
+    /// Name of its storage, or `local`. Absent: that of what is replaced or copied, or else the default of
+    /// the project. A shared volume is always local.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
     /// Name of its node. Absent: the node of what is copied, or else the node of the first VM that uses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
@@ -238,6 +248,7 @@ impl CreateVolume {
             id,
             name: Some(name.into()),
             size_mib: None,
+            storage: None,
             node: None,
             labels: BTreeMap::new(),
             copy_of: None,

@@ -27,7 +27,7 @@ use args::hints;
 pub use args::{definition, parse};
 use commands::application::{apply, compose, scale};
 use commands::image::{self, pull};
-use commands::storage::{share, snapshot, volume};
+use commands::storage::{pools, share, snapshot, volume};
 use commands::{
     address, address_pool, audit, cluster, config, console, cp, defaults, dev, doctor, events, exec, fork,
     job, join, kernel, kill, lifecycle, logs, network, node, policy, port, ps, quota, run, secret, stats,
@@ -134,6 +134,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Quota(command) => quota::quota(&context, command).await,
         Command::Share(options) => share::share(&context, options).await,
         Command::Volume(command) => volume::volume(&context, command).await,
+        Command::Storage(command) => pools::storage(&context, command).await,
         Command::Backup(command) => commands::backup::backup(&context, command).await,
         Command::Schedule(command) => commands::schedule::schedule(&context, command).await,
         Command::Address(command) => address::address(&context, command).await,

@@ -39,6 +39,8 @@ mod runs;
 mod signals;
 #[path = "program/snapshots.rs"]
 mod snapshots;
+#[path = "program/storages.rs"]
+mod storages;
 #[path = "program/traces.rs"]
 mod traces;
 #[path = "program/updates.rs"]

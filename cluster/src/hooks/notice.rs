@@ -173,7 +173,7 @@ impl Subject {
 
     /// A VM that exists.
     pub fn vm(vm: &VmRecord) -> Self {
-        Self::changed(vm, &vm.name, &vm.spec, &vm.attachments)
+        Self::changed(vm, &vm.name, &vm.spec, &vm.shown_attachments())
     }
 
     /// A VM that exists, with another configuration.

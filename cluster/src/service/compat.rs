@@ -90,7 +90,7 @@ impl Client {
     /// Name, specification and attachments of a VM with `spec` after a merge patch from this client.
     pub(super) fn merged(self, vm: &VmRecord, spec: VmSpec, patch: &Value) -> Value {
         let spec = if self == Self::V0_1 { spec } else { compat::patch_base(&spec, patch) };
-        let before = json!({ "name": vm.name, "spec": spec, "attachments": vm.attachments });
+        let before = json!({ "name": vm.name, "spec": spec, "attachments": vm.shown_attachments() });
         let mut wanted = before.clone();
         blixard_api::update::merge(&mut wanted, patch.clone());
         if self == Self::V0_1 {

@@ -44,7 +44,7 @@ impl Operation for endpoint::PutClusterDefaults {
 }
 
 /// The defaults of a project have the version of its quota.
-fn resource(project: Option<&str>) -> Result<Resource, Failure> {
+pub(super) fn resource(project: Option<&str>) -> Result<Resource, Failure> {
     let Some(project) = project else { return Ok(Resource::Cluster) };
     check_project(project).map(|()| Resource::Quota(project.to_owned()))
 }

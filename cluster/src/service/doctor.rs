@@ -9,7 +9,7 @@ use blixard_doctor::{BAD, OK, WARNING, finding, tools};
 use http::{Method, StatusCode};
 use tokio::sync::Semaphore;
 
-use super::{Api, Call, Failure, Operation, Replied, Reply, audit};
+use super::{Api, Call, Failure, Operation, Replied, Reply, audit, storages};
 use crate::host::local::Host;
 use crate::member_client::Question;
 use crate::state::NodeId;
@@ -93,6 +93,7 @@ impl Api {
         findings.extend(self.stored_value_findings());
         findings.extend(chain);
         findings.extend(self.mesh_findings());
+        findings.extend(storages::view::findings(&self.consensus.replica().state(), self.consensus.node()));
         findings.extend(super::restore::reminder(&self.consensus.replica().state()));
         findings
     }

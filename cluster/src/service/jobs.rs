@@ -351,6 +351,7 @@ impl Api {
             let state = self.consensus.replica().state();
             let known = state.job_named(project, &name);
             vms::sizes::fill(&state, project, body.bytes(), &mut vm, known.map(|job| &job.spec));
+            super::storages::defaults::fill(&state, project, &mut vm.spec, known.map(|job| &job.spec));
             if let Some(job) = known {
                 vms::port_scopes::keep(&mut vm.attachments, &job.attachments);
             }

@@ -173,6 +173,7 @@ async fn adopt_kept(
         kept: true,
         shared: volume.shared,
         replace: false,
+        storage: None,
     };
     if new.name.is_empty() {
         return Err(Failure::field("name", "required", "the node does not know the former name"));
@@ -272,6 +273,13 @@ fn check_attach(
     volume: &VolumeView,
 ) -> Result<(), Failure> {
     let name = &vm.name;
+    if vm.has_own_volume {
+        let text =
+            format!("the disk of the VM {name:?} is or was on a storage, and a kept disk is on its host");
+        return Err(Failure::conflict(text).suggest(format!(
+            "attach it to a VM with --storage local; then: blixard snapshot VM old && blixard restore {name} VM@old"
+        )));
+    }
     if vm.node != node || vm.unlisted_since > 0 {
         let there = state
             .node(vm.node)

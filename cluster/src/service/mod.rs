@@ -61,6 +61,7 @@ mod services;
 mod shares;
 pub(crate) mod state_backups;
 mod stats;
+mod storages;
 mod subnets;
 mod tokens;
 pub(crate) mod vms;

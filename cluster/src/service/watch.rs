@@ -198,6 +198,7 @@ fn may_read(caller: &Grant, item: &Item) -> bool {
 async fn item_view(api: &Api, caller: &Grant, item: &Item) -> Option<watch::Change> {
     let state = || api.consensus.replica().state();
     Some(match item {
+        Item::Volume(volume) if state().owner_of_disk(volume).is_some() => return None,
         Item::Volume(volume) => watch::Change::Volume(Box::new(volumes::view(&state(), volume))),
         Item::Network(network) => watch::Change::Network(Box::new(networks::view(&state(), network))),
         Item::Job(job) => watch::Change::Job(Box::new(jobs::view(job))),

@@ -7,7 +7,7 @@ use blixard_service::runs::Runs;
 use super::text::Text;
 
 /// The values of the label `program`, which are also the names of the files.
-const PROGRAMS: [&str; 4] = ["agent", "guard", "names", "netd"];
+const PROGRAMS: [&str; 5] = ["agent", "guard", "names", "netd", "rbd"];
 
 /// The folder with the files of the services.
 #[derive(Debug)]
@@ -23,14 +23,13 @@ impl Services {
     pub fn write(&self, text: &mut Text) {
         let read = |program: &'static str| Some((program, Runs::read(&self.0.join(program))?));
         let found: Vec<_> = PROGRAMS.into_iter().filter_map(read).collect();
-        let help = "Starts of agent, guard, name server and netd since the host booted";
+        let help = "Starts of the other services since the host booted";
         let starts = found.iter().map(|(program, runs)| (*program, runs.starts));
         text.by_label("blixard_service_starts_total", help, "program", starts);
-        let help = "Panics of agent, guard, name server and netd since the host booted";
+        let help = "Panics of the other services since the host booted";
         let panics = found.iter().map(|(program, runs)| (*program, runs.panics));
         text.by_label("blixard_service_panics_total", help, "program", panics);
-        let help =
-            "Lines that the logs of agent, guard, name server and netd have lost since the host booted";
+        let help = "Lines that the logs of the other services have lost since the host booted";
         let dropped = found.iter().map(|(program, runs)| (*program, runs.dropped_lines));
         text.by_label("blixard_service_log_dropped_lines_total", help, "program", dropped);
     }

@@ -2,11 +2,13 @@
 
 use std::io::{BufReader, Write};
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 
 use blixard_agent_api::{Epoch, KeptVolume, Phase};
 use blixard_api::VmId;
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use crate::common::three::{founder_with_agent, join_token, joined, without_agents};
 use crate::common::{Answer, Node, VMS, create, id, kernel, read_head};
@@ -29,29 +31,22 @@ const NOT_HERE: &[&str] = &[
     "POST P/policies:test",
     "POST /v1/images:pull",
     "POST P/images:pull",
+    "POST /v1/cluster:recovery-key",
     "POST /v1/config:reload",
     "POST /v1/cluster:init",
     "POST /v1/cluster:join",
     "POST /v1/node:join",
 ];
 
-/// These need a target and data, so `tests/data` tests their conditions.
-const OF_BACKUPS: &[&str] = &[
-    "PUT /v1/backup-targets/nas",
-    "POST /v1/backup-targets/nas:sync",
-    "DELETE /v1/backup-targets/nas",
-    "POST /v1/cluster:recovery-key",
-    "POST /v1/cluster:back-up",
-    "POST /v1/cluster:restore",
-    "POST P/backups",
-    "POST P/backups/last:verify",
-    "DELETE P/backups/last",
-    "POST P/backup-restores",
-    "POST P/backup-restores/last:cancel",
-];
+/// Whether a route needs the program for targets. These have a test of their own.
+fn is_of_backups(route: &str) -> bool {
+    ["/backup", "cluster:back-up", "cluster:restore"].iter().any(|part| route.contains(part))
+}
 
 const KEPT: &str = "kept disk";
-const LISTS: [&str; 10] = [
+const LISTS: &[&str] = &[
+    "P/backups",
+    "P/backup-restores",
     "P/schedules",
     "P/addresses",
     "P/images",
@@ -98,7 +93,8 @@ impl Changes<'_> {
         let first = ask(&headers);
         assert!(first.status < 300, "{request}: {}", first.text());
         let others = [":fork", ":tag", ":kernel", "data:restore", ":rotate-secret-key", ":transfer-leader"];
-        let is_about_another = resource == KEPT || others.iter().any(|end| path.ends_with(*end));
+        let mut others = others.iter().chain(&[":hold", ":back-up", "cluster:restore"]);
+        let is_about_another = resource == KEPT || others.any(|end| path.ends_with(*end));
         // The rotation of the authority continues by itself.
         if LISTS.contains(&resource) {
             assert_ne!(self.tag(resource), tag, "{request}");
@@ -122,6 +118,15 @@ impl Changes<'_> {
             let body = if body.is_null() { String::new() } else { body.to_string() };
             self.bytes(request, body.as_bytes(), resource);
         }
+    }
+
+    /// Checks that each route for which `is_wanted` holds has had a request.
+    fn assert_complete(&self, is_wanted: impl Fn(&str) -> bool) {
+        let requests = || self.done.iter().map(String::as_str).chain(NOT_HERE.iter().copied());
+        let is_missing = |route: &String| {
+            is_wanted(route) && !route.starts_with("GET") && !requests().any(|request| fits(route, request))
+        };
+        assert_eq!(declared().into_iter().filter(is_missing).collect::<Vec<_>>(), [""; 0]);
     }
 
     fn wait(&self, path: &str) {
@@ -184,17 +189,38 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
     ]);
     changes.wait("P/vms/web?wait=stopped");
 
-    let data = "P/volumes/data";
+    let (data, ceph, to_ceph) = ("P/volumes/data", "/v1/storages/ceph", json!({"storage": "ceph"}));
     let volume = json!({"id": id(3), "name": "data", "node": "one", "size_mib": 16, "import": true});
     changes.all(&[("POST P/volumes", volume, "P/volumes")]);
     agent.wait_for_plan(|plan| plan.volumes.len() == 1).unwrap();
     changes.bytes("POST P/volumes/data:import", &disk(), data);
+    // The moves stay under way until they are cancelled.
+    agent.set_copy_problem(Some("no copies"));
+    changes.all(&[
+        ("PUT /v1/storages/ceph", json!({"pool": "vms"}), ceph),
+        ("POST P/volumes/data:move", to_ceph.clone(), data),
+        ("POST P/volumes/data:cancel-move", none(), data),
+        ("POST P/vms/web:move-disk", to_ceph.clone(), web),
+        ("POST P/vms/web:cancel-move", none(), web),
+        ("PUT P/defaults/storage", to_ceph.clone(), "P/defaults/storage"),
+        ("PUT P/defaults/storage", json!({}), "P/defaults/storage"),
+        ("PUT /v1/cluster/defaults/storage", json!({}), "/v1/cluster/defaults/storage"),
+        ("DELETE /v1/storages/ceph?force=true", none(), ceph),
+    ]);
+    agent.set_copy_problem(None);
     changes.all(&[
         ("POST P/volumes/data:restore", json!({"vm": "web"}), data),
         ("POST P/volumes/data:grow", json!({"size_mib": 32}), data),
         ("DELETE P/volumes/data", none(), data),
     ]);
     assert_eq!(agent.restored().len(), 1);
+
+    let of_web = json!({"kind": "snapshot", "subject": {"kind": "vm", "name": "web"}, "cron": "0 0 1 1 *"});
+    assert_eq!(node.post(&full("P/schedules"), &json!({"name": "held", "spec": of_web})).status, 201);
+    let run = node.ask("POST", &full("P/schedules/held:run"), &[], b"").json();
+    let snapshot = format!("P/volumes/web@{}", run["last_run"]["snapshot"].as_str().unwrap());
+    changes.wait(&format!("{snapshot}?wait=exists"));
+    changes.bytes(&format!("POST {snapshot}:hold"), br#"{"vm": "web"}"#, &snapshot);
 
     for (number, epoch) in [(100, 1), (101, 1), (102, 0)] {
         agent.keep(KeptVolume {
@@ -303,11 +329,70 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("POST /v1/cluster:rotate-authority", none(), cluster),
     ]);
 
-    let others = [NOT_HERE, OF_BACKUPS].concat();
-    let requests = || changes.done.iter().map(String::as_str).chain(others.iter().copied());
-    let is_missing =
-        |route: &String| !route.starts_with("GET") && !requests().any(|request| fits(route, request));
-    assert_eq!(declared().into_iter().filter(is_missing).collect::<Vec<_>>(), [""; 0]);
+    changes.assert_complete(|route| !is_of_backups(route));
+}
+
+/// Whether `blixard-backup` is built. It belongs to another crate.
+pub fn has_backup_program() -> bool {
+    let program = Path::new(env!("CARGO_BIN_EXE_blixard-node")).with_file_name("blixard-backup");
+    blixard_needs::check(program.exists(), "the program blixard-backup (sh tests/build.sh)")
+}
+
+/// Creates the volume `data` with content.
+pub fn import_data(node: &Node, agent: &SimAgent) {
+    let volume = json!({"id": id(1), "name": "data", "node": "one", "size_mib": 16, "import": true});
+    assert_eq!(node.post(&full("P/volumes"), &volume).status, 201);
+    agent.wait_for_plan(|plan| plan.volumes.len() == 1).unwrap();
+    assert_eq!(node.ask("POST", IMPORT, &[], &disk()).status, 200);
+}
+
+/// Waits until a backup or a restore is complete.
+pub fn until_complete(node: &Node, path: &str) {
+    node.until("it has ended", || node.get(&full(path)).json()["ended_at_ms"].is_u64());
+    let ended = node.get(&full(path)).json();
+    assert_eq!(ended["phase"], "complete", "{ended}");
+}
+
+#[test]
+fn the_same_holds_for_backups_and_their_restores() {
+    if !has_backup_program() {
+        return;
+    }
+    let ((node, agent), folder, empty) = (founder_with_agent(), TempDir::new().unwrap(), Node::alone());
+    import_data(&node, &agent);
+    let mut changes = Changes { node: &node, done: Vec::new() };
+    let (nas, place) = ("/v1/backup-targets/nas", json!({"folder": folder.path()}));
+    changes.all(&[
+        ("PUT /v1/backup-targets/nas", json!({"place": place}), nas),
+        ("POST P/backups", json!({"id": id(2), "subject": {"kind": "volume", "name": "data"}}), "P/backups"),
+    ]);
+    let (backup, restore) = (format!("P/backups/{}", id(2)), format!("P/backup-restores/{}", id(3)));
+    until_complete(&node, &backup);
+    // Without an agent the restore lasts until it is cancelled.
+    drop(agent);
+    changes.all(&[
+        (
+            "POST P/backup-restores",
+            json!({"id": id(3), "backup": id(2), "copy_as": "copy"}),
+            "P/backup-restores",
+        ),
+        (&format!("POST {restore}:cancel"), Value::Null, &restore),
+        (&format!("POST {backup}:verify"), Value::Null, &backup),
+        ("POST /v1/cluster:back-up", Value::Null, "/v1/cluster"),
+    ]);
+
+    let key = node.post("/v1/cluster:recovery-key", &json!({})).json()["key"].clone();
+    changes.node = &empty;
+    changes.all(&[("POST /v1/cluster:restore", json!({"place": place, "recovery_key": key}), "/v1/cluster")]);
+    empty.signal(nix::sys::signal::Signal::SIGTERM);
+    changes.node = &node;
+    changes.all(&[(&format!("DELETE {backup}"), Value::Null, &backup)]);
+    node.until("it is deleted", || node.get(&full(&backup)).status == 404);
+    changes.all(&[
+        ("POST /v1/backup-targets/nas:sync", Value::Null, nas),
+        ("DELETE /v1/backup-targets/nas", Value::Null, nas),
+    ]);
+    changes.assert_complete(is_of_backups);
 }
 
 #[test]

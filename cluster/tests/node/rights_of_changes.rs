@@ -6,26 +6,28 @@ use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::changes::full;
+use crate::changes::{full, has_backup_program, import_data, until_complete};
 use crate::common::port::{Port, token};
 use crate::common::registry::Registry;
-use crate::common::three::{founder_with_agent_and, join_token, joined};
+use crate::common::three::{founder, founder_with_agent, founder_with_agent_and, join_token, joined};
 use crate::common::{Answer, Node, create, id, kernel};
 use crate::images::image_with_kernel;
 use crate::named_volumes::disk;
 use crate::volumes::kept_disk;
 
-const NEEDS_TARGET: &str = "it needs the program for targets; tests/data has it, and rights.rs the refusals";
+/// The actions that need the program for targets. They have a test of their own.
+const OF_BACKUPS: [Action; 8] = [
+    Action::BackupTargetPut,
+    Action::BackupCreate,
+    Action::BackupRestore,
+    Action::BackupVerify,
+    Action::ClusterRestore,
+    Action::BackupDelete,
+    Action::BackupTargetSync,
+    Action::BackupTargetDelete,
+];
 /// The actions that have no request here, each with the reason.
-const WITHOUT_REQUEST: [(Action, &str); 14] = [
-    (Action::BackupTargetPut, NEEDS_TARGET),
-    (Action::BackupTargetSync, NEEDS_TARGET),
-    (Action::BackupTargetDelete, NEEDS_TARGET),
-    (Action::BackupCreate, NEEDS_TARGET),
-    (Action::BackupVerify, NEEDS_TARGET),
-    (Action::BackupRestore, NEEDS_TARGET),
-    (Action::BackupDelete, NEEDS_TARGET),
-    (Action::ClusterRestore, NEEDS_TARGET),
+const WITHOUT_REQUEST: &[(Action, &str)] = &[
     (Action::ClusterInit, "no token permits it, only the node's socket"),
     (Action::NodeJoin, "no API token permits it, only the node's socket or a join token"),
     (Action::VmPublishSsh, "the node refuses the port 22 if the machine of the test runs an SSH server"),
@@ -45,7 +47,14 @@ struct Roles<'a> {
     done: Vec<Action>,
 }
 
-impl Roles<'_> {
+impl<'a> Roles<'a> {
+    fn of(node: &'a Node) -> Self {
+        let of_project = |role: &str| token(node, role, &json!({"role": role, "projects": ["default"]}));
+        let of_cluster = token(node, "cluster-admin", &json!({"role": "admin"}));
+        let tokens = [of_project("viewer"), of_project("operator"), of_project("admin"), of_cluster];
+        Self { node, port: Port::of(node), tokens, done: Vec::new() }
+    }
+
     /// Checks that the next lower role is refused, and returns the token of the lowest role that permits the
     /// action. The refusal names the action, which shows that the request is one for it.
     fn lowest(&mut self, action: Action, method: &str, path: &str, body: &[u8]) -> String {
@@ -98,10 +107,7 @@ fn each_change_succeeds_for_the_lowest_role_that_permits_it() {
     let (registry, folder) = (Registry::start(), TempDir::new().unwrap());
     let settings = registry.settings(folder.path());
     let (node, agent) = founder_with_agent_and(&["--config", settings.to_str().unwrap()]);
-    let of_project = |role: &str| token(&node, role, &json!({"role": role, "projects": ["default"]}));
-    let of_cluster = token(&node, "cluster-admin", &json!({"role": "admin"}));
-    let tokens = [of_project("viewer"), of_project("operator"), of_project("admin"), of_cluster];
-    let mut roles = Roles { node: &node, port: Port::of(&node), tokens, done: Vec::new() };
+    let mut roles = Roles::of(&node);
 
     // Each part continues with the state that the previous one left.
     kernels(&mut roles);
@@ -115,9 +121,49 @@ fn each_change_succeeds_for_the_lowest_role_that_permits_it() {
 
     for action in Action::ALL.iter().filter(|action| !matches!(action.group(), Group::Public | Group::Read)) {
         let reason = WITHOUT_REQUEST.iter().find(|(other, _)| other == action).map(|(_, reason)| reason);
-        let has_request = roles.done.contains(action);
+        let has_request = roles.done.contains(action) || OF_BACKUPS.contains(action);
         assert_eq!(has_request, reason.is_none(), "{action} needs either a request or a reason: {reason:?}");
     }
+}
+
+#[test]
+fn the_same_holds_for_backups_and_their_restores() {
+    if !has_backup_program() {
+        return;
+    }
+    let ((node, agent), folder, empty) = (founder_with_agent(), TempDir::new().unwrap(), founder("one"));
+    import_data(&node, &agent);
+    let (mut roles, place) = (Roles::of(&node), json!({"folder": folder.path()}));
+    roles.all(&[
+        (Action::BackupTargetPut, "PUT /v1/backup-targets/nas", json!({"place": place})),
+        (Action::BackupCreate, "POST P/backups", json!({"id": id(2), "subject": {"kind": "project"}})),
+    ]);
+    let backup = format!("P/backups/{}", id(2));
+    until_complete(&node, &backup);
+    let restore = json!({"id": id(3), "backup": id(2), "existing": "replace"});
+    roles.all(&[(Action::BackupRestore, "POST P/backup-restores", restore)]);
+    // The later steps have the rights of the operator's token too.
+    until_complete(&node, &format!("P/backup-restores/{}", id(3)));
+    roles.all(&[(Action::BackupVerify, &format!("POST {backup}:verify"), NONE)]);
+
+    assert_eq!(node.ask("POST", "/v1/cluster:back-up", &[], b"").status, 200);
+    let key = node.post("/v1/cluster:recovery-key", &json!({})).json()["key"].clone();
+    let mut of_empty = Roles::of(&empty);
+    of_empty.all(&[(
+        Action::ClusterRestore,
+        "POST /v1/cluster:restore",
+        json!({"place": place, "recovery_key": key}),
+    )]);
+    roles.done.append(&mut of_empty.done);
+    empty.signal(nix::sys::signal::Signal::SIGTERM);
+
+    roles.all(&[(Action::BackupDelete, &format!("DELETE {backup}"), NONE)]);
+    node.until("it is deleted", || node.get(&full(&backup)).status == 404);
+    roles.all(&[
+        (Action::BackupTargetSync, "POST /v1/backup-targets/nas:sync", NONE),
+        (Action::BackupTargetDelete, "DELETE /v1/backup-targets/nas", NONE),
+    ]);
+    assert_eq!(roles.done, OF_BACKUPS);
 }
 
 /// All kernels of the tests have the same initramfs, so none can be deleted once a VM uses it.
@@ -160,6 +206,17 @@ fn volumes(roles: &mut Roles<'_>, agent: &SimAgent) {
     agent.wait_for_plan(|plan| plan.volumes.len() == 1).unwrap();
     roles.send(Action::VolumeImport, "POST P/volumes/data:import", &disk());
     roles.wait("P/volumes/data?wait=exists");
+    // The moves stay under way until they are cancelled.
+    agent.set_copy_problem(Some("no copies"));
+    roles.all(&[
+        (Action::StoragePut, "PUT /v1/storages/ceph", json!({"pool": "vms"})),
+        (Action::VolumeMove, "POST P/volumes/data:move", json!({"storage": "ceph"})),
+        (Action::VolumeMove, "POST P/volumes/data:cancel-move", NONE),
+        (Action::VmMoveDisk, "POST P/vms/web:move-disk", json!({"storage": "ceph"})),
+        (Action::VmMoveDisk, "POST P/vms/web:cancel-move", NONE),
+        (Action::StorageDelete, "DELETE /v1/storages/ceph?force=true", NONE),
+    ]);
+    agent.set_copy_problem(None);
     roles.all(&[
         (Action::VolumeExport, "POST P/volumes/data:export", json!({})),
         (Action::VolumeRestore, "POST P/volumes/data:restore", json!({"vm": "web"})),

@@ -41,7 +41,10 @@ pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Pr
     let needs_volumes = if is_removal {
         order.options.volumes && !wanted.volumes.is_empty()
     } else {
-        unmounted(wanted).next().is_some() || wanted.volumes.iter().any(|volume| volume.size_mib.is_some())
+        let mut mounts = wanted.services.iter().chain(&wanted.jobs).flat_map(|it| &it.attachments.mounts);
+        unmounted(wanted).next().is_some()
+            || wanted.volumes.iter().any(|volume| volume.size_mib.is_some() || volume.storage.is_some())
+            || mounts.any(|mount| mount.storage.is_some())
     };
     // An older cluster has no volumes.
     if needs_volumes && let Some(page) = unless(404, client.list_named_volumes(project, &[]).await)? {

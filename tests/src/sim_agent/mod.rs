@@ -13,6 +13,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::report::Capacity;
+use blixard_agent_api::storage::StorageState;
 use blixard_agent_api::{BlobRef, HostPlan, KeptVolume, VmReport};
 use blixard_ipc::{Connection, IpcError, Listener};
 use blixard_util::locks::ignore_poison;
@@ -112,6 +113,8 @@ impl SimAgent {
             volumes: BTreeMap::new(),
             restored: Vec::new(),
             knows_new_fields: true,
+            pools: BTreeMap::new(),
+            copy_problem: None,
         };
         world.settle();
         let shared = Arc::new(Shared {
@@ -199,6 +202,16 @@ impl SimAgent {
     /// Sets the problems of the host that the agent reports.
     pub fn set_problems(&self, problems: &[&str]) {
         self.shared.change(|world| world.problems = problems.iter().map(|text| (*text).to_owned()).collect());
+    }
+
+    /// Sets what the agent reports about the Ceph pool with this name. Other pools are ready.
+    pub fn set_pool(&self, pool: &str, state: StorageState) {
+        self.shared.change(|world| world.pools.insert(pool.to_owned(), state));
+    }
+
+    /// Makes copies of volumes wait with this problem, or lets them continue.
+    pub fn set_copy_problem(&self, problem: Option<&str>) {
+        self.shared.change(|world| world.copy_problem = problem.map(str::to_owned));
     }
 
     /// Changes how VMs are treated.

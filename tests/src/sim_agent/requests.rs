@@ -180,6 +180,7 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             shared.change(|world| world.volumes.insert(id, content));
             plain(Reply::Done)
         }
+        Request::OpenImport => refused(ProblemKind::Invalid, "the volumes of this host are not files"),
         Request::RestoreVolume { id, vm } => {
             shared.change(|world| world.restored.push((id, vm)));
             plain(Reply::Done)
@@ -187,7 +188,7 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
         Request::Capture { disks } => {
             let whole = |wanted: &WantedDisk| {
                 let file = file_of(shared.world().volumes.get(&wanted.id)?).ok()?;
-                Some(CapturedDisk { file: file.into(), mark: None, changed: None })
+                Some(CapturedDisk { file: file.into(), mark: None, changed: None, modified: None })
             };
             let Some(disks) = disks.iter().map(whole).collect() else {
                 return refused(ProblemKind::NotFound, "there is no such volume here");

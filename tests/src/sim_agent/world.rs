@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 
 use blixard_agent_api::report::Capacity;
+use blixard_agent_api::storage::{Space, StorageState};
 use blixard_agent_api::usage::{HostUsage, Scope, VmUsage};
 use blixard_agent_api::{
     BlobRef, Digest, HostPlan, HostReport, KeptVolume, NamedVolumePlan, Phase, Run, VmPlan, VmReport,
@@ -43,6 +44,10 @@ pub(super) struct World {
     pub(super) restored: Vec<(VmId, VmId)>,
     /// See [`super::SimAgent::know_new_fields`].
     pub(super) knows_new_fields: bool,
+    /// The states of pools by their names. All others are ready.
+    pub(super) pools: BTreeMap<String, StorageState>,
+    /// Why no copy of a volume is made.
+    pub(super) copy_problem: Option<String>,
 }
 
 impl World {
@@ -79,7 +84,16 @@ impl World {
             volumes: self.plan.volumes.iter().map(|planned| self.volume_report(planned)).collect(),
             kept: self.kept.clone(),
             sharing: Default::default(),
+            storages: self.storages(),
         }
+    }
+
+    fn storages(&self) -> BTreeMap<String, StorageState> {
+        let ready = StorageState::Ready(Space { used_bytes: 1 << 30, free_bytes: 1 << 40 });
+        let pools = self.plan.storage.pools.iter();
+        pools
+            .map(|(name, pool)| (name.clone(), self.pools.get(&pool.name).unwrap_or(&ready).clone()))
+            .collect()
     }
 
     fn volume_report(&self, planned: &NamedVolumePlan) -> VolumeReport {
@@ -88,7 +102,7 @@ impl World {
             id: planned.id,
             copied_at_ms: None,
             size_bytes: if is_here { planned.size_bytes } else { 0 },
-            problem: None,
+            problem: self.copy_problem.clone().filter(|_| !is_here && planned.copy_of.is_some()),
             lost: false,
         }
     }
@@ -117,7 +131,8 @@ impl World {
     /// Creates and removes named volumes as planned. Those of an import come with their content.
     fn settle_volumes(&mut self) {
         for planned in self.plan.volumes.iter().filter(|planned| !planned.import) {
-            if !self.volumes.contains_key(&planned.id) {
+            let is_stuck = self.copy_problem.is_some() && planned.copy_of.is_some();
+            if !self.volumes.contains_key(&planned.id) && !is_stuck {
                 let original = planned.copy_of.and_then(|of| self.volumes.get(&of));
                 let content = original.cloned().unwrap_or_default();
                 self.volumes.insert(planned.id, content);

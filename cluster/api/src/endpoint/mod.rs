@@ -63,6 +63,7 @@ mod server;
 mod services;
 mod shares;
 mod state_backups;
+mod storages;
 mod streams;
 mod tokens;
 mod vms;
@@ -97,6 +98,7 @@ pub use self::server::*;
 pub use self::services::*;
 pub use self::shares::*;
 pub use self::state_backups::*;
+pub use self::storages::*;
 pub use self::streams::*;
 pub use self::tokens::*;
 pub use self::vms::*;
@@ -110,7 +112,7 @@ pub type Guarded = list!(
     services::List,
     addresses::List,
     jobs::List,
-    volumes::List,
+    list!(volumes::List, storages::List),
     kept_disks::List,
     list!(backups::List, backup_restores::List, schedules::List, state_backups::List),
     shares::List,

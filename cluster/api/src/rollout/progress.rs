@@ -212,6 +212,9 @@ pub struct Inherited {
     pub cloud_init: CloudInit,
     /// Size of the disk in MiB.
     pub disk_mib: u64,
+    /// Storage of the disk, or `local`. Absent if the cluster cannot have storages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
     /// Where it may run.
     #[serde(skip_serializing_if = "Placement::is_default")]
     pub placement: Placement,

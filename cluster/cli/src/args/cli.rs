@@ -42,6 +42,7 @@ use crate::commands::schedule::ScheduleCommand;
 use crate::commands::secret::SecretCommand;
 use crate::commands::service::ServiceCommand;
 use crate::commands::stats::StatsOptions;
+use crate::commands::storage::pools::StorageCommand;
 use crate::commands::storage::share::ShareOptions;
 use crate::commands::storage::snapshot::{RestoreOptions, SnapshotOptions};
 use crate::commands::storage::volume::VolumeCommand;
@@ -147,7 +148,7 @@ pub enum Command {
     /// Quotas of projects: list, show, set, remove
     #[command(subcommand)]
     Quota(QuotaCommand),
-    /// Default memory, vCPUs and disk of cluster and projects: show, set
+    /// Default memory, vCPUs, disk and storage of cluster and projects: show, set
     #[command(subcommand)]
     Defaults(DefaultsCommand),
     /// Where the VMs of a project may connect: show, set
@@ -171,9 +172,12 @@ pub enum Command {
     /// Secrets, which only the workloads of VMs can read: set, list, remove
     #[command(subcommand)]
     Secret(SecretCommand),
-    /// Volumes, which outlive their VMs: create, list, grow, copy, export, import, delete
+    /// Volumes, which outlive their VMs: create, list, grow, copy, move, export, import, delete
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Ceph pools, whose volumes survive the loss of a host: add, list, remove
+    #[command(subcommand)]
+    Storage(StorageCommand),
     /// Backups in a folder or an S3 bucket: add targets, create, list, restore, verify, remove
     #[command(subcommand)]
     Backup(BackupCommand),

@@ -1,8 +1,11 @@
-//! `defaults`: the sizes of VMs for which none are stated.
+//! `defaults`: the sizes and the storage of VMs for which none are stated.
 
 use blixard_api::sizes::{Defaults, Sizes};
+use blixard_api::storage::{LOCAL, StorageDefaults};
 use blixard_api::vm::VmSpec;
+use blixard_workflow::error::unless;
 use clap::{Args, Subcommand};
+use serde::Serialize;
 
 use crate::error::CliError;
 use crate::manifest::sizes::COMPOSE_MEMORY_MIB;
@@ -13,11 +16,11 @@ use crate::units;
 /// `defaults …`
 #[derive(Debug, Subcommand)]
 pub enum DefaultsCommand {
-    /// Show the sizes that new VMs of the project (--project) get
+    /// Show the sizes and the storage that new VMs of the project (--project) get
     Show(DefaultsScope),
-    /// Change default sizes of the project (--project); `none` removes one
+    /// Change default sizes or the default storage of the project (--project); `none` removes one
     ///
-    /// VMs, jobs and volumes that exist keep their sizes.
+    /// VMs, jobs and volumes that exist keep their sizes and their storage.
     Set {
         #[command(flatten)]
         sizes: DefaultSizes,
@@ -34,7 +37,7 @@ pub struct DefaultsScope {
     cluster: bool,
 }
 
-/// A size, or `none`.
+/// A value, or `none`.
 #[derive(Debug, Clone, Copy)]
 struct Setting<T>(Option<T>);
 
@@ -51,6 +54,18 @@ pub struct DefaultSizes {
     /// Size with which disks and volumes begin before they grow, for example 10G
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| setting(text, units::parse_mib))]
     disk: Option<Setting<u64>>,
+    /// Storage for new disks and volumes, or `local`; shared volumes are always local
+    #[arg(long, value_name = "NAME", value_parser = |text: &str| setting(text, |name| Ok(name.to_owned())))]
+    storage: Option<Setting<String>>,
+}
+
+/// The result of both commands. An older node has no default storage.
+#[derive(Serialize)]
+struct Shown {
+    #[serde(flatten)]
+    sizes: Defaults,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    storage: Option<StorageDefaults>,
 }
 
 fn setting<T>(text: &str, read: impl Fn(&str) -> Result<T, String>) -> Result<Setting<T>, String> {
@@ -63,27 +78,40 @@ fn vcpus(text: &str) -> Result<Setting<u8>, String> {
 
 /// `defaults`.
 pub async fn defaults(context: &Context, command: DefaultsCommand) -> Result<u8, CliError> {
-    let project = |scope: DefaultsScope| (!scope.cluster).then_some(context.project.as_str());
-    let defaults = match command {
-        DefaultsCommand::Show(scope) => context.client.defaults(project(scope)).await?,
-        DefaultsCommand::Set { sizes, scope } => {
+    let (scope, wanted) = match command {
+        DefaultsCommand::Show(scope) => (scope, None),
+        DefaultsCommand::Set { sizes, scope } => (scope, Some(sizes)),
+    };
+    let (client, project) = (&context.client, (!scope.cluster).then_some(context.project.as_str()));
+    let storage = match wanted.as_ref().and_then(|wanted| wanted.storage.clone()) {
+        Some(Setting(name)) => Some(client.set_default_storage(project, name).await?),
+        // A policy may permit a change and no read.
+        None => match unless(404, client.default_storage(project).await) {
+            Err(error) if error.status() == Some(403) => None,
+            other => other?,
+        },
+    };
+    let sizes = match wanted.filter(|it| it.vcpus.is_some() || it.memory.is_some() || it.disk.is_some()) {
+        None => client.defaults(project).await?,
+        Some(sizes) => {
             let change = |before: Sizes| Sizes {
                 vcpus: sizes.vcpus.map_or(before.vcpus, |new| new.0),
                 memory_mib: sizes.memory.map_or(before.memory_mib, |new| new.0),
                 disk_mib: sizes.disk.map_or(before.disk_mib, |new| new.0),
             };
-            context.client.change_defaults(project(scope), change).await?
+            client.change_defaults(project, change).await?
         }
     };
+    let shown = Shown { sizes, storage };
     if context.output.structured() {
-        context.output.value(&defaults)?;
+        context.output.value(&shown)?;
     } else {
-        table(&defaults).lines().try_for_each(|line| context.output.line(line))?;
+        table(&shown).lines().try_for_each(|line| context.output.line(line))?;
     }
     Ok(0)
 }
 
-fn table(defaults: &Defaults) -> String {
+fn table(Shown { sizes: defaults, storage }: &Shown) -> String {
     let mut table = Table::new(&["SIZE", "DEFAULT", "FROM"]);
     let mut row = |name: &str, built_in: String, show: fn(Sizes) -> Option<String>| {
         let origins =
@@ -97,5 +125,11 @@ fn table(defaults: &Defaults) -> String {
     row("vcpus", vcpus.to_string(), |sizes| Some(sizes.vcpus?.to_string()));
     row("memory", memory, |sizes| Some(format!("{} MiB", sizes.memory_mib?)));
     row("disk", format!("{disk_mib} MiB"), |sizes| Some(format!("{} MiB", sizes.disk_mib?)));
+    if let Some(StorageDefaults { cluster, project, .. }) = storage {
+        let origins = [("project", project), ("cluster", cluster)];
+        let found = origins.into_iter().find_map(|(origin, name)| Some((name.as_deref()?, origin)));
+        let (name, origin) = found.unwrap_or((LOCAL, "built in"));
+        table.row(["storage", name, origin].map(str::to_owned).into());
+    }
     table.render()
 }

@@ -190,7 +190,12 @@ pub async fn remove(context: &Context, options: &RemoveOptions) -> Result<u8, Cl
         } else {
             vm.client.delete_vm(vm.project, vm.name, options.force).await?
         };
-        if !options.keep_disk && view.attachments.has_writable_copy() && view.forked_from.is_none() {
+        let has_copy = view.attachments.has_writable_copy() && view.forked_from.is_none();
+        if (options.keep_disk || has_copy) && view.disk_is_volume {
+            let (name, volume) = (&view.name, blixard_api::storage::disk_name(view.id));
+            let time = if options.keep_disk { "" } else { " for up to 7 days" };
+            context.note(&format!("{name}: its disk stays as the volume {volume}{time}"));
+        } else if !options.keep_disk && has_copy {
             context.note(&format!(
                 "{}: what it wrote to copied folders is kept for up to 7 days (blixard volume ls --kept)",
                 view.name

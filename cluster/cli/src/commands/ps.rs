@@ -272,6 +272,7 @@ fn table(views: &[VmView], wide: bool, has_projects: bool, now_ms: u64) -> Strin
 /// The phase and, if there is a health check, the health, in the style of docker.
 fn status(view: &VmView) -> String {
     match view.health.as_ref().map(|health| health.state) {
+        _ if view.moving.is_some() => format!("{} (disk moving)", view.phase),
         None if view.is_unstarted() => format!("{} (created)", view.phase),
         None if view.has_reason(ReasonCode::OutOfMemory) => format!("{} (out of memory)", view.phase),
         None if view.rescue => format!("{} (rescue)", view.phase),

@@ -171,7 +171,7 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
             let fields = words(&view.next_start);
             output.note(&format!("{0}: at the next start: {fields} (blixard restart {0})", view.name));
         }
-        if options.settings.placement.on_node_loss.is_some() && view.attachments.must_wait_for_node() {
+        if options.settings.placement.on_node_loss.is_some() && view.must_wait_with(&view.attachments) {
             output.note(&format!(
                 "{}: it always waits for its node, which has its volumes or shares",
                 view.name

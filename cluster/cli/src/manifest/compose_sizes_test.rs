@@ -66,3 +66,14 @@ fn the_extension_sets_what_docker_has_no_field_for() {
     assert_eq!(own.attachments.limits.disk_iops, Some(500));
     assert!(service("x-blixard: {disks: 1G}").unwrap_err().contains("did you mean \"disk\""));
 }
+
+#[test]
+fn the_extension_names_the_storage_of_a_service_and_of_a_volume() {
+    let text = "services:\n  a: {image: a, x-blixard: {storage: ceph}, volumes: ['data:/a', 'cache:/b']}\n\
+                volumes: {data: {}, cache: {x-blixard: {storage: local}}}";
+    let wanted = read_with(text, &[]).map_err(|it| it.message).unwrap();
+    let ServiceSpec { spec, attachments, .. } = &wanted.services[0].base;
+    let of_mounts: Vec<_> = attachments.mounts.iter().map(|mount| mount.storage.as_deref()).collect();
+    assert_eq!((spec.storage.as_deref(), of_mounts), (Some("ceph"), vec![None, Some("local")]));
+    assert!(service("x-blixard: {storage: 'a b'}").unwrap_err().contains("lower-case"));
+}

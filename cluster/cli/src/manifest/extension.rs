@@ -8,10 +8,11 @@ use super::tree::{Entry, Node, Problem, problem};
 /// The name of the block.
 pub const KEY: &str = "x-blixard";
 /// Its fields.
-pub const FIELDS: [&str; 19] = [
+pub const FIELDS: [&str; 20] = [
     "vcpus",
     "memory",
     "disk",
+    "storage",
     "disk_bps",
     "disk_iops",
     "net_bps",

@@ -127,6 +127,14 @@ pub fn mib(node: &Node, what: &str) -> Result<u64, Problem> {
     })
 }
 
+/// The name of a storage, or `local`.
+///
+/// # Errors
+/// No storage can have that name.
+pub fn storage(node: &Node) -> Result<String, Problem> {
+    parsed(node, "storage", |name| blixard_api::check_name(name, false).map(|()| name.to_owned()))
+}
+
 /// Number of vCPUs. Parts of one are rounded up.
 ///
 /// # Errors

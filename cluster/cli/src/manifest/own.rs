@@ -5,7 +5,7 @@ use blixard_api::check_name;
 use blixard_api::nic::Nic;
 use blixard_api::project::Quota;
 
-use super::fields::{items, map, mib, parsed, text, truth, unknown};
+use super::fields::{items, map, mib, parsed, storage, text, truth, unknown};
 use super::jobs;
 use super::notes::Notes;
 use super::order::sort;
@@ -57,11 +57,7 @@ pub fn read(
                 }
                 "volumes" => {
                     for (name, line, node) in named(node)? {
-                        wanted.volumes.push(VolumeSpec {
-                            name,
-                            size_mib: setting(line, node, "size", mib)?,
-                            ..VolumeSpec::default()
-                        });
+                        wanted.volumes.push(volume(name, line, node)?);
                     }
                 }
                 "networks" => {
@@ -88,6 +84,7 @@ pub fn read(
     for mount in services.iter_mut().flat_map(|service| &mut service.attachments.mounts) {
         let volume = wanted.volumes.iter().find(|volume| volume.name == mount.volume);
         mount.size_mib = mount.size_mib.or(volume.and_then(|volume| volume.size_mib));
+        mount.storage = mount.storage.take().or_else(|| volume?.storage.clone());
     }
     let services = jobs::take(services, &mut wanted.jobs)?;
     wanted.services = sort(services)?;
@@ -131,28 +128,23 @@ fn named(node: &Node) -> Result<Vec<Named<'_>>, Problem> {
     items(node).into_iter().map(|item| Ok((text(item, "the name")?.to_owned(), item.line, None))).collect()
 }
 
-/// The only setting of a volume or network. It may stand there without its name.
-fn setting<T>(
-    line: usize,
-    node: Option<&Node>,
-    name: &str,
-    read: impl Fn(&Node, &str) -> Result<T, Problem>,
-) -> Result<Option<T>, Problem> {
-    let Some(node) = node else { return Ok(None) };
-    match &node.value {
-        Value::Null => Ok(None),
-        Value::Text(_) => read(node, name).map(Some),
-        _ => {
-            let mut found = None;
-            for entry in map(node, name)? {
-                if entry.key != name {
-                    return Err(problem(line, unknown(&entry.key, "it", &[name])));
+/// A volume with its settings, or only with its size.
+fn volume(name: String, line: usize, node: Option<&Node>) -> Result<VolumeSpec, Problem> {
+    let mut volume = VolumeSpec { name, ..VolumeSpec::default() };
+    match node {
+        None => {}
+        Some(node) if matches!(node.value, Value::Text(_)) => volume.size_mib = Some(mib(node, "size")?),
+        Some(node) => {
+            for entry in map(node, "size")? {
+                match entry.key.as_str() {
+                    "size" => volume.size_mib = Some(mib(&entry.node, "size")?),
+                    "storage" => volume.storage = Some(storage(&entry.node)?),
+                    other => return Err(problem(line, unknown(other, "it", &["size", "storage"]))),
                 }
-                found = Some(read(&entry.node, name)?);
             }
-            Ok(found)
         }
     }
+    Ok(volume)
 }
 
 /// A network with its settings, or only with its subnet.

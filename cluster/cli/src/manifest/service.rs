@@ -8,7 +8,7 @@ use blixard_api::sizes::Unstated;
 use blixard_api::vm::{Stdio, VmSpec};
 
 use super::extension;
-use super::fields::{command, items, pairs, parsed, text, texts, truth, unknown};
+use super::fields::{command, items, pairs, parsed, storage, text, texts, truth, unknown};
 use super::networks::Membership;
 use super::notes::Notes;
 use super::sizes;
@@ -178,6 +178,7 @@ impl Reader<'_> {
             "workdir" | "working_dir" => spec.cwd = Some(parsed(node, key, folder)?),
             "cold" => spec.cold = truth(node, key)?,
             "service" => service.balancer = super::balancer::read(node)?,
+            "storage" => spec.storage = Some(storage(node)?),
             "kernel" => spec.kernel = Some(text(node, key)?.to_owned()),
             "replicas" | "scale" => draft.replicas = Some(parsed(node, key, replicas)?),
             "ports" => {

@@ -19,13 +19,14 @@ pub struct MountOptions {
     ///
     /// The forms are `NAME:/PATH`, `NAME:/PATH:size=20G`, `./FOLDER:/PATH`, and `/PATH` for an anonymous
     /// volume. With `:ro` the VM cannot write there. With `:nocopy` an empty volume does not get the image's
-    /// files. A folder is copied, unless it is in a share.
+    /// files. `:storage=NAME` puts a new volume on another storage than the VM's disk. A folder is copied,
+    /// unless it is in a share.
     #[arg(short = 'v', long = "volume", value_name = "SOURCE:/PATH[:ro]", value_parser = parse_volume)]
     pub volumes: Vec<Source>,
     /// The same in the other form of Docker: type=volume,src=NAME,dst=/PATH,readonly
     ///
-    /// The types are volume, bind and tmpfs. Further keys are volume-subpath, volume-nocopy, tmpfs-size and
-    /// tmpfs-mode.
+    /// The types are volume, bind and tmpfs. Further keys are volume-subpath, volume-nocopy, size, storage,
+    /// tmpfs-size and tmpfs-mode.
     #[arg(long, value_name = "KEY=VALUE,...", value_parser = parse_mount)]
     pub mount: Vec<Source>,
     /// Empty folder in the VM's memory
@@ -52,6 +53,8 @@ pub struct Source {
     pub read_only: bool,
     /// Size of a volume that is created.
     pub size_mib: Option<u64>,
+    /// Storage of a volume that is created.
+    pub storage: Option<String>,
     /// An empty volume does not get the image's files.
     pub no_copy: bool,
     /// The folder or file in the volume.
@@ -95,7 +98,7 @@ pub fn parse_volume_leniently(text: &str) -> Result<(Source, Vec<String>), Strin
 }
 
 fn not_possible(option: &str) -> String {
-    format!("{option:?} is not possible; ro, rw, nocopy and size=SIZE are")
+    format!("{option:?} is not possible; ro, rw, nocopy, size=SIZE and storage=NAME are")
 }
 
 /// Splits a line of CSV, in which a field with commas has quotes.
@@ -189,6 +192,8 @@ impl Source {
                 return Err(format!("mounts in a VM never appear on the host; leave out {option}"));
             }
             ("size", size) => self.size_mib = Some(parse_mib(size)?),
+            ("storage", "") => return Err("storage=NAME is needed; blixard storage ls lists them".into()),
+            ("storage", name) => self.storage = Some(name.into()),
             _ => return Ok(false),
         }
         Ok(true)
@@ -202,6 +207,8 @@ impl Source {
         if self.from.is_empty() || is_path(&self.from) {
             return if self.size_mib.is_some() {
                 Err("only volumes with a name have a size".into())
+            } else if self.storage.is_some() {
+                Err("only volumes with a name have a storage; the others follow the VM's disk".into())
             } else {
                 Ok(self)
             };
@@ -228,8 +235,9 @@ impl MountOptions {
     /// Adds all but the paths of this computer.
     pub fn add_to(&self, attachments: &mut Attachments) {
         for source in self.all().filter(|source| !is_path(&source.from)) {
-            let Source { from: volume, to: path, read_only, size_mib, no_copy, subpath, tmpfs, .. } =
-                source.clone();
+            let Source {
+                from: volume, to: path, read_only, size_mib, storage, no_copy, subpath, tmpfs, ..
+            } = source.clone();
             if let Some(tmpfs) = tmpfs {
                 attachments.tmpfs.push(tmpfs);
             } else if !volume.is_empty() {
@@ -239,6 +247,7 @@ impl MountOptions {
                     path,
                     read_only,
                     size_mib,
+                    storage,
                     subpath,
                     no_copy,
                     ..Mount::default()
@@ -290,6 +299,9 @@ mod tests {
             assert_eq!(parse_volume(text), Ok(expected), "{text}");
         }
         let data = source("data", "/srv", true, None);
+        let stored = Ok(Source { storage: Some("ceph".into()), ..data.clone() });
+        assert_eq!(parse_volume("data:/srv:storage=ceph,ro"), stored);
+        assert_eq!(parse_mount("src=data,dst=/srv,ro,storage=ceph"), stored);
         assert_eq!(parse_mount("type=volume,src=data,dst=/srv,readonly"), Ok(data.clone()));
         assert_eq!(parse_mount("source=data,target=/srv,ro=true"), Ok(data));
         let bound = Source { must_exist: true, ..source("/a,b", "/b", false, None) };
@@ -311,6 +323,8 @@ mod tests {
             ("my data:/a", "begins with ./"),
             ("data:/a:size=20", "20G"),
             ("./a:/a:size=1G", "only volumes"),
+            ("./a:/a:storage=ceph", "only volumes"),
+            ("data:/a:storage", "storage=NAME"),
         ] {
             let error = parse_volume(text).unwrap_err();
             assert!(error.contains(part), "{text}: {error}");

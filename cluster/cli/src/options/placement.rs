@@ -52,6 +52,9 @@ pub struct PlacementOptions {
     /// What to do when the VM's node is lost: restart the VM elsewhere with a new, empty disk (the old one
     /// stays on its node for a while, see `blixard volume`), or wait for the node and its disk [new VMs:
     /// wait with a copied folder or an image that declares a volume, otherwise restart]
+    ///
+    /// Disks and volumes on a storage follow the VM with their data, and are no reason to wait. A VM with a
+    /// local volume or a share always waits.
     #[arg(long, value_enum, value_name = "WHAT")]
     pub on_node_loss: Option<NodeLossOption>,
     /// When to start the VM again after it has ended, besides reboots of its guest. on-failure:N gives up
@@ -85,7 +88,7 @@ pub enum StrategyOption {
 /// See [`OnNodeLoss`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum NodeLossOption {
-    /// Start it elsewhere, with a new disk
+    /// Start it elsewhere, with a new disk unless that is on a storage
     Restart,
     /// Never start it elsewhere; it may still run on its node
     Wait,

@@ -34,6 +34,11 @@ pub struct Settings {
     /// Size of the writable disk, for example 1G [new VMs: it grows when it gets full]
     #[arg(long, value_name = "SIZE", value_parser = units::parse_mib, help_heading = "Machine")]
     pub disk: Option<u64>,
+    /// Storage for the disk and for new volumes, or `local` [new VMs: see `blixard defaults show`]
+    ///
+    /// `blixard volume move vm:NAME` changes it for a VM that exists.
+    #[arg(long, value_name = "NAME", help_heading = "Machine")]
+    pub storage: Option<String>,
     /// Working directory
     ///
     /// New VMs use that of the image.
@@ -128,6 +133,7 @@ impl Settings {
             (&self.workdir, &mut spec.cwd),
             (&self.user, &mut spec.user),
             (&self.kernel, &mut spec.kernel),
+            (&self.storage, &mut spec.storage),
             (&self.network.network.first().map(|nic| nic.network.clone()), &mut spec.network),
         ] {
             if given.is_some() {

@@ -50,6 +50,11 @@ pub async fn lacks_level(context: &Context) -> Result<bool, CliError> {
     Ok(known(context.client.version().await)?.is_some_and(|it| it.feature_level < STACK_LEVEL))
 }
 
+/// The `storage` of a request that must not get the project's default. An older node refuses the field.
+pub async fn local_storage(context: &Context) -> Result<Option<String>, CliError> {
+    Ok((!lacks_level(context).await?).then(|| blixard_api::storage::LOCAL.to_owned()))
+}
+
 fn known<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
     match result {
         Err(error) if matches!(error.status(), Some(403 | 404)) => Ok(None),

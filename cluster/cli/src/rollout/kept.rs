@@ -1,9 +1,13 @@
 //! Tells users how they get the data of removed VMs back.
 
+use std::collections::HashSet;
+
 use blixard_api::removal::KeepDisk;
 use blixard_api::rollout::{StepResult, StepView};
+use blixard_api::storage::disk_name;
 
 use crate::remote::context::Context;
+use crate::remote::volumes;
 
 /// Prints the disks that these steps have left. A VM that has never run leaves none.
 pub async fn report_disks(context: &Context, steps: &[StepView]) {
@@ -12,15 +16,30 @@ pub async fn report_disks(context: &Context, steps: &[StepView]) {
     }
     let list = context.client.list_volumes(&context.project, None).await.ok();
     let is_complete = list.as_ref().is_some_and(|list| list.unanswered.is_empty());
+    let volumes = volumes::named(context, &[]).await.unwrap_or_default();
+    let names: HashSet<&String> = volumes.iter().map(|volume| &volume.name).collect();
     for step in steps.iter().filter(|step| step.keep_disk.is_some()) {
         let own = list.iter().flat_map(|list| &list.items).filter(|disk| Some(disk.vm) == step.vm);
-        if let Some(disk) = own.max_by_key(|disk| disk.kept_at_ms) {
+        if let Some(volume) = step.vm.map(disk_name).filter(|name| names.contains(name)) {
+            note_volume(context, &step.name, &volume);
+        } else if let Some(disk) = own.max_by_key(|disk| disk.kept_at_ms) {
             note_disk(context, &step.name, &disk.id.to_string(), disk.stays);
         } else if step.result == Some(StepResult::Done) && !is_complete {
             note_disk(context, &step.name, "ID", step.keep_disk.as_deref() == Some(KeepDisk::Stays.word()));
             context.note("  An administrator can look up the ID: blixard volume ls --kept");
         }
     }
+}
+
+/// Like [`note_disk`], for a disk that was on a storage.
+fn note_volume(context: &Context, vm: &str, volume: &str) {
+    let project = &context.project;
+    context.note(&format!(
+        "The old disk of {vm} is the volume {volume}. It has the files that were on no volume."
+    ));
+    let restore = format!("blixard restore --stop --disk-only -p {project} {vm} {volume}");
+    context.note(&format!("  Get the data back, once the VM exists again: {restore}"));
+    context.note(&format!("  Delete it: blixard volume rm {volume} -p {project}"));
 }
 
 /// Prints the commands that attach and delete the kept disk of a VM.

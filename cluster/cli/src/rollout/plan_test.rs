@@ -305,3 +305,24 @@ fn a_lost_replica_is_modelled_only_on_one_that_works_and_has_passed_its_check() 
     present.vms[0].health = serde_json::from_value(json!({ "state": "unhealthy" })).unwrap();
     assert_eq!(count(&present, &Trials::new()), 0);
 }
+
+#[test]
+fn a_file_names_the_storages_of_what_is_new_and_never_moves_data() {
+    let on_disk = FILE.replace("{image: postgres,", "{image: postgres, storage: ceph,");
+    let on_volume = FILE.replace("{data: 2G}", "{data: {size: 2G, storage: ceph}}");
+    let mut present = created(&wanted(FILE));
+    for (text, step) in [(&on_disk, "move vm:db --storage ceph"), (&on_volume, "move data --storage ceph")] {
+        let refused = CliError::from(plan(&wanted(text), &present).unwrap_err()).to_api();
+        assert!(refused.suggestion.is_some_and(|it| it.contains(step)), "{}", refused.message);
+    }
+    assert_eq!(lines(&on_disk.replace("ceph", "local"), &present), [""; 0]);
+
+    let db = present.vms.iter_mut().find(|vm| vm.name == "db").unwrap();
+    (db.spec.storage, db.volumes_on_storages) = (Some("ceph".into()), true);
+    db.spec.placement.on_node_loss = OnNodeLoss::Restart;
+    present.volumes.get_mut("data").unwrap().storage = Some("ceph".into());
+    for text in [FILE, &on_disk, &on_volume] {
+        assert_eq!(lines(text, &present), [""; 0], "{text}");
+    }
+    assert!(plan(&wanted(&on_disk.replace("ceph", "local")), &present).is_err());
+}

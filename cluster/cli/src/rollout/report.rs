@@ -52,7 +52,8 @@ pub async fn finished(context: &Context, steps: &[StepView]) -> Result<(), CliEr
                 context.note(&format!("Kept, because other VMs use it: the network {name}"));
             }
             ("keep_volume", Some(StepResult::Done)) => context.note(&format!(
-                "The volume {name} is a kept disk until you delete it: blixard volume ls --kept -p {}",
+                "The volume {name} is a kept disk until you delete it: blixard volume ls --kept -p {}; on a \
+                 storage it is a snapshot",
                 context.project
             )),
             ("keep_volume", Some(StepResult::InUse)) => {

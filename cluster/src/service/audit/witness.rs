@@ -120,7 +120,7 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
                 (old.process != new.process).then(|| "process".to_owned()),
                 (old.labels != new.labels).then(|| "labels".to_owned()),
                 (old.auto_remove != new.auto_remove).then(|| "auto_remove".to_owned()),
-                (*vm.attachments != update.attachments).then(|| "attachments".to_owned()),
+                (*vm.shown_attachments() != update.attachments).then(|| "attachments".to_owned()),
             ];
             (None, changes.into_iter().flatten().collect::<Vec<_>>().join(", "))
         }

@@ -6,6 +6,7 @@ mod job_metrics;
 mod node_metrics;
 mod path_metrics;
 pub(crate) mod starts;
+mod storage_metrics;
 pub(crate) mod vm_metrics;
 
 use std::path::Path;
@@ -115,6 +116,7 @@ fn text(api: &Api, format: Format) -> String {
     meters::write(&mut text);
     node_metrics::write(api, &mut text);
     backup_metrics::write(api, &mut text);
+    storage_metrics::write(api, &mut text);
     path_metrics::write(api, &mut text);
     vm_metrics::write(api, &mut text);
     let text = text.finish();

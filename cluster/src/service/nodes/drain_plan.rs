@@ -34,6 +34,7 @@ impl Operation for endpoint::GetDrainPlan {
                     vm: is_visible.then(|| format!("{}/{}", vm.project, vm.name)),
                     node: name(vm.node).unwrap_or_default(),
                     target: target.ok().and_then(name),
+                    keeps_disk: vm.is_portable(),
                     reason: target.err().map(|stay| stay.to_string()),
                 });
             }

@@ -10,6 +10,7 @@ use blixard_api::VmId;
 use blixard_api::image::COMMON;
 use blixard_api::vm::VmSpec;
 use blixard_ipc::IpcError;
+use http::StatusCode;
 use serde_json::json;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -40,7 +41,7 @@ pub(in crate::service) async fn admit(
     let update = VmUpdate {
         name: vm.name.clone(),
         spec: VmSpec { image, ..VmSpec::clone(&vm.spec) },
-        attachments: vm.attachments.as_ref().clone(),
+        attachments: vm.shown_attachments().into_owned(),
         renew_image: true,
         renew_kernel: false,
         restart_grace_ms: None,
@@ -118,6 +119,43 @@ pub(in crate::service) async fn with_image(
         };
         changed.and(api.note_given_disk(vm).await)?;
         note_exchange(&api, vm, None).await
+    });
+    all.await.map_err(|error| Failure::internal(format!("the exchange of a disk failed: {error}")))?
+}
+
+/// Like [`with_image`], for a VM whose disk is a volume. `replace` proposes the volume that takes its place.
+pub(in crate::service) async fn with_volume(
+    api: &Shared,
+    vm: &VmRecord,
+    image: Option<DiskImage>,
+    replace: impl Future<Output = Result<(), Failure>> + Send + 'static,
+) -> Result<(), Failure> {
+    let (id, project) = (vm.id, vm.project.clone());
+    let turn = api.controls.exchanges.turn(id).await;
+    api.catch_up().await?;
+    let earlier = api.consensus.replica().state().vm(id).and_then(|vm| vm.awaited_image().cloned());
+    let differs = match &image {
+        Some(image) => prepare(api, id, image, &project).await?.is_some(),
+        None => false,
+    };
+    let (api, image) = (Arc::clone(api), image.filter(|_| differs || earlier.is_some()));
+    // The task continues if the client leaves between the changes.
+    let all = tokio::spawn(async move {
+        let _turn = turn;
+        if image.is_some() {
+            note_exchange(&api, id, image.as_ref()).await?;
+        }
+        if let Err(failure) = replace.await {
+            // Without a result from the leader, the volume may have been replaced.
+            if failure.status != StatusCode::SERVICE_UNAVAILABLE {
+                note_exchange(&api, id, earlier.as_ref()).await?;
+            }
+            return Err(failure);
+        }
+        if let Some(image) = &image {
+            change(&api, id, image, &project).await?;
+        }
+        note_exchange(&api, id, None).await
     });
     all.await.map_err(|error| Failure::internal(format!("the exchange of a disk failed: {error}")))?
 }

@@ -28,7 +28,7 @@ impl Api {
         let wanted = subject();
         // The id alone is not enough: its VM may be gone when the command is applied, which then creates one.
         let is_repeated = self.consensus.replica().state().vm(id).is_some_and(|vm| {
-            Subject::new_vm(&vm.project, &vm.name, vm.id, &vm.spec, &vm.attachments) == wanted
+            Subject::new_vm(&vm.project, &vm.name, vm.id, &vm.spec, &vm.shown_attachments()) == wanted
         });
         if !is_repeated {
             self.hooks.before(Event::BeforeCreate, || wanted, project).await?;

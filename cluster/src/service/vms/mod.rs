@@ -35,7 +35,9 @@ use super::authz::Grant;
 use super::compat::Client;
 use super::input::Parsed;
 use super::options::{Condition, Labelled, Listing, NewVm, ReadVm, RemoveVm};
-use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, secrets, shares};
+use super::{
+    Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, secrets, shares, storages,
+};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::state::level::CONTROL_LEVEL;
@@ -430,7 +432,7 @@ impl Api {
     ///
     /// # Errors
     /// 500 if the state returned something else.
-    fn vm_answer(&self, revision: u64, done: Answer) -> Replied<VmView> {
+    pub(super) fn vm_answer(&self, revision: u64, done: Answer) -> Replied<VmView> {
         let Answer::Vm { vm, created } = done else {
             return Err(Failure::internal("the state returned something other than a VM"));
         };
@@ -462,6 +464,7 @@ impl Api {
             wanted.spec.image.clone_from(&image.name);
         }
         validate::spec(&state, project, &wanted.spec, &known, &mut details);
+        storages::defaults::check(&state, project, &mut wanted, &mut details);
         secrets::check(&state, project, &wanted.spec, &wanted.attachments.secrets, &mut details);
         vm_network::check(&state, project, &mut wanted.spec, &mut wanted.attachments, &mut details);
         super::outbound::check_vm(&state, project, &wanted, &mut details);

@@ -1,5 +1,9 @@
 //! Protects VMs that have data on their own disks.
 
+use std::path::Path;
+
+use blixard_api::application_spec::DATA;
+use blixard_api::attachments::Mount;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::CreateVm;
 use blixard_api::{VmId, compat};
@@ -21,13 +25,7 @@ pub(super) fn default_node_loss(
     let waits = match state.vm(vm.id) {
         // The image may have changed before a request is repeated.
         Some(known) => known.spec.placement.on_node_loss == OnNodeLoss::Wait,
-        None => {
-            state.image_in(project, &vm.spec.image).is_some_and(|image| !image.config.volumes.is_empty())
-                || compat::typed(&vm.spec).awaits_files
-                || !vm.attachments.copies.is_empty()
-                || !vm.attachments.anonymous.is_empty()
-                || vm.attachments.only_anonymous_volume().is_some()
-        }
+        None => has_local_state(state, project, vm),
     };
     let has_choice = || {
         let body = serde_json::from_slice::<Value>(body);
@@ -37,6 +35,23 @@ pub(super) fn default_node_loss(
     if waits && client != Client::V0_1 && !has_choice() {
         vm.spec.placement.on_node_loss = OnNodeLoss::Wait;
     }
+}
+
+/// Whether a VM has signs of state that no storage covers. The state itself lets VMs with local volumes wait.
+fn has_local_state(state: &State, project: &str, CreateVm { spec, attachments, .. }: &CreateVm) -> bool {
+    let (stored, local): (Vec<&Mount>, Vec<&Mount>) =
+        attachments.mounts.iter().partition(|mount| state.storage_of_mount(project, spec, mount).is_some());
+    if spec.storage.is_some() || stored.iter().any(|mount| mount.path == "/") {
+        return false;
+    }
+    let is_covered = |path: &String| stored.iter().any(|it| Path::new("/").join(path).starts_with(&it.path));
+    state.image_in(project, &spec.image).is_some_and(|image| !image.config.volumes.iter().all(is_covered))
+        || compat::typed(spec).awaits_files
+        || !attachments.copies.is_empty()
+        || !attachments.anonymous.is_empty()
+        || (!local.is_empty() && attachments.only_anonymous_volume().is_some())
+        // The file of an application may have anonymous volumes that an older kernel cannot mount.
+        || spec.labels.get(DATA).is_some_and(|data| data != "none")
 }
 
 impl Api {

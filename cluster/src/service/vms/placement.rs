@@ -44,7 +44,7 @@ impl Plan {
     ) -> Result<Self, Refusal> {
         // Where few nodes keep images, the others do not report which ones they lack.
         let image = state.image_in(project, &spec.image).filter(|_| state.all_keep_images());
-        let volumes = state.mount_needs(id, project, attachments, spec.disk_mib)?;
+        let volumes = state.vm_needs(id, project, spec, attachments)?;
         Ok(Self { view: state.view().clone(), image: image.map(|image| image.blob.digest), volumes })
     }
 }

@@ -4,7 +4,7 @@ use blixard_api::sizes::{Sizes, Unstated};
 use blixard_api::vm::{CreateVm, VmSpec};
 use serde_json::Value;
 
-use crate::service::{Api, Failure, Input};
+use crate::service::{Api, Failure, Input, storages};
 use crate::state::State;
 
 /// Fills in the sizes that the `body` of a request leaves out. A repeated request gets those of `known`, the
@@ -35,13 +35,14 @@ pub(in crate::service) fn fill(
 }
 
 impl Api {
-    /// Like [`Api::check`], for a request that may leave out sizes.
+    /// Like [`Api::check`], for a request that may leave out sizes and the storage.
     pub(super) fn check_new(&self, project: &str, body: &Input<CreateVm>) -> Result<CreateVm, Failure> {
         let mut parsed = body.parse()?;
         if let Some(vm) = &mut parsed.value {
             let state = self.consensus.replica().state();
             let known = state.vm(vm.id).filter(|known| known.project == project);
             fill(&state, project, body.bytes(), vm, known.map(|known| known.spec.as_ref()));
+            storages::defaults::fill(&state, project, &mut vm.spec, known.map(|known| known.spec.as_ref()));
         }
         self.check(project, parsed)
     }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use blixard_api::attachments::Port;
 use blixard_api::endpoint::body::Empty;
 use blixard_api::job::CreateJob;
-use blixard_api::removal::{CheckSteps, ServiceStep, VmAction, VmStep};
-use blixard_api::vm::{Desired, Phase};
+use blixard_api::removal::{CheckSteps, KeepDisk, ServiceStep, VmAction, VmStep};
+use blixard_api::vm::{CreateVm, Desired, Phase};
 use blixard_api::{VmId, endpoint};
 use blixard_policy::Action;
 use serde_json::{Map, Value, json};
@@ -17,7 +17,7 @@ use super::{placement, privileges, vm_network};
 use crate::service::authz::Grant;
 use crate::service::compat::Client;
 use crate::service::{
-    Api, Call, Context, Failure, Input, Operation, Replied, Reply, input, services, shares, vms,
+    Api, Call, Context, Failure, Input, Operation, Replied, Reply, input, services, shares, storages, vms,
 };
 use crate::state::service::ServiceChange;
 use crate::state::{
@@ -119,6 +119,10 @@ impl Trial<'_> {
         if vm.desired != Desired::Gone {
             self.caller.need_for(Action::VmDelete, &vm.name, &vm.spec.labels)?;
         }
+        if keeps_disk && vm.has_own_volume {
+            let keep = KeepDisk::Stays;
+            return Ok(Command::DeleteVmKeepingDisk { id: vm.id, force: true, keep, if_generation: None });
+        }
         if keeps_disk && vm.has_volume {
             let (node, put) = (vm.node, vec![KeptRecord::of_vm(vm)]);
             self.apply(Command::Volume(VolumeCommand::ReportKept { node, put, gone: [].into() }))?;
@@ -150,7 +154,11 @@ impl Trial<'_> {
         self.created.insert("id".into(), json!(id));
         let text = json!(self.created).to_string();
         self.count(&text)?;
-        let mut wanted = self.api.check(self.project, input::parse(text.as_bytes())?)?;
+        let mut parsed = input::parse::<CreateVm>(text.as_bytes())?;
+        if let Some(vm) = &mut parsed.value {
+            storages::defaults::fill(&self.state, self.project, &mut vm.spec, None);
+        }
+        let mut wanted = self.api.check(self.project, parsed)?;
         vm_network::refuse_administration(self.caller, &self.state, &wanted.attachments.ports, &[])?;
         privileges::confine(self.caller, self.state.feature_level(), &mut wanted.spec, None)?;
         shares::permit(self.caller, &wanted.attachments, None)?;

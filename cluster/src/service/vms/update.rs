@@ -5,6 +5,7 @@ use std::sync::Arc;
 use blixard_api::compat::{self, shown};
 use blixard_api::endpoint;
 use blixard_api::endpoint::body::OrDryRun;
+use blixard_api::storage::LOCAL;
 use blixard_api::update::{RunningConfig, UpdatePlan};
 use blixard_api::vm::{StopVm, VmSpec, VmView};
 use serde::Serialize;
@@ -16,7 +17,9 @@ use crate::hooks::settings::Event;
 use crate::service::compat::Client;
 use crate::service::error::detail;
 use crate::service::options::PatchVm;
+use crate::service::storages::defaults::without_disk;
 use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input, shares};
+use crate::state::storage::StorageRefusal;
 use crate::state::{Answer, Command, Refusal, State, UpdateRefusal, VmRecord, VmUpdate};
 
 /// How often a patch is applied again to a VM that others change at the same time.
@@ -165,6 +168,11 @@ impl Api {
             parsed.details.push(detail("name", "required", "is required"));
         }
         let mut wanted = self.check(&vm.project, parsed)?;
+        if wanted.spec.storage != vm.spec.storage {
+            let [is, wanted] =
+                [&vm.spec, &wanted.spec].map(|it| it.storage.as_deref().unwrap_or(LOCAL).to_owned());
+            return Err(StorageRefusal::Elsewhere { subject: format!("vm:{}", vm.name), is, wanted }.into());
+        }
         compat::keep_word_order(&mut wanted.spec, &[&vm.spec, vm.config().spec], Some(patch));
         // A kernel that was found in an image starts only VMs of that image.
         let state = self.consensus.replica().state();
@@ -175,8 +183,8 @@ impl Api {
         };
         let is_other = || has_kernel(&vm.pins.image.digest.to_string()) || has_kernel(&wanted.spec.image);
         let renew_kernel = renew_kernel || (renew_image && wanted.spec.kernel.is_none() && is_other());
-        let differs =
-            wanted.spec.restart != vm.spec.restart || wanted.attachments.mounts != vm.attachments.mounts;
+        let differs = wanted.spec.restart != vm.spec.restart
+            || wanted.attachments.mounts != vm.shown_attachments().mounts;
         if differs && state.is_attempt(vm.id) {
             let text = format!("the VM {:?} belongs to a job, which sets its restarts and volumes", vm.name);
             return Err(Failure::conflict(text).suggest("give the job other --retries or volumes"));
@@ -238,7 +246,7 @@ pub fn running(state: &State, vm: &VmRecord) -> Option<Box<RunningConfig>> {
         let config = vm.config();
         Box::new(RunningConfig {
             spec: config.spec.clone(),
-            attachments: port_scopes::shown(state, config.attachments),
+            attachments: without_disk(vm, port_scopes::shown(state, config.attachments)),
             image_digest: config.pins.image.digest.to_string(),
         })
     })

@@ -9,6 +9,7 @@ use blixard_vmm_api::shortage::{PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 use super::update;
 use crate::host::local::{Host, Link};
 use crate::service::Api;
+use crate::service::storages::moves::moving;
 use crate::state::{State, VmRecord};
 
 /// The view of a VM from this node. `host` is this node's host, which has no data about VMs of other nodes.
@@ -25,7 +26,7 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
         name: vm.name.clone(),
         project: vm.project.clone(),
         spec: vm.spec.as_ref().clone(),
-        attachments: super::port_scopes::shown(state, &vm.attachments),
+        attachments: super::port_scopes::shown(state, &vm.shown_attachments()),
         secrets: vm.attachments.secrets.clone(),
         next_start: update::next_start(vm),
         running: update::running(state, vm),
@@ -42,6 +43,9 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
         image_digest: vm.pins.image.digest.to_string(),
         kernel_parameters: vm.config().kernel_parameters(),
         forked_from: vm.fork.map(|fork| fork.of).filter(|of| *of != vm.id),
+        moving: moving(state, vm.id),
+        volumes_on_storages: vm.stored.has_all,
+        disk_is_volume: vm.has_own_volume,
         saved_volumes: vm
             .saved_volumes
             .iter()

@@ -1,5 +1,6 @@
 //! Named volumes: create, clone, snapshot, list, read, grow, delete.
 
+mod own_disk;
 mod parts;
 pub(super) mod refusals;
 pub(crate) mod transfer;
@@ -17,8 +18,9 @@ use super::authz::Grant;
 use super::error::detail;
 use super::options::{Labelled, Listing, ReadVolume, WithSnapshots};
 use super::vms::validate;
-use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items};
+use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, storages};
 use crate::scheduler::{self, Data, Decision, Size};
+use crate::state::storage::StorageRefusal;
 use crate::state::{
     Answer, Command, NewVolume, NodeId, NodeStatus, Resource, State as ClusterState, VolumeCommand,
     VolumeRecord, VolumeRefusal, labels_match,
@@ -50,6 +52,10 @@ impl Operation for endpoint::CreateVolume {
             return api.volume_answer(StatusCode::CREATED, revision, kept);
         }
         let list = Resource::Volumes(project.clone());
+        // Only `:restore` may replace the disk of a VM, because it also gives the VM the right image.
+        if let Some(name) = wanted.name.as_deref().filter(|_| !wanted.snapshot) {
+            check_not_disk(&api.consensus.replica().state(), project, name)?;
+        }
         let new = api.new_volume(project.clone(), wanted).await?;
         parts::check_copy(&api.consensus.replica().state(), &new)?;
         let node = node_of(&api.consensus.replica().state(), &new);
@@ -62,6 +68,12 @@ impl Operation for endpoint::CreateVolume {
         let (revision, done) = api.propose_volume(key, command).await?;
         api.volume_answer(StatusCode::CREATED, revision, done)
     }
+}
+
+fn check_not_disk(state: &ClusterState, project: &str, name: &str) -> Result<(), Failure> {
+    let owner = state.volume_named(project, name).and_then(|volume| state.owner_of_disk(volume));
+    owner
+        .map_or(Ok(()), |vm| Err(StorageRefusal::OwnDisk { volume: name.into(), vm: vm.name.clone() }.into()))
 }
 
 /// The node of a new volume; `None` if the first VM that uses it decides.
@@ -111,7 +123,7 @@ impl Operation for endpoint::ListVolumes {
 
 fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<NamedVolume> {
     let volumes = state.volumes_of(project, listing.after.as_deref());
-    let matching = volumes.filter(|volume| labels_match(&volume.labels, &listing.labels));
+    let matching = volumes.filter(|it| labels_match(&it.labels, &listing.labels) && is_shown(state, it));
     let views = matching.map(|volume| view(state, volume));
     items::page(views, listing.limit, state.revision(), |volume| &volume.name)
 }
@@ -181,13 +193,18 @@ impl Operation for endpoint::DeleteVolume {
     }
 }
 
+/// Users reach the disk of a VM through the VM, and the copy of a move through its original.
+fn is_shown(state: &ClusterState, volume: &VolumeRecord) -> bool {
+    !volume.is_move && state.owner_of_disk(volume).is_none()
+}
+
 /// The volume with this name or id.
 pub(super) fn find(state: &ClusterState, project: &str, name: &str) -> Result<Arc<VolumeRecord>, Failure> {
     let by_id = || {
         let volume = state.volume(name.to_ascii_uppercase().parse().ok()?)?;
         Some(volume).filter(|volume| volume.project == project && volume.removed_since == 0)
     };
-    let found = state.volume_named(project, name).or_else(by_id).cloned();
+    let found = state.volume_named(project, name).or_else(by_id).filter(|it| is_shown(state, it)).cloned();
     Ok(found.ok_or_else(|| VolumeRefusal::Unknown(name.to_owned()))?)
 }
 
@@ -207,6 +224,8 @@ pub(super) fn view(state: &ClusterState, volume: &VolumeRecord) -> NamedVolume {
         project: volume.project.clone(),
         name: volume.name.clone(),
         size_mib: volume.size_mib,
+        storage: volume.storage.clone(),
+        moving: storages::moves::moving(state, volume.id.untyped()),
         grows: volume.grows && !volume.snapshot,
         node: volume.node.and_then(|node| state.node(node)).map(|node| node.name.clone()),
         generation: volume.generation,
@@ -255,7 +274,7 @@ impl Api {
 
     /// Finds what a request names: the node, and the original of a copy.
     async fn new_volume(&self, project: String, wanted: CreateVolume) -> Result<NewVolume, Failure> {
-        let mut node = match &wanted.node {
+        let node = match &wanted.node {
             Some(name) => Some(self.node_id(name).await?),
             None => None,
         };
@@ -270,10 +289,8 @@ impl Api {
             }
             _ => wanted.name.unwrap_or_default(),
         };
-        if wanted.import && node.is_none() {
-            node = Some(self.node_for(wanted.size_mib.unwrap_or(VOLUME_MIB), &project).await?);
-        }
-        Ok(NewVolume {
+        let storage = storages::defaults::at_level(&self.consensus.replica().state(), wanted.storage);
+        let mut new = NewVolume {
             id: wanted.id,
             project,
             name,
@@ -286,7 +303,18 @@ impl Api {
             shared: wanted.shared,
             kept: false,
             replace: wanted.replace,
-        })
+            storage,
+        };
+        if new.import && new.node.is_none() {
+            // The storage or the default may just have been set through another node.
+            self.catch_up().await?;
+            let storage = self.consensus.replica().state().storage_for(&new)?;
+            new.node = Some(match storage {
+                Some(storage) => self.consensus.replica().state().node_for_storage(&storage)?,
+                None => self.node_for(new.size_mib.unwrap_or(VOLUME_MIB), &new.project).await?,
+            });
+        }
+        Ok(new)
     }
 
     /// Id and name of what is copied.
@@ -299,14 +327,16 @@ impl Api {
         let (id, name, node) = match source {
             VolumeSource::Vm(name) => {
                 let vm = self.find_newest(project, name).await?;
-                if let Some(volume) = vm.root_volume() {
+                if let Some(volume) = vm.root_volume().filter(|_| !vm.has_own_volume) {
                     let name = &vm.name;
                     return Err(Failure::conflict(format!(
                         "the VM {name:?} has all its files on the volume {volume:?}"
                     ))
                     .suggest(format!("blixard volume snapshot {volume}")));
                 }
-                (vm.id, vm.name.clone(), Some(vm.node))
+                let node =
+                    self.consensus.replica().state().own_disk(&vm).map_or(Some(vm.node), |own| own.node);
+                (vm.id, vm.name.clone(), node)
             }
             VolumeSource::Volume(name) => {
                 let volume = self.find_volume(project, name).await?;

@@ -78,6 +78,10 @@ impl Operation for endpoint::RestoreSnapshot {
             if !disk_only {
                 super::parts::check_restore(&api.consensus.replica().state(), &vm, &volume)?;
             }
+            if let Some(name) = vm.own_volume() {
+                api.keep_intent(key.as_ref(), &(vm.id, vm.start)).await?;
+                return super::own_disk::restore(api, &vm, name, &volume).await;
+            }
             check_restore(api, &vm, &volume)?;
             api.check_exchange(&vm, volume.size_mib, None).await?;
             disk_image::admit(api, &vm, volume.base_image()).await?;
@@ -176,6 +180,12 @@ fn check_restore(api: &Api, vm: &VmRecord, volume: &VolumeRecord) -> Result<(), 
         let of = |node| state.node(node).map_or("another node", |node| node.name.as_str());
         let there = volume.node.map_or("no node", of);
         let text = format!("{from:?} is on {there}, and the VM {name:?} on {}", of(vm.node));
+        if volume.storage.is_some() {
+            let step = format!("blixard volume clone --storage local --node {} {from} NEW-NAME", of(vm.node));
+            return Err(
+                Failure::conflict(text).suggest(format!("restore a snapshot of a local copy: {step}"))
+            );
+        }
         return Err(Failure::conflict(text)
             .suggest(format!("create a VM there with its content: blixard volume clone {from} NEW-NAME")));
     }

@@ -18,7 +18,7 @@ use super::jobs::{self, JobPlan};
 use super::networks;
 use super::patch::{Template, is_behind, is_only_grace};
 use super::present::Present;
-use super::{anonymous, root};
+use super::{anonymous, root, storages};
 use crate::error::Error;
 use crate::exit::{ended, has_failed, runs};
 
@@ -88,13 +88,15 @@ pub enum Action<'a> {
 /// Returns the changes that lead from the present state to the wanted one.
 ///
 /// # Errors
-/// A job with a name from the file belongs to another application, or a port would lose its scope.
+/// A job with a name from the file belongs to another application, a port would lose its scope, or data is
+/// on another storage than the file says.
 pub fn plan<'a>(order: &'a Order, present: &'a Present) -> Result<Plan<'a>, Error> {
     let plan = match order.goal {
         Goal::Apply | Goal::Rollback => {
             let jobs = jobs::compare(&order.application, &present.jobs, &order.options)?;
             let mut plan = Plan { jobs, ..of_vms(order, present) };
             add_resources(&mut plan, &order.application, present);
+            storages::check(&order.application, present, &plan)?;
             plan
         }
         Goal::Scale => scaling(order, present),

@@ -3,6 +3,7 @@
 use blixard_api::compat;
 use blixard_api::placement::Constraint;
 use blixard_api::rollout::progress::{Creation, Inherited};
+use blixard_api::storage::LOCAL;
 use blixard_api::vm::{CreateVm, VmView};
 
 use super::patch::Template;
@@ -17,7 +18,8 @@ pub(super) fn settings(template: Template<'_>, old: &VmView) -> Inherited {
         cold: has.cold || file.cold,
         cloud_init: if states_cloud_init { file.cloud_init.clone() } else { has.cloud_init },
         disk_mib: has.disk_mib.max(file.disk_mib),
-        placement: template.placement(&has.placement, attachments),
+        storage: file.storage.clone().or(has.storage).or_else(|| template.stores_grace.then(|| LOCAL.into())),
+        placement: template.placement(old, attachments),
         // For a VM without data, `restart` is only the default, and the new image may have a `VOLUME`.
         chose_node_loss: old.attachments.has_local_data(),
         publish_exposed: old.attachments.publish_exposed || attachments.publish_exposed,
@@ -34,13 +36,14 @@ pub(crate) fn complete(request: &mut CreateVm, creation: &Creation, beside: Opti
             cold,
             cloud_init,
             disk_mib,
+            storage,
             placement,
             chose_node_loss,
             publish_exposed,
             exposed_scope,
         } = inherited;
         (spec.cmdline, spec.cold, spec.cloud_init) = (cmdline, cold, cloud_init);
-        (spec.disk_mib, spec.placement) = (disk_mib, placement);
+        (spec.disk_mib, spec.storage, spec.placement) = (disk_mib, storage, placement);
         request.chose_node_loss |= chose_node_loss;
         request.attachments.publish_exposed = publish_exposed;
         request.attachments.exposed_scope = exposed_scope;

@@ -16,3 +16,4 @@ pub mod root;
 pub(crate) mod sharing;
 pub mod sizes;
 pub mod steps;
+pub(crate) mod storages;

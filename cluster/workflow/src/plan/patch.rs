@@ -11,6 +11,7 @@ use blixard_api::attachments::{Attachments, Port};
 use blixard_api::image::ImageConfig;
 use blixard_api::placement::{OnNodeLoss, Placement};
 use blixard_api::process::sysctl_parameter;
+use blixard_api::storage;
 use blixard_api::update::{self, merge};
 use blixard_api::vm::{CreateVm, VmSpec, VmView};
 use serde::Serialize;
@@ -92,8 +93,9 @@ impl Template<'_> {
         }
         spec.labels.extend(data_label(self.wanted, self.data(images), None));
         let chose_node_loss = self.service.on_node_loss.is_some();
-        // The node does not see the anonymous volumes of a file.
-        if !chose_node_loss && self.data(images).is_some() {
+        // An older node does not see the anonymous volumes of a file. A newer one reads the label, and knows
+        // whether the disk will be on a storage.
+        if !chose_node_loss && !self.stores_grace && self.data(images).is_some() {
             spec.placement.on_node_loss = OnNodeLoss::Wait;
         }
         let attachments = self.attachments(name, images.config(&spec.image));
@@ -191,7 +193,10 @@ impl Template<'_> {
         } else {
             spec.cmdline = self.cmdline(&view.spec.cmdline);
         }
-        spec.placement = self.placement(&view.spec.placement, &attachments);
+        spec.placement = self.placement(view, &attachments);
+        if spec.storage.is_none() || storage::named(spec.storage.as_deref()) == view.spec.storage.as_deref() {
+            spec.storage.clone_from(&view.spec.storage);
+        }
         // The disk may have grown by itself, or with `blixard update`.
         spec.disk_mib = spec.disk_mib.max(view.spec.disk_mib);
         if !self.stores_grace {
@@ -240,11 +245,12 @@ impl Template<'_> {
     }
 
     /// The placement of the VM with what the service sets. It may have a constraint for the node of others.
-    pub(super) fn placement(&self, has: &Placement, attachments: &Attachments) -> Placement {
+    pub(super) fn placement(&self, view: &VmView, attachments: &Attachments) -> Placement {
+        let has = &view.spec.placement;
         let mut all = json!(has);
         merge(&mut all, difference(&Placement::default(), &self.service.spec.placement));
         let mut placement: Placement = serde_json::from_value(all).unwrap_or_else(|_| has.clone());
-        placement.on_node_loss = if attachments.must_wait_for_node() {
+        placement.on_node_loss = if view.must_wait_with(attachments) {
             OnNodeLoss::Wait
         } else {
             self.service.on_node_loss.unwrap_or(placement.on_node_loss)
@@ -307,8 +313,10 @@ fn settled(wanted: &Attachments, has: &Attachments) -> Attachments {
     for mount in &mut wanted.mounts {
         let same =
             has.mounts.iter().find(|known| (&known.volume, &known.path) == (&mount.volume, &mount.path));
-        // The size only matters when the volume is created.
-        mount.size_mib = same.map_or(mount.size_mib, |known| known.size_mib);
+        // Size and storage only matter when the volume is created.
+        if let Some(known) = same {
+            (mount.size_mib, mount.storage) = (known.size_mib, known.storage.clone());
+        }
         // A client without the folder has nothing to add to its volume.
         mount.digest = mount.digest.take().or_else(|| same?.digest.clone());
     }

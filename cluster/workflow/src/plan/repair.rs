@@ -79,7 +79,7 @@ pub fn repairs<'a>(
     repairs
 }
 
-/// Whether [`repairs`] may bind this VM to another node, where it gets an empty disk.
+/// Whether [`repairs`] may bind this VM to another node, where a local disk begins empty.
 pub fn is_replaceable(wanted: &ApplicationSpec, disk: Disk<'_>) -> bool {
     let service = disk.spec.labels.get(SERVICE).and_then(|name| wanted.service(name));
     service.is_some_and(|service| is_repaired(service) && !has_constraints(service))
@@ -96,7 +96,7 @@ fn has_constraints(service: &ServiceSpec) -> bool {
 }
 
 fn needs_disk(wanted: &ApplicationSpec, disk: Disk<'_>) -> bool {
-    data_on(wanted, disk).is_some() || disk.spec.labels.contains_key(FILES)
+    disk.spec.storage.is_none() && (data_on(wanted, disk).is_some() || disk.spec.labels.contains_key(FILES))
 }
 
 /// The node that a rollout has bound a VM to.

@@ -13,11 +13,11 @@ use tokio::sync::{Mutex, MutexGuard, OnceCell};
 
 use super::Runner;
 use crate::error::{Error, unless};
-use crate::plan::anonymous;
 use crate::plan::links::{group_of, members, node_of_volumes, on_node};
 use crate::plan::patch::Template;
 use crate::plan::present::Images;
 use crate::plan::sharing::{self, Sharers};
+use crate::plan::{anonymous, storages};
 use crate::survey;
 
 /// VMs of one service that are created at the same time. What they all need is looked up once.
@@ -102,7 +102,12 @@ impl Runner<'_> {
         ignored: &[VmId],
     ) -> Result<Option<Constraint>, Error> {
         let Some(sharers) = Sharers::of(&self.order.application, service) else { return Ok(None) };
-        let volumes = survey::volumes(self.client, self.project).await?;
+        let mut volumes = survey::volumes(self.client, self.project).await?;
+        // A constraint would keep the VM from starting elsewhere when its node is lost.
+        if storages::has_all_volumes(service, &volumes, self.default_storage().await?.as_deref()) {
+            return Ok(None);
+        }
+        volumes.retain(|volume| volume.storage.is_none());
         if sharing::has_node(service, &volumes) {
             return Ok(None);
         }
@@ -113,6 +118,13 @@ impl Runner<'_> {
             (node, _) => node,
         };
         Ok(node.as_deref().map(on_node))
+    }
+
+    async fn default_storage(&self) -> Result<Option<String>, Error> {
+        match self.client.default_storage(Some(self.project)).await {
+            Err(error) if matches!(error.status(), Some(403 | 404)) => Ok(None),
+            defaults => Ok(defaults?.effective),
+        }
     }
 
     /// The node that a new VM of a service would get. The creation of that VM reports any refusal.
@@ -174,7 +186,10 @@ impl Runner<'_> {
         Ok(self.vm(&first.id.to_string()).wait(&placed, self.timeout()).await?.node)
     }
 
+    /// The volumes that can decide the node of a VM.
     async fn volumes_if(&self, are_needed: bool) -> Result<Vec<NamedVolume>, Error> {
-        Ok(if are_needed { survey::volumes(self.client, self.project).await? } else { vec![] })
+        let mut all = if are_needed { survey::volumes(self.client, self.project).await? } else { vec![] };
+        all.retain(|volume| volume.storage.is_none());
+        Ok(all)
     }
 }

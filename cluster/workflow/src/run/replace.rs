@@ -6,9 +6,10 @@ use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::DATA;
 use blixard_api::removal::KeepDisk;
 use blixard_api::rollout::progress::{Disposal, Predecessor, Progress, Trial};
+use blixard_api::storage::{LOCAL, disk_name};
 use blixard_api::update::{RunningConfig, UpdateOptions};
 use blixard_api::vm::{CreateVm, Desired, VmView};
-use blixard_api::volume::{AttachVolume, VolumeView};
+use blixard_api::volume::{AttachVolume, RestoreSnapshot, VolumeView};
 use blixard_api::{VmId, client};
 use serde_json::{Value, json};
 
@@ -78,10 +79,21 @@ impl Runner<'_> {
         let kept = if needs_disk { kept? } else { unless(403, kept)?.unwrap_or_default() };
         // An earlier attempt may have attached it.
         let disk = kept.items.into_iter().filter(|disk| disk.vm == old.id).max_by_key(|disk| disk.kept_at_ms);
+        // A move to a storage leaves a kept disk, whose data is older.
+        let disk = disk.filter(|_| before.spec.storage.is_none());
+        // A disk that was on a storage stays as a volume.
+        let stored = match disk {
+            None if needs_disk => unless(404, client.named_volume(project, &disk_name(old.id)).await)?,
+            _ => None,
+        };
         let fits = |view: &VmView, disk: &VolumeView| {
             view.node.as_ref() == Some(&disk.node) && view.spec.disk_mib <= disk.size_bytes >> 20
         };
-        if let Some(view) = successor.take_if(|view| disk.as_ref().is_some_and(|disk| !fits(view, disk))) {
+        let is_unfit = |view: &mut VmView| {
+            view.spec.storage != before.spec.storage
+                || disk.as_ref().is_some_and(|disk| view.disk_is_volume || !fits(view, disk))
+        };
+        if let Some(view) = successor.take_if(is_unfit) {
             self.remove(self.vm(&view.id.to_string()), Disposal::Keep(KeepDisk::Expires)).await?;
         }
         let view = match successor {
@@ -99,6 +111,10 @@ impl Runner<'_> {
                 attached => attached?,
             }
         }
+        if let Some(volume) = stored {
+            let request = RestoreSnapshot { vm: id.clone(), disk_only: true };
+            client.restore_snapshot(project, &volume.name, &request).await?;
+        }
         let patch = back_to(before, &config(&client.vm(project, &id).await?), image);
         client.update_vm(project, &id, &patch, UpdateOptions::default()).await?;
         Ok(id)
@@ -113,6 +129,8 @@ impl Runner<'_> {
     ) -> Result<VmView, Error> {
         let RunningConfig { mut spec, mut attachments, .. } = before.clone();
         image.clone_into(&mut spec.image);
+        // Without this it would get the default of the project.
+        spec.storage = spec.storage.or_else(|| self.runs_rollouts.then(|| LOCAL.into()));
         spec.placement.constraints.extend(disk.map(|disk| on_node(&disk.node)));
         attachments.address = attachments.address.or(old.address);
         let id = VmId::from_parts(survey::now_ms(), client::random()?);

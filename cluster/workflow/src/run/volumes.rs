@@ -7,6 +7,7 @@ use blixard_api::volume::CreateVolume;
 
 use super::Runner;
 use crate::error::unless;
+use crate::plan::storages;
 
 impl Runner<'_> {
     pub(super) async fn create_volume(&self, id: VolumeId, name: &str) -> Result<StepResult, ClientError> {
@@ -14,7 +15,9 @@ impl Runner<'_> {
         let Some(volume) = wanted.volumes.iter().find(|volume| volume.name == name) else {
             return Ok(StepResult::Skipped);
         };
-        let created = match self.client.create_volume(self.project, &volume.request(id, &wanted.name)).await {
+        let request =
+            CreateVolume { storage: storages::of_new(wanted, volume), ..volume.request(id, &wanted.name) };
+        let created = match self.client.create_volume(self.project, &request).await {
             // A folder needed no such right in version 0.1.0. Its first VM creates it without the labels.
             Err(error) if error.status() == Some(403) && volume.folder && !volume.shared => {
                 return Ok(StepResult::Skipped);
@@ -31,7 +34,8 @@ impl Runner<'_> {
         Ok(StepResult::Done)
     }
 
-    /// Puts an empty volume with this id in the place of one that exists. The old one becomes a kept disk.
+    /// Puts an empty volume with this id in the place of one that exists. The old one becomes a kept disk,
+    /// or a snapshot if it is on a storage.
     pub(super) async fn renew_volume(&self, id: VolumeId, name: &str) -> Result<(), ClientError> {
         if let Some(old) = unless(404, self.client.named_volume(self.project, name).await)? {
             let request = CreateVolume { replace: true, shared: old.shared, ..CreateVolume::new(id, name) };

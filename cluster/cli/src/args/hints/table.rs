@@ -233,7 +233,7 @@ pub const HINTS: &[Hint] = &[
     Hint { words: &["copy"], reason: "running VMs are copied by `fork`", instead: "blixard fork VM NAME" },
     Hint { words: &["move"], reason: "VMs are renamed by `rename`", instead: "blixard rename VM NAME" },
     Hint {
-        words: &["storage"],
+        words: &["storage volume"],
         reason: "`volume` manages volumes, and `run -v` mounts them",
         instead: "blixard volume create NAME; blixard run -v NAME:/PATH IMAGE",
     },

@@ -57,6 +57,7 @@ fn table(plan: &[DrainedVm]) -> String {
     let mut table = Table::new(&["VM", "NODE", "PLAN"]);
     for vm in plan {
         let what = match &vm.target {
+            Some(target) if vm.keeps_disk => format!("moves to {target} with its disk"),
             Some(target) => format!("moves to {target} with an empty disk"),
             None => format!("stays: {}", vm.reason.as_deref().unwrap_or_default()),
         };

@@ -41,8 +41,9 @@ pub enum NodeCommand {
     },
     /// Say what happens to each VM of nodes, start moving them, and return at once
     ///
-    /// A VM that may move is shut down when another node has room, and starts there with an empty disk. All
-    /// others keep running. `node ls` shows how many are left, and `node uncordon` ends the drain.
+    /// A VM that may move is shut down when another node has room, and starts there with an empty disk,
+    /// unless its disk is on a storage. All others keep running. `node ls` shows how many are left, and `node
+    /// uncordon` ends the drain.
     Drain {
         /// Only say what would happen to each VM
         #[arg(long)]

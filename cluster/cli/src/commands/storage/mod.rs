@@ -1,10 +1,12 @@
-//! `volume`, `share`, `snapshot` and `restore`.
+//! `volume`, `storage`, `share`, `snapshot` and `restore`.
 
 mod at;
 mod disk;
 mod memory;
+mod moving;
 mod new_volume;
 mod parts;
+pub mod pools;
 pub mod share;
 pub mod snapshot;
 pub mod volume;

@@ -15,6 +15,9 @@ pub struct NewVolume {
     /// An import needs it only for a volume that is larger than the disk.
     #[arg(short, long, value_name = "SIZE", value_parser = parse_mib)]
     size: Option<u64>,
+    /// Storage, or `local` for the disk of a host [default: see `blixard defaults show`]
+    #[arg(long, value_name = "NAME")]
+    storage: Option<String>,
     /// Node [default: that of the first VM that uses the volume, or one with room for an imported disk]
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
@@ -30,6 +33,7 @@ impl NewVolume {
     pub fn request(self) -> Result<CreateVolume, CliError> {
         Ok(CreateVolume {
             size_mib: self.size,
+            storage: self.storage,
             node: self.node,
             labels: self.label.into_iter().collect(),
             ..CreateVolume::new(new_id()?, self.name)

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use blixard_api::attachments::Mount;
 use blixard_api::moment;
+use blixard_api::storage::vm_of_disk;
 use blixard_api::vm::{StopVm, VmView};
 use blixard_api::volume::{CreateVolume, NamedVolume, RestoreSnapshot, VolumeSource};
 use blixard_workflow::plan::root::data_volumes;
@@ -143,8 +144,10 @@ async fn take(context: &Context, TakeOptions { memory, vm, name }: TakeOptions) 
     }
     let included = parts::volumes(context, &view).await?;
     if let Some(others) = left_out(&view, |volume| included.contains(volume)) {
+        let is_stored = view.volumes_on_storages || view.spec.storage.is_some();
+        let with_memory = if is_stored { "" } else { "--memory includes them, and " };
         context.output.note(&format!(
-            "this snapshot leaves out the volumes of {} ({others}): --memory includes them, and blixard volume snapshot VOLUME saves one",
+            "this snapshot leaves out the volumes of {} ({others}): {with_memory}blixard volume snapshot VOLUME saves one",
             view.name
         ));
     }
@@ -181,7 +184,9 @@ fn find<'a>(all: &'a [NamedVolume], vm: &VmView, name: &str) -> Option<&'a Named
     };
     let whole = |snapshot: &&NamedVolume| snapshot.name == name;
     let snapshots = || all.iter().filter(|volume| volume.snapshot);
-    snapshots().find(whole).or_else(|| snapshots().find(of_vm))
+    // The disk of a removed VM stays as a volume if it was on a storage.
+    let old_disk = || all.iter().find(|volume| volume.name == name && vm_of_disk(name).is_some());
+    snapshots().find(whole).or_else(|| snapshots().find(of_vm)).or_else(old_disk)
 }
 
 /// The snapshot of a VM's disk or the one with its memory, and the volumes to restore with their snapshots.
@@ -271,6 +276,8 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
             code: code::CONFLICT,
         });
     }
+    let hold = at::Hold::of(context, &view, &all, &included);
+    hold.take().await?;
     if runs {
         if let Some(snapshot) = found.1 {
             memory::check_volumes(&view, snapshot, &all)?;
@@ -280,7 +287,9 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
         vm.wait(&["stopped", "failed"], None).await?;
     }
     let id = view.id.to_string();
+    let held = if runs { hold.take().await } else { Ok(()) };
     let restored = match found {
+        _ if held.is_err() => held,
         (Some(disk), _) => {
             // Older nodes refuse the field, and their VMs have no such volumes.
             let disk_only = (options.disk_only && parts::is_partial(disk, &all))
@@ -296,6 +305,7 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
             format!("{name} is partly restored, so it stays stopped: repeat the command, and start it");
         parts::restore(context, &included).await.inspect_err(|_| context.output.note(&note))?;
     }
+    hold.release(&restored).await;
     // With its memory it already runs again. After an error it continues as it was.
     let continues = found.1.is_some() && restored.is_ok();
     let started =
@@ -308,13 +318,25 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     };
     drop(progress);
     note_other_image(context, Some(&view), now.as_ref());
-    if found != (None, None) {
+    if found.0.is_some() && view.spec.storage.is_some() {
+        context.output.note(&format!(
+            "the previous disk of {name} stays as a snapshot until you delete it: blixard snapshot ls {name}"
+        ));
+    } else if found.0.is_some() && view.disk_is_volume {
+        context
+            .output
+            .note(&format!("the previous disk of {name} is kept for up to 7 days: blixard volume ls --kept"));
+    } else if found != (None, None) {
         context.output.note(&format!(
         "the previous disk of {name} is kept for up to 7 days: blixard volume ls shows it, and blixard volume attach ID {name} brings it back"
     ));
     }
-    if options.at.is_some() && !included.is_empty() {
+    let replaced = || all.iter().filter(|volume| included.iter().any(|(name, _)| *name == volume.name));
+    if options.at.is_some() && replaced().any(|volume| volume.storage.is_none()) {
         context.output.note("its previous volumes are kept for up to 7 days: blixard volume ls --kept");
+    }
+    if replaced().any(|volume| volume.storage.is_some()) {
+        context.output.note("its previous volumes on storages stay as snapshots: blixard snapshot ls");
     }
     let volumes = match found.1 {
         Some(snapshot) => names(snapshot.saved_volumes.iter()).map(|names| {

@@ -8,6 +8,7 @@ use clap::Subcommand;
 
 use super::at;
 use super::disk::{self, ExportOptions, ImportOptions};
+use super::moving::{self, MoveOptions};
 use super::new_volume::NewVolume;
 use super::volume_list::ls;
 use crate::error::CliError;
@@ -81,6 +82,12 @@ pub enum VolumeCommand {
         source: String,
         /// Name of the new volume
         name: String,
+        /// Storage of the new volume, or `local` [default: that of the source]
+        #[arg(long, value_name = "NAME")]
+        storage: Option<String>,
+        /// Node of the new volume, if the source is on a storage [default: that of the source]
+        #[arg(long, value_name = "NAME")]
+        node: Option<String>,
         /// Label of the new volume
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label)]
         label: Vec<(String, String)>,
@@ -91,7 +98,15 @@ pub enum VolumeCommand {
         #[arg(long, value_name = "TIME", value_parser = parse_past_moment)]
         at: Option<u64>,
     },
+    /// Move a volume or the disk of a VM to another storage
+    ///
+    /// No VM can run with it meanwhile. The cluster deletes the original when the copy is complete, also if
+    /// this command is interrupted.
+    #[command(alias = "mv", alias = "migrate")]
+    Move(MoveOptions),
     /// Replace a volume with a copy of a snapshot; the old volume becomes a kept disk
+    ///
+    /// On a storage, the old volume becomes the snapshot NAME@replaced-TIME instead.
     Restore {
         /// Name or id
         volume: String,
@@ -169,9 +184,9 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
             created(context.output, &volume, &volume.name)
         }
         VolumeCommand::Snapshot { volume, name } => {
-            copy(context, VolumeSource::Volume(volume), name, true, vec![]).await
+            copy(context, CreateVolume::snapshot(new_id()?, VolumeSource::Volume(volume), name)).await
         }
-        VolumeCommand::Clone { source, name, mut label, disk_only, at } => {
+        VolumeCommand::Clone { source, name, storage, node, mut label, disk_only, at } => {
             label.extend(disk_only.then(|| (PARTS_LABEL.to_owned(), String::new())));
             let source = match source.strip_prefix("vm:") {
                 Some(vm) => VolumeSource::Vm(vm.to_owned()),
@@ -181,8 +196,14 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
                 Some(at_ms) => VolumeSource::Volume(snapshot_at(context, &source, at_ms).await?),
                 None => source,
             };
-            copy(context, source, Some(name), false, label).await
+            let (copy_of, labels) = (Some(source), label.into_iter().collect());
+            copy(
+                context,
+                CreateVolume { copy_of, storage, node, labels, ..CreateVolume::new(new_id()?, name) },
+            )
+            .await
         }
+        VolumeCommand::Move(options) => moving::run(context, options).await,
         VolumeCommand::Restore { volume, snapshot, at } => restore(context, &volume, snapshot, at).await,
         VolumeCommand::Export(options) => disk::export(context, options).await,
         VolumeCommand::Import(options) => disk::import(context, options).await,
@@ -202,17 +223,10 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
 }
 
 /// Creates a snapshot or a clone, and waits until it is there.
-pub async fn copy(
-    context: &Context,
-    of: VolumeSource,
-    name: Option<String>,
-    snapshot: bool,
-    labels: Vec<(String, String)>,
-) -> Result<u8, CliError> {
-    let what = if snapshot { "taking a snapshot of" } else { "copying" };
-    let progress = Progress::start(context.output, &format!("{what} {}", of.name()));
-    let labels = labels.into_iter().collect();
-    let wanted = CreateVolume { snapshot, labels, ..CreateVolume::snapshot(new_id()?, of, name) };
+async fn copy(context: &Context, wanted: CreateVolume) -> Result<u8, CliError> {
+    let what = if wanted.snapshot { "taking a snapshot of" } else { "copying" };
+    let source = wanted.copy_of.as_ref().map_or("", VolumeSource::name);
+    let progress = Progress::start(context.output, &format!("{what} {source}"));
     let copy = complete_copy(context, &wanted).await?;
     drop(progress);
     created(context.output, &copy, &copy.name)
@@ -256,10 +270,17 @@ async fn restore(
     let of = Some(VolumeSource::Volume(snapshot));
     let wanted = CreateVolume { copy_of: of, replace: true, ..CreateVolume::new(new_id()?, volume) };
     let new = context.client.create_volume(&context.project, &wanted).await?;
+    let old = match new.storage {
+        Some(_) => format!(
+            "the old volume stays as a snapshot until you delete it: blixard snapshot ls {}",
+            new.name
+        ),
+        None => "the old volume is kept for up to 7 days: blixard volume ls --kept".to_owned(),
+    };
     let new = until_there(context, &new.id.to_string()).await;
     drop(progress);
-    // The old volume is a kept disk by now, even if the copy has failed.
-    context.output.note("the old volume is kept for up to 7 days: blixard volume ls --kept");
+    // The old volume is replaced by now, even if the copy has failed.
+    context.output.note(&old);
     let new = new?;
     created(context.output, &new, &new.name)
 }

@@ -1,5 +1,6 @@
 //! `volume ls` and `snapshot ls`.
 
+use blixard_api::storage::{LOCAL, Moving};
 use blixard_api::volume::{NamedVolume, VolumeSource, VolumeView};
 use serde::Serialize;
 
@@ -48,6 +49,13 @@ impl Listed {
         }
     }
 
+    fn storage(&self) -> Option<&str> {
+        match self {
+            Self::Volume(of) | Self::Snapshot(of) | Self::Memory(of) => of.volume.storage.as_deref(),
+            Self::Kept(_) => None,
+        }
+    }
+
     fn backed_up_at_ms(&self) -> Option<u64> {
         if let Self::Volume(of) = self { of.volume.backed_up_at_ms } else { None }
     }
@@ -88,6 +96,8 @@ fn table(volumes: &[Listed], now_ms: u64) -> String {
     let has_backups = volumes.iter().any(|entry| entry.backed_up_at_ms().is_some());
     let mut head = vec!["NAME", "VM", "NODE", "SIZE", "AGE", "NOTE"];
     head.extend(has_backups.then_some("LAST BACKUP"));
+    let has_storages = volumes.iter().any(|entry| entry.storage().is_some());
+    head.extend(has_storages.then_some("STORAGE"));
     let mut table = Table::new(&head);
     let age = |since_ms| units::show_age(now_ms.saturating_sub(since_ms));
     for entry in volumes {
@@ -113,6 +123,7 @@ fn table(volumes: &[Listed], now_ms: u64) -> String {
         };
         let backup = entry.backed_up_at_ms().map(|at_ms| format!("{} ago", age(at_ms)));
         row.extend(has_backups.then(|| backup.unwrap_or_default()));
+        row.extend(has_storages.then(|| entry.storage().unwrap_or(LOCAL).to_owned()));
         table.row(row);
     }
     table.render()
@@ -134,6 +145,10 @@ fn note(volume: &NamedVolume) -> String {
 }
 
 fn origin(volume: &NamedVolume) -> String {
+    if let Some(Moving { storage, problem, .. }) = &volume.moving {
+        let stuck = |problem| format!("cannot be moved to {storage}: {problem}");
+        return problem.as_ref().map_or_else(|| format!("is being moved to {storage}"), stuck);
+    }
     if let Some(problem) = &volume.problem {
         return problem.clone();
     }

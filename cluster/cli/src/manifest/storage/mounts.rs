@@ -102,6 +102,7 @@ fn short(node: &Node, is_compose: bool, notes: &mut Notes) -> Result<Item, Probl
         path: source.to,
         read_only: source.read_only,
         size_mib: source.size_mib,
+        storage: source.storage,
         subpath: source.subpath,
         no_copy: source.no_copy,
         ..Mount::default()

@@ -9,7 +9,7 @@ use blixard_api::volume::check_volume_name;
 
 use super::mounts::local_path;
 use super::volumes_from;
-use crate::manifest::fields::{map, mib, pairs, text, truth, unknown};
+use crate::manifest::fields::{map, mib, pairs, storage, text, truth, unknown};
 use crate::manifest::names::plain;
 use crate::manifest::notes::Notes;
 use crate::manifest::tree::{Entry, Node, Problem, Value, problem};
@@ -63,7 +63,7 @@ pub fn declared(document: &Node, app: &str, notes: &mut Notes) -> Result<BTreeMa
 fn volume(entry: &Entry, usual: &str, notes: &mut Notes) -> Result<Volume, Problem> {
     let (mut spec, external) =
         (VolumeSpec { name: usual.into(), ..VolumeSpec::default() }, external_name(entry)?);
-    let backing = backing(&entry.node, &mut spec)?;
+    let mut backing = backing(&entry.node, &mut spec)?;
     for setting in map(&entry.node, &entry.key)? {
         let (key, node) = (setting.key.as_str(), &setting.node);
         match key {
@@ -85,13 +85,23 @@ fn volume(entry: &Entry, usual: &str, notes: &mut Notes) -> Result<Volume, Probl
                     match own.key.as_str() {
                         "size" => spec.size_mib = Some(mib(&own.node, "size")?),
                         "shared" => spec.shared = truth(&own.node, "shared")?,
-                        other => return Err(problem(own.line, unknown(other, key, &["size", "shared"]))),
+                        "storage" => spec.storage = Some(storage(&own.node)?),
+                        other => {
+                            return Err(problem(
+                                own.line,
+                                unknown(other, key, &["size", "shared", "storage"]),
+                            ));
+                        }
                     }
                 }
             }
             _ if matches!(key, "external" | "driver" | "driver_opts") || key.starts_with("x-") => {}
             _ => notes.unknown(setting.line, &format!("volumes.{}", entry.key), key),
         }
+    }
+    if spec.storage.is_some() && matches!(backing, Backing::Folder(_) | Backing::Memory(_)) {
+        let why = "a folder or tmpfs has no storage of its own; set `storage` in x-blixard of the service";
+        backing = Backing::Refused(why.into());
     }
     let is_external = external.is_some();
     spec.name = external.unwrap_or(spec.name);
@@ -177,6 +187,7 @@ fn refuse_uses(services: &[Service], volumes: &mut BTreeMap<String, Volume>) {
 fn give(service: &mut Service, mut mount: Mount, volume: &Volume) {
     let key = std::mem::replace(&mut mount.volume, volume.spec.name.clone());
     mount.size_mib = mount.size_mib.or(volume.spec.size_mib);
+    mount.storage = mount.storage.or_else(|| volume.spec.storage.clone());
     let (path, read_only, line) = (mount.path.clone(), mount.read_only, volume.line);
     match &volume.backing {
         Backing::Disk => service.attachments.mounts.push(mount),

@@ -3,6 +3,7 @@
 //! complete. The old one becomes a kept disk.
 
 use blixard_api::attachments::{Attachments, Mount};
+use blixard_api::storage::LOCAL;
 use blixard_api::vm::{CreateVm, VmSpec, VmView};
 use blixard_api::volume::{CreateVolume, NamedVolume, VolumeSource};
 use blixard_workflow::error::unless;
@@ -76,6 +77,7 @@ fn copier(name: &str, volume: &NamedVolume, model: &VmSpec) -> Result<CreateVm, 
     let old = mount(&volume.name, "/volume-a");
     let new = Mount { fill_from: Some(old.path.clone()), ..mount(name, "/volume-b") };
     let spec = VmSpec {
+        storage: Some(LOCAL.into()),
         kernel: model.kernel.clone(),
         network: Some("none".into()),
         command: Some(vec!["true".into()]),

@@ -38,8 +38,15 @@ pub async fn record(context: &Context, arranged: &Wanted, site: &Site) -> Result
     let (client, project, name) = (&context.client, &context.project, shares_marker(&arranged.name));
     let labels = [(SHARES_LABEL.to_owned(), serde_json::to_string(&all).unwrap_or_default())].into();
     let replace = !known.is_empty() && !site.is_used(&name);
-    let request =
-        CreateVolume { size_mib: Some(MARKER_MIB), labels, replace, ..CreateVolume::new(new_id()?, &name) };
+    // On a storage, each replacement would leave a snapshot.
+    let storage = Some(blixard_api::storage::LOCAL.to_owned());
+    let request = CreateVolume {
+        size_mib: Some(MARKER_MIB),
+        storage,
+        labels,
+        replace,
+        ..CreateVolume::new(new_id()?, &name)
+    };
     client.create_volume(project, &request).await.inspect_err(|_| {
         context
             .note(&format!("The volume {name} must record the shared folders before a service gets them."));

@@ -9,6 +9,7 @@ use blixard_api::attachments::Attachments;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
+use blixard_api::storage::{LOCAL, disk_name};
 use blixard_api::vm::{CreateVm, Desired, VmSpec, VmView};
 use blixard_api::volume::{AttachVolume, NamedVolume, RestoreSnapshot, VolumeView};
 use blixard_workflow::error::unless;
@@ -26,7 +27,7 @@ use super::{guest, migrate, renamed};
 use crate::error::{CliError, code};
 use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::{Context, new_id};
-use crate::remote::pull;
+use crate::remote::{pull, support};
 
 /// Marks the VMs of a removal whose disks the next `up` needs.
 ///
@@ -47,7 +48,9 @@ pub async fn before_removal(context: &Context, order: &Order, present: &Present)
         let (name, labels) = (disk_marker(&vm.name), [(DISK_OF_LABEL.into(), vm.id.to_string())].into());
         let command =
             format!("blixard volume create --size {MARKER_MIB}M --label {DISK_OF_LABEL}={} {name}", vm.id);
-        let volume = VolumeSpec { name, size_mib: Some(MARKER_MIB), labels, ..VolumeSpec::default() };
+        let storage = Some(LOCAL.to_owned());
+        let volume =
+            VolumeSpec { name, size_mib: Some(MARKER_MIB), storage, labels, ..VolumeSpec::default() };
         let text = format!("The next `up` takes the data of {} from its old disk", vm.name);
         context.note(&match guest::provide(context, &volume.request(new_id()?, &wanted.name), 0).await {
             Ok(()) => format!("{text}."),
@@ -117,7 +120,11 @@ pub async fn removed_vms(context: &Context, wanted: &Wanted, site: &Site) -> Res
         let is_wanted = site.lack.is_none() || service.data_on_disk == Some(DiskData::Folder);
         if is_missing && is_wanted && marker.or(snapshot).is_some() {
             let kept = newest_kept(context, vm).await?;
+            let id = marker.and_then(|it| it.labels.get(DISK_OF_LABEL)?.parse().ok());
+            // A disk on a storage stays as a volume.
+            let stored = id.and_then(|id| site.volumes.get(&disk_name(id)));
             let source = match (&kept, snapshot) {
+                _ if stored.is_some() => stored.map(Source::Snapshot),
                 // After an interrupted attempt, the newest may be that of an earlier VM. Ids sort by time.
                 (Some(kept), _)
                     if kept.stays
@@ -205,13 +212,16 @@ async fn revive(
 ) -> Result<(), CliError> {
     let (client, project) = (&context.client, &context.project);
     context.note(&format!("{name} gets its old disk back, because its data is there."));
-    let (node, disk_mib) = match source {
-        Source::Kept(disk) => (Some(&disk.node), disk.size_bytes >> 20),
-        Source::Snapshot(disk) => (disk.node.as_ref(), disk.size_mib),
+    let (node, disk_mib, storage) = match source {
+        Source::Kept(disk) => (Some(&disk.node), disk.size_bytes >> 20, None),
+        Source::Snapshot(disk) if disk.storage.is_some() => (None, disk.size_mib, disk.storage.clone()),
+        Source::Snapshot(disk) => (disk.node.as_ref(), disk.size_mib, None),
     };
+    let storage = storage.or(support::local_storage(context).await?);
     // The rollout gives it the rest of its configuration. The disk brings its own image.
     let mut spec = VmSpec {
         disk_mib,
+        storage,
         kernel: service.spec.kernel.clone(),
         network: Some("none".into()),
         command: Some(vec!["true".into()]),

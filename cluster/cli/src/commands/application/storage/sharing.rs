@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use blixard_api::application_spec::{ONE_OFF, Until};
 use blixard_api::share::INSTALL_VIRTIOFSD;
+use blixard_api::storage::named;
 use blixard_api::volume::NamedVolume;
 use blixard_workflow::exit::runs;
 
@@ -41,6 +42,12 @@ fn users(wanted: &Wanted, site: &Site) -> BTreeMap<String, Users> {
     all
 }
 
+/// The storages that the file names for volumes.
+fn stated_storages(wanted: &Wanted) -> BTreeMap<String, String> {
+    let mounts = wanted.all_services().flat_map(|service| &service.attachments.mounts);
+    mounts.filter_map(|it| Some((it.volume.clone(), named(it.storage.as_deref())?.to_owned()))).collect()
+}
+
 /// Marks the volumes that are created as shared ones. Returns those that exist and have to become shared.
 pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolume>, Obstacle> {
     one_off::check_memory(wanted, site)?;
@@ -50,6 +57,7 @@ pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolu
     let is_one_off = one_off.clone().next().is_some();
     let of_one_off: HashSet<&String> =
         one_off.flat_map(|it| &it.attachments.mounts).map(|it| &it.volume).collect();
+    let stated = stated_storages(wanted);
     let mut own: BTreeMap<String, &mut bool> =
         wanted.volumes.iter_mut().map(|volume| (volume.name.clone(), &mut volume.shared)).collect();
     for (name, users) in all {
@@ -66,6 +74,19 @@ pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolu
             return Err(one_off::second_server(vm, &name));
         }
         let cause = format!("the volume {name} has to be shared for {}", users.active.join(", "));
+        let stored = site.volumes.get(&name).map_or(stated.get(&name), |volume| volume.storage.as_ref());
+        if let Some(storage) = stored {
+            // A shared copy would be local, and would no longer survive its host.
+            if is_needed {
+                let step = format!(
+                    "give the volume `storage: local` in x-blixard; if it exists: blixard volume move {name} \
+                     --storage local"
+                );
+                let cause = format!("{cause}, which is not possible on the storage {storage}");
+                return Err(Obstacle { cause, step });
+            }
+            continue;
+        }
         match own.get_mut(&name) {
             Some(shared) if site.sharing.has_virtiofsd() => {
                 **shared = is_due || (users.writes && users.count > 1);

@@ -63,6 +63,7 @@ impl Trial<'_> {
         let spec = VmSpec {
             command: Some([PROGRAM, "serve", PORT, &LIFETIME.as_secs().to_string()].map(String::from).into()),
             disk_mib: DISK_MIB,
+            storage: self.storage.clone(),
             stdio: Stdio::Recorded,
             labels: [(LABEL.into(), self.name.clone())].into(),
             placement: placement.clone(),

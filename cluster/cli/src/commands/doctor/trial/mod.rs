@@ -24,6 +24,7 @@ use crate::error::CliError;
 use crate::local::signals::{ONE_SIGNAL, ending, told_to_end};
 use crate::output::progress::Progress;
 use crate::remote::context::Context;
+use crate::remote::support;
 use state::{Trial, cause};
 
 const TRY_AGAIN: &str = "the next `blixard doctor --try` removes what is left";
@@ -32,6 +33,8 @@ const TRY_AGAIN: &str = "the next `blixard doctor --try` removes what is left";
 pub async fn run(context: &Context, folder: Option<&Path>) -> Result<(Vec<Finding>, Option<u8>), CliError> {
     let trial = Trial {
         context,
+        // The first step reports a node that does not answer.
+        storage: support::local_storage(context).await.unwrap_or_default(),
         name: name::new()?,
         progress: Progress::start(context.output, "trying VMs"),
         step: Cell::new(("node", Instant::now())),

@@ -16,6 +16,8 @@ pub const READ_LOGS: &str = "read the services' logs; `sudo blixard doctor --rep
 
 /// A trial that is under way.
 pub struct Trial<'a> {
+    /// Keeps its disks local, because it tests this host and forks a VM.
+    pub storage: Option<String>,
     pub context: &'a Context,
     /// The name of its image and its volume. The names of its VMs begin with it.
     pub name: String,

@@ -78,6 +78,7 @@ async fn boot(trial: &Trial<'_>, node: &str, placement: &Placement) -> Result<Vm
     let mut request = trial.vm("cold", placement)?;
     let volume = CreateVolume {
         size_mib: Some(DISK_MIB),
+        storage: trial.storage.clone(),
         labels: request.spec.labels.clone(),
         ..CreateVolume::new(context::new_id()?, &trial.name)
     };
