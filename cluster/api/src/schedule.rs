@@ -173,3 +173,15 @@ pub struct ScheduleView {
     /// How many runs were left out, because an earlier one had not ended.
     pub skipped: u64,
 }
+
+/// Body of a request that holds the run of a snapshot, while a client restores the disks of a VM from it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HoldSnapshot {
+    /// Name or id of the VM.
+    pub vm: String,
+    /// End the hold. It also ends with the next start of the VM, and after 24 hours.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub release: bool,
+}

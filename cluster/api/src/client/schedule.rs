@@ -2,7 +2,7 @@
 
 use super::request::to;
 use super::{Client, ClientError};
-use crate::schedule::{CreateSchedule, ScheduleSpec, ScheduleView};
+use crate::schedule::{CreateSchedule, HoldSnapshot, ScheduleSpec, ScheduleView};
 use crate::{Page, endpoint};
 
 impl Client {
@@ -69,6 +69,20 @@ impl Client {
         let call =
             if paused { to(endpoint::PauseSchedule, path) } else { to(endpoint::ResumeSchedule, path) };
         self.mutate(call).await
+    }
+
+    /// Holds the run of a snapshot for the restore of a VM, or releases it.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404 if the snapshot has expired, 409 if a disk of the VM is being copied.
+    pub async fn hold_snapshot(
+        &self,
+        project: &str,
+        name: &str,
+        body: &HoldSnapshot,
+    ) -> Result<(), ClientError> {
+        let request = to(endpoint::HoldSnapshot, [project, name]).json(body)?;
+        self.send(&mut request.call.with_key()?).await.map(drop)
     }
 
     /// Removes a schedule. Its backups or snapshots stay.

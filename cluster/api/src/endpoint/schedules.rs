@@ -41,6 +41,13 @@ endpoints! {
     ResumeSchedule: POST "/v1/projects/{project}/schedules/{name}:resume", SchedulePut,
         NoBody => Json<schedule::ScheduleView>, [Keyed, Conditional, Tagged];
 
+    /// Keep all snapshots of this one's run while a VM is restored from them
+    HoldSnapshot: POST "/v1/projects/{project}/volumes/{name}:hold", VolumeRestore,
+        Json<schedule::HoldSnapshot> => Empty, [
+            Note("While the VM is stopped, schedules and backups do not copy its disks."),
+            Keyed, Conditional,
+        ];
+
     /// Remove a schedule, and keep its backups or snapshots
     DeleteSchedule: DELETE "/v1/projects/{project}/schedules/{name}", ScheduleDelete,
         NoBody => Empty, [Keyed, Conditional, Tagged];

@@ -95,7 +95,7 @@ fn moves(state: &State, memory: &mut Memory, now: Now) -> Vec<Command> {
 fn expiry(state: &State, schedule: &ScheduleRecord, memory: &mut Memory, now: Now) -> Option<ScheduleChange> {
     let applies = !schedule.paused && !schedule.spec.keep.keeps_all();
     let expiry = schedule.history.expiry.filter(|_| applies && !memory.waits.contains_key(&schedule.id))?;
-    let all = state.run_data(schedule);
+    let all = state.run_data(schedule, now.unix_ms);
     let expired = retention::expired(&all, &schedule.spec.keep, times(schedule)?.zone(), now.unix_ms);
     let unused = expired.iter().filter(|run| !run.is_in_use);
     let runs: Vec<VmId> = unused.map(|run| run.id).take(EXPIRED_MAX).collect();

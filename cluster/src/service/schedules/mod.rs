@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use blixard_api::backup::SubjectKind;
 use blixard_api::endpoint::body::Empty;
-use blixard_api::schedule::{CreateSchedule, SCHEDULE_LABEL, ScheduleKind, ScheduleSpec, ScheduleView};
+use blixard_api::schedule::{
+    CreateSchedule, HoldSnapshot, SCHEDULE_LABEL, ScheduleKind, ScheduleSpec, ScheduleView,
+};
 use blixard_api::{Detail, Page, check_name, endpoint};
 use blixard_policy::Action;
 use http::StatusCode;
@@ -16,7 +18,7 @@ use super::error::detail;
 use super::input::Parsed;
 use super::options::{Freshness, Listing};
 use super::vms::validate;
-use super::{Call, Context, Failure, Input, Operation, Replied, conditions, items};
+use super::{Call, Context, Failure, Input, Operation, Replied, Reply, conditions, items};
 use crate::schedule::{Schedule, ScheduleError};
 use crate::state::schedule::{NewSchedule, ScheduleChange, ScheduleCommand, ScheduleRecord, ScheduleRefusal};
 use crate::state::{Resource, State};
@@ -34,6 +36,7 @@ impl From<ScheduleRefusal> for Failure {
             ScheduleRefusal::NameTaken(name) => format!("to change it: blixard schedule update {name}"),
             ScheduleRefusal::OtherSubject { .. } => "create a schedule with another name".into(),
             ScheduleRefusal::Runs(_) => "wait for its end; blixard schedule ls shows it".into(),
+            ScheduleRefusal::NoRun(_) => "restore it without a hold, because it does not expire".into(),
             ScheduleRefusal::Frequent { .. } => {
                 "use --cron @hourly, or schedule backups, which copy only the changes".into()
             }
@@ -234,6 +237,36 @@ fn resume(cx: &Context, schedule: &ScheduleRecord) -> Result<ScheduleChange, Fai
     let times = Schedule::new(&schedule.spec.cron, schedule.spec.timezone.as_deref());
     let next_ms = times.ok().and_then(|times| times.next(cx.api.consensus.clock().now_ms()));
     Ok(ScheduleChange::Resume { next_ms })
+}
+
+impl Operation for endpoint::HoldSnapshot {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<HoldSnapshot>) -> Replied<Empty> {
+        let (api, project) = (&cx.api, &cx.project);
+        let HoldSnapshot { vm, release } = body.value()?;
+        let (key, kept) = cx.recall(body.bytes())?;
+        if let Some((revision, _)) = kept {
+            return Ok(Reply::at(revision, Empty {}));
+        }
+        api.catch_up().await?;
+        let (snapshot, vm) =
+            (api.find_volume(project, &cx.name).await?, api.find_newest(project, &vm).await?.id);
+        let change = if release {
+            ScheduleChange::Release(vm)
+        } else {
+            ScheduleChange::Hold { vm, snapshot: snapshot.id }
+        };
+        let (resource, owner) = (Resource::Volume(snapshot.id), snapshot.labels.get(SCHEDULE_LABEL));
+        let command =
+            api.consensus.replica().state().schedule_for_hold(project, vm, owner).map(|it| change.of(it));
+        let Some(command) = command else {
+            // A project without schedules has nothing to hold back.
+            api.check_now(cx.expected()?, resource).await?;
+            return Ok(Reply::new(Empty {}));
+        };
+        Ok(Reply::at(api.propose(key, cx.guarded(resource, command)?).await?.0, Empty {}))
+    }
 }
 
 impl Operation for endpoint::DeleteSchedule {

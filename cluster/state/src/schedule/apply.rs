@@ -79,6 +79,7 @@ impl State {
                 next_ms: Some(new.next_ms),
                 history: History::default(),
                 snapshots: Vec::new(),
+                holds: Vec::new(),
             });
         if schedule.times() != (spec.cron.clone(), spec.timezone.clone()) && !schedule.paused {
             schedule.next_ms = Some(new.next_ms);
@@ -123,6 +124,10 @@ impl State {
                 (schedule.paused, schedule.next_ms) = (false, *next_ms);
             }
             ScheduleChange::Resume { .. } => return Ok(()),
+            ScheduleChange::Hold { vm, snapshot } => {
+                self.begin_hold(&mut schedule, (*vm, *snapshot), now_ms)?
+            }
+            ScheduleChange::Release(vm) => self.end_hold(&mut schedule, *vm, now_ms),
             _ if self.awaits_operator() => return Err(RestoreRefusal::Paused.into()),
             ScheduleChange::Run if schedule.active_run().is_some() => {
                 return Err(ScheduleRefusal::Runs(schedule.name).into());

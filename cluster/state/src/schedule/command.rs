@@ -1,8 +1,8 @@
 //! The commands that change schedules, and why they are refused.
 
-use blixard_api::VmId;
 use blixard_api::backup::BackupSubject;
 use blixard_api::schedule::{ScheduleKind, ScheduleSpec};
+use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::ScheduleRecord;
@@ -91,6 +91,15 @@ pub enum ScheduleChange {
         /// Further runs have expired, and must wait.
         more: bool,
     },
+    /// Begins a [`Hold`](super::Hold). Legal if the snapshot exists, and no disk of the VM is being copied.
+    Hold {
+        /// The VM that is restored.
+        vm: VmId,
+        /// One snapshot of the run.
+        snapshot: VolumeId,
+    },
+    /// Ends the hold for this VM, if there is one.
+    Release(VmId),
 }
 
 impl ScheduleChange {
@@ -118,6 +127,7 @@ impl ScheduleCommand {
             ScheduleChange::Due { .. } | ScheduleChange::Move { .. } => "plan_schedule",
             ScheduleChange::End => "end_schedule_run",
             ScheduleChange::Expire { .. } => "expire_schedule_runs",
+            ScheduleChange::Hold { .. } | ScheduleChange::Release(_) => "hold_schedule_run",
         }
     }
 
@@ -150,6 +160,9 @@ pub enum ScheduleRefusal {
     /// Its last run is under way.
     #[error("the last run of the schedule {0:?} has not ended")]
     Runs(String),
+    /// The volume is not a snapshot of a schedule.
+    #[error("{0:?} is not from a run of a schedule")]
+    NoRun(String),
     /// A frequent schedule has a disk on a host where snapshots are not free.
     #[error(
         "{disk} is on node {node}, which has neither a thin pool nor reflinks, so a schedule may take its \

@@ -27,11 +27,11 @@ pub struct RunData {
 impl State {
     /// What this schedule has created and may remove, in the order of its runs. Backups in an earlier target
     /// do not count.
-    pub fn run_data(&self, schedule: &ScheduleRecord) -> Vec<RunData> {
+    pub fn run_data(&self, schedule: &ScheduleRecord, now_ms: u64) -> Vec<RunData> {
         if schedule.spec.kind == ScheduleKind::Backup {
             self.backups_of_schedule(schedule)
         } else {
-            self.snapshots_of_schedule(schedule)
+            self.snapshots_of_schedule(schedule, now_ms)
         }
     }
 
@@ -54,7 +54,8 @@ impl State {
         .collect()
     }
 
-    fn snapshots_of_schedule(&self, schedule: &ScheduleRecord) -> Vec<RunData> {
+    fn snapshots_of_schedule(&self, schedule: &ScheduleRecord, now_ms: u64) -> Vec<RunData> {
+        let held = self.held_runs(&schedule.project, now_ms);
         // An agent tries a failed copy again, so that needs its original too.
         let unfinished = self.volumes_of(&schedule.project, None).filter(|volume| !volume.exists);
         let copied: BTreeSet<VmId> = unfinished.filter_map(|copy| Some(copy.copy_of.as_ref()?.id)).collect();
@@ -69,7 +70,8 @@ impl State {
                 at_ms: run.at_ms,
                 is_sound,
                 usable: if is_sound { Vec::new() } else { usable },
-                is_in_use: snapshots.iter().any(|snapshot| copied.contains(&snapshot.id.untyped())),
+                is_in_use: held.contains(&run.id)
+                    || snapshots.iter().any(|snapshot| copied.contains(&snapshot.id.untyped())),
             })
         });
         runs.collect()
@@ -80,7 +82,7 @@ impl State {
         if schedule.spec.keep.keeps_all() {
             return true;
         }
-        let (all, wanted) = (self.run_data(schedule), BTreeSet::from_iter(runs));
+        let (all, wanted) = (self.run_data(schedule, now_ms), BTreeSet::from_iter(runs));
         let newest = all.iter().rfind(|run| run.is_sound).map(|run| run.id);
         let (stay, go): (Vec<_>, Vec<_>) = all
             .iter()

@@ -6,6 +6,7 @@
 mod apply;
 mod command;
 mod expiry;
+mod hold;
 mod snapshots;
 
 use std::ops::Bound;
@@ -17,6 +18,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::command::{NewSchedule, ScheduleChange, ScheduleCommand, ScheduleRefusal, Times};
 pub use self::expiry::RunData;
+pub use self::hold::Hold;
+pub(crate) use self::hold::held_reason;
 pub use self::snapshots::Copies;
 use crate::State;
 use crate::backup::TargetRecord;
@@ -52,6 +55,9 @@ pub struct ScheduleRecord {
     /// Its runs that have snapshots, the oldest first. Only this list makes a snapshot its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<SnapshotRun>,
+    /// At most one for each VM. Some may have ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub holds: Vec<Hold>,
 }
 
 /// What a schedule has done. Times are in milliseconds of Unix time.

@@ -10,13 +10,13 @@ use blixard_api::schedule::{LEFT_OUT_LABEL, RUN_LABEL, SCHEDULE_LABEL, ScheduleR
 use blixard_api::{VmId, VolumeId, moment};
 use serde::{Deserialize, Serialize};
 
-use super::{NewSchedule, ScheduleRecord, ScheduleRefusal, SnapshotRun, derived_id};
+use super::{NewSchedule, ScheduleRecord, ScheduleRefusal, SnapshotRun, derived_id, held_reason};
 use crate::backup::{BackupRefusal, Members};
 use crate::level::BACKUP_LEVEL;
 use crate::volume::VOLUMES_MAX;
 use crate::volume::apply::disk_usage;
 use crate::{
-    Command, NewVolume, NodeChange, NodeId, NodeStatus, Refusal, State, VmRecord, VolumeRecord, VolumeRefusal,
+    Command, NewVolume, NodeChange, NodeId, NodeStatus, Refusal, State, VolumeRecord, VolumeRefusal,
 };
 
 /// Maximum number of snapshots of one schedule. Its record lists them.
@@ -52,6 +52,8 @@ struct Disk {
     id: VmId,
     node: NodeId,
     size_mib: u64,
+    /// It is on a storage, where a snapshot takes no time, and no room on a node.
+    is_stored: bool,
     /// For the disk of a compose service: the volumes with its folders and anonymous volumes.
     data_volumes: Vec<String>,
 }
@@ -86,25 +88,30 @@ impl State {
             let written = || vms.iter().flat_map(|vm| &vm.attachments.mounts).filter(|mount| mount.writes());
             volumes.retain(|volume| written().any(|mount| mount.volume == volume.name));
         }
-        let has_disk = |vm: &&&Arc<VmRecord>| vm.has_volume && vm.root_volume().is_none();
-        let of_vms = vms.iter().filter(has_disk).map(|vm| {
+        let of_vms = vms.iter().filter_map(|vm| {
+            let (node, size_mib, is_stored) = match self.own_disk(vm) {
+                Some(own) => (own.node.filter(|_| own.has_content())?, own.size_mib, own.storage.is_some()),
+                None if vm.has_volume && vm.root_volume().is_none() => (vm.node, vm.spec.disk_mib, false),
+                None => return None,
+            };
             let data = vm.attachments.mounts.iter().filter(|mount| mount.create_subpath && !mount.read_only);
             let data: BTreeSet<String> = data.map(|mount| mount.volume.clone()).collect();
-            Disk {
+            Some(Disk {
                 of: BackupSubject { kind: SubjectKind::Vm, name: vm.name.clone() },
                 id: vm.id,
-                node: vm.node,
-                size_mib: vm.spec.disk_mib,
+                node,
+                size_mib,
+                is_stored,
                 data_volumes: data.into_iter().collect(),
-            }
+            })
         });
-        let has_data = |it: &&&Arc<VolumeRecord>| it.exists || it.copy_of.is_some() || it.import;
-        let of_volumes = volumes.iter().filter(has_data).filter_map(|volume| {
+        let of_volumes = volumes.iter().filter(|volume| volume.has_content()).filter_map(|volume| {
             Some(Disk {
                 of: BackupSubject { kind: SubjectKind::Volume, name: volume.name.clone() },
                 id: volume.id.untyped(),
                 node: volume.node?,
                 size_mib: volume.size_mib,
+                is_stored: volume.storage.is_some(),
                 data_volumes: Vec::new(),
             })
         });
@@ -112,7 +119,7 @@ impl State {
     }
 
     fn check_free_copies(&self, disk: &Disk) -> Result<(), ScheduleRefusal> {
-        if self.node(disk.node).is_some_and(|node| node.offer.copies == Copies::Free) {
+        if disk.is_stored || self.node(disk.node).is_some_and(|node| node.offer.copies == Copies::Free) {
             return Ok(());
         }
         Err(ScheduleRefusal::Frequent { disk: disk.of.clone(), node: self.node_name(disk.node) })
@@ -134,7 +141,7 @@ impl State {
             "which is down".to_owned()
         } else if self.is_unheard(disk.node) {
             "which has not answered since the cluster was restored".to_owned()
-        } else if offer.copies == Copies::Crowded {
+        } else if offer.copies == Copies::Crowded && !disk.is_stored {
             format!("where a snapshot is a full copy, and less than {FREE_PERCENT_MIN} % of the disk is free")
         } else {
             return self
@@ -158,9 +165,10 @@ impl State {
         let mut by_node: BTreeMap<NodeId, (usize, u64)> = BTreeMap::new();
         for disk in disks {
             let (count, mib) = by_node.entry(disk.node).or_default();
-            (*count, *mib) = (count.saturating_add(1), mib.saturating_add(disk.size_mib));
+            let local_mib = if disk.is_stored { 0 } else { disk.size_mib };
+            (*count, *mib) = (count.saturating_add(1), mib.saturating_add(local_mib));
         }
-        let all_mib = by_node.values().map(|(_, mib)| *mib).fold(0, u64::saturating_add);
+        let all_mib = disks.iter().map(|disk| disk.size_mib).fold(0, u64::saturating_add);
         self.check_without_kept(&schedule.project, disk_usage(all_mib))?;
         self.check_beside_kept(&schedule.project, all_mib)?;
         by_node.into_iter().try_for_each(|(node, (count, mib))| {
@@ -188,9 +196,12 @@ impl State {
         self.forget_deleted_snapshots(schedule);
         let (project, subject) = (&schedule.project, &schedule.spec.subject);
         let mut disks = self.disks_to_snapshot(project, subject).map_err(|refusal| refusal.to_string())?;
-        let mut problems = Vec::new();
-        disks
-            .retain(|disk| self.host_obstacle(disk, schedule.frequent).map(|it| problems.push(it)).is_none());
+        let (mut problems, held) = (Vec::new(), self.held_disks(project, run.began_at_ms));
+        disks.retain(|disk| {
+            let restore = held.contains(&disk.id).then(|| held_reason(&disk.of));
+            let obstacle = restore.or_else(|| self.host_obstacle(disk, schedule.frequent));
+            obstacle.map(|it| problems.push(it)).is_none()
+        });
         self.check_room_for_snapshots(schedule, &disks).map_err(|refusal| refusal.to_string())?;
         let name = self.name_for_run(schedule, run, &disks);
         let of_volumes = disks.iter().filter(|disk| disk.of.kind == SubjectKind::Volume);
@@ -217,6 +228,7 @@ impl State {
                 import: false,
                 kept: false,
                 replace: false,
+                storage: None,
                 shared: false,
             };
             match self.record_for(&new, run.began_at_ms) {
@@ -229,10 +241,7 @@ impl State {
                 summary(&problems).unwrap_or_else(|| BackupRefusal::Empty(subject.clone()).to_string())
             );
         }
-        for node in snapshots.iter().filter_map(|snapshot| snapshot.node).collect::<BTreeSet<_>>() {
-            self.touch_plan(node);
-        }
-        let volumes = snapshots.into_iter().map(|snapshot| self.put_volume(snapshot).id).collect();
+        let volumes = snapshots.into_iter().map(|snapshot| self.add_volume(snapshot).id).collect();
         schedule.snapshots.push(SnapshotRun { id, at_ms: run.began_at_ms, volumes, complete: false });
         (run.snapshot, run.problem) = (Some(name), summary(&problems));
         Ok(())

@@ -6,6 +6,7 @@ use blixard_api::backup::TargetPlace;
 use blixard_api::project::Quota;
 use blixard_api::schedule::ScheduleKind::{Backup, Snapshot};
 use blixard_api::schedule::{Retention, ScheduleKind};
+use blixard_api::vm::Phase;
 use serde_json::{Value, json};
 
 use super::*;
@@ -13,7 +14,7 @@ use crate::backup::{BackupChange, BackupCommand, PartOutcome, SavedPart};
 use crate::restore::RestoreRefusal;
 use crate::secret::Sealed;
 use crate::testing::{Cluster, create_with_volume, id, volume_id};
-use crate::{Command, NodeChange, Outcome, VolumeCommand};
+use crate::{Command, NodeChange, Observed, Outcome, VolumeCommand};
 
 /// A daily schedule of the project `default` that keeps one run, and is first due at 100.
 fn new(name: &str, kind: ScheduleKind, subject: &str) -> NewSchedule {
@@ -80,8 +81,15 @@ fn due(planned_ms: u64) -> ScheduleChange {
 
 fn end_backup(cluster: &mut Cluster, id: BackupId) {
     let (snapshot, marks, blobs) = ("s".into(), vec![], vec![]);
-    let outcome =
-        PartOutcome::Saved(SavedPart { snapshot, at_ms: 1, marks, blobs, read_bytes: 1, added_bytes: 1 });
+    let outcome = PartOutcome::Saved(SavedPart {
+        snapshot,
+        at_ms: 1,
+        marks,
+        claims: vec![],
+        blobs,
+        read_bytes: 1,
+        added_bytes: 1,
+    });
     cluster.run(BackupChange::Part { position: 0, outcome }.of(id)).unwrap();
     cluster.run(BackupChange::End { manifest: Ok("m".into()) }.of(id)).unwrap();
 }
@@ -98,7 +106,7 @@ fn complete_run(cluster: &mut Cluster, name: &str) -> Option<String> {
 }
 
 fn runs(cluster: &Cluster, name: &str) -> Vec<VmId> {
-    cluster.state.run_data(&get(cluster, name)).iter().map(|run| run.id).collect()
+    cluster.state.run_data(&get(cluster, name), cluster.now_ms).iter().map(|run| run.id).collect()
 }
 
 fn expire(cluster: &mut Cluster, name: &str, runs: &[VmId]) {
@@ -209,6 +217,57 @@ fn a_run_waits_to_expire_while_one_of_its_snapshots_is_copied() {
     assert_eq!((snapshots(&cluster).len(), get(&cluster, "s").history.expiry), (2, None));
 }
 
+fn stop(cluster: &mut Cluster) {
+    let observed = Box::new(Observed { phase: Phase::Stopped, ..Observed::nothing(1) });
+    cluster.run(Command::StopVm { id: id(1), grace_ms: 0, if_generation: None }).unwrap();
+    cluster.run(Command::RecordReport { id: id(1), node: 1, epoch: 1, observed }).unwrap();
+}
+
+#[test]
+fn a_held_run_stays_and_no_copy_gets_a_partly_restored_vm_until_the_hold_ends() {
+    type End = fn(&mut Cluster);
+    let ends: [End; 3] = [
+        |cluster| drop(change(cluster, "s", ScheduleChange::Release(id(1)))),
+        |cluster| drop(cluster.run(Command::StartVm { id: id(1), if_generation: None }).unwrap()),
+        |cluster| cluster.now_ms += 86_400_000,
+    ];
+    for end in ends {
+        let mut cluster = cluster();
+        for (name, kind, subject) in
+            [("s", Snapshot, "vm:a"), ("all", Snapshot, "project"), ("b", Backup, "volume:data")]
+        {
+            cluster.run(put(new(name, kind, subject))).unwrap();
+        }
+        complete_run(&mut cluster, "s");
+        let (first, snapshot) = ([runs(&cluster, "s")[0]], get(&cluster, "s").snapshots[0].volumes[1]);
+        let hold = ScheduleChange::Hold { vm: id(1), snapshot };
+        change(&mut cluster, "s", hold.clone()).unwrap();
+        change(&mut cluster, "s", ScheduleChange::Run).unwrap();
+        stop(&mut cluster);
+        assert!(change(&mut cluster, "s", hold.clone()).unwrap_err().to_string().contains("is being copied"));
+        report(&mut cluster, "", None);
+        change(&mut cluster, "s", ScheduleChange::End).unwrap();
+        change(&mut cluster, "s", hold.clone()).unwrap();
+        expire(&mut cluster, "s", &first);
+        assert_eq!((runs(&cluster, "s").len(), get(&cluster, "s").holds.len()), (2, 1));
+        for name in ["all", "b"] {
+            let problem = complete_run(&mut cluster, name).unwrap();
+            assert!(problem.contains("to a time has not finished"), "{problem}");
+        }
+        assert_eq!(
+            snapshots(&cluster).iter().filter(|name| name.contains("@all")).count(),
+            1,
+            "that of `far`"
+        );
+
+        end(&mut cluster);
+        expire(&mut cluster, "s", &first);
+        assert_eq!(runs(&cluster, "s").len(), 1);
+        assert_eq!([complete_run(&mut cluster, "all"), complete_run(&mut cluster, "b")], [None, None]);
+        assert!(change(&mut cluster, "s", hold).unwrap_err().to_string().contains("there is no volume"));
+    }
+}
+
 #[test]
 fn a_failed_snapshot_or_a_lost_host_makes_a_run_incomplete() {
     let mut cluster = cluster();
@@ -226,7 +285,7 @@ fn a_failed_snapshot_or_a_lost_host_makes_a_run_incomplete() {
     cluster.run(Command::Node { node: 2, change: NodeChange::Clear }).unwrap();
     assert_eq!(complete_run(&mut cluster, "s"), None);
     let schedule = get(&cluster, "s");
-    let all = cluster.state.run_data(&schedule);
+    let all = cluster.state.run_data(&schedule, cluster.now_ms);
     let found: Vec<_> = all.iter().map(|run| (run.is_sound, run.usable.len())).collect();
     assert_eq!(found, [(false, 1), (false, 2), (true, 0)]);
     assert_eq!((schedule.history.failed, schedule.history.succeeded), (2, 1));
@@ -295,6 +354,17 @@ fn full_copies_are_neither_frequent_nor_made_on_a_crowded_host() {
         assert_eq!(complete_run(&mut cluster, "rare").is_some(), is_crowded, "{free}");
     }
     assert!(complete_run(&mut cluster, "often").unwrap().contains("24 times a day"));
+}
+
+#[test]
+fn snapshots_on_a_storage_are_free_and_that_of_an_own_disk_has_the_name_of_its_vm() {
+    let mut cluster = crate::backup::tests::stored();
+    cluster.run(Command::Node { node: 1, change: NodeChange::Copies(Copies::Crowded) }).unwrap();
+    cluster.run(put(NewSchedule { frequent: true, ..new("s", Snapshot, "project") })).unwrap();
+    assert_eq!(complete_run(&mut cluster, "s"), None);
+    let all = cluster.state.volumes_of("default", None).filter(|it| it.snapshot);
+    let found = all.map(|it| (it.name.split('@').next().unwrap(), it.storage_name()));
+    assert_eq!(Vec::from_iter(found), [("a", "ceph"), ("data", "ceph")]);
 }
 
 #[test]

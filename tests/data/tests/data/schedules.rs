@@ -11,6 +11,7 @@ use crate::harness::{Case, Cluster, case, stays, until, within};
 
 pub const ALL: &[Case] = &[
     case!(1, a_vm_returns_to_a_time_with_all_its_disks),
+    case!(1, no_run_expires_or_begins_while_a_vm_is_restored_disk_by_disk),
     case!(1, retention_removes_only_the_snapshots_of_its_schedule),
     case!(1, backups_expire_and_failed_runs_displace_none).long(),
     case!(1, a_root_volume_and_a_compose_service_return_to_a_time).long(),
@@ -73,6 +74,28 @@ fn a_vm_returns_to_a_time_with_all_its_disks(c: &Cluster) {
     assert_eq!(c.get("volumes/disk")["copy_of"]["volume"], "db@own");
     c.run("--name check -v old:/old img serve");
     c.has("check", "/old/a", "one");
+}
+
+fn no_run_expires_or_begins_while_a_vm_is_restored_disk_by_disk(c: &Cluster) {
+    c.run("--name db -v data:/data img serve");
+    c.good(format!("blixard schedule create s --snapshot vm:db {RARELY} --keep-last 2"));
+    let [at_first, _] = ["one", "two"].map(|word| {
+        c.good(format!("blixard exec db put /a {word} + put /data/a {word}; blixard schedule run s"));
+        at_now()
+    });
+    c.good("blixard stop db; blixard schedule update s --keep-last 1");
+    // The restore of the first disk waits for the agent.
+    c.signal("agent", 1, Signal::SIGSTOP);
+    let _restore = c.spawn(format!("sh -c 'blixard restore db {at_first} && touch restored'"));
+    c.until("curl -fsS --unix-socket 1/api.sock http://localhost/metrics | grep hold_schedule_run");
+    // The end of a run applies the retention, also if the run has failed.
+    c.fails("blixard schedule run s", "a restore of vm:db to a time has not finished");
+    stays(1, "the first run stays", || snapshots(c).len() == 4);
+    c.signal("agent", 1, Signal::SIGCONT);
+    c.until("test -e restored");
+    until("it expires afterwards", || snapshots(c).len() == 2);
+    c.good("blixard schedule run s; blixard start db");
+    c.has("db", "/a /data/a", "one\none");
 }
 
 fn retention_removes_only_the_snapshots_of_its_schedule(c: &Cluster) {

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use blixard_api::moment;
-use blixard_api::schedule::RUN_LABEL;
+use blixard_api::schedule::{HoldSnapshot, RUN_LABEL};
 use blixard_api::vm::VmView;
 use blixard_api::volume::{NamedVolume, VolumeSource};
+use blixard_api::{ClientError, moment};
 
 use crate::error::{CliError, code};
 use crate::remote::context::Context;
@@ -125,4 +125,48 @@ pub fn check_unused(all: &[NamedVolume], vm: &VmView, disks: &Disks<'_>) -> Resu
         }
     }
     Ok(())
+}
+
+/// Keeps schedules from removing the snapshots of a restore, and from copying its VM halfway.
+pub struct Hold<'a> {
+    context: &'a Context,
+    vm: &'a VmView,
+    /// A snapshot of the run. Absent if the restore needs no hold.
+    snapshot: Option<&'a str>,
+}
+
+impl<'a> Hold<'a> {
+    /// The hold for restoring these volumes, each given with its snapshot. `all` has the volumes of the
+    /// project.
+    pub fn of(
+        context: &'a Context,
+        vm: &'a VmView,
+        all: &'a [NamedVolume],
+        volumes: &[(String, String)],
+    ) -> Self {
+        let first = volumes.first().and_then(|(_, snapshot)| all.iter().find(|it| it.name == *snapshot));
+        let snapshot = first.filter(|it| it.labels.contains_key(RUN_LABEL)).map(|it| it.name.as_str());
+        Self { context, vm, snapshot }
+    }
+
+    async fn send(&self, release: bool) -> Result<(), ClientError> {
+        let Some(snapshot) = self.snapshot else { return Ok(()) };
+        let body = HoldSnapshot { vm: self.vm.id.to_string(), release };
+        self.context.client.hold_snapshot(&self.context.project, snapshot, &body).await
+    }
+
+    /// Begins it. Call this again after the VM has stopped, because a copy may have begun until then.
+    pub async fn take(&self) -> Result<(), ClientError> {
+        self.send(false).await
+    }
+
+    /// Ends it, unless the VM may have got a part of its disks.
+    pub async fn release(&self, restored: &Result<(), ClientError>) {
+        let is_settled =
+            restored.as_ref().err().is_none_or(|error| error.status().is_some_and(|it| it < 500));
+        if is_settled && self.send(true).await.is_err() {
+            let name = &self.vm.name;
+            self.context.output.note(&format!("schedules and backups skip {name} until its next start"));
+        }
+    }
 }
