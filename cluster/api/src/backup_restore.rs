@@ -39,6 +39,10 @@ pub struct RestoreBackup {
     /// Restore shared volumes as ordinary ones. Without this they are refused.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unshare: bool,
+    /// The storage for all disks, or `local`. Absent: each returns to its storage, or to the default one if
+    /// the cluster lacks that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
 }
 
 impl RestoreBackup {
@@ -54,6 +58,7 @@ impl RestoreBackup {
             no_start: false,
             salvage: false,
             unshare: false,
+            storage: None,
         }
     }
 }

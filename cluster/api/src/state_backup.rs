@@ -70,6 +70,13 @@ pub struct RestoreState {
     /// Restore shared volumes as ordinary ones. Without this they and their VMs are left out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unshare: bool,
+    /// The storage for all disks that are restored from backups, or `local`. Absent: the one that each had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
+    /// Take over the volumes that are still on the storages, with their newest data. This shuts out the hosts
+    /// of the old cluster. With false they are left alone. Required if the old cluster had such volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopt_volumes: Option<bool>,
 }
 
 impl fmt::Debug for RestoreState {

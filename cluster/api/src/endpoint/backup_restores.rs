@@ -17,7 +17,7 @@ endpoints! {
     CreateBackupRestore: POST "/v1/projects/{project}/backup-restores", BackupRestore,
         Json<backup_restore::RestoreBackup> => Json<backup_restore::BackupRestoreView>, [
             Note("The caller also needs the actions that create or replace what is restored."),
-            Keyed, Conditional, Slow, Created, Fails(&[404, 507]),
+            Keyed, Conditional, Slow, Created, Tagged, Fails(&[404, 507]),
         ];
 
     /// Read a restore
@@ -26,5 +26,5 @@ endpoints! {
 
     /// Cancel a restore
     CancelBackupRestore: POST "/v1/projects/{project}/backup-restores/{id}:cancel", BackupRestore,
-        NoBody => Json<backup_restore::BackupRestoreView>, [Keyed, Conditional];
+        NoBody => Json<backup_restore::BackupRestoreView>, [Keyed, Conditional, Tagged];
 }

@@ -20,12 +20,12 @@ endpoints! {
     /// Add or change a target, and list the backups that it has
     PutBackupTarget: PUT "/v1/backup-targets/{name}", BackupTargetPut,
         Json<backup::PutBackupTarget> => Json<backup::BackupTargetView>, [
-            Slow, Conditional, Tagged, Fails(&[409, 507]),
+            Keyed, Slow, Conditional, Tagged, Fails(&[507]),
         ];
 
     /// List the backups of a target again, and begin to check and prune it
     SyncBackupTarget: POST "/v1/backup-targets/{name}:sync", BackupTargetSync,
-        NoBody => Json<backup::BackupTargetView>, [Slow, Conditional, Tagged, Fails(&[409, 507])];
+        NoBody => Json<backup::BackupTargetView>, [Keyed, Slow, Conditional, Tagged, Fails(&[507])];
 
     /// Forget a target and its backups, without deleting data
     DeleteBackupTarget: DELETE "/v1/backup-targets/{name}", BackupTargetDelete,
@@ -51,7 +51,7 @@ endpoints! {
 
     /// Begin to read and check all data of a backup
     VerifyBackup: POST "/v1/projects/{project}/backups/{id}:verify", BackupVerify,
-        NoBody => Json<backup::BackupView>, [Keyed, Conditional];
+        NoBody => Json<backup::BackupView>, [Keyed, Conditional, Tagged];
 
     /// Begin to delete a backup, also one that runs
     DeleteBackup: DELETE "/v1/projects/{project}/backups/{id}", BackupDelete,

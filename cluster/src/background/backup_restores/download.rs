@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_agent_api::{AgentError, ProblemKind};
-use blixard_api::VolumeId;
 use blixard_api::backup::BytesDone;
 use blixard_backup_api::{Damage, Progress, Target};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -66,7 +65,7 @@ pub(super) async fn all(
                 break place;
             }
         };
-        let spool = Spool::open(api).await?;
+        let spool = Spool::open(api, item.storage.is_none()).await?;
         let fetched = fetch(api, record, &target, disk, &spool, progress).await;
         let (damage, file) = (fetched.map_err(|it| about(item, it))?, spool.close());
         if damage.lost_bytes > 0 {
@@ -131,17 +130,16 @@ async fn import(
     item: &RestoreItem,
     file: Arc<File>,
 ) -> Result<(), Failure> {
-    let (id, is_vm, begun) = (item.id, item.is_vm(), Instant::now());
+    let (id, volume, begun) = (item.id, item.volume(), Instant::now());
     loop {
         if !lacks_data(api, record, item) {
             return Ok(());
         }
         let file = Arc::clone(&file);
         let imported = api.ask_agent(move |agent| {
-            Ok(if is_vm {
-                agent.import_disk(id, &file)
-            } else {
-                agent.import_volume(VolumeId::from_untyped(id), &file)
+            Ok(match volume {
+                Some(volume) => agent.import_volume(volume, &file),
+                None => agent.import_disk(id, &file),
             })
         });
         let Err(error) = imported.await? else { break };
@@ -163,7 +161,7 @@ async fn import(
         sleep((begun.elapsed() / 4).clamp(PAUSE / 10, PAUSE * 10)).await;
     }
     drop(file);
-    if is_vm {
+    if volume.is_none() {
         drop_earlier_copies(api, item).await;
         return api.propose(None, Command::Vm { id, epoch: 1, change: VmChange::GivenDisk }).await.map(drop);
     }

@@ -71,9 +71,15 @@ fn work_for(state: &State, record: &BackupRestoreRecord, here: NodeId, leads: bo
             return leads
                 .then(|| Work::GiveUp(BackupRestoreRefusal::Disturbed(item.staged_name()).to_string()));
         };
-        let down = state.node(item.node).filter(|node| !is_filled && node.offer.status == NodeStatus::Down);
-        if let Some(node) = down.filter(|_| leads) {
-            return Some(Work::GiveUp(format!("node {} is down (restore the backup again)", node.name)));
+        let lost = match state.node(item.node) {
+            Some(node) if node.offer.status == NodeStatus::Down => {
+                Some(format!("node {} is down", node.name))
+            }
+            Some(_) => None,
+            None => Some("one of its nodes was removed".to_owned()),
+        };
+        if let Some(reason) = lost.filter(|_| leads && !is_filled) {
+            return Some(Work::GiveUp(format!("{reason} (restore the backup again)")));
         }
         is_complete &= is_filled;
         has_own |= !is_filled && item.node == here;

@@ -18,9 +18,9 @@ pub(super) struct Spool {
 }
 
 impl Spool {
-    /// Asks the agent for a file, and otherwise creates one in the node's folder.
-    pub(super) async fn open(api: &Api) -> Result<Self, Failure> {
-        if let Ok([writer, reader]) = api.ask_agent(|agent| agent.open_import()).await {
+    /// Asks the agent for a file if the disk is local, and otherwise creates one in the node's folder.
+    pub(super) async fn open(api: &Api, is_local: bool) -> Result<Self, Failure> {
+        if is_local && let Ok([writer, reader]) = api.ask_agent(|agent| agent.open_import()).await {
             return Ok(Self { writer, reader: Some(reader) });
         }
         let cannot = |error| Failure::internal(format!("cannot create a file in the node's folder: {error}"));

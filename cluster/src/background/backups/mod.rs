@@ -1,11 +1,12 @@
 //! Does the work that the records of backups and targets ask for.
 //!
 //! * `work`: what this node has to do; pure
-//! * `save`: saves parts and manifests
+//! * `save`, `end`: save parts and manifests
 //! * `check`, `delete`, `tend`: the leader checks and deletes backups, and looks after targets
 
 mod check;
 mod delete;
+mod end;
 mod save;
 mod tend;
 mod work;
@@ -24,6 +25,7 @@ use super::tasks::{Pace, Running, keep_running};
 use super::{LOOK_AGAIN, LOOK_PAUSE};
 use crate::service::{Api, Shared};
 use crate::state::Command;
+use crate::state::backup::BackupChange;
 
 /// Shortest and longest time between two reports of progress. Each is an entry in the log.
 const REPORT_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
@@ -52,8 +54,9 @@ async fn carry_out(api: Shared, task: Task) {
     }
     match task.work {
         Work::Save(id, position) => save::part(&api, id, position).await,
-        Work::GiveUp(id) => save::give_up(&api, id).await,
-        Work::End(id) => save::end(&api, id).await,
+        Work::Gather(id) => report(&api, BackupChange::Gather.of(id)).await,
+        Work::GiveUp(id) => end::give_up(&api, id).await,
+        Work::End(id) => end::end(&api, id).await,
         Work::Check(id) => check::check(&api, id).await,
         Work::Delete => delete::delete(&api, &task.target, &task.project).await,
         Work::Tend => tend::tend(&api, &task.target).await,

@@ -1,4 +1,4 @@
-//! Saves the parts of a backup on their nodes, and its manifest on the leader.
+//! Saves the parts of a backup on their nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use blixard_api::{BackupId, VmId, VolumeId};
 use blixard_backup_api::{Error, ErrorKind, NewDisk, NewSnapshot, Progress, Target};
 use tokio::time::{Instant, sleep};
 
-use super::{RETRY_PAUSE, patiently, report, reporting, work};
+use super::{RETRY_PAUSE, patiently, report, reporting};
 use crate::errors::chain;
 use crate::service::backup_restores::describe::{self, PartContent};
-use crate::service::backups::manifest::{self, Manifest};
+use crate::service::backups::manifest;
 use crate::service::backups::worker;
 use crate::service::{Api, Failure};
-use crate::state::backup::{BackupChange, BackupRecord, Part, PartOutcome, SavedPart};
+use crate::state::backup::{BackupChange, BackupRecord, Part, PartDisk, PartOutcome, SavedPart};
 use crate::state::{NodeId, State};
 
 /// For how long a capture is repeated after a failure that may pass, such as a restart of the agent.
@@ -26,7 +26,7 @@ const CAPTURE_WAIT_MAX: Duration = Duration::from_secs(60);
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// The backup, if it still runs.
-fn running(api: &Api, id: BackupId) -> Option<Arc<BackupRecord>> {
+pub(super) fn running(api: &Api, id: BackupId) -> Option<Arc<BackupRecord>> {
     api.consensus.replica().state().backup(id).filter(|it| it.phase == BackupPhase::Running).cloned()
 }
 
@@ -41,7 +41,10 @@ fn node_of(state: &State, project: &str, id: VmId) -> Option<NodeId> {
 /// Why a part can no longer be saved as it was planned.
 fn obstacle(state: &State, project: &str, part: &Part) -> Option<PartOutcome> {
     let ids = || part.disks.iter().map(|disk| disk.id).chain([part.id]);
-    if ids().all(|id| node_of(state, project, id) == Some(part.node)) {
+    let is_there = |disk: &PartDisk| {
+        node_of(state, project, disk.id) == Some(part.node) || state.stored_disk(project, disk).is_some()
+    };
+    if node_of(state, project, part.id).is_some() && part.disks.iter().all(is_there) {
         return None;
     }
     let name = &part.subject.name;
@@ -56,6 +59,13 @@ fn obstacle(state: &State, project: &str, part: &Part) -> Option<PartOutcome> {
     })
 }
 
+/// See [`SavedPart::claims`]. Empty if all disks are local.
+fn claims(state: &State, project: &str, part: &Part) -> Vec<u64> {
+    let all: Vec<u64> =
+        part.disks.iter().map(|disk| state.stored_disk(project, disk).map_or(0, |it| it.claim)).collect();
+    if all.iter().all(|claim| *claim == 0) { Vec::new() } else { all }
+}
+
 /// Saves a part, and reports how that has ended.
 pub(super) async fn part(api: &Api, id: BackupId, position: usize) {
     let Some(backup) = running(api, id) else { return };
@@ -63,17 +73,36 @@ pub(super) async fn part(api: &Api, id: BackupId, position: usize) {
     // The record is not held, because each report would then copy it.
     let (project, target, repository) = (backup.project.clone(), backup.target.clone(), backup.repository());
     drop(backup);
+    if part.node != api.consensus.node() {
+        return;
+    }
+    let claims = || claims(&api.consensus.replica().state(), &project, &part);
+    let first_claims = claims();
     let obstacle = || obstacle(&api.consensus.replica().state(), &project, &part);
     let of = |outcome| BackupChange::Part { position, outcome }.of(id);
     let outcome = match obstacle() {
         Some(outcome) => outcome,
         None => {
             let progress = Progress::default();
-            let saver = Saver { api, id, project: &project, repository, part: &part, progress: &progress };
+            let saver = Saver {
+                api,
+                id,
+                project: &project,
+                repository,
+                part: &part,
+                claims: &first_claims,
+                progress: &progress,
+            };
             let advanced = |progress| of(PartOutcome::Advanced(progress));
             match reporting(&progress, advanced, api, saver.save(&target)).await {
                 Ok(saved) => PartOutcome::Saved(saved),
-                Err(failure) => obstacle().unwrap_or_else(|| PartOutcome::Failed(failure.reason())),
+                Err(failure) => {
+                    // An agent refuses a disk that another node has got. The part is saved there instead.
+                    if api.catch_up().await.is_err() || claims() != first_claims {
+                        return;
+                    }
+                    obstacle().unwrap_or_else(|| PartOutcome::Failed(failure.reason()))
+                }
             }
         }
     };
@@ -89,6 +118,7 @@ struct Saver<'a> {
     project: &'a str,
     repository: String,
     part: &'a Part,
+    claims: &'a [u64],
     progress: &'a Progress,
 }
 
@@ -121,16 +151,16 @@ impl Saver<'_> {
         in_place: bool,
     ) -> Result<Result<SavedPart, Error>, Failure> {
         let in_base = base.and_then(|base| base.saved.as_ref());
-        let wanted = self.part.disks.iter().map(|disk| {
-            let mut marks =
-                base.zip(in_base).into_iter().flat_map(|(it, saved)| it.disks.iter().zip(&saved.marks));
-            WantedDisk {
-                id: disk.id,
-                in_place,
-                since: marks.find(|(other, _)| *other == disk).and_then(|(_, mark)| *mark),
-            }
-        });
-        let wanted: Vec<WantedDisk> = wanted.collect();
+        let since = |position: usize, disk: &PartDisk| {
+            let (earlier, saved) = (base?.disks.iter().position(|other| other == disk)?, in_base?);
+            let claim = |claims: &[u64], position: usize| claims.get(position).copied().unwrap_or(0);
+            (*saved.marks.get(earlier)?)
+                .filter(|_| claim(&saved.claims, earlier) == claim(self.claims, position))
+        };
+        let numbered = self.part.disks.iter().enumerate();
+        let wanted: Vec<WantedDisk> = numbered
+            .map(|(position, disk)| WantedDisk { id: disk.id, since: since(position, disk), in_place })
+            .collect();
         let (content, Capture { at_ms, disks }) = self.capture(&wanted).await?;
         let marks = disks.iter().map(|disk| disk.mark).collect();
         let named = self.part.disks.iter().zip(disks);
@@ -162,6 +192,7 @@ impl Saver<'_> {
             snapshot: saved.id,
             at_ms,
             marks,
+            claims: self.claims.to_vec(),
             blobs: content.blobs.iter().map(|blob| blob.digest).collect(),
             read_bytes: saved.read_bytes,
             added_bytes: saved.added_bytes,
@@ -184,13 +215,29 @@ impl Saver<'_> {
         }
     }
 
+    /// Checks that no other node has had a disk since the marks were chosen.
+    async fn check_claims(&self) -> Result<(), Failure> {
+        if self.claims.is_empty() {
+            return Ok(());
+        }
+        self.api.catch_up().await?;
+        let state = self.api.consensus.replica().state();
+        if claims(&state, self.project, self.part) == self.claims {
+            return Ok(());
+        }
+        Err(Failure::conflict("one of its disks has gone to another node"))
+    }
+
     async fn capture_once(&self, wanted: Vec<WantedDisk>) -> Result<(PartContent, Capture), Failure> {
+        self.check_claims().await?;
         let before = describe::part(self.api, self.project, self.part).await?;
         let capture = if wanted.is_empty() {
             Capture { at_ms: self.api.consensus.clock().now_ms(), disks: Vec::new() }
         } else {
-            self.api.ask_agent(move |agent| Ok(agent.capture(&wanted))).await?.map_err(not_captured)?
+            let captured = self.api.ask_agent(move |agent| Ok(agent.capture(&wanted))).await?;
+            captured.map_err(|error| not_captured(error, !self.claims.is_empty()))?
         };
+        self.check_claims().await?;
         // A disk has only the changes to its image, so both must be from the same time.
         let after = describe::part(self.api, self.project, self.part).await?;
         if before.blobs != after.blobs {
@@ -201,7 +248,7 @@ impl Saver<'_> {
 }
 
 /// An image or a kernel as a disk of a snapshot.
-async fn blob_disk(api: &Api, blob: BlobRef, is_in_base: bool) -> Result<NewDisk, Failure> {
+pub(super) async fn blob_disk(api: &Api, blob: BlobRef, is_in_base: bool) -> Result<NewDisk, Failure> {
     let blobs = api.importer.blobs().clone();
     let cannot = |cause: String| Failure::unavailable(format!("cannot read {}: {cause}", blob.digest));
     if !blobs.has(blob.digest) {
@@ -218,88 +265,24 @@ async fn blob_disk(api: &Api, blob: BlobRef, is_in_base: bool) -> Result<NewDisk
 }
 
 /// A host without room for the copy would refuse it again, so only other failures are repeated.
-fn not_captured(error: blixard_agent_api::AgentError) -> Failure {
+fn not_captured(error: blixard_agent_api::AgentError, has_stored: bool) -> Failure {
     use blixard_agent_api::{AgentError, ProblemKind};
     match error {
         AgentError::Refused(problem) if matches!(problem.kind, ProblemKind::NotNow | ProblemKind::Busy) => {
             Failure::unavailable(problem.message).retry_after(1)
+        }
+        // The agent may not have the plan yet that gives it a disk on a storage.
+        AgentError::Refused(problem) if problem.kind == ProblemKind::NotFound && has_stored => {
+            Failure::unavailable(problem.message)
         }
         AgentError::Refused(problem) => Failure::conflict(problem.message),
         other => other.into(),
     }
 }
 
-fn duplicate(disk: &NewDisk) -> Result<NewDisk, Error> {
+pub(super) fn duplicate(disk: &NewDisk) -> Result<NewDisk, Error> {
     let cannot =
         |error| Error::new(ErrorKind::Disk, format!("cannot pass the disk {:?}: {error}", disk.name));
     let file = disk.file.try_clone().map_err(cannot)?;
     Ok(NewDisk { name: disk.name.clone(), file, changed: disk.changed.clone(), modified: disk.modified })
-}
-
-/// Fails the parts whose nodes are down, so that the backup can end with the others.
-pub(super) async fn give_up(api: &Api, id: BackupId) {
-    let older = running(api, id).filter(|it| api.consensus.replica().state().is_from_before_restore(it));
-    if let Some(backup) = older {
-        return settle(api, &backup).await;
-    }
-    let failures: Vec<_> = {
-        let state = api.consensus.replica().state();
-        let parts = state.backup(id).into_iter().flat_map(|backup| backup.parts.iter().enumerate());
-        let fail = |(position, part): (usize, &Part)| {
-            let name =
-                state.node(part.node).map_or("was removed".into(), |it| format!("{} is down", it.name));
-            BackupChange::Part { position, outcome: PartOutcome::Failed(format!("its node {name}")) }.of(id)
-        };
-        parts.filter(|(_, part)| work::is_lost(&state, part)).map(fail).collect()
-    };
-    crate::background::propose(&api.consensus, failures).await;
-}
-
-/// Ends a backup that a restored state has as running. Continuing would store newer data under its old date.
-async fn settle(api: &Api, backup: &BackupRecord) {
-    // If this fails, a later listing finds its manifest.
-    api.list_backup_target(&backup.target).await.ok();
-    let reason = "the cluster was restored while it ran";
-    let open = backup.parts.iter().enumerate().filter(|(_, part)| part.is_open());
-    let failed = open
-        .map(|(position, _)| BackupChange::Part { position, outcome: PartOutcome::Failed(reason.into()) });
-    let changes = failed.chain([BackupChange::End { manifest: Err(reason.into()) }]);
-    crate::background::propose(&api.consensus, changes.map(|change| change.of(backup.id)).collect()).await;
-}
-
-/// Saves the manifest of a backup without open parts, and ends the backup.
-pub(super) async fn end(api: &Api, id: BackupId) {
-    let Some(backup) = running(api, id) else { return };
-    let manifest = if backup.parts.iter().any(|part| part.saved.is_some()) {
-        save_manifest(api, &backup).await.map_err(Failure::reason)
-    } else {
-        Err("nothing was saved".to_owned())
-    };
-    report(api, BackupChange::End { manifest }.of(id)).await;
-}
-
-async fn save_manifest(api: &Api, backup: &BackupRecord) -> Result<String, Failure> {
-    let target = &api.open_backup_target(&backup.target).await?;
-    let mut ended = backup.clone();
-    ended.end(Ok(String::new()), api.consensus.clock().now_ms());
-    ended.manifest = None;
-    let manifest = Manifest { backup: ended, content: describe::manifest(api, backup).await? };
-    let mut files = Vec::new();
-    for blob in describe::manifest_blobs(&manifest.content) {
-        files.push(blob_disk(api, blob, false).await?);
-    }
-    let files = &files;
-    let description = &serde_json::to_vec(&manifest).map_err(|error| Failure::internal(error.to_string()))?;
-    let saved = patiently(move || async move {
-        let new = NewSnapshot {
-            time_ms: backup.created_at_ms,
-            subject: format!("{}:{}", manifest::TAG, backup.subject),
-            tags: manifest::tags(backup.id).into_iter().chain([manifest::TAG.to_owned()]).collect(),
-            description: description.clone(),
-            disks: files.iter().map(duplicate).collect::<Result<_, _>>()?,
-            base: None,
-        };
-        worker().save(target, &backup.repository(), new, &Progress::default()).await
-    });
-    Ok(saved.await?.id)
 }

@@ -20,6 +20,8 @@ const TEND_AGAIN_MS: u64 = 60 * 60 * 1000;
 pub(super) enum Work {
     /// Save the part at this position.
     Save(BackupId, usize),
+    /// Let parts follow their disks to other nodes.
+    Gather(BackupId),
     /// Fail the parts of lost nodes, or a backup of a restored state.
     GiveUp(BackupId),
     /// Save the manifest.
@@ -39,6 +41,7 @@ impl Work {
             Self::Check(_) => 3,
             Self::Delete => 4,
             Self::Tend => 5,
+            Self::Gather(_) => 6,
         }
     }
 }
@@ -65,6 +68,9 @@ fn is_due(target: &TargetRecord, now_ms: u64) -> bool {
 fn of_leader(state: &State, backup: &BackupRecord) -> Option<Work> {
     match backup.phase {
         BackupPhase::Running if state.is_from_before_restore(backup) => Some(Work::GiveUp(backup.id)),
+        BackupPhase::Running if backup.parts.iter().any(|part| state.is_scattered(&backup.project, part)) => {
+            Some(Work::Gather(backup.id))
+        }
         BackupPhase::Running if backup.parts.iter().any(|part| is_lost(state, part)) => {
             Some(Work::GiveUp(backup.id))
         }
@@ -79,7 +85,9 @@ pub(super) fn wanted(state: &State, node: NodeId, leads: bool, now_ms: u64) -> V
     let mut tasks = Vec::new();
     for backup in state.busy_backups() {
         let continues = backup.phase == BackupPhase::Running && !state.is_from_before_restore(backup);
-        let is_own = |part: &Part| continues && part.node == node && part.is_open();
+        let is_own = |part: &Part| {
+            continues && part.node == node && part.is_open() && !state.is_scattered(&backup.project, part)
+        };
         let save = backup.parts.iter().position(is_own).map(|position| Work::Save(backup.id, position));
         let all = save.into_iter().chain(of_leader(state, backup).filter(|_| leads));
         let task = |work| Task { work, target: backup.target.clone(), project: backup.project.clone() };

@@ -15,14 +15,16 @@ use tokio::time::{Instant, sleep};
 use super::LOOK_PAUSE;
 use crate::service::authz::Sender;
 use crate::service::{Conditions, Failure, Input, Shared};
-use crate::state::State;
 use crate::state::application::rollout::Author;
 use crate::state::state_backup::{Import, ImportChange, Imported, Plan};
+use crate::state::{NodeStatus, State};
 
 /// Time between two looks at an import or a restore that is under way.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
 /// For how long a failure that may pass is repeated while no VM or volume returns.
 const PATIENCE: Duration = Duration::from_secs(120);
+/// How long the nodes may take to check a storage.
+const STORAGE_CHECK_TIME: Duration = Duration::from_secs(60);
 /// Most VMs and volumes in one restore. A failure wastes the downloads of all of them.
 const SUBJECTS_AT_ONCE: usize = 100;
 
@@ -112,6 +114,8 @@ impl Work<'_> {
         }
         let unreadable = self.list_targets().await?;
         self.api.import_content(&old, self.import.attempt).await;
+        self.until_storages_checked().await;
+        self.add(self.read(|new| old.adoptions(new, false))).await?;
         let mut plan = self.read(|new| Plan::new(&old, new, self.import.source.at_ms, unreadable));
         self.add(self.read(|new| plan.unused_volumes(&old, new))).await?;
         let mut counts = self.count(&plan);
@@ -131,6 +135,7 @@ impl Work<'_> {
                 }
             }
         }
+        self.add(self.read(|new| old.adoptions(new, true))).await?;
         self.add(old.records_after_vms()).await?;
         self.change(ImportChange::Advance(self.count(&plan))).await?;
         let report = self.read(|new| plan.report(&old, new));
@@ -144,6 +149,17 @@ impl Work<'_> {
             );
         }
         self.change(ImportChange::End(Ok(Plan::bounded(report)))).await
+    }
+
+    /// Waits until the nodes have said which storages they can use. The report names what fails without that.
+    async fn until_storages_checked(&self) {
+        let missing = |new: &State| {
+            let mut nodes = new.nodes().filter(|node| node.offer.status == NodeStatus::Up);
+            let is_silent =
+                nodes.any(|node| new.storages().any(|it| !node.offer.storages.contains_key(&it.name)));
+            is_silent.then(String::new)
+        };
+        self.api.wait_until(STORAGE_CHECK_TIME, missing).await.ok();
     }
 
     /// Lists the backups in all targets. Returns those that cannot be read, and why.
@@ -199,7 +215,8 @@ impl Work<'_> {
                 existing: OnExisting::Keep,
                 only: before.iter().map(|wanted| wanted.subject.clone()).collect(),
                 no_start: true,
-                unshare: self.import.unshare,
+                unshare: self.import.choices.unshare,
+                storage: self.import.choices.storage.clone(),
                 ..RestoreBackup::new(id, backup.to_string())
             };
             let (path, body) = ([running.project.as_str()], Input::of(&request)?);

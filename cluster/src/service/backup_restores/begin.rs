@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use blixard_api::VmId;
 use blixard_api::backup_restore::{OnExisting, RestoreBackup, RestorePhase};
 use blixard_api::vm::VmSpec;
-use blixard_api::{VmId, VolumeId};
 use blixard_policy::Action;
 
 use super::contents::{self, Contents};
@@ -50,7 +50,8 @@ pub(super) async fn record(cx: &Context, request: RestoreBackup) -> Result<Backu
     for item in items.iter().filter(|item| item.is_vm()) {
         let described = contents.description.vms.get(&item.subject.name);
         vms.extend(
-            described.map(|vm| (item.id, configuration(&state, project, &request, vm, &mut Vec::new()))),
+            described
+                .map(|vm| (item.id, configuration(&state, project, &request, (item, vm), &mut Vec::new()))),
         );
     }
     let nodes = place(&state, project, &items, &contents.description, &vms)?;
@@ -94,11 +95,10 @@ async fn rehearse(draft: &Draft<'_>, swap: &mut Swap, now_ms: u64) -> Result<(),
     }
     rehearsal.add(RestoreChange::Stage(preparation.stage).of(record))?;
     for item in record.items.iter().filter(|item| item.disk.is_some()) {
-        let (id, node) = (VolumeId::from_untyped(item.id), item.node);
-        rehearsal.add(if item.is_vm() {
-            Command::Vm { id: item.id, epoch: 1, change: VmChange::GivenDisk }
-        } else {
-            Command::Volume(VolumeCommand::Report { id, node, exists: true, problem: None })
+        let node = item.node;
+        rehearsal.add(match item.volume() {
+            Some(id) => Command::Volume(VolumeCommand::Report { id, node, exists: true, problem: None }),
+            None => Command::Vm { id: item.id, epoch: 1, change: VmChange::GivenDisk },
         })?;
     }
     draft.surround(swap, None, &mut rehearsal).await?;

@@ -96,7 +96,8 @@ fn of_part(state: &State, project: &str, part: &Part) -> Result<Description, Fai
         let vm = vm.ok_or_else(|| removed(part.subject.to_string()))?;
         description.vms.insert(part.subject.name.clone(), of_vm(state, vm)?);
         add_needs(state, project, &vm.spec, &vm.attachments, &mut description);
-        for volume in vm.attachments.mounts.iter().filter_map(|it| state.volume_named(project, &it.volume)) {
+        let shown = vm.shown_attachments();
+        for volume in shown.mounts.iter().filter_map(|it| state.volume_named(project, &it.volume)) {
             description.volumes.insert(volume.name.clone(), of_volume(state, volume));
         }
     }
@@ -186,12 +187,13 @@ fn of_vm(state: &State, vm: &VmRecord) -> Result<Vm, Failure> {
         (workload, health) =
             (workload::effective(&image.config, &spec), workload::health(&image.config, &spec));
     }
+    spec.disk_mib = spec.disk_mib.max(state.own_disk(vm).map_or(0, |volume| volume.size_mib));
     let named = state.kernel_for(&vm.project, &image.name, spec.kernel.as_deref());
     let same = state.kernels().filter(|it| (it.kernel, it.initramfs) == (pins.kernel, pins.initramfs));
     let kernel = same.min_by_key(|kernel| kernel.name != named).map(|kernel| kernel.as_ref().clone());
     let addresses = vm.attachments.nics(&vm.spec).into_iter().zip(vm.nics());
     Ok(Vm {
-        attachments: vm.attachments.as_ref().clone(),
+        attachments: vm.shown_attachments().into_owned(),
         kernel_name: named.to_owned(),
         addresses: addresses.map(|(wanted, nic)| (wanted.network, nic.v4)).collect(),
         node: node_name(state, Some(vm.node)),
@@ -218,6 +220,7 @@ fn of_volume(state: &State, volume: &VolumeRecord) -> Volume {
         grows: volume.grows,
         shared: volume.shared,
         node: node_name(state, volume.node),
+        storage: volume.storage.clone(),
         has_data: volume.exists,
         root: state.image_to_back_up_with(volume).filter(|_| volume.exists).map(with_record),
     }

@@ -3,6 +3,7 @@
 //! The request tries all commands on a copy of the state, so that it is refused before anything changes. The
 //! leader derives them again when they are due, with the rights that the caller has by then.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use base64::Engine;
@@ -19,11 +20,14 @@ use blixard_policy::Action;
 use super::contents::Contents;
 use super::format::{Job, Vm, Volume};
 use super::select::{configuration, disown};
+use super::storages;
 use crate::auth::secret_keys::SecretKey;
 use crate::schedule::Schedule;
 use crate::service::vms::{privileges, vm_network};
 use crate::service::{Context, Failure, shares};
-use crate::state::backup_restore::{BackupRestoreRecord, RestoreItem, RestoredJob, RestoredVolume, Swap};
+use crate::state::backup_restore::{
+    BackupRestoreRecord, RestoreChange, RestoreItem, RestoredJob, RestoredVolume, Swap,
+};
 use crate::state::secret::{Sealed, SecretChange, SecretCommand};
 use crate::state::{Command, NewJob, Proposal, Refusal, State, VmRecord};
 
@@ -32,21 +36,31 @@ const SWAP_BYTES_MAX: usize = 8 << 20;
 /// The nonce and the tag of an encrypted secret, in Base64.
 const SEAL_CHARS: usize = 40;
 
-/// Commands that a copy of the state has accepted.
-pub(super) struct Rehearsal {
-    state: State,
+/// Commands that a copy of the state has accepted. The first one makes that copy.
+pub(super) struct Rehearsal<'a> {
+    state: Cow<'a, State>,
     now_ms: u64,
     pub commands: Vec<Command>,
 }
 
-impl Rehearsal {
-    pub(super) fn new(state: &State, now_ms: u64) -> Self {
-        Self { state: state.clone(), now_ms, commands: Vec::new() }
+impl<'a> Rehearsal<'a> {
+    pub(super) fn new(state: &'a State, now_ms: u64) -> Self {
+        Self { state: Cow::Borrowed(state), now_ms, commands: Vec::new() }
     }
 
     pub(super) fn add(&mut self, command: Command) -> Result<(), Failure> {
-        let proposal = Proposal { now_ms: self.now_ms, key: None, by: None, command };
-        self.state.apply(self.state.revision().saturating_add(1), &proposal).map_err(shown)?;
+        let (state, proposal) =
+            (self.state.to_mut(), Proposal { now_ms: self.now_ms, key: None, by: None, command });
+        let outcome = match &proposal.command {
+            // `apply` would copy the state again, but a refusal of these ends the rehearsal anyway.
+            Command::BackupRestore(it)
+                if matches!(it.change, RestoreChange::Stage(_) | RestoreChange::Swap(_)) =>
+            {
+                state.rehearse_backup_restore(it, self.now_ms)
+            }
+            _ => state.apply(state.revision().saturating_add(1), &proposal),
+        };
+        outcome.map_err(shown)?;
         self.commands.push(proposal.command);
         Ok(())
     }
@@ -65,7 +79,6 @@ pub(super) fn shown(mut refusal: Refusal) -> Failure {
 /// What the commands of a restore follow from.
 pub(super) struct Draft<'a> {
     pub cx: &'a Context,
-    /// A copy, so that no lock is held.
     pub state: &'a State,
     pub record: &'a BackupRestoreRecord,
     pub contents: &'a Contents,
@@ -104,7 +117,7 @@ impl Draft<'_> {
         let (state, caller, project) = (self.state, &self.cx.caller, self.record.project.as_str());
         let (request, mut swap) = (&self.record.request, Swap::default());
         for (item, vm) in self.vms() {
-            let mut restored = configuration(state, project, request, vm, &mut swap.notes);
+            let mut restored = configuration(state, project, request, (item, vm), &mut swap.notes);
             let old = item.replaces.and_then(|id| state.vm(id));
             caller.need(Action::VmCreate)?;
             if let Some(old) = old {
@@ -133,7 +146,8 @@ impl Draft<'_> {
             swap.volumes.insert(item.id, RestoredVolume { size_mib, labels, grows, shared, root_image });
         }
         for (name, job) in self.jobs().filter(|(name, _)| state.job_named(project, name).is_none()) {
-            let job = self.job(name, job, &mut swap.notes)?;
+            let job = storages::of_job(state, project, name, job, &mut swap.notes);
+            let job = self.job(name, &job, &mut swap.notes)?;
             swap.jobs.push(job);
         }
         self.add_applications(&mut swap)?;
@@ -241,7 +255,7 @@ impl Draft<'_> {
         &self,
         swap: &mut Swap,
         key: Option<&SecretKey>,
-        rehearsal: &mut Rehearsal,
+        rehearsal: &mut Rehearsal<'_>,
     ) -> Result<(), Failure> {
         let project = &self.record.project;
         for (name, value) in self.secrets(swap)? {

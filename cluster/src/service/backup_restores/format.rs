@@ -40,7 +40,7 @@ pub(super) struct Description {
 pub(super) struct Vm {
     /// In the form of the state, with the image below the disk.
     pub spec: VmSpec,
-    /// In the form of the state: a port without a scope answers only on its host.
+    /// In the form of the state: a port without a scope answers only on its host. Its own disk is no mount.
     pub attachments: Attachments,
     pub workload: Option<Workload>,
     pub health: Option<HealthCheck>,
@@ -64,12 +64,14 @@ pub(super) struct Volume {
     pub shared: bool,
     /// Name of its node, or empty.
     pub node: String,
+    #[serde(default)]
+    pub storage: Option<String>,
     pub has_data: bool,
     /// The image to which it holds the changes.
     pub root: Option<(DiskImage, ImageRecord)>,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Job {
     pub spec: VmSpec,
     pub attachments: Attachments,

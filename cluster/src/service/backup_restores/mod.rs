@@ -1,7 +1,7 @@
 //! Begins, shows and cancels restores of backups. `background/backup_restores/` carries them out.
 //!
 //! * `format`, `describe`: what a backup stores beside its disks; `contents` reads that again
-//! * `select`, `place`: the VMs and volumes of a restore, and their nodes
+//! * `select`, `storages`, `place`: the VMs and volumes of a restore, their storages and their nodes
 //! * `draft`, `images`, `networks`: its commands, and the rights that they need
 //! * `begin`, `steps`: the request, and what the leader does later
 
@@ -15,6 +15,7 @@ mod networks;
 mod place;
 mod select;
 pub(crate) mod steps;
+mod storages;
 
 use std::sync::Arc;
 
@@ -60,9 +61,9 @@ fn find_view(state: &State, project: &str, id: &str) -> items::Found<BackupResto
     Ok((BackupRestoreView { restored, notes, ..summary(&record) }, Some(conditions::CONSTANT)))
 }
 
-fn answer(cx: &Context, id: &str) -> Replied<BackupRestoreView> {
-    let state = cx.api.consensus.replica().state();
-    Ok(Reply::at(state.revision(), find_view(&state, &cx.project, id)?.0))
+fn answer(cx: &Context, id: &str, revision: u64) -> Replied<BackupRestoreView> {
+    let (view, version) = find_view(&cx.api.consensus.replica().state(), &cx.project, id)?;
+    Ok(Reply::at(revision, view).tagged(version))
 }
 
 impl Operation for endpoint::ListBackupRestores {
@@ -104,13 +105,16 @@ impl Operation for endpoint::CreateBackupRestore {
         if known.as_ref().is_some_and(|known| known.request != request) {
             return Err(BackupRestoreRefusal::IdTaken(id).into());
         }
-        if known.is_none() && kept.is_none() {
-            conditions::check(&api.consensus.replica().state(), expected, &list)?;
-            let record = Box::pin(begin::record(cx, request)).await?;
-            let command = RestoreChange::Begin(Box::new(record.clone())).of(&record);
-            api.propose(key, conditions::only_if(expected, list, command)).await?;
-        }
-        Ok(answer(cx, &id.to_string())?.with_status(StatusCode::CREATED))
+        let revision = match kept.map(|(revision, _)| revision).or(known.map(|known| known.revision)) {
+            Some(revision) => revision,
+            None => {
+                conditions::check(&api.consensus.replica().state(), expected, &list)?;
+                let record = Box::pin(begin::record(cx, request)).await?;
+                let command = RestoreChange::Begin(Box::new(record.clone())).of(&record);
+                api.propose(key, conditions::only_if(expected, list, command)).await?.0
+            }
+        };
+        Ok(answer(cx, &id.to_string(), revision)?.with_status(StatusCode::CREATED))
     }
 }
 
@@ -121,8 +125,8 @@ impl Operation for endpoint::CancelBackupRestore {
         let expected = cx.expected()?;
         let record = cx.api.find_newest_in(|state| find(state, &cx.project, &cx.name)).await?;
         conditions::check_constant(expected)?;
-        cx.api.propose(cx.key(&[])?, RestoreChange::Cancel.of(&record)).await?;
-        answer(cx, &record.request.id.to_string())
+        let (revision, _) = cx.api.propose(cx.key(&[])?, RestoreChange::Cancel.of(&record)).await?;
+        answer(cx, &record.request.id.to_string(), revision)
     }
 }
 

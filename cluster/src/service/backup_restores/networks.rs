@@ -35,7 +35,7 @@ impl Draft<'_> {
     pub(super) async fn create_networks(
         &self,
         missing: Vec<&NetworkRecord>,
-        rehearsal: &mut Rehearsal,
+        rehearsal: &mut Rehearsal<'_>,
         notes: &mut Vec<String>,
     ) -> Result<(), Failure> {
         if missing.is_empty() {
@@ -79,7 +79,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    fn allow_others(&self, network: &NetworkRecord, rehearsal: &mut Rehearsal, notes: &mut Vec<String>) {
+    fn allow_others(&self, network: &NetworkRecord, rehearsal: &mut Rehearsal<'_>, notes: &mut Vec<String>) {
         let (caller, own_name) = (&self.cx.caller, network.own_name());
         let whole = network.allowed.iter().map(|from| (from, None));
         for (from, ports) in

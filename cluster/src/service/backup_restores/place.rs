@@ -1,7 +1,7 @@
 //! Chooses the nodes of a restore. VMs and their volumes get one node together. Pure.
 //!
-//! What was on one node stays together if there is room, because volumes never move, and a later VM may need
-//! several of them.
+//! What was on one node stays together if there is room, because local volumes never move, and a later VM may
+//! need several of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +20,7 @@ use crate::state::{MountNeeds, NodeId, State, scheduling};
 struct Unplaced<'a> {
     item: &'a RestoreItem,
     vm: Option<&'a RestoredVm>,
+    /// The room that it takes on its node, in MiB.
     disk_mib: u64,
     /// Name of its node at the time of the backup.
     home: &'a str,
@@ -40,15 +41,22 @@ pub(super) fn place(
     let mut view = state.view().clone();
     for vm in replaced.iter().filter_map(|id| state.vm(*id)) {
         // Only its disk stays.
-        let size = Size { disk_mib: vm.spec.disk_mib, ..Size::default() };
+        let size = Size { disk_mib: if vm.has_own_volume { 0 } else { vm.spec.disk_mib }, ..Size::default() };
         view.put(vm.node, placed(project, vm.id, size));
     }
     let mut spreads = BTreeMap::new();
     let unplaced = items.iter().filter_map(|item| {
+        let local = |disk_mib| if storage_of(item).is_some() { 0 } else { disk_mib };
         let Some(vm) = vms.get(&item.id) else {
             let volume = description.volumes.get(&item.subject.name)?;
             let ties = vec![item.name.clone()];
-            return Some(Unplaced { item, vm: None, disk_mib: volume.size_mib, home: &volume.node, ties });
+            return Some(Unplaced {
+                item,
+                vm: None,
+                disk_mib: local(volume.size_mib),
+                home: &volume.node,
+                ties,
+            });
         };
         let home = description.vms.get(&item.subject.name)?.node.as_str();
         let application = vm.spec.labels.get(APP_LABEL);
@@ -56,7 +64,7 @@ pub(super) fn place(
             application.filter(|app| !*spreads.entry(*app).or_insert_with(|| state.spreads(project, app)));
         let volumes = vm.attachments.mounts.iter().map(|mount| mount.volume.clone());
         let ties = volumes.chain(together.map(|app| format!("{app}/{home}"))).collect();
-        Some(Unplaced { item, vm: Some(vm), disk_mib: vm.spec.disk_mib, home, ties })
+        Some(Unplaced { item, vm: Some(vm), disk_mib: local(vm.spec.disk_mib), home, ties })
     });
     let (mut nodes, mut new_homes) = (BTreeMap::new(), BTreeMap::new());
     for group in groups(unplaced.collect()) {
@@ -78,6 +86,11 @@ pub(super) fn place(
         nodes.extend(group.iter().map(|it| (it.item.id, node)));
     }
     Ok(nodes)
+}
+
+/// The storage that the node of an item must be able to use.
+fn storage_of(item: &RestoreItem) -> Option<&String> {
+    item.storage.as_ref().filter(|_| item.volume().is_some())
 }
 
 fn node_of(state: &State, id: VmId) -> Option<NodeId> {
@@ -117,12 +130,25 @@ fn required(
     for Unplaced { item, vm, .. } in group {
         let Some(vm) = vm else {
             let users = state.users_of(project, &item.name).filter(|user| !replaced.contains(&user.id));
-            limits.extend(users.map(|user| BTreeSet::from([user.node])));
+            limits.extend(users.filter(|_| item.storage.is_none()).map(|user| BTreeSet::from([user.node])));
             continue;
         };
         let staying = vm.attachments.mounts.iter().filter(|mount| !restored.contains(mount.volume.as_str()));
-        let nodes = staying.filter_map(|mount| state.volume_named(project, &mount.volume)?.node);
-        limits.extend(nodes.map(|node| BTreeSet::from([node])));
+        for volume in staying.filter_map(|mount| state.volume_named(project, &mount.volume)) {
+            let is_held = || {
+                state
+                    .users_of(project, &volume.name)
+                    .any(|vm| vm.holds_volumes() && !replaced.contains(&vm.id))
+            };
+            match &volume.storage {
+                Some(storage) if !is_held() => {
+                    limits.push(
+                        state.nodes().filter(|node| node.has_storage(storage)).map(|node| node.id).collect(),
+                    );
+                }
+                _ => limits.extend(volume.node.map(|node| BTreeSet::from([node]))),
+            }
+        }
         if !vm.attachments.shares.is_empty() {
             let shares = Attachments { shares: vm.attachments.shares.clone(), ..Attachments::default() };
             limits.push(state.mount_needs(item.id, project, &shares, 0)?.serving.into_iter().collect());
@@ -139,7 +165,7 @@ fn placed(project: &str, id: VmId, size: Size) -> Placed {
 /// The room that an item takes when the restore has ended.
 fn size_of(unplaced: &Unplaced<'_>) -> Size {
     let running = unplaced.vm.filter(|_| unplaced.item.starts).map(|vm| scheduling::size(&vm.spec));
-    running.unwrap_or(Size { disk_mib: unplaced.disk_mib, ..Size::default() })
+    Size { disk_mib: unplaced.disk_mib, ..running.unwrap_or_default() }
 }
 
 /// The scheduler's choice for all of a group, by the wishes of its first VM.
@@ -160,9 +186,16 @@ fn with_group(
 ) -> Result<View, String> {
     let (mut view, no_volumes) = (view.clone(), MountNeeds::default());
     for unplaced in group {
+        let has = |storage: &&String| view.node(node).is_some_and(|it| it.info.storages.contains(storage));
+        if let Some(storage) = storage_of(unplaced.item).filter(|storage| !has(storage)) {
+            return Err(format!(
+                "it cannot use the storage {storage}, so repair that or choose one with --storage"
+            ));
+        }
         let mut taken = placed(project, unplaced.item.id, size_of(unplaced));
         if let Some(RestoredVm { spec, .. }) = unplaced.vm {
-            let request = scheduling::new_request(project, spec, None, &no_volumes);
+            let mut request = scheduling::new_request(project, spec, None, &no_volumes);
+            request.size.disk_mib = unplaced.disk_mib;
             if let Some(reason) = scheduler::refuses(&view, &request, node) {
                 return Err(Explanation::words(reason, &spec.placement));
             }

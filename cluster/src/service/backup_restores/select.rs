@@ -7,10 +7,11 @@ use blixard_api::attachments::Attachments;
 use blixard_api::backup::{BackupSubject, SubjectKind};
 use blixard_api::backup_restore::{OnExisting, RestoreBackup};
 use blixard_api::volume::check_volume_name;
-use blixard_api::{VmId, docker_names};
+use blixard_api::{VmId, VolumeId, docker_names};
 
 use super::contents::{Contents, named};
 use super::format::{Description, Vm};
+use super::storages::{self, has_own_disk};
 use crate::service::Failure;
 use crate::state::State;
 use crate::state::backup_restore::{RestoreItem, RestoredVm};
@@ -178,7 +179,16 @@ pub(super) fn select(
             taken.push(named(subject.kind, &name));
         }
         let starts = !request.no_start && vm_in(&contents.description, &subject).is_some_and(|vm| vm.ran);
-        selection.items.push(RestoreItem { subject, name, id: new_id(), node: 0, disk, replaces, starts });
+        let (id, storage, own_volume) = (new_id(), None, None);
+        let mut item =
+            RestoreItem { subject, name, id, node: 0, disk, storage, own_volume, replaces, starts };
+        let described = (&item, &contents.description);
+        item.storage = storages::choose(state, project, request, described, &mut selection.notes)?;
+        if item.storage.is_some() && vm_in(&contents.description, &item.subject).is_some_and(has_own_disk) {
+            // The id names the image in Ceph, so the restore cannot meet one that exists.
+            item.own_volume = Some(VolumeId::from_untyped(new_id()));
+        }
+        selection.items.push(item);
     }
     if !taken.is_empty() {
         let verb = if taken.len() == 1 { "exists" } else { "exist" };
@@ -240,11 +250,12 @@ pub(super) fn configuration(
     state: &State,
     project: &str,
     request: &RestoreBackup,
-    vm: &Vm,
+    (item, vm): (&RestoreItem, &Vm),
     notes: &mut Vec<String>,
 ) -> RestoredVm {
     let (mut spec, mut attachments, mut addresses) =
         (vm.spec.clone(), vm.attachments.clone(), vm.addresses.clone());
+    storages::configure(&mut spec, item, notes);
     if spec.auto_remove.take().is_some() {
         notes.push("a restored VM is not removed at its end, although it had --rm".to_owned());
     }

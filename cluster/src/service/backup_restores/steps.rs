@@ -47,11 +47,6 @@ async fn load(api: &Api, record: &BackupRestoreRecord) -> Result<Contents, Failu
     Contents::load(api, &backup, &record.request).await
 }
 
-async fn newest_state(api: &Api) -> Result<State, Failure> {
-    api.catch_up().await?;
-    Ok(State::clone(&api.consensus.replica().state()))
-}
-
 async fn propose(api: &Api, command: Command) -> Result<(), Failure> {
     match api.propose_raw(None, command).await?.1 {
         Ok(_) => Ok(()),
@@ -78,8 +73,11 @@ async fn stage(cx: &Context, record: &BackupRestoreRecord, progress: &Progress) 
     let mut import = api.importer.begin();
     // Downloads take long, so the state is read again after them.
     let preparation = loop {
-        let state = newest_state(api).await?;
-        let preparation = Draft { cx, state: &state, record, contents: &contents }.preparation()?;
+        api.catch_up().await?;
+        let preparation = {
+            let state = api.consensus.replica().state();
+            Draft { cx, state: &state, record, contents: &contents }.preparation()?
+        };
         let mut has_all = true;
         for blob in &preparation.blobs {
             if !api.consensus.has_content(blob.digest, api.importer.blobs()).await {
@@ -163,7 +161,9 @@ pub(crate) async fn swap(api: &Shared, record: &Arc<BackupRestoreRecord>) -> Res
 async fn put_in_place(cx: &Context, record: &BackupRestoreRecord) -> Result<(), Failure> {
     let api = &cx.api;
     let contents = load(api, record).await?;
-    let state = newest_state(api).await?;
+    api.catch_up().await?;
+    // A copy, because no lock may be held while hooks and other nodes are asked.
+    let state = State::clone(&api.consensus.replica().state());
     let draft = Draft { cx, state: &state, record, contents: &contents };
     let mut swap = draft.swap()?;
     // A job that existed at the time of the request may have been removed since.
@@ -177,7 +177,12 @@ async fn put_in_place(cx: &Context, record: &BackupRestoreRecord) -> Result<(), 
     let key = if has_secrets { Some(api.key_for_sealing().await?) } else { None };
     let mut rehearsal = Rehearsal::new(&state, api.consensus.clock().now_ms());
     draft.surround(&mut swap, key.as_ref(), &mut rehearsal).await?;
-    rehearsal.add(RestoreChange::Swap(Box::new(swap)).of(record))?;
+    let swap = RestoreChange::Swap(Box::new(swap)).of(record);
+    // Networks and secrets are created only if the swap will succeed.
+    if rehearsal.commands.is_empty() {
+        return propose(api, swap).await;
+    }
+    rehearsal.add(swap)?;
     for command in std::mem::take(&mut rehearsal.commands) {
         propose(api, command).await?;
     }

@@ -131,8 +131,8 @@ impl Operation for endpoint::VerifyBackup {
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<BackupView> {
         let revision = change(cx, BackupChange::Check).await?;
-        let (view, _) = find_view(&cx.api.consensus.replica().state(), &cx.project, &cx.name)?;
-        Ok(Reply::at(revision, view))
+        let (view, version) = find_view(&cx.api.consensus.replica().state(), &cx.project, &cx.name)?;
+        Ok(Reply::at(revision, view).tagged(version))
     }
 }
 

@@ -184,44 +184,50 @@ impl Operation for endpoint::PutBackupTarget {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), body: Input<PutBackupTarget>) -> Replied<BackupTargetView> {
-        let (api, name) = (&cx.api, &cx.name);
-        check_name(name, false).map_err(|form| Failure::field("name", "bad_format", form))?;
+        check_name(&cx.name, false).map_err(|form| Failure::field("name", "bad_format", form))?;
         let wanted = body.value()?;
-        let form = || Failure::field("recovery_key", "bad_format", "is not what `blixard backup key` prints");
-        let given = wanted.recovery_key.as_deref().map(SecretKey::permanent_from_text);
-        let given = given.map(|key| key.ok_or_else(form)).transpose()?;
-        let mut target = access(&wanted, String::new())?;
-        let _step = api.controls.progress.enter(Step::UseTarget);
-        api.catch_up().await?;
-        api.check_backup_level()?;
-        conditions::check(&api.consensus.replica().state(), cx.expected()?, &resource(cx))?;
-        api.consensus.replica().state().check_target(name, &wanted.place)?;
-        target.key = match &given {
-            Some(key) => password(key),
-            None => api.password_for(name, &wanted).await?,
-        };
-        if api.consensus.replica().state().backup_target(Some(name)).is_ok() {
-            // `prepare` would write a new marker into a folder that is not mounted.
-            worker().repositories(&target).await.map_err(|error| match error.kind {
-                ErrorKind::NotPrepared => Failure::from(error)
-                    .suggest(format!("if its backups are lost, first: blixard backup target rm {name}")),
-                _ => error.into(),
-            })?;
-        }
-        worker().prepare(&target).await?;
-        api.check_other_hosts(&target).await?;
-
-        let recovery_key = api.recovery_key_or(given.as_ref()).await?;
-        let sealed = seal_secrets(&recovery_key, name, target.key, wanted.secret_key)?;
-        let (place, default) = (wanted.place, wanted.default);
-        let command = BackupCommand::PutTarget { name: name.clone(), place, sealed, default };
-        api.propose(None, cx.guarded(resource(cx), command.into())?).await?;
-        let findings = api.list_backup_target(name).await.map_err(|failure| {
-            failure
-                .suggest(format!("the target was added; list its backups: blixard backup target sync {name}"))
-        })?;
-        reply(cx, &findings)
+        // The fingerprint is in the log, where it would give away a short secret key.
+        let public = serde_json::to_vec(&PutBackupTarget { secret_key: None, ..wanted.clone() });
+        let key = cx.key(&public.map_err(|error| Failure::internal(error.to_string()))?)?;
+        cx.api.remembered(key, Box::pin(put(cx, wanted))).await
     }
+}
+
+async fn put(cx: &Context, wanted: PutBackupTarget) -> Replied<BackupTargetView> {
+    let (api, name) = (&cx.api, &cx.name);
+    let form = || Failure::field("recovery_key", "bad_format", "is not what `blixard backup key` prints");
+    let given = wanted.recovery_key.as_deref().map(SecretKey::permanent_from_text);
+    let given = given.map(|key| key.ok_or_else(form)).transpose()?;
+    let mut target = access(&wanted, String::new())?;
+    let _step = api.controls.progress.enter(Step::UseTarget);
+    api.catch_up().await?;
+    api.check_backup_level()?;
+    conditions::check(&api.consensus.replica().state(), cx.expected()?, &resource(cx))?;
+    api.consensus.replica().state().check_target(name, &wanted.place)?;
+    target.key = match &given {
+        Some(key) => password(key),
+        None => api.password_for(name, &wanted).await?,
+    };
+    if api.consensus.replica().state().backup_target(Some(name)).is_ok() {
+        // `prepare` would write a new marker into a folder that is not mounted.
+        worker().repositories(&target).await.map_err(|error| match error.kind {
+            ErrorKind::NotPrepared => Failure::from(error)
+                .suggest(format!("if its backups are lost, first: blixard backup target rm {name}")),
+            _ => error.into(),
+        })?;
+    }
+    worker().prepare(&target).await?;
+    api.check_other_hosts(&target).await?;
+
+    let recovery_key = api.recovery_key_or(given.as_ref()).await?;
+    let sealed = seal_secrets(&recovery_key, name, target.key, wanted.secret_key)?;
+    let (place, default) = (wanted.place, wanted.default);
+    let command = BackupCommand::PutTarget { name: name.clone(), place, sealed, default };
+    api.propose(None, cx.guarded(resource(cx), command.into())?).await?;
+    let findings = api.list_backup_target(name).await.map_err(|failure| {
+        failure.suggest(format!("the target was added; list its backups: blixard backup target sync {name}"))
+    })?;
+    reply(cx, &findings)
 }
 
 impl Operation for endpoint::SyncBackupTarget {
@@ -229,10 +235,13 @@ impl Operation for endpoint::SyncBackupTarget {
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<BackupTargetView> {
         let _step = cx.api.controls.progress.enter(Step::UseTarget);
-        cx.api.check_now(cx.expected()?, resource(cx)).await?;
-        let findings = cx.api.list_backup_target(&cx.name).await?;
-        cx.api.propose(None, BackupCommand::Tend { name: cx.name.clone() }.into()).await?;
-        reply(cx, &findings)
+        let sync = async {
+            cx.api.check_now(cx.expected()?, resource(cx)).await?;
+            let findings = cx.api.list_backup_target(&cx.name).await?;
+            cx.api.propose(None, BackupCommand::Tend { name: cx.name.clone() }.into()).await?;
+            reply(cx, &findings)
+        };
+        cx.api.remembered(cx.key(&[])?, sync).await
     }
 }
 

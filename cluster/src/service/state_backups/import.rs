@@ -3,6 +3,7 @@
 use blixard_api::backup::PutBackupTarget;
 use blixard_api::endpoint;
 use blixard_api::state_backup::{RestoreState, StateRestoreView};
+use blixard_api::storage::named;
 use blixard_backup_api::Target;
 
 use super::snapshots::{Content, Listed, Listing};
@@ -12,12 +13,13 @@ use crate::raft::archive::{Replayed, Until, moment};
 use crate::service::backups::{targets, worker};
 use crate::service::options::Freshness;
 use crate::service::progress::Step;
-use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply};
+use crate::service::{Api, Call, Context, Failure, Input, Operation, Replied, Reply};
 use crate::state::backup::TargetRecord;
 use crate::state::state_backup::{
-    ImportChange, ImportSource, Imported, NewImport, StateBackupCommand, StateBackupRefusal,
+    ImportChange, ImportChoices, ImportSource, Imported, NewImport, StateBackupCommand, StateBackupRefusal,
 };
-use crate::state::{Command, Proposal, Resource, State, invariants};
+use crate::state::storage::StorageRefusal;
+use crate::state::{Command, Proposal, Refusal, Resource, State, invariants};
 
 impl Operation for endpoint::GetStateRestore {
     type Options = Freshness;
@@ -48,87 +50,106 @@ impl Operation for endpoint::RestoreState {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), body: Input<RestoreState>) -> Replied<StateRestoreView> {
-        let api = &cx.api;
-        api.check_now(cx.expected()?, Resource::Cluster).await?;
-        let RestoreState { place, secret_key, recovery_key, at_ms, cluster, unshare } = body.value()?;
-        if SecretKey::permanent_from_text(&recovery_key).is_none() {
-            return Err(Failure::field(
-                "recovery_key",
-                "bad_format",
-                "is not what `blixard backup key` prints",
-            ));
-        }
-        let access = PutBackupTarget { place, secret_key, ..PutBackupTarget::default() };
-        let target = targets::access(&access, recovery_key.trim().to_owned())?;
-        let _step = api.controls.progress.enter(Step::UseTarget);
-        api.catch_up().await?;
-        api.check_backup_level()?;
-        let (begun, own) = {
-            let state = api.consensus.replica().state();
-            if state.import().is_none() {
-                state.check_empty(&access.place)?;
-            }
-            (
-                state.import().map(|it| it.source.clone()),
-                state.state_backup().and_then(|it| it.cluster.clone()),
-            )
-        };
-        let mut listing = Listing::read(&target).await?;
-        // This cluster has its own snapshots there if the place was added as a target before.
-        listing.snapshots.retain(|snapshot| Some(&snapshot.cluster) != own.as_ref());
-        let (snapshot, until) = match &begun {
-            Some(source)
-                if source.at_ms != at_ms || cluster.as_ref().is_some_and(|id| *id != source.cluster) =>
-            {
-                let at = source.at_ms.map_or("no --at".into(), |at_ms| format!("--at {}", moment(at_ms)));
-                let step = format!("to continue that one, use --cluster {} and {at}", source.cluster);
-                return Err(Failure::from(StateBackupRefusal::OtherImport).suggest(step));
-            }
-            Some(source) => (same_snapshot(listing, source)?, Until::Revision(source.revision)),
-            None => {
-                let listing = listing.of_cluster(cluster.as_deref()).map_err(refused)?;
-                (listing.choose(at_ms).map_err(refused)?.clone(), Until::Time(at_ms))
-            }
-        };
-        let Content { source, origin, keys } =
-            Content::download(&target, &snapshot, &api.folder).await.map_err(refused)?;
-        let Replayed { state: old, at_ms: state_at_ms, .. } = blocking(move || source.replay(until)).await?;
-        worker().prepare(&target).await?;
-        api.check_other_hosts(&target).await?;
+        cx.api.remembered(cx.key(body.bytes())?, Box::pin(async { begin(cx, body.value()?).await })).await
+    }
+}
 
-        let lacks_key = || Failure::conflict("the backup lacks the recovery key of its cluster");
-        let key = keys.iter().find(|key| key.name() == origin.recovery_key).ok_or_else(lacks_key)?;
-        let source = begun.clone().unwrap_or_else(|| ImportSource {
-            target: origin.target,
-            cluster: snapshot.cluster,
-            snapshot: snapshot.id,
-            series: snapshot.series,
-            revision: old.revision(),
-            state_at_ms,
-            at_ms,
-        });
-        let target = TargetRecord {
-            sealed: targets::seal_secrets(key, &source.target, target.key, access.secret_key)?,
-            default: old.backup_target(None).ok().is_none_or(|it| it.name == source.target),
-            name: source.target.clone(),
-            place: access.place,
-            created_at_ms: 0,
-            tended_at_ms: 0,
-            problem: None,
-        };
-        let settings = old.cluster().ok_or_else(|| Failure::conflict("the backup has no cluster"))?;
-        let (defaults, automatic_sizes, down_limit) =
-            (settings.defaults, settings.automatic_sizes, settings.down_limit);
-        let new = NewImport { source, target, defaults, automatic_sizes, down_limit, unshare };
-        let command = Command::from(StateBackupCommand::BeginImport(Box::new(new)));
-        if begun.is_none() {
-            api.rehearse(command.clone(), old).await?;
+async fn begin(cx: &Context, wanted: RestoreState) -> Replied<StateRestoreView> {
+    let api = &cx.api;
+    api.check_now(cx.expected()?, Resource::Cluster).await?;
+    let RestoreState { place, secret_key, recovery_key, at_ms, cluster, unshare, storage, adopt_volumes } =
+        wanted;
+    if SecretKey::permanent_from_text(&recovery_key).is_none() {
+        return Err(Failure::field("recovery_key", "bad_format", "is not what `blixard backup key` prints"));
+    }
+    let access = PutBackupTarget { place, secret_key, ..PutBackupTarget::default() };
+    let target = targets::access(&access, recovery_key.trim().to_owned())?;
+    let _step = api.controls.progress.enter(Step::UseTarget);
+    api.catch_up().await?;
+    api.check_backup_level()?;
+    let (begun, own) = {
+        let state = api.consensus.replica().state();
+        if state.import().is_none() {
+            state.check_empty(&access.place)?;
         }
-        for key in &keys {
-            api.spread_key(key).await?;
+        (state.import().map(|it| it.source.clone()), state.state_backup().and_then(|it| it.cluster.clone()))
+    };
+    let mut listing = Listing::read(&target).await?;
+    // This cluster has its own snapshots there if the place was added as a target before.
+    listing.snapshots.retain(|snapshot| Some(&snapshot.cluster) != own.as_ref());
+    let (snapshot, until) = match &begun {
+        Some(source) if source.at_ms != at_ms || cluster.as_ref().is_some_and(|id| *id != source.cluster) => {
+            let at = source.at_ms.map_or("no --at".into(), |at_ms| format!("--at {}", moment(at_ms)));
+            let step = format!("to continue that one, use --cluster {} and {at}", source.cluster);
+            return Err(Failure::from(StateBackupRefusal::OtherImport).suggest(step));
         }
-        api.propose(None, command).await?;
-        view(&api.consensus.replica().state())
+        Some(source) => (same_snapshot(listing, source)?, Until::Revision(source.revision)),
+        None => {
+            let listing = listing.of_cluster(cluster.as_deref()).map_err(refused)?;
+            (listing.choose(at_ms).map_err(refused)?.clone(), Until::Time(at_ms))
+        }
+    };
+    let Content { source, origin, keys } =
+        Content::download(&target, &snapshot, &api.folder).await.map_err(refused)?;
+    let Replayed { state: old, at_ms: state_at_ms, .. } = blocking(move || source.replay(until)).await?;
+    let adopts = check_storages(&old, &api.consensus.replica().state(), storage.as_deref(), adopt_volumes)?;
+    worker().prepare(&target).await?;
+    api.check_other_hosts(&target).await?;
+
+    let lacks_key = || Failure::conflict("the backup lacks the recovery key of its cluster");
+    let key = keys.iter().find(|key| key.name() == origin.recovery_key).ok_or_else(lacks_key)?;
+    let source = begun.clone().unwrap_or_else(|| ImportSource {
+        target: origin.target,
+        cluster: snapshot.cluster,
+        snapshot: snapshot.id,
+        series: snapshot.series,
+        revision: old.revision(),
+        state_at_ms,
+        at_ms,
+    });
+    let target = TargetRecord {
+        sealed: targets::seal_secrets(key, &source.target, target.key, access.secret_key)?,
+        default: old.backup_target(None).ok().is_none_or(|it| it.name == source.target),
+        name: source.target.clone(),
+        place: access.place,
+        created_at_ms: 0,
+        tended_at_ms: 0,
+        problem: None,
+    };
+    let settings = old.cluster().ok_or_else(|| Failure::conflict("the backup has no cluster"))?;
+    let (defaults, automatic_sizes, down_limit) =
+        (settings.defaults, settings.automatic_sizes, settings.down_limit);
+    let choices = ImportChoices { unshare, storage, adopts };
+    let new = NewImport { source, target, defaults, automatic_sizes, down_limit, choices };
+    let command = Command::from(StateBackupCommand::BeginImport(Box::new(new)));
+    if begun.is_none() {
+        api.rehearse(command.clone(), old).await?;
+    }
+    for key in &keys {
+        api.spread_key(key).await?;
+    }
+    api.propose(None, command).await?;
+    view(&api.consensus.replica().state())
+}
+
+/// Checks the options about storages. Returns whether the surviving volumes of `old` are adopted.
+fn check_storages(
+    old: &State,
+    new: &State,
+    storage: Option<&str>,
+    adopts: Option<bool>,
+) -> Result<bool, Failure> {
+    if let Some(unknown) = named(storage).filter(|name| old.storage(name).or(new.storage(name)).is_none()) {
+        return Err(Refusal::from(StorageRefusal::Unknown(unknown.to_owned())).into());
+    }
+    match (adopts, old.surviving(new).find_map(|volume| volume.storage.as_ref())) {
+        (None, Some(name)) => Err(Failure::conflict(format!(
+            "the old cluster had volumes on the storage {name:?}, which may be newer than their backups"
+        ))
+        .suggest(
+            "add --adopt-volumes if its hosts are off for good, or --no-adopt-volumes for a trial or if Ceph is lost",
+        )),
+        _ => Ok(adopts == Some(true)),
     }
 }
 

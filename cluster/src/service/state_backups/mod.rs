@@ -15,7 +15,7 @@ use blixard_api::state_backup::{StateBackups, StateCopies};
 
 use super::options::Freshness;
 use super::progress::Step;
-use super::{Api, Call, Failure, Operation, Replied, Reply};
+use super::{Api, Call, Context, Failure, Operation, Replied, Reply};
 use crate::raft::FIRST_NODE;
 use crate::raft::archive::{self, Bases};
 use crate::state::Resource;
@@ -107,20 +107,24 @@ impl Operation for endpoint::BackUpState {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<StateBackups> {
-        let api = &cx.api;
-        api.check_now(cx.expected()?, Resource::Cluster).await?;
-        let _step = api.controls.progress.enter(Step::UseTarget);
-        api.catch_up().await?;
-        api.check_backup_level()?;
-        if api.consensus.replica().state().backup_target(None).is_ok() {
-            api.upload_state().await?;
-            // The report of the upload is a change too.
-            api.consensus.back_up_locally(&api.folder, Bases::IfDue, &api.stop).await.map_err(refused)?;
-        } else {
-            api.sound_series().await?;
-        }
-        api.state_backups().await
+        cx.api.remembered(cx.key(&[])?, Box::pin(back_up(cx))).await
     }
+}
+
+async fn back_up(cx: &Context) -> Replied<StateBackups> {
+    let api = &cx.api;
+    api.check_now(cx.expected()?, Resource::Cluster).await?;
+    let _step = api.controls.progress.enter(Step::UseTarget);
+    api.catch_up().await?;
+    api.check_backup_level()?;
+    if api.consensus.replica().state().backup_target(None).is_ok() {
+        api.upload_state().await?;
+        // The report of the upload is a change too.
+        api.consensus.back_up_locally(&api.folder, Bases::IfDue, &api.stop).await.map_err(refused)?;
+    } else {
+        api.sound_series().await?;
+    }
+    api.state_backups().await
 }
 
 impl From<StateBackupRefusal> for Failure {

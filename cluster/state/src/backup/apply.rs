@@ -7,6 +7,7 @@ use super::{
     BackupChange, BackupCommand, BackupRecord, BackupRefusal, NewBackup, PARTS_MAX, PROJECT_PARTS_MAX,
     PartOutcome, RUNNING_MAX, RecoveryKeyRecord,
 };
+use crate::schedule::held_reason;
 use crate::{Answer, Outcome, State};
 
 /// Longest stored reason in characters.
@@ -71,7 +72,10 @@ impl State {
             let is_same = known.project == *project && known.subject == *subject;
             return if is_same { Ok(()) } else { Err(BackupRefusal::IdTaken(*id)) };
         }
-        let parts = self.parts_of(project, subject)?;
+        let (mut parts, held) = (self.parts_of(project, subject)?, self.held_disks(project, now_ms));
+        for part in parts.iter_mut().filter(|part| held.contains(&part.id)) {
+            part.problem = Some(held_reason(&part.subject));
+        }
         let target = self.backup_target(target.as_deref())?.name.clone();
         self.check_room_for_parts(project, parts.len())?;
         let running = self.busy_backups().filter(|it| it.project == *project && it.ended_at_ms.is_none());
@@ -94,6 +98,7 @@ impl State {
             check: None,
             purges: false,
         });
+        self.gather_parts(*id);
         Ok(())
     }
 
@@ -155,6 +160,7 @@ impl State {
             BackupChange::Part { position, outcome } if is_running => {
                 self.report_part(id, *position, outcome)
             }
+            BackupChange::Gather if is_running => self.gather_parts(id),
             BackupChange::End { manifest } if is_running && !known.parts.iter().any(super::Part::is_open) => {
                 self.edit_backup(id, |backup| backup.end(manifest.clone(), now_ms));
             }

@@ -95,6 +95,8 @@ pub enum BackupChange {
         /// What has happened.
         outcome: PartOutcome,
     },
+    /// Lets its open parts follow their disks to other nodes.
+    Gather,
     /// Ends a backup without open parts.
     End {
         /// The id of the snapshot with its manifest, or why there is none.

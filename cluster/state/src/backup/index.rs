@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use blixard_api::backup::BackupPhase;
-use blixard_api::{BackupId, VmId};
+use blixard_api::{BackupId, VmId, VolumeId};
 
 use super::{BackupRecord, Part};
 use crate::State;
@@ -81,9 +81,23 @@ impl State {
         self.backup_index.busy.iter().filter_map(|id| self.backups.get(id))
     }
 
-    /// The saved parts with this VM or volume in backups without known damage, the newest first. A client
-    /// chooses ids, so another project may have had the same one.
+    /// The ids that backups may have for a VM or volume, the newest first. A move gives a volume a new one.
+    pub fn ids_in_backups(&self, project: &str, id: VmId) -> Vec<VmId> {
+        let volume = self.volume(VolumeId::from_untyped(id)).filter(|volume| volume.project == project);
+        std::iter::once(id).chain(volume.into_iter().flat_map(|it| it.former_ids.iter().copied())).collect()
+    }
+
+    /// The saved parts with this VM or volume in backups without known damage, the newest first.
     pub fn saved_parts<'a>(
+        &'a self,
+        project: &'a str,
+        id: VmId,
+    ) -> impl Iterator<Item = (&'a Arc<BackupRecord>, &'a Part)> {
+        self.ids_in_backups(project, id).into_iter().flat_map(move |id| self.parts_with_id(project, id))
+    }
+
+    /// The same for one id. A client chooses ids, so another project may have had the same one.
+    pub(crate) fn parts_with_id<'a>(
         &'a self,
         project: &'a str,
         id: VmId,

@@ -8,6 +8,7 @@ mod apply;
 mod command;
 mod index;
 mod parts;
+mod stored;
 mod target;
 
 use std::sync::Arc;
@@ -160,7 +161,7 @@ impl Part {
 /// A disk of a part.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartDisk {
-    /// The named volume, or the VM with the disk.
+    /// The volume, or the VM with the local disk.
     pub id: VmId,
     /// Name of the volume. Absent: it is the disk of the VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -183,6 +184,10 @@ pub struct SavedPart {
     pub at_ms: u64,
     /// For each disk, the position in its changes from which the next backup can continue.
     pub marks: Vec<Option<Mark>>,
+    /// For each disk, its claim at that instant. A host does not see what other hosts write, so a mark is
+    /// valid only while its disk has the same claim.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub claims: Vec<u64>,
     /// The images and kernels that it contains.
     pub blobs: Vec<Digest>,
     /// The bytes that were read.

@@ -12,6 +12,8 @@ use blixard_api::vm::Desired;
 use super::{BackupRefusal, Part, PartDisk};
 use crate::{NodeId, State, VmRecord, VolumeRecord};
 
+const STAGED: &str = "a temporary part of a restore";
+
 /// The VMs and named volumes of a subject, each in order of name.
 #[derive(Debug, Clone, Default)]
 pub struct Members<'a> {
@@ -46,8 +48,16 @@ fn new_part(kind: SubjectKind, name: &str, id: VmId, node: NodeId, disks: Vec<Pa
     }
 }
 
+impl VolumeRecord {
+    /// Whether it has data, or is getting some. Any other volume that does not exist yet is empty.
+    pub(crate) fn has_content(&self) -> bool {
+        self.exists || self.import || self.copy_of.is_some()
+    }
+}
+
 impl State {
-    /// What belongs to a subject now. Snapshots, the VMs of jobs and unfinished restores never do.
+    /// What belongs to a subject now. Snapshots, the VMs of jobs and unfinished restores never do. The own
+    /// disk of a VM is not among the volumes.
     ///
     /// # Errors
     /// The subject does not exist, or is one of those.
@@ -61,7 +71,7 @@ impl State {
         let refuse = |what: &str| BackupRefusal::LeftOut { subject: subject.clone(), what: what.into() };
         let all_vms = self.vms_of(project, None).filter(|vm| vm.desired != Desired::Gone);
         let all_vms = all_vms.filter(|vm| left_out(vm).is_none() && !self.is_staged(project, vm.id));
-        let all_volumes = self.volumes_of(project, None).filter(|volume| !volume.snapshot);
+        let all_volumes = self.volumes_of(project, None).filter(|it| !it.snapshot && it.expires_at_ms == 0);
         let all_volumes = all_volumes.filter(|volume| !self.is_staged(project, volume.id.untyped()));
         let is_of_app =
             |labels: &BTreeMap<String, String>| labels.get(APP_LABEL).is_some_and(|it| it == name);
@@ -69,10 +79,13 @@ impl State {
             SubjectKind::Vm => {
                 let vm = self.vm_named(project, name).filter(|vm| vm.desired != Desired::Gone);
                 let vm = vm.ok_or_else(missing)?;
-                left_out(vm).map_or(Ok((vec![vm], vec![])), |what| Err(refuse(what)))?
+                let staged = self.is_staged(project, vm.id).then_some(STAGED);
+                left_out(vm).or(staged).map_or(Ok((vec![vm], vec![])), |what| Err(refuse(what)))?
             }
             SubjectKind::Volume => match self.volume_named(project, name).ok_or_else(missing)? {
                 volume if volume.snapshot => return Err(refuse("a snapshot")),
+                volume if self.is_staged(project, volume.id.untyped()) => return Err(refuse(STAGED)),
+                volume if self.owner_of_disk(volume).is_some() => return Err(missing()),
                 volume => (vec![], vec![volume]),
             },
             SubjectKind::Application => (
@@ -87,6 +100,7 @@ impl State {
         }
         let mounts = vms.iter().flat_map(|vm| &vm.attachments.mounts);
         volumes.extend(mounts.filter_map(|mount| self.volume_named(project, &mount.volume)));
+        volumes.retain(|volume| self.owner_of_disk(volume).is_none());
         volumes.sort_by(|a, b| a.name.cmp(&b.name));
         volumes.dedup_by_key(|volume| volume.id);
         Ok(Members { vms, volumes })
@@ -100,28 +114,24 @@ impl State {
         subject: &BackupSubject,
     ) -> Result<Vec<Part>, BackupRefusal> {
         let Members { vms, volumes } = self.backup_members(project, subject)?;
-        let mut parts = Vec::new();
-        let mut positions = BTreeMap::new();
-        for vm in vms {
-            let has_disk = vm.has_volume && vm.unlisted_since == 0 && vm.root_volume().is_none();
-            let disks = has_disk.then_some(PartDisk { id: vm.id, volume: None }).into_iter().collect();
-            positions.insert(vm.id, parts.len());
-            parts.push(new_part(SubjectKind::Vm, &vm.name, vm.id, vm.node, disks));
-        }
+        let mut parts: Vec<Part> = vms.iter().map(|vm| self.part_of_vm(vm)).collect();
+        let positions: BTreeMap<VmId, usize> = parts.iter().map(|part| part.id).zip(0..).collect();
         for volume in volumes {
-            // Any other volume that does not exist yet is empty.
-            let has_data = volume.exists || volume.import || volume.copy_of.is_some();
-            let Some(node) = volume.node.filter(|_| has_data) else { continue };
-            let position = self.writer_of(volume).and_then(|vm| positions.get(&vm.id).copied());
-            let position = position.unwrap_or_else(|| {
-                parts.push(new_part(SubjectKind::Volume, &volume.name, volume.id.untyped(), node, vec![]));
-                parts.len() - 1
-            });
-            if let Some(part) = parts.get_mut(position) {
-                part.disks.push(PartDisk { id: volume.id.untyped(), volume: Some(volume.name.clone()) });
-                if !volume.exists {
-                    part.problem = Some(format!("the copy or import of {:?} is not complete", volume.name));
-                }
+            let Some(node) = volume.node.filter(|_| volume.has_content()) else { continue };
+            let disk = PartDisk { id: volume.id.untyped(), volume: Some(volume.name.clone()) };
+            let problem =
+                (!volume.exists).then(|| format!("the copy or import of {:?} is not complete", volume.name));
+            let of_writer = self.writer_of(volume).and_then(|vm| parts.get_mut(*positions.get(&vm.id)?));
+            let can_join = |part: &&mut Part| {
+                let disks = [part.disks.as_slice(), std::slice::from_ref(&disk)].concat();
+                self.meeting_node(project, &disks, part.node).is_some()
+            };
+            if let Some(part) = of_writer.filter(can_join) {
+                part.disks.push(disk);
+                part.problem = part.problem.take().or(problem);
+            } else {
+                let part = new_part(SubjectKind::Volume, &volume.name, disk.id, node, vec![disk]);
+                parts.push(Part { problem, ..part });
             }
         }
         if parts.is_empty() {
@@ -130,11 +140,23 @@ impl State {
         Ok(parts)
     }
 
+    /// A VM with its own disk.
+    fn part_of_vm(&self, vm: &VmRecord) -> Part {
+        let own = self.own_disk(vm).filter(|volume| volume.has_content());
+        let has_local = vm.has_volume && vm.unlisted_since == 0 && vm.root_volume().is_none();
+        let id = own.map(|volume| volume.id.untyped()).or(has_local.then_some(vm.id));
+        let disks = id.map(|id| PartDisk { id, volume: None }).into_iter().collect();
+        let problem =
+            own.filter(|it| !it.exists).map(|_| "the restore of its disk is not complete".to_owned());
+        Part { problem, ..new_part(SubjectKind::Vm, &vm.name, vm.id, vm.node, disks) }
+    }
+
     /// The VM that writes to a volume now, or else one that would. A shared volume has no single writer.
     fn writer_of(&self, volume: &VolumeRecord) -> Option<&Arc<VmRecord>> {
         let writes = |vm: &&Arc<VmRecord>| {
             let mut mounts = vm.attachments.mounts.iter();
-            Some(vm.node) == volume.node && mounts.any(|mount| mount.volume == volume.name && mount.writes())
+            (Some(vm.node) == volume.node || volume.storage.is_some())
+                && mounts.any(|mount| mount.volume == volume.name && mount.writes())
         };
         let writers = self.users_of(&volume.project, &volume.name).filter(writes);
         writers.filter(|_| !volume.shared).max_by_key(|vm| vm.holds_volumes())

@@ -1,11 +1,15 @@
 //! Tests the parts, phases and indexes of backups, and their targets.
 
+use std::collections::BTreeSet;
+
 use blixard_api::backup::TargetPlace;
+use blixard_api::vm::Phase;
 
 use super::*;
 use crate::secret::Sealed;
+use crate::storage::{NewMove, StorageCommand};
 use crate::testing::{Cluster, create, create_with_volume, id, volume_id};
-use crate::{Command, NewVolume, Refusal, VolumeCommand};
+use crate::{Command, NewVolume, NodeChange, Observed, Refusal, VolumeCommand};
 
 /// The backup that [`filling`] creates.
 pub(crate) const FIRST: BackupId = BackupId::from_u128(500);
@@ -25,7 +29,7 @@ fn begin(id: BackupId, subject: &str) -> Command {
 
 fn saved(id: BackupId, position: usize, at_ms: u64) -> Command {
     let (snapshot, marks, blobs) = (format!("{id}-{position}"), vec![], vec![]);
-    let saved = SavedPart { snapshot, at_ms, marks, blobs, read_bytes: 1, added_bytes: 1 };
+    let saved = SavedPart { snapshot, at_ms, marks, claims: vec![], blobs, read_bytes: 1, added_bytes: 1 };
     BackupChange::Part { position, outcome: PartOutcome::Saved(saved) }.of(id)
 }
 
@@ -179,4 +183,86 @@ fn a_target_keeps_its_place_and_its_key_and_stays_while_a_backup_runs() {
     assert!(matches!(refusal(&mut cluster, remove()), BackupRefusal::TargetInUse(_)));
     run(&mut cluster, [saved(FIRST, 0, 7), end(FIRST), remove()]);
     assert_eq!(cluster.state.backups().count(), 0);
+}
+
+/// Three nodes with the storage `ceph`, a target, and the stopped VM `a` with its disk and `data` there.
+pub(crate) fn stored() -> Cluster {
+    let mut cluster = Cluster::with_nodes(16, 3);
+    crate::testing::storage(&mut cluster, "ceph", &[1, 2, 3]);
+    let mut vm = create_with_volume(1, "a");
+    if let Command::CreateVm { spec, .. } = &mut vm {
+        spec.storage = Some("ceph".into());
+    }
+    let observed = Box::new(Observed { phase: Phase::Stopped, ..Observed::nothing(1) });
+    let stop = Command::StopVm { id: id(1), grace_ms: 0, if_generation: None };
+    for command in [
+        target("nas", "/nas", false),
+        vm,
+        stop,
+        Command::RecordReport { id: id(1), node: 1, epoch: 1, observed },
+    ] {
+        cluster.run(command).unwrap();
+    }
+    report_all(&mut cluster);
+    cluster
+}
+
+/// Reports that all volumes exist.
+pub(crate) fn report_all(cluster: &mut Cluster) {
+    let new = cluster.state.volumes.values().filter(|it| !it.exists && it.removed_since == 0);
+    for (id, node) in new.map(|volume| (volume.id, volume.node.unwrap())).collect::<Vec<_>>() {
+        cluster
+            .run(Command::Volume(VolumeCommand::Report { id, node, exists: true, problem: None }))
+            .unwrap();
+    }
+}
+
+#[test]
+fn a_part_follows_its_disks_on_a_storage_and_brings_them_together() {
+    for drains_first in [false, true] {
+        let mut cluster = stored();
+        let nodes = |cluster: &Cluster| {
+            BTreeSet::from_iter(cluster.state.volumes.values().map(|it| it.node.unwrap()))
+        };
+        let drain = |cluster: &mut Cluster| {
+            cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 1 } }).unwrap();
+            cluster.run(StorageCommand::HandOver { node: 1 }.into()).unwrap();
+            assert_eq!(nodes(cluster), [2, 3].into());
+        };
+        if drains_first {
+            drain(&mut cluster);
+        }
+        cluster.run(begin(FIRST, "project")).unwrap();
+        if !drains_first {
+            drain(&mut cluster);
+            assert!(cluster.state.is_scattered("default", &cluster.state.backup(FIRST).unwrap().parts[0]));
+            cluster.run(BackupChange::Gather.of(FIRST)).unwrap();
+        }
+        let [part] = cluster.state.backup(FIRST).unwrap().parts.as_slice() else { panic!() };
+        assert_eq!(Vec::from_iter(part.disks.iter().map(PartDisk::name)), ["vm", "volume-data"]);
+        assert!(part.is_open() && nodes(&cluster) == [part.node].into() && part.node != 1);
+        assert_eq!(cluster.state.storage_upkeep(cluster.now_ms), [], "the leader leaves them there");
+    }
+}
+
+#[test]
+fn a_moved_volume_keeps_its_backups() {
+    let mut cluster = stored();
+    for command in [begin(FIRST, "vm:a"), saved(FIRST, 0, 7), end(FIRST)] {
+        cluster.run(command).unwrap();
+    }
+    for (number, storage) in [(40, "local"), (41, "ceph")] {
+        let of = cluster.state.volume_named("default", "data").unwrap().id.untyped();
+        let new = NewMove {
+            id: volume_id(number),
+            project: "default".into(),
+            of,
+            storage: storage.into(),
+            node: None,
+        };
+        cluster.run(StorageCommand::Move(new).into()).unwrap();
+        report_all(&mut cluster);
+        assert_eq!(cluster.state.volume_named("default", "data").unwrap().id, volume_id(number));
+        assert_eq!(cluster.state.backed_up_at_ms("default", id(number)), Some(7));
+    }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use blixard_api::VolumeId;
 use blixard_api::backup_restore::RestorePhase;
 use blixard_api::placement::OnNodeLoss;
+use blixard_api::storage::{LOCAL, disk_name};
 use blixard_api::vm::{Desired, Phase, VmSpec};
 
 use super::{
@@ -57,11 +58,27 @@ pub(super) fn new_volume(project: &str, item: &RestoreItem, size_mib: u64) -> Ne
         shared: false,
         kept: false,
         replace: false,
+        storage: Some(item.storage.clone().unwrap_or_else(|| LOCAL.to_owned())),
     }
 }
 
 impl State {
     pub(crate) fn run_backup_restore(&mut self, command: &BackupRestoreCommand, now_ms: u64) -> Outcome {
+        if !matches!(command.change, RestoreChange::Stage(_) | RestoreChange::Swap(_)) {
+            return self.rehearse_backup_restore(command, now_ms);
+        }
+        // These make many changes, of which the last may be refused. The copy shares all records.
+        let mut changed = self.clone();
+        let answer = changed.rehearse_backup_restore(command, now_ms)?;
+        *self = changed;
+        Ok(answer)
+    }
+
+    /// Applies a command to a copy of the state.
+    ///
+    /// # Errors
+    /// Its refusal. The copy may be partly changed then, and must be discarded.
+    pub fn rehearse_backup_restore(&mut self, command: &BackupRestoreCommand, now_ms: u64) -> Outcome {
         use RestorePhase::{Cancelled, Complete, Downloading, Failed, Finishing, Incomplete, Preparing};
         let BackupRestoreCommand { project, id, change } = command;
         let mut record = match (self.backup_restore(project, *id), change) {
@@ -73,7 +90,7 @@ impl State {
             (RestoreChange::Begin(new), _) if new.request == record.request => return Ok(Answer::Done),
             (RestoreChange::Begin(_), _) => return Err(BackupRestoreRefusal::IdTaken(*id).into()),
             (RestoreChange::Stage(stage), Preparing) => {
-                self.all_or_nothing(|state| state.stage(&record, stage, now_ms))?;
+                self.stage(&record, stage, now_ms)?;
                 add_texts(&mut record.notes, &stage.notes);
                 record.phase = Downloading;
                 record.progress.clear();
@@ -86,7 +103,7 @@ impl State {
                 add_texts(&mut record.problems, [text]);
             }
             (RestoreChange::Swap(swap), Downloading) => {
-                return self.all_or_nothing(|state| state.swap(record, swap, now_ms)).map(|()| Answer::Done);
+                return self.swap(record, swap, now_ms).map(|()| Answer::Done);
             }
             (RestoreChange::Finish(problems), Finishing) => {
                 add_texts(&mut record.problems, problems);
@@ -107,18 +124,6 @@ impl State {
         }
         self.backup_restores.put(record);
         Ok(Answer::Done)
-    }
-
-    /// Makes several changes of which a later one may be refused. A restore needs this twice, so the cost of
-    /// copying the tables does not matter.
-    fn all_or_nothing(
-        &mut self,
-        change: impl FnOnce(&mut Self) -> Result<(), Refusal>,
-    ) -> Result<(), Refusal> {
-        let mut changed = self.clone();
-        change(&mut changed)?;
-        *self = changed;
-        Ok(())
     }
 
     fn begin_backup_restore(&mut self, new: &BackupRestoreRecord, now_ms: u64) -> Outcome {
@@ -177,6 +182,7 @@ impl State {
         let mut spec = VmSpec {
             memory_mib: STAGED_MEMORY_MIB,
             disk_mib: staged.disk_mib,
+            storage: item.own_volume.and(item.storage.clone()),
             network: Some(NO_NETWORK.to_owned()),
             ..VmSpec::of_image(&staged.pins.image.digest.to_string())
         };
@@ -184,10 +190,17 @@ impl State {
         let name = item.staged_name();
         self.check_new(project, &name, &spec)?;
         self.node(item.node).ok_or(Refusal::NoNode(item.node))?;
-        self.check_disk(item.node, staged.disk_mib, 0)?;
+        if let Some(id) = item.own_volume {
+            let (name, node) = (disk_name(item.id), Some(item.node));
+            let new = NewVolume { id, name, node, ..new_volume(project, item, staged.disk_mib) };
+            self.run_volume(&VolumeCommand::Create(Box::new(new)), now_ms)?;
+        } else {
+            self.check_disk(item.node, staged.disk_mib, 0)?;
+        }
         let content = Content { spec, pins: staged.pins.clone(), workload: None, health: None };
         let mut vm = content.vm(item.id, project, &name, item.node, now_ms);
         (vm.start, vm.desired, vm.observed.phase) = (0, Desired::Stopped, Phase::Stopped);
+        self.configure_vm(&mut vm);
         self.fits_plan(&vm, item.node)?;
         self.add_vm(vm)
     }

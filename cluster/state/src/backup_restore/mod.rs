@@ -101,6 +101,12 @@ pub struct RestoreItem {
     pub node: NodeId,
     /// Its disk. Absent: it had no data.
     pub disk: Option<StoredDisk>,
+    /// Its storage. Absent: it is local.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
+    /// For a VM whose own disk is on a storage: the new id of that volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_volume: Option<VolumeId>,
     /// The VM or volume whose place it takes.
     pub replaces: Option<VmId>,
     /// It is a VM that is started at the end.
@@ -111,6 +117,11 @@ impl RestoreItem {
     /// Whether it is a VM.
     pub fn is_vm(&self) -> bool {
         self.subject.kind == SubjectKind::Vm
+    }
+
+    /// The volume that gets its data. `None`: that is the local disk of a VM.
+    pub fn volume(&self) -> Option<VolumeId> {
+        if self.is_vm() { self.own_volume } else { Some(VolumeId::from_untyped(self.id)) }
     }
 
     /// Its kind and its new name.
@@ -162,7 +173,9 @@ impl State {
     /// Whether a restore is filling this VM or volume.
     pub fn is_staged(&self, project: &str, id: VmId) -> bool {
         let has_it = |record: &Arc<BackupRestoreRecord>| {
-            record.phase == RestorePhase::Downloading && record.items.iter().any(|item| item.id == id)
+            let is_it =
+                |item: &RestoreItem| item.id == id || item.own_volume.is_some_and(|it| it.untyped() == id);
+            record.phase == RestorePhase::Downloading && record.items.iter().any(is_it)
         };
         !self.backup_restores.is_empty() && self.backup_restores_of(project).any(has_it)
     }
@@ -181,6 +194,10 @@ impl State {
     /// Whether a staged item has its data. `None` if a user has removed it.
     pub fn is_filled(&self, project: &str, item: &RestoreItem) -> Option<bool> {
         match (item.is_vm(), &item.disk) {
+            (true, Some(_)) if item.own_volume.is_some() => {
+                let own = self.own_disk(self.staged_vm(project, item)?);
+                own.filter(|volume| Some(volume.id) == item.own_volume).map(|volume| volume.exists)
+            }
             (true, disk) => self.staged_vm(project, item).map(|vm| vm.has_volume || disk.is_none()),
             (false, Some(_)) => self.staged_volume(project, item).map(|volume| volume.exists),
             (false, None) => Some(true),
@@ -198,7 +215,9 @@ impl State {
 
     /// The image that a backup of this VM needs.
     pub fn image_to_back_up(&self, vm: &VmRecord) -> Option<DiskImage> {
-        self.image_below(vm)
+        // A disk gets its first changes when its VM starts.
+        let own = self.own_disk(vm).filter(|own| !vm.is_unstarted() || own.copy_of.is_some());
+        own.and_then(|volume| volume.base_image().cloned()).or_else(|| self.image_below(vm))
     }
 
     /// The image that a backup of this volume needs, if a VM had it at `/`.

@@ -14,7 +14,6 @@ use super::{
 use crate::application::Applied;
 use crate::network::address::{HostRange, nic};
 use crate::scheduler::{Explanation, Reason};
-use crate::vm::apply::with_attachments;
 use crate::{
     JobCommand, KeptRecord, NewVolume, NicRecord, NodeStatus, Refusal, Resource, State, VmRecord,
     VolumeCommand, VolumeRecord, scheduling,
@@ -70,13 +69,18 @@ impl State {
     }
 
     /// Forgets the VM whose place an item takes. It is not in the list of removed VMs, so its node keeps its
-    /// disk. Its snapshots belong to the new VM from now on.
+    /// disk. A disk on a storage becomes a snapshot. Its snapshots belong to the new VM from now on.
     fn set_vm_aside(&mut self, project: &str, item: &RestoreItem) -> Result<(), Refusal> {
         let Some(old) = self.vm_named(project, &item.name).cloned() else { return Ok(()) };
         if item.replaces != Some(old.id) {
             return Err(BackupRestoreRefusal::Exists(item.restored_as()).into());
         }
         self.check_replaceable(&old)?;
+        if let Some(own) = self.own_disk(&old).cloned() {
+            self.check_not_moving(&own)?;
+            self.check_not_copied(&own)?;
+            self.set_aside(&own, own.id);
+        }
         self.remove_vm(Arc::clone(&old));
         let generation = self.touch_plan(old.node);
         self.give_away(old.node, generation);
@@ -139,7 +143,9 @@ impl State {
                 return Err(BackupRestoreRefusal::Exists(item.restored_as()).into());
             }
             self.replaceable(&old)?;
-            if let Some(user) = self.users_of(project, &item.name).find(|vm| vm.node != item.node) {
+            let is_far =
+                |vm: &&Arc<VmRecord>| item.storage.is_none() && (vm.node != item.node || vm.is_released());
+            if let Some(user) = self.users_of(project, &item.name).find(is_far) {
                 let (volume, vm) = (item.name.clone(), user.name.clone());
                 return Err(BackupRestoreRefusal::Elsewhere { volume, vm }.into());
             }
@@ -157,6 +163,7 @@ impl State {
             root_image: restored.root_image.clone(),
             ..volume
         });
+        self.follow_volume(project, &item.name);
         Ok(())
     }
 
@@ -188,14 +195,19 @@ impl State {
         self.vms.remove(&staged.id);
         let mut vm = VmRecord {
             name: item.name.clone(),
-            spec: with_attachments(&restored.spec, &restored.attachments).into(),
+            spec: restored.spec.clone().into(),
             attachments: restored.attachments.clone().into(),
             workload: restored.workload.clone(),
             health: restored.health.clone(),
             generation: staged.generation.saturating_add(1),
             ..staged.as_ref().clone()
         };
-        self.check_new(project, &vm.name, &vm.spec)?;
+        for mount in &mut Arc::make_mut(&mut vm.attachments).mounts {
+            let volume = self.volume_named(project, &mount.volume);
+            mount.storage.take_if(|it| volume.is_none_or(|volume| volume.storage_name() != it.as_str()));
+        }
+        self.configure_vm(&mut vm);
+        self.check_new(project, &vm.name, &vm.largest())?;
         // A kernel without a record is the one with which the original has passed these checks.
         let has_record = self.kernels().any(|kernel| kernel.initramfs == vm.pins.initramfs);
         let checked = (!has_record).then_some(&vm);
@@ -208,6 +220,7 @@ impl State {
         self.add_vm(vm)?;
         let vm = self.vm(item.id).cloned().ok_or(Refusal::NoVm)?;
         self.give_volumes(&vm, needs, now_ms);
+        self.fit_own_disk(&vm);
         let changed = self.nics_of(&vm).into_iter().filter_map(|(nic, _, wanted)| {
             let former = restored.addresses.get(&wanted.network).filter(|former| **former != nic.v4)?;
             Some(format!("the VM {} has the address {}, because {former} is not available", vm.name, nic.v4))

@@ -14,7 +14,17 @@ const VOLUME: u128 = 72;
 fn item(subject: &str, number: u128, replaces: Option<VmId>) -> RestoreItem {
     let subject: BackupSubject = subject.parse().unwrap();
     let (name, disk) = (subject.name.clone(), Some(StoredDisk { snapshot: "s".into(), name: "d".into() }));
-    RestoreItem { subject, name, id: id(number), node: 1, disk, replaces, starts: false }
+    RestoreItem {
+        subject,
+        name,
+        id: id(number),
+        node: 1,
+        disk,
+        storage: None,
+        own_volume: None,
+        replaces,
+        starts: false,
+    }
 }
 
 fn record(number: u128, items: Vec<RestoreItem>) -> BackupRestoreRecord {
@@ -137,6 +147,62 @@ fn the_swap_waits_for_all_data_and_a_stopped_vm_and_keeps_the_old_disks() {
     cluster.run(RestoreChange::Finish(vec![]).of(&record)).unwrap();
     assert_eq!(cluster.state.backup_restore("default", id(70)).unwrap().phase, RestorePhase::Complete);
     assert!(!cluster.state.is_being_restored(FIRST));
+}
+
+#[test]
+fn disks_on_a_storage_get_new_images_and_the_replaced_ones_become_snapshots() {
+    let own = VolumeId::from_untyped(id(73));
+    for (storage, is_cancelled) in [(Some("ceph"), false), (None, false), (Some("ceph"), true)] {
+        let mut cluster = crate::backup::tests::stored();
+        let (original, storage) = (Arc::clone(cluster.state.vm(id(1)).unwrap()), storage.map(str::to_owned));
+        let data = cluster.state.volume_named("default", "data").unwrap().id.untyped();
+        let mut items = vec![item("vm:a", VM, Some(id(1))), item("volume:data", VOLUME, Some(data))];
+        items.iter_mut().for_each(|item| item.storage.clone_from(&storage));
+        items[0].own_volume = storage.as_ref().map(|_| own);
+        let record = record(70, items);
+        let vms = [(id(VM), StagedVm { disk_mib: 1024, pins: vm().pins.as_ref().clone() })].into();
+        let stage = RestoreChange::Stage(Stage { vms, volumes: [(id(VOLUME), 64)].into(), notes: vec![] });
+        for command in crate::backup::tests::filling().into_iter().chain([begin(&record), stage.of(&record)])
+        {
+            cluster.run(command).unwrap();
+        }
+        assert_eq!(cluster.state.is_filled("default", &record.items[0]), Some(false));
+        if is_cancelled {
+            assert!(cluster.state.is_staged("default", own.untyped()));
+            cluster.run(RestoreChange::Cancel.of(&record)).unwrap();
+            let removed = cluster.state.volumes.values().filter(|it| it.removed_since > 0);
+            assert_eq!(Vec::from_iter(removed.map(|it| it.id.untyped())), [id(VOLUME), own.untyped()]);
+            continue;
+        }
+        crate::backup::tests::report_all(&mut cluster);
+        if storage.is_none() {
+            fill(&mut cluster);
+        }
+        let restored = RestoredVm {
+            spec: blixard_api::vm::VmSpec { storage: storage.clone(), ..original.spec.as_ref().clone() },
+            attachments: original.shown_attachments().into_owned(),
+            workload: None,
+            health: None,
+            addresses: BTreeMap::new(),
+        };
+        let labels = BTreeMap::new();
+        let volume = RestoredVolume { size_mib: 64, labels, grows: false, shared: false, root_image: None };
+        let swap = Swap {
+            vms: [(id(VM), restored)].into(),
+            volumes: [(id(VOLUME), volume)].into(),
+            ..Swap::default()
+        };
+        cluster.run(swap_of(&record, &swap)).unwrap();
+
+        let state = &cluster.state;
+        let vm = state.vm_named("default", "a").unwrap();
+        assert_eq!((vm.id, vm.is_portable()), (id(VM), storage.is_some()));
+        assert_eq!(state.own_disk(vm).map(|volume| volume.id), storage.map(|_| own));
+        let snapshots = state.volumes_of("default", None).filter(|it| it.snapshot);
+        let found = snapshots.map(|it| (it.name.split('-').next().unwrap(), it.copy_of.as_ref().unwrap().id));
+        assert_eq!(Vec::from_iter(found), [("a@replaced", id(VM)), ("data@replaced", id(VOLUME))]);
+        assert!(crate::plan::plan_for(state, 1).unwrap().removed.is_empty());
+    }
 }
 
 #[test]

@@ -46,8 +46,21 @@ pub struct NewImport {
     pub automatic_sizes: bool,
     /// Its limit for nodes that are declared down.
     pub down_limit: Option<DownLimit>,
-    /// See [`Import::unshare`].
+    /// What the operator has chosen.
+    #[serde(default)]
+    pub choices: ImportChoices,
+}
+
+/// The options of an import. A repetition may change them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImportChoices {
+    /// Shared volumes return as ordinary ones.
     pub unshare: bool,
+    /// The storage of all restored disks, or `local`. Absent: the one that each had.
+    pub storage: Option<String>,
+    /// The volumes that are still on storages are taken over.
+    pub adopts: bool,
 }
 
 /// The import of another cluster's backup.
@@ -59,8 +72,9 @@ pub struct Import {
     pub attempt: u64,
     /// The records that VMs need were added. They are not added again, because users may have removed some.
     pub has_records: bool,
-    /// Shared volumes return as ordinary ones.
-    pub unshare: bool,
+    /// What the operator has chosen.
+    #[serde(default)]
+    pub choices: ImportChoices,
     /// How many VMs and volumes are back.
     pub progress: RestoreCounts,
     /// Set at its end: what differs, or why it has failed.
@@ -137,9 +151,12 @@ impl State {
     pub(super) fn begin_import(&mut self, new: &NewImport, now_ms: u64) -> Result<(), Refusal> {
         let import = match self.import() {
             Some(known) if known.source != new.source => return Err(StateBackupRefusal::OtherImport.into()),
-            Some(known) => {
-                Import { attempt: self.revision, outcome: None, unshare: new.unshare, ..Import::clone(known) }
-            }
+            Some(known) => Import {
+                attempt: self.revision,
+                outcome: None,
+                choices: new.choices.clone(),
+                ..Import::clone(known)
+            },
             None => self.make_room_for_import(new, now_ms)?,
         };
         // The upkeep of a target locks its repositories, so it waits for a day.
@@ -166,7 +183,7 @@ impl State {
             source: new.source.clone(),
             attempt: self.revision,
             has_records: false,
-            unshare: new.unshare,
+            choices: new.choices.clone(),
             progress: RestoreCounts::default(),
             outcome: None,
         })

@@ -3,8 +3,10 @@
 //! * `import`: begins and ends an import
 //! * `records`: which records an import copies, and how they are added
 //! * `plan`: from which backup each VM and volume returns
+//! * `adopt`: the volumes that have survived on storages
 //! * `report`: what an import has not brought back
 
+mod adopt;
 mod import;
 mod plan;
 mod records;
@@ -15,7 +17,7 @@ use std::sync::Arc;
 use blixard_api::state_backup::Period;
 use serde::{Deserialize, Serialize};
 
-pub use self::import::{Import, ImportChange, ImportSource, NewImport};
+pub use self::import::{Import, ImportChange, ImportChoices, ImportSource, NewImport};
 pub use self::plan::{Plan, Wanted};
 pub use self::records::Imported;
 use crate::access::AccessCommand;

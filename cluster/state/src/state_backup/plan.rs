@@ -29,6 +29,8 @@ pub struct Wanted {
     pub problem: Option<String>,
     /// It or a volume of it has no backup of its own, and gets that of an earlier one with its name.
     pub has_earlier_data: bool,
+    /// It is a volume that is taken over from its storage. No backup takes its place if that fails.
+    pub is_adopted: bool,
     /// The volumes that must be back before this VM. Its own backup would bring other data under their names.
     needs: Vec<String>,
 }
@@ -131,8 +133,14 @@ impl Plan {
         let (mut all, mut volumes) = (Vec::<Wanted>::new(), BTreeMap::<&String, usize>::new());
         for (kind, name, id, vm) in own {
             let subject = BackupSubject { kind, name: name.clone() };
-            let of_id = self.newest(old, new, (project, id), at_ms);
-            let found = of_id.or_else(|| namesakes.get(&subject).copied());
+            let disk = vm.map_or_else(|| old.volume(VolumeId::from_untyped(id)), |vm| old.own_disk(vm));
+            let has_newer_data = new.adopts_volumes() && disk.is_some_and(|disk| old.survives(disk, new));
+            // An earlier attempt may have restored it.
+            let is_adopted = has_newer_data
+                && vm.is_none()
+                && new.volume_named(project, name).is_none_or(|now| now.id.untyped() == id);
+            let of_id = self.newest(old, new, (project, id), at_ms).filter(|_| !is_adopted);
+            let found = of_id.or_else(|| namesakes.get(&subject).copied().filter(|_| !is_adopted));
             // A restore gives new ids, so a backup that was restored under this name is its own.
             let was_restored = |backup: &BackupRecord| {
                 old.backup_restores_of(project)
@@ -141,7 +149,8 @@ impl Plan {
             let mut wanted = Wanted {
                 project: project.into(),
                 id,
-                runs: vm.is_some_and(|vm| ran(vm)),
+                runs: vm.is_some_and(|vm| ran(vm)) && !has_newer_data,
+                is_adopted,
                 backup: found.map(|(backup, _)| backup.id),
                 problem: None,
                 has_earlier_data: of_id.is_none() && found.is_some_and(|(backup, _)| !was_restored(backup)),
@@ -149,7 +158,12 @@ impl Plan {
                 subject,
             };
             if let Some((backup, part)) = of_id {
-                let disk = part.disks.iter().find(|disk| disk.id == id).and_then(|disk| disk.volume.as_ref());
+                let ids = old.ids_in_backups(project, id);
+                let disk = part
+                    .disks
+                    .iter()
+                    .find(|disk| ids.contains(&disk.id))
+                    .and_then(|disk| disk.volume.as_ref());
                 let earlier = disk.unwrap_or(&part.subject.name);
                 if self.is_unreadable(backup, new) {
                     wanted.problem = Some(format!("its newest backup in {:?} cannot be read", backup.target));
@@ -194,7 +208,9 @@ impl Plan {
         (project, id): (&'a str, VmId),
         at_ms: Option<u64>,
     ) -> Option<Found<'a>> {
-        let listed = new.saved_parts(project, id).find(|(backup, part)| is_usable(old, backup, part, at_ms));
+        let mut listed =
+            old.ids_in_backups(project, id).into_iter().flat_map(|id| new.parts_with_id(project, id));
+        let listed = listed.find(|(backup, part)| is_usable(old, backup, part, at_ms));
         let mut known = old.saved_parts(project, id);
         let known = known.find(|(it, part)| is_usable(old, it, part, at_ms) && self.is_unreadable(it, new));
         let newest = known.into_iter().chain(listed).max_by_key(|(_, part)| instant(part));
@@ -207,6 +223,7 @@ impl Plan {
         let volumes = missing.filter_map(|wanted| old.volume(VolumeId::from_untyped(wanted.id)));
         let unused =
             volumes.filter(|it| !it.exists && it.node.is_none() && !it.import && it.copy_of.is_none());
+        let chosen = new.import().and_then(|import| import.choices.storage.as_deref());
         let again = unused.map(|volume| NewVolume {
             id: volume.id,
             project: volume.project.clone(),
@@ -220,6 +237,7 @@ impl Plan {
             shared: volume.shared,
             kept: false,
             replace: false,
+            storage: Some(chosen.filter(|_| !volume.shared).unwrap_or(volume.storage_name()).to_owned()),
         });
         again.map(|volume| Imported::Volume(Box::new(volume))).collect()
     }

@@ -18,10 +18,11 @@ use crate::network::{NetworkRefusal, overlap, short_name, show};
 use crate::schedule::ScheduleRecord;
 use crate::secret::SecretRecord;
 use crate::service::ServiceRecord;
+use crate::storage::StorageRecord;
 use crate::table::Record;
 use crate::{
     ApiTokenRecord, DEFAULT_NETWORK, ImageRecord, JobRecord, KernelRecord, NetworkRecord, NewVolume,
-    ProjectRecord, Refusal, Resource, State, VolumeCommand,
+    ProjectRecord, Refusal, Resource, State, VolumeCommand, VolumeRecord,
 };
 
 /// The records in one command have about this many bytes.
@@ -32,6 +33,11 @@ const BATCH_BYTES: usize = 256 << 10;
 #[serde(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the records describe them")]
 pub enum Imported {
+    Storage(Arc<StorageRecord>),
+    /// The default storage of the cluster.
+    DefaultStorage(String),
+    /// A volume whose image is on a storage.
+    Adopted(Box<VolumeRecord>),
     Network(Arc<NetworkRecord>),
     Project(Arc<ProjectRecord>),
     Secret(Arc<SecretRecord>),
@@ -59,7 +65,8 @@ impl Imported {
     pub fn batches(records: Vec<Self>) -> Vec<Vec<Self>> {
         let (mut batches, mut bytes) = (Vec::<Vec<Self>>::new(), usize::MAX);
         for record in records {
-            let is_alone = matches!(record, Self::Network(_) | Self::Pool(_) | Self::Rollout(_));
+            let is_alone =
+                matches!(record, Self::Storage(_) | Self::Network(_) | Self::Pool(_) | Self::Rollout(_));
             let more =
                 if is_alone { BATCH_BYTES } else { serde_json::to_vec(&record).map_or(0, |it| it.len()) };
             bytes = bytes.saturating_add(more);
@@ -86,6 +93,8 @@ impl State {
         let (default, others): (Vec<_>, Vec<_>) = self.networks().partition(|it| it.name == DEFAULT_NETWORK);
         let mut all: Vec<Imported> =
             default.into_iter().chain(others).cloned().map(Imported::Network).collect();
+        all.extend(self.storages().cloned().map(Imported::Storage));
+        all.extend(self.stated_storage(None).map(|name| Imported::DefaultStorage(name.to_owned())));
         all.extend(self.projects.values().cloned().map(Imported::Project));
         all.extend(self.secrets().cloned().map(Imported::Secret));
         all.extend(self.api_tokens().cloned().map(Imported::Token));
@@ -133,6 +142,16 @@ impl State {
             Imported::Network(it) => {
                 self.add_network(it).map_err(conflict(format!("the network {:?}", it.name)))?
             }
+            // An operator may have added a storage with this name in place of a lost one.
+            Imported::Storage(it) if self.storage(&it.name).is_none() => self
+                .add_storage(&it.name, &it.pool)
+                .map_err(Refusal::from)
+                .map_err(conflict(format!("the storage {:?}", it.name)))?,
+            Imported::DefaultStorage(name) if self.storage(name).is_some() => {
+                if let Some(cluster) = self.cluster.edit_if(&(), |cluster| cluster.storage.is_none()) {
+                    cluster.storage = Some(name.clone());
+                }
+            }
             Imported::Project(it) if !self.projects.contains_key(&it.name) => {
                 let excess = it.quota.passed_by(&self.usage(&it.name));
                 if excess.is_none() {
@@ -168,6 +187,7 @@ impl State {
             }
             // The report names a volume or an image that was refused.
             Imported::Volume(it) => drop(self.run_volume(&VolumeCommand::Create(it.clone()), now_ms)),
+            Imported::Adopted(it) => drop(self.adopt_stored(it)),
             Imported::Image(it) if self.namesake_of(it).is_none() => {
                 drop(self.put_image(ImageRecord::clone(it)))
             }
@@ -182,8 +202,8 @@ impl State {
                 self.job_outputs.put(OutputRecord { revision, ..OutputRecord::clone(it) }).index(self);
             }
             Imported::Schedule(it) if !self.schedules.contains_key(&it.key()) => {
-                // Its snapshots and an unfinished run were lost with the hosts.
-                let mut schedule = ScheduleRecord { snapshots: Vec::new(), ..ScheduleRecord::clone(it) };
+                // An unfinished run was lost with the hosts. Snapshots that are adopted expire as usual.
+                let mut schedule = ScheduleRecord { holds: Vec::new(), ..ScheduleRecord::clone(it) };
                 schedule.history.last_run.take_if(|run| run.ended_at_ms.is_none());
                 schedule.history.expiry = None;
                 self.schedules.put(schedule).index(self);

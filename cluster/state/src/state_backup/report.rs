@@ -24,6 +24,7 @@ impl Plan {
             let step = "repair it, and repeat the restore of the cluster".to_owned();
             all.push(difference(("backup-target", None, name), &found, &step, None));
         }
+        all.extend(old.surviving_differences(new));
         all.extend(self.unknown(old, new));
         all.extend(automatic_work(old, new));
         all.extend(left_out(old, new));
@@ -79,6 +80,11 @@ impl Wanted {
         let problem = self.problem.as_deref().map(shortened);
         let old_volume = old.volume(VolumeId::from_untyped(self.id));
         match (self.is_in(new), self.backup) {
+            (true, _) if self.is_adopted => None,
+            (false, _) if self.is_adopted => missing(
+                "it could not be taken over from its storage",
+                "repeat the restore of the cluster".into(),
+            ),
             (false, Some(backup)) => missing(
                 &format!("it was not restored: {}", problem.as_deref().unwrap_or("it has been removed")),
                 format!(
@@ -130,7 +136,11 @@ impl Wanted {
 fn changes(before: &VmRecord, now: &VmRecord) -> Vec<String> {
     let (old, new) = (&before.spec, &now.spec);
     let mounts = |vm: &VmRecord| -> Vec<_> {
-        vm.attachments.mounts.iter().map(|it| (it.volume.clone(), it.path.clone(), it.read_only)).collect()
+        vm.shown_attachments()
+            .mounts
+            .iter()
+            .map(|it| (it.volume.clone(), it.path.clone(), it.read_only))
+            .collect()
     };
     let ports = |vm: &VmRecord| -> Vec<_> { vm.attachments.ports.iter().map(ToString::to_string).collect() };
     let networks = |vm: &VmRecord| -> Vec<_> { vm.nics().map(|nic| nic.network.clone()).collect() };
@@ -200,8 +210,11 @@ fn left_out(old: &State, new: &State) -> Vec<Difference> {
         let found = "this cluster had a token with its name, which stays";
         all.push(difference(("token", None, &token.name), found, "create another one for its holder", None));
     }
-    let of_volumes =
-        old.volumes.values().filter(|it| it.snapshot && it.removed_since == 0).map(|it| &it.project);
+    let of_volumes = old
+        .volumes
+        .values()
+        .filter(|it| it.snapshot && it.removed_since == 0 && new.volume(it.id).is_none())
+        .map(|it| &it.project);
     let of_memory = old.vms().filter(|vm| vm.fork.is_some() && vm.start == 0).map(|vm| &vm.project);
     let snapshots = of_volumes.chain(of_memory).map(|project| (project, "snapshots"));
     let mut counts = BTreeMap::<_, usize>::new();

@@ -14,6 +14,7 @@ use crate::backup::{NewBackup, PartOutcome};
 use crate::job::apply::tests::job;
 use crate::restore::{RestoreCommand, RestoreRefusal};
 use crate::secret::Sealed;
+use crate::storage::{Access, StorageCommand};
 use crate::testing::{Cluster, create, create_with_volume, id, network, service};
 use crate::{JobCommand, VolumeCommand};
 
@@ -84,7 +85,7 @@ fn begin(old: &State, revision: u64) -> Command {
         defaults: Default::default(),
         automatic_sizes: true,
         down_limit: None,
-        unshare: false,
+        choices: ImportChoices::default(),
     };
     StateBackupCommand::BeginImport(Box::new(new)).into()
 }
@@ -238,4 +239,52 @@ fn notes_and_the_report_of_an_upload_cause_no_further_upload() {
     assert_eq!(old.state.state_backup().unwrap().data_revision, old.state.revision());
     [note(), stored(revision)].into_iter().for_each(|command| drop(old.run(command)));
     assert!(!old.state.is_stored());
+}
+
+#[test]
+fn volumes_on_a_storage_are_adopted_only_on_request_and_never_in_place_of_restored_ones() {
+    let mut old = crate::backup::tests::stored();
+    back_up(&mut old, "project", "nas", 10);
+    let (old, data) = (&old.state, old.state.volume_named("default", "data").unwrap());
+    for is_restored_first in [false, true] {
+        let mut new = imported(old, &["nas"]);
+        let revision = new.state.storage("ceph").unwrap().revision;
+        let access = Access { is_usable: true, ..Access::default() };
+        new.run(
+            StorageCommand::Report { name: "ceph".into(), revision, node: 1, access, space: None }.into(),
+        )
+        .unwrap();
+        let report = |new: &Cluster| {
+            let report = Plan::new(old, &new.state, None, BTreeMap::new()).report(old, &new.state);
+            Vec::from_iter(report.iter().map(|it| format!("{}: {}", it.name, it.found))).join("\n")
+        };
+        assert_eq!(old.adoptions(&new.state, true), []);
+        assert!(report(&new).contains(&format!("data: its image ceph/blixard.default.{} was not", data.id)));
+        if is_restored_first {
+            new.run(create_with_volume(5, "a")).unwrap();
+        }
+
+        let Command::StateBackup(mut again) = begin(old, 1) else { panic!() };
+        let StateBackupCommand::BeginImport(import) = &mut *again else { panic!() };
+        import.choices.adopts = true;
+        new.run(Command::StateBackup(again)).unwrap();
+        for are_vms_back in [false, true, true] {
+            let records = old.adoptions(&new.state, are_vms_back);
+            add(&mut new, records);
+        }
+        let adopted = new.state.volume(data.id).unwrap();
+        assert!(adopted.exists && adopted.claim > data.claim);
+        let snapshots =
+            new.state.volumes_of("default", None).filter(|it| it.snapshot).map(|it| it.name.as_str());
+        let plan = Plan::new(old, &new.state, None, BTreeMap::new());
+        if is_restored_first {
+            assert_eq!(Vec::from_iter(snapshots), ["a@before-restore", "data@before-restore"]);
+            assert!(
+                report(&new).contains("a: it has the data of its backup, and its newest data is in a@before")
+            );
+        } else {
+            assert_eq!((adopted.name.as_str(), plan.wanted[0].backup, snapshots.count()), ("data", None, 0));
+            assert!(!report(&new).contains("data:"), "{}", report(&new));
+        }
+    }
 }

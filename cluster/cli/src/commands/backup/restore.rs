@@ -52,7 +52,7 @@ pub struct RestoreArgs {
     /// Restore only vm:NAME with its volumes, volume:NAME or app:NAME. Can be repeated
     #[arg(long, value_name = "SUBJECT")]
     only: Vec<BackupSubject>,
-    /// Replace VMs and volumes that exist. The VMs must be stopped. The old data stays on kept disks
+    /// Replace VMs and volumes that exist. The VMs must be stopped. The old data stays until you remove it
     #[arg(long, conflicts_with_all = ["skip_existing", "copy_as"])]
     replace: bool,
     /// Leave VMs and volumes that exist as they are, and restore the others
@@ -75,6 +75,9 @@ pub struct RestoreArgs {
     /// Restore shared volumes as ordinary ones. Without this they are refused
     #[arg(long)]
     unshare: bool,
+    /// Put all disks on this storage, or on `local` [default: the one that each had]
+    #[arg(long, value_name = "NAME")]
+    storage: Option<String>,
     /// Print the id of the restore, and do not wait for its end
     #[arg(short, long)]
     detach: bool,
@@ -99,7 +102,7 @@ pub async fn run(context: &Context, command: RestoreCommand) -> Result<u8, CliEr
 }
 
 async fn restore(context: &Context, args: RestoreArgs) -> Result<u8, CliError> {
-    let RestoreArgs { backup, at, only, copy_as, no_start, salvage, unshare, .. } = args;
+    let RestoreArgs { backup, at, only, copy_as, no_start, salvage, unshare, storage, .. } = args;
     if at.is_some() && backup.parse::<BackupSubject>().is_err() {
         return Err(CliError::Usage {
             message: "--at chooses a backup, so it needs a subject instead of an id".into(),
@@ -113,7 +116,7 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<u8, CliError> {
     };
     let id = new_id()?.untyped();
     let request =
-        RestoreBackup { id, backup, at_ms: at, existing, only, copy_as, no_start, salvage, unshare };
+        RestoreBackup { id, backup, at_ms: at, existing, only, copy_as, no_start, salvage, unshare, storage };
     let begun = context.client.restore_backup(&context.project, &request).await?;
     context.note(&format!(
         "Restoring from the backup {} of {}.",

@@ -35,6 +35,15 @@ pub struct FromOptions {
     /// Restore shared volumes as ordinary ones; without this they and their VMs are left out
     #[arg(long)]
     unshare: bool,
+    /// Take over the volumes that are still on Ceph, with their newest data. The old hosts lose their access
+    #[arg(long, conflicts_with = "no_adopt_volumes")]
+    adopt_volumes: bool,
+    /// Leave the volumes on Ceph alone, and restore new ones from their backups
+    #[arg(long)]
+    no_adopt_volumes: bool,
+    /// Restore all disks to this storage, or to `local` [default: the one that each had]
+    #[arg(long, value_name = "NAME")]
+    storage: Option<String>,
     /// Return as soon as the cluster has accepted the request
     #[arg(short, long, alias = "no-wait")]
     detach: bool,
@@ -54,6 +63,8 @@ pub async fn restore_from(context: &Context, options: FromOptions) -> Result<u8,
         at_ms: options.at,
         cluster: options.cluster,
         unshare: options.unshare,
+        storage: options.storage,
+        adopt_volumes: (options.adopt_volumes || options.no_adopt_volumes).then_some(options.adopt_volumes),
     };
     let reading = Progress::start(context.output, "reading the backup of the cluster's state");
     let mut view = context.client.restore_state(&wanted).await?;
