@@ -30,17 +30,29 @@ impl Fence<'_> {
     ///
     /// Returns the keys that are no longer needed.
     pub fn take(&self) -> Result<Vec<String>, Problem> {
-        set(self.ceph, self.image, &claim_key(self.image, self.claim))?;
-        let found = self.confirm()?;
-        let older = found.numbers.range(..self.claim).map(|number| claim_key(self.image, *number));
-        let mut outdated = vec![];
-        for (claim, address) in &found.clients {
-            blocklist(self.ceph, address, BLOCKLIST_SECONDS)?;
-            tracing::warn!(image = self.image, address, "blocklisted an earlier client");
-            outdated.push(client_key(self.image, *claim, address));
+        let mut blocked = vec![];
+        // Writing a key waits five seconds for the client of a dead host, unless that is blocklisted.
+        let before = self.block_clients(&mut blocked)?;
+        if !before.numbers.contains(&self.claim) {
+            set(self.ceph, self.image, &claim_key(self.image, self.claim))?;
+            self.block_clients(&mut blocked)?;
         }
-        outdated.extend(older);
-        Ok(outdated)
+        let older = before.numbers.range(..self.claim).map(|number| claim_key(self.image, *number));
+        Ok(blocked.into_iter().chain(older).collect())
+    }
+
+    /// Blocklists the recorded clients whose keys are not in `blocked` yet.
+    fn block_clients(&self, blocked: &mut Vec<String>) -> Result<Claims, Problem> {
+        let found = self.confirm()?;
+        for (claim, address) in &found.clients {
+            let key = client_key(self.image, *claim, address);
+            if !blocked.contains(&key) {
+                blocklist(self.ceph, address, BLOCKLIST_SECONDS)?;
+                tracing::warn!(image = self.image, address, "blocklisted an earlier client");
+                blocked.push(key);
+            }
+        }
+        Ok(found)
     }
 
     /// Records a client that has not written yet. It may write only if this succeeds.
