@@ -66,6 +66,7 @@ pub(crate) mod state_backups;
 pub(crate) mod stored_values;
 pub(crate) mod subnets;
 pub(crate) mod sweep;
+mod tasks;
 pub(crate) mod telemetry;
 pub mod upkeep;
 mod vm_metrics;

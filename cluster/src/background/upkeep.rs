@@ -1,7 +1,7 @@
-//! The leader's own work: it places VMs that have no node, empties drained nodes, and restarts VMs that
-//! have ended. Each round derives what to do from the replicated state, so a new leader continues where
-//! the old one stopped. Repeating a command changes nothing, because each names the placement or start
-//! that it is for.
+//! The leader's own work: it places VMs that have no node, empties drained nodes, restarts VMs that have
+//! ended, and hands over idle volumes on storages. Each round derives what to do from the replicated state,
+//! so a new leader continues where the old one stopped. Repeating a command changes nothing, because each
+//! names the placement or start that it is for.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::lead;
 use crate::drain::{Drain, drained, linked};
 use crate::raft::Consensus;
-use crate::scheduler::{Request, View, find};
+use crate::scheduler::{Data, Request, View, find};
 use crate::state::level::OWN_DISK_LEVEL;
 use crate::state::vm::disk::Cause;
 use crate::state::{Command, Departure, NodeId, NodeStatus, State, VmChange, VmRecord, scheduling};
@@ -78,16 +78,19 @@ enum Destination {
     Anywhere,
     /// The node that a drain has chosen.
     Target(NodeId),
+    /// The node that one of its stored volumes cannot leave.
+    Volumes(NodeId),
     /// The node that has its disk.
     Home,
 }
 
 impl Destination {
     fn of(state: &State, vm: &VmRecord, targets: &Targets) -> Self {
+        let free = || state.node_of_pinned_volumes(vm).map_or(Self::Anywhere, Self::Volumes);
         match state.cause_to_move(vm) {
-            _ if !vm.has_node() => Self::Anywhere,
+            _ if !vm.has_node() => free(),
             Cause::Drain => targets.get(&vm.id).copied().map_or(Self::Home, Self::Target),
-            cause if state.may_give_up_disk(vm, cause).is_ok() => Self::Anywhere,
+            cause if state.may_give_up_disk(vm, cause).is_ok() => free(),
             _ => Self::Home,
         }
     }
@@ -122,7 +125,7 @@ impl Waiting {
                 break;
             }
             let fixed = match *destination {
-                Destination::Anywhere => None,
+                Destination::Anywhere | Destination::Volumes(_) => None,
                 Destination::Target(node) => Some(node),
                 Destination::Home
                     if up.contains(&vm.node) && scheduling::refuses_again(&view, vm).is_none() =>
@@ -140,7 +143,10 @@ impl Waiting {
             if fixed.is_none() && hopeless.has_one_like(vm) {
                 continue;
             }
-            let request = scheduling::request(vm);
+            let mut request = scheduling::request(vm);
+            if let Destination::Volumes(node) = destination {
+                request.data = Data::Only(std::slice::from_ref(node));
+            }
             let image = request.image.filter(|_| knows_images);
             let found = match fixed {
                 Some(node) => Some((node, Vec::new())),
@@ -148,7 +154,9 @@ impl Waiting {
             };
             let found = found.filter(|(_, victims)| !victims.iter().any(|id| protected.contains(id)));
             let Some((node, victims)) = found else {
-                hopeless.add(vm);
+                if matches!(destination, Destination::Anywhere) {
+                    hopeless.add(vm);
+                }
                 continue;
             };
             if victims.is_empty() {
@@ -235,7 +243,9 @@ pub async fn run(consensus: Consensus, stop: CancellationToken) {
     let work = || {
         let now_ms = consensus.clock().monotonic_us() / 1000;
         let round = Round::of(&consensus.replica().state(), &mut memory, now_ms);
-        round.commands(|id| consensus.replica().state().vm(id).cloned())
+        let mut commands = round.commands(|id| consensus.replica().state().vm(id).cloned());
+        commands.extend(consensus.replica().state().storage_upkeep(consensus.clock().now_ms()));
+        commands
     };
     lead(&consensus, work, &stop).await;
 }

@@ -1,12 +1,13 @@
 //! Tests of the leader's own work, which run it until nothing is left to do.
 
+use blixard_api::attachments::Mount;
 use blixard_api::health::{Health, HealthState};
 use blixard_api::placement::{OnNodeLoss, Preemption, PreemptionPolicy, Restart, RestartWhen};
 use blixard_api::vm::{Phase, VmSpec};
 
 use super::*;
 use crate::growth::assert_linear;
-use crate::state::testing::{Cluster, create, id, volume_id};
+use crate::state::testing::{Cluster, create, id, storage, volume_id};
 use crate::state::{Capacity, Leaving, NewVolume, NodeChange, Observed, Outcome, VolumeCommand};
 
 fn capacity() -> Capacity {
@@ -183,6 +184,7 @@ fn a_drained_node_keeps_a_vm_until_the_copy_of_its_disk_is_complete() {
         import: false,
         kept: false,
         replace: false,
+        storage: None,
         shared: false,
     };
     cluster.run(Command::Volume(VolumeCommand::Create(Box::new(copy)))).unwrap();
@@ -358,4 +360,29 @@ fn a_vm_that_becomes_healthy_during_the_pause_is_not_restarted() {
     assert!(due(&cluster.state, &mut memory, 10_000).is_empty());
     health(&mut cluster, HealthState::Unhealthy);
     assert!(due(&cluster.state, &mut memory, 20_000).is_empty(), "its pause begins again");
+}
+
+/// Creates a VM whose disk is on a storage, and which reads this volume there.
+fn make_stored(cluster: &mut Cluster, number: u128, volume: &str) {
+    let mut command = create(number, &format!("v{number}"));
+    let Command::CreateVm { spec, attachments, .. } = &mut command else { panic!() };
+    spec.storage = Some("ceph".into());
+    let (volume, path) = (volume.to_owned(), "/data".to_owned());
+    attachments.mounts = vec![Mount { volume, path, read_only: true, ..Mount::default() }];
+    cluster.run(command).unwrap();
+}
+
+#[test]
+fn vms_on_a_storage_go_to_nodes_that_have_it_and_readers_stay_together() {
+    let mut cluster = cluster(4);
+    storage(&mut cluster, "ceph", &[1, 3, 4]);
+    for (number, volume) in [(1, "own"), (2, "common"), (3, "common")] {
+        make_stored(&mut cluster, number, volume);
+    }
+    settle(&mut cluster);
+    cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 1 } }).unwrap();
+    assert_eq!(settle(&mut cluster), [3, 1, 1].map(|node| (node, Phase::Running)));
+    cluster.lose(1).unwrap();
+    assert_eq!(settle(&mut cluster), [3, 4, 4].map(|node| (node, Phase::Running)));
+    assert_eq!(cluster.state.volumes_on(1).count(), 0);
 }

@@ -316,6 +316,7 @@ fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
     commands.extend(lack_news(state, node, report));
     commands.extend(state.sharing_news(node, report));
     commands.extend(state.copies_news(node, report));
+    commands.extend(state.storage_news(node, report));
     commands.extend(volume_news(state, node, report));
     let there: BTreeMap<VmId, AgentPhase> = report.vms.iter().map(|vm| (vm.vm, vm.phase)).collect();
     // After a boot of the host, VMs are started again in the order of their last starts.
@@ -392,7 +393,9 @@ fn volume_news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
         let differs = exists != volume.exists || problem != volume.problem;
         differs.then_some(VolumeCommand::Report { id: volume.id, node, exists, problem })
     };
-    state.volumes_on(node).filter_map(news).map(Command::Volume).collect()
+    // The plan for an older agent lacks stored volumes, so its silence does not confirm their deletion.
+    let planned = state.volumes_on(node).filter(|volume| volume.storage.is_none() || report.has_keep);
+    planned.filter_map(news).map(Command::Volume).collect()
 }
 
 /// Returns a command with the images that the host lacks, if the state has recorded others.

@@ -194,3 +194,21 @@ fn stops_with_an_older_agent(attached: blixard_api::attachments::Attachments) {
     let next = plan(&cluster, &newer);
     assert_eq!((next.run, next.start, next.needs_attachments()), (Run::Running, Start(2), true));
 }
+
+#[test]
+fn only_an_agent_that_knows_storages_confirms_the_deletion_of_a_stored_volume() {
+    let mut cluster = Cluster::new(16);
+    crate::state::testing::storage(&mut cluster, "ceph", &[1]);
+    let mut command = create(1, "a");
+    let Command::CreateVm { spec, .. } = &mut command else { panic!() };
+    spec.storage = Some("ceph".into());
+    cluster.run(command).unwrap();
+    cluster.run(Command::DeleteVm { id: id(1), force: true, if_generation: None }).unwrap();
+    let generation = cluster.state.node(1).unwrap().plan_generation;
+    let kinds = |has_keep| {
+        let report = HostReport { has_attachments: true, has_keep, ..report(generation, vec![]) };
+        news(&cluster.state, 1, &report).iter().map(Command::kind).collect::<Vec<_>>()
+    };
+    assert_eq!(kinds(true), ["forget_volume", "forget_vm"]);
+    assert_eq!(kinds(false), ["report_storage", "forget_vm"]);
+}

@@ -383,7 +383,7 @@ fn volume_commands() -> impl Strategy<Value = VolumeCommand> {
                     snapshot: snapshot && original.is_some(),
                     import: snapshot && original.is_none(),
                     kept: false,
-                    replace: false, shared: false }))
+                    replace: false, shared: false, storage: None }))
             }
         ),
         1 => (number(), 900u64..1200).prop_map(|(n, size_mib)| {

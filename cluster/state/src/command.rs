@@ -363,6 +363,8 @@ pub enum Command {
     Schedule(Box<crate::schedule::ScheduleCommand>),
     /// Changes how the state itself is backed up.
     StateBackup(Box<crate::state_backup::StateBackupCommand>),
+    /// Changes storages, or where volumes are.
+    Storage(Box<crate::storage::StorageCommand>),
     /// Applies another command if a resource is as the client expects it.
     If {
         /// The resource.
@@ -428,6 +430,7 @@ impl Command {
             Self::BackupRestore(command) => command.kind(),
             Self::Schedule(command) => command.kind(),
             Self::StateBackup(command) => command.kind(),
+            Self::Storage(command) => command.kind(),
             Self::If { command, .. } => command.kind(),
             Self::KeepResponse(_) => "keep_response",
         }
@@ -456,6 +459,7 @@ impl Command {
             Self::BackupRestore(command) => command.may_be_repeated(),
             Self::Schedule(command) => command.may_be_repeated(),
             Self::StateBackup(command) => command.may_be_repeated(),
+            Self::Storage(command) => command.may_be_repeated(),
             _ => false,
         }
     }
@@ -533,6 +537,7 @@ impl Command {
             Self::Backup(_) | Self::BackupRestore(_) | Self::Schedule(_) | Self::StateBackup(_) => {
                 crate::level::BACKUP_LEVEL
             }
+            Self::Storage(_) => crate::level::STORAGE_LEVEL,
             Self::Network(command) => command.level(),
             Self::Volume(command) => command.level(),
             Self::KeepRevision { .. } => ATTACHMENT_LEVEL,
@@ -581,6 +586,7 @@ impl Command {
             Self::Restore(command) => command.configures(),
             Self::Job(command) => command.configures(state),
             Self::Backup(command) => command.configures(),
+            Self::Storage(command) => command.configures(),
             Self::Schedule(command) => match command.as_ref() {
                 ScheduleCommand::Put(new) => Some(Resource::Schedule(new.project.clone(), new.name.clone())),
                 ScheduleCommand::Change { project, name, change, .. } => matches!(

@@ -8,6 +8,7 @@ use crate::{Answer, Command, Outcome, State};
 
 impl State {
     pub(crate) fn run(&mut self, command: &Command, now_ms: u64) -> Outcome {
+        self.now_ms = now_ms;
         match command {
             Command::InitCluster { feature_level, network, node, node_name, lease_ms, automatic_sizes } => {
                 self.init(*feature_level, network, (*node, node_name), *lease_ms, *automatic_sizes, now_ms)
@@ -81,6 +82,7 @@ impl State {
             Command::BackupRestore(command) => self.run_backup_restore(command, now_ms),
             Command::Schedule(command) => self.run_schedule(command, now_ms),
             Command::StateBackup(command) => self.run_state_backup(command, now_ms),
+            Command::Storage(command) => self.run_storage(command),
             Command::If { resource, expected, command } => {
                 self.check_version(resource, *expected)?;
                 self.run(command, now_ms)

@@ -167,6 +167,11 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
         found.push(("restored", format!("from {name}")));
         return found;
     }
+    let is_move = matches!(command, Command::Volume(_) | Command::Storage(_));
+    if is_move && (vm.stored != before.stored || vm.spec.storage != before.spec.storage) {
+        found.push(("changed", "its data has moved to another storage".into()));
+        return found;
+    }
     if let Command::UpdateVm { .. } | Command::Service(_) = command {
         found.push(if vm.name == before.name {
             ("changed", String::new())
@@ -305,6 +310,13 @@ fn of_node(before: Option<&NodeRecord>, node: &NodeRecord) -> Vec<Happening> {
     }
     if new.expected_by_ms > old.expected_by_ms {
         found.push(("rebooting", "an operator announced it".into()));
+    }
+    for (name, access) in new.storages.iter().filter(|(name, access)| old.storages.get(*name) != Some(access))
+    {
+        found.push(match &access.problem {
+            Some(problem) => ("storage-trouble", format!("{name}: {problem}")),
+            None => ("storage-ready", name.clone()),
+        });
     }
     if old.agent != new.agent {
         found.push(match &new.agent {

@@ -14,7 +14,7 @@ use crate::scheduler::Size;
 use crate::service::index::members_are_selected;
 use crate::volume::apply::disk_usage;
 use crate::volume::kept;
-use crate::{ANSWERS_MAX, State, VMS_MAX, project, scheduling};
+use crate::{ANSWERS_MAX, State, VMS_MAX, project, scheduling, storage};
 
 /// A property of the state.
 pub struct Invariant {
@@ -52,7 +52,15 @@ pub const INVARIANTS: &[Invariant] = &[
         holds: groups_keep_apart,
     },
     Invariant { name: "no lease requires a plan that does not exist", holds: leases_have_plans },
-    Invariant { name: "the volumes of a VM exist and are on its node", holds: volumes_are_with_their_vms },
+    Invariant {
+        name: "the volumes of a VM exist, and are on its node unless they are stored and it does not run",
+        holds: volumes_are_with_their_vms,
+    },
+    Invariant {
+        name: "stored volumes have a known storage and a claim",
+        holds: storage::invariants::are_known,
+    },
+    Invariant { name: "each VM knows its storages", holds: storage::invariants::are_noted_in_vms },
     Invariant { name: "no other VM uses a volume to which a VM writes", holds: volumes_have_one_writer },
     Invariant { name: "numbers of records are bounded", holds: numbers_are_bounded },
 ];
@@ -98,7 +106,7 @@ fn quotas_are_kept(state: &State) -> bool {
     }
     for volume in state.volumes.values() {
         let entry = usage.entry(&volume.project).or_default();
-        *entry = entry.plus(disk_usage(volume.size_mib));
+        *entry = entry.plus(disk_usage(volume.quota_mib()));
     }
     state.usage.len() == usage.len()
         && usage.iter().all(|(project, usage)| state.usage(project) == *usage)
@@ -221,9 +229,11 @@ fn leases_have_plans(state: &State) -> bool {
 }
 
 fn volumes_are_with_their_vms(state: &State) -> bool {
-    state.vms.values().all(|vm| {
+    state.vms.values().filter(|vm| !storage::invariants::may_lack_volumes(state, vm)).all(|vm| {
         vm.attachments.mounts.iter().all(|mount| {
-            state.volume_named(&vm.project, &mount.volume).is_some_and(|volume| volume.node == Some(vm.node))
+            state.volume_named(&vm.project, &mount.volume).is_some_and(|volume| {
+                volume.node == Some(vm.node) || storage::invariants::may_be_far(vm, volume)
+            })
         })
     })
 }
@@ -232,6 +242,12 @@ fn volumes_have_one_writer(state: &State) -> bool {
     let mut users: BTreeMap<(&str, String), (usize, usize)> = BTreeMap::new();
     for vm in state.vms.values().filter(|vm| vm.holds_volumes()) {
         for mount in vm.attachments.disks() {
+            // A lost node may not have confirmed the end of a VM whose volume has left.
+            let is_stored =
+                state.volume_named(&vm.project, &mount.volume).is_some_and(|it| it.storage.is_some());
+            if is_stored && vm.desired != Desired::Running {
+                continue;
+            }
             let (all, writers) = users.entry((&vm.project, mount.volume)).or_default();
             *all += 1;
             *writers += usize::from(!mount.read_only);

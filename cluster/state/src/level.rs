@@ -120,6 +120,9 @@ pub const MESH: u32 = 18;
 /// First feature level with backups, their restores, and schedules.
 pub const BACKUP_LEVEL: u32 = blixard_api::backup::BACKUP_LEVEL;
 
+/// First feature level with storages.
+pub const STORAGE_LEVEL: u32 = blixard_api::storage::STORAGE_LEVEL;
+
 /// The highest feature level of this version.
 const NEWEST_LEVEL: u32 = 18;
 
@@ -153,6 +156,8 @@ const FIELD_LEVELS: &[(&str, u32)] = &[
     ("attachments.secrets.uid", STACK_LEVEL),
     ("attachments.secrets.gid", STACK_LEVEL),
     ("attachments.secrets.mode", STACK_LEVEL),
+    ("attachments.mounts.storage", STORAGE_LEVEL),
+    ("spec.storage", STORAGE_LEVEL),
     ("spec.process", PROCESS_LEVEL),
     ("spec.health.start_interval_ms", PROCESS_LEVEL),
     ("spec.health.http", MESH),

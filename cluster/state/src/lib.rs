@@ -41,6 +41,7 @@ pub mod secret;
 pub mod service;
 mod share;
 pub mod state_backup;
+pub mod storage;
 mod table;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -158,6 +159,8 @@ table::define_state! {
         Schedule((String, String)) = "schedule" in schedules: schedule::ScheduleRecord,
         /// How the state itself is backed up.
         StateBackup(()) = "state-backup" in state_backup: state_backup::StateBackupRecord,
+        /// A storage by name.
+        Storage(String) = "storage" in storages: storage::StorageRecord,
     }
     compared {
         /// Index of the newest applied log entry.
@@ -203,6 +206,8 @@ table::define_state! {
         removed: Vec<Arc<VmRecord>>,
         /// The lines that were added since [`Self::take_audit_lines`] was called.
         audit_lines: Vec<Line>,
+        /// The time of the command that is being applied, in milliseconds of Unix time.
+        now_ms: u64,
     }
 }
 

@@ -308,6 +308,9 @@ pub enum Refusal {
     /// It is not possible for the backups of the state.
     #[error("{0}")]
     StateBackup(crate::state_backup::StateBackupRefusal),
+    /// A storage does not allow it.
+    #[error("{0}")]
+    Storage(crate::storage::StorageRefusal),
     /// The cluster was restored, and this must wait.
     #[error("{0}")]
     Restore(RestoreRefusal),

@@ -24,7 +24,7 @@ use blixard_vmm_api::process_1::needs_process_1;
 use crate::network::subnets::default_route;
 use crate::secret::lost;
 use crate::volume::stack;
-use crate::{DEFAULT_NETWORK, NetworkRecord, NodeId, State, VmRecord, VolumeRecord};
+use crate::{DEFAULT_NETWORK, NetworkRecord, NodeId, State, VmRecord, VolumeRecord, storage};
 
 /// Maximum size of a plan in bytes: what an agent accepts in one message, less room for networks and content.
 pub const PLAN_BYTES_MAX: u64 = 15 << 20;
@@ -83,12 +83,12 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
         volumes: state
             .volumes_on(node)
             .filter(|volume| volume.removed_since == 0 && !state.is_missing_volume(volume.id))
-            .map(|volume| volume_plan(volume))
+            .map(|volume| volume_plan(state, volume))
             .collect(),
         copy_by: copy_by(state, node),
         outbound: state.planned_outbound(listed()),
         memo: state.memo_for(node, listed()),
-        storage: Default::default(),
+        storage: storage::plan::planned(state, node),
     })
 }
 
@@ -97,7 +97,7 @@ fn copy_by(state: &State, node: NodeId) -> BTreeMap<VmId, u64> {
     let is_snapshot = |id| state.volume(VolumeId::from_untyped(id)).is_some_and(|of| of.snapshot);
     let volumes = state.volumes_on(node).filter(|volume| {
         let original = volume.copy_of.as_ref().filter(|_| !volume.exists && volume.removed_since == 0);
-        original.is_some_and(|of| of.saved.is_none() && !is_snapshot(of.id))
+        original.is_some_and(|of| of.saved.is_none() && !is_snapshot(of.id) && !volume.is_move)
     });
     let forks = state.vms_on(node).filter(|vm| vm.start == 0 && vm.fork.is_some() && vm.unlisted_since == 0);
     let volumes = volumes.map(|volume| (volume.id.untyped(), volume.created_at_ms));
@@ -160,6 +160,7 @@ impl Understood {
     /// The plan without the other fields, because an agent refuses those that it does not know.
     pub fn part_of(self, mut plan: HostPlan) -> HostPlan {
         if !self.keep {
+            storage::plan::withhold(&mut plan);
             crate::project::outbound::withhold(&mut plan);
             plan.networks.iter_mut().for_each(|network| network.allowed_ports.clear());
         }
@@ -296,7 +297,7 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
     let mut words = config.kernel_parameters();
     words.extend((!config.spec.cmdline.is_empty()).then(|| config.spec.cmdline.clone()));
     let cmdline = words.join(" ");
-    VmPlan {
+    let mut plan = VmPlan {
         vm: vm.id,
         name: vm.name.clone(),
         project: vm.project.clone(),
@@ -365,18 +366,25 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
             disk_iops: config.attachments.limits.disk_iops,
             nic_bps: config.attachments.limits.net_bps,
         },
+    };
+    if state.is_far_from_volumes(vm) {
+        storage::plan::without_volumes(&mut plan);
     }
+    plan
 }
 
-fn volume_plan(volume: &VolumeRecord) -> NamedVolumePlan {
+fn volume_plan(state: &State, volume: &VolumeRecord) -> NamedVolumePlan {
     let original = volume.copy_of.as_ref().filter(|_| !volume.exists);
+    // The stored original has left a lost node. Like an import, the copy must not become an empty volume.
+    let source = original.and_then(|of| state.volume(VolumeId::from_untyped(of.source())));
+    let is_cut_off = source.is_some_and(|source| source.storage.is_some() && source.node != volume.node);
     NamedVolumePlan {
         id: volume.id.untyped(),
         name: volume.name.clone(),
         project: volume.project.clone(),
         size_bytes: volume.size_mib.saturating_mul(1 << 20),
-        copy_of: original.filter(|of| of.saved.is_none()).map(|of| of.id),
-        import: volume.import && !volume.exists,
+        copy_of: original.filter(|of| of.saved.is_none() && !is_cut_off).map(|of| of.source()),
+        import: (volume.import && !volume.exists) || is_cut_off,
         exists: volume.exists,
         shared: volume.shared,
         saved: original.and_then(|of| of.saved),

@@ -39,6 +39,7 @@ pub fn node_info(node: &NodeRecord) -> NodeInfo {
         agentless: offer.agent.is_some(),
         cost: policy.cost,
         lacks: Arc::new(offer.lacks.iter().copied().collect()),
+        storages: offer.storages.keys().filter(|name| node.has_storage(name)).cloned().collect(),
     }
 }
 
@@ -93,7 +94,7 @@ pub fn placed_volume(volume: &VolumeRecord) -> Option<(NodeId, Placed)> {
     let placed = Placed {
         id: volume.id.untyped(),
         project: volume.project.clone(),
-        size: Size { disk_mib: volume.size_mib, ..Size::default() },
+        size: Size { disk_mib: volume.local_mib(), ..Size::default() },
         accelerators: BTreeMap::new(),
         groups: Vec::new(),
         priority: 0,
@@ -123,14 +124,14 @@ pub fn request(vm: &VmRecord) -> Request<'_> {
     let new_volume = vm.dispensable_volume().map(|_| Size { disk_mib: vm.spec.disk_mib, ..Size::default() });
     Request {
         project: &vm.project,
-        size: size(&vm.spec).plus(new_volume.unwrap_or_default()),
+        size: Size { disk_mib: vm.local_disk_mib(), ..size(&vm.spec) }.plus(new_volume.unwrap_or_default()),
         placement: &vm.spec.placement,
         image: Some(vm.pins.image.digest),
-        // All volumes of a VM are on its node.
-        data: if vm.attachments.has_local_data() && new_volume.is_none() {
-            Data::Only(std::slice::from_ref(&vm.node))
-        } else {
-            Data::Anywhere
+        data: match vm.stored.storages.as_slice() {
+            // Its local volumes are on its node.
+            _ if vm.has_local_data() && new_volume.is_none() => Data::Only(std::slice::from_ref(&vm.node)),
+            [] => Data::Anywhere,
+            storages => Data::Storages(storages),
         },
         avoid: &vm.upkeep.avoid,
         member: member(&vm.spec),
@@ -144,14 +145,16 @@ pub fn new_request<'a>(
     image: Option<Digest>,
     volumes: &'a MountNeeds,
 ) -> Request<'a> {
+    let own_mib = if volumes.has_own_volume { 0 } else { spec.disk_mib };
     Request {
         project,
-        size: size(spec).plus(Size { disk_mib: volumes.disk_mib, ..Size::default() }),
+        size: Size { disk_mib: volumes.disk_mib.saturating_add(own_mib), ..size(spec) },
         placement: &spec.placement,
         image,
         data: match &volumes.node {
             Some(node) => Data::Only(std::slice::from_ref(node)),
             None if volumes.serving.is_empty() => Data::Anywhere,
+            None if !volumes.needs_virtiofsd => Data::Storages(&volumes.storages),
             None => Data::Only(&volumes.serving),
         },
         avoid: &[],

@@ -77,6 +77,9 @@ fn filled() -> State {
     for command in std::iter::once(report).chain(of_backups.concat()) {
         cluster.state.apply(101, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
     }
+    let command =
+        crate::storage::StorageCommand::Add { name: "ceph".into(), pool: crate::testing::pool("p") }.into();
+    cluster.state.apply(101, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
     cluster.state.begin_restore(102, 1);
     cluster.state
 }
@@ -97,10 +100,10 @@ fn stored_keys_and_their_order_are_those_of_the_releases() {
          job-output/{job}/1 version/cluster version/job/default/backup version/quota/shop version/policy//p \
          version/image/img version/kernel/default version/api-token/ci version/address-pool/lan \
          version/service/default/web version/backup-target/nas version/schedule/default/nightly \
-         rollout/shop/web restore unheard/1 \
+         version/storage/ceph rollout/shop/web restore unheard/1 \
          difference/job/{job} kept/1/{kept} service/default/web address-pool/lan address/{ADDRESS} \
          holder/{ADDRESS} mesh peer/1 recovery-key backup-target/nas backup/{backup} \
-         backup-restore/default/{restore} schedule/default/nightly state-backup"
+         backup-restore/default/{restore} schedule/default/nightly state-backup storage/ceph"
     );
     let keys: Vec<String> = state.keys().iter().map(ToString::to_string).collect();
     assert_eq!(keys.join(" "), expected);

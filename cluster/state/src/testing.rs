@@ -7,6 +7,7 @@ use blixard_api::image::ImageConfig;
 use blixard_api::{JobId, VmId, VolumeId};
 use blixard_netd_api::Subnet;
 
+use crate::storage::{Access, Pool, StorageCommand};
 use crate::{
     Answer, Authority, Capacity, Command, ImageRecord, KernelRecord, NetworkRecord, NodeChange, Outcome,
     Proposal, State, TrustRecord, VmRecord,
@@ -116,6 +117,23 @@ pub fn tell(node: crate::NodeId) -> Command {
     let capacity =
         Capacity { cpus: 1 << 24, memory_mib: 1 << 40, disk_mib: 1 << 40, arch: Default::default() };
     Command::Node { node, change: NodeChange::Capacity(capacity) }
+}
+
+/// A Ceph pool.
+pub fn pool(name: &str) -> Pool {
+    Pool { cluster: "ceph".into(), user: "blixard".into(), name: name.into() }
+}
+
+/// Adds a storage that these nodes can use.
+pub fn storage(cluster: &mut Cluster, name: &str, nodes: &[crate::NodeId]) {
+    cluster.run(StorageCommand::Add { name: name.into(), pool: pool(name) }.into()).unwrap();
+    let revision = cluster.state.revision();
+    for &node in nodes {
+        let access = Access { is_usable: true, ..Access::default() };
+        cluster
+            .run(StorageCommand::Report { name: name.into(), revision, node, access, space: None }.into())
+            .unwrap();
+    }
 }
 
 /// The command that creates a VM from the image `img`.

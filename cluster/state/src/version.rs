@@ -84,6 +84,8 @@ pub enum Resource {
     BackupRestores(String),
     /// The list of the schedules of a project.
     Schedules(String),
+    /// A storage by name.
+    Storage(String),
 }
 
 impl Resource {
@@ -104,6 +106,7 @@ impl Resource {
             | Self::Images
             | Self::JoinTokens => LIST_LEVEL,
             Self::Rollout(..) => ROLLOUT_LEVEL,
+            Self::Storage(_) => crate::level::STORAGE_LEVEL,
             Self::BackupTarget(_)
             | Self::Schedule(..)
             | Self::Backups(_)
@@ -157,6 +160,7 @@ impl fmt::Display for Resource {
             Self::Backups(project) => write!(f, "backups/{project}"),
             Self::BackupRestores(project) => write!(f, "backup-restores/{project}"),
             Self::Schedules(project) => write!(f, "schedules/{project}"),
+            Self::Storage(name) => write!(f, "storage/{name}"),
             Self::Images => f.write_str("images"),
             Self::ProjectImages(project) => write!(f, "images/{project}"),
             Self::JoinTokens => f.write_str("join-tokens"),
@@ -235,6 +239,7 @@ impl State {
                     |name: &str| self.configured_at(&Resource::Schedule(project.clone(), name.into()));
                 return hash(self.schedules_of(project, None).map(|it| (&it.name, version(&it.name))));
             }
+            Resource::Storage(name) => self.storages.contains_key(name),
             Resource::BackupTarget(name) => self.backup_targets.contains_key(name),
             Resource::Schedule(project, name) => self.schedule(project, name).is_some(),
             Resource::AddressPool(name) => self.address_pools.contains_key(name),

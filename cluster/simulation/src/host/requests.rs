@@ -31,6 +31,7 @@ impl Host {
             volumes: table.volumes.reports(),
             kept: Vec::new(),
             sharing: Default::default(),
+            storages: Default::default(),
         }
     }
 

@@ -38,11 +38,12 @@ impl State {
         let is_own = |label: Option<&String>| label.is_some_and(|name| name == application);
         let vms =
             self.vms_of(project, None).filter(|vm| vm.has_node() && is_own(vm.spec.labels.get(APP_LABEL)));
-        let volumes = self.volumes_of(project, None).filter(|it| is_own(it.labels.get(APP_LABEL)));
+        let local = self.volumes_of(project, None).filter(|it| it.storage.is_none());
+        let volumes = local.filter(|it| is_own(it.labels.get(APP_LABEL)));
         let mut homes: Vec<NodeId> = vms.map(|vm| vm.node).chain(volumes.filter_map(|it| it.node)).collect();
         let record = self.rollout(project, application);
         for service in record.into_iter().flat_map(|record| &record.order.application.services) {
-            let Ok(needs) = self.locate_mounts(project, &service.attachments, 0) else { continue };
+            let Ok(needs) = self.locate_mounts(project, &service.attachments, 0, None) else { continue };
             homes.extend(needs.node.or(needs.serving.first().copied().filter(|_| needs.serving.len() == 1)));
         }
         homes

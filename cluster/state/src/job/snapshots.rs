@@ -7,14 +7,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use blixard_agent_api::plan::MOUNTS_MAX;
 use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::job::JOB_LABEL;
+use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::VmSpec;
 use blixard_api::{VmId, VolumeId};
 
 use crate::level::ATTEMPT_LEVEL;
 use crate::project::usage;
-use crate::vm::apply::{Place, with_attachments};
+use crate::storage::StorageRefusal;
+use crate::vm::apply::Place;
 use crate::volume::apply::disk_usage;
 use crate::{JobRecord, MountNeeds, NewVolume, Outcome, Refusal, State, VmRecord, VolumeRecord};
 
@@ -44,8 +47,13 @@ impl State {
     /// # Errors
     /// [`Refusal::Volume`] if no VM can have these volumes together.
     pub fn attempt_needs(&self, job: &JobRecord) -> Result<MountNeeds, Refusal> {
-        let mut needs = self.locate_mounts(&job.project, &job.attachments, job.spec.disk_mib)?;
-        let sizes = self.mounts_to_snapshot(job).into_iter().map(|(_, volume)| volume.size_mib);
+        let mut needs = self.locate_mounts(
+            &job.project,
+            &job.attachments,
+            job.spec.disk_mib,
+            job.spec.storage.as_deref(),
+        )?;
+        let sizes = self.mounts_to_snapshot(job).into_iter().map(|(_, volume)| volume.local_mib());
         needs.disk_mib = sizes.fold(needs.disk_mib, u64::saturating_add);
         Ok(needs)
     }
@@ -61,6 +69,12 @@ impl State {
         now_ms: u64,
     ) -> Outcome {
         let mut direct = job.attachments.clone();
+        // A volume may have been moved since the job was created.
+        for mount in
+            direct.mounts.iter_mut().filter(|it| self.volume_named(&job.project, &it.volume).is_some())
+        {
+            mount.storage = None;
+        }
         let (mut snapshots, mut mounts) = (Vec::new(), Vec::new());
         for (number, (mount, volume)) in (1_u128..).zip(self.mounts_to_snapshot(job)) {
             let new = NewVolume {
@@ -76,6 +90,7 @@ impl State {
                 kept: false,
                 replace: false,
                 shared: false,
+                storage: None,
             };
             snapshots.push(self.record_for(&new, now_ms)?.0);
             let moved = direct.mounts.extract_if(.., |other| other.volume == mount.volume);
@@ -91,12 +106,20 @@ impl State {
         let needs = self.attempt_needs(job)?;
         let new_mib = snapshots.iter().map(|new| new.size_mib).fold(needs.missing_mib(), u64::saturating_add);
         self.check_usage(&job.project, usage(spec).plus(disk_usage(new_mib)))?;
-        self.check_count(place.node, job.attachments.disks().len())?;
-        self.check_disk(place.node, needs.disk_mib, spec.disk_mib)?;
-        let spec = with_attachments(spec, &job.attachments);
+        let count = job.attachments.disks().len() + usize::from(needs.has_own_volume);
+        if count > MOUNTS_MAX && needs.has_own_volume {
+            return Err(StorageRefusal::TooManyMounts(MOUNTS_MAX - 1).into());
+        }
+        // The stored original of a snapshot may come to the node too.
+        self.check_count(place.node, count + snapshots.iter().filter(|new| new.storage.is_some()).count())?;
+        self.check_disk(place.node, needs.disk_mib, if needs.has_own_volume { 0 } else { spec.disk_mib })?;
+        let mut spec = spec.clone();
+        if self.must_wait(&job.project, &spec, &job.attachments) {
+            spec.placement.on_node_loss = OnNodeLoss::Wait;
+        }
         self.create_vm(id, &job.project, name, (&spec, &direct), place, now_ms)?;
         for snapshot in snapshots {
-            self.put_volume(snapshot);
+            self.add_volume(snapshot);
         }
         let mut vm = self.changeable(id, None)?;
         self.unindex(&vm);
@@ -131,7 +154,8 @@ impl State {
             self.unindex(vm);
             Arc::make_mut(&mut vm.attachments).mounts.retain(|mount| mount.volume != snapshot.name);
             self.index(vm);
-            let removed_since = self.touch_plan(vm.node).max(1);
+            self.touch_plan(vm.node);
+            let removed_since = self.touch_plan_of(&snapshot).max(1);
             self.put_volume(VolumeRecord { removed_since, ..snapshot.as_ref().clone() });
         }
     }

@@ -146,19 +146,22 @@ impl State {
     /// The record of a node that can be removed.
     ///
     /// # Errors
-    /// It is unknown or the only one, or it has VMs or volumes.
+    /// It is unknown or the only one, or it has VMs or volumes that no other node can take over.
     pub fn removable_node(&self, node: NodeId) -> Result<NodeRecord, Refusal> {
         let record = self.known_node(node)?;
         if self.nodes.len() == 1 {
             return Err(Refusal::LastNode);
         }
-        in_use(self.vms_on(node).filter(|vm| vm.desired != Desired::Gone).map(|vm| User::Vm(vm)))?;
+        let staying =
+            self.vms_on(node).filter(|vm| vm.desired != Desired::Gone && self.heir_of_vm(vm).is_none());
+        in_use(staying.map(|vm| User::Vm(vm)))?;
         self.check_volumes_left(node)?;
         Ok(record)
     }
 
     fn remove_node(&mut self, node: NodeId) -> Outcome {
         let record = self.removable_node(node)?;
+        self.pass_on_stored_data(node);
         if let Some(cluster) = self.cluster.edit_if(&(), |cluster| cluster.feature_level >= ATTACHMENT_LEVEL)
         {
             cluster.removed_plans = cluster.removed_plans.max(record.plan_generation);

@@ -40,6 +40,9 @@ pub struct ClusterRecord {
     /// The other defaults follow hosts and quotas. Clusters of older versions keep their small ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub automatic_sizes: bool,
+    /// The default storage. Absent: the hosts' own disks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
 }
 
 impl Record for ClusterRecord {
@@ -115,6 +118,7 @@ impl State {
             removed_plans: 0,
             defaults: Sizes::default(),
             automatic_sizes,
+            storage: None,
         };
         self.cluster.put(first);
         self.networks.put(network.clone());

@@ -1,5 +1,7 @@
 //! What a node offers, its status, and the changes of both.
 
+use std::collections::BTreeMap;
+
 use blixard_agent_api::Digest;
 use blixard_api::placement::{Arch, NodePolicy};
 use blixard_vmm_api::share::Sharing;
@@ -7,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::level::{AGENT_LEVEL, BACKUP_LEVEL, FIRST_LEVEL, REBOOT_LEVEL, SHARE_LEVEL, STOP_GRACE_LEVEL};
 use crate::schedule::Copies;
+use crate::storage::Access;
 use crate::table::is_zero;
 use crate::{NodeId, Resource};
 
@@ -27,6 +30,9 @@ pub struct NodeOffer {
     /// What a snapshot costs on its host. Recorded from feature level 18 on.
     #[serde(skip_serializing_if = "Copies::is_full")]
     pub copies: Copies,
+    /// Whether it can use each storage that it has checked.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub storages: BTreeMap<String, Access>,
     /// Set while its VMs are being moved away: the time that each has for a clean shutdown, in milliseconds.
     pub drain_grace_ms: Option<u64>,
     /// That time applies only to VMs without `stop_grace_ms`.

@@ -39,6 +39,9 @@ pub struct ProjectRecord {
     /// Where its VMs may connect. Absent: anywhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outbound: Option<Vec<Rule>>,
+    /// Its default storage, which may be `local`. Absent: that of the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
 }
 
 impl ProjectRecord {
@@ -47,6 +50,7 @@ impl ProjectRecord {
             || self.images_mib.is_some()
             || !self.defaults.is_empty()
             || self.outbound.is_some()
+            || self.storage.is_some()
     }
 }
 

@@ -10,7 +10,7 @@ use blixard_api::{VmId, VolumeId};
 use super::{NewerPlan, Note, RestoreCommand, RestoreRecord, RestoreRefusal, Subject, UnheardRecord};
 use crate::level::RESTORE_LEVEL;
 use crate::network::address::HostRange;
-use crate::{Answer, JobCommand, NodeId, Outcome, Resource, State, VmRecord, VolumeCommand};
+use crate::{Answer, JobCommand, NodeId, Outcome, Resource, State, VmRecord, VolumeCommand, VolumeRecord};
 
 impl State {
     /// Outside the log: begins a new incarnation in the restored state, at this revision. Below the feature
@@ -21,11 +21,14 @@ impl State {
             self.restore.put(RestoreRecord { revision, older_revision, ..RestoreRecord::default() });
             self.forget_import();
             self.await_hosts();
+            self.drop_moves();
             self.withdraw_all_addresses(revision);
         } else {
             // An unfinished copy would replace a newer volume with its name, which would then expire.
-            let copies = self.volumes.edit_where(|volume| volume.copy_of.is_some() && !volume.exists);
-            copies.for_each(|copy| copy.exists = true);
+            let copies = self.volumes.values().filter(|volume| volume.copy_of.is_some() && !volume.exists);
+            for copy in copies.cloned().collect::<Vec<_>>() {
+                self.put_volume(VolumeRecord { exists: true, ..VolumeRecord::clone(&copy) });
+            }
         }
         self.begin_incarnation(revision, now_ms);
         // A run without a node may have begun on any host.
@@ -73,9 +76,9 @@ impl State {
         let was_open = self.awaits_operator();
         match command {
             RestoreCommand::Volumes(node, volumes) => {
-                for (volume, image) in volumes {
-                    if self.begin_adoption(*node, volume.id) {
-                        self.adopt_volume(*node, volume, *image, now_ms);
+                for volume in volumes {
+                    if self.begin_adoption(*node, volume.plan.id) {
+                        self.adopt_volume(*node, volume);
                     }
                 }
             }
@@ -120,6 +123,7 @@ impl State {
         if let Some(newer) = newer {
             host.awaited.iter().for_each(|id| self.note_missing(node, *id));
             self.adopt_access(&newer.networks, newer.revision.unwrap_or(0));
+            self.adopt_pools(&newer.pools);
             self.drop_unfinished_rollouts();
             let unknown = self.unknown_content(newer.blobs.iter());
             if let Some(restore) = self.restore.edit(()) {
@@ -150,10 +154,13 @@ impl State {
             self.replace_vm(super::vms::halted(VmRecord { has_volume: true, ..VmRecord::clone(&vm) }));
         }
         let id = VolumeId::from_untyped(id);
-        if let Some(volume) = self.volumes.edit_if(&id, |volume| volume.removed_since == 0) {
+        if let Some(volume) = self.volume(id).filter(|volume| volume.removed_since == 0).cloned() {
             // The agent must not create an empty one for a VM that mounts it.
-            volume.exists = true;
-            self.note(Subject::Volume(id), Note::Missing);
+            self.put_volume(VolumeRecord { exists: true, ..VolumeRecord::clone(&volume) });
+            self.note(
+                Subject::Volume(id),
+                if volume.storage.is_some() { Note::Unclaimed } else { Note::Missing },
+            );
         }
     }
 
@@ -167,6 +174,7 @@ impl State {
             self.drop_runs(now_ms, |state, vm| vm.is_some_and(|vm| state.is_awaited(vm.node, vm.id)));
             self.drop_unfinished_rollouts();
         }
+        let unclaimed = self.unclaimed_volumes();
         // VMs come before the volumes that they mount. What cannot be removed stays as a stopped VM or as a
         // lost volume.
         for subject in self.differences.keys().cloned().collect::<Vec<_>>() {
@@ -191,6 +199,7 @@ impl State {
             restore.known_at.clear();
             restore.pending_access.clear();
         }
+        unclaimed.into_iter().for_each(|id| self.reclaim(id));
         Ok(())
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use blixard_agent_api::{HostPlan, NamedVolumePlan, VmPlan};
 
 use super::memo::{HostRecord, Memo};
-use super::{HostVm, NewerPlan, RestoreCommand};
+use super::{HostVm, HostVolume, NewerPlan, RestoreCommand};
 use crate::{Command, NodeId, Observed, State};
 
 /// Most VMs, volumes or other records in one log entry.
@@ -42,6 +42,7 @@ pub fn commands(
         observed: observed(plan).unwrap_or(Observed::nothing(0)),
         outbound: stored.outbound.get(&plan.project).cloned(),
         wide: memo.as_ref().map(|memo| memo.wide.get(&plan.vm).cloned().unwrap_or_default()),
+        far: memo.as_ref().and_then(|memo| memo.far.get(&plan.vm).cloned()),
     };
     // A VM needs the volumes that it mounts, and a snapshot needs its volume or VM.
     let mounted: BTreeSet<_> =
@@ -52,7 +53,15 @@ pub fn commands(
         .cloned()
         .partition(|volume| mounted.contains(&volume.id) || !is_snapshot(volume));
     first.sort_by_key(is_snapshot);
-    let with_image = |volume: &NamedVolumePlan| (volume.clone(), stored.disk_images.get(&volume.id).copied());
+    let with_image = |volume: &NamedVolumePlan| {
+        let claim = stored.storage.volumes.get(&volume.id).cloned();
+        HostVolume {
+            plan: volume.clone(),
+            image: stored.disk_images.get(&volume.id).copied(),
+            stored: claim
+                .and_then(|claim| stored.storage.pools.get(&claim.storage).map(|it| (claim, it.clone()))),
+        }
+    };
     let volumes =
         |part: &[NamedVolumePlan]| RestoreCommand::Volumes(node, part.iter().map(&with_image).collect());
     let vms = |part: &[VmPlan]| RestoreCommand::Vms(node, part.iter().map(&host_vm).collect());
@@ -63,6 +72,7 @@ pub fn commands(
     });
     let newer = NewerPlan {
         selected: selected.collect(),
+        pools: stored.storage.pools.clone(),
         generation: stored.generation.0,
         networks: stored.networks.iter().filter(|network| used.contains(&network.name)).cloned().collect(),
         blobs: stored.blobs.clone(),

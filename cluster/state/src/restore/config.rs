@@ -143,7 +143,8 @@ fn adopt_ports_and_mounts(attachments: &mut Attachments, plan: &VmPlan, mounts: 
         attachments.keep_scopes(&earlier);
     }
     let mounts = stack::mounts(mounts, &plan.stack.volumes);
-    let known = attachments.mounts.iter().map(|mount| Mount { size_mib: None, ..mount.clone() });
+    let known =
+        attachments.mounts.iter().map(|mount| Mount { size_mib: None, storage: None, ..mount.clone() });
     if known.collect::<Vec<_>>() != mounts {
         attachments.mounts = mounts;
     }

@@ -210,6 +210,11 @@ fn describe(named: Named<'_>, note: &Note) -> Difference {
         Note::Missing => {
             with("its host no longer has it", format!("{blixard} volume rm {name}"), Some(FORGET_MISSING))
         }
+        Note::Unclaimed => with(
+            "its node no longer lists it; it stays, because its storage has it unless it was removed",
+            inspect,
+            None,
+        ),
         Note::Stopped(why) => with(
             &format!("it was stopped, because {why}"),
             format!("{blixard} start {name}"),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use blixard_agent_api::HostPlan;
 use blixard_api::VmId;
-use blixard_api::attachments::Attachments;
+use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::port_scope::PortScope;
 use blixard_api::service::ServiceConfig;
 use serde::{Deserialize, Serialize};
@@ -27,6 +27,9 @@ pub(super) struct Memo {
     base: u64,
     /// The VMs with ports that answer on every node.
     pub wide: BTreeMap<VmId, WidePorts>,
+    /// The mounts of stopped VMs whose volumes are on other nodes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub far: BTreeMap<VmId, Vec<Mount>>,
     /// Each record comes after those that it needs.
     pub records: Vec<HostRecord>,
     /// The plan had no room for further records.
@@ -121,7 +124,9 @@ impl State {
             return String::new();
         }
         let vms: BTreeMap<VmId, &VmRecord> = vms.map(|vm| (vm.id, vm.as_ref())).collect();
+        let far = vms.values().filter(|vm| self.is_far_from_volumes(vm));
         let mut memo = Memo {
+            far: far.map(|vm| (vm.id, vm.attachments.mounts.clone())).collect(),
             base: self.plan_base_of(node),
             wide: vms.values().filter_map(|vm| Some((vm.id, WidePorts::of(&vm.attachments)?))).collect(),
             records: self.mesh().map(|mesh| HostRecord::Mesh(**mesh)).into_iter().collect(),

@@ -5,7 +5,7 @@
 //!
 //! * `apply`: begins and ends the restored state, and ends the comparison of a host
 //! * `compare`: derives the commands for one host
-//! * `vms`, `config`, `volumes`, `networks`: turn the parts of a plan into records
+//! * `vms`, `config`, `volumes`, `storages`, `networks`: turn the parts of a plan into records
 //! * `memo`: the further records that a plan carries for a restore
 //! * `records`, `services`, `addresses`: adopt those
 //! * `pause`: what must wait meanwhile
@@ -23,6 +23,7 @@ mod networks;
 mod pause;
 mod records;
 mod services;
+mod storages;
 #[cfg(test)]
 mod tests;
 mod vms;
@@ -32,7 +33,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use blixard_agent_api::storage::{Claim, Pool};
 use blixard_agent_api::{BlobRef, NamedVolumePlan, VmPlan};
+use blixard_api::attachments::Mount;
 use blixard_api::restore::FinishRestore;
 use blixard_api::{JobId, VmId, VolumeId};
 use blixard_netd_api::NetworkSpec;
@@ -200,6 +203,8 @@ enum Note {
     PartialMemo,
     /// Its host no longer has it. It is on no plan.
     Missing,
+    /// No host has reported a claim to this stored volume.
+    Unclaimed,
     /// It was stopped for this reason.
     Stopped(String),
     /// Plans do not name the secrets of a VM.
@@ -227,14 +232,27 @@ pub struct HostVm {
     outbound: Option<Vec<blixard_api::outbound::Rule>>,
     /// Absent if the plan has no memo.
     wide: Option<memo::WidePorts>,
+    /// The mounts that its plan leaves out, because their volumes were on other nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    far: Option<Vec<Mount>>,
+}
+
+/// A volume as its host has it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostVolume {
+    plan: NamedVolumePlan,
+    /// The image below it, if it is a root volume or the snapshot of a VM's disk.
+    image: Option<BlobRef>,
+    /// Set if it is on a storage.
+    stored: Option<(Claim, Pool)>,
 }
 
 /// A step after a restore. All but the last have no effect once the host has been compared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestoreCommand {
-    /// Adopts volumes from the stored plan of a node's agent. A snapshot of a VM's disk has its image.
-    Volumes(NodeId, Vec<(NamedVolumePlan, Option<BlobRef>)>),
+    /// Adopts volumes from the stored plan of a node's agent.
+    Volumes(NodeId, Vec<HostVolume>),
     /// Adopts VMs from it.
     Vms(NodeId, Vec<HostVm>),
     /// Adopts records from its memo, which is from this revision of the lost state.
@@ -265,6 +283,9 @@ pub struct NewerPlan {
     /// The VMs that a service selects, according to its memo.
     #[serde(default)]
     selected: BTreeSet<VmId>,
+    /// The pools of the storages.
+    #[serde(default)]
+    pools: BTreeMap<String, Pool>,
 }
 
 impl RestoreCommand {

@@ -8,6 +8,7 @@ use blixard_api::{VmId, VolumeId};
 use super::{Note, Order, RestoreRefusal, Subject, UnheardRecord};
 use crate::address::{AddressCommand, Claim};
 use crate::secret::SecretRecord;
+use crate::storage::StorageCommand;
 use crate::{
     Answer, Command, JobCommand, MemberCommand, NetworkCommand, NodeChange, NodeId, State, VmChange,
     VmRecord, VolumeCommand,
@@ -65,6 +66,11 @@ impl State {
     /// The hosts for which the operator still waits.
     pub(super) fn awaited_hosts(&self) -> impl Iterator<Item = &Arc<UnheardRecord>> {
         self.unheard.values().filter(|host| !host.is_given_up)
+    }
+
+    /// Whether a host that has not answered may have newer claims to stored volumes than the state.
+    pub(crate) fn awaits_hosts(&self) -> bool {
+        self.is_restored() && self.awaited_hosts().next().is_some()
     }
 
     /// A host to which this VM may have moved since the older state.
@@ -134,6 +140,8 @@ impl State {
             Command::Volume(VolumeCommand::Create(new)) => {
                 new.copy_of.map_or(Ok(()), |id| self.check_confirmed(id))
             }
+            // The original is deleted in the end, and a host may have a newer one.
+            Command::Storage(it) if matches!(**it, StorageCommand::Move(_)) => pause(self.is_restored()),
             Command::Vm { id, change: VmChange::Restart { .. } | VmChange::Unhealthy { .. }, .. } => {
                 pause(self.is_unconfirmed(*id) || self.is_incomplete(*id))
             }
@@ -142,12 +150,13 @@ impl State {
                 pause(self.is_incomplete(*id) || self.vm(*id).and_then(|vm| self.other_host_of(vm)).is_some())
             }
             // A host may have another subnet with the same host numbers.
-            Command::Network(NetworkCommand::AddSubnet { .. }) => {
-                pause(self.awaited_hosts().next().is_some() && self.is_restored())
-            }
+            Command::Network(NetworkCommand::AddSubnet { .. }) => pause(self.awaits_hosts()),
             Command::Address(it) if matches!(**it, AddressCommand::Add(Claim { address: None, .. })) => {
-                let is_unsure = self.awaited_hosts().next().is_some() && self.is_restored();
-                if is_unsure { Err(RestoreRefusal::UnsureAddress) } else { Ok(()) }
+                if self.awaits_hosts() {
+                    Err(RestoreRefusal::UnsureAddress)
+                } else {
+                    Ok(())
+                }
             }
             Command::Job(JobCommand::Begin { attempt, .. }) => pause(self.is_restored() && *attempt > 1),
             Command::Job(JobCommand::End { id, run, .. }) => {

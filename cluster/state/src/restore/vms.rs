@@ -24,7 +24,9 @@ impl State {
         let known = self.vm(plan.vm).cloned();
         // Its earlier host was cut off when it moved, and has got a plan with it again.
         let is_twice = known.as_ref().is_some_and(|vm| !self.is_unconfirmed(vm.id) && vm.unlisted_since == 0);
-        let Some(mounts) = self.mounts_of(node, plan).filter(|_| self.may_adopt(plan, is_twice)) else {
+        // The hosts of far volumes may answer later.
+        let mounts = host.far.clone().or_else(|| self.mounts_of(node, plan));
+        let Some(mounts) = mounts.filter(|_| self.may_adopt(plan, is_twice)) else {
             return self.note(Subject::Node(node), Note::LeftOut(format!("{}/{}", plan.project, plan.name)));
         };
         let mut vm = known.as_deref().cloned().unwrap_or_else(|| self.newer_vm(node, plan, now_ms));
@@ -41,6 +43,7 @@ impl State {
         for note in self.adopt_config(&mut vm, host, mounts) {
             self.note(subject.clone(), note);
         }
+        self.adopt_storages(&mut vm);
         self.adopt_growing(&mut vm, &plan.growing);
         if known.is_none() {
             // It may be the attempt of a job, or be linked to other VMs. A plan shows neither.
@@ -51,6 +54,9 @@ impl State {
         if let Some(known) = known.as_ref().filter(|_| is_twice) {
             let why = format!("{} had an older copy, whose disk is kept", self.node_name(known.node));
             self.hold_back(&mut vm, why);
+        }
+        if vm.desired == Desired::Running && self.is_far_from_volumes(&vm) {
+            self.hold_back(&mut vm, "another host has got one of its volumes since".into());
         }
         if vm.nics().count() < plan.nics().count() {
             self.hold_back(&mut vm, "another network has its subnet; it has left its own".into());
@@ -81,7 +87,8 @@ impl State {
         let mounts = plan.mounts.iter().map(|mount| {
             let volume = self.volume(VolumeId::from_untyped(mount.volume))?;
             let is_ours = plan.project.is_empty() || volume.project == plan.project;
-            (is_ours && volume.node == Some(node) && volume.removed_since == 0).then(|| Mount {
+            let is_near = volume.node == Some(node) || volume.storage.is_some();
+            (is_ours && is_near && volume.removed_since == 0).then(|| Mount {
                 volume: volume.name.clone(),
                 path: mount.path.clone(),
                 read_only: mount.read_only,

@@ -1,6 +1,5 @@
 //! Adopts a named volume from the stored plan of its host.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_agent_api::{BlobRef, NamedVolumePlan};
@@ -8,31 +7,37 @@ use blixard_api::VolumeId;
 use blixard_api::mounts::ANONYMOUS_SUFFIX;
 
 use super::compare::is_snapshot;
-use super::{Note, Subject, other_name};
+use super::{HostVolume, Note, Subject, other_name};
 use crate::volume::Original;
 use crate::{NodeId, State, VmRecord, VolumeRecord};
 
 impl State {
-    pub(super) fn adopt_volume(
-        &mut self,
-        node: NodeId,
-        plan: &NamedVolumePlan,
-        image: Option<BlobRef>,
-        now_ms: u64,
-    ) {
-        let id = VolumeId::from_untyped(plan.id);
+    pub(super) fn adopt_volume(&mut self, node: NodeId, HostVolume { plan, image, stored }: &HostVolume) {
+        let (id, image) = (VolumeId::from_untyped(plan.id), *image);
         let known = self.volume(id).cloned();
+        let (storage, claim) = stored.as_ref().map_or((None, 0), |(it, _)| (Some(&it.storage), it.number));
         let fits = known.as_ref().map_or(!plan.project.is_empty() && !self.has_disk_id(plan.id), |known| {
             (plan.project.is_empty() || known.project == plan.project)
-                && known.node.is_none_or(|it| it == node)
+                && known.node.is_none_or(|it| known.storage.as_ref() == storage && (it == node || claim > 0))
         });
-        if !fits || self.was_removed(plan.id) {
+        let fits = fits && !self.was_removed(plan.id);
+        if !fits || !stored.as_ref().is_none_or(|(claim, pool)| self.adopt_storage(&claim.storage, pool)) {
             return self.note(Subject::Node(node), Note::LeftOut(format!("{}/{}", plan.project, plan.name)));
         }
+        if known.as_ref().is_some_and(|known| !self.takes_claim(known, node, claim)) {
+            return;
+        }
         self.confirm(node, plan.id);
-        self.settle(&Subject::Volume(id), |note| matches!(note, Note::Missing | Note::Yielded(_)));
-        let mut volume = known.as_deref().cloned().unwrap_or_else(|| self.newer_volume(plan, image, now_ms));
+        self.settle(&Subject::Volume(id), |note| {
+            matches!(note, Note::Missing | Note::Unclaimed | Note::Yielded(_))
+        });
+        let mut volume = known.as_deref().cloned().unwrap_or_else(|| self.newer_volume(node, plan, image));
         (volume.node, volume.name) = (Some(node), plan.name.clone());
+        (volume.storage, volume.claim) = (storage.cloned(), storage.map_or(0, |_| volume.claim.max(claim)));
+        // A VM may have mounted it since.
+        volume.expires_at_ms = 0;
+        // A stored volume becomes a snapshot when it is replaced.
+        volume.snapshot |= storage.is_some() && is_snapshot(plan);
         volume.size_mib = volume.size_mib.max(plan.size_bytes >> 20);
         volume.exists |= plan.exists;
         if image.is_some() && volume.base_image().map(|it| it.blob) != image {
@@ -46,30 +51,22 @@ impl State {
         if let Some(note) = note {
             self.note(Subject::Volume(id), note);
         }
-        let project = volume.project.clone();
+        let (project, name) = (volume.project.clone(), volume.name.clone());
         self.replace_volume(volume);
+        if !self.storages.is_empty() {
+            self.follow_volume(&project, &name);
+        }
         self.fit_quota(&project);
     }
 
-    fn newer_volume(&self, plan: &NamedVolumePlan, image: Option<BlobRef>, now_ms: u64) -> VolumeRecord {
+    fn newer_volume(&self, node: NodeId, plan: &NamedVolumePlan, image: Option<BlobRef>) -> VolumeRecord {
+        let id = VolumeId::from_untyped(plan.id);
         VolumeRecord {
-            id: VolumeId::from_untyped(plan.id),
-            project: plan.project.clone(),
-            name: plan.name.clone(),
-            size_mib: 0,
-            node: None,
-            generation: 1,
-            created_at_ms: now_ms,
-            labels: BTreeMap::new(),
-            exists: false,
-            problem: None,
             copy_of: self.original_of(plan, image.filter(|_| is_snapshot(plan))),
-            root_image: None,
             snapshot: is_snapshot(plan),
             import: plan.import,
             shared: plan.shared,
-            removed_since: 0,
-            grows: false,
+            ..self.empty_volume(id, &plan.project, plan.name.clone(), 0, (node, None))
         }
     }
 
@@ -80,8 +77,10 @@ impl State {
             let volume = self.volume_named(&plan.project, source?);
             let volume =
                 volume.filter(|it| image.is_none() || it.base_image().is_some()).map(|it| it.id.untyped());
-            let vm =
-                self.vm_named(&plan.project, source?).filter(|vm| vm.root_volume().is_none()).map(|vm| vm.id);
+            let vm = self
+                .vm_named(&plan.project, source?)
+                .filter(|vm| vm.has_own_volume || vm.root_volume().is_none())
+                .map(|vm| vm.id);
             // The VM of a snapshot may have been removed.
             if image.is_some() { vm.or(volume).or(Some(plan.id)) } else { volume.or(vm) }
         };
@@ -89,7 +88,7 @@ impl State {
         let is_volume = id != plan.id && self.volume(VolumeId::from_untyped(id)).is_some();
         let is_vm = !is_volume && (image.is_some() || self.vm(id).is_some());
         let name = source.unwrap_or_default().to_owned();
-        Some(Original { id, name, is_vm, saved: plan.saved, image: image.map(Into::into) })
+        Some(Original { id, name, is_vm, saved: plan.saved, image: image.map(Into::into), volume: None })
     }
 
     /// Frees the name of a volume, or gives it another one if a confirmed volume has that name.
@@ -97,10 +96,11 @@ impl State {
         let rival =
             self.volume_named(&volume.project, &volume.name).filter(|it| it.id != volume.id).cloned()?;
         let is_unconfirmed = self.is_unconfirmed(rival.id.untyped());
+        let is_near = rival.node == Some(node) || (rival.storage.is_some() && volume.storage.is_some());
         // VMs that were created for this host after the restore also mean the volume that it has.
-        if rival.node.is_none() || (rival.node == Some(node) && (is_unconfirmed || !rival.exists)) {
+        if rival.node.is_none() || (is_near && (is_unconfirmed || !rival.exists)) {
             volume.labels.clone_from(&rival.labels);
-            self.confirm(node, rival.id.untyped());
+            self.confirm(rival.node.unwrap_or(node), rival.id.untyped());
             self.set_aside(&rival, volume.id);
             return Some(Note::Adopted("the newer volume with this name".into()));
         }
@@ -125,7 +125,10 @@ impl State {
 
     /// Stores a record. Its VMs follow a change of its name.
     fn replace_volume(&mut self, volume: VolumeRecord) {
-        if let Some(before) = self.volume(volume.id).filter(|before| before.name != volume.name).cloned() {
+        // The VMs of a stored volume that has become a snapshot mount its replacement.
+        let is_renamed =
+            |old: &&Arc<VolumeRecord>| old.name != volume.name && old.snapshot == volume.snapshot;
+        if let Some(before) = self.volume(volume.id).filter(is_renamed).cloned() {
             for user in self.users_of(&before.project, &before.name).cloned().collect::<Vec<_>>() {
                 let mut vm = VmRecord::clone(&user);
                 let mounts = Arc::make_mut(&mut vm.attachments).mounts.iter_mut();

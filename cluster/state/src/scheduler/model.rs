@@ -79,6 +79,8 @@ pub struct NodeInfo {
     pub cost: u32,
     /// Images of the cluster that it does not have yet.
     pub lacks: Arc<BTreeSet<Digest>>,
+    /// The storages that it can use.
+    pub storages: Vec<String>,
 }
 
 impl NodeInfo {
@@ -124,6 +126,8 @@ pub enum Data<'a> {
     Only(&'a [NodeId]),
     /// It can be used everywhere, but a node nearer to these is better.
     Near(&'a [NodeId]),
+    /// It can be used on the nodes that have all these storages.
+    Storages(&'a [String]),
 }
 
 /// What follows from the application of a VM. The default is a VM without one.
@@ -193,6 +197,8 @@ pub enum Reason {
     Taint,
     /// The data is elsewhere.
     Data,
+    /// The node cannot use a storage.
+    Storage,
     /// The node is outside the mesh.
     Mesh,
     /// A member of a group is too near.
@@ -232,6 +238,7 @@ impl Explanation {
             }
             Reason::Taint => "taint without toleration".into(),
             Reason::Data => "its data is on another node".into(),
+            Reason::Storage => "the node cannot use its storage; see blixard storage inspect".into(),
             Reason::Mesh => "the node does not reach other hosts; see blixard cluster mesh".into(),
             Reason::AntiAffinity => "anti-affinity".into(),
             Reason::Agent => "the agent of the node does not work".into(),

@@ -149,6 +149,10 @@ impl<'a> Search<'a> {
         if matches!(self.request.data, Data::Only(nodes) if !nodes.contains(&node.info.id)) {
             return Some(Reason::Data);
         }
+        if matches!(self.request.data, Data::Storages(all) if !all.iter().all(|it| node.info.storages.contains(it)))
+        {
+            return Some(Reason::Storage);
+        }
         // A VM can follow its data or its constraints to such a node, where its application may be.
         let is_bound =
             matches!(self.request.data, Data::Only([_])) || !self.request.placement.constraints.is_empty();

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use blixard_api::attachments::Attachments;
-use blixard_api::placement::OnNodeLoss;
 use blixard_api::removal::KeepDisk;
 use blixard_api::vm::{Desired, Phase, VmSpec, grace_default};
 use blixard_api::{VmId, VolumeId};
@@ -30,11 +29,16 @@ impl State {
         now_ms: u64,
     ) -> Outcome {
         let Place { node, waits, starts } = place;
-        let spec = &with_attachments(spec, attachments);
         if let Some(vm) = self.vms.get(&id) {
-            let same = *vm.spec == *spec && ports::fulfils(&vm.attachments, attachments) && vm.fork.is_none();
-            return repeated(vm, project, name, same);
+            let (spec, attachments) = (spec.clone().into(), attachments.clone().into());
+            let mut wanted = VmRecord { spec, attachments, ..VmRecord::clone(vm) };
+            self.configure_vm(&mut wanted);
+            let same = vm.spec == wanted.spec && ports::fulfils(&vm.attachments, &wanted.attachments);
+            return repeated(vm, project, name, same && vm.fork.is_none());
         }
+        let mut spec = spec.clone();
+        blixard_api::compat::store(&mut spec);
+        let spec = &spec;
         self.check_new(project, name, spec)?;
         if !self.nodes.contains_key(&node) {
             return Err(Refusal::NoNode(node));
@@ -57,6 +61,8 @@ impl State {
         };
         let mut vm = content.vm(id, project, name, node, now_ms);
         vm.attachments = attachments.clone().into();
+        self.configure_vm(&mut vm);
+        self.check_named_storages(None, &vm)?;
         self.check_secrets(None, &vm)?;
         self.check_init(None, &vm)?;
         self.give_ports(&mut vm, &image.config.exposed_ports)?;
@@ -134,7 +140,12 @@ impl State {
             if vm.has_ended() && vm.unlisted_since == 0 {
                 self.has_room_again(&vm)?;
             }
-            self.check_free(vm.id, &vm.project, &vm.attachments.mounts)?;
+            // A VM that waits for a node gets its volumes with that.
+            if vm.unlisted_since == 0 {
+                self.check_volumes_on(&vm, vm.node)?;
+            } else {
+                self.check_free(vm.id, &vm.project, &vm.attachments.mounts)?;
+            }
             if !vm.saved_volumes.is_empty() {
                 let before = vm.clone();
                 for volume in self.mount_saved_volumes(&mut vm)? {
@@ -142,6 +153,10 @@ impl State {
                 }
                 self.unindex(&before);
                 self.index(&vm);
+            }
+            if vm.unlisted_since == 0 {
+                self.renew_claims_after_failure(&vm);
+                self.take_volumes(&vm);
             }
             self.begin_by_user(&mut vm);
             self.touch_plan(vm.node);
@@ -222,6 +237,7 @@ impl State {
         if vm.keep_disk.is_none() {
             self.remove_forked_volumes(&vm);
         }
+        self.release_own_disk(&vm);
         Ok(Answer::Vm { vm, created: false })
     }
 
@@ -263,6 +279,7 @@ impl State {
     pub(crate) fn put_vm(&mut self, mut vm: VmRecord) -> Arc<VmRecord> {
         self.forget_ended(&mut vm);
         self.forget_withdrawal(&mut vm);
+        self.note_storages(&mut vm);
         self.follow_member(vm.id, Some(&vm));
         scheduling::put(&mut self.view, &vm);
         self.note_root_image(&vm);
@@ -283,17 +300,6 @@ impl State {
         let known = if self.tracks_agents() { vm.start.max(vm.observed.start) } else { vm.start };
         known.saturating_add(1)
     }
-}
-
-/// The stored specification of a VM with these attachments. A VM with volumes waits for its node, because no
-/// other node has their data.
-pub(crate) fn with_attachments(spec: &VmSpec, attachments: &Attachments) -> VmSpec {
-    let mut spec = spec.clone();
-    blixard_api::compat::store(&mut spec);
-    if attachments.must_wait_for_node() {
-        spec.placement.on_node_loss = OnNodeLoss::Wait;
-    }
-    spec
 }
 
 /// The outcome of creating a VM whose id exists: the existing VM if it is the `same`, otherwise a refusal.
@@ -345,6 +351,8 @@ impl Content {
             saved_volumes: Vec::new(),
             ran_with: None,
             exchange: None,
+            has_own_volume: false,
+            stored: Default::default(),
         }
     }
 }

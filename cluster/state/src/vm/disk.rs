@@ -21,9 +21,18 @@ pub enum Cause {
 /// What keeps a VM on its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Tie {
-    /// Named volumes never move.
+    /// Local volumes never move.
     #[error("its volumes are on this node")]
     Volumes,
+    /// All readers of a stored volume are on one node.
+    #[error("another VM reads one of its volumes on this node")]
+    Readers,
+    /// An unfinished copy and its original are on one node.
+    #[error("one of its volumes is being copied; it moves afterwards")]
+    Copy,
+    /// A host that has not answered since a restore may use its stored volumes.
+    #[error("the cluster was restored, and some hosts have not answered since")]
+    Restore,
     /// A share with the same name on another node may have other files.
     #[error("it uses a folder of this host")]
     Shares,
@@ -62,18 +71,23 @@ impl State {
     /// # Errors
     /// What keeps it on its node.
     pub fn may_give_up_disk(&self, vm: &VmRecord, cause: Cause) -> Result<(), Tie> {
+        self.check_own_ties(vm, cause)?;
+        self.check_stored_ties(vm)
+    }
+
+    /// The part of [`Self::may_give_up_disk`] that does not depend on other users of stored volumes.
+    pub(crate) fn check_own_ties(&self, vm: &VmRecord, cause: Cause) -> Result<(), Tie> {
         match cause {
             Cause::Drain if self.is_attempt(vm.id) && vm.has_node() => Err(Tie::Job),
             Cause::NodeLost if self.runs_once(vm) => Err(Tie::Job),
-            _ if !vm.attachments.mounts.is_empty() && !self.may_give_up_volume(vm, cause) => {
-                Err(Tie::Volumes)
-            }
+            _ if vm.has_local_volumes() && !self.may_give_up_volume(vm, cause) => Err(Tie::Volumes),
             _ if !vm.attachments.shares.is_empty() => Err(Tie::Shares),
             _ if vm.never_forked() => Err(Tie::Snapshot),
             _ if vm.is_rescue() => Err(Tie::Rescue),
-            Cause::Trouble if self.has_disk(vm) => Err(Tie::Disk),
+            Cause::Trouble if self.has_disk(vm) && !vm.is_portable() => Err(Tie::Disk),
             Cause::Trouble => Ok(()),
             _ if vm.spec.placement.on_node_loss != OnNodeLoss::Restart => Err(Tie::Waits),
+            _ if vm.is_portable() => Ok(()),
             _ if compat::typed(&vm.spec).awaits_files || vm.attachments.awaits_copies() => Err(Tie::Files),
             Cause::Drain | Cause::NodeLost => Ok(()),
         }

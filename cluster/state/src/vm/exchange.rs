@@ -17,6 +17,7 @@ impl State {
         if image.is_some() && (!vm.has_ended() || vm.restarts_by_itself()) {
             return Err(UpdateRefusal::NotStopped { name: vm.name, what: "disk".into() }.into());
         }
+        self.check_disk_not_moving(&vm)?;
         vm.exchange = image.map(|image| Box::new((vm.start, image.clone())));
         self.changed_vm(vm)
     }
@@ -24,6 +25,7 @@ impl State {
     /// Checks that a VM has its disk, and that the image below that is known.
     pub(crate) fn check_no_exchange(&self, vm: &VmRecord) -> Result<(), Refusal> {
         self.check_not_staged(&vm.project, vm.id, &vm.name)?;
+        self.check_disk_not_moving(vm)?;
         let Some(image) = vm.awaited_image() else { return Ok(()) };
         let image = self.image_to_return_to(vm, image).unwrap_or_else(|| image.blob.digest.to_string());
         Err(UpdateRefusal::Exchanging { name: vm.name.clone(), image }.into())

@@ -57,6 +57,7 @@ impl State {
         if self.needs_virtiofsd(project, of.config().attachments) {
             return Err(ShareRefusal::Memory(of.name.clone()).into());
         }
+        Self::check_no_storage(of)?;
         self.check_saved_volumes(of)?;
         let saved_volumes = self.volumes_to_save(of, suspended)?;
         if !of.config().attachments.secrets.is_empty() {
@@ -140,6 +141,8 @@ impl State {
         if self.needs_virtiofsd(&before.project, &before.attachments) {
             return Err(ShareRefusal::Memory(name).into());
         }
+        Self::check_no_storage(&before)?;
+        self.check_disk_not_moving(&before)?;
         let with_volumes = !from.saved_volumes.is_empty();
         for (has_changed, what) in [
             (!with_volumes && !before.attachments.mounts.is_empty(), "volumes"),

@@ -83,7 +83,15 @@ impl State {
         if vm.desired == Desired::Gone || vm.halted_since() > 0 || !self.growing(vm).contains(&disk) {
             return None;
         }
-        let size_mib = self.volume(VolumeId::from_untyped(disk)).map_or(vm.spec.disk_mib, |it| it.size_mib);
+        let volume = self.volume(VolumeId::from_untyped(disk));
+        if volume.is_some_and(|it| it.node != Some(vm.node) || self.check_not_moving(it).is_err()) {
+            return None;
+        }
+        let size_mib = volume.map_or(vm.spec.disk_mib, |it| it.size_mib);
+        let storage = volume.and_then(|it| self.storage(it.storage.as_ref()?));
+        let free_mib = storage.map_or(Some(free_mib), |it| Some(it.space?.free_bytes >> 20))?;
+        // Ceph cannot tell cheaply what it stores for an image. The empty part of an image costs nothing.
+        let stored_mib = stored_mib.or(storage.map(|_| size_mib));
         let last =
             vm.upkeep.growth.get(&disk).filter(|last| last.size_mib == size_mib).map(|last| last.verdict);
         // The guest repeats its report until its file system has the new size.
@@ -102,7 +110,8 @@ impl State {
                 return Some(Verdict::OverQuota);
             }
             // As much room as a step takes stays for other VMs.
-            (more > room_mib || self.check_disk(vm.node, more, more).is_err()).then_some(Verdict::NoRoom)
+            let is_full = storage.is_none() && self.check_disk(vm.node, more, more).is_err();
+            (more > room_mib || is_full).then_some(Verdict::NoRoom)
         };
         let mut more = (size_mib / STEP_FRACTION).max(STEP_MIB_MIN);
         if let Some(verdict) = obstacle(more) {
@@ -121,9 +130,11 @@ impl State {
     pub(crate) fn grow_disk(&mut self, mut vm: VmRecord, filling: Filling) -> Outcome {
         let Some(growth) = self.growth(&vm, filling) else { return Self::unchanged(vm) };
         self.unindex(&vm);
-        if let Some(volume) = self.volume(VolumeId::from_untyped(filling.disk)).cloned() {
-            self.put_volume(VolumeRecord { size_mib: growth.size_mib, ..VolumeRecord::clone(&volume) });
-        } else {
+        let volume = self.volume(VolumeId::from_untyped(filling.disk)).cloned();
+        if let Some(volume) = &volume {
+            self.put_volume(VolumeRecord { size_mib: growth.size_mib, ..VolumeRecord::clone(volume) });
+        }
+        if volume.is_none_or(|volume| self.owner_of_disk(&volume).is_some()) {
             Arc::make_mut(&mut vm.spec).disk_mib = growth.size_mib;
             vm.running.iter_mut().for_each(|running| running.spec.disk_mib = growth.size_mib);
         }
@@ -153,6 +164,8 @@ impl State {
     pub(crate) fn growth_event(&self, vm: &VmRecord, disk: VmId) -> Option<(&'static str, String)> {
         let Growth { size_mib, verdict } = *vm.upkeep.growth.get(&disk)?;
         let volume = self.volume(VolumeId::from_untyped(disk));
+        let storage = volume.and_then(|it| it.storage.as_ref());
+        let volume = volume.filter(|it| self.owner_of_disk(it).is_none());
         let what = volume.map_or_else(|| "its disk".to_owned(), |it| format!("the volume {}", it.name));
         let why = match verdict {
             Verdict::Grown(_) => return Some(("disk-grown", format!("{what} has {size_mib} MiB now"))),
@@ -166,6 +179,7 @@ impl State {
                 );
                 format!("its host stores little data for it; blixard -p {} {command}", vm.project)
             }
+            Verdict::NoRoom if storage.is_some() => "its storage has no room; see blixard storage ls".into(),
             Verdict::NoRoom => "its node has no room; blixard volume ls shows what could be removed".into(),
         };
         Some(("disk-full", format!("{what} is getting full and cannot grow beyond {size_mib} MiB: {why}")))

@@ -31,6 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
 use crate::content::disk_image::DiskImage;
+use crate::storage::Stored;
 use crate::table::Record;
 use crate::vm::running::{Running, SpecialStart};
 use crate::volume::saved::SavedVolume;
@@ -170,6 +171,12 @@ pub struct VmRecord {
     /// Recorded from feature level 18 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exchange: Option<Box<(u64, DiskImage)>>,
+    /// Its own disk is a named volume: see [`Self::own_volume`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_own_volume: bool,
+    /// The storages of its volumes.
+    #[serde(default, skip_serializing_if = "Stored::is_empty")]
+    pub stored: Stored,
 }
 
 impl Record for VmRecord {

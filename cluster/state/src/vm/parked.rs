@@ -53,6 +53,10 @@ impl State {
     /// Starts a parked VM on its own node, even if that is cordoned.
     pub(crate) fn resume(&mut self, mut vm: VmRecord) -> Outcome {
         self.has_room_again(&vm)?;
+        if !vm.stored.is_empty() {
+            self.check_volumes_on(&vm, vm.node)?;
+            self.take_volumes(&vm);
+        }
         vm.stay();
         self.restart_vm(vm)
     }

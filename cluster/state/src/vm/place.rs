@@ -70,7 +70,7 @@ impl State {
     fn may_try_another_node(&self, vm: &VmRecord, start: u64) -> bool {
         // Each placement causes one start, so there was no other one.
         let never_ran = vm.start <= vm.epoch;
-        let has_volumes = vm.attachments.has_local_data();
+        let has_volumes = vm.has_local_data();
         let waits = vm.spec.placement.on_node_loss == OnNodeLoss::Wait && (!never_ran || has_volumes);
         let current = vm.start == start && vm.desired == Desired::Running && vm.halted_since() == 0;
         current
@@ -116,6 +116,10 @@ impl State {
             return Err(Refusal::NotReleased(vm.name));
         }
         self.has_room_to_move(&vm, node)?;
+        let takes_volumes = !vm.stored.is_empty() && vm.desired == Desired::Running;
+        if takes_volumes {
+            self.check_volumes_on(&vm, node)?;
+        }
         self.renew_volume_on(&vm, node, now_ms)?;
         let left = vm.node;
         let confirmed = vm.is_released().then(|| vm.halted_since());
@@ -140,6 +144,9 @@ impl State {
             vm.observed = Observed::nothing(vm.observed.start);
         }
         self.index(&vm);
+        if takes_volumes {
+            self.take_volumes(&vm);
+        }
         let without = self.touch_plan(left);
         self.give_away(left, confirmed.unwrap_or(without));
         self.touch_plan(node);

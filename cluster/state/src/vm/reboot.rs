@@ -28,10 +28,11 @@ impl State {
             return;
         }
         // If others have its volumes or its room by now, it stays ended until a user starts it.
-        let volumes = self.check_free(vm.id, &vm.project, &vm.attachments.mounts);
+        let volumes = self.check_volumes_on(vm, vm.node);
         if volumes.is_err() || (!waits && self.has_lost_its_room(vm)) {
             return;
         }
+        self.take_volumes(vm);
         vm.upkeep.unfinished = vm.start;
         if waits {
             return;

@@ -118,16 +118,16 @@ impl VmRecord {
     }
 
     /// The specification with the most vCPUs and memory that this VM has now or after its next start. The
-    /// disk of a snapshot includes its copies of named volumes.
+    /// disk of a snapshot includes its copies of named volumes. A disk that is a volume counts as that.
     pub fn largest(&self) -> Cow<'_, VmSpec> {
-        if self.running.is_none() && self.saved_volumes.is_empty() {
+        if self.running.is_none() && self.saved_volumes.is_empty() && !self.has_own_volume {
             return Cow::Borrowed(&self.spec);
         }
         let now = self.running.as_ref().map_or((0, 0), |running| (running.vcpus, running.memory_mib));
         Cow::Owned(VmSpec {
             vcpus: self.spec.vcpus.max(now.0),
             memory_mib: self.spec.memory_mib.max(now.1),
-            disk_mib: self.spec.disk_mib.saturating_add(self.saved_mib()),
+            disk_mib: self.local_disk_mib().saturating_add(self.saved_mib()),
             ..VmSpec::clone(&self.spec)
         })
     }

@@ -6,7 +6,7 @@
 use blixard_api::vm::Desired;
 
 use crate::vm::disk::Cause;
-use crate::{Departure, Leaving, Outcome, State, VmRecord};
+use crate::{Departure, Leaving, NodeId, Outcome, State, VmRecord};
 
 impl VmRecord {
     /// Whether it was created without a start, and has had none since.
@@ -16,21 +16,27 @@ impl VmRecord {
 }
 
 impl State {
-    /// Whether the first start of a VM needs another node. Stopped VMs reserve no memory, so a node can get
-    /// more of them than it can run. On a drained node the workload would begin, and be stopped at once.
+    /// Whether a start needs another node, where the VM would lack no data: it is the first start, or all
+    /// data is on storages. Stopped VMs reserve no memory, so a node can get more of them than it can run. On
+    /// a drained node the workload would begin, and be stopped at once.
     pub(crate) fn starts_elsewhere(&self, vm: &VmRecord) -> bool {
         let is_drained = || self.node(vm.node).is_some_and(|node| node.offer.drain_grace_ms.is_some());
-        vm.is_unstarted()
-            && vm.desired == Desired::Stopped
-            && !self.is_tied(vm, Cause::Trouble)
-            && (is_drained() || self.has_room_again(vm).is_err())
-            && self.nodes.keys().any(|node| self.has_room(vm, *node).is_ok())
+        let is_portable = self.rests_portably(vm) && vm.upkeep.leaving.is_none() && vm.unlisted_since == 0;
+        let is_first =
+            vm.is_unstarted() && vm.desired == Desired::Stopped && !self.is_tied(vm, Cause::Trouble);
+        let is_hindered = || !vm.stored.is_empty() && self.is_hindered_here(vm);
+        let fits =
+            |node: &NodeId| self.has_room(vm, *node).is_ok() && self.check_volumes_on(vm, *node).is_ok();
+        (is_first || is_portable)
+            && (is_drained() || self.has_room_again(vm).is_err() || is_hindered())
+            && self.nodes.keys().any(fits)
     }
 
     /// Takes the VM off its node. The leader places it again when that node has released it.
     pub(crate) fn start_elsewhere(&mut self, mut vm: VmRecord) -> Outcome {
+        let released = self.needs_no_release(&vm);
         self.begin_by_user(&mut vm);
-        vm.upkeep.leaving = Some(Leaving { why: Departure::Waiting, grace_ms: 0, released: false });
+        vm.upkeep.leaving = Some(Leaving { why: Departure::Waiting, grace_ms: 0, released });
         vm.unlisted_since = self.touch_plan(vm.node);
         self.changed_vm(vm)
     }

@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::scheduler::{Explanation, Reason, Size};
 use crate::secret::lost;
-use crate::vm::apply::with_attachments;
 use crate::vm::indexes::vm_plan_bytes;
 use crate::vm::running::SpecialStart;
 use crate::vm::workload;
+use crate::volume::apply::disk_usage;
 use crate::{Outcome, Pins, Refusal, State, VmRecord, project, scheduling};
 
 /// The wanted configuration of a VM that exists.
@@ -144,6 +144,10 @@ impl State {
         if let Some(needs) = needs {
             self.give_volumes(&vm, needs, now_ms);
         }
+        if vm.holds_volumes() && !before.holds_volumes() {
+            self.take_volumes(&vm);
+        }
+        self.fit_own_disk(&vm);
         self.touch_plan(vm.node);
         match restart {
             Some(grace_ms) => self.begin_restart(vm, grace_ms),
@@ -169,12 +173,16 @@ impl State {
         if let Some(other) = self.vm_named(&before.project, &update.name).filter(|other| other.id != id) {
             return Err(Refusal::NameTaken { name: update.name.clone(), id: other.id });
         }
+        self.check_disk_not_moving(&before)?;
+        let storage = update.spec.storage.clone().or_else(|| before.spec.storage.clone());
         let mut vm = VmRecord {
             name: update.name.clone(),
-            spec: with_attachments(&update.spec, &update.attachments).into(),
+            spec: VmSpec { storage, ..update.spec.clone() }.into(),
             attachments: update.attachments.clone().into(),
             ..before.clone()
         };
+        self.configure_vm(&mut vm);
+        self.check_named_storages(Some(&before), &vm)?;
         if vm.spec.disk_mib < before.spec.disk_mib {
             return Err(UpdateRefusal::Shrinks { name: before.name, has: before.spec.disk_mib }.into());
         }
@@ -211,7 +219,11 @@ impl State {
         self.has_room_to_change(&before, &vm)?;
         // With another restart policy it may start by itself.
         if vm.holds_volumes() && !before.holds_volumes() {
-            self.check_free(vm.id, &vm.project, &vm.attachments.mounts)?;
+            if has_other_volumes {
+                self.check_free(vm.id, &vm.project, &vm.attachments.mounts)?;
+            } else {
+                self.check_volumes_on(&vm, vm.node)?;
+            }
         }
         Ok(vm)
     }
@@ -264,7 +276,11 @@ impl State {
     /// Checks whether quota, plan and node have room for what a changed VM uses in addition.
     pub(crate) fn has_room_to_change(&self, before: &VmRecord, vm: &VmRecord) -> Result<(), Refusal> {
         let usage = |vm: &VmRecord| project::usage(&vm.largest());
-        self.check_usage(&vm.project, usage(vm).minus(usage(before)))?;
+        let own_mib = self.own_disk_lacks(vm);
+        self.check_usage(&vm.project, usage(vm).minus(usage(before)).plus(disk_usage(own_mib)))?;
+        if self.own_disk(vm).is_some_and(|own| own.storage.is_none()) {
+            self.check_disk(vm.node, own_mib, 0)?;
+        }
         self.check_plan_room(vm.node, vm_plan_bytes(vm).saturating_sub(vm_plan_bytes(before)))?;
         // A VM that leaves its node gets its new room elsewhere. One that is still planned may stay.
         if vm.upkeep.leaving.is_some() && (vm.unlisted_since > 0 || !self.keeps_own_disks()) {
@@ -333,7 +349,8 @@ impl State {
         if vm.is_rescue() && vm.desired == Desired::Running && !vm.has_ended() {
             return Self::unchanged(vm);
         }
-        let is_here = vm.unlisted_since == 0 && (vm.has_volume || vm.is_unstarted()) && !vm.never_forked();
+        let has_disk = vm.has_volume || vm.has_own_volume;
+        let is_here = vm.unlisted_since == 0 && (has_disk || vm.is_unstarted()) && !vm.never_forked();
         if vm.desired != Desired::Gone && !is_here {
             return Err(UpdateRefusal::NothingToRescue(vm.name).into());
         }

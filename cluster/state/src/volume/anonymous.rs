@@ -11,7 +11,9 @@ use crate::{NodeId, Refusal, State, VmRecord, VolumeRecord};
 impl VmRecord {
     /// The volume that its user allows it to give up. A VM that waits for its first place has no cause to.
     pub(crate) fn dispensable_volume(&self) -> Option<&str> {
-        let may_move = self.has_node() && self.spec.placement.on_node_loss == OnNodeLoss::Restart;
+        let may_move = self.has_node()
+            && self.stored.is_empty()
+            && self.spec.placement.on_node_loss == OnNodeLoss::Restart;
         self.attachments.only_anonymous_volume().filter(|_| may_move)
     }
 }

@@ -4,12 +4,14 @@ use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::project::Quota;
 use blixard_api::vm::Phase;
+use blixard_api::volume::VOLUME_MIB;
 
 use super::*;
 use crate::plan::plan_for;
 use crate::testing::{Cluster, create, id, tell, volume_id};
 use crate::{
-    Answer, Command, Departure, NodeChange, NodeId, Observed, Outcome, Refusal, VmChange, VmRecord, VmUpdate,
+    Answer, Command, Departure, NewVolume, NodeChange, NodeId, Observed, Outcome, Refusal, VmChange,
+    VmRecord, VmUpdate,
 };
 
 /// A VM on this node that mounts `volumes`, given as in `name:ro`.
@@ -40,6 +42,7 @@ fn new(number: u128, name: &str) -> NewVolume {
         import: false,
         kept: false,
         replace: false,
+        storage: None,
         shared: false,
     }
 }

@@ -1,7 +1,6 @@
 //! The volumes of forks. A compose service has its folders and anonymous volumes on named volumes, where
 //! other VMs have them on their disk. So a fork gets copies of these, and they are deleted with its disk.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_agent_api::SavedPlan;
@@ -39,30 +38,16 @@ impl State {
             Arc::make_mut(&mut vm.attachments).mounts.extend(mounts);
             // With the id of the parent, a fork that has failed would prevent its removal.
             let original = Original {
-                id: snapshot,
-                name: parent.clone(),
                 is_vm: true,
                 saved: Some(SavedPlan { snapshot, mount }),
-                image: None,
+                ..Original::of(snapshot, &parent, None)
             };
+            let id = self.id_with_serial_of(saved.id);
             volumes.push(VolumeRecord {
-                id: self.id_with_serial_of(saved.id),
-                project: vm.project.clone(),
-                name,
-                size_mib: saved.size_mib,
-                node: Some(vm.node),
-                generation: 1,
                 created_at_ms: vm.created_at_ms,
-                labels: BTreeMap::new(),
-                exists: false,
-                problem: None,
                 copy_of: Some(original),
-                root_image: None,
-                snapshot: false,
-                import: false,
-                shared: false,
-                removed_since: 0,
                 grows: self.volume(saved.id).is_none_or(|volume| volume.grows),
+                ..self.empty_volume(id, &vm.project, name, saved.size_mib, (vm.node, None))
             });
         }
         Ok(volumes)

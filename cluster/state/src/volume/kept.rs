@@ -78,11 +78,11 @@ impl KeptRecord {
         }
     }
 
-    /// A volume without a node leaves no disk.
+    /// A volume without a node, or on a storage, leaves no disk.
     pub(crate) fn of_volume(volume: &VolumeRecord) -> Option<Self> {
         Some(Self {
             id: volume.id.untyped(),
-            node: volume.node?,
+            node: volume.node.filter(|_| volume.storage.is_none())?,
             project: volume.project.clone(),
             name: volume.name.clone(),
             of: volume.id.untyped(),

@@ -1,10 +1,12 @@
-//! Named volumes: their records, the commands that change them, and why those are refused.
+//! Named volumes: their records, and the commands that change them.
 
 mod anonymous;
 pub(crate) mod apply;
+mod create;
 mod forked;
 pub(crate) mod kept;
 pub(crate) mod mounts;
+mod refusal;
 mod root;
 pub mod saved;
 pub(crate) mod stack;
@@ -17,11 +19,12 @@ use blixard_api::vm::{Desired, Phase};
 use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
+pub use self::refusal::VolumeRefusal;
 use crate::changes::Item;
 use crate::content::disk_image::DiskImage;
 use crate::level::{ATTACHMENT_LEVEL, COPY_TIME_LEVEL, KEEP_DISK_LEVEL, SHARE_LEVEL};
 use crate::table::{Record, is_zero};
-use crate::{NodeId, Refusal, ShareRefusal, State, VmRecord, list_version};
+use crate::{NodeId, State, VmRecord, list_version};
 
 /// Maximum number of volumes in the cluster.
 pub const VOLUMES_MAX: usize = 200_000;
@@ -41,7 +44,7 @@ pub struct VolumeRecord {
     pub name: String,
     /// Size in MiB.
     pub size_mib: u64,
-    /// Its node. It never changes once it is set.
+    /// Its node. That of a local volume never changes once it is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
     /// Counts its changes by users, from 1.
@@ -79,6 +82,22 @@ pub struct VolumeRecord {
     /// It was created without a size, and grows when it gets full. A snapshot passes this on to its clones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub grows: bool,
+    /// Its storage, which never changes. Absent: the disk of its node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
+    /// The fencing token of a volume on a storage. It rises with each change of its node.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub claim: u64,
+    /// It is the hidden copy of a move, or what a move has deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_move: bool,
+    /// The ids that it had before it was moved, the newest first. Its backups have those.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_ids: Vec<VmId>,
+    /// When the leader deletes it, in milliseconds of Unix time; 0 if never. It was the disk of a VM that
+    /// was removed with a disk that expires.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub expires_at_ms: u64,
 }
 
 impl Record for VolumeRecord {
@@ -89,7 +108,7 @@ impl Record for VolumeRecord {
     }
 
     fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
-        if self.removed_since == 0 { vec![Item::Volume(Arc::clone(self))] } else { Vec::new() }
+        if self.is_listed() { vec![Item::Volume(Arc::clone(self))] } else { Vec::new() }
     }
 
     fn index(self: &Arc<Self>, state: &mut State) {
@@ -98,6 +117,16 @@ impl Record for VolumeRecord {
 }
 
 impl VolumeRecord {
+    /// Whether it has its name.
+    fn is_listed(&self) -> bool {
+        self.removed_since == 0 && !self.is_move
+    }
+
+    /// The volume or disk that its node has yet to copy.
+    pub(crate) fn awaited_source(&self) -> Option<VmId> {
+        self.copy_of.as_ref().filter(|_| !self.exists && self.removed_since == 0).map(Original::source)
+    }
+
     /// The volume or VM that is now being copied to this volume. A copy that has a problem does not count,
     /// because it may never be complete.
     pub(crate) fn copies(&self) -> Option<VmId> {
@@ -122,9 +151,22 @@ pub struct Original {
     /// The image below it at that time. Recorded from feature level 18 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<DiskImage>,
+    /// The volume that was the own disk of the VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<VolumeId>,
 }
 
 impl Original {
+    /// A volume as an original.
+    pub(crate) fn of(id: VmId, name: &str, image: Option<DiskImage>) -> Self {
+        Self { id, name: name.to_owned(), is_vm: false, saved: None, image, volume: None }
+    }
+
+    /// The id under which agents know the data.
+    pub fn source(&self) -> VmId {
+        self.volume.map_or(self.id, VolumeId::untyped)
+    }
+
     /// Whether it is this volume.
     pub(crate) fn is(&self, volume: VolumeId) -> bool {
         self.id == volume.untyped()
@@ -164,9 +206,13 @@ pub struct NewVolume {
     /// Its node has kept it under this id, so it exists already.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub kept: bool,
-    /// It takes the place of the volume with its name. Its node keeps the old one.
+    /// It takes the place of the volume with its name. Its node keeps the old one, or that becomes a snapshot
+    /// if it is on a storage.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
+    /// A storage or `local`. Absent: that of the replaced volume, or of the original, or the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
 }
 
 /// A change of named volumes or kept disks.
@@ -251,6 +297,7 @@ impl VolumeCommand {
 
     pub(crate) fn level(&self) -> u32 {
         match self {
+            Self::Create(new) if new.storage.is_some() => crate::level::STORAGE_LEVEL,
             Self::Create(new) if new.shared => SHARE_LEVEL,
             Self::Copied { .. } => COPY_TIME_LEVEL,
             Self::ReportKept { .. } => KEEP_DISK_LEVEL,
@@ -264,168 +311,6 @@ impl VolumeCommand {
     }
 }
 
-/// Why a command about volumes was refused.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum VolumeRefusal {
-    /// There is no such volume.
-    #[error("there is no volume {0:?}")]
-    Unknown(String),
-    /// Another volume of the project has this name.
-    #[error("a volume named {0:?} exists already")]
-    NameTaken(String),
-    /// The id belongs to something else.
-    #[error("the id {0} belongs to a VM or to another volume")]
-    IdTaken(VolumeId),
-    /// The volume has changed since the client read it.
-    #[error("the volume has changed: its generation is now {now}")]
-    Generation {
-        /// The current generation.
-        now: u64,
-    },
-    /// A VM writes to it, or reads while another one wants to write.
-    #[error("the VM {vm:?} uses the volume {volume:?}, and only one VM at a time can write to it")]
-    InUse {
-        /// Name of the volume.
-        volume: String,
-        /// Name of the VM.
-        vm: String,
-    },
-    /// VMs mount it.
-    #[error("the VM {vm:?} has the volume {volume:?}")]
-    Mounted {
-        /// Name of the volume.
-        volume: String,
-        /// Name of one of the VMs.
-        vm: String,
-    },
-    /// VMs of a job will mount it.
-    #[error("the VMs of the job {job:?} have the volume {volume:?}")]
-    MountedByJob {
-        /// Name of the volume.
-        volume: String,
-        /// Name of the job.
-        job: String,
-    },
-    /// Two volumes of a VM are on different nodes.
-    #[error("the volume {volume:?} is on node {node}, and {other:?} on {other_node}: no VM can use both")]
-    Apart {
-        /// Name of one volume.
-        volume: String,
-        /// Name of its node.
-        node: String,
-        /// Name of the other volume.
-        other: String,
-        /// Name of the other node.
-        other_node: String,
-    },
-    /// The original of a copy is on another node than was asked for.
-    #[error("{original:?} is on node {node}, and a copy is made on the same node")]
-    OriginalElsewhere {
-        /// Name of the original.
-        original: String,
-        /// Name of its node.
-        node: String,
-    },
-    /// The volume would become smaller, or smaller than its original.
-    #[error("{name:?} has {has} MiB, and volumes cannot shrink")]
-    Shrinks {
-        /// Name of the volume or of its original.
-        name: String,
-        /// Its size in MiB.
-        has: u64,
-    },
-    /// Snapshots are never changed, so no VM can mount them.
-    #[error("{0:?} is a snapshot, which never changes")]
-    IsSnapshot(String),
-    /// Its node has not created it, or it never had a node.
-    #[error("{0:?} has no data yet")]
-    Empty(String),
-    /// It waits for the content of an import.
-    #[error("the import of the volume {0:?} is not complete")]
-    Importing(String),
-    /// A copy of it is being made.
-    #[error("{volume:?} is being copied to {copy:?}")]
-    Copied {
-        /// Name of the original.
-        volume: String,
-        /// Name of the copy.
-        copy: String,
-    },
-    /// The cluster or the node has the maximum number of volumes.
-    #[error("the limit of {0} volumes is reached")]
-    TooMany(usize),
-    /// VMs with volumes cannot be forked, because the fork would write to them too.
-    #[error("the VM {0:?} has volumes, so it cannot be forked")]
-    Fork(String),
-    /// A snapshot with volumes cannot be started or forked, because that VM would need volumes of its own.
-    #[error("the snapshot {snapshot:?} contains volumes, so only its own VM can continue from it")]
-    OnlyRestored {
-        /// Name of the snapshot.
-        snapshot: String,
-        /// Name of its VM, if that still exists.
-        vm: Option<String>,
-    },
-    /// The guest of a snapshot expects other volumes than its VM has now.
-    #[error("the VM {vm:?} had different mounts when the snapshot {snapshot:?} was made")]
-    OtherMounts {
-        /// Name of the VM.
-        vm: String,
-        /// Name of the snapshot.
-        snapshot: String,
-        /// The mounts of that time, each as `VOLUME:PATH[:ro]`.
-        mounts: Vec<String>,
-    },
-    /// Another VM uses a volume that a snapshot would replace.
-    #[error("the VM {vm:?} uses the volume {volume:?}, which the snapshot would replace")]
-    Shared {
-        /// Name of the volume.
-        volume: String,
-        /// Name of the other VM.
-        vm: String,
-    },
-    /// Two volumes have the same serial number, because one has replaced the other.
-    #[error("{volume:?} and {other:?} are versions of the same disk, and a guest cannot tell them apart")]
-    SameSerial {
-        /// Name of one volume.
-        volume: String,
-        /// Name of the other volume.
-        other: String,
-    },
-    /// Together with its kept disks, the project would exceed its quota.
-    #[error(
-        "project {project:?} has a quota of {limit} MiB of disk, and would have {total} with its kept disks"
-    )]
-    KeptOverQuota {
-        /// Its name.
-        project: String,
-        /// The limit in MiB.
-        limit: u64,
-        /// How much it would use, in MiB.
-        total: u64,
-        /// How much of that is kept already, in MiB.
-        kept: u64,
-    },
-    /// Something cannot be shared.
-    #[error("{0}")]
-    Sharing(ShareRefusal),
-    /// A node that is to be removed has volumes.
-    #[error("the node has the volume {volume:?} of project {project:?}, and {more} more")]
-    OnNode {
-        /// Name of one volume.
-        volume: String,
-        /// Its project.
-        project: String,
-        /// How many more there are.
-        more: usize,
-    },
-}
-
-impl From<VolumeRefusal> for Refusal {
-    fn from(refusal: VolumeRefusal) -> Self {
-        Self::Volume(refusal)
-    }
-}
-
 /// Indexes of volumes, derived from the records of volumes and VMs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct VolumeIndex {
@@ -435,11 +320,17 @@ pub(crate) struct VolumeIndex {
     pub(crate) users: BTreeMap<(String, String), BTreeSet<VmId>>,
     /// Volumes by node, also deleted ones.
     pub(crate) by_node: BTreeMap<NodeId, BTreeSet<VolumeId>>,
+    /// Unfinished copies by [`VolumeRecord::awaited_source`].
+    copies: BTreeSet<(VmId, VolumeId)>,
+    /// Volumes that are not deleted, by [`VolumeRecord::expires_at_ms`].
+    pub(crate) expiring: BTreeSet<(u64, VolumeId)>,
 }
 
 impl VolumeIndex {
     pub(crate) fn add(&mut self, volume: &VolumeRecord) {
-        if volume.removed_since == 0 {
+        self.copies.extend(volume.awaited_source().map(|source| (source, volume.id)));
+        if volume.is_listed() {
+            self.expiring.extend((volume.expires_at_ms > 0).then_some((volume.expires_at_ms, volume.id)));
             self.names.entry(volume.project.clone()).or_default().insert(volume.name.clone(), volume.id);
         }
         if let Some(node) = volume.node {
@@ -448,7 +339,11 @@ impl VolumeIndex {
     }
 
     pub(crate) fn remove(&mut self, volume: &VolumeRecord) {
-        if volume.removed_since == 0
+        if let Some(source) = volume.awaited_source() {
+            self.copies.remove(&(source, volume.id));
+        }
+        self.expiring.remove(&(volume.expires_at_ms, volume.id));
+        if volume.is_listed()
             && let Some(names) = self.names.get_mut(&volume.project)
         {
             names.remove(&volume.name);
@@ -531,6 +426,12 @@ impl State {
     pub fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<VolumeRecord>> {
         let ids = self.volume_index.by_node.get(&node);
         ids.into_iter().flatten().filter_map(|id| self.volumes.get(id))
+    }
+
+    /// The copies of a volume, or of the disk of a VM, that do not exist yet.
+    pub(crate) fn unfinished_copies(&self, of: VmId) -> impl Iterator<Item = &Arc<VolumeRecord>> {
+        let all = (of, VolumeId::from_u128(0))..=(of, VolumeId::from_u128(u128::MAX));
+        self.volume_index.copies.range(all).filter_map(|(_, id)| self.volumes.get(id))
     }
 
     /// VMs that mount the volume with this name, in order of id.

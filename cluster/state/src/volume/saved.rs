@@ -138,11 +138,9 @@ impl State {
         for (mount, saved) in from.saved_volumes.iter().enumerate() {
             let old = self.replaceable_for(vm, &saved.mount.volume)?;
             let original = Original {
-                id: from.id,
-                name: from.name.clone(),
                 is_vm: true,
                 saved: Some(SavedPlan { snapshot, mount }),
-                image: None,
+                ..Original::of(from.id, &from.name, None)
             };
             let new = VolumeRecord {
                 id: self.id_with_serial_of(saved.id),
