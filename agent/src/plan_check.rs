@@ -78,7 +78,7 @@ pub fn check(plan: &HostPlan) -> Result<(), String> {
 
 /// A volume with an unknown storage would be created on this host instead.
 fn check_storage(plan: &HostPlan) -> Result<(), String> {
-    let StoragePlan { pools, volumes } = &plan.storage;
+    let StoragePlan { pools, volumes, .. } = &plan.storage;
     if pools.len() > STORAGES_MAX {
         return Err(format!("at most {STORAGES_MAX} storages are allowed"));
     }

@@ -19,7 +19,7 @@ pub struct Desired {
     pub run: bool,
     /// It has a nic.
     pub nic: bool,
-    /// Size of its volume in bytes.
+    /// Size of its volume in bytes; 0 if it needs none.
     pub volume_bytes: u64,
     /// It is a fork, which continues from a snapshot of another VM in its first start.
     pub fork: bool,
@@ -316,7 +316,8 @@ fn running(desired: Desired, recorded: &Recorded, observed: &Observed) -> Vec<St
     if recorded.begun_start() != desired.start || (fork && touched) {
         steps.push(Step::Begin(desired.start));
     }
-    if (recorded.volume_bytes.is_some() || recorded.ran) && observed.volume_bytes.is_none() {
+    let needs_volume = desired.volume_bytes > 0;
+    if needs_volume && (recorded.volume_bytes.is_some() || recorded.ran) && observed.volume_bytes.is_none() {
         steps.push(Step::Fail(Fault::VolumeMissing));
         return steps;
     }
@@ -341,7 +342,7 @@ fn running(desired: Desired, recorded: &Recorded, observed: &Observed) -> Vec<St
         }
         steps.push(Step::TakeSnapshot);
     }
-    if recorded.volume_bytes.is_none() {
+    if needs_volume && recorded.volume_bytes.is_none() {
         steps.push(Step::MakeVolume);
     }
     if !observed.sockets || !observed.files {

@@ -1,6 +1,6 @@
 //! Storages: Ceph pools that all hosts can reach, and the named volumes on them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use blixard_rbd_api::{Pool, Space, check_word};
 use blixard_vmm_api::VmId;
@@ -23,12 +23,14 @@ pub struct StoragePlan {
     /// deletes the image of a removed volume even if the volume was never on this host, and reports the volume
     /// until then. Such a volume cannot be shared, or be part of a snapshot with memory.
     pub volumes: BTreeMap<VmId, Claim>,
+    /// VMs that always have a named volume at `/`. The agent creates no disk for them.
+    pub diskless: BTreeSet<VmId>,
 }
 
 impl StoragePlan {
-    /// Whether the cluster has no storage.
+    /// Whether it says nothing.
     pub fn is_empty(&self) -> bool {
-        self.pools.is_empty() && self.volumes.is_empty()
+        *self == Self::default()
     }
 }
 

@@ -142,7 +142,12 @@ impl Core {
     pub fn view(&mut self, vm: VmId, host: &Host) -> (Option<Desired>, Observed) {
         let plan = self.planned.get(&vm).filter(|_| !self.is_displaced(vm));
         let open = self.closes_at.is_none();
-        let desired = plan.map(|plan| Desired::of(plan)).map(|d| Desired { run: d.run && open, ..d });
+        let is_diskless = self.plan.as_ref().is_some_and(|plan| plan.storage.diskless.contains(&vm));
+        let desired = plan.map(|plan| Desired::of(plan)).map(|d| Desired {
+            run: d.run && open,
+            volume_bytes: if is_diskless { 0 } else { d.volume_bytes },
+            ..d
+        });
         let network = plan.is_none_or(|p| p.nics().all(|n| self.networks.contains_key(&n.spec.network)));
         let Some(entry) = self.vms.get(&vm) else {
             return (desired, Observed::default());

@@ -14,6 +14,7 @@ pub(crate) fn planned(state: &State, node: NodeId) -> StoragePlan {
     StoragePlan {
         pools: state.storages().map(|storage| (storage.name.clone(), storage.pool.clone())).collect(),
         volumes: claims.collect(),
+        diskless: state.vms_on(node).filter(|vm| vm.has_own_volume).map(|vm| vm.id).collect(),
     }
 }
 
