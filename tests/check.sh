@@ -12,8 +12,8 @@ sh tests/prerequisites.sh check
     grep -rlIZE --exclude-dir=target --exclude-dir=.git --exclude='*.md' --exclude='*.rs' \
         '^(#!.*[/ ](ba)?sh$|# shellcheck shell=)' .
 } | sort -zu | xargs -0 -r shellcheck
-flake8 --max-line-length 110 tests/docker tests/mesh
-mypy --strict --cache-dir target/mypy tests/docker tests/mesh
+flake8 --max-line-length 110 tests/ceph tests/docker tests/mesh
+mypy --strict --cache-dir target/mypy tests/ceph tests/docker tests/mesh
 sh tests/manual.sh check
 $cargo clippy --workspace --all-targets -- -D warnings
 RUSTDOCFLAGS=-Dwarnings $cargo doc --workspace --no-deps

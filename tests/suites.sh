@@ -12,10 +12,10 @@ installed=$(realpath -m "${INSTALLED:-$programs}")
 
 # Each of these suites uses one processor, so two run at a time. The longest ones come first.
 paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 reboot thin-pool"
-paired+=" selinux rpm api backups compose-files registry"
+paired+=" selinux rpm api backups ceph-pool compose-files registry"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="simulation lab data first-hour release web-application images small-guests system-calls rig kernels"
-alone+=" php-application disaster cargo docker mesh-13 mesh-12 operations"
+alone+=" php-application disaster ceph-manual ceph-lab ceph-rig cargo docker mesh-13 mesh-12 operations"
 
 # expand NAME...: prints the suites that these names stand for.
 expand() {
@@ -27,6 +27,7 @@ expand() {
         install) expand package servers reboot rpm selinux neighbours cargo first-hour registry web-application images ;;
         # Debian 12 has the oldest supported versions of systemd, nft, firewalld and iptables.
         package | servers | neighbours | mesh) echo "$name-13 $name-12" ;;
+        ceph) echo ceph-pool ceph-manual ceph-lab ceph-rig ;;
         *)
             [[ " $paired $alone " = *" $name "* ]] || refuse "there is no suite $name"
             echo "$name"
@@ -36,7 +37,7 @@ expand() {
 }
 
 refuse() {
-    echo "$1; choose from: full install package servers neighbours mesh $paired $alone" >&2
+    echo "$1; choose from: full install package servers neighbours mesh ceph $paired $alone" >&2
     exit 2
 }
 
@@ -73,7 +74,7 @@ suite_simulation() {
 # These tests wait for timers most of the time, so several share a processor. With more of them, each would
 # take longer, and its idle services would use more processor time.
 suite_data() {
-    sh tests/prerequisites.sh unit
+    sh tests/prerequisites.sh unit ceph
     BLIXARD_PROGRAMS=$installed DATA_SEEDS=${DATA_SEEDS:-0..2000} DATA_LOGS=$work \
         sh tests/nextest.sh --workspace --test data --run-ignored all --test-threads $((6 * $(nproc)))
 }
@@ -227,6 +228,27 @@ suite_disaster() {
     local tools=$logs/disaster
     cp target/seaweedfs/bin/weed "$(command -v restic)" "$tools"
     in_lab --hosts 3 --share "$tools:/opt/tools:ro" -- sh tests/disaster.sh /opt/work /opt/tools
+}
+
+suite_ceph_pool() {
+    sh tests/prerequisites.sh ceph
+    sh tests/nextest.sh --workspace --test pool --run-ignored all
+}
+
+ceph_in() {
+    local own=$work
+    sh tests/prerequisites.sh ceph
+    build_images
+    bash tests/ceph/suite.sh "$1" "$installed" "$work" "$own"
+}
+suite_ceph_rig() { ceph_in rig; }
+suite_ceph_lab() { ceph_in lab; }
+
+suite_ceph_manual() {
+    export BLIXARD_RIG_SUITE=trixie
+    . tests/debian-packages.sh
+    download_packages "$programs/blixard-rig" "$work" ceph-mon ceph-mgr ceph-osd ceph-volume
+    in_lab --hosts 3 -- sh tests/ceph/manual.sh /opt/work/var/cache/apt/archives
 }
 
 # Debian 12 has only the first version of Docker Compose.

@@ -1,0 +1,305 @@
+"""The host of PostgreSQL is killed or cut off again and again. No committed transaction may be lost.
+
+It runs on rig0, which keeps the client. The database moves between the other two hosts. hosts.sh starts it.
+"""
+
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from database import Connection, Writers
+from hosts import HOSTS, sh, step
+
+IS_RIG = sys.argv[1] == "rig"
+PAIR = ("rig1", "rig2")
+# `cut` separates a host from the other nodes, `isolate` from Ceph too. `runaway` is a cut while agent and
+# guard are stopped: the old VM keeps running, and only Ceph's blocklist stops its commits.
+FAULTS = (os.environ.get("FAULTS") or "kill cut kill isolate kill runaway").split()
+PAUSE = 0.5 if IS_RIG else 0.05
+T = TypeVar("T")
+
+
+def get(path: str) -> Any:
+    """Asks rig0's node. Starting a program for that would slow down an emulated host."""
+    with socket.socket(socket.AF_UNIX) as node:
+        node.settimeout(60)
+        node.connect("/run/blixard/node.sock")
+        node.sendall(f"GET /v1/{path} HTTP/1.0\r\nHost: node\r\n\r\n".encode())
+        head, _, body = node.makefile("rb").read().decode().partition("\r\n\r\n")
+    assert " 200 " in head[:14], f"{path}: {head[:14]} {body}"
+    return json.loads(body)
+
+
+def vm(name: str = "db") -> Any:
+    return get(f"projects/default/vms/{name}")
+
+
+def runs(name: str) -> bool:
+    return bool(vm(name)["phase"] == "running")
+
+
+def until(what: str, look: Callable[[], T], pause: float = PAUSE) -> T:
+    """Repeats `look` until its result is true."""
+    end = time.monotonic() + (1500 if IS_RIG else 300)
+    while True:
+        try:
+            if found := look():
+                return found
+            last: object = found
+        except (AssertionError, OSError) as error:
+            last = error
+        assert time.monotonic() < end, f"waited in vain until {what}: {last}"
+        time.sleep(pause)
+
+
+def anew(host: str, script: str) -> "subprocess.Popen[str]":
+    """Starts a script over a new connection. The shared one hangs after a host was switched off."""
+    command = ["timeout", "120", "ssh", "-n", "-oControlPath=none", "-oConnectTimeout=20", host, script]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+
+
+def boot_id(host: str) -> str:
+    return anew(host, "cat /proc/sys/kernel/random/boot_id").communicate()[0]
+
+
+def switch_on(host: str, last_boot: str) -> None:
+    if IS_RIG:
+        # The rig waits until the host is off.
+        sh(f"echo rig-switch-on {host} >/dev/ttyS0; ssh -O exit {host} || :")
+        until(f"{host} has booted", lambda: boot_id(host) not in ("", last_boot), 10)
+        return
+    # A host of the lab cannot reboot. It gets a new boot id, and loses what it had in memory.
+    sh(""". /opt/source/nix/systemd/steps.sh
+        systemctl stop $(enabled_units) blixard-netd krbd; $libexec/blixard-netd --clear
+        find /sys/fs/cgroup/blixard -depth -type d -delete; rm -rf /run/blixard /run/blixard-node
+        umount -l /sys/bus; id=$(mktemp); cat /proc/sys/kernel/random/uuid >$id; chmod 444 $id
+        mount --bind $id /proc/sys/kernel/random/boot_id
+        nft delete table inet nodes; nft delete table inet ceph
+        prepare_host; systemctl start $(enabled_units)""", host)
+
+
+def blockade(table: str, addresses: str, spared_ports: str) -> str:
+    """A command that drops the traffic with these addresses."""
+    return f"""echo 'table inet {table} {{
+        chain others {{ tcp dport {{ {spared_ports} }} accept; tcp sport {{ {spared_ports} }} accept; drop; }}
+        chain in {{ type filter hook prerouting priority -300; ip saddr {{ {addresses} }} jump others; }}
+        chain out {{ type filter hook postrouting priority -300; ip daddr {{ {addresses} }} jump others; }}
+    }}' | nft -f -"""
+
+
+def cause(fault: str, host: str) -> float:
+    """Returns the time of the fault."""
+    # The client still reaches a host that is cut off, so it would see commits of the old VM.
+    others = ", ".join(address for name, address in HOSTS.items() if name != host)
+    nodes = blockade("nodes", others, "22, 5432")
+    with open("/etc/ceph/ceph.conf") as settings:
+        ceph = blockade("ceph", re.findall(r"v2:([\d.]+)", settings.read())[0], "22")
+    kill_all = "echo 1 >/sys/fs/cgroup/blixard/cgroup.kill; systemctl kill -s KILL krbd 'blixard-*.service'"
+    script = {
+        "kill": "echo now; sleep 0.1; echo o >/proc/sysrq-trigger" if IS_RIG else
+                f"{ceph}; {nodes}; echo now; {kill_all}",
+        "cut": f"{nodes}; echo now",
+        "isolate": f"{ceph}; {nodes}; echo now",
+        "runaway": f"systemctl kill -s STOP --kill-whom=main blixard-agent blixard-guard; {nodes}; echo now",
+    }[fault]
+    shell = anew(host, f"set -e; {script}")
+    assert shell.stdout and shell.stdout.readline() == "now\n", f"cannot {fault} {host}"
+    return time.monotonic()
+
+
+def devices(host: str) -> dict[str, str]:
+    """The mapped images of a host, each with the address of its client."""
+    folder = "/dev" if IS_RIG else "/sys/bus/rbd"
+    lines = sh("cd /sys/bus/rbd/devices; grep -H . */client_addr", host).splitlines()
+    return {f"{folder}/rbd{line.split('/')[0]}": line.split(":", 1)[1] for line in lines}
+
+
+def write(host: str, device: str) -> str:
+    """Writes the first sector, which ext4 leaves unused. Returns the error."""
+    command = f"dd if=/dev/zero of={device} bs=512 count=1 oflag=direct conv=nocreat,notrunc status=none"
+    return sh(f"timeout 300 {command} 2>&1 || echo failed", host)
+
+
+def check_fenced(host: str, mapped: dict[str, str], can_write: bool) -> None:
+    blocklist = sh("ceph --id blixard osd blocklist ls").split()
+    for device, address in mapped.items():
+        assert address in blocklist, f"{device} of {host}: {address} is not in the blocklist {blocklist}"
+    if can_write:
+        assert devices(host) == mapped, f"{host} has unmapped its images, so no write can be tried"
+        for device in mapped:
+            error = write(host, device)
+            assert "Input/output error" in error, f"a write of {host} to {device} was not refused: {error}"
+
+
+def check_transactions(writers: Writers) -> int:
+    committed = writers.all()
+    rows = until("the database answers", lambda: query("SELECT n FROM numbers"))
+    lost = sorted(committed - set(map(int, rows)))
+    assert not lost, f"{len(lost)} committed transactions are lost: {lost[:20]}"
+    return len(committed)
+
+
+def query(text: str) -> list[str]:
+    return Connection(HOSTS[vm()["node"]], 300).query(text)
+
+
+def commits_go_on(writers: Writers) -> None:
+    begin = time.monotonic()
+    until("ten more transactions are committed", lambda: len(writers.times(vm()["node"], begin)) >= 10)
+
+
+def settle() -> None:
+    def is_whole() -> bool:
+        nodes = [get(f"nodes/{host}") for host in HOSTS]
+        are_up = all(node["status"] == "up" and node["leased"] for node in nodes)
+        states = [node["state"] for node in get("storages/ceph")["nodes"]]
+        return are_up and states == ["ready"] * 3 and len(get("cluster")["voters"]) == 3
+
+    until("all nodes are up and can use Ceph", is_whole, 4 * PAUSE)
+
+
+def follow_move(new: str, begin: float, writers: Writers) -> list[float]:
+    """The seconds until the VM is placed, its VMM runs, its guest is ready, and the first commit."""
+    times = []
+    for phases in (None, ("starting", "running"), ("running",)):
+        def is_there() -> bool:
+            now = vm()
+            assert now["node"] == new and (not phases or now["phase"] in phases), now
+            return True
+
+        until(f"the VM is on {new}, in a phase of {phases}", is_there)
+        times.append(time.monotonic() - begin)
+    writers.reconnect(new)
+    return [*times, until("the database commits", lambda: writers.times(new, begin + times[0]))[0] - begin]
+
+
+def play(number: int, fault: str, writers: Writers) -> str:
+    old = vm()["node"]
+    new, last_boot = PAIR[old == PAIR[0]], boot_id(old)
+    mapped = devices(old)
+    assert len(mapped) == 2, f"{old} should have mapped the VM's disk and its volume: {mapped}"
+    for device in mapped:
+        assert write(old, device) == "", f"{old} cannot write {device} before the fault"
+    commits_go_on(writers)
+    cluster = get("cluster")
+    step(f"round {number}: {fault} {old}")
+    begin = cause(fault, old)
+    times = follow_move(new, begin, writers)
+    if fault == "isolate":
+        sh("nft delete table inet ceph", old)
+    # A runaway VM has tried the writes itself. It ends after the errors, and its host unmaps the images.
+    check_fenced(old, mapped, fault in ("cut", "isolate"))
+    if fault == "runaway":
+        lease_end = begin + cluster["lease_ms"] / 1000
+        assert writers.times(old, lease_end), "the old VM did not outlive its lease, so this shows nothing"
+        sh("systemctl kill -s CONT --kill-whom=main blixard-agent blixard-guard", old)
+    check_transactions(writers)
+
+    if fault == "kill":
+        switch_on(old, last_boot)
+    else:
+        sh("nft delete table inet nodes", old)
+    settle()
+    until(f"{old} has unmapped its images", lambda: sh("ls /sys/bus/rbd/devices", old) == "", 4 * PAUSE)
+    commits_go_on(writers)
+    assert vm()["node"] == new, f"the VM has left {new} without a fault"
+    figures = "".join(f"{seconds:9.1f}" for seconds in [cluster["lease_ms"] / 1000, *times])
+    led = "yes" if cluster["leader"] == old else "no"
+    row = f"{number:5}  {fault:8} {old}  {led:6}{figures}{check_transactions(writers):11}"
+    print(HEADING, row, sep="\n", flush=True)
+    return row
+
+
+HEADING = "round  fault    host  leader    lease   placed      VMM    ready   commit  committed"
+
+
+def start_database() -> Writers:
+    # Nodes that are busy with copies may not answer in time.
+    until("the storage is added", lambda: sh("blixard storage add ceph --pool blixard"), 5)
+    settle()
+    sh("""blixard run -d --wait none --name db --storage ceph --memory 192M --cpus 1 --disk 256M \
+        -v data:/data:size=256M \
+        -p 5432:5432 --constraint 'node!=rig0' --stop-signal SIGINT database /start""")
+    until("the database answers", lambda: query("CREATE TABLE IF NOT EXISTS numbers (n int); SELECT 1"))
+    step(f"the database runs on {vm()['node']}")
+    return Writers({host: HOSTS[host] for host in PAIR}, PAUSE / 2)
+
+
+def restart_service(writers: Writers) -> None:
+    before = vm()
+    host, mapped = before["node"], devices(before["node"])
+    if IS_RIG:
+        for device in mapped:
+            found = sh(f"udevadm trigger --settle {device}; udevadm info {device}", host)
+            assert "ID_FS_TYPE" not in found, f"the host has probed a guest's disk: {found}"
+    sh("systemctl restart blixard-rbd.socket; systemctl kill -s KILL blixard-rbd; sleep 5", host)
+    commits_go_on(writers)
+    assert (vm()["start"], devices(host)) == (before["start"], mapped), "blixard-rbd has disturbed the VM"
+    step("the VM outlives a restart and a crash of blixard-rbd")
+
+
+def lose_quorum(writers: Writers) -> None:
+    def names_cause() -> str:
+        reason = str(vm("waits").get("reason"))
+        assert "quorum" in reason, reason
+        return reason
+
+    print("ceph: pause mon", flush=True)
+    until("Ceph is silent", lambda: sh("timeout 60 rbd --id blixard --client-mount-timeout 5 ls blixard \
+        2>&1 | grep 'timed out' || :"))
+    run = "blixard run -d --wait none --memory 128M --constraint 'node!=rig0' --stop-signal SIGKILL"
+    sh(f"{run} --name waits --storage ceph --disk 256M database sleep 100000")
+    sh(f"{run} --name local database sleep 100000")
+    until("a VM on a local disk runs", lambda: runs("local"))
+    step(f"without a quorum, a VM on Ceph says: {until('the VM names the cause', names_cause)}")
+    until("`storage ls` names the cause", lambda: "quorum" in sh("blixard storage ls 2>&1"), 5)
+    print("ceph: resume mon", flush=True)
+    until("the VM on Ceph runs", lambda: runs("waits"))
+    sh("blixard rm -f waits local")
+    commits_go_on(writers)
+    check_transactions(writers)
+
+
+def shut_down(writers: Writers) -> None:
+    """rig0 cannot be switched on again, so it only stops its node."""
+    before, boots = vm(), {host: boot_id(host) for host in PAIR}
+    begin = time.monotonic()
+    for host in PAIR:
+        anew(host, "systemctl poweroff")
+    sh("systemctl stop blixard-node")
+    for host in PAIR:
+        until(f"{host} is silent", lambda: sh(f"ping -q -c 3 -W 5 {host} >/dev/null || echo silent"))
+    step(f"all hosts are down after at most {time.monotonic() - begin:.0f} s")
+    for host in PAIR:
+        switch_on(host, boots[host])
+        left = sh("cat /root/mapped-at-shutdown", host)
+        assert left == "", f"{host} had mapped images when Ceph's units stopped: {left}"
+        late = sh("journalctl -q -b -1 _PID=1 | grep -i 'timed out' || :", host)
+        assert late == "", f"the shutdown of {host} has hung: {late}"
+    sh("systemctl start blixard-node")
+    commits_go_on(writers)
+    log = sh("blixard logs db")
+    last_start = re.findall(r"database system was (?:shut down|interrupted)", log)[-1]
+    assert vm()["start"] > before["start"] and "shut down" in last_start, f"no clean shutdown: {log[-3000:]}"
+    check_transactions(writers)
+
+
+def main() -> None:
+    writers = start_database()
+    restart_service(writers)
+    rows = [play(done + 1, FAULTS[done % len(FAULTS)], writers) for done in range(int(os.environ["ROUNDS"]))]
+    print("\nSeconds from the fault:", HEADING, *rows, sep="\n", flush=True)
+    if IS_RIG:
+        shut_down(writers)
+        settle()
+    lose_quorum(writers)
+    step(f"ceph: all {check_transactions(writers)} committed transactions are there after {len(rows)} faults")
+
+
+main()
