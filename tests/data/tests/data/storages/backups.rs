@@ -71,7 +71,13 @@ fn a_restored_cluster_keeps_newer_volumes_and_claims(c: &Cluster) {
     until_moved(c, "db", 1);
     c.run("--name newer --storage slow -v rows:/rows img serve");
     c.good("blixard exec db put /a own + put /data/a data + sync; blixard exec newer put /a own + put /rows/a rows + sync");
+    c.stop("node", 2);
     c.restore_backup(|| ());
+    let token = c.good("mv 2/node 2/node.old; blixard -q cluster token create");
+    c.start_with("node", 2, &format!("--join {token}"));
+    c.until_serves(2);
+    c.until("blixard exec newer get /a");
+    c.good("blixard cluster restore status");
     c.until("blixard cluster restore finish");
     c.good("blixard restart db newer");
     c.has("db", "/a /data/a", "own\ndata");

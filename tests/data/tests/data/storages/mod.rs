@@ -1,7 +1,7 @@
 //! Volumes on a real Ceph with authentication. Starting Ceph takes long, so each test has several steps.
 
 mod backups;
-mod ceph;
+pub mod ceph;
 mod copies;
 mod failover;
 mod moves;
@@ -17,7 +17,7 @@ pub const ALL: [&[Case]; 6] =
 
 /// The storage of `vms/NAME` or `volumes/NAME`.
 #[track_caller]
-fn storage_of(user: &User, path: &str) -> String {
+pub fn storage_of(user: &User, path: &str) -> String {
     let object = user.get(path);
     assert!(object["id"].is_string(), "{path}: {object}");
     let storage = if path.starts_with("vms/") { &object["spec"]["storage"] } else { &object["storage"] };
@@ -25,14 +25,14 @@ fn storage_of(user: &User, path: &str) -> String {
 }
 
 #[track_caller]
-fn names(user: &User, list: &str) -> Vec<String> {
+pub fn names(user: &User, list: &str) -> Vec<String> {
     let name = |item: &Value| item["name"].as_str().unwrap().to_owned();
     user.list(list).iter().map(name).collect()
 }
 
 /// Waits until the VM runs on another host than `old`, and returns that host.
 #[track_caller]
-fn until_moved(user: &User, vm: &str, old: u32) -> u32 {
+pub fn until_moved(user: &User, vm: &str, old: u32) -> u32 {
     until(&format!("{vm} has left n{old}"), || {
         let vm = user.vm(vm);
         vm["phase"] == "running" && vm["node"] != format!("n{old}")

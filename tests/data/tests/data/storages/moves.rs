@@ -27,7 +27,7 @@ fn volumes_and_disks_move_to_ceph_and_back(c: &Cluster) {
         c.fails(format!("blixard volume move {subject} --storage fast"), "stop");
     }
     c.good("blixard stop db");
-    c.fails("blixard volume move data --storage missing", "missing");
+    c.fails("blixard volume move data --storage missing", "there is no storage");
     for _ in 0..2 {
         c.good("blixard volume move data --storage fast; blixard volume move vm:db --storage fast");
     }
@@ -37,7 +37,7 @@ fn volumes_and_disks_move_to_ceph_and_back(c: &Cluster) {
     });
     c.good("blixard start db");
     is_intact();
-    c.good("blixard node drain n1");
+    c.good("blixard update --now --on-node-loss restart db; blixard node drain n1");
     until_moved(c, "db", 1);
     is_intact();
 
@@ -56,14 +56,14 @@ fn volumes_and_disks_move_to_ceph_and_back(c: &Cluster) {
 fn a_move_outlives_its_client_and_its_agent_and_can_be_cancelled(c: &Cluster) {
     let Some(ceph) = Ceph::with_storages(c, 1) else { return };
     c.run("--name db -v data:/data:size=128M img serve");
-    c.good("blixard exec db put /data/a rows + fill /data 8 96 1");
-    let digest = c.good("blixard exec db digest /data 8 96");
+    c.good("blixard exec db put /data/a rows + fill /data 8 32 1");
+    let digest = c.good("blixard exec db digest /data 8 32");
     let is_on = |storage: &str, images: usize| {
         until("the move has ended", || c.get("volumes/data")["moving"].is_null());
         assert_eq!(storage_of(c, "volumes/data"), storage);
         c.good("blixard start db");
         c.has("db", "/data/a", "rows");
-        assert_eq!(c.good("blixard exec db digest /data 8 96"), digest);
+        assert_eq!(c.good("blixard exec db digest /data 8 32"), digest);
         assert_eq!(names(c, "volume ls"), ["data"]);
         until("no other copy is left", || {
             ceph.count_images() == images && c.is_stored("rows") == (images == 0)

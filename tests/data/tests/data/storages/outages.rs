@@ -24,7 +24,9 @@ fn a_vm_keeps_its_volumes_while_services_restart_and_after_a_reboot(c: &Cluster)
         c.until_serves(1);
         let word = format!("{service}-{is_killed}");
         c.until(format!("blixard exec db put /data/a {word} + sync"));
-        c.good(format!("blixard volume snapshot data {word}; blixard volume grow data +16M"));
+        // If the service ended during a check of the storage, snapshots are refused until the next one.
+        c.until(format!("blixard volume snapshot data {word}"));
+        c.good("blixard volume grow data +16M");
         c.has("db", "/data/a", &word);
         assert_eq!((c.starts("db"), ceph.devices(1).len(), ceph.blocklist().len()), (1, 2, 0));
     }

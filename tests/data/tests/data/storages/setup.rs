@@ -16,16 +16,16 @@ fn a_storage_is_checked_when_it_is_added_and_stays_while_it_is_used(c: &Cluster)
     let [pool, _] = POOLS;
     let stored = || c.get("/v1/storages")["items"].as_array().unwrap().len();
     for (words, reason) in [
-        ("fast --pool missing".into(), "missing"),
-        (format!("fast --pool {pool} --user nobody"), "nobody"),
-        (format!("fast --pool {pool} --cluster other"), "other"),
-        (format!("local --pool {pool}"), "local"),
+        ("fast --pool missing".into(), "has no pool missing"),
+        (format!("fast --pool {pool} --user nobody"), "nobody.keyring is missing"),
+        (format!("fast --pool {pool} --cluster other"), "other.conf is missing"),
+        (format!("local --pool {pool}"), "choose another name"),
         ("fast --pool a/b".into(), "letters"),
     ] {
         c.fails(format!("blixard storage add {words}"), reason);
         assert_eq!(stored(), 0);
     }
-    c.fails("blixard volume create --storage fast data", "storage");
+    c.fails("blixard volume create --storage fast data", "there is no storage");
     c.member("default", "operator").fails(format!("blixard storage add fast --pool {pool}"), "storage:put");
     ceph.stop_monitor();
     c.fails(format!("blixard storage add fast --pool {pool}"), "monitors do not answer");
@@ -50,10 +50,10 @@ fn a_storage_is_checked_when_it_is_added_and_stays_while_it_is_used(c: &Cluster)
     c.has("db", "/a /rows/a /logs/a", "own\nrows\nlogs");
     assert_eq!(["own", "rows", "logs"].map(|word| c.is_stored(word)), [false, false, true]);
 
-    c.fails("blixard volume create --shared --storage fast both", "shared");
-    c.fails("blixard fork db twin", "storage");
-    c.fails("blixard snapshot --memory mixed all", "storage");
-    c.fails("blixard storage rm fast", "volume");
+    c.fails("blixard volume create --shared --storage fast both", "cannot be on a storage");
+    c.fails("blixard fork db twin", "has data on a storage");
+    c.fails("blixard snapshot --memory mixed all", "has data on a storage");
+    c.fails("blixard storage rm fast", "needs the storage");
     c.good("blixard rm -f db");
     until("only the disk of the VM is deleted", || ceph.images(pool).len() == 2);
     c.run("--name next -v rows:/rows img serve");
