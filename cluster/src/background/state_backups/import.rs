@@ -8,7 +8,7 @@ use std::time::Duration;
 use blixard_api::backup::SubjectKind;
 use blixard_api::backup_restore::{OnExisting, RestoreBackup};
 use blixard_api::state_backup::{RestoreCounts, RunningRestore};
-use blixard_api::{BackupId, VmId, endpoint};
+use blixard_api::{BackupId, VmId, VolumeId, endpoint};
 use http::StatusCode;
 use tokio::time::{Instant, sleep};
 
@@ -117,7 +117,8 @@ impl Work<'_> {
         self.until_storages_checked().await;
         self.add(self.read(|new| old.adoptions(new, false))).await?;
         let mut plan = self.read(|new| Plan::new(&old, new, self.import.source.at_ms, unreadable));
-        self.add(self.read(|new| plan.unused_volumes(&old, new))).await?;
+        let new_id = || VolumeId::from_parts(self.api.consensus.clock().now_ms(), rand::random());
+        self.add(self.read(|new| plan.unused_volumes(&old, new, new_id))).await?;
         let mut counts = self.count(&plan);
         let steps = plan.steps.clone();
         for (backup, positions) in &steps {

@@ -146,7 +146,7 @@ impl Draft<'_> {
             swap.volumes.insert(item.id, RestoredVolume { size_mib, labels, grows, shared, root_image });
         }
         for (name, job) in self.jobs().filter(|(name, _)| state.job_named(project, name).is_none()) {
-            let job = storages::of_job(state, project, name, job, &mut swap.notes);
+            let job = storages::of_job(state, project, request, (name, job), &mut swap.notes);
             let job = self.job(name, &job, &mut swap.notes)?;
             swap.jobs.push(job);
         }

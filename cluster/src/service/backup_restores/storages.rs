@@ -40,9 +40,10 @@ pub(super) fn choose(
     let had = volume.map_or_else(of_vm, |volume| volume.storage.as_deref());
     let replaced = item.replaces.and_then(|id| match state.vm(id) {
         Some(vm) => Some(vm.spec.storage.as_deref()),
-        None => {
-            state.volume(VolumeId::from_untyped(id)).filter(|it| it.exists).map(|it| it.storage.as_deref())
-        }
+        None => state
+            .volume(VolumeId::from_untyped(id))
+            .filter(|it| it.exists || it.storage.is_some())
+            .map(|it| it.storage.as_deref()),
     });
     let (storage, why) = match (replaced, had) {
         (Some(present), _) => (present, "like the one that it replaces".to_owned()),
@@ -70,9 +71,19 @@ pub(super) fn configure(spec: &mut VmSpec, item: &RestoreItem, notes: &mut Vec<S
     spec.storage.clone_from(&item.storage);
 }
 
-/// A job whose VMs use the default storage in place of those that the cluster lacks.
-pub(super) fn of_job(state: &State, project: &str, name: &str, job: &Job, notes: &mut Vec<String>) -> Job {
+/// A job whose VMs use the chosen storage, or the default one in place of those that the cluster lacks.
+pub(super) fn of_job(
+    state: &State,
+    project: &str,
+    request: &RestoreBackup,
+    (name, job): (&str, &Job),
+    notes: &mut Vec<String>,
+) -> Job {
     let mut job = job.clone();
+    if let Some(wanted) = &request.storage {
+        job.spec.storage = named(Some(wanted)).map(str::to_owned);
+        job.attachments.mounts.iter_mut().for_each(|mount| mount.storage = None);
+    }
     let is_gone = |name: &mut String| name != LOCAL && state.storage(name).is_none();
     let mut gone = job.spec.storage.take_if(is_gone);
     if gone.is_some() {

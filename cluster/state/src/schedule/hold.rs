@@ -20,6 +20,8 @@ pub struct Hold {
     pub vm: VmId,
     /// The number of its newest start. The next one ends the hold.
     pub start: u64,
+    /// The VM had stopped when the hold began, so its disks may be partly restored.
+    pub was_stopped: bool,
     /// The run.
     pub run: VmId,
     /// When it ends at the latest, in milliseconds of Unix time.
@@ -50,9 +52,9 @@ impl State {
         self.holds(project, now_ms).map(|(hold, _)| hold.run).collect()
     }
 
-    /// The VMs and volumes that may be partly restored. A VM that still runs has not been changed yet.
+    /// The VMs and volumes that may be partly restored.
     pub(crate) fn held_disks(&self, project: &str, now_ms: u64) -> BTreeSet<VmId> {
-        let stopped = self.holds(project, now_ms).filter(|(_, vm)| vm.has_ended());
+        let stopped = self.holds(project, now_ms).filter(|(hold, _)| hold.was_stopped);
         stopped.flat_map(|(_, vm)| self.restored_disks(vm)).collect()
     }
 
@@ -98,6 +100,7 @@ impl State {
         schedule.holds.push(Hold {
             vm: vm.id,
             start: vm.start,
+            was_stopped: vm.has_ended(),
             run,
             until_ms: now_ms.saturating_add(HOLD_MS),
         });

@@ -242,8 +242,9 @@ fn a_held_run_stays_and_no_copy_gets_a_partly_restored_vm_until_the_hold_ends() 
         let (first, snapshot) = ([runs(&cluster, "s")[0]], get(&cluster, "s").snapshots[0].volumes[1]);
         let hold = ScheduleChange::Hold { vm: id(1), snapshot };
         change(&mut cluster, "s", hold.clone()).unwrap();
-        change(&mut cluster, "s", ScheduleChange::Run).unwrap();
+        // A restore that ends here has changed nothing, so it keeps no run from beginning.
         stop(&mut cluster);
+        change(&mut cluster, "s", ScheduleChange::Run).unwrap();
         assert!(change(&mut cluster, "s", hold.clone()).unwrap_err().to_string().contains("is being copied"));
         report(&mut cluster, "", None);
         change(&mut cluster, "s", ScheduleChange::End).unwrap();

@@ -218,14 +218,20 @@ impl Plan {
     }
 
     /// The volumes without a backup that no VM had used. They are created again without data.
-    pub fn unused_volumes(&self, old: &State, new: &State) -> Vec<Imported> {
+    pub fn unused_volumes(
+        &self,
+        old: &State,
+        new: &State,
+        mut new_id: impl FnMut() -> VolumeId,
+    ) -> Vec<Imported> {
         let missing = self.wanted.iter().filter(|it| it.backup.is_none() && !it.is_in(new));
         let volumes = missing.filter_map(|wanted| old.volume(VolumeId::from_untyped(wanted.id)));
         let unused =
             volumes.filter(|it| !it.exists && it.node.is_none() && !it.import && it.copy_of.is_none());
         let chosen = new.import().and_then(|import| import.choices.storage.as_deref());
         let again = unused.map(|volume| NewVolume {
-            id: volume.id,
+            // The old cluster may have used it since, and the id names its image.
+            id: if new.adopts_volumes() { volume.id } else { new_id() },
             project: volume.project.clone(),
             name: volume.name.clone(),
             size_mib: Some(volume.size_mib),

@@ -27,6 +27,7 @@ impl Plan {
         all.extend(old.surviving_differences(new));
         all.extend(self.unknown(old, new));
         all.extend(automatic_work(old, new));
+        all.extend(users_of_lost_storages(new));
         all.extend(left_out(old, new));
         all.sort_by_key(|difference| difference.needs.is_none());
         all
@@ -185,6 +186,43 @@ fn automatic_work(old: &State, new: &State) -> Vec<Difference> {
         let found = "some of its VMs are missing or were being changed, so lost replicas are not replaced";
         let step = format!("{} apply -f FILE", program(Some(&record.project)));
         all.push(difference(("application", Some(&record.project), record.name()), found, &step, None));
+    }
+    all
+}
+
+/// The defaults and jobs that would create VMs on a storage which no node can use.
+fn users_of_lost_storages(new: &State) -> Vec<Difference> {
+    let mut all = Vec::new();
+    for storage in
+        new.storages().map(|it| it.name.as_str()).filter(|name| new.node_for_storage(name).is_err())
+    {
+        let mut add = |named: (&str, Option<&str>, &str), what: &str, step: String| {
+            all.push(difference(
+                named,
+                &format!("{what} the storage {storage}, which no node can use"),
+                &step,
+                None,
+            ));
+        };
+        if new.stated_storage(None) == Some(storage) {
+            let step = "blixard defaults set --cluster --storage local".to_owned();
+            add(("storage", None, storage), "the default of the cluster is", step);
+        }
+        for project in new.projects.values().filter(|it| it.storage.as_deref() == Some(storage)) {
+            let step = format!("{} defaults set --storage local", program(Some(&project.name)));
+            add(("project", None, &project.name), "its default is", step);
+        }
+        for job in new.jobs() {
+            let mut names =
+                job.attachments.mounts.iter().map(|mount| &mount.storage).chain([&job.spec.storage]);
+            if names.any(|name| name.as_deref() == Some(storage)) {
+                add(
+                    ("job", Some(&job.project), &job.name),
+                    "it needs",
+                    "create it again with another storage".into(),
+                );
+            }
+        }
     }
     all
 }

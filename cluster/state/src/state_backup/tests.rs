@@ -15,7 +15,7 @@ use crate::job::apply::tests::job;
 use crate::restore::{RestoreCommand, RestoreRefusal};
 use crate::secret::Sealed;
 use crate::storage::{Access, StorageCommand};
-use crate::testing::{Cluster, create, create_with_volume, id, network, service};
+use crate::testing::{Cluster, create, create_with_volume, id, network, service, volume_id};
 use crate::{JobCommand, VolumeCommand};
 
 /// Commands that create a record in the state of `table_test.rs`.
@@ -193,7 +193,7 @@ fn what_has_no_backup_is_listed_and_pauses_its_jobs_and_needs_a_decision() {
     let mut new = imported(&old.state, &["nas"]);
     let plan = Plan::new(&old.state, &new.state, None, BTreeMap::new());
     assert_eq!(Vec::from_iter(plan.wanted.iter().map(|it| it.runs)), [false, true, false]);
-    assert_eq!(plan.unused_volumes(&old.state, &new.state), []);
+    assert_eq!(plan.unused_volumes(&old.state, &new.state, || volume_id(90)), []);
     new.run(create(12, "b")).unwrap();
     add(&mut new, old.state.records_after_vms());
     assert!(new.state.job_named("default", "backup").unwrap().paused);
@@ -287,4 +287,28 @@ fn volumes_on_a_storage_are_adopted_only_on_request_and_never_in_place_of_restor
             assert!(!report(&new).contains("data:"), "{}", report(&new));
         }
     }
+}
+
+#[test]
+fn an_unused_volume_gets_another_image_and_users_of_a_lost_storage_are_listed() {
+    let (mut old, mut on_ceph) = (crate::backup::tests::stored(), job(|_| ()));
+    on_ceph.spec.storage = Some("ceph".into());
+    let unused = serde_json::json!({ "id": id(30), "project": "default", "name": "unused" });
+    for command in [
+        StorageCommand::SetDefault { project: None, storage: Some("ceph".into()) }.into(),
+        StorageCommand::SetDefault { project: Some("shop".into()), storage: Some("ceph".into()) }.into(),
+        Command::Volume(VolumeCommand::Create(serde_json::from_value(unused).unwrap())),
+        Command::Job(JobCommand::Put(Box::new(on_ceph))),
+    ] {
+        old.run(command).unwrap();
+    }
+    let (old, mut new) = (&old.state, imported(&old.state, &[]));
+    let plan = Plan::new(old, &new.state, None, BTreeMap::new());
+    let records = plan.unused_volumes(old, &new.state, || volume_id(90));
+    add(&mut new, [records, old.records_after_vms()].concat());
+    let unused = new.state.volume_named("default", "unused").unwrap();
+    assert_eq!((unused.id, unused.storage_name()), (volume_id(90), "ceph"));
+    let report = plan.report(old, &new.state);
+    let lost = report.iter().filter(|it| it.found.contains("no node can use"));
+    assert_eq!(Vec::from_iter(lost.map(|it| it.kind.as_str())), ["storage", "project", "job"]);
 }

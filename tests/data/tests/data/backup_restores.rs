@@ -1,6 +1,7 @@
 //! A restore brings back all that a VM needs, and changes no original until it has all data.
 
 mod guards;
+mod on_ceph;
 
 use std::fs;
 
@@ -10,6 +11,10 @@ use serde_json::{Value, json};
 use self::guards::{
     a_hook_sees_a_job_that_is_missing_only_at_the_end, a_volume_that_a_vm_only_reads_is_not_replaced,
     what_is_staged_takes_no_data_of_users_and_outlasts_a_cordon,
+};
+use self::on_ceph::{
+    a_cluster_on_ceph_returns_from_its_backups_or_with_its_newest_data,
+    backups_on_ceph_follow_a_failover_and_a_move_and_restores_choose_a_storage,
 };
 use crate::backups::add_target;
 use crate::compose_data::{self, DB, UP, WRITE, sees};
@@ -28,6 +33,8 @@ pub const ALL: &[Case] = &[
     case!(1, a_volume_that_a_vm_only_reads_is_not_replaced).long(),
     case!(1, a_hook_sees_a_job_that_is_missing_only_at_the_end).long(),
     case!(3, the_vm_of_a_lost_host_comes_back_on_another_one).long(),
+    case!(0, backups_on_ceph_follow_a_failover_and_a_move_and_restores_choose_a_storage).long(),
+    case!(0, a_cluster_on_ceph_returns_from_its_backups_or_with_its_newest_data).long(),
 ];
 
 fn back_up(user: &User, subject: &str) -> String {
