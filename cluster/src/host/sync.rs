@@ -429,7 +429,14 @@ fn node_news(state: &State, node: u64, report: &HostReport) -> Option<Command> {
 fn differs(vm: &VmRecord, observed: &Observed) -> bool {
     // Users need these reasons on all nodes, and each appears once in a start.
     let is_lasting = |reason: &str| reason == PROCESS_KILLED_REASON || reason.starts_with(DATABASE_REASON);
-    let counts = observed.phase == Phase::Failed || observed.reason.as_deref().is_some_and(is_lasting);
+    // A VM waits for a volume without limit. The agent adds the cause after a colon once it knows it.
+    let names_cause = |reason: &str| {
+        observed.phase == Phase::Preparing
+            && reason.starts_with("it waits for the volume ")
+            && reason.contains(": ")
+    };
+    let counts = observed.phase == Phase::Failed
+        || observed.reason.as_deref().is_some_and(|it| is_lasting(it) || names_cause(it));
     let reason = if counts { &observed.reason } else { &vm.observed.reason };
     // Only a change of the health state counts. The recorded output is the one with which that state began,
     // and its secrets are masked.
