@@ -22,6 +22,11 @@ prepare_rig() {
         >/etc/systemd/system/service.d/slow.conf
     printf 'BLIXARD_NODE_%s\n' ELECTION_TIMEOUT=2000 TIMEOUTS_LEADER_MS=10000 "LEASE=${LEASE:-30000}" \
         SMALL_DEFAULTS=true >/etc/blixard/node.env
+    # A test reads the log of the last boot.
+    mkdir -p /var/log/journal /etc/systemd/journald.conf.d
+    printf '[Journal]\nStorage=persistent\n' >/etc/systemd/journald.conf.d/zz-ceph.conf
+    systemctl restart systemd-journald
+    journalctl --flush
     # Ceph runs outside the hosts. This unit has the place of an OSD in the order of a shutdown.
     cat >/etc/systemd/system/osd.service <<'X'
 [Unit]
@@ -78,7 +83,7 @@ done
 soon 300 blixard cluster limit-down --percent 100
 if [ "$place" = rig ]; then
     . "$tests/second-host.sh"
-    for second in rig1 rig2; do prepare_reboots; done
+    for second in rig1 rig2; do prepare_reboots && on sync; done
 fi
 
 report() {

@@ -41,12 +41,18 @@ for block in "$folder"/block*; do
     *) fail "this block does not say where it runs: $(cat "$block")" ;;
     esac
     cat "$block"
+    step "on $hosts"
+    jobs=""
     for host in $hosts; do
-        step "on $host"
-        timeout 900 ssh -n "$host" "set -e; $(cat "$block")" || fail "exit code $?"
+        timeout 900 ssh -n "$host" "set -e; $(cat "$block")" &
+        jobs="$jobs $!"
     done
+    for job in $jobs; do wait "$job" || fail "exit code $?"; done
 done
 soon 300 blixard exec web sh -c 'echo kept >/files/note; echo kept >/note; sync'
+try blixard stop web
+for storage in local ceph; do try blixard volume move vm:web --storage $storage; done
+try blixard start web
 soon 300 has HEALTH_OK ceph health
 
 # The worst case: the host has the VM, an OSD and the leading monitor.
@@ -56,9 +62,10 @@ if [ "$lost" != "$leader" ]; then
     try blixard stop web
     try blixard update web --constraint "node=$leader"
     try blixard start web
-    try blixard update web --constraint 'node'
+    try blixard update web --constraint node
     lost=$leader
 fi
+soon 300 blixard exec web true
 other=rig1
 [ "$lost" != rig1 ] || other=rig2
 try ssh -n $other 'rbd create blixard/probe --size 128'
