@@ -155,6 +155,10 @@ pub struct NamedVolume {
     /// The instant of its newest usable backup, in milliseconds of Unix time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backed_up_at_ms: Option<u64>,
+    /// It was the disk of a removed VM, and is deleted at this time unless a VM mounts it before. In
+    /// milliseconds of Unix time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at_ms: Option<u64>,
 }
 
 /// What a volume is copied from.

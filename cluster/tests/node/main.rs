@@ -51,6 +51,7 @@ mod secrets;
 mod services;
 mod settings;
 mod sizes;
+mod storage_rollouts;
 mod storages;
 mod streams;
 mod traces;

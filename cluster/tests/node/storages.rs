@@ -19,14 +19,14 @@ fn ask(node: &Node, request: &str, body: &Value) -> Answer {
 }
 
 #[track_caller]
-fn ok(node: &Node, request: &str, body: Value) -> Value {
+pub fn ok(node: &Node, request: &str, body: Value) -> Value {
     let answer = ask(node, request, &body);
     assert!(answer.status < 300, "{request}: {} {}", answer.status, answer.text());
     answer.json()
 }
 
 #[track_caller]
-fn get(node: &Node, path: &str) -> Value {
+pub fn get(node: &Node, path: &str) -> Value {
     ok(node, &format!("GET {path}"), Value::Null)
 }
 
@@ -41,7 +41,7 @@ fn refused(node: &Node, request: &str, body: Value, status: u16, parts: &[&str])
     );
 }
 
-fn with_storage() -> (Node, SimAgent) {
+pub fn with_storage() -> (Node, SimAgent) {
     let (node, agent) = founder_with_agent();
     ok(&node, "PUT /v1/storages/ceph", json!({"pool": "vms"}));
     (node, agent)
@@ -54,18 +54,18 @@ fn vm(number: u128, name: &str, spec: Value, mounts: Value) -> Value {
     body
 }
 
-fn stop(node: &Node, name: &str) {
+pub fn stop(node: &Node, name: &str) {
     get(node, &format!("P/vms/{name}?wait=ready"));
     ok(node, &format!("POST P/vms/{name}:stop"), json!({}));
     get(node, &format!("P/vms/{name}?wait=stopped"));
 }
 
-fn names(node: &Node) -> Vec<String> {
+pub fn names(node: &Node) -> Vec<String> {
     let items = get(node, "P/volumes")["items"].as_array().unwrap().clone();
     items.iter().map(|volume| volume["name"].as_str().unwrap().to_owned()).collect()
 }
 
-fn waits(vm: &Value) -> bool {
+pub fn waits(vm: &Value) -> bool {
     vm["spec"]["placement"]["on_node_loss"] == "wait"
 }
 
@@ -260,7 +260,9 @@ fn a_disk_on_a_storage_is_changed_restored_and_kept_like_a_local_one() {
     ok(&node, "DELETE P/vms/plain?force=true", Value::Null);
     ok(&node, "DELETE P/vms/web?force=true&keep_disk=stays", Value::Null);
     node.until("they are gone", || get(&node, "P/vms")["items"] == json!([]));
+    assert_eq!(get(&node, &format!("P/volumes/{disk}"))["expires_at_ms"], Value::Null);
     assert_eq!(names(&node), [vec![disk], before].concat());
+    assert_eq!(get(&node, "/v1/volumes")["items"], json!([]), "its host has nothing to keep");
 }
 
 #[test]

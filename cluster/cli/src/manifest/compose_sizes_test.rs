@@ -75,5 +75,7 @@ fn the_extension_names_the_storage_of_a_service_and_of_a_volume() {
     let ServiceSpec { spec, attachments, .. } = &wanted.services[0].base;
     let of_mounts: Vec<_> = attachments.mounts.iter().map(|mount| mount.storage.as_deref()).collect();
     assert_eq!((spec.storage.as_deref(), of_mounts), (Some("ceph"), vec![None, Some("local")]));
+    let with_driver = read_with(&text.replace("data: {}", "data: {driver: rexray/rbd}"), &[]);
+    assert!(format!("{with_driver:?}").contains("blixard storage add"));
     assert!(service("x-blixard: {storage: 'a b'}").unwrap_err().contains("lower-case"));
 }

@@ -132,6 +132,9 @@ fn parse_mount(text: &str) -> Result<Source, String> {
             ("volume", "volume-nocopy") => source.no_copy = parse_flag(value)?,
             ("volume", "volume-subpath") => source.subpath = parse_subpath(value)?,
             ("volume", "volume-driver") if value == "local" => {}
+            ("volume", "volume-driver") if value.contains("rbd") || value.contains("ceph") => {
+                return Err("volumes have no drivers; after `blixard storage add`, use storage=NAME".into());
+            }
             ("volume", "volume-driver" | "volume-opt") => {
                 return Err("volumes have no drivers; mount it on the host, then: blixard share add".into());
             }

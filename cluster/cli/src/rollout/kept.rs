@@ -1,10 +1,11 @@
 //! Tells users how they get the data of removed VMs back.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 use blixard_api::removal::KeepDisk;
 use blixard_api::rollout::{StepResult, StepView};
 use blixard_api::storage::disk_name;
+use blixard_api::volume::NamedVolume;
 
 use crate::remote::context::Context;
 use crate::remote::volumes;
@@ -17,11 +18,11 @@ pub async fn report_disks(context: &Context, steps: &[StepView]) {
     let list = context.client.list_volumes(&context.project, None).await.ok();
     let is_complete = list.as_ref().is_some_and(|list| list.unanswered.is_empty());
     let volumes = volumes::named(context, &[]).await.unwrap_or_default();
-    let names: HashSet<&String> = volumes.iter().map(|volume| &volume.name).collect();
+    let by_name: HashMap<_, _> = volumes.iter().map(|volume| (&volume.name, volume)).collect();
     for step in steps.iter().filter(|step| step.keep_disk.is_some()) {
         let own = list.iter().flat_map(|list| &list.items).filter(|disk| Some(disk.vm) == step.vm);
-        if let Some(volume) = step.vm.map(disk_name).filter(|name| names.contains(name)) {
-            note_volume(context, &step.name, &volume);
+        if let Some(volume) = step.vm.and_then(|vm| by_name.get(&disk_name(vm))) {
+            note_volume(context, &step.name, volume);
         } else if let Some(disk) = own.max_by_key(|disk| disk.kept_at_ms) {
             note_disk(context, &step.name, &disk.id.to_string(), disk.stays);
         } else if step.result == Some(StepResult::Done) && !is_complete {
@@ -32,11 +33,10 @@ pub async fn report_disks(context: &Context, steps: &[StepView]) {
 }
 
 /// Like [`note_disk`], for a disk that was on a storage.
-fn note_volume(context: &Context, vm: &str, volume: &str) {
-    let project = &context.project;
-    context.note(&format!(
-        "The old disk of {vm} is the volume {volume}. It has the files that were on no volume."
-    ));
+fn note_volume(context: &Context, vm: &str, volume: &NamedVolume) {
+    let time = if volume.expires_at_ms.is_none() { "until you delete it" } else { "for up to 7 days" };
+    let (project, volume) = (&context.project, &volume.name);
+    context.note(&format!("The old disk of {vm} is kept {time}. It has the files that were on no volume."));
     let restore = format!("blixard restore --stop --disk-only -p {project} {vm} {volume}");
     context.note(&format!("  Get the data back, once the VM exists again: {restore}"));
     context.note(&format!("  Delete it: blixard volume rm {volume} -p {project}"));
@@ -50,4 +50,17 @@ pub fn note_disk(context: &Context, vm: &str, id: &str, stays: bool) {
     let attach = format!("blixard stop {vm} && blixard volume attach {id} {vm} && blixard start {vm}");
     context.note(&format!("  Get the data back, once the VM exists again: {attach}"));
     context.note(&format!("  Delete it: blixard volume rm {id} -p {}", context.project));
+}
+
+/// Says where the data of an anonymous volume is, which a rollout has taken away.
+pub async fn note_anonymous(context: &Context, name: &str) {
+    let (project, prefix) = (&context.project, format!("{name}@replaced-"));
+    let all = volumes::named(context, &[]).await.unwrap_or_default();
+    let newest = all.iter().filter(|it| it.name.starts_with(&prefix)).max_by_key(|it| it.created_at_ms);
+    context.note(&match newest {
+        Some(it) => format!("The volume {name} is the snapshot {} until you delete it.", it.name),
+        None => format!(
+            "The volume {name} is a kept disk until you delete it: blixard volume ls --kept -p {project}"
+        ),
+    });
 }

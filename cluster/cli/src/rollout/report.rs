@@ -9,7 +9,7 @@ use blixard_workflow::plan::links::{groups, members, node_of_volumes};
 use blixard_workflow::survey;
 use serde_json::json;
 
-use super::kept::report_disks;
+use super::kept::{note_anonymous, report_disks};
 use crate::error::CliError;
 use crate::exit::ended;
 use crate::output::printable;
@@ -51,11 +51,7 @@ pub async fn finished(context: &Context, steps: &[StepView]) -> Result<(), CliEr
             ("remove_network", Some(StepResult::InUse)) => {
                 context.note(&format!("Kept, because other VMs use it: the network {name}"));
             }
-            ("keep_volume", Some(StepResult::Done)) => context.note(&format!(
-                "The volume {name} is a kept disk until you delete it: blixard volume ls --kept -p {}; on a \
-                 storage it is a snapshot",
-                context.project
-            )),
+            ("keep_volume", Some(StepResult::Done)) => note_anonymous(context, name).await,
             ("keep_volume", Some(StepResult::InUse)) => {
                 context.note(&format!("Kept, also for the next VM of that name: the volume {name}"));
             }

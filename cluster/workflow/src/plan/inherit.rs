@@ -20,8 +20,8 @@ pub(super) fn settings(template: Template<'_>, old: &VmView) -> Inherited {
         disk_mib: has.disk_mib.max(file.disk_mib),
         storage: file.storage.clone().or(has.storage).or_else(|| template.stores_grace.then(|| LOCAL.into())),
         placement: template.placement(old, attachments),
-        // For a VM without data, `restart` is only the default, and the new image may have a `VOLUME`.
-        chose_node_loss: old.attachments.has_local_data(),
+        // Without local data, `restart` is only the default, and the new image may have a `VOLUME`.
+        chose_node_loss: old.attachments.has_local_data() && !old.volumes_on_storages,
         publish_exposed: old.attachments.publish_exposed || attachments.publish_exposed,
         exposed_scope: attachments.exposed_scope.or(old.attachments.exposed_scope),
     }

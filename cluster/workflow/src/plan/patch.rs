@@ -194,6 +194,12 @@ impl Template<'_> {
             spec.cmdline = self.cmdline(&view.spec.cmdline);
         }
         spec.placement = self.placement(view, &attachments);
+        // It could restart elsewhere because storages had all its data. Now its local disk gets some.
+        let had_none = view.spec.labels.get(DATA).is_some_and(|data| data == "none");
+        let is_local = view.volumes_on_storages && view.spec.storage.is_none();
+        if is_local && had_none && data.is_some() && self.service.on_node_loss.is_none() {
+            spec.placement.on_node_loss = OnNodeLoss::Wait;
+        }
         if spec.storage.is_none() || storage::named(spec.storage.as_deref()) == view.spec.storage.as_deref() {
             spec.storage.clone_from(&view.spec.storage);
         }

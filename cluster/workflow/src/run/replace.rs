@@ -79,41 +79,43 @@ impl Runner<'_> {
         let kept = if needs_disk { kept? } else { unless(403, kept)?.unwrap_or_default() };
         // An earlier attempt may have attached it.
         let disk = kept.items.into_iter().filter(|disk| disk.vm == old.id).max_by_key(|disk| disk.kept_at_ms);
-        // A move to a storage leaves a kept disk, whose data is older.
-        let disk = disk.filter(|_| before.spec.storage.is_none());
-        // A disk that was on a storage stays as a volume.
-        let stored = match disk {
-            None if needs_disk => unless(404, client.named_volume(project, &disk_name(old.id)).await)?,
-            _ => None,
-        };
-        let fits = |view: &VmView, disk: &VolumeView| {
-            view.node.as_ref() == Some(&disk.node) && view.spec.disk_mib <= disk.size_bytes >> 20
-        };
+        // A disk that is or was on a storage stays as a volume. A kept disk is then from before its move.
+        let volume = unless(404, client.named_volume(project, &disk_name(old.id)).await);
+        let volume = if needs_disk { volume? } else { unless(403, volume)?.flatten() };
+        let disk = disk.filter(|_| volume.is_none() && before.spec.storage.is_none());
+        let local = volume.as_ref().filter(|volume| volume.storage.is_none());
+        let node = disk.as_ref().map(|disk| disk.node.as_str()).or_else(|| local?.node.as_deref());
         let is_unfit = |view: &mut VmView| {
+            let is_larger = |disk: &VolumeView| view.spec.disk_mib > disk.size_bytes >> 20;
             view.spec.storage != before.spec.storage
-                || disk.as_ref().is_some_and(|disk| view.disk_is_volume || !fits(view, disk))
+                || node.is_some_and(|node| view.node.as_deref() != Some(node))
+                || disk.as_ref().is_some_and(|disk| view.disk_is_volume || is_larger(disk))
         };
         if let Some(view) = successor.take_if(is_unfit) {
             self.remove(self.vm(&view.id.to_string()), Disposal::Keep(KeepDisk::Expires)).await?;
         }
         let view = match successor {
             Some(view) => view,
-            None => self.create_again(old, before, image, disk.as_ref()).await?,
+            None => self.create_again(old, before, image, node).await?,
         };
         let id = view.id.to_string();
         if view.desired != Desired::Stopped || !ended(&view) {
             self.stop(self.vm(&id), &view).await?;
         }
-        if let Some(disk) = disk {
-            let request = AttachVolume { vm: id.clone(), project: project.to_owned() };
-            match client.attach_volume(&disk.id.to_string(), &request).await {
-                Err(error) if !needs_disk && matches!(error.status(), Some(403 | 507)) => {}
-                attached => attached?,
+        let given = match (volume, disk) {
+            (Some(volume), _) => {
+                let request = RestoreSnapshot { vm: id.clone(), disk_only: true };
+                client.restore_snapshot(project, &volume.name, &request).await
             }
-        }
-        if let Some(volume) = stored {
-            let request = RestoreSnapshot { vm: id.clone(), disk_only: true };
-            client.restore_snapshot(project, &volume.name, &request).await?;
+            (None, Some(disk)) => {
+                let request = AttachVolume { vm: id.clone(), project: project.to_owned() };
+                client.attach_volume(&disk.id.to_string(), &request).await
+            }
+            (None, None) => Ok(()),
+        };
+        match given {
+            Err(error) if !needs_disk && matches!(error.status(), Some(403 | 507)) => {}
+            given => given?,
         }
         let patch = back_to(before, &config(&client.vm(project, &id).await?), image);
         client.update_vm(project, &id, &patch, UpdateOptions::default()).await?;
@@ -125,13 +127,13 @@ impl Runner<'_> {
         old: &Predecessor,
         before: &RunningConfig,
         image: &str,
-        disk: Option<&VolumeView>,
+        node: Option<&str>,
     ) -> Result<VmView, Error> {
         let RunningConfig { mut spec, mut attachments, .. } = before.clone();
         image.clone_into(&mut spec.image);
         // Without this it would get the default of the project.
         spec.storage = spec.storage.or_else(|| self.runs_rollouts.then(|| LOCAL.into()));
-        spec.placement.constraints.extend(disk.map(|disk| on_node(&disk.node)));
+        spec.placement.constraints.extend(node.map(on_node));
         attachments.address = attachments.address.or(old.address);
         let id = VmId::from_parts(survey::now_ms(), client::random()?);
         let request = CreateVm { id, name: Some(old.name.clone()), spec, attachments, chose_node_loss: true };

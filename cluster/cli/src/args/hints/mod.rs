@@ -96,6 +96,7 @@ mod tests {
             ("update --name b a", "blixard rename VM NAME"),
             ("reboot web", "blixard restart VM"),
             ("get pods", "blixard ps"),
+            ("volume create --driver rbd data", "--storage"),
             ("volume prune", "blixard volume rm NAME"),
             ("port-forward web 8080:80", "blixard update VM -p"),
             ("ps --format json", "-o json"),

@@ -258,6 +258,11 @@ pub const HINTS: &[Hint] = &[
         instead: "blixard cluster status; blixard node ls",
     },
     Hint {
+        words: &["volume create --driver", "volume create -d"],
+        reason: "a volume is on a host, or in a Ceph pool that `storage add` has added",
+        instead: "blixard volume create --storage STORAGE NAME",
+    },
+    Hint {
         words: &["volume prune"],
         reason: "volumes are deleted by name only",
         instead: "blixard volume ls; blixard volume rm NAME",

@@ -41,6 +41,7 @@ impl MemorySnapshots {
             let volumes_mib = vm.saved_volumes.iter().filter_map(|mount| mount.size_mib);
             NamedVolume {
                 backed_up_at_ms: None,
+                expires_at_ms: None,
                 storage: None,
                 moving: None,
                 id: VolumeId::from_untyped(vm.id),

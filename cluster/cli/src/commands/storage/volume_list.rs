@@ -152,6 +152,9 @@ fn origin(volume: &NamedVolume) -> String {
     if let Some(problem) = &volume.problem {
         return problem.clone();
     }
+    if let Some(at_ms) = volume.expires_at_ms {
+        return format!("disk of a removed VM; expires {}", blixard_api::moment::show(at_ms));
+    }
     match &volume.copy_of {
         _ if volume.node.is_none() => "not used yet".into(),
         Some(VolumeSource::Unknown(source)) => format!("copy of {source}"),

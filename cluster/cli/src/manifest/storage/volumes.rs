@@ -124,7 +124,10 @@ fn backing(node: &Node, spec: &mut VolumeSpec) -> Result<Backing, Problem> {
     let driver = node.get("driver").map_or(Ok("local"), |node| text(node, "driver"))?;
     spec.size_mib = option("size").map(|size| mib(size, "size")).transpose()?;
     let instead = "mount it on the host, offer it with `blixard share add`, and use its path";
-    Ok(if !matches!(driver, "local" | "") {
+    Ok(if driver.contains("rbd") || driver.contains("ceph") {
+        let instead = "add the pool with `blixard storage add`, and use `x-blixard: {storage: NAME}`";
+        Backing::Refused(format!("there is no driver {driver:?}; {instead}"))
+    } else if !matches!(driver, "local" | "") {
         Backing::Refused(format!("there is no driver {driver:?}; {instead}"))
     } else if kind == "tmpfs" {
         // Docker mounts such a volume with the kernel's defaults, not with those of `--tmpfs`.

@@ -80,6 +80,7 @@ pub async fn prepare(
         site = Site::ask(context, wanted).await?;
     }
     let arranged = arrange::arrange(context, wanted, &site, goal, options)?;
+    sharing::note_local(context, &arranged.wanted, &site).await;
     host_shares::record(context, &arranged.wanted, &site).await?;
     if let Some(model) = wanted.services.first() {
         for volume in &arranged.to_share {

@@ -2,15 +2,17 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use blixard_api::application_spec::{ONE_OFF, Until};
+use blixard_api::application_spec::{ONE_OFF, Until, VolumeSpec};
 use blixard_api::share::INSTALL_VIRTIOFSD;
 use blixard_api::storage::named;
 use blixard_api::volume::NamedVolume;
 use blixard_workflow::exit::runs;
+use blixard_workflow::plan::root::is_derived;
 
 use super::one_off;
 use super::site::{Obstacle, Site};
 use crate::manifest::wanted::Wanted;
+use crate::remote::context::Context;
 
 #[derive(Default)]
 struct Users {
@@ -42,10 +44,35 @@ fn users(wanted: &Wanted, site: &Site) -> BTreeMap<String, Users> {
     all
 }
 
-/// The storages that the file names for volumes.
+/// The storages that the file names for volumes, also through their services. The user knows that a volume
+/// with `shared` is local, and a folder has no other way to say so.
 fn stated_storages(wanted: &Wanted) -> BTreeMap<String, String> {
-    let mounts = wanted.all_services().flat_map(|service| &service.attachments.mounts);
-    mounts.filter_map(|it| Some((it.volume.clone(), named(it.storage.as_deref())?.to_owned()))).collect()
+    let shared: HashSet<&String> = wanted.volumes.iter().filter(|it| it.shared).map(|it| &it.name).collect();
+    let mut stated = BTreeMap::new();
+    for service in wanted.all_services() {
+        for mount in service.attachments.mounts.iter().filter(|mount| !is_derived(mount)) {
+            let of_service = service.spec.storage.as_deref().filter(|_| !shared.contains(&mount.volume));
+            let storage = named(mount.storage.as_deref().or(of_service));
+            stated.extend(storage.map(|storage| (mount.volume.clone(), storage.to_owned())));
+        }
+    }
+    stated
+}
+
+/// Names the new volumes that are local because they are shared, if the user may expect them on a storage.
+pub async fn note_local(context: &Context, wanted: &Wanted, site: &Site) {
+    let is_new = |it: &&VolumeSpec| it.shared && it.storage.is_none() && !site.volumes.contains_key(&it.name);
+    let names: Vec<&str> = wanted.volumes.iter().filter(is_new).map(|it| it.name.as_str()).collect();
+    if names.is_empty() {
+        return;
+    }
+    let usual = context.client.default_storage(Some(&context.project)).await.ok().and_then(|it| it.effective);
+    if usual.is_some() || wanted.all_services().any(|it| named(it.spec.storage.as_deref()).is_some()) {
+        context.note(&format!(
+            "Shared volumes cannot be on a storage. These are on one host, and their VMs wait for it: {}",
+            names.join(", ")
+        ));
+    }
 }
 
 /// Marks the volumes that are created as shared ones. Returns those that exist and have to become shared.
@@ -116,4 +143,26 @@ pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolu
         }
     }
     Ok(to_share)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::manifest::own;
+    use crate::manifest::tree::yaml;
+
+    #[test]
+    fn a_volume_that_the_file_puts_on_a_storage_never_becomes_local_to_be_shared() {
+        for (service, volume, is_refused) in [
+            ("storage: ceph", "{}", true),
+            ("storage: local", "{storage: ceph}", true),
+            ("storage: ceph", "{storage: local}", false),
+        ] {
+            let vm = format!("{{image: a, {service}, volumes: ['data:/a']}}");
+            let text = format!("name: a\nvms: {{a: {vm}, b: {vm}}}\nvolumes: {{data: {volume}}}");
+            let mut wanted = own::read(&yaml(&text).unwrap(), None, &|_| None).unwrap();
+            let cause = plan(&mut wanted, &Site::default()).err().map(|obstacle| obstacle.cause);
+            assert_eq!(cause.is_some_and(|it| it.contains("on the storage ceph")), is_refused, "{text}");
+        }
+    }
 }
