@@ -132,6 +132,7 @@ fn a_drained_node_hands_everything_over_and_is_removed(c: &Cluster) {
     assert!(!c.shell("blixard node drain n3").all.contains("empty disk"));
     until_moved(c, "db", 3);
     c.has("db", "/a /rows/a", "own\nrows");
+    assert!(c.list("volume ls --kept").is_empty());
     c.until("blixard node rm n3");
     assert_eq!((ceph.blocklist(), ceph.devices(3)), (vec![], vec![]));
     use_idle(c);

@@ -43,14 +43,17 @@ fn volumes_and_disks_move_to_ceph_and_back(c: &Cluster) {
 
     c.good("blixard node uncordon n1; blixard stop db; blixard volume move data --storage slow");
     until("each pool has one image", || POOLS.map(|pool| ceph.images(pool).len()) == [1, 1]);
-    c.good("blixard volume move data --storage local --node n1; blixard volume move vm:db --storage local --node n1");
+    c.fails("blixard volume move data --storage local --node n1", "mounts it and is not there");
+    c.good("blixard volume move data --storage local; blixard volume move vm:db --storage local");
     ceph.until_unused();
     c.good("blixard start db");
     is_intact();
-    assert_eq!([c.host_of("db"), host_in(&c.get("volumes/data"))], [1, 1]);
+    assert_eq!([c.host_of("db"), host_in(&c.get("volumes/data"))], [2, 2]);
     assert_eq!(c.vm("db")["spec"]["on_node_loss"], "wait");
-    c.good("blixard stop db; blixard volume restore data s; blixard start db");
-    c.has("db", "/a /data/a", "own\nearly");
+    // The snapshot has stayed on the disk of n1.
+    c.good("blixard volume clone data@s old");
+    c.run("--name reader -v old:/old img serve");
+    c.has("reader", "/old/a", "early");
 }
 
 fn a_move_outlives_its_client_and_its_agent_and_can_be_cancelled(c: &Cluster) {
