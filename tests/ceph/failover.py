@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 def get(path: str) -> Any:
-    return until(f"the node answers {path}", lambda: ask(path))
+    return until(f"the node answers {path}", lambda: [ask(path)])[0]
 
 
 def ask(path: str) -> Any:

@@ -52,6 +52,7 @@ done
 soon 300 blixard exec web sh -c 'echo kept >/files/note; echo kept >/note; sync'
 try blixard stop web
 for storage in local ceph; do try blixard volume move vm:web --storage $storage; done
+try blixard update --on-node-loss restart web
 try blixard start web
 soon 300 has HEALTH_OK ceph health
 
