@@ -56,7 +56,7 @@ fn volumes_and_disks_grow_and_are_copied_while_their_vm_runs(c: &Cluster) {
     // An import ends with the file system, which the stand-in's guest has not enlarged.
     c.good("blixard volume import --storage slow copy out.img; blixard volume export copy -o copy.img");
     c.good("cmp -n 32M copy.img out.img");
-    assert_eq!(ceph.images(POOLS[1]).len(), 1);
+    until("the copy for the export is gone", || ceph.images(POOLS[1]).len() == 1);
     c.good("blixard volume clone data@s late");
     c.run("--name later --storage fast -v late:/late -v copy:/copy img serve");
     c.good("blixard restore --stop later db@s");

@@ -92,7 +92,7 @@ fn projects_have_their_own_default_quota_and_images(c: &Cluster) {
     bank.good("blixard volume clone --storage fast data copy");
     bank.run("--name reader -v copy:/copy img serve");
     bank.has("reader", "/copy/a", "bank");
-    assert_eq!(POOLS.map(|pool| ceph.images(pool).len()), [3, 3]);
+    until("temporary copies are gone", || POOLS.map(|pool| ceph.images(pool).len()) == [3, 3]);
 
     // A new default changes nothing that exists.
     c.good("blixard defaults set --cluster --storage none");
@@ -134,7 +134,7 @@ volumes: {pg: , logs: {x-blixard: {storage: local}}}";
     c.write("compose.yaml", file);
     c.good(format!("{UP}; blixard exec blog-db-1 put /pg/a rows; blixard compose down; {UP}"));
     c.has("blog-db-1", "/pg/a", "rows");
-    let paths = ["vms/blog-db-1", "volumes/blog_pg", "volumes/blog_logs"];
+    let paths = ["vms/blog-db-1", "volumes/blog-pg", "volumes/blog-logs"];
     assert_eq!(paths.map(|it| storage_of(c, it)), ["slow", "fast", "local"]);
     c.good("blixard compose down -v");
     assert!(names(c, "ps -a").is_empty());
