@@ -145,6 +145,15 @@ impl Waiting {
             }
             let mut request = scheduling::request(vm);
             if let Destination::Volumes(node) = destination {
+                let has_all = |all: &[String]| {
+                    view.node(*node).is_some_and(|it| all.iter().all(|name| it.info.storages.contains(name)))
+                };
+                // No other VM may be preempted for a place that the state would refuse.
+                match request.data {
+                    Data::Only(nodes) if !nodes.contains(node) => continue,
+                    Data::Storages(all) if !has_all(all) => continue,
+                    _ => {}
+                }
                 request.data = Data::Only(std::slice::from_ref(node));
             }
             let image = request.image.filter(|_| knows_images);

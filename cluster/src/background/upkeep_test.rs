@@ -386,3 +386,20 @@ fn vms_on_a_storage_go_to_nodes_that_have_it_and_readers_stay_together() {
     assert_eq!(settle(&mut cluster), [3, 4, 4].map(|node| (node, Phase::Running)));
     assert_eq!(cluster.state.volumes_on(1).count(), 0);
 }
+
+#[test]
+fn a_reader_is_not_sent_to_a_node_that_lacks_another_of_its_storages() {
+    let mut cluster = cluster(3);
+    storage(&mut cluster, "ceph", &[1, 2, 3]);
+    storage(&mut cluster, "fast", &[1, 2]);
+    make_stored(&mut cluster, 1, "common");
+    let mut second = create(2, "v2");
+    let Command::CreateVm { spec, attachments, .. } = &mut second else { panic!() };
+    spec.storage = Some("fast".into());
+    attachments.mounts.clone_from(&cluster.state.vm(id(1)).unwrap().shown_attachments().mounts);
+    cluster.run(second).unwrap();
+    settle(&mut cluster);
+    cluster.lose(1).unwrap();
+    cluster.run(Command::Vm { id: id(1), epoch: 1, change: VmChange::Place { node: 3 } }).unwrap();
+    assert_eq!(due(&cluster.state, &mut Memory::default(), 0), []);
+}

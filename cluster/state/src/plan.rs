@@ -52,9 +52,11 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
         let pins = &vm.pins;
         [pins.image, pins.kernel, pins.initramfs].into_iter().chain(pins.module_image)
     }));
-    let removed_vms = state.vms_on(node).filter(|vm| vm.desired == Desired::Gone && vm.keep_disk.is_none());
+    // The local disk of a VM with a volume in its place is empty.
+    let kept = |vm: &VmRecord| vm.keep_disk.filter(|_| !vm.has_own_volume);
+    let removed_vms = state.vms_on(node).filter(|vm| vm.desired == Desired::Gone && kept(vm).is_none());
     let keep = state.vms_on(node).filter_map(|vm| {
-        Some((vm.id, KeepPlan { project: vm.project.clone(), stays: vm.keep_disk? == KeepDisk::Stays }))
+        Some((vm.id, KeepPlan { project: vm.project.clone(), stays: kept(vm)? == KeepDisk::Stays }))
     });
     let removed_volumes = state.volumes_on(node).filter(|volume| volume.removed_since > 0);
     let removed: Vec<_> = removed_vms
@@ -377,7 +379,8 @@ fn volume_plan(state: &State, volume: &VolumeRecord) -> NamedVolumePlan {
     let original = volume.copy_of.as_ref().filter(|_| !volume.exists);
     // The stored original has left a lost node. Like an import, the copy must not become an empty volume.
     let source = original.and_then(|of| state.volume(VolumeId::from_untyped(of.source())));
-    let is_cut_off = source.is_some_and(|source| source.storage.is_some() && source.node != volume.node);
+    let is_cut_off = volume.is_given_up()
+        || source.is_some_and(|source| source.storage.is_some() && source.node != volume.node);
     NamedVolumePlan {
         id: volume.id.untyped(),
         name: volume.name.clone(),

@@ -22,6 +22,7 @@ impl State {
             self.forget_import();
             self.await_hosts();
             self.drop_moves();
+            self.drop_expiries();
             self.withdraw_all_addresses(revision);
         } else {
             // An unfinished copy would replace a newer volume with its name, which would then expire.

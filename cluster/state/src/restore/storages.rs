@@ -67,6 +67,14 @@ impl State {
         }
     }
 
+    /// Keeps the disks of removed VMs. Another VM may have mounted one since.
+    pub(super) fn drop_expiries(&mut self) {
+        let expiring = self.volume_index.expiring.iter().filter_map(|(_, id)| self.volume(*id));
+        for volume in expiring.cloned().collect::<Vec<_>>() {
+            self.put_volume(VolumeRecord { expires_at_ms: 0, ..VolumeRecord::clone(&volume) });
+        }
+    }
+
     /// The stored volumes whose newest claim the state may not know.
     pub(super) fn unclaimed_volumes(&self) -> Vec<VolumeId> {
         let is_unclaimed = |id: &VolumeId| self.has_note(&Subject::Volume(*id), &Note::Unclaimed);

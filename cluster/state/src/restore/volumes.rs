@@ -34,8 +34,6 @@ impl State {
         let mut volume = known.as_deref().cloned().unwrap_or_else(|| self.newer_volume(node, plan, image));
         (volume.node, volume.name) = (Some(node), plan.name.clone());
         (volume.storage, volume.claim) = (storage.cloned(), storage.map_or(0, |_| volume.claim.max(claim)));
-        // A VM may have mounted it since.
-        volume.expires_at_ms = 0;
         // A stored volume becomes a snapshot when it is replaced.
         volume.snapshot |= storage.is_some() && is_snapshot(plan);
         volume.size_mib = volume.size_mib.max(plan.size_bytes >> 20);
@@ -88,7 +86,7 @@ impl State {
         let is_volume = id != plan.id && self.volume(VolumeId::from_untyped(id)).is_some();
         let is_vm = !is_volume && (image.is_some() || self.vm(id).is_some());
         let name = source.unwrap_or_default().to_owned();
-        Some(Original { id, name, is_vm, saved: plan.saved, image: image.map(Into::into), volume: None })
+        Some(Original { is_vm, saved: plan.saved, ..Original::of(id, &name, image.map(Into::into)) })
     }
 
     /// Frees the name of a volume, or gives it another one if a confirmed volume has that name.

@@ -12,6 +12,11 @@ use super::StorageRefusal;
 use crate::vm::disk::Cause;
 use crate::{Departure, Leaving, NodeId, NodeStatus, Observed, State, VmRecord, VolumeRecord};
 
+/// Whether a copy has missed its moment. On another node it would get newer data than was asked for.
+fn has_failed(copy: &VolumeRecord, original: &VolumeRecord) -> bool {
+    copy.problem.is_some() && !copy.is_move && !original.snapshot
+}
+
 impl State {
     /// A claim above this one. It follows the clock, so that it also exceeds the claims which a restored
     /// state has lost.
@@ -43,12 +48,13 @@ impl State {
         })
     }
 
-    /// The unfinished copies that the node of a volume makes of it.
+    /// The unfinished copies that the node of a volume still makes of it.
     pub(super) fn copies_beside<'a>(
         &'a self,
         volume: &'a VolumeRecord,
     ) -> impl Iterator<Item = &'a Arc<VolumeRecord>> {
-        self.unfinished_copies(volume.id.untyped()).filter(|copy| copy.node == volume.node)
+        self.unfinished_copies(volume.id.untyped())
+            .filter(|copy| copy.node == volume.node && !has_failed(copy, volume))
     }
 
     /// Checks whether a stored volume can get another node. The VM `mover` goes with it.
@@ -73,15 +79,23 @@ impl State {
                 return Err(unfinished(copy));
             }
             if copy.storage.is_some() {
-                self.check_holders(copy, mover)?;
+                self.check_holders(copy, mover, true)?;
             }
         }
-        self.check_holders(volume, mover)
+        // Only the failover of one reader takes the others along. Otherwise the leader decides when they go.
+        let is_failover = mover.and_then(|id| self.vm(id)).is_some_and(|vm| vm.node == node);
+        self.check_holders(volume, mover, is_failover)
     }
 
-    fn check_holders(&self, volume: &VolumeRecord, mover: Option<VmId>) -> Result<(), StorageRefusal> {
+    fn check_holders(
+        &self,
+        volume: &VolumeRecord,
+        mover: Option<VmId>,
+        may_follow: bool,
+    ) -> Result<(), StorageRefusal> {
         let fails_over = |vm: &VmRecord| {
-            self.is_lost_with_node(vm)
+            may_follow
+                && self.is_lost_with_node(vm)
                 && !self.stays_for_restore(vm)
                 && self.check_own_ties(vm, Cause::NodeLost).is_ok()
         };
@@ -106,13 +120,20 @@ impl State {
         if volume.node == Some(to) {
             return;
         }
-        for copy in self.copies_beside(volume).cloned().collect::<Vec<_>>() {
-            if copy.storage.as_ref().is_some_and(|storage| self.has_storage(to, storage)) {
+        let copies = self.unfinished_copies(volume.id.untyped()).filter(|copy| copy.node == volume.node);
+        for mut copy in copies.map(|copy| VolumeRecord::clone(copy)).collect::<Vec<_>>() {
+            if !has_failed(&copy, volume) && copy.storage.as_ref().is_some_and(|it| self.has_storage(to, it))
+            {
                 self.change_node_of(&copy, to, mover);
-            } else {
-                let problem = Some("its node went down, and another one has its original now".to_owned());
-                self.put_volume(VolumeRecord { problem, ..VolumeRecord::clone(&copy) });
+                continue;
             }
+            copy.problem
+                .get_or_insert_with(|| "its original has left its node before it was complete".into());
+            // The original of a move does not change, and stays blocked until a user cancels the move.
+            if let Some(original) = copy.copy_of.as_mut().filter(|_| !copy.is_move) {
+                original.has_left = true;
+            }
+            self.put_volume(copy);
         }
         self.change_node_of(volume, to, mover);
     }
@@ -132,7 +153,7 @@ impl State {
         self.put_volume(VolumeRecord {
             node: Some(to),
             claim: self.claim_after(volume.claim),
-            problem: None,
+            problem: volume.problem.clone().filter(|_| volume.is_given_up()),
             removed_since: if volume.removed_since > 0 { first } else { 0 },
             ..volume.clone()
         });

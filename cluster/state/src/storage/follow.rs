@@ -51,6 +51,7 @@ impl State {
         if self.storages.is_empty() {
             return Ok(());
         }
+        self.check_disk_not_moving(vm)?;
         let mut count = 0_usize;
         for mount in vm.attachments.disks() {
             // Its host has not answered since a restore.

@@ -1,5 +1,6 @@
 //! Stored volumes that no VM uses. They leave nodes that cannot copy, enlarge or delete them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use blixard_api::VolumeId;
@@ -25,8 +26,20 @@ impl State {
             let has_all = self.storages.keys().all(|storage| node.has_storage(storage));
             node.offer.status != NodeStatus::Suspected && !(node.maintains_volumes() && has_all)
         };
+        // Without these sets, each round would search all nodes for each volume that has nowhere to go.
+        let served_by = |is_fit: fn(&NodeRecord) -> bool| -> BTreeSet<&str> {
+            let is_served = |name: &&String| self.nodes().any(|node| is_fit(node) && node.has_storage(name));
+            self.storages.keys().filter(is_served).map(String::as_str).collect()
+        };
+        let (maintained, working) = (served_by(NodeRecord::maintains_volumes), served_by(NodeRecord::works));
         for node in self.nodes().filter(is_troubled) {
-            if self.volumes_on(node.id).any(|volume| self.better_node(volume).is_some()) {
+            let has_target = |storage: &str| {
+                maintained.contains(storage)
+                    || (working.contains(storage) && !(node.works() && node.has_storage(storage)))
+            };
+            let mut volumes =
+                self.volumes_on(node.id).filter(|it| it.storage.as_deref().is_some_and(has_target));
+            if volumes.any(|volume| self.better_node(volume).is_some()) {
                 commands.push(StorageCommand::HandOver { node: node.id }.into());
             }
         }

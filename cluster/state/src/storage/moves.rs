@@ -99,7 +99,9 @@ impl State {
         let wanted = new.node.or(users().next().filter(|_| storage.is_none()).map(|vm| vm.node));
         let (copy, node) = self.hidden_copy(new, volume.id.untyped(), wanted)?;
         // A VM that waits for a node may get any.
-        if let Some(vm) = users().find(|vm| storage.is_none() && (vm.node != node || vm.is_released())) {
+        if let Some(vm) =
+            users().find(|vm| storage.is_none() && (vm.node != node || vm.upkeep.leaving.is_some()))
+        {
             let (node, vm) = (self.node_name(node), vm.name.clone());
             return Err(StorageRefusal::UserElsewhere { subject, node, vm }.into());
         }
@@ -115,6 +117,10 @@ impl State {
         let storage = named(Some(&new.storage));
         let found = self.original(&new.project, of)?;
         let node = self.node_to_copy_on(&found, storage, wanted, None)?;
+        // When a lost node returns, a guest that was stopped meanwhile still writes to the original.
+        if !self.node(node).is_some_and(|node| node.works()) {
+            return Err(StorageRefusal::NodeAway(self.node_name(node)).into());
+        }
         let copy = VolumeRecord {
             copy_of: Some(found.original),
             grows: found.grows,
@@ -188,6 +194,11 @@ impl State {
     /// Puts the complete copy of a move in the place of its original.
     pub(crate) fn finish_move(&mut self, copy: VolumeRecord) {
         let Some(source) = copy.copy_of.as_ref().map(|of| of.source()) else { return };
+        // A user has meanwhile given a volume the name that the disk needs. That cancels the move.
+        if self.vm(source).is_some() && self.volume_named(&copy.project, &own_volume_name(source)).is_some() {
+            self.cancel_move(&copy.project, source).ok();
+            return;
+        }
         let copy = VolumeRecord { is_move: false, root_image: copy.base_image().cloned(), ..copy };
         self.touch_plan_of(&copy);
         if let Some(old) = self.volume(VolumeId::from_untyped(source)).cloned() {

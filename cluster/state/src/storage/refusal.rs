@@ -104,6 +104,9 @@ pub enum StorageRefusal {
     /// This subject is being moved.
     #[error("{0} is being moved to another storage")]
     Moving(String),
+    /// The node that would make the copy of a move does not work.
+    #[error("node {0} would have to copy the data, and it or its agent does not answer")]
+    NodeAway(String),
     /// There is nothing to cancel.
     #[error("it is not being moved; a move may have just ended")]
     NotMoving,
@@ -184,6 +187,7 @@ impl StorageRefusal {
             Self::OwnDisk { vm, .. } => {
                 format!("blixard update --disk SIZE {vm} enlarges it; a snapshot copies it")
             }
+            Self::NodeAway(node) => format!("wait for it; see blixard node inspect {node}"),
             Self::TooManyMounts(_) => "mount fewer volumes".into(),
             Self::Moving(subject) => format!("wait, or: blixard volume move {subject} --cancel"),
             Self::Root { volume, .. } => format!("blixard volume move {volume} --storage NAME"),

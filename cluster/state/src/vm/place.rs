@@ -76,10 +76,10 @@ impl State {
         current
             && !waits
             && !vm.never_forked()
-            && self
-                .nodes
-                .values()
-                .any(|node| node.takes_vms() && node.id != vm.node && !vm.upkeep.avoid.contains(&node.id))
+            && self.nodes.values().any(|node| {
+                let has_storages = vm.stored.storages.iter().all(|storage| node.has_storage(storage));
+                node.takes_vms() && has_storages && node.id != vm.node && !vm.upkeep.avoid.contains(&node.id)
+            })
     }
 
     fn refused(&mut self, mut vm: VmRecord, start: u64) -> Outcome {

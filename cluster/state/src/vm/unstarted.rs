@@ -38,6 +38,9 @@ impl State {
         self.begin_by_user(&mut vm);
         vm.upkeep.leaving = Some(Leaving { why: Departure::Waiting, grace_ms: 0, released });
         vm.unlisted_since = self.touch_plan(vm.node);
+        if released {
+            self.give_away(vm.node, vm.unlisted_since);
+        }
         self.changed_vm(vm)
     }
 }

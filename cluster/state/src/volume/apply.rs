@@ -52,7 +52,9 @@ impl State {
                 let Some(known) = known else { return Ok(Answer::Done) };
                 let mut volume = known.as_ref().clone();
                 volume.exists |= exists;
-                volume.problem.clone_from(problem);
+                if !volume.is_given_up() {
+                    volume.problem.clone_from(problem);
+                }
                 if volume.is_move && volume.removed_since == 0 && volume.exists {
                     self.finish_move(volume);
                 } else if volume != *known {
@@ -182,12 +184,13 @@ impl State {
             gone.extend(all.map(|snapshot| snapshot.as_ref().clone()));
         }
         let is_deleted = |id: VmId| gone.iter().any(|volume| volume.id.untyped() == id);
-        let copied = self.volumes_of(&volume.project, None).find_map(|copy| {
-            let of = copy
-                .copy_of
-                .as_ref()
-                .filter(|of| !copy.exists && is_deleted(of.source()) && !is_deleted(copy.id.untyped()))?;
-            Some(VolumeRefusal::Copied { volume: of.name.clone(), copy: copy.name.clone() })
+        let copies = gone.iter().flat_map(|it| self.unfinished_copies(it.id.untyped()));
+        let copies = copies.filter(|copy| copy.project == volume.project && !is_deleted(copy.id.untyped()));
+        let copied = copies.min_by_key(|copy| &copy.name).and_then(|copy| {
+            Some(VolumeRefusal::Copied {
+                volume: copy.copy_of.as_ref()?.name.clone(),
+                copy: copy.name.clone(),
+            })
         });
         if let Some(refusal) = copied {
             return Err(refusal.into());

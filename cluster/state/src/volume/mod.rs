@@ -122,9 +122,17 @@ impl VolumeRecord {
         self.removed_since == 0 && !self.is_move
     }
 
+    /// Whether it is a copy that will never be complete, because its original has left.
+    pub(crate) fn is_given_up(&self) -> bool {
+        !self.exists && self.copy_of.as_ref().is_some_and(|of| of.has_left)
+    }
+
     /// The volume or disk that its node has yet to copy.
     pub(crate) fn awaited_source(&self) -> Option<VmId> {
-        self.copy_of.as_ref().filter(|_| !self.exists && self.removed_since == 0).map(Original::source)
+        self.copy_of
+            .as_ref()
+            .filter(|of| !self.exists && self.removed_since == 0 && !of.has_left)
+            .map(Original::source)
     }
 
     /// The volume or VM that is now being copied to this volume. A copy that has a problem does not count,
@@ -154,12 +162,15 @@ pub struct Original {
     /// The volume that was the own disk of the VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeId>,
+    /// It has left the node before the copy was complete, so the copy is given up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_left: bool,
 }
 
 impl Original {
     /// A volume as an original.
     pub(crate) fn of(id: VmId, name: &str, image: Option<DiskImage>) -> Self {
-        Self { id, name: name.to_owned(), is_vm: false, saved: None, image, volume: None }
+        Self { id, name: name.to_owned(), is_vm: false, saved: None, image, volume: None, has_left: false }
     }
 
     /// The id under which agents know the data.

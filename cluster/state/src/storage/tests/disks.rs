@@ -61,7 +61,13 @@ fn nothing_else_can_mount_grow_delete_or_fork_it() {
 #[test]
 fn a_kept_disk_is_an_ordinary_volume_which_expires_only_if_asked_and_unused() {
     let mut world = World::with((1..=3).map(|number| stored_vm(number, 1, &[])));
-    world.settled([keep(1, KeepDisk::Stays), keep(2, KeepDisk::Expires), keep(3, KeepDisk::Expires)]);
+    world.run(keep(1, KeepDisk::Stays)).unwrap();
+    assert_eq!(
+        (world.plan(1).keep.len(), world.plan(1).removed),
+        (0, vec![id(1)]),
+        "its local disk is empty"
+    );
+    world.settled([keep(2, KeepDisk::Expires), keep(3, KeepDisk::Expires)]);
     assert!(disk(&world, 1).base_image().is_some());
     assert_eq!(
         world.run(stored_vm(1, 1, &[])),
@@ -151,4 +157,22 @@ fn it_grows_by_the_room_of_its_pool() {
     let sizes =
         [disk(&world, 1).size_mib, world.vm(1).spec.disk_mib, world.state().usage("default").disk_mib];
     assert_eq!(sizes, [1524; 3]);
+}
+
+#[test]
+fn a_node_that_returns_gets_no_lease_for_a_plan_with_a_vm_that_starts_elsewhere() {
+    let mut world = World::with([stored_vm(1, 1, &[])]);
+    world.lose(1);
+    world.run(stop(1)).unwrap();
+    world.run(start(1)).unwrap();
+    assert!(world.vm(1).is_released());
+    assert_eq!(world.state().node(1).unwrap().lease_from(), world.plan(1).generation.0);
+}
+
+#[test]
+fn a_refused_start_goes_elsewhere_only_if_another_node_has_its_storages() {
+    let mut world = World::with([drain(2)]);
+    world.run(stored_vm(1, 1, &[])).unwrap();
+    world.run(stored_vm(2, 1, &["data:fast"])).unwrap();
+    assert_eq!([1, 2].map(|number| world.state().goes_elsewhere(&world.vm(number), 1)), [true, false]);
 }

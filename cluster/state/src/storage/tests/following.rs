@@ -199,3 +199,33 @@ fn an_attempt_reads_a_snapshot_on_any_node_unless_the_writer_runs() {
     world.settled([start(1)]);
     assert_eq!((world.volume("data").node, world.plan(2).storage.volumes.len()), (Some(1), 1));
 }
+
+#[test]
+fn a_failed_snapshot_neither_ties_its_original_nor_is_taken_later_on_another_node() {
+    let mut world = World::with([stored_vm(1, 1, &["data"]), drain(3)]);
+    world.run(copy(11, "data@a", world.id_of("data"))).unwrap();
+    let report = |node, problem: Option<&str>| {
+        let problem = problem.map(Into::into);
+        Command::Volume(VolumeCommand::Report { id: volume_id(11), node, exists: false, problem })
+    };
+    world.run(report(1, Some("too late"))).unwrap();
+    assert_eq!(world.state().may_give_up_disk(&world.vm(1), Cause::Drain), Ok(()));
+    world.lose(1);
+    place(&mut world, 1, 2).unwrap();
+    world.settle();
+    world.settled([report(2, None)]);
+    let snapshot = world.volume("data@a");
+    assert_eq!(
+        (snapshot.node, snapshot.exists, snapshot.problem.as_deref()),
+        (Some(2), false, Some("too late"))
+    );
+}
+
+#[test]
+fn a_copy_does_not_take_a_vm_off_its_lost_node() {
+    let mut world = World::with([vm(1, 1, &["data"])]);
+    world.lose(1);
+    let of = Some(world.id_of("data"));
+    let elsewhere = new_volume(11, "clone", |new| (new.copy_of, new.node) = (of, Some(2)));
+    assert!(matches!(refusal(world.run(elsewhere)), StorageRefusal::Held { .. }));
+}

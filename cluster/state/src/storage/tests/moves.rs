@@ -144,3 +144,37 @@ fn what_has_no_data_moves_at_once() {
     assert_eq!((world.volume("data").storage_name(), world.vm(1).is_portable()), ("ceph", true));
     assert_eq!((world.state().volumes.len(), world.state().kept_disks().count()), (2, 0));
 }
+
+#[test]
+fn a_move_to_a_host_is_refused_while_its_vm_is_on_a_lost_node_or_leaves_its_node() {
+    let mut world = World::with([vm(1, 1, &["a"]), stored_vm(2, 2, &["b"]), stop(2), drain(2)]);
+    world.lose(1);
+    for command in [stop(1), start(2), stop(2)] {
+        world.run(command).unwrap();
+    }
+    assert_eq!(
+        refusal(world.run(move_to(11, world.id_of("a"), "local", None))),
+        StorageRefusal::NodeAway("one".into())
+    );
+    let leaving = refusal(world.run(move_to(11, world.id_of("b"), "local", None)));
+    assert!(matches!(leaving, StorageRefusal::UserElsewhere { .. }));
+}
+
+#[test]
+fn the_move_of_a_disk_survives_a_late_report_and_does_not_take_the_name_of_a_volume() {
+    let unless_stopped = |spec: &mut VmSpec| {
+        (spec.restart.when, spec.restart.limit) = (blixard_api::placement::RestartWhen::Always, Some(0));
+    };
+    let mut world = World::with([vm_with(1, 1, &[], unless_stopped)]);
+    world.end(1, Stopped);
+    world.settle();
+    world.run(move_to(11, id(1), "ceph", None)).unwrap();
+    let observed = Box::new(crate::Observed { interrupted: true, ..world.vm(1).observed.clone() });
+    world.run(Command::RecordReport { id: id(1), node: 1, epoch: 1, observed }).unwrap();
+    assert_eq!(world.vm(1).start, 1);
+    world.run(new_volume(12, &crate::storage::own_volume_name(id(1)), |_| {})).unwrap();
+    world.deliver(1);
+    world.report_volumes(1);
+    assert!(!world.vm(1).has_own_volume && world.state().move_of(id(1)).is_none());
+    assert_eq!(world.plan(1).removed, [id(11)]);
+}

@@ -137,3 +137,17 @@ fn a_vm_waits_for_the_host_of_a_replacement_instead_of_mounting_the_replaced_vol
     world.settled([start(1)]);
     assert_eq!(world.plan(1).vms[0].mounts[0].volume, id(12));
 }
+
+#[test]
+fn a_disk_that_was_to_expire_stays_because_a_vm_may_have_mounted_it() {
+    let keep = blixard_api::removal::KeepDisk::Expires;
+    let removal = Command::DeleteVmKeepingDisk { id: id(1), force: true, keep, if_generation: None };
+    let mut world = World::with([stored_vm(1, 1, &[]), removal]);
+    let name = crate::storage::own_volume_name(id(1));
+    let lost = lose(&mut world, |world| world.settled([vm(2, 2, &[&name])]));
+    hear(&mut world, 1, &lost);
+    hear(&mut world, 3, &lost);
+    world.cluster.now_ms += 8 * 86_400_000;
+    world.settled([finish(serde_json::json!({ "without": ["n2"] }))]);
+    assert!(!world.state().awaits_operator() && world.volume(&name).exists);
+}
