@@ -24,6 +24,8 @@ const IDLE_TIME: Duration = Duration::from_secs(3);
 /// How long the kernel may take to close the files of a VMM that has ended, and how often that is checked.
 const CLOSE_TIME: Duration = Duration::from_millis(300);
 const CLOSE_PAUSE: Duration = Duration::from_millis(10);
+/// Time between two attempts to remove a temporary image. Ceph keeps the watch of a dead client for 30 s.
+const TIDY_PAUSE: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 struct Entry {
@@ -39,6 +41,8 @@ struct Table {
     entries: Vec<Entry>,
     /// Images that a thread maps or unmaps.
     busy: BTreeSet<String>,
+    /// Volumes with temporary images that were being watched, and when.
+    untidy: Vec<(Instant, Image)>,
 }
 
 /// The mapped images.
@@ -78,7 +82,7 @@ impl Devices {
                 Err(_) => fs::remove_file(&path)?,
             }
         }
-        let table = Mutex::new(Table { entries, busy: BTreeSet::new() });
+        let table = Mutex::new(Table { entries, ..Table::default() });
         Ok(Self { folder, strays, timeout, table, changed: Condvar::new() })
     }
 
@@ -215,6 +219,19 @@ impl Devices {
     /// hangs while Ceph is away.
     pub fn sweep(self: &Arc<Self>) {
         self.sweep_after(IDLE_TIME);
+        let due: Vec<_> = self.table().untidy.extract_if(.., |(at, _)| at.elapsed() >= TIDY_PAUSE).collect();
+        for (_, volume) in due {
+            let devices = Arc::clone(self);
+            in_background(move || images::tidy(&devices, &volume));
+        }
+    }
+
+    /// Has a later sweep remove the temporary images of a volume.
+    pub(crate) fn tidy_later(&self, volume: &Image) {
+        let mut table = self.table();
+        if table.untidy.iter().all(|(_, other)| other != volume) {
+            table.untidy.push((Instant::now(), volume.clone()));
+        }
     }
 
     fn sweep_after(self: &Arc<Self>, idle_time: Duration) {

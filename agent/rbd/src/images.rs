@@ -263,9 +263,12 @@ fn tidy_images(devices: &Devices, volume: &Image, is_kept: bool) -> Result<bool,
         }
         // The host that had the volume before may still read its copy.
         let status: Option<Status> = if_there(ceph.json("find a copy", &["status", &ceph.spec(name)]))?;
-        if status.is_some_and(|it| !it.watchers.is_empty()) || !devices.find(|it| it.name == *name).is_empty()
-        {
+        let is_mapped_here = !devices.find(|it| it.name == *name).is_empty();
+        if is_mapped_here || status.is_some_and(|it| !it.watchers.is_empty()) {
             has_readers = true;
+            if !is_mapped_here {
+                devices.tidy_later(volume);
+            }
             continue;
         }
         // A reader that is only cut off must get errors instead of zeros.
