@@ -171,6 +171,13 @@ pub trait Agent: Send + Sync + 'static {
     fn import_disk(&self, _vm: VmId, _disk: &File) -> Result<(), AgentError> {
         Err(AgentError::Confused)
     }
+    /// Create a file that an import can take without a copy. Returns it for writing and for reading.
+    ///
+    /// # Errors
+    /// See [`AgentError`]. Older agents refuse, and so do those with a thin pool.
+    fn open_import(&self) -> Result<[File; 2], AgentError> {
+        Err(AgentError::Confused)
+    }
     /// Check the host.
     ///
     /// # Errors
@@ -285,6 +292,10 @@ impl Agent for AgentClient {
 
     fn import_disk(&self, vm: VmId, disk: &File) -> Result<(), AgentError> {
         self.import_disk(vm, disk)
+    }
+
+    fn open_import(&self) -> Result<[File; 2], AgentError> {
+        self.open_import().map(|files| files.map(File::from))
     }
 
     fn doctor(&self) -> Result<Vec<Finding>, AgentError> {
