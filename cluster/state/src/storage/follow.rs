@@ -108,8 +108,10 @@ impl State {
         !self.node(vm.node).is_some_and(is_able) || self.check_volumes_on(vm, vm.node).is_err()
     }
 
-    /// Whether a resting VM can be placed elsewhere without the answer of its node, which may never come.
+    /// Whether a resting VM can be placed elsewhere without the answer of its node, which may never come. A
+    /// node that is up without its agent would lose its lease by that, and its other VMs would be frozen.
     pub(crate) fn needs_no_release(&self, vm: &VmRecord) -> bool {
-        self.rests_portably(vm) && !self.node(vm.node).is_some_and(|node| node.works())
+        let is_up = self.node(vm.node).is_some_and(|node| node.offer.status == crate::NodeStatus::Up);
+        self.rests_portably(vm) && !is_up
     }
 }

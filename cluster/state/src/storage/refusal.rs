@@ -88,7 +88,7 @@ pub enum StorageRefusal {
     #[error("a kept disk is on its host, so it cannot become the volume {0:?} on a storage")]
     Kept(String),
     /// Snapshots with memory have only local disks.
-    #[error("the VM {0:?} has data on a storage, so its memory cannot be forked, saved or restored")]
+    #[error("the VM {0:?} has or had a disk on a storage, so its memory cannot be forked, saved or restored")]
     Memory(String),
     /// The volume is the disk of a VM.
     #[error("the volume {volume:?} is the disk of the VM {vm:?}")]

@@ -244,7 +244,7 @@ impl State {
 
     /// Checks that a snapshot with memory could have all disks of a VM.
     pub(crate) fn check_no_storage(vm: &VmRecord) -> Result<(), StorageRefusal> {
-        let has_storage = !vm.stored.is_empty() || vm.spec.storage.is_some();
+        let has_storage = !vm.stored.is_empty() || vm.spec.storage.is_some() || vm.has_own_volume;
         if has_storage { Err(StorageRefusal::Memory(vm.name.clone())) } else { Ok(()) }
     }
 }

@@ -229,3 +229,24 @@ fn a_copy_does_not_take_a_vm_off_its_lost_node() {
     let elsewhere = new_volume(11, "clone", |new| (new.copy_of, new.node) = (of, Some(2)));
     assert!(matches!(refusal(world.run(elsewhere)), StorageRefusal::Held { .. }));
 }
+
+#[test]
+fn a_stopped_vm_waits_for_the_agent_of_a_node_that_is_up() {
+    let mut world = World::with([stored_vm(1, 1, &[])]);
+    world.settled([stop(1)]);
+    let trouble = serde_json::from_str(r#"{"lost": false, "reason": "it does not answer"}"#).unwrap();
+    world.run(Command::Node { node: 1, change: NodeChange::Agent(Some(trouble)) }).unwrap();
+    world.run(start(1)).unwrap();
+    assert!(!world.vm(1).is_released(), "the node's lease would need a plan that its agent cannot get");
+}
+
+#[test]
+fn a_vm_whose_disk_has_left_a_storage_has_no_disk_for_a_snapshot_with_memory() {
+    let mut world = World::with([stored_vm(1, 1, &[])]);
+    world.settled([stop(1)]);
+    world.settled([move_to(9, id(1), "local", None)]);
+    world.settled([start(1)]);
+    let (project, name) = ("default".into(), "f".into());
+    let fork = Command::ForkVm { id: id(3), project, name, of: id(1), with: id(3), suspended: true };
+    assert!(matches!(refusal(world.run(fork)), StorageRefusal::Memory(_)));
+}

@@ -51,8 +51,8 @@ fn a_storage_is_checked_when_it_is_added_and_stays_while_it_is_used(c: &Cluster)
     assert_eq!(["own", "rows", "logs"].map(|word| c.is_stored(word)), [false, false, true]);
 
     c.fails("blixard volume create --shared --storage fast both", "cannot be on a storage");
-    c.fails("blixard fork db twin", "has data on a storage");
-    c.fails("blixard snapshot --memory mixed all", "has data on a storage");
+    c.fails("blixard fork db twin", "had a disk on a storage");
+    c.fails("blixard snapshot --memory mixed all", "had a disk on a storage");
     c.fails("blixard storage rm fast", "needs the storage");
     c.good("blixard rm -f db");
     until("only the disk of the VM is deleted", || ceph.images(pool).len() == 2);
