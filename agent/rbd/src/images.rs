@@ -219,13 +219,15 @@ impl Snapshot {
     }
 }
 
-/// Removes the temporary snapshots and images of a volume that are no longer needed. The next call tries again
-/// what fails.
+/// Removes the temporary snapshots and images of a volume that are no longer needed.
 pub fn tidy(devices: &Devices, volume: &Image) {
     if let Err(problem) =
         tidy_images(devices, volume, true).and_then(|_| if_there(tidy_snapshots(devices, volume)))
     {
         tracing::warn!(image = volume.name(), %problem, "temporary copies stay");
+        if problem.kind == ProblemKind::Failed {
+            devices.tidy_later(volume);
+        }
     }
 }
 
