@@ -30,7 +30,7 @@ pub struct MoveOptions {
     /// Storage that gets the data, or `local` for the disk of a host
     #[arg(long, alias = "to", value_name = "NAME", required_unless_present = "cancel")]
     storage: Option<String>,
-    /// With --storage local: the node that gets the data [default: the one that has the volume now]
+    /// With --storage local: the node that gets the data [default: that of its VMs, or its present one]
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
     /// Return as soon as the cluster has accepted the request

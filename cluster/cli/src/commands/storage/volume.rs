@@ -101,7 +101,7 @@ pub enum VolumeCommand {
     /// Move a volume or the disk of a VM to another storage
     ///
     /// No VM can run with it meanwhile. The cluster deletes the original when the copy is complete, also if
-    /// this command is interrupted.
+    /// this command is interrupted. The local disk of a VM becomes a kept disk instead.
     #[command(alias = "mv", alias = "migrate")]
     Move(MoveOptions),
     /// Replace a volume with a copy of a snapshot; the old volume becomes a kept disk
