@@ -65,9 +65,9 @@ impl Claims {
         self.numbers.iter().chain(self.clients.iter().map(|(number, _)| number)).any(|number| *number > claim)
     }
 
-    /// How many images are below this one. Each has left at least one key.
-    pub fn ancestors(&self) -> usize {
-        self.inherited.iter().filter_map(|key| key.split('/').next()).collect::<BTreeSet<_>>().len()
+    /// The images below this one. Each has left at least one key.
+    pub fn ancestors(&self) -> BTreeSet<&str> {
+        self.inherited.iter().filter_map(|key| key.split('/').next()).collect()
     }
 }
 
@@ -88,7 +88,7 @@ mod tests {
         let found = Claims::parse(clone, keys);
         assert_eq!(found.clients, [(3, "[fd00::1]:0/8".to_owned())]);
         assert!(found.has_above(2) && !found.has_above(3));
-        assert_eq!((found.ancestors(), found.inherited.len()), (1, 2));
+        assert_eq!((found.ancestors(), found.inherited.len()), ([parent].into(), 2));
     }
 
     #[test]

@@ -16,9 +16,9 @@ use serde::Deserialize;
 use crate::ceph::Ceph;
 use crate::claims::claim_key;
 use crate::devices::Devices;
-use crate::diff;
 use crate::fence::{self, Fence};
 use crate::mapping::{self, Access};
+use crate::{diff, trash};
 
 /// The features of new images. With `exclusive-lock`, the kernel's client would either give the lock to any
 /// other client, or prevent snapshots and growth.
@@ -145,13 +145,17 @@ pub fn remove(devices: &Devices, volume: &Image) -> Result<(), Problem> {
     if !devices.close(volume)? {
         return Err(Problem::failed("it is still in use on this host"));
     }
-    // A client that outlived the image would create its objects again.
-    if if_there(Fence { ceph, image: &name, claim: volume.claim }.take())?.is_some() {
+    let found = if_there(fence::read(ceph, &name, &name))?;
+    if found.is_some() {
+        // A client that outlived the image would create its objects again.
+        Fence { ceph, image: &name, claim: volume.claim }.take()?;
         tidy_snapshots(devices, volume)?;
     }
     let has_readers = tidy_images(devices, volume, false)?;
     // Also if it is missing, because this finishes a deletion that was interrupted.
     delete(ceph, &name)?;
+    let found = found.unwrap_or_default();
+    trash::drop_childless(ceph, &found.ancestors().into_iter().chain([name.as_str()]).collect())?;
     if has_readers {
         return Err(Problem::failed("a copy of it is still being read"));
     }
@@ -208,7 +212,7 @@ impl Snapshot {
         create(devices, volume, |new| {
             self.clone_as(ceph, new)?;
             let found = fence::read(ceph, new, &volume.name())?;
-            if found.ancestors() > ANCESTORS_MAX
+            if found.ancestors().len() > ANCESTORS_MAX
                 || info(ceph, &self.of.name())?.snapshot_count > SNAPSHOTS_MAX
             {
                 ceph.long("flatten the image", &["flatten", &ceph.spec(new)], |_| Ok(()))?;
