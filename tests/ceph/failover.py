@@ -240,8 +240,10 @@ def restart_service(writers: Writers) -> None:
     host, mapped = before["node"], devices(before["node"])
     if IS_RIG:
         for device in mapped:
-            found = sh(f"udevadm trigger --settle {device}; udevadm info {device}", host)
-            assert "ID_FS_TYPE" not in found, f"the host has probed a guest's disk: {found}"
+            # udev postpones events while the VMM has the device locked, so this only runs its rules.
+            found = sh(f"udevadm test /sys/class/block/{device.split('/')[-1]} 2>/dev/null", host)
+            assert "DEVNAME=" in found, f"udev does not know {device}: {found}"
+            assert "ID_FS_TYPE=" not in found, f"the host has probed a guest's disk: {found}"
     sh("systemctl restart blixard-rbd.socket; systemctl kill -s KILL blixard-rbd; sleep 5", host)
     commits_go_on(writers)
     assert (vm()["start"], devices(host)) == (before["start"], mapped), "blixard-rbd has disturbed the VM"

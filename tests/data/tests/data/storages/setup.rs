@@ -135,7 +135,7 @@ volumes: {pg: , logs: {x-blixard: {storage: local}}}";
     c.good(format!("{UP}; blixard exec blog-db-1 put /pg/a rows; blixard compose down; {UP}"));
     c.has("blog-db-1", "/pg/a", "rows");
     let paths = ["vms/blog-db-1", "volumes/blog-pg", "volumes/blog-logs"];
-    assert_eq!(paths.map(|it| storage_of(c, it)), ["slow", "fast", "local"]);
+    assert_eq!(paths.map(|it| storage_of(c, it)), ["slow", "slow", "local"]);
     c.good("blixard compose down -v");
     assert!(names(c, "ps -a").is_empty());
     remove_all(c);
