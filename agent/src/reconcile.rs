@@ -100,7 +100,7 @@ fn dispatch(host: &Arc<Host>, queue: &Queue) -> ! {
         }
         // Before the VMs, because some may wait for a volume.
         named::work::dispatch(host, &mut core);
-        core.storages.dispatch(host);
+        crate::storage_check::dispatch(host, &mut core);
         for vm in in_order(&mut core) {
             let lost_link = core.vms.get(&vm).is_some_and(|entry| entry.must_connect(now));
             let next = core.next_action(vm, host);

@@ -162,9 +162,9 @@ pub enum Request {
         /// At most [`CAPTURED_DISKS_MAX`](crate::capture::CAPTURED_DISKS_MAX) different disks.
         disks: Vec<WantedDisk>,
     },
-    /// Create an empty file without a name beside the volumes. Returns [`Reply::Stream`] with one descriptor to
-    /// write it and one to read it. If the first one is closed by then, an import of the second one takes the
-    /// file instead of copying it. Refused on a host with a thin pool, and by older agents.
+    /// Create an empty file without a name beside the volumes. Returns [`Reply::Stream`] with one descriptor
+    /// to write it and one to read it. If the first one is closed by then, an import of the second one takes
+    /// the file instead of copying it. Refused on a host with a thin pool, and by older agents.
     OpenImport,
     /// Like [`Request::RestoreVolume`], with a copy of the passed descriptor: a readable regular file with an
     /// ext4 file system, which the agent does not look at. Returns [`Reply::Done`].

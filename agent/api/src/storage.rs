@@ -20,8 +20,8 @@ pub struct StoragePlan {
     ///
     /// The agent treats them like other named volumes, with these differences. It uses an image that exists
     /// as it is. It leaves the image alone when the volume leaves the plan, so there is no kept volume. It
-    /// deletes the image of a removed volume even if the volume was never on this host, and reports the volume
-    /// until then. Such a volume cannot be shared, or be part of a snapshot with memory.
+    /// deletes the image of a removed volume even if the volume was never on this host, and reports the
+    /// volume until then. Such a volume cannot be shared, or be part of a snapshot with memory.
     pub volumes: BTreeMap<VmId, Claim>,
     /// VMs that always have a named volume at `/`. The agent creates no disk for them.
     pub diskless: BTreeSet<VmId>,

@@ -11,8 +11,8 @@ use serde::de::DeserializeOwned;
 
 use crate::failures;
 
-/// A short command is killed after this many timeouts. It makes several requests, and the kernel's client does
-/// not know the timeout.
+/// A short command is killed after this many timeouts. It makes several requests, and the kernel's client
+/// does not know the timeout.
 const TIMEOUTS_MAX: u32 = 3;
 /// How often a command that has closed its output is checked for its end.
 const EXIT_PAUSE: Duration = Duration::from_millis(1);
@@ -117,8 +117,8 @@ fn not_run(what: &str, error: &io::Error) -> Problem {
     Problem::failed(format!("cannot {what}: {error}"))
 }
 
-/// Collects the output of a program. Returns `None` if it had to be killed. A program that waits in the kernel
-/// may outlive that, so another thread waits for its end.
+/// Collects the output of a program. Returns `None` if it had to be killed. A program that waits in the
+/// kernel may outlive that, so another thread waits for its end.
 fn output_within(mut child: Child, limit: Duration) -> Option<io::Result<Output>> {
     let deadline = std::time::Instant::now() + limit;
     let left = || deadline.saturating_duration_since(std::time::Instant::now());

@@ -23,8 +23,8 @@ pub fn client_key(image: &str, claim: u64, address: &str) -> String {
     format!("{image}/client/{claim}/{address}")
 }
 
-/// Whether this is the address of one client, such as `10.0.0.1:0/1234`. With the nonce 0, Ceph would blocklist
-/// all clients of the host.
+/// Whether this is the address of one client, such as `10.0.0.1:0/1234`. With the nonce 0, Ceph would
+/// blocklist all clients of the host.
 pub fn is_address(text: &str) -> bool {
     text.split_once('/').is_some_and(|(socket, nonce)| {
         socket.parse::<std::net::SocketAddr>().is_ok() && nonce.parse::<u32>().is_ok_and(|nonce| nonce != 0)

@@ -122,7 +122,8 @@ impl Devices {
         })
     }
 
-    /// Opens the image `name`, which belongs to a volume. Unless it is mapped, earlier clients are locked out.
+    /// Opens the image `name`, which belongs to a volume. Unless it is mapped, earlier clients are locked
+    /// out.
     pub(crate) fn open(&self, volume: &Image, name: &str, access: Access) -> Result<File, Problem> {
         if let Some(file) = self.reopen(volume, name, access) {
             return Ok(file);

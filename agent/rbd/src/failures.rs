@@ -48,7 +48,8 @@ pub fn no_answer(pool: &Pool) -> String {
     format!("the Ceph pool {} does not answer; it may be full, or too many OSDs are down", pool.name)
 }
 
-/// The last line that is not from Ceph's log. Those begin with a date, which would change the message each time.
+/// The last line that is not from Ceph's log. Those begin with a date, which would change the message each
+/// time.
 fn quoted(output: &str) -> String {
     let mut lines = output.lines().rev().map(str::trim).filter(|line| !line.is_empty());
     let line = lines.find(|line| !line.starts_with(|first: char| first.is_ascii_digit()));

@@ -1,7 +1,7 @@
 //! Locks out the earlier users of an image.
 //!
-//! Each host writes a key before it reads those of others. So of two hosts at least one sees the other: the one
-//! with the lower claim gives up, or the one with the higher claim blocklists it.
+//! Each host writes a key before it reads those of others. So of two hosts at least one sees the other: the
+//! one with the lower claim gives up, or the one with the higher claim blocklists it.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ use blixard_rbd_api::{Problem, ProblemKind};
 use crate::ceph::Ceph;
 use crate::claims::{Claims, claim_key, client_key};
 
-/// How long a client stays blocklisted: ten years. A host that was cut off resends its writes when it returns.
+/// How long a client stays blocklisted: ten years. A host that was cut off resends its writes when it
+/// returns.
 const BLOCKLIST_SECONDS: &str = "315360000";
 
 /// The metadata of an image.
@@ -25,8 +26,8 @@ pub struct Fence<'a> {
 }
 
 impl Fence<'_> {
-    /// Records the claim and blocklists all recorded clients. Map the image only afterwards: a new client gets
-    /// a map of the OSDs with these entries, and no OSD serves it with an older map.
+    /// Records the claim and blocklists all recorded clients. Map the image only afterwards: a new client
+    /// gets a map of the OSDs with these entries, and no OSD serves it with an older map.
     ///
     /// Returns the keys that are no longer needed.
     pub fn take(&self) -> Result<Vec<String>, Problem> {

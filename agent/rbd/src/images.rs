@@ -1,7 +1,7 @@
 //! Creates, copies, enlarges and deletes images.
 //!
-//! A new image has a temporary name until it is complete. Temporary images and snapshots are named after their
-//! volume and claim, so whoever has the volume next finds and removes what a dead host has left.
+//! A new image has a temporary name until it is complete. Temporary images and snapshots are named after
+//! their volume and claim, so whoever has the volume next finds and removes what a dead host has left.
 
 use std::collections::BTreeSet;
 use std::fs::File;

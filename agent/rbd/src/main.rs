@@ -33,8 +33,8 @@ const FINISH_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Keeps the volumes of one Blixard node as images in Ceph pools.
 ///
-/// Needs root, the kernel module rbd, and the programs rbd and ceph. Listens on the socket that systemd passes,
-/// or on --socket.
+/// Needs root, the kernel module rbd, and the programs rbd and ceph. Listens on the socket that systemd
+/// passes, or on --socket.
 #[derive(Debug, Clone, Default, Parser, Deserialize)]
 #[command(version)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]

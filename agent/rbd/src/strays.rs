@@ -18,8 +18,8 @@ struct Mapped {
     device: PathBuf,
 }
 
-/// A folder with a file for each image that may have such a device. Images that an operator has mapped are not
-/// among them.
+/// A folder with a file for each image that may have such a device. Images that an operator has mapped are
+/// not among them.
 #[derive(Debug)]
 pub struct Strays(PathBuf);
 

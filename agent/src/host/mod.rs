@@ -27,6 +27,7 @@ use crate::vmm_watch::Watch;
 use crate::volume::stored::{Storages, StoredVolumes};
 use crate::volume::{self, Space, VolumeDriver};
 
+mod images;
 pub(crate) mod kept;
 pub(crate) mod moments;
 pub(crate) mod named;
@@ -36,6 +37,7 @@ pub(crate) mod snapshots;
 pub(crate) mod spares;
 mod start_queue;
 mod state;
+pub(crate) mod storages;
 pub(crate) mod stored;
 pub(crate) mod templates;
 

@@ -150,7 +150,6 @@ impl Named {
                 volume.name.clone_from(&plan.name);
             }
         }
-        self.set_images(plan);
     }
 
     /// Takes over what earlier agents left: recorded volumes with their names and projects, and the sizes of

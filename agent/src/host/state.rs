@@ -13,12 +13,12 @@ use super::named::Named;
 use super::snapshots::Snapshots;
 use super::spares::Spares;
 use super::start_queue::{Stage, StartQueue, TURN_BASE};
+use super::storages::Checks;
 use crate::failure::Failure;
 use crate::freezer::Freezer;
 use crate::process::run_delay;
 use crate::record::Slot;
 use crate::steps::{Desired, Observed, Step, steps};
-use crate::storage_check::Checks;
 use crate::system::monotonic_us;
 use crate::vm::{Vm, VmmState};
 
@@ -315,6 +315,7 @@ impl Core {
         self.names = self.leaving(&plan);
         self.removed = plan.removed.iter().copied().collect();
         self.named.set_plan(&plan, &mut self.strays);
+        self.named.set_images(&plan);
         self.storages.set_plan(&plan.storage.pools);
         let before = std::mem::take(&mut self.planned);
         self.planned = plan.vms.iter().map(|vm| (vm.vm, Arc::new(vm.with_outbound(&plan)))).collect();

@@ -1,7 +1,7 @@
 //! Lets the node fill a file that then becomes a volume, so that a restore writes its data only once.
 //!
-//! The file belongs to the agent, so the node can write it only through the descriptor that it has got. It has
-//! no name until the agent takes it, so nothing is left if the node gives up.
+//! The file belongs to the agent, so the node can write it only through the descriptor that it has got. It
+//! has no name until the agent takes it, so nothing is left if the node gives up.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;

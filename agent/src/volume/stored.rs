@@ -180,7 +180,7 @@ impl VolumeDriver for StoredVolumes {
         }
     }
 
-    /// Only [`Step::Delete`](crate::volume_steps::Step::Delete) deletes an image.
+    /// This never deletes an image. That is a step of its own.
     fn remove(&self, vm: VmId) -> Result<(), VolumeError> {
         self.local.remove(vm)
     }
