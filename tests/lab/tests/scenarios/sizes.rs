@@ -31,7 +31,7 @@ X
         blixard compose up -d"
     ))
     .good();
-    assert!(host.blixard(&["defaults", "show"]).good().contains("\nmemory   260 MiB   project\n"));
+    assert!(host.blixard(&["defaults", "show"]).good().contains("\nmemory    260 MiB   project\n"));
     // After the pause, init waits for a writer instead of measuring.
     let fill = "sleep 2; for file in /large /data/large; do dd if=/dev/zero of=$file bs=64k count=1280; done";
     host.exec("db", &["sh", "-ec", fill]);

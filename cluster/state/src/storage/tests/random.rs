@@ -90,9 +90,7 @@ fn take(world: &mut World, step: Step) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(
-        std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(100)
-    ))]
+    #![proptest_config(ProptestConfig::with_cases(100))]
     #[test]
     fn no_host_loses_a_volume_that_its_guests_can_use(
         steps in prop::collection::vec((0_u8..44, 1_u128..4, 0_usize..84, 1_u64..4, any::<[bool; 4]>()), 0..70)
