@@ -130,6 +130,11 @@ impl Host<'_> {
         self.rbd.open(image, false).unwrap()
     }
 
+    /// The client waits only briefly, and the service continues.
+    pub fn close(&self, image: &Image) {
+        eventually("the image is closed", || self.rbd.close(image).is_ok());
+    }
+
     pub fn restart_service(&mut self) {
         self.service.kill().unwrap();
         self.service.wait().unwrap();

@@ -37,7 +37,7 @@ fn only_the_host_with_the_highest_claim_can_write() {
     write(&new, 10).unwrap();
 
     drop(new);
-    second.rbd.close(&image(1, 2)).unwrap();
+    second.close(&image(1, 2));
     assert_eq!((read(&first.open(&image(1, 3))), ceph.blocked()), (10, 1), "a clean handover blocks nobody");
 
     for low in (4..14).step_by(2) {
@@ -71,7 +71,7 @@ fn copies_are_independent_of_their_originals_and_nothing_is_left() {
     assert!(first.rbd.remove(&image(1, 1)).unwrap_err().message.contains("in use"));
 
     drop(running);
-    first.rbd.close(&image(1, 1)).unwrap();
+    first.close(&image(1, 1));
     assert!(second.rbd.remove(&image(1, 2)).unwrap_err().message.contains("being read"));
     assert_eq!(read(&backup), 1, "a reader on the earlier host keeps its copy");
     drop(backup);
@@ -85,7 +85,7 @@ fn copies_are_independent_of_their_originals_and_nothing_is_left() {
         whole.name()
     ));
     write(&first.open(&whole), 30).unwrap();
-    first.rbd.close(&whole).unwrap();
+    first.close(&whole);
     drop(first.rbd.snapshot(&whole).unwrap());
     eventually("the snapshot is removed", || ceph.sh(&format!("rbd snap ls blixard/{temporary}")).is_empty());
     assert_eq!(read(&first.open(&whole)), 30);
