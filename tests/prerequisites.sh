@@ -153,7 +153,10 @@ if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1; then
     case $missing in *prometheus*) systemctl disable --now prometheus >/dev/null 2>&1 || : ;; esac
     case $had_ceph$missing in
     yes*) ;;
-    *ceph-*) systemctl disable --now ceph.target ceph-crash ceph-mon.target ceph-mgr.target ceph-osd.target >/dev/null 2>&1 || : ;;
+    *ceph-*)
+        systemctl disable --now ceph.target ceph-crash ceph-mon.target ceph-mgr.target ceph-osd.target \
+            >/dev/null 2>&1 || :
+        ;;
     esac
     exit 0
 fi
