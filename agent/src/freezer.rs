@@ -117,6 +117,11 @@ impl Freezer {
         self.state().lease.clone()
     }
 
+    /// Whether the lease of this host has ended.
+    pub fn is_over(&self) -> bool {
+        self.state().is_over()
+    }
+
     /// Whether this VM may run now.
     pub fn allows(&self, plan: &VmPlan) -> bool {
         lease_file::allows(self.state().lease.as_ref(), boottime_ms(), plan)

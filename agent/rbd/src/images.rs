@@ -1,7 +1,7 @@
 //! Creates, copies, enlarges and deletes images.
 //!
 //! A new image has a temporary name until it is complete. Temporary images and snapshots are named after
-//! their volume and claim, so whoever has the volume next finds and removes what a dead host has left.
+//! their volume and claim, so the next host of the volume can remove those that a dead host has left.
 
 use std::collections::BTreeSet;
 use std::fs::File;

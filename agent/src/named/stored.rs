@@ -6,7 +6,6 @@ use blixard_vmm_api::VmId;
 use crate::failure::Failure;
 use crate::host::stored::Stored;
 use crate::host::{Core, Host};
-use crate::system::boottime_ms;
 use crate::volume::VolumeError;
 use crate::volume_steps::{Next, Step};
 
@@ -48,7 +47,7 @@ pub fn expect_copies(host: &Host, core: &mut Core, ids: &[VmId]) {
 
 /// Refuses to create an image without a lease. The plan may be outdated, and the volume deleted by now.
 pub fn check_lease(host: &Host, id: VmId) -> Result<(), String> {
-    let has_ended = host.freezer.lease().is_some_and(|lease| lease.until_ms <= boottime_ms());
+    let has_ended = host.freezer.is_over();
     if has_ended && host.storages.image(id).is_some() { Err("its host has no lease".into()) } else { Ok(()) }
 }
 
@@ -91,7 +90,7 @@ pub fn delete(host: &Host, id: VmId) -> Result<(), String> {
     Ok(())
 }
 
-/// Has the images of a VM unmapped before its end is reported. The next host then blocklists nobody.
+/// Unmaps the images of a VM before its end is reported, so that the next host need not blocklist this one.
 pub fn after_exit(host: &Host, vm: VmId) {
     let images: Vec<Image> = {
         let core = host.core();

@@ -92,7 +92,7 @@ mod tests {
     use crate::volume::file::FileVolumes;
 
     #[test]
-    fn a_file_becomes_a_volume_once_and_only_if_nobody_can_write_it() {
+    fn a_file_becomes_a_volume_once_and_only_if_it_has_no_writer() {
         let folder = tempfile::tempdir().unwrap();
         let volumes = FileVolumes::open(folder.path()).unwrap();
         let [writer, reader] = create(&folder.path().join("volumes")).unwrap();

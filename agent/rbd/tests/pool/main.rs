@@ -38,7 +38,7 @@ fn only_the_host_with_the_highest_claim_can_write() {
 
     drop(new);
     second.close(&image(1, 2));
-    assert_eq!((read(&first.open(&image(1, 3))), ceph.blocked()), (10, 1), "a clean handover blocks nobody");
+    assert_eq!((read(&first.open(&image(1, 3))), ceph.blocked()), (10, 1), "a clean handover adds no entry");
 
     for low in (4..14).step_by(2) {
         let (lower, higher) = thread::scope(|scope| {
