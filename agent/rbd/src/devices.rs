@@ -187,7 +187,7 @@ impl Devices {
         self.strays.unmap(self.ceph(volume), name, &self.find(|it| it.name == name))?;
         for mapping in self.find(|it| it.name == name) {
             {
-                // Under the lock, so that no other thread opens it in between.
+                // The lock keeps other threads from opening the device after this check.
                 let mut table = self.table();
                 let entry = table.entries.iter_mut().find(|entry| entry.mapping == mapping);
                 let Some(entry) = entry.filter(|_| !mapping.is_open()) else { continue };

@@ -130,7 +130,7 @@ impl Host<'_> {
         self.rbd.open(image, false).unwrap()
     }
 
-    /// The client waits only briefly, and the service continues.
+    /// Repeats the request, because it can time out while the service still unmaps the image.
     pub fn close(&self, image: &Image) {
         eventually("the image is closed", || self.rbd.close(image).is_ok());
     }
