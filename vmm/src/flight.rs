@@ -9,6 +9,7 @@ use std::sync::Mutex;
 
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::control::Request;
+use blixard_vmm_api::migration;
 use blixard_vmm_api::stats::{EVENTS_MAX, FlightEvent};
 
 use crate::times::now_us;
@@ -111,8 +112,11 @@ pub fn note_request(request: &Request) {
         Request::SwapDisk { .. } => "swap disk",
         Request::SetBalloon { .. } => "set balloon",
         Request::StartHinting | Request::StopHinting => "hinting",
+        Request::Migrate(migration::Request::Begin { .. }) => "begin migration",
+        Request::Migrate(migration::Request::Finish { .. }) => "finish migration",
+        Request::Migrate(migration::Request::Cancel) => "cancel migration",
         // These are frequent and change nothing.
-        Request::Status | Request::Stats | Request::Metrics { .. } => return,
+        Request::Status | Request::Stats | Request::Metrics { .. } | Request::Migrate(_) => return,
     };
     note(Subject::Control, event);
 }

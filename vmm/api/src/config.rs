@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::cpu::CpuBaseline;
 use crate::guest::GuestConfig;
 use crate::id::VmId;
+use crate::migration::Incoming;
 use crate::rate::RateLimit;
 use crate::snapshot::{MemoryConfig, RestoreConfig};
 
@@ -60,7 +61,7 @@ pub struct VmConfig {
     pub memory_mib: u32,
     /// Descriptor of `/dev/kvm`.
     pub kvm: DescriptorName,
-    /// Kernel: bzImage or ELF vmlinux. Empty for a VM that is restored.
+    /// Kernel: bzImage or ELF vmlinux. Empty for a VM that is restored or received.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kernel: DescriptorName,
     /// Initial RAM file system, if any.
@@ -119,6 +120,9 @@ pub struct VmConfig {
     /// Restore this snapshot instead of booting. vCPUs, memory and devices must match those of the snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreConfig>,
+    /// Receive the VM from another VMM instead of booting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub incoming: Option<Incoming>,
     /// Connected SEQPACKET socket. With it the VMM is a [spare](crate::spare): it prepares memory and vCPUs
     /// from `restore`, and then waits for the configuration of a VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -155,6 +159,7 @@ impl VmConfig {
             memory: MemoryConfig::default(),
             cpu: None,
             restore: None,
+            incoming: None,
             handover: None,
             descriptors: BTreeMap::new(),
         }

@@ -16,6 +16,7 @@ use crate::exit::ExitReason;
 use crate::guest::WorkloadExit;
 use crate::health::Health;
 use crate::id::VmId;
+use crate::migration::{self, Migration, Progress};
 use crate::shortage::Shortage;
 use crate::snapshot::{SnapshotKind, SnapshotMade};
 use crate::stats::Samples;
@@ -34,7 +35,8 @@ pub enum Request {
     /// Stops all vCPUs until [`Request::Resume`]. Refused while there is a [`Status::storage_problem`]. Has
     /// no effect on a paused VM.
     Pause,
-    /// Lets all vCPUs run. On a running VM it only discards what [`Request::PreCopy`] has copied.
+    /// Lets all vCPUs run. On a running VM it only discards what [`Request::PreCopy`] has copied. Refused
+    /// while the VM is [sealed](migration::Stage::Sealed).
     Resume,
     /// Asks the guest over the guest link to end its workload and power off. Does not wait for it.
     Stop,
@@ -112,11 +114,14 @@ pub enum Request {
         /// until it equals [`Samples::total`].
         from: u32,
     },
+    /// A step of a live migration to another VMM.
+    Migrate(migration::Request),
 }
 
 /// The reply to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[allow(clippy::large_enum_variant, reason = "a message lives only while it is handled")]
 pub enum Reply {
     /// Done.
     Done,
@@ -145,6 +150,8 @@ pub enum Reply {
     Forked(SnapshotMade),
     /// One page of all counters and histograms, by device and queue.
     Metrics(Samples),
+    /// How far the migration is.
+    Migrating(Progress),
     /// The request was refused.
     Refused {
         /// What is wrong with the request, or why it is not possible now.
@@ -188,6 +195,12 @@ pub struct Status {
     /// What the guest lacks.
     #[serde(default, skip_serializing_if = "Shortage::is_none")]
     pub shortage: Box<Shortage>,
+    /// The migration that the VMM takes part in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<Migration>,
+    /// The VMM can send this VM to another one. False for an older VMM, and for a VM with virtio-fs.
+    #[serde(default)]
+    pub can_migrate: bool,
 }
 
 /// Whether the vCPUs of a VM run.
@@ -227,6 +240,7 @@ pub struct BootTimes {
 /// A notification to subscribers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[allow(clippy::large_enum_variant, reason = "a message lives only while it is handled")]
 pub enum Event {
     /// The [`Status`] after a change. One event may cover several changes.
     Changed(Status),

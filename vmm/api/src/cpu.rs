@@ -20,6 +20,9 @@ pub struct CpuBaseline {
     pub arch_capabilities: Option<u64>,
 }
 
+/// Short name of [`CpuBaseline`].
+pub type Baseline = CpuBaseline;
+
 /// Bits of `IA32_ARCH_CAPABILITIES` that report a weakness: RSBA and RRSBA. If one of several hosts has it, a
 /// guest that moves between them must know. All other bits are strengths, which each of the hosts must have.
 const WEAKNESSES: u64 = 1 << 2 | 1 << 19;

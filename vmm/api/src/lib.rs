@@ -5,6 +5,7 @@
 //! * [`config`]: the configuration of one VMM process; [`cmdline`]: the words of a kernel's command line
 //! * [`cpu`]: the CPU features that guests may use; [`snapshot`]: snapshots, forks and restored VMs
 //! * [`control`]: requests to a running VMM, its replies, and the events it sends
+//! * [`migration`]: sends a running VM to another VMM
 //! * [`changes`]: the segments of a disk that a guest has changed
 //! * [`exit`]: why a VM ended, as a value and as a process exit code
 //! * [`guest`]: the configuration of a guest, and the messages between host and guest over vsock
@@ -31,6 +32,7 @@ pub mod health;
 pub mod id;
 pub mod identity;
 pub mod mask;
+pub mod migration;
 pub mod names;
 pub mod outbound;
 pub mod output;

@@ -65,6 +65,10 @@ pub struct RestoreConfig {
     /// [`MemoryConfig::track_writes`], the VM records its working set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub template: bool,
+    /// The VM continues after a suspension, and no other copy of it runs. The guest keeps its identity, its
+    /// generation id and its connections; init only gets the time. Readiness and health carry over.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub same_vm: bool,
 }
 
 impl RestoreConfig {
@@ -74,6 +78,7 @@ impl RestoreConfig {
         check(!self.template || is_plain, "restore.template", || {
             "excludes bases, paging by userfault and a pause".into()
         })?;
+        check(!(self.template && self.same_vm), "restore.same_vm", || "excludes a template".into())?;
         let uffd = self.userfaultfd.is_none() || self.paging == Paging::Userfault;
         check(uffd, "restore.userfaultfd", || "needs paging by userfault".into())
     }

@@ -271,6 +271,7 @@ impl Options {
         };
         config.restore = Some(RestoreConfig {
             template: false,
+            same_vm: false,
             snapshot,
             bases: files,
             paging: self.paging,

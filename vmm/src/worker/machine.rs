@@ -151,6 +151,8 @@ impl<P: Processor> Machine<P> {
             times: self.bus.times.all(),
             landlock: crate::sandbox::landlock_version(),
             io_uring_errno: crate::virtio::block::engine::io_uring_errno(),
+            migration: None,
+            can_migrate: false,
         })
     }
 
@@ -287,6 +289,7 @@ impl<P: Processor> RequestHandler for Machine<P> {
             Request::StartHinting => self.ask_balloon(Balloon::start_hinting),
             Request::StopHinting => self.ask_balloon(Balloon::stop_hinting),
             Request::Metrics { from } => Reply::Metrics(self.samples().page(*from)),
+            Request::Migrate(_) => Reply::Refused { reason: "this VMM cannot migrate".into() },
         };
         (reply, vec![])
     }

@@ -202,6 +202,7 @@ impl Parts {
             clock_went_on: false,
             paused: false,
             template: false,
+            same_vm: false,
         });
         parts
     }

@@ -74,7 +74,7 @@ impl VmConfig {
         }
         if let Some(guest) = &self.guest {
             guest.validate()?;
-            let initramfs = self.initramfs.is_some() || self.restore.is_some();
+            let initramfs = self.initramfs.is_some() || self.restore.is_some() || self.incoming.is_some();
             check(initramfs, "guest", || "needs an initramfs that contains blixard-init".into())?;
             let fits = guest.identity([0; 32]).encode().len() <= LinkRecord::PAYLOAD_MAX;
             check(self.restore.is_none() || fits, "guest.nics", || {
@@ -90,6 +90,11 @@ impl VmConfig {
                 "kernel and initramfs are not read for a VM that is restored".into()
             })?;
         }
+        let has_other_source = self.restore.is_some() || self.initramfs.is_some() || !self.kernel.is_empty();
+        let is_excluded = has_other_source || !self.file_systems.is_empty();
+        check(self.incoming.is_none() || !is_excluded, "incoming", || {
+            "excludes kernel, initramfs, restore and file_systems".into()
+        })?;
         let is_tracked = self.memory.track_writes || self.memory.write_rings;
         check(self.handover.is_none() || (self.is_warm() && !is_tracked), "handover", || {
             "needs restore.template, and excludes memory.track_writes and memory.write_rings".into()
@@ -143,9 +148,10 @@ impl VmConfig {
     /// Each use of a descriptor: the field that uses it and the name.
     pub fn descriptor_uses(&self) -> Vec<(String, &str)> {
         let mut uses = vec![("kvm".to_owned(), self.kvm.as_str())];
-        match &self.restore {
-            Some(restore) => uses.extend(restore.descriptor_uses()),
-            None => uses.push(("kernel".to_owned(), &self.kernel)),
+        match (&self.restore, &self.incoming) {
+            (Some(restore), _) => uses.extend(restore.descriptor_uses()),
+            (None, Some(incoming)) => uses.push(("incoming.stream".to_owned(), &incoming.stream)),
+            (None, None) => uses.push(("kernel".to_owned(), &self.kernel)),
         }
         let optional = [
             ("initramfs", &self.initramfs),
@@ -315,6 +321,13 @@ mod tests {
         assert_eq!(refused(|c| c.balloon = Some(balloon)), "balloon.target_mib");
         assert_eq!(refused(|c| c.descriptors.insert("kvm".into(), 1).map_or((), |_| ())), "descriptors.kvm");
         assert_eq!(refused(|c| c.descriptors.insert("kvm".into(), 4).map_or((), |_| ())), "descriptors.kvm");
+    }
+
+    #[test]
+    fn a_received_vm_has_a_stream_in_place_of_a_kernel() {
+        let incoming = crate::migration::Incoming { id: VmId::from_u128(2), stream: "kernel".into() };
+        assert_eq!(refused(|c| c.incoming = Some(incoming.clone())), "incoming");
+        VmConfig { kernel: String::new(), incoming: Some(incoming), ..config() }.validate().unwrap();
     }
 
     #[test]
