@@ -14,6 +14,7 @@ use blixard_vmm_api::stats::Sample;
 
 use crate::blob::{BlobRef, Digest};
 use crate::capture::{Capture, WantedDisk};
+use crate::moves::{MoveReply, MoveRequest};
 use crate::plan::{Generation, HostPlan};
 use crate::report::HostReport;
 use crate::request::{Finding, OBSERVE_WAIT_MS_MAX, Problem, Reply, Request};
@@ -21,6 +22,8 @@ use crate::usage::{HostUsage, Scope};
 
 /// Longest time an ordinary call may take.
 const CALL_TIME_MAX: Duration = Duration::from_secs(20);
+/// Longest time for a step of a move that does not visit all parts. A VMM may have to wait for its disks.
+const MOVE_TIME_MAX: Duration = Duration::from_secs(90);
 /// Longest time that copying content may take.
 const PUT_TIME_MAX: Duration = Duration::from_secs(600);
 /// Longest time that copying a volume may take.
@@ -334,6 +337,27 @@ impl AgentClient {
     pub fn import_disk(&self, vm: VmId, file: &impl AsFd) -> Result<(), AgentError> {
         match self.call(&Request::ImportDisk { vm }, Some(file.as_fd()), COPY_TIME_MAX)? {
             (Reply::Done, _) => Ok(()),
+            _ => Err(AgentError::Confused),
+        }
+    }
+
+    /// See [`Request::Move`]. There is a descriptor exactly if the reply is [`MoveReply::Stream`].
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub fn move_request(
+        &self,
+        id: VmId,
+        request: MoveRequest,
+    ) -> Result<(MoveReply, Option<OwnedFd>), AgentError> {
+        let time = match request {
+            MoveRequest::Describe | MoveRequest::Prepare(_) | MoveRequest::Complete => PUT_TIME_MAX,
+            _ => MOVE_TIME_MAX,
+        };
+        match self.call(&Request::Move { id, request }, None, time)? {
+            (Reply::Move(reply), files) if files.len() == usize::from(reply == MoveReply::Stream) => {
+                Ok((reply, files.into_iter().next()))
+            }
             _ => Err(AgentError::Confused),
         }
     }

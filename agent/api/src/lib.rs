@@ -11,6 +11,7 @@
 //! * [`request`]: requests and replies
 //! * [`capture`]: copies of disks for backups
 //! * [`storage`]: volumes on Ceph
+//! * [`moves`]: moves of VMs and volumes between hosts
 //! * [`held`]: the node's own record of its lease, in a file
 //! * [`reserve`]: reserved disk space, with which both can write their records on a full disk
 //! * [`client`]: typed calls for the node
@@ -20,6 +21,7 @@ mod blob;
 pub mod capture;
 pub mod client;
 pub mod held;
+pub mod moves;
 pub mod plan;
 pub mod report;
 pub mod request;
@@ -32,9 +34,10 @@ pub use blob::{BlobRef, Digest};
 pub use capture::{Capture, CapturedDisk, Mark, SEGMENT_BYTES, WantedDisk};
 pub use client::{AgentClient, AgentError};
 pub use held::HeldLease;
+pub use moves::{MovePlan, MovesPlan};
 pub use plan::{
-    Epoch, ForkPlan, Generation, HostPlan, LimitsPlan, MountPlan, NamedVolumePlan, Run, SavedPlan, Start,
-    VmPlan, VolumePlan,
+    Epoch, ForkPlan, Generation, HostPlan, Inactive, LimitsPlan, MountPlan, NamedVolumePlan, Run, SavedPlan,
+    Start, VmPlan, VolumePlan,
 };
 pub use report::{HostReport, KeptVolume, Phase, VmReport, VolumeReport};
 pub use request::{Finding, Problem, ProblemKind, Reply, Request};

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use blixard_netd_api::{NetworkSpec, NicSpec};
 use blixard_vmm_api::VmId;
+use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::guest::Command;
 use blixard_vmm_api::guest::stack::Stack;
 use blixard_vmm_api::health::HealthCheck;
@@ -14,6 +15,7 @@ use blixard_vmm_api::outbound::{Outbound, Rule};
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
+use crate::moves::MovesPlan;
 use crate::storage::StoragePlan;
 
 /// Maximum number of VMs in a plan.
@@ -120,6 +122,13 @@ pub struct HostPlan {
     /// Storages, and the volumes on them. Only for agents with `has_keep`.
     #[serde(default, skip_serializing_if = "StoragePlan::is_empty")]
     pub storage: StoragePlan,
+    /// Moves from and to this host. Only for agents with `has_moves`.
+    #[serde(default, skip_serializing_if = "MovesPlan::is_empty")]
+    pub moves: MovesPlan,
+    /// The processor that guests get with each new start. Absent: all that this host has. Only for agents
+    /// with `has_moves`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu: Option<CpuBaseline>,
 }
 
 /// How to keep the volume of a removed VM.
@@ -239,6 +248,24 @@ pub struct VmPlan {
     /// Its own outbound rules. Only for agents with `has_keep`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outbound: Option<Vec<Rule>>,
+    /// With [`Run::Running`]: the guest must not run for now, and its start does not end. Only for agents
+    /// with `has_moves`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inactive: Option<Inactive>,
+    /// The agent suspends the VM when it has been idle for this many milliseconds, and wakes it when a packet
+    /// or a request needs the guest. Only for agents with `has_moves`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle_suspend_ms: Option<u64>,
+}
+
+/// How a VM is kept from running without ending its start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Inactive {
+    /// Its vCPUs are paused.
+    Paused,
+    /// Its memory is on disk, and it has no VMM.
+    Suspended,
 }
 
 /// Limits for the disk and network traffic of a VM. What is absent is not limited.

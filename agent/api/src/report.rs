@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_vmm_api::control::BootTimes;
+use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::Health;
 use blixard_vmm_api::share::Sharing;
@@ -89,6 +90,16 @@ pub struct HostReport {
     /// The newest result for each planned storage. One is absent until this agent has checked its pool.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub storages: BTreeMap<String, StorageState>,
+    /// This agent understands [`HostPlan::moves`](crate::HostPlan::moves) and
+    /// [`VmPlan::inactive`](crate::VmPlan::inactive), and the fields and requests that belong to them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_moves: bool,
+    /// The processor that this host can give to guests, if it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu: Option<CpuBaseline>,
+    /// Moves of which something on this host is still marked as incoming.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub arriving: Vec<VmId>,
 }
 
 /// The observed state of a named volume.
@@ -231,6 +242,12 @@ pub struct VmReport {
     /// The space in MiB that those disks take on the host, if it is known.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stored_mib: Vec<(VmId, u64)>,
+    /// The agent has suspended it because it was idle. Its phase is still [`Phase::Running`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub asleep: bool,
+    /// It can move to another host while it runs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_migrate: bool,
 }
 
 impl VmReport {
@@ -256,6 +273,8 @@ impl VmReport {
             interrupted: false,
             filling: Vec::new(),
             stored_mib: Vec::new(),
+            asleep: false,
+            can_migrate: false,
         }
     }
 }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::{BlobRef, Digest};
 use crate::capture::{CaptureReply, WantedDisk};
+use crate::moves::{MoveReply, MoveRequest};
 use crate::plan::{Generation, HostPlan};
 use crate::report::HostReport;
 use crate::usage::HostUsage;
@@ -172,6 +173,14 @@ pub enum Request {
         /// The VM, which must be planned on this host. It need not have run before.
         vm: VmId,
     },
+    /// Carry out a step of a move. Returns [`Reply::Move`]. Only agents that report
+    /// [`has_moves`](crate::HostReport::has_moves) know this.
+    Move {
+        /// The move, which the plan lists.
+        id: VmId,
+        /// The step.
+        request: MoveRequest,
+    },
 }
 
 /// The reply to a request.
@@ -196,6 +205,8 @@ pub enum Reply {
     Findings(Vec<Finding>),
     /// The state of the routing.
     Routing(RoutingStatus),
+    /// The result of a step of a move.
+    Move(MoveReply),
     /// The request was refused.
     Refused(Problem),
 }
@@ -226,6 +237,8 @@ pub enum ProblemKind {
     Host,
     /// The agent makes as many copies as it can.
     Busy,
+    /// The host lacks the disk space for a move.
+    NoRoom,
 }
 
 /// The result of one check of a host.

@@ -209,7 +209,7 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
         }
         Request::Route(update) => plain(Reply::Routing(ignore_poison(shared.netd.lock()).route(update))),
         Request::StoredPlan => plain(Reply::Plan(Box::new(shared.world().plan.clone()))),
-        Request::StopAll { .. } | Request::Admit(_) => {
+        Request::StopAll { .. } | Request::Admit(_) | Request::Move { .. } => {
             refused(ProblemKind::Invalid, "this agent has no host")
         }
         Request::Doctor => plain(Reply::Findings(vec![Finding {

@@ -85,6 +85,9 @@ impl World {
             kept: self.kept.clone(),
             sharing: Default::default(),
             storages: self.storages(),
+            has_moves: false,
+            cpu: None,
+            arriving: Vec::new(),
         }
     }
 
