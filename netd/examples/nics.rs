@@ -37,6 +37,7 @@ fn nic(number: u32) -> Result<NicSpec> {
         addresses: vec![v4.into(), v6.into()],
         ports: vec![],
         outbound: Default::default(),
+        standby: false,
     })
 }
 

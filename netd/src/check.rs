@@ -206,7 +206,7 @@ mod tests {
                 network: "a".into(),
                 mac: blixard_vmm_api::config::MacAddr(mac),
                 addresses: vec![address(inside)],
-                ports: vec![], outbound: Default::default() };
+                ports: vec![], outbound: Default::default(), standby: false };
             if nic(&nic_spec, &[subnet]).is_ok() {
                 prop_assert!(subnet.contains(address(inside)) && address(inside) != subnet.gateway);
                 prop_assert!(nic_spec.mac.is_unicast());

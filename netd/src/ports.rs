@@ -157,6 +157,7 @@ mod tests {
             addresses: vec!["10.88.0.11".parse().unwrap(), "fd88::11".parse().unwrap()],
             ports: ports.iter().map(port).collect(),
             outbound: Default::default(),
+            standby: false,
         }
     }
 

@@ -171,6 +171,9 @@ fn answer(
         Request::RemoveNic { id } => locked(node, |node| node.remove_nic(id)).map(done),
         Request::Traffic { id } => Ok((Reply::Traffic(locked(node, |node| node.traffic(id))?), None)),
         Request::Route(update) => Ok((Reply::Routing(router.route(update.clone())?), None)),
+        Request::ExportConnections { .. } | Request::ImportConnections { .. } => {
+            Err(ChangeError::Invalid("this netd cannot move connections".into()))
+        }
         Request::List => Ok((Reply::Inventory(locked(node, Node::list)?), None)),
         Request::AwaitDamage { .. } => Ok((Reply::Damage { mark: damage.mark() }, None)),
         // This runs nft several times, and VMs that start must not wait for it.

@@ -1,15 +1,16 @@
 //! Typed calls for the agent. Each call opens its own connection, because netd may have been restarted in
 //! between.
 
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use blixard_ipc::{Connection, IpcError};
+use blixard_ipc::IpcError;
 use blixard_vmm_api::outbound::Admission;
 
 use crate::request::{
-    DAMAGE_WAIT_MAX, Inventory, Obstacle, Problem, ROUTE_TIME_MAX, Reply, Request, Traffic,
+    Connection, DAMAGE_WAIT_MAX, Inventory, Obstacle, Problem, ROUTE_TIME_MAX, Reply, Request, Traffic,
 };
 use crate::routing::{RoutingStatus, RoutingUpdate};
 use crate::spec::{NetworkSpec, NicId, NicSpec};
@@ -149,6 +150,29 @@ impl NetdClient {
         })
     }
 
+    /// See [`Request::ExportConnections`].
+    ///
+    /// # Errors
+    /// See [`NetdError`].
+    pub fn export_connections(&self, addresses: &[IpAddr]) -> Result<Vec<Connection>, NetdError> {
+        match self.call(&Request::ExportConnections { addresses: addresses.to_vec() })? {
+            (Reply::Connections(connections), _) => Ok(connections),
+            _ => Err(NetdError::Confused),
+        }
+    }
+
+    /// See [`Request::ImportConnections`].
+    ///
+    /// # Errors
+    /// See [`NetdError`].
+    pub fn import_connections(
+        &self,
+        addresses: &[IpAddr],
+        connections: Vec<Connection>,
+    ) -> Result<(), NetdError> {
+        self.done(&Request::ImportConnections { addresses: addresses.to_vec(), connections })
+    }
+
     fn done(&self, request: &Request) -> Result<(), NetdError> {
         match self.call(request)? {
             (Reply::Done, _) => Ok(()),
@@ -161,7 +185,7 @@ impl NetdClient {
     }
 
     fn call_within(&self, request: &Request, limit: Duration) -> Result<(Reply, Vec<OwnedFd>), NetdError> {
-        let connection = Connection::connect(&self.socket).map_err(NetdError::Unreachable)?;
+        let connection = blixard_ipc::Connection::connect(&self.socket).map_err(NetdError::Unreachable)?;
         let deadline = Instant::now() + limit;
         match connection.call(request, &[], deadline).map_err(NetdError::Unreachable)? {
             (Reply::Refused(problem), _) => Err(NetdError::Refused(problem)),

@@ -20,5 +20,5 @@ pub mod routing;
 pub mod spec;
 
 pub use client::{NetdClient, NetdError};
-pub use request::{Inventory, Obstacle, Problem, ProblemKind, Reply, Request, Traffic};
+pub use request::{Connection, Inventory, Obstacle, Problem, ProblemKind, Reply, Request, Traffic};
 pub use spec::{NAMES_ADDRESS, NAMES_PORT, NetworkSpec, NicId, NicSpec, PortSpec, Protocol, Subnet};

@@ -1,5 +1,6 @@
 //! Requests and replies: one message each, on a connection to `netd.sock`.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use blixard_vmm_api::outbound::Admission;
@@ -55,8 +56,29 @@ pub enum Request {
     Obstacles,
     /// Change the routing. The reply is [`Reply::Routing`].
     Route(RoutingUpdate),
+    /// List the connections of a VM that moves to another host, also after its nics were removed. The reply
+    /// is [`Reply::Connections`].
+    ExportConnections {
+        /// The addresses of all its nics.
+        addresses: Vec<IpAddr>,
+    },
+    /// Take over connections that another host has exported, or any part of them. The nics must exist. The
+    /// reply is [`Reply::Done`].
+    ImportConnections {
+        /// The addresses of all nics of the VM. A connection of any other address makes the request invalid.
+        addresses: Vec<IpAddr>,
+        /// The connections.
+        connections: Vec<Connection>,
+    },
 }
 
+/// A connection of a VM, or an address that its outbound rules have admitted. Only netd reads the text.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Connection(pub String);
+
+/// Largest list of [`Connection`]s in bytes of JSON. It has room for more than 60,000 of them.
+pub const CONNECTIONS_BYTES_MAX: usize = 10 << 20;
 /// Longest wait of [`Request::AwaitDamage`].
 pub const DAMAGE_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Longest time that [`Request::Route`] may take.
@@ -84,6 +106,8 @@ pub enum Reply {
     Obstacles(Vec<Obstacle>),
     /// The state of the routing.
     Routing(RoutingStatus),
+    /// The connections of a VM, in at most [`CONNECTIONS_BYTES_MAX`].
+    Connections(Vec<Connection>),
     /// The request failed or was refused.
     Refused(Problem),
 }

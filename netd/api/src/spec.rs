@@ -232,6 +232,10 @@ pub struct NicSpec {
     /// Where it may connect, apart from other guests.
     #[serde(default, skip_serializing_if = "Outbound::is_open")]
     pub outbound: Outbound,
+    /// The VM is about to move to this host. The TAP exists and can be opened, but gets no traffic and
+    /// publishes no port yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby: bool,
 }
 
 /// A range of ports of the host that lead to ports of a nic.

@@ -109,6 +109,7 @@ impl Router {
         }
         Ok(RoutingStatus {
             addresses,
+            passing: 0,
             number: state.routing.number,
             key: state.mesh.key,
             lacks_wireguard: state.mesh.lacks_wireguard,

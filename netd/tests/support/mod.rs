@@ -131,6 +131,7 @@ pub fn nic(n: u8, network: &str, addresses: &[&str]) -> NicSpec {
         addresses: addresses.iter().map(|a| a.parse().unwrap()).collect(),
         ports: vec![],
         outbound: Default::default(),
+        standby: false,
     }
 }
 
