@@ -39,7 +39,6 @@ impl SimNetd {
             held.filter_map(|key| if let Key::Address(address) = key { Some(*address) } else { None });
         RoutingStatus {
             number: self.number,
-            passing: 0,
             key: (encrypts && !self.lacks_wireguard).then_some(self.key),
             lacks_wireguard: self.lacks_wireguard,
             addresses: Some(HeldAddresses {
