@@ -59,6 +59,11 @@ impl Descriptors {
         Self(given)
     }
 
+    /// A copy of the descriptor with this name, which stays to be taken.
+    pub(crate) fn copy(&self, name: &str) -> io::Result<OwnedFd> {
+        self.0.get(name).ok_or(io::ErrorKind::NotFound)?.try_clone()
+    }
+
     /// Takes the descriptor with this name.
     ///
     /// # Errors

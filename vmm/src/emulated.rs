@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{OwnedFd, RawFd};
 use std::sync::Arc;
+use std::time::Duration;
 
 use blixard_vmm_api::snapshot::{MemoryConfig, SnapshotKind, SnapshotMade};
 use blixard_vmm_api::{ExitReason, VmConfig};
@@ -20,9 +21,9 @@ use crate::memory::{self, MemoryError, sparse};
 pub use crate::pci::Function;
 use crate::process::{self, End};
 use crate::snapshot::Id;
-use crate::snapshot::file::FILE_MAX;
-use crate::snapshot::restore::RestoreError;
-use crate::snapshot::save::{AddSection, ProcessorState, SaveError};
+use crate::snapshot::file::{FILE_MAX, StateWriter};
+use crate::snapshot::restore::{Restore, RestoreError};
+use crate::snapshot::save::{self, AddSection, ProcessorState, SaveError};
 use crate::snapshot::working_set::WorkingSet;
 use crate::times::{Moment, Times};
 use crate::vcpu_stats::VcpuStats;
@@ -136,8 +137,15 @@ fn start(
         }
         Source::Snapshot(mut restore) => {
             restore.copy_memory(&mapped)?;
-            let state = restore.state().take(SECTION, |from| from.bytes("state", FILE_MAX).map(Vec::from));
-            let state = state.map_err(RestoreError::from)?;
+            let state = emulator_state(&mut restore)?;
+            machine::restore_devices(&mut restore, machine, config)?;
+            Begin::Restored(state)
+        }
+        Source::Stream(mut receiver) => {
+            // This refuses a VM from KVM before its memory is sent.
+            emulator_state(&mut receiver.header)?;
+            let mut restore = receiver.receive(config, &mut machine.slots, &mapped)?;
+            let state = emulator_state(&mut restore)?;
             machine::restore_devices(&mut restore, machine, config)?;
             Begin::Restored(state)
         }
@@ -150,6 +158,10 @@ fn start(
     Ok(Running(worker))
 }
 
+fn emulator_state(restore: &mut Restore) -> Result<Vec<u8>, RestoreError> {
+    Ok(restore.state().take(SECTION, |from| from.bytes("state", FILE_MAX).map(Vec::from))?)
+}
+
 struct Emulated {
     /// Absent until the devices exist.
     emulator: Option<Box<dyn Emulator>>,
@@ -158,6 +170,9 @@ struct Emulated {
 }
 
 impl Processor for Emulated {
+    /// An emulator takes milliseconds to stop and to continue.
+    const THROTTLE_PERIOD: Duration = Duration::from_millis(200);
+
     fn pause(&self) {
         self.emulator.iter().for_each(|emulator| emulator.pause());
     }
@@ -176,11 +191,9 @@ impl Processor for Emulated {
         id: Id,
         [state, memory]: [&File; 2],
     ) -> Result<SnapshotMade, SaveError> {
-        let (SnapshotKind::Full, Some(emulator)) = (kind, &machine.processor.emulator) else {
+        if kind != SnapshotKind::Full {
             return Err(RamError::NotTracked.into());
-        };
-        let saved =
-            emulator.save().map_err(|source| SaveError::System { what: "save the emulator", source })?;
+        }
         let write = || {
             let size = sparse::size(machine.ram.memory());
             memory.set_len(0)?;
@@ -189,8 +202,14 @@ impl Processor for Emulated {
             sparse::write(machine.ram.memory(), data.into_iter(), memory)
         };
         let written = Written { parent: None, extents: vec![], bytes: write().map_err(RamError::Write)? };
+        save::write(Self::state(machine, id, &written)?, id, &written, state)
+    }
+
+    fn state(machine: &Machine<Self>, id: Id, written: &Written) -> Result<StateWriter, SaveError> {
+        let saved = machine.processor.emulator.as_ref().map_or(Ok(vec![]), |emulator| emulator.save());
+        let saved = saved.map_err(|source| SaveError::System { what: "save the emulator", source })?;
         let sections = &|section: AddSection<'_>| section(SECTION, &|to| to.bytes(&saved));
-        machine.write_state(ProcessorState { vcpus: machine.processor.vcpus, sections }, id, &written, state)
+        Ok(machine.state(ProcessorState { vcpus: machine.processor.vcpus, sections }, id, written))
     }
 
     fn working_set(_: &mut Machine<Self>) -> Result<WorkingSet, SaveError> {

@@ -56,6 +56,7 @@ mod loom_test;
 mod machine;
 mod mailbox;
 mod memory;
+mod migration;
 mod pci;
 mod poll;
 mod spare;

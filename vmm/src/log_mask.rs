@@ -5,9 +5,14 @@ use std::sync::{Arc, Mutex};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::mask::{Pieces, StreamMask, list};
 
+use crate::snapshot::codec::{Invalid, Reader, Writer};
+
 /// The last line in the log of a VM whose list is too long.
 const NOTICE: &[u8] =
     b"\r\nblixard: the console is not logged, because the VM has more than 1 MiB of secrets\r\n";
+
+/// Bytes of output that decide how the next ones are masked: more than two pieces of a value.
+const RECENT_BYTES: usize = 32;
 
 /// The mask of one VM. The vsock device and the console share it.
 #[derive(Clone, Default)]
@@ -23,6 +28,9 @@ struct State {
     /// Its index. This is built at the next output, because most guests print nothing after their boot.
     pieces: Option<Pieces>,
     stream: StreamMask,
+    /// The end of the output. After a migration it is masked again, which restores `stream`.
+    recent: Vec<u8>,
+    must_replay: bool,
     /// Set once a list was too long, with the part of the notice that is not in the log yet.
     withheld: Option<&'static [u8]>,
 }
@@ -52,11 +60,38 @@ impl LogMask {
         }
         let Some(values) = list::decode(&state.list) else { return output.to_vec() };
         let pieces = state.pieces.get_or_insert_with(|| Pieces::of(values));
+        if std::mem::take(&mut state.must_replay) {
+            state.stream.push(pieces, &state.recent);
+        }
+        state.recent.extend(output.iter().skip(output.len().saturating_sub(RECENT_BYTES)));
+        state.recent.drain(..state.recent.len().saturating_sub(RECENT_BYTES));
         let mut masked = state.stream.push(pieces, output);
         if is_last {
             masked.extend(state.stream.finish(pieces));
         }
         masked
+    }
+
+    /// Writes the mask for a migration. It has the secrets, so it must not reach a file.
+    pub fn save(&self, to: &mut Writer) {
+        let state = ignore_poison(self.0.lock());
+        to.bytes(&state.list);
+        to.bytes(&state.recent);
+        to.bool(state.withheld.is_some());
+        to.bool(state.withheld == Some(NOTICE));
+    }
+
+    /// Reads what [`Self::save`] wrote.
+    ///
+    /// # Errors
+    /// It is cut off or too long.
+    pub fn restore(&self, from: &mut Reader<'_>) -> Result<(), Invalid> {
+        let mut state = ignore_poison(self.0.lock());
+        (state.list, state.pieces) = (from.bytes("values", 2 * list::BYTES_MAX)?.to_vec(), None);
+        (state.recent, state.must_replay) = (from.bytes("output", RECENT_BYTES)?.to_vec(), true);
+        let (is_withheld, lacks_notice) = (from.bool("withheld")?, from.bool("notice")?);
+        state.withheld = is_withheld.then_some(if lacks_notice { NOTICE } else { &[] });
+        Ok(())
     }
 }
 

@@ -18,6 +18,8 @@ pub enum Owner {
     Control,
     /// The console: listener, client, standard streams.
     Console,
+    /// The stream of a live migration.
+    Migration,
     /// A device's own descriptor.
     Device(usize),
     /// A queue kick of a device; the token is the queue.

@@ -21,6 +21,7 @@ use blixard_vmm_api::{ExitReason, VmConfig, VmId};
 use crate::descriptors::Descriptors;
 use crate::extras::Extras;
 use crate::machine::{Assembled, Running, StartError};
+use crate::migration::receiver;
 use crate::spare::{self, Spare, SpareError};
 use crate::times::{Moment, Times};
 use crate::worker::Processor;
@@ -79,8 +80,8 @@ pub fn config_fd(number: &str) -> Option<RawFd> {
     number.parse().ok().filter(|fd| *fd > 2)
 }
 
-/// Runs the commands that both programs have: `--config-fd N` and `probe`. Returns the exit code, or `None`
-/// for another command.
+/// Runs the commands that both programs have: `--config-fd N`, `probe` and `cpu`. Returns the exit code, or
+/// `None` for another command.
 pub fn command(words: &[&str], times: &Arc<Times>, extras: Option<&Extras>) -> Option<u8> {
     match words {
         ["--config-fd", number] => {
@@ -89,8 +90,20 @@ pub fn command(words: &[&str], times: &Arc<Times>, extras: Option<&Extras>) -> O
         }
         ["probe"] => Some(tell(&probe::probe().to_string())),
         ["probe", "--json"] => Some(tell(&serde_json::to_string(&probe::probe()).unwrap_or_default())),
+        ["cpu"] => Some(match baseline() {
+            Ok(json) => tell(&json),
+            Err(detail) => finish(End::refused(ExitReason::HostProblem { detail })),
+        }),
         _ => None,
     }
+}
+
+/// The CPU features that this host offers to guests, as JSON.
+fn baseline() -> Result<String, String> {
+    let kvm = File::options().read(true).write(true).open("/dev/kvm");
+    let kvm = kvm.map_err(|error| format!("cannot open /dev/kvm: {error}"))?;
+    let baseline = crate::host_baseline(kvm.into()).map_err(|error| crate::chain(&error))?;
+    serde_json::to_string(&baseline).map_err(|error| error.to_string())
 }
 
 fn tell(line: &str) -> u8 {
@@ -236,7 +249,11 @@ pub(crate) fn run_machine<P: Processor>(
         sandbox::forbidden::record_in(file.as_fd(), config.vm);
         record_panics(file.as_raw_fd(), config.vm);
     }
-    let started = start(&config, given);
+    let started = match config.incoming.as_ref().map(|incoming| given.copy(&incoming.stream)) {
+        Some(Ok(stream)) => receiver::conclude(&stream, start(&config, given)),
+        Some(Err(source)) => Err(StartError::Set { what: "incoming.stream", source }),
+        None => start(&config, given),
+    };
     let mut out_of_memory = false;
     let mut changes = BTreeMap::new();
     let (reason, (workload, guest_problem), events, unassigned) = match started {

@@ -118,6 +118,15 @@ impl Console {
         Ok(())
     }
 
+    /// Continues at the end of the log, which another process has written.
+    pub fn reopen_log(&mut self) {
+        let Some(log) = &mut self.log else { return };
+        match log.file.metadata() {
+            Ok(metadata) => log.size = metadata.len(),
+            Err(_) => self.log_failures += 1,
+        }
+    }
+
     /// The mask of the log. Other readers get the original output.
     pub fn log_mask(&self) -> LogMask {
         self.log_mask.clone()
@@ -171,11 +180,12 @@ impl Console {
     }
 
     /// Counters by name.
-    pub fn counters(&self) -> [(&'static str, u64); 3] {
+    pub fn counters(&self) -> [(&'static str, u64); 4] {
         [
             ("printed_bytes", self.printed),
             ("lost_bytes", self.serial.lost()),
             ("log_failures", self.log_failures),
+            ("clients", self.client.is_some().into()),
         ]
     }
 

@@ -21,6 +21,7 @@ mod devices;
 mod driver;
 mod file_system;
 mod kernel;
+mod migration;
 mod network;
 mod registers;
 #[cfg(test)]
@@ -32,13 +33,14 @@ mod snapshot;
 pub type Target = fn(&[u8]);
 
 /// All targets, by the names of the fuzz targets.
-pub const TARGETS: [(&str, Target); 14] = [
+pub const TARGETS: [(&str, Target); 15] = [
     ("balloon", devices::balloon),
     ("block", devices::block),
     ("config", kernel::config),
     ("control", control::control),
     ("file_system", file_system::file_system),
     ("kernel_load", kernel::kernel_load),
+    ("migration", migration::migration),
     ("net", network::net),
     ("pci", registers::pci),
     ("pmem", devices::pmem),

@@ -48,6 +48,7 @@ survives! {
     any_kernel_is_loaded_or_refused: "kernel_load",
     the_control_socket_survives_any_client: "control",
     a_file_system_survives_any_daemon: "file_system",
+    any_migration_stream_is_received_or_refused: "migration",
     a_network_card_survives_any_driver: "net",
     the_bus_survives_any_access: "pci",
     persistent_memory_survives_any_driver: "pmem",

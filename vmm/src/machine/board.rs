@@ -5,6 +5,7 @@ use std::fs::File;
 
 use blixard_vmm_api::VmConfig;
 use blixard_vmm_api::config::VCPUS_MAX;
+use blixard_vmm_api::migration::Incoming;
 use blixard_vmm_api::template::{TEMPLATE_WORD, has_word};
 use kvm_ioctls::VcpuFd;
 
@@ -18,8 +19,10 @@ use crate::kvm::{KvmError, Vm};
 use crate::memory;
 use crate::memory::ram::Ram;
 use crate::memory::userfault::Userfault;
+use crate::migration::receiver::Receiver;
 use crate::snapshot::restore::Restore;
 use crate::vcpu_thread::WaitingThread;
+use crate::worker::Restored;
 
 /// A VM with memory and vCPUs.
 pub(crate) struct Board {
@@ -54,13 +57,15 @@ impl Board {
             None => vec![],
         };
         let mut template = vm.cpuid(config.vcpus)?;
-        if let Some(baseline) = &config.cpu {
+        // A VM that stays the same keeps its CPUID, and may be older than the baseline.
+        let restored = Restored::of(config);
+        if let Some(baseline) = config.cpu.as_ref().filter(|_| !restored.is_some_and(|how| how.same_vm)) {
             template.limit(baseline).map_err(StartError::Cpu)?;
             if let Some(promised) = template.arch_capabilities() {
                 capabilities::check(promised, vm.arch_capabilities()?).map_err(StartError::Cpu)?;
             }
         }
-        if config.restore.is_none() {
+        if restored.is_none() {
             template.show_name_and_caches(std::arch::x86_64::__cpuid);
         }
         let vcpus: Result<Vec<VcpuFd>, KvmError> =
@@ -68,7 +73,7 @@ impl Board {
         let vcpus = vcpus?;
         // A guest with our init is Linux, which has kvmclock. A restored guest keeps the CPUID that it had.
         let has_init = config.guest.is_some() || has_word(&config.cmdline, TEMPLATE_WORD);
-        if let Some(first) = vcpus.first().filter(|_| !has_init && config.restore.is_none()) {
+        if let Some(first) = vcpus.first().filter(|_| !has_init && restored.is_none()) {
             template.show_frequencies(first.get_tsc_khz().unwrap_or(0));
         }
         Ok(Self { vm, ram, userfault, pmems, template, vcpus, first_thread: None })
@@ -79,6 +84,7 @@ impl Board {
 pub(crate) enum Source {
     Kernel { kernel: File, initramfs: Option<File> },
     Snapshot(Box<Restore>),
+    Stream(Box<Receiver>),
 }
 
 impl Source {
@@ -88,6 +94,9 @@ impl Source {
             let opened = Restore::open(restore, given, vcpus, memory, config.memory)?;
             return Ok(Self::Snapshot(Box::new(opened)));
         }
+        if let Some(Incoming { id, stream }) = &config.incoming {
+            return Ok(Self::Stream(Box::new(Receiver::open(given.take(stream)?, *id, config)?)));
+        }
         let kernel = given.take(&config.kernel)?.into();
         let initramfs = config.initramfs.as_ref().map(|name| given.take(name)).transpose()?.map(File::from);
         Ok(Self::Kernel { kernel, initramfs })
@@ -95,7 +104,7 @@ impl Source {
 
     fn ram(&self, config: &VmConfig) -> Result<(Ram, Option<Userfault>), StartError> {
         match self {
-            Self::Kernel { .. } => {
+            Self::Kernel { .. } | Self::Stream(_) => {
                 let mut options = config.memory;
                 // The daemons map the memory, so it needs a file, as for forks.
                 options.fork_ready |= !config.file_systems.is_empty();
@@ -110,6 +119,7 @@ impl Source {
         match self {
             Self::Kernel { .. } => Ok(devices),
             Self::Snapshot(restore) => Ok(restore.in_order(devices)?),
+            Self::Stream(receiver) => Ok(receiver.header.in_order(devices)?),
         }
     }
 
@@ -117,6 +127,7 @@ impl Source {
         match self {
             Self::Kernel { .. } => config.boot_timer,
             Self::Snapshot(restore) => restore.boot_timer(),
+            Self::Stream(receiver) => receiver.header.boot_timer(),
         }
     }
 }

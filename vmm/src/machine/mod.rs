@@ -38,6 +38,7 @@ use crate::mailbox::{Mailbox, Message};
 use crate::memory::MemoryError;
 use crate::memory::ram::Ram;
 use crate::memory::userfault::Userfault;
+use crate::migration::receiver::ReceiveError;
 use crate::pci::{FUNCTIONS_MAX, Function, Root};
 use crate::poll::Poll;
 use crate::sandbox::{self, SandboxError};
@@ -58,7 +59,7 @@ use crate::virtio::pmem::PmemError;
 use crate::virtio::rng::{Rng, RngError};
 use crate::virtio::transport::{Transport, first_bar};
 use crate::virtio::vsock::{Vsock, VsockError};
-use crate::worker::{Guest, GuestNotifier, Kvm, Machine, Processor, Slot, Storage, Worker};
+use crate::worker::{Guest, GuestNotifier, Kvm, Machine, Processor, Restored, Slot, Storage, Worker};
 pub(crate) use board::{Board, Source};
 
 /// Why a VM does not start.
@@ -136,6 +137,9 @@ pub enum StartError {
     /// A snapshot is refused.
     #[error(transparent)]
     Restore(#[from] RestoreError),
+    /// A VM cannot be received.
+    #[error(transparent)]
+    Receive(#[from] ReceiveError),
     /// A spare cannot be prepared, or does not fit the VM.
     #[error("spare VMM")]
     Spare(#[from] SpareError),
@@ -161,6 +165,7 @@ impl StartError {
     pub fn exit_reason(&self) -> ExitReason {
         let detail = crate::chain(self);
         match self {
+            Self::Receive(error) => error.exit_reason(),
             Self::Config(_)
             | Self::Extra(_)
             | Self::Descriptor(_)
@@ -245,7 +250,7 @@ impl<'a> Assembled<'a> {
         Ok(Self { config, from, vcpus, first_thread, userfault, worker })
     }
 
-    /// Loads the kernel, the initramfs and boot structures, or restores the state of a snapshot.
+    /// Loads the kernel, the initramfs and boot structures, or restores a snapshot, or receives the VM.
     ///
     /// With `log_only`, seccomp filters only log forbidden calls.
     ///
@@ -267,11 +272,16 @@ impl<'a> Assembled<'a> {
                 Begin::Kernel(machine.processor.template.clone(), entry)
             }
             Source::Snapshot(restore) => {
-                let kvm = &mut machine.processor;
-                kvm.template = Arc::new(restore.template(&kvm.template)?);
-                restore.vcpus(&kvm.vm, &self.vcpus, &kvm.template, self.first_thread.is_some())?;
-                restore_devices(restore, machine, self.config)?;
-                Begin::Restored
+                restore_all(restore, machine, self.config, &self.vcpus, self.first_thread.is_some())?
+            }
+            Source::Stream(receiver) => {
+                let Kvm { vm, template, .. } = &machine.processor;
+                self.vcpus
+                    .iter()
+                    .take(1)
+                    .try_for_each(|first| receiver.header.check_processor(vm, first, template))?;
+                let mut restore = receiver.receive(self.config, &mut machine.slots, machine.ram.memory())?;
+                restore_all(&mut restore, machine, self.config, &self.vcpus, false)?
             }
         };
         Ok(Loaded { begin, vcpus: self.vcpus, first_thread: self.first_thread, worker: self.worker })
@@ -373,12 +383,30 @@ impl<P: Processor> Platform<P> {
             changed: false,
             pre_copy_pause_us: 0,
             storage: Storage::default(),
+            log_mask: console.log_mask(),
+            outgoing: None,
+            received: config.incoming.as_ref().map(|incoming| incoming.id),
+            has_stale_logs: config.incoming.is_some(),
         };
         // Before the first thread starts, because threads inherit the signal mask.
         let signals = block_signals().map_err(set("signal descriptor"))?;
-        let restored = config.restore.as_ref().map(|restore| restore.paused);
-        Worker::new(machine, poll, console, control, signals, restored).map_err(set("I/O loop"))
+        Worker::new(machine, poll, console, control, signals, Restored::of(config)).map_err(set("I/O loop"))
     }
+}
+
+/// Restores vCPUs and devices. With `first_has_run`, the first vCPU keeps its CPUID.
+fn restore_all(
+    restore: &mut Restore,
+    machine: &mut Machine<Kvm>,
+    config: &VmConfig,
+    vcpus: &[VcpuFd],
+    first_has_run: bool,
+) -> Result<Begin, RestoreError> {
+    let kvm = &mut machine.processor;
+    kvm.template = Arc::new(restore.template(&kvm.template)?);
+    restore.vcpus(&kvm.vm, vcpus, &kvm.template, first_has_run)?;
+    restore_devices(restore, machine, config)?;
+    Ok(Begin::Restored)
 }
 
 /// Restores the devices and what init had reported. This is the last step of a restore.
@@ -388,11 +416,15 @@ pub(crate) fn restore_devices<P>(
     config: &VmConfig,
 ) -> Result<(), RestoreError> {
     restore.devices(&machine.bus, &mut machine.slots)?;
+    let same_vm = Restored::of(config).is_some_and(|how| how.same_vm);
+    let has_reports = same_vm && restore.same_vm(machine)?;
     let was_ready = restore.finish()?;
     if config.is_warm() {
         machine.guest.expect_waiting();
-    } else {
+    } else if !same_vm {
         machine.guest.restore(was_ready);
+    } else if !has_reports {
+        machine.guest.keep_ready(was_ready);
     }
     Ok(())
 }
@@ -439,7 +471,7 @@ fn devices(
         devices.push((DeviceId::Nic(nic.id.clone()), Box::new(net)));
     }
     let mut notifier = None;
-    let is_new = config.restore.is_none() || config.is_warm();
+    let is_new = Restored::of(config).is_none() || config.is_warm();
     if is_new && config.guest.as_ref().is_some_and(|guest| !guest.mounts.is_empty()) {
         guest.expect_mounts();
     }

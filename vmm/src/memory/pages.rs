@@ -42,6 +42,11 @@ impl Pages {
         usize::try_from(first / 64).ok().and_then(|at| self.0.get_mut(at..)).unwrap_or_default()
     }
 
+    /// The set as words of 64 pages each.
+    pub fn as_words(&self) -> &[u64] {
+        &self.0
+    }
+
     /// Adds all pages of `other`.
     pub fn add_all(&mut self, other: &Self) {
         for (mine, other) in self.0.iter_mut().zip(&other.0) {

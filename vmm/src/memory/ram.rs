@@ -16,6 +16,8 @@
 //! diffs are wanted (`memory.track_writes`): KVM tracks pages of 4 KiB, and a guest that boots writes
 //! thousands of them for the first time.
 
+mod outgoing;
+
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -152,6 +154,8 @@ pub struct Ram {
     snapshot: Option<Id>,
     since: Pages,
     pre_copy: Option<PreCopy>,
+    /// During a live migration: the pages that were written since its last round began.
+    unsent: Option<Pages>,
     /// In the second trial start of a template: the result of the first.
     pub first_trial: Option<WorkingSet>,
 }
@@ -187,6 +191,7 @@ impl Ram {
             snapshot: None,
             since: Pages::new(pages),
             pre_copy: None,
+            unsent: None,
             first_trial: None,
         }
     }
@@ -232,6 +237,7 @@ impl Ram {
         self.own.add_all(&fresh);
         self.since.add_all(&fresh);
         self.pre_copy.iter_mut().for_each(|copy| copy.changed.add_all(&fresh));
+        self.unsent.iter_mut().for_each(|unsent| unsent.add_all(&fresh));
         Ok(())
     }
 
@@ -253,7 +259,10 @@ impl Ram {
     }
 
     /// Pages that may have content.
-    fn content(&self) -> Result<Pages, RamError> {
+    ///
+    /// # Errors
+    /// The system does not tell.
+    pub fn content(&self) -> Result<Pages, RamError> {
         let size = sparse::size(&self.memory);
         let mut pages = match &self.origin {
             Origin::Anonymous => sparse::resident(&self.memory).map_err(RamError::Resident)?,
@@ -507,7 +516,7 @@ impl Ram {
         Ok(())
     }
 
-    /// Starts to record writes, unless they are recorded already. The VM must be paused.
+    /// Starts to record writes, unless they are recorded already. vhost-net follows after a pause.
     fn begin_tracking(&mut self, vm: &Vm) -> Result<(), RamError> {
         if self.tracked {
             return Ok(());

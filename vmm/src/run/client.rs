@@ -13,8 +13,8 @@ use blixard_vmm_api::control::{FromVmm, MESSAGE_BYTES_MAX, Reply, Request};
 use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::snapshot::{self, SnapshotKind};
 
-use crate::open;
 use crate::options::{Options, Snapshots};
+use crate::{migrate, open};
 
 /// Longest wait for a reply.
 const PATIENCE: Duration = Duration::from_secs(600);
@@ -36,15 +36,21 @@ impl Client {
         }
     }
 
+    /// Sends a request together with descriptors.
+    ///
+    /// # Errors
+    /// The VM is gone.
+    pub fn send(&self, request: &Request, beside: &[RawFd]) -> io::Result<()> {
+        let bytes = serde_json::to_vec(request).map_err(io::Error::other)?;
+        if fd_passing::send(&self.0, &bytes, beside) { Ok(()) } else { Err(io::Error::last_os_error()) }
+    }
+
     /// Sends a request together with descriptors, and waits for the reply.
     ///
     /// # Errors
     /// The VM is gone or does not reply.
     pub fn ask(&self, request: &Request, beside: &[RawFd]) -> io::Result<(Reply, Vec<OwnedFd>)> {
-        let bytes = serde_json::to_vec(request).map_err(io::Error::other)?;
-        if !fd_passing::send(&self.0, &bytes, beside) {
-            return Err(io::Error::last_os_error());
-        }
+        self.send(request, beside)?;
         let end = Instant::now() + PATIENCE;
         let mut buffer = vec![0; MESSAGE_BYTES_MAX];
         loop {
@@ -119,6 +125,8 @@ pub fn run(words: &[&str], to: &mut dyn Write) -> Option<Result<(), String>> {
                 tell(to, control, &Request::Snapshot(kind_made), &files)
             })
         }
+        ["migrate", control, socket] => migrate::migrate(to, control, socket, false),
+        ["migrate", control, socket, "--verify"] => migrate::migrate(to, control, socket, true),
         ["working-set", control, file] => {
             create(file).and_then(|file| tell(to, control, &Request::WorkingSet, &[file]))
         }

@@ -3,6 +3,7 @@
 #![no_main]
 
 mod client;
+mod migrate;
 mod open;
 mod options;
 mod terminal;
@@ -35,6 +36,10 @@ blixard-vmm run --kernel PATH    run a VM on this terminal; paths are opened bef
 blixard-vmm run --restore STATE,MEMORY [--base STATE,MEMORY]...
     restore a VM from a snapshot, with devices as above; a diff needs its base snapshots, oldest first
     [--userfault] [--working-set PATH] [--clock-went-on] [--paused]
+blixard-vmm run --incoming SOCKET --control PATH [--paused]
+    receive a VM on the Unix socket SOCKET and run it; vCPUs, memory and devices are given as for its source
+blixard-vmm migrate CONTROL SOCKET [--verify]
+    move the VM to the VMM at SOCKET, without its disks, and end it here; --verify compares all memory
 blixard-vmm snapshot CONTROL STATE MEMORY [--diff|--pre-copy]
     write a snapshot of the VM with the control socket CONTROL; --pre-copy shortens its pause to milliseconds
 blixard-vmm fork CONTROL COUNT [OPTIONS]
@@ -45,6 +50,7 @@ blixard-vmm working-set CONTROL FILE
 blixard-vmm cpu-baseline [--name NAME] [FILE]...
     print the processor features that this host offers to guests, or those that the baselines in the files share
 blixard-vmm pause|resume|status|stats|kill CONTROL
+blixard-vmm cpu                  like cpu-baseline without arguments
 blixard-vmm probe [--json]       report which guests this machine's /dev/kvm can run
 ";
 

@@ -10,12 +10,16 @@ use blixard_vmm::snapshot::sections::Machine;
 use blixard_vmm_api::config::{
     BalloonConfig, ConsoleConfig, DiskConfig, FileSystemConfig, MacAddr, NicConfig, PmemConfig, VsockConfig,
 };
+use blixard_vmm_api::control::Request;
 use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::guest::GuestConfig;
+use blixard_vmm_api::migration::Incoming;
 use blixard_vmm_api::rate::RateLimit;
 use blixard_vmm_api::snapshot::{MemoryConfig, Paging, RestoreConfig, SnapshotFiles};
 use blixard_vmm_api::{ExitReason, VmConfig, VmId};
 
+use crate::client::Client;
+use crate::migrate;
 use crate::open::{Opened, host, json, listen, open, tap};
 
 /// The options of `run`.
@@ -40,6 +44,8 @@ pub struct Options {
     log_syscalls: bool,
     /// State and memory files: the bases of a diff, oldest first, then the snapshot itself.
     snapshots: Vec<(String, String)>,
+    /// Path of the socket on which the VM is received.
+    incoming: Option<String>,
     paging: Paging,
     working_set: Option<String>,
     clock_went_on: bool,
@@ -96,6 +102,7 @@ impl Options {
                     bases += usize::from(*word == "--base");
                     options.snapshots.insert(at, files);
                 }
+                "--incoming" => options.incoming = Some(value()?),
                 "--cpu" => options.cpu = Some(value()?),
                 "--guest" => options.guest = Some(value()?),
                 "--userfault" => options.paging = Paging::Userfault,
@@ -115,6 +122,11 @@ impl Options {
                 "--log-syscalls" => options.log_syscalls = true,
                 _ => return Err(format!("{word}: no such option")),
             }
+        }
+        if options.incoming.is_some() {
+            let fits = options.control.is_some() && options.kernel.is_none() && options.snapshots.is_empty();
+            let problem = "--incoming needs --control, and excludes --kernel and --restore";
+            return if fits { Ok(options) } else { Err(problem.into()) };
         }
         match (&options.kernel, options.snapshots.len() - bases) {
             (None, 1) | (Some(_), 0) if options.kernel.is_none() || bases == 0 => Ok(options),
@@ -235,6 +247,17 @@ impl Options {
             let listener =
                 listen(path, libc::SOCK_SEQPACKET).map_err(|e| host(&format!("--control {path}"), &e))?;
             config.control = Some(opened.keep("control", listener));
+        }
+        if let (Some(path), Some(control)) = (&self.incoming, &self.control) {
+            let failed = |error| host(&format!("--incoming {path}"), &error);
+            if !self.paused {
+                // The request waits in the socket until the VM is loaded.
+                Client::connect(control)
+                    .and_then(|client| client.send(&Request::Resume, &[]))
+                    .map_err(failed)?;
+            }
+            let stream = opened.keep("incoming", migrate::accept(path).map_err(failed)?);
+            config.incoming = Some(Incoming { id: migrate::id(), stream });
         }
         config.descriptors = opened.numbers();
         config.validate().map_err(|error| ExitReason::BadConfig { detail: error.to_string() })?;

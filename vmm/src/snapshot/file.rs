@@ -69,6 +69,26 @@ pub enum FileError {
 
 /// CRC-32C (Castagnoli) of `bytes`, continuing from `crc` (0 at the beginning).
 pub fn crc32c(crc: u32, bytes: &[u8]) -> u32 {
+    if std::arch::is_x86_feature_detected!("sse4.2") {
+        // SAFETY: the processor has the instruction.
+        return unsafe { crc32c_by_instruction(crc, bytes) };
+    }
+    crc32c_by_table(crc, bytes)
+}
+
+/// A migration checks all memory, for which the table would be slower than the network.
+#[target_feature(enable = "sse4.2")]
+fn crc32c_by_instruction(crc: u32, bytes: &[u8]) -> u32 {
+    let (words, rest) = bytes.as_chunks();
+    let mut state = u64::from(!crc);
+    for word in words {
+        state = std::arch::x86_64::_mm_crc32_u64(state, u64::from_le_bytes(*word));
+    }
+    // The upper half of the result is zero.
+    crc32c_by_table(!u32::try_from(state).unwrap_or(0), rest)
+}
+
+fn crc32c_by_table(crc: u32, bytes: &[u8]) -> u32 {
     const TABLE: [u32; 256] = {
         let mut table = [0; 256];
         let mut byte = 0u32;

@@ -4,6 +4,8 @@
 //!   open ──► memory ──► device order ──► cpu, clock, vCPUs ──► device registers ──► finish: nothing left
 //! ```
 
+mod same_vm;
+
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -439,9 +441,15 @@ fn set_vcpu(
     state: &VcpuState,
     host: &HostState,
 ) -> Result<(), RestoreError> {
+    set_tsc_frequency(vm, vcpu, index, state.tsc_khz())?;
+    let prepared = if index == 0 { state.prevent_tsc_sync(vcpu) } else { Ok(()) };
+    prepared.and_then(|()| state.set(vcpu, host)).map_err(|source| RestoreError::Vcpu { index, source })
+}
+
+fn set_tsc_frequency(vm: &Vm, vcpu: &VcpuFd, index: usize, saved: u32) -> Result<(), RestoreError> {
     let failed =
         |call| move |source| RestoreError::Vcpu { index, source: VcpuStateError::Call { call, source } };
-    let (saved, here) = (state.tsc_khz(), vcpu.get_tsc_khz().map_err(failed("KVM_GET_TSC_KHZ"))?);
+    let here = vcpu.get_tsc_khz().map_err(failed("KVM_GET_TSC_KHZ"))?;
     let deviation = u64::from(saved.abs_diff(here)) * 1_000_000;
     if deviation > u64::from(here) * TSC_TOLERANCE_PPM {
         if !vm.scales_tsc() {
@@ -449,6 +457,5 @@ fn set_vcpu(
         }
         vcpu.set_tsc_khz(saved).map_err(failed("KVM_SET_TSC_KHZ"))?;
     }
-    let prepared = if index == 0 { state.prevent_tsc_sync(vcpu) } else { Ok(()) };
-    prepared.and_then(|()| state.set(vcpu, host)).map_err(|source| RestoreError::Vcpu { index, source })
+    Ok(())
 }

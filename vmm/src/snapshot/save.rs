@@ -2,6 +2,8 @@
 
 use std::fs::File;
 
+use blixard_vmm_api::snapshot::SnapshotMade;
+
 use super::Id;
 use super::codec::Writer;
 use super::file::{FileError, StateWriter};
@@ -10,7 +12,12 @@ use crate::bus::Bus;
 use crate::kvm::KvmError;
 use crate::memory::ram::{RamError, Written};
 use crate::vcpu::VcpuError;
-use crate::worker::Slot;
+use crate::worker::{Guest, Slot};
+
+/// The section with what init has reported.
+pub const REPORTS_SECTION: &str = "reports";
+/// The section with the mask of the console's log. It has secrets, so only migration streams contain it.
+pub const MASK_SECTION: &str = "mask";
 
 /// Why a snapshot or fork fails.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +33,9 @@ pub enum SaveError {
         "the memory of a VM with a shared file system cannot be saved, because virtiofsd has its open files"
     )]
     FileSystem,
+    /// The guest is a copy of a template, and may not have all of its assignment.
+    #[error("the VM is still starting: try again when it is ready")]
+    Starting,
     /// The state of a vCPU cannot be read.
     #[error(transparent)]
     Vcpu(#[from] VcpuError),
@@ -70,16 +80,13 @@ pub struct Parts<'a> {
     pub slots: &'a [Slot],
     /// Bytes of memory.
     pub memory: u64,
-    /// Whether init has reported ready.
-    pub guest_ready: bool,
+    /// What init has reported.
+    pub guest: &'a Guest,
 }
 
 impl Parts<'_> {
-    /// Writes the state of snapshot `id`, whose memory is already written. Returns the number of bytes.
-    ///
-    /// # Errors
-    /// The file cannot be written.
-    pub fn write(&self, id: Id, memory: &Written, file: &File) -> Result<u64, SaveError> {
+    /// The state of snapshot `id`, whose memory is already written.
+    pub fn state(&self, id: Id, memory: &Written) -> StateWriter {
         let mut state = StateWriter::default();
         let mut section = |name: &str, save: &dyn Fn(&mut Writer)| {
             let mut fields = Writer::new();
@@ -105,18 +112,35 @@ impl Parts<'_> {
                 slot.device.save(to);
             });
         }
-        for slot in self.slots {
+        let mut optional = |name: &str, save: &dyn Fn(&mut Writer)| {
             let mut fields = Writer::new();
-            slot.device.save_optional(&mut fields);
+            save(&mut fields);
             if !fields.is_empty() {
-                state.add_optional(&optional_section(&slot.name), fields);
+                state.add_optional(name, fields);
             }
+        };
+        for slot in self.slots {
+            optional(&optional_section(&slot.name), &|to| slot.device.save_optional(to));
+            optional(&connections_section(&slot.name), &|to| slot.device.save_connections(to));
         }
-        let mut guest = Writer::new();
-        guest.bool(self.guest_ready);
-        state.add_optional("guest", guest);
-        Ok(state.write_to(file)?)
+        optional(REPORTS_SECTION, &|to| self.guest.save_reports(to));
+        optional("guest", &|to| to.bool(self.guest.is_ready_in_copy()));
+        state
     }
+}
+
+/// Writes the `state` of snapshot `id`, whose memory is `written`.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn write(state: StateWriter, id: Id, written: &Written, file: &File) -> Result<SnapshotMade, SaveError> {
+    Ok(SnapshotMade {
+        id: id.to_string(),
+        parent: written.parent.map(|parent| parent.to_string()),
+        memory_bytes: written.bytes,
+        state_bytes: state.write_to(file)?,
+        pause_us: None,
+    })
 }
 
 /// Name of the section of a device.
@@ -127,6 +151,11 @@ pub fn device_section(name: &str) -> String {
 /// Name of the section for device state that older programs do not know.
 pub fn optional_section(name: &str) -> String {
     format!("new.{name}")
+}
+
+/// Name of the section for device state that only the same VM gets, and no copy of it.
+pub fn connections_section(name: &str) -> String {
+    format!("own.{name}")
 }
 
 /// Whether this is a regular file: writing to it never waits for a reader.

@@ -245,6 +245,19 @@ pub trait Device: Send {
     fn restore_optional(&mut self, _from: &mut Reader<'_>) -> Result<(), Invalid> {
         Ok(())
     }
+    /// Writes the connections that continue if the VM stays the same. Default: writes nothing.
+    fn save_connections(&self, _to: &mut Writer) {}
+    /// Reads what [`Self::save_connections`] wrote. Called last, and not for a copy of the VM.
+    ///
+    /// # Errors
+    /// The state is invalid.
+    fn restore_connections(&mut self, _from: &mut Reader<'_>) -> Result<(), Invalid> {
+        Ok(())
+    }
+    /// Continues at the end of its log files, which another process has written. Default: does nothing.
+    fn reopen_files(&mut self) {}
+    /// Adds what the kernel has written for the device to the dirty maps of memory. Default: does nothing.
+    fn collect_writes(&self) {}
     /// The device as a disk, for requests that only disks support. Default: `None`.
     fn as_disk(&mut self) -> Option<&mut Block> {
         None

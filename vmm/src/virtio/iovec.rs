@@ -77,8 +77,8 @@ impl IoVecs {
             // From `self.memory`, not from the reader's, so that the pointer stays valid as long as `self`.
             let slice = self.memory.get_slice(segment.address, length).map_err(ChainError::Memory)?;
             if to_be_filled {
-                // The kernel will fill this memory without marking it. Nothing reads the dirty map before
-                // that is finished.
+                // The kernel will fill this memory without marking it. If that is finished only in a later
+                // turn of the I/O thread, the caller must use `mark_filled` too.
                 slice.bitmap().mark_dirty(0, length);
             }
             self.list.push(libc::iovec { iov_base: slice.ptr_guard_mut().as_ptr().cast(), iov_len: length });

@@ -9,6 +9,7 @@ use blixard_vmm_api::health::Health;
 use blixard_vmm_api::shortage::{Killed, Shortage};
 
 use super::patience::Patience;
+use crate::snapshot::codec::{Invalid, Reader, Writer};
 use crate::times::{self, Moment, Times};
 use crate::virtio::rng;
 use crate::virtio::vsock::link::LinkSender;
@@ -19,6 +20,8 @@ pub struct GuestReports {
     pub(super) ready: bool,
     /// The guest was ready when the snapshot was taken, and has not yet taken on its new identity.
     pub(super) must_refresh: bool,
+    /// The guest is a copy, ready or not, and has not yet taken on its new identity.
+    pub(super) lacks_identity: bool,
     pub(super) workload: Option<WorkloadExit>,
     pub(super) problem: Option<String>,
     pub(super) health: Option<Health>,
@@ -55,6 +58,7 @@ impl Guest {
     /// either again, it is ignored, because each change goes as far as the cluster's log.
     pub fn on_record(&self, record: LinkRecord, times: &Times) {
         self.with(|reports| {
+            reports.lacks_identity &= record != LinkRecord::Refreshed;
             let is_new = match record {
                 LinkRecord::Started => times.note(Moment::InitStart),
                 // Stale: until it is refreshed, the guest still uses its parent's name and addresses.
@@ -107,6 +111,53 @@ impl Guest {
     /// its new identity.
     pub fn restore(&self, ready: bool) {
         self.with(|reports| reports.must_refresh = ready);
+    }
+
+    /// Whether a copy of the guest is ready once it has taken on its identity.
+    pub fn is_ready_in_copy(&self) -> bool {
+        self.with(|reports| reports.ready || reports.must_refresh)
+    }
+
+    /// Writes the reports for a VM that continues elsewhere. Its link stays open, so init does not repeat them.
+    pub fn save_reports(&self, to: &mut Writer) {
+        self.with(|reports| {
+            for flag in [reports.ready, reports.must_refresh, reports.lacks_identity, reports.must_mount] {
+                to.bool(flag);
+            }
+            let records = [
+                reports.workload.map(LinkRecord::WorkloadExited),
+                reports.problem.clone().map(LinkRecord::Problem),
+                reports.health.clone().map(LinkRecord::Health),
+                Some(LinkRecord::Shortage(reports.shortage.clone())),
+            ];
+            to.bytes(&records.iter().flatten().flat_map(LinkRecord::encode).collect::<Vec<u8>>());
+        });
+    }
+
+    /// Reads what [`Self::save_reports`] wrote.
+    ///
+    /// # Errors
+    /// It is cut off or has an invalid record.
+    pub fn restore_reports(&self, from: &mut Reader<'_>) -> Result<(), Invalid> {
+        let flags = [from.bool("ready")?, from.bool("ready")?, from.bool("identity")?, from.bool("mounts")?];
+        let mut records = from.bytes("reports", 4 * (LinkRecord::HEADER + LinkRecord::PAYLOAD_MAX))?.to_vec();
+        while !records.is_empty() {
+            let record =
+                LinkRecord::decode(&mut records).map_err(|error| Invalid::Mismatch(error.to_string()))?;
+            self.on_record(record.ok_or(Invalid::Short("reports"))?, &Times::default());
+        }
+        self.with(|it| [it.ready, it.must_refresh, it.lacks_identity, it.must_mount] = flags);
+        Ok(())
+    }
+
+    /// Takes over the readiness from the snapshot of an older VMM. Init repeats the rest on its next link.
+    pub fn keep_ready(&self, ready: bool) {
+        self.with(|reports| reports.ready = ready);
+    }
+
+    /// Whether the guest is from a template and not ready yet.
+    pub(super) fn is_starting_warm(&self) -> bool {
+        self.with(|reports| reports.is_warm && !reports.ready)
     }
 
     /// Expects a guest that was restored from a template to ask for its assignment.
@@ -164,6 +215,11 @@ impl GuestNotifier {
     /// Asks the guest to stop.
     pub fn request_stop(&self) {
         self.sender.send(LinkRecord::Stop);
+    }
+
+    /// Tells the guest with the next time that its clock has stood still.
+    pub fn slept(&self) {
+        self.sender.note_sleep();
     }
 
     /// Tells the guest that it was restored, with its new identity and new random bytes.

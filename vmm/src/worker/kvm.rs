@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::control::Reply;
@@ -19,6 +20,7 @@ use crate::memory::pages::Pages;
 use crate::memory::ram::{RamError, Written};
 use crate::memory::{self, sparse};
 use crate::poll::Poll;
+use crate::snapshot::file::StateWriter;
 use crate::snapshot::save::{self, AddSection, ProcessorState, SaveError};
 use crate::snapshot::working_set::WorkingSet;
 use crate::snapshot::{Id, plain};
@@ -42,6 +44,8 @@ impl Kvm {
 }
 
 impl Processor for Kvm {
+    const THROTTLE_PERIOD: Duration = Duration::from_millis(30);
+
     fn pause(&self) {
         self.vcpus.pause();
     }
@@ -65,7 +69,11 @@ impl Processor for Kvm {
             SnapshotKind::Full => machine.ram.write_full(&machine.processor.vm, memory, id)?,
             SnapshotKind::Diff => machine.ram.write_diff(&machine.processor.vm, memory, id)?,
         };
-        machine.write_kvm_state(&vcpus, id, &written, state)
+        save::write(machine.kvm_state(&vcpus, id, &written)?, id, &written, state)
+    }
+
+    fn state(machine: &Machine<Self>, id: Id, written: &Written) -> Result<StateWriter, SaveError> {
+        machine.kvm_state(&machine.processor.save_vcpus()?, id, written)
     }
 
     fn working_set(machine: &mut Machine<Self>) -> Result<WorkingSet, SaveError> {
@@ -87,13 +95,7 @@ impl Processor for Kvm {
 }
 
 impl Machine<Kvm> {
-    fn write_kvm_state(
-        &self,
-        vcpus: &[VcpuState],
-        id: Id,
-        written: &Written,
-        file: &File,
-    ) -> Result<SnapshotMade, SaveError> {
+    fn kvm_state(&self, vcpus: &[VcpuState], id: Id, written: &Written) -> Result<StateWriter, SaveError> {
         let clock = self.processor.vm.clock()?;
         let sections = &|section: AddSection<'_>| {
             section("cpu", &|to| self.processor.template.save(to));
@@ -103,7 +105,7 @@ impl Machine<Kvm> {
             }
         };
         let vcpus = u8::try_from(vcpus.len()).unwrap_or(u8::MAX);
-        self.write_state(ProcessorState { vcpus, sections }, id, written, file)
+        Ok(self.state(ProcessorState { vcpus, sections }, id, written))
     }
 
     /// Copies a piece of memory. Only the first call pauses the VM, for a moment.
@@ -156,7 +158,7 @@ impl Machine<Kvm> {
             memory::memfd(c"fork-state", libc::MFD_ALLOW_SEALING).map_err(system("create the state file"))?;
         let state = Arc::new(state);
         let frozen = self.ram.freeze(&self.processor.vm, &state, id)?;
-        let made = self.write_kvm_state(&vcpus, id, &frozen.written, &state)?;
+        let made = save::write(self.kvm_state(&vcpus, id, &frozen.written)?, id, &frozen.written, &state)?;
         // All children get this same file, so none of them may change it.
         memory::seal(&state).map_err(system("seal the state file"))?;
         files.extend([state, frozen.memory]);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use blixard_vmm_api::changes::{Changes, RUNS_MAX};
 use blixard_vmm_api::control::{Phase, Reply, Request, Status};
@@ -13,15 +14,19 @@ use blixard_vmm_api::{ExitReason, VmId};
 
 use super::guest::{Guest, GuestNotifier};
 use super::kvm::Kvm;
+use super::migrate::Outgoing;
 use super::storage::Storage;
 use crate::bus::Bus;
 use crate::control::{RequestHandler, Response};
 use crate::device_id::DeviceId;
+use crate::devices::console::Console;
 use crate::flight::{self, Subject};
+use crate::log_mask::LogMask;
 use crate::mailbox::Message;
-use crate::memory::ram::Ram;
+use crate::memory::ram::{Ram, Written};
 use crate::poll::{DeviceWatch, Owner, Poll};
 use crate::snapshot::Id;
+use crate::snapshot::file::StateWriter;
 use crate::snapshot::save::SaveError;
 use crate::snapshot::working_set::WorkingSet;
 use crate::stats::Samples;
@@ -54,6 +59,9 @@ pub struct Slot {
 
 /// What executes the guest's instructions.
 pub(crate) trait Processor: Sized {
+    /// How often a throttle stops the vCPUs.
+    const THROTTLE_PERIOD: Duration;
+
     /// Stops all vCPUs and waits for them.
     fn pause(&self);
     /// Lets them run.
@@ -67,6 +75,8 @@ pub(crate) trait Processor: Sized {
         id: Id,
         files: [&File; 2],
     ) -> Result<SnapshotMade, SaveError>;
+    /// The state of the paused `machine`, whose memory is `written`.
+    fn state(machine: &Machine<Self>, id: Id, written: &Written) -> Result<StateWriter, SaveError>;
     /// The pages that the next restore of the same snapshot should prepare.
     fn working_set(machine: &mut Machine<Self>) -> Result<WorkingSet, SaveError>;
     /// The same machine if it runs on KVM, which logs the pages that a guest writes.
@@ -93,6 +103,13 @@ pub(crate) struct Machine<P> {
     /// How long the VM was paused to begin copying its memory ahead.
     pub(crate) pre_copy_pause_us: u64,
     pub(crate) storage: Storage,
+    /// The mask of the console's log.
+    pub(crate) log_mask: LogMask,
+    pub(crate) outgoing: Option<Box<Outgoing>>,
+    /// The move that has brought the VM, until it is resumed or moves on.
+    pub(crate) received: Option<VmId>,
+    /// The VM was received and has not run yet. Its client may still write the log files.
+    pub(crate) has_stale_logs: bool,
 }
 
 impl<P: Processor> Machine<P> {
@@ -151,8 +168,8 @@ impl<P: Processor> Machine<P> {
             times: self.bus.times.all(),
             landlock: crate::sandbox::landlock_version(),
             io_uring_errno: crate::virtio::block::engine::io_uring_errno(),
-            migration: None,
-            can_migrate: false,
+            migration: self.migration(),
+            can_migrate: self.can_migrate(),
         })
     }
 
@@ -190,7 +207,7 @@ impl<P: Processor> Machine<P> {
         P::on_kvm(self).map_or_else(refused, request)
     }
 
-    fn take_written(&mut self, id: &str) -> Reply {
+    pub(super) fn take_written(&mut self, id: &str) -> Reply {
         let id = DeviceId::Disk(id.to_owned());
         match self.disk(&id).and_then(|(disk, _)| disk.take_written()) {
             Some(runs) => Reply::Written { runs },
@@ -246,9 +263,27 @@ impl<P: Processor> Machine<P> {
     }
 }
 
-impl<P: Processor> RequestHandler for Machine<P> {
-    fn handle(&mut self, request: &Request, mut given: Vec<OwnedFd>, poll: &mut Poll) -> Response {
+/// A machine and its console, which handle requests together.
+pub(super) struct Handler<'a, P>(pub &'a mut Machine<P>, pub &'a mut Console);
+
+impl<P: Processor> RequestHandler for Handler<'_, P> {
+    fn handle(&mut self, request: &Request, given: Vec<OwnedFd>, poll: &mut Poll) -> Response {
         flight::note_request(request);
+        match self.0.refusal(request) {
+            Some(reason) => (Reply::Refused { reason: reason.into() }, vec![]),
+            None => self.0.handle(request, given, poll, self.1),
+        }
+    }
+}
+
+impl<P: Processor> Machine<P> {
+    fn handle(
+        &mut self,
+        request: &Request,
+        mut given: Vec<OwnedFd>,
+        poll: &mut Poll,
+        console: &mut Console,
+    ) -> Response {
         let reply = match request {
             Request::Status | Request::Subscribe => Reply::Status(self.status()),
             Request::Pause => match self.pause_for_copy(poll) {
@@ -256,7 +291,14 @@ impl<P: Processor> RequestHandler for Machine<P> {
                 Err(error) => Reply::Refused { reason: crate::chain(&error) },
             },
             Request::Resume => {
-                self.forget_pre_copy();
+                if self.outgoing.is_none() {
+                    self.forget_pre_copy();
+                }
+                if std::mem::take(&mut self.has_stale_logs) {
+                    console.reopen_log();
+                    self.slots.iter_mut().for_each(|slot| slot.device.reopen_files());
+                }
+                self.received = None;
                 self.resume(poll);
                 Reply::Done
             }
@@ -289,7 +331,7 @@ impl<P: Processor> RequestHandler for Machine<P> {
             Request::StartHinting => self.ask_balloon(Balloon::start_hinting),
             Request::StopHinting => self.ask_balloon(Balloon::stop_hinting),
             Request::Metrics { from } => Reply::Metrics(self.samples().page(*from)),
-            Request::Migrate(_) => Reply::Refused { reason: "this VMM cannot migrate".into() },
+            Request::Migrate(request) => self.migrate(request, given, poll, console),
         };
         (reply, vec![])
     }

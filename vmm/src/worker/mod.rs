@@ -3,6 +3,7 @@
 mod guest;
 mod kvm;
 mod machine;
+mod migrate;
 mod patience;
 mod pause;
 mod storage;
@@ -21,8 +22,10 @@ use crate::mailbox::Message;
 use crate::poll::{DeviceWatch, Owner, Poll};
 pub use guest::{Guest, GuestNotifier};
 pub(crate) use kvm::Kvm;
+use machine::Handler;
 pub use machine::Slot;
 pub(crate) use machine::{Machine, Processor};
+pub(crate) use pause::Restored;
 pub(crate) use storage::Storage;
 
 const IN: u32 = libc::EPOLLIN.cast_unsigned();
@@ -33,8 +36,8 @@ pub(crate) struct Worker<P> {
     console: Console,
     control: Option<Control>,
     signals: OwnedFd,
-    /// Set if the VM comes from a snapshot; true if it stays paused at first.
-    restored: Option<bool>,
+    /// Set unless the VM boots.
+    restored: Option<Restored>,
     pub(crate) machine: Machine<P>,
 }
 
@@ -50,7 +53,7 @@ impl<P: Processor> Worker<P> {
         console: Console,
         control: Option<Control>,
         signals: OwnedFd,
-        restored: Option<bool>,
+        restored: Option<Restored>,
     ) -> io::Result<Self> {
         poll.add(Owner::Mailbox, machine.bus.mailbox.as_raw_fd(), IN, 0)?;
         poll.add(Owner::Signals, signals.as_raw_fd(), IN, 0)?;
@@ -60,8 +63,8 @@ impl<P: Processor> Worker<P> {
     /// Lets the guest run and serves it until it ends.
     pub fn run(&mut self) -> ExitReason {
         flight::note(Subject::Vm, "started");
-        if let Some(paused) = self.restored {
-            self.machine.start_restored(&mut self.poll, paused);
+        if let Some(restored) = self.restored {
+            self.machine.start_restored(&mut self.poll, restored);
         } else {
             self.machine.processor.resume();
         }
@@ -74,7 +77,8 @@ impl<P: Processor> Worker<P> {
             if is_late {
                 break ExitReason::GuestFault { detail: "it does not continue from its template".into() };
             }
-            let deadline = self.machine.storage.next_try().into_iter().chain(asks_by).min();
+            let deadlines = [self.machine.storage.next_try(), asks_by, self.machine.throttle_switches_at()];
+            let deadline = deadlines.into_iter().flatten().min();
             if let Err(error) = self.poll.wait(wait_ms(deadline), &mut ready) {
                 break ExitReason::Internal { detail: format!("epoll_wait: {error}") };
             }
@@ -84,6 +88,7 @@ impl<P: Processor> Worker<P> {
                 }
             }
             self.machine.check_room(&mut self.poll);
+            self.machine.check_throttle();
             self.send_status();
         };
         self.console.finish(&mut self.poll);
@@ -115,10 +120,11 @@ impl<P: Processor> Worker<P> {
                 drop(read_signal(&self.signals));
             }
             Owner::Console => console.on_event(token, poll),
+            Owner::Migration => machine.on_stream(poll),
             Owner::Control => {
                 if let Some(control) = control {
                     machine.console_counters = console.counters().to_vec();
-                    control.on_event(token, poll, machine);
+                    control.on_event(token, poll, &mut Handler(machine, console));
                 }
             }
             Owner::Device(index) => {

@@ -3,9 +3,9 @@
 use std::fs::File;
 use std::os::fd::OwnedFd;
 
-use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::control::{Phase, Reply};
 use blixard_vmm_api::snapshot::{SnapshotKind, SnapshotMade};
+use blixard_vmm_api::{ExitReason, VmConfig};
 
 use super::{Machine, Processor};
 use crate::control::Response;
@@ -17,9 +17,27 @@ use crate::memory::ram::Written;
 use crate::memory::sparse;
 use crate::poll::{DeviceWatch, Poll};
 use crate::snapshot::Id;
+use crate::snapshot::file::StateWriter;
 use crate::snapshot::save::{self, ProcessorState, SaveError};
 use crate::times::now_us;
 use crate::virtio::block::Block;
+
+/// How a VM begins that does not boot.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Restored {
+    /// It stays paused at first.
+    pub paused: bool,
+    /// It is no copy, so it keeps its identity.
+    pub same_vm: bool,
+}
+
+impl Restored {
+    /// `None` for a VM that boots.
+    pub(crate) fn of(config: &VmConfig) -> Option<Self> {
+        let restored = config.restore.as_ref().map(|how| Self { paused: how.paused, same_vm: how.same_vm });
+        config.incoming.as_ref().map(|_| Self { paused: true, same_vm: true }).or(restored)
+    }
+}
 
 impl<P: Processor> Machine<P> {
     /// Stops vCPUs, then devices. Afterwards nothing in the VM changes, except by a virtio-fs daemon.
@@ -55,20 +73,31 @@ impl<P: Processor> Machine<P> {
     }
 
     /// Starts a restored VM, or leaves it paused.
-    pub(super) fn start_restored(&mut self, poll: &mut Poll, paused: bool) {
+    pub(super) fn start_restored(&mut self, poll: &mut Poll, Restored { paused, same_vm }: Restored) {
         if paused {
+            // A vCPU thread gives its state only if it was waiting before it was asked.
+            self.processor.pause();
             self.notify_devices(true, poll);
         }
         // Activates the devices that were active in the snapshot.
         self.take_messages(poll);
-        if let Err(error) = generation::renew(self.ram.memory()) {
-            self.exit.get_or_insert(ExitReason::HostProblem { detail: crate::chain(&error) });
-            return;
+        if !same_vm {
+            if let Err(error) = generation::renew(self.ram.memory()) {
+                self.exit.get_or_insert(ExitReason::HostProblem { detail: crate::chain(&error) });
+                return;
+            }
+            generation::announce(&self.bus.ioapic);
+            self.guest.with(|reports| reports.lacks_identity = true);
         }
-        generation::announce(&self.bus.ioapic);
         self.slots.iter().for_each(|slot| slot.transport.wake_driver());
         if let Some(guest) = &self.notifier {
-            guest.restored();
+            // A copy may have been suspended or moved before it took on its identity.
+            if self.guest.with(|reports| reports.lacks_identity) {
+                guest.restored();
+            }
+            if same_vm {
+                guest.slept();
+            }
         }
         if paused {
             self.set_phase(Phase::Paused);
@@ -168,29 +197,11 @@ impl<P: Processor> Machine<P> {
         P::save(self, kind, id, [&state, &memory])
     }
 
-    /// Writes the state file of snapshot `id`, whose memory is `written`.
-    pub(crate) fn write_state(
-        &self,
-        processor: ProcessorState<'_>,
-        id: Id,
-        written: &Written,
-        file: &File,
-    ) -> Result<SnapshotMade, SaveError> {
-        let parts = save::Parts {
-            processor,
-            bus: &self.bus,
-            slots: &self.slots,
-            memory: sparse::size(self.ram.memory()),
-            guest_ready: self.guest.with(|reports| reports.ready || reports.must_refresh),
-        };
-        let state_bytes = parts.write(id, written, file)?;
-        Ok(SnapshotMade {
-            id: id.to_string(),
-            parent: written.parent.map(|parent| parent.to_string()),
-            memory_bytes: written.bytes,
-            state_bytes,
-            pause_us: None,
-        })
+    /// The state of snapshot `id`, whose memory is `written`.
+    pub(crate) fn state(&self, processor: ProcessorState<'_>, id: Id, written: &Written) -> StateWriter {
+        let memory = sparse::size(self.ram.memory());
+        save::Parts { processor, bus: &self.bus, slots: &self.slots, memory, guest: &self.guest }
+            .state(id, written)
     }
 
     pub(super) fn working_set(&mut self, given: Vec<OwnedFd>) -> Response {

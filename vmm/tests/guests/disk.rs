@@ -16,7 +16,7 @@ use crate::vm::possible;
 
 /// Types of requests (virtio 1.3 section 5.2.6).
 pub const READ: u32 = 0;
-const WRITE: u32 = 1;
+pub const WRITE: u32 = 1;
 const FLUSH: u32 = 4;
 const WRITE_ZEROES: u32 = 13;
 const SECTOR: usize = 512;

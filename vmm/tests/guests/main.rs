@@ -20,6 +20,8 @@ mod golden;
 mod hostile;
 mod large;
 mod live;
+mod migration;
+mod moving;
 mod network;
 mod processor;
 mod programs;

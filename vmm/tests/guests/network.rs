@@ -117,7 +117,7 @@ impl Parts {
     }
 
     /// The same, served by vhost-net in the kernel.
-    fn add_nic_of_kernel(&mut self, tap: &OwnedFd, vhost: File) {
+    pub fn add_nic_of_kernel(&mut self, tap: &OwnedFd, vhost: File) {
         self.add_nic(tap);
         let vhost = self.give("vhost", vhost);
         self.config.nics[0].vhost.push(vhost);
@@ -125,7 +125,7 @@ impl Parts {
 }
 
 /// Opens `/dev/vhost-net`. Returns `None` if the test is left out.
-fn vhost() -> Option<File> {
+pub fn vhost() -> Option<File> {
     let opened = File::options().read(true).write(true).open("/dev/vhost-net");
     opened.map_err(|error| blixard_needs::missing(&format!("/dev/vhost-net: {error}"))).ok()
 }
@@ -134,7 +134,7 @@ fn vhost() -> Option<File> {
 #[derive(Clone)]
 pub struct Nic {
     pub device: Device,
-    receiving: Queue,
+    pub receiving: Queue,
     pub sending: Queue,
 }
 

@@ -91,7 +91,7 @@ pub fn restore(snapshot: &Snapshot, bases: &[&Snapshot], more: &[&str]) -> Vm {
 }
 
 /// A VM that prints letters and has printed at least a hundred.
-fn letters(more: &[&str]) -> Vm {
+pub fn letters(more: &[&str]) -> Vm {
     // Make the kernel as large as real ones, so that it is mapped.
     let kernel = code::prints_letters().elf_of(300_000);
     let vm = Vm::run_file(&kernel, &[&["--control", "DIR/control"], more].concat());

@@ -18,6 +18,7 @@ pub const RESPONSE: u16 = 2;
 pub const RESET: u16 = 3;
 const SHUTDOWN: u16 = 4;
 pub const DATA: u16 = 5;
+pub const CREDIT_UPDATE: u16 = 6;
 /// Flags of a shutdown: the sender no longer receives, or no longer sends.
 const RECEIVES: u32 = 1;
 const SENDS: u32 = 2;

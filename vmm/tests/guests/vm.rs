@@ -257,6 +257,12 @@ fn connect(path: &Path) -> io::Result<OwnedFd> {
 }
 
 impl Control {
+    /// Connects to a socket that listens.
+    #[allow(dead_code, reason = "the tests without KVM use it")]
+    pub fn at(path: &Path) -> Self {
+        Self(connect(path).unwrap())
+    }
+
     /// Sends bytes as one datagram.
     pub fn send(&self, bytes: &[u8]) {
         assert!(self.try_send(bytes), "{}", io::Error::last_os_error());

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail};
 use blixard_vmm::probe::Answer;
 use blixard_vmm::{emulated, process};
+use blixard_vmm_api::cpu::CpuBaseline;
 
 use crate::interrupts::Interrupts;
 use crate::qemu::Qemu;
@@ -29,9 +30,10 @@ fn main() -> Result<()> {
         ["--config-fd", number] => run(number)?,
         ["probe"] => print(probe().to_string()),
         ["probe", "--json"] => print(serde_json::to_string(&probe())?),
+        ["cpu"] => print(serde_json::to_string(&cpu())?),
         ["serve", fifo] => launcher::serve(fifo)?,
         [launcher::EXECUTE, pid] => launcher::execute(pid)?,
-        _ => bail!("usage: blixard-lab-vmm --config-fd N | probe [--json] | serve FIFO"),
+        _ => bail!("usage: blixard-lab-vmm --config-fd N | probe [--json] | cpu | serve FIFO"),
     }
     Ok(())
 }
@@ -41,6 +43,11 @@ fn probe() -> Answer {
         Ok(()) => Answer::LinuxGuests,
         Err(error) => Answer::NoKvm { reason: format!("{error:#}") },
     }
+}
+
+/// All hosts of a lab emulate the same processor, and no baseline changes it.
+fn cpu() -> CpuBaseline {
+    CpuBaseline { vendor: "GenuineIntel".into(), ..CpuBaseline::default() }
 }
 
 fn run(number: &str) -> Result<()> {

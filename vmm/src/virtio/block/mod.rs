@@ -222,8 +222,30 @@ impl Block {
     }
 
     /// Size in bytes.
-    fn size(&self) -> u64 {
+    pub fn size(&self) -> u64 {
         self.limits.sectors.saturating_mul(512)
+    }
+
+    /// The block size in bytes that the guest is told.
+    pub fn block_size(&self) -> u32 {
+        self.block_size
+    }
+
+    /// Presents the block size that the guest knows from another backing. Drivers do not read it again.
+    ///
+    /// # Errors
+    /// This backing has larger blocks.
+    pub fn keep_block_size(&mut self, known: u32) -> Result<(), Invalid> {
+        let here = self.engine.backing().block_size();
+        if here > known {
+            let problem =
+                format!("its block size is {here} bytes, more than the {known} that the guest uses");
+            return Err(Invalid::Mismatch(problem));
+        }
+        if std::mem::replace(&mut self.block_size, known) != known {
+            self.config.set(config_bytes(self.limits, known, self.zero_sectors));
+        }
+        Ok(())
     }
 
     /// Waits for requests in flight and drops their results. The whole disk then counts as written.

@@ -12,7 +12,7 @@ use super::request::{ID_LENGTH, Limits, Range, Request, Status, parse};
 use super::written::Written;
 use crate::virtio::chain::Chain;
 use crate::virtio::device::{GuestMemory, Interrupt};
-use crate::virtio::iovec::IoVecs;
+use crate::virtio::iovec::{self, IoVecs};
 use crate::virtio::queue::Queue;
 use crate::virtio::rate::Limiter;
 
@@ -315,6 +315,8 @@ impl Active {
             return Ok(());
         };
         work.written.add(offset, length);
+        // The memory was marked when the read began, but a copy of the running VM may have taken those marks.
+        iovec::mark_filled(&self.memory, chain.writer(&self.memory).split(filled as usize)?)?;
         let counts = &mut *work.counts;
         counts.end(begun);
         match result {

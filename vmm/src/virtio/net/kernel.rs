@@ -1,5 +1,7 @@
 //! Network cards whose queues the kernel serves (vhost-net): hands the queues over and takes them back.
 
+use std::os::fd::RawFd;
+
 use vmm_sys_util::epoll::EventSet;
 
 use super::pair::Pair;
@@ -15,7 +17,7 @@ impl Net {
         if self.vhost.is_empty() {
             return false;
         }
-        if start(&mut self.vhost, &self.hosts, active).is_err() {
+        if start(&mut self.vhost, &self.hosts, active, self.paused).is_err() {
             self.kernel_refusals += 1;
             return false;
         }
@@ -52,16 +54,17 @@ impl Net {
         let Some(active) = self.active.as_mut() else { return };
         if self.paused {
             stop(&self.vhost, active);
-        } else if start(&mut self.vhost, &self.hosts, active).is_err() {
+        } else if start(&mut self.vhost, &self.hosts, active, false).is_err() {
             self.end(Err(NetFailure::Kernel), watch);
         }
     }
 }
 
-/// Lets the kernel serve all pairs, or none.
-fn start(vhost: &mut [Vhost], hosts: &[Host], active: &mut Active) -> Result<(), VhostError> {
-    let parts = vhost.iter_mut().zip(&active.pairs).zip(hosts);
-    let mut results = parts.map(|((vhost, pair), host)| hand_over(vhost, pair, host, active)).enumerate();
+/// Lets the kernel serve all pairs, or none. For a `paused` VM it gets no tap, so that no frame passes.
+fn start(vhost: &mut [Vhost], hosts: &[Host], active: &mut Active, paused: bool) -> Result<(), VhostError> {
+    let taps = hosts.iter().map(|host| if paused { -1 } else { host.tap.raw_fd() });
+    let parts = vhost.iter_mut().zip(&active.pairs).zip(taps);
+    let mut results = parts.map(|((vhost, pair), tap)| hand_over(vhost, pair, tap, active)).enumerate();
     let refused = results.find_map(|(number, result)| Some((number, result.err()?)));
     let Some((number, error)) = refused else { return Ok(()) };
     // The pair that was refused needs no stop: the kernel has not touched its queues.
@@ -80,10 +83,10 @@ fn stop(vhost: &[Vhost], active: &mut Active) {
     }
 }
 
-fn hand_over(vhost: &mut Vhost, pair: &Pair, host: &Host, active: &Active) -> Result<(), VhostError> {
+fn hand_over(vhost: &mut Vhost, pair: &Pair, tap: RawFd, active: &Active) -> Result<(), VhostError> {
     let ring = |queue| ring(queue, &*active.interrupt).ok_or(VhostError::Events(Queue::index(queue)));
     let rings = [ring(&pair.to_guest.queue)?, ring(&pair.from_guest.queue)?];
-    vhost.start(&rings, active.features, &active.memory, host.tap.raw_fd())
+    vhost.start(&rings, active.features, &active.memory, tap)
 }
 
 fn ring<'a>(queue: &'a Queue, interrupt: &dyn Interrupt) -> Option<Ring<'a>> {

@@ -395,6 +395,12 @@ impl Device for Net {
         Ok(())
     }
 
+    fn collect_writes(&self) {
+        if let Some(active) = &self.active {
+            self.vhost.iter().for_each(|vhost| vhost.collect_writes(&active.memory));
+        }
+    }
+
     fn failure(&self) -> Option<String> {
         self.failure.reason()
     }

@@ -9,8 +9,8 @@
 //! vectors, so this process does no work per frame. If the kernel finds a ring broken, it reports that
 //! through [`Vhost::error_fd`].
 //!
-//! While writes to guest memory are tracked, the kernel logs its own writes. [`Vhost::stop`] adds this log to
-//! the dirty maps.
+//! While writes to guest memory are tracked, the kernel logs its own writes. [`Vhost::stop`] and
+//! [`Vhost::collect_writes`] add this log to the dirty maps.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -126,7 +126,7 @@ impl Vhost {
     }
 
     /// Lets the kernel serve `rings`, for receiving and sending, between `memory` and `tap`. `features` are
-    /// the negotiated ones.
+    /// the negotiated ones. With -1 as `tap` the kernel only checks the rings.
     ///
     /// # Errors
     /// The kernel refuses. Then it touches neither queue.
@@ -207,6 +207,15 @@ impl Vhost {
         }
     }
 
+    /// Moves the kernel's log to the dirty maps. The kernel logs a page after it has written it.
+    pub fn collect_writes(&self, memory: &GuestMemory) {
+        for region in memory.iter() {
+            // Regions begin at multiples of 64 pages.
+            let first = usize::try_from(region.start_addr().0).unwrap_or(usize::MAX) / (64 * PAGE);
+            region.bitmap().map().take_from(self.log.get(first..).unwrap_or_default());
+        }
+    }
+
     /// Stops the kernel, which then touches neither `memory` nor the tap. Returns the position of the next
     /// chain in each ring. All chains before it were given back, because the kernel finishes what it has
     /// begun.
@@ -215,11 +224,7 @@ impl Vhost {
     /// The kernel refuses.
     pub fn stop(&self, memory: &GuestMemory) -> Result<[u16; 2], VhostError> {
         self.detach();
-        for region in memory.iter() {
-            // Regions begin at multiples of 64 pages.
-            let first = usize::try_from(region.start_addr().0).unwrap_or(usize::MAX) / (64 * PAGE);
-            region.bitmap().map().take_from(self.log.get(first..).unwrap_or_default());
-        }
+        self.collect_writes(memory);
         let mut next = [0; 2];
         for (number, next) in (0u32..).zip(&mut next) {
             let mut state = [number, 0u32];

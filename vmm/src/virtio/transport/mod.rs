@@ -126,8 +126,8 @@ struct State {
     failures: u64,
     /// The device configuration differs from the snapshot.
     config_differs: bool,
-    /// It is a disk whose block size differs from the snapshot.
-    has_other_blocks: bool,
+    /// For a disk: its block size in the snapshot.
+    saved_block_size: u32,
 }
 
 /// One device on the bus.
@@ -194,7 +194,7 @@ impl Transport {
             kicks_at: None,
             failures: 0,
             config_differs: false,
-            has_other_blocks: false,
+            saved_block_size: 0,
         };
         Self {
             index,

@@ -3,7 +3,6 @@
 //! The queues themselves are in guest memory. The snapshot has the addresses, the size and the used index of
 //! each. A device at rest has given back all chains before that index, so the queue continues there.
 
-use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use vm_memory::{Bytes, GuestAddress};
@@ -20,7 +19,7 @@ use crate::virtio::queue::Queue;
 /// Bytes of device configuration that are compared.
 const CONFIG: usize = 256;
 /// Where a disk's configuration has the block size (virtio 1.3 section 5.2.4).
-const BLOCK_SIZE: Range<usize> = 20..24;
+const BLOCK_SIZE: usize = 20;
 /// A disk can discard (virtio 1.3 section 5.2.3).
 const F_DISCARD: u64 = 1 << 13;
 
@@ -86,8 +85,8 @@ impl Transport {
         self.config.read(0, &mut config);
         let saved = from.raw("configuration", CONFIG)?;
         state.config_differs = saved != config;
-        state.has_other_blocks =
-            self.kind == DeviceKind::Block && saved.get(BLOCK_SIZE) != config.get(BLOCK_SIZE);
+        state.saved_block_size =
+            Reader::new(saved.get(BLOCK_SIZE..).unwrap_or_default()).u32("block size")?;
         if active {
             state.phase = Phase::Active;
             state.ready = Some(queues);
@@ -101,7 +100,46 @@ impl Transport {
     /// Whether this is a disk whose block size differs from that in the snapshot. Drivers do not read it
     /// again.
     pub fn has_other_blocks(&self) -> bool {
-        self.state().has_other_blocks
+        self.kind == DeviceKind::Block && self.saved_block_size() != self.config.field(BLOCK_SIZE)
+    }
+
+    /// For a restored disk: its block size in the snapshot.
+    pub fn saved_block_size(&self) -> u32 {
+        self.state().saved_block_size
+    }
+
+    /// Writes the features and the number of queues, which the driver needs on another host too.
+    pub fn save_needs(&self, to: &mut Writer) {
+        let state = self.state();
+        to.u64(if state.status & STATUS_FEATURES_OK == 0 { 0 } else { state.driver_features });
+        to.u16(u16::try_from(state.queues.len()).unwrap_or(u16::MAX));
+    }
+
+    /// Compares this device with what [`Self::save_needs`] wrote.
+    ///
+    /// # Errors
+    /// It lacks something.
+    pub fn check_needs(&self, from: &mut Reader<'_>) -> Result<(), Invalid> {
+        self.check_features(from.u64("driver features")?)?;
+        self.check_queues(from.u16("queues")?)
+    }
+
+    fn check_features(&self, used: u64) -> Result<(), Invalid> {
+        // A disk that cannot discard answers such requests as unsupported, and no data depends on them.
+        let optional = if self.kind == DeviceKind::Block { F_DISCARD } else { 0 };
+        match used & !(self.features | optional) {
+            0 => Ok(()),
+            lacks => Err(Invalid::Mismatch(format!(
+                "the driver uses features {lacks:#x}, which this device does not offer"
+            ))),
+        }
+    }
+
+    fn check_queues(&self, count: u16) -> Result<(), Invalid> {
+        match self.queue_sizes.len() {
+            mine if mine == usize::from(count) => Ok(()),
+            mine => Err(Invalid::Mismatch(format!("{count} queues, this device has {mine}"))),
+        }
     }
 
     /// Whether this is a disk that cannot discard, although its restored driver expects that.
@@ -127,14 +165,8 @@ impl Transport {
         if state.status & !(STATUS_WRITABLE | STATUS_NEEDS_RESET) != 0 {
             return refuse("status", state.status.into());
         }
-        // A disk that cannot discard answers such requests as unsupported, and no data depends on them.
-        let optional = if self.kind == DeviceKind::Block { F_DISCARD } else { 0 };
-        let lacks = state.driver_features & !(self.features | optional);
-        let agreed = state.status & STATUS_FEATURES_OK != 0;
-        if agreed && lacks != 0 {
-            return Err(Invalid::Mismatch(format!(
-                "the driver uses features {lacks:#x}, which this device does not offer"
-            )));
+        if state.status & STATUS_FEATURES_OK != 0 {
+            self.check_features(state.driver_features)?;
         }
         let ready = STATUS_DRIVER_OK | STATUS_FEATURES_OK;
         if active && (state.status & ready != ready || state.driver_features & F_VERSION_1 == 0) {
@@ -152,10 +184,7 @@ impl Transport {
 
     fn restore_queues(&self, state: &mut State, from: &mut Reader<'_>) -> Result<Vec<Queue>, Invalid> {
         let count = from.u16("queues")?;
-        if usize::from(count) != state.queues.len() {
-            let mine = state.queues.len();
-            return Err(Invalid::Mismatch(format!("{count} queues, this device has {mine}")));
-        }
+        self.check_queues(count)?;
         let event_idx = state.driver_features & F_EVENT_IDX != 0;
         // A failed device ignores its queues until its driver resets it.
         let failed = state.status & STATUS_NEEDS_RESET != 0;

@@ -8,6 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::{HostTime, Identity, LinkRecord, NotALinkRecord};
 
+use crate::snapshot::codec::{Invalid, Reader, Writer};
 use crate::virtio::turn::Turn;
 
 /// Most records that a guest can send on one connection. Init sends a handful, one for each change of the
@@ -23,6 +24,8 @@ pub(super) struct Outbox {
     next: u64,
     /// What a guest gets that is restored from a template, each time that it asks for it.
     assignment: Option<Vec<u8>>,
+    /// The guest's clock has stood still since it was last told the time.
+    slept: bool,
 }
 
 fn lock(outbox: &Mutex<Outbox>) -> MutexGuard<'_, Outbox> {
@@ -50,6 +53,11 @@ impl LinkSender {
         outbox.next += 1;
         drop(outbox);
         self.turn.ask();
+    }
+
+    /// Makes the next time say that the host has slept. Init then sets even a clock that a service keeps.
+    pub fn note_sleep(&self) {
+        lock(&self.outbox).slept = true;
     }
 
     /// Sends these bytes in pieces when the guest says that it waits for them, after all other records.
@@ -85,6 +93,20 @@ impl LinkEnd {
             time_due: None,
             assigned: None,
         }
+    }
+
+    /// Writes what another process needs to continue the connection.
+    pub(super) fn save(&self, to: &mut Writer) {
+        to.bytes(&self.inbound);
+        to.bool(self.hears_time);
+    }
+
+    /// Continues a connection. The guest gets the time first.
+    pub(super) fn restore(from: &mut Reader<'_>, outbox: &Arc<Mutex<Outbox>>) -> Result<Self, Invalid> {
+        let inbound = from.bytes("part of a record", LinkRecord::HEADER + LinkRecord::PAYLOAD_MAX)?.to_vec();
+        let mut end = Self { inbound, hears_time: from.bool("time")?, ..Self::new(outbox) };
+        end.tell_time(false);
+        Ok(end)
     }
 
     /// Takes bytes from the guest and calls `each` with the records in them.
@@ -130,7 +152,7 @@ impl LinkEnd {
 
     /// The next record as bytes.
     pub(super) fn next_record(&mut self) -> Option<Vec<u8>> {
-        let outbox = lock(&self.outbox);
+        let mut outbox = lock(&self.outbox);
         let Some((number, record)) = outbox.records.iter().find(|(number, _)| *number >= self.next) else {
             if let Some((sent, assignment)) = self.assigned.zip(outbox.assignment.as_ref()) {
                 let piece: Vec<u8> =
@@ -138,7 +160,7 @@ impl LinkEnd {
                 self.assigned = (!piece.is_empty()).then_some(sent + piece.len());
                 return Some(LinkRecord::Assignment(piece).encode());
             }
-            let slept = self.time_due.take()?;
+            let slept = self.time_due.take()? | std::mem::take(&mut outbox.slept);
             return Some(LinkRecord::Time(HostTime { unix_ns: unix_ns(), slept }).encode());
         };
         self.next = number + 1;

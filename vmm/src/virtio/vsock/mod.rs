@@ -19,6 +19,9 @@
 
 mod clients;
 mod clock;
+mod connections;
+#[cfg(test)]
+mod connections_test;
 #[cfg(test)]
 mod echo_test;
 mod end;
@@ -61,6 +64,7 @@ use super::turn::Turn;
 use crate::log_mask::LogMask;
 use crate::snapshot::codec::{Invalid, Reader as StateReader, Writer as StateWriter};
 use clock::Clock;
+use connections::Connections;
 use hook::Hook;
 use link::{LinkSender, Outbox};
 use output::Recorder;
@@ -112,6 +116,8 @@ pub struct Vsock {
     active: Option<Active>,
     /// The guest was restored from a snapshot, so its streams are gone and it must be notified.
     restored: bool,
+    /// The streams of a VM that stays the same, until the device is activated.
+    connections: Option<Connections>,
     paused: bool,
     failure: Failure,
 }
@@ -187,7 +193,15 @@ impl Vsock {
         };
         let config = ConfigSpace::new(u64::from(cid).to_le_bytes().into());
         Ok((
-            Self { host, config, active: None, restored: false, paused: false, failure: Failure::default() },
+            Self {
+                host,
+                config,
+                active: None,
+                restored: false,
+                connections: None,
+                paused: false,
+                failure: Failure::default(),
+            },
             sender,
         ))
     }
@@ -294,7 +308,10 @@ impl Device for Vsock {
             return;
         }
         let queues = (to_guest, from_guest, events);
-        self.active = Some(Active::new(memory, interrupt, queues, self.host.cid));
+        let active = self.active.insert(Active::new(memory, interrupt, queues, self.host.cid));
+        if let Some(connections) = self.connections.take() {
+            active.continue_with(connections, &mut self.host);
+        }
         self.run(watch);
     }
 
@@ -357,6 +374,26 @@ impl Device for Vsock {
         Ok(())
     }
 
+    fn save_connections(&self, to: &mut StateWriter) {
+        if let Some(active) = self.active.as_ref().filter(|active| active.knows_all_streams()) {
+            to.u64(self.host.cid);
+            active.save_connections(to);
+        }
+    }
+
+    fn restore_connections(&mut self, from: &mut StateReader<'_>) -> Result<(), Invalid> {
+        // The guest reads its context id again only after a transport reset.
+        self.host.cid = from.u64("context id")?;
+        self.config.set(self.host.cid.to_le_bytes().into());
+        self.connections = Some(connections::restore(from, &self.host)?);
+        self.restored = false;
+        Ok(())
+    }
+
+    fn reopen_files(&mut self) {
+        self.host.output.iter().for_each(|output| ignore_poison(output.lock()).reopen());
+    }
+
     fn failure(&self) -> Option<String> {
         self.failure.reason()
     }
@@ -364,6 +401,8 @@ impl Device for Vsock {
     fn counters(&self) -> Vec<(&'static str, u64)> {
         let c = &self.host.counts;
         let streams = self.active.as_ref().map_or(0, |active| active.streams.len() as u64);
+        let all = self.active.iter().flat_map(|active| active.streams.values());
+        let clients = all.filter(|stream| stream.socket().is_some()).count() as u64;
         let unrecorded =
             self.host.output.as_ref().map_or(0, |output| ignore_poison(output.lock()).failures());
         vec![
@@ -372,6 +411,7 @@ impl Device for Vsock {
             ("to_guest_packets", c.to_guest),
             ("to_guest_bytes", c.to_guest_bytes),
             ("streams", streams),
+            ("clients", clients),
             ("streams_opened", c.opened),
             ("resets_sent", c.resets),
             ("malformed", c.malformed),

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -9,6 +10,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::frame::{HEADER, NotAFrame, decode_header};
 use blixard_vmm_api::output::{OutputStream, OutputWriter};
+
+use crate::snapshot::codec::{Invalid, Reader, Writer};
 
 /// The file that records the output.
 pub(super) struct Recorder {
@@ -25,6 +28,22 @@ impl Recorder {
     pub(super) fn new(file: File) -> io::Result<Self> {
         let writer = OutputWriter::open(|into, at| file.read_at(into, at))?;
         Ok(Self { file, writer, failures: 0 })
+    }
+
+    /// Continues at the end of the file, which another process has written.
+    pub(super) fn reopen(&mut self) {
+        let read = |into: &mut [u8], at: u64| {
+            let piece = libc::iovec { iov_base: into.as_mut_ptr().cast(), iov_len: into.len() };
+            let offset = at.try_into().map_err(io::Error::other)?;
+            // SAFETY: `piece` describes `into`, which is writable until the call returns. (The sandbox does not
+            // allow pread.)
+            let result = unsafe { libc::preadv(self.file.as_raw_fd(), &raw const piece, 1, offset) };
+            usize::try_from(result).map_err(|_| io::Error::last_os_error())
+        };
+        match OutputWriter::open(read) {
+            Ok(writer) => self.writer = writer,
+            Err(_) => self.failures += 1,
+        }
     }
 
     /// How often the file could not be written.
@@ -62,6 +81,20 @@ impl OutputEnd {
     pub(super) fn new(recorder: &Arc<Mutex<Recorder>>) -> Self {
         ignore_poison(recorder.lock()).begin();
         Self { recorder: Arc::clone(recorder), header: Vec::new(), stream: OutputStream::Stdout, left: 0 }
+    }
+
+    /// Writes where in its frames the stream is.
+    pub(super) fn save(&self, to: &mut Writer) {
+        to.bytes(&self.header);
+        to.bool(self.stream == OutputStream::Stderr);
+        to.u32(u32::try_from(self.left).unwrap_or(u32::MAX));
+    }
+
+    /// Continues a stream. This does not write to the file.
+    pub(super) fn restore(from: &mut Reader<'_>, recorder: &Arc<Mutex<Recorder>>) -> Result<Self, Invalid> {
+        let header = from.bytes("part of a header", HEADER - 1)?.to_vec();
+        let stream = if from.bool("stream")? { OutputStream::Stderr } else { OutputStream::Stdout };
+        Ok(Self { recorder: Arc::clone(recorder), header, stream, left: from.count("rest", usize::MAX)? })
     }
 
     /// Records the output in these bytes from the guest.

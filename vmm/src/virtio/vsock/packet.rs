@@ -129,6 +129,22 @@ impl Header {
         .concat()
     }
 
+    /// The reset of the stream between these ports of host and guest.
+    pub fn reset((source_port, destination_port): (u32, u32), guest_cid: u64) -> Self {
+        Self {
+            source_cid: HOST_CID,
+            destination_cid: guest_cid,
+            source_port,
+            destination_port,
+            length: 0,
+            kind: TYPE_STREAM,
+            operation: Operation::Reset,
+            flags: 0,
+            buffer_size: 0,
+            forwarded: 0,
+        }
+    }
+
     /// The reset that answers a packet for which there is no stream.
     pub fn reset_for(&self) -> Self {
         Self {

@@ -8,11 +8,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use blixard_vmm_api::guest::{LINK_PORT, MASK_PORT, OUTPUT_PORT, RESERVED_PORTS_END};
 
 use super::clients::{CLIENT_EVENTS, Clients};
+use super::connections::{self, Connections};
 use super::link::LinkEnd;
 use super::output::OutputEnd;
 use super::packet::{HEADER_LENGTH, HOST_CID, Header, Operation, TYPE_STREAM};
 use super::stream::{Ports, Stream};
 use super::{Host, VsockFailure};
+use crate::snapshot::codec::Writer;
 use crate::virtio::chain::{Chain, Reader};
 use crate::virtio::device::{GuestMemory, Interrupt, Watch};
 use crate::virtio::iovec::IoVecs;
@@ -94,6 +96,30 @@ impl Active {
             next_id: CLIENT_FIRST,
             next_port,
             guest_cid,
+        }
+    }
+
+    /// Whether the guest's streams are those of this device. After a restore it may still have older ones.
+    pub fn knows_all_streams(&self) -> bool {
+        self.events.is_none()
+    }
+
+    /// Writes the streams for a VM that continues in another process.
+    pub fn save_connections(&self, to: &mut Writer) {
+        let resets = self.resets.iter().map(|reset| (reset.source_port, reset.destination_port));
+        connections::save(self.next_port, self.streams.values(), resets, to);
+    }
+
+    /// Takes over the streams of another process.
+    pub fn continue_with(&mut self, connections: Connections, host: &mut Host) {
+        self.next_port = connections.next_port.clamp(PORT_FIRST, PORT_END - 1);
+        let reset = |ports| Header::reset(ports, self.guest_cid);
+        self.resets.extend(connections.closed.into_iter().map(reset));
+        for mut stream in connections.continued {
+            if stream.link_end().is_some() {
+                self.link = Some(self.next_id);
+            }
+            self.add_stream(stream, host);
         }
     }
 

@@ -10,6 +10,8 @@
 //! what it allows. Bytes that the host socket does not take wait in `buffer`. A guest that sends more than
 //! its credit loses the stream.
 
+mod saved;
+
 use std::collections::VecDeque;
 use std::io;
 use std::num::Wrapping;

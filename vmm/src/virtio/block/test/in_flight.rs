@@ -193,3 +193,40 @@ fn a_restored_disk_keeps_its_rate_limit_tokens() {
         assert_eq!(answered, expected);
     }
 }
+
+#[test]
+fn a_read_that_ends_after_the_dirty_map_was_taken_marks_its_memory_again() {
+    use vm_memory::{GuestMemoryBackend, GuestMemoryRegion};
+
+    // Reads that miss the page cache stay in flight.
+    let mut disk = Disk::new(&pattern(8 << 20), false);
+    disk.file.sync_all().unwrap();
+    // SAFETY: no pointers are involved.
+    unsafe {
+        libc::posix_fadvise(std::os::fd::AsRawFd::as_raw_fd(&disk.file), 0, 0, libc::POSIX_FADV_DONTNEED)
+    };
+    let (at, memory) = (disk.machine.buffers, disk.machine.memory.clone());
+    let map = memory.iter().next().unwrap().bitmap().map();
+    map.track(16 << 20);
+    disk.header(at, IN, 0);
+    let read = [Buffer::Readable(at, 16), Buffer::Writable(4 << 20, 8 << 20), Buffer::Writable(at + 64, 1)];
+    disk.machine.queues[0].post(&read).unwrap();
+    disk.machine.kick(0);
+    if disk.count("in_flight") == 0 {
+        return blixard_needs::missing_optional("io_uring and a temporary folder on a disk");
+    }
+    map.take_into(&mut [0; 64]);
+    disk.machine.wait_used(0);
+    let mut words = [0; 64];
+    map.take_into(&mut words);
+    assert_eq!(words[16..48], [u64::MAX; 32]);
+}
+
+#[test]
+fn a_disk_presents_the_block_size_that_the_guest_knows_unless_its_own_is_larger() {
+    let mut disk = Disk::new(&pattern(8 * 512), false).machine.device;
+    disk.keep_block_size(4096).unwrap();
+    assert_eq!((disk.info().config.field(20), disk.block_size()), (4096, 4096));
+    let refused = disk.keep_block_size(256).unwrap_err().to_string();
+    assert_eq!(refused, "its block size is 512 bytes, more than the 256 that the guest uses");
+}

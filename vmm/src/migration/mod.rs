@@ -1,0 +1,12 @@
+//! Live migration: the stream that carries a VM, its sender and its receiver. `README.md` has design and
+//! format. `worker/migrate.rs` handles the requests.
+
+pub mod digest;
+pub mod frame;
+pub mod header;
+pub mod pages;
+pub mod receiver;
+pub mod sender;
+#[cfg(test)]
+mod test;
+pub mod throttle;
