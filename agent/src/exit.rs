@@ -32,8 +32,10 @@ fn last_events(events: &[FlightEvent]) -> String {
 /// # Errors
 /// The ledger cannot be written.
 pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
+    host.close_taps(vm);
     let too_large = oversized::empty(host, vm);
-    let exit_record = read(host, vm);
+    let is_incoming = host.core().recorded(vm).is_some_and(|recorded| recorded.arrival.is_some());
+    let exit_record = read(host, vm).filter(|_| !is_incoming);
     if let Some(exit_record) = exit_record.as_ref().filter(|exit_record| !exit_record.events.is_empty()) {
         tracing::warn!(%vm, events = last_events(&exit_record.events), "the last events of a VMM that failed");
     }
@@ -60,6 +62,10 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
         }
         end
     };
+    if is_incoming {
+        let fault = Some("its VMM on the new host ended during the move".into());
+        end = StartOutcome { fault, exit: None, interrupted: true, guest_ready: true, ..end };
+    }
     end.fault = too_large.or(end.fault);
     end.interrupted |= shutdown::was_interrupted(host, vm, end.start);
     let shape = host.change(vm, |entry| entry.start.template.take());
@@ -161,6 +167,11 @@ fn launch_again(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool,
 /// The exit record of a VM, if its VMM has written one.
 pub fn read(host: &Host, vm: VmId) -> Option<ExitRecord> {
     launch::read_exit_record(&host.config.files_of(vm)).filter(|record| record.vm == vm)
+}
+
+/// Why the VMM of a VM has ended according to its exit record, for people.
+pub fn reason(host: &Host, vm: VmId) -> Option<String> {
+    read(host, vm).map(|record| printable(&record.reason.to_string()))
 }
 
 fn start_outcome(

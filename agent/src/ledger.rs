@@ -75,7 +75,7 @@ pub enum LedgerError {
 }
 
 /// A position in the log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position(u64);
 
 /// The open ledger.
@@ -309,6 +309,8 @@ mod tests {
             ran: false,
             project: String::new(),
             image: None,
+            arrival: None,
+            saved: None,
         };
         let begin = |slot| Record::Begin { vm: vm(slot), start: Start(1), at_ms: 5 };
         (0..count).flat_map(|slot| [admit(slot), begin(slot)]).collect()

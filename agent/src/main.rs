@@ -206,6 +206,12 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     spawn("reconcile", move || reconcile::run(&working).map_err(|e| format!("cannot start workers: {e}")))?;
     let repairing = Arc::clone(&host);
     spawn("damage", move || damage::run(&repairing))?;
+    let watching_idle = Arc::clone(&host);
+    spawn("sleep", move || blixard_agent::sleep::run(&watching_idle))?;
+    // Before the first report, because a baseline that comes and goes would change the plans of all hosts.
+    if let Some(baseline) = blixard_agent::cpu::baseline(&host.config.vmm) {
+        host.cpu.get_or_init(|| baseline);
+    }
     notify_ready();
     tracing::info!(node_uid = host.config.node_uid, "serving");
     Server::new(host).serve(&listener).map_err(|e| sentence(&e))

@@ -17,7 +17,7 @@ use crate::share::daemon::is_daemon;
 use crate::system::unix_ms;
 use crate::vm::{ExitedVmm, Vm, VmmState};
 use crate::vmm_watch::VmmProcess;
-use crate::{exit, kept, named, process, snapshot, vmm_link};
+use crate::{exit, kept, moves, named, process, saved, snapshot, vmm_link};
 
 /// How long a spare VMM may take to notice that its agent has died. After that it counts as the VM's VMM.
 const SPARE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -28,6 +28,7 @@ const SPARE_TIME_MAX: Duration = Duration::from_secs(5);
 /// # Errors
 /// What cannot be observed, as one sentence.
 pub fn observe_host(host: &Host, recorded: BTreeMap<VmId, Recorded>) -> Result<(), String> {
+    moves::load(host).map_err(|e| format!("cannot read the marks of incoming moves: {e}"))?;
     host.volumes.drop_unfinished().map_err(|e| sentence(&e))?;
     let mut volumes = host.volumes.list().map_err(|e| sentence(&e))?;
     let cgroups: BTreeSet<VmId> = match &host.cgroups {
@@ -71,7 +72,9 @@ pub fn observe_host(host: &Host, recorded: BTreeMap<VmId, Recorded>) -> Result<(
         entry.observed.sockets = sockets.contains(&vm);
         entry.observed.files = files.contains(&vm);
         entry.observed.nic = recorded.as_ref().is_some_and(|k| k.nic);
-        entry.interrupted = interrupted.contains(&vm);
+        entry.observed.memory = entry.observed.files && saved::exists(&host.config, vm);
+        // A suspension changes the limits of a VM like a copy.
+        entry.interrupted = interrupted.contains(&vm) || (entry.observed.memory && vmm.is_some());
         entry.recorded = recorded;
         record_history(host, vm, &mut entry)?;
         if let Some(vmm) = &vmm {
@@ -96,7 +99,9 @@ pub fn observe_host(host: &Host, recorded: BTreeMap<VmId, Recorded>) -> Result<(
 /// disk, so the ledger is older than the disk, which must be neither deleted nor replaced by a new copy.
 fn record_history(host: &Host, vm: VmId, entry: &mut Vm) -> Result<(), String> {
     let has_disk = entry.observed.volume_bytes.is_some();
-    let is_older = |recorded: &Recorded| has_disk && !recorded.ran && recorded.begun.is_none();
+    let is_older = |recorded: &Recorded| {
+        has_disk && !recorded.ran && recorded.begun.is_none() && recorded.arrival.is_none()
+    };
     let Some(recorded) = entry.recorded.clone().filter(is_older) else { return Ok(()) };
     let with_history = Recorded { ran: true, ..recorded };
     host.ledger.append(&with_history.admission(vm)).map_err(|e| sentence(&e))?;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::{HostPlan, VmPlan};
+use blixard_agent_api::{HostPlan, Run, VmPlan};
 use blixard_netd_api::{Inventory, NetdError, NetworkSpec, NicId, NicSpec, ProblemKind};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
@@ -18,7 +18,8 @@ use crate::execute;
 use crate::failure::{Cause, Failure};
 use crate::host::{Core, Host, NextAction};
 use crate::steps::Step;
-use crate::{kept, named, oversized, snapshot, template, vmm_link};
+use crate::vm::Vm;
+use crate::{kept, moves, named, oversized, snapshot, template, vmm_link};
 
 /// Time between two checks of networks, nics and unnamed content when nothing happens.
 const CHECK_PAUSE: Duration = Duration::from_secs(60);
@@ -94,11 +95,13 @@ fn dispatch(host: &Arc<Host>, queue: &Queue) -> ! {
         if host.ledger.wants_rewriting() {
             let recorded: BTreeMap<_, _> =
                 core.vms.iter().filter_map(|(vm, v)| v.recorded.clone().map(|k| (*vm, k))).collect();
-            if let Err(error) = host.ledger.rewrite(&recorded) {
-                tracing::warn!(error = sentence(&error), "cannot rewrite the ledger");
+            match host.ledger.rewrite(&recorded) {
+                Ok(()) => core.marks_flushed(None),
+                Err(error) => tracing::warn!(error = sentence(&error), "cannot rewrite the ledger"),
             }
         }
         // Before the VMs, because some may wait for a volume.
+        moves::dispatch(host, &mut core);
         named::work::dispatch(host, &mut core);
         crate::storage_check::dispatch(host, &mut core);
         for vm in in_order(&mut core) {
@@ -114,8 +117,8 @@ fn dispatch(host: &Arc<Host>, queue: &Queue) -> ! {
         }
         let timer = core.timers.first().map(|(at, _)| *at);
         let networks = core.host_check_due.filter(|_| !core.host_check_runs);
-        let deadline =
-            [timer, networks, core.named.deadline(now), core.storages.deadline()].into_iter().flatten().min();
+        let retries = [core.named.deadline(now), core.moves.deadline(now), core.storages.deadline()];
+        let deadline = [timer, networks].into_iter().chain(retries).flatten().min();
         core = host.wait_for_work(core, deadline);
     }
 }
@@ -194,11 +197,13 @@ fn handle_failure(host: &Host, vm: VmId, step: &Step, failure: Failure) {
             | Step::OpenNic
             | Step::MakeCgroup
             | Step::Launch
+            | Step::Receive
+            | Step::Wake
     );
     let given_up = host.change(vm, |entry| entry.failed(failure.clone()));
     // A VM whose volume cannot grow keeps running.
     let begins = host.core().vms.get(&vm).is_some_and(|v| v.recorded.is_some() && !v.vmm.is_running());
-    if of_start && begins && given_up {
+    if of_start && begins && given_up && may_give_up(&host.core(), vm, step) {
         // If even that cannot be recorded, the step is tried again.
         if execute::fail(host, vm, failure.reason, failure.refused).is_ok() {
             return;
@@ -208,6 +213,13 @@ fn handle_failure(host: &Host, vm: VmId, step: &Step, failure: Failure) {
     if let Some(at) = retry {
         host.check_at(at, vm);
     }
+}
+
+/// Saved memory is lost when its start fails. A suspended VM waits for its user instead, and a sleeping one
+/// fails only if it is needed and cannot wake.
+fn may_give_up(core: &Core, vm: VmId, step: &Step) -> bool {
+    let is_stopped = core.planned.get(&vm).is_some_and(|plan| plan.run != Run::Running);
+    core.saved(vm).is_none_or(|memory| is_stopped || (memory.asleep && *step == Step::Wake))
 }
 
 /// Checks what belongs to no single VM: creates the planned networks and repairs nics. Removes nics and
@@ -347,11 +359,13 @@ fn nic_ready(host: &Host, spec: &NicSpec) {
 }
 
 /// Returns the first nic of each VM on this host, and the nics of running VMs that are missing from `whole`
-/// or have other ports now.
+/// or have other ports now. A sleeping VM counts as running. An incoming one gets its ports when it arrives.
 fn nics(host: &Host, whole: &BTreeSet<NicId>) -> (BTreeSet<NicId>, Vec<NicSpec>) {
     let core = host.core();
     let ours = core.vms.keys().map(|vm| NicId::new(*vm, 0)).collect();
-    let running = core.vms.iter().filter(|(_, v)| v.vmm.is_running()).map(|(vm, _)| vm);
+    let is_incoming = |vm: &Vm| vm.recorded.as_ref().is_some_and(|recorded| recorded.arrival.is_some());
+    let has_nics = |vm: &Vm| (vm.vmm.is_running() || vm.sleep.is_listening) && !is_incoming(vm);
+    let running = core.vms.iter().filter(|(_, vm)| has_nics(vm)).map(|(vm, _)| vm);
     let mut lost = Vec::new();
     for plan in running.filter_map(|vm| core.planned.get(vm)) {
         let is_lost = |spec: &&NicSpec| core.republished.contains(&plan.vm) || !whole.contains(&spec.id);

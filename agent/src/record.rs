@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use blixard_agent_api::{BlobRef, Epoch, Start};
 use blixard_vmm_api::control::BootTimes;
 use blixard_vmm_api::guest::WorkloadExit;
+use blixard_vmm_api::health::Health;
 use blixard_vmm_api::{ExitReason, VmId};
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +39,12 @@ pub enum Record {
         /// See [`Recorded::image`]. Older agents neither write nor keep this.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         image: Option<BlobRef>,
+        /// See [`Recorded::arrival`]. Older agents neither write nor keep this.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        arrival: Option<Arrival>,
+        /// See [`Recorded::saved`]. Older agents neither write nor keep this.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        saved: Option<Box<SavedMemory>>,
     },
     /// The volume is complete and has its final name. From now on a missing volume counts as lost and is not
     /// created again.
@@ -110,6 +117,29 @@ pub enum Record {
     },
 }
 
+/// Marks a VM that is being copied to this host. Its data is not the only copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Arrival {
+    /// The move.
+    pub id: VmId,
+    /// The VM keeps running on the other host meanwhile.
+    pub live: bool,
+    /// Its blank disks exist, and the ledger has what the other host knows of its starts.
+    pub prepared: bool,
+}
+
+/// The memory of a guest that has not run since it was saved.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedMemory {
+    /// The agent has saved it because the VM was idle.
+    pub asleep: bool,
+    /// The volumes that are its disks, each with whether it is read-only.
+    pub disks: Vec<(VmId, bool)>,
+    /// The last result of its health check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<Health>,
+}
+
 /// Identifies a process even after its number has been used again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
@@ -180,6 +210,10 @@ pub struct Recorded {
     pub launch: Option<Launch>,
     /// How the newest start ended.
     pub end: Option<Box<StartOutcome>>,
+    /// Set until the move that brings it to this host is handed over.
+    pub arrival: Option<Arrival>,
+    /// Set while the newest start can continue from the files in its folder.
+    pub saved: Option<Box<SavedMemory>>,
 }
 
 /// A VMM that may exist.
@@ -198,8 +232,9 @@ pub struct Launch {
 impl Recorded {
     /// The record that admits the VM as it is recorded here.
     pub fn admission(&self, vm: VmId) -> Record {
-        let Self { epoch, slot, ran, image, .. } = *self;
-        Record::Admit { vm, epoch, slot, ran, project: self.project.clone(), image }
+        let Self { epoch, slot, ran, image, arrival, .. } = *self;
+        let (project, saved) = (self.project.clone(), self.saved.clone());
+        Record::Admit { vm, epoch, slot, ran, project, image, arrival, saved }
     }
 
     /// Whether the newest launch was in another boot of the host than `boot`.
@@ -239,12 +274,14 @@ impl Record {
     pub fn apply(self, recorded: Option<Recorded>) -> Option<Recorded> {
         let mut now = recorded.unwrap_or_default();
         match self {
-            Self::Admit { epoch, slot, ran, project, image, .. } => {
+            Self::Admit { epoch, slot, ran, project, image, arrival, saved, .. } => {
                 now.ran |= ran;
                 now.epoch = epoch;
                 now.slot = slot;
                 now.project = project;
                 now.image = image;
+                now.arrival = arrival;
+                now.saved = saved;
             }
             Self::Volume { size_bytes, .. } => now.volume_bytes = Some(size_bytes),
             Self::Suspended { .. } => now.suspended = true,
@@ -254,6 +291,7 @@ impl Record {
                 now.begun = Some((start, at_ms));
                 now.launch = None;
                 now.end = None;
+                now.saved = None;
             }
             Self::Launching { start, boot, writes, .. } => {
                 now.launch = Some(Launch { start, boot, process: None, writes });
@@ -263,7 +301,7 @@ impl Record {
                 now.launch = Some(Launch { start, boot, process: Some(process), writes });
                 now.ran = true;
             }
-            Self::Ended { end, .. } => now.end = Some(end),
+            Self::Ended { end, .. } => (now.end, now.saved) = (Some(end), None),
             Self::Gone { .. } => return None,
         }
         Some(now)
@@ -281,6 +319,8 @@ impl Record {
             records.extend(process.map(|process| Self::Launched { vm, start: *start, process }));
         }
         records.extend(recorded.end.clone().map(|end| Self::Ended { vm, end }));
+        // `Begin` has cleared it.
+        records.extend(recorded.saved.is_some().then(|| recorded.admission(vm)));
         records
     }
 }

@@ -1,6 +1,7 @@
 //! What VMs must have in common to start from the same template.
 
 use blixard_agent_api::{BlobRef, VmPlan};
+use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::template::allows_warm_start;
 
 use crate::disks;
@@ -23,11 +24,13 @@ pub struct Shape {
     pub disks: Vec<bool>,
     /// Number of nics.
     pub nics: usize,
+    /// The baseline of its processor features. It is JSON, because shapes must have an order.
+    cpu: Option<String>,
 }
 
 impl Shape {
     /// The shape of a VM; `None` if it cannot start from a template.
-    pub fn of(plan: &VmPlan) -> Option<Self> {
+    pub fn of(plan: &VmPlan, cpu: Option<&Baseline>) -> Option<Self> {
         if plan.fork.is_some() || plan.needs_virtiofsd() || !allows_warm_start(&plan.cmdline) {
             return None;
         }
@@ -41,7 +44,13 @@ impl Shape {
             memory_mib: plan.memory_mib,
             disks: image.chain(volumes).chain(modules).collect(),
             nics: plan.nics().count(),
+            cpu: cpu.map(serde_json::to_string).transpose().ok()?,
         })
+    }
+
+    /// See [`HostPlan::cpu`](blixard_agent_api::HostPlan::cpu).
+    pub fn cpu(&self) -> Option<Baseline> {
+        serde_json::from_str(self.cpu.as_ref()?).ok()
     }
 
     /// The most memory in MiB that a kernel may use until init is ready. Its own size is about 60 MiB, and
@@ -58,6 +67,6 @@ pub(crate) mod tests {
     /// The shape of a VM with this much memory.
     pub fn shape(memory_mib: u32) -> Shape {
         let plan: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
-        Shape::of(&VmPlan { memory_mib, cmdline: String::new(), ..plan }).unwrap()
+        Shape::of(&VmPlan { memory_mib, cmdline: String::new(), ..plan }, None).unwrap()
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{BootTimes, Event, FromVmm, Reply, Request, Status};
 use nix::errno::Errno;
-use nix::sys::epoll::{EpollEvent, EpollTimeout};
+use nix::sys::epoll::{EpollEvent, EpollFlags, EpollTimeout};
 
 use crate::cgroup::Limits;
 use crate::guest_text::{last_part, printable};
@@ -92,9 +92,12 @@ pub fn set_interrupted(host: &Host, vm: VmId) {
     });
 }
 
-/// Resumes a VM that an agent was copying when it died, and restores its normal limits.
+/// Resumes a VM that an agent was copying when it died, and restores its normal limits. A VMM that sends its
+/// VM ignores or refuses the request.
 fn resume_interrupted(host: &Host, vm: VmId, link: &Link) -> io::Result<()> {
-    link.send(&Request::Resume)?;
+    if !host.core().stays_paused(vm) {
+        link.send(&Request::Resume)?;
+    }
     let plan = host.core().planned.get(&vm).cloned();
     if let (Some(plan), Ok(Some(tree))) = (plan, &host.cgroups) {
         tree.limit(vm, &Limits::of_plan(&plan)).map_err(io::Error::other)?;
@@ -124,6 +127,15 @@ pub fn run(host: &Host) -> io::Result<Infallible> {
                     process_ended(host, vm, &vmm);
                 }
                 Some(Watched::Link(vm, link)) => receive_event(host, vm, &link, token),
+                Some(Watched::Tap(vm, _)) => {
+                    host.watch.drop_token(token);
+                    // After an error the nic is gone, and the next steps create it again.
+                    let is_gone = event.events().contains(EpollFlags::EPOLLERR);
+                    host.change_known(vm, |entry| {
+                        entry.sleep.is_wanted |= !is_gone;
+                        entry.sleep.has_lost_tap |= is_gone;
+                    });
+                }
                 None => {}
             }
         }
@@ -162,7 +174,7 @@ fn receive_event(host: &Host, vm: VmId, link: &Arc<Link>, token: u64) {
 
 /// Takes over a status. A guest that was ready stays ready, and the workload's exit and the boot times stay
 /// as first reported.
-fn update_status(entry: &mut Vm, mut status: Status) {
+pub(crate) fn update_status(entry: &mut Vm, mut status: Status) {
     let Some(vmm) = entry.vmm.running_mut() else { return };
     status.guest_problem = status.guest_problem.map(|text| printable(&text));
     status.storage_problem = status.storage_problem.map(|text| printable(&text));

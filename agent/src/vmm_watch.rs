@@ -83,6 +83,8 @@ pub enum Watched {
     Process(VmId, Arc<VmmProcess>),
     /// Messages on a control connection.
     Link(VmId, Arc<Link>),
+    /// Packets for it while it sleeps.
+    Tap(VmId, Arc<OwnedFd>),
 }
 
 /// The processes and connections that are watched.
@@ -125,6 +127,7 @@ impl Watch {
         let added = match &what {
             Watched::Process(_, vmm) => self.epoll.add(vmm.pidfd.as_fd(), event),
             Watched::Link(_, link) => self.epoll.add(link.fd.as_fd(), event),
+            Watched::Tap(_, tap) => self.epoll.add(tap.as_fd(), event),
         };
         if added.is_err() {
             self.watched().remove(&token);
@@ -138,18 +141,25 @@ impl Watch {
             let _ = match &what {
                 Watched::Process(_, vmm) => self.epoll.delete(vmm.pidfd.as_fd()),
                 Watched::Link(_, link) => self.epoll.delete(link.fd.as_fd()),
+                Watched::Tap(_, tap) => self.epoll.delete(tap.as_fd()),
             };
         }
     }
 
     /// Ends the watch of all connections to the VMM of a VM.
     pub fn drop_links_of(&self, vm: VmId) {
-        let links: Vec<u64> = {
-            let watched = self.watched();
-            let of_vm = |what: &Watched| matches!(what, Watched::Link(of, _) if *of == vm);
-            watched.iter().filter(|(_, what)| of_vm(what)).map(|(token, _)| *token).collect()
-        };
-        for token in links {
+        self.drop_all(|what| matches!(what, Watched::Link(of, _) if *of == vm));
+    }
+
+    /// Ends the watch of all TAPs of a VM.
+    pub fn drop_taps_of(&self, vm: VmId) {
+        self.drop_all(|what| matches!(what, Watched::Tap(of, _) if *of == vm));
+    }
+
+    fn drop_all(&self, is_meant: impl Fn(&Watched) -> bool) {
+        let tokens: Vec<u64> =
+            self.watched().iter().filter(|(_, what)| is_meant(what)).map(|(token, _)| *token).collect();
+        for token in tokens {
             self.drop_token(token);
         }
     }

@@ -57,7 +57,16 @@ fn host(folder: &std::path::Path) -> Arc<Host> {
 fn record_launching(host: &Host, plan: &VmPlan) {
     let (vm, start) = (plan.vm, plan.start);
     for record in [
-        Record::Admit { vm, epoch: plan.epoch, slot: 0, ran: false, project: String::new(), image: None },
+        Record::Admit {
+            vm,
+            epoch: plan.epoch,
+            slot: 0,
+            ran: false,
+            project: String::new(),
+            image: None,
+            arrival: None,
+            saved: None,
+        },
         Record::Begin { vm, start, at_ms: 1 },
         Record::Launching { vm, start, boot: host.boot_id.clone(), writes: vec![] },
     ] {
@@ -157,6 +166,8 @@ fn a_vmm_that_says_something_else_a_thousand_times_changes_the_report_a_few_time
             landlock: None,
             io_uring_errno: None,
             shortage: Default::default(),
+            migration: None,
+            can_migrate: false,
         };
         let told = serde_json::to_vec(&FromVmm::Event(Event::Changed(status))).unwrap();
         send(agent, &told, MsgFlags::empty()).unwrap();

@@ -8,11 +8,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use blixard_vmm_api::VmId;
-use blixard_vmm_api::control::Phase;
+use blixard_vmm_api::control::{Phase, Request};
+use blixard_vmm_api::migration::Stage;
 
 use crate::error::sentence;
 use crate::failure::Failure;
 use crate::host::{Core, Host};
+use crate::steps::{Guest, Role};
 use crate::vm::{RunningVmm, StopRequest};
 use crate::vmm_watch::VmmProcess;
 use crate::{guest_stream, process};
@@ -29,6 +31,13 @@ pub(super) fn kill(host: &Host, vm: VmId) -> Result<(), Failure> {
         let core = host.core();
         let Some(vmm) = core.vms.get(&vm).and_then(|entry| entry.vmm.running()) else { return Ok(()) };
         let flushes = can_flush(vmm) && has_lasting_disk(&core, vm) && may_run_on(host, &core, vm);
+        // A copy resumes the guest itself when it is complete.
+        if let Some(link) = vmm.link.as_ref().filter(|_| flushes && vmm.guest() == Guest::Paused)
+            && !core.snapshots.busy.contains(&vm)
+            && let Err(error) = link.send(&Request::Resume)
+        {
+            tracing::warn!(%vm, %error, "cannot resume a guest so that it flushes its disks");
+        }
         let delay = if core.closes_at.is_some() { SHUTDOWN_DELAY_MAX } else { DELAY_MAX };
         (Arc::clone(&vmm.process), flushes.then_some(delay))
     };
@@ -52,7 +61,10 @@ pub(super) fn kill(host: &Host, vm: VmId) -> Result<(), Failure> {
 fn can_flush(vmm: &RunningVmm) -> bool {
     let was_asked = matches!(vmm.stop, Some(StopRequest::Flushing { .. }));
     let answers = vmm.status.as_ref().is_none_or(|status| {
-        status.guest_ready && (status.phase != Phase::Paused || status.storage_problem.is_none())
+        let is_sealed = status.migration.is_some_and(|it| it.stage == Stage::Sealed);
+        status.guest_ready
+            && !is_sealed
+            && (status.phase != Phase::Paused || status.storage_problem.is_none())
     });
     answers && !was_asked && vmm.frozen != Some(true)
 }
@@ -66,7 +78,9 @@ fn has_lasting_disk(core: &Core, vm: VmId) -> bool {
 fn may_run_on(host: &Host, core: &Core, vm: VmId) -> bool {
     let is_planned = core.planned.contains_key(&vm) && !core.is_displaced(vm);
     let is_removed = core.removed.contains(&vm) || core.keep_plan(vm).is_some();
-    !host.freezer.holds(vm) && (is_planned || is_removed || host.freezer.lease().is_none())
+    let is_held = core.recorded(vm).is_some_and(|it| it.saved.is_some() || it.arrival.is_some());
+    let may_run = !host.freezer.holds(vm) && !is_held && core.role(vm) != Role::Departed;
+    may_run && (is_planned || is_removed || host.freezer.lease().is_none())
 }
 
 /// Returns at once. If the VMM still runs after `delay`, the step is due again and kills it.

@@ -2,6 +2,7 @@
 //! over a spare one.
 
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::Arc;
 
 use blixard_agent_api::report::StepTime;
@@ -13,9 +14,9 @@ use super::{mtu, plan, serving, slot};
 use crate::failure::Failure;
 use crate::host::Host;
 use crate::jail::JailedProcess;
-use crate::launch::{self, Jail, Resources};
+use crate::launch::{self, Jail, Origin, Resources};
 use crate::named::attach;
-use crate::record::{ProcessId, Record};
+use crate::record::{ProcessId, Record, Slot};
 use crate::system::{monotonic_us, unix_ms};
 use crate::template::spare;
 use crate::vmm_watch::VmmProcess;
@@ -26,11 +27,11 @@ const TEMPLATE_STEP: &str = "template";
 /// The part of the launch that hands the VM over to a spare VMM.
 const SPARE_STEP: &str = "spare";
 
-fn name_options(host: &Host) -> NameOptions {
+pub(super) fn name_options(host: &Host) -> NameOptions {
     host.core().plan.as_ref().map(|plan| plan.name_options.clone()).unwrap_or_default()
 }
 
-fn open_content(host: &Host, blob: &BlobRef) -> Result<OwnedFd, Failure> {
+pub(super) fn open_content(host: &Host, blob: &BlobRef) -> Result<OwnedFd, Failure> {
     // The check of content may have just removed a damaged file, which the node then sends again.
     host.store
         .open_blob(blob)
@@ -53,6 +54,67 @@ fn open_template(host: &Host, plan: &VmPlan) -> Option<template::Opened> {
     template
 }
 
+pub(super) fn jail<'a>(host: &'a Host, vm: VmId, slot: Slot, root: &'a Path) -> Result<Jail<'a>, Failure> {
+    let program = host.program.as_ref().map_err(|reason| Failure::refused_by_host(reason.clone()))?;
+    let cgroup = match &host.cgroups {
+        Ok(Some(tree)) => Some(tree.open_leaf(vm).map_err(|e| Failure::of(&e))?),
+        _ => None,
+    };
+    Ok(Jail { program, root, identity: host.config.uid_base.saturating_add(slot), cgroup })
+}
+
+/// Opens and locks the disks of a VM. A suspended VM has no lock on its own ones. They are checked last,
+/// because its suspension is recorded before its locks end.
+pub(super) fn open_disks(host: &Host, plan: &VmPlan) -> Result<Vec<OwnedFd>, Failure> {
+    let opened = attach::open_disks(host, plan)?;
+    let core = host.core();
+    for disk in disks::planned(plan).into_iter().filter(|disk| disk.volume != plan.vm) {
+        let conflicts = |(vm, only_reads): &(VmId, bool)| *vm != plan.vm && !(*only_reads && disk.read_only);
+        if let Some((holder, _)) = core.holders_of(disk.volume).find(conflicts) {
+            let (volume, holder) = (core.named.label(disk.volume), core.name_of(holder).unwrap_or_default());
+            let reason =
+                format!("the volume {volume} is in use by the VM {holder}, which is suspended or asleep");
+            return Err(Failure::new(reason, false));
+        }
+    }
+    Ok(opened)
+}
+
+/// Takes the TAPs for a VMM. After a failed attempt the nics are opened again, unless the agent `keeps` them.
+pub(super) fn take_taps(host: &Host, vm: VmId, keeps: bool) -> Vec<OwnedFd> {
+    host.change(vm, |entry| {
+        let copies = entry.taps.iter().filter(|_| keeps).map(|tap| tap.try_clone().ok());
+        entry.sleep.taps = copies.collect::<Option<_>>().unwrap_or_default();
+        std::mem::take(&mut entry.taps)
+    })
+}
+
+pub(super) fn vhost(host: &Host, plan: &VmPlan) -> Option<Vec<OwnedFd>> {
+    let is_allowed = launch::can_use_vhost(plan) && !host.config.no_vhost_net;
+    is_allowed.then(|| plan.nics().map(|_| launch::vhost_net()).collect()).flatten()
+}
+
+/// Watches a VMM that has just been started.
+pub(super) fn attach_vmm(host: &Host, vm: VmId, process: JailedProcess) -> Result<ProcessId, Failure> {
+    let JailedProcess { pid, pidfd, stderr } = process;
+    vmm_link::attach(host, vm, VmmProcess { pid, pidfd, stderr: Some(stderr) }).map_err(|error| {
+        // The agent would not notice the end of a VMM that it does not watch.
+        let state = host.change(vm, |entry| std::mem::take(&mut entry.vmm));
+        if let Some(Err(error)) = state.running().map(|vmm| process::kill(&vmm.process.pidfd)) {
+            tracing::error!(%vm, %error, "cannot kill a VMM that cannot be watched");
+        }
+        Failure::temporary(&error)
+    })?;
+    // Rules that changed after the nics were opened have not reached netd, because the VM did not run.
+    let mut core = host.core();
+    if core.republished.contains(&vm) && core.planned.get(&vm).is_some_and(|plan| plan.has_outbound()) {
+        core.host_check_due = Some(std::time::Instant::now());
+    }
+    drop(core);
+    // If the start time cannot be read, the VMM has ended already, and its end is handled next.
+    Ok(ProcessId { pid, started: process::started(pid).unwrap_or(0) })
+}
+
 pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let mut plan = plan(host, vm)?;
     // A restored cluster does not know the volumes of a newer snapshot. A launch would use the snapshot up.
@@ -66,23 +128,20 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     {
         plan = Arc::new(VmPlan { module_image: None, ..VmPlan::clone(&plan) });
     }
-    let program = host.program.as_ref().map_err(|reason| Failure::refused_by_host(reason.clone()))?;
-    let cgroup = match &host.cgroups {
-        Ok(Some(tree)) => Some(tree.open_leaf(vm).map_err(|e| Failure::of(&e))?),
-        _ => None,
-    };
+    let root = host.config.run.join("jail");
+    let jail = jail(host, vm, slot(host, vm)?, &root)?;
     let template = open_template(host, &plan);
     let is_warm = template.is_some();
     let warm_from = template.as_ref().map(|opened| (opened.shape.clone(), Arc::clone(&opened.template)));
-    let ([first, second], working_set) = match (template, &plan.fork) {
+    let (source, working_set) = match (template, &plan.fork) {
         (Some(template), _) => (template.files, template.working_set),
         // A flush for another fork may be moving the snapshot.
         (None, Some(fork)) => (snapshot::open(host, fork).map_err(|e| Failure::temporary(&e))?, None),
         (None, None) => ([open_content(host, &plan.kernel)?, open_content(host, &plan.initramfs)?], None),
     };
-    let content = [first, second, open_content(host, &plan.image)?];
+    let image = open_content(host, &plan.image)?;
     let module_image = plan.module_image.map(|blob| open_content(host, &blob)).transpose()?;
-    let volumes = attach::open_disks(host, &plan)?;
+    let volumes = open_disks(host, &plan)?;
     let file_systems = serving::start_daemons(host, &plan)?;
     // This comes after the volumes, because the launch is repeated while another VM has one of them.
     let spare = warm_from.and_then(|(shape, template)| spare::claim(host, vm, &shape, &template));
@@ -110,25 +169,25 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         exit::never_launched(host, vm)?;
         return Err(Failure::new("the lease of this host has ended", false));
     }
-    let identity = host.config.uid_base.saturating_add(slot);
-    let jail = Jail { program, root: &host.config.run.join("jail"), identity, cgroup };
+    // A VM takes the slot of its spare VMM.
+    let jail = Jail { identity: host.config.uid_base.saturating_add(slot), ..jail };
+    let cpu = host.core().plan.as_ref().and_then(|plan| plan.cpu.clone());
     let resources = Resources {
         sockets: &host.config.sockets_of(vm),
         files: &host.config.files_of(vm),
         slot,
-        content,
-        is_warm,
+        origin: if is_warm { Origin::Template } else { Origin::Plan },
+        source: source.into(),
+        image,
         working_set,
         volumes,
         file_systems,
         module_image,
-        // The TAP is used up: after a failed attempt the nic is opened again.
-        taps: host.change(vm, |entry| std::mem::take(&mut entry.taps)),
-        vhost: (launch::can_use_vhost(&plan) && !host.config.no_vhost_net)
-            .then(|| plan.nics().map(|_| launch::vhost_net()).collect::<Option<Vec<_>>>())
-            .flatten(),
+        taps: take_taps(host, vm, plan.idle_suspend_ms.is_some()),
+        vhost: vhost(host, &plan),
         mtu: mtu(host, &plan),
         name_options: name_options(host),
+        cpu,
     };
     let (mut handover, mut origin) = (None, None);
     let launched = launch::invocation(&plan, resources).and_then(|invocation| {
@@ -140,36 +199,19 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         origin = Some(spare.origin);
         Ok(spare.process)
     });
-    let JailedProcess { pid, pidfd, stderr } = launched.map_err(|error| {
+    let process = launched.map_err(|error| {
         if let Err(failure) = exit::never_launched(host, vm) {
             tracing::warn!(%vm, reason = failure.reason, "cannot record that no VMM was launched");
         }
         Failure::from(error)
     })?;
-    let vmm = VmmProcess { pid, pidfd, stderr: Some(stderr) };
-    vmm_link::attach(host, vm, vmm).map_err(|error| {
-        // The agent would not notice the end of a VMM that it does not watch.
-        let state = host.change(vm, |entry| std::mem::take(&mut entry.vmm));
-        if let Some(Err(error)) = state.running().map(|vmm| process::kill(&vmm.process.pidfd)) {
-            tracing::error!(%vm, %error, "cannot kill a VMM that cannot be watched");
-        }
-        Failure::temporary(&error)
-    })?;
+    let process = attach_vmm(host, vm, process)?;
     host.change(vm, |entry| {
         entry.start.spare = origin;
         entry.start.times.extend(handover);
     });
-    {
-        // Rules that changed after the nics were opened have not reached netd, because the VM did not run.
-        let mut core = host.core();
-        if core.republished.contains(&vm) && core.planned.get(&vm).is_some_and(|plan| plan.has_outbound()) {
-            core.host_check_due = Some(std::time::Instant::now());
-        }
-    }
-    // If the start time cannot be read, the VMM has ended already, and its end is recorded next.
-    let started = process::started(pid).unwrap_or(0);
-    host.record(Record::Launched { vm, start, process: ProcessId { pid, started } })?;
-    tracing::info!(%vm, pid, start = start.0, "VMM started");
+    host.record(Record::Launched { vm, start, process })?;
+    tracing::info!(%vm, pid = process.pid, start = start.0, "VMM started");
     host.core().named.unwant_images(&plan);
     host.core().wants_spare_disks = true;
     host.spare_wanted.notify_one();

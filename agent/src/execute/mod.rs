@@ -1,28 +1,33 @@
 //! Carries out one step for one VM: does the work, records it, and updates the observed state.
 
+mod continuing;
 mod killing;
 mod launching;
+mod pausing;
 mod serving;
+mod suspending;
 
 use std::sync::Arc;
 use std::time::Instant;
 
+use blixard_agent_api::plan::NicPlan;
 use blixard_agent_api::report::StepTime;
-use blixard_agent_api::{Run, Start, VmPlan};
+use blixard_agent_api::{Inactive, Run, Start, VmPlan};
 use blixard_netd_api::{NetdError, NicId, NicSpec, ProblemKind};
 use blixard_vmm_api::VmId;
-use blixard_vmm_api::control::Request;
+use blixard_vmm_api::control::{Phase, Request};
 
 use crate::cgroup::Limits;
 use crate::error::sentence;
 use crate::failure::Failure;
 use crate::host::Host;
 use crate::named::attach;
-use crate::record::{Record, Slot, StartOutcome, UNSEEN_PROCESS};
+use crate::record::{Arrival, Record, Recorded, Slot, StartOutcome, UNSEEN_PROCESS};
+use crate::sleep::Awake;
 use crate::snapshot::SnapshotError;
-use crate::steps::{Step, has_history};
+use crate::steps::{Role, Step, has_history};
 use crate::system::{monotonic_us, unix_ms};
-use crate::vm::{StartProgress, StopRequest, Vm, VmmState, stop_grace};
+use crate::vm::{Receiving, StartProgress, StopRequest, Vm, VmmState, stop_grace};
 use crate::volume::VolumeError;
 use crate::{durable, exit, kept, launch, shutdown, snapshot};
 
@@ -34,7 +39,7 @@ fn name(step: &Step) -> Option<&'static str> {
         Step::MakeFolders => Some("folders"),
         Step::OpenNic => Some("nic"),
         Step::MakeCgroup => Some("cgroup"),
-        Step::Launch => Some("launch"),
+        Step::Launch | Step::Receive => Some("launch"),
         _ => None,
     }
 }
@@ -50,7 +55,8 @@ pub fn step(host: &Host, vm: VmId, step: &Step) -> Result<(), Failure> {
     let end_us = monotonic_us();
     host.change(vm, |entry| {
         entry.failing = None;
-        if let Some(name) = name(step) {
+        // The times are those of the start, however often the VM sleeps.
+        if let Some(name) = name(step).filter(|_| entry.recorded.as_ref().is_none_or(|k| k.saved.is_none())) {
             entry.start.times.push(StepTime { step: name.into(), begin_us, end_us });
         }
     });
@@ -69,6 +75,22 @@ fn carry_out(host: &Host, vm: VmId, step: &Step) -> Result<(), Failure> {
         Step::OpenNic => open_nic(host, vm),
         Step::MakeCgroup => make_cgroup(host, vm),
         Step::Launch => launching::launch_vmm(host, vm),
+        Step::Receive => continuing::receive(host, vm),
+        Step::Arrive { resume } => pausing::arrive(host, vm, *resume),
+        Step::CancelMove => pausing::cancel_move(host, vm),
+        Step::Pause => pausing::set_phase(host, vm, Phase::Paused),
+        Step::Resume => pausing::set_phase(host, vm, Phase::Running),
+        Step::Suspend => suspending::suspend(host, vm),
+        Step::CloseVmm => suspending::close_vmm(host, vm),
+        Step::ForgetVmm => {
+            suspending::forget_vmm(host, vm);
+            Ok(())
+        }
+        Step::Listen => suspending::listen(host, vm),
+        Step::Wake => continuing::wake(host, vm),
+        Step::DropMemory => suspending::drop_memory(host, vm),
+        Step::DiscardMemory => suspending::end_start(host, vm, None),
+        Step::RemoveMemory => suspending::remove_files(host, vm),
         Step::Fail(fault) => fail(host, vm, fault.to_string(), false),
         Step::AskToStop => ask_to_stop(host, vm),
         Step::Kill => killing::kill(host, vm),
@@ -100,7 +122,7 @@ fn carry_out(host: &Host, vm: VmId, step: &Step) -> Result<(), Failure> {
         Step::ReturnVolume => return_volume(host, vm),
         Step::RemoveFiles => {
             durable::remove_folder(&host.config.files_of(vm)).map_err(|e| Failure::temporary(&e))?;
-            host.change(vm, |entry| entry.observed.files = false);
+            host.change(vm, |entry| (entry.observed.files, entry.observed.memory) = (false, false));
             Ok(())
         }
         Step::Forget => {
@@ -143,11 +165,25 @@ fn admit(host: &Host, vm: VmId) -> Result<(), Failure> {
     // Append under the same lock, so that no other worker finds the same slot free.
     let ran = desired.is_some_and(|desired| has_history(desired, &observed));
     let (project, image) = (plan.project.clone(), Some(plan.image));
-    let record = Record::Admit { vm, epoch: plan.epoch, slot, ran, project, image };
-    host.ledger.append(&record)?;
-    let entry = core.vms.entry(vm).or_default();
-    entry.recorded = record.apply(entry.recorded.take());
-    host.refresh(&mut core, vm);
+    let arrival = match core.role(vm) {
+        // A disk that is here already must not be marked. Without a mark, the next steps keep it.
+        Role::Incoming { id, live } if observed.volume_bytes.is_none() => {
+            Some(Arrival { id, live, prepared: false })
+        }
+        _ => None,
+    };
+    let record = Record::Admit { vm, epoch: plan.epoch, slot, ran, project, image, arrival, saved: None };
+    host.record_with(&mut core, record)?;
+    if let Some(entry) = core.vms.get_mut(&vm) {
+        entry.receiving = Receiving::default();
+        if arrival.is_some() {
+            // These are left of a VM that was here before.
+            (entry.start, entry.observed.storage) = (StartProgress::default(), true);
+            if !entry.vmm.is_running() {
+                entry.vmm = VmmState::Absent;
+            }
+        }
+    }
     Ok(())
 }
 
@@ -193,9 +229,20 @@ fn take_snapshot(host: &Host, vm: VmId) -> Result<(), Failure> {
     if let Some(reason) = host.core().named.moments.missed(vm) {
         return Err(Failure::permanent(reason));
     }
+    // Waiting here could take all workers, and the parent needs one to wake.
+    let _awake = Awake::request(host, fork.of);
+    if host
+        .core()
+        .vms
+        .get(&fork.of)
+        .is_some_and(|it| it.is_asleep() && it.inactive != Some(Inactive::Suspended))
+    {
+        return Err(Failure::new("it waits for its parent to wake", false));
+    }
     let with_volumes = plan.start == Start(0) || !plan.mounts.is_empty();
     snapshot::take(host, &fork, with_volumes).map_err(|error| match error {
         SnapshotError::NotRunning(_)
+        | SnapshotError::Suspended(_)
         | SnapshotError::Restarted(_)
         | SnapshotError::HasVolumes(_)
         | SnapshotError::TooLarge { .. } => Failure::permanent(sentence(&error)),
@@ -286,7 +333,10 @@ fn open_nic(host: &Host, vm: VmId) -> Result<(), Failure> {
         host.record(Record::Nic { vm, exists: true })?;
     }
     host.change(vm, |entry| entry.observed.nic = true);
-    let taps = plan.nics().map(|nic| open_tap(host, &nic.spec)).collect::<Result<Vec<_>, _>>()?;
+    host.close_taps(vm);
+    let standby = host.core().recorded(vm).is_some_and(|recorded| recorded.arrival.is_some());
+    let open = |nic: &NicPlan| open_tap(host, &NicSpec { standby, ..nic.spec.clone() });
+    let taps = plan.nics().map(open).collect::<Result<Vec<_>, _>>()?;
     host.change(vm, |entry| entry.taps = taps);
     Ok(())
 }
@@ -343,7 +393,8 @@ fn release_snapshot(host: &Host, vm: VmId) -> Result<(), Failure> {
         let core = host.core();
         let recorded = core.vms.get(&vm).and_then(|entry| entry.recorded.as_ref());
         let removed = core.removed.contains(&vm);
-        (recorded.is_some_and(|recorded| recorded.suspended && !recorded.ran) && !removed, removed)
+        let is_only_copy = |it: &Recorded| it.suspended && !it.ran && it.arrival.is_none();
+        (recorded.is_some_and(is_only_copy) && !removed, removed)
     };
     snapshot::release(host, vm, stays).map_err(|e| Failure::temporary(&e))?;
     if removed {
@@ -359,14 +410,16 @@ fn release_snapshot(host: &Host, vm: VmId) -> Result<(), Failure> {
 pub fn fail(host: &Host, vm: VmId, reason: String, refused: bool) -> Result<(), Failure> {
     tracing::warn!(%vm, reason, "start failed");
     let recorded = host.core().vms.get(&vm).and_then(|v| v.recorded.clone()).unwrap_or_default();
-    let end = StartOutcome {
-        start: recorded.begun_start(),
-        at_ms: unix_ms(),
-        fault: Some(reason),
-        refused,
-        ..StartOutcome::default()
-    };
-    host.record(Record::Ended { vm, end: Box::new(end) })?;
+    if recorded.arrival.is_some() {
+        // Only the move fails. The VM keeps running on the other host.
+        host.change(vm, |entry| entry.receiving.failure = Some(reason));
+    } else if recorded.saved.is_some() {
+        suspending::end_start(host, vm, Some(reason))?;
+    } else {
+        let (start, fault) = (recorded.begun_start(), Some(reason));
+        let end = StartOutcome { start, at_ms: unix_ms(), fault, refused, ..StartOutcome::default() };
+        host.record(Record::Ended { vm, end: Box::new(end) })?;
+    }
     if let Ok(plan) = plan(host, vm) {
         host.core().named.unwant_images(&plan);
     }
@@ -411,7 +464,7 @@ fn ask_to_stop(host: &Host, vm: VmId) -> Result<(), Failure> {
 
 fn remove_nic(host: &Host, vm: VmId) -> Result<(), Failure> {
     // Close the TAP too: it does not work without its nic.
-    drop(host.change(vm, |entry| std::mem::take(&mut entry.taps)));
+    host.close_taps(vm);
     host.netd.remove_nic(&NicId::new(vm, 0)).map_err(|e| Failure::temporary(&e))?;
     let recorded = host.core().vms.get(&vm).is_some_and(|v| v.recorded.is_some());
     if recorded {

@@ -1,7 +1,7 @@
 //! The state that all threads share, and the report built from it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::report::Capacity;
@@ -9,6 +9,7 @@ use blixard_agent_api::{BlobRef, Digest, HostPlan, HostReport, VmPlan};
 use blixard_netd_api::NetdClient;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
+use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::share::Sharing;
 
 use crate::cgroup::CgroupTree;
@@ -30,9 +31,11 @@ use crate::volume::{self, Space, VolumeDriver};
 mod images;
 pub(crate) mod kept;
 pub(crate) mod moments;
+pub(crate) mod moves;
 pub(crate) mod named;
 mod polling;
 pub(crate) mod projects;
+mod roles;
 pub(crate) mod snapshots;
 pub(crate) mod spares;
 mod start_queue;
@@ -86,6 +89,8 @@ pub struct Host {
     pub boot_id: String,
     /// Memory of the host in MiB.
     pub memory_mib: u64,
+    /// The processor features that guests can have here, if the VMM can tell.
+    pub cpu: OnceLock<Baseline>,
     /// Holds the lease, and freezes VMs when it ends.
     pub freezer: Arc<Freezer>,
     /// When the processors were last counted, and their number.
@@ -138,6 +143,7 @@ impl Host {
             memory_mib: system::memory_mib()?,
             core: Mutex::new(Core::new(Arc::clone(&freezer), system::random()?)),
             freezer,
+            cpu: OnceLock::new(),
             cpus: Mutex::default(),
             sharing: Mutex::new(declared::read(&config).0),
             wake: Condvar::new(),
@@ -206,11 +212,32 @@ impl Host {
     /// # Errors
     /// The ledger cannot be written.
     pub fn record(&self, record: Record) -> Result<Position, LedgerError> {
-        self.change(record.vm(), |entry| {
-            let position = self.ledger.append(&record)?;
-            entry.recorded = record.apply(entry.recorded.take());
-            Ok(position)
-        })
+        self.record_with(&mut self.core(), record)
+    }
+
+    /// Like [`Self::record`], for a caller that holds the lock.
+    ///
+    /// # Errors
+    /// The ledger cannot be written.
+    pub fn record_with(&self, core: &mut Core, record: Record) -> Result<Position, LedgerError> {
+        let vm = record.vm();
+        let position = self.ledger.append(&record)?;
+        // Named volumes may wait for the end of a suspension.
+        let held = core.saved(vm).map(|memory| memory.disks.clone()).unwrap_or_default();
+        let named: Vec<VmId> = held.iter().map(|(id, _)| *id).filter(|id| core.named.contains(*id)).collect();
+        core.named.pending.extend(named);
+        let entry = core.vms.entry(vm).or_default();
+        let mark = |entry: &Vm| entry.recorded.as_ref().and_then(|recorded| Some(recorded.arrival?.id));
+        let before = mark(entry);
+        entry.recorded = record.apply(entry.recorded.take());
+        if mark(entry) != before {
+            core.revision += 1;
+            self.report_changed.notify_all();
+        }
+        core.dirty.insert(vm);
+        self.refresh(core, vm);
+        self.wake.notify_one();
+        Ok(position)
     }
 
     /// Checks a VM again at this time.
@@ -226,6 +253,7 @@ impl Host {
         let snapshot = planned.as_ref().and_then(|plan| plan.fork).map(|fork| core.snapshots.state_of(&fork));
         let instance = core.instance;
         let Some(entry) = core.vms.get_mut(&vm) else { return };
+        entry.inactive = planned.as_ref().and_then(|plan| plan.inactive);
         if let Some(at) = entry.update_volatile(Instant::now()) {
             core.timers.insert((at, vm));
         }
@@ -384,6 +412,14 @@ impl Host {
             kept: self.kept.list(),
             sharing: ignore_poison(self.sharing.lock()).clone(),
             storages: core.storages.report(),
+            has_moves: true,
+            cpu: self.cpu.get().cloned(),
+            arriving: core
+                .arriving_vms()
+                .chain(core.moves.arriving())
+                .collect::<BTreeSet<_>>()
+                .into_iter()
+                .collect(),
         }
     }
 

@@ -2,28 +2,31 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use blixard_agent_api::{HostPlan, VmPlan};
 use blixard_netd_api::NetworkSpec;
 use blixard_vmm_api::VmId;
 
-use super::Host;
+use super::moves::Moves;
 use super::named::Named;
 use super::snapshots::Snapshots;
 use super::spares::Spares;
 use super::start_queue::{Stage, StartQueue, TURN_BASE};
 use super::storages::Checks;
+use super::{Host, roles};
 use crate::failure::Failure;
 use crate::freezer::Freezer;
 use crate::process::run_delay;
-use crate::record::Slot;
-use crate::steps::{Desired, Observed, Step, steps};
+use crate::record::{Recorded, Slot};
+use crate::steps::{Desired, Observed, Role, Step, Stopping, steps};
 use crate::system::monotonic_us;
-use crate::vm::{Vm, VmmState};
+use crate::vm::{RunningVmm, Vm, VmmState};
 
 /// Templates and spare VMMs take a slot only while more than this many are free.
 const FREE_SLOTS_MIN: usize = 16;
+/// Time between two checks of a step that waits for another thread.
+const WAIT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The shared state that changes.
 #[derive(Debug, Default)]
@@ -34,6 +37,8 @@ pub struct Core {
     pub planned: BTreeMap<VmId, Arc<VmPlan>>,
     /// VMs that users removed, according to the newest plan.
     pub removed: BTreeSet<VmId>,
+    /// The VMs that take part in a move.
+    pub(super) roles: BTreeMap<VmId, Role>,
     /// Names of VMs that are here and no longer planned.
     pub names: BTreeMap<VmId, String>,
     /// Volumes without a record that the next plan takes over, with their sizes in bytes.
@@ -55,6 +60,8 @@ pub struct Core {
     pub(crate) spares: Spares,
     /// Named volumes, which belong to no VM.
     pub named: Named,
+    /// Moves from and to this host.
+    pub(crate) moves: Moves,
     /// Whether this host can use the storages.
     pub(crate) storages: Checks,
     /// Networks that exist as specified.
@@ -143,8 +150,11 @@ impl Core {
         let plan = self.planned.get(&vm).filter(|_| !self.is_displaced(vm));
         let open = self.closes_at.is_none();
         let is_diskless = self.plan.as_ref().is_some_and(|plan| plan.storage.diskless.contains(&vm));
+        let role = self.role(vm);
         let desired = plan.map(|plan| Desired::of(plan)).map(|d| Desired {
             run: d.run && open,
+            role,
+            stopping: if open { d.stopping } else { Stopping::WithHost },
             volume_bytes: if is_diskless { 0 } else { d.volume_bytes },
             ..d
         });
@@ -162,12 +172,13 @@ impl Core {
         // A launch that was interrupted may have changed the named volumes, which then no longer fit the
         // memory of the snapshot. So it is not repeated.
         let launches_once = plan.is_some_and(|plan| plan.fork.is_some() && !plan.mounts.is_empty());
+        let (vmm, now) = (entry.vmm.running(), Instant::now());
         let observed = Observed {
             vmm: entry.vmm.is_running(),
-            stop: entry.stop_progress(Instant::now()),
+            stop: entry.stop_progress(now),
             // A VMM that has ended did run, even if the ledger could not store its process.
             launch_over: rebooted || launches_once || matches!(entry.vmm, VmmState::Exited(_)),
-            tap: !entry.taps.is_empty(),
+            tap: !entry.taps.is_empty() && !entry.sleep.has_lost_tap,
             content: plan.is_some_and(|p| host.store.has_content_of(p)),
             network,
             snapshot: plan
@@ -176,6 +187,17 @@ impl Core {
                 .unwrap_or_default(),
             kept,
             removed: plan.is_none() && self.removed.contains(&vm),
+            departed: role == Role::Departed,
+            exited: matches!(entry.vmm, VmmState::Exited(_)),
+            guest: vmm.map(RunningVmm::guest).unwrap_or_default(),
+            ready: entry.vmm.status().is_some_and(|status| status.guest_ready),
+            sends: vmm.and_then(RunningVmm::sends),
+            failing: entry.failing.is_some(),
+            not_suspended: entry.start.not_suspended.as_ref().is_some_and(|(_, retry_at)| now < *retry_at),
+            not_received: entry.receiving.failure.is_some(),
+            idle: entry.sleep.is_idle,
+            wanted: entry.sleep.is_wanted,
+            listening: entry.sleep.is_listening && !entry.sleep.has_lost_tap,
             ..entry.observed.clone()
         };
         (desired, observed)
@@ -229,7 +251,7 @@ impl Core {
         let Some(entry) = self.vms.get_mut(&vm) else { return NextAction::Nothing };
         let steps = steps(desired, entry.recorded.as_ref(), &observed);
         let wants_start = desired.is_some_and(|w| {
-            let recorded = entry.recorded.as_ref();
+            let recorded = entry.recorded.as_ref().filter(|k| !continues(k) && w.role == Role::Resident);
             w.run && !observed.vmm && recorded.is_some_and(|k| k.begun_start() == w.start && k.end.is_none())
         });
         entry.note_waiting(wants_start && !observed.content);
@@ -240,7 +262,7 @@ impl Core {
         let leased = self.planned.get(&vm).is_none_or(|plan| self.freezer.allows(plan));
         let first = steps.into_iter().next();
         entry.start.volume_wait = match (&first, self.planned.get(&vm)) {
-            (Some(Step::Launch), Some(plan)) => {
+            (Some(step), Some(plan)) if step.launches() => {
                 if leased && self.named.want_images(plan) {
                     // The reconcile loop may be the caller, and has looked at the volumes already.
                     self.timers.insert((Instant::now(), vm));
@@ -259,11 +281,12 @@ impl Core {
             return NextAction::Nothing;
         }
         match first {
-            Some(Step::Begin(_) | Step::Launch) if !leased => {
+            Some(step) if step.needs_lease() && !leased => {
                 // This is not a failure: the start continues with the next lease.
                 entry.failing = None;
                 NextAction::Nothing
             }
+            Some(step) if step.needs_guest() => self.when_guest_is_free(vm, step, host),
             Some(step) => NextAction::Step(step),
             None if wants_start && observed.content && !observed.network => NextAction::NoNetwork,
             None => {
@@ -271,6 +294,22 @@ impl Core {
                 NextAction::Nothing
             }
         }
+    }
+
+    fn when_guest_is_free(&mut self, vm: VmId, step: Step, host: &Host) -> NextAction {
+        if !self.snapshots.busy.contains(&vm) && (step != Step::Suspend || self.may_save()) {
+            return NextAction::Step(step);
+        }
+        let now = Instant::now();
+        // Each timer would cause another one, so a VM has only one.
+        if let Some(entry) =
+            self.vms.get_mut(&vm).filter(|entry| entry.waits_until.is_none_or(|at| at <= now))
+        {
+            entry.waits_until = Some(now + WAIT_PAUSE);
+            self.timers.insert((now + WAIT_PAUSE, vm));
+            host.wake.notify_one();
+        }
+        NextAction::Nothing
     }
 
     /// Whether this host has a VM that is recorded or runs, or a named volume.
@@ -313,7 +352,9 @@ impl Core {
     pub fn set_plan(&mut self, plan: HostPlan) {
         self.freezer.set_plan(&plan);
         self.names = self.leaving(&plan);
+        let roles = std::mem::replace(&mut self.roles, roles::of_plan(&plan.moves).collect());
         self.removed = plan.removed.iter().copied().collect();
+        self.moves.set_plan(&plan);
         self.named.set_plan(&plan, &mut self.strays);
         self.named.set_images(&plan);
         self.storages.set_plan(&plan.storage.pools);
@@ -340,7 +381,16 @@ impl Core {
         let look: Vec<VmId> = changed.chain(dropped).chain(self.vms.keys().copied()).collect();
         for vm in look {
             let entry = self.vms.entry(vm).or_default();
-            let same = before.get(&vm) == self.planned.get(&vm);
+            let same = before.get(&vm) == self.planned.get(&vm) && roles.get(&vm) == self.roles.get(&vm);
+            let rest = |plan: &Arc<VmPlan>| (plan.inactive, plan.idle_suspend_ms);
+            if let Some((old, new)) = before.get(&vm).map(rest).zip(self.planned.get(&vm).map(rest))
+                && old != new
+            {
+                entry.start.not_suspended = None;
+                entry.sleep.restart();
+                // A user who resumes a VM expects it to run, also if it was asleep before.
+                entry.sleep.is_wanted |= old.0 != new.0;
+            }
             if let Some(size_bytes) = self.strays.remove(&vm) {
                 entry.got_volume(size_bytes);
             }
@@ -364,9 +414,17 @@ impl Core {
     }
 }
 
+/// Whether the guest of the newest start exists already, on this host or on another one.
+fn continues(recorded: &Recorded) -> bool {
+    recorded.saved.is_some() || recorded.arrival.is_some()
+}
+
 /// The stage of a VM's start. The first start of a fork needs no turn, because its guest is ready already.
 fn stage<'a>(action: &NextAction, plan: Option<&'a VmPlan>, vm: Option<&Vm>) -> Stage<'a> {
     let (Some(plan), Some(vm)) = (plan, vm) else { return Stage::Other };
+    if vm.recorded.as_ref().is_some_and(continues) {
+        return Stage::Other;
+    }
     if let Some(vmm) = vm.vmm.running() {
         let is_ready = vmm.status.as_ref().is_some_and(|status| status.guest_ready);
         return if is_ready || vmm.frozen == Some(true) { Stage::Other } else { Stage::Booting };

@@ -17,9 +17,11 @@ use blixard_agent_api::{MountPlan, VmPlan};
 use blixard_vmm_api::config::{
     BalloonConfig, ConfigError, ConsoleConfig, DiskConfig, FileSystemConfig, NicConfig, VsockConfig,
 };
+use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::guest::stack::Stack;
 use blixard_vmm_api::guest::{GuestConfig, MountConfig, NicAddresses, RootConfig};
+use blixard_vmm_api::migration::Incoming;
 use blixard_vmm_api::names::NameOptions;
 use blixard_vmm_api::rate::{Bucket, RateLimit};
 use blixard_vmm_api::snapshot::{MemoryConfig, Paging, RestoreConfig, SnapshotFiles};
@@ -80,6 +82,8 @@ pub const MODULES_DISK: &str = "modules";
 /// Names of the descriptors from which a guest boots, and of those from which it continues.
 const KERNEL: [&str; 2] = ["kernel", "initramfs"];
 const SNAPSHOT: [&str; 2] = ["state", "memory"];
+/// Name of the descriptor on which a VM arrives from another host.
+const INCOMING: &str = "incoming";
 /// Name of the descriptor for the output of the workload.
 const OUTPUT: &str = "output-log";
 /// Name of the descriptor with the working set of a template.
@@ -129,10 +133,9 @@ fn failed<E: Into<io::Error>>(operation: &'static str) -> impl Fn(E) -> LaunchEr
 }
 
 /// The names of the descriptors that every VMM has, in the order of [`first_descriptors`]. `source` names
-/// those of kernel and initramfs, or of the state and memory of a snapshot.
-fn first_names(source: [&str; 2]) -> Vec<&str> {
-    let [first, second] = source;
-    vec!["kvm", first, second, "control", "exit-record", "console-log", "console", "vsock"]
+/// those of the [`Origin`].
+fn first_names<'a>(source: &[&'a str]) -> Vec<&'a str> {
+    [&["kvm"], source, &["control", "exit-record", "console-log", "console", "vsock"]].concat()
 }
 
 /// A machine with the parts that all VMs and templates have. `words` are added to the kernel's command line,
@@ -188,8 +191,22 @@ fn restore(template: bool) -> RestoreConfig {
         // the current time.
         clock_went_on: false,
         paused: false,
+        same_vm: false,
         template,
     }
+}
+
+/// Where a VMM gets its guest from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// Kernel and initramfs, or the state and memory of the snapshot of a fork.
+    Plan,
+    /// The state and memory of a template.
+    Template,
+    /// The state and memory that were saved when the VM was suspended. The guest stays paused.
+    Memory,
+    /// The stream of this move. The guest stays paused.
+    Move(VmId),
 }
 
 /// The configuration for a plan. With `vhost` the kernel passes the frames of the nic. With `is_warm` the VM
@@ -204,11 +221,27 @@ pub fn config(
     vhost: bool,
     is_warm: bool,
 ) -> Result<VmConfig, ConfigError> {
+    config_from(plan, slot, mtu, vhost, if is_warm { Origin::Template } else { Origin::Plan })
+}
+
+fn config_from(
+    plan: &VmPlan,
+    slot: Slot,
+    mtu: u16,
+    vhost: bool,
+    origin: Origin,
+) -> Result<VmConfig, ConfigError> {
     let volumes = disks::planned(plan);
     let served = devices::planned(plan);
-    let restores = is_warm || plan.fork.is_some();
-    let [first, second] = if restores { SNAPSHOT } else { KERNEL };
-    let mut names = first_names([first, second]);
+    let (source, restore, incoming): (&[&str], _, _) = match origin {
+        Origin::Plan if plan.fork.is_none() => (&KERNEL, None, None),
+        Origin::Plan | Origin::Template => (&SNAPSHOT, Some(restore(origin == Origin::Template)), None),
+        Origin::Memory => {
+            (&SNAPSHOT, Some(RestoreConfig { same_vm: true, paused: true, ..restore(false) }), None)
+        }
+        Origin::Move(id) => (&[INCOMING], None, Some(Incoming { id, stream: INCOMING.into() })),
+    };
+    let mut names = first_names(source);
     names.push("disk-root");
     // Serial numbers of named volumes have no lower-case letters, so they differ from all other names.
     names.extend(volumes.iter().map(|disk| disk.id.as_str()));
@@ -243,10 +276,10 @@ pub fn config(
         read_only: mount.read_only,
         shared: mount.shared,
     };
-    let restore = restores.then(|| restore(is_warm));
+    let (boots, [kernel, initramfs]) = (source == KERNEL, KERNEL);
     let config = VmConfig {
-        kernel: if restore.is_some() { String::new() } else { first.into() },
-        initramfs: restore.is_none().then(|| second.into()),
+        kernel: if boots { kernel.into() } else { String::new() },
+        initramfs: boots.then(|| initramfs.into()),
         guest: Some(GuestConfig {
             hostname: if plan.hostname.is_empty() { plan.name.clone() } else { plan.hostname.clone() },
             vm: Some(plan.vm),
@@ -278,6 +311,7 @@ pub fn config(
             .collect(),
         nics: nics.clone(),
         restore,
+        incoming,
         ..machine((plan.vm, slot), plan.vcpus, plan.memory_mib, &plan.cmdline, &names)
     };
     config.validate()?;
@@ -326,11 +360,13 @@ pub struct Resources<'a> {
     pub files: &'a Path,
     /// The VM's slot.
     pub slot: Slot,
-    /// Kernel and initial RAM file system, or state and memory of a snapshot; image: open for reading.
-    pub content: [OwnedFd; 3],
-    /// The snapshot is a template.
-    pub is_warm: bool,
-    /// The working set of that template, if it has one.
+    /// Where the guest comes from.
+    pub origin: Origin,
+    /// The descriptors of that origin.
+    pub source: Vec<OwnedFd>,
+    /// The image, open for reading.
+    pub image: OwnedFd,
+    /// The working set of a template, if it has one.
     pub working_set: Option<OwnedFd>,
     /// The volumes in the order of `disks::planned`, open for writing where the VM may write.
     pub volumes: Vec<OwnedFd>,
@@ -346,6 +382,8 @@ pub struct Resources<'a> {
     pub mtu: u16,
     /// Search domains and options for the guest's resolver.
     pub name_options: NameOptions,
+    /// The processor features of a guest that boots. Any other guest keeps those that it has.
+    pub cpu: Option<Baseline>,
 }
 
 /// Whether the host's kernel can pass the frames of the VM's nic. It does not count them, so a nic with a
@@ -367,8 +405,9 @@ pub fn vhost_net() -> Option<OwnedFd> {
 /// See [`LaunchError`].
 pub fn invocation(plan: &VmPlan, resources: Resources) -> Result<Invocation, LaunchError> {
     let mut config =
-        config(plan, resources.slot, resources.mtu, resources.vhost.is_some(), resources.is_warm)
+        config_from(plan, resources.slot, resources.mtu, resources.vhost.is_some(), resources.origin)
             .map_err(LaunchError::Config)?;
+    config.cpu = resources.cpu.filter(|_| !config.kernel.is_empty());
     if let Some(guest) = &mut config.guest {
         guest.name_options = match &plan.domains {
             Some(own) => resources.name_options.replaced_by(&own.name_options),
@@ -383,9 +422,8 @@ pub fn invocation(plan: &VmPlan, resources: Resources) -> Result<Invocation, Lau
         largest = volume.metadata().map_err(failed("read the size of a volume"))?.len().max(largest);
     }
     let file_bytes_max = file_bytes_max(plan, largest);
-    let [first, second, image] = resources.content;
-    let mut descriptors = first_descriptors(resources.sockets, resources.files, [first, second])?;
-    descriptors.push(image);
+    let mut descriptors = first_descriptors(resources.sockets, resources.files, resources.source)?;
+    descriptors.push(resources.image);
     descriptors.extend(volumes.into_iter().map(OwnedFd::from));
     descriptors.extend(resources.file_systems);
     descriptors.extend(resources.module_image);
@@ -409,19 +447,18 @@ fn open_kvm() -> Result<OwnedFd, LaunchError> {
 fn first_descriptors(
     sockets: &Path,
     files: &Path,
-    source: [OwnedFd; 2],
+    source: Vec<OwnedFd>,
 ) -> Result<Vec<OwnedFd>, LaunchError> {
-    let [first, second] = source;
-    Ok(vec![
-        open_kvm()?,
-        first,
-        second,
+    let mut descriptors = vec![open_kvm()?];
+    descriptors.extend(source);
+    descriptors.extend([
         listener(&sockets.join(CONTROL_SOCKET), SockType::SeqPacket)?,
         exit_record(&files.join(EXIT_RECORD))?.into(),
         console_log(&files.join(CONSOLE_LOG))?.into(),
         listener(&sockets.join(CONSOLE_SOCKET), SockType::Stream)?,
         listener(&sockets.join(VSOCK_SOCKET), SockType::Stream)?,
-    ])
+    ]);
+    Ok(descriptors)
 }
 
 fn add_working_set(config: &mut VmConfig, descriptors: &mut Vec<OwnedFd>, working_set: Option<OwnedFd>) {
@@ -554,6 +591,7 @@ mod tests {
             addresses: vec![],
             ports: vec![],
             outbound: Default::default(),
+            standby: false,
         };
         VmPlan { nic: Some(NicPlan { spec, addresses: vec![], gateways: vec![] }), limits, ..plan }
     }

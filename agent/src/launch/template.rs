@@ -55,7 +55,8 @@ impl Guests<'_> {
     pub fn boot(&self, kernel: [OwnedFd; 2], disks: Vec<OwnedFd>) -> Result<JailedProcess, LaunchError> {
         let [name, initramfs] = KERNEL;
         let machine = self.machine(KERNEL, TEMPLATE_WORD);
-        let config = VmConfig { kernel: name.into(), initramfs: Some(initramfs.into()), ..machine };
+        let cpu = self.shape.cpu();
+        let config = VmConfig { kernel: name.into(), initramfs: Some(initramfs.into()), cpu, ..machine };
         self.start(config, kernel, disks, None)
     }
 
@@ -114,7 +115,7 @@ impl Guests<'_> {
     fn machine(&self, source: [&str; 2], words: &str) -> VmConfig {
         let shape = self.shape;
         let ids: Vec<String> = (0..shape.disks.len()).map(disk_id).collect();
-        let mut names = first_names(source);
+        let mut names = first_names(&source);
         names.extend(ids.iter().map(String::as_str));
         let disk = |(id, read_only): (&String, &bool)| DiskConfig {
             id: id.clone(),
@@ -147,7 +148,7 @@ impl Guests<'_> {
         disks: Vec<OwnedFd>,
         working_set: Option<OwnedFd>,
     ) -> Result<JailedProcess, LaunchError> {
-        let mut descriptors = first_descriptors(self.folder, self.folder, source)?;
+        let mut descriptors = first_descriptors(self.folder, self.folder, source.into())?;
         descriptors.extend(disks);
         add_working_set(&mut config, &mut descriptors, working_set);
         let file_bytes_max = (u64::from(self.shape.memory_mib) << 20).saturating_add(FILE_ROOM_BYTES);

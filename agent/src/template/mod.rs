@@ -69,7 +69,8 @@ pub(crate) struct Opened {
 
 /// Opens the template for a VM. Returns `None` if the VM has to boot.
 pub(crate) fn open(host: &Host, plan: &VmPlan) -> Option<Opened> {
-    let shape = Shape::of(plan)?;
+    let of_host = host.core().plan.clone();
+    let shape = Shape::of(plan, of_host.as_ref().and_then(|it| it.cpu.as_ref()))?;
     let template = host.templates.take(&shape, Instant::now())?;
     let files = template.open().inspect_err(|error| give_up(host, &shape, &error.to_string())).ok()?;
     Some(Opened { shape, files, working_set: template.working_set(), template })

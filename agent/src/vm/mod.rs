@@ -1,27 +1,30 @@
 //! One VM of the host: what the agent's threads share about it, and the state of its VMM.
 
 mod report;
+mod resting;
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::report::StepTime;
-use blixard_agent_api::{Run, Start, VmPlan, VmReport};
+use blixard_agent_api::{Inactive, Run, Start, VmPlan, VmReport};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Phase as VmmPhase, Status};
 use blixard_vmm_api::health::Health;
+use blixard_vmm_api::migration::Stage;
 use blixard_vmm_api::shortage::Shortage;
 
 use crate::failure::{Cause, Failure};
 use crate::launch::spare::SpareOrigin;
 use crate::record::Recorded;
 use crate::shape::Shape;
-use crate::steps::{Observed, StopProgress};
+use crate::steps::{Guest, Observed, StopProgress};
 use crate::system::monotonic_us;
 use crate::vmm_watch::{Link, VmmProcess};
 
 pub use report::Change;
+pub use resting::{Receiving, Sleep, Usage};
 
 /// Time for a guest to stop when a newer start replaces it, in milliseconds.
 const REPLACE_GRACE_MS: u64 = 10_000;
@@ -63,6 +66,16 @@ pub struct Vm {
     pub ends_by: Option<Instant>,
     /// Its newest start. The next one replaces this as a whole.
     pub start: StartProgress,
+    /// How its plan keeps it from running.
+    pub inactive: Option<Inactive>,
+    /// A worker is saving its memory.
+    pub is_saving: bool,
+    /// When a step that waits for another thread is checked again.
+    pub waits_until: Option<Instant>,
+    /// Its sleep.
+    pub sleep: Sleep,
+    /// Its move to this host.
+    pub receiving: Receiving,
     volatile: VolatileStatus,
     /// When `volatile` last changed.
     volatile_changed_at: Option<Instant>,
@@ -84,6 +97,8 @@ pub struct StartProgress {
     pub volume_wait: Option<String>,
     /// The name of a shared database that its guest could not open for writing.
     pub refused_database: Option<String>,
+    /// Why it could not be suspended, and when to try again.
+    pub not_suspended: Option<(String, Instant)>,
     /// When it entered the start queue, in microseconds of CLOCK_MONOTONIC; `None` while it is not queued.
     queued_since_us: Option<u64>,
     /// When it began to wait for content, in microseconds of CLOCK_MONOTONIC.
@@ -140,7 +155,7 @@ pub enum StopRequest {
         /// When it is killed.
         deadline: Instant,
     },
-    /// Its guest flushes its disks, and a thread kills it then.
+    /// Its guest flushes its disks, and a thread kills it then. Or the VMM was asked to exit at once.
     Flushing {
         /// When it is killed in any case.
         deadline: Instant,
@@ -153,6 +168,22 @@ impl RunningVmm {
     /// A VMM that was just started or found.
     pub fn new(process: Arc<VmmProcess>, frozen: Option<bool>) -> Self {
         Self { process, link: None, connect_at: None, status: None, stop: None, frozen, copying: false }
+    }
+
+    /// Whether its guest runs.
+    pub fn guest(&self) -> Guest {
+        let answers = self.link.is_some() && self.frozen != Some(true) && !self.copying;
+        // The VMM itself resumes a VM whose storage has failed.
+        match self.status.as_ref().filter(|status| answers && status.storage_problem.is_none()) {
+            Some(status) if status.phase == VmmPhase::Paused => Guest::Paused,
+            Some(_) => Guest::Running,
+            None => Guest::Unknown,
+        }
+    }
+
+    /// The move for which it sends its VM.
+    pub fn sends(&self) -> Option<VmId> {
+        self.status.as_ref()?.migration.filter(|it| it.stage != Stage::Received).map(|it| it.id)
     }
 }
 
@@ -224,7 +255,7 @@ impl VmmState {
 /// The values of a VMM's status that can change again and again, as last reported.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct VolatileStatus {
-    /// The VM is paused, and not to be copied.
+    /// The VM is paused, and not only for a moment.
     paused: bool,
     problem: Option<String>,
     health: Option<Health>,
@@ -343,6 +374,14 @@ impl Vm {
         launch.filter(|_| self.vmm.is_running()).map_or(&[], |launch| &launch.writes)
     }
 
+    /// Whether the agent has saved its memory because it was idle.
+    pub fn is_asleep(&self) -> bool {
+        self.recorded
+            .as_ref()
+            .and_then(|recorded| recorded.saved.as_ref())
+            .is_some_and(|memory| memory.asleep)
+    }
+
     /// Whether the VMM runs and the agent has no connection to it.
     pub fn lacks_link(&self) -> bool {
         self.vmm.running().is_some_and(|vmm| vmm.link.is_none())
@@ -361,8 +400,17 @@ impl Vm {
             self.volatile = VolatileStatus::default();
             return None;
         };
+        // Copies, moves and suspensions pause a VM too. Reporting that would take it out of its services.
+        let lasts = match self.inactive {
+            Some(Inactive::Paused) => true,
+            Some(Inactive::Suspended) if self.volatile.paused => true,
+            _ => {
+                !vmm.copying
+                    && (status.storage_problem.is_some() || self.interrupted || self.failing.is_some())
+            }
+        };
         let newest = VolatileStatus {
-            paused: status.phase == VmmPhase::Paused && !vmm.copying,
+            paused: status.phase == VmmPhase::Paused && lasts,
             problem: status.storage_problem.clone().or_else(|| status.guest_problem.clone()),
             health: status.health.clone(),
             shortage: status.shortage.clone(),

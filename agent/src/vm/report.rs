@@ -1,13 +1,13 @@
 //! The part of the host's report that is about one VM. Does no I/O.
 
-use blixard_agent_api::{Phase, Run, Start, VmPlan, VmReport};
+use blixard_agent_api::{Inactive, Phase, Run, Start, VmPlan, VmReport};
 use blixard_vmm_api::share::DATABASE_REASON;
 use blixard_vmm_api::shortage::{Killed, PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 use blixard_vmm_api::{ExitReason, QUEUED_REASON, VmId};
 
 use super::Vm;
 use crate::disks;
-use crate::record::{Launch, Recorded};
+use crate::record::{Launch, Recorded, SavedMemory};
 use crate::steps::SnapshotState;
 use crate::store::Store;
 
@@ -71,6 +71,8 @@ impl Vm {
         let end = recorded.and_then(|k| k.end.as_ref());
         let status = self.vmm.status();
         let (phase, reason) = self.phase(plan, store);
+        let saved = recorded.and_then(|k| k.saved.as_deref());
+        let asleep = saved.filter(|memory| memory.asleep && phase == Phase::Running);
         let filling =
             |(volume, name): (VmId, String)| Some((volume, *self.volatile.shortage.disks.get(&name)?));
         VmReport {
@@ -79,13 +81,14 @@ impl Vm {
             start,
             phase,
             reason,
-            guest_ready: end.map_or(status.is_some_and(|s| s.guest_ready), |end| end.guest_ready),
+            guest_ready: end
+                .map_or(saved.is_some() || status.is_some_and(|s| s.guest_ready), |end| end.guest_ready),
             vmm_pid: self.vmm.running().map(|vmm| vmm.process.pid),
             started_at_ms: recorded.and_then(|k| k.begun).map(|(_, at)| at),
             ended_at_ms: end.map(|end| end.at_ms),
             exit: end.and_then(|end| end.exit.clone()),
             workload: end.map_or(status.and_then(|s| s.workload), |end| end.workload),
-            health: self.volatile.health.clone(),
+            health: asleep.map_or(&self.volatile.health, |memory| &memory.health).clone(),
             boot: end.map(|end| end.boot).or(status.map(|s| s.times)).unwrap_or_default(),
             steps: self.start.times.clone(),
             memory_bytes: None,
@@ -93,6 +96,25 @@ impl Vm {
             interrupted: end.is_some_and(|end| end.interrupted),
             filling: plan.into_iter().flat_map(disks::growing).filter_map(filling).collect(),
             stored_mib: Vec::new(),
+            asleep: asleep.is_some(),
+            can_migrate: saved.is_some() || status.is_some_and(|s| s.can_migrate),
+        }
+    }
+
+    fn phase_if_saved(&self, plan: &VmPlan, start: Start, memory: &SavedMemory) -> (Phase, Option<String>) {
+        let why = self.failing.as_ref().map(|failing| failing.reason.clone());
+        let why = why.or_else(|| self.start.volume_wait.clone());
+        if plan.run != Run::Running || plan.start > start {
+            return (Phase::Stopping, why);
+        }
+        match plan.inactive {
+            // The cluster gives the memory of a suspended VM to others.
+            Some(Inactive::Suspended) if self.vmm.is_running() => {
+                (self.reported_phase().unwrap_or(Phase::Running), why)
+            }
+            Some(Inactive::Suspended) => (Phase::Suspended, why),
+            _ if memory.asleep => (Phase::Running, why),
+            _ => (Phase::Suspended, why.map(|why| format!("it cannot continue yet: {why}"))),
         }
     }
 
@@ -118,6 +140,13 @@ impl Vm {
                 Some(why.unwrap_or_else(|| "its older placement is being removed".into())),
             );
         }
+        if recorded.arrival.is_some() {
+            let why = why.or_else(|| self.receiving.failure.clone());
+            return (Phase::Preparing, Some(why.unwrap_or_else(|| "it is moving to this host".into())));
+        }
+        if let Some(memory) = &recorded.saved {
+            return self.phase_if_saved(plan, recorded.begun_start(), memory);
+        }
         if let Some(vmm) = self.vmm.running() {
             let of = recorded.launch.as_ref().map(|l| l.start);
             if vmm.stop.is_some() || plan.run != Run::Running || of < Some(plan.start) {
@@ -135,8 +164,13 @@ impl Vm {
                      in one VM, or use a database server"
                 )
             });
+            // The cluster withdraws the request of a user when it sees the first text.
+            let verb = if plan.inactive.is_some() { "be suspended" } else { "sleep" };
+            let not_suspended =
+                self.start.not_suspended.as_ref().map(|(why, _)| format!("it cannot {verb}: {why}"));
+            let problem = not_suspended.or(problem);
             return match &vmm.status {
-                Some(_) if self.volatile.paused => (Phase::Paused, problem),
+                Some(_) if self.volatile.paused => (Phase::Paused, problem.or(why)),
                 Some(status) if status.guest_ready => {
                     (Phase::Running, problem.or(why).or(killed).or(refused))
                 }

@@ -98,6 +98,7 @@ impl Case {
             addresses: vec![address],
             ports: vec![],
             outbound: Default::default(),
+            standby: false,
         };
         vm.nic = Some(NicPlan { spec, addresses: vec![(address, 16)], gateways: vec![] });
         fs::create_dir("/dev/net").unwrap();

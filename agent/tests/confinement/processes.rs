@@ -50,8 +50,10 @@ fn failed_launch(stage: &Stage, plan: &VmPlan) -> String {
         sockets: &run,
         files: &state,
         slot: 0,
-        content: [file(), file(), file()],
-        is_warm: false,
+        origin: launch::Origin::Plan,
+        source: vec![file(), file()],
+        image: file(),
+        cpu: None,
         working_set: None,
         volumes: vec![file()],
         module_image: None,
@@ -135,6 +137,7 @@ fn a_vm_with_a_nic_is_not_launched_without_its_tap() {
         addresses: vec![],
         ports: vec![],
         outbound: Default::default(),
+        standby: false,
     };
     let nic = Some(NicPlan { spec, addresses: vec![], gateways: vec![] });
     let reason = failed_launch(&Stage::plain(), &VmPlan { nic, ..plan(A) });

@@ -242,6 +242,8 @@ pub fn vm(number: u128, name: &str) -> VmPlan {
         growing: vec![],
         shares: vec![],
         outbound: None,
+        inactive: None,
+        idle_suspend_ms: None,
     }
 }
 

@@ -16,11 +16,22 @@ use nix::sys::stat::Mode;
 
 use super::agent::{Agent, blob, files, of, plan, removed, vm, with_content};
 use super::{
-    captures, doubts, forks, kept, lost, network, obstacles, orphans, projects, removals, replies, reports,
-    sharing, shutdown, spares, start_queue, templates, volumes,
+    captures, doubts, forks, kept, lost, moved_disks, moved_live_disks, network, obstacles, orphans, projects, removals,
+    replies, reports, sharing, shutdown, spares, start_queue, templates, volumes,
 };
 
 pub const ALL: &[(&str, fn())] = &[
+    (
+        "moved_disks_and_snapshots_are_equal_keep_their_holes_and_start_on_the_target",
+        moved_disks::whole_group,
+    ),
+    ("moved_disks_are_on_one_host_whichever_agent_is_killed_at_any_step", moved_disks::killed),
+    ("moved_disks_of_a_failed_move_are_deleted_although_its_plan_is_missed", moved_disks::failed),
+    ("moved_disks_that_were_handed_over_or_left_earlier_are_kept", moved_disks::never_deleted),
+    ("moved_disks_of_forks_with_one_snapshot_start_without_their_parent", moved_disks::forks),
+    ("moved_disks_on_a_storage_are_joined_first_and_taken_over_later", moved_live_disks::local_and_stored),
+    ("moved_disks_stay_shared_only_if_they_were", moved_disks::shared),
+    ("moved_disks_are_refused_if_the_manifest_does_not_fit_the_plan", moved_disks::wrong_manifests),
     ("a_shared_volume_is_one_file_system_for_all_vms_and_agents", sharing::one_file_system),
     ("the_host_mounts_no_volume_whose_blocks_others_wrote_whatever_the_plan_says", sharing::foreign_blocks),
     ("the_declaration_of_a_share_counts_and_not_the_plan", sharing::declarations),
@@ -117,6 +128,24 @@ pub const ALL: &[(&str, fn())] = &[
     ("the_disk_of_a_removed_vm_goes_also_when_the_agent_has_lost_its_records", lost::ledger),
     ("a_plan_of_another_cluster_ends_nothing_until_root_says_that_the_old_one_is_over", lost::cluster),
     ("an_agent_that_lost_its_state_makes_no_empty_disks_and_waits_for_leases", lost::state),
+    ("a_paused_vm_stays_paused_when_it_is_copied_or_its_agent_restarts", super::resting::paused),
+    ("a_vm_with_saved_memory_continues_in_the_same_start_after_a_reboot", super::resting::continues),
+    ("a_vm_with_saved_memory_shuts_down_or_gives_it_up_only_when_asked", super::resting::ends),
+    ("a_vm_that_cannot_get_saved_memory_keeps_running_and_says_why", super::resting::refused),
+    ("a_vm_whose_saved_memory_is_unfinished_runs_on_with_the_next_agent", super::resting::interrupted),
+    ("the_disks_of_a_vm_with_saved_memory_stay_as_they_are", super::resting::disks),
+    ("changes_for_backups_are_tracked_across_saved_memory", super::resting::tracked),
+    ("an_idle_vm_sleeps_until_a_request_needs_its_guest", super::sleeping::requests),
+    ("an_idle_vm_wakes_for_its_first_packet_also_after_restarts", super::sleeping::packets),
+    (
+        "a_live_move_runs_the_guest_on_one_host_at_a_time_also_if_agents_restart",
+        super::migrating::there_and_back,
+    ),
+    ("a_live_move_is_cancelled_only_by_a_plan_and_leaves_nothing_on_its_target", super::migrating::cancelled),
+    ("a_live_move_whose_receiver_has_ended_never_boots_the_same_start", super::migrating::receiver_ends),
+    ("a_live_move_resumes_neither_a_paused_guest_nor_one_without_a_lease", super::migrating::waits),
+    ("a_live_move_wakes_a_sleeping_vm_and_a_suspended_one_moves_as_it_is", super::migrating::resting),
+    ("the_cpu_baseline_of_the_host_is_reported_and_that_of_the_plan_is_used", super::migrating::baseline),
     ("a_caller_that_is_not_the_node_is_cut_off", wrong_caller),
     ("a_running_vm_has_its_network_back_soon_after_another_program_has_removed_it", network::damaged),
     ("a_vm_whose_port_is_taken_is_refused_by_the_host", network::port_taken),

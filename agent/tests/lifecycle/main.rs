@@ -22,8 +22,13 @@ mod copy_faults;
 mod devices;
 mod doubts;
 mod forks;
+mod guest;
 mod kept;
 mod lost;
+mod migrating;
+mod moved_disks;
+mod moved_live_disks;
+mod moving_pair;
 mod network;
 mod obstacles;
 mod orphans;
@@ -32,8 +37,10 @@ mod release;
 mod removals;
 mod replies;
 mod reports;
+mod resting;
 mod sharing;
 mod shutdown;
+mod sleeping;
 mod spares;
 mod start_queue;
 mod templates;
@@ -53,6 +60,10 @@ fn main() -> ExitCode {
         ["--config-fd", number] => vmm::run(number.parse().unwrap()),
         ["probe", "--json"] => {
             println!(r#"{{"guests":"no_kvm","reason":"a stand-in"}}"#);
+            return ExitCode::SUCCESS;
+        }
+        ["cpu"] => {
+            println!(r#"{{"vendor":"StandIn","features":[]}}"#);
             return ExitCode::SUCCESS;
         }
         ["release", folder] => {

@@ -19,7 +19,7 @@ use super::vmm::{SeenLimits, samples};
 /// Much shorter than the minute between the agent's own checks.
 const REPAIR_TIME_MAX: Duration = Duration::from_secs(20);
 
-struct Netd(Child);
+pub struct Netd(Child);
 
 impl Drop for Netd {
     fn drop(&mut self) {
@@ -36,7 +36,7 @@ fn run(command: &str) -> String {
 }
 
 /// Runs a case in a network namespace of its own, with the path of netd's program.
-fn with_netd(case: fn(&Path)) {
+pub fn with_netd(case: fn(&Path)) {
     let netd = Path::new(env!("CARGO_BIN_EXE_blixard-agent")).with_file_name("blixard-netd");
     if !netd.exists() {
         blixard_needs::missing("blixard-netd (cargo build -p blixard-netd)");
@@ -189,7 +189,7 @@ fn client(agent: &Agent) -> NetdClient {
 }
 
 /// Starts netd and waits until it replies.
-fn start_first(program: &Path, agent: &Agent) -> Netd {
+pub fn start_first(program: &Path, agent: &Agent) -> Netd {
     let netd = start(program, agent);
     until("netd", || client(agent).list().is_ok());
     netd

@@ -62,6 +62,7 @@ pub fn with_nic(vm: VmPlan, number: u8) -> VmPlan {
         addresses: vec![address],
         ports: vec![],
         outbound: Default::default(),
+        standby: false,
     };
     let gateways = vec![IpAddr::from([10, 88, 0, 1])];
     VmPlan { nic: Some(NicPlan { spec, addresses: vec![(address, 16)], gateways }), ..vm }

@@ -18,7 +18,9 @@
 //! * `counted` lacks io_uring and has metrics; the others do not understand that request
 //! * `limited` writes to its console log how its devices are limited
 //! * `writer` writes what a test tells it, and reports its changes ([`writer`])
-//! * `prefetching` writes its working set there, or `none`
+//! * `prefetching` writes its working set there, or `none`; `featured` the name of its CPU baseline
+//! * `old` has a VMM that cannot migrate, and `brittle` does not continue after a suspension
+//! * `sleepy` reads frames and counts its streams ([`guest`])
 //!
 //! The guest of a template is called `template`. With [`HANGS_MIB`] of memory it never becomes ready. That
 //! of its trial start is called `trial`, and resets with [`NO_TRIAL_MIB`].
@@ -48,13 +50,14 @@ use blixard_vmm_api::{ExitReason, VmConfig, spare};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockFlag, accept4, recvmsg, send};
 
+use super::guest::{self, SLEEPY};
 use super::writer::{self, WRITER};
 
 /// The limits of the disks, and those of the nic for receiving and for sending.
 pub type SeenLimits = (Vec<RateLimit>, Option<RateLimit>, Option<RateLimit>);
 
-static PAUSED: AtomicBool = AtomicBool::new(false);
-static MEMORY: OnceLock<String> = OnceLock::new();
+pub static PAUSED: AtomicBool = AtomicBool::new(false);
+pub static MEMORY: OnceLock<String> = OnceLock::new();
 /// Whether it was asked to resume.
 static TOLD: AtomicBool = AtomicBool::new(false);
 /// The disks that were written since the last request for their written pieces.
@@ -170,7 +173,11 @@ pub fn run(number: RawFd) -> ! {
         config = wait_for_vm(&own(config.descriptors[name]));
     }
     let name = name(&config).to_owned();
+    let continues = config.incoming.is_some() || config.restore.as_ref().is_some_and(|it| it.same_vm);
+    let is_paused = config.incoming.is_some() || config.restore.as_ref().is_some_and(|it| it.paused);
+    PAUSED.store(is_paused, Ordering::SeqCst);
     match name.as_str() {
+        "brittle" if continues => end(&config, ExitReason::BadConfig { detail: "another processor".into() }),
         "template" if config.memory_mib == RESETS_MIB => end(&config, ExitReason::Reset),
         "template" if config.memory_mib == CRASHES_MIB => exit(9),
         "trial" if config.memory_mib == NO_TRIAL_MIB => end(&config, ExitReason::Reset),
@@ -192,7 +199,8 @@ pub fn run(number: RawFd) -> ! {
         File::from(own(fd(&restore.snapshot.memory))).take(100).read_to_string(&mut text).unwrap();
         text.trim_end_matches('\0').to_owned()
     });
-    match MEMORY.get_or_init(|| memory.unwrap_or_else(|| name.clone())) {
+    match MEMORY.get_or_init(|| memory.or_else(|| guest::receive(&config)).unwrap_or_else(|| name.clone())) {
+        memory if continues => writeln!(log, "{memory} continues").unwrap(),
         memory if *memory == name => writeln!(log, "{name} runs").unwrap(),
         memory => writeln!(log, "{name} runs as {memory}").unwrap(),
     }
@@ -203,6 +211,8 @@ pub fn run(number: RawFd) -> ! {
             let limits: SeenLimits = (disks, nic.receive_limit, nic.send_limit);
             writeln!(log, "{}", serde_json::to_string(&limits).unwrap()).unwrap();
         }
+        "featured" => log.write_all(config.cpu.as_ref().unwrap().name.as_ref().unwrap().as_bytes()).unwrap(),
+        SLEEPY => guest::read_frames(&config, log.try_clone().unwrap()),
         "prefetching" => {
             let mut text = *b"none ";
             if let Some(set) = &config.restore.as_ref().unwrap().working_set {
@@ -231,6 +241,10 @@ pub fn run(number: RawFd) -> ! {
             assert_eq!(&request, b"CONNECT 1025\n");
             if name == WRITER {
                 writer::serve(stream, &guest);
+                continue;
+            }
+            if name == SLEEPY {
+                guest::serve(stream);
                 continue;
             }
             if name == "caching" || name == "stuck" {
@@ -297,7 +311,23 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
         if length == 0 {
             return;
         }
-        let reply = match serde_json::from_slice(&buffer[..length]).unwrap() {
+        let request = serde_json::from_slice(&buffer[..length]).unwrap();
+        let is_announced = matches!(request, Request::Migrate(_) | Request::Pause | Request::Resume);
+        let is_subscription = request == Request::Subscribe;
+        let reply = match request {
+            Request::Migrate(request) => guest::migrate(&request, files),
+            Request::Stats => guest::stats(),
+            // A guest that stands still cannot shut down.
+            Request::Stop if PAUSED.load(Ordering::SeqCst) => {
+                let config = config.clone();
+                thread::spawn(move || {
+                    while PAUSED.load(Ordering::SeqCst) {
+                        thread::sleep(Duration::from_millis(1));
+                    }
+                    end(&config, ExitReason::PowerOff)
+                });
+                Reply::Done
+            }
             Request::Stop if name == "stubborn" => Reply::Done,
             Request::Stop => end(config, ExitReason::PowerOff),
             Request::Kill => end(config, ExitReason::Killed),
@@ -337,10 +367,7 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
             }
             // Close the connection without a reply.
             Request::Resume if name == "deaf" && !TOLD.swap(true, Ordering::SeqCst) => return,
-            Request::Resume => {
-                PAUSED.store(false, Ordering::SeqCst);
-                Reply::Done
-            }
+            Request::Resume => guest::resume(),
             Request::WorkingSet => {
                 assert!(config.is_warm() && config.memory.track_writes);
                 let is_second = config.restore.as_ref().unwrap().working_set.is_some();
@@ -385,6 +412,12 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
             // Ignore errors, because the agent may be gone.
             let _gone = send(connection.as_raw_fd(), &bytes, MsgFlags::MSG_NOSIGNAL);
         }
+        if is_subscription {
+            guest::SUBSCRIBERS.lock().unwrap().push(connection.try_clone().unwrap());
+        }
+        if is_announced {
+            guest::announce(|| status(config));
+        }
     }
 }
 
@@ -416,5 +449,7 @@ fn status(config: &VmConfig) -> Status {
         landlock: None,
         io_uring_errno: (name(config) == "counted").then_some(libc::ENOSYS),
         shortage: Default::default(),
+        migration: *guest::MIGRATION.lock().unwrap(),
+        can_migrate: name(config) != "old",
     }
 }

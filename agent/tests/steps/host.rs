@@ -2,10 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use blixard_agent::record::{ProcessId, Record, Recorded, StartOutcome, fold};
-use blixard_agent::steps::{Desired, Observed, SnapshotState, Step, StopProgress, has_history, steps};
+use blixard_agent::record::{Arrival, ProcessId, Record, Recorded, StartOutcome, fold};
+use blixard_agent::steps::{
+    self, Desired, Observed, Role, SnapshotState, Step, StopProgress, Stopping, has_history, steps,
+};
 use blixard_agent_api::{Epoch, HostPlan, Start};
 use blixard_vmm_api::VmId;
+
+use super::guest::Guest;
 
 pub const DESIRED: Desired = Desired {
     epoch: Epoch(0),
@@ -15,6 +19,10 @@ pub const DESIRED: Desired = Desired {
     volume_bytes: 1 << 24,
     fork: false,
     has_volume: false,
+    role: Role::Resident,
+    inactive: None,
+    may_sleep: false,
+    stopping: Stopping::Graceful,
 };
 
 /// A host with one VM.
@@ -44,6 +52,15 @@ pub struct Host {
     pub kept: bool,
     pub volume_of: Option<u32>,
     pub snapshots: u32,
+    /// The number of records that survive a power loss.
+    pub flushed: usize,
+    pub guest: Guest,
+    /// The moment of the volume.
+    pub moment: u32,
+    /// The files with saved memory, and its moment once they are complete.
+    pub memory: Option<Option<u32>>,
+    /// The stored plan says that the VM was handed over.
+    pub departed: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -59,6 +76,10 @@ pub struct Agent {
     pub tap: bool,
     pub stop: StopProgress,
     pub storage: bool,
+    pub exited: bool,
+    pub idle: bool,
+    pub wanted: bool,
+    pub listening: bool,
 }
 
 pub fn vm() -> VmId {
@@ -95,6 +116,20 @@ impl Host {
             },
             kept: desired.is_some_and(|desired| unbegun && self.kept_of(desired.epoch).is_some()),
             removed: desired.is_none() && self.plan.removed.contains(&vm()),
+            departed: self.departed,
+            exited: agent.exited,
+            guest: match self.guest {
+                Guest { moment: None, .. } => steps::Guest::Unknown,
+                Guest { paused: true, .. } => steps::Guest::Paused,
+                Guest { paused: false, .. } => steps::Guest::Running,
+            },
+            ready: true,
+            sends: self.guest.sends,
+            memory: self.memory.is_some(),
+            idle: agent.idle,
+            wanted: agent.wanted,
+            listening: agent.listening,
+            ..Observed::default()
         }
     }
 
@@ -127,6 +162,7 @@ impl Host {
             self.records.push(Record::Launched { vm: vm(), start: launch.start, process });
         }
         self.tell_placement();
+        self.flush();
         Agent { storage: self.recorded().is_some(), ..Agent::default() }
     }
 
@@ -169,6 +205,12 @@ impl Host {
         match step {
             Step::Admit => {
                 let ran = has_history(desired, &self.observed(agent, Some(desired), true));
+                let arrival = match desired.role {
+                    Role::Incoming { id, live } if self.volume.is_none() => {
+                        Some(Arrival { id, live, prepared: false })
+                    }
+                    _ => None,
+                };
                 let admit = Record::Admit {
                     vm,
                     epoch: desired.epoch,
@@ -176,6 +218,8 @@ impl Host {
                     ran,
                     project: String::new(),
                     image: None,
+                    arrival,
+                    saved: None,
                 };
                 part!(self.records.push(admit));
             }
@@ -230,6 +274,7 @@ impl Host {
             }
             Step::OpenNic => {
                 part!(self.records.push(Record::Nic { vm, exists: true }));
+                agent.listening = false;
                 part!(self.nic = true);
                 part!(agent.tap = true);
             }
@@ -254,6 +299,7 @@ impl Host {
                         boot: self.boots.to_string(),
                         writes: vec![],
                     });
+                    self.flush();
                 });
                 let written = self.volume.and_then(|volume| volume.written);
                 assert!(
@@ -262,6 +308,7 @@ impl Host {
                 );
                 part!({
                     self.vmms += 1;
+                    self.guest = Guest { moment: Some(self.moment), ..Guest::default() };
                     agent.stop = StopProgress::NotAsked;
                     self.volume_of = None;
                     self.volume = self.volume.map(|volume| Volume { written: Some(desired.epoch), ..volume });
@@ -273,7 +320,10 @@ impl Host {
             }
             Step::Fail(_) => {
                 let end = Box::new(StartOutcome {
-                    start: desired.start,
+                    start: self
+                        .recorded()
+                        .filter(|it| it.saved.is_some())
+                        .map_or(desired.start, |it| it.begun_start()),
                     fault: Some("x".into()),
                     ..StartOutcome::default()
                 });
@@ -287,19 +337,19 @@ impl Host {
             }
             Step::RecordExit => {
                 assert_eq!(self.vmms, 0);
-                let launch = self.recorded().unwrap().launch.unwrap();
-                let start = launch.start;
-                if launch.process.is_none() {
+                let recorded = self.recorded().unwrap();
+                let start = recorded.launch.as_ref().map_or(recorded.begun_start(), |launch| launch.start);
+                if recorded.launch.is_some_and(|launch| launch.process.is_none()) {
                     let process = ProcessId { pid: 0, started: 0 };
                     part!(self.records.push(Record::Launched { vm, start, process }));
                 }
                 let end = Box::new(StartOutcome { start, ..StartOutcome::default() });
                 part!(self.records.push(Record::Ended { vm, end }));
-                agent.stop = StopProgress::NotAsked;
+                (agent.stop, agent.exited, agent.tap) = (StopProgress::NotAsked, false, false);
             }
             Step::RemoveNic => {
                 assert_eq!(self.vmms, 0, "a nic in use is not removed");
-                part!((agent.tap, self.nic) = (false, false));
+                part!((agent.tap, agent.listening, self.nic) = (false, false, false));
                 part!(if self.recorded().is_some() {
                     self.records.push(Record::Nic { vm, exists: false });
                 });
@@ -340,7 +390,7 @@ impl Host {
                 part!(self.records.push(Record::Volume { vm, size_bytes }));
             }
             Step::RemoveFiles => {
-                part!(self.files = false);
+                part!((self.files, self.memory) = (false, None));
             }
             Step::Forget => {
                 assert!(
@@ -349,6 +399,7 @@ impl Host {
                 );
                 part!(self.records.push(Record::Gone { vm }));
             }
+            _ => return self.take_guest_parts(agent, desired, step, &mut go),
         }
         true
     }
@@ -356,7 +407,7 @@ impl Host {
     /// What happens without a step: a killed VMM ends, or the time of one that was asked to end is over.
     pub fn settle(&mut self, agent: &mut Agent) -> bool {
         if self.vmms > 0 && agent.stop == StopProgress::Killed {
-            self.vmms = 0;
+            self.end_vmm(agent);
             return true;
         }
         if agent.stop == StopProgress::Asked {
@@ -364,6 +415,32 @@ impl Host {
             return true;
         }
         false
+    }
+
+    pub fn end_vmm(&mut self, agent: &mut Agent) {
+        agent.exited |= self.vmms > 0;
+        self.vmms = 0;
+    }
+
+    /// Carries out the next step, or lets time pass if there is none. A guest that runs writes afterwards.
+    pub fn work(&mut self, agent: &mut Agent, desired: Option<Desired>) {
+        match self.next(agent, desired, true).first() {
+            Some(step) => self.take(agent, desired, step, u32::MAX),
+            None => self.settle(agent),
+        };
+        self.write();
+    }
+
+    /// The agent dies after `part` parts of the next step. Returns the next agent.
+    pub fn crash(&mut self, mut agent: Agent, desired: Option<Desired>, part: u32) -> Agent {
+        if let Some(step) = self.next(&agent, desired, true).first() {
+            self.take(&mut agent, desired, step, part);
+        }
+        if agent.stop == StopProgress::Killed {
+            self.vmms = 0;
+        }
+        self.write();
+        self.look()
     }
 
     /// Carries out steps until there are none.

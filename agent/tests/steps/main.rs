@@ -10,7 +10,10 @@
     reason = "a failed test is what they are for"
 )]
 
+mod guest;
 mod host;
+mod moves;
+mod resting;
 
 use std::collections::BTreeSet;
 

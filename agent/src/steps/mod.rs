@@ -4,108 +4,16 @@
 //! The steps are derived again after each one. So a completed step is no longer in the list, and a plan that
 //! changes in between takes effect at the next step. Every step may be repeated.
 
-use blixard_agent_api::{Epoch, Run, Start, VmPlan};
+mod arrival;
+mod guest;
+mod inputs;
+mod saved;
+
+use blixard_agent_api::Start;
 
 use crate::record::Recorded;
 
-/// The desired state of a VM: the parts of its plan that determine the steps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Desired {
-    /// Placement.
-    pub epoch: Epoch,
-    /// Start.
-    pub start: Start,
-    /// True to run, false to be stopped.
-    pub run: bool,
-    /// It has a nic.
-    pub nic: bool,
-    /// Size of its volume in bytes; 0 if it needs none.
-    pub volume_bytes: u64,
-    /// It is a fork, which continues from a snapshot of another VM in its first start.
-    pub fork: bool,
-    /// The cluster knows that a volume was created for this placement.
-    pub has_volume: bool,
-}
-
-impl Desired {
-    /// The desired state in a plan.
-    pub fn of(plan: &VmPlan) -> Self {
-        Self {
-            epoch: plan.epoch,
-            start: plan.start,
-            run: plan.run == Run::Running,
-            nic: plan.nic.is_some(),
-            volume_bytes: plan.volume.size_bytes,
-            fork: plan.fork.is_some(),
-            has_volume: plan.has_volume,
-        }
-    }
-}
-
-/// The observed state of a VM.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "each is one independent thing that is there or not")]
-pub struct Observed {
-    /// Its VMM is alive.
-    pub vmm: bool,
-    /// Progress of ending the VMM.
-    pub stop: StopProgress,
-    /// The newest launch is over, even if no process was recorded for it: the host has rebooted since, or
-    /// this agent saw the VMM end, or the launch must not be repeated.
-    pub launch_over: bool,
-    /// Size of its volume in bytes.
-    pub volume_bytes: Option<u64>,
-    /// Its volume may exist, complete or unfinished.
-    pub storage: bool,
-    /// Its nic exists, or may exist.
-    pub nic: bool,
-    /// The nic's TAP is open, ready to be passed to a VMM.
-    pub tap: bool,
-    /// Its cgroup exists.
-    pub cgroup: bool,
-    /// Its folder of sockets exists.
-    pub sockets: bool,
-    /// Its folder of files (console log, exit record) exists.
-    pub files: bool,
-    /// All content that it needs is here.
-    pub content: bool,
-    /// The network of its nic exists.
-    pub network: bool,
-    /// The snapshot from which it continues.
-    pub snapshot: SnapshotState,
-    /// A volume of this placement was kept when the VM left this host.
-    pub kept: bool,
-    /// A user removed the VM, so its volume is no longer needed.
-    pub removed: bool,
-}
-
-/// State of the snapshot of a fork.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum SnapshotState {
-    /// There is none.
-    #[default]
-    Absent,
-    /// A worker is busy with it, or with another snapshot of the same VM.
-    Busy,
-    /// It is complete, but does not survive a reboot of the host.
-    Complete,
-    /// It is complete and flushed to disk.
-    Flushed,
-}
-
-/// Progress of ending a VMM.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum StopProgress {
-    /// It was not asked to end.
-    #[default]
-    NotAsked,
-    /// It was asked to end, and still has time.
-    Asked,
-    /// Its time to end is over.
-    Overdue,
-    /// It was killed, or will be when its guest has flushed its disks.
-    Killed,
-}
+pub use inputs::{Desired, Guest, Observed, Role, SnapshotState, StopProgress, Stopping};
 
 /// One step for one VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,6 +38,35 @@ pub enum Step {
     MakeCgroup,
     /// Start the VMM.
     Launch,
+    /// Start a VMM that receives the VM from another host.
+    Receive,
+    /// Clear the mark of an incoming VM, and publish its ports.
+    Arrive {
+        /// Also resume its guest.
+        resume: bool,
+    },
+    /// Tell the VMM that its move has failed.
+    CancelMove,
+    /// Pause the guest.
+    Pause,
+    /// Resume the guest.
+    Resume,
+    /// Pause the guest, save its memory, and record that.
+    Suspend,
+    /// End the VMM of a VM whose memory is saved.
+    CloseVmm,
+    /// Handle the end of a VMM that is not the end of its start.
+    ForgetVmm,
+    /// Watch the TAPs of a sleeping VM.
+    Listen,
+    /// Start a VMM from the saved memory, with its guest paused.
+    Wake,
+    /// Record that the saved memory is invalid, because the guest is about to run.
+    DropMemory,
+    /// Delete the saved memory, and record that the start has ended.
+    DiscardMemory,
+    /// Delete saved memory that is invalid.
+    RemoveMemory,
     /// Record that this start has failed.
     Fail(Fault),
     /// Ask the VMM to end gracefully.
@@ -157,6 +94,21 @@ pub enum Step {
 }
 
 impl Step {
+    /// Whether the step starts a VMM.
+    pub fn launches(&self) -> bool {
+        matches!(self, Self::Launch | Self::Receive | Self::Wake)
+    }
+
+    /// Whether the step must wait while another thread copies the VM, which pauses and resumes it.
+    pub fn needs_guest(&self) -> bool {
+        matches!(self, Self::Pause | Self::Resume | Self::Suspend | Self::CloseVmm | Self::DropMemory)
+    }
+
+    /// Whether the step needs the host's lease, if the VM may be started elsewhere without one.
+    pub fn needs_lease(&self) -> bool {
+        self.launches() || matches!(self, Self::Begin(_) | Self::Arrive { resume: true } | Self::Resume)
+    }
+
     /// Whether the step changes the VM's own volume.
     pub fn uses_volume(&self) -> bool {
         matches!(
@@ -173,6 +125,8 @@ pub enum Fault {
     VolumeMissing,
     /// The VM was suspended and its snapshot is missing.
     SnapshotMissing,
+    /// The memory of the VM was saved and is missing.
+    MemoryMissing,
     /// The volume is smaller than it was.
     VolumeSmaller {
         /// Size in bytes.
@@ -180,6 +134,20 @@ pub enum Fault {
         /// Recorded size in bytes.
         recorded: u64,
     },
+}
+
+impl Fault {
+    /// What is wrong with the VM's own volume.
+    fn of_volume(desired: Desired, recorded: &Recorded, observed: &Observed) -> Option<Self> {
+        let must_exist = desired.volume_bytes > 0 && (recorded.volume_bytes.is_some() || recorded.ran);
+        match (recorded.volume_bytes, observed.volume_bytes) {
+            (_, None) if must_exist => Some(Self::VolumeMissing),
+            (Some(recorded), Some(observed)) if observed < recorded => {
+                Some(Self::VolumeSmaller { observed, recorded })
+            }
+            _ => None,
+        }
+    }
 }
 
 impl std::fmt::Display for Fault {
@@ -192,6 +160,9 @@ impl std::fmt::Display for Fault {
                 write!(f, "its volume has {observed} bytes and had {recorded}: the end of it is missing")
             }
             Self::SnapshotMissing => f.write_str("its memory is missing: its snapshot on this host is gone"),
+            Self::MemoryMissing => {
+                f.write_str("its memory is missing: it was saved on this host and is gone")
+            }
         }
     }
 }
@@ -199,8 +170,13 @@ impl std::fmt::Display for Fault {
 /// The steps for one VM, in order. An empty list means that the VM is as desired, or that it waits for an
 /// event.
 pub fn steps(desired: Option<Desired>, recorded: Option<&Recorded>, observed: &Observed) -> Vec<Step> {
-    let Some(desired) = desired else { return removal(recorded, observed) };
+    let Some(desired) = desired else {
+        return if observed.departed { departure(observed) } else { removal(recorded, observed) };
+    };
     let Some(recorded) = recorded else {
+        if matches!(desired.role, Role::Incoming { .. }) {
+            return vec![Step::Admit];
+        }
         let ran = has_history(desired, observed);
         let mut steps = vec![Step::Admit];
         steps.extend(running(
@@ -220,19 +196,16 @@ pub fn steps(desired: Option<Desired>, recorded: Option<&Recorded>, observed: &O
         steps.retain(|step| !(desired.fork && matches!(step, Step::RemoveFiles)));
         return steps;
     }
-    let mut steps = Vec::new();
-    if observed.vmm {
-        let of = recorded.launch.as_ref().map(|l| l.start);
-        // No record explains this VMM, so kill it without asking.
-        if of.is_none() {
-            steps.extend(kill(observed));
-        } else if !desired.run || of < Some(desired.start) {
-            steps.extend(end(observed));
-        } else if is_small(desired, observed) {
-            steps.push(Step::GrowVolume);
-        }
+    if let Some(steps) = arrival::steps(desired, recorded, observed) {
         return steps;
     }
+    if observed.vmm {
+        return guest::steps(desired, recorded, observed);
+    }
+    if let Some(memory) = &recorded.saved {
+        return saved::without_vmm(desired, recorded, memory, observed);
+    }
+    let mut steps = Vec::new();
     if let Some(launch) = &recorded.launch
         && recorded.ended_start() < Some(launch.start)
     {
@@ -243,6 +216,13 @@ pub fn steps(desired: Option<Desired>, recorded: Option<&Recorded>, observed: &O
         }
         // The agent died while it launched the VMM, and there is neither a process nor an exit record. So
         // carry out the start again.
+    }
+    if observed.memory {
+        return vec![Step::RemoveMemory];
+    }
+    // Another host is reading its disks.
+    if matches!(desired.role, Role::Outgoing { .. }) {
+        return tidy(observed);
     }
     if observed.kept
         && recorded.begun.is_none()
@@ -275,9 +255,9 @@ fn is_small(desired: Desired, observed: &Observed) -> bool {
 }
 
 /// How to take the volume from its VM: delete it if no VMM can have written to it or if a user removed the
-/// VM, else keep it.
+/// VM, else keep it. The original of an incoming one is on the other host.
 fn part_with_volume(recorded: &Recorded, observed: &Observed) -> Step {
-    let written = recorded.ran || recorded.launch.is_some();
+    let written = (recorded.ran || recorded.launch.is_some()) && recorded.arrival.is_none();
     if written && !observed.removed { Step::KeepVolume } else { Step::RemoveVolume }
 }
 
@@ -316,15 +296,8 @@ fn running(desired: Desired, recorded: &Recorded, observed: &Observed) -> Vec<St
     if recorded.begun_start() != desired.start || (fork && touched) {
         steps.push(Step::Begin(desired.start));
     }
-    let needs_volume = desired.volume_bytes > 0;
-    if needs_volume && (recorded.volume_bytes.is_some() || recorded.ran) && observed.volume_bytes.is_none() {
-        steps.push(Step::Fail(Fault::VolumeMissing));
-        return steps;
-    }
-    if let (Some(recorded), Some(observed)) = (recorded.volume_bytes, observed.volume_bytes)
-        && observed < recorded
-    {
-        steps.push(Step::Fail(Fault::VolumeSmaller { observed, recorded }));
+    if let Some(fault) = Fault::of_volume(desired, recorded, observed) {
+        steps.push(Step::Fail(fault));
         return steps;
     }
     // The first start of a fork needs the disk as it was in the snapshot.
@@ -342,9 +315,16 @@ fn running(desired: Desired, recorded: &Recorded, observed: &Observed) -> Vec<St
         }
         steps.push(Step::TakeSnapshot);
     }
-    if needs_volume && recorded.volume_bytes.is_none() {
+    if desired.volume_bytes > 0 && recorded.volume_bytes.is_none() {
         steps.push(Step::MakeVolume);
     }
+    steps.extend(prepare_vmm(desired, observed, Step::Launch));
+    steps
+}
+
+/// Creates what each VMM needs, and then takes the step that starts it.
+fn prepare_vmm(desired: Desired, observed: &Observed, launch: Step) -> Vec<Step> {
+    let mut steps = Vec::new();
     if !observed.sockets || !observed.files {
         steps.push(Step::MakeFolders);
     }
@@ -357,17 +337,8 @@ fn running(desired: Desired, recorded: &Recorded, observed: &Observed) -> Vec<St
     if desired.nic && !observed.tap {
         steps.push(Step::OpenNic);
     }
-    steps.push(Step::Launch);
+    steps.push(launch);
     steps
-}
-
-/// Ends a VMM: asks, waits, kills.
-fn end(observed: &Observed) -> Vec<Step> {
-    match observed.stop {
-        StopProgress::NotAsked => vec![Step::AskToStop],
-        StopProgress::Asked | StopProgress::Killed => vec![],
-        StopProgress::Overdue => vec![Step::Kill],
-    }
 }
 
 fn kill(observed: &Observed) -> Vec<Step> {
@@ -387,6 +358,14 @@ fn tidy(observed: &Observed) -> Vec<Step> {
         steps.push(Step::RemoveSockets);
     }
     steps
+}
+
+/// Ends a VM that was handed over. Its data stays, in case the other host is lost before it has all of it.
+fn departure(observed: &Observed) -> Vec<Step> {
+    if observed.vmm {
+        return kill(observed);
+    }
+    if observed.exited { vec![Step::ForgetVmm] } else { tidy(observed) }
 }
 
 /// Removes everything of a VM.

@@ -1,0 +1,46 @@
+//! The files with the state and the memory of a VM that is suspended or asleep.
+//!
+//! They are valid only while the ledger says so ([`SavedMemory`](crate::record::SavedMemory)). An older agent
+//! drops that field when it starts, so no memory outlives a start that such an agent has carried out.
+
+use std::io;
+use std::path::PathBuf;
+
+use blixard_agent_api::VmPlan;
+use blixard_vmm_api::VmId;
+
+use crate::config::Config;
+use crate::{disks, durable};
+
+/// Largest state file of a VMM in bytes (`vmm/src/snapshot/README.md`).
+pub const STATE_BYTES_MAX: usize = 4 << 20;
+
+/// The paths of the state and the memory.
+pub fn paths(config: &Config, vm: VmId) -> [PathBuf; 2] {
+    ["state", "memory"].map(|name| config.files_of(vm).join(name))
+}
+
+/// Whether there is such a file, valid or not.
+pub fn exists(config: &Config, vm: VmId) -> bool {
+    // An error must not count as a loss of the memory.
+    paths(config, vm).iter().any(|path| path.try_exists().unwrap_or(true))
+}
+
+/// Removes the files. They stay removed after a power loss.
+///
+/// # Errors
+/// An I/O error.
+pub fn remove(config: &Config, vm: VmId) -> io::Result<()> {
+    let [state, memory] = paths(config, vm);
+    durable::remove_file(&memory)?;
+    durable::remove_file(&state)?;
+    match durable::sync_folder_of(&state) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        synced => synced,
+    }
+}
+
+/// The disks of a plan, as [`SavedMemory::disks`](crate::record::SavedMemory::disks) lists them.
+pub fn disks_of(plan: &VmPlan) -> Vec<(VmId, bool)> {
+    disks::planned(plan).into_iter().map(|disk| (disk.volume, disk.read_only)).collect()
+}
