@@ -21,15 +21,16 @@ use crate::message::{
 };
 
 /// Subsystem ctnetlink in the high byte, the message in the low one.
-const ENTRY: u16 = 1 << 8;
-const GET: u16 = 1 << 8 | 1;
-const DELETE: u16 = 1 << 8 | 2;
-/// Attributes of an entry: CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, CTA_STATUS, CTA_ID, CTA_ZONE.
-const SENT: u16 = 1;
-const ANSWER: u16 = 2;
-const STATUS: u16 = 3;
+pub const ENTRY: u16 = 1 << 8;
+pub const GET: u16 = 1 << 8 | 1;
+pub const DELETE: u16 = 1 << 8 | 2;
+/// Attributes of an entry: CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, CTA_STATUS, CTA_MARK, CTA_ID, CTA_ZONE.
+pub const SENT: u16 = 1;
+pub const ANSWER: u16 = 2;
+pub const STATUS: u16 = 3;
+pub const MARK: u16 = 8;
 const ID: u16 = 12;
-const ZONE: u16 = 18;
+pub const ZONE: u16 = 18;
 /// CTA_STATUS_MASK: which bits of the status select entries. Linux 5.14 ignores it and lists all.
 const STATUS_MASK: u16 = 26;
 /// CTA_FILTER, with CTA_FILTER_ORIG_FLAGS. The flag selects entries by the number of their protocol.
@@ -37,22 +38,22 @@ const SELECT: u16 = 25;
 const SELECT_FLAGS: u16 = 1;
 const BY_PROTOCOL: u32 = 1 << 3;
 /// Attributes of a direction: CTA_TUPLE_IP, CTA_TUPLE_PROTO.
-const ADDRESSES: u16 = 1;
-const TRANSPORT: u16 = 2;
+pub const ADDRESSES: u16 = 1;
+pub const TRANSPORT: u16 = 2;
 /// CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTO_DST_PORT.
-const NUMBER: u16 = 1;
-const FROM_PORT: u16 = 2;
-const TO_PORT: u16 = 3;
-const TCP: u8 = 6;
-const UDP: u8 = 17;
+pub const NUMBER: u16 = 1;
+pub const FROM_PORT: u16 = 2;
+pub const TO_PORT: u16 = 3;
+pub const TCP: u8 = 6;
+pub const UDP: u8 = 17;
 /// IPS_SEEN_REPLY.
-const ANSWERED: u32 = 1 << 1;
+pub const ANSWERED: u32 = 1 << 1;
 
 /// What one port sends to another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flow {
     /// Who sends.
-    from: SocketAddr,
+    pub from: SocketAddr,
     /// Where the sender sends it.
     pub to: SocketAddr,
     /// Who gets it and answers.
@@ -63,6 +64,8 @@ pub struct Flow {
     is_answered: bool,
     /// Absent for other protocols than TCP and UDP.
     protocol: Option<Protocol>,
+    /// The mark of its entry.
+    pub mark: u32,
 }
 
 impl Flow {
@@ -70,7 +73,9 @@ impl Flow {
         let attributes = entry.content.get(FAMILY_HEADER..)?;
         let (sent, answer) = (attribute(attributes, SENT)?, attribute(attributes, ANSWER)?);
         let status = attribute(attributes, STATUS).and_then(|status| status.first_chunk());
+        let mark = attribute(attributes, MARK).and_then(|mark| mark.first_chunk());
         Some(Self {
+            mark: mark.map_or(0, |mark| u32::from_be_bytes(*mark)),
             from: end(sent, false)?,
             to: end(sent, true)?,
             answers: end(answer, false)?,
@@ -118,7 +123,7 @@ impl Flow {
 }
 
 /// The receiver or sender of one direction.
-fn end(direction: &[u8], receiver: bool) -> Option<SocketAddr> {
+pub fn end(direction: &[u8], receiver: bool) -> Option<SocketAddr> {
     let addresses = attribute(direction, ADDRESSES)?;
     // CTA_IP_V4_SRC, CTA_IP_V4_DST, CTA_IP_V6_SRC, CTA_IP_V6_DST.
     let (v4, v6, port) = if receiver { (2, 4, TO_PORT) } else { (1, 3, FROM_PORT) };
@@ -246,8 +251,15 @@ mod tests {
         ] {
             let from = "192.0.2.9:4000".parse().unwrap();
             let (to, answers) = (to.parse().unwrap(), answers.parse().unwrap());
-            let flow =
-                Flow { from, to, answers, back: from, is_answered: true, protocol: Some(Protocol::Udp) };
+            let flow = Flow {
+                from,
+                to,
+                answers,
+                back: from,
+                is_answered: true,
+                protocol: Some(Protocol::Udp),
+                mark: 0,
+            };
             let is_own = |address| address == IpAddr::from([192, 0, 2, 1]);
             assert_eq!(flow.is_old(&before, &now, is_own), old, "{to} {answers}");
         }

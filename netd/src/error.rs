@@ -1,6 +1,7 @@
 //! Why a change failed, and how that is reported to the agent.
 
 use std::io;
+use std::net::IpAddr;
 
 use blixard_netd_api::{Problem, ProblemKind};
 
@@ -34,6 +35,15 @@ pub enum ChangeError {
     /// The listening sockets of the host.
     #[error("cannot read which ports of the host are taken")]
     Sockets(#[source] io::Error),
+    /// The kernel's table of connections.
+    #[error("cannot read or change the host's table of connections")]
+    Connections(#[source] io::Error),
+    /// netd has just started.
+    #[error("netd does not have the routing of this host yet; try again")]
+    NoRouting,
+    /// The agent has not ensured the nic since netd started.
+    #[error("no nic of this host has the address {0}; ensure the nic first")]
+    NoNic(IpAddr),
     /// Something else uses the name or the address.
     #[error("{0}")]
     Conflict(String),
@@ -72,12 +82,17 @@ impl ChangeError {
                 ProblemKind::Invalid
             }
             Self::NoNetwork(_) => ProblemKind::NoNetwork,
-            Self::InUse { .. } | Self::Tap(TapError::Busy(_)) => ProblemKind::Busy,
+            Self::InUse { .. } | Self::NoRouting | Self::NoNic(_) | Self::Tap(TapError::Busy(_)) => {
+                ProblemKind::Busy
+            }
             Self::Conflict(_) | Self::Tap(TapError::Other(_)) => ProblemKind::Conflict,
             Self::PortTaken(_) => ProblemKind::PortTaken,
-            Self::Sockets(_) | Self::Link(_) | Self::Nft(_) | Self::Sysctl(_) | Self::Tap(_) => {
-                ProblemKind::Kernel
-            }
+            Self::Sockets(_)
+            | Self::Connections(_)
+            | Self::Link(_)
+            | Self::Nft(_)
+            | Self::Sysctl(_)
+            | Self::Tap(_) => ProblemKind::Kernel,
         }
     }
 }

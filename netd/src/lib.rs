@@ -19,6 +19,7 @@
 //! * `damage`: what such changes have damaged, and the requests that wait for damage
 //! * `link`: interfaces and addresses by rtnetlink; `routes`: what leads to a nic
 //! * [`routing`]: the entries about other hosts and services; [`mesh`]: tunnels and routes to other hosts
+//! * `moves`: the connections of VMs that move between hosts
 //! * `outbound`: the outbound rules of nics
 //! * `ingress`: filters of tc, which stay when nftables is flushed
 //! * `lan`: pool addresses
@@ -51,6 +52,7 @@ mod ingress;
 mod lan;
 mod link;
 mod message;
+mod moves;
 mod network;
 mod nic;
 mod node;

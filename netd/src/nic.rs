@@ -70,6 +70,7 @@ impl Node {
             Err(error) => return Err(error.into()),
         };
         let result = self.connect(spec, ports, tap.is_some(), &bridge);
+        let result = result.and_then(|()| self.note_nic(spec, known.is_none()));
         if result.is_err() && known.is_none() {
             // Return the original error. What cannot be undone now is removed by the next request about this
             // nic.
@@ -99,6 +100,7 @@ impl Node {
 
     fn remove_one_nic(&self, id: &NicId) -> Result<(), ChangeError> {
         let link = self.known_tap(id)?;
+        self.note_removal(id);
         // This must come first: after an interruption, the agent repeats the request only while the TAP
         // exists.
         if self.rules(|rules| rules.published.contains_key(id) || rules.bridged.contains_key(id))? {
@@ -144,7 +146,11 @@ impl Node {
             // The host itself may call its published ports from 127.0.0.1.
             sysctl::route_loopback(if stays { &bridge.name } else { name })?;
         }
-        self.filter_nic(spec, ports, stays)?;
+        if spec.standby {
+            // A move can still be refused now, but not after the handover.
+            self.refuse_ports(spec, &ports)?;
+        }
+        self.filter_nic(spec, if spec.standby { Ports::new() } else { ports }, stays)?;
         let nic = Nic::of(spec);
         if stays {
             self.connect_to_bridge(spec, link.index, bridge)?;
@@ -155,6 +161,12 @@ impl Node {
         self.ensure_backstop(spec, &link);
         self.nics.borrow_mut().insert(spec.id.clone(), nic);
         Ok(())
+    }
+
+    /// Refuses ports that a nic could not publish.
+    fn refuse_ports(&self, spec: &NicSpec, ports: &Ports) -> Result<(), ChangeError> {
+        self.rules(|rules| refuse_clash(&spec.id, ports, rules))??;
+        refuse_taken(ports, None)
     }
 
     /// Changes the packet filter if a nic needs that: because of its ports, or because it is on a bridge.
@@ -177,12 +189,7 @@ impl Node {
             // Another program may have removed the TAP of the other nic.
             firewall = self.read_firewall()?;
             refuse_double(spec, &firewall)?;
-            if let Some((port, other)) = ports::clash(&spec.id, wanted, &firewall.published) {
-                let port = ports::show(&port);
-                return Err(ChangeError::PortTaken(format!(
-                    "the port {port} of the host leads to the nic {other}"
-                )));
-            }
+            refuse_clash(&spec.id, wanted, &firewall)?;
         }
         if firewall.published.get(&spec.id) != ports.as_ref() {
             refuse_taken(wanted, firewall.published.get(&spec.id))?;
@@ -199,6 +206,10 @@ impl Node {
     fn redirect_datagrams(&self, before: &Ports, now: &Ports) -> Result<(), ChangeError> {
         let mut ports = before.keys().chain(now.keys());
         if before == now || ports.all(|port| port.protocol != Protocol::Udp) {
+            return Ok(());
+        }
+        // The senders that a VM had when it moved away still reach it through this host.
+        if now.is_empty() && before.values().all(|vm| self.moves.borrow().has_left(vm.ip())) {
             return Ok(());
         }
         let own = self.own_addresses()?;
@@ -326,6 +337,13 @@ fn refuse_double(spec: &NicSpec, firewall: &Firewall) -> Result<(), ChangeError>
         }
     }
     Ok(())
+}
+
+/// Refuses ports that another nic has.
+fn refuse_clash(id: &NicId, ports: &Ports, firewall: &Firewall) -> Result<(), ChangeError> {
+    let Some((port, other)) = ports::clash(id, ports, &firewall.published) else { return Ok(()) };
+    let port = ports::show(&port);
+    Err(ChangeError::PortTaken(format!("the port {port} of the host leads to the nic {other}")))
 }
 
 /// Refuses ports on which a process of the host listens, unless they led to the nic before.

@@ -16,6 +16,8 @@ use crate::damage;
 use crate::error::ChangeError;
 use crate::firewall::Firewall;
 use crate::link::{Link, LinkKind, Links};
+use crate::mesh::Marks;
+use crate::moves::Moves;
 use crate::network::bridge_mac;
 use crate::nft::Filter;
 use crate::nic::Nic;
@@ -38,6 +40,8 @@ pub struct Node {
     /// The subnets of the networks that netd has ensured since it started, by the name of their bridge.
     pub(crate) subnets: RefCell<BTreeMap<String, Vec<Subnet>>>,
     pub(crate) transit: RefCell<Transit>,
+    pub(crate) moves: RefCell<Moves>,
+    pub(crate) marks: Marks,
 }
 
 impl Node {
@@ -55,6 +59,8 @@ impl Node {
             nics: RefCell::default(),
             subnets: RefCell::default(),
             transit: RefCell::default(),
+            moves: RefCell::default(),
+            marks: Marks::default(),
         })
     }
 

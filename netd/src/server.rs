@@ -36,7 +36,8 @@ pub(crate) const SETTLE_PAUSE: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 /// [`IpcError::Socket`] when no connection can be accepted any more.
-pub fn serve(listener: &Listener, agent_uid: u32, node: Node, marks: Marks) -> Result<(), IpcError> {
+pub fn serve(listener: &Listener, agent_uid: u32, mut node: Node, marks: Marks) -> Result<(), IpcError> {
+    node.marks = marks;
     let node = Arc::new(Mutex::new(node));
     let damage = Arc::new(Damage::default());
     let router = Router::new(Arc::clone(&node), marks);
@@ -139,8 +140,11 @@ fn answer_all(
             .unwrap_or_else(|error| (Reply::Refused(Problem::from(error)), None));
         let microseconds = started.elapsed().as_micros();
         match &reply {
-            // These requests are too frequent and too large for the log.
-            _ if matches!(request, Request::Route(_) | Request::Admit(_)) => {}
+            // These requests are too frequent or too large for the log.
+            _ if matches!(
+                request,
+                Request::Route(_) | Request::Admit(_) | Request::ImportConnections { .. }
+            ) => {}
             Reply::Refused(problem) => warn!(?request, %problem, microseconds, "refused"),
             Reply::Inventory(_) | Reply::Traffic(_) | Reply::Damage { .. } | Reply::Obstacles(_) => {
                 debug!(?request, microseconds, "read");
@@ -171,8 +175,11 @@ fn answer(
         Request::RemoveNic { id } => locked(node, |node| node.remove_nic(id)).map(done),
         Request::Traffic { id } => Ok((Reply::Traffic(locked(node, |node| node.traffic(id))?), None)),
         Request::Route(update) => Ok((Reply::Routing(router.route(update.clone())?), None)),
-        Request::ExportConnections { .. } | Request::ImportConnections { .. } => {
-            Err(ChangeError::Invalid("this netd cannot move connections".into()))
+        Request::ExportConnections { addresses } => {
+            Ok((Reply::Connections(locked(node, |node| node.export_connections(addresses))?), None))
+        }
+        Request::ImportConnections { addresses, connections } => {
+            locked(node, |node| node.import_connections(addresses, connections)).map(done)
         }
         Request::List => Ok((Reply::Inventory(locked(node, Node::list)?), None)),
         Request::AwaitDamage { .. } => Ok((Reply::Damage { mark: damage.mark() }, None)),

@@ -14,6 +14,8 @@ const LAN: u32 = 0x1000;
 /// The mark of packets that the table for outbound rules has seen. No routing rule of netd matches it,
 /// whatever the mask is.
 pub const SEEN: u32 = 0x1800;
+/// Another program may copy the mark of a connection to its packets, so no routing rule matches this either.
+const KEPT: u32 = SEEN + 1;
 /// The mark that VXLAN carries with the packets of a client that a host passes on. The packet filter of the
 /// receiver removes it.
 pub const PASSED: u32 = 0x2000;
@@ -45,6 +47,21 @@ impl Marks {
     /// The mark of packets that must go to this host.
     pub fn of(self, index: MeshIndex) -> u32 {
         (FLAG | u32::from(index)) << self.shift
+    }
+
+    /// The host in a mark of [`Self::of`].
+    pub fn host(self, mark: u32) -> Option<MeshIndex> {
+        MeshIndex::try_from((mark >> self.shift) & (FLAG - 1)).ok().filter(|_| mark & self.flag() != 0)
+    }
+
+    /// The mark of a connection that still passes this host after its VM has moved away.
+    pub fn kept(self) -> u32 {
+        KEPT << self.shift
+    }
+
+    /// Whether a connection has the mark [`Self::kept`].
+    pub fn is_kept(self, mark: u32) -> bool {
+        mark & self.mask() == self.kept()
     }
 }
 

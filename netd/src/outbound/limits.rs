@@ -13,7 +13,7 @@ const SECONDS_MAX: u32 = 24 * 3600;
 const SLACK_SECONDS: u64 = 60;
 
 /// An address from an answer. Established connections may use it for as long as it is remembered.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Learned {
     /// The domains whose names had it.
     pub domains: BTreeSet<String>,
@@ -65,6 +65,22 @@ impl Limits {
             }
         }
         Some(changed.into_iter().collect())
+    }
+
+    /// Takes over an address that the nic has learned on another host, as far as its rules allow. Returns
+    /// whether they do.
+    pub fn adopt(&mut self, address: IpAddr, theirs: &Learned, now: u64) -> bool {
+        let domains = theirs.domains.iter().filter_map(|domain| self.rules.domain_of(domain));
+        let domains: Vec<String> = domains.map(str::to_owned).collect();
+        if domains.is_empty() || (self.learned.len() >= LEARNED_MAX && !self.learned.contains_key(&address)) {
+            return false;
+        }
+        let learned = self.learned.entry(address).or_default();
+        let latest = now.saturating_add(u64::from(SECONDS_MAX) + SLACK_SECONDS);
+        learned.domains.extend(domains);
+        learned.until = learned.until.max(theirs.until.min(latest));
+        learned.is_fresh |= theirs.is_fresh;
+        true
     }
 
     /// Closes the addresses whose time is over for new connections.

@@ -22,6 +22,7 @@ use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::outbound::{Admission, Outbound};
 
 use self::backstop::Backstop;
+pub use self::limits::Learned;
 use self::limits::Limits;
 use crate::error::ChangeError;
 use crate::link::Link;
@@ -60,6 +61,23 @@ impl Node {
             return Err(ChangeError::Invalid(format!("no rule of the VM {} allows this name", admission.vm)));
         }
         self.write_outbound(&limited, changed)
+    }
+
+    /// The addresses that a nic has been admitted to.
+    pub(crate) fn admitted(&self, id: &NicId) -> Result<BTreeMap<IpAddr, Learned>, ChangeError> {
+        Ok(self.resume_outbound()?.nics.get(id).map(|limits| limits.learned.clone()).unwrap_or_default())
+    }
+
+    /// Takes over the addresses that nics were admitted to on another host.
+    pub(crate) fn adopt_admitted(&self, all: Vec<(NicId, IpAddr, Learned)>) -> Result<(), ChangeError> {
+        let (mut limited, now) = (self.resume_outbound()?, seconds(SystemTime::now()));
+        let mut changed: BTreeMap<NicId, Vec<IpAddr>> = BTreeMap::new();
+        for (id, address, learned) in all {
+            if limited.nics.get_mut(&id).is_some_and(|limits| limits.adopt(address, &learned, now)) {
+                changed.entry(id).or_default().push(address);
+            }
+        }
+        if changed.is_empty() { Ok(()) } else { self.write_outbound(&limited, changed.into_iter().collect()) }
     }
 
     /// Ends the admissions whose time is over. Established connections continue.
@@ -160,7 +178,7 @@ impl Node {
     fn write_outbound(&self, limited: &Limited, changed: Changed) -> Result<(), ChangeError> {
         let is_needed = limited.nics.values().any(|limits| !limits.rules.is_open());
         Ok(self.filter.edit(TABLE, |table| {
-            table.define(if is_needed { rules::definition() } else { String::new() });
+            table.define(if is_needed { rules::definition(self.marks) } else { String::new() });
             for (id, addresses) in changed {
                 let Some(limits) = limited.nics.get(&id) else { continue };
                 table.put(id.interface(), rules::of_nic(&id, &limits.rules, &limited.hasher));

@@ -12,7 +12,7 @@ use blixard_netd_api::{NAMES_ADDRESS, NAMES_PORT, NicId};
 use blixard_vmm_api::outbound::{Outbound, Ports, Rule, Target};
 
 use super::limits::Limits;
-use crate::mesh::SEEN;
+use crate::mesh::{Marks, SEEN};
 use crate::table::Item;
 
 /// The maps for the rules of the project and of the VM. Names of their sets and chains begin with these.
@@ -40,6 +40,8 @@ const COMMON: &str = r#"
     goto check
   }
   chain forwarded {
+    # The VM has opened this connection on its former host, which passes it on.
+    oifname "bxm" ct mark & FLAG == FLAG goto check
     oifname "bx*" accept
     goto check
   }
@@ -91,9 +93,10 @@ const OF_LIST: &str = r"
 ";
 
 /// The sets and chains that do not depend on nics.
-pub fn definition() -> String {
+pub fn definition(marks: Marks) -> String {
     let common =
         COMMON.replace("NAMES_ADDRESS", &NAMES_ADDRESS.to_string()).replace("SEEN", &SEEN.to_string());
+    let common = common.replace("FLAG", &marks.flag().to_string());
     LISTS.map(|list| OF_LIST.replace("LIST", list)).concat()
         + &common.replace("NAMES_PORT", &NAMES_PORT.to_string())
 }

@@ -21,7 +21,7 @@ use crate::lan::Lan;
 use crate::mesh::{Marks, Mesh, Tunnels, Watch};
 use crate::node::{Node, locked};
 use crate::server::SETTLE_PAUSE;
-use crate::transit;
+use crate::{moves, transit};
 
 /// How often netd looks at the host, and tries entries with problems again.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -61,6 +61,7 @@ struct State {
     tunnels: Option<Tunnels>,
     filter: Step,
     lan: Lan,
+    moves: Arc<Mutex<moves::Shared>>,
 }
 
 /// The outcome of the changes that a part of netd has got.
@@ -74,7 +75,9 @@ struct Step {
 impl Router {
     /// A router without entries. It leaves the kernel alone until it gets all of them.
     pub fn new(node: Arc<Mutex<Node>>, marks: Marks) -> Arc<Self> {
-        let state = Mutex::new(State { mesh: Mesh::new(marks), lan: Lan::new(marks), ..State::default() });
+        let moves = Arc::clone(&ignore_poison(node.lock()).moves.borrow().shared);
+        let state =
+            Mutex::new(State { mesh: Mesh::new(marks), lan: Lan::new(marks), moves, ..State::default() });
         Arc::new(Self { node, state, watching: Once::new() })
     }
 
@@ -107,9 +110,10 @@ impl Router {
             }
             addresses = state.lan.take(&free, lease);
         }
+        let passing = ignore_poison(state.moves.lock()).passing;
         Ok(RoutingStatus {
             addresses,
-            passing: 0,
+            passing,
             number: state.routing.number,
             key: state.mesh.key,
             lacks_wireguard: state.mesh.lacks_wireguard,
@@ -142,6 +146,12 @@ impl Router {
                 let again =
                     failed.into_iter().flat_map(BTreeMap::keys).chain(&displaced).map(with_entry).collect();
                 state.carry_out(&self.node, &again, false, true);
+                if let Err(error) = locked(&self.node, |node| node.sweep_moves(&state.routing.entries)) {
+                    tracing::warn!(
+                        error = chain(&error),
+                        "cannot end the connections of VMs that have moved"
+                    );
+                }
                 last = Instant::now();
             }
         }
@@ -163,6 +173,8 @@ impl State {
             self.filter.failure.clone_from(&mesh.failure);
             return;
         }
+        // The first packets that follow the new route of a VM must find the entries of their connections.
+        moves::follow_routes(node, &self.moves, entries);
         // Routes come first, so that a service has no backend that cannot be reached yet.
         mesh.write(entries, before);
 
@@ -180,6 +192,8 @@ impl State {
                 })
             });
         }
+        // An import that ran meanwhile may have seen the old route.
+        moves::follow_routes(node, &self.moves, entries);
         // Without the packet filter, any computer could send packets into any network through a tunnel.
         if mesh.lacks_devices() && mesh.failure.is_none() && self.filter.failure.is_none() {
             mesh.survey(entries, true);

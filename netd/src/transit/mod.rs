@@ -15,7 +15,7 @@ use blixard_util::locks::ignore_poison;
 
 use crate::connections::{self, Flow, Selection};
 use crate::error::ChangeError;
-use crate::firewall::HostPort;
+use crate::firewall::{HostPort, Ports};
 use crate::node::Node;
 use crate::routing::{Change, Problems};
 use crate::sysctl;
@@ -27,6 +27,7 @@ mod rules;
 mod stale;
 mod state;
 
+pub use rules::ZONES;
 pub use state::Transit;
 use state::{Outcome, Sockets};
 
@@ -45,8 +46,10 @@ impl Node {
             Err(error) => Err(error.kind().into()),
         };
         let (sockets, mut outcome) = (Sockets { find: &find, now: Instant::now() }, Outcome::default());
-        self.filter
-            .edit(TABLE, |table| outcome = self.transit.borrow_mut().update(change, sockets, table))?;
+        self.filter.edit(TABLE, |table| {
+            outcome = self.transit.borrow_mut().update(change, sockets, table);
+            self.moves.borrow().write(table, change.tunnels.is_some());
+        })?;
         if change.is_whole || has_other_tunnels {
             self.guard_tunnels(
                 change.tunnels.into_iter().flat_map(|tunnels| crate::mesh::ports(&tunnels.spec)).collect(),
@@ -99,23 +102,38 @@ impl Node {
     /// gone may be unknown.
     fn forget_stale(&self, outcome: &Outcome, is_whole: bool) -> Result<(), ChangeError> {
         let (transit, own, ended) = (self.transit.borrow(), self.own_addresses()?, outcome.ended());
-        let local: BTreeSet<SocketAddr> = match is_whole {
-            true => self.rules(|rules| rules.published.values().flatten().map(|(_, to)| *to).collect())?,
-            false => BTreeSet::new(),
+        let ports: Ports =
+            self.rules(|rules| rules.published.values().flatten().map(|(port, to)| (*port, *to)).collect())?;
+        let local: BTreeSet<SocketAddr> = ports.values().copied().collect();
+        // A pool address moves with its VM. The guests of this host, and the host, still reach the VM here.
+        let has_moved = |flow: Flow| {
+            let caller = flow.from.ip();
+            self.marks.is_kept(flow.mark) && (transit.networks.contains(caller) || own.contains(&caller))
         };
         let is_stale = |flow: Flow| {
             let is_own = flow.to.ip().is_loopback() || own.contains(&flow.to.ip());
             if let Some(target) = stale::target(&transit.frontends, flow, is_own) {
                 return !target.keeps(flow.answers);
             }
+            // A port passes from the routing to a nic when its VM moves here.
+            let is_of_nic = flow.host_ports().any(|port| ports.get(&port) == Some(&flow.answers));
+            if (is_own && is_of_nic)
+                || self.moves.borrow().is_standby(flow.answers.ip())
+                || (!is_own && has_moved(flow))
+            {
+                return false;
+            }
             let is_orphan = is_whole
+                && !self.marks.is_kept(flow.mark)
                 && flow.to != flow.answers
                 && transit.networks.contains(flow.answers.ip())
                 && !local.contains(&flow.answers);
             is_orphan
                 || stale::target(&outcome.before, flow, is_own).is_some_and(|old| old.keeps(flow.answers))
         };
-        let has_ended = |flow: Flow| ended.contains(&flow.to.ip()) || ended.contains(&flow.back.ip());
+        let has_ended = |flow: Flow| {
+            (ended.contains(&flow.to.ip()) || ended.contains(&flow.back.ip())) && !has_moved(flow)
+        };
         let result = connections::forget_where(Selection::Datagrams, is_stale)
             .and(connections::forget_where(Selection::Unanswered, is_stale))
             .and(if ended.is_empty() {
@@ -147,6 +165,6 @@ pub(crate) fn version(address: IpAddr) -> u8 {
 }
 
 /// An element for the set that has the address family of `family`.
-fn element(set: &str, family: IpAddr, text: impl ToString) -> Item {
+pub(crate) fn element(set: &str, family: IpAddr, text: impl ToString) -> Item {
     Item::element(format!("{set}{}", version(family)), text)
 }

@@ -104,9 +104,17 @@ const ALONE: &str = r"
 /// The zone says where replies go. It also keeps two connections apart that a client opens from one port
 /// through two hosts.
 ///
+/// A VM that has moved keeps the connections that use an address of its former host. That host marks their
+/// entries as *kept*. If the VM was called, its new host tracks them in the zone of the former one. If it has
+/// called, they are *diverted*: the mark of their entry names the former host.
+///
 /// Most packets go from guest to guest. Each chain and rule that they pass costs throughput, so their rules
 /// come first.
 const MESH: &str = r#"
+  # The addresses of VMs that move to this host, and away from it.
+  set incoming$v { type ipv$v_addr; }
+  set outgoing$v { type ipv$v_addr; }
+
   chain senders {
     type filter hook prerouting priority raw; policy accept;
     iifname "bxm" goto unwrapped
@@ -125,15 +133,26 @@ const MESH: &str = r#"
   chain wrapped {
     type filter hook output priority raw; policy accept;
     udp dport $vxlan $to_peer $hops set 64 notrack accept
+    oifname "bxm" icmp type redirect drop
   }
   chain tracked {
     type filter hook prerouting priority -151; policy accept;
-    ct state established ct original zone 0 accept
+    ct state established ct original zone 0 ct mark & $flag == 0 accept
     ct state untracked ip daddr != $range4 accept
     # With the mark, reverse-path filters of other programs find the client behind the tunnel.
     $is_passed iifname "bxm" meta mark set ct original zone map @marks
+    $is_diverted iifname "bxm" meta mark set ct mark & $mask
     ct state established accept
+    ct state new,invalid jump unknown
     $ip daddr $range iifname != { "bxm", "bxw", "lo" } goto only_replies
+  }
+  # A new entry could translate a connection differently, and its peer would reset it. So these packets are
+  # dropped until this host knows that their VM has left, or has the second copy of its connections.
+  chain unknown {
+    iifname "bxm" ct original zone 0 fib saddr oifname "bxv*" drop
+    tcp flags & (syn | ack) == syn return
+    meta l4proto 6 $ip saddr @incoming$v drop
+    meta l4proto 6 $ip daddr @incoming$v drop
   }
   chain only_replies {
     ct direction reply accept
@@ -143,6 +162,11 @@ const MESH: &str = r#"
   chain route {
     type filter hook prerouting priority 299; policy accept;
     $is_passed goto passed_on
+    $is_diverted goto diverted
+  }
+  chain diverted {
+    iifname "bxm" meta mark set 0 accept
+    iifname "bx*" ct direction original meta mark set ct mark & $mask goto detour
   }
   chain passed_on {
     iifname "bxm" meta mark set 0 accept
@@ -164,6 +188,7 @@ const MESH: &str = r#"
     iifname != "bxm" accept
     ct direction reply $approve
     $ip saddr $range $approve
+    $is_kept $approve
     drop
   }
   chain forward {
@@ -174,31 +199,55 @@ const MESH: &str = r#"
     iifname "bxw" drop
     oifname "bxw" drop
     oifname != "bx*" jump to_outside
+    # The nic is gone and the route is not there yet. The sender must get no error.
+    oifname "bx-*" $ip daddr @outgoing$v drop
     iifname "bxm" goto from_mesh
     oifname "bxm" goto to_mesh
     # The way back to the host that passed this connection on is gone.
     iifname "bx*" $is_passed drop
+    iifname "bx*" $is_diverted drop
   }
   chain to_outside {
     udp dport $ports iifname "bx*" drop
     udp dport $ports $ip daddr @peers$v drop
   }
   chain from_mesh {
-    oifname "bxm" drop
+    oifname "bxm" goto relayed
     tcp flags syn tcp option maxseg size set rt mtu
     oifname != "bx*" ct status dnat ct direction reply $approve
-    oifname != "bx*" drop
+    oifname != "bx*" goto of_former_guest
     goto to_guest
+  }
+  # Other hosts may still have the old route of a VM. Its new host checks these packets.
+  chain relayed {
+    $is_kept $approve
+    $is_passed drop
+    $ip daddr @outgoing$v $approve
+    drop
+  }
+  chain of_former_guest {
+    $is_kept $approve
+    # A reboot has removed the entry. The VM's host would divert its packets in vain for as long as it sends.
+    ct original zone 0 ct status & confirmed == 0 $ip saddr . $ip saddr @reaches$v goto keep
+    drop
+  }
+  chain keep {
+    ct mark set ct mark & $unmask | $kept $approve
   }
   chain to_guest {
     $ip saddr . $ip daddr @reaches$v $approve
     $is_passed $approve
     $ip saddr $range $approve
+    $is_diverted $approve
+    $is_kept ct direction original $approve
     jump permit
     $approve
   }
   chain to_mesh {
+    $is_diverted $ip daddr $detour $ip daddr set ct original $ip daddr
     $ip daddr $detour $ip daddr set ct original $ip saddr
+    $is_diverted ct direction original $approve
+    iifname != "bx*" $is_kept $approve
     ct state new,established ct status dnat ct direction original $approve
     iifname != "bx*" ct state related ct status dnat ct direction original $approve
     iifname != "bx*" drop
@@ -217,6 +266,7 @@ const MESH: &str = r#"
   chain wrapping {
     tcp flags syn jump clamp
     meta mark set 0
+    $is_kept ct direction original meta mark set $passed accept
     ct status & dnat == 0 accept
     ct original $ip daddr @private$v accept
     ct direction original meta mark set $passed
@@ -225,11 +275,12 @@ const MESH: &str = r#"
   chain own {
     type nat hook postrouting priority 98; policy accept;
     oifname "bxm" meta nfproto ipv$v fib saddr type local snat $ip to $own
+    iifname "bxm" oifname != "bx*" $is_kept masquerade
   }
 "#;
 
 /// The fixed sets and chains for a host with or without tunnels.
-pub fn definition(tunnels: Option<&Tunnels>) -> String {
+pub fn definition(tunnels: Option<&Tunnels>, marks: Marks) -> String {
     let mut text = Kind::ALL.map(Kind::maps).concat() + TRANSLATION;
     let mut words = vec![("$ip", ["ip", "ip6"].map(String::from)), ("$v", ["4", "6"].map(String::from))];
     if let Some(Tunnels { spec, mtu }) = tunnels {
@@ -247,6 +298,12 @@ pub fn definition(tunnels: Option<&Tunnels>) -> String {
             .replace("$approve", &format!("meta priority set {APPROVED} accept"))
             .replace("$range4", &format!("{}/{MESH_PREFIX}", spec.range))
             .replace("$is_passed", &format!("ct original zone & {} == {ZONES}", !(ZONES - 1)))
+            .replace("$is_diverted", "ct mark & $flag == $flag")
+            .replace("$is_kept", "ct mark & $mask == $kept")
+            .replace("$flag", &marks.flag().to_string())
+            .replace("$kept", &marks.kept().to_string())
+            .replace("$mask", &marks.mask().to_string())
+            .replace("$unmask", &(!marks.mask()).to_string())
             .replace("$admitted", &ADMITTED.to_string())
             .replace("$passed", &PASSED.to_string());
         let addresses = |index| [spec.address(index).to_string(), spec.address6(index).to_string()];

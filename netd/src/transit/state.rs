@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use blixard_netd_api::listening::Listening;
-use blixard_netd_api::routing::{Entry, Key, PeerSpec, PoolAddress};
+use blixard_netd_api::routing::{Entry, Key, MeshIndex, PeerSpec, PoolAddress};
 
 use super::element;
 use super::frontend::{Frontend, Target, published};
@@ -44,6 +44,8 @@ pub struct Transit {
     pub(super) tunnels: Option<Tunnels>,
     pub(super) networks: Networks,
     pub(super) frontends: Frontends,
+    /// The hosts to which marks lead packets.
+    edges: BTreeSet<MeshIndex>,
     /// The frontends of each entry that has some.
     owned: BTreeMap<Key, Vec<Frontend>>,
     /// Pairs of a VM's address and a service whose published ports lead to it.
@@ -69,6 +71,34 @@ impl Transit {
     /// Whether published ports of a service lead to this address.
     pub fn is_published(&self, vm: IpAddr) -> bool {
         self.published.range((vm, Key::Mesh)..).next().is_some_and(|(found, _)| *found == vm)
+    }
+
+    /// The index of this host, if it has tunnels.
+    pub fn index(&self) -> Option<MeshIndex> {
+        self.tunnels.as_ref().map(|tunnels| tunnels.spec.index)
+    }
+
+    /// Whether this is another host, and one that passes connections on.
+    pub fn is_edge(&self, index: MeshIndex) -> bool {
+        self.edges.contains(&index)
+    }
+
+    /// Whether this is a tunnel address of any host.
+    pub fn is_tunnel(&self, address: IpAddr) -> bool {
+        self.tunnels.iter().flat_map(|it| mesh::ranges(&it.spec)).any(|range| range.contains(address))
+    }
+
+    pub fn is_in_network(&self, address: IpAddr) -> bool {
+        self.networks.contains(address)
+    }
+
+    pub fn is_service(&self, address: IpAddr) -> bool {
+        self.frontends.contains_key(&Frontend::Service(address))
+    }
+
+    /// The VM or the service to which a pool address of this host leads.
+    pub fn pool_target(&self, address: IpAddr) -> Option<IpAddr> {
+        self.frontends.get(&Frontend::Pool(address)).map(|target| target.address)
     }
 
     /// Notes the sockets of the host. Returns the entries that must give a port back to a daemon.
@@ -118,14 +148,20 @@ impl Transit {
         if change.is_whole || self.tunnels.as_ref() != change.tunnels || was_empty != is_empty {
             self.tunnels = change.tunnels.cloned();
             let is_needed = change.tunnels.is_some() || !is_empty;
-            table.define(if is_needed { rules::definition(change.tunnels) } else { String::new() });
+            table.define(if is_needed {
+                rules::definition(change.tunnels, change.marks)
+            } else {
+                String::new()
+            });
         }
         outcome
     }
 
     fn release(&mut self, key: &Key, outcome: &mut Outcome) {
-        if let Key::Network(name) = key {
-            self.networks.remove(name);
+        match key {
+            Key::Network(name) => self.networks.remove(name),
+            Key::Peer(index) => _ = self.edges.remove(index),
+            _ => {}
         }
         for frontend in self.owned.remove(key).unwrap_or_default() {
             let Some(target) = self.frontends.remove(&frontend) else { continue };
@@ -140,7 +176,10 @@ impl Transit {
     fn admit(&mut self, key: &Key, change: &Change, sockets: Sockets, outcome: &mut Outcome) -> Vec<Item> {
         let mut wanted = Vec::new();
         let ports = match change.entries.get(key) {
-            Some(Entry::Peer(peer)) => return peer_items(peer, change),
+            Some(Entry::Peer(peer)) => {
+                self.edges.extend(peer.is_edge.then_some(peer.index));
+                return peer_items(peer, change);
+            }
             Some(Entry::Network(network)) => self.networks.add(network).map(|()| Vec::new()),
             Some(Entry::Port(remote)) => {
                 let targets: Vec<Target> = remote.targets.iter().copied().map(Target::vm).collect();

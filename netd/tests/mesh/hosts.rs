@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::ops::Deref;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::process::{Child, Command};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -84,6 +84,21 @@ impl Computer {
              ip address add 192.0.2.{n}/24 dev uplink; ip address add 2001:db8::{n}/64 dev uplink nodad"
         ));
         computer
+    }
+
+    /// A computer with the addresses of a nic, and the TAP that is its interface.
+    pub fn with_nic(network: &NetworkSpec, nic: &NicSpec) -> (Self, File) {
+        let guest = Self::new();
+        let inner = guest.enter(|| tap::open_with("eth0", Some(nic.mac)).unwrap());
+        guest.sh("echo 0 >/proc/sys/net/ipv6/conf/eth0/accept_dad; ip link set eth0 up");
+        for address in &nic.addresses {
+            let subnet = network.subnets.iter().find(|subnet| subnet.contains(*address)).unwrap();
+            let (gateway, prefix) = (subnet.gateway, subnet.prefix);
+            guest.sh(&format!(
+                "ip address add {address}/{prefix} dev eth0 nodad; ip route replace default via {gateway}"
+            ));
+        }
+        (guest, inner.into())
     }
 
     /// Runs `work` there. Sockets, threads and processes that it creates stay there.
@@ -286,18 +301,9 @@ impl Host {
     /// Ensures a network and a nic, and puts a computer behind the nic. It serves port 80 as `name`.
     pub fn guest(&self, name: &str, network: &NetworkSpec, nic: &NicSpec) -> Computer {
         self.netd.ensure_network(network).unwrap();
-        let guest = Computer::new();
-        let inner = guest.enter(|| tap::open_with("eth0", Some(nic.mac)).unwrap());
-        let ends = [self.netd.open_nic(nic).unwrap(), inner].map(File::from);
-        thread::spawn(move || pass_frames(&ends));
-        guest.sh("echo 0 >/proc/sys/net/ipv6/conf/eth0/accept_dad; ip link set eth0 up");
-        for address in &nic.addresses {
-            let subnet = network.subnets.iter().find(|subnet| subnet.contains(*address)).unwrap();
-            let (gateway, prefix) = (subnet.gateway, subnet.prefix);
-            guest.sh(&format!(
-                "ip address add {address}/{prefix} dev eth0 nodad; ip route replace default via {gateway}"
-            ));
-        }
+        let (guest, inner) = Computer::with_nic(network, nic);
+        let ends = [self.netd.open_nic(nic).unwrap().into(), inner];
+        thread::spawn(move || pass_frames(&ends, None));
         guest.serve(80, name);
         guest
     }
@@ -323,11 +329,16 @@ impl Drop for Host {
     }
 }
 
-/// Does the work of a VMM until one of two TAPs is removed.
-fn pass_frames([a, b]: &[File; 2]) {
+/// Does the work of a VMM until one of two TAPs is removed, or the other end of `stop` is closed.
+pub fn pass_frames([a, b]: &[File; 2], stop: Option<BorrowedFd>) {
     let mut frame = vec![0; 70_000];
     loop {
-        let _ = poll(&mut [a, b].map(|end| PollFd::new(end.as_fd(), PollFlags::POLLIN)), PollTimeout::NONE);
+        let ends = [a.as_fd(), b.as_fd()].into_iter().chain(stop);
+        let mut ends: Vec<_> = ends.map(|end| PollFd::new(end, PollFlags::POLLIN)).collect();
+        let _ = poll(&mut ends, PollTimeout::NONE);
+        if ends.get(2).is_some_and(|stop| stop.any() == Some(true)) {
+            return;
+        }
         for (mut from, mut to) in [(a, b), (b, a)] {
             match from.read(&mut frame) {
                 Ok(length) => drop(to.write_all(&frame[..length])),

@@ -7,6 +7,7 @@ mod support;
 mod addresses;
 mod hosts;
 mod isolation;
+mod moves;
 mod ports;
 mod services;
 mod site;

@@ -1,0 +1,113 @@
+//! The steps of the host to which a VM moves.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+
+use blixard_netd_api::{Connection, NicId};
+
+use super::entry::Entry;
+use super::kernel::Kernel;
+use super::paths::{Host, Verdict};
+use super::record::Record;
+use crate::error::ChangeError;
+use crate::node::Node;
+use crate::sysctl;
+
+impl Node {
+    /// Takes over connections that another host has exported.
+    ///
+    /// # Errors
+    /// [`ChangeError::Invalid`] if one is not of this VM; nothing has changed then. After the kernel has
+    /// refused one, the others are imported nevertheless.
+    pub fn import_connections(
+        &self,
+        addresses: &[IpAddr],
+        connections: &[Connection],
+    ) -> Result<(), ChangeError> {
+        let addresses: BTreeSet<IpAddr> = addresses.iter().copied().collect();
+        let nics = self.nics_with(&addresses)?;
+        let (mut admitted, mut flows) = (Vec::new(), Vec::new());
+        for (at, Connection(text)) in connections.iter().enumerate() {
+            match Record::parse(text).filter(|record| record.belongs_to(&nics, &addresses)) {
+                Some(Record::Admitted(nic, address, learned)) => admitted.push((nic, address, learned)),
+                Some(Record::Flow(entry, host)) => flows.push((entry, host)),
+                None => {
+                    return Err(ChangeError::Invalid(format!(
+                        "connections: number {at} is malformed, or belongs to another VM"
+                    )));
+                }
+            }
+        }
+        self.adopt_admitted(admitted)?;
+        let transit = self.transit.borrow();
+        let Some(host) = self.host(&transit)? else { return Ok(()) };
+        let mut remote = BTreeSet::new();
+        for address in &addresses {
+            remote.extend(self.is_remote(*address)?.then_some(*address));
+        }
+        let mut kernel = Kernel::connect().map_err(ChangeError::Connections)?;
+        let (mut moves, mut result) = (self.moves.borrow_mut(), Ok(()));
+        for (entry, through) in
+            flows.into_iter().filter(|(it, _)| it.sent.from.is_ipv4() || sysctl::has_ipv6())
+        {
+            let Some(vm) = Host::vm_in(&entry, &addresses) else { continue };
+            let Some(entry) = host.import(entry, through, vm) else { continue };
+            match place(&mut kernel, &host, &entry, vm, !remote.contains(&vm)) {
+                Ok(true) => {}
+                Ok(false) => {
+                    moves.postponed.entry(vm).or_default().insert((entry.protocol, entry.sent), entry);
+                }
+                Err(error) => result = result.and(Err(ChangeError::Connections(error))),
+            }
+        }
+        moves.clean_at = None;
+        moves.publish();
+        result
+    }
+
+    /// Writes the entries that had to wait until their VM arrives.
+    pub(super) fn arrive(&self, addresses: &BTreeSet<IpAddr>) -> Result<(), ChangeError> {
+        let mut moves = self.moves.borrow_mut();
+        let due: Vec<_> = addresses.iter().filter_map(|address| moves.postponed.remove(address)).collect();
+        if due.is_empty() {
+            return Ok(());
+        }
+        moves.publish();
+        let mut kernel = Kernel::connect().map_err(ChangeError::Connections)?;
+        let mut result = Ok(());
+        for entry in due.iter().flat_map(|entries| entries.values()) {
+            result = result.and(kernel.replace(entry));
+        }
+        result.map_err(ChangeError::Connections)
+    }
+
+    /// The nics that have these addresses.
+    fn nics_with(&self, addresses: &BTreeSet<IpAddr>) -> Result<BTreeSet<NicId>, ChangeError> {
+        let nics = self.nics.borrow();
+        let holder = |address: &IpAddr| {
+            let found = nics.iter().find(|(_, nic)| nic.addresses.contains(address));
+            found.map(|(id, _)| id.clone()).ok_or(ChangeError::NoNic(*address))
+        };
+        addresses.iter().filter(|address| address.is_ipv4() || sysctl::has_ipv6()).map(holder).collect()
+    }
+}
+
+/// Returns false if the entry must wait. A guest of this host may still talk to the VM through its rival.
+fn place(kernel: &mut Kernel, host: &Host, entry: &Entry, vm: IpAddr, is_here: bool) -> io::Result<bool> {
+    // The VM of the service may move here first. Its answers must then leave this host untranslated.
+    if !is_here && entry.sent.from.ip() == vm && entry.has_destination_nat() {
+        return Ok(false);
+    }
+    if kernel.create(entry)? {
+        return Ok(true);
+    }
+    for rival in kernel.rivals(entry)? {
+        match host.verdict(entry, &rival, vm, is_here) {
+            Verdict::Keep => return Ok(true),
+            Verdict::Renew => return kernel.renew(entry).map(|()| true),
+            Verdict::Replace => {}
+        }
+    }
+    if is_here { kernel.replace(entry).map(|()| true) } else { Ok(false) }
+}

@@ -1,0 +1,199 @@
+//! Keeps the connections of a VM that moves between hosts.
+//!
+//! The VM's plan and its route change separately, so each host acts on whichever comes first.
+//!
+//! * `entry`, `kernel`: the kernel's table of connections
+//! * `paths`: which way a connection takes after the move (pure)
+//! * `record`: what one netd tells another (pure)
+//! * `leave`, `arrive`: the steps of the source and of the target
+//! * `sweep`: ends what is no longer needed
+
+mod arrive;
+mod entry;
+mod kernel;
+mod leave;
+mod paths;
+mod record;
+mod sweep;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use blixard_netd_api::routing::Key;
+use blixard_netd_api::{NicId, NicSpec, Protocol};
+use blixard_util::errors::chain;
+use blixard_util::locks::ignore_poison;
+
+use self::entry::{Entry, Tuple};
+use self::paths::Host;
+use self::record::Record;
+use crate::error::ChangeError;
+use crate::mesh::VXLAN;
+use crate::node::{Node, locked};
+use crate::routing::Entries;
+use crate::table::Table;
+use crate::transit::{self, Transit};
+
+/// How long a host waits for the second copy of the connections, and keeps the one that it has made.
+const COPY_TIME: Duration = Duration::from_secs(60);
+/// How long after an export a VM may leave. Nobody tells netd that a move has failed.
+const LEAVE_TIME: Duration = Duration::from_secs(600);
+
+/// Where an address of a VM is in its move.
+#[derive(Debug)]
+enum Stage {
+    /// Its nic is on standby.
+    Standby,
+    /// Its nic was activated.
+    Arrived(Instant),
+    /// Its connections were exported.
+    Leaving(Instant),
+    /// It has left, with these connections.
+    Left(Instant, Vec<Record>),
+}
+
+impl Stage {
+    fn is_incoming(&self) -> bool {
+        matches!(self, Self::Standby | Self::Arrived(_))
+    }
+
+    fn is_over(&self) -> bool {
+        match self {
+            Self::Standby => false,
+            Self::Arrived(since) | Self::Left(since, _) => since.elapsed() >= COPY_TIME,
+            Self::Leaving(since) => since.elapsed() >= LEAVE_TIME,
+        }
+    }
+}
+
+/// The moves in which this host takes part.
+#[derive(Debug, Default)]
+pub struct Moves {
+    stages: BTreeMap<IpAddr, Stage>,
+    /// Imported entries that would disturb connections until the VM arrives, by its address.
+    postponed: BTreeMap<IpAddr, BTreeMap<(Protocol, Tuple), Entry>>,
+    /// When a sweep last found nothing. Absent: there may be entries with a mark.
+    clean_at: Option<Instant>,
+    pub shared: Arc<Mutex<Shared>>,
+}
+
+/// What the routing reads without the lock of the node.
+#[derive(Debug, Default)]
+pub struct Shared {
+    /// Addresses that wait until they have a route to another host (true), or none (false).
+    awaited: BTreeMap<IpAddr, bool>,
+    /// See [`blixard_netd_api::routing::RoutingStatus::passing`].
+    pub passing: u64,
+}
+
+impl Moves {
+    /// Whether the VM with this address has just moved away.
+    pub fn has_left(&self, address: IpAddr) -> bool {
+        matches!(self.stages.get(&address), Some(Stage::Left(..)))
+    }
+
+    pub fn is_standby(&self, address: IpAddr) -> bool {
+        matches!(self.stages.get(&address), Some(Stage::Standby))
+    }
+
+    /// Puts the addresses into the table of the routing. Only a table with tunnels has their sets.
+    pub fn write(&self, table: &mut Table, has_tunnels: bool) {
+        let items = self.stages.iter().filter(|_| has_tunnels).map(|(address, stage)| {
+            transit::element(if stage.is_incoming() { "incoming" } else { "outgoing" }, *address, address)
+        });
+        table.put("moves", items);
+    }
+
+    fn publish(&self) {
+        let leaving = self.stages.iter().filter(|(_, stage)| matches!(stage, Stage::Leaving(_)));
+        let arriving = self.postponed.keys().map(|address| (*address, false));
+        ignore_poison(self.shared.lock()).awaited =
+            leaving.map(|(address, _)| (*address, true)).chain(arriving).collect();
+    }
+}
+
+/// Changes the table of connections for the VMs whose routes now say that they have left or arrived.
+pub fn follow_routes(node: &Mutex<Node>, shared: &Mutex<Shared>, entries: &Entries) {
+    let due = |has_route: bool| -> BTreeSet<IpAddr> {
+        let shared = ignore_poison(shared.lock());
+        let all = shared.awaited.iter().filter(|(_, awaits)| **awaits == has_route).map(|(vm, _)| *vm);
+        all.filter(|vm| entries.contains_key(&Key::Route(*vm)) == has_route).collect()
+    };
+    let (left, arrived) = (due(true), due(false));
+    if left.is_empty() && arrived.is_empty() {
+        return;
+    }
+    if let Err(error) = locked(node, |node| node.arrive(&arrived).and(node.leave(&left))) {
+        tracing::warn!(error = chain(&error), "a VM that moves may lose connections");
+    }
+}
+
+impl Node {
+    /// Follows a nic that was ensured. `is_new`: its TAP was just created.
+    pub(crate) fn note_nic(&self, spec: &NicSpec, is_new: bool) -> Result<(), ChangeError> {
+        let mut is_changed = false;
+        for address in &spec.addresses {
+            let stages = &mut self.moves.borrow_mut().stages;
+            match (spec.standby, stages.get(address)) {
+                (true, _) => drop(stages.insert(*address, Stage::Standby)),
+                (false, Some(_)) if is_new => drop(stages.remove(address)),
+                (false, Some(Stage::Standby)) => {
+                    // The packet filter stays as it is.
+                    stages.insert(*address, Stage::Arrived(Instant::now()));
+                    continue;
+                }
+                (false, _) => continue,
+            }
+            is_changed = true;
+        }
+        if is_changed { self.write_moves() } else { Ok(()) }
+    }
+
+    /// Prepares the removal of a nic. A failure is only logged, because it must not keep the nic.
+    pub(crate) fn note_removal(&self, id: &NicId) {
+        let addresses = self.nics.borrow().get(id).map(|nic| nic.addresses.clone()).unwrap_or_default();
+        let with = |is_so: fn(&Stage) -> bool| -> BTreeSet<IpAddr> {
+            let moves = self.moves.borrow();
+            addresses.iter().copied().filter(|address| moves.stages.get(address).is_some_and(is_so)).collect()
+        };
+        let leaving = with(|stage| matches!(stage, Stage::Leaving(_)));
+        let awaited = with(|stage| matches!(stage, Stage::Standby));
+        if let Err(error) = self.leave(&leaving).and(self.abandon(&awaited)) {
+            tracing::warn!(nic = %id, error = chain(&error), "a VM that moves may lose connections");
+        }
+    }
+
+    /// Has the packet filter and the routing follow the stages.
+    fn write_moves(&self) -> Result<(), ChangeError> {
+        let moves = self.moves.borrow();
+        moves.publish();
+        // A netd that has just started must leave the table alone.
+        if self.transit.borrow().index().is_some() {
+            self.filter.edit(transit::TABLE, |table| moves.write(table, true))?;
+        }
+        Ok(())
+    }
+
+    /// `None` on a host without tunnels, where no connection can outlast a move.
+    fn host<'a>(&self, transit: &'a Transit) -> Result<Option<Host<'a>>, ChangeError> {
+        match transit.index() {
+            Some(index) => Ok(Some(Host { index, marks: self.marks, transit, own: self.own_addresses()? })),
+            None if self.links.find(VXLAN)?.is_some() => Err(ChangeError::NoRouting),
+            None => Ok(None),
+        }
+    }
+
+    /// Whether the routing leads an address to another host.
+    fn is_remote(&self, address: IpAddr) -> Result<bool, ChangeError> {
+        let tunnel = self.links.find(VXLAN)?.map(|link| link.index);
+        Ok(tunnel.is_some() && self.links.route(address)?.and_then(|route| route.index) == tunnel)
+    }
+
+    /// The addresses of the guests that are on this host, or about to arrive.
+    fn guests(&self) -> BTreeSet<IpAddr> {
+        let (nics, moves) = (self.nics.borrow(), self.moves.borrow());
+        nics.values().flat_map(|nic| &nic.addresses).copied().filter(|vm| !moves.has_left(*vm)).collect()
+    }
+}

@@ -1,0 +1,210 @@
+//! VMs that move between hosts, and VMs that sleep.
+
+mod links;
+mod stage;
+
+use std::fs::File;
+use std::io::Read;
+use std::net::{TcpListener, UdpSocket};
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
+
+use blixard_netd_api::{Connection, NetdError, NicSpec, ProblemKind};
+use blixard_vmm_api::outbound::Outbound;
+use nix::poll::{PollFd, PollFlags, poll};
+
+use self::links::Link;
+use self::stage::Step::{self, *};
+use self::stage::{Exit, Stage};
+use crate::hosts::{PATIENCE, SILENCE, eventually, hosts};
+use crate::site::socket;
+use crate::support::{default_network, nic};
+
+const USUAL: [Step; 7] =
+    [TargetRouting, SourceRouting, OtherRouting, Resume, Activation, Removal, SecondCopy];
+const TARGET_FIRST: [Step; 7] =
+    [Resume, TargetRouting, Activation, Removal, SourceRouting, OtherRouting, SecondCopy];
+const SOURCE_FIRST: [Step; 7] =
+    [SourceRouting, Removal, SecondCopy, OtherRouting, Activation, Resume, TargetRouting];
+
+/// Removes the connections that do not work, and returns their names with the reasons.
+fn lost(links: &mut Vec<Link>, round: usize, patience: Duration) -> Vec<String> {
+    let (until, mut lost) = (Instant::now() + patience, Vec::new());
+    links.retain_mut(|link| {
+        link.check(round, until).map_err(|error| lost.push(format!("{}: {error}", link.name))).is_ok()
+    });
+    lost
+}
+
+#[track_caller]
+fn assert_work(links: &mut Vec<Link>, round: usize) {
+    let lost = lost(links, round, PATIENCE);
+    assert!(lost.is_empty(), "round {round}: {lost:#?}");
+}
+
+/// Moves the VM, and adds connections that begin between the two copies. With `is_busy`, both ends of each
+/// connection send before each step.
+fn migrate(stage: &mut Stage, links: &mut Vec<Link>, to: usize, steps: [Step; 7], is_busy: bool) {
+    stage.prepare(to);
+    let mut late = stage.connect();
+    stage.hand_over(to, steps, || {
+        // Until the second copy, the target takes a datagram of an unknown flow for the first one.
+        let all = links.iter_mut().chain(late.iter_mut().filter(|link| link.is_tcp()));
+        all.filter(|_| is_busy).for_each(Link::poke);
+    });
+    links.append(&mut late);
+}
+
+#[test]
+fn connections_of_all_kinds_outlast_moves_and_the_return_of_the_vm() {
+    let Some(mut stage) = Stage::new(Exit::Limited) else { return };
+    let mut links = stage.connect();
+    for (round, (to, steps)) in [(1, TARGET_FIRST), (2, USUAL), (0, SOURCE_FIRST)].into_iter().enumerate() {
+        let from = stage.at;
+        migrate(&mut stage, &mut links, to, steps, round != 1);
+        assert_work(&mut links, round);
+        assert!(stage.has_own_port(to) && !stage.has_own_port(from));
+    }
+}
+
+#[test]
+fn the_connections_of_a_pool_address_move_with_it() {
+    let Some(mut stage) = Stage::new(Exit::Pool) else { return };
+    let mut links = stage.connect();
+    for (round, (to, steps)) in [(1, USUAL), (2, TARGET_FIRST)].into_iter().enumerate() {
+        migrate(&mut stage, &mut links, to, steps, round == 1);
+        assert_work(&mut links, round);
+    }
+}
+
+#[test]
+fn a_move_that_is_refused_or_cancelled_changes_nothing() {
+    let Some(mut stage) = Stage::new(Exit::Limited) else { return };
+    let mut links = stage.connect();
+    let kind = |result| match result {
+        Err(NetdError::Refused(problem)) => problem.kind,
+        other => panic!("{other:?}"),
+    };
+    let (target, addresses) = (&stage.site.hosts[1], stage.nic.addresses.clone());
+    let listener = target.enter(|| TcpListener::bind("0.0.0.0:8091").unwrap());
+    let standby = NicSpec { standby: true, ..stage.nic.clone() };
+    assert_eq!(kind(target.netd.ensure_nic(&standby)), ProblemKind::PortTaken);
+    assert_eq!(kind(target.netd.import_connections(&addresses, vec![])), ProblemKind::Busy);
+    drop(listener);
+
+    stage.prepare(1);
+    assert!(!stage.has_own_port(1));
+    assert_work(&mut links, 0);
+    let target = &stage.site.hosts[1];
+    let table = || target.sh("cat /proc/thread-self/net/nf_conntrack");
+    for wrong in [
+        "tcp 3 99 1 10.89.0.13:4444 192.0.2.100:90",
+        "tcp 3 99 0 10.89.0.13:4444 10.88.0.11:90 10.89.0.12:90 10.89.0.13:4444",
+        "admitted bxv0000000013-0 192.0.2.100 fresh 0 a.test",
+        "tcp",
+    ] {
+        let list = ["tcp 3 99 1 10.88.0.11:4444 192.0.2.100:90", wrong].map(|text| Connection(text.into()));
+        assert_eq!(kind(target.netd.import_connections(&addresses, list.into())), ProblemKind::Invalid);
+    }
+    assert!(!table().contains("port=4444 ") && table().contains("mark=8193"));
+    stage.cancel(1);
+    let table = stage.site.hosts[1].sh("cat /proc/thread-self/net/nf_conntrack");
+    assert!(!table.contains("zone-orig=8195 src=10.88.0.11") && !table.contains("mark=8193"), "{table}");
+    assert_work(&mut links, 1);
+}
+
+#[test]
+fn the_former_host_counts_its_connections_and_the_rules_of_the_vm_still_apply() {
+    let Some(mut stage) = Stage::new(Exit::Limited) else { return };
+    let mut links = stage.outbound();
+    let many: Vec<UdpSocket> = (0..50).map(|_| socket(&stage.vm, 0)).collect();
+    for (sender, first) in many.iter().zip((1000..).step_by(100)) {
+        (first..first + 100).for_each(|port| _ = sender.send_to(b"?", ("::ffff:192.0.2.100", port)).unwrap());
+        // The TAP has room for 1000 frames.
+        assert_work(&mut links, first.into());
+    }
+    stage.prepare(1);
+    stage.hand_over(1, USUAL, || {});
+    let [source, target, _] = &stage.site.hosts;
+    assert_eq!([source.status().passing, target.status().passing], [5004, 0]);
+    assert_eq!(target.netd.export_connections(&stage.nic.addresses).unwrap().len(), 5006);
+
+    for host in [source, target] {
+        host.start("");
+        host.send_all();
+    }
+    target.netd.ensure_nic(&stage.nic).unwrap();
+    assert_work(&mut links, 0);
+
+    // This deletes the masqueraded entries of IPv4, as a reboot does.
+    let entries =
+        || source.sh("grep -c 'src=10.88.0.11 dst=192.0.2.100' /proc/thread-self/net/nf_conntrack || :");
+    source.sh("ip address del 192.0.2.1/24 dev uplink; ip address add 192.0.2.1/24 dev uplink");
+    eventually("the entries are gone", || entries().trim() == "0");
+    assert_work(&mut links, 2);
+
+    let outbound = Outbound { project: None, own: Some(vec![]) };
+    target.netd.ensure_nic(&NicSpec { outbound, ..stage.nic.clone() }).unwrap();
+    assert_eq!(lost(&mut links, 4, SILENCE).len(), 4);
+}
+
+#[test]
+#[ignore = "takes several minutes"]
+fn no_connection_is_lost_in_100_moves() {
+    for exit in [Exit::Limited, Exit::Pool] {
+        // Each stage needs a thread, because it gives that a namespace.
+        std::thread::spawn(move || move_100_times(exit)).join().unwrap();
+    }
+}
+
+fn move_100_times(exit: Exit) {
+    let Some(mut stage) = Stage::new(exit) else { return };
+    let mut links = stage.connect();
+    let (count, mut checks, mut failures, mut seed) = (links.len(), 0, Vec::new(), 54_usize);
+    let mut random = |below: usize| {
+        seed = (seed * 48_271) % 0x7fff_ffff;
+        seed % below
+    };
+    for round in 0..100 {
+        let (to, mut steps) = ((stage.at + 1 + random(2)) % 3, USUAL);
+        (1..steps.len()).for_each(|at| steps.swap(at, random(at + 1)));
+        migrate(&mut stage, &mut links, to, steps, random(4) != 0);
+        checks += links.len();
+        let lost = lost(&mut links, round, PATIENCE);
+        if !lost.is_empty() {
+            println!("move {round} to host {} with {steps:?}: {lost:#?}", to + 1);
+        }
+        failures.extend(lost);
+        // The first connections stay to the end, the others for three moves.
+        if links.len() > 3 * count {
+            links.drain(count..2 * count);
+        }
+    }
+    println!("{exit:?}: {count} kinds of connections, {checks} checks, {} lost", failures.len());
+    assert!(failures.is_empty());
+}
+
+#[test]
+fn only_a_packet_for_a_sleeping_vm_makes_its_tap_readable() {
+    let Some([host]) = hosts() else { return };
+    let spec = nic(11, "default", &["10.88.0.11", "fd88::11"]);
+    host.netd.ensure_network(&default_network()).unwrap();
+    let is_readable = |tap: &File, milliseconds: u16| {
+        poll(&mut [PollFd::new(tap.as_fd(), PollFlags::POLLIN)], milliseconds).unwrap() == 1
+    };
+    // The second time, a restarted agent opens it.
+    for to in ["[::ffff:10.88.0.11]:7", "[fd88::11]:7"] {
+        let mut tap = File::from(host.netd.open_nic(&spec).unwrap());
+        host.netd.ensure_network(&default_network()).unwrap();
+        host.netd.ensure_nic(&spec).unwrap();
+        // The kernel would send reports of multicast listeners within a second.
+        assert!(!is_readable(&tap, 1200));
+        socket(&host, 0).send_to(b"wake up", to).unwrap();
+        assert!(is_readable(&tap, 10_000));
+        host.start("");
+        host.netd.ensure_nic(&spec).unwrap();
+        let mut frame = [0; 200];
+        let length = tap.read(&mut frame).unwrap();
+        assert!(frame[..length].ends_with(b"wake up"));
+    }
+}
