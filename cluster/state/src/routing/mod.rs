@@ -21,7 +21,7 @@ use crate::{NodeId, NodeStatus, RecordKey, State};
 /// What one part asks of others. Networks have their full names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Need {
-    /// The host has a VM in this network.
+    /// The host has a VM in this network, or one that moves here or has moved away.
     Home(String),
     /// Routes to the whole network.
     Linked(String),
@@ -167,6 +167,9 @@ impl Routing {
                     due.extend(state.vms_on(node).map(|vm| RecordKey::Vm(vm.id)));
                     due.extend(self.needs.get(&Need::Standing(node)).into_iter().flatten().cloned());
                 }
+            }
+            if let RecordKey::Move(id) = record {
+                due.extend(state.move_record(id).and_then(|it| it.group.live).map(RecordKey::Vm));
             }
             due.insert(record);
         }

@@ -19,6 +19,7 @@ pub fn concerns(record: &RecordKey) -> bool {
             | RecordKey::Network(_)
             | RecordKey::Vm(_)
             | RecordKey::Service(_)
+            | RecordKey::Move(_)
     )
 }
 
@@ -120,8 +121,17 @@ impl Host<'_> {
     /// A VM has its routes from its placement on, so they are in effect before its guest is ready.
     fn vm(&self, vm: &VmRecord) -> Option<Part> {
         let mut part = Part::default();
-        if vm.node == self.node {
+        let moving = self.state.moving(vm.id).filter(|record| record.group.live == Some(vm.id));
+        let takes_part = moving.is_some_and(|record| [record.from, record.to].contains(&self.node));
+        // The target of a move needs the routes in advance. A former host still translates connections.
+        if vm.node == self.node || takes_part || vm.former_nodes.contains(&self.node) {
             part.needs.extend(vm.nics().map(|nic| Need::Home(nic.network.clone())));
+        }
+        if vm.node == self.node {
+            // The nic and the routing change at different moments, and the ports must stay open meanwhile.
+            if takes_part && self.state.is_edge(self.node) {
+                part.entries.extend(self.state.remote_ports(vm).into_iter().map(Entry::Port));
+            }
             return Some(part);
         }
         let (peer, first) = (self.peer(vm.node)?.index, vm.nic.as_ref()?);

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::mesh::tests::{facts, join, member, meshed, report, settings};
 use crate::mesh::{MeshCommand, MeshRecord};
+use crate::moves::{FailureKind, MoveCommand, NewMove, Subject};
 use crate::service::ServiceChange;
 use crate::testing::{Cluster, create, id, network};
 use crate::{Command, MemberCommand, NetworkCommand, NodeChange, NodePolicy, Observed, VmChange};
@@ -116,6 +117,41 @@ fn above_64_nodes_those_with_the_label_or_else_the_oldest_take_ports_for_others(
     assert_eq!(have_port(&mut cluster), [true, false, false]);
     cluster.run(member(MemberCommand::Remove { node: 3 })).unwrap();
     assert_eq!(have_port(&mut cluster), [true; 3]);
+}
+
+#[test]
+fn the_target_of_a_live_move_has_the_routes_in_advance_and_the_source_keeps_them() {
+    let (mut cluster, mut followers) = (with_projects(3), [1, 2, 3].map(Follower::new));
+    for node in 1..=3 {
+        cluster
+            .run(Command::Node { node, change: NodeChange::Mobility { has_moves: true, cpu: None } })
+            .unwrap();
+    }
+    for command in [vm(1, "a", 1, Some(8080)), vm(2, "a", 3, None)] {
+        cluster.run(command).unwrap();
+    }
+    let (start, epoch) = cluster.state.vm(id(1)).map(|vm| (vm.start, vm.epoch)).unwrap();
+    let running =
+        Observed { phase: Phase::Running, guest_ready: true, can_migrate: true, ..Observed::nothing(start) };
+    let mut after = |command: Command| {
+        cluster.run(command).unwrap();
+        let changed = cluster.state.take_changed();
+        followers.iter_mut().for_each(|follower| _ = follower.follow(&cluster.state, &changed));
+        [1, 2].map(|node| shown(&cluster, node))
+    };
+    let before = after(Command::RecordReport { id: id(1), node: 1, epoch, observed: Box::new(running) });
+    assert_eq!(before, ["a 10.64.97.3@3", "a 10.64.97.2@1 :8080"]);
+    let begin = |number| MoveCommand::Begin(NewMove::new(id(number), "a", Subject::Vm(id(1)), 2)).into();
+    let copying = ["a 10.64.97.3@3 :8080", "a 10.64.97.2@1 10.64.97.3@3 :8080"];
+    assert_eq!(after(begin(10)), copying);
+    let fail = MoveCommand::Fail { id: id(10), reason: "cancelled".into(), kind: FailureKind::Cancelled };
+    assert_eq!(after(fail.into()), before);
+
+    assert_eq!(after(begin(11)), copying);
+    let (id, source) = (id(11), "a 10.64.97.2@2 10.64.97.3@3 :8080");
+    assert_eq!(after(MoveCommand::HandOver { id }.into()), [source, "a 10.64.97.3@3 :8080"]);
+    after(MoveCommand::Arrived { id }.into());
+    assert_eq!(after(MoveCommand::Cleaned { id }.into()), [source, "a 10.64.97.3@3"]);
 }
 
 /// A routing, and the entries that netd gets from its differences.
