@@ -79,6 +79,8 @@ for group in "$@"; do
         program curl curl
         program docker-registry docker-registry
         program haproxy haproxy
+        program nbdcopy libnbd-bin
+        program nbdkit nbdkit
         program restic restic
         program skopeo skopeo
         program systemd-analyze systemd

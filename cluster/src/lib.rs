@@ -12,6 +12,7 @@
 //! | `drain` | decides what a drain does with each VM: pure | requests, the leader's rounds |
 //! | `liveness` | finds dead nodes, manages leases: pure except for its loops | heartbeats, the clock |
 //! | [`host`] | sends this node's plan to its agent, receives reports | each applied entry, each report |
+//! | [`moves`] | copies disks and memory between nodes | each applied entry, connections |
 //! | `paths` | probes the paths through the mesh, and finds why one is broken | the clock, `doctor` |
 //! | [`background`] | looks after VMs, members and more; runs all tasks | each applied entry, the clock |
 //! | `admission` | creates a cluster's authority, asks to join a cluster | requests, the start |
@@ -43,6 +44,7 @@ pub mod images;
 mod liveness;
 mod member_client;
 mod mesh;
+pub mod moves;
 pub mod node;
 mod paths;
 pub mod program;

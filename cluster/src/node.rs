@@ -32,8 +32,9 @@ use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
     addresses, audit, audit_notes, auto_remove, backends, backup_restores, backups, events, heartbeats,
-    job_images, job_results, jobs, keep, membership, mesh, paths, replicas, reserve, resolvers, rollouts,
-    schedules, secret_delivery, secret_keys, state_backups, stored_values, subnets, sweep, telemetry, upkeep,
+    job_images, job_results, jobs, keep, membership, mesh, moves, paths, replicas, reserve, resolvers,
+    rollouts, schedules, secret_delivery, secret_keys, state_backups, stored_values, subnets, sweep,
+    telemetry, upkeep,
 };
 use crate::clock::Clock;
 use crate::hooks::{self, Hooks};
@@ -301,6 +302,9 @@ async fn start<S: Storage>(
             requests,
             parts.clone(),
         );
+        let (for_moves, of_moves) = mpsc::channel(internal::WAITING_MAX);
+        let peers = peers.with_moves(for_moves);
+        driver.start("incoming moves", |stop| moves::receive(Arc::clone(&api), of_moves, stop));
         let of_members = internal::router(Arc::clone(&api));
         driver.start("requests of members", |stop| serve::serve(Members::new(members), of_members, stop));
         let users =
@@ -320,6 +324,8 @@ async fn start<S: Storage>(
     driver.start("rollouts", |stop| rollouts::run(Arc::clone(&api), Arc::clone(&clients), stop));
     driver.start("backups", |stop| backups::run(Arc::clone(&api), stop));
     driver.start("restores", |stop| backup_restores::run(Arc::clone(&api), stop));
+    driver.start("outgoing moves", |stop| moves::send(Arc::clone(&api), stop));
+    driver.start("silent moves", |stop| moves::watch(consensus.clone(), stop));
     driver.start("schedules", |stop| schedules::run(Arc::clone(&api), stop));
     driver.start("state backups", |stop| state_backups::run(Arc::clone(&api), stop));
     driver.start("replicas", |stop| replicas::run(Arc::clone(&api), clients, stop));

@@ -51,6 +51,9 @@ table! {
         answer_ms = 10_000, 2000..=20_000;
         /// Time for the TLS handshake of a client or of another node.
         handshake_ms = 5000, 2000..=60_000;
+        /// Time for which a VM that moves from this node may be paused while its rest is copied. After it the
+        /// move fails, and the VM continues here.
+        move_pause_ms = 5000, 500..=600_000;
     }
 }
 

@@ -6,6 +6,7 @@
 //! * `rollouts`, `replicas`: the leader advances the rollouts of applications, and replaces lost replicas
 //! * `backups`, `backup_restores`: save, check, delete and restore backups
 //! * `schedules`: the leader creates the backups and snapshots that are due, and removes expired ones
+//! * [`moves`]: sends and receives VMs and volumes; the leader fails the moves of silent nodes
 //! * `state_backups`: backs up the state and its log
 //! * [`membership`]: the leader decides who is a member and who votes
 //! * `mesh`: the leader gives the mesh its first settings
@@ -53,6 +54,7 @@ pub mod lease;
 pub mod lease_file;
 pub mod membership;
 pub(crate) mod mesh;
+pub mod moves;
 pub(crate) mod paths;
 pub(crate) mod replicas;
 pub(crate) mod reserve;

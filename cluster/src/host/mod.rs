@@ -31,6 +31,7 @@ pub(crate) use blixard_state::plan;
 use std::fs::File;
 use std::os::fd::OwnedFd;
 
+use blixard_agent_api::moves::{MoveReply, MoveRequest};
 use blixard_agent_api::usage::{HostUsage, Scope};
 use blixard_agent_api::{
     AgentClient, AgentError, BlobRef, Capture, Digest, Finding, Generation, HostPlan, HostReport, WantedDisk,
@@ -178,6 +179,10 @@ pub trait Agent: Send + Sync + 'static {
     fn open_import(&self) -> Result<[File; 2], AgentError> {
         Err(AgentError::Confused)
     }
+    /// Do one step of a move. Older agents refuse.
+    fn move_request(&self, _id: VmId, _request: MoveRequest) -> Asked<(MoveReply, Option<OwnedFd>)> {
+        std::future::ready(Err(AgentError::Confused)).boxed()
+    }
     /// Check the host.
     ///
     /// # Errors
@@ -296,6 +301,11 @@ impl Agent for AgentClient {
 
     fn open_import(&self) -> Result<[File; 2], AgentError> {
         self.open_import().map(|files| files.map(File::from))
+    }
+
+    fn move_request(&self, id: VmId, request: MoveRequest) -> Asked<(MoveReply, Option<OwnedFd>)> {
+        let agent = self.clone();
+        blocking(move || agent.move_request(id, request))
     }
 
     fn doctor(&self) -> Result<Vec<Finding>, AgentError> {

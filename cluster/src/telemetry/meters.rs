@@ -37,6 +37,8 @@ families! { COUNTERS of Counter:
     PULLS = "blixard_image_pulls_total", "Downloads and imports of images from registries", &["result"];
     PULLED_BYTES = "blixard_image_pulled_bytes_total", "Compressed size of the pulled images", &[];
     FETCHES = "blixard_image_fetches_total", "Copies of images and kernels from other nodes", &["result"];
+    MOVES = "blixard_moves_total", "Moves from this node, by result", &["result"];
+    MOVED_BYTES = "blixard_moved_bytes_total", "Bytes that ended moves have copied from this node", &["kind"];
     STARTS = "blixard_vm_starts_total", "Starts of VMs on this host, by result", &["result"];
     VMM_FAILURES = "blixard_vmm_failures_total", "VMMs that ended by a fault of their own", &["reason"];
     AGENT_RESTARTS = "blixard_agent_restarts_total", "Restarts of the agent that this node has seen", &[];
@@ -53,6 +55,7 @@ families! { HISTOGRAMS of Histogram:
     WRITE_TIME = "blixard_storage_write_seconds", "Flushed writes to the log and the state", &["store"], SHORT;
     DECISION_TIME = "blixard_scheduler_decision_seconds", "Time to choose a node for a new VM", &[], SHORT;
     PULL_TIME = "blixard_image_pull_seconds", "Time to download and import an image", &[], LONG;
+    MOVE_PAUSE = "blixard_move_pause_seconds", "Time for which a move has paused its guest", &[], SHORT;
     START_TIME = "blixard_vm_start_seconds", "Time from the agent's first step to a ready guest", &[], LONG;
     STEP_TIME = "blixard_vm_start_step_seconds", "Time of each step of a start", &["step"], SECONDS;
 }
@@ -66,11 +69,13 @@ pub fn prepare() -> Result<(), prometheus::Error> {
     let registry = Registry::new();
     COUNTERS.iter().try_for_each(|family| registry.register(Box::new(family.make()?)))?;
     HISTOGRAMS.iter().try_for_each(|family| registry.register(Box::new(family.make()?)))?;
-    let results: [(&Counter, &[&str]); 7] = [
+    let results: [(&Counter, &[&str]); 9] = [
         (&PROPOSALS, &["applied", "refused", "failed"]),
         (&DECISIONS, &["placed", "preempting", "no_room"]),
         (&PULLS, &["done", "failed"]),
         (&FETCHES, &["done", "failed"]),
+        (&MOVES, &["done", "failed"]),
+        (&MOVED_BYTES, &["disk", "memory"]),
         (&STARTS, &["ready", "failed", "stopped"]),
         (&VMM_FAILURES, &["internal", "forbidden"]),
         (&SPANS, &["exported", "failed", "dropped"]),

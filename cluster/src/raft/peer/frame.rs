@@ -41,6 +41,8 @@ pub enum Kind {
     Greeting,
     /// A request to be rebuilt, or the answer to it: [`super::super::rebuild::RebuildReply`] as JSON.
     Rebuild,
+    /// A message between the source and the target of a move, as JSON.
+    Move,
 }
 
 impl Kind {
@@ -57,6 +59,7 @@ impl Kind {
             Self::Requests => 9,
             Self::Rebuild => 10,
             Self::Greeting => 11,
+            Self::Move => 12,
         }
     }
 
@@ -70,6 +73,7 @@ impl Kind {
             Self::Requests => "requests",
             Self::Rebuild => "rebuild",
             Self::Greeting => "greeting",
+            Self::Move => "move",
         };
         PEER_MESSAGES.add(&[direction, kind], 1);
         PEER_BYTES.add(&[direction, kind], length as u64);
@@ -78,7 +82,7 @@ impl Kind {
     fn of(byte: u8) -> Option<Self> {
         let of_raft = [Self::Append, Self::Call, Self::SnapshotBegin, Self::SnapshotPart, Self::SnapshotEnd];
         let others = [Self::ContentBegin, Self::ContentPart, Self::ContentEnd, Self::Requests, Self::Rebuild];
-        of_raft.into_iter().chain(others).chain([Self::Greeting]).find(|kind| kind.byte() == byte)
+        of_raft.into_iter().chain(others).chain([Self::Greeting, Self::Move]).find(|kind| kind.byte() == byte)
     }
 }
 

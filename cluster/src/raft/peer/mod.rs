@@ -10,7 +10,8 @@
 //! * [`server`]: serves the connections of other members
 //!
 //! To each member there is at most one connection for replication, one for heartbeats, one for questions, one
-//! while a snapshot or content is sent, and one for each request of a user that is passed on.
+//! while a snapshot or content is sent, one for each request of a user that is passed on, and a few for each
+//! move.
 
 pub mod call;
 mod client;
@@ -183,6 +184,11 @@ impl Consensus {
         let mut stream = self.peers.dialer.connect(node, None).await?;
         frame::write(&mut stream, frame::Kind::Requests, 0, &[]).await?;
         Ok(stream)
+    }
+
+    /// Opens a connection to another member. The first frame says what it is for.
+    pub(crate) async fn connect_to(&self, node: NodeId) -> io::Result<Box<dyn Stream>> {
+        self.peers.dialer.connect(node, None).await
     }
 }
 

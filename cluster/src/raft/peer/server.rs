@@ -40,6 +40,16 @@ const SERVED_MAX: usize = 8;
 /// Append requests that are read ahead.
 const REQUESTS_AHEAD: usize = 64;
 
+/// A connection that a member has opened for a move.
+pub struct MoveConnection {
+    /// The member.
+    pub node: NodeId,
+    /// The content of its first frame.
+    pub opening: Vec<u8>,
+    /// The connection.
+    pub stream: Box<dyn Stream>,
+}
+
 /// Serves other members. Clones are the same server.
 #[derive(Clone)]
 pub struct PeerServer {
@@ -52,6 +62,8 @@ pub struct PeerServer {
     serving: Arc<Semaphore>,
     /// Accepts the connections with requests of users.
     requests: mpsc::Sender<Box<dyn Stream>>,
+    /// Accepts the connections for moves.
+    moves: Option<mpsc::Sender<MoveConnection>>,
     stop: CancellationToken,
 }
 
@@ -66,7 +78,12 @@ impl PeerServer {
         stop: CancellationToken,
     ) -> Self {
         let serving = Arc::new(Semaphore::new(SERVED_MAX));
-        Self { consensus, cluster, folder, blobs, serving, requests, stop }
+        Self { consensus, cluster, folder, blobs, serving, requests, moves: None, stop }
+    }
+
+    /// Passes the connections for moves to `moves`, instead of closing them.
+    pub fn with_moves(self, moves: mpsc::Sender<MoveConnection>) -> Self {
+        Self { moves: Some(moves), ..self }
     }
 
     /// Identifies the member at the other end and serves its connection until it ends. Errors are logged
@@ -185,6 +202,12 @@ impl PeerServer {
                 stream.shutdown().await
             }
             Kind::Requests => self.requests(stream, node).await,
+            // The removal of a member fails its moves, which closes their connections.
+            Kind::Move => {
+                let connection = MoveConnection { node, opening: first.content, stream: Box::new(stream) };
+                let moves = self.moves.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+                moves.send(connection).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
+            }
             Kind::Rebuild => {
                 let (answer, snapshot) = match self.consensus.forget(node).await {
                     Ok(snapshot) => (RebuildReply::Done, Some(snapshot)),
