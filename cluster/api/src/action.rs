@@ -129,6 +129,7 @@ actions! {
     ShareList = "share:list", Read, Project;
     BackupRead = "backup:read", Read, Project;
     ScheduleRead = "schedule:read", Read, Project;
+    MoveRead = "move:read", Read, Project;
     QuotaRead = "quota:read", Read, Project;
     ProjectImageRead = "project-image:read", Read, Project;
     ProjectImageSave = "project-image:save", Read, Project;
@@ -160,6 +161,7 @@ actions! {
     BackupDelete = "backup:delete", Write, Project;
     SchedulePut = "schedule:put", Write, Project;
     ScheduleDelete = "schedule:delete", Write, Project;
+    MoveCancel = "move:cancel", Write, Project;
     NetworkCreate = "network:create", Write, Project;
     JobCreate = "job:create", Write, Project;
     ServiceCreate = "service:create", Write, Project;
@@ -176,6 +178,7 @@ actions! {
     VmFork = "vm:fork", Write, Vm;
     VmRestore = "vm:restore", Write, Vm;
     VmMoveDisk = "vm:move-disk", Write, Vm;
+    VmMigrate = "vm:migrate", Write, Vm;
     VmExec = "vm:exec", Write, Vm;
     VmConsole = "vm:console", Write, Vm;
     VolumeGrow = "volume:grow", Write, Volume;

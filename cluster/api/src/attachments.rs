@@ -102,6 +102,11 @@ pub struct Attachments {
     /// Limits for its disk and network traffic.
     #[serde(skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,
+    /// The VM sleeps after so many milliseconds without network traffic, `exec` or console: its memory goes
+    /// to the host's disk. A packet or a request for the guest wakes it. Absent: it never sleeps.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1000))]
+    pub idle_suspend_ms: Option<u64>,
     /// Folders of the host, and where the guest sees them. The VM stays on that host.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub shares: Vec<ShareMount>,

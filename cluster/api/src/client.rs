@@ -17,6 +17,7 @@ mod error;
 mod host;
 mod image;
 mod job;
+mod moves;
 mod network;
 mod outbound;
 mod progress;

@@ -19,9 +19,9 @@ pub struct Event {
     pub subject: Subject,
     /// What happened, for example `created`; see [`ACTIONS`].
     pub action: Cow<'static, str>,
-    /// Name of the VM, node, image or service.
+    /// Name of the VM, node, image, service or volume.
     pub name: String,
-    /// Project of the VM, image or service.
+    /// Project of the VM, image, service or volume.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,
     /// Id of the VM.
@@ -39,9 +39,11 @@ pub struct Event {
 }
 
 /// All actions that this version knows.
-pub const ACTIONS: [&str; 35] = [
+pub const ACTIONS: [&str; 40] = [
     "agent-back",
     "agent-trouble",
+    "asleep",
+    "awake",
     "changed",
     "cordoned",
     "created",
@@ -55,7 +57,10 @@ pub const ACTIONS: [&str; 35] = [
     "healthy",
     "joined",
     "leaving",
+    "move-failed",
     "moved",
+    "moving",
+    "not-suspended",
     "oom",
     "paused",
     "placed",
@@ -90,6 +95,8 @@ pub enum Subject {
     Image,
     /// A service.
     Service,
+    /// A named volume. Only its moves to other nodes have events.
+    Volume,
     /// The history itself: events before this one are missing on the node that answers.
     History,
     /// Something that this version does not know.
@@ -104,6 +111,7 @@ impl fmt::Display for Subject {
             Self::Node => "node",
             Self::Image => "image",
             Self::Service => "service",
+            Self::Volume => "volume",
             Self::History => "history",
             Self::Other => "other",
         })
@@ -120,9 +128,10 @@ impl FromStr for Subject {
             "node" => Ok(Self::Node),
             "image" => Ok(Self::Image),
             "service" => Ok(Self::Service),
-            _ => {
-                Err(format!("there are no events of type {text:?}: vm, node, image and service are allowed"))
-            }
+            "volume" => Ok(Self::Volume),
+            _ => Err(format!(
+                "there are no events of type {text:?}: vm, node, image, service and volume are allowed"
+            )),
         }
     }
 }

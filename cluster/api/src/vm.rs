@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::attachments::{Attachments, Mount};
 use crate::health::{Health, HealthSpec};
+use crate::moves::{Inactive, Migration};
 use crate::placement::{Placement, Restart};
 use crate::removal::AutoRemove;
 use crate::secret::SecretUse;
@@ -316,8 +317,17 @@ pub struct VmView {
     pub created_at_ms: u64,
     /// The wanted state.
     pub desired: Desired,
+    /// It should run, but a user has paused or suspended it. The phase follows when that has happened.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inactive: Option<Inactive>,
     /// The present phase.
     pub phase: Phase,
+    /// It sleeps because it was idle (`attachments.idle_suspend_ms`). Its phase stays `running`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub asleep: bool,
+    /// It is being moved to another node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<Migration>,
     /// Why the VM is in this phase, if there is a particular reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
@@ -431,6 +441,8 @@ pub enum ReasonCode {
     SecretsUndelivered,
     /// Its workload has ended for lack of memory.
     OutOfMemory,
+    /// It keeps running, because its host could not suspend it.
+    SuspensionFailed,
     /// A value in the response of a later version.
     #[serde(skip)]
     Unknown(UnknownName),

@@ -14,9 +14,9 @@ use blixard_vmm_api::guest::frame::ExecRequest;
 use super::query::Parameters;
 use crate::service::Failure;
 use crate::service::options::{
-    Condition, Forced, Freshness, IgnoredOptions, ImageNames, Labelled, ListKept, Listing, LogStream, NewVm,
-    OtherNodes, PatchVm, ReadAudit, ReadEvents, ReadJobOutput, ReadLog, ReadRollout, ReadStats, ReadVm,
-    ReadVolume, RemoveVm, UploadName, WatchChanges, WithSnapshots,
+    Condition, DryRun, Forced, Freshness, IgnoredOptions, ImageNames, Labelled, ListKept, Listing, LogStream,
+    NewVm, OtherNodes, PatchVm, ReadAudit, ReadEvents, ReadJobOutput, ReadLog, ReadRollout, ReadStats,
+    ReadVm, ReadVolume, RemoveVm, UploadName, WatchChanges, WithSnapshots,
 };
 use crate::service::vms::GRACE_MS_MAX;
 use crate::telemetry::text::Format;
@@ -73,6 +73,12 @@ impl FromHead for Labelled {
 impl FromHead for OtherNodes {
     fn read(head: &Parts) -> Result<Self, Failure> {
         Ok(Self(Parameters::of(&head.uri, &["with"])?.all("with").map(str::to_owned).collect()))
+    }
+}
+
+impl FromHead for DryRun {
+    fn read(head: &Parts) -> Result<Self, Failure> {
+        Parameters::of(&head.uri, &["dry_run"])?.flag("dry_run").map(Self)
     }
 }
 
@@ -341,7 +347,8 @@ fn vm_wait(parameters: &Parameters) -> Result<Option<(Vec<Condition>, Duration)>
     let conditions: Result<Vec<Condition>, ()> = text.split(',').map(str::parse).collect();
     let conditions = conditions.map_err(|()| {
         let form =
-            "ready, healthy, unhealthy, warm, gone and the names of phases (stopped, failed, …) are allowed, separated by commas";
+            "ready, healthy, unhealthy, warm, asleep, active, gone and the names of phases (stopped, failed, …) \
+            are allowed, separated by commas";
         Failure::field("wait", "bad_format", form)
     })?;
     Ok(Some((conditions, Duration::from_millis(timeout))))

@@ -350,6 +350,7 @@ impl From<Refusal> for Failure {
             Refusal::StateBackup(refusal) => refusal.into(),
             Refusal::Restore(refusal) => refusal.into(),
             Refusal::Storage(refusal) => refusal.into(),
+            Refusal::Move(refusal) => refusal.into(),
             Refusal::KeyReused => Self::conflict(text).suggest("use a new key for a new request"),
         }
     }
@@ -374,7 +375,9 @@ impl From<AgentError> for Failure {
                     Self::conflict(problem.message.clone()).suggest("wait until the VM is ready")
                 }
                 ProblemKind::Invalid | ProblemKind::Stale => Self::internal(chain(&error)),
-                ProblemKind::Host | ProblemKind::Busy => Self::unavailable(problem.message.clone()),
+                ProblemKind::Host | ProblemKind::Busy | ProblemKind::NoRoom => {
+                    Self::unavailable(problem.message.clone())
+                }
             },
             AgentError::Unreachable(_) => Self::unavailable(chain(&error))
                 .suggest("is blixard-agent running? systemctl status blixard-agent"),

@@ -113,6 +113,13 @@ impl Reader {
                 self.project.as_ref().is_none_or(|wanted| *wanted == event.project)
                     && self.caller.reads(Action::ServiceRead, &event.project, &event.name, &labels)
             }
+            Subject::Volume => {
+                let volume =
+                    self.api.consensus.replica().state().volume_named(&event.project, &event.name).cloned();
+                let labels = volume.map(|it| it.labels.clone()).unwrap_or_default();
+                self.project.as_ref().is_none_or(|wanted| *wanted == event.project)
+                    && self.caller.reads(Action::VolumeRead, &event.project, &event.name, &labels)
+            }
             Subject::Image if !event.project.is_empty() => {
                 self.project.as_ref().is_none_or(|wanted| *wanted == event.project)
                     && self.caller.may(Action::ProjectImageRead, &event.project, "")

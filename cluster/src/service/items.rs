@@ -47,7 +47,7 @@ pub trait Item {
 
 /// The next page with items that the caller may read. Clients take an empty page for the last one. Policies
 /// are evaluated between the calls of `page`, so that the state is not locked meanwhile.
-async fn readable<T: Item>(
+pub async fn readable<T: Item>(
     grant: &Grant,
     mut listing: Listing,
     page: impl Fn(&Listing) -> Page<T>,

@@ -39,6 +39,7 @@ mod kept_disks;
 mod kernels;
 pub(crate) mod members;
 pub mod metrics;
+pub(crate) mod moves;
 mod mutate;
 pub(crate) mod names;
 mod networks;

@@ -77,6 +77,7 @@ pub fn without_secrets(view: VmView) -> VmView {
         health,
         running: None,
         reason: None,
+        migration: None,
         ..view
     }
 }

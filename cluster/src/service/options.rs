@@ -50,6 +50,10 @@ pub struct Labelled(pub Listing);
 #[derive(Debug, Clone, Default)]
 pub struct OtherNodes(pub Vec<String>);
 
+/// Whether a request only says what it would do.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DryRun(pub bool);
+
 /// For creating a VM.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NewVm {

@@ -25,6 +25,10 @@ pub enum Condition {
     Health(HealthState),
     /// No service waits for it to listen.
     Warm,
+    /// It sleeps because it was idle.
+    Asleep,
+    /// No request to pause or suspend it stands.
+    Active,
     /// The VM is gone.
     Gone,
 }
@@ -37,6 +41,8 @@ impl FromStr for Condition {
             "gone" => Self::Gone,
             "ready" => Self::Ready,
             "warm" => Self::Warm,
+            "asleep" => Self::Asleep,
+            "active" => Self::Active,
             "running" => Self::In(Phase::Running),
             "healthy" => Self::Health(HealthState::Healthy),
             "unhealthy" => Self::Health(HealthState::Unhealthy),
@@ -63,6 +69,8 @@ fn meets(state: &State, vm: &VmRecord, condition: Condition) -> bool {
             vm.observed.start == vm.start && vm.observed.health.as_ref().is_some_and(|h| h.state == state)
         }
         Condition::Warm => !state.is_warming(vm),
+        Condition::Asleep => vm.observed.start == vm.start && vm.observed.asleep,
+        Condition::Active => vm.inactive.is_none(),
         Condition::Gone => false,
     }
 }

@@ -6,13 +6,14 @@ use std::path::Path;
 
 use blixard_agent_api::{Epoch, KeptVolume, Phase};
 use blixard_api::VmId;
-use blixard_tests::sim_agent::{Manner, SimAgent};
+use blixard_tests::sim_agent::{Manner, Moves, SimAgent};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::common::three::{founder_with_agent, join_token, joined, without_agents};
 use crate::common::{Answer, Node, VMS, create, id, kernel, read_head};
 use crate::images::image_with_kernel;
+use crate::moves::{second, until_movable};
 use crate::named_volumes::disk;
 use crate::openapi::declared;
 use crate::release::restored;
@@ -41,6 +42,14 @@ const NOT_HERE: &[&str] = &[
 /// Whether a route needs the program for targets. These have a test of their own.
 fn is_of_backups(route: &str) -> bool {
     ["/backup", "cluster:back-up", "cluster:restore"].iter().any(|part| route.contains(part))
+}
+
+/// Whether a route needs agents that take part in moves. These have a test of their own too.
+fn is_of_moves(route: &str) -> bool {
+    let verbs = ["pause", "unpause", "suspend", "resume"];
+    route.contains("/moves")
+        || route.ends_with(":migrate")
+        || verbs.iter().any(|it| route.ends_with(&format!("vms/{{name}}:{it}")))
 }
 
 const KEPT: &str = "kept disk";
@@ -93,7 +102,7 @@ impl Changes<'_> {
         let first = ask(&headers);
         assert!(first.status < 300, "{request}: {}", first.text());
         let others = [":fork", ":tag", ":kernel", "data:restore", ":rotate-secret-key", ":transfer-leader"];
-        let mut others = others.iter().chain(&[":hold", ":back-up", "cluster:restore"]);
+        let mut others = others.iter().chain(&[":hold", ":migrate", ":back-up", "cluster:restore"]);
         let is_about_another = resource == KEPT || others.any(|end| path.ends_with(*end));
         // The rotation of the authority continues by itself.
         if LISTS.contains(&resource) {
@@ -329,7 +338,34 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("POST /v1/cluster:rotate-authority", none(), cluster),
     ]);
 
-    changes.assert_complete(|route| !is_of_backups(route));
+    changes.assert_complete(|route| !is_of_backups(route) && !is_of_moves(route));
+}
+
+#[test]
+fn the_same_holds_for_moves_and_suspensions() {
+    let (node, agent) = founder_with_agent();
+    agent.offer_moves(Moves::Stuck);
+    node.create(1, "web");
+    let volume = json!({"id": id(2), "name": "data", "node": "one", "size_mib": 16});
+    assert_eq!(node.post(&full("P/volumes"), &volume).status, 201);
+    let _two = second(&node, Moves::Stuck);
+    until_movable(&node, "web");
+    let mut changes = Changes { node: &node, done: Vec::new() };
+    for (verb, phase) in
+        [("pause", "paused"), ("unpause", "ready"), ("suspend", "suspended"), ("resume", "ready")]
+    {
+        changes.bytes(&format!("POST P/vms/web:{verb}"), b"", "P/vms/web");
+        changes.wait(&format!("P/vms/web?wait={phase}"));
+    }
+    changes.wait("P/volumes/data?wait=exists");
+    for (number, subject) in [(3, "P/vms/web"), (4, "P/volumes/data")] {
+        let begun = format!("P/moves/{}", id(number));
+        changes.all(&[
+            (&format!("POST {subject}:migrate"), json!({"id": id(number)}), subject),
+            (&format!("POST {begun}:cancel"), Value::Null, &begun),
+        ]);
+    }
+    changes.assert_complete(is_of_moves);
 }
 
 /// Whether `blixard-backup` is built. It belongs to another crate.

@@ -32,6 +32,7 @@ mod hooks;
 mod images;
 mod jobs;
 mod metrics;
+mod moves;
 mod named_volumes;
 mod names;
 mod namespaces;

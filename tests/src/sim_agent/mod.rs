@@ -38,6 +38,15 @@ pub enum Manner {
     Manual,
 }
 
+/// How the agent takes part in moves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Moves {
+    /// It is never ready, so a move stays under way.
+    Stuck,
+    /// It has no data to copy. A live move fails, because there is no VMM.
+    Empty,
+}
+
 /// A running agent. Dropping it removes its socket, as if the process had died.
 pub struct SimAgent {
     socket: PathBuf,
@@ -115,6 +124,8 @@ impl SimAgent {
             knows_new_fields: true,
             pools: BTreeMap::new(),
             copy_problem: None,
+            moves: None,
+            suspension_problem: None,
         };
         world.settle();
         let shared = Arc::new(Shared {
@@ -212,6 +223,16 @@ impl SimAgent {
     /// Makes copies of volumes wait with this problem, or lets them continue.
     pub fn set_copy_problem(&self, problem: Option<&str>) {
         self.shared.change(|world| world.copy_problem = problem.map(str::to_owned));
+    }
+
+    /// Lets the agent pause, suspend and move VMs from now on. Until then it acts like one that cannot.
+    pub fn offer_moves(&self, moves: Moves) {
+        self.shared.change(|world| world.moves = Some(moves));
+    }
+
+    /// Makes suspensions fail with this problem, or lets them succeed.
+    pub fn set_suspension_problem(&self, problem: Option<&str>) {
+        self.shared.change(|world| world.suspension_problem = problem.map(str::to_owned));
     }
 
     /// Changes how VMs are treated.

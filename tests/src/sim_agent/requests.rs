@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
+use blixard_agent_api::moves::{Manifest, MoveReply, MoveRequest};
 use blixard_agent_api::request::FindingState;
 use blixard_agent_api::usage::Scope;
 use blixard_agent_api::{
@@ -16,7 +17,7 @@ use blixard_agent_api::{
 use blixard_ipc::{Connection, IpcError, MESSAGE_BYTES_MAX};
 use blixard_util::locks::ignore_poison;
 
-use super::{PATIENCE, Shared};
+use super::{Moves, PATIENCE, Shared};
 use crate::sim_guest;
 
 pub(super) fn answer(shared: &Shared, connection: &Connection) -> Result<(), IpcError> {
@@ -209,7 +210,17 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
         }
         Request::Route(update) => plain(Reply::Routing(ignore_poison(shared.netd.lock()).route(update))),
         Request::StoredPlan => plain(Reply::Plan(Box::new(shared.world().plan.clone()))),
-        Request::StopAll { .. } | Request::Admit(_) | Request::Move { .. } => {
+        Request::Move { request, .. } => match (shared.world().moves, request) {
+            (Some(Moves::Stuck), _) => refused(ProblemKind::NotNow, "this agent is never ready"),
+            (Some(Moves::Empty), MoveRequest::Describe) => {
+                plain(Reply::Move(MoveReply::Manifest(Manifest::default())))
+            }
+            (Some(Moves::Empty), MoveRequest::Prepare(_) | MoveRequest::Complete) => {
+                plain(Reply::Move(MoveReply::Done))
+            }
+            _ => refused(ProblemKind::Invalid, "this agent has no VMM"),
+        },
+        Request::StopAll { .. } | Request::Admit(_) => {
             refused(ProblemKind::Invalid, "this agent has no host")
         }
         Request::Doctor => plain(Reply::Findings(vec![Finding {

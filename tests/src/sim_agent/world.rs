@@ -7,13 +7,13 @@ use blixard_agent_api::report::Capacity;
 use blixard_agent_api::storage::{Space, StorageState};
 use blixard_agent_api::usage::{HostUsage, Scope, VmUsage};
 use blixard_agent_api::{
-    BlobRef, Digest, HostPlan, HostReport, KeptVolume, NamedVolumePlan, Phase, Run, VmPlan, VmReport,
-    VolumeReport,
+    BlobRef, Digest, HostPlan, HostReport, Inactive, KeptVolume, NamedVolumePlan, Phase, Run, VmPlan,
+    VmReport, VolumeReport,
 };
 use blixard_vmm_api::health::{Health, HealthState};
 use blixard_vmm_api::{ExitReason, VmId};
 
-use super::Manner;
+use super::{Manner, Moves};
 
 pub(super) struct World {
     pub(super) manner: Manner,
@@ -48,6 +48,10 @@ pub(super) struct World {
     pub(super) pools: BTreeMap<String, StorageState>,
     /// Why no copy of a volume is made.
     pub(super) copy_problem: Option<String>,
+    /// See [`super::SimAgent::offer_moves`].
+    pub(super) moves: Option<Moves>,
+    /// Why no VM is suspended.
+    pub(super) suspension_problem: Option<String>,
 }
 
 impl World {
@@ -85,7 +89,7 @@ impl World {
             kept: self.kept.clone(),
             sharing: Default::default(),
             storages: self.storages(),
-            has_moves: false,
+            has_moves: self.moves.is_some(),
             cpu: None,
             arriving: Vec::new(),
         }
@@ -170,7 +174,7 @@ impl World {
         for plan in &self.plan.vms {
             let vm = self.vms.entry(plan.vm).or_insert_with(|| VmReport::pending(plan.vm, plan.epoch));
             vm.epoch = plan.epoch;
-            if self.manner == Manner::Manual {
+            if self.manner == Manner::Manual || self.plan.moves.incoming_of(plan.vm).is_some() {
                 continue;
             }
             let waits = plan.blobs().any(|blob| missing.contains(&blob));
@@ -190,12 +194,37 @@ impl World {
                     vm.guest_ready = false;
                 }
             }
+            if self.moves.is_some() {
+                hold(plan, vm, self.suspension_problem.as_deref());
+            }
         }
         if self.manner == Manner::Prompt {
             let planned: BTreeSet<VmId> = self.plan.vms.iter().map(|vm| vm.vm).collect();
             self.vms.retain(|id, _| planned.contains(id));
         }
     }
+}
+
+/// Pauses, suspends or resumes a VM as planned.
+fn hold(plan: &VmPlan, vm: &mut VmReport, problem: Option<&str>) {
+    if plan.run != Run::Running {
+        if plan.fork.is_some() && plan.start.0 == 0 {
+            vm.phase = Phase::Suspended;
+        }
+        return;
+    }
+    if !matches!(vm.phase, Phase::Running | Phase::Paused | Phase::Suspended) {
+        return;
+    }
+    (vm.phase, vm.reason) = match (plan.inactive, problem) {
+        (None, _) => (Phase::Running, None),
+        (Some(Inactive::Paused), _) => (Phase::Paused, None),
+        (Some(Inactive::Suspended), None) => (Phase::Suspended, None),
+        (Some(Inactive::Suspended), Some(why)) => {
+            (Phase::Running, Some(format!("it cannot be suspended: {why}")))
+        }
+    };
+    vm.can_migrate = vm.phase != Phase::Suspended;
 }
 
 /// A VM whose health check ends in the name of a state has that state.

@@ -29,7 +29,7 @@ pub fn reason_code(reason: &str) -> Option<ReasonCode> {
     match reason {
         QUEUED_REASON => Some(ReasonCode::Queued),
         WORKLOAD_KILLED_REASON => Some(ReasonCode::OutOfMemory),
-        _ => None,
+        _ => reason.starts_with(crate::moves::SUSPENSION_FAILED).then_some(ReasonCode::SuspensionFailed),
     }
 }
 

@@ -52,6 +52,7 @@ mod images;
 mod jobs;
 mod kept_disks;
 mod kernels;
+mod moves;
 mod networks;
 mod nodes;
 mod policies;
@@ -87,6 +88,7 @@ pub use self::images::*;
 pub use self::jobs::*;
 pub use self::kept_disks::*;
 pub use self::kernels::*;
+pub use self::moves::*;
 pub use self::networks::*;
 pub use self::nodes::*;
 pub use self::policies::*;
@@ -107,7 +109,7 @@ pub use self::volumes::*;
 /// The list of all endpoints that need a right, in the order of the OpenAPI document's tags.
 pub type Guarded = list!(
     vms::List,
-    streams::List,
+    list!(streams::List, moves::List),
     networks::List,
     services::List,
     addresses::List,

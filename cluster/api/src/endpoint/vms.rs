@@ -6,8 +6,9 @@
 //!   VM is restarted if there are any, and has `&grace_ms=N` to shut down. `?dry_run=true` changes nothing
 //!   and returns an [`crate::update::UpdatePlan`].
 //! * `?wait=ready,stopped&timeout_ms=N` on the `GET` of a VM returns when the VM reaches one of these states,
-//!   or 408 after the timeout. Possible are `ready`, `healthy`, `unhealthy`, `warm`, `gone` and each
-//!   [`crate::vm::Phase`]. A VM is `ready` when it is `running` and its guest has its secrets.
+//!   or 408 after the timeout. Possible are `ready`, `healthy`, `unhealthy`, `warm`, `asleep`, `active`,
+//!   `gone` and each [`crate::vm::Phase`]. A VM is `ready` when it is `running` and its guest has its
+//!   secrets.
 
 use super::prelude::*;
 use crate::{placement, removal, update, vm};
@@ -44,9 +45,9 @@ endpoints! {
     GetVm: GET "/v1/projects/{project}/vms/{name}", VmRead,
         NoBody => Json<vm::VmView>, [
             Query("wait", Text, "Return when the VM is in one of these states, separated by commas: \
-                `ready`, `healthy`, `unhealthy`, `warm` (not `warming` in any service), `gone`, or a phase. \
-                The response is 404 once the VM is \
-                gone, and 408 after `timeout_ms`."),
+                `ready`, `healthy`, `unhealthy`, `warm` (not `warming` in any service), `asleep`, `active` \
+                (without `inactive`), `gone`, or a phase. The response is 404 once the VM is gone, and \
+                408 after `timeout_ms`."),
             Query("hold", Flag, "While this request waits, `spec.auto_remove` does not remove the VM. Needs \
                 the right `vm:delete`."),
             Consistent, Tagged,
@@ -63,6 +64,29 @@ endpoints! {
     /// Restart a VM
     RestartVm: POST "/v1/projects/{project}/vms/{name}:restart", VmRestart,
         OptionalJson<vm::StopVm> => Json<vm::VmView>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
+    /// Stop the vCPUs of a VM, and keep its memory
+    PauseVm: POST "/v1/projects/{project}/vms/{name}:pause", VmStop,
+        NoBody => Json<vm::VmView>, [Keyed, Conditional, Tagged];
+
+    /// Let a paused or suspended VM continue
+    UnpauseVm: POST "/v1/projects/{project}/vms/{name}:unpause", VmStart,
+        NoBody => Json<vm::VmView>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
+    /// Save the memory of a VM on its host, and free it
+    SuspendVm: POST "/v1/projects/{project}/vms/{name}:suspend", VmStop,
+        NoBody => Json<vm::VmView>, [
+            Note("If the host fails to do that, the VM keeps running. It then loses `inactive`, and gets the \
+                `reason_code` `suspension_failed`. `wait=suspended,active` waits for either result."),
+            Keyed, Conditional, Tagged,
+        ];
+
+    /// Let a suspended or paused VM continue
+    ResumeVm: POST "/v1/projects/{project}/vms/{name}:resume", VmStart,
+        NoBody => Json<vm::VmView>, [
+            Note("The response is 507 if its node has no room. Move the VM first in that case."),
+            Keyed, Conditional, Tagged, Fails(&[507]),
+        ];
 
     /// Create a VM that continues from the state of this one
     ForkVm: POST "/v1/projects/{project}/vms/{name}:fork", VmFork,

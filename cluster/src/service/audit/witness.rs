@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use blixard_agent_api::plan::Inactive;
 use blixard_api::audit::Activity;
 use blixard_api::check_name;
 use blixard_api::network::split_name;
@@ -17,6 +18,7 @@ use crate::service::Api;
 use crate::state::access::AccessCommand;
 use crate::state::address::AddressCommand;
 use crate::state::backup::BackupCommand;
+use crate::state::moves::MoveCommand;
 use crate::state::{
     Command, JobCommand, MemberCommand, NetworkCommand, State, VolumeCommand, split_image_key,
 };
@@ -108,6 +110,19 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
             (Some(name.clone()), format!("id {id}, image {}{removal}", spec.image))
         }
         Command::ForkVm { id, name, .. } => (None, format!("as {name}, id {id}")),
+        Command::SetInactive { inactive, .. } => {
+            let verb = match inactive {
+                Some(Inactive::Paused) => "pause",
+                Some(Inactive::Suspended) => "suspend",
+                None => "resume",
+            };
+            (None, verb.to_owned())
+        }
+        Command::Move(MoveCommand::Begin(new)) => {
+            let to = state.node(new.to).map(|node| node.name.as_str()).unwrap_or_default();
+            let restart = if new.may_restart { ", may restart" } else { "" };
+            (None, format!("to {to}, id {}{restart}", new.id))
+        }
         Command::UpdateVm { id, update, .. } => {
             let Some(vm) = state.vm(*id) else { return };
             let (old, new) = (&vm.spec, &update.spec);

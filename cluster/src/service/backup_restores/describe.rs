@@ -199,6 +199,7 @@ fn of_vm(state: &State, vm: &VmRecord) -> Result<Vm, Failure> {
         node: node_name(state, Some(vm.node)),
         ran: vm.desired == Desired::Running
             && !vm.is_rescue()
+            && vm.inactive.is_none()
             && (!vm.has_ended() || vm.restarts_by_itself()),
         spec,
         workload,

@@ -94,7 +94,9 @@ impl SentValues {
                 add(&mut values, secret, None);
             }
         }
-        let saw_all = self.since_ms.get().is_some_and(|since_ms| *since_ms <= vm.created_at_ms);
+        // Another node has sent the earlier values of a VM that has moved here.
+        let saw_all = self.since_ms.get().is_some_and(|since_ms| *since_ms <= vm.created_at_ms)
+            && vm.moved_in_this_start().is_none();
         (values, !has_gaps && (saw_all || is_unchanged))
     }
 }

@@ -34,7 +34,7 @@ pub struct Output {
     file: ReadAt,
     reader: OutputReader,
     /// Only this stream.
-    only: Option<OutputStream>,
+    pub only: Option<OutputStream>,
     lines: Lines,
     /// How many lines are still to be left out.
     skip: u64,
@@ -89,6 +89,30 @@ impl Source {
             output.skip = lines.saturating_sub(last);
         }
         Ok(Self::Output(output))
+    }
+
+    /// How many bytes a new reader would get who wants these lines. Nothing may write to the log meanwhile.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    pub fn length(self, wanted: Wanted) -> io::Result<usize> {
+        let mut length = 0_usize;
+        match self {
+            Self::Console(file, ..) => {
+                let mut whole = Self::Console(file, 0, Lines::new(wanted));
+                while let more @ 1.. = whole.read()?.len() {
+                    length = length.saturating_add(more);
+                }
+            }
+            Self::Output(Output { file, only, .. }) => {
+                let (reader, lines) = (OutputReader::default(), Lines::new(wanted));
+                let mut whole = Output { file, reader, only, lines, skip: 0 };
+                while let Some(bytes) = whole.next()? {
+                    length = length.saturating_add(bytes.len());
+                }
+            }
+        }
+        Ok(length)
     }
 
     /// Whether there is anything to read from, also if it is empty.

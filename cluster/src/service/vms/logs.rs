@@ -18,15 +18,17 @@ use blixard_api::endpoint::{self, Endpoint};
 use blixard_api::vm::Stdio;
 use blixard_vmm_api::ExitReason;
 use bytes::Bytes;
-use futures::stream;
+use futures::{StreamExt, stream};
 use http::Method;
 
 use super::log_lines::Wanted;
+use super::log_sequel::{self, query};
 use super::log_source::Source;
 use crate::byte_stream::ByteStream;
 use crate::member_client::Question;
 use crate::service::options::{LogStream, ReadLog};
 use crate::service::{Api, Call, Failure, Operation, Replied, Reply, Shared};
+use crate::state::NodeId;
 
 /// How often a followed log is read again.
 const LOOK: Duration = Duration::from_millis(100);
@@ -59,18 +61,6 @@ impl Operation for endpoint::GetVmLogs {
     }
 }
 
-/// The options for the node of the VM. Defaults are left out, because older nodes do not know all parameters.
-fn query(ReadLog { follow, tail, stream, since_ms, until_ms, timestamps }: ReadLog) -> String {
-    let optional = [
-        tail.map(|lines| format!("&tail={lines}")),
-        stream.map(|stream| format!("&stream={}", stream.name())),
-        since_ms.map(|ms| format!("&since_ms={ms}")),
-        until_ms.map(|ms| format!("&until_ms={ms}")),
-        timestamps.then(|| "&timestamps=true".to_owned()),
-    ];
-    format!("?follow={follow}") + &optional.into_iter().flatten().collect::<String>()
-}
-
 /// The log of a VM of this node.
 pub(crate) async fn here(api: Shared, vm: VmId, options: ReadLog) -> Result<ByteStream, Failure> {
     let ReadLog { follow, tail, stream, since_ms, until_ms, timestamps } = options;
@@ -99,8 +89,7 @@ pub(crate) async fn here(api: Shared, vm: VmId, options: ReadLog) -> Result<Byte
             (vec![found.ok_or_else(|| Failure::conflict(text))?], None)
         }
     };
-    let until_ms = wanted.until_ms;
-    let reader = Reader { api, vm, sources, otherwise, follow, until_ms, ready_since: None };
+    let reader = Reader { api, vm, sources, otherwise, follow, wanted, ready_since: None, sequel: None };
     let parts = stream::unfold(reader, |mut reader| async move {
         let part = reader.next().await.transpose()?;
         Some((part, reader))
@@ -136,19 +125,25 @@ struct Reader {
     /// The console, if it may have to be shown later.
     otherwise: Option<Source>,
     follow: bool,
-    /// Following ends at this moment, in milliseconds of Unix time.
-    until_ms: u64,
+    /// Following ends at its `until_ms`.
+    wanted: Wanted,
     /// When the guest was first seen to be ready.
     ready_since: Option<Instant>,
+    /// The rest of the log, once the VM has moved to another node.
+    sequel: Option<ByteStream>,
 }
 
 impl Reader {
     /// The next part; `None` at the end.
     async fn next(&mut self) -> io::Result<Option<Bytes>> {
         loop {
+            if let Some(sequel) = &mut self.sequel {
+                return self.api.stop.run_until_cancelled(sequel.next()).await.flatten().transpose();
+            }
             // Check this before reading, so that what a VM wrote before it ended is still read.
-            let in_time = self.api.consensus.clock().now_ms() < self.until_ms;
-            let continues = self.follow && in_time && self.may_write() && !self.api.stop.is_cancelled();
+            let in_time = self.api.consensus.clock().now_ms() < self.wanted.until_ms;
+            let writer = self.writer().filter(|_| self.follow && in_time && !self.api.stop.is_cancelled());
+            let continues = writer.is_some();
             let mut sources = std::mem::take(&mut self.sources);
             let read = tokio::task::spawn_blocking(move || {
                 let read = read(&mut sources);
@@ -167,6 +162,11 @@ impl Reader {
             if !continues {
                 return Ok(None);
             }
+            if writer != Some(self.api.consensus.node()) {
+                let sources = std::mem::take(&mut self.sources);
+                self.sequel = Some(log_sequel::open(&self.api, self.vm, sources, self.wanted).await?);
+                continue;
+            }
             tokio::select! {
                 () = tokio::time::sleep(LOOK) => {}
                 () = self.api.stop.cancelled() => {}
@@ -174,10 +174,11 @@ impl Reader {
         }
     }
 
-    /// Whether the newest start can still write to the log.
-    fn may_write(&self) -> bool {
+    /// The node on which the newest start can still write to this log, or to a copy of it.
+    fn writer(&self) -> Option<NodeId> {
         let state = self.api.consensus.replica().state();
-        state.vm(self.vm).is_some_and(|vm| !vm.has_ended())
+        let vm = state.vm(self.vm).filter(|vm| !vm.has_ended())?;
+        (vm.node == self.api.consensus.node() || vm.moved_in_this_start().is_some()).then_some(vm.node)
     }
 
     /// Whether the console has to be shown, now that all recorded output was.

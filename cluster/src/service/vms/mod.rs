@@ -3,7 +3,9 @@
 mod auto_remove;
 pub(super) mod disk_image;
 mod hooks;
+mod inactive;
 mod log_lines;
+mod log_sequel;
 mod log_source;
 pub(crate) mod logs;
 mod own_disk;
@@ -276,7 +278,13 @@ impl Operation for endpoint::ForkVm {
             let fork = Command::ForkVm { id, project, name, of: vm.id, with, suspended };
             conditions::only_if(expected, Resource::Vm(vm.id), fork)
         };
-        let (revision, done) = api.change_vm(key, project, name, command).await?;
+        let (revision, done) = match api.change_vm(key, project, name, command).await {
+            Err(failure) if failure.status == StatusCode::CONFLICT => {
+                api.find(project, name).map_or(Ok(()), |parent| inactive::check_active(&parent))?;
+                return Err(failure);
+            }
+            other => other?,
+        };
         if let Answer::Vm { vm, created: true } = &done {
             api.local.requested(vm.id, vm.start, request_us);
         }
@@ -359,7 +367,7 @@ fn as_in_compose<'a>(state: &'a crate::state::State, project: &str, name: &str) 
     (is_meant && vm.spec.labels.contains_key(APP_LABEL)).then_some(vm)
 }
 
-fn check_grace(grace_ms: Option<u64>) -> Result<(), Failure> {
+pub(super) fn check_grace(grace_ms: Option<u64>) -> Result<(), Failure> {
     if grace_ms.is_some_and(|ms| ms > GRACE_MS_MAX) {
         let text = format!("0 to {GRACE_MS_MAX} milliseconds are allowed");
         return Err(Failure::field("grace_ms", "out_of_range", text));
@@ -456,6 +464,7 @@ impl Api {
         validate::mounts(&wanted.attachments, self.feature_level(), &mut details);
         shares::check(&wanted.attachments, &mut details);
         validate::limits(wanted.attachments.limits, &mut details);
+        inactive::check_idle_time(&wanted.attachments, &mut details);
         let state = self.consensus.replica().state();
         // A digest stays as it is: the name may refer to another version later.
         if wanted.spec.image.parse::<Digest>().is_err()

@@ -99,6 +99,11 @@ async fn open_by_id(cx: &Context, kind: Kind) -> Result<Session, Failure> {
 
 /// Opens a stream at the node of a VM. Another node finds the VM by `name`.
 async fn open(cx: &Context, vm: &VmRecord, name: &str, kind: Kind) -> Replied<Session> {
+    if vm.inactive.is_some() {
+        // It may just have been resumed through another node.
+        cx.api.catch_up().await.ok();
+        super::inactive::check_active(&*cx.api.find(&cx.project, name)?)?;
+    }
     let Some(node) = cx.api.elsewhere(vm) else {
         return here(&cx.api, &cx.caller, vm.id, kind).await.map(Reply::new);
     };
