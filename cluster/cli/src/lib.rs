@@ -30,8 +30,8 @@ use commands::image::{self, pull};
 use commands::storage::{pools, share, snapshot, volume};
 use commands::{
     address, address_pool, audit, cluster, config, console, cp, defaults, dev, doctor, events, exec, fork,
-    job, join, kernel, kill, lifecycle, logs, network, node, policy, port, ps, quota, run, secret, stats,
-    token, top, update, version,
+    job, join, kernel, kill, lifecycle, logs, migrate, network, node, policy, port, ps, quota, run, secret,
+    stats, suspend, token, top, update, version,
 };
 use error::{CliError, code};
 use output::{Format, Output, progress};
@@ -112,6 +112,11 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Kill(options) => kill::kill(&context, &options.vms.vms, options.signal).await,
         Command::Start(options) => lifecycle::start(&context, &options).await,
         Command::Restart(options) => lifecycle::restart(&context, &options).await,
+        Command::Pause(options) => suspend::pause(&context, &options).await,
+        Command::Unpause(options) => suspend::unpause(&context, &options).await,
+        Command::Suspend(options) => suspend::suspend(&context, &options).await,
+        Command::Resume(options) => suspend::resume(&context, &options).await,
+        Command::Migrate(options) => migrate::migrate(&context, &options).await,
         Command::Update(options) => update::update(&context, &options).await,
         Command::Rename(options) => update::rename(&context, &options).await,
         Command::Rm(options) => lifecycle::remove(&context, &options).await,

@@ -27,6 +27,8 @@ mod images;
 mod jobs;
 #[path = "program/memory_node.rs"]
 mod memory_node;
+#[path = "program/moves.rs"]
+mod moves;
 #[path = "program/networks.rs"]
 mod networks;
 #[path = "program/reference.rs"]

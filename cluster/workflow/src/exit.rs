@@ -44,6 +44,11 @@ pub fn runs(view: &VmView) -> bool {
     view.desired == Desired::Running && !ended(view)
 }
 
+/// Whether a user has stopped, paused or suspended a VM. It runs only after a start.
+pub fn is_held(view: &VmView) -> bool {
+    view.desired == Desired::Stopped || view.inactive.is_some()
+}
+
 /// Whether the workload of a VM runs and is not known to be unhealthy.
 pub fn works(view: &VmView) -> bool {
     let is_unhealthy = view.health.as_ref().is_some_and(|health| health.state == HealthState::Unhealthy);

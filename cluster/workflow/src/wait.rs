@@ -105,6 +105,9 @@ impl VmRef<'_> {
             }
             match view.phase {
                 Phase::Failed => return Err(failed(&view)),
+                Phase::Paused | Phase::Suspended if view.inactive.is_some() => return Err(held(&view)),
+                // Its host has not resumed it yet.
+                Phase::Suspended if view.desired == Desired::Running => {}
                 // A full disk or an expired lease may pause the VM before its guest is ready.
                 Phase::Pending | Phase::Preparing | Phase::Starting | Phase::Paused | Phase::Unknown(_) => {}
                 Phase::Stopped => return exit_code(&view).map_err(|_| failed(&view)).map(|_| view),
@@ -227,6 +230,15 @@ impl VmRef<'_> {
             suggestion: format!("blixard logs {0}; blixard inspect {0}; a longer --timeout", self.name),
             kind: Kind::Timeout,
         }
+    }
+}
+
+/// The error for a VM that does not become ready, because a user has paused or suspended it.
+fn held(view: &VmView) -> Error {
+    Error::State {
+        message: format!("VM {:?} is not ready: it is {}", view.name, view.phase),
+        suggestion: format!("blixard resume {}", view.name),
+        kind: Kind::Conflict,
     }
 }
 

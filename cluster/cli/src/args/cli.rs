@@ -29,6 +29,7 @@ use crate::commands::kernel::KernelCommand;
 use crate::commands::kill::KillOptions;
 use crate::commands::lifecycle::{RemoveOptions, RestartOptions, StartOptions, StopOptions, WaitForOptions};
 use crate::commands::logs::LogsOptions;
+use crate::commands::migrate::MigrateOptions;
 use crate::commands::network::NetworkCommand;
 use crate::commands::node::NodeCommand;
 use crate::commands::outbound::OutboundCommand;
@@ -46,6 +47,7 @@ use crate::commands::storage::pools::StorageCommand;
 use crate::commands::storage::share::ShareOptions;
 use crate::commands::storage::snapshot::{RestoreOptions, SnapshotOptions};
 use crate::commands::storage::volume::VolumeCommand;
+use crate::commands::suspend::{PauseOptions, ResumeOptions};
 use crate::commands::token::TokenCommand;
 use crate::commands::top::TopOptions;
 use crate::commands::update::{RenameOptions, UpdateOptions};
@@ -98,10 +100,27 @@ pub enum Command {
     Stop(StopOptions),
     /// End VMs at once, or send a signal to their workloads
     Kill(KillOptions),
-    /// Start stopped VMs
+    /// Start stopped VMs, and let paused or suspended ones continue
     Start(StartOptions),
     /// Stop VMs gracefully and start them again
     Restart(RestartOptions),
+    /// Stop the vCPUs of VMs; they keep their memory
+    Pause(PauseOptions),
+    /// Let paused VMs continue
+    Unpause(PauseOptions),
+    /// Save the memory of VMs on their hosts, and free it
+    ///
+    /// A suspended VM keeps its id, volumes and addresses, also through a reboot of its host. VMs with
+    /// secrets or with shares cannot be suspended.
+    Suspend(PauseOptions),
+    /// Let suspended VMs continue, also on another node
+    Resume(ResumeOptions),
+    /// Move a VM to another node, with its memory, disk, volumes and snapshots
+    ///
+    /// A running VM moves live: it keeps its addresses and connections, and pauses only briefly. Sessions of
+    /// `exec` and `console` end. Other VMs that mount its local volumes move with it. The move continues if
+    /// this command is interrupted.
+    Migrate(MigrateOptions),
     /// Change VMs that exist: size, image, environment, command, labels, ports, policies
     Update(Box<UpdateOptions>),
     /// Give a VM another name

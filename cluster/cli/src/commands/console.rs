@@ -23,7 +23,10 @@ pub async fn console(context: &Context, name: &str) -> Result<u8, CliError> {
     drop(raw);
     let end = end?;
     if terminal && !context.output.quiet {
+        let is_moving =
+            async || context.client.vm(&context.project, name).await.is_ok_and(|vm| vm.migration.is_some());
         context.output.note(match end {
+            ConsoleEnd::Closed if is_moving().await => "\nSessions end when a VM moves to another node.",
             ConsoleEnd::Closed => "\nThe VM closed its console.",
             ConsoleEnd::Detached => "\nDetached; the VM keeps running.",
         });

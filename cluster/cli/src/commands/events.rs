@@ -30,8 +30,8 @@ pub struct EventsOptions {
     pub until: Option<u64>,
     /// Print only events with this value: type, event, vm, node or image
     ///
-    /// The types are `vm`, `node`, `image` and `service`. Several values of one key mean any of them,
-    /// different keys must all match, and `!=` excludes a value. A comma separates filters:
+    /// The types are `vm`, `node`, `image`, `service` and `volume`. Several values of one key mean any of
+    /// them, different keys must all match, and `!=` excludes a value. A comma separates filters:
     /// `type=vm,node!=a`.
     #[arg(long, value_name = "KEY=VALUE")]
     pub filter: Vec<Filters<EventKey>>,
@@ -226,6 +226,6 @@ mod tests {
             assert!(!shows(other), "{other}");
         }
         let wrong = |word: &str| word.parse::<Filters<EventKey>>().unwrap_err();
-        assert!(wrong("event=exploded").contains("unhealthy") && wrong("type=volume").contains("image"));
+        assert!(wrong("event=exploded").contains("unhealthy") && wrong("type=network").contains("image"));
     }
 }

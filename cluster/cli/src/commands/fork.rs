@@ -1,6 +1,6 @@
 //! `fork`: creates VMs that continue from the current state of another one.
 
-use blixard_api::vm::{ForkVm, VmView};
+use blixard_api::vm::ForkVm;
 use blixard_api::{VmId, client};
 use clap::Args;
 use futures::StreamExt;
@@ -12,6 +12,7 @@ use crate::output::Format;
 use crate::output::progress::Progress;
 use crate::output::results::report_errors;
 use crate::remote::context::{Context, REQUESTS_AT_ONCE};
+use crate::remote::forks;
 use crate::units::now_ms;
 
 /// Options of `fork`.
@@ -22,6 +23,11 @@ pub struct ForkOptions {
     /// They use no memory until `blixard start`.
     #[arg(long)]
     pub suspended: bool,
+    /// The node that gets the new VMs [default: that of the VM, and others when it is full]
+    ///
+    /// Memory and disk are copied there once.
+    #[arg(long, alias = "on", value_name = "NAME")]
+    pub node: Option<String>,
     /// Number of VMs to create [default: one per name, or one]
     #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub count: Option<u16>,
@@ -37,21 +43,15 @@ pub struct ForkOptions {
 /// `fork`.
 pub async fn fork(context: &Context, options: &ForkOptions) -> Result<u8, CliError> {
     let output = context.output;
-    let mut requests = requests(options)?.into_iter();
-    let ask = async |request: ForkVm| -> Result<VmView, CliError> {
-        Ok(context.client.fork_vm(&context.project, &options.vm.vm, &request).await?)
+    let (parent, requests) = (&options.vm.vm, requests(options)?);
+    let progress = Progress::start(output, &format!("forking {parent}"));
+    let made = match &options.node {
+        Some(node) => forks::on_node(context, parent, &requests, node).await?,
+        None => {
+            forks::spill(context, parent, &requests, forks::beside(context, parent, &requests).await).await
+        }
     };
-    // Send the first request alone: the others name its VM in `with`, so that VM must exist. If the request
-    // is refused, the error is printed only once.
-    let mut made = vec![];
-    if let Some(first) = requests.next() {
-        made.push(ask(first).await);
-    }
-    if made.iter().all(Result::is_ok) {
-        made.extend(
-            futures::stream::iter(requests.map(&ask)).buffered(REQUESTS_AT_ONCE).collect::<Vec<_>>().await,
-        );
-    }
+    drop(progress);
     let (mut views, refused) = report_errors(context.output, made);
     // Print the ids first, so that the user can find the VMs even if the wait fails.
     for view in &views {

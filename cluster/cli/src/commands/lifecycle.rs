@@ -108,6 +108,12 @@ pub enum WaitTarget {
     Ready,
     /// Its health check has succeeded
     Healthy,
+    /// Its vCPUs stand still
+    Paused,
+    /// Its memory is on disk after `suspend`
+    Suspended,
+    /// It sleeps because it was idle
+    Asleep,
     /// It has ended
     Stopped,
     /// It is removed
@@ -221,14 +227,17 @@ fn never(view: &VmView, what: &str) -> CliError {
     error
 }
 
+/// Waits for a state that a VM can only reach before it ends.
+async fn reach(vm: VmRef<'_>, state: &str, time: Option<Duration>) -> Result<Option<String>, CliError> {
+    let view = vm.wait(&[state, "stopped", "failed"], time).await?;
+    if ended(&view) { Err(never(&view, state)) } else { Ok(None) }
+}
+
 /// `wait`: prints exit codes if it waits for VMs to stop.
 pub async fn wait(context: &Context, options: &WaitForOptions) -> Result<u8, CliError> {
     let time = options.timeout;
     each(context, "waiting", &options.vms.vms, async |vm: VmRef<'_>| match options.target {
-        WaitTarget::Ready => {
-            let view = vm.wait(&["ready", "stopped", "failed"], time).await?;
-            if ended(&view) { Err(never(&view, "ready")) } else { Ok(None) }
-        }
+        WaitTarget::Ready => reach(vm, "ready", time).await,
         WaitTarget::Healthy => {
             let begin = std::time::Instant::now();
             let view = vm.wait(&["ready", "stopped", "failed"], time).await?;
@@ -244,6 +253,9 @@ pub async fn wait(context: &Context, options: &WaitForOptions) -> Result<u8, Cli
             let view = vm.wait(&["healthy", "stopped", "failed"], left).await?;
             if ended(&view) { Err(never(&view, "healthy")) } else { Ok(None) }
         }
+        WaitTarget::Paused => reach(vm, "paused", time).await,
+        WaitTarget::Suspended => reach(vm, "suspended", time).await,
+        WaitTarget::Asleep => reach(vm, "asleep", time).await,
         WaitTarget::Stopped => {
             let view = vm.wait(&["stopped", "failed"], time).await?;
             context.note_lack_of_memory(&view);

@@ -3,6 +3,7 @@
 use std::str::FromStr;
 
 use blixard_api::health::HealthState;
+use blixard_api::moves::Inactive;
 use blixard_api::vm::{Phase, ReasonCode, VmView};
 use blixard_api::watch::Change;
 use clap::Args;
@@ -271,7 +272,16 @@ fn table(views: &[VmView], wide: bool, has_projects: bool, now_ms: u64) -> Strin
 
 /// The phase and, if there is a health check, the health, in the style of docker.
 fn status(view: &VmView) -> String {
+    if let Some(migration) = &view.migration {
+        return format!("{} (moving to {})", view.phase, migration.to);
+    }
     match view.health.as_ref().map(|health| health.state) {
+        _ if view.inactive == Some(Inactive::Suspended) && view.phase == Phase::Running => {
+            format!("{} (suspending)", view.phase)
+        }
+        // No health check runs meanwhile.
+        _ if view.inactive.is_some() => view.phase.to_string(),
+        _ if view.asleep => format!("{} (asleep)", view.phase),
         _ if view.moving.is_some() => format!("{} (disk moving)", view.phase),
         None if view.is_unstarted() => format!("{} (created)", view.phase),
         None if view.has_reason(ReasonCode::OutOfMemory) => format!("{} (out of memory)", view.phase),

@@ -85,7 +85,8 @@ pub async fn stats(context: &Context, options: &StatsOptions) -> Result<u8, CliE
 async fn check(context: &Context, list: &StatsList, names: &[String]) -> Result<(), CliError> {
     for (name, _) in names.iter().zip(named(list.vms.iter(), names)).filter(|(_, vms)| vms.is_empty()) {
         let view = context.client.vm(&context.project, name).await?;
-        context.output.note(&format!("{} is not running: it is {}", view.name, view.phase));
+        let state = if view.asleep { "asleep".to_owned() } else { view.phase.to_string() };
+        context.output.note(&format!("{} is not running: it is {state}", view.name));
     }
     Ok(())
 }

@@ -183,7 +183,7 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
                 view.name
             ));
         }
-        if options.now && view.desired == Desired::Running {
+        if options.now && view.desired == Desired::Running && view.inactive.is_none() {
             let grace = Duration::from_millis(grace_ms(options, &view));
             if grace > LONG_GRACE {
                 vm.wait_for_shutdown(grace).await?;
@@ -281,6 +281,9 @@ fn patch(
     mount_changes::add(&options.settings.mounts, clears, [&attachments, local], view, &mut attached)?;
     if let (Some(limits), Some(members)) = (options.settings.limits.patch(), attached.as_object_mut()) {
         members.insert("limits".into(), limits);
+    }
+    if let (Some(time), Some(members)) = (options.settings.idle_suspend, attached.as_object_mut()) {
+        members.insert("idle_suspend_ms".into(), json!(time.0));
     }
     if let Some(members) = attached.as_object_mut().filter(|_| options.settings.secrets.is_none()) {
         members.insert("secrets".into(), Value::Null);
@@ -404,6 +407,10 @@ mod tests {
         assert_eq!(spec("web -e cloud-init.ssh-keys=k"), json!({ "cloud_init": { "ssh_keys": "k" } }));
         assert_eq!(spec("web --cmdline debug"), json!({ "cmdline": "debug" }));
         assert_eq!(spec("web --restart always")["restart"]["when"], "always");
+        for (time, value) in [("5m", json!(300_000)), ("off", Value::Null)] {
+            let patch = patch_of(&format!("web --idle-suspend {time}"), &view());
+            assert_eq!(patch["attachments"], json!({ "idle_suspend_ms": value }));
+        }
         let limits = &patch_of("web --disk-bps 50MB --net-bps none", &view())["attachments"];
         assert_eq!(*limits, json!({ "limits": { "disk_bps": 50 << 20, "net_bps": null } }));
     }

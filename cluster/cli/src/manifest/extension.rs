@@ -8,7 +8,7 @@ use super::tree::{Entry, Node, Problem, problem};
 /// The name of the block.
 pub const KEY: &str = "x-blixard";
 /// Its fields.
-pub const FIELDS: [&str; 20] = [
+pub const FIELDS: [&str; 21] = [
     "vcpus",
     "memory",
     "disk",
@@ -19,6 +19,7 @@ pub const FIELDS: [&str; 20] = [
     "outbound",
     "kernel",
     "cold",
+    "idle_suspend",
     "health",
     "constraints",
     "on_node_loss",

@@ -18,6 +18,7 @@ use super::tree::{Entry, Node, Problem, Value, problem};
 use super::values::{after, hosts, limit, on_node_loss, port, replicas, restart, restart_policy};
 use super::wanted::Service;
 use super::{health, jobs, process, support};
+use crate::options::limits::parse_idle_time;
 use crate::options::placement::RestartOption;
 use crate::options::secrets;
 use crate::units::parse_seconds;
@@ -177,6 +178,7 @@ impl Reader<'_> {
             "user" => spec.user = Some(parsed(node, key, user)?),
             "workdir" | "working_dir" => spec.cwd = Some(parsed(node, key, folder)?),
             "cold" => spec.cold = truth(node, key)?,
+            "idle_suspend" => attachments.idle_suspend_ms = parsed(node, key, parse_idle_time)?.0,
             "service" => service.balancer = super::balancer::read(node)?,
             "storage" => spec.storage = Some(storage(node)?),
             "kernel" => spec.kernel = Some(text(node, key)?.to_owned()),

@@ -181,10 +181,12 @@ impl Key for VmKey {
                     other => other,
                 };
                 let is_phase = serde_json::from_value::<Phase>(known.into()).is_ok();
-                let possible =
-                    "pending, preparing, starting, running, paused, suspended, stopping, stopped, failed";
+                let possible = "pending, preparing, starting, running, paused, suspended, stopping, stopped, \
+                    failed, asleep, moving";
                 let wrong = || format!("there is no status {value:?}; use one of {possible}");
-                (is_phase || matches!(known, "ended" | "created")).then(|| known.to_owned()).ok_or_else(wrong)
+                (is_phase || matches!(known, "ended" | "created" | "asleep" | "moving"))
+                    .then(|| known.to_owned())
+                    .ok_or_else(wrong)
             }
             Self::Health if ["healthy", "unhealthy", "starting", "none"].contains(&lower.as_str()) => {
                 Ok(lower)
@@ -204,6 +206,8 @@ pub fn vm_has(view: &VmView, key: VmKey, value: &str) -> bool {
             matches!(view.phase, Phase::Stopped | Phase::Failed) && !view.is_unstarted()
         }
         VmKey::Status if value == "created" => view.phase == Phase::Pending || view.is_unstarted(),
+        VmKey::Status if value == "asleep" => view.asleep,
+        VmKey::Status if value == "moving" => view.migration.is_some(),
         VmKey::Status => view.phase.to_string() == value,
         VmKey::Label => match value.split_once('=') {
             Some((key, value)) => view.spec.labels.get(key).is_some_and(|has| has == value),

@@ -10,7 +10,7 @@ use clap::Args;
 use super::container::ContainerOptions;
 use super::guest_names::NameOptions;
 use super::health::HealthOptions;
-use super::limits::LimitOptions;
+use super::limits::{Limit, LimitOptions, parse_idle_time};
 use super::mounts::MountOptions;
 use super::network::NetworkOptions;
 use super::placement::PlacementOptions;
@@ -60,6 +60,12 @@ pub struct Settings {
     /// drain` and preemption. A change needs no restart.
     #[arg(long, value_name = "SECONDS", allow_negative_numbers = true, value_parser = parse_stop_timeout)]
     pub stop_timeout: Option<u32>,
+    /// Let the VM sleep after this time without network traffic, `exec` or console, or `off` [new VMs: off]
+    ///
+    /// A sleeping VM has its memory on the disk of its host. The first packet, `exec` or `console` wakes it.
+    /// A change needs no restart.
+    #[arg(long, value_name = "TIME", value_parser = parse_idle_time, help_heading = "Machine")]
+    pub idle_suspend: Option<Limit>,
     /// Guest kernel [new VMs: default]
     ///
     /// If a kernel was imported from the image, new VMs use that one instead of `default`.
@@ -161,6 +167,7 @@ impl Settings {
     /// The signal for secrets has no file.
     pub fn attachments(&self) -> Result<Attachments, CliError> {
         let mut attachments = Attachments { limits: self.limits.limits(), ..Attachments::default() };
+        attachments.idle_suspend_ms = self.idle_suspend.and_then(|Limit(ms)| ms);
         self.network.add_to(&mut attachments);
         self.names.add_to(&mut attachments);
         attachments.outbound = super::outbound::of_arguments(&self.network.outbound)?;

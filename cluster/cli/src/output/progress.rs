@@ -21,6 +21,8 @@ pub struct Progress {
 
 struct State {
     what: String,
+    /// How far the work is. Unlike a step, it is forgotten when it changes.
+    detail: String,
     step: String,
     begin: Instant,
     step_begin: Instant,
@@ -52,6 +54,7 @@ impl Progress {
         let now = Instant::now();
         let state = State {
             what: printable(what),
+            detail: String::new(),
             step: String::new(),
             begin: now,
             step_begin: now,
@@ -88,6 +91,11 @@ impl Progress {
             }
             state.step_begin = Instant::now();
         }
+    }
+
+    /// Shows how far the work is.
+    pub fn detail(&self, text: &str) {
+        lock(&self.state).detail = format!(": {}", printable(text));
     }
 
     /// Starts to count bytes.
@@ -151,7 +159,7 @@ impl State {
         } else {
             format!(": {} {}", self.step, show_short(self.step_begin.elapsed()))
         };
-        format!("{}{bytes}{step}{}", self.what, self.steps())
+        format!("{}{bytes}{}{step}{}", self.what, self.detail, self.steps())
     }
 
     fn steps(&self) -> String {

@@ -1,7 +1,7 @@
 //! Opens the stream for a command in a VM, and explains why it broke.
 
 use blixard_api::client::Stream;
-use blixard_api::vm::Phase;
+use blixard_api::vm::{Desired, Phase};
 use blixard_util::errors::chain;
 use blixard_workflow::wait::VmRef;
 
@@ -21,7 +21,10 @@ pub async fn open(context: &Context, vm: VmRef<'_>) -> Result<Stream, CliError> 
     }
     let view = vm.client.vm(vm.project, vm.name).await?;
     // The guest may have become ready since the refusal.
-    if !matches!(view.phase, Phase::Pending | Phase::Preparing | Phase::Starting | Phase::Running) {
+    let is_coming =
+        matches!(view.phase, Phase::Pending | Phase::Preparing | Phase::Starting | Phase::Running)
+            || (view.phase == Phase::Suspended && view.desired == Desired::Running);
+    if !is_coming || view.inactive.is_some() {
         return Err(error.into());
     }
     let progress = Progress::start(context.output, &format!("waiting for {}", view.name));
@@ -34,6 +37,7 @@ pub async fn open(context: &Context, vm: VmRef<'_>) -> Result<Stream, CliError> 
 pub async fn lost(vm: VmRef<'_>, error: PumpError) -> CliError {
     let cause = chain(&error);
     let now = match vm.client.vm(vm.project, vm.name).await {
+        Ok(view) if view.migration.is_some() => " (sessions end when a VM moves to another node)".into(),
         Ok(view) => format!(" (the VM is {})", view.phase),
         Err(_) => String::new(),
     };

@@ -20,7 +20,7 @@ use super::patch::{Template, is_behind, is_only_grace};
 use super::present::Present;
 use super::{anonymous, root, storages};
 use crate::error::Error;
-use crate::exit::{ended, has_failed, runs};
+use crate::exit::{ended, has_failed, is_held, runs};
 
 /// What has to be done.
 #[derive(Debug, Default)]
@@ -145,7 +145,7 @@ fn of_vms<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
                 changes.push(VmChange { vm, action: Action::Replace(view, patch) });
             } else if (patch != json!({}) || is_behind(view)) && !options.no_recreate {
                 changes.push(VmChange { vm, action: Action::Change(view, patch) });
-            } else if view.desired == Desired::Stopped || has_failed(view) || runs_again {
+            } else if is_held(view) || has_failed(view) || runs_again {
                 changes.push(VmChange { vm, action: Action::Start(view) });
             }
         }

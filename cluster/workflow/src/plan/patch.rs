@@ -65,6 +65,7 @@ const FILE_FIELDS: &[&str] = &[
     "attachments.hosts",
     "attachments.more_hosts",
     "attachments.limits",
+    "attachments.idle_suspend_ms",
     "attachments.outbound",
     "attachments.secrets",
 ];

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use blixard_api::application_spec::{ApplicationSpec, FILES, SERVICE, ServiceSpec};
+use blixard_api::moves::Inactive;
 use blixard_api::placement::{Condition, Constraint, OnNodeLoss};
 use blixard_api::rollout::progress::Trials;
 use blixard_api::vm::{Phase, VmView};
@@ -57,7 +58,9 @@ pub fn repairs<'a>(
     let waits = |vm: &&'a VmView| {
         let has_data = needs_disk(wanted, Disk::of(vm, images));
         node(vm).is_none()
-            && (vm.spec.placement.on_node_loss == OnNodeLoss::Wait || (pin(vm).is_some() && has_data))
+            && (vm.spec.placement.on_node_loss == OnNodeLoss::Wait
+                || vm.inactive == Some(Inactive::Suspended)
+                || (pin(vm).is_some() && has_data))
     };
     if spreads {
         let free = stranded.into_iter().filter(|vm| !waits(vm) && !has_constraints(service));

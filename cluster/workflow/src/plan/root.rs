@@ -12,7 +12,7 @@ use super::anonymous;
 use super::present::Images;
 
 /// The fields that no workload sees, or that a running VM takes over. A change of them costs no root layer.
-const OUTER_FIELDS: [&str; 14] = [
+const OUTER_FIELDS: [&str; 15] = [
     "labels",
     "disk_mib",
     "default_sizes",
@@ -26,6 +26,7 @@ const OUTER_FIELDS: [&str; 14] = [
     "aliases",
     "links",
     "limits",
+    "idle_suspend_ms",
     "outbound",
 ];
 

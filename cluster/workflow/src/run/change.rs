@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::Runner;
 use crate::error::Error;
-use crate::exit::{ended, has_failed, runs};
+use crate::exit::{ended, has_failed, is_held, runs};
 use crate::plan::patch::{is_behind, must_stop};
 use crate::plan::reverse::config;
 use crate::survey;
@@ -83,7 +83,7 @@ impl Runner<'_> {
         }
         // An earlier attempt of this step may have started work that has ended by now.
         let has_run = patch == json!({}) && view.start > start;
-        let starts = view.desired == Desired::Stopped || (ended(&view) && !has_run);
+        let starts = is_held(&view) || (ended(&view) && !has_run);
         match self.submit(vm, &view, &patch, trial.is_some(), starts).await? {
             Ok(changed) => {
                 if let Some(trial) = trial {

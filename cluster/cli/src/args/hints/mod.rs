@@ -112,7 +112,7 @@ mod tests {
             ("drain node1", "blixard node drain"),
             ("run --image=nginx web", "blixard run -d"),
             ("logs --previous web", "blixard logs VM"),
-            ("compose pause web", "compose stop"),
+            ("move web b", "blixard migrate"),
             ("compose up --watch", "compose up -d"),
             ("compose --dry-run up", "blixard diff"),
             ("run --gpus all img", "leave out"),

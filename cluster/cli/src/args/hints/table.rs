@@ -146,11 +146,6 @@ pub const HINTS: &[Hint] = &[
         instead: "blixard volume ls -l blixard.app=NAME; blixard compose config --volumes",
     },
     Hint {
-        words: &["compose pause", "compose unpause"],
-        reason: "services can only be stopped and started",
-        instead: "blixard compose stop SERVICE; blixard compose start SERVICE",
-    },
-    Hint {
         words: &["compose commit", "compose export"],
         reason: "the disk of a VM does not become an image",
         instead: "blixard snapshot VM; blixard compose cp SERVICE:/PATH - >FILE.tar",
@@ -221,17 +216,16 @@ pub const HINTS: &[Hint] = &[
         instead: "blixard exec -it VM sh",
     },
     Hint {
-        words: &["pause", "unpause", "suspend"],
-        reason: "VMs are stopped, or forked into one that is kept on disk with its memory",
-        instead: "blixard stop VM; blixard fork --suspended VM NAME",
-    },
-    Hint {
         words: &["file"],
         reason: "files are copied by `cp`",
         instead: "blixard cp FILE VM:/PATH; blixard cp VM:/PATH FILE",
     },
     Hint { words: &["copy"], reason: "running VMs are copied by `fork`", instead: "blixard fork VM NAME" },
-    Hint { words: &["move"], reason: "VMs are renamed by `rename`", instead: "blixard rename VM NAME" },
+    Hint {
+        words: &["move"],
+        reason: "`migrate` moves VMs to other nodes, and `rename` renames them",
+        instead: "blixard migrate VM --to NODE; blixard rename VM NAME",
+    },
     Hint {
         words: &["storage volume"],
         reason: "`volume` manages volumes, and `run -v` mounts them",

@@ -199,7 +199,8 @@ async fn stop_vms(output: Output, client: &Client) {
         Ok(page) => page,
         Err(error) => return output.error(&error.into()),
     };
-    let running = page.items.iter().filter(|v| !matches!(v.phase, Phase::Stopped | Phase::Failed));
+    let running =
+        page.items.iter().filter(|v| !matches!(v.phase, Phase::Stopped | Phase::Suspended | Phase::Failed));
     let stops = running.map(|view| async move {
         let id = view.id.to_string();
         let vm = VmRef { client, project, name: &id };

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::client::ClientError;
+use blixard_api::moves::{MoveSubject, MoveView};
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::storage::{LOCAL, MoveVolume, Moving, named};
 use blixard_api::vm::VmView;
@@ -15,6 +16,7 @@ use crate::local::signals::interrupted;
 use crate::output::progress::Progress;
 use crate::output::results::created;
 use crate::remote::context::Context;
+use crate::remote::moves;
 use crate::units::show_bytes;
 
 /// First and longest pause between two reads.
@@ -28,9 +30,9 @@ pub struct MoveOptions {
     /// Name or id of a volume, or vm:NAME for the disk of a VM
     volume: String,
     /// Storage that gets the data, or `local` for the disk of a host
-    #[arg(long, alias = "to", value_name = "NAME", required_unless_present = "cancel")]
+    #[arg(long, alias = "to", value_name = "NAME", required_unless_present_any = ["cancel", "node"])]
     storage: Option<String>,
-    /// With --storage local: the node that gets the data [default: that of its VMs, or its present one]
+    /// The node that gets the data [default: that of its VMs, or its present one]
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
     /// Return as soon as the cluster has accepted the request
@@ -90,6 +92,9 @@ impl Moved {
 /// `volume move`.
 pub async fn run(context: &Context, options: MoveOptions) -> Result<u8, CliError> {
     let (client, project, name) = (&context.client, &context.project, &options.volume);
+    if let Some(code) = between_nodes(context, &options).await? {
+        return Ok(code);
+    }
     let wanted = options.storage.map(|storage| MoveVolume { storage, node: options.node });
     let mut moved: Moved = match (name.strip_prefix("vm:"), &wanted) {
         (Some(vm), Some(wanted)) => client.move_vm_disk(project, vm, wanted).await?.into(),
@@ -111,6 +116,30 @@ pub async fn run(context: &Context, options: MoveOptions) -> Result<u8, CliError
         note_waiting_vms(context, &moved).await;
     }
     created(context.output, &moved, &name)
+}
+
+/// Begins or cancels a move from one node to another. Returns `None` if the command is about a storage.
+async fn between_nodes(context: &Context, options: &MoveOptions) -> Result<Option<u8>, CliError> {
+    let (client, project, whole) = (&context.client, &context.project, &options.volume);
+    let (subject, name) =
+        whole.strip_prefix("vm:").map_or((MoveSubject::Volume, whole.as_str()), |vm| (MoveSubject::Vm, vm));
+    if options.cancel {
+        // An older node has no such moves.
+        let all = client.moves(project).await.map(|page| page.items).unwrap_or_default();
+        let has_it = |one: &&MoveView| {
+            let names = if subject == MoveSubject::Vm { &one.vms } else { &one.volumes };
+            !one.phase.has_ended() && names.iter().any(|known| known == name)
+        };
+        let Some(one) = all.iter().find(has_it) else { return Ok(None) };
+        return created(context.output, &client.cancel_move(project, &one.id.to_string()).await?, whole)
+            .map(Some);
+    }
+    let Some(node) = options.node.as_deref().filter(|_| options.storage.is_none()) else { return Ok(None) };
+    let mut moved = client.migrate(project, (subject, name), &moves::request(Some(node))?).await?;
+    if !options.detach {
+        moved = moves::watch(context, moved).await?;
+    }
+    created(context.output, &moved, whole).map(Some)
 }
 
 async fn follow(context: &Context, mut moved: Moved, target: &str) -> Result<Moved, CliError> {

@@ -98,10 +98,13 @@ pub enum VolumeCommand {
         #[arg(long, value_name = "TIME", value_parser = parse_past_moment)]
         at: Option<u64>,
     },
-    /// Move a volume or the disk of a VM to another storage
+    /// Move a volume or the disk of a VM to another storage or node
     ///
-    /// No VM can run with it meanwhile. The cluster deletes the original when the copy is complete, also if
-    /// this command is interrupted. The local disk of a VM becomes a kept disk instead.
+    /// With --storage, no VM can run with it meanwhile. The cluster deletes the original when the copy is
+    /// complete, also if this command is interrupted. The local disk of a VM becomes a kept disk instead.
+    ///
+    /// With only --node, a local volume moves together with its snapshots and the VMs that mount it, as with
+    /// `blixard migrate`.
     #[command(alias = "mv", alias = "migrate")]
     Move(MoveOptions),
     /// Replace a volume with a copy of a snapshot; the old volume becomes a kept disk

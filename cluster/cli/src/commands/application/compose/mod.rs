@@ -67,6 +67,10 @@ enum ComposeCommand {
     Stop(power::StopOptions),
     /// Stop the VMs of all services, or of some, and start them again
     Restart(power::RestartOptions),
+    /// Stop the vCPUs of the VMs of all services, or of some
+    Pause(ServiceArgs),
+    /// Let the paused VMs of all services, or of some, continue
+    Unpause(ServiceArgs),
     /// Send a signal to the workloads of all services, or of some
     Kill(power::KillOptions),
     /// Wait until the VMs of services have ended, and return the exit code of the last one
@@ -110,6 +114,8 @@ pub async fn compose(context: &Context, options: ComposeOptions) -> Result<u8, C
         ComposeCommand::Restart(it) => {
             power::restart(context, &existing(&it.stop.named.services).await?, &it).await
         }
+        ComposeCommand::Pause(it) => power::pause(context, &existing(&it.services).await?, &it).await,
+        ComposeCommand::Unpause(it) => power::unpause(context, &existing(&it.services).await?, &it).await,
         ComposeCommand::Kill(it) => power::kill(context, &existing(&it.named.services).await?, &it).await,
         ComposeCommand::Ps(it) => {
             lists::ps(context, &existing(&it.named.services).await?.with_common_ports(context).await?, &it)

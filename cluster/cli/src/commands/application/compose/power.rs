@@ -1,13 +1,15 @@
-//! `compose start`, `stop`, `restart` and `kill`, in the order of the dependencies.
+//! `compose start`, `stop`, `restart`, `pause`, `unpause` and `kill`, in the order of the dependencies.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use blixard_api::application_spec::{ApplicationSpec, FILES, FILES_AWAITED};
+use blixard_api::moves::Inactive;
 use blixard_api::rollout::progress::Order;
 use blixard_api::rollout::{Goal, RolloutOptions, StepResult};
 use blixard_api::vm::{Phase, VmView};
 use blixard_workflow::run::Runner;
+use blixard_workflow::wait::DONE_TIME;
 use clap::Args;
 use futures::StreamExt;
 
@@ -20,6 +22,7 @@ use crate::options::wait::{StartWait, WaitOptions};
 use crate::output::progress::Progress;
 use crate::output::results::{lines, report_errors};
 use crate::remote::context::{Context, REQUESTS_AT_ONCE};
+use crate::remote::inactive::reach;
 use crate::remote::lifecycle::started;
 use crate::rollout::report;
 use crate::units;
@@ -166,6 +169,28 @@ pub async fn restart(context: &Context, project: &Project, options: &RestartOpti
             .await?;
         let seconds = options.stop.timeout.or_else(|| order.application.stop_grace_seconds(vm));
         restart_one(context, context.vm(&vm.name), StartWait::Ready, None, seconds).await.map(drop)
+    })
+    .await
+}
+
+/// `compose pause`.
+pub async fn pause(context: &Context, project: &Project, named: &ServiceArgs) -> Result<u8, CliError> {
+    let mut vms = project.vms_of(&named.services);
+    vms.retain(|vm| matches!(vm.phase, Phase::Running | Phase::Paused));
+    in_groups(context, "pausing", groups(&project.wanted, &vms).into_iter().rev().collect(), async |vm| {
+        context.client.pause_vm(&context.project, &vm.name).await?;
+        reach(context.vm(&vm.name), Inactive::Paused, Some(DONE_TIME)).await
+    })
+    .await
+}
+
+/// `compose unpause`.
+pub async fn unpause(context: &Context, project: &Project, named: &ServiceArgs) -> Result<u8, CliError> {
+    let mut vms = project.vms_of(&named.services);
+    vms.retain(|vm| vm.inactive.is_some() || vm.phase == Phase::Running);
+    in_groups(context, "unpausing", groups(&project.wanted, &vms), async |vm| {
+        context.client.unpause_vm(&context.project, &vm.name).await?;
+        started(context, context.vm(&vm.name), StartWait::Ready, None).await
     })
     .await
 }

@@ -1,0 +1,129 @@
+//! `pause`, `unpause`, `suspend` and `resume`.
+
+use std::time::Duration;
+
+use blixard_api::moves::Inactive;
+use blixard_api::vm::{Phase, VmView};
+use blixard_workflow::wait::{DONE_TIME, VmRef};
+use clap::Args;
+
+use crate::error::{CliError, code};
+use crate::options::vm::VmArgs;
+use crate::options::wait::StartWait;
+use crate::remote::context::Context;
+use crate::remote::inactive::reach;
+use crate::remote::lifecycle::{each, started};
+use crate::remote::moves::move_vm;
+use crate::units;
+
+/// Options of `pause`, `unpause` and `suspend`.
+#[derive(Debug, Args)]
+pub struct PauseOptions {
+    /// Return as soon as the node has accepted the request
+    #[arg(long)]
+    pub no_wait: bool,
+    /// Longest time to wait until it is done [default: 60s for `pause`, else as long as it takes]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
+    pub timeout: Option<Duration>,
+    #[command(flatten)]
+    pub vms: VmArgs,
+}
+
+/// Options of `resume`.
+#[derive(Debug, Args)]
+pub struct ResumeOptions {
+    /// Move the VMs to this node first [default: their own, or another one if that has no room]
+    #[arg(long, aliases = ["node", "to"], value_name = "NODE")]
+    on: Option<String>,
+    #[command(flatten)]
+    common: PauseOptions,
+}
+
+/// `pause`.
+pub async fn pause(context: &Context, options: &PauseOptions) -> Result<u8, CliError> {
+    each(context, "pausing", &options.vms.vms, async |vm: VmRef<'_>| {
+        let view = vm.client.pause_vm(vm.project, vm.name).await?;
+        if !options.no_wait {
+            reach(vm, Inactive::Paused, options.timeout.or(Some(DONE_TIME))).await?;
+        }
+        Ok(Some(view.name))
+    })
+    .await
+}
+
+/// `suspend`.
+pub async fn suspend(context: &Context, options: &PauseOptions) -> Result<u8, CliError> {
+    each(context, "suspending", &options.vms.vms, async |vm: VmRef<'_>| {
+        let view = vm.client.suspend_vm(vm.project, vm.name).await?;
+        if !options.no_wait {
+            reach(vm, Inactive::Suspended, options.timeout).await?;
+        }
+        Ok(Some(view.name))
+    })
+    .await
+}
+
+/// `unpause`.
+pub async fn unpause(context: &Context, options: &PauseOptions) -> Result<u8, CliError> {
+    each(context, "unpausing", &options.vms.vms, async |vm: VmRef<'_>| {
+        let view = vm.client.unpause_vm(vm.project, vm.name).await?;
+        running(context, vm, view, options).await
+    })
+    .await
+}
+
+/// `resume`.
+pub async fn resume(context: &Context, ResumeOptions { on, common }: &ResumeOptions) -> Result<u8, CliError> {
+    each(context, "resuming", &common.vms.vms, async |vm: VmRef<'_>| {
+        if let Some(node) = on {
+            move_first(context, vm, node).await?;
+        }
+        let view = match vm.client.resume_vm(vm.project, vm.name).await {
+            Err(full) if full.status() == Some(507) && on.is_none() => {
+                let moved = match move_vm(context, vm.name, None).await {
+                    Err(CliError::Client(refused)) if refused.refusal().is_some() => {
+                        let why = CliError::from(refused).to_api().message;
+                        context.note(&format!("{} cannot move to another node: {why}", vm.name));
+                        return Err(full.into());
+                    }
+                    other => other?,
+                };
+                context.note(&format!(
+                    "{} had no room for {}, which is on {} now.",
+                    moved.from, vm.name, moved.to
+                ));
+                vm.client.resume_vm(vm.project, vm.name).await?
+            }
+            other => other?,
+        };
+        running(context, vm, view, common).await
+    })
+    .await
+}
+
+/// Moves a paused or suspended VM to a node, unless it is there.
+async fn move_first(context: &Context, vm: VmRef<'_>, node: &str) -> Result<(), CliError> {
+    let view = vm.client.vm(vm.project, vm.name).await?;
+    if view.node.as_deref() == Some(node) {
+        return Ok(());
+    }
+    if view.inactive.is_none() && view.phase != Phase::Suspended {
+        return Err(CliError::Vm {
+            message: format!("VM {:?} is neither suspended nor paused: it is {}", view.name, view.phase),
+            suggestion: format!("blixard migrate --to {node} {}", view.name),
+            code: code::CONFLICT,
+        });
+    }
+    move_vm(context, vm.name, Some(node)).await.map(drop)
+}
+
+async fn running(
+    context: &Context,
+    vm: VmRef<'_>,
+    view: VmView,
+    options: &PauseOptions,
+) -> Result<Option<String>, CliError> {
+    let wait = if options.no_wait { StartWait::None } else { StartWait::Ready };
+    started(context, vm, wait, options.timeout).await?;
+    Ok(Some(view.name))
+}
