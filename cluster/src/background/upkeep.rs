@@ -3,32 +3,66 @@
 //! so a new leader continues where the old one stopped. Repeating a command changes nothing, because each
 //! names the placement or start that it is for.
 
+mod drains;
+mod victims;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 use std::sync::Arc;
 
 use blixard_api::VmId;
+use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 
+use self::drains::{Targets, drains};
 use super::lead;
-use crate::drain::{Drain, drained, linked};
+use crate::drain::linked;
 use crate::raft::Consensus;
-use crate::scheduler::{Data, Request, View, find};
+use crate::scheduler::{Data, Request, View, find, refuses};
 use crate::state::level::OWN_DISK_LEVEL;
 use crate::state::vm::disk::Cause;
-use crate::state::{Command, Departure, NodeId, NodeStatus, State, VmChange, VmRecord, scheduling};
+use crate::state::{Command, NodeId, NodeStatus, State, VmChange, VmRecord, scheduling};
 
-/// Most VMs that leave a drained node at the same time.
-const LEAVING_MAX: usize = 16;
 /// Most commands of one round.
 const COMMANDS_MAX: usize = 1024;
 
-/// What is remembered between two rounds. If it is lost, pauses before restarts begin again, and
+/// What is remembered between two rounds. If it is lost, pauses and time limits begin again, and
 /// nothing else happens.
 #[derive(Debug, Default)]
 pub struct Memory {
     /// When the end of a start was seen, by VM: start and milliseconds of CLOCK_MONOTONIC.
     ended: BTreeMap<VmId, (u64, u64)>,
+    /// The moves that have not ended.
+    unfinished: Ages,
+    /// The moves that have failed.
+    failed: Ages,
+    /// The VMs of drained nodes that are starting.
+    starting: Ages,
+    /// The Unix time of the round, for the ids of new moves.
+    unix_ms: u64,
+}
+
+/// Since when each of some things has been seen in every round.
+#[derive(Debug, Default)]
+struct Ages {
+    since_ms: BTreeMap<VmId, u64>,
+    now_ms: u64,
+}
+
+impl Ages {
+    fn see(&mut self, ids: impl Iterator<Item = VmId>, now_ms: u64) {
+        self.since_ms = ids.map(|id| (id, self.since_ms.get(&id).copied().unwrap_or(now_ms))).collect();
+        self.now_ms = now_ms;
+    }
+
+    fn age_ms(&self, id: VmId) -> u64 {
+        self.since_ms.get(&id).map_or(0, |since_ms| self.now_ms.saturating_sub(*since_ms))
+    }
+
+    fn older_than(&self, age_ms: u64) -> BTreeSet<VmId> {
+        self.since_ms.keys().copied().filter(|id| self.age_ms(*id) >= age_ms).collect()
+    }
 }
 
 /// The work of one round.
@@ -41,13 +75,17 @@ pub struct Round {
 impl Round {
     /// Collects what is due now. Pure, except that it changes `memory`.
     pub fn of(state: &State, memory: &mut Memory, now_ms: u64) -> Self {
-        let (mut others, targets) = drains(state);
+        memory.unfinished.see(state.unfinished_moves().map(|record| record.id), now_ms);
+        memory.failed.see(state.moves().filter(|it| it.failure.is_some()).map(|record| record.id), now_ms);
+        let (mut others, targets) = drains(state, memory, now_ms);
         others.extend(restarts(state, memory, now_ms));
-        Self { waiting: Waiting::of(state, &targets), others }
+        let victims = victims::Victims::of(state, memory);
+        others.extend(victims.too_slow(state));
+        Self { waiting: Waiting::of(state, &targets, victims), others }
     }
 
-    /// Returns the commands of this round. `newest` returns the present record of a VM.
-    pub fn commands(self, newest: impl Fn(VmId) -> Option<Arc<VmRecord>>) -> Vec<Command> {
+    /// Returns the commands of this round. `newest` returns the present state, for a moment.
+    pub fn commands<S: Deref<Target = State>>(self, newest: impl Fn() -> S) -> Vec<Command> {
         let mut commands = self.waiting.place(newest);
         commands.extend(self.others);
         commands.truncate(COMMANDS_MAX);
@@ -57,6 +95,16 @@ impl Round {
 
 fn change(vm: &VmRecord, change: VmChange) -> Command {
     Command::Vm { id: vm.id, epoch: vm.epoch, change }
+}
+
+/// The id of a move that the leader begins for a VM or volume. It is the same in each run of a simulation.
+fn move_id(state: &State, subject: VmId, unix_ms: u64) -> VmId {
+    let hash = Sha256::new()
+        .chain_update(subject.to_u128().to_le_bytes())
+        .chain_update(state.revision().to_le_bytes());
+    let random = hash.finalize().iter().fold(0_u128, |sum, byte| sum << 8 | u128::from(*byte));
+    // Lists of moves are in order of id.
+    VmId::from_parts(unix_ms, random)
 }
 
 /// VMs without a node, and a copy of what is needed to place them. Placing the VMs of a whole rack takes
@@ -70,6 +118,7 @@ struct Waiting {
     up: BTreeSet<NodeId>,
     /// Where few nodes keep images, the others do not report which ones they lack.
     knows_images: bool,
+    victims: victims::Victims,
 }
 
 /// Where a waiting VM may go.
@@ -97,7 +146,7 @@ impl Destination {
 }
 
 impl Waiting {
-    fn of(state: &State, targets: &Targets) -> Self {
+    fn of(state: &State, targets: &Targets, victims: victims::Victims) -> Self {
         let waiting = state.vms().filter(|vm| state.may_be_placed(vm));
         let mut vms: Vec<_> =
             waiting.map(|vm| (Arc::clone(vm), Destination::of(state, vm, targets))).collect();
@@ -110,13 +159,14 @@ impl Waiting {
         }
         let view = if vms.is_empty() { View::default() } else { state.view().clone() };
         let up = state.nodes().filter(|node| node.offer.status == NodeStatus::Up).map(|node| node.id);
-        Self { vms, protected, view, up: up.collect(), knows_images: state.all_keep_images() }
+        Self { vms, protected, view, up: up.collect(), knows_images: state.all_keep_images(), victims }
     }
 
     /// Places the VMs: those of the highest priority first, then the oldest. Each decision takes the previous
     /// ones into account. Each command is checked again when it is applied, by the state of that moment.
-    fn place(self, newest: impl Fn(VmId) -> Option<Arc<VmRecord>>) -> Vec<Command> {
-        let Self { mut vms, protected, mut view, up, knows_images } = self;
+    fn place<S: Deref<Target = State>>(self, newest: impl Fn() -> S) -> Vec<Command> {
+        let Self { mut vms, protected, mut view, up, knows_images, victims: mut making_room } = self;
+        making_room.take_off(&mut view);
         vms.sort_by_key(|(vm, _)| (Reverse(vm.spec.placement.priority), vm.id));
         let mut commands = Vec::new();
         let mut hopeless = scheduling::Hopeless::default();
@@ -169,23 +219,27 @@ impl Waiting {
                 continue;
             };
             if victims.is_empty() {
-                commands.push(change(vm, VmChange::Place { node }));
+                // The room may be that of a victim which is still being copied.
+                let is_early = making_room.frees(node)
+                    && match destination {
+                        Destination::Home => scheduling::refuses_again(newest().view(), vm).is_some(),
+                        _ => refuses(newest().view(), &request, node).is_some(),
+                    };
+                commands.extend((!is_early).then(|| change(vm, VmChange::Place { node })));
                 view.put(node, scheduling::placed_whole(vm));
                 continue;
             }
             // The VM may have been stopped or removed meanwhile. No other VM has to leave for it then.
-            if newest(vm.id).is_none_or(|now| !Arc::ptr_eq(&now, vm)) {
+            let state = newest();
+            if state.vm(vm.id).is_none_or(|now| !Arc::ptr_eq(now, vm)) {
                 continue;
             }
-            let preemption = &vm.spec.placement.preemption;
             for id in victims {
                 // VMs that follow see this victim as gone, and need not stop it again.
                 view.take(node, id);
-                let victim = newest(id).filter(|vm| vm.node == node && vm.upkeep.leaving.is_none());
-                commands.extend(victim.map(|victim| {
-                    let grace_ms = preemption.grace_ms_for(victim.spec.stop_grace_ms);
-                    change(&victim, VmChange::Evict { why: Departure::Preempted, grace_ms })
-                }));
+                let victim = state.vm(id).filter(|vm| vm.node == node && vm.upkeep.leaving.is_none());
+                commands
+                    .extend(victim.and_then(|victim| making_room.displace(&state, &mut view, victim, vm)));
             }
             view.put(node, scheduling::placed_whole(vm));
             hopeless.clear();
@@ -194,40 +248,12 @@ impl Waiting {
     }
 }
 
-/// The nodes for the VMs that are leaving drained nodes.
-type Targets = BTreeMap<VmId, NodeId>;
-
-/// Evicts the VMs of drained nodes that have a target, a few at a time.
-fn drains(state: &State) -> (Vec<Command>, Targets) {
-    let (mut commands, mut targets) = (Vec::new(), Targets::new());
-    let nodes: BTreeSet<NodeId> = drained(state).collect();
-    if nodes.is_empty() {
-        return (commands, targets);
-    }
-    let mut leaving: BTreeMap<NodeId, usize> = BTreeMap::new();
-    let (mut drain, vms) = Drain::of(state, &nodes);
-    for vm in vms {
-        let Some(offer) = state.node(vm.node).map(|node| &node.offer) else { continue };
-        let under_way = leaving.entry(vm.node).or_default();
-        if vm.upkeep.leaving.is_some() {
-            *under_way += usize::from(!vm.is_released());
-            targets.extend(drain.target(vm).ok().map(|node| (vm.id, node)));
-        } else if offer.status == NodeStatus::Up && *under_way < LEAVING_MAX && drain.target(vm).is_ok() {
-            *under_way += 1;
-            let own = vm.spec.stop_grace_ms.filter(|_| offer.drain_grace_is_default);
-            let grace_ms = own.or(offer.drain_grace_ms).unwrap_or_default();
-            commands.push(change(vm, VmChange::Evict { why: Departure::Drained, grace_ms }));
-        }
-    }
-    (commands, targets)
-}
-
 /// Restarts VMs that have ended or are unhealthy, if their policy asks for it and the pause is over.
 fn restarts(state: &State, memory: &mut Memory, now_ms: u64) -> Vec<Command> {
     let mut commands = Vec::new();
     let mut ended = BTreeMap::new();
     let due = |vm: &VmRecord| (vm.restarts_by_itself() && vm.unlisted_since == 0) || vm.restarts_for_health();
-    for vm in state.vms().filter(|vm| due(vm)) {
+    for vm in state.vms().filter(|vm| due(vm) && state.moving(vm.id).is_none()) {
         let seen = memory.ended.get(&vm.id).filter(|(start, _)| *start == vm.start);
         let (_, seen_ms) = seen.copied().unwrap_or((vm.start, now_ms));
         ended.insert(vm.id, (vm.start, seen_ms));
@@ -251,14 +277,17 @@ pub async fn run(consensus: Consensus, stop: CancellationToken) {
     let mut memory = Memory::default();
     let work = || {
         let now_ms = consensus.clock().monotonic_us() / 1000;
+        memory.unix_ms = consensus.clock().now_ms();
         let round = Round::of(&consensus.replica().state(), &mut memory, now_ms);
-        let mut commands = round.commands(|id| consensus.replica().state().vm(id).cloned());
+        let mut commands = round.commands(|| consensus.replica().state());
         commands.extend(consensus.replica().state().storage_upkeep(consensus.clock().now_ms()));
         commands
     };
     lead(&consensus, work, &stop).await;
 }
 
+#[cfg(test)]
+mod moves_test;
 #[cfg(test)]
 #[path = "upkeep_test.rs"]
 mod tests;

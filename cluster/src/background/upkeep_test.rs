@@ -8,13 +8,13 @@ use blixard_api::vm::{Phase, VmSpec};
 use super::*;
 use crate::growth::assert_linear;
 use crate::state::testing::{Cluster, create, id, storage, volume_id};
-use crate::state::{Capacity, Leaving, NewVolume, NodeChange, Observed, Outcome, VolumeCommand};
+use crate::state::{Capacity, Departure, Leaving, NewVolume, NodeChange, Observed, Outcome, VolumeCommand};
 
 fn capacity() -> Capacity {
     Capacity { cpus: 8, memory_mib: 1024, disk_mib: 100_000, arch: Default::default() }
 }
 
-fn cluster(nodes: u64) -> Cluster {
+pub(super) fn cluster(nodes: u64) -> Cluster {
     let mut cluster = Cluster::with_nodes(16, nodes);
     for node in 1..=nodes {
         cluster.run(Command::Node { node, change: NodeChange::Capacity(capacity()) }).unwrap();
@@ -23,7 +23,7 @@ fn cluster(nodes: u64) -> Cluster {
     cluster
 }
 
-fn make(
+pub(super) fn make(
     cluster: &mut Cluster,
     number: u128,
     node: u64,
@@ -44,8 +44,8 @@ fn make(
 }
 
 /// The commands of one round.
-fn due(state: &State, memory: &mut Memory, now_ms: u64) -> Vec<Command> {
-    Round::of(state, memory, now_ms).commands(|id| state.vm(id).cloned())
+pub(super) fn due(state: &State, memory: &mut Memory, now_ms: u64) -> Vec<Command> {
+    Round::of(state, memory, now_ms).commands(|| state)
 }
 
 /// Simulates agents that carry out their plans immediately.

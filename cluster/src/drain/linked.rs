@@ -13,9 +13,10 @@ use blixard_workflow::plan::repair;
 use crate::state::vm::disk::Cause;
 use crate::state::{NodeId, State, VmRecord};
 
-/// Those of these VMs that are linked to another VM of their node, or to a job.
-pub(super) fn among(state: &State, vms: &[&VmRecord]) -> BTreeSet<VmId> {
-    groups(state, vms).into_iter().flatten().map(|vm| vm.id).collect()
+/// Those of these VMs that are linked to another VM of their node, or to a job. The VMs of the nodes
+/// `with_moves` take their data along.
+pub(super) fn among(state: &State, vms: &[&VmRecord], with_moves: &BTreeSet<NodeId>) -> BTreeSet<VmId> {
+    groups(state, vms, with_moves).into_iter().flatten().map(|vm| vm.id).collect()
 }
 
 /// The VMs of these lost nodes that wait for them, because a linked VM cannot go to another node.
@@ -28,7 +29,7 @@ pub(crate) fn waiting_for(state: &State, nodes: &BTreeSet<NodeId>) -> BTreeSet<V
         let is_pinned = pin.is_some_and(|pin| vm.spec.placement.constraints.contains(&pin));
         state.may_give_up_disk(vm, Cause::NodeLost).is_err() || (is_pinned && !is_replaceable(state, vm))
     };
-    groups(state, &vms)
+    groups(state, &vms, &BTreeSet::new())
         .into_iter()
         .filter(|group| group.iter().any(stays))
         .flatten()
@@ -51,7 +52,7 @@ fn may_lose_data(state: &State, vm: &VmRecord) -> bool {
     !vm.spec.labels.contains_key(DATA) && state.may_give_up_disk(vm, Cause::Drain).is_ok()
 }
 
-fn groups<'a>(state: &State, vms: &[&'a VmRecord]) -> Vec<Vec<&'a VmRecord>> {
+fn groups<'a>(state: &State, vms: &[&'a VmRecord], with_moves: &BTreeSet<NodeId>) -> Vec<Vec<&'a VmRecord>> {
     let mut applications: BTreeMap<_, Vec<&VmRecord>> = BTreeMap::new();
     for vm in vms {
         if let Some(name) = vm.spec.labels.get(APP_LABEL) {
@@ -59,8 +60,9 @@ fn groups<'a>(state: &State, vms: &[&'a VmRecord]) -> Vec<Vec<&'a VmRecord>> {
         }
     }
     // VMs that share files are tied by their volumes and shares.
-    applications.retain(|(_, project, name), vms| {
-        !state.spreads(project, name) || vms.iter().any(|vm| may_lose_data(state, vm))
+    applications.retain(|(node, project, name), vms| {
+        let risks_data = || !with_moves.contains(node) && vms.iter().any(|vm| may_lose_data(state, vm));
+        !state.spreads(project, name) || risks_data()
     });
     let mut linked = Vec::new();
     for ((_, project, name), vms) in applications {

@@ -77,9 +77,10 @@ impl Roles {
 
 /// Some of the VMs that a drain of their node leaves running.
 fn staying(state: &State, node: NodeId) -> Vec<String> {
-    let (mut drain, vms) = Drain::of(state, &[node].into());
+    let (mut drain, vms) = Drain::of(state, &[node].into(), BTreeSet::new());
     vms.into_iter()
-        .filter(|vm| drain.target(vm).is_err() && vm.desired == Desired::Running && !vm.has_ended())
+        .filter(|vm| vm.desired == Desired::Running && !vm.has_ended())
+        .filter(|vm| drain.vm(vm).is_err_and(|stay| !(drain.moves_data(node) && stay.passes())))
         .take(STAYING_MAX)
         .map(|vm| format!("{}/{}", vm.project, vm.name))
         .collect()

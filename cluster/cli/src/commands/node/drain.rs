@@ -3,26 +3,37 @@
 use std::time::Duration;
 
 use blixard_api::client::ClientError;
-use blixard_api::drain::DrainedVm;
+use blixard_api::drain::{DrainStatus, DrainedVm, DrainedVolume};
 
+use super::departures::{self, Departure};
 use crate::error::CliError;
 use crate::output::Table;
 use crate::output::results::list;
 use crate::remote::context::Context;
-use crate::units::milliseconds;
+use crate::units::{milliseconds, show_bytes};
 
 /// Prints the plan, and changes nothing.
 pub async fn show(context: &Context, nodes: &[String]) -> Result<(), CliError> {
     let plan = plan(context, nodes).await?;
-    list(context.output, &plan, name, |_| table(&plan))
+    let volumes = volumes(context, nodes).await?;
+    list(context.output, &plan, |vm| Departure::of_vm(vm).name, |_| table(&plan, &volumes))
 }
 
-/// Drains the nodes. The plan goes to standard error, because scripts read the names of the nodes.
-pub async fn begin(context: &Context, nodes: &[String], grace: Option<Duration>) -> Result<(), CliError> {
+/// Drains the nodes. The plan goes to standard error, because scripts read the names of the nodes. With
+/// `wait`, it returns when nothing is left on them.
+pub async fn begin(
+    context: &Context,
+    nodes: &[String],
+    grace: Option<Duration>,
+    wait: Option<Duration>,
+) -> Result<(), CliError> {
     let output = context.output;
+    if wait.is_some() {
+        // No node must be drained if the command cannot wait for it.
+        status(context, nodes).await?;
+    }
     let plan = match plan(context, nodes).await {
-        // An older node has no plans, and a policy may allow only the drain.
-        Err(error) if matches!(error.status(), Some(403..=405)) => {
+        Err(error) if is_unavailable(&error) => {
             for node in nodes {
                 // No node must be drained without its plan because another name is misspelt.
                 blixard_workflow::error::unless(403, context.client.node(node).await)?;
@@ -31,8 +42,8 @@ pub async fn begin(context: &Context, nodes: &[String], grace: Option<Duration>)
         }
         plan => plan?,
     };
-    if !plan.is_empty() && !output.quiet && !output.structured() {
-        output.note(table(&plan).trim_end());
+    if !output.quiet && !output.structured() {
+        show_plan(context, &plan, &volumes(context, nodes).await?);
     }
     for name in nodes {
         let node = context.client.drain(name, grace.map(milliseconds)).await?;
@@ -41,7 +52,33 @@ pub async fn begin(context: &Context, nodes: &[String], grace: Option<Duration>)
             output.note(&format!("Some VMs stay, such as {}", node.staying.join(", ")));
         }
     }
+    let Some(timeout) = wait else { return Ok(()) };
+    departures::wait(context, nodes, timeout).await?;
+    if !output.quiet {
+        output.note(&format!(
+            "No VM or volume is left on {0}. After the maintenance: blixard node uncordon {0}",
+            nodes.join(" ")
+        ));
+    }
     Ok(())
+}
+
+/// Prints a plan to standard error.
+pub fn show_plan(context: &Context, vms: &[DrainedVm], volumes: &[DrainedVolume]) {
+    if !vms.is_empty() || !volumes.is_empty() {
+        context.output.note(table(vms, volumes).trim_end());
+    }
+}
+
+/// Whether the node is too old for a request, or a policy allows only the drain itself.
+pub fn is_unavailable(error: &ClientError) -> bool {
+    matches!(error.status(), Some(403..=405))
+}
+
+/// What is left on these nodes.
+pub async fn status(context: &Context, nodes: &[String]) -> Result<DrainStatus, ClientError> {
+    let Some((first, others)) = nodes.split_first() else { return Ok(DrainStatus::default()) };
+    context.client.drain_status(first, others).await
 }
 
 async fn plan(context: &Context, nodes: &[String]) -> Result<Vec<DrainedVm>, ClientError> {
@@ -49,19 +86,19 @@ async fn plan(context: &Context, nodes: &[String]) -> Result<Vec<DrainedVm>, Cli
     context.client.drain_plan(first, others).await
 }
 
-fn name(vm: &DrainedVm) -> String {
-    vm.vm.clone().unwrap_or_else(|| "(hidden)".into())
+async fn volumes(context: &Context, nodes: &[String]) -> Result<Vec<DrainedVolume>, ClientError> {
+    match status(context, nodes).await {
+        Err(error) if is_unavailable(&error) => Ok(Vec::new()),
+        status => Ok(status?.volumes),
+    }
 }
 
-fn table(plan: &[DrainedVm]) -> String {
-    let mut table = Table::new(&["VM", "NODE", "PLAN"]);
-    for vm in plan {
-        let what = match &vm.target {
-            Some(target) if vm.keeps_disk => format!("moves to {target} with its disk"),
-            Some(target) => format!("moves to {target} with an empty disk"),
-            None => format!("stays: {}", vm.reason.as_deref().unwrap_or_default()),
-        };
-        table.row(vec![name(vm), vm.node.clone(), what]);
+fn table(vms: &[DrainedVm], volumes: &[DrainedVolume]) -> String {
+    let mut table = Table::new(&["VM", "NODE", "METHOD", "SIZE", "PLAN"]);
+    for it in Departure::all(vms, volumes) {
+        let method = it.method.map_or_else(|| "-".into(), |method| method.to_string());
+        let size = it.size_bytes.map_or_else(|| "-".into(), show_bytes);
+        table.row(vec![it.name, it.node, method, size, it.plan]);
     }
     table.render()
 }

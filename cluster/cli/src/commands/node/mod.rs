@@ -1,6 +1,8 @@
 //! `node`: the nodes of the cluster.
 
+mod departures;
 mod drain;
+mod emptying;
 
 use std::time::Duration;
 
@@ -26,29 +28,36 @@ pub enum NodeCommand {
     Cordon(NodeNames),
     /// Allow new VMs on nodes again
     Uncordon(NodeNames),
-    /// Remove nodes permanently, even dead ones; a node must have no VMs
+    /// Remove nodes permanently, even dead ones
     ///
-    /// The command waits until other nodes have the images and kernels of a living node.
+    /// A living node is drained first, and the command waits until other nodes have its VMs, volumes, images
+    /// and kernels. A node is not removed while it has a VM or a volume that cannot move with its data.
     Rm {
-        /// Do not wait: give up the images, kernels and kept disks that no other node has
+        /// Give up the images, kernels and kept disks that no other node has, instead of waiting for them
         #[arg(long)]
         force: bool,
-        /// Longest time to wait for each node
+        /// Longest time to wait for the drain, and then for the images of each node
         #[arg(long, value_name = "TIME", default_value = "1h", value_parser = units::parse_duration)]
         timeout: Duration,
         #[command(flatten)]
         nodes: NodeNames,
     },
-    /// Say what happens to each VM of nodes, start moving them, and return at once
+    /// Move the VMs and volumes of nodes to other nodes, and say what happens to each
     ///
-    /// A VM that may move is shut down when another node has room, and starts there with an empty disk,
-    /// unless its disk is on a storage. All others keep running. `node ls` shows how many are left, and `node
-    /// uncordon` ends the drain.
+    /// Running VMs move live, two at a time. A VM that cannot is shut down, moved with its data and started.
+    /// Stopped VMs and unused volumes follow. What cannot leave keeps running. Below feature level 18, a VM
+    /// that may move starts on another node with an empty disk. `node uncordon` ends the drain.
     Drain {
         /// Only say what would happen to each VM
         #[arg(long)]
         dry_run: bool,
-        /// Time that each VM gets to shut down [default: its --stop-timeout, or 30s]
+        /// Return when the hosts can be rebooted; fail if something cannot leave
+        #[arg(long, conflicts_with = "dry_run")]
+        wait: bool,
+        /// Longest time to wait; the drain continues afterwards
+        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = units::parse_duration, requires = "wait")]
+        timeout: Duration,
+        /// Time that a VM gets to shut down for a restart [default: its --stop-timeout, or 30s]
         #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
         grace: Option<Duration>,
         #[command(flatten)]
@@ -167,7 +176,9 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
             }
         }
         NodeCommand::Drain { dry_run: true, nodes, .. } => drain::show(context, &nodes.names).await?,
-        NodeCommand::Drain { grace, nodes, .. } => drain::begin(context, &nodes.names, grace).await?,
+        NodeCommand::Drain { grace, wait, timeout, nodes, .. } => {
+            drain::begin(context, &nodes.names, grace, wait.then_some(timeout)).await?;
+        }
         NodeCommand::Reboot { duration, nodes } => {
             for name in &nodes.names {
                 output.line(&client.announce_reboot(name, milliseconds(duration)).await?.name)?;
@@ -186,6 +197,7 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
         }
         NodeCommand::Set(options) => return set(context, *options).await,
         NodeCommand::Rm { force, timeout, nodes } => {
+            emptying::empty(context, &nodes.names, timeout).await?;
             for name in &nodes.names {
                 let removed = remove_node(context, name, force, timeout).await?;
                 output.line(&removed.name)?;

@@ -1,0 +1,169 @@
+//! Carries out the plans of drains, a few VMs at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blixard_api::VmId;
+use blixard_api::application::APP_LABEL;
+use blixard_api::application_spec::SERVICE;
+use blixard_api::vm::{Desired, Phase};
+
+use super::{Memory, change, move_id};
+use crate::drain::{Drain, Planned, Way, drained};
+use crate::state::moves::{FailureKind, Group, MoveCause, MoveCommand, MoveMethod, MovePhase, NewMove};
+use crate::state::{Command, Departure, NodeId, NodeOffer, NodeStatus, State, VmChange, VmRecord};
+
+/// Most VMs that are evicted from a drained node at the same time.
+const LEAVING_MAX: usize = 16;
+/// Most moves from a drained node at the same time. More would only share the same link.
+const MOVING_MAX: usize = 2;
+/// A VM that is starting can move live once it runs. After this time it is restarted instead.
+const STARTING_MS_MAX: u64 = 300_000;
+
+/// The nodes for the VMs that were evicted from drained nodes.
+pub(super) type Targets = BTreeMap<VmId, NodeId>;
+
+/// The commands for drained nodes.
+pub(super) fn drains(state: &State, memory: &mut Memory, now_ms: u64) -> (Vec<Command>, Targets) {
+    let nodes: BTreeSet<NodeId> = drained(state).collect();
+    let starting = nodes.iter().flat_map(|node| state.vms_on(*node)).filter(|vm| is_starting(vm));
+    memory.starting.see(starting.map(|vm| vm.id), now_ms);
+    let (mut commands, mut targets) = (unwanted_moves(state, &nodes), Targets::new());
+    if nodes.is_empty() {
+        return (commands, targets);
+    }
+    let (mut drain, vms) = Drain::of(state, &nodes, BTreeSet::new());
+    drain.overdue = memory.starting.older_than(STARTING_MS_MAX);
+    let (mut moves, mut leaving) = (Moves::of(state, memory), BTreeMap::<NodeId, usize>::new());
+    for vm in vms {
+        let Some(offer) = state.node(vm.node).map(|node| &node.offer) else { continue };
+        let under_way = leaving.entry(vm.node).or_default();
+        if drain.moves_data(vm.node) {
+            if moves.has_turn(vm.node) {
+                commands.extend(drain.vm(vm).ok().and_then(|way| moves.begin(&way)));
+            }
+        } else if vm.upkeep.leaving.is_some() {
+            *under_way += usize::from(!vm.is_released());
+            if let Ok(Way::Evicted(node)) = drain.vm(vm) {
+                targets.insert(vm.id, node);
+            }
+        } else if offer.status == NodeStatus::Up && *under_way < LEAVING_MAX && drain.vm(vm).is_ok() {
+            *under_way += 1;
+            commands
+                .push(change(vm, VmChange::Evict { why: Departure::Drained, grace_ms: grace_ms(offer, vm) }));
+        }
+    }
+    for node in nodes {
+        for volume in drain.volumes(node) {
+            if moves.has_turn(node) {
+                commands.extend(drain.volume(volume, node).ok().and_then(|way| moves.begin(&way)));
+            }
+        }
+    }
+    (commands, targets)
+}
+
+fn is_starting(vm: &VmRecord) -> bool {
+    vm.desired == Desired::Running
+        && matches!(vm.observed.phase, Phase::Pending | Phase::Preparing | Phase::Starting)
+}
+
+/// The time that a guest has to shut down for this drain.
+fn grace_ms(offer: &NodeOffer, vm: &VmRecord) -> u64 {
+    let own = vm.spec.stop_grace_ms.filter(|_| offer.drain_grace_is_default);
+    own.or(offer.drain_grace_ms).unwrap_or_default()
+}
+
+/// Ends the moves to drained nodes, and those of drains that have been ended.
+fn unwanted_moves(state: &State, drained: &BTreeSet<NodeId>) -> Vec<Command> {
+    let unwanted = state.unfinished_moves().filter(|it| it.is_before_handover()).filter_map(|record| {
+        let (kind, reason) = if record.cause == MoveCause::Drain && !drained.contains(&record.from) {
+            (FailureKind::Cancelled, "the drain was ended")
+        } else if drained.contains(&record.to) {
+            (FailureKind::Changed, "the target is being drained")
+        } else {
+            return None;
+        };
+        Some(MoveCommand::Fail { id: record.id, reason: reason.into(), kind }.into())
+    });
+    unwanted.collect()
+}
+
+/// A set of VMs that do the same work, so that a restart of one leaves the others to do it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Peers<'a> {
+    Service(VmId),
+    Replicas { project: &'a str, application: &'a str, service: &'a str },
+}
+
+fn peers<'a>(state: &'a State, group: &Group) -> Vec<Peers<'a>> {
+    let mut all = Vec::new();
+    let vms = group.vms.iter().filter_map(|id| state.vm(*id)).filter(|vm| vm.desired == Desired::Running);
+    for vm in vms.filter(|_| group.method == MoveMethod::Restart) {
+        all.extend(state.services_of(vm).iter().map(|service| Peers::Service(service.id)));
+        let labels = vm.spec.labels.get(APP_LABEL).zip(vm.spec.labels.get(SERVICE));
+        all.extend(labels.map(|(application, service)| Peers::Replicas {
+            project: &vm.project,
+            application,
+            service,
+        }));
+    }
+    all
+}
+
+/// The moves that are under way, including those that this round begins.
+struct Moves<'a> {
+    state: &'a State,
+    memory: &'a Memory,
+    by_source: BTreeMap<NodeId, usize>,
+    begun: BTreeSet<VmId>,
+    restarting: BTreeSet<Peers<'a>>,
+}
+
+impl<'a> Moves<'a> {
+    fn of(state: &'a State, memory: &'a Memory) -> Self {
+        let mut moves = Self {
+            state,
+            memory,
+            by_source: BTreeMap::new(),
+            begun: BTreeSet::new(),
+            restarting: BTreeSet::new(),
+        };
+        for record in state.unfinished_moves().filter(|it| it.phase != MovePhase::Cleaning) {
+            *moves.by_source.entry(record.from).or_default() += 1;
+            moves.restarting.extend(peers(state, &record.group));
+        }
+        moves
+    }
+
+    fn has_turn(&self, node: NodeId) -> bool {
+        self.by_source.get(&node).is_none_or(|count| *count < MOVING_MAX)
+    }
+
+    fn begin(&mut self, way: &Way) -> Option<Command> {
+        let Way::Moves(planned) = way else { return None };
+        let Planned { subject, group, to, force_restart, retry } = planned.as_ref();
+        let (state, peers) = (self.state, peers(self.state, group));
+        let pauses = retry.as_ref().is_some_and(|it| self.memory.failed.age_ms(it.after) < it.pause_ms);
+        if pauses || peers.iter().any(|it| self.restarting.contains(it)) || self.begun.contains(&subject.id())
+        {
+            return None;
+        }
+        let vms = || group.vms.iter().filter_map(|id| state.vm(*id));
+        let volume = || group.volumes.first().and_then(|id| state.volume(*id)).map(|it| &it.project);
+        let project = vms().next().map(|vm| &vm.project).or_else(volume)?;
+        let offer = &state.node(group.node)?.offer;
+        let new = NewMove {
+            may_restart: group.method == MoveMethod::Restart,
+            force_restart: *force_restart,
+            grace_ms: vms().filter(|vm| !vm.has_ended()).map(|vm| grace_ms(offer, vm)).max(),
+            cause: MoveCause::Drain,
+            ..NewMove::new(move_id(state, subject.id(), self.memory.unix_ms), project, *subject, *to)
+        };
+        // The plan counts on room that other moves have yet to free. A refusal would be a log entry.
+        state.check_move(&new).ok()?;
+        self.begun.insert(subject.id());
+        self.restarting.extend(peers);
+        *self.by_source.entry(group.node).or_default() += 1;
+        Some(MoveCommand::Begin(new).into())
+    }
+}
