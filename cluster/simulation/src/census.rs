@@ -1,7 +1,8 @@
 //! Records where VMs really run, which no part of the cluster knows. Checks that each VM runs on only one
 //! host at a time, each of its placements on only one host ever, and each of its starts once. Also checks
 //! that one VM at a time writes to a named volume, and that no named volume and no disk of a VM is deleted
-//! unless a client asked for that.
+//! unless a client asked for that or a move has brought it to another host, and that a guest finds all writes
+//! that were flushed to its disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -21,11 +22,16 @@ struct Inner {
     /// The starts that have begun.
     starts: BTreeSet<(VmId, u64)>,
     begun: u64,
+    moved: u64,
     deleted: Vec<Deleted>,
     /// The VMs that have a named volume open, and whether each of them only reads.
     open: BTreeMap<VmId, BTreeMap<VmId, bool>>,
     /// How many requests of clients may have deleted a VM or a named volume.
     unwanted: BTreeMap<VmId, u64>,
+    /// How many writes guests have flushed to each disk since it was empty, and how often it was empty.
+    flushed: BTreeMap<VmId, (u64, u64)>,
+    /// Copies of disks, each with its host, that a move has replaced by one on another host.
+    replaced: BTreeSet<(VmId, NodeId)>,
 }
 
 /// A volume that an agent has deleted.
@@ -97,6 +103,54 @@ impl Census {
         self.inner().open.values_mut().for_each(|users| users.retain(|user, _| *user != vm));
     }
 
+    /// Records that a VM gets an empty disk, or that a named volume is created.
+    pub fn blank(&self, disk: VmId) {
+        let mut inner = self.inner();
+        let (writes, blanks) = inner.flushed.entry(disk).or_default();
+        (*writes, *blanks) = (0, *blanks + 1);
+    }
+
+    /// Records that a guest flushes a write to a copy of a disk, which has `written` writes.
+    pub fn writes(&self, disk: VmId, written: &mut u64, node: NodeId) {
+        let mut inner = self.inner();
+        let (flushed, _) = inner.flushed.entry(disk).or_default();
+        if *written != *flushed {
+            self.trace.wrong(format_args!("{disk} has {written} of its {flushed} flushed writes on {node}"));
+        }
+        *written += 1;
+        *flushed = *written;
+    }
+
+    /// Records that a host has taken over a disk from another one.
+    pub fn arrives(&self, disk: VmId, from: NodeId, to: NodeId) {
+        let mut inner = self.inner();
+        inner.replaced.remove(&(disk, to));
+        inner.replaced.insert((disk, from));
+    }
+
+    /// How often a VM has booted.
+    pub fn boots(&self, vm: VmId) -> usize {
+        self.inner().starts.range((vm, 0)..=(vm, u64::MAX)).count()
+    }
+
+    /// How often a VM has got an empty disk.
+    pub fn blank_disks(&self, vm: VmId) -> u64 {
+        self.inner().flushed.get(&vm).map_or(0, |(_, blanks)| *blanks)
+    }
+
+    /// How many copies of disks moves have replaced and their hosts have deleted.
+    pub fn moved(&self) -> u64 {
+        self.inner().moved
+    }
+
+    /// Whether a move has replaced the copy that this host deletes.
+    fn was_replaced(&self, disk: VmId, node: NodeId) -> bool {
+        let mut inner = self.inner();
+        let was_replaced = inner.replaced.contains(&(disk, node));
+        inner.moved += u64::from(was_replaced);
+        was_replaced
+    }
+
     /// Records that a client asks to delete a VM or a named volume. With `refused` it was told that it stays.
     pub fn asks_to_delete(&self, id: VmId, refused: bool) {
         let mut inner = self.inner();
@@ -112,7 +166,7 @@ impl Census {
     /// Records that an agent deleted a named volume.
     pub fn deleted_named(&self, volume: VmId, node: NodeId) {
         self.trace.note(format_args!("{node} deletes volume {volume}"));
-        if !self.is_unwanted(volume) {
+        if !self.was_replaced(volume, node) && !self.is_unwanted(volume) {
             self.trace.wrong(format_args!("{node} deletes volume {volume}, and no client asked for that"));
         }
     }
@@ -127,6 +181,9 @@ impl Census {
     /// Records that an agent deleted a VM's volume, as ordered by the plan of this generation.
     pub fn deleted(&self, vm: VmId, node: NodeId, generation: u64) {
         self.trace.note(format_args!("{node} deletes the volume of {vm}"));
+        if self.was_replaced(vm, node) {
+            return;
+        }
         if !self.is_unwanted(vm) {
             self.trace.wrong(format_args!("{node} deletes the disk of {vm}, and no client asked for that"));
         }

@@ -190,6 +190,9 @@ pub fn missing(world: &World) -> Option<String> {
             return Some(format!("{} offers {:?}", node.id, node.offer));
         }
     }
+    if let Some(record) = state.unfinished_moves().next() {
+        return Some(format!("a move does not end: {record:?}"));
+    }
     let mut wanted: BTreeMap<NodeId, Vec<(VmId, u64)>> = BTreeMap::new();
     for vm in state.vms() {
         let phase = vm.observed.phase;
@@ -235,6 +238,9 @@ pub fn missing(world: &World) -> Option<String> {
         let shall = wanted.remove(node).unwrap_or_default();
         if runs != shall {
             return Some(format!("{node} runs {runs:?}, it should run {shall:?}"));
+        }
+        if let Some(id) = place.machine.host.arriving().first() {
+            return Some(format!("{node} still has what it has received for the move {id}"));
         }
         let listed = |id: &VmId| state.vm(*id).is_some_and(|vm| vm.node == *node);
         if let Some(left) = place.machine.host.known().iter().find(|id| !listed(id)) {

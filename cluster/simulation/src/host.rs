@@ -7,6 +7,7 @@
 //! lists the VM as removed.
 
 mod link;
+pub mod moves;
 mod requests;
 mod volumes;
 
@@ -34,6 +35,7 @@ use crate::clock::HostClock;
 use crate::dice::Dice;
 use crate::trace::Trace;
 use link::Link;
+use moves::Moves;
 use volumes::Volumes;
 
 /// Time between two checks of the agent.
@@ -72,6 +74,39 @@ struct Vm {
     /// The named volumes that its process has open.
     mounts: Vec<MountPlan>,
     work: Work,
+    /// The move for which its VMM is paused, and since when.
+    sealed: Option<(VmId, Instant)>,
+}
+
+impl Vm {
+    /// A VM without a process or a disk.
+    fn new(report: VmReport) -> Self {
+        let (freezes, process, frozen, ill) = Default::default();
+        Self {
+            report,
+            freezes,
+            process,
+            frozen,
+            ill,
+            volume: None,
+            mounts: Vec::new(),
+            work: Work::None,
+            sealed: None,
+        }
+    }
+
+    /// Whether its guest executes.
+    fn runs(&self) -> bool {
+        self.process && !self.frozen && self.sealed.is_none()
+    }
+
+    /// Reports that its start has ended with its host.
+    fn interrupt(&mut self) {
+        self.report.phase = Phase::Failed;
+        self.report.exit = Some(ExitReason::Killed);
+        self.report.guest_ready = false;
+        self.report.interrupted = true;
+    }
 }
 
 #[derive(Debug)]
@@ -92,6 +127,9 @@ struct Table {
     kept: Vec<VmId>,
     /// Durable.
     volumes: Volumes,
+    /// Durable: how many writes the disk of each VM and each named volume has.
+    written: BTreeMap<VmId, u64>,
+    moves: Moves,
     agent_runs: bool,
     /// Why the agent takes no plan, if it takes none.
     refuses: Option<ProblemKind>,
@@ -134,6 +172,8 @@ impl Host {
             vms: BTreeMap::new(),
             kept: Vec::new(),
             volumes: Volumes::default(),
+            written: BTreeMap::new(),
+            moves: Moves::default(),
             agent_runs: true,
             refuses: None,
             powered: true,
@@ -201,15 +241,13 @@ impl Host {
         table.powered = false;
         table.agent_runs = false;
         table.held = None;
+        table.moves.end_receivers();
         // Starts that have begun are durable, so no start runs twice.
         for (id, vm) in &mut table.vms {
             if vm.process || matches!(vm.work, Work::Starting(_)) {
-                vm.report.phase = Phase::Failed;
-                vm.report.exit = Some(ExitReason::Killed);
-                vm.report.guest_ready = false;
-                vm.report.interrupted = true;
+                vm.interrupt();
             }
-            (vm.process, vm.frozen, vm.work) = (false, false, Work::None);
+            (vm.process, vm.frozen, vm.work, vm.sealed) = (false, false, Work::None, None);
             self.close(*id, vm);
             self.census.ended(*id, self.node);
         }
@@ -227,7 +265,7 @@ impl Host {
         self.begin_agent();
     }
 
-    /// From now on no VM ends by itself, and all become healthy.
+    /// From now on no VM ends by itself, all become healthy, and no move meets an obstacle.
     pub fn calm(&self) {
         let mut table = self.table();
         (table.ends_by_itself, table.becomes_ill) = (0, 0);
@@ -236,7 +274,7 @@ impl Host {
     /// The VMs that run here now and are not frozen, with their epochs.
     pub fn running(&self) -> Vec<(VmId, u64)> {
         let table = self.table();
-        let runs = table.vms.iter().filter(|(_, vm)| vm.process && !vm.frozen);
+        let runs = table.vms.iter().filter(|(_, vm)| vm.runs());
         runs.map(|(id, vm)| (*id, vm.report.epoch.0)).collect()
     }
 
@@ -273,6 +311,7 @@ impl Host {
             let mut table = self.table();
             if !table.agent_runs {
                 if table.powered {
+                    self.write(&mut table);
                     self.guard(&mut table);
                 }
                 continue;
@@ -306,22 +345,18 @@ impl Host {
     fn look(&self, table: &mut Table) -> bool {
         let boottime_ms = self.clock.boottime_ms();
         let over = table.lease.is_some_and(|until_ms| until_ms <= boottime_ms);
-        let Table { vms, dice, plan: all, volumes, kept, ends_by_itself, becomes_ill, .. } = table;
+        let mut news = self.follow_moves(table);
+        self.write(table);
+        let Table { vms, dice, plan: all, volumes, kept, written, ends_by_itself, becomes_ill, .. } = table;
+        let own = moves::without_incoming(all);
+        let all = own.as_ref().unwrap_or(all);
         let planned: BTreeMap<VmId, &VmPlan> = all.vms.iter().map(|plan| (plan.vm, plan)).collect();
         for plan in &all.vms {
-            vms.entry(plan.vm).or_insert_with(|| Vm {
-                report: VmReport::pending(plan.vm, plan.epoch),
-                freezes: plan.on_lease_end == OnLeaseEnd::Freeze,
-                process: false,
-                frozen: false,
-                ill: false,
-                volume: None,
-                mounts: Vec::new(),
-                work: Work::None,
-            });
+            let freezes = plan.on_lease_end == OnLeaseEnd::Freeze;
+            vms.entry(plan.vm)
+                .or_insert_with(|| Vm { freezes, ..Vm::new(VmReport::pending(plan.vm, plan.epoch)) });
         }
         let now = Instant::now();
-        let mut news = false;
         let mut gone = Vec::new();
         for (id, vm) in vms.iter_mut() {
             let before = vm.report.clone();
@@ -333,9 +368,13 @@ impl Host {
                 is_due && !plan.mounts.iter().all(|mount| volumes.is_complete(mount.volume))
             });
             if vm.work == Work::None && (vm.process || !waits) {
+                let disk = vm.volume;
                 self.act(*id, vm, plan, over, dice, now);
+                if vm.volume != disk {
+                    self.blank(*id, written);
+                }
             }
-            if vm.process && !vm.frozen {
+            if vm.runs() {
                 let chance = dice.next() % 100_000;
                 if chance < *ends_by_itself {
                     let reboots = chance % 2 == 1;
@@ -345,7 +384,7 @@ impl Host {
                     }
                 }
             }
-            if vm.process && !vm.frozen && plan.is_some_and(|plan| plan.health.is_some()) {
+            if vm.runs() && plan.is_some_and(|plan| plan.health.is_some()) {
                 self.check_health(*id, vm, dice, *becomes_ill);
             }
             if matches!(vm.work, Work::Removing(at) if at <= now) {
@@ -364,10 +403,14 @@ impl Host {
             }
             news = true;
         }
+        for id in kept.extract_if(.., |id| all.removed.contains(id)) {
+            self.census.deleted(id, self.node, all.generation.0);
+        }
         let uses = |volume: VmId| vms.values().any(|vm| vm.mounts.iter().any(|mount| mount.volume == volume));
         let disk = |id: VmId| kept.contains(&id) || vms.get(&id).is_some_and(|vm| vm.volume.is_some());
         let changes = volumes.look(all, dice, uses, disk);
         changes.wrong.into_iter().for_each(|wrong| self.trace.wrong(format_args!("{}: {wrong}", self.node)));
+        changes.created.into_iter().for_each(|volume| self.blank(volume, written));
         changes.deleted.into_iter().for_each(|volume| self.census.deleted_named(volume, self.node));
         news || changes.is_news
     }
@@ -431,7 +474,7 @@ impl Host {
     fn end(&self, id: VmId, vm: &mut Vm, workload: Option<WorkloadExit>) {
         let now_ms = blixard_node::clock::Clock::new(Arc::clone(&self.clock) as _).now_ms();
         vm.process = false;
-        vm.frozen = false;
+        (vm.frozen, vm.sealed) = (false, None);
         vm.report.phase = if workload.is_some() { Phase::Failed } else { Phase::Stopped };
         vm.report.guest_ready = false;
         vm.report.exit = Some(ExitReason::PowerOff);
@@ -469,7 +512,9 @@ impl Host {
         if vm.frozen && allowed && current {
             vm.frozen = false;
             self.trace.note(format_args!("{} thaws {id}", self.node));
-            self.census.runs(id, vm.report.epoch.0, self.node);
+            if vm.runs() {
+                self.census.runs(id, vm.report.epoch.0, self.node);
+            }
         }
         match plan.run {
             Run::Running if !current && allowed => {
@@ -478,6 +523,8 @@ impl Host {
                     start: plan.start,
                     phase: Phase::Starting,
                     started_at_ms: Some(1),
+                    // Some of the clients' VMs have VMMs without live migration.
+                    can_migrate: plan.vm.to_u128() % 8 != 3,
                     ..VmReport::pending(plan.vm, plan.epoch)
                 };
                 vm.ill = plan.health.is_some() && dice.chance(200);

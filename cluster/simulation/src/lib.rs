@@ -20,6 +20,8 @@ pub mod linear;
 mod loss;
 mod member;
 mod minority;
+mod mover;
+pub mod moves;
 mod network;
 mod node;
 mod operator;

@@ -80,15 +80,17 @@ fn main() -> anyhow::Result<()> {
         sum.failed.extend(part.failed);
         sum.answered += part.answered;
         sum.begun += part.begun;
+        sum.moved += part.moved;
         sum.simulated += part.simulated;
     }
     let seconds = begin.elapsed().as_secs_f64();
     let count = seeds.end - seeds.start;
     println!(
-        "{count} seeds in {seconds:.1} s: {:.0} s simulated, {} answered requests, VMs began to run {} times, {} failed",
+        "{count} seeds in {seconds:.1} s: {:.0} s simulated, {} answered requests, {} runs of VMs, {} disks moved, {} failed",
         sum.simulated,
         sum.answered,
         sum.begun,
+        sum.moved,
         sum.failed.len()
     );
     sum.failed.sort_unstable();
@@ -102,6 +104,7 @@ struct Sum {
     failed: Vec<u64>,
     answered: usize,
     begun: u64,
+    moved: u64,
     simulated: f64,
 }
 
@@ -118,6 +121,7 @@ fn some(options: &Options, next: &AtomicU64, end: u64) -> anyhow::Result<Sum> {
         let outcome = run::run(settings)?;
         sum.answered += outcome.answered;
         sum.begun += outcome.begun;
+        sum.moved += outcome.moved;
         sum.simulated += outcome.time.as_secs_f64();
         if let Some(wrong) = &outcome.wrong {
             println!("seed {seed}: {wrong}");

@@ -271,6 +271,13 @@ impl Network {
         });
     }
 
+    /// The number of the run of a node, if it runs and packets pass between both nodes.
+    pub fn reaches(&self, from: NodeId, to: NodeId) -> Option<u64> {
+        let inner = self.inner();
+        let is_open = !inner.path(from, to).cut && !inner.path(to, from).cut;
+        inner.servers.get(&to).filter(|_| is_open).map(|(run, _)| *run)
+    }
+
     /// Slows a path down; with 0 it has its usual speed.
     pub fn slow(&self, from: NodeId, to: NodeId, slow_ms: u64) {
         let mut inner = self.inner();

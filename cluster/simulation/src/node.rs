@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use blixard_node::background::lease::Renewer;
-use blixard_node::background::{heartbeats, lease_file, membership, upkeep};
+use blixard_node::background::{heartbeats, lease_file, membership, moves, upkeep};
 use blixard_node::clock::{Clock, Time};
 use blixard_node::errors::chain;
 use blixard_node::host::local::Local;
@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use crate::disk::Disk;
 use crate::host::Host;
 use crate::member::Member;
+use crate::mover::{Fleet, Mover};
 use crate::network::{Network, Run};
 use crate::trace::Trace;
 
@@ -42,6 +43,8 @@ const ASKING_MAX: Duration = Duration::from_secs(3);
 pub struct Machine {
     /// The host and its agent.
     pub host: Arc<Host>,
+    /// All hosts.
+    pub fleet: Fleet,
     /// Its disk.
     pub disk: Disk,
     /// Its network.
@@ -177,6 +180,10 @@ impl Node {
         tokio::spawn(sync.run(shared, stop.clone()));
         tokio::spawn(membership::run(consensus.clone(), stop.clone()));
         tokio::spawn(upkeep::run(consensus.clone(), stop.clone()));
+        tokio::spawn(moves::watch(consensus.clone(), stop.clone()));
+        let (host, fleet, network) =
+            (Arc::clone(&machine.host), machine.fleet.clone(), machine.network.clone());
+        tokio::spawn(Mover { consensus: consensus.clone(), host, fleet, network, trace }.run(stop.clone()));
         tokio::spawn(heartbeats::beat(consensus.clone(), stop.clone()));
         tokio::spawn(heartbeats::detect(consensus.clone(), stop.clone()));
         tokio::spawn(renewer.run(stop.clone()));

@@ -1,15 +1,16 @@
-//! An operator who adds, cordons, drains and removes nodes and changes a quota during faults, and who does
-//! not always get a reply. A node that has lost its state is replaced by a new one on the same host.
+//! An operator who adds, cordons, drains and removes nodes, moves VMs and changes a quota during faults, and
+//! who does not always get a reply. A node that has lost its state is replaced by a new one on the same host.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::Method;
+use blixard_api::VmId;
 use blixard_node::state::{NodeId, State};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::clients::Client;
+use crate::clients::{Client, vm_path};
 use crate::dice::Dice;
 use crate::member::Request;
 use crate::world::{Place, World};
@@ -39,6 +40,8 @@ pub struct Operator {
     per_mille: u64,
     /// Random numbers for quotas.
     quotas: Dice,
+    /// Random numbers for moves.
+    moves: Dice,
     /// Random numbers for the replacement of a node that has lost its state.
     replacements: Dice,
     /// Removed nodes whose processes still have to be ended.
@@ -54,6 +57,7 @@ impl Operator {
             dice,
             per_mille,
             quotas: Dice::new(seed ^ 0x0071_756f_7461_735f),
+            moves: Dice::new(seed ^ 0x006d_6f76_6573_5f5f),
             replacements: Dice::new(seed ^ 0x7265_706c_6163_655f),
             leaving: Vec::new(),
         }
@@ -68,6 +72,9 @@ impl Operator {
         if self.quotas.chance(self.per_mille / 2) {
             self.set_quota(world).await;
         }
+        if self.moves.chance(self.per_mille * 3) {
+            self.migrate(world, &state).await;
+        }
         if !self.dice.chance(self.per_mille) {
             return;
         }
@@ -77,6 +84,28 @@ impl Operator {
         };
         world.trace.note(format_args!("operator: {action:?}"));
         self.take(world, &state, action).await;
+    }
+
+    /// Begins to move a VM, or cancels a move.
+    async fn migrate(&mut self, world: &World, state: &State) {
+        let dice = &mut self.moves;
+        let unfinished: Vec<VmId> = state.unfinished_moves().map(|record| record.id).collect();
+        let vms: Vec<VmId> = state.vms().map(|vm| vm.id).collect();
+        let request = match (dice.pick(&unfinished).filter(|_| dice.chance(200)), dice.pick(&vms)) {
+            (Some(id), _) => Request::new(Method::POST, format!("/v1/projects/default/moves/{id}:cancel")),
+            (None, Some(vm)) => {
+                let id = VmId::from_parts(1_795_000_000_000, dice.next().into());
+                let body =
+                    json!({ "id": id, "restart": dice.pick(&["never", "if_needed", "if_needed", "always"]) });
+                Request::new(Method::POST, format!("{}:migrate", vm_path(&vm.to_string()))).with(body)
+            }
+            (None, None) => return,
+        };
+        let Some(some) = world.some() else { return };
+        let path = request.path.clone();
+        let answer = tokio::time::timeout(ANSWER_MAX, some.ask(request, &world.trace)).await;
+        let status = answer.map_or_else(|error| error.to_string(), |result| result.summary());
+        world.trace.note(format_args!("operator: {path}: {status}"));
     }
 
     /// Sets a quota for the number of VMs. If there are more VMs already, it is refused.

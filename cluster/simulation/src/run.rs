@@ -49,6 +49,8 @@ pub struct Outcome {
     pub answered: usize,
     /// How often a VM began to run.
     pub begun: u64,
+    /// How many disks have moved to another host.
+    pub moved: u64,
     /// Simulated time.
     pub time: Duration,
 }
@@ -104,6 +106,7 @@ async fn simulate(settings: Settings, folder: PathBuf) -> Outcome {
     let mut dice = Dice::new(settings.seed);
     let trace = Trace::new(settings.print);
     let mut world = World::new(dice.fork(), trace.clone(), folder);
+    world.has_old_agents = Dice::new(settings.seed ^ 0x006f_6c64_5f5f_5f5f).chance(200);
     let mut checks = Checks::default();
     let history = History::default();
     let usual = dice.pick(&[3, 3, 3, 3, 4, 5]).unwrap_or(3);
@@ -180,7 +183,14 @@ async fn simulate(settings: Settings, folder: PathBuf) -> Outcome {
         look(&mut checks, &world, &trace);
     }
     let begun = world.census.begun();
-    Outcome { wrong: trace.found(), sum: trace.sum(), answered, begun, time: begin.elapsed() }
+    Outcome {
+        wrong: trace.found(),
+        sum: trace.sum(),
+        answered,
+        begun,
+        moved: world.census.moved(),
+        time: begin.elapsed(),
+    }
 }
 
 /// Factor for the length of the steps. Some runs last for minutes, so that an agent can be away for that

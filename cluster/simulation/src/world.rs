@@ -22,6 +22,7 @@ use crate::dice::Dice;
 use crate::disk::Disk;
 use crate::host::Host;
 use crate::member::Member;
+use crate::mover::Fleet;
 use crate::network::Network;
 use crate::node::{Machine, Node, StartInfo};
 use crate::trace::Trace;
@@ -90,6 +91,10 @@ pub struct World {
     pub running: Running,
     /// Hosts that wait for a new node, because their last one had lost its state and was removed.
     pub vacant: Vec<Arc<Host>>,
+    /// The hosts of all nodes.
+    pub fleet: Fleet,
+    /// New hosts get agents without moves.
+    pub has_old_agents: bool,
     dice: Dice,
     folder: PathBuf,
     tokens: u64,
@@ -143,6 +148,8 @@ impl World {
             trace,
             running: Running::default(),
             vacant: Vec::new(),
+            fleet: Fleet::default(),
+            has_old_agents: false,
             dice,
             folder,
             tokens: 0,
@@ -161,7 +168,17 @@ impl World {
             Host::new(node, clock, dice, self.census.clone(), self.trace.clone())
         });
         let disk = Disk::new(self.dice.fork());
-        let machine = Machine { host, disk, network: self.network.clone(), trace: self.trace.clone() };
+        if self.has_old_agents {
+            host.make_old();
+        }
+        self.fleet.add(node, Arc::clone(&host));
+        let machine = Machine {
+            host,
+            fleet: self.fleet.clone(),
+            disk,
+            network: self.network.clone(),
+            trace: self.trace.clone(),
+        };
         let place = Place {
             machine,
             node: None,

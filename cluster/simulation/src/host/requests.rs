@@ -32,6 +32,9 @@ impl Host {
             kept: Vec::new(),
             sharing: Default::default(),
             storages: Default::default(),
+            has_moves: !table.moves.is_old,
+            cpu: None,
+            arriving: table.moves.arriving(),
         }
     }
 

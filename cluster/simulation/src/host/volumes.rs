@@ -31,6 +31,8 @@ pub struct Volumes {
 pub struct Changes {
     /// The report about them differs from the last one.
     pub is_news: bool,
+    /// Volumes that were created.
+    pub created: Vec<VmId>,
     /// Volumes that were deleted.
     pub deleted: Vec<VmId>,
     /// A volume that should exist is not there, or has no original.
@@ -62,6 +64,7 @@ impl Volumes {
             if let Some(of) = wanted.copy_of.filter(|of| !disk(*of) && !self.is_complete(*of)) {
                 changes.wrong = Some(format!("the original {of} of volume {} is not there", wanted.name));
             }
+            changes.created.push(wanted.id);
             let ready = Instant::now() + dice.millis(5..=CREATE_MS_MAX);
             self.there.insert(wanted.id, Volume { size_bytes: wanted.size_bytes, ready });
         }
@@ -83,6 +86,11 @@ impl Volumes {
         changes.is_news = reports != self.reports;
         self.reports = reports;
         changes
+    }
+
+    /// Adds a volume that a move has brought.
+    pub fn receive(&mut self, id: VmId, size_bytes: u64) {
+        self.there.insert(id, Volume { size_bytes, ready: Instant::now() });
     }
 
     /// Whether a volume is there and complete.

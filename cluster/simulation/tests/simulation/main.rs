@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod linear;
+mod moves;
 mod plans;
 
 use std::time::Duration;

@@ -25,6 +25,7 @@ fn vm(number: u8, memory_mib: u32, port: PortSpec) -> VmPlan {
         addresses: vec![[10, 88, 0, number].into()],
         ports: vec![port],
         outbound: Default::default(),
+        standby: false,
     };
     let env = BTreeMap::from([(MEMORY.to_owned(), memory_mib.to_string())]);
     VmPlan {
@@ -62,6 +63,8 @@ fn vm(number: u8, memory_mib: u32, port: PortSpec) -> VmPlan {
         growing: vec![],
         shares: vec![],
         outbound: None,
+        inactive: None,
+        idle_suspend_ms: None,
     }
 }
 
