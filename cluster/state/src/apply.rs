@@ -68,6 +68,7 @@ impl State {
         if let Ok(answer) = &outcome {
             self.follow_restore(&proposal.command, answer);
             self.follow_for_uploads(&proposal.command);
+            self.follow_moves();
         }
         if let (Some(resource), Ok(_)) = (configured, &outcome) {
             self.note_version(resource);

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use blixard_agent_api::{BlobRef, Digest};
+use blixard_agent_api::{BlobRef, Digest, Inactive};
 use blixard_api::VmId;
 use blixard_api::application::KeepRevision;
 use blixard_api::attachments::Attachments;
@@ -149,7 +149,7 @@ pub enum Command {
         suspended: bool,
     },
     /// Asks a VM to run. Legal unless it is being deleted. Begins a new start if the newest one has ended or
-    /// a stop was requested; otherwise it changes nothing.
+    /// a stop was requested. Otherwise it only ends a pause or a suspension.
     StartVm {
         /// The VM.
         id: VmId,
@@ -365,6 +365,15 @@ pub enum Command {
     StateBackup(Box<crate::state_backup::StateBackupCommand>),
     /// Changes storages, or where volumes are.
     Storage(Box<crate::storage::StorageCommand>),
+    /// Begins, continues or ends a move to another node.
+    Move(crate::moves::MoveCommand),
+    /// Pauses or suspends a running VM, or lets it continue. Resuming is legal if its node has room.
+    SetInactive {
+        /// The VM.
+        id: VmId,
+        /// What is wanted. Absent: the VM continues.
+        inactive: Option<Inactive>,
+    },
     /// Applies another command if a resource is as the client expects it.
     If {
         /// The resource.
@@ -431,6 +440,8 @@ impl Command {
             Self::Schedule(command) => command.kind(),
             Self::StateBackup(command) => command.kind(),
             Self::Storage(command) => command.kind(),
+            Self::Move(command) => command.kind(),
+            Self::SetInactive { .. } => "set_inactive",
             Self::If { command, .. } => command.kind(),
             Self::KeepResponse(_) => "keep_response",
         }
@@ -447,6 +458,7 @@ impl Command {
             | Self::ForgetVm { .. }
             | Self::RecordReport { .. }
             | Self::Vm { .. }
+            | Self::Move(_)
             | Self::PutImage(_)
             | Self::TagImage { .. }
             | Self::ConvertImage { .. }
@@ -538,6 +550,7 @@ impl Command {
                 crate::level::BACKUP_LEVEL
             }
             Self::Storage(_) => crate::level::STORAGE_LEVEL,
+            Self::Move(_) | Self::SetInactive { .. } => crate::level::MOVE_LEVEL,
             Self::Network(command) => command.level(),
             Self::Volume(command) => command.level(),
             Self::KeepRevision { .. } => ATTACHMENT_LEVEL,
@@ -622,6 +635,8 @@ impl Command {
             | Self::Rollout(_)
             | Self::BackupRestore(_)
             | Self::StateBackup(_)
+            | Self::Move(_)
+            | Self::SetInactive { .. }
             | Self::KeepResponse(_) => None,
         }
     }

@@ -83,6 +83,8 @@ impl State {
             Command::Schedule(command) => self.run_schedule(command, now_ms),
             Command::StateBackup(command) => self.run_state_backup(command, now_ms),
             Command::Storage(command) => self.run_storage(command),
+            Command::Move(command) => self.run_move(command),
+            Command::SetInactive { id, inactive } => self.set_inactive(*id, *inactive),
             Command::If { resource, expected, command } => {
                 self.check_version(resource, *expected)?;
                 self.run(command, now_ms)

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use blixard_api::VmId;
 use blixard_api::event::{Event, Subject};
+use blixard_api::moves::MovePhase;
 use blixard_api::vm::{Desired, Phase};
 use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::guest::WorkloadExit;
@@ -20,7 +21,7 @@ use crate::{
 };
 
 /// Most characters of a reason.
-const REASON_MAX: usize = 400;
+pub(crate) const REASON_MAX: usize = 400;
 
 /// The records as they were before the next entry.
 #[derive(Debug, Default)]
@@ -28,6 +29,8 @@ pub struct Chronicle {
     vms: HashMap<VmId, Arc<VmRecord>>,
     nodes: BTreeMap<NodeId, Arc<NodeRecord>>,
     images: BTreeMap<String, Arc<ImageRecord>>,
+    /// The phases of unfinished moves.
+    moves: BTreeMap<VmId, MovePhase>,
 }
 
 /// What happened, and why.
@@ -40,6 +43,7 @@ impl Chronicle {
             vms: state.vms().map(|vm| (vm.id, Arc::clone(vm))).collect(),
             nodes: state.nodes().map(|node| (node.id, Arc::clone(node))).collect(),
             images: state.images().map(|image| (image.key(), Arc::clone(image))).collect(),
+            moves: state.unfinished_moves().map(|record| (record.id, record.phase)).collect(),
         }
     }
 
@@ -121,6 +125,14 @@ impl Chronicle {
                 _ => {}
             }
         }
+        for key in changed {
+            let RecordKey::Move(id) = key else { continue };
+            let before = self.moves.remove(id);
+            if let Some(record) = state.move_record(*id) {
+                events.extend(crate::moves::events::of(state, before, record, proposal.now_ms));
+                self.moves.extend((!record.phase.has_ended()).then_some((*id, record.phase)));
+            }
+        }
         events
     }
 }
@@ -148,6 +160,13 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
         }
         return found;
     };
+    // The move has its own events. Its failure may follow from a command about another VM.
+    if before.is_stopped_for_move() && vm.node == before.node && vm.start > before.start {
+        return vec![("restarted", "on its node, because its move has failed".into())];
+    }
+    if matches!(command, Command::Move(_)) || is_about_another(command, vm.id) {
+        return found;
+    }
     match vm.desired {
         desired if desired == before.desired => {}
         Desired::Stopped => found.push(("stopping", "requested".into())),
@@ -219,6 +238,17 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
     found
 }
 
+/// Whether a command names another VM, and changes this one only through their move.
+fn is_about_another(command: &Command, vm: VmId) -> bool {
+    match command {
+        Command::RecordReport { id, .. }
+        | Command::UpdateVm { id, .. }
+        | Command::RestoreVm { id, .. }
+        | Command::Vm { id, change: VmChange::Filling(_), .. } => *id != vm,
+        _ => false,
+    }
+}
+
 /// Why a VM leaves its node, or has none.
 pub(crate) fn departure(why: Departure) -> &'static str {
     match why {
@@ -227,12 +257,14 @@ pub(crate) fn departure(why: Departure) -> &'static str {
         Departure::Refused => "its node cannot run it",
         Departure::Waiting => "it waits for a node with room",
         Departure::Unhealthy => "it did not become healthy there",
+        Departure::Moved => "it moves to another node with its data",
     }
 }
 
 /// Whether a VMM has run in this start.
 fn has_begun(observed: &Observed) -> bool {
-    let runs = matches!(observed.phase, Phase::Starting | Phase::Running | Phase::Paused);
+    let runs = matches!(observed.phase, Phase::Starting | Phase::Running | Phase::Paused)
+        || (observed.phase == Phase::Suspended && observed.start > 0);
     runs || observed.guest_ready || observed.exit.is_some() || observed.workload.is_some()
 }
 
@@ -259,12 +291,20 @@ fn add_report(before: &Observed, now: &Observed, found: &mut Vec<Happening>) {
         Some((HealthState::Unhealthy, output)) => found.push(("unhealthy", output.to_owned())),
         Some((HealthState::Starting, _)) | None => {}
     }
+    if now.is_failed_suspension() && !before.is_failed_suspension() {
+        found.push(("not-suspended", reason()));
+    }
+    if now.asleep != before.asleep && now.phase == Phase::Running {
+        found.push((if now.asleep { "asleep" } else { "awake" }, String::new()));
+    }
     if now.phase == before.phase {
         return;
     }
     match now.phase {
         Phase::Paused => found.push(("paused", reason())),
-        Phase::Running if before.phase == Phase::Paused => found.push(("resumed", String::new())),
+        Phase::Running if matches!(before.phase, Phase::Paused | Phase::Suspended) => {
+            found.push(("resumed", String::new()))
+        }
         Phase::Suspended => found.push(("suspended", String::new())),
         Phase::Stopped => found.push(("ended", how_it_ended(now, true))),
         Phase::Failed => {

@@ -14,7 +14,7 @@ use crate::scheduler::Size;
 use crate::service::index::members_are_selected;
 use crate::volume::apply::disk_usage;
 use crate::volume::kept;
-use crate::{ANSWERS_MAX, State, VMS_MAX, project, scheduling, storage};
+use crate::{ANSWERS_MAX, State, VMS_MAX, moves, project, scheduling, storage};
 
 /// A property of the state.
 pub struct Invariant {
@@ -43,7 +43,7 @@ pub const INVARIANTS: &[Invariant] = &[
     Invariant { name: "a fork that has not begun is on the node of its parent", holds: forks_begin_once },
     Invariant { name: "a VM that waits for a node is parked or on no plan", holds: released_means_unlisted },
     Invariant {
-        name: "every placed VM is in the scheduler's view, on its node alone",
+        name: "every placed VM is in the scheduler's view, on its node and the target of its move",
         holds: view_is_the_records,
     },
     Invariant { name: "the used room of a node is the sum of its VMs", holds: sums_are_right },
@@ -62,6 +62,15 @@ pub const INVARIANTS: &[Invariant] = &[
     },
     Invariant { name: "each VM knows its storages", holds: storage::invariants::are_noted_in_vms },
     Invariant { name: "no other VM uses a volume to which a VM writes", holds: volumes_have_one_writer },
+    Invariant { name: "moves are indexed, and share no VM or volume", holds: moves::invariants::are_indexed },
+    Invariant {
+        name: "a group is on its source until the handover, and what the source deletes is not",
+        holds: moves::invariants::leave_groups_on_one_node,
+    },
+    Invariant {
+        name: "a VM that is stopped for a move has that move",
+        holds: moves::invariants::own_their_stopped_vms,
+    },
     Invariant { name: "numbers of records are bounded", holds: numbers_are_bounded },
 ];
 
@@ -182,7 +191,7 @@ fn view_is_the_records(state: &State) -> bool {
     let placed = state.vms.values().filter_map(|vm| Some((vm.node, scheduling::placed(vm)?)));
     let placed = placed.chain(state.volumes.values().filter_map(|volume| scheduling::placed_volume(volume)));
     let mut count = 0;
-    for (node, placed) in placed {
+    for (node, placed) in placed.chain(moves::invariants::reservations(state)) {
         count += 1;
         if state.view.node(node).and_then(|n| n.vms.get(&placed.id)).is_none_or(|known| **known != placed) {
             return false;

@@ -123,6 +123,9 @@ pub const BACKUP_LEVEL: u32 = blixard_api::backup::BACKUP_LEVEL;
 /// First feature level with storages.
 pub const STORAGE_LEVEL: u32 = blixard_api::storage::STORAGE_LEVEL;
 
+/// First feature level at which VMs move with their data, and are paused or suspended.
+pub const MOVE_LEVEL: u32 = blixard_api::moves::MOVE_LEVEL;
+
 /// The highest feature level of this version.
 const NEWEST_LEVEL: u32 = 18;
 
@@ -158,6 +161,7 @@ const FIELD_LEVELS: &[(&str, u32)] = &[
     ("attachments.secrets.mode", STACK_LEVEL),
     ("attachments.mounts.storage", STORAGE_LEVEL),
     ("spec.storage", STORAGE_LEVEL),
+    ("attachments.idle_suspend_ms", MOVE_LEVEL),
     ("spec.process", PROCESS_LEVEL),
     ("spec.health.start_interval_ms", PROCESS_LEVEL),
     ("spec.health.http", MESH),

@@ -26,6 +26,7 @@ pub mod level;
 mod list_version;
 pub mod member;
 pub mod mesh;
+pub mod moves;
 mod needs;
 pub mod network;
 mod node;
@@ -161,6 +162,8 @@ table::define_state! {
         StateBackup(()) = "state-backup" in state_backup: state_backup::StateBackupRecord,
         /// A storage by name.
         Storage(String) = "storage" in storages: storage::StorageRecord,
+        /// A move to another node.
+        Move(VmId) = "move" in moves: moves::MoveRecord,
     }
     compared {
         /// Index of the newest applied log entry.
@@ -189,11 +192,14 @@ table::define_state! {
         held: BTreeSet<(NodeId, IpAddr)>,
         /// VMs by node.
         node_vms: BTreeMap<NodeId, BTreeSet<VmId>>,
+        /// Each fork after the VM that it was forked from.
+        forks: BTreeSet<(VmId, VmId)>,
         /// What the kept disks of each project count for its quota, in MiB.
         kept_mib: BTreeMap<String, u64>,
         edges: mesh::edges::Edges,
         volume_index: volume::VolumeIndex,
         backup_index: backup::BackupIndex,
+        move_index: moves::MoveIndex,
         job_index: job::JobIndex,
         service_index: service::index::ServiceIndex,
         /// The records of `policies` in a map that requests can keep after they have unlocked the state.

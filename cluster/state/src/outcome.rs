@@ -52,6 +52,8 @@ pub enum Answer {
     Service(Arc<crate::service::ServiceRecord>),
     /// The job as it is now, or as it was before its removal.
     Job(Arc<JobRecord>),
+    /// The move as it is now.
+    Move(Arc<crate::moves::MoveRecord>),
     /// The response to a change that is not one command.
     Response(Arc<KeptResponse>),
 }
@@ -311,6 +313,9 @@ pub enum Refusal {
     /// A storage does not allow it.
     #[error("{0}")]
     Storage(crate::storage::StorageRefusal),
+    /// A move, a pause or a suspension is not possible.
+    #[error("{0}")]
+    Move(crate::moves::MoveRefusal),
     /// The cluster was restored, and this must wait.
     #[error("{0}")]
     Restore(RestoreRefusal),

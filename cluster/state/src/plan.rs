@@ -24,7 +24,7 @@ use blixard_vmm_api::process_1::needs_process_1;
 use crate::network::subnets::default_route;
 use crate::secret::lost;
 use crate::volume::stack;
-use crate::{DEFAULT_NETWORK, NetworkRecord, NodeId, State, VmRecord, VolumeRecord, storage};
+use crate::{DEFAULT_NETWORK, NetworkRecord, NodeId, State, VmRecord, VolumeRecord, moves, storage};
 
 /// Maximum size of a plan in bytes: what an agent accepts in one message, less room for networks and content.
 pub const PLAN_BYTES_MAX: u64 = 15 << 20;
@@ -63,7 +63,7 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
         .map(|vm| (vm.id, vm.project.clone()))
         .chain(removed_volumes.map(|volume| (volume.id.untyped(), volume.project.clone())))
         .collect();
-    Some(HostPlan {
+    let mut plan = HostPlan {
         generation: Generation(record.plan_generation),
         networks: networks(state, node),
         vms,
@@ -88,10 +88,14 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
             .map(|volume| volume_plan(state, volume))
             .collect(),
         copy_by: copy_by(state, node),
-        outbound: state.planned_outbound(listed()),
+        outbound: state.planned_outbound(listed().chain(state.incoming_vms(node))),
         memo: state.memo_for(node, listed()),
         storage: storage::plan::planned(state, node),
-    })
+        moves: Default::default(),
+        cpu: state.cpu_baseline(node),
+    };
+    moves::plan::add(state, node, &mut plan);
+    Some(plan)
 }
 
 /// The snapshots and clones of data that can change, and by when the agent must have heard of them.
@@ -132,6 +136,7 @@ pub struct Understood {
     removed_projects: bool,
     ipv4_names: bool,
     keep: bool,
+    moves: bool,
 }
 
 impl Understood {
@@ -147,6 +152,7 @@ impl Understood {
             removed_projects: agent.has_removed_projects,
             ipv4_names: agent.has_ipv4_names,
             keep: agent.has_keep,
+            moves: agent.has_moves,
         }
     }
 
@@ -161,6 +167,11 @@ impl Understood {
 
     /// The plan without the other fields, because an agent refuses those that it does not know.
     pub fn part_of(self, mut plan: HostPlan) -> HostPlan {
+        if !self.moves {
+            moves::plan::withhold(&mut plan);
+            plan.cpu = None;
+            plan.vms.iter_mut().for_each(|vm| (vm.inactive, vm.idle_suspend_ms) = (None, None));
+        }
         if !self.keep {
             storage::plan::withhold(&mut plan);
             crate::project::outbound::withhold(&mut plan);
@@ -292,6 +303,15 @@ fn network_spec(state: &State, network: &NetworkRecord) -> NetworkSpec {
 }
 
 pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
+    let mut plan = plan_with_volumes(state, vm);
+    if state.is_far_from_volumes(vm) {
+        storage::plan::without_volumes(&mut plan);
+    }
+    plan
+}
+
+/// The plan of a VM for a host that has all its volumes.
+pub(crate) fn plan_with_volumes(state: &State, vm: &VmRecord) -> VmPlan {
     let mut nics = nic_plans(state, vm).into_iter();
     // The configuration of a start never changes: the agent may be about to begin it.
     let config = vm.planned_config();
@@ -299,7 +319,7 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
     let mut words = config.kernel_parameters();
     words.extend((!config.spec.cmdline.is_empty()).then(|| config.spec.cmdline.clone()));
     let cmdline = words.join(" ");
-    let mut plan = VmPlan {
+    VmPlan {
         vm: vm.id,
         name: vm.name.clone(),
         project: vm.project.clone(),
@@ -308,6 +328,7 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
             _ if vm.upkeep.withdrawal.is_some() => Run::Running,
             Desired::Running => match vm.upkeep.leaving {
                 Some(leaving) => Run::Stopped { grace_ms: leaving.grace_ms },
+                None if vm.has_ended_before_move() => Run::Stopped { grace_ms: vm.grace_ms },
                 None => Run::Running,
             },
             Desired::Stopped | Desired::Gone | Desired::Unknown(_) => Run::Stopped { grace_ms: vm.grace_ms },
@@ -368,14 +389,16 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
             disk_iops: config.attachments.limits.disk_iops,
             nic_bps: config.attachments.limits.net_bps,
         },
-    };
-    if state.is_far_from_volumes(vm) {
-        storage::plan::without_volumes(&mut plan);
+        inactive: vm.inactive,
+        // A shared volume may have replaced one of its volumes since the setting was checked.
+        idle_suspend_ms: vm
+            .attachments
+            .idle_suspend_ms
+            .filter(|_| state.check_savable(vm, config.attachments).is_ok()),
     }
-    plan
 }
 
-fn volume_plan(state: &State, volume: &VolumeRecord) -> NamedVolumePlan {
+pub(crate) fn volume_plan(state: &State, volume: &VolumeRecord) -> NamedVolumePlan {
     let original = volume.copy_of.as_ref().filter(|_| !volume.exists);
     // The stored original has left a lost node. Like an import, the copy must not become an empty volume.
     let source = original.and_then(|of| state.volume(VolumeId::from_untyped(of.source())));
@@ -456,6 +479,7 @@ fn nic_plans(state: &State, vm: &VmRecord) -> Vec<NicPlan> {
                 addresses: nic.addresses(),
                 ports: vm.attachments.ports.iter().filter(|_| index == 0).map(port_spec).collect(),
                 outbound: Default::default(),
+                standby: false,
             },
             addresses: vec![(nic.v4.into(), v4), (nic.v6.into(), v6)],
             gateways: if usize::from(index) == default_route { gateways.into() } else { Vec::new() },

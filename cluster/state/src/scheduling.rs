@@ -56,15 +56,15 @@ fn room(capacity: &Capacity, policy: &NodePolicy) -> Size {
 }
 
 /// The room that a placed VM takes now; `None` if nothing of it is left on its node. A VM that has ended
-/// takes only disk. One that its restart policy will start again keeps all its room, and cannot be preempted
-/// meanwhile.
+/// or is suspended takes only disk. One that its restart policy will start again keeps all its room, and
+/// cannot be preempted meanwhile.
 pub fn placed(vm: &VmRecord) -> Option<Placed> {
     if !vm.has_node() {
         return None;
     }
     let whole = placed_whole(vm);
     let has_halted = vm.halted_since() > 0;
-    let runs = !vm.has_ended() && !has_halted;
+    let runs = !vm.has_ended() && !has_halted && !vm.stays_suspended();
     if runs {
         return Some(whole);
     }
@@ -85,7 +85,10 @@ pub fn placed_whole(vm: &VmRecord) -> Placed {
         accelerators: placement.accelerators.clone(),
         groups: placement.anti_affinity.iter().cloned().chain(member(&vm.spec).group()).collect(),
         priority: placement.priority,
-        stays: placement.on_node_loss == OnNodeLoss::Wait || vm.never_forked() || vm.is_rescue(),
+        stays: placement.on_node_loss == OnNodeLoss::Wait
+            || vm.never_forked()
+            || vm.is_rescue()
+            || vm.may_be_suspended(),
     }
 }
 
@@ -115,6 +118,9 @@ pub fn put(view: &mut View, vm: &VmRecord) {
 pub fn refuses_again(view: &View, vm: &VmRecord) -> Option<Reason> {
     let node = view.node(vm.node)?;
     let own = node.vms.get(&vm.id).map(|placed| placed.size).unwrap_or_default();
+    if own.memory_mib == 0 && vm.spec.placement.priority < view.reserved(vm.node) {
+        return Some(Reason::Reserved);
+    }
     let short = node.short_of(size(&vm.largest()), own).map(Reason::Room);
     short.or((!node.has_accelerators(&vm.spec.placement.accelerators)).then_some(Reason::Accelerators))
 }
@@ -217,5 +223,6 @@ impl State {
         for (node, placed) in self.volumes.values().filter_map(|volume| placed_volume(volume)) {
             self.view.put(node, placed);
         }
+        self.reserve_for_moves();
     }
 }

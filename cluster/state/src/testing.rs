@@ -119,6 +119,11 @@ pub fn tell(node: crate::NodeId) -> Command {
     Command::Node { node, change: NodeChange::Capacity(capacity) }
 }
 
+/// The command by which a node reports that its agent can move, pause and suspend VMs.
+pub fn mobile(node: crate::NodeId) -> Command {
+    Command::Node { node, change: NodeChange::Mobility { has_moves: true, cpu: None } }
+}
+
 /// A Ceph pool.
 pub fn pool(name: &str) -> Pool {
     Pool { cluster: "ceph".into(), user: "blixard".into(), name: name.into() }
@@ -235,7 +240,7 @@ impl Cluster {
         let mut cluster = Self::with_nodes(16, nodes);
         let state = &mut cluster.state;
         for node in state.nodes.edit_where(|_| true) {
-            node.offer.capacity = Some(capacity);
+            (node.offer.capacity, node.offer.has_moves) = (Some(capacity), true);
         }
         let model = vm();
         for number in 0..nodes * each {

@@ -86,7 +86,8 @@ pub(super) fn wanted(state: &State, node: NodeId, leads: bool, now_ms: u64) -> V
     for backup in state.busy_backups() {
         let continues = backup.phase == BackupPhase::Running && !state.is_from_before_restore(backup);
         let is_own = |part: &Part| {
-            continues && part.node == node && part.is_open() && !state.is_scattered(&backup.project, part)
+            let waits = || state.is_scattered(&backup.project, part) || state.is_part_moving(part);
+            continues && part.node == node && part.is_open() && !waits()
         };
         let save = backup.parts.iter().position(is_own).map(|position| Work::Save(backup.id, position));
         let all = save.into_iter().chain(of_leader(state, backup).filter(|_| leads));

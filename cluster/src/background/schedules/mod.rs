@@ -53,12 +53,10 @@ fn due(state: &State, memory: &mut Memory, now: Now) -> Vec<Command> {
         if commands.len() >= COMMANDS_MAX {
             break;
         }
-        let changes = [
-            state.can_end_run(schedule).then_some(ScheduleChange::End),
-            expiry(state, schedule, memory, now),
-            due_run(schedule, now.unix_ms),
-        ];
-        commands.extend(changes.into_iter().flatten().map(|change| change.of(schedule)));
+        let end = state.can_end_run(schedule).then_some(ScheduleChange::End);
+        let changes = [expiry(state, schedule, memory, now), due_run(schedule, now.unix_ms)];
+        let changes = changes.into_iter().flatten().filter(|_| !state.waits_for_move(schedule));
+        commands.extend(end.into_iter().chain(changes).map(|change| change.of(schedule)));
     }
     commands
 }

@@ -113,11 +113,11 @@ impl State {
 
     fn pass_snapshots_on(&mut self, project: &str, old: VmId, new: VmId) {
         let is_of = |it: &&Arc<VolumeRecord>| it.exists && it.copy_of.as_ref().is_some_and(|of| of.id == old);
-        let copies: Vec<_> = self.volumes_of(project, None).filter(is_of).map(|it| it.id).collect();
-        for id in copies {
-            if let Some(of) = self.volumes.edit(id).and_then(|copy| copy.copy_of.as_mut()) {
-                of.id = new;
-            }
+        let copies: Vec<_> =
+            self.volumes_of(project, None).filter(is_of).map(|it| VolumeRecord::clone(it)).collect();
+        for mut copy in copies {
+            copy.copy_of.iter_mut().for_each(|of| of.id = new);
+            self.put_volume(copy);
         }
     }
 

@@ -51,11 +51,18 @@ impl State {
             NodeChange::Agent(trouble) => offer.agent.clone_from(trouble),
             NodeChange::Sharing(sharing) => offer.sharing.clone_from(sharing),
             NodeChange::Copies(copies) => offer.copies = *copies,
+            NodeChange::Mobility { has_moves, cpu } => {
+                (offer.has_moves, offer.cpu) = (*has_moves, cpu.clone())
+            }
         }
+        let has_other_cpu = before.offer.cpu != node.offer.cpu;
         if self.nodes.get(&id).is_none_or(|before| **before != node) {
             self.put_node(node);
             if matches!(change, NodeChange::Leased(_)) {
                 self.touch_plan_of_agent(id);
+            }
+            if has_other_cpu {
+                self.touch_all_plans();
             }
         }
         Ok(Answer::Done)

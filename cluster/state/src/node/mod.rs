@@ -2,6 +2,7 @@
 
 mod agent;
 pub(crate) mod apply;
+mod cpu;
 pub(crate) mod offer;
 
 use std::collections::BTreeMap;

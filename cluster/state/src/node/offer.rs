@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 
 use blixard_agent_api::Digest;
 use blixard_api::placement::{Arch, NodePolicy};
+use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::share::Sharing;
 use serde::{Deserialize, Serialize};
 
-use crate::level::{AGENT_LEVEL, BACKUP_LEVEL, FIRST_LEVEL, REBOOT_LEVEL, SHARE_LEVEL, STOP_GRACE_LEVEL};
+use crate::level::{
+    AGENT_LEVEL, BACKUP_LEVEL, FIRST_LEVEL, MOVE_LEVEL, REBOOT_LEVEL, SHARE_LEVEL, STOP_GRACE_LEVEL,
+};
 use crate::schedule::Copies;
 use crate::storage::Access;
 use crate::table::is_zero;
@@ -33,6 +36,12 @@ pub struct NodeOffer {
     /// Whether it can use each storage that it has checked.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub storages: BTreeMap<String, Access>,
+    /// Its agent can move, pause and suspend VMs. Recorded from feature level 18 on.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_moves: bool,
+    /// The features of its processor. Recorded from feature level 18 on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu: Option<CpuBaseline>,
     /// Set while its VMs are being moved away: the time that each has for a clean shutdown, in milliseconds.
     pub drain_grace_ms: Option<u64>,
     /// That time applies only to VMs without `stop_grace_ms`.
@@ -162,6 +171,13 @@ pub enum NodeChange {
     Sharing(Sharing),
     /// The node reports what a snapshot costs on its host.
     Copies(Copies),
+    /// The node reports what moves need to know about its host.
+    Mobility {
+        /// See [`NodeOffer::has_moves`].
+        has_moves: bool,
+        /// See [`NodeOffer::cpu`].
+        cpu: Option<CpuBaseline>,
+    },
 }
 
 impl NodeChange {
@@ -171,6 +187,7 @@ impl NodeChange {
             Self::Agent(_) => AGENT_LEVEL,
             Self::Sharing(_) => SHARE_LEVEL,
             Self::Copies(_) => BACKUP_LEVEL,
+            Self::Mobility { .. } => MOVE_LEVEL,
             Self::Reboot { .. } => REBOOT_LEVEL,
             Self::DrainWithDefault { .. } => STOP_GRACE_LEVEL,
             _ => FIRST_LEVEL,

@@ -22,6 +22,8 @@ impl State {
             self.forget_import();
             self.await_hosts();
             self.drop_moves();
+            self.now_ms = now_ms;
+            self.drop_node_moves();
             self.drop_expiries();
             self.withdraw_all_addresses(revision);
         } else {

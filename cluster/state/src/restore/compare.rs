@@ -34,6 +34,10 @@ pub fn commands(
     if !state.is_behind(node, stored) {
         return vec![command(RestoreCommand::Compared { node, newer: None })];
     }
+    // The source of a move has the group until the target's plan says otherwise.
+    let mut stored = stored.clone();
+    crate::moves::plan::withhold(&mut stored);
+    let stored = &stored;
     let networks: BTreeMap<_, _> = stored.networks.iter().map(|network| (&network.name, network)).collect();
     let memo = Memo::of(stored);
     let host_vm = |plan: &VmPlan| HostVm {

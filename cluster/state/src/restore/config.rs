@@ -53,10 +53,14 @@ impl State {
         if plan.outbound.is_some() {
             Arc::make_mut(&mut vm.attachments).outbound.clone_from(&plan.outbound);
         }
+        if plan.idle_suspend_ms.is_some() {
+            Arc::make_mut(&mut vm.attachments).idle_suspend_ms = plan.idle_suspend_ms;
+        }
         // The start has the recorded configuration, and a change still waits for the next one.
         if let Some(running) = &mut vm.running {
             running.spec.disk_mib = vm.spec.disk_mib;
             running.attachments.ports.clone_from(&vm.attachments.ports);
+            running.attachments.idle_suspend_ms = vm.attachments.idle_suspend_ms;
             running.attachments.outbound.clone_from(&vm.attachments.outbound);
             if plan.on_lease_end == OnLeaseEnd::RunOn
                 && running.spec.placement.on_node_loss != OnNodeLoss::Wait

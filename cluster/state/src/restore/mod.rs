@@ -25,7 +25,7 @@ mod records;
 mod services;
 mod storages;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod vms;
 mod volumes;
 

@@ -134,9 +134,10 @@ impl State {
                 self.check_confirmed(*id)
             }
             Command::Service(it) => it.vms.keys().try_for_each(|id| self.check_confirmed(*id)),
-            Command::RescueVm { id, .. } | Command::RestoreVm { id, .. } | Command::ForkVm { of: id, .. } => {
-                self.check_confirmed(*id)
-            }
+            Command::RescueVm { id, .. }
+            | Command::RestoreVm { id, .. }
+            | Command::SetInactive { id, .. }
+            | Command::ForkVm { of: id, .. } => self.check_confirmed(*id),
             Command::Volume(VolumeCommand::Create(new)) => {
                 new.copy_of.map_or(Ok(()), |id| self.check_confirmed(id))
             }

@@ -36,7 +36,7 @@ impl State {
     /// Whether a node gets a known volume that its host lists with this claim. The former node then loses it.
     pub(super) fn takes_claim(&mut self, known: &VolumeRecord, node: NodeId, claim: u64) -> bool {
         let Some(former) = known.node.filter(|former| *former != node) else { return true };
-        if claim <= known.claim {
+        if known.storage.is_some() && claim <= known.claim {
             return false;
         }
         self.confirm(former, known.id.untyped());

@@ -36,7 +36,7 @@ fn comparison(cluster: &Cluster, node: NodeId, lost: &State) -> Vec<Command> {
     compare::commands(&cluster.state, node, &plan_for(lost, node).unwrap(), observed)
 }
 
-pub(super) fn hear(cluster: &mut Cluster, node: NodeId, lost: &State) -> HostPlan {
+pub(crate) fn hear(cluster: &mut Cluster, node: NodeId, lost: &State) -> HostPlan {
     assert_eq!(plan_for(&cluster.state, node), None);
     // A node that restarts repeats commands.
     let commands = comparison(cluster, node, lost);

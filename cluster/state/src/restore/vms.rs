@@ -265,7 +265,7 @@ fn adopt_start(vm: &mut VmRecord, node: NodeId, HostVm { plan, observed, .. }: &
     if !is_same_disk || vm.start != plan.start.0 {
         vm.upkeep = Upkeep::default();
     }
-    (vm.node, vm.epoch, vm.start) = (node, plan.epoch.0, plan.start.0);
+    (vm.node, vm.epoch, vm.start, vm.inactive) = (node, plan.epoch.0, plan.start.0, plan.inactive);
     (vm.upkeep.leaving, vm.upkeep.parked_since, vm.unlisted_since) = (None, 0, 0);
     (vm.desired, vm.grace_ms) = match plan.run {
         Run::Running => (Desired::Running, vm.grace_ms),

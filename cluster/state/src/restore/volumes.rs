@@ -16,9 +16,13 @@ impl State {
         let (id, image) = (VolumeId::from_untyped(plan.id), *image);
         let known = self.volume(id).cloned();
         let (storage, claim) = stored.as_ref().map_or((None, 0), |(it, _)| (Some(&it.storage), it.number));
+        // The plan is newer than the state, and the volume's former host has not confirmed that it has it.
+        let has_moved = storage.is_none() && self.is_restored() && self.is_unconfirmed(plan.id);
         let fits = known.as_ref().map_or(!plan.project.is_empty() && !self.has_disk_id(plan.id), |known| {
             (plan.project.is_empty() || known.project == plan.project)
-                && known.node.is_none_or(|it| known.storage.as_ref() == storage && (it == node || claim > 0))
+                && known.node.is_none_or(|it| {
+                    known.storage.as_ref() == storage && (it == node || claim > 0 || has_moved)
+                })
         });
         let fits = fits && !self.was_removed(plan.id);
         if !fits || !stored.as_ref().is_none_or(|(claim, pool)| self.adopt_storage(&claim.storage, pool)) {

@@ -132,6 +132,9 @@ impl State {
             ScheduleChange::Run if schedule.active_run().is_some() => {
                 return Err(ScheduleRefusal::Runs(schedule.name).into());
             }
+            ScheduleChange::Due { .. } | ScheduleChange::Expire { .. } if self.waits_for_move(&schedule) => {
+                return Ok(());
+            }
             ScheduleChange::Run => self.begin_schedule_run(&mut schedule, now_ms),
             ScheduleChange::Due { planned_ms, next_ms, times } if schedule.plans(*planned_ms, times) => {
                 schedule.next_ms = *next_ms;

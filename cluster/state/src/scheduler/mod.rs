@@ -14,5 +14,5 @@ mod view;
 pub use model::{
     Data, Decision, Explanation, Member, NodeId, NodeInfo, Placed, Reason, Request, Resource, Size,
 };
-pub use place::{explain, find, find_free, place, refuses};
+pub use place::{explain, find, find_free, place, refuses, score};
 pub use view::View;

@@ -207,6 +207,8 @@ pub enum Reason {
     Agent,
     /// The node has not reported its capacity yet.
     UnknownCapacity,
+    /// Moves are making room there for a VM of higher priority.
+    Reserved,
     /// Not enough devices.
     Accelerators,
     /// Not enough room.
@@ -243,6 +245,7 @@ impl Explanation {
             Reason::AntiAffinity => "anti-affinity".into(),
             Reason::Agent => "the agent of the node does not work".into(),
             Reason::UnknownCapacity => "the node has not reported its capacity yet".into(),
+            Reason::Reserved => "its free room is reserved for a VM of higher priority".into(),
             Reason::Accelerators => "not enough accelerators".into(),
             Reason::Room(Resource::Cpu) => "not enough processors".into(),
             Reason::Room(Resource::Memory) => "not enough memory".into(),

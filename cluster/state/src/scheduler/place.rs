@@ -80,6 +80,11 @@ pub fn refuses(view: &View, request: &Request<'_>, node: NodeId) -> Option<Reaso
     view.node(node).map_or(Some(Reason::Down), |node| search.refuses(node))
 }
 
+/// How good a node is for a VM, if it can take it. Higher is better.
+pub fn score(view: &View, request: &Request<'_>, node: NodeId) -> i64 {
+    view.node(node).map_or(i64::MIN, |node| Search::new(view, request, Weights::DEFAULT).score(node))
+}
+
 /// The search for one request in one view.
 pub(super) struct Search<'a> {
     view: &'a View,
@@ -167,6 +172,9 @@ impl<'a> Search<'a> {
     }
 
     fn full(&self, node: &NodeState) -> Option<Reason> {
+        if self.request.placement.priority < self.view.reserved(node.info.id) {
+            return Some(Reason::Reserved);
+        }
         if node.info.agentless && self.view.has_agents() {
             return Some(Reason::Agent);
         }
@@ -229,7 +237,6 @@ impl<'a> Search<'a> {
     }
 
     /// The score of a node that is possible.
-    #[cfg(test)]
     pub(super) fn score(&self, node: &NodeState) -> i64 {
         self.fill_score(node.fullness()) + self.class_score(node) + self.own_score(node)
     }

@@ -152,6 +152,8 @@ pub struct View {
     working: usize,
     /// The nodes whose VMs reach each other.
     mesh: Arc<BTreeSet<NodeId>>,
+    /// See [`Self::reserved`].
+    reserved: Arc<BTreeMap<NodeId, u16>>,
 }
 
 type ClassKey = (String, u32);
@@ -170,6 +172,7 @@ impl Default for View {
             memories: BTreeMap::new(),
             working: 0,
             mesh: Arc::default(),
+            reserved: Arc::default(),
         }
     }
 }
@@ -233,6 +236,20 @@ impl View {
             mesh.insert(node);
         } else {
             mesh.remove(&node);
+        }
+    }
+
+    /// The lowest priority of the VMs that a node takes. It is above 0 while moves make room there for a VM.
+    pub fn reserved(&self, node: NodeId) -> u16 {
+        self.reserved.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Sets that priority.
+    pub fn set_reserved(&mut self, node: NodeId, priority: u16) {
+        if priority != self.reserved(node) {
+            let reserved = Arc::make_mut(&mut self.reserved);
+            reserved.remove(&node);
+            reserved.extend((priority > 0).then_some((node, priority)));
         }
     }
 

@@ -25,7 +25,8 @@ impl VmRecord {
         match (observed.phase, observed.health.as_ref().map(|health| health.state)) {
             _ if observed.start != self.start => BackendState::Starting,
             (Phase::Stopping, _) => BackendState::Leaving,
-            (Phase::Paused, _) => BackendState::Unreachable,
+            (Phase::Paused | Phase::Suspended, _) => BackendState::Unreachable,
+            _ if self.inactive.is_some() => BackendState::Unreachable,
             (Phase::Running, Some(HealthState::Healthy)) => BackendState::Serving,
             (Phase::Running, Some(HealthState::Unhealthy)) => BackendState::Unhealthy,
             (Phase::Running, None) if self.upkeep.warm_start == self.start => BackendState::Serving,

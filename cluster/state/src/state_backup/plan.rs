@@ -64,7 +64,7 @@ pub struct Plan {
 /// Whether it ran, or was about to be started again.
 fn ran(vm: &VmRecord) -> bool {
     let returns = vm.observed.interrupted || vm.spec.restart.when == RestartWhen::Always;
-    vm.desired == Desired::Running && (!vm.has_ended() || returns)
+    vm.desired == Desired::Running && vm.inactive.is_none() && (!vm.has_ended() || returns)
 }
 
 type Found<'a> = (&'a BackupRecord, &'a Part);

@@ -65,7 +65,7 @@ impl NodeRecord {
     }
 
     /// Whether it is up, and its agent works.
-    pub(super) fn works(&self) -> bool {
+    pub(crate) fn works(&self) -> bool {
         self.offer.status == NodeStatus::Up && self.offer.agent.is_none()
     }
 

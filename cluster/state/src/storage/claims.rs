@@ -40,7 +40,7 @@ impl State {
     }
 
     /// The VMs that hold a volume on its node. One that waits for a node holds it nowhere.
-    pub(super) fn holders<'a>(&'a self, volume: &'a VolumeRecord) -> impl Iterator<Item = &'a Arc<VmRecord>> {
+    pub(crate) fn holders<'a>(&'a self, volume: &'a VolumeRecord) -> impl Iterator<Item = &'a Arc<VmRecord>> {
         // A new volume may have the name of a deleted one.
         let users = self.users_of(&volume.project, &volume.name).filter(|_| volume.removed_since == 0);
         users.filter(|vm| {

@@ -11,15 +11,20 @@ use crate::vm::disk::Tie;
 use crate::{NodeId, Refusal, State, VmRecord, VolumeRecord, VolumeRefusal};
 
 impl State {
-    fn mounted<'a>(&'a self, vm: &'a VmRecord) -> impl Iterator<Item = &'a Arc<VolumeRecord>> {
+    pub(crate) fn mounted<'a>(&'a self, vm: &'a VmRecord) -> impl Iterator<Item = &'a Arc<VolumeRecord>> {
         let disks = vm.attachments.disks().into_iter();
         disks.filter_map(|mount| self.volume_named(&vm.project, &mount.volume))
+    }
+
+    /// After a restore, a host may report a local volume that has moved there without its former VM.
+    fn may_have_far_volumes(&self) -> bool {
+        !self.storages.is_empty() || self.restore.one().is_some()
     }
 
     /// Whether some volume of a VM is not on its node. After a restore of the cluster it may be unknown.
     pub(crate) fn is_far_from_volumes(&self, vm: &VmRecord) -> bool {
         let node_of = |name: &str| self.volume_named(&vm.project, name)?.node;
-        !self.storages.is_empty()
+        self.may_have_far_volumes()
             && vm.attachments.mounts.iter().any(|it| node_of(&it.volume) != Some(vm.node))
     }
 
@@ -48,7 +53,7 @@ impl State {
     /// Checks whether a VM can have its volumes now: no other VM prevents it, and they can come to `node`.
     pub(crate) fn check_volumes_on(&self, vm: &VmRecord, node: NodeId) -> Result<(), Refusal> {
         self.check_free(vm.id, &vm.project, &vm.attachments.mounts)?;
-        if self.storages.is_empty() {
+        if !self.may_have_far_volumes() {
             return Ok(());
         }
         self.check_disk_not_moving(vm)?;

@@ -22,7 +22,7 @@ mod moves;
 pub(crate) mod plan;
 mod refusal;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod vm;
 
 use std::sync::Arc;

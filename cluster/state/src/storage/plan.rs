@@ -26,7 +26,7 @@ pub(crate) fn without_volumes(vm: &mut VmPlan) {
     vm.mounts.clear();
     vm.stack.volumes.clear();
     vm.growing.clear();
-    vm.fork = None;
+    (vm.fork, vm.inactive) = (None, None);
     if vm.run == Run::Running {
         vm.run = Run::Stopped { grace_ms: grace_default() };
     }

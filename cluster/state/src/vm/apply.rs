@@ -65,6 +65,7 @@ impl State {
         self.check_named_storages(None, &vm)?;
         self.check_secrets(None, &vm)?;
         self.check_init(None, &vm)?;
+        self.check_idle_suspend(&vm)?;
         self.give_ports(&mut vm, &image.config.exposed_ports)?;
         let volumes = self.check_mounts(&vm, node, waits)?;
         if waits {
@@ -126,6 +127,9 @@ impl State {
 
     pub(crate) fn start_vm(&mut self, id: VmId, if_generation: Option<u64>) -> Outcome {
         let vm = self.changeable(id, if_generation)?;
+        if vm.inactive.is_some() {
+            return self.set_inactive(id, None);
+        }
         lost::check(&vm.spec)?;
         self.check_no_exchange(&vm)?;
         if self.starts_elsewhere(&vm) { self.start_elsewhere(vm) } else { self.start_here(vm) }
@@ -256,10 +260,9 @@ impl State {
         let off_plan = vm.unlisted_since > 0 && vm.desired != Desired::Gone;
         // A VM that has ended does not run again in the same start. A report that says otherwise is late, and
         // the VM's room may belong to another one by now.
-        let late =
-            vm.has_ended() && !matches!(observed.phase, Phase::Stopped | Phase::Suspended | Phase::Failed);
+        let late = vm.has_ended() && !vm.is_end(observed);
         let other = vm.node != node || vm.epoch != epoch || off_plan || late;
-        if other || vm.observed == *observed || !vm.is_news(observed) {
+        if other || vm.observed == *observed || !vm.is_news(observed) || self.is_pause_of_move(vm, observed) {
             return;
         }
         let mut vm = vm.as_ref().clone();
@@ -279,6 +282,10 @@ impl State {
     pub(crate) fn put_vm(&mut self, mut vm: VmRecord) -> Arc<VmRecord> {
         self.forget_ended(&mut vm);
         self.forget_withdrawal(&mut vm);
+        self.forget_inactive(&mut vm);
+        if vm.moved_in_this_start().is_none() {
+            vm.former_nodes.clear();
+        }
         self.note_storages(&mut vm);
         self.follow_member(vm.id, Some(&vm));
         scheduling::put(&mut self.view, &vm);
@@ -353,6 +360,8 @@ impl Content {
             exchange: None,
             has_own_volume: false,
             stored: Default::default(),
+            inactive: None,
+            former_nodes: Vec::new(),
         }
     }
 }

@@ -3,6 +3,7 @@
 use blixard_api::compat;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::removal::KeepDisk;
+use blixard_api::vm::Desired;
 
 use crate::level::OWN_DISK_LEVEL;
 use crate::{NodeStatus, Outcome, State, VmRecord};
@@ -42,6 +43,9 @@ pub enum Tie {
     /// Its memory is on this node.
     #[error("it continues from a snapshot on this node")]
     Snapshot,
+    /// The same for a suspended VM.
+    #[error("it is suspended, and its memory is on this node")]
+    Suspended,
     /// On another node it would begin with its workload.
     #[error("it is in rescue mode")]
     Rescue,
@@ -83,6 +87,7 @@ impl State {
             _ if vm.has_local_volumes() && !self.may_give_up_volume(vm, cause) => Err(Tie::Volumes),
             _ if !vm.attachments.shares.is_empty() => Err(Tie::Shares),
             _ if vm.never_forked() => Err(Tie::Snapshot),
+            _ if vm.may_be_suspended() && vm.desired == Desired::Running => Err(Tie::Suspended),
             _ if vm.is_rescue() => Err(Tie::Rescue),
             Cause::Trouble if self.has_disk(vm) && !vm.is_portable() => Err(Tie::Disk),
             Cause::Trouble => Ok(()),

@@ -44,7 +44,7 @@ impl State {
         }
         let of = self.vms.get(&of).filter(|vm| vm.project == project).ok_or(Refusal::NoVm)?;
         let snapshot = match of.fork {
-            Some(fork) if of.is_suspended() => fork.snapshot,
+            Some(fork) if of.is_suspended_fork() => fork.snapshot,
             _ if !of.can_be_forked() => return Err(Refusal::NotRunning(of.name.clone())),
             // The client cannot choose the id of a snapshot, because a snapshot contains the memory of a VM.
             _ if with == id => VmId::from_parts(now_ms, self.revision.into()),
@@ -88,6 +88,7 @@ impl State {
             more_nics: parent.attachments.more_nics.iter().map(|nic| Nic::of(&nic.network)).collect(),
             links: parent.attachments.links.clone(),
             outbound: parent.attachments.outbound.clone(),
+            idle_suspend_ms: parent.attachments.idle_suspend_ms,
             ..parent.attachments.own_mounts()
         };
         let mut vm = VmRecord {
@@ -125,7 +126,8 @@ impl State {
             return Err(Refusal::Leaving(before.name));
         }
         let found = self.vms.get(&snapshot).filter(|vm| vm.project == before.project).cloned();
-        let fork = found.as_ref().and_then(|vm| vm.fork.filter(|fork| fork.of == id && vm.is_suspended()));
+        let fork =
+            found.as_ref().and_then(|vm| vm.fork.filter(|fork| fork.of == id && vm.is_suspended_fork()));
         let (Some(from), Some(fork)) = (&found, fork) else {
             let snapshot = found.as_ref().map_or_else(|| snapshot.to_string(), |vm| vm.name.clone());
             return Err(UpdateRefusal::NoSnapshot { name: before.name, snapshot }.into());
@@ -201,11 +203,11 @@ impl VmRecord {
     fn can_be_forked(&self) -> bool {
         let stays =
             self.desired == Desired::Running && self.unlisted_since == 0 && self.upkeep.leaving.is_none();
-        stays && self.observed.phase == Phase::Running && self.observed.guest_ready
+        stays && self.inactive.is_none() && self.observed.phase == Phase::Running && self.observed.guest_ready
     }
 
     /// Whether it is a suspended fork that waits on disk for its first start.
-    fn is_suspended(&self) -> bool {
+    pub fn is_suspended_fork(&self) -> bool {
         let here = self.unlisted_since == 0 && self.desired == Desired::Stopped;
         here && self.start == 0 && self.observed.phase == Phase::Suspended
     }

@@ -83,6 +83,9 @@ impl State {
         if vm.desired == Desired::Gone || vm.halted_since() > 0 || !self.growing(vm).contains(&disk) {
             return None;
         }
+        if self.moving(vm.id).is_some() {
+            return None;
+        }
         let volume = self.volume(VolumeId::from_untyped(disk));
         if volume.is_some_and(|it| it.node != Some(vm.node) || self.check_not_moving(it).is_err()) {
             return None;

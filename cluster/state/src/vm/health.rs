@@ -47,6 +47,7 @@ impl VmRecord {
         let here =
             self.desired == Desired::Running && self.unlisted_since == 0 && self.upkeep.leaving.is_none();
         here && ill
+            && self.inactive.is_none()
             && !self.never_forked()
             && observed.start == self.start
             && observed.phase == Phase::Running

@@ -24,6 +24,7 @@ impl State {
         }
         self.count_usage(&vm.project, &vm.largest(), Usage::plus);
         self.nics.insert((nic_part(vm.id), vm.id));
+        self.forks.extend(vm.fork.map(|fork| (fork.of, vm.id)));
         self.volume_index.add_user(vm);
         self.ports.add(vm);
         let bytes = self.plan_bytes.entry(vm.node).or_default();
@@ -36,6 +37,9 @@ impl State {
         self.view.take(vm.node, vm.id);
         self.count_usage(&vm.project, &vm.largest(), Usage::minus);
         self.nics.remove(&(nic_part(vm.id), vm.id));
+        if let Some(fork) = vm.fork {
+            self.forks.remove(&(fork.of, vm.id));
+        }
         self.volume_index.remove_user(vm);
         self.ports.remove(vm);
         if let Some(vms) = self.node_vms.get_mut(&vm.node) {
@@ -81,7 +85,9 @@ impl State {
     pub(crate) fn check_plan_room(&self, node: NodeId, more: u64) -> Result<(), Refusal> {
         let projects = self.node_projects.get(&node).into_iter().flatten();
         let rules = projects.map(|(project, _)| rules_plan_bytes(project, self.outbound(project)));
-        let bytes = rules.chain(self.plan_bytes.get(&node).copied()).fold(more, u64::saturating_add);
+        let planned =
+            rules.chain(self.plan_bytes.get(&node).copied()).chain([self.incoming_on(node).plan_bytes]);
+        let bytes = planned.fold(more, u64::saturating_add);
         if more > 0 && bytes > PLAN_BYTES_MAX { Err(Refusal::PlanFull) } else { Ok(()) }
     }
 }

@@ -7,6 +7,7 @@ mod exchange;
 pub(crate) mod fork;
 pub mod growth;
 mod health;
+pub mod inactive;
 pub(crate) mod indexes;
 mod parked;
 mod place;
@@ -20,6 +21,7 @@ pub mod workload;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use blixard_agent_api::Inactive;
 use blixard_api::VmId;
 use blixard_api::attachments::Attachments;
 use blixard_api::removal::KeepDisk;
@@ -74,6 +76,12 @@ pub struct Observed {
     /// It ended because its host went down. Recorded from feature level 11 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub interrupted: bool,
+    /// Its agent has suspended it until it is needed. Recorded from feature level 18 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub asleep: bool,
+    /// Its VMM can move it live. Recorded from feature level 18 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_migrate: bool,
 }
 
 impl Observed {
@@ -90,6 +98,8 @@ impl Observed {
             workload: None,
             health: None,
             interrupted: false,
+            asleep: false,
+            can_migrate: false,
         }
     }
 }
@@ -177,6 +187,12 @@ pub struct VmRecord {
     /// The storages of its volumes.
     #[serde(default, skip_serializing_if = "Stored::is_empty")]
     pub stored: Stored,
+    /// Set while a user wants its newest start paused or suspended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inactive: Option<Inactive>,
+    /// The other nodes on which its newest start has run. Their hosts may still translate its connections.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_nodes: Vec<NodeId>,
 }
 
 impl Record for VmRecord {
@@ -228,10 +244,15 @@ fn is_first(number: &u64) -> bool {
 }
 
 impl VmRecord {
-    /// Whether the newest start has ended, or the VM was stopped before it began, or is suspended. Such a VM
-    /// needs only disk.
+    /// Whether the newest start has ended, or the VM was stopped before it began, or it is a suspended fork.
+    /// Such a VM needs only disk.
     pub fn has_ended(&self) -> bool {
-        matches!(self.observed.phase, Phase::Stopped | Phase::Suspended | Phase::Failed)
+        self.is_end(&self.observed)
+    }
+
+    pub(crate) fn is_end(&self, observed: &Observed) -> bool {
+        matches!(observed.phase, Phase::Stopped | Phase::Suspended | Phase::Failed)
+            && !self.is_suspension(observed)
     }
 
     /// Whether a report is about the current situation. Reports about an older start are ignored: the end of
@@ -239,7 +260,7 @@ impl VmRecord {
     /// cannot start. There are two exceptions: preparations always count, and so does every report about a VM
     /// that is to stop, to be deleted or to leave its node. No report counts while it is parked.
     pub fn is_news(&self, observed: &Observed) -> bool {
-        if self.is_parked() {
+        if self.is_parked() || self.is_about_arrival(observed) {
             return false;
         }
         let preparing = matches!(observed.phase, Phase::Pending | Phase::Preparing);

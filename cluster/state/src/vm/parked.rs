@@ -23,9 +23,11 @@ impl VmRecord {
         !self.is_released() || self.is_parked()
     }
 
-    /// Generation of the first plan whose report can release it; 0 if it has not ended for a move.
+    /// Generation of the first plan whose report can release it; 0 if it has not ended to get another node. A
+    /// VM that moves with its data is never released, so it keeps its room and its volumes.
     pub fn halted_since(&self) -> u64 {
-        if self.desired == Desired::Gone { 0 } else { self.unlisted_since.max(self.upkeep.parked_since) }
+        let stays = self.desired == Desired::Gone || self.is_stopped_for_move();
+        if stays { 0 } else { self.unlisted_since.max(self.upkeep.parked_since) }
     }
 
     fn stay(&mut self) {
@@ -44,6 +46,7 @@ impl State {
         }
         let reason = match vm.upkeep.leaving.map(|leaving| leaving.why) {
             Some(Departure::Preempted) => "a VM of higher priority has preempted it; it waits for room",
+            Some(Departure::Moved) => "it was shut down, and moves to another node with its data",
             _ => "it was shut down for a drain, and waits for room",
         };
         vm.upkeep.parked_since = generation;

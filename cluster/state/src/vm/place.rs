@@ -52,7 +52,8 @@ impl State {
     }
 
     fn evict(&mut self, mut vm: VmRecord, why: Departure, grace_ms: u64) -> Outcome {
-        if !vm.can_be_moved() || (why == Departure::Drained && self.is_tied(&vm, Cause::Drain)) {
+        let is_tied = why == Departure::Drained && self.is_tied(&vm, Cause::Drain);
+        if !vm.can_be_moved() || is_tied || self.moving(vm.id).is_some() {
             return Self::unchanged(vm);
         }
         self.withdraw(&mut vm, grace_ms);
@@ -126,7 +127,7 @@ impl State {
         self.unindex(&vm);
         // With the same epoch, the agent returns the disk that it kept when the VM left its plan.
         if !(self.keeps_own_disks() && node == left && self.has_disk(&vm)) {
-            vm.epoch = vm.epoch.saturating_add(1);
+            vm.epoch = vm.next_epoch();
             vm.has_volume = false;
         }
         vm.node = node;
@@ -200,7 +201,7 @@ impl State {
     /// # Errors
     /// The plan has no room for this VM.
     pub fn fits_plan(&self, vm: &VmRecord, node: NodeId) -> Result<(), Refusal> {
-        if self.vm_count_on(node) >= NODE_VMS_MAX {
+        if self.vm_count_on(node).saturating_add(self.incoming_on(node).vms) >= NODE_VMS_MAX {
             return Err(Refusal::TooMany(NODE_VMS_MAX));
         }
         let new_rules = self.outbound(&vm.project).filter(|_| !self.has_vms_on(&vm.project, node));
@@ -274,6 +275,7 @@ impl VmRecord {
             && self.upkeep.leaving.is_none()
             && !self.never_forked()
             && !self.is_rescue()
+            && !self.may_be_suspended()
             && self.spec.placement.on_node_loss == OnNodeLoss::Restart
     }
 

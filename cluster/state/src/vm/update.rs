@@ -129,6 +129,9 @@ impl State {
         if vm == before && restart.is_none() {
             return Self::unchanged(vm);
         }
+        if restart.is_some() && vm.stays_suspended() {
+            self.has_room_again(&vm)?;
+        }
         let has_other_volumes = vm.attachments.mounts != before.attachments.mounts;
         let needs = if has_other_volumes { Some(self.check_other_mounts(&before, &vm)?) } else { None };
         if vm.wants_other_nics(&before) {
@@ -205,6 +208,7 @@ impl State {
         let image = self.image_in(&before.project, &vm.pins.image.digest.to_string()).cloned();
         self.give_ports(&mut vm, image.as_ref().map_or(&[], |image| &image.config.exposed_ports))?;
         vm.keep_running(&before);
+        self.check_idle_suspend(&vm)?;
         let ended = before.has_ended() && before.unlisted_since == 0 && !before.never_forked();
         let has_other_volumes = vm.attachments.mounts != before.attachments.mounts;
         for (is_refused, what) in [
@@ -325,6 +329,9 @@ impl State {
             return self.start_vm(id, if_generation);
         }
         lost::check(&vm.spec)?;
+        if vm.stays_suspended() {
+            self.has_room_again(&vm)?;
+        }
         self.begin_restart(VmRecord { generation: vm.generation.saturating_add(1), ..vm }, grace_ms)
     }
 

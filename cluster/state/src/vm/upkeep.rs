@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::NodeId;
 use crate::content::disk_image::DiskImage;
+use crate::moves::Moved;
 use crate::service::Withdrawal;
 use crate::table::is_zero;
 use crate::vm::auto_remove::Ending;
@@ -47,6 +48,13 @@ pub struct Upkeep {
     /// The last start in which it has joined services without a health check.
     #[serde(skip_serializing_if = "is_zero")]
     pub warm_start: u64,
+    /// The last move with its data: see [`VmRecord::moved`](crate::VmRecord::moved).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub moved: Option<Moved>,
+    /// The placement that a failed move has prepared. No later one gets this number, because the target's
+    /// agent could take it for the handover of that move.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub spent_epoch: u64,
 }
 
 impl Upkeep {
@@ -83,6 +91,8 @@ pub enum Departure {
     Waiting,
     /// It did not become healthy there. Only older leaders propose this.
     Unhealthy,
+    /// It moves with its data, and cannot do so live. Only its move places it again.
+    Moved,
 }
 
 /// What the cluster itself does with a VM, besides what users ask for. Legal only for the current placement.

@@ -1,7 +1,7 @@
 //! Applies commands about named volumes. `create.rs` creates them, and `mounts.rs` gives VMs their volumes.
 //!
 //! A volume gets its node once: when it is created, if it has content from the beginning, or with the first
-//! VM that uses it. So all volumes of a VM are on the node of the VM, and the VM stays there.
+//! VM that uses it. So all volumes of a VM are on the node of the VM, and only `moves/` takes both away.
 //! `anonymous.rs` has an exception, and `storage/` has the volumes that follow their VMs.
 
 use std::sync::Arc;
@@ -287,7 +287,7 @@ impl State {
             return Ok(());
         }
         let there = self.volume_index.by_node.get(&node).map_or(0, std::collections::BTreeSet::len);
-        if there.saturating_add(more) > NODE_VOLUMES_MAX {
+        if there.saturating_add(self.incoming_on(node).volumes).saturating_add(more) > NODE_VOLUMES_MAX {
             return Err(VolumeRefusal::TooMany(NODE_VOLUMES_MAX).into());
         }
         self.check_plan_room(node, u64::try_from(more).unwrap_or(u64::MAX).saturating_mul(VOLUME_PLAN_BYTES))
@@ -315,7 +315,7 @@ impl State {
 }
 
 /// Most bytes that a volume adds to a plan, with its claim.
-fn plan_bytes(volume: &VolumeRecord) -> u64 {
+pub(crate) fn plan_bytes(volume: &VolumeRecord) -> u64 {
     VOLUME_PLAN_BYTES + if volume.storage.is_some() { 150 } else { 0 }
 }
 

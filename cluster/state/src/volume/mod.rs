@@ -44,7 +44,7 @@ pub struct VolumeRecord {
     pub name: String,
     /// Size in MiB.
     pub size_mib: u64,
-    /// Its node. That of a local volume never changes once it is set.
+    /// Its node. Only a move changes that of a local volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
     /// Counts its changes by users, from 1.
@@ -120,6 +120,10 @@ impl VolumeRecord {
     /// Whether it has its name.
     fn is_listed(&self) -> bool {
         self.removed_since == 0 && !self.is_move
+    }
+
+    fn snapshot_of(&self) -> Option<VmId> {
+        self.copy_of.as_ref().filter(|_| self.snapshot).map(|of| of.id)
     }
 
     /// Whether it is a copy that will never be complete, because its original has left.
@@ -333,6 +337,8 @@ pub(crate) struct VolumeIndex {
     pub(crate) by_node: BTreeMap<NodeId, BTreeSet<VolumeId>>,
     /// Unfinished copies by [`VolumeRecord::awaited_source`].
     copies: BTreeSet<(VmId, VolumeId)>,
+    /// Snapshots by the id of their original.
+    snapshots: BTreeSet<(VmId, VolumeId)>,
     /// Volumes that are not deleted, by [`VolumeRecord::expires_at_ms`].
     pub(crate) expiring: BTreeSet<(u64, VolumeId)>,
 }
@@ -340,6 +346,7 @@ pub(crate) struct VolumeIndex {
 impl VolumeIndex {
     pub(crate) fn add(&mut self, volume: &VolumeRecord) {
         self.copies.extend(volume.awaited_source().map(|source| (source, volume.id)));
+        self.snapshots.extend(volume.snapshot_of().map(|original| (original, volume.id)));
         if volume.is_listed() {
             self.expiring.extend((volume.expires_at_ms > 0).then_some((volume.expires_at_ms, volume.id)));
             self.names.entry(volume.project.clone()).or_default().insert(volume.name.clone(), volume.id);
@@ -352,6 +359,9 @@ impl VolumeIndex {
     pub(crate) fn remove(&mut self, volume: &VolumeRecord) {
         if let Some(source) = volume.awaited_source() {
             self.copies.remove(&(source, volume.id));
+        }
+        if let Some(original) = volume.snapshot_of() {
+            self.snapshots.remove(&(original, volume.id));
         }
         self.expiring.remove(&(volume.expires_at_ms, volume.id));
         if volume.is_listed()
@@ -394,7 +404,7 @@ impl VolumeIndex {
 impl VmRecord {
     /// Whether it can write to its volumes now, or will without another request of a user.
     pub fn holds_volumes(&self) -> bool {
-        // A suspended VM has its file systems mounted.
+        // A suspended fork has its file systems mounted.
         let ended = self.has_ended() && self.observed.phase != Phase::Suspended;
         // A restored guest that has not run yet also has them mounted.
         let continues = self.never_forked() && self.fork.is_some_and(|fork| fork.with_volumes);
@@ -443,6 +453,12 @@ impl State {
     pub(crate) fn unfinished_copies(&self, of: VmId) -> impl Iterator<Item = &Arc<VolumeRecord>> {
         let all = (of, VolumeId::from_u128(0))..=(of, VolumeId::from_u128(u128::MAX));
         self.volume_index.copies.range(all).filter_map(|(_, id)| self.volumes.get(id))
+    }
+
+    /// The snapshots of a volume or of the disk of a VM, also deleted ones.
+    pub(crate) fn snapshots_of(&self, of: VmId) -> impl Iterator<Item = &Arc<VolumeRecord>> {
+        let all = (of, VolumeId::from_u128(0))..=(of, VolumeId::from_u128(u128::MAX));
+        self.volume_index.snapshots.range(all).filter_map(|(_, id)| self.volumes.get(id))
     }
 
     /// VMs that mount the volume with this name, in order of id.

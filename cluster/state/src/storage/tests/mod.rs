@@ -35,7 +35,7 @@ fn mounts(all: &[&str]) -> Vec<Mount> {
 }
 
 /// Creates the VM `vNUMBER`.
-fn vm_with(number: u128, on: NodeId, volumes: &[&str], edit: impl FnOnce(&mut VmSpec)) -> Command {
+pub(crate) fn vm_with(number: u128, on: NodeId, volumes: &[&str], edit: impl FnOnce(&mut VmSpec)) -> Command {
     let mut command = create(number, &format!("v{number}"));
     let Command::CreateVm { spec, node, attachments, .. } = &mut command else { panic!() };
     (*node, attachments.mounts, spec.network) = (on, mounts(volumes), Some("none".into()));
@@ -44,28 +44,28 @@ fn vm_with(number: u128, on: NodeId, volumes: &[&str], edit: impl FnOnce(&mut Vm
 }
 
 /// A VM with a local disk.
-fn vm(number: u128, node: NodeId, volumes: &[&str]) -> Command {
+pub(crate) fn vm(number: u128, node: NodeId, volumes: &[&str]) -> Command {
     vm_with(number, node, volumes, |_| {})
 }
 
 /// A VM whose own disk is on `ceph`.
-fn stored_vm(number: u128, node: NodeId, volumes: &[&str]) -> Command {
+pub(crate) fn stored_vm(number: u128, node: NodeId, volumes: &[&str]) -> Command {
     vm_with(number, node, volumes, |spec| spec.storage = Some("ceph".into()))
 }
 
-fn start(number: u128) -> Command {
+pub(crate) fn start(number: u128) -> Command {
     Command::StartVm { id: id(number), if_generation: None }
 }
 
-fn stop(number: u128) -> Command {
+pub(crate) fn stop(number: u128) -> Command {
     Command::StopVm { id: id(number), grace_ms: 1, if_generation: None }
 }
 
-fn remove(number: u128) -> Command {
+pub(crate) fn remove(number: u128) -> Command {
     Command::DeleteVm { id: id(number), force: true, if_generation: None }
 }
 
-fn update(vm: &Arc<VmRecord>, edit: impl FnOnce(&mut VmUpdate)) -> Command {
+pub(crate) fn update(vm: &Arc<VmRecord>, edit: impl FnOnce(&mut VmUpdate)) -> Command {
     let mut update = VmUpdate {
         name: vm.name.clone(),
         spec: VmSpec::clone(&vm.spec),
@@ -78,7 +78,7 @@ fn update(vm: &Arc<VmRecord>, edit: impl FnOnce(&mut VmUpdate)) -> Command {
     Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: None }
 }
 
-fn new_volume(number: u128, name: &str, edit: impl FnOnce(&mut NewVolume)) -> Command {
+pub(crate) fn new_volume(number: u128, name: &str, edit: impl FnOnce(&mut NewVolume)) -> Command {
     let new = serde_json::json!({ "id": volume_id(number), "project": "default", "name": name });
     let mut new: NewVolume = serde_json::from_value(new).unwrap();
     new.snapshot = name.contains('@');
@@ -86,7 +86,7 @@ fn new_volume(number: u128, name: &str, edit: impl FnOnce(&mut NewVolume)) -> Co
     Command::Volume(VolumeCommand::Create(Box::new(new)))
 }
 
-fn copy(number: u128, name: &str, of: blixard_api::VmId) -> Command {
+pub(crate) fn copy(number: u128, name: &str, of: blixard_api::VmId) -> Command {
     new_volume(number, name, |new| new.copy_of = Some(of))
 }
 
@@ -99,11 +99,11 @@ fn move_to(number: u128, of: blixard_api::VmId, storage: &str, node: Option<Node
     StorageCommand::Move(NewMove { id, project, of, storage, node }).into()
 }
 
-fn drain(node: NodeId) -> Command {
+pub(crate) fn drain(node: NodeId) -> Command {
     Command::Node { node, change: NodeChange::Drain { grace_ms: 1 } }
 }
 
-fn remove_node(node: NodeId) -> Command {
+pub(crate) fn remove_node(node: NodeId) -> Command {
     Command::Member(Box::new(crate::MemberCommand::Remove { node }))
 }
 

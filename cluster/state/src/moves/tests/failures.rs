@@ -1,0 +1,188 @@
+//! Moves that fail, lose a node, or meet a restore of the cluster.
+
+use blixard_api::placement::OnNodeLoss;
+use blixard_api::removal::KeepDisk;
+
+use super::*;
+use crate::restore::tests::hear;
+use crate::{VmChange, VolumeCommand};
+
+fn with_volume() -> World {
+    World::with([vm(1, 1, &["data:local"])])
+}
+
+#[test]
+fn any_change_of_the_group_or_its_nodes_fails_the_move_in_the_same_command() {
+    let world = with_volume();
+    let data = world.id_of("data");
+    let grow =
+        VolumeCommand::Grow { id: VolumeId::from_untyped(data), size_mib: 1 << 20, if_generation: None };
+    let ended = Observed { phase: Phase::Stopped, ..Observed::nothing(1) }.into();
+    let old_agent = NodeChange::Mobility { has_moves: false, cpu: None };
+    for (command, reason) in [
+        (stop(1), "the VM v1 was stopped"),
+        (remove(1), "the VM v1 was removed"),
+        (suspend(1), "the VM v1 was changed"),
+        (update(&world.vm(1), |it| it.spec.disk_mib += 16), "the VM v1 was changed"),
+        (Command::RestartVm { id: id(1), grace_ms: 1, if_generation: None }, "the VM v1 was started again"),
+        (Command::RecordReport { id: id(1), node: 1, epoch: 1, observed: ended }, "the VM v1 has ended"),
+        (Command::Volume(grow), "one of its volumes was changed"),
+        (copy(10, "data@a", data), "its VMs, volumes or snapshots have changed"),
+        (copy(10, "clone", id(1)), r#""v1" cannot move until its copy "clone" is complete"#),
+        (fork(2, 1, true), r#""v1" cannot move until the fork "v2" is complete"#),
+        (Command::Node { node: 2, change: NodeChange::ForceDown }, "node n2 is down"),
+        (Command::Node { node: 1, change: NodeChange::ForceDown }, "node one is down"),
+        (remove_node(2), "one of its nodes was removed"),
+        (
+            Command::Node { node: 2, change: old_agent },
+            "the agent of node n2 is too old to move, pause or suspend VMs",
+        ),
+    ] {
+        let mut world = with_volume();
+        world.run(begin(1, 2)).unwrap();
+        world.run(command).unwrap();
+        assert_eq!(world.record().failure, Some((FailureKind::Changed, reason.into())));
+        assert!(world.plan(1).moves.is_empty() && world.state().moving(id(1)).is_none());
+        assert!(world.state().view().node(2).is_none_or(|node| node.vms.is_empty()), "{reason}");
+        assert!(world.events.last().unwrap().starts_with("v1 move-failed to "), "{:?}", world.events);
+        let late = world.run(MoveCommand::HandOver { id: id(MOVE) }.into());
+        assert_eq!(refusal(late), MoveRefusal::Failed(reason.into()));
+    }
+}
+
+#[test]
+fn other_vms_evictions_and_a_full_disk_do_not_disturb_a_move() {
+    let grows = vm_with(1, 1, &[], |spec| spec.default_sizes.disk_mib = Some(spec.disk_mib));
+    let mut world = World::with([grows]);
+    let capacity_mib = world.vm(1).spec.disk_mib.try_into().unwrap();
+    let filling =
+        crate::vm::growth::Filling { disk: id(1), capacity_mib, stored_mib: None, free_mib: 1 << 30 };
+    assert!(world.state().growth(&world.vm(1), filling).is_some());
+    world.run(begin(1, 2)).unwrap();
+    let before = world.vm(1);
+    for change in
+        [VmChange::Filling(filling), VmChange::Evict { why: crate::Departure::Preempted, grace_ms: 1 }]
+    {
+        world.run(Command::Vm { id: id(1), epoch: 1, change }).unwrap();
+    }
+    world.run(vm(2, 1, &[])).unwrap();
+    assert_eq!((world.record().phase, world.vm(1)), (MovePhase::Copying, before));
+}
+
+#[test]
+fn a_suspected_target_gets_no_handover() {
+    let mut world = with_volume();
+    world.run(begin(1, 2)).unwrap();
+    world.run(Command::Node { node: 2, change: NodeChange::Suspect }).unwrap();
+    let outcome = world.run(MoveCommand::HandOver { id: id(MOVE) }.into());
+    assert_eq!(refusal(outcome), MoveRefusal::NodeAway("n2".into()));
+}
+
+#[test]
+fn the_vms_of_a_failed_restart_start_on_the_source_unless_a_user_has_stopped_them() {
+    for has_stopped in [false, true] {
+        let mut world = World::with([vm(1, 1, &["data:ro:local"]), vm(2, 1, &["data:ro:local"])]);
+        world.run(begin_with_restart(1, 2)).unwrap();
+        world.deliver(1);
+        if has_stopped {
+            world.report(1);
+        }
+        world.settled([stop(2)]);
+        assert_eq!((world.place(1), world.place(2)), ((1, 2, Phase::Running), (1, 1, Phase::Stopped)));
+        assert!(world.events.contains(&"v1 restarted on its node, because its move has failed".into()));
+    }
+}
+
+#[test]
+fn a_failover_to_the_target_is_another_placement_than_the_failed_move() {
+    let mut world = World::with([vm(1, 1, &[]), drain(3)]);
+    world.run(begin(1, 2)).unwrap();
+    let prepared = world.plan(2).vms[0].epoch;
+    world.lose(1);
+    world.settle();
+    assert_eq!(world.place(1), (2, 2, Phase::Running));
+    assert!(world.plan(2).vms[0].epoch > prepared);
+}
+
+#[test]
+fn the_source_keeps_its_copy_if_the_group_leaves_the_target_before_its_arrival() {
+    let keep =
+        Command::DeleteVmKeepingDisk { id: id(1), force: true, keep: KeepDisk::Stays, if_generation: None };
+    for command in [Some(keep), None] {
+        let mut world = World::with([vm(1, 1, &[])]);
+        world.run(begin(1, 2)).unwrap();
+        world.hand_over();
+        match command {
+            Some(command) => assert!(world.run(command).is_ok() && world.vm(1).may_not_have_arrived()),
+            None => world.lose(2),
+        }
+        world.lead();
+        world.run(MoveCommand::Arrived { id: id(MOVE) }.into()).unwrap();
+        let source = world.plan(1);
+        assert_eq!(
+            (world.record().phase, source.removed, source.moves.departed),
+            (MovePhase::Done, vec![], vec![])
+        );
+    }
+}
+
+#[test]
+fn a_vm_that_waits_for_its_lost_target_continues_when_that_returns() {
+    let mut world = World::with([vm_with(1, 1, &[], |spec| spec.placement.on_node_loss = OnNodeLoss::Wait)]);
+    world.run(begin(1, 2)).unwrap();
+    world.hand_over();
+    world.lose(2);
+    world.settle();
+    assert_eq!((world.record().phase, world.plan(1).removed), (MovePhase::HandedOver, vec![]));
+    world.regain(2);
+    world.settle();
+    assert_eq!((world.record().phase, world.place(1)), (MovePhase::Done, (2, 1, Phase::Running)));
+}
+
+#[test]
+fn a_lost_source_does_not_hold_the_vm_and_never_deletes_a_later_disk() {
+    let mut world = World::with([vm(1, 1, &[])]);
+    world.run(begin(1, 2)).unwrap();
+    world.hand_over();
+    world.deliver(2);
+    world.report(2);
+    assert_eq!(world.record().phase, MovePhase::Cleaning);
+    assert_eq!(world.state().targets(&world.group(1).unwrap()), [3], "the source is still deleting");
+    world.run(drain(3)).unwrap();
+    world.lose(2);
+    world.lead();
+    assert_eq!((world.vm(1).node, world.plan(1).removed), (1, vec![]));
+    world.run(Command::Member(Box::new(crate::MemberCommand::Cordon { node: 3, cordoned: false }))).unwrap();
+    world.lose(1);
+    world.lead();
+    assert_eq!((world.vm(1).node, world.plan(1).removed), (3, vec![]));
+    world.run(remove_node(1)).unwrap();
+    assert_eq!(world.record().phase, MovePhase::Done);
+}
+
+#[test]
+fn no_move_survives_a_restore_and_none_deletes_data_after_it() {
+    let mut world = with_volume();
+    let mut states = vec![world.state().clone()];
+    world.run(begin(1, 2)).unwrap();
+    states.push(world.state().clone());
+    world.hand_over();
+    states.push(world.state().clone());
+    world.deliver(2);
+    world.report(2);
+    states.push(world.state().clone());
+    for (older, backup) in states.iter().enumerate() {
+        for (lost, order) in states[older..].iter().flat_map(|lost| [(lost, [1, 2]), (lost, [2, 1])]) {
+            let cluster = &mut world.cluster;
+            cluster.restore(backup);
+            assert!(cluster.state.unfinished_moves().next().is_none());
+            assert_eq!(cluster.state.group_of(Subject::Vm(id(1)), false), Err(MoveRefusal::Restored));
+            order.into_iter().for_each(|node| drop(hear(cluster, node, lost)));
+            let (home, other) = if lost.vm(id(1)).unwrap().node == 1 { (1, 2) } else { (2, 1) };
+            let (home, other) = (world.plan(home), world.plan(other));
+            assert_eq!((home.vms[0].run, home.vms[0].mounts.len()), (blixard_agent_api::Run::Running, 1));
+            assert!(other.vms.is_empty() && other.volumes.is_empty());
+            assert!([home, other].iter().all(|plan| plan.removed.is_empty() && plan.moves.is_empty()));
+        }
+    }
+}

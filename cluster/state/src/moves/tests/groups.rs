@@ -1,0 +1,189 @@
+//! What moves together, by which method, and where it can go.
+
+use blixard_api::backup::TargetPlace;
+use blixard_api::placement::{AntiAffinity, Scope};
+use blixard_api::schedule::{Retention, ScheduleKind, ScheduleSpec};
+use blixard_vmm_api::cpu::{CpuBaseline, CpuFeatures};
+
+use super::*;
+use crate::backup::{BackupCommand, NewBackup};
+use crate::job::apply::tests as jobs;
+use crate::schedule::{NewSchedule, ScheduleChange, ScheduleCommand};
+use crate::testing::{Cluster, create, mobile};
+use crate::{JobCommand, secret};
+
+fn cpu(node: NodeId, vendor: &str, ecx: u32) -> Command {
+    let features = vec![CpuFeatures { leaf: 1, subleaf: 0, bits: [0, 0, ecx, 0] }];
+    let cpu = Some(CpuBaseline { vendor: vendor.into(), features, ..CpuBaseline::default() });
+    Command::Node { node, change: NodeChange::Mobility { has_moves: true, cpu } }
+}
+
+#[test]
+fn a_group_follows_local_volumes_and_only_the_holders_of_stored_ones() {
+    let mut world = World::with([
+        vm(1, 1, &["a:local", "x:ro"]),
+        stop(1),
+        vm(2, 1, &["a:local", "b:local"]),
+        vm(3, 1, &["x:ro"]),
+        vm(4, 1, &["x:ro"]),
+    ]);
+    world.settled([copy(10, "b@old", world.id_of("b")), copy(11, "clone", world.id_of("b"))]);
+    let group = world.group(1).unwrap();
+    assert_eq!((&group.vms, group.live), (&vec![id(1), id(2)], Some(id(2))));
+    assert_eq!((group.volumes.len(), group.stored.len(), group.has(id(11))), (3, 0, false));
+    let spec = &world.vm(2).spec;
+    assert_eq!(group.size_bytes, (5 * spec.disk_mib + u64::from(spec.memory_mib)) << 20);
+    assert_eq!(world.state().group_of(Subject::Volume(volume_id(10)), false), Ok(group));
+    let readers = world.group(3).unwrap();
+    assert_eq!((readers.vms, readers.method), (vec![id(3), id(4)], MoveMethod::Restart));
+    world.settled([begin(1, 2), stop(2), stop(3), stop(4), start(1)]);
+    assert_eq!(world.place(1), (2, 2, Phase::Running), "it fetches its stored volume with its start");
+}
+
+#[test]
+fn what_cannot_move_is_refused_with_a_next_step() {
+    let mut bound = create(2, "v2");
+    let Command::CreateVm { attachments, .. } = &mut bound else { panic!() };
+    attachments.ports = vec!["127.0.0.1:80:80".parse().unwrap()];
+    let mut world = World::with([vm(1, 1, &[]), bound, vm(4, 3, &[])]);
+    world.run(vm(3, 1, &[])).unwrap();
+    world
+        .run(Command::Node { node: 3, change: NodeChange::Mobility { has_moves: false, cpu: None } })
+        .unwrap();
+    for (command, text, passes) in [
+        (begin(2, 2), r#"the VM "v2" publishes a port on the address 127.0.0.1 of its host"#, false),
+        (begin(3, 2), r#"the VM "v3" is starting"#, true),
+        (begin(4, 2), "the agent of node n3 is too old to move, pause or suspend VMs", false),
+        (begin(1, 3), "node n3 cannot take it: its agent is too old to receive VMs", false),
+    ] {
+        let refusal = refusal(world.run(command));
+        assert_eq!((refusal.to_string().as_str(), refusal.passes()), (text, passes));
+        assert!(refusal.next_step().is_some());
+    }
+    let foreign = MoveCommand::Begin(NewMove { project: "shop".into(), ..new_move(MOVE, 1, 2) });
+    assert_eq!(refusal(world.run(foreign.into())), MoveRefusal::NoSubject);
+    let late = MoveCommand::Begin(NewMove { cause: MoveCause::Drain, ..new_move(MOVE, 1, 2) });
+    assert_eq!(refusal(world.run(late.into())), MoveRefusal::NotDrained("one".into()));
+    world.settled([begin_with_restart(3, 2)]);
+    assert_eq!(world.place(3), (2, 2, Phase::Running));
+}
+
+#[test]
+fn nothing_moves_below_the_feature_level() {
+    let mut cluster = Cluster::at_level(16, 17);
+    cluster.run(create(1, "a")).unwrap();
+    assert_eq!(cluster.state.group_of(Subject::Vm(id(1)), false), Err(MoveRefusal::Level(18)));
+    assert_eq!([begin(1, 2), suspend(1), mobile(1)].map(|command| command.level()), [18; 3]);
+    let report = blixard_agent_api::HostReport { has_moves: true, ..Default::default() };
+    assert_eq!(cluster.state.mobility_news(1, &report), None);
+    assert_eq!(Cluster::new(16).state.mobility_news(1, &report), Some(mobile(1)));
+}
+
+#[test]
+fn attempts_rescues_and_paused_vms_move_only_live() {
+    let rescue = Command::RescueVm { id: id(1), if_generation: None };
+    let job = JobCommand::Put(Box::new(jobs::job(|settings| settings.schedule = None)));
+    let paused = set(2, Some(Inactive::Paused));
+    let mut world = World::with([vm(1, 1, &[]), stop(1), rescue, vm(2, 1, &[]), paused]);
+    world.settled([Command::Job(job), Command::Job(jobs::begin(1, 1))]);
+    let attempt = world.state().vm_named("default", "backup-1").unwrap().id;
+    for (number, vm) in (MOVE..).zip([id(1), id(2), attempt]) {
+        let (new, before) =
+            (NewMove::new(id(number), "default", Subject::Vm(vm), 2), world.state().vm(vm).cloned());
+        let restart = MoveCommand::Begin(NewMove { force_restart: true, ..new.clone() });
+        assert!(matches!(refusal(world.run(restart.into())), MoveRefusal::OnlyLive { .. }));
+        world.settled([MoveCommand::Begin(new).into()]);
+        let (before, now) = (before.unwrap(), world.state().vm(vm).unwrap());
+        assert_eq!((now.node, &now.observed, now.is_rescue()), (2, &before.observed, before.is_rescue()));
+        assert!(!world.state().attempt_has_ended(now));
+    }
+    assert_eq!(world.place(2), (2, 1, Phase::Paused));
+}
+
+#[test]
+fn an_older_vmm_means_a_restart() {
+    let mut world = World::with([vm(1, 1, &[])]);
+    let observed = Observed { can_migrate: false, ..world.vm(1).observed.clone() }.into();
+    world.run(Command::RecordReport { id: id(1), node: 1, epoch: 1, observed }).unwrap();
+    let Group { method, reason, live, .. } = world.group(1).unwrap();
+    assert_eq!((method, live), (MoveMethod::Restart, None));
+    assert_eq!(reason.unwrap(), "its VMM is of a version without live migration");
+}
+
+#[test]
+fn a_reservation_takes_room_and_keeps_an_anti_affinity_from_others_but_not_from_itself() {
+    let apart = |number, node, scope| {
+        let group = AntiAffinity { group: format!("{scope:?}"), scope, soft: false };
+        vm_with(number, node, &[], |spec| spec.placement.anti_affinity = vec![group])
+    };
+    let mut world = World::with([apart(1, 1, Scope::Node), apart(2, 1, Scope::Zone), room_for(2, 1)]);
+    assert_eq!(world.state().targets(&world.group(2).unwrap()), [2, 3]);
+    world.run(begin(1, 2)).unwrap();
+    world.run(drain(3)).unwrap();
+    let text = world.state().why_no_target(&world.group(2).unwrap());
+    assert_eq!(text, "n2: not enough memory; n3: the node is cordoned");
+    world.run(room_for(2, 2)).unwrap();
+    assert!(matches!(world.run(apart(3, 2, Scope::Node)), Err(Refusal::NoRoom { .. })));
+    world.run(cancel(id(MOVE))).unwrap();
+    world.run(apart(3, 2, Scope::Node)).unwrap();
+}
+
+#[test]
+fn the_room_that_a_move_frees_for_a_preemption_is_not_for_lower_priorities() {
+    let mut world = World::with([vm(1, 1, &[])]);
+    world.run(MoveCommand::Begin(NewMove { reserves: 60_000, ..new_move(MOVE, 1, 2) }).into()).unwrap();
+    assert!(matches!(world.run(vm(2, 1, &[])), Err(Refusal::NoRoom { why, .. }) if why.contains("reserved")));
+    world.run(vm_with(3, 1, &[], |spec| spec.placement.priority = 60_000)).unwrap();
+    world.settle();
+    world.run(vm(2, 1, &[])).unwrap();
+}
+
+#[test]
+fn guests_get_the_features_that_all_processors_of_their_vendor_have() {
+    let mut world = World::with([vm(1, 1, &[]), cpu(1, "A", 0b110), cpu(2, "A", 0b110), cpu(3, "B", 0b001)]);
+    let bits = |world: &World| [1, 2, 3].map(|node| world.plan(node).cpu.map(|cpu| cpu.bits(1, 0)[2]));
+    assert_eq!(bits(&world), [None; 3]);
+    world.run(cpu(2, "A", 0b011)).unwrap();
+    assert_eq!(bits(&world), [Some(0b010), Some(0b010), None]);
+    let targets = |world: &World| world.state().targets(&world.group(1).unwrap());
+    assert_eq!(targets(&world), [2]);
+    world.settled([suspend(1)]);
+    assert_eq!(targets(&world), [2]);
+    world.settled([stop(1)]);
+    assert_eq!(targets(&world), [2, 3]);
+    world.run(remove_node(2)).unwrap();
+    assert_eq!(world.plan(1).cpu, None);
+}
+
+#[test]
+fn scheduled_snapshots_and_backups_wait_for_a_move_and_a_move_for_a_backup() {
+    let (subject, cron) = ("vm:v1".parse().unwrap(), "@daily".to_owned());
+    let (kind, keep) = (ScheduleKind::Snapshot, Retention::default());
+    let spec = ScheduleSpec { kind, subject, target: None, cron, timezone: None, keep };
+    let (project, name) = ("default".to_owned(), "daily".to_owned());
+    let new =
+        NewSchedule { project: project.clone(), name, spec, frequent: false, next_ms: 100, replace: false };
+    let place = TargetPlace { folder: Some("/nas".into()), bucket: None };
+    let sealed = secret::Sealed { key: "k".into(), data: "d".into() };
+    let target = BackupCommand::PutTarget { name: "nas".into(), place, sealed, default: true };
+    let key = BackupCommand::NameKey { name: "k".into(), lost: None };
+    let mut world =
+        World::with([vm(1, 1, &[]), ScheduleCommand::Put(Box::new(new)).into(), key.into(), target.into()]);
+    world.run(begin(1, 2)).unwrap();
+
+    let schedule = Arc::clone(world.state().schedule("default", "daily").unwrap());
+    let due =
+        ScheduleChange::Due { planned_ms: 100, next_ms: Some(200), times: schedule.times() }.of(&schedule);
+    let (backup, subject) = (blixard_api::BackupId::from_u128(500), schedule.spec.subject.clone());
+    let create =
+        BackupCommand::Create(NewBackup { id: backup, project, subject, target: None, schedule: None });
+    world.run(due.clone()).unwrap();
+    world.run(create.into()).unwrap();
+    let part = |world: &World| world.state().backup(backup).unwrap().parts[0].clone();
+    assert!(world.state().waits_for_move(&schedule) && world.state().is_part_moving(&part(&world)));
+    world.settle();
+    assert_eq!((world.record().phase, part(&world).node), (MovePhase::Done, 2));
+    assert_eq!(world.group(1), Err(MoveRefusal::Busy { name: "v1".into(), work: "its backup".into() }));
+    world.run(due).unwrap();
+    assert_eq!(world.plan(2).volumes.len(), 1, "the run takes place afterwards");
+}

@@ -1,0 +1,123 @@
+//! VMs that a user has paused or suspended. Their start has not ended, so they keep their volumes and
+//! addresses, and nothing restarts or removes them.
+
+use blixard_agent_api::Inactive;
+use blixard_api::VmId;
+use blixard_api::attachments::Attachments;
+use blixard_api::vm::{Desired, Phase};
+
+use crate::moves::MoveRefusal;
+use crate::{Observed, Outcome, Refusal, State, VmRecord};
+
+/// The reason of a report begins with this if the agent could not suspend the VM.
+pub const NOT_SUSPENDED: &str = "it cannot be suspended: ";
+
+impl Observed {
+    /// Whether it reports a suspension that has failed.
+    pub fn is_failed_suspension(&self) -> bool {
+        self.reason.as_ref().is_some_and(|reason| reason.starts_with(NOT_SUSPENDED))
+    }
+}
+
+impl VmRecord {
+    /// Whether its guest has run, and its memory is on its host's disk. A suspended fork has not run.
+    pub fn is_suspended(&self) -> bool {
+        self.is_suspension(&self.observed)
+    }
+
+    pub(crate) fn is_suspension(&self, observed: &Observed) -> bool {
+        observed.phase == Phase::Suspended && observed.start > 0 && !self.never_forked()
+    }
+
+    /// Whether it is suspended and is to stay so. It then needs no memory and no vCPUs.
+    pub fn stays_suspended(&self) -> bool {
+        self.is_suspended() && self.inactive == Some(Inactive::Suspended)
+    }
+
+    /// Whether its memory may be on its host's disk.
+    pub(crate) fn may_be_suspended(&self) -> bool {
+        self.is_suspended() || self.inactive == Some(Inactive::Suspended)
+    }
+
+    /// Whether its newest start has begun, and is to go on.
+    fn goes_on(&self) -> bool {
+        let stays = self.desired == Desired::Running && self.upkeep.leaving.is_none();
+        stays && self.observed.start == self.start && !self.has_ended()
+    }
+}
+
+impl State {
+    pub(crate) fn set_inactive(&mut self, id: VmId, inactive: Option<Inactive>) -> Outcome {
+        let mut vm = self.changeable(id, None)?;
+        if vm.desired == Desired::Gone {
+            return Err(Refusal::Leaving(vm.name));
+        }
+        if vm.inactive == inactive {
+            return if vm.has_ended() {
+                Err(MoveRefusal::NotRunning(vm.name).into())
+            } else {
+                Self::unchanged(vm)
+            };
+        }
+        match inactive {
+            Some(wanted) => self.check_inactive(&vm, wanted)?,
+            None if vm.stays_suspended() => self.has_room_again(&vm)?,
+            None => {}
+        }
+        // Clients that wait would take the failure of an earlier attempt for that of this one.
+        if vm.observed.is_failed_suspension() {
+            vm.observed.reason = None;
+        }
+        vm.inactive = inactive;
+        vm.generation = vm.generation.saturating_add(1);
+        self.touch_plan(vm.node);
+        self.changed_vm(vm)
+    }
+
+    fn check_inactive(&self, vm: &VmRecord, wanted: Inactive) -> Result<(), MoveRefusal> {
+        self.check_agent_moves(vm.node)?;
+        if let Some(other) = vm.inactive {
+            let is = if other == Inactive::Paused { "paused" } else { "suspended" }.into();
+            return Err(MoveRefusal::Inactive { vm: vm.name.clone(), is });
+        }
+        let has_guest = matches!(vm.observed.phase, Phase::Running | Phase::Paused | Phase::Suspended);
+        if !vm.goes_on() || !has_guest || vm.never_forked() {
+            return Err(MoveRefusal::NotRunning(vm.name.clone()));
+        }
+        match wanted {
+            Inactive::Paused => Ok(()),
+            Inactive::Suspended => self.check_savable(vm, vm.config().attachments),
+        }
+    }
+
+    /// Checks that the memory of a VM with these attachments may be written to a disk.
+    pub(crate) fn check_savable(&self, vm: &VmRecord, attachments: &Attachments) -> Result<(), MoveRefusal> {
+        if !attachments.secrets.is_empty() || self.is_incomplete(vm.id) {
+            return Err(MoveRefusal::Secrets(vm.name.clone()));
+        }
+        if self.needs_virtiofsd(&vm.project, attachments) {
+            return Err(MoveRefusal::Virtiofs(vm.name.clone()));
+        }
+        Ok(())
+    }
+
+    /// Checks that a new or changed VM can sleep if it is to, both now and after its next start.
+    pub(crate) fn check_idle_suspend(&self, vm: &VmRecord) -> Result<(), MoveRefusal> {
+        if vm.attachments.idle_suspend_ms.is_none() {
+            return Ok(());
+        }
+        self.check_savable(vm, &vm.attachments)?;
+        self.check_savable(vm, vm.config().attachments)
+    }
+
+    /// Ends a pause or suspension together with its start. Called for each record that is stored.
+    pub(crate) fn forget_inactive(&mut self, vm: &mut VmRecord) {
+        let has_failed = vm.inactive == Some(Inactive::Suspended)
+            && vm.observed.phase == Phase::Running
+            && vm.observed.is_failed_suspension();
+        if vm.inactive.is_some() && (!vm.goes_on() || has_failed) {
+            vm.inactive = None;
+            self.touch_plan(vm.node);
+        }
+    }
+}
