@@ -7,11 +7,12 @@ use crate::cluster::{
     Admission, Applicant, ClusterStatus, CreateToken, DownLimit, InitCluster, JoinCluster, NodeView,
     RaiseLevel, TokenView, TransferLeader,
 };
-use crate::drain::DrainedVm;
+use crate::drain::{DrainStatus, DrainedVm};
 use crate::endpoint;
 use crate::mesh::{MeshView, UpdateMesh};
 use crate::placement::{DrainNode, NodePolicy, RebootNode};
 use crate::project::{ImageQuota, Quota, QuotaView};
+use crate::rebalance::ProposedMove;
 use crate::restore::{FinishRestore, RestoreStatus};
 use crate::server::Reloaded;
 use crate::sizes::{Defaults, Sizes};
@@ -271,6 +272,22 @@ impl Client {
     /// See [`ClientError`]; 404, also from an older node.
     pub async fn drain_plan(&self, name: &str, others: &[String]) -> Result<Vec<DrainedVm>, ClientError> {
         self.ask(to(endpoint::GetDrainPlan, [name]).query("with", others)).await
+    }
+
+    /// Returns what is left on a drained node and on `others`.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404, also from an older node.
+    pub async fn drain_status(&self, name: &str, others: &[String]) -> Result<DrainStatus, ClientError> {
+        self.ask(to(endpoint::GetDrainStatus, [name]).query("with", others)).await
+    }
+
+    /// Returns moves that would even out the load of the nodes.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404 from an older node.
+    pub async fn rebalance_plan(&self) -> Result<Vec<ProposedMove>, ClientError> {
+        self.ask(to(endpoint::GetRebalancePlan, [])).await
     }
 
     /// Announces that the host of a node reboots: for this time its VMs stay placed there. 0 withdraws the

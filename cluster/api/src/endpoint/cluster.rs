@@ -1,7 +1,7 @@
 //! The endpoints for the cluster as a whole.
 
 use super::prelude::*;
-use crate::{cluster, mesh, restore};
+use crate::{cluster, mesh, rebalance, restore};
 
 const GROUP: Group = Group { name: "cluster", description: "The cluster as a whole." };
 const LOCAL: Property = Note("Tokens cannot do this. Use the Unix socket of the node.");
@@ -45,6 +45,12 @@ endpoints! {
     /// Limit how many nodes are declared down
     LimitDown: POST "/v1/cluster:limit-down", ClusterLimitDown,
         Json<cluster::DownLimit> => Json<cluster::ClusterStatus>, [Keyed, Conditional, Tagged];
+
+    /// List moves that would even out the load of the nodes
+    GetRebalancePlan: GET "/v1/cluster/rebalance-plan", NodeRead,
+        NoBody => ArrayOf<rebalance::ProposedMove>, [
+            Note("Nothing moves until the client begins these moves. None of them restarts a VM."),
+        ];
 
     /// Read the settings and the nodes of the mesh
     GetMesh: GET "/v1/cluster/mesh", ClusterReadMesh,

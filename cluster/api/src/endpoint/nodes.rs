@@ -33,6 +33,13 @@ endpoints! {
             Query("with", Texts(None), "Further nodes that are drained. Their VMs are listed too."),
         ];
 
+    /// Read what is left on a drained node
+    GetDrainStatus: GET "/v1/nodes/{name}/drain-status", NodeRead,
+        NoBody => Json<drain::DrainStatus>, [
+            Note("The host can be rebooted or replaced when no VM, no volume and no unfinished move is left."),
+            Query("with", Texts(None), "Further nodes that are drained. What they have is listed too."),
+        ];
+
     /// Announce that the host of a node reboots
     AnnounceNodeReboot: POST "/v1/nodes/{name}:reboot", NodeReboot,
         Json<placement::RebootNode> => Json<cluster::NodeView>, [

@@ -3,6 +3,7 @@
 mod backup;
 mod difference;
 mod mesh;
+mod rebalance;
 mod restore;
 mod restore_from;
 
@@ -75,6 +76,16 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "TIME", default_value = "1m", value_parser = units::parse_duration)]
         within: Duration,
     },
+    /// Propose moves that even out the load of the nodes
+    ///
+    /// Running VMs move live, to even out the memory and vCPUs that VMs have asked for. Stopped VMs and
+    /// unused volumes even out the disks. No VM is restarted. Packed VMs, runs of jobs, and VMs with a port
+    /// that only their own node publishes stay.
+    Rebalance {
+        /// Make these moves, three at a time, and wait for them
+        #[arg(long)]
+        apply: bool,
+    },
     /// Backups of the cluster's state: list, create
     #[command(subcommand)]
     Backup(StateBackupCommand),
@@ -129,6 +140,7 @@ pub async fn cluster(context: &Context, command: ClusterCommand) -> Result<u8, C
         ClusterCommand::LimitDown { percent, within } => {
             client.limit_down(&DownLimit { percent, within_ms: milliseconds(within) }).await?
         }
+        ClusterCommand::Rebalance { apply } => return rebalance::rebalance(context, apply).await,
         ClusterCommand::Backup(command) => return backup::backup(context, command).await,
         ClusterCommand::Restore(command) => return restore::restore(context, command).await,
         ClusterCommand::Token(command) => return token::join_token(context, command).await,
