@@ -113,9 +113,14 @@ impl Devices {
 
     /// Opens an image that is mapped with this very claim. An older mapping may be blocklisted.
     fn reopen(&self, volume: &Image, name: &str, access: Access) -> Option<File> {
+        self.reopen_if(|it| it.volume == *volume && it.name == name && !it.standby, access)
+    }
+
+    fn reopen_if(&self, is_wanted: impl Fn(&Mapping) -> bool, access: Access) -> Option<File> {
         let mut table = self.table();
-        let fits = |entry: &&mut Entry| entry.mapping.volume == *volume && entry.mapping.name == name;
-        table.entries.iter_mut().filter(fits).filter(|entry| !entry.leaving).find_map(|entry| {
+        // A mapping that has joined serves one VM. A later one needs a client from after the fence.
+        let fits = |it: &Mapping| is_wanted(it) && (it.joined.is_none() || it.is_open());
+        table.entries.iter_mut().filter(|entry| !entry.leaving && fits(&entry.mapping)).find_map(|entry| {
             let file = entry.mapping.open(access).ok()?;
             entry.used_at = Instant::now();
             Some(file)
@@ -137,23 +142,78 @@ impl Devices {
             tracing::debug!(image = name, "an earlier mapping stays");
         }
         // A second mapping would have this one blocklisted, and with it a guest that may use it.
-        if self.find(|it| it.volume == *volume && it.name == name).iter().any(Mapping::is_open) {
+        if self
+            .find(|it| (it.volume == *volume || it.standby) && it.name == name)
+            .iter()
+            .any(Mapping::is_open)
+        {
             return Err(Problem::failed("cannot open the device of the image again"));
         }
         let ceph = self.ceph(volume);
         let fence = Fence { ceph, image: name, claim: volume.claim };
         let outdated = fence.take()?;
+        let file = self.map(volume, fence, false, access)?;
+        self.remove_keys(volume, name, outdated);
+        Ok(file)
+    }
+
+    /// Opens the image of a volume that another host still has. The client is recorded under the claim of
+    /// that host, so it keeps nobody out, and the next host that opens the image blocklists it.
+    pub(crate) fn join(&self, volume: &Image, access: Access) -> Result<File, Problem> {
+        let name = volume.name();
+        let _turn = self.turn(&name);
+        if let Some(file) = self.reopen_if(|it| is_standby_of(it, volume), access) {
+            return Ok(file);
+        }
+        self.unmap_closed(volume, &name)?;
+        let own = Fence { ceph: self.ceph(volume), image: &name, claim: volume.claim };
+        self.map(volume, Fence { claim: own.present()?, ..own }, true, access)
+    }
+
+    /// Makes this host the holder of an image that it has joined and that is still open.
+    pub(crate) fn take_over(&self, volume: &Image) -> Result<(), Problem> {
+        let joined = || self.find(|it| is_standby_of(it, volume)).into_iter().find(Mapping::is_open);
+        // The turn may hang while Ceph is away, and most images were never joined.
+        if joined().is_none() {
+            return Ok(());
+        }
+        let name = volume.name();
+        let _turn = self.turn(&name);
+        let Some(standby) = joined() else { return Ok(()) };
+        let fence = Fence { ceph: self.ceph(volume), image: &name, claim: volume.claim };
+        let outdated = fence.take_over(&standby.address)?;
+        let holder = Mapping { volume: volume.clone(), standby: false, ..standby.clone() };
+        // A guest uses the device, so its record must not be lost. `load` reads all files in the folder.
+        let beside = self.folder.with_file_name(format!("{name}.new"));
+        let written = serde_json::to_vec(&holder).map_err(Into::into).and_then(|it| fs::write(&beside, it));
+        written
+            .and_then(|()| fs::rename(&beside, self.record(&holder)))
+            .map_err(|error| Problem::failed(format!("cannot record the mapping of the image: {error}")))?;
+        if let Some(entry) = self.table().entries.iter_mut().find(|entry| entry.mapping == standby) {
+            entry.mapping = holder;
+        }
+        tracing::info!(image = name, "taken over");
+        self.remove_keys(volume, &name, outdated);
+        Ok(())
+    }
+
+    /// Maps an image, records its client under the claim of `fence`, and opens it. The caller has the turn.
+    fn map(&self, volume: &Image, fence: Fence<'_>, standby: bool, access: Access) -> Result<File, Problem> {
+        let (name, joined) = (fence.image, standby.then_some(fence.claim));
         self.strays.expect(volume, name)?;
-        let mapping = Mapping::new(ceph, volume, name)?;
+        let mapping = Mapping { joined, standby, ..Mapping::new(fence.ceph, volume, name)? };
         let opened = fence.admit(&mapping.address).and_then(|()| self.hand_out(&mapping, access));
         let file = opened.inspect_err(|_| drop(self.unmap(&mapping)))?;
         self.strays.forget(name);
         tracing::info!(image = name, device = %mapping.device.display(), "mapped");
-        if !outdated.is_empty() {
-            let (pool, timeout, name) = (volume.pool.clone(), self.timeout, name.to_owned());
-            in_background(move || fence::remove(Ceph { pool: &pool, timeout }, &name, &outdated));
-        }
         Ok(file)
+    }
+
+    fn remove_keys(&self, volume: &Image, name: &str, keys: Vec<String>) {
+        if !keys.is_empty() {
+            let (pool, timeout, name) = (volume.pool.clone(), self.timeout, name.to_owned());
+            in_background(move || fence::remove(Ceph { pool: &pool, timeout }, &name, &keys));
+        }
     }
 
     fn hand_out(&self, mapping: &Mapping, access: Access) -> Result<File, Problem> {
@@ -208,11 +268,8 @@ impl Devices {
             return Ok(());
         }
         mapping::unmap(ceph, &mapping.device)?;
-        fence::remove(
-            ceph,
-            &mapping.name,
-            &[client_key(&mapping.name, mapping.volume.claim, &mapping.address)],
-        );
+        let claim = mapping.joined.unwrap_or(mapping.volume.claim);
+        fence::remove(ceph, &mapping.name, &[client_key(&mapping.name, claim, &mapping.address)]);
         Ok(())
     }
 
@@ -279,6 +336,11 @@ impl Devices {
             thread::sleep(CLOSE_PAUSE);
         }
     }
+}
+
+/// Whether a mapping has joined the image of this volume, with any claim.
+fn is_standby_of(mapping: &Mapping, volume: &Image) -> bool {
+    mapping.standby && mapping.volume.pool == volume.pool && mapping.name == volume.name()
 }
 
 /// Runs work that is done later if no thread can be started now.

@@ -4,6 +4,8 @@
 //! one with the lower claim gives up, or the one with the higher claim blocklists it.
 
 use std::collections::BTreeMap;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use blixard_rbd_api::{Problem, ProblemKind};
 
@@ -13,6 +15,10 @@ use crate::claims::{Claims, claim_key, client_key};
 /// How long a client stays blocklisted: ten years. A host that was cut off resends its writes when it
 /// returns.
 const BLOCKLIST_SECONDS: &str = "315360000";
+/// How long the previous host of a VM that has moved may take to unmap its image, and how often that is
+/// checked. After that time it is blocklisted.
+const LEAVE_TIME: Duration = Duration::from_secs(10);
+const LEAVE_PAUSE: Duration = Duration::from_millis(250);
 
 /// The metadata of an image.
 #[derive(Debug, Clone, Copy)]
@@ -33,19 +39,41 @@ impl Fence<'_> {
     pub fn take(&self) -> Result<Vec<String>, Problem> {
         let mut blocked = vec![];
         // Writing a key waits five seconds for the client of a dead host, unless that is blocklisted.
-        let before = self.block_clients(&mut blocked)?;
+        let before = self.block_clients(&mut blocked, None)?;
         if !before.numbers.contains(&self.claim) {
             set(self.ceph, self.image, &claim_key(self.image, self.claim))?;
-            self.block_clients(&mut blocked)?;
+            self.block_clients(&mut blocked, None)?;
         }
         let older = before.numbers.range(..self.claim).map(|number| claim_key(self.image, *number));
         Ok(blocked.into_iter().chain(older).collect())
     }
 
-    /// Blocklists the recorded clients whose keys are not in `blocked` yet.
-    fn block_clients(&self, blocked: &mut Vec<String>) -> Result<Claims, Problem> {
+    /// The claim of the host that has the image now, which must not be higher than this one.
+    pub fn present(&self) -> Result<u64, Problem> {
+        Ok(self.confirm()?.numbers.last().copied().unwrap_or_default())
+    }
+
+    /// Like [`Self::take`], for a host whose client `own` is recorded already. That client may have an older
+    /// map of the OSDs, so the other clients must have no writes under way.
+    pub fn take_over(&self, own: &str) -> Result<Vec<String>, Problem> {
+        let before = self.confirm()?;
+        if !before.numbers.contains(&self.claim) {
+            set(self.ceph, self.image, &claim_key(self.image, self.claim))?;
+        }
+        let deadline = Instant::now() + LEAVE_TIME;
+        while self.confirm()?.clients.iter().any(|(_, address)| address != own) && Instant::now() < deadline {
+            thread::sleep(LEAVE_PAUSE);
+        }
+        let mut blocked = vec![];
+        self.block_clients(&mut blocked, Some(own))?;
+        let older = before.numbers.range(..self.claim).map(|number| claim_key(self.image, *number));
+        Ok(blocked.into_iter().chain(older).collect())
+    }
+
+    /// Blocklists the recorded clients whose keys are not in `blocked` yet, except `own`.
+    fn block_clients(&self, blocked: &mut Vec<String>, own: Option<&str>) -> Result<Claims, Problem> {
         let found = self.confirm()?;
-        for (claim, address) in &found.clients {
+        for (claim, address) in found.clients.iter().filter(|(_, address)| own != Some(address)) {
             let key = client_key(self.image, *claim, address);
             if !blocked.contains(&key) {
                 blocklist(self.ceph, address, BLOCKLIST_SECONDS)?;

@@ -28,6 +28,13 @@ pub struct Mapping {
     pub device: PathBuf,
     /// Address of its client, which no other device shares.
     pub address: String,
+    /// Set if it was mapped while another host had the image: that host's claim, under which its client is
+    /// recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub joined: Option<u64>,
+    /// The other host has not been fenced yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby: bool,
 }
 
 /// How a device is opened.
@@ -54,7 +61,7 @@ impl Mapping {
         let failed =
             |error| Problem::failed(format!("cannot read the address of {}: {error}", device.display()));
         let address = address_of(&device).map_err(failed)?;
-        Ok(Self { volume: volume.clone(), name: name.into(), device, address })
+        Ok(Self { volume: volume.clone(), name: name.into(), device, address, joined: None, standby: false })
     }
 
     /// Whether this is a copy that is deleted when it is unmapped.

@@ -97,6 +97,11 @@ impl Server {
                 let access = if *read_only { Access::Read } else { Access::Write };
                 return Ok((Reply::Device, Some(devices.open(valid(image)?, &image.name(), access)?)));
             }
+            Request::Join { image, read_only } => {
+                let access = if *read_only { Access::Read } else { Access::Write };
+                return Ok((Reply::Device, Some(devices.join(valid(image)?, access)?)));
+            }
+            Request::TakeOver(image) => devices.take_over(valid(image)?).map(|()| Reply::Done)?,
             Request::Close(image) => devices.close(valid(image)?).map(|_| Reply::Done)?,
             Request::Remove(image) => images::remove(devices, valid(image)?).map(|()| Reply::Done)?,
             Request::Snapshot(image) => {

@@ -77,6 +77,22 @@ impl RbdClient {
         device(call(&self.connect()?, &Request::Open { image: image.clone(), read_only }, &[])?)
     }
 
+    /// See [`Request::Join`].
+    ///
+    /// # Errors
+    /// See [`ProblemKind`].
+    pub fn join(&self, image: &Image, read_only: bool) -> Result<OwnedFd, Problem> {
+        device(call(&self.connect()?, &Request::Join { image: image.clone(), read_only }, &[])?)
+    }
+
+    /// See [`Request::TakeOver`].
+    ///
+    /// # Errors
+    /// See [`ProblemKind`].
+    pub fn take_over(&self, image: &Image) -> Result<(), Problem> {
+        call(&self.connect()?, &Request::TakeOver(image.clone()), &[]).map(drop)
+    }
+
     /// See [`Request::Close`]. The service continues if this gives up waiting.
     ///
     /// # Errors

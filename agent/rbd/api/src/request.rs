@@ -35,6 +35,17 @@ pub enum Request {
         /// Open it for reading only.
         read_only: bool,
     },
+    /// Like [`Request::Open`], for a VM that is moving here. The present host keeps the image: nobody is
+    /// fenced, and the claim is not recorded. The caller must not write before that host has stopped writing.
+    Join {
+        /// The image.
+        image: Image,
+        /// Open it for reading only.
+        read_only: bool,
+    },
+    /// If the image is open from [`Request::Join`], record the claim and fence all other clients. They get a
+    /// few seconds to unmap it first. The open descriptors keep working. Returns [`Reply::Done`].
+    TakeOver(Image),
     /// Unmap an image now, unless it is open. The next host then need not blocklist this one. Returns
     /// [`Reply::Done`].
     Close(Image),

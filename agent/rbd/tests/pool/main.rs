@@ -54,6 +54,52 @@ fn only_the_host_with_the_highest_claim_can_write() {
 
 #[test]
 #[ignore = "needs Ceph"]
+fn a_host_joins_without_fencing_and_takes_over_without_losing_its_device() {
+    let Some(ceph) = Ceph::start() else { return };
+    let (first, mut second) = (ceph.host("first"), ceph.host("second"));
+    first.import(&image(1, 5), 1);
+    let source = first.open(&image(1, 5));
+    assert_eq!(second.rbd.join(&image(1, 4), false).unwrap_err().kind, ProblemKind::Claimed);
+
+    // This move fails.
+    let target = second.rbd.join(&image(1, 6), false).unwrap();
+    write(&source, 2).unwrap();
+    assert_eq!(read(&target), 2);
+    assert!(second.rbd.open(&image(1, 6), false).is_err(), "that would fence both hosts");
+    drop((target, source));
+    second.close(&image(1, 6));
+    second.rbd.take_over(&image(1, 6)).unwrap();
+    first.close(&image(1, 5));
+    let source = first.open(&image(1, 5));
+    assert_eq!((second.mapped(), ceph.blocked()), (0, 0));
+
+    // The source unmaps the image soon after the handover.
+    let target = second.rbd.join(&image(1, 5), false).unwrap();
+    second.restart_service();
+    write(&target, 3).unwrap();
+    thread::scope(|scope| {
+        scope.spawn(|| second.rbd.take_over(&image(1, 7)).unwrap());
+        drop(source);
+        first.close(&image(1, 5));
+    });
+    second.restart_service();
+    second.rbd.take_over(&image(1, 7)).unwrap();
+    write(&second.open(&image(1, 7)), 4).unwrap();
+    assert_eq!((read(&target), second.mapped(), ceph.blocked()), (4, 1, 0));
+    assert_eq!(first.rbd.open(&image(1, 5), false).unwrap_err().kind, ProblemKind::Claimed);
+
+    // On the way back, the source never unmaps it.
+    let (source, target) = (target, first.rbd.join(&image(1, 7), false).unwrap());
+    first.rbd.take_over(&image(1, 8)).unwrap();
+    eventually("the source is fenced", || write(&source, 66).is_err());
+    write(&target, 5).unwrap();
+    drop(target);
+    first.close(&image(1, 8));
+    assert_eq!((read(&first.open(&image(1, 9))), ceph.blocked()), (5, 1), "its key was removed");
+}
+
+#[test]
+#[ignore = "needs Ceph"]
 fn copies_are_independent_of_their_originals_and_nothing_is_left() {
     let Some(ceph) = Ceph::start() else { return };
     let (first, second) = (ceph.host("first"), ceph.host("second"));
