@@ -17,7 +17,7 @@ use std::time::Duration;
 /// runs.
 pub const MAX_SHARES: usize = 4;
 /// Maximum number of hosts on the private segment.
-pub const MAX_HOSTS: u8 = 3;
+pub const MAX_HOSTS: u8 = 4;
 
 /// How many times the registers of a host that does not respond are read.
 const SAMPLES: usize = 6;
@@ -31,8 +31,9 @@ const AUTOPSY: Duration = Duration::from_secs(10);
 const KERNEL_LINE: &str = "console=ttyS0 net.ifnames=0 mitigations=off nokaslr tsc=reliable no_timer_check \
     cryptomgr.notests apparmor=0 quiet panic=-1";
 /// TCG translates a program again for each address at which it runs. Without random addresses, a program
-/// starts three times as fast. Clearing each allocation of the kernel is slow under TCG too.
-const TCG_OPTIONS: &str = "norandmaps init_on_alloc=0";
+/// starts three times as fast. Clearing each allocation of the kernel is slow under TCG too. A fault of QEMU can
+/// crash a kernel while it boots, and the host must then boot again instead of hanging.
+const TCG_OPTIONS: &str = "norandmaps init_on_alloc=0 oops=panic";
 
 /// Errors of a host.
 #[derive(Debug, thiserror::Error)]

@@ -192,6 +192,10 @@ fn setup_script(index: u8, shares: &[Share], random: &[u8; 32], now: Duration) -
         hex(seed),
         hex(machine),
     );
+    script.push_str("echo 127.0.0.1 localhost >/etc/hosts\n");
+    for other in 0..qemu::MAX_HOSTS {
+        script.push_str(&format!("echo 10.77.0.{} rig{other} >>/etc/hosts\n", other.saturating_add(1)));
+    }
     for (slot, share) in shares.iter().enumerate() {
         let (target, field) = (shell::quote(&share.target), shell::fstab(&share.target));
         let cache = if share.read_only { "ro,cache=loose" } else { "cache=mmap" };
