@@ -499,6 +499,10 @@ fn claim(host: &Host, vm: VmId) -> Result<bool, Problem> {
     let (Some(plan), true) = (core.planned.get(&vm).cloned(), core.vms.contains_key(&vm)) else {
         return Err(refused(ProblemKind::NotFound, format!("no VM {vm} here")));
     };
+    core.check_not_moving(vm)?;
+    if core.saved(vm).is_some() {
+        return not_now("it is suspended: stop it first");
+    }
     if core.named.is_locked(vm) {
         return Ok(false);
     }

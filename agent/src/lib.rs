@@ -33,6 +33,9 @@
 //! * `vmm_call`, `guest_stream`: single requests to a VMM; streams to guests and consoles
 //! * `guest_text`: makes texts of guests safe for logs and reports
 //! * `vmm_stats`: the metrics of a VMM; [`usage`]: what the kernel counts for all VMs
+//! * `saved`: the memory of suspended VMs; [`sleep`]: finds idle VMs and wakes them
+//! * `moves`: the disks and files of moves between hosts
+//! * `moving`: the life cycle of VMs that move between hosts; [`cpu`]: the processor features of the host
 //! * `snapshot`: snapshots of running VMs, from which forks continue
 //! * [`template`]: warm starts; `shape`: which VMs share a template; `template_files`: its files
 //! * [`spare_thread`]: prepares disks and VMMs for the next starts
@@ -51,6 +54,7 @@
 pub mod cgroup;
 pub mod config;
 pub mod content_check;
+pub mod cpu;
 pub mod damage;
 pub mod doctor;
 pub mod durable;
@@ -74,6 +78,7 @@ pub mod reconcile;
 pub mod record;
 pub mod server;
 pub mod share;
+pub mod sleep;
 pub mod spare_thread;
 pub mod steps;
 pub mod system;
@@ -92,9 +97,12 @@ mod guest_text;
 mod histories;
 mod kept;
 mod ledger;
+mod moves;
+mod moving;
 mod named;
 mod oversized;
 mod permits;
+mod saved;
 mod shape;
 mod shutdown;
 mod snapshot;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use blixard_agent_api::plan::{VMS_MAX, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUMES_MAX};
 use blixard_agent_api::storage::{STORAGES_MAX, StoragePlan};
-use blixard_agent_api::{HostPlan, VmPlan};
+use blixard_agent_api::{HostPlan, MovesPlan, VmPlan};
 use blixard_netd_api::NicId;
 
 use crate::{disks, launch};
@@ -62,6 +62,7 @@ pub fn check(plan: &HostPlan) -> Result<(), String> {
         }
     }
     check_storage(plan)?;
+    check_moves(&plan.moves)?;
     let mut vms = BTreeSet::new();
     for vm in &plan.vms {
         let checked = check_vm(vm, &networks).and_then(|()| disks::check(vm, &volumes));
@@ -89,6 +90,25 @@ fn check_storage(plan: &HostPlan) -> Result<(), String> {
         Some(volume) => Err(format!("volume {}: a shared volume cannot be on a storage", volume.id)),
         None => Ok(()),
     }
+}
+
+/// A move that does not fit the rest of the plan is refused with its requests, so it holds up no other VM.
+fn check_moves(moves: &MovesPlan) -> Result<(), String> {
+    let (mut ids, mut members) = (BTreeSet::new(), BTreeSet::new());
+    for moved in moves.outgoing.iter().chain(&moves.incoming) {
+        let wrong = |problem: &str| format!("move {}: {problem}", moved.id);
+        check_project(&moved.project).map_err(|problem| wrong(&problem))?;
+        if !ids.insert(moved.id) {
+            return Err(wrong("listed twice"));
+        }
+        if let Some(id) = moved.ids().find(|id| !members.insert(*id)) {
+            return Err(wrong(&format!("{id} moves twice")));
+        }
+        if moved.live.is_some_and(|vm| !moved.vms.contains(&vm)) {
+            return Err(wrong("live: not one of its VMs"));
+        }
+    }
+    Ok(())
 }
 
 fn check_size(size: u64) -> Result<(), String> {

@@ -5,6 +5,9 @@
 //! different plans: after a crash between the two writes, or when an older agent has replaced `plan.json`.
 //! Everything in `plan-more.json` stays true once it was written. But a VM that the newer plan has given up
 //! would get no project, or that of the next VM with its id. So such a VM is left out of the older plan.
+//!
+//! The VMs of incoming moves are only in `plan-more.json`, and their volumes are in a field of their own. An
+//! older agent would run such a VM while it still runs on its other host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,11 +18,13 @@ use blixard_agent_api::plan::SharePlan;
 use blixard_agent_api::plan::{DomainsPlan, NicPlan};
 use blixard_agent_api::storage::StoragePlan;
 use blixard_agent_api::{
-    BlobRef, Epoch, Generation, HostPlan, LimitsPlan, MountPlan, NamedVolumePlan, Run, SavedPlan, VmPlan,
+    BlobRef, Epoch, Generation, HostPlan, Inactive, LimitsPlan, MountPlan, MovePlan, MovesPlan,
+    NamedVolumePlan, Run, SavedPlan, VmPlan,
 };
 use blixard_ipc::MESSAGE_BYTES_MAX;
 use blixard_netd_api::{NetworkSpec, PortSpec};
 use blixard_vmm_api::VmId;
+use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::guest::stack::Stack;
 use blixard_vmm_api::names::NameOptions;
 use serde::{Deserialize, Serialize};
@@ -34,6 +39,8 @@ const NEWER_FILE: &str = "plan-more.json";
 /// In `plan.json` this stands for a running VM with named volumes or limits. An older agent, which would
 /// start the VM without them, keeps it stopped. No plan has such a grace time.
 const RUNS_WITH_ATTACHMENTS: Run = Run::Stopped { grace_ms: u64::MAX };
+/// This stands for a VM that is paused or suspended. An older agent would take it for one that must run.
+const INACTIVE: Run = Run::Stopped { grace_ms: u64::MAX - 1 };
 
 /// The parts of a plan that older versions do not know.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,6 +91,22 @@ pub struct NewerFields {
     /// The generation of the previous plan, and its VMs that this one lacks or lists in another project.
     #[serde(skip_serializing_if = "Option::is_none")]
     given_up: Option<(Generation, BTreeSet<VmId>)>,
+    /// See [`HostPlan::moves`].
+    #[serde(skip_serializing_if = "MovesPlan::is_empty")]
+    moves: MovesPlan,
+    /// See [`HostPlan::cpu`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cpu: Option<CpuBaseline>,
+    /// The VMs of incoming moves, in the form of `plan.json`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    incoming_vms: Vec<VmPlan>,
+    /// Their volumes, in the form of `volumes`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    incoming_volumes: Vec<NamedVolumePlan>,
+    /// The generation of the previous plan, and its incoming VMs that this one has for good. If they were in
+    /// neither file, the agent would delete them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    arrived: Option<(Generation, Vec<VmPlan>)>,
 }
 
 /// The parts of a VM's plan that older versions do not know, in addition to those above.
@@ -102,6 +125,10 @@ struct NewerVmFields {
     ports: Vec<PortSpec>,
     replace_grace_ms: Option<u64>,
     limits: LimitsPlan,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    inactive: Option<Inactive>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    idle_suspend_ms: Option<u64>,
 }
 
 impl NewerVmFields {
@@ -119,6 +146,8 @@ impl NewerVmFields {
             ports: plan.nic.as_ref().map(|nic| nic.spec.ports.clone()).unwrap_or_default(),
             replace_grace_ms: plan.replace_grace_ms,
             limits: plan.limits,
+            inactive: plan.inactive,
+            idle_suspend_ms: plan.idle_suspend_ms,
         };
         (fields != Self::default()).then_some((plan.vm, fields))
     }
@@ -136,9 +165,10 @@ impl NewerVmFields {
         if plan.run != Run::Running {
             (plan.mounts, plan.shares, plan.limits) = (self.mounts, self.shares, self.limits);
         }
-        if plan.run == RUNS_WITH_ATTACHMENTS && plan.needs_attachments() {
+        if plan.run == INACTIVE || plan.run == RUNS_WITH_ATTACHMENTS && plan.needs_attachments() {
             plan.run = Run::Running;
         }
+        (plan.inactive, plan.idle_suspend_ms) = (self.inactive, self.idle_suspend_ms);
         plan.replace_grace_ms = self.replace_grace_ms;
         if let Some(nic) = &mut plan.nic {
             nic.spec.ports = self.ports;
@@ -155,6 +185,9 @@ impl NewerFields {
         let projects = of_vms.chain(plan.volumes.iter().map(|volume| (volume.id, volume.project.clone())));
         let for_older =
             |volume: &NamedVolumePlan| NamedVolumePlan { project: String::new(), ..volume.without_saved() };
+        let incoming = incoming(plan);
+        let (incoming_volumes, volumes) =
+            plan.volumes.iter().map(for_older).partition(|volume| incoming.contains(&volume.id));
         Self {
             cluster: plan.cluster,
             restored_at_ms: plan.restored_at_ms,
@@ -168,7 +201,7 @@ impl NewerFields {
             names,
             module_images: plan.vms.iter().filter_map(|vm| Some((vm.vm, vm.module_image?))).collect(),
             name_options: plan.name_options.clone(),
-            volumes: plan.volumes.iter().map(for_older).collect(),
+            volumes,
             projects: projects.filter(|(_, project)| !project.is_empty()).collect(),
             saved: plan.volumes.iter().filter_map(|volume| Some((volume.id, volume.saved?))).collect(),
             copies: plan.copy_by.keys().copied().collect(),
@@ -180,10 +213,15 @@ impl NewerFields {
                 .map(|network| (network.name.clone(), network.allowed.clone()))
                 .collect(),
             given_up: None,
+            moves: plan.moves.clone(),
+            cpu: plan.cpu.clone(),
+            incoming_vms: plan.vms.iter().filter(|vm| incoming.contains(&vm.vm)).map(older_form).collect(),
+            incoming_volumes,
+            arrived: None,
         }
     }
 
-    /// Notes which VMs of the `stored` plan the new `plan` gives up.
+    /// Notes which VMs of the `stored` plan the new `plan` gives up, and which have arrived with it.
     #[must_use]
     pub fn replacing(self, stored: Option<&HostPlan>, plan: &HostPlan) -> Self {
         let Some(stored) = stored else { return self };
@@ -191,7 +229,53 @@ impl NewerFields {
         let leaves =
             |vm: &&VmPlan| projects.get(&vm.vm).is_none_or(|project| projects_differ(project, &vm.project));
         let vms: BTreeSet<VmId> = stored.vms.iter().filter(leaves).map(|vm| vm.vm).collect();
-        Self { given_up: (!vms.is_empty()).then_some((stored.generation, vms)), ..self }
+        let (before, now) = (incoming(stored), incoming(plan));
+        let has_arrived = |vm: &&VmPlan| before.contains(&vm.vm) && !now.contains(&vm.vm);
+        let arrived: Vec<VmPlan> = plan.vms.iter().filter(has_arrived).map(older_form).collect();
+        Self {
+            given_up: (!vms.is_empty()).then_some((stored.generation, vms)),
+            arrived: (!arrived.is_empty()).then_some((stored.generation, arrived)),
+            ..self
+        }
+    }
+}
+
+/// The VMs and volumes of incoming moves.
+fn incoming(plan: &HostPlan) -> BTreeSet<VmId> {
+    plan.moves.incoming.iter().flat_map(MovePlan::ids).collect()
+}
+
+/// The plan of a VM with only the fields that all versions know.
+fn older_form(vm: &VmPlan) -> VmPlan {
+    let run = match vm.run {
+        Run::Running if vm.inactive.is_some() => INACTIVE,
+        Run::Running if vm.needs_attachments() => RUNS_WITH_ATTACHMENTS,
+        run => run,
+    };
+    let nic = vm.nic.clone().map(|mut nic| {
+        nic.spec.ports.clear();
+        nic
+    });
+    VmPlan {
+        run,
+        nic,
+        project: String::new(),
+        has_volume: false,
+        module_image: None,
+        hostname: String::new(),
+        hosts: BTreeMap::new(),
+        ipv4_names_only: false,
+        more_nics: vec![],
+        domains: None,
+        stack: Default::default(),
+        mounts: vec![],
+        shares: vec![],
+        growing: vec![],
+        replace_grace_ms: None,
+        limits: LimitsPlan::default(),
+        inactive: None,
+        idle_suspend_ms: None,
+        ..vm.clone()
     }
 }
 
@@ -218,33 +302,8 @@ pub fn store(
     if before != Some(newer) {
         durable::replace(&state.join(NEWER_FILE), &serde_json::to_vec(newer)?)?;
     }
-    let vms = plan.vms.iter().map(|vm| {
-        let hides = vm.run == Run::Running && vm.needs_attachments();
-        let run = if hides { RUNS_WITH_ATTACHMENTS } else { vm.run };
-        let nic = vm.nic.clone().map(|mut nic| {
-            nic.spec.ports.clear();
-            nic
-        });
-        VmPlan {
-            run,
-            nic,
-            project: String::new(),
-            has_volume: false,
-            module_image: None,
-            hostname: String::new(),
-            hosts: BTreeMap::new(),
-            ipv4_names_only: false,
-            more_nics: vec![],
-            domains: None,
-            stack: Default::default(),
-            mounts: vec![],
-            shares: vec![],
-            growing: vec![],
-            replace_grace_ms: None,
-            limits: LimitsPlan::default(),
-            ..vm.clone()
-        }
-    });
+    let incoming = incoming(plan);
+    let vms = plan.vms.iter().filter(|vm| !incoming.contains(&vm.vm)).map(older_form);
     let networks = plan.networks.iter().map(|network| NetworkSpec { allowed: vec![], ..network.clone() });
     let known_to_all = HostPlan {
         generation: plan.generation,
@@ -271,7 +330,9 @@ pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
     (plan.storage, plan.removed_projects) = (newer.storage, newer.removed_stored);
     plan.removed = newer.removed;
     plan.name_options = newer.name_options;
-    plan.volumes = newer.volumes;
+    (plan.moves, plan.cpu) = (newer.moves, newer.cpu);
+    plan.volumes = [newer.volumes, newer.incoming_volumes].concat();
+    add_missing(&mut plan.vms, newer.incoming_vms);
     plan.copy_by = newer.copies.into_iter().map(|id| (id, 0)).collect();
     for volume in &mut plan.volumes {
         volume.saved = newer.saved.remove(&volume.id);
@@ -305,18 +366,28 @@ pub fn release(state: &Path) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Reads both files. If `plan.json` is still that of the previous plan, it loses the VMs that were given up.
+/// Reads both files. If `plan.json` is still that of the previous plan, it loses the VMs that were given up,
+/// and gets those that have arrived.
 fn read_both(state: &Path) -> Result<Option<(HostPlan, NewerFields)>, String> {
     let Some(mut plan) = read::<HostPlan>(&state.join(FILE))? else { return Ok(None) };
     let mut newer = read::<NewerFields>(&state.join(NEWER_FILE))?.unwrap_or_default();
-    if let Some((_, vms)) = newer.given_up.take().filter(|(generation, _)| *generation == plan.generation) {
+    let given_up = newer.given_up.take().filter(|(generation, _)| *generation == plan.generation);
+    let arrived = newer.arrived.take().filter(|(generation, _)| *generation == plan.generation);
+    if given_up.is_some() || arrived.is_some() {
+        let (_, vms) = given_up.unwrap_or_default();
         plan.vms.retain(|vm| !vms.contains(&vm.vm));
+        add_missing(&mut plan.vms, arrived.unwrap_or_default().1);
         // The next `plan-more.json` does not list these VMs, and the agent may die again after writing it.
         if let Err(error) = write_older(state, &plan) {
-            tracing::warn!(%error, "cannot remove VMs that were given up from the stored plan");
+            tracing::warn!(%error, "cannot update the VMs of the stored plan");
         }
     }
     Ok(Some((plan, newer)))
+}
+
+fn add_missing(vms: &mut Vec<VmPlan>, more: Vec<VmPlan>) {
+    let listed: BTreeSet<VmId> = vms.iter().map(|vm| vm.vm).collect();
+    vms.extend(more.into_iter().filter(|vm| !listed.contains(&vm.vm)));
 }
 
 /// Writes `plan.json`. The plan must have only the fields that all versions know.
@@ -331,128 +402,5 @@ fn read<T: for<'a> Deserialize<'a>>(path: &Path) -> Result<Option<T>, String> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn plan() -> HostPlan {
-        let vm: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
-        let volume = VmId::from_u128(8);
-        let vm = VmPlan {
-            project: "shop".into(),
-            hostname: "db.internal".into(),
-            hosts: BTreeMap::from([("web".into(), IpAddr::from([10, 0, 0, 1]))]),
-            ipv4_names_only: true,
-            mounts: vec![MountPlan {
-                volume,
-                path: "/data".into(),
-                read_only: true,
-                private: false,
-                shared: false,
-            }],
-            replace_grace_ms: Some(5),
-            growing: vec![volume],
-            limits: LimitsPlan { disk_iops: Some(500), ..LimitsPlan::default() },
-            ..vm
-        };
-        let named = NamedVolumePlan {
-            id: volume,
-            name: "data".into(),
-            project: "shop".into(),
-            size_bytes: 1 << 30,
-            copy_of: Some(VmId::from_u128(9)),
-            import: false,
-            exists: true,
-            saved: Some(SavedPlan { snapshot: VmId::from_u128(10), mount: 0 }),
-            shared: false,
-        };
-        HostPlan {
-            volumes: vec![named],
-            generation: Generation(5),
-            cluster: 77,
-            restored_at_ms: 78,
-            keeps_all: true,
-            memo: r#"{"records":[]}"#.into(),
-            removed: vec![VmId::from_u128(3)],
-            leased: true,
-            vms: vec![VmPlan { has_volume: true, module_image: Some(vm.image), ..vm }],
-            name_options: NameOptions { search: vec!["corp.example".into()], options: vec![] },
-            ..HostPlan::default()
-        }
-    }
-
-    #[test]
-    fn older_agents_find_a_plan_without_fields_that_they_refuse_and_newer_ones_find_all() {
-        let state = tempfile::tempdir().unwrap();
-        assert_eq!(load(state.path()).unwrap(), None);
-        let (plan, names) = (plan(), BTreeMap::from([(VmId::from_u128(3), "web".to_owned())]));
-        let newer = NewerFields::of(&plan, names.clone(), |vm| vm == VmId::from_u128(3));
-        store(state.path(), &plan, &newer, None).unwrap();
-        let text: serde_json::Value =
-            serde_json::from_slice(&std::fs::read(state.path().join(FILE)).unwrap()).unwrap();
-        let fields = |value: &serde_json::Value| -> Vec<String> {
-            value.as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>().into_iter().collect()
-        };
-        assert_eq!(fields(&text), ["blobs", "generation", "networks", "vms"]);
-        let vm = fields(&text["vms"][0]);
-        let newer = [
-            "project",
-            "has_volume",
-            "module_image",
-            "hostname",
-            "hosts",
-            "mounts",
-            "replace_grace_ms",
-            "limits",
-            "growing",
-        ];
-        assert!(!vm.iter().any(|field| newer.contains(&field.as_str())), "{vm:?}");
-        let more: serde_json::Value =
-            serde_json::from_slice(&std::fs::read(state.path().join(NEWER_FILE)).unwrap()).unwrap();
-        assert!(!fields(&more["volumes"][0]).contains(&"project".to_owned()), "{more}");
-        let runs = serde_json::to_value(Run::Running).unwrap();
-        assert_ne!(text["vms"][0]["run"], runs, "an older agent would start it without its volume");
-        // `leased` is not in these files: it has a marker file of its own.
-        let plan = HostPlan { leased: false, ..plan };
-        assert_eq!(load(state.path()).unwrap(), Some(StoredPlan { plan, names }));
-    }
-
-    #[test]
-    fn an_older_agent_does_not_find_a_vm_running_that_it_would_run_without_limits() {
-        let state = tempfile::tempdir().unwrap();
-        let mut plan = HostPlan { leased: false, ..plan() };
-        plan.vms.iter_mut().for_each(|vm| vm.mounts.clear());
-        let newer = NewerFields::of(&plan, BTreeMap::new(), |_| true);
-        store(state.path(), &plan, &newer, None).unwrap();
-        let seen: HostPlan =
-            serde_json::from_slice(&std::fs::read(state.path().join(FILE)).unwrap()).unwrap();
-        assert!(seen.vms[0].run != Run::Running && seen.vms[0].limits.is_default());
-        let loaded = load(state.path()).unwrap().unwrap().plan;
-        assert_eq!((loaded.vms[0].run, loaded.vms[0].limits), (Run::Running, plan.vms[0].limits));
-    }
-
-    #[test]
-    fn a_plan_of_an_older_agent_is_read_and_what_was_said_once_stays_true() {
-        let state = tempfile::tempdir().unwrap();
-        let old = r#"{"generation": 9, "networks": [], "vms": [], "blobs": []}"#;
-        std::fs::write(state.path().join(FILE), old).unwrap();
-        assert_eq!(load(state.path()).unwrap().unwrap().plan.cluster, 0);
-        let newer = NewerFields::of(&plan(), BTreeMap::new(), |_| true);
-        store(state.path(), &plan(), &newer, None).unwrap();
-        std::fs::write(state.path().join(FILE), old).unwrap();
-        let plan = load(state.path()).unwrap().unwrap().plan;
-        assert_eq!((plan.generation, plan.cluster), (Generation(9), 77));
-        assert_eq!(plan.removed, [VmId::from_u128(3)]);
-    }
-
-    #[test]
-    fn a_released_host_takes_the_plan_of_any_cluster_and_forgets_nothing_else() {
-        let state = tempfile::tempdir().unwrap();
-        assert!(!release(state.path()).unwrap());
-        let newer = NewerFields::of(&plan(), BTreeMap::new(), |_| true);
-        store(state.path(), &plan(), &newer, None).unwrap();
-        assert!(release(state.path()).unwrap());
-        let released = load(state.path()).unwrap().unwrap().plan;
-        assert_eq!((released.generation, released.cluster), (Generation(0), 0));
-        assert_eq!((released.vms.len(), released.removed.len()), (1, 1));
-    }
-}
+#[path = "plan_file_test.rs"]
+mod tests;

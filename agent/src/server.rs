@@ -27,7 +27,7 @@ use crate::plan_file::{self, NewerFields};
 use crate::store::StoreError;
 use crate::system::boottime_ms;
 use crate::volume::handover;
-use crate::{doctor, kept, shutdown, usage, vmm_stats};
+use crate::{doctor, kept, moves, shutdown, sleep, usage, vmm_stats};
 
 /// Maximum number of connections at a time: twice as many as a node has threads for requests, so that no
 /// request is refused because of others. Requests that take long have limits of their own ([`Permits`] and
@@ -242,12 +242,18 @@ impl Server {
                     .map_err(|error| refused(ProblemKind::Host, sentence(&error)))
             }
             Request::OpenExec { vm } => {
+                self.known(vm)?;
+                let _awake = sleep::wake(host, vm)?;
                 self.running(vm, true)?;
                 let _permit = self.permit(vm)?;
                 stream(guest_stream::exec(&host.config.sockets_of(vm)))
             }
             Request::OpenConsole { vm } => {
-                self.running(vm, false)?;
+                self.known(vm)?;
+                // A VM that is paused refuses to wake, but has a console.
+                let awake = sleep::wake(host, vm);
+                self.running(vm, false)
+                    .map_err(|problem| awake.as_ref().err().cloned().unwrap_or(problem))?;
                 stream(guest_stream::console(&host.config.sockets_of(vm)))
             }
             Request::OpenLog { vm } => {
@@ -316,6 +322,13 @@ impl Server {
                 };
                 let _one = self.copy_permit()?;
                 copying::import_disk(host, vm, &file.into()).map(|()| (Reply::Done, vec![]))
+            }
+            Request::Move { id, request } => {
+                // The node of another cluster must not read or write the disks of this one.
+                if !host.freezer.accepts_renewals_from(node) {
+                    return Err(refused(ProblemKind::NotNow, "this node has sent no plan yet"));
+                }
+                moves::handle(host, id, request).map(|(reply, files)| (Reply::Move(reply), files))
             }
             Request::Doctor => {
                 let _one = Counted::take(&self.examinations, EXAMINATIONS_MAX)
@@ -413,6 +426,7 @@ impl Server {
         self.host.record_projects(&plan);
         let state = &self.host.config.state;
         let not_stored = |e| refused(ProblemKind::Host, format!("cannot store the plan: {e}"));
+        moves::before_plan(&self.host).map_err(not_stored)?;
         if plan.leased {
             lease::begin(&self.host).map_err(not_stored)?;
         }

@@ -19,6 +19,24 @@ pub struct Known<'a> {
     pub removed: bool,
     /// What is known about its image.
     pub storage: OnStorage,
+    /// Its role in a move.
+    pub role: Role,
+}
+
+/// The role of a volume or a VM in a move between hosts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Role {
+    /// It does not move.
+    #[default]
+    Resident,
+    /// It is being copied to another host.
+    Outgoing,
+    /// It is planned to come from another host.
+    Incoming,
+    /// It was created for an incoming move, whose mark still exists.
+    Marked,
+    /// It was handed over to another host, which may still lose it.
+    Departed,
 }
 
 /// What is known about the image of a volume on a storage. The default is that of a local volume.
@@ -41,6 +59,8 @@ pub enum Next {
     Nothing,
     /// Nothing: it existed and is missing. An empty one would hide the loss.
     Lost,
+    /// Wait until a move has ended, or the VM whose saved memory depends on it has continued.
+    Wait,
     /// Wait until the node sends the content.
     Import,
     /// Carry out this step.
@@ -80,6 +100,22 @@ pub enum Step {
 
 /// The next step for a named volume.
 pub fn next(known: Known<'_>) -> Next {
+    let is_local = !known.storage.planned && known.storage.found.is_none();
+    let is_here = known.recorded || known.size_bytes.is_some();
+    match (known.role, resident(known)) {
+        (Role::Marked, _) => Next::Wait,
+        // This is left from an earlier stay on this host. It is not what the move brings.
+        (Role::Incoming, _) if is_local && is_here => usual(Known { plan: None, removed: false, ..known }),
+        (Role::Incoming, _) if is_local => Next::Wait,
+        (Role::Incoming, Next::Import | Next::Step(Step::Create | Step::Copy(_) | Step::Restore(_)))
+        | (Role::Incoming | Role::Outgoing, Next::Step(Step::Grow))
+        | (Role::Departed, Next::Step(Step::Keep)) => Next::Wait,
+        (_, next) => next,
+    }
+}
+
+/// The next step for a volume that does not move.
+fn resident(known: Known<'_>) -> Next {
     let (storage, is_here) = (known.storage, known.recorded || known.size_bytes.is_some());
     match (storage.found, known.plan) {
         (None, _) if !storage.planned => usual(known),
@@ -241,7 +277,15 @@ mod tests {
             let found = [None, Some(false), Some(true), Some(true)][usize::try_from(bits & 3).unwrap()];
             let storage = OnStorage { planned: true, found, to_delete: bit(2), to_map: bit(3) };
             let (plan, size_bytes) = (bit(4).then_some(&listed), bit(5).then_some(1));
-            let known = Known { plan, size_bytes, recorded: bit(6), kept: bit(7), removed: bit(8), storage };
+            let known = Known {
+                plan,
+                size_bytes,
+                recorded: bit(6),
+                kept: bit(7),
+                removed: bit(8),
+                storage,
+                role: Role::Resident,
+            };
             match next(known) {
                 Next::Step(Step::Keep | Step::Forget) => {
                     assert_eq!(found, None, "only a local one: {known:?}")
@@ -253,6 +297,28 @@ mod tests {
                 Next::Step(Step::Remove | Step::Return | Step::Create) => panic!("{known:?}"),
                 _ => {}
             }
+        }
+    }
+
+    #[test]
+    fn a_volume_that_moves_is_neither_created_nor_enlarged_and_one_that_has_left_is_not_kept() {
+        let listed = plan(2, false);
+        let joined = OnStorage { planned: true, found: Some(true), ..OnStorage::default() };
+        let absent = Known { plan: Some(&listed), ..Known::default() };
+        let small = Known { recorded: true, size_bytes: Some(1), ..absent };
+        let unlisted = Known { plan: None, ..small };
+        for (role, known, expected) in [
+            (Role::Incoming, absent, Next::Wait),
+            (Role::Incoming, Known { kept: true, ..absent }, Next::Wait),
+            (Role::Incoming, small, Next::Step(Step::Keep)),
+            (Role::Incoming, Known { storage: joined, ..absent }, Next::Wait),
+            (Role::Incoming, Known { storage: joined, ..small }, Next::Wait),
+            (Role::Marked, unlisted, Next::Wait),
+            (Role::Outgoing, small, Next::Wait),
+            (Role::Departed, unlisted, Next::Wait),
+            (Role::Departed, Known { removed: true, ..unlisted }, Next::Step(Step::Remove)),
+        ] {
+            assert_eq!(next(Known { role, ..known }), expected, "{role:?}: {known:?}");
         }
     }
 

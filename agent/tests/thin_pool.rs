@@ -50,13 +50,14 @@ fn main() -> ExitCode {
         change_for_ever(Path::new(state), &disk.unwrap(), seed.parse().unwrap());
     }
     let state = tempfile::tempdir().unwrap();
-    let cases: [(&str, Case); 15] = [
+    let cases: [(&str, Case); 16] = [
         // This comes first, because the kernel cannot unload the module while there is a pool.
         ("a_disk_stays_empty_until_the_kernel_can_load_the_module_for_thin_pools", missing_module),
         ("a_new_volume_is_an_empty_file_system_without_a_trace_of_older_ones", empty),
         ("a_copy_is_of_its_moment_and_takes_the_room_of_what_is_written", copies),
         ("a_copy_becomes_a_volume_that_grows_in_use_and_an_export_outlives_its_copy", named),
         ("the_copies_in_a_snapshot_with_memory_stay_apart_and_can_be_restored_repeatedly", with_memory),
+        ("the_disks_of_a_move_begin_as_zeros_and_take_the_room_of_what_is_written", blank),
         ("an_agent_killed_at_any_moment_leaves_whole_volumes_and_no_others", killed),
         ("a_pool_that_fills_makes_no_volumes_until_there_is_room_and_grows_with_its_disk", fills),
         ("a_full_pool_refuses_writes_at_once_and_takes_them_after_a_removal_or_growth", full::data),
@@ -189,6 +190,27 @@ fn named(state: &Path, disk: &Path) {
     assert!(found.starts_with(b"begin") && found.get(8 << 20..).is_some_and(|end| end.starts_with(b"end\0")));
     drop(volume);
     (1..=3).for_each(|number| volumes.remove(vm(number)).unwrap());
+}
+
+fn blank(state: &Path, disk: &Path) {
+    let volumes = ThinVolumes::open(state, disk, 1).unwrap();
+    let copy = saved(state, 1);
+    volumes.import(vm(1), 64 * MIB, &File::open("/dev/null").unwrap()).unwrap();
+    volumes.create_saved(&copy, 64 * MIB).unwrap();
+    for (id, opened) in [(vm(1), volumes.open_to_read(vm(1))), (copy.snapshot, volumes.open_saved(&copy))] {
+        let opened = opened.unwrap();
+        let path = format!("/proc/self/fd/{}", opened.as_raw_fd());
+        assert!(std::fs::read(&path).unwrap() == vec![0; 64 << 20]);
+        let writer = File::options().write(true).open(path).unwrap();
+        writer.write_all_at(&vec![7; 1 << 20], MIB).and_then(|()| writer.sync_all()).unwrap();
+        assert_eq!(volumes.used_bytes(id), Some(MIB));
+    }
+    assert_eq!(volumes.create_from(vm(2), &copy).unwrap(), 64 * MIB);
+    let mut found = [0; 2];
+    open(&volumes, 2).read_exact_at(&mut found, MIB - 1).unwrap();
+    assert_eq!(found, [0, 7]);
+    volumes.drop_saved(&|_| false).unwrap();
+    (1..=2).for_each(|number| volumes.remove(vm(number)).unwrap());
 }
 
 /// The identities of these copies and of the restored volumes differ only in their upper halves.

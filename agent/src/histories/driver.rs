@@ -99,6 +99,7 @@ impl VolumeDriver for TrackedVolumes {
         begin_parts(vm: VmId, to: &Saved) -> Result<bool, VolumeError>;
         save_part(vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), VolumeError>;
         save(vm: VmId, to: &Saved) -> Result<(), VolumeError>;
+        create_saved(saved: &Saved, size_bytes: u64) -> Result<(), VolumeError>;
         keep_saved(saved: &Saved) -> Result<(), VolumeError>;
         drop_saved(is_needed: &dyn Fn(VmId) -> bool) -> Result<(), VolumeError>;
         open_saved(saved: &Saved) -> Result<OwnedFd, VolumeError>;

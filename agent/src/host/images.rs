@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use blixard_agent_api::{HostPlan, Run, VmPlan};
+use blixard_agent_api::{HostPlan, MovePlan, Run, VmPlan};
 use blixard_rbd_api::Image;
 use blixard_vmm_api::VmId;
 
@@ -18,6 +18,7 @@ impl Named {
         }
         let running = plan.vms.iter().filter(|vm| vm.run == Run::Running);
         let mounted: BTreeSet<VmId> = running.flat_map(|vm| &vm.mounts).map(|mount| mount.volume).collect();
+        let incoming: BTreeSet<VmId> = plan.moves.incoming.iter().flat_map(MovePlan::ids).collect();
         for (id, volume) in &mut self.volumes {
             let project = volume.plan.as_ref().map(|plan| &plan.project).or_else(|| removed(id));
             let image = storage.volumes.get(id).zip(project).and_then(|(claim, project)| {
@@ -25,7 +26,9 @@ impl Named {
                 Some(Image { pool, project: project.clone(), volume: *id, claim: claim.number })
             });
             let (stored, is_removed) = (&mut volume.stored, image.is_some() && volume.plan.is_none());
-            if stored.planned != image || stored.removed != is_removed {
+            let standby = image.is_some() && incoming.contains(id);
+            if stored.planned != image || stored.removed != is_removed || stored.standby != standby {
+                stored.standby = standby;
                 (stored.planned, stored.removed, stored.deleted) = (image, is_removed, false);
                 (volume.failing, volume.lost) = (None, false);
                 self.pending.insert(*id);

@@ -9,6 +9,7 @@ use blixard_vmm_api::VmId;
 use super::{Core, Host};
 use crate::error::sentence;
 use crate::record::{Recorded, projects_differ};
+use crate::volume_steps::Role;
 
 impl Core {
     /// The record of a VM that has been admitted.
@@ -63,14 +64,18 @@ impl Core {
         projects_differ(self.recorded_project(id), project) || projects_differ(planned, project)
     }
 
-    /// Whether the stored plan has given up the disk with this id, although no user removed it.
+    /// Whether the stored plan has given up the disk with this id, although no user removed it. A disk
+    /// that has departed with a move is not given up yet.
     fn is_to_be_kept(&self, id: VmId) -> bool {
         let is_leaving = if self.recorded(id).is_some() {
             !self.planned.contains_key(&id) || self.is_displaced(id)
         } else {
             self.named.volumes.get(&id).is_some_and(|volume| volume.known().plan.is_none())
         };
-        is_leaving && self.plan.is_some() && !self.removed.contains(&id)
+        is_leaving
+            && self.plan.is_some()
+            && !self.removed.contains(&id)
+            && self.moves.role(id) != Role::Departed
     }
 
     /// Whether a new VM waits for a named volume with the same id to leave. Both would have the same disk.

@@ -17,6 +17,10 @@ pub struct Stored {
     pub deleted: bool,
     /// The image that the agent has looked for, and that the size of the volume is about.
     pub found: Option<Image>,
+    /// The plan has it in an incoming move, so another host still has the image.
+    pub standby: bool,
+    /// The same was true when the agent looked for the image.
+    pub found_standby: bool,
     /// That image was missing, and the agent has to look again.
     pub outdated: bool,
     /// A VM waits for it to be mapped.
@@ -33,7 +37,9 @@ impl Stored {
 
     /// Whether the agent has looked for the planned image, or the volume is local.
     pub fn is_current(&self) -> bool {
-        self.planned == self.found && !self.outdated
+        self.planned == self.found
+            && !self.outdated
+            && (self.found.is_none() || self.standby == self.found_standby)
     }
 
     /// What the next step follows from.

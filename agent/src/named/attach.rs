@@ -66,6 +66,9 @@ pub fn open_disks(host: &Host, plan: &VmPlan) -> Result<Vec<OwnedFd>, Failure> {
 /// It is missing, or does not exist yet.
 pub fn usable(host: &Host, id: VmId) -> Result<String, Failure> {
     let name = host.core().named.label(id);
+    if host.core().moves.is_dropped(id) {
+        return Err(Failure::new(format!("the volume {name} is left from a move that has failed"), false));
+    }
     match host.core().named.volumes.get(&id) {
         Some(volume) if volume.usable_bytes().is_some() => {}
         Some(volume) if volume.stored.is_used() && volume.lost => {

@@ -14,7 +14,7 @@ use crate::host::Host;
 use crate::system::unix_ms;
 use crate::vmm_call::VmmCall;
 use crate::volume::Saved;
-use crate::{guest_stream, kept, snapshot};
+use crate::{kept, snapshot};
 
 /// If a round of copying has no more bytes than this, the next one is short enough for a pause.
 const LITTLE_BYTES: u64 = 16 << 20;
@@ -42,6 +42,7 @@ pub fn capture(host: &Host, wanted: &[WantedDisk]) -> Result<Capture, Problem> {
 }
 
 fn reserve<'a>(host: &'a Host, wanted: &[WantedDisk]) -> Result<Reserved<'a>, Problem> {
+    wanted.iter().try_for_each(|disk| host.core().check_not_moving(disk.id))?;
     let copies = wanted.iter().map(|disk| Ok((kept::new_id()?, disk.id)));
     let copies: std::io::Result<Vec<_>> = copies.collect();
     let copies = copies.map_err(|e| refused(ProblemKind::Host, format!("cannot name a copy: {e}")))?;
@@ -89,9 +90,7 @@ fn fill(
     resting.into_iter().try_for_each(SegmentCopy::complete)?;
     if let Some((vm, vmm)) = &writer {
         catch_up(&mut written, vmm)?;
-        if let Err(error) = guest_stream::flush(&host.config.sockets_of(*vm)) {
-            tracing::info!(%vm, error = sentence(&error), "copying disks that the guest has not flushed");
-        }
+        snapshot::flush_guest(host, *vm);
         catch_up(&mut written, vmm)?;
         let paused = snapshot::while_paused(host, *vm, |_| {
             at_ms = unix_ms();

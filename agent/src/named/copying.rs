@@ -50,6 +50,9 @@ fn original(host: &Host, core: &Core, copy: VmId, of: VmId) -> Result<VmId, Stri
     if projects_differ(core.recorded_project(of), project) {
         return Err(format!("its original {of} belongs to another project"));
     }
+    if core.moves.is_incomplete(of) {
+        return Err(format!("its original {of} has not arrived on this host"));
+    }
     // The guest would stay paused until the request has timed out.
     if let Some(problem) = host.storages.image(of).and_then(|image| core.storages.problem(&image.pool)) {
         return Err(problem.to_owned());
@@ -149,7 +152,10 @@ impl<'a> Reserved<'a> {
         };
         let blocked =
             |disk: &Disk| is_busy_with(&core, disk.volume) || disk.id.is_empty() && starts(disk.volume);
-        if copies.iter().any(|(_, disk)| blocked(disk)) {
+        // The VMM refuses to pause until the agent has cancelled a move that has failed.
+        let status = writer.and_then(|vm| core.vms.get(&vm)?.vmm.status());
+        let migrates = status.is_some_and(|status| status.migration.is_some());
+        if migrates || copies.iter().any(|(_, disk)| blocked(disk)) {
             return Ok(None);
         }
         let ids: Vec<VmId> = copies.iter().map(|(id, _)| *id).collect();
@@ -300,6 +306,7 @@ fn inherit_mark(host: &Host, id: VmId, of: VmId) -> Result<(), String> {
 /// There is no such volume, or it cannot be copied.
 pub fn export(host: &Host, of: VmId) -> Result<OwnedFd, Problem> {
     let failed = |error: String| refused(ProblemKind::Host, error);
+    host.core().check_not_moving(of)?;
     let copy = kept::new_id().map_err(|e| failed(e.to_string()))?;
     let reserved = Reserved::wait(host, &[(copy, of)])?;
     let opened = reserved.copy(|_, saved| host.volumes.open_saved(saved).map_err(|error| sentence(&error)));
@@ -314,6 +321,7 @@ pub fn export(host: &Host, of: VmId) -> Result<OwnedFd, Problem> {
 pub fn restore(host: &Host, of: VmId, vm: VmId) -> Result<(), Problem> {
     let failed = |error: String| refused(ProblemKind::Host, error);
     check_restorable(host, vm)?;
+    host.core().check_not_moving(of)?;
     let id = kept::new_id().map_err(|e| failed(e.to_string()))?;
     let reserved = Reserved::wait(host, &[(id, of)])?;
     reserved
@@ -352,6 +360,13 @@ fn check_restorable(host: &Host, vm: VmId) -> Result<(), Problem> {
     let (Some(plan), Some(entry)) = (core.planned.get(&vm), core.vms.get(&vm)) else {
         return Err(refused(ProblemKind::NotFound, format!("no VM {vm} here")));
     };
+    core.check_not_moving(vm)?;
+    if core.saved(vm).is_some() {
+        return Err(refused(
+            ProblemKind::NotNow,
+            format!("the VM {} is suspended: stop it first", plan.name),
+        ));
+    }
     // This only saves a needless copy. `attach_copy` checks the phase, and waits for that of a new VM.
     if entry.vmm.is_running() {
         let text = format!("the VM {} runs: stop it first", plan.name);

@@ -13,6 +13,7 @@
 //! * [`copying`]: copies volumes as they are at one moment, also while a VM writes to them
 //! * [`capture`]: copies volumes for backups; `segments`: the copy of one, with only what has changed
 //! * [`attach`]: opens volumes for VMs, and keeps others from writing to them
+//! * [`incoming`]: creates and deletes the disks that a move fills
 //! * [`stored`]: the steps for volumes on storages
 //! * [`shared`]: mounts shared volumes; `record`: writes the records
 
@@ -21,11 +22,12 @@ use blixard_vmm_api::VmId;
 
 use crate::host::named::NAMED_EPOCH;
 use crate::host::{Core, Host};
-use crate::volume_steps::{Known, Next, next};
+use crate::volume_steps::{Known, Next, Step, next};
 
 pub mod attach;
 pub mod capture;
 pub mod copying;
+pub mod incoming;
 mod record;
 mod segments;
 pub mod shared;
@@ -43,7 +45,11 @@ impl Core {
         // Searching the kept volumes takes time, so this is done only if the result matters.
         let missing = known.plan.filter(|_| known.size_bytes.is_none());
         let kept = missing.is_some_and(|plan| host.kept.has_volume_of(id, NAMED_EPOCH, &plan.project));
-        next(Known { kept, removed: self.removed.contains(&id), ..known })
+        match next(Known { kept, removed: self.removed.contains(&id), role: self.moves.role(id), ..known }) {
+            // The saved memory of a VM fits the disk only as it is.
+            Next::Step(Step::Grow | Step::Remove | Step::Keep) if self.holder_of(id).is_some() => Next::Wait,
+            next => next,
+        }
     }
 
     /// Has the VMs checked that have one of these volumes.

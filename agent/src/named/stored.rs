@@ -6,25 +6,33 @@ use blixard_vmm_api::VmId;
 use crate::failure::Failure;
 use crate::host::stored::Stored;
 use crate::host::{Core, Host};
-use crate::volume::VolumeError;
-use crate::volume_steps::{Next, Step};
+use crate::volume_steps::{Next, Role, Step};
 
-fn planned(host: &Host, id: VmId) -> Option<Image> {
-    host.core().named.volumes.get(&id)?.stored.planned.clone()
+/// The planned image of a volume, and whether another host still has it.
+fn planned(host: &Host, id: VmId) -> Option<(Image, bool)> {
+    let core = host.core();
+    let stored = &core.named.volumes.get(&id)?.stored;
+    Some((stored.planned.clone()?, stored.standby))
 }
 
-/// Finds out whether the image exists, and how large it is.
+/// Finds out whether the image exists, and how large it is. If a running VM has moved here with it, this host
+/// takes it over.
 pub fn look(host: &Host, id: VmId) -> Result<(), String> {
-    let Some(image) = planned(host, id) else { return Ok(()) };
+    let Some((image, standby)) = planned(host, id) else { return Ok(()) };
+    if !standby {
+        host.storages.rbd.take_over(&image).map_err(|problem| problem.message)?;
+    }
     let size_bytes = match host.storages.rbd.size(&image) {
         Err(problem) if problem.kind == ProblemKind::Missing => None,
         size => Some(size.map_err(|problem| problem.message)?),
     };
     // Another host may have written to it.
     host.histories.forget(id).map_err(|error| format!("cannot end the change tracking: {error}"))?;
-    host.storages.add(&image);
-    host.core()
-        .change_volume(id, |volume| (volume.size_bytes, volume.stored.found) = (size_bytes, Some(image)));
+    host.storages.add(&image, standby);
+    host.core().change_volume(id, |volume| {
+        (volume.size_bytes, volume.stored.found, volume.stored.found_standby) =
+            (size_bytes, Some(image), standby);
+    });
     Ok(())
 }
 
@@ -38,9 +46,11 @@ pub fn expect_copies(host: &Host, core: &mut Core, ids: &[VmId]) {
             && core.named.moments.missed(*id).is_none()
             && core.next_for_volume(host, *id) == Next::Step(Step::Look)
             && let Some(stored) = core.named.volumes.get_mut(id).map(|volume| &mut volume.stored)
+            && !stored.standby
         {
+            stored.found_standby = false;
             stored.found.clone_from(&stored.planned);
-            stored.found.iter().for_each(|image| host.storages.add(image));
+            stored.found.iter().for_each(|image| host.storages.add(image, false));
         }
     }
 }
@@ -53,8 +63,8 @@ pub fn check_lease(host: &Host, id: VmId) -> Result<(), String> {
 
 /// Maps the image for a VM that is about to be launched. The launch then needs no answer from Ceph.
 pub fn map(host: &Host, id: VmId) -> Result<(), Failure> {
-    let Some(image) = host.storages.image(id) else { return Ok(()) };
-    let device = host.storages.rbd.open(&image, true).map_err(|it| Failure::of(&VolumeError::Stored(it)))?;
+    let Some(opened) = host.storages.open(id, true) else { return Ok(()) };
+    let device = opened.map_err(|error| Failure::of(&error))?;
     host.core().change_volume(id, |volume| volume.stored.device = volume.stored.wanted.then_some(device));
     Ok(())
 }
@@ -62,6 +72,11 @@ pub fn map(host: &Host, id: VmId) -> Result<(), Failure> {
 /// Forgets the image, which another host may be using by now.
 pub fn release(host: &Host, id: VmId) -> Result<(), String> {
     host.histories.forget(id).map_err(|error| format!("cannot end the change tracking: {error}"))?;
+    let departed = host.storages.image(id).filter(|_| host.core().moves.role(id) == Role::Departed);
+    // The next host waits for this. If the VMM has not ended yet, the service unmaps the image later.
+    if let Some(Err(problem)) = departed.map(|image| host.storages.rbd.close(&image)) {
+        tracing::info!(volume = %id, %problem, "its image is unmapped later");
+    }
     host.storages.release(id);
     host.core().change_volume(id, |volume| {
         volume.stored =

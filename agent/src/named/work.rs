@@ -90,9 +90,13 @@ pub fn dispatch(host: &Arc<Host>, core: &mut Core) {
         if core.named.is_locked(id) || !core.named.has_worker_for(id) || core.waits_for_vm(id) {
             continue;
         }
-        let Next::Step(step) = core.next_for_volume(host, id) else {
-            settle(host, core, id);
-            continue;
+        let step = match core.next_for_volume(host, id) {
+            Next::Step(step) => step,
+            Next::Wait => continue,
+            Next::Nothing | Next::Lost | Next::Import => {
+                settle(host, core, id);
+                continue;
+            }
         };
         let failing = core.named.volumes.get(&id).and_then(|volume| volume.failing.as_ref());
         if failing.is_some_and(|failing| failing.retry_at > now) {
@@ -209,7 +213,7 @@ fn finish(host: &Host, id: VmId) {
             let core = host.core();
             let plan = core.named.volumes.get(&id).and_then(|volume| volume.plan.clone());
             match core.next_for_volume(host, id) {
-                Next::Step(Step::Copy(_)) | Next::Nothing | Next::Lost | Next::Import => return,
+                Next::Step(Step::Copy(_)) | Next::Nothing | Next::Lost | Next::Import | Next::Wait => return,
                 Next::Step(step) => (step, plan),
             }
         };
@@ -298,7 +302,7 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
     Ok(())
 }
 
-fn forget(host: &Host, id: VmId) -> Result<(), String> {
+pub(super) fn forget(host: &Host, id: VmId) -> Result<(), String> {
     durable::remove_file(&record(host, id)).map_err(|e| format!("cannot remove the volume's record: {e}"))?;
     host.core().change_volume(id, |volume| {
         (volume.recorded, volume.shared, volume.project) = (false, false, String::new());
@@ -381,7 +385,7 @@ impl Core {
 
 impl Host {
     /// Ends the work on these volumes, and has everything checked that waits for them.
-    pub(super) fn unlock_volumes(&self, ids: &[VmId]) {
+    pub(crate) fn unlock_volumes(&self, ids: &[VmId]) {
         let mut core = self.core();
         for id in ids {
             core.named.locked.remove(id);

@@ -113,11 +113,17 @@ fn log_postponed(of: VmId, what: &'static str, error: &dyn Error) {
 /// See [`SnapshotError`]; the VM keeps running.
 pub fn copy_disks(host: &Host, of: VmId, copies: &[DiskCopy<'_>]) -> Result<(), SnapshotError> {
     let sizes = begin_copies(host, of, copies)?;
-    if let Err(error) = guest_stream::flush(&host.config.sockets_of(of)) {
-        tracing::info!(vm = %of, error = sentence(&error), "copying disks that the guest has not flushed");
-    }
+    flush_guest(host, of);
     follow(host, of, copies, &sizes)?;
     while_paused(host, of, |vmm| finish_copies(host, vmm, copies, &sizes))
+}
+
+/// Has a guest flush its file systems before its disks are copied. One that is paused cannot answer.
+pub fn flush_guest(host: &Host, of: VmId) {
+    let is_paused = host.core().stays_paused(of);
+    if !is_paused && let Err(error) = guest_stream::flush(&host.config.sockets_of(of)) {
+        tracing::info!(vm = %of, error = sentence(&error), "copying disks that the guest has not flushed");
+    }
 }
 
 /// Copies disks while their VM runs. Returns the size of each, or `None` for one that is copied during the
@@ -287,8 +293,12 @@ pub fn while_paused<T>(
     let rested = vmm.ask(&Request::Pause, &[], begin + REST_TIME_MAX).map_err(wrong("pause the VM"));
     let done = rested.and_then(|_| work(&vmm));
     // Use a new connection: a late reply may still arrive on the first one.
-    let resumed = VmmCall::connect(&host.config.sockets_of(of))
-        .and_then(|vmm| vmm.ask(&Request::Resume, &[], Instant::now() + REST_TIME_MAX));
+    let resume = || {
+        let vmm = VmmCall::connect(&host.config.sockets_of(of))?;
+        vmm.ask(&Request::Resume, &[], Instant::now() + REST_TIME_MAX).map(drop)
+    };
+    let stays_paused = host.core().stays_paused(of);
+    let resumed = if stays_paused { Ok(()) } else { resume() };
     tracing::info!(vm = %of, stood_still_ms = begin.elapsed().as_millis(), "paused a VM to copy it");
     set_copying(false);
     if resumed.is_err() {

@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use blixard_agent_api::{ForkPlan, Phase, SavedPlan, VmPlan};
+use blixard_agent_api::{ForkPlan, Inactive, Phase, SavedPlan, VmPlan};
 use blixard_vmm_api::VmId;
 
 use crate::cgroup::CgroupError;
@@ -46,12 +46,13 @@ use crate::{disks, durable};
 
 mod capture;
 mod mounts;
+pub mod moved;
 mod orphans;
 mod pool_copies;
 #[cfg(test)]
 mod tests;
 
-pub use capture::{DiskCopy, copy_disks, take_written, while_paused};
+pub use capture::{DiskCopy, copy_disks, flush_guest, take_written, while_paused};
 pub use pool_copies::discard;
 
 /// Largest size in bytes of the file that says since when a VM has not been planned.
@@ -67,6 +68,9 @@ pub enum SnapshotError {
     /// The parent does not run here.
     #[error("it is a fork of {0}, which does not run here")]
     NotRunning(VmId),
+    /// The parent has no VMM for now.
+    #[error("it is a fork of {0}, which is suspended: resume it first")]
+    Suspended(VmId),
     /// The parent has been started again.
     #[error("it is a fork of {0}, which has booted again since")]
     Restarted(VmId),
@@ -232,6 +236,9 @@ pub fn take(host: &Host, fork: &ForkPlan, with_volumes: bool) -> Result<(), Snap
         // It may run with other mounts than its newest plan has.
         let writes = core.vms.get(&fork.of).map(|entry| entry.named_volumes().to_vec()).unwrap_or_default();
         let of = match (phase, core.planned.get(&fork.of)) {
+            (Some(Phase::Suspended), Some(of)) if of.inactive.is_some() => {
+                return Err(SnapshotError::Suspended(fork.of));
+            }
             (Some(Phase::Stopping | Phase::Stopped | Phase::Suspended | Phase::Failed) | None, _)
             | (_, None) => {
                 return Err(SnapshotError::NotRunning(fork.of));
@@ -241,6 +248,7 @@ pub fn take(host: &Host, fork: &ForkPlan, with_volumes: bool) -> Result<(), Snap
                 return Err(SnapshotError::HasVolumes(fork.of));
             }
             (Some(Phase::Running), Some(of)) => Arc::clone(of),
+            (Some(Phase::Paused), Some(of)) if of.inactive == Some(Inactive::Paused) => Arc::clone(of),
             _ => return Err(SnapshotError::NotReady(fork.of)),
         };
         core.snapshots.busy.extend([fork.snapshot, fork.of]);

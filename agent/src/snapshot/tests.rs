@@ -78,6 +78,7 @@ impl VolumeDriver for Pool {
         begin_parts(vm: VmId, to: &Saved) -> Result<bool, VolumeError>;
         save_part(vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), VolumeError>;
         save(vm: VmId, to: &Saved) -> Result<(), VolumeError>;
+        create_saved(saved: &Saved, size_bytes: u64) -> Result<(), VolumeError>;
         keep_saved(saved: &Saved) -> Result<(), VolumeError>;
         create_from(vm: VmId, from: &Saved) -> Result<u64, VolumeError>;
         import(volume: VmId, size_bytes: u64, from: &File) -> Result<(), VolumeError>;

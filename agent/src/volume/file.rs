@@ -272,6 +272,11 @@ impl VolumeDriver for FileVolumes {
         self.copy_to(vm, to).map(drop)
     }
 
+    fn create_saved(&self, saved: &Saved, size_bytes: u64) -> Result<(), VolumeError> {
+        let created = new_file(&saved.folder.join(SAVED)).and_then(|file| file.set_len(size_bytes));
+        created.map_err(|error| self.no_space(size_bytes, failed("create the copy of")(error)))
+    }
+
     fn keep_saved(&self, saved: &Saved) -> Result<(), VolumeError> {
         let flushed = File::open(saved.folder.join(SAVED)).and_then(|file| file.sync_all());
         flushed.map_err(failed("flush the copy of"))

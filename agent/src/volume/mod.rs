@@ -186,6 +186,12 @@ pub trait VolumeDriver: Send + Sync + std::fmt::Debug {
     /// See [`VolumeError`].
     fn save(&self, vm: VmId, to: &Saved) -> Result<(), VolumeError>;
 
+    /// Creates a copy that reads as zeros, to be filled with the copy from another host.
+    ///
+    /// # Errors
+    /// See [`VolumeError`].
+    fn create_saved(&self, saved: &Saved, size_bytes: u64) -> Result<(), VolumeError>;
+
     /// Makes a copy durable.
     ///
     /// # Errors
@@ -269,7 +275,7 @@ pub trait VolumeDriver: Send + Sync + std::fmt::Debug {
     /// See [`VolumeError`].
     fn list(&self) -> Result<BTreeMap<VmId, u64>, VolumeError>;
 
-    /// Space that a volume takes in bytes, if that is known. Returns at once.
+    /// Space that a volume or a copy in a thin pool takes in bytes, if that is known. Returns at once.
     fn used_bytes(&self, vm: VmId) -> Option<u64>;
 
     /// Whether the copy of a new volume takes neither time nor space. Returns at once.

@@ -24,7 +24,8 @@ use crate::{copy, durable};
 pub struct Storages {
     /// The service.
     pub rbd: RbdClient,
-    images: Mutex<BTreeMap<VmId, Image>>,
+    /// The images, each with whether another host still has it.
+    images: Mutex<BTreeMap<VmId, (Image, bool)>>,
     /// The copies that are being made, by [`Saved::snapshot`].
     copies: Mutex<BTreeMap<VmId, (Pool, Arc<Snapshot>)>>,
     /// The folder for new file systems.
@@ -40,12 +41,20 @@ impl Storages {
 
     /// The image of a volume; `None` for a local one.
     pub fn image(&self, volume: VmId) -> Option<Image> {
-        ignore_poison(self.images.lock()).get(&volume).cloned()
+        ignore_poison(self.images.lock()).get(&volume).map(|(image, _)| image.clone())
     }
 
-    /// Has the driver use an image for its volume.
-    pub fn add(&self, image: &Image) {
-        ignore_poison(self.images.lock()).insert(image.volume, image.clone());
+    /// Has the driver use an image for its volume. With `standby` it never fences the host that has it.
+    pub fn add(&self, image: &Image, standby: bool) {
+        ignore_poison(self.images.lock()).insert(image.volume, (image.clone(), standby));
+    }
+
+    /// Maps and opens the image of a volume; `None` for a local one.
+    pub fn open(&self, volume: VmId, read_only: bool) -> Option<Result<OwnedFd, VolumeError>> {
+        let (image, standby) = ignore_poison(self.images.lock()).get(&volume).cloned()?;
+        let opened =
+            if standby { self.rbd.join(&image, read_only) } else { self.rbd.open(&image, read_only) };
+        Some(opened.map_err(VolumeError::Stored))
     }
 
     /// Stops using the image of a volume, and leaves it as it is.
@@ -123,6 +132,10 @@ impl VolumeDriver for StoredVolumes {
         Ok(())
     }
 
+    fn create_saved(&self, saved: &Saved, size_bytes: u64) -> Result<(), VolumeError> {
+        self.local.create_saved(saved, size_bytes)
+    }
+
     fn keep_saved(&self, saved: &Saved) -> Result<(), VolumeError> {
         self.only_local(saved.snapshot, Some(saved))?.keep_saved(saved)
     }
@@ -167,17 +180,11 @@ impl VolumeDriver for StoredVolumes {
     }
 
     fn open(&self, vm: VmId) -> Result<OwnedFd, VolumeError> {
-        match self.storages.image(vm) {
-            Some(image) => self.storages.rbd.open(&image, false).map_err(VolumeError::Stored),
-            None => self.local.open(vm),
-        }
+        self.storages.open(vm, false).unwrap_or_else(|| self.local.open(vm))
     }
 
     fn open_to_read(&self, volume: VmId) -> Result<OwnedFd, VolumeError> {
-        match self.storages.image(volume) {
-            Some(image) => self.storages.rbd.open(&image, true).map_err(VolumeError::Stored),
-            None => self.local.open_to_read(volume),
-        }
+        self.storages.open(volume, true).unwrap_or_else(|| self.local.open_to_read(volume))
     }
 
     /// This never deletes an image. That is a step of its own.

@@ -420,6 +420,13 @@ impl VolumeDriver for ThinVolumes {
         saved.and(resumed.map(drop))
     }
 
+    fn create_saved(&self, saved: &Saved, size_bytes: u64) -> Result<(), VolumeError> {
+        let make = |number| {
+            self.send_message(&format!("create_thin {number}")).map_err(self.wrong("create a volume"))
+        };
+        self.add(&mut self.index(), Use::Saved(saved.snapshot), size_bytes, make).map(drop)
+    }
+
     fn keep_saved(&self, saved: &Saved) -> Result<(), VolumeError> {
         // A change is on disk when the pool has confirmed it.
         let found = self.index().find(Use::Saved(saved.snapshot));
@@ -565,7 +572,8 @@ impl VolumeDriver for ThinVolumes {
 
     fn used_bytes(&self, vm: VmId) -> Option<u64> {
         // Another thread may hold the index while it waits for the disk.
-        let found = self.index.try_lock().ok().and_then(|index| whole(&index, vm));
+        let find = |index: MutexGuard<'_, Index>| whole(&index, vm).or_else(|| index.find(Use::Saved(vm)));
+        let found = self.index.try_lock().ok().and_then(find);
         let Some((number, _)) = found else { return self.files.used_bytes(vm) };
         // The status of a thin volume begins with the number of its mapped sectors.
         let status = self.mapper.status(&self.name(number)).ok()?;
