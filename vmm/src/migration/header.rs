@@ -10,7 +10,7 @@ use crate::worker::Slot;
 /// The section with the identity of the move.
 const MOVE: &str = "move";
 /// The section with what the driver of each device relies on.
-const NEEDS: &str = "needs";
+const NEEDS: &str = "devices";
 
 /// Makes the header from the `state` of a paused VM.
 pub fn write(mut state: StateWriter, id: VmId, slots: &mut [Slot]) -> Vec<u8> {

@@ -137,8 +137,8 @@ impl Receiver {
     }
 }
 
-/// Reads the frames after the header into `memory`, and calls `ended` after each round. Returns the content of
-/// the last frame.
+/// Reads the frames after the header into `memory`, and calls `ended` after each round. Returns the content
+/// of the last frame.
 ///
 /// # Errors
 /// The stream is refused, or `ended` fails.

@@ -118,7 +118,8 @@ impl Guest {
         self.with(|reports| reports.ready || reports.must_refresh)
     }
 
-    /// Writes the reports for a VM that continues elsewhere. Its link stays open, so init does not repeat them.
+    /// Writes the reports for a VM that continues elsewhere. Its link stays open, so init does not repeat
+    /// them.
     pub fn save_reports(&self, to: &mut Writer) {
         self.with(|reports| {
             for flag in [reports.ready, reports.must_refresh, reports.lacks_identity, reports.must_mount] {

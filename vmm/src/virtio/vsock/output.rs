@@ -35,8 +35,8 @@ impl Recorder {
         let read = |into: &mut [u8], at: u64| {
             let piece = libc::iovec { iov_base: into.as_mut_ptr().cast(), iov_len: into.len() };
             let offset = at.try_into().map_err(io::Error::other)?;
-            // SAFETY: `piece` describes `into`, which is writable until the call returns. (The sandbox does not
-            // allow pread.)
+            // SAFETY: `piece` describes `into`, which is writable until the call returns. (The sandbox does
+            // not allow pread.)
             let result = unsafe { libc::preadv(self.file.as_raw_fd(), &raw const piece, 1, offset) };
             usize::try_from(result).map_err(|_| io::Error::last_os_error())
         };
