@@ -16,6 +16,7 @@ paired+=" selinux rpm api backups ceph-pool compose-files registry"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="simulation lab data first-hour release web-application images small-guests system-calls rig kernels"
 alone+=" php-application disaster ceph-manual ceph-lab ceph-rig cargo docker mesh-13 mesh-12 operations"
+alone+=" maintenance-lab maintenance-rig"
 
 # expand NAME...: prints the suites that these names stand for.
 expand() {
@@ -229,6 +230,20 @@ suite_disaster() {
     cp target/seaweedfs/bin/weed "$(command -v restic)" "$tools"
     in_lab --hosts 3 --share "$tools:/opt/tools:ro" -- sh tests/disaster.sh /opt/work /opt/tools
 }
+
+maintenance_in() {
+    local own=$work
+    build_images
+    bash tests/small-postgres.sh "$work" "$own"
+    work=$own
+    if [ "$1" = lab ]; then
+        in_lab --hosts 4 --stage bare -- sh tests/maintenance.sh lab
+    else
+        rig --hosts 4 --share "$work:/opt/work:ro" --share "$installed:/opt/blixard:ro" -- sh tests/maintenance.sh rig
+    fi
+}
+suite_maintenance_lab() { maintenance_in lab; }
+suite_maintenance_rig() { maintenance_in rig; }
 
 suite_ceph_pool() {
     sh tests/prerequisites.sh ceph

@@ -1,14 +1,13 @@
 //! Three hosts in normal operation, through a change of the leader, and through a drain.
 
 use std::collections::BTreeSet;
-use std::io::Read;
-use std::process::Stdio;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use blixard_lab::{Answer, Cluster, Host, eventually, guest_kernel, until};
+use blixard_lab::{Cluster, Host, guest_kernel, until};
 use serde_json::json;
 
+use crate::moves::{boot_id, until_empty};
 use crate::scenario::{Scenario, three_hosts};
 use crate::workers;
 
@@ -16,7 +15,7 @@ pub const ALL: &[Scenario] = &[
     three_hosts!(three_hosts_form_a_cluster_with_init_token_and_join),
     three_hosts!(vms_run_on_all_hosts_with_an_image_that_was_imported_on_one).importing(),
     three_hosts!(no_acknowledged_write_or_vm_is_lost_when_the_leader_is_killed_under_load),
-    three_hosts!(vms_of_a_drained_node_shut_down_cleanly_and_run_elsewhere),
+    three_hosts!(vms_leave_a_drained_node_with_their_data),
 ];
 
 fn three_hosts_form_a_cluster_with_init_token_and_join(cluster: &Cluster) {
@@ -94,24 +93,33 @@ fn no_acknowledged_write_or_vm_is_lost_when_the_leader_is_killed_under_load(clus
     assert_eq!(cluster.life("web"), life);
 }
 
-fn vms_of_a_drained_node_shut_down_cleanly_and_run_elsewhere(cluster: &Cluster) {
+fn vms_leave_a_drained_node_with_their_data(cluster: &Cluster) {
     let [first, drained, last] = cluster.hosts();
-    workers::run_movable(cluster, drained, "web");
+    first.blixard(&["volume", "create", "--shared", "--size", "64M", "files"]).good();
+    workers::only_on(cluster, drained, || {
+        workers::run(first, "web", &["--on-node-loss", "wait"]);
+        workers::run(first, "shares", &["-v", "files:/files"]);
+    });
     workers::run_movable(cluster, last, "other");
-    let other = cluster.life("other");
-    let mut logs = drained.command(&["logs", "-f", "web"]).stdout(Stdio::piped()).spawn().unwrap();
-    // A log that has begun to arrive is sent to its end.
-    logs.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    for vm in ["web", "shares"] {
+        first.exec(vm, &["sh", "-c", "mkdir -p /files; echo kept | tee /own >/files/file"]);
+    }
+    let (other, boots) = (cluster.life("other"), ["web", "shares"].map(|vm| boot_id(first, vm)));
 
-    first.blixard(&["node", "drain", &drained.name()]).good();
-    eventually("the node is empty", || first.node(drained), |node| node["vms"] == 0);
-    workers::until_elsewhere(cluster, drained, "web");
-    workers::assert_runs_once(cluster, "web");
-    assert_eq!(first.vm("web")["epoch"], 2);
-    assert_eq!(cluster.life("other"), other);
-    logs.kill().unwrap();
-    let log = Answer::from(logs.wait_with_output().unwrap()).out;
+    let plan = first.blixard(&["node", "drain", "--dry-run", &drained.name()]).good();
+    assert!(plan.contains("live") && plan.contains("restart"), "{plan}");
+    first.blixard(&["node", "drain", "--wait", &drained.name()]).good();
+    assert_eq!(first.node(drained)["vms"], 0);
+    until_empty(drained);
+    for vm in ["web", "shares"] {
+        workers::assert_runs_once(cluster, vm);
+        assert_eq!(first.exec(vm, &["cat", "/own", "/files/file"]), "kept\nkept\n");
+    }
+    assert_eq!(boot_id(first, "web"), boots[0]);
+    assert_ne!(boot_id(first, "shares"), boots[1], "a VM with a shared volume cannot move live");
+    let log = first.blixard(&["logs", "shares"]).good();
     assert!(log.contains(workers::FAREWELL), "the workload must be asked to end:\n{log}");
+    assert_eq!(cluster.life("other"), other);
 
     first.blixard(&["node", "uncordon", &drained.name()]).good();
     assert_eq!(first.node(drained)["draining"], false);

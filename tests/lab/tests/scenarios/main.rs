@@ -6,6 +6,7 @@ mod cluster;
 mod compose_data;
 mod control_plane;
 mod disks;
+mod echo;
 mod emulator;
 mod files;
 mod first_hour;
@@ -14,6 +15,8 @@ mod lifecycle;
 mod mesh;
 mod mishaps;
 mod mounts;
+mod move_faults;
+mod moves;
 mod networks;
 mod partitions;
 mod paths;
@@ -25,6 +28,7 @@ mod scenario;
 mod secrets;
 mod sharing;
 mod sizes;
+mod suspension;
 mod systemd;
 mod terminal;
 mod upgrade;
@@ -47,6 +51,8 @@ const ALL: &[&[Scenario]] = &[
     disks::ALL,
     files::ALL,
     mounts::ALL,
+    move_faults::ALL,
+    moves::ALL,
     first_hour::compose::ALL,
     first_hour::docker::ALL,
     first_hour::incus::ALL,
@@ -67,6 +73,7 @@ const ALL: &[&[Scenario]] = &[
     secrets::ALL,
     sharing::ALL,
     sizes::ALL,
+    suspension::ALL,
     systemd::ALL,
     upgrade::ALL,
     warm::ALL,
@@ -82,6 +89,7 @@ fn main() -> ExitCode {
             secrets::search_this_host();
             ExitCode::SUCCESS
         }
+        [first, port, file, servers @ ..] if first == echo::WORD => echo::run(port, file, servers),
         _ => {
             let place = Place::chosen();
             let trials = all.filter_map(|scenario| place.trial(scenario)).collect();

@@ -29,16 +29,21 @@ pub fn run_pinned(host: Host, vm: &str) {
     run(host, vm, &["--constraint", &format!("node={}", host.name()), "--on-node-loss", "wait"]);
 }
 
-/// Starts a worker on this host that the cluster may start elsewhere.
-pub fn run_movable(cluster: &Cluster, host: Host, vm: &str) {
+/// Runs `work` while only this host takes new VMs.
+pub fn only_on(cluster: &Cluster, host: Host, work: impl FnOnce()) {
     let others = |verb: &str| {
         for other in cluster.hosts::<3>().into_iter().filter(|other| *other != host) {
             host.blixard(&["node", verb, &other.name()]).good();
         }
     };
     others("cordon");
-    run(host, vm, &[]);
+    work();
     others("uncordon");
+}
+
+/// Starts a worker on this host that the cluster may start elsewhere.
+pub fn run_movable(cluster: &Cluster, host: Host, vm: &str) {
+    only_on(cluster, host, || run(host, vm, &[]));
     assert_eq!(cluster.place(vm), Some(host));
 }
 
