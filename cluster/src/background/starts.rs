@@ -20,6 +20,7 @@ use crate::host::local::Seen;
 use crate::member_client::Question;
 use crate::service::metrics::starts::{TRACED_MAX, Traced};
 use crate::service::{Api, Shared};
+use crate::state::moves::Passage;
 use crate::telemetry::meters::{AGENT_RESTARTS, START_TIME, STARTS, STEP_TIME, VMM_FAILURES};
 use crate::telemetry::text::from_us;
 use crate::telemetry::trace::{AGENT, NETD, NODE, Span, TraceContext, VMM};
@@ -107,12 +108,14 @@ impl Follower {
         }
         for (vm, result) in seen.report.vms.iter().filter_map(|vm| Some((vm, result(vm)?))) {
             // The first report has starts from before this process.
-            if self.counted.insert(vm.vm, vm.start.0) != Some(vm.start.0) && before.is_some() {
+            let is_new = self.counted.insert(vm.vm, vm.start.0) != Some(vm.start.0) && before.is_some();
+            if is_new && !began_elsewhere(api, vm) {
                 count(vm, result, exemplars.get(&vm.vm).copied());
             }
         }
         for (vm, reason) in seen.report.vms.iter().filter_map(|vm| Some((vm, vmm_failure(vm)?))) {
-            if self.failed.insert(vm.vm, vm.start.0) != Some(vm.start.0) && before.is_some() {
+            let is_new = self.failed.insert(vm.vm, vm.start.0) != Some(vm.start.0) && before.is_some();
+            if is_new && !is_elsewhere(api, vm) {
                 VMM_FAILURES.add(&[reason], 1);
             }
         }
@@ -122,6 +125,18 @@ impl Follower {
             self.failed.retain(|id, _| there.contains(id));
         }
     }
+}
+
+/// Whether a report is about a VM that has yet to move here, or has moved away.
+fn is_elsewhere(api: &Api, vm: &VmReport) -> bool {
+    let state = api.consensus.replica().state();
+    state.moving(vm.vm).is_some() && state.vm(vm.vm).is_some_and(|it| it.node != api.consensus.node())
+}
+
+/// Whether a move has brought this start, which its former node has counted.
+fn began_elsewhere(api: &Api, vm: &VmReport) -> bool {
+    let moved = api.consensus.replica().state().vm(vm.vm).and_then(|it| it.moved());
+    is_elsewhere(api, vm) || moved.is_some_and(|it| it.start == vm.start.0 && it.passage != Passage::Restart)
 }
 
 /// The result of a VM's newest start; `None` while it is under way.

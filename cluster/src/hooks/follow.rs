@@ -23,6 +23,7 @@ use crate::clock;
 use crate::errors::chain;
 use crate::raft::Consensus;
 use crate::raft::replica::{Changed, HISTORY_MAX};
+use crate::state::moves::Passage;
 use crate::state::{NodeId, State, VmRecord};
 
 /// File in the state folder with the incarnation of the cluster and the revision of the newest event.
@@ -86,9 +87,15 @@ struct Starts {
 impl Starts {
     /// The events that lead to this record of a VM.
     fn see(&mut self, vm: &Arc<VmRecord>) -> Vec<Found> {
+        let moved = vm.moved_in_this_start().filter(|moved| moved.passage != Passage::Restart);
         if vm.node != self.node {
+            // A start that a move has taken to another node does not end.
+            if moved.is_some() && self.vms.get(&vm.id).is_some_and(|start| start.number.1 == vm.start) {
+                self.vms.remove(&vm.id);
+            }
             return self.gone(vm.id);
         }
+        let has_moved_here = moved.is_some() && !self.vms.contains_key(&vm.id);
         let observed = &vm.observed;
         // The VMM of the start before may still run.
         if matches!(observed.phase, Phase::Pending | Phase::Preparing) {
@@ -116,7 +123,8 @@ impl Starts {
         if vm.has_ended() {
             found.extend(start.end());
         }
-        found
+        // The node that it comes from has run the hooks of these events.
+        if has_moved_here { Vec::new() } else { found }
     }
 
     fn gone(&mut self, vm: VmId) -> Vec<Found> {
@@ -127,7 +135,11 @@ impl Starts {
     fn see_all(&mut self, state: &State) -> Vec<Found> {
         let is_here = |id: &VmId| state.vm(*id).is_some_and(|vm| vm.node == self.node);
         let gone: Vec<VmId> = self.vms.keys().copied().filter(|id| !is_here(id)).collect();
-        let mut found: Vec<Found> = gone.into_iter().flat_map(|id| self.gone(id)).collect();
+        let left = |id| match state.vm(id) {
+            Some(vm) => self.see(vm),
+            None => self.gone(id),
+        };
+        let mut found: Vec<Found> = gone.into_iter().flat_map(left).collect();
         found.extend(state.vms_on(self.node).flat_map(|vm| self.see(vm)));
         found
     }
@@ -243,6 +255,7 @@ impl Follower {
 mod tests {
     use super::*;
     use crate::state::Observed;
+    use crate::state::moves::{Arrival, Moved};
     use crate::state::testing::vm;
 
     fn record(start: u64, phase: Phase, code: Option<u8>) -> VmRecord {
@@ -276,6 +289,22 @@ mod tests {
         let asked = VmRecord { desired: Desired::Stopped, ..ended.clone() };
         assert_eq!(events(vec![ended.clone(), ended]), ["after-start 1", "on-failure 1", "after-stop 1"]);
         assert_eq!(events(vec![asked]), ["after-start 1", "after-stop 1"]);
+    }
+
+    #[test]
+    fn a_start_that_moves_has_each_event_on_one_node() {
+        let moved = |node, epoch, passage, vm: VmRecord| {
+            let mut vm = VmRecord { node, epoch, ..vm };
+            vm.upkeep.moved = Some(Moved { epoch, start: vm.start, passage, arrival: Arrival::Awaited });
+            vm
+        };
+        let (running, ended) = (|| record(1, Phase::Running, None), || record(1, Phase::Stopped, Some(0)));
+        let (away, back) = (moved(2, 2, Passage::Live, running()), moved(1, 3, Passage::Live, running()));
+        assert_eq!(events(vec![running(), away.clone()]), ["after-start 1"]);
+        let all = vec![running(), away, back.clone(), back, moved(1, 3, Passage::Live, ended())];
+        assert_eq!(events(all), ["after-start 1", "after-stop 1"]);
+        assert_eq!(events(vec![moved(1, 2, Passage::Ended, ended()); 2]), [""; 0]);
+        assert_eq!(events(vec![moved(1, 2, Passage::Restart, running())]), ["after-start 1"]);
     }
 
     #[test]

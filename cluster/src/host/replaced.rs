@@ -23,7 +23,8 @@ pub(super) fn find(state: &State, here: NodeId, report: &HostReport) -> Vec<VmId
 fn has_moved(vm: &VmRecord, here: NodeId, kept: &KeptVolume) -> bool {
     // Named volumes have epoch 0. A VM with the id of one, or of another project, is not the disk's owner.
     let is_owner = kept.epoch != Epoch(0) && vm.project == kept.project;
-    is_owner && vm.epoch > kept.epoch.0 && vm.node != here
+    // A move takes the VM's own disk along, so it replaces none. Its source may even have the only copy.
+    is_owner && vm.moved().is_none() && vm.epoch > kept.epoch.0 && vm.node != here
 }
 
 /// Lets these kept volumes expire. Returns false if that must be tried again.
@@ -40,6 +41,7 @@ pub(super) async fn expire(agent: &dyn Agent, ids: Vec<VmId>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::moves::{Arrival, Moved, Passage};
     use crate::state::testing::{Cluster, create, id};
 
     #[test]
@@ -63,5 +65,10 @@ mod tests {
         };
         assert!(has_moved(&vm, vm.node + 1, &kept));
         assert!(!has_moved(&vm, vm.node, &kept));
+        for arrival in [Arrival::Confirmed, Arrival::Unknown] {
+            let mut vm = vm.clone();
+            vm.upkeep.moved = Some(Moved { epoch: 2, start: 1, passage: Passage::Live, arrival });
+            assert!(!has_moved(&vm, vm.node + 1, &kept));
+        }
     }
 }

@@ -17,6 +17,7 @@ use blixard_agent_api::{
 };
 use blixard_api::VmId;
 use blixard_api::health::Health;
+use blixard_api::moves::MovePhase;
 use blixard_api::placement::Arch;
 use blixard_api::vm::{Desired, Phase};
 use blixard_vmm_api::share::DATABASE_REASON;
@@ -39,7 +40,7 @@ use super::restore;
 use crate::errors::chain;
 use crate::images::blobs::BlobStore;
 use crate::raft::Consensus;
-use crate::state::level::COPY_TIME_LEVEL;
+use crate::state::level::{COPY_TIME_LEVEL, MOVE_LEVEL};
 use crate::state::vm::growth::Filling;
 use crate::state::{
     Capacity, Command, LACKS_MAX, NodeChange, Observed, Proposal, State, VmChange, VmRecord, VolumeCommand,
@@ -317,6 +318,8 @@ fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
     commands.extend(state.sharing_news(node, report));
     commands.extend(state.copies_news(node, report));
     commands.extend(state.storage_news(node, report));
+    commands.extend(state.mobility_news(node, report));
+    commands.extend(state.move_news(node, report));
     commands.extend(volume_news(state, node, report));
     let there: BTreeMap<VmId, AgentPhase> = report.vms.iter().map(|vm| (vm.vm, vm.phase)).collect();
     // After a boot of the host, VMs are started again in the order of their last starts.
@@ -324,7 +327,13 @@ fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
     vms.sort_by_key(|reported| reported.started_at_ms);
     for reported in vms {
         let Some(vm) = state.vm(reported.vm) else { continue };
+        if is_incoming(state, report, vm.id) || is_paused_by_move(state, vm, reported) {
+            continue;
+        }
         let mut observed = observed(reported, state.starts_interrupted());
+        if state.feature_level() >= MOVE_LEVEL {
+            (observed.asleep, observed.can_migrate) = (reported.asleep, reported.can_migrate);
+        }
         // An older agent has stopped it because of its volumes or limits. With a newer one it continues, as
         // after a boot.
         let is_plain = vm.attachments.mounts.is_empty() && vm.config().attachments.limits.is_empty();
@@ -367,6 +376,18 @@ fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
     commands
 }
 
+/// Whether a report is from before the handover of a VM or volume, and so shows only how it was received. The
+/// plan with the handover brings another report.
+fn is_incoming(state: &State, report: &HostReport, id: VmId) -> bool {
+    let handed_over = state.moving(id).filter(|record| record.phase == MovePhase::HandedOver);
+    handed_over.is_some_and(|record| report.generation.0 < record.to_generation)
+}
+
+/// The state would ignore this pause, and its entry would delay the handover.
+fn is_paused_by_move(state: &State, vm: &VmRecord, reported: &VmReport) -> bool {
+    reported.phase == AgentPhase::Paused && vm.inactive.is_none() && state.moving(vm.id).is_some()
+}
+
 /// Returns commands for volumes that exist now, have a new problem, or are deleted.
 fn volume_news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
     // An older agent reports no volumes, whether it has some or not.
@@ -395,6 +416,7 @@ fn volume_news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
     };
     // The plan for an older agent lacks stored volumes, so its silence does not confirm their deletion.
     let planned = state.volumes_on(node).filter(|volume| volume.storage.is_none() || report.has_keep);
+    let planned = planned.filter(|volume| !is_incoming(state, report, volume.id.untyped()));
     planned.filter_map(news).map(Command::Volume).collect()
 }
 
@@ -436,6 +458,7 @@ fn differs(vm: &VmRecord, observed: &Observed) -> bool {
             && reason.contains(": ")
     };
     let counts = observed.phase == Phase::Failed
+        || (vm.inactive.is_some() && observed.is_failed_suspension())
         || observed.reason.as_deref().is_some_and(|it| is_lasting(it) || names_cause(it));
     let reason = if counts { &observed.reason } else { &vm.observed.reason };
     // Only a change of the health state counts. The recorded output is the one with which that state began,
@@ -446,7 +469,8 @@ fn differs(vm: &VmRecord, observed: &Observed) -> bool {
     vm.observed != Observed { reason: reason.clone(), health: health.clone(), ..observed.clone() }
 }
 
-/// What is replicated of a report. Below feature level 11 this leaves out whether the VM was interrupted.
+/// What is replicated of a report. Below feature level 11 this leaves out whether the VM was interrupted. The
+/// caller adds what needs feature level 18.
 pub(super) fn observed(reported: &VmReport, with_interruption: bool) -> Observed {
     Observed {
         start: reported.start.0,
@@ -462,6 +486,8 @@ pub(super) fn observed(reported: &VmReport, with_interruption: bool) -> Observed
             .clone()
             .map(|health| Health { output: health.output.chars().take(REASON_MAX).collect(), ..health }),
         interrupted: reported.interrupted && with_interruption,
+        asleep: false,
+        can_migrate: false,
     }
 }
 

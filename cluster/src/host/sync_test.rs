@@ -212,3 +212,22 @@ fn only_an_agent_that_knows_storages_confirms_the_deletion_of_a_stored_volume() 
     assert_eq!(kinds(true), ["forget_volume", "forget_vm"]);
     assert_eq!(kinds(false), ["report_storage", "forget_vm"]);
 }
+
+#[test]
+fn reports_about_the_pause_the_receiver_and_the_departed_vmm_are_not_replicated() {
+    let (mut cluster, moved) = crate::moves::testing::copying();
+    let phases = |state: &State, node, generation, vm| {
+        let report = HostReport { has_moves: true, arriving: vec![moved], ..report(generation, vec![vm]) };
+        let all = news(state, node, &report);
+        all.iter().filter(|command| matches!(command, Command::RecordReport { .. })).count()
+    };
+    let ended = VmReport { epoch: Epoch(2), ..told(1, 1, AgentPhase::Failed) };
+    let before = cluster.state.move_record(moved).unwrap().to_generation;
+    assert_eq!(phases(&cluster.state, 1, 1, told(1, 1, AgentPhase::Paused)), 0);
+    assert_eq!(phases(&cluster.state, 2, before, ended.clone()), 0);
+    cluster.run(crate::state::moves::MoveCommand::HandOver { id: moved }.into()).unwrap();
+    let after = cluster.state.move_record(moved).unwrap().to_generation;
+    assert_eq!(phases(&cluster.state, 1, u64::MAX, told(1, 1, AgentPhase::Stopped)), 0);
+    assert_eq!(phases(&cluster.state, 2, before, ended.clone()), 0);
+    assert_eq!(phases(&cluster.state, 2, after, ended), 1);
+}
