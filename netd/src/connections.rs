@@ -16,6 +16,7 @@ use nix::libc::{AF_INET, AF_INET6, MSG_DONTWAIT};
 
 use crate::firewall::{HostPort, Ports};
 use crate::generation::connect;
+use crate::mesh::Marks;
 use crate::message::{
     self, ALL, DATAGRAM_MAX, END, FAMILY_HEADER, Message, NESTED, attribute, error_of, messages, request,
 };
@@ -143,8 +144,11 @@ pub fn end(direction: &[u8], receiver: bool) -> Option<SocketAddr> {
 ///
 /// # Errors
 /// The system's error.
-pub fn forget(before: &Ports, now: &Ports, is_own: impl Fn(IpAddr) -> bool) -> io::Result<()> {
-    forget_where(Selection::Datagrams, |flow| flow.is_old(before, now, &is_own))
+pub fn forget(before: &Ports, now: &Ports, marks: Marks, is_own: impl Fn(IpAddr) -> bool) -> io::Result<()> {
+    // A diverted flow reaches this host's ports through another host, and has another entry for that.
+    forget_where(Selection::Datagrams, |flow| {
+        marks.host(flow.mark).is_none() && flow.is_old(before, now, &is_own)
+    })
 }
 
 /// Removes the entries of connections that wait in vain for an answer, because they began while the packet

@@ -213,7 +213,9 @@ impl Node {
             return Ok(());
         }
         let own = self.own_addresses()?;
-        if let Err(error) = connections::forget(before, now, |to| to.is_loopback() || own.contains(&to)) {
+        if let Err(error) =
+            connections::forget(before, now, self.marks, |to| to.is_loopback() || own.contains(&to))
+        {
             tracing::warn!(%error, "senders of datagrams must pause before they reach a port that has changed");
         }
         Ok(())

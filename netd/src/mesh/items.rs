@@ -28,7 +28,7 @@ const RULE_EDGE: u32 = RULE_FIRST + 2;
 pub const RULE_REMOTE: u32 = RULE_FIRST + 3;
 /// No host has this index, so the VXLAN device drops what is sent there. A route without a gateway would do
 /// the same, but would add a neighbour entry for each address that a guest tries.
-const NOWHERE: MeshIndex = 0;
+pub const NOWHERE: MeshIndex = 0;
 /// Seconds between the packets that keep the entry of a NAT gateway alive.
 const KEEPALIVE: u16 = 25;
 

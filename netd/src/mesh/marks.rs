@@ -14,8 +14,9 @@ const LAN: u32 = 0x1000;
 /// The mark of packets that the table for outbound rules has seen. No routing rule of netd matches it,
 /// whatever the mask is.
 pub const SEEN: u32 = 0x1800;
-/// Another program may copy the mark of a connection to its packets, so no routing rule matches this either.
+/// Another program may copy the mark of a connection to its packets, so no routing rule matches these either.
 const KEPT: u32 = SEEN + 1;
+const UNCOPIED: u32 = SEEN + 2;
 /// The mark that VXLAN carries with the packets of a client that a host passes on. The packet filter of the
 /// receiver removes it.
 pub const PASSED: u32 = 0x2000;
@@ -57,6 +58,11 @@ impl Marks {
     /// The mark of a connection that still passes this host after its VM has moved away.
     pub fn kept(self) -> u32 {
         KEPT << self.shift
+    }
+
+    /// The mark of a connection that a VM has opened to this host while it was about to move here.
+    pub fn uncopied(self) -> u32 {
+        UNCOPIED << self.shift
     }
 
     /// Whether a connection has the mark [`Self::kept`].

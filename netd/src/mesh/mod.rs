@@ -22,7 +22,7 @@ use blixard_util::errors::chain;
 use blixard_vmm_api::config::MacAddr;
 
 use self::items::{Devices, Layout, RULE_REMOTE};
-pub(crate) use self::items::{Rule, Slot, Value, ranges};
+pub(crate) use self::items::{NOWHERE, Rule, Slot, Value, ranges};
 pub use self::marks::Marks;
 pub(crate) use self::marks::{ADMITTED, PASSED, SEEN};
 pub(crate) use self::tables::Tables;

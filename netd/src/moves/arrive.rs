@@ -104,10 +104,14 @@ fn place(kernel: &mut Kernel, host: &Host, entry: &Entry, vm: IpAddr, is_here: b
     }
     for rival in kernel.rivals(entry)? {
         match host.verdict(entry, &rival, vm, is_here) {
-            Verdict::Keep => return Ok(true),
-            Verdict::Renew => return kernel.renew(entry).map(|()| true),
-            Verdict::Replace => {}
+            Verdict::Keep => {}
+            Verdict::Renew => kernel.renew(entry)?,
+            Verdict::Replace => continue,
         }
+        if rival.mark & host.marks.mask() == host.marks.uncopied() && rival.sent == entry.sent {
+            kernel.mark(&rival, 0, host.marks.mask())?;
+        }
+        return Ok(true);
     }
     if is_here { kernel.replace(entry).map(|()| true) } else { Ok(false) }
 }

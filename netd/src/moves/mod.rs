@@ -6,10 +6,12 @@
 //! * `paths`: which way a connection takes after the move (pure)
 //! * `record`: what one netd tells another (pure)
 //! * `leave`, `arrive`: the steps of the source and of the target
+//! * `gap`: the time in which the source has neither the nic nor the route
 //! * `sweep`: ends what is no longer needed
 
 mod arrive;
 mod entry;
+mod gap;
 mod kernel;
 mod leave;
 mod paths;
@@ -74,6 +76,8 @@ pub struct Moves {
     stages: BTreeMap<IpAddr, Stage>,
     /// Imported entries that would disturb connections until the VM arrives, by its address.
     postponed: BTreeMap<IpAddr, BTreeMap<(Protocol, Tuple), Entry>>,
+    /// The addresses that have a route of [`gap`].
+    gaps: BTreeSet<IpAddr>,
     /// When a sweep last found nothing. Absent: there may be entries with a mark.
     clean_at: Option<Instant>,
     pub shared: Arc<Mutex<Shared>>,
@@ -82,8 +86,11 @@ pub struct Moves {
 /// What the routing reads without the lock of the node.
 #[derive(Debug, Default)]
 pub struct Shared {
-    /// Addresses that wait until they have a route to another host (true), or none (false).
-    awaited: BTreeMap<IpAddr, bool>,
+    /// The addresses that wait for a route to another host, in two stages.
+    leaving: BTreeSet<IpAddr>,
+    gaps: BTreeSet<IpAddr>,
+    /// The addresses that wait until they have no such route.
+    arriving: BTreeSet<IpAddr>,
     /// See [`blixard_netd_api::routing::RoutingStatus::passing`].
     pub passing: u64,
 }
@@ -108,24 +115,34 @@ impl Moves {
 
     fn publish(&self) {
         let leaving = self.stages.iter().filter(|(_, stage)| matches!(stage, Stage::Leaving(_)));
-        let arriving = self.postponed.keys().map(|address| (*address, false));
-        ignore_poison(self.shared.lock()).awaited =
-            leaving.map(|(address, _)| (*address, true)).chain(arriving).collect();
+        let mut shared = ignore_poison(self.shared.lock());
+        shared.leaving = leaving.map(|(address, _)| *address).collect();
+        shared.arriving = self.postponed.keys().copied().collect();
+        shared.gaps.clone_from(&self.gaps);
     }
 }
 
 /// Changes the table of connections for the VMs whose routes now say that they have left or arrived.
-pub fn follow_routes(node: &Mutex<Node>, shared: &Mutex<Shared>, entries: &Entries) {
-    let due = |has_route: bool| -> BTreeSet<IpAddr> {
+/// `is_written`: the kernel has these routes already.
+pub fn follow_routes(node: &Mutex<Node>, shared: &Mutex<Shared>, entries: &Entries, is_written: bool) {
+    let has_route = |vm: &IpAddr| entries.contains_key(&Key::Route(*vm));
+    let [left, arrived, routed]: [BTreeSet<IpAddr>; 3] = {
         let shared = ignore_poison(shared.lock());
-        let all = shared.awaited.iter().filter(|(_, awaits)| **awaits == has_route).map(|(vm, _)| *vm);
-        all.filter(|vm| entries.contains_key(&Key::Route(*vm)) == has_route).collect()
+        [
+            shared.leaving.iter().copied().filter(has_route).collect(),
+            shared.arriving.iter().copied().filter(|vm| !has_route(vm)).collect(),
+            shared.gaps.iter().copied().filter(|vm| is_written && has_route(vm)).collect(),
+        ]
     };
-    let (left, arrived) = (due(true), due(false));
-    if left.is_empty() && arrived.is_empty() {
+    if left.is_empty() && arrived.is_empty() && routed.is_empty() {
         return;
     }
-    if let Err(error) = locked(node, |node| node.arrive(&arrived).and(node.leave(&left))) {
+    let follow = |node: &Node| {
+        // The nic may have been removed while this thread waited for the lock.
+        let left = left.into_iter().filter(|vm| !node.moves.borrow().has_left(*vm)).collect();
+        node.arrive(&arrived).and(node.leave(&left)).and(node.end_gap(&routed))
+    };
+    if let Err(error) = locked(node, follow) {
         tracing::warn!(error = chain(&error), "a VM that moves may lose connections");
     }
 }
@@ -160,7 +177,7 @@ impl Node {
         };
         let leaving = with(|stage| matches!(stage, Stage::Leaving(_)));
         let awaited = with(|stage| matches!(stage, Stage::Standby));
-        if let Err(error) = self.leave(&leaving).and(self.abandon(&awaited)) {
+        if let Err(error) = self.leave(&leaving).and(self.fill_gap(&leaving)).and(self.abandon(&awaited)) {
             tracing::warn!(nic = %id, error = chain(&error), "a VM that moves may lose connections");
         }
     }

@@ -124,12 +124,12 @@ mod tests {
 
     #[test]
     fn a_list_that_is_too_long_loses_closed_connections_first() {
-        let long = "[fd88:1111:2222:3333:4444:5555:6666:7777]:40000";
-        let [closed, open] =
-            [7, 3].map(|state| Record::parse(&format!("tcp {state} 99 0 {long} {long}")).unwrap());
-        let admitted = Record::parse("admitted bxv0000000011-0 192.0.2.100 fresh 17 a.test").unwrap();
-        let list = texts([vec![&closed; 40_000], vec![&open; 60_000], vec![&admitted]].concat());
-        assert!(list.len() < 100_001 && serde_json::to_vec(&list).unwrap().len() <= CONNECTIONS_BYTES_MAX);
-        assert_eq!([&list[0].0, &list[60_000].0], [&admitted.to_string(), &open.to_string()]);
+        let flow = |state| Record::parse(&format!("tcp {state} 99 0 10.0.0.1:1 10.0.0.2:2")).unwrap();
+        let large = "a".repeat(CONNECTIONS_BYTES_MAX - 100);
+        let admitted =
+            Record::parse(&format!("admitted bxv0000000011-0 192.0.2.100 fresh 17 {large}")).unwrap();
+        let list = texts(vec![&flow(7), &flow(3), &admitted]);
+        assert_eq!(list.len(), 2);
+        assert!(list[0].0.starts_with("admitted") && list[1].0 == flow(3).to_string());
     }
 }

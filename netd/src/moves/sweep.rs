@@ -22,6 +22,11 @@ impl Node {
             self.moves.borrow_mut().stages.retain(|_, stage| !stage.is_over());
             self.write_moves()?;
         }
+        let ended = {
+            let moves = self.moves.borrow();
+            moves.gaps.iter().copied().filter(|address| !moves.has_left(*address)).collect()
+        };
+        self.end_gap(&ended)?;
         let is_due = self.moves.borrow().clean_at.is_none_or(|at| at.elapsed() >= CLEAN_PAUSE);
         if is_due && self.transit.borrow().index().is_some() {
             self.sweep(entries).map_err(ChangeError::Connections)?;

@@ -174,7 +174,7 @@ impl State {
             return;
         }
         // The first packets that follow the new route of a VM must find the entries of their connections.
-        moves::follow_routes(node, &self.moves, entries);
+        moves::follow_routes(node, &self.moves, entries, false);
         // Routes come first, so that a service has no backend that cannot be reached yet.
         mesh.write(entries, before);
 
@@ -193,7 +193,7 @@ impl State {
             });
         }
         // An import that ran meanwhile may have seen the old route.
-        moves::follow_routes(node, &self.moves, entries);
+        moves::follow_routes(node, &self.moves, entries, true);
         // Without the packet filter, any computer could send packets into any network through a tunnel.
         if mesh.lacks_devices() && mesh.failure.is_none() && self.filter.failure.is_none() {
             mesh.survey(entries, true);

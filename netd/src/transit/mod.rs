@@ -111,6 +111,10 @@ impl Node {
             self.marks.is_kept(flow.mark) && (transit.networks.contains(caller) || own.contains(&caller))
         };
         let is_stale = |flow: Flow| {
+            // It reaches this host's ports through the former host of its VM, and has another entry for that.
+            if self.marks.host(flow.mark).is_some() {
+                return false;
+            }
             let is_own = flow.to.ip().is_loopback() || own.contains(&flow.to.ip());
             if let Some(target) = stale::target(&transit.frontends, flow, is_own) {
                 return !target.keeps(flow.answers);

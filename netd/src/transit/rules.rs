@@ -150,9 +150,13 @@ const MESH: &str = r#"
   # dropped until this host knows that their VM has left, or has the second copy of its connections.
   chain unknown {
     iifname "bxm" ct original zone 0 fib saddr oifname "bxv*" drop
+    iifname "bxm" ct original zone 0 ct status & confirmed == 0 $ip saddr @incoming$v jump uncopied
     tcp flags & (syn | ack) == syn return
     meta l4proto 6 $ip saddr @incoming$v drop
     meta l4proto 6 $ip daddr @incoming$v drop
+  }
+  chain uncopied {
+    ct mark set ct mark & $unmask | $uncopied
   }
   chain only_replies {
     ct direction reply accept
@@ -199,13 +203,13 @@ const MESH: &str = r#"
     iifname "bxw" drop
     oifname "bxw" drop
     oifname != "bx*" jump to_outside
-    # The nic is gone and the route is not there yet. The sender must get no error.
-    oifname "bx-*" $ip daddr @outgoing$v drop
     iifname "bxm" goto from_mesh
     oifname "bxm" goto to_mesh
     # The way back to the host that passed this connection on is gone.
     iifname "bx*" $is_passed drop
     iifname "bx*" $is_diverted drop
+    # The VM may have called a service. Only the copy of its connections has that translation.
+    ct mark & $mask == $uncopied $ip daddr @incoming$v drop
   }
   chain to_outside {
     udp dport $ports iifname "bx*" drop
@@ -301,6 +305,7 @@ pub fn definition(tunnels: Option<&Tunnels>, marks: Marks) -> String {
             .replace("$is_diverted", "ct mark & $flag == $flag")
             .replace("$is_kept", "ct mark & $mask == $kept")
             .replace("$flag", &marks.flag().to_string())
+            .replace("$uncopied", &marks.uncopied().to_string())
             .replace("$kept", &marks.kept().to_string())
             .replace("$mask", &marks.mask().to_string())
             .replace("$unmask", &(!marks.mask()).to_string())

@@ -13,7 +13,7 @@ use super::frontend::{Frontend, Target, published};
 use super::networks::Networks;
 use super::rules::{self, ZONES};
 use crate::firewall::HostPort;
-use crate::mesh::Tunnels;
+use crate::mesh::{NOWHERE, Tunnels};
 use crate::routing::{Change, Problems};
 use crate::table::{Item, Table};
 use crate::{mesh, ports};
@@ -86,6 +86,12 @@ impl Transit {
     /// Whether this is a tunnel address of any host.
     pub fn is_tunnel(&self, address: IpAddr) -> bool {
         self.tunnels.iter().flat_map(|it| mesh::ranges(&it.spec)).any(|range| range.contains(address))
+    }
+
+    /// The gateway in the family of `to` for packets that the VXLAN device must drop.
+    pub fn nowhere(&self, to: IpAddr) -> Option<IpAddr> {
+        let spec = &self.tunnels.as_ref()?.spec;
+        Some(if to.is_ipv4() { spec.address(NOWHERE).into() } else { spec.address6(NOWHERE).into() })
     }
 
     pub fn is_in_network(&self, address: IpAddr) -> bool {

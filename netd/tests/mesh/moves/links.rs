@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use crate::hosts::{Computer, PATIENCE};
+use crate::hosts::{Computer, PATIENCE, SILENCE};
 
 /// The port of all servers.
 pub const PORT: u16 = 90;
@@ -99,7 +99,7 @@ impl Link {
                 Ends::Tcp { streams, unread } => {
                     streams[from].write_all(&[7; LARGE])?;
                     let mut received = vec![0; LARGE + std::mem::take(&mut unread[from])];
-                    let left = until.saturating_duration_since(Instant::now()).max(REPEAT);
+                    let left = until.saturating_duration_since(Instant::now()).max(SILENCE);
                     streams[1 - from].set_read_timeout(Some(left))?;
                     streams[1 - from].read_exact(&mut received)?;
                 }

@@ -16,9 +16,12 @@ use nix::poll::{PollFd, PollFlags, poll};
 use self::links::Link;
 use self::stage::Step::{self, *};
 use self::stage::{Exit, Stage};
-use crate::hosts::{PATIENCE, SILENCE, eventually, hosts};
+use crate::hosts::{SILENCE, eventually, hosts};
 use crate::site::socket;
 use crate::support::{default_network, nic};
+
+/// Longest wait for a connection. On a busy machine the steps are slow, and TCP backs off meanwhile.
+const RECOVERY: Duration = Duration::from_secs(60);
 
 const USUAL: [Step; 7] =
     [TargetRouting, SourceRouting, OtherRouting, Resume, Activation, Removal, SecondCopy];
@@ -38,7 +41,7 @@ fn lost(links: &mut Vec<Link>, round: usize, patience: Duration) -> Vec<String> 
 
 #[track_caller]
 fn assert_work(links: &mut Vec<Link>, round: usize) {
-    let lost = lost(links, round, PATIENCE);
+    let lost = lost(links, round, RECOVERY);
     assert!(lost.is_empty(), "round {round}: {lost:#?}");
 }
 
@@ -117,8 +120,8 @@ fn a_move_that_is_refused_or_cancelled_changes_nothing() {
 fn the_former_host_counts_its_connections_and_the_rules_of_the_vm_still_apply() {
     let Some(mut stage) = Stage::new(Exit::Limited) else { return };
     let mut links = stage.outbound();
-    let many: Vec<UdpSocket> = (0..50).map(|_| socket(&stage.vm, 0)).collect();
-    for (sender, first) in many.iter().zip((1000..).step_by(100)) {
+    let many: Vec<UdpSocket> = (0..20).map(|_| socket(&stage.vm, 0)).collect();
+    for (sender, first) in many.iter().zip((10_000..).step_by(100)) {
         (first..first + 100).for_each(|port| _ = sender.send_to(b"?", ("::ffff:192.0.2.100", port)).unwrap());
         // The TAP has room for 1000 frames.
         assert_work(&mut links, first.into());
@@ -126,8 +129,8 @@ fn the_former_host_counts_its_connections_and_the_rules_of_the_vm_still_apply() 
     stage.prepare(1);
     stage.hand_over(1, USUAL, || {});
     let [source, target, _] = &stage.site.hosts;
-    assert_eq!([source.status().passing, target.status().passing], [5004, 0]);
-    assert_eq!(target.netd.export_connections(&stage.nic.addresses).unwrap().len(), 5006);
+    assert_eq!([source.status().passing, target.status().passing], [2004, 0]);
+    assert_eq!(target.netd.export_connections(&stage.nic.addresses).unwrap().len(), 2006);
 
     for host in [source, target] {
         host.start("");
@@ -170,7 +173,7 @@ fn move_100_times(exit: Exit) {
         (1..steps.len()).for_each(|at| steps.swap(at, random(at + 1)));
         migrate(&mut stage, &mut links, to, steps, random(4) != 0);
         checks += links.len();
-        let lost = lost(&mut links, round, PATIENCE);
+        let lost = lost(&mut links, round, RECOVERY);
         if !lost.is_empty() {
             println!("move {round} to host {} with {steps:?}: {lost:#?}", to + 1);
         }

@@ -113,6 +113,8 @@ impl Stage {
         let services = [service(88, 11), service(89, 12), service(89, 13), service(89, 14)];
         for host in &site.hosts {
             host.netd.ensure_network(&site.shop).unwrap();
+            // A flow must not expire while the test waits for another connection.
+            host.sh("cd /proc/sys/net/netfilter; echo 900 | tee nf_conntrack_udp_timeout*");
             host.put([&networks[..], &services, &remote(PORTS[2], pair(89, 12))].concat());
         }
         let guests = [0, 1, 2].map(|at: u8| site.guest(&site.hosts[usize::from(at)], 89, 12 + at));
