@@ -218,7 +218,8 @@ fn handle_failure(host: &Host, vm: VmId, step: &Step, failure: Failure) {
 /// Saved memory is lost when its start fails. A suspended VM waits for its user instead, and a sleeping one
 /// fails only if it is needed and cannot wake.
 fn may_give_up(core: &Core, vm: VmId, step: &Step) -> bool {
-    let is_stopped = core.planned.get(&vm).is_some_and(|plan| plan.run != Run::Running);
+    let start = core.recorded(vm).map(|recorded| recorded.begun_start());
+    let is_stopped = core.planned.get(&vm).is_some_and(|it| it.run != Run::Running || Some(it.start) > start);
     core.saved(vm).is_none_or(|memory| is_stopped || (memory.asleep && *step == Step::Wake))
 }
 

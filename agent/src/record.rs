@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_agent_api::{BlobRef, Epoch, Start};
+use blixard_agent_api::{BlobRef, Digest, Epoch, Start};
 use blixard_vmm_api::control::BootTimes;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::Health;
@@ -135,6 +135,9 @@ pub struct SavedMemory {
     pub asleep: bool,
     /// The volumes that are its disks, each with whether it is read-only.
     pub disks: Vec<(VmId, bool)>,
+    /// Identifies its processors, memory and devices, for a comparison with the plan of a later start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<Digest>,
     /// The last result of its health check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Health>,

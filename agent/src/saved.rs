@@ -6,8 +6,9 @@
 use std::io;
 use std::path::PathBuf;
 
-use blixard_agent_api::VmPlan;
+use blixard_agent_api::{Digest, VmPlan};
 use blixard_vmm_api::VmId;
+use sha2::{Digest as _, Sha256};
 
 use crate::config::Config;
 use crate::{disks, durable};
@@ -43,4 +44,12 @@ pub fn remove(config: &Config, vm: VmId) -> io::Result<()> {
 /// The disks of a plan, as [`SavedMemory::disks`](crate::record::SavedMemory::disks) lists them.
 pub fn disks_of(plan: &VmPlan) -> Vec<(VmId, bool)> {
     disks::planned(plan).into_iter().map(|disk| (disk.volume, disk.read_only)).collect()
+}
+
+/// See [`SavedMemory::machine`](crate::record::SavedMemory::machine).
+pub fn machine_of(plan: &VmPlan) -> Option<Digest> {
+    let VmPlan { vcpus, memory_mib, image, module_image, cmdline, mounts, shares, .. } = plan;
+    let macs: Vec<_> = plan.nics().map(|nic| nic.spec.mac).collect();
+    let text = serde_json::to_vec(&(vcpus, memory_mib, image, module_image, cmdline, mounts, shares, macs));
+    Some(Digest::from_bytes(Sha256::digest(text.ok()?).into()))
 }

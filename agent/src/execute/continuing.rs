@@ -17,7 +17,7 @@ use crate::error::sentence;
 use crate::failure::Failure;
 use crate::host::Host;
 use crate::launch::{self, Origin, Resources};
-use crate::record::Record;
+use crate::record::{Record, Recorded};
 use crate::vm::VmmState;
 use crate::vmm_call::VmmCall;
 use crate::{disks, durable, exit, process, saved, tracking, vmm_link};
@@ -99,7 +99,9 @@ fn wait_until_restored(host: &Host, vm: VmId) -> Result<(), Failure> {
 }
 
 fn launch(host: &Host, plan: &VmPlan, origin: Origin, source: Vec<OwnedFd>) -> Result<(), Failure> {
-    let (vm, start, slot) = (plan.vm, plan.start, slot(host, plan.vm)?);
+    let (vm, slot) = (plan.vm, slot(host, plan.vm)?);
+    // The plan has a newer start if the guest wakes to shut down.
+    let start = host.core().recorded(vm).map(Recorded::begun_start).unwrap_or_default();
     let root = host.config.run.join("jail");
     let jail = launching::jail(host, vm, slot, &root)?;
     let image = open_content(host, &plan.image)?;
@@ -107,8 +109,13 @@ fn launch(host: &Host, plan: &VmPlan, origin: Origin, source: Vec<OwnedFd>) -> R
     let volumes = launching::open_disks(host, plan)?;
     tracking::before_launch(host, plan).map_err(|e| format!("cannot track the changes of its disks: {e}"))?;
     launch::clear_exit_record(&host.config.files_of(vm))?;
-    // No flush is needed: another record is flushed before the guest runs, or already says that it has run.
-    host.record(Record::Launching { vm, start, boot: host.boot_id.clone(), writes: disks::to_record(plan) })?;
+    let (boot, writes) = (host.boot_id.clone(), disks::to_record(plan));
+    let position = host.record(Record::Launching { vm, start, boot, writes })?;
+    // If a power loss erased this record, a second receiver would be taken for the one that has the VM. A
+    // guest that wakes gets its flush later.
+    if origin != Origin::Memory {
+        host.ledger.sync_to(position)?;
+    }
     let resources = Resources {
         sockets: &host.config.sockets_of(vm),
         files: &host.config.files_of(vm),

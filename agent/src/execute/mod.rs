@@ -163,7 +163,6 @@ fn admit(host: &Host, vm: VmId) -> Result<(), Failure> {
     let slot =
         free.ok_or_else(|| Failure::refused_by_host("all user ids for VMs are taken (see --uid-count)"))?;
     // Append under the same lock, so that no other worker finds the same slot free.
-    let ran = desired.is_some_and(|desired| has_history(desired, &observed));
     let (project, image) = (plan.project.clone(), Some(plan.image));
     let arrival = match core.role(vm) {
         // A disk that is here already must not be marked. Without a mark, the next steps keep it.
@@ -172,6 +171,8 @@ fn admit(host: &Host, vm: VmId) -> Result<(), Failure> {
         }
         _ => None,
     };
+    // The source knows whether an incoming VM has run. The plan also gives a suspended fork a volume.
+    let ran = arrival.is_none() && desired.is_some_and(|desired| has_history(desired, &observed));
     let record = Record::Admit { vm, epoch: plan.epoch, slot, ran, project, image, arrival, saved: None };
     host.record_with(&mut core, record)?;
     if let Some(entry) = core.vms.get_mut(&vm) {
@@ -197,6 +198,7 @@ fn begin(host: &Host, vm: VmId, start: Start) -> Result<(), Failure> {
     }
     host.change(vm, |entry| {
         entry.start = StartProgress::default();
+        entry.sleep.restart();
         entry.vmm = VmmState::Absent;
     });
     host.record(Record::Begin { vm, start, at_ms: unix_ms() })?;

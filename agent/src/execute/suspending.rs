@@ -137,7 +137,8 @@ fn save(host: &Host, plan: &VmPlan, guest: &Exclusive<'_>) -> Result<bool, Strin
         let entry = core.vms.get(&vm);
         (entry.and_then(|it| it.vmm.status()?.health.clone()), entry.map(|it| it.sleep.requests))
     };
-    let memory = SavedMemory { asleep, disks: saved::disks_of(plan), health };
+    let memory =
+        SavedMemory { asleep, disks: saved::disks_of(plan), machine: saved::machine_of(plan), health };
     let recorded = host.amend(vm, |recorded| recorded.saved = Some(Box::new(memory)));
     // From here on a request has the VM woken. One that came in between would not.
     host.change(vm, |entry| {

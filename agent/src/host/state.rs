@@ -19,6 +19,7 @@ use crate::failure::Failure;
 use crate::freezer::Freezer;
 use crate::process::run_delay;
 use crate::record::{Recorded, Slot};
+use crate::saved;
 use crate::steps::{Desired, Observed, Role, Step, Stopping, steps};
 use crate::system::monotonic_us;
 use crate::vm::{RunningVmm, Vm, VmmState};
@@ -193,6 +194,10 @@ impl Core {
             ready: entry.vmm.status().is_some_and(|status| status.guest_ready),
             sends: vmm.and_then(RunningVmm::sends),
             failing: entry.failing.is_some(),
+            same_machine: entry.recorded.as_ref().zip(plan).is_some_and(|(recorded, plan)| {
+                let memory = recorded.saved.as_ref().filter(|_| plan.start > recorded.begun_start());
+                memory.is_some_and(|memory| memory.machine == saved::machine_of(plan))
+            }),
             not_suspended: entry.start.not_suspended.as_ref().is_some_and(|(_, retry_at)| now < *retry_at),
             not_received: entry.receiving.failure.is_some(),
             idle: entry.sleep.is_idle,

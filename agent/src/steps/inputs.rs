@@ -26,7 +26,7 @@ pub struct Desired {
     pub inactive: Option<Inactive>,
     /// It sleeps when it is idle.
     pub may_sleep: bool,
-    /// How it is stopped, unless it must run.
+    /// How its guest ends when it is stopped or gets a new start.
     pub stopping: Stopping,
 }
 
@@ -91,10 +91,9 @@ impl Desired {
             role: Role::Resident,
             inactive: plan.inactive,
             may_sleep: plan.idle_suspend_ms.is_some(),
-            stopping: if plan.run == (Run::Stopped { grace_ms: 0 }) {
-                Stopping::AtOnce
-            } else {
-                Stopping::Graceful
+            stopping: match (plan.run, plan.replace_grace_ms) {
+                (Run::Stopped { grace_ms: 0 }, _) | (Run::Running, Some(0)) => Stopping::AtOnce,
+                _ => Stopping::Graceful,
             },
         }
     }
@@ -149,6 +148,8 @@ pub struct Observed {
     pub failing: bool,
     /// It has files with saved memory, valid or not.
     pub memory: bool,
+    /// The plan has a newer start than that memory, with the same processors, memory and devices.
+    pub same_machine: bool,
     /// An attempt to suspend it has failed a short time ago.
     pub not_suspended: bool,
     /// The VMM that receives it cannot be launched.

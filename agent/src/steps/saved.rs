@@ -18,7 +18,9 @@ enum Fate {
 
 fn fate(desired: Desired, recorded: &Recorded, memory: &SavedMemory, observed: &Observed) -> Fate {
     if desired.start > recorded.begun_start() {
-        return Fate::Discard;
+        // Users see a sleeping VM as running, so its workload must get the signal to stop.
+        let shuts_down = memory.asleep && observed.same_machine && desired.stopping == Stopping::Graceful;
+        return if shuts_down { Fate::Continue } else { Fate::Discard };
     }
     if !desired.run {
         return match desired.stopping {

@@ -16,8 +16,8 @@ use nix::sys::stat::Mode;
 
 use super::agent::{Agent, blob, files, of, plan, removed, vm, with_content};
 use super::{
-    captures, doubts, forks, kept, lost, moved_disks, moved_live_disks, network, obstacles, orphans, projects, removals,
-    replies, reports, sharing, shutdown, spares, start_queue, templates, volumes,
+    captures, doubts, forks, kept, lost, moved_disks, moved_live_disks, network, obstacles, orphans,
+    projects, removals, replies, reports, sharing, shutdown, spares, start_queue, templates, volumes,
 };
 
 pub const ALL: &[(&str, fn())] = &[
@@ -145,6 +145,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("a_live_move_whose_receiver_has_ended_never_boots_the_same_start", super::migrating::receiver_ends),
     ("a_live_move_resumes_neither_a_paused_guest_nor_one_without_a_lease", super::migrating::waits),
     ("a_live_move_wakes_a_sleeping_vm_and_a_suspended_one_moves_as_it_is", super::migrating::resting),
+    ("a_live_move_publishes_ports_on_its_target_only_after_the_handover", super::migrating::ports),
     ("the_cpu_baseline_of_the_host_is_reported_and_that_of_the_plan_is_used", super::migrating::baseline),
     ("a_caller_that_is_not_the_node_is_cut_off", wrong_caller),
     ("a_running_vm_has_its_network_back_soon_after_another_program_has_removed_it", network::damaged),

@@ -1,7 +1,7 @@
 //! The part of the stand-in for the VMM that moves its guest, and the guest `sleepy`.
 //!
 //! The stream of a move has one line, the memory, which the sender writes when it is sealed. `sleepy` writes
-//! the last byte of each frame to its console log, and keeps exec streams open until their clients close them.
+//! the last byte of each frame to its console log, and keeps exec streams open until they are closed.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -62,7 +62,11 @@ pub fn migrate(request: &Request, mut files: Vec<OwnedFd>) -> Reply {
             }
             return Reply::Done;
         }
-        Request::Written { .. } => return Reply::Written { runs: vec![] },
+        Request::Written { disk } if disk == "volume" => {
+            return Reply::Written { runs: vec![(1, 2), (1023, 1)] };
+        }
+        // A write behind the end of a disk of 64 MiB.
+        Request::Written { .. } => return Reply::Written { runs: vec![(1024, 1)] },
         _ => {}
     }
     Reply::Migrating(Progress::default())

@@ -7,13 +7,16 @@ use blixard_agent::system::boottime_ms;
 use blixard_agent_api::moves::MoveRequest;
 use blixard_agent_api::plan::OnLeaseEnd;
 use blixard_agent_api::{Generation, HostPlan, Inactive, MovePlan, MovesPlan, Phase, Start, VmPlan};
+use blixard_netd_api::{PortSpec, Protocol};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::migration::{self, Stage};
 
 use super::agent::{Agent, of, plan, read, vm, volume, with_content, write};
 use super::guest::SLEEPY;
-use super::moving_pair::{Pair, Step};
+use super::moving_pair::{Group, Pair, Step};
+use super::network::{run, start_first, with_netd};
+use super::release::{self, with_nic};
 use super::resting::{inactive, is_paused, status};
 use super::templates::{console, until};
 
@@ -30,6 +33,11 @@ fn pair(vm: &VmPlan) -> Pair {
 
 /// Plans a live move, and returns the streams of the sender and the receiver.
 fn begin(pair: &mut Pair) -> (File, File) {
+    begin_with(pair, &pair.group.moved(), HostPlan::default())
+}
+
+/// The same with this group and this rest of the plan for the target.
+fn begin_with(pair: &mut Pair, moved: &Group, rest: HostPlan) -> (File, File) {
     pair.id = VmId::from_u128(pair.id.to_u128() + 1);
     let (id, vm) = (pair.id, pair.group.vms[0].vm);
     let moves = vec![MovePlan {
@@ -40,9 +48,10 @@ fn begin(pair: &mut Pair) -> (File, File) {
         stored: vec![],
         live: Some(vm),
     }];
-    let with = |moves| HostPlan { moves, ..HostPlan::default() };
-    pair.source.plan(&pair.group, with(MovesPlan { outgoing: moves.clone(), ..MovesPlan::default() }));
-    pair.target.plan(&pair.group.moved(), with(MovesPlan { incoming: moves, ..MovesPlan::default() }));
+    let outgoing = MovesPlan { outgoing: moves.clone(), ..MovesPlan::default() };
+    pair.source.plan(&pair.group, HostPlan { moves: outgoing, ..HostPlan::default() });
+    pair.target
+        .plan(moved, HostPlan { moves: MovesPlan { incoming: moves, ..MovesPlan::default() }, ..rest });
     pair.take(Step::Describe).unwrap();
     pair.take(Step::Prepare).unwrap();
     let to = pair.target.ask(id, &MoveRequest::Receive).unwrap().1.unwrap();
@@ -51,7 +60,11 @@ fn begin(pair: &mut Pair) -> (File, File) {
 
 /// Carries out a live move until only the handover is missing.
 fn load(pair: &mut Pair) {
-    let (from, mut to) = begin(pair);
+    let streams = begin(pair);
+    finish(pair, streams);
+}
+
+fn finish(pair: &mut Pair, (from, mut to): (File, File)) {
     pair.source.ask(pair.id, &MoveRequest::Vmm(migration::Request::Finish { checksum: false })).unwrap();
     pair.take(Step::Copy).unwrap();
     let mut memory = String::new();
@@ -184,6 +197,27 @@ pub fn resting() {
     pair.source.agent.client.open_exec(a.vm).unwrap();
     assert_eq!(console(&pair.source.agent, &a), format!("sleepy runs\n{}", "sleepy continues\n".repeat(3)));
     assert!(volume(&pair.source.agent, a.vm).exists());
+}
+
+pub fn ports() {
+    with_netd(|program| {
+        let mut pair = pair(&vm(1, "a"));
+        // Only the target has a network, because both hosts are in one namespace.
+        let _netd = start_first(program, &pair.target.agent);
+        let (mut moved, networks) = (pair.group.moved(), release::plan(0, &[]));
+        moved.vms[0] = with_nic(moved.vms[0].clone(), 2);
+        let port = PortSpec { protocol: Protocol::Tcp, address: None, host: 8080, nic: 80, count: 1 };
+        moved.vms[0].nic.as_mut().unwrap().spec.ports = vec![port];
+        let is_published = || run("nft list table inet blixard").contains("8080");
+        let streams = begin_with(&mut pair, &moved, networks.clone());
+        finish(&mut pair, streams);
+        pair.target.agent.restart();
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        assert!(!is_published());
+        pair.target.plan(&moved, networks);
+        pair.take(Step::Arrive).unwrap();
+        assert!(is_published() && !is_paused(&pair.target.agent, moved.vms[0].vm));
+    });
 }
 
 pub fn baseline() {

@@ -29,7 +29,7 @@ impl Drop for Netd {
 }
 
 /// The output of a command; empty if it fails.
-fn run(command: &str) -> String {
+pub fn run(command: &str) -> String {
     let mut words = command.split(' ');
     let output = Command::new(words.next().unwrap()).args(words).output().unwrap();
     String::from_utf8(output.stdout).unwrap()

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::{ForkPlan, Phase, VmPlan};
+use blixard_agent_api::{ForkPlan, Phase, Start, VmPlan};
 use blixard_vmm_api::VmId;
 
 use super::agent::{Agent, of, plan, vm, with_content};
@@ -53,9 +53,16 @@ pub fn requests() {
 
     let fork = Some(ForkPlan { of: b.vm, start: b.start, snapshot: VmId::from_u128(9) });
     let child = VmPlan { fork, ..vm(3, "child") };
-    agent.client.apply(plan(2, &[a, b, child.clone()])).unwrap();
+    agent.client.apply(plan(2, &[a.clone(), b.clone(), child.clone()])).unwrap();
     agent.until_phase(child.vm, Phase::Running);
     assert_eq!(console(&agent, &child), "child runs as sleepy\n");
+
+    // Before a new start it shuts down, unless its memory does not fit the new plan.
+    until_asleep(&agent, &b);
+    let (a, b) = (VmPlan { start: Start(2), ..a }, VmPlan { start: Start(2), memory_mib: 160, ..b });
+    agent.client.apply(plan(3, &[a.clone(), b.clone()])).unwrap();
+    until("new starts", || [&a, &b].iter().all(|vm| console(&agent, vm).matches("runs").count() == 2));
+    assert_eq!([&a, &b].map(|vm| wakes(&agent, vm)), [2, 1]);
 }
 
 pub fn packets() {

@@ -104,6 +104,9 @@ impl Host {
                 let moment = (*step == Step::Wake).then(|| self.memory.unwrap().unwrap());
                 let boot = self.boots.to_string();
                 part!(self.records.push(Record::Launching { vm, start, boot, writes: vec![] }));
+                if *step == Step::Receive {
+                    part!(self.flush());
+                }
                 part!(self.launch_paused(agent, moment));
                 part!(self.records.push(Record::Launched { vm, start, process: PROCESS }));
             }

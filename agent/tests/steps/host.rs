@@ -124,6 +124,7 @@ impl Host {
                 Guest { paused: false, .. } => steps::Guest::Running,
             },
             ready: true,
+            same_machine: true,
             sends: self.guest.sends,
             memory: self.memory.is_some(),
             idle: agent.idle,
@@ -308,6 +309,7 @@ impl Host {
                 );
                 part!({
                     self.vmms += 1;
+                    agent.idle = false;
                     self.guest = Guest { moment: Some(self.moment), ..Guest::default() };
                     agent.stop = StopProgress::NotAsked;
                     self.volume_of = None;

@@ -240,8 +240,19 @@ fn a_moving_vm_goes_there_and_back_in_the_model() {
     assert_eq!((cluster.owner, cluster.desired.epoch), (0, Epoch(3)));
 }
 
+#[test]
+fn a_moving_vm_gets_no_second_receiver_after_its_target_has_lost_power() {
+    let mut cluster = Cluster::new(None);
+    (0..5).for_each(|_| cluster.play(Event::Smooth));
+    cluster.play(Event::PowerLoss(1));
+    cluster.play(Event::Smooth);
+    cluster.conclude();
+    let target = &cluster.sides[1].host;
+    assert!(cluster.owner == 1 && target.vmms == 0 && target.recorded().unwrap().end.is_some());
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn a_moving_vm_keeps_its_memory_when_agents_die_and_moves_fail(

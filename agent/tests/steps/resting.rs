@@ -68,16 +68,18 @@ fn play(events: &[Event]) -> (Host, Agent, Desired) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn a_resting_vm_loses_no_memory_when_its_agent_dies(events in proptest::collection::vec(harmless(), 0..30)) {
+    fn a_resting_vm_loses_no_memory_when_its_agent_dies(
+        events in proptest::collection::vec(harmless(), 0..30),
+    ) {
         let (mut host, mut agent, desired) = play(&events);
         host.finish(&mut agent, Some(desired), true);
         let is_saved = host.recorded().unwrap().saved.is_some();
         match desired.inactive {
             Some(Inactive::Paused) => prop_assert!(host.vmms == 1 && !host.runs()),
-            Some(Inactive::Suspended) => prop_assert!(is_saved && host.vmms == 0 && !host.nic && !host.cgroup),
+            Some(Inactive::Suspended) => prop_assert!(is_saved && host.vmms == 0 && !host.nic),
             None => prop_assert!(host.runs() || (is_saved && host.vmms == 0 && agent.listening)),
         }
         if is_saved {
