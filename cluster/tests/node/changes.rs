@@ -348,7 +348,7 @@ fn the_same_holds_for_moves_and_suspensions() {
     node.create(1, "web");
     let volume = json!({"id": id(2), "name": "data", "node": "one", "size_mib": 16});
     assert_eq!(node.post(&full("P/volumes"), &volume).status, 201);
-    let _two = second(&node, Moves::Stuck);
+    let (_two, _other) = second(&node, Moves::Stuck);
     until_movable(&node, "web");
     let mut changes = Changes { node: &node, done: Vec::new() };
     for (verb, phase) in

@@ -332,3 +332,25 @@ fn a_followed_log_continues_without_a_gap_or_a_repetition_when_its_vm_has_moved(
     assert_eq!(post(&one, "P/vms/web:stop", &Value::Null).status, 200);
     assert_eq!(read_chunk(&mut followed), None);
 }
+
+#[test]
+fn a_compose_file_sets_the_idle_time_and_up_lets_paused_services_continue() {
+    if !Cli::is_built() {
+        return;
+    }
+    let (node, agent) = founder_with_agent();
+    agent.offer_moves(Moves::Stuck);
+    let (cli, file) = (Cli(&node), node.folder.path().join("compose.yaml"));
+    let compose = |words: &str| cli.run(&format!("compose -f {} {words}", file.display()), 0);
+    for (more, ms) in [(", x-blixard: {idle_suspend: 5m}", json!(300_000)), ("", Value::Null)] {
+        std::fs::write(&file, format!("name: shop\nservices: {{web: {{image: img{more}}}}}")).unwrap();
+        compose("up -d");
+        let name = compose("pause").trim().to_owned();
+        assert_eq!(vm(&node, &name)["attachments"]["idle_suspend_ms"], ms);
+        assert_eq!(cli.state(&name), "one paused 1");
+        compose("unpause");
+        cli.run(&format!("suspend {name}"), 0);
+        compose("up -d");
+        assert_eq!(cli.state(&name), "one running 1");
+    }
+}

@@ -113,6 +113,7 @@ pub enum WaitTarget {
     /// Its memory is on disk after `suspend`
     Suspended,
     /// It sleeps because it was idle
+    #[value(alias = "sleeping")]
     Asleep,
     /// It has ended
     Stopped,

@@ -281,7 +281,7 @@ fn status(view: &VmView) -> String {
         }
         // No health check runs meanwhile.
         _ if view.inactive.is_some() => view.phase.to_string(),
-        _ if view.asleep => format!("{} (asleep)", view.phase),
+        _ if view.asleep => format!("{} (sleeping)", view.phase),
         _ if view.moving.is_some() => format!("{} (disk moving)", view.phase),
         None if view.is_unstarted() => format!("{} (created)", view.phase),
         None if view.has_reason(ReasonCode::OutOfMemory) => format!("{} (out of memory)", view.phase),

@@ -178,13 +178,14 @@ impl Key for VmKey {
                 let known = match lower.as_str() {
                     // As docker calls them.
                     "exited" | "dead" => "ended",
+                    "asleep" => "sleeping",
                     other => other,
                 };
                 let is_phase = serde_json::from_value::<Phase>(known.into()).is_ok();
                 let possible = "pending, preparing, starting, running, paused, suspended, stopping, stopped, \
-                    failed, asleep, moving";
+                    failed, sleeping, moving";
                 let wrong = || format!("there is no status {value:?}; use one of {possible}");
-                (is_phase || matches!(known, "ended" | "created" | "asleep" | "moving"))
+                (is_phase || matches!(known, "ended" | "created" | "sleeping" | "moving"))
                     .then(|| known.to_owned())
                     .ok_or_else(wrong)
             }
@@ -206,7 +207,7 @@ pub fn vm_has(view: &VmView, key: VmKey, value: &str) -> bool {
             matches!(view.phase, Phase::Stopped | Phase::Failed) && !view.is_unstarted()
         }
         VmKey::Status if value == "created" => view.phase == Phase::Pending || view.is_unstarted(),
-        VmKey::Status if value == "asleep" => view.asleep,
+        VmKey::Status if value == "sleeping" => view.asleep,
         VmKey::Status if value == "moving" => view.migration.is_some(),
         VmKey::Status => view.phase.to_string() == value,
         VmKey::Label => match value.split_once('=') {

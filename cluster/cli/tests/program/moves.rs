@@ -81,7 +81,7 @@ fn lists_show_how_far_a_move_is_and_which_vms_sleep_or_move() {
     );
     let migration = format!(r#","migration":{{"id":"{ID}","to":"b","method":"live","phase":"copying"}}"#);
     for (more, filter, shown) in [
-        (r#","asleep":true"#, "status=asleep", "running (asleep)"),
+        (r#","asleep":true"#, "status=asleep", "running (sleeping)"),
         (&migration, "status=moving", "running (moving to b)"),
     ] {
         let ((_, out, _), _) =
