@@ -367,6 +367,42 @@ fn a_broken_stream_ends_the_target_and_does_not_pause_the_source() {
 }
 
 #[test]
+fn a_request_ends_a_migration_whose_stream_is_broken_unless_the_vm_is_sealed() {
+    use control::Request::{Pause, ResizeDisk, Resume, TakeWritten};
+    let vmm = Vmm::start(Origin::Kernel);
+    let id = || "disk0".to_owned();
+    for request in [TakeWritten { id: id() }, ResizeDisk { id: id() }, Pause] {
+        let (moving, stream) = Move::begin(vmm.control());
+        moving.ask(Request::Throttle { percent: 99 });
+        is_refused(&moving.source, &request, "is being migrated");
+        drop(stream);
+        let reply = moving.source.ask(&request);
+        assert!(!matches!(reply, Reply::Refused { .. }), "{request:?}: {reply:?}");
+        assert_eq!(stage(&moving.source), None);
+        assert_eq!(vmm.cpu.0.lock().unwrap().runs, !matches!(request, Pause));
+    }
+    // In the second of three passes no counter is zero. These pages do not fit into the socket, so the
+    // sender fails after it is sealed.
+    while vmm.steps() / PAGES % 3 != 1 {
+        vmm.ask(&Resume);
+        vmm.works(8);
+        vmm.ask(&Pause);
+    }
+    let (moving, stream) = Move::begin(vmm.control());
+    moving.ask(Request::Finish { checksum: false });
+    drop(stream);
+    let has_failed = |_| {
+        thread::sleep(Duration::from_millis(1));
+        moving.ask(Request::Status).failure.is_some()
+    };
+    assert!((0..30_000).any(has_failed));
+    is_refused(&moving.source, &Pause, "is being migrated");
+    assert_eq!(stage(&moving.source), Some(Stage::Sealed));
+    vmm.rests();
+    vmm.kill();
+}
+
+#[test]
 fn a_throttle_stops_the_guest_in_turns_until_the_migration_ends() {
     let vmm = Vmm::start(Origin::Kernel);
     let (moving, _stream) = Move::begin(vmm.control());

@@ -269,7 +269,7 @@ pub(super) struct Handler<'a, P>(pub &'a mut Machine<P>, pub &'a mut Console);
 impl<P: Processor> RequestHandler for Handler<'_, P> {
     fn handle(&mut self, request: &Request, given: Vec<OwnedFd>, poll: &mut Poll) -> Response {
         flight::note_request(request);
-        match self.0.refusal(request) {
+        match self.0.refusal(request, poll) {
             Some(reason) => (Reply::Refused { reason: reason.into() }, vec![]),
             None => self.0.handle(request, given, poll, self.1),
         }

@@ -48,10 +48,11 @@ impl<P: Processor> Machine<P> {
         !self.slots.iter().any(|slot| matches!(slot.id, DeviceId::FileSystem(_)))
     }
 
-    /// Why a migration rules out this request.
-    pub(super) fn refusal(&self, request: &control::Request) -> Option<&'static str> {
+    /// Why a migration rules out this request. The request instead ends a migration that has failed before
+    /// the VM was sealed, because an older agent never cancels it.
+    pub(super) fn refusal(&mut self, request: &control::Request, poll: &mut Poll) -> Option<&'static str> {
         use control::Request::{Fork, Pause, PreCopy, ResizeDisk, Resume, Snapshot, SwapDisk, TakeWritten};
-        let outgoing = self.outgoing.as_ref()?;
+        let outgoing = self.outgoing.as_mut()?;
         match request {
             Resume => outgoing.sealed_in.map(|_| SEALED),
             Pause
@@ -60,7 +61,14 @@ impl<P: Processor> Machine<P> {
             | Fork
             | TakeWritten { .. }
             | SwapDisk { .. }
-            | ResizeDisk { .. } => Some(SENDING),
+            | ResizeDisk { .. } => {
+                outgoing.sender.check_socket();
+                if outgoing.sealed_in.is_some() || outgoing.sender.progress().failure.is_none() {
+                    return Some(SENDING);
+                }
+                self.cancel(poll);
+                None
+            }
             _ => None,
         }
     }
