@@ -238,6 +238,9 @@ impl Ram {
         self.since.add_all(&fresh);
         self.pre_copy.iter_mut().for_each(|copy| copy.changed.add_all(&fresh));
         self.unsent.iter_mut().for_each(|unsent| unsent.add_all(&fresh));
+        // A vCPU with a full ring may have marked some of these pages, and not yet have made KVM record the
+        // next writes to them. This waits for it, because the caller may copy the pages at once.
+        vm.rings().map_or(Ok(()), |rings| rings.collect()).map_err(KvmError::from)?;
         Ok(())
     }
 

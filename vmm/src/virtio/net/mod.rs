@@ -398,6 +398,7 @@ impl Device for Net {
     fn collect_writes(&self) {
         if let Some(active) = &self.active {
             self.vhost.iter().for_each(|vhost| vhost.collect_writes(&active.memory));
+            active.pairs.iter().for_each(|pair| pair.to_guest.mark_waiting());
         }
     }
 

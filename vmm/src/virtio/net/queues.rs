@@ -137,6 +137,16 @@ impl ToGuest {
         Self { memory, queue, mergeable, held, room, waiting: None, backlog }
     }
 
+    /// Marks the chains as written if a frame waits in them for the rate limit.
+    pub(super) fn mark_waiting(&self) {
+        if self.waiting.is_some_and(|frame| frame.straight) {
+            for chain in &self.held {
+                // The chain was found to be in guest memory when it was taken.
+                let _ = iovec::mark_filled(&self.memory, chain.writer(&self.memory));
+            }
+        }
+    }
+
     /// Stops receiving frames from the tap.
     pub(super) fn stop(&mut self) {
         self.queue = Queue::disabled(0);
