@@ -1,4 +1,4 @@
-//! A disk or file that is copied. Its methods block, except [`digest`].
+//! A disk or file that is copied. Its methods block, so they belong on a thread of their own.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};

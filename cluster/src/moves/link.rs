@@ -18,6 +18,8 @@ use crate::state::NodeId;
 
 /// Bytes of memory that are passed on at once.
 const RELAY_BYTES: usize = 256 << 10;
+/// How often a connection is tried. Each try takes at most 2 s.
+const CONNECT_TRIES: u32 = 10;
 
 /// A connection between the two nodes.
 pub(super) type Link = Box<dyn Stream>;
@@ -61,7 +63,7 @@ impl Target {
     pub async fn open(&self, purpose: Purpose) -> Result<Link, Failure> {
         let revision = self.consensus.replica().state().revision();
         let opened = async {
-            let mut link = self.consensus.connect_to(self.node).await?;
+            let mut link = self.connect().await?;
             send(&mut link, &Opening { id: self.id, revision, purpose }).await?;
             Ok::<Link, io::Error>(link)
         };
@@ -69,6 +71,17 @@ impl Target {
         let mut link = opened.await.map_err(unreachable)?;
         self.answer::<()>(&mut link).await?;
         Ok(link)
+    }
+
+    /// A handshake can time out on a busy host or link, which must not cost all that was copied so far.
+    async fn connect(&self) -> io::Result<Link> {
+        for _ in 1..CONNECT_TRIES {
+            match self.consensus.connect_to(self.node).await {
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => {}
+                connected => return connected,
+            }
+        }
+        self.consensus.connect_to(self.node).await
     }
 
     /// Sends a request on a connection for [`Purpose::Requests`], and waits until it is done.

@@ -188,7 +188,8 @@ async fn the_client_copies_to_nbdkit_and_understands_its_full_disk() {
     let (client, _server) = nbdkit(folders[0].path(), &["file", to.path().to_str().unwrap()]).await;
     copy_twice(&from, &to, client).await;
 
-    let (mut client, _server) = nbdkit(folders[1].path(), &["full", "48M"]).await;
+    let full = ["--filter=error", "memory", "48M", "error-pwrite=ENOSPC", "error-pwrite-rate=100%"];
+    let (mut client, _server) = nbdkit(folders[1].path(), &full).await;
     client.write(0, b"too much").await.unwrap();
     assert!(matches!(client.flush().await, Err(CopyError::NoRoom)));
 }
