@@ -87,31 +87,26 @@ fn a_preempted_vm_comes_back_with_its_disk(c: &Cluster) {
 fn a_drain_does_what_it_has_said_and_can_be_interrupted(c: &Cluster) {
     let run = "blixard run -d --wait ready --pull never -m 1500M";
     c.good(format!("{run} --name other --constraint node=n2 img serve; blixard node cordon n2"));
-    c.good(format!("{run} --name first img stubborn; {run} --name second img serve"));
-    c.good("blixard exec first put /file orders; blixard exec first sync; blixard node uncordon n2");
-    c.says("blixard node drain --dry-run n1 | grep first", "moves to n2 with an empty disk");
+    c.good(format!("{run} --name first img pinned; {run} --name second img serve"));
+    c.good("blixard exec first put /file orders; blixard node uncordon n2");
+    c.says("blixard node drain --dry-run n1 | grep first", "moves to n2 with its disk; not live");
     c.says("blixard node drain --dry-run n1 | grep second", "no other node can take it");
     c.says("blixard node drain --dry-run n1 n2 | grep first", "no other node can take it");
     c.fails("blixard node drain n1 n9", "n9");
     assert_eq!(c.get("/v1/nodes/n1")["cordoned"], false);
 
-    // Otherwise it would take the room that the stop frees.
-    c.good("blixard update --on-node-loss wait second");
-    let uncordon = "blixard node uncordon n1";
-    for interruption in [uncordon, &format!("blixard stop -t 1 first; {uncordon}; blixard start first")] {
-        assert_eq!(c.good("blixard node drain --grace 4s n1 2>plan"), "n1");
-        c.until_phase("first", "stopping");
-        c.good(interruption);
-        c.has("first", "/file", "orders");
-        c.says("cat plan", "moves to n2");
-    }
-    c.good("blixard stop -t 0 first; blixard node drain --grace 0s n1; blixard start first");
-    stays(2, "a start costs no disk", || c.vm("first")["node"] == "n1");
-    c.says("blixard node drain --grace 0s n1 2>&1", "moves to n2");
+    c.write("1/node/hold-move", "disks");
+    assert_eq!(c.good("blixard node drain n1 2>plan"), "n1");
+    c.says("cat plan", "moves to n2");
+    c.until("[ -e 1/node/hold-move.reached ]");
+    c.good("blixard node uncordon n1");
+    c.has("first", "/file", "orders");
+    assert_eq!(c.host_of("first"), 1);
+
+    c.says("rm 1/node/hold-move; blixard node drain n1 2>&1", "moves to n2");
     until("it has moved", || c.vm("first")["node"] == "n2");
-    c.has("first", "/file", "-");
-    assert_eq!(c.vm("second")["start"], 1);
-    assert!(c.is_stored("orders"));
+    c.has("first", "/file", "orders");
+    assert_eq!((c.host_of("second"), c.vm("second")["start"].take()), (1, 1.into()));
 }
 
 fn new_vms_with_signs_of_state_wait_for_their_node(c: &Cluster) {

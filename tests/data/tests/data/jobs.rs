@@ -15,8 +15,9 @@ pub const ALL: &[Case] = &[
 fn a_job_without_retries_runs_once_through_a_drain(c: &Cluster) {
     c.good("blixard run -d --pull never --name pay --retries 0 --deadline 10m img work");
     c.until_phase("pay-1", "running");
-    c.good(format!("blixard node drain n{}", c.host_of("pay-1")));
-    stays(3, "it has started once", || c.starts("pay-1") == 1);
+    let home = c.host_of("pay-1");
+    c.good(format!("blixard node drain --wait n{home}"));
+    assert_eq!((c.host_of("pay-1"), c.starts("pay-1")), (3 - home, 1));
     c.good("blixard exec pay-1 exit 0");
     until("the job has succeeded", || c.get("jobs/pay")["succeeded"] == 1);
     assert_eq!(c.starts("pay-1"), 1);

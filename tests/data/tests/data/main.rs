@@ -14,6 +14,7 @@ mod images;
 mod jobs;
 mod mishaps;
 mod model;
+mod moves;
 mod networks;
 mod projects;
 mod refs;
@@ -58,7 +59,7 @@ const ALL: &[&[Case]] = &[
 ];
 
 fn main() -> ExitCode {
-    let mut cases = ALL.iter().chain(&storages::ALL).copied().flatten();
+    let mut cases = ALL.iter().chain(&moves::ALL).chain(&storages::ALL).copied().flatten();
     let words: Vec<String> = std::env::args().skip(1).collect();
     match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         // The agent calls its VMM in these two ways.

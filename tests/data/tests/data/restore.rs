@@ -15,7 +15,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_restore_ends_only_when_each_decision_is_made),
     case!(2, a_host_that_answers_after_the_end_is_adopted_too),
     case!(2, a_vm_that_has_moved_to_a_removed_node_runs_once),
-    case!(2, a_job_that_is_newer_than_the_backup_is_not_moved),
+    case!(2, a_job_that_is_newer_than_the_backup_is_not_started_again),
     case!(0, a_backup_of_level_17_adopts_what_the_host_runs),
     case!(0, a_backup_of_level_17_that_keeps_its_level_deletes_no_disk),
     case!(3, a_service_that_has_moved_keeps_its_newer_anonymous_volume).long(),
@@ -152,7 +152,7 @@ fn a_restore_ends_only_when_each_decision_is_made(c: &Cluster) {
     assert_eq!((c.starts("gone"), c.starts("newer")), (1, 2));
 }
 
-fn a_job_that_is_newer_than_the_backup_is_not_moved(c: &Cluster) {
+fn a_job_that_is_newer_than_the_backup_is_not_started_again(c: &Cluster) {
     c.run("--name old --constraint node=n2 -v data:/data img serve");
     c.back_up();
     c.good("blixard run -d --pull never --name pay --retries 0 img work; blixard rm -f old");
@@ -163,10 +163,12 @@ fn a_job_that_is_newer_than_the_backup_is_not_moved(c: &Cluster) {
     ["n1", "n2"].into_iter().for_each(|host| until_compared(c, host));
     // That the missing VM has lost its volume needs no second decision.
     c.good("blixard cluster restore finish --forget-missing");
-    c.says(
-        format!("blixard node drain --dry-run n{} | grep pay-1", c.host_of("pay-1")),
-        "waits for its node",
-    );
+    assert_eq!(c.vm("pay-1")["spec"]["placement"]["on_node_loss"], "wait");
+    let home = c.host_of("pay-1");
+    c.until(format!("blixard node drain --dry-run n{home} | grep 'pay-1 .* live '"));
+    c.good(format!("blixard node drain n{home}"));
+    until("it has moved", || c.host_of("pay-1") != home);
+    assert_eq!(c.starts("pay-1"), 1);
 }
 
 fn a_host_that_answers_after_the_end_is_adopted_too(c: &Cluster) {
@@ -192,8 +194,7 @@ fn a_vm_that_has_moved_to_a_removed_node_runs_once(c: &Cluster) {
     c.good("blixard node cordon n2");
     c.run("--name web img serve");
     c.back_up();
-    c.good("blixard node uncordon n2; blixard node drain n1");
-    until("it has moved", || c.vm("web")["node"] == "n2" && c.vm("web")["phase"] == "running");
+    c.good("blixard node uncordon n2; blixard node drain --wait n1");
     c.good("blixard exec web put /file moved");
     c.stop("node", 2);
     c.restore_backup(|| ());
@@ -204,7 +205,7 @@ fn a_vm_that_has_moved_to_a_removed_node_runs_once(c: &Cluster) {
     until_compared(c, "n2");
     c.until("blixard exec web get /file | grep moved");
     c.good("blixard cluster restore finish");
-    assert_eq!((c.host_of("web"), c.starts("web")), (2, 2));
+    assert_eq!((c.host_of("web"), c.starts("web")), (2, 1));
 }
 
 fn a_service_that_has_moved_keeps_its_newer_anonymous_volume(c: &Cluster) {

@@ -9,7 +9,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_new_secret_keeps_the_settings_of_update_and_has_no_plain_digest),
     case!(1, a_service_keeps_its_folders_in_snapshots_and_updates),
     case!(1, forks_of_a_service_get_copies_of_its_folders),
-    case!(3, a_service_with_anonymous_volumes_moves_only_if_it_may).long(),
+    case!(3, anonymous_volumes_move_in_a_drain_and_stay_on_a_lost_node).long(),
 ];
 
 const DB: &str = "shop-db-1";
@@ -27,7 +27,7 @@ fn removals_free_the_quota_and_refused_fields_stop_only_up(c: &Cluster) {
         user.run("--name work -v ./rows:/rows img serve");
         user.good(format!("blixard exec work put /rows/file {word}; blixard rm -f {option} work"));
     }
-    assert!(c.is_stored("orders") && c.is_stored("bills"));
+    assert!(c.is_stored("bills"));
     user.fails("blixard run -d --pull never img serve", "quota");
 
     for version in 1..=2 {
@@ -72,17 +72,17 @@ fn a_new_secret_keeps_the_settings_of_update_and_has_no_plain_digest(c: &Cluster
     assert_eq!(c.vm(DB)["spec"]["placement"], first["spec"]["placement"]);
 }
 
-fn a_service_with_anonymous_volumes_moves_only_if_it_may(c: &Cluster) {
+fn anonymous_volumes_move_in_a_drain_and_stay_on_a_lost_node(c: &Cluster) {
     write(c, "volumes: [/rows]", "");
     c.good(format!("blixard node cordon n1 n3; {UP}; blixard node uncordon n3"));
-    c.says("blixard node drain --dry-run n2", "its volumes are on this node");
+    c.says("blixard node drain --dry-run n2", "moves to n3 with its disk");
     c.good(format!(
         "blixard exec {DB} put /rows/file orders; blixard update --now --on-node-loss restart {DB}"
     ));
     c.has(DB, "/rows/file", "orders");
-    c.good("blixard node drain n2");
+    c.good("blixard node drain --wait n2");
     until("the drain has moved it", || c.vm(DB)["node"] == "n3");
-    c.has(DB, "/rows/file", "-");
+    c.has(DB, "/rows/file", "orders");
 
     c.good(format!(
         "blixard exec {DB} put /rows/file bills; blixard exec {DB} sync; blixard node uncordon n1"
@@ -92,8 +92,8 @@ fn a_service_with_anonymous_volumes_moves_only_if_it_may(c: &Cluster) {
     until("it has left the lost node", || c.vm(DB)["node"] == "n1");
     c.has(DB, "/rows/file", "-");
     c.boot(&[3]);
-    until("both old volumes stay", || {
-        c.list("volume ls --kept").iter().filter(|disk| disk["stays"] == json!(true)).count() == 2
+    until("the old volume stays", || {
+        c.list("volume ls --kept").iter().filter(|disk| disk["stays"] == json!(true)).count() == 1
     });
     assert!(c.is_stored("orders") && c.is_stored("bills"));
     c.good("blixard diff -f compose.yaml");

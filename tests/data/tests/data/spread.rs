@@ -64,13 +64,9 @@ fn an_application_spreads_unless_it_shares_files(c: &Cluster) {
     user.good(format!("RUN=other {UP} db"));
     user.has("s-db-2", "/rows/file", "orders");
     let web = names[hosts.iter().position(|host| *host == hosts[4]).unwrap()];
-    // The cluster does not have the file of these VMs, as with those of a release.
-    c.good(format!("for n in 1 2 3; do [ $n = {} ] || blixard node cordon n$n; done", hosts[4]));
-    ["one", "two"].into_iter().for_each(|vm| c.run(format!("--name {vm} -l blixard.app=older img serve")));
-    c.good("blixard node uncordon n1 n2 n3");
-    c.says(format!("blixard node drain n{}", hosts[4]), "must be on the same node");
-    until("the replica has moved", || has_left(c, web, hosts[4]));
-    assert_eq!([user.host_of("s-db-2"), c.host_of("one")], [hosts[4]; 2]);
+    c.good(format!("blixard node drain n{}", hosts[4]));
+    until("the replicas have moved", || has_left(c, web, hosts[4]) && has_left(c, "s-db-2", hosts[4]));
+    user.until("blixard exec s-db-2 get /rows/file | grep orders");
 }
 
 fn has_left(c: &Cluster, vm: &str, host: u32) -> bool {

@@ -201,11 +201,17 @@ impl Cluster {
             kill(pid, Signal::SIGKILL).ok();
         }
         drop(ended);
-        for host in hosts {
-            until("the VMMs have ended", || {
-                vmms(*host).filter(|vmm| kill(*vmm, Signal::SIGKILL).is_ok()).count() == 0
-            });
-        }
+        hosts.iter().for_each(|host| self.kill_vmms(*host));
+    }
+
+    pub fn kill_vmms(&self, host: u32) {
+        until("the VMMs have ended", || {
+            vmms(host).filter(|vmm| kill(*vmm, Signal::SIGKILL).is_ok()).count() == 0
+        });
+    }
+
+    pub fn vmm_count(&self, host: u32) -> usize {
+        vmms(host).count()
     }
 
     /// Stops guests and node in good order, as systemd does, and switches the host off.
@@ -308,9 +314,10 @@ impl Cluster {
     pub fn started_ids(&self) -> Vec<String> {
         let logs: String =
             (1..=9).filter_map(|host| fs::read_to_string(format!("{host}/agent.log")).ok()).collect();
-        logs.split("VMM started vm=")
-            .skip(1)
-            .filter_map(|rest| Some(rest.split_once(' ')?.0.into()))
+        // A VMM with an origin continues a start, after a move or a suspension.
+        logs.lines()
+            .filter(|line| !line.contains(" origin="))
+            .filter_map(|line| Some(line.split_once("VMM started vm=")?.1.split_once(' ')?.0.into()))
             .collect()
     }
 }

@@ -28,8 +28,9 @@ pub struct Vm {
     pub id: Option<String>,
     /// The application whose file describes it.
     pub application: Option<String>,
-    /// The scheduler chooses it. After that, only a drain may change it.
+    /// The scheduler chooses it. After that, only a move may change it.
     pub host: Option<u32>,
+    /// A more important VM may preempt it.
     pub may_move: bool,
     pub is_running: bool,
     pub disk: Disk,
@@ -114,9 +115,9 @@ impl Vm {
         }
     }
 
-    /// Its disk and its snapshot stay on the old host.
+    /// Only its kept disk stays on the old host.
     pub fn move_to(&mut self, host: u32) {
-        (self.host, self.disk.word, self.snapshot, self.replaced) = (Some(host), EMPTY.into(), None, None);
+        (self.host, self.replaced) = (Some(host), None);
     }
 }
 

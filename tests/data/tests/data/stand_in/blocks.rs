@@ -97,6 +97,30 @@ impl Vm {
         Ok(())
     }
 
+    /// Writes a counter to one block after the other of its own disk, also just before a pause. The word
+    /// `/count` has the newest value.
+    pub(super) fn keep_writing(&self) {
+        let disk = self.locate("/-").0;
+        let file = self.file(&disk.backing);
+        let place = |count: u64| 8 * MIB + count % 4096 * 4096;
+        loop {
+            thread::sleep(Duration::from_micros(500));
+            let state = self.control.lock().unwrap();
+            if state.is_paused {
+                continue;
+            }
+            let count: u64 = self.get("/count").map_or(0, |word| word.parse().unwrap());
+            let mut found = [0; 8];
+            file.read_exact_at(&mut found, place(count)).unwrap();
+            if count > 0 && found != count.to_le_bytes() {
+                self.put("/lost", &count.to_string()).unwrap();
+            }
+            self.put("/count", &(count + 1).to_string()).unwrap();
+            file.write_all_at(&(count + 1).to_le_bytes(), place(count + 1)).unwrap();
+            self.written.lock().unwrap().entry(disk.id.clone()).or_default().add(place(count + 1), 8);
+        }
+    }
+
     pub(super) fn digest(&self, range: [&str; 3]) -> Result<String, &'static str> {
         let (disk, offsets) = self.range(range)?;
         let (file, mut bytes, mut hash) = (self.file(&disk.backing), vec![0; 1 << 20], 1_u64);

@@ -8,21 +8,25 @@ use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::control::{BootTimes, Event, FromVmm, Phase, Reply, Request, Status};
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::{Health, HealthState};
+use blixard_vmm_api::migration::{Migration, Stage};
 use blixard_vmm_api::snapshot::{DESCRIPTORS_MAX, SnapshotMade};
 use nix::sys::socket::{self, ControlMessageOwned, MsgFlags};
 
+use super::migration::Sending;
 use super::{Vm, files, own};
 
 #[derive(Default)]
 pub struct State {
     pub is_paused: bool,
+    pub migration: Option<Migration>,
+    pub sending: Option<Sending>,
     subscribers: Vec<OwnedFd>,
 }
 
 pub fn serve(vm: &Vm, connection: &OwnedFd) {
     while let Some((request, passed)) = receive(connection) {
         let mut state = vm.control.lock().unwrap();
-        let was_paused = state.is_paused;
+        let before = (state.is_paused, state.migration);
         let reply = match request {
             Request::Status => Reply::Status(status(vm, &state)),
             Request::Subscribe => {
@@ -35,7 +39,10 @@ pub fn serve(vm: &Vm, connection: &OwnedFd) {
                 _ => vm.shut_down(WorkloadExit::Signal(15)),
             },
             Request::Kill => vm.end(ExitReason::Killed, None),
+            Request::Migrate(request) => vm.migrate(&mut state, request, passed),
+            Request::Resume if state.is_sealed() => Reply::Refused { reason: "the VM is sealed".into() },
             Request::Pause | Request::Resume => {
+                state.migration.take_if(|it| it.stage == Stage::Received && request == Request::Resume);
                 state.is_paused = request == Request::Pause;
                 Reply::Done
             }
@@ -50,7 +57,7 @@ pub fn serve(vm: &Vm, connection: &OwnedFd) {
             _ => Reply::Refused { reason: "the stand-in cannot do this".into() },
         };
         send(connection, &FromVmm::Reply(reply));
-        for subscriber in state.subscribers.iter().filter(|_| state.is_paused != was_paused) {
+        for subscriber in state.subscribers.iter().filter(|_| (state.is_paused, state.migration) != before) {
             send(subscriber, &FromVmm::Event(Event::Changed(status(vm, &state))));
         }
     }
@@ -82,6 +89,8 @@ fn status(vm: &Vm, state: &State) -> Status {
         landlock: None,
         io_uring_errno: None,
         shortage: Default::default(),
+        migration: state.migration,
+        can_migrate: vm.workload() != ["pinned"],
     }
 }
 

@@ -4,6 +4,7 @@ mod blocks;
 mod control;
 mod exec;
 mod files;
+mod migration;
 
 use std::fs::File;
 use std::io::{BufReader, Write};
@@ -33,7 +34,10 @@ pub fn run(config: RawFd) -> ! {
     if let Some(restore) = &vm.config.restore {
         *vm.cache.lock().unwrap() = files::load(&vm.file(&restore.snapshot.memory));
     }
-    vm.fill_mounts();
+    match &vm.config.incoming {
+        Some(incoming) => vm.receive(incoming),
+        None => vm.fill_mounts(),
+    }
     if let ["exit", code] = vm.workload()[..] {
         vm.shut_down(WorkloadExit::Code(code.parse().unwrap()));
     }
@@ -45,6 +49,9 @@ pub fn run(config: RawFd) -> ! {
                 threads.spawn(|| exec::serve(vm, &stream?));
             }
         });
+        if vm.workload() == ["writer"] {
+            threads.spawn(|| vm.keep_writing());
+        }
         loop {
             let connection = own(accept(control.as_raw_fd()).unwrap());
             threads.spawn(move || control::serve(vm, &connection));

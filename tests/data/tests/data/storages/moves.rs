@@ -50,7 +50,7 @@ fn volumes_and_disks_move_to_ceph_and_back(c: &Cluster) {
     is_intact();
     assert_eq!([c.host_of("db"), host_in(&c.get("volumes/data"))], [2, 2]);
     assert_eq!(c.vm("db")["spec"]["placement"]["on_node_loss"], "wait");
-    // The snapshot has stayed on the disk of n1.
+    // The snapshot is still on the disk of a host.
     c.good("blixard volume clone data@s old");
     c.run("--name reader -v old:/old img serve");
     c.has("reader", "/old/a", "early");

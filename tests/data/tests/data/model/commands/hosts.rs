@@ -1,4 +1,4 @@
-//! Drains, preemption, reboots and crashes.
+//! Moves, drains, preemption, reboots and crashes.
 
 use crate::harness::{stays, until};
 use crate::model::expected::{PROJECTS, Vm};
@@ -6,7 +6,7 @@ use crate::model::world::World;
 
 const URGENT: &str = "run -d --wait ready --pull never --disk 64M --priority 900 --preempt lower-priority";
 
-/// Only the VMs that the drain announces may move. Sometimes no node can take them.
+/// The VMs that the drain announces move with their data. Sometimes no node can take them.
 pub fn drain(w: &mut World) -> Option<()> {
     let (c, host, has_targets) = (w.cluster, w.any_vm(|_| true)?.host?, w.dice.one_in(2));
     if !has_targets {
@@ -15,26 +15,73 @@ pub fn drain(w: &mut World) -> Option<()> {
     c.catch_up();
     let plan = c.list(format!("node drain --dry-run n{host}"));
     c.good(format!("blixard node drain n{host}"));
-    for entry in plan.iter().filter(|entry| !entry["target"].is_null()) {
-        let name = entry["vm"].as_str().unwrap().rsplit('/').next().unwrap();
-        let movable = w.model.vms.get(name).filter(|vm| vm.may_move && has_targets);
-        let Some(mut vm) = movable.cloned() else { panic!("this VM must stay: {entry}") };
-        let user = w.user(vm.project);
-        until("it has moved", || {
-            user.vm(name)["node"].as_str().is_some_and(|node| node != format!("n{host}"))
-        });
-        w.expect_kept(&vm);
-        vm.move_to(user.host_of(name));
-        w.expect(vm);
+    for entry in plan.iter().filter(|entry| !entry["target"].is_null() && !entry["vm"].is_null()) {
+        assert!(has_targets && entry["keeps_disk"] == true, "this VM must stay: {entry}");
+        let (project, name) = entry["vm"].as_str().unwrap().split_once('/').unwrap();
+        until(&format!("{name} has moved"), || c.in_project(project).vm(name)["node"] != format!("n{host}"));
     }
-    let staying = w.model.vms(|vm| vm.host == Some(host) && vm.is_running);
+    let staying = w.model.vms(|vm| !has_targets && vm.host == Some(host) && vm.is_running);
     stays(1, "the others run", || {
         staying.iter().all(|vm| w.user(vm.project).vm(&vm.name)["phase"] == "running")
     });
     // The drain must end before the other nodes become targets.
     c.good(format!("blixard node uncordon n{host} n{} n{}", host % 3 + 1, (host + 1) % 3 + 1));
-    w.expect_unchanged(|vm| vm.host == Some(host));
+    if has_targets {
+        expect_anywhere(w, host);
+    } else {
+        w.expect_unchanged(|vm| vm.host == Some(host));
+    }
     Some(())
+}
+
+/// Moves a VM live, with a restart, or while it is stopped. Sometimes a first move is cancelled.
+pub fn migrate(w: &mut World) -> Option<()> {
+    let mut vm = w.any_vm(Vm::is_single)?;
+    let (from, restarts) = (vm.host?, w.dice.one_in(3));
+    let to = (from + w.dice.below(2)) % 3 + 1;
+    let words = format!("migrate {} --to n{to}{}", vm.name, if restarts { " --restart" } else { "" });
+    let start = |w: &World| w.user(vm.project).vm(&vm.name)["start"].take();
+    let before = start(w);
+    if w.dice.one_in(3) {
+        // The cancellation may come too late.
+        w.user(vm.project).shell(format!("blixard {words} -d; blixard migrate --cancel {}", vm.name));
+        until_moves_end(w);
+        if vm.is_running {
+            w.user(vm.project).until(format!("blixard exec {} get /version", vm.name));
+            w.user(vm.project).until_phase(&vm.name, "running");
+        }
+    }
+    if w.user(vm.project).host_of(&vm.name) == from {
+        w.blixard(vm.project, words);
+        until_moves_end(w);
+    }
+    assert!(restarts || start(w) == before, "{} was started again", vm.name);
+    vm.move_to(to);
+    w.expect(vm);
+    Some(())
+}
+
+fn until_moves_end(w: &World) {
+    for project in PROJECTS {
+        w.catch_up();
+        until("all moves have ended", || {
+            let moves = w.user(project).get("moves")["items"].take();
+            moves.as_array().unwrap().iter().all(|it| !it["ended_at_ms"].is_null())
+        });
+    }
+    w.catch_up();
+}
+
+/// The VMs of a host have their data, on whichever host they are now.
+fn expect_anywhere(w: &mut World, host: u32) {
+    until_moves_end(w);
+    for mut vm in w.model.vms(|vm| vm.host == Some(host)) {
+        let now = w.user(vm.project).host_of(&vm.name);
+        if now != host {
+            vm.move_to(now);
+        }
+        w.expect(vm);
+    }
 }
 
 /// The administrator runs a VM for which others must make room, and removes it.
@@ -46,7 +93,7 @@ pub fn preempt(w: &mut World) -> Option<()> {
     let (name, mib) = (w.new_name("urgent"), free_mib(w, host) + 64 * victims);
     w.cluster.good(format!("blixard {URGENT} --name {name} -m {mib}M --constraint node=n{host} app serve"));
     w.cluster.good(format!("blixard rm -f {name}"));
-    w.expect_unchanged(|vm| vm.host == Some(host));
+    expect_anywhere(w, host);
     Some(())
 }
 

@@ -38,6 +38,7 @@ const ALL: &[(Command, usize)] = &[
     (jobs::trigger, 3),
     (jobs::end_attempt, 1),
     (jobs::read_volume, 2),
+    (hosts::migrate, 5),
     (hosts::drain, 4),
     (hosts::preempt, 5),
     (hosts::preempt_without_permission, 2),
