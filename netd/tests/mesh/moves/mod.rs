@@ -32,8 +32,10 @@ const SOURCE_FIRST: [Step; 7] =
 
 /// Removes the connections that do not work, and returns their names with the reasons.
 fn lost(links: &mut Vec<Link>, round: usize, patience: Duration) -> Vec<String> {
-    let (until, mut lost) = (Instant::now() + patience, Vec::new());
+    let mut lost = Vec::new();
     links.retain_mut(|link| {
+        // After a loss the test has failed, and need not wait as long for each further one.
+        let until = Instant::now() + if lost.is_empty() { patience } else { patience / 20 };
         link.check(round, until).map_err(|error| lost.push(format!("{}: {error}", link.name))).is_ok()
     });
     lost
