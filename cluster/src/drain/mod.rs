@@ -26,7 +26,7 @@ use crate::scheduler::{NodeInfo, Request, View, find_free};
 use crate::state::level::OWN_DISK_LEVEL;
 use crate::state::moves::{MoveRecord, MoveRefusal, Subject};
 use crate::state::vm::disk::{Cause, Tie};
-use crate::state::{NodeId, State, VmRecord, VolumeRecord, scheduling};
+use crate::state::{NodeId, NodeOffer, State, VmRecord, VolumeRecord, scheduling};
 
 /// How a VM or volume leaves a drained node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub enum Stay {
     NoRoom(String),
     #[error("node {0} does not answer, and may be able to take it")]
     Silent(String),
-    #[error("volumes move only at feature level 18, and between agents that support moves")]
+    #[error("volumes move only in a drain that began at feature level 18, with agents that support moves")]
     NoMoves,
     #[error("its node is down")]
     Down,
@@ -128,7 +128,11 @@ impl<'a> Drain<'a> {
         for node in nodes.iter().filter_map(|node| state.node(*node)) {
             view.set_node(NodeInfo { cordoned: true, ..scheduling::node_info(node) });
         }
-        let with_moves = with_moves(state, nodes);
+        let mut with_moves = with_moves(state, nodes);
+        // A request from below the feature level has no revision. Its operator was told that some VMs keep
+        // running, so raising the level must not restart them.
+        let is_old = |it: &NodeOffer| it.drain_grace_ms.is_some() && it.drain_revision == 0;
+        with_moves.retain(|id| renewed.contains(id) || !state.node(*id).is_some_and(|it| is_old(&it.offer)));
         let all = nodes.iter().flat_map(|node| state.vms_on(*node));
         let mut vms: Vec<&VmRecord> = all.map(AsRef::as_ref).collect();
         // An older cluster takes evicted VMs off the plan, and they still need their room.

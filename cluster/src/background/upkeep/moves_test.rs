@@ -61,8 +61,8 @@ impl Scene {
         }
     }
 
-    /// One round of the leader after this time, of which the state must accept each command. Returns the moves
-    /// that can still fail.
+    /// One round of the leader after this time, of which the state must accept each command. Returns the
+    /// moves that can still fail.
     fn round(&mut self, after_ms: u64) -> Vec<Arc<MoveRecord>> {
         self.now_ms += after_ms;
         due(&self.cluster.state, &mut self.memory, self.now_ms)
@@ -147,6 +147,7 @@ fn a_drain_moves_a_volume_that_no_vm_uses() {
     scene.run(create_with_volume(1, "v1"));
     scene.agents();
     scene.run(Command::DeleteVm { id: id(1), force: true, if_generation: None });
+    scene.run(Command::ForgetVm { id: id(1), epoch: 1 });
     scene.drain(1);
     assert_eq!(scene.settle(), [named(&[("data", MoveMethod::Idle)])]);
     assert_eq!(scene.cluster.state.volumes_on(2).count(), 1);
@@ -191,6 +192,19 @@ fn a_drain_evicts_as_before_only_if_no_other_agent_has_moves() {
             "node 2 has room, but would lose the disk"
         );
     }
+}
+
+#[test]
+fn a_drain_from_before_the_feature_level_moves_nothing_until_it_is_repeated() {
+    let mut scene = Scene::new(1);
+    scene.cluster = Cluster::at_level(16, 17);
+    scene.start(1, 1, |spec| spec.placement.on_node_loss = OnNodeLoss::Wait);
+    scene.drain(1);
+    scene.run(Command::Member(Box::new(MemberCommand::RaiseLevel { level: 18, node: 1, knows: 18 })));
+    scene.run(mobile(1));
+    assert_eq!(scene.plan(), [Err(Stay::Tied(crate::state::vm::disk::Tie::Waits))]);
+    scene.drain(1);
+    assert!(matches!(scene.plan()[..], [Err(Stay::NoRoom(_))]), "{:?}", scene.plan());
 }
 
 #[test]
