@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use blixard_api::client::ClientError;
 use blixard_api::drain::{DrainStatus, DrainedVm, DrainedVolume};
 use blixard_api::moves::{MoveMethod, MoveProgress};
 
-use super::drain::status;
 use crate::error::{CliError, code};
 use crate::output::progress::Progress;
 use crate::remote::context::Context;
@@ -88,6 +88,12 @@ pub fn listed(departures: &[Departure]) -> String {
     let named = departures.iter().take(NAMED_MAX).map(|it| format!("\n  {} {}", it.name, it.plan));
     let more = departures.len().saturating_sub(NAMED_MAX);
     named.chain((more > 0).then(|| format!("\n  and {more} more"))).collect()
+}
+
+/// What is left on these nodes.
+pub async fn status(context: &Context, nodes: &[String]) -> Result<DrainStatus, ClientError> {
+    let Some((first, others)) = nodes.split_first() else { return Ok(DrainStatus::default()) };
+    context.client.drain_status(first, others).await
 }
 
 /// Returns when nothing is left on the nodes and their moves have ended. Fails if only such things are left

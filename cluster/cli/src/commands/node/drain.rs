@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use blixard_api::client::ClientError;
-use blixard_api::drain::{DrainStatus, DrainedVm, DrainedVolume};
+use blixard_api::drain::{DrainedVm, DrainedVolume};
 
-use super::departures::{self, Departure};
+use super::departures::{self, Departure, status};
 use crate::error::CliError;
 use crate::output::Table;
 use crate::output::results::list;
@@ -73,12 +73,6 @@ pub fn show_plan(context: &Context, vms: &[DrainedVm], volumes: &[DrainedVolume]
 /// Whether the node is too old for a request, or a policy allows only the drain itself.
 pub fn is_unavailable(error: &ClientError) -> bool {
     matches!(error.status(), Some(403..=405))
-}
-
-/// What is left on these nodes.
-pub async fn status(context: &Context, nodes: &[String]) -> Result<DrainStatus, ClientError> {
-    let Some((first, others)) = nodes.split_first() else { return Ok(DrainStatus::default()) };
-    context.client.drain_status(first, others).await
 }
 
 async fn plan(context: &Context, nodes: &[String]) -> Result<Vec<DrainedVm>, ClientError> {

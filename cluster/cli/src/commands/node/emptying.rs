@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use blixard_api::cluster::NodeState;
 
-use super::departures::{self, Departure, listed};
-use super::drain::{is_unavailable, show_plan, status};
+use super::departures::{self, Departure, listed, status};
+use super::drain::{is_unavailable, show_plan};
 use crate::error::CliError;
 use crate::remote::context::Context;
 
