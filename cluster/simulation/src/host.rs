@@ -367,7 +367,12 @@ impl Host {
                 let is_due = plan.run == Run::Running && vm.report.start != plan.start;
                 is_due && !plan.mounts.iter().all(|mount| volumes.is_complete(mount.volume))
             });
-            if vm.work == Work::None && (vm.process || !waits) {
+            if plan.is_none() && all.moves.departed_of(*id).is_some() {
+                // The agent reports it until it has deleted its disk.
+                if vm.process {
+                    self.end(*id, vm, None);
+                }
+            } else if vm.work == Work::None && (vm.process || !waits) {
                 let disk = vm.volume;
                 self.act(*id, vm, plan, over, dice, now);
                 if vm.volume != disk {

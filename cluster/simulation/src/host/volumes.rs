@@ -71,7 +71,8 @@ impl Volumes {
         let is_planned = |id: &VmId| plan.volumes.iter().any(|wanted| wanted.id == *id);
         let is_deleted = |id: &VmId| !is_planned(id) && plan.removed.contains(id) && !uses(*id);
         changes.deleted = self.there.extract_if(.., |id, _| is_deleted(id)).map(|(id, _)| id).collect();
-        let is_listed = |id: &VmId| is_planned(id) || plan.removed.contains(id);
+        let is_listed =
+            |id: &VmId| is_planned(id) || plan.removed.contains(id) || plan.moves.departed_of(*id).is_some();
         let size = |id: &VmId, volume: &Volume| if self.is_complete(*id) { volume.size_bytes } else { 0 };
         let reports = self.there.iter().filter(|(id, _)| is_listed(id));
         let reports: Vec<VolumeReport> = reports

@@ -1,4 +1,5 @@
 //! Moves with one fault at one step, and hosts with flaws that the checks must find.
+#![allow(clippy::print_stdout)]
 
 use std::time::Duration;
 
@@ -62,7 +63,9 @@ fn with_all_faults(model: Case) {
         for outage in [SHORT, LONG] {
             seed += 1;
             let case = Case { seed, moment, fault, outage, ..model };
-            match run(case) {
+            let outcome = run(case);
+            println!("seed {seed}, {moment:?}, {fault:?} for {outage:?}: {outcome:?}");
+            match outcome {
                 Ok(is_complete) => outcomes.push(is_complete),
                 Err(error) => wrong.push(format!("{case:?}: {error}")),
             }
