@@ -1,3 +1,5 @@
+//! Tests what older and newer agents find in the stored plan.
+
 use super::*;
 
 fn plan() -> HostPlan {

@@ -214,6 +214,8 @@ pub fn forks() {
     write(&pair.source.agent, a.vm, b"one");
     pair.source.run(&group(&forks));
     forks.iter().for_each(|fork| drop(pair.source.agent.until_phase(fork.vm, Phase::Suspended)));
+    // The cluster says this of each VM that was reported as suspended, although a fork has no disk yet.
+    let forks = forks.map(|fork| VmPlan { has_volume: true, ..fork });
     pair.source.others.vms.push(forks[1].clone());
     pair.group = group(&forks[..1]);
     pair.up_to(Step::Clean);
