@@ -479,6 +479,7 @@ fn nic_plans(state: &State, vm: &VmRecord) -> Vec<NicPlan> {
                 addresses: nic.addresses(),
                 ports: vm.attachments.ports.iter().filter(|_| index == 0).map(port_spec).collect(),
                 outbound: Default::default(),
+                // The agent sets this while it has a VM marked as incoming.
                 standby: false,
             },
             addresses: vec![(nic.v4.into(), v4), (nic.v6.into(), v6)],

@@ -53,9 +53,6 @@ fn add_incoming(state: &State, record: &MoveRecord, plan: &mut HostPlan) {
         if !vm.attachments.mounts.iter().all(comes) {
             storage::plan::without_volumes(&mut planned);
         }
-        for nic in planned.nic.iter_mut().chain(&mut planned.more_nics) {
-            nic.spec.standby = Some(vm.id) == record.group.live;
-        }
         plan.vms.push(planned);
         plan.storage.diskless.extend(vm.has_own_volume.then_some(vm.id));
     }

@@ -9,6 +9,7 @@ use blixard_api::{VmId, VolumeId};
 use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::health::{HealthCheck, HealthState};
 
+use crate::level::MOVE_LEVEL;
 use crate::network::ports;
 use crate::secret::lost;
 use crate::vm::fork::note_begin;
@@ -141,7 +142,9 @@ impl State {
         }
         self.check_saved_volumes(&vm)?;
         if vm.desired == Desired::Stopped || vm.has_ended() {
-            if vm.has_ended() && vm.unlisted_since == 0 {
+            // No memory was checked for a fork that is still being suspended.
+            let is_unchecked = vm.start == 0 && self.feature_level() >= MOVE_LEVEL;
+            if (vm.has_ended() || is_unchecked) && vm.unlisted_since == 0 {
                 self.has_room_again(&vm)?;
             }
             // A VM that waits for a node gets its volumes with that.

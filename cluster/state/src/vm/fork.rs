@@ -18,9 +18,11 @@ use blixard_api::attachments::Attachments;
 use blixard_api::nic::Nic;
 use blixard_api::vm::{Desired, Phase, VmSpec};
 
+use crate::level::MOVE_LEVEL;
+use crate::scheduler::{Request, Size};
 use crate::secret::SecretRefusal;
 use crate::vm::apply::{Content, repeated};
-use crate::{Fork, KeptRecord, Outcome, Refusal, ShareRefusal, State, UpdateRefusal, VmRecord};
+use crate::{Fork, KeptRecord, Outcome, Refusal, ShareRefusal, State, UpdateRefusal, VmRecord, scheduling};
 
 /// A request to fork a VM.
 pub(crate) struct Forked {
@@ -100,7 +102,13 @@ impl State {
         if suspended {
             (vm.start, vm.desired) = (0, Desired::Stopped);
         }
-        self.has_room(&vm, node)?;
+        if suspended && self.feature_level() >= MOVE_LEVEL {
+            // It may move to another node before its start, which checks the memory.
+            let size = Size { disk_mib: vm.local_disk_mib(), ..Size::default() };
+            self.has_room_for(&vm, node, &Request { size, ..scheduling::request(&vm) })?;
+        } else {
+            self.has_room(&vm, node)?;
+        }
         self.has_room_to_save(&vm)?;
         let volumes = if suspended { vec![] } else { self.mount_saved_volumes(&mut vm)? };
         let created = self.add_vm(vm)?;

@@ -4,18 +4,16 @@
 use blixard_agent_api::Inactive;
 use blixard_api::VmId;
 use blixard_api::attachments::Attachments;
+use blixard_api::moves::SUSPENSION_FAILED;
 use blixard_api::vm::{Desired, Phase};
 
 use crate::moves::MoveRefusal;
 use crate::{Observed, Outcome, Refusal, State, VmRecord};
 
-/// The reason of a report begins with this if the agent could not suspend the VM.
-pub const NOT_SUSPENDED: &str = "it cannot be suspended: ";
-
 impl Observed {
     /// Whether it reports a suspension that has failed.
     pub fn is_failed_suspension(&self) -> bool {
-        self.reason.as_ref().is_some_and(|reason| reason.starts_with(NOT_SUSPENDED))
+        self.reason.as_ref().is_some_and(|reason| reason.starts_with(SUSPENSION_FAILED))
     }
 }
 

@@ -188,8 +188,17 @@ impl State {
 
     /// Checks whether the node can take this VM. This is the final check, whatever was planned before.
     pub(crate) fn has_room(&self, vm: &VmRecord, node: NodeId) -> Result<(), Refusal> {
+        self.has_room_for(vm, node, &scheduling::request(vm))
+    }
+
+    pub(crate) fn has_room_for(
+        &self,
+        vm: &VmRecord,
+        node: NodeId,
+        request: &scheduler::Request<'_>,
+    ) -> Result<(), Refusal> {
         let record = self.nodes.get(&node).ok_or(Refusal::NoNode(node))?;
-        if let Some(reason) = scheduler::refuses(&self.view, &scheduling::request(vm), node) {
+        if let Some(reason) = scheduler::refuses(&self.view, request, node) {
             let why = scheduler::Explanation::words(reason, &vm.spec.placement);
             return Err(Refusal::NoRoom { node: record.name.clone(), why });
         }

@@ -1,5 +1,6 @@
 //! VMs that are paused, suspended or asleep.
 
+use blixard_api::moves::SUSPENSION_FAILED;
 use blixard_api::placement::RestartWhen;
 use blixard_api::removal::AutoRemove;
 use blixard_api::service::BackendState;
@@ -7,7 +8,6 @@ use serde_json::json;
 
 use super::*;
 use crate::secret::{Sealed, SecretChange, SecretCommand};
-use crate::vm::inactive::NOT_SUSPENDED;
 use crate::{KernelRecord, VolumeRefusal};
 
 fn report(observed: Observed) -> Command {
@@ -92,7 +92,7 @@ fn a_pause_or_suspension_ends_with_its_start() {
 #[test]
 fn a_suspension_that_fails_is_given_up_and_can_be_tried_again() {
     let mut world = World::with([vm(1, 1, &[])]);
-    let reason = Some(format!("{NOT_SUSPENDED}the disk is full"));
+    let reason = Some(format!("{SUSPENSION_FAILED}the disk is full"));
     let failed = report(Observed { reason: reason.clone(), ..world.vm(1).observed.clone() });
     for _ in 0..2 {
         world.run(suspend(1)).unwrap();

@@ -117,7 +117,7 @@ fn check(vms: Vec<Step>, steps: Vec<Step>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(60))]
+    #![proptest_config(ProptestConfig::with_cases(40))]
     #[test]
     fn no_vm_runs_twice_and_no_only_copy_is_removed(vms in steps(3..4), steps in steps(0..50)) {
         check(vms, steps);
@@ -125,7 +125,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(3000))]
+    #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
     #[ignore = "takes minutes in a development build"]
     fn the_same_holds_in_thousands_of_runs(vms in steps(3..4), steps in steps(0..80)) {

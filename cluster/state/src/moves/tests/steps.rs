@@ -72,7 +72,7 @@ fn a_live_vm_serves_throughout_and_its_target_has_its_network() {
     world.run(MoveCommand::Begin(NewMove { project: "shop".into(), ..new_move(MOVE, 1, 2) }).into()).unwrap();
     let (target, serves) = (world.plan(2), |world: &World| world.state().backend_state(&world.vm(1)));
     let nic = &target.vms[0].nic.as_ref().unwrap().spec;
-    assert!(nic.standby && target.networks.iter().any(|network| network.name == nic.network));
+    assert!(target.networks.iter().any(|network| network.name == nic.network));
     let report = |node, epoch, observed: Observed| Command::RecordReport {
         id: id(1),
         node,
@@ -189,6 +189,19 @@ fn only_a_fork_that_has_not_run_names_its_snapshot_on_the_target() {
     assert_eq!(world.plan(2).vms.iter().map(|vm| vm.fork).collect::<Vec<_>>(), [snapshot, None]);
     world.settled([start(2)]);
     assert_eq!((world.place(2), world.vm(1).node), ((2, 1, Phase::Running), 1));
+}
+
+#[test]
+fn a_suspended_fork_needs_memory_only_on_the_node_where_it_starts() {
+    let mut world = World::with([room_for(1, 1), vm(1, 1, &[])]);
+    assert!(matches!(world.run(fork(2, 1, false)), Err(Refusal::NoRoom { .. })));
+    world.run(fork(2, 1, true)).unwrap();
+    for _ in 0..2 {
+        assert!(matches!(world.run(start(2)), Err(Refusal::NoRoom { .. })));
+        world.settle();
+    }
+    world.settled([begin(2, 2), start(2)]);
+    assert_eq!((world.place(2), world.used(1)), ((2, 1, Phase::Running), 1));
 }
 
 #[test]

@@ -127,6 +127,8 @@ impl World {
             unchanged.advance(self.state().revision());
             assert!(*self.state() == unchanged, "a refusal changes nothing: {outcome:?}");
         }
+        // A new VM may have the id of a removed one.
+        self.boots.retain(|(id, _)| self.cluster.state.vm(*id).is_some());
         self.check_plans(&before);
         let (changed, proposal) =
             (self.cluster.state.take_changed(), Proposal { now_ms: 1, key: None, by: None, command });
