@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::moves::Manifest;
+use blixard_agent_api::moves::{Manifest, PartName};
 use blixard_agent_api::{HostPlan, MovePlan, Problem, ProblemKind};
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
@@ -45,6 +45,8 @@ pub struct Mark {
     pub volumes: BTreeSet<VmId>,
     /// Those of its snapshots that this host did not have.
     pub snapshots: BTreeSet<VmId>,
+    /// The parts of these volumes and snapshots, with their sizes in bytes.
+    pub sizes: Vec<(PartName, u64)>,
 }
 
 /// A mark, and how far its move has got.

@@ -4,9 +4,11 @@
 //! ```text
 //! STATE/incoming/MOVE/mark.json    the named volumes and snapshots that the move creates
 //! STATE/incoming/MOVE/complete     empty; all parts are on disk
+//! STATE/incoming/MOVE/arrived      empty; the move was handed over, whatever later plans say
 //! STATE/incoming/MOVE/unused-N     a part of a snapshot that this host has already
 //! ```
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
@@ -14,18 +16,21 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use blixard_agent_api::moves::PartName;
 use blixard_ipc::MESSAGE_BYTES_MAX;
 use blixard_vmm_api::VmId;
 
-use crate::durable;
+use super::part::{Place, label, snapshot_of};
 use crate::host::moves::{Fate, Mark, Marked};
 use crate::host::{Core, Host};
 use crate::named::incoming;
 use crate::snapshot::{self, moved};
 use crate::volume::new_file;
+use crate::{copy, durable};
 
 const MARK: &str = "mark.json";
 const COMPLETE: &str = "complete";
+const ARRIVED: &str = "arrived";
 /// Time between two attempts to remove a mark. A thin pool deletes no volume that the node still has open.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -93,12 +98,13 @@ pub fn load(host: &Host) -> io::Result<()> {
             continue;
         };
         let is_complete = folder.join(COMPLETE).try_exists()?;
+        let fate = folder.join(ARRIVED).try_exists()?.then_some(Fate::Arrived);
         let mut core = host.core();
         for volume in &mark.volumes {
             core.named.volumes.entry(*volume).or_default();
         }
         core.snapshots.busy.extend(&mark.snapshots);
-        core.moves.marks.insert(id, Marked::new(Arc::new(mark), is_complete));
+        core.moves.marks.insert(id, Marked { fate, ..Marked::new(Arc::new(mark), is_complete) });
     }
     let mut core = host.core();
     if let Some(plan) = core.plan.clone() {
@@ -107,8 +113,8 @@ pub fn load(host: &Host) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the stored marks of the moves that were handed over. Call this before another plan is stored. If
-/// that plan lacks their groups, the next agent would delete what guests have written since.
+/// Records which marked moves were handed over. Call this before another plan is stored. If that plan lacks
+/// their groups, the next agent would delete what guests have written since.
 ///
 /// # Errors
 /// An I/O error; the plan must not be stored.
@@ -117,7 +123,14 @@ pub fn before_plan(host: &Host) -> io::Result<()> {
         let core = host.core();
         core.moves.marks.iter().filter(|(_, it)| it.fate == Some(Fate::Arrived)).map(|(id, _)| *id).collect()
     };
-    arrived.into_iter().try_for_each(|id| erase(host, id))
+    arrived.into_iter().try_for_each(|id| {
+        let path = folder(host, id).join(ARRIVED);
+        match new_file(&path).and_then(|_| durable::sync_folder_of(&path)) {
+            // The mark was never stored, or is erased by now.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            recorded => recorded,
+        }
+    })
 }
 
 /// Starts a thread for each mark whose move has ended.
@@ -141,8 +154,8 @@ pub fn dispatch(host: &Arc<Host>, core: &mut Core) {
 }
 
 fn settle(host: &Host, id: VmId, mark: &Mark, fate: Fate) {
-    let discarded = if fate == Fate::Dropped { discard(host, mark) } else { Ok(()) };
-    let settled = discarded.and_then(|()| {
+    let ready = if fate == Fate::Dropped { discard(host, mark) } else { check_parts(host, mark) };
+    let settled = ready.and_then(|()| {
         let erased = erase(host, id).and_then(|()| durable::remove_folder(&folder(host, id)));
         erased.map_err(|error| format!("cannot remove the mark: {error}"))
     });
@@ -166,6 +179,26 @@ fn settle(host: &Host, id: VmId, mark: &Mark, fate: Fate) {
         host.check_host_soon();
     }
     host.notify_report();
+}
+
+/// Checks that no part which the plan still needs is missing or cut off. The source deletes its copy as soon
+/// as the mark is gone.
+fn check_parts(host: &Host, mark: &Mark) -> Result<(), String> {
+    let plan = host.core().plan.clone().unwrap_or_default();
+    let snapshots = plan.vms.iter().filter_map(|vm| vm.fork).map(|fork| fork.snapshot);
+    let needed: BTreeSet<VmId> = plan.volumes.iter().map(|volume| volume.id).chain(snapshots).collect();
+    for &(name, size_bytes) in &mark.sizes {
+        let of = if let PartName::Disk(volume) = name { Some(volume) } else { snapshot_of(name) };
+        if !of.is_some_and(|of| needed.contains(&of)) {
+            continue;
+        }
+        let found = Place::of(host, name).open(host, false).and_then(|file| copy::length(&file));
+        let found = found.map_err(|error| format!("cannot open {}: {error}", label(name)))?;
+        if found < size_bytes {
+            return Err(format!("{} has {found} bytes and had {size_bytes}", label(name)));
+        }
+    }
+    Ok(())
 }
 
 fn discard(host: &Host, mark: &Mark) -> Result<(), String> {

@@ -140,8 +140,14 @@ fn reserve(core: &mut Core, moved: &MovePlan, manifest: &Manifest) -> Result<Arc
     core.snapshots.busy.extend(&snapshots);
     core.snapshots.complete.extend(snapshots.iter().map(|id| (*id, Complete::new(true))));
     core.named.locked.extend(&moved.vms);
-    let (vms, volumes) = (moved.vms.iter().copied().collect(), moved.volumes.iter().copied().collect());
-    let mark = Arc::new(Mark { project: moved.project.clone(), vms, volumes, snapshots });
+    let vms = moved.vms.iter().copied().collect();
+    let volumes: BTreeSet<VmId> = moved.volumes.iter().copied().collect();
+    let is_marked = |part: &&Part| match part.name {
+        PartName::Disk(disk) => volumes.contains(&disk),
+        name => snapshot_of(name).is_some_and(|snapshot| snapshots.contains(&snapshot)),
+    };
+    let sizes = manifest.parts.iter().filter(is_marked).map(|part| (part.name, part.size_bytes)).collect();
+    let mark = Arc::new(Mark { project: moved.project.clone(), vms, volumes, snapshots, sizes });
     core.moves.busy.insert(id);
     core.moves.marks.insert(id, Marked::new(Arc::clone(&mark), false));
     core.count_change();

@@ -198,7 +198,18 @@ pub fn never_deleted() {
         until_size(&side.agent, &data, 64);
         write(&side.agent, data.id, text);
     }
-    pair.up_to(Step::Clean);
+    pair.up_to(Step::Complete);
+
+    // The source must keep its copy while that of the target is missing.
+    let (path, away) = (volume(&pair.target.agent, data.id), pair.target.agent.path("away"));
+    fs::rename(&path, &away).unwrap();
+    pair.take(Step::HandOver).unwrap();
+    pair.target.agent.wait_for_log("cannot finish an incoming move");
+    pair.target.run(&pair.group.moved());
+    pair.target.agent.restart();
+    assert_eq!(pair.target.agent.client.observe(0, 0, 0).unwrap().arriving, [pair.id]);
+    fs::rename(&away, &path).unwrap();
+    pair.after(Step::HandOver).unwrap();
     let target = &pair.target.agent;
     let kept = target.client.observe(0, 0, 0).unwrap().kept;
     assert_eq!([data.id, kept[0].id].map(|id| read(target, id)), [*b"new", *b"old"]);
