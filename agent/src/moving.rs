@@ -157,6 +157,11 @@ pub fn prepare(host: &Host, vm: VmId, id: VmId, facts: &Facts) -> Result<(), Pro
         let text = format!("what the source knows of the VM {} does not fit its plan", plan.name);
         return Err(refused(ProblemKind::Invalid, text));
     }
+    let mut facts = facts.clone();
+    if let Some(memory) = &mut facts.saved {
+        // The handover changes the claims, and no other host writes in between.
+        memory.claims = core.claims(&memory.disks);
+    }
     let records =
         if arrival.prepared { vec![recorded.admission(vm)] } else { facts.records(plan, recorded, arrival) };
     if let Some(entry) = core.vms.get_mut(&vm) {

@@ -135,6 +135,9 @@ pub struct SavedMemory {
     pub asleep: bool,
     /// The volumes that are its disks, each with whether it is read-only.
     pub disks: Vec<(VmId, bool)>,
+    /// The claims of those on a storage. After a claim has changed, another host may have written.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub claims: BTreeMap<VmId, u64>,
     /// Identifies its processors, memory and devices, for a comparison with the plan of a later start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<Digest>,
@@ -243,6 +246,11 @@ impl Recorded {
     /// Whether the newest launch was in another boot of the host than `boot`.
     pub fn launched_before(&self, boot: &str) -> bool {
         self.launch.as_ref().is_some_and(|launch| launch.boot != boot)
+    }
+
+    /// Whether a VM with a disk of this size, and with or without saved memory, has less than is recorded.
+    pub fn lacks_data(&self, volume_bytes: Option<u64>, has_memory: bool) -> bool {
+        volume_bytes < self.volume_bytes || (self.saved.is_some() && !has_memory)
     }
 
     /// The newest start that has begun.

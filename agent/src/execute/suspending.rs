@@ -114,6 +114,8 @@ fn save(host: &Host, plan: &VmPlan, guest: &Exclusive<'_>) -> Result<bool, Strin
         let unchanged = |(before, _)| sleep::usage(host, plan).is_some_and(|now| !now.is_after_use(&before));
         !asleep || last_use.is_some_and(unchanged)
     };
+    let disks = saved::disks_of(plan);
+    let claims = host.core().claims(&disks);
     let files = create_files(host, vm)?;
     let [_, memory] = &files;
     let deadline = Instant::now() + WRITE_TIME_BASE + WRITE_TIME_PER_MIB * plan.memory_mib;
@@ -137,8 +139,7 @@ fn save(host: &Host, plan: &VmPlan, guest: &Exclusive<'_>) -> Result<bool, Strin
         let entry = core.vms.get(&vm);
         (entry.and_then(|it| it.vmm.status()?.health.clone()), entry.map(|it| it.sleep.requests))
     };
-    let memory =
-        SavedMemory { asleep, disks: saved::disks_of(plan), machine: saved::machine_of(plan), health };
+    let memory = SavedMemory { asleep, disks, claims, machine: saved::machine_of(plan), health };
     let recorded = host.amend(vm, |recorded| recorded.saved = Some(Box::new(memory)));
     // From here on a request has the VM woken. One that came in between would not.
     host.change(vm, |entry| {

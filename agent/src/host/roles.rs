@@ -1,5 +1,7 @@
 //! What moves, pauses and suspensions of VMs mean for the other users of their guests and disks.
 
+use std::collections::BTreeMap;
+
 use blixard_agent_api::{Inactive, MovesPlan, Run};
 use blixard_vmm_api::VmId;
 
@@ -36,6 +38,12 @@ impl Core {
     /// The saved memory of a VM that is suspended or asleep.
     pub fn saved(&self, vm: VmId) -> Option<&SavedMemory> {
         self.recorded(vm)?.saved.as_deref()
+    }
+
+    /// The planned claims of those of these disks that are on a storage.
+    pub fn claims(&self, disks: &[(VmId, bool)]) -> BTreeMap<VmId, u64> {
+        let claim = |(id, _): &(VmId, bool)| Some((*id, self.plan.as_ref()?.storage.volumes.get(id)?.number));
+        disks.iter().filter_map(claim).collect()
     }
 
     /// The suspended or sleeping VM whose memory depends on this disk.

@@ -194,6 +194,7 @@ impl Core {
             ready: entry.vmm.status().is_some_and(|status| status.guest_ready),
             sends: vmm.and_then(RunningVmm::sends),
             failing: entry.failing.is_some(),
+            reclaimed: self.saved(vm).is_some_and(|memory| memory.claims != self.claims(&memory.disks)),
             same_machine: entry.recorded.as_ref().zip(plan).is_some_and(|(recorded, plan)| {
                 let memory = recorded.saved.as_ref().filter(|_| plan.start > recorded.begun_start());
                 memory.is_some_and(|memory| memory.machine == saved::machine_of(plan))

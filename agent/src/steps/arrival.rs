@@ -43,5 +43,9 @@ fn take_over(desired: Desired, recorded: &Recorded, arrival: Arrival, observed: 
     if arrival.live && !observed.vmm && recorded.end.is_none() {
         return vec![Step::RecordExit];
     }
+    // The source deletes its copy when the mark is gone.
+    if !observed.vmm && recorded.lacks_data(observed.volume_bytes, observed.memory) {
+        return vec![];
+    }
     vec![Step::Arrive { resume: observed.vmm && desired.run && desired.inactive.is_none() }]
 }

@@ -148,6 +148,8 @@ pub struct Observed {
     pub failing: bool,
     /// It has files with saved memory, valid or not.
     pub memory: bool,
+    /// One of its volumes has got another claim since that memory was saved.
+    pub reclaimed: bool,
     /// The plan has a newer start than that memory, with the same processors, memory and devices.
     pub same_machine: bool,
     /// An attempt to suspend it has failed a short time ago.

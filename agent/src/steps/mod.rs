@@ -127,6 +127,8 @@ pub enum Fault {
     SnapshotMissing,
     /// The memory of the VM was saved and is missing.
     MemoryMissing,
+    /// Another host may have written to a volume since the memory was saved.
+    MemoryOutdated,
     /// The volume is smaller than it was.
     VolumeSmaller {
         /// Size in bytes.
@@ -160,6 +162,9 @@ impl std::fmt::Display for Fault {
                 write!(f, "its volume has {observed} bytes and had {recorded}: the end of it is missing")
             }
             Self::SnapshotMissing => f.write_str("its memory is missing: its snapshot on this host is gone"),
+            Self::MemoryOutdated => f.write_str(
+                "its saved memory is outdated: another host may have used its volumes; start it again",
+            ),
             Self::MemoryMissing => {
                 f.write_str("its memory is missing: it was saved on this host and is gone")
             }

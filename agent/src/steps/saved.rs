@@ -17,6 +17,9 @@ enum Fate {
 }
 
 fn fate(desired: Desired, recorded: &Recorded, memory: &SavedMemory, observed: &Observed) -> Fate {
+    if observed.reclaimed {
+        return Fate::Discard;
+    }
     if desired.start > recorded.begun_start() {
         // Users see a sleeping VM as running, so its workload must get the signal to stop.
         let shuts_down = memory.asleep && observed.same_machine && desired.stopping == Stopping::Graceful;
@@ -67,7 +70,8 @@ pub(super) fn without_vmm(
     }
     let fate = fate(desired, recorded, memory, observed);
     if fate == Fate::Discard {
-        return vec![Step::DiscardMemory];
+        let is_needed = desired.run && desired.start == recorded.begun_start();
+        return vec![if is_needed { Step::Fail(Fault::MemoryOutdated) } else { Step::DiscardMemory }];
     }
     if !observed.memory {
         return vec![Step::Fail(Fault::MemoryMissing)];

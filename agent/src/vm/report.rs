@@ -141,7 +141,9 @@ impl Vm {
             );
         }
         if recorded.arrival.is_some() {
-            let why = why.or_else(|| self.receiving.failure.clone());
+            let is_lost = recorded.lacks_data(self.observed.volume_bytes, self.observed.memory);
+            let lost = "what it has received is missing (is the agent's state folder mounted?)";
+            let why = why.or_else(|| is_lost.then(|| lost.into())).or_else(|| self.receiving.failure.clone());
             return (Phase::Preparing, Some(why.unwrap_or_else(|| "it is moving to this host".into())));
         }
         if let Some(memory) = &recorded.saved {

@@ -251,6 +251,19 @@ fn a_moving_vm_gets_no_second_receiver_after_its_target_has_lost_power() {
     assert!(cluster.owner == 1 && target.vmms == 0 && target.recorded().unwrap().end.is_some());
 }
 
+#[test]
+fn a_moving_vm_whose_received_disk_is_missing_stays_marked() {
+    let mut cluster = Cluster::new(Some(Inactive::Suspended));
+    while cluster.owner == 0 {
+        cluster.play(Event::Smooth);
+    }
+    let disk = cluster.sides[1].host.volume.take();
+    cluster.settle();
+    assert!(cluster.sides[1].host.recorded().unwrap().arrival.is_some());
+    cluster.sides[1].host.volume = disk;
+    cluster.conclude();
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 

@@ -1,6 +1,6 @@
 //! A VM that is paused, suspended and put to sleep while its agent dies and its host loses power.
 
-use blixard_agent::steps::{Desired, Stopping};
+use blixard_agent::steps::{Desired, Fault, Observed, Step, Stopping, steps};
 use blixard_agent_api::{Epoch, Inactive, Start};
 use proptest::prelude::*;
 
@@ -65,6 +65,23 @@ fn play(events: &[Event]) -> (Host, Agent, Desired) {
         host.write();
     }
     (host, agent, desired)
+}
+
+#[test]
+fn a_resting_vm_does_not_wake_after_its_volume_has_got_another_claim() {
+    let (host, agent, _) = play(&[Event::Idle, Event::Work(9)]);
+    let recorded = host.recorded().unwrap();
+    let last = |desired, reclaimed| {
+        let observed = Observed { reclaimed, wanted: true, ..host.observed(&agent, Some(desired), true) };
+        steps(Some(desired), Some(&recorded), &observed).pop().unwrap()
+    };
+    for (desired, step) in [
+        (RUNNING, Step::Fail(Fault::MemoryOutdated)),
+        (Desired { start: Start(2), ..RUNNING }, Step::DiscardMemory),
+        (Desired { run: false, ..RUNNING }, Step::DiscardMemory),
+    ] {
+        assert_eq!([last(desired, false), last(desired, true)], [Step::Wake, step]);
+    }
 }
 
 proptest! {
