@@ -69,8 +69,7 @@ pub async fn spill(context: &Context, parent: &str, requests: &[ForkVm], made: M
     let Ok(seed) = suspended(context, parent, seed).await else { return made };
     let mut made: std::collections::BTreeMap<usize, _> = made.into_iter().enumerate().collect();
     for (at, request) in left {
-        let result =
-            async { start_elsewhere(context, &suspended(context, &seed, request).await?).await }.await;
+        let result = run_elsewhere(context, &seed, request).await;
         let has_failed = result.is_err();
         made.insert(at, result);
         if has_failed {
@@ -79,6 +78,13 @@ pub async fn spill(context: &Context, parent: &str, requests: &[ForkVm], made: M
     }
     made.insert(seed_at, start_elsewhere(context, &seed).await);
     made.into_values().collect()
+}
+
+/// Creates a fork on another node, and waits until it runs. Its parent cannot move before that.
+async fn run_elsewhere(context: &Context, parent: &str, request: &ForkVm) -> Result<VmView, CliError> {
+    let id = suspended(context, parent, request).await?;
+    start_elsewhere(context, &id).await?;
+    Ok(context.vm(&id).wait_ready(None, &()).await?)
 }
 
 /// Creates a suspended fork, and returns its id.
