@@ -241,7 +241,7 @@ impl State {
     }
 
     /// Whether the state has this VM or volume on a node.
-    pub(super) fn is_on(&self, id: VmId, node: NodeId) -> bool {
+    pub(crate) fn is_on(&self, id: VmId, node: NodeId) -> bool {
         self.vm(id).is_some_and(|vm| vm.node == node)
             || self.volume(VolumeId::from_untyped(id)).is_some_and(|volume| volume.node == Some(node))
     }

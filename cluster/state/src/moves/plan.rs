@@ -13,6 +13,7 @@ use crate::{NodeId, State, storage};
 
 /// Adds the moves of a node to its plan.
 pub(crate) fn add(state: &State, node: NodeId, plan: &mut HostPlan) {
+    plan.moves.outgoing = state.held_in(node, plan);
     for record in state.moves_on(node) {
         if record.to == node {
             if record.is_before_handover() {

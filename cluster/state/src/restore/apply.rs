@@ -78,6 +78,7 @@ impl State {
     pub(crate) fn run_restore(&mut self, command: &RestoreCommand, now_ms: u64) -> Outcome {
         let was_open = self.awaits_operator();
         match command {
+            RestoreCommand::Hold(node, at, groups) => self.hold_moves(*node, *at, groups),
             RestoreCommand::Volumes(node, volumes) => {
                 for volume in volumes {
                     if self.begin_adoption(*node, volume.plan.id) {
@@ -125,6 +126,7 @@ impl State {
         self.unheard.edit_where(is_earlier).for_each(|other| other.is_given_up = true);
         if let Some(newer) = newer {
             host.awaited.iter().for_each(|id| self.note_missing(node, *id));
+            self.drop_sent_vms(node);
             self.adopt_access(&newer.networks, newer.revision.unwrap_or(0));
             self.adopt_pools(&newer.pools);
             self.drop_unfinished_rollouts();
@@ -148,7 +150,7 @@ impl State {
     }
 
     /// Takes a VM or volume off the plan of a host that no longer has it. It was removed, or has moved.
-    fn note_missing(&mut self, node: NodeId, id: VmId) {
+    pub(super) fn note_missing(&mut self, node: NodeId, id: VmId) {
         if let Some(vm) = self.vms.get(&id).filter(|vm| vm.node == node && vm.unlisted_since == 0).cloned() {
             self.settle(&Subject::Vm(id), |note| matches!(note, Note::Stopped(_)));
             self.note(Subject::Vm(id), Note::Missing);

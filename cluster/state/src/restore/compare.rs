@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_agent_api::{HostPlan, NamedVolumePlan, VmPlan};
+use blixard_api::VmId;
 
 use super::memo::{HostRecord, Memo};
 use super::{HostVm, HostVolume, NewerPlan, RestoreCommand};
@@ -31,15 +32,24 @@ pub fn commands(
     observed: impl Fn(&VmPlan) -> Option<Observed>,
 ) -> Vec<Command> {
     let command = |step| Command::Restore(Box::new(step));
+    let memo = Memo::of(stored);
+    let at =
+        memo.as_ref().map_or(stored.generation.0.saturating_sub(stored.cluster), |it| it.revision(stored));
+    // A host that has missed a handover may have just the plan that the state expects.
+    let outgoing = &stored.moves.outgoing;
+    let hold = (!outgoing.is_empty()).then(|| RestoreCommand::Hold(node, at, outgoing.clone()));
     if !state.is_behind(node, stored) {
-        return vec![command(RestoreCommand::Compared { node, newer: None })];
+        return hold
+            .into_iter()
+            .chain([RestoreCommand::Compared { node, newer: None }])
+            .map(command)
+            .collect();
     }
     // The source of a move has the group until the target's plan says otherwise.
     let mut stored = stored.clone();
     crate::moves::plan::withhold(&mut stored);
     let stored = &stored;
     let networks: BTreeMap<_, _> = stored.networks.iter().map(|network| (&network.name, network)).collect();
-    let memo = Memo::of(stored);
     let host_vm = |plan: &VmPlan| HostVm {
         plan: plan.clone(),
         networks: plan.nics().filter_map(|nic| networks.get(&nic.spec.network).copied().cloned()).collect(),
@@ -49,13 +59,17 @@ pub fn commands(
         far: memo.as_ref().and_then(|memo| memo.far.get(&plan.vm).cloned()),
     };
     // A VM needs the volumes that it mounts, and a snapshot needs its volume or VM.
-    let mounted: BTreeSet<_> =
-        stored.vms.iter().flat_map(|vm| &vm.mounts).map(|mount| mount.volume).collect();
+    let mut users: BTreeMap<VmId, Vec<(VmId, u64)>> = BTreeMap::new();
+    for vm in &stored.vms {
+        for mount in &vm.mounts {
+            users.entry(mount.volume).or_default().push((vm.vm, vm.epoch.0));
+        }
+    }
     let (mut first, last): (Vec<_>, Vec<_>) = stored
         .volumes
         .iter()
         .cloned()
-        .partition(|volume| mounted.contains(&volume.id) || !is_snapshot(volume));
+        .partition(|volume| users.contains_key(&volume.id) || !is_snapshot(volume));
     first.sort_by_key(is_snapshot);
     let with_image = |volume: &NamedVolumePlan| {
         let claim = stored.storage.volumes.get(&volume.id).cloned();
@@ -64,6 +78,8 @@ pub fn commands(
             image: stored.disk_images.get(&volume.id).copied(),
             stored: claim
                 .and_then(|claim| stored.storage.pools.get(&claim.storage).map(|it| (claim, it.clone()))),
+            users: users.get(&volume.id).cloned().unwrap_or_default(),
+            at,
         }
     };
     let volumes =
@@ -88,7 +104,8 @@ pub fn commands(
             .chunks(BATCH)
             .map(|part| RestoreCommand::Records(node, memo.revision(stored), part.into()))
     });
-    let steps = first.chunks(BATCH).map(volumes).chain(stored.vms.chunks(BATCH).map(vms));
+    let steps =
+        hold.into_iter().chain(first.chunks(BATCH).map(volumes)).chain(stored.vms.chunks(BATCH).map(vms));
     let steps = steps.chain(last.chunks(BATCH).map(volumes)).chain(records);
     steps.chain([RestoreCommand::Compared { node, newer: Some(newer) }]).map(command).collect()
 }

@@ -8,6 +8,7 @@
 //! * `vms`, `config`, `volumes`, `storages`, `networks`: turn the parts of a plan into records
 //! * `memo`: the further records that a plan carries for a restore
 //! * `records`, `services`, `addresses`: adopt those
+//! * `held`: the moves that may have been handed over
 //! * `pause`: what must wait meanwhile
 //! * `differences`: what the operator sees, and has to decide
 
@@ -16,6 +17,7 @@ mod apply;
 pub mod compare;
 mod config;
 mod differences;
+mod held;
 mod memo;
 #[cfg(test)]
 mod network_tests;
@@ -34,7 +36,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use blixard_agent_api::storage::{Claim, Pool};
-use blixard_agent_api::{BlobRef, NamedVolumePlan, VmPlan};
+use blixard_agent_api::{BlobRef, MovePlan, NamedVolumePlan, VmPlan};
 use blixard_api::attachments::Mount;
 use blixard_api::restore::FinishRestore;
 use blixard_api::{JobId, VmId, VolumeId};
@@ -68,6 +70,9 @@ pub struct RestoreRecord {
     pending_access: BTreeMap<String, (u64, NetworkSpec)>,
     /// The operator has turned the encryption of the mesh off since.
     chose_trust: bool,
+    /// The outgoing moves in the stored plans of hosts.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    held: Vec<held::HeldMove>,
 }
 
 impl Record for RestoreRecord {
@@ -245,13 +250,22 @@ pub struct HostVolume {
     image: Option<BlobRef>,
     /// Set if it is on a storage.
     stored: Option<(Claim, Pool)>,
+    /// The VMs of the plan that mount it, each with its epoch.
+    #[serde(default)]
+    users: Vec<(VmId, u64)>,
+    /// The revision of the lost state from which the plan is.
+    #[serde(default)]
+    at: u64,
 }
 
 /// A step after a restore. All but the last have no effect once the host has been compared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestoreCommand {
-    /// Adopts volumes from the stored plan of a node's agent.
+    /// Holds the outgoing moves in the stored plan of a node's agent, which is from this revision of the lost
+    /// state.
+    Hold(NodeId, u64, Vec<MovePlan>),
+    /// Adopts volumes from that plan.
     Volumes(NodeId, Vec<HostVolume>),
     /// Adopts VMs from it.
     Vms(NodeId, Vec<HostVm>),

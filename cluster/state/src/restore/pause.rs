@@ -146,7 +146,9 @@ impl State {
             Command::Vm { id, change: VmChange::Restart { .. } | VmChange::Unhealthy { .. }, .. } => {
                 pause(self.is_unconfirmed(*id) || self.is_incomplete(*id))
             }
-            Command::Vm { id, change: VmChange::Remove(_), .. } => pause(self.is_unconfirmed(*id)),
+            Command::Vm { id, change: VmChange::Remove(_), .. } => {
+                pause(self.is_unconfirmed(*id) || self.is_held(*id))
+            }
             Command::Vm { id, change: VmChange::Evict { .. }, .. } => {
                 pause(self.is_incomplete(*id) || self.vm(*id).and_then(|vm| self.other_host_of(vm)).is_some())
             }
@@ -162,7 +164,10 @@ impl State {
             Command::Job(JobCommand::Begin { attempt, .. }) => pause(self.is_restored() && *attempt > 1),
             Command::Job(JobCommand::End { id, run, .. }) => {
                 let vm = self.jobs.get(id).and_then(|job| self.vm(job.run(*run)?.vm?));
-                pause(self.is_restored() && vm.is_some_and(|vm| self.is_awaited(vm.node, vm.id)))
+                pause(
+                    self.is_restored()
+                        && vm.is_some_and(|vm| self.is_awaited(vm.node, vm.id) || self.is_held(vm.id)),
+                )
             }
             _ => Ok(()),
         }
@@ -217,9 +222,11 @@ impl State {
             },
             _ => {}
         }
+        self.release_moves();
     }
 
     fn order(&mut self, vm: &VmRecord, order: Order) {
+        self.order_held(vm.node, vm.id, order);
         if let Some(host) = self.unheard.edit_if(&vm.node, |host| host.awaited.contains(&vm.id)) {
             host.orders.insert(vm.id, order);
         }

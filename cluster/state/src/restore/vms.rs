@@ -34,7 +34,9 @@ impl State {
         let is_resumed = plan.start.0 == 0 && vm.fork.is_some_and(|fork| fork.with_volumes);
         let mounts = if is_resumed { vm.attachments.mounts.clone() } else { mounts };
         self.adopt_nics(&mut vm, host);
-        let order = self.confirm(vm.node, vm.id);
+        let has_run_twice = is_twice && !self.is_held(vm.id);
+        let held_order = self.held_order(vm.node, vm.id).filter(|_| vm.node != node);
+        let order = self.confirm(vm.node, vm.id).or(held_order);
         self.settle(&subject, |note| {
             matches!(note, Note::Missing | Note::Yielded(_) | Note::Displaced(_) | Note::Stopped(_))
         });
@@ -51,7 +53,7 @@ impl State {
         }
         self.note_changes(known.as_deref(), &vm);
         self.follow_order(&mut vm, order);
-        if let Some(known) = known.as_ref().filter(|_| is_twice) {
+        if let Some(known) = known.as_ref().filter(|_| has_run_twice) {
             let why = format!("{} had an older copy, whose disk is kept", self.node_name(known.node));
             self.hold_back(&mut vm, why);
         }

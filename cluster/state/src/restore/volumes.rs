@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use blixard_agent_api::{BlobRef, NamedVolumePlan};
-use blixard_api::VolumeId;
 use blixard_api::mounts::ANONYMOUS_SUFFIX;
+use blixard_api::{VmId, VolumeId};
 
 use super::compare::is_snapshot;
 use super::{HostVolume, Note, Subject, other_name};
@@ -12,12 +12,14 @@ use crate::volume::Original;
 use crate::{NodeId, State, VmRecord, VolumeRecord};
 
 impl State {
-    pub(super) fn adopt_volume(&mut self, node: NodeId, HostVolume { plan, image, stored }: &HostVolume) {
+    pub(super) fn adopt_volume(&mut self, node: NodeId, host: &HostVolume) {
+        let HostVolume { plan, image, stored, .. } = host;
         let (id, image) = (VolumeId::from_untyped(plan.id), *image);
         let known = self.volume(id).cloned();
         let (storage, claim) = stored.as_ref().map_or((None, 0), |(it, _)| (Some(&it.storage), it.number));
-        // The plan is newer than the state, and the volume's former host has not confirmed that it has it.
-        let has_moved = storage.is_none() && self.is_restored() && self.is_unconfirmed(plan.id);
+        let former = known.as_ref().and_then(|known| known.node);
+        let has_moved =
+            storage.is_none() && self.is_restored() && former.is_some_and(|it| self.has_left(it, host));
         let fits = known.as_ref().map_or(!plan.project.is_empty() && !self.has_disk_id(plan.id), |known| {
             (plan.project.is_empty() || known.project == plan.project)
                 && known.node.is_none_or(|it| {
@@ -59,6 +61,17 @@ impl State {
             self.follow_volume(&project, &name);
         }
         self.fit_quota(&project);
+    }
+
+    /// Whether a local volume of a plan that is newer than the state has moved away from the node `former`.
+    /// That node's host has confirmed it if it has missed the handover.
+    fn has_left(&self, former: NodeId, host: &HostVolume) -> bool {
+        let is_later =
+            |(id, epoch): &(VmId, u64)| self.vm(*id).is_some_and(|vm| vm.node == former && vm.epoch < *epoch);
+        self.is_unconfirmed(host.plan.id)
+            || host.users.iter().any(is_later)
+            // Snapshots and unused volumes have no epoch.
+            || self.was_sent_before(former, host.plan.id, host.at)
     }
 
     fn newer_volume(&self, node: NodeId, plan: &NamedVolumePlan, image: Option<BlobRef>) -> VolumeRecord {

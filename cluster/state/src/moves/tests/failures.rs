@@ -1,5 +1,6 @@
 //! Moves that fail, lose a node, or meet a restore of the cluster.
 
+use blixard_agent_api::Run;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::removal::KeepDisk;
 
@@ -177,12 +178,70 @@ fn no_move_survives_a_restore_and_none_deletes_data_after_it() {
             cluster.restore(backup);
             assert!(cluster.state.unfinished_moves().next().is_none());
             assert_eq!(cluster.state.group_of(Subject::Vm(id(1)), false), Err(MoveRefusal::Restored));
-            order.into_iter().for_each(|node| drop(hear(cluster, node, lost)));
+            order.into_iter().chain([3]).for_each(|node| drop(hear(cluster, node, lost)));
             let (home, other) = if lost.vm(id(1)).unwrap().node == 1 { (1, 2) } else { (2, 1) };
             let (home, other) = (world.plan(home), world.plan(other));
-            assert_eq!((home.vms[0].run, home.vms[0].mounts.len()), (blixard_agent_api::Run::Running, 1));
+            assert_eq!((home.vms[0].run, home.vms[0].mounts.len()), (Run::Running, 1));
             assert!(other.vms.is_empty() && other.volumes.is_empty());
             assert!([home, other].iter().all(|plan| plan.removed.is_empty() && plan.moves.is_empty()));
         }
+    }
+}
+
+/// A world after a handover that the source has missed, and its states before the move, during it, and now.
+fn missed_handover() -> (World, [State; 3]) {
+    let mut world = with_volume();
+    world.settled([copy(10, "data@a", world.id_of("data"))]);
+    let before = world.state().clone();
+    world.run(begin(1, 2)).unwrap();
+    let copying = world.state().clone();
+    world.hand_over();
+    let handed_over = world.state().clone();
+    (world, [before, copying, handed_over])
+}
+
+/// Restores a state, and hears all hosts but the target.
+fn hear_source_first(world: &mut World, backup: &State, copying: &State) {
+    world.cluster.restore(backup);
+    let outgoing = hear(&mut world.cluster, 1, copying).moves.outgoing;
+    assert_eq!((outgoing[0].id, outgoing[0].live), (id(MOVE), Some(id(1))));
+    hear(&mut world.cluster, 3, copying);
+    assert_eq!(world.plan(1).moves.outgoing, outgoing, "the guest stays sealed");
+}
+
+#[test]
+fn a_source_that_has_missed_the_handover_yields_its_group_to_the_target_after_a_restore() {
+    let (mut world, [before, copying, handed_over]) = missed_handover();
+    for (backup, meanwhile, runs) in [&before, &copying].into_iter().flat_map(|backup| {
+        let give_up = Command::Node { node: 2, change: NodeChange::ForceDown };
+        [(backup, None, true), (backup, Some(stop(1)), false), (backup, Some(give_up), false)]
+    }) {
+        hear_source_first(&mut world, backup, &copying);
+        if let Some(command) = meanwhile {
+            world.cluster.run(command).unwrap();
+        }
+        let target = hear(&mut world.cluster, 2, &handed_over);
+        let (source, vm) = (world.plan(1), &target.vms[0]);
+        assert_eq!((vm.run == Run::Running, vm.epoch.0, vm.mounts.len()), (runs, 2, 1));
+        assert_eq!((target.volumes.len(), source.vms.len(), source.volumes.len()), (2, 0, 0));
+        assert!([source, target].iter().all(|plan| plan.removed.is_empty() && plan.moves.is_empty()));
+    }
+}
+
+#[test]
+fn a_source_continues_after_a_restore_if_its_target_was_still_receiving_or_is_given_up() {
+    let (mut world, [before, copying, _]) = missed_handover();
+    for (backup, answers) in [(&before, true), (&before, false), (&copying, true), (&copying, false)] {
+        hear_source_first(&mut world, backup, &copying);
+        let held = world.plan(1).generation;
+        if answers {
+            let target = hear(&mut world.cluster, 2, &copying);
+            assert!(target.vms.is_empty() && target.volumes.is_empty());
+        } else {
+            world.cluster.run(Command::Node { node: 2, change: NodeChange::ForceDown }).unwrap();
+        }
+        let source = world.plan(1);
+        assert!(source.moves.is_empty() && source.generation > held);
+        assert_eq!((source.vms[0].run, source.volumes.len()), (Run::Running, 2));
     }
 }

@@ -1,0 +1,131 @@
+//! The moves that a host was sending when the state was lost.
+//!
+//! Such a move may have been handed over, so its target may run the group. The source's plan lists it as
+//! outgoing until all hosts have answered or are given up. Until then its agent neither resumes a sealed
+//! guest nor starts one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blixard_agent_api::{HostPlan, MovePlan};
+use blixard_api::VmId;
+use serde::{Deserialize, Serialize};
+
+use super::Order;
+use crate::{NodeId, State};
+
+/// An outgoing move of a stored plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct HeldMove {
+    /// The source.
+    node: NodeId,
+    /// The revision of the lost state from which that plan is.
+    at: u64,
+    group: MovePlan,
+    /// What users have asked of its VMs since the restore. That also holds on the target.
+    orders: BTreeMap<VmId, Order>,
+    /// The group may continue on the source.
+    is_released: bool,
+}
+
+impl HeldMove {
+    fn holds(&self, node: NodeId, id: VmId) -> bool {
+        !self.is_released && self.node == node && self.group.has(id)
+    }
+}
+
+impl State {
+    fn held_moves(&self) -> impl Iterator<Item = &HeldMove> {
+        self.restore.one().into_iter().flat_map(|restore| &restore.held)
+    }
+
+    pub(super) fn hold_moves(&mut self, node: NodeId, at: u64, groups: &[MovePlan]) {
+        let is_repeated = self.held_moves().any(|held| held.node == node);
+        let Some(host) = self.unheard.get(&node).filter(|_| !is_repeated).cloned() else { return };
+        let held = groups.iter().map(|group| {
+            let orders = group.vms.iter().filter_map(|id| Some((*id, *host.orders.get(id)?))).collect();
+            HeldMove { node, at, group: group.clone(), orders, is_released: false }
+        });
+        if let Some(restore) = self.restore.edit(()) {
+            restore.held.extend(held);
+        }
+    }
+
+    /// Whether this VM has not continued on its node since the restore, and may run on another one.
+    pub(super) fn is_held(&self, id: VmId) -> bool {
+        self.vm(id).is_some_and(|vm| self.held_moves().any(|held| held.holds(vm.node, id)))
+    }
+
+    /// Whether a node was sending this volume before that revision of the lost state.
+    pub(super) fn was_sent_before(&self, node: NodeId, id: VmId, at: u64) -> bool {
+        self.held_moves().any(|held| held.node == node && held.at < at && held.group.has(id))
+    }
+
+    /// What a user has asked of a VM that this node was sending.
+    pub(super) fn held_order(&self, node: NodeId, id: VmId) -> Option<Order> {
+        self.held_moves().filter(|held| held.node == node).find_map(|held| held.orders.get(&id).copied())
+    }
+
+    pub(super) fn order_held(&mut self, node: NodeId, id: VmId, order: Order) {
+        if self.is_held(id)
+            && let Some(restore) = self.restore.edit(())
+        {
+            for held in restore.held.iter_mut().filter(|held| held.holds(node, id)) {
+                held.orders.insert(id, order);
+            }
+        }
+    }
+
+    /// Takes the rest of the groups that have arrived on `target` off the plans of their sources. Those VMs
+    /// were removed or have moved on, so their older copies must not continue.
+    pub(super) fn drop_sent_vms(&mut self, target: NodeId) {
+        let mut left = Vec::new();
+        for held in self.held_moves().filter(|held| !held.is_released && held.node != target) {
+            if held.group.vms.iter().chain(&held.group.volumes).any(|id| self.is_on(*id, target)) {
+                left.extend(held.group.vms.iter().map(|id| (held.node, *id)));
+            }
+        }
+        for (source, id) in left {
+            if self.is_on(id, source) {
+                self.note_missing(source, id);
+                self.touch_plan(source);
+            }
+        }
+    }
+
+    /// Lets the groups continue on their sources once no host is awaited.
+    pub(super) fn release_moves(&mut self) {
+        let is_restored = self.is_restored();
+        let due = self.held_moves().filter(|held| !held.is_released || !is_restored);
+        let sources: BTreeSet<NodeId> = due.map(|held| held.node).collect();
+        if sources.is_empty() || self.awaits_hosts() {
+            return;
+        }
+        if let Some(restore) = self.restore.edit(()) {
+            // A target that was given up may still answer before the end of the restore.
+            restore.held.retain(|_| is_restored);
+            restore.held.iter_mut().for_each(|held| held.is_released = true);
+        }
+        for source in sources {
+            self.touch_plan(source);
+        }
+    }
+
+    /// The held moves of a node, with those of their members that its plan lists.
+    pub(crate) fn held_in(&self, node: NodeId, plan: &HostPlan) -> Vec<MovePlan> {
+        let mut held = self.held_moves().filter(|held| held.node == node && !held.is_released).peekable();
+        if held.peek().is_none() {
+            return Vec::new();
+        }
+        let volumes = plan.volumes.iter().map(|volume| volume.id);
+        let listed: BTreeSet<VmId> = plan.vms.iter().map(|vm| vm.vm).chain(volumes).collect();
+        let groups = held.map(|held| {
+            let mut group = held.group.clone();
+            for ids in [&mut group.vms, &mut group.volumes, &mut group.stored] {
+                ids.retain(|id| listed.contains(id));
+            }
+            group.live = group.live.filter(|id| listed.contains(id));
+            group
+        });
+        groups.filter(|group| group.ids().next().is_some()).collect()
+    }
+}
