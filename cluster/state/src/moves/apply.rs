@@ -56,6 +56,10 @@ impl State {
                 }
                 old => old,
             },
+            MoveCommand::Unconfirmed { id } => match known(id)? {
+                old if old.phase == MovePhase::HandedOver => self.leave_copy(&old),
+                old => old,
+            },
             MoveCommand::Cleaned { id } => match known(id)? {
                 old if old.phase == MovePhase::Cleaning => {
                     self.give_away(old.from, old.from_generation);
@@ -219,7 +223,7 @@ impl State {
         self.put_vm(vm);
     }
 
-    /// The commands for the moves that a report shows to have arrived, or to be cleaned up.
+    /// The commands for the moves that a report shows to have arrived, to lack data, or to be cleaned up.
     pub fn move_news(&self, node: NodeId, report: &HostReport) -> Vec<Command> {
         let has_copy = |record: &MoveRecord| {
             let left: BTreeSet<VmId> = record.left_behind().collect();
@@ -230,7 +234,7 @@ impl State {
             let (id, generation) = (record.id, report.generation.0);
             if record.phase == MovePhase::HandedOver && record.to == node {
                 let has_plan = report.has_moves && generation >= record.to_generation;
-                (has_plan && !report.arriving.contains(&id)).then_some(MoveCommand::Arrived { id })
+                (has_plan && !report.arriving.contains(&id)).then(|| self.arrival_news(record, report))?
             } else {
                 let is_due = record.phase == MovePhase::Cleaning && record.from == node;
                 let is_clean = is_due && generation >= record.from_generation && !has_copy(record);

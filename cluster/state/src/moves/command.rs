@@ -78,6 +78,11 @@ pub enum MoveCommand {
         /// The move.
         id: VmId,
     },
+    /// The target's agent cannot show that it has all data. Ends the move, and the source keeps its copy.
+    Unconfirmed {
+        /// The move.
+        id: VmId,
+    },
     /// The source has deleted its copy.
     Cleaned {
         /// The move.
@@ -108,9 +113,11 @@ impl MoveCommand {
             Self::Begin(_) => "begin_move",
             Self::HandOver { .. } => "hand_over_move",
             Self::Fail { .. } => "fail_move",
-            Self::Progress { .. } | Self::Arrived { .. } | Self::Cleaned { .. } | Self::Measured { .. } => {
-                "report_move"
-            }
+            Self::Progress { .. }
+            | Self::Arrived { .. }
+            | Self::Unconfirmed { .. }
+            | Self::Cleaned { .. }
+            | Self::Measured { .. } => "report_move",
         }
     }
 }

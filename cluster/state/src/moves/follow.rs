@@ -3,6 +3,8 @@
 //! Commands do not ask whether something moves. After each of them the state compares the unfinished moves
 //! with their groups and nodes, so a new kind of command cannot overlook a move.
 
+use std::sync::Arc;
+
 use blixard_api::vm::Desired;
 use blixard_api::{VmId, VolumeId};
 
@@ -122,10 +124,10 @@ impl State {
     }
 
     /// Ends a move without deleting the source's copy. Its agent keeps the disks that leave its plan.
-    fn leave_copy(&mut self, record: &MoveRecord) {
+    pub(super) fn leave_copy(&mut self, record: &MoveRecord) -> Arc<MoveRecord> {
         self.note_arrival(record, Arrival::Unknown);
         self.give_away(record.from, record.from_generation);
-        self.enter(record, MovePhase::Done);
+        self.enter(record, MovePhase::Done)
     }
 
     /// Ends all moves of a restored state. Each may have come further since, so no copy is deleted.

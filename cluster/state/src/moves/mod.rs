@@ -5,12 +5,14 @@
 //! * `command`, `refusal`, `apply`: the steps of a move
 //! * `follow`: what any other command means for unfinished moves
 //! * `handover`: the one command that gives a group to its target, and which reports count after it
+//! * `evidence`: whether the target has the data, so that the source may delete its copy
 //! * `plan`: what the agents of source and target get
 //! * `events`, `invariants`: the parts of `crate::events` and `crate::invariants` about moves
 
 mod apply;
 mod command;
 pub(crate) mod events;
+mod evidence;
 mod follow;
 mod group;
 mod handover;

@@ -1,6 +1,6 @@
 //! Moves that fail, lose a node, or meet a restore of the cluster.
 
-use blixard_agent_api::Run;
+use blixard_agent_api::{Epoch, HostReport, Phase as AgentPhase, Run, Start, VmReport};
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::removal::KeepDisk;
 
@@ -124,6 +124,49 @@ fn the_source_keeps_its_copy_if_the_group_leaves_the_target_before_its_arrival()
             (world.record().phase, source.removed, source.moves.departed),
             (MovePhase::Done, vec![], vec![])
         );
+    }
+}
+
+#[test]
+fn the_source_deletes_its_copy_only_if_the_target_shows_the_data() {
+    let mut world = with_volume();
+    world.run(begin(1, 2)).unwrap();
+    world.hand_over();
+    world.deliver(2);
+    let news = |change: &dyn Fn(&mut HostReport)| {
+        let mut report = world.host_report(2);
+        change(&mut report);
+        world.state().move_news(2, &report)
+    };
+    let without_disk =
+        |phase, start| VmReport { phase, start: Start(start), ..VmReport::pending(id(1), Epoch(2)) };
+    let [arrived, unconfirmed] =
+        [MoveCommand::Arrived { id: id(MOVE) }, MoveCommand::Unconfirmed { id: id(MOVE) }].map(Command::Move);
+    assert_eq!(news(&|_| ()), std::slice::from_ref(&arrived));
+    for open in [
+        news(&|it| it.vms.clear()),
+        news(&|it| it.vms[0].epoch = Epoch(1)),
+        news(&|it| it.vms[0] = without_disk(AgentPhase::Preparing, 1)),
+        news(&|it| it.volumes.clear()),
+        news(&|it| it.volumes[0].size_bytes = 1),
+    ] {
+        assert_eq!(open, []);
+    }
+    for lacking in [
+        news(&|it| it.vms[0] = without_disk(AgentPhase::Failed, 1)),
+        news(&|it| it.vms[0] = without_disk(AgentPhase::Stopped, 0)),
+        news(&|it| {
+            it.vms.clear();
+            (it.volumes[0].size_bytes, it.volumes[0].lost) = (0, true);
+        }),
+    ] {
+        assert_eq!(lacking, std::slice::from_ref(&unconfirmed));
+    }
+    for command in [unconfirmed.clone(), unconfirmed, arrived] {
+        world.run(command).unwrap();
+        let source = world.plan(1);
+        assert!(source.removed.is_empty() && source.moves.is_empty());
+        assert!(world.record().phase == MovePhase::Done && world.vm(1).may_not_have_arrived());
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_agent_api::plan::OnLeaseEnd;
-use blixard_agent_api::{HostPlan, HostReport, Run, VmPlan};
+use blixard_agent_api::{HostPlan, HostReport, Phase as AgentPhase, Run, VmPlan, VmReport, VolumeReport};
 use blixard_api::vm::Desired;
 
 use super::*;
@@ -38,6 +38,38 @@ struct Host {
     plan: HostPlan,
     guests: BTreeMap<VmId, Guest>,
     received: BTreeMap<VmId, Received>,
+}
+
+impl Host {
+    fn report(&self) -> HostReport {
+        let vms = self.guests.values().map(|Guest { plan, phase, .. }| VmReport {
+            start: plan.start,
+            phase: match phase {
+                Phase::Running => AgentPhase::Running,
+                Phase::Paused => AgentPhase::Paused,
+                Phase::Suspended => AgentPhase::Suspended,
+                Phase::Failed => AgentPhase::Failed,
+                _ => AgentPhase::Stopped,
+            },
+            guest_ready: plan.start.0 > 0,
+            ..VmReport::pending(plan.vm, plan.epoch)
+        });
+        let volumes = self.plan.volumes.iter().map(|volume| VolumeReport {
+            id: volume.id,
+            size_bytes: volume.size_bytes,
+            problem: None,
+            lost: false,
+            copied_at_ms: None,
+        });
+        HostReport {
+            generation: self.plan.generation,
+            has_moves: true,
+            arriving: self.received.keys().copied().collect(),
+            vms: vms.collect(),
+            volumes: volumes.collect(),
+            ..HostReport::default()
+        }
+    }
 }
 
 pub(super) struct World {
@@ -305,10 +337,13 @@ impl World {
                 news.push(Command::Volume(VolumeCommand::Report { id, node, exists: true, problem: None }));
             }
         }
-        let arriving = host.received.keys().copied().collect();
-        let report = HostReport { generation, has_moves: true, arriving, ..HostReport::default() };
-        news.extend(self.state().move_news(node, &report));
+        news.extend(self.state().move_news(node, &host.report()));
         news.into_iter().for_each(|command| drop(self.run(command)));
+    }
+
+    /// What the agent of a host reports.
+    pub(super) fn host_report(&self, node: NodeId) -> HostReport {
+        self.hosts[&node].report()
     }
 
     /// What the leader does about VMs without a node, restarts and idle volumes.
