@@ -209,8 +209,11 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     let watching_idle = Arc::clone(&host);
     spawn("sleep", move || blixard_agent::sleep::run(&watching_idle))?;
     // Before the first report, because a baseline that comes and goes would change the plans of all hosts.
-    if let Some(baseline) = blixard_agent::cpu::baseline(&host.config.vmm) {
-        host.cpu.get_or_init(|| baseline);
+    match blixard_agent::cpu::baseline(&host.config.vmm) {
+        Ok(baseline) => {
+            host.cpu.get_or_init(|| baseline);
+        }
+        Err(reason) => tracing::warn!("the processor features of this host are unknown: {reason}"),
     }
     notify_ready();
     tracing::info!(node_uid = host.config.node_uid, "serving");
