@@ -123,6 +123,12 @@ impl Disk {
         }
     }
 
+    /// Makes a range read as zeros, and allocates all of it.
+    pub(super) fn fill_with_zeros(&self, range: Range) -> io::Result<()> {
+        let zeros = Buffer::default();
+        pieces(range, PIECE).try_for_each(|(offset, length)| self.write(zeros.get(0, length)?, offset))
+    }
+
     /// Writes only where there is data, because each write takes space in a thin pool.
     fn write_zeros(&self, range: Range) -> io::Result<()> {
         let mut buffer = Buffer::default();

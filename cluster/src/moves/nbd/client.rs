@@ -164,7 +164,7 @@ impl Client {
 
     /// Waits until the server has made all writes and closed its disk.
     pub(in crate::moves) async fn disconnect(mut self) -> Result<(), CopyError> {
-        let request = Request { command: command::DISCONNECT, cookie: 0, offset: 0, length: 0 };
+        let request = Request { flags: 0, command: command::DISCONNECT, cookie: 0, offset: 0, length: 0 };
         if !self.export.verifies {
             self.until_unanswered(0).await?;
         }
@@ -195,7 +195,7 @@ impl Client {
         self.is_dirty = command != command::FLUSH;
         let cookie = (u64::from(self.number) << 32) | u64::from(sum);
         let length = u32::try_from(length).map_err(io::Error::other)?;
-        Ok(self.stream.write_all(&Request { command, cookie, offset, length }.encode()).await?)
+        Ok(self.stream.write_all(&Request { flags: 0, command, cookie, offset, length }.encode()).await?)
     }
 
     async fn until_unanswered(&mut self, most: u32) -> Result<(), CopyError> {

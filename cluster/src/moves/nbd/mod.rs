@@ -35,6 +35,9 @@ mod command {
     pub const RESIZE: u16 = 8;
 }
 
+/// The flag of a request for zeros whose range must be allocated afterwards.
+const NO_HOLE: u16 = 1 << 1;
+
 /// The transmission flags of an export.
 mod flag {
     pub const HAS_FLAGS: u16 = 1;
@@ -63,6 +66,7 @@ struct Export {
 /// The head of a request.
 #[derive(Debug, Clone, Copy)]
 struct Request {
+    flags: u16,
     command: u16,
     cookie: u64,
     offset: u64,
@@ -73,16 +77,16 @@ impl Request {
     fn encode(self) -> Vec<u8> {
         let (cookie, offset) = (self.cookie.to_be_bytes(), self.offset.to_be_bytes());
         let (command, length) = (self.command.to_be_bytes(), self.length.to_be_bytes());
-        [REQUEST_MAGIC.to_be_bytes().as_slice(), &[0, 0], &command, &cookie, &offset, &length].concat()
+        let flags = self.flags.to_be_bytes();
+        [REQUEST_MAGIC.to_be_bytes().as_slice(), &flags, &command, &cookie, &offset, &length].concat()
     }
 
     async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         if stream.read_u32().await? != REQUEST_MAGIC {
             return Err(violation("a request has the wrong magic number"));
         }
-        // The server offers nothing that needs flags. It may punch a hole even if the client prefers none.
-        stream.read_u16().await?;
         Ok(Self {
+            flags: stream.read_u16().await?,
             command: stream.read_u16().await?,
             cookie: stream.read_u64().await?,
             offset: stream.read_u64().await?,

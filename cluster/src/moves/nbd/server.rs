@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, B
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::{Export, REPLY_MAGIC, Request, command, errno, flag, handshake, violation};
+use super::{Export, NO_HOLE, REPLY_MAGIC, Request, command, errno, flag, handshake, violation};
 use crate::moves::disk::{BLOCK, Buffer, Disk, PIECE, checksum, joined};
 use crate::raft::peer::Stream;
 
@@ -130,7 +130,13 @@ async fn receive(
             }
             command::WRITE_ZEROES if is_valid && (length <= PIECE || !export.verifies) => {
                 Work::Running(spawn_blocking(move || {
-                    served.disk.punch((offset, length as u64)).map(|()| outcome)
+                    let (disk, range) = (&served.disk, (offset, length as u64));
+                    let done = if request.flags & NO_HOLE == 0 {
+                        disk.punch(range)
+                    } else {
+                        disk.fill_with_zeros(range)
+                    };
+                    done.map(|()| outcome)
                 }))
             }
             command::READ if is_valid && length <= PIECE => Work::Running(spawn_blocking(move || {

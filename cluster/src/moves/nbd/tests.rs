@@ -90,6 +90,29 @@ async fn holes_stay_holes_and_a_piece_that_became_zero_is_punched() {
 }
 
 #[tokio::test]
+async fn zeros_are_allocated_if_the_client_forbids_a_hole() {
+    for open in [Disk::new, Disk::uncached] {
+        for (flags, used) in [(0, 0), (NO_HOLE, 3)] {
+            let ((mut near, far), to) = (UnixStream::pair().unwrap(), blank(4 * MIB));
+            fill(&to, MIB, MIB, 1);
+            let _server = tokio::spawn(serve(far, open(opened(to.path())).unwrap(), None));
+            handshake::connect(&mut near).await.unwrap();
+            // Between nodes, a request covers at most one piece.
+            for offset in [0, MIB, 2 * MIB] {
+                let request =
+                    Request { flags, command: command::WRITE_ZEROES, cookie: 1, offset, length: 1 << 20 };
+                near.write_all(&request.encode()).await.unwrap();
+                let mut reply = [0; 16];
+                near.read_exact(&mut reply).await.unwrap();
+                assert_eq!(reply[4..8], [0; 4], "the reply has an error");
+            }
+            assert_eq!(used_mib(&to), used);
+            assert_equal(&to, &blank(4 * MIB));
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_flush_fails_if_the_disk_returns_other_bytes() {
     let to = blank(MIB);
     let (mut client, _server) = served(Disk::new(opened(to.path())).unwrap(), None).await;
@@ -117,7 +140,7 @@ async fn requests_beyond_the_disk_change_nothing() {
 
 #[tokio::test]
 async fn a_damaged_stream_ends_the_connection_with_the_reason() {
-    let long = Request { command: command::WRITE, cookie: 1, offset: 0, length: u32::MAX }.encode();
+    let long = Request { flags: 0, command: command::WRITE, cookie: 1, offset: 0, length: u32::MAX }.encode();
     for (bytes, reason) in [(vec![9; 28], "wrong magic number"), (long, "too long")] {
         let ((mut near, far), to) = (UnixStream::pair().unwrap(), blank(MIB));
         let server = tokio::spawn(serve(far, Disk::new(opened(to.path())).unwrap(), None));
