@@ -20,23 +20,26 @@ fn fate(desired: Desired, recorded: &Recorded, memory: &SavedMemory, observed: &
     if observed.reclaimed {
         return Fate::Discard;
     }
+    // After a restore of the cluster it may run on the target, so it must not even wake to shut down.
+    let is_sent = matches!(desired.role, Role::Outgoing { live: false, .. });
+    let resumed = if is_sent { Fate::Keep } else { Fate::Continue };
     if desired.start > recorded.begun_start() {
         // Users see a sleeping VM as running, so its workload must get the signal to stop.
         let shuts_down = memory.asleep && observed.same_machine && desired.stopping == Stopping::Graceful;
-        return if shuts_down { Fate::Continue } else { Fate::Discard };
+        return if shuts_down { resumed } else { Fate::Discard };
     }
     if !desired.run {
         return match desired.stopping {
-            Stopping::Graceful => Fate::Continue,
+            Stopping::Graceful => resumed,
             Stopping::AtOnce => Fate::Discard,
             Stopping::WithHost => Fate::Keep,
         };
     }
     let sleeps = memory.asleep && desired.may_sleep && !observed.wanted;
     match (desired.role, desired.inactive) {
-        (Role::Outgoing { live: false, .. }, _) | (_, Some(Inactive::Suspended)) => Fate::Keep,
+        (_, Some(Inactive::Suspended)) => Fate::Keep,
         (Role::Resident, None) if sleeps => Fate::Keep,
-        _ => Fate::Continue,
+        _ => resumed,
     }
 }
 
@@ -94,4 +97,39 @@ pub(super) fn without_vmm(
     }
     steps.extend(observed.cgroup.then_some(Step::RemoveCgroup));
     steps
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_agent_api::{Epoch, Start};
+    use blixard_vmm_api::VmId;
+
+    use super::*;
+
+    #[test]
+    fn an_outgoing_vm_does_not_wake_to_shut_down() {
+        let recorded = Recorded { begun: Some((Start(1), 0)), ..Recorded::default() };
+        let memory = SavedMemory { asleep: true, ..SavedMemory::default() };
+        let observed = Observed { memory: true, content: true, same_machine: true, ..Observed::default() };
+        let outgoing = Role::Outgoing { id: VmId::from_u128(9), live: false };
+        for (run, start) in [(false, Start(1)), (true, Start(2))] {
+            let wakes = |role| {
+                let desired = Desired {
+                    epoch: Epoch(1),
+                    start,
+                    run,
+                    nic: false,
+                    volume_bytes: 0,
+                    fork: false,
+                    has_volume: false,
+                    role,
+                    inactive: None,
+                    may_sleep: true,
+                    stopping: Stopping::Graceful,
+                };
+                without_vmm(desired, &recorded, &memory, &observed).contains(&Step::Wake)
+            };
+            assert_eq!([Role::Resident, outgoing].map(wakes), [true, false]);
+        }
+    }
 }
