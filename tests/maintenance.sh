@@ -16,6 +16,7 @@ install_here() {
     echo BLIXARD_NODE_SMALL_DEFAULTS=true >/etc/blixard/node.env
     [ "$place" = lab ] ||
         printf 'BLIXARD_NODE_%s\n' ELECTION_TIMEOUT=2000 TIMEOUTS_LEADER_MS=10000 LEASE=60000 >>/etc/blixard/node.env
+    echo BLIXARD_NODE_TIMEOUTS_MOVE_PAUSE_MS=60000 >>/etc/blixard/node.env
     try sh "$tests/../nix/systemd/install.sh" /opt/blixard
     soon 300 blixard ps
     [ "$(hostname)" = rig1 ] || return 0

@@ -5,7 +5,8 @@ use std::path::Path;
 use crate::{Host, STATE, eventually, guest_kernel, is_lab, until};
 
 /// Settings that an operator of slow hosts would choose. In a rig, a node takes ten seconds to restart.
-const SLOW: &str = "BLIXARD_NODE_ELECTION_TIMEOUT=1000 BLIXARD_NODE_LEASE=40000";
+const SLOW: &str =
+    "BLIXARD_NODE_ELECTION_TIMEOUT=1000 BLIXARD_NODE_LEASE=40000 BLIXARD_NODE_TIMEOUTS_MOVE_PAUSE_MS=60000";
 /// Scenarios run many VMs, whose sizes must not depend on the machine.
 pub const SMALL_DEFAULTS: &str = "BLIXARD_NODE_SMALL_DEFAULTS=true";
 /// The host that answers questions about the cluster.

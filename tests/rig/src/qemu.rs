@@ -31,8 +31,8 @@ const AUTOPSY: Duration = Duration::from_secs(10);
 const KERNEL_LINE: &str = "console=ttyS0 net.ifnames=0 mitigations=off nokaslr tsc=reliable no_timer_check \
     cryptomgr.notests apparmor=0 quiet panic=-1";
 /// TCG translates a program again for each address at which it runs. Without random addresses, a program
-/// starts three times as fast. Clearing each allocation of the kernel is slow under TCG too. A fault of QEMU can
-/// crash a kernel while it boots, and the host must then boot again instead of hanging.
+/// starts three times as fast. Clearing each allocation of the kernel is slow under TCG too. A fault of QEMU
+/// can crash a kernel while it boots, and the host must then boot again instead of hanging.
 const TCG_OPTIONS: &str = "norandmaps init_on_alloc=0 oops=panic";
 
 /// Errors of a host.
