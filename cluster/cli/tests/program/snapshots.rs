@@ -11,6 +11,7 @@ fn snapshot(phase: &str) -> String {
         .replace("PARENT", ID)
         .replace(r#""name":"web""#, r#""name":"web-warm""#)
         .replace(r#""start":1"#, r#""start":0"#)
+        .replace(r#""desired":"running""#, r#""desired":"stopped""#)
 }
 
 fn page(items: &[String]) -> String {

@@ -42,9 +42,11 @@ pub fn migrate(w: &mut World) -> Option<()> {
     let words = format!("migrate {} --to n{to}{}", vm.name, if restarts { " --restart" } else { "" });
     let start = |w: &World| w.user(vm.project).vm(&vm.name)["start"].take();
     let before = start(w);
+    // A member of a project may not choose nodes.
+    let admin = w.cluster.in_project(vm.project);
     if w.dice.one_in(3) {
         // The cancellation may come too late.
-        w.user(vm.project).shell(format!("blixard {words} -d; blixard migrate --cancel {}", vm.name));
+        admin.shell(format!("blixard {words} -d; blixard migrate --cancel {}", vm.name));
         until_moves_end(w);
         if vm.is_running {
             w.user(vm.project).until(format!("blixard exec {} get /version", vm.name));
@@ -52,7 +54,7 @@ pub fn migrate(w: &mut World) -> Option<()> {
         }
     }
     if w.user(vm.project).host_of(&vm.name) == from {
-        w.blixard(vm.project, words);
+        admin.good(format!("blixard {words}"));
         until_moves_end(w);
     }
     assert!(restarts || start(w) == before, "{} was started again", vm.name);
