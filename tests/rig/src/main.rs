@@ -233,7 +233,7 @@ mod tests {
     #[test]
     fn wrong_values_are_refused() {
         for words in [
-            &["run", "--hosts", "4", "--", "true"][..],
+            &["run", "--hosts", "5", "--", "true"][..],
             &["run", "--mem", "6", "--", "true"],
             &["run", "--mem", "100M", "--", "true"],
             &["run", "--mem", "99999999G", "--", "true"],
