@@ -17,7 +17,7 @@ use std::time::Duration;
 /// runs.
 pub const MAX_SHARES: usize = 4;
 /// Maximum number of hosts on the private segment.
-pub const MAX_HOSTS: u8 = 3;
+pub const MAX_HOSTS: u8 = 4;
 
 /// How many times the registers of a host that does not respond are read.
 const SAMPLES: usize = 6;

@@ -31,6 +31,8 @@ pub struct Volumes {
 pub struct Changes {
     /// The report about them differs from the last one.
     pub is_news: bool,
+    /// Volumes that were created.
+    pub created: Vec<VmId>,
     /// Volumes that were deleted.
     pub deleted: Vec<VmId>,
     /// A volume that should exist is not there, or has no original.
@@ -62,13 +64,15 @@ impl Volumes {
             if let Some(of) = wanted.copy_of.filter(|of| !disk(*of) && !self.is_complete(*of)) {
                 changes.wrong = Some(format!("the original {of} of volume {} is not there", wanted.name));
             }
+            changes.created.push(wanted.id);
             let ready = Instant::now() + dice.millis(5..=CREATE_MS_MAX);
             self.there.insert(wanted.id, Volume { size_bytes: wanted.size_bytes, ready });
         }
         let is_planned = |id: &VmId| plan.volumes.iter().any(|wanted| wanted.id == *id);
         let is_deleted = |id: &VmId| !is_planned(id) && plan.removed.contains(id) && !uses(*id);
         changes.deleted = self.there.extract_if(.., |id, _| is_deleted(id)).map(|(id, _)| id).collect();
-        let is_listed = |id: &VmId| is_planned(id) || plan.removed.contains(id);
+        let is_listed =
+            |id: &VmId| is_planned(id) || plan.removed.contains(id) || plan.moves.departed_of(*id).is_some();
         let size = |id: &VmId, volume: &Volume| if self.is_complete(*id) { volume.size_bytes } else { 0 };
         let reports = self.there.iter().filter(|(id, _)| is_listed(id));
         let reports: Vec<VolumeReport> = reports
@@ -83,6 +87,11 @@ impl Volumes {
         changes.is_news = reports != self.reports;
         self.reports = reports;
         changes
+    }
+
+    /// Adds a volume that a move has brought.
+    pub fn receive(&mut self, id: VmId, size_bytes: u64) {
+        self.there.insert(id, Volume { size_bytes, ready: Instant::now() });
     }
 
     /// Whether a volume is there and complete.

@@ -18,9 +18,11 @@ use blixard_api::attachments::Attachments;
 use blixard_api::nic::Nic;
 use blixard_api::vm::{Desired, Phase, VmSpec};
 
+use crate::level::MOVE_LEVEL;
+use crate::scheduler::{Request, Size};
 use crate::secret::SecretRefusal;
 use crate::vm::apply::{Content, repeated};
-use crate::{Fork, KeptRecord, Outcome, Refusal, ShareRefusal, State, UpdateRefusal, VmRecord};
+use crate::{Fork, KeptRecord, Outcome, Refusal, ShareRefusal, State, UpdateRefusal, VmRecord, scheduling};
 
 /// A request to fork a VM.
 pub(crate) struct Forked {
@@ -44,7 +46,7 @@ impl State {
         }
         let of = self.vms.get(&of).filter(|vm| vm.project == project).ok_or(Refusal::NoVm)?;
         let snapshot = match of.fork {
-            Some(fork) if of.is_suspended() => fork.snapshot,
+            Some(fork) if of.is_suspended_fork() => fork.snapshot,
             _ if !of.can_be_forked() => return Err(Refusal::NotRunning(of.name.clone())),
             // The client cannot choose the id of a snapshot, because a snapshot contains the memory of a VM.
             _ if with == id => VmId::from_parts(now_ms, self.revision.into()),
@@ -88,6 +90,7 @@ impl State {
             more_nics: parent.attachments.more_nics.iter().map(|nic| Nic::of(&nic.network)).collect(),
             links: parent.attachments.links.clone(),
             outbound: parent.attachments.outbound.clone(),
+            idle_suspend_ms: parent.attachments.idle_suspend_ms,
             ..parent.attachments.own_mounts()
         };
         let mut vm = VmRecord {
@@ -99,7 +102,13 @@ impl State {
         if suspended {
             (vm.start, vm.desired) = (0, Desired::Stopped);
         }
-        self.has_room(&vm, node)?;
+        if suspended && self.feature_level() >= MOVE_LEVEL {
+            // It may move to another node before its start, which checks the memory.
+            let size = Size { disk_mib: vm.local_disk_mib(), ..Size::default() };
+            self.has_room_for(&vm, node, &Request { size, ..scheduling::request(&vm) })?;
+        } else {
+            self.has_room(&vm, node)?;
+        }
         self.has_room_to_save(&vm)?;
         let volumes = if suspended { vec![] } else { self.mount_saved_volumes(&mut vm)? };
         let created = self.add_vm(vm)?;
@@ -125,7 +134,8 @@ impl State {
             return Err(Refusal::Leaving(before.name));
         }
         let found = self.vms.get(&snapshot).filter(|vm| vm.project == before.project).cloned();
-        let fork = found.as_ref().and_then(|vm| vm.fork.filter(|fork| fork.of == id && vm.is_suspended()));
+        let fork =
+            found.as_ref().and_then(|vm| vm.fork.filter(|fork| fork.of == id && vm.is_suspended_fork()));
         let (Some(from), Some(fork)) = (&found, fork) else {
             let snapshot = found.as_ref().map_or_else(|| snapshot.to_string(), |vm| vm.name.clone());
             return Err(UpdateRefusal::NoSnapshot { name: before.name, snapshot }.into());
@@ -201,11 +211,11 @@ impl VmRecord {
     fn can_be_forked(&self) -> bool {
         let stays =
             self.desired == Desired::Running && self.unlisted_since == 0 && self.upkeep.leaving.is_none();
-        stays && self.observed.phase == Phase::Running && self.observed.guest_ready
+        stays && self.inactive.is_none() && self.observed.phase == Phase::Running && self.observed.guest_ready
     }
 
     /// Whether it is a suspended fork that waits on disk for its first start.
-    fn is_suspended(&self) -> bool {
+    pub fn is_suspended_fork(&self) -> bool {
         let here = self.unlisted_since == 0 && self.desired == Desired::Stopped;
         here && self.start == 0 && self.observed.phase == Phase::Suspended
     }

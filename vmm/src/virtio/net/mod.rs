@@ -395,6 +395,13 @@ impl Device for Net {
         Ok(())
     }
 
+    fn collect_writes(&self) {
+        if let Some(active) = &self.active {
+            self.vhost.iter().for_each(|vhost| vhost.collect_writes(&active.memory));
+            active.pairs.iter().for_each(|pair| pair.to_guest.mark_waiting());
+        }
+    }
+
     fn failure(&self) -> Option<String> {
         self.failure.reason()
     }
