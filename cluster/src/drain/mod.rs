@@ -62,6 +62,8 @@ pub enum Stay {
     Silent(String),
     #[error("volumes move only in a drain that began at feature level 18, with agents that support moves")]
     NoMoves,
+    #[error("node {0} has yet to report whether its agent supports moves")]
+    Unreported(String),
     #[error("its node is down")]
     Down,
     #[error(transparent)]
@@ -75,6 +77,7 @@ impl Stay {
     pub fn passes(&self) -> bool {
         match self {
             Self::Refused(refusal) => refusal.passes(),
+            Self::Unreported(_) => true,
             other => matches!(other, Self::Copied | Self::Silent(_) | Self::Tied(Tie::Job | Tie::Copy)),
         }
     }
@@ -88,6 +91,12 @@ pub fn with_moves(state: &State, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         return BTreeSet::new();
     }
     nodes.iter().copied().filter(|node| state.node(*node).is_some_and(|it| it.offer.has_moves)).collect()
+}
+
+/// A request from below the feature level has no revision. Its operator was told that some VMs keep running,
+/// so raising the level must not restart them.
+fn is_old_drain(offer: &NodeOffer) -> bool {
+    offer.drain_grace_ms.is_some() && offer.drain_revision == 0
 }
 
 /// The nodes that are being drained.
@@ -129,10 +138,8 @@ impl<'a> Drain<'a> {
             view.set_node(NodeInfo { cordoned: true, ..scheduling::node_info(node) });
         }
         let mut with_moves = with_moves(state, nodes);
-        // A request from below the feature level has no revision. Its operator was told that some VMs keep
-        // running, so raising the level must not restart them.
-        let is_old = |it: &NodeOffer| it.drain_grace_ms.is_some() && it.drain_revision == 0;
-        with_moves.retain(|id| renewed.contains(id) || !state.node(*id).is_some_and(|it| is_old(&it.offer)));
+        let is_old = |id: NodeId| state.node(id).is_some_and(|it| is_old_drain(&it.offer));
+        with_moves.retain(|id| renewed.contains(id) || !is_old(*id));
         let all = nodes.iter().flat_map(|node| state.vms_on(*node));
         let mut vms: Vec<&VmRecord> = all.map(AsRef::as_ref).collect();
         // An older cluster takes evicted VMs off the plan, and they still need their room.
@@ -167,8 +174,21 @@ impl<'a> Drain<'a> {
         if self.moves_data(vm.node) {
             self.moves(self.subject_of(vm), vm.node)
         } else {
+            if vm.upkeep.leaving.is_none() {
+                self.check_reported(vm.node)?;
+            }
             self.eviction(vm).map(Way::Evicted)
         }
+    }
+
+    /// Checks that no outstanding report can give moves to this node. An eviction would lose disks.
+    fn check_reported(&self, node: NodeId) -> Result<(), Stay> {
+        let is_new = |it: &NodeOffer| self.renewed.contains(&node) || !is_old_drain(it);
+        let Some(own) = self.state.node(node).filter(|it| is_new(&it.offer)) else { return Ok(()) };
+        let others = own.offer.has_moves.then(|| self.state.nodes()).into_iter().flatten();
+        let mut deciding = std::iter::once(own).chain(others);
+        let late = deciding.find(|it| it.offer.awaits_mobility && it.offer.status != NodeStatus::Down);
+        late.map_or(Ok(()), |it| Err(Stay::Unreported(it.name.clone())))
     }
 
     /// The local volumes of a node, each before its snapshots. They get their targets after all VMs.
@@ -182,7 +202,11 @@ impl<'a> Drain<'a> {
 
     /// The same as [`Self::vm`] for one of these volumes.
     pub fn volume(&mut self, volume: &VolumeRecord, node: NodeId) -> Result<Way, Stay> {
-        if self.moves_data(node) { self.moves(Subject::Volume(volume.id), node) } else { Err(Stay::NoMoves) }
+        if self.moves_data(node) {
+            return self.moves(Subject::Volume(volume.id), node);
+        }
+        self.check_reported(node)?;
+        Err(Stay::NoMoves)
     }
 
     /// Chooses the node on which a VM starts without its local disk.

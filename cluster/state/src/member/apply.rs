@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use blixard_api::vm::Desired;
 
-use crate::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTENT_LEVEL, SHARE_LEVEL};
+use crate::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTENT_LEVEL, MOVE_LEVEL, SHARE_LEVEL};
 use crate::member::{NODES_MAX, TOKENS_MAX};
 use crate::needs::{User, in_use};
 use crate::{
@@ -127,6 +127,7 @@ impl State {
         self.put_node(node);
         self.mesh_changed();
         self.change_keepers();
+        self.node_names_changed();
         let first = self.touch_plan(id);
         self.give_away(id, first);
         self.nodes.get(&id).cloned().map(Answer::Node).ok_or(Refusal::NoNode(id))
@@ -137,8 +138,12 @@ impl State {
         if self.nodes.values().any(|other| other.id != node && other.name == facts.name) {
             return Err(Refusal::NodeNameTaken(facts.name.clone()));
         }
+        let is_renamed = record.name != facts.name;
         record.learn(facts);
         let record = self.put_node(record);
+        if is_renamed {
+            self.node_names_changed();
+        }
         self.peer_changed(node);
         Ok(Answer::Node(record))
     }
@@ -178,6 +183,7 @@ impl State {
         self.mesh_changed();
         self.note_end_of_leases();
         self.change_keepers();
+        self.node_names_changed();
         Ok(Answer::Node(Arc::new(record)))
     }
 
@@ -205,6 +211,9 @@ impl State {
             // Agents answer a new plan with a report, from which the nodes record what their hosts share.
             if before < SHARE_LEVEL && level >= SHARE_LEVEL {
                 self.touch_all_plans();
+            }
+            if before < MOVE_LEVEL && level >= MOVE_LEVEL {
+                self.nodes.edit_where(|_| true).for_each(|node| node.offer.awaits_mobility = true);
             }
             if before < CONTENT_LEVEL {
                 self.change_keepers();

@@ -52,7 +52,7 @@ impl State {
             NodeChange::Sharing(sharing) => offer.sharing.clone_from(sharing),
             NodeChange::Copies(copies) => offer.copies = *copies,
             NodeChange::Mobility { has_moves, cpu } => {
-                (offer.has_moves, offer.cpu) = (*has_moves, cpu.clone())
+                (offer.has_moves, offer.cpu, offer.awaits_mobility) = (*has_moves, cpu.clone(), false);
             }
         }
         let has_other_cpu = before.offer.cpu != node.offer.cpu;
@@ -128,6 +128,7 @@ impl State {
         {
             name.clone_into(&mut record.name);
             self.view.set_node(scheduling::node_info(record));
+            self.node_names_changed();
         }
         Ok(Answer::Done)
     }

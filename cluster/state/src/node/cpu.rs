@@ -14,7 +14,7 @@ impl State {
         let cpu = report.cpu.as_ref().or(offer.cpu.as_ref().filter(|_| report.has_moves));
         let is_news = (offer.has_moves, offer.cpu.as_ref()) != (report.has_moves, cpu);
         let change = || NodeChange::Mobility { has_moves: report.has_moves, cpu: cpu.cloned() };
-        is_news.then(|| Command::Node { node, change: change() })
+        (is_news || offer.awaits_mobility).then(|| Command::Node { node, change: change() })
     }
 
     /// The features that all processors of this node's vendor have. `None` if they are all alike.

@@ -78,6 +78,7 @@ impl State {
     pub(crate) fn run_restore(&mut self, command: &RestoreCommand, now_ms: u64) -> Outcome {
         let was_open = self.awaits_operator();
         match command {
+            RestoreCommand::Await(node, names) => self.await_newer_hosts(*node, names),
             RestoreCommand::Hold(node, at, groups) => self.hold_moves(*node, *at, groups),
             RestoreCommand::Volumes(node, volumes) => {
                 for volume in volumes {

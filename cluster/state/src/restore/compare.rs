@@ -104,8 +104,10 @@ pub fn commands(
             .chunks(BATCH)
             .map(|part| RestoreCommand::Records(node, memo.revision(stored), part.into()))
     });
-    let steps =
-        hold.into_iter().chain(first.chunks(BATCH).map(volumes)).chain(stored.vms.chunks(BATCH).map(vms));
+    // These come first, because a held move continues as soon as no host is awaited.
+    let hosts = memo.as_ref().map(|memo| state.unknown_hosts(&memo.hosts)).filter(|names| !names.is_empty());
+    let steps = hosts.map(|names| RestoreCommand::Await(node, names)).into_iter().chain(hold);
+    let steps = steps.chain(first.chunks(BATCH).map(volumes)).chain(stored.vms.chunks(BATCH).map(vms));
     let steps = steps.chain(last.chunks(BATCH).map(volumes)).chain(records);
     steps.chain([RestoreCommand::Compared { node, newer: Some(newer) }]).map(command).collect()
 }

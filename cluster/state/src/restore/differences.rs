@@ -55,6 +55,8 @@ impl State {
         let described = hosts.map(|host| {
             let (found, step) = if self.node(host.node).is_some() {
                 ("it has not answered, so its VMs may differ", "start its node and its agent")
+            } else if host.is_newer {
+                ("it has joined after the backup, and VMs may have moved to it", "let it join again")
             } else {
                 ("it was removed because it had no VMs, but it may have newer ones", "let it join again")
             };

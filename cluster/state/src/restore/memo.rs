@@ -30,6 +30,9 @@ pub(super) struct Memo {
     /// The mounts of stopped VMs whose volumes are on other nodes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub far: BTreeMap<VmId, Vec<Mount>>,
+    /// The names of the other nodes. A VM may have moved to any of them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub hosts: BTreeSet<String>,
     /// Each record comes after those that it needs.
     pub records: Vec<HostRecord>,
     /// The plan had no room for further records.
@@ -128,6 +131,7 @@ impl State {
         let mut memo = Memo {
             far: far.map(|vm| (vm.id, vm.attachments.mounts.clone())).collect(),
             base: self.plan_base_of(node),
+            hosts: self.nodes().filter(|it| it.id != node).map(|it| it.name.clone()).collect(),
             wide: vms.values().filter_map(|vm| Some((vm.id, WidePorts::of(&vm.attachments)?))).collect(),
             records: self.mesh().map(|mesh| HostRecord::Mesh(**mesh)).into_iter().collect(),
             is_partial: false,
@@ -178,6 +182,13 @@ impl State {
             records.push(HostRecord::Address(HostAddress { address, project, target }));
         }
         records
+    }
+
+    /// Changes all plans, because their memos have the names of the nodes.
+    pub(crate) fn node_names_changed(&mut self) {
+        if self.feature_level() >= level::MESH {
+            self.touch_all_plans();
+        }
     }
 
     /// Changes the plans whose memos have the addresses of this target.

@@ -9,6 +9,7 @@
 //! * `memo`: the further records that a plan carries for a restore
 //! * `records`, `services`, `addresses`: adopt those
 //! * `held`: the moves that may have been handed over
+//! * `newer_hosts`: the hosts that have joined since that state
 //! * `pause`: what must wait meanwhile
 //! * `differences`: what the operator sees, and has to decide
 
@@ -20,8 +21,11 @@ mod differences;
 mod held;
 mod memo;
 #[cfg(test)]
+mod move_tests;
+#[cfg(test)]
 mod network_tests;
 mod networks;
+mod newer_hosts;
 mod pause;
 mod records;
 mod services;
@@ -101,6 +105,9 @@ pub struct UnheardRecord {
     adopted: BTreeSet<VmId>,
     /// The operator does not wait for it.
     is_given_up: bool,
+    /// It has joined the lost state, and only the plans of other hosts name it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_newer: bool,
 }
 
 impl Record for UnheardRecord {
@@ -262,6 +269,8 @@ pub struct HostVolume {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestoreCommand {
+    /// Awaits these hosts, which the stored plan of a node's agent names.
+    Await(NodeId, BTreeSet<String>),
     /// Holds the outgoing moves in the stored plan of a node's agent, which is from this revision of the lost
     /// state.
     Hold(NodeId, u64, Vec<MovePlan>),

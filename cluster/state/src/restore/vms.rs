@@ -51,6 +51,9 @@ impl State {
             // It may be the attempt of a job, or be linked to other VMs. A plan shows neither.
             Arc::make_mut(&mut vm.spec).placement.on_node_loss = OnNodeLoss::Wait;
         }
+        if known.as_ref().is_none_or(|known| known.upkeep.adopted_start == Some(vm.start)) {
+            vm.upkeep.adopted_start = Some(vm.start);
+        }
         self.note_changes(known.as_deref(), &vm);
         self.follow_order(&mut vm, order);
         if let Some(known) = known.as_ref().filter(|_| has_run_twice) {

@@ -64,6 +64,11 @@ impl NodeRecord {
         self.offer.storages.get(storage).is_some_and(|access| access.is_usable)
     }
 
+    /// Whether it can use all these storages.
+    pub(crate) fn has_storages(&self, storages: &[impl AsRef<str>]) -> bool {
+        storages.iter().all(|storage| self.has_storage(storage.as_ref()))
+    }
+
     /// Whether it is up, and its agent works.
     pub(crate) fn works(&self) -> bool {
         self.offer.status == NodeStatus::Up && self.offer.agent.is_none()
@@ -92,7 +97,7 @@ impl State {
 
     /// The best node for a volume that no VM uses: one that works, with few volumes.
     pub(super) fn best_node(&self, storages: &[&str], except: Option<NodeId>) -> Option<&NodeRecord> {
-        let able = self.nodes().filter(|node| storages.iter().all(|storage| node.has_storage(storage)));
+        let able = self.nodes().filter(|node| node.has_storages(storages));
         let rank = |node: &&NodeRecord| {
             let count = self.volume_index.by_node.get(&node.id).map_or(0, |ids| ids.len());
             (!node.works(), !node.maintains_volumes(), node.cordoned, count)

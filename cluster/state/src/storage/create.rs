@@ -76,7 +76,7 @@ impl State {
         let storages: Vec<&str> = source.storage.as_deref().into_iter().chain(storage).collect();
         let best = || self.best_node(&storages, None).map(|node| node.id);
         let is_able = |node: &NodeId| {
-            self.node(*node).is_some_and(|it| it.works() && storages.iter().all(|name| it.has_storage(name)))
+            self.node(*node).is_some_and(|it| it.works() && it.has_storages(&storages))
                 && (*node == at || self.holders(source).next().is_none())
                 && check(*node).is_ok()
         };

@@ -107,9 +107,7 @@ impl State {
 
     /// Whether the start of a VM on its own node would have to wait, or be refused for its volumes.
     pub(crate) fn is_hindered_here(&self, vm: &VmRecord) -> bool {
-        let is_able = |node: &Arc<crate::NodeRecord>| {
-            node.works() && vm.stored.storages.iter().all(|storage| node.has_storage(storage))
-        };
+        let is_able = |node: &Arc<crate::NodeRecord>| node.works() && node.has_storages(&vm.stored.storages);
         !self.node(vm.node).is_some_and(is_able) || self.check_volumes_on(vm, vm.node).is_err()
     }
 

@@ -78,7 +78,7 @@ impl State {
             && !waits
             && !vm.never_forked()
             && self.nodes.values().any(|node| {
-                let has_storages = vm.stored.storages.iter().all(|storage| node.has_storage(storage));
+                let has_storages = node.has_storages(&vm.stored.storages);
                 node.takes_vms() && has_storages && node.id != vm.node && !vm.upkeep.avoid.contains(&node.id)
             })
     }

@@ -55,6 +55,9 @@ pub struct Upkeep {
     /// agent could take it for the handover of that move.
     #[serde(skip_serializing_if = "is_zero")]
     pub spent_epoch: u64,
+    /// The start in which a restored cluster has found it on a host. That start may be the attempt of a job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub adopted_start: Option<u64>,
 }
 
 impl Upkeep {

@@ -151,7 +151,7 @@ impl State {
         if !needs.needs_virtiofsd {
             needs.serving = self.nodes().map(|node| node.id).collect();
         }
-        needs.serving.retain(|node| needs.storages.iter().all(|storage| self.has_storage(*node, storage)));
+        needs.serving.retain(|node| self.node(*node).is_some_and(|it| it.has_storages(&needs.storages)));
         if needs.serving.is_empty() { Err(StorageRefusal::NoNode(needs.storages.clone())) } else { Ok(()) }
     }
 
