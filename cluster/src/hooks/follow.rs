@@ -46,8 +46,6 @@ struct Start {
     was_ready: bool,
     has_failed: bool,
     has_ended: bool,
-    /// A move stops it, and starts the VM again on the target or, if it fails, here.
-    stops_for_move: bool,
 }
 
 impl Start {
@@ -60,7 +58,7 @@ impl Start {
     }
 
     fn end(&mut self) -> Option<Found> {
-        let is_news = self.has_run && !self.stops_for_move && !std::mem::replace(&mut self.has_ended, true);
+        let is_news = self.has_run && !std::mem::replace(&mut self.has_ended, true);
         is_news.then(|| (Event::AfterStop, self.subject()))
     }
 }
@@ -113,12 +111,8 @@ impl Starts {
             was_ready: false,
             has_failed: false,
             has_ended: false,
-            stops_for_move: false,
         });
         start.vm = Arc::clone(vm);
-        if vm.start == observed.start {
-            start.stops_for_move = vm.is_stopped_for_move();
-        }
         start.has_run |= !vm.has_ended() || observed.guest_ready || observed.exit.is_some();
         if observed.guest_ready && !std::mem::replace(&mut start.was_ready, true) {
             found.push((Event::AfterStart, start.subject()));
@@ -314,14 +308,15 @@ mod tests {
     }
 
     #[test]
-    fn the_stop_for_a_move_has_no_hook_unless_the_vm_stays_stopped() {
+    fn a_move_that_restarts_a_vm_ends_its_start_once() {
         let ended = record(1, Phase::Stopped, Some(143));
         let mut parked = ended.clone();
         parked.upkeep.leaving = Some(Leaving { why: Departure::Moved, grace_ms: 1, released: false });
         let then = |next| events(vec![record(1, Phase::Running, None), parked.clone(), next]);
-        assert_eq!(then(VmRecord { node: 2, ..record(2, Phase::Pending, None) }), ["after-start 1"]);
-        assert_eq!(then(record(2, Phase::Running, None)), ["after-start 1", "after-start 2"]);
-        assert_eq!(then(VmRecord { desired: Desired::Stopped, ..ended }), ["after-start 1", "after-stop 1"]);
+        let stopped = ["after-start 1", "after-stop 1"];
+        assert_eq!(then(VmRecord { node: 2, ..record(2, Phase::Pending, None) }), stopped);
+        assert_eq!(then(record(2, Phase::Running, None)), ["after-start 1", "after-stop 1", "after-start 2"]);
+        assert_eq!(then(VmRecord { desired: Desired::Stopped, ..ended }), stopped);
     }
 
     #[test]
