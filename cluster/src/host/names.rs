@@ -1,16 +1,18 @@
 //! Name servers for guests. VMs that start get them with the plan; running ones are told when they change,
-//! over exec streams, so that neither agent nor VMM has to know about it.
+//! over exec streams, so that neither agent nor VMM has to know about it. So are guests that continue after a
+//! move, a pause or a suspension: they have the names of another host or of an earlier time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blixard_agent_api::{HostPlan, HostReport, Phase, Start};
+use blixard_agent_api::{HostPlan, HostReport, Phase, Start, VmReport};
 use blixard_api::VmId;
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::frame::Frame;
 use blixard_vmm_api::names::NameOptions;
 use futures::StreamExt;
@@ -40,22 +42,62 @@ pub struct Names {
 }
 
 impl Names {
-    /// Adds them to a plan. Returns the VMs whose users have chosen other servers.
-    pub fn add_to(&self, plan: &mut HostPlan) -> BTreeSet<VmId> {
-        let mut others = BTreeSet::new();
-        for vm in plan.vms.iter_mut().filter(|vm| vm.nic.is_some()) {
-            if vm.resolvers.is_empty() {
-                vm.resolvers.clone_from(&self.servers);
-            } else {
-                others.insert(vm.vm);
-            }
-            // The text for running guests has the host's search domains and options.
-            if vm.domains.as_ref().is_some_and(|own| !own.name_options.is_empty()) {
-                others.insert(vm.vm);
-            }
+    /// Adds them to a plan.
+    pub fn add_to(&self, plan: &mut HostPlan) {
+        for vm in plan.vms.iter_mut().filter(|vm| vm.nic.is_some() && vm.resolvers.is_empty()) {
+            vm.resolvers.clone_from(&self.servers);
         }
         plan.name_options.clone_from(&self.options);
-        others
+    }
+}
+
+/// What decides whether the guests of a plan are told, and what. Pure.
+#[derive(Debug, Default)]
+pub(super) struct Readers {
+    /// The VMs whose users have chosen search domains or options, or with `None` servers.
+    own: BTreeMap<VmId, Option<NameOptions>>,
+    /// The guests that cannot be told under this plan: they are incoming, paused or suspended.
+    held: BTreeMap<VmId, Start>,
+    /// The guests that the agent may have held before this plan. A restarted node knows no earlier plan.
+    were_held: BTreeMap<VmId, Start>,
+}
+
+impl Readers {
+    /// `plan` has no names of this host yet, and the agent has made the report `before` without it.
+    pub(super) fn of(plan: &HostPlan, before: Option<&HostReport>) -> Self {
+        let mut readers = Self::default();
+        for vm in &plan.vms {
+            let options = vm.domains.as_ref().map(|own| &own.name_options).filter(|own| !own.is_empty());
+            if !vm.resolvers.is_empty() {
+                readers.own.insert(vm.vm, None);
+            } else if let Some(options) = options {
+                readers.own.insert(vm.vm, Some(options.clone()));
+            }
+            if vm.inactive.is_some() || plan.moves.incoming.iter().any(|moved| moved.live == Some(vm.vm)) {
+                readers.held.insert(vm.vm, vm.start);
+            }
+        }
+        if let Some(report) = before {
+            let is_held = |vm: &&VmReport| match vm.phase {
+                Phase::Paused | Phase::Suspended => true,
+                Phase::Preparing => !report.arriving.is_empty(),
+                _ => false,
+            };
+            readers.were_held = report.vms.iter().filter(is_held).map(|vm| (vm.vm, vm.start)).collect();
+        }
+        readers
+    }
+
+    fn may_be_told(&self, vm: VmId) -> bool {
+        !self.held.contains_key(&vm) && self.own.get(&vm).is_none_or(Option::is_some)
+    }
+
+    /// The `resolv.conf` of a guest.
+    fn text(&self, vm: VmId, names: &Names) -> String {
+        match self.own.get(&vm) {
+            Some(Some(own)) => names.options.clone().replaced_by(own).resolv_conf(&names.servers),
+            _ => names.options.resolv_conf(&names.servers),
+        }
     }
 }
 
@@ -70,13 +112,24 @@ pub struct NameService {
 
 impl NameService {
     /// Tells the guests in `left`, which run since before the agent got a plan with these names.
-    async fn tell(self, agent: Arc<dyn Agent>, local: Arc<Local>, mut left: Untold, text: String) {
+    async fn tell(
+        self,
+        agent: Arc<dyn Agent>,
+        local: Arc<Local>,
+        left: Arc<Mutex<Untold>>,
+        readers: Readers,
+        names: Names,
+    ) {
         let mut pause = PAUSE.0;
         loop {
             if let Some(seen) = local.host().seen {
-                left.keep_running(&seen.report);
-                let asked = futures::stream::iter(left.ready(&seen.report)).map(|vm| {
-                    let (agent, text) = (Arc::clone(&agent), text.clone());
+                let ready = {
+                    let mut left = ignore_poison(left.lock());
+                    left.keep_running(&seen.report);
+                    left.ready(&seen.report)
+                };
+                let asked = futures::stream::iter(ready).map(|vm| {
+                    let (agent, text) = (Arc::clone(&agent), readers.text(vm, &names));
                     let asking = tokio::task::spawn_blocking(move || tell_one(agent.as_ref(), vm, text));
                     async move { (vm, asking.await.unwrap_or_else(|error| Err(error.to_string()))) }
                 });
@@ -85,17 +138,17 @@ impl NameService {
                     if let Err(reason) = &answer {
                         tracing::debug!(%vm, "cannot tell the guest its name servers: {reason}");
                     }
-                    left.tried(vm, answer.is_ok());
+                    ignore_poison(left.lock()).tried(vm, answer.is_ok());
                 }
             }
-            if left.0.is_empty() {
+            if ignore_poison(left.lock()).0.is_empty() {
                 break;
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(PAUSE.1);
         }
         if let Some(file) = &self.file
-            && let Err(error) = std::fs::write(file, text)
+            && let Err(error) = std::fs::write(file, names.options.resolv_conf(&names.servers))
         {
             // The guests are told again after the next restart.
             tracing::debug!("cannot store what guests know: {error}");
@@ -109,6 +162,10 @@ pub(super) struct RunningGuests {
     service: NameService,
     /// The `resolv.conf` that the guests have, if it is known.
     text: Option<String>,
+    /// See [`Readers::held`], for the newest plan.
+    held: BTreeMap<VmId, Start>,
+    /// The guests that the newest round has yet to tell.
+    left: Arc<Mutex<Untold>>,
     /// The tasks that send it to the guests.
     round: JoinSet<()>,
 }
@@ -117,54 +174,60 @@ impl RunningGuests {
     /// The guests may have been running since before this node started.
     pub(super) fn new(service: NameService) -> Self {
         let text = service.file.as_ref().and_then(|file| std::fs::read_to_string(file).ok());
-        Self { service, text, round: JoinSet::new() }
+        Self { service, text, held: BTreeMap::new(), left: Arc::default(), round: JoinSet::new() }
     }
 
-    /// Tells them these names, if they may have others, but not the guests in `except`. `report` came after
-    /// the agent had got a plan with these names.
+    /// Tells the guests that may have other names than these. `local` has a report that came after the agent
+    /// had got the plan of `readers` with these names.
     pub(super) fn update(
         &mut self,
         names: &Names,
-        except: &BTreeSet<VmId>,
+        mut readers: Readers,
         agent: &Arc<dyn Agent>,
         local: &Arc<Local>,
-        report: &HostReport,
     ) {
+        let Some(seen) = local.host().seen else { return };
         // A host that has just booted has no network yet. VMs that start then get no servers, so they must be
         // told the next ones, even if these are the same as before the boot.
         let text = (!names.servers.is_empty()).then(|| names.options.resolv_conf(&names.servers));
-        if self.text == text {
+        let mut stale = std::mem::replace(&mut self.held, readers.held.clone());
+        stale.append(&mut readers.were_held);
+        let mut left = {
+            let mut left = ignore_poison(self.left.lock());
+            left.0.retain(|vm, _| readers.may_be_told(*vm));
+            left.clone()
+        };
+        let live = seen.report.vms.iter().filter(|vm| is_live(vm) && readers.may_be_told(vm.vm));
+        let is_stale = |vm: &&VmReport| self.text != text || stale.get(&vm.vm) == Some(&vm.start);
+        let more: Vec<_> = live.filter(is_stale).map(|vm| (vm.vm, (vm.start, 0))).collect();
+        if self.text == text && more.is_empty() {
             return;
         }
-        // This ends an earlier round with older names.
-        self.round.abort_all();
-        // If the node restarts before all guests have the new names, it must tell them again.
+        left.0.extend(more);
+        // The earlier round may have older names. It keeps its own list, because it does not end at once.
+        self.round = JoinSet::new();
+        self.left = Arc::new(Mutex::new(left));
+        // If the node restarts before all guests have these names, it must tell them again.
         if let Some(file) = &self.service.file {
             std::fs::remove_file(file).ok();
         }
-        if let Some(text) = &text {
-            let (agent, local) = (Arc::clone(agent), Arc::clone(local));
-            let left = Untold::of(report, except);
-            self.round.spawn(self.service.clone().tell(agent, local, left, text.clone()));
+        if text.is_some() {
+            let (agent, local, left) = (Arc::clone(agent), Arc::clone(local), Arc::clone(&self.left));
+            self.round.spawn(self.service.clone().tell(agent, local, left, readers, names.clone()));
         }
         self.text = text;
     }
 }
 
 /// Guests that may have other name servers, with their starts and the number of failed attempts. Pure.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Untold(BTreeMap<VmId, (Start, u32)>);
 
 impl Untold {
-    fn of(report: &HostReport, except: &BTreeSet<VmId>) -> Self {
-        let live = report.vms.iter().filter(|vm| is_live(vm.phase) && !except.contains(&vm.vm));
-        Self(live.map(|vm| (vm.vm, (vm.start, 0))).collect())
-    }
-
     /// Forgets guests that have ended or started again. A newer start has got the names with its plan.
     fn keep_running(&mut self, report: &HostReport) {
         let live: BTreeMap<VmId, Start> =
-            report.vms.iter().filter(|vm| is_live(vm.phase)).map(|vm| (vm.vm, vm.start)).collect();
+            report.vms.iter().filter(|vm| is_live(vm)).map(|vm| (vm.vm, vm.start)).collect();
         self.0.retain(|vm, (start, _)| live.get(vm) == Some(start));
     }
 
@@ -183,9 +246,14 @@ impl Untold {
     }
 }
 
-/// Whether a VM in this phase may already have been started with older names.
-fn is_live(phase: Phase) -> bool {
-    matches!(phase, Phase::Preparing | Phase::Starting | Phase::Running | Phase::Paused)
+/// Whether a VM may already have been started with older names.
+fn is_live(vm: &VmReport) -> bool {
+    match vm.phase {
+        Phase::Preparing | Phase::Starting | Phase::Running | Phase::Paused => true,
+        // A fork that has not run yet gets the names with its first start.
+        Phase::Suspended => vm.start > Start(0),
+        _ => false,
+    }
 }
 
 /// Tells one guest. A guest that refuses is not asked again: its init is older, or its file cannot be
@@ -207,8 +275,9 @@ fn ask(mut stream: UnixStream, request: &[u8]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use blixard_agent_api::{AgentClient, Epoch, VmReport};
-    use blixard_tests::sim_agent::{Manner, SimAgent};
+    use blixard_agent_api::plan::DomainsPlan;
+    use blixard_agent_api::{AgentClient, Epoch, Generation, Inactive, MovePlan};
+    use blixard_tests::sim_agent::{Manner, Moves, SimAgent};
 
     use super::*;
     use crate::host::plan::plan_for;
@@ -224,7 +293,7 @@ mod tests {
         let vm = cluster.vm(create(1, "a")).id;
         let report = agent.apply(plan_for(&cluster.state, 1).unwrap()).await.unwrap();
         let local = Arc::new(Local::default());
-        local.see(report.clone());
+        local.see(report);
 
         let usual = Names { servers: vec!["192.0.2.1".parse().unwrap()], ..Names::default() };
         let text = usual.options.resolv_conf(&usual.servers);
@@ -232,15 +301,64 @@ mod tests {
         std::fs::write(&file, &text).unwrap();
         let names = watch::Sender::new(Names::default());
         let mut guests = RunningGuests::new(NameService { names, file: Some(file.clone()) });
-        guests.update(&usual, &BTreeSet::new(), &agent, &local, &report);
+        guests.update(&usual, Readers::default(), &agent, &local);
         assert!(guests.round.is_empty(), "they have these servers");
 
-        guests.update(&Names::default(), &BTreeSet::new(), &agent, &local, &report);
+        guests.update(&Names::default(), Readers::default(), &agent, &local);
         assert!(!file.exists(), "a restarted node tells them too");
-        guests.update(&usual, &BTreeSet::new(), &agent, &local, &report);
+        guests.update(&usual, Readers::default(), &agent, &local);
         guests.round.join_next().await.unwrap().unwrap();
         assert!(String::from_utf8_lossy(&host.received(vm)).contains(&text));
         assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn guests_that_continue_after_a_move_or_a_suspension_get_the_names_of_this_host() {
+        for (is_incoming, node_restarts) in [(true, false), (false, false), (false, true)] {
+            let folder = tempfile::tempdir().unwrap();
+            let socket = folder.path().join("agent.sock");
+            let host = SimAgent::start(&socket, Manner::Prompt).unwrap();
+            host.offer_moves(Moves::Empty);
+            let agent: Arc<dyn Agent> = Arc::new(AgentClient::new(&socket));
+            let mut cluster = Cluster::new(16);
+            let [vm, chosen, other] =
+                [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| cluster.vm(create(id, name)).id);
+            let mut free = plan_for(&cluster.state, 1).unwrap();
+            let name_options = NameOptions { search: vec!["own.example".into()], options: vec![] };
+            free.vms[0].domains = Some(Box::new(DomainsPlan { name_options, ..DomainsPlan::default() }));
+            free.vms[1].resolvers = vec!["192.0.2.9".parse().unwrap()];
+            let mut held = free.clone();
+            free.generation = Generation(held.generation.0 + 1);
+            for vm in &mut held.vms[..2] {
+                if is_incoming {
+                    let (id, project) = (VmId::from_u128(vm.vm.to_u128() + 10), vm.project.clone());
+                    let (vms, live) = (vec![vm.vm], Some(vm.vm));
+                    let moved = MovePlan { id, project, vms, volumes: vec![], stored: vec![], live };
+                    held.moves.incoming.push(moved);
+                } else {
+                    vm.inactive = Some(Inactive::Suspended);
+                }
+            }
+
+            let names = Names { servers: vec!["192.0.2.1".parse().unwrap()], ..Names::default() };
+            let file = folder.path().join("resolv.conf");
+            std::fs::write(&file, names.options.resolv_conf(&names.servers)).unwrap();
+            let service = NameService { names: watch::Sender::new(names.clone()), file: Some(file) };
+            let (mut guests, local) = (RunningGuests::new(service.clone()), Arc::new(Local::default()));
+            for (plan, rounds) in [(held, 0), (free, 1)] {
+                if node_restarts {
+                    guests = RunningGuests::new(service.clone());
+                }
+                let readers = Readers::of(&plan, local.host().seen.as_ref().map(|seen| seen.report.as_ref()));
+                local.see(agent.apply(plan).await.unwrap());
+                guests.update(&names, readers, &agent, &local);
+                assert_eq!(guests.round.len(), rounds);
+            }
+            guests.round.join_next().await.unwrap().unwrap();
+            let told = String::from_utf8_lossy(&host.received(vm)).into_owned();
+            assert!(told.contains("nameserver 192.0.2.1\nsearch own.example\n"), "{told:?}");
+            assert!(host.received(chosen).is_empty() && host.received(other).is_empty());
+        }
     }
 
     #[test]
@@ -267,10 +385,8 @@ mod tests {
             vm(2, Phase::Starting, 1),
             vm(3, Phase::Stopped, 1),
             vm(4, Phase::Running, 1),
-            vm(5, Phase::Running, 1),
         ]);
-        // The user of VM 5 has chosen its servers.
-        let mut left = Untold::of(&before, &BTreeSet::from([VmId::from_u128(5)]));
+        let mut left = Untold((1..=4).map(|id| (VmId::from_u128(id), (Start(1), 0))).collect());
         assert_eq!(left.ready(&before), [VmId::from_u128(1), VmId::from_u128(4)]);
         left.tried(VmId::from_u128(1), true);
         let after = report(vec![

@@ -32,7 +32,7 @@ use super::Agent;
 use super::agent_trouble;
 use super::feed::{PlanFeed, ReplicaFeed};
 use super::local::{Link, Local, Trouble};
-use super::names::{NameService, Names, RunningGuests};
+use super::names::{NameService, Names, Readers, RunningGuests};
 use super::plan::Understood;
 use super::preparations::Preparations;
 use super::replaced;
@@ -119,8 +119,8 @@ impl HostSync {
             hosts.mark_unchanged();
             let names = changes.borrow_and_update().clone();
             // Before its first report we do not know which fields of a plan the agent supports.
-            let agent = self.local.host().seen;
-            let agent = agent.map(|seen| (seen.report.agent_instance, Understood::by(&seen.report)));
+            let seen = self.local.host().seen;
+            let agent = seen.as_ref().map(|seen| (seen.report.agent_instance, Understood::by(&seen.report)));
             let current = sent.as_ref().filter(|(_, to, with)| Some(*to) == agent && *with == names);
             let have = current.map(|(generation, ..)| *generation);
             // The senders live as long as the node. If one is gone, the node is stopping.
@@ -134,16 +134,18 @@ impl HostSync {
             let (Some(mut plan), Some((_, understood))) = (next, agent) else { return };
             let generation = plan.generation;
             understood.hold_removals(&self.consensus.replica().state(), &mut plan);
-            let others = names.add_to(&mut plan);
+            let readers = Readers::of(&plan, seen.as_ref().map(|seen| seen.report.as_ref()));
+            names.add_to(&mut plan);
             let plan = understood.part_of(plan);
             self.local.planned(&plan, self.consensus.clock().monotonic_us());
             match self.agent.apply(plan).await {
                 Ok(report) => {
                     backoff = Backoff::new();
                     self.local.trouble(None);
-                    guests.update(&names, &others, &self.agent, &self.local, &report);
-                    sent = Some((generation.0, (report.agent_instance, understood), names));
+                    let instance = report.agent_instance;
                     self.local.see(report);
+                    guests.update(&names, readers, &self.agent, &self.local);
+                    sent = Some((generation.0, (instance, understood), names));
                 }
                 Err(AgentError::Refused(problem)) => {
                     let hint = match problem.kind {
