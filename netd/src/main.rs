@@ -45,7 +45,7 @@ struct Options {
     /// clouds keep credentials.
     #[arg(long, value_name = "RANGE", value_delimiter = ',')]
     forbid: Vec<String>,
-    /// The 14 adjacent bits that the mesh uses in the marks of packets [default: 0x3fff]
+    /// The 14 adjacent bits that netd uses in the marks of packets and connections [default: 0x3fff]
     #[arg(long, value_name = "MASK")]
     mark_mask: Option<String>,
     #[command(flatten)]
