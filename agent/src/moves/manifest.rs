@@ -23,8 +23,6 @@ pub struct Facts {
     pub vms: BTreeMap<VmId, moving::Facts>,
     /// The VMs whose snapshots move with them, each with whether it is suspended and so owns the snapshot.
     pub forks: BTreeMap<VmId, bool>,
-    /// The volumes whose blocks only the kernel of a host has written.
-    pub shared: BTreeSet<VmId>,
 }
 
 impl Facts {

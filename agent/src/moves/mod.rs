@@ -72,6 +72,22 @@ fn begun(core: &Core, end: End, id: VmId) -> Result<(MovePlan, Arc<Manifest>), P
     Ok((moved, manifest))
 }
 
+/// Refuses a move with an id that is shared in the plan or on this host. The nodes supply the blocks, and the
+/// host's kernel must not mount those: see [`crate::named::shared`].
+fn check_none_shared(core: &Core, moved: &MovePlan) -> Result<(), Problem> {
+    let is_shared = |id: &VmId| {
+        let volume = core.named.volumes.get(id);
+        volume.is_some_and(|it| it.shared || it.plan.as_ref().is_some_and(|plan| plan.shared))
+    };
+    let Some(id) = moved.ids().find(is_shared) else { return Ok(()) };
+    let text = format!(
+        "the shared volume {} cannot move, because a host mounts no file system from another host; export it \
+         and import it as an ordinary volume",
+        core.named.label(id)
+    );
+    Err(refused(ProblemKind::Invalid, text))
+}
+
 fn part_of(manifest: &Manifest, index: u32) -> Result<Part, Problem> {
     let part = usize::try_from(index).ok().and_then(|index| manifest.parts.get(index));
     part.copied().ok_or_else(|| refused(ProblemKind::Invalid, format!("the move has no part {index}")))

@@ -18,7 +18,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::manifest::Facts;
 use super::part::{self, Place, label};
-use super::{End, begun, failed, live, not_now, part_of, planned};
+use super::{End, begun, check_none_shared, failed, live, not_now, part_of, planned};
 use crate::disks::{self, Disk};
 use crate::error::{refused, sentence};
 use crate::guest_text::printable;
@@ -78,6 +78,7 @@ pub fn describe(host: &Host, id: VmId) -> Result<Manifest, Problem> {
 }
 
 fn find(host: &Host, core: &mut Core, moved: &MovePlan) -> Result<Found, Problem> {
+    check_none_shared(core, moved)?;
     let mut found = Found::default();
     for vm in moved.vms.iter().copied() {
         let missing = || refused(ProblemKind::Invalid, format!("the plan of this host lacks the VM {vm}"));
@@ -107,7 +108,6 @@ fn find(host: &Host, core: &mut Core, moved: &MovePlan) -> Result<Found, Problem
     }
     for id in moved.volumes.iter().chain(&moved.stored).copied() {
         check_volume(core, id)?;
-        found.facts.shared.extend(core.named.is_shared(id).then_some(id));
     }
     Ok(found)
 }

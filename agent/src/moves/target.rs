@@ -12,7 +12,7 @@ use blixard_vmm_api::VmId;
 
 use super::manifest::{self, Facts};
 use super::part::{Place, is_disk, label, snapshot_of};
-use super::{End, begun, failed, live, marks, not_now, part_of, planned, restarted};
+use super::{End, begun, check_none_shared, failed, live, marks, not_now, part_of, planned, restarted};
 use crate::error::{refused, sentence};
 use crate::host::moves::{Mark, Marked};
 use crate::host::snapshots::Complete;
@@ -48,7 +48,7 @@ pub fn prepare(host: &Host, id: VmId, manifest: Manifest) -> Result<(), Problem>
                 check_content(host, &moved)?;
             }
             let mark = reserve(&mut host.core(), &moved, &manifest)?;
-            let created = create(host, id, &mark, &manifest.parts, &facts);
+            let created = create(host, id, &mark, &manifest.parts);
             release(host, &moved, created.clone().map(|()| Arc::new(manifest)));
             created?;
         }
@@ -102,6 +102,7 @@ fn reserve(core: &mut Core, moved: &MovePlan, manifest: &Manifest) -> Result<Arc
     {
         return Err(not_now("the move is being prepared"));
     }
+    check_none_shared(core, moved)?;
     // The parts of an earlier agent do not read as zeros, and a VMM may have them open.
     if core.moves.marks.contains_key(&id) {
         return Err(restarted());
@@ -174,7 +175,7 @@ fn place(host: &Host, id: VmId, mark: &Mark, index: usize, name: PartName) -> Pl
     Place::of(host, name)
 }
 
-fn create(host: &Host, id: VmId, mark: &Mark, parts: &[Part], facts: &Facts) -> Result<(), Problem> {
+fn create(host: &Host, id: VmId, mark: &Mark, parts: &[Part]) -> Result<(), Problem> {
     marks::write(host, id, mark).map_err(|error| not_created("the mark of the move", &error))?;
     let mut folders = BTreeSet::new();
     for (index, &Part { name, size_bytes, .. }) in parts.iter().enumerate() {
@@ -188,9 +189,7 @@ fn create(host: &Host, id: VmId, mark: &Mark, parts: &[Part], facts: &Facts) -> 
             }
             Place::Volume(volume) => {
                 incoming::create_blank(host, volume, size_bytes).map_err(of_volume)?;
-                let plan = host.core().named.volumes.get(&volume).and_then(|it| it.plan.clone());
-                let shared = facts.shared.contains(&volume) && plan.is_some_and(|plan| plan.shared);
-                incoming::record(host, volume, size_bytes, shared).map_err(failed)?;
+                incoming::record(host, volume, size_bytes).map_err(failed)?;
             }
             Place::Saved(saved) => {
                 durable::folder(&saved.folder).map_err(of_file)?;

@@ -20,12 +20,13 @@ pub fn create_blank(host: &Host, id: VmId, size_bytes: u64) -> Result<(), Volume
     host.volumes.import(id, size_bytes, &nothing)
 }
 
-/// Records a blank disk as a named volume, so that the VMM that receives a VM can open it.
+/// Records a blank disk as a named volume, so that the VMM that receives a VM can open it. It is never
+/// shared, because the node writes its blocks.
 ///
 /// # Errors
 /// Why the record cannot be written.
-pub fn record(host: &Host, id: VmId, size_bytes: u64, shared: bool) -> Result<(), String> {
-    write_record(host, id, false, shared)?;
+pub fn record(host: &Host, id: VmId, size_bytes: u64) -> Result<(), String> {
+    write_record(host, id, false, false)?;
     host.core().change_volume(id, |volume| (volume.size_bytes, volume.recorded) = (Some(size_bytes), true));
     Ok(())
 }

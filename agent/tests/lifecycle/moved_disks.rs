@@ -258,13 +258,38 @@ pub fn shared() {
     for volume in [&shared, &plain] {
         until_size(&pair.source.agent, volume, 64);
     }
-    // A plan alone does not make a volume shared.
-    pair.group.volumes = vec![shared.clone(), NamedVolumePlan { shared: true, ..plain }];
-    pair.up_to(Step::Clean);
+    let assert_refused = |pair: &mut Pair, step| {
+        let problem = pair.take(step).unwrap_err();
+        assert!(problem.kind == ProblemKind::Invalid && problem.to_string().contains("shared"), "{problem}");
+    };
+    // The source goes by its own record.
+    pair.source.others.volumes = vec![plain.clone()];
+    pair.group.volumes = vec![NamedVolumePlan { shared: false, ..shared.clone() }];
+    pair.up_to(Step::Plan);
+    assert_refused(&mut pair, Step::Describe);
+    pair.fail();
+    pair.target.until_empty();
+
+    // The target gets a valid manifest, but its plan calls the volume shared.
+    let claimed = NamedVolumePlan { shared: true, ..plain.clone() };
+    (pair.source.others.volumes, pair.group.volumes) = (vec![shared], vec![plain.clone()]);
+    pair.up_to(Step::Describe);
+    pair.group.volumes = vec![claimed.clone()];
+    pair.up_to(Step::Plan);
+    assert_refused(&mut pair, Step::Prepare);
+    assert!(pair.target.files().is_empty(), "{:?}", pair.target.files());
+    pair.group.volumes = vec![plain];
+    pair.fail();
+    pair.target.until_empty();
+
+    // Its plan does that only after the node has written the blocks.
+    pair.up_to(Step::Complete);
+    pair.group.volumes = vec![claimed];
+    pair.after(Step::Complete).unwrap();
     pair.target.agent.restart();
     pair.target.run(&Group::default());
-    let report = pair.target.agent.until("kept", |report| report.kept.len() == 2);
-    assert!(report.kept.iter().all(|kept| kept.shared == (kept.vm == shared.id)), "{report:?}");
+    let report = pair.target.agent.until("kept", |report| report.kept.len() == 1);
+    assert!(!report.kept[0].shared, "{report:?}");
 }
 
 pub fn wrong_manifests() {

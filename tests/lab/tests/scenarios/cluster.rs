@@ -95,15 +95,20 @@ fn no_acknowledged_write_or_vm_is_lost_when_the_leader_is_killed_under_load(clus
 
 fn vms_leave_a_drained_node_with_their_data(cluster: &Cluster) {
     let [first, drained, last] = cluster.hosts();
-    first.blixard(&["volume", "create", "--shared", "--size", "64M", "files"]).good();
+    first.blixard(&["volume", "create", "--size", "64M", "files"]).good();
     workers::only_on(cluster, drained, || {
         workers::run(first, "web", &["--on-node-loss", "wait"]);
-        workers::run(first, "shares", &["-v", "files:/files"]);
+        workers::run(first, "writer", &["-v", "files:/files"]);
+        first.exec("writer", &["sh", "-c", "echo kept >/files/file; sync"]);
+        first.blixard(&["stop", "writer"]).good();
+        first.blixard(&["rm", "writer"]).good();
+        for vm in ["shares", "reader"] {
+            workers::run(first, vm, &["-v", "files:/files:ro"]);
+        }
     });
     workers::run_movable(cluster, last, "other");
-    for vm in ["web", "shares"] {
-        first.exec(vm, &["sh", "-c", "mkdir -p /files; echo kept | tee /own >/files/file"]);
-    }
+    first.exec("web", &["sh", "-c", "mkdir -p /files; echo kept | tee /own >/files/file"]);
+    first.exec("shares", &["sh", "-c", "echo kept >/own"]);
     let (other, boots) = (cluster.life("other"), ["web", "shares"].map(|vm| boot_id(first, vm)));
 
     let plan = first.blixard(&["node", "drain", "--dry-run", &drained.name()]).good();
@@ -116,7 +121,7 @@ fn vms_leave_a_drained_node_with_their_data(cluster: &Cluster) {
         assert_eq!(first.exec(vm, &["cat", "/own", "/files/file"]), "kept\nkept\n");
     }
     assert_eq!(boot_id(first, "web"), boots[0]);
-    assert_ne!(boot_id(first, "shares"), boots[1], "a VM with a shared volume cannot move live");
+    assert_ne!(boot_id(first, "shares"), boots[1], "two VMs that read one volume cannot move live");
     let log = first.blixard(&["logs", "shares"]).good();
     assert!(log.contains(workers::FAREWELL), "the workload must be asked to end:\n{log}");
     assert_eq!(cluster.life("other"), other);
