@@ -26,7 +26,7 @@ use crate::scheduler::{NodeInfo, Request, View, find_free};
 use crate::state::level::OWN_DISK_LEVEL;
 use crate::state::moves::{MoveRecord, MoveRefusal, Subject};
 use crate::state::vm::disk::{Cause, Tie};
-use crate::state::{NodeId, NodeOffer, State, VmRecord, VolumeRecord, scheduling};
+use crate::state::{NodeId, NodeOffer, NodeStatus, State, VmRecord, VolumeRecord, scheduling};
 
 /// How a VM or volume leaves a drained node.
 #[derive(Debug, Clone, PartialEq, Eq)]
