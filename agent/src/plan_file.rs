@@ -107,6 +107,9 @@ pub struct NewerFields {
     /// neither file, the agent would delete them.
     #[serde(skip_serializing_if = "Option::is_none")]
     arrived: Option<(Generation, Vec<VmPlan>)>,
+    /// The generation of this plan, if a live VM has arrived and `plan.json` changes in nothing else.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    handover: Option<Generation>,
 }
 
 /// The parts of a VM's plan that older versions do not know, in addition to those above.
@@ -218,6 +221,7 @@ impl NewerFields {
             incoming_vms: plan.vms.iter().filter(|vm| incoming.contains(&vm.vm)).map(older_form).collect(),
             incoming_volumes,
             arrived: None,
+            handover: None,
         }
     }
 
@@ -232,11 +236,25 @@ impl NewerFields {
         let (before, now) = (incoming(stored), incoming(plan));
         let has_arrived = |vm: &&VmPlan| before.contains(&vm.vm) && !now.contains(&vm.vm);
         let arrived: Vec<VmPlan> = plan.vms.iter().filter(has_arrived).map(older_form).collect();
+        let is_new = |vm: VmId| arrived.iter().any(|it| it.vm == vm);
+        let has_live = stored.moves.incoming.iter().any(|moved| moved.live.is_some_and(is_new));
+        let is_handover = has_live && vms.is_empty() && {
+            let mut rest = HostPlan { generation: stored.generation, ..known_to_all(plan) };
+            rest.vms.retain(|vm| !is_new(vm.vm));
+            rest == known_to_all(stored)
+        };
         Self {
             given_up: (!vms.is_empty()).then_some((stored.generation, vms)),
             arrived: (!arrived.is_empty()).then_some((stored.generation, arrived)),
+            handover: is_handover.then_some(plan.generation),
             ..self
         }
+    }
+
+    /// Whether these fields and the previous `plan.json` make the whole plan. A guest waits for such a plan,
+    /// so it takes effect after [`store_newer`].
+    pub fn is_handover(&self) -> bool {
+        self.handover.is_some()
     }
 }
 
@@ -300,12 +318,33 @@ pub fn store(
     before: Option<&NewerFields>,
 ) -> io::Result<()> {
     if before != Some(newer) {
-        durable::replace(&state.join(NEWER_FILE), &serde_json::to_vec(newer)?)?;
+        store_newer(state, newer)?;
     }
+    store_older(state, plan)
+}
+
+/// Writes `plan-more.json`. [`store_older`] must succeed before the next plan is stored.
+///
+/// # Errors
+/// An I/O error.
+pub fn store_newer(state: &Path, newer: &NewerFields) -> io::Result<()> {
+    durable::replace(&state.join(NEWER_FILE), &serde_json::to_vec(newer)?)
+}
+
+/// Writes `plan.json`.
+///
+/// # Errors
+/// An I/O error.
+pub fn store_older(state: &Path, plan: &HostPlan) -> io::Result<()> {
+    write_older(state, &known_to_all(plan))
+}
+
+/// The content of `plan.json`.
+fn known_to_all(plan: &HostPlan) -> HostPlan {
     let incoming = incoming(plan);
     let vms = plan.vms.iter().filter(|vm| !incoming.contains(&vm.vm)).map(older_form);
     let networks = plan.networks.iter().map(|network| NetworkSpec { allowed: vec![], ..network.clone() });
-    let known_to_all = HostPlan {
+    HostPlan {
         generation: plan.generation,
         networks: networks.collect(),
         vms: vms.collect(),
@@ -313,8 +352,7 @@ pub fn store(
         // An older agent must refuse this file, because it would run VMs without their outbound rules.
         outbound: plan.outbound.clone(),
         ..HostPlan::default()
-    };
-    write_older(state, &known_to_all)
+    }
 }
 
 /// The stored plan; `None` before the first one.
@@ -373,6 +411,8 @@ fn read_both(state: &Path) -> Result<Option<(HostPlan, NewerFields)>, String> {
     let mut newer = read::<NewerFields>(&state.join(NEWER_FILE))?.unwrap_or_default();
     let given_up = newer.given_up.take().filter(|(generation, _)| *generation == plan.generation);
     let arrived = newer.arrived.take().filter(|(generation, _)| *generation == plan.generation);
+    // The guest may have run, so the plan in which it was incoming must count as stale.
+    plan.generation = newer.handover.take().filter(|_| arrived.is_some()).unwrap_or(plan.generation);
     if given_up.is_some() || arrived.is_some() {
         let (_, vms) = given_up.unwrap_or_default();
         plan.vms.retain(|vm| !vms.contains(&vm.vm));

@@ -145,6 +145,24 @@ fn an_older_agent_does_not_run_a_vm_that_is_paused_or_suspended() {
 }
 
 #[test]
+fn the_newer_file_is_enough_only_for_a_plan_that_adds_nothing_but_a_live_vm() {
+    let arrived = plan();
+    let vm = arrived.vms[0].clone();
+    let is_enough = |live, next: &HostPlan| {
+        let (id, project) = (VmId::from_u128(99), vm.project.clone());
+        let moved = MovePlan { id, project, vms: vec![vm.vm], volumes: vec![], stored: vec![], live };
+        let moves = MovesPlan { incoming: vec![moved], ..MovesPlan::default() };
+        let stored = HostPlan { generation: Generation(4), moves, ..plan() };
+        NewerFields::default().replacing(Some(&stored), next).is_handover()
+    };
+    assert!(is_enough(Some(vm.vm), &arrived));
+    assert!(!is_enough(None, &arrived));
+    let other = VmPlan { vm: VmId::from_u128(77), ..vm.clone() };
+    assert!(!is_enough(Some(vm.vm), &HostPlan { vms: vec![vm.clone(), other], ..plan() }));
+    assert!(!is_enough(Some(vm.vm), &HostPlan { vms: vec![], ..plan() }));
+}
+
+#[test]
 fn an_older_agent_sees_nothing_incoming_and_a_crash_between_the_files_loses_no_handover() {
     let state = tempfile::tempdir().unwrap();
     let arrived = HostPlan { leased: false, removed: vec![], ..plan() };

@@ -41,6 +41,8 @@ const EXAMINATIONS_MAX: usize = 2;
 const ROUTINGS_MAX: usize = 3;
 /// How long the node may take to read a reply.
 const REPLY_TIME_MAX: Duration = Duration::from_secs(30);
+/// How long `plan.json` waits for a guest that has arrived. Its flushes would delay the guest.
+const ARRIVAL_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// The server.
 #[derive(Debug)]
@@ -54,9 +56,17 @@ pub struct Server {
     examinations: AtomicUsize,
     routings: AtomicUsize,
     permits: Permits,
-    /// Locked while a plan is stored, because two at once would race for the file. Holds what was last
-    /// written to `plan-more.json`.
-    storing: Mutex<Option<NewerFields>>,
+    /// Locked while a plan is stored, because two at once would race for the file.
+    storing: Mutex<PlanFiles>,
+}
+
+/// What the files of the plan have.
+#[derive(Debug, Default)]
+struct PlanFiles {
+    /// What was last written to `plan-more.json`, if all of that plan was stored.
+    newer: Option<NewerFields>,
+    /// `plan.json` lacks a handover that is in effect.
+    is_behind: bool,
 }
 
 /// Counts one operation until it is dropped.
@@ -386,7 +396,8 @@ impl Server {
     }
 
     fn apply(&self, mut plan: HostPlan, node: i32) -> Result<(), Problem> {
-        let mut stored_newer = ignore_poison(self.storing.lock());
+        let received_at = Instant::now();
+        let mut files = ignore_poison(self.storing.lock());
         let (stored, has_vms) = {
             let core = self.host.core();
             (core.plan.clone(), core.has_vms())
@@ -399,6 +410,8 @@ impl Server {
         // The stored plan has only the result. The name of an image has its project.
         plan.removed_projects.retain(|id, _| plan.storage.volumes.contains_key(id));
         plan.removed.retain(|id| !plan.storage.volumes.contains_key(id));
+        let state = &self.host.config.state;
+        let not_stored = |e| refused(ProblemKind::Host, format!("cannot store the plan: {e}"));
         if let Some(stored) = stored {
             match objection {
                 Some(Objection::Foreign) => {
@@ -414,6 +427,7 @@ impl Server {
                 // An older node of the same cluster does not send this number.
                 plan.cluster = stored.cluster;
             }
+            self.catch_up(&mut files).map_err(not_stored)?;
             if *stored == plan {
                 return Ok(());
             }
@@ -424,8 +438,6 @@ impl Server {
             kept::free_id(&self.host, id)?;
         }
         self.host.record_projects(&plan);
-        let state = &self.host.config.state;
-        let not_stored = |e| refused(ProblemKind::Host, format!("cannot store the plan: {e}"));
         moves::before_plan(&self.host).map_err(not_stored)?;
         if plan.leased {
             lease::begin(&self.host).map_err(not_stored)?;
@@ -438,20 +450,43 @@ impl Server {
             NewerFields::of(&plan, core.leaving(&plan), is_here).replacing(core.plan.as_deref(), &plan)
         };
         // After a failure the file may have either content, so the next plan writes it again.
-        let before = stored_newer.take();
-        plan_file::store(state, &plan, &newer, before.as_ref()).map_err(not_stored)?;
-        *stored_newer = Some(newer);
+        let before = files.newer.take();
+        let is_early = before.is_some() && newer.is_handover();
+        if is_early {
+            plan_file::store_newer(state, &newer).map_err(not_stored)?;
+        } else {
+            plan_file::store(state, &plan, &newer, before.as_ref()).map_err(not_stored)?;
+        }
         Terms::of(&plan)
             .publish(&self.host.config.run)
             .map_err(|e| refused(ProblemKind::Host, format!("cannot write the guard's terms: {e}")))?;
-        tracing::info!(generation = plan.generation.0, vms = plan.vms.len(), "plan stored");
+        files.newer = Some(newer);
+        let (generation, vms) = (plan.generation.0, plan.vms.len());
         let is_in_time = ignore_poison(self.contact.lock()).is_steady(boottime_ms());
         let mut core = self.host.core();
         if is_in_time {
             core.named.moments.accept(&plan.copy_by);
         }
         core.set_plan(plan);
+        core.moves.plan_times = Some((received_at, Instant::now()));
+        drop(core);
         self.host.wake.notify_one();
+        if is_early {
+            files.is_behind = true;
+            self.host.wait_for(Instant::now() + ARRIVAL_TIME_MAX, |core| !core.takes_over());
+            self.catch_up(&mut files).map_err(not_stored)?;
+        }
+        tracing::info!(generation, vms, is_early, "plan stored");
+        Ok(())
+    }
+
+    /// Writes `plan.json` if it lacks a handover. The next `plan-more.json` will not have these VMs either.
+    fn catch_up(&self, files: &mut PlanFiles) -> std::io::Result<()> {
+        let plan = self.host.core().plan.clone();
+        if let Some(plan) = plan.filter(|_| files.is_behind) {
+            plan_file::store_older(&self.host.config.state, &plan)?;
+            files.is_behind = false;
+        }
         Ok(())
     }
 
@@ -478,7 +513,7 @@ fn stream(opened: Result<OwnedFd, guest_stream::StreamError>) -> Answer {
 mod tests {
     use std::path::Path;
 
-    use blixard_agent_api::{AgentClient, AgentError};
+    use blixard_agent_api::{AgentClient, AgentError, Generation, MovePlan, MovesPlan, VmPlan};
 
     use super::*;
     use crate::vm::{RunningVmm, VmmState};
@@ -506,6 +541,36 @@ mod tests {
         assert_eq!(reply, Reply::Refused(refused(ProblemKind::Host, "too many requests at a time")));
         drop(others);
         node.observe(0, 0, 0).unwrap();
+    }
+
+    #[test]
+    fn a_live_handover_takes_effect_before_the_older_file_and_no_other_plan_does() {
+        let folder = tempfile::tempdir().unwrap();
+        let (_server, node) = serve(folder.path());
+        let vm: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
+        let vm = VmPlan { nic: None, project: "shop".into(), ..vm };
+        let (id, project, live) = (VmId::from_u128(99), vm.project.clone(), Some(vm.vm));
+        let moved = MovePlan { id, project, vms: vec![vm.vm], volumes: vec![], stored: vec![], live };
+        let plan = |number| HostPlan {
+            generation: Generation(number),
+            vms: vec![vm.clone()],
+            ..HostPlan::default()
+        };
+        let moves = MovesPlan { incoming: vec![moved], ..MovesPlan::default() };
+        node.apply(HostPlan { moves, ..plan(4) }).unwrap();
+
+        let state = folder.path().join("state");
+        std::fs::create_dir(state.join("plan.new")).unwrap();
+        for number in [5, 6] {
+            node.apply(plan(number)).unwrap_err();
+            assert_eq!(node.observe(0, 0, 0).unwrap().generation, Generation(5));
+            // The next agent would find this after a power loss.
+            assert_eq!(plan_file::load(&state).unwrap().unwrap().plan, plan(5));
+        }
+        std::fs::remove_dir(state.join("plan.new")).unwrap();
+        node.apply(plan(5)).unwrap();
+        let older = std::fs::read(state.join("plan.json")).unwrap();
+        assert_eq!(serde_json::from_slice::<HostPlan>(&older).unwrap().vms.len(), 1);
     }
 
     #[test]

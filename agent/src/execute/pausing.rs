@@ -78,6 +78,7 @@ pub(super) fn cancel_move(host: &Host, vm: VmId) -> Result<(), Failure> {
 
 /// The guest stands still until it is resumed here, so the flush and the nics come after that.
 pub(super) fn arrive(host: &Host, vm: VmId, resume: bool) -> Result<(), Failure> {
+    let (begun_at, plan_times) = (Instant::now(), host.core().moves.plan_times);
     let plan = plan(host, vm)?;
     let set_mark = |arrival| host.amend(vm, |recorded: &mut Recorded| recorded.arrival = arrival);
     let mark = host.change(vm, |entry| {
@@ -91,6 +92,7 @@ pub(super) fn arrive(host: &Host, vm: VmId, resume: bool) -> Result<(), Failure>
     if resume && let Err(failure) = set_phase(host, vm, Phase::Running) {
         tracing::warn!(%vm, reason = failure.reason, "the VM has arrived, and does not run yet");
     }
+    let resumed_at = Instant::now();
     if host.core().vms.get(&vm).is_some_and(|entry| entry.vmm.is_running())
         && let Err(error) = plan.nics().try_for_each(|nic| host.netd.ensure_nic(&nic.spec))
     {
@@ -98,7 +100,16 @@ pub(super) fn arrive(host: &Host, vm: VmId, resume: bool) -> Result<(), Failure>
         host.core().republished.insert(vm);
         host.check_host_soon();
     }
-    tracing::info!(%vm, id = ?mark.map(|arrival| arrival.id), "the VM has moved to this host");
+    let (received_at, stored_at) = plan_times.unwrap_or((begun_at, begun_at));
+    tracing::info!(
+        %vm,
+        id = ?mark.map(|arrival| arrival.id),
+        plan = ?stored_at.saturating_duration_since(received_at),
+        dispatch = ?begun_at.saturating_duration_since(stored_at),
+        resume = ?resumed_at.saturating_duration_since(begun_at),
+        nics = ?resumed_at.elapsed(),
+        "the VM has moved to this host"
+    );
     // After a failed flush, the reconcile loop rewrites the ledger and does the same.
     if host.ledger.sync_to(position).is_ok() {
         host.core().marks_flushed(Some(vm));

@@ -32,6 +32,8 @@ pub struct Moves {
     pub busy: BTreeSet<VmId>,
     /// The live VM of each move.
     guests: BTreeMap<VmId, Guest>,
+    /// When the newest plan was received, and when it took effect. The log of an arrival shows these times.
+    pub plan_times: Option<(Instant, Instant)>,
 }
 
 /// The named volumes and snapshots that were created for an incoming move. The ledger marks VMs.
