@@ -18,6 +18,8 @@ const MEASURABLE_BYTES: u64 = 4 << 20;
 const IDLE_BYTES: u64 = 256 << 10;
 /// Rounds in a row that must fail to shrink. A throttle shows only in the second round after it.
 const FLAT_ROUNDS: u32 = 2;
+/// Most rounds in a row that fail to shrink while the pause waits for a small one.
+const FLAT_ROUNDS_MAX: u32 = 6;
 /// The steps of the throttle in percent.
 const THROTTLES: [u8; 7] = [30, 50, 70, 80, 90, 95, 99];
 
@@ -53,6 +55,11 @@ pub(super) struct Pacing {
 }
 
 impl Pacing {
+    /// Notes that the guest has run without a round. The next one is larger, and the rounds can shrink again.
+    pub fn after_break(&mut self) {
+        self.smallest = u64::MAX;
+    }
+
     pub fn after(&mut self, round: Round) -> Next {
         let before = if self.measured.is_some() { self.smallest } else { u64::MAX };
         self.spent += self.measured.map_or(Duration::ZERO, |_| round.time);
@@ -70,14 +77,16 @@ impl Pacing {
             return if is_accepted { Next::Pause } else { Next::GiveUp };
         }
         if pause <= PAUSE_GOAL {
-            // Such a round costs little, and each one that halves the rest shortens the pause.
-            return if pause > PAUSE_LEAST && round.bytes <= before / 2 { Next::Round } else { Next::Pause };
+            // Such a round costs little, and each one that shrinks the rest shortens the pause.
+            return if pause > PAUSE_LEAST && self.flat == 0 { Next::Round } else { Next::Pause };
         }
         if self.flat < FLAT_ROUNDS {
             return Next::Round;
         }
         if is_accepted {
-            return Next::Pause;
+            // A guest that writes in bursts leaves a large rest after a long round.
+            let is_burst = round.bytes / 2 > self.smallest && self.flat < FLAT_ROUNDS_MAX;
+            return if is_burst { Next::Round } else { Next::Pause };
         }
         let Some(step) = THROTTLES.into_iter().find(|step| *step > self.throttle) else { return Next::Round };
         (self.throttle, self.flat) = (step, 0);
@@ -151,6 +160,31 @@ mod tests {
             assert!(end.next == Next::Pause && end.pause <= PAUSE_ACCEPTED, "{end:?}");
             assert!((1..=most).contains(&end.throttle), "{end:?}");
         }
+    }
+
+    /// What follows the last of these rounds, which are given in KiB, on a link with 10 MB a second.
+    fn after(pacing: &mut Pacing, rounds: &[u64]) -> Next {
+        let round = |kib: &u64| Round { bytes: kib << 10, time: Duration::from_micros(kib * 100) };
+        rounds.iter().map(|kib| pacing.after(round(kib))).fold(Next::GiveUp, |_, next| next)
+    }
+
+    #[test]
+    fn rounds_go_on_while_they_shrink_also_after_a_break() {
+        let mut pacing = Pacing::default();
+        assert_eq!(after(&mut pacing, &[100_000, 190, 130]), Next::Round);
+        assert_eq!(after(&mut pacing, &[120]), Next::Pause);
+        pacing.after_break();
+        assert_eq!(after(&mut pacing, &[2500, 1500, 800]), Next::Round);
+        assert_eq!(after(&mut pacing, &[800, 800]), Next::Pause);
+    }
+
+    #[test]
+    fn the_pause_waits_for_the_end_of_a_burst_but_not_for_long() {
+        assert_eq!(after(&mut Pacing::default(), &[100_000, 400, 400, 1500]), Next::Round);
+        assert_eq!(after(&mut Pacing::default(), &[100_000, 400, 400, 1500, 500]), Next::Pause);
+        let mut pacing = Pacing::default();
+        after(&mut pacing, &[100_000, 400]);
+        assert_eq!(after(&mut pacing, &[1500; 6]), Next::Pause);
     }
 
     #[test]

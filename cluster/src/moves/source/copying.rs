@@ -68,18 +68,21 @@ impl Source {
         self.step("disks").await;
         self.rounds(&mut memory, &mut changing, requests).await?;
 
-        let (paused, checksum) = (Instant::now(), self.record.verify_memory);
+        let (paused, checksum) = (self.pause.begin(), self.record.verify_memory);
         let limit = if checksum { TARGET_MAX } else { ms(self.sender.tuning.get().timeouts.move_pause_ms) };
         self.in_pause(limit, self.vmm("pause the VM", migration::Request::Finish { checksum })).await?;
         let left = limit.saturating_sub(paused.elapsed());
+        self.pause.note("sealed");
         self.step("paused").await;
         let disks = async {
             try_join_all(changing.into_iter().map(PartCopy::last)).await?;
             self.compare(parts).await?;
+            self.pause.note("disks");
             // This overlaps with the last memory. Without the handover the target still discards everything.
-            self.target.ask(requests, &MoveRequest::Complete).await
+            self.target.ask(requests, &MoveRequest::Complete).await.map(|()| self.pause.note("complete"))
         };
-        let rest = async { tokio::try_join!(memory.expect(Answer::Loaded), disks) };
+        let loaded = async { memory.expect(Answer::Loaded).await.map(|()| self.pause.note("memory")) };
+        let rest = async { tokio::try_join!(loaded, disks) };
         self.in_pause(left, rest).await?;
         if checksum {
             tracing::info!(id = %self.record.id, "checksums are equal");
@@ -125,11 +128,14 @@ impl Source {
                 Next::Pause if primed.is_some_and(|at| at.elapsed() < PRIMED_MAX + round.time) => {
                     return Ok(());
                 }
-                // Another round takes what the guest writes meanwhile.
+                // Further rounds take what the guest writes meanwhile.
                 Next::Pause => {
                     let logs = try_join_all(changing.iter_mut().map(PartCopy::before_pause));
                     self.watched(async { tokio::try_join!(logs, self.copy_connections(requests)) }).await?;
-                    primed = Some(Instant::now());
+                    // Only once, because slow rounds would outlast every further copy of the logs.
+                    if primed.replace(Instant::now()).is_none() {
+                        pacing.after_break();
+                    }
                 }
                 Next::GiveUp => return Err(self.not_converging(round)),
             }

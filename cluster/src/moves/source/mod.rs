@@ -8,6 +8,7 @@ pub(super) mod log;
 mod memory;
 mod meter;
 mod parts;
+mod timeline;
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -20,6 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::meter::Meter;
+use self::timeline::Timeline;
 use super::link::{Link, Purpose, Target};
 use super::target::AFTER_HANDOVER_MAX;
 use super::{Failure, MoveAgent, as_long_as, record_of};
@@ -35,6 +37,8 @@ use crate::tuning::Live;
 pub const AT_ONCE: usize = 4;
 /// Time between two entries with the progress.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
+/// For this long a pause has no such entry, because its flushes would delay the handover.
+const QUIET_TIME: Duration = Duration::from_secs(2);
 /// Pause before a proposal without an answer is repeated.
 const REPEAT_PAUSE: Duration = Duration::from_millis(50);
 /// How long the reason of a VMM that refuses may come after the news that it has ended.
@@ -65,6 +69,7 @@ struct Source {
     agent: MoveAgent,
     target: Target,
     meter: Meter,
+    pause: Timeline,
 }
 
 /// A move whose target has everything.
@@ -80,7 +85,8 @@ impl Sender {
         let (consensus, id) = (self.consensus.clone(), record.id);
         let agent = MoveAgent { agent: Arc::clone(&self.agent), id, node: consensus.name_of(record.from) };
         let target = Target { name: consensus.name_of(record.to), consensus, id, node: record.to };
-        let source = Source { sender: self, record, agent, target, meter: Meter::default() };
+        let (meter, pause) = (Meter::default(), Timeline::default());
+        let source = Source { sender: self, record, agent, target, meter, pause };
         if stop.run_until_cancelled(source.run()).await.is_none() {
             // Otherwise a paused guest would wait until this node is back.
             let failure = Failure::other(format!("node {} was stopped", source.agent.node));
@@ -190,7 +196,8 @@ impl Source {
         loop {
             sleep(PROGRESS_PERIOD).await;
             let progress = self.meter.progress();
-            if std::mem::replace(&mut reported, progress) != progress {
+            let is_quiet = self.pause.age().is_some_and(|age| age < QUIET_TIME);
+            if !is_quiet && std::mem::replace(&mut reported, progress) != progress {
                 self.propose(MoveCommand::Progress { id: self.record.id, progress }).await.ok();
             }
         }
@@ -198,7 +205,11 @@ impl Source {
 
     async fn hand_over(&self, Copied { mut requests, paused }: Copied, mut outcome: Link) {
         let id = self.record.id;
-        let taken = async { self.target.answer::<()>(&mut outcome).await.map(|()| Instant::now()) };
+        let taken = async {
+            self.target.answer::<()>(&mut outcome).await?;
+            self.pause.note("running");
+            Ok::<Instant, Failure>(Instant::now())
+        };
         let taken = futures::future::maybe_done(taken);
         tokio::pin!(taken);
         let decided = self.decide(MoveCommand::HandOver { id });
@@ -218,6 +229,7 @@ impl Source {
         if !matches!(self.phase(), Some(MovePhase::HandedOver | MovePhase::Cleaning | MovePhase::Done)) {
             return;
         }
+        self.pause.note("handover");
         self.step("handed-over").await;
         let connections = async {
             if paused.is_some()
@@ -225,8 +237,13 @@ impl Source {
             {
                 tracing::warn!(%id, "new connections of the VM may break: {}", failure.reason);
             }
+            self.pause.note("connections");
         };
         timeout(AFTER_HANDOVER_MAX, async { tokio::join!(connections, &mut taken) }).await.ok();
+        if paused.is_some() {
+            let ends_ms = self.pause.text();
+            tracing::info!(%id, name = self.record.name, ends_ms, "the pause of a move has ended");
+        }
         self.propose(MoveCommand::Progress { id, progress: self.meter.final_progress() }).await.ok();
         if let (Some(paused), Some(Ok(resumed))) = (paused, taken.take_output()) {
             let pause = resumed.saturating_duration_since(paused);
@@ -275,7 +292,10 @@ impl Source {
 
     /// Logs a step. A debug build waits here while the file `hold-move` names the step, for tests of faults.
     async fn step(&self, step: &str) {
-        tracing::info!(id = %self.record.id, name = self.record.name, step, "a move has reached a step");
+        // Each line wakes the journal, so the steps of a pause share one line after it.
+        if self.pause.age().is_none() {
+            tracing::info!(id = %self.record.id, name = self.record.name, step, "a move has reached a step");
+        }
         let file = self.sender.folder.join("hold-move");
         if cfg!(debug_assertions) && std::fs::read_to_string(&file).is_ok_and(|text| text.contains(step)) {
             std::fs::write(file.with_extension("reached"), step).ok();
