@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use super::{ID, SILENCE, answer, code_out_err, node, vm, with};
+use super::{ID, SILENCE, answer, code_out_err, node, refusal, vm, with};
 
 fn moved(phase: &str, more: &str) -> String {
     let body = format!(
@@ -67,6 +67,33 @@ fn an_interrupted_move_is_not_cancelled() {
         "{code} {err}"
     );
     assert_eq!(asked.try_iter().count(), 0);
+}
+
+#[test]
+fn the_move_of_a_volume_or_disk_is_cancelled_by_its_id() {
+    let copying = moved("copying", "");
+    let page = format!(r#"{{"items":[{}],"revision":1}}"#, copying.split_once("\r\n\r\n").unwrap().1);
+    let volume = format!(
+        r#"{{"id":"{ID}","project":"default","name":"data","size_mib":16,"generation":1,"created_at_ms":1,
+        "exists":true}}"#
+    );
+    for (given, found) in [(ID.to_string(), volume), (format!("vm:{ID}"), vm("running", ""))] {
+        let answers = vec![answer("200 OK", &page), answer("200 OK", &found), moved("failed", "")];
+        let ((code, _, err), asked) = with(answers, &["volume", "move", &given, "--cancel"]);
+        assert_eq!(code, 0, "{err}");
+        assert_eq!(asked.last().unwrap(), &format!("POST /v1/projects/default/moves/{ID}:cancel"));
+    }
+}
+
+#[test]
+fn a_cancellation_ignores_only_that_an_older_node_has_no_list_of_moves() {
+    for (status, kind, code, requests) in
+        [("403 Forbidden", "denied", 7, 1), ("404 Not Found", "not_found", 4, 2)]
+    {
+        let answers = vec![refusal(status, kind), refusal("409 Conflict", "conflict")];
+        let ((found, _, err), asked) = with(answers, &["volume", "move", "data", "--cancel"]);
+        assert_eq!((found, asked.len()), (code, requests), "{err}");
+    }
 }
 
 #[test]

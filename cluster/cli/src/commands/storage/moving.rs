@@ -124,13 +124,7 @@ async fn between_nodes(context: &Context, options: &MoveOptions) -> Result<Optio
     let (subject, name) =
         whole.strip_prefix("vm:").map_or((MoveSubject::Volume, whole.as_str()), |vm| (MoveSubject::Vm, vm));
     if options.cancel {
-        // An older node has no such moves.
-        let all = client.moves(project).await.map(|page| page.items).unwrap_or_default();
-        let has_it = |one: &&MoveView| {
-            let names = if subject == MoveSubject::Vm { &one.vms } else { &one.volumes };
-            !one.phase.has_ended() && names.iter().any(|known| known == name)
-        };
-        let Some(one) = all.iter().find(has_it) else { return Ok(None) };
+        let Some(one) = unfinished_move(context, subject, name).await? else { return Ok(None) };
         return created(context.output, &client.cancel_move(project, &one.id.to_string()).await?, whole)
             .map(Some);
     }
@@ -140,6 +134,32 @@ async fn between_nodes(context: &Context, options: &MoveOptions) -> Result<Optio
         moved = moves::watch(context, moved).await?;
     }
     created(context.output, &moved, whole).map(Some)
+}
+
+/// The unfinished move between nodes of the volume or VM with this name or id.
+async fn unfinished_move(
+    Context { client, project, .. }: &Context,
+    subject: MoveSubject,
+    given: &str,
+) -> Result<Option<MoveView>, ClientError> {
+    let mut all = match client.moves(project).await {
+        Ok(page) => page.items,
+        // An older node has no such moves.
+        Err(error) if error.status() == Some(404) => Vec::new(),
+        Err(error) => return Err(error),
+    };
+    all.retain(|one| !one.phase.has_ended());
+    if all.is_empty() {
+        return Ok(None);
+    }
+    // A move lists only names.
+    Ok(if subject == MoveSubject::Vm {
+        let name = client.vm(project, given).await?.name;
+        all.into_iter().find(|one| one.vms.contains(&name))
+    } else {
+        let name = client.named_volume(project, given).await?.name;
+        all.into_iter().find(|one| one.volumes.contains(&name))
+    })
 }
 
 async fn follow(context: &Context, mut moved: Moved, target: &str) -> Result<Moved, CliError> {
