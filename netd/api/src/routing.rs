@@ -76,10 +76,6 @@ pub struct RoutingStatus {
     /// also grow while only one direction works.
     #[serde(default)]
     pub received: Vec<(MeshIndex, u64)>,
-    /// How many open connections of VMs that have moved away still pass this host. They end when it reboots.
-    /// netd counts them every 5 seconds.
-    #[serde(default)]
-    pub passing: u64,
 }
 
 /// One entry of the routing.

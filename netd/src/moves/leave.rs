@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
 use blixard_netd_api::Connection;
-use blixard_util::locks::ignore_poison;
 
 use super::Stage;
 use super::entry::Entry;
@@ -67,11 +66,9 @@ impl Node {
             let left = Stage::Left(Instant::now(), records.remove(address).unwrap_or_default());
             self.moves.borrow_mut().stages.insert(*address, left);
         }
-        let passing = self.release(&host, addresses, &found);
+        let released = self.release(&host, addresses, &found);
         self.write_moves()?;
-        let passing = passing.map_err(ChangeError::Connections)?;
-        ignore_poison(self.moves.borrow().shared.lock()).passing += passing;
-        Ok(())
+        released.map_err(ChangeError::Connections)
     }
 
     /// Removes what was imported for a VM that will not arrive.
@@ -87,7 +84,7 @@ impl Node {
         self.write_moves()?;
         let transit = self.transit.borrow();
         let Some(host) = self.host(&transit)? else { return Ok(()) };
-        self.release(&host, addresses, &find(addresses)?).map(drop).map_err(ChangeError::Connections)
+        self.release(&host, addresses, &find(addresses)?).map_err(ChangeError::Connections)
     }
 
     /// The records of each address. A nic's admitted addresses are among those of its first one.
@@ -111,25 +108,20 @@ impl Node {
     }
 
     /// Turns the entries of a VM on this host into those of a remote one. An entry that sees no more packets
-    /// is deleted, because it would be out of date when the VM returns. Returns how many open connections
-    /// still pass this host.
-    fn release(&self, host: &Host, addresses: &BTreeSet<IpAddr>, found: &Found) -> io::Result<u64> {
+    /// is deleted, because it would be out of date when the VM returns.
+    fn release(&self, host: &Host, addresses: &BTreeSet<IpAddr>, found: &Found) -> io::Result<()> {
         self.moves.borrow_mut().clean_at = None;
         let (mut kernel, guests, marks) = (Kernel::connect()?, self.guests(), host.marks);
         let stays = |end: IpAddr| !addresses.contains(&end) && (guests.contains(&end) || host.is_own(end));
-        let (mut passing, mut result) = (0, Ok(()));
+        let mut result = Ok(());
         for (vm, entry) in found {
             let [caller, callee] = entry.ends();
             let step = match host.path(*entry, *vm) {
-                Path::Here(_) => {
-                    passing += u64::from(!entry.is_closing());
-                    if entry.has_source_nat() && callee == *vm {
-                        // The kernel would delete an entry that was masqueraded on its way to the TAP.
-                        kernel.replace(&Entry { mark: entry.mark & !marks.mask() | marks.kept(), ..*entry })
-                    } else {
-                        kernel.mark(entry, marks.kept(), marks.mask())
-                    }
+                // The kernel would delete an entry that was masqueraded on its way to the TAP.
+                Path::Here(_) if entry.has_source_nat() && callee == *vm => {
+                    kernel.replace(&Entry { mark: entry.mark & !marks.mask() | marks.kept(), ..*entry })
                 }
+                Path::Here(_) => kernel.mark(entry, marks.kept(), marks.mask()),
                 // The VM's new host translates the address of the service.
                 Path::Routed(_) if stays(callee) && entry.has_nat() => kernel.replace(&entry.at_callee()),
                 Path::Routed(_) if stays(caller) || stays(callee) => Ok(()),
@@ -137,7 +129,7 @@ impl Node {
             };
             result = result.and(step);
         }
-        result.map(|()| passing)
+        result
     }
 }
 

@@ -91,8 +91,6 @@ pub struct Shared {
     gaps: BTreeSet<IpAddr>,
     /// The addresses that wait until they have no such route.
     arriving: BTreeSet<IpAddr>,
-    /// See [`blixard_netd_api::routing::RoutingStatus::passing`].
-    pub passing: u64,
 }
 
 impl Moves {

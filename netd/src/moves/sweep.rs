@@ -4,7 +4,6 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use blixard_netd_api::routing::Key;
-use blixard_util::locks::ignore_poison;
 
 use super::entry::marked;
 use super::kernel::Kernel;
@@ -39,12 +38,13 @@ impl Node {
         let kept = kernel.list(&marked(marks.kept(), marks.mask()), |entry| marks.is_kept(entry.mark))?;
         let is_of_guest = |end| guests.contains(&end);
         let diverted = kernel.list(&marked(marks.flag(), marks.flag()), |it| is_of_guest(it.ends()[0]))?;
-        let (mut moves, mut passing) = (self.moves.borrow_mut(), 0);
+        let mut moves = self.moves.borrow_mut();
         for entry in &kept {
             let ends = entry.ends();
             if ends.iter().any(|end| entries.contains_key(&Key::Route(*end)) || moves.has_left(*end)) {
-                passing += u64::from(!entry.is_closing());
-            } else if ends.into_iter().any(is_of_guest) {
+                continue;
+            }
+            if ends.into_iter().any(is_of_guest) {
                 kernel.mark(entry, 0, marks.mask())?;
             } else {
                 kernel.delete(entry)?;
@@ -56,7 +56,6 @@ impl Node {
             kernel.delete(entry)?;
         }
         moves.clean_at = (kept.is_empty() && diverted.is_empty()).then(Instant::now);
-        ignore_poison(moves.shared.lock()).passing = passing;
         Ok(())
     }
 }

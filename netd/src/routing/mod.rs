@@ -110,10 +110,8 @@ impl Router {
             }
             addresses = state.lan.take(&free, lease);
         }
-        let passing = ignore_poison(state.moves.lock()).passing;
         Ok(RoutingStatus {
             addresses,
-            passing,
             number: state.routing.number,
             key: state.mesh.key,
             lacks_wireguard: state.mesh.lacks_wireguard,

@@ -119,7 +119,7 @@ fn a_move_that_is_refused_or_cancelled_changes_nothing() {
 }
 
 #[test]
-fn the_former_host_counts_its_connections_and_the_rules_of_the_vm_still_apply() {
+fn the_former_host_keeps_its_connections_and_the_rules_of_the_vm_still_apply() {
     let Some(mut stage) = Stage::new(Exit::Limited) else { return };
     let mut links = stage.outbound();
     let many: Vec<UdpSocket> = (0..20).map(|_| socket(&stage.vm, 0)).collect();
@@ -131,7 +131,9 @@ fn the_former_host_counts_its_connections_and_the_rules_of_the_vm_still_apply() 
     stage.prepare(1);
     stage.hand_over(1, USUAL, || {});
     let [source, target, _] = &stage.site.hosts;
-    assert_eq!([source.status().passing, target.status().passing], [2004, 0]);
+    let entries =
+        || source.sh("grep -c 'src=10.88.0.11 dst=192.0.2.100' /proc/thread-self/net/nf_conntrack || :");
+    assert!(entries().trim().parse::<u32>().unwrap() >= 2000, "{}", entries());
     assert_eq!(target.netd.export_connections(&stage.nic.addresses).unwrap().len(), 2006);
 
     for host in [source, target] {
@@ -142,8 +144,6 @@ fn the_former_host_counts_its_connections_and_the_rules_of_the_vm_still_apply() 
     assert_work(&mut links, 0);
 
     // This deletes the masqueraded entries of IPv4, as a reboot does.
-    let entries =
-        || source.sh("grep -c 'src=10.88.0.11 dst=192.0.2.100' /proc/thread-self/net/nf_conntrack || :");
     source.sh("ip address del 192.0.2.1/24 dev uplink; ip address add 192.0.2.1/24 dev uplink");
     eventually("the entries are gone", || entries().trim() == "0");
     assert_work(&mut links, 2);
