@@ -31,6 +31,7 @@
 //! * [`observe`]: what exists on the host when the agent starts
 //! * [`vmm_link`], [`vmm_watch`]: the control connection to each VMM, and its events
 //! * `vmm_call`, `guest_stream`: single requests to a VMM; streams to guests and consoles
+//! * `vmm_query`: runs the VMM's program to learn what the host can do
 //! * `guest_text`: makes texts of guests safe for logs and reports
 //! * `vmm_stats`: the metrics of a VMM; [`usage`]: what the kernel counts for all VMs
 //! * `saved`: the memory of suspended VMs; [`sleep`]: finds idle VMs and wakes them
@@ -112,5 +113,6 @@ mod template_files;
 mod tracking;
 mod uid_range;
 mod vmm_call;
+mod vmm_query;
 mod vmm_stats;
 mod volume_steps;

@@ -4,7 +4,7 @@
 //! drops that field when it starts, so no memory outlives a start that such an agent has carried out.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use blixard_agent_api::{Digest, VmPlan};
 use blixard_vmm_api::VmId;
@@ -25,6 +25,16 @@ pub fn paths(config: &Config, vm: VmId) -> [PathBuf; 2] {
 pub fn exists(config: &Config, vm: VmId) -> bool {
     // An error must not count as a loss of the memory.
     paths(config, vm).iter().any(|path| path.try_exists().unwrap_or(true))
+}
+
+/// Whether the VM of a state file had the disk with this id. The file has the names of all devices.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn has_disk(state: &Path, id: &str) -> io::Result<bool> {
+    let state = durable::read_bounded(state, STATE_BYTES_MAX)?.ok_or(io::ErrorKind::NotFound)?;
+    let name = format!("blk.{id}").into_bytes();
+    Ok(state.windows(name.len()).any(|bytes| bytes == name))
 }
 
 /// Removes the files. They stay removed after a power loss.

@@ -135,7 +135,7 @@ fn due(core: &mut Core, now: Instant) -> (Vec<(Arc<VmPlan>, Duration)>, Instant)
 }
 
 fn check(host: &Host, plan: &VmPlan, idle_time: Duration) {
-    // The stream with which a suspension lets the guest flush is no use of the VM.
+    // A suspension opens a stream to let the guest flush its disks. That stream must not count as activity.
     if host.core().vms.get(&plan.vm).is_none_or(|entry| entry.is_saving) {
         return;
     }

@@ -8,8 +8,6 @@ use blixard_vmm_api::VmId;
 use blixard_vmm_api::migration;
 use serde::{Deserialize, Serialize};
 
-pub use crate::plan::Inactive;
-
 /// Maximum number of ranges in one reply.
 pub const RANGES_MAX: usize = 16_384;
 /// Maximum number of parts of one move.

@@ -20,7 +20,7 @@ use crate::launch::{self, Origin, Resources};
 use crate::record::{Record, Recorded};
 use crate::vm::VmmState;
 use crate::vmm_call::VmmCall;
-use crate::{disks, durable, exit, process, saved, tracking, vmm_link};
+use crate::{disks, exit, process, saved, tracking, vmm_link};
 
 /// How long a VMM may take to restore a VM. It maps the memory and does not read it.
 const RESTORE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -53,13 +53,9 @@ pub(super) fn wake(host: &Host, vm: VmId) -> Result<(), Failure> {
         ..Failure::of(&error)
     };
     let [state, memory] = saved::paths(&host.config, vm);
-    if plan.module_image.is_some() {
-        // A fork has the disks of its parent, and older agents started VMs without the disk of modules.
-        let bytes = durable::read_bounded(&state, saved::STATE_BYTES_MAX).map_err(wrong)?.unwrap_or_default();
-        let name = format!("blk.{}", launch::MODULES_DISK).into_bytes();
-        if !bytes.windows(name.len()).any(|part| part == name) {
-            plan = Arc::new(VmPlan { module_image: None, ..VmPlan::clone(&plan) });
-        }
+    // A fork has the disks of its parent, and older agents started VMs without the disk of modules.
+    if plan.module_image.is_some() && !saved::has_disk(&state, launch::MODULES_DISK).map_err(wrong)? {
+        plan = Arc::new(VmPlan { module_image: None, ..VmPlan::clone(&plan) });
     }
     let files = vec![File::open(state).map_err(wrong)?.into(), File::open(memory).map_err(wrong)?.into()];
     host.watch.drop_taps_of(vm);

@@ -39,7 +39,8 @@ fn cannot<E: std::error::Error>(operation: &'static str) -> impl Fn(E) -> String
     move |error| format!("cannot {operation}: {}", sentence(&error))
 }
 
-/// A failure is no failure of the step, because the VM keeps running and may need other steps.
+/// The step succeeds even if the suspension fails, because the VM then keeps running and may need other
+/// steps.
 pub(super) fn suspend(host: &Host, vm: VmId) -> Result<(), Failure> {
     let plan = plan(host, vm)?;
     let Some(guest) = Exclusive::take(host, vm) else { return Ok(()) };
@@ -167,8 +168,8 @@ fn create_files(host: &Host, vm: VmId) -> Result<[File; 2], String> {
     Ok([create(state).map_err(&wrong)?, create(memory).map_err(&wrong)?])
 }
 
-/// Does what is possible while the guest runs. If any of it fails, the pause is longer, or the disks are as
-/// after a power failure for a guest that never continues.
+/// Lets the guest flush its disks, and copies its memory while it still runs. Both may fail. Without the
+/// copy, the pause is longer. Without the flush, the disks lack cached writes if the guest never continues.
 fn copy_ahead(host: &Host, vm: VmId, memory: &File, deadline: Instant) {
     let sockets = host.config.sockets_of(vm);
     if let Err(error) = guest_stream::flush(&sockets) {

@@ -13,11 +13,12 @@ use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Reply, Request};
 use blixard_vmm_api::snapshot::{DISK_PIECE, PRE_COPY_PIECE, SnapshotKind};
 
-use super::{MEMORY, STATE, STATE_BYTES_MAX, SnapshotError, failed, mounts};
+use super::{MEMORY, STATE, SnapshotError, failed, mounts};
 use crate::cgroup::Limits;
 use crate::disks::{self, Disk};
 use crate::error::sentence;
 use crate::host::Host;
+use crate::saved::STATE_BYTES_MAX;
 use crate::vmm_call::{CallError, VmmCall};
 use crate::volume::Saved;
 use crate::{copy, durable, guest_stream, vmm_link};

@@ -58,8 +58,6 @@ pub use pool_copies::discard;
 /// Largest size in bytes of the file that says since when a VM has not been planned.
 const SINCE_BYTES_MAX: usize = 64;
 
-/// Largest state file of a VMM in bytes (`vmm/src/snapshot/README.md`).
-const STATE_BYTES_MAX: usize = 4 << 20;
 const STATE: &str = "state";
 const MEMORY: &str = "memory";
 /// Why a snapshot was not taken or kept.
@@ -389,16 +387,12 @@ pub fn open(host: &Host, fork: &ForkPlan) -> io::Result<[OwnedFd; 2]> {
     Ok([File::open(folder.join(STATE))?.into(), File::open(folder.join(MEMORY))?.into()])
 }
 
-/// Whether the VM of a complete snapshot had the disk with this id. The state file has the names of all
-/// devices.
+/// Whether the VM of a complete snapshot had the disk with this id.
 ///
 /// # Errors
 /// The state file cannot be read.
 pub fn has_disk(host: &Host, fork: &ForkPlan, id: &str) -> io::Result<bool> {
-    let path = folder_of(host, fork.snapshot).join(STATE);
-    let state = durable::read_bounded(&path, STATE_BYTES_MAX)?.ok_or(io::ErrorKind::NotFound)?;
-    let name = format!("blk.{id}").into_bytes();
-    Ok(state.windows(name.len()).any(|bytes| bytes == name))
+    crate::saved::has_disk(&folder_of(host, fork.snapshot).join(STATE), id)
 }
 
 /// The copy of the volume in a complete snapshot.
