@@ -109,7 +109,7 @@ words! {
 }
 
 words! {
-    /// What has begun a move.
+    /// Why a move was started.
     MoveCause {
         /// A request for this move.
         User = "user",
@@ -238,7 +238,7 @@ pub struct MoveView {
     /// Why running VMs cannot move live.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub method_reason: Option<String>,
-    /// What has begun it.
+    /// Why the move was started.
     pub cause: MoveCause,
     /// Names of all VMs that move, as far as they still exist.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

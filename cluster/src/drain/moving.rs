@@ -148,7 +148,7 @@ impl<'a> Drain<'a> {
         } else if self.state.targets(group).is_empty() {
             self.state.why_no_target(group)
         } else {
-            "the nodes that could are drained too, or their room goes to other VMs".into()
+            "all suitable nodes are being drained, or their room is reserved for other VMs".into()
         }
     }
 }

@@ -128,7 +128,7 @@ impl Receiver {
         }
     }
 
-    /// Waits until the group is at work here, or this host has lost what it received.
+    /// Waits until this host has taken the group over, or has lost the data that it received.
     async fn outcome(&self, agent: &MoveAgent, instance: u64) -> Result<(), Failure> {
         let (mut hosts, mut revisions) = (self.local.changes(), self.consensus.replica().revisions());
         let mut reception = Reception::new(instance);
@@ -143,7 +143,7 @@ impl Receiver {
                 changed = hosts.changed() => changed,
                 changed = revisions.changed() => changed,
             };
-            changed.map_err(|_| agent.cannot("take over", "it stops"))?;
+            changed.map_err(|_| agent.cannot("take over", "the node is shutting down"))?;
         }
     }
 }
@@ -163,7 +163,7 @@ async fn pass_on(agent: &MoveAgent, request: MoveRequest) -> Result<(), Failure>
         MoveRequest::Prepare(_) => agent.wait("prepare the move", request).await.map(drop),
         MoveRequest::Adopt(_) => agent.ask("take over the VM's connections", request).await.map(drop),
         MoveRequest::Complete => agent.wait("complete its copy", request).await.map(drop),
-        _ => Err(agent.cannot("serve the source", "it passes no such request on")),
+        _ => Err(agent.cannot("serve the source", "this request is not allowed")),
     }
 }
 

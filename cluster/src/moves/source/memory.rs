@@ -78,7 +78,7 @@ impl Memory {
                 Failure::other(format!("the VMM on node {target} cannot receive the VM: {reason}"))
             }
             Some(Ok(other)) => {
-                Failure::other(format!("the VMM on node {target} answers out of turn: {other:?}"))
+                Failure::other(format!("the VMM on node {target} has sent an unexpected answer: {other:?}"))
             }
             Some(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => {
                 Failure::other(format!("the stream to the VMM on node {target} has failed: {error}"))

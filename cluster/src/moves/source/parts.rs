@@ -15,7 +15,8 @@ use crate::moves::disk::{Disk, Range, digest};
 use crate::moves::link::Purpose;
 use crate::moves::nbd::{Client, CopyError, Zeros};
 
-/// Most requests for written ranges in one round. A guest that writes all the time never leaves none.
+/// Maximum number of requests for written ranges in one round. Without a limit, a guest that keeps writing
+/// would never let the round end.
 const TAKES_MAX: usize = 64;
 /// A reply with fewer ranges than this had all that were written.
 const FEW_RANGES: usize = 512;

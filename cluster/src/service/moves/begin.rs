@@ -55,7 +55,6 @@ async fn begin(
         return answer(cx, revision, kept);
     }
     let subject = subject.await?;
-    api.check_backup_level()?;
     let resource = match subject {
         Subject::Vm(id) => Resource::Vm(id),
         Subject::Volume(id) => Resource::Volume(id),

@@ -17,14 +17,10 @@ use super::{Call, Context, Failure, Operation, Replied, Reply, conditions, items
 use crate::state::moves::{Group, MoveCommand, MoveRecord, MoveRefusal, Subject};
 use crate::state::{Command, NodeId, State};
 
-fn node_name(state: &State, id: NodeId) -> String {
-    state.node(id).map_or_else(|| id.to_string(), |node| node.name.clone())
-}
-
 fn outline(state: &State, group: &Group, to: NodeId) -> MoveOutline {
     MoveOutline {
-        from: node_name(state, group.node),
-        to: node_name(state, to),
+        from: state.node_name(group.node),
+        to: state.node_name(to),
         method: group.method,
         method_reason: group.reason.clone(),
         vms: group.vms.iter().filter_map(|id| Some(state.vm(*id)?.name.clone())).collect(),
@@ -68,7 +64,7 @@ pub(crate) fn view(state: &State, record: &MoveRecord) -> MoveView {
 pub(super) fn migration(state: &State, vm: VmId) -> Option<Migration> {
     let record = state.moving(vm)?;
     let (method, phase) = (record.group.method, record.phase);
-    Some(Migration { id: record.id, to: node_name(state, record.to), method, phase })
+    Some(Migration { id: record.id, to: state.node_name(record.to), method, phase })
 }
 
 /// A VM or volume of a group, with its name, its labels, and the actions that read and move it.

@@ -20,7 +20,6 @@ impl Operation for endpoint::GetRebalancePlan {
         let (state, now_ms) = (State::clone(&consensus.replica().state()), consensus.clock().now_ms());
         let planned = tokio::task::spawn_blocking(move || (plan(&state, now_ms), state)).await;
         let (moves, state) = planned.map_err(|_| Failure::internal("cannot plan the moves"))?;
-        let name = |node| state.node(node).map(|node| node.name.clone()).unwrap_or_default();
         let shown = moves.into_iter().map(|Proposed { subject, from, to, method, size_bytes }| {
             let (subject, action, names) = match subject {
                 Subject::Vm(id) => {
@@ -40,8 +39,8 @@ impl Operation for endpoint::GetRebalancePlan {
                 subject,
                 project,
                 name: own_name,
-                from: name(from),
-                to: name(to),
+                from: state.node_name(from),
+                to: state.node_name(to),
                 method,
                 size_bytes,
             }

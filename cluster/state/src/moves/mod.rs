@@ -95,7 +95,7 @@ pub struct MoveRecord {
     pub to: NodeId,
     /// What moves.
     pub group: Group,
-    /// What has begun it.
+    /// Why the move was started.
     pub cause: MoveCause,
     /// How far it has come.
     pub phase: MovePhase,

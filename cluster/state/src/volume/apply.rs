@@ -309,7 +309,8 @@ impl State {
         }
     }
 
-    pub(crate) fn node_name(&self, node: NodeId) -> String {
+    /// The name of a node, or its number if it was removed.
+    pub fn node_name(&self, node: NodeId) -> String {
         self.nodes.get(&node).map_or_else(|| format!("number {node}"), |record| record.name.clone())
     }
 }

@@ -42,7 +42,7 @@ async fn make(context: &Context, proposed: &ProposedMove) -> Result<(), CliError
     let ProposedMove { from, to, .. } = proposed;
     let (Some(project), Some(own_name)) = (&proposed.project, &proposed.name) else {
         return Err(CliError::Vm {
-            message: format!("cannot move something from {from} to {to} that you may not see"),
+            message: format!("cannot move a VM or volume from {from} to {to}: you may not read it"),
             suggestion: "use a token with rights in all projects".into(),
             code: code::DENIED,
         });
