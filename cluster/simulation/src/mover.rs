@@ -8,7 +8,7 @@ use std::time::Duration;
 use blixard_api::VmId;
 use blixard_api::moves::{MovePhase, MoveProgress};
 use blixard_node::raft::Consensus;
-use blixard_node::state::moves::{FailureKind, MoveCommand};
+use blixard_node::state::moves::{MoveCommand, MoveFailure};
 use blixard_node::state::{Command, NodeId, Proposal};
 use blixard_util::locks::ignore_poison;
 use tokio::time::{Instant, sleep};
@@ -65,7 +65,7 @@ impl Fleet {
     }
 }
 
-type Failure = (FailureKind, &'static str);
+type Failure = (MoveFailure, &'static str);
 
 /// Drives the outgoing moves of one run of a node.
 #[derive(Clone)]
@@ -130,7 +130,7 @@ impl Mover {
     }
 
     async fn copy(&self, id: VmId, to: NodeId) -> Result<(), Failure> {
-        let target = self.fleet.shared().hosts.get(&to).cloned().ok_or((FailureKind::Other, "no target"))?;
+        let target = self.fleet.shared().hosts.get(&to).cloned().ok_or((MoveFailure::Other, "no target"))?;
         let reach = || self.network.reaches(self.consensus.node(), to).ok_or(Refused::NotNow);
         self.patiently(id, || self.host.describe(id)).await?;
         self.pass(id, Step::Described).await;
@@ -172,9 +172,9 @@ impl Mover {
         loop {
             match request() {
                 Ok(reply) => return Ok(reply),
-                Err(Refused::ForGood(reason)) => return Err((FailureKind::Other, reason)),
+                Err(Refused::ForGood(reason)) => return Err((MoveFailure::Other, reason)),
                 Err(Refused::NotNow) if Instant::now() < until && self.copies(id) => sleep(AGAIN).await,
-                Err(Refused::NotNow) => return Err((FailureKind::Other, "there is no answer")),
+                Err(Refused::NotNow) => return Err((MoveFailure::Other, "there is no answer")),
             }
         }
     }

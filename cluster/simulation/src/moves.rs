@@ -7,7 +7,7 @@ use std::time::Duration;
 use blixard_api::VmId;
 use blixard_api::moves::{MoveMethod, MovePhase};
 use blixard_api::vm::VmSpec;
-use blixard_node::state::moves::{FailureKind, MoveCommand, MoveRecord, NewMove, Subject};
+use blixard_node::state::moves::{MoveCommand, MoveFailure, MoveRecord, NewMove, Subject};
 use blixard_node::state::{Command, NodeChange, NodeId, State};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -258,7 +258,7 @@ impl Scene<'_> {
                 let cancel = MoveCommand::Fail {
                     id: record.id,
                     reason: "cancelled".into(),
-                    kind: FailureKind::Cancelled,
+                    kind: MoveFailure::Cancelled,
                 };
                 // It is refused after the handover.
                 self.world.propose(cancel.into()).await.ok();

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::VmId;
 
-use crate::state::moves::{FailureKind, Group, MoveCause, MoveRecord};
+use crate::state::moves::{Group, MoveCause, MoveFailure, MoveRecord};
 use crate::state::{NodeId, State};
 
 /// After this many failures a group stays. Refusals of a target do not count, because each excludes a node.
@@ -54,13 +54,13 @@ pub struct Retry {
     pub pause_ms: u64,
 }
 
-fn kind(record: &MoveRecord) -> FailureKind {
-    record.failure.as_ref().map_or(FailureKind::Other, |(kind, _)| *kind)
+fn kind(record: &MoveRecord) -> MoveFailure {
+    record.failure.as_ref().map_or(MoveFailure::Other, |(kind, _)| *kind)
 }
 
 impl Attempts<'_> {
     /// The targets of the moves that have failed for one of these reasons.
-    pub(super) fn targets(&self, kinds: &[FailureKind]) -> Vec<NodeId> {
+    pub(super) fn targets(&self, kinds: &[MoveFailure]) -> Vec<NodeId> {
         self.0.iter().filter(|it| kinds.contains(&kind(it))).map(|it| it.to).collect()
     }
 
@@ -68,19 +68,19 @@ impl Attempts<'_> {
     pub(super) fn incompatible_at_rest(&self) -> impl Iterator<Item = NodeId> {
         self.0
             .iter()
-            .filter(|it| kind(it) == FailureKind::Incompatible && it.group.live.is_none())
+            .filter(|it| kind(it) == MoveFailure::Incompatible && it.group.live.is_none())
             .map(|it| it.to)
     }
 
     pub(super) fn count(&self) -> usize {
-        let free = [FailureKind::Cancelled, FailureKind::Incompatible, FailureKind::NoRoom];
+        let free = [MoveFailure::Cancelled, MoveFailure::Incompatible, MoveFailure::NoRoom];
         self.0.iter().filter(|it| !free.contains(&kind(it))).count()
     }
 
     pub(super) fn retry(&self) -> Option<Retry> {
         let last = self.0.last()?;
         let pause_ms = match kind(last) {
-            FailureKind::Cancelled => CANCELLED_PAUSE_MS,
+            MoveFailure::Cancelled => CANCELLED_PAUSE_MS,
             _ => PAUSE_MS << self.count().saturating_sub(1).min(FAILURES_MAX),
         };
         let reason = last.failure.as_ref().map(|(_, reason)| reason.clone()).unwrap_or_default();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::attempts::{Attempts, FAILURES_MAX, Retry};
 use super::room::Load;
 use super::{Drain, Stay, Way};
-use crate::state::moves::{FailureKind, Group, MoveMethod, MoveRefusal, Subject};
+use crate::state::moves::{Group, MoveFailure, MoveMethod, MoveRefusal, Subject};
 use crate::state::vm::disk::Tie;
 use crate::state::{NodeId, NodeStatus, VmRecord};
 
@@ -105,7 +105,7 @@ impl<'a> Drain<'a> {
         attempts: &Attempts<'_>,
     ) -> Result<(NodeId, Option<Group>), Stay> {
         let is_live = load.group.method == MoveMethod::Live;
-        let converges = attempts.targets(&[FailureKind::NotConverging]).is_empty();
+        let converges = attempts.targets(&[MoveFailure::NotConverging]).is_empty();
         if (converges || !is_live)
             && let Some(to) = self.target_of(load, attempts)
         {
@@ -131,12 +131,12 @@ impl<'a> Drain<'a> {
 
     /// A node that has failed for an unknown reason is chosen only if no other is possible.
     fn target_of(&self, load: &Load<'_>, attempts: &Attempts<'_>) -> Option<NodeId> {
-        let mut excluded = attempts.targets(&[FailureKind::NoRoom]);
+        let mut excluded = attempts.targets(&[MoveFailure::NoRoom]);
         match load.group.live {
-            Some(_) => excluded.extend(attempts.targets(&[FailureKind::Incompatible])),
+            Some(_) => excluded.extend(attempts.targets(&[MoveFailure::Incompatible])),
             None => excluded.extend(attempts.incompatible_at_rest()),
         }
-        let doubtful = attempts.targets(&[FailureKind::Other]);
+        let doubtful = attempts.targets(&[MoveFailure::Other]);
         let preferred =
             (!doubtful.is_empty()).then(|| load.best(&self.view, &[excluded.clone(), doubtful].concat()));
         preferred.flatten().or_else(|| load.best(&self.view, &excluded))

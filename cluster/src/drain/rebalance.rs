@@ -15,7 +15,7 @@ use blixard_api::vm::Desired;
 use super::room::Load;
 use super::{linked, with_moves};
 use crate::scheduler::{Size, View};
-use crate::state::moves::{FailureKind, MoveMethod, Subject};
+use crate::state::moves::{MoveFailure, MoveMethod, Subject};
 use crate::state::{NodeId, State, VmRecord, scheduling};
 
 /// The share of a node whose room is used up.
@@ -87,7 +87,7 @@ fn is_indifferent(state: &State, vm: &VmRecord) -> bool {
 fn candidates<'a>(state: &'a State, nodes: &BTreeSet<NodeId>, now_ms: u64) -> Vec<Candidate<'a>> {
     let mut refusals: BTreeMap<VmId, Vec<NodeId>> = BTreeMap::new();
     for record in state.moves().filter(|it| now_ms.saturating_sub(it.created_at_ms) < REFUSAL_MS) {
-        if matches!(record.failure, Some((FailureKind::Incompatible | FailureKind::NoRoom, _))) {
+        if matches!(record.failure, Some((MoveFailure::Incompatible | MoveFailure::NoRoom, _))) {
             refusals.entry(record.subject.id()).or_default().push(record.to);
         }
     }

@@ -136,7 +136,7 @@ fn moves_that_are_under_way_count_as_made_and_a_target_that_has_refused_is_left_
     cluster.run(MoveCommand::Begin(NewMove::new(id(9), "default", first.subject, 2)).into()).unwrap();
     assert_eq!(plan(&cluster.state, cluster.now_ms), []);
     cluster
-        .run(MoveCommand::Fail { id: id(9), reason: "no".into(), kind: FailureKind::Incompatible }.into())
+        .run(MoveCommand::Fail { id: id(9), reason: "no".into(), kind: MoveFailure::Incompatible }.into())
         .unwrap();
     assert_ne!(plan(&cluster.state, cluster.now_ms)[0].subject, first.subject);
     assert_eq!(plan(&cluster.state, cluster.now_ms + REFUSAL_MS), [first]);

@@ -10,7 +10,7 @@ use blixard_agent_api::moves::MovePlan;
 use blixard_agent_api::plan::OnLeaseEnd;
 use blixard_agent_api::{Epoch, HostPlan, Phase, VmReport};
 use blixard_node::state::NodeId;
-use blixard_node::state::moves::FailureKind;
+use blixard_node::state::moves::MoveFailure;
 use blixard_vmm_api::{ExitReason, VmId};
 use tokio::time::Instant;
 
@@ -133,9 +133,9 @@ impl Host {
     }
 
     /// What makes a move fail by chance, unless the host is calm.
-    pub fn obstacle(&self) -> Option<FailureKind> {
+    pub fn obstacle(&self) -> Option<MoveFailure> {
         let mut table = self.table();
-        let kinds = [FailureKind::Incompatible, FailureKind::NoRoom, FailureKind::NotConverging];
+        let kinds = [MoveFailure::Incompatible, MoveFailure::NoRoom, MoveFailure::NotConverging];
         (table.ends_by_itself > 0 && table.dice.chance(150)).then(|| table.dice.pick(&kinds))?
     }
 

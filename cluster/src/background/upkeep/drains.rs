@@ -9,7 +9,7 @@ use blixard_api::vm::{Desired, Phase};
 
 use super::{Memory, change, move_id};
 use crate::drain::{Drain, Planned, Way, drained};
-use crate::state::moves::{FailureKind, Group, MoveCause, MoveCommand, MoveMethod, MovePhase, NewMove};
+use crate::state::moves::{Group, MoveCause, MoveCommand, MoveFailure, MoveMethod, MovePhase, NewMove};
 use crate::state::{Command, Departure, NodeId, NodeOffer, NodeStatus, State, VmChange, VmRecord};
 
 /// Most VMs that are evicted from a drained node at the same time.
@@ -77,9 +77,9 @@ fn grace_ms(offer: &NodeOffer, vm: &VmRecord) -> u64 {
 fn unwanted_moves(state: &State, drained: &BTreeSet<NodeId>) -> Vec<Command> {
     let unwanted = state.unfinished_moves().filter(|it| it.is_before_handover()).filter_map(|record| {
         let (kind, reason) = if record.cause == MoveCause::Drain && !drained.contains(&record.from) {
-            (FailureKind::Cancelled, "the drain was ended")
+            (MoveFailure::Cancelled, "the drain was ended")
         } else if drained.contains(&record.to) {
-            (FailureKind::Changed, "the target is being drained")
+            (MoveFailure::Changed, "the target is being drained")
         } else {
             return None;
         };

@@ -6,7 +6,7 @@ use blixard_api::vm::{Desired, Phase, VmSpec};
 use super::tests::{due, make};
 use super::*;
 use crate::drain::{Drain, Stay, Way};
-use crate::state::moves::{FailureKind, MoveCommand, MoveMethod, MovePhase, MoveRecord, NewMove, Subject};
+use crate::state::moves::{MoveCommand, MoveFailure, MoveMethod, MovePhase, MoveRecord, NewMove, Subject};
 use crate::state::testing::{Cluster, create_with_volume, id, mobile};
 use crate::state::{Departure, MemberCommand, NodeChange, Observed, VolumeCommand};
 
@@ -85,7 +85,7 @@ impl Scene {
     }
 
     /// Lets a move fail, and checks that no other follows at once.
-    fn fail(&mut self, id: VmId, kind: FailureKind) {
+    fn fail(&mut self, id: VmId, kind: MoveFailure) {
         self.run(MoveCommand::Fail { id, reason: "it broke".into(), kind });
         self.agents();
         assert_eq!(self.round(0), []);
@@ -233,14 +233,14 @@ fn a_failed_move_is_retried_after_growing_pauses_until_the_limit_and_again_by_a_
     scene.drain(1);
     let mut last = scene.only_move(0);
     for pause_ms in [5_000, 10_000, 20_000, 40_000] {
-        scene.fail(last.id, FailureKind::Other);
+        scene.fail(last.id, MoveFailure::Other);
         assert_eq!(scene.round(pause_ms - 1), []);
         let next = scene.only_move(1);
         assert_eq!(next.group.method, MoveMethod::Live);
         assert!(pause_ms > 5_000 || next.to != last.to);
         last = next;
     }
-    scene.fail(last.id, FailureKind::Other);
+    scene.fail(last.id, MoveFailure::Other);
     assert_eq!(scene.round(86_400_000), []);
     assert_eq!(scene.plan(), [Err(Stay::GivenUp("it broke".into()))]);
     scene.drain(1);
@@ -249,7 +249,7 @@ fn a_failed_move_is_retried_after_growing_pauses_until_the_limit_and_again_by_a_
 
 #[test]
 fn a_vm_is_restarted_only_when_no_target_takes_it_live_or_it_does_not_converge() {
-    use FailureKind::{Incompatible, NoRoom, NotConverging};
+    use MoveFailure::{Incompatible, NoRoom, NotConverging};
     for (kinds, restarts_on) in [
         (&[Incompatible, Incompatible][..], Some(2)),
         (&[NoRoom, Incompatible], Some(3)),
@@ -276,7 +276,7 @@ fn a_vm_is_not_restarted_while_a_node_that_may_take_it_live_is_silent() {
     scene.start(1, 1, |_| ());
     scene.drain(1);
     let first = scene.only_move(0);
-    scene.fail(first.id, FailureKind::Incompatible);
+    scene.fail(first.id, MoveFailure::Incompatible);
     scene.run(Command::Node { node: 3, change: NodeChange::Suspect });
     assert_eq!(scene.round(5_000), []);
     scene.run(Command::Node { node: 3, change: NodeChange::Clear });
@@ -289,7 +289,7 @@ fn a_cancelled_move_is_retried_only_after_minutes() {
     scene.start(1, 1, |_| ());
     scene.drain(1);
     let first = scene.only_move(0);
-    scene.fail(first.id, FailureKind::Cancelled);
+    scene.fail(first.id, MoveFailure::Cancelled);
     assert_eq!(scene.round(299_999), []);
     scene.only_move(1);
 }
@@ -383,7 +383,7 @@ fn a_victim_is_stopped_if_no_node_has_room_or_its_move_fails_or_takes_too_long()
             scene.run(MoveCommand::Fail {
                 id: moving.id,
                 reason: "it broke".into(),
-                kind: FailureKind::Other,
+                kind: MoveFailure::Other,
             });
         } else {
             scene.only_move(victims::MOVE_MS_MAX - 1);

@@ -8,7 +8,7 @@ use blixard_api::VmId;
 use super::{Memory, change, move_id};
 use crate::drain::room::Load;
 use crate::scheduler::View;
-use crate::state::moves::{FailureKind, MoveCause, MoveCommand, MoveRecord, NewMove, Subject};
+use crate::state::moves::{MoveCause, MoveCommand, MoveFailure, MoveRecord, NewMove, Subject};
 use crate::state::{Command, Departure, NodeId, State, VmChange, VmRecord};
 
 /// Longest time that the important VM waits for the move of a victim. A guest has as long to shut down.
@@ -30,7 +30,7 @@ pub(super) struct Victims {
 
 fn give_up(record: &MoveRecord) -> Command {
     let reason = format!("a VM of higher priority needs the room, and waits only {} s", MOVE_MS_MAX / 1000);
-    MoveCommand::Fail { id: record.id, reason, kind: FailureKind::Cancelled }.into()
+    MoveCommand::Fail { id: record.id, reason, kind: MoveFailure::Cancelled }.into()
 }
 
 fn preemptions(state: &State) -> impl Iterator<Item = &MoveRecord> {

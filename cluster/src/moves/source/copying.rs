@@ -68,7 +68,7 @@ impl Source {
         self.step("disks").await;
         self.rounds(&mut memory, &mut changing, requests).await?;
 
-        let (paused, checksum) = (self.pause.begin(), self.record.verify_memory);
+        let (paused, checksum) = (self.pause.begin(), self.record.verify);
         let limit = if checksum { TARGET_MAX } else { ms(self.sender.tuning.get().timeouts.move_pause_ms) };
         self.in_pause(limit, self.vmm("pause the VM", migration::Request::Finish { checksum })).await?;
         let left = limit.saturating_sub(paused.elapsed());
@@ -162,7 +162,7 @@ impl Source {
     /// Compares the whole disks that the guest has written to, if the user has asked for that.
     async fn compare(&self, parts: &[Part]) -> Result<(), Failure> {
         for (index, part) in (0..).zip(parts) {
-            if self.record.verify_memory && part.changes == Changes::Tracked {
+            if self.record.verify && part.changes == Changes::Tracked {
                 parts::compare(self, index, *part).await?;
             }
         }

@@ -92,7 +92,7 @@ async fn begin(
             may_restart: wanted.restart != MoveRestart::Never,
             force_restart: wanted.restart == MoveRestart::Always,
             grace_ms: wanted.grace_ms,
-            verify_memory: wanted.verify,
+            verify: wanted.verify,
             cause: if wanted.rebalances { MoveCause::Rebalance } else { MoveCause::User },
             ..NewMove::new(wanted.id, &cx.project, subject, to)
         };
@@ -125,7 +125,7 @@ fn earlier<'a>(
     let fits = |known: &&Arc<MoveRecord>| {
         let is_live = known.group.method == MoveMethod::Live;
         to.is_none_or(|to| to == known.to)
-            && (known.verify_memory || !wanted.verify)
+            && (known.verify || !wanted.verify)
             && !(is_live && wanted.restart == MoveRestart::Always)
     };
     let repeated = state.move_record(wanted.id).filter(|known| known.subject == subject);

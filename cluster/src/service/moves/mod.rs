@@ -184,23 +184,7 @@ impl From<MoveRefusal> for Failure {
             _ if refusal.passes() => Self::conflict(text).retryable(),
             _ => Self::conflict(text),
         };
-        let next = match &refusal {
-            MoveRefusal::Level(_) => {
-                Some("install the new version on all nodes, then: blixard cluster raise-level".into())
-            }
-            MoveRefusal::Moving { .. } => {
-                Some("wait for that move (blixard migrate --list), or end it with --cancel".into())
-            }
-            MoveRefusal::NeedsRestart { .. } => {
-                Some("blixard migrate --restart VM stops the VMs, moves them and starts them again".into())
-            }
-            MoveRefusal::NotRunning(vm) => Some(format!("wait until it is ready, or: blixard start {vm}")),
-            MoveRefusal::Stored(volume) => {
-                Some(format!("to put it on the disk of a node: blixard volume move {volume} --storage local"))
-            }
-            other => other.next_step(),
-        };
-        match next {
+        match refusal.next_step() {
             Some(next) => failure.suggest(next),
             None => failure,
         }

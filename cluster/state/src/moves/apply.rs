@@ -7,7 +7,7 @@ use blixard_agent_api::HostReport;
 use blixard_api::{VmId, VolumeId};
 
 use super::{
-    Arrival, FailureKind, Group, MOVES_MAX, MoveCause, MoveCommand, MoveMethod, MovePhase, MoveProgress,
+    Arrival, Group, MOVES_MAX, MoveCause, MoveCommand, MoveFailure, MoveMethod, MovePhase, MoveProgress,
     MoveRecord, MoveRefusal, NewMove, Passage, Stamp, Subject,
 };
 use crate::vm::running::SpecialStart;
@@ -134,7 +134,7 @@ impl State {
             phase: MovePhase::Stopping,
             progress: MoveProgress::default(),
             failure: None,
-            verify_memory: new.verify_memory,
+            verify: new.verify,
             created_at_ms: self.now_ms,
             ended_at_ms: None,
             pause_us: None,
@@ -196,7 +196,7 @@ impl State {
         self.put_move(record)
     }
 
-    pub(super) fn fail_move(&mut self, record: &MoveRecord, kind: FailureKind, why: &str) -> Arc<MoveRecord> {
+    pub(super) fn fail_move(&mut self, record: &MoveRecord, kind: MoveFailure, why: &str) -> Arc<MoveRecord> {
         self.unreserve(record);
         for stamp in &record.stamps {
             self.start_at_source(stamp.id);

@@ -3,7 +3,7 @@
 use blixard_api::VmId;
 use serde::{Deserialize, Serialize};
 
-use super::{FailureKind, MoveCause, MoveProgress, Subject};
+use super::{MoveCause, MoveFailure, MoveProgress, Subject};
 use crate::{Command, NodeId};
 
 /// A move to begin.
@@ -28,7 +28,7 @@ pub struct NewMove {
     pub grace_ms: Option<u64>,
     /// The nodes compare checksums in the pause.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub verify_memory: bool,
+    pub verify: bool,
     /// What begins it.
     pub cause: MoveCause,
     /// The priority of the VM for which the move makes room, or 0. Until the move has ended, the source takes
@@ -48,7 +48,7 @@ impl NewMove {
             may_restart: false,
             force_restart: false,
             grace_ms: None,
-            verify_memory: false,
+            verify: false,
             cause: MoveCause::User,
             reserves: 0,
         }
@@ -102,7 +102,7 @@ pub enum MoveCommand {
         /// The reason for people.
         reason: String,
         /// The reason for programs.
-        kind: FailureKind,
+        kind: MoveFailure,
     },
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use blixard_api::vm::Desired;
 use blixard_api::{VmId, VolumeId};
 
-use super::{Arrival, FailureKind, MovePhase, MoveRecord, MoveRefusal, Passage, Stamp};
+use super::{Arrival, MoveFailure, MovePhase, MoveRecord, MoveRefusal, Passage, Stamp};
 use crate::{NodeId, NodeStatus, State};
 
 impl State {
@@ -37,7 +37,7 @@ impl State {
         // Each change of a group's members or volumes changes the plan of its node.
         let trouble = trouble.or_else(|| has_new_plan.then(|| self.change_of_group(record))?);
         if let Some(reason) = trouble {
-            self.fail_move(record, FailureKind::Changed, &reason);
+            self.fail_move(record, MoveFailure::Changed, &reason);
             return;
         }
         if has_new_plan {
@@ -135,7 +135,7 @@ impl State {
     pub(crate) fn drop_node_moves(&mut self) {
         for record in self.unfinished_moves().cloned().collect::<Vec<_>>() {
             if record.is_before_handover() {
-                self.fail_move(&record, FailureKind::Changed, "the cluster was restored");
+                self.fail_move(&record, MoveFailure::Changed, "the cluster was restored");
             } else {
                 self.leave_copy(&record);
             }

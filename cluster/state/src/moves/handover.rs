@@ -51,11 +51,6 @@ impl VmRecord {
         self.moved().filter(|moved| moved.start == self.start)
     }
 
-    /// Whether its former node may have the only copy of its data.
-    pub fn may_not_have_arrived(&self) -> bool {
-        self.moved().is_some_and(|moved| moved.arrival != Arrival::Confirmed)
-    }
-
     /// Whether its newest start has ended on its former node. Its present agent would run that start again.
     pub(crate) fn has_ended_before_move(&self) -> bool {
         self.moved_in_this_start().is_some_and(|moved| moved.passage == Passage::Ended)

@@ -26,7 +26,7 @@ pub(crate) mod tests;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-pub use blixard_api::moves::{MoveCause, MoveFailure as FailureKind, MoveMethod, MovePhase, MoveProgress};
+pub use blixard_api::moves::{MoveCause, MoveFailure, MoveMethod, MovePhase, MoveProgress};
 use blixard_api::schedule::ScheduleKind;
 use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -103,10 +103,10 @@ pub struct MoveRecord {
     pub progress: MoveProgress,
     /// Why it has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failure: Option<(FailureKind, String)>,
+    pub failure: Option<(MoveFailure, String)>,
     /// The nodes compare checksums in the pause.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub verify_memory: bool,
+    pub verify: bool,
     /// When it began, in milliseconds of Unix time.
     pub created_at_ms: u64,
     /// When it ended, in milliseconds of Unix time.

@@ -51,7 +51,7 @@ pub enum MoveRefusal {
     Unplaced(String),
     #[error("the volume {0:?} is on a storage, and follows its VMs by itself")]
     Stored(String),
-    #[error("the VM {vm:?} {why}, so it can only move live; but {reason}")]
+    #[error("the VM {vm:?} {why}, so it must not be restarted. It cannot move live: {reason}")]
     OnlyLive { vm: String, why: String, reason: String },
     #[error("{name:?} cannot move without a restart: {reason}")]
     NeedsRestart { name: String, reason: String },
@@ -99,8 +99,13 @@ impl MoveRefusal {
         Some(match self {
             Self::Unknown(_) => "blixard migrate --list".into(),
             Self::IdTaken(_) => "choose another id".into(),
-            Self::TooMany(_) | Self::Moving { .. } => "wait; see blixard migrate --list".into(),
-            Self::Level(_) => "upgrade all nodes, and raise the feature level".into(),
+            Self::TooMany(_) => "wait; see blixard migrate --list".into(),
+            Self::Moving { .. } => {
+                "wait for that move (blixard migrate --list), or end it with --cancel".into()
+            }
+            Self::Level(_) => {
+                "install the new version on all nodes, then: blixard cluster raise-level".into()
+            }
             Self::OldAgent(node) => format!("upgrade the host of node {node}, and restart its agent"),
             Self::NodeAway(node) => format!("wait for it; see blixard node inspect {node}"),
             Self::Restored => "blixard cluster restore status".into(),
@@ -118,10 +123,15 @@ impl MoveRefusal {
             Self::Unforked(vm) => format!("blixard start {vm}"),
             Self::Exchanging(_) => "repeat that command first".into(),
             Self::OnlyLive { vm, .. } => format!("wait for its end, or: blixard stop {vm}"),
-            Self::NeedsRestart { .. } => "add --restart to stop, move and start the VMs".into(),
+            Self::NeedsRestart { .. } => {
+                "blixard migrate --restart VM stops the VMs, moves them and starts them again".into()
+            }
             Self::Target { .. } => "choose another node; see blixard node ls".into(),
             Self::HandedOver(_) => "move it back when the move has ended".into(),
-            Self::NotRunning(vm) => format!("see blixard inspect {vm}"),
+            Self::NotRunning(vm) => format!("wait until it is ready, or: blixard start {vm}"),
+            Self::Stored(volume) => {
+                format!("to put it on the disk of a node: blixard volume move {volume} --storage local")
+            }
             Self::Inactive { vm, .. } => format!("let it continue first: blixard start {vm}"),
             Self::Secrets(_) | Self::Virtiofs(_) => {
                 "pause or stop it instead; it cannot have --idle-suspend either".into()
@@ -129,7 +139,6 @@ impl MoveRefusal {
             Self::NoSubject
             | Self::NotDrained(_)
             | Self::Unplaced(_)
-            | Self::Stored(_)
             | Self::Arrived { .. }
             | Self::Failed(_) => return None,
         })

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::mesh::tests::{facts, join, member, meshed, report, settings};
 use crate::mesh::{MeshCommand, MeshRecord};
-use crate::moves::{FailureKind, MoveCommand, NewMove, Subject};
+use crate::moves::{MoveCommand, MoveFailure, NewMove, Subject};
 use crate::service::ServiceChange;
 use crate::testing::{Cluster, create, id, network};
 use crate::{Command, MemberCommand, NetworkCommand, NodeChange, NodePolicy, Observed, VmChange};
@@ -144,7 +144,7 @@ fn the_target_of_a_live_move_has_the_routes_in_advance_and_the_source_keeps_them
     let begin = |number| MoveCommand::Begin(NewMove::new(id(number), "a", Subject::Vm(id(1)), 2)).into();
     let copying = ["a 10.64.97.3@3 :8080", "a 10.64.97.2@1 10.64.97.3@3 :8080"];
     assert_eq!(after(begin(10)), copying);
-    let fail = MoveCommand::Fail { id: id(10), reason: "cancelled".into(), kind: FailureKind::Cancelled };
+    let fail = MoveCommand::Fail { id: id(10), reason: "cancelled".into(), kind: MoveFailure::Cancelled };
     assert_eq!(after(fail.into()), before);
 
     assert_eq!(after(begin(11)), copying);

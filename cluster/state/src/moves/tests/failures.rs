@@ -42,7 +42,7 @@ fn any_change_of_the_group_or_its_nodes_fails_the_move_in_the_same_command() {
         let mut world = with_volume();
         world.run(begin(1, 2)).unwrap();
         world.run(command).unwrap();
-        assert_eq!(world.record().failure, Some((FailureKind::Changed, reason.into())));
+        assert_eq!(world.record().failure, Some((MoveFailure::Changed, reason.into())));
         assert!(world.plan(1).moves.is_empty() && world.state().moving(id(1)).is_none());
         assert!(world.state().view().node(2).is_none_or(|node| node.vms.is_empty()), "{reason}");
         assert!(world.events.last().unwrap().starts_with("v1 move-failed to "), "{:?}", world.events);
@@ -114,7 +114,7 @@ fn the_source_keeps_its_copy_if_the_group_leaves_the_target_before_its_arrival()
         world.run(begin(1, 2)).unwrap();
         world.hand_over();
         match command {
-            Some(command) => assert!(world.run(command).is_ok() && world.vm(1).may_not_have_arrived()),
+            Some(command) => assert!(world.run(command).is_ok() && may_not_have_arrived(&world.vm(1))),
             None => world.lose(2),
         }
         world.lead();
@@ -166,7 +166,7 @@ fn the_source_deletes_its_copy_only_if_the_target_shows_the_data() {
         world.run(command).unwrap();
         let source = world.plan(1);
         assert!(source.removed.is_empty() && source.moves.is_empty());
-        assert!(world.record().phase == MovePhase::Done && world.vm(1).may_not_have_arrived());
+        assert!(world.record().phase == MovePhase::Done && may_not_have_arrived(&world.vm(1)));
     }
 }
 
@@ -287,4 +287,8 @@ fn a_source_continues_after_a_restore_if_its_target_was_still_receiving_or_is_gi
         assert!(source.moves.is_empty() && source.generation > held);
         assert_eq!((source.vms[0].run, source.volumes.len()), (Run::Running, 2));
     }
+}
+
+fn may_not_have_arrived(vm: &crate::VmRecord) -> bool {
+    vm.moved().is_some_and(|moved| moved.arrival != crate::moves::Arrival::Confirmed)
 }

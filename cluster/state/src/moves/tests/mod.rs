@@ -40,7 +40,7 @@ fn begin_with_restart(of: u128, to: NodeId) -> Command {
 }
 
 fn cancel(id: VmId) -> Command {
-    MoveCommand::Fail { id, reason: "a user has cancelled it".into(), kind: FailureKind::Cancelled }.into()
+    MoveCommand::Fail { id, reason: "a user has cancelled it".into(), kind: MoveFailure::Cancelled }.into()
 }
 
 fn set(number: u128, inactive: Option<Inactive>) -> Command {
