@@ -1,6 +1,7 @@
 """The host of PostgreSQL is killed or cut off again and again. No committed transaction may be lost.
 
-It runs on rig0, which keeps the client. The database moves between the other two hosts. hosts.sh starts it.
+It runs on rig0, which keeps the client. The database moves between the other two hosts, at first live and
+then because of the faults. hosts.sh starts it.
 """
 
 import json
@@ -22,6 +23,8 @@ PAIR = ("rig1", "rig2")
 # guard are stopped: the old VM keeps running, and only Ceph's blocklist stops its commits.
 FAULTS = (os.environ.get("FAULTS") or "kill cut kill isolate kill runaway").split()
 PAUSE = 0.5 if IS_RIG else 0.05
+# A development build of the node waits at the step of a move that this file names.
+HOLD = "/var/lib/blixard/node/hold-move"
 T = TypeVar("T")
 
 
@@ -235,6 +238,97 @@ def start_database() -> Writers:
     return Writers({host: HOSTS[host] for host in PAIR}, PAUSE / 2)
 
 
+def recorded(kind: str) -> set[str]:
+    """The keys of this kind, `claim` or `client`, in the metadata of all images."""
+    rbd = "rbd --id blixard --pool blixard"
+    lists = sh(f"images=$({rbd} ls); for image in $images; do {rbd} image-meta list $image; done")
+    return set(re.findall(rf"\S+/{kind}/\S+", lists))
+
+
+def begin_move(target: str) -> str:
+    """Returns the path of the move."""
+    move = json.loads(sh(f"blixard -o json migrate -d db --to {target}"))
+    return f"projects/default/moves/{move['id']}?linearizable=true"
+
+
+def end_of(move: str) -> Any:
+    until("the move has ended", lambda: get(move)["phase"] in ("done", "failed"))
+    return get(move)
+
+
+def check_only_holder(host: str, writers: Writers) -> None:
+    """After a move has ended, only this host has the images, and nobody is blocklisted."""
+    other, addresses = PAIR[host == PAIR[0]], sorted(devices(host).values())
+    assert vm()["node"] == host and len(addresses) == 2, f"{host} lacks the VM or an image: {addresses}"
+    until(f"{other} has unmapped its images", lambda: sh("ls /sys/bus/rbd/devices", other) == "", 4 * PAUSE)
+    # A host blocklists only recorded clients, so nothing can be added to the blocklist after this.
+    until(f"the images record only the clients of {host}",
+          lambda: sorted(key.split("/", 3)[3] for key in recorded("client")) == addresses, 4 * PAUSE)
+    blocklist = sh("ceph --id blixard osd blocklist ls")
+    assert not blocklist.strip(), f"a move has blocklisted clients: {blocklist}"
+    commits_go_on(writers)
+    check_transactions(writers)
+
+
+def move_live(target: str, writers: Writers) -> None:
+    claims = recorded("claim")
+    assert len(claims) == 2, f"the VM's disk and its volume should have one claim each: {claims}"
+    commits_go_on(writers)
+    move = begin_move(target)
+    ended = end_of(move)
+    assert (ended["phase"], ended["method"]) == ("done", "live"), ended
+    # The source reports its last progress before the pause.
+    pause_ms = until("the pause is measured", lambda: int(get(move)["pause_us"])) / 1000
+    copied = get(move)["progress"]
+    assert copied["disk_bytes"] < 1 << 20 < copied["memory_bytes"], f"only logs and memory may move: {copied}"
+    until(f"{target} has replaced the claims", lambda: not claims & recorded("claim"), 4 * PAUSE)
+    check_only_holder(target, writers)
+    step(f"the database has moved live to {target}: {copied['disk_bytes']} bytes of logs, "
+         f"a pause of {pause_ms:.0f} ms")
+
+
+def cancel_move(target: str, writers: Writers) -> None:
+    """Cancels a move at its last step: the guest is paused, and the target has the images and the memory."""
+    source, claims = vm()["node"], recorded("claim")
+    sh(f"echo loaded >{HOLD}", source)
+    move = begin_move(target)
+
+    def waits() -> bool:
+        return sh(f"ls {HOLD}.reached 2>/dev/null || :", source) != ""
+
+    until("the move waits or has ended", lambda: waits() or get(move)["phase"] != "copying", 4 * PAUSE)
+    if not waits():
+        assert end_of(move)["phase"] == "done", get(move)
+        sh(f"rm {HOLD}", source)
+        check_only_holder(target, writers)
+        step("SKIPPED: no move was cancelled, because a release build does not wait at a step")
+        return
+    assert len(devices(target)) == 2, f"{target} should have mapped the VM's disk and its volume"
+    sh("blixard migrate --cancel db")
+    ended = end_of(move)
+    assert ended.get("failure") == "cancelled", ended
+    sh(f"rm {HOLD} {HOLD}.reached", source)
+    check_only_holder(source, writers)
+    assert recorded("claim") == claims, "the cancelled move has changed the claims"
+    step(f"the database writes on {source} after a cancelled move")
+
+
+def move_there_and_back(writers: Writers) -> None:
+    """The first fault then hits a host that has got its images by a move."""
+    def boot() -> tuple[int, list[str]]:
+        read = "SELECT pg_read_file('/proc/sys/kernel/random/boot_id')"
+        return vm()["start"], until("the database answers", lambda: query(read))
+
+    home, before = vm()["node"], boot()
+    away = PAIR[home == PAIR[0]]
+    for action, target in ((move_live, away), (cancel_move, home), (move_live, home)):
+        if vm()["node"] != target:
+            action(target, writers)
+        assert boot() == before, f"the guest has booted again since {before}"
+    # This connection would keep passing through the host that the VM has left.
+    writers.reconnect(away)
+
+
 def restart_service(writers: Writers) -> None:
     before = vm()
     host, mapped = before["node"], devices(before["node"])
@@ -297,6 +391,7 @@ def shut_down(writers: Writers) -> None:
 
 def main() -> None:
     writers = start_database()
+    move_there_and_back(writers)
     restart_service(writers)
     rows = [play(done + 1, FAULTS[done % len(FAULTS)], writers) for done in range(int(os.environ["ROUNDS"]))]
     print("\nSeconds from the fault:", HEADING, *rows, sep="\n", flush=True)

@@ -36,7 +36,7 @@ start_ceph() {
 
 shares=(--hosts 3 --share "$source:/opt/source:ro" --share "$work:/opt/work:ro")
 play="ROUNDS=${ROUNDS:-20} FAULTS='${FAULTS:-}' LEASE=${LEASE:-} sh tests/ceph/hosts.sh $place"
-limit=$((3600 + 900 * ${ROUNDS:-20}))
+limit=$((5400 + 900 * ${ROUNDS:-20}))
 
 if [ -z "${IN_NAMESPACE:-}" ]; then
     unpack_client

@@ -4,6 +4,7 @@ mod backups;
 pub mod ceph;
 mod copies;
 mod failover;
+mod live;
 mod moves;
 mod outages;
 mod setup;
@@ -12,8 +13,8 @@ use serde_json::Value;
 
 use crate::harness::{Case, User, until};
 
-pub const ALL: [&[Case]; 6] =
-    [backups::ALL, copies::ALL, failover::ALL, moves::ALL, outages::ALL, setup::ALL];
+pub const ALL: [&[Case]; 7] =
+    [backups::ALL, copies::ALL, failover::ALL, live::ALL, moves::ALL, outages::ALL, setup::ALL];
 
 /// The storage of `vms/NAME` or `volumes/NAME`.
 #[track_caller]
