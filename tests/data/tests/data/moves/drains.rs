@@ -74,6 +74,7 @@ fn rebalancing_moves_vms_live_and_then_proposes_nothing(c: &Cluster) {
 }
 
 fn a_victim_of_a_preemption_moves_live(c: &Cluster) {
+    c.with_mesh(2);
     c.good(format!("blixard node cordon n2; {RUN} --name db -m 3G img serve; blixard node uncordon n2"));
     c.good("blixard exec db put /file cached");
     let important = "--constraint node=n1 --priority 501 --preempt lower-priority";

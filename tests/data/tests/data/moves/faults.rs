@@ -79,7 +79,7 @@ fn a_target_that_lacks_a_feature_refuses_before_any_disk_is_copied(c: &Cluster) 
     c.good("blixard exec db put /file cached");
     c.fails("blixard migrate db", "avx512f");
     assert_eq!(c.list("migrate --list")[0]["failure"], "incompatible");
-    assert!(!c.quietly("grep -q 'step=' 1/node.log").is_good);
+    assert!(!c.quietly("grep -q 'a move has reached a step' 1/node.log").is_good);
     c.has("db", "/file", "cached");
     until_empty(c, 2);
 }
