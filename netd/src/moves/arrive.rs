@@ -6,9 +6,10 @@ use std::net::IpAddr;
 
 use blixard_netd_api::{Connection, NicId};
 
+use super::Moves;
 use super::entry::Entry;
 use super::kernel::Kernel;
-use super::paths::{Host, Verdict};
+use super::paths::{Host, Verdict, join};
 use super::record::Record;
 use crate::error::ChangeError;
 use crate::node::Node;
@@ -41,43 +42,64 @@ impl Node {
         }
         self.adopt_admitted(admitted)?;
         let transit = self.transit.borrow();
-        let Some(host) = self.host(&transit)? else { return Ok(()) };
+        let Some(host) = self.host(&transit, &addresses)? else { return Ok(()) };
         let mut remote = BTreeSet::new();
         for address in &addresses {
             remote.extend(self.is_remote(*address)?.then_some(*address));
         }
         let mut kernel = Kernel::connect().map_err(ChangeError::Connections)?;
         let (mut moves, mut result) = (self.moves.borrow_mut(), Ok(()));
+        // `older` are this host's entries for imported connections. They began before the VM's arrival.
+        let (mut joined, mut others, mut older) = (Vec::new(), Vec::new(), BTreeSet::new());
         for (entry, through) in
             flows.into_iter().filter(|(it, _)| it.sent.from.is_ipv4() || sysctl::has_ipv6())
         {
             let Some(vm) = Host::vm_in(&entry, &addresses) else { continue };
-            let Some(entry) = host.import(entry, through, vm) else { continue };
-            match place(&mut kernel, &host, &entry, vm, !remote.contains(&vm)) {
-                Ok(true) => {}
-                Ok(false) => {
-                    moves.postponed.entry(vm).or_default().insert((entry.protocol, entry.sent), entry);
-                }
-                Err(error) => result = result.and(Err(ChangeError::Connections(error))),
+            let local = host.arriving(&entry, through, vm).and_then(|packets| {
+                let replaced = moves.replaced.get(&(entry.protocol, packets)).copied();
+                replaced.or_else(|| kernel.find(&entry, packets).map_err(|error| result = Err(error)).ok()?)
+            });
+            if let Some((local, entry)) = local.and_then(|local| Some((local, join(entry, local, vm)?))) {
+                older.insert((local.protocol, local.sent, local.answer));
+                joined.push((vm, entry));
+            } else {
+                others.extend(host.import(entry, through, vm).map(|entry| (vm, entry)));
             }
+        }
+        // The joined entries come first. Another one may need the port that their local entry has.
+        for (vm, entry) in joined.into_iter().chain(others) {
+            let is_here = !remote.contains(&vm);
+            let may_be_newer = |it: &Entry| is_here && !older.contains(&(it.protocol, it.sent, it.answer));
+            let step = match place(&mut kernel, &host, &entry, vm, is_here, may_be_newer) {
+                Ok(false) if is_here => moves.replace(&mut kernel, &entry, vm),
+                Ok(false) => {
+                    let key = (entry.zone, entry.protocol, entry.sent);
+                    moves.postponed.entry(vm).or_default().insert(key, entry);
+                    Ok(())
+                }
+                placed => placed.map(drop),
+            };
+            result = result.and(step);
         }
         moves.clean_at = None;
         moves.publish();
-        result
+        result.map_err(ChangeError::Connections)
     }
 
     /// Writes the entries that had to wait until their VM arrives.
     pub(super) fn arrive(&self, addresses: &BTreeSet<IpAddr>) -> Result<(), ChangeError> {
         let mut moves = self.moves.borrow_mut();
-        let due: Vec<_> = addresses.iter().filter_map(|address| moves.postponed.remove(address)).collect();
+        let due: Vec<_> = addresses.iter().filter_map(|vm| moves.postponed.remove_entry(vm)).collect();
         if due.is_empty() {
             return Ok(());
         }
         moves.publish();
         let mut kernel = Kernel::connect().map_err(ChangeError::Connections)?;
         let mut result = Ok(());
-        for entry in due.iter().flat_map(|entries| entries.values()) {
-            result = result.and(kernel.replace(entry));
+        for (vm, entries) in &due {
+            for entry in entries.values() {
+                result = result.and(moves.replace(&mut kernel, entry, *vm));
+            }
         }
         result.map_err(ChangeError::Connections)
     }
@@ -93,8 +115,25 @@ impl Node {
     }
 }
 
-/// Returns false if the entry must wait. A guest of this host may still talk to the VM through its rival.
-fn place(kernel: &mut Kernel, host: &Host, entry: &Entry, vm: IpAddr, is_here: bool) -> io::Result<bool> {
+impl Moves {
+    fn replace(&mut self, kernel: &mut Kernel, entry: &Entry, vm: IpAddr) -> io::Result<()> {
+        for rival in kernel.replace(entry)? {
+            self.replaced.entry((rival.protocol, rival.packets_of(vm))).or_insert(rival);
+        }
+        Ok(())
+    }
+}
+
+/// Returns false if the entry must replace its rivals. That must wait until the VM is here, because a guest
+/// of this host may still talk to the VM through one of them.
+fn place(
+    kernel: &mut Kernel,
+    host: &Host,
+    entry: &Entry,
+    vm: IpAddr,
+    is_here: bool,
+    may_be_newer: impl Fn(&Entry) -> bool,
+) -> io::Result<bool> {
     // The VM of the service may move here first. Its answers must then leave this host untranslated.
     if !is_here && entry.sent.from.ip() == vm && entry.has_destination_nat() {
         return Ok(false);
@@ -103,7 +142,7 @@ fn place(kernel: &mut Kernel, host: &Host, entry: &Entry, vm: IpAddr, is_here: b
         return Ok(true);
     }
     for rival in kernel.rivals(entry)? {
-        match host.verdict(entry, &rival, vm, is_here) {
+        match host.verdict(entry, &rival, vm, may_be_newer(&rival)) {
             Verdict::Keep => {}
             Verdict::Renew => kernel.renew(entry)?,
             Verdict::Replace => continue,
@@ -113,5 +152,5 @@ fn place(kernel: &mut Kernel, host: &Host, entry: &Entry, vm: IpAddr, is_here: b
         }
         return Ok(true);
     }
-    if is_here { kernel.replace(entry).map(|()| true) } else { Ok(false) }
+    Ok(false)
 }

@@ -111,6 +111,11 @@ impl Entry {
         [self.sent.from.ip(), self.answer.from.ip()]
     }
 
+    /// The packets that one of its ends sends.
+    pub fn packets_of(&self, end: IpAddr) -> Tuple {
+        if self.sent.from.ip() == end { self.sent } else { self.answer }
+    }
+
     pub fn has_source_nat(&self) -> bool {
         self.sent.from != self.answer.to
     }
@@ -140,11 +145,6 @@ impl Entry {
     /// The attribute that selects it.
     pub fn key(&self) -> Vec<u8> {
         self.sent.attribute(SENT, self.protocol, self.zone)
-    }
-
-    /// The attribute that selects the entry to which its answers would belong.
-    pub fn answer_key(&self) -> Vec<u8> {
-        self.answer.attribute(SENT, self.protocol, 0)
     }
 
     /// The attributes that create it. It counts as answered, so no rule translates it anew.

@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 
 use nix::libc::{AF_INET, AF_INET6};
 
-use super::entry::{Entry, marked};
+use super::entry::{Entry, Tuple, marked};
 use crate::connections::{DELETE, ENTRY, GET};
 use crate::generation::PROTOCOL;
 use crate::mesh::netlink::{CREATE, Netlink};
@@ -38,22 +38,31 @@ impl Kernel {
         }
     }
 
+    /// The entry that has these packets, in the protocol of `like`.
+    pub fn find(&mut self, like: &Entry, packets: Tuple) -> io::Result<Option<Entry>> {
+        self.ask(GET, 0, like, &Entry { sent: packets, zone: 0, ..*like }.key())
+    }
+
     /// The entries that have the packets of this one.
     pub fn rivals(&mut self, entry: &Entry) -> io::Result<Vec<Entry>> {
         let first = self.ask(GET, 0, entry, &entry.key())?;
         if first.is_some_and(|first| first.answer == entry.answer) {
             return Ok(Vec::from_iter(first));
         }
-        Ok(first.into_iter().chain(self.ask(GET, 0, entry, &entry.answer_key())?).collect())
+        Ok(first.into_iter().chain(self.find(entry, entry.answer)?).collect())
     }
 
-    /// Creates an entry in place of its rivals.
-    pub fn replace(&mut self, entry: &Entry) -> io::Result<()> {
+    /// Creates an entry in place of its rivals, and returns these.
+    pub fn replace(&mut self, entry: &Entry) -> io::Result<Vec<Entry>> {
+        let mut deleted = Vec::new();
         for _ in 0..ATTEMPTS {
             if self.create(entry)? {
-                return Ok(());
+                return Ok(deleted);
             }
-            self.rivals(entry)?.iter().try_for_each(|rival| self.delete(rival))?;
+            for rival in self.rivals(entry)? {
+                self.delete(&rival)?;
+                deleted.push(rival);
+            }
         }
         Err(ErrorKind::AlreadyExists.into())
     }

@@ -32,7 +32,7 @@ impl Node {
         }
         self.leave(&gone)?;
         let transit = self.transit.borrow();
-        let Some(host) = self.host(&transit)? else { return Ok(Vec::new()) };
+        let Some(host) = self.host(&transit, &addresses)? else { return Ok(Vec::new()) };
         let mut live = BTreeMap::new();
         if !here.is_empty() {
             live = self.records(&host, &here, &find(&here)?)?;
@@ -59,14 +59,14 @@ impl Node {
             return Ok(());
         }
         let transit = self.transit.borrow();
-        let Some(host) = self.host(&transit)? else { return Ok(()) };
+        let Some(host) = self.host(&transit, addresses)? else { return Ok(()) };
         let found = find(addresses)?;
         let mut records = self.records(&host, addresses, &found)?;
         for address in addresses {
             let left = Stage::Left(Instant::now(), records.remove(address).unwrap_or_default());
             self.moves.borrow_mut().stages.insert(*address, left);
         }
-        let released = self.release(&host, addresses, &found);
+        let released = self.release(&host, &found);
         self.write_moves()?;
         released.map_err(ChangeError::Connections)
     }
@@ -83,8 +83,8 @@ impl Node {
         }
         self.write_moves()?;
         let transit = self.transit.borrow();
-        let Some(host) = self.host(&transit)? else { return Ok(()) };
-        self.release(&host, addresses, &find(addresses)?).map_err(ChangeError::Connections)
+        let Some(host) = self.host(&transit, addresses)? else { return Ok(()) };
+        self.release(&host, &find(addresses)?).map_err(ChangeError::Connections)
     }
 
     /// The records of each address. A nic's admitted addresses are among those of its first one.
@@ -109,22 +109,24 @@ impl Node {
 
     /// Turns the entries of a VM on this host into those of a remote one. An entry that sees no more packets
     /// is deleted, because it would be out of date when the VM returns.
-    fn release(&self, host: &Host, addresses: &BTreeSet<IpAddr>, found: &Found) -> io::Result<()> {
+    fn release(&self, host: &Host, found: &Found) -> io::Result<()> {
         self.moves.borrow_mut().clean_at = None;
-        let (mut kernel, guests, marks) = (Kernel::connect()?, self.guests(), host.marks);
-        let stays = |end: IpAddr| !addresses.contains(&end) && (guests.contains(&end) || host.is_own(end));
+        let (mut kernel, marks) = (Kernel::connect()?, host.marks);
         let mut result = Ok(());
         for (vm, entry) in found {
             let [caller, callee] = entry.ends();
             let step = match host.path(*entry, *vm) {
                 // The kernel would delete an entry that was masqueraded on its way to the TAP.
                 Path::Here(_) if entry.has_source_nat() && callee == *vm => {
-                    kernel.replace(&Entry { mark: entry.mark & !marks.mask() | marks.kept(), ..*entry })
+                    let mark = entry.mark & !marks.mask() | marks.kept();
+                    kernel.replace(&Entry { mark, ..*entry }).map(drop)
                 }
                 Path::Here(_) => kernel.mark(entry, marks.kept(), marks.mask()),
-                // The VM's new host translates the address of the service.
-                Path::Routed(_) if stays(callee) && entry.has_nat() => kernel.replace(&entry.at_callee()),
-                Path::Routed(_) if stays(caller) || stays(callee) => Ok(()),
+                // The VM's new host translates the address of the service, and the VM's port.
+                Path::Routed(_) if host.stays(callee) && entry.has_nat() => {
+                    kernel.replace(&entry.at_callee()).map(drop)
+                }
+                Path::Routed(_) if host.stays(caller) || host.stays(callee) => Ok(()),
                 Path::Routed(_) | Path::Through(_) => kernel.delete(entry),
             };
             result = result.and(step);

@@ -74,8 +74,12 @@ impl Stage {
 #[derive(Debug, Default)]
 pub struct Moves {
     stages: BTreeMap<IpAddr, Stage>,
-    /// Imported entries that would disturb connections until the VM arrives, by its address.
-    postponed: BTreeMap<IpAddr, BTreeMap<(Protocol, Tuple), Entry>>,
+    /// Imported entries that would disturb connections until the VM arrives, by its address. Their keys
+    /// begin with the zone, so that this host's own entries make room for those of other hosts first.
+    postponed: BTreeMap<IpAddr, BTreeMap<(u16, Protocol, Tuple), Entry>>,
+    /// The entries that imported ones have replaced, by the packets of their VM. The second copy is joined
+    /// with these again.
+    replaced: BTreeMap<(Protocol, Tuple), Entry>,
     /// The addresses that have a route of [`gap`].
     gaps: BTreeSet<IpAddr>,
     /// When a sweep last found nothing. Absent: there may be entries with a mark.
@@ -182,6 +186,10 @@ impl Node {
 
     /// Has the packet filter and the routing follow the stages.
     fn write_moves(&self) -> Result<(), ChangeError> {
+        {
+            let Moves { stages, replaced, .. } = &mut *self.moves.borrow_mut();
+            replaced.retain(|(_, packets), _| stages.get(&packets.from.ip()).is_some_and(Stage::is_incoming));
+        }
         let moves = self.moves.borrow();
         moves.publish();
         // A netd that has just started must leave the table alone.
@@ -192,9 +200,12 @@ impl Node {
     }
 
     /// `None` on a host without tunnels, where no connection can outlast a move.
-    fn host<'a>(&self, transit: &'a Transit) -> Result<Option<Host<'a>>, ChangeError> {
+    fn host<'a>(&self, transit: &'a Transit, vm: &BTreeSet<IpAddr>) -> Result<Option<Host<'a>>, ChangeError> {
         match transit.index() {
-            Some(index) => Ok(Some(Host { index, marks: self.marks, transit, own: self.own_addresses()? })),
+            Some(index) => {
+                let (own, guests) = (self.own_addresses()?, &self.guests() - vm);
+                Ok(Some(Host { index, marks: self.marks, transit, own, guests }))
+            }
             None if self.links.find(VXLAN)?.is_some() => Err(ChangeError::NoRouting),
             None => Ok(None),
         }

@@ -1,4 +1,8 @@
 //! Decides which way a connection takes after its VM has moved, and what both hosts need for that. Pure.
+//!
+//! Each host on the way may translate a connection. Even without a rule, the kernel changes the caller's port
+//! if two connections would otherwise have the same answers. Both ends must see the same packets after a
+//! move. So [`Host::path`] splits the entry of the source, and [`join`] combines two entries on the target.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -6,7 +10,7 @@ use std::net::IpAddr;
 use blixard_netd_api::Protocol;
 use blixard_netd_api::routing::MeshIndex;
 
-use super::entry::Entry;
+use super::entry::{Entry, Tuple};
 use super::record::Record;
 use crate::mesh::Marks;
 use crate::transit::{Transit, ZONES};
@@ -18,6 +22,8 @@ pub struct Host<'a> {
     pub transit: &'a Transit,
     /// Its own addresses.
     pub own: BTreeSet<IpAddr>,
+    /// The addresses of its guests, without those of the VM that moves.
+    pub guests: BTreeSet<IpAddr>,
 }
 
 /// The way of a connection.
@@ -67,7 +73,11 @@ impl Host<'_> {
         }
         if !entry.has_destination_nat() || self.transit.is_service(called) {
             let seen = entry.at_callee();
-            return if self.is_routed(seen.sent.from.ip()) { Path::Routed(seen) } else { Path::Here(seen) };
+            return match self.is_routed(seen.sent.from.ip()) {
+                true if self.stays(caller) => Path::Routed(seen),
+                true => Path::Routed(entry),
+                false => Path::Here(seen),
+            };
         }
         match !self.is_own(caller) && !self.is_routed(caller) && self.follows(called, vm) {
             true => Path::Routed(entry),
@@ -84,6 +94,16 @@ impl Host<'_> {
         }
     }
 
+    /// The VM's packets as they have arrived here so far, if this host's entry for them may need a [`join`].
+    pub fn arriving(&self, entry: &Entry, host: Option<MeshIndex>, vm: IpAddr) -> Option<Tuple> {
+        let packets = if entry.sent.from.ip() == vm { entry.answer } else { entry.sent }.reversed();
+        let passes = match host {
+            Some(host) => host == self.index && entry.has_nat(),
+            None => self.stays(packets.to.ip()),
+        };
+        (passes && packets.from.ip() == vm).then_some(packets)
+    }
+
     /// The entry for an imported connection. `None` if this host has its own, or no way to the other host.
     pub fn import(&self, entry: Entry, host: Option<MeshIndex>, vm: IpAddr) -> Option<Entry> {
         match host {
@@ -94,29 +114,36 @@ impl Host<'_> {
         }
     }
 
-    /// Compares an imported entry with one that has some of its packets. `is_here`: the VM runs on this host.
-    pub fn verdict(&self, new: &Entry, old: &Entry, vm: IpAddr, is_here: bool) -> Verdict {
+    /// Compares an imported entry with one that has some of its packets. `may_be_newer`: that one may have
+    /// begun after the VM's arrival.
+    pub fn verdict(&self, new: &Entry, old: &Entry, vm: IpAddr, may_be_newer: bool) -> Verdict {
         let way = |entry: &Entry| (entry.sent, entry.answer, entry.zone, self.marks.host(entry.mark));
         if !old.ends().contains(&vm) {
-            return Verdict::Keep;
+            // A late packet for the VM's pool address may have left an entry when this host gave that up.
+            return if old.is_answered || old.has_nat() { Verdict::Keep } else { Verdict::Replace };
         }
         if way(new) == way(old) && old.is_answered {
             // Otherwise a connection that has ended between the two copies would stay for days.
             let is_newer = new.is_closing() || (new.protocol == Protocol::Udp && new.seconds > old.seconds);
             return if is_newer { Verdict::Renew } else { Verdict::Keep };
         }
-        // The caller is on this host, and has called a service.
-        if old.has_destination_nat() && way(&old.at_callee()) == way(new) {
+        // The VM has used the same port again on another host. Only one of both connections can continue.
+        if new.is_closing() && !old.is_closing() && self.marks.is_kept(old.mark) {
             return Verdict::Keep;
         }
         // The VM has opened it here. The packet filter lets no packet of an older one create an entry.
-        let of_vm = if new.sent.from.ip() == vm { new.sent } else { new.answer };
+        let of_vm = new.packets_of(vm);
         let is_own =
             old.protocol == Protocol::Tcp && old.is_answered && [old.sent, old.answer].contains(&of_vm);
-        if is_here && is_own { Verdict::Keep } else { Verdict::Replace }
+        if may_be_newer && is_own { Verdict::Keep } else { Verdict::Replace }
     }
 
-    pub fn is_own(&self, address: IpAddr) -> bool {
+    /// Whether an end of a connection is on this host after the VM has left, and before it arrives.
+    pub fn stays(&self, end: IpAddr) -> bool {
+        self.guests.contains(&end) || self.is_own(end)
+    }
+
+    fn is_own(&self, address: IpAddr) -> bool {
         address.is_loopback() || self.own.contains(&address)
     }
 
@@ -129,4 +156,12 @@ impl Host<'_> {
     fn follows(&self, address: IpAddr, vm: IpAddr) -> bool {
         self.transit.pool_target(address).map_or(!self.is_own(address), |target| target == vm)
     }
+}
+
+/// The entry that translates like an imported one and this host's `local` one in sequence. `None` if they
+/// belong to different connections.
+pub fn join(imported: Entry, local: Entry, vm: IpAddr) -> Option<Entry> {
+    let [first, second] = if imported.sent.from.ip() == vm { [imported, local] } else { [local, imported] };
+    let joined = Entry { sent: first.sent, answer: second.answer, ..imported };
+    (local.zone == 0 && first.answer.reversed() == second.sent).then_some(joined)
 }

@@ -278,8 +278,10 @@ const MESH: &str = r#"
   # Replies to any other address of this host would not return through the tunnel.
   chain own {
     type nat hook postrouting priority 98; policy accept;
-    oifname "bxm" meta nfproto ipv$v fib saddr type local snat $ip to $own
     iifname "bxm" oifname != "bx*" $is_kept masquerade
+    # This host may relay a late answer from one of its ports to a VM that has left.
+    iifname "bxm" accept
+    oifname "bxm" meta nfproto ipv$v fib saddr type local snat $ip to $own
   }
 "#;
 

@@ -5,6 +5,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, setsockopt, socket, sockopt};
+
 use crate::hosts::{Computer, PATIENCE, SILENCE};
 
 /// The port of all servers.
@@ -33,15 +35,22 @@ impl Server {
         self.tcp.accept().unwrap();
     }
 
-    /// Opens a connection of each protocol to an address that leads to this server.
-    pub fn links(&self, name: &str, caller: &Computer, to: SocketAddr) -> [Link; 2] {
+    /// Opens a connection of each protocol to an address that leads to this server. With `from`, the caller
+    /// uses that port, also for later connections.
+    pub fn links(&self, name: &str, caller: &Computer, from: Option<u16>, to: SocketAddr) -> [Link; 2] {
         let name = format!("{name} at {to}");
+        if let Some(port) = from {
+            let range = "/proc/sys/net/ipv4/ip_local_port_range";
+            caller.enter(|| std::fs::write(range, format!("{port} {port}")).unwrap());
+        }
         let near = caller.enter(|| TcpStream::connect_timeout(&to, PATIENCE));
         let near = near.unwrap_or_else(|error| panic!("{name}: {error}"));
         let streams = [near, self.tcp.accept().unwrap().0];
         streams.iter().for_each(|stream| stream.set_nodelay(true).unwrap());
-        let socket =
-            caller.enter(|| UdpSocket::bind((if to.is_ipv4() { "0.0.0.0" } else { "::" }, 0)).unwrap());
+        let family = if to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+        let socket = caller.enter(|| socket(family, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None));
+        let socket = UdpSocket::from(socket.unwrap());
+        setsockopt(&socket, sockopt::ReuseAddr, &from.is_some()).unwrap();
         socket.set_read_timeout(Some(REPEAT)).unwrap();
         socket.connect(to).unwrap();
         let hello = format!("{name} from {}", socket.local_addr().unwrap());

@@ -73,6 +73,42 @@ fn connections_of_all_kinds_outlast_moves_and_the_return_of_the_vm() {
 }
 
 #[test]
+fn connections_from_the_same_port_outlast_moves() {
+    let Some(mut stage) = Stage::new(Exit::Limited) else { return };
+    // The third host's guest seems to have called through the second host, as if it had moved from there. So
+    // the VM's host changes the port of that guest's next connection.
+    let earlier =
+        ["tcp 3", "udp 0"].map(|it| Connection(format!("{it} 99 2 10.89.0.14:40000 10.88.0.11:90")));
+    stage.host().netd.import_connections(&stage.nic.addresses, earlier.into()).unwrap();
+    stage.callers_port = Some(40_000);
+    let mut links = stage.connect();
+    for (round, (to, steps)) in [(1, TARGET_FIRST), (2, SOURCE_FIRST), (0, USUAL)].into_iter().enumerate() {
+        migrate(&mut stage, &mut links, to, steps, round != 1);
+        assert_work(&mut links, round);
+    }
+}
+
+#[test]
+fn closed_connections_and_late_packets_displace_nothing_when_the_vm_returns() {
+    let Some(mut stage) = Stage::new(Exit::Limited) else { return };
+    stage.callers_port = Some(40_000);
+    let mut links = stage.connect();
+    stage.prepare(1);
+    stage.hand_over(1, USUAL, || {});
+    // One of these reaches a guest through the second host's port.
+    links.extend(stage.connect().into_iter().filter(Link::is_tcp));
+    stage.prepare(2);
+    // That host relays answers from its port, which the first host still sends to it.
+    stage.hand_over(2, SOURCE_FIRST, || links.iter_mut().filter(|it| !it.is_tcp()).for_each(Link::poke));
+    // One of these reaches that guest directly, from the same port.
+    drop(stage.connect());
+    assert_work(&mut links, 0);
+    stage.prepare(1);
+    stage.hand_over(1, USUAL, || {});
+    assert_work(&mut links, 1);
+}
+
+#[test]
 fn the_connections_of_a_pool_address_move_with_it() {
     let Some(mut stage) = Stage::new(Exit::Pool) else { return };
     let mut links = stage.connect();
@@ -80,6 +116,14 @@ fn the_connections_of_a_pool_address_move_with_it() {
         migrate(&mut stage, &mut links, to, steps, round == 1);
         assert_work(&mut links, round);
     }
+    // Late packets for the address reach its first host, before the VM returns there.
+    stage.site.outside.sh("ip route add 192.0.2.50 via 192.0.2.1");
+    links.iter_mut().filter(|link| !link.is_tcp()).for_each(Link::poke);
+    stage.site.outside.sh("ip route del 192.0.2.50");
+    assert_work(&mut links, 2);
+    stage.prepare(0);
+    stage.hand_over(0, USUAL, || {});
+    assert_work(&mut links, 3);
 }
 
 #[test]
@@ -170,6 +214,7 @@ fn move_100_times(exit: Exit) {
         seed = (seed * 48_271) % 0x7fff_ffff;
         seed % below
     };
+    let mut unused = Vec::new();
     for round in 0..100 {
         let (to, mut steps) = ((stage.at + 1 + random(2)) % 3, USUAL);
         (1..steps.len()).for_each(|at| steps.swap(at, random(at + 1)));
@@ -182,7 +227,10 @@ fn move_100_times(exit: Exit) {
         failures.extend(lost);
         // The first connections stay to the end, the others for three moves.
         if links.len() > 3 * count {
-            links.drain(count..2 * count);
+            // A new socket with the port of such a flow would continue it, and reach the former host.
+            let is_to_gateway =
+                |link: &Link| [" 10.88.0.1:", "[fd88::1]:"].iter().any(|it| link.name.contains(it));
+            unused.extend(links.drain(count..2 * count).filter(|link| !link.is_tcp() && is_to_gateway(link)));
         }
     }
     println!("{exit:?}: {count} kinds of connections, {checks} checks, {} lost", failures.len());

@@ -52,6 +52,9 @@ pub struct Stage {
     pub vm: Computer,
     /// The position of its host.
     pub at: usize,
+    /// Makes ports collide. Callers use this port, and the next one to call published ports. The number grows
+    /// by one with each move.
+    pub callers_port: Option<u16>,
     exit: Exit,
     /// Its interface, its TAP on the target, and what passes its frames.
     inner: File,
@@ -138,6 +141,7 @@ impl Stage {
             standby: Some(site.hosts[0].netd.open_nic(&nic).unwrap().into()),
             running: None,
             at: 0,
+            callers_port: None,
             site,
             nic,
             vm,
@@ -162,8 +166,10 @@ impl Stage {
 
     /// Connections of the VM to the outside.
     pub fn outbound(&self) -> Vec<Link> {
-        let to =
-            |v: usize| self.outside[v].links("VM to the outside", &self.vm, (ip(OUTSIDE[v]), PORT).into());
+        let to = |v: usize| {
+            let to = (ip(OUTSIDE[v]), PORT).into();
+            self.outside[v].links("VM to the outside", &self.vm, self.callers_port, to)
+        };
         [0, 1].into_iter().flat_map(to).collect()
     }
 
@@ -173,7 +179,8 @@ impl Stage {
         for v in [0, 1] {
             let mut add = |name: &str, caller: &Computer, to: &str, port: u16, server: &[Server; 2]| {
                 let name = format!("{name} (opened on host {})", here + 1);
-                links.extend(server[v].links(&name, caller, SocketAddr::new(ip(to), port)));
+                let from = self.callers_port.map(|first| first + u16::from(port != PORT));
+                links.extend(server[v].links(&name, caller, from, SocketAddr::new(ip(to), port)));
             };
             let host =
                 |at: usize| [format!("192.0.2.{}", at + 1), format!("2001:db8::{}", at + 1)][v].clone();
@@ -207,6 +214,7 @@ impl Stage {
 
     /// Gives the target a nic on standby, and the first copy of the connections.
     pub fn prepare(&mut self, to: usize) {
+        self.callers_port = self.callers_port.map(|port| port + 1);
         let standby = NicSpec { standby: true, ..self.nic.clone() };
         self.standby = Some(self.site.hosts[to].netd.open_nic(&standby).unwrap().into());
         self.copy(to);
