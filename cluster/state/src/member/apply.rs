@@ -124,6 +124,7 @@ impl State {
         // The clock may be behind the one of an earlier join of the same host.
         node.plan_base = now_ms.saturating_mul(crate::member::cluster::REVISIONS_PER_MS).max(removed_plans);
         node.learn(facts);
+        node.offer.awaits_mobility = self.feature_level() >= MOVE_LEVEL;
         self.put_node(node);
         self.mesh_changed();
         self.change_keepers();
@@ -142,6 +143,7 @@ impl State {
         record.learn(facts);
         let record = self.put_node(record);
         if is_renamed {
+            self.forget_newer_host(&facts.name);
             self.node_names_changed();
         }
         self.peer_changed(node);

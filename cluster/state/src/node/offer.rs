@@ -39,7 +39,7 @@ pub struct NodeOffer {
     /// Its agent can move, pause and suspend VMs. Recorded from feature level 18 on.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_moves: bool,
-    /// It has not reported `has_moves` since the feature level was raised.
+    /// It has not reported `has_moves` since it joined, or since the feature level was raised.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub awaits_mobility: bool,
     /// The features of its processor. Recorded from feature level 18 on.

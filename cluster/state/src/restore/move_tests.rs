@@ -50,6 +50,26 @@ fn moved_to_newer_host() -> (Cluster, [State; 2]) {
 }
 
 #[test]
+fn a_node_that_was_renamed_after_the_backup_is_not_awaited_as_a_newer_host() {
+    let (mut cluster, [copying, _]) = moved_to_newer_host();
+    hear(&mut cluster, 1, &copying);
+    assert_eq!(cluster.state.unheard_hosts().len(), 1);
+    let facts = Box::new(NodeFacts { name: "two".into(), ..cluster.state.node(1).unwrap().facts() });
+    run(&mut cluster, [Command::Member(Box::new(MemberCommand::Announce { node: 1, facts }))]);
+    assert!(cluster.state.unheard_hosts().is_empty());
+}
+
+#[test]
+fn a_new_node_is_awaited_until_it_reports_whether_its_agent_supports_moves() {
+    let mut cluster = Cluster::new(16);
+    let node = join(&mut cluster, "two");
+    assert!(cluster.state.node(node).unwrap().offer.awaits_mobility);
+    let news = cluster.state.mobility_news(node, &Default::default());
+    run(&mut cluster, news);
+    assert!(!cluster.state.node(node).unwrap().offer.awaits_mobility);
+}
+
+#[test]
 fn a_vm_that_has_moved_to_a_newer_host_continues_only_there() {
     for has_missed_handover in [true, false] {
         let (mut cluster, [copying, handed_over]) = moved_to_newer_host();

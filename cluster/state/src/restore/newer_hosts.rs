@@ -30,4 +30,10 @@ impl State {
             self.unheard.put(host);
         }
     }
+
+    /// Ends the wait for a name that a known node has taken. That node was renamed after the backup.
+    pub(crate) fn forget_newer_host(&mut self, name: &str) {
+        let is_named = |host: &UnheardRecord| host.is_newer && host.name == name;
+        self.unheard.edit_where(is_named).for_each(|host| host.is_given_up = true);
+    }
 }
