@@ -60,7 +60,7 @@ pub struct Server {
     storing: Mutex<PlanFiles>,
 }
 
-/// What the files of the plan have.
+/// The state of the plan's files.
 #[derive(Debug, Default)]
 struct PlanFiles {
     /// What was last written to `plan-more.json`, if all of that plan was stored.

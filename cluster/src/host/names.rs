@@ -51,7 +51,7 @@ impl Names {
     }
 }
 
-/// What decides whether the guests of a plan are told, and what. Pure.
+/// Decides which guests get a new `resolv.conf`, and its text. Pure.
 #[derive(Debug, Default)]
 pub(super) struct Readers {
     /// The VMs whose users have chosen search domains or options, or with `None` servers.
