@@ -190,6 +190,11 @@ form_cluster
 for member in rig0 rig1 rig2; do try at "$member" make_network "$member"; done
 for member in rig1 rig2; do try at "$member" make_initramfs; done
 
+# A host gets routes only for the networks of its own VMs.
+try blixard run -d --wait ready --timeout 20m --name anchor --constraint node=rig0 --cpus 1 --memory 96M \
+    --disk 64M busybox sleep 1d
+try blixard pause anchor
+
 # All hosts share the processors of one machine, so each guest is paused during the other's turn.
 try blixard run -d --wait ready --timeout 20m --name guest --constraint 'node!=rig0' --cpus 1 \
     --memory "${mib}M" --disk 64M busybox sh -c "$load"
