@@ -199,10 +199,16 @@ impl Api {
     }
 
     /// Evicts these VMs. If that fails for one of them, it is evicted later, if the new VM still waits for
-    /// its room.
+    /// its room. A VM that can move live is left to the leader, which tries that first.
     async fn preempt(&self, victims: &[blixard_api::VmId], preemption: &Preemption) {
         for id in victims {
-            let Some(vm) = self.consensus.replica().state().vm(*id).cloned() else { continue };
+            let stays = {
+                let state = self.consensus.replica().state();
+                let group = state.group_of(crate::state::moves::Subject::Vm(*id), false);
+                let can_move = group.is_ok_and(|it| it.live == Some(*id) && !state.targets(&it).is_empty());
+                state.vm(*id).filter(|_| !can_move).cloned()
+            };
+            let Some(vm) = stays else { continue };
             let (epoch, grace_ms) = (vm.epoch, preemption.grace_ms_for(vm.spec.stop_grace_ms));
             let change = VmChange::Evict { why: Departure::Preempted, grace_ms };
             if let Err(failure) = self.propose(None, Command::Vm { id: *id, epoch, change }).await {
