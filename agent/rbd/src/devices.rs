@@ -158,7 +158,7 @@ impl Devices {
     }
 
     /// Opens the image of a volume that another host still has. The client is recorded under the claim of
-    /// that host, so it keeps nobody out, and the next host that opens the image blocklists it.
+    /// that host, so it excludes no other client, and the next host that opens the image blocklists it.
     pub(crate) fn join(&self, volume: &Image, access: Access) -> Result<File, Problem> {
         let name = volume.name();
         let _turn = self.turn(&name);

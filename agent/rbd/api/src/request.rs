@@ -35,7 +35,7 @@ pub enum Request {
         /// Open it for reading only.
         read_only: bool,
     },
-    /// Like [`Request::Open`], for a VM that is moving here. The present host keeps the image: nobody is
+    /// Like [`Request::Open`], for a VM that is moving here. The present host keeps the image: no client is
     /// fenced, and the claim is not recorded. The caller must not write before that host has stopped writing.
     Join {
         /// The image.
