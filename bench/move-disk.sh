@@ -38,7 +38,7 @@ make_original() {
     done
 }
 
-# Both servers open the file anew for each connection.
+# Both servers reopen the file for each connection.
 start_servers() {
     truncate -r original copy
     ip netns exec target "$nbd" serve "$target:10809" copy &
