@@ -128,7 +128,7 @@ impl State {
         self.put_node(node);
         self.mesh_changed();
         self.change_keepers();
-        self.node_names_changed();
+        self.node_name_changed(id);
         let first = self.touch_plan(id);
         self.give_away(id, first);
         self.nodes.get(&id).cloned().map(Answer::Node).ok_or(Refusal::NoNode(id))
@@ -144,7 +144,7 @@ impl State {
         let record = self.put_node(record);
         if is_renamed {
             self.forget_newer_host(&facts.name);
-            self.node_names_changed();
+            self.node_name_changed(node);
         }
         self.peer_changed(node);
         Ok(Answer::Node(record))
@@ -185,7 +185,7 @@ impl State {
         self.mesh_changed();
         self.note_end_of_leases();
         self.change_keepers();
-        self.node_names_changed();
+        self.node_name_changed(node);
         Ok(Answer::Node(Arc::new(record)))
     }
 

@@ -128,7 +128,7 @@ impl State {
         {
             name.clone_into(&mut record.name);
             self.view.set_node(scheduling::node_info(record));
-            self.node_names_changed();
+            self.node_name_changed(id);
         }
         Ok(Answer::Done)
     }

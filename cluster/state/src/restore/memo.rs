@@ -184,10 +184,13 @@ impl State {
         records
     }
 
-    /// Changes all plans, because their memos have the names of the nodes.
-    pub(crate) fn node_names_changed(&mut self) {
+    /// Changes the plans of all other nodes, because their memos have the name of this one.
+    pub(crate) fn node_name_changed(&mut self, node: NodeId) {
         if self.feature_level() >= level::MESH {
-            self.touch_all_plans();
+            let others: Vec<NodeId> = self.nodes.keys().copied().filter(|other| *other != node).collect();
+            for other in others {
+                self.touch_plan(other);
+            }
         }
     }
 
