@@ -317,6 +317,12 @@ pub fn store(
     newer: &NewerFields,
     before: Option<&NewerFields>,
 ) -> io::Result<()> {
+    // An earlier agent may have left `plan.json` behind, and the next `plan-more.json` does not say so.
+    if before.is_none()
+        && let Ok(Some(Files { plan, is_behind: true, .. })) = read_both(state)
+    {
+        write_older(state, &plan)?;
+    }
     if before != Some(newer) {
         store_newer(state, newer)?;
     }
@@ -360,7 +366,11 @@ fn known_to_all(plan: &HostPlan) -> HostPlan {
 /// # Errors
 /// Which file cannot be read or parsed, and why.
 pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
-    let Some((mut plan, mut newer)) = read_both(state)? else { return Ok(None) };
+    let Some(Files { mut plan, mut newer, is_behind }) = read_both(state)? else { return Ok(None) };
+    // An older agent reads only this file.
+    if is_behind && let Err(error) = write_older(state, &plan) {
+        tracing::warn!(%error, "cannot update the VMs of the stored plan");
+    }
     plan.cluster = newer.cluster;
     (plan.restored_at_ms, plan.keeps_all) = (newer.restored_at_ms, newer.keeps_all);
     plan.disk_images = newer.disk_images;
@@ -395,7 +405,7 @@ pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
 /// # Errors
 /// As [`load`], or a file cannot be written.
 pub fn release(state: &Path) -> Result<bool, String> {
-    let Some((plan, newer)) = read_both(state)? else { return Ok(false) };
+    let Some(Files { plan, newer, .. }) = read_both(state)? else { return Ok(false) };
     let newer = NewerFields { cluster: 0, ..newer };
     // The plans of another cluster may have lower generations.
     let plan = HostPlan { generation: Generation(0), ..plan };
@@ -404,25 +414,28 @@ pub fn release(state: &Path) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Reads both files. If `plan.json` is still that of the previous plan, it loses the VMs that were given up,
-/// and gets those that have arrived.
-fn read_both(state: &Path) -> Result<Option<(HostPlan, NewerFields)>, String> {
+/// What both files have.
+struct Files {
+    plan: HostPlan,
+    newer: NewerFields,
+    /// `plan.json` has other VMs than `plan`.
+    is_behind: bool,
+}
+
+/// Reads both files. If `plan.json` is still that of the previous plan, the result lacks the VMs that were
+/// given up, and has those that have arrived.
+fn read_both(state: &Path) -> Result<Option<Files>, String> {
     let Some(mut plan) = read::<HostPlan>(&state.join(FILE))? else { return Ok(None) };
     let mut newer = read::<NewerFields>(&state.join(NEWER_FILE))?.unwrap_or_default();
     let given_up = newer.given_up.take().filter(|(generation, _)| *generation == plan.generation);
     let arrived = newer.arrived.take().filter(|(generation, _)| *generation == plan.generation);
     // The guest may have run, so the plan in which it was incoming must count as stale.
     plan.generation = newer.handover.take().filter(|_| arrived.is_some()).unwrap_or(plan.generation);
-    if given_up.is_some() || arrived.is_some() {
-        let (_, vms) = given_up.unwrap_or_default();
-        plan.vms.retain(|vm| !vms.contains(&vm.vm));
-        add_missing(&mut plan.vms, arrived.unwrap_or_default().1);
-        // The next `plan-more.json` does not list these VMs, and the agent may die again after writing it.
-        if let Err(error) = write_older(state, &plan) {
-            tracing::warn!(%error, "cannot update the VMs of the stored plan");
-        }
-    }
-    Ok(Some((plan, newer)))
+    let is_behind = given_up.is_some() || arrived.is_some();
+    let (_, vms) = given_up.unwrap_or_default();
+    plan.vms.retain(|vm| !vms.contains(&vm.vm));
+    add_missing(&mut plan.vms, arrived.unwrap_or_default().1);
+    Ok(Some(Files { plan, newer, is_behind }))
 }
 
 fn add_missing(vms: &mut Vec<VmPlan>, more: Vec<VmPlan>) {

@@ -567,6 +567,10 @@ mod tests {
             // The next agent would find this after a power loss.
             assert_eq!(plan_file::load(&state).unwrap().unwrap().plan, plan(5));
         }
+        // A restarted agent stores its first plan like this.
+        let newer = NewerFields::of(&plan(6), Default::default(), |_| true);
+        plan_file::store(&state, &plan(6), &newer, None).unwrap_err();
+        assert_eq!(plan_file::load(&state).unwrap().unwrap().plan, plan(5));
         std::fs::remove_dir(state.join("plan.new")).unwrap();
         node.apply(plan(5)).unwrap();
         let older = std::fs::read(state.join("plan.json")).unwrap();
