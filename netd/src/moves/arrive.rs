@@ -59,8 +59,14 @@ impl Node {
                 let replaced = moves.replaced.get(&(entry.protocol, packets)).copied();
                 replaced.or_else(|| kernel.find(&entry, packets).map_err(|error| result = Err(error)).ok()?)
             });
+            if local.is_some_and(|local| moves.joined.contains(&local.identity())) {
+                // A packet has passed the joined entry and then taken the old route. The source has taken it for
+                // another connection.
+                continue;
+            }
             if let Some((local, entry)) = local.and_then(|local| Some((local, join(entry, local, vm)?))) {
-                older.insert((local.protocol, local.sent, local.answer));
+                older.insert(local.identity());
+                moves.joined.extend(Some(entry.identity()).filter(|it| *it != local.identity()));
                 joined.push((vm, entry));
             } else {
                 others.extend(host.import(entry, through, vm).map(|entry| (vm, entry)));
@@ -69,7 +75,7 @@ impl Node {
         // The joined entries come first. Another one may need the port that their local entry has.
         for (vm, entry) in joined.into_iter().chain(others) {
             let is_here = !remote.contains(&vm);
-            let may_be_newer = |it: &Entry| is_here && !older.contains(&(it.protocol, it.sent, it.answer));
+            let may_be_newer = |it: &Entry| is_here && !older.contains(&it.identity());
             let step = match place(&mut kernel, &host, &entry, vm, is_here, may_be_newer) {
                 Ok(false) if is_here => moves.replace(&mut kernel, &entry, vm),
                 Ok(false) => {

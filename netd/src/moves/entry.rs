@@ -111,6 +111,11 @@ impl Entry {
         [self.sent.from.ip(), self.answer.from.ip()]
     }
 
+    /// What stays the same for as long as it exists.
+    pub fn identity(&self) -> (Protocol, Tuple, Tuple) {
+        (self.protocol, self.sent, self.answer)
+    }
+
     /// The packets that one of its ends sends.
     pub fn packets_of(&self, end: IpAddr) -> Tuple {
         if self.sent.from.ip() == end { self.sent } else { self.answer }

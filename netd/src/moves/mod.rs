@@ -80,6 +80,8 @@ pub struct Moves {
     /// The entries that imported ones have replaced, by the packets of their VM. The second copy is joined
     /// with these again.
     replaced: BTreeMap<(Protocol, Tuple), Entry>,
+    /// The [identities](Entry::identity) of the entries that replace them.
+    joined: BTreeSet<(Protocol, Tuple, Tuple)>,
     /// The addresses that have a route of [`gap`].
     gaps: BTreeSet<IpAddr>,
     /// When a sweep last found nothing. Absent: there may be entries with a mark.
@@ -187,8 +189,11 @@ impl Node {
     /// Has the packet filter and the routing follow the stages.
     fn write_moves(&self) -> Result<(), ChangeError> {
         {
-            let Moves { stages, replaced, .. } = &mut *self.moves.borrow_mut();
-            replaced.retain(|(_, packets), _| stages.get(&packets.from.ip()).is_some_and(Stage::is_incoming));
+            let Moves { stages, replaced, joined, .. } = &mut *self.moves.borrow_mut();
+            let is_of_incoming =
+                |packets: &Tuple| stages.get(&packets.from.ip()).is_some_and(Stage::is_incoming);
+            replaced.retain(|(_, packets), _| is_of_incoming(packets));
+            joined.retain(|(_, sent, answer)| is_of_incoming(sent) || is_of_incoming(answer));
         }
         let moves = self.moves.borrow();
         moves.publish();

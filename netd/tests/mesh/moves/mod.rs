@@ -89,6 +89,29 @@ fn connections_from_the_same_port_outlast_moves() {
 }
 
 #[test]
+fn a_packet_that_the_target_sends_to_the_source_does_not_count_as_a_connection() {
+    let Some(mut stage) = Stage::new(Exit::Limited) else { return };
+    stage.callers_port = Some(40_000);
+    let mut links = stage.connect();
+    stage.prepare(1);
+    stage.hand_over(1, USUAL, || {});
+    let ([source, target, _], addresses) = (&stage.site.hosts, &stage.nic.addresses);
+    // The source has changed the ports of these callers. It does so again if a packet has the new port already.
+    let stray = |Connection(text): Connection| {
+        let [protocol, _, _, "2", _, vm, _, caller] = text.split(' ').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let address = caller.rsplit_once(':')?.0;
+        Some(Connection(format!("{protocol} 3 99 2 {caller} {vm} {vm} {address}:999")))
+    };
+    let strays: Vec<_> =
+        source.netd.export_connections(addresses).unwrap().into_iter().filter_map(stray).collect();
+    assert!(strays.len() >= 4, "{strays:?}");
+    target.netd.import_connections(addresses, strays).unwrap();
+    assert_work(&mut links, 0);
+}
+
+#[test]
 fn closed_connections_and_late_packets_displace_nothing_when_the_vm_returns() {
     let Some(mut stage) = Stage::new(Exit::Limited) else { return };
     stage.callers_port = Some(40_000);
