@@ -76,10 +76,16 @@ impl Node {
         for (vm, entry) in joined.into_iter().chain(others) {
             let is_here = !remote.contains(&vm);
             let may_be_newer = |it: &Entry| is_here && !older.contains(&it.identity());
+            let key = (entry.zone, entry.protocol, entry.sent);
+            let earlier = moves.postponed.get_mut(&vm).and_then(|all| all.remove(&key));
+            // Until the second copy, this entry would translate a new connection with the same ports.
+            let is_unneeded = !is_here && entry.is_closed() && earlier.is_none();
+            if is_unneeded && kernel.rivals(&entry).is_ok_and(|rivals| rivals.is_empty()) {
+                continue;
+            }
             let step = match place(&mut kernel, &host, &entry, vm, is_here, may_be_newer) {
                 Ok(false) if is_here => moves.replace(&mut kernel, &entry, vm),
                 Ok(false) => {
-                    let key = (entry.zone, entry.protocol, entry.sent);
                     moves.postponed.entry(vm).or_default().insert(key, entry);
                     Ok(())
                 }
@@ -123,6 +129,11 @@ impl Node {
 
 impl Moves {
     fn replace(&mut self, kernel: &mut Kernel, entry: &Entry, vm: IpAddr) -> io::Result<()> {
+        // Another connection may use the ports of a closed one. A joined entry only replaces its own part.
+        let yields = entry.is_closing() && !self.joined.contains(&entry.identity());
+        if yields && kernel.rivals(entry)?.iter().any(Entry::is_open) {
+            return Ok(());
+        }
         for rival in kernel.replace(entry)? {
             self.replaced.entry((rival.protocol, rival.packets_of(vm))).or_insert(rival);
         }
@@ -150,7 +161,7 @@ fn place(
     for rival in kernel.rivals(entry)? {
         match host.verdict(entry, &rival, vm, may_be_newer(&rival)) {
             Verdict::Keep => {}
-            Verdict::Renew => kernel.renew(entry)?,
+            Verdict::Renew(seconds) => kernel.renew(&Entry { seconds, ..*entry })?,
             Verdict::Replace => continue,
         }
         if rival.mark & host.marks.mask() == host.marks.uncopied() && rival.sent == entry.sent {

@@ -27,8 +27,9 @@ const TCP_FLAGS: [u16; 2] = [4, 5];
 const LIBERAL: u8 = 8;
 /// IP_CT_TCP_FLAG_CLOSE_INIT. Without it, the ports of a closed connection cannot be used again.
 const CLOSE_BEGUN: u8 = 4;
-/// TCP_CONNTRACK_ESTABLISHED, and the states from FIN_WAIT to CLOSE.
+/// TCP_CONNTRACK_ESTABLISHED, TCP_CONNTRACK_TIME_WAIT, and the states from FIN_WAIT to CLOSE.
 const ESTABLISHED: u8 = 3;
+const TIME_WAIT: u8 = 7;
 const CLOSING: std::ops::RangeInclusive<u8> = 4..=8;
 /// IPS_ASSURED and IPS_CONFIRMED.
 const ASSURED_AND_CONFIRMED: u32 = 4 | 8;
@@ -135,6 +136,14 @@ impl Entry {
 
     pub fn is_closing(&self) -> bool {
         self.protocol == Protocol::Tcp && CLOSING.contains(&self.state)
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.is_closing() && self.state >= TIME_WAIT
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.is_answered && !self.is_closing()
     }
 
     /// The connection as the side that opened it sees it.

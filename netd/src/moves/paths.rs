@@ -15,6 +15,10 @@ use super::record::Record;
 use crate::mesh::Marks;
 use crate::transit::{Transit, ZONES};
 
+/// A closed entry whose copy is open may belong to a new connection, or to one that has ended since the copy.
+/// So it gets just enough time for TCP's first keepalive. The next packet gives it the usual timeout.
+const REOPENED_SECONDS: u32 = 7500;
+
 /// What the decisions know about this host.
 pub struct Host<'a> {
     pub index: MeshIndex,
@@ -41,7 +45,8 @@ pub enum Path {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     Keep,
-    Renew,
+    /// Give the other entry the state of the imported one, for this many seconds.
+    Renew(u32),
     Replace,
 }
 
@@ -123,18 +128,17 @@ impl Host<'_> {
             return if old.is_answered || old.has_nat() { Verdict::Keep } else { Verdict::Replace };
         }
         if way(new) == way(old) && old.is_answered {
+            if old.is_closing() && !new.is_closing() {
+                return Verdict::Renew(new.seconds.min(REOPENED_SECONDS));
+            }
             // Otherwise a connection that has ended between the two copies would stay for days.
             let is_newer = new.is_closing() || (new.protocol == Protocol::Udp && new.seconds > old.seconds);
-            return if is_newer { Verdict::Renew } else { Verdict::Keep };
-        }
-        // The VM has used the same port again on another host. Only one of both connections can continue.
-        if new.is_closing() && !old.is_closing() && self.marks.is_kept(old.mark) {
-            return Verdict::Keep;
+            return if is_newer { Verdict::Renew(new.seconds) } else { Verdict::Keep };
         }
         // The VM has opened it here. The packet filter lets no packet of an older one create an entry.
         let of_vm = new.packets_of(vm);
         let is_own =
-            old.protocol == Protocol::Tcp && old.is_answered && [old.sent, old.answer].contains(&of_vm);
+            old.protocol == Protocol::Tcp && old.is_open() && [old.sent, old.answer].contains(&of_vm);
         if may_be_newer && is_own { Verdict::Keep } else { Verdict::Replace }
     }
 
