@@ -32,7 +32,8 @@ async fn serve(address: &str, path: &str) -> Result<()> {
     loop {
         let (stream, _) = listener.accept().await?;
         stream.set_nodelay(true)?;
-        let disk = Disk::uncached(File::options().read(true).write(true).open(path)?)?;
+        let disk =
+            Disk::with_direct_reads(File::options().write(true).read(true).open(path)?, File::open(path)?)?;
         if let Err(error) = nbd::serve(stream, disk, None).await {
             println!("a connection has failed: {error}");
         }

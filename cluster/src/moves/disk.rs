@@ -54,6 +54,8 @@ fn too_long() -> io::Error {
 pub struct Disk {
     file: File,
     is_direct: bool,
+    /// A second descriptor with `O_DIRECT`, for all reads.
+    reader: Option<File>,
 }
 
 impl Disk {
@@ -63,18 +65,19 @@ impl Disk {
     /// Its flags cannot be read.
     pub fn new(file: File) -> io::Result<Self> {
         let is_direct = flags(&file)?.contains(OFlag::O_DIRECT);
-        Ok(Self { file, is_direct })
+        Ok(Self { file, is_direct, reader: None })
     }
 
-    /// Like [`Self::new`], but bypasses the page cache if the file system and the size allow it.
+    /// Like [`Self::new`], but reads bypass the page cache if the file system and the size allow it. `reader`
+    /// is the same disk, opened again. Writes still use the cache, which joins them into large requests.
     ///
     /// # Errors
     /// Its flags or its size cannot be read.
-    pub fn uncached(file: File) -> io::Result<Self> {
-        if (&file).seek(SeekFrom::End(0))?.is_multiple_of(BLOCK as u64) {
-            fcntl(&file, FcntlArg::F_SETFL(flags(&file)? | OFlag::O_DIRECT)).ok();
-        }
-        Self::new(file)
+    pub fn with_direct_reads(file: File, reader: File) -> io::Result<Self> {
+        let disk = Self::new(file)?;
+        let is_direct = disk.size()?.is_multiple_of(BLOCK as u64)
+            && fcntl(&reader, FcntlArg::F_SETFL(flags(&reader)? | OFlag::O_DIRECT)).is_ok();
+        Ok(Self { reader: is_direct.then_some(reader), ..disk })
     }
 
     /// Its size in bytes.
@@ -103,11 +106,11 @@ impl Disk {
 
     /// Offsets and lengths must be multiples of this.
     pub(super) fn alignment(&self) -> u32 {
-        if self.is_direct { 4096 } else { 1 }
+        if self.is_direct || self.reader.is_some() { 4096 } else { 1 }
     }
 
     pub(super) fn read(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(into, offset)
+        self.reader.as_ref().unwrap_or(&self.file).read_exact_at(into, offset)
     }
 
     pub(super) fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

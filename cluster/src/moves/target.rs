@@ -170,8 +170,11 @@ async fn pass_on(agent: &MoveAgent, request: MoveRequest) -> Result<(), Failure>
 async fn open(agent: &MoveAgent, part: u32, is_log: bool) -> Result<Disk, Failure> {
     let what = "open its copy";
     let file = File::from(agent.open(what, MoveRequest::Write { part }).await?);
-    let disk =
-        tokio::task::spawn_blocking(move || if is_log { Disk::new(file) } else { Disk::uncached(file) });
+    let reader = if is_log { None } else { Some(agent.open(what, MoveRequest::Write { part }).await?) };
+    let disk = tokio::task::spawn_blocking(move || match reader {
+        Some(reader) => Disk::with_direct_reads(file, reader.into()),
+        None => Disk::new(file),
+    });
     joined(disk).await.map_err(|error| agent.cannot(what, error))
 }
 

@@ -244,7 +244,7 @@ impl Verifier {
 /// Flushes the disk, and compares what it returns with the client's checksums.
 async fn verify(served: Arc<Served>, writes: Vec<Written>) -> io::Result<()> {
     let flushed = Arc::clone(&served);
-    // Without the eviction the reads would come from the page cache.
+    // Without the eviction, reads that are not direct would come from the page cache.
     joined(spawn_blocking(move || flushed.disk.flush().map(|()| flushed.disk.evict((0, 0))))).await?;
     let mut readers = Vec::new();
     for share in writes.chunks(writes.len().div_ceil(READERS).max(1)) {

@@ -58,6 +58,20 @@ fn assert_equal(one: &NamedTempFile, other: &NamedTempFile) {
     assert!(std::fs::read(one).unwrap() == std::fs::read(other).unwrap(), "the files differ");
 }
 
+fn cached(file: &NamedTempFile) -> Disk {
+    Disk::new(opened(file.path())).unwrap()
+}
+
+fn with_direct_reads(file: &NamedTempFile) -> Disk {
+    Disk::with_direct_reads(opened(file.path()), opened(file.path())).unwrap()
+}
+
+/// Like a device. Both descriptors share their flags, so writes are direct too.
+fn direct(file: &NamedTempFile) -> Disk {
+    let file = opened(file.path());
+    Disk::with_direct_reads(file.try_clone().unwrap(), file).unwrap()
+}
+
 async fn served(disk: Disk, size_max: Option<u64>) -> (Client, JoinHandle<io::Result<()>>) {
     let (near, far) = UnixStream::pair().unwrap();
     let server = tokio::spawn(serve(far, disk, size_max));
@@ -81,9 +95,9 @@ async fn copy_twice(from: &NamedTempFile, to: &NamedTempFile, mut client: Client
 
 #[tokio::test]
 async fn holes_stay_holes_and_a_piece_that_became_zero_is_punched() {
-    for open in [Disk::new, Disk::uncached] {
+    for open in [cached, with_direct_reads, direct] {
         let (from, to) = (original(), blank(SIZE));
-        let (client, server) = served(open(opened(to.path())).unwrap(), None).await;
+        let (client, server) = served(open(&to), None).await;
         copy_twice(&from, &to, client).await;
         server.await.unwrap().unwrap();
     }
@@ -91,11 +105,11 @@ async fn holes_stay_holes_and_a_piece_that_became_zero_is_punched() {
 
 #[tokio::test]
 async fn zeros_are_allocated_if_the_client_forbids_a_hole() {
-    for open in [Disk::new, Disk::uncached] {
+    for open in [cached, with_direct_reads, direct] {
         for (flags, used) in [(0, 0), (NO_HOLE, 3)] {
             let ((mut near, far), to) = (UnixStream::pair().unwrap(), blank(4 * MIB));
             fill(&to, MIB, MIB, 1);
-            let _server = tokio::spawn(serve(far, open(opened(to.path())).unwrap(), None));
+            let _server = tokio::spawn(serve(far, open(&to), None));
             handshake::connect(&mut near).await.unwrap();
             // Between nodes, a request covers at most one piece.
             for offset in [0, MIB, 2 * MIB] {
@@ -181,7 +195,7 @@ async fn nbdcopy_writes_to_the_server_and_reads_from_it() {
     for [source, target] in [[from.path(), Path::new(&uri)], [Path::new(&uri), back.path()]] {
         let mut nbdcopy = Command::new("nbdcopy").arg("--flush").args([source, target]).spawn().unwrap();
         let (stream, _) = listener.accept().await.unwrap();
-        serve(stream, Disk::uncached(opened(to.path())).unwrap(), None).await.unwrap();
+        serve(stream, with_direct_reads(&to), None).await.unwrap();
         assert!(nbdcopy.wait().await.unwrap().success());
     }
     assert_equal(&from, &to);
