@@ -174,7 +174,8 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     let host = Arc::clone(opened.get_or_init(|| Arc::new(host)));
     report_problems(&host);
     let mut planned = Generation::default();
-    if let Some(StoredPlan { plan, names }) = stored {
+    let is_behind = stored.as_ref().is_some_and(|stored| stored.is_behind);
+    if let Some(StoredPlan { plan, names, .. }) = stored {
         tracing::info!(generation = plan.generation.0, vms = plan.vms.len(), "stored plan");
         planned = plan.generation;
         let mut core = host.core();
@@ -217,7 +218,11 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     }
     notify_ready();
     tracing::info!(node_uid = host.config.node_uid, "serving");
-    Server::new(host).serve(&listener).map_err(|e| sentence(&e))
+    let server = Server::new(host);
+    if is_behind {
+        server.note_outdated_file();
+    }
+    server.serve(&listener).map_err(|e| sentence(&e))
 }
 
 /// Starts a thread that the agent cannot do without. If it fails, the agent ends with the reason, and systemd

@@ -304,6 +304,8 @@ pub struct StoredPlan {
     pub plan: HostPlan,
     /// Names of VMs that are here but no longer in the plan.
     pub names: BTreeMap<VmId, String>,
+    /// `plan.json` is out of date. [`store_older`] must succeed before the next plan is stored.
+    pub is_behind: bool,
 }
 
 /// Stores a plan. `before` is what was last written to `plan-more.json`, if known: an equal content is not
@@ -317,12 +319,6 @@ pub fn store(
     newer: &NewerFields,
     before: Option<&NewerFields>,
 ) -> io::Result<()> {
-    // An earlier agent may have left `plan.json` behind, and the next `plan-more.json` does not say so.
-    if before.is_none()
-        && let Ok(Some(Files { plan, is_behind: true, .. })) = read_both(state)
-    {
-        write_older(state, &plan)?;
-    }
     if before != Some(newer) {
         store_newer(state, newer)?;
     }
@@ -367,10 +363,8 @@ fn known_to_all(plan: &HostPlan) -> HostPlan {
 /// Which file cannot be read or parsed, and why.
 pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
     let Some(Files { mut plan, mut newer, is_behind }) = read_both(state)? else { return Ok(None) };
-    // An older agent reads only this file.
-    if is_behind && let Err(error) = write_older(state, &plan) {
-        tracing::warn!(%error, "cannot update the VMs of the stored plan");
-    }
+    let warn = |error: &io::Error| tracing::warn!(%error, "cannot update the VMs of the stored plan");
+    let is_behind = is_behind && write_older(state, &plan).inspect_err(warn).is_err();
     plan.cluster = newer.cluster;
     (plan.restored_at_ms, plan.keeps_all) = (newer.restored_at_ms, newer.keeps_all);
     plan.disk_images = newer.disk_images;
@@ -396,7 +390,7 @@ pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
         vm.has_volume = newer.has_volume.contains(&(vm.vm, vm.epoch));
         vm.module_image = newer.module_images.get(&vm.vm).copied();
     }
-    Ok(Some(StoredPlan { plan, names: newer.names }))
+    Ok(Some(StoredPlan { plan, names: newer.names, is_behind }))
 }
 
 /// Forgets to which cluster the stored plan belongs, so that the agent accepts the plan of any cluster.
@@ -405,12 +399,15 @@ pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
 /// # Errors
 /// As [`load`], or a file cannot be written.
 pub fn release(state: &Path) -> Result<bool, String> {
-    let Some(Files { plan, newer, .. }) = read_both(state)? else { return Ok(false) };
+    let Some(Files { plan, newer, is_behind }) = read_both(state)? else { return Ok(false) };
+    let not_written = |e| format!("cannot write the plan in {}: {e}", state.display());
+    if is_behind {
+        write_older(state, &plan).map_err(not_written)?;
+    }
     let newer = NewerFields { cluster: 0, ..newer };
     // The plans of another cluster may have lower generations.
     let plan = HostPlan { generation: Generation(0), ..plan };
-    store(state, &plan, &newer, None)
-        .map_err(|e| format!("cannot write the plan in {}: {e}", state.display()))?;
+    store(state, &plan, &newer, None).map_err(not_written)?;
     Ok(true)
 }
 
@@ -418,7 +415,7 @@ pub fn release(state: &Path) -> Result<bool, String> {
 struct Files {
     plan: HostPlan,
     newer: NewerFields,
-    /// `plan.json` has other VMs than `plan`.
+    /// `plan.json` has other VMs than `plan`. The next `plan-more.json` will not list the difference.
     is_behind: bool,
 }
 

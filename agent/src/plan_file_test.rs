@@ -81,7 +81,7 @@ fn older_agents_find_a_plan_without_fields_that_they_refuse_and_newer_ones_find_
     assert_ne!(text["vms"][0]["run"], runs, "an older agent would start it without its volume");
     // `leased` is not in these files: it has a marker file of its own.
     let plan = HostPlan { leased: false, ..plan };
-    assert_eq!(load(state.path()).unwrap(), Some(StoredPlan { plan, names }));
+    assert_eq!(load(state.path()).unwrap(), Some(StoredPlan { plan, names, is_behind: false }));
 }
 
 #[test]

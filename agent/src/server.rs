@@ -103,6 +103,11 @@ impl Server {
         })
     }
 
+    /// Makes it write `plan.json` before it stores the next plan.
+    pub fn note_outdated_file(&self) {
+        ignore_poison(self.storing.lock()).is_behind = true;
+    }
+
     /// Accepts connections until the agent ends.
     ///
     /// # Errors
@@ -546,7 +551,7 @@ mod tests {
     #[test]
     fn a_live_handover_takes_effect_before_the_older_file_and_no_other_plan_does() {
         let folder = tempfile::tempdir().unwrap();
-        let (_server, node) = serve(folder.path());
+        let (server, node) = serve(folder.path());
         let vm: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
         let vm = VmPlan { nic: None, project: "shop".into(), ..vm };
         let (id, project, live) = (VmId::from_u128(99), vm.project.clone(), Some(vm.vm));
@@ -567,9 +572,11 @@ mod tests {
             // The next agent would find this after a power loss.
             assert_eq!(plan_file::load(&state).unwrap().unwrap().plan, plan(5));
         }
-        // A restarted agent stores its first plan like this.
-        let newer = NewerFields::of(&plan(6), Default::default(), |_| true);
-        plan_file::store(&state, &plan(6), &newer, None).unwrap_err();
+        // A restarted agent knows only what the files say.
+        *server.storing.lock().unwrap() = PlanFiles::default();
+        assert!(plan_file::load(&state).unwrap().unwrap().is_behind);
+        server.note_outdated_file();
+        node.apply(plan(6)).unwrap_err();
         assert_eq!(plan_file::load(&state).unwrap().unwrap().plan, plan(5));
         std::fs::remove_dir(state.join("plan.new")).unwrap();
         node.apply(plan(5)).unwrap();
