@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use blixard_netd_api::{Connection, NicId};
 
 use super::Moves;
-use super::entry::Entry;
+use super::entry::{Entry, Life};
 use super::kernel::Kernel;
 use super::paths::{Host, Verdict, join};
 use super::record::Record;
@@ -49,6 +49,10 @@ impl Node {
         }
         let mut kernel = Kernel::connect().map_err(ChangeError::Connections)?;
         let (mut moves, mut result) = (self.moves.borrow_mut(), Ok(()));
+        let is_first_copy = !remote.is_empty() && moves.copied.is_disjoint(&addresses);
+        moves.copied.extend(&addresses);
+        // Until the second copy, the entry of a closed connection would translate a new one with the same ports.
+        flows.retain(|(entry, _)| !is_first_copy || entry.life() != Life::Closed);
         // `older` are this host's entries for imported connections. They began before the VM's arrival.
         let (mut joined, mut others, mut older) = (Vec::new(), Vec::new(), BTreeSet::new());
         for (entry, through) in
@@ -77,12 +81,7 @@ impl Node {
             let is_here = !remote.contains(&vm);
             let may_be_newer = |it: &Entry| is_here && !older.contains(&it.identity());
             let key = (entry.zone, entry.protocol, entry.sent);
-            let earlier = moves.postponed.get_mut(&vm).and_then(|all| all.remove(&key));
-            // Until the second copy, this entry would translate a new connection with the same ports.
-            let is_unneeded = !is_here && entry.is_closed() && earlier.is_none();
-            if is_unneeded && kernel.rivals(&entry).is_ok_and(|rivals| rivals.is_empty()) {
-                continue;
-            }
+            moves.postponed.entry(vm).and_modify(|earlier| _ = earlier.remove(&key));
             let step = match place(&mut kernel, &host, &entry, vm, is_here, may_be_newer) {
                 Ok(false) if is_here => moves.replace(&mut kernel, &entry, vm),
                 Ok(false) => {
@@ -129,9 +128,12 @@ impl Node {
 
 impl Moves {
     fn replace(&mut self, kernel: &mut Kernel, entry: &Entry, vm: IpAddr) -> io::Result<()> {
-        // Another connection may use the ports of a closed one. A joined entry only replaces its own part.
-        let yields = entry.is_closing() && !self.joined.contains(&entry.identity());
-        if yields && kernel.rivals(entry)?.iter().any(Entry::is_open) {
+        // Another connection may use the ports of one that has ended. But the rival of a joined entry is its own
+        // part, which may have missed a FIN.
+        let life = entry.life();
+        let yields =
+            life == Life::Closed || (life == Life::HalfClosed && !self.joined.contains(&entry.identity()));
+        if yields && kernel.rivals(entry)?.iter().any(|rival| rival.life() > life) {
             return Ok(());
         }
         for rival in kernel.replace(entry)? {
@@ -161,7 +163,7 @@ fn place(
     for rival in kernel.rivals(entry)? {
         match host.verdict(entry, &rival, vm, may_be_newer(&rival)) {
             Verdict::Keep => {}
-            Verdict::Renew(seconds) => kernel.renew(&Entry { seconds, ..*entry })?,
+            Verdict::Renew => kernel.renew(entry)?,
             Verdict::Replace => continue,
         }
         if rival.mark & host.marks.mask() == host.marks.uncopied() && rival.sent == entry.sent {

@@ -63,6 +63,15 @@ impl Tuple {
     }
 }
 
+/// How likely it is that a connection still carries data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Life {
+    /// Also one that was never answered.
+    Closed,
+    HalfClosed,
+    Open,
+}
+
 /// A connection of TCP or UDP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
@@ -138,12 +147,13 @@ impl Entry {
         self.protocol == Protocol::Tcp && CLOSING.contains(&self.state)
     }
 
-    pub fn is_closed(&self) -> bool {
-        self.is_closing() && self.state >= TIME_WAIT
-    }
-
-    pub fn is_open(&self) -> bool {
-        self.is_answered && !self.is_closing()
+    pub fn life(&self) -> Life {
+        match self.is_closing() {
+            _ if !self.is_answered => Life::Closed,
+            true if self.state >= TIME_WAIT => Life::Closed,
+            true => Life::HalfClosed,
+            false => Life::Open,
+        }
     }
 
     /// The connection as the side that opened it sees it.

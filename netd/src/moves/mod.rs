@@ -82,6 +82,8 @@ pub struct Moves {
     replaced: BTreeMap<(Protocol, Tuple), Entry>,
     /// The [identities](Entry::identity) of the entries that replace them.
     joined: BTreeSet<(Protocol, Tuple, Tuple)>,
+    /// The incoming addresses whose connections were copied at least once.
+    copied: BTreeSet<IpAddr>,
     /// The addresses that have a route of [`gap`].
     gaps: BTreeSet<IpAddr>,
     /// When a sweep last found nothing. Absent: there may be entries with a mark.
@@ -189,11 +191,11 @@ impl Node {
     /// Has the packet filter and the routing follow the stages.
     fn write_moves(&self) -> Result<(), ChangeError> {
         {
-            let Moves { stages, replaced, joined, .. } = &mut *self.moves.borrow_mut();
-            let is_of_incoming =
-                |packets: &Tuple| stages.get(&packets.from.ip()).is_some_and(Stage::is_incoming);
-            replaced.retain(|(_, packets), _| is_of_incoming(packets));
-            joined.retain(|(_, sent, answer)| is_of_incoming(sent) || is_of_incoming(answer));
+            let Moves { stages, replaced, joined, copied, .. } = &mut *self.moves.borrow_mut();
+            let is_incoming = |vm: IpAddr| stages.get(&vm).is_some_and(Stage::is_incoming);
+            replaced.retain(|(_, packets), _| is_incoming(packets.from.ip()));
+            joined.retain(|(_, sent, answer)| is_incoming(sent.from.ip()) || is_incoming(answer.from.ip()));
+            copied.retain(|vm| is_incoming(*vm));
         }
         let moves = self.moves.borrow();
         moves.publish();

@@ -15,10 +15,6 @@ use super::record::Record;
 use crate::mesh::Marks;
 use crate::transit::{Transit, ZONES};
 
-/// A closed entry whose copy is open may belong to a new connection, or to one that has ended since the copy.
-/// So it gets just enough time for TCP's first keepalive. The next packet gives it the usual timeout.
-const REOPENED_SECONDS: u32 = 7500;
-
 /// What the decisions know about this host.
 pub struct Host<'a> {
     pub index: MeshIndex,
@@ -45,8 +41,7 @@ pub enum Path {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     Keep,
-    /// Give the other entry the state of the imported one, for this many seconds.
-    Renew(u32),
+    Renew,
     Replace,
 }
 
@@ -128,18 +123,15 @@ impl Host<'_> {
             return if old.is_answered || old.has_nat() { Verdict::Keep } else { Verdict::Replace };
         }
         if way(new) == way(old) && old.is_answered {
-            if old.is_closing() && !new.is_closing() {
-                return Verdict::Renew(new.seconds.min(REOPENED_SECONDS));
-            }
             // Otherwise a connection that has ended between the two copies would stay for days.
             let is_newer = new.is_closing() || (new.protocol == Protocol::Udp && new.seconds > old.seconds);
-            return if is_newer { Verdict::Renew(new.seconds) } else { Verdict::Keep };
+            return if is_newer { Verdict::Renew } else { Verdict::Keep };
         }
         // The VM has opened it here. The packet filter lets no packet of an older one create an entry.
         let of_vm = new.packets_of(vm);
         let is_own =
-            old.protocol == Protocol::Tcp && old.is_open() && [old.sent, old.answer].contains(&of_vm);
-        if may_be_newer && is_own { Verdict::Keep } else { Verdict::Replace }
+            old.protocol == Protocol::Tcp && old.is_answered && [old.sent, old.answer].contains(&of_vm);
+        if may_be_newer && is_own && old.life() >= new.life() { Verdict::Keep } else { Verdict::Replace }
     }
 
     /// Whether an end of a connection is on this host after the VM has left, and before it arrives.

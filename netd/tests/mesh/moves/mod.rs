@@ -16,7 +16,7 @@ use nix::poll::{PollFd, PollFlags, poll};
 use self::links::Link;
 use self::stage::Step::{self, *};
 use self::stage::{Exit, Stage};
-use crate::hosts::{SILENCE, eventually, hosts};
+use crate::hosts::{Host, SILENCE, eventually, hosts};
 use crate::site::socket;
 use crate::support::{default_network, nic};
 
@@ -114,26 +114,25 @@ fn a_packet_that_the_target_sends_to_the_source_does_not_count_as_a_connection()
 #[test]
 fn ports_of_closed_connections_can_be_used_again_between_the_copies() {
     let Some(mut stage) = Stage::new(Exit::Limited) else { return };
+    let count = |host: &Host, pattern: &str| {
+        host.sh(&format!("grep -c '{pattern}' /proc/thread-self/net/nf_conntrack || :"))
+    };
     stage.callers_port = Some(40_000);
+    drop(stage.outbound());
+    eventually("they are closed", || count(stage.host(), "TIME_WAIT.*sport=40000 ").trim() == "2");
     stage.prepare(1);
-    let closed = [
-        // Through another host, with a translation that waits for the arrival, and on the same way.
+    assert_eq!(count(&stage.site.hosts[1], "tcp.*sport=40000 ").trim(), "0");
+
+    // One has passed another host. The other has a translation, so its entry waits for the arrival.
+    let closing = [
         "tcp 6 99 3 [fd88::11]:40001 [2001:db8::100]:90",
         "tcp 6 99 0 10.88.0.11:40001 10.89.0.250:90 192.0.2.100:90 10.88.0.11:40001",
-        "tcp 6 99 0 10.89.0.14:40001 10.88.0.11:90",
-        // This one is in TIME_WAIT.
-        "tcp 7 99 0 10.89.0.14:4444 10.88.0.11:90",
     ];
-    let closed = closed.map(|text| Connection(text.into())).into();
-    stage.site.hosts[1].netd.import_connections(&stage.nic.addresses, closed).unwrap();
-    assert!(!stage.site.hosts[1].sh("cat /proc/thread-self/net/nf_conntrack").contains("port=4444 "));
-    let mut links = stage.connect();
+    let closing = closing.map(|text| Connection(text.into())).into();
+    stage.site.hosts[1].netd.import_connections(&stage.nic.addresses, closing).unwrap();
+    let mut links = stage.outbound();
     stage.hand_over(1, SOURCE_FIRST, || {});
     assert_work(&mut links, 0);
-    let entry = stage
-        .host()
-        .sh("grep 'src=10.89.0.14 dst=10.88.0.11 sport=40001' /proc/thread-self/net/nf_conntrack");
-    assert!(entry.contains("ESTABLISHED") && !entry.contains("LAST_ACK"), "{entry}");
 }
 
 #[test]
