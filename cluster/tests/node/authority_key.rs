@@ -15,7 +15,7 @@ use crate::access::trust_of;
 use crate::cluster::recovery::force_new_cluster;
 use crate::common::Node;
 use crate::common::port::Port;
-use crate::common::three::{founder, free_address, join_token, joined, voters, without_agents};
+use crate::common::three::{founder, free_address, join_token, joined, three_vote, without_agents};
 use crate::release::restored;
 
 /// The forms in which a file could contain the authority's key. Restarts the node, which is the only voter.
@@ -100,7 +100,7 @@ fn the_key_of_the_authority_is_in_no_file_and_a_second_node_admits_a_third() {
     }
     two.until("it has a leader", || two.get("/v1/cluster?linearizable=true").status == 200);
     let three = joined("three", &token_of(&two));
-    three.until("all three vote", || voters(&three).len() == 3);
+    three.until("all three vote", || three_vote(&three));
     two.until("the second node has admitted it", || !two.logged("a node joins").is_empty());
     let public = authorities(&one).lines().nth(2).unwrap().as_bytes().to_vec();
     for mut node in [one, two, three] {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use crate::common::telemetry::three_configured;
-use crate::common::three::{founder, founder_with_agent, free_address, join_token, joined, voters};
+use crate::common::three::{founder, founder_with_agent, free_address, join_token, joined, three_vote};
 use crate::common::{Answer, Node, VMS, id, image};
 use crate::named_volumes::disk;
 
@@ -129,7 +129,7 @@ fn a_restore_with_a_key_does_not_begin_without_a_majority() {
     let (node, agent) = founder_with_agent();
     prepare_restore(&node, &agent);
     let others = ["two", "three"].map(|name| joined(name, &join_token(&node)));
-    node.until("all three vote", || voters(&node).len() == 3);
+    node.until("all three vote", || three_vote(&node));
     drop(others);
     let refused = keyed(&node, RESTORE, "k", &json!({"vm": "web"}));
     assert_eq!(refused.status, 503, "{}", refused.text());

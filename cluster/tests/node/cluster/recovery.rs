@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::{all_know, under_load};
-use crate::common::three::{founder, join_token, joined, leader_of, three, voters};
+use crate::common::three::{founder, join_token, joined, leader_of, three, three_vote};
 use crate::common::{Node, VMS, create};
 
 /// Damages everything after the first page.
@@ -46,7 +46,7 @@ fn a_node_with_damaged_files_reports_it_and_recovers_from_the_others() {
         let said = nodes[at].logged("what this node has stored is damaged").len();
         assert!(said > 0, "{what}: {} says nothing", nodes[at].name());
         for node in &nodes {
-            node.until("all three vote again", || voters(node).len() == 3);
+            node.until("all three vote again", || three_vote(node));
         }
         all_know(&nodes, &numbers);
         assert!(state.join("raft.damaged").exists(), "{what}");
@@ -66,7 +66,7 @@ fn a_node_with_a_backup_from_when_it_was_alone_does_not_lead_but_gets_the_state_
     let [two, three] = ["two", "three"].map(|name| joined(name, &join_token(&one)));
     let mut nodes = [one, two, three];
     for node in &nodes {
-        node.until("all three vote", || voters(node).len() == 3);
+        node.until("all three vote", || three_vote(node));
         node.tell();
     }
     assert_eq!(nodes[1].post(VMS, &create(1, "a")).status, 201);
@@ -75,7 +75,7 @@ fn a_node_with_a_backup_from_when_it_was_alone_does_not_lead_but_gets_the_state_
     std::fs::rename(state.join("backup"), state.join("raft")).unwrap();
     nodes[0].start();
     assert_eq!(nodes[0].logged("may be from a backup").len(), 1);
-    nodes[0].until("all three vote again", || voters(&nodes[0]).len() == 3);
+    nodes[0].until("all three vote again", || three_vote(&nodes[0]));
     assert_eq!(nodes[0].post(VMS, &create(2, "b")).status, 201);
     all_know(&nodes, &[1, 2]);
 }
@@ -108,7 +108,7 @@ fn a_damaged_node_reports_the_damage_to_clients_until_a_majority_responds() {
         });
         others.iter_mut().for_each(Node::start);
         let third = starting.join().unwrap();
-        third.until("all three vote again", || voters(third).len() == 3);
+        third.until("all three vote again", || three_vote(third));
         all_know(std::slice::from_ref(third), &[1]);
     });
 }

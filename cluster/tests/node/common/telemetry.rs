@@ -13,7 +13,7 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use tempfile::NamedTempFile;
 
 use super::Node;
-use super::three::{free_address, join_token, voters};
+use super::three::{free_address, join_token, three_vote};
 
 /// A node with a file of settings.
 pub struct Configured {
@@ -41,7 +41,7 @@ pub fn three_configured(settings: impl Fn(usize) -> String) -> Vec<Configured> {
         all.push(configured(name, &settings(all.len()), &["--address", &address, "--join", &token]));
     }
     for Configured { node, .. } in &all {
-        node.until("all three vote", || voters(node).len() == 3);
+        node.until("all three vote", || three_vote(node));
     }
     all
 }

@@ -77,6 +77,12 @@ pub fn voters(node: &Node) -> Vec<Value> {
     node.get("/v1/cluster").json()["voters"].as_array().unwrap().clone()
 }
 
+/// While the voters are being changed, a majority of the former ones is needed too.
+pub fn three_vote(node: &Node) -> bool {
+    let status = node.get("/v1/cluster").json();
+    status["voters"].as_array().unwrap().len() == 3 && status["changing_voters"] != true
+}
+
 /// Three voters with an image and a kernel, whose agents have reported the capacity of their hosts.
 pub fn three() -> Vec<Node> {
     let nodes = without_agents();
@@ -97,7 +103,7 @@ pub fn without_agents_with(more: &[&str]) -> Vec<Node> {
     let three = joined_with("three", &join_token(&one), more);
     let nodes = vec![one, two, three];
     for node in &nodes {
-        node.until("all three vote", || voters(node).len() == 3);
+        node.until("all three vote", || three_vote(node));
     }
     nodes
 }
