@@ -51,7 +51,7 @@ impl Node {
         let (mut moves, mut result) = (self.moves.borrow_mut(), Ok(()));
         let is_first_copy = !remote.is_empty() && moves.copied.is_disjoint(&addresses);
         moves.copied.extend(&addresses);
-        // Until the second copy, the entry of a closed connection would translate a new one with the same ports.
+        // Until the second copy, a closed entry would translate a new connection with the same ports.
         flows.retain(|(entry, _)| !is_first_copy || entry.life() != Life::Closed);
         // `older` are this host's entries for imported connections. They began before the VM's arrival.
         let (mut joined, mut others, mut older) = (Vec::new(), Vec::new(), BTreeSet::new());
@@ -64,8 +64,8 @@ impl Node {
                 replaced.or_else(|| kernel.find(&entry, packets).map_err(|error| result = Err(error)).ok()?)
             });
             if local.is_some_and(|local| moves.joined.contains(&local.identity())) {
-                // A packet has passed the joined entry and then taken the old route. The source has taken it for
-                // another connection.
+                // A packet has passed the joined entry and then taken the old route. The source has taken
+                // it for another connection.
                 continue;
             }
             if let Some((local, entry)) = local.and_then(|local| Some((local, join(entry, local, vm)?))) {
@@ -128,8 +128,8 @@ impl Node {
 
 impl Moves {
     fn replace(&mut self, kernel: &mut Kernel, entry: &Entry, vm: IpAddr) -> io::Result<()> {
-        // Another connection may use the ports of one that has ended. But the rival of a joined entry is its own
-        // part, which may have missed a FIN.
+        // Another connection may use the ports of one that has ended. But the rival of a joined entry is its
+        // own part, which may have missed a FIN.
         let life = entry.life();
         let yields =
             life == Life::Closed || (life == Life::HalfClosed && !self.joined.contains(&entry.identity()));

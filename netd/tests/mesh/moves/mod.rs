@@ -96,7 +96,7 @@ fn a_packet_that_the_target_sends_to_the_source_does_not_count_as_a_connection()
     stage.prepare(1);
     stage.hand_over(1, USUAL, || {});
     let ([source, target, _], addresses) = (&stage.site.hosts, &stage.nic.addresses);
-    // The source has changed the ports of these callers. It does so again if a packet has the new port already.
+    // The source has changed the ports of these callers. It does so again for a packet with the new port.
     let stray = |Connection(text): Connection| {
         let [protocol, _, _, "2", _, vm, _, caller] = text.split(' ').collect::<Vec<_>>()[..] else {
             return None;
