@@ -14,7 +14,7 @@ installed=$(realpath -m "${INSTALLED:-$programs}")
 paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 reboot thin-pool"
 paired+=" selinux rpm api backups ceph-pool compose-files registry"
 # A host with several emulated processors slows down badly if they must wait for real ones.
-alone="simulation lab data first-hour release web-application images small-guests system-calls rig kernels"
+alone="slow simulation lab data first-hour release web-application images small-guests system-calls rig kernels"
 alone+=" php-application disaster ceph-manual ceph-lab ceph-rig cargo docker mesh-13 mesh-12 operations"
 alone+=" maintenance-lab maintenance-rig"
 
@@ -23,7 +23,7 @@ expand() {
     local name
     for name; do
         case $name in
-        # `make test` and `lab` together have the scenarios of `first-hour`.
+        # `make test`, `slow` and `lab` together have the scenarios of `first-hour`.
         full) echo "$paired ${alone/first-hour /}" ;;
         install) expand package servers reboot rpm selinux neighbours cargo first-hour registry web-application images ;;
         # Debian 12 has the oldest supported versions of systemd, nft, firewalld and iptables.
@@ -52,6 +52,10 @@ in_lab() {
 
 long_scenarios() {
     BLIXARD_PROGRAMS=$installed sh tests/nextest.sh --workspace --test scenarios --run-ignored only -E "$1"
+}
+suite_slow() {
+    . tests/slow.sh
+    BLIXARD_PROGRAMS=$installed sh tests/nextest.sh --workspace --tests -E "$(slow_tests)"
 }
 suite_lab() { long_scenarios 'not test(::release::)'; }
 suite_release() {

@@ -10,8 +10,9 @@ trap 'rm -f "$BLIXARD_LEFT_OUT"' EXIT
 trap 'exit 130' INT TERM
 
 . tests/processes.sh
+. tests/slow.sh
 sh tests/prepare.sh "$@"
-selected='not binary(guests)' code=0
+selected="not binary(guests) and not ($(slow_tests))" code=0
 [ "${1:-}" != unit ] || selected="$selected and not binary(scenarios)"
 
 sh tests/nextest.sh --workspace --tests -E "$selected" || code=1
