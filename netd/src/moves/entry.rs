@@ -121,7 +121,7 @@ impl Entry {
         [self.sent.from.ip(), self.answer.from.ip()]
     }
 
-    /// What stays the same for as long as it exists.
+    /// Its protocol and the tuples of both directions, which never change.
     pub fn identity(&self) -> (Protocol, Tuple, Tuple) {
         (self.protocol, self.sent, self.answer)
     }

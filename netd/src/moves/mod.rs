@@ -80,7 +80,7 @@ pub struct Moves {
     /// The entries that imported ones have replaced, by the packets of their VM. The second copy is joined
     /// with these again.
     replaced: BTreeMap<(Protocol, Tuple), Entry>,
-    /// The [identities](Entry::identity) of the entries that replace them.
+    /// The [identities](Entry::identity) of the entries that result from such a join.
     joined: BTreeSet<(Protocol, Tuple, Tuple)>,
     /// The incoming addresses whose connections were copied at least once.
     copied: BTreeSet<IpAddr>,

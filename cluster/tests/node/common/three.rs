@@ -77,7 +77,7 @@ pub fn voters(node: &Node) -> Vec<Value> {
     node.get("/v1/cluster").json()["voters"].as_array().unwrap().clone()
 }
 
-/// While the voters are being changed, a majority of the former ones is needed too.
+/// Whether three nodes vote and the change to them is complete. Until then, the first node must not fail.
 pub fn three_vote(node: &Node) -> bool {
     let status = node.get("/v1/cluster").json();
     status["voters"].as_array().unwrap().len() == 3 && status["changing_voters"] != true

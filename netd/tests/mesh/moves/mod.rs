@@ -88,13 +88,19 @@ fn connections_from_the_same_port_outlast_moves() {
     }
 }
 
-#[test]
-fn a_packet_that_the_target_sends_to_the_source_does_not_count_as_a_connection() {
-    let Some(mut stage) = Stage::new(Exit::Limited) else { return };
+/// Opens all kinds of connections from the same ports, and moves the VM to the second host.
+fn moved_with_colliding_ports() -> Option<(Stage, Vec<Link>)> {
+    let mut stage = Stage::new(Exit::Limited)?;
     stage.callers_port = Some(40_000);
-    let mut links = stage.connect();
+    let links = stage.connect();
     stage.prepare(1);
     stage.hand_over(1, USUAL, || {});
+    Some((stage, links))
+}
+
+#[test]
+fn a_packet_that_the_target_sends_to_the_source_does_not_count_as_a_connection() {
+    let Some((stage, mut links)) = moved_with_colliding_ports() else { return };
     let ([source, target, _], addresses) = (&stage.site.hosts, &stage.nic.addresses);
     // The source has changed the ports of these callers. It does so again for a packet with the new port.
     let stray = |Connection(text): Connection| {
@@ -137,11 +143,7 @@ fn ports_of_closed_connections_can_be_used_again_between_the_copies() {
 
 #[test]
 fn closed_connections_and_late_packets_displace_nothing_when_the_vm_returns() {
-    let Some(mut stage) = Stage::new(Exit::Limited) else { return };
-    stage.callers_port = Some(40_000);
-    let mut links = stage.connect();
-    stage.prepare(1);
-    stage.hand_over(1, USUAL, || {});
+    let Some((mut stage, mut links)) = moved_with_colliding_ports() else { return };
     // One of these reaches a guest through the second host's port.
     links.extend(stage.connect().into_iter().filter(Link::is_tcp));
     stage.prepare(2);
