@@ -17,7 +17,7 @@ use blixard_agent::guard::Guard;
 use blixard_agent::host::Host;
 use blixard_agent::plan_file::StoredPlan;
 use blixard_agent::server::Server;
-use blixard_agent::share::helper;
+use blixard_agent::share::{archive, helper};
 use blixard_agent::{
     content_check, damage, doctor, durable, file_lock, lease, lease_file, observe, plan_file, privileges,
     reconcile, system, vmm_link,
@@ -83,8 +83,10 @@ enum Task {
 }
 
 fn main() -> ExitCode {
-    if std::env::args_os().next().is_some_and(|name| name == helper::NAME) {
-        return helper::run();
+    match std::env::args_os().next() {
+        Some(name) if name == helper::NAME => return helper::run(),
+        Some(name) if name == archive::helper::NAME => return archive::helper::run(),
+        _ => {}
     }
     let check = |rest: Options| Config::new(rest.settings, rest.config.as_deref()).err();
     let Options { config: file, check_config, settings, command } =

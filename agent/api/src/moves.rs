@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub const RANGES_MAX: usize = 16_384;
 /// Maximum number of parts of one move.
 pub const PARTS_MAX: usize = 50_000;
-/// Offsets, lengths and buffers for a part that is [`Part::direct`] are multiples of this.
+/// Offsets, lengths and buffers for a disk are multiples of this, because it may have `O_DIRECT`.
 pub const DIRECT_ALIGNMENT: u64 = 4096;
 
 /// The moves in which one host takes part.
@@ -99,7 +99,8 @@ impl MovePlan {
 pub enum MoveRequest {
     /// Source: list the parts. Returns [`MoveReply::Manifest`], the same each time in one run of the agent.
     Describe,
-    /// Source: returns [`MoveReply::Stream`] with a read-only regular file or block device.
+    /// Source: returns [`MoveReply::Stream`] with a read-only regular file or block device. For
+    /// [`PartName::Shared`] it is a socket with an archive of the files.
     Read {
         /// The part.
         part: u32,
@@ -130,9 +131,16 @@ pub enum MoveRequest {
     /// [`NoRoom`](crate::ProblemKind::NoRoom).
     Prepare(Manifest),
     /// Target: returns [`MoveReply::Stream`] with a regular file or block device to read and write. A part
-    /// reads as zeros at first.
+    /// reads as zeros at first. For [`PartName::Shared`] it is a socket that takes the archive, and answers
+    /// with a `Result<(), Problem>` in JSON when the files are on disk.
     Write {
         /// The part.
+        part: u32,
+    },
+    /// Target: returns [`MoveReply::Stream`] with an archive of the files that it has stored. The archives of
+    /// equal files are equal.
+    ReadBack {
+        /// A part that is [`PartName::Shared`].
         part: u32,
     },
     /// Target: returns [`MoveReply::Stream`] with the socket on which the live VM's VMM receives.
@@ -185,8 +193,6 @@ pub struct Part {
     pub size_bytes: u64,
     /// About how many of these bytes are not in holes.
     pub used_bytes: u64,
-    /// Its descriptor may have `O_DIRECT`, on both hosts. See [`DIRECT_ALIGNMENT`].
-    pub direct: bool,
     /// Whether it changes during the move.
     pub changes: Changes,
 }
@@ -210,6 +216,8 @@ pub enum Changes {
 pub enum PartName {
     /// A named volume, or the disk of a VM.
     Disk(VmId),
+    /// The files of a shared volume. Its blocks are not copied, because the target's kernel would mount them.
+    Shared(VmId),
     /// A file.
     File {
         /// The VM, or the snapshot ([`ForkPlan::snapshot`](crate::ForkPlan::snapshot)).

@@ -72,7 +72,7 @@ pub fn check(plan: &HostPlan, moved: &MovePlan, manifest: &Manifest, facts: &Fac
         {
             return Err(format!("{} cannot have {} bytes", name(), part.size_bytes));
         }
-        if part.direct != is_disk(part.name) || ![Changes::Never, rule.changes].contains(&part.changes) {
+        if ![Changes::Never, rule.changes].contains(&part.changes) {
             return Err(format!("{} is of another kind", name()));
         }
     }
@@ -86,8 +86,9 @@ fn allowed(plan: &HostPlan, moved: &MovePlan, facts: &Facts) -> Result<BTreeMap<
     let is_own = |project: &str| !projects_differ(project, &moved.project);
     let vms = plan.vms.iter().filter(|vm| is_own(&vm.project));
     let vms: BTreeMap<VmId, &VmPlan> = vms.map(|vm| (vm.vm, vm)).collect();
-    let volumes: BTreeSet<VmId> =
-        plan.volumes.iter().filter(|it| is_own(&it.project)).map(|it| it.id).collect();
+    let volumes = plan.volumes.iter().filter(|it| is_own(&it.project));
+    let shared: BTreeSet<VmId> = volumes.clone().filter(|it| it.shared).map(|it| it.id).collect();
+    let volumes: BTreeSet<VmId> = volumes.map(|it| it.id).collect();
     let is_stored = |id: &VmId| plan.storage.volumes.contains_key(id);
     let misplaced = moved.volumes.iter().find(|id| !volumes.contains(id) || is_stored(id));
     if let Some(id) =
@@ -100,8 +101,14 @@ fn allowed(plan: &HostPlan, moved: &MovePlan, facts: &Facts) -> Result<BTreeMap<
     }
     let changes = if moved.live.is_some() { Changes::Tracked } else { Changes::Never };
     let disk = Allowed { changes, ..Allowed::disk() };
-    let mut all: BTreeMap<PartName, Allowed> =
-        moved.volumes.iter().map(|id| (PartName::Disk(*id), disk)).collect();
+    let volume = |&id: &VmId| {
+        if shared.contains(&id) {
+            (PartName::Shared(id), Allowed::disk())
+        } else {
+            (PartName::Disk(id), disk)
+        }
+    };
+    let mut all: BTreeMap<PartName, Allowed> = moved.volumes.iter().map(volume).collect();
     for of in moved.vms.iter().copied() {
         let vm = vms.get(&of).ok_or_else(|| format!("the plan of this host lacks the VM {of}"))?;
         let recorded = facts.vms.get(&of).ok_or_else(|| format!("it does not describe the VM {of}"))?;

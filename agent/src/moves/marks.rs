@@ -16,11 +16,10 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::moves::PartName;
 use blixard_ipc::MESSAGE_BYTES_MAX;
 use blixard_vmm_api::VmId;
 
-use super::part::{Place, label, snapshot_of};
+use super::part::{Place, label, snapshot_of, volume_of};
 use crate::host::moves::{Fate, Mark, Marked};
 use crate::host::{Core, Host};
 use crate::named::incoming;
@@ -188,8 +187,7 @@ fn check_parts(host: &Host, mark: &Mark) -> Result<(), String> {
     let snapshots = plan.vms.iter().filter_map(|vm| vm.fork).map(|fork| fork.snapshot);
     let needed: BTreeSet<VmId> = plan.volumes.iter().map(|volume| volume.id).chain(snapshots).collect();
     for &(name, size_bytes) in &mark.sizes {
-        let of = if let PartName::Disk(volume) = name { Some(volume) } else { snapshot_of(name) };
-        if !of.is_some_and(|of| needed.contains(&of)) {
+        if !volume_of(name).or(snapshot_of(name)).is_some_and(|of| needed.contains(&of)) {
             continue;
         }
         let found = Place::of(host, name).open(host, false).and_then(|file| copy::length(&file));

@@ -3,7 +3,7 @@
 //!
 //! * `source`: describes a group, and passes requests on to the VMM that sends
 //! * `target`: creates blank parts; `manifest`: checks them against the plan
-//! * `part`: where a part is, and which of its ranges have data
+//! * `part`: where a part is, and which of its ranges have data; `shared`: the files of shared volumes
 //! * `marks`: keeps what a move has brought, or deletes it
 
 use std::os::fd::OwnedFd;
@@ -19,6 +19,7 @@ use crate::host::{Core, Host};
 mod manifest;
 mod marks;
 mod part;
+mod shared;
 mod source;
 mod target;
 
@@ -34,14 +35,15 @@ pub fn handle(host: &Host, id: VmId, request: MoveRequest) -> Result<(MoveReply,
     let stream = |file: OwnedFd| (MoveReply::Stream, vec![file]);
     match request {
         MoveRequest::Describe => source::describe(host, id).map(MoveReply::Manifest).map(plain),
-        MoveRequest::Read { part } => source::read(host, id, part).map(Into::into).map(stream),
+        MoveRequest::Read { part } => source::read(host, id, part).map(stream),
         MoveRequest::Used { part, from } => source::used(host, id, part, from).map(plain),
         MoveRequest::Send => source::send(host, id).map(stream),
         MoveRequest::Written { part } => source::written(host, id, part).map(plain),
         MoveRequest::Vmm(request) => source::ask(host, id, request).map(MoveReply::Progress).map(plain),
         MoveRequest::Connections => export(host, id).map(MoveReply::Connections).map(plain),
         MoveRequest::Prepare(manifest) => target::prepare(host, id, manifest).map(done),
-        MoveRequest::Write { part } => target::write(host, id, part).map(Into::into).map(stream),
+        MoveRequest::Write { part } => target::write(host, id, part).map(stream),
+        MoveRequest::ReadBack { part } => target::read_back(host, id, part).map(stream),
         MoveRequest::Receive => target::receive(host, id).map(stream),
         MoveRequest::Adopt(connections) => import(host, id, connections).map(done),
         MoveRequest::Complete => target::complete(host, id).map(done),
@@ -70,22 +72,6 @@ fn begun(core: &Core, end: End, id: VmId) -> Result<(MovePlan, Arc<Manifest>), P
     let moved = planned(core, end, id)?;
     let manifest = core.moves.manifests.get(&id).cloned().ok_or_else(restarted)??;
     Ok((moved, manifest))
-}
-
-/// Refuses a move with an id that is shared in the plan or on this host. The nodes supply the blocks, and the
-/// host's kernel must not mount those: see [`crate::named::shared`].
-fn check_none_shared(core: &Core, moved: &MovePlan) -> Result<(), Problem> {
-    let is_shared = |id: &VmId| {
-        let volume = core.named.volumes.get(id);
-        volume.is_some_and(|it| it.shared || it.plan.as_ref().is_some_and(|plan| plan.shared))
-    };
-    let Some(id) = moved.ids().find(is_shared) else { return Ok(()) };
-    let text = format!(
-        "the shared volume {} cannot move, because a host mounts no file system from another host; export it \
-         and import it as an ordinary volume",
-        core.named.label(id)
-    );
-    Err(refused(ProblemKind::Invalid, text))
 }
 
 fn part_of(manifest: &Manifest, index: u32) -> Result<Part, Problem> {

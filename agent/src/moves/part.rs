@@ -40,7 +40,7 @@ impl Place {
     /// The place of the part with this name.
     pub fn of(host: &Host, name: PartName) -> Self {
         let (of, kind) = match name {
-            PartName::Disk(id) => return Self::Volume(id),
+            PartName::Disk(id) | PartName::Shared(id) => return Self::Volume(id),
             PartName::Saved { snapshot, mount } => return Self::Saved(moved::copy(host, snapshot, mount)),
             PartName::File { of, kind } => (of, kind),
         };
@@ -99,7 +99,15 @@ pub fn snapshot_of(name: PartName) -> Option<VmId> {
     match name {
         PartName::Saved { snapshot, .. } => Some(snapshot),
         PartName::File { of, kind: FileKind::SnapshotState | FileKind::SnapshotMemory } => Some(of),
-        PartName::File { .. } | PartName::Disk(_) => None,
+        PartName::File { .. } | PartName::Disk(_) | PartName::Shared(_) => None,
+    }
+}
+
+/// The named volume or the disk of a VM that a part is.
+pub fn volume_of(name: PartName) -> Option<VmId> {
+    match name {
+        PartName::Disk(id) | PartName::Shared(id) => Some(id),
+        PartName::File { .. } | PartName::Saved { .. } => None,
     }
 }
 
@@ -112,6 +120,7 @@ pub fn is_disk(name: PartName) -> bool {
 pub fn label(name: PartName) -> String {
     match name {
         PartName::Disk(id) => format!("the disk {id}"),
+        PartName::Shared(id) => format!("the shared volume {id}"),
         PartName::Saved { snapshot, mount: None } => format!("the disk in the snapshot {snapshot}"),
         PartName::Saved { snapshot, mount: Some(index) } => {
             format!("mount {index} in the snapshot {snapshot}")

@@ -18,12 +18,13 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::manifest::Facts;
 use super::part::{self, Place, label};
-use super::{End, begun, check_none_shared, failed, live, not_now, part_of, planned};
+use super::{End, begun, failed, live, not_now, part_of, planned, shared};
 use crate::disks::{self, Disk};
 use crate::error::{refused, sentence};
 use crate::guest_text::printable;
 use crate::host::{Core, Host};
 use crate::named::attach;
+use crate::share::archive::Task;
 use crate::snapshot::{self, moved};
 use crate::steps::SnapshotState;
 use crate::vmm_call::{CallError, VmmCall};
@@ -42,6 +43,8 @@ struct Found {
     forks: Vec<ForkPlan>,
     /// The disks to which the live VM writes.
     written: Vec<Disk>,
+    /// The volumes that this host has recorded as shared.
+    shared: BTreeSet<VmId>,
 }
 
 /// Lists the parts of a group.
@@ -78,7 +81,6 @@ pub fn describe(host: &Host, id: VmId) -> Result<Manifest, Problem> {
 }
 
 fn find(host: &Host, core: &mut Core, moved: &MovePlan) -> Result<Found, Problem> {
-    check_none_shared(core, moved)?;
     let mut found = Found::default();
     for vm in moved.vms.iter().copied() {
         let missing = || refused(ProblemKind::Invalid, format!("the plan of this host lacks the VM {vm}"));
@@ -108,6 +110,7 @@ fn find(host: &Host, core: &mut Core, moved: &MovePlan) -> Result<Found, Problem
     }
     for id in moved.volumes.iter().chain(&moved.stored).copied() {
         check_volume(core, id)?;
+        found.shared.extend(core.named.is_shared(id).then_some(id));
     }
     Ok(found)
 }
@@ -141,7 +144,10 @@ fn names(host: &Host, group: &MovePlan, found: &Found) -> Vec<(PartName, Changes
         (PartName::Disk(id), if is_written { Changes::Tracked } else { Changes::Never })
     };
     let fixed = |of, kind| (PartName::File { of, kind }, Changes::Never);
-    let mut names: Vec<_> = group.volumes.iter().copied().map(disk).collect();
+    let volume = |&id: &VmId| {
+        if found.shared.contains(&id) { (PartName::Shared(id), Changes::Never) } else { disk(id) }
+    };
+    let mut names: Vec<_> = group.volumes.iter().map(volume).collect();
     for (&of, facts) in &found.facts.vms {
         names.extend(facts.volume_bytes.map(|_| disk(of)));
         let changes = if group.live == Some(of) { Changes::Log } else { Changes::Never };
@@ -169,12 +175,12 @@ fn measure(host: &Host, name: PartName, changes: Changes) -> Result<Option<Part>
         opened => opened.map_err(not_read(name))?,
     };
     // A VM outside the group may still write to it, or the host may still have it mounted.
-    if let (PartName::Disk(id), Changes::Never) = (name, changes) {
+    if let (Some(id), Changes::Never) = (part::volume_of(name), changes) {
         attach::open_unchanged(host, id).map_err(|reason| not_now(format!("{}: {reason}", label(name))))?;
     }
     let size_bytes = copy::length(&file).map_err(not_read(name))?;
     let used_bytes = place.used_bytes(host, &file, size_bytes).map_err(not_read(name))?;
-    Ok(Some(Part { name, size_bytes, used_bytes, direct: part::is_disk(name), changes }))
+    Ok(Some(Part { name, size_bytes, used_bytes, changes }))
 }
 
 fn not_read(name: PartName) -> impl Fn(io::Error) -> Problem {
@@ -188,8 +194,11 @@ fn open(host: &Host, id: VmId, index: u32) -> Result<(Part, File), Problem> {
 }
 
 /// Opens a part for reading.
-pub fn read(host: &Host, id: VmId, index: u32) -> Result<File, Problem> {
-    open(host, id, index).map(|(_, file)| file)
+pub fn read(host: &Host, id: VmId, index: u32) -> Result<OwnedFd, Problem> {
+    match open(host, id, index)? {
+        (Part { name: PartName::Shared(volume), .. }, _) => shared::stream(host, volume, Task::Pack),
+        (_, file) => Ok(file.into()),
+    }
 }
 
 /// The ranges of a part that may have data.

@@ -12,12 +12,13 @@ use blixard_vmm_api::VmId;
 
 use super::manifest::{self, Facts};
 use super::part::{Place, is_disk, label, snapshot_of};
-use super::{End, begun, check_none_shared, failed, live, marks, not_now, part_of, planned, restarted};
+use super::{End, begun, failed, live, marks, not_now, part_of, planned, restarted, shared};
 use crate::error::{refused, sentence};
 use crate::host::moves::{Mark, Marked};
 use crate::host::snapshots::Complete;
 use crate::host::{Core, Host};
 use crate::named::incoming;
+use crate::share::archive::Task;
 use crate::volume::{Space, VolumeError, new_file};
 use crate::volume_steps::Role;
 use crate::{copy, durable, moving, snapshot};
@@ -102,13 +103,14 @@ fn reserve(core: &mut Core, moved: &MovePlan, manifest: &Manifest) -> Result<Arc
     {
         return Err(not_now("the move is being prepared"));
     }
-    check_none_shared(core, moved)?;
     // The parts of an earlier agent do not read as zeros, and a VMM may have them open.
     if core.moves.marks.contains_key(&id) {
         return Err(restarted());
     }
     for vm in moved.vms.iter().copied() {
-        if !moving::is_admitted(core, vm, id) || core.named.is_locked(vm) {
+        // The node must not get to write the blocks of a shared volume with the same id.
+        let is_shared = core.named.volumes.get(&vm).is_some_and(|volume| volume.shared);
+        if !moving::is_admitted(core, vm, id) || core.named.is_locked(vm) || is_shared {
             return Err(not_now(format!("the host is not ready for the VM {vm} yet")));
         }
         if core
@@ -144,7 +146,7 @@ fn reserve(core: &mut Core, moved: &MovePlan, manifest: &Manifest) -> Result<Arc
     let vms = moved.vms.iter().copied().collect();
     let volumes: BTreeSet<VmId> = moved.volumes.iter().copied().collect();
     let is_marked = |part: &&Part| match part.name {
-        PartName::Disk(disk) => volumes.contains(&disk),
+        PartName::Disk(disk) | PartName::Shared(disk) => volumes.contains(&disk),
         name => snapshot_of(name).is_some_and(|snapshot| snapshots.contains(&snapshot)),
     };
     let sizes = manifest.parts.iter().filter(is_marked).map(|part| (part.name, part.size_bytes)).collect();
@@ -187,9 +189,13 @@ fn create(host: &Host, id: VmId, mark: &Mark, parts: &[Part]) -> Result<(), Prob
                 host.change_known(vm, |entry| entry.observed.storage = true);
                 incoming::create_blank(host, vm, size_bytes).map_err(of_volume)?;
             }
+            Place::Volume(volume) if name == PartName::Shared(volume) => {
+                incoming::create_empty(host, volume, size_bytes).map_err(of_volume)?;
+                incoming::record(host, volume, size_bytes, true).map_err(failed)?;
+            }
             Place::Volume(volume) => {
                 incoming::create_blank(host, volume, size_bytes).map_err(of_volume)?;
-                incoming::record(host, volume, size_bytes).map_err(failed)?;
+                incoming::record(host, volume, size_bytes, false).map_err(failed)?;
             }
             Place::Saved(saved) => {
                 durable::folder(&saved.folder).map_err(of_file)?;
@@ -233,14 +239,28 @@ fn prepared(core: &Core, id: VmId) -> Result<(MovePlan, Arc<Manifest>, Arc<Mark>
 }
 
 /// Opens a part for reading and writing.
-pub fn write(host: &Host, id: VmId, index: u32) -> Result<File, Problem> {
+pub fn write(host: &Host, id: VmId, index: u32) -> Result<OwnedFd, Problem> {
     let (_, manifest, mark, is_complete) = prepared(&host.core(), id)?;
     let name = part_of(&manifest, index)?.name;
     if is_complete {
         return Err(refused(ProblemKind::Invalid, "the move is complete, so its parts cannot be written"));
     }
+    if let PartName::Shared(volume) = name {
+        return shared::stream(host, volume, Task::Unpack);
+    }
     let opened = place(host, id, &mark, index as usize, name).open(host, true);
-    opened.map_err(|error| failed(format!("cannot open {}: {error}", label(name))))
+    let file = opened.map_err(|error| failed(format!("cannot open {}: {error}", label(name))))?;
+    // If the move has ended meanwhile, this may be another disk with the same id, even a shared one.
+    prepared(&host.core(), id).map(|_| file.into())
+}
+
+/// The archive of the files that a shared volume has received.
+pub fn read_back(host: &Host, id: VmId, index: u32) -> Result<OwnedFd, Problem> {
+    let (_, manifest, ..) = prepared(&host.core(), id)?;
+    match part_of(&manifest, index)?.name {
+        PartName::Shared(volume) => shared::stream(host, volume, Task::Pack),
+        name => Err(refused(ProblemKind::Invalid, format!("{} is not a shared volume", label(name)))),
+    }
 }
 
 /// The socket on which the live VM's VMM receives.

@@ -1,6 +1,7 @@
 //! Creates and deletes the disks that a move fills.
 
 use std::fs::File;
+use std::io;
 
 use blixard_vmm_api::VmId;
 
@@ -20,13 +21,24 @@ pub fn create_blank(host: &Host, id: VmId, size_bytes: u64) -> Result<(), Volume
     host.volumes.import(id, size_bytes, &nothing)
 }
 
-/// Records a blank disk as a named volume, so that the VMM that receives a VM can open it. It is never
-/// shared, because the node writes its blocks.
+/// Creates a disk with an empty file system.
+///
+/// # Errors
+/// See [`VolumeError`]. A disk that exists is refused, because others may have written its blocks.
+pub fn create_empty(host: &Host, id: VmId, size_bytes: u64) -> Result<(), VolumeError> {
+    if host.volumes.open_to_read(id).is_ok() {
+        return Err(VolumeError::Io { operation: "create", source: io::ErrorKind::AlreadyExists.into() });
+    }
+    host.volumes.create(id, size_bytes)
+}
+
+/// Records a new disk as a named volume, so that a VMM can open it or the host can mount it. Only a disk of
+/// [`create_empty`] may be shared, and the node must never get to write its blocks.
 ///
 /// # Errors
 /// Why the record cannot be written.
-pub fn record(host: &Host, id: VmId, size_bytes: u64) -> Result<(), String> {
-    write_record(host, id, false, false)?;
+pub fn record(host: &Host, id: VmId, size_bytes: u64, shared: bool) -> Result<(), String> {
+    write_record(host, id, false, shared)?;
     host.core().change_volume(id, |volume| (volume.size_bytes, volume.recorded) = (Some(size_bytes), true));
     Ok(())
 }

@@ -50,21 +50,16 @@ pub fn start(
     let listener = UnixListener::bind(&path)?;
     let connection = UnixStream::connect(&path)?;
     durable::remove_file(&path)?;
-    let (link, theirs) = UnixStream::pair()?;
-    link.set_read_timeout(Some(ANSWER_TIME_MAX))?;
+    let (link, mut command) = command(helper::NAME, served)?;
     let word =
         |(subpath, read_only): &(String, bool)| format!("{}:{subpath}", if *read_only { "ro" } else { "rw" });
-    let mut child = Command::new("/proc/self/exe")
-        .arg0(helper::NAME)
+    let mut child = command
         .arg(program)
         .arg(std::path::absolute(sockets.join(REFUSALS))?)
         .args(served.parts.iter().map(word))
-        .env_clear()
-        .current_dir("/")
         .stdin(OwnedFd::from(listener))
-        .stdout(served.tree.try_clone()?)
-        .stderr(OwnedFd::from(theirs))
         .spawn()?;
+    drop(command);
     let started = confine(child.id().cast_signed(), served, &link, limit).and_then(|()| greet(&connection));
     if started.is_err() {
         let _ = child.kill();
@@ -73,8 +68,19 @@ pub fn start(
     started.map(|()| connection.into()).map_err(|error| reason(&link).unwrap_or(error))
 }
 
+/// The command for the agent's program as the helper `name`, and the socket to that helper. The socket
+/// reports the helper's end only after the command is dropped.
+pub(super) fn command(name: &str, served: &Served) -> io::Result<(UnixStream, Command)> {
+    let (link, theirs) = UnixStream::pair()?;
+    link.set_read_timeout(Some(ANSWER_TIME_MAX))?;
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0(name).env_clear().current_dir("/");
+    command.stdout(served.tree.try_clone()?).stderr(OwnedFd::from(theirs));
+    Ok((link, command))
+}
+
 /// Does what the helper cannot do from inside its user namespace.
-fn confine(
+pub(super) fn confine(
     pid: i32,
     served: &Served,
     mut link: &UnixStream,
@@ -103,7 +109,7 @@ fn greet(mut connection: &UnixStream) -> io::Result<()> {
 }
 
 /// What a process that has ended has printed.
-fn reason(output: impl Read) -> Option<io::Error> {
+pub(super) fn reason(output: impl Read) -> Option<io::Error> {
     let mut bytes = Vec::new();
     let _ = output.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes);
     let text = String::from_utf8_lossy(&bytes).replace(char::is_control, " ");

@@ -78,7 +78,7 @@ fn serve() -> Result<(), String> {
     supervisor.run(&mut daemon).map(drop).map_err(cannot("execute virtiofsd"))
 }
 
-fn give_up_root() -> io::Result<()> {
+pub(super) fn give_up_root() -> io::Result<()> {
     unistd::setsid()?;
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWNET)?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;

@@ -8,8 +8,10 @@
 //! * `databases`: the files that need locks; `turns`: gives each of them one writer at a time
 //! * `intercept`, `open_call`: open files in place of a daemon; `seccomp`: builds filters
 //! * `ids`: the users of guests on the host; `no_setuid`: keeps set-uid programs out of shares
+//! * [`archive`]: packs and unpacks the files of a shared volume for a move
 //! * `tree`, `loop_device`, `ext4`: system calls for mounts, loop devices and mounted volumes
 
+pub mod archive;
 pub(crate) mod daemon;
 mod databases;
 pub(crate) mod declared;

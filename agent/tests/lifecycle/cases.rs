@@ -16,8 +16,9 @@ use nix::sys::stat::Mode;
 
 use super::agent::{Agent, blob, files, of, plan, removed, vm, with_content};
 use super::{
-    captures, doubts, forks, kept, lost, moved_disks, moved_live_disks, network, obstacles, orphans,
-    projects, removals, replies, reports, sharing, shutdown, spares, start_queue, templates, volumes,
+    captures, doubts, forks, kept, lost, moved_disks, moved_files, moved_live_disks, network, obstacles,
+    orphans, projects, removals, replies, reports, sharing, shutdown, spares, start_queue, templates,
+    volumes,
 };
 
 pub const ALL: &[(&str, fn())] = &[
@@ -30,7 +31,10 @@ pub const ALL: &[(&str, fn())] = &[
     ("moved_disks_that_were_handed_over_or_left_earlier_are_kept", moved_disks::never_deleted),
     ("moved_disks_of_forks_with_one_snapshot_start_without_their_parent", moved_disks::forks),
     ("moved_disks_on_a_storage_are_joined_first_and_taken_over_later", moved_live_disks::local_and_stored),
-    ("moved_disks_are_never_shared_whatever_the_plan_says", moved_disks::shared),
+    ("moved_disks_are_never_shared_whatever_the_plan_says", moved_files::foreign_blocks),
+    ("moved_files_of_a_shared_volume_keep_all_that_a_guest_can_set", moved_files::whole),
+    ("moved_files_stay_inside_their_volume_whatever_the_archive_says", moved_files::wrong_archives),
+    ("moved_files_that_cannot_be_read_fail_the_move_with_the_reason", moved_files::unreadable),
     ("moved_disks_are_refused_if_the_manifest_does_not_fit_the_plan", moved_disks::wrong_manifests),
     ("a_shared_volume_is_one_file_system_for_all_vms_and_agents", sharing::one_file_system),
     ("the_host_mounts_no_volume_whose_blocks_others_wrote_whatever_the_plan_says", sharing::foreign_blocks),

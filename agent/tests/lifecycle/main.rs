@@ -27,6 +27,7 @@ mod kept;
 mod lost;
 mod migrating;
 mod moved_disks;
+mod moved_files;
 mod moved_live_disks;
 mod moving_pair;
 mod network;

@@ -251,47 +251,6 @@ pub fn forks() {
     }
 }
 
-pub fn shared() {
-    let mut pair = Pair::new();
-    let (shared, plain) = (NamedVolumePlan { shared: true, ..named(1, "shared") }, named(2, "plain"));
-    pair.source.run(&Group { vms: vec![], volumes: vec![shared.clone(), plain.clone()] });
-    for volume in [&shared, &plain] {
-        until_size(&pair.source.agent, volume, 64);
-    }
-    let assert_refused = |pair: &mut Pair, step| {
-        let problem = pair.take(step).unwrap_err();
-        assert!(problem.kind == ProblemKind::Invalid && problem.to_string().contains("shared"), "{problem}");
-    };
-    // The source goes by its own record.
-    pair.source.others.volumes = vec![plain.clone()];
-    pair.group.volumes = vec![NamedVolumePlan { shared: false, ..shared.clone() }];
-    pair.up_to(Step::Plan);
-    assert_refused(&mut pair, Step::Describe);
-    pair.fail();
-    pair.target.until_empty();
-
-    // The target gets a valid manifest, but its plan calls the volume shared.
-    let claimed = NamedVolumePlan { shared: true, ..plain.clone() };
-    (pair.source.others.volumes, pair.group.volumes) = (vec![shared], vec![plain.clone()]);
-    pair.up_to(Step::Describe);
-    pair.group.volumes = vec![claimed.clone()];
-    pair.up_to(Step::Plan);
-    assert_refused(&mut pair, Step::Prepare);
-    assert!(pair.target.files().is_empty(), "{:?}", pair.target.files());
-    pair.group.volumes = vec![plain];
-    pair.fail();
-    pair.target.until_empty();
-
-    // Its plan does that only after the node has written the blocks.
-    pair.up_to(Step::Complete);
-    pair.group.volumes = vec![claimed];
-    pair.after(Step::Complete).unwrap();
-    pair.target.agent.restart();
-    pair.target.run(&Group::default());
-    let report = pair.target.agent.until("kept", |report| report.kept.len() == 1);
-    assert!(!report.kept[0].shared, "{report:?}");
-}
-
 pub fn wrong_manifests() {
     let mut pair = pair();
     let other = named(9, "other");
@@ -307,8 +266,8 @@ pub fn wrong_manifests() {
         change(manifest.parts.iter_mut().find(|part| part.name == name).unwrap());
         manifest
     };
-    let with = |name, direct| {
-        let part = Part { name, size_bytes: MIB, used_bytes: 0, direct, changes: Changes::Never };
+    let with = |name| {
+        let part = Part { name, size_bytes: MIB, used_bytes: 0, changes: Changes::Never };
         Manifest { parts: [good.parts.clone(), vec![part]].concat(), ..good.clone() }
     };
     let without = |name| Manifest {
@@ -317,12 +276,13 @@ pub fn wrong_manifests() {
     };
     let disk = PartName::Disk;
     for (manifest, why) in [
-        (with(disk(other.id), true), "does not belong"),
-        (with(disk(data), true), "listed twice"),
-        (with(file(other.id, FileKind::ConsoleLog), false), "does not belong"),
-        (with(file(own, FileKind::Memory), false), "does not belong"),
-        (with(file(own, FileKind::SnapshotMemory), false), "does not belong"),
-        (with(PartName::Saved { snapshot, mount: Some(13) }, true), "does not belong"),
+        (with(disk(other.id)), "does not belong"),
+        (with(disk(data)), "listed twice"),
+        (with(PartName::Shared(data)), "does not belong"),
+        (with(file(other.id, FileKind::ConsoleLog)), "does not belong"),
+        (with(file(own, FileKind::Memory)), "does not belong"),
+        (with(file(own, FileKind::SnapshotMemory)), "does not belong"),
+        (with(PartName::Saved { snapshot, mount: Some(13) }), "does not belong"),
         (without(disk(data)), "is missing"),
         (without(disk(own)), "is missing"),
         (without(file(snapshot, FileKind::SnapshotMemory)), "is missing"),

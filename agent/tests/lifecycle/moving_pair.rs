@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use blixard_agent_api::moves::{Manifest, MoveReply, MoveRequest};
+use blixard_agent_api::moves::{Manifest, MoveReply, MoveRequest, PartName};
 use blixard_agent_api::{
     AgentError, Epoch, Generation, HostPlan, MovePlan, MovesPlan, NamedVolumePlan, Problem, ProblemKind,
     VmPlan,
@@ -14,6 +14,7 @@ use blixard_tests::patience::Patience;
 use blixard_vmm_api::VmId;
 
 use super::agent::{Agent, files, with_content};
+use super::moved_files::{archive, unpack};
 
 /// The steps of a move, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -177,7 +178,10 @@ impl Pair {
                 self.manifest = manifest;
             }
             Step::Prepare => drop(self.target.ask(self.id, &MoveRequest::Prepare(self.manifest.clone()))?),
-            Step::Copy => (0..).zip(&self.manifest.parts).try_for_each(|(part, _)| self.copy(part))?,
+            Step::Copy => (0..).zip(&self.manifest.parts).try_for_each(|(index, part)| match part.name {
+                PartName::Shared(_) => self.copy_files(index),
+                _ => self.copy(index),
+            })?,
             Step::Complete => drop(self.target.ask(self.id, &MoveRequest::Complete)?),
             Step::HandOver => {
                 let departed = self.moves();
@@ -190,6 +194,13 @@ impl Pair {
                 self.source.plan(&Group::default(), HostPlan { removed, ..HostPlan::default() });
             }
         }
+        Ok(())
+    }
+
+    fn copy_files(&self, part: u32) -> Result<(), Problem> {
+        let sent = archive(&self.source, self.id, &MoveRequest::Read { part })?;
+        unpack(self, part, &sent)?;
+        assert!(sent == archive(&self.target, self.id, &MoveRequest::ReadBack { part })?, "the copy differs");
         Ok(())
     }
 

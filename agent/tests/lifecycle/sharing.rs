@@ -18,16 +18,21 @@ use super::volumes::{mounted, named, until_size, with};
 /// The host's id for root of a guest.
 const GUEST_ROOT: u32 = 2_100_000_000;
 
-fn agent() -> Option<Agent> {
-    let program = blixard_needs::virtiofsd()?;
+/// Creates the files of loop devices in the test's own `/dev`.
+pub fn has_loop_devices() -> bool {
     let mode = Mode::S_IRUSR | Mode::S_IWUSR;
     let control = mknod("/dev/loop-control", SFlag::S_IFCHR, mode, makedev(10, 237));
     if !blixard_needs::check(control.is_ok() && File::open("/dev/loop-control").is_ok(), "loop devices") {
-        return None;
+        return false;
     }
     for number in 0..128 {
         mknod(format!("/dev/loop{number}").as_str(), SFlag::S_IFBLK, mode, makedev(7, number)).unwrap();
     }
+    true
+}
+
+fn agent() -> Option<Agent> {
+    let program = blixard_needs::virtiofsd().filter(|_| has_loop_devices())?;
     let mut agent = Agent::new();
     agent.options =
         vec![format!("--virtiofsd={program}"), format!("--shares={}", agent.path("shares").display())];
@@ -36,7 +41,7 @@ fn agent() -> Option<Agent> {
     Some(agent)
 }
 
-fn shared(number: u128, name: &str) -> NamedVolumePlan {
+pub fn shared(number: u128, name: &str) -> NamedVolumePlan {
     NamedVolumePlan { shared: true, ..named(number, name) }
 }
 

@@ -45,6 +45,8 @@ pub(super) enum Purpose {
     Memory,
     /// NBD for a part of the manifest.
     Part { part: u32, is_log: bool },
+    /// The archive of a shared volume, and one `Result<String, Failure>` with the digest of its copy.
+    Archive { part: u32 },
     /// One `Result<String, Failure>` with the digest of a part.
     Digest { part: u32, size: u64 },
 }
@@ -90,7 +92,10 @@ impl Target {
         self.answer(link).await
     }
 
-    pub async fn answer<T: DeserializeOwned>(&self, link: &mut Link) -> Result<T, Failure> {
+    pub async fn answer<T: DeserializeOwned>(
+        &self,
+        link: &mut (impl AsyncRead + Unpin),
+    ) -> Result<T, Failure> {
         receive::<Result<T, Failure>>(link).await.map_err(|error| self.broken(&error))?
     }
 
@@ -102,12 +107,12 @@ impl Target {
     }
 }
 
-pub(super) async fn send(link: &mut Link, message: &impl Serialize) -> io::Result<()> {
+pub(super) async fn send(link: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
     let json = serde_json::to_vec(message)?;
     frame::write(link, Kind::Move, 0, &json).await
 }
 
-pub(super) async fn receive<T: DeserializeOwned>(link: &mut Link) -> io::Result<T> {
+pub(super) async fn receive<T: DeserializeOwned>(link: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
     let frame = frame::read(link).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
     Ok(serde_json::from_slice(&frame.content)?)
 }

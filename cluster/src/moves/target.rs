@@ -12,7 +12,7 @@ use blixard_api::moves::MovePhase;
 use super::disk::{Disk, digest, joined};
 use super::link::{Link, Opening, Purpose, receive, relay, send};
 use super::outcome::Reception;
-use super::{Failure, LOG_BYTES_MAX, MoveAgent, as_long_as, nbd, record_of};
+use super::{Failure, LOG_BYTES_MAX, MoveAgent, archive, as_long_as, nbd, record_of};
 use crate::errors::chain;
 use crate::host::Agent;
 use crate::host::local::Local;
@@ -117,6 +117,11 @@ impl Receiver {
                 let disk = open(agent, part, is_log).await;
                 let disk = confirm(&mut link, disk).await?;
                 nbd::serve(link, disk, is_log.then_some(LOG_BYTES_MAX)).await
+            }
+            Purpose::Archive { part } => {
+                let socket = agent.socket(archive::STORE, MoveRequest::Write { part }).await;
+                let socket = confirm(&mut link, socket).await?;
+                archive::receive(agent, part, link, socket).await
             }
             Purpose::Digest { part, size } => {
                 let disk = open(agent, part, false).await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use blixard_agent_api::moves::{Changes, Manifest, MoveReply, MoveRequest, Part};
+use blixard_agent_api::moves::{Changes, Manifest, MoveReply, MoveRequest, Part, PartName};
 use blixard_api::moves::MoveFailure;
 use blixard_vmm_api::migration::{self, Answer, Progress};
 use futures::future::try_join_all;
@@ -22,7 +22,7 @@ use crate::tuning::ms;
 /// Logs and connections are copied again if the pause has not begun within this time.
 const PRIMED_MAX: Duration = Duration::from_secs(10);
 /// Longest wait for the target while its agent prepares something. It reports its own timeout before.
-const TARGET_MAX: Duration = READY_MAX.saturating_add(Duration::from_secs(660));
+pub(super) const TARGET_MAX: Duration = READY_MAX.saturating_add(Duration::from_secs(660));
 
 impl Source {
     pub(super) async fn describe(&self) -> Result<Manifest, Failure> {
@@ -97,7 +97,11 @@ impl Source {
         let mut parts: Vec<(u32, Part)> = (0..).zip(parts.iter().copied()).collect();
         parts.sort_by_key(|(_, part)| part.changes != Changes::Never);
         for (index, part) in parts {
-            changing.extend(self.watched(PartCopy::first(self, index, part)).await?);
+            if matches!(part.name, PartName::Shared(_)) {
+                self.copy_shared(index, part).await?;
+            } else {
+                changing.extend(self.watched(PartCopy::first(self, index, part)).await?);
+            }
         }
         Ok(changing)
     }
@@ -193,7 +197,7 @@ impl Source {
         }
     }
 
-    async fn within<T>(
+    pub(super) async fn within<T>(
         &self,
         limit: Duration,
         step: impl Future<Output = Result<T, Failure>>,

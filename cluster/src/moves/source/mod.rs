@@ -8,6 +8,7 @@ pub(super) mod log;
 mod memory;
 mod meter;
 mod parts;
+mod shared;
 mod timeline;
 
 use std::convert::Infallible;

@@ -151,8 +151,11 @@ pub(super) async fn compare(source: &Source, index: u32, part: Part) -> Result<(
         source.target.answer::<String>(&mut link).await
     };
     let (ours, theirs) = tokio::try_join!(ours, theirs)?;
-    let differs = || format!("the copy of {} on node {} differs", name(source, part), source.target.name);
-    if ours == theirs { Ok(()) } else { Err(Failure::other(differs())) }
+    if ours == theirs { Ok(()) } else { Err(differs(source, part)) }
+}
+
+pub(super) fn differs(source: &Source, part: Part) -> Failure {
+    Failure::other(format!("the copy of {} on node {} differs", name(source, part), source.target.name))
 }
 
 async fn open(source: &Source, index: u32) -> Result<Arc<Disk>, Failure> {
@@ -177,10 +180,10 @@ fn failure(source: &Source, part: Part, error: CopyError) -> Failure {
 }
 
 /// What users call a part.
-fn name(source: &Source, part: Part) -> String {
+pub(super) fn name(source: &Source, part: Part) -> String {
     let state = source.target.consensus.replica().state();
     let (what, id) = match part.name {
-        PartName::Disk(id) => ("the disk", id),
+        PartName::Disk(id) | PartName::Shared(id) => ("the disk", id),
         PartName::File { of, .. } => ("a file", of),
         PartName::Saved { .. } => return "a snapshot".into(),
     };

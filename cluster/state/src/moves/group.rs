@@ -118,12 +118,6 @@ impl Members<'_> {
         self.vms.iter().map(|vm| (vm.id, &vm.name)).chain(volumes)
     }
 
-    /// The kernel of the target would mount blocks that unprivileged nodes have supplied. Agents refuse that.
-    fn check_none_shared(&self) -> Result<(), MoveRefusal> {
-        let shared = self.volumes.iter().filter(|volume| volume.shared).min_by_key(|volume| volume.snapshot);
-        shared.map_or(Ok(()), |volume| Err(MoveRefusal::SharedVolume(volume.name.clone())))
-    }
-
     /// Whether they are still the members of this group.
     pub(super) fn are(&self, group: &Group) -> bool {
         self.node == group.node
@@ -140,7 +134,6 @@ impl State {
     pub fn group_of(&self, subject: Subject, force_restart: bool) -> Result<Group, MoveRefusal> {
         let members = self.members_with(subject)?;
         self.check_source(members.node)?;
-        members.check_none_shared()?;
         for (id, name) in members.ids() {
             if let Some(record) = self.moving(id) {
                 return Err(MoveRefusal::Moving { name: name.clone(), id: record.id });
@@ -358,6 +351,7 @@ impl State {
             _ if force_restart => "a restart was requested".into(),
             Some((other, _)) => format!("the VMs {} and {} use the same volumes", vm.name, other.name),
             None if *passage == Passage::Restart => "it is about to be started again".into(),
+            None if self.needs_virtiofsd(&vm.project, &vm.attachments) => "it has a shared volume".into(),
             None if !vm.observed.can_migrate && !vm.observed.asleep => {
                 "its VMM is of a version without live migration".into()
             }

@@ -39,8 +39,6 @@ pub enum MoveRefusal {
     FailedVolume { volume: String, why: String },
     #[error("the VM {0:?} uses a folder of its host")]
     Shares(String),
-    #[error("the shared volume {0:?} cannot move, because a host mounts no file system from another host")]
-    SharedVolume(String),
     #[error("the VM {vm:?} publishes a port on the address {address} of its host")]
     Port { vm: String, address: String },
     #[error("the fork {0:?} has not continued from its snapshot")]
@@ -115,10 +113,6 @@ impl MoveRefusal {
                 format!("remove it first: blixard volume rm {volume}")
             }
             Self::Shares(vm) => format!("stop {vm}, and remove its shares with blixard update"),
-            Self::SharedVolume(volume) => format!(
-                "export {volume} and import it as an ordinary volume, then copy its files to a new shared \
-                 volume on the other node"
-            ),
             Self::Port { vm, .. } => format!("publish the port without an address; see blixard update {vm}"),
             Self::Unforked(vm) => format!("blixard start {vm}"),
             Self::Exchanging(_) => "repeat that command first".into(),

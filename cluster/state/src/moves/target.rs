@@ -178,6 +178,7 @@ impl State {
             Some(vm.id) == group.live || vm.passage().is_ok_and(|passage| passage == Passage::Suspended)
         };
         let vendors = source.offer.cpu.as_ref().zip(target.offer.cpu.as_ref());
+        let has_shared = self.volumes_in_group(group).any(|volume| volume.shared);
         let is_cleaning = |record: &Arc<MoveRecord>| {
             record.from == node && record.has_departed() && record.group.ids().any(|id| group.has(id))
         };
@@ -192,6 +193,8 @@ impl State {
             "its processor is of another vendor, so a guest cannot continue there"
         } else if !vms().all(|vm| target.has_storages(&vm.stored.storages)) {
             return Some(Explanation::words(Reason::Storage, &Placement::default()));
+        } else if has_shared && !target.offer.sharing.has_virtiofsd {
+            "shared volumes need virtiofsd, and the node does not have it"
         } else if self.is_in_mesh(group.node) && !self.is_in_mesh(node) && vms().any(|vm| vm.nic.is_some()) {
             return Some(Explanation::words(Reason::Mesh, &Placement::default()));
         } else if self.moves_on(node).any(is_cleaning) {

@@ -9,6 +9,7 @@ use crate::workers::only_on;
 
 pub const ALL: &[Scenario] = &[
     three_hosts!(a_running_vm_keeps_its_memory_disks_connections_secrets_and_logs).also_in_rig(),
+    three_hosts!(vms_with_a_shared_volume_leave_a_drained_node_with_its_files).long().also_in_rig(),
     three_hosts!(warm_and_forked_vms_move_and_forks_start_on_other_hosts).warm().long().also_in_rig(),
     three_hosts!(no_connection_is_lost_in_a_hundred_moves).long(),
 ];
@@ -95,6 +96,44 @@ fn a_running_vm_keeps_its_memory_disks_connections_secrets_and_logs(cluster: &Cl
     let on_disk = "sync; echo 3 >/proc/sys/vm/drop_caches; awk '$0 != NR { exit 1 }' /data/lines && cat /own";
     assert_eq!(first.exec("server", &["sh", "-c", on_disk]), "own\n");
     assert!(first.blixard(&["snapshot", "ls"]).good().contains("server@before"));
+}
+
+fn vms_with_a_shared_volume_leave_a_drained_node_with_its_files(cluster: &Cluster) {
+    let [first, source, other] = cluster.hosts();
+    let options = [&SMALL[..], &["-v", "files:/files"]].concat();
+    first.blixard(&["volume", "create", "--shared", "--size", "64M", "files"]).good();
+    only_on(cluster, source, || {
+        for vm in ["app", "web"] {
+            first.run(vm, &options, "busybox", &["sh", "-c", "trap 'exit 0' TERM; sleep 9999 & wait"]);
+        }
+    });
+    let inside = |vm, script: &str| first.exec(vm, &["sh", "-ec", &format!("cd /files; {script}")]);
+    inside("app", "mkdir up; head -c 3000000 /dev/urandom >up/photo; ln up/photo two; chown -R 33:44 up");
+    first.blixard(&["volume", "snapshot", "files", "before"]).good();
+    inside("web", "echo later >later; ln -s up/photo link; chmod 640 later");
+
+    // A path that is too long fails the move in the middle. The VMs start again where they were.
+    let thirty_times =
+        |steps| format!("name=$(printf %0200d 0); for _ in $(seq 30); do {steps}; mv w x; done");
+    inside("app", &format!("mkdir x; {}", thirty_times("mkdir w; mv x w/$name")));
+    first.blixard(&["migrate", "app", "--to", &other.name(), "--restart"]).refused(1, &["name too long"]);
+    until_empty(other);
+    first.blixard(&["wait", "--for", "ready", "app", "web"]).good();
+    inside("app", &thirty_times("mv x/$name w; rmdir x"));
+
+    let examine = "find . -exec stat -c '%N %a %u %g %h %y' {} + | sort; sha256sum two later";
+    let before = inside("app", examine);
+    let plan = first.blixard(&["node", "drain", "--dry-run", &source.name()]).good();
+    assert!(plan.contains("use the same volumes"), "{plan}");
+    first.blixard(&["node", "drain", "--wait", &source.name()]).good();
+    until_empty(source);
+    first.blixard(&["wait", "--for", "ready", "app", "web"]).good();
+    assert_eq!(inside("web", examine), before);
+    inside("web", "echo both >later");
+    until("the VMs share the files again", || inside("app", "cat later") == "both\n");
+    first.blixard(&["volume", "clone", "files@before", "old"]).good();
+    let run = ["run", "--rm", "-v", "old:/old", "busybox", "ls", "/old"];
+    assert_eq!(first.blixard(&run).good(), "two\nup\n");
 }
 
 fn warm_and_forked_vms_move_and_forks_start_on_other_hosts(cluster: &Cluster) {

@@ -147,24 +147,7 @@ fn memory_with_secrets_or_open_files_of_the_host_is_never_saved() {
         (it.attachments.secrets, it.attachments.idle_suspend_ms) = (Vec::new(), Some(5000));
     });
     assert_eq!(refusal(world.run(without)), MoveRefusal::Secrets("v1".into()), "its guest still has them");
-}
-
-#[test]
-fn a_shared_volume_stays_on_its_node_with_its_vms() {
-    let sharing = blixard_vmm_api::share::Sharing { has_virtiofsd: true, ..Default::default() };
-    let serves = |node| Command::Node { node, change: NodeChange::Sharing(sharing.clone()) };
-    let kernel = KernelRecord { stacks_mounts: true, ..crate::testing::kernel("default") };
-    let mut world = World::with([
-        Command::PutKernel(Box::new(kernel)),
-        serves(1),
-        serves(2),
-        new_volume(10, "files", |new| new.shared = true),
-        vm(1, 1, &["files:any"]),
-    ]);
-    let expected = MoveRefusal::SharedVolume("files".into());
-    assert!(!expected.passes() && expected.next_step().is_some());
-    assert_eq!(refusal(world.run(begin_with_restart(1, 2))), expected);
-    assert_eq!(world.place(1), (1, 1, Phase::Running));
-    world.settled([stop(1)]);
-    assert_eq!(world.state().group_of(Subject::Volume(volume_id(10)), false), Err(expected));
+    let shared = world.group(2).unwrap();
+    assert_eq!(shared.reason.as_deref(), Some("it has a shared volume"));
+    assert!(world.state().why_no_target(&shared).starts_with("n2, n3: shared volumes need virtiofsd"));
 }

@@ -1,0 +1,70 @@
+//! Packs and unpacks the files of a shared volume for a move.
+//!
+//! A guest has written the files, and another host has written the archive. So a [`helper`] does the work,
+//! with the volume as its root folder and the rights of a virtiofsd.
+//!
+//! * `record`: the format; `pack`, `unpack`: write and read it
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::Child;
+use std::thread;
+
+use blixard_agent_api::{Problem, ProblemKind};
+
+use super::daemon::{self, Served};
+use crate::error::refused;
+
+pub mod helper;
+mod pack;
+mod record;
+mod unpack;
+
+/// What a helper does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Task {
+    Pack,
+    Unpack,
+}
+
+/// Starts a helper for a mounted volume, and returns the socket for the archive. The helper ends with the
+/// archive, or when the socket is closed.
+pub(crate) fn start(tree: OwnedFd, task: Task) -> io::Result<OwnedFd> {
+    let served = Served { tree, read_only: task == Task::Pack, owner: None, parts: vec![] };
+    let (stream, theirs) = UnixStream::pair()?;
+    let (link, mut command) = daemon::command(helper::NAME, &served)?;
+    command.args((task == Task::Unpack).then_some(helper::UNPACK)).stdin(OwnedFd::from(theirs.try_clone()?));
+    let mut child = command.spawn()?;
+    drop(command);
+    let confined = daemon::confine(child.id().cast_signed(), &served, &link, |_| Ok(()));
+    drop(served);
+    if let Err(error) = confined {
+        let _ = (child.kill(), child.wait());
+        return Err(error);
+    }
+    thread::Builder::new().name("archive".into()).spawn(move || {
+        let result = outcome(child, &link);
+        if let Err(problem) = &result {
+            tracing::warn!(?task, reason = problem.message, "cannot copy the files of a shared volume");
+        }
+        // The mount has ended with the helper, so the next one reads from the disk.
+        if task == Task::Unpack {
+            let _ = serde_json::to_writer(&theirs, &result);
+        }
+    })?;
+    Ok(stream.into())
+}
+
+fn outcome(mut child: Child, mut link: &UnixStream) -> Result<(), Problem> {
+    let _ = link.set_read_timeout(None);
+    let reason = daemon::reason(link);
+    let _ = io::copy(&mut link, &mut io::sink());
+    let status = child.wait().map_err(|error| refused(ProblemKind::Host, error.to_string()))?;
+    if status.success() {
+        return Ok(());
+    }
+    let is_full = status.code() == Some(helper::FULL.into());
+    let text = reason.map_or_else(|| format!("the helper has ended with {status}"), |it| it.to_string());
+    Err(refused(if is_full { ProblemKind::NoRoom } else { ProblemKind::Host }, text))
+}
