@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::Core;
 use crate::error::refused;
 use crate::record::projects_differ;
+use crate::share::archive::Helper;
 use crate::volume_steps::Role;
 
 /// How long the addresses of a live VM stay known after its move has left the plan. The nodes copy its
@@ -28,6 +29,8 @@ pub struct Moves {
     pub marks: BTreeMap<VmId, Marked>,
     /// The manifests of planned moves that this run of the agent has described or prepared.
     pub manifests: BTreeMap<VmId, Result<Arc<Manifest>, Problem>>,
+    /// The newest helper of each move with shared volumes.
+    pub helpers: BTreeMap<VmId, Helper>,
     /// Moves whose parts or marks a thread is changing.
     pub busy: BTreeSet<VmId>,
     /// The live VM of each move.
@@ -103,6 +106,7 @@ impl Moves {
         self.roles.extend(with(&plan.moves.incoming, Role::Incoming));
         let copying = || plan.moves.outgoing.iter().chain(&plan.moves.incoming);
         self.manifests.retain(|id, _| copying().any(|moved| moved.id == *id));
+        self.helpers.retain(|id, _| self.manifests.contains_key(id));
         self.decide_fates(plan);
 
         let now = Instant::now();
@@ -122,10 +126,16 @@ impl Moves {
     /// arrive, so a later one may have the same ids for another reason.
     pub fn decide_fates(&mut self, plan: &HostPlan) {
         for (id, marked) in self.marks.iter_mut().filter(|(_, marked)| marked.fate.is_none()) {
-            if plan.moves.incoming.iter().any(|moved| moved.id == *id) {
+            let Mark { project, vms, volumes, .. } = marked.mark.as_ref();
+            // With other members it is another move. The node could otherwise open a later disk with the id
+            // of one that has left.
+            let are = |listed: &[VmId], marked: &BTreeSet<VmId>| {
+                listed.iter().copied().collect::<BTreeSet<_>>() == *marked
+            };
+            let is_listed = |it: &MovePlan| it.id == *id && are(&it.vms, vms) && are(&it.volumes, volumes);
+            if plan.moves.incoming.iter().any(is_listed) {
                 continue;
             }
-            let Mark { project, vms, volumes, .. } = marked.mark.as_ref();
             let of_vms = plan.vms.iter().map(|vm| (vm.vm, &vm.project));
             let mut planned = of_vms.chain(plan.volumes.iter().map(|volume| (volume.id, &volume.project)));
             let is_wanted = planned.any(|(member, its_project)| {

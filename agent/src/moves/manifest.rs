@@ -15,6 +15,7 @@ use crate::launch::CONSOLE_LOG_BYTES_MAX;
 use crate::moving;
 use crate::record::projects_differ;
 use crate::saved::STATE_BYTES_MAX;
+use crate::volume::geometry::Geometry;
 
 /// The content of [`Manifest::facts`].
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -23,6 +24,9 @@ pub struct Facts {
     pub vms: BTreeMap<VmId, moving::Facts>,
     /// The VMs whose snapshots move with them, each with whether it is suspended and so owns the snapshot.
     pub forks: BTreeMap<VmId, bool>,
+    /// The volumes that the source has recorded as shared.
+    #[serde(default)]
+    pub shared: BTreeMap<VmId, Geometry>,
 }
 
 impl Facts {

@@ -3,7 +3,7 @@
 //!
 //! * `source`: describes a group, and passes requests on to the VMM that sends
 //! * `target`: creates blank parts; `manifest`: checks them against the plan
-//! * `part`: where a part is, and which of its ranges have data; `shared`: the files of shared volumes
+//! * `part`: where a part is, and which of its ranges have data; `archive`: the files of shared volumes
 //! * `marks`: keeps what a move has brought, or deletes it
 
 use std::os::fd::OwnedFd;
@@ -16,10 +16,10 @@ use blixard_vmm_api::VmId;
 use crate::error::{refused, sentence};
 use crate::host::{Core, Host};
 
+mod archive;
 mod manifest;
 mod marks;
 mod part;
-mod shared;
 mod source;
 mod target;
 

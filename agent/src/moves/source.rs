@@ -18,13 +18,12 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::manifest::Facts;
 use super::part::{self, Place, label};
-use super::{End, begun, failed, live, not_now, part_of, planned, shared};
+use super::{End, archive, begun, failed, live, not_now, part_of, planned};
 use crate::disks::{self, Disk};
 use crate::error::{refused, sentence};
 use crate::guest_text::printable;
 use crate::host::{Core, Host};
 use crate::named::attach;
-use crate::share::archive::Task;
 use crate::snapshot::{self, moved};
 use crate::steps::SnapshotState;
 use crate::vmm_call::{CallError, VmmCall};
@@ -49,7 +48,7 @@ struct Found {
 
 /// Lists the parts of a group.
 pub fn describe(host: &Host, id: VmId) -> Result<Manifest, Problem> {
-    let (moved, found) = {
+    let (moved, mut found) = {
         let mut core = host.core();
         let moved = planned(&core, End::Source, id)?;
         if let Some(Ok(manifest)) = core.moves.manifests.get(&id) {
@@ -66,6 +65,9 @@ pub fn describe(host: &Host, id: VmId) -> Result<Manifest, Problem> {
     let mut parts = vec![];
     for (name, changes) in names(host, &moved, &found) {
         parts.extend(measure(host, name, changes)?);
+    }
+    for volume in &found.shared {
+        found.facts.shared.insert(*volume, archive::geometry(host, *volume)?);
     }
     if parts.len() > PARTS_MAX {
         let text =
@@ -110,7 +112,9 @@ fn find(host: &Host, core: &mut Core, moved: &MovePlan) -> Result<Found, Problem
     }
     for id in moved.volumes.iter().chain(&moved.stored).copied() {
         check_volume(core, id)?;
-        found.shared.extend(core.named.is_shared(id).then_some(id));
+        if core.named.is_shared(id) {
+            found.shared.insert(id);
+        }
     }
     Ok(found)
 }
@@ -129,6 +133,10 @@ fn check_volume(core: &Core, id: VmId) -> Result<(), Problem> {
     }
     if volume.usable_bytes().is_none() || core.named.is_locked(id) {
         return Err(not_now(format!("the volume {name} is being created, copied or changed")));
+    }
+    if !volume.shared && volume.plan.as_ref().is_some_and(|plan| plan.shared) {
+        let text = format!("this host has no record that the volume {name} is shared");
+        return Err(failed(format!("{text}; export it, import it again, and remove it")));
     }
     Ok(())
 }
@@ -196,7 +204,7 @@ fn open(host: &Host, id: VmId, index: u32) -> Result<(Part, File), Problem> {
 /// Opens a part for reading.
 pub fn read(host: &Host, id: VmId, index: u32) -> Result<OwnedFd, Problem> {
     match open(host, id, index)? {
-        (Part { name: PartName::Shared(volume), .. }, _) => shared::stream(host, volume, Task::Pack),
+        (Part { name: PartName::Shared(volume), .. }, _) => archive::pack(host, id, volume),
         (_, file) => Ok(file.into()),
     }
 }

@@ -11,14 +11,13 @@ use blixard_agent_api::{MovePlan, Problem, ProblemKind};
 use blixard_vmm_api::VmId;
 
 use super::manifest::{self, Facts};
-use super::part::{Place, is_disk, label, snapshot_of};
-use super::{End, begun, failed, live, marks, not_now, part_of, planned, restarted, shared};
+use super::part::{Place, is_disk, label, snapshot_of, volume_of};
+use super::{End, archive, begun, failed, live, marks, not_now, part_of, planned, restarted};
 use crate::error::{refused, sentence};
 use crate::host::moves::{Mark, Marked};
 use crate::host::snapshots::Complete;
 use crate::host::{Core, Host};
 use crate::named::incoming;
-use crate::share::archive::Task;
 use crate::volume::{Space, VolumeError, new_file};
 use crate::volume_steps::Role;
 use crate::{copy, durable, moving, snapshot};
@@ -49,7 +48,7 @@ pub fn prepare(host: &Host, id: VmId, manifest: Manifest) -> Result<(), Problem>
                 check_content(host, &moved)?;
             }
             let mark = reserve(&mut host.core(), &moved, &manifest)?;
-            let created = create(host, id, &mark, &manifest.parts);
+            let created = create(host, id, &mark, &manifest.parts, &facts);
             release(host, &moved, created.clone().map(|()| Arc::new(manifest)));
             created?;
         }
@@ -108,7 +107,7 @@ fn reserve(core: &mut Core, moved: &MovePlan, manifest: &Manifest) -> Result<Arc
         return Err(restarted());
     }
     for vm in moved.vms.iter().copied() {
-        // The node must not get to write the blocks of a shared volume with the same id.
+        // The node must not write the blocks of a shared volume with the same id.
         let is_shared = core.named.volumes.get(&vm).is_some_and(|volume| volume.shared);
         if !moving::is_admitted(core, vm, id) || core.named.is_locked(vm) || is_shared {
             return Err(not_now(format!("the host is not ready for the VM {vm} yet")));
@@ -145,9 +144,9 @@ fn reserve(core: &mut Core, moved: &MovePlan, manifest: &Manifest) -> Result<Arc
     core.named.locked.extend(&moved.vms);
     let vms = moved.vms.iter().copied().collect();
     let volumes: BTreeSet<VmId> = moved.volumes.iter().copied().collect();
-    let is_marked = |part: &&Part| match part.name {
-        PartName::Disk(disk) | PartName::Shared(disk) => volumes.contains(&disk),
-        name => snapshot_of(name).is_some_and(|snapshot| snapshots.contains(&snapshot)),
+    let is_marked = |part: &&Part| {
+        volume_of(part.name).is_some_and(|disk| volumes.contains(&disk))
+            || snapshot_of(part.name).is_some_and(|snapshot| snapshots.contains(&snapshot))
     };
     let sizes = manifest.parts.iter().filter(is_marked).map(|part| (part.name, part.size_bytes)).collect();
     let mark = Arc::new(Mark { project: moved.project.clone(), vms, volumes, snapshots, sizes });
@@ -177,7 +176,7 @@ fn place(host: &Host, id: VmId, mark: &Mark, index: usize, name: PartName) -> Pl
     Place::of(host, name)
 }
 
-fn create(host: &Host, id: VmId, mark: &Mark, parts: &[Part]) -> Result<(), Problem> {
+fn create(host: &Host, id: VmId, mark: &Mark, parts: &[Part], facts: &Facts) -> Result<(), Problem> {
     marks::write(host, id, mark).map_err(|error| not_created("the mark of the move", &error))?;
     let mut folders = BTreeSet::new();
     for (index, &Part { name, size_bytes, .. }) in parts.iter().enumerate() {
@@ -189,13 +188,18 @@ fn create(host: &Host, id: VmId, mark: &Mark, parts: &[Part]) -> Result<(), Prob
                 host.change_known(vm, |entry| entry.observed.storage = true);
                 incoming::create_blank(host, vm, size_bytes).map_err(of_volume)?;
             }
-            Place::Volume(volume) if name == PartName::Shared(volume) => {
-                incoming::create_empty(host, volume, size_bytes).map_err(of_volume)?;
-                incoming::record(host, volume, size_bytes, true).map_err(failed)?;
-            }
             Place::Volume(volume) => {
                 incoming::create_blank(host, volume, size_bytes).map_err(of_volume)?;
-                incoming::record(host, volume, size_bytes, false).map_err(failed)?;
+                let recorded = match (name, facts.shared.get(&volume)) {
+                    (PartName::Shared(_), Some(like)) => {
+                        incoming::make_shared(host, volume, size_bytes, *like)
+                    }
+                    (PartName::Shared(_), None) => {
+                        Err(format!("the manifest does not describe {}", label(name)))
+                    }
+                    _ => incoming::record(host, volume, size_bytes),
+                };
+                recorded.map_err(failed)?;
             }
             Place::Saved(saved) => {
                 durable::folder(&saved.folder).map_err(of_file)?;
@@ -246,7 +250,7 @@ pub fn write(host: &Host, id: VmId, index: u32) -> Result<OwnedFd, Problem> {
         return Err(refused(ProblemKind::Invalid, "the move is complete, so its parts cannot be written"));
     }
     if let PartName::Shared(volume) = name {
-        return shared::stream(host, volume, Task::Unpack);
+        return archive::unpack(host, id, volume);
     }
     let opened = place(host, id, &mark, index as usize, name).open(host, true);
     let file = opened.map_err(|error| failed(format!("cannot open {}: {error}", label(name))))?;
@@ -258,7 +262,7 @@ pub fn write(host: &Host, id: VmId, index: u32) -> Result<OwnedFd, Problem> {
 pub fn read_back(host: &Host, id: VmId, index: u32) -> Result<OwnedFd, Problem> {
     let (_, manifest, ..) = prepared(&host.core(), id)?;
     match part_of(&manifest, index)?.name {
-        PartName::Shared(volume) => shared::stream(host, volume, Task::Pack),
+        PartName::Shared(volume) => archive::pack(host, id, volume),
         name => Err(refused(ProblemKind::Invalid, format!("{} is not a shared volume", label(name)))),
     }
 }

@@ -1,7 +1,8 @@
 //! Creates and deletes the disks that a move fills.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsRawFd;
 
 use blixard_vmm_api::VmId;
 
@@ -10,6 +11,8 @@ use super::work::forget;
 use crate::error::sentence;
 use crate::host::Host;
 use crate::volume::VolumeError;
+use crate::volume::file::make_file_system_like;
+use crate::volume::geometry::Geometry;
 
 /// Creates a disk that reads as zeros.
 ///
@@ -21,23 +24,28 @@ pub fn create_blank(host: &Host, id: VmId, size_bytes: u64) -> Result<(), Volume
     host.volumes.import(id, size_bytes, &nothing)
 }
 
-/// Creates a disk with an empty file system.
-///
-/// # Errors
-/// See [`VolumeError`]. A disk that exists is refused, because others may have written its blocks.
-pub fn create_empty(host: &Host, id: VmId, size_bytes: u64) -> Result<(), VolumeError> {
-    if host.volumes.open_to_read(id).is_ok() {
-        return Err(VolumeError::Io { operation: "create", source: io::ErrorKind::AlreadyExists.into() });
-    }
-    host.volumes.create(id, size_bytes)
-}
-
-/// Records a new disk as a named volume, so that a VMM can open it or the host can mount it. Only a disk of
-/// [`create_empty`] may be shared, and the node must never get to write its blocks.
+/// Records a blank disk as an ordinary volume, so that the VMM that receives a VM can open it.
 ///
 /// # Errors
 /// Why the record cannot be written.
-pub fn record(host: &Host, id: VmId, size_bytes: u64, shared: bool) -> Result<(), String> {
+pub fn record(host: &Host, id: VmId, size_bytes: u64) -> Result<(), String> {
+    record_as(host, id, size_bytes, false)
+}
+
+/// Formats a blank disk, and records it as a shared volume. The node must not write its blocks.
+///
+/// # Errors
+/// Why it cannot be formatted or recorded.
+pub fn make_shared(host: &Host, id: VmId, size_bytes: u64, geometry: Geometry) -> Result<(), String> {
+    let not_formatted = |error: io::Error| format!("cannot format the volume: {error}");
+    let disk = File::from(host.volumes.open(id).map_err(|error| sentence(&error))?);
+    let path = fs::read_link(format!("/proc/self/fd/{}", disk.as_raw_fd())).map_err(not_formatted)?;
+    make_file_system_like(&path, size_bytes, geometry).map_err(|error| sentence(&error))?;
+    disk.sync_all().map_err(not_formatted)?;
+    record_as(host, id, size_bytes, true)
+}
+
+fn record_as(host: &Host, id: VmId, size_bytes: u64, shared: bool) -> Result<(), String> {
     write_record(host, id, false, shared)?;
     host.core().change_volume(id, |volume| (volume.size_bytes, volume.recorded) = (Some(size_bytes), true));
     Ok(())

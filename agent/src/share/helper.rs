@@ -82,7 +82,7 @@ pub(super) fn give_up_root() -> io::Result<()> {
     unistd::setsid()?;
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWNET)?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
-    // The daemon mounts /proc. The kernel allows that only if it can see one of which no part is covered.
+    // virtiofsd mounts /proc. The kernel allows that only if it can see one of which no part is covered.
     mount(Some("proc"), "/proc", Some("proc"), MsFlags::empty(), NONE)?;
     unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
     // The agent answers when it has written the maps of ids.

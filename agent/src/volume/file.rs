@@ -17,6 +17,7 @@ use std::sync::Mutex;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
+use super::geometry::Geometry;
 use super::spares::Spares;
 use super::{Saved, Space, VolumeDriver, VolumeError, handover, new_file};
 use crate::{copy, durable};
@@ -202,12 +203,26 @@ fn journal_mib(size_bytes: u64) -> u32 {
 
 /// Creates an empty ext4 file system in a file or device that reads as zeros.
 pub(crate) fn make_file_system(path: &Path, size_bytes: u64) -> Result<(), VolumeError> {
+    run_mkfs(path, &[format!("-Jsize={}", journal_mib(size_bytes))], "")
+}
+
+/// Like [`make_file_system`], with the geometry of another volume.
+pub(crate) fn make_file_system_like(
+    path: &Path,
+    size_bytes: u64,
+    geometry: Geometry,
+) -> Result<(), VolumeError> {
+    let (sizes, extended) = geometry.options(size_bytes);
+    run_mkfs(path, &sizes, &extended)
+}
+
+fn run_mkfs(path: &Path, sizes: &[String], extended: &str) -> Result<(), VolumeError> {
     let program = MKFS.iter().map(Path::new).find(|p| p.exists()).ok_or(VolumeError::NoMkfs)?;
-    let journal = format!("size={}", journal_mib(size_bytes));
     let run = |options: &[&str]| {
         Command::new(program)
             .env_clear()
-            .args(["-q", "-F", "-b", "4096", "-m", "0", "-L", "blixard", "-J", &journal])
+            .args(["-q", "-F", "-b", "4096", "-m", "0", "-L", "blixard"])
+            .args(sizes)
             .args(options)
             .arg(path)
             .stdin(Stdio::null())
@@ -216,9 +231,10 @@ pub(crate) fn make_file_system(path: &Path, size_bytes: u64) -> Result<(), Volum
     };
     // Neither mkfs nor the guest has to write zeros. With an orphan file, guest kernels before 5.15 cannot
     // write to a volume that a newer one has not unmounted. Versions of mkfs before 1.47 know neither option.
-    let mut output = run(&["-E", "assume_storage_prezeroed=1,nodiscard", "-O", "^orphan_file"])?;
+    let mut output =
+        run(&["-E", &format!("assume_storage_prezeroed=1,nodiscard{extended}"), "-O", "^orphan_file"])?;
     if !output.status.success() {
-        output = run(&["-E", "lazy_itable_init=1,lazy_journal_init=1,nodiscard"])?;
+        output = run(&["-E", &format!("lazy_itable_init=1,lazy_journal_init=1,nodiscard{extended}")])?;
     }
     if output.status.success() {
         return Ok(());

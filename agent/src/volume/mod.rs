@@ -21,6 +21,7 @@ use crate::system;
 
 mod device_mapper;
 pub mod file;
+pub(crate) mod geometry;
 pub mod handover;
 pub mod index;
 mod layout;

@@ -8,12 +8,14 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 
-use blixard_agent_api::moves::MoveRequest;
-use blixard_agent_api::{NamedVolumePlan, Problem, ProblemKind};
+use blixard_agent_api::moves::{MoveRequest, PartName};
+use blixard_agent_api::{
+    HostPlan, MovePlan, MovesPlan, NamedVolumePlan, Phase, Problem, ProblemKind, Run, VmPlan,
+};
 use blixard_vmm_api::VmId;
 use serde_json::{Value, json};
 
-use super::agent::{Agent, volume};
+use super::agent::{Agent, vm, volume};
 use super::moving_pair::{Group, Pair, Side, Step};
 use super::sharing::{has_loop_devices, shared};
 use super::volumes::{named, until_size};
@@ -27,7 +29,8 @@ const FILL: &str = r#"
     ln uploads/2027/photo again; ln -s /etc/shadow link; chown -h 5:6 link; ln -P link uploads/link
     mkfifo pipe; mknod hidden c 0 0; python3 -c 'import os, socket
 socket.socket(socket.AF_UNIX).bind("socket")
-for path in ".", "tool": os.setxattr(path, "user.b", b"\0\xff"); os.setxattr(path, "user.a", b"")'
+for path in ".", "tool": os.setxattr(path, "user.b", b"\0\xff"); os.setxattr(path, "user.a", b"")
+for name, size in ("z", 64), ("b", 4000), ("a", 8): os.setxattr("nothing", "user." + name, b"x" * size)'
     touch -h -d '1960-01-02 03:04:05.678912345' link uploads; touch -d '2100-01-01' tool; rmdir lost+found"#;
 
 const EXAMINE: &str = r#"
@@ -36,13 +39,17 @@ const EXAMINE: &str = r#"
     dd if=sparse bs=1 skip=4999999999 count=9 status=none; test again -ef uploads/2027/photo
     test "$(stat -c %b sparse)" -lt 100
     python3 -c 'import os
-for path in ".", "tool": print(sorted((it, os.getxattr(path, it)) for it in os.listxattr(path)))'"#;
+for path in ".", "tool", "nothing": print(sorted((it, os.getxattr(path, it)) for it in os.listxattr(path)))'"#;
 
 /// Runs a script in the root folder of a volume.
 fn inside(agent: &Agent, id: VmId, options: &str, script: &str) -> String {
-    let script = format!("mount -o loop,{options} \"$0\" \"$1\"; cd \"$1\"; {script}");
+    unmounted(agent, id, &format!("mount -o loop,{options} \"$0\" \"$1\"; cd \"$1\"; {script}"))
+}
+
+/// Runs a script as soon as the host has unmounted a volume. Its arguments are the volume and a folder.
+fn unmounted(agent: &Agent, id: VmId, script: &str) -> String {
     let mut shell = Command::new("unshare");
-    shell.args(["-m", "flock"]).arg(volume(agent, id)).args(["bash", "-ec", &script]);
+    shell.args(["-m", "flock"]).arg(volume(agent, id)).args(["bash", "-ec", script]);
     let output = shell.arg(volume(agent, id)).arg(agent.path("state")).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
@@ -151,13 +158,82 @@ pub fn wrong_archives() {
 
 pub fn unreadable() {
     let deep = "name=$(printf %0200d 0); for _ in $(seq 30); do mkdir $name; cd $name; done";
-    let Some(mut pair) = pair(deep) else { return };
+    let Some(mut pair) = pair(deep).filter(|_| blixard_needs::program("debugfs")) else { return };
+    let assert_fails = |pair: &mut Pair, why: &str| {
+        pair.up_to(Step::Prepare);
+        let problem = pair.take(Step::Copy).unwrap_err();
+        assert!(problem.message.starts_with("the source ") && problem.message.contains(why), "{problem}");
+        pair.fail();
+        pair.target.until_empty();
+    };
+    assert_fails(&mut pair, "name too long");
+    let (agent, id) = (&pair.source.agent, pair.group.volumes[0].id);
+    inside(agent, id, "rw", "rm -r 000*; echo text >file");
+    unmounted(agent, id, "debugfs -w -R 'unlink file' \"$0\"");
+    assert_fails(&mut pair, "1 files in no folder");
+}
+
+pub fn grown() {
+    let Some(mut pair) = pair("rmdir lost+found").filter(|_| blixard_needs::program("resize2fs")) else {
+        return;
+    };
+    let files = NamedVolumePlan { size_bytes: 16 << 30, ..pair.group.volumes[0].clone() };
+    // Growth of a mounted volume needs CAP_SYS_RESOURCE, which this test may lack.
+    pair.source.agent.kill();
+    unmounted(&pair.source.agent, files.id, "truncate -s 16G \"$0\"; resize2fs -f \"$0\"");
+    pair.source.agent.start();
+    let room = |side: &Side| -> Vec<u64> {
+        let free = inside(&side.agent, files.id, "ro", "stat -f -c '%f %d' .");
+        free.split_whitespace().map(|number| number.parse().unwrap()).collect()
+    };
+    let before = room(&pair.source);
+    pair.group.volumes = vec![files.clone()];
+    pair.up_to(Step::Clean);
+    let after = room(&pair.target);
+    assert!(after[0] >= before[0] && after[1] >= before[1], "free blocks and inodes: {before:?}, {after:?}");
+}
+
+pub fn helpers() {
+    let Some(mut pair) = pair("echo text >file") else { return };
+    let helpers = |pair: &Pair| {
+        let found = Command::new("pgrep").args(["-P", &pair.target.agent.pid().to_string()]).output();
+        String::from_utf8(found.unwrap().stdout).unwrap()
+    };
+    let until_count = |pair: &Pair, count| {
+        pair.target.agent.until("the helpers have ended", |_| helpers(pair).lines().count() == count);
+    };
+    let open = |pair: &Pair| pair.target.ask(pair.id, &MoveRequest::Write { part: 0 }).unwrap().1.unwrap();
     pair.up_to(Step::Prepare);
-    let problem = pair.take(Step::Copy).unwrap_err();
-    assert!(problem.message.starts_with("the source cannot read"), "{problem}");
-    assert!(problem.message.contains("name too long"), "{problem}");
+    let [_first, mut second] = [open(&pair), open(&pair)];
+    until_count(&pair, 1);
+    assert!(Command::new("kill").args(["-9", helpers(&pair).trim()]).status().unwrap().success());
+    let answer: Result<(), Problem> = serde_json::from_reader(&mut second).unwrap();
+    assert!(answer.unwrap_err().message.contains("SIGKILL"));
+    let _third = open(&pair);
     pair.fail();
+    until_count(&pair, 0);
     pair.target.until_empty();
+}
+
+pub fn other_members() {
+    let mut pair = Pair::new();
+    let stopped = VmPlan { run: Run::Stopped { grace_ms: 0 }, has_volume: true, ..vm(1, "a") };
+    pair.source.run(&Group { vms: vec![vm(1, "a")], volumes: vec![] });
+    pair.source.agent.until_phase(stopped.vm, Phase::Running);
+    pair.group.vms = vec![stopped.clone()];
+    pair.up_to(Step::Prepare);
+    assert_eq!(pair.manifest.parts[0].name, PartName::Disk(stopped.vm));
+    // The move stays in the plan without its VM, whose id a shared volume then gets.
+    let (id, project) = (pair.id, String::new());
+    let incoming = vec![MovePlan { id, project, vms: vec![], volumes: vec![], stored: vec![], live: None }];
+    let plan = HostPlan { moves: MovesPlan { incoming, ..MovesPlan::default() }, ..HostPlan::default() };
+    pair.target.plan(&Group::default(), plan.clone());
+    pair.target.agent.until("the VM is gone", |report| report.vms.is_empty());
+    let files = NamedVolumePlan { id: stopped.vm, ..shared(1, "files") };
+    pair.target.plan(&Group { vms: vec![], volumes: vec![files.clone()] }, plan);
+    until_size(&pair.target.agent, &files, 64);
+    let problem = pair.target.ask(id, &MoveRequest::Write { part: 0 }).unwrap_err();
+    assert!(problem.message.contains("has not begun this move"), "{problem}");
 }
 
 pub fn foreign_blocks() {
@@ -168,10 +244,16 @@ pub fn foreign_blocks() {
         until_size(&pair.source.agent, volume, 64);
     }
     // The source goes by its own record, and the target by its plan.
+    let claimed = |volume: &NamedVolumePlan| NamedVolumePlan { shared: !volume.shared, ..volume.clone() };
+    (pair.source.others.volumes, pair.group.volumes) = (vec![files.clone()], vec![claimed(&plain)]);
+    pair.up_to(Step::Plan);
+    assert!(pair.take(Step::Describe).unwrap_err().message.contains("no record that the volume"));
+    pair.fail();
     for (moved, other) in [(&plain, &files), (&files, &plain)] {
-        pair.source.others.volumes = vec![other.clone()];
-        pair.group.volumes = vec![NamedVolumePlan { shared: !moved.shared, ..moved.clone() }];
+        (pair.source.others.volumes, pair.group.volumes) = (vec![other.clone()], vec![moved.clone()]);
         pair.up_to(Step::Describe);
+        pair.group.volumes = vec![claimed(moved)];
+        pair.up_to(Step::Plan);
         let problem = pair.take(Step::Prepare).unwrap_err();
         assert!(problem.kind == ProblemKind::Invalid && problem.message.contains("not belong"), "{problem}");
         pair.fail();
@@ -181,7 +263,7 @@ pub fn foreign_blocks() {
     // The target's plan calls a volume shared after the node has written its blocks.
     (pair.source.others.volumes, pair.group.volumes) = (vec![files], vec![plain.clone()]);
     pair.up_to(Step::Complete);
-    pair.group.volumes = vec![NamedVolumePlan { shared: true, ..plain }];
+    pair.group.volumes = vec![claimed(&plain)];
     pair.after(Step::Complete).unwrap();
     assert_eq!(are_shared(&mut pair.target, 1), [false]);
 }

@@ -1,5 +1,6 @@
 //! The process that packs or unpacks a volume. Standard input is the socket for the archive, standard output
-//! is the mount, and standard error is a socket to the agent.
+//! is the mount, and standard error is a socket to the agent. With an argument it packs, and the argument is
+//! the number of inodes that belong to the file system itself.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Write};
@@ -16,21 +17,19 @@ use crate::share::helper::give_up_root;
 
 /// The name under which the agent's program is this helper.
 pub const NAME: &str = "blixard-archive";
-/// The argument with which it unpacks.
-pub(super) const UNPACK: &str = "unpack";
 /// Its exit code if the volume or the host's disk is full.
 pub(super) const FULL: u8 = 2;
 /// Packing keeps the names in the open folders, and the paths of files with several links.
 const MEMORY_BYTES_MAX: u64 = 2 << 30;
-/// What it takes to read and create the files of all users.
+/// The capabilities to read and create the files of all users.
 const NEEDED: [Capability; 4] =
     [Capability::CAP_CHOWN, Capability::CAP_DAC_OVERRIDE, Capability::CAP_FOWNER, Capability::CAP_FSETID];
 
-/// Returns when the archive has ended.
+/// Runs the helper.
 pub fn run() -> ExitCode {
     let Err(error) = work() else { return ExitCode::SUCCESS };
     let is_full = error.kind() == io::ErrorKind::StorageFull;
-    let hint = if is_full { "; free space on that node, or enlarge the volume if it is full" } else { "" };
+    let hint = if is_full { "; make room on that node, or enlarge the volume if it is full" } else { "" };
     let _ = writeln!(io::stderr(), "{error}{hint}");
     if is_full { FULL.into() } else { ExitCode::FAILURE }
 }
@@ -40,11 +39,11 @@ fn work() -> io::Result<()> {
     let _ = fs::write("/proc/self/comm", NAME);
     let stream = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     enter_volume().map_err(|error| io::Error::other(format!("cannot enter the volume: {error}")))?;
-    if std::env::args_os().nth(1).is_some_and(|word| word == UNPACK) {
-        unpack::all(BufReader::with_capacity(WINDOW_BYTES, stream))
-    } else {
-        pack::all(BufWriter::with_capacity(WINDOW_BYTES, stream))
-    }
+    let Some(word) = std::env::args_os().nth(1) else {
+        return unpack::all(BufReader::with_capacity(WINDOW_BYTES, stream));
+    };
+    let own_inodes = word.to_string_lossy().parse().map_err(io::Error::other)?;
+    pack::all(BufWriter::with_capacity(WINDOW_BYTES, stream), own_inodes)
 }
 
 /// Afterwards no path leads out of the volume, whatever links it contains.

@@ -3,9 +3,10 @@
 //! A guest has written the files, and another host has written the archive. So a [`helper`] does the work,
 //! with the volume as its root folder and the rights of a virtiofsd.
 //!
-//! * `record`: the format; `pack`, `unpack`: write and read it
+//! * [`record`]: the format; `pack`, `unpack`: write and read it
 
 use std::io;
+use std::net::Shutdown;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::Child;
@@ -18,24 +19,40 @@ use crate::error::refused;
 
 pub mod helper;
 mod pack;
-mod record;
+pub mod record;
 mod unpack;
 
 /// What a helper does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Task {
-    Pack,
+    /// `own_inodes` belong to the file system itself.
+    Pack {
+        own_inodes: u32,
+    },
     Unpack,
+}
+
+/// A helper's end of its socket. The helper ends when this is dropped, whatever the node does with its end.
+#[derive(Debug)]
+pub(crate) struct Helper(UnixStream);
+
+impl Drop for Helper {
+    fn drop(&mut self) {
+        let _ = self.0.shutdown(Shutdown::Both);
+    }
 }
 
 /// Starts a helper for a mounted volume, and returns the socket for the archive. The helper ends with the
 /// archive, or when the socket is closed.
-pub(crate) fn start(tree: OwnedFd, task: Task) -> io::Result<OwnedFd> {
-    let served = Served { tree, read_only: task == Task::Pack, owner: None, parts: vec![] };
+pub(crate) fn start(tree: OwnedFd, task: Task) -> io::Result<(Helper, OwnedFd)> {
+    let served = Served { tree, read_only: task != Task::Unpack, owner: None, parts: vec![] };
     let (stream, theirs) = UnixStream::pair()?;
     let (link, mut command) = daemon::command(helper::NAME, &served)?;
-    command.args((task == Task::Unpack).then_some(helper::UNPACK)).stdin(OwnedFd::from(theirs.try_clone()?));
-    let mut child = command.spawn()?;
+    if let Task::Pack { own_inodes } = task {
+        command.arg(own_inodes.to_string());
+    }
+    let (kept, theirs) = (Helper(theirs.try_clone()?), Helper(theirs));
+    let mut child = command.stdin(OwnedFd::from(theirs.0.try_clone()?)).spawn()?;
     drop(command);
     let confined = daemon::confine(child.id().cast_signed(), &served, &link, |_| Ok(()));
     drop(served);
@@ -48,12 +65,13 @@ pub(crate) fn start(tree: OwnedFd, task: Task) -> io::Result<OwnedFd> {
         if let Err(problem) = &result {
             tracing::warn!(?task, reason = problem.message, "cannot copy the files of a shared volume");
         }
-        // The mount has ended with the helper, so the next one reads from the disk.
+        // The volume is now unmounted, so the verification reads from the disk.
         if task == Task::Unpack {
-            let _ = serde_json::to_writer(&theirs, &result);
+            let _ = serde_json::to_writer(&theirs.0, &result);
         }
+        drop(theirs);
     })?;
-    Ok(stream.into())
+    Ok((kept, stream.into()))
 }
 
 fn outcome(mut child: Child, mut link: &UnixStream) -> Result<(), Problem> {

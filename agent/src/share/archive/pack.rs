@@ -11,19 +11,23 @@ use std::path::Path;
 use rustix::fs::{SeekFrom, lgetxattr, llistxattr, seek};
 use rustix::io::Errno;
 
-use super::record::{ATTRIBUTE_PREFIX, BLOCK_BYTES, Kind, Properties, Record, WINDOW_BYTES, cannot};
+use super::record::{self, ATTRIBUTE_PREFIX, BLOCK_BYTES, Kind, Record, WINDOW_BYTES, cannot};
 
 struct Packer<W> {
     to: W,
     /// The first path of each inode with several names.
     linked: HashMap<u64, Vec<u8>>,
-    /// Has [`WINDOW_BYTES`], which is more than any list or value of extended attributes.
+    /// The number of inodes that are in use, and that no folder has listed yet.
+    unseen: u64,
+    /// It is large enough for a window, and for any list or value of extended attributes.
     buffer: Vec<u8>,
 }
 
 /// Writes the archive. If a file cannot be read, it ends with the reason.
-pub fn all(to: impl Write) -> io::Result<()> {
-    let mut packer = Packer { to, linked: HashMap::new(), buffer: vec![0; WINDOW_BYTES] };
+pub fn all(to: impl Write, own_inodes: u64) -> io::Result<()> {
+    let inodes = rustix::fs::statvfs("/")?;
+    let unseen = inodes.f_files.saturating_sub(inodes.f_ffree).saturating_sub(own_inodes);
+    let mut packer = Packer { to, linked: HashMap::new(), unseen, buffer: vec![0; WINDOW_BYTES] };
     let packed = fs::metadata("/").and_then(|root| packer.content(Path::new("/"), &root));
     if let Err(error) = &packed {
         Record::Failed(error.to_string()).write(&mut packer.to)?;
@@ -45,12 +49,13 @@ impl<W: Write> Packer<W> {
                 return Record::Link { path: bytes(path).into(), to: first.clone() }.write(&mut self.to);
             }
         }
+        self.unseen = self.unseen.saturating_sub(1);
         let kind = kind_of(path, &data).map_err(&not_read)?;
         Record::Open { path: bytes(path).into(), kind }.write(&mut self.to)?;
         self.content(path, &data)
     }
 
-    /// Writes all that follows the `Open` of a file.
+    /// Writes a file's content and its `Close`.
     fn content(&mut self, path: &Path, data: &Metadata) -> io::Result<()> {
         let not_read = cannot("read", bytes(path));
         if data.is_dir() {
@@ -61,16 +66,21 @@ impl<W: Write> Packer<W> {
         } else if data.is_file() && data.len() > 0 {
             File::open(path).and_then(|file| self.data(&file, data.len())).map_err(&not_read)?;
         }
-        let properties = Properties {
+        // ext4 skips a damaged block of a folder without an error, and the move would delete those files.
+        if path.parent().is_none() && self.unseen > 0 {
+            let text = format!("has a damaged volume, with {} files in no folder", self.unseen);
+            return Err(io::Error::other(format!("{text}; export it, and repair the export with e2fsck")));
+        }
+        let stored = record::Metadata {
             mode: data.mode() & 0o7777,
             owner: (data.uid(), data.gid()),
             times: [(data.atime(), data.atime_nsec()), (data.mtime(), data.mtime_nsec())],
             attributes: self.attributes(path).map_err(&not_read)?,
         };
-        Record::Close(properties).write(&mut self.to)
+        Record::Close(stored).write(&mut self.to)
     }
 
-    /// Writes the blocks that are not zero. Holes only shorten the search, so they do not change the archive.
+    /// Writes the blocks that are not zero. A hole and written zeros give the same archive.
     fn data(&mut self, file: &File, size: u64) -> io::Result<()> {
         let mut next = 0;
         while next < size {
@@ -82,12 +92,12 @@ impl<W: Write> Packer<W> {
             let length = usize::try_from(size.saturating_sub(offset)).unwrap_or(usize::MAX).min(WINDOW_BYTES);
             let window = self.buffer.get_mut(..length).unwrap_or_default();
             file.read_exact_at(window, offset)?;
-            let blocks: Vec<(bool, &[u8])> = window.chunks(BLOCK_BYTES).map(|it| (is_zero(it), it)).collect();
-            for run in blocks.chunk_by(|one, other| one.0 == other.0) {
-                let length = run.iter().map(|(_, block)| block.len() as u64).sum();
-                if run.iter().any(|(is_zero, _)| !is_zero) {
+            let blocks: Vec<&[u8]> = window.chunks(BLOCK_BYTES).collect();
+            for run in blocks.chunk_by(|one, next| is_zero(one) == is_zero(next)) {
+                let length = run.iter().map(|block| block.len() as u64).sum();
+                if run.first().is_some_and(|block| !is_zero(block)) {
                     Record::Data { offset, length }.write(&mut self.to)?;
-                    run.iter().try_for_each(|(_, block)| self.to.write_all(block))?;
+                    run.iter().try_for_each(|block| self.to.write_all(block))?;
                 }
                 offset += length;
             }
@@ -95,7 +105,7 @@ impl<W: Write> Packer<W> {
         Ok(())
     }
 
-    /// Others than those of users are the host's own, such as its security labels.
+    /// Only `user.` attributes are copied. The others belong to the host, such as its security labels.
     fn attributes(&mut self, path: &Path) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let length = llistxattr(path, self.buffer.as_mut_slice())?;
         let names = self.buffer.get(..length).unwrap_or_default().split(|byte| *byte == 0);

@@ -1,5 +1,6 @@
 //! Creates the files of an archive. Its paths are not checked, so the root folder must be the volume.
 
+use std::cmp::Reverse;
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufRead, Read, Seek, SeekFrom};
@@ -8,7 +9,7 @@ use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
 
-use super::record::{ATTRIBUTE_PREFIX, Kind, Properties, Record, cannot, damaged};
+use super::record::{ATTRIBUTE_PREFIX, Kind, Metadata, Record, cannot, damaged};
 
 /// A file that awaits its `Close`.
 struct Open {
@@ -33,9 +34,9 @@ pub fn all(mut from: impl BufRead) -> io::Result<()> {
                 let copied = sought.and_then(|_| io::copy(&mut from.by_ref().take(length), file));
                 copied.map_err(cannot("write", &newest.path))?;
             }
-            Record::Close(properties) => {
+            Record::Close(metadata) => {
                 regular = None;
-                close(newest, &properties).map_err(cannot("set the properties of", &newest.path))?;
+                close(newest, metadata).map_err(cannot("set the metadata of", &newest.path))?;
                 open.pop();
             }
             Record::Link { path, to } => {
@@ -65,9 +66,11 @@ fn create(path: &OsStr, kind: &Kind) -> io::Result<Option<File>> {
     created.map(|()| None)
 }
 
-fn close(file: &Open, properties: &Properties) -> io::Result<()> {
-    let (path, (user, group)) = (OsStr::from_bytes(&file.path), properties.owner);
-    for (name, value) in &properties.attributes {
+fn close(file: &Open, mut metadata: Metadata) -> io::Result<()> {
+    let (path, (user, group)) = (OsStr::from_bytes(&file.path), metadata.owner);
+    // ext4 fills the inode first and then one block, so small attributes could take the room of a large one.
+    metadata.attributes.sort_by_key(|(name, value)| Reverse(name.len() + value.len()));
+    for (name, value) in &metadata.attributes {
         if !name.starts_with(ATTRIBUTE_PREFIX) {
             return Err(damaged("it has an extended attribute that guests cannot set"));
         }
@@ -76,10 +79,10 @@ fn close(file: &Open, properties: &Properties) -> io::Result<()> {
     // This clears the set-uid and set-gid bits, so the mode comes later.
     lchown(path, Some(user), Some(group))?;
     if !file.is_symlink {
-        fs::set_permissions(path, Permissions::from_mode(properties.mode))?;
+        fs::set_permissions(path, Permissions::from_mode(metadata.mode))?;
     }
     let [last_access, last_modification] =
-        properties.times.map(|(tv_sec, tv_nsec)| Timespec { tv_sec, tv_nsec });
+        metadata.times.map(|(tv_sec, tv_nsec)| Timespec { tv_sec, tv_nsec });
     let times = Timestamps { last_access, last_modification };
     Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
