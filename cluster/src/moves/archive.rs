@@ -1,16 +1,19 @@
 //! The archive in which the files of a shared volume move. Only the helpers of the agents know its format.
 //! The target verifies its copy by packing it again, because equal files give equal archives.
+//!
+//! On the link, each piece follows its length, and an empty piece is the end. The source does not close its
+//! direction instead, because firewalls forget a half-closed connection before a long verification ends.
 
 use std::io;
 
 use blixard_agent_api::moves::MoveRequest;
 use blixard_agent_api::{AgentError, Problem};
 use ring::digest::{Context, SHA256};
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 use super::disk::{PIECE, checksum};
-use super::link::{Link, relay, send};
+use super::link::{Link, send};
 use super::{Failure, MoveAgent};
 
 /// Completes "cannot …" in the failures of the target.
@@ -46,15 +49,28 @@ impl Archive {
     }
 }
 
+/// Sends a piece of an archive to the target.
+pub(super) async fn send_piece(link: &mut (impl AsyncWrite + Unpin), piece: &[u8]) -> io::Result<()> {
+    link.write_u64(piece.len() as u64).await?;
+    link.write_all(piece).await?;
+    link.flush().await
+}
+
 /// Passes an archive from the source on to the agent's socket, and answers with the digest of the copy.
 pub(super) async fn receive(agent: &MoveAgent, part: u32, link: Link, socket: UnixStream) -> io::Result<()> {
     let (answer, mut to_agent) = socket.into_split();
     let (mut archive, mut to_source) = tokio::io::split(link);
     let forth = async {
-        relay(&mut archive, &mut to_agent, drop).await.ok();
-        drop(to_agent);
-        // A helper that fails stops reading. A reset of the connection would discard its reason.
-        tokio::io::copy(&mut archive, &mut tokio::io::sink()).await.map(drop)
+        let mut piece = Vec::new();
+        while let length @ 1.. = archive.read_u64().await? {
+            let length = usize::try_from(length).ok().filter(|length| *length <= PIECE);
+            piece.resize(length.ok_or(io::ErrorKind::InvalidData)?, 0);
+            archive.read_exact(&mut piece).await?;
+            // A helper that fails stops reading. A reset of the connection would discard its reason.
+            to_agent.write_all(&piece).await.ok();
+        }
+        to_agent.shutdown().await.ok();
+        Ok(())
     };
     let back = async { send(&mut to_source, &digest_of_copy(agent, part, answer).await).await };
     tokio::try_join!(forth, back).map(drop)

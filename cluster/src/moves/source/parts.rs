@@ -155,7 +155,11 @@ pub(super) async fn compare(source: &Source, index: u32, part: Part) -> Result<(
 }
 
 pub(super) fn differs(source: &Source, part: Part) -> Failure {
-    Failure::other(format!("the copy of {} on node {} differs", name(source, part), source.target.name))
+    Failure::other(format!(
+        "the copy of {} on node {} differs; see the logs of that host",
+        name(source, part),
+        source.target.name
+    ))
 }
 
 async fn open(source: &Source, index: u32) -> Result<Arc<Disk>, Failure> {

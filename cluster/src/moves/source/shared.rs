@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use blixard_agent_api::moves::{MoveRequest, Part};
 use futures::future::{Either, select};
-use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncWrite;
 
 use super::Source;
 use super::copying::TARGET_MAX;
 use super::parts::{differs, name};
 use crate::moves::Failure;
-use crate::moves::archive::Archive;
+use crate::moves::archive::{Archive, send_piece};
 use crate::moves::link::Purpose;
 
 /// The target must read its copy at least this fast.
@@ -42,12 +42,12 @@ impl Source {
     ) -> Result<String, Failure> {
         let (what, broken) = (format!("read {}", name(self, part)), |error| self.target.broken(&error));
         let mut archive = Archive::new(self.agent.socket(&what, MoveRequest::Read { part: index }).await?);
-        // Reading is not watched, because the archive has nothing for a long run of zeros.
+        // Reading has no time limit, because the helper sends nothing while it skips zeros.
         while let Some(piece) = archive.next().await.map_err(|error| self.agent.cannot(&what, error))? {
-            self.watched(async { link.write_all(piece).await.map_err(broken) }).await?;
+            self.watched(async { send_piece(link, piece).await.map_err(broken) }).await?;
             self.meter.disk.fetch_add(piece.len() as u64, Ordering::Relaxed);
         }
-        self.watched(async { link.shutdown().await.map_err(broken) }).await?;
+        self.watched(async { send_piece(link, &[]).await.map_err(broken) }).await?;
         Ok(archive.digest())
     }
 }

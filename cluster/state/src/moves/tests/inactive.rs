@@ -147,7 +147,19 @@ fn memory_with_secrets_or_open_files_of_the_host_is_never_saved() {
         (it.attachments.secrets, it.attachments.idle_suspend_ms) = (Vec::new(), Some(5000));
     });
     assert_eq!(refusal(world.run(without)), MoveRefusal::Secrets("v1".into()), "its guest still has them");
-    let shared = world.group(2).unwrap();
+}
+
+#[test]
+fn a_vm_with_a_shared_volume_is_restarted_on_a_node_with_virtiofsd() {
+    let sharing = blixard_vmm_api::share::Sharing { has_virtiofsd: true, ..Default::default() };
+    let kernel = KernelRecord { stacks_mounts: true, ..crate::testing::kernel("default") };
+    let world = World::with([
+        Command::PutKernel(Box::new(kernel)),
+        Command::Node { node: 1, change: NodeChange::Sharing(sharing) },
+        new_volume(10, "files", |new| new.shared = true),
+        vm(1, 1, &["files:any"]),
+    ]);
+    let shared = world.group(1).unwrap();
     assert_eq!(shared.reason.as_deref(), Some("it has a shared volume"));
     assert!(world.state().why_no_target(&shared).starts_with("n2, n3: shared volumes need virtiofsd"));
 }
