@@ -176,7 +176,7 @@ fn output(program: &str, args: &[&str]) -> String {
     Answer::of(Command::new(program).args(args)).good()
 }
 
-fn use_pool(host: Host, disk: &str) {
+pub fn use_pool(host: Host, disk: &str) {
     host.configure(&format!("BLIXARD_AGENT_POOL={disk}"));
     host.sh("systemctl restart blixard-agent").good();
 }

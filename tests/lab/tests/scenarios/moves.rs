@@ -3,6 +3,7 @@
 use blixard_lab::{Cluster, Host, STATE, eventually, until};
 use serde_json::Value;
 
+use crate::disks::use_pool;
 use crate::echo::WORD;
 use crate::scenario::{Scenario, three_hosts};
 use crate::workers::only_on;
@@ -10,6 +11,7 @@ use crate::workers::only_on;
 pub const ALL: &[Scenario] = &[
     three_hosts!(a_running_vm_keeps_its_memory_disks_connections_secrets_and_logs).also_in_rig(),
     three_hosts!(vms_with_a_shared_volume_leave_a_drained_node_with_its_files).long().also_in_rig(),
+    three_hosts!(disks_move_between_files_and_a_thin_pool).only_in_rig(),
     three_hosts!(warm_and_forked_vms_move_and_forks_start_on_other_hosts).warm().long().also_in_rig(),
     three_hosts!(no_connection_is_lost_in_a_hundred_moves).long(),
 ];
@@ -134,6 +136,37 @@ fn vms_with_a_shared_volume_leave_a_drained_node_with_its_files(cluster: &Cluste
     first.blixard(&["volume", "clone", "files@before", "old"]).good();
     let run = ["run", "--rm", "-v", "old:/old", "busybox", "ls", "/old"];
     assert_eq!(first.blixard(&run).good(), "two\nup\n");
+}
+
+fn disks_move_between_files_and_a_thin_pool(cluster: &Cluster) {
+    let [first, pool, last] = cluster.hosts();
+    // The rig's second disk is empty.
+    use_pool(pool, "/dev/vdb");
+    first
+        .blixard(&["volume", "create", "--shared", "--size", "64M", "--node", &first.name(), "files"])
+        .good();
+    let options = [&SMALL[..], &["-v", "data:/data:size=128M"]].concat();
+    let writer = "while :; do date >>/data/dates; sync; sleep 1; done";
+    only_on(cluster, first, || first.run("db", &options, "busybox", &["sh", "-c", writer]));
+    first.exec("db", &["sh", "-c", "head -c 4000000 /dev/urandom | tee /own >/data/file; sync"]);
+    first.blixard(&["volume", "snapshot", "data", "before"]).good();
+    let with_files =
+        |script| first.blixard(&["run", "--rm", "-v", "files:/files", "busybox", "sh", "-c", script]).good();
+    with_files("echo shared >/files/file");
+    let digests =
+        || first.exec("db", &["sh", "-c", "echo 3 >/proc/sys/vm/drop_caches; md5sum /own /data/file"]);
+    let before = digests();
+    for (from, to) in [(first, pool), (pool, last)] {
+        migrate(cluster, "db", to, &["--verify"]);
+        assert_eq!(digests(), before);
+        first.blixard(&["volume", "move", "files", "--node", &to.name()]).good();
+        until_empty(from);
+        let thin = pool.sh("dmsetup ls --target thin | grep -c :").out;
+        assert_eq!(thin.trim() != "0", to == pool, "{thin} devices in the pool");
+    }
+    assert_eq!(with_files("cat /files/file"), "shared\n");
+    let mib: u64 = last.sh(&format!("du -sm {STATE}/agent/volumes | cut -f1")).good().trim().parse().unwrap();
+    assert!(mib < 64, "the disks take {mib} MiB, so their holes were filled");
 }
 
 fn warm_and_forked_vms_move_and_forks_start_on_other_hosts(cluster: &Cluster) {

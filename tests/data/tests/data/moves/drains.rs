@@ -26,6 +26,7 @@ fn a_drain_leaves_nothing_on_a_host_and_restarts_only_what_it_must(c: &Cluster) 
     let methods: Vec<_> = plan.iter().map(|vm| vm["method"].as_str().unwrap()).collect();
     assert_eq!(methods, ["live", "restart", "live", "idle", "idle"]);
     assert!(plan.iter().all(|vm| vm["target"] == "n2" && vm["keeps_disk"] == true && vm["reason"].is_null()));
+    c.says("blixard node drain --dry-run n1 | grep stopped", "64 MiB");
     c.says("blixard node drain --dry-run n1 | grep spare", "volume default/spare");
 
     assert_eq!(c.good("blixard node drain --wait n1 2>progress"), "n1");

@@ -8,6 +8,8 @@ use crate::harness::{Case, Cluster, case, stays, until};
 pub const ALL: &[Case] = &[
     case!(2, a_move_can_be_cancelled_at_each_step_before_the_handover).long(),
     case!(0, a_full_target_fails_the_move_before_or_during_the_copy).long(),
+    case!(2, a_link_that_crawls_fails_the_move_with_the_reason_in_the_events).long(),
+    case!(2, a_guest_that_writes_too_fast_is_slowed_until_it_can_move).long(),
     case!(2, a_target_that_lacks_a_feature_refuses_before_any_disk_is_copied).long(),
     case!(3, a_target_that_hangs_in_the_pause_lets_the_guest_continue_at_home).long(),
     case!(3, a_killed_node_never_costs_a_live_vm_its_memory).long(),
@@ -72,6 +74,27 @@ fn a_full_target_fails_the_move_before_or_during_the_copy(c: &Cluster) {
     c.good("rm 2/agent/ballast");
     migrate(c, "db");
     goes_on(c, 2);
+}
+
+fn a_link_that_crawls_fails_the_move_with_the_reason_in_the_events(c: &Cluster) {
+    run_db(c, "writer");
+    // Only the packets of a copy are this large.
+    let rule = "meta length > 16000 limit rate over 6/minute drop";
+    c.good(format!(
+        "nft 'table inet slow {{ chain large {{ type filter hook input priority 0; {rule}; }}; }}'"
+    ));
+    c.fails("blixard migrate db", "hardly any data");
+    c.says("blixard events", "hardly any data has reached node n2");
+    c.good("nft delete table inet slow");
+    goes_on(c, 1);
+}
+
+fn a_guest_that_writes_too_fast_is_slowed_until_it_can_move(c: &Cluster) {
+    run_on_n1(c, "--name db img hasty");
+    c.good("blixard exec db put /file cached");
+    let ended = end_of(c, &begin(c, "db"));
+    assert!(ended["phase"] == "done" && ended["progress"]["throttle_percent"] == 50, "{ended}");
+    c.has("db", "/file", "cached");
 }
 
 fn a_target_that_lacks_a_feature_refuses_before_any_disk_is_copied(c: &Cluster) {

@@ -20,6 +20,7 @@ pub struct Sending {
     stream: File,
     progress: Progress,
     was_paused: bool,
+    throttle_percent: u8,
 }
 
 impl State {
@@ -38,7 +39,8 @@ impl Vm {
                 .for_each(|disk| while !disk.take_pieces().is_empty() {});
             state.migration = Some(Migration { id: *id, stage: Stage::Sending });
             let (stream, was_paused) = (passed.remove(0), state.is_paused);
-            let sending = state.sending.insert(Sending { stream, progress: Progress::default(), was_paused });
+            let sending = Sending { stream, progress: Progress::default(), was_paused, throttle_percent: 0 };
+            let sending = state.sending.insert(sending);
             return self.send_memory(sending, false);
         }
         let (Some(sending), Some(migration)) = (&mut state.sending, &mut state.migration) else {
@@ -47,7 +49,11 @@ impl Vm {
         };
         match request {
             Request::Begin { .. } => Reply::Refused { reason: "the VM is being sent".into() },
-            Request::Status | Request::Throttle { .. } => Reply::Migrating(sending.progress.clone()),
+            Request::Status => Reply::Migrating(sending.progress.clone()),
+            Request::Throttle { percent } => {
+                sending.throttle_percent = percent;
+                Reply::Migrating(sending.progress.clone())
+            }
             Request::Written { disk } => {
                 Reply::Written { runs: self.written.lock().unwrap().entry(disk).or_default().take_pieces() }
             }
@@ -67,9 +73,18 @@ impl Vm {
         }
     }
 
-    fn send_memory(&self, Sending { stream, progress, .. }: &mut Sending, is_last: bool) -> Reply {
+    fn send_memory(
+        &self,
+        Sending { stream, progress, throttle_percent, .. }: &mut Sending,
+        is_last: bool,
+    ) -> Reply {
         let line: Line = (progress.round, is_last, self.cache.lock().unwrap().clone());
-        let line = serde_json::to_string(&line).unwrap() + "\n";
+        let mut line = serde_json::to_string(&line).unwrap();
+        if self.workload() == ["hasty"] && progress.round > 0 && *throttle_percent < 50 {
+            line += &" ".repeat(1 << 20);
+            std::thread::sleep(std::time::Duration::from_millis(400));
+        }
+        line += "\n";
         progress.queued_bytes = line.len() as u64;
         progress.sent_bytes += progress.queued_bytes;
         progress.failure = stream.write_all(line.as_bytes()).err().map(|error| error.to_string());
