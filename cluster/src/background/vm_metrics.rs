@@ -8,6 +8,7 @@ use blixard_agent_api::Phase;
 use blixard_agent_api::usage::Scope;
 use blixard_api::VmId;
 use blixard_util::locks::ignore_poison;
+use futures::FutureExt;
 use tokio_util::sync::CancellationToken;
 
 use crate::service::metrics::vm_metrics::Devices;
@@ -15,6 +16,8 @@ use crate::service::{Api, Shared};
 use crate::telemetry::settings::MetricsSettings;
 use crate::watch;
 
+/// The readers rest after this many intervals without a scrape.
+const UNUSED_MAX: u32 = 10;
 /// Number of VMs that are queried in parallel. The agent waits up to 2 s for one that does not respond.
 const ASKED_AT_ONCE: usize = 8;
 /// Time after which no further VM is queried.
@@ -25,29 +28,48 @@ const REPORT_MAX: Duration = Duration::from_secs(2);
 /// Reads the host and its VMs until `stop`.
 pub(super) async fn read(api: Shared, settings: watch::Receiver<MetricsSettings>, stop: CancellationToken) {
     let readings = &api.metrics.readings;
-    let (mut for_usage, mut for_devices) = (settings.clone(), settings);
     // The kernel counts the usage, so it is read apart from the VMMs, which may hang.
-    let usage = async {
-        loop {
-            let list = Arc::new(api.stats_here(Scope::All).await);
-            *ignore_poison(readings.usage.lock()) = Some((Instant::now(), list));
-            pause(&api, &mut for_usage).await;
-        }
-    };
-    let devices = async {
-        loop {
-            let most = usize::try_from(for_devices.borrow().device_vms).unwrap_or(usize::MAX);
-            let devices = Arc::new(read_devices(&api, most).await);
+    let usage = repeat(&api, settings.clone(), |_| async {
+        let list = Arc::new(api.stats_here(Scope::All).await);
+        *ignore_poison(readings.usage.lock()) = Some((Instant::now(), list));
+    });
+    let devices = repeat(&api, settings, |most| {
+        let api = &api;
+        async move {
+            let devices = Arc::new(read_devices(api, most).await);
             *ignore_poison(readings.devices.lock()) = devices;
-            pause(&api, &mut for_devices).await;
         }
-    };
+    });
     let both = async {
         let mut reports = api.local.changes();
         tokio::time::timeout(REPORT_MAX, reports.wait_for(|host| host.seen.is_some())).await.ok();
         tokio::join!(usage, devices)
     };
     stop.run_until_cancelled(both).await;
+}
+
+/// Reads at the interval while somebody scrapes. `read` gets the number of VMs whose devices have metrics.
+async fn repeat<F: Future>(
+    api: &Api,
+    mut settings: watch::Receiver<MetricsSettings>,
+    read: impl Fn(usize) -> F,
+) {
+    let readings = &api.metrics.readings;
+    let (mut scrapes, mut unused) = (readings.scrapes.subscribe(), 0);
+    loop {
+        let most = usize::try_from(settings.borrow().device_vms).unwrap_or(usize::MAX);
+        if unused < UNUSED_MAX {
+            read(most).await;
+        } else {
+            readings.resting.send_modify(|count| *count += 1);
+            scrapes.changed().await.ok();
+            unused = 0;
+            read(most).await;
+            readings.resting.send_modify(|count| *count -= 1);
+        }
+        pause(api, &mut settings).await;
+        unused = if scrapes.changed().now_or_never().is_some() { 0 } else { unused + 1 };
+    }
 }
 
 /// Waits until the next reading is due, or until a reload has changed the settings.

@@ -301,6 +301,22 @@ fn a_vm_that_hangs_delays_neither_scrapes_nor_the_usage_of_vms() {
 }
 
 #[test]
+fn vms_are_not_read_while_nobody_scrapes() {
+    let one = configured("one", "[metrics]\ninterval-ms = 100", &[]);
+    let (node, _agent) = (&one.node, SimAgent::start(&one.node.agent_socket(), Manner::Prompt).unwrap());
+    node.add_content();
+    node.create(1, "web");
+    // The agent adds a millisecond for each reading.
+    let series = format!(r#"blixard_vm_cpu_seconds_total{{name="web",project="default",vm="{}"}}"#, id(1));
+    node.until("there is a reading", || metric(node, &series).is_some());
+    let before = metric(node, &series).unwrap();
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    assert!(metric(node, "blixard_usage_age_seconds").unwrap() < 1.5, "a scrape gets a new reading");
+    let readings = (metric(node, &series).unwrap() - before) * 1000.0;
+    assert!(readings < 20.0, "{readings} readings");
+}
+
+#[test]
 fn a_reload_changes_how_vms_are_read_without_waiting_for_the_old_interval() {
     let (node, file) = settings::configured("metrics.interval-ms = 3600000");
     let _agent = SimAgent::start(&node.agent_socket(), Manner::Prompt).unwrap();

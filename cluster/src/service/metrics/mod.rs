@@ -94,6 +94,7 @@ pub(crate) async fn scrape(api: Shared, format: Format) -> Result<Bytes, Failure
             Failure::unavailable(format!("{SCRAPES_MAX} other clients are reading metrics")).retryable()
         );
     };
+    api.metrics.readings.want().await;
     let written =
         tokio::task::spawn_blocking(move || Scrape { text: text(&api, format), _place: place }).await;
     let scrape = written.map_err(|error| Failure::internal(format!("cannot write the metrics: {error}")))?;

@@ -1,8 +1,9 @@
 //! Metrics of this host and its VMs. `background/vm_metrics.rs` reads them at an interval and a scrape shows
-//! the newest reading, so that neither a VM nor an agent that hangs delays a scrape.
+//! the newest reading, so that neither a VM nor an agent that hangs delays a scrape. It rests while nobody
+//! scrapes, and the first scrape after that waits briefly for a reading.
 
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use blixard_api::VmId;
 use blixard_api::stats::{NodeStats, StatsList, VmStats};
@@ -11,6 +12,7 @@ use blixard_vmm_api::stats::{Histogram, Sample, Value};
 
 use crate::service::Api;
 use crate::telemetry::text::{Bucket, Labels, Text, from_us};
+use crate::watch;
 
 /// Name and help of a family, and how its value is found.
 type Family<T> = (&'static str, &'static str, fn(&T) -> Option<u64>);
@@ -43,11 +45,34 @@ const OF_VM: [Family<VmStats>; 11] = [
     ("blixard_vm_network_sent_bytes_total", "Sent by a VM", |vm| vm.sent_bytes),
 ];
 
+/// Longest wait of a scrape for readers that have rested.
+const WAKING_MAX: Duration = Duration::from_secs(2);
+
 /// The newest readings.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Readings {
     pub(crate) usage: Mutex<Option<(Instant, Arc<StatsList>)>>,
     pub(crate) devices: Mutex<Arc<Devices>>,
+    /// Notified of each scrape.
+    pub(crate) scrapes: watch::Sender<()>,
+    /// The number of readers that have not read since they began to rest.
+    pub(crate) resting: watch::Sender<u32>,
+}
+
+impl Default for Readings {
+    fn default() -> Self {
+        let (scrapes, resting) = (watch::Sender::new(()), watch::Sender::new(0));
+        Self { usage: Mutex::default(), devices: Mutex::default(), scrapes, resting }
+    }
+}
+
+impl Readings {
+    /// Keeps the readers at work, and waits for a new reading if they have rested.
+    pub(in crate::service) async fn want(&self) {
+        self.scrapes.send_replace(());
+        let mut resting = self.resting.subscribe();
+        tokio::time::timeout(WAKING_MAX, async { resting.wait_for(|it| *it == 0).await.is_ok() }).await.ok();
+    }
 }
 
 /// The counters that VMMs keep.
