@@ -13,7 +13,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::plan::OnLeaseEnd;
-use blixard_agent_api::{Generation, HostPlan, VmPlan};
+use blixard_agent_api::{Generation, HostPlan, PlanChange, VmPlan};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 use nix::errno::Errno;
@@ -50,6 +50,17 @@ impl Terms {
     pub fn of(plan: &HostPlan) -> Self {
         let run_on = plan.vms.iter().filter(|vm| vm.on_lease_end == OnLeaseEnd::RunOn);
         Self { generation: plan.generation, run_on: run_on.map(|vm| vm.vm).collect() }
+    }
+
+    /// The terms after a change of their plan.
+    #[must_use]
+    pub fn after(mut self, change: &PlanChange) -> Self {
+        for vm in change.plan.vms.iter().map(|vm| &vm.vm).chain(&change.dropped) {
+            self.run_on.remove(vm);
+        }
+        let changed = Self::of(&change.plan);
+        self.run_on.extend(changed.run_on);
+        Self { generation: changed.generation, ..self }
     }
 
     /// Writes the terms for the guard. It does not read the plan itself, because the state folder may be on a
@@ -168,9 +179,18 @@ impl Freezer {
         !state.names_cluster || state.node == Some(node)
     }
 
+    /// The terms of the stored plan.
+    pub fn terms(&self) -> Terms {
+        self.state().terms.clone()
+    }
+
     /// Takes over the terms of a plan.
     pub fn set_plan(&self, plan: &HostPlan) {
-        let terms = Terms::of(plan);
+        self.set_terms(Terms::of(plan), plan);
+    }
+
+    /// Like [`Self::set_plan`], if the terms are known. The plan may lack VMs.
+    pub fn set_terms(&self, terms: Terms, plan: &HostPlan) {
         let mut state = self.state();
         state.terms = terms;
         state.names_cluster = plan.cluster != 0;

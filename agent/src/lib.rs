@@ -73,6 +73,7 @@ pub mod lease_file;
 pub mod observe;
 pub mod plan_check;
 pub mod plan_file;
+pub mod plan_journal;
 pub mod privileges;
 pub mod process;
 pub mod reconcile;

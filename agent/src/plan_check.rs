@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use blixard_agent_api::plan::{VMS_MAX, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUMES_MAX};
 use blixard_agent_api::storage::{STORAGES_MAX, StoragePlan};
-use blixard_agent_api::{HostPlan, MovesPlan, VmPlan};
+use blixard_agent_api::{HostPlan, MovesPlan, PlanChange, VmPlan};
 use blixard_netd_api::NicId;
+use blixard_vmm_api::VmId;
 
 use crate::{disks, launch};
 
@@ -65,16 +66,41 @@ pub fn check(plan: &HostPlan) -> Result<(), String> {
     check_moves(&plan.moves)?;
     let mut vms = BTreeSet::new();
     for vm in &plan.vms {
-        let checked = check_vm(vm, &networks).and_then(|()| disks::check(vm, &volumes));
-        checked.map_err(|problem| format!("VM {}: {problem}", vm.vm))?;
-        if volumes.contains(&vm.vm) {
-            return Err(format!("VM {}: a volume has the same identity", vm.vm));
-        }
+        check_vm(vm, &networks).map_err(|problem| format!("VM {}: {problem}", vm.vm))?;
+        check_volumes_of(vm, &volumes)?;
         if !vms.insert(vm.vm) {
             return Err(format!("VM {}: planned twice", vm.vm));
         }
     }
     Ok(())
+}
+
+/// Checks that a change leads from the stored plan to a valid one.
+///
+/// # Errors
+/// See [`check`].
+pub fn check_change(stored: &HostPlan, PlanChange { plan, dropped, .. }: &PlanChange) -> Result<(), String> {
+    check(plan)?;
+    let changed: BTreeSet<_> = plan.vms.iter().map(|vm| vm.vm).collect();
+    if let Some(vm) = changed.intersection(dropped).next() {
+        return Err(format!("VM {vm}: both planned and dropped"));
+    }
+    let mut others = stored.vms.iter().filter(|vm| !changed.contains(&vm.vm) && !dropped.contains(&vm.vm));
+    if stored.vms.len() + changed.len() > VMS_MAX && others.clone().count() + changed.len() > VMS_MAX {
+        return Err(format!("at most {VMS_MAX} VMs are allowed"));
+    }
+    if stored.volumes == plan.volumes {
+        return Ok(());
+    }
+    let volumes = plan.volumes.iter().map(|volume| volume.id).collect();
+    others.try_for_each(|vm| check_volumes_of(vm, &volumes))
+}
+
+fn check_volumes_of(vm: &VmPlan, volumes: &BTreeSet<VmId>) -> Result<(), String> {
+    if volumes.contains(&vm.vm) {
+        return Err(format!("VM {}: a volume has the same identity", vm.vm));
+    }
+    disks::check(vm, volumes).map_err(|problem| format!("VM {}: {problem}", vm.vm))
 }
 
 /// A volume with an unknown storage would be created on this host instead.

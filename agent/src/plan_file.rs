@@ -29,8 +29,8 @@ use blixard_vmm_api::guest::stack::Stack;
 use blixard_vmm_api::names::NameOptions;
 use serde::{Deserialize, Serialize};
 
-use crate::durable;
 use crate::record::projects_differ;
+use crate::{durable, plan_journal};
 
 /// Name of the file with the fields that all versions know.
 const FILE: &str = "plan.json";
@@ -325,6 +325,16 @@ pub fn store(
     store_older(state, plan)
 }
 
+/// Stores the plan to which the journal has led. After a crash between the two writes, the journal corrects
+/// the older file.
+///
+/// # Errors
+/// An I/O error.
+pub fn store_changed(state: &Path, plan: &HostPlan, names: BTreeMap<VmId, String>) -> io::Result<()> {
+    let newer = NewerFields { removed: plan.removed.clone(), ..NewerFields::of(plan, names, |_| false) };
+    store(state, plan, &newer, None)
+}
+
 /// Writes `plan-more.json`. [`store_older`] must succeed before the next plan is stored.
 ///
 /// # Errors
@@ -390,7 +400,8 @@ pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
         vm.has_volume = newer.has_volume.contains(&(vm.vm, vm.epoch));
         vm.module_image = newer.module_images.get(&vm.vm).copied();
     }
-    Ok(Some(StoredPlan { plan, names: newer.names, is_behind }))
+    let mut stored = StoredPlan { plan, names: newer.names, is_behind };
+    plan_journal::replay(state, &mut stored).map(|()| Some(stored))
 }
 
 /// Forgets to which cluster the stored plan belongs, so that the agent accepts the plan of any cluster.
@@ -399,8 +410,14 @@ pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
 /// # Errors
 /// As [`load`], or a file cannot be written.
 pub fn release(state: &Path) -> Result<bool, String> {
-    let Some(Files { plan, newer, is_behind }) = read_both(state)? else { return Ok(false) };
     let not_written = |e| format!("cannot write the plan in {}: {e}", state.display());
+    if plan_journal::exists(state) {
+        if let Some(StoredPlan { plan, names, .. }) = load(state)? {
+            store_changed(state, &plan, names).map_err(not_written)?;
+        }
+        plan_journal::remove(state).map_err(not_written)?;
+    }
+    let Some(Files { plan, newer, is_behind }) = read_both(state)? else { return Ok(false) };
     if is_behind {
         write_older(state, &plan).map_err(not_written)?;
     }

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::request::OBSERVE_WAIT_MS_MAX;
 use blixard_agent_api::usage::Scope;
-use blixard_agent_api::{BlobRef, HostPlan, Problem, ProblemKind, Reply, Request};
+use blixard_agent_api::{BlobRef, Problem, ProblemKind, Reply, Request};
 use blixard_ipc::{Connection, IpcError, Listener, MESSAGE_BYTES_MAX, Message};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
+use self::plans::PlanFiles;
 use crate::error::{refused, sentence};
-use crate::freezer::Terms;
 use crate::guest_stream;
 use crate::host::Host;
 use crate::host::moments::Contact;
@@ -22,12 +22,13 @@ use crate::launch;
 use crate::lease;
 use crate::named::{capture, copying, work};
 use crate::permits::{Permit, Permits};
-use crate::plan_check::{Objection, check, check_project, objection};
-use crate::plan_file::{self, NewerFields};
+use crate::plan_check::check_project;
 use crate::store::StoreError;
 use crate::system::boottime_ms;
 use crate::volume::handover;
 use crate::{doctor, kept, moves, shutdown, sleep, usage, vmm_stats};
+
+mod plans;
 
 /// Maximum number of connections at a time: twice as many as a node has threads for requests, so that no
 /// request is refused because of others. Requests that take long have limits of their own ([`Permits`] and
@@ -41,8 +42,6 @@ const EXAMINATIONS_MAX: usize = 2;
 const ROUTINGS_MAX: usize = 3;
 /// How long the node may take to read a reply.
 const REPLY_TIME_MAX: Duration = Duration::from_secs(30);
-/// How long `plan.json` waits for a guest that has arrived. Its flushes would delay the guest.
-const ARRIVAL_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// The server.
 #[derive(Debug)]
@@ -58,15 +57,6 @@ pub struct Server {
     permits: Permits,
     /// Locked while a plan is stored, because two at once would race for the file.
     storing: Mutex<PlanFiles>,
-}
-
-/// The state of the plan's files.
-#[derive(Debug, Default)]
-struct PlanFiles {
-    /// What was last written to `plan-more.json`, if all of that plan was stored.
-    newer: Option<NewerFields>,
-    /// `plan.json` lacks a handover that is in effect.
-    is_behind: bool,
 }
 
 /// Counts one operation until it is dropped.
@@ -210,6 +200,14 @@ impl Server {
             Request::Apply(plan) => {
                 self.apply(plan, node)?;
                 Ok((Reply::Report(Box::new(host.report_after(0, 0, Instant::now()))), vec![]))
+            }
+            Request::Change { change, seen } => {
+                self.change(change, node)?;
+                Ok((Reply::Changes(Box::new(host.changes_after(seen, Instant::now()))), vec![]))
+            }
+            Request::ObserveChanges { seen, wait_ms } => {
+                let wait = Duration::from_millis(wait_ms.min(OBSERVE_WAIT_MS_MAX));
+                Ok((Reply::Changes(Box::new(host.changes_after(seen, Instant::now() + wait))), vec![]))
             }
             Request::StoredPlan => {
                 let plan = host.core().plan.clone();
@@ -399,112 +397,6 @@ impl Server {
         }
         Ok(())
     }
-
-    fn apply(&self, mut plan: HostPlan, node: i32) -> Result<(), Problem> {
-        let received_at = Instant::now();
-        let mut files = ignore_poison(self.storing.lock());
-        let (stored, has_vms) = {
-            let core = self.host.core();
-            (core.plan.clone(), core.has_vms())
-        };
-        let objection = stored.as_ref().and_then(|stored| objection(stored, &plan, has_vms));
-        self.host.freezer.set_node((objection != Some(Objection::Foreign)).then_some(node));
-        // Only now: a plan that cannot be carried out must not keep the node from renewing leases.
-        check(&plan).map_err(|message| refused(ProblemKind::Invalid, message))?;
-        plan.removed = self.host.core().removed_by_owners(&plan);
-        // The stored plan has only the result. The name of an image has its project.
-        plan.removed_projects.retain(|id, _| plan.storage.volumes.contains_key(id));
-        plan.removed.retain(|id| !plan.storage.volumes.contains_key(id));
-        let state = &self.host.config.state;
-        let not_stored = |e| refused(ProblemKind::Host, format!("cannot store the plan: {e}"));
-        if let Some(stored) = stored {
-            match objection {
-                Some(Objection::Foreign) => {
-                    return Err(refused(ProblemKind::NotNow, self.of_another_cluster()));
-                }
-                Some(Objection::Stale) => {
-                    let message = format!("plan {} is older than {}", plan.generation, stored.generation);
-                    return Err(refused(ProblemKind::Stale, message));
-                }
-                None => {}
-            }
-            if plan.cluster == 0 && has_vms {
-                // An older node of the same cluster does not send this number.
-                plan.cluster = stored.cluster;
-            }
-            self.catch_up(&mut files).map_err(not_stored)?;
-            if *stored == plan {
-                return Ok(());
-            }
-        }
-        // Before the plan is stored, so that no later agent finds a kept volume under a planned id.
-        let ids = plan.vms.iter().map(|vm| vm.vm).chain(plan.volumes.iter().map(|volume| volume.id));
-        for id in ids.filter(|id| self.host.kept.contains(*id)) {
-            kept::free_id(&self.host, id)?;
-        }
-        self.host.record_projects(&plan);
-        moves::before_plan(&self.host).map_err(not_stored)?;
-        if plan.leased {
-            lease::begin(&self.host).map_err(not_stored)?;
-        }
-        let newer = {
-            let core = self.host.core();
-            let is_here = |vm| {
-                core.named.contains(vm) || core.vms.get(&vm).is_some_and(|entry| entry.recorded.is_some())
-            };
-            NewerFields::of(&plan, core.leaving(&plan), is_here).replacing(core.plan.as_deref(), &plan)
-        };
-        // After a failure the file may have either content, so the next plan writes it again.
-        let before = files.newer.take();
-        let is_early = before.is_some() && newer.is_handover();
-        if is_early {
-            plan_file::store_newer(state, &newer).map_err(not_stored)?;
-        } else {
-            plan_file::store(state, &plan, &newer, before.as_ref()).map_err(not_stored)?;
-        }
-        Terms::of(&plan)
-            .publish(&self.host.config.run)
-            .map_err(|e| refused(ProblemKind::Host, format!("cannot write the guard's terms: {e}")))?;
-        files.newer = Some(newer);
-        let (generation, vms) = (plan.generation.0, plan.vms.len());
-        let is_in_time = ignore_poison(self.contact.lock()).is_steady(boottime_ms());
-        let mut core = self.host.core();
-        if is_in_time {
-            core.named.moments.accept(&plan.copy_by);
-        }
-        core.set_plan(plan);
-        core.moves.plan_times = Some((received_at, Instant::now()));
-        drop(core);
-        self.host.wake.notify_one();
-        if is_early {
-            files.is_behind = true;
-            self.host.wait_for(Instant::now() + ARRIVAL_TIME_MAX, |core| !core.takes_over());
-            self.catch_up(&mut files).map_err(not_stored)?;
-        }
-        tracing::info!(generation, vms, is_early, "plan stored");
-        Ok(())
-    }
-
-    /// Writes `plan.json` if it lacks a handover. The next `plan-more.json` will not have these VMs either.
-    fn catch_up(&self, files: &mut PlanFiles) -> std::io::Result<()> {
-        let plan = self.host.core().plan.clone();
-        if let Some(plan) = plan.filter(|_| files.is_behind) {
-            plan_file::store_older(&self.host.config.state, &plan)?;
-            files.is_behind = false;
-        }
-        Ok(())
-    }
-
-    /// Why the plan of another cluster is refused, and what to do.
-    fn of_another_cluster(&self) -> String {
-        let state = self.host.config.state.display();
-        let program = std::env::args().next().unwrap_or_else(|| "blixard-agent".into());
-        format!(
-            "this host has VMs of another cluster, which keep running. If the node has lost its state folder, restore that from a backup (see docs/how-to/back-up.md). If the old \
-             cluster no longer exists, stop the agent, run `{program} --state {state} release`, and start it again: these VMs are then ended \
-             and their disks kept until you remove them"
-        )
-    }
 }
 
 fn stream(opened: Result<OwnedFd, guest_stream::StreamError>) -> Answer {
@@ -518,9 +410,10 @@ fn stream(opened: Result<OwnedFd, guest_stream::StreamError>) -> Answer {
 mod tests {
     use std::path::Path;
 
-    use blixard_agent_api::{AgentClient, AgentError, Generation, MovePlan, MovesPlan, VmPlan};
+    use blixard_agent_api::{AgentClient, AgentError, Generation, HostPlan, MovePlan, MovesPlan, VmPlan};
 
     use super::*;
+    use crate::plan_file;
     use crate::vm::{RunningVmm, VmmState};
     use crate::vmm_watch::VmmProcess;
 

@@ -14,6 +14,7 @@ use blixard_vmm_api::stats::Sample;
 
 use crate::blob::{BlobRef, Digest};
 use crate::capture::{Capture, WantedDisk};
+use crate::changes::{PlanChange, ReportChange, ReportVersion};
 use crate::moves::{MoveReply, MoveRequest};
 use crate::plan::{Generation, HostPlan};
 use crate::report::HostReport;
@@ -69,6 +70,24 @@ impl AgentClient {
     /// See [`AgentError`].
     pub fn apply(&self, plan: HostPlan) -> Result<HostReport, AgentError> {
         report(self.call(&Request::Apply(plan), None, CALL_TIME_MAX)?)
+    }
+
+    /// See [`Request::Change`].
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub fn change(&self, change: PlanChange, seen: ReportVersion) -> Result<ReportChange, AgentError> {
+        changes(self.call(&Request::Change { change, seen }, None, CALL_TIME_MAX)?)
+    }
+
+    /// See [`Request::ObserveChanges`].
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub fn observe_changes(&self, seen: ReportVersion, wait_ms: u64) -> Result<ReportChange, AgentError> {
+        let wait_ms = wait_ms.min(OBSERVE_WAIT_MS_MAX);
+        let time = CALL_TIME_MAX + Duration::from_millis(wait_ms);
+        changes(self.call(&Request::ObserveChanges { seen, wait_ms }, None, time)?)
     }
 
     /// See [`Request::StoredPlan`].
@@ -374,6 +393,13 @@ impl AgentClient {
             (Reply::Refused(problem), _) => Err(AgentError::Refused(problem)),
             answer => Ok(answer),
         }
+    }
+}
+
+fn changes(answer: (Reply, Vec<OwnedFd>)) -> Result<ReportChange, AgentError> {
+    match answer {
+        (Reply::Changes(change), _) => Ok(*change),
+        _ => Err(AgentError::Confused),
     }
 }
 

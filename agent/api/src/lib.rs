@@ -3,7 +3,8 @@
 //! The node sends the whole [`HostPlan`]. The agent makes the host match it and returns a [`HostReport`] of
 //! what it observes. A plan is desired state, so sending it again is harmless. A plan with a lower generation
 //! than the stored one is refused. The agent keeps working between requests and never calls the node: to get
-//! news, the node sends [`Request::Observe`].
+//! news, the node sends [`Request::Observe`]. Once both have a whole plan and a whole report, they can
+//! exchange differences: [`PlanChange`] and [`ReportChange`].
 //!
 //! * `blob`: content by digest (images, kernels, initramfs)
 //! * [`plan`]: the desired state of a host
@@ -19,6 +20,7 @@
 
 mod blob;
 pub mod capture;
+mod changes;
 pub mod client;
 pub mod held;
 pub mod moves;
@@ -32,6 +34,7 @@ pub mod usage;
 pub use blixard_netd_api::routing;
 pub use blob::{BlobRef, Digest};
 pub use capture::{Capture, CapturedDisk, Mark, SEGMENT_BYTES, WantedDisk};
+pub use changes::{PlanChange, ReportChange, ReportVersion};
 pub use client::{AgentClient, AgentError};
 pub use held::HeldLease;
 pub use moves::{MovePlan, MovesPlan};

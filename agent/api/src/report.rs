@@ -94,6 +94,9 @@ pub struct HostReport {
     /// [`VmPlan::inactive`](crate::VmPlan::inactive), and the fields and requests that belong to them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_moves: bool,
+    /// The agent knows [`Request::Change`](crate::Request::Change).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_changes: bool,
     /// The processor that this host can give to guests, if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<CpuBaseline>,

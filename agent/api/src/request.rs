@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::{BlobRef, Digest};
 use crate::capture::{CaptureReply, WantedDisk};
+use crate::changes::{PlanChange, ReportChange, ReportVersion};
 use crate::moves::{MoveReply, MoveRequest};
 use crate::plan::{Generation, HostPlan};
 use crate::report::HostReport;
@@ -19,10 +20,25 @@ pub const OBSERVE_WAIT_MS_MAX: u64 = 60_000;
 /// A request of the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-#[expect(clippy::large_enum_variant, reason = "requests are handled one by one, and are not stored")]
 pub enum Request {
     /// Store this plan and make the host match it. Returns [`Reply::Report`] at once.
     Apply(HostPlan),
+    /// Like [`Self::Apply`], for the difference from the stored plan. Returns [`Reply::Changes`]. Refused
+    /// with [`ProblemKind::NotNow`] if the agent needs the whole plan. Only agents that report
+    /// [`has_changes`](crate::HostReport::has_changes) know this and the next request.
+    Change {
+        /// The difference.
+        change: PlanChange,
+        /// The newest report that the node has seen.
+        seen: ReportVersion,
+    },
+    /// Like [`Self::Observe`]. Returns [`Reply::Changes`].
+    ObserveChanges {
+        /// The newest report that the node has seen.
+        seen: ReportVersion,
+        /// Longest wait, at most [`OBSERVE_WAIT_MS_MAX`].
+        wait_ms: u64,
+    },
     /// Returns [`Reply::Plan`]. Only agents that report [`has_keep`](crate::HostReport::has_keep) know this.
     StoredPlan,
     /// Returns [`Reply::Report`] as soon as the report is newer than (`agent_instance`, `revision`), or after
@@ -191,6 +207,8 @@ pub enum Reply {
     Done,
     /// The observed state of the host.
     Report(Box<HostReport>),
+    /// What has changed in it.
+    Changes(Box<ReportChange>),
     /// The stored plan; an empty one before the first.
     Plan(Box<HostPlan>),
     /// The message carries a descriptor.

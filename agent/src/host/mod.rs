@@ -5,7 +5,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::report::Capacity;
-use blixard_agent_api::{BlobRef, Digest, HostPlan, HostReport, VmPlan};
+use blixard_agent_api::{Digest, HostReport, ReportChange, ReportVersion};
 use blixard_netd_api::NetdClient;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
@@ -33,8 +33,10 @@ pub(crate) mod kept;
 pub(crate) mod moments;
 pub(crate) mod moves;
 pub(crate) mod named;
+mod planned;
 mod polling;
 pub(crate) mod projects;
+mod report_log;
 mod roles;
 pub(crate) mod snapshots;
 pub(crate) mod spares;
@@ -230,7 +232,10 @@ impl Host {
         let mark = |entry: &Vm| entry.recorded.as_ref().and_then(|recorded| Some(recorded.arrival?.id));
         let before = mark(entry);
         entry.recorded = record.apply(entry.recorded.take());
-        if mark(entry) != before {
+        let has_other_mark = mark(entry) != before;
+        // The record decides whether the report has the VM at all.
+        core.note_change(vm);
+        if has_other_mark {
             core.revision += 1;
             self.report_changed.notify_all();
         }
@@ -257,7 +262,11 @@ impl Host {
         if let Some(at) = entry.update_volatile(Instant::now()) {
             core.timers.insert((at, vm));
         }
-        match entry.update_report(vm, planned.as_deref(), snapshot, &self.store) {
+        let change = entry.update_report(vm, planned.as_deref(), snapshot, &self.store);
+        if !matches!(change, Change::None) {
+            core.note_change(vm);
+        }
+        match change {
             Change::None => return,
             Change::Progress if core.progress_due().is_some() => return,
             Change::Progress => core.progress = Some((core.revision, Instant::now() + PROGRESS_DELAY_MAX)),
@@ -276,6 +285,7 @@ impl Host {
         if unwanted && core.vms.get(&vm).is_some_and(done) {
             core.vms.remove(&vm);
             core.names.remove(&vm);
+            core.note_change(vm);
             core.revision += 1;
             self.report_changed.notify_all();
         }
@@ -354,6 +364,16 @@ impl Host {
     /// Returns the report as soon as it is newer than the one of this `instance` and `revision`, or at
     /// `deadline`.
     pub fn report_after(&self, instance: u64, revision: u64, deadline: Instant) -> HostReport {
+        self.wait_for_report(ReportVersion { agent_instance: instance, revision }, deadline, false).report
+    }
+
+    /// Like [`Self::report_after`], with only the VMs that have changed, if these are known.
+    pub fn changes_after(&self, seen: ReportVersion, deadline: Instant) -> ReportChange {
+        self.wait_for_report(seen, deadline, true)
+    }
+
+    fn wait_for_report(&self, seen: ReportVersion, deadline: Instant, only_changes: bool) -> ReportChange {
+        let ReportVersion { agent_instance: instance, revision } = seen;
         let mut core = self.core();
         while core.instance == instance && core.revision <= revision {
             let until = core.progress_due().map_or(deadline, |due| due.min(deadline));
@@ -368,7 +388,17 @@ impl Host {
             core.revision += 1;
             self.report_changed.notify_all();
         }
-        let mut report = self.report(&core);
+        // The cluster would take the report of a displaced VM for that of the new VM with its id.
+        let of_vm = |vm: VmId| core.vms.get(&vm).filter(|_| !core.is_displaced(vm))?.report().cloned();
+        let changed = core.report_log.since(revision).filter(|_| only_changes && core.instance == instance);
+        let (since, mut vms, mut gone) = (changed.as_ref().map(|_| revision), vec![], BTreeSet::new());
+        for vm in changed.map_or_else(|| core.vms.keys().copied().collect(), Vec::from_iter) {
+            match of_vm(vm) {
+                Some(report) => vms.push(report),
+                None => gone.extend(since.map(|_| vm)),
+            }
+        }
+        let mut report = HostReport { vms, ..self.report(&core) };
         let spare_bytes: Vec<u64> = report.vms.iter().map(|vm| core.spare_bytes(vm.vm)).collect();
         drop(core);
         for vm in &mut report.vms {
@@ -380,20 +410,17 @@ impl Host {
                 vm.memory_bytes = cgroups.memory_bytes(vm.vm).map(|bytes| bytes.saturating_add(more));
             }
         }
-        report
+        ReportChange { since, report, gone }
     }
 
+    /// The report without its VMs.
     fn report(&self, core: &Core) -> HostReport {
-        let planned = core.plan.iter().flat_map(|plan| planned_content(plan));
-        let missing: BTreeSet<BlobRef> = planned.filter(|blob| !self.store.has(blob)).collect();
-        // The cluster would take the report of a displaced VM for that of the new VM with its id.
-        let vms = core.vms.iter().filter(|(vm, _)| !core.is_displaced(**vm));
         HostReport {
             revision: core.revision,
             agent_instance: core.instance,
             generation: core.plan.as_ref().map(|plan| plan.generation).unwrap_or_default(),
-            vms: vms.filter_map(|(_, vm)| vm.report().cloned()).collect(),
-            missing: missing.into_iter().collect(),
+            vms: vec![],
+            missing: core.content.iter().copied().filter(|blob| !self.store.has(blob)).collect(),
             blobs: self.store.list(),
             capacity: self.capacity(),
             problems: core.problems.values().cloned().chain(self.kept.problem()).collect(),
@@ -413,6 +440,7 @@ impl Host {
             sharing: ignore_poison(self.sharing.lock()).clone(),
             storages: core.storages.report(),
             has_moves: true,
+            has_changes: true,
             cpu: self.cpu.get().cloned(),
             arriving: core
                 .arriving_vms()
@@ -445,7 +473,7 @@ impl Host {
 
     /// The digests of all content that the stored plan names, and of the images below all disks.
     pub fn needed_digests(&self, core: &Core) -> BTreeSet<Digest> {
-        let planned = core.plan.iter().flat_map(|plan| planned_content(plan));
+        let planned = core.content.iter().copied();
         let below_vms = core.vms.values().filter_map(|vm| vm.recorded.as_ref()?.image);
         let kept = self.kept.volumes();
         let below_kept = kept.values().filter_map(|(volume, _)| volume.image);
@@ -453,14 +481,11 @@ impl Host {
     }
 }
 
-/// All content that a plan names.
-fn planned_content(plan: &HostPlan) -> impl Iterator<Item = BlobRef> + '_ {
-    plan.blobs.iter().copied().chain(plan.vms.iter().flat_map(VmPlan::blobs))
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use std::path::Path;
+
+    use blixard_agent_api::BlobRef;
 
     use super::*;
     use crate::config::Settings;

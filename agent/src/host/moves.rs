@@ -95,7 +95,8 @@ impl Moves {
     /// Takes over a new plan.
     pub fn set_plan(&mut self, plan: &HostPlan) {
         let of_vms = plan.vms.iter().map(|vm| vm.vm);
-        let planned: BTreeSet<VmId> = of_vms.chain(plan.volumes.iter().map(|volume| volume.id)).collect();
+        let all = || of_vms.chain(plan.volumes.iter().map(|volume| volume.id)).collect();
+        let planned: BTreeSet<VmId> = if plan.moves.departed.is_empty() { BTreeSet::new() } else { all() };
         let with = |moves: &[MovePlan], role| -> Vec<(VmId, Role)> {
             moves.iter().flat_map(MovePlan::ids).map(|id| (id, role)).collect()
         };

@@ -4,9 +4,10 @@ use std::thread;
 use std::time::Duration;
 
 use blixard_util::locks::ignore_poison;
+use blixard_vmm_api::VmId;
 
 use super::Host;
-use crate::share::{daemon, declared, devices};
+use crate::share::{daemon, declared};
 use crate::vm::Vm;
 
 /// Time between two checks. Neither the folder nor the program need exist, so they cannot be watched.
@@ -15,8 +16,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 impl Host {
     /// Only the first one of each start counts, because the cluster replicates it.
     fn note_refused_databases(&self) {
-        let plans: Vec<_> = self.core().planned.values().cloned().collect();
-        for vm in plans.iter().filter(|plan| !devices::planned(plan).is_empty()).map(|plan| plan.vm) {
+        let vms: Vec<_> =
+            self.core().planned.values().filter(|it| it.needs_virtiofsd()).map(|it| it.vm).collect();
+        for vm in vms {
             let has_none = |it: &Vm| it.vmm.is_running() && it.start.refused_database.is_none();
             let is_wanted = self.core().vms.get(&vm).is_some_and(has_none);
             if is_wanted && let Some(name) = daemon::refused_database(&self.config.sockets_of(vm)) {
@@ -28,10 +30,13 @@ impl Host {
 
     /// What the host stores for each disk that is getting full, in steps of 256 MiB. A guest reports such a
     /// disk before it has written its cache.
-    fn stored_steps(&self) -> Vec<Option<u64>> {
-        let filling: Vec<_> =
-            self.core().vms.values().filter_map(Vm::report).flat_map(|it| it.filling.clone()).collect();
-        filling.iter().map(|(disk, _)| Some(self.volumes.used_bytes(*disk)? >> 28)).collect()
+    fn stored_steps(&self) -> Vec<(VmId, Option<u64>)> {
+        let filling: Vec<_> = {
+            let core = self.core();
+            let reports = core.vms.values().filter_map(Vm::report);
+            reports.flat_map(|it| it.filling.iter().map(|(disk, _)| (it.vm, *disk))).collect()
+        };
+        filling.into_iter().map(|(vm, disk)| (vm, self.volumes.used_bytes(disk).map(|it| it >> 28))).collect()
     }
 
     /// Reports changes until the agent ends.
@@ -44,8 +49,10 @@ impl Host {
             let before = std::mem::replace(&mut *ignore_poison(self.sharing.lock()), now.clone());
             let stored = self.stored_steps();
             if before != now || stored_before != stored {
+                let mut core = self.core();
+                stored.iter().for_each(|(vm, _)| core.note_change(*vm));
                 stored_before = stored;
-                self.core().count_change();
+                core.count_change();
                 self.notify_report();
             }
         }

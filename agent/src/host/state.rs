@@ -4,17 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::{HostPlan, VmPlan};
+use blixard_agent_api::{BlobRef, HostPlan, VmPlan};
 use blixard_netd_api::NetworkSpec;
 use blixard_vmm_api::VmId;
 
+use super::Host;
 use super::moves::Moves;
 use super::named::Named;
+use super::report_log::ReportLog;
 use super::snapshots::Snapshots;
 use super::spares::Spares;
 use super::start_queue::{Stage, StartQueue, TURN_BASE};
 use super::storages::Checks;
-use super::{Host, roles};
 use crate::failure::Failure;
 use crate::freezer::Freezer;
 use crate::process::run_delay;
@@ -51,7 +52,7 @@ pub struct Core {
     /// When to check a VM again.
     pub timers: BTreeSet<(Instant, VmId)>,
     /// See [`Host::freezer`].
-    freezer: Arc<Freezer>,
+    pub(super) freezer: Arc<Freezer>,
     start_queue: StartQueue,
     /// Snapshots, from which forks continue.
     pub snapshots: Snapshots,
@@ -83,6 +84,9 @@ pub struct Core {
     pub problems: BTreeMap<&'static str, String>,
     pub(super) instance: u64,
     pub(super) revision: u64,
+    pub(super) report_log: ReportLog,
+    /// All content that the stored plan names.
+    pub(super) content: BTreeSet<BlobRef>,
     /// A VM has started since the spare disks were last refilled.
     pub(crate) wants_spare_disks: bool,
     /// Unreported progress of a start: the revision at which it occurred, and the deadline for reporting it.
@@ -118,6 +122,11 @@ impl Core {
         self.revision += 1;
     }
 
+    /// Lets the next report list this VM, or say that it is gone.
+    pub(super) fn note_change(&mut self, vm: VmId) {
+        self.report_log.note(vm, self.revision, self.vms.len());
+    }
+
     /// When the progress of a start has to be reported; `None` if the newest revision contains all of it.
     pub(super) fn progress_due(&self) -> Option<Instant> {
         self.progress.filter(|(revision, _)| *revision == self.revision).map(|(_, due)| due)
@@ -126,8 +135,11 @@ impl Core {
     /// The slots below `count` that are not in use, in ascending order.
     pub fn free_slots(&self, count: Slot) -> impl Iterator<Item = Slot> + use<> {
         let of_vms = self.vms.values().filter_map(|vm| Some(vm.recorded.as_ref()?.slot));
-        let taken: BTreeSet<Slot> = of_vms.chain(self.template_slot).chain(self.spares.slots()).collect();
-        (0..count).filter(move |slot| !taken.contains(slot))
+        let mut is_taken = vec![false; count as usize];
+        for slot in of_vms.chain(self.template_slot).chain(self.spares.slots()) {
+            is_taken.get_mut(slot as usize).into_iter().for_each(|it| *it = true);
+        }
+        (0..count).zip(is_taken).filter(|(_, is_taken)| !is_taken).map(|(slot, _)| slot)
     }
 
     /// A slot for a template's guest or a spare VMM; `None` during a shutdown or if few slots are free.
@@ -352,71 +364,6 @@ impl Core {
     /// See [`HostPlan::keeps_all`].
     pub fn keeps_all(&self) -> bool {
         self.plan.as_ref().is_some_and(|plan| plan.keeps_all)
-    }
-
-    /// Replaces the stored plan.
-    pub fn set_plan(&mut self, plan: HostPlan) {
-        self.freezer.set_plan(&plan);
-        self.names = self.leaving(&plan);
-        let roles = std::mem::replace(&mut self.roles, roles::of_plan(&plan.moves).collect());
-        self.removed = plan.removed.iter().copied().collect();
-        self.moves.set_plan(&plan);
-        self.named.set_plan(&plan, &mut self.strays);
-        self.named.set_images(&plan);
-        self.storages.set_plan(&plan.storage.pools);
-        let before = std::mem::take(&mut self.planned);
-        self.planned = plan.vms.iter().map(|vm| (vm.vm, Arc::new(vm.with_outbound(&plan)))).collect();
-        let ports =
-            |plan: &Arc<VmPlan>| plan.nic.as_ref().map(|nic| nic.spec.ports.clone()).unwrap_or_default();
-        let has_other_ports =
-            |(vm, plan): &(&VmId, &Arc<VmPlan>)| before.get(vm).map(ports).unwrap_or_default() != ports(plan);
-        let has_other_rules = |(vm, plan): &(&VmId, &Arc<VmPlan>)| match before.get(vm) {
-            Some(old) => old.nics().zip(plan.nics()).any(|(old, new)| old.spec.outbound != new.spec.outbound),
-            // A new VM gets its rules with its nics. An earlier agent may not have passed a change on.
-            None => self.plan.is_none() && plan.has_outbound(),
-        };
-        let differing = self.planned.iter().filter(|vm| has_other_ports(vm) || has_other_rules(vm));
-        let republished: Vec<VmId> = differing.map(|(vm, _)| *vm).collect();
-        if !republished.is_empty() {
-            self.host_check_due = Some(Instant::now());
-        }
-        self.republished.extend(republished);
-        let changed =
-            self.planned.iter().filter(|(vm, plan)| before.get(vm) != Some(plan)).map(|(vm, _)| *vm);
-        let dropped = before.keys().filter(|vm| !self.planned.contains_key(vm)).copied();
-        let look: Vec<VmId> = changed.chain(dropped).chain(self.vms.keys().copied()).collect();
-        for vm in look {
-            let entry = self.vms.entry(vm).or_default();
-            let same = before.get(&vm) == self.planned.get(&vm) && roles.get(&vm) == self.roles.get(&vm);
-            let rest = |plan: &Arc<VmPlan>| (plan.inactive, plan.idle_suspend_ms);
-            if let Some((old, new)) = before.get(&vm).map(rest).zip(self.planned.get(&vm).map(rest))
-                && old != new
-            {
-                entry.start.not_suspended = None;
-                entry.sleep.restart();
-                // A user who resumes a VM expects it to run, also if it was asleep before.
-                entry.sleep.is_wanted |= old.0 != new.0;
-            }
-            if let Some(size_bytes) = self.strays.remove(&vm) {
-                entry.got_volume(size_bytes);
-            }
-            if let Some(failing) = entry.failing.as_mut().filter(|_| !same) {
-                failing.retry_at = Instant::now();
-            }
-            self.dirty.insert(vm);
-        }
-        let networks: BTreeMap<_, _> = plan.networks.iter().map(|n| (n.name.clone(), n.clone())).collect();
-        self.network_failures.retain(|name, _| networks.contains_key(name));
-        if networks != self.networks {
-            self.networks.retain(|name, spec| networks.get(name) == Some(spec));
-            self.host_check_due = Some(Instant::now());
-        }
-        if self.snapshots.has_others(&self.planned) {
-            // The same check removes snapshots that belong to no VM.
-            self.host_check_due = Some(Instant::now());
-        }
-        self.plan = Some(Arc::new(plan));
-        self.revision += 1;
     }
 }
 

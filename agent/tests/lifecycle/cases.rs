@@ -16,9 +16,9 @@ use nix::sys::stat::Mode;
 
 use super::agent::{Agent, blob, files, of, plan, removed, vm, with_content};
 use super::{
-    captures, doubts, forks, kept, lost, moved_disks, moved_files, moved_live_disks, network, obstacles,
-    orphans, projects, removals, replies, reports, sharing, shutdown, spares, start_queue, templates,
-    volumes,
+    captures, changes, doubts, forks, kept, lost, moved_disks, moved_files, moved_live_disks, network,
+    obstacles, orphans, projects, removals, replies, reports, sharing, shutdown, spares, start_queue,
+    templates, volumes,
 };
 
 pub const ALL: &[(&str, fn())] = &[
@@ -31,6 +31,10 @@ pub const ALL: &[(&str, fn())] = &[
     ("moved_disks_that_were_handed_over_or_left_earlier_are_kept", moved_disks::never_deleted),
     ("moved_disks_of_forks_with_one_snapshot_start_without_their_parent", moved_disks::forks),
     ("moved_disks_on_a_storage_are_joined_first_and_taken_over_later", moved_live_disks::local_and_stored),
+    ("changes_of_the_report_have_only_the_vms_that_have_changed", changes::reports),
+    ("changes_of_the_plan_survive_the_death_of_the_agent", changes::restarts),
+    ("changes_of_the_plan_take_a_bounded_room_on_the_disk", changes::long_journal),
+    ("changes_that_do_not_fit_the_stored_plan_are_refused", changes::refusals),
     ("moved_disks_are_never_shared_whatever_the_plan_says", moved_files::foreign_blocks),
     ("moved_files_of_a_shared_volume_keep_all_that_a_guest_can_set", moved_files::whole),
     ("moved_files_stay_inside_their_volume_whatever_the_archive_says", moved_files::wrong_archives),

@@ -18,6 +18,7 @@ mod agent;
 mod backed_up;
 mod captures;
 mod cases;
+mod changes;
 mod copy_faults;
 mod devices;
 mod doubts;

@@ -71,6 +71,8 @@ pub(super) async fn follow(api: Shared, stop: CancellationToken) {
 struct Follower {
     /// Run of the agent and revision of the newest report that was counted.
     report: Option<(u64, u64)>,
+    /// See [`Seen::number`].
+    examined: u64,
     /// The newest start of each VM that has a result.
     counted: HashMap<VmId, u64>,
     /// The newest start of each VM whose VMM has failed.
@@ -103,17 +105,18 @@ impl Follower {
         if before == Some(now) {
             return;
         }
+        let examined = std::mem::replace(&mut self.examined, seen.number);
         if before.is_some_and(|(instance, _)| instance != now.0) {
             AGENT_RESTARTS.add(&[], 1);
         }
-        for (vm, result) in seen.report.vms.iter().filter_map(|vm| Some((vm, result(vm)?))) {
+        for (vm, result) in seen.changed_since(examined).filter_map(|vm| Some((vm, result(vm)?))) {
             // The first report has starts from before this process.
             let is_new = self.counted.insert(vm.vm, vm.start.0) != Some(vm.start.0) && before.is_some();
             if is_new && !began_elsewhere(api, vm) {
                 count(vm, result, exemplars.get(&vm.vm).copied());
             }
         }
-        for (vm, reason) in seen.report.vms.iter().filter_map(|vm| Some((vm, vmm_failure(vm)?))) {
+        for (vm, reason) in seen.changed_since(examined).filter_map(|vm| Some((vm, vmm_failure(vm)?))) {
             let is_new = self.failed.insert(vm.vm, vm.start.0) != Some(vm.start.0) && before.is_some();
             if is_new && !is_elsewhere(api, vm) {
                 VMM_FAILURES.add(&[reason], 1);

@@ -6,47 +6,54 @@
 //! Equal generations mean equal plans, and generations never decrease. A feed that cannot reach its source
 //! waits inside [`PlanFeed::next`].
 
-use blixard_agent_api::HostPlan;
+use blixard_state::planner::{NextPlan, Planner};
 
-use super::plan::plan_for;
 use crate::raft::Consensus;
 use crate::watch;
 
 /// The stream of one node's plan.
 pub trait PlanFeed: Send {
     /// Waits until the generation of the newest plan differs from `after`, and returns the plan. `None` when
-    /// there will be no more plans.
-    fn next(&mut self, after: Option<u64>) -> impl Future<Output = Option<HostPlan>> + Send;
+    /// there will be no more plans. With `may_change`, the caller has the plan that was returned last, and
+    /// may get the difference from it.
+    fn next(&mut self, after: Option<u64>, may_change: bool)
+    -> impl Future<Output = Option<NextPlan>> + Send;
 }
 
 /// The feed of a node that holds a replica.
 pub struct ReplicaFeed {
     consensus: Consensus,
     revisions: watch::Receiver<u64>,
+    planner: Planner,
 }
 
 impl ReplicaFeed {
     /// A feed with the plans of this member's node.
     pub fn new(consensus: Consensus) -> Self {
         let revisions = consensus.replica().revisions();
-        Self { consensus, revisions }
+        Self { consensus, revisions, planner: Planner::default() }
     }
 
-    fn newest(&self, after: Option<u64>) -> Option<HostPlan> {
+    fn newest(&mut self, after: Option<u64>, may_change: bool) -> Option<NextPlan> {
         let node = self.consensus.node();
         let state = self.consensus.replica().state();
         let generation = state.node(node)?.plan_generation;
-        // Build the plan only if its generation is new: with thousands of VMs that takes a while.
-        (Some(generation) != after).then(|| plan_for(&state, node)).flatten()
+        if Some(generation) == after {
+            return None;
+        }
+        if !may_change {
+            self.planner = Planner::default();
+        }
+        self.planner.next(&state, node)
     }
 }
 
 impl PlanFeed for ReplicaFeed {
-    async fn next(&mut self, after: Option<u64>) -> Option<HostPlan> {
+    async fn next(&mut self, after: Option<u64>, may_change: bool) -> Option<NextPlan> {
         loop {
             // Mark before reading the state, so that a change in between wakes this task again.
             self.revisions.mark_unchanged();
-            if let Some(plan) = self.newest(after) {
+            if let Some(plan) = self.newest(after, may_change) {
                 return Some(plan);
             }
             self.revisions.changed().await.ok()?;

@@ -1,16 +1,17 @@
 //! What this node knows about its host and does not replicate: the newest report with its age, whether the
 //! agent answers, and the moments of starts. It changes too often for the log, and only this node needs it.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::collections::{HashMap, HashSet};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
 use blixard_util::locks::ignore_poison;
 
 use super::routing::Routed;
+pub use super::seen::Seen;
 use super::usage::Recent;
 use crate::watch;
-use blixard_agent_api::{HostPlan, HostReport, VmReport};
+use blixard_agent_api::{HostPlan, ReportChange};
 use blixard_api::VmId;
 
 /// Whether the agent answers.
@@ -25,29 +26,6 @@ pub enum Link {
         /// The reason.
         reason: String,
     },
-}
-
-/// The newest report.
-#[derive(Debug, Clone)]
-pub struct Seen {
-    /// The report.
-    pub report: Arc<HostReport>,
-    /// When it arrived.
-    pub at: Instant,
-}
-
-impl Seen {
-    /// What the report says about a VM. Reports are sorted by VM id.
-    pub fn vm(&self, id: VmId) -> Option<&VmReport> {
-        let vms = &self.report.vms;
-        let found = vms.binary_search_by_key(&id, |vm| vm.vm).ok().and_then(|at| vms.get(at));
-        found.or_else(|| vms.iter().find(|vm| vm.vm == id))
-    }
-
-    /// Age of the report in milliseconds.
-    pub fn age_ms(&self) -> u64 {
-        u64::try_from(self.at.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
 }
 
 /// The host as far as this node knows it.
@@ -136,19 +114,14 @@ impl Local {
     }
 
     /// Stores a report that has arrived. It does not replace a newer one from the same process of the agent.
-    pub fn see(&self, report: HostReport) {
+    pub fn see(&self, report: impl Into<ReportChange>) {
         let at = Instant::now();
         self.host.send_modify(|host| {
             host.link = Link::Up;
             // If there is a lease, the agent gets the next one soon, and its answer shows whether
             // it accepts it.
             host.no_lease = None;
-            let newest = host.seen.as_ref().map(|seen| &seen.report);
-            let old = newest
-                .is_some_and(|n| n.agent_instance == report.agent_instance && n.revision > report.revision);
-            if !old {
-                host.seen = Some(Seen { report: Arc::new(report), at });
-            }
+            Seen::update(&mut host.seen, report.into(), at);
         });
     }
 
@@ -196,8 +169,9 @@ impl Local {
         }
     }
 
-    /// Notes that this plan goes to the agent at `us`.
+    /// Notes that this plan goes to the agent at `us`. It may lack VMs that have not changed.
     pub fn planned(&self, plan: &HostPlan, us: u64) {
+        let seen = self.host().seen;
         let mut moments = self.moments_mut();
         for vm in &plan.vms {
             let entry = moments.entry(vm.vm).or_default();
@@ -208,8 +182,11 @@ impl Local {
                 entry.planned_us.get_or_insert(us);
             }
         }
-        if moments.len() > plan.vms.len().saturating_mul(2).saturating_add(1000) {
-            moments.retain(|id, _| plan.vms.iter().any(|vm| vm.vm == *id));
+        let known = plan.vms.len() + seen.as_ref().map_or(0, |seen| seen.report.vms.len());
+        if moments.len() > known.saturating_mul(2).saturating_add(1000) {
+            let planned: HashSet<VmId> = plan.vms.iter().map(|vm| vm.vm).collect();
+            moments
+                .retain(|id, _| planned.contains(id) || seen.as_ref().is_some_and(|it| it.vm(*id).is_some()));
         }
     }
 

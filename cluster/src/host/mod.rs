@@ -23,6 +23,7 @@ mod preparations;
 mod replaced;
 mod restore;
 pub mod routing;
+mod seen;
 pub mod sync;
 pub(crate) mod usage;
 
@@ -34,7 +35,8 @@ use std::os::fd::OwnedFd;
 use blixard_agent_api::moves::{MoveReply, MoveRequest};
 use blixard_agent_api::usage::{HostUsage, Scope};
 use blixard_agent_api::{
-    AgentClient, AgentError, BlobRef, Capture, Digest, Finding, Generation, HostPlan, HostReport, WantedDisk,
+    AgentClient, AgentError, BlobRef, Capture, Digest, Finding, Generation, HostPlan, HostReport, PlanChange,
+    ReportChange, ReportVersion, WantedDisk,
 };
 use blixard_api::outbound::Admission;
 use blixard_api::{VmId, VolumeId};
@@ -51,6 +53,14 @@ pub type Asked<T> = BoxFuture<'static, Result<T, AgentError>>;
 pub trait Agent: Send + Sync + 'static {
     /// Store this plan and work toward it.
     fn apply(&self, plan: HostPlan) -> Asked<HostReport>;
+    /// Store this change of the plan, and return what has changed since that report. Older agents refuse.
+    fn change(&self, _change: PlanChange, _seen: ReportVersion) -> Asked<ReportChange> {
+        std::future::ready(Err(AgentError::Confused)).boxed()
+    }
+    /// Like [`Self::observe`], with only what has changed. Older agents refuse.
+    fn observe_changes(&self, seen: ReportVersion, wait_ms: u64) -> Asked<ReportChange> {
+        self.observe(seen.agent_instance, seen.revision, wait_ms).map(|report| report.map(Into::into)).boxed()
+    }
     /// Return the stored plan. Older agents refuse.
     fn stored_plan(&self) -> Asked<HostPlan> {
         std::future::ready(Err(AgentError::Confused)).boxed()
@@ -199,6 +209,16 @@ impl Agent for AgentClient {
     fn apply(&self, plan: HostPlan) -> Asked<HostReport> {
         let agent = self.clone();
         blocking(move || agent.apply(plan))
+    }
+
+    fn change(&self, change: PlanChange, seen: ReportVersion) -> Asked<ReportChange> {
+        let agent = self.clone();
+        blocking(move || agent.change(change, seen))
+    }
+
+    fn observe_changes(&self, seen: ReportVersion, wait_ms: u64) -> Asked<ReportChange> {
+        let agent = self.clone();
+        blocking(move || agent.observe_changes(seen, wait_ms))
     }
 
     fn stored_plan(&self) -> Asked<HostPlan> {

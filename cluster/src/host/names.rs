@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blixard_agent_api::{HostPlan, HostReport, Phase, Start, VmReport};
+use blixard_agent_api::{HostPlan, HostReport, Phase, PlanChange, Start, VmReport};
 use blixard_api::VmId;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::frame::Frame;
@@ -52,7 +52,7 @@ impl Names {
 }
 
 /// Decides which guests get a new `resolv.conf`, and its text. Pure.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Readers {
     /// The VMs whose users have chosen search domains or options, or with `None` servers.
     own: BTreeMap<VmId, Option<NameOptions>>,
@@ -86,6 +86,17 @@ impl Readers {
             readers.were_held = report.vms.iter().filter(is_held).map(|vm| (vm.vm, vm.start)).collect();
         }
         readers
+    }
+
+    /// Adds what `older` knows about the VMs that a change leaves as they are.
+    pub(super) fn and_unchanged(mut self, mut older: Self, change: &PlanChange) -> Self {
+        for vm in change.plan.vms.iter().map(|vm| &vm.vm).chain(&change.dropped) {
+            older.own.remove(vm);
+            older.held.remove(vm);
+        }
+        self.own.append(&mut older.own);
+        self.held.append(&mut older.held);
+        self
     }
 
     fn may_be_told(&self, vm: VmId) -> bool {
@@ -197,9 +208,13 @@ impl RunningGuests {
             left.0.retain(|vm, _| readers.may_be_told(*vm));
             left.clone()
         };
-        let live = seen.report.vms.iter().filter(|vm| is_live(vm) && readers.may_be_told(vm.vm));
-        let is_stale = |vm: &&VmReport| self.text != text || stale.get(&vm.vm) == Some(&vm.start);
-        let more: Vec<_> = live.filter(is_stale).map(|vm| (vm.vm, (vm.start, 0))).collect();
+        let outdated: Vec<&VmReport> = if self.text == text {
+            stale.iter().filter_map(|(vm, start)| seen.vm(*vm).filter(|it| it.start == *start)).collect()
+        } else {
+            seen.report.vms.iter().collect()
+        };
+        let live = outdated.into_iter().filter(|vm| is_live(vm) && readers.may_be_told(vm.vm));
+        let more: Vec<_> = live.map(|vm| (vm.vm, (vm.start, 0))).collect();
         if self.text == text && more.is_empty() {
             return;
         }

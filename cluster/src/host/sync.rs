@@ -13,17 +13,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_agent_api::{
-    AgentError, BlobRef, Digest, HostReport, Phase as AgentPhase, ProblemKind, VmReport, VolumeReport,
+    AgentError, BlobRef, Digest, HostReport, Phase as AgentPhase, ProblemKind, ReportChange, VmReport,
+    VolumeReport,
 };
 use blixard_api::VmId;
 use blixard_api::health::Health;
 use blixard_api::moves::MovePhase;
 use blixard_api::placement::Arch;
 use blixard_api::vm::{Desired, Phase};
+use blixard_state::planner::NextPlan;
 use blixard_vmm_api::share::DATABASE_REASON;
 use blixard_vmm_api::shortage::PROCESS_KILLED_REASON;
-use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt, TryFutureExt};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -31,12 +33,13 @@ use tokio_util::sync::CancellationToken;
 use super::Agent;
 use super::agent_trouble;
 use super::feed::{PlanFeed, ReplicaFeed};
-use super::local::{Link, Local, Trouble};
+use super::local::{Host, Link, Local, Trouble};
 use super::names::{NameService, Names, Readers, RunningGuests};
 use super::plan::Understood;
 use super::preparations::Preparations;
 use super::replaced;
 use super::restore;
+use super::seen::vm_in;
 use crate::errors::chain;
 use crate::images::blobs::BlobStore;
 use crate::raft::Consensus;
@@ -47,7 +50,8 @@ use crate::state::{
     VolumeRecord,
 };
 
-/// How long one request for a newer report waits.
+/// How long one request for a newer report waits, and the time between two whole reports. Only these have the
+/// memory that each VM uses now.
 const OBSERVE_WAIT_MS: u64 = 30_000;
 /// First and longest pause after the agent did not answer.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -115,37 +119,59 @@ impl HostSync {
         let mut sent: Option<(u64, (u64, Understood), Names)> = None;
         let mut changes = self.names.names.subscribe();
         let mut guests = RunningGuests::new(self.names.clone());
+        let mut known = Readers::default();
         loop {
             hosts.mark_unchanged();
             let names = changes.borrow_and_update().clone();
             // Before its first report we do not know which fields of a plan the agent supports.
-            let seen = self.local.host().seen;
-            let agent = seen.as_ref().map(|seen| (seen.report.agent_instance, Understood::by(&seen.report)));
+            let report = || self.local.host().seen.map(|seen| seen.report);
+            let agent = report().map(|report| (report.agent_instance, Understood::by(&report)));
             let current = sent.as_ref().filter(|(_, to, with)| Some(*to) == agent && *with == names);
             let have = current.map(|(generation, ..)| *generation);
+            let may_change = have.is_some() && agent.is_some_and(|(_, understood)| understood.has_changes());
             // The senders live as long as the node. If one is gone, the node is stopping.
             let next = tokio::select! {
                 // The plan comes last, so that it is not sent with an outdated `agent` or `names`.
                 biased;
                 changed = hosts.changed() => if changed.is_ok() { continue } else { return },
                 changed = changes.changed() => if changed.is_ok() { continue } else { return },
-                plan = feed.next(have), if agent.is_some() => plan,
+                plan = feed.next(have, may_change), if agent.is_some() => plan,
             };
-            let (Some(mut plan), Some((_, understood))) = (next, agent) else { return };
-            let generation = plan.generation;
-            understood.hold_removals(&self.consensus.replica().state(), &mut plan);
-            let readers = Readers::of(&plan, seen.as_ref().map(|seen| seen.report.as_ref()));
-            names.add_to(&mut plan);
-            let plan = understood.part_of(plan);
-            self.local.planned(&plan, self.consensus.clock().monotonic_us());
-            match self.agent.apply(plan).await {
-                Ok(report) => {
+            let (Some(next), Some((instance, understood))) = (next, agent) else { return };
+            // After a failure the agent gets a whole plan.
+            sent = None;
+            let (now_us, is_change) =
+                (self.consensus.clock().monotonic_us(), matches!(next, NextPlan::Change(_)));
+            let (generation, readers, asked) = match next {
+                NextPlan::Whole(mut plan) => {
+                    understood.hold_removals(&self.consensus.replica().state(), &mut plan);
+                    let readers = Readers::of(&plan, report().as_deref());
+                    names.add_to(&mut plan);
+                    let plan = understood.part_of(plan);
+                    self.local.planned(&plan, now_us);
+                    (plan.generation, readers, self.agent.apply(plan).map_ok(ReportChange::from).boxed())
+                }
+                NextPlan::Change(mut change) => {
+                    let readers = Readers::of(&change.plan, report().as_deref());
+                    let readers = readers.and_unchanged(std::mem::take(&mut known), &change);
+                    names.add_to(&mut change.plan);
+                    self.local.planned(&change.plan, now_us);
+                    let seen = report().map(|report| report.version()).unwrap_or_default();
+                    (change.plan.generation, readers, self.agent.change(change, seen))
+                }
+            };
+            match asked.await {
+                Ok(answer) => {
                     backoff = Backoff::new();
                     self.local.trouble(None);
-                    let instance = report.agent_instance;
-                    self.local.see(report);
+                    let instance = answer.report.agent_instance;
+                    self.local.see(answer);
+                    known = readers.clone();
                     guests.update(&names, readers, &self.agent, &self.local);
                     sent = Some((generation.0, (instance, understood), names));
+                }
+                Err(error) if is_change => {
+                    tracing::debug!(%generation, instance, "the agent gets the whole plan: {}", chain(&error));
                 }
                 Err(AgentError::Refused(problem)) => {
                     let hint = match problem.kind {
@@ -174,23 +200,38 @@ impl HostSync {
 
     async fn watch_reports(&self) {
         let mut backoff = Backoff::new();
+        let mut whole_due = Instant::now();
         loop {
-            let host = self.local.host();
-            let up = host.link == Link::Up;
-            let newest = host.seen.filter(|_| up);
-            let (instance, revision) =
-                newest.map_or((0, 0), |seen| (seen.report.agent_instance, seen.report.revision));
-            match self.agent.observe(instance, revision, OBSERVE_WAIT_MS).await {
-                Ok(report) => {
+            let Host { link, seen, .. } = self.local.host();
+            let up = link == Link::Up;
+            let newest = seen.filter(|_| up).map(|seen| (seen.report.version(), seen.report.has_changes));
+            let left = whole_due.saturating_duration_since(Instant::now());
+            let answer = match newest {
+                Some((seen, true)) if !left.is_zero() => {
+                    let wait_ms = u64::try_from(left.as_millis()).unwrap_or(0) + 1;
+                    self.agent.observe_changes(seen, wait_ms).await
+                }
+                Some((seen, false)) => self
+                    .agent
+                    .observe(seen.agent_instance, seen.revision, OBSERVE_WAIT_MS)
+                    .await
+                    .map(Into::into),
+                _ => self.agent.observe(0, 0, 0).await.map(Into::into),
+            };
+            match answer {
+                Ok(answer) => {
                     if !up {
-                        tracing::info!(instance = report.agent_instance, "the agent answers");
+                        tracing::info!(instance = answer.report.agent_instance, "the agent answers");
+                    }
+                    if answer.since.is_none() {
+                        whole_due = Instant::now() + Duration::from_millis(OBSERVE_WAIT_MS);
                     }
                     backoff = Backoff::new();
-                    self.local.see(report);
+                    self.local.see(answer);
                 }
                 Err(error) => {
                     let reason = chain(&error);
-                    if host.link != (Link::Down { reason: reason.clone() }) {
+                    if link != (Link::Down { reason: reason.clone() }) {
                         tracing::warn!("the agent does not answer: {reason}");
                     }
                     self.local.lost(reason);
@@ -206,6 +247,8 @@ impl HostSync {
         let mut copies = Copies::default();
         let mut preparations = Preparations::default();
         let mut again = false;
+        // The newest report that was examined, and the VMs for which the state had to be changed.
+        let (mut examined, mut unsettled) = (0, BTreeSet::new());
         loop {
             let pause = async {
                 if let Some(due) = preparations.due() {
@@ -239,9 +282,18 @@ impl HostSync {
             if self.consensus.replica().state().is_unheard(self.consensus.node()) {
                 continue;
             }
-            let mut news = news(&self.consensus.replica().state(), self.consensus.node(), &seen.report);
+            unsettled.extend(seen.changed_since(examined).map(|vm| vm.vm));
+            let vms: Vec<&VmReport> = unsettled.iter().filter_map(|id| seen.vm(*id)).collect();
+            // A higher quota lets a disk grow, and brings no new report.
+            let filling: Vec<VmId> = vms.iter().filter(|vm| !vm.filling.is_empty()).map(|vm| vm.vm).collect();
+            let mut news = news(&self.consensus.replica().state(), self.consensus.node(), &seen.report, vms);
+            again |= !filling.is_empty();
+            (examined, unsettled) = (seen.number, news.iter().filter_map(subject).chain(filling).collect());
+            let missing = seen.report.missing.clone();
             // First, because the record of a removed VM holds its quota and image until its disk has one.
             let kept = self.consensus.replica().state().kept_news(self.consensus.node(), &seen.report);
+            let has_kept = !seen.report.kept.is_empty();
+            drop(seen);
             if let Some(kept) = kept
                 && !self.propose(Command::Volume(kept), Arc::clone(mask)).await
             {
@@ -252,14 +304,13 @@ impl HostSync {
             let results = futures::stream::iter(news).map(|command| self.propose(command, Arc::clone(mask)));
             let all_done = results.buffer_unordered(PROPOSALS_AT_ONCE).fold(true, async |a, b| a && b).await;
             again |= !all_done;
-            // A higher quota lets a disk grow, and brings no new report.
-            again |= seen.report.vms.iter().any(|vm| !vm.filling.is_empty());
-            for blob in copies.next(&seen.report.missing, Instant::now()) {
+            for blob in copies.next(&missing, Instant::now()) {
                 sending.spawn(self.clone().send(blob));
             }
             // A move changes the plan of the node that the VM has left, so a new report follows it.
-            let disks =
-                replaced::find(&self.consensus.replica().state(), self.consensus.node(), &seen.report);
+            let disks = self.local.host().seen.filter(|_| has_kept).map_or_else(Vec::new, |seen| {
+                replaced::find(&self.consensus.replica().state(), self.consensus.node(), &seen.report)
+            });
             again |= !replaced::expire(self.agent.as_ref(), disks).await;
         }
     }
@@ -312,8 +363,17 @@ impl Copies {
     }
 }
 
-/// Returns commands for what a report says and the state does not have yet. Pure.
-fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
+/// The VM about whose report a command is.
+fn subject(command: &Command) -> Option<VmId> {
+    match command {
+        Command::RecordReport { id, .. } | Command::Vm { id, .. } => Some(*id),
+        _ => None,
+    }
+}
+
+/// Returns commands for what a report says and the state does not have yet. Of the reports about VMs it
+/// examines only `vms`. Pure.
+fn news(state: &State, node: u64, report: &HostReport, mut vms: Vec<&VmReport>) -> Vec<Command> {
     let mut commands = Vec::new();
     commands.extend(node_news(state, node, report));
     commands.extend(lack_news(state, node, report));
@@ -323,9 +383,7 @@ fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
     commands.extend(state.mobility_news(node, report));
     commands.extend(state.move_news(node, report));
     commands.extend(volume_news(state, node, report));
-    let there: BTreeMap<VmId, AgentPhase> = report.vms.iter().map(|vm| (vm.vm, vm.phase)).collect();
     // After a boot of the host, VMs are started again in the order of their last starts.
-    let mut vms: Vec<&VmReport> = report.vms.iter().collect();
     vms.sort_by_key(|reported| reported.started_at_ms);
     for reported in vms {
         let Some(vm) = state.vm(reported.vm) else { continue };
@@ -362,16 +420,19 @@ fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
             commands.push(Command::RecordReport { id: vm.id, node, epoch, observed: Box::new(observed) });
         }
     }
-    for vm in state.vms_on(node).filter(|vm| vm.desired == Desired::Gone) {
+    let ending: Vec<_> =
+        state.vms_on(node).filter(|vm| vm.desired == Desired::Gone || vm.halted_since() > 0).collect();
+    for vm in ending.iter().filter(|vm| vm.desired == Desired::Gone) {
         let confirmed = report.generation.0 >= vm.unlisted_since;
-        if confirmed && !there.contains_key(&vm.id) {
+        if confirmed && vm_in(report, vm.id).is_none() {
             commands.push(Command::ForgetVm { id: vm.id, epoch: vm.epoch });
         }
     }
-    for vm in state.vms_on(node).filter(|vm| vm.halted_since() > 0 && !vm.is_released()) {
+    for vm in ending.iter().filter(|vm| vm.halted_since() > 0 && !vm.is_released()) {
         let rests =
             |phase: &AgentPhase| vm.is_parked() && matches!(phase, AgentPhase::Stopped | AgentPhase::Failed);
-        if report.generation.0 >= vm.halted_since() && there.get(&vm.id).is_none_or(rests) {
+        if report.generation.0 >= vm.halted_since() && vm_in(report, vm.id).is_none_or(|it| rests(&it.phase))
+        {
             commands.push(Command::Vm { id: vm.id, epoch: vm.epoch, change: VmChange::Released });
         }
     }

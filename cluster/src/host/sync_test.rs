@@ -7,6 +7,10 @@ use blixard_api::health::HealthState;
 use super::*;
 use crate::state::testing::{Cluster, create, id};
 
+fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
+    super::news(state, node, report, report.vms.iter().collect())
+}
+
 fn told(number: u128, start: u64, phase: AgentPhase) -> VmReport {
     VmReport {
         start: Start(start),

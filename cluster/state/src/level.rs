@@ -126,6 +126,9 @@ pub const STORAGE_LEVEL: u32 = blixard_api::storage::STORAGE_LEVEL;
 /// First feature level at which VMs move with their data, and are paused or suspended.
 pub const MOVE_LEVEL: u32 = blixard_api::moves::MOVE_LEVEL;
 
+/// Nodes send their agents the differences between plans.
+pub const PLAN_CHANGE_LEVEL: u32 = 18;
+
 /// The highest feature level of this version.
 const NEWEST_LEVEL: u32 = 18;
 

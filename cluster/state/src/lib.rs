@@ -32,6 +32,7 @@ pub mod network;
 mod node;
 mod outcome;
 pub mod plan;
+pub mod planner;
 mod project;
 pub mod restore;
 pub mod routing;

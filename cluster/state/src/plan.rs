@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use blixard_agent_api::plan::{DomainsPlan, KeepPlan, NicPlan, OnLeaseEnd, VOLUME_BYTES_MIN};
 use blixard_agent_api::{
@@ -38,11 +39,31 @@ const COPY_DELAY_MS_MAX: u64 = 30_000;
 /// generation. Below feature level 9 there is one exception: a removed VM disappears from `removed` once the
 /// agent has confirmed the removal.
 pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
-    let record = state.node(node).filter(|_| !state.is_unheard(node))?;
-    let listed = || state.vms_on(node).filter(|vm| vm.unlisted_since == 0 && !state.is_missing_vm(vm.id));
+    let all: Vec<&Arc<VmRecord>> = state.vms_on(node).collect();
     // A list that grows step by step would need twice the memory.
-    let mut vms = Vec::with_capacity(listed().count());
-    vms.extend(listed().map(|vm| vm_plan(state, vm)));
+    let mut vms = Vec::with_capacity(all.len());
+    vms.extend(listed(state, &all).map(|vm| vm_plan(state, vm)));
+    plan_with(state, node, &all, vms)
+}
+
+/// Those of a node's VMs that its plan lists.
+pub(crate) fn listed<'a>(
+    state: &State,
+    all: &[&'a Arc<VmRecord>],
+) -> impl Iterator<Item = &'a Arc<VmRecord>> {
+    all.iter().copied().filter(|vm| vm.unlisted_since == 0 && !state.is_missing_vm(vm.id))
+}
+
+/// The plan of a node that has `all` VMs, with these plans of VMs.
+pub(crate) fn plan_with(
+    state: &State,
+    node: NodeId,
+    all: &[&Arc<VmRecord>],
+    vms: Vec<VmPlan>,
+) -> Option<HostPlan> {
+    let record = state.node(node).filter(|_| !state.is_unheard(node))?;
+    let listed: Vec<&Arc<VmRecord>> = listed(state, all).collect();
+    let listed = || listed.iter().copied();
     // List the content that this node keeps, so that it is sent before the first VM needs it and a start does
     // not wait for a copy.
     let mut blobs = state.planned_on(node);
@@ -54,8 +75,8 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
     }));
     // The local disk of a VM with a volume in its place is empty.
     let kept = |vm: &VmRecord| vm.keep_disk.filter(|_| !vm.has_own_volume);
-    let removed_vms = state.vms_on(node).filter(|vm| vm.desired == Desired::Gone && kept(vm).is_none());
-    let keep = state.vms_on(node).filter_map(|vm| {
+    let removed_vms = all.iter().filter(|vm| vm.desired == Desired::Gone && kept(vm).is_none());
+    let keep = all.iter().filter_map(|vm| {
         Some((vm.id, KeepPlan { project: vm.project.clone(), stays: kept(vm)? == KeepDisk::Stays }))
     });
     let removed_volumes = state.volumes_on(node).filter(|volume| volume.removed_since > 0);
@@ -65,7 +86,7 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
         .collect();
     let mut plan = HostPlan {
         generation: Generation(record.plan_generation),
-        networks: networks(state, node),
+        networks: networks(state, state.networks_for(all.iter().copied().chain(state.incoming_vms(node)))),
         vms,
         blobs: blobs.into_iter().collect(),
         // Derived from the time at which the cluster was created, and never changed.
@@ -87,10 +108,10 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
             .filter(|volume| volume.removed_since == 0 && !state.is_missing_volume(volume.id))
             .map(|volume| volume_plan(state, volume))
             .collect(),
-        copy_by: copy_by(state, node),
+        copy_by: copy_by(state, node, all),
         outbound: state.planned_outbound(listed().chain(state.incoming_vms(node))),
         memo: state.memo_for(node, listed()),
-        storage: storage::plan::planned(state, node),
+        storage: storage::plan::planned(state, node, all),
         moves: Default::default(),
         cpu: state.cpu_baseline(node),
     };
@@ -99,13 +120,13 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
 }
 
 /// The snapshots and clones of data that can change, and by when the agent must have heard of them.
-fn copy_by(state: &State, node: NodeId) -> BTreeMap<VmId, u64> {
+fn copy_by(state: &State, node: NodeId, vms: &[&Arc<VmRecord>]) -> BTreeMap<VmId, u64> {
     let is_snapshot = |id| state.volume(VolumeId::from_untyped(id)).is_some_and(|of| of.snapshot);
     let volumes = state.volumes_on(node).filter(|volume| {
         let original = volume.copy_of.as_ref().filter(|_| !volume.exists && volume.removed_since == 0);
         original.is_some_and(|of| of.saved.is_none() && !is_snapshot(of.id) && !volume.is_move)
     });
-    let forks = state.vms_on(node).filter(|vm| vm.start == 0 && vm.fork.is_some() && vm.unlisted_since == 0);
+    let forks = vms.iter().filter(|vm| vm.start == 0 && vm.fork.is_some() && vm.unlisted_since == 0);
     let volumes = volumes.map(|volume| (volume.id.untyped(), volume.created_at_ms));
     let all = volumes.chain(forks.map(|vm| (vm.id, vm.created_at_ms)));
     all.map(|(id, asked_ms)| (id, asked_ms.saturating_add(COPY_DELAY_MS_MAX))).collect()
@@ -113,8 +134,7 @@ fn copy_by(state: &State, node: NodeId) -> BTreeMap<VmId, u64> {
 
 /// The networks that a node needs. The default network is always there: a host takes seconds to load the
 /// kernel modules for its first one, which the first VM would have to wait for.
-fn networks(state: &State, node: NodeId) -> Vec<NetworkSpec> {
-    let needed = state.networks_on(node);
+fn networks(state: &State, needed: Vec<&NetworkRecord>) -> Vec<NetworkSpec> {
     let first = state.network(DEFAULT_NETWORK).filter(|_| !needed.iter().any(|n| n.name == DEFAULT_NETWORK));
     let unused = first.map(|network| NetworkSpec {
         allowed: Vec::new(),
@@ -137,6 +157,7 @@ pub struct Understood {
     ipv4_names: bool,
     keep: bool,
     moves: bool,
+    changes: bool,
 }
 
 impl Understood {
@@ -153,7 +174,13 @@ impl Understood {
             ipv4_names: agent.has_ipv4_names,
             keep: agent.has_keep,
             moves: agent.has_moves,
+            changes: agent.has_changes,
         }
+    }
+
+    /// Whether it takes the difference between two plans. It then understands all fields too.
+    pub fn has_changes(self) -> bool {
+        self.changes
     }
 
     /// The oldest agents delete the disk of every VM that leaves the plan. For them, a removed VM whose disk

@@ -200,6 +200,8 @@ pub struct Cluster {
     pub now_ms: u64,
     /// Nodes that were declared down up to this revision do not count as recent any more.
     pub settled: u64,
+    #[cfg(test)]
+    follower: crate::planner::tests::Follower,
 }
 
 impl Cluster {
@@ -277,7 +279,11 @@ impl Cluster {
     /// Applies a command with an idempotency key.
     pub fn propose(&mut self, command: Command, key: Option<crate::Key>) -> Outcome {
         self.revision += 1;
-        self.state.apply(self.revision, &Proposal { now_ms: self.now_ms, key, by: None, command })
+        let outcome =
+            self.state.apply(self.revision, &Proposal { now_ms: self.now_ms, key, by: None, command });
+        #[cfg(test)]
+        self.follower.check(&self.state);
+        outcome
     }
 
     /// Applies a command that returns a VM.

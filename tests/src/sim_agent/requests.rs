@@ -209,6 +209,12 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             plain(Reply::Usage(world.usage(scope)))
         }
         Request::Route(update) => plain(Reply::Routing(ignore_poison(shared.netd.lock()).route(update))),
+        Request::Change { .. } | Request::ObserveChanges { .. } => {
+            plain(Reply::Refused(blixard_agent_api::Problem {
+                kind: ProblemKind::Invalid,
+                message: "unknown request".into(),
+            }))
+        }
         Request::StoredPlan => plain(Reply::Plan(Box::new(shared.world().plan.clone()))),
         Request::Move { request, .. } => match (shared.world().moves, request) {
             (Some(Moves::Stuck), _) => refused(ProblemKind::NotNow, "this agent is never ready"),

@@ -90,6 +90,7 @@ impl World {
             sharing: Default::default(),
             storages: self.storages(),
             has_moves: self.moves.is_some(),
+            has_changes: false,
             cpu: None,
             arriving: Vec::new(),
         }

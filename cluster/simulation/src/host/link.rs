@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use blixard_agent_api::{AgentError, BlobRef, Finding, Generation, HostPlan, HostReport};
+use blixard_agent_api::{
+    AgentError, BlobRef, Finding, Generation, HostPlan, HostReport, PlanChange, ReportChange, ReportVersion,
+};
 use blixard_node::host::{Agent, Asked};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::stats::Sample;
@@ -45,6 +47,10 @@ impl Link {
 impl Agent for Link {
     fn apply(&self, plan: HostPlan) -> Asked<HostReport> {
         self.ask(move |host| host.apply(plan))
+    }
+
+    fn change(&self, change: PlanChange, _: ReportVersion) -> Asked<ReportChange> {
+        self.ask(move |host| host.change(change).map(Into::into))
     }
 
     fn observe(&self, agent_instance: u64, revision: u64, wait_ms: u64) -> Asked<HostReport> {

@@ -1,6 +1,8 @@
 //! How the simulated agent answers its node: it takes plans and leases, and reports its VMs.
 
-use blixard_agent_api::{AgentError, Generation, HostPlan, HostReport, Problem, ProblemKind, Start};
+use blixard_agent_api::{
+    AgentError, Generation, HostPlan, HostReport, PlanChange, Problem, ProblemKind, Start,
+};
 use blixard_vmm_api::VmId;
 
 use super::{CAPACITY, Host, Table, Work};
@@ -33,6 +35,7 @@ impl Host {
             sharing: Default::default(),
             storages: Default::default(),
             has_moves: !table.moves.is_old,
+            has_changes: !table.moves.is_old,
             cpu: None,
             arriving: table.moves.arriving(),
         }
@@ -68,6 +71,17 @@ impl Host {
         drop(table);
         self.changed.send_modify(|revision| *revision += 1);
         Ok(report)
+    }
+
+    pub(super) fn change(&self, change: PlanChange) -> Result<HostReport, AgentError> {
+        let mut plan = self.table().plan.clone();
+        if plan.generation != change.base {
+            return Err(refused(ProblemKind::NotNow, "the agent needs the whole plan"));
+        }
+        change.apply_to(&mut plan);
+        // A whole plan of the same generation must be equal.
+        plan.vms.sort_by_key(|vm| vm.vm);
+        self.apply(plan)
     }
 
     pub(super) fn renew(&self, until_ms: Option<u64>, generation: Generation) -> Result<(), AgentError> {

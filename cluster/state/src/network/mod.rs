@@ -449,9 +449,17 @@ impl State {
     /// The networks that a node needs, in order of name: those of its VMs, and those whose VMs may reach
     /// them. A VM counts until its node has confirmed that nothing of it is left.
     pub fn networks_on(&self, node: NodeId) -> Vec<&NetworkRecord> {
-        let vms = self.vms_on(node).chain(self.incoming_vms(node));
-        let mut names: std::collections::BTreeSet<&str> =
-            vms.flat_map(|vm| vm.nics()).map(|nic| nic.network.as_str()).collect();
+        self.networks_for(self.vms_on(node).chain(self.incoming_vms(node)))
+    }
+
+    /// The networks that a node with these VMs needs.
+    pub(crate) fn networks_for<'a>(
+        &'a self,
+        vms: impl Iterator<Item = &'a Arc<VmRecord>>,
+    ) -> Vec<&'a NetworkRecord> {
+        // `collect` would sort a list with an entry for each nic.
+        let mut names = std::collections::BTreeSet::new();
+        names.extend(vms.flat_map(|vm| vm.nics()).map(|nic| nic.network.as_str()));
         let own: Vec<&NetworkRecord> =
             names.iter().filter_map(|name| self.networks.get(*name)).map(AsRef::as_ref).collect();
         names.extend(own.iter().flat_map(|network| network.callers()).map(String::as_str));

@@ -128,4 +128,9 @@ impl State {
         });
         groups.filter(|group| group.ids().next().is_some()).collect()
     }
+
+    /// Whether [`Self::held_in`] has anything for this node.
+    pub(crate) fn holds_moves_on(&self, node: NodeId) -> bool {
+        self.held_moves().any(|held| held.node == node && !held.is_released)
+    }
 }

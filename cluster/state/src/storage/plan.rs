@@ -7,14 +7,14 @@ use blixard_api::vm::grace_default;
 use crate::{NodeId, State};
 
 /// The part of a node's plan about storages.
-pub(crate) fn planned(state: &State, node: NodeId) -> StoragePlan {
+pub(crate) fn planned(state: &State, node: NodeId, vms: &[&std::sync::Arc<crate::VmRecord>]) -> StoragePlan {
     let claims = state.volumes_on(node).filter_map(|volume| {
         Some((volume.id.untyped(), Claim { storage: volume.storage.clone()?, number: volume.claim }))
     });
     StoragePlan {
         pools: state.storages().map(|storage| (storage.name.clone(), storage.pool.clone())).collect(),
         volumes: claims.collect(),
-        diskless: state.vms_on(node).filter(|vm| vm.has_own_volume).map(|vm| vm.id).collect(),
+        diskless: vms.iter().filter(|vm| vm.has_own_volume).map(|vm| vm.id).collect(),
     }
 }
 

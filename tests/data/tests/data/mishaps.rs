@@ -37,7 +37,9 @@ fn a_service_that_starts_without_its_folder_costs_no_disk(c: &Cluster) {
 fn a_vm_stays_if_its_agent_cannot_store_plans_and_moves_if_the_agent_is_dead(c: &Cluster) {
     c.run("--name db img serve");
     let home = c.host_of("db");
+    // The agent has its journal open. The next agent begins with a whole plan, which it cannot store.
     c.good(format!("mount --bind {home}/agent/plan.json {home}/agent/plan.json"));
+    c.restart("agent", home);
     c.image("another", "another");
     c.until(format!("grep 'refuses the plan' {home}/node.log"));
     stays(12, "db runs", || c.vm("db")["phase"] == "running" && c.host_of("db") == home);

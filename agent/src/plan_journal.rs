@@ -1,0 +1,110 @@
+//! The changes of the plan since it was last written to [its files](crate::plan_file), one line of JSON each.
+//!
+//! A line counts only if it follows from the plan before it. So the journal does no harm if the agent dies
+//! after it has written those files, and before it has removed the journal.
+
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions};
+use std::io::{self, BufRead, BufReader};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+
+use blixard_agent_api::{PlanChange, reserve};
+use blixard_vmm_api::VmId;
+use serde::{Deserialize, Serialize};
+
+use crate::durable;
+use crate::plan_file::StoredPlan;
+
+const FILE: &str = "plan-changes.jsonl";
+/// The journal may have this many bytes, and this many more for each VM. Writing the whole plan then costs
+/// less than the changes before it.
+const BYTES_MAX: (u64, u64) = (1 << 20, 4 << 10);
+
+#[derive(Serialize, Deserialize)]
+struct Line<C, N> {
+    change: C,
+    /// See [`StoredPlan::names`].
+    names: N,
+}
+
+/// A journal that is being written.
+#[derive(Debug)]
+pub struct Journal {
+    file: File,
+    bytes: u64,
+}
+
+impl Journal {
+    /// Begins a journal. The files of the plan must be current.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn create(state: &Path) -> io::Result<Self> {
+        let (path, mut options) = (state.join(FILE), OpenOptions::new());
+        options.write(true).create(true).truncate(true).mode(0o600);
+        let file = reserve::write(state, || options.open(&path))?;
+        durable::sync_folder_of(&path).map(|()| Self { file, bytes: 0 })
+    }
+
+    /// Stores a change.
+    ///
+    /// # Errors
+    /// An I/O error. The journal may end with a part of the line, so nothing may be added to it.
+    pub fn append(
+        mut self,
+        state: &Path,
+        change: &PlanChange,
+        names: &BTreeMap<VmId, String>,
+    ) -> io::Result<Self> {
+        let mut line = serde_json::to_vec(&Line { change, names })?;
+        line.push(b'\n');
+        reserve::write(state, || self.file.write_all_at(&line, self.bytes))?;
+        self.bytes += line.len() as u64;
+        self.file.sync_data().map(|()| self)
+    }
+
+    /// Whether it is time to write a plan with this many VMs to its files.
+    pub fn is_full(&self, vms: usize) -> bool {
+        self.bytes > BYTES_MAX.0 + BYTES_MAX.1 * vms as u64
+    }
+}
+
+/// Whether there may be changes that the files of the plan lack.
+pub fn exists(state: &Path) -> bool {
+    state.join(FILE).try_exists().unwrap_or(true)
+}
+
+/// Removes the journal. The files of the plan must be current.
+///
+/// # Errors
+/// An I/O error.
+pub fn remove(state: &Path) -> io::Result<()> {
+    let path = state.join(FILE);
+    durable::remove_file(&path).and_then(|()| durable::sync_folder_of(&path))
+}
+
+/// Applies the stored changes to the plan from the files.
+pub(crate) fn replay(state: &Path, stored: &mut StoredPlan) -> Result<(), String> {
+    let path = state.join(FILE);
+    let wrong = |error: &dyn std::fmt::Display| format!("cannot read {}: {error}", path.display());
+    let mut lines = match File::open(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        file => BufReader::new(file.map_err(|error| wrong(&error))?).split(b'\n').peekable(),
+    };
+    while let Some(line) = lines.next() {
+        match serde_json::from_slice::<Line<PlanChange, _>>(&line.map_err(|error| wrong(&error))?) {
+            Ok(Line { mut change, names }) if change.base == stored.plan.generation => {
+                // The files of the plan do not restore these either.
+                change.plan.copy_by.values_mut().for_each(|at_ms| *at_ms = 0);
+                change.apply_to(&mut stored.plan);
+                stored.names = names;
+            }
+            Ok(_) => {}
+            // The agent died while it wrote the last line, so it has not confirmed that change.
+            Err(_) if lines.peek().is_none() => {}
+            Err(error) => return Err(wrong(&error)),
+        }
+    }
+    Ok(())
+}
