@@ -156,6 +156,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Policy(command) => policy::policy(&context, named.as_deref(), command).await,
         Command::Audit(options) => audit::audit(&context, named.as_deref(), &options).await,
         Command::Doctor(options) => doctor::doctor(&context, &options).await,
+        Command::Bench(command) => commands::bench::bench(&context, command).await,
         Command::Dev(options) => dev::dev(output, options).await,
         Command::Version => version::version(&context).await,
         Command::Completion { shell } => {

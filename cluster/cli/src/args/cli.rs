@@ -12,6 +12,7 @@ use crate::commands::application::rollout::RolloutCommand;
 use crate::commands::application::scale::ScaleOptions;
 use crate::commands::audit::AuditOptions;
 use crate::commands::backup::BackupCommand;
+use crate::commands::bench::BenchCommand;
 use crate::commands::cluster::ClusterCommand;
 use crate::commands::config::ConfigCommand;
 use crate::commands::cp::CopyOptions;
@@ -222,6 +223,9 @@ pub enum Command {
     Audit(AuditOptions),
     /// Check whether this host can run VMs, and suggest fixes
     Doctor(DoctorOptions),
+    /// Measure this host: how fast VMs start and what they cost while it fills
+    #[command(subcommand)]
+    Bench(BenchCommand),
     /// Run a whole one-node cluster in the foreground (needs root)
     Dev(DevOptions),
     /// Show the versions of this program and of the node

@@ -5,6 +5,7 @@ pub mod address_pool;
 pub mod application;
 pub mod audit;
 pub mod backup;
+pub mod bench;
 pub mod cluster;
 pub mod config;
 pub mod console;

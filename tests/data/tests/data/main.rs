@@ -7,6 +7,7 @@ mod compose_commands;
 mod compose_data;
 mod compose_guards;
 mod copies;
+mod density;
 mod disks;
 mod exchanges;
 mod harness;
@@ -41,6 +42,7 @@ const ALL: &[&[Case]] = &[
     compose_data::ALL,
     compose_guards::ALL,
     copies::ALL,
+    density::ALL,
     disks::ALL,
     exchanges::ALL,
     images::ALL,
