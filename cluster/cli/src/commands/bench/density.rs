@@ -168,8 +168,8 @@ impl<'a> Run<'a> {
         report.warnings.iter().for_each(|warning| context.note(&format!("Warning: {warning}")));
         if let Some(Shortage { fits, commands }) = &self.shortage {
             context.note(&format!(
-                "Warning: the limits allow {fits} VMs, and the last step needs {} and {} more. To raise them: \
-                 {commands}",
+                "Warning: the limits allow {fits} VMs, and the last step needs {} and {} more. \
+                 To raise them: {commands}",
                 options.count, options.at_once
             ));
         }

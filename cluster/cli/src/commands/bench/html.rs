@@ -96,6 +96,16 @@ mod tests {
     }
 
     #[test]
+    fn axes_fit_any_number_of_vms_and_any_time() {
+        for (vms, ms) in [(0, 0.0), (1, 0.001), (7, 3.0), (4000, 181.0), (100_000, 600_000.0)] {
+            let mut report = report();
+            let step = &mut report.steps[0];
+            (step.vms, step.alone.p50_ms, step.alone.p99_ms) = (vms, ms, ms);
+            assert!(plot::main(&report).unwrap().contains("<circle"), "{vms}");
+        }
+    }
+
+    #[test]
     fn a_single_step_is_drawn_without_the_plots_that_have_no_values() {
         let plots = plot::others(&report()).unwrap();
         assert!(matches!(plots.as_slice(), [only] if only.contains("whole host") && !only.contains("NaN")));

@@ -15,7 +15,8 @@ const COUNT_MAX: i64 = 100_000;
 #[derive(Debug, Args)]
 pub struct DensityOptions {
     /// Number of VMs at the last step
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = value_parser!(u32).range(1..=COUNT_MAX))]
+    #[arg(long, value_name = "N", default_value_t = 1000,
+        value_parser = value_parser!(u32).range(1..=COUNT_MAX))]
     pub count: u32,
     /// Numbers of VMs at which to measure, with commas [default: 10, 100, 250, 500, 1000, 2000 and so on]
     ///

@@ -112,7 +112,9 @@ fn draw(
         .build_cartesian_2d(0..right, 0.0..top)?;
     chart
         .configure_mesh()
-        .max_light_lines(0)
+        // With no light lines at all, plotters overflows on an axis of integers.
+        .max_light_lines(1)
+        .light_line_style(TRANSPARENT)
         .bold_line_style(GRID)
         .label_style((FONT, 15))
         .x_desc("idle VMs on the host")
