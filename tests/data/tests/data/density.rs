@@ -147,8 +147,8 @@ fn a_limit_ends_the_run_and_the_command_in_the_report_raises_it(c: &Cluster) {
     let before = objects(c);
     c.good(format!("{BENCH} --count 6 --dir low || [ $? = 5 ]"));
     let low = report("low");
-    // The node has room for four VMs, and one of them is the timed one.
-    assert_eq!((counts(&low), &low["end"]["reason"]), (vec![0, 3], &json!("limit")));
+    // The node has room for four VMs, of which one holds the network and one is timed.
+    assert_eq!((counts(&low), &low["end"]["reason"]), (vec![0, 2], &json!("limit")));
     assert!(low["steps"][1]["at_once"].is_null() && low["warnings"].to_string().contains("no room for 2"));
     assert_eq!((objects(c), &c.get("/v1/nodes/n1/policy")["memory_percent"]), (before, &json!(13)));
 

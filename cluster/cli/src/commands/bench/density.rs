@@ -19,7 +19,7 @@ use super::budget::Budget;
 use super::limits::{Limits, Shortage};
 use super::options::DensityOptions;
 use super::results::{End, GuestKind, Reason, Report, Settings};
-use super::steps::{Halt, Steps};
+use super::steps::{Halt, Steps, UNCOUNTED_VMS};
 use super::vms::Starter;
 use super::{files, guests, host, name, place, removal, summary};
 use crate::error::{CliError, code};
@@ -110,7 +110,8 @@ impl<'a> Run<'a> {
         let guests = guests::choose(options, kvm);
         let (room, used) = (node.room.as_ref(), &node.used);
         let limits = Limits { node: &node.name, policy: &policy, room, used, quota: quota.as_ref() };
-        let shortage = limits.shortage(&guests, u64::from(options.count) + u64::from(options.at_once));
+        let most = u64::from(options.count) + u64::from(options.at_once) + UNCOUNTED_VMS as u64;
+        let shortage = limits.shortage(&guests, most);
         let budget = Budget::new(host::available()?, options.memory_share, guests.memory_mib);
         let report = Report {
             began_at: Utc::now().to_rfc3339_opts(SecondsFormat::Secs, true),
@@ -170,7 +171,8 @@ impl<'a> Run<'a> {
             context.note(&format!(
                 "Warning: the limits allow {fits} VMs, and the last step needs {} and {} more. \
                  To raise them: {commands}",
-                options.count, options.at_once
+                options.count,
+                options.at_once as usize + UNCOUNTED_VMS
             ));
         }
     }

@@ -25,6 +25,8 @@ const TEMPLATE_TIME: Duration = Duration::from_secs(15 * 60);
 const TEMPLATE_PAUSE: Duration = Duration::from_secs(2);
 /// The number of VMs whose memory stays free, so that the last step has room for its lone starts.
 const RESERVE: usize = 1;
+/// The VM of [`Steps::warm_up`] runs at all steps, and is a part of the empty host.
+pub const UNCOUNTED_VMS: usize = 1;
 
 /// Why no more VMs start.
 pub enum Halt {
@@ -92,9 +94,14 @@ impl Steps<'_> {
     }
 
     /// The first VM fills caches and makes the agent boot a template. Neither belongs into the figures.
+    /// The VM stays until the end. Without it, the host would set up the network again for each lone start of
+    /// the first step, and all ratios would be too good.
     async fn warm_up(&self) -> Result<(), Halt> {
         self.show("first start");
-        self.start_alone().await?;
+        if !self.budget.allows(host::available()?, 0, UNCOUNTED_VMS + RESERVE) {
+            return Err(Halt::Memory);
+        }
+        self.starter.start().await?;
         self.show("waiting for the template");
         let begin = Instant::now();
         while self.starter.command.is_some() && begin.elapsed() < TEMPLATE_TIME {
@@ -127,7 +134,7 @@ impl Steps<'_> {
     async fn measure(&mut self, report: &mut Report, fill: Option<f64>) -> Result<Step, Halt> {
         let vms = self.idle_vms.len();
         let idle = self.idle().await?;
-        self.starter.check_all_run(vms).await?;
+        self.starter.check_all_run(vms + UNCOUNTED_VMS).await?;
         let alone = self.alone().await?;
         let (at_once, starts_per_second) = match self.at_once().await {
             Ok((times, rate)) => (times, rate),
@@ -190,10 +197,7 @@ impl Steps<'_> {
     /// Starts a VM, and removes it completely. Returns the time of its start, and the memory that it took.
     async fn start_alone(&self) -> Result<(Duration, u64), Halt> {
         let before = host::available()?;
-        // `start_many` has left room for it. A second check would lose the last step to any fluctuation.
-        if self.idle_vms.is_empty() && !self.budget.allows(before, 0, 1) {
-            return Err(Halt::Memory);
-        }
+        // `RESERVE` has left room for it. A second check would lose the last step to any fluctuation.
         let Started { id, time } = self.starter.start().await?;
         let cost = before.saturating_sub(host::available()?);
         removal::vms(self.starter.context, &[id], &|_| {}).await?;
