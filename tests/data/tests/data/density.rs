@@ -88,7 +88,7 @@ fn a_run_writes_its_report_and_leaves_other_vms_alone(c: &Cluster) {
 
     let [page, plot] = ["html", "svg"].map(|it| fs::read_to_string(format!("out/new/density.{it}")).unwrap());
     assert!(plot.starts_with("<svg") && plot.contains("&lt;i&gt;stand-in") && page.contains(&plot));
-    assert!(page.contains("/dev/kvm says: a stand-in") && page.contains("4.0 GiB"));
+    assert!(page.contains("/dev/kvm says: a stand-in") && page.contains("4 GiB"));
     assert_eq!(page.matches("<svg").count(), 6);
     for foreign in ["<i>", "<script", "src=", "href="] {
         assert!(!page.contains(foreign), "{foreign}");
@@ -182,7 +182,7 @@ fn the_run_ends_before_memory_is_short(c: &Cluster) {
         let command = if code == 0 { BENCH.into() } else { BENCH.replace("100ms", "1500ms") };
         let mut run = c.spawn(format!("{command} {ENDLESS} --dir {mib} 2>log"));
         c.until("grep -q 'Beside 0 VMs' log");
-        c.until(format!("[ -n \"$(blixard -p {PROJECT} ps -q)\" ]"));
+        c.until(format!("[ $(blixard -p {PROJECT} ps -q | wc -l) -ge 2 ]"));
         set_available(mib);
         until("the run has ended", || run.0.try_wait().unwrap().is_some());
         let end = &report(&mib.to_string())["end"];
