@@ -297,7 +297,7 @@ fn older_form(vm: &VmPlan) -> VmPlan {
     }
 }
 
-/// The content of both files.
+/// The content of both files, with the changes in the journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredPlan {
     /// The newest plan.

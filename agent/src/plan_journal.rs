@@ -88,21 +88,22 @@ pub fn remove(state: &Path) -> io::Result<()> {
 pub(crate) fn replay(state: &Path, stored: &mut StoredPlan) -> Result<(), String> {
     let path = state.join(FILE);
     let wrong = |error: &dyn std::fmt::Display| format!("cannot read {}: {error}", path.display());
-    let mut lines = match File::open(&path) {
+    // The previous agent may have died before it flushed the last line, on which this one is going to act.
+    let mut lines = match File::open(&path).and_then(|file| file.sync_data().map(|()| file)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         file => BufReader::new(file.map_err(|error| wrong(&error))?).split(b'\n').peekable(),
     };
     while let Some(line) = lines.next() {
         match serde_json::from_slice::<Line<PlanChange, _>>(&line.map_err(|error| wrong(&error))?) {
             Ok(Line { mut change, names }) if change.base == stored.plan.generation => {
-                // The files of the plan do not restore these either.
+                // After a restart these deadlines count as missed.
                 change.plan.copy_by.values_mut().for_each(|at_ms| *at_ms = 0);
                 change.apply_to(&mut stored.plan);
                 stored.names = names;
             }
             Ok(_) => {}
             // The agent died while it wrote the last line, so it has not confirmed that change.
-            Err(_) if lines.peek().is_none() => {}
+            Err(error) if !error.is_data() && lines.peek().is_none() => {}
             Err(error) => return Err(wrong(&error)),
         }
     }

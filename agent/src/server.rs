@@ -194,15 +194,15 @@ impl Server {
     /// Handles a request from this process of the node.
     fn handle(&self, message: Message, node: i32) -> Answer {
         let request: Request = message.decode().map_err(|e| refused(ProblemKind::Invalid, sentence(&e)))?;
-        let host = &self.host;
+        let (host, bytes) = (&self.host, message.bytes.len());
         let mut passed = message.descriptors.into_iter();
         match request {
             Request::Apply(plan) => {
-                self.apply(plan, node)?;
+                self.apply(plan, bytes, node)?;
                 Ok((Reply::Report(Box::new(host.report_after(0, 0, Instant::now()))), vec![]))
             }
             Request::Change { change, seen } => {
-                self.change(change, node)?;
+                self.change(change, bytes, node)?;
                 Ok((Reply::Changes(Box::new(host.changes_after(seen, Instant::now()))), vec![]))
             }
             Request::ObserveChanges { seen, wait_ms } => {

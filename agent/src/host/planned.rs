@@ -33,6 +33,8 @@ impl Core {
         let Some(stored) = self.plan.clone() else { return };
         self.freezer.set_terms(terms, &change.plan);
         self.names = names;
+        // A VM may have been forgotten while the change was stored.
+        self.names.retain(|vm, _| self.vms.contains_key(vm));
         let vms: Vec<VmPlan> = change.plan.vms.iter().map(|vm| vm.with_outbound(&change.plan)).collect();
         let dropped: Vec<VmId> =
             change.dropped.iter().copied().filter(|vm| self.planned.contains_key(vm)).collect();

@@ -24,7 +24,7 @@ impl ReportLog {
         self.changes.insert(vm, revision + 1);
     }
 
-    /// Lets only a whole report follow this revision.
+    /// Forgets all changes, so that the report after this revision is whole.
     pub fn forget(&mut self, revision: u64) {
         *self = Self { changes: BTreeMap::new(), begin: revision + 1 };
     }

@@ -4,6 +4,7 @@ use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::{HostPlan, PlanChange, Problem, ProblemKind};
+use blixard_ipc::MESSAGE_BYTES_MAX;
 use blixard_util::locks::ignore_poison;
 
 use super::Server;
@@ -29,6 +30,10 @@ pub(super) struct PlanFiles {
     /// The process of the node whose plan is stored. Only it may send changes.
     sender: Option<i32>,
     journal: Option<Journal>,
+    /// The files may have a plan that has not taken effect.
+    is_ahead: bool,
+    /// The size of the last whole plan and of all changes since. The stored plan is not larger.
+    sent_bytes: usize,
 }
 
 fn not_stored(error: std::io::Error) -> Problem {
@@ -36,10 +41,11 @@ fn not_stored(error: std::io::Error) -> Problem {
 }
 
 impl Server {
-    pub(super) fn apply(&self, mut plan: HostPlan, node: i32) -> Result<(), Problem> {
+    /// `bytes` is the size of the request.
+    pub(super) fn apply(&self, mut plan: HostPlan, bytes: usize, node: i32) -> Result<(), Problem> {
         let received_at = Instant::now();
         let mut files = ignore_poison(self.storing.lock());
-        files.sender = None;
+        (files.sender, files.sent_bytes) = (None, bytes);
         let (stored, has_vms) = {
             let core = self.host.core();
             (core.plan.clone(), core.has_vms())
@@ -67,7 +73,7 @@ impl Server {
             }
             self.catch_up(&mut files).map_err(not_stored)?;
             self.end_journal(&mut files).map_err(not_stored)?;
-            if *stored == plan {
+            if *stored == plan && !files.is_ahead {
                 files.sender = Some(node);
                 return Ok(());
             }
@@ -84,6 +90,7 @@ impl Server {
         };
         // After a failure the file may have either content, so the next plan writes it again.
         let before = files.newer.take();
+        files.is_ahead = true;
         let is_early = before.is_some() && newer.is_handover();
         if is_early {
             plan_file::store_newer(state, &newer).map_err(not_stored)?;
@@ -91,7 +98,7 @@ impl Server {
             plan_file::store(state, &plan, &newer, before.as_ref()).map_err(not_stored)?;
         }
         self.publish(&Terms::of(&plan))?;
-        files.newer = Some(newer);
+        (files.newer, files.is_ahead) = (Some(newer), false);
         let (generation, vms) = (plan.generation.0, plan.vms.len());
         let mut core = self.accept_copies(&plan);
         core.set_plan(plan);
@@ -108,12 +115,15 @@ impl Server {
         Ok(())
     }
 
-    pub(super) fn change(&self, mut change: PlanChange, node: i32) -> Result<(), Problem> {
+    pub(super) fn change(&self, mut change: PlanChange, bytes: usize, node: i32) -> Result<(), Problem> {
         let (mut files, state) = (ignore_poison(self.storing.lock()), &self.host.config.state);
         let is_from_node = files.sender.take() == Some(node);
+        // The next agent reads no larger plan.
+        files.sent_bytes = files.sent_bytes.saturating_add(bytes);
+        let fits = files.sent_bytes <= MESSAGE_BYTES_MAX;
         let stored = self.host.core().plan.clone().filter(|stored| {
             let follows = stored.generation == change.base && change.base < change.plan.generation;
-            is_from_node && follows && stored.has_settings_of(&change.plan)
+            is_from_node && fits && follows && stored.has_settings_of(&change.plan)
         });
         let stored = stored.ok_or_else(|| refused(ProblemKind::NotNow, "the agent needs the whole plan"))?;
         check_change(&stored, &change).map_err(|message| refused(ProblemKind::Invalid, message))?;

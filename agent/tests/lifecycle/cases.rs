@@ -34,6 +34,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("changes_of_the_report_have_only_the_vms_that_have_changed", changes::reports),
     ("changes_of_the_plan_survive_the_death_of_the_agent", changes::restarts),
     ("changes_of_the_plan_take_a_bounded_room_on_the_disk", changes::long_journal),
+    ("changes_never_add_up_to_more_than_the_largest_plan", changes::too_large),
     ("changes_that_do_not_fit_the_stored_plan_are_refused", changes::refusals),
     ("moved_disks_are_never_shared_whatever_the_plan_says", moved_files::foreign_blocks),
     ("moved_files_of_a_shared_volume_keep_all_that_a_guest_can_set", moved_files::whole),

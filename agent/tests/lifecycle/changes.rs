@@ -102,6 +102,15 @@ pub fn long_journal() {
     assert_eq!(stored(&agent), (0, vec![a.vm]));
 }
 
+pub fn too_large() {
+    let mut agent = running(&[]);
+    let large = |generation| change(HostPlan { memo: "x".repeat(6 << 20), ..plan(generation, &[]) }, &[]);
+    let answers = [2, 3, 4].map(|generation| send(&agent, large(generation)));
+    assert_eq!(answers, [Ok(()), Ok(()), Err(ProblemKind::NotNow)]);
+    agent.restart();
+    assert_eq!(stored(&agent).0, 3);
+}
+
 pub fn refusals() {
     let data = named(9, "data");
     let a = VmPlan { run: Run::Stopped { grace_ms: 0 }, ..mounted(&data, "/data", vm(1, "a")) };

@@ -61,6 +61,8 @@ async fn repeat<F: Future>(
         if unused < UNUSED_MAX {
             read(most).await;
         } else {
+            // These counters have no age, and a VMM that hangs may delay the next reading.
+            *ignore_poison(readings.devices.lock()) = Arc::default();
             readings.resting.send_modify(|count| *count += 1);
             scrapes.changed().await.ok();
             unused = 0;

@@ -13,7 +13,7 @@ use crate::{NodeId, State, VmRecord};
 /// A new plan of a node.
 #[derive(Debug)]
 pub enum NextPlan {
-    /// All of it.
+    /// The whole plan.
     Whole(HostPlan),
     /// Its difference from the previous one.
     Change(PlanChange),
@@ -33,9 +33,9 @@ pub struct Planner {
 /// What decides the plan of a VM, apart from its networks.
 #[derive(Debug)]
 enum Basis {
-    /// Only its record does. The state copies a record that is held here before it changes it.
+    /// The plan depends only on this record. The state copies a record that is held here before it changes it.
     Record(Arc<VmRecord>),
-    /// Other records do too, so the plan is derived each time.
+    /// The plan depends on other records too, so it is derived each time.
     Plan(Box<VmPlan>),
 }
 
