@@ -7,6 +7,7 @@ mod compose_commands;
 mod compose_data;
 mod compose_guards;
 mod copies;
+mod costs;
 mod density;
 mod disks;
 mod exchanges;
@@ -42,6 +43,7 @@ const ALL: &[&[Case]] = &[
     compose_data::ALL,
     compose_guards::ALL,
     copies::ALL,
+    costs::ALL,
     density::ALL,
     disks::ALL,
     exchanges::ALL,

@@ -1,0 +1,92 @@
+//! What a start costs, in counts that do not depend on the speed of the machine.
+
+use std::fs;
+
+use crate::harness::{Case, Cluster, case, until};
+
+pub const ALL: &[Case] = &[case!(1, a_start_beside_1000_vms_costs_what_it_does_beside_10)];
+
+const SERVICES: [&str; 3] = ["node", "agent", "netd"];
+/// Other calls depend on timing, such as those with which threads wait for each other.
+const TRACED: &str = "%file,%network,read,write,readv,writev,pread64,pwrite64,fsync,fdatasync,ioctl";
+const RUN: &str = "blixard run -d --wait ready --pull never -m 32M --disk 16M img serve";
+
+/// What node, agent and netd do for one start.
+#[derive(Debug, Clone, Copy, Default)]
+struct Counts {
+    calls: u64,
+    /// Bytes that they read, write, send and receive.
+    bytes: u64,
+    flushes: u64,
+    log_entries: u64,
+}
+
+/// The limits for calls and bytes lie about a quarter above what a start takes.
+const LIMITS: Counts = Counts { calls: 400, bytes: 64_000, flushes: 8, log_entries: 3 };
+
+fn count_start(c: &Cluster) -> Counts {
+    let revision = || c.get("/v1/projects/default/vms?limit=1")["revision"].as_u64().unwrap();
+    let pids = SERVICES.map(|service| c.pid(service, 1).unwrap().to_string());
+    c.quietly("rm -rf calls; mkdir calls");
+    let before = revision();
+    let attach = pids.join(",");
+    let strace = c.spawn(format!("strace -ff -qq -s0 -b execve -e trace={TRACED} -o calls/of -p {attach}"));
+    let is_traced = |pid: &String| {
+        let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+        threads
+            .filter_map(|it| fs::read_to_string(it.path().join("status")).ok())
+            .all(|it| !it.contains("TracerPid:\t0"))
+    };
+    until("strace has attached", || pids.iter().all(is_traced));
+    assert!(c.quietly(RUN).is_good);
+    // The second plan of a start says that the VM has a disk now.
+    std::thread::sleep(std::time::Duration::from_millis(300));
+    assert!(c.quietly("pkill -INT -x strace; while pgrep -x -r RSD strace; do sleep 0.01; done").is_good);
+    drop(strace);
+    let mut counts = Counts { log_entries: revision() - before, ..Counts::default() };
+    for line in c.quietly("cat calls/*").out.lines() {
+        let Some(((name, _), (_, result))) = line.split_once('(').zip(line.rsplit_once("= ")) else {
+            continue;
+        };
+        counts.calls += 1;
+        counts.flushes += u64::from(name.ends_with("sync"));
+        if ["read", "write", "send", "recv"].iter().any(|verb| name.contains(verb)) {
+            counts.bytes += result.parse().unwrap_or(0);
+        }
+    }
+    counts
+}
+
+/// The least of several starts. Some of them coincide with work that recurs, such as a whole report.
+fn least(c: &Cluster) -> Counts {
+    let all: Vec<Counts> = (0..5).map(|_| count_start(c)).collect();
+    let of = |count: fn(&Counts) -> u64| all.iter().map(count).min().unwrap();
+    Counts {
+        calls: of(|it| it.calls),
+        bytes: of(|it| it.bytes),
+        flushes: of(|it| it.flushes),
+        log_entries: of(|it| it.log_entries),
+    }
+}
+
+fn a_start_beside_1000_vms_costs_what_it_does_beside_10(c: &Cluster) {
+    c.good("blixard node set n1 --overcommit-cpu 100000 --overcommit-memory 1000 --overcommit-disk 1000");
+    let add = |count: u32| assert!(c.quietly(format!("seq {count} | xargs -P 32 -I% {RUN}")).is_good);
+    add(10);
+    let few = least(c);
+    (0..20).for_each(|_| add(50));
+    let many = least(c);
+    println!("beside 10 VMs: {few:?}\nbeside 1,000 VMs: {many:?}");
+    assert!(few.calls > 0 && few.bytes > 0 && few.flushes > 0 && few.log_entries > 0, "nothing was counted");
+    assert!(
+        many.calls <= few.calls * 5 / 4 && many.bytes <= few.bytes * 5 / 4,
+        "the cost grows with the host"
+    );
+    for it in [few, many] {
+        assert!(it.calls <= LIMITS.calls && it.bytes <= LIMITS.bytes, "the limits are {LIMITS:?}");
+        assert!(
+            it.flushes <= LIMITS.flushes && it.log_entries <= LIMITS.log_entries,
+            "the limits are {LIMITS:?}"
+        );
+    }
+}
