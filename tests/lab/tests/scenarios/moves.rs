@@ -161,8 +161,8 @@ fn disks_move_between_files_and_a_thin_pool(cluster: &Cluster) {
         assert_eq!(digests(), before);
         first.blixard(&["volume", "move", "files", "--node", &to.name()]).good();
         until_empty(from);
-        let thin = pool.sh("dmsetup ls --target thin | grep -c :").out;
-        assert_eq!(thin.trim() != "0", to == pool, "{thin} devices in the pool");
+        let files = to.sh(&format!("ls {STATE}/agent/volumes")).good();
+        assert_eq!(files.contains(".img"), to != pool, "the host has these files:\n{files}");
     }
     assert_eq!(with_files("cat /files/file"), "shared\n");
     let mib: u64 = last.sh(&format!("du -sm {STATE}/agent/volumes | cut -f1")).good().trim().parse().unwrap();
