@@ -15,7 +15,7 @@
 //! * [`config`]: the settings; `uid_range`: the user ids that the host has reserved for VMs
 //! * [`server`]: checks the caller, stores the plan, returns the report
 //! * `permits`: limits how many requests may wait for VMs
-//! * [`plan_check`]: whether a plan can be accepted; [`plan_file`]: the plan on disk
+//! * [`plan_check`]: whether a plan can be accepted; [`plan_file`], [`plan_journal`]: the plan on disk
 //! * `storage_check`: whether the host can use the storages of its plan
 //! * [`host`]: the state that all threads share, with the lists of snapshots, named and kept volumes
 //! * [`vm`]: its part for one VM, with the report about it

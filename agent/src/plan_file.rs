@@ -400,8 +400,8 @@ pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
         vm.has_volume = newer.has_volume.contains(&(vm.vm, vm.epoch));
         vm.module_image = newer.module_images.get(&vm.vm).copied();
     }
-    let mut stored = StoredPlan { plan, names: newer.names, is_behind };
-    plan_journal::replay(state, &mut stored).map(|()| Some(stored))
+    plan_journal::replay(state, &mut plan, &mut newer.names)?;
+    Ok(Some(StoredPlan { plan, names: newer.names, is_behind }))
 }
 
 /// Forgets to which cluster the stored plan belongs, so that the agent accepts the plan of any cluster.

@@ -9,12 +9,11 @@ use std::io::{self, BufRead, BufReader};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use blixard_agent_api::{PlanChange, reserve};
+use blixard_agent_api::{HostPlan, PlanChange, reserve};
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
 use crate::durable;
-use crate::plan_file::StoredPlan;
 
 const FILE: &str = "plan-changes.jsonl";
 /// The journal may have this many bytes, and this many more for each VM. Writing the whole plan then costs
@@ -24,7 +23,7 @@ const BYTES_MAX: (u64, u64) = (1 << 20, 4 << 10);
 #[derive(Serialize, Deserialize)]
 struct Line<C, N> {
     change: C,
-    /// See [`StoredPlan::names`].
+    /// Names of VMs that are here but no longer in the plan.
     names: N,
 }
 
@@ -84,8 +83,12 @@ pub fn remove(state: &Path) -> io::Result<()> {
     durable::remove_file(&path).and_then(|()| durable::sync_folder_of(&path))
 }
 
-/// Applies the stored changes to the plan from the files.
-pub(crate) fn replay(state: &Path, stored: &mut StoredPlan) -> Result<(), String> {
+/// Applies the stored changes to the plan from the files, and to the names of the VMs that are `leaving`.
+pub(crate) fn replay(
+    state: &Path,
+    plan: &mut HostPlan,
+    leaving: &mut BTreeMap<VmId, String>,
+) -> Result<(), String> {
     let path = state.join(FILE);
     let wrong = |error: &dyn std::fmt::Display| format!("cannot read {}: {error}", path.display());
     // The previous agent may have died before it flushed the last line, on which this one is going to act.
@@ -95,11 +98,11 @@ pub(crate) fn replay(state: &Path, stored: &mut StoredPlan) -> Result<(), String
     };
     while let Some(line) = lines.next() {
         match serde_json::from_slice::<Line<PlanChange, _>>(&line.map_err(|error| wrong(&error))?) {
-            Ok(Line { mut change, names }) if change.base == stored.plan.generation => {
+            Ok(Line { mut change, names }) if change.base == plan.generation => {
                 // After a restart these deadlines count as missed.
                 change.plan.copy_by.values_mut().for_each(|at_ms| *at_ms = 0);
-                change.apply_to(&mut stored.plan);
-                stored.names = names;
+                change.apply_to(plan);
+                *leaving = names;
             }
             Ok(_) => {}
             // The agent died while it wrote the last line, so it has not confirmed that change.

@@ -51,8 +51,8 @@ impl Core {
         plan.removed.iter().copied().filter(|id| is_own(id) && !is_of_other(id)).collect()
     }
 
-    /// How to keep the disk of a VM that a user of its project removed. A whole plan is stored without this: if
-    /// the agent restarts during the removal, the disk may stay instead of expiring.
+    /// How to keep the disk of a VM that a user of its project removed. A whole plan is stored without this:
+    /// if the agent restarts during the removal, the disk may stay instead of expiring.
     pub fn keep_plan(&self, vm: VmId) -> Option<&KeepPlan> {
         let keep = self.plan.as_ref()?.keep.get(&vm)?;
         (self.recorded(vm)?.project == keep.project).then_some(keep)

@@ -33,7 +33,7 @@ pub struct Planner {
 /// What decides the plan of a VM, apart from its networks.
 #[derive(Debug)]
 enum Basis {
-    /// The plan depends only on this record. The state copies a record that is held here before it changes it.
+    /// The plan depends only on this record. The state copies a held record before it changes it.
     Record(Arc<VmRecord>),
     /// The plan depends on other records too, so it is derived each time.
     Plan(Box<VmPlan>),
