@@ -301,7 +301,7 @@ fn a_vm_that_hangs_delays_neither_scrapes_nor_the_usage_of_vms() {
 }
 
 #[test]
-fn vms_are_not_read_while_nobody_scrapes() {
+fn vms_are_not_read_without_scrapes() {
     let one = configured("one", "[metrics]\ninterval-ms = 100", &[]);
     let (node, _agent) = (&one.node, SimAgent::start(&one.node.agent_socket(), Manner::Prompt).unwrap());
     node.add_content();

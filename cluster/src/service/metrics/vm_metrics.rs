@@ -1,6 +1,6 @@
 //! Metrics of this host and its VMs. `background/vm_metrics.rs` reads them at an interval and a scrape shows
-//! the newest reading, so that neither a VM nor an agent that hangs delays a scrape. It rests while nobody
-//! scrapes, and the first scrape after that waits briefly for a reading.
+//! the newest reading, so that neither a VM nor an agent that hangs delays a scrape. Reading stops when there
+//! are no scrapes, and the next scrape waits briefly for a new reading.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
