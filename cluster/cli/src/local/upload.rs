@@ -146,6 +146,22 @@ pub fn name_from(source: &Path) -> Option<String> {
     blixard_api::check_name(&name, true).is_ok().then_some(name)
 }
 
+/// A tar archive of these files, which belong to root and have this mode.
+pub fn of_files(mode: u32, files: Vec<(&'static str, Vec<u8>)>) -> Upload {
+    produced(move |out| {
+        let mut archive = tar::Builder::new(out);
+        for (path, bytes) in files {
+            let mut header = tar::Header::new_ustar();
+            header.set_size(bytes.len() as u64);
+            header.set_mode(mode);
+            header.set_uid(0);
+            header.set_gid(0);
+            archive.append_data(&mut header, path, bytes.as_slice())?;
+        }
+        archive.finish()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::io::AsyncReadExt;

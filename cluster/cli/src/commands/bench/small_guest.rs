@@ -18,27 +18,12 @@ const XEN_ELFNOTE_PHYS32_ENTRY: u32 = 18;
 
 /// The bundle for `kernel import`.
 pub fn kernel() -> Upload {
-    archive(vec![("kernel", elf()), ("release", b"0-small\n".into())])
+    upload::of_files(0o644, vec![("kernel", elf()), ("release", b"0-small\n".into())])
 }
 
 /// An image, because each VM needs one. The guest never reads it.
 pub fn image(run: &str) -> Upload {
-    archive(vec![("run", run.into())])
-}
-
-fn archive(files: Vec<(&'static str, Vec<u8>)>) -> Upload {
-    upload::produced(move |out| {
-        let mut archive = tar::Builder::new(out);
-        for (path, bytes) in files {
-            let mut header = tar::Header::new_ustar();
-            header.set_size(bytes.len() as u64);
-            header.set_mode(0o644);
-            header.set_uid(0);
-            header.set_gid(0);
-            archive.append_data(&mut header, path, bytes.as_slice())?;
-        }
-        archive.finish()
-    })
+    upload::of_files(0o644, vec![("run", run.into())])
 }
 
 fn elf() -> Vec<u8> {

@@ -43,18 +43,8 @@ pub fn image(folder: Option<&Path>, name: String) -> Result<Upload, CliError> {
     let path = programs::find(folder, "blixard-init")?;
     let program =
         std::fs::read(&path).map_err(|e| CliError::local(format!("cannot read {}", path.display()), e))?;
-    Ok(upload::produced(move |out| {
-        let mut archive = tar::Builder::new(out);
-        for (path, bytes) in [(PROGRAM.trim_start_matches('/'), program), ("etc/trial", name.into_bytes())] {
-            let mut header = tar::Header::new_ustar();
-            header.set_size(bytes.len() as u64);
-            header.set_mode(0o755);
-            header.set_uid(0);
-            header.set_gid(0);
-            archive.append_data(&mut header, path, bytes.as_slice())?;
-        }
-        archive.finish()
-    }))
+    let files = vec![(PROGRAM.trim_start_matches('/'), program), ("etc/trial", name.into_bytes())];
+    Ok(upload::of_files(0o755, files))
 }
 
 impl Trial<'_> {
