@@ -36,6 +36,10 @@ use crate::{durable, plan_journal};
 const FILE: &str = "plan.json";
 /// Name of the file with the newer fields.
 const NEWER_FILE: &str = "plan-more.json";
+/// While there is a journal, `plan.json` begins with this instead of its brace. An older agent cannot read the
+/// journal, and refuses the unknown field.
+const JOURNAL_MARK: &[u8] = br#"{"needs_an_agent_of_feature_level_18":true,"#;
+const FILE_BYTES_MAX: usize = MESSAGE_BYTES_MAX + JOURNAL_MARK.len();
 /// In `plan.json` this stands for a running VM with named volumes or limits. An older agent, which would
 /// start the VM without them, keeps it stopped. No plan has such a grace time.
 const RUNS_WITH_ATTACHMENTS: Run = Run::Stopped { grace_ms: u64::MAX };
@@ -335,6 +339,19 @@ pub fn store_changed(state: &Path, plan: &HostPlan, names: BTreeMap<VmId, String
     store(state, plan, &newer, None)
 }
 
+/// Makes older agents refuse `plan.json` until it is written again. Must succeed before a journal begins.
+///
+/// # Errors
+/// An I/O error.
+pub fn mark_for_journal(state: &Path) -> io::Result<()> {
+    let path = state.join(FILE);
+    let text = durable::read_bounded(&path, FILE_BYTES_MAX)?.ok_or(io::ErrorKind::NotFound)?;
+    match text.strip_prefix(b"{").filter(|_| !text.starts_with(JOURNAL_MARK)) {
+        Some(fields) => durable::replace(&path, &[JOURNAL_MARK, fields].concat()),
+        None => Ok(()),
+    }
+}
+
 /// Writes `plan-more.json`. [`store_older`] must succeed before the next plan is stored.
 ///
 /// # Errors
@@ -464,8 +481,13 @@ fn write_older(state: &Path, plan: &HostPlan) -> io::Result<()> {
 
 fn read<T: for<'a> Deserialize<'a>>(path: &Path) -> Result<Option<T>, String> {
     let wrong = |error: &dyn std::fmt::Display| format!("cannot read {}: {error}", path.display());
-    let text = durable::read_bounded(path, MESSAGE_BYTES_MAX).map_err(|e| wrong(&e))?;
-    text.map(|text| serde_json::from_slice(&text).map_err(|e| wrong(&e))).transpose()
+    let Some(mut text) = durable::read_bounded(path, FILE_BYTES_MAX).map_err(|e| wrong(&e))? else {
+        return Ok(None);
+    };
+    if text.starts_with(JOURNAL_MARK) {
+        text.drain(1..JOURNAL_MARK.len());
+    }
+    serde_json::from_slice(&text).map(Some).map_err(|e| wrong(&e))
 }
 
 #[cfg(test)]

@@ -135,7 +135,8 @@ impl Server {
         self.trim_removals(&mut change.plan);
         self.prepare_for(&change.plan)?;
         let names = self.host.core().leaving_after(&change);
-        let journal = files.journal.take().map_or_else(|| Journal::create(state), Ok);
+        let begin = || plan_file::mark_for_journal(state).and_then(|()| Journal::create(state));
+        let journal = files.journal.take().map_or_else(begin, Ok);
         files.journal = Some(journal.and_then(|it| it.append(state, &change, &names)).map_err(not_stored)?);
         let terms = self.host.freezer.terms().after(&change);
         self.publish(&terms)?;
