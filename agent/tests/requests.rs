@@ -168,6 +168,7 @@ fn a_vmm_that_says_something_else_a_thousand_times_changes_the_report_a_few_time
             shortage: Default::default(),
             migration: None,
             can_migrate: false,
+            has_secrets: false,
         };
         let told = serde_json::to_vec(&FromVmm::Event(Event::Changed(status))).unwrap();
         send(agent, &told, MsgFlags::empty()).unwrap();

@@ -112,6 +112,7 @@ pub fn note_request(request: &Request) {
         Request::SwapDisk { .. } => "swap disk",
         Request::SetBalloon { .. } => "set balloon",
         Request::StartHinting | Request::StopHinting => "hinting",
+        Request::SaveFileSystem { .. } => "save file system",
         Request::Migrate(migration::Request::Begin { .. }) => "begin migration",
         Request::Migrate(migration::Request::Finish { .. }) => "finish migration",
         Request::Migrate(migration::Request::Cancel) => "cancel migration",

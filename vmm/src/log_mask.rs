@@ -72,7 +72,13 @@ impl LogMask {
         masked
     }
 
-    /// Writes the mask for a migration. It has the secrets, so it must not reach a file.
+    /// Whether the guest has sent a list.
+    pub fn has_values(&self) -> bool {
+        let state = ignore_poison(self.0.lock());
+        !state.list.is_empty() || state.withheld.is_some()
+    }
+
+    /// Writes the mask for a migration. It has the secrets, so it must not reach a file unencrypted.
     pub fn save(&self, to: &mut Writer) {
         let state = ignore_poison(self.0.lock());
         to.bytes(&state.list);

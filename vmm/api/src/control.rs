@@ -114,6 +114,13 @@ pub enum Request {
         /// until it equals [`Samples::total`].
         from: u32,
     },
+    /// Stops the virtiofsd of a file system, and has it write its state to the descriptor that is passed with
+    /// the request. The VM must be paused. Once all file systems are saved, the VM can be
+    /// [sent](Self::Migrate). [`Self::Resume`] lets the daemons continue.
+    SaveFileSystem {
+        /// The tag of the device.
+        tag: String,
+    },
     /// A step of a live migration to another VMM.
     Migrate(migration::Request),
 }
@@ -198,9 +205,12 @@ pub struct Status {
     /// The migration that the VMM takes part in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<Migration>,
-    /// The VMM can send this VM to another one. False for an older VMM, and for a VM with virtio-fs.
+    /// The VMM can send this VM while it runs. False for an older VMM, and for a VM with virtio-fs.
     #[serde(default)]
     pub can_migrate: bool,
+    /// The guest has got secrets in this start. A change of this field causes no event.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_secrets: bool,
 }
 
 /// Whether the vCPUs of a VM run.

@@ -63,6 +63,9 @@ pub struct Progress {
     pub queued_bytes: u64,
     /// Bytes written to the stream since [`Request::Begin`].
     pub sent_bytes: u64,
+    /// The last round and the state are written to the stream.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_complete: bool,
     /// Why nothing more is sent. The VM is not affected, and [`Request::Cancel`] ends the migration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,

@@ -124,6 +124,7 @@ impl Sender {
                 return;
             }
         }
+        self.progress.is_complete = self.is_last_round && self.progress.failure.is_none();
     }
 
     /// Sends at most `most` bytes. Returns false if the socket has taken nothing.

@@ -30,7 +30,7 @@ pub enum SaveError {
     Storage(String),
     /// The VM has a virtio-fs device.
     #[error(
-        "the memory of a VM with a shared file system cannot be saved, because virtiofsd has its open files"
+        "a VM with a shared file system cannot be copied or moved live, because virtiofsd has its open files"
     )]
     FileSystem,
     /// The guest is a copy of a template, and may not have all of its assignment.

@@ -20,6 +20,7 @@ use vm_memory::{GuestMemoryMmap, VolatileSlice};
 
 use super::balloon::Balloon;
 use super::block::Block;
+use super::fs::FileSystem;
 use super::queue::Queue;
 use crate::memory::dirty::{DirtyMap, DirtySlice};
 use crate::snapshot::codec::{Invalid, Reader, Writer};
@@ -264,6 +265,10 @@ pub trait Device: Send {
     }
     /// The device as a balloon, for requests that only balloons support. Default: `None`.
     fn as_balloon(&mut self) -> Option<&mut Balloon> {
+        None
+    }
+    /// The device as a file system, for requests that only those support. Default: `None`.
+    fn as_file_system(&mut self) -> Option<&mut FileSystem> {
         None
     }
     /// The problem of its storage, if there is one. Default: none.

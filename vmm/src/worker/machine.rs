@@ -169,7 +169,8 @@ impl<P: Processor> Machine<P> {
             landlock: crate::sandbox::landlock_version(),
             io_uring_errno: crate::virtio::block::engine::io_uring_errno(),
             migration: self.migration(),
-            can_migrate: self.can_migrate(),
+            can_migrate: !self.has_file_system(),
+            has_secrets: self.log_mask.has_values(),
         })
     }
 
@@ -200,6 +201,16 @@ impl<P: Processor> Machine<P> {
     fn ask_balloon(&mut self, request: impl FnOnce(&mut Balloon) -> Result<(), String>) -> Reply {
         let balloon = self.slots.iter_mut().find_map(|slot| slot.device.as_balloon());
         reply(&DeviceId::Balloon, balloon.map(request))
+    }
+
+    fn save_file_system(&mut self, tag: &str, to: Option<OwnedFd>) -> Reply {
+        let Some(to) = to.filter(|_| self.phase == Phase::Paused) else {
+            return Reply::Refused { reason: "this request needs a paused VM and a descriptor".into() };
+        };
+        let id = DeviceId::FileSystem(tag.to_owned());
+        let slot = self.slots.iter_mut().find(|slot| slot.id == id);
+        let device = slot.and_then(|slot| slot.device.as_file_system());
+        reply(&id, device.map(|device| device.save_daemon(&to).map_err(String::from)))
     }
 
     fn ask_kvm(&mut self, request: impl FnOnce(&mut Machine<Kvm>) -> Response) -> Response {
@@ -331,6 +342,7 @@ impl<P: Processor> Machine<P> {
             Request::StartHinting => self.ask_balloon(Balloon::start_hinting),
             Request::StopHinting => self.ask_balloon(Balloon::stop_hinting),
             Request::Metrics { from } => Reply::Metrics(self.samples().page(*from)),
+            Request::SaveFileSystem { tag } => self.save_file_system(tag, given.pop()),
             Request::Migrate(request) => self.migrate(request, given, poll, console),
         };
         (reply, vec![])

@@ -8,7 +8,6 @@ use blixard_vmm_api::control::{self, Phase, Reply};
 use blixard_vmm_api::migration::{Migration, Request, Stage, THROTTLE_PERCENT_MAX};
 
 use super::{Machine, Processor};
-use crate::device_id::DeviceId;
 use crate::devices::console::Console;
 use crate::memory::pages::Pages;
 use crate::memory::ram::Written;
@@ -44,17 +43,21 @@ impl<P: Processor> Machine<P> {
         Some(Migration { id: outgoing.id, stage })
     }
 
-    pub(super) fn can_migrate(&self) -> bool {
-        !self.slots.iter().any(|slot| matches!(slot.id, DeviceId::FileSystem(_)))
+    /// Nothing logs what a virtiofsd writes to memory, so the daemons must stand still.
+    fn check_file_systems(&mut self) -> Result<(), SaveError> {
+        let mut devices = self.slots.iter_mut().filter_map(|slot| slot.device.as_file_system());
+        if devices.all(|device| device.is_saved()) { Ok(()) } else { Err(SaveError::FileSystem) }
     }
 
     /// Why a migration rules out this request. The request instead ends a migration that has failed before
     /// the VM was sealed, because an older agent never cancels it.
     pub(super) fn refusal(&mut self, request: &control::Request, poll: &mut Poll) -> Option<&'static str> {
         use control::Request::{Fork, Pause, PreCopy, ResizeDisk, Resume, Snapshot, SwapDisk, TakeWritten};
+        let has_file_system = self.has_file_system();
         let outgoing = self.outgoing.as_mut()?;
         match request {
-            Resume => outgoing.sealed_in.map(|_| SEALED),
+            Resume if outgoing.sealed_in.is_some() => Some(SEALED),
+            Resume => has_file_system.then_some(SENDING),
             Pause
             | Snapshot(_)
             | PreCopy
@@ -108,6 +111,7 @@ impl<P: Processor> Machine<P> {
     fn begin(&mut self, id: VmId, socket: Option<OwnedFd>, poll: &mut Poll) -> Result<(), SaveError> {
         let socket = socket.ok_or(SaveError::Descriptors("one descriptor is needed: the stream socket"))?;
         self.check_storage()?;
+        self.check_file_systems()?;
         if self.guest.is_starting_warm() {
             return Err(SaveError::Starting);
         }
@@ -128,10 +132,10 @@ impl<P: Processor> Machine<P> {
     /// Starts the dirty log and returns the header. Only the header needs the short pause, and vhost-net to
     /// start its own log. KVM may take long to start its log, so that comes first.
     fn describe(&mut self, id: VmId, poll: &mut Poll) -> Result<Vec<u8>, SaveError> {
-        if let Some(machine) = P::on_kvm(self).filter(|machine| machine.can_migrate()) {
+        if let Some(machine) = P::on_kvm(self) {
             machine.ram.begin_migration(&machine.processor.vm)?;
         }
-        let (state, _) = self.while_paused(poll, |machine| machine.state_without_memory())?;
+        let (state, _) = self.during_pause(poll, |machine| machine.state_without_memory())?;
         Ok(header::write(state, id, &mut self.slots))
     }
 

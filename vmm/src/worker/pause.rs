@@ -171,9 +171,22 @@ impl<P: Processor> Machine<P> {
         poll: &mut Poll,
         act: impl FnOnce(&mut Self) -> Result<T, SaveError>,
     ) -> Result<(T, Option<u64>), SaveError> {
-        if self.slots.iter().any(|slot| matches!(slot.id, DeviceId::FileSystem(_))) {
+        if self.has_file_system() {
             return Err(SaveError::FileSystem);
         }
+        self.during_pause(poll, act)
+    }
+
+    pub(super) fn has_file_system(&self) -> bool {
+        self.slots.iter().any(|slot| matches!(slot.id, DeviceId::FileSystem(_)))
+    }
+
+    /// Like [`Self::while_paused`], also for a VM with virtio-fs.
+    pub(super) fn during_pause<T>(
+        &mut self,
+        poll: &mut Poll,
+        act: impl FnOnce(&mut Self) -> Result<T, SaveError>,
+    ) -> Result<(T, Option<u64>), SaveError> {
         let was_running = self.phase == Phase::Running;
         let start = now_us();
         self.pause_for_copy(poll)?;

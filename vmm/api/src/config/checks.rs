@@ -91,9 +91,8 @@ impl VmConfig {
             })?;
         }
         let has_other_source = self.restore.is_some() || self.initramfs.is_some() || !self.kernel.is_empty();
-        let is_excluded = has_other_source || !self.file_systems.is_empty();
-        check(self.incoming.is_none() || !is_excluded, "incoming", || {
-            "excludes kernel, initramfs, restore and file_systems".into()
+        check(self.incoming.is_none() || !has_other_source, "incoming", || {
+            "excludes kernel, initramfs and restore".into()
         })?;
         let is_tracked = self.memory.track_writes || self.memory.write_rings;
         check(self.handover.is_none() || (self.is_warm() && !is_tracked), "handover", || {

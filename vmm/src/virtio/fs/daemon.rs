@@ -1,6 +1,7 @@
 //! The front end's side of a vhost-user connection (QEMU's docs/interop/vhost-user.rst).
 //!
-//! No optional part of the protocol is negotiated, so the daemon can send no requests.
+//! The only optional part that is negotiated is the transfer of the daemon's state. So the daemon can send no
+//! requests.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -23,7 +24,18 @@ const SET_VRING_BASE: u32 = 10;
 const GET_VRING_BASE: u32 = 11;
 const SET_VRING_KICK: u32 = 12;
 const SET_VRING_CALL: u32 = 13;
+const GET_PROTOCOL_FEATURES: u32 = 15;
+const SET_PROTOCOL_FEATURES: u32 = 16;
 const SET_VRING_ENABLE: u32 = 18;
+const SET_DEVICE_STATE_FD: u32 = 42;
+const CHECK_DEVICE_STATE: u32 = 43;
+const PROTOCOL_F_DEVICE_STATE: u64 = 1 << 19;
+/// The direction "save" and the phase "stopped".
+const SAVE_STOPPED: u64 = 0;
+/// The reply of a daemon that uses the descriptor which it was given.
+const TAKES_DESCRIPTOR: u64 = 0x100;
+/// A daemon may have to search its whole folder to save its state. It gets this many times the usual time.
+const SAVE_FACTOR: u32 = 10;
 /// With this feature a queue runs only after `SET_VRING_ENABLE`. Without it, virtiofsd 1.13 loops for ever if
 /// the driver has kicked a queue before the daemon gets it.
 const F_PROTOCOL_FEATURES: u64 = 1 << 30;
@@ -124,18 +136,36 @@ impl Daemon {
         // The daemon drops kicks until it has enabled the queue, so it gets one more after that.
         self.probe()?;
         self.finish_probe()?;
-        let count = 1u64.to_ne_bytes();
-        // SAFETY: pointer and length are those of an array. The call fails only if kicks are pending.
-        unsafe { libc::write(kick, count.as_ptr().cast(), count.len()) };
+        notify(kick);
         Ok(())
     }
 
-    /// Takes a queue back, and waits until the daemon has stopped it.
-    pub fn stop(&mut self, index: u16) -> Result<(), DaemonError> {
+    /// Takes a queue back, and waits until the daemon has stopped it. Returns the index of the next request.
+    pub fn stop(&mut self, index: u16) -> Result<u16, DaemonError> {
         self.finish_probe()?;
         self.send(SET_VRING_ENABLE, &[index.into()], &[])?;
         self.send(GET_VRING_BASE, &[index.into()], &[])?;
-        self.receive(GET_VRING_BASE).map(drop)
+        let [_, _, _, _, low, high, _, _] = self.receive(GET_VRING_BASE)?.to_le_bytes();
+        Ok(u16::from_le_bytes([low, high]))
+    }
+
+    /// Negotiates the transfer of the daemon's state. Returns false if the daemon lacks it.
+    pub fn can_save(&mut self) -> Result<bool, DaemonError> {
+        self.finish_probe()?;
+        self.send(GET_PROTOCOL_FEATURES, &[], &[])?;
+        let offered = self.receive(GET_PROTOCOL_FEATURES)? & PROTOCOL_F_DEVICE_STATE;
+        self.send(SET_PROTOCOL_FEATURES, &[offered], &[]).map(|()| offered != 0)
+    }
+
+    /// Has the daemon write its state. Its queues must be stopped. Returns whether it has succeeded.
+    pub fn save(&mut self, to: RawFd) -> Result<bool, DaemonError> {
+        self.finish_probe()?;
+        self.send(SET_DEVICE_STATE_FD, &[SAVE_STOPPED], &[to])?;
+        if self.receive(SET_DEVICE_STATE_FD)? != TAKES_DESCRIPTOR {
+            return Ok(false);
+        }
+        self.send(CHECK_DEVICE_STATE, &[], &[])?;
+        Ok(self.receive_within(CHECK_DEVICE_STATE, self.patience * SAVE_FACTOR)? == 0)
     }
 
     /// The socket never fills, because only a few requests lie between two replies.
@@ -147,16 +177,20 @@ impl Daemon {
     }
 
     fn receive(&self, request: u32) -> Result<u64, DaemonError> {
+        self.receive_within(request, self.patience)
+    }
+
+    fn receive_within(&self, request: u32, patience: Duration) -> Result<u64, DaemonError> {
         let (mut reply, mut length, mut waits) = ([0; 20], 0, 0);
         while let Some(rest @ [_, ..]) = reply.get_mut(length..) {
             match socket::receive(self.socket.as_fd(), rest, false) {
                 Ok(count @ 1..) => length += count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     if waits == WAITS {
-                        return Err(DaemonError::Silent(self.patience.as_secs()));
+                        return Err(DaemonError::Silent(patience.as_secs()));
                     }
                     waits += 1;
-                    socket::wait_readable(self.socket.as_fd(), self.patience / WAITS);
+                    socket::wait_readable(self.socket.as_fd(), patience / WAITS);
                 }
                 Ok(_) | Err(_) => return Err(DaemonError::Ended),
             }
@@ -165,4 +199,11 @@ impl Daemon {
         let body = reply.strip_prefix(header.as_flattened()).and_then(<[u8]>::first_chunk);
         body.map(|body| u64::from_le_bytes(*body)).ok_or(DaemonError::Protocol)
     }
+}
+
+/// Kicks a queue.
+pub fn notify(kick: RawFd) {
+    let count = 1u64.to_ne_bytes();
+    // SAFETY: pointer and length are those of an array. The call fails only if kicks are pending.
+    unsafe { libc::write(kick, count.as_ptr().cast(), count.len()) };
 }

@@ -5,11 +5,12 @@
 //! ones. Waiting for it would let one slow `fsync` hold up the snapshot of a disk.
 
 mod daemon;
+mod saving;
 #[cfg(test)]
 mod test;
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use vmm_sys_util::epoll::EventSet;
 use vmm_sys_util::eventfd::{EFD_CLOEXEC, EFD_NONBLOCK, EventFd};
 use vmm_sys_util::timerfd::TimerFd;
 
-use super::device::{Activation, ConfigSpace, Device, DeviceInfo, DeviceKind, Interrupt, Watch};
+use super::device::{Activation, ConfigSpace, Device, DeviceInfo, DeviceKind, GuestMemory, Interrupt, Watch};
+use super::queue::Queue;
 use daemon::Daemon;
 pub use daemon::DaemonError;
 
@@ -34,6 +36,18 @@ const TIMER: u64 = HANG_UP + 1;
 /// Ends the VM, which cannot continue without the open files that the daemon had.
 pub type OnFailure = Box<dyn FnOnce(DaemonError) + Send>;
 
+/// A queue of the driver, with its events.
+struct Started {
+    queue: Queue,
+    memory: GuestMemory,
+    kick: RawFd,
+    call: RawFd,
+    /// A queue without an irqfd has an event that this thread passes on.
+    relay: Option<EventFd>,
+    /// The daemon has given the queue back, until the VM resumes.
+    is_stopped: bool,
+}
+
 /// The device.
 pub struct FileSystem {
     config: ConfigSpace,
@@ -42,8 +56,9 @@ pub struct FileSystem {
     patience: Duration,
     /// Present while the device is active.
     interrupt: Option<Arc<dyn Interrupt>>,
-    /// The queues that the daemon has. One without an irqfd has an event that this thread passes on.
-    started: Vec<(u16, Option<EventFd>)>,
+    started: Vec<Started>,
+    /// The daemon has written its state, and the VM has not run since.
+    is_saved: bool,
     /// Absent after a failure.
     on_failure: Option<OnFailure>,
 }
@@ -70,27 +85,24 @@ impl FileSystem {
             patience,
             interrupt: None,
             started: vec![],
+            is_saved: false,
             on_failure: Some(on_failure),
         })
     }
 
     /// Runs `act` unless the daemon has failed before.
-    fn attempt(&mut self, act: impl FnOnce(&mut Self) -> Result<(), DaemonError>) {
-        if self.on_failure.is_some()
-            && let Err(error) = act(self)
-            && let Some(on_failure) = self.on_failure.take()
-        {
-            on_failure(error);
-        }
+    fn attempt<T>(&mut self, act: impl FnOnce(&mut Self) -> Result<T, DaemonError>) -> Option<T> {
+        self.on_failure.as_ref()?;
+        act(self).map_err(|error| self.on_failure.take().map(|on_failure| on_failure(error))).ok()
     }
 
-    fn start(&mut self, activation: &Activation, watch: &mut dyn Watch) -> Result<(), DaemonError> {
+    fn start(&mut self, activation: Activation, watch: &mut dyn Watch) -> Result<(), DaemonError> {
         let Activation { memory, features, queues, interrupt } = activation;
         self.interrupt = Some(interrupt.clone());
         watch.add(self.daemon.fd().as_raw_fd(), EventSet::READ_HANG_UP.bits(), HANG_UP)?;
         watch.add(self.timer.as_raw_fd(), EventSet::IN.bits(), TIMER)?;
-        self.daemon.prepare(*features, memory)?;
-        for queue in queues.iter().filter(|queue| queue.is_enabled()) {
+        self.daemon.prepare(features, &memory)?;
+        for queue in queues.into_iter().filter(Queue::is_enabled) {
             let index = queue.index();
             let kick = interrupt.kick_fd(index).ok_or(io::Error::from(io::ErrorKind::OutOfMemory))?;
             watch.remove(kick);
@@ -104,8 +116,16 @@ impl FileSystem {
                     (event.as_raw_fd(), Some(event))
                 }
             };
-            self.started.push((index, relay));
-            self.daemon.start(queue, kick, call)?;
+            let started = self.daemon.start(&queue, kick, call);
+            self.started.push(Started {
+                queue,
+                memory: memory.clone(),
+                kick,
+                call,
+                relay,
+                is_stopped: false,
+            });
+            started?;
         }
         self.probe()
     }
@@ -127,7 +147,7 @@ impl Device for FileSystem {
     }
 
     fn activate(&mut self, activation: Activation, watch: &mut dyn Watch) {
-        self.attempt(|device| device.start(&activation, watch));
+        self.attempt(|device| device.start(activation, watch));
     }
 
     fn on_kick(&mut self, _index: u16, _watch: &mut dyn Watch) {}
@@ -135,9 +155,19 @@ impl Device for FileSystem {
     fn on_event(&mut self, token: u64, _events: u32, _watch: &mut dyn Watch) {
         match (u16::try_from(token), &self.interrupt) {
             (Ok(queue), Some(interrupt)) => interrupt.used(queue),
-            _ if token == TIMER => self.attempt(Self::probe),
-            _ => self.attempt(|_| Err(DaemonError::Ended)),
+            _ if token == TIMER => _ = self.attempt(Self::probe),
+            _ => _ = self.attempt::<()>(|_| Err(DaemonError::Ended)),
         }
+    }
+
+    fn on_pause(&mut self, paused: bool, _watch: &mut dyn Watch) {
+        if !paused {
+            self.attempt(Self::restart_queues);
+        }
+    }
+
+    fn as_file_system(&mut self) -> Option<&mut Self> {
+        Some(self)
     }
 
     fn deactivate(&mut self, watch: &mut dyn Watch) {
@@ -145,9 +175,9 @@ impl Device for FileSystem {
             watch.remove(self.daemon.fd().as_raw_fd());
             watch.remove(self.timer.as_raw_fd());
         }
-        for (index, relay) in std::mem::take(&mut self.started) {
+        for Started { queue, relay, .. } in std::mem::take(&mut self.started) {
             relay.iter().for_each(|event| watch.remove(event.as_raw_fd()));
-            self.attempt(|device| device.daemon.stop(index));
+            self.attempt(|device| device.daemon.stop(queue.index()));
         }
     }
 }

@@ -179,6 +179,27 @@ fn a_guest_reads_and_writes_a_file_of_the_host_also_after_a_reset() {
 }
 
 #[test]
+fn a_daemon_that_has_saved_its_state_serves_no_request_until_the_vm_resumes() {
+    let Some(mut guest) = Guest::new(PATIENCE) else { return };
+    std::fs::write(guest.folder.path().join("its-name"), "").unwrap();
+    let driver = &mut guest.mount(0x1000, true);
+    for _ in 0..2 {
+        guest.ask(driver, LOOKUP, 1, b"its-name\0");
+        let state = tempfile::NamedTempFile::new().unwrap();
+        guest.device.save_daemon(&state.reopen().unwrap().into()).unwrap();
+        assert!(guest.device.is_saved());
+        assert!(std::fs::read(&state).unwrap().windows(8).any(|bytes| bytes == b"its-name"));
+        guest.send(driver, LOOKUP, 1, b"its-name\0");
+        std::thread::sleep(Duration::from_millis(50));
+        assert!(driver.requests.take_used().is_none());
+        guest.device.on_pause(false, &mut guest.thread);
+        assert!(!guest.device.is_saved());
+        guest.receive(driver);
+    }
+    assert!(guest.failures.try_recv().is_err());
+}
+
+#[test]
 fn a_daemon_that_ends_or_hangs_fails_the_vm() {
     for (signal, reason) in [(libc::SIGKILL, "has ended"), (libc::SIGSTOP, "has not replied")] {
         let Some(mut guest) = Guest::new(Duration::from_secs(1)) else { return };
