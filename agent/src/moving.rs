@@ -2,6 +2,7 @@
 
 use std::os::fd::OwnedFd;
 
+use blixard_agent_api::memory_key::{CURRENT, NAME_BYTES_MAX};
 use blixard_agent_api::{Phase, Problem, ProblemKind, Start, VmPlan};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::migration::Stage;
@@ -35,14 +36,24 @@ impl Facts {
         self.saved.is_some()
     }
 
+    /// Whether its memory is saved as a stream.
+    pub fn has_stream(&self) -> bool {
+        self.saved.as_ref().is_some_and(|memory| memory.streamed.is_some())
+    }
+
     /// Whether the facts can be about a VM with this plan. They come from another host.
     fn fit(&self, plan: &VmPlan, is_live: bool) -> bool {
         let start = self.begun.map_or(Start(0), |(start, _)| start);
         let goes_on = start == plan.start && self.end.is_none() && self.ran;
-        let has_same_disks = |memory: &SavedMemory| memory.disks == saved::disks_of(plan);
+        let fits = |memory: &SavedMemory| {
+            let key = memory.streamed.as_ref().and_then(|streamed| streamed.key.as_ref());
+            let is_name =
+                |name: &String| name.len() <= NAME_BYTES_MAX && name != CURRENT && *name == printable(name);
+            memory.disks == saved::disks_of(plan) && key.is_none_or(is_name)
+        };
         start <= plan.start
             && self.end.as_ref().is_none_or(|end| end.start == start)
-            && self.saved.as_deref().is_none_or(|memory| self.end.is_none() && has_same_disks(memory))
+            && self.saved.as_deref().is_none_or(|memory| self.end.is_none() && fits(memory))
             && (!is_live || (goes_on && self.saved.is_none()))
     }
 

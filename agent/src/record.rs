@@ -144,6 +144,20 @@ pub struct SavedMemory {
     /// The last result of its health check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Health>,
+    /// Present if the files hold a stream instead of a snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub streamed: Option<Streamed>,
+}
+
+/// How the memory of a VM with secrets or virtio-fs is saved.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Streamed {
+    /// The name of the key with which it is encrypted, if the VM has secrets.
+    pub key: Option<String>,
+    /// The random part of its nonces.
+    pub salt: [u8; 16],
+    /// The guest has files open in a share or shared volume.
+    pub has_open_files: bool,
 }
 
 /// Identifies a process even after its number has been used again.

@@ -236,6 +236,14 @@ impl Server {
                 let status = host.netd.route(update).map_err(|e| refused(ProblemKind::Host, sentence(&e)))?;
                 Ok((Reply::Routing(status), vec![]))
             }
+            Request::PutKey { wanted, key } => {
+                // The node of another cluster would name a key that this cluster lacks.
+                if !host.freezer.accepts_renewals_from(node) {
+                    return Err(refused(ProblemKind::NotNow, "this node has sent no plan yet"));
+                }
+                host.put_key(&wanted, key);
+                Ok((Reply::Done, vec![]))
+            }
             Request::Admit(admission) => {
                 host.netd.admit(admission).map_err(|error| refused(ProblemKind::Host, sentence(&error)))?;
                 Ok((Reply::Done, vec![]))

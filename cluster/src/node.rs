@@ -32,9 +32,9 @@ use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
     addresses, audit, audit_notes, auto_remove, backends, backup_restores, backups, events, heartbeats,
-    job_images, job_results, jobs, keep, membership, mesh, moves, paths, replicas, reserve, resolvers,
-    rollouts, schedules, secret_delivery, secret_keys, state_backups, stored_values, subnets, sweep,
-    telemetry, upkeep,
+    job_images, job_results, jobs, keep, membership, memory_keys, mesh, moves, paths, replicas, reserve,
+    resolvers, rollouts, schedules, secret_delivery, secret_keys, state_backups, stored_values, subnets,
+    sweep, telemetry, upkeep,
 };
 use crate::clock::Clock;
 use crate::hooks::{self, Hooks};
@@ -337,6 +337,7 @@ async fn start<S: Storage>(
     driver.start("job results", |stop| job_results::run(Arc::clone(&api), stop));
     driver.start("secret keys", |stop| secret_keys::run(Arc::clone(&api), stop));
     driver.start("stored values", |stop| stored_values::run(Arc::clone(&api), stop));
+    driver.start("memory keys", |stop| memory_keys::run(Arc::clone(&api), stop));
     driver.start("secret delivery", |stop| secret_delivery::run(Arc::clone(&api), stop));
     driver.start("kept content", |stop| keep::run(consensus.clone(), Arc::clone(&api.local), blobs, stop));
     if let Some(listener) = tcp {

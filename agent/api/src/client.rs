@@ -149,6 +149,17 @@ impl AgentClient {
         }
     }
 
+    /// See [`Request::PutKey`].
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub fn put_key(&self, wanted: String, key: crate::MemoryKey) -> Result<(), AgentError> {
+        match self.call(&Request::PutKey { wanted, key }, None, CALL_TIME_MAX)? {
+            (Reply::Done, _) => Ok(()),
+            _ => Err(AgentError::Confused),
+        }
+    }
+
     /// See [`Request::PutBlob`].
     ///
     /// # Errors

@@ -13,6 +13,7 @@
 //! * [`capture`]: copies of disks for backups
 //! * [`storage`]: volumes on Ceph
 //! * [`moves`]: moves of VMs and volumes between hosts
+//! * [`memory_key`]: keys for the saved memory of VMs with secrets
 //! * [`held`]: the node's own record of its lease, in a file
 //! * [`reserve`]: reserved disk space, with which both can write their records on a full disk
 //! * [`client`]: typed calls for the node
@@ -23,6 +24,7 @@ pub mod capture;
 mod changes;
 pub mod client;
 pub mod held;
+pub mod memory_key;
 pub mod moves;
 pub mod plan;
 pub mod report;
@@ -37,6 +39,7 @@ pub use capture::{Capture, CapturedDisk, Mark, SEGMENT_BYTES, WantedDisk};
 pub use changes::{PlanChange, ReportChange, ReportVersion};
 pub use client::{AgentClient, AgentError};
 pub use held::HeldLease;
+pub use memory_key::MemoryKey;
 pub use moves::{MovePlan, MovesPlan};
 pub use plan::{
     Epoch, ForkPlan, Generation, HostPlan, Inactive, LimitsPlan, MountPlan, NamedVolumePlan, Run, SavedPlan,

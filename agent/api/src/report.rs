@@ -1,6 +1,6 @@
 //! The observed state of a host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_vmm_api::control::BootTimes;
 use blixard_vmm_api::cpu::CpuBaseline;
@@ -103,6 +103,9 @@ pub struct HostReport {
     /// Moves of which something on this host is still marked as incoming.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub arriving: Vec<VmId>,
+    /// The names of the [keys](crate::memory_key) that the agent waits for. The node must send them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub wanted_keys: BTreeSet<String>,
 }
 
 /// The observed state of a named volume.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::blob::{BlobRef, Digest};
 use crate::capture::{CaptureReply, WantedDisk};
 use crate::changes::{PlanChange, ReportChange, ReportVersion};
+use crate::memory_key::MemoryKey;
 use crate::moves::{MoveReply, MoveRequest};
 use crate::plan::{Generation, HostPlan};
 use crate::report::HostReport;
@@ -188,6 +189,13 @@ pub enum Request {
     ImportDisk {
         /// The VM, which must be planned on this host. It need not have run before.
         vm: VmId,
+    },
+    /// Keep this key in memory. Returns [`Reply::Done`].
+    PutKey {
+        /// The entry of [`HostReport::wanted_keys`] for which it is sent.
+        wanted: String,
+        /// The key.
+        key: MemoryKey,
     },
     /// Carry out a step of a move. Returns [`Reply::Move`]. Only agents that report
     /// [`has_moves`](crate::HostReport::has_moves) know this.

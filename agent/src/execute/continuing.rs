@@ -2,6 +2,10 @@
 //! VMM stays paused in both cases.
 
 use std::fs::File;
+use std::io::{
+    self,
+    ErrorKind::{BrokenPipe, ConnectionReset},
+};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -12,12 +16,13 @@ use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Reply, Request};
 
 use super::launching::{self, open_content};
-use super::{mtu, plan, slot};
+use super::streaming::Waking;
+use super::{mtu, plan, slot, suspending};
 use crate::error::sentence;
 use crate::failure::Failure;
 use crate::host::Host;
 use crate::launch::{self, Origin, Resources};
-use crate::record::{Record, Recorded};
+use crate::record::{Record, Recorded, Streamed};
 use crate::vm::VmmState;
 use crate::vmm_call::VmmCall;
 use crate::{disks, exit, process, saved, tracking, vmm_link};
@@ -34,7 +39,7 @@ pub(super) fn receive(host: &Host, vm: VmId) -> Result<(), Failure> {
     for disk in disks::planned(&plan) {
         host.histories.forget(disk.volume).map_err(|error| Failure::temporary(&error))?;
     }
-    let launched = launch(host, &plan, Origin::Move(arrival.id), vec![theirs.into()]);
+    let launched = launch(host, &plan, Origin::Move(arrival.id), vec![theirs.into()], vec![]);
     if launched.is_err() && host.core().vms.get(&vm).is_some_and(|it| matches!(it.vmm, VmmState::Absent)) {
         exit::never_launched(host, vm)?;
     }
@@ -44,23 +49,16 @@ pub(super) fn receive(host: &Host, vm: VmId) -> Result<(), Failure> {
 }
 
 pub(super) fn wake(host: &Host, vm: VmId) -> Result<(), Failure> {
-    let mut plan = plan(host, vm)?;
-    if host.core().saved(vm).is_none_or(|memory| memory.disks != saved::disks_of(&plan)) {
-        return Err(Failure::permanent("its volumes have changed since it was suspended"));
-    }
-    let wrong = |error: std::io::Error| Failure {
-        reason: format!("cannot read its saved memory: {error}"),
-        ..Failure::of(&error)
-    };
-    let [state, memory] = saved::paths(&host.config, vm);
-    // A fork has the disks of its parent, and older agents started VMs without the disk of modules.
-    if plan.module_image.is_some() && !saved::has_disk(&state, launch::MODULES_DISK).map_err(wrong)? {
-        plan = Arc::new(VmPlan { module_image: None, ..VmPlan::clone(&plan) });
-    }
-    let files = vec![File::open(state).map_err(wrong)?.into(), File::open(memory).map_err(wrong)?.into()];
+    let plan = plan(host, vm)?;
+    let memory = host.core().saved(vm).filter(|memory| memory.disks == saved::disks_of(&plan)).cloned();
+    let memory =
+        memory.ok_or_else(|| Failure::permanent("its volumes have changed since it was suspended"))?;
     host.watch.drop_taps_of(vm);
     host.change(vm, |entry| entry.sleep.is_listening = false);
-    let result = launch(host, &plan, Origin::Memory, files).and_then(|()| wait_until_restored(host, vm));
+    let result = match &memory.streamed {
+        Some(streamed) => from_stream(host, &plan, streamed),
+        None => from_snapshot(host, Arc::clone(&plan)),
+    };
     host.change(vm, |entry| {
         if result.is_err() && !entry.vmm.is_running() {
             // No step may succeed before the next attempt, because that would hide how long this one fails.
@@ -71,6 +69,34 @@ pub(super) fn wake(host: &Host, vm: VmId) -> Result<(), Failure> {
         }
     });
     result
+}
+
+fn unreadable(error: io::Error) -> Failure {
+    Failure { reason: format!("cannot read its saved memory: {error}"), ..Failure::of(&error) }
+}
+
+fn from_snapshot(host: &Host, mut plan: Arc<VmPlan>) -> Result<(), Failure> {
+    let [state, memory] = saved::paths(&host.config, plan.vm);
+    // A fork has the disks of its parent, and older agents started VMs without the disk of modules.
+    if plan.module_image.is_some() && !saved::has_disk(&state, launch::MODULES_DISK).map_err(unreadable)? {
+        plan = Arc::new(VmPlan { module_image: None, ..VmPlan::clone(&plan) });
+    }
+    let files =
+        vec![File::open(state).map_err(unreadable)?.into(), File::open(memory).map_err(unreadable)?.into()];
+    launch(host, &plan, Origin::Memory, files, vec![]).and_then(|()| wait_until_restored(host, plan.vm))
+}
+
+fn from_stream(host: &Host, plan: &VmPlan, streamed: &Streamed) -> Result<(), Failure> {
+    let mut waking = Waking::open(host, plan, streamed).map_err(unreadable)?;
+    let file_systems = waking.start_daemons(host, plan)?;
+    let (ours, theirs) = UnixStream::pair().map_err(|error| Failure::temporary(&error))?;
+    launch(host, plan, Origin::Stream, vec![theirs.into()], file_systems)?;
+    let sent = waking.send_vm(&ours, suspending::deadline_for(plan));
+    wait_until_restored(host, plan.vm).map_err(|failure| match sent {
+        // A VMM that has closed the stream gives a better reason.
+        Err(error) if !matches!(error.kind(), BrokenPipe | ConnectionReset) => unreadable(error),
+        _ => failure,
+    })
 }
 
 fn wait_until_restored(host: &Host, vm: VmId) -> Result<(), Failure> {
@@ -94,7 +120,13 @@ fn wait_until_restored(host: &Host, vm: VmId) -> Result<(), Failure> {
     Err(Failure::new(format!("cannot restore it: {}", exit::reason(host, vm).unwrap_or(problem)), false))
 }
 
-fn launch(host: &Host, plan: &VmPlan, origin: Origin, source: Vec<OwnedFd>) -> Result<(), Failure> {
+fn launch(
+    host: &Host,
+    plan: &VmPlan,
+    origin: Origin,
+    source: Vec<OwnedFd>,
+    file_systems: Vec<OwnedFd>,
+) -> Result<(), Failure> {
     let (vm, slot) = (plan.vm, slot(host, plan.vm)?);
     // The plan has a newer start if the guest wakes to shut down.
     let start = host.core().recorded(vm).map(Recorded::begun_start).unwrap_or_default();
@@ -109,7 +141,8 @@ fn launch(host: &Host, plan: &VmPlan, origin: Origin, source: Vec<OwnedFd>) -> R
     let position = host.record(Record::Launching { vm, start, boot, writes })?;
     // If a power loss erased this record, a second receiver would be taken for the one that has the VM. A
     // guest that wakes gets its flush later.
-    if origin != Origin::Memory {
+    let wakes = matches!(origin, Origin::Memory | Origin::Stream);
+    if !wakes {
         host.ledger.sync_to(position)?;
     }
     let resources = Resources {
@@ -121,9 +154,9 @@ fn launch(host: &Host, plan: &VmPlan, origin: Origin, source: Vec<OwnedFd>) -> R
         image,
         working_set: None,
         volumes,
-        file_systems: Vec::new(),
+        file_systems,
         module_image,
-        taps: launching::take_taps(host, vm, origin == Origin::Memory || plan.idle_suspend_ms.is_some()),
+        taps: launching::take_taps(host, vm, wakes || plan.idle_suspend_ms.is_some()),
         vhost: launching::vhost(host, plan),
         mtu: mtu(host, plan),
         name_options: launching::name_options(host),

@@ -142,7 +142,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let image = open_content(host, &plan.image)?;
     let module_image = plan.module_image.map(|blob| open_content(host, &blob)).transpose()?;
     let volumes = open_disks(host, &plan)?;
-    let file_systems = serving::start_daemons(host, &plan)?;
+    let file_systems = serving::start_daemons(host, &plan, false)?;
     // This comes after the volumes, because the launch is repeated while another VM has one of them.
     let spare = warm_from.and_then(|(shape, template)| spare::claim(host, vm, &shape, &template));
     let (start, slot) = (plan.start, slot(host, vm)?);

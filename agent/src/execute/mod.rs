@@ -5,6 +5,7 @@ mod killing;
 mod launching;
 mod pausing;
 mod serving;
+mod streaming;
 mod suspending;
 
 use std::sync::Arc;

@@ -13,8 +13,8 @@ use crate::share::daemon::{self, Served};
 use crate::share::devices::{self, Source};
 use crate::share::{declared, tree};
 
-/// Returns the connections for the VMM.
-pub(super) fn start_daemons(host: &Host, plan: &VmPlan) -> Result<Vec<OwnedFd>, Failure> {
+/// Returns the connections for the VMM. Daemons for a guest that `continues` accept a saved state.
+pub(super) fn start_daemons(host: &Host, plan: &VmPlan, continues: bool) -> Result<Vec<OwnedFd>, Failure> {
     let start = |(_, source): (String, Source<'_>)| {
         let missing = || Failure::permanent("this host has no virtiofsd; install the package virtiofsd");
         let program = declared::program(&host.config).ok_or_else(missing)?;
@@ -29,7 +29,9 @@ pub(super) fn start_daemons(host: &Host, plan: &VmPlan) -> Result<Vec<OwnedFd>, 
             _ => Ok(()),
         };
         served
-            .and_then(|served| daemon::start(program, &served, &host.config.sockets_of(plan.vm), limit))
+            .and_then(|served| {
+                daemon::start(program, &served, &host.config.sockets_of(plan.vm), continues, limit)
+            })
             .map_err(|error| Failure {
                 reason: format!("cannot serve {what}: {error}"),
                 ..Failure::of(&error)

@@ -14,6 +14,7 @@ use blixard_vmm_api::{ExitReason, VmId};
 
 use super::pausing::Exclusive;
 use super::plan;
+use super::streaming::{self, Saving};
 use crate::cgroup::Limits;
 use crate::error::sentence;
 use crate::failure::Failure;
@@ -79,21 +80,13 @@ pub(super) fn suspend(host: &Host, vm: VmId) -> Result<(), Failure> {
 }
 
 fn check(host: &Host, plan: &VmPlan) -> Result<(), String> {
-    if plan.needs_virtiofsd() {
-        return Err("it has shares or shared volumes".into());
+    let can_migrate =
+        host.core().vms.get(&plan.vm).and_then(|it| it.vmm.status()).is_some_and(|it| it.can_migrate);
+    if !(can_migrate || plan.needs_virtiofsd() && streaming::is_known_to_vmm(host, plan)) {
+        return Err("an older version has started it; restart it first".into());
     }
-    if plan.cmdline.split(' ').any(|word| word == SECRETS_WORD) {
-        return Err("its secrets would be written to the host's disk".into());
-    }
-    {
-        let core = host.core();
-        let entry = core.vms.get(&plan.vm);
-        if !entry.and_then(|entry| entry.vmm.status()).is_some_and(|status| status.can_migrate) {
-            return Err("an older version has started it; restart it first".into());
-        }
-        if entry.is_none_or(|entry| entry.named_volumes() != disks::to_record(plan)) {
-            return Err("its volumes have changed since its start; restart it first".into());
-        }
+    if host.core().vms.get(&plan.vm).is_none_or(|entry| entry.named_volumes() != disks::to_record(plan)) {
+        return Err("its volumes have changed since its start; restart it first".into());
     }
     // A full disk would also pause the other VMs.
     let free_mib = Space::of(&host.config.files_of(plan.vm)).free_bytes >> 20;
@@ -117,11 +110,15 @@ fn save(host: &Host, plan: &VmPlan, guest: &Exclusive<'_>) -> Result<bool, Strin
     };
     let disks = saved::disks_of(plan);
     let claims = host.core().claims(&disks);
+    let has_secrets = has_secrets(host, plan).map_err(cannot("read its status"))?;
+    let key =
+        has_secrets.then(|| host.current_key(vm).ok_or("the node has sent no key to encrypt its secrets"));
+    let (key, is_stream) = (key.transpose()?, has_secrets || plan.needs_virtiofsd());
     let files = create_files(host, vm)?;
     let [_, memory] = &files;
-    let deadline = Instant::now() + WRITE_TIME_BASE + WRITE_TIME_PER_MIB * plan.memory_mib;
+    let deadline = deadline_for(plan);
     if host.core().vms.get(&vm).and_then(|it| it.vmm.status()).is_some_and(|it| it.phase == Phase::Running) {
-        copy_ahead(host, vm, memory, deadline);
+        copy_ahead(host, vm, Some(memory).filter(|_| !is_stream), deadline);
     }
     if !is_unused() {
         return Ok(false);
@@ -131,16 +128,21 @@ fn save(host: &Host, plan: &VmPlan, guest: &Exclusive<'_>) -> Result<bool, Strin
     if !is_unused() {
         return Ok(false);
     }
-    let (request, passed) = (Request::Snapshot(SnapshotKind::Full), files.each_ref().map(AsFd::as_fd));
-    let vmm = VmmCall::connect(&host.config.sockets_of(vm));
-    vmm.and_then(|vmm| vmm.ask(&request, &passed, deadline)).map_err(cannot("write its memory"))?;
+    let streamed = if is_stream {
+        let saving = Saving { host, plan, deadline, is_wanted: &is_unused };
+        let saved = saving.save(&files, key.as_ref()).map_err(cannot("write its memory"))?;
+        let Some(streamed) = saved else { return Ok(false) };
+        Some(streamed)
+    } else {
+        take_snapshot(host, plan, &files, deadline).map(|()| None)?
+    };
     flush(host, plan, &files)?;
     let (health, requests) = {
         let core = host.core();
         let entry = core.vms.get(&vm);
         (entry.and_then(|it| it.vmm.status()?.health.clone()), entry.map(|it| it.sleep.requests))
     };
-    let memory = SavedMemory { asleep, disks, claims, machine: saved::machine_of(plan), health };
+    let memory = SavedMemory { asleep, disks, claims, machine: saved::machine_of(plan), health, streamed };
     let recorded = host.amend(vm, |recorded| recorded.saved = Some(Box::new(memory)));
     // From here on a request has the VM woken. One that came in between would not.
     host.change(vm, |entry| {
@@ -154,6 +156,32 @@ fn save(host: &Host, plan: &VmPlan, guest: &Exclusive<'_>) -> Result<bool, Strin
         return Err(cannot("record the suspension")(error));
     }
     Ok(true)
+}
+
+/// The VMM is asked too, because a restored cluster may not know what a running guest has got.
+fn has_secrets(host: &Host, plan: &VmPlan) -> Result<bool, CallError> {
+    let vmm = VmmCall::connect(&host.config.sockets_of(plan.vm))?;
+    let Reply::Status(status) = vmm.ask(&Request::Status, &[], deadline_for(plan))? else {
+        return Err(CallError::Confused);
+    };
+    Ok(status.has_secrets || plan.cmdline.split(' ').any(|word| word == SECRETS_WORD))
+}
+
+/// When all memory of a VM must be written or read.
+pub(super) fn deadline_for(plan: &VmPlan) -> Instant {
+    Instant::now() + WRITE_TIME_BASE + WRITE_TIME_PER_MIB * plan.memory_mib
+}
+
+fn take_snapshot(host: &Host, plan: &VmPlan, files: &[File; 2], deadline: Instant) -> Result<(), String> {
+    let (request, passed) = (Request::Snapshot(SnapshotKind::Full), files.each_ref().map(AsFd::as_fd));
+    let vmm = VmmCall::connect(&host.config.sockets_of(plan.vm));
+    vmm.and_then(|vmm| vmm.ask(&request, &passed, deadline)).map_err(cannot("write its memory"))?;
+    for (file, most) in files.iter().zip([saved::STATE_BYTES_MAX as u64, u64::from(plan.memory_mib) << 20]) {
+        if file.metadata().map_err(cannot("read the size of its memory"))?.len() > most {
+            return Err("its VMM has written more than the VM has".into());
+        }
+    }
+    Ok(())
 }
 
 /// New files, because a VMM that has continued from older ones has those mapped.
@@ -170,11 +198,12 @@ fn create_files(host: &Host, vm: VmId) -> Result<[File; 2], String> {
 
 /// Lets the guest flush its disks, and copies its memory while it still runs. Both may fail. Without the
 /// copy, the pause is longer. Without the flush, the disks lack cached writes if the guest never continues.
-fn copy_ahead(host: &Host, vm: VmId, memory: &File, deadline: Instant) {
+fn copy_ahead(host: &Host, vm: VmId, memory: Option<&File>, deadline: Instant) {
     let sockets = host.config.sockets_of(vm);
     if let Err(error) = guest_stream::flush(&sockets) {
         tracing::info!(%vm, error = sentence(&error), "suspending a guest that has not flushed its disks");
     }
+    let Some(memory) = memory else { return };
     let copied = VmmCall::connect(&sockets).and_then(|vmm| {
         pre_copy(|| match vmm.ask(&Request::PreCopy, &[memory.as_fd()], deadline)? {
             Reply::PreCopied { left_bytes } => Ok(left_bytes),
@@ -189,12 +218,7 @@ fn copy_ahead(host: &Host, vm: VmId, memory: &File, deadline: Instant) {
 /// After a power loss, the disks must have all that the guest believes it has written.
 fn flush(host: &Host, plan: &VmPlan, files: &[File; 2]) -> Result<(), String> {
     let wrong = cannot("flush its memory");
-    for (file, most) in files.iter().zip([saved::STATE_BYTES_MAX as u64, u64::from(plan.memory_mib) << 20]) {
-        if file.metadata().map_err(&wrong)?.len() > most {
-            return Err("its VMM has written more than the VM has".into());
-        }
-        file.sync_all().map_err(&wrong)?;
-    }
+    files.iter().try_for_each(File::sync_all).map_err(&wrong)?;
     let folder = host.config.files_of(plan.vm);
     File::open(&folder)
         .and_then(|it| it.sync_all())

@@ -30,6 +30,7 @@ use crate::volume::{self, Space, VolumeDriver};
 
 mod images;
 pub(crate) mod kept;
+mod keys;
 pub(crate) mod moments;
 pub(crate) mod moves;
 pub(crate) mod named;
@@ -442,6 +443,7 @@ impl Host {
             has_moves: true,
             has_changes: true,
             cpu: self.cpu.get().cloned(),
+            wanted_keys: core.wanted_keys(),
             arriving: core
                 .arriving_vms()
                 .chain(core.moves.arriving())

@@ -82,6 +82,7 @@ pub struct Core {
     pub closes_at: Option<Instant>,
     /// Problems of the host as a whole, by subject.
     pub problems: BTreeMap<&'static str, String>,
+    pub(super) keys: super::keys::Keys,
     pub(super) instance: u64,
     pub(super) revision: u64,
     pub(super) report_log: ReportLog,
@@ -266,6 +267,7 @@ impl Core {
             return NextAction::Nothing;
         }
         let (desired, observed) = self.view(vm, host);
+        let lacked_key = self.lacked_key(vm, host);
         let Some(entry) = self.vms.get_mut(&vm) else { return NextAction::Nothing };
         let steps = steps(desired, entry.recorded.as_ref(), &observed);
         let wants_start = desired.is_some_and(|w| {
@@ -279,7 +281,13 @@ impl Core {
         // Without a lease, a VM that may run elsewhere begins no start. A renewal checks all VMs again.
         let leased = self.planned.get(&vm).is_none_or(|plan| self.freezer.allows(plan));
         let first = steps.into_iter().next();
+        let begun = entry.recorded.as_ref().map(|recorded| recorded.begun_start());
+        let goes_on = desired.is_some_and(|desired| desired.run && Some(desired.start) == begun);
         entry.start.volume_wait = match (&first, self.planned.get(&vm)) {
+            // A VM that only wakes to shut down does not wait. Its attempts fail, which ends its start.
+            (Some(Step::Wake), _) if lacked_key.is_some() && goes_on => {
+                lacked_key.map(|name| format!("it waits for the node to send the key {name} of its memory"))
+            }
             (Some(step), Some(plan)) if step.launches() => {
                 if leased && self.named.want_images(plan) {
                     // The reconcile loop may be the caller, and has looked at the volumes already.

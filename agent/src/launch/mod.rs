@@ -205,6 +205,8 @@ pub enum Origin {
     Template,
     /// The state and memory that were saved when the VM was suspended. The guest stays paused.
     Memory,
+    /// Like [`Self::Memory`], for a VM that was saved as a stream.
+    Stream,
     /// The stream of this move. The guest stays paused.
     Move(VmId),
 }
@@ -239,6 +241,7 @@ fn config_from(
         Origin::Memory => {
             (&SNAPSHOT, Some(RestoreConfig { same_vm: true, paused: true, ..restore(false) }), None)
         }
+        Origin::Stream => (&[INCOMING], None, Some(Incoming { id: plan.vm, stream: INCOMING.into() })),
         Origin::Move(id) => (&[INCOMING], None, Some(Incoming { id, stream: INCOMING.into() })),
     };
     let mut names = first_names(source);

@@ -14,7 +14,7 @@ use super::part::{is_disk, label};
 use crate::launch::CONSOLE_LOG_BYTES_MAX;
 use crate::moving;
 use crate::record::projects_differ;
-use crate::saved::STATE_BYTES_MAX;
+use crate::saved::{STATE_BYTES_MAX, stream_bytes_max};
 use crate::volume::geometry::Geometry;
 
 /// The content of [`Manifest::facts`].
@@ -130,6 +130,9 @@ fn allowed(plan: &HostPlan, moved: &MovePlan, facts: &Facts) -> Result<BTreeMap<
         }
         if recorded.has_memory() {
             all.extend(memory(vm, of, [FileKind::State, FileKind::Memory]));
+        }
+        if recorded.has_stream() {
+            all.insert(PartName::File { of, kind: FileKind::Memory }, Allowed::up_to(stream_bytes_max(vm)));
         }
         if facts.forks.contains_key(&of) {
             let fork =

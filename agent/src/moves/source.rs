@@ -93,6 +93,12 @@ fn find(host: &Host, core: &mut Core, moved: &MovePlan) -> Result<Found, Problem
         } else if !moving::is_at_rest(host, core, vm) {
             return Err(not_now(format!("the VM {} is not at rest yet", plan.name)));
         }
+        // The files get new inode numbers, which programs such as SQLite take for a replacement.
+        if core.saved(vm).and_then(|memory| memory.streamed.as_ref()).is_some_and(|it| it.has_open_files) {
+            let text =
+                format!("the VM {} has files of a shared volume open; resume or stop it first", plan.name);
+            return Err(refused(ProblemKind::Invalid, text));
+        }
         if core.named.is_locked(vm) {
             return Err(not_now(format!("the disk of the VM {} is being copied or changed", plan.name)));
         }

@@ -35,7 +35,7 @@ pub struct Served {
 }
 
 /// Returns the connection for the VMM when the daemon answers on it. `sockets` is a folder of root. `limit`
-/// moves a process into the VM's cgroup.
+/// moves a process into the VM's cgroup. A daemon that `continues` is going to load a saved state.
 ///
 /// # Errors
 /// The kind is `Unsupported` if the process has given a reason, which another attempt would not remove.
@@ -43,6 +43,7 @@ pub fn start(
     program: &Path,
     served: &Served,
     sockets: &Path,
+    continues: bool,
     limit: impl FnOnce(i32) -> io::Result<()>,
 ) -> io::Result<OwnedFd> {
     let path = sockets.join("fs.sock");
@@ -56,6 +57,7 @@ pub fn start(
     let mut child = command
         .arg(program)
         .arg(std::path::absolute(sockets.join(REFUSALS))?)
+        .args(continues.then_some(helper::CONTINUES))
         .args(served.parts.iter().map(word))
         .stdin(OwnedFd::from(listener))
         .spawn()?;

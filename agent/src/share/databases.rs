@@ -15,8 +15,12 @@ const ENDINGS: [&str; 8] = [".db", ".db3", ".sqlite", ".sqlite3", ".duckdb", ".m
 /// The files with which LevelDB, RocksDB, MySQL, MariaDB and MongoDB lock their folders.
 const NAMES: [&str; 4] = ["LOCK", "ibdata1", "aria_log_control", "WiredTiger.lock"];
 
+pub fn locks_folder(name: &str) -> bool {
+    NAMES.contains(&name)
+}
+
 pub fn has_name(name: &str) -> bool {
-    NAMES.contains(&name) || ENDINGS.iter().any(|ending| name.ends_with(ending))
+    locks_folder(name) || ENDINGS.iter().any(|ending| name.ends_with(ending))
 }
 
 pub fn has_header(header: &[u8]) -> bool {

@@ -2,9 +2,9 @@
 //! threads can enter a new user namespace.
 //!
 //! Standard input is the listening socket, standard output is the mount, and standard error is a socket to
-//! the agent. The arguments are the daemon's program, the file for refusals, and then `ro:SUBPATH` or
-//! `rw:SUBPATH` for each part of a share. Without parts it serves a volume. It resolves subpaths only after
-//! it has given up root.
+//! the agent. The arguments are the daemon's program, the file for refusals, possibly the option for a saved
+//! state, and then `ro:SUBPATH` or `rw:SUBPATH` for each part of a share. Without parts it serves a volume.
+//! It resolves subpaths only after it has given up root.
 
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -49,6 +49,10 @@ const OPTIONS: [&str; 8] = [
     "--log-level=error",
 ];
 
+/// Without this option, one deleted file in the guest's cache would make a saved state invalid. Version 1.10
+/// lacks it.
+pub(super) const CONTINUES: &str = "--migration-on-error=guest-error";
+
 fn cannot<E: Display>(what: &str) -> impl Fn(E) -> String {
     move |error| format!("cannot {what}: {error}")
 }
@@ -63,18 +67,19 @@ pub fn run() -> ExitCode {
 fn serve() -> Result<(), String> {
     // The kernel has named the process after the link `exe`.
     let _ = fs::write("/proc/self/comm", NAME);
-    let mut words = std::env::args_os().skip(1);
+    let mut words = std::env::args_os().skip(1).peekable();
     let program = words.next().unwrap_or_default();
     let refusals =
         File::create(words.next().unwrap_or_default()).map_err(cannot("create the file for refusals"))?;
     let supervisor = Supervisor { writer: Writer::new(system::random()?), refusals };
+    let continues = words.next_if(|word| word == CONTINUES);
     let parts: Vec<String> = words.map(|word| word.to_string_lossy().into_owned()).collect();
     give_up_root().map_err(cannot("enter a user namespace"))?;
     attach_whole().map_err(cannot("attach the folder"))?;
     nix::sys::prctl::set_no_new_privs().map_err(cannot("set no_new_privs"))?;
     let folder = if parts.is_empty() { WHOLE } else { select(&parts)? };
     let mut daemon = Command::new(program);
-    daemon.args(OPTIONS).args(["--shared-dir", folder]).stdout(Stdio::null());
+    daemon.args(OPTIONS).args(continues).args(["--shared-dir", folder]).stdout(Stdio::null());
     supervisor.run(&mut daemon).map(drop).map_err(cannot("execute virtiofsd"))
 }
 

@@ -1,5 +1,9 @@
 //! Stops a daemon when it opens a file for both reading and writing, and answers in place of the kernel
 //! (`seccomp_unotify(2)`). Databases open their files in this way, and few other programs do.
+//!
+//! The daemon is also stopped for `O_APPEND` and `O_DIRECT`. virtiofsd removes these flags when a guest opens
+//! an existing file, but can use them when it loads a saved state. Writes would then go to the end of the
+//! file, or fail unless they are aligned.
 
 use std::fs::File;
 use std::io;
@@ -7,7 +11,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use nix::errno::Errno;
 
-use super::seccomp::{self, AND, IF_EQUAL, RETURN, is_call, load_argument, step};
+use super::seccomp::{self, AND, IF_ANY_BIT, IF_EQUAL, RETURN, is_call, load_argument, step};
 
 nix::ioctl_readwrite!(receive, b'!', 0, libc::seccomp_notif);
 nix::ioctl_readwrite!(send, b'!', 1, libc::seccomp_notif_resp);
@@ -33,8 +37,10 @@ impl Listener {
     /// Intercepts the calls of this thread and of the programs that it starts.
     pub fn install() -> io::Result<Self> {
         let rules = [
-            is_call(libc::SYS_openat, 4),
+            is_call(libc::SYS_openat, 6),
             load_argument(2),
+            step(IF_ANY_BIT, (libc::O_APPEND | libc::O_DIRECT).cast_unsigned(), 1),
+            step(RETURN, libc::SECCOMP_RET_USER_NOTIF, 0),
             step(AND, (libc::O_ACCMODE | libc::O_PATH | libc::O_TRUNC).cast_unsigned(), 0),
             step(IF_EQUAL, libc::O_RDWR.cast_unsigned(), 1),
             step(RETURN, libc::SECCOMP_RET_USER_NOTIF, 0),

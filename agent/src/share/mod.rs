@@ -8,6 +8,7 @@
 //! * `databases`: the files that need locks; `turns`: gives each of them one writer at a time
 //! * `intercept`, `open_call`: open files in place of a daemon; `seccomp`: builds filters
 //! * `ids`: the users of guests on the host; `no_setuid`: keeps set-uid programs out of shares
+//! * `state`, `open_files`: let a new daemon continue for a guest that was suspended
 //! * [`archive`]: packs and unpacks the files of a shared volume for a move
 //! * `tree`, `loop_device`, `ext4`: system calls for mounts, loop devices and mounted volumes
 
@@ -23,7 +24,9 @@ mod intercept;
 mod loop_device;
 mod no_setuid;
 mod open_call;
+pub(crate) mod open_files;
 mod seccomp;
+pub(crate) mod state;
 mod supervisor;
 pub(crate) mod tree;
 mod turns;

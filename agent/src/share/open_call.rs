@@ -35,15 +35,22 @@ impl OpenCall {
         let length = File::open(format!("/{thread}/mem")).ok()?.read_at(&mut bytes, address).ok()?;
         let name = CStr::from_bytes_until_nul(bytes.get(..length)?).ok()?;
         let flags = OFlag::from_bits_truncate(low(flags).cast_signed());
-        let kept = OFlag::O_SYNC | OFlag::O_NOATIME | OFlag::O_NONBLOCK;
-        (!name.to_bytes().contains(&b'/')).then(|| Self {
-            thread,
-            folder,
-            name: name.into(),
-            creates: flags.contains(OFlag::O_CREAT | OFlag::O_EXCL),
-            flags: (flags & kept) | OFlag::O_RDWR | OFlag::O_CLOEXEC,
-            mode: Mode::from_bits_truncate(low(mode)),
+        let kept = OFlag::O_ACCMODE | OFlag::O_SYNC | OFlag::O_NOATIME | OFlag::O_NONBLOCK;
+        (!name.to_bytes().contains(&b'/') && !flags.intersects(OFlag::O_PATH | OFlag::O_TRUNC)).then(|| {
+            Self {
+                thread,
+                folder,
+                name: name.into(),
+                creates: flags.contains(OFlag::O_CREAT | OFlag::O_EXCL),
+                flags: (flags & kept) | OFlag::O_CLOEXEC,
+                mode: Mode::from_bits_truncate(low(mode)),
+            }
         })
+    }
+
+    /// Whether the file is opened for both reading and writing.
+    pub fn is_for_both(&self) -> bool {
+        self.flags & OFlag::O_ACCMODE == OFlag::O_RDWR
     }
 
     /// Opens an existing file, and returns it with its name. virtiofsd names it by its number in

@@ -70,6 +70,10 @@ impl Supervisor {
 
     /// After a failure the daemon makes the call itself, and gets the kernel's error.
     fn open(&self, call: &OpenCall) -> Answer {
+        if !call.is_for_both() {
+            // The call has O_APPEND or O_DIRECT. The file is opened without them.
+            return call.reopen().map_or(Answer::Continue, |(file, _)| Answer::Opened(file));
+        }
         if !call.creates {
             return call.reopen().map_or(Answer::Continue, |(file, name)| self.admit(file, &name));
         }

@@ -148,12 +148,13 @@ pub fn ends() {
 
 pub fn refused() {
     let secret = VmPlan { cmdline: "blixard.secrets=awaited".into(), ..vm(3, "secret") };
-    let all = [vm(1, "old"), vm(2, "bloated"), secret];
+    let all = [vm(1, "old"), vm(2, "bloated"), secret, vm(4, "adopted")];
     let agent = running(&all);
     assert!(!agent.until_phase(all[0].vm, Phase::Running).can_migrate);
     assert!(agent.until_phase(all[1].vm, Phase::Running).can_migrate);
     apply(&agent, &all.each_ref().map(suspended));
-    for (vm, why) in all.iter().zip(["an older version", "its VMM has written more", "its secrets"]) {
+    let no_key = "the node has sent no key";
+    for (vm, why) in all.iter().zip(["an older version", "its VMM has written more", no_key, no_key]) {
         until_reason(&agent, vm, Phase::Running, &format!("it cannot be suspended: {why}"));
         until("no saved memory", || !has_memory(&agent, vm));
         assert!(!is_paused(&agent, vm.vm));

@@ -451,5 +451,6 @@ fn status(config: &VmConfig) -> Status {
         shortage: Default::default(),
         migration: *guest::MIGRATION.lock().unwrap(),
         can_migrate: name(config) != "old",
+        has_secrets: name(config) == "adopted",
     }
 }

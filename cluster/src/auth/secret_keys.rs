@@ -10,6 +10,7 @@ use std::sync::Mutex;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use blixard_agent_api::MemoryKey;
 use blixard_util::locks::ignore_poison;
 use ring::hmac;
 
@@ -124,6 +125,14 @@ impl SecretKey {
     /// The key that clients get for the digests of an application. It reveals nothing about this one.
     pub fn for_application(&self, project: &str, name: &str) -> String {
         format!("{}:{}", self.name, hex(self.derive("application", &context(project, name)).as_ref()))
+    }
+
+    /// The key that agents get for the saved memory of VMs. It reveals nothing about this one.
+    pub fn for_memory(&self) -> Option<MemoryKey> {
+        Some(MemoryKey {
+            name: self.name.clone(),
+            bytes: self.derive("memory", b"").as_ref().try_into().ok()?,
+        })
     }
 
     /// Whether a text has the form of a key's name.

@@ -24,6 +24,7 @@
 //! * `resolvers`: finds the name servers that guests can use
 //! * `api_certificate`: renews the certificate for clients
 //! * `job_images`, `job_results`: convert the images of jobs, and record how their VMs have ended
+//! * `memory_keys`: gives the agent the keys for the saved memory of VMs with secrets
 //! * `secret_keys`, `secret_delivery`: fetch the keys of secrets, and give guests their secrets
 //! * `audit`, `audit_notes`: trim and complete the audit log, and add requests that change nothing
 //! * `stored_values`: keeps the encryption of this node's files up to date
@@ -53,6 +54,7 @@ pub(crate) mod keep;
 pub mod lease;
 pub mod lease_file;
 pub mod membership;
+pub(crate) mod memory_keys;
 pub(crate) mod mesh;
 pub mod moves;
 pub(crate) mod paths;

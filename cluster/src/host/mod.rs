@@ -35,8 +35,8 @@ use std::os::fd::OwnedFd;
 use blixard_agent_api::moves::{MoveReply, MoveRequest};
 use blixard_agent_api::usage::{HostUsage, Scope};
 use blixard_agent_api::{
-    AgentClient, AgentError, BlobRef, Capture, Digest, Finding, Generation, HostPlan, HostReport, PlanChange,
-    ReportChange, ReportVersion, WantedDisk,
+    AgentClient, AgentError, BlobRef, Capture, Digest, Finding, Generation, HostPlan, HostReport, MemoryKey,
+    PlanChange, ReportChange, ReportVersion, WantedDisk,
 };
 use blixard_api::outbound::Admission;
 use blixard_api::{VmId, VolumeId};
@@ -141,6 +141,10 @@ pub trait Agent: Send + Sync + 'static {
     }
     /// Let a VM reach the addresses of a name. Older agents refuse.
     fn admit(&self, _admission: Admission) -> Asked<()> {
+        std::future::ready(Err(AgentError::Confused)).boxed()
+    }
+    /// Keep a key that the report has asked for.
+    fn put_key(&self, _wanted: String, _key: MemoryKey) -> Asked<()> {
         std::future::ready(Err(AgentError::Confused)).boxed()
     }
     /// Let a kept volume expire. Older agents refuse.
@@ -292,6 +296,11 @@ impl Agent for AgentClient {
     fn admit(&self, admission: Admission) -> Asked<()> {
         let agent = self.clone();
         blocking(move || agent.admit(admission))
+    }
+
+    fn put_key(&self, wanted: String, key: MemoryKey) -> Asked<()> {
+        let agent = self.clone();
+        blocking(move || agent.put_key(wanted, key))
     }
 
     fn expire_volume(&self, id: VmId) -> Asked<()> {

@@ -522,6 +522,8 @@ fn differs(vm: &VmRecord, observed: &Observed) -> bool {
     };
     let counts = observed.phase == Phase::Failed
         || (vm.inactive.is_some() && observed.is_failed_suspension())
+        // The reason says why it cannot continue.
+        || observed.phase == Phase::Suspended
         || observed.reason.as_deref().is_some_and(|it| is_lasting(it) || names_cause(it));
     let reason = if counts { &observed.reason } else { &vm.observed.reason };
     // Only a change of the health state counts. The recorded output is the one with which that state began,

@@ -417,11 +417,7 @@ pub(crate) fn plan_with_volumes(state: &State, vm: &VmRecord) -> VmPlan {
             nic_bps: config.attachments.limits.net_bps,
         },
         inactive: vm.inactive,
-        // A shared volume may have replaced one of its volumes since the setting was checked.
-        idle_suspend_ms: vm
-            .attachments
-            .idle_suspend_ms
-            .filter(|_| state.check_savable(vm, config.attachments).is_ok()),
+        idle_suspend_ms: vm.attachments.idle_suspend_ms,
     }
 }
 

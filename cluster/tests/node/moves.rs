@@ -171,7 +171,6 @@ fn the_idle_time_is_checked_and_reaches_the_agent_without_a_restart() {
     agent.offer_moves(Moves::Stuck);
     node.create(1, "web");
     assert_eq!(node.get(&format!("{VMS}/web?wait=ready")).status, 200);
-    assert_eq!(node.ask("PUT", &full("P/secrets/key"), &[], b"hush").status, 200);
     let patch = |attachments: Value| {
         node.ask(
             "PATCH",
@@ -181,7 +180,6 @@ fn the_idle_time_is_checked_and_reaches_the_agent_without_a_restart() {
         )
     };
     expect(&patch(json!({"idle_suspend_ms": 999})), 422, "a second to a year");
-    expect(&patch(json!({"idle_suspend_ms": 1000, "secrets": [{"name": "key"}]})), 409, "has secrets");
     let mut job = create(2, "nightly");
     job["attachments"] = json!({"idle_suspend_ms": 1000});
     expect(&post(&node, "P/jobs", &job), 422, "nothing would wake");

@@ -69,6 +69,8 @@ fn progress(view: &VmView, memory_steps: u64) -> Progress {
 /// nodes only the phase is known, and nothing is reported while an image is copied or a queue advances.
 fn patience(view: &VmView) -> Duration {
     Duration::from_secs(match view.phase {
+        // Its host has said why it cannot continue.
+        Phase::Suspended if view.reason.is_some() => 15,
         Phase::Pending | Phase::Paused => 60,
         Phase::Starting if view.memory_bytes.is_some() => 120,
         Phase::Preparing if is_queued(view) => 3600,

@@ -125,7 +125,11 @@ impl VmRef<'_> {
                 |phase| matches!(phase, Phase::Preparing | Phase::Starting) && !is_queued(&view);
             let awaited = PHASES.iter().filter(|(phase, _)| *phase != view.phase && !is_on_the_way(*phase));
             let until: Vec<String> = awaited.map(|(_, name)| (*name).to_owned()).collect();
-            let interval = if is_queued(&view) { QUEUED_POLL_INTERVAL } else { usual_interval };
+            let interval = match view.phase {
+                Phase::Suspended => POLL_INTERVAL,
+                _ if is_queued(&view) => QUEUED_POLL_INTERVAL,
+                _ => usual_interval,
+            };
             // Leave time to notice a silent node before the timeout.
             let longest = left.map(|left| left.saturating_sub(WAIT_SLACK).max(POLL_INTERVAL).min(left));
             let wait = Wait { until, time: longest.map_or(interval, |longest| longest.min(interval)) };

@@ -226,7 +226,7 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             }
             _ => refused(ProblemKind::Invalid, "this agent has no VMM"),
         },
-        Request::StopAll { .. } | Request::Admit(_) => {
+        Request::StopAll { .. } | Request::Admit(_) | Request::PutKey { .. } => {
             refused(ProblemKind::Invalid, "this agent has no host")
         }
         Request::Doctor => plain(Reply::Findings(vec![Finding {

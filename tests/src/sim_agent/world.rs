@@ -93,6 +93,7 @@ impl World {
             has_changes: false,
             cpu: None,
             arriving: Vec::new(),
+            wanted_keys: Default::default(),
         }
     }
 

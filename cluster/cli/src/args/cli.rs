@@ -111,8 +111,7 @@ pub enum Command {
     Unpause(PauseOptions),
     /// Save the memory of VMs on their hosts, and free it
     ///
-    /// A suspended VM keeps its id, volumes and addresses, also through a reboot of its host. VMs with
-    /// secrets or with shares cannot be suspended.
+    /// A suspended VM keeps its id, volumes and addresses, also through a reboot of its host.
     Suspend(PauseOptions),
     /// Let suspended VMs continue, also on another node
     Resume(ResumeOptions),

@@ -156,6 +156,11 @@ impl State {
         let reason = self.why_restart(&running, force_restart);
         if let Some(reason) = &reason {
             running.iter().try_for_each(|(vm, _)| self.check_restartable(vm, reason))?;
+            // Its host refuses the move if it has shared files open, but only after the others have stopped.
+            let shares = |vm: &VmRecord| self.needs_virtiofsd(&vm.project, vm.config().attachments);
+            if let Some(vm) = members.vms.iter().find(|vm| vm.is_suspended() && shares(vm)) {
+                return Err(MoveRefusal::Inactive { vm: vm.name.clone(), is: "suspended".into() });
+            }
         }
         let live = running.first().map(|(vm, _)| *vm).filter(|_| reason.is_none());
         let memory_mib = live.map_or(0, |vm| vm.config().spec.memory_mib.into());
@@ -351,7 +356,12 @@ impl State {
             _ if force_restart => "a restart was requested".into(),
             Some((other, _)) => format!("the VMs {} and {} use the same volumes", vm.name, other.name),
             None if *passage == Passage::Restart => "it is about to be started again".into(),
-            None if self.needs_virtiofsd(&vm.project, &vm.attachments) => "it has a shared volume".into(),
+            None if [&vm.attachments, vm.config().attachments]
+                .iter()
+                .any(|it| self.needs_virtiofsd(&vm.project, it)) =>
+            {
+                "it has a shared volume".into()
+            }
             None if !vm.observed.can_migrate && !vm.observed.asleep => {
                 "its VMM is of a version without live migration".into()
             }

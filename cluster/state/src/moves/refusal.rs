@@ -67,10 +67,6 @@ pub enum MoveRefusal {
     NotRunning(String),
     #[error("the VM {vm:?} is {is}")]
     Inactive { vm: String, is: String },
-    #[error("the VM {0:?} has secrets, which must not be written to a disk with its memory")]
-    Secrets(String),
-    #[error("the VM {0:?} has shares or shared volumes, so its memory cannot be saved")]
-    Virtiofs(String),
 }
 
 impl MoveRefusal {
@@ -127,9 +123,6 @@ impl MoveRefusal {
                 format!("to put it on the disk of a node: blixard volume move {volume} --storage local")
             }
             Self::Inactive { vm, .. } => format!("let it continue first: blixard start {vm}"),
-            Self::Secrets(_) | Self::Virtiofs(_) => {
-                "pause or stop it instead; it cannot have --idle-suspend either".into()
-            }
             Self::NoSubject
             | Self::NotDrained(_)
             | Self::Unplaced(_)

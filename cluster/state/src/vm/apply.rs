@@ -66,7 +66,6 @@ impl State {
         self.check_named_storages(None, &vm)?;
         self.check_secrets(None, &vm)?;
         self.check_init(None, &vm)?;
-        self.check_idle_suspend(&vm)?;
         self.give_ports(&mut vm, &image.config.exposed_ports)?;
         let volumes = self.check_mounts(&vm, node, waits)?;
         if waits {

@@ -3,7 +3,6 @@
 
 use blixard_agent_api::Inactive;
 use blixard_api::VmId;
-use blixard_api::attachments::Attachments;
 use blixard_api::moves::SUSPENSION_FAILED;
 use blixard_api::vm::{Desired, Phase};
 
@@ -58,7 +57,7 @@ impl State {
             };
         }
         match inactive {
-            Some(wanted) => self.check_inactive(&vm, wanted)?,
+            Some(_) => self.check_inactive(&vm)?,
             None if vm.stays_suspended() => self.has_room_again(&vm)?,
             None => {}
         }
@@ -72,7 +71,7 @@ impl State {
         self.changed_vm(vm)
     }
 
-    fn check_inactive(&self, vm: &VmRecord, wanted: Inactive) -> Result<(), MoveRefusal> {
+    fn check_inactive(&self, vm: &VmRecord) -> Result<(), MoveRefusal> {
         self.check_agent_moves(vm.node)?;
         if let Some(other) = vm.inactive {
             let is = if other == Inactive::Paused { "paused" } else { "suspended" }.into();
@@ -82,30 +81,7 @@ impl State {
         if !vm.goes_on() || !has_guest || vm.never_forked() {
             return Err(MoveRefusal::NotRunning(vm.name.clone()));
         }
-        match wanted {
-            Inactive::Paused => Ok(()),
-            Inactive::Suspended => self.check_savable(vm, vm.config().attachments),
-        }
-    }
-
-    /// Checks that the memory of a VM with these attachments may be written to a disk.
-    pub(crate) fn check_savable(&self, vm: &VmRecord, attachments: &Attachments) -> Result<(), MoveRefusal> {
-        if !attachments.secrets.is_empty() || self.is_incomplete(vm.id) {
-            return Err(MoveRefusal::Secrets(vm.name.clone()));
-        }
-        if self.needs_virtiofsd(&vm.project, attachments) {
-            return Err(MoveRefusal::Virtiofs(vm.name.clone()));
-        }
         Ok(())
-    }
-
-    /// Checks that a new or changed VM can sleep if it is to, both now and after its next start.
-    pub(crate) fn check_idle_suspend(&self, vm: &VmRecord) -> Result<(), MoveRefusal> {
-        if vm.attachments.idle_suspend_ms.is_none() {
-            return Ok(());
-        }
-        self.check_savable(vm, &vm.attachments)?;
-        self.check_savable(vm, vm.config().attachments)
     }
 
     /// Ends a pause or suspension together with its start. Called for each record that is stored.

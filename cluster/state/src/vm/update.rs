@@ -208,7 +208,6 @@ impl State {
         let image = self.image_in(&before.project, &vm.pins.image.digest.to_string()).cloned();
         self.give_ports(&mut vm, image.as_ref().map_or(&[], |image| &image.config.exposed_ports))?;
         vm.keep_running(&before);
-        self.check_idle_suspend(&vm)?;
         let ended = before.has_ended() && before.unlisted_since == 0 && !before.never_forked();
         let has_other_volumes = vm.attachments.mounts != before.attachments.mounts;
         for (is_refused, what) in [

@@ -4,6 +4,7 @@ use blixard_api::moves::SUSPENSION_FAILED;
 use blixard_api::placement::RestartWhen;
 use blixard_api::removal::AutoRemove;
 use blixard_api::service::BackendState;
+use blixard_vmm_api::guest::secret::SECRETS_WORD;
 use serde_json::json;
 
 use super::*;
@@ -119,7 +120,7 @@ fn a_sleeping_vm_keeps_its_room_and_its_idle_time_changes_without_a_restart() {
 }
 
 #[test]
-fn memory_with_secrets_or_open_files_of_the_host_is_never_saved() {
+fn vms_with_secrets_or_shared_volumes_are_suspended_and_the_agent_knows_of_the_secrets() {
     let change = SecretChange::Set(Sealed { key: "k".into(), data: "d".into() });
     let secret = SecretCommand { project: "default".into(), name: "db".into(), if_generation: None, change };
     let kernel =
@@ -136,24 +137,26 @@ fn memory_with_secrets_or_open_files_of_the_host_is_never_saved() {
         with_secret,
         vm(2, 1, &["files:any"]),
     ]);
-    for (number, expected) in
-        [(1, MoveRefusal::Secrets("v1".into())), (2, MoveRefusal::Virtiofs("v2".into()))]
-    {
-        assert_eq!(refusal(world.run(suspend(number))), expected);
-        let sleeps = update(&world.vm(number), |it| it.attachments.idle_suspend_ms = Some(5000));
-        assert_eq!(refusal(world.run(sleeps)), expected);
+    for number in [1, 2] {
+        world.run(update(&world.vm(number), |it| it.attachments.idle_suspend_ms = Some(5000))).unwrap();
+        world.run(suspend(number)).unwrap();
     }
-    let without = update(&world.vm(1), |it| {
-        (it.attachments.secrets, it.attachments.idle_suspend_ms) = (Vec::new(), Some(5000));
-    });
-    assert_eq!(refusal(world.run(without)), MoveRefusal::Secrets("v1".into()), "its guest still has them");
+    let without = update(&world.vm(1), |it| it.attachments.secrets.clear());
+    world.run(without).unwrap();
+    let plan = world.plan(1);
+    assert!(
+        plan.vms
+            .iter()
+            .all(|vm| (vm.inactive, vm.idle_suspend_ms) == (Some(Inactive::Suspended), Some(5000)))
+    );
+    assert!(plan.vms[0].cmdline.contains(SECRETS_WORD), "its guest still has them");
 }
 
 #[test]
-fn a_vm_with_a_shared_volume_is_restarted_on_a_node_with_virtiofsd() {
+fn a_shared_volume_needs_virtiofsd_on_the_target_and_a_restart_of_its_running_vms() {
     let sharing = blixard_vmm_api::share::Sharing { has_virtiofsd: true, ..Default::default() };
     let kernel = KernelRecord { stacks_mounts: true, ..crate::testing::kernel("default") };
-    let world = World::with([
+    let mut world = World::with([
         Command::PutKernel(Box::new(kernel)),
         Command::Node { node: 1, change: NodeChange::Sharing(sharing) },
         new_volume(10, "files", |new| new.shared = true),
@@ -162,4 +165,11 @@ fn a_vm_with_a_shared_volume_is_restarted_on_a_node_with_virtiofsd() {
     let shared = world.group(1).unwrap();
     assert_eq!(shared.reason.as_deref(), Some("it has a shared volume"));
     assert!(world.state().why_no_target(&shared).starts_with("n2, n3: shared volumes need virtiofsd"));
+    world.settled([suspend(1)]);
+    assert_eq!(world.group(1).unwrap().reason, None, "alone it moves with its memory");
+    world.settled([vm(2, 1, &["files:any"])]);
+    assert_eq!(
+        world.group(2).unwrap_err(),
+        MoveRefusal::Inactive { vm: "v1".into(), is: "suspended".into() }
+    );
 }

@@ -6,10 +6,11 @@ mod faults;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::harness::{Case, Cluster, case, stays, until};
+use crate::harness::{Case, Cluster, case, stays, until, within};
 
 pub const ALL: [&[Case]; 3] = [OWN, drains::ALL, faults::ALL];
 
@@ -19,6 +20,7 @@ const OWN: &[Case] = &[
     case!(2, volumes_move_alone).long(),
     case!(2, vms_that_cannot_move_live_are_restarted_only_on_request).long(),
     case!(2, paused_and_suspended_vms_move_with_their_memory).long(),
+    case!(2, the_memory_of_a_vm_with_secrets_is_encrypted_and_waits_for_its_key).long(),
     case!(2, the_comparison_of_disks_finds_a_write_that_was_not_recorded).long(),
     case!(2, more_moves_than_copy_at_a_time_cross_each_other).long(),
 ];
@@ -182,6 +184,28 @@ fn paused_and_suspended_vms_move_with_their_memory(c: &Cluster) {
     c.good("blixard resume db");
     c.has("db", "/file", "cached");
     assert_eq!(c.vm("db")["start"], 1);
+}
+
+fn the_memory_of_a_vm_with_secrets_is_encrypted_and_waits_for_its_key(c: &Cluster) {
+    c.good("echo value | blixard secret set password");
+    run_on_n1(c, "--name db --secret password img serve");
+    c.good("blixard exec db put /file only-in-memory; blixard suspend db");
+    migrate(c, "db");
+    assert_eq!(c.good("grep -Lr only-in-memory 2/agent/vm/*/memory | wc -l").trim(), "1");
+    c.good("for it in ?/node/secret-keys/00000000-*; do mv $it $it.away; done");
+    c.restart("agent", 2);
+    c.fails("blixard resume db", "the key 00000000-");
+    c.good("for it in 1/node/secret-keys/*.away; do mv $it ${it%.away}; done");
+    until("the VM runs", || c.vm("db")["phase"] == "running");
+    c.has("db", "/file", "only-in-memory");
+    assert_eq!(c.vm("db")["start"], 1);
+
+    c.good("blixard suspend db; rm ?/node/secret-keys/00000000-*");
+    c.restart("agent", 2);
+    c.good("timeout 1 blixard stop db || :");
+    within(Duration::from_secs(120), "a stop does not wait for the key", || {
+        ["stopped", "failed"].iter().any(|it| c.vm("db")["phase"] == *it)
+    });
 }
 
 fn the_comparison_of_disks_finds_a_write_that_was_not_recorded(c: &Cluster) {

@@ -91,6 +91,7 @@ fn status(vm: &Vm, state: &State) -> Status {
         shortage: Default::default(),
         migration: state.migration,
         can_migrate: vm.workload() != ["pinned"],
+        has_secrets: false,
     }
 }
 

@@ -87,6 +87,7 @@ impl Vm {
         line += "\n";
         progress.queued_bytes = line.len() as u64;
         progress.sent_bytes += progress.queued_bytes;
+        progress.is_complete = is_last;
         progress.failure = stream.write_all(line.as_bytes()).err().map(|error| error.to_string());
         Reply::Migrating(progress.clone())
     }

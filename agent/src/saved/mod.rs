@@ -3,6 +3,8 @@
 //! They are valid only while the ledger says so ([`SavedMemory`](crate::record::SavedMemory)). An older agent
 //! drops that field when it starts, so no memory outlives a start that such an agent has carried out.
 
+pub mod chunks;
+
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -15,6 +17,15 @@ use crate::{disks, durable};
 
 /// Largest state file of a VMM in bytes (`vmm/src/snapshot/README.md`).
 pub const STATE_BYTES_MAX: usize = 4 << 20;
+
+/// Room in a stream for the states of the VM and of its virtiofsd processes, in bytes.
+const STREAM_ROOM_BYTES: u64 = 128 << 20;
+
+/// Largest memory file of a VM that is saved as a stream, in bytes.
+pub fn stream_bytes_max(plan: &VmPlan) -> u64 {
+    let memory = u64::from(plan.memory_mib) << 20;
+    memory + memory / 64 + STREAM_ROOM_BYTES
+}
 
 /// The paths of the state and the memory.
 pub fn paths(config: &Config, vm: VmId) -> [PathBuf; 2] {

@@ -1,0 +1,123 @@
+//! Gives a new virtiofsd the state of an earlier one, before the VMM gets the connection (QEMU's
+//! docs/interop/vhost-user.rst, "Migrating back-end state").
+
+use std::io::{self, IoSlice, IoSliceMut, Read, Write};
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use nix::sys::socket::{
+    ControlMessage, ControlMessageOwned, MsgFlags, UnixCredentials, recvmsg, sendmsg, setsockopt, sockopt,
+};
+
+const GET_PROTOCOL_FEATURES: u32 = 15;
+const SET_PROTOCOL_FEATURES: u32 = 16;
+const SET_DEVICE_STATE_FD: u32 = 42;
+const CHECK_DEVICE_STATE: u32 = 43;
+const PROTOCOL_F_DEVICE_STATE: u64 = 1 << 19;
+const VERSION: u32 = 1;
+/// The direction "load" and the phase "stopped".
+const LOAD_STOPPED: u64 = 1;
+/// The reply of a daemon that uses the descriptor which it was given.
+const TAKES_DESCRIPTOR: u64 = 0x100;
+/// Longest wait for a daemon. It may wait for its turn for each open database.
+const WAIT_MAX: Duration = Duration::from_secs(120);
+
+/// Passes a state on, and turns off the extension with which a guest names a supplementary group.
+///
+/// A virtiofsd that has loaded a state expects the extension, but no longer reads it (seen in 1.11 to 1.14).
+/// Users could then create nothing in a folder of such a group. Without the extension, the daemon relies on
+/// the guest's own check, as it does for kernels before 6.3.
+struct Corrected<'a> {
+    to: &'a UnixStream,
+    version: Option<u8>,
+    /// The last two bytes so far.
+    held: Vec<u8>,
+}
+
+impl Write for Corrected<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.version = self.version.or(bytes.first().copied());
+        self.held.extend(bytes);
+        let end = self.held.split_off(self.held.len().saturating_sub(2));
+        self.to.write_all(&std::mem::replace(&mut self.held, end)).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Corrected<'_> {
+    /// Version 1 begins with 0 and ends with the flag. Version 2 begins with 1, and has an empty map after
+    /// the flag.
+    fn finish(mut self) -> io::Result<()> {
+        if let (Some(0), [_, flag]) | (Some(1), [flag, 0]) = (self.version, self.held.as_mut_slice()) {
+            *flag = 0;
+        }
+        self.to.write_all(&self.held)
+    }
+}
+
+/// `write` writes the state. Returns the daemon's process id.
+pub fn load(
+    connection: &UnixStream,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<i32> {
+    let (ours, theirs) = UnixStream::pair()?;
+    ours.set_write_timeout(Some(WAIT_MAX))?;
+    connection.set_read_timeout(Some(WAIT_MAX))?;
+    note_senders(connection, true)?;
+    send(connection, GET_PROTOCOL_FEATURES, None, &[])?;
+    let pid = sender(connection)?;
+    note_senders(connection, false)?;
+    let features = receive(connection)? & PROTOCOL_F_DEVICE_STATE;
+    send(connection, SET_PROTOCOL_FEATURES, Some(features), &[])?;
+    send(connection, SET_DEVICE_STATE_FD, Some(LOAD_STOPPED), &[theirs.as_raw_fd()])?;
+    drop(theirs);
+    let refused = || io::Error::other("virtiofsd cannot load the saved state; it may be an older version");
+    if receive(connection)? != TAKES_DESCRIPTOR {
+        return Err(refused());
+    }
+    let mut state = Corrected { to: &ours, version: None, held: Vec::new() };
+    write(&mut state).and_then(|()| state.finish())?;
+    drop(ours);
+    send(connection, CHECK_DEVICE_STATE, None, &[])?;
+    if receive(connection)? != 0 {
+        return Err(refused());
+    }
+    connection.set_read_timeout(None).map(|()| pid)
+}
+
+/// Whether the kernel notes for [`sender`] who writes to the other end.
+pub fn note_senders(socket: &UnixStream, notes: bool) -> io::Result<()> {
+    Ok(setsockopt(socket, sockopt::PassCred, &notes)?)
+}
+
+/// Waits for bytes without taking them, and returns the id of the process that has sent them. The agent knows
+/// only the supervisor of a daemon, and does not record that.
+pub fn sender(socket: &UnixStream) -> io::Result<i32> {
+    let (mut byte, mut control) = ([0], nix::cmsg_space!(UnixCredentials));
+    let (mut slices, flags) = ([IoSliceMut::new(&mut byte)], MsgFlags::MSG_PEEK | MsgFlags::MSG_CMSG_CLOEXEC);
+    let message = recvmsg::<()>(socket.as_raw_fd(), &mut slices, Some(&mut control), flags)?;
+    match message.cmsgs()?.next() {
+        Some(ControlMessageOwned::ScmCredentials(sender)) if message.bytes > 0 => Ok(sender.pid()),
+        _ => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
+}
+
+fn send(connection: &UnixStream, request: u32, body: Option<u64>, passed: &[RawFd]) -> io::Result<()> {
+    let mut message = [request, VERSION, if body.is_some() { 8 } else { 0 }].map(u32::to_le_bytes).concat();
+    message.extend(body.into_iter().flat_map(u64::to_le_bytes));
+    let rights = [ControlMessage::ScmRights(passed)];
+    let control = if passed.is_empty() { &[] } else { rights.as_slice() };
+    sendmsg::<()>(connection.as_raw_fd(), &[IoSlice::new(&message)], control, MsgFlags::MSG_NOSIGNAL, None)?;
+    Ok(())
+}
+
+/// All these replies have a header of 12 bytes and one number.
+fn receive(mut connection: &UnixStream) -> io::Result<u64> {
+    let mut body = [0; 8];
+    connection.read_exact(&mut [0; 12])?;
+    connection.read_exact(&mut body).map(|()| u64::from_le_bytes(body))
+}
