@@ -36,6 +36,7 @@ impl Host {
             storages: Default::default(),
             has_moves: !table.moves.is_old,
             has_changes: !table.moves.is_old,
+            wanted_keys: Default::default(),
             cpu: None,
             arriving: table.moves.arriving(),
         }
