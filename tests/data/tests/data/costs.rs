@@ -4,7 +4,8 @@ use std::fs;
 
 use crate::harness::{Case, Cluster, case, until};
 
-pub const ALL: &[Case] = &[case!(1, a_start_beside_1000_vms_costs_what_it_does_beside_10)];
+pub const ALL: &[Case] =
+    &[case!(1, a_start_beside_1000_vms_costs_what_it_does_beside_10), case!(1, the_vmm_stays_small)];
 
 const SERVICES: [&str; 3] = ["node", "agent", "netd"];
 /// Other calls depend on timing, such as those with which threads wait for each other.
@@ -23,6 +24,15 @@ struct Counts {
 
 /// The limits for calls and bytes lie about a quarter above what a start takes.
 const LIMITS: Counts = Counts { calls: 400, bytes: 64_000, flushes: 8, log_entries: 3 };
+
+/// The limit for the VMM of the development profile, without symbols. It lies 5 % above the size.
+const VMM_BYTES_MAX: u64 = 3_920_000;
+
+fn the_vmm_stays_small(_: &Cluster) {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/programs/blixard-vmm");
+    let bytes = fs::metadata(path).unwrap().len();
+    assert!(bytes <= VMM_BYTES_MAX, "the VMM has {bytes} bytes, and the limit is {VMM_BYTES_MAX}");
+}
 
 fn count_start(c: &Cluster) -> Counts {
     let revision = || c.get("/v1/projects/default/vms?limit=1")["revision"].as_u64().unwrap();
