@@ -10,6 +10,8 @@ pub const ALL: &[Case] =
 const SERVICES: [&str; 3] = ["node", "agent", "netd"];
 /// Other calls depend on timing, such as those with which threads wait for each other.
 const TRACED: &str = "%file,%network,read,write,readv,writev,pread64,pwrite64,fsync,fdatasync,ioctl";
+/// The node writes these files at intervals. On a slow machine, that coincides with every start.
+const PERIODIC: [&str; 3] = ["/state.redb>", "/events.jsonl>", "/audit/"];
 const RUN: &str = "blixard run -d --wait ready --pull never -m 32M --disk 16M img serve";
 
 /// What node, agent and netd do for one start.
@@ -40,7 +42,8 @@ fn count_start(c: &Cluster) -> Counts {
     c.quietly("rm -rf calls; mkdir calls");
     let before = revision();
     let attach = pids.join(",");
-    let strace = c.spawn(format!("strace -ff -qq -s0 -b execve -e trace={TRACED} -o calls/of -p {attach}"));
+    let strace =
+        c.spawn(format!("strace -y -ff -qq -s0 -b execve -e trace={TRACED} -o calls/of -p {attach}"));
     let is_traced = |pid: &String| {
         let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
         threads
@@ -54,7 +57,9 @@ fn count_start(c: &Cluster) -> Counts {
     assert!(c.quietly("pkill -INT -x strace; while pgrep -x -r RSD strace; do sleep 0.01; done").is_good);
     drop(strace);
     let mut counts = Counts { log_entries: revision() - before, ..Counts::default() };
-    for line in c.quietly("cat calls/*").out.lines() {
+    for line in
+        c.quietly("cat calls/*").out.lines().filter(|line| !PERIODIC.iter().any(|it| line.contains(it)))
+    {
         let Some(((name, _), (_, result))) = line.split_once('(').zip(line.rsplit_once("= ")) else {
             continue;
         };
