@@ -36,8 +36,8 @@ use crate::{durable, plan_journal};
 const FILE: &str = "plan.json";
 /// Name of the file with the newer fields.
 const NEWER_FILE: &str = "plan-more.json";
-/// While there is a journal, `plan.json` begins with this instead of its brace. An older agent cannot read the
-/// journal, and refuses the unknown field.
+/// While there is a journal, `plan.json` begins with this instead of its brace. An older agent cannot read
+/// the journal, and refuses the unknown field.
 const JOURNAL_MARK: &[u8] = br#"{"needs_an_agent_of_feature_level_18":true,"#;
 const FILE_BYTES_MAX: usize = MESSAGE_BYTES_MAX + JOURNAL_MARK.len();
 /// In `plan.json` this stands for a running VM with named volumes or limits. An older agent, which would

@@ -1,6 +1,6 @@
 //! Saves and restores the memory of a VM with secrets or virtio-fs. A VMM cannot map such memory from a file:
-//! secrets must be encrypted, and virtiofsd needs shared memory. So the VMM sends the paused VM as it does for
-//! a move, and the agent stores that stream without reading it.
+//! secrets must be encrypted, and virtiofsd needs shared memory. So the VMM sends the paused VM as it does
+//! for a move, and the agent stores that stream without reading it.
 //!
 //! The memory file has a section with the state of each virtiofsd, and then one with the stream. The state
 //! file lists the [`OpenFiles`] of each virtiofsd as JSON.
