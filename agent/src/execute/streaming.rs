@@ -43,6 +43,8 @@ pub(super) struct Saving<'a> {
     pub host: &'a Host,
     pub plan: &'a VmPlan,
     pub deadline: Instant,
+    /// The VM falls asleep. No user has asked to suspend it.
+    pub asleep: bool,
     /// Whether the suspension is still wanted.
     pub is_wanted: &'a dyn Fn() -> bool,
 }
@@ -57,7 +59,12 @@ impl Saving<'_> {
         let mut open = Vec::new();
         for (tag, source) in devices::planned(self.plan) {
             let pid = self.save_daemon(tag, &mut writer)?;
-            open.push(OpenFiles::of(pid, matches!(source, Source::Share(..)))?);
+            let files = OpenFiles::of(pid, matches!(source, Source::Share(..)))?;
+            // If others changed such a file, the VM could not wake and would lose its memory.
+            if self.asleep && !files.is_empty() {
+                return Err(io::Error::other("a VM does not sleep while it has shared files open"));
+            }
+            open.push(files);
             flush(pid, &source)?;
         }
         let list = serde_json::to_vec(&open)?;

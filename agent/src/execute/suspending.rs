@@ -129,7 +129,7 @@ fn save(host: &Host, plan: &VmPlan, guest: &Exclusive<'_>) -> Result<bool, Strin
         return Ok(false);
     }
     let streamed = if is_stream {
-        let saving = Saving { host, plan, deadline, is_wanted: &is_unused };
+        let saving = Saving { host, plan, deadline, asleep, is_wanted: &is_unused };
         let saved = saving.save(&files, key.as_ref()).map_err(cannot("write its memory"))?;
         let Some(streamed) = saved else { return Ok(false) };
         Some(streamed)

@@ -11,7 +11,7 @@ pub const ALL: &[Scenario] = &[
     three_hosts!(a_vm_is_paused_and_suspended_and_resumes_on_another_host).also_in_rig(),
     one_host!(an_idle_vm_sleeps_and_answers_its_first_packet_and_exec).also_in_rig(),
     three_hosts!(a_vm_with_secrets_and_a_shared_volume_resumes_on_another_host).long(),
-    one_host!(a_vm_with_secrets_and_shared_files_sleeps_and_keeps_them_open).also_in_rig(),
+    one_host!(a_vm_with_secrets_and_shared_files_sleeps_unless_it_has_them_open).also_in_rig(),
     one_host!(a_guest_does_not_continue_with_open_files_that_it_has_lost).long(),
 ];
 
@@ -50,20 +50,21 @@ fn a_vm_is_paused_and_suspended_and_resumes_on_another_host(cluster: &Cluster) {
     until_empty(second);
 }
 
+fn until_asleep(host: Host) {
+    eventually("the VM sleeps", || host.vm("web"), |vm| vm["asleep"] == true);
+    host.until("! pgrep -x blixard-vmm && ! pgrep -x virtiofsd");
+}
+
 fn an_idle_vm_sleeps_and_answers_its_first_packet_and_exec(host: Host) {
     host.run("web", &[&SMALL[..], &["-p", "8080:80", "--idle-suspend", "2s"]].concat(), "busybox", &SERVER);
     let boot = boot_id(host, "web");
-    let until_asleep = || {
-        eventually("the VM sleeps", || host.vm("web"), |vm| vm["asleep"] == true);
-        host.until("! pgrep -x blixard-vmm");
-    };
     let page = || host.sh("curl -fsS -m 120 127.0.0.1:8080/page").good();
-    until_asleep();
+    until_asleep(host);
     assert!(host.blixard(&["ps"]).good().contains("sleeping"));
     assert_eq!(page(), "memory\n");
-    until_asleep();
+    until_asleep(host);
     assert_eq!(host.exec("web", &["cat", "/proc/sys/kernel/random/boot_id"]), boot);
-    until_asleep();
+    until_asleep(host);
     host.sh("systemctl restart blixard-netd blixard-agent").good();
     assert_eq!(page(), "memory\n");
     assert_eq!(boot_id(host, "web"), boot);
@@ -106,24 +107,21 @@ fn run_with_shared_files(host: Host, options: &[&str], script: &str) {
     host.run("web", &options, "busybox", &["sh", "-ec", script]);
 }
 
-fn a_vm_with_secrets_and_shared_files_sleeps_and_keeps_them_open(host: Host) {
+fn a_vm_with_secrets_and_shared_files_sleeps_unless_it_has_them_open(host: Host) {
     let mark = tempfile::NamedTempFile::new().unwrap();
     host.blixard_with_input(&["secret", "set", "key"], KNOWN.as_bytes()).good();
-    let script = "exec 3<>/files/app.db 4>>/data/log; cat /data/old; echo memory >/dev/shm/page
-        note() { echo db >&3; echo log >&4; echo \"key $(cat /run/secrets/key).\"; }
-        trap note USR1; note; httpd -p 80 -h /dev/shm; echo $$ >/pid; while :; do sleep 1 & wait $! || :; done";
+    let script = "cat /data/old; echo memory >/dev/shm/page
+        note() { [ -e /data/log ] || exec 3<>/files/app.db 4>>/data/log
+            echo db >&3; echo log >&4; echo \"key $(cat /run/secrets/key).\"; }
+        trap note USR1; httpd -p 80 -h /dev/shm; echo $$ >/pid; while :; do sleep 1 & wait $! || :; done";
     run_with_shared_files(host, &["-t", "-p", "8080:80", "--idle-suspend", "2s", "--secret", "key"], script);
     let boot = boot_id(host, "web");
-    let until_asleep = || {
-        eventually("the VM sleeps", || host.vm("web"), |vm| vm["asleep"] == true);
-        host.until("! pgrep -x blixard-vmm && ! pgrep -x virtiofsd");
-    };
     let page = || host.sh("curl -fsS -m 120 127.0.0.1:8080/page").good();
-    until_asleep();
+    until_asleep(host);
     assert_no_secret(&[STATE.into(), "/run".into()], mark.path());
     host.sh("cd /srv/app/data; rm old; echo host >new").good();
     assert_eq!(page(), "memory\n");
-    until_asleep();
+    until_asleep(host);
     // The next agent gets the key again, and then no longer needs the node.
     let keys = || host.log().matches("got the key of its memory").count();
     let keys_before = keys();
@@ -139,7 +137,14 @@ fn a_vm_with_secrets_and_shared_files_sleeps_and_keeps_them_open(host: Host) {
     assert_eq!(boot_id(host, "web"), boot);
     host.exec("web", &["sh", "-ec", in_group]);
 
-    host.exec("web", &["sh", "-c", "kill -USR1 $(cat /pid)"]);
+    let note = || host.exec("web", &["sh", "-c", "kill -USR1 $(cat /pid)"]);
+    note();
+    let stays_awake = |vm: &serde_json::Value| vm["reason"].to_string().contains("has shared files open");
+    eventually("the VM says why it does not sleep", || host.vm("web"), stays_awake);
+    assert_ne!(host.vm("web")["asleep"], true);
+    host.blixard(&["suspend", "web"]).good();
+    host.blixard(&["resume", "web"]).good();
+    note();
     until("the log has the value masked", || {
         host.blixard(&["logs", "web"]).out.matches("key ***.").count() == 2
     });
@@ -151,7 +156,7 @@ fn a_vm_with_secrets_and_shared_files_sleeps_and_keeps_them_open(host: Host) {
             find /proc/$pid/fd -lname '*/log' -perm -200 | sed s/fd/fdinfo/ | xargs -r cat
         done | grep -E '^flags:.*[04]001$'",
     );
-    until_asleep();
+    host.blixard(&["suspend", "web"]).good();
     host.remove("web");
     host.blixard(&["volume", "rm", "files"]).good();
     assert_no_traces();
