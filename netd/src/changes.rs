@@ -8,7 +8,6 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use blixard_netd_api::spec::INTERFACE_PREFIX;
-use blixard_vmm_api::config::MacAddr;
 use nix::errno::Errno;
 use nix::libc::{ENOBUFS, MSG_DONTWAIT};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -16,34 +15,17 @@ use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 use rtnetlink::sys::Socket;
 
 use crate::generation::{NEW as NEW_GENERATION, PROTOCOL as NETFILTER};
-use crate::link::{Link, LinkKind};
+use crate::link::Link;
+use crate::link_list::{NEW_LINK, ROUTE, read_link};
 use crate::message::{FAMILY_HEADER, Message, attribute, messages};
 use crate::table::is_ours;
 
-/// NETLINK_ROUTE.
-const ROUTE: isize = 0;
 /// RTNLGRP_LINK, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR.
 const ROUTE_GROUPS: [u32; 3] = [1, 5, 9];
 /// NFNLGRP_NFTABLES.
 pub const FILTER_GROUP: u32 = 7;
-/// RTM_NEWLINK.
-const NEW_LINK: u16 = 16;
 /// RTM_DELLINK.
 const DELETE_LINK: u16 = 17;
-/// Size of `struct ifinfomsg` in bytes.
-const LINK_HEADER: usize = 16;
-/// IFF_UP.
-const UP: u32 = 1;
-/// IFLA_ADDRESS.
-const LINK_ADDRESS: u16 = 1;
-/// IFLA_IFNAME.
-const LINK_NAME: u16 = 3;
-/// IFLA_MTU.
-const LINK_MTU: u16 = 4;
-/// IFLA_MASTER.
-const LINK_CONTROLLER: u16 = 10;
-/// IFLA_GROUP.
-const LINK_GROUP: u16 = 27;
 
 /// Subsystem nf_tables in the high byte.
 const TABLES: u16 = 10 << 8;
@@ -116,7 +98,8 @@ impl Changes {
                 found.addresses = true;
                 continue;
             }
-            let Some(link) = read_link(message.content) else { continue };
+            let link = read_link(message.content).filter(|link| link.name.starts_with(INTERFACE_PREFIX));
+            let Some(link) = link else { continue };
             // Notifications of a bridge about its ports have another family, and lack most attributes.
             let seen = match message.content.first() {
                 Some(0) if message.kind == DELETE_LINK => Seen::Gone,
@@ -155,25 +138,6 @@ impl Changes {
 pub fn own_table(message: Message<'_>) -> Option<&str> {
     let name = attribute(message.content.get(FAMILY_HEADER..)?, TABLE_NAME)?.strip_suffix(&[0])?;
     std::str::from_utf8(name).ok().filter(|name| is_ours(name))
-}
-
-/// Reads a notification about one of our interfaces. Leaves out its kind, which is not needed.
-fn read_link(content: &[u8]) -> Option<Link> {
-    let number = |at: usize| Some(u32::from_ne_bytes(*content.get(at..)?.first_chunk()?));
-    let attributes = content.get(LINK_HEADER..)?;
-    let value = |kind| Some(u32::from_ne_bytes(*attribute(attributes, kind)?.first_chunk()?));
-    let name = std::str::from_utf8(attribute(attributes, LINK_NAME)?.strip_suffix(&[0])?).ok()?;
-    name.starts_with(INTERFACE_PREFIX).then_some(())?;
-    Some(Link {
-        index: number(4)?,
-        name: name.to_owned(),
-        kind: LinkKind::Other,
-        controller: value(LINK_CONTROLLER),
-        is_up: number(8)? & UP != 0,
-        mtu: value(LINK_MTU).unwrap_or_default(),
-        mac: attribute(attributes, LINK_ADDRESS).and_then(|mac| mac.try_into().ok()).map(MacAddr),
-        group: value(LINK_GROUP).unwrap_or_default(),
-    })
 }
 
 impl BitOrAssign for Changes {

@@ -17,7 +17,7 @@
 //! * `changes`: the kernel's notifications about changes by other programs; `message` parses netlink
 //! * `connections`: the kernel's table of connections, for changed ports and after a loss of the filter
 //! * `damage`: what such changes have damaged, and the requests that wait for damage
-//! * `link`: interfaces and addresses by rtnetlink; `routes`: what leads to a nic
+//! * `link`: interfaces and addresses by rtnetlink; `link_list` lists them; `routes`: what leads to a nic
 //! * [`routing`]: the entries about other hosts and services; [`mesh`]: tunnels and routes to other hosts
 //! * `moves`: the connections of VMs that move between hosts
 //! * `outbound`: the outbound rules of nics
@@ -51,6 +51,7 @@ mod generation;
 mod ingress;
 mod lan;
 mod link;
+mod link_list;
 mod message;
 mod moves;
 mod network;

@@ -14,13 +14,15 @@ use nix::libc::{EACCES, EAFNOSUPPORT, EHOSTUNREACH, EINVAL, ENETUNREACH, ENODEV}
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, BridgeStpState, In6AddrGenMode, InfoKind, LinkAttribute, LinkExtentMask,
-    LinkFlags, LinkInfo, LinkMessage,
+    AfSpecInet6, AfSpecUnspec, BridgeStpState, In6AddrGenMode, InfoKind, LinkAttribute, LinkFlags, LinkInfo,
+    LinkMessage,
 };
 use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteType};
 use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkGetRequest, LinkUnspec};
 use tokio::runtime::Runtime;
+
+use crate::link_list::Lister;
 
 /// Longest wait for a reply of the kernel. It replies at once, so this only ends the wait for a reply that
 /// was lost.
@@ -111,6 +113,7 @@ pub struct Route {
 pub struct Links {
     runtime: Runtime,
     pub(crate) handle: Handle,
+    lister: Lister,
 }
 
 impl Links {
@@ -125,7 +128,7 @@ impl Links {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Connect)?;
         drop(entered);
         runtime.spawn(connection);
-        Ok(Self { runtime, handle })
+        Ok(Self { runtime, handle, lister: Lister::connect().map_err(LinkError::Connect)? })
     }
 
     /// All interfaces.
@@ -133,10 +136,9 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn list(&self) -> Result<Vec<Link>, LinkError> {
-        let mask = vec![LinkExtentMask::SkipStats];
-        let found = self.handle.link().get().set_filter_mask(AddressFamily::Unspec, mask).execute();
-        let messages: Vec<LinkMessage> = self.wait(found.try_collect(), || "list the interfaces".into())?;
-        Ok(messages.iter().filter_map(read_link).collect())
+        self.lister
+            .list()
+            .map_err(|source| LinkError::Refused { operation: "list the interfaces".into(), source })
     }
 
     /// All addresses of all interfaces.

@@ -1,0 +1,113 @@
+//! Lists all interfaces, and reads the kernel's messages about them.
+//!
+//! rtnetlink decodes all of the about 100 attributes of each interface, which takes most of a second for 10,000
+//! nics. No nic can be made meanwhile.
+
+use std::io;
+
+use blixard_vmm_api::config::MacAddr;
+use nix::libc::MSG_DONTWAIT;
+use rtnetlink::sys::{Socket, SocketAddr};
+
+use crate::link::{Link, LinkKind};
+use crate::message::{
+    ALL, DATAGRAM_MAX, END, FAMILY_HEADER, attribute, attributes, encode, error_of, messages, request,
+};
+
+/// NETLINK_ROUTE.
+pub const ROUTE: isize = 0;
+/// RTM_NEWLINK.
+pub const NEW_LINK: u16 = 16;
+/// RTM_GETLINK.
+const GET_LINK: u16 = 18;
+/// Size of `struct ifinfomsg` in bytes.
+const LINK_HEADER: usize = 16;
+/// IFF_UP.
+const UP: u32 = 1;
+/// IFLA_ADDRESS, IFLA_IFNAME, IFLA_MTU, IFLA_MASTER, IFLA_LINKINFO, IFLA_GROUP and IFLA_EXT_MASK.
+const ADDRESS: u16 = 1;
+const NAME: u16 = 3;
+const MTU: u16 = 4;
+const CONTROLLER: u16 = 10;
+const INFO: u16 = 18;
+const GROUP: u16 = 27;
+const MASK: u16 = 29;
+/// IFLA_INFO_KIND.
+const KIND: u16 = 1;
+/// RTEXT_FILTER_SKIP_STATS.
+const SKIP_STATS: u32 = 1 << 3;
+
+/// A connection for lists.
+#[derive(Debug)]
+pub struct Lister {
+    socket: Socket,
+}
+
+impl Lister {
+    /// Connects, in the network namespace of the calling thread.
+    ///
+    /// # Errors
+    /// The system's error.
+    pub fn connect() -> io::Result<Self> {
+        let mut socket = Socket::new(ROUTE)?;
+        socket.bind_auto()?;
+        socket.connect(&SocketAddr::new(0, 0))?;
+        Ok(Self { socket })
+    }
+
+    /// All interfaces.
+    ///
+    /// # Errors
+    /// The system's error.
+    pub fn list(&self) -> io::Result<Vec<Link>> {
+        let rest = [&[0; LINK_HEADER - FAMILY_HEADER][..], &encode(MASK, &SKIP_STATS.to_ne_bytes())].concat();
+        let (mut links, mut buffer) = (Vec::new(), Vec::with_capacity(DATAGRAM_MAX));
+        // A list that failed may have left parts of its reply.
+        while self.socket.recv(&mut buffer, MSG_DONTWAIT).is_ok() {
+            buffer.clear();
+        }
+        self.socket.send(&request(GET_LINK, ALL, 0, 0, &rest), 0)?;
+        loop {
+            buffer.clear();
+            // The kernel writes its replies during `send` and `recv`, so there is nothing to wait for.
+            self.socket.recv(&mut buffer, MSG_DONTWAIT)?;
+            for message in messages(&buffer) {
+                if END.contains(&message.kind) {
+                    return error_of(message).map(|()| links);
+                }
+                links.extend(read_link(message.content).filter(|_| message.kind == NEW_LINK));
+            }
+        }
+    }
+}
+
+/// Reads a message about an interface.
+pub fn read_link(content: &[u8]) -> Option<Link> {
+    let number = |bytes: &[u8]| Some(u32::from_ne_bytes(*bytes.first_chunk()?));
+    let mut link = Link {
+        index: number(content.get(4..)?)?,
+        name: String::new(),
+        kind: LinkKind::Other,
+        controller: None,
+        is_up: number(content.get(8..)?)? & UP != 0,
+        mtu: 0,
+        mac: None,
+        group: 0,
+    };
+    for (kind, value) in attributes(content.get(LINK_HEADER..)?) {
+        match kind {
+            NAME => link.name = String::from_utf8_lossy(value.strip_suffix(&[0])?).into_owned(),
+            CONTROLLER => link.controller = number(value),
+            MTU => link.mtu = number(value)?,
+            GROUP => link.group = number(value)?,
+            ADDRESS => link.mac = value.try_into().ok().map(MacAddr),
+            INFO => match attribute(value, KIND) {
+                Some(b"bridge\0") => link.kind = LinkKind::Bridge,
+                Some(b"tun\0") => link.kind = LinkKind::Tun,
+                _ => {}
+            },
+            _ => {}
+        }
+    }
+    (!link.name.is_empty()).then_some(link)
+}
