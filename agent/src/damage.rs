@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use blixard_netd_api::NetdError;
 
-use crate::host::Host;
+use crate::host::{Host, HostCheck};
 
 /// Pause after a check, so that damage that cannot be repaired does not cause one check after another.
 const CHECK_PAUSE: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ pub fn run(host: &Host) -> Result<Infallible, String> {
             Ok(mark) if seen == Some(mark) => CHECK_PAUSE,
             Ok(mark) => {
                 seen = Some(mark);
-                host.check_host_soon();
+                host.check_soon(HostCheck::Networks);
                 CHECK_PAUSE
             }
             // A host without VMs may have no netd.

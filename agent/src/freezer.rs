@@ -104,12 +104,22 @@ struct State {
     /// Process of the node that sent the newest plan; `None` if that plan was refused because it is of
     /// another cluster.
     node: Option<i32>,
+    /// A node has renewed the lease, or the node of another cluster has sent a plan.
+    has_heard_node: bool,
     vmms: BTreeMap<VmId, Weak<VmmProcess>>,
+    /// The length of `vmms` when the ended ones were last removed.
+    vmms_kept: usize,
 }
 
 impl State {
     fn is_over(&self) -> bool {
         self.lease.as_ref().is_some_and(|lease| lease.until_ms <= boottime_ms())
+    }
+
+    /// The VMs that must not run without a lease.
+    fn due(&self) -> impl Iterator<Item = (VmId, Arc<VmmProcess>)> {
+        let vmms = self.vmms.iter().filter(|(vm, _)| !self.terms.run_on.contains(vm));
+        vmms.filter_map(|(vm, vmm)| Some((*vm, vmm.upgrade()?)))
     }
 }
 
@@ -168,7 +178,20 @@ impl Freezer {
 
     /// Sets which process of the node may renew leases for the cluster of the plan, if any.
     pub fn set_node(&self, node: Option<i32>) {
-        self.state().node = node;
+        let mut state = self.state();
+        state.node = node;
+        state.has_heard_node |= node.is_none();
+    }
+
+    /// Notes that the node has renewed the lease or ended the use of leases.
+    pub fn note_renewal(&self) {
+        self.state().has_heard_node = true;
+    }
+
+    /// The lease, if it has not ended and no node has spoken for it since this agent started.
+    pub fn lease_without_node(&self) -> Option<Lease> {
+        let state = self.state();
+        state.lease.clone().filter(|_| !state.has_heard_node && !state.is_over())
     }
 
     /// Whether this process of the node may renew leases. A lease is about the VMs of one cluster. A node
@@ -194,13 +217,18 @@ impl Freezer {
         let mut state = self.state();
         state.terms = terms;
         state.names_cluster = plan.cluster != 0;
-        self.freeze_if_over(&mut state);
+        if state.is_over() {
+            self.freeze_each(&state);
+        }
     }
 
     /// Adds a VMM that has started. Returns true if it was frozen at once because the lease has ended.
     pub fn add(&self, vm: VmId, vmm: &Arc<VmmProcess>) -> bool {
         let mut state = self.state();
-        state.vmms.retain(|_, vmm| vmm.strong_count() > 0);
+        if state.vmms.len() >= 2 * state.vmms_kept {
+            state.vmms.retain(|_, vmm| vmm.strong_count() > 0);
+            state.vmms_kept = state.vmms.len();
+        }
         state.vmms.insert(vm, Arc::downgrade(vmm));
         let freeze = state.is_over() && !state.terms.run_on.contains(&vm);
         freeze && self.set_frozen(vm, vmm, true).is_ok()
@@ -234,20 +262,34 @@ impl Freezer {
         }
     }
 
-    /// Freezes all VMs that must not run, if the lease has ended. Returns those that could not be frozen, and
-    /// why.
-    fn freeze_if_over(&self, state: &mut State) -> Vec<(VmId, String)> {
-        if !state.is_over() {
-            return Vec::new();
-        }
-        let vmms = state.vmms.iter().filter(|(vm, _)| !state.terms.run_on.contains(vm));
-        let held = vmms.filter_map(|(vm, vmm)| {
-            let vmm = vmm.upgrade()?;
-            let failed = self.set_frozen(*vm, &vmm, true).err()?;
+    /// Freezes all VMs that must not run without a lease. Returns what has failed.
+    fn freeze_each(&self, state: &State) -> Vec<String> {
+        let failed = state.due().filter_map(|(vm, vmm)| {
+            let error = self.set_frozen(vm, &vmm, true).err()?;
             // The cgroup of a VM that has ended may be gone.
-            (!process::has_ended(&vmm.pidfd)).then_some((*vm, failed))
+            (!process::has_ended(&vmm.pidfd)).then(|| format!("VM {vm}: {error}"))
         });
-        held.collect()
+        failed.collect()
+    }
+
+    /// Like [`Self::freeze_each`]. With `at_once`, see [`CgroupTree::freeze_at_once`].
+    fn freeze_all(&self, state: &State, at_once: bool) -> Vec<String> {
+        let Some(tree) = &self.cgroups else { return self.freeze_each(state) };
+        let (count, mut failed) = (if at_once { state.due().count() } else { 0 }, Vec::new());
+        let released = tree.freeze_at_once(count, || failed = self.freeze_each(state));
+        failed.extend(released.err().map(|error| sentence(&error)));
+        failed
+    }
+
+    /// Completes the work of a guard or an agent that died while it had all VMs frozen. Returns whether there
+    /// was any. VMs are then frozen as at the end of a lease, and the caller must thaw those that may run.
+    /// All VMMs must have been adopted.
+    pub fn complete_interrupted(&self) -> bool {
+        let Some(tree) = self.cgroups.as_ref().filter(|tree| tree.is_root_frozen()) else { return false };
+        let mut failed = self.freeze_each(&self.state());
+        failed.extend(tree.thaw_root().err().map(|error| sentence(&error)));
+        log_failures(&failed);
+        true
     }
 
     /// Freezes VMs at the end of each lease, until the agent ends.
@@ -259,27 +301,34 @@ impl Freezer {
         let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, TimerFlags::TFD_CLOEXEC)?;
         // The last lease after whose end everything was frozen.
         let mut done = None;
+        // The last lease after whose end that was tried. Further attempts leave the other VMs alone.
+        let mut tried = None;
         loop {
             let nothing_to_do = |state: &mut State| state.lease.is_none() || state.lease == done;
             let waited = self.changed.wait_while(self.state(), nothing_to_do);
-            let mut state = ignore_poison(waited);
+            let state = ignore_poison(waited);
             let lease = state.lease.clone();
             if !state.is_over() {
                 drop(state);
                 sleep_until(&timer, lease.map_or(0, |lease| lease.until_ms))?;
                 continue;
             }
-            let failed = self.freeze_if_over(&mut state);
+            let failed = self.freeze_all(&state, tried != lease);
             drop(state);
             if failed.is_empty() {
                 done = lease;
                 continue;
             }
-            for (vm, error) in failed {
-                tracing::error!(%vm, error, "cannot freeze a VM whose lease has ended");
-            }
+            log_failures(&failed);
+            tried = lease;
             std::thread::sleep(RETRY_PAUSE);
         }
+    }
+}
+
+fn log_failures(failed: &[String]) {
+    for error in failed {
+        tracing::error!(error, "cannot freeze a VM whose lease has ended");
     }
 }
 

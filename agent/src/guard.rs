@@ -14,7 +14,7 @@
 //!   longer planned: an agent that died before it ended such a VM has not reported that it is gone.
 //! * `CGROUP/vm-VMID`: the VMs that exist.
 //!
-//! The guard never thaws. The agent does, once it has a lease again, after asking the kernel what is frozen.
+//! The guard never thaws a VM. The agent does, once it has a lease again, after asking the kernel what is frozen.
 //! The agent replaces the lease, and the guard acts on it, only while holding `RUN/lease.lock`. So no VM is
 //! frozen while its lease is being renewed. An agent that was stopped while it held this lock delays the
 //! guard by [`LOCK_TIME_MAX`] at most.
@@ -155,6 +155,8 @@ pub struct Guard {
     tree: CgroupTree,
     /// The last lease after whose end everything was frozen.
     done: Option<Lease>,
+    /// The last check has failed to freeze a VM.
+    is_retry: bool,
     _alive: Flock<File>,
 }
 
@@ -172,7 +174,7 @@ impl Guard {
             errno => GuardError::Open { path, source: errno.into() },
         })?;
         let node_lease = config.node_lease.clone();
-        Ok(Self { run, node_lease, boot, tree, done: None, _alive: alive })
+        Ok(Self { run, node_lease, boot, tree, done: None, is_retry: false, _alive: alive })
     }
 
     /// Checks the lease once, and freezes the VMs that must not run.
@@ -180,6 +182,12 @@ impl Guard {
     /// # Errors
     /// The lock cannot be opened.
     pub fn check(&mut self) -> Result<WaitFor, GuardError> {
+        let next = self.check_lease()?;
+        self.is_retry = next == WaitFor::Retry;
+        Ok(next)
+    }
+
+    fn check_lease(&mut self) -> Result<WaitFor, GuardError> {
         let held = lock_in_time(&self.run)?;
         let Some(lease) = lease_file::current(&self.run, &self.boot) else {
             return Ok(WaitFor::LeaseChange);
@@ -231,15 +239,21 @@ impl Guard {
             Err(CgroupError::File { source, .. }) if is_gone(&source) => return (Vec::new(), Vec::new()),
             Err(error) => return (Vec::new(), vec![error]),
         };
+        let due: Vec<VmId> = there.into_iter().filter(|vm| !terms.run_on.contains(vm)).collect();
         let (mut frozen, mut failed) = (Vec::new(), Vec::new());
-        for vm in there.into_iter().filter(|vm| !terms.run_on.contains(vm)) {
-            match self.tree.freeze(vm, true) {
-                Ok(()) => frozen.push(vm),
-                // The VM has ended meanwhile.
-                Err(CgroupError::File { source, .. }) if is_gone(&source) => {}
-                Err(error) => failed.push(error),
+        // After a failure, the VMs that keep running must not pause again for each attempt.
+        let count = if self.is_retry { 0 } else { due.len() };
+        let released = self.tree.freeze_at_once(count, || {
+            for vm in due {
+                match self.tree.freeze(vm, true) {
+                    Ok(()) => frozen.push(vm),
+                    // The VM has ended meanwhile.
+                    Err(CgroupError::File { source, .. }) if is_gone(&source) => {}
+                    Err(error) => failed.push(error),
+                }
             }
-        }
+        });
+        failed.extend(released.and_then(|()| self.tree.thaw_root()).err());
         (frozen, failed)
     }
 

@@ -26,7 +26,7 @@ use blixard_vmm_api::VmId;
 
 use crate::error::{refused, sentence};
 use crate::host::{Core, Host};
-use crate::lease_file::{LEASE_MS_MAX, Lease, MARKER, allows, ended_lease};
+use crate::lease_file::{LEASE_MS_MAX, Lease, MARKER, allows, ended_lease, extended};
 use crate::system::boottime_ms;
 use crate::vm::Vm;
 use crate::vmm_watch::VmmProcess;
@@ -112,20 +112,44 @@ pub fn renew(host: &Host, until_ms: Option<u64>, generation: Generation) -> Resu
     let least_ms = before.as_ref().map_or(0, |lease| lease.until_ms);
     let lease = until_ms.map(|ms| Lease { boot: host.boot_id.clone(), until_ms: ms.max(least_ms) });
     let (changed, over) = (before.is_some() != lease.is_some(), replace_lease(host, lease).map_err(wrong)?);
+    host.freezer.note_renewal();
     // The next renewal must not wait for the shared state.
     drop(one_at_a_time);
     if changed || over {
-        tracing::info!(leased = until_ms.is_some(), over, "leases changed");
-        let mut core = host.core();
-        if over {
-            read_frozen_states(host, &mut core);
-        }
-        core.all_changed();
-        host.wake.notify_one();
-        host.notify_report();
-        host.lease_changed.notify_all();
+        announce_change(host, over);
     }
     Ok(())
+}
+
+/// Extends the lease as the node's own file allows, until the node renews it or it ends. An agent that adopts
+/// thousands of VMs takes no renewals for longer than a lease lasts.
+pub fn follow_node(host: &Host) {
+    loop {
+        let one_at_a_time = ignore_poison(RENEWING.lock());
+        let Some(before) = host.freezer.lease_without_node() else { return };
+        let lease = extended(before.clone(), &host.config.node_lease, host.freezer.planned());
+        let replaced = if lease == before { Ok(false) } else { replace_lease(host, Some(lease)) };
+        drop(one_at_a_time);
+        match replaced {
+            Ok(true) => announce_change(host, true),
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%error, "cannot store the lease"),
+        }
+        std::thread::sleep(CHECK_PAUSE);
+    }
+}
+
+/// Has all VMs checked because leases have begun or ended, or because one was renewed when it was `over`.
+fn announce_change(host: &Host, over: bool) {
+    tracing::info!(leased = host.freezer.lease().is_some(), over, "leases changed");
+    let mut core = host.core();
+    if over {
+        read_frozen_states(host, &mut core);
+    }
+    core.all_changed();
+    host.wake.notify_one();
+    host.notify_report();
+    host.lease_changed.notify_all();
 }
 
 /// Replaces the lease, for the guard and for this process. Returns whether the old one had ended.
@@ -167,7 +191,7 @@ fn read_frozen_states(host: &Host, core: &mut Core) {
 /// Updates the shared state to match what is frozen, until the agent ends.
 pub fn run(host: &Arc<Host>) -> ! {
     loop {
-        if host.freezer.is_settling() {
+        if host.freezer.complete_interrupted() || host.freezer.is_settling() {
             read_frozen_states(host, &mut host.core());
         }
         enforce(host);

@@ -20,6 +20,7 @@
 //! * [`host`]: the state that all threads share, with the lists of snapshots, named and kept volumes
 //! * [`vm`]: its part for one VM, with the report about it
 //! * [`reconcile`]: the loop that hands VMs with work to worker threads, and its timers
+//! * `host_check`: checks networks, nics and stored data that belong to no single VM
 //! * [`damage`]: has networks and nics repaired as soon as another program has damaged them
 //! * [`steps`], `volume_steps`, [`record`]: pure functions that derive steps from desired, recorded and
 //!   observed state
@@ -97,6 +98,7 @@ mod exit;
 mod guest_stream;
 mod guest_text;
 mod histories;
+mod host_check;
 mod kept;
 mod ledger;
 mod moves;

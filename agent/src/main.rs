@@ -186,13 +186,17 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     }
     let lease = lease_file::stored(&host.config.run, &host.config.state, &host.boot_id);
     host.freezer.set_lease(lease.map(|lease| lease_file::extended(lease, &host.config.node_lease, planned)));
+    let following = Arc::clone(&host);
+    let spawned =
+        thread::Builder::new().name("node-lease".into()).spawn(move || lease::follow_node(&following));
+    spawned.map_err(|e| format!("cannot start a thread: {e}"))?;
+    let freezer = Arc::clone(&host.freezer);
+    spawn("freezer", move || freezer.run().map_err(|e| format!("cannot wait for the end of a lease: {e}")))?;
     observe::observe_host(&host, recorded)?;
     let watching = Arc::clone(&host);
     spawn("watch", move || {
         vmm_link::run(&watching).map_err(|e| format!("cannot wait for events of VMMs: {e}"))
     })?;
-    let freezer = Arc::clone(&host.freezer);
-    spawn("freezer", move || freezer.run().map_err(|e| format!("cannot wait for the end of a lease: {e}")))?;
     let leasing = Arc::clone(&host);
     spawn("lease", move || lease::run(&leasing))?;
     let keeping = Arc::clone(&host);

@@ -148,7 +148,7 @@ fn running(host: &Host, vm: VmId, recorded: Option<&Recorded>) -> Option<VmmProc
         .find_map(|pid| process::open(*pid).ok().map(|pidfd| (*pid, pidfd)));
     // Check again after opening: a number that is still in the cgroup is a process of this VM.
     let (pid, pidfd) = found.filter(|(pid, _)| tree.processes(vm).contains(pid))?;
-    let is_frozen = || tree.freeze_requested(vm).unwrap_or(false);
+    let is_frozen = || tree.freeze_requested(vm).unwrap_or(false) || tree.is_root_frozen();
     (!ends_as_spare(pid, &pidfd, is_frozen)).then_some(VmmProcess { pid, pidfd, stderr: None })
 }
 

@@ -101,6 +101,9 @@ pub struct NewerFields {
     /// See [`HostPlan::cpu`].
     #[serde(skip_serializing_if = "Option::is_none")]
     cpu: Option<CpuBaseline>,
+    /// See [`HostPlan::kernels`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    kernels: BTreeMap<String, blixard_agent_api::plan::KernelPlan>,
     /// The VMs of incoming moves, in the form of `plan.json`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     incoming_vms: Vec<VmPlan>,
@@ -222,6 +225,7 @@ impl NewerFields {
             given_up: None,
             moves: plan.moves.clone(),
             cpu: plan.cpu.clone(),
+            kernels: plan.kernels.clone(),
             incoming_vms: plan.vms.iter().filter(|vm| incoming.contains(&vm.vm)).map(older_form).collect(),
             incoming_volumes,
             arrived: None,
@@ -399,7 +403,7 @@ pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
     (plan.storage, plan.removed_projects) = (newer.storage, newer.removed_stored);
     plan.removed = newer.removed;
     plan.name_options = newer.name_options;
-    (plan.moves, plan.cpu) = (newer.moves, newer.cpu);
+    (plan.moves, plan.cpu, plan.kernels) = (newer.moves, newer.cpu, newer.kernels);
     plan.volumes = [newer.volumes, newer.incoming_volumes].concat();
     add_missing(&mut plan.vms, newer.incoming_vms);
     plan.copy_by = newer.copies.into_iter().map(|id| (id, 0)).collect();

@@ -1,5 +1,6 @@
 //! What VMs must have in common to start from the same template.
 
+use blixard_agent_api::plan::KernelPlan;
 use blixard_agent_api::{BlobRef, VmPlan};
 use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::template::allows_warm_start;
@@ -35,17 +36,39 @@ impl Shape {
             return None;
         }
         let volumes = disks::planned(plan).into_iter().map(|disk| disk.read_only);
-        let (image, modules) = (std::iter::once(true), plan.module_image.map(|_| true));
-        Some(Self {
-            kernel: plan.kernel,
-            initramfs: plan.initramfs,
-            modules: plan.module_image,
-            vcpus: plan.vcpus,
-            memory_mib: plan.memory_mib,
-            disks: image.chain(volumes).chain(modules).collect(),
-            nics: plan.nics().count(),
-            cpu: cpu.map(serde_json::to_string).transpose().ok()?,
-        })
+        let image = std::iter::once(true);
+        let kernel =
+            KernelPlan { kernel: plan.kernel, initramfs: plan.initramfs, modules: plan.module_image };
+        Self::new(
+            kernel,
+            (plan.vcpus, plan.memory_mib),
+            image.chain(volumes).collect(),
+            plan.nics().count(),
+            cpu,
+        )
+    }
+
+    /// A shape. `disks` lacks the disk of the modules.
+    pub fn new(
+        KernelPlan { kernel, initramfs, modules }: KernelPlan,
+        (vcpus, memory_mib): (u8, u32),
+        mut disks: Vec<bool>,
+        nics: usize,
+        cpu: Option<&Baseline>,
+    ) -> Option<Self> {
+        disks.extend(modules.map(|_| true));
+        let cpu = cpu.map(serde_json::to_string).transpose().ok()?;
+        Some(Self { kernel, initramfs, modules, vcpus, memory_mib, disks, nics, cpu })
+    }
+
+    /// The content of its kernel.
+    pub fn kernel_plan(&self) -> KernelPlan {
+        KernelPlan { kernel: self.kernel, initramfs: self.initramfs, modules: self.modules }
+    }
+
+    /// The most disk space that its template may take, in bytes.
+    pub fn template_bytes(&self) -> u64 {
+        u64::from(self.boot_mib()) << 20
     }
 
     /// See [`HostPlan::cpu`](blixard_agent_api::HostPlan::cpu).

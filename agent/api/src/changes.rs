@@ -53,6 +53,7 @@ impl HostPlan {
             storage,
             moves,
             cpu,
+            kernels: _,
             generation: _,
             vms: _,
             blobs: _,

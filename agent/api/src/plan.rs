@@ -129,6 +129,30 @@ pub struct HostPlan {
     /// with `has_moves`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<CpuBaseline>,
+    /// The kernels that new VMs get, by name, so that the agent can make templates ahead. `blobs` lists their
+    /// content. Only for agents with `has_moves`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub kernels: BTreeMap<String, KernelPlan>,
+}
+
+/// The content of a guest kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KernelPlan {
+    /// The kernel.
+    pub kernel: BlobRef,
+    /// Its initramfs, with init.
+    pub initramfs: BlobRef,
+    /// The image with its modules.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub modules: Option<BlobRef>,
+}
+
+impl KernelPlan {
+    /// All of it.
+    pub fn blobs(self) -> impl Iterator<Item = BlobRef> {
+        [self.kernel, self.initramfs].into_iter().chain(self.modules)
+    }
 }
 
 /// How to keep the volume of a removed VM.

@@ -12,7 +12,7 @@ use blixard_vmm_api::names::NameOptions;
 
 use super::{mtu, plan, serving, slot};
 use crate::failure::Failure;
-use crate::host::Host;
+use crate::host::{Host, HostCheck};
 use crate::jail::JailedProcess;
 use crate::launch::{self, Jail, Origin, Resources};
 use crate::named::attach;
@@ -108,7 +108,7 @@ pub(super) fn attach_vmm(host: &Host, vm: VmId, process: JailedProcess) -> Resul
     // Rules that changed after the nics were opened have not reached netd, because the VM did not run.
     let mut core = host.core();
     if core.republished.contains(&vm) && core.planned.get(&vm).is_some_and(|plan| plan.has_outbound()) {
-        core.host_check_due = Some(std::time::Instant::now());
+        core.checks.soon(HostCheck::Nics);
     }
     drop(core);
     // If the start time cannot be read, the VMM has ended already, and its end is handled next.

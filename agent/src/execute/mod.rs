@@ -21,7 +21,7 @@ use blixard_vmm_api::control::{Phase, Request};
 use crate::cgroup::Limits;
 use crate::error::sentence;
 use crate::failure::Failure;
-use crate::host::Host;
+use crate::host::{Host, HostCheck};
 use crate::named::attach;
 use crate::record::{Arrival, Record, Recorded, Slot, StartOutcome, UNSEEN_PROCESS};
 use crate::sleep::Awake;
@@ -296,7 +296,7 @@ fn grow_volume(host: &Host, vm: VmId) -> Result<(), Failure> {
 /// If there is no space, the check of kept volumes runs at once, because it may free some.
 fn no_volume(host: &Host, error: &VolumeError) -> Failure {
     if matches!(error, VolumeError::NoSpace { .. }) {
-        host.check_host_soon();
+        host.check_soon(HostCheck::Storage);
     }
     Failure::of(error)
 }
@@ -361,7 +361,7 @@ fn open_tap(host: &Host, nic: &NicSpec) -> Result<std::os::fd::OwnedFd, Failure>
 fn lost_network(host: &Host, name: &str) {
     let mut core = host.core();
     core.networks.remove(name);
-    core.host_check_due = Some(Instant::now());
+    core.checks.soon(HostCheck::Networks);
     host.wake.notify_one();
 }
 
@@ -392,16 +392,16 @@ fn mtu(host: &Host, plan: &VmPlan) -> u16 {
 /// Gives up the VM's snapshot. It stays if the VM is suspended, because it is all that exists of the VM,
 /// unless a user removed the VM.
 fn release_snapshot(host: &Host, vm: VmId) -> Result<(), Failure> {
-    let (stays, removed) = {
+    let (stays, may_free) = {
         let core = host.core();
         let recorded = core.vms.get(&vm).and_then(|entry| entry.recorded.as_ref());
         let removed = core.removed.contains(&vm);
         let is_only_copy = |it: &Recorded| it.suspended && !it.ran && it.arrival.is_none();
-        (recorded.is_some_and(is_only_copy) && !removed, removed)
+        (recorded.is_some_and(is_only_copy) && !removed, removed && !core.snapshots.complete.is_empty())
     };
     snapshot::release(host, vm, stays).map_err(|e| Failure::temporary(&e))?;
-    if removed {
-        host.check_host_soon();
+    if may_free {
+        host.check_soon(HostCheck::Storage);
     }
     Ok(())
 }

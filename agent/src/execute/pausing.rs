@@ -9,7 +9,7 @@ use blixard_vmm_api::migration::{self, Stage};
 use super::plan;
 use crate::error::sentence;
 use crate::failure::Failure;
-use crate::host::Host;
+use crate::host::{Host, HostCheck};
 use crate::record::Recorded;
 use crate::snapshot;
 use crate::vmm_call::{CallError, VmmCall};
@@ -98,7 +98,7 @@ pub(super) fn arrive(host: &Host, vm: VmId, resume: bool) -> Result<(), Failure>
     {
         tracing::warn!(%vm, error = sentence(&error), "cannot publish the ports of a VM that has arrived");
         host.core().republished.insert(vm);
-        host.check_host_soon();
+        host.check_soon(HostCheck::Nics);
     }
     let (received_at, stored_at) = plan_times.unwrap_or((begun_at, begun_at));
     tracing::info!(

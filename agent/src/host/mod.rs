@@ -28,6 +28,7 @@ use crate::vmm_watch::Watch;
 use crate::volume::stored::{Storages, StoredVolumes};
 use crate::volume::{self, Space, VolumeDriver};
 
+mod checks;
 mod images;
 pub(crate) mod kept;
 mod keys;
@@ -47,9 +48,10 @@ pub(crate) mod storages;
 pub(crate) mod stored;
 pub(crate) mod templates;
 
+pub use checks::HostCheck;
 use kept::Kept;
 pub use state::{Core, NextAction};
-use templates::{TemplateLimits, Templates};
+use templates::{Task, TemplateLimits, Templates};
 
 /// Time between two checks in [`Host::wait_for`].
 const POLL_PAUSE: Duration = Duration::from_millis(100);
@@ -319,9 +321,9 @@ impl Host {
         }
     }
 
-    /// Has the reconcile loop check the host as a whole as soon as possible.
-    pub fn check_host_soon(&self) {
-        self.core().host_check_due = Some(Instant::now());
+    /// Has the reconcile loop begin a check as soon as possible.
+    pub fn check_soon(&self, check: HostCheck) {
+        self.core().checks.soon(check);
         self.wake.notify_one();
     }
 
@@ -354,6 +356,7 @@ impl Host {
 
     /// Updates the report and checks all planned VMs after content was added or removed.
     pub fn content_changed(&self) {
+        self.templates.add_task(Task::LookAhead);
         let mut core = self.core();
         core.revision += 1;
         let all: Vec<VmId> = core.planned.keys().copied().collect();

@@ -7,8 +7,13 @@ use std::time::Instant;
 use blixard_agent_api::{HostPlan, PlanChange, VmPlan};
 use blixard_vmm_api::VmId;
 
-use super::{Core, roles};
+use super::{Core, HostCheck, roles};
 use crate::freezer::Terms;
+
+/// Whether new VMs need other templates.
+fn shapes_differ(old: &HostPlan, new: &HostPlan) -> bool {
+    (&old.kernels, &old.cpu) != (&new.kernels, &new.cpu)
+}
 
 impl Core {
     /// Replaces the stored plan.
@@ -25,7 +30,8 @@ impl Core {
             self.set_vm(vm, planned.remove(&vm).map(|it| it.with_outbound(&plan)), has_other_role);
         }
         self.report_log.forget(self.revision);
-        self.finish(Arc::new(plan));
+        let has_other_shapes = self.plan.as_ref().is_none_or(|stored| shapes_differ(stored, &plan));
+        self.finish(Arc::new(plan), has_other_shapes);
     }
 
     /// Changes the stored plan. `terms` and `names` are those after the change.
@@ -45,6 +51,7 @@ impl Core {
         let leaving = stored.removed.iter().chain(&change.plan.removed).chain(change.plan.keep.keys());
         let others = dependent.chain(leaving).chain(self.names.keys()).filter(|vm| self.vms.contains_key(vm));
         self.dirty.extend(others);
+        let has_other_shapes = shapes_differ(&stored, &change.plan);
         self.plan = None;
         let mut plan = Arc::unwrap_or_clone(stored);
         change.apply_to(&mut plan);
@@ -56,7 +63,7 @@ impl Core {
             self.set_vm(vm, planned, false);
             self.note_change(vm);
         }
-        self.finish(plan);
+        self.finish(plan, has_other_shapes);
     }
 
     /// Names of VMs that are here, and that the plan no longer has after this change.
@@ -91,7 +98,7 @@ impl Core {
             None => self.planned.remove(&vm),
         };
         if new.as_ref().is_some_and(|new| self.must_republish(old.as_deref(), new)) {
-            self.host_check_due = Some(Instant::now());
+            self.checks.soon(HostCheck::Nics);
             self.republished.insert(vm);
         }
         let entry = self.vms.entry(vm).or_default();
@@ -126,16 +133,15 @@ impl Core {
         has_other_rules || old.map(ports).unwrap_or_default() != ports(new)
     }
 
-    fn finish(&mut self, plan: Arc<HostPlan>) {
+    fn finish(&mut self, plan: Arc<HostPlan>, has_other_shapes: bool) {
         let networks: BTreeMap<_, _> = plan.networks.iter().map(|n| (n.name.clone(), n.clone())).collect();
         self.network_failures.retain(|name, _| networks.contains_key(name));
         if networks != self.networks {
             self.networks.retain(|name, spec| networks.get(name) == Some(spec));
-            self.host_check_due = Some(Instant::now());
+            self.checks.soon(HostCheck::Networks);
         }
-        if self.snapshots.has_others(&self.planned) {
-            // The same check removes snapshots that belong to no VM.
-            self.host_check_due = Some(Instant::now());
+        if has_other_shapes || self.snapshots.has_others(&self.planned) {
+            self.checks.soon(HostCheck::Storage);
         }
         self.plan = Some(plan);
         self.revision += 1;

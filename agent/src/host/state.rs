@@ -9,6 +9,7 @@ use blixard_netd_api::NetworkSpec;
 use blixard_vmm_api::VmId;
 
 use super::Host;
+use super::checks::Schedule;
 use super::moves::Moves;
 use super::named::Named;
 use super::report_log::ReportLog;
@@ -74,10 +75,8 @@ pub struct Core {
     pub republished: BTreeSet<VmId>,
     /// Largest packet in bytes on the way to the outside, if netd knows it.
     pub path_mtu: Option<u32>,
-    /// When to check next what belongs to no single VM: networks, content, snapshots, kept volumes.
-    pub host_check_due: Option<Instant>,
-    /// A worker is checking it.
-    pub host_check_runs: bool,
+    /// When to check next what belongs to no single VM.
+    pub checks: Schedule,
     /// Set when the host shuts down: the time by which all VMs have to end.
     pub closes_at: Option<Instant>,
     /// Problems of the host as a whole, by subject.
@@ -114,8 +113,12 @@ impl Core {
     /// Marks the report as changed, and all VMs to be checked.
     pub fn all_changed(&mut self) {
         self.revision += 1;
-        let all: Vec<VmId> = self.vms.keys().copied().collect();
-        self.dirty.extend(all);
+        self.check_all_vms();
+    }
+
+    /// Marks all VMs to be checked.
+    pub fn check_all_vms(&mut self) {
+        self.dirty.extend(self.vms.keys());
     }
 
     /// Marks the report as changed.

@@ -1,6 +1,6 @@
 //! The templates of this host, and which ones are wanted. No function here waits for a template or does I/O.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -43,6 +43,8 @@ pub enum Task {
     Make(Shape),
     /// Compare its files with their checksum.
     Verify(Shape),
+    /// Store the shapes that VMs have used, and make a template that recent VMs would need now.
+    LookAhead,
 }
 
 /// What `doctor` says about the templates.
@@ -70,8 +72,10 @@ pub struct Templates {
 #[derive(Debug, Default)]
 struct Shelf {
     limits: TemplateLimits,
-    /// Each template with the time of its last use.
-    ready: BTreeMap<Shape, (Arc<Template>, Instant)>,
+    /// Each template with the time of its last use; `None` if no VM has asked for it.
+    ready: BTreeMap<Shape, (Arc<Template>, Option<Instant>)>,
+    /// The shapes that VMs have asked for since [`Templates::take_used`].
+    used: BTreeSet<Shape>,
     tasks: VecDeque<Task>,
     /// When a template last failed, how long to wait after that, and the reason.
     failed: BTreeMap<Shape, (Instant, Duration, String)>,
@@ -109,12 +113,30 @@ impl Templates {
 
     /// The template for a shape, to start a VM from it. If there is none, it is asked for.
     pub fn take(&self, shape: &Shape, now: Instant) -> Option<Arc<Template>> {
-        if let Some((template, used)) = self.shelf().ready.get_mut(shape) {
-            *used = now;
+        let mut shelf = self.shelf();
+        if shelf.limits.count > 0 && shelf.used.len() < SHAPES_MAX && !shelf.used.contains(shape) {
+            shelf.used.insert(shape.clone());
+        }
+        if let Some((template, used)) = shelf.ready.get_mut(shape) {
+            *used = Some(now);
             return Some(Arc::clone(template));
         }
+        drop(shelf);
         self.add_task(Task::Make(shape.clone()));
         None
+    }
+
+    /// The shapes that VMs have asked for since the last call.
+    pub fn take_used(&self) -> BTreeSet<Shape> {
+        std::mem::take(&mut self.shelf().used)
+    }
+
+    /// Whether a shape lacks a template, and one would fit without displacing those of `others`.
+    pub fn has_room_beside(&self, others: &[Shape], shape: &Shape, now: Instant) -> bool {
+        let shelf = self.shelf();
+        let displaced = shelf.displaced(shape.template_bytes(), now);
+        !shelf.ready.contains_key(shape)
+            && displaced.is_some_and(|all| !all.iter().any(|it| others.contains(it)))
     }
 
     /// The template for a shape, if there is one.
@@ -168,10 +190,19 @@ impl Templates {
 
     /// Adds a template. Those that were unused for longest make room for it; if they cannot, it is dropped.
     pub fn add(&self, shape: Shape, template: Template, now: Instant) {
+        self.insert(shape, (template, Some(now)), now);
+    }
+
+    /// Adds a template that no VM has asked for. Until one does, it makes room for any other.
+    pub fn add_unused(&self, shape: Shape, template: Template, now: Instant) {
+        self.insert(shape, (template, None), now);
+    }
+
+    fn insert(&self, shape: Shape, (template, used): (Template, Option<Instant>), now: Instant) {
         let mut shelf = self.shelf();
         let Some(displaced) = shelf.displaced(template.bytes(), now) else { return };
         let removed: Vec<_> = displaced.iter().map(|shape| shelf.ready.remove(shape)).collect();
-        shelf.ready.insert(shape, (Arc::new(template), now));
+        shelf.ready.insert(shape, (Arc::new(template), used));
         // Closing their files frees blocks of the disk. No start must wait for that.
         drop(shelf);
         drop(removed);
@@ -215,7 +246,8 @@ impl Shelf {
         let mut total = self.bytes() + bytes;
         let (mut oldest, mut displaced) = (oldest.into_iter(), vec![]);
         while total > self.limits.bytes || oldest.len() >= self.limits.count {
-            let (shape, (template, _)) = oldest.next().filter(|(_, (_, used))| now >= *used + IDLE_MIN)?;
+            let (shape, (template, _)) =
+                oldest.next().filter(|(_, (_, used))| used.is_none_or(|at| now >= at + IDLE_MIN))?;
             total -= template.bytes();
             displaced.push(shape.clone());
         }
@@ -265,6 +297,18 @@ mod tests {
             assert_eq!([64, 128, 256].map(|mib| templates.get(&shape(mib)).is_some()), [true, false, true]);
             assert!(!templates.wants(&shape(512), 10 * bytes, later + 99 * MINUTE), "it is too large");
         }
+    }
+
+    #[test]
+    fn a_template_that_was_made_ahead_makes_room_at_once_but_only_for_a_vm() {
+        let (templates, now) = (Templates::new(TemplateLimits { count: 1, bytes: 1 << 30 }), Instant::now());
+        let recent = [shape(64), shape(128)];
+        assert!(templates.has_room_beside(&recent, &shape(64), now));
+        templates.add_unused(shape(64), template(), now);
+        assert!(!templates.has_room_beside(&recent, &shape(128), now));
+        assert!(templates.wants(&shape(128), 1, now));
+        templates.take(&shape(64), now).unwrap();
+        assert!(!templates.wants(&shape(128), 1, now));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use blixard_vmm_api::VmId;
 
 use super::part::{Place, label, snapshot_of, volume_of};
 use crate::host::moves::{Fate, Mark, Marked};
-use crate::host::{Core, Host};
+use crate::host::{Core, Host, HostCheck};
 use crate::named::incoming;
 use crate::snapshot::{self, moved};
 use crate::volume::new_file;
@@ -175,7 +175,7 @@ fn settle(host: &Host, id: VmId, mark: &Mark, fate: Fate) {
     snapshot::release_reserved(host, &snapshots, None);
     if !snapshots.is_empty() {
         // That check removes their copies from a thin pool.
-        host.check_host_soon();
+        host.check_soon(HostCheck::Storage);
     }
     host.notify_report();
 }

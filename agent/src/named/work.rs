@@ -16,7 +16,7 @@ use super::{attach, copying, shared, stored};
 use crate::error::{refused, sentence};
 use crate::failure::Failure;
 use crate::host::named::{NAMED_EPOCH, Volume};
-use crate::host::{Core, Host};
+use crate::host::{Core, Host, HostCheck};
 use crate::vm::Failing;
 use crate::volume::VolumeError;
 use crate::volume_steps::{Next, Step};
@@ -235,7 +235,7 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
     let set_size = |size_bytes| host.core().change_volume(id, |volume| volume.size_bytes = size_bytes);
     let not_created = |error: VolumeError| {
         if matches!(error, VolumeError::NoSpace { .. }) {
-            host.check_host_soon();
+            host.check_soon(HostCheck::Storage);
         }
         Failure::of(&error)
     };

@@ -49,7 +49,7 @@ pub fn make(host: &Host, shape: &Shape) -> Result<Template, MakeError> {
     if !system::available_mib().is_ok_and(|mib| mib >= 2 * u64::from(shape.boot_mib())) {
         return Err(MakeError::Lacks("free memory"));
     }
-    if Space::of(&host.config.state).less(u64::from(shape.boot_mib()) << 20).is_crowded() {
+    if Space::of(&host.config.state).less(shape.template_bytes()).is_crowded() {
         return Err(MakeError::Lacks("free disk space"));
     }
     let slot = take_slot(host).ok_or(MakeError::Lacks("a spare user id"))?;
@@ -85,7 +85,7 @@ fn boot_and_run_trial(
     let folder = folder(host);
     durable::folder(&folder).map_err(failed("create the folder of the template"))?;
     if let Some(tree) = cgroups(host) {
-        let file_bytes = u64::from(shape.boot_mib()) << 20;
+        let file_bytes = shape.template_bytes();
         tree.create(ID, &Limits::of(shape.vcpus, shape.boot_mib()).with_room(file_bytes))?;
         jail.cgroup = Some(tree.open_leaf(ID)?);
     }

@@ -1,10 +1,13 @@
 //! Warm starts: a VM continues from a template instead of booting its kernel.
 //!
 //! The first VM of a shape boots, and asks for a template. A thread makes it meanwhile
-//! (`make.rs`). No start waits for it, and whatever goes wrong with a template, VMs boot instead.
+//! (`make.rs`). No start waits for it, and whatever goes wrong with a template, VMs boot instead. The
+//! templates of recent shapes are made without such a VM (`ahead.rs`).
 
+mod ahead;
 mod guest;
 mod make;
+mod recent;
 pub(crate) mod spare;
 mod trial;
 
@@ -16,7 +19,7 @@ use blixard_agent_api::VmPlan;
 
 use crate::error::sentence;
 use crate::host::Host;
-use crate::host::templates::Task;
+use crate::host::templates::{Task, Templates};
 use crate::shape::Shape;
 use crate::template_files::Template;
 use crate::volume::Space;
@@ -24,9 +27,20 @@ use crate::volume::Space;
 /// Makes and verifies templates until the agent ends.
 pub fn run(host: &Host) -> ! {
     make::remove_remains(host);
+    let mut ahead = ahead::Ahead::load(host);
     loop {
         match host.templates.next_task() {
-            Task::Make(shape) => provide(host, shape),
+            Task::Make(shape) => {
+                host.templates.add_task(Task::LookAhead);
+                provide(host, shape, Templates::add);
+            }
+            // One at a time, so that the shapes that VMs ask for come first.
+            Task::LookAhead => {
+                if let Some(shape) = ahead.next(host) {
+                    provide(host, shape, Templates::add_unused);
+                    host.templates.add_task(Task::LookAhead);
+                }
+            }
             Task::Verify(shape) => {
                 if host.templates.get(&shape).is_some_and(|template| !template.is_intact()) {
                     give_up(host, &shape, "the disk has damaged it");
@@ -36,15 +50,15 @@ pub fn run(host: &Host) -> ! {
     }
 }
 
-fn provide(host: &Host, shape: Shape) {
+fn provide(host: &Host, shape: Shape, add: fn(&Templates, Shape, Template, Instant)) {
     let begin = Instant::now();
-    if !host.templates.wants(&shape, u64::from(shape.boot_mib()) << 20, begin) {
+    if !host.templates.wants(&shape, shape.template_bytes(), begin) {
         return;
     }
     match make::make(host, &shape) {
         Ok(template) => {
             let (vcpus, memory_mib, mib) = (shape.vcpus, shape.memory_mib, template.bytes() >> 20);
-            host.templates.add(shape, template, Instant::now());
+            add(&host.templates, shape, template, Instant::now());
             tracing::info!(vcpus, memory_mib, mib, ms = begin.elapsed().as_millis(), "template made");
         }
         Err(error) => give_up(host, &shape, &sentence(&error)),
@@ -69,8 +83,9 @@ pub(crate) struct Opened {
 
 /// Opens the template for a VM. Returns `None` if the VM has to boot.
 pub(crate) fn open(host: &Host, plan: &VmPlan) -> Option<Opened> {
-    let of_host = host.core().plan.clone();
-    let shape = Shape::of(plan, of_host.as_ref().and_then(|it| it.cpu.as_ref()))?;
+    // The host's plan is not held, because its next change would then have to copy all VMs.
+    let cpu = host.core().plan.as_ref().and_then(|it| it.cpu.clone());
+    let shape = Shape::of(plan, cpu.as_ref())?;
     let template = host.templates.take(&shape, Instant::now())?;
     let files = template.open().inspect_err(|error| give_up(host, &shape, &error.to_string())).ok()?;
     Some(Opened { shape, files, working_set: template.working_set(), template })

@@ -5,17 +5,18 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::thread;
 
-use blixard_agent::freezer::Freezer;
+use blixard_agent::freezer::{Freezer, Terms};
 use blixard_agent::guard::{self, Guard, WaitFor};
 use blixard_agent::host::Host;
 use blixard_agent::lease_file::{self, Lease, ended_lease};
 use blixard_agent::system::boottime_ms;
 use blixard_agent::{lease, vmm_link};
 use blixard_agent_api::client::LEASE_FILE;
-use blixard_agent_api::{Generation, HostPlan, ProblemKind, Start, VmPlan};
+use blixard_agent_api::plan::OnLeaseEnd;
+use blixard_agent_api::{Generation, HeldLease, HostPlan, ProblemKind, Start, VmPlan};
 use blixard_vmm_api::VmId;
 
-use crate::stage::{A, B, C, Sleeper, Stage, cannot, plan, record_launching, until};
+use crate::stage::{A, B, C, Sleeper, Stage, cannot, plan, record_launching, text, until};
 
 /// A host with this plan, on which the first start of each VM is being launched.
 fn launching(stage: &Stage, vms: &[VmPlan]) -> Host {
@@ -170,4 +171,77 @@ fn a_run_folder_that_cannot_be_read_does_not_mean_that_no_guard_runs() {
     let stage = Stage::plain();
     fs::write(stage.at("file"), "").unwrap();
     assert_eq!(guard::is_running(&stage.at("file")).unwrap_err().raw_os_error(), Some(libc::ENOTDIR));
+}
+
+/// More VMs than are frozen one by one.
+fn many() -> Vec<VmId> {
+    (10..50).map(VmId::from_u128).collect()
+}
+
+#[test]
+fn many_vms_are_stopped_by_one_write_and_those_that_run_on_continue_afterwards() {
+    let stage = Stage::plain();
+    for vm in many() {
+        stage.leaf(vm);
+    }
+    stage.leaf(A);
+    Terms { generation: Generation(1), run_on: [A].into() }.publish(&stage.at("run")).unwrap();
+    // The guard waits at this leaf until the test reads the pipe.
+    let pipe = stage.leaf(B).join("cgroup.freeze");
+    nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let mut guard = guard_after_the_end(&stage);
+    let checking = thread::spawn(move || guard.check().unwrap());
+    until("the root is frozen", || stage.tree.is_root_frozen());
+    assert_eq!(fs::read_to_string(pipe).unwrap(), "1");
+    assert_eq!(checking.join().unwrap(), WaitFor::LeaseChange);
+    assert!(!stage.tree.is_root_frozen() && !stage.was_told(A, "1"));
+    assert!(many().into_iter().all(|vm| stage.was_told(vm, "1")));
+}
+
+#[test]
+fn a_guard_that_dies_with_the_root_frozen_leaves_only_those_frozen_that_must_not_run() {
+    let Some(stage) = Stage::real() else { return };
+    let host = Arc::new(launching(&stage, &[plan(A), VmPlan { on_lease_end: OnLeaseEnd::RunOn, ..plan(B) }]));
+    // The cluster has placed the third one elsewhere.
+    let sleepers = [A, B, C].map(|vm| (vm, stage.populate(vm)));
+    for (vm, sleeper) in &sleepers {
+        vmm_link::attach(&host, *vm, sleeper.vmm()).unwrap();
+    }
+    renew(&host);
+    fs::write(stage.tree.root().join("cgroup.freeze"), "1").unwrap();
+    let leasing = Arc::clone(&host);
+    // Ends with the test's process.
+    thread::spawn(move || {
+        lease::run(&leasing);
+    });
+    let stands = |vm| text(&stage.tree.leaf(vm).join("cgroup.events")).contains("frozen 1");
+    until("only the third is frozen", || {
+        !stage.tree.is_root_frozen() && [A, B, C].map(stands) == [false, false, true]
+    });
+}
+
+#[test]
+fn an_agent_follows_the_lease_of_its_node_until_that_renews_it() {
+    let stage = Stage::plain();
+    let host = Arc::new(launching(&stage, &[plan(A)]));
+    let begin = boottime_ms();
+    host.freezer.set_lease(Some(Lease { boot: host.boot_id.clone(), until_ms: begin + 100_000 }));
+    let following = Arc::clone(&host);
+    let following = thread::spawn(move || lease::follow_node(&following));
+    let hold = |ms, generation| {
+        let held = HeldLease { boot: host.boot_id.clone(), until_ms: begin + ms, generation };
+        held.put(&stage.at("node.json")).unwrap();
+    };
+    let left = || lease_file::current(&stage.at("run"), &host.boot_id).map(|lease| lease.until_ms - begin);
+    for ms in [110_000, 120_000] {
+        hold(ms, Generation(0));
+        until("the lease is extended", || left() == Some(ms));
+    }
+    hold(130_000, Generation(1));
+    thread::sleep(std::time::Duration::from_millis(600));
+    assert_eq!(left(), Some(120_000), "that lease needs a newer plan");
+    lease::renew(&host, None, Generation(0)).unwrap();
+    hold(140_000, Generation(0));
+    until("it has stopped following", || following.is_finished());
+    assert_eq!(host.freezer.lease(), None);
 }

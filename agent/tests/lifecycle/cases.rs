@@ -67,6 +67,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("a_vm_removed_while_the_agent_was_dead_leaves_nothing", removed_while_dead),
     ("at_the_end_of_the_lease_what_may_run_elsewhere_is_frozen_until_it_is_renewed", lease),
     ("vms_start_from_the_template_of_their_shape_unless_they_must_boot", templates::used),
+    ("templates_of_recent_shapes_are_made_after_a_restart_and_for_a_new_kernel", templates::made_ahead),
     ("warm_vms_get_the_working_set_of_a_trial_start_and_also_run_without_one", templates::working_set),
     ("a_start_whose_template_does_not_work_boots_and_runs_once", templates::spoiled),
     ("all_of_a_hundred_vms_run_although_their_template_is_damaged_meanwhile", templates::damaged),

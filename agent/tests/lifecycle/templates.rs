@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use blixard_agent::volume::Space;
-use blixard_agent_api::{Phase, Run, Start, VmPlan};
+use blixard_agent_api::plan::KernelPlan;
+use blixard_agent_api::{HostPlan, Phase, Run, Start, VmPlan};
 use blixard_tests::patience::Patience;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -90,13 +91,46 @@ pub fn used() {
     agent.until("the next start", |report| of(report, warm.vm).is_some_and(|vm| vm.start == Start(2)));
     let running = agent.until_phase(warm.vm, Phase::Running);
     assert_eq!(console(&agent, &warm), "warm runs as template\n".repeat(2));
-    // The next agent may have another VMM, so it has no templates.
+    // The next agent may have another VMM, so it has no templates. These plans name no kernels.
     agent.restart();
     let later = vm(5, "later");
     agent.client.apply(plan(4, &[again, later.clone()])).unwrap();
     agent.until_phase(later.vm, Phase::Running);
     assert_eq!(console(&agent, &later), "later runs\n");
     assert_eq!(agent.until_phase(warm.vm, Phase::Running).vmm_pid, running.vmm_pid);
+}
+
+pub fn made_ahead() {
+    let mut agent = with_templates(Agent::new());
+    let with_kernel = |generation, of: &VmPlan, vms: &[VmPlan]| {
+        let kernel = KernelPlan { kernel: of.kernel, initramfs: of.initramfs, modules: None };
+        let kernels = [("default".to_owned(), kernel)].into();
+        HostPlan { kernels, blobs: of.blobs().collect(), ..plan(generation, vms) }
+    };
+    let until_made = |agent: &Agent, count| {
+        until("a template", || whole_log(agent).matches("template made").count() == count);
+    };
+    let first = vm(1, "first");
+    agent.client.apply(with_kernel(1, &first, std::slice::from_ref(&first))).unwrap();
+    until("the stored shape", || agent.path("state/shapes.json").exists());
+    agent.client.apply(with_kernel(2, &first, &[])).unwrap();
+    until_made(&agent, 1);
+
+    agent.restart();
+    until_made(&agent, 2);
+    let second = vm(2, "second");
+    agent.client.apply(with_kernel(3, &second, std::slice::from_ref(&second))).unwrap();
+    agent.until_phase(second.vm, Phase::Running);
+    assert_eq!(console(&agent, &second), "second runs as template\n");
+
+    // The kernel is imported again, and gets another initramfs.
+    let third = VmPlan { initramfs: first.image, ..vm(3, "third") };
+    assert_ne!(third.initramfs, first.initramfs);
+    agent.client.apply(with_kernel(4, &third, &[])).unwrap();
+    until_made(&agent, 3);
+    agent.client.apply(with_kernel(5, &third, std::slice::from_ref(&third))).unwrap();
+    agent.until_phase(third.vm, Phase::Running);
+    assert_eq!(console(&agent, &third), "third runs as template\n");
 }
 
 pub fn working_set() {

@@ -5,6 +5,8 @@
 //! assumes `/sys/fs/cgroup`. What it does not support (`memory.high`, `memory.oom.group`, `cgroup.kill`,
 //! `cgroup.events`) is written and read as plain files.
 
+mod freezing;
+
 use std::fs::{self, File};
 use std::io::{self, Read, Seek};
 use std::os::fd::{AsFd, OwnedFd};
@@ -35,10 +37,6 @@ const SPARES: &str = "spares";
 const PERIOD_US: u64 = 100_000;
 /// Longest wait for a leaf to become empty after its processes were killed.
 const EMPTY_TIME_MAX: Duration = Duration::from_secs(5);
-/// Longest wait for the processes of a leaf to stop or resume.
-const FREEZE_TIME_MAX: Duration = Duration::from_secs(1);
-/// Pause between two checks of threads that must stop.
-const FREEZE_LOOK: Duration = Duration::from_millis(5);
 const MIB: u64 = 1 << 20;
 
 /// Why an operation on a cgroup failed.
@@ -394,57 +392,6 @@ impl CgroupTree {
         if path.exists() { write(&path.join("cgroup.kill"), "1") } else { Ok(()) }
     }
 
-    /// Tells the kernel to stop all processes in the leaf until they are thawed, or to let them continue.
-    ///
-    /// # Errors
-    /// See [`CgroupError::File`].
-    pub fn freeze(&self, vm: VmId, freeze: bool) -> Result<(), CgroupError> {
-        write(&self.leaf(vm).join("cgroup.freeze"), if freeze { "1" } else { "0" })
-    }
-
-    /// Whether the kernel was last told to freeze the leaf, by this or another process; `false` if there is
-    /// no leaf.
-    ///
-    /// # Errors
-    /// See [`CgroupError::File`].
-    pub fn freeze_requested(&self, vm: VmId) -> Result<bool, CgroupError> {
-        let path = self.leaf(vm).join("cgroup.freeze");
-        match fs::read_to_string(&path) {
-            Ok(text) => Ok(text.trim() != "0"),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(file_error("read", &path)(error)),
-        }
-    }
-
-    /// Waits until all processes in the leaf have stopped, or have resumed. Call it after
-    /// [`CgroupTree::freeze`]. Each thread stops when it next leaves the guest, which takes no longer than
-    /// for a signal.
-    ///
-    /// The kernel does not report `frozen 1` while the leaf has a kernel thread, and KVM adds one for each VM
-    /// (`kvm-nx-lpage-recovery`, vhost workers). These do not stop, and need not. So this also checks the
-    /// other threads.
-    ///
-    /// # Errors
-    /// See [`CgroupError`].
-    pub fn wait_until_frozen(&self, vm: VmId, freeze: bool) -> Result<(), CgroupError> {
-        let (path, deadline) = (self.leaf(vm), Instant::now() + FREEZE_TIME_MAX);
-        if !freeze {
-            return wait_for_event(&path, "frozen 0", deadline);
-        }
-        loop {
-            let threads = words(&path.join("cgroup.threads")).unwrap_or_default();
-            // A thread that has ended does not run.
-            let stat = |thread: &String| fs::read_to_string(format!("/proc/{thread}/stat")).ok();
-            if threads.iter().filter_map(stat).all(|stat| stands_still(&stat)) {
-                return Ok(());
-            }
-            match wait_for_event(&path, "frozen 1", deadline.min(Instant::now() + FREEZE_LOOK)) {
-                Err(CgroupError::Populated { .. }) if Instant::now() < deadline => {}
-                other => return other,
-            }
-        }
-    }
-
     /// Removes the leaf and kills what is still in it. A missing leaf is not an error.
     ///
     /// # Errors
@@ -469,20 +416,6 @@ impl CgroupTree {
 /// documentation, admin-guide/cgroup-v2.rst, "\[Un\]populated Notification").
 fn wait_until_empty(leaf: &Path, deadline: Instant) -> Result<(), CgroupError> {
     wait_for_event(leaf, "populated 0", deadline)
-}
-
-/// Whether nothing has to wait for this thread after its leaf was told to freeze, from `/proc/TID/stat`
-/// (`man 5 proc`). This is so for a kernel thread, which never freezes, and for a thread that sleeps
-/// interruptibly, is stopped or is dead. Freezing wakes every other thread with a signal, which stays pending
-/// until the thread stops for it; nothing else sleeps interruptibly with a signal pending.
-fn stands_still(stat: &str) -> bool {
-    /// `PF_KTHREAD` of linux/sched.h.
-    const KERNEL_THREAD: u64 = 0x0020_0000;
-    // The name before it may contain anything.
-    let mut fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields).split_whitespace();
-    let state = fields.next().unwrap_or_default();
-    let flags = fields.nth(5).and_then(|flags| flags.parse::<u64>().ok()).unwrap_or_default();
-    flags & KERNEL_THREAD != 0 || matches!(state, "S" | "T" | "t" | "Z" | "X")
 }
 
 fn wait_for_event(leaf: &Path, event: &str, deadline: Instant) -> Result<(), CgroupError> {
@@ -517,22 +450,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    #[test]
-    fn threads_that_stand_still_are_those_that_sleep_and_those_of_the_kernel() {
-        let stat = |name: &str, state: &str, flags: u64| {
-            format!("7 ({name}) {state} 1 7 7 0 -1 {flags} 0 0 0 0 18 9")
-        };
-        assert!(stands_still(&stat("blixard-vmm", "S", 4_194_560)));
-        assert!(stands_still(&stat("kvm-nx-lpage-recovery-585", "R", 2_129_984)), "it does not freeze");
-        assert!(!stands_still(&stat("vcpu0", "R", 4_194_368)));
-        assert!(
-            !stands_still(&stat("blixard-vmm", "D", 4_194_560)),
-            "it continues when the data that it waits for arrives"
-        );
-        assert!(!stands_still(&stat("S) S 1 (S", "R", 4_194_560)), "a name is no state");
-        assert!(!stands_still("") && !stands_still("7 (x"));
-    }
 
     /// A leaf with these files and those that every kernel has. Needs no cgroup v2: ordinary files show what
     /// is written.

@@ -1,0 +1,62 @@
+//! Checks what belongs to no single VM.
+
+mod networks;
+
+use std::time::{Duration, Instant};
+
+use crate::host::templates::Task;
+use crate::host::{Host, HostCheck};
+use crate::{kept, oversized, snapshot, template};
+
+/// Time between two checks of one kind when nothing happens.
+const PAUSE: Duration = Duration::from_secs(60);
+/// Time until the next check when netd has failed or more kept volumes may have to go.
+const SHORT_PAUSE: Duration = Duration::from_secs(1);
+
+/// Carries out a check that has begun, and schedules the one that follows from it.
+pub fn run(host: &Host, check: HostCheck) {
+    let next = match check {
+        HostCheck::Networks => {
+            let problem = networks::check_all(host).err();
+            let pause = if problem.is_some() { SHORT_PAUSE } else { PAUSE };
+            host.problem("netd", problem);
+            Some((HostCheck::Networks, pause))
+        }
+        // The check of the networks finds the cause of a failure, and repairs or reports it.
+        HostCheck::Nics => (!networks::republish(host)).then_some((HostCheck::Networks, Duration::ZERO)),
+        HostCheck::Storage => {
+            Some((HostCheck::Storage, if clean_storage(host) { SHORT_PAUSE } else { PAUSE }))
+        }
+        HostCheck::Vms => {
+            oversized::kill_writers(host);
+            host.core().check_all_vms();
+            Some((HostCheck::Vms, PAUSE))
+        }
+    };
+    let mut core = host.core();
+    core.checks.end();
+    if let Some((check, pause)) = next {
+        core.checks.schedule(check, Instant::now() + pause);
+    }
+    host.wake.notify_one();
+}
+
+/// Removes old snapshots, templates and kept volumes, and unnamed content. Returns whether more may have to
+/// go once the freed space is visible.
+fn clean_storage(host: &Host) -> bool {
+    snapshot::clean(host);
+    host.templates.add_task(Task::LookAhead);
+    host.problem("pool", host.volumes.problem());
+    // Templates go first, because a kept volume may be the only copy of a user's data.
+    let has_freed = template::clean(host) || kept::clean(host);
+    let named = {
+        let core = host.core();
+        (core.plan.is_some() && !core.keeps_all()).then(|| host.needed_digests(&core))
+    };
+    if let Some(named) = named
+        && host.store.clean(|digest| named.contains(digest), Instant::now())
+    {
+        host.content_changed();
+    }
+    has_freed
+}
