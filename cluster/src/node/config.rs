@@ -170,7 +170,8 @@ pub struct Options {
     #[garde(inner(custom(within(LEASES_MS))))]
     pub lease: Option<u64>,
     /// Give VMs without stated sizes 256 MiB of memory (512 MiB in compose files) and 1 GiB of disk, instead
-    /// of sizes that suit the hosts; used when the cluster is created [default: false]
+    /// of sizes that suit the hosts, and reserve no memory for hosts; used when the cluster is created
+    /// [default: false]
     #[arg(long, value_name = "BOOL")]
     pub small_defaults: Option<bool>,
     /// Send the packets of VMs to other hosts without WireGuard; used when the cluster is created [default:

@@ -43,6 +43,12 @@ pub fn node_info(node: &NodeRecord) -> NodeInfo {
     }
 }
 
+/// The memory that a new node reserves for its host, in MiB: 512 MiB for its kernel and services, and 1/32 for
+/// what VMs cost beyond their guests, which is up to 4 MiB each. A small host reserves at most a quarter.
+pub(crate) fn usual_reserve_mib(memory_mib: u64) -> u64 {
+    (512 + memory_mib / 32).min(memory_mib / 4)
+}
+
 /// The room for VMs: the capacity without the reserve, times the overcommit.
 fn room(capacity: &Capacity, policy: &NodePolicy) -> Size {
     let share = |there: u64, percent: u32| there.saturating_mul(u64::from(percent)) / 100;

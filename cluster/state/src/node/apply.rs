@@ -17,7 +17,13 @@ impl State {
         let offer = &mut node.offer;
         match change {
             NodeChange::Policy(policy) => offer.policy = policy.as_ref().clone(),
-            NodeChange::Capacity(capacity) => offer.capacity = Some(*capacity),
+            NodeChange::Capacity(capacity) => {
+                let is_new =
+                    offer.capacity.replace(*capacity).is_none() && offer.policy.reserve_memory_mib == 0;
+                if is_new && self.has_automatic_sizes() {
+                    offer.policy.reserve_memory_mib = scheduling::usual_reserve_mib(capacity.memory_mib);
+                }
+            }
             NodeChange::Drain { grace_ms } | NodeChange::DrainWithDefault { grace_ms } => {
                 node.cordoned = true;
                 if self.keeps_own_disks() {
@@ -131,5 +137,39 @@ impl State {
             self.node_name_changed(id);
         }
         Ok(Answer::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::level::SIZES_LEVEL;
+    use crate::testing::{Cluster, init};
+    use crate::{Capacity, Command};
+
+    /// A cluster of one node that has reported no capacity.
+    fn new(level: u32, is_automatic: bool) -> Cluster {
+        let (mut cluster, mut first) = (Cluster::default(), init(24));
+        let Command::InitCluster { feature_level, automatic_sizes, .. } = &mut first else { panic!() };
+        (*feature_level, *automatic_sizes) = (level, is_automatic);
+        cluster.run(first).unwrap();
+        cluster
+    }
+
+    fn reserve_after(cluster: &mut Cluster, memory_mib: u64) -> u64 {
+        let change = NodeChange::Capacity(Capacity { memory_mib, ..Capacity::default() });
+        cluster.run(Command::Node { node: 1, change }).unwrap();
+        cluster.state.node(1).unwrap().offer.policy.reserve_memory_mib
+    }
+
+    #[test]
+    fn a_new_node_reserves_memory_for_its_host_until_the_operator_decides() {
+        assert_eq!(reserve_after(&mut new(SIZES_LEVEL, true), 1024), 256);
+        assert_eq!(reserve_after(&mut new(SIZES_LEVEL, false), 65_536), 0);
+        assert_eq!(reserve_after(&mut new(SIZES_LEVEL - 1, true), 65_536), 0, "as older versions do");
+        let mut cluster = new(SIZES_LEVEL, true);
+        assert_eq!(reserve_after(&mut cluster, 65_536), 2560);
+        cluster.run(Command::Node { node: 1, change: NodeChange::Policy(Box::default()) }).unwrap();
+        assert_eq!(reserve_after(&mut cluster, 131_072), 0);
     }
 }

@@ -28,6 +28,11 @@ impl State {
         Some(Defaults { cluster, project, effective: project.or(cluster).or(built_in), estimate_mib_max })
     }
 
+    /// Whether the cluster was created to choose sizes that suit its hosts, and its feature level allows that.
+    pub(crate) fn has_automatic_sizes(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.automatic_sizes && cluster.feature_level >= SIZES_LEVEL)
+    }
+
     pub(crate) fn set_defaults(&mut self, project: Option<&str>, defaults: Sizes) -> Outcome {
         if let Some(project) = project {
             return self.put_project(ProjectRecord { defaults, ..self.project_record(project) });
