@@ -22,24 +22,22 @@ use crate::host::local::Seen;
 use crate::service::secrets::delivery::{PAUSE, Version, Wanted, start};
 use crate::service::vms::streams::Kind;
 use crate::service::{Api, Shared};
-use crate::state::{NodeId, State, VmRecord};
+use crate::state::selection::{self, Selection};
+use crate::state::{State, VmRecord};
 
 /// Guests that get their secrets at once.
 const AT_ONCE: usize = 16;
 /// Longest time for a guest to take its secrets.
 const ANSWER_MAX: Duration = Duration::from_secs(20);
-/// Least time between two rounds, each of which looks at all VMs of this host.
+/// Least time between two rounds, each of which looks at all VMs of this host that have secrets.
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
 /// Time between two rounds while guests of the last one still wait for their turn.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// Longest frame of a guest's reply, in bytes.
 const REPLY_BYTES_MAX: usize = 1024;
 
-/// What the guests of a node should have that are ready in their newest start, in order of id.
-fn wanted(state: &State, node: NodeId, seen: &Seen) -> Vec<Wanted> {
-    if state.secrets().next().is_none() {
-        return Vec::new();
-    }
+/// What those of these guests should have that are ready in their newest start.
+fn wanted(state: &State, vms: Vec<&Arc<VmRecord>>, seen: &Seen) -> Vec<Wanted> {
     let of_vm = |vm: &Arc<VmRecord>| {
         let report = seen.vm(vm.id)?;
         let is_ready = report.guest_ready && report.phase == Phase::Running;
@@ -55,7 +53,7 @@ fn wanted(state: &State, node: NodeId, seen: &Seen) -> Vec<Wanted> {
         let values = secrets.iter().map(|(_, secret)| secret.revision).collect();
         Some(Wanted { vm: vm.id, version: Version { start: start(vm), values }, secrets })
     };
-    state.vms_on(node).filter(|vm| !vm.secrets().is_empty()).filter_map(of_vm).collect()
+    vms.into_iter().filter_map(of_vm).collect()
 }
 
 /// Keeps the secrets of this host's guests up to date until `stop`.
@@ -63,6 +61,8 @@ pub async fn run(api: Shared, stop: CancellationToken) {
     let api = &*api;
     api.secrets.sent.begin(api.consensus.clock().now_ms());
     let (mut revisions, mut reports) = (api.consensus.replica().revisions(), api.local.changes());
+    let mut with_secrets = Selection::new(api.consensus.node(), |vm| !vm.secrets().is_empty());
+    let unread = api.consensus.replica().follow(selection::concerns);
     let work = async {
         let (mut under_way, mut busy) = (FuturesUnordered::new(), Vec::new());
         let (mut due, mut looked) = (VecDeque::new(), Instant::now());
@@ -72,7 +72,8 @@ pub async fn run(api: Shared, stop: CancellationToken) {
                 reports.mark_unchanged();
                 api.secrets.sent.forget_others(&api.consensus.replica().state(), api.consensus.node());
                 let all = api.local.host().seen.map_or_else(Vec::new, |seen| {
-                    wanted(&api.consensus.replica().state(), api.consensus.node(), &seen)
+                    let state = api.consensus.replica().state();
+                    wanted(&state, with_secrets.update(&state, unread.take().as_ref()), &seen)
                 });
                 due = api.secrets.due(all).into_iter().filter(|wanted| !busy.contains(&wanted.vm)).collect();
                 looked = Instant::now();

@@ -6,9 +6,12 @@
 //! Equal generations mean equal plans, and generations never decrease. A feed that cannot reach its source
 //! waits inside [`PlanFeed::next`].
 
-use blixard_state::planner::{NextPlan, Planner};
+use std::sync::Arc;
+
+use blixard_state::planner::{self, NextPlan, Planner};
 
 use crate::raft::Consensus;
+use crate::raft::unread::Unread;
 use crate::watch;
 
 /// The stream of one node's plan.
@@ -25,13 +28,15 @@ pub struct ReplicaFeed {
     consensus: Consensus,
     revisions: watch::Receiver<u64>,
     planner: Planner,
+    unread: Arc<Unread>,
 }
 
 impl ReplicaFeed {
     /// A feed with the plans of this member's node.
     pub fn new(consensus: Consensus) -> Self {
         let revisions = consensus.replica().revisions();
-        Self { consensus, revisions, planner: Planner::default() }
+        let unread = consensus.replica().follow(planner::concerns);
+        Self { consensus, revisions, planner: Planner::default(), unread }
     }
 
     fn newest(&mut self, after: Option<u64>, may_change: bool) -> Option<NextPlan> {
@@ -44,7 +49,7 @@ impl ReplicaFeed {
         if !may_change {
             self.planner = Planner::default();
         }
-        self.planner.next(&state, node)
+        self.planner.next(&state, node, self.unread.take().as_ref())
     }
 }
 

@@ -15,8 +15,9 @@ use super::Agent;
 use super::local::Local;
 use crate::errors::chain;
 use crate::raft::Consensus;
+use crate::raft::unread::Unread;
 use crate::state::mesh::MeshCommand;
-use crate::state::routing::{Difference, Routing};
+use crate::state::routing::{Difference, Routing, concerns};
 use crate::state::{Command, Proposal, State};
 
 /// Time between two questions to netd, which cannot tell the node that it has restarted.
@@ -50,6 +51,8 @@ pub struct RoutingSync {
 /// The routing, and how much of it netd has.
 struct Delivery {
     routing: Routing,
+    /// The changes that the routing has not followed yet.
+    unread: Arc<Unread>,
     /// The number of the newest update.
     number: u64,
     /// Whether netd has confirmed that number.
@@ -82,7 +85,8 @@ impl RoutingSync {
         let (clock, mut revisions) = (self.consensus.clock(), self.consensus.replica().revisions());
         // A late request of an earlier process must not match the numbers of this one.
         let (routing, number) = (Routing::new(self.consensus.node()), clock.monotonic_us());
-        let mut delivery = Delivery { routing, number, is_confirmed: false };
+        let unread = self.consensus.replica().follow(concerns);
+        let mut delivery = Delivery { routing, unread, number, is_confirmed: false };
         let (mut asks, mut logged) = (true, String::new());
         // It outlives a round, so that a busy log does not put the question off.
         let mut poll = Box::pin(clock.beat(POLL));
@@ -120,7 +124,7 @@ impl RoutingSync {
         for _ in 0..2 {
             let (revision, mesh, lease, difference) = {
                 let state = self.consensus.replica().state();
-                let difference = delivery.routing.update(&state, self.consensus.replica().unrouted().take());
+                let difference = delivery.routing.update(&state, delivery.unread.take());
                 (state.revision(), state.mesh_spec(self.consensus.node()), self.lease(&state), difference)
             };
             let Some(update) = delivery.update(difference, asks) else {

@@ -22,6 +22,7 @@ use blixard_api::moves::MovePhase;
 use blixard_api::placement::Arch;
 use blixard_api::vm::{Desired, Phase};
 use blixard_state::planner::NextPlan;
+use blixard_state::selection::{self, Selection};
 use blixard_vmm_api::share::DATABASE_REASON;
 use blixard_vmm_api::shortage::PROCESS_KILLED_REASON;
 use futures::future::BoxFuture;
@@ -249,6 +250,8 @@ impl HostSync {
         let mut again = false;
         // The newest report that was examined, and the VMs for which the state had to be changed.
         let (mut examined, mut unsettled) = (0, BTreeSet::new());
+        let mut ending = Selection::new(self.consensus.node(), is_ending);
+        let unread = self.consensus.replica().follow(selection::concerns);
         loop {
             let pause = async {
                 if let Some(due) = preparations.due() {
@@ -286,7 +289,11 @@ impl HostSync {
             let vms: Vec<&VmReport> = unsettled.iter().filter_map(|id| seen.vm(*id)).collect();
             // A higher quota lets a disk grow, and brings no new report.
             let filling: Vec<VmId> = vms.iter().filter(|vm| !vm.filling.is_empty()).map(|vm| vm.vm).collect();
-            let mut news = news(&self.consensus.replica().state(), self.consensus.node(), &seen.report, vms);
+            let mut news = {
+                let state = self.consensus.replica().state();
+                let ending = ending.update(&state, unread.take().as_ref());
+                news(&state, self.consensus.node(), &seen.report, vms, &ending)
+            };
             again |= !filling.is_empty();
             (examined, unsettled) = (seen.number, news.iter().filter_map(subject).chain(filling).collect());
             let missing = seen.report.missing.clone();
@@ -371,9 +378,20 @@ fn subject(command: &Command) -> Option<VmId> {
     }
 }
 
+/// Whether the state waits for the agent to confirm that a VM is gone or halted.
+fn is_ending(vm: &VmRecord) -> bool {
+    vm.desired == Desired::Gone || (vm.halted_since() > 0 && !vm.is_released())
+}
+
 /// Returns commands for what a report says and the state does not have yet. Of the reports about VMs it
-/// examines only `vms`. Pure.
-fn news(state: &State, node: u64, report: &HostReport, mut vms: Vec<&VmReport>) -> Vec<Command> {
+/// examines only `vms`. `ending` has the node's VMs for which [`is_ending`] holds. Pure.
+fn news(
+    state: &State,
+    node: u64,
+    report: &HostReport,
+    mut vms: Vec<&VmReport>,
+    ending: &[&Arc<VmRecord>],
+) -> Vec<Command> {
     let mut commands = Vec::new();
     commands.extend(node_news(state, node, report));
     commands.extend(lack_news(state, node, report));
@@ -420,15 +438,13 @@ fn news(state: &State, node: u64, report: &HostReport, mut vms: Vec<&VmReport>) 
             commands.push(Command::RecordReport { id: vm.id, node, epoch, observed: Box::new(observed) });
         }
     }
-    let ending: Vec<_> =
-        state.vms_on(node).filter(|vm| vm.desired == Desired::Gone || vm.halted_since() > 0).collect();
     for vm in ending.iter().filter(|vm| vm.desired == Desired::Gone) {
         let confirmed = report.generation.0 >= vm.unlisted_since;
         if confirmed && vm_in(report, vm.id).is_none() {
             commands.push(Command::ForgetVm { id: vm.id, epoch: vm.epoch });
         }
     }
-    for vm in ending.iter().filter(|vm| vm.halted_since() > 0 && !vm.is_released()) {
+    for vm in ending.iter().filter(|vm| vm.desired != Desired::Gone) {
         let rests =
             |phase: &AgentPhase| vm.is_parked() && matches!(phase, AgentPhase::Stopped | AgentPhase::Failed);
         if report.generation.0 >= vm.halted_since() && vm_in(report, vm.id).is_none_or(|it| rests(&it.phase))

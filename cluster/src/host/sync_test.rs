@@ -8,7 +8,8 @@ use super::*;
 use crate::state::testing::{Cluster, create, id};
 
 fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
-    super::news(state, node, report, report.vms.iter().collect())
+    let ending = Selection::new(node, is_ending).update(state, None);
+    super::news(state, node, report, report.vms.iter().collect(), &ending)
 }
 
 fn told(number: u128, start: u64, phase: AgentPhase) -> VmReport {

@@ -56,7 +56,7 @@ mod snapshot_data;
 pub(crate) mod state_store;
 pub mod storage;
 mod types;
-mod unrouted;
+pub(crate) mod unread;
 pub mod vault;
 pub(crate) mod writes;
 

@@ -11,13 +11,13 @@ use blixard_util::locks::ignore_poison;
 use super::change_file::{ChangeFile, Span};
 use super::event_file::{self, EventFile};
 use super::history::Events;
-use super::unrouted::Unrouted;
+use super::unread::{Readers, Unread};
 use super::vault::Vault;
 use crate::audit::AuditLog;
 use crate::clock::Clock;
-use crate::state::State;
 use crate::state::changes::Tracker;
 pub use crate::state::changes::{Change, Changed};
+use crate::state::{RecordKey, State};
 use crate::watch;
 
 /// Most changes that are remembered for watchers that reconnect.
@@ -64,7 +64,7 @@ pub struct Replica {
     stored: AtomicU64,
     history: Mutex<History>,
     tracker: Mutex<Tracker>,
-    unrouted: Unrouted,
+    readers: Readers,
     file: Option<Mutex<ChangeFile>>,
     events: Events,
     event_file: Option<Mutex<EventFile>>,
@@ -82,7 +82,7 @@ impl Replica {
         Self {
             events: Events::new(&state),
             tracker: Mutex::new(Tracker::of(&state)),
-            unrouted: Unrouted::default(),
+            readers: Readers::default(),
             file: None,
             event_file: None,
             has_failed_to_store_events: AtomicBool::new(false),
@@ -178,9 +178,14 @@ impl Replica {
         ignore_poison(self.tracker.lock())
     }
 
-    /// The changes that the routing of this host has not followed yet.
-    pub(crate) fn unrouted(&self) -> &Unrouted {
-        &self.unrouted
+    /// Collects the changes of some records for one task, until it drops the result.
+    pub(crate) fn follow(&self, concerns: fn(&RecordKey) -> bool) -> Arc<Unread> {
+        self.readers.add(concerns)
+    }
+
+    /// The tasks that follow changes. Tell them while the state is locked.
+    pub(super) fn readers(&self) -> &Readers {
+        &self.readers
     }
 
     /// Who did what.
@@ -279,7 +284,7 @@ impl Replica {
         {
             let mut present = self.state_mut();
             *present = state;
-            self.unrouted.note_all();
+            self.readers.note(None);
         }
         *self.history() = History { changes: VecDeque::new(), forgotten: revision };
         self.revision.send_replace(revision);

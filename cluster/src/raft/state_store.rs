@@ -290,7 +290,7 @@ impl Shared {
                         self.replica.audit().add(state.take_audit_lines());
                         let removed = state.take_removed();
                         changes.extend(self.replica.tracker().note(&state, &changed, removed));
-                        self.replica.unrouted().note(&changed);
+                        self.replica.readers().note(Some(&changed));
                         pending.records.extend(changed);
                         Some(outcome)
                     }

@@ -40,6 +40,7 @@ pub mod schedule;
 pub mod scheduler;
 pub mod scheduling;
 pub mod secret;
+pub mod selection;
 pub mod service;
 mod share;
 pub mod state_backup;

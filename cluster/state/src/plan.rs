@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use blixard_agent_api::plan::{DomainsPlan, KeepPlan, NicPlan, OnLeaseEnd, VOLUME_BYTES_MIN};
+use blixard_agent_api::plan::{DomainsPlan, KeepPlan, KernelPlan, NicPlan, OnLeaseEnd, VOLUME_BYTES_MIN};
 use blixard_agent_api::{
     Epoch, ForkPlan, Generation, HostPlan, HostReport, LimitsPlan, MountPlan, NamedVolumePlan, Run, Start,
     VmPlan, VolumePlan,
@@ -25,7 +25,9 @@ use blixard_vmm_api::process_1::needs_process_1;
 use crate::network::subnets::default_route;
 use crate::secret::lost;
 use crate::volume::stack;
-use crate::{DEFAULT_NETWORK, NetworkRecord, NodeId, State, VmRecord, VolumeRecord, moves, storage};
+use crate::{
+    DEFAULT_NETWORK, KernelRecord, NetworkRecord, NodeId, State, VmRecord, VolumeRecord, moves, storage,
+};
 
 /// Maximum size of a plan in bytes: what an agent accepts in one message, less room for networks and content.
 pub const PLAN_BYTES_MAX: u64 = 15 << 20;
@@ -46,15 +48,32 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
     plan_with(state, node, &all, vms)
 }
 
-/// Those of a node's VMs that its plan lists.
-pub(crate) fn listed<'a>(
-    state: &State,
-    all: &[&'a Arc<VmRecord>],
-) -> impl Iterator<Item = &'a Arc<VmRecord>> {
-    all.iter().copied().filter(|vm| vm.unlisted_since == 0 && !state.is_missing_vm(vm.id))
+/// Whether the plan of its node lists a VM.
+pub(crate) fn is_listed(state: &State, vm: &VmRecord) -> bool {
+    vm.unlisted_since == 0 && !state.is_missing_vm(vm.id)
 }
 
-/// The plan of a node that has `all` VMs, with these plans of VMs.
+/// Those of a node's VMs that its plan lists.
+fn listed<'a>(state: &State, all: &[&'a Arc<VmRecord>]) -> impl Iterator<Item = &'a Arc<VmRecord>> {
+    all.iter().copied().filter(|vm| is_listed(state, vm))
+}
+
+/// Whether the plan of a VM follows from its record and its networks alone, and [`plan_with`] reads nothing
+/// of it but its project and the names of its networks.
+pub(crate) fn is_ordinary(state: &State, vm: &VmRecord) -> bool {
+    is_listed(state, vm)
+        && vm.desired != Desired::Gone
+        && vm.keep_disk.is_none()
+        && vm.running.is_none()
+        && vm.attachments.mounts.is_empty()
+        && !vm.has_own_volume
+        && (vm.start > 0 || vm.fork.is_none())
+        && !state.is_incomplete(vm.id)
+        && !state.is_in_memo(vm)
+}
+
+/// The plan of a node that has `all` VMs, with these plans of VMs. Of the [ordinary](is_ordinary) VMs with
+/// the same project and networks, `all` needs only one.
 pub(crate) fn plan_with(
     state: &State,
     node: NodeId,
@@ -114,9 +133,14 @@ pub(crate) fn plan_with(
         storage: storage::plan::planned(state, node, all),
         moves: Default::default(),
         cpu: state.cpu_baseline(node),
+        kernels: state.kernels().map(|kernel| (kernel.name.clone(), kernel_plan(kernel))).collect(),
     };
     moves::plan::add(state, node, &mut plan);
     Some(plan)
+}
+
+fn kernel_plan(record: &KernelRecord) -> KernelPlan {
+    KernelPlan { kernel: record.kernel, initramfs: record.initramfs, modules: record.module_image }
 }
 
 /// The snapshots and clones of data that can change, and by when the agent must have heard of them.
@@ -197,6 +221,7 @@ impl Understood {
         if !self.moves {
             moves::plan::withhold(&mut plan);
             plan.cpu = None;
+            plan.kernels.clear();
             plan.vms.iter_mut().for_each(|vm| (vm.inactive, vm.idle_suspend_ms) = (None, None));
         }
         if !self.keep {

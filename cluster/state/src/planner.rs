@@ -1,14 +1,15 @@
 //! Derives the plans of one node as differences. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_agent_api::{HostPlan, PlanChange, VmPlan};
 use blixard_api::VmId;
 
 use crate::level::PLAN_CHANGE_LEVEL;
-use crate::plan::{listed, plan_with, vm_plan};
-use crate::{NodeId, State, VmRecord};
+use crate::plan::{is_listed, is_ordinary, plan_for, plan_with, vm_plan};
+use crate::{NodeId, RecordKey, State, VmRecord, selection};
 
 /// A new plan of a node.
 #[derive(Debug)]
@@ -19,6 +20,16 @@ pub enum NextPlan {
     Change(PlanChange),
 }
 
+/// Whether a [`Planner`] must be told of changes of this record.
+pub fn concerns(record: &RecordKey) -> bool {
+    selection::concerns(record) || concerns_all(record)
+}
+
+/// Whether this record decides for any VM if it is [ordinary](is_ordinary).
+fn concerns_all(record: &RecordKey) -> bool {
+    matches!(record, RecordKey::Service(_) | RecordKey::Address(_) | RecordKey::Difference(_))
+}
+
 /// Remembers from what the previous plan was derived. A new one begins with a whole plan.
 #[derive(Debug, Default)]
 pub struct Planner {
@@ -26,84 +37,136 @@ pub struct Planner {
     plan: Option<HostPlan>,
     /// The networks with `ipv4_names_only`. Their other settings are in the plan.
     networks: Vec<String>,
-    /// Its VMs, in the order of their ids.
-    vms: Vec<(VmId, Basis)>,
+    /// The [ordinary](is_ordinary) VMs. The state copies a held record before it changes it.
+    ordinary: BTreeMap<VmId, Arc<VmRecord>>,
+    /// The same VMs by their project and networks.
+    groups: BTreeMap<Group, BTreeSet<VmId>>,
+    /// The other VMs of the node, with their plans if they are listed. They are examined each time.
+    others: BTreeMap<VmId, Option<Box<VmPlan>>>,
 }
 
-/// What decides the plan of a VM, apart from its networks.
-#[derive(Debug)]
+/// A project and the names of networks.
+type Group = (String, Vec<String>);
+
+fn group_of(vm: &VmRecord) -> Group {
+    (vm.project.clone(), vm.nics().map(|nic| nic.network.clone()).collect())
+}
+
+/// What decides the plan of a listed VM, apart from its networks.
 enum Basis {
-    /// The plan depends only on this record. The state copies a held record before it changes it.
     Record(Arc<VmRecord>),
-    /// The plan depends on other records too, so it is derived each time.
     Plan(Box<VmPlan>),
 }
 
-impl Basis {
-    fn of(state: &State, vm: &Arc<VmRecord>) -> Self {
-        if vm.attachments.mounts.is_empty() && vm.running.is_none() && !state.is_incomplete(vm.id) {
-            Self::Record(Arc::clone(vm))
-        } else {
-            Self::Plan(Box::new(vm_plan(state, vm)))
-        }
-    }
-
-    fn is(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Record(own), Self::Record(other)) => Arc::ptr_eq(own, other),
-            (Self::Plan(own), Self::Plan(other)) => own == other,
-            _ => false,
-        }
-    }
-}
-
 impl Planner {
-    /// The newest plan. See [`plan_for`](crate::plan::plan_for).
-    pub fn next(&mut self, state: &State, node: NodeId) -> Option<NextPlan> {
-        let all: Vec<&Arc<VmRecord>> = state.vms_on(node).collect();
-        let mut plan = plan_with(state, node, &all, Vec::new())?;
-        let before = std::mem::take(self);
+    /// The newest plan. See [`plan_for`]. `changed` has the records that have changed since the last call, or
+    /// is `None` if any may have.
+    pub fn next(
+        &mut self,
+        state: &State,
+        node: NodeId,
+        changed: Option<&BTreeSet<RecordKey>>,
+    ) -> Option<NextPlan> {
         // Older agents do not read the file in which changes are stored, and can return below this level.
-        if state.feature_level() < PLAN_CHANGE_LEVEL || !plan.moves.is_empty() || state.holds_moves_on(node) {
-            return crate::plan::plan_for(state, node).map(NextPlan::Whole);
-        }
+        let change = (state.feature_level() >= PLAN_CHANGE_LEVEL).then(|| self.change(state, node, changed));
+        change.flatten().map(NextPlan::Change).or_else(|| plan_for(state, node).map(NextPlan::Whole))
+    }
+
+    /// The difference from the previous plan; `None` if the agent needs the whole plan.
+    fn change(
+        &mut self,
+        state: &State,
+        node: NodeId,
+        changed: Option<&BTreeSet<RecordKey>>,
+    ) -> Option<PlanChange> {
+        let before = self.plan.take();
+        let changed = changed.filter(|changed| before.is_some() && !changed.iter().any(concerns_all));
+        let (updated, dropped) = self.examine(state, node, changed);
+        let samples = self.groups.values().filter_map(BTreeSet::first);
+        let ids: BTreeSet<&VmId> = self.others.keys().chain(samples).collect();
+        let vms: Vec<&Arc<VmRecord>> = ids.into_iter().filter_map(|id| state.vm(*id)).collect();
+        let mut plan = plan_with(state, node, &vms, Vec::new())
+            .filter(|plan| plan.moves.is_empty() && !state.holds_moves_on(node))?;
         self.plan = Some(plan.clone());
-        self.networks = state
-            .networks_for(all.iter().copied())
-            .into_iter()
-            .filter(|it| it.ipv4_names_only)
-            .map(|it| it.name.clone())
-            .collect();
-        let base = before.plan.filter(|it| it.has_settings_of(&plan) && before.networks == self.networks);
-        let (mut known, mut dropped) = (before.vms.into_iter().peekable(), BTreeSet::new());
-        self.vms.reserve_exact(all.len());
-        for vm in listed(state, &all) {
-            dropped.extend(std::iter::from_fn(|| known.next_if(|(id, _)| *id < vm.id)).map(|(id, _)| id));
-            let (old, new) = (known.next_if(|(id, _)| *id == vm.id), Basis::of(state, vm));
-            if base.is_none() || old.is_none_or(|(_, old)| !old.is(&new)) {
-                plan.vms.push(vm_plan(state, vm));
-            }
-            self.vms.push((vm.id, new));
+        let networks = state.networks_for(vms.into_iter()).into_iter().filter(|it| it.ipv4_names_only);
+        let networks = std::mem::replace(&mut self.networks, networks.map(|it| it.name.clone()).collect());
+        let base = before.filter(|it| it.has_settings_of(&plan) && networks == self.networks)?.generation;
+        plan.vms = updated.into_iter().map(|vm| vm_plan(state, vm)).collect();
+        Some(PlanChange { base, plan, dropped })
+    }
+
+    /// Returns the VMs whose plans may be new or different, and those that the plan no longer lists.
+    fn examine<'a>(
+        &mut self,
+        state: &'a State,
+        node: NodeId,
+        changed: Option<&BTreeSet<RecordKey>>,
+    ) -> (Vec<&'a Arc<VmRecord>>, BTreeSet<VmId>) {
+        let mut due: BTreeSet<VmId> = selection::due(state, node, changed).into_iter().collect();
+        due.extend(self.others.keys());
+        if changed.is_none() {
+            due.extend(self.ordinary.keys());
         }
-        dropped.extend(known.map(|(id, _)| id));
-        Some(match base {
-            Some(base) => NextPlan::Change(PlanChange { base: base.generation, plan, dropped }),
-            None => NextPlan::Whole(plan),
-        })
+        let (mut updated, mut dropped) = (Vec::new(), BTreeSet::new());
+        for id in due {
+            let (old, vm) = (self.forget(id), state.vm(id).filter(|vm| vm.node == node));
+            let is_same = match vm {
+                Some(vm) if is_ordinary(state, vm) => {
+                    self.groups.entry(group_of(vm)).or_default().insert(id);
+                    self.ordinary.insert(id, Arc::clone(vm));
+                    matches!(&old, Some(Basis::Record(old)) if Arc::ptr_eq(old, vm))
+                }
+                Some(vm) if is_listed(state, vm) => {
+                    let plan = Box::new(vm_plan(state, vm));
+                    let is_same = matches!(&old, Some(Basis::Plan(old)) if *old == plan);
+                    self.others.insert(id, Some(plan));
+                    is_same
+                }
+                unlisted => {
+                    self.others.extend(unlisted.map(|_| (id, None)));
+                    dropped.extend(old.map(|_| id));
+                    continue;
+                }
+            };
+            updated.extend(vm.filter(|_| !is_same));
+        }
+        (updated, dropped)
+    }
+
+    /// Forgets a VM. Returns `None` if the previous plan did not list it.
+    fn forget(&mut self, id: VmId) -> Option<Basis> {
+        let Some(vm) = self.ordinary.remove(&id) else { return self.others.remove(&id)?.map(Basis::Plan) };
+        if let Entry::Occupied(mut group) = self.groups.entry(group_of(&vm)) {
+            group.get_mut().remove(&id);
+            if group.get().is_empty() {
+                group.remove();
+            }
+        }
+        Some(Basis::Record(vm))
     }
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
-    use crate::plan::plan_for;
     use crate::testing::{Cluster, create, id};
 
     /// The test cluster checks with this after each command that the differences lead to the whole plans.
     #[derive(Debug, Default)]
-    pub(crate) struct Follower(BTreeMap<NodeId, (Planner, HostPlan)>);
+    pub(crate) struct Follower(BTreeMap<NodeId, (Planner, HostPlan, Option<Records>)>);
+
+    type Records = BTreeMap<RecordKey, Option<Vec<u8>>>;
+
+    /// The records that concern a planner, unless they are too many. The marks of the state belong to the test.
+    fn records(state: &State) -> Option<Records> {
+        let keys = state.vms().nth(100).is_none().then(|| state.keys())?;
+        Some(
+            keys.iter()
+                .filter(|key| concerns(key))
+                .map(|key| (key.clone(), state.record(key).unwrap()))
+                .collect(),
+        )
+    }
 
     impl Clone for Follower {
         fn clone(&self) -> Self {
@@ -115,11 +178,15 @@ pub(crate) mod tests {
         pub(crate) fn check(&mut self, state: &State) {
             // Tests of limits have too many VMs and nodes for this.
             for node in state.nodes().take(3).filter(|it| state.vms_on(it.id).nth(30).is_none()) {
-                let (planner, plan) = self.0.entry(node.id).or_default();
+                let (planner, plan, read) = self.0.entry(node.id).or_default();
                 if plan.generation.0 == node.plan_generation {
                     continue;
                 }
-                match planner.next(state, node.id) {
+                let before = std::mem::replace(read, records(state));
+                let changed = before.as_ref().zip(read.as_ref()).map(|(old, new)| {
+                    old.keys().chain(new.keys()).filter(|key| old.get(key) != new.get(key)).cloned().collect()
+                });
+                match planner.next(state, node.id, changed.as_ref()) {
                     Some(NextPlan::Whole(whole)) => *plan = whole,
                     Some(NextPlan::Change(change)) => {
                         assert_eq!(change.base, plan.generation);
@@ -138,10 +205,13 @@ pub(crate) mod tests {
         let (mut cluster, mut planner) = (Cluster::new(24), Planner::default());
         cluster.run(create(1, "a")).unwrap();
         assert!(
-            matches!(planner.next(&cluster.state, 1), Some(NextPlan::Whole(plan)) if plan.vms.len() == 1)
+            matches!(planner.next(&cluster.state, 1, None), Some(NextPlan::Whole(plan)) if plan.vms.len() == 1)
         );
         cluster.run(create(2, "b")).unwrap();
-        let Some(NextPlan::Change(change)) = planner.next(&cluster.state, 1) else { panic!("no change") };
+        let changed = cluster.state.take_changed();
+        let Some(NextPlan::Change(change)) = planner.next(&cluster.state, 1, Some(&changed)) else {
+            panic!("no change")
+        };
         assert_eq!(change.plan.vms.iter().map(|vm| vm.vm).collect::<Vec<_>>(), [id(2)]);
     }
 }

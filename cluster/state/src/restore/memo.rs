@@ -149,6 +149,11 @@ impl State {
         serde_json::to_string(&memo).unwrap_or_default()
     }
 
+    /// Whether a memo says anything about a VM that mounts no volume.
+    pub(crate) fn is_in_memo(&self, vm: &VmRecord) -> bool {
+        WidePorts::of(&vm.attachments).is_some() || !self.records_about(&[(vm.id, vm)].into()).is_empty()
+    }
+
     fn records_about(&self, vms: &BTreeMap<VmId, &VmRecord>) -> Vec<HostRecord> {
         let (mut records, mut services) = (Vec::new(), BTreeMap::new());
         for vm in vms.values() {
