@@ -1,6 +1,7 @@
 #!/bin/sh
 # Runs all benchmarks: on this machine if its /dev/kvm runs Linux (then it also needs cgroup v2), else in the
 # rig. Prints which. With FIRECRACKER=PATH (a static program) the VMM is compared with it.
+# CLOUD_HYPERVISOR=PATH adds a peer for disk and network.
 #   all.sh FOLDER-OF-PROGRAMS
 set -eu
 cd "$(dirname "$0")/.."
@@ -26,9 +27,11 @@ case $state in
     echo "benchmarks run in the rig (emulated processor: compare ratios, not times), because this machine cannot run Linux guests: $state"
     mkdir -p target/bench target/bench/peer
     [ -z "${FIRECRACKER:-}" ] || cp -f "$FIRECRACKER" target/bench/peer/firecracker
-    "$bin/blixard-rig" run --timeout 3600 --share "$bin:/opt/blixard" --share "$images:/opt/images" \
+    [ -z "${CLOUD_HYPERVISOR:-}" ] || cp -f "$CLOUD_HYPERVISOR" target/bench/peer/cloud-hypervisor
+    "$bin/blixard-rig" run --timeout 7200 --share "$bin:/opt/blixard" --share "$images:/opt/images" \
         --share "$PWD/bench:/opt/bench" --share "$PWD/target/bench:/opt/out" -- \
         "export PATH=/opt/blixard:\$PATH IMAGES=/opt/images OUT=/opt/out STATE=/var/tmp/bench/state \
+            ${CLOUD_HYPERVISOR:+CLOUD_HYPERVISOR=/opt/out/peer/cloud-hypervisor} \
             ${FIRECRACKER:+FIRECRACKER=/opt/out/peer/firecracker}; $inside"
     ;;
 esac

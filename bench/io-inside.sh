@@ -17,4 +17,4 @@ ip link set bench0 up
 iperf3 -s -B 10.98.0.1 >/dev/null &
 server=$!
 blixard-bench --out "${OUT:-target/bench}" io --vmm "$(command -v blixard-vmm)" ${FIRECRACKER:+--peer "firecracker=$FIRECRACKER"} \
-    --kernel "$kernel" --guest "$work" --disk "$work/disk" "$@"
+    ${CLOUD_HYPERVISOR:+--cloud-hypervisor "$CLOUD_HYPERVISOR"} --kernel "$kernel" --guest "$work" --disk "$work/disk" "$@"

@@ -49,7 +49,7 @@ struct Record<'a> {
 }
 
 /// The median of sorted samples: the mean of the middle two if their number is even.
-fn median(samples: &[f64]) -> Option<f64> {
+pub fn median(samples: &[f64]) -> Option<f64> {
     let middle = samples.len() / 2;
     let upper = samples.get(middle).copied()?;
     if samples.len() % 2 == 1 {

@@ -24,6 +24,8 @@ pub enum Kind {
     Blixard,
     /// `firecracker --no-api --config-file`.
     Firecracker,
+    /// `cloud-hypervisor`. Only `io` starts it.
+    CloudHypervisor,
 }
 
 /// A peer on the command line: `firecracker=PATH`, or `blixard=PATH` for another version of our own program.
@@ -73,7 +75,7 @@ pub struct Devices {
     pub vhost: bool,
     /// Firecracker: devices on a PCI bus instead of virtio-mmio.
     pub pci: bool,
-    /// Firecracker: access disks by io_uring instead of one system call after the other.
+    /// Peers: access disks by io_uring instead of one system call after the other.
     pub async_disks: bool,
 }
 
@@ -170,9 +172,26 @@ impl Program {
                     command.arg("--enable-pci");
                 }
             }
+            Kind::CloudHypervisor => configure_cloud_hypervisor(&mut command, shape),
         }
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         Ok(command)
+    }
+}
+
+fn configure_cloud_hypervisor(command: &mut Command, shape: &Shape) {
+    command.args(["--cpus", "boot=1", "--serial", "tty", "--console", "off", "--cmdline", &shape.cmdline]);
+    command.arg("--memory").arg(format!("size={}M", shape.memory_mib)).arg("--kernel").arg(&shape.kernel);
+    if let Some(initramfs) = &shape.initramfs {
+        command.arg("--initramfs").arg(initramfs);
+    }
+    let engine = if shape.devices.async_disks { "" } else { ",_disable_io_uring=on,_disable_aio=on" };
+    for (path, read_only) in &shape.devices.disks {
+        let mode = if *read_only { "on" } else { "off" };
+        command.arg("--disk").arg(format!("path={},image_type=raw,readonly={mode}{engine}", path.display()));
+    }
+    if let Some(tap) = &shape.devices.tap {
+        command.arg("--net").arg(format!("tap={tap},mac=52:54:00:00:00:00"));
     }
 }
 

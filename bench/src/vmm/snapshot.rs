@@ -63,7 +63,7 @@ fn save(program: &Program, place: &Place) -> Result<Duration, VmmError> {
                 &[create(&place.state)?, create(&place.memory)?],
             )?;
         }
-        Kind::Firecracker => {
+        Kind::Firecracker | Kind::CloudHypervisor => {
             http(&place.socket, "PATCH", "/vm", &json!({"state": "Paused"}))?;
             let files = json!({
                 "snapshot_type": "Full", "snapshot_path": place.state, "mem_file_path": place.memory,
@@ -84,7 +84,7 @@ fn restore(program: &Program, place: &Place) -> Result<Duration, VmmError> {
             files.push(&place.memory);
             command.args(["run", "--no-stdin", "--boot-timer", "--restore"]).arg(files);
         }
-        Kind::Firecracker => {
+        Kind::Firecracker | Kind::CloudHypervisor => {
             let _ = fs::remove_file(&place.socket);
             command.args(["--level", "Error", "--log-path", "/dev/null", "--boot-timer"]);
             command.arg("--api-sock").arg(&place.socket);

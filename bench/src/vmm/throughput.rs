@@ -9,13 +9,17 @@ use clap::{Args, ValueEnum};
 
 use super::program::{Devices, Kind, Program, Running, Shape};
 use super::{Contest, VmmError};
-use crate::compare::{Better, Comparison};
+use crate::compare::{Better, Comparison, median};
+use crate::table::say;
 
 /// Options of `io`.
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
     contest: Contest,
+    /// The program of Cloud Hypervisor, as a further peer. It needs an ELF kernel.
+    #[arg(long)]
+    cloud_hypervisor: Option<PathBuf>,
     /// The kernel: a bzImage or an ELF vmlinux.
     #[arg(long)]
     kernel: PathBuf,
@@ -65,15 +69,26 @@ const NAMES: [(&str, &str, &str); 11] = [
     ("tcp-R-64", "TCP to the guest, writes of 64 B", "Mbit/s"),
     ("ping", "round trip", "us"),
 ];
-/// Target for the ratio of each row.
-const REACH: f64 = 1.2;
+/// Target for the ratio of each row to the fastest peer.
+const REACH: f64 = 1.1;
 
 /// A program with one of its device implementations.
 struct Way {
     name: &'static str,
+    is_peer: bool,
     program: Program,
     devices: Devices,
+    /// The results of all rounds.
     results: Vec<(String, f64)>,
+}
+
+impl Way {
+    fn samples(&self, name: &str) -> Vec<f64> {
+        let mut all: Vec<f64> =
+            self.results.iter().filter(|(it, _)| it == name).map(|(_, value)| *value).collect();
+        all.sort_by(f64::total_cmp);
+        all
+    }
 }
 
 /// Measures all programs and device implementations, alternating.
@@ -83,16 +98,19 @@ struct Way {
 pub fn run(options: &Options, out: &Path) -> Result<Comparison, VmmError> {
     let folder = out.join("vmm-guests");
     fs::create_dir_all(&folder).map_err(|e| VmmError::file(&folder, e))?;
+    let has_peer = options.contest.has_peer() || options.cloud_hypervisor.is_some();
     let mut table =
-        Comparison::new("io: a stock kernel's disk and network, 1 vCPU", options.contest.has_peer());
+        Comparison::new("io: a stock kernel's disk and network, 1 vCPU, beside the fastest peer", has_peer);
     for part in &options.part {
         let mut ways = ways(options, *part);
         for _ in 0..options.rounds {
             for way in &mut ways {
-                way.results = measure(options, *part, way, &folder)?;
+                let results = measure(options, *part, way, &folder)?;
+                say(&format!("{}: {results:?}", way.name));
+                way.results.extend(results);
             }
-            compare(&ways, &mut table);
         }
+        compare(&ways, &mut table);
     }
     Ok(table)
 }
@@ -103,20 +121,37 @@ fn ways(options: &Options, part: Part) -> Vec<Way> {
         Part::Block => Devices { disks: vec![root, (options.disk.clone(), false)], ..Devices::default() },
         Part::Net => Devices { disks: vec![root], tap: Some(options.tap.clone()), ..Devices::default() },
     };
+    let further = options.cloud_hypervisor.clone().map(|path| Program { kind: Kind::CloudHypervisor, path });
     let mut ways = vec![];
-    for program in options.contest.programs() {
-        let mut way =
-            |name, devices| ways.push(Way { name, program: program.clone(), devices, results: vec![] });
+    for program in options.contest.programs().into_iter().chain(further) {
+        let is_first = ways.is_empty();
+        let mut way = |name, devices| {
+            let is_peer = !is_first;
+            ways.push(Way { name, is_peer, program: program.clone(), devices, results: vec![] });
+        };
         let base = || devices.clone();
-        way("", base());
         match (program.kind, part) {
-            (Kind::Blixard, Part::Block) => {}
-            (Kind::Blixard, Part::Net) => way("vhost-net", Devices { vhost: true, ..base() }),
-            (Kind::Firecracker, Part::Block) => {
-                way("peer with PCI", Devices { pci: true, ..base() });
-                way("peer with io_uring", Devices { async_disks: true, ..base() });
+            (Kind::Blixard, Part::Block) => way("Blixard", base()),
+            (Kind::Blixard, Part::Net) => {
+                way("Blixard", base());
+                way("Blixard with vhost-net", Devices { vhost: true, ..base() });
             }
-            (Kind::Firecracker, Part::Net) => way("peer with PCI", Devices { pci: true, ..base() }),
+            (Kind::Firecracker, _) => {
+                way("Firecracker", base());
+                way("Firecracker with PCI", Devices { pci: true, ..base() });
+                if part == Part::Block {
+                    way(
+                        "Firecracker with PCI and io_uring",
+                        Devices { pci: true, async_disks: true, ..base() },
+                    );
+                }
+            }
+            (Kind::CloudHypervisor, _) => {
+                way("Cloud Hypervisor", Devices { async_disks: true, ..base() });
+                if part == Part::Block {
+                    way("Cloud Hypervisor without io_uring", base());
+                }
+            }
         }
     }
     ways
@@ -151,27 +186,22 @@ fn measure(options: &Options, part: Part, way: &Way, folder: &Path) -> Result<Ve
     }
 }
 
-/// Adds the results of a round: ours and the peer's, then one more row for each other device implementation
-/// of either.
+/// Adds a row for each of our device implementations, beside the peer with the best median of that row.
 fn compare(ways: &[Way], table: &mut Comparison) {
-    let first = |kind| ways.iter().find(|way| way.program.kind == kind);
-    let value = |way: Option<&Way>, name: &str| {
-        way?.results.iter().find(|(found, _)| found == name).map(|(_, value)| *value)
-    };
     for (name, title, unit) in NAMES {
-        let better = if unit == "us" { Better::Less(1.0 / REACH) } else { Better::More(REACH) };
-        let mut row = |title: &str, pair: [Option<&Way>; 2]| {
-            for (column, way) in pair.into_iter().enumerate() {
-                if let Some(value) = value(way, name) {
-                    table.add(title, unit, better, column, value);
+        let (better, sign) =
+            if unit == "us" { (Better::Less(1.0 / REACH), -1.0) } else { (Better::More(REACH), 1.0) };
+        let peers = ways.iter().filter(|way| way.is_peer);
+        let scores = peers.filter_map(|way| Some((way, sign * median(&way.samples(name))?)));
+        let peer = scores.max_by(|(_, one), (_, other)| one.total_cmp(other)).map(|(way, _)| way);
+        for ours in ways.iter().filter(|way| !way.is_peer) {
+            let beside = peer.map(|peer| format!(" / {}", peer.name)).unwrap_or_default();
+            let title = format!("{title}; {}{beside}", ours.name);
+            for (column, way) in [ours].into_iter().chain(peer).enumerate() {
+                for value in way.samples(name) {
+                    table.add(&title, unit, better, column, value);
                 }
             }
-        };
-        let (ours, peer) = (first(Kind::Blixard), first(Kind::Firecracker));
-        row(title, [ours, peer]);
-        for way in ways.iter().filter(|way| !way.name.is_empty()) {
-            let pair = if way.program.kind == Kind::Blixard { [Some(way), peer] } else { [ours, Some(way)] };
-            row(&format!("{title}; {}", way.name), pair);
         }
     }
 }
