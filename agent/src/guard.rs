@@ -189,6 +189,15 @@ impl Guard {
 
     fn check_lease(&mut self) -> Result<WaitFor, GuardError> {
         let held = lock_in_time(&self.run)?;
+        // An agent or an earlier guard may have died before it let the other VMs continue.
+        if self.tree.is_root_frozen() {
+            let (_, failed) = self.freeze(&Terms::read(&self.run).unwrap_or_default());
+            if !failed.is_empty() {
+                drop(held);
+                log_failures(&failed);
+                return Ok(WaitFor::Retry);
+            }
+        }
         let Some(lease) = lease_file::current(&self.run, &self.boot) else {
             return Ok(WaitFor::LeaseChange);
         };
@@ -215,9 +224,7 @@ impl Guard {
         if waited_in_vain {
             tracing::warn!("{FILE} was locked for too long: froze VMs without the lock");
         }
-        for error in &failed {
-            tracing::error!(error = sentence(error), "cannot freeze VMs");
-        }
+        log_failures(&failed);
         for vm in &frozen {
             match self.tree.wait_until_frozen(*vm, true) {
                 Ok(()) => tracing::warn!(%vm, "lease: VM frozen"),
@@ -288,7 +295,10 @@ impl Guard {
             match next {
                 WaitFor::LeaseChange => {
                     let mut changed = [PollFd::new(changes.as_fd(), PollFlags::POLLIN)];
-                    match poll(&mut changed, PollTimeout::NONE) {
+                    // No file tells of an agent that dies with the root frozen.
+                    let limit =
+                        if self.done.is_some() { PollTimeout::from(1000_u16) } else { PollTimeout::NONE };
+                    match poll(&mut changed, limit) {
                         Ok(_) | Err(Errno::EINTR) => {}
                         Err(source) => return Err(GuardError::Watch { run: self.run, source }),
                     }
@@ -297,6 +307,12 @@ impl Guard {
                 WaitFor::Retry => std::thread::sleep(RETRY_PAUSE),
             }
         }
+    }
+}
+
+fn log_failures(failed: &[CgroupError]) {
+    for error in failed {
+        tracing::error!(error = sentence(error), "cannot freeze VMs");
     }
 }
 

@@ -131,7 +131,8 @@ pub fn follow_node(host: &Host) {
         let replaced = if lease == before { Ok(false) } else { replace_lease(host, Some(lease)) };
         drop(one_at_a_time);
         match replaced {
-            Ok(true) => announce_change(host, true),
+            // VMs that are not adopted yet would be taken for launches. `run` reads what is frozen later.
+            Ok(true) => announce_change(host, false),
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot store the lease"),
         }
@@ -177,7 +178,7 @@ fn read_frozen_states(host: &Host, core: &mut Core) {
         let frozen = tree.freeze_requested(*vm).ok();
         if let Some(vmm) = entry.vmm.running_mut() {
             vmm.frozen = frozen;
-        } else if frozen == Some(true) {
+        } else if frozen == Some(true) && !host.freezer.holds(*vm) {
             // The guard froze it before its VMM was known. The worker that is starting the VM waits for it.
             let planned = core.planned.get(vm).map(|plan| plan.start);
             let held = if planned.is_some() && planned == start_of(entry) { Ok(()) } else { tree.kill(*vm) };

@@ -17,8 +17,8 @@ const MANY: usize = 32;
 
 impl CgroupTree {
     /// Calls `freeze_each`, which freezes `count` leaves. If these are many, one write to the root stops all
-    /// processes first, so that neither the number of VMs nor their load delays that moment. The other leaves
-    /// pause until `freeze_each` returns.
+    /// processes first. The kernel still visits each thread, but needs no system calls for each leaf. The other
+    /// leaves pause until `freeze_each` returns.
     ///
     /// If this process dies in between, the root stays frozen: see [`Self::is_root_frozen`].
     ///

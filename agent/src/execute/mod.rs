@@ -15,6 +15,7 @@ use blixard_agent_api::plan::NicPlan;
 use blixard_agent_api::report::StepTime;
 use blixard_agent_api::{Inactive, Run, Start, VmPlan};
 use blixard_netd_api::{NetdError, NicId, NicSpec, ProblemKind};
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Phase, Request};
 
@@ -468,7 +469,9 @@ fn ask_to_stop(host: &Host, vm: VmId) -> Result<(), Failure> {
 fn remove_nic(host: &Host, vm: VmId) -> Result<(), Failure> {
     // Close the TAP too: it does not work without its nic.
     host.close_taps(vm);
+    let alone = ignore_poison(host.nic_change.lock());
     host.netd.remove_nic(&NicId::new(vm, 0)).map_err(|e| Failure::temporary(&e))?;
+    drop(alone);
     let recorded = host.core().vms.get(&vm).is_some_and(|v| v.recorded.is_some());
     if recorded {
         host.record(Record::Nic { vm, exists: false })?;

@@ -88,6 +88,8 @@ pub struct Host {
     pub program: Result<Program, String>,
     /// Client of netd, for networks and nics.
     pub netd: NetdClient,
+    /// Held while a nic is removed or updated, because netd would create a removed one again.
+    pub(crate) nic_change: Mutex<()>,
     /// Waits for the events and the end of VMMs.
     pub watch: Watch,
     /// Boot id of the host.
@@ -143,6 +145,7 @@ impl Host {
             templates: Templates::new(TemplateLimits::of(&config)),
             cgroups,
             netd: NetdClient::new(config.netd.clone()),
+            nic_change: Mutex::default(),
             watch: Watch::new().map_err(|e| format!("cannot watch VMMs: {e}"))?,
             boot_id: system::boot_id()?,
             memory_mib: system::memory_mib()?,

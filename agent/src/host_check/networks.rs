@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use blixard_agent_api::VmPlan;
 use blixard_netd_api::{Inventory, NetdError, NetworkSpec, NicId, NicSpec, ProblemKind};
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
 use crate::error::sentence;
@@ -65,7 +66,7 @@ pub fn check_all(host: &Host) -> Result<(), String> {
         note(host.netd.remove_nic(id));
     }
     for (plan, specs) in lost {
-        let failures = specs.iter().filter(|spec| !note(host.netd.ensure_nic(spec))).count();
+        let failures = specs.iter().filter(|spec| !note(update_nic(host, plan.vm, spec))).count();
         if failures == 0 && specs.len() == plan.nics().count() {
             nics_ready(host, &plan);
         }
@@ -125,7 +126,7 @@ pub fn republish(host: &Host) -> bool {
         core.republished.iter().filter_map(|vm| with_nics(&core, *vm).cloned()).collect()
     };
     let is_done = |plan: &&Arc<VmPlan>| {
-        let is_done = plan.nics().all(|nic| host.netd.ensure_nic(&nic.spec).is_ok());
+        let is_done = plan.nics().all(|nic| update_nic(host, plan.vm, &nic.spec).is_ok());
         if is_done {
             nics_ready(host, plan);
         }
@@ -134,10 +135,17 @@ pub fn republish(host: &Host) -> bool {
     changed.iter().filter(is_done).count() == changed.len()
 }
 
+/// Repairs or changes a nic, unless its VM has ended meanwhile.
+fn update_nic(host: &Host, vm: VmId, spec: &NicSpec) -> Result<(), NetdError> {
+    let _alone = ignore_poison(host.nic_change.lock());
+    let is_needed = with_nics(&host.core(), vm).is_some();
+    if is_needed { host.netd.ensure_nic(spec) } else { Ok(()) }
+}
+
 /// Notes that the nics of a VM are as planned, unless the plan has changed again meanwhile.
 fn nics_ready(host: &Host, plan: &VmPlan) {
     let mut core = host.core();
-    if core.planned.get(&plan.vm).is_none_or(|newest| newest.nics().eq(plan.nics())) {
+    if with_nics(&core, plan.vm).is_some_and(|newest| newest.nics().eq(plan.nics())) {
         core.republished.remove(&plan.vm);
     }
 }

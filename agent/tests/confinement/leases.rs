@@ -221,6 +221,61 @@ fn a_guard_that_dies_with_the_root_frozen_leaves_only_those_frozen_that_must_not
 }
 
 #[test]
+fn a_guard_completes_the_work_of_an_agent_that_has_died_with_the_root_frozen() {
+    let stage = Stage::plain();
+    stage.leaf(A);
+    Terms { generation: Generation(1), run_on: [B].into() }.publish(&stage.at("run")).unwrap();
+    let mut guard = guard_after_the_end(&stage);
+    assert_eq!(guard.check().unwrap(), WaitFor::LeaseChange);
+    for vm in [B, C] {
+        stage.leaf(vm);
+    }
+    fs::write(stage.tree.root().join("cgroup.freeze"), "1").unwrap();
+    assert_eq!(guard.check().unwrap(), WaitFor::LeaseChange);
+    assert!(!stage.tree.is_root_frozen() && !stage.was_told(B, "1") && stage.was_told(C, "1"));
+}
+
+#[test]
+fn a_launch_that_the_guard_has_frozen_stays_frozen_when_the_agent_thaws_the_root_without_a_lease() {
+    let Some(stage) = Stage::real() else { return };
+    let _sleeper = stage.populate(A);
+    let host = Arc::new(launching(&stage, &[plan(A)]));
+    host.freezer.set_lease(Some(ended_lease(&host.boot_id)));
+    assert_eq!(guard_after_the_end(&stage).check().unwrap(), WaitFor::LeaseChange);
+    fs::write(stage.tree.root().join("cgroup.freeze"), "1").unwrap();
+    let leasing = Arc::clone(&host);
+    // Ends with the test's process.
+    thread::spawn(move || {
+        lease::run(&leasing);
+    });
+    until("the root is thawed", || !stage.tree.is_root_frozen());
+    thread::sleep(std::time::Duration::from_millis(300));
+    assert!(stage.was_told(A, "1"));
+}
+
+#[test]
+fn a_lease_that_ends_while_the_agent_extends_it_costs_no_vm_that_is_not_adopted_yet() {
+    let Some(stage) = Stage::real() else { return };
+    let mut sleeper = stage.populate(A);
+    stage.tree.freeze(A, true).unwrap();
+    let host = Arc::new(stage.host().0);
+    host.core().set_plan(HostPlan { vms: vec![plan(A)], ..HostPlan::default() });
+    let (boot, begin) = (host.boot_id.clone(), boottime_ms());
+    HeldLease { boot: boot.clone(), until_ms: begin + 100_000, generation: Generation(0) }
+        .put(&stage.at("node.json"))
+        .unwrap();
+    let held = blixard_agent::guard::lock(&stage.at("run")).unwrap();
+    host.freezer.set_lease(Some(Lease { boot, until_ms: boottime_ms() + 1000 }));
+    let following = Arc::clone(&host);
+    thread::spawn(move || lease::follow_node(&following));
+    until("the lease has ended", || host.freezer.is_over());
+    drop(held);
+    until("the lease is extended", || !host.freezer.is_over());
+    thread::sleep(std::time::Duration::from_millis(300));
+    assert!(sleeper.is_alive());
+}
+
+#[test]
 fn an_agent_follows_the_lease_of_its_node_until_that_renews_it() {
     let stage = Stage::plain();
     let host = Arc::new(launching(&stage, &[plan(A)]));

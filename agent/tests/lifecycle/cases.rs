@@ -163,6 +163,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("a_caller_that_is_not_the_node_is_cut_off", wrong_caller),
     ("a_running_vm_has_its_network_back_soon_after_another_program_has_removed_it", network::damaged),
     ("a_vm_whose_port_is_taken_is_refused_by_the_host", network::port_taken),
+    ("a_change_of_ports_does_not_bring_back_the_nic_of_a_removed_vm", network::removed_during_update),
     ("a_vm_waits_for_netd_with_that_reason_and_its_frames_are_counted_at_the_tap", network::late_netd),
     ("a_start_that_finds_its_network_gone_has_it_created_again", network::lost),
     ("vms_boot_if_no_template_can_be_made_and_the_log_says_why", templates::not_made),

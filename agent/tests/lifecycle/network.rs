@@ -10,6 +10,8 @@ use blixard_agent_api::{LimitsPlan, Phase, VmPlan};
 use blixard_netd_api::{NetdClient, PortSpec, Protocol};
 use blixard_vmm_api::rate::{Bucket, RateLimit};
 use blixard_vmm_api::stats::Value;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use super::agent::{Agent, vm, with_content};
 use super::release::{plan, with_nic};
@@ -121,6 +123,33 @@ fn damaged_in_namespace(program: &Path) {
         }
         println!("repaired after {} ms: {damage}", begin.elapsed().as_millis());
     }
+}
+
+pub fn removed_during_update() {
+    with_netd(|program| {
+        let agent = Agent::new();
+        let netd = start_first(program, &agent);
+        with_content(&agent);
+        let mut vms: Vec<VmPlan> = (2..10).map(|number| with_nic(vm(number.into(), "web"), number)).collect();
+        agent.client.apply(plan(1, &Vec::from_iter(&vms))).unwrap();
+        for vm in &vms {
+            agent.until_phase(vm.vm, Phase::Running);
+        }
+        for (host, vm) in (8080..).zip(&mut vms) {
+            let port = PortSpec { protocol: Protocol::Tcp, address: None, host, nic: 80, count: 1 };
+            vm.nic.as_mut().unwrap().spec.ports = vec![port];
+        }
+        let signal = |signal| kill(Pid::from_raw(netd.0.id().cast_signed()), signal).unwrap();
+        signal(Signal::SIGSTOP);
+        agent.client.apply(plan(2, &Vec::from_iter(&vms))).unwrap();
+        std::thread::sleep(Duration::from_millis(200));
+        agent.client.apply(plan(3, &[])).unwrap();
+        std::thread::sleep(Duration::from_millis(500));
+        signal(Signal::SIGCONT);
+        agent.until("no VM", |report| report.vms.is_empty());
+        std::thread::sleep(Duration::from_millis(500));
+        assert!(!run("ip -o link").contains("bxv"), "{}", run("ip -o link"));
+    });
 }
 
 pub fn port_taken() {
