@@ -36,6 +36,8 @@ const MASK: u16 = 29;
 const KIND: u16 = 1;
 /// RTEXT_FILTER_SKIP_STATS.
 const SKIP_STATS: u32 = 1 << 3;
+/// How often a list that has changed while it was read is asked for again.
+const REPEATS_MAX: u32 = 5;
 
 /// A connection for lists.
 #[derive(Debug)]
@@ -60,6 +62,20 @@ impl Lister {
     /// # Errors
     /// The system's error.
     pub fn list(&self) -> io::Result<Vec<Link>> {
+        let (mut links, mut is_whole) = self.dump()?;
+        // Kernels before 6.9 can skip an interface if another one is removed meanwhile. On a host where that
+        // happens all the time, a list that may lack one is better than none.
+        for _ in 0..REPEATS_MAX {
+            if !is_whole {
+                (links, is_whole) = self.dump()?;
+            }
+        }
+        Ok(links)
+    }
+
+    /// The interfaces, and whether none came or went meanwhile.
+    fn dump(&self) -> io::Result<(Vec<Link>, bool)> {
+        let mut is_whole = true;
         let rest = [&[0; LINK_HEADER - FAMILY_HEADER][..], &encode(MASK, &SKIP_STATS.to_ne_bytes())].concat();
         let (mut links, mut buffer) = (Vec::new(), Vec::with_capacity(DATAGRAM_MAX));
         // A list that failed may have left parts of its reply.
@@ -72,8 +88,9 @@ impl Lister {
             // The kernel writes its replies during `send` and `recv`, so there is nothing to wait for.
             self.socket.recv(&mut buffer, MSG_DONTWAIT)?;
             for message in messages(&buffer) {
+                is_whole &= !message.is_interrupted;
                 if END.contains(&message.kind) {
-                    return error_of(message).map(|()| links);
+                    return error_of(message).map(|()| (links, is_whole));
                 }
                 links.extend(read_link(message.content).filter(|_| message.kind == NEW_LINK));
             }

@@ -20,6 +20,8 @@ const BATCH: [u16; 2] = [16, 17];
 const TABLES: u16 = 10;
 /// NLM_F_REQUEST.
 const REQUEST: u16 = 1;
+/// NLM_F_DUMP_INTR.
+const INTERRUPTED: u16 = 0x10;
 /// The bits of an attribute's type that say how its value is written (NLA_F_NESTED, NLA_F_NET_BYTEORDER).
 const FLAGS: u16 = 0xc000;
 
@@ -28,6 +30,8 @@ const FLAGS: u16 = 0xc000;
 pub struct Message<'a> {
     /// Its type.
     pub kind: u16,
+    /// The list that it belongs to has changed while it was read (NLM_F_DUMP_INTR).
+    pub is_interrupted: bool,
     /// The header of its family, then attributes.
     pub content: &'a [u8],
 }
@@ -38,9 +42,10 @@ pub fn messages(datagram: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let length = usize::try_from(u32::from_ne_bytes(*rest.first_chunk()?)).ok()?;
         let kind = u16::from_ne_bytes(*rest.get(4..)?.first_chunk()?);
+        let flags = u16::from_ne_bytes(*rest.get(6..)?.first_chunk()?);
         let content = rest.get(HEADER..length)?;
         rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(Message { kind, content })
+        Some(Message { kind, is_interrupted: flags & INTERRUPTED != 0, content })
     })
 }
 
@@ -121,6 +126,8 @@ mod tests {
         }
         let found: Vec<(u16, &[u8])> = messages(&datagram).map(|m| (m.kind, m.content)).collect();
         assert_eq!(found, [(3, b"abc".as_slice()), (4, b"")]);
+        datagram[6..8].copy_from_slice(&u16::try_from(nix::libc::NLM_F_DUMP_INTR).unwrap().to_ne_bytes());
+        assert_eq!(Vec::from_iter(messages(&datagram).map(|m| m.is_interrupted)), [true, false]);
         datagram.truncate(HEADER + 1);
         assert_eq!(messages(&datagram).count(), 0);
     }
