@@ -16,6 +16,9 @@ impl Named {
         for id in storage.volumes.keys().filter(|id| removed(id).is_some()) {
             self.volumes.entry(*id).or_default();
         }
+        if self.volumes.is_empty() {
+            return;
+        }
         let running = plan.vms.iter().filter(|vm| vm.run == Run::Running);
         let mounted: BTreeSet<VmId> = running.flat_map(|vm| &vm.mounts).map(|mount| mount.volume).collect();
         let incoming: BTreeSet<VmId> = plan.moves.incoming.iter().flat_map(MovePlan::ids).collect();

@@ -260,6 +260,7 @@ impl Host {
 
     /// Rebuilds the report of one VM. If it has changed, this wakes the requests that wait for a new report.
     pub fn refresh(&self, core: &mut Core, vm: VmId) {
+        core.note_mark(vm);
         let planned = core.planned.get(&vm).cloned();
         let snapshot = planned.as_ref().and_then(|plan| plan.fork).map(|fork| core.snapshots.state_of(&fork));
         let instance = core.instance;

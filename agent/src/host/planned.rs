@@ -83,11 +83,6 @@ impl Core {
         self.named.set_plan(plan, &mut self.strays);
         self.named.set_images(plan);
         self.storages.set_plan(&plan.storage.pools);
-        self.content = plan.blobs.iter().copied().collect();
-        // Most VMs have the content of the one before them.
-        for like in plan.vms.chunk_by(|one, next| one.blobs().eq(next.blobs())) {
-            self.content.extend(like.first().into_iter().flat_map(VmPlan::blobs));
-        }
     }
 
     /// Replaces the plan of one VM, and has the reconcile loop check the VM.
@@ -97,6 +92,12 @@ impl Core {
             Some(new) => self.planned.insert(vm, Arc::clone(new)),
             None => self.planned.remove(&vm),
         };
+        for blob in new.iter().flat_map(|new| new.blobs()) {
+            *self.content_users.entry(blob).or_default() += 1;
+        }
+        for blob in old.iter().flat_map(|old| old.blobs()) {
+            self.content_users.entry(blob).and_modify(|users| *users = users.saturating_sub(1));
+        }
         if new.as_ref().is_some_and(|new| self.must_republish(old.as_deref(), new)) {
             self.checks.soon(HostCheck::Nics);
             self.republished.insert(vm);
@@ -134,6 +135,8 @@ impl Core {
     }
 
     fn finish(&mut self, plan: Arc<HostPlan>, has_other_shapes: bool) {
+        self.content_users.retain(|_, users| *users > 0);
+        self.content = plan.blobs.iter().chain(self.content_users.keys()).copied().collect();
         let networks: BTreeMap<_, _> = plan.networks.iter().map(|n| (n.name.clone(), n.clone())).collect();
         self.network_failures.retain(|name, _| networks.contains_key(name));
         if networks != self.networks {

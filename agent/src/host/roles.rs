@@ -73,9 +73,21 @@ impl Core {
 
     /// The moves of which a VM is marked as incoming, or could be again after a power loss.
     pub(super) fn arriving_vms(&self) -> impl Iterator<Item = VmId> {
-        self.vms.values().filter_map(|entry| {
-            entry.recorded.as_ref().and_then(|it| Some(it.arrival?.id)).or(entry.receiving.unflushed)
-        })
+        self.marked.iter().filter_map(|vm| self.mark_of(*vm))
+    }
+
+    fn mark_of(&self, vm: VmId) -> Option<VmId> {
+        let entry = self.vms.get(&vm)?;
+        entry.recorded.as_ref().and_then(|it| Some(it.arrival?.id)).or(entry.receiving.unflushed)
+    }
+
+    /// Updates [`Self::arriving_vms`] after a change of a VM.
+    pub(super) fn note_mark(&mut self, vm: VmId) {
+        if self.mark_of(vm).is_some() {
+            self.marked.insert(vm);
+        } else {
+            self.marked.remove(&vm);
+        }
     }
 
     /// Whether a VM is no longer incoming in the plan, but still has its mark.

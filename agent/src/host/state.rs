@@ -87,6 +87,10 @@ pub struct Core {
     pub(super) report_log: ReportLog,
     /// All content that the stored plan names.
     pub(super) content: BTreeSet<BlobRef>,
+    /// How many planned VMs name each content.
+    pub(super) content_users: BTreeMap<BlobRef, usize>,
+    /// The VMs that had the mark of a move when they last changed.
+    pub(super) marked: BTreeSet<VmId>,
     /// A VM has started since the spare disks were last refilled.
     pub(crate) wants_spare_disks: bool,
     /// Unreported progress of a start: the revision at which it occurred, and the deadline for reporting it.

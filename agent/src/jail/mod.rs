@@ -7,7 +7,7 @@
 //! 2. Standard input and output are `/dev/null`, and standard error is a memory file of limited size. The
 //!    descriptors for the process get fixed numbers from 3, and all others are closed. The process has a
 //!    session of its own, so that nothing that ends the agent ends it, and it blocks no signal.
-//! 3. An empty read-only tmpfs becomes its root; the host's mounts are detached.
+//! 3. Its only mount is an empty read-only tmpfs, which it inherits from its launcher (`launcher.rs`).
 //! 4. Limits of the process: number of descriptors, no core file (it would hold the guest's memory), locked
 //!    memory, and size of a file (those that it writes to are on the host's disk).
 //! 5. No supplementary group, an empty bounding set, its own uid and gid, and no new privileges: the process
@@ -18,9 +18,8 @@
 
 use std::ffi::CString;
 use std::fs::File;
-use std::io::{self, Read};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -28,6 +27,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
+mod launcher;
 mod spawn;
 
 /// `MFD_EXEC` of Linux 6.3 (include/uapi/linux/memfd.h): the file may be executed even if the host forbids it
@@ -70,6 +70,10 @@ pub enum JailError {
 
 pub(crate) fn prepare<E: Into<io::Error>>(operation: &'static str) -> impl Fn(E) -> JailError {
     move |source| JailError::Prepare { operation, source: source.into() }
+}
+
+fn setup(step: &'static str) -> impl Fn(Errno) -> JailError {
+    move |errno| JailError::Setup { step, source: errno.into() }
 }
 
 /// A program that can be started in a jail. It is a sealed copy in memory, so replacing the file does not
@@ -163,7 +167,7 @@ pub struct JailCommand<'a> {
     pub arguments: Vec<CString>,
     /// Its cgroup, if any.
     pub cgroup: Option<BorrowedFd<'a>>,
-    /// A folder on which the empty root is mounted, in the mount namespace of the process only.
+    /// A folder on which the empty root is mounted, where the host does not see it.
     pub root: &'a Path,
     /// Its uid and gid.
     pub identity: u32,
@@ -196,43 +200,13 @@ pub struct JailedProcess {
 pub fn start(command: &JailCommand) -> Result<JailedProcess, JailError> {
     let stderr = Stderr::new()?;
     let null = File::options().read(true).write(true).open("/dev/null").map_err(prepare("open /dev/null"))?;
-    let (reader, writer) =
-        nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC).map_err(prepare("create a pipe"))?;
-    let root = CString::new(command.root.as_os_str().as_bytes()).map_err(|_| {
-        let source = io::ErrorKind::InvalidInput.into();
-        JailError::Prepare { operation: "use the path of the root folder", source }
-    })?;
     let streams = [null.as_fd(), null.as_fd(), stderr.0.as_fd()];
-    let all = streams.iter().chain(&command.descriptors).map(AsRawFd::as_raw_fd);
-    let mut child = spawn::Child::new(
-        all.collect(),
-        command.program.image.as_raw_fd(),
-        writer.as_raw_fd(),
-        &root,
-        command.identity,
-        command.file_bytes_max,
-        &command.arguments,
-    );
-    child.ends_with_caller = command.ends_with_caller;
-    let cgroup = command.cgroup.map(|fd| fd.as_raw_fd());
-    let (pid, pidfd) = spawn::clone_into(cgroup, &child).map_err(prepare("start a process"))?;
-    drop(writer);
-    // When the program is executed, the pipe closes without data.
-    let mut answer = Vec::new();
-    let read = File::from(reader).take(16).read_to_end(&mut answer);
-    let failure = match (read, answer.as_slice()) {
-        (Ok(_), []) => return Ok(JailedProcess { pid, pidfd, stderr }),
-        (Ok(_), [step, a, b, c, d]) => JailError::Setup {
-            step: spawn::step_name(*step),
-            source: io::Error::from_raw_os_error(i32::from_le_bytes([*a, *b, *c, *d])),
-        },
-        (Ok(_), _) => {
-            JailError::Setup { step: "report a failure", source: io::ErrorKind::InvalidData.into() }
-        }
-        (Err(source), _) => JailError::Prepare { operation: "read from the jail", source },
-    };
-    // After a failed step the process ends by itself. After an error of the agent it may still run.
-    let _ = crate::process::kill(&pidfd);
-    let _ = crate::process::reap(&pidfd);
-    Err(failure)
+    let own = std::iter::once(command.program.image.as_fd()).chain(command.cgroup);
+    let descriptors: Vec<BorrowedFd> =
+        own.chain(streams).chain(command.descriptors.iter().copied()).collect();
+    let JailCommand { identity, file_bytes_max, ends_with_caller, .. } = *command;
+    let (arguments, has_cgroup) = (command.arguments.clone(), command.cgroup.is_some());
+    let settings = spawn::Settings { arguments, identity, file_bytes_max, ends_with_caller, has_cgroup };
+    let (pid, pidfd) = launcher::start(command.root, settings, &descriptors)?;
+    Ok(JailedProcess { pid, pidfd, stderr })
 }

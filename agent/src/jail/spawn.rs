@@ -1,14 +1,20 @@
-//! `clone3`, and what the new process does before it executes the program. This is the only code of the agent
-//! that runs in a copy of a process with threads. So it makes only system calls on memory that was prepared
-//! before: no allocation, no lock, no panic.
+//! `clone3`, and what the new process does before it executes the program. Until then it shares the agent's
+//! memory, whose copy would take time for each VM of the host. So it makes only system calls on memory that was
+//! prepared before: no allocation, no lock, no panic.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::ffi::{CStr, CString, c_char, c_long, c_ulong};
 use std::io;
-use std::os::fd::{FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit};
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::waitpid;
+use nix::unistd::Pid;
+
+use super::{JailError, prepare, setup};
 
 /// Maximum number of descriptors of a process (`RLIMIT_NOFILE`): 32 vCPUs, 16 disks and 8 nics with their
 /// event descriptors, and 256 connections.
@@ -18,20 +24,30 @@ const LOCKED_BYTES_MAX: u64 = 16 << 20;
 /// Exit code of a process that could not set up its jail.
 const EXIT_CODE: c_long = 127;
 
+/// The parts of a [`JailCommand`](super::JailCommand) that are no descriptors.
+pub struct Settings {
+    pub arguments: Vec<CString>,
+    pub identity: u32,
+    pub file_bytes_max: u64,
+    pub ends_with_caller: bool,
+    pub has_cgroup: bool,
+}
+
+/// The operation that has failed, and the error code.
+type Failure = (&'static str, i32);
+
 /// Everything that the new process needs, prepared before it exists.
-pub struct Child<'a> {
+struct Child<'a> {
+    settings: &'a Settings,
     /// The descriptors that become 0, 1, 2, …
     targets: Vec<RawFd>,
     program: RawFd,
-    report: RawFd,
     /// Lowest number that is neither in use nor a target.
     free: RawFd,
-    root: &'a CStr,
-    identity: u32,
     arguments: Vec<*const c_char>,
     limits: [(c_long, libc::rlimit64); 4],
-    /// It is killed when the thread that has started it ends.
-    pub ends_with_caller: bool,
+    /// The new process writes this before it exits.
+    failure: Cell<Option<Failure>>,
 }
 
 /// A limit of `most`, or the one of this process if that is lower: raising it would need CAP_SYS_RESOURCE.
@@ -41,37 +57,18 @@ fn limit(kind: Resource, number: c_long, most: u64) -> (c_long, libc::rlimit64) 
 }
 
 impl<'a> Child<'a> {
-    pub fn new(
-        targets: Vec<RawFd>,
-        program: RawFd,
-        report: RawFd,
-        root: &'a CStr,
-        identity: u32,
-        file_bytes_max: u64,
-        arguments: &'a [CString],
-    ) -> Self {
-        let highest = targets.iter().copied().chain([program, report]).max().unwrap_or(0);
+    fn new(settings: &'a Settings, targets: Vec<RawFd>, program: RawFd) -> Self {
         let count = RawFd::try_from(targets.len()).unwrap_or(RawFd::MAX);
-        let mut words: Vec<*const c_char> = arguments.iter().map(|word| word.as_ptr()).collect();
-        words.push(std::ptr::null());
-        let free = highest.max(count.saturating_add(2)).saturating_add(1);
+        let free = targets.iter().copied().fold(program.max(count), RawFd::max).saturating_add(1);
+        let mut arguments: Vec<*const c_char> = settings.arguments.iter().map(|word| word.as_ptr()).collect();
+        arguments.push(std::ptr::null());
         let limits = [
             limit(Resource::RLIMIT_NOFILE, c_long::from(libc::RLIMIT_NOFILE), FILES_MAX),
             limit(Resource::RLIMIT_CORE, c_long::from(libc::RLIMIT_CORE), 0),
             limit(Resource::RLIMIT_MEMLOCK, c_long::from(libc::RLIMIT_MEMLOCK), LOCKED_BYTES_MAX),
-            limit(Resource::RLIMIT_FSIZE, c_long::from(libc::RLIMIT_FSIZE), file_bytes_max),
+            limit(Resource::RLIMIT_FSIZE, c_long::from(libc::RLIMIT_FSIZE), settings.file_bytes_max),
         ];
-        Self {
-            targets,
-            program,
-            report,
-            free,
-            root,
-            identity,
-            arguments: words,
-            limits,
-            ends_with_caller: false,
-        }
+        Self { settings, targets, program, free, arguments, limits, failure: Cell::new(None) }
     }
 }
 
@@ -99,8 +96,26 @@ fn unsigned(flags: i32) -> u64 {
     u64::from(flags.cast_unsigned())
 }
 
-/// Starts the new process. Returns its process id and pidfd.
-pub fn clone_into(cgroup: Option<RawFd>, child: &Child) -> io::Result<(i32, OwnedFd)> {
+/// Starts a process, and waits until it has executed the program. Returns its process id and pidfd.
+/// `descriptors` are the program, the cgroup if there is one, and then those that become 0, 1, 2, …
+pub fn start(settings: &Settings, descriptors: &[OwnedFd]) -> Result<(i32, OwnedFd), JailError> {
+    let mut numbers = descriptors.iter().map(AsRawFd::as_raw_fd);
+    let program = numbers.next().unwrap_or(-1);
+    let cgroup = settings.has_cgroup.then(|| numbers.next().unwrap_or(-1));
+    let child = Child::new(settings, numbers.collect(), program);
+    let (pid, pidfd) = clone_into(cgroup, &child).map_err(prepare("start a process"))?;
+    let Some((step, errno)) = child.failure.get() else { return Ok((pid, pidfd)) };
+    end(pid);
+    Err(setup(step)(Errno::from_raw(errno)))
+}
+
+/// Kills and reaps a child that nothing else knows of.
+pub fn end(pid: i32) {
+    // Both calls fail only if it is gone already.
+    let _ = kill(Pid::from_raw(pid), Signal::SIGKILL).and_then(|()| waitpid(Pid::from_raw(pid), None));
+}
+
+fn clone_into(cgroup: Option<RawFd>, child: &Child) -> io::Result<(i32, OwnedFd)> {
     let mut pidfd: RawFd = -1;
     let namespaces = libc::CLONE_NEWNS
         | libc::CLONE_NEWPID
@@ -109,7 +124,7 @@ pub fn clone_into(cgroup: Option<RawFd>, child: &Child) -> io::Result<(i32, Owne
         | libc::CLONE_NEWUTS
         | libc::CLONE_NEWCGROUP;
     let mut args = CloneArgs {
-        flags: unsigned(namespaces | libc::CLONE_PIDFD),
+        flags: unsigned(namespaces | libc::CLONE_PIDFD | libc::CLONE_VM | libc::CLONE_VFORK),
         pidfd: (&raw mut pidfd).expose_provenance() as u64,
         exit_signal: unsigned(libc::SIGCHLD),
         ..CloneArgs::default()
@@ -118,15 +133,31 @@ pub fn clone_into(cgroup: Option<RawFd>, child: &Child) -> io::Result<(i32, Owne
         args.flags |= CLONE_INTO_CGROUP;
         args.cgroup = unsigned(cgroup);
     }
-    // SAFETY: without CLONE_VM and without a stack this is a fork: both processes continue here, each with
-    // its own memory. The kernel writes one descriptor to `pidfd`, which outlives the call. The copy runs
-    // only `run_child`, which allocates nothing, takes no lock that another thread may have held at this
-    // moment, and never returns.
-    let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw const args, size_of::<CloneArgs>()) };
-    if pid == 0 {
-        run_child(child);
+    let answer: c_long;
+    // SAFETY: this is a vfork: the kernel suspends this thread until the new process has executed a program or
+    // has ended. That process uses the free part of this stack, and never returns from `run_child`, so it
+    // changes no frame of this thread. It writes only `child.failure` and this thread's `errno`, allocates
+    // nothing and takes no lock. The kernel writes one descriptor to `pidfd`, which outlives the call.
+    unsafe {
+        std::arch::asm!(
+            "syscall",
+            "test rax, rax",
+            "jnz 2f",
+            "mov rdi, rdx",
+            "call {run}",
+            "2:",
+            run = sym run_child,
+            inout("rax") libc::SYS_clone3 => answer,
+            in("rdi") &raw const args,
+            in("rsi") size_of::<CloneArgs>(),
+            in("rdx") child,
+            clobber_abi("C"),
+        );
     }
-    let pid = i32::try_from(Errno::result(pid)?).map_err(io::Error::other)?;
+    let pid = i32::try_from(answer).map_err(io::Error::other)?;
+    if pid < 0 {
+        return Err(io::Error::from_raw_os_error(-pid));
+    }
     // SAFETY: the kernel has just created this descriptor for us, and nothing else uses it.
     Ok((pid, unsafe { OwnedFd::from_raw_fd(pidfd) }))
 }
@@ -140,11 +171,10 @@ enum Arg<'a> {
     Words(&'a [*const c_char]),
     Limit(&'a libc::rlimit64),
     Mask(&'a u64),
-    Bytes(&'a [u8]),
     Null,
 }
 
-use Arg::{Bytes, Flags, Limit, Mask, Null, Number, Text, Words};
+use Arg::{Flags, Limit, Mask, Null, Number, Text, Words};
 
 fn fd(number: RawFd) -> Arg<'static> {
     Number(c_long::from(number))
@@ -159,7 +189,6 @@ fn call(number: c_long, args: [Arg; 5]) -> Result<c_long, i32> {
         Words(words) => words.as_ptr() as c_long,
         Limit(limit) => std::ptr::from_ref(limit) as c_long,
         Mask(mask) => std::ptr::from_ref(mask) as c_long,
-        Bytes(bytes) => bytes.as_ptr() as c_long,
         Null => 0,
     });
     // SAFETY: each pointer comes from a reference that lives until the call returns. The calls in this file
@@ -168,100 +197,67 @@ fn call(number: c_long, args: [Arg; 5]) -> Result<c_long, i32> {
     if answer == -1 { Err(Errno::last_raw()) } else { Ok(answer) }
 }
 
-/// Names of the setup steps, for error messages.
-const SETUP_STEPS: [&str; 14] = [
-    "hand over descriptors",
-    "unblock signals",
-    "start a session",
-    "make its mounts private",
-    "mount an empty root",
-    "enter the empty root",
-    "detach the host's mounts",
-    "set its host name",
-    "set its limits",
-    "drop its supplementary groups",
-    "empty its bounding set",
-    "switch to the VM's user",
-    "set no_new_privs",
-    "execute the program",
-];
-
-/// The name of a setup step.
-pub fn step_name(number: u8) -> &'static str {
-    SETUP_STEPS.get(usize::from(number)).copied().unwrap_or("do something unknown")
-}
-
-fn run_child(child: &Child) -> ! {
-    // First move the pipe away from the numbers that passed descriptors will get.
-    let copy = [fd(child.report), fd(child.free), fd(libc::O_CLOEXEC), Null, Null];
-    let (pipe, (step, errno)) = match call(libc::SYS_dup3, copy) {
-        Err(errno) => (child.report, (0, errno)),
-        Ok(_) => {
-            let Err(failure) = set_up_jail(child);
-            (child.free, failure)
-        }
-    };
-    let [a, b, c, d] = errno.to_le_bytes();
-    let report = [step, a, b, c, d];
-    let _ = call(libc::SYS_write, [fd(pipe), Bytes(&report), Number(5), Null, Null]);
+extern "C" fn run_child(child: &Child) -> ! {
+    let Err(failure) = set_up_jail(child);
+    child.failure.set(Some(failure));
     loop {
         let _ = call(libc::SYS_exit_group, [Number(EXIT_CODE), Null, Null, Null, Null]);
     }
 }
 
-/// Runs all setup steps in order. Returns the number of the one that failed, and the error code.
-fn set_up_jail(child: &Child) -> Result<Infallible, (u8, i32)> {
-    let at = |step: u8| move |errno: i32| (step, errno);
-    pass_descriptors(child).map_err(at(0))?;
+/// Runs all setup steps in order. Returns only if one fails.
+fn set_up_jail(child: &Child) -> Result<Infallible, Failure> {
+    let at = |step: &'static str| move |errno: i32| (step, errno);
+    pass_descriptors(child).map_err(at("hand over descriptors"))?;
 
     let no_signal = 0_u64;
     let set = [Number(c_long::from(libc::SIG_SETMASK)), Mask(&no_signal), Null, Number(8), Null];
-    call(libc::SYS_rt_sigprocmask, set).map_err(at(1))?;
-    call(libc::SYS_setsid, [Null; 5]).map_err(at(2))?;
-    enter_empty_root(child.root)?;
-    call(libc::SYS_sethostname, [Text(c"vm"), Number(2), Null, Null, Null]).map_err(at(7))?;
+    call(libc::SYS_rt_sigprocmask, set).map_err(at("unblock signals"))?;
+    call(libc::SYS_setsid, [Null; 5]).map_err(at("start a session"))?;
+    call(libc::SYS_sethostname, [Text(c"vm"), Number(2), Null, Null, Null])
+        .map_err(at("set its host name"))?;
 
     for (number, value) in &child.limits {
         let args = [Number(0), Number(*number), Limit(value), Null, Null];
-        call(libc::SYS_prlimit64, args).map_err(at(8))?;
+        call(libc::SYS_prlimit64, args).map_err(at("set its limits"))?;
     }
 
-    call(libc::SYS_setgroups, [Null; 5]).map_err(at(9))?;
+    call(libc::SYS_setgroups, [Null; 5]).map_err(at("drop its supplementary groups"))?;
     for capability in 0..64 {
         let drop = [fd(libc::PR_CAPBSET_DROP), Number(capability), Null, Null, Null];
         match call(libc::SYS_prctl, drop) {
             Ok(_) => {}
             // The previous capability was the last one of this kernel.
             Err(libc::EINVAL) => break,
-            Err(errno) => return Err((10, errno)),
+            Err(errno) => return Err(("empty its bounding set", errno)),
         }
     }
-    let id = Number(c_long::from(child.identity));
-    call(libc::SYS_setresgid, [id, id, id, Null, Null]).map_err(at(11))?;
-    call(libc::SYS_setresuid, [id, id, id, Null, Null]).map_err(at(11))?;
-    if child.ends_with_caller {
+    let id = Number(c_long::from(child.settings.identity));
+    call(libc::SYS_setresgid, [id, id, id, Null, Null]).map_err(at("switch to the VM's user"))?;
+    call(libc::SYS_setresuid, [id, id, id, Null, Null]).map_err(at("switch to the VM's user"))?;
+    if child.settings.ends_with_caller {
         // After the switch to the user, which would clear it.
         let signal = [fd(libc::PR_SET_PDEATHSIG), fd(libc::SIGKILL), Null, Null, Null];
-        call(libc::SYS_prctl, signal).map_err(at(8))?;
+        call(libc::SYS_prctl, signal).map_err(at("set its limits"))?;
     }
     let no_new = [fd(libc::PR_SET_NO_NEW_PRIVS), Number(1), Null, Null, Null];
-    call(libc::SYS_prctl, no_new).map_err(at(12))?;
+    call(libc::SYS_prctl, no_new).map_err(at("set no_new_privs"))?;
 
     let environment = [std::ptr::null()];
-    let program = fd(child.free.saturating_add(1));
+    let program = fd(child.free);
     let words = [program, Text(c""), Words(&child.arguments), Words(&environment), fd(libc::AT_EMPTY_PATH)];
     match call(libc::SYS_execveat, words) {
-        Err(errno) => Err((13, errno)),
-        Ok(_) => Err((13, 0)),
+        Err(errno) => Err(("execute the program", errno)),
+        Ok(_) => Err(("execute the program", 0)),
     }
 }
 
 /// Gives the descriptors their numbers and closes all others. First copies everything above all numbers that
-/// are needed, because a target may be the number of another source. The pipe and the program stay there, and
-/// close when the program runs.
+/// are needed, because a target may be the number of another source. The program stays there, and closes when
+/// it runs.
 fn pass_descriptors(child: &Child) -> Result<(), i32> {
     let keep = fd(libc::O_CLOEXEC);
-    let (report, program, above) = (child.free, child.free.saturating_add(1), child.free.saturating_add(2));
+    let (program, above) = (child.free, child.free.saturating_add(1));
     call(libc::SYS_dup3, [fd(child.program), fd(program), keep, Null, Null])?;
     let mut high = above;
     for source in &child.targets {
@@ -274,23 +270,7 @@ fn pass_descriptors(child: &Child) -> Result<(), i32> {
         target = target.saturating_add(1);
     }
     let last = Flags(c_ulong::from(u32::MAX));
-    call(libc::SYS_close_range, [fd(target), fd(report.saturating_sub(1)), Null, Null, Null])?;
+    call(libc::SYS_close_range, [fd(target), fd(program.saturating_sub(1)), Null, Null, Null])?;
     call(libc::SYS_close_range, [fd(above), last, Null, Null, Null])?;
-    Ok(())
-}
-
-/// Mounts an empty read-only tmpfs and makes it the root (`pivot_root(2)`, "pivot_root(".", ".")").
-fn enter_empty_root(root: &CStr) -> Result<(), (u8, i32)> {
-    let at = |step: u8| move |errno: i32| (step, errno);
-    let private = Flags(libc::MS_REC | libc::MS_PRIVATE);
-    call(libc::SYS_mount, [Null, Text(c"/"), Null, private, Null]).map_err(at(3))?;
-    let flags = Flags(libc::MS_RDONLY | libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC);
-    let options = Text(c"mode=0555,size=4k,nr_inodes=2");
-    call(libc::SYS_mount, [Text(c"tmpfs"), Text(root), Text(c"tmpfs"), flags, options]).map_err(at(4))?;
-    call(libc::SYS_chdir, [Text(root), Null, Null, Null, Null]).map_err(at(5))?;
-    call(libc::SYS_pivot_root, [Text(c"."), Text(c"."), Null, Null, Null]).map_err(at(5))?;
-    let detach = fd(libc::MNT_DETACH);
-    call(libc::SYS_umount2, [Text(c"."), detach, Null, Null, Null]).map_err(at(6))?;
-    call(libc::SYS_chdir, [Text(c"/"), Null, Null, Null, Null]).map_err(at(6))?;
     Ok(())
 }

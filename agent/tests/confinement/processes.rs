@@ -84,7 +84,7 @@ fn a_jail_that_cannot_be_set_up_names_the_step_that_failed() {
     assert_eq!(failure(command(&program, &root)), "the jailed process could not execute the program");
     let (missing, invalid) = (stage.at("missing"), stage.at("a\0b"));
     assert_eq!(failure(command(&program, &missing)), "the jailed process could not mount an empty root");
-    assert_eq!(failure(command(&program, &invalid)), "cannot use the path of the root folder");
+    assert_eq!(failure(command(&program, &invalid)), "the jailed process could not mount an empty root");
     let no_cgroup = File::open(&root).unwrap();
     let outside = JailCommand { cgroup: Some(no_cgroup.as_fd()), ..command(&program, &root) };
     assert_eq!(failure(outside), "cannot start a process");
