@@ -188,7 +188,8 @@ impl Freezer {
         self.state().has_heard_node = true;
     }
 
-    /// The lease, if it has not ended and no node has spoken for it since this agent started.
+    /// The lease, if it has not ended and no node has renewed it since this agent started. It is `None` after
+    /// a plan of another cluster.
     pub fn lease_without_node(&self) -> Option<Lease> {
         let state = self.state();
         state.lease.clone().filter(|_| !state.has_heard_node && !state.is_over())

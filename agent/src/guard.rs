@@ -14,7 +14,8 @@
 //!   longer planned: an agent that died before it ended such a VM has not reported that it is gone.
 //! * `CGROUP/vm-VMID`: the VMs that exist.
 //!
-//! The guard never thaws a VM. The agent does, once it has a lease again, after asking the kernel what is frozen.
+//! The guard never thaws a VM whose lease has ended. The agent does, once it has a lease again, after asking
+//! the kernel what is frozen.
 //! The agent replaces the lease, and the guard acts on it, only while holding `RUN/lease.lock`. So no VM is
 //! frozen while its lease is being renewed. An agent that was stopped while it held this lock delays the
 //! guard by [`LOCK_TIME_MAX`] at most.

@@ -131,7 +131,7 @@ pub fn follow_node(host: &Host) {
         let replaced = if lease == before { Ok(false) } else { replace_lease(host, Some(lease)) };
         drop(one_at_a_time);
         match replaced {
-            // VMs that are not adopted yet would be taken for launches. `run` reads what is frozen later.
+            // VMs that are not adopted yet would be mistaken for starting ones. `run` reads the states later.
             Ok(true) => announce_change(host, false),
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot store the lease"),

@@ -1,7 +1,7 @@
 //! Lists all interfaces, and reads the kernel's messages about them.
 //!
-//! rtnetlink decodes all of the about 100 attributes of each interface, which takes most of a second for 10,000
-//! nics. No nic can be made meanwhile.
+//! rtnetlink decodes all of the about 100 attributes of each interface, which takes most of a second for
+//! 10,000 nics. No nic can be made meanwhile.
 
 use std::io;
 
@@ -62,15 +62,14 @@ impl Lister {
     /// # Errors
     /// The system's error.
     pub fn list(&self) -> io::Result<Vec<Link>> {
-        let (mut links, mut is_whole) = self.dump()?;
         // Kernels before 6.9 can skip an interface if another one is removed meanwhile. On a host where that
         // happens all the time, a list that may lack one is better than none.
         for _ in 0..REPEATS_MAX {
-            if !is_whole {
-                (links, is_whole) = self.dump()?;
+            if let (links, true) = self.dump()? {
+                return Ok(links);
             }
         }
-        Ok(links)
+        self.dump().map(|(links, _)| links)
     }
 
     /// The interfaces, and whether none came or went meanwhile.

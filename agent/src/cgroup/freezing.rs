@@ -11,14 +11,14 @@ use super::{CgroupError, CgroupTree, file_error, own, wait_for_event, words, wri
 const FREEZE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Pause between two checks of threads that must stop.
 const FREEZE_LOOK: Duration = Duration::from_millis(5);
-/// From this many VMs on, the root is frozen first. Fewer take about a millisecond, which is no reason to pause
-/// the VMs that keep running.
+/// From this many VMs on, the root is frozen first. Fewer take about a millisecond, which is no reason to
+/// pause the VMs that keep running.
 const MANY: usize = 32;
 
 impl CgroupTree {
     /// Calls `freeze_each`, which freezes `count` leaves. If these are many, one write to the root stops all
-    /// processes first. The kernel still visits each thread, but needs no system calls for each leaf. The other
-    /// leaves pause until `freeze_each` returns.
+    /// processes first. The kernel still visits each thread, but needs no system calls for each leaf. The
+    /// other leaves pause until `freeze_each` returns.
     ///
     /// If this process dies in between, the root stays frozen: see [`Self::is_root_frozen`].
     ///

@@ -292,6 +292,7 @@ impl Host {
         if unwanted && core.vms.get(&vm).is_some_and(done) {
             core.vms.remove(&vm);
             core.names.remove(&vm);
+            core.note_mark(vm);
             core.note_change(vm);
             core.revision += 1;
             self.report_changed.notify_all();

@@ -189,20 +189,12 @@ impl Templates {
     }
 
     /// Adds a template. Those that were unused for longest make room for it; if they cannot, it is dropped.
-    pub fn add(&self, shape: Shape, template: Template, now: Instant) {
-        self.insert(shape, (template, Some(now)), now);
-    }
-
-    /// Adds a template that no VM has asked for. Until one does, it makes room for any other.
-    pub fn add_unused(&self, shape: Shape, template: Template, now: Instant) {
-        self.insert(shape, (template, None), now);
-    }
-
-    fn insert(&self, shape: Shape, (template, used): (Template, Option<Instant>), now: Instant) {
+    /// If no VM has asked for it, it is not `is_used`, and makes room for any other.
+    pub fn add(&self, shape: Shape, template: Template, is_used: bool, now: Instant) {
         let mut shelf = self.shelf();
         let Some(displaced) = shelf.displaced(template.bytes(), now) else { return };
         let removed: Vec<_> = displaced.iter().map(|shape| shelf.ready.remove(shape)).collect();
-        shelf.ready.insert(shape, (Arc::new(template), used));
+        shelf.ready.insert(shape, (Arc::new(template), is_used.then_some(now)));
         // Closing their files frees blocks of the disk. No start must wait for that.
         drop(shelf);
         drop(removed);
@@ -271,7 +263,7 @@ mod tests {
         templates.fail(&shape(64), "no memory", now);
         assert_eq!(templates.status(now), TemplateStatus::Failed("no memory".into()));
         assert_eq!(templates.status(now + 2 * FORGOTTEN), TemplateStatus::Ready(0));
-        templates.add(shape(64), template(), now);
+        templates.add(shape(64), template(), true, now);
         assert_eq!(templates.status(now), TemplateStatus::Ready(1));
         assert!(!templates.wants(&shape(128), 1, now));
         assert_eq!(templates.status(now), TemplateStatus::Full);
@@ -287,13 +279,13 @@ mod tests {
             [TemplateLimits { count: 2, bytes: 9 * bytes }, TemplateLimits { count: 9, bytes: 2 * bytes }]
         {
             let (templates, begin) = (Templates::new(limits), Instant::now());
-            templates.add(shape(64), template(), begin);
-            templates.add(shape(128), template(), begin + MINUTE);
+            templates.add(shape(64), template(), true, begin);
+            templates.add(shape(128), template(), true, begin + MINUTE);
             assert!(!templates.wants(&shape(256), bytes, begin + 9 * MINUTE));
             assert!(templates.take(&shape(64), begin + 9 * MINUTE).is_some());
             let later = begin + 12 * MINUTE;
             assert!(templates.wants(&shape(256), bytes, later));
-            templates.add(shape(256), template(), later);
+            templates.add(shape(256), template(), true, later);
             assert_eq!([64, 128, 256].map(|mib| templates.get(&shape(mib)).is_some()), [true, false, true]);
             assert!(!templates.wants(&shape(512), 10 * bytes, later + 99 * MINUTE), "it is too large");
         }
@@ -304,7 +296,7 @@ mod tests {
         let (templates, now) = (Templates::new(TemplateLimits { count: 1, bytes: 1 << 30 }), Instant::now());
         let recent = [shape(64), shape(128)];
         assert!(templates.has_room_beside(&recent, &shape(64), now));
-        templates.add_unused(shape(64), template(), now);
+        templates.add(shape(64), template(), false, now);
         assert!(!templates.has_room_beside(&recent, &shape(128), now));
         assert!(templates.wants(&shape(128), 1, now));
         templates.take(&shape(64), now).unwrap();
@@ -318,7 +310,7 @@ mod tests {
         for limits in [TemplateLimits { count: 2, ..wide }, TemplateLimits { bytes: 2 * bytes, ..wide }] {
             let (templates, begin) = (Templates::new(wide), Instant::now());
             for (mib, minutes) in [(64, 1_u32), (128, 0), (256, 2)] {
-                templates.add(shape(mib), template(), begin + minutes * MINUTE);
+                templates.add(shape(mib), template(), true, begin + minutes * MINUTE);
             }
             templates.set_limits(limits);
             assert_eq!([64, 128, 256].map(|mib| templates.get(&shape(mib)).is_some()), [true, false, true]);

@@ -1,8 +1,8 @@
 //! The threads that create jailed processes. Each thread that starts such processes has one.
 //!
-//! A new process copies the descriptors and the mounts of its parent, and `pivot_root` visits each thread of the
-//! host. With thousands of VMs, that takes longer than the rest of a launch. So a launcher has its own nearly
-//! empty table of descriptors, and a mount namespace that has only the empty root.
+//! A new process copies the descriptors and the mounts of its parent, and `pivot_root` visits each thread of
+//! the host. With thousands of VMs, that takes longer than the rest of a launch. So a launcher has its own
+//! small table of descriptors, and a mount namespace that has only the empty root.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -23,12 +23,12 @@ use super::spawn::{self, Settings};
 use super::{JailError, prepare, setup};
 
 thread_local! {
-    /// It ends with this thread.
+    /// This thread's launcher, which ends with it.
     static LAUNCHER: RefCell<Option<Launcher>> = const { RefCell::new(None) };
 }
 
-/// The ends of a launcher's channels that its caller has. Descriptors travel through the socket, because their
-/// numbers mean nothing to the other thread.
+/// The caller's side of a launcher. Descriptors travel through the socket, because their numbers mean nothing
+/// to the other thread.
 struct Launcher {
     root: PathBuf,
     socket: OwnedFd,
@@ -36,8 +36,8 @@ struct Launcher {
     replies: Receiver<Result<i32, JailError>>,
 }
 
-/// Starts a process with an empty root on `root`. Returns its process id and pidfd. `descriptors` are those of
-/// [`spawn::start`].
+/// Starts a process with an empty root on `root`. Returns its process id and pidfd. `descriptors` are those
+/// of [`spawn::start`].
 pub fn start(
     root: &Path,
     settings: Settings,
@@ -115,8 +115,8 @@ fn isolate(socket: RawFd) -> Result<OwnedFd, JailError> {
 /// Makes an empty read-only tmpfs the only mount of this thread (`pivot_root(2)`, "pivot_root(".", ".")").
 fn enter_empty_root(root: &Path) -> Result<(), JailError> {
     let none = None::<&str>;
-    unshare(CloneFlags::CLONE_NEWNS)
-        .and_then(|()| mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none))
+    unshare(CloneFlags::CLONE_NEWNS).map_err(prepare("create a mount namespace"))?;
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
         .map_err(setup("make its mounts private"))?;
     let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     mount(Some("tmpfs"), root, Some("tmpfs"), flags, Some("mode=0555,size=4k,nr_inodes=2"))

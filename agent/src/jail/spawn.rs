@@ -1,5 +1,5 @@
 //! `clone3`, and what the new process does before it executes the program. Until then it shares the agent's
-//! memory, whose copy would take time for each VM of the host. So it makes only system calls on memory that was
+//! memory, because copying that takes longer with more VMs. So it makes only system calls on memory that was
 //! prepared before: no allocation, no lock, no panic.
 
 use std::cell::Cell;
@@ -24,7 +24,7 @@ const LOCKED_BYTES_MAX: u64 = 16 << 20;
 /// Exit code of a process that could not set up its jail.
 const EXIT_CODE: c_long = 127;
 
-/// The parts of a [`JailCommand`](super::JailCommand) that are no descriptors.
+/// The parts of a [`JailCommand`](super::JailCommand) that are not descriptors.
 pub struct Settings {
     pub arguments: Vec<CString>,
     pub identity: u32,
@@ -134,8 +134,8 @@ fn clone_into(cgroup: Option<RawFd>, child: &Child) -> io::Result<(i32, OwnedFd)
         args.cgroup = unsigned(cgroup);
     }
     let answer: c_long;
-    // SAFETY: this is a vfork: the kernel suspends this thread until the new process has executed a program or
-    // has ended. That process uses the free part of this stack, and never returns from `run_child`, so it
+    // SAFETY: this is a vfork: the kernel suspends this thread until the new process has executed a program
+    // or has ended. That process uses the free part of this stack, and never returns from `run_child`, so it
     // changes no frame of this thread. It writes only `child.failure` and this thread's `errno`, allocates
     // nothing and takes no lock. The kernel writes one descriptor to `pidfd`, which outlives the call.
     unsafe {
@@ -238,7 +238,7 @@ fn set_up_jail(child: &Child) -> Result<Infallible, Failure> {
     if child.settings.ends_with_caller {
         // After the switch to the user, which would clear it.
         let signal = [fd(libc::PR_SET_PDEATHSIG), fd(libc::SIGKILL), Null, Null, Null];
-        call(libc::SYS_prctl, signal).map_err(at("set its limits"))?;
+        call(libc::SYS_prctl, signal).map_err(at("tie its life to the agent"))?;
     }
     let no_new = [fd(libc::PR_SET_NO_NEW_PRIVS), Number(1), Null, Null, Null];
     call(libc::SYS_prctl, no_new).map_err(at("set no_new_privs"))?;

@@ -19,7 +19,7 @@ use blixard_agent_api::VmPlan;
 
 use crate::error::sentence;
 use crate::host::Host;
-use crate::host::templates::{Task, Templates};
+use crate::host::templates::Task;
 use crate::shape::Shape;
 use crate::template_files::Template;
 use crate::volume::Space;
@@ -32,12 +32,12 @@ pub fn run(host: &Host) -> ! {
         match host.templates.next_task() {
             Task::Make(shape) => {
                 host.templates.add_task(Task::LookAhead);
-                provide(host, shape, Templates::add);
+                provide(host, shape, true);
             }
             // One at a time, so that the shapes that VMs ask for come first.
             Task::LookAhead => {
                 if let Some(shape) = ahead.next(host) {
-                    provide(host, shape, Templates::add_unused);
+                    provide(host, shape, false);
                     host.templates.add_task(Task::LookAhead);
                 }
             }
@@ -50,7 +50,7 @@ pub fn run(host: &Host) -> ! {
     }
 }
 
-fn provide(host: &Host, shape: Shape, add: fn(&Templates, Shape, Template, Instant)) {
+fn provide(host: &Host, shape: Shape, is_used: bool) {
     let begin = Instant::now();
     if !host.templates.wants(&shape, shape.template_bytes(), begin) {
         return;
@@ -58,7 +58,7 @@ fn provide(host: &Host, shape: Shape, add: fn(&Templates, Shape, Template, Insta
     match make::make(host, &shape) {
         Ok(template) => {
             let (vcpus, memory_mib, mib) = (shape.vcpus, shape.memory_mib, template.bytes() >> 20);
-            add(&host.templates, shape, template, Instant::now());
+            host.templates.add(shape, template, is_used, Instant::now());
             tracing::info!(vcpus, memory_mib, mib, ms = begin.elapsed().as_millis(), "template made");
         }
         Err(error) => give_up(host, &shape, &sentence(&error)),

@@ -157,7 +157,8 @@ pub(crate) mod tests {
 
     type Records = BTreeMap<RecordKey, Option<Vec<u8>>>;
 
-    /// The records that concern a planner, unless they are too many. The marks of the state belong to the test.
+    /// The records that concern a planner, unless they are too many. The marks of the state belong to the
+    /// test.
     fn records(state: &State) -> Option<Records> {
         let keys = state.vms().nth(100).is_none().then(|| state.keys())?;
         Some(

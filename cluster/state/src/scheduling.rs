@@ -43,8 +43,8 @@ pub fn node_info(node: &NodeRecord) -> NodeInfo {
     }
 }
 
-/// The memory that a new node reserves for its host, in MiB: 512 MiB for its kernel and services, and 1/32 for
-/// what VMs cost beyond their guests, which is up to 4 MiB each. A small host reserves at most a quarter.
+/// The memory that a new node reserves for its host, in MiB: 512 MiB for its kernel and services, and 1/32
+/// for what VMs cost beyond their guests, which is up to 4 MiB each. A small host reserves at most a quarter.
 pub(crate) fn usual_reserve_mib(memory_mib: u64) -> u64 {
     (512 + memory_mib / 32).min(memory_mib / 4)
 }

@@ -28,7 +28,8 @@ impl State {
         Some(Defaults { cluster, project, effective: project.or(cluster).or(built_in), estimate_mib_max })
     }
 
-    /// Whether the cluster was created to choose sizes that suit its hosts, and its feature level allows that.
+    /// Whether the cluster was created to choose sizes that suit its hosts, and its feature level allows
+    /// that.
     pub(crate) fn has_automatic_sizes(&self) -> bool {
         self.cluster().is_some_and(|cluster| cluster.automatic_sizes && cluster.feature_level >= SIZES_LEVEL)
     }
