@@ -180,7 +180,16 @@ impl Program {
 }
 
 fn configure_cloud_hypervisor(command: &mut Command, shape: &Shape) {
-    command.args(["--cpus", "boot=1", "--serial", "tty", "--console", "off", "--cmdline", &shape.cmdline]);
+    command.args([
+        "--cpus",
+        "boot=1,core_scheduling=off",
+        "--serial",
+        "tty",
+        "--console",
+        "off",
+        "--cmdline",
+        &shape.cmdline,
+    ]);
     command.arg("--memory").arg(format!("size={}M", shape.memory_mib)).arg("--kernel").arg(&shape.kernel);
     if let Some(initramfs) = &shape.initramfs {
         command.arg("--initramfs").arg(initramfs);

@@ -17,7 +17,7 @@ use crate::table::say;
 pub struct Options {
     #[command(flatten)]
     contest: Contest,
-    /// The program of Cloud Hypervisor, as a further peer. It needs an ELF kernel.
+    /// The program of Cloud Hypervisor, as a further peer. An ELF kernel needs a PVH entry for it.
     #[arg(long)]
     cloud_hypervisor: Option<PathBuf>,
     /// The kernel: a bzImage or an ELF vmlinux.

@@ -32,7 +32,7 @@ pub fn page(report: &Report, main: &str, others: &[String]) -> String {
                 h1 { (title) }
                 @if let Some(note) = &report.note { p.note { strong { (printable(note)) } } }
                 @for warning in &report.warnings { p.note { "Warning: " (printable(warning)) } }
-                p { "The VMs are " (printable(&summary::guests(&report.guests))) "." }
+                p { "The host ran " (printable(&summary::guests(&report.guests))) "." }
                 p { "End of the run: " (printable(&report.end.message)) }
                 @if let Some(next) = &report.end.suggestion { p { "Try: " code { (printable(next)) } } }
                 figure { (PreEscaped(main)) }

@@ -43,7 +43,7 @@ pub fn cells(step: &Step) -> [String; COLUMNS.len()] {
 /// What the VMs are.
 pub fn guests(guests: &Guests) -> String {
     let what = match &guests.image {
-        Some(image) => format!("Linux guests ({image})"),
+        Some(image) => format!("VMs of the image {image}"),
         None => "small guests (no Linux)".into(),
     };
     format!("{what} with {} vCPU, {} MiB and a nic", guests.vcpus, guests.memory_mib)
