@@ -14,7 +14,7 @@ installed=$(realpath -m "${INSTALLED:-$programs}")
 paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 reboot thin-pool"
 paired+=" selinux rpm api backups ceph-pool compose-files registry"
 # A host with several emulated processors slows down badly if they must wait for real ones.
-alone="slow simulation lab data first-hour release web-application images small-guests system-calls rig kernels"
+alone="slow simulation lab data crowd first-hour release web-application images small-guests system-calls rig kernels"
 alone+=" php-application disaster ceph-manual ceph-lab ceph-rig cargo docker mesh-13 mesh-12 operations"
 alone+=" maintenance-lab maintenance-rig"
 
@@ -81,7 +81,13 @@ suite_simulation() {
 suite_data() {
     sh tests/prerequisites.sh unit ceph
     BLIXARD_PROGRAMS=$installed DATA_SEEDS=${DATA_SEEDS:-0..2000} DATA_LOGS=$work \
-        sh tests/nextest.sh --workspace --test data --run-ignored all --test-threads $((6 * $(nproc)))
+        sh tests/nextest.sh --workspace --test data --run-ignored all --test-threads $((6 * $(nproc))) \
+        -E 'not test(/^crowd::/)'
+}
+
+suite_crowd() {
+    BLIXARD_PROGRAMS=$installed DATA_LOGS=$work \
+        sh tests/nextest.sh --workspace --test data --run-ignored all --no-capture -E 'test(/^crowd::/)'
 }
 
 suite_compose_files() {

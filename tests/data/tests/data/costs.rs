@@ -1,4 +1,4 @@
-//! What a start costs, in counts that do not depend on the speed of the machine.
+//! What a start and a removal cost, in counts that do not depend on the speed of the machine.
 
 use std::fs;
 
@@ -36,7 +36,7 @@ fn the_vmm_stays_small(_: &Cluster) {
     assert!(bytes <= VMM_BYTES_MAX, "the VMM has {bytes} bytes, and the limit is {VMM_BYTES_MAX}");
 }
 
-fn count_start(c: &Cluster) -> Counts {
+fn count(c: &Cluster, command: &str) -> Counts {
     let revision = || c.get("/v1/projects/default/vms?limit=1")["revision"].as_u64().unwrap();
     let pids = SERVICES.map(|service| c.pid(service, 1).unwrap().to_string());
     c.quietly("rm -rf calls; mkdir calls");
@@ -51,7 +51,7 @@ fn count_start(c: &Cluster) -> Counts {
             .all(|it| !it.contains("TracerPid:\t0"))
     };
     until("strace has attached", || pids.iter().all(is_traced));
-    assert!(c.quietly(RUN).is_good);
+    assert!(c.quietly(command).is_good, "{command}");
     // The second plan of a start says that the VM has a disk now.
     std::thread::sleep(std::time::Duration::from_millis(300));
     assert!(c.quietly("pkill -INT -x strace; while pgrep -x -r RSD strace; do sleep 0.01; done").is_good);
@@ -72,9 +72,16 @@ fn count_start(c: &Cluster) -> Counts {
     counts
 }
 
-/// The least of several starts. Some of them coincide with work that recurs, such as a whole report.
-fn least(c: &Cluster) -> Counts {
-    let all: Vec<Counts> = (0..5).map(|_| count_start(c)).collect();
+/// The costs of a start and of a removal.
+fn measure(c: &Cluster) -> [Counts; 2] {
+    let start = |number| count(c, &RUN.replace("img", &format!("--name counted-{number} img")));
+    let removal = |number| count(c, &format!("blixard rm -f --wait counted-{number}"));
+    [least(start), least(removal)]
+}
+
+/// The least of several samples. Some of them coincide with work that recurs, such as a whole report.
+fn least(sample: impl Fn(u32) -> Counts) -> Counts {
+    let all: Vec<Counts> = (0..5).map(sample).collect();
     let of = |count: fn(&Counts) -> u64| all.iter().map(count).min().unwrap();
     Counts {
         calls: of(|it| it.calls),
@@ -88,15 +95,21 @@ fn a_start_beside_1000_vms_costs_what_it_does_beside_10(c: &Cluster) {
     c.good("blixard node set n1 --overcommit-cpu 100000 --overcommit-memory 1000 --overcommit-disk 1000");
     let add = |count: u32| assert!(c.quietly(format!("seq {count} | xargs -P 32 -I% {RUN}")).is_good);
     add(10);
-    let few = least(c);
+    let [few, few_removed] = measure(c);
     (0..20).for_each(|_| add(50));
-    let many = least(c);
+    let [many, many_removed] = measure(c);
     println!("beside 10 VMs: {few:?}\nbeside 1,000 VMs: {many:?}");
-    assert!(few.calls > 0 && few.bytes > 0 && few.flushes > 0 && few.log_entries > 0, "nothing was counted");
-    assert!(
-        many.calls <= few.calls * 5 / 4 && many.bytes <= few.bytes * 5 / 4,
-        "the cost grows with the host"
-    );
+    println!("a removal beside 10 VMs: {few_removed:?}\na removal beside 1,000 VMs: {many_removed:?}");
+    for (few, many) in [(few, many), (few_removed, many_removed)] {
+        assert!(
+            few.calls > 0 && few.bytes > 0 && few.flushes > 0 && few.log_entries > 0,
+            "nothing was counted"
+        );
+        assert!(
+            many.calls <= few.calls * 5 / 4 && many.bytes <= few.bytes * 5 / 4,
+            "the cost grows with the host"
+        );
+    }
     for it in [few, many] {
         assert!(it.calls <= LIMITS.calls && it.bytes <= LIMITS.bytes, "the limits are {LIMITS:?}");
         assert!(

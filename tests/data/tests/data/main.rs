@@ -8,6 +8,7 @@ mod compose_data;
 mod compose_guards;
 mod copies;
 mod costs;
+mod crowd;
 mod density;
 mod disks;
 mod exchanges;
@@ -44,6 +45,7 @@ const ALL: &[&[Case]] = &[
     compose_guards::ALL,
     copies::ALL,
     costs::ALL,
+    crowd::ALL,
     density::ALL,
     disks::ALL,
     exchanges::ALL,

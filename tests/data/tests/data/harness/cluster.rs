@@ -337,7 +337,7 @@ fn mounts_of(pid: Pid) -> Option<PathBuf> {
 }
 
 /// The VMMs of a host.
-fn vmms(host: u32) -> impl Iterator<Item = Pid> {
+pub fn vmms(host: u32) -> impl Iterator<Item = Pid> {
     let uids = first_uid(host)..first_uid(host + 1);
     processes()
         .filter(move |pid| fs::metadata(format!("/proc/{pid}")).is_ok_and(|it| uids.contains(&it.uid())))

@@ -15,7 +15,7 @@ use std::{env, thread};
 
 use libtest_mimic::Trial;
 
-pub use cluster::{CEPH_SCRIPTS, Cluster};
+pub use cluster::{CEPH_SCRIPTS, Cluster, vmms};
 use patience::Patience;
 pub use user::{User, host_in};
 
