@@ -67,9 +67,9 @@ impl Planner {
         node: NodeId,
         changed: Option<&BTreeSet<RecordKey>>,
     ) -> Option<NextPlan> {
-        // Older agents do not read the file in which changes are stored, and can return below this level.
-        let change = (state.feature_level() >= PLAN_CHANGE_LEVEL).then(|| self.change(state, node, changed));
-        change.flatten().map(NextPlan::Change).or_else(|| plan_for(state, node).map(NextPlan::Whole))
+        self.change(state, node, changed)
+            .map(NextPlan::Change)
+            .or_else(|| plan_for(state, node).map(NextPlan::Whole))
     }
 
     /// The difference from the previous plan; `None` if the agent needs the whole plan.
@@ -80,6 +80,10 @@ impl Planner {
         changed: Option<&BTreeSet<RecordKey>>,
     ) -> Option<PlanChange> {
         let before = self.plan.take();
+        // Older agents do not read the file in which changes are stored, and can return below this level.
+        if state.feature_level() < PLAN_CHANGE_LEVEL {
+            return None;
+        }
         let changed = changed.filter(|changed| before.is_some() && !changed.iter().any(concerns_all));
         let (updated, dropped) = self.examine(state, node, changed);
         let samples = self.groups.values().filter_map(BTreeSet::first);

@@ -253,6 +253,7 @@ fn an_older_agent_neither_starts_the_restored_vm_nor_creates_empty_volumes() {
         has_removed_projects: true,
         has_ipv4_names: true,
         has_keep: true,
+        has_moves: true,
         ..older
     };
     assert_eq!(Understood::by(&newer).part_of(plan(&cluster)), plan(&cluster));

@@ -233,7 +233,9 @@ fn an_older_agent_sees_nothing_of_moves() {
         Understood::by(&serde_json::from_value(report).unwrap()).part_of(world.plan(2))
     };
     assert_eq!(knows(true), world.plan(2));
-    assert_eq!(knows(false), HostPlan { generation: world.plan(2).generation, ..before });
+    assert_eq!(Vec::from_iter(before.kernels.keys()), ["default"]);
+    let (generation, kernels) = (world.plan(2).generation, [].into());
+    assert_eq!(knows(false), HostPlan { generation, kernels, ..before });
 }
 
 #[test]
