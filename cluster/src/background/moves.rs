@@ -40,6 +40,7 @@ pub(crate) async fn send(api: Shared, stop: CancellationToken) {
                 driven.insert(task.id(), record.id);
             }
         }
+        api.local.sends(driven.values().copied().collect());
         tokio::select! {
             biased;
             () = stop.cancelled() => break,

@@ -171,7 +171,7 @@ mod tests {
 
     fn host(link: Link, trouble: Option<(&str, bool)>) -> Host {
         let trouble = trouble.map(|(reason, is_stuck)| Trouble { reason: reason.into(), is_stuck });
-        Host { link, seen: None, trouble, no_lease: None }
+        Host { link, seen: None, trouble, no_lease: None, sending: Default::default() }
     }
 
     fn down() -> Host {

@@ -1,7 +1,7 @@
 //! What this node knows about its host and does not replicate: the newest report with its age, whether the
 //! agent answers, and the moments of starts. It changes too often for the log, and only this node needs it.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
@@ -39,6 +39,8 @@ pub struct Host {
     pub trouble: Option<Trouble>,
     /// Why the agent does not accept a lease that it should have.
     pub no_lease: Option<String>,
+    /// The moves for which this node still works as their source.
+    pub sending: BTreeSet<VmId>,
 }
 
 /// Why an agent does not accept a plan.
@@ -71,7 +73,8 @@ pub struct Local {
 
 impl Default for Local {
     fn default() -> Self {
-        let host = Host { link: Link::Unknown, seen: None, trouble: None, no_lease: None };
+        let host =
+            Host { link: Link::Unknown, seen: None, trouble: None, no_lease: None, sending: BTreeSet::new() };
         Self {
             host: watch::Sender::new(host),
             routed: watch::Sender::new(Routed::default()),
@@ -151,6 +154,11 @@ impl Local {
             host.trouble = trouble;
             news
         });
+    }
+
+    /// Notes the moves for which this node works as their source.
+    pub fn sends(&self, moves: BTreeSet<VmId>) {
+        self.host.send_if_modified(|host| std::mem::replace(&mut host.sending, moves) != host.sending);
     }
 
     fn moments_mut(&self) -> MutexGuard<'_, HashMap<VmId, Moments>> {

@@ -45,6 +45,7 @@ use crate::errors::chain;
 use crate::images::blobs::BlobStore;
 use crate::raft::Consensus;
 use crate::state::level::{COPY_TIME_LEVEL, MOVE_LEVEL};
+use crate::state::moves::MoveCommand;
 use crate::state::vm::growth::Filling;
 use crate::state::{
     Capacity, Command, LACKS_MAX, NodeChange, Observed, Proposal, State, VmChange, VmRecord, VolumeCommand,
@@ -279,7 +280,9 @@ impl HostSync {
                 () = pause => {}
             }
             again = false;
-            let Some(seen) = hosts.borrow_and_update().seen.clone() else { continue };
+            let Host { seen: Some(seen), sending: moves, .. } = hosts.borrow_and_update().clone() else {
+                continue;
+            };
             // The report is about a plan that the restored state does not know. The first new plan brings
             // another report.
             if self.consensus.replica().state().is_unheard(self.consensus.node()) {
@@ -294,6 +297,8 @@ impl HostSync {
                 let ending = ending.update(&state, unread.take().as_ref());
                 news(&state, self.consensus.node(), &seen.report, vms, &ending)
             };
+            // A client that sees a move end expects its pause and its final sizes to be recorded.
+            news.retain(|it| !matches!(it, Command::Move(MoveCommand::Cleaned { id }) if moves.contains(id)));
             again |= !filling.is_empty();
             (examined, unsettled) = (seen.number, news.iter().filter_map(subject).chain(filling).collect());
             let missing = seen.report.missing.clone();

@@ -17,6 +17,7 @@ pub const ALL: [&[Case]; 3] = [OWN, drains::ALL, faults::ALL];
 const OWN: &[Case] = &[
     case!(2, a_stopped_vm_moves_with_its_volume_its_snapshots_and_their_holes),
     case!(2, a_guest_that_writes_all_the_time_moves_live_and_loses_nothing),
+    case!(2, a_move_is_done_only_when_its_pause_is_recorded),
     case!(2, volumes_move_alone).long(),
     case!(2, vms_that_cannot_move_live_are_restarted_only_on_request).long(),
     case!(2, paused_and_suspended_vms_move_with_their_memory).long(),
@@ -137,12 +138,21 @@ fn a_guest_that_writes_all_the_time_moves_live_and_loses_nothing(c: &Cluster) {
         until("the guest goes on", || count() > before + 20);
         c.has("db", "/file /lost", "cached\n-");
         assert_eq!(c.good("blixard exec db digest /data 30 4"), digest);
-        until("the pause is measured", || c.get(format!("moves/{id}"))["pause_us"].is_u64());
-        println!("[the pause took {} us]", c.get(format!("moves/{id}"))["pause_us"]);
+        println!("[the pause took {} us]", moved["pause_us"].as_u64().unwrap());
         until_empty(c, from);
     }
     assert_eq!(c.vm("db")["start"], 1);
     c.good("grep -q 'checksums are equal' 2/node.log");
+}
+
+fn a_move_is_done_only_when_its_pause_is_recorded(c: &Cluster) {
+    run_on_n1(c, "--name db img serve");
+    let (hold, id) = Hold::at(c, "handed-over", 1, "db --to n2");
+    until_empty(c, 1);
+    stays(1, "the move is not done", || c.get(format!("moves/{id}"))["phase"] != "done");
+    drop(hold);
+    let moved = end_of(c, &id);
+    assert!(moved["phase"] == "done" && moved["pause_us"].is_u64(), "{moved}");
 }
 
 fn volumes_move_alone(c: &Cluster) {

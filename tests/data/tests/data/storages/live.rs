@@ -74,9 +74,8 @@ fn a_writing_guest_moves_live_without_a_copy_and_still_fails_over(c: &Cluster) {
     c.good("rm 2/node/hold-move");
     let moved = end_of(c, &path);
     assert_eq!([&moved["phase"], &moved["method"]], ["done", "live"], "{moved}");
-    // The source reports its last progress before the pause.
-    until("the pause is measured", || c.get(&path)["pause_us"].is_u64());
-    let progress = c.get(&path)["progress"].take();
+    assert!(moved["pause_us"].is_u64(), "{moved}");
+    let progress = &moved["progress"];
     assert!(progress["disk_bytes"].as_u64().unwrap() < 1 << 20, "more than logs were copied: {progress}");
     until("n3 has replaced the claims of n2", || {
         keys(c, &ceph, "claim").iter().all(|claim| !first_claims.contains(claim))
