@@ -246,6 +246,9 @@ async fn start<S: Storage>(
     };
     // These parts end with the process, or earlier when the node restarts them.
     let parts = stop.child_token();
+    // A node that stops must still hear the others: it waits for a new leader, and for its last proposals.
+    let membership_end = CancellationToken::new();
+    let _membership = membership_end.clone().drop_guard();
     let restart = Arc::new(Notify::new());
     let pulls = Pulls::new(registries, config.tuning.clone(), controls.breakers.clone());
     let started = controls.probes.starter(&config.state);
@@ -300,15 +303,15 @@ async fn start<S: Storage>(
             raft,
             blobs.clone(),
             requests,
-            parts.clone(),
+            membership_end.clone(),
         );
         let (for_moves, of_moves) = mpsc::channel(internal::WAITING_MAX);
         let peers = peers.with_moves(for_moves);
         driver.start("incoming moves", |stop| moves::receive(Arc::clone(&api), of_moves, stop));
         let of_members = internal::router(Arc::clone(&api));
         driver.start("requests of members", |stop| serve::serve(Members::new(members), of_members, stop));
-        let users =
-            port::open(listener, tls.clone(), peers, consensus.clone(), config.tuning.clone(), parts.clone());
+        let (tuning, end) = (config.tuning.clone(), membership_end.clone());
+        let users = port::open(listener, tls.clone(), peers, consensus.clone(), tuning, end);
         driver.start("TLS port", |stop| {
             serve::tuned(users, port::router(Arc::clone(&api)), config.tuning.clone(), stop)
         });
@@ -365,10 +368,12 @@ async fn start<S: Storage>(
     driver.start("membership", |stop| membership::run(consensus.clone(), stop));
     driver.start("upkeep", |stop| upkeep::run(consensus.clone(), stop));
     driver.start("jobs", |stop| jobs::run(consensus.clone(), stop));
-    driver.start("heartbeats", |stop| heartbeats::beat(consensus.clone(), stop));
     driver.start("failure detector", |stop| heartbeats::detect(consensus.clone(), stop));
-    driver.start("lease", |stop| renewer.run(stop));
-    driver.start("lease file", |stop| lease_file.run(stop));
+    // The next process gets the whole lease for its start.
+    let mut member = Driver::new(membership_end);
+    member.start("heartbeats", |stop| heartbeats::beat(consensus.clone(), stop));
+    member.start("lease", |stop| renewer.run(stop));
+    member.start("lease file", |stop| lease_file.run(stop));
     driver.start("disk reserve", |stop| reserve::run(config.state.clone(), stop));
     started();
     tracing::info!(node = config.name, socket = %config.socket.display(), "ready");
@@ -392,6 +397,7 @@ async fn start<S: Storage>(
     // Consensus ends last, because requests need it to finish.
     driver.stop().await;
     last.stop().await;
+    member.stop().await;
     consensus.shutdown().await;
     std::fs::remove_file(&config.socket).ok();
     result

@@ -236,6 +236,7 @@ fn leadership_moves_on_request_and_when_the_leader_shuts_down() {
     let answer = nodes[other].post("/v1/cluster:transfer-leader", &json!({"to": wanted}));
     assert_eq!((answer.status, &answer.json()["leader"]), (200, &json!(wanted)), "{}", answer.text());
     assert!(nodes[other].terminate());
+    assert_eq!(nodes[other].logged("leadership was not handed over"), [""; 0]);
     let rest = if leader == 0 { 0 } else { leader };
     assert_eq!(nodes[rest].post(VMS, &create(1, "a")).status, 201);
     let name = nodes[rest].get("/v1/cluster").json()["leader"].clone();
