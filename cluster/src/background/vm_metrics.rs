@@ -16,7 +16,7 @@ use crate::service::{Api, Shared};
 use crate::telemetry::settings::MetricsSettings;
 use crate::watch;
 
-/// The readers rest after this many intervals without a scrape.
+/// The readers rest until the first scrape, and after this many intervals without one.
 const UNUSED_MAX: u32 = 10;
 /// Number of VMs that are queried in parallel. The agent waits up to 2 s for one that does not respond.
 const ASKED_AT_ONCE: usize = 8;
@@ -55,7 +55,7 @@ async fn repeat<F: Future>(
     read: impl Fn(usize) -> F,
 ) {
     let readings = &api.metrics.readings;
-    let (mut scrapes, mut unused) = (readings.scrapes.subscribe(), 0);
+    let (mut scrapes, mut unused) = (readings.scrapes.subscribe(), UNUSED_MAX);
     loop {
         let most = usize::try_from(settings.borrow().device_vms).unwrap_or(usize::MAX);
         if unused < UNUSED_MAX {
