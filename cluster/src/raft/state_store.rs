@@ -44,9 +44,9 @@ const SCHEMA: &str = "schema";
 const FIRST_SCHEMA: u32 = 1;
 /// Their version after the migration to encrypted values, so that older programs ask for a newer one.
 const SCHEMA_VERSION: u32 = 2;
-/// Page cache of the state file in bytes. All records are in memory anyway, so it holds the pages that
-/// are written next.
-const CACHE_BYTES: usize = 24 << 20;
+/// Page cache of the state file in bytes. All records are in memory anyway, so it needs room only for the
+/// branches and for the pages of one write.
+const CACHE_BYTES: usize = 4 << 20;
 /// Time from a change until it is written, together with those after it.
 const WRITE_AFTER: Duration = Duration::from_secs(1);
 /// Most entries that are applied at a time: bounds how long readers wait.
