@@ -1,76 +1,110 @@
 //! The lease of a host with 4,000 VMs. The test needs the machine to itself.
 
 use std::fs;
+use std::path::{Path, PathBuf};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use nix::time::{ClockId, clock_gettime};
 use serde_json::Value;
 
-use crate::harness::{Case, Cluster, case, stays, until, vmms};
+use crate::harness::{Case, Cluster, case, stays, until};
 
-pub const ALL: &[Case] = &[case!(3, restarts_keep_the_lease_and_its_end_freezes_all_vms).long()];
+pub const ALL: &[Case] = &[case!(0, restarts_keep_the_lease_and_its_end_freezes_all_vms).long()];
 
 const VMS: usize = 4000;
 const RUN: &str = "blixard run -d --wait ready --pull never -m 32M --disk 16M img serve";
 
-fn boottime_ms() -> u128 {
-    Duration::from(clock_gettime(ClockId::CLOCK_BOOTTIME).unwrap()).as_millis()
+/// The cgroups of host 1. They would outlive the namespaces of the test.
+struct Cgroups<'a>(&'a Cluster, PathBuf);
+
+impl<'a> Cgroups<'a> {
+    fn new(c: &'a Cluster) -> Self {
+        let root =
+            c.good("mkdir 1 cgroups; mount -t cgroup2 none cgroups; mktemp -d $PWD/cgroups/crowd-XXXXXX");
+        c.good(format!("ln -s {root} 1/cgroup"));
+        Self(c, root.into())
+    }
+
+    fn of_vms(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(&self.1).unwrap().map(Result::unwrap);
+        entries.filter(|it| it.file_name().to_string_lossy().starts_with("vm-")).map(|it| it.path()).collect()
+    }
 }
 
-fn lease_end_ms() -> u128 {
+impl Drop for Cgroups<'_> {
+    fn drop(&mut self) {
+        if self.0.pid("agent", 1).is_some() {
+            self.0.kill("agent", 1);
+        }
+        self.0.quietly(
+            "echo 1 >1/cgroup/cgroup.kill; while grep -q 'populated 1' 1/cgroup/cgroup.events; do sleep 0.1; done
+            find $(readlink 1/cgroup) -depth -type d -delete",
+        );
+    }
+}
+
+fn boottime_ms() -> u64 {
+    Duration::from(clock_gettime(ClockId::CLOCK_BOOTTIME).unwrap()).as_millis().try_into().unwrap()
+}
+
+fn lease_end_ms() -> u64 {
     let lease: Value = serde_json::from_slice(&fs::read("1/run/lease.json").unwrap()).unwrap();
-    lease["until_ms"].as_u64().unwrap().into()
+    lease["until_ms"].as_u64().unwrap()
 }
 
-fn is_stopped(vmm: &nix::unistd::Pid) -> bool {
-    fs::read_to_string(format!("/proc/{vmm}/stat")).unwrap().contains(") T ")
+fn is_frozen(cgroup: &Path) -> bool {
+    fs::read_to_string(cgroup.join("cgroup.events")).unwrap() == "populated 1\nfrozen 1\n"
 }
 
 fn restarts_keep_the_lease_and_its_end_freezes_all_vms(c: &Cluster) {
+    let cgroups = Cgroups::new(c);
+    c.form(3);
     c.good("blixard node set n1 --overcommit-cpu 1000000 --overcommit-memory 10000 --overcommit-disk 10000");
     c.good("blixard node cordon n2 n3");
     for _ in 0..VMS / 50 {
         let answer = c.quietly(format!("seq 50 | xargs -P 16 -I% {RUN}"));
         assert!(answer.is_good, "{}", answer.all);
     }
-    let all: Vec<_> = vmms(1).collect();
+    let all = cgroups.of_vms();
     assert_eq!(all.len(), VMS);
 
-    for service in ["agent", "node"] {
-        let (begin, mut least_ms) = (Instant::now(), u128::MAX);
-        c.stop(service, 1);
-        c.start_with(service, 1, if service == "agent" { "--node-lease 1/lease.json" } else { "" });
-        let before = lease_end_ms();
-        until("the lease is renewed", || {
-            least_ms = least_ms.min(before.saturating_sub(boottime_ms()));
-            lease_end_ms() > before
-        });
-        println!(
-            "the lease was renewed {:?} after the stop of the {service}, with {least_ms} ms left",
-            begin.elapsed()
-        );
-        c.until_serves(1);
-        stays(10, "no VM is frozen", || !c.quietly("grep -q 'VM frozen\\|over=true' 1/agent.log").is_good);
-        assert_eq!(c.on(2).get("/v1/nodes/n1")["status"], "up");
+    restart(c, "agent", "--node-lease 1/lease.json");
+    for leader in ["n1", "n2"] {
+        c.good(format!("blixard cluster transfer-leader {leader}"));
+        restart(c, "node", "");
     }
 
     c.signal("node", 1, Signal::SIGSTOP);
     until("the lease ends within a second", || lease_end_ms() < boottime_ms() + 1000);
-    assert!(!all.iter().any(is_stopped));
-    std::thread::sleep(Duration::from_millis(
-        lease_end_ms().saturating_sub(boottime_ms()).try_into().unwrap(),
-    ));
-    for vmm in all.iter().rev() {
-        while !is_stopped(vmm) {
+    assert!(!all.iter().any(|vm| is_frozen(vm)));
+    sleep(Duration::from_millis(lease_end_ms().saturating_sub(boottime_ms())));
+    for vm in all.iter().rev() {
+        while !is_frozen(vm) {
             assert!(boottime_ms() < lease_end_ms() + 60_000, "a VM is not frozen");
-            std::thread::sleep(Duration::from_millis(1));
+            sleep(Duration::from_millis(1));
         }
     }
     println!("all VMs were seen frozen {} ms after the end of the lease", boottime_ms() - lease_end_ms());
-    assert_ne!(
-        c.on(2).get("/v1/nodes/n1")["status"],
-        "down",
-        "the cluster could have started them elsewhere"
-    );
+    let is_down = || c.on(2).get("/v1/nodes/n1")["status"] == "down";
+    assert!(!is_down(), "the cluster could have started them elsewhere");
+    until("the cluster gives the host up", is_down);
+    println!("the host was seen down after {} ms", boottime_ms() - lease_end_ms());
+}
+
+/// Restarts a service of host 1, and checks that the lease does not end.
+fn restart(c: &Cluster, service: &'static str, options: &str) {
+    let begin = Instant::now();
+    c.stop(service, 1);
+    let (stopped, before) = (begin.elapsed(), lease_end_ms());
+    c.start_with(service, 1, options);
+    while lease_end_ms() == before && boottime_ms() < before {
+        sleep(Duration::from_millis(10));
+    }
+    let (renewed, left_ms) = (begin.elapsed(), before.saturating_sub(boottime_ms()));
+    println!("the {service} ended after {stopped:?}, and renewed after {renewed:?} with {left_ms} ms left");
+    c.until_serves(1);
+    stays(10, "no VM is frozen", || !c.quietly("grep -q 'VM frozen\\|over=true' 1/agent.log").is_good);
+    assert_eq!(c.on(2).get("/v1/nodes/n1")["status"], "up");
 }

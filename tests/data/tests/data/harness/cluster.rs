@@ -119,7 +119,8 @@ impl Cluster {
         });
     }
 
-    /// Starts `node`, `agent`, `netd` or `rbd`, and does not wait for it.
+    /// Starts `node`, `agent`, `netd` or `rbd`, and does not wait for it. VMs get cgroups only if the host's
+    /// folder has a link `cgroup`.
     pub fn start(&self, service: &'static str, host: u32) {
         self.start_with(service, host, "");
     }
@@ -127,10 +128,12 @@ impl Cluster {
     pub fn start_with(&self, service: &'static str, host: u32, options: &str) {
         println!("[{service} {host} starts]");
         let at = format!("{FOLDER}/{host}");
+        let cgroup = fs::read_link(format!("{at}/cgroup"))
+            .map_or("--no-cgroup".into(), |root| format!("--cgroup {} --no-limits", root.display()));
         let command = match service {
             "netd" => format!("nsenter --net={at}/net blixard-netd --socket {at}/run/netd.sock"),
             "agent" => format!(
-                "blixard-agent --state {at}/agent --run {at}/run --vmm \"$VMM\" --no-cgroup --templates 0 \
+                "blixard-agent --state {at}/agent --run {at}/run --vmm \"$VMM\" {cgroup} --templates 0 \
                 --uid-base {} --uid-count {UIDS}",
                 first_uid(host)
             ),
@@ -337,7 +340,7 @@ fn mounts_of(pid: Pid) -> Option<PathBuf> {
 }
 
 /// The VMMs of a host.
-pub fn vmms(host: u32) -> impl Iterator<Item = Pid> {
+fn vmms(host: u32) -> impl Iterator<Item = Pid> {
     let uids = first_uid(host)..first_uid(host + 1);
     processes()
         .filter(move |pid| fs::metadata(format!("/proc/{pid}")).is_ok_and(|it| uids.contains(&it.uid())))

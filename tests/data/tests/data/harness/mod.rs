@@ -15,7 +15,7 @@ use std::{env, thread};
 
 use libtest_mimic::Trial;
 
-pub use cluster::{CEPH_SCRIPTS, Cluster, vmms};
+pub use cluster::{CEPH_SCRIPTS, Cluster};
 use patience::Patience;
 pub use user::{User, host_in};
 
