@@ -65,6 +65,8 @@ use crate::watch;
 
 /// How long a member waits at its start for a leader to confirm its state.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
+/// For how long a node that stops keeps its lease. If it hangs, the cluster must be able to give it up.
+const MEMBER_MAX: Duration = Duration::from_secs(10);
 
 /// Why a node restarts its parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -395,9 +397,17 @@ async fn start<S: Storage>(
         consensus.hand_over().await;
     }
     // Consensus ends last, because requests need it to finish.
-    driver.stop().await;
-    last.stop().await;
-    member.stop().await;
+    let tasks_ended = Notify::new();
+    let tasks = async {
+        driver.stop().await;
+        last.stop().await;
+        tasks_ended.notify_one();
+    };
+    let membership = async {
+        tokio::time::timeout(MEMBER_MAX, tasks_ended.notified()).await.ok();
+        member.stop().await;
+    };
+    tokio::join!(tasks, membership);
     consensus.shutdown().await;
     std::fs::remove_file(&config.socket).ok();
     result

@@ -94,7 +94,8 @@ pub fn open(
                 }
             };
             let is_member = is_of_member(&consensus, from.ip());
-            // A client that fails in the handshake knows that a stopping node has not got its request.
+            // A client that fails in the handshake knows that a stopping node has not got its request. One at
+            // a member's address is only recognised after the handshake, and dropped then.
             if users.is_closed() && !is_member {
                 continue;
             }
