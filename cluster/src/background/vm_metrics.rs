@@ -22,7 +22,7 @@ const UNUSED_MAX: u32 = 10;
 const ASKED_AT_ONCE: usize = 8;
 /// Time after which no further VM is queried.
 const ASKING_MAX: Duration = Duration::from_secs(10);
-/// How long the first reading waits for the agent's first report.
+/// How long a reading after a rest waits for the agent's first report.
 const REPORT_MAX: Duration = Duration::from_secs(2);
 
 /// Reads the host and its VMs until `stop`.
@@ -40,12 +40,7 @@ pub(super) async fn read(api: Shared, settings: watch::Receiver<MetricsSettings>
             *ignore_poison(readings.devices.lock()) = devices;
         }
     });
-    let both = async {
-        let mut reports = api.local.changes();
-        tokio::time::timeout(REPORT_MAX, reports.wait_for(|host| host.seen.is_some())).await.ok();
-        tokio::join!(usage, devices)
-    };
-    stop.run_until_cancelled(both).await;
+    stop.run_until_cancelled(async { tokio::join!(usage, devices) }).await;
 }
 
 /// Reads at the interval while somebody scrapes. `read` gets the number of VMs whose devices have metrics.
@@ -66,6 +61,9 @@ async fn repeat<F: Future>(
             readings.resting.send_modify(|count| *count += 1);
             scrapes.changed().await.ok();
             unused = 0;
+            tokio::time::timeout(REPORT_MAX, api.local.changes().wait_for(|host| host.seen.is_some()))
+                .await
+                .ok();
             read(most).await;
             readings.resting.send_modify(|count| *count -= 1);
         }

@@ -36,7 +36,7 @@ pub struct DensityOptions {
     pub at_once: u32,
     /// For how long the idle host is measured at each step
     ///
-    /// A node reads the metrics of its VMs every 30 s by default, so a shorter time may miss that work.
+    /// A node that is scraped reads its VMs every 30 s by default, so a shorter time may miss that work.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = idle_time)]
     pub idle: Duration,
     /// What the VMs run
