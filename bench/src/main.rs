@@ -86,7 +86,9 @@ fn main() -> ExitCode {
         Bench::Boot(options) => {
             boot::run(options).and_then(|t| Ok(t.show_and_write(out, "boot")?)).map_err(Into::into)
         }
-        Bench::Start(options) => boot::native::run(options).and_then(|t| Ok(t.show_and_write(out, "start")?)),
+        Bench::Start(options) => {
+            boot::native::run(options, out).and_then(|t| Ok(t.show_and_write(out, "start")?))
+        }
         Bench::Vmm(options) => {
             vmm::run(options, out).and_then(|t| Ok(t.show_and_write(out, "vmm")?)).map_err(Into::into)
         }

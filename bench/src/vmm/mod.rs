@@ -27,7 +27,7 @@ use clap::Args;
 
 use crate::compare::{CompareError, Comparison};
 use guest::Guest;
-use program::{Devices, Kind, Peer, Program, Shape};
+use program::{Devices, Kind, Peer, Program, Running, Shape};
 
 /// The programs to compare.
 #[derive(Debug, Args)]
@@ -177,18 +177,28 @@ impl Bench<'_> {
 
     /// A VM of 128 MiB with this guest.
     fn shape(&self, guest: Guest) -> Result<Shape, VmmError> {
-        let kernel = self.folder.join(format!("{guest:?}.elf"));
-        fs::write(&kernel, guest.elf()).map_err(|e| VmmError::file(&kernel, e))?;
-        let cmdline = "reboot=k panic=-1".into();
-        Ok(Shape {
-            kernel,
-            initramfs: None,
-            cmdline,
-            memory_mib: 128,
-            fork_ready: false,
-            devices: Devices::default(),
-        })
+        small_shape(guest, &self.folder)
     }
+}
+
+/// A VM of 128 MiB with this guest, whose file is written to `folder`.
+fn small_shape(guest: Guest, folder: &Path) -> Result<Shape, VmmError> {
+    let kernel = folder.join(format!("{guest:?}.elf"));
+    fs::write(&kernel, guest.elf()).map_err(|e| VmmError::file(&kernel, e))?;
+    let (cmdline, devices) = ("reboot=k panic=-1".into(), Devices::default());
+    Ok(Shape { kernel, initramfs: None, cmdline, memory_mib: 128, fork_ready: false, devices })
+}
+
+/// Milliseconds from the start of a bare VMM to the first byte of a small guest.
+///
+/// # Errors
+/// The program cannot be started, or its guest prints nothing.
+pub fn first_byte_ms(program: &Program, out: &Path) -> Result<f64, VmmError> {
+    let folder = out.join("vmm-guests");
+    fs::create_dir_all(&folder).map_err(|e| VmmError::file(&folder, e))?;
+    let mut vm = Running::start(program.command(&small_shape(Guest::Resets, &folder)?, &folder)?)?;
+    let time = vm.hears("A")?;
+    vm.ends().map(|_| ms(time))
 }
 
 fn ms(time: Duration) -> f64 {
