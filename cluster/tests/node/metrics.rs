@@ -306,10 +306,12 @@ fn vms_are_not_read_without_scrapes() {
     let (node, _agent) = (&one.node, SimAgent::start(&one.node.agent_socket(), Manner::Prompt).unwrap());
     node.add_content();
     node.create(1, "web");
+    assert_eq!(node.get(&format!("{VMS}/web?wait=ready")).status, 200);
+    std::thread::sleep(std::time::Duration::from_secs(1));
     // The agent adds a millisecond for each reading.
     let series = format!(r#"blixard_vm_cpu_seconds_total{{name="web",project="default",vm="{}"}}"#, id(1));
-    node.until("there is a reading", || metric(node, &series).is_some());
     let before = metric(node, &series).unwrap();
+    assert!(before < 0.008, "VMs were read before the first scrape: {before}");
     std::thread::sleep(std::time::Duration::from_secs(3));
     assert!(metric(node, "blixard_usage_age_seconds").unwrap() < 1.5, "a scrape gets a new reading");
     let readings = (metric(node, &series).unwrap() - before) * 1000.0;
