@@ -246,10 +246,10 @@ async fn start<S: Storage>(
         path: config.socket.with_file_name(held::FILE),
         boot: held::boot_id().map_err(NodeError::Boot)?,
     };
-    // These parts end with the process, or earlier when the node restarts them.
-    let parts = stop.child_token();
-    // A node that stops must still hear the others: it waits for a new leader, and for its last proposals.
+    // The port stays open after `stop` until a new leader has connected. The connections of other members
+    // last longer still, because this node learns over them that its last proposals are committed.
     let membership_end = CancellationToken::new();
+    let parts = membership_end.child_token();
     let _membership = membership_end.clone().drop_guard();
     let restart = Arc::new(Notify::new());
     let pulls = Pulls::new(registries, config.tuning.clone(), controls.breakers.clone());
@@ -312,8 +312,8 @@ async fn start<S: Storage>(
         driver.start("incoming moves", |stop| moves::receive(Arc::clone(&api), of_moves, stop));
         let of_members = internal::router(Arc::clone(&api));
         driver.start("requests of members", |stop| serve::serve(Members::new(members), of_members, stop));
-        let (tuning, end) = (config.tuning.clone(), membership_end.clone());
-        let users = port::open(listener, tls.clone(), peers, consensus.clone(), tuning, end);
+        let users =
+            port::open(listener, tls.clone(), peers, consensus.clone(), config.tuning.clone(), parts.clone());
         driver.start("TLS port", |stop| {
             serve::tuned(users, port::router(Arc::clone(&api)), config.tuning.clone(), stop)
         });

@@ -53,7 +53,7 @@ impl Accept for Users {
     async fn next(&self) -> io::Result<Inbound> {
         match self.0.lock().await.recv().await {
             Some(stream) => Ok(stream),
-            // The port ends after the caller was told to stop.
+            // The port has ended. The same signal stops the caller, so wait for that.
             None => std::future::pending().await,
         }
     }
@@ -93,16 +93,10 @@ pub fn open(
                     continue;
                 }
             };
-            let is_member = is_of_member(&consensus, from.ip());
-            // A client that fails in the handshake knows that a stopping node has not got its request. One at
-            // a member's address is only recognised after the handshake, and dropped then.
-            if users.is_closed() && !is_member {
-                continue;
-            }
             let (tls, users, peers, peer_room) =
                 (tls.clone(), users.clone(), peers.clone(), Arc::clone(&peer_room));
             let time = ms(tuning.get().timeouts.handshake_ms);
-            let place = handshakes.begin(from.ip(), is_member);
+            let place = handshakes.begin(from.ip(), is_of_member(&consensus, from.ip()));
             tokio::spawn(async move {
                 let greet = async {
                     let stream = handshake(&tls, stream, from, time).await?;
