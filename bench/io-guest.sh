@@ -1,7 +1,8 @@
 #!/bin/sh
 # Creates the guest of `blixard-bench io` and share.sh from this host's busybox, fio and iperf3 and from the
 # modules of a kernel: a small initramfs and a root. The kernel's command line selects what the guest does:
-# `bench` is block, share or net, `seconds` the time of each job, `host` the address of an iperf3 server.
+# `bench` is turns or share, `seconds` the time of a turn, `host` the address of an iperf3 server, and `number`
+# the last part of the guest's address.
 #   io-guest.sh FOLDER RELEASE-OF-THE-KERNEL
 set -eu
 folder=$1 release=$2
@@ -23,13 +24,11 @@ done
 
 cat >"$tree/root/bench" <<'X'
 #!/bin/sh
-# Measures the disk, a share or the network card. Results are lines `RESULT NAME NUMBER`.
+# Measures the disk, a share or the network card.
 file=/dev/vdb
-# terse: bandwidth in KiB/s and operations per second, of reading (7, 8) and of writing (48, 49)
 job() {
-    fio --name=job --filename="$file" --ioengine=libaio --direct=1 --time_based --runtime="$seconds" --ramp_time=1 --randrepeat=1 \
-        --minimal "$@" 2>&1 |
-        awk -F';' -v name="$name" '{ print "RESULT " name, (NF > 100 ? $8 + $49 : "failed: " $0) }'
+    exec fio --name=job --filename="$file" --ioengine=libaio --direct=1 --time_based --runtime=1d --randrepeat=1 \
+        --minimal "$@"
 }
 share() {
     mkdir /tmp/share && mount -t virtiofs share /tmp/share || return
@@ -47,26 +46,48 @@ until_done() {
     killall fio
     wait
 }
-block() {
-    for depth in 1 32; do
-        for way in read write; do
-            name=$way-4k-$depth job --rw="rand$way" --bs=4k --iodepth="$depth"
-        done
-    done
-    for way in read write; do name=$way-128k job --rw="$way" --bs=128k --iodepth=8; done
-}
-net() {
+# Runs the job of each line of input for a while, and prints `RESULT NUMBER`. The guest is idle in between.
+turns() {
     ip link set lo up
-    ip address add "${host%.*}.2/24" dev eth0
-    ip link set eth0 up
-    for size in 128K 64; do
-        for way in "" -R; do
-            iperf3 -c "$host" -t "$seconds" -O 1 -l $size $way -f k |
-                awk -v name="tcp$way-$size" '/receiver/ { print "RESULT " name, $7 / 1000 }'
-        done
+    [ ! -e /sys/class/net/eth0 ] || { ip address add "${host%.*}.$number/24" dev eth0 && ip link set eth0 up; }
+    echo READY
+    while IFS=- read -r way size depth; do
+        case $way in
+        send) result=$(tcp) ;;
+        receive) result=$(tcp -R) ;;
+        # busybox: round-trip min/avg/max = 0.1/0.2/0.3 ms
+        ping) result=$(ping -A -q -w "$seconds" "$host" | awk -F'[ /]' '/min.avg.max/ { print $8 * 1000 }') ;;
+        *) disk ;;
+        esac
+        echo "RESULT $result"
     done
-    # busybox: round-trip min/avg/max = 0.1/0.2/0.3 ms
-    ping -A -q -c $((seconds * 200)) -w "$seconds" "$host" | awk -F'[ /]' '/min.avg.max/ { print "RESULT ping", $8 * 1000 }'
+}
+tcp() {
+    iperf3 -c "$host" -t "$seconds" -O 1 -l "$size" -f k "$@" | awk '/receiver/ { print $7 / 1000 }'
+}
+# fio takes long to start, so it stays from one turn to the next.
+disk() {
+    if [ "$running" != "$way-$size-$depth" ]; then
+        [ -z "$running" ] || { kill -KILL "$fio"; wait "$fio"; }
+        running=$way-$size-$depth
+        count && before=$requests
+        job --thread --rw="$way" --bs="$size" --iodepth="$depth" &
+        fio=$!
+        while count && [ "$requests" = "$before" ] && kill -0 "$fio"; do read -r -t 1 _; done
+    fi
+    kill -CONT "$fio" || { result="fio has ended"; return; }
+    read -r -t 0.1 _
+    count && before=$requests begin=$now
+    read -r -t "$seconds" _
+    count && result=$(((requests - before) * 100 / (now - begin)))
+    kill -STOP "$fio"
+}
+# Sets `requests` from the sectors that were transferred, because the kernel merges requests of fio. Sets `now`
+# in hundredths of a second.
+count() {
+    read -r _ _ sectors_read _ _ _ sectors_written _ </sys/block/vdb/stat
+    read -r now _ </proc/uptime
+    requests=$(((sectors_read + sectors_written) / 2 / ${size%k})) now=${now%.*}${now#*.}
 }
 $bench
 X
@@ -85,7 +106,6 @@ mount -t tmpfs tmp /root/tmp
 cache=/root/sys/devices/system/cpu/cpu0/cache
 [ ! -d $cache ] || mount -t tmpfs none $cache
 chroot /root /bin/sh /bench
-echo "RESULT done 1"
 reboot -f
 X
 chmod +x "$tree/first/init"

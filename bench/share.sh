@@ -12,7 +12,7 @@ trap 'kill -KILL $started 2>/dev/null || :; rm -rf "$folder"' EXIT
 release=$(basename /lib/modules/*cloud*)
 sh "$here/io-guest.sh" "$folder" "$release"
 kernel=/boot/vmlinuz-$release libraries=$usr/lib/x86_64-linux-gnu
-words="console=ttyS0 quiet reboot=a panic=-1 bench=share seconds=86400"
+words="console=ttyS0 quiet reboot=a panic=-1 bench=share"
 
 ours() {
     exec blixard-vmm run --no-stdin --memory 512 --thp --kernel "$kernel" --cmdline "$words" \

@@ -122,6 +122,9 @@ pub enum VmmError {
     /// The processor time of programs that have ended is not known.
     #[error("cannot read the usage of processor time")]
     Usage(#[source] nix::Error),
+    /// The input of a guest's console cannot be opened or written.
+    #[error("cannot write to the console of a guest")]
+    Keyboard(#[source] std::io::Error),
     /// A thread of the benchmark failed.
     #[error("a thread that starts VMs failed")]
     Thread,

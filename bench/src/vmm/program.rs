@@ -77,6 +77,8 @@ pub struct Devices {
     pub pci: bool,
     /// Peers: access disks by io_uring instead of one system call after the other.
     pub async_disks: bool,
+    /// The guest's console gets the program's standard input.
+    pub keyboard: bool,
 }
 
 /// One of the programs.
@@ -122,7 +124,10 @@ impl Program {
         let devices = &shape.devices;
         match self.kind {
             Kind::Blixard => {
-                command.args(["run", "--no-stdin", "--boot-timer", "--cmdline", &shape.cmdline]);
+                command.args(["run", "--boot-timer", "--cmdline", &shape.cmdline]);
+                if !devices.keyboard {
+                    command.arg("--no-stdin");
+                }
                 command.arg("--memory").arg(shape.memory_mib.to_string()).arg("--kernel").arg(&shape.kernel);
                 if let Some(initramfs) = &shape.initramfs {
                     command.arg("--initramfs").arg(initramfs);

@@ -1,11 +1,13 @@
-//! Measures disk and network of a stock kernel: fio and iperf3 run in the same guest, with the same disk and
-//! the same tap, for each program and each of its device implementations, one after the other.
-//! `bench/io-guest.sh` creates the guest.
+//! Measures disk and network of a stock kernel with fio and iperf3. Each program runs the same guest once for
+//! each of its device implementations. The guests take short turns at each job, because the speed of a shared
+//! machine changes within seconds. `bench/io-guest.sh` creates the guest.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
+use nix::pty::openpty;
 
 use super::program::{Devices, Kind, Program, Running, Shape};
 use super::{Contest, VmmError};
@@ -23,27 +25,27 @@ pub struct Options {
     /// The kernel: a bzImage or an ELF vmlinux.
     #[arg(long)]
     kernel: PathBuf,
-    /// Folder with `io-initramfs` and `io-root`.
+    /// Folder with `io-initramfs` and `io-root`. The disks are created there.
     #[arg(long)]
     guest: PathBuf,
     /// What to measure.
     #[arg(long, value_enum, default_values_t = [Part::Block, Part::Net])]
     part: Vec<Part>,
-    /// The disk: a file, which is overwritten.
-    #[arg(long)]
-    disk: PathBuf,
-    /// The tap.
-    #[arg(long, default_value = "bench0")]
+    /// Measure only these jobs.
+    #[arg(long, value_parser = JOBS.map(|job| job.name))]
+    job: Vec<String>,
+    /// The taps have this name and a number from 2 to 7. A guest's address ends in the number of its tap.
+    #[arg(long, default_value = "bench")]
     tap: String,
-    /// The host's address on the tap, where an iperf3 server listens. The guest's address ends in 2.
+    /// The host's address on the taps, where an iperf3 server listens.
     #[arg(long, default_value = "10.98.0.1")]
     host: String,
-    /// Time of each job in seconds.
-    #[arg(long, default_value_t = 3)]
+    /// Time of each turn in seconds.
+    #[arg(long, default_value_t = 1)]
     seconds: u32,
-    /// Number of VMs for each device implementation.
-    #[arg(long, default_value_t = 5)]
-    rounds: u32,
+    /// Number of turns of each guest at each job.
+    #[arg(long, default_value_t = 15)]
+    rounds: usize,
 }
 
 /// What is measured.
@@ -55,22 +57,39 @@ pub enum Part {
     Net,
 }
 
-/// Name of each result in the guest's output, its row in the table, and its unit.
-const NAMES: [(&str, &str, &str); 11] = [
-    ("read-4k-1", "random read, 4 KiB, depth 1", "/s"),
-    ("write-4k-1", "random write, 4 KiB, depth 1", "/s"),
-    ("read-4k-32", "random read, 4 KiB, depth 32", "/s"),
-    ("write-4k-32", "random write, 4 KiB, depth 32", "/s"),
-    ("read-128k", "sequential read, 128 KiB, depth 8", "/s"),
-    ("write-128k", "sequential write, 128 KiB, depth 8", "/s"),
-    ("tcp-128K", "TCP to the host, writes of 128 KiB", "Mbit/s"),
-    ("tcp-R-128K", "TCP to the guest, writes of 128 KiB", "Mbit/s"),
-    ("tcp-64", "TCP to the host, writes of 64 B", "Mbit/s"),
-    ("tcp-R-64", "TCP to the guest, writes of 64 B", "Mbit/s"),
-    ("ping", "round trip", "us"),
+#[derive(Clone, Copy)]
+struct Job {
+    part: Part,
+    /// The name by which the guest knows it.
+    name: &'static str,
+    title: &'static str,
+    unit: &'static str,
+}
+
+const fn job(part: Part, name: &'static str, title: &'static str, unit: &'static str) -> Job {
+    Job { part, name, title, unit }
+}
+
+/// Reads come first, so that the host's writeback does not disturb them.
+const JOBS: [Job; 12] = [
+    job(Part::Block, "randread-4k-1", "random read, 4 KiB, depth 1", "/s"),
+    job(Part::Block, "randread-4k-10", "random read, 4 KiB, depth 10", "/s"),
+    job(Part::Block, "randread-4k-32", "random read, 4 KiB, depth 32", "/s"),
+    job(Part::Block, "read-128k-8", "sequential read, 128 KiB, depth 8", "/s"),
+    job(Part::Block, "randwrite-4k-1", "random write, 4 KiB, depth 1", "/s"),
+    job(Part::Block, "randwrite-4k-32", "random write, 4 KiB, depth 32", "/s"),
+    job(Part::Block, "write-128k-8", "sequential write, 128 KiB, depth 8", "/s"),
+    job(Part::Net, "send-128K", "TCP to the host, writes of 128 KiB", "Mbit/s"),
+    job(Part::Net, "receive-128K", "TCP to the guest, writes of 128 KiB", "Mbit/s"),
+    job(Part::Net, "send-64", "TCP to the host, writes of 64 B", "Mbit/s"),
+    job(Part::Net, "receive-64", "TCP to the guest, writes of 64 B", "Mbit/s"),
+    job(Part::Net, "ping", "round trip", "us"),
 ];
-/// Target for the ratio of each row to the fastest peer.
-const REACH: f64 = 1.1;
+/// Targets for the ratio to the fastest peer: of a rate, and of a time.
+const MORE: Better = Better::More(1.1);
+const LESS: Better = Better::Less(0.91);
+/// Size of each disk in MiB.
+const DISK_MIB: usize = 256;
 
 /// A program with one of its device implementations.
 struct Way {
@@ -78,17 +97,15 @@ struct Way {
     is_peer: bool,
     program: Program,
     devices: Devices,
-    /// The results of all rounds.
-    results: Vec<(String, f64)>,
 }
 
-impl Way {
-    fn samples(&self, name: &str) -> Vec<f64> {
-        let mut all: Vec<f64> =
-            self.results.iter().filter(|(it, _)| it == name).map(|(_, value)| *value).collect();
-        all.sort_by(f64::total_cmp);
-        all
-    }
+/// A guest that waits for jobs.
+struct Guest {
+    way: Way,
+    vm: Running,
+    keyboard: File,
+    /// The results of the current job.
+    samples: Vec<f64>,
 }
 
 /// Measures all programs and device implementations, alternating.
@@ -101,40 +118,34 @@ pub fn run(options: &Options, out: &Path) -> Result<Comparison, VmmError> {
     let has_peer = options.contest.has_peer() || options.cloud_hypervisor.is_some();
     let mut table =
         Comparison::new("io: a stock kernel's disk and network, 1 vCPU, beside the fastest peer", has_peer);
+    let is_wanted = |job: &&Job| options.job.is_empty() || options.job.iter().any(|name| name == job.name);
     for part in &options.part {
-        let mut ways = ways(options, *part);
-        for _ in 0..options.rounds {
-            for way in &mut ways {
-                let results = measure(options, *part, way, &folder)?;
-                say(&format!("{}: {results:?}", way.name));
-                way.results.extend(results);
-            }
+        let jobs: Vec<_> = JOBS.iter().filter(|job| job.part == *part).filter(is_wanted).collect();
+        if jobs.is_empty() {
+            continue;
         }
-        compare(&ways, &mut table);
+        let started = (2..).zip(ways(options, *part)).map(|(n, way)| boot(options, *part, way, n, &folder));
+        let mut guests = started.collect::<Result<Vec<_>, _>>()?;
+        for job in jobs {
+            measure(job, &mut guests, options.rounds)?;
+            compare(job, &guests, &mut table);
+        }
     }
     Ok(table)
 }
 
 fn ways(options: &Options, part: Part) -> Vec<Way> {
-    let root = (options.guest.join("io-root"), true);
-    let devices = match part {
-        Part::Block => Devices { disks: vec![root, (options.disk.clone(), false)], ..Devices::default() },
-        Part::Net => Devices { disks: vec![root], tap: Some(options.tap.clone()), ..Devices::default() },
-    };
     let further = options.cloud_hypervisor.clone().map(|path| Program { kind: Kind::CloudHypervisor, path });
     let mut ways = vec![];
     for program in options.contest.programs().into_iter().chain(further) {
-        let is_first = ways.is_empty();
-        let mut way = |name, devices| {
-            let is_peer = !is_first;
-            ways.push(Way { name, is_peer, program: program.clone(), devices, results: vec![] });
-        };
-        let base = || devices.clone();
+        let is_peer = !ways.is_empty();
+        let mut way = |name, devices| ways.push(Way { name, is_peer, program: program.clone(), devices });
+        let base = || Devices { keyboard: true, ..Devices::default() };
         match (program.kind, part) {
             (Kind::Blixard, Part::Block) => way("Blixard", base()),
             (Kind::Blixard, Part::Net) => {
-                way("Blixard", base());
                 way("Blixard with vhost-net", Devices { vhost: true, ..base() });
+                way("Blixard", base());
             }
             (Kind::Firecracker, _) => {
                 way("Firecracker", base());
@@ -157,50 +168,82 @@ fn ways(options: &Options, part: Part) -> Vec<Way> {
     ways
 }
 
-/// Runs a guest and returns its results.
-fn measure(options: &Options, part: Part, way: &Way, folder: &Path) -> Result<Vec<(String, f64)>, VmmError> {
+/// Starts a guest with the disk or the tap of this number, and waits until it takes jobs.
+fn boot(options: &Options, part: Part, way: Way, number: u32, folder: &Path) -> Result<Guest, VmmError> {
+    let mut devices = way.devices.clone();
+    devices.disks.push((options.guest.join("io-root"), true));
+    if part == Part::Block {
+        let path = options.guest.join(format!("disk{number}"));
+        fill(&path).map_err(|e| VmmError::file(&path, e))?;
+        devices.disks.push((path, false));
+    } else {
+        devices.tap = Some(format!("{}{number}", options.tap));
+    }
     let (seconds, host) = (options.seconds, &options.host);
-    let bench = if part == Part::Block { "block" } else { "net" };
     let shape = Shape {
         kernel: options.kernel.clone(),
         initramfs: Some(options.guest.join("io-initramfs")),
         cmdline: format!(
-            "console=ttyS0 quiet reboot=k panic=-1 mitigations=off bench={bench} seconds={seconds} host={host}"
+            "console=ttyS0 quiet reboot=k panic=-1 mitigations=off bench=turns seconds={seconds} host={host} \
+             number={number}"
         ),
         memory_mib: 512,
         fork_ready: false,
-        devices: way.devices.clone(),
+        devices,
     };
-    let mut vm = Running::start(way.program.command(&shape, folder)?)?;
-    let mut results = vec![];
-    loop {
-        let line = vm.hears_line("RESULT ")?;
-        let mut words = line.split_whitespace();
-        let (name, value) =
-            (words.next().unwrap_or_default(), words.next().and_then(|word| word.parse().ok()));
-        if name == "done" {
-            return Ok(results);
-        }
-        let value = value.ok_or(VmmError::Line { line: line.clone() })?;
-        results.push((name.to_owned(), value));
-    }
+    // Cloud Hypervisor reads its input only from a terminal.
+    let terminal = openpty(None, None).map_err(|errno| VmmError::Keyboard(errno.into()))?;
+    let mut command = way.program.command(&shape, folder)?;
+    command.stdin(terminal.slave);
+    let mut vm = Running::start(command)?;
+    vm.hears("READY")?;
+    Ok(Guest { way, vm, keyboard: terminal.master.into(), samples: vec![] })
 }
 
-/// Adds a row for each of our device implementations, beside the peer with the best median of that row.
-fn compare(ways: &[Way], table: &mut Comparison) {
-    for (name, title, unit) in NAMES {
-        let (better, sign) =
-            if unit == "us" { (Better::Less(1.0 / REACH), -1.0) } else { (Better::More(REACH), 1.0) };
-        let peers = ways.iter().filter(|way| way.is_peer);
-        let scores = peers.filter_map(|way| Some((way, sign * median(&way.samples(name))?)));
-        let peer = scores.max_by(|(_, one), (_, other)| one.total_cmp(other)).map(|(way, _)| way);
-        for ours in ways.iter().filter(|way| !way.is_peer) {
-            let beside = peer.map(|peer| format!(" / {}", peer.name)).unwrap_or_default();
-            let title = format!("{title}; {}{beside}", ours.name);
-            for (column, way) in [ours].into_iter().chain(peer).enumerate() {
-                for value in way.samples(name) {
-                    table.add(&title, unit, better, column, value);
-                }
+/// Writes a disk once. Then no turn allocates its blocks, and all of it is in the host's page cache.
+fn fill(path: &Path) -> std::io::Result<()> {
+    let (mut file, zeroes) = (File::create(path)?, vec![0; 1 << 20]);
+    (0..DISK_MIB).try_for_each(|_| file.write_all(&zeroes))?;
+    file.sync_all()
+}
+
+/// Lets the guests take turns at a job. The first round is not counted, and each round begins with another
+/// guest.
+fn measure(job: &Job, guests: &mut [Guest], rounds: usize) -> Result<(), VmmError> {
+    for guest in guests.iter_mut() {
+        turn(job, guest)?;
+        guest.samples.clear();
+    }
+    for round in 0..rounds {
+        let (last, first) = guests.split_at_mut(round.checked_rem(guests.len()).unwrap_or(0));
+        first.iter_mut().chain(last).try_for_each(|guest| turn(job, guest))?;
+    }
+    for Guest { way, samples, .. } in guests {
+        samples.sort_by(f64::total_cmp);
+        say(&format!("{}: {}: {:.0} {samples:.0?}", job.name, way.name, median(samples).unwrap_or(0.0)));
+    }
+    Ok(())
+}
+
+fn turn(job: &Job, guest: &mut Guest) -> Result<(), VmmError> {
+    writeln!(guest.keyboard, "{}", job.name).map_err(VmmError::Keyboard)?;
+    let line = guest.vm.hears_line("RESULT ")?;
+    guest.samples.push(line.parse().map_err(|_| VmmError::Line { line })?);
+    Ok(())
+}
+
+/// Adds a row for each of our device implementations, beside the peer with the best median.
+fn compare(job: &Job, guests: &[Guest], table: &mut Comparison) {
+    let (better, sign) = if job.unit == "us" { (LESS, -1.0) } else { (MORE, 1.0) };
+    let peers = guests.iter().filter(|guest| guest.way.is_peer);
+    let scores = peers.filter_map(|guest| Some((guest, sign * median(&guest.samples)?)));
+    let peer = scores.max_by(|(_, one), (_, other)| one.total_cmp(other)).map(|(guest, _)| guest);
+    for ours in guests.iter().filter(|guest| !guest.way.is_peer) {
+        let beside = peer.map(|peer| format!(" / {}", peer.way.name)).unwrap_or_default();
+        let title = format!("{}; {}{beside}", job.title, ours.way.name);
+        for (column, guest) in [ours].into_iter().chain(peer).enumerate() {
+            for value in &guest.samples {
+                table.add(&title, job.unit, better, column, *value);
             }
         }
     }
