@@ -20,6 +20,7 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError};
 
 use super::chain::{Chain, Segment};
 use super::device::GuestMemory;
+use super::rate::now;
 
 /// Largest possible queue size (virtio 1.3 section 2.7).
 pub const QUEUE_SIZE_MAX: u16 = 32768;
@@ -364,6 +365,25 @@ impl Queue {
         }
         self.seen_available = index;
         Ok(index != self.next_available)
+    }
+
+    /// Polls for a chain for at most this many nanoseconds. Returns whether one is available.
+    ///
+    /// # Errors
+    /// The driver's index is impossible.
+    pub fn poll(&mut self, nanoseconds: u64) -> Result<bool, QueueError> {
+        let end = now().saturating_add(nanoseconds);
+        while !self.has_available()? {
+            if now() >= end {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether chains were given back that the driver cannot see yet.
+    pub fn has_unpublished(&self) -> bool {
+        self.published_used != self.next_used
     }
 
     fn walk(&self, mut chain: Chain) -> Result<Chain, QueueError> {

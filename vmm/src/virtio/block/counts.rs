@@ -72,9 +72,14 @@ impl Counts {
         Begun { kind, at: self.clock }
     }
 
+    /// Nanoseconds from the start of a request to the last reading of the clock.
+    pub fn since(&self, begun: Begun) -> u64 {
+        self.clock.saturating_sub(begun.at)
+    }
+
     /// Records the duration of a request that ended at the last reading of the clock.
     pub fn end(&mut self, begun: Begun) {
-        let took = self.clock.saturating_sub(begun.at) / NANOSECONDS_PER_MICROSECOND;
+        let took = self.since(begun) / NANOSECONDS_PER_MICROSECOND;
         let histograms = Kind::ALL.iter().zip(&mut self.took);
         for (_, histogram) in histograms.filter(|((kind, _), _)| *kind == begun.kind) {
             histogram.record(took);

@@ -16,6 +16,7 @@ mod bounce;
 mod changed;
 mod counts;
 pub mod engine;
+mod gather;
 #[cfg(test)]
 mod limit_test;
 #[cfg(test)]

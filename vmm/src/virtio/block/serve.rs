@@ -8,6 +8,7 @@ use super::BlockFailure;
 use super::changed::Changed;
 use super::counts::{Begun, Counts, Kind};
 use super::engine::{Engine, Finished, Operation};
+use super::gather::Gather;
 use super::request::{ID_LENGTH, Limits, Range, Request, Status, parse};
 use super::written::Written;
 use crate::virtio::chain::Chain;
@@ -45,6 +46,7 @@ pub(super) struct Active {
     done: Vec<Finished>,
     /// The driver did not negotiate FLUSH, so a finished write must be durable (virtio 1.3 section 5.2.6.2).
     durable: bool,
+    gather: Gather,
 }
 
 /// A write-zeroes request that was charged and counted before it had to wait for room.
@@ -89,6 +91,7 @@ impl Active {
             spare: Vec::new(),
             done: Vec::new(),
             durable,
+            gather: Gather::new(),
         }
     }
 
@@ -131,7 +134,7 @@ impl Active {
             }
             let (chain, begun) = match self.held.take() {
                 Some(held) => held,
-                None => match self.queue.pop()? {
+                None => match self.next(work)? {
                     Some(chain) => (chain, None),
                     None if self.queue.enable_kicks()? => continue,
                     None => return Ok(false),
@@ -156,6 +159,20 @@ impl Active {
             }
         }
         Ok(true)
+    }
+
+    /// Takes the next request. Waits a moment for it if that may save the guest an interrupt.
+    fn next(&mut self, work: &mut Work<'_>) -> Result<Option<Chain>, BlockFailure> {
+        // The engine submits its requests after the turn, so a wait would delay them.
+        let may_wait = self.queue.has_unpublished() && work.engine.in_flight() == 0;
+        if may_wait && !self.queue.has_available()? {
+            let has_arrived = self.gather.wait(|limit| self.queue.poll(limit))?;
+            if !has_arrived {
+                self.publish()?;
+            }
+            work.counts.read_clock();
+        }
+        Ok(self.queue.pop()?)
     }
 
     /// Restarts the requests that wait for room.
@@ -293,9 +310,13 @@ impl Active {
         let Some(slot) = self.in_flight.get_mut(usize::from(id)) else { return Ok(()) };
         let begun = counts.begin(kind);
         *slot = Some(InFlight { chain, filled: u32::try_from(filled).unwrap_or(0), writes, begun });
+        let bytes = buffers.left();
         match work.engine.start(id, operation, buffers) {
             Some(finished) => {
                 counts.read_clock();
+                if work.engine.backing().is_cached() {
+                    self.gather.served(bytes, counts.since(begun));
+                }
                 self.finish(finished, work)
             }
             None => Ok(()),
