@@ -261,7 +261,7 @@ pub const IO: &[Row] = &[
     any(libc::SYS_ftruncate),            // size of a memory file; a full console log starts over
     any(libc::SYS_timerfd_settime), // rate limits, time limits of vsock, statistics of a balloon
     any(libc::SYS_eventfd2),             // a driver enables a queue, or a vector gets its route
-    ioctl!(KVM_IOEVENTFD),               // notifications of a queue
+    ioctl!(KVM_IOEVENTFD),               // a driver resets a device with a busy queue
     ioctl!(KVM_IRQFD),                   // a vector gets its route
     ioctl!(KVM_SET_GSI_ROUTING),
     ioctl!(KVM_SIGNAL_MSI),              // serial interrupts, and vectors without a route
@@ -284,7 +284,7 @@ pub const IO: &[Row] = &[
 pub const VCPU: &[Row] = &[
     ioctl!(KVM_RUN),
     unseen(ioctl!(KVM_SIGNAL_MSI), "a driver enables or unmasks a pending interrupt that has no route"),
-    ioctl!(KVM_IOEVENTFD),               // the guest moves a BAR
+    ioctl!(KVM_IOEVENTFD),               // a queue has become busy, or the guest moves its BAR
     unseen(ioctl!(KVM_IRQFD), MASKED),
     unseen(ioctl!(KVM_SET_GSI_ROUTING), MASKED),
     ioctl!(KVM_GET_REGS),                // where the guest failed; snapshot, as the next ones

@@ -2,6 +2,8 @@
 
 use blixard_vmm::DeviceKind;
 use blixard_vmm::layout::PCI_WINDOW;
+use blixard_vmm_api::control::{Reply, Request};
+use blixard_vmm_api::stats::Value;
 
 use crate::driver::{Buffer, Device, Queue, RUNS};
 use crate::puppet::{Parts, Puppet};
@@ -21,16 +23,44 @@ fn is_served(guest: &Puppet, queue: &mut Queue) {
     assert_eq!(queue.take(guest), 16);
 }
 
+/// Whether the first kicks of a queue exit to the VMM, and later ones do not.
+fn is_kicked_in_kernel_once_busy(guest: &Puppet, queue: &mut Queue) -> bool {
+    let control = guest.0.control();
+    let exits = || {
+        let Reply::Metrics(all) = control.ask(&Request::Metrics { from: 0 }) else { panic!("no metrics") };
+        match all.samples.into_iter().find(|sample| sample.name == "exits_memory_write").unwrap().value {
+            Value::Count(count) => count,
+            Value::Histogram(_) => panic!("no counter"),
+        }
+    };
+    // The guest answers only after its earlier writes.
+    assert_eq!(queue.device.status(guest), RUNS);
+    let before = exits();
+    (0..80).for_each(|_| is_served(guest, queue));
+    exits() - before == 64
+}
+
 #[test]
 fn moved_device_registers_respond_only_at_their_new_address() {
     if possible() {
         let (guest, mut queue) = start();
         let before = queue.device;
-        is_served(&guest, &mut queue);
+        assert!(is_kicked_in_kernel_once_busy(&guest, &mut queue));
         queue.device.move_to(&guest, PCI_WINDOW.end() as u32 - 0x8000);
         assert_ne!(before.status(&guest), RUNS);
         assert_eq!(queue.device.status(&guest), RUNS);
-        is_served(&guest, &mut queue);
+        assert!(is_kicked_in_kernel_once_busy(&guest, &mut queue));
+        guest.power_off();
+    }
+}
+
+#[test]
+fn a_busy_queue_is_served_again_after_a_reset() {
+    if possible() {
+        let (guest, mut queue) = start();
+        assert!(is_kicked_in_kernel_once_busy(&guest, &mut queue));
+        let [mut queue] = queue.device.start(&guest);
+        assert!(is_kicked_in_kernel_once_busy(&guest, &mut queue));
         guest.power_off();
     }
 }

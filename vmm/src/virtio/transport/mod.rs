@@ -11,17 +11,17 @@
 //! of the common configuration are frozen.
 
 mod common;
+mod kicks;
 mod snapshot;
 #[cfg(test)]
 mod test;
 
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use blixard_util::locks::ignore_poison;
-use kvm_ioctls::{IoEventAddress, NoDatamatch, VmFd};
-use vmm_sys_util::eventfd::{EFD_CLOEXEC, EFD_NONBLOCK, EventFd};
+use kvm_ioctls::VmFd;
 
 use super::device::{ConfigSpace, Device, DeviceInfo, DeviceKind, GuestMemory, Interrupt};
 use super::queue::Queue;
@@ -32,6 +32,7 @@ use crate::pci::config::{Bar, ConfigSpace as PciConfig, Identity};
 use crate::pci::msix::{ENTRY, MsiX};
 use crate::pci::{FUNCTIONS_MAX, Function};
 use common::{QueueRegisters, STATUS_NEEDS_RESET};
+use kicks::Kick;
 
 /// Size of the BAR of each device.
 pub const BAR_SIZE: u64 = 0x8000;
@@ -118,11 +119,9 @@ struct State {
     /// Queues for the I/O thread, from DRIVER_OK until it takes them.
     ready: Option<Vec<Queue>>,
     /// Notification events by queue, while active.
-    kicks: Vec<Option<EventFd>>,
+    kicks: Vec<Option<Kick>>,
     /// Queues that were notified before their events existed, one bit each.
     early_kicks: u64,
-    /// BAR address at which the notification events are registered in the kernel.
-    kicks_at: Option<u64>,
     failures: u64,
     /// The device configuration differs from the snapshot.
     config_differs: bool,
@@ -191,7 +190,6 @@ impl Transport {
             ready: None,
             kicks: vec![],
             early_kicks: 0,
-            kicks_at: None,
             failures: 0,
             config_differs: false,
             saved_block_size: 0,
@@ -230,58 +228,36 @@ impl Transport {
         let queues = state.ready.take()?;
         let early = std::mem::take(&mut state.early_kicks);
         state.kicks = queues.iter().map(|queue| new_kick(queue, early)).collect();
-        self.place_kicks(&mut state);
         let kicks = state.kicks.iter().enumerate();
-        let kicks = kicks.filter_map(|(n, kick)| Some((u16::try_from(n).ok()?, kick.as_ref()?.as_raw_fd())));
+        let kicks = kicks.filter_map(|(n, kick)| Some((u16::try_from(n).ok()?, kick.as_ref()?.fd())));
         Some(Ready { features: state.driver_features, queues, kicks: kicks.collect() })
     }
 
     /// Descriptors of the notification events. The I/O thread must stop watching them before
     /// [`Self::confirm_reset`].
     pub fn kicks(&self) -> Vec<RawFd> {
-        self.state().kicks.iter().flatten().map(AsRawFd::as_raw_fd).collect()
+        self.state().kicks.iter().flatten().map(Kick::fd).collect()
     }
 
     /// Ends a reset, after the I/O thread has stopped the device.
     pub fn confirm_reset(&self) {
         let mut state = self.state();
-        self.remove_kicks(&mut state);
+        self.unregister_kicks(&mut state);
         state.kicks.clear();
         state.ready = None;
         state.phase = Phase::Idle;
         self.reset_registers(&mut state);
     }
 
-    /// Registers the notification events of the active queues in the kernel. If it refuses one, notifications
-    /// of that queue arrive as VM exits instead.
-    fn place_kicks(&self, state: &mut State) {
-        let (Some(vm), Some(bar)) = (&self.vm, state.pci.bar()) else { return };
-        for (queue, kick) in (0u64..).zip(&state.kicks) {
-            if let Some(kick) = kick {
-                let address = IoEventAddress::Mmio(notify_address(bar.address, queue));
-                let _ = vm.register_ioevent(kick, &address, NoDatamatch);
-            }
-        }
-        state.kicks_at = Some(bar.address);
-    }
-
-    fn remove_kicks(&self, state: &mut State) {
-        let (Some(vm), Some(bar)) = (&self.vm, state.kicks_at.take()) else { return };
-        for (queue, kick) in (0u64..).zip(&state.kicks) {
-            if let Some(kick) = kick {
-                let address = IoEventAddress::Mmio(notify_address(bar, queue));
-                let _ = vm.unregister_ioevent(kick, &address, NoDatamatch);
-            }
-        }
+    fn unregister_kicks(&self, state: &mut State) {
+        state.kicks.iter_mut().flatten().for_each(|kick| kick.unregister(self.vm.as_deref()));
     }
 
     /// Follows the BAR, which may have moved, after a write to the configuration space.
     fn follow_bar(&self, state: &mut State) {
-        let bar = state.pci.bar().map(|bar| bar.address);
-        self.bar.store(bar.unwrap_or(u64::MAX), Ordering::Relaxed);
-        if state.kicks_at != bar && state.kicks.iter().any(Option::is_some) {
-            self.remove_kicks(state);
-            self.place_kicks(state);
+        let bar = state.pci.bar().map_or(u64::MAX, |bar| bar.address);
+        if self.bar.swap(bar, Ordering::Relaxed) != bar {
+            self.unregister_kicks(state);
         }
     }
 
@@ -308,8 +284,9 @@ impl Transport {
             self.write_common(state, offset, data);
         } else if let Some(offset) = NOTIFY.offset(at, data.len()) {
             let queue = offset / 4;
-            match state.kicks.get(queue) {
-                Some(Some(kick)) => drop(kick.write(1)),
+            let address = state.pci.bar().map(|bar| notify_address(bar.address, queue as u64));
+            match state.kicks.get_mut(queue) {
+                Some(Some(kick)) => kick.on_exit(self.vm.as_deref(), address),
                 _ if state.ready.is_some() && queue < QUEUES_MAX => state.early_kicks |= 1 << queue,
                 _ => {}
             }
@@ -371,7 +348,7 @@ impl Interrupt for Transport {
     }
 
     fn kick_fd(&self, index: u16) -> Option<RawFd> {
-        self.state().kicks.get(usize::from(index))?.as_ref().map(AsRawFd::as_raw_fd)
+        self.state().kicks.get(usize::from(index))?.as_ref().map(Kick::fd)
     }
 
     fn call_fd(&self, index: u16) -> Option<RawFd> {
@@ -431,17 +408,8 @@ impl Function for Transport {
     }
 }
 
-fn new_kick(queue: &Queue, early: u64) -> Option<EventFd> {
-    if !queue.is_enabled() {
-        return None;
-    }
-    let was_kicked = early >> queue.index().min(63) & 1 == 1;
-    let kick = EventFd::new(EFD_NONBLOCK | EFD_CLOEXEC).ok()?;
-    if was_kicked {
-        // The count of a new eventfd is 0, so this cannot fail.
-        let _ = kick.write(1);
-    }
-    Some(kick)
+fn new_kick(queue: &Queue, early: u64) -> Option<Kick> {
+    queue.is_enabled().then(|| Kick::new(early >> queue.index().min(63) & 1 == 1))?
 }
 
 fn notify_address(bar: u64, queue: u64) -> u64 {
