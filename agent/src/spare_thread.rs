@@ -9,16 +9,38 @@ use crate::template::spare;
 
 /// Time between two checks for free processors, and for spares that are no longer needed.
 const CHECK_PAUSE: Duration = Duration::from_secs(1);
+/// A start that takes longer is a boot or waits for something, so it uses one processor at most.
+const TIGHT_MAX: Duration = Duration::from_secs(3);
+
+/// Keeps the preparation of spares from competing with starts for processors.
+#[derive(Default)]
+struct Load {
+    /// After starts have filled all processors, their workloads get time to begin.
+    busy_until: Option<Instant>,
+    /// Since when starts have used at least half of the processors.
+    tight_since: Option<Instant>,
+}
+
+impl Load {
+    /// Whether a processor is left. A warm start uses two: one for its guest, and one for VMM and services.
+    fn leaves_room(&mut self, starting: usize, cpus: usize, now: Instant) -> bool {
+        if starting >= cpus {
+            self.busy_until = Some(now + CHECK_PAUSE);
+        }
+        self.tight_since = (starting.saturating_mul(2) >= cpus).then(|| self.tight_since.unwrap_or(now));
+        let is_tight = self.tight_since.is_some_and(|since| now < since + TIGHT_MAX);
+        !is_tight && self.busy_until.is_none_or(|until| until <= now)
+    }
+}
 
 /// Runs until the agent ends.
 pub fn run(host: &Host) -> ! {
-    let mut was_busy = false;
+    let mut load = Load::default();
     let mut just_prepared_disks = false;
     loop {
         let cpus = usize::try_from(host.cpus()).unwrap_or(usize::MAX);
         let mut core = host.core();
         if core.spares.is_idle() && !core.wants_spare_disks {
-            was_busy = false;
             drop(ignore_poison(host.spare_wanted.wait(core)));
             continue;
         }
@@ -30,10 +52,7 @@ pub fn run(host: &Host) -> ! {
             host.core().spares.are_ending = false;
             continue;
         }
-        // Do not compete with starts for processors. Skip one more round, so that their workloads can begin.
-        let is_busy = core.starting() >= cpus;
-        let may_prepare = !is_busy && !was_busy;
-        was_busy = is_busy;
+        let may_prepare = load.leaves_room(core.starting(), cpus, Instant::now());
         // Each start asks for disks again. Without turns, steady starts would leave no time for VMMs.
         let prefer_vmm = may_prepare && (std::mem::take(&mut just_prepared_disks) || !core.wants_spare_disks);
         if prefer_vmm && let Some(shape) = core.spares.next_wanted() {
@@ -46,5 +65,21 @@ pub fn run(host: &Host) -> ! {
         } else {
             drop(ignore_poison(host.spare_wanted.wait_timeout(core, CHECK_PAUSE)));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spares_wait_for_a_start_on_a_small_host_and_a_little_longer_after_a_burst() {
+        let (mut load, now) = (Load::default(), Instant::now());
+        assert!(load.leaves_room(1, 4, now) && !load.leaves_room(2, 4, now));
+        assert!(!load.leaves_room(1, 2, now) && load.leaves_room(0, 2, now));
+        assert!(!load.leaves_room(2, 2, now) && !load.leaves_room(0, 2, now + CHECK_PAUSE / 2));
+        let later = now + CHECK_PAUSE;
+        assert!(load.leaves_room(0, 2, later));
+        assert!(!load.leaves_room(1, 2, later) && load.leaves_room(1, 2, later + TIGHT_MAX));
     }
 }
