@@ -67,7 +67,7 @@ static RENEWING: Mutex<()> = Mutex::new(());
 /// The marker file cannot be written.
 pub fn begin(host: &Host) -> std::io::Result<()> {
     let runs = |vm: &Vm| vm.recorded.is_some() && vm.vmm.is_running();
-    if host.freezer.lease().is_some() || host.core().vms.values().any(runs) {
+    if host.freezer.lease().is_some() || host.core().vms.values().any(|vm| runs(vm)) {
         return Ok(());
     }
     let _one_at_a_time = ignore_poison(RENEWING.lock());

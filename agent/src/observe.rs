@@ -83,7 +83,7 @@ pub fn observe_host(host: &Host, recorded: BTreeMap<VmId, Recorded>) -> Result<(
             let outcome = "exit status unknown".into();
             entry.vmm = VmmState::Exited(ExitedVmm { outcome, status: None, killed: false });
         }
-        host.core().vms.insert(vm, entry);
+        host.core().vms.insert(vm, Box::new(entry));
         if let Some(vmm) = vmm {
             tracing::info!(%vm, pid = vmm.pid, "VMM adopted");
             vmm_link::attach(host, vm, vmm).map_err(|e| format!("cannot watch the VMM of {vm}: {e}"))?;

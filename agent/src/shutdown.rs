@@ -35,7 +35,7 @@ const MARK_BYTES_MAX: usize = 64;
 pub fn stop_all(host: &Host, within: Duration) -> Result<(), Problem> {
     let until = Instant::now() + within;
     host.close(until);
-    let have_ended = |core: &Core| core.vms.values().all(has_ended);
+    let have_ended = |core: &Core| core.vms.values().all(|vm| has_ended(vm));
     if host.wait_for(until + KILL_TIME, have_ended) {
         return Ok(());
     }

@@ -141,7 +141,9 @@ fn check(host: &Host, plan: &VmPlan, idle_time: Duration) {
     }
     let usage = usage(host, plan).filter(|_| !has_streams(host, plan.vm));
     let mut core = host.core();
-    let Some(Vm { sleep, is_saving: false, .. }) = core.vms.get_mut(&plan.vm) else { return };
+    let Some(Vm { sleep, is_saving: false, .. }) = core.vms.get_mut(&plan.vm).map(Box::as_mut) else {
+        return;
+    };
     let now = Instant::now();
     sleep.last_use = usage.filter(|usage| usage.requests == sleep.requests).map(|usage| {
         sleep.last_use.filter(|(before, _)| !usage.is_after_use(before)).unwrap_or((usage, now))

@@ -289,7 +289,7 @@ impl Host {
     pub fn forget(&self, core: &mut Core, vm: VmId) {
         let unwanted = core.plan.is_some() && !core.planned.contains_key(&vm);
         let done = |v: &Vm| v.recorded.is_none() && !v.vmm.is_running() && v.failing.is_none() && !v.busy;
-        if unwanted && core.vms.get(&vm).is_some_and(done) {
+        if unwanted && core.vms.get(&vm).is_some_and(|it| done(it)) {
             core.vms.remove(&vm);
             core.names.remove(&vm);
             core.note_mark(vm);

@@ -20,7 +20,7 @@ impl Host {
             self.core().planned.values().filter(|it| it.needs_virtiofsd()).map(|it| it.vm).collect();
         for vm in vms {
             let has_none = |it: &Vm| it.vmm.is_running() && it.start.refused_database.is_none();
-            let is_wanted = self.core().vms.get(&vm).is_some_and(has_none);
+            let is_wanted = self.core().vms.get(&vm).is_some_and(|it| has_none(it));
             if is_wanted && let Some(name) = daemon::refused_database(&self.config.sockets_of(vm)) {
                 tracing::warn!(%vm, file = name, "a VM cannot write to a database that another one has open");
                 self.change_known(vm, |entry| entry.start.refused_database = Some(name));
@@ -33,7 +33,7 @@ impl Host {
     fn stored_steps(&self) -> Vec<(VmId, Option<u64>)> {
         let filling: Vec<_> = {
             let core = self.core();
-            let reports = core.vms.values().filter_map(Vm::report);
+            let reports = core.vms.values().filter_map(|it| it.report());
             reports.flat_map(|it| it.filling.iter().map(|(disk, _)| (it.vm, *disk))).collect()
         };
         filling.into_iter().map(|(vm, disk)| (vm, self.volumes.used_bytes(disk).map(|it| it >> 28))).collect()

@@ -46,8 +46,8 @@ pub struct Core {
     pub names: BTreeMap<VmId, String>,
     /// Volumes without a record that the next plan takes over, with their sizes in bytes.
     pub strays: BTreeMap<VmId, u64>,
-    /// VMs that are planned, recorded or observed.
-    pub vms: BTreeMap<VmId, Vm>,
+    /// VMs that are planned, recorded or observed. They are boxed, because half of the map's slots are empty.
+    pub vms: BTreeMap<VmId, Box<Vm>>,
     /// VMs that the reconcile loop must check.
     pub dirty: BTreeSet<VmId>,
     /// When to check a VM again.
@@ -232,14 +232,19 @@ impl Core {
     /// What to do next for a VM.
     pub fn next_action(&mut self, vm: VmId, host: &Host) -> NextAction {
         let (action, now) = (self.due_action(vm, host), Instant::now());
-        let stage = stage(&action, self.planned.get(&vm).map(Arc::as_ref), self.vms.get(&vm));
+        let stage =
+            stage(&action, self.planned.get(&vm).map(Arc::as_ref), self.vms.get(&vm).map(Box::as_ref));
         if let Some(vmm) = self.vms.get(&vm).and_then(|entry| entry.vmm.running())
             && let Some(ends_at) = self.start_queue.extend(vm, now, || run_delay(vmm.process.pid))
         {
             self.timers.insert((ends_at, vm));
             host.wake.notify_one();
         }
+        let starting = self.starting();
         let begun = self.start_queue.update(vm, stage, now);
+        if self.starting() < starting {
+            host.spare_wanted.notify_one();
+        }
         self.begin_turns(begun, now, host);
         let is_queued = self.start_queue.is_waiting(vm);
         if let Some(entry) = self.vms.get_mut(&vm) {

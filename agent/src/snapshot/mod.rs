@@ -39,7 +39,6 @@ use crate::host::{Core, Host};
 use crate::kept::KeptError;
 use crate::steps::SnapshotState;
 use crate::system::{boottime_ms, unix_ms};
-use crate::vm::Vm;
 use crate::vmm_call::CallError;
 use crate::volume::{Saved, Space, VolumeError};
 use crate::{disks, durable};
@@ -230,7 +229,7 @@ pub fn take(host: &Host, fork: &ForkPlan, with_volumes: bool) -> Result<(), Snap
         if core.snapshots.state_of(fork) != SnapshotState::Absent {
             return Ok(());
         }
-        let phase = core.vms.get(&fork.of).and_then(Vm::reported_phase);
+        let phase = core.vms.get(&fork.of).and_then(|it| it.reported_phase());
         // It may run with other mounts than its newest plan has.
         let writes = core.vms.get(&fork.of).map(|entry| entry.named_volumes().to_vec()).unwrap_or_default();
         let of = match (phase, core.planned.get(&fork.of)) {
