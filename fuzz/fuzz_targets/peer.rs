@@ -29,7 +29,7 @@ fn append(content: &[u8]) {
     for entry in &request.entries {
         if let openraft::EntryPayload::Normal(command) = &entry.payload {
             // The command may be unknown to this version, but must not cause a panic.
-            command.proposal().ok();
+            command.take_proposal().ok();
         }
     }
 }

@@ -49,7 +49,7 @@ const JOURNAL_BYTES: &str = "journal_bytes";
 /// Version of the tables and of the encoding of entries.
 const SCHEMA_VERSION: u32 = 3;
 /// Page cache of the log file in bytes: it is read at start and by slow followers only.
-const CACHE_BYTES: usize = 8 << 20;
+const CACHE_BYTES: usize = 2 << 20;
 /// Most entries that stay in memory although the database has them, to be applied or replicated soon.
 const RECENT_MAX: usize = 1024;
 /// Most bytes of these entries.

@@ -283,7 +283,7 @@ impl Shared {
                     }
                     EntryPayload::Normal(command) => {
                         // Stop here: skipping an entry we cannot read would make this replica diverge.
-                        let proposal = command.proposal().map_err(io::Error::from)?;
+                        let proposal = command.take_proposal().map_err(io::Error::from)?;
                         let outcome = state.apply(index, &proposal);
                         let changed = state.take_changed();
                         self.replica.events().note(&state, &proposal, &changed);

@@ -1,8 +1,9 @@
 //! The types that openraft works with here.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
+use blixard_util::locks::ignore_poison;
 use openraft::alias;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -19,12 +20,12 @@ openraft::declare_raft_types!(
         AsyncRuntime = super::runtime::Runtime,
 );
 
-/// A proposal in the log: the JSON bytes that every log stores, and on the node that proposed it
-/// also the value.
+/// A proposal in the log: the JSON bytes that every log stores. The node that proposed it also has the value,
+/// until it is applied.
 #[derive(Clone)]
 pub struct Command {
     json: Arc<[u8]>,
-    value: Option<Arc<Proposal>>,
+    value: Option<Arc<Mutex<Option<Box<Proposal>>>>>,
 }
 
 impl Command {
@@ -35,7 +36,7 @@ impl Command {
     pub fn new(proposal: Proposal) -> Result<Self, serde_json::Error> {
         let mut json = Vec::with_capacity(USUAL_BYTES);
         serde_json::to_writer(&mut json, &proposal)?;
-        Ok(Self { json: json.into(), value: Some(Arc::new(proposal)) })
+        Ok(Self { json: json.into(), value: Some(Arc::new(Mutex::new(Some(Box::new(proposal))))) })
     }
 
     /// A proposal from another node or from the disk. It is parsed when it is applied.
@@ -48,15 +49,17 @@ impl Command {
         &self.json
     }
 
-    /// The proposal.
+    /// The proposal, to apply it. All clones then keep only the JSON, because the log holds thousands of them.
     ///
     /// # Errors
     /// This program does not know the command.
-    pub fn proposal(&self) -> Result<Arc<Proposal>, serde_json::Error> {
-        match &self.value {
-            Some(value) => Ok(Arc::clone(value)),
-            None => serde_json::from_slice(&self.json).map(Arc::new),
-        }
+    pub fn take_proposal(&self) -> Result<Box<Proposal>, serde_json::Error> {
+        let value = self.value.as_ref().and_then(|value| ignore_poison(value.lock()).take());
+        value.map_or_else(|| self.parse(), Ok)
+    }
+
+    fn parse(&self) -> Result<Box<Proposal>, serde_json::Error> {
+        serde_json::from_slice(&self.json)
     }
 }
 
@@ -68,7 +71,7 @@ impl fmt::Debug for Command {
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.proposal() {
+        match self.parse() {
             Ok(proposal) => proposal.fmt(f),
             Err(_) => f.write_str("unknown"),
         }
@@ -83,7 +86,7 @@ impl PartialEq for Command {
 
 impl Serialize for Command {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.proposal().map_err(serde::ser::Error::custom)?.serialize(serializer)
+        self.parse().map_err(serde::ser::Error::custom)?.serialize(serializer)
     }
 }
 
