@@ -14,7 +14,8 @@ help: ## show this text, with the minutes that each target took here the last ti
 
 .PHONY: packaged-programs
 packaged-programs: prerequisites-build
-	$(CARGO) build --release -p blixard-bundle -p blixard-agent -p blixard-netd -p blixard-backup -p blixard-rbd
+	$(CARGO) build --release -p blixard-bundle -p blixard-cli -p blixard-agent -p blixard-netd -p blixard-backup \
+		-p blixard-rbd
 	sh nix/link-bundle.sh $(RELEASE)
 	$(CARGO) build --profile lean -p blixard-vmm -p blixard-init --bin blixard-vmm --bin blixard-init
 	install $(LEAN)/blixard-vmm $(LEAN)/blixard-init $(RELEASE)

@@ -3,7 +3,7 @@
 #   link-bundle.sh FOLDER-OF-PROGRAMS
 set -eu
 cd "$1"
-for program in blixard blixard-node blixard-names; do
+for program in blixard-node blixard-names; do
     rm -f $program
     ln blixard-bundle $program
 done

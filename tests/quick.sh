@@ -13,4 +13,6 @@ $cargo fmt -p "$1"
 $cargo clippy -p "$1" --all-targets -- -D warnings
 # These tests run the programs in target/programs.
 case $1 in blixard-lab | blixard-data-tests) sh tests/build.sh ;; esac
+# These run the command line beside the bundle.
+[ "$1" != blixard-bundle ] || $cargo build -p blixard-cli
 sh tests/nextest.sh -p "$1" --no-tests=pass

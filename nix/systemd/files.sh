@@ -10,9 +10,9 @@ make_tree() {
     mkdir -p "$2/usr/bin" "$2$libexec" "$2/usr/share/blixard/settings"
     cp "$1/blixard" "$2/usr/bin/"
     for program in blixard-node blixard-agent blixard-names blixard-netd blixard-vmm blixard-init; do
-        # `make release` builds several programs as one file.
-        if [ "$1/$program" -ef "$1/blixard" ]; then
-            ln "$2/usr/bin/blixard" "$2$libexec/$program"
+        # `make release` builds these two programs as one file.
+        if [ $program = blixard-names ] && [ "$1/$program" -ef "$1/blixard-node" ]; then
+            ln "$2$libexec/blixard-node" "$2$libexec/$program"
         else
             cp "$1/$program" "$2$libexec/"
         fi
@@ -74,8 +74,9 @@ copy_tree() {
         path=${program#"$1"}
         # Replace the old file by a new one: the file of a running program cannot be written.
         rm -f "$path.new"
-        if [ "$path" != /usr/bin/blixard ] && [ "$program" -ef "$1/usr/bin/blixard" ]; then
-            ln /usr/bin/blixard "$path.new" 2>/dev/null || :
+        # The name server comes first in the list.
+        if [ "$path" = "$libexec/blixard-node" ] && [ "$program" -ef "$1$libexec/blixard-names" ]; then
+            ln "$libexec/blixard-names" "$path.new" 2>/dev/null || :
         fi
         [ -e "$path.new" ] || install -m 755 "$program" "$path.new"
         mv "$path.new" "$path"

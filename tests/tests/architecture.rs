@@ -281,7 +281,8 @@ fn the_state_links_no_runtime_and_programs_do_not_link_its_test_builders() {
 
 #[test]
 fn only_the_backup_program_links_the_libraries_for_backups() {
-    let (backup, programs) = (linked_by("blixard-backup"), linked_by("blixard-bundle"));
+    let backup = linked_by("blixard-backup");
+    let programs = linked_by("blixard-bundle") + &linked_by("blixard-cli");
     for package in ["object_store", "option-ext", "rustic_core", "zstd-sys"] {
         let links = |tree: &str| tree.lines().any(|line| line.split(' ').next() == Some(package));
         assert!(links(&backup) && !links(&programs), "{package}");

@@ -1,5 +1,4 @@
-//! Command line, node and name server in one binary, so that they share their libraries.
-//! `argv[0]` selects the program.
+//! Node and name server in one binary, so that they share their libraries. `argv[0]` selects the program.
 #![forbid(unsafe_code)]
 
 use std::path::PathBuf;
@@ -12,15 +11,12 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
     let path = PathBuf::from(std::env::args_os().next().unwrap_or_default());
-    // Match by prefix, because operators keep copies such as `blixard-node.old`.
-    let is = |program: &str| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(program));
-    if is("blixard-node") {
-        blixard_node::program::main()
-    } else if is("blixard-names") {
+    // Match by prefix, because operators keep copies such as `blixard-names.old`.
+    if path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("blixard-names")) {
         // Some hosts give huge pages to all processes. They would multiply the memory of this service.
         nix::sys::prctl::set_thp_disable(true).ok();
         blixard_names::program::main()
     } else {
-        blixard_cli::main()
+        blixard_node::program::main()
     }
 }

@@ -67,7 +67,7 @@ impl Host {
     }
 
     fn command(&self, words: &str) -> Command {
-        let mut command = Command::new(BUNDLE);
+        let mut command = Command::new(std::path::Path::new(BUNDLE).with_file_name("blixard"));
         command.env_clear().env("BLIXARD_HOST", self.folder.path().join("node"));
         command.current_dir(&self.folder).args(words.split(' '));
         command

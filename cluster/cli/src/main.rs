@@ -1,4 +1,4 @@
-//! `blixard`: the command line as a standalone binary.
+//! `blixard`: the command line.
 #![forbid(unsafe_code)]
 
 use mimalloc::MiMalloc;

@@ -14,7 +14,7 @@ use blixard_tests::sim_agent::{Manner, SimAgent};
 use blixard_vmm_api::guest::WorkloadExit;
 use serde_json::Value;
 
-use super::BUNDLE;
+use super::{BUNDLE, command_line};
 
 pub const SHOP: &str = "name: shop
 services:
@@ -75,7 +75,7 @@ pub fn three(options: &[&str]) -> Vec<Host> {
 impl Host {
     pub fn start(name: &str, options: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink(BUNDLE, folder.path().join("blixard")).unwrap();
+        std::os::unix::fs::symlink(command_line(), folder.path().join("blixard")).unwrap();
         fs::write(folder.path().join("init"), "an init program").unwrap();
         let agent = SimAgent::start(&folder.path().join("agent"), Manner::Prompt).unwrap();
         let mut node = Command::new(BUNDLE);
