@@ -6,8 +6,8 @@
 //!
 //! A driver that needs the answers adds nothing. After each such wait the disk skips twice as many waits.
 
-/// A wait lasts as long as this many of the quickest requests. The guest prepares its requests on the same kind
-/// of processor, so this fits slow and fast hosts.
+/// A wait lasts as long as this many small requests. The guest prepares its requests on the same kind of
+/// processor, so this fits slow and fast hosts.
 const PATIENCE: u64 = 16;
 /// Longest wait in nanoseconds.
 const WAIT_MAX: u64 = 2_000_000;
@@ -23,8 +23,8 @@ const SKIPS_MAX: u32 = 255;
 /// What a disk has learned about its driver.
 #[derive(Debug)]
 pub(super) struct Gather {
-    /// Nanoseconds of the quickest small request that was served at once.
-    quickest: Option<u64>,
+    /// Estimate of the median time of a small request in nanoseconds. Each moves it by a sixteenth.
+    median: Option<u64>,
     /// Successful waits in a row.
     found: u32,
     /// Answers between the last attempt and the next one.
@@ -35,13 +35,15 @@ pub(super) struct Gather {
 impl Gather {
     /// Begins without waits, so that none delays the start of a guest.
     pub fn new() -> Self {
-        Self { quickest: None, found: 0, skips: SKIPS_MAX, skips_left: SKIPS_MAX }
+        Self { median: None, found: 0, skips: SKIPS_MAX, skips_left: SKIPS_MAX }
     }
 
     /// Records that the page cache has served a request.
     pub fn served(&mut self, bytes: usize, nanoseconds: u64) {
         if (1..=SMALL_BYTES).contains(&bytes) {
-            self.quickest = Some(self.quickest.map_or(nanoseconds, |quickest| quickest.min(nanoseconds)));
+            let median = self.median.unwrap_or(nanoseconds);
+            let step = median / 16 + 1;
+            self.median = Some(nanoseconds.clamp(median.saturating_sub(step), median.saturating_add(step)));
         }
     }
 
@@ -51,12 +53,12 @@ impl Gather {
     /// # Errors
     /// Those of `poll`.
     pub fn wait<E>(&mut self, poll: impl FnOnce(u64) -> Result<bool, E>) -> Result<bool, E> {
-        let Some(quickest) = self.quickest else { return Ok(false) };
+        let Some(median) = self.median else { return Ok(false) };
         if self.skips_left > 0 {
             self.skips_left -= 1;
             return Ok(false);
         }
-        if self.found < WAITS_MAX && poll(quickest.saturating_mul(PATIENCE).min(WAIT_MAX))? {
+        if self.found < WAITS_MAX && poll(median.saturating_mul(PATIENCE).min(WAIT_MAX))? {
             self.found += 1;
             return Ok(true);
         }
@@ -102,13 +104,18 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_follows_the_quickest_small_request_and_has_a_limit() {
+    fn a_wait_follows_the_usual_small_request_and_has_a_limit() {
         let first_wait = |requests: &[(usize, u64)]| {
             let mut gather = Gather::new();
             requests.iter().for_each(|(bytes, time)| gather.served(*bytes, *time));
             (0..1000).find_map(|answers| Some((answers, gather.wait(Err).err()?)))
         };
-        assert_eq!(first_wait(&[(512, 3000), (4096, 1000), (4096, 2000), (0, 1)]), Some((255, 16_000)));
+        let usual = [(4096, 1000), (512, 1), (4096, 1000), (4096, 900_000), (4096, 1000), (0, 1)];
+        assert_eq!(first_wait(&usual.repeat(9)), Some((255, 16_000)));
+        assert_eq!(
+            first_wait(&[[(4096, 50_000)].as_slice(), &[(4096, 1000); 99]].concat()),
+            Some((255, 16_000))
+        );
         assert_eq!(first_wait(&[(4096, 1_000_000)]), Some((255, WAIT_MAX)));
         assert_eq!(first_wait(&[(8192, 1000)]), None);
     }
