@@ -49,7 +49,7 @@ impl Command {
         &self.json
     }
 
-    /// The proposal, to apply it. All clones then keep only the JSON, because the log holds thousands of them.
+    /// The proposal, to apply it. All clones then keep only the JSON, because the log holds thousands.
     ///
     /// # Errors
     /// This program does not know the command.

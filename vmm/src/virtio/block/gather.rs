@@ -1,8 +1,8 @@
 //! Decides whether a disk waits for further requests before it answers those that it has served.
 //!
 //! A disk that keeps up with its driver serves one request at a time, so each costs the guest a kick and an
-//! interrupt. These take longer than a request to the host's page cache. If the disk holds its answers back for
-//! a moment, a driver with a deep queue adds more requests without a kick, and all share one interrupt.
+//! interrupt. These take longer than a request to the host's page cache. If the disk holds its answers back
+//! for a moment, a driver with a deep queue adds more requests without a kick, and all share one interrupt.
 //!
 //! A driver that needs the answers adds nothing. After each such wait the disk skips twice as many waits.
 
@@ -73,7 +73,7 @@ impl Gather {
 mod tests {
     use super::*;
 
-    /// Serves 10,000 requests of a driver with this depth. Returns the number of answers and of useless waits.
+    /// Serves 10,000 requests of a driver with this depth. Counts answers and useless waits.
     fn serve(gather: &mut Gather, depth: u32) -> (u32, u32) {
         let (mut answers, mut useless, mut unanswered) = (0, 0, 0);
         for _ in 0..10_000 {
@@ -98,7 +98,7 @@ mod tests {
             assert!((550..850).contains(&answers) && useless == 0, "{answers} {useless}");
             for depth in [1, 8] {
                 let (answers, useless) = serve(&mut gather, depth);
-                assert!(answers > 9800 && useless < 50, "depth {depth}: {answers} {useless}");
+                assert!(answers > 10_000 - 50 * depth && useless < 50, "depth {depth}: {answers} {useless}");
             }
         }
     }

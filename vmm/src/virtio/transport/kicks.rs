@@ -1,7 +1,7 @@
 //! The events through which a driver's notifications (kicks) reach its device.
 //!
-//! KVM signals a registered event without an exit to this process. But each registration waits for all readers
-//! of KVM's I/O bus, which can take milliseconds. So only the event of a busy queue is registered.
+//! KVM signals a registered event without an exit to this process. But each registration waits for all
+//! readers of KVM's I/O bus, which can take milliseconds. So only the event of a busy queue is registered.
 
 use std::os::fd::{AsRawFd, RawFd};
 
