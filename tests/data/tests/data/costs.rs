@@ -72,33 +72,22 @@ fn count(c: &Cluster, command: &str) -> Counts {
     counts
 }
 
-/// Samples of the costs of a start and of a removal.
-fn measure(c: &Cluster) -> [Vec<Counts>; 2] {
+/// The costs of a start and of a removal.
+fn measure(c: &Cluster) -> [Counts; 2] {
     let start = |number| count(c, &RUN.replace("img", &format!("--name counted-{number} img")));
     let removal = |number| count(c, &format!("blixard rm -f --wait counted-{number}"));
-    [(0..5).map(start).collect(), (0..5).map(removal).collect()]
+    [least(start), least(removal)]
 }
 
 /// The least of several samples. Some of them coincide with work that recurs, such as a whole report.
-fn least(all: &[Counts]) -> Counts {
+fn least(sample: impl Fn(u32) -> Counts) -> Counts {
+    let all: Vec<Counts> = (0..5).map(sample).collect();
     let of = |count: fn(&Counts) -> u64| all.iter().map(count).min().unwrap();
     Counts {
         calls: of(|it| it.calls),
         bytes: of(|it| it.bytes),
         flushes: of(|it| it.flushes),
         log_entries: of(|it| it.log_entries),
-    }
-}
-
-/// The least costs on both hosts for the same number of log entries. A quick start needs one report less.
-fn comparable(few: &[Counts], many: &[Counts]) -> (Counts, Counts) {
-    let with = |all: &[Counts], entries| -> Vec<Counts> {
-        all.iter().copied().filter(|it| it.log_entries == entries).collect()
-    };
-    let common = many.iter().map(|it| it.log_entries).filter(|n| !with(few, *n).is_empty());
-    match common.max_by_key(|n| with(many, *n).len()) {
-        Some(entries) => (least(&with(few, entries)), least(&with(many, entries))),
-        None => (least(few), least(many)),
     }
 }
 
@@ -111,7 +100,7 @@ fn a_start_beside_1000_vms_costs_what_it_does_beside_10(c: &Cluster) {
     let [many, many_removed] = measure(c);
     println!("beside 10 VMs: {few:?}\nbeside 1,000 VMs: {many:?}");
     println!("a removal beside 10 VMs: {few_removed:?}\na removal beside 1,000 VMs: {many_removed:?}");
-    for (few, many) in [comparable(&few, &many), comparable(&few_removed, &many_removed)] {
+    for (few, many) in [(few, many), (few_removed, many_removed)] {
         assert!(
             few.calls > 0 && few.bytes > 0 && few.flushes > 0 && few.log_entries > 0,
             "nothing was counted"
@@ -121,7 +110,7 @@ fn a_start_beside_1000_vms_costs_what_it_does_beside_10(c: &Cluster) {
             "the cost grows with the host"
         );
     }
-    for it in [least(&few), least(&many)] {
+    for it in [few, many] {
         assert!(it.calls <= LIMITS.calls && it.bytes <= LIMITS.bytes, "the limits are {LIMITS:?}");
         assert!(
             it.flushes <= LIMITS.flushes && it.log_entries <= LIMITS.log_entries,
