@@ -98,7 +98,8 @@ mod tests {
             assert!((550..850).contains(&answers) && useless == 0, "{answers} {useless}");
             for depth in [1, 8] {
                 let (answers, useless) = serve(&mut gather, depth);
-                assert!(answers > 10_000 - 50 * depth && useless < 50, "depth {depth}: {answers} {useless}");
+                assert!(useless < 50, "depth {depth}: {useless}");
+                assert_eq!(answers + useless * (depth - 1), 10_000, "only a wait joins requests");
             }
         }
     }
