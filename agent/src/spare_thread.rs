@@ -17,7 +17,7 @@ const TIGHT_MAX: Duration = Duration::from_secs(3);
 struct Load {
     /// After starts have filled all processors, their workloads get time to begin.
     busy_until: Option<Instant>,
-    /// Since when starts have used at least half of the processors.
+    /// Since when at least one VM per two processors has been starting.
     tight_since: Option<Instant>,
 }
 
