@@ -25,6 +25,8 @@ const SNAPSHOTS_MAX: usize = 5_000;
 const FREE_PERCENT_MIN: u64 = 20;
 /// They continue at this percentage, so that a host near the limit does not fill the log.
 const FREE_PERCENT_AGAIN: u64 = 22;
+/// Ends the name of a VM's snapshot if a volume of the same run has the VM's name.
+const VM_SUFFIX: &str = ".vm";
 
 /// What a snapshot costs on a host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,12 +179,17 @@ impl State {
         })
     }
 
-    /// The name of a run's snapshots after the `@`. It has the number of the run if the time is not unique.
+    /// The name of a run's snapshots after the `@`. If the time is not unique, the number of the run follows,
+    /// or the next free one. An earlier schedule of the same name may have used that number.
     fn name_for_run(&self, schedule: &ScheduleRecord, run: &ScheduleRun, disks: &[Disk]) -> String {
-        let name = format!("{}-{}", schedule.name, moment::name(run.began_at_ms));
-        let is_taken =
-            |disk: &Disk| self.volume_named(&schedule.project, &format!("{}@{name}", disk.of.name)).is_some();
-        if disks.iter().any(is_taken) { format!("{name}-{}", run.number) } else { name }
+        let time = format!("{}-{}", schedule.name, moment::name(run.began_at_ms));
+        let is_free = |name: &String| {
+            let mut names = disks.iter().flat_map(|disk| ["", VM_SUFFIX].map(|end| (&disk.of.name, end)));
+            names
+                .all(|(of, end)| self.volume_named(&schedule.project, &format!("{of}@{name}{end}")).is_none())
+        };
+        let numbered = (run.number..=u64::MAX).map(|number| format!("{time}-{number}"));
+        std::iter::once(time.clone()).chain(numbered).find(is_free).unwrap_or_default()
     }
 
     /// Creates the snapshots of a run. A host that cannot take part makes the run incomplete. Without room
@@ -219,7 +226,7 @@ impl State {
             let new = NewVolume {
                 id: VolumeId::from_untyped(derived_id(schedule.history.id_ms, id.to_u128() ^ number)),
                 project: project.clone(),
-                name: format!("{}@{name}{}", disk.of.name, if shares_name { ".vm" } else { "" }),
+                name: format!("{}@{name}{}", disk.of.name, if shares_name { VM_SUFFIX } else { "" }),
                 size_mib: None,
                 node: None,
                 labels,

@@ -383,6 +383,23 @@ fn snapshots_get_distinct_names_in_one_second_and_for_a_vm_named_like_a_volume()
 }
 
 #[test]
+fn a_recreated_schedule_avoids_the_names_that_its_predecessor_used_in_the_same_second() {
+    let mut cluster = cluster();
+    for _ in 0..2 {
+        cluster.run(put(new("s", Snapshot, "vm:a"))).unwrap();
+        for _ in 0..2 {
+            cluster.now_ms = 0;
+            assert_eq!(complete_run(&mut cluster, "s"), None);
+        }
+        change(&mut cluster, "s", ScheduleChange::Delete).unwrap();
+    }
+    assert_eq!(
+        snapshots(&cluster)[..4],
+        ["", "-1", "-2", "-3"].map(|end| format!("a@s-19700101-000001{end}"))
+    );
+}
+
+#[test]
 fn a_restored_cluster_neither_runs_nor_expires() {
     let mut cluster = cluster();
     cluster.run(put(new("s", Backup, "vm:a"))).unwrap();
