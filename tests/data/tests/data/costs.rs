@@ -12,6 +12,7 @@ const SERVICES: [&str; 3] = ["node", "agent", "netd"];
 const TRACED: &str = "%file,%network,read,write,readv,writev,pread64,pwrite64,fsync,fdatasync,ioctl";
 /// The node writes these files at intervals. On a slow machine, that coincides with every start.
 const PERIODIC: [&str; 3] = ["/state.redb>", "/events.jsonl>", "/audit/"];
+const SAMPLES: usize = 5;
 const RUN: &str = "blixard run -d --wait ready --pull never -m 32M --disk 16M img serve";
 
 /// What node, agent and netd do for one start.
@@ -74,14 +75,17 @@ fn count(c: &Cluster, command: &str) -> Counts {
 
 /// The costs of a start and of a removal.
 fn measure(c: &Cluster) -> [Counts; 2] {
-    let start = |number| count(c, &RUN.replace("img", &format!("--name counted-{number} img")));
-    let removal = |number| count(c, &format!("blixard rm -f --wait counted-{number}"));
-    [least(start), least(removal)]
+    let start = |number: u32| count(c, &RUN.replace("img", &format!("--name counted-{number} img")));
+    let removal = |number: u32| count(c, &format!("blixard rm -f --wait counted-{number}"));
+    // Now and then a guest is ready so soon that two reports become one. That saves an entry by chance.
+    let starts = (0..30).map(start).filter(|it| it.log_entries >= LIMITS.log_entries);
+    [least(starts), least((0..).map(removal))]
 }
 
 /// The least of several samples. Some of them coincide with work that recurs, such as a whole report.
-fn least(sample: impl Fn(u32) -> Counts) -> Counts {
-    let all: Vec<Counts> = (0..5).map(sample).collect();
+fn least(samples: impl Iterator<Item = Counts>) -> Counts {
+    let all: Vec<Counts> = samples.take(SAMPLES).collect();
+    assert_eq!(all.len(), SAMPLES, "most starts need fewer log entries than the limit, so lower it");
     let of = |count: fn(&Counts) -> u64| all.iter().map(count).min().unwrap();
     Counts {
         calls: of(|it| it.calls),
