@@ -2,6 +2,7 @@
 # Runs `blixard bench density` on a machine without KVM. Node, agent and netd are real, and have their own
 # namespaces. The VMM is the stand-in of tests/data, so there are no guests. Needs root.
 #   density.sh FOLDER-OF-PROGRAMS STAND-IN [OPTION OF blixard bench density]...
+# shellcheck source-path=SCRIPTDIR
 set -eu
 if [ $$ != 1 ]; then
     work=$(mktemp -d /var/tmp/bench-density-XXXXXX)
@@ -9,6 +10,7 @@ if [ $$ != 1 ]; then
     work=$work unshare --net --mount --pid --fork --mount-proc --kill-child sh "$0" "$@"
     exit
 fi
+. "$(dirname "$0")/stand-in-content.sh"
 PATH=$(realpath "$1"):$PATH
 strip -o "${work:?}/vmm" "$2"
 shift 2
@@ -45,17 +47,6 @@ until blixard node set n1 --overcommit-cpu 1000000 --overcommit-memory 10000 --o
     sleep 0.2
 done
 
-# The fields of the Linux boot protocol that a node checks.
-put() { printf '%b' "$2" | dd of="$work/kernel" bs=1 seek=$(($1)) conv=notrunc status=none; }
-put 0x1f1 '\01'
-put 0x1fe '\0125\0252\0353\0146HdrS\017\02'
-put 0x20e '\0\020\0\01'
-put 0x236 '\01'
-put 0x1200 '6.1.0-test (builder)'
-put 8191 '\0'
-echo 6.1.0-test >"$work/release"
-tar -C "$work" -c kernel release |
-    curl -fsS -o /dev/null --unix-socket /run/api.sock --data-binary @- 'http://node/v1/kernels?name=default'
-tar -C "$work" -c release | blixard -q image import - --name stand-in >/dev/null
+add_content /run/api.sock "$work"
 blixard bench density --guests linux --image stand-in --command sync -m 32M \
     --note "No guests ran: the VMM is a stand-in." "$@"
