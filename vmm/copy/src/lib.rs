@@ -8,6 +8,7 @@
 //! * `entry`, [`read`], `write`: the stream, whose headers `blixard-tar` encodes and decodes
 #![forbid(unsafe_code)]
 
+mod browse;
 pub mod delivery;
 mod entry;
 mod error;

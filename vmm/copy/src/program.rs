@@ -6,6 +6,7 @@ use std::io::{Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
+use crate::browse;
 use crate::error::CopyError;
 use crate::pack::{Source, pack};
 use crate::place::Mode;
@@ -37,6 +38,10 @@ pub enum Request {
         /// Files keep the numbers of their users and groups.
         keeps_owners: bool,
     },
+    /// Write a line for each entry of this folder.
+    List(PathBuf),
+    /// Write the content of this file.
+    Read(PathBuf),
 }
 
 /// The words for [`Mode`].
@@ -48,6 +53,8 @@ impl Request {
     pub fn to_args(&self) -> Vec<String> {
         let (word, option, path) = match self {
             Self::Send { path, follows } => ("send", follows.then_some("-L"), path),
+            Self::List(path) => ("list", None, path),
+            Self::Read(path) => ("read", None, path),
             Self::Receive { path, mode, keeps_owners } => {
                 let word = MODES.iter().find(|(known, _)| known == mode).map_or("", |(_, word)| word);
                 (word, keeps_owners.then_some("-a"), path)
@@ -70,6 +77,8 @@ impl Request {
         let mode = MODES.iter().find(|(_, known)| known == word).map(|(mode, _)| *mode);
         match (word.as_str(), mode, option) {
             ("send", _, None | Some("-L")) => Some(Self::Send { path, follows: option.is_some() }),
+            ("list", _, None) => Some(Self::List(path)),
+            ("read", _, None) => Some(Self::Read(path)),
             (_, Some(mode), None | Some("-a")) => {
                 Some(Self::Receive { path, mode, keeps_owners: option.is_some() })
             }
@@ -84,6 +93,8 @@ impl Request {
     pub fn run(self, input: impl Read, output: impl Write) -> Result<(), CopyError> {
         match self {
             Self::Send { path, follows } => pack(&Source::new(&path, follows), output),
+            Self::List(path) => browse::list(&path, output),
+            Self::Read(path) => browse::read(&path, output),
             Self::Receive { path, mode, keeps_owners } => {
                 let to = Destination { path, mode, keeps_owners, is_careful: false, name: None };
                 unpack(&to, input).map(|_none| ())
@@ -93,7 +104,7 @@ impl Request {
 }
 
 /// Commands are text, and paths are bytes. Writes other bytes as `%FF`.
-fn encode(path: &OsStr) -> String {
+pub(crate) fn encode(path: &OsStr) -> String {
     let mut text = String::new();
     for part in path.as_bytes().utf8_chunks() {
         text.push_str(&part.valid().replace('%', "%25"));
