@@ -8,13 +8,22 @@ cargo=${CARGO:-cargo}
 $cargo fmt --all --check
 sh tests/prerequisites.sh check
 {
-    find . -name target -prune -o -name '*.sh' -print0
-    grep -rlIZE --exclude-dir=target --exclude-dir=.git --exclude='*.md' --exclude='*.rs' \
+    find . \( -name target -o -name node_modules \) -prune -o -name '*.sh' -print0
+    grep -rlIZE --exclude-dir=target --exclude-dir=node_modules --exclude-dir=.git --exclude='*.md' --exclude='*.rs' \
         '^(#!.*[/ ](ba)?sh$|# shellcheck shell=)' .
 } | sort -zu | xargs -0 -r shellcheck
 flake8 --max-line-length 110 tests/ceph tests/docker tests/mesh
 mypy --strict --cache-dir target/mypy tests/ceph tests/docker tests/mesh
 sh tests/manual.sh check
+sh tests/prerequisites.sh console
+(
+    cd cluster/ui
+    npm ci --silent
+    npm run --silent check
+    rm -rf ../../target/ui
+    npm run --silent build -- ../../target/ui
+    diff -rq dist ../../target/ui || { echo "cluster/ui/dist is out of date: npm run build" >&2; exit 1; }
+)
 $cargo clippy --workspace --all-targets -- -D warnings
 RUSTDOCFLAGS=-Dwarnings $cargo doc --workspace --no-deps
 

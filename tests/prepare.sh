@@ -17,6 +17,7 @@ provide() {
     if [ "$1" != unit ] && has_namespaces && sh tests/prerequisites.sh rig; then
         # Otherwise the first scenarios would spend their time limit on this.
         "$rig" guest-images target/guest-images
+        sh tests/prerequisites.sh console browser || :
     fi
 }
 

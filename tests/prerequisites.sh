@@ -3,6 +3,8 @@
 #
 #   tests/prerequisites.sh build       a linker, TLS certificates, Rust's library for static programs
 #   tests/prerequisites.sh check       the linters for shell and Python scripts
+#   tests/prerequisites.sh console     Node.js 20 or newer, to build and check the web console
+#   tests/prerequisites.sh browser     Chromium, to test it
 #   tests/prerequisites.sh demo        the programs that the demo calls if it runs on this machine
 #   tests/prerequisites.sh unit        programs that tests compare ours with, or that ours call
 #   tests/prerequisites.sh api         the programs that test the API against its OpenAPI document
@@ -43,7 +45,7 @@ rust_target() {
     rustup target add $target >&2
 }
 
-[ $# -gt 0 ] || { echo "usage: $0 build|check|demo|unit|api|package|images|registry|ceph|rig..." >&2; exit 2; }
+[ $# -gt 0 ] || { echo "usage: $0 build|check|console|browser|demo|unit|api|package|images|registry|ceph|rig..." >&2; exit 2; }
 for group in "$@"; do
     case $group in
     build)
@@ -60,6 +62,11 @@ for group in "$@"; do
         program flake8 flake8
         program mypy mypy
         ;;
+    console)
+        program node nodejs
+        program npm npm
+        ;;
+    browser) program chromium chromium ;;
     demo)
         program ip iproute2
         program nft nftables
@@ -134,7 +141,7 @@ for group in "$@"; do
         [ "$(id -u)" = 0 ] || program newuidmap uidmap
         ;;
     *)
-        echo "$0: unknown group '$group'; there are: build check demo unit api package images registry ceph rig" >&2
+        echo "$0: unknown group '$group'; there are: build check console browser demo unit api package images registry ceph rig" >&2
         exit 2
         ;;
     esac

@@ -24,6 +24,13 @@ if [ "${BLIXARD_TESTS_STRICT:-}" = 1 ] || { has_namespaces && command -v apt-get
 else
     printf 'needs apt, and root with namespaces\ttests/versions.sh\n' >>"$BLIXARD_LEFT_OUT"
 fi
+if [ "${1:-}" != unit ]; then
+    if [ "${BLIXARD_TESTS_STRICT:-}" = 1 ] || { has_namespaces && sh tests/prerequisites.sh console browser rig; }; then
+        sh tests/console.sh || code=1
+    else
+        printf 'needs Node.js, Chromium and the lab\ttests/console.sh\n' >>"$BLIXARD_LEFT_OUT"
+    fi
+fi
 
 sort -u "$BLIXARD_LEFT_OUT" >target/left-out.txt
 if [ -s target/left-out.txt ]; then

@@ -57,6 +57,7 @@ mod subnet;
 mod telemetry;
 mod time_zone;
 mod tuning;
+pub mod usage;
 pub mod watch;
 
 pub use blixard_state::{self as state, scheduler};

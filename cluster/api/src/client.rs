@@ -21,6 +21,7 @@ mod moves;
 mod network;
 mod outbound;
 mod progress;
+mod relay;
 mod removal;
 mod request;
 mod schedule;

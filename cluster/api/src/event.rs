@@ -39,9 +39,11 @@ pub struct Event {
 }
 
 /// All actions that this version knows.
-pub const ACTIONS: [&str; 40] = [
+pub const ACTIONS: [&str; 42] = [
     "agent-back",
     "agent-trouble",
+    "anomaly",
+    "anomaly-ended",
     "asleep",
     "awake",
     "changed",

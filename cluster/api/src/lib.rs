@@ -54,6 +54,7 @@
 
 pub mod action;
 pub mod address;
+pub mod anomaly;
 pub mod application;
 pub mod application_spec;
 pub mod attachments;

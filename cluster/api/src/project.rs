@@ -2,6 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
+/// A project that has something in it, or that the rights of the caller name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ProjectView {
+    /// Its name.
+    pub name: String,
+}
+
 /// The quota of a project. An absent limit means no limit. Each VM counts with the resources it was created
 /// with, from its creation until nothing of it is left, whether it runs or not.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

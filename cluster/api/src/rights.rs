@@ -80,3 +80,16 @@ impl fmt::Display for Rights {
         }
     }
 }
+
+/// Who has sent a request, and what they may do.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CallerView {
+    /// The name of the token or the user. Absent for a user of the node's host who has all rights.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Their roles. Such a user has none.
+    pub rights: Vec<Rights>,
+    /// The actions that roles and policies permit. A policy that names an object may decide otherwise for it.
+    pub actions: Vec<String>,
+}

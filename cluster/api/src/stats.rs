@@ -94,3 +94,44 @@ pub struct VmStats {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent_bytes: Option<u64>,
 }
+
+/// The recent use of a VM or a host. Nodes keep it in memory, so it begins again when a node restarts and
+/// when a VM moves.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UsageHistory {
+    /// Time between two samples in milliseconds.
+    pub interval_ms: u64,
+    /// The samples, oldest first. There are none for the times when a VM did not run.
+    pub samples: Vec<UsageSample>,
+}
+
+/// The use at one moment, and the rates since the sample before. An unknown value is absent.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UsageSample {
+    /// When it was taken, in milliseconds of Unix time.
+    pub at_ms: u64,
+    /// Thousandths of a processor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_milli: Option<u64>,
+    /// Memory in use, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_used_bytes: Option<u64>,
+    /// Disk space in use, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_used_bytes: Option<u64>,
+    /// Bytes read from disks per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub read_bps: Option<u64>,
+    /// Bytes written to disks per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub written_bps: Option<u64>,
+    /// Bytes received per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub received_bps: Option<u64>,
+    /// Bytes sent per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sent_bps: Option<u64>,
+}

@@ -104,6 +104,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Logs(options) => logs::logs(&context, &options).await,
         Command::Stats(options) => stats::stats(&context, &options).await,
         Command::Top(options) => top::top(&context, &options).await,
+        Command::Ui(options) => commands::ui::ui(&context, named.as_deref(), &options).await,
         Command::Events(options) => events::events(&context, &options).await,
         Command::Console(options) => console::console(&context, &options.vm).await,
         Command::Exec(options) => exec::exec(&context, options).await,

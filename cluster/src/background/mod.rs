@@ -30,6 +30,7 @@
 //! * `stored_values`: keeps the encryption of this node's files up to date
 //! * `sweep`, `reserve`: remove content that is not needed, and keep a reserve of disk space
 //! * `telemetry`, `vm_metrics`, `starts`: metrics and spans of the host, its VMs and their starts
+//! * `usage`: keeps the history of the host and its VMs, and reports anomalies
 //!
 //! `driver` starts, names and stops these tasks. It also runs the main loops of other parts: the listeners of
 //! the API, `host/sync.rs`, `hooks/follow.rs` and the export of traces. The tasks of `raft` end with
@@ -73,6 +74,7 @@ pub(crate) mod sweep;
 mod tasks;
 pub(crate) mod telemetry;
 pub mod upkeep;
+mod usage;
 mod vm_metrics;
 
 use std::time::Duration;

@@ -24,6 +24,7 @@ use crate::state::moves::Passage;
 use crate::telemetry::meters::{AGENT_RESTARTS, START_TIME, STARTS, STEP_TIME, VMM_FAILURES};
 use crate::telemetry::text::from_us;
 use crate::telemetry::trace::{AGENT, NETD, NODE, Span, TraceContext, VMM};
+use crate::usage::speed::Launch;
 
 /// The steps of the agent that have metrics.
 const STEPS: [&str; 10] =
@@ -114,6 +115,9 @@ impl Follower {
             let is_new = self.counted.insert(vm.vm, vm.start.0) != Some(vm.start.0) && before.is_some();
             if is_new && !began_elsewhere(api, vm) {
                 count(vm, result, exemplars.get(&vm.vm).copied());
+                if let Some(launch) = launch(vm) {
+                    api.local.history().speed.launched(launch);
+                }
             }
         }
         for (vm, reason) in seen.changed_since(examined).filter_map(|vm| Some((vm, vmm_failure(vm)?))) {
@@ -188,6 +192,13 @@ fn steps(vm: &VmReport) -> impl Iterator<Item = Step<'_>> {
         .into_iter()
         .filter_map(|(name, begin, end)| Some(Step { service: VMM, name, begin_us: begin?, end_us: end? }));
     of_agent.chain(of_vmm).filter(|step| step.begin_us <= step.end_us)
+}
+
+/// The host's part of a start. A fork has none that compares, because its time depends on its parent.
+fn launch(vm: &VmReport) -> Option<Launch> {
+    let step = |name: &str| vm.steps.iter().find(|step| step.step == name);
+    let (begin_us, end_us) = (step("launch").or_else(|| step("spare"))?.begin_us, vm.boot.vcpu_start_us?);
+    step("snapshot").is_none().then(|| Launch { begin_us, end_us, is_warm: step("template").is_some() })
 }
 
 fn count(vm: &VmReport, result: &str, trace: Option<TraceContext>) {

@@ -10,6 +10,7 @@ use blixard_util::locks::ignore_poison;
 use super::routing::Routed;
 pub use super::seen::Seen;
 use super::usage::Recent;
+use crate::usage::history::History;
 use crate::watch;
 use blixard_agent_api::{HostPlan, ReportChange};
 use blixard_api::VmId;
@@ -69,6 +70,7 @@ pub struct Local {
     pub(super) routed: watch::Sender<Routed>,
     moments: Mutex<HashMap<VmId, Moments>>,
     usage: Recent,
+    history: Mutex<History>,
 }
 
 impl Default for Local {
@@ -80,6 +82,7 @@ impl Default for Local {
             routed: watch::Sender::new(Routed::default()),
             moments: Mutex::default(),
             usage: Recent::default(),
+            history: Mutex::default(),
         }
     }
 }
@@ -103,6 +106,11 @@ impl Local {
     /// What this host and its VMs use.
     pub fn usage(&self) -> &Recent {
         &self.usage
+    }
+
+    /// What this host and its VMs have used recently. Lock the state first if you need both.
+    pub fn history(&self) -> std::sync::MutexGuard<'_, History> {
+        ignore_poison(self.history.lock())
     }
 
     /// A receiver that is notified of each change.

@@ -16,6 +16,7 @@
 
 mod agent_trouble;
 pub(crate) mod content;
+pub mod disks;
 mod feed;
 pub mod local;
 pub mod names;

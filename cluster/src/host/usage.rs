@@ -1,7 +1,7 @@
 //! What this host and its VMs use. The agent reads the counters of VMs, which are root's. Those of the host
 //! and of network cards are open to all, so this process reads them: one file has those of all nics.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,13 +16,12 @@ use blixard_netd_api::spec::INTERFACE_PREFIX;
 use tokio::time::Instant;
 
 use super::Agent;
+use super::disks::{self, Disk};
 use crate::clock::Clock;
 use crate::errors::chain;
 
 /// Microseconds of a tick, in which `/proc/stat` counts (`USER_HZ` is 100 on all architectures that we have).
 const TICK_US: u64 = 10_000;
-/// Bytes of a sector in `/proc/diskstats`. It is the same for all disks.
-const SECTOR: u64 = 512;
 /// How much of the pause between readings may be put off. Rates need two readings in a row.
 const OWED_MAX: Duration = Duration::from_millis(50);
 
@@ -59,15 +58,11 @@ impl Reading {
         }
         let interfaces = interfaces(&text("/proc/net/dev"));
         add_memory(&mut host, &text("/proc/meminfo"));
-        // Bridges, partitions and the like pass on what a device has counted already.
-        let is_device =
-            |class: &str, name: &str| Path::new("/sys").join(class).join(name).join("device").exists();
-        // Each volume of a thin pool is a `dm-` device, and the name saves a lookup for each.
-        let is_disk = |name: &str| !name.starts_with("dm-") && is_device("block", name);
-        add_disks(&mut host, &text("/proc/diskstats"), is_disk);
-        let own = interfaces
-            .iter()
-            .filter(|(name, _)| !name.starts_with(INTERFACE_PREFIX) && is_device("class/net", name));
+        add_disks(&mut host, &disks::read());
+        // Bridges and the like pass on what a device has counted already.
+        let is_device = |name: &str| Path::new("/sys/class/net").join(name).join("device").exists();
+        let own =
+            interfaces.iter().filter(|(name, _)| !name.starts_with(INTERFACE_PREFIX) && is_device(name));
         for (_, (received, sent)) in own {
             host.received_bytes = Some(host.received_bytes.unwrap_or(0).saturating_add(*received));
             host.sent_bytes = Some(host.sent_bytes.unwrap_or(0).saturating_add(*sent));
@@ -155,19 +150,9 @@ fn add_memory(host: &mut NodeStats, text: &str) {
     host.memory_used_bytes = host.memory_bytes.zip(free).map(|(all, free)| all.saturating_sub(free));
 }
 
-/// Reads `/proc/diskstats`: `MAJOR MINOR NAME READS MERGED SECTORS MS WRITES MERGED SECTORS …`.
-fn add_disks(host: &mut NodeStats, text: &str, is_disk: impl Fn(&str) -> bool) {
-    for line in text.lines() {
-        let mut words = line.split_ascii_whitespace().skip(2);
-        let Some(name) = words.next() else { continue };
-        let mut sectors = |skip| words.nth(skip).and_then(|word: &str| word.parse::<u64>().ok());
-        let (read, written) = (sectors(2), sectors(3));
-        let Some((read, written)) = read.zip(written).filter(|_| is_disk(name)) else { continue };
-        let add =
-            |sum: Option<u64>, more: u64| Some(sum.unwrap_or(0).saturating_add(more.saturating_mul(SECTOR)));
-        host.read_bytes = add(host.read_bytes, read);
-        host.written_bytes = add(host.written_bytes, written);
-    }
+fn add_disks(host: &mut NodeStats, disks: &BTreeMap<String, Disk>) {
+    host.read_bytes = disks.values().map(|disk| disk.read_bytes).reduce(u64::saturating_add);
+    host.written_bytes = disks.values().map(|disk| disk.written_bytes).reduce(u64::saturating_add);
 }
 
 /// Reads `/proc/net/dev`: two lines of titles, then `NAME: BYTES PACKETS …` with 8 numbers of what was
@@ -210,8 +195,8 @@ mod tests {
         let mut host = NodeStats::default();
         add_processors(&mut host, "cpu  10 1 5 100 7 2 2 9 4 0\ncpu0 5 1 2\ncpu1 5 0 3\nintr 5\n");
         add_memory(&mut host, "MemTotal:       1000 kB\nMemFree: 10 kB\nMemAvailable:    400 kB\n");
-        let disks = " 259 0 nvme0n1 5 0 10 1 6 0 20 3 0 0\n 259 1 nvme0n1p1 5 0 10 1 6 0 20 3 0 0\n 8 0 sda 1 0 1 1 1 0 1 1\n";
-        add_disks(&mut host, disks, |name| ["nvme0n1", "sda"].contains(&name));
+        let disks = " 259 0 nvme0n1 5 0 10 1 6 0 20 3 0 0\n 259 1 nvme0n1p1 5 0 10 1 6 0 20 3 0 0\n 8 0 sda 1 0 1 1 1 0 1 1 0 0\n";
+        add_disks(&mut host, &disks::parse(disks, |name| ["nvme0n1", "sda"].contains(&name)));
         let expected = NodeStats {
             cpus: Some(2),
             cpu_us: Some(200_000),
@@ -242,7 +227,7 @@ mod tests {
         for text in ["", "cpu", "cpu \n", "x y\n", "MemTotal: much kB\n", "1 2\n1 2 sda x\n"] {
             add_processors(&mut host, text);
             add_memory(&mut host, text);
-            add_disks(&mut host, text, |_| true);
+            add_disks(&mut host, &disks::parse(text, |_| true));
             assert!(interfaces(text).is_empty());
         }
         assert_eq!(host, NodeStats::default());

@@ -32,7 +32,7 @@ use crate::service::images::pull;
 use crate::service::options::ReadLog;
 use crate::service::vms::{logs, streams};
 use crate::service::volumes::transfer;
-use crate::service::{Api, Failure, Input, Reply, Shared, audit, backups, secrets};
+use crate::service::{Api, Failure, Input, Reply, Shared, audit, backups, secrets, usage};
 use crate::subnet;
 
 /// Maximum number of connections from other members that wait to be accepted.
@@ -74,6 +74,7 @@ pub fn router(api: Shared) -> Router {
         .route("/v1/volumes/{id}", delete(remove_kept_disk).post(move_kept_disk))
         .route("/v1/doctor", get(doctor))
         .route("/v1/stats", get(stats))
+        .route("/v1/stats/history", get(usage_history))
         .layer(from_fn_with_state(Arc::clone(&api), check_caller))
         .merge(for_nodes())
         .layer(from_fn_with_state(Arc::clone(&api), finish))
@@ -89,6 +90,7 @@ fn for_nodes() -> Router<Shared> {
         .route("/v1/secret-deliveries/{vm}", get(secret_delivery))
         .route("/v1/subnets", get(async || json(StatusCode::OK, &subnet::foreign())))
         .route("/v1/host-facts", get(host_facts))
+        .route(usage::PACES_PATH, get(paces))
         .route("/v1/routing/{revision}", get(routed))
         .route("/v1/starts/{vm}/{start}", post(traced_start))
         .route("/v1/held-keys/{digest}", get(held_key))
@@ -254,6 +256,16 @@ async fn observe_path(State(api): State<Shared>, Path(node): Path<u64>) -> Resul
 async fn stats(State(api): State<Shared>, uri: Uri) -> Response {
     let scope = if uri.query() == Some("cpu_only=true") { Scope::Cpu } else { Scope::All };
     json(StatusCode::OK, &api.stats_here(scope).await)
+}
+
+async fn usage_history(State(api): State<Shared>, uri: Uri) -> Result<Response, Failure> {
+    let vm = Parameters::of(&uri, &["vm"])?.value("vm", "the id of a VM")?;
+    let history = api.local.history().view(vm);
+    Ok(json(StatusCode::OK, &history))
+}
+
+async fn paces(State(api): State<Shared>) -> Response {
+    json(StatusCode::OK, api.local.history().speed.paces())
 }
 
 async fn give_key(State(api): State<Shared>, Path(name): Path<String>) -> Result<Response, Failure> {

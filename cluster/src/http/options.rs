@@ -15,8 +15,8 @@ use super::query::Parameters;
 use crate::service::Failure;
 use crate::service::options::{
     Condition, DryRun, Forced, Freshness, IgnoredOptions, ImageNames, Labelled, ListKept, Listing, LogStream,
-    NewVm, OtherNodes, PatchVm, ReadAudit, ReadEvents, ReadJobOutput, ReadLog, ReadRollout, ReadStats,
-    ReadVm, ReadVolume, RemoveVm, UploadName, WatchChanges, WithSnapshots,
+    NewVm, OtherNodes, PatchVm, ReadAudit, ReadCaller, ReadEvents, ReadJobOutput, ReadLog, ReadRollout,
+    ReadStats, ReadUsage, ReadVm, ReadVolume, RemoveVm, UploadName, WatchChanges, WithSnapshots,
 };
 use crate::service::vms::GRACE_MS_MAX;
 use crate::telemetry::text::Format;
@@ -257,6 +257,24 @@ impl FromHead for ReadStats {
             project: parameters.string("project")?,
             node: parameters.string("node")?,
         })
+    }
+}
+
+impl FromHead for ReadUsage {
+    fn read(head: &Parts) -> Result<Self, Failure> {
+        let parameters = Parameters::of(&head.uri, &["project", "vm", "node"])?;
+        Ok(Self {
+            project: parameters.string("project")?,
+            vm: parameters.string("vm")?,
+            node: parameters.string("node")?,
+        })
+    }
+}
+
+impl FromHead for ReadCaller {
+    fn read(head: &Parts) -> Result<Self, Failure> {
+        let parameters = Parameters::of(&head.uri, &["project", "vm"])?;
+        Ok(Self { project: parameters.string("project")?, vm: parameters.string("vm")? })
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
@@ -153,9 +154,13 @@ async fn handshake(tls: &Tls, stream: TcpStream, from: SocketAddr, time: Duratio
 }
 
 /// Identifies the caller by its token, and refuses requests without a valid one. Requests to join are let
-/// through, because their handler checks the token.
+/// through, because their handler checks the token. The files of the web console need none.
 async fn authenticate(State(api): State<Shared>, mut request: Request, next: Next) -> Response {
     let (begin, path) = (Instant::now(), request.uri().path());
+    if let Some(file) = blixard_ui::respond(request.method(), path, request.headers()) {
+        observed::anonymous(request.method(), blixard_ui::ROOT, file.status());
+        return file.map(Body::from);
+    }
     let said = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let secret = match said {
         Some(said) => access::bearer(said),

@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{HeaderName, HeaderValue, StatusCode, header};
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use blixard_api::REVISION_HEADER;
 use blixard_api::endpoint::body;
@@ -110,7 +110,11 @@ impl<T: Serialize + Send + 'static, P: Serialize + Send + 'static> Respond for b
 }
 
 impl<T: Send + 'static> Respond for body::Lines<T> {
-    fn respond(reply: Reply<Self::Value>, _: Parts, _: &Context) -> Result<Response, Failure> {
+    fn respond(reply: Reply<Self::Value>, head: Parts, cx: &Context) -> Result<Response, Failure> {
+        // A browser opens at most six HTTP connections to a node, for all its tabs together.
+        if head.method == Method::GET && websocket::is_wanted(&head.headers) {
+            return websocket::of_log(head, reply.value, cx);
+        }
         Ok(stream(LINES, reply))
     }
 }

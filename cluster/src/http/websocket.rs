@@ -55,7 +55,7 @@ pub(super) fn of_session(head: Parts, session: Session, cx: &Context) -> Result<
     begin(head, cx.stop(), revoked, Ends { output, guest: Some(Guest { kind, writer, first }) })
 }
 
-/// Sends the client a log.
+/// Sends the client a log, or the lines of a watch.
 pub(super) fn of_log(head: Parts, log: ByteStream, cx: &Context) -> Result<Response, Failure> {
     begin(head, cx.stop(), cx.revoked(), Ends { output: channels::of_log(log), guest: None })
 }

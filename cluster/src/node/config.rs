@@ -55,6 +55,7 @@ pub static PROGRAM: Program = Program {
         "traces",
         "metrics.interval-ms",
         "metrics.device-vms",
+        "metrics.history-interval-ms",
         HOOK_TIMEOUTS,
     ],
     tables: &[

@@ -28,6 +28,12 @@ pub fn described() -> Vec<Described> {
             "Time between two readings of the host and its VMs",
         ),
         number("metrics.device-vms", &DEVICE_VMS, metrics.device_vms, "Most VMs whose devices have metrics"),
+        number(
+            "metrics.history-interval-ms",
+            &INTERVALS_MS,
+            metrics.history_interval_ms,
+            "Time between two samples for graphs and anomalies",
+        ),
         text(
             "registries.mirrors",
             "a table of lists of `URL`",

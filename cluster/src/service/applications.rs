@@ -2,14 +2,39 @@
 
 use blixard_api::application::{Application, CONTENT_BYTES_MAX, KeepRevision};
 use blixard_api::endpoint::body::Empty;
-use blixard_api::{check_name, endpoint};
+use blixard_api::watch::ApplicationChange;
+use blixard_api::{Page, check_name, endpoint};
+use blixard_policy::Action;
 use http::StatusCode;
 
 use super::options::Freshness;
 use super::secrets::digest_key;
-use super::{Call, Context, Failure, Input, Operation, Replied, conditions, rollouts};
+use super::{Call, Context, Failure, Input, Operation, Replied, Reply, conditions, rollouts};
 use crate::state::level::ROLLOUT_LEVEL;
 use crate::state::{Command, Key, Resource, State as ClusterState};
+
+impl Operation for endpoint::ListApplications {
+    type Options = Freshness;
+
+    async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<Page<ApplicationChange>> {
+        cx.api.at_least(freshness).await?;
+        let project = &cx.project;
+        let mut page = {
+            let state = cx.api.consensus.replica().state();
+            let newest = |name: String| {
+                let (at_ms, complete) =
+                    state.applied(project, &name).next().map(|it| (it.at_ms, it.complete))?;
+                Some(ApplicationChange { project: project.clone(), name, at_ms, complete })
+            };
+            let items = state.applications_of(project).into_iter().filter_map(newest).collect();
+            Page { items, cursor: None, revision: state.revision() }
+        };
+        cx.caller
+            .retain(&mut page.items, |it| cx.caller.may(Action::ApplicationRead, project, &it.name))
+            .await;
+        Ok(Reply::at(page.revision, page))
+    }
+}
 
 impl Operation for endpoint::GetApplication {
     type Options = Freshness;

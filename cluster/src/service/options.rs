@@ -225,6 +225,26 @@ pub struct ReadStats {
     pub cpu_only: bool,
 }
 
+/// For the history of a VM or a host.
+#[derive(Debug, Clone, Default)]
+pub struct ReadUsage {
+    /// The project of the VM.
+    pub project: Option<String>,
+    /// The VM.
+    pub vm: Option<String>,
+    /// The node, instead of a VM.
+    pub node: Option<String>,
+}
+
+/// For the rights of the caller.
+#[derive(Debug, Clone, Default)]
+pub struct ReadCaller {
+    /// The project in which they apply.
+    pub project: Option<String>,
+    /// The VM to which they apply.
+    pub vm: Option<String>,
+}
+
 /// For the audit log.
 #[derive(Debug, Clone, Default)]
 pub struct ReadAudit {

@@ -16,7 +16,7 @@ use serde::Deserialize;
 
 use crate::setting_rules::{Ports, has_own_port, require_table, within, wrong};
 
-/// The allowed values of `metrics.interval-ms`.
+/// The allowed values of `metrics.interval-ms` and `metrics.history-interval-ms`.
 pub const INTERVALS_MS: RangeInclusive<u64> = 100..=3_600_000;
 /// The allowed values of `metrics.device-vms`.
 pub const DEVICE_VMS: RangeInclusive<u64> = 0..=10_000;
@@ -39,11 +39,14 @@ pub struct MetricsSettings {
     /// Most VMs whose devices have metrics.
     #[garde(custom(within(DEVICE_VMS)))]
     pub device_vms: u64,
+    /// Time between two samples in the history of the host and its VMs, in milliseconds.
+    #[garde(custom(within(INTERVALS_MS)))]
+    pub history_interval_ms: u64,
 }
 
 impl Default for MetricsSettings {
     fn default() -> Self {
-        Self { listen: None, interval_ms: 30_000, device_vms: 256 }
+        Self { listen: None, interval_ms: 30_000, device_vms: 256, history_interval_ms: 30_000 }
     }
 }
 

@@ -16,8 +16,8 @@ use blixard_vmm_api::shortage::{PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 use crate::service::ServiceChange;
 use crate::table::Record;
 use crate::{
-    Command, Departure, ImageRecord, NodeId, NodeRecord, NodeStatus, Observed, Proposal, RecordKey, State,
-    VmChange, VmRecord, split_image_key,
+    AnomalyRecord, Command, Departure, ImageRecord, NodeId, NodeRecord, NodeStatus, Observed, Proposal,
+    RecordKey, State, VmChange, VmRecord, split_image_key,
 };
 
 /// Most characters of a reason.
@@ -90,6 +90,13 @@ impl Chronicle {
                     Some(node) => {
                         let before = self.nodes.insert(*id, Arc::clone(node));
                         add(Subject::Node, &node.name, None, of_node(before.as_deref(), node));
+                        for (vm, happening) in before.iter().flat_map(|before| anomalies(before, node)) {
+                            match vm.map(|id| state.vm(id)) {
+                                None => add(Subject::Node, &node.name, None, vec![happening]),
+                                Some(Some(vm)) => add(Subject::Vm, &vm.name, Some(vm), vec![happening]),
+                                Some(None) => {}
+                            }
+                        }
                     }
                     None => {
                         if let Some(node) = self.nodes.remove(id) {
@@ -331,6 +338,16 @@ pub(crate) fn how_it_ended(observed: &Observed, names_memory: bool) -> String {
     if text.is_empty() { observed.reason.clone().unwrap_or_default() } else { text }
 }
 
+/// The anomalies that have ended or begun, each with its VM.
+fn anomalies(before: &NodeRecord, node: &NodeRecord) -> Vec<(Option<VmId>, Happening)> {
+    let (old, new) = (&before.offer.anomalies, &node.offer.anomalies);
+    let is_in = |all: &[AnomalyRecord], one: &AnomalyRecord| all.iter().any(|it| it.key() == one.key());
+    let ended = old.iter().filter(|it| !is_in(new, it));
+    let ended = ended.map(|it| (it.vm, ("anomaly-ended", it.kind.name().to_owned())));
+    let begun = new.iter().filter(|it| !is_in(old, it));
+    ended.chain(begun.map(|it| (it.vm, ("anomaly", format!("{}: {}", it.kind.name(), it.message))))).collect()
+}
+
 fn of_node(before: Option<&NodeRecord>, node: &NodeRecord) -> Vec<Happening> {
     let mut found = Vec::new();
     let Some(before) = before else { return vec![("joined", String::new())] };
@@ -344,7 +361,8 @@ fn of_node(before: Option<&NodeRecord>, node: &NodeRecord) -> Vec<Happening> {
         });
     }
     if old.drain_grace_ms.is_none() && new.drain_grace_ms.is_some() {
-        found.push(("draining", "requested".into()));
+        let is_slow = old.drained_slow_ms != new.drained_slow_ms;
+        found.push(("draining", if is_slow { "its host is slow" } else { "requested" }.into()));
     } else if before.cordoned != node.cordoned {
         found.push((if node.cordoned { "cordoned" } else { "uncordoned" }, "requested".into()));
     }

@@ -129,6 +129,9 @@ pub const MOVE_LEVEL: u32 = blixard_api::moves::MOVE_LEVEL;
 /// Nodes send their agents the differences between plans.
 pub const PLAN_CHANGE_LEVEL: u32 = 18;
 
+/// First feature level at which nodes report anomalies, and slow hosts can be drained.
+pub const ANOMALY_LEVEL: u32 = 18;
+
 /// The highest feature level of this version.
 const NEWEST_LEVEL: u32 = 18;
 

@@ -72,6 +72,7 @@ pub use member::cluster::{ClusterRecord, LEASE_MS, LEASES_MS};
 pub use member::{ApiTokenRecord, Authority, JoinTokenRecord, MemberCommand, NodeFacts, TrustRecord};
 pub use network::{DEFAULT_NETWORK, NO_NETWORK, NetworkCommand, NetworkRecord, NetworkRefusal, NicRecord};
 pub use node::NodeRecord;
+pub use node::anomalies::{ANOMALIES_MAX, AnomalyRecord};
 pub use node::apply::LACKS_MAX;
 pub use node::offer::{AgentTrouble, Capacity, NodeChange, NodeOffer, NodeStatus};
 pub use outcome::{Answer, KeptResponse, Outcome, Refusal};

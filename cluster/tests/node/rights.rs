@@ -36,6 +36,9 @@ const ANYONE: &str = "vuoaVUOA";
 pub const TABLE: &[(&str, &[&str])] = &[
     (ANYONE, &["GET /v1/progress/any", "GET /health/live", "GET /health/ready", "GET /health/startup"]),
     (ANYONE, &["GET /v1/version", "GET /v1/health", "GET /v1/cluster/ca", "GET /v1/events", "GET /v1/stats"]),
+    (ANYONE, &["GET /v1/caller", "GET /v1/projects", "GET /v1/anomalies", "GET P/applications"]),
+    (ANYONE, &["GET /v1/stats/history?project=a&vm=web"]),
+    ("vuoa", &["GET /v1/stats/history?node=one"]),
     (ANYONE, &["GET /v1/watch", "GET /v1/quotas", "GET /v1/images", "GET /v1/images/img"]),
     (ANYONE, &["GET /v1/kernels", "GET /v1/kernels/default", "GET /health", "GET /v1/openapi.json"]),
     (ANYONE, &["GET P/vms", "GET P/vms/web", "GET P/vms/none:logs", "GET P/quota", "GET P/applications/x"]),

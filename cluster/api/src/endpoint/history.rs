@@ -8,7 +8,7 @@
 //!   to 16 MiB of them on its disk. It has none from before it got a copy of the state instead of the log.
 
 use super::prelude::*;
-use crate::{audit, event, stats, watch};
+use crate::{anomaly, audit, event, stats, watch};
 
 const GROUP: Group = Group { name: "history", description: "Changes, events, use, and the audit log." };
 const OLDEST_FIRST: Property =
@@ -25,6 +25,7 @@ endpoints! {
     /// Follow changes as they happen
     Watch: GET "/v1/watch", VmWatch,
         NoBody => Lines<watch::Event>, [
+            Note("It also accepts a WebSocket handshake, and then sends the lines on channel 1."),
             Query("after", Number(0), "Begin after this revision. The default is the present one."),
             Query("kinds", Text, "`all`, or values of `ResourceKind` with commas. The default is `vm`."),
             Status(200, "One event on each line, without end."),
@@ -48,6 +49,20 @@ endpoints! {
             Query("cpu_only", Flag, "The nodes may return only processor time, which is faster."),
             Fails(&[404]),
         ];
+
+    /// Read what a VM or a host has used recently
+    GetUsageHistory: GET "/v1/stats/history", StatsList,
+        NoBody => Json<stats::UsageHistory>, [
+            Note("The query needs either `vm` or `node`."),
+            Query("project", Text, "The project of the VM. The default is `default`."),
+            Query("vm", Text, "The name or id of a VM."),
+            Query("node", Text, "The name of a node."),
+            Fails(&[404, 409]),
+        ];
+
+    /// List the anomalies of hosts and VMs
+    ListAnomalies: GET "/v1/anomalies", EventList,
+        NoBody => PageOf<anomaly::Anomaly>, [Consistent];
 
     /// Read the audit log
     ReadClusterAudit: GET "/v1/audit", AuditRead,

@@ -1,11 +1,15 @@
 //! The endpoints for quotas, default sizes, outbound rules and applications.
 
 use super::prelude::*;
-use crate::{application, outbound, project, rollout, sizes};
+use crate::{application, outbound, project, rollout, sizes, watch};
 
 const GROUP: Group = Group { name: "projects", description: "Quotas, and what was applied to a project." };
 
 endpoints! {
+    /// List the projects whose VMs the caller may list
+    ListProjects: GET "/v1/projects", QuotaList,
+        NoBody => PageOf<project::ProjectView>, [Consistent];
+
     /// List the projects that have VMs, images or limits
     ListQuotas: GET "/v1/quotas", QuotaList,
         NoBody => PageOf<project::QuotaView>, [Consistent];
@@ -47,6 +51,10 @@ endpoints! {
     /// Set the default sizes of the cluster
     PutClusterDefaults: PUT "/v1/cluster/defaults", ClusterSetDefaults,
         Json<sizes::Sizes> => Json<sizes::Defaults>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
+    /// List the applications of a project
+    ListApplications: GET "/v1/projects/{project}/applications", VmList,
+        NoBody => PageOf<watch::ApplicationChange>, [Consistent];
 
     /// Read the kept revisions of an application
     GetApplication: GET "/v1/projects/{project}/applications/{name}", ApplicationRead,

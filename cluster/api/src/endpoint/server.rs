@@ -1,7 +1,7 @@
 //! The endpoints for the node that responds.
 
 use super::prelude::*;
-use crate::server;
+use crate::{rights, server};
 
 pub(super) const GROUP: Group = Group { name: "server", description: "The node that responds." };
 
@@ -9,6 +9,14 @@ endpoints! {
     /// Read the version of the node
     GetVersion: GET "/v1/version", VersionRead,
         NoBody => Json<server::Version>, [];
+
+    /// Ask who the caller is, and what they may do
+    GetCaller: GET "/v1/caller", VersionRead,
+        NoBody => Json<rights::CallerView>, [
+            Query("project", Text, "Decide for this project instead of the whole cluster."),
+            Query("vm", Text, "Decide the actions on VMs for this VM of the project."),
+            Fails(&[422]),
+        ];
 
     /// Read this document
     GetOpenapi: GET "/v1/openapi.json", VersionRead,

@@ -29,6 +29,9 @@ pub struct NodePolicy {
     pub cost: u32,
     /// Number of devices for VMs, by kind.
     pub accelerators: BTreeMap<String, u32>,
+    /// The cluster drains the node when its disks or starts are much slower than usual.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub drain_when_slow: bool,
 }
 
 impl Default for NodePolicy {
@@ -43,6 +46,7 @@ impl Default for NodePolicy {
             reserve_cpu_milli: 0,
             cost: 0,
             accelerators: BTreeMap::new(),
+            drain_when_slow: false,
         }
     }
 }

@@ -51,6 +51,7 @@ use crate::commands::storage::volume::VolumeCommand;
 use crate::commands::suspend::{PauseOptions, ResumeOptions};
 use crate::commands::token::TokenCommand;
 use crate::commands::top::TopOptions;
+use crate::commands::ui::UiOptions;
 use crate::commands::update::{RenameOptions, UpdateOptions};
 use crate::options::global::Global;
 use crate::options::vm::{VmArg, VmArgs};
@@ -88,6 +89,10 @@ pub enum Command {
     Stats(StatsOptions),
     /// Show hosts and VMs on the whole screen, with what they use
     Top(TopOptions),
+    /// Open the web console in a browser
+    ///
+    /// The console has the rights of this command, and works until the command ends.
+    Ui(UiOptions),
     /// Show what happened to VMs, nodes and images, and why
     Events(EventsOptions),
     /// Run a command inside a VM

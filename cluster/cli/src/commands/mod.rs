@@ -40,5 +40,6 @@ pub mod storage;
 pub mod suspend;
 pub mod token;
 pub mod top;
+pub mod ui;
 pub mod update;
 pub mod version;

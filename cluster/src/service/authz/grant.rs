@@ -304,9 +304,14 @@ impl Grant {
 
     /// Whether the caller may take an action of any group on an object without labels.
     pub fn may(&self, action: Action, project: &str, name: &str) -> bool {
+        self.may_on(action, &Resource::of(action, project, name))
+    }
+
+    /// Whether the caller may take an action of any group on an object.
+    pub fn may_on(&self, action: Action, resource: &Resource) -> bool {
         let Rights::Limited(limits, rules) = &self.0 else { return self.is_host() };
-        limits.evaluated.fetch_add(rules.bytes_in(project), Ordering::Relaxed);
-        rules.decide(&limits.principal, action, &Resource::of(action, project, name)).permits()
+        limits.evaluated.fetch_add(rules.bytes_in(&resource.project), Ordering::Relaxed);
+        rules.decide(&limits.principal, action, resource).permits()
     }
 
     /// Whether the caller may read a VM, with the labels that it has now. This locks the state.

@@ -1,6 +1,7 @@
 //! The metrics of the node. A scrape reads only this process and local files: it asks neither the agent nor
 //! another node.
 
+mod anomaly_metrics;
 mod backup_metrics;
 mod job_metrics;
 mod node_metrics;
@@ -116,6 +117,7 @@ fn text(api: &Api, format: Format) -> String {
     text.single("blixard_requests_in_flight", help, IN_FLIGHT.load(Ordering::Relaxed));
     meters::write(&mut text);
     node_metrics::write(api, &mut text);
+    anomaly_metrics::write(api, &mut text);
     backup_metrics::write(api, &mut text);
     storage_metrics::write(api, &mut text);
     path_metrics::write(api, &mut text);

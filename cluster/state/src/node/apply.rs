@@ -2,7 +2,9 @@
 
 use blixard_api::cluster::DownLimit;
 
-use crate::{Answer, NodeChange, NodeId, NodeOffer, NodeStatus, Outcome, Refusal, State, scheduling};
+use crate::{
+    ANOMALIES_MAX, Answer, NodeChange, NodeId, NodeOffer, NodeStatus, Outcome, Refusal, State, scheduling,
+};
 
 /// Default time window in milliseconds in which at most a third of all nodes, but always one, may be declared
 /// down without an operator. Operators can set another limit ([`DownLimit`]).
@@ -24,14 +26,21 @@ impl State {
                     offer.policy.reserve_memory_mib = scheduling::usual_reserve_mib(capacity.memory_mib);
                 }
             }
-            NodeChange::Drain { grace_ms } | NodeChange::DrainWithDefault { grace_ms } => {
+            NodeChange::DrainSlow { .. } if !self.may_drain_slow(id) => {}
+            NodeChange::Drain { grace_ms }
+            | NodeChange::DrainWithDefault { grace_ms }
+            | NodeChange::DrainSlow { grace_ms } => {
                 node.cordoned = true;
                 if self.keeps_own_disks() {
                     offer.drain_revision = self.revision;
                 }
                 offer.drain_grace_ms = Some(*grace_ms);
-                offer.drain_grace_is_default = matches!(change, NodeChange::DrainWithDefault { .. });
+                offer.drain_grace_is_default = !matches!(change, NodeChange::Drain { .. });
+                if matches!(change, NodeChange::DrainSlow { .. }) {
+                    offer.drained_slow_ms = offer.slow_since_ms().unwrap_or(0);
+                }
             }
+            NodeChange::Anomalies(all) => offer.anomalies = all.iter().take(ANOMALIES_MAX).cloned().collect(),
             NodeChange::Suspect if offer.status == NodeStatus::Up => {
                 offer.status = NodeStatus::Suspected;
                 offer.suspicion = self.revision;

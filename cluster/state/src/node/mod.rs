@@ -1,6 +1,7 @@
 //! Nodes: their records, and the generations of their plans.
 
 mod agent;
+pub(crate) mod anomalies;
 pub(crate) mod apply;
 mod cpu;
 pub(crate) mod offer;

@@ -9,12 +9,13 @@ use blixard_vmm_api::share::Sharing;
 use serde::{Deserialize, Serialize};
 
 use crate::level::{
-    AGENT_LEVEL, BACKUP_LEVEL, FIRST_LEVEL, MOVE_LEVEL, REBOOT_LEVEL, SHARE_LEVEL, STOP_GRACE_LEVEL,
+    AGENT_LEVEL, ANOMALY_LEVEL, BACKUP_LEVEL, FIRST_LEVEL, MOVE_LEVEL, REBOOT_LEVEL, SHARE_LEVEL,
+    STOP_GRACE_LEVEL,
 };
 use crate::schedule::Copies;
 use crate::storage::Access;
 use crate::table::is_zero;
-use crate::{NodeId, Resource};
+use crate::{AnomalyRecord, NodeId, Resource};
 
 /// What a node offers, and its status.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +77,12 @@ pub struct NodeOffer {
     /// another node can take them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<AgentTrouble>,
+    /// The anomalies of its host and its VMs. Recorded from feature level 18 on.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub anomalies: Vec<AnomalyRecord>,
+    /// The `since_ms` of the newest anomaly for which it was drained.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub drained_slow_ms: u64,
 }
 
 /// What is wrong with the agent of a node.
@@ -143,6 +150,13 @@ pub enum NodeChange {
         /// Time that the other VMs have, in milliseconds.
         grace_ms: u64,
     },
+    /// Like [`Self::DrainWithDefault`]. Has no effect unless [`crate::State::may_drain_slow`] holds.
+    DrainSlow {
+        /// Time that VMs without `stop_grace_ms` have, in milliseconds.
+        grace_ms: u64,
+    },
+    /// The node reports all anomalies of its host and its VMs.
+    Anomalies(Vec<AnomalyRecord>),
     /// The node is suspected: no voter renews its lease from now on. Has no effect if it is down.
     Suspect,
     /// The node answers again. Always legal; a node that was down is up again.
@@ -188,6 +202,8 @@ impl NodeChange {
     pub(crate) fn level(&self) -> u32 {
         match self {
             Self::Agent(_) => AGENT_LEVEL,
+            Self::Anomalies(_) | Self::DrainSlow { .. } => ANOMALY_LEVEL,
+            Self::Policy(policy) if policy.drain_when_slow => ANOMALY_LEVEL,
             Self::Sharing(_) => SHARE_LEVEL,
             Self::Copies(_) => BACKUP_LEVEL,
             Self::Mobility { .. } => MOVE_LEVEL,

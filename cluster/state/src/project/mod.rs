@@ -103,6 +103,17 @@ impl State {
         names.into_iter().collect()
     }
 
+    /// The projects that have anything in them.
+    pub fn projects_in_use(&self) -> std::collections::BTreeSet<&str> {
+        let names = (self.projects.keys().chain(self.policies.keys()))
+            .chain(self.volumes.values().map(|volume| &volume.project))
+            .chain(self.secrets.keys().chain(self.schedules.keys()).map(|(project, _)| project))
+            .chain(self.jobs().map(|job| &job.project))
+            .chain(self.backups().map(|backup| &backup.project));
+        let names = names.map(String::as_str).chain(self.networks().map(|network| network.project()));
+        names.chain(self.projects()).filter(|name| !name.is_empty()).collect()
+    }
+
     /// Checks whether the project's quota allows another VM with this spec.
     ///
     /// # Errors

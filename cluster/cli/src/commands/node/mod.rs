@@ -133,6 +133,11 @@ pub struct NodeSetOptions {
     /// Number of devices, for `run --accelerator`
     #[arg(long = "accelerator", value_name = "KIND=COUNT", value_parser = units::parse_accelerator)]
     pub accelerators: Vec<(String, u32)>,
+    /// Drain the node when its disks or starts are much slower than usual
+    ///
+    /// The cluster does this only while all other nodes are in service.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub drain_when_slow: Option<bool>,
     /// Name
     pub node: String,
 }
@@ -241,6 +246,7 @@ fn change(options: NodeSetOptions, policy: &mut NodePolicy) {
     policy.disk_percent = options.overcommit_disk.unwrap_or(policy.disk_percent);
     policy.reserve_memory_mib = options.reserve_memory.unwrap_or(policy.reserve_memory_mib);
     policy.cost = options.cost.unwrap_or(policy.cost);
+    policy.drain_when_slow = options.drain_when_slow.unwrap_or(policy.drain_when_slow);
     policy.accelerators.extend(options.accelerators);
 }
 

@@ -1,0 +1,79 @@
+//! `ui`: serves the web console on this computer, and passes its requests on to the node.
+
+mod gate;
+mod peer;
+mod server;
+
+use std::net::Ipv4Addr;
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex};
+
+use blixard_api::client;
+use clap::Args;
+use tokio::net::TcpListener;
+
+use self::gate::Gate;
+use self::server::Server;
+use crate::error::CliError;
+use crate::local::signals::interrupted;
+use crate::remote::context::Context;
+
+/// Options of `ui`.
+#[derive(Debug, Args)]
+pub struct UiOptions {
+    /// Port at 127.0.0.1 [default: a free one]
+    ///
+    /// With a fixed port, `ssh -L PORT:127.0.0.1:PORT HOST` makes the link work on another computer.
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
+    /// Only print the link
+    #[arg(long)]
+    no_open: bool,
+}
+
+/// `ui`. `project` is the one that the user has named.
+pub async fn ui(context: &Context, project: Option<&str>, options: &UiOptions) -> Result<u8, CliError> {
+    // A wrong address or token is easier to correct here than in the browser.
+    context.client.version().await?;
+    let port = options.port.unwrap_or(0);
+    let failed =
+        |error| CliError::local(format!("cannot listen at 127.0.0.1:{port}; choose another --port"), error);
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
+    let address = listener.local_addr().map_err(failed)?;
+    let query = project.map(|name| format!("?project={name}")).unwrap_or_default();
+    let (printed, opened) = (secret()?, secret()?);
+    let server = Arc::new(Server {
+        client: context.client.clone(),
+        output: context.output,
+        page: format!("http://{address}{}{query}", blixard_ui::ROOT),
+        gate: Mutex::new(Gate::new(secret()?, printed.clone(), opened.clone())),
+    });
+    context.note("Open this link, which works once. The console runs until you press Ctrl-C.");
+    context.output.line(&server.link(&printed))?;
+    if let Some(browser) = browser().filter(|_| !options.no_open) {
+        let mut command = Command::new(&browser);
+        command.arg(server.link(&opened)).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        // A browser that is started here must not get the token, nor end with Ctrl-C.
+        std::os::unix::process::CommandExt::process_group(command.env_remove("BLIXARD_TOKEN"), 0);
+        if let Err(error) = command.spawn() {
+            context.note(&format!("cannot open a browser with {browser}: {error}"));
+        }
+    }
+    tokio::select! {
+        () = server.serve(listener) => {}
+        () = interrupted() => {}
+    }
+    Ok(0)
+}
+
+fn secret() -> Result<String, CliError> {
+    Ok(format!("{:032x}", client::random()?))
+}
+
+/// The program that opens links. Under sudo there is none, because the browser would run as root.
+fn browser() -> Option<String> {
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let desktop =
+        || variable("WAYLAND_DISPLAY").or_else(|| variable("DISPLAY")).map(|_| "xdg-open".to_owned());
+    variable("BROWSER").or_else(desktop).filter(|_| variable("SUDO_UID").is_none())
+}

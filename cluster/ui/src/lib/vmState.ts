@@ -1,0 +1,88 @@
+// What the state of a VM means, and the filters of the list.
+
+import type { VmView } from "../api/schema";
+
+export type Tone = "good" | "busy" | "warn" | "bad" | "idle";
+
+export function hasEnded(vm: VmView): boolean {
+  return vm.phase === "stopped" || vm.phase === "failed";
+}
+
+/** A snapshot with memory is a fork that was never started. */
+export function isSnapshot(vm: VmView): boolean {
+  return vm.start === 0 && !!vm.forked_from;
+}
+
+export function howItEnded(vm: VmView): string {
+  const exit = vm.workload;
+  if (!exit) return vm.exit && "detail" in vm.exit ? vm.exit.detail : "";
+  if ("code" in exit) return `exit code ${exit.code}`;
+  return "signal" in exit ? `signal ${exit.signal}` : "its command could not be started";
+}
+
+/** Whether its workload has failed, and no user has stopped it since. */
+export function hasCrashed(vm: VmView): boolean {
+  const isClean = !vm.workload || ("code" in vm.workload && vm.workload.code === 0);
+  return vm.phase === "stopped" && vm.desired === "running" && !isClean;
+}
+
+export function stateOf(vm: VmView): [string, Tone] {
+  if (vm.desired === "gone") return ["removing", "busy"];
+  if (vm.migration) return ["moving", "busy"];
+  if (isSnapshot(vm)) return ["snapshot", "idle"];
+  if (vm.phase === "failed") return ["failed", "bad"];
+  if (hasCrashed(vm)) return ["stopped", "bad"];
+  if (vm.phase === "running") {
+    if (vm.health?.state === "unhealthy") return ["unhealthy", "bad"];
+    return vm.asleep ? ["asleep", "idle"] : ["running", "good"];
+  }
+  if (vm.phase === "pending" && !vm.node) return ["pending", "warn"];
+  return [vm.phase, ["stopped", "paused", "suspended"].includes(vm.phase) ? "idle" : "busy"];
+}
+
+export function reasonOf(vm: VmView): string {
+  const check = vm.health?.state === "unhealthy" ? vm.health.output || "its health check fails" : "";
+  return vm.reason || check || (hasEnded(vm) ? howItEnded(vm) : "");
+}
+
+const KEYS = new Map<string, (vm: VmView, value: string) => boolean>([
+  ["name", (vm, value) => vm.name.includes(value)],
+  ["status", (vm, value) => vm.phase === value || stateOf(vm)[0] === value],
+  ["node", (vm, value) => vm.node === value],
+  ["image", (vm, value) => vm.spec.image.includes(value)],
+  ["health", (vm, value) => (vm.health?.state ?? "none") === value],
+  ["id", (vm, value) => vm.id.startsWith(value.toUpperCase())],
+  [
+    "label",
+    (vm, value) =>
+      Object.entries(vm.spec.labels ?? {}).some(([key, it]) => [key, `${key}=${it}`].includes(value)),
+  ],
+]);
+
+/**
+ * Reads words and the filters of `blixard ps`, such as `web status=running label=tier=front`. Several values of
+ * one key mean any of them, but each label must match. Returns a message if a key is unknown.
+ */
+export function parseFilter(text: string): ((vm: VmView) => boolean) | string {
+  const groups = new Map<string | number, ((vm: VmView) => boolean)[]>();
+  for (const [index, word] of text
+    .split(/[\s,]+/)
+    .filter(Boolean)
+    .entries()) {
+    const [, key, not, value] = /^(\w+)(!?)=(.*)$/.exec(word) ?? [];
+    const test = KEYS.get(key ?? "");
+    if (key && !test) return `There is no filter "${key}". Use ${[...KEYS.keys()].join(", ")}.`;
+    if (key && !value) continue;
+    const lower = word.toLowerCase();
+    const has = (it?: string | null) => !!it?.toLowerCase().includes(lower);
+    const hasWord = (vm: VmView) =>
+      has(vm.name) || has(vm.spec.image) || has(vm.node) || !!vm.addresses?.some(has);
+    const group = key && key !== "label" && !not ? key : index;
+    groups.set(group, [
+      ...(groups.get(group) ?? []),
+      test ? (vm) => test(vm, value ?? "") !== !!not : hasWord,
+    ]);
+  }
+  const all = [...groups.values()];
+  return (vm) => all.every((group) => group.some((test) => test(vm)));
+}

@@ -1,0 +1,80 @@
+// The snapshots of a VM.
+
+import { hasParts, isWhole, removeVolume, restoreSnapshot, takeSnapshot } from "../../actions/snapshots";
+import { api, pages } from "../../api/client";
+import { useQuery } from "../../api/query";
+import type { NamedVolume, VmView } from "../../api/schema";
+import { vms } from "../../api/vms";
+import { command, mib } from "../../lib/format";
+import { isSnapshot } from "../../lib/vmState";
+import { Copyable, Note, Section, Time } from "../../parts/basics";
+import { Actions } from "../../parts/dialog";
+import { Empty } from "../../parts/states";
+import { QueryTable, Table } from "../../parts/table";
+import { VolumeState } from "../volumes";
+
+function WithMemory({ vm }: { vm: VmView }) {
+  const rows = vms.value.filter((it) => isSnapshot(it) && it.forked_from === vm.id);
+  if (!rows.length) return null;
+  return (
+    <Section title="With memory">
+      <Table
+        label="Snapshots with memory"
+        rows={rows}
+        id={(it) => it.id}
+        empty={null}
+        columns={[
+          { title: "Name", cell: (it) => it.name },
+          { title: "Taken", cell: (it) => <Time ms={it.created_at_ms} /> },
+          {
+            title: "Restore",
+            cell: (it) => <Copyable text={command(vm.project, "restore", "--stop", vm.name, it.name)} />,
+          },
+        ]}
+      />
+    </Section>
+  );
+}
+
+export function Snapshots({ vm }: { vm: VmView }) {
+  const isOwn = ({ snapshot, copy_of }: NamedVolume) =>
+    snapshot && copy_of && "vm" in copy_of && copy_of.vm === vm.name;
+  const read = async () => {
+    const all = await pages(vm.project, (options) => api.GET("/v1/projects/{project}/volumes", options));
+    return all.filter(isOwn).sort((a, b) => b.created_at_ms - a.created_at_ms);
+  };
+  const query = useQuery(`snapshots ${vm.name}`, read, { kinds: ["volume"] });
+  const isPlain = !hasParts(vm);
+  const actions = (it: NamedVolume) =>
+    isWhole(it) ? [isPlain && it.exists && restoreSnapshot(vm, it), removeVolume(it)] : [];
+  return (
+    <>
+      {!isPlain && (
+        <Note tone="idle" title="This VM has folders of its compose file on volumes">
+          <p>The command line takes and restores their snapshots together with that of the disk.</p>
+          <Copyable text={command(vm.project, "snapshot", vm.name)} />
+        </Note>
+      )}
+      <Section title="Of the disk" actions={<Actions of={[isPlain && takeSnapshot(vm)]} isPrimary />}>
+        <QueryTable
+          label="Snapshots"
+          query={query}
+          id={(it) => it.id}
+          empty={
+            <Empty title="No snapshots">
+              A snapshot keeps the disk as it is now, so that you can go back.
+            </Empty>
+          }
+          columns={[
+            { title: "Name", cell: (it) => it.name },
+            { title: "State", kind: "minor", cell: (it) => <VolumeState volume={it} /> },
+            { title: "Size", kind: "minor", cell: (it) => mib(it.size_mib) },
+            { title: "Taken", cell: (it) => <Time ms={it.created_at_ms} /> },
+            { title: "Actions", kind: "actions", cell: (it) => <Actions about={it.name} of={actions(it)} /> },
+          ]}
+        />
+      </Section>
+      <WithMemory vm={vm} />
+    </>
+  );
+}
