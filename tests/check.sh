@@ -18,7 +18,7 @@ sh tests/manual.sh check
 sh tests/prerequisites.sh console
 (
     cd cluster/ui
-    npm ci --silent
+    npm ci --loglevel=error --no-audit --no-fund
     npm run --silent check
     rm -rf ../../target/ui
     npm run --silent build -- ../../target/ui

@@ -6,9 +6,12 @@ set -eu
 cd "$(dirname "$0")/.."
 . tests/processes.sh
 sh tests/prerequisites.sh console browser
-[ -d cluster/ui/node_modules ] || (cd cluster/ui && npm ci --silent)
+[ -d cluster/ui/node_modules ] || (cd cluster/ui && npm ci --loglevel=error --no-audit --no-fund)
 
-in_background target/programs/blixard-lab --hosts 3 --timeout 1800 -- 'echo hosts are ready; sleep infinity'
+rm -rf target/console-backups
+install -d -m 777 target/console-backups
+in_background target/programs/blixard-lab --hosts 3 --timeout 1800 --share "$PWD/target/console-backups:/mnt/nas" -- \
+    'echo hosts are ready; sleep infinity'
 until grep -q 'hosts are ready' "$background_log"; do
     kill -0 "$background" 2>/dev/null || { cat "$background_log" >&2; exit 1; }
     sleep 0.2

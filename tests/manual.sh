@@ -34,13 +34,14 @@ fi
 # Messages, comments, alert rules and settings name a page by its path in the source or on a host.
 mkdir -p target
 folders='(docs|share/doc/blixard)'
-grep -rIoE --exclude-dir=target --exclude-dir=.git "\b$folders/[A-Za-z0-9/-]+\.(md|json|yaml)(#[a-z0-9_-]+)?" . |
+grep -rIoE --exclude-dir=target --exclude-dir=.git --exclude-dir=node_modules \
+    "\b$folders/[A-Za-z0-9/-]+\.(md|json|yaml)(#[a-z0-9_-]+)?" . |
     sed -E "s,^([^:]*):$folders/(.*),- [\1](../docs/\3)," >target/named-pages.md
 
 tool lychee 0.23
 {
     echo target/named-pages.md
-    find . \( -name target -o -name .git \) -prune -o -name '*.md' -print
+    find . \( -name target -o -name .git -o -name node_modules \) -prune -o -name '*.md' -print
     # The links of 404.html depend on the server.
     find target/manual -name '*.html' ! -name 404.html
 } | lychee --offline --include-fragments --no-progress --files-from - ||

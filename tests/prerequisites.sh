@@ -3,7 +3,7 @@
 #
 #   tests/prerequisites.sh build       a linker, TLS certificates, Rust's library for static programs
 #   tests/prerequisites.sh check       the linters for shell and Python scripts
-#   tests/prerequisites.sh console     Node.js 20 or newer, to build and check the web console
+#   tests/prerequisites.sh console     Node.js, to build and check the web console
 #   tests/prerequisites.sh browser     Chromium, to test it
 #   tests/prerequisites.sh demo        the programs that the demo calls if it runs on this machine
 #   tests/prerequisites.sh unit        programs that tests compare ours with, or that ours call

@@ -88,7 +88,7 @@ pub struct CallerView {
     /// The name of the token or the user. Absent for a user of the node's host who has all rights.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Their roles. Such a user has none.
+    /// The caller's roles. Empty for a local user with all rights.
     pub rights: Vec<Rights>,
     /// The actions that roles and policies permit. A policy that names an object may decide otherwise for it.
     pub actions: Vec<String>,

@@ -78,13 +78,13 @@ impl Counters {
     /// The increase of each counter per second. A counter that began again has none.
     fn rates_since(&self, before: &Self) -> [Option<u64>; 5] {
         let passed_us = self.at_us.checked_sub(before.at_us).filter(|_| self.start == before.start);
+        let per_second = |now: Option<u64>, before: Option<u64>| {
+            let increase = u128::from(now?.checked_sub(before?)?);
+            u64::try_from((increase * 1_000_000).checked_div(passed_us?.into())?).ok()
+        };
         let mut rates = [None; 5];
         for ((rate, now), before) in rates.iter_mut().zip(self.values).zip(before.values) {
-            let per_second = || {
-                let increase = u128::from(now?.checked_sub(before?)?);
-                u64::try_from((increase * 1_000_000).checked_div(passed_us?.into())?).ok()
-            };
-            *rate = per_second();
+            *rate = per_second(now, before);
         }
         rates
     }

@@ -16,7 +16,7 @@ const FACTOR: u64 = 5;
 const DISK_FLOOR_US: u64 = 20_000;
 /// A busy host that is healthy starts a VMM in less time.
 const START_FLOOR_US: u64 = 500_000;
-/// A large request counts once for each so many bytes, because the transfer takes most of its time.
+/// A large request counts as one request per this many bytes, because the transfer takes most of its time.
 const REQUEST_BYTES: u64 = 64 << 10;
 /// Fewest requests between two readings that give a time.
 const REQUESTS_MIN: u64 = 20;
@@ -65,7 +65,7 @@ impl Pace {
         let (us, place) =
             compared.into_iter().find_map(|(us, place)| Some((us.filter(is_faster)?, place)))?;
         let [now_ms, other_ms] = [self.now_us, us].map(|us| us as f64 / 1000.0);
-        Some(format!("{now_ms:.0} ms in the median of {RECENT} measurements, and {other_ms:.1} ms {place}"))
+        Some(format!("{now_ms:.0} ms (median of {RECENT}), compared with {other_ms:.1} ms {place}"))
     }
 }
 

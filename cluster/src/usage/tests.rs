@@ -82,7 +82,7 @@ fn a_disk_is_slow_by_its_own_history_or_beside_other_hosts_but_not_by_its_load()
     let mut host = Host::default();
     let slower =
         first_alarm(|number| host.work(100, 4096, if number < 50 { 500 } else { 40_000 }, 1).read(0));
-    let text = "a request to the disk sda takes 40 ms in the median of 9 measurements, and 0.5 ms before";
+    let text = "a request to the disk sda takes 40 ms (median of 9), compared with 0.5 ms before";
     assert_eq!(slower, Some((54, text.into())));
 
     let mut busy = Host::default();
@@ -97,7 +97,7 @@ fn a_disk_is_slow_by_its_own_history_or_beside_other_hosts_but_not_by_its_load()
     assert_eq!(first_alarm(|_| fast.work(100, 4096, 1000, 1).read(0)), None);
     always.others = vec![fast.history.speed.paces().clone()];
     let (_, message) = always.work(100, 4096, 40_000, 1).read(0).pop().unwrap();
-    assert!(message.ends_with("and 1.0 ms on other hosts"), "{message}");
+    assert!(message.ends_with("compared with 1.0 ms on other hosts"), "{message}");
 }
 
 #[test]
@@ -108,8 +108,7 @@ fn only_lone_starts_show_that_a_host_is_slow_and_old_ones_expire() {
             first_alarm(|n| if n < 50 { host.start(1, 10) } else { host.start(at_once, 900) }.read(0));
         (found, (0..121).map(|_| host.read(0)).last().unwrap())
     };
-    let text =
-        "the host's part of a warm start takes 900 ms in the median of 9 measurements, and 10.0 ms before";
+    let text = "the host's part of a warm start takes 900 ms (median of 9), compared with 10.0 ms before";
     assert_eq!(alarm(1), (Some((54, text.into())), vec![]));
     assert_eq!(alarm(50), (None, vec![]));
 }

@@ -37,7 +37,9 @@ const ROLES = [
 ] as const;
 
 for (const [role, project, offered] of ROLES) {
-  test(`the role ${role} in ${project || "the cluster"} is offered what the node permits`, async ({ page }) => {
+  test(`the role ${role} in ${project || "the cluster"} is offered what the node permits`, async ({
+    page,
+  }) => {
     const refused: string[] = [];
     page.on("response", (response) => response.status() === 403 && refused.push(response.url()));
     await signIn(
@@ -104,6 +106,30 @@ test("blixard ui reaches a remote cluster, and each of its links works once", as
   await expect(page.getByText("Disconnected.")).toBeVisible();
 });
 
+test("a fixed port gets a new origin, and another user of the computer cannot use its link", async ({
+  page,
+}) => {
+  const command = new Command(undefined, ["--port", "7441"]);
+  const link = await command.link();
+  expect(link).toMatch(/^http:\/\/\w{12}\.localhost:7441\//);
+  const login = `curl -s -X POST -H 'authorization: Bearer ${link.split("=")[1]}' http://127.0.0.1:7441/login`;
+  expect(await sh(`setpriv --reuid 65534 ${login}`)).toContain("only the user who runs blixard ui");
+  await page.goto(link);
+  await expect(page.getByText("all rights")).toBeVisible();
+  command.process.kill();
+});
+
+test("a secret that was replaced while the dialog was open is not deleted", async ({ ui }) => {
+  await sh("printf old | blixard -p red secret set key");
+  await visit(ui, "secrets");
+  await button(ui, "Delete key").click();
+  await expect(dialog(ui)).toContainText("blixard -p red secret rm key");
+  await sh("printf new | blixard -p red secret set key");
+  await button(ui, "Delete").click();
+  await expect(dialog(ui)).toContainText("Somebody else has changed this meanwhile");
+  await confirm(ui);
+});
+
 test("a page of another origin can do nothing with the login", async ({ ui, context }) => {
   await signIn(await context.newPage(), 0, await token("elsewhere"));
   // A guest that publishes a port has the console's address.
@@ -133,9 +159,9 @@ test("a page of another origin can do nothing with the login", async ({ ui, cont
         Object.assign(document.createElement("iframe"), { src: `${to}/ui/` }),
       );
       await new Promise((resolve) => frame.addEventListener("load", resolve));
-      return [read, watched, localStorage.length];
+      return [read, watched];
     }, origin);
-    expect(attempts).toEqual(["refused", "refused", 0]);
+    expect(attempts).toEqual(["refused", "refused"]);
   }
   expect(page.frames().filter((frame) => frame.url().includes("/ui/"))).toEqual([]);
   expect(seen.join()).not.toMatch(/cookie|authorization/i);

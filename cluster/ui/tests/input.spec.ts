@@ -1,9 +1,11 @@
 // What people paste and type. These tests need no cluster.
 
 import { expect, test } from "@playwright/test";
+import type { VmView } from "../src/api/schema";
 import { parseDockerRun } from "../src/lib/dockerRun";
 import { plain } from "../src/lib/format";
 import { ports, sizeMib } from "../src/lib/values";
+import { parseFilter } from "../src/lib/vmState";
 
 test("docker run lines are read as they stand in READMEs and terminals", () => {
   const wanted = {
@@ -21,12 +23,14 @@ test("docker run lines are read as they stand in READMEs and terminals", () => {
   ]) {
     expect(parseDockerRun(line), line).toEqual(wanted);
   }
-  const limited = parseDockerRun("docker run --cpus 1.5 --restart unless-stopped --rm=false a");
+  const limited = parseDockerRun("docker run --cpus 1.5 --restart unless-stopped --rm=0 a");
   expect(limited).toEqual({ vcpus: "2", restart: "always", rm: "", image: "a", command: "" });
 });
 
 test("a line that the form cannot take whole is refused with its cause", () => {
   for (const [line, cause] of [
+    ["docker run --entrypoint '' a", "no empty entry point"],
+    ["docker run -d nginx # web server", "has a comment"],
     ["docker run --gpus all a", "no field for --gpus"],
     ["docker run -v $(pwd):/src a", "only a shell can expand $(pwd)"],
     ['docker run -e "A=$HOME" a', "only a shell can expand $HOME"],
@@ -56,6 +60,14 @@ test("sizes and ports have the forms of the command line", () => {
   ]);
   for (const all of ["http", "70000", "1-3:1-2", "80:"])
     expect(() => ports({ all }, "all"), all).toThrow("not a port");
+});
+
+test("filters select what those of blixard ps select", () => {
+  const vm = { name: "web-1", phase: "failed", start: 1, spec: { image: "nginx:latest" } } as VmView;
+  const selects = (text: string) => (parseFilter(text) as (vm: VmView) => boolean)(vm);
+  const good = ["name=eb", "name=^web-1$", "name=w*1", "status=exited", "image=docker.io/library/nginx"];
+  const bad = ["name=^eb", "name=web$", "name=w*b", "name=w*x*1", "status=created", "image=ngin"];
+  expect([...good, ...bad].filter(selects)).toEqual(good);
 });
 
 test("output loses the sequences of terminals, and nothing else", () => {

@@ -35,8 +35,8 @@ export class Command {
   private readonly links: AsyncIterator<string>;
 
   /** Without options, it uses the socket of the first host. */
-  constructor(options = ["-H", `/proc/${pidOf(0)}/root/run/blixard-node/node.sock`]) {
-    const child = spawn(BLIXARD, [...options, "-q", "ui", "--no-open"], {
+  constructor(options = ["-H", `/proc/${pidOf(0)}/root/run/blixard-node/node.sock`], more: string[] = []) {
+    const child = spawn(BLIXARD, [...options, "-q", "ui", "--no-open", ...more], {
       stdio: ["ignore", "pipe", "inherit"],
     });
     this.process = child;
@@ -49,7 +49,7 @@ export class Command {
 }
 
 /** With UI_FILES, the pages get newer files than those in the programs. */
-export async function useNewFiles(context: BrowserContext): Promise<void> {
+async function useNewFiles(context: BrowserContext): Promise<void> {
   const folder = process.env.UI_FILES;
   if (!folder) return;
   await context.route(/\/ui\/app\.\w+$/, (route) =>

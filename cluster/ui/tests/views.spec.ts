@@ -92,6 +92,8 @@ test("the command line accepts the command of each action", async ({ ui }) => {
         if (!(await field.inputValue())) await field.fill("a=1");
       }
       await collect();
+      for (const box of await dialog(ui).getByRole("checkbox").all()) await box.check();
+      await collect();
       await ui.keyboard.press("Escape");
     }
   }
@@ -112,6 +114,23 @@ test("the overview names a crashed VM with its remedy, and a VM has graphs", asy
   expect(await sh(await problem.locator("code").innerText())).toContain("no route to the mail server");
   await visit(ui, WEB);
   await expect(ui.getByRole("figure", { name: "Processor" })).toContainText(/Used\s*[\d.]+ %/);
+});
+
+test("a backup is restored as a copy, and a job is run and removed", async ({ ui }) => {
+  await show(ui, "backups");
+  await ui.getByRole("button", { name: /^Restore/ }).click();
+  await dialog(ui).getByLabel("as a copy").fill("again");
+  await confirm(ui);
+  await expect(ui.getByRole("table", { name: "Restores" })).toContainText("complete", SLOW);
+  await sh("blixard -p shop rm -f --wait again");
+
+  await show(ui, "jobs/shop/report");
+  await button(ui, "Run").click();
+  await confirm(ui);
+  await expect(ui.getByText("1 succeeded")).toBeVisible(SLOW);
+  await button(ui, "Remove").click();
+  await confirm(ui);
+  expect(await sh("blixard -p shop job ls")).not.toContain("report");
 });
 
 test("volumes, networks, secrets, quotas and policies are changed by keyboard alone", async ({ ui }) => {

@@ -10,14 +10,14 @@ test.describe.configure({ mode: "serial" });
 
 test("errors of the API appear at their fields, and the input stays", async ({ ui }) => {
   await visit(ui, "run");
-  await ui.getByLabel("Image").fill("busybox");
+  await ui.getByLabel("Image", { exact: true }).fill("busybox");
   await ui.getByLabel("Name", { exact: true }).fill("no name");
   await ui.getByLabel("vCPUs").fill("99");
   await button(ui, "Run").click();
   await expect(ui.getByLabel("vCPUs")).toHaveAccessibleDescription(/32/);
   await expect(ui.getByLabel("Name", { exact: true })).toHaveAttribute("aria-invalid", "true");
   await expect(ui.getByLabel("Name", { exact: true })).toBeFocused();
-  await expect(ui.getByLabel("Image")).toHaveValue("busybox");
+  await expect(ui.getByLabel("Image", { exact: true })).toHaveValue("busybox");
 });
 
 test("a pasted docker run line gives the VM that its command line gives", async ({ ui }) => {
@@ -70,8 +70,14 @@ test("files are listed, downloaded and uploaded", async ({ ui }) => {
   await ui.getByLabel("Upload a file").setInputFiles(file);
   await confirm(ui);
   await expect(row(ui, file.name)).toContainText("293 KiB");
-  await ui.getByLabel("Upload a file").setInputFiles(file);
+  await sh("blixard exec web sh -c 'cd /data; chown 7:8 100*; chmod 600 100*; mkdir folder'");
+  await ui.getByLabel("Upload a file").setInputFiles({ ...file, buffer: Buffer.from("new") });
   await expect(dialog(ui)).toContainText("The present content of /data/100% ü.txt will be replaced");
+  await confirm(ui);
+  expect(await sh("blixard exec web sh -c 'stat -c %a:%u:%g:%s /data/100*'")).toBe("600:7:8:3");
+  await ui.getByLabel("Upload a file").setInputFiles({ ...file, name: "folder" });
+  await button(ui, "Upload").click();
+  await expect(dialog(ui)).toContainText("exists, and is not a file");
 });
 
 test("a snapshot is taken and restored", async ({ ui }) => {
@@ -81,7 +87,7 @@ test("a snapshot is taken and restored", async ({ ui }) => {
   await confirm(ui);
   await sh("blixard exec web sh -c 'rm -r /data; sync'");
   await button(ui, "Restore web@before").click();
-  await expect(dialog(ui)).toContainText("All changes on the disk of web since");
+  await expect(dialog(ui)).toContainText("The disk and the image of web go back to");
   await confirm(ui);
   expect(await sh("blixard wait --for ready web >/dev/null; blixard exec web sh -c 'cat /data/\\<*'")).toBe(
     "first",
@@ -92,15 +98,16 @@ test("an edit of a VM that has changed meanwhile is a conflict, and keeps the in
   await visit(ui, VM);
   await button(ui, "Edit").click();
   await dialog(ui).getByLabel("Labels").fill("tier=front");
-  await sh("blixard update -m 160M web");
+  await sh("blixard update -m 160M -l theirs=1 web");
   await button(ui, "Save").click();
   await expect(dialog(ui)).toContainText("Somebody else has changed this meanwhile");
-  await expect(dialog(ui).getByLabel("Labels")).toHaveValue("tier=front");
+  await expect(dialog(ui).getByLabel("Labels")).toHaveValue("theirs=1\ntier=front");
   await expect(dialog(ui).getByLabel("Memory")).toHaveAccessibleDescription(/Changed meanwhile to: 160M/);
-  expect((await inspect("web")).spec.labels).toEqual({ note: "<b>x</b>" });
+  expect((await inspect("web")).spec.labels).toEqual({ note: "<b>x</b>", theirs: "1" });
+  await expect(dialog(ui).getByRole("figure")).toContainText("-l tier=front -l note- web");
   await confirm(ui);
   const { labels, memory_mib } = (await inspect("web")).spec;
-  expect({ labels, memory_mib }).toEqual({ labels: { tier: "front" }, memory_mib: 160 });
+  expect({ labels, memory_mib }).toEqual({ labels: { tier: "front", theirs: "1" }, memory_mib: 160 });
 });
 
 test("a drain is previewed, and moves the VM with its data", async ({ ui }) => {
@@ -130,7 +137,7 @@ test("an action on several VMs names what is lost, and spares those that the fil
   await ui.getByLabel("Filter").fill("label=tier=front name!=other");
   await button(ui, "Remove").click();
   await expect(dialog(ui)).toContainText("the logs of web, web-2 will be deleted");
-  await expect(dialog(ui).getByRole("figure")).toContainText("blixard rm -f web web-2");
+  await expect(dialog(ui).getByRole("figure")).toContainText("blixard -p default rm -f web web-2");
   await confirm(ui);
   await expect(ui.getByText("No VM matches this filter")).toBeVisible();
   await sh("blixard rm other; blixard snapshot rm web@before");

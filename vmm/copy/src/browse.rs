@@ -11,8 +11,9 @@ use crate::program::encode;
 /// Most entries that are listed. A line with the kind `+` says that there are more.
 const ENTRIES_MAX: usize = 10_000;
 
-/// Writes a line `KIND BYTES SECONDS NAME` for each entry. The kind is `d` for a folder, `f` for a regular file
-/// and `o` for anything else. A link has the kind of its target. The name is encoded like a path in a request.
+/// Writes a line `KIND BYTES SECONDS MODE:UID:GID NAME` for each entry. The kind is `d` for a folder, `f` for a
+/// regular file and `o` for anything else. A link is described by its target. The name is encoded like a path
+/// in a request.
 pub(crate) fn list(path: &Path, output: impl Write) -> Result<(), CopyError> {
     let listed = || {
         let (mut output, mut entries) = (BufWriter::new(output), fs::read_dir(path)?);
@@ -21,7 +22,8 @@ pub(crate) fn list(path: &Path, output: impl Write) -> Result<(), CopyError> {
             // The workload may have deleted it meanwhile.
             let Ok(found) = fs::metadata(entry.path()).or_else(|_| entry.metadata()) else { continue };
             let name = encode(&entry.file_name()).replace('\n', "%0A");
-            writeln!(output, "{} {} {} {name}", kind(&found), found.len(), found.mtime())?;
+            let access = format!("{:o}:{}:{}", found.mode() & 0o777, found.uid(), found.gid());
+            writeln!(output, "{} {} {} {access} {name}", kind(&found), found.len(), found.mtime())?;
         }
         if entries.next().is_some() {
             writeln!(output, "+")?;
@@ -75,7 +77,7 @@ mod tests {
         let line = |kind| listing.lines().find(|line| line.starts_with(kind)).unwrap();
         assert_eq!(listing.lines().count(), 2);
         assert!(line("d ").ends_with(" link"), "{listing}");
-        let name = line("f 4 ").splitn(4, ' ').last().unwrap();
+        let name = line("f 4 ").splitn(5, ' ').last().unwrap();
         assert_eq!(run("read", &format!("{top}/{name}")).as_deref(), Ok("text"));
         assert_eq!([run("read", "/dev/zero"), run("list", &format!("{top}/none"))], [Err(1), Err(3)]);
     }

@@ -3,9 +3,8 @@
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
 
-use super::{Client, ClientError};
+use super::{Client, ClientError, transport};
 
 impl Client {
     /// Sends a request with this client's credentials, and returns the response whatever its status. The
@@ -24,12 +23,6 @@ impl Client {
             Some(secret) => headers.insert(header::AUTHORIZATION, value(&format!("Bearer {secret}"))?),
             None => headers.remove(header::AUTHORIZATION),
         };
-        let broken = |source| ClientError::Broken { host: host.clone(), source };
-        let stream =
-            host.connect().await.map_err(|source| ClientError::Connect { host: host.clone(), source })?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        tokio::spawn(connection.with_upgrades());
-        sender.send_request(request).await.map_err(broken)
+        transport::exchange(host, request, false).await
     }
 }

@@ -141,22 +141,33 @@ impl Call {
     }
 }
 
+/// Sends a request on its own connection, and returns the head of the response.
+pub(super) async fn exchange<B>(
+    host: &Host,
+    request: Request<B>,
+    reads_first: bool,
+) -> Result<Response<Incoming>, ClientError>
+where
+    B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
+{
+    let broken = |source| ClientError::Broken { host: host.clone(), source };
+    let mut stream =
+        host.connect().await.map_err(|source| ClientError::Connect { host: host.clone(), source })?;
+    if reads_first {
+        stream = Box::new(ReadFirst::new(stream));
+    }
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
+    tokio::spawn(connection.with_upgrades());
+    sender.send_request(request).await.map_err(broken)
+}
+
 /// Sends the call on its own connection. Returns the head of a successful response, whose body is still
 /// to be read.
 pub(super) async fn send(host: &Host, call: &mut Call) -> Result<Response<Incoming>, ClientError> {
     let request = call.request(host)?;
-    let broken = |source| ClientError::Broken { host: host.clone(), source };
-    let exchange = async {
-        let mut stream =
-            host.connect().await.map_err(|source| ClientError::Connect { host: host.clone(), source })?;
-        if !request.body().is_end_stream() && !call.upgrade {
-            stream = Box::new(ReadFirst::new(stream));
-        }
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        tokio::spawn(connection.with_upgrades());
-        sender.send_request(request).await.map_err(broken)
-    };
+    let reads_first = !request.body().is_end_stream() && !call.upgrade;
+    let exchange = exchange(host, request, reads_first);
     let response = match call.time {
         Some(time) => tokio::time::timeout(time, exchange)
             .await

@@ -11,7 +11,7 @@ export interface Stored {
   etag?: string;
 }
 
-export interface Submission {
+interface Submission {
   /** The values before the user's input. */
   before: Values;
   /** Makes a change depend on the version that the form has loaded. */
@@ -43,6 +43,11 @@ export interface Action {
 /** For `submit`: waits for a request whose result the watch will show. */
 export async function done(request: Promise<unknown>): Promise<undefined> {
   await request;
+}
+
+/** For `load` of a form without stored values: the change then depends on the version that was read. */
+export async function versionOf(answer: Promise<{ response: Response }>): Promise<Stored> {
+  return { values: {}, etag: (await answer).response.headers.get("etag") ?? undefined };
 }
 
 export function projectField(): Field {

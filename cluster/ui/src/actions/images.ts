@@ -46,7 +46,8 @@ export function pullImage(): Action {
   };
 }
 
-export function removeImage({ project, name, source }: ImageView): Action {
+export function removeImage({ project, name, source }: ImageView, all: ImageView[] = []): Action {
+  const isHidden = !project && all.some((it) => it.project && it.name === name);
   const again = source
     ? ""
     : " It was not pulled from a registry, so you would need its file to get it back.";
@@ -55,7 +56,9 @@ export function removeImage({ project, name, source }: ImageView): Action {
     title: `Remove the image ${name}`,
     right: project ? ["project-image:delete", project] : ["image:delete"],
     loses: () => `The image ${name} will be deleted, unless it has another name.${again}`,
-    command: () => command(project ?? "", "image", "rm", name),
+    command: () =>
+      (isHidden ? "# in a project that has no image of its own with this name:\n" : "") +
+      command(project ?? "", "image", "rm", name),
     submit: () =>
       done(
         project

@@ -59,11 +59,17 @@ export function restoreSnapshot(vm: VmView, from: NamedVolume): Action {
     right: ["volume:restore", vm.project],
     about: "If the VM runs, it is stopped and started again.",
     loses: () =>
-      `All changes on the disk of ${vm.name} since ${new Date(from.created_at_ms).toLocaleString()} will be lost.`,
+      `The disk and the image of ${vm.name} go back to ${new Date(from.created_at_ms).toLocaleString()}. ` +
+      "Later changes remain only on a kept disk, until its host deletes that." +
+      (from.created_at_ms < vm.created_at_ms ? " The snapshot is of an earlier VM with this name." : "") +
+      (vm.phase === "suspended" ? " The VM's saved memory will be lost." : ""),
     command: () => command(vm.project, "restore", "--stop", vm.name, from.name),
     async submit(_, { setStep }) {
       const now = await readVm(vm.project, vm.id);
       const runs = !hasEnded(now);
+      if (now.phase === "suspended" && vm.phase !== "suspended") {
+        throw refusal("the VM was suspended meanwhile, and would lose its memory", "Open this dialog again.");
+      }
       if (runs && now.spec.auto_remove) {
         const advice = command(vm.project, "update", "--keep", vm.name);
         throw refusal("the VM has --rm, so the stop before a restore would remove it", advice);
@@ -86,9 +92,10 @@ export function restoreSnapshot(vm: VmView, from: NamedVolume): Action {
   };
 }
 
-/** Whether a snapshot of a compose service has further parts. */
-export function isWhole(volume: NamedVolume): boolean {
-  return !volume.labels?.["blixard.parts"];
+/** Whether a snapshot is complete by itself. That of a compose service has parts with the names VOLUME@ID. */
+export function isWhole({ labels, name }: NamedVolume, all: NamedVolume[] = []): boolean {
+  const id = name.split("@").at(-1)?.toUpperCase();
+  return !labels?.["blixard.parts"] && !all.some((it) => it.id === id);
 }
 
 export function removeVolume({ project, name, id, snapshot: isSnapshot }: NamedVolume): Action {

@@ -106,7 +106,7 @@ export function remove(vms: VmView[]) {
   const each: Each = {
     label: "Remove",
     right: "vm:delete",
-    words: (values) => ["rm", running.length > 0 && "-f", !!values.keep && "--keep-disk"],
+    words: (values) => ["rm", (running.length > 0 || !!values.keep) && "-f", !!values.keep && "--keep-disk"],
     // A VM that has started since the user saw it is refused.
     request: (vm, values) => {
       const query = { force: running.includes(vm), keep_disk: values.keep ? ("stays" as const) : undefined };
@@ -115,9 +115,24 @@ export function remove(vms: VmView[]) {
     },
   };
   const size = mib(vms.reduce((sum, vm) => sum + (vm.spec.disk_mib ?? 0), 0));
+  const forked = vms.flatMap((vm) =>
+    (vm.attachments?.mounts ?? []).map((it) => it.volume).filter((it) => it.startsWith(`fork-${vm.id}.`)),
+  );
+  const [saved, ended] = [
+    vms.filter((vm) => isSnapshot(vm) || vm.phase === "suspended"),
+    running.filter((vm) => !isSnapshot(vm)),
+  ];
   const loses = (values: Values) =>
-    `${values.keep ? "The logs" : `The disk (up to ${size}) and the logs`} of ${names(vms)} will be deleted. ` +
-    `${running.length ? `${count(running.length, "VM")} will be ended at once. ` : ""}Named volumes stay.`;
+    [
+      `${values.keep ? "The logs" : `The disk (up to ${size}) and the logs`} of ${names(vms)} will be deleted.`,
+      saved.length && `The saved memory of ${names(saved)} will be deleted.`,
+      ended.length && `${count(ended.length, "VM")} will be ended at once.`,
+      forked.length
+        ? `The volumes of forks will be deleted: ${some([...new Set(forked)])}. Other named volumes stay.`
+        : "Named volumes stay.",
+    ]
+      .filter(Boolean)
+      .join(" ");
   return forEach(vms, each, {
     loses,
     fields: [{ name: "keep", label: "Keep the disk on its host", kind: "check" }],
@@ -167,15 +182,31 @@ export function edit(vm: VmView): Action {
       { name: "memory", label: "Memory", api: "spec.memory_mib", isShort: true, isRequired: true },
       { name: "vcpus", label: "vCPUs", api: "spec.vcpus", isShort: true, isRequired: true },
       { name: "disk", label: "Disk", api: "spec.disk_mib", isRequired: true, hint: "A disk can only grow." },
-      { name: "env", label: "Environment", api: "spec.env", kind: "lines", example: "NAME=VALUE" },
-      { name: "labels", label: "Labels", api: "spec.labels", kind: "lines", example: "KEY=VALUE" },
+      {
+        name: "env",
+        label: "Environment",
+        api: "spec.env",
+        kind: "lines",
+        isList: true,
+        example: "NAME=VALUE",
+      },
+      {
+        name: "labels",
+        label: "Labels",
+        api: "spec.labels",
+        kind: "lines",
+        isList: true,
+        example: "KEY=VALUE",
+      },
       { name: "now", label: "Restart it if a change needs that", kind: "check" },
     ],
     async load() {
       const { value, etag } = await tagged(api.GET("/v1/projects/{project}/vms/{name}", of(vm)));
       const { memory_mib, vcpus, disk_mib, env, labels } = value.spec;
       const sizes = { memory: sizeText(memory_mib), vcpus: String(vcpus), disk: sizeText(disk_mib) };
-      return { values: { ...sizes, env: pairsText(env), labels: pairsText(labels) }, etag };
+      // Blixard's own labels say where an application has its data, so the form leaves them alone.
+      const own = Object.entries(labels ?? {}).filter(([key]) => !key.startsWith("blixard."));
+      return { values: { ...sizes, env: pairsText(env), labels: pairsText(Object.fromEntries(own)) }, etag };
     },
     command(values, before) {
       const { sizes, env, labels } = changes(values, before);
@@ -186,7 +217,7 @@ export function edit(vm: VmView): Action {
         env.flatMap(([name, value]) => (value === null ? ["--unset-env", name] : ["-e", `${name}=${value}`])),
         option(
           "-l",
-          labels.map(([name, value]) => `${name}=${value ?? ""}`),
+          labels.map(([name, value]) => (value === null ? `${name}-` : `${name}=${value}`)),
         ),
         vm.name,
       );

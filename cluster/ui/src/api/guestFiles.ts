@@ -15,6 +15,8 @@ export interface Entry {
   kind: string;
   bytes: number;
   changedMs: number;
+  /** Its mode in octal, its user and its group, separated by colons. */
+  access: string;
   name: string;
 }
 
@@ -23,7 +25,10 @@ export function tooLarge(): Error {
 }
 
 function run(vm: VmView, verb: string, path: string, input?: Uint8Array): Promise<Blob> {
-  const command = ["blixard-copy", verb, path].map((word): [string, string] => ["command", word]);
+  const command = ["blixard-copy", ...verb.split(" "), path].map((word): [string, string] => [
+    "command",
+    word,
+  ]);
   const query = [...command, ...Object.entries({ user: "0", workdir: "/", stdin: String(!!input) })];
   const output: Uint8Array<ArrayBuffer>[] = [];
   let [size, errors] = [0, ""];
@@ -56,8 +61,10 @@ function run(vm: VmView, verb: string, path: string, input?: Uint8Array): Promis
 export async function listFolder(vm: VmView, path: string): Promise<{ entries: Entry[]; hasMore: boolean }> {
   const lines = (await (await run(vm, "list", path)).text()).split("\n");
   const entries = lines.flatMap((line) => {
-    const [, kind, bytes, seconds, name] = /^(\w) (\d+) (-?\d+) (.+)$/s.exec(line) ?? [];
-    return kind && name ? { kind, bytes: Number(bytes), changedMs: Number(seconds) * 1000, name } : [];
+    const [, kind, bytes, seconds, access = "", name] = /^(\w) (\d+) (-?\d+) (\S+) (.+)$/s.exec(line) ?? [];
+    return kind && name
+      ? { kind, bytes: Number(bytes), changedMs: Number(seconds) * 1000, access, name }
+      : [];
   });
   entries.sort((a, b) => +(b.kind === "d") - +(a.kind === "d") || a.name.localeCompare(b.name));
   return { entries, hasMore: lines.includes("+") };
@@ -68,11 +75,13 @@ export function download(vm: VmView, path: string, isFolder: boolean): Promise<B
   return run(vm, isFolder ? "send" : "read", isFolder ? `${path}/.` : path);
 }
 
-export async function upload(vm: VmView, folder: string, file: File): Promise<void> {
+/** `access` is that of an `Entry`. */
+export async function upload(vm: VmView, folder: string, file: File, access = "644:0:0"): Promise<void> {
   if (file.size > BYTES_MAX) throw tooLarge();
-  const attrs = { mode: "644", uid: 0, gid: 0, mtime: file.lastModified };
+  const [mode, uid, gid] = access.split(":");
+  const attrs = { mode, uid: Number(uid), gid: Number(gid), mtime: file.lastModified };
   const tar = createTar([{ name: "file", data: new Uint8Array(await file.arrayBuffer()), attrs }]);
-  await run(vm, "receive", `${folder}/${file.name.replaceAll("%", "%25")}`, tar);
+  await run(vm, "receive -a", `${folder}/${file.name.replaceAll("%", "%25")}`, tar);
 }
 
 /** A path or a name as people read it. */

@@ -7,14 +7,14 @@ export const Channel = { input: 0, output: 1, errors: 2, status: 3, resize: 4, c
 /** The node takes up to 256 KiB in a message. */
 const PIECE_BYTES = 128 << 10;
 
-export interface Handlers {
+interface Handlers {
   open?(): void;
   data(bytes: Uint8Array<ArrayBuffer>, channel: number): void;
   /** Not called after `close`. `status` is that of a command which has ended. */
   end(event: CloseEvent, status?: ExecStatus): void;
 }
 
-export interface Socket {
+interface Socket {
   send(channel: number, data: Uint8Array | string): void;
   close(): void;
 }

@@ -80,7 +80,7 @@ export function vmsInScope(): VmView[] {
   return project ? vms.value.filter((vm) => vm.project === project) : vms.value;
 }
 
-/** The casts in this file undo that openapi-fetch turns the tuples of `timing` into arrays. */
+/** openapi-fetch types the tuples of `timing` as arrays, so this file casts them back. */
 export function readVm(project: string, name: string): Promise<VmView> {
   return got(api.GET("/v1/projects/{project}/vms/{name}", at(project, name))) as Promise<VmView>;
 }

@@ -34,19 +34,26 @@ const FLAGS: [string, string[]][] = [
 
 const fieldOf = (table: typeof FIELDS, option: string) => table.find(([, all]) => all.includes(option))?.[0];
 
+const QUOTED = /\\.|'[^']*'|"(?:\\.|[^"\\])*"/gs;
+
+/** Unlike a shell, shlex keeps the backslash before these characters within double quotes. */
+const unescaped = (part: string) =>
+  part.startsWith('"') ? part.replace(/\\(.)/gs, (both, next) => ("$`".includes(next) ? next : both)) : part;
+
 function wordsOf(line: string): string[] {
   const whole = line
     .replace(/[ \t][\\`^][ \t]*\r?\n/g, " ")
     .trim()
     .replace(/^[$#>] /, "");
-  const unquoted = whole.replace(/\\.|'[^']*'|"(?:\\.|[^"\\])*"/gs, (part) =>
-    part.startsWith('"') ? part.replace(/\\.|[^$`\w{(]/gs, "") : "",
+  const unquoted = whole.replace(QUOTED, (part) =>
+    part.startsWith('"') ? `"${part.replace(/\\.|[^$`\w{(]/gs, "")}"` : "'",
   );
-  const variable = /\$[\w{(][^\s:]*|`/.exec(unquoted)?.[0];
+  const variable = /\$[\w{(][^\s:"]*|`/.exec(unquoted)?.[0];
   if (variable) throw new Error(`only a shell can expand ${variable}. Write its value instead`);
   if (/[;&|<>\n]/.test(unquoted)) throw new Error("this is more than one command. Paste only docker run");
+  if (/\s#/.test(unquoted)) throw new Error("the line has a comment. Remove it");
   try {
-    return split(whole);
+    return split(whole.replace(QUOTED, unescaped));
   } catch {
     throw new Error("a quotation mark is not closed");
   }
@@ -56,6 +63,8 @@ function converted(field: string, value: string): string {
   if (LISTS.includes(field) && value.includes("\n"))
     throw new Error("the form takes no value with a line break");
   if (field === "env" && !value.includes("=")) throw new Error(`${value} has no value. Write ${value}=VALUE`);
+  if (field === "entrypoint" && !value)
+    throw new Error("the form takes no empty entry point. Use blixard run");
   if (field === "vcpus" && Number(value) > 0) return String(Math.ceil(Number(value)));
   if (field === "restart" && value === "unless-stopped") return "always";
   return field === "network" && value === "bridge" ? "default" : value;
@@ -78,7 +87,7 @@ export function parseDockerRun(line: string): Values {
     const [, option = "", rest = ""] = /^(--[^=]+|-.?)(.*)$/s.exec(word) ?? [];
     const [flag, field] = [fieldOf(FLAGS, option), fieldOf(FIELDS, option)];
     if (flag !== undefined) {
-      if (flag) values[flag] = rest === "=false" ? "" : "true";
+      if (flag) values[flag] = /^=(0|f|false)$/i.test(rest) ? "" : "true";
       if (rest && !rest.startsWith("=")) words.unshift(`-${rest}`);
     } else if (field !== undefined) {
       const value = rest ? rest.replace(/^=/, "") : words.shift();

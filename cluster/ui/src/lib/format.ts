@@ -35,11 +35,14 @@ export function sentence(text: string): string {
   return /[.?!]$|blixard /.test(text) ? capital : `${capital}.`;
 }
 
-export type Word = string | false | undefined | null;
+type Word = string | false | undefined | null;
 
-/** A line for a POSIX shell. Words that are false or absent are left out. */
+/**
+ * A line for a POSIX shell. Words that are false or absent are left out. It also names the project `default`,
+ * because the user's shell may have another one in BLIXARD_PROJECT.
+ */
 export function command(project: string, ...words: (Word | Word[])[]): string {
-  const option = project && project !== "default" ? ["-p", project] : [];
+  const option = project ? ["-p", project] : [];
   const all = ["blixard", ...option, ...words.flat()].filter((word) => typeof word === "string");
   return all.map(quote).join(" ");
 }

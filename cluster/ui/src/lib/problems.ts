@@ -118,7 +118,7 @@ export function ofAnomaly({ kind, node, vm, message, remedy, command }: Anomaly)
   return { tone: kind === "restart_loop" ? "bad" : "warn", title, reason: message, remedy, command, place };
 }
 
-/** A list that cannot be read may hide problems. One that the caller may not read is none of theirs. */
+/** A list that cannot be read may hide problems. A 403 is not reported. */
 export function ofFailures(results: unknown[]): Problem[] {
   const failure = results.find((it): it is Failure => it instanceof Failure && it.status !== 403);
   if (!failure) return [];

@@ -63,6 +63,13 @@ export function pairsText(all: Record<string, string> = {}): string {
   return editable.map(([name, value]) => `${name}=${value}`).join("\n");
 }
 
+/** Their lines, without those that the user has taken out of the old ones, and with those that the user has added. */
+export function merged(old = "", mine = "", theirs = ""): string {
+  const [was, now] = [old.split("\n"), mine.split("\n")];
+  const kept = theirs.split("\n").filter((line) => now.includes(line) || !was.includes(line));
+  return [...new Set([...kept, ...now.filter((line) => !was.includes(line))])].filter(Boolean).join("\n");
+}
+
 const PORT = /^(?:(?:(\[[^\]]+\]|[^:]*):)?(?:(\d+)(?:-(\d+))?)?:)?(\d+)(?:-(\d+))?(?:\/(tcp|udp))?$/i;
 
 export function ports(values: Values, field: string): Port[] {

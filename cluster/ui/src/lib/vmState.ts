@@ -13,7 +13,7 @@ export function isSnapshot(vm: VmView): boolean {
   return vm.start === 0 && !!vm.forked_from;
 }
 
-export function howItEnded(vm: VmView): string {
+function howItEnded(vm: VmView): string {
   const exit = vm.workload;
   if (!exit) return vm.exit && "detail" in vm.exit ? vm.exit.detail : "";
   if ("code" in exit) return `exit code ${exit.code}`;
@@ -31,7 +31,7 @@ export function stateOf(vm: VmView): [string, Tone] {
   if (vm.migration) return ["moving", "busy"];
   if (isSnapshot(vm)) return ["snapshot", "idle"];
   if (vm.phase === "failed") return ["failed", "bad"];
-  if (hasCrashed(vm)) return ["stopped", "bad"];
+  if (hasCrashed(vm)) return ["crashed", "bad"];
   if (vm.phase === "running") {
     if (vm.health?.state === "unhealthy") return ["unhealthy", "bad"];
     return vm.asleep ? ["asleep", "idle"] : ["running", "good"];
@@ -42,14 +42,40 @@ export function stateOf(vm: VmView): [string, Tone] {
 
 export function reasonOf(vm: VmView): string {
   const check = vm.health?.state === "unhealthy" ? vm.health.output || "its health check fails" : "";
+  if (hasCrashed(vm) && vm.reason_code !== "out_of_memory") return howItEnded(vm);
   return vm.reason || check || (hasEnded(vm) ? howItEnded(vm) : "");
 }
 
+/** A part of the name. As in `ps`, `*` stands for any text, `^` for the beginning and `$` for the end. */
+function fits(name: string, wanted: string): boolean {
+  const [, begin, text = "", end] = /^(\^?)(.*?)(\$?)$/.exec(wanted) ?? [];
+  const [first = "", ...others] = (
+    text.includes("*") ? text : `${begin ? "" : "*"}${text}${end ? "" : "*"}`
+  ).split("*");
+  const last = others.pop();
+  if (last === undefined) return name === first;
+  let position = first.length;
+  for (const part of others) {
+    position = name.indexOf(part, position) + part.length;
+    if (position < part.length) return false;
+  }
+  return name.startsWith(first) && name.endsWith(last) && position <= name.length - last.length;
+}
+
+const shortImage = (name: string) => name.replace(/^(docker\.io\/)?(library\/)?|:latest$/g, "");
+
+function hasStatus(vm: VmView, value: string): boolean {
+  const isUnstarted = vm.start === 0 && !vm.forked_from;
+  if (["ended", "exited", "dead"].includes(value)) return hasEnded(vm) && !isUnstarted;
+  if (value === "created") return vm.phase === "pending" || isUnstarted;
+  return [vm.phase, stateOf(vm)[0], vm.asleep && "sleeping"].includes(value);
+}
+
 const KEYS = new Map<string, (vm: VmView, value: string) => boolean>([
-  ["name", (vm, value) => vm.name.includes(value)],
-  ["status", (vm, value) => vm.phase === value || stateOf(vm)[0] === value],
+  ["name", (vm, value) => fits(vm.name, value)],
+  ["status", (vm, value) => hasStatus(vm, value.toLowerCase())],
   ["node", (vm, value) => vm.node === value],
-  ["image", (vm, value) => vm.spec.image.includes(value)],
+  ["image", (vm, value) => shortImage(vm.spec.image) === shortImage(value)],
   ["health", (vm, value) => (vm.health?.state ?? "none") === value],
   ["id", (vm, value) => vm.id.startsWith(value.toUpperCase())],
   [

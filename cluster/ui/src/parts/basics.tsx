@@ -86,9 +86,7 @@ export function Meter(props: {
     <div class="meter">
       <span>{props.label}</span>
       <span>{props.text}</span>
-      <div class="track">
-        <div class={tone} style={{ width: `${share * 100}%` }} />
-      </div>
+      <div class="track">{share > 0 && <div class={tone} style={{ width: `${share * 100}%` }} />}</div>
     </div>
   );
 }

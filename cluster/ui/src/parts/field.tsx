@@ -15,6 +15,8 @@ export interface Field {
   example?: string;
   hint?: string;
   isRequired?: boolean;
+  /** Its lines are independent, so the changes of two users can be merged. */
+  isList?: boolean;
   /** It takes half of a row. */
   isShort?: boolean;
   /** It is behind "More settings". */

@@ -6,7 +6,7 @@ import type { Action, Stored } from "../actions/action";
 import { asFailure, Failure, wrongField } from "../api/failure";
 import { reloadAll } from "../api/query";
 import type { Detail } from "../api/schema";
-import type { Values } from "../lib/values";
+import { merged, type Values } from "../lib/values";
 import { Copyable, Note } from "./basics";
 import { type Field, FieldRow } from "./field";
 import { ErrorNote } from "./states";
@@ -44,7 +44,13 @@ export function Form({ action, stored, onDone, onCancel }: Props) {
 
   // The input stays. Fields that the user has not touched get the new values.
   const showConflict = (now: Stored) => {
-    setTheirs(Object.fromEntries(Object.entries(now.values).filter(([name, it]) => it !== before[name])));
+    const changed = Object.entries(now.values).filter(([name, it]) => it !== before[name]);
+    const lists = changed.filter(
+      ([name]) => name in edits && fields.some((it) => it.name === name && it.isList),
+    );
+    const merges = lists.map(([name, it]) => [name, merged(before[name], edits[name], it)]);
+    setEdits({ ...edits, ...Object.fromEntries(merges) });
+    setTheirs({ ...theirs, ...Object.fromEntries(changed) });
     setBase(now);
   };
   const submit = async (event: Event) => {

@@ -145,7 +145,7 @@ export function Graphs({ of }: { of: { project: string; vm: string } | { node: s
       );
     }
     return (
-      <div class="grid">
+      <div class="grid wide">
         {GRAPHS.filter(has).map((graph) => (
           <Chart key={graph.title} graph={graph} history={history} />
         ))}

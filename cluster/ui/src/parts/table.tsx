@@ -21,7 +21,7 @@ export interface Column<T> {
   kind?: "minor" | "text" | "check" | "actions";
 }
 
-export interface TableProps<T> {
+interface TableProps<T> {
   label: string;
   columns: (Column<NoInfer<T>> | false)[];
   id(row: T): string | number;

@@ -82,7 +82,7 @@ function Rollout({ rollout, line }: { rollout: RolloutView; line: string }) {
         id={(step) => step.index}
         empty={null}
         columns={[
-          { title: "Step", cell: (step) => step.action },
+          { title: "Step", cell: (step) => step.action.replaceAll("_", " ").replace(/\bvm\b/, "VM") },
           { title: "Object", cell: (step) => step.name },
           { title: "Result", cell: state },
         ]}

@@ -16,6 +16,12 @@ import { projectColumn, QueryTable, Table } from "../parts/table";
 
 /** The watch does not report backups. */
 const POLLED = { everyMs: 2000 };
+const COPY = {
+  name: "as",
+  label: "Restore as a copy with this name",
+  api: "copy_as",
+  example: "the original name",
+};
 const KINDS = { vm: "vm", volume: "volume", app: "application", project: "project" } as const;
 
 function subjectText({ kind, name }: BackupSubject): string {
@@ -75,11 +81,20 @@ function actionsOf({ project, id, subject, phase, created_at_ms }: BackupView): 
     right: ["backup:restore", project],
     about: "Nothing that exists is replaced: the restore is refused if a name is taken.",
     fields: [
-      { name: "as", label: "Restore as a copy with this name", api: "copy_as", example: "the original name" },
+      ...(subject.kind === "vm" || subject.kind === "volume" ? [COPY] : []),
+      { name: "salvage", label: "If parts are lost, restore the rest", kind: "check" },
     ],
-    command: (values) => command(project, "backup", "restore", option("--as", text(values, "as")), id),
+    command: (values) =>
+      command(
+        project,
+        "backup",
+        "restore",
+        option("--as", text(values, "as")),
+        !!values.salvage && "--salvage",
+        id,
+      ),
     submit(values) {
-      const body = { id: ulid(), backup: id, copy_as: text(values, "as") };
+      const body = { id: ulid(), backup: id, copy_as: text(values, "as"), salvage: !!values.salvage };
       return done(api.POST("/v1/projects/{project}/backup-restores", { ...within(project), body }));
     },
   };

@@ -23,11 +23,12 @@ export function useImages(): Query<ImageView[]> {
 
 export function Images() {
   const users = (image: ImageView) => vms.value.filter((vm) => vm.image_digest === image.digest).length;
+  const query = useImages();
   return (
     <Page title="Images" actions={<Actions of={[pullImage()]} isPrimary />}>
       <QueryTable
         label="Images"
-        query={useImages()}
+        query={query}
         id={keyOf}
         empty={
           <Empty title="No images" command="blixard pull alpine">
@@ -48,7 +49,7 @@ export function Images() {
           {
             title: "Actions",
             kind: "actions",
-            cell: (it) => <Actions about={it.name} of={[removeImage(it)]} />,
+            cell: (it) => <Actions about={it.name} of={[removeImage(it, query.data)]} />,
           },
         ]}
       />

@@ -1,6 +1,7 @@
 // Jobs, their runs, and the output of a run.
 
-import { type Action, done } from "../actions/action";
+import { ulid } from "ulid";
+import { type Action, done, versionOf } from "../actions/action";
 import { api, at, got, pages } from "../api/client";
 import { useList } from "../api/projects";
 import { useQuery } from "../api/query";
@@ -14,12 +15,15 @@ import { Empty, Loaded } from "../parts/states";
 import { projectColumn, QueryTable, Table } from "../parts/table";
 
 function actionsOf({ project, name, paused, settings }: JobView): (Action | false)[] {
+  // If a response is lost, a second attempt in the same dialog must not begin a second run.
+  const headers = { "idempotency-key": ulid() };
   const change = (label: string, verb: "run" | "pause" | "resume"): Action => ({
     label,
     title: `${label} the job ${name}`,
     right: [`job:${verb}`, project],
     command: () => command(project, "job", verb, name),
-    submit: () => done(api.POST(`/v1/projects/{project}/jobs/{name}:${verb}`, at(project, name))),
+    submit: () =>
+      done(api.POST(`/v1/projects/{project}/jobs/{name}:${verb}`, { ...at(project, name), headers })),
   });
   const remove: Action = {
     label: "Remove",
@@ -28,7 +32,9 @@ function actionsOf({ project, name, paused, settings }: JobView): (Action | fals
     loses: () =>
       `The results and the output of ${name} will be deleted, and a run that is under way is ended.`,
     command: () => command(project, "job", "rm", name),
-    submit: () => done(api.DELETE("/v1/projects/{project}/jobs/{name}", at(project, name))),
+    load: () => versionOf(api.GET("/v1/projects/{project}/jobs/{name}", at(project, name))),
+    submit: (_, { headers }) =>
+      done(api.DELETE("/v1/projects/{project}/jobs/{name}", { ...at(project, name), headers })),
   };
   return [
     change("Run", "run"),

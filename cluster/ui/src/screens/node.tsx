@@ -72,11 +72,13 @@ function drain(name: string): Action {
     about: "The node gets no new VMs, and its VMs and volumes move to other nodes.",
     async load() {
       const status = await readDrain(name);
-      const emptied = drained(status)
-        .filter((it) => it.target && !it.keeps_disk)
-        .map((it) => it.title);
+      // A VM that has no target yet may get one later.
+      const emptied = drained(status).filter((it) => !it.keeps_disk && (it.target || !status.moves_data));
       action.preview = <DrainTable status={status} />;
-      action.loses = () => emptied.length > 0 && `These VMs will start with empty disks: ${some(emptied)}.`;
+      if (!status.moves_data) action.about = "The node gets no new VMs. Its VMs leave without their data.";
+      action.loses = () =>
+        emptied.length > 0 &&
+        `These VMs will start with empty disks: ${some(emptied.map((it) => it.title))}.`;
       return { values: {} };
     },
     command: () => command("", "node", "drain", name),

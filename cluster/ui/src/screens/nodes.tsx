@@ -72,7 +72,10 @@ export function Moves({ node }: { node?: string }) {
     const wanted = all.filter((move) => !node || move.from === node || move.to === node);
     return wanted.sort((a, b) => b.created_at_ms - a.created_at_ms).slice(0, 50);
   };
-  const query = useQuery(`moves ${node} ${names}`, read, { everyMs: 1000 + 200 * names.length });
+  const query = useQuery(`moves ${node} ${names}`, read, {
+    kinds: ["vm", "volume"],
+    everyMs: 1000 + 200 * names.length,
+  });
   const detail = (move: MoveView) =>
     move.reason ?? (move.pause_us && `paused for ${duration(move.pause_us / 1000)}`);
   return (

@@ -1,6 +1,6 @@
 // The policies of the cluster and of projects.
 
-import { type Action, done, NAME_FIELD, nameOf } from "../actions/action";
+import { type Action, done, NAME_FIELD, nameOf, versionOf } from "../actions/action";
 import { api, at, items, named, tagged, within } from "../api/client";
 import { unless, wrongField } from "../api/failure";
 import { joined, projects, scope } from "../api/projects";
@@ -84,13 +84,14 @@ function actionsOf(policy: PolicyView): Action[] {
     label: "Delete",
     title: `Delete the policy ${name}`,
     right: ["policy:delete", project],
-    loses: () => `The text of ${name} will be deleted. What it forbids is then permitted, and the reverse.`,
+    loses: () => `The text of ${name} will be deleted. Its rules will no longer apply.`,
     command: () => line(project, "rm", name),
-    submit: () =>
+    load: () => versionOf(read()),
+    submit: (_, { headers }) =>
       done(
         project
-          ? api.DELETE("/v1/projects/{project}/policies/{name}", at(project, name))
-          : api.DELETE("/v1/policies/{name}", named(name)),
+          ? api.DELETE("/v1/projects/{project}/policies/{name}", { ...at(project, name), headers })
+          : api.DELETE("/v1/policies/{name}", { ...named(name), headers }),
       ),
   };
   return [edit, remove];

@@ -1,7 +1,7 @@
 // Secrets. The API never gives their values back.
 
-import { type Action, done, NAME_FIELD, nameOf, projectField, projectOf } from "../actions/action";
-import { api, at, pages, tagged } from "../api/client";
+import { type Action, done, NAME_FIELD, nameOf, projectField, projectOf, versionOf } from "../actions/action";
+import { api, at, pages } from "../api/client";
 import { unless, wrongField } from "../api/failure";
 import { useList, usualProject } from "../api/projects";
 import type { SecretView } from "../api/schema";
@@ -50,10 +50,7 @@ function actionsOf({ project, name }: SecretView): Action[] {
     title: `Replace the secret ${name}`,
     right: ["secret:set", project],
     fields: [VALUE],
-    load: async () => ({
-      ...(await tagged(api.GET("/v1/projects/{project}/secrets/{name}", at(project, name)))),
-      values: {},
-    }),
+    load: () => versionOf(api.GET("/v1/projects/{project}/secrets/{name}", at(project, name))),
     loses: () => `The present value of ${name} will be lost.`,
     command: () => command(project, "secret", "set", name),
     submit: (values, { headers }) => done(put(project, name, values.value, headers["if-match"])),
@@ -64,7 +61,9 @@ function actionsOf({ project, name }: SecretView): Action[] {
     right: ["secret:delete", project],
     loses: () => `The value of ${name} will be deleted.`,
     command: () => command(project, "secret", "rm", name),
-    submit: () => done(api.DELETE("/v1/projects/{project}/secrets/{name}", at(project, name))),
+    load: () => versionOf(api.GET("/v1/projects/{project}/secrets/{name}", at(project, name))),
+    submit: (_, { headers }) =>
+      done(api.DELETE("/v1/projects/{project}/secrets/{name}", { ...at(project, name), headers })),
   };
   return [replace, remove];
 }

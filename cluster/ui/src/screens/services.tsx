@@ -1,6 +1,6 @@
 // Services, and the VMs behind them.
 
-import { type Action, done, NAME_FIELD, nameOf, projectField, projectOf } from "../actions/action";
+import { type Action, done, NAME_FIELD, nameOf, projectField, projectOf, versionOf } from "../actions/action";
 import { api, at, pages, within } from "../api/client";
 import { useList, usualProject } from "../api/projects";
 import type { ServiceView } from "../api/schema";
@@ -57,7 +57,9 @@ function remove({ project, name }: ServiceView): Action {
     right: ["service:delete", project],
     loses: () => `The name, the addresses and the ports of ${name} will be given up. Its VMs keep running.`,
     command: () => command(project, "service", "rm", name),
-    submit: () => done(api.DELETE("/v1/projects/{project}/services/{name}", at(project, name))),
+    load: () => versionOf(api.GET("/v1/projects/{project}/services/{name}", at(project, name))),
+    submit: (_, { headers }) =>
+      done(api.DELETE("/v1/projects/{project}/services/{name}", { ...at(project, name), headers })),
   };
 }
 

@@ -17,8 +17,8 @@ const DAY_MS = 86_400_000;
 const ROLES: [Role, string][] = [
   ["viewer", "Viewer: reads everything, also logs"],
   ["user", "User: also runs and changes VMs"],
-  ["operator", "Operator: in the whole cluster everything"],
-  ["admin", "Admin: in projects also policies and the audit log"],
+  ["operator", "Operator: can do everything, unless limited to projects"],
+  ["admin", "Admin: also manages a project's policies and reads its audit log"],
 ];
 
 const CREATE: Action = {

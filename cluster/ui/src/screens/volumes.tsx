@@ -31,9 +31,9 @@ function create(): Action {
   };
 }
 
-function actionsOf(volume: NamedVolume): (Action | false)[] {
+function actionsOf(volume: NamedVolume, all?: NamedVolume[]): (Action | false)[] {
   const { project, name, id } = volume;
-  if (volume.snapshot) return [isWhole(volume) && removeVolume(volume)];
+  if (volume.snapshot) return [isWhole(volume, all) && removeVolume(volume)];
   const take: Action = {
     label: "Snapshot",
     verb: "Take a snapshot",
@@ -75,7 +75,7 @@ function KeptDisks() {
     <Section title="Kept disks">
       <QueryTable
         label="Kept disks"
-        query={useList("kept", read, { everyMs: 15_000 })}
+        query={useList("kept", read, { kinds: ["volume", "vm"], everyMs: 15_000 })}
         id={(it) => `${it.node} ${it.id}`}
         empty={
           <Empty title="No kept disks">
@@ -102,11 +102,12 @@ function KeptDisks() {
 export function Volumes() {
   const read = (project: string) =>
     pages(project, (options) => api.GET("/v1/projects/{project}/volumes", options));
+  const query = useList("volumes", read, { kinds: ["volume", "vm"] });
   return (
     <Page title="Volumes" actions={<Actions of={[create()]} isPrimary />}>
       <QueryTable
         label="Volumes"
-        query={useList("volumes", read, { kinds: ["volume", "vm"] })}
+        query={query}
         id={(it) => it.id}
         empty={
           <Empty title="No volumes" command="blixard run -d -v data:/data redis">
@@ -125,7 +126,11 @@ export function Volumes() {
             cell: (it) => some(it.used_by?.map((user) => user.vm) ?? [], 3),
           },
           { title: "Backed up", kind: "minor", cell: (it) => <Time ms={it.backed_up_at_ms} /> },
-          { title: "Actions", kind: "actions", cell: (it) => <Actions about={it.name} of={actionsOf(it)} /> },
+          {
+            title: "Actions",
+            kind: "actions",
+            cell: (it) => <Actions about={it.name} of={actionsOf(it, query.data)} />,
+          },
         ]}
       />
       <KeptDisks />

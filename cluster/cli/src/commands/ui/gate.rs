@@ -12,36 +12,19 @@ use sha2::{Digest, Sha256};
 pub struct Gate {
     session: String,
     /// The code of the link that was printed last.
-    printed: String,
-    /// The code that the browser got as an argument, until it is used. Other users can read arguments.
-    opened: Option<String>,
-}
-
-/// Which link was used.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Link {
-    /// The printed one. The next code is valid from now on.
-    Printed,
-    /// That of the browser that the command has started.
-    Opened,
+    code: String,
 }
 
 impl Gate {
-    pub fn new(session: String, printed: String, opened: String) -> Self {
-        Self { session, printed, opened: Some(opened) }
+    pub fn new(session: String, code: String) -> Self {
+        Self { session, code }
     }
 
-    /// Uses up the code of a request, and returns the secret of the session.
-    pub fn log_in(&mut self, headers: &HeaderMap, is_own_user: bool, next: &str) -> Option<(Link, String)> {
-        let code = offered(headers)?;
-        let link = if is_same(code, &self.printed) {
-            next.clone_into(&mut self.printed);
-            Link::Printed
-        } else {
-            self.opened.take_if(|opened| is_own_user && is_same(code, opened))?;
-            Link::Opened
-        };
-        Some((link, self.session.clone()))
+    /// Replaces the code of a request with the next one, and returns the secret of the session.
+    pub fn log_in(&mut self, headers: &HeaderMap, next: &str) -> Option<String> {
+        offered(headers).filter(|code| is_same(code, &self.code))?;
+        next.clone_into(&mut self.code);
+        Some(self.session.clone())
     }
 
     /// Whether a request has the secret of the session.
@@ -55,7 +38,7 @@ impl Gate {
 pub fn is_own_site(headers: &HeaderMap) -> bool {
     let host = text(headers, header::HOST).unwrap_or_default();
     let name = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |it| it.0);
-    ["127.0.0.1", "localhost", "[::1]"].contains(&name)
+    (["127.0.0.1", "localhost", "[::1]"].contains(&name) || name.ends_with(".localhost"))
         && headers.get(header::ORIGIN).is_none_or(|origin| *origin == format!("http://{host}"))
 }
 
@@ -87,20 +70,14 @@ mod tests {
     }
 
     #[test]
-    fn each_link_works_once_and_that_of_the_browser_only_for_its_user() {
-        let mut gate = Gate::new("session".into(), "printed".into(), "opened".into());
-        let mut log_in = |code: &str, is_own_user| {
+    fn each_link_works_once() {
+        let mut gate = Gate::new("session".into(), "first".into());
+        let logins = ["session", "next", "first", "first", "next"].map(|code| {
             let headers = headers(&[("authorization", &format!("Bearer {code}"))]);
             assert_eq!(gate.admits(&headers), code == "session");
-            gate.log_in(&headers, is_own_user, "next").map(|(link, _)| link)
-        };
-        assert_eq!(
-            [log_in("opened", false), log_in("session", true), log_in("next", true)],
-            [None, None, None]
-        );
-        assert_eq!([log_in("opened", true), log_in("opened", true)], [Some(Link::Opened), None]);
-        assert_eq!([log_in("printed", false), log_in("printed", false)], [Some(Link::Printed), None]);
-        assert_eq!(log_in("next", false), Some(Link::Printed));
+            gate.log_in(&headers, "next").is_some()
+        });
+        assert_eq!(logins, [false, false, true, false, true]);
     }
 
     #[test]

@@ -4,13 +4,14 @@ mod gate;
 mod peer;
 mod server;
 
-use std::net::Ipv4Addr;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
 use blixard_api::client;
 use clap::Args;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 use self::gate::Gate;
 use self::server::Server;
@@ -41,18 +42,27 @@ pub async fn ui(context: &Context, project: Option<&str>, options: &UiOptions) -
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     let query = project.map(|name| format!("?project={name}")).unwrap_or_default();
-    let (printed, opened) = (secret()?, secret()?);
+    // Another program may have had a fixed port before, and have left a script in the browser. A new name
+    // makes the console a new origin, which that script cannot reach.
+    let (site, _reserved) = match options.port {
+        Some(_) => {
+            let name = format!("{:012x}.localhost", client::random()? >> 80);
+            (format!("{name}:{}", address.port()), reserve_ipv6(address.port()).map_err(failed)?)
+        }
+        None => (address.to_string(), None),
+    };
+    let code = secret()?;
     let server = Arc::new(Server {
         client: context.client.clone(),
         output: context.output,
-        page: format!("http://{address}{}{query}", blixard_ui::ROOT),
-        gate: Mutex::new(Gate::new(secret()?, printed.clone(), opened.clone())),
+        page: format!("http://{site}{}{query}", blixard_ui::ROOT),
+        gate: Mutex::new(Gate::new(secret()?, code.clone())),
     });
     context.note("Open this link, which works once. The console runs until you press Ctrl-C.");
-    context.output.line(&server.link(&printed))?;
+    context.output.line(&server.link(&code))?;
     if let Some(browser) = browser().filter(|_| !options.no_open) {
         let mut command = Command::new(&browser);
-        command.arg(server.link(&opened)).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command.arg(server.link(&code)).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         // A browser that is started here must not get the token, nor end with Ctrl-C.
         std::os::unix::process::CommandExt::process_group(command.env_remove("BLIXARD_TOKEN"), 0);
         if let Err(error) = command.spawn() {
@@ -64,6 +74,15 @@ pub async fn ui(context: &Context, project: Option<&str>, options: &UiOptions) -
         () = interrupted() => {}
     }
     Ok(0)
+}
+
+/// Browsers try `::1` first for a name below `localhost`, so no other program may listen there.
+fn reserve_ipv6(port: u16) -> io::Result<Option<TcpSocket>> {
+    let Ok(socket) = TcpSocket::new_v6() else { return Ok(None) };
+    match socket.bind((Ipv6Addr::LOCALHOST, port).into()) {
+        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => Ok(None),
+        bound => bound.map(|()| Some(socket)),
+    }
 }
 
 fn secret() -> Result<String, CliError> {

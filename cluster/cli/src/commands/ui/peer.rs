@@ -2,10 +2,14 @@
 
 use std::net::SocketAddr;
 
-/// Whether the connection from `from` to `to` belongs to the user of this process, or to root.
+/// Whether the connection from `from` to `to` belongs to root, to the user of this process, or to the one
+/// who has started it through `sudo` or `su`.
 pub fn is_own_user(from: SocketAddr, to: SocketAddr) -> bool {
-    let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
-    user_in(&table, from, to).is_some_and(|uid| uid == 0 || uid == nix::unistd::geteuid().as_raw())
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let callers = [std::env::var("SUDO_UID").unwrap_or_default(), read("/proc/self/loginuid")];
+    let mut own =
+        callers.iter().filter_map(|uid| uid.parse().ok()).chain([0, nix::unistd::geteuid().as_raw()]);
+    user_in(&read("/proc/net/tcp"), from, to).is_some_and(|user| own.any(|uid| uid == user))
 }
 
 /// Reads lines `NUMBER: LOCAL REMOTE STATE QUEUES TIMER RETRIES UID …`. A socket that its process has closed

@@ -18,7 +18,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::gate::{self, Gate, Link};
+use super::gate::{self, Gate};
 use super::peer;
 use crate::error::CliError;
 use crate::output::Output;
@@ -92,20 +92,21 @@ impl Server {
     }
 
     fn log_in(&self, request: &Request<Incoming>, is_own_user: bool) -> Answer {
+        // Other users can read a link in the arguments of a browser.
+        if !is_own_user {
+            let text = "only the user who runs blixard ui can open its links; run it as the browser's user";
+            return refusal(StatusCode::FORBIDDEN, "denied", text);
+        }
         let next = match super::secret() {
             Ok(next) => next,
             Err(error) => return failure(&error),
         };
-        let Some((link, secret)) =
-            ignore_poison(self.gate.lock()).log_in(request.headers(), is_own_user, &next)
-        else {
+        let Some(secret) = ignore_poison(self.gate.lock()).log_in(request.headers(), &next) else {
             let text = "this link is no longer valid; open the newest one that blixard ui has printed";
             return refusal(StatusCode::UNAUTHORIZED, "unauthenticated", text);
         };
-        if link == Link::Printed {
-            // The session also works if nothing reads the output any more.
-            self.output.line(&self.link(&next)).ok();
-        }
+        // The session also works if nothing reads the output any more.
+        self.output.line(&self.link(&next)).ok();
         with_json(StatusCode::OK, &json!({ "secret": secret }))
     }
 

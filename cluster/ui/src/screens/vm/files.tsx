@@ -1,6 +1,7 @@
 // The files in a running VM.
 
 import { type Action, done } from "../../actions/action";
+import { refusal } from "../../api/failure";
 import { BYTES_MAX, download, type Entry, listFolder, shown, tooLarge, upload } from "../../api/guestFiles";
 import { useQuery } from "../../api/query";
 import type { VmView } from "../../api/schema";
@@ -36,15 +37,21 @@ function downloadAction(vm: VmView, folder: string, entry: Entry): Action {
 async function uploadAction(vm: VmView, folder: string, file: File): Promise<Action> {
   const path = `${shown(folder)}/${file.name}`;
   const now = await listFolder(vm, `${folder}/`).catch(() => undefined);
-  const mayExist = !now || now.hasMore || now.entries.some((entry) => shown(entry.name) === file.name);
+  const old = now?.entries.find((entry) => shown(entry.name) === file.name);
   return {
     label: "Upload",
     title: `Upload ${file.name}`,
     right: ["vm:exec", vm.project, vm.id],
-    about: `${bytes(file.size)} to ${path}. The file will belong to root.`,
-    loses: () => mayExist && `The present content of ${path} will be replaced.`,
+    about: `${bytes(file.size)} to ${path}. ${old ? "Its owner and mode stay." : "The file will belong to root."}`,
+    loses: () => old && `The present content of ${path} will be replaced.`,
     command: () => command(vm.project, "cp", `./${file.name}`, `${vm.name}:${path}`),
-    submit: () => done(upload(vm, folder, file)),
+    async submit() {
+      if (!old && (!now || now.hasMore))
+        throw refusal("the console cannot tell whether this file exists", "Use blixard cp.");
+      if (old && old.kind !== "f")
+        throw refusal(`${path} exists, and is not a file`, "Rename the file first.");
+      return done(upload(vm, folder, file, old?.access));
+    },
   };
 }
 

@@ -17,7 +17,7 @@ function WithMemory({ vm }: { vm: VmView }) {
   const rows = vms.value.filter((it) => isSnapshot(it) && it.forked_from === vm.id);
   if (!rows.length) return null;
   return (
-    <Section title="With memory">
+    <Section title="Snapshots with memory">
       <Table
         label="Snapshots with memory"
         rows={rows}
@@ -46,7 +46,11 @@ export function Snapshots({ vm }: { vm: VmView }) {
   const query = useQuery(`snapshots ${vm.name}`, read, { kinds: ["volume"] });
   const isPlain = !hasParts(vm);
   const actions = (it: NamedVolume) =>
-    isWhole(it) ? [isPlain && it.exists && restoreSnapshot(vm, it), removeVolume(it)] : [];
+    isWhole(it) ? (
+      <Actions about={it.name} of={[isPlain && it.exists && restoreSnapshot(vm, it), removeVolume(it)]} />
+    ) : (
+      <Copyable text={command(vm.project, "restore", "--stop", vm.name, it.name)} />
+    );
   return (
     <>
       {!isPlain && (
@@ -55,7 +59,10 @@ export function Snapshots({ vm }: { vm: VmView }) {
           <Copyable text={command(vm.project, "snapshot", vm.name)} />
         </Note>
       )}
-      <Section title="Of the disk" actions={<Actions of={[isPlain && takeSnapshot(vm)]} isPrimary />}>
+      <Section
+        title="Snapshots of the disk"
+        actions={<Actions of={[isPlain && takeSnapshot(vm)]} isPrimary />}
+      >
         <QueryTable
           label="Snapshots"
           query={query}
@@ -70,7 +77,7 @@ export function Snapshots({ vm }: { vm: VmView }) {
             { title: "State", kind: "minor", cell: (it) => <VolumeState volume={it} /> },
             { title: "Size", kind: "minor", cell: (it) => mib(it.size_mib) },
             { title: "Taken", cell: (it) => <Time ms={it.created_at_ms} /> },
-            { title: "Actions", kind: "actions", cell: (it) => <Actions about={it.name} of={actions(it)} /> },
+            { title: "Actions", kind: "actions", cell: actions },
           ]}
         />
       </Section>
