@@ -26,6 +26,9 @@ function post(path: string, body: object): Promise<void> {
   });
 }
 
+// The conditions below are evaluated in the page, which its policy forbids.
+test.use({ bypassCSP: true });
+
 test("a list of 10,000 VMs", async ({ page }) => {
   const names = Array.from({ length: VMS }, (_, number) => `vm-${String(number).padStart(5, "0")}`);
   const spec = { image: "stand-in", memory_mib: 32, disk_mib: 16, labels: { app: "shop", tier: "front" } };
@@ -55,6 +58,7 @@ test("a list of 10,000 VMs", async ({ page }) => {
       () => post(`/${name}:stop`, {}),
       `!${row}.textContent.includes("running")`,
     );
+    await measure("peer: such a request alone", () => post(`/${name.replace("vm-00", "vm-01")}:stop`, {}));
     await measure("a filter", () => page.getByLabel("Filter").fill("vm-099"), status("100 VMs"));
   }
   const median = (all: number[] = []) => all.sort((a, b) => a - b)[ROUNDS >> 1] ?? 0;

@@ -33,6 +33,7 @@ export function stateOf(vm: VmView): [string, Tone] {
   if (vm.phase === "failed") return ["failed", "bad"];
   if (hasCrashed(vm)) return ["crashed", "bad"];
   if (vm.phase === "running") {
+    if (vm.desired === "stopped") return ["stopping", "busy"];
     if (vm.health?.state === "unhealthy") return ["unhealthy", "bad"];
     return vm.asleep ? ["asleep", "idle"] : ["running", "good"];
   }

@@ -19,6 +19,8 @@ import { portsText } from "../vms";
 const STEPS: Record<string, string | undefined> = {
   blobs: "Fetch the image",
   volume: "Prepare the disk",
+  folders: "Prepare the folders",
+  snapshot: "Take a snapshot of its parent",
   nic: "Connect the network",
   cgroup: "Set the limits",
   queue: "Wait for other starts",

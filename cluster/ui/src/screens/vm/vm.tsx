@@ -3,14 +3,14 @@
 import type { FunctionComponent } from "preact";
 import * as actions from "../../actions/vms";
 import { useQuery } from "../../api/query";
-import { may } from "../../api/rights";
+import { callerIn, may } from "../../api/rights";
 import type { VmView } from "../../api/schema";
 import { readVm, vms } from "../../api/vms";
 import { href } from "../../lib/router";
 import { Page, Tabs } from "../../parts/basics";
 import { Actions } from "../../parts/dialog";
 import { Events } from "../../parts/events";
-import { Empty, Loaded } from "../../parts/states";
+import { Empty, Loaded, Loading } from "../../parts/states";
 import { useNodes } from "../nodes";
 import { VmState } from "../vms";
 import { Files } from "./files";
@@ -66,8 +66,10 @@ export function Vm({ project, name, tab }: { project: string; name: string; tab:
       />
       {Content && may(right, project, vm.id) ? (
         <Content key={vm.id} vm={vm} />
+      ) : callerIn(project, vm.id) ? (
+        <Empty title={Content ? "You may not see this" : "Not found"} />
       ) : (
-        tabs.length > 0 && <Empty title={Content ? "You may not see this" : "Not found"} />
+        <Loading />
       )}
     </Page>
   );
