@@ -16,14 +16,9 @@ flake8 --max-line-length 110 tests/ceph tests/docker tests/mesh
 mypy --strict --cache-dir target/mypy tests/ceph tests/docker tests/mesh
 sh tests/manual.sh check
 sh tests/prerequisites.sh console
-(
-    cd cluster/ui
-    npm ci --loglevel=error --no-audit --no-fund
-    npm run --silent check
-    rm -rf ../../target/ui
-    npm run --silent build -- ../../target/ui
-    diff -rq dist ../../target/ui || { echo "cluster/ui/dist is out of date: npm run build" >&2; exit 1; }
-)
+npm --prefix cluster/ui ci --loglevel=error --no-audit --no-fund
+npm --prefix cluster/ui run --silent check
+npm --prefix cluster/ui run --silent check-dist || { echo "cluster/ui/dist is out of date: npm run build" >&2; exit 1; }
 $cargo clippy --workspace --all-targets -- -D warnings
 RUSTDOCFLAGS=-Dwarnings $cargo doc --workspace --no-deps
 

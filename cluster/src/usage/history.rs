@@ -11,8 +11,8 @@ use super::speed::Speed;
 pub const VM_INTERVALS: u64 = 120;
 /// That of the host covers a day by default.
 const HOST_INTERVALS: u64 = 2880;
-/// A host with more VMs than this is read less often, in proportion. So processor time and memory stop growing
-/// with the number of VMs.
+/// A host with more VMs than this is read less often, in proportion. So processor time and memory stop
+/// growing with the number of VMs.
 const VMS_PER_INTERVAL: u64 = 1000;
 /// A series covers at least this many samples, which trends need.
 const SAMPLES_MIN: u64 = 24;

@@ -16,7 +16,7 @@ use http::{HeaderMap, Method, Response, StatusCode};
 /// The path of the first page. All other paths of the console begin with it.
 pub const ROOT: &str = "/ui/";
 
-/// Scripts come only from the console's own files, and Trusted Types forbid every DOM call that parses markup.
+/// Scripts come only from the console's own files, and Trusted Types forbid each DOM call that parses markup.
 /// The terminal needs inline styles. They cannot send data away, because nothing loads from other origins.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \

@@ -11,9 +11,9 @@ use crate::program::encode;
 /// Most entries that are listed. A line with the kind `+` says that there are more.
 const ENTRIES_MAX: usize = 10_000;
 
-/// Writes a line `KIND BYTES SECONDS MODE:UID:GID NAME` for each entry. The kind is `d` for a folder, `f` for a
-/// regular file and `o` for anything else. A link is described by its target. The name is encoded like a path
-/// in a request.
+/// Writes a line `KIND BYTES SECONDS MODE:UID:GID NAME` for each entry. The kind is `d` for a folder, `f` for
+/// a regular file and `o` for anything else. A link is described by its target. The name is encoded like a
+/// path in a request.
 pub(crate) fn list(path: &Path, output: impl Write) -> Result<(), CopyError> {
     let listed = || {
         let (mut output, mut entries) = (BufWriter::new(output), fs::read_dir(path)?);

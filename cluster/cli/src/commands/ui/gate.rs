@@ -3,10 +3,18 @@
 //! A link has a code that the page exchanges for the secret of the session. The page sends that secret in a
 //! header. A cookie would also go to every other port of 127.0.0.1, where guests publish theirs.
 
+use blixard_api::client;
 use blixard_api::websocket::TOKEN_PREFIX;
 use hyper::HeaderMap;
 use hyper::header::{self, HeaderName};
 use sha2::{Digest, Sha256};
+
+use crate::error::CliError;
+
+/// A new code or secret.
+pub fn secret() -> Result<String, CliError> {
+    Ok(format!("{:032x}", client::random()?))
+}
 
 /// The secrets of one run of the command.
 pub struct Gate {

@@ -13,7 +13,7 @@ use blixard_api::client;
 use clap::Args;
 use tokio::net::{TcpListener, TcpSocket};
 
-use self::gate::Gate;
+use self::gate::{Gate, secret};
 use self::server::Server;
 use crate::error::CliError;
 use crate::local::signals::interrupted;
@@ -83,10 +83,6 @@ fn reserve_ipv6(port: u16) -> io::Result<Option<TcpSocket>> {
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => Ok(None),
         bound => bound.map(|()| Some(socket)),
     }
-}
-
-fn secret() -> Result<String, CliError> {
-    Ok(format!("{:032x}", client::random()?))
 }
 
 /// The program that opens links. Under sudo there is none, because the browser would run as root.

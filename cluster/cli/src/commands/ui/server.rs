@@ -97,7 +97,7 @@ impl Server {
             let text = "only the user who runs blixard ui can open its links; run it as the browser's user";
             return refusal(StatusCode::FORBIDDEN, "denied", text);
         }
-        let next = match super::secret() {
+        let next = match gate::secret() {
             Ok(next) => next,
             Err(error) => return failure(&error),
         };
