@@ -7,18 +7,18 @@ end=$((SECONDS + ${1:-600}))
 for host in $RIG_HOSTS; do
     ssh "$host" 'printf "[metrics]\nhistory-interval-ms = 500\n" >>/etc/blixard/node.toml; blixard config reload'
 done
-run() { blixard run -d -q --wait "$1" -m 128M --disk 256M -l load busybox sh -c "$2" >/dev/null; }
+run() { blixard run -d -q "${@:2}" -m 128M --disk 256M -l load busybox sh -c "$1" >/dev/null; }
 clear_all() { blixard ps -aq -f label=load | xargs -r blixard rm -f --wait >/dev/null; }
 rounds=0
 while [ $SECONDS -lt $end ]; do
     for _ in $(seq 12); do
-        run running 'sleep 1000'
+        run 'sleep 1000'
         clear_all
     done
-    for _ in 1 2 3; do run ready 'while dd if=/dev/urandom of=/file bs=1M count=100 conv=fsync; do :; done' & done
+    for _ in 1 2 3; do run 'while dd if=/dev/urandom of=/file bs=1M count=100 conv=fsync; do :; done' --wait ready & done
     wait
     sleep 15
-    for _ in $(seq 6); do run running 'while :; do :; done' & done
+    for _ in $(seq 6); do run 'while :; do :; done' & done
     wait
     sleep 10
     clear_all
