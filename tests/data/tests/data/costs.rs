@@ -78,20 +78,14 @@ fn measure(c: &Cluster) -> [Counts; 2] {
     let start = |number: u32| count(c, &RUN.replace("img", &format!("--name counted-{number} img")));
     let removal = |number: u32| count(c, &format!("blixard rm -f --wait counted-{number}"));
     // Now and then a guest is ready so soon that two reports become one. That saves an entry by chance.
-    let mut starts = vec![];
-    for sample in (0..30).map(start).filter(|it| it.log_entries >= LIMITS.log_entries) {
-        starts.push(sample);
-        // On a busy machine, several starts in a row can have a further flush. A regression adds one to all.
-        if starts.len() >= SAMPLES && starts.iter().any(|it| it.flushes <= LIMITS.flushes) {
-            break;
-        }
-    }
-    [least(&starts), least(&(0..).map(removal).take(SAMPLES).collect::<Vec<_>>())]
+    let starts = (0..30).map(start).filter(|it| it.log_entries >= LIMITS.log_entries);
+    [least(starts), least((0..).map(removal))]
 }
 
 /// The least of several samples. Some of them coincide with work that recurs, such as a whole report.
-fn least(all: &[Counts]) -> Counts {
-    assert!(all.len() >= SAMPLES, "most starts need fewer log entries than the limit, so lower it");
+fn least(samples: impl Iterator<Item = Counts>) -> Counts {
+    let all: Vec<Counts> = samples.take(SAMPLES).collect();
+    assert_eq!(all.len(), SAMPLES, "most starts need fewer log entries than the limit, so lower it");
     let of = |count: fn(&Counts) -> u64| all.iter().map(count).min().unwrap();
     Counts {
         calls: of(|it| it.calls),
