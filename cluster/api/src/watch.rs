@@ -73,6 +73,17 @@ pub enum Change {
     JoinToken(Box<TokenView>),
     /// The feature level, the limit of nodes that are down, or the authorities. This is the present status.
     Cluster(Box<ClusterStatus>),
+    /// A backup, its target, restore or schedule, a move, a rollout or a kept disk was created or changed.
+    /// The event has no view, because those are large or come from hosts. Read the resource or its list.
+    Updated {
+        /// Its kind.
+        kind: Kind,
+        /// Its project, if it has one.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        project: String,
+        /// Its name, or its id if its path has that. A rollout has the name of its application.
+        name: String,
+    },
     /// A resource other than a VM is gone. A quota is gone when it has no limits any more.
     Gone {
         /// Its kind.
@@ -142,11 +153,25 @@ pub enum Kind {
     JoinToken,
     /// The cluster.
     Cluster,
+    /// Targets of backups.
+    BackupTarget,
+    /// Backups.
+    Backup,
+    /// Restores of backups.
+    BackupRestore,
+    /// Schedules.
+    Schedule,
+    /// Moves, with their progress.
+    Move,
+    /// Rollouts, with their steps.
+    Rollout,
+    /// Kept disks.
+    KeptDisk,
 }
 
 impl Kind {
     /// All kinds.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 22] = [
         Self::Vm,
         Self::Volume,
         Self::Network,
@@ -162,6 +187,13 @@ impl Kind {
         Self::Token,
         Self::JoinToken,
         Self::Cluster,
+        Self::BackupTarget,
+        Self::Backup,
+        Self::BackupRestore,
+        Self::Schedule,
+        Self::Move,
+        Self::Rollout,
+        Self::KeptDisk,
     ];
 
     /// Its name in `?kinds=` and in events.
@@ -182,6 +214,13 @@ impl Kind {
             Self::Token => "token",
             Self::JoinToken => "join_token",
             Self::Cluster => "cluster",
+            Self::BackupTarget => "backup_target",
+            Self::Backup => "backup",
+            Self::BackupRestore => "backup_restore",
+            Self::Schedule => "schedule",
+            Self::Move => "move",
+            Self::Rollout => "rollout",
+            Self::KeptDisk => "kept_disk",
         }
     }
 }

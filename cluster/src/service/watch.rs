@@ -19,7 +19,7 @@ use super::nodes::view::Roles;
 use super::options::WatchChanges;
 use super::vms::view::view;
 use super::{
-    Api, Call, Failure, Operation, Replied, Reply, Shared, images, jobs, kernels, networks, secrets,
+    Api, Call, Failure, Operation, Replied, Reply, Shared, images, jobs, kernels, moves, networks, secrets,
     services, tokens, volumes,
 };
 use crate::byte_stream::ByteStream;
@@ -136,6 +136,9 @@ impl Watcher {
                 self.kinds.contains(&Kind::Vm)
                     && self.caller.reads(Action::VmRead, &vm.project, &vm.name, &vm.spec.labels)
             }
+            Changed::Item(Item::Named(Kind::Move, project, id)) => {
+                self.kinds.contains(&Kind::Move) && moves::is_readable(&self.api, &self.caller, project, id)
+            }
             Changed::Item(item) | Changed::ItemGone(item) => {
                 self.kinds.contains(&item.place().0) && may_read(&self.caller, item)
             }
@@ -192,6 +195,16 @@ fn may_read(caller: &Grant, item: &Item) -> bool {
         Item::Policy(_) => may(Action::PolicyRead),
         Item::Token(_) => may(Action::TokenList),
         Item::JoinToken(_) => may(Action::JoinTokenList),
+        Item::Named(kind, ..) => match kind {
+            Kind::BackupTarget => may(Action::BackupTargetList),
+            Kind::Backup | Kind::BackupRestore => reads(Action::BackupRead),
+            Kind::Schedule => reads(Action::ScheduleRead),
+            Kind::Move => reads(Action::MoveRead),
+            Kind::Rollout => reads(Action::ApplicationRead),
+            Kind::KeptDisk if project.is_empty() => reads(Action::KeptVolumeList),
+            Kind::KeptDisk => reads(Action::KeptDiskList),
+            _ => false,
+        },
     }
 }
 
@@ -225,5 +238,8 @@ async fn item_view(api: &Api, caller: &Grant, item: &Item) -> Option<watch::Chan
         Item::Token(token) => watch::Change::Token(Box::new(tokens::api_token_view(token))),
         Item::JoinToken(token) => watch::Change::JoinToken(Box::new(tokens::join_token_view(token))),
         Item::Cluster { .. } => watch::Change::Cluster(Box::new(api.status())),
+        Item::Named(kind, project, name) => {
+            watch::Change::Updated { kind: *kind, project: project.clone(), name: name.clone() }
+        }
     })
 }

@@ -78,9 +78,17 @@ pub enum Item {
         /// The version of its authorities.
         trust_version: u64,
     },
+    /// The kind, project and name of a resource whose events have no view. The history does not hold its
+    /// record, which can have megabytes and change every second.
+    Named(Kind, String, String),
 }
 
 impl Item {
+    /// The items of a record that watchers know only by name.
+    pub(crate) fn named(kind: Kind, project: &str, name: &impl ToString) -> Vec<Self> {
+        vec![Self::Named(kind, project.to_owned(), name.to_string())]
+    }
+
     /// Its kind, its project and its name. What it does not have is empty.
     pub fn place(&self) -> (Kind, &str, &str) {
         match self {
@@ -100,6 +108,7 @@ impl Item {
             Self::Token(token) => (Kind::Token, "", &token.name),
             Self::JoinToken(token) => (Kind::JoinToken, "", &token.sha256),
             Self::Cluster { .. } => (Kind::Cluster, "", ""),
+            Self::Named(kind, project, name) => (*kind, project, name),
         }
     }
 
@@ -118,6 +127,7 @@ impl Item {
                     && a.more_v4 == b.more_v4
             }
             (Self::Token(a), Self::Token(b)) => a.sha256 == b.sha256,
+            (Self::Named(..), _) => false,
             _ => self == other,
         }
     }

@@ -13,6 +13,7 @@ use crate::common::three::{founder_with_agent, join_token, joined};
 use crate::common::{Answer, Node, VMS, create, id, read_chunk, read_head};
 use crate::release::restored;
 use crate::rights::put;
+use crate::watch_kinds::until;
 
 /// A further node whose agent takes part in moves.
 pub fn second(one: &Node, moves: Moves) -> (Node, SimAgent) {
@@ -113,6 +114,7 @@ fn a_move_needs_the_right_to_see_nodes_and_policies_hide_and_protect_its_vms() {
     expect(&cancel(&viewer), 403, "move:cancel");
     expect(&cancel(&tenant), 200, "cancelled");
 
+    let after = one.get(VMS).revision();
     let no_restart = r#"forbid (principal, action == Action::"vm:restart", resource);"#;
     assert_eq!(put(&one, "/v1/policies/p", no_restart).status, 200);
     expect(&ask(&ci, "P/vms/db:migrate", json!({"id": id(11), "restart": "always"})), 403, "vm:restart");
@@ -126,6 +128,15 @@ fn a_move_needs_the_right_to_see_nodes_and_policies_hide_and_protect_its_vms() {
     for (method, verb) in [("GET", ""), ("POST", ":cancel")] {
         assert_eq!(port.ask(&ci, method, &full(&format!("P/moves/{}{verb}", id(11))), "").status, 404);
     }
+    assert_eq!(post(&one, "P/networks", &json!({"name": "last"})).status, 201);
+    let has_move = |token: &str| {
+        let (_, mut watch) =
+            port.stream(token, "GET", &format!("/v1/watch?after={after}&kinds=move,network"));
+        until(&mut watch, "network last").contains(&format!("updated move {}", id(11)))
+    };
+    assert!(!has_move(&viewer));
+    assert_eq!(one.ask("DELETE", "/v1/policies/p", &[], b"").status, 200);
+    assert!(has_move(&viewer));
 }
 
 #[test]

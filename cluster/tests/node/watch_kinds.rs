@@ -1,15 +1,20 @@
 //! Watches of all kinds of resources, and watches that continue after a restart or at another node.
 
+use std::collections::BTreeSet;
 use std::io::BufRead;
 
+use blixard_agent_api::KeptVolume;
 use blixard_api::watch::{Event, Kind};
-use blixard_tests::sim_agent::Manner;
+use blixard_tests::sim_agent::{Manner, Moves};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
+use crate::changes::{full, has_backup_program, import_data, until_complete};
 use crate::common::port::{Port, token};
 use crate::common::three::{founder_with_agent, leader_of, without_agents};
 use crate::common::{Node, VMS, create, id, image, kernel, read_chunk, read_head};
+use crate::moves::{second, until_movable};
+use crate::volumes::kept_disk;
 
 /// Opens a watch on the node's socket.
 fn watch(node: &Node, query: &str) -> impl BufRead + use<> {
@@ -19,7 +24,7 @@ fn watch(node: &Node, query: &str) -> impl BufRead + use<> {
 }
 
 /// The events as `KIND NAME`, or `gone KIND NAME`, up to and including `last`. Each chunk has one event.
-fn until(watch: &mut impl BufRead, last: &str) -> Vec<String> {
+pub fn until(watch: &mut impl BufRead, last: &str) -> Vec<String> {
     let mut seen: Vec<String> = Vec::new();
     let mut beats = 0;
     while seen.last().is_none_or(|event| event != last) {
@@ -87,6 +92,17 @@ fn one_of_each(node: &Node, project: &str, number: u128) -> Vec<String> {
     events
 }
 
+/// The kinds whose events have no view.
+const NAMED: [Kind; 7] = [
+    Kind::BackupTarget,
+    Kind::Backup,
+    Kind::BackupRestore,
+    Kind::Schedule,
+    Kind::Move,
+    Kind::Rollout,
+    Kind::KeptDisk,
+];
+
 const FORBID: &str = r#"forbid (principal == Token::"nobody", action, resource);"#;
 
 /// A node also reports about itself at any time.
@@ -102,7 +118,7 @@ fn a_watch_reports_the_kinds_that_it_asks_for_and_only_vms_by_default() {
     let expected = one_of_each(&node, "a", 10);
     node.create(1, "web");
     let all = until(&mut watch(&node, &format!("after={after}&kinds=all")), "vm web");
-    for kind in Kind::ALL {
+    for kind in Kind::ALL.into_iter().filter(|kind| !NAMED.contains(kind)) {
         assert!(all.iter().any(|event| event.split(' ').next() == Some(kind.name())), "{kind:?}: {all:#?}");
     }
     assert_eq!(without_nodes(all), without_nodes([expected, vec!["vm web".into()]].concat()));
@@ -137,6 +153,57 @@ fn a_watch_has_only_what_its_caller_may_read() {
     assert_eq!(without_nodes(seen(&viewer)), without(&both, &["node", "policy", "token"]));
     let public = ["image x", "gone image x", "kernel x", "gone kernel x"].map(String::from).to_vec();
     assert_eq!(seen(&tenant), [public, without(&of_a, &["node", "cluster", "token"])].concat());
+}
+
+#[test]
+fn a_watch_names_backups_schedules_moves_rollouts_and_kept_disks_to_those_who_may_read_them() {
+    if !has_backup_program() {
+        return;
+    }
+    let ((node, agent), folder) = (founder_with_agent(), tempfile::tempdir().unwrap());
+    let tenant = token(&node, "tenant", &json!({"role": "admin", "projects": ["other"]}));
+    let viewer = token(&node, "viewer", &json!({"role": "viewer", "projects": ["default"]}));
+    let after = node.get(VMS).revision();
+    let send = |method: &str, path: &str, body: Value| {
+        change(&node, method, &full(path), body.to_string().as_bytes());
+    };
+    import_data(&node, &agent);
+    send("PUT", "/v1/backup-targets/nas", json!({"place": {"folder": folder.path()}}));
+    send("POST", "P/backups", json!({"id": id(2), "subject": {"kind": "volume", "name": "data"}}));
+    until_complete(&node, &format!("P/backups/{}", id(2)));
+    send("POST", "P/backup-restores", json!({"id": id(3), "backup": id(2), "copy_as": "copy"}));
+    let spec = json!({"kind": "snapshot", "subject": {"kind": "project"}, "cron": "0 0 1 1 *"});
+    send("POST", "P/schedules", json!({"name": "yearly", "spec": spec}));
+    change(&node, "DELETE", &full("P/schedules/yearly"), b"");
+    let application = json!({"name": "shop", "services": [], "volumes": [{"name": "more"}]});
+    send("POST", "P/applications/shop:rollout", json!({"goal": "apply", "application": application}));
+    agent.offer_moves(Moves::Stuck);
+    node.create(4, "web");
+    let (_two, _other) = second(&node, Moves::Stuck);
+    until_movable(&node, "web");
+    send("POST", "P/vms/web:migrate", json!({"id": id(5)}));
+    agent.keep(KeptVolume { project: "default".into(), ..kept_disk(6, 7) });
+    let (port, kinds) = (Port::of(&node), NAMED.map(Kind::name).join(","));
+    let seen = |token: &str, last: &str| {
+        let (status, mut watch) =
+            port.stream(token, "GET", &format!("/v1/watch?after={after}&kinds={kinds}"));
+        assert_eq!(status, 200);
+        until(&mut watch, last).into_iter().collect::<BTreeSet<_>>()
+    };
+    let expected = [
+        "updated backup_target nas".to_owned(),
+        format!("updated backup {}", id(2)),
+        format!("updated backup_restore {}", id(3)),
+        "updated schedule yearly".into(),
+        "gone schedule yearly".into(),
+        "updated rollout shop".into(),
+        format!("updated move {}", id(5)),
+        format!("updated kept_disk {}", id(6)),
+    ];
+    assert_eq!(seen(&viewer, &expected[7]), expected.clone().into());
+    send("POST", "/v1/projects/other/schedules", json!({"name": "last", "spec": spec}));
+    let last = "updated schedule last".to_owned();
+    assert_eq!(seen(&tenant, &last), [expected[0].clone(), last].into());
 }
 
 #[test]

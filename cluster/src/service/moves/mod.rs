@@ -13,7 +13,7 @@ use blixard_policy::Action;
 use super::authz::Grant;
 use super::backups::by_suffix;
 use super::options::{Freshness, Listing};
-use super::{Call, Context, Failure, Operation, Replied, Reply, conditions, items};
+use super::{Api, Call, Context, Failure, Operation, Replied, Reply, conditions, items};
 use crate::state::moves::{Group, MoveCommand, MoveRecord, MoveRefusal, Subject};
 use crate::state::{Command, NodeId, State};
 
@@ -117,6 +117,16 @@ fn find(state: &State, project: &str, id: &str) -> Result<Arc<MoveRecord>, Failu
         Err(_) => by_suffix(id, state.moves().filter(|it| it.project == project).map(|it| (it.id, it)))?,
     };
     found.cloned().ok_or_else(|| unknown(id))
+}
+
+/// Whether a move exists, and the caller may read it.
+pub(super) fn is_readable(api: &Api, caller: &Grant, project: &str, id: &str) -> bool {
+    let found = {
+        let state = api.consensus.replica().state();
+        find(&state, project, id).map(|record| Listed::of(&state, &record))
+    };
+    caller.reads(Action::MoveRead, project, id, &BTreeMap::new())
+        && found.is_ok_and(|it| items::Item::is_readable(&it, caller))
 }
 
 /// The move that the path names, if the caller may read it.

@@ -10,6 +10,7 @@ use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::rights::Rights;
 use blixard_api::rollout::progress::{Advance, HistoryChange, Order, Progress};
 use blixard_api::rollout::{AcknowledgeRollout, Goal, RolloutError};
+use blixard_api::watch::Kind;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
@@ -101,7 +102,7 @@ impl Record for RolloutRecord {
     }
 
     fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
-        Vec::new()
+        Item::named(Kind::Rollout, &self.project, &self.name())
     }
 }
 

@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use blixard_agent_api::{Digest, Mark};
 use blixard_api::backup::{BackupCheck, BackupPhase, BackupSubject, BytesDone};
+use blixard_api::watch::Kind;
 use blixard_api::{BackupId, VmId};
 use serde::{Deserialize, Serialize};
 
@@ -82,7 +83,7 @@ impl Record for BackupRecord {
     }
 
     fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
-        Vec::new()
+        Item::named(Kind::Backup, &self.project, &self.id)
     }
 
     fn index(self: &Arc<Self>, state: &mut State) {

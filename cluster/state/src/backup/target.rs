@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use blixard_api::backup::TargetPlace;
+use blixard_api::watch::Kind;
 use serde::{Deserialize, Serialize};
 
 use super::BackupRefusal;
@@ -43,7 +44,7 @@ impl Record for TargetRecord {
     }
 
     fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
-        Vec::new()
+        Item::named(Kind::BackupTarget, "", &self.name)
     }
 }
 

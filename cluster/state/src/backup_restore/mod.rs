@@ -14,6 +14,7 @@ use std::sync::Arc;
 use blixard_api::backup::{BackupSubject, BytesDone, SubjectKind};
 use blixard_api::backup_restore::{RestoreBackup, RestorePhase};
 use blixard_api::service::CreateService;
+use blixard_api::watch::Kind;
 use blixard_api::{BackupId, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -77,7 +78,7 @@ impl Record for BackupRestoreRecord {
     }
 
     fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
-        Vec::new()
+        Item::named(Kind::BackupRestore, &self.project, &self.request.id)
     }
 }
 

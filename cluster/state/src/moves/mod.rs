@@ -28,6 +28,7 @@ use std::sync::Arc;
 
 pub use blixard_api::moves::{MoveCause, MoveFailure, MoveMethod, MovePhase, MoveProgress};
 use blixard_api::schedule::ScheduleKind;
+use blixard_api::watch::Kind;
 use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -147,7 +148,7 @@ impl Record for MoveRecord {
     }
 
     fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
-        Vec::new()
+        Item::named(Kind::Move, &self.project, &self.id)
     }
 
     fn index(self: &Arc<Self>, state: &mut State) {

@@ -13,6 +13,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use blixard_api::schedule::{ScheduleRun, ScheduleSpec};
+use blixard_api::watch::Kind;
 use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -107,7 +108,7 @@ impl Record for ScheduleRecord {
     }
 
     fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
-        Vec::new()
+        Item::named(Kind::Schedule, &self.project, &self.name)
     }
 }
 

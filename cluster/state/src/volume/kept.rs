@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use blixard_agent_api::{BlobRef, HostReport, KeptVolume};
 use blixard_api::VmId;
+use blixard_api::watch::Kind;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
@@ -53,7 +54,7 @@ impl Record for KeptRecord {
     }
 
     fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
-        Vec::new()
+        Item::named(Kind::KeptDisk, &self.project, &self.id)
     }
 
     fn index(self: &Arc<Self>, state: &mut State) {
