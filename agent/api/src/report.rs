@@ -248,6 +248,9 @@ pub struct VmReport {
     /// The space in MiB that those disks take on the host, if it is known.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stored_mib: Vec<(VmId, u64)>,
+    /// See [`Shortage::memory_permille`](blixard_vmm_api::shortage::Shortage::memory_permille).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_permille: Option<u16>,
     /// The agent has suspended it because it was idle. Its phase is still [`Phase::Running`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub asleep: bool,
@@ -279,6 +282,7 @@ impl VmReport {
             interrupted: false,
             filling: Vec::new(),
             stored_mib: Vec::new(),
+            memory_permille: None,
             asleep: false,
             can_migrate: false,
         }

@@ -96,6 +96,7 @@ impl Vm {
             interrupted: end.is_some_and(|end| end.interrupted),
             filling: plan.into_iter().flat_map(disks::growing).filter_map(filling).collect(),
             stored_mib: Vec::new(),
+            memory_permille: self.volatile.shortage.memory_permille,
             asleep: asleep.is_some(),
             can_migrate: saved.is_some() || status.is_some_and(|s| s.can_migrate),
         }

@@ -12,7 +12,7 @@ use crate::tolerant::{UnknownName, open_enum};
 pub enum AnomalyKind {
     /// A VM ends soon after each start.
     RestartLoop,
-    /// The memory of a host will soon be full.
+    /// The memory of a host or a VM will soon be full.
     MemoryFilling,
     /// The disk of a VM, or a host's space for disks, will soon be full.
     DiskFilling,

@@ -76,6 +76,10 @@ pub struct VmStats {
     /// All memory that the host spends on the VM, in bytes: also for its VMM, and as a cache of its disks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
+    /// Thousandths of its memory that the guest says it cannot reclaim. Its page cache does not count.
+    /// A guest measures this every 15 s, and reports it only from 500 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_full_permille: Option<u64>,
     /// Size of its disk in bytes.
     pub disk_bytes: u64,
     /// Space that its disk takes on the host, in bytes.
@@ -119,6 +123,9 @@ pub struct UsageSample {
     /// Memory in use, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_used_bytes: Option<u64>,
+    /// Thousandths of its memory that a guest cannot reclaim, from 500 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_full_permille: Option<u64>,
     /// Disk space in use, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_used_bytes: Option<u64>,

@@ -57,7 +57,8 @@ impl Api {
     /// The use of this host and its VMs.
     pub(crate) async fn stats_here(&self, scope: Scope) -> StatsList {
         let reading = self.local.usage().read(&self.agent, self.consensus.clock(), scope).await;
-        let report = self.local.host().seen.map(|seen| seen.report);
+        let seen = self.local.host().seen;
+        let report = seen.as_ref().map(|seen| &seen.report);
         let (state, here) = (self.consensus.replica().state(), self.consensus.node());
         let name = state.node(here).map_or_else(|| self.node_name.clone(), |node| node.name.clone());
         let space = report.as_ref().map(|report| report.capacity).filter(|room| room.disk_bytes > 0);
@@ -84,7 +85,8 @@ impl Api {
                 vm.observed.phase,
                 Phase::Starting | Phase::Running | Phase::Paused | Phase::Stopping
             );
-            runs.then(|| vm_stats(vm, &name, usage, &reading))
+            let full = seen.as_ref().and_then(|seen| seen.vm(vm.id)?.memory_permille).map(u64::from);
+            runs.then(|| VmStats { memory_full_permille: full, ..vm_stats(vm, &name, usage, &reading) })
         });
         StatsList { nodes: vec![host], vms: vms.collect(), unanswered: Vec::new() }
     }
@@ -107,6 +109,7 @@ fn vm_stats(vm: &VmRecord, node: &str, usage: &VmUsage, reading: &Reading) -> Vm
         memory_limit_bytes: u64::from(vm.spec.memory_mib) << 20,
         memory_used_bytes: usage.used_bytes,
         memory_bytes: usage.memory_bytes,
+        memory_full_permille: None,
         disk_bytes: vm.spec.disk_mib.saturating_mul(1 << 20),
         disk_used_bytes: usage.disk_bytes,
         read_bytes: usage.read_bytes,

@@ -82,6 +82,11 @@ fn view(state: &State, node: &NodeRecord, record: &AnomalyRecord) -> Option<Anom
         (AnomalyKind::RestartLoop, Some(vm)) => {
             ("Its output may show why it ends.", format!("-p {} logs --tail 50 {}", vm.project, vm.name))
         }
+        (AnomalyKind::MemoryFilling, Some(vm)) => {
+            let mib = vm.spec.memory_mib.saturating_mul(2);
+            let command = format!("-p {} update --memory {mib}M {}", vm.project, vm.name);
+            ("Check its workload for a leak, or give it more memory and restart it.", command)
+        }
         (_, Some(vm)) => {
             let mib = vm.spec.disk_mib.saturating_mul(2);
             let command = format!("-p {} update --disk {mib}M {}", vm.project, vm.name);

@@ -52,14 +52,14 @@ impl Evidence<'_> {
         all.into_iter().filter_map(|(kind, message)| Some((kind, message?)))
     }
 
-    /// The memory of a VM has no rule: a healthy guest fills it with its page cache, and the host cannot tell
-    /// that from a leak.
     fn of_vm(&self, vm: &VmRecord) -> impl Iterator<Item = (AnomalyKind, String)> + use<> {
         let size_bytes = (!vm.spec.disk_grows()).then(|| vm.spec.disk_mib.saturating_mul(1 << 20));
         let series = self.history.vm(vm.id).filter(|_| !vm.has_ended());
         let disk = series.and_then(|series| self.filling(series, |it| it.disk_used_bytes, size_bytes));
+        let memory = series.and_then(|series| self.filling(series, |it| it.memory_full_permille, Some(1000)));
         let all = [
             (AnomalyKind::RestartLoop, restart_loop(vm, self.now_ms)),
+            (AnomalyKind::MemoryFilling, memory.map(|it| format!("its memory is {it}"))),
             (AnomalyKind::DiskFilling, disk.map(|it| format!("its disk is {it}"))),
         ];
         all.into_iter().filter_map(|(kind, message)| Some((kind, message?)))

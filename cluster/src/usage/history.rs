@@ -18,19 +18,19 @@ const VMS_PER_INTERVAL: u64 = 1000;
 const SAMPLES_MIN: u64 = 24;
 
 /// The units of the values of a [`Sample`], in the order of the fields of [`UsageSample`].
-const UNITS: [u64; 7] = [1, 16 << 10, 1 << 20, 8, 8, 8, 8];
+const UNITS: [u64; 8] = [1, 16 << 10, 1, 1 << 20, 8, 8, 8, 8];
 const UNKNOWN: u32 = u32::MAX;
 
 /// A [`UsageSample`] in a third of the memory.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     at_ms: u64,
-    values: [u32; 7],
+    values: [u32; 8],
 }
 
 impl Sample {
-    fn new(at_ms: u64, exact: [Option<u64>; 7]) -> Self {
-        let mut values = [UNKNOWN; 7];
+    fn new(at_ms: u64, exact: [Option<u64>; 8]) -> Self {
+        let mut values = [UNKNOWN; 8];
         for ((value, exact), unit) in values.iter_mut().zip(exact).zip(UNITS) {
             *value = exact.and_then(|exact| u32::try_from(exact.div_ceil(unit)).ok()).unwrap_or(UNKNOWN);
         }
@@ -45,6 +45,7 @@ impl Sample {
             at_ms: self.at_ms,
             cpu_milli: next(),
             memory_used_bytes: next(),
+            memory_full_permille: next(),
             disk_used_bytes: next(),
             read_bps: next(),
             written_bps: next(),
@@ -98,13 +99,14 @@ pub struct Series {
 }
 
 impl Series {
-    fn add(&mut self, now_ms: u64, counters: Counters, memory_bytes: Option<u64>, disk_bytes: Option<u64>) {
+    fn add(&mut self, now_ms: u64, counters: Counters, levels: [Option<u64>; 3]) {
+        let [memory_bytes, memory_permille, disk_bytes] = levels;
         let [cpu_us, read, written, received, sent] = counters.rates_since(&self.last);
         let cpu_milli = cpu_us.map(|us| us / 1000);
         self.last = counters;
         // The clock may have been set back.
         while self.samples.pop_back_if(|newest| newest.at_ms >= now_ms).is_some() {}
-        let values = [cpu_milli, memory_bytes, disk_bytes, read, written, received, sent];
+        let values = [cpu_milli, memory_bytes, memory_permille, disk_bytes, read, written, received, sent];
         self.samples.push_back(Sample::new(now_ms, values));
     }
 
@@ -136,11 +138,16 @@ impl History {
         let count = u64::try_from(reading.vms.len()).unwrap_or(u64::MAX);
         self.interval_ms = setting_ms.max(setting_ms.saturating_mul(count) / VMS_PER_INTERVAL);
         for host in &reading.nodes {
-            self.host.add(now_ms, Counters::of_host(host), host.memory_used_bytes, host.disk_used_bytes);
+            self.host.add(
+                now_ms,
+                Counters::of_host(host),
+                [host.memory_used_bytes, None, host.disk_used_bytes],
+            );
         }
         for vm in &reading.vms {
             let series = self.vms.entry(vm.id).or_default();
-            series.add(now_ms, Counters::of_vm(vm), vm.memory_used_bytes, vm.disk_used_bytes);
+            let levels = [vm.memory_used_bytes, vm.memory_full_permille, vm.disk_used_bytes];
+            series.add(now_ms, Counters::of_vm(vm), levels);
         }
         let least_ms = self.interval_ms.saturating_mul(SAMPLES_MIN);
         let first_ms = |intervals| now_ms.saturating_sub(setting_ms.saturating_mul(intervals).max(least_ms));

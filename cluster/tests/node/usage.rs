@@ -91,6 +91,39 @@ fn a_restart_loop_is_an_anomaly_an_event_and_a_metric_until_the_vm_is_stopped() 
 }
 
 #[test]
+fn memory_that_a_guest_cannot_reclaim_is_an_anomaly_while_it_grows_or_is_full() {
+    let (nodes, agents) = with_vm(&json!({}));
+    let node = &nodes[0].node;
+    let samples = |permille: u16| {
+        let history = node.get("/v1/stats/history?vm=web").json();
+        let all = history["samples"].as_array().unwrap();
+        all.iter().rev().take_while(|it| it["memory_full_permille"] == permille).count()
+    };
+    let hold = |permille: u16, count: usize| {
+        assert!(agents[1].happen(id(1).parse().unwrap(), |vm| vm.memory_permille = Some(permille)));
+        node.until("it is in the history", || samples(permille) >= count);
+    };
+    hold(900, 25);
+    assert!(!has_event(node, "web", "anomaly", "memory_filling"));
+    let mut permille = 900;
+    while anomalies(node).is_empty() {
+        permille += 1;
+        assert!(permille < 970, "the growth was not reported");
+        hold(permille, 1);
+    }
+    let found = &anomalies(node)[0];
+    assert!(found["message"].as_str().unwrap().contains("% full and has grown steadily"), "{found}");
+    assert!(found["command"].as_str().unwrap().starts_with("blixard -p default update --memory "), "{found}");
+
+    hold(600, 1);
+    node.until("it has ended", || has_event(node, "web", "anomaly-ended", "memory_filling"));
+    hold(980, 1);
+    node.until("it is reported", || {
+        has_event(node, "web", "anomaly", "memory_filling: its memory is 98 % full")
+    });
+}
+
+#[test]
 fn a_host_whose_starts_become_slow_is_drained_on_request() {
     let (nodes, agents) = with_vm(&json!({}));
     agents.iter().for_each(|agent| agent.offer_moves(Moves::Empty));

@@ -3,12 +3,13 @@
 //! The machine of a lab may lack `CAP_SYS_RESOURCE`. Then a running VM can use no disk that is much larger
 //! than its memory, and shared volumes do not grow.
 
-use blixard_lab::Host;
+use blixard_lab::{Host, eventually};
 
 use crate::scenario::{Scenario, one_host};
 
 pub const ALL: &[Scenario] = &[
     one_host!(disks_grow_under_a_fast_writer_and_a_lack_of_memory_is_explained),
+    one_host!(memory_that_programs_hold_counts_as_full_and_the_page_cache_does_not).long(),
     one_host!(a_disk_grows_for_a_folder_with_many_files).long(),
     one_host!(a_shared_volume_grows_and_a_disk_grows_beyond_the_memory).only_in_rig(),
 ];
@@ -47,6 +48,25 @@ X
     assert!(host.blixard(&["ps", "-a"]).good().contains("stopped (out of memory)"));
     let events = host.blixard(&["events"]).good();
     assert!(events.contains("its disk has 128 MiB") && events.contains("ran out of memory"), "{events}");
+}
+
+fn memory_that_programs_hold_counts_as_full_and_the_page_cache_does_not(host: Host) {
+    for (name, file) in [("cache", "/file"), ("leak", "/held/file")] {
+        host.run_idle(name, &["-m", "160M", "--disk", "256M", "--tmpfs", "/held:size=150M"]);
+        host.exec(name, &["sh", "-ec", &format!("dd if=/dev/zero of={file} bs=1M count=80; sync")]);
+    }
+    let permille = |name: &str| {
+        let stats = host.get("/v1/stats");
+        stats["vms"].as_array().unwrap().iter().find(|vm| vm["name"] == name).unwrap()["memory_full_permille"]
+            .as_u64()
+    };
+    let first = eventually("the guest reports it", || permille("leak"), Option::is_some).unwrap();
+    host.exec("leak", &["sh", "-c", "dd if=/dev/zero of=/held/more bs=1M count=8"]);
+    eventually("it has grown", || permille("leak"), |now| *now > Some(first + 40));
+    // The other guest has measured its memory between these two reports.
+    assert_eq!(permille("cache"), None);
+    host.exec("leak", &["sh", "-c", "rm /held/*"]);
+    eventually("it is free again", || permille("leak"), Option::is_none);
 }
 
 fn a_disk_grows_for_a_folder_with_many_files(host: Host) {

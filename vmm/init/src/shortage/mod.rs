@@ -1,5 +1,5 @@
-//! Tells the host when a file system is getting full, and when the kernel has killed a process for lack of
-//! memory. It also limits the memory that the host needs for shared files.
+//! Tells the host when a file system or the memory is getting full, and when the kernel has killed a process
+//! for lack of memory. It also limits the memory that the host needs for shared files.
 
 mod disk;
 mod inodes;
@@ -58,6 +58,8 @@ pub fn begin(config: &GuestConfig, link: Option<&Arc<Link>>) {
         loop {
             std::thread::sleep(memory::PAUSE);
             reporter.report_recent_kill(Killed::Process);
+            let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+            reporter.update(|it| it.memory_permille = memory::fullness(&meminfo, it.memory_permille));
         }
     });
 }
