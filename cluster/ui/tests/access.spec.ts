@@ -130,6 +130,19 @@ test("a secret that was replaced while the dialog was open is not deleted", asyn
   await confirm(ui);
 });
 
+test("a token that was replaced while the dialog was open is not revoked", async ({ ui }) => {
+  await token("rotated");
+  await visit(ui, "tokens");
+  await button(ui, "Revoke rotated").click();
+  await expect(dialog(ui)).toContainText("blixard token rm rotated");
+  await sh("blixard token rm rotated");
+  await token("rotated");
+  await button(ui, "Revoke").click();
+  await expect(dialog(ui)).toContainText("Somebody else has changed this meanwhile");
+  expect(await sh("blixard token ls")).toContain("rotated");
+  await confirm(ui);
+});
+
 test("a page of another origin can do nothing with the login", async ({ ui, context }) => {
   await signIn(await context.newPage(), 0, await token("elsewhere"));
   // A guest that publishes a port has the console's address.

@@ -1,8 +1,9 @@
 // What people paste and type. These tests need no cluster.
 
 import { expect, test } from "@playwright/test";
-import type { VmView } from "../src/api/schema";
+import type { DrainStatus, VmView } from "../src/api/schema";
 import { parseDockerRun } from "../src/lib/dockerRun";
+import { lossOf } from "../src/lib/drain";
 import { plain } from "../src/lib/format";
 import { ports, sizeMib } from "../src/lib/values";
 import { parseFilter } from "../src/lib/vmState";
@@ -72,4 +73,15 @@ test("filters select what those of blixard ps select", () => {
 
 test("output loses the sequences of terminals, and nothing else", () => {
   expect(plain("\x1b[1;31mred\x1b[0m\r\n\x1b]0;title\x07<b>\tü")).toBe("red\n<b>\tü");
+});
+
+test("a drain that moves no data also names the disks of VMs that have no target yet", () => {
+  const vms = [
+    { vm: "placed", target: "two", keeps_disk: false },
+    { vm: "waiting", keeps_disk: false },
+    { vm: "on-ceph", target: "two", keeps_disk: true },
+  ];
+  const loss = (moves_data: boolean) => lossOf({ vms, volumes: [], moves_data } as unknown as DrainStatus);
+  expect(loss(false)).toBe("These VMs will start with empty disks: placed, waiting.");
+  expect(loss(true)).toBe("These VMs will start with empty disks: placed.");
 });

@@ -3,7 +3,7 @@
 import { execFile } from "node:child_process";
 import { readFileSync } from "node:fs";
 import { promisify } from "node:util";
-import type { Page } from "@playwright/test";
+import type { Page, Route } from "@playwright/test";
 import axe from "axe-core";
 import { split } from "shlex";
 import { BLIXARD, button, confirm, dialog, expect, row, SLOW, sh, test, visit } from "./lab";
@@ -116,18 +116,67 @@ test("the overview names a crashed VM with its remedy, and a VM has graphs", asy
   await expect(ui.getByRole("figure", { name: "Processor" })).toContainText(/Used\s*[\d.]+ %/);
 });
 
-test("a backup is restored as a copy, and a job is run and removed", async ({ ui }) => {
+test("backups and schedules follow the watch", async ({ ui }) => {
+  // No timer that reads at intervals can run in this page.
+  await ui.addInitScript(() => Object.assign(window, { setInterval: () => 0 }));
+  await ui.reload();
+  await show(ui, "backups");
+  await sh("blixard -p shop schedule create --backup project --cron @yearly yearly");
+  await expect(row(ui, "yearly")).toBeVisible();
+  await sh("blixard -p shop schedule rm yearly");
+  await expect(row(ui, "yearly")).toHaveCount(0);
+  const id = await sh("blixard -p shop -q backup create vm:mailer");
+  await expect(row(ui, "vm:mailer")).toContainText("complete");
+  await sh(`blixard -p shop backup rm ${id}`);
+  await expect(row(ui, "vm:mailer")).toHaveCount(0);
+});
+
+test("a compose folder is a part of a snapshot, and is named when a fork is removed", async ({ ui }) => {
+  await sh(`mkdir -p /tmp/parts/data; cd /tmp/parts; echo 1 >data/file
+    echo 'services: {app: {image: busybox, mem_limit: 128m, command: sleep 999, volumes: [./data:/data]}}' >compose.yaml
+    blixard -p parts compose up -d; blixard -p parts snapshot parts-app-1 whole`);
+  await show(ui, "vms/parts/parts-app-1/snapshots");
+  await expect(row(ui, "parts-app-1@whole")).toContainText("restore --stop parts-app-1 parts-app-1@whole");
+  await expect(ui.locator("main").getByRole("button", { name: /^(Take|Restore|Delete)/ })).toHaveCount(0);
+  await show(ui, "volumes?project=parts");
+  const snapshots = ui.getByRole("row").filter({ hasText: "@" });
+  await expect(snapshots).toHaveCount(2);
+  await expect(snapshots.getByRole("button", { name: /^Delete/ })).toHaveCount(0);
+
+  await sh("blixard -p parts fork parts-app-1 child");
+  const [copy] = /fork-\S+/.exec(await sh("blixard -p parts volume ls")) ?? [];
+  await show(ui, "vms/parts/child");
+  await button(ui, "Remove").click();
+  await expect(dialog(ui)).toContainText(`The volumes of forks will be deleted: ${copy}.`);
+  await confirm(ui);
+  await expect.poll(() => sh("blixard -p parts volume ls")).not.toContain(copy);
+  await sh(
+    "cd /tmp/parts; blixard -p parts snapshot rm parts-app-1@whole; blixard -p parts compose down -t 0",
+  );
+});
+
+test("a backup is restored as a copy, and a job is run once and removed", async ({ ui }) => {
   await show(ui, "backups");
   await ui.getByRole("button", { name: /^Restore/ }).click();
   await dialog(ui).getByLabel("as a copy").fill("again");
+  await dialog(ui).getByLabel("restore the rest").check();
+  await expect(dialog(ui).getByRole("figure")).toContainText("restore --as again --salvage");
+  const request = ui.waitForRequest((it) => it.method() === "POST" && it.url().endsWith("/backup-restores"));
   await confirm(ui);
+  expect((await request).postDataJSON()).toMatchObject({ copy_as: "again", salvage: true });
   await expect(ui.getByRole("table", { name: "Restores" })).toContainText("complete", SLOW);
   await sh("blixard -p shop rm -f --wait again");
 
   await show(ui, "jobs/shop/report");
   await button(ui, "Run").click();
-  await confirm(ui);
+  // The node begins the run, but the page gets no response.
+  const lose = async (route: Route) => route.fetch().then(() => route.abort());
+  await ui.route(/:run$/, lose, { times: 1 });
+  await dialog(ui).locator("[type=submit]").click();
+  await expect(dialog(ui).getByRole("alert")).toBeVisible();
   await expect(ui.getByText("1 succeeded")).toBeVisible(SLOW);
+  await confirm(ui);
+  expect(JSON.parse(await sh("blixard -p shop job ls -o json"))[0].runs).toHaveLength(1);
   await button(ui, "Remove").click();
   await confirm(ui);
   expect(await sh("blixard -p shop job ls")).not.toContain("report");

@@ -110,6 +110,22 @@ test("an edit of a VM that has changed meanwhile is a conflict, and keeps the in
   expect({ labels, memory_mib }).toEqual({ labels: { tier: "front", theirs: "1" }, memory_mib: 160 });
 });
 
+test("saved memory and saved volumes are named before they are lost", async ({ ui }) => {
+  await sh(`blixard run -d --name parent -m 128M -v notes:/notes:size=16M --wait ready busybox sleep 999
+    blixard fork --suspended parent child; blixard suspend parent`);
+  for (const [vm, action, loss] of [
+    ["parent", "Stop", "The saved memory of parent will be lost"],
+    ["parent", "Remove", /The saved memory of parent will be deleted.* Named volumes stay/],
+    ["child", "Remove", "The saved copies of these volumes will be deleted: notes."],
+  ] as const) {
+    await visit(ui, `vms/default/${vm}`);
+    await button(ui, action).click();
+    await expect(dialog(ui)).toContainText(loss);
+    await ui.keyboard.press("Escape");
+  }
+  await sh("blixard rm -f --wait child parent; blixard volume rm notes");
+});
+
 test("a drain is previewed, and moves the VM with its data", async ({ ui }) => {
   const from = (await inspect("web")).node;
   await visit(ui, `nodes/${from}`);

@@ -118,6 +118,7 @@ export function remove(vms: VmView[]) {
   const forked = vms.flatMap((vm) =>
     (vm.attachments?.mounts ?? []).map((it) => it.volume).filter((it) => it.startsWith(`fork-${vm.id}.`)),
   );
+  const copied = [...new Set(vms.flatMap((vm) => vm.saved_volumes ?? []).map((it) => it.volume))];
   const [saved, ended] = [
     vms.filter((vm) => isSnapshot(vm) || vm.phase === "suspended"),
     running.filter((vm) => !isSnapshot(vm)),
@@ -126,6 +127,7 @@ export function remove(vms: VmView[]) {
     [
       `${values.keep ? "The logs" : `The disk (up to ${size}) and the logs`} of ${names(vms)} will be deleted.`,
       saved.length && `The saved memory of ${names(saved)} will be deleted.`,
+      copied.length && `The saved copies of these volumes will be deleted: ${some(copied)}.`,
       ended.length && `${count(ended.length, "VM")} will be ended at once.`,
       forked.length
         ? `The volumes of forks will be deleted: ${some([...new Set(forked)])}. Other named volumes stay.`

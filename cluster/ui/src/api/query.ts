@@ -16,7 +16,7 @@ export interface Query<T> {
 
 export interface Refresh {
   kinds?: ResourceKind[];
-  /** For what the watch does not report. */
+  /** For what is measured, or is outside the replicated state. */
   everyMs?: number;
 }
 

@@ -24,7 +24,8 @@ export function onChange(listener: Listener): () => void {
 
 function announce({ change }: WatchEvent): void {
   if (typeof change === "string") return;
-  const kind = "gone" in change ? change.gone.kind : "vm_gone" in change ? "vm" : Object.keys(change)[0];
+  const named = "gone" in change ? change.gone : "updated" in change ? change.updated : undefined;
+  const kind = named?.kind ?? ("vm_gone" in change ? "vm" : Object.keys(change)[0]);
   for (const listener of listeners) listener(kind as ResourceKind, change);
 }
 

@@ -8,6 +8,7 @@ import type { AuditEntry } from "../api/schema";
 import { command, option } from "../lib/format";
 import { parameter, setParameter } from "../lib/router";
 import { Badge, Copyable, Page, Time } from "../parts/basics";
+import { Search } from "../parts/search";
 import { Empty, Loading } from "../parts/states";
 import { QueryTable } from "../parts/table";
 
@@ -46,13 +47,7 @@ function Lines({ project }: { project: string }) {
   return (
     <>
       <div class="toolbar">
-        <input
-          type="search"
-          aria-label="Search"
-          placeholder="Search: denied vm:exec"
-          value={search}
-          onInput={(event) => setParameter("search", event.currentTarget.value)}
-        />
+        <Search name="search" label="Search" example="denied vm:exec" />
         <select
           aria-label="Period"
           value={hours}

@@ -14,8 +14,6 @@ import { Actions } from "../parts/dialog";
 import { Empty } from "../parts/states";
 import { projectColumn, QueryTable, Table } from "../parts/table";
 
-/** The watch does not report backups. */
-const POLLED = { everyMs: 2000 };
 const COPY = {
   name: "as",
   label: "Restore as a copy with this name",
@@ -137,7 +135,7 @@ const newestFirst = <T extends { created_at_ms: number }>(all?: T[]) =>
 function Restores() {
   const read = (it: string) =>
     pages(it, (options) => api.GET("/v1/projects/{project}/backup-restores", options));
-  const rows = newestFirst(useList("restores", read, POLLED).data);
+  const rows = newestFirst(useList("restores", read, { kinds: ["backup_restore"] }).data);
   if (!rows?.length) return null;
   return (
     <Section title="Restores">
@@ -164,7 +162,7 @@ function Schedules() {
     <Section title="Schedules">
       <QueryTable
         label="Schedules"
-        query={useList("schedules", read, { everyMs: 10_000 })}
+        query={useList("schedules", read, { kinds: ["schedule"] })}
         id={(it) => `${it.project}/${it.name}`}
         empty={<Empty title="No schedules" command="blixard schedule create --help" />}
         columns={[
@@ -183,8 +181,10 @@ function Schedules() {
 
 export function Backups() {
   const read = (it: string) => pages(it, (options) => api.GET("/v1/projects/{project}/backups", options));
-  const query = useList("backups", read, POLLED);
-  const targets = useQuery("targets", () => items(api.GET("/v1/backup-targets")), { everyMs: 10_000 }).data;
+  const query = useList("backups", read, { kinds: ["backup"] });
+  const targets = useQuery("targets", () => items(api.GET("/v1/backup-targets")), {
+    kinds: ["backup_target"],
+  }).data;
   const check = ({ check: it }: BackupView) =>
     it && (it.problem ?? (it.ended_at_ms ? "verified" : "being verified"));
   const empty = targets?.length ? (

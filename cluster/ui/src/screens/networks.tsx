@@ -57,7 +57,7 @@ export function Networks() {
     <Page title="Networks" actions={<Actions of={[create()]} isPrimary />}>
       <QueryTable
         label="Networks"
-        query={useList("networks", read, { kinds: ["network"], everyMs: 10_000 })}
+        query={useList("networks", read, { kinds: ["network", "vm"] })}
         id={(it) => `${it.project}/${it.name}`}
         empty={<Empty title="No networks">A project gets its default network with its first VM.</Empty>}
         columns={[

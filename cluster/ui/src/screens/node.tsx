@@ -3,9 +3,10 @@
 import { type Action, done } from "../actions/action";
 import { api, got, items, named, tagged } from "../api/client";
 import { useQuery } from "../api/query";
-import type { DrainedVm, DrainStatus, NodePolicy, NodeView } from "../api/schema";
+import type { DrainStatus, NodePolicy, NodeView } from "../api/schema";
 import { vms } from "../api/vms";
-import { bytes, command, option, sentence, some } from "../lib/format";
+import { type Drained, drained, lossOf } from "../lib/drain";
+import { bytes, command, option, sentence } from "../lib/format";
 import { ofAnomaly, ofNode } from "../lib/problems";
 import { href } from "../lib/router";
 import { sizeMib, sizeText, whole } from "../lib/values";
@@ -17,15 +18,6 @@ import { Table } from "../parts/table";
 import { Moves, NodeMeters, NodeState, Progress, useNodes } from "./nodes";
 import { ProblemCard } from "./overview";
 import { vmColumns } from "./vms";
-
-type Drained = DrainedVm & { title: string };
-
-function drained(status: DrainStatus): Drained[] {
-  return [
-    ...status.vms.map((vm) => ({ ...vm, title: vm.vm ?? "a VM of others" })),
-    ...status.volumes.map((it) => ({ ...it, keeps_disk: true, title: `volume ${it.volume ?? "of others"}` })),
-  ];
-}
 
 function Fate({ of }: { of: Drained }) {
   if (of.progress) return <Progress of={of.progress} />;
@@ -72,13 +64,9 @@ function drain(name: string): Action {
     about: "The node gets no new VMs, and its VMs and volumes move to other nodes.",
     async load() {
       const status = await readDrain(name);
-      // A VM that has no target yet may get one later.
-      const emptied = drained(status).filter((it) => !it.keeps_disk && (it.target || !status.moves_data));
       action.preview = <DrainTable status={status} />;
       if (!status.moves_data) action.about = "The node gets no new VMs. Its VMs leave without their data.";
-      action.loses = () =>
-        emptied.length > 0 &&
-        `These VMs will start with empty disks: ${some(emptied.map((it) => it.title))}.`;
+      action.loses = () => lossOf(status);
       return { values: {} };
     },
     command: () => command("", "node", "drain", name),
@@ -168,7 +156,7 @@ function settings(name: string): Action {
 }
 
 function Draining({ name }: { name: string }) {
-  const query = useQuery(`drain ${name}`, () => readDrain(name), { kinds: ["vm"], everyMs: 1000 });
+  const query = useQuery(`drain ${name}`, () => readDrain(name), { kinds: ["vm", "volume", "move", "node"] });
   return (
     <Section title="Drain">
       <Loaded query={query}>{(status) => <DrainTable status={status} />}</Loaded>

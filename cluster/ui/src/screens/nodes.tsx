@@ -15,7 +15,7 @@ import { QueryTable } from "../parts/table";
 export function useNodes(): Query<NodeView[]> {
   const sees = may("node:read");
   const read = async () => (sees ? items(api.GET("/v1/nodes")) : []);
-  // What the VMs of a node use, and its role, cause no event of the node.
+  // What its VMs use causes no event of a node. Its role in Raft is not in the replicated state.
   const query = useQuery(`nodes ${sees}`, read, { kinds: ["node", "vm"], everyMs: 3000 });
   return callerIn() ? query : { reload: query.reload };
 }
@@ -72,10 +72,7 @@ export function Moves({ node }: { node?: string }) {
     const wanted = all.filter((move) => !node || move.from === node || move.to === node);
     return wanted.sort((a, b) => b.created_at_ms - a.created_at_ms).slice(0, 50);
   };
-  const query = useQuery(`moves ${node} ${names}`, read, {
-    kinds: ["vm", "volume"],
-    everyMs: 1000 + 200 * names.length,
-  });
+  const query = useQuery(`moves ${node} ${names}`, read, { kinds: ["move"] });
   const detail = (move: MoveView) =>
     move.reason ?? (move.pause_us && `paused for ${duration(move.pause_us / 1000)}`);
   return (

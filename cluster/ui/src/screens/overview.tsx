@@ -25,11 +25,11 @@ const TONES = ["bad", "warn", "busy", "good", "idle"];
 function useProblems(nodes: NodeView[] | undefined): problems.Problem[] | undefined {
   const seesCluster = may("cluster:read");
   const readCluster = async () => (seesCluster ? problems.ofCluster(await got(api.GET("/v1/cluster"))) : []);
-  const cluster = useQuery(`cluster ${seesCluster}`, readCluster, { kinds: ["node"], everyMs: 5000 });
-  const anomalies = useQuery("anomalies", () => items(api.GET("/v1/anomalies")), {
-    kinds: ["node"],
-    everyMs: 10_000,
+  const cluster = useQuery(`cluster ${seesCluster}`, readCluster, {
+    kinds: ["node", "cluster"],
+    everyMs: 5000,
   });
+  const anomalies = useQuery("anomalies", () => items(api.GET("/v1/anomalies")), { kinds: ["node"] });
   const volumes = useList(
     "volumes",
     (it) => pages(it, (options) => api.GET("/v1/projects/{project}/volumes", options)),

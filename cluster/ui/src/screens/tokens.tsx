@@ -1,6 +1,6 @@
 // API tokens.
 
-import { type Action, done, NAME_FIELD, nameOf } from "../actions/action";
+import { type Action, done, NAME_FIELD, nameOf, versionOf } from "../actions/action";
 import { api, got, items, named } from "../api/client";
 import { unless, wrongField } from "../api/failure";
 import { useQuery } from "../api/query";
@@ -78,7 +78,8 @@ function revoke({ name }: TokenView): Action {
     right: ["token:delete"],
     loses: () => `Everything that uses the token ${name} will lose its access at once.${own}`,
     command: () => command("", "token", "rm", name),
-    submit: () => done(api.DELETE("/v1/tokens/{name}", named(name))),
+    load: () => versionOf(api.GET("/v1/tokens/{name}", named(name))),
+    submit: (_, { headers }) => done(api.DELETE("/v1/tokens/{name}", { ...named(name), headers })),
   };
 }
 

@@ -7,10 +7,11 @@ import { may } from "../api/rights";
 import type { Port, VmView } from "../api/schema";
 import { reloadVms, vmsInScope, vmsLoad } from "../api/vms";
 import { count, mib } from "../lib/format";
-import { href, parameter, setParameter } from "../lib/router";
+import { href, parameter } from "../lib/router";
 import { parseFilter, reasonOf, stateOf } from "../lib/vmState";
 import { Badge, Page, Time } from "../parts/basics";
 import { Actions } from "../parts/dialog";
+import { Search } from "../parts/search";
 import { Empty, ErrorNote, Loading } from "../parts/states";
 import { type Column, projectColumn, Table } from "../parts/table";
 
@@ -102,13 +103,7 @@ export function Vms() {
   return (
     <Page title="VMs" actions={<RunLink />}>
       <div class="toolbar">
-        <input
-          type="search"
-          aria-label="Filter"
-          placeholder="Filter: web status=running node=a label=tier=front"
-          value={filter}
-          onInput={(event) => setParameter("filter", event.currentTarget.value)}
-        />
+        <Search name="filter" label="Filter" example="web status=running node=a label=tier=front" />
         <span class="faint" role="status">
           {chosen.length > 0 && `${chosen.length.toLocaleString("en")} of `}
           {count(rows.length, "VM")}

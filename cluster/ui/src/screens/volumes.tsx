@@ -75,7 +75,7 @@ function KeptDisks() {
     <Section title="Kept disks">
       <QueryTable
         label="Kept disks"
-        query={useList("kept", read, { kinds: ["volume", "vm"], everyMs: 15_000 })}
+        query={useList("kept", read, { kinds: ["kept_disk", "node"] })}
         id={(it) => `${it.node} ${it.id}`}
         empty={
           <Empty title="No kept disks">

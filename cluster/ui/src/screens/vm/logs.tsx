@@ -5,9 +5,10 @@ import type { VmView } from "../../api/schema";
 import { connect, streamOf } from "../../api/socket";
 import { epoch } from "../../api/watch";
 import { command, plain, sentence } from "../../lib/format";
-import { parameter, setParameter } from "../../lib/router";
+import { parameter } from "../../lib/router";
 import { hasEnded } from "../../lib/vmState";
 import { Copyable, Note, Output } from "../../parts/basics";
+import { Search } from "../../parts/search";
 
 const TAIL_LINES = 2000;
 const CHARACTERS_MAX = 400_000;
@@ -77,13 +78,7 @@ export function Logs({ vm }: { vm: VmView }) {
   return (
     <>
       <div class="toolbar">
-        <input
-          type="search"
-          aria-label="Search the output"
-          placeholder="Search the output"
-          value={search}
-          onInput={(event) => setParameter("search", event.currentTarget.value)}
-        />
+        <Search name="search" label="Search the output" />
         <Copyable text={command(vm.project, "logs", "-f", "--tail", String(TAIL_LINES), vm.name)} />
       </div>
       {problem && <Note tone="warn" title={`The output is interrupted. ${sentence(problem)}`} />}

@@ -92,10 +92,7 @@ function Settings({ vm }: { vm: VmView }) {
 export function Summary({ vm }: { vm: VmView }) {
   const read = () => readVm(vm.project, vm.id);
   const detail = useQuery(`timing ${vm.start} ${vm.phase}`, read, { everyMs: 5000 });
-  const anomalies = useQuery("anomalies", () => items(api.GET("/v1/anomalies")), {
-    kinds: ["node"],
-    everyMs: 10_000,
-  });
+  const anomalies = useQuery("anomalies", () => items(api.GET("/v1/anomalies")), { kinds: ["node"] });
   const problems = [
     ...(anomalies.data ?? []).filter((it) => it.vm?.id === vm.id).map(ofAnomaly),
     ...ofVm(vm),
