@@ -9,6 +9,13 @@ for host in $RIG_HOSTS; do
 done
 run() { blixard run -d -q "${@:2}" -m 128M --disk 256M -l load busybox sh -c "$1" >/dev/null; }
 clear_all() { blixard ps -aq -f label=load | xargs -r blixard rm -f --wait >/dev/null; }
+# These two stay for the whole run. The first holds most of its memory, like a database. Both fill the rest with
+# their page cache.
+churn='while dd if=/dev/zero of=/file bs=1M count=200 conv=fsync; do sleep 20; done'
+for mib in 70 20; do
+    blixard run -d -q --name "holds-$mib" -m 160M --disk 256M --tmpfs /held:size=150M busybox \
+        sh -c "dd if=/dev/zero of=/held/file bs=1M count=$mib; $churn" >/dev/null
+done
 rounds=0
 while [ $SECONDS -lt $end ]; do
     for _ in $(seq 12); do
@@ -28,5 +35,7 @@ done
 samples=$(curl -fsS --unix-socket /run/blixard/node.sock 'http://node/v1/stats/history?node=rig0' | grep -o at_ms | wc -l)
 events=$(curl -fsS --unix-socket /run/blixard/node.sock http://node/v1/events)
 grep '"action":"anomaly"' <<<"$events" || :
+echo "thousandths of full memory:" "$(curl -fsS --unix-socket /run/blixard/node.sock http://node/v1/stats |
+    grep -o '"memory_full_permille":[0-9]*' | cut -d : -f 2 | xargs)"
 echo "$rounds rounds, $(grep -c '"action":"started"' <<<"$events") starts, $samples samples of each host:" \
     "$(grep -c '"action":"anomaly"' <<<"$events" || :) anomalies"

@@ -73,8 +73,8 @@ pub enum Change {
     JoinToken(Box<TokenView>),
     /// The feature level, the limit of nodes that are down, or the authorities. This is the present status.
     Cluster(Box<ClusterStatus>),
-    /// A backup, its target, restore or schedule, a move, a rollout or a kept disk was created or changed.
-    /// The event has no view, because those are large or come from hosts. Read the resource or its list.
+    /// A resource was created or changed, and the event has no view of it. Read the resource or its list. This
+    /// applies to backups, their targets and restores, schedules, moves, rollouts, kept disks and anomalies.
     Updated {
         /// Its kind.
         kind: Kind,
@@ -167,11 +167,13 @@ pub enum Kind {
     Rollout,
     /// Kept disks.
     KeptDisk,
+    /// Anomalies. Their name is the id of their VM, or the name of their node.
+    Anomaly,
 }
 
 impl Kind {
     /// All kinds.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 23] = [
         Self::Vm,
         Self::Volume,
         Self::Network,
@@ -194,6 +196,7 @@ impl Kind {
         Self::Move,
         Self::Rollout,
         Self::KeptDisk,
+        Self::Anomaly,
     ];
 
     /// Its name in `?kinds=` and in events.
@@ -221,6 +224,7 @@ impl Kind {
             Self::Move => "move",
             Self::Rollout => "rollout",
             Self::KeptDisk => "kept_disk",
+            Self::Anomaly => "anomaly",
         }
     }
 }

@@ -7,7 +7,7 @@ use blixard_policy::Action;
 
 use super::options::{Freshness, ReadUsage};
 use super::{Call, Failure, Operation, Replied, Reply};
-use crate::state::{AnomalyRecord, NodeRecord, NodeStatus, State};
+use crate::state::{AnomalyRecord, NodeRecord, NodeStatus, State, VmRecord};
 
 /// The path at which a member gives the speeds of its host.
 pub(crate) const PACES_PATH: &str = "/v1/paces";
@@ -78,14 +78,20 @@ fn view(state: &State, node: &NodeRecord, record: &AnomalyRecord) -> Option<Anom
         Some(id) => Some(state.vm(id)?),
         None => None,
     };
+    let logs = |vm: &VmRecord| format!("-p {} logs --tail 50 {}", vm.project, vm.name);
+    let at_source;
     let (remedy, command) = match (record.kind, vm) {
-        (AnomalyKind::RestartLoop, Some(vm)) => {
-            ("Its output may show why it ends.", format!("-p {} logs --tail 50 {}", vm.project, vm.name))
-        }
+        (AnomalyKind::RestartLoop, Some(vm)) => ("Its output may show why it ends.", logs(vm)),
         (AnomalyKind::MemoryFilling, Some(vm)) => {
-            let mib = vm.spec.memory_mib.saturating_mul(2);
-            let command = format!("-p {} update --memory {mib}M {}", vm.project, vm.name);
-            ("Check its workload for a leak, or give it more memory and restart it.", command)
+            let spec = &vm.config().spec;
+            if let Some(advice) = spec.memory_advice_at_source() {
+                at_source = format!("Its output may show a leak. Otherwise {advice}");
+                (at_source.as_str(), logs(vm))
+            } else {
+                let mib = spec.memory_mib.saturating_mul(2);
+                let command = format!("-p {} update --now --memory {mib}M {}", vm.project, vm.name);
+                ("Check its workload for a leak, or restart it with more memory.", command)
+            }
         }
         (_, Some(vm)) => {
             let mib = vm.spec.disk_mib.saturating_mul(2);

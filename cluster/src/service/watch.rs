@@ -139,6 +139,8 @@ impl Watcher {
             Changed::Item(Item::Named(Kind::Move, project, id)) => {
                 self.kinds.contains(&Kind::Move) && moves::is_readable(&self.api, &self.caller, project, id)
             }
+            // Its VMs and volumes decide who may know of a move, and they are not known any more.
+            Changed::ItemGone(Item::Named(Kind::Move, ..)) => false,
             Changed::Item(item) | Changed::ItemGone(item) => {
                 self.kinds.contains(&item.place().0) && may_read(&self.caller, item)
             }
@@ -199,7 +201,8 @@ fn may_read(caller: &Grant, item: &Item) -> bool {
             Kind::BackupTarget => may(Action::BackupTargetList),
             Kind::Backup | Kind::BackupRestore => reads(Action::BackupRead),
             Kind::Schedule => reads(Action::ScheduleRead),
-            Kind::Move => reads(Action::MoveRead),
+            Kind::Anomaly if project.is_empty() => caller.sees_nodes(),
+            Kind::Anomaly => caller.reads_vm(name.parse().ok(), project, name),
             Kind::Rollout => reads(Action::ApplicationRead),
             Kind::KeptDisk if project.is_empty() => reads(Action::KeptVolumeList),
             Kind::KeptDisk => reads(Action::KeptDiskList),

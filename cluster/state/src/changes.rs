@@ -159,7 +159,7 @@ impl Tracker {
                 continue;
             }
             if let RecordKey::Node(id) = key
-                && let Some([Item::Node(known)]) = self.0.get(key).map(Vec::as_slice)
+                && let Some([Item::Node(known), ..]) = self.0.get(key).map(Vec::as_slice)
                 && state.node(*id).is_some_and(|node| node.is_same_but_for_plan(known))
             {
                 continue;

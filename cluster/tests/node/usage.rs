@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::common::port::{Port, token};
 use crate::common::telemetry::{Configured, metric, three_configured};
 use crate::common::{Node, VMS, id};
+use crate::watch_kinds::until;
 
 /// Three nodes that take a sample every 100 ms. The VM `web` runs on the second one.
 fn with_vm(restart: &Value) -> (Vec<Configured>, Vec<SimAgent>) {
@@ -103,6 +104,7 @@ fn memory_that_a_guest_cannot_reclaim_is_an_anomaly_while_it_grows_or_is_full() 
         assert!(agents[1].happen(id(1).parse().unwrap(), |vm| vm.memory_permille = Some(permille)));
         node.until("it is in the history", || samples(permille) >= count);
     };
+    let after = node.get(VMS).revision();
     hold(900, 25);
     assert!(!has_event(node, "web", "anomaly", "memory_filling"));
     let mut permille = 900;
@@ -113,10 +115,36 @@ fn memory_that_a_guest_cannot_reclaim_is_an_anomaly_while_it_grows_or_is_full() 
     }
     let found = &anomalies(node)[0];
     assert!(found["message"].as_str().unwrap().contains("% full and has grown steadily"), "{found}");
-    assert!(found["command"].as_str().unwrap().starts_with("blixard -p default update --memory "), "{found}");
+    assert_eq!(found["command"], "blixard -p default update --now --memory 512M web");
+    // The advice follows from the size with which the VM runs.
+    let patch = |spec: Value| {
+        let (kind, body) = (("Content-Type", "application/merge-patch+json"), json!({ "spec": spec }));
+        assert_eq!(
+            node.ask("PATCH", &format!("{VMS}/web"), &[kind], body.to_string().as_bytes()).status,
+            200
+        );
+    };
+    hold(980, 1);
+    patch(json!({"memory_mib": 512}));
+    assert_eq!(anomalies(node)[0]["command"], found["command"]);
 
     hold(600, 1);
     node.until("it has ended", || has_event(node, "web", "anomaly-ended", "memory_filling"));
+    let watch = |name: &str, project: &str| {
+        let secret = token(node, name, &json!({"role": "user", "projects": [project]}));
+        assert_eq!(
+            node.post(&format!("/v1/projects/{project}/networks"), &json!({"name": name})).status,
+            201
+        );
+        let (_, mut lines) =
+            Port::of(node).stream(&secret, "GET", &format!("/v1/watch?after={after}&kinds=anomaly,network"));
+        let mut events = until(&mut lines, &format!("network {name}"));
+        events.dedup();
+        events
+    };
+    let [begun, ended] = ["updated", "gone"].map(|verb| format!("{verb} anomaly {}", id(1)));
+    assert_eq!(watch("owner", "default"), [begun, ended, "network owner".into()]);
+    assert_eq!(watch("stranger", "other"), ["network stranger"]);
     hold(980, 1);
     node.until("it is reported", || {
         has_event(node, "web", "anomaly", "memory_filling: its memory is 98 % full")

@@ -92,8 +92,8 @@ fn one_of_each(node: &Node, project: &str, number: u128) -> Vec<String> {
     events
 }
 
-/// The kinds whose events have no view.
-const NAMED: [Kind; 7] = [
+/// The kinds whose events have no view. `usage.rs` has the test of anomalies.
+const NAMED: [Kind; 8] = [
     Kind::BackupTarget,
     Kind::Backup,
     Kind::BackupRestore,
@@ -101,13 +101,14 @@ const NAMED: [Kind; 7] = [
     Kind::Move,
     Kind::Rollout,
     Kind::KeptDisk,
+    Kind::Anomaly,
 ];
 
 const FORBID: &str = r#"forbid (principal == Token::"nobody", action, resource);"#;
 
 /// A node also reports about itself at any time.
 fn without_nodes(mut events: Vec<String>) -> Vec<String> {
-    events.retain(|event| event != "node one");
+    events.retain(|event| event != "node one" && !event.ends_with(" anomaly one"));
     events
 }
 

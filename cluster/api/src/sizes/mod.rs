@@ -131,13 +131,23 @@ impl VmSpec {
     /// What gives more memory to the VM `name`, which has run out of it.
     pub fn memory_advice(&self, name: &str) -> String {
         let more = self.memory_mib.saturating_mul(2);
+        self.memory_advice_at_source().unwrap_or_else(|| {
+            format!("give it more: blixard update --memory {more}M {name} && blixard restart {name}")
+        })
+    }
+
+    /// The same for a VM that a file or a command creates anew, so that an update would not last.
+    pub fn memory_advice_at_source(&self) -> Option<String> {
+        let more = self.memory_mib.saturating_mul(2);
         let has = |label: &str| self.labels.contains_key(label);
         if has(APP_LABEL) || has(JOB_APP_LABEL) {
-            format!("give it more in its file: `mem_limit: {more}M` for compose, `memory: {more}M` for apply")
+            Some(format!(
+                "give it more in its file: `mem_limit: {more}M` for compose, `memory: {more}M` for apply"
+            ))
         } else if self.auto_remove.is_some() || has(JOB_LABEL) {
-            format!("give it more: blixard run --memory {more}M ...")
+            Some(format!("give it more: blixard run --memory {more}M ..."))
         } else {
-            format!("give it more: blixard update --memory {more}M {name} && blixard restart {name}")
+            None
         }
     }
 }

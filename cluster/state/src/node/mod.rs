@@ -6,16 +6,17 @@ pub(crate) mod apply;
 mod cpu;
 pub(crate) mod offer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use blixard_api::watch::Kind;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
 use crate::level::FIRST_LEVEL;
 use crate::table::{Record, is_zero};
-use crate::{NodeFacts, NodeId, NodeOffer, State, scheduling};
+use crate::{AnomalyRecord, NodeFacts, NodeId, NodeOffer, NodeStatus, State, scheduling};
 
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,8 +73,16 @@ impl Record for NodeRecord {
         self.id
     }
 
-    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
-        vec![Item::Node(Arc::clone(self))]
+    /// Anomalies are items of their own, because the users of a project may not read nodes.
+    fn items(self: &Arc<Self>, state: &State) -> Vec<Item> {
+        let place = |anomaly: &AnomalyRecord| match anomaly.vm {
+            Some(id) => state.vm(id).map(|vm| (vm.project.clone(), id.to_string())),
+            None => Some((String::new(), self.name.clone())),
+        };
+        let shown = self.offer.anomalies.iter().filter(|_| self.offer.status != NodeStatus::Down);
+        let places: BTreeSet<_> = shown.filter_map(place).collect();
+        let anomalies = places.into_iter().map(|(project, name)| Item::Named(Kind::Anomaly, project, name));
+        std::iter::once(Item::Node(Arc::clone(self))).chain(anomalies).collect()
     }
 }
 

@@ -100,7 +100,7 @@ export function Application({ project, name }: { project: string; name: string }
       (await got(api.GET("/v1/projects/{project}/applications/{name}:rollout", at(project, name))));
     return { ...details, rollout };
   };
-  const query = useQuery("application", read, { kinds: ["application", "rollout", "vm"] });
+  const query = useQuery("application", read, { kinds: ["application", "rollout"] });
   const content = ({ rollout, revisions }: Details) => (
     <>
       <Section title="Newest rollout">

@@ -1,7 +1,8 @@
 // One node: its graphs, its VMs, and its drain.
 
 import { type Action, done } from "../actions/action";
-import { api, got, items, named, tagged } from "../api/client";
+import { useAnomalies } from "../api/anomalies";
+import { api, got, named, tagged } from "../api/client";
 import { useQuery } from "../api/query";
 import type { DrainStatus, NodePolicy, NodeView } from "../api/schema";
 import { vms } from "../api/vms";
@@ -165,7 +166,7 @@ function Draining({ name }: { name: string }) {
 }
 
 function Details({ node }: { node: NodeView }) {
-  const anomalies = useQuery("anomalies", () => items(api.GET("/v1/anomalies")), { kinds: ["node"] });
+  const anomalies = useAnomalies();
   const own = (anomalies.data ?? []).filter((it) => it.node === node.name && !it.vm);
   const labels = Object.entries(node.labels).map(([key, value]) => `${key}=${value}`);
   return (

@@ -1,6 +1,7 @@
 // The first view: problems, totals, and the hosts with their VMs.
 
-import { api, got, items, pages } from "../api/client";
+import { useAnomalies } from "../api/anomalies";
+import { api, got, pages } from "../api/client";
 import { scope, useList } from "../api/projects";
 import { useQuery } from "../api/query";
 import { may } from "../api/rights";
@@ -29,7 +30,7 @@ function useProblems(nodes: NodeView[] | undefined): problems.Problem[] | undefi
     kinds: ["node", "cluster"],
     everyMs: 5000,
   });
-  const anomalies = useQuery("anomalies", () => items(api.GET("/v1/anomalies")), { kinds: ["node"] });
+  const anomalies = useAnomalies();
   const volumes = useList(
     "volumes",
     (it) => pages(it, (options) => api.GET("/v1/projects/{project}/volumes", options)),

@@ -69,13 +69,14 @@ export function VolumeState({ volume }: { volume: NamedVolume }) {
   );
 }
 
+/** The hosts list them, and one that did not answer causes no event when it is back. */
 function KeptDisks() {
   const read = (project: string) => items(api.GET("/v1/projects/{project}/kept-disks", within(project)));
   return (
     <Section title="Kept disks">
       <QueryTable
         label="Kept disks"
-        query={useList("kept", read, { kinds: ["kept_disk", "node"] })}
+        query={useList("kept", read, { kinds: ["kept_disk", "vm"], everyMs: 15_000 })}
         id={(it) => `${it.node} ${it.id}`}
         empty={
           <Empty title="No kept disks">

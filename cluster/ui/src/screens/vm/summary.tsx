@@ -1,7 +1,7 @@
 // The first tab of a VM: why it has its state, its settings, its graphs, and the steps of its start.
 
 import { join } from "shlex";
-import { api, items } from "../../api/client";
+import { useAnomalies } from "../../api/anomalies";
 import { useQuery } from "../../api/query";
 import { may } from "../../api/rights";
 import type { Timing, VmView } from "../../api/schema";
@@ -92,7 +92,7 @@ function Settings({ vm }: { vm: VmView }) {
 export function Summary({ vm }: { vm: VmView }) {
   const read = () => readVm(vm.project, vm.id);
   const detail = useQuery(`timing ${vm.start} ${vm.phase}`, read, { everyMs: 5000 });
-  const anomalies = useQuery("anomalies", () => items(api.GET("/v1/anomalies")), { kinds: ["node"] });
+  const anomalies = useAnomalies();
   const problems = [
     ...(anomalies.data ?? []).filter((it) => it.vm?.id === vm.id).map(ofAnomaly),
     ...ofVm(vm),
