@@ -34,6 +34,9 @@ pub struct ServiceConfig {
     pub labels: BTreeMap<String, String>,
     /// Time for open requests before a VM that has left it is asked to stop, in milliseconds: at most 45,000.
     pub drain_ms: u64,
+    /// Each host sends new connections only to the VMs in its own zone, while one of them is fit for that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub prefer_zone: bool,
 }
 
 impl Default for ServiceConfig {
@@ -45,6 +48,7 @@ impl Default for ServiceConfig {
             aliases: Vec::new(),
             labels: BTreeMap::new(),
             drain_ms: DRAIN_MS_DEFAULT,
+            prefer_zone: false,
         }
     }
 }
@@ -86,6 +90,9 @@ pub struct UpdateService {
     /// Time for open requests in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain_ms: Option<u64>,
+    /// Whether hosts prefer the VMs in their own zone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefer_zone: Option<bool>,
     /// VMs that give or take ports in the same step, by name or id, each with all ports that it has
     /// afterwards.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -103,6 +110,7 @@ impl UpdateService {
             aliases: change.aliases.unwrap_or(before.aliases),
             labels: change.labels.unwrap_or(before.labels),
             drain_ms: change.drain_ms.unwrap_or(before.drain_ms),
+            prefer_zone: change.prefer_zone.unwrap_or(before.prefer_zone),
         }
     }
 }
@@ -116,6 +124,7 @@ impl From<ServiceConfig> for UpdateService {
             aliases: Some(spec.aliases),
             labels: Some(spec.labels),
             drain_ms: Some(spec.drain_ms),
+            prefer_zone: Some(spec.prefer_zone),
             vm_ports: BTreeMap::new(),
         }
     }
@@ -188,4 +197,7 @@ pub struct Balancer {
     /// Time for open requests in milliseconds, by default 2,000.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain_ms: Option<u64>,
+    /// Whether hosts prefer the replicas in their own zone.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub prefer_zone: bool,
 }

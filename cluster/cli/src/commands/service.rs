@@ -75,6 +75,9 @@ pub struct ServiceSettings {
     /// Time for open requests before a VM is asked to stop; a new service has 2s
     #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
     drain: Option<Duration>,
+    /// Send connections only to the VMs in the client's zone, while one of them is healthy
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    prefer_zone: Option<bool>,
 }
 
 impl ServiceSettings {
@@ -94,6 +97,7 @@ impl ServiceSettings {
             aliases: is_set("aliases", self.alias.len()).then_some(self.alias),
             labels: is_set("labels", self.label.len()).then(|| self.label.into_iter().collect()),
             drain_ms: self.drain.map(units::milliseconds),
+            prefer_zone: self.prefer_zone,
             ..UpdateService::default()
         })
     }

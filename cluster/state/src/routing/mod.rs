@@ -61,6 +61,8 @@ impl Host<'_> {
 /// What parts may read about the node of a VM. Unlike the node's record, it seldom changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Standing {
+    /// It is in the zone of the host whose routing this is.
+    is_near: bool,
     index: Option<MeshIndex>,
     is_in_mesh: bool,
     is_edge: bool,
@@ -69,8 +71,9 @@ struct Standing {
 }
 
 impl Standing {
-    fn of(state: &State, node: NodeId) -> Option<Self> {
+    fn of(state: &State, node: NodeId, host: NodeId) -> Option<Self> {
         Some(Self {
+            is_near: state.share_zone(node, host),
             status: state.node(node)?.offer.status,
             index: state.peer_spec(node).map(|peer| peer.index),
             is_in_mesh: state.is_in_mesh(node),
@@ -101,8 +104,8 @@ pub struct Routing {
     parts: BTreeMap<RecordKey, (Vec<Key>, BTreeSet<Need>)>,
     needs: Needs,
     standings: BTreeMap<NodeId, Standing>,
-    /// What every part may read: this node's standing, and which nodes are edges.
-    common: Option<(Option<Standing>, Edges)>,
+    /// What every part may read: this node's standing and zone, and which nodes are edges.
+    common: Option<(Option<Standing>, Option<String>, Edges)>,
 }
 
 impl Routing {
@@ -150,11 +153,13 @@ impl Routing {
 
     /// The records whose parts these changes affect directly.
     fn due(&mut self, state: &State, changed: Option<BTreeSet<RecordKey>>) -> BTreeSet<RecordKey> {
-        let common = (Standing::of(state, self.node), state.edges);
-        let is_same = self.common.replace(common) == Some(common);
+        let (host, zone) = (self.node, state.node(self.node).map(|node| node.zone().to_string()));
+        let common = (Standing::of(state, host, host), zone, state.edges);
+        let is_same = self.common.replace(common) == self.common;
         let own = RecordKey::Mesh(());
         let Some(changed) = changed.filter(|changed| is_same && !changed.contains(&own)) else {
-            let standings = state.nodes().filter_map(|node| Some((node.id, Standing::of(state, node.id)?)));
+            let standings =
+                state.nodes().filter_map(|node| Some((node.id, Standing::of(state, node.id, host)?)));
             self.standings = standings.collect();
             let all = state.keys().into_iter().filter(concerns);
             return all.chain(self.parts.keys().cloned()).chain([own]).collect();
@@ -178,7 +183,7 @@ impl Routing {
 
     /// Returns whether the standing of a node has changed.
     fn note_standing(&mut self, state: &State, node: NodeId) -> bool {
-        match Standing::of(state, node) {
+        match Standing::of(state, node, self.node) {
             Some(now) => self.standings.insert(node, now) != Some(now),
             None => self.standings.remove(&node).is_some(),
         }

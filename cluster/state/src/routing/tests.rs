@@ -2,7 +2,7 @@
 
 use blixard_api::attachments::Port;
 use blixard_api::port_scope::PortScope;
-use blixard_api::service::ServiceConfig;
+use blixard_api::service::{ServiceConfig, UpdateService};
 use blixard_api::vm::Phase;
 use proptest::prelude::*;
 
@@ -97,6 +97,51 @@ fn a_service_is_on_the_hosts_of_its_callers_and_on_all_if_it_is_published() {
     assert_eq!(shown(&single, 1), "");
     single.run(service("a", "web", None)).unwrap();
     assert_eq!(shown(&single, 1), "a b service=10.64.97.2");
+}
+
+#[test]
+fn a_service_that_prefers_zones_uses_other_zones_only_while_its_own_has_no_fit_vm() {
+    let (mut cluster, mut follower) = (with_projects(4), Follower::new(1));
+    let zone = |node, zone: &str| {
+        let policy = NodePolicy { labels: [("zone".into(), zone.into())].into(), ..NodePolicy::default() };
+        Command::Node { node, change: NodeChange::Policy(Box::new(policy)) }
+    };
+    let runs = |number, node| {
+        let observed = Box::new(Observed { phase: Phase::Running, ..Observed::nothing(1) });
+        Command::RecordReport { id: id(number), node, epoch: 1, observed }
+    };
+    let prefer = |prefers| {
+        let update = UpdateService { prefer_zone: Some(prefers), ..UpdateService::default() };
+        ServiceChange::Update(update).of("a", "web")
+    };
+    for (node, name) in [(1, "x"), (2, "x"), (3, "y"), (4, "y")] {
+        cluster.run(zone(node, name)).unwrap();
+    }
+    for (number, node) in [(2, 2), (3, 3), (4, 4)] {
+        cluster.run(vm(number, "a", node, None)).unwrap();
+        cluster.run(runs(number, node)).unwrap();
+    }
+    // The nodes that get new connections from node 1, and those that only keep theirs.
+    let mut after = |command: Command| {
+        cluster.run(command).unwrap();
+        let changed = cluster.state.take_changed();
+        follower.follow(&cluster.state, &changed);
+        let spec = cluster.state.service_spec(cluster.state.service("a", "web").unwrap(), 1);
+        [spec.backends, spec.draining].map(|addresses| {
+            let vms =
+                cluster.state.vms().filter(|vm| vm.nics().any(|nic| addresses.contains(&nic.v6.into())));
+            vms.map(|vm| vm.node.to_string()).collect::<String>()
+        })
+    };
+    assert_eq!(after(service("a", "web", Some(8080))), ["234", ""]);
+    assert_eq!(after(prefer(true)), ["2", "34"]);
+    assert_eq!(after(Command::Node { node: 2, change: NodeChange::Suspect }), ["34", ""]);
+    assert_eq!(after(Command::Node { node: 2, change: NodeChange::Clear }), ["2", "34"]);
+    assert_eq!(after(zone(3, "x")), ["23", "4"]);
+    assert_eq!(after(zone(1, "y")), ["4", "23"]);
+    assert_eq!(after(zone(1, "z")), ["234", ""]);
+    assert_eq!(after(zone(2, "z")), ["2", "34"]);
+    assert_eq!(after(prefer(false)), ["234", ""]);
 }
 
 #[test]

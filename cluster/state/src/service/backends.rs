@@ -74,10 +74,16 @@ impl State {
     /// A service as the host of a node needs it, with all published ports.
     pub fn service_spec(&self, service: &ServiceRecord, node: NodeId) -> ServiceSpec {
         let best = self.members_of(service).filter_map(|vm| self.rank(vm, node)).min();
+        let is_fit = |vm: &VmRecord| best.is_some() && self.rank(vm, node) == best;
+        let is_near = |vm: &VmRecord| self.share_zone(node, vm.node);
+        let stays_in_zone =
+            service.spec.prefer_zone && self.members_of(service).any(|vm| is_near(vm) && is_fit(vm));
         let (mut backends, mut draining) = (Vec::new(), Vec::new());
         for vm in self.members_of(service) {
             let list = match self.backend_state(vm) {
-                _ if best.is_some() && self.rank(vm, node) == best => &mut backends,
+                _ if is_fit(vm) && (!stays_in_zone || is_near(vm)) => &mut backends,
+                // It keeps the connections that it got while this zone had no VM.
+                _ if is_fit(vm) => &mut draining,
                 BackendState::Leaving | BackendState::Warming => &mut draining,
                 _ => continue,
             };
