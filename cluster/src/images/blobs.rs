@@ -13,6 +13,7 @@ use blixard_registry::Cache;
 use blixard_util::locks::ignore_poison;
 use ring::digest::{Context, SHA256};
 
+use super::pieces::Pieces;
 use super::tasks::Tasks;
 
 /// Bytes that are read at once.
@@ -77,6 +78,7 @@ pub struct BlobStore {
     named: Arc<Mutex<BTreeSet<Digest>>>,
     other: Option<Arc<dyn OtherStore>>,
     fetches: Arc<Fetches>,
+    pieces: Arc<Pieces>,
 }
 
 impl BlobStore {
@@ -85,14 +87,15 @@ impl BlobStore {
     /// # Errors
     /// [`BlobError::Folder`].
     pub fn open_at(folder: &Path) -> Result<Self, BlobError> {
-        let [blobs, unneeded, spool, layers] =
-            ["blobs", "unneeded", "spool", "layers"].map(|name| folder.join(name));
+        let [blobs, unneeded, spool, layers, partial] =
+            ["blobs", "unneeded", "spool", "layers", "partial"].map(|name| folder.join(name));
         let wrong = |path: &Path| {
             let path = path.to_owned();
             move |source| BlobError::Folder { path, source }
         };
         fs::create_dir_all(&blobs).map_err(wrong(&blobs))?;
         fs::create_dir_all(&unneeded).map_err(wrong(&unneeded))?;
+        fs::create_dir_all(&partial).map_err(wrong(&partial))?;
         match fs::remove_dir_all(&spool) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(wrong(&spool)(error)),
             _ => fs::create_dir_all(&spool).map_err(wrong(&spool))?,
@@ -107,6 +110,7 @@ impl BlobStore {
             named: Arc::default(),
             other: None,
             fetches: Arc::default(),
+            pieces: Arc::new(Pieces::new(partial)),
         })
     }
 
@@ -119,6 +123,11 @@ impl BlobStore {
     /// The transfers of content to this store.
     pub fn fetches(&self) -> &Fetches {
         &self.fetches
+    }
+
+    /// The copies that are not complete, and the pieces for other members.
+    pub fn pieces(&self) -> &Arc<Pieces> {
+        &self.pieces
     }
 
     fn named(&self) -> MutexGuard<'_, BTreeSet<Digest>> {
@@ -145,11 +154,19 @@ impl BlobStore {
         &self.layers
     }
 
-    /// Evicts cached layers if that gives the file system `bytes` free bytes.
+    /// Evicts cached layers if that gives the file system `bytes` free bytes. If it does not, removes the
+    /// remains of interrupted copies.
     pub async fn make_room(&self, bytes: u64) {
-        if self.free_bytes().is_some_and(|free| free < bytes) {
-            let layers = self.layers.clone();
-            tokio::task::spawn_blocking(move || layers.make_room(bytes)).await.ok();
+        let is_short = move |store: &Self| store.free_bytes().is_some_and(|free| free < bytes);
+        if is_short(self) {
+            let store = self.clone();
+            let evicted = tokio::task::spawn_blocking(move || {
+                store.layers.make_room(bytes);
+                if is_short(&store) {
+                    store.pieces.sweep(|_| Duration::ZERO);
+                }
+            });
+            evicted.await.ok();
         }
     }
 
@@ -231,6 +248,7 @@ impl BlobStore {
             opened.sync_all()?;
             forget(&self.unneeded.join(digest.hex()))?;
             fs::rename(file, self.path(digest))?;
+            self.pieces.forget(digest);
             File::open(&self.blobs)?.sync_all()?;
             Ok(opened.metadata()?.len())
         };

@@ -285,7 +285,7 @@ impl Importer {
 
     /// Removes content that no import under way holds and that is not `needed`: at once if a record named it
     /// before, otherwise after a day. Content that only other nodes keep is removed if they are known to
-    /// `have` it.
+    /// `have` it. An interrupted copy stays for a day, if its content is still needed and missing.
     pub async fn sweep(&self, needed: impl FnOnce() -> Needed + Send + 'static, have: BTreeSet<Digest>) {
         let importer = self.clone();
         let swept = tokio::task::spawn_blocking(move || {
@@ -294,6 +294,10 @@ impl Importer {
             let unnamed = importer.unnamed();
             let needed = needed();
             let after = if importer.blobs.is_nearly_full() { UNNEEDED_MIN_WHEN_FULL } else { UNNEEDED_MIN };
+            importer.blobs.pieces().sweep(|digest| {
+                let is_needed = needed.here.contains(&digest) || needed.elsewhere.contains(&digest);
+                if is_needed && !importer.blobs.has(digest) { after } else { Duration::ZERO }
+            });
             importer.blobs.sweep(|digest| {
                 let is_elsewhere = needed.elsewhere.contains(&digest);
                 if is_elsewhere || needed.here.contains(&digest) {

@@ -6,6 +6,7 @@
 pub mod blobs;
 pub(crate) mod import;
 mod kernel;
+pub mod pieces;
 pub(crate) mod pull;
 pub mod registries;
 pub(crate) mod room;

@@ -1,5 +1,7 @@
 //! Transfers content between members by its digest: a request, parts, an end. The receiver hashes the
 //! content, so a member cannot pass on anything but what was asked for.
+//!
+//! This is for small content and older members. Everything else travels in [`super::pieces`].
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -8,22 +10,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_agent_api::{BlobRef, Digest};
+use blixard_api::image::PullProgress;
 use blixard_images::Reserve;
+use futures::FutureExt;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use tempfile::TempPath;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::frame::{self, Kind};
-use super::senders::first_sender;
+use super::pieces::{self, Fetch, Member, Outcome};
+use super::senders::{first_sender, ranked};
 use crate::images::blobs::{BlobStore, digest_of, hashed};
 use crate::images::import::FREE_BYTES_MIN;
+use crate::images::pieces::list::PIECE_BYTES;
 use crate::raft::Consensus;
 use crate::resilience::Breakers;
 use crate::state::NodeId;
 use crate::telemetry::meters;
 use crate::tuning::Live;
+use crate::watch;
 
 /// Size of a part in bytes.
 const PART_BYTES: usize = 256 << 10;
@@ -38,24 +46,43 @@ const DELAY_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Begin {
     /// Digest of the content.
-    digest: Digest,
+    pub digest: Digest,
+    /// Asks for pieces of content of this size, instead of the whole. Older members ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pieces_of_bytes: Option<u64>,
+}
+
+/// Limits how many members get content at a time.
+pub(super) struct Places {
+    /// Further members wait, and ask elsewhere when that takes too long.
+    whole: Semaphore,
+    /// Further members are refused, and take pieces from those that have a place.
+    pub pieces: Semaphore,
+}
+
+impl Default for Places {
+    fn default() -> Self {
+        Self { whole: Semaphore::new(8), pieces: Semaphore::new(24) }
+    }
 }
 
 /// The end of a transfer.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum End {
+pub(super) enum End {
     /// All of the content was sent.
     Whole,
     /// The member does not have the content.
     Missing,
+    /// It sends pieces to too many others.
+    Busy,
 }
 
-fn wrong(text: String) -> io::Error {
+pub(super) fn wrong(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+pub(super) async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::time::timeout(PART_MAX, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
@@ -67,11 +94,16 @@ fn next_part(mut file: File) -> io::Result<(File, Vec<u8>)> {
 
 /// Serves a request for content.
 pub(super) async fn serve(
-    stream: &mut (impl AsyncWrite + Unpin),
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     request: &[u8],
     blobs: &BlobStore,
+    places: &Places,
 ) -> io::Result<()> {
-    let Begin { digest } = serde_json::from_slice(request)?;
+    let Begin { digest, pieces_of_bytes } = serde_json::from_slice(request)?;
+    if let Some(size_bytes) = pieces_of_bytes {
+        return pieces::serve(stream, BlobRef { digest, size_bytes }, blobs, &places.pieces).await;
+    }
+    let _place = places.whole.acquire().await.map_err(io::Error::other)?;
     let store = blobs.clone();
     let opened = crate::raft::storage::blocking(move || Ok(store.open(digest))).await?;
     let end = match opened {
@@ -142,6 +174,7 @@ async fn copy_from_agent(blob: BlobRef, blobs: &BlobStore) -> bool {
     if blobs.has_own(blob.digest) || !blobs.has(blob.digest) {
         return false;
     }
+    blobs.make_room(blob.size_bytes.saturating_add(FREE_BYTES_MIN)).await;
     let blobs = blobs.clone();
     let copied = tokio::task::spawn_blocking(move || {
         let mut reserve = Reserve::new(blobs.spool(), FREE_BYTES_MIN);
@@ -165,14 +198,25 @@ async fn copy_from_agent(blob: BlobRef, blobs: &BlobStore) -> bool {
     }
 }
 
-async fn send_request(stream: &mut (impl AsyncWrite + Unpin), digest: Digest) -> io::Result<()> {
-    let request = serde_json::to_vec(&Begin { digest })?;
-    in_time(frame::write(stream, Kind::ContentBegin, 0, &request)).await
+pub(super) async fn send_request(stream: &mut (impl AsyncWrite + Unpin), begin: &Begin) -> io::Result<()> {
+    in_time(frame::write(stream, Kind::ContentBegin, 0, &serde_json::to_vec(begin)?)).await
+}
+
+/// Makes room for this many bytes, or fails.
+pub(super) async fn check_room(blobs: &BlobStore, bytes: u64) -> io::Result<()> {
+    blobs.make_room(bytes.saturating_add(FREE_BYTES_MIN)).await;
+    let free = blobs.free_bytes().unwrap_or(u64::MAX);
+    if free < bytes.saturating_add(FREE_BYTES_MIN) {
+        let text =
+            format!("{free} free bytes are too few for {bytes} bytes and the room that must stay free");
+        return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+    }
+    Ok(())
 }
 
 /// Asks whether the other member has the content, without reading more than its beginning.
 async fn ask(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), digest: Digest) -> io::Result<bool> {
-    send_request(stream, digest).await?;
+    send_request(stream, &Begin { digest, pieces_of_bytes: None }).await?;
     let first = in_time(frame::read(stream)).await?;
     let first = first.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
     match first.kind {
@@ -239,8 +283,8 @@ impl Consensus {
     /// There is not enough room, or no member that answers has the content: then the last error of a member.
     pub async fn fetch_content(&self, blob: BlobRef, blobs: &BlobStore) -> io::Result<()> {
         let (consensus, store) = (self.clone(), blobs.clone());
-        let fetch = |_| async move {
-            let fetched = consensus.fetch(blob, &store).await;
+        let fetch = |progress| async move {
+            let fetched = consensus.fetch(blob, &store, &progress).await;
             meters::FETCHES.add(&[meters::result(&fetched)], 1);
             fetched.map_err(Arc::new)
         };
@@ -252,42 +296,43 @@ impl Consensus {
         }
     }
 
-    async fn fetch(&self, blob: BlobRef, blobs: &BlobStore) -> io::Result<()> {
-        blobs.make_room(blob.size_bytes.saturating_add(FREE_BYTES_MIN)).await;
-        let free = blobs.free_bytes().unwrap_or(u64::MAX);
-        if free < blob.size_bytes.saturating_add(FREE_BYTES_MIN) {
-            let text = format!(
-                "{free} free bytes are too few for {} bytes and the room that must stay free",
-                blob.size_bytes
-            );
-            return Err(io::Error::new(io::ErrorKind::StorageFull, text));
-        }
+    async fn fetch(
+        &self,
+        blob: BlobRef,
+        blobs: &BlobStore,
+        progress: &watch::Sender<PullProgress>,
+    ) -> io::Result<()> {
         if copy_from_agent(blob, blobs).await {
             return Ok(());
         }
-        let own = self.node();
-        let nodes: Vec<NodeId> = {
-            let state = self.replica().state();
-            let keepers = state.keepers(blob.digest);
-            let others = state.nodes().map(|node| node.id).filter(|node| *node != own);
-            let mut ranked: Vec<_> =
-                others.map(|node| (!keepers.contains(&node), node < own, node)).collect();
-            // First the nodes that keep it, and of these first the one after this node's own number, so that
-            // not all nodes ask the same one.
-            ranked.sort_unstable();
-            ranked.into_iter().map(|(.., node)| node).collect()
-        };
-        let members: Vec<_> = nodes.into_iter().map(|node| (node, self.name_of(node))).collect();
-        let settings = self.tuning.get().breaker;
-        let fetch = |node: NodeId| self.fetch_from(node, blob, blobs);
-        let node = first_sender(members, &self.breakers, settings, fetch).await?;
-        tracing::info!(digest = %blob.digest, node, bytes = blob.size_bytes, "content fetched");
+        let (digest, bytes, in_pieces) = (blob.digest, blob.size_bytes, blob.size_bytes > PIECE_BYTES);
+        let mut members = ranked(&self.replica().state(), self.node(), blob, in_pieces);
+        let (breakers, settings) = (&self.breakers, self.tuning.get().breaker);
+        if in_pieces {
+            let connect = |node| self.connect_to(node).boxed();
+            let fetch = Fetch { blob, blobs, connect: &connect, breakers, settings, progress };
+            match fetch.run(members.clone()).await? {
+                Outcome::Done(sent) => {
+                    let sent =
+                        sent.into_iter().map(|(node, pieces)| format!("{}:{pieces}", self.name_of(node)));
+                    let pieces = Vec::from_iter(sent).join(",");
+                    tracing::info!(%digest, bytes, pieces, "content fetched");
+                    return Ok(());
+                }
+                Outcome::Older(older) => members.retain(|member| older.contains(&member.node)),
+            }
+        }
+        check_room(blobs, bytes).await?;
+        let members = members.into_iter().map(|Member { node, name, .. }| (node, name)).collect();
+        let node =
+            first_sender(members, breakers, settings, |node| self.fetch_from(node, blob, blobs)).await?;
+        tracing::info!(%digest, node, bytes, "content fetched");
         Ok(())
     }
 
     async fn fetch_from(&self, node: NodeId, blob: BlobRef, blobs: &BlobStore) -> io::Result<bool> {
         let mut stream = in_time(self.peers.dialer.connect(node, None)).await?;
-        send_request(&mut stream, blob.digest).await?;
+        send_request(&mut stream, &Begin { digest: blob.digest, pieces_of_bytes: None }).await?;
         let reserve = Reserve::new(blobs.spool(), FREE_BYTES_MIN);
         let Some(path) = receive(&mut stream, blob, blobs.spool(), reserve).await? else { return Ok(false) };
         let blobs = blobs.clone();
@@ -326,9 +371,12 @@ mod tests {
     ) -> io::Result<Option<Vec<u8>>> {
         let reserve = Reserve::new(folder, free_bytes);
         let (mut ours, mut theirs) = tokio::io::duplex(1 << 10);
-        let request = serde_json::to_vec(&Begin { digest: blob.digest }).unwrap();
-        let (_, received) =
-            tokio::join!(serve(&mut theirs, &request, store), receive(&mut ours, blob, folder, reserve));
+        let request = serde_json::to_vec(&Begin { digest: blob.digest, pieces_of_bytes: None }).unwrap();
+        let places = Places::default();
+        let (_, received) = tokio::join!(
+            serve(&mut theirs, &request, store, &places),
+            receive(&mut ours, blob, folder, reserve)
+        );
         Ok(received?.map(|path| std::fs::read(&path).unwrap()))
     }
 
@@ -383,7 +431,7 @@ mod tests {
             let (mut ours, mut theirs) = tokio::io::duplex(PART_BYTES);
             let served = async {
                 let request = frame::read(&mut theirs).await.unwrap().unwrap();
-                serve(&mut theirs, &request.content, &store).await
+                serve(&mut theirs, &request.content, &store, &Places::default()).await
             };
             let asked = async {
                 let asked = super::ask(&mut ours, digest).await;

@@ -34,6 +34,10 @@ pub enum Kind {
     ContentPart,
     /// The end of the content, or the reply that there is none.
     ContentEnd,
+    /// Further hashes and pieces that a member has of the content, as JSON.
+    ContentOffer,
+    /// A request for bytes of the content. Its number is their offset, and its content their length.
+    ContentWant,
     /// HTTP/1.1 follows instead of frames.
     Requests,
     /// Comes before all other frames. Its number is the incarnation of the cluster to which the
@@ -60,6 +64,8 @@ impl Kind {
             Self::Rebuild => 10,
             Self::Greeting => 11,
             Self::Move => 12,
+            Self::ContentOffer => 13,
+            Self::ContentWant => 14,
         }
     }
 
@@ -70,6 +76,7 @@ impl Kind {
             Self::Call => "call",
             Self::SnapshotBegin | Self::SnapshotPart | Self::SnapshotEnd => "snapshot",
             Self::ContentBegin | Self::ContentPart | Self::ContentEnd => "content",
+            Self::ContentOffer | Self::ContentWant => "content",
             Self::Requests => "requests",
             Self::Rebuild => "rebuild",
             Self::Greeting => "greeting",
@@ -82,7 +89,8 @@ impl Kind {
     fn of(byte: u8) -> Option<Self> {
         let of_raft = [Self::Append, Self::Call, Self::SnapshotBegin, Self::SnapshotPart, Self::SnapshotEnd];
         let others = [Self::ContentBegin, Self::ContentPart, Self::ContentEnd, Self::Requests, Self::Rebuild];
-        of_raft.into_iter().chain(others).chain([Self::Greeting, Self::Move]).find(|kind| kind.byte() == byte)
+        let newer = [Self::Greeting, Self::Move, Self::ContentOffer, Self::ContentWant];
+        of_raft.into_iter().chain(others).chain(newer).find(|kind| kind.byte() == byte)
     }
 }
 

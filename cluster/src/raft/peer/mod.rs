@@ -4,7 +4,7 @@
 //! * `lane`: append requests in order, with many in flight
 //! * [`call`]: questions with answers in any order, with many in flight on one connection
 //! * [`snapshot`]: sends a snapshot, record by record
-//! * `content`: sends images and kernels by their digest
+//! * `content`: sends images and kernels by their digest; `pieces`: from several members at once
 //! * `senders`: chooses the members to ask for them
 //! * `client`: sends openraft's requests
 //! * [`server`]: serves the connections of other members
@@ -18,6 +18,7 @@ mod client;
 mod content;
 pub mod frame;
 mod lane;
+mod pieces;
 mod senders;
 pub mod server;
 pub mod snapshot;

@@ -1,13 +1,43 @@
-//! Asks one member after the other for content, through their circuit breakers.
+//! Ranks the members that may have content, and asks one after the other through their circuit breakers.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 
+use blixard_agent_api::BlobRef;
+
+use super::pieces::Member;
 use crate::resilience::{BreakerSettings, Breakers};
-use crate::state::NodeId;
+use crate::state::{NodeId, NodeStatus, State};
 
 /// Copies have breakers of their own, so that a damaged disk does not keep requests of users from a node.
-const KIND: &str = "copy";
+pub(super) const KIND: &str = "copy";
+
+/// The other members, in the order in which node `own` asks them. `in_pieces`: members that are still
+/// fetching the content can help.
+pub(super) fn ranked(state: &State, own: NodeId, blob: BlobRef, in_pieces: bool) -> Vec<Member> {
+    let keepers = BTreeSet::from_iter(state.keepers(blob.digest));
+    let mut likely = keepers.clone();
+    if in_pieces {
+        likely.extend(state.vms().filter(|vm| vm.all_pins().any(|it| it.image == blob)).map(|vm| vm.node));
+    }
+    let others = state.nodes().filter(|node| node.id != own);
+    let mut members = Vec::from_iter(others.map(|node| Member {
+        node: node.id,
+        name: node.name.clone(),
+        is_near: state.share_zone(own, node.id),
+        is_likely: likely.contains(&node.id),
+        is_doubtful: node.offer.status != NodeStatus::Up,
+    }));
+    // Among equals the one after this node's own number comes first, so that not all nodes ask the same one.
+    members
+        .sort_by_key(|it| (!it.is_likely, !it.is_near, !keepers.contains(&it.node), it.node < own, it.node));
+    members
+}
+
+/// The error if no member has failed.
+pub(super) fn nobody_has_it() -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, "no other node has it")
+}
 
 /// Calls `fetch` for these members in their order, until it returns true. Returns that member.
 ///
@@ -20,7 +50,7 @@ pub(super) async fn first_sender<F: Future<Output = io::Result<bool>>>(
     fetch: impl Fn(NodeId) -> F,
 ) -> io::Result<NodeId> {
     let mut waiting: VecDeque<_> = members.into_iter().map(|(node, name)| (node, name, false)).collect();
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "no other node has it");
+    let mut last = nobody_has_it();
     while let Some((node, name, was_skipped)) = waiting.pop_front() {
         let attempt = match breakers.admit(KIND, &name, settings) {
             Ok(attempt) => attempt,

@@ -35,8 +35,6 @@ const FIRST_MAX: Duration = Duration::from_secs(10);
 const LEADER_MAX: Duration = Duration::from_secs(1);
 /// How long a node is served that only other members vouch for.
 const VOUCHED_MAX: Duration = Duration::from_secs(10);
-/// Most members that get content at a time. Others wait, and ask elsewhere when that takes too long.
-const SERVED_MAX: usize = 8;
 /// Append requests that are read ahead.
 const REQUESTS_AHEAD: usize = 64;
 
@@ -59,7 +57,7 @@ pub struct PeerServer {
     folder: PathBuf,
     /// Content for other members, and the limit of how many get it at a time.
     blobs: BlobStore,
-    serving: Arc<Semaphore>,
+    serving: Arc<content::Places>,
     /// Accepts the connections with requests of users.
     requests: mpsc::Sender<Box<dyn Stream>>,
     /// Accepts the connections for moves.
@@ -77,7 +75,7 @@ impl PeerServer {
         requests: mpsc::Sender<Box<dyn Stream>>,
         stop: CancellationToken,
     ) -> Self {
-        let serving = Arc::new(Semaphore::new(SERVED_MAX));
+        let serving = Arc::default();
         Self { consensus, cluster, folder, blobs, serving, requests, moves: None, stop }
     }
 
@@ -197,8 +195,7 @@ impl PeerServer {
             Kind::Call => self.calls(stream, first, node).await,
             Kind::SnapshotBegin => self.snapshot(stream, &first, node).await,
             Kind::ContentBegin => {
-                let _place = self.serving.acquire().await.map_err(io::Error::other)?;
-                content::serve(&mut stream, &first.content, &self.blobs).await?;
+                content::serve(&mut stream, &first.content, &self.blobs, &self.serving).await?;
                 stream.shutdown().await
             }
             Kind::Requests => self.requests(stream, node).await,
