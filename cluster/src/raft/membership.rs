@@ -216,6 +216,11 @@ impl Consensus {
         self.raft.voter_ids().any(|voter| voter == node)
     }
 
+    /// All nodes for which [`Self::votes`] is true.
+    pub fn voter_ids(&self) -> BTreeSet<NodeId> {
+        self.raft.voter_ids().collect()
+    }
+
     /// Waits until it is agreed that a node does not vote. Returns false if this member has not learned that
     /// within `time`.
     pub async fn votes_no_more(&self, node: NodeId, time: Duration) -> bool {

@@ -59,7 +59,7 @@ impl Api {
 
     /// The checks of this host.
     async fn examine(&self) -> Vec<Finding> {
-        let root = std::path::Path::new("/");
+        let (root, voters) = (std::path::Path::new("/"), self.consensus.voter_ids());
         let own = tokio::task::spawn_blocking(move || {
             let mut findings = blixard_doctor::examine(root);
             // The node is not allowed to use netlink, so it only checks that nft is installed.
@@ -93,6 +93,8 @@ impl Api {
         findings.extend(self.stored_value_findings());
         findings.extend(chain);
         findings.extend(self.mesh_findings());
+        findings
+            .extend(super::zones::majority(&self.consensus.replica().state(), |node| voters.contains(&node)));
         findings.extend(storages::view::findings(&self.consensus.replica().state(), self.consensus.node()));
         findings.extend(super::restore::reminder(&self.consensus.replica().state()));
         findings

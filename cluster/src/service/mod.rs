@@ -71,6 +71,7 @@ pub(crate) mod vms;
 pub(crate) mod volumes;
 pub(crate) mod wait;
 mod watch;
+mod zones;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
