@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use blixard_service::table;
+use serde::Deserialize;
 
 use crate::resilience::{BreakerSettings, Retry};
 use crate::watch;
@@ -58,7 +60,7 @@ table! {
 }
 
 table! {
-    /// The table `[rate-limits]`.
+    /// The numbers of the table `[rate-limits]`.
     pub struct RateLimits {
         /// Requests per second with one token, or of one user whom `socket-access` limits; 0 is without
         /// limit.
@@ -67,6 +69,38 @@ table! {
         per_project = 0, 0..=1_000_000;
         /// The requests of so many seconds may come at once.
         burst_seconds = 5, 1..=3600;
+    }
+}
+
+/// The allowed values in `rate-limits.per-action`.
+pub const ACTION_RATES: RangeInclusive<f64> = 0.001..=1_000_000.0;
+
+/// The table `[rate-limits]`: its [`RateLimits`], and the rates of actions.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub struct RateSettings {
+    per_token: u32,
+    per_project: u32,
+    burst_seconds: u32,
+    /// Requests per second of one caller, by the name of their action.
+    pub per_action: BTreeMap<String, f64>,
+}
+
+impl Default for RateSettings {
+    fn default() -> Self {
+        let RateLimits { per_token, per_project, burst_seconds } = RateLimits::default();
+        Self { per_token, per_project, burst_seconds, per_action: BTreeMap::new() }
+    }
+}
+
+impl RateSettings {
+    /// Its numbers.
+    pub fn numbers(&self) -> RateLimits {
+        RateLimits {
+            per_token: self.per_token,
+            per_project: self.per_project,
+            burst_seconds: self.burst_seconds,
+        }
     }
 }
 
@@ -103,6 +137,8 @@ pub struct Tuning {
     pub timeouts: Timeouts,
     /// Limits of callers and projects.
     pub rate_limits: RateLimits,
+    /// See [`RateSettings::per_action`].
+    pub action_rates: BTreeMap<String, f64>,
     /// What is kept.
     pub retention: Retention,
     /// How calls are repeated.

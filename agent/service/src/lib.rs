@@ -57,8 +57,9 @@ impl Program {
     }
 
     fn is_live(&self, key: &str) -> bool {
-        let table = key.split('.').next().unwrap_or(key);
-        log::LIVE.contains(&key) || self.live.contains(&key) || self.live.contains(&table)
+        let covers =
+            |live: &&str| key.strip_prefix(live).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
+        log::LIVE.contains(&key) || self.live.iter().any(covers)
     }
 
     /// The numbers in its tables, by their whole keys.

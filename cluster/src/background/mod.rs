@@ -29,7 +29,7 @@
 //! * `audit`, `audit_notes`: trim and complete the audit log, and add requests that change nothing
 //! * `stored_values`: keeps the encryption of this node's files up to date
 //! * `sweep`, `reserve`: remove content that is not needed, and keep a reserve of disk space
-//! * `telemetry`, `vm_metrics`, `starts`: metrics and spans of the host, its VMs and their starts
+//! * `telemetry`, `vm_metrics`, `metric_export`, `starts`: metrics and spans, and their export
 //! * `usage`: keeps the history of the host and its VMs, and reports anomalies
 //!
 //! `driver` starts, names and stops these tasks. It also runs the main loops of other parts: the listeners of
@@ -57,6 +57,7 @@ pub mod lease_file;
 pub mod membership;
 pub(crate) mod memory_keys;
 pub(crate) mod mesh;
+mod metric_export;
 pub mod moves;
 pub(crate) mod paths;
 pub(crate) mod replicas;

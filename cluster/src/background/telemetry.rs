@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use super::driver::Driver;
-use super::{starts, usage, vm_metrics};
+use super::{metric_export, starts, usage, vm_metrics};
 use crate::errors::chain;
 use crate::service::Shared;
 use crate::telemetry::export::{ExportError, Exporter};
@@ -30,6 +30,7 @@ pub fn start(
     driver
         .start("trace export", |stop| export(Arc::clone(api), exporter, settings, traces.subscribe(), stop));
     driver.start("VM metrics", |stop| vm_metrics::read(Arc::clone(api), metrics.subscribe(), stop));
+    driver.start("metric export", |stop| metric_export::run(Arc::clone(api), metrics.subscribe(), stop));
     driver.start("usage", |stop| usage::run(Arc::clone(api), metrics.subscribe(), stop));
     driver.start("VM starts", |stop| starts::follow(Arc::clone(api), stop));
     Ok(())

@@ -33,3 +33,8 @@ mod write_timeout;
 
 pub(crate) use self::finish::refused;
 pub use self::rest::router;
+
+/// Whether requests have this action as their own.
+pub(crate) fn has_endpoint(action: blixard_api::action::Action) -> bool {
+    routes::all().flat_map(|route| route.entries).any(|entry| entry.declaration.action == action)
+}

@@ -62,7 +62,9 @@ fn mount(router: Router<Shared>, route: Route) -> Router<Shared> {
 }
 
 async fn wrong_path(State(api): State<Shared>, request: Request) -> Failure {
-    rates::limit(&api, &sender(&request), "").err().unwrap_or_else(|| undeclared::path(&request))
+    rates::limit(&api, &sender(&request), "", blixard_api::action::Action::Other)
+        .err()
+        .unwrap_or_else(|| undeclared::path(&request))
 }
 
 /// The layer that looks up the rights of a user of this host, where the node's settings limit some of them.

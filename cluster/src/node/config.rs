@@ -26,7 +26,7 @@ use crate::resilience::{BreakerSettings, Retry};
 use crate::setting_rules::{has_own_port, is_name, within};
 use crate::state::{LEASE_MS, LEASES_MS};
 use crate::telemetry::settings::{MetricsSettings, TraceSettings};
-use crate::tuning::{Limits, Live, RateLimits, Retention, Timeouts, Tuning};
+use crate::tuning::{Limits, Live, RateLimits, RateSettings, Retention, Timeouts, Tuning};
 use crate::watch;
 
 /// The allowed values of the timeouts in `[registries]`.
@@ -56,6 +56,10 @@ pub static PROGRAM: Program = Program {
         "metrics.interval-ms",
         "metrics.device-vms",
         "metrics.history-interval-ms",
+        "metrics.endpoint",
+        "metrics.headers",
+        "metrics.ca-files",
+        "metrics.timeout-ms",
         HOOK_TIMEOUTS,
     ],
     tables: &[
@@ -194,7 +198,7 @@ pub struct Options {
     /// The table `[rate-limits]`.
     #[arg(skip)]
     #[serde(default)]
-    pub rate_limits: RateLimits,
+    pub rate_limits: RateSettings,
     /// The table `[retention]`.
     #[arg(skip)]
     #[serde(default)]
@@ -339,8 +343,8 @@ impl Config {
             self.tuning.set(Arc::new(Tuning { hook_timeouts_ms, ..Tuning::clone(&new.tuning.get()) }));
             self.traces.send_replace(TraceSettings::clone(&new.traces.borrow()));
             self.metrics.send_if_modified(|metrics| {
-                let wanted = MetricsSettings { listen: metrics.listen, ..*new.metrics.borrow() };
-                std::mem::replace(metrics, wanted) != wanted
+                let wanted = MetricsSettings { listen: metrics.listen, ..new.metrics.borrow().clone() };
+                std::mem::replace(metrics, wanted) != *metrics
             });
         })
     }
@@ -365,7 +369,8 @@ impl Options {
             resolvers,
             limits,
             timeouts,
-            rate_limits,
+            rate_limits: rate_limits.numbers(),
+            action_rates: rate_limits.per_action,
             retention,
             retry,
             breaker,

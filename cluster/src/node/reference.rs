@@ -1,4 +1,4 @@
-//! The rows of `[metrics]`, `[registries]` and `[traces]` in `docs/settings.md`.
+//! The rows of `[metrics]`, `[registries]`, `[traces]` and `[rate-limits.per-action]` in `docs/settings.md`.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -10,6 +10,7 @@ use super::config::REGISTRY_TIMEOUTS_MS;
 use crate::telemetry::settings::{
     DEVICE_VMS, EXPORT_TIMEOUTS_MS, INTERVALS_MS, MetricsSettings, SAMPLE_RATIOS, TraceSettings,
 };
+use crate::tuning::ACTION_RATES;
 
 /// Returns the rows. Numbers have the defaults and the ranges that the node uses.
 pub fn described() -> Vec<Described> {
@@ -25,7 +26,7 @@ pub fn described() -> Vec<Described> {
             "metrics.interval-ms",
             &INTERVALS_MS,
             metrics.interval_ms,
-            "Time between two readings of the host and its VMs",
+            "Time between two readings of the host and its VMs, and between two exports",
         ),
         number("metrics.device-vms", &DEVICE_VMS, metrics.device_vms, "Most VMs whose devices have metrics"),
         number(
@@ -33,6 +34,25 @@ pub fn described() -> Vec<Described> {
             &INTERVALS_MS,
             metrics.history_interval_ms,
             "Time between two samples for graphs and anomalies",
+        ),
+        text("metrics.endpoint", "`URL`", "none: no export", "Collector that takes OTLP over HTTP"),
+        text("metrics.headers", "a table", "none", "Headers of each request to the collector"),
+        text("metrics.ca-files", "a list of `FILE`", "none", "Further certificate authorities (PEM)"),
+        number(
+            "metrics.timeout-ms",
+            &EXPORT_TIMEOUTS_MS,
+            metrics.timeout_ms,
+            "Longest time for one request to the collector",
+        ),
+        text(
+            "rate-limits.per-action",
+            &format!(
+                "a table of `\"ACTION\" = RATE`, each {} to {}",
+                ACTION_RATES.start(),
+                ACTION_RATES.end()
+            ),
+            "none",
+            "Requests per second for this action with one token, or of one user whom `socket-access` limits",
         ),
         text(
             "registries.mirrors",

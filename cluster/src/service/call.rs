@@ -129,9 +129,9 @@ pub(crate) async fn admit<R: Send + 'static, F: Future<Output = Result<R, Failur
     // Boxed before it is wrapped, because each wrapper would copy it.
     let work = Box::pin(async move {
         let (api, sender) = (&api, &sender);
-        let ((project, name), endpoint) = (asked.object(), asked.endpoint());
+        let ((project, name), endpoint, action) = (asked.object(), asked.endpoint(), asked.action());
         let permitted = move |caller| async move {
-            rates::limit(api, sender, &project)?;
+            rates::limit(api, sender, &project, action)?;
             work(Context {
                 api: Arc::clone(api),
                 sender: Arc::clone(sender),

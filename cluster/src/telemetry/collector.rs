@@ -1,23 +1,23 @@
-//! The HTTP client of the OTLP exporter. It applies the node's settings, its retry policy and `Retry-After`.
+//! The HTTP client for OTLP. It applies the node's settings, its retry policy and `Retry-After`.
 
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use async_trait::async_trait;
-use blixard_http_client::{Client, Error, Url, retry_after};
+use blixard_http_client::trust::{Roots, Trust};
+use blixard_http_client::{Client, Error, Options, Url, retry_after};
 use blixard_util::locks::ignore_poison;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use opentelemetry_http::{HttpClient, HttpError};
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use opentelemetry_sdk::error::OTelSdkError;
-use prost::Message;
 use tokio::time::Instant;
 
-use super::settings::TraceSettings;
+use super::export::ExportError;
+use super::settings::{Destination, authorities};
 use crate::tuning::Live;
 
 /// Longest pause that the collector can ask for.
@@ -25,7 +25,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 /// Longest response in bytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// Why the collector has not confirmed spans.
+/// Why the collector has not confirmed a request.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unsent {
     #[error("cannot connect to the collector")]
@@ -41,7 +41,7 @@ pub(super) enum Unsent {
 }
 
 impl Unsent {
-    /// Whether the collector has not taken the spans, and may take them later. OTLP lists the statuses.
+    /// Whether the collector has not taken the request, and may take it later. OTLP lists the statuses.
     fn is_transient(&self) -> bool {
         match self {
             Self::Connect(_) => true,
@@ -56,6 +56,9 @@ impl Unsent {
     }
 }
 
+/// Reads from a response how many spans or points the collector has rejected.
+pub(super) type Rejected = fn(Bytes) -> Option<i64>;
+
 /// Sends the requests of one exporter, one at a time.
 pub(super) struct Collector {
     url: Url,
@@ -65,7 +68,8 @@ pub(super) struct Collector {
     headers: HeaderMap,
     timeout: Duration,
     tuning: Live,
-    /// The end of the pause that the collector has asked for. It also applies to later spans.
+    rejected: Rejected,
+    /// The end of the pause that the collector has asked for. It also applies to later requests.
     not_before: Mutex<Instant>,
     outcome: Mutex<Option<Result<u64, Unsent>>>,
 }
@@ -80,8 +84,7 @@ impl fmt::Debug for Collector {
 impl HttpClient for Collector {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         // The exporter always adds the headers of `OTEL_EXPORTER_OTLP_HEADERS`, so its headers are not sent.
-        let (body, retry) = (request.into_body(), self.tuning.get().retry);
-        let sent = retry.run(|| self.post_when_allowed(body.clone()), Unsent::is_transient).await;
+        let sent = self.send(request.into_body()).await;
         let response = match &sent {
             Ok(_) => Ok(Response::new(Bytes::new())),
             Err(error) => Err(HttpError::from(error.to_string())),
@@ -92,17 +95,33 @@ impl HttpClient for Collector {
 }
 
 impl Collector {
+    /// The client for a destination, if it has an endpoint.
     pub(super) fn new(
-        url: Url,
-        host: String,
-        client: Client,
-        settings: &TraceSettings,
-        tuning: Live,
-    ) -> Self {
-        let (mut headers, timeout) = (settings.headers.valid(), Duration::from_millis(settings.timeout_ms));
+        to: Destination<'_>,
+        rejected: Rejected,
+        tuning: &Live,
+    ) -> Result<Option<Self>, ExportError> {
+        let Some((uri, url)) = to.url() else { return Ok(None) };
+        let trust = url.tls.then(|| trust(to)).transpose()?;
+        let mut headers = to.headers.valid();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
-        let (not_before, outcome) = (Mutex::new(Instant::now()), Mutex::new(None));
-        Self { url, host, client, headers, timeout, tuning, not_before, outcome }
+        Ok(Some(Self {
+            url,
+            host: uri.host().unwrap_or_default().to_owned(),
+            client: Client::new(Options { trust, ..Options::default() }),
+            headers,
+            timeout: Duration::from_millis(to.timeout_ms),
+            tuning: tuning.clone(),
+            rejected,
+            not_before: Mutex::new(Instant::now()),
+            outcome: Mutex::new(None),
+        }))
+    }
+
+    /// Sends a request, with retries. Returns how many of its spans or points the collector has rejected.
+    pub(super) async fn send(&self, body: Bytes) -> Result<u64, Unsent> {
+        let retry = self.tuning.get().retry;
+        retry.run(|| self.post_when_allowed(body.clone()), Unsent::is_transient).await
     }
 
     /// How many spans of the last request the collector has rejected, or why the request has failed. The
@@ -122,7 +141,7 @@ impl Collector {
         sent
     }
 
-    /// Sends one request. Returns how many of its spans the collector has rejected.
+    /// Sends one request. Returns how many of its spans or points the collector has rejected.
     async fn post(&self, body: Bytes) -> Result<u64, Unsent> {
         let mut request = Request::new(body);
         (*request.method_mut(), *request.headers_mut()) = (Method::POST, self.headers.clone());
@@ -136,8 +155,17 @@ impl Collector {
             return Err(Unsent::Status { status: response.status(), retry_after });
         }
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await.ok();
-        let answer = body.and_then(|body| ExportTraceServiceResponse::decode(body.to_bytes()).ok());
-        let rejected = answer.and_then(|answer| answer.partial_success).map(|part| part.rejected_spans);
+        let rejected = body.and_then(|body| (self.rejected)(body.to_bytes()));
         Ok(rejected.and_then(|count| u64::try_from(count).ok()).unwrap_or(0))
     }
+}
+
+/// Trusts the certificate authorities of the host and of `ca-files`.
+fn trust(Destination { table, ca_files, .. }: Destination<'_>) -> Result<Trust, ExportError> {
+    let mut own = vec![];
+    for file in ca_files {
+        let wrong = |reason: String| ExportError::Authorities { table, file: file.clone(), reason };
+        own.extend(authorities(file).map_err(wrong)?);
+    }
+    Trust::fixed(Roots::HostAnd(own)).map_err(|error| ExportError::Tls(table, error))
 }

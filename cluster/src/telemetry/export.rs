@@ -4,19 +4,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_http_client::trust::{Roots, Trust, TrustError};
-use blixard_http_client::{Client, Options};
+use blixard_http_client::trust::TrustError;
+use bytes::Bytes;
 use opentelemetry_otlp::{
     ExporterBuildError, Protocol, RetryPolicy, SpanExporter, WithExportConfig, WithHttpConfig,
 };
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SpanData, SpanExporter as _};
+use prost::Message;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::collector::{Collector, Unsent};
 use super::meters::SPANS;
-use super::settings::{TraceSettings, authorities};
+use super::settings::TraceSettings;
 use super::tracers::{self, Ended};
 use crate::errors::chain;
 use crate::resilience::Breakers;
@@ -29,20 +31,22 @@ const GATHER: Duration = Duration::from_millis(500);
 /// Longest time for the last spans when the node stops.
 const LAST_MAX: Duration = Duration::from_millis(300);
 
-/// Why traces cannot be exported.
+/// Why traces or metrics cannot be exported.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
     /// A file of `ca-files` cannot be used.
-    #[error("cannot read certificate authorities from {} (traces.ca-files): {reason}", file.display())]
+    #[error("cannot read certificate authorities from {} ({table}.ca-files): {reason}", file.display())]
     Authorities {
+        /// The table of the settings.
+        table: &'static str,
         /// The file.
         file: PathBuf,
         /// What is wrong with it.
         reason: String,
     },
     /// See [`TrustError`].
-    #[error("cannot set up TLS for the collector of traces")]
-    Tls(#[from] TrustError),
+    #[error("cannot set up TLS for the collector of {0}")]
+    Tls(&'static str, #[source] TrustError),
     /// See [`ExporterBuildError`].
     #[error("cannot set up the exporter of traces")]
     Exporter(#[from] ExporterBuildError),
@@ -64,11 +68,10 @@ impl Exporter {
     /// # Errors
     /// See [`ExportError`].
     pub fn begin(settings: &TraceSettings, node: &str, tuning: &Live) -> Result<Option<Self>, ExportError> {
-        let Some((url, target)) = settings.url() else { return Ok(None) };
-        let trust = target.tls.then(|| trust(&settings.ca_files)).transpose()?;
-        let client = Client::new(Options { trust, ..Options::default() });
-        let host = url.host().unwrap_or_default().to_owned();
-        let collector = Arc::new(Collector::new(target, host, client, settings, tuning.clone()));
+        let collector = Collector::new(settings.destination(), rejected, tuning)?.map(Arc::new);
+        let Some((collector, (url, _))) = collector.zip(settings.destination().url()) else {
+            return Ok(None);
+        };
         let otlp = SpanExporter::builder()
             .with_http()
             .with_protocol(Protocol::HttpBinary)
@@ -147,12 +150,6 @@ fn by_service(batch: Vec<Ended>) -> Vec<(Arc<Resource>, Vec<SpanData>)> {
     parts
 }
 
-/// Trusts the certificate authorities of the host and of these files.
-fn trust(files: &[PathBuf]) -> Result<Trust, ExportError> {
-    let mut own = vec![];
-    for file in files {
-        let wrong = |reason: String| ExportError::Authorities { file: file.clone(), reason };
-        own.extend(authorities(file).map_err(wrong)?);
-    }
-    Ok(Trust::fixed(Roots::HostAnd(own))?)
+fn rejected(response: Bytes) -> Option<i64> {
+    Some(ExportTraceServiceResponse::decode(response).ok()?.partial_success?.rejected_spans)
 }

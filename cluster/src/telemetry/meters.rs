@@ -43,6 +43,7 @@ families! { COUNTERS of Counter:
     VMM_FAILURES = "blixard_vmm_failures_total", "VMMs that ended by a fault of their own", &["reason"];
     AGENT_RESTARTS = "blixard_agent_restarts_total", "Restarts of the agent that this node has seen", &[];
     SPANS = "blixard_trace_spans_total", "Spans for the collector, by result", &["result"];
+    POINTS = "blixard_metric_points_total", "Points of metrics for the collector, by result", &["result"];
 }
 
 families! { HISTOGRAMS of Histogram:
@@ -69,7 +70,7 @@ pub fn prepare() -> Result<(), prometheus::Error> {
     let registry = Registry::new();
     COUNTERS.iter().try_for_each(|family| registry.register(Box::new(family.make()?)))?;
     HISTOGRAMS.iter().try_for_each(|family| registry.register(Box::new(family.make()?)))?;
-    let results: [(&Counter, &[&str]); 9] = [
+    let results: [(&Counter, &[&str]); 10] = [
         (&PROPOSALS, &["applied", "refused", "failed"]),
         (&DECISIONS, &["placed", "preempting", "no_room"]),
         (&PULLS, &["done", "failed"]),
@@ -79,6 +80,7 @@ pub fn prepare() -> Result<(), prometheus::Error> {
         (&STARTS, &["ready", "failed", "stopped"]),
         (&VMM_FAILURES, &["internal", "forbidden"]),
         (&SPANS, &["exported", "failed", "dropped"]),
+        (&POINTS, &["exported", "failed"]),
     ];
     for (counter, results) in results {
         results.iter().for_each(|result| counter.add(&[result], 0));
@@ -95,6 +97,8 @@ pub fn result<T, E>(result: &Result<T, E>) -> &'static str {
 
 /// Writes all families.
 pub fn write(text: &mut Text) {
+    text.counted_since(super::process::began_ms());
     COUNTERS.iter().for_each(|family| family.write(text));
     HISTOGRAMS.iter().for_each(|family| family.write(text));
+    text.counted_since(None);
 }

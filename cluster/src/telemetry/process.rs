@@ -62,6 +62,11 @@ pub fn began(folder: &Path) {
     after_panic(|| change(|runs| runs.panics = runs.panics.saturating_add(1)));
 }
 
+/// When this run began, in milliseconds of Unix time.
+pub(super) fn began_ms() -> Option<u64> {
+    RUN.get().map(|run| run.began_ms)
+}
+
 /// Records that this run has stopped because it was asked to.
 pub fn stopped() {
     change(|runs| runs.running = false);
@@ -77,7 +82,7 @@ pub fn write(text: &mut Text) {
     text.if_known("blixard_node_crashes_total", help, runs.map(|runs| runs.crashes));
     let help = "Panics of the node, also in earlier runs";
     text.if_known("blixard_node_panics_total", help, runs.map(|runs| runs.panics));
-    let began = RUN.get().map(|run| from_ms(run.began_ms));
+    let began = began_ms().map(from_ms);
     text.if_known("process_start_time_seconds", "Start of the process in Unix time", began);
 
     let read = |name: &str| fs::read_to_string(Path::new("/proc/self").join(name)).unwrap_or_default();

@@ -22,18 +22,19 @@ pub const INTERVALS_MS: RangeInclusive<u64> = 100..=3_600_000;
 pub const DEVICE_VMS: RangeInclusive<u64> = 0..=10_000;
 /// The allowed values of `traces.sample-ratio`.
 pub const SAMPLE_RATIOS: RangeInclusive<f64> = 0.0..=1.0;
-/// The allowed values of `traces.timeout-ms`.
+/// The allowed values of `traces.timeout-ms` and `metrics.timeout-ms`.
 pub const EXPORT_TIMEOUTS_MS: RangeInclusive<u64> = 100..=120_000;
+const EXPORT_TIMEOUT_MS: u64 = 10_000;
 
-/// Where metrics are served, and how VMs are read for them.
-#[derive(Debug, Clone, Copy, PartialEq, Deserialize, Validate)]
+/// Where metrics are served and sent, and how VMs are read for them.
+#[derive(Debug, Clone, PartialEq, Deserialize, Validate)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 #[garde(context(Ports as taken))]
 pub struct MetricsSettings {
     /// An address that serves only `/metrics` and health probes, without TLS and without a token.
     #[garde(inner(custom(has_own_port(*taken))))]
     pub listen: Option<SocketAddr>,
-    /// Time between two readings of the host and its VMs, in milliseconds.
+    /// Time between two readings of the host and its VMs, and between two exports, in milliseconds.
     #[garde(custom(within(INTERVALS_MS)))]
     pub interval_ms: u64,
     /// Most VMs whose devices have metrics.
@@ -42,11 +43,32 @@ pub struct MetricsSettings {
     /// Time between two samples in the history of the host and its VMs, in milliseconds.
     #[garde(custom(within(INTERVALS_MS)))]
     pub history_interval_ms: u64,
+    /// URL of a collector that takes OTLP over HTTP. Without it metrics are only served.
+    #[garde(inner(custom(is_collector(self.destination()))))]
+    pub endpoint: Option<String>,
+    /// Headers of each request to the collector.
+    #[garde(custom(are_headers))]
+    pub headers: Headers,
+    /// Files with further certificate authorities (PEM).
+    #[garde(inner(custom(has_authorities)))]
+    pub ca_files: Vec<PathBuf>,
+    /// Longest time for one request to the collector, in milliseconds.
+    #[garde(custom(within(EXPORT_TIMEOUTS_MS)))]
+    pub timeout_ms: u64,
 }
 
 impl Default for MetricsSettings {
     fn default() -> Self {
-        Self { listen: None, interval_ms: 30_000, device_vms: 256, history_interval_ms: 30_000 }
+        Self {
+            listen: None,
+            interval_ms: 30_000,
+            device_vms: 256,
+            history_interval_ms: 30_000,
+            endpoint: None,
+            headers: Headers::default(),
+            ca_files: Vec::new(),
+            timeout_ms: EXPORT_TIMEOUT_MS,
+        }
     }
 }
 
@@ -55,7 +77,7 @@ impl Default for MetricsSettings {
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct TraceSettings {
     /// URL of a collector that takes OTLP over HTTP. Without it no trace is recorded.
-    #[garde(inner(custom(is_collector(self))))]
+    #[garde(inner(custom(is_collector(self.destination()))))]
     pub endpoint: Option<String>,
     /// Headers of each request to the collector.
     #[garde(custom(are_headers))]
@@ -74,7 +96,7 @@ pub struct TraceSettings {
 impl Default for TraceSettings {
     fn default() -> Self {
         let (headers, ca_files) = (Headers::default(), Vec::new());
-        Self { endpoint: None, headers, ca_files, sample_ratio: 1.0, timeout_ms: 10_000 }
+        Self { endpoint: None, headers, ca_files, sample_ratio: 1.0, timeout_ms: EXPORT_TIMEOUT_MS }
     }
 }
 
@@ -102,9 +124,9 @@ fn header(name: &str, value: &str) -> Option<(HeaderName, HeaderValue)> {
     Some((name.parse().ok()?, value))
 }
 
-fn is_collector<C>(settings: &TraceSettings) -> impl FnOnce(&str, &C) -> garde::Result {
+fn is_collector<C>(destination: Destination<'_>) -> impl FnOnce(&str, &C) -> garde::Result {
     let allowed = "a URL such as https://collector.example:4318, without user and password";
-    move |_, _| require_table(settings.url().is_some(), "is not such a URL", allowed)
+    move |_, _| require_table(destination.url().is_some(), "is not such a URL", allowed)
 }
 
 fn are_headers<C>(headers: &Headers, _: &C) -> garde::Result {
@@ -118,13 +140,50 @@ fn has_authorities<C>(file: &Path, _: &C) -> garde::Result {
     authorities(file).map(drop).map_err(|reason| wrong(file.display(), &reason, allowed))
 }
 
+/// The settings that traces and metrics have for their collectors.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Destination<'a> {
+    /// The name of the table, which is also that of the signal in OTLP.
+    pub table: &'static str,
+    endpoint: Option<&'a str>,
+    pub headers: &'a Headers,
+    pub ca_files: &'a [PathBuf],
+    pub timeout_ms: u64,
+}
+
+impl MetricsSettings {
+    pub(super) fn destination(&self) -> Destination<'_> {
+        let Self { endpoint, headers, ca_files, timeout_ms, .. } = self;
+        Destination {
+            table: "metrics",
+            endpoint: endpoint.as_deref(),
+            headers,
+            ca_files,
+            timeout_ms: *timeout_ms,
+        }
+    }
+}
+
 impl TraceSettings {
-    /// The URL that spans are sent to, for the exporter and for the client. An endpoint without a path gets
+    pub(super) fn destination(&self) -> Destination<'_> {
+        let Self { endpoint, headers, ca_files, timeout_ms, .. } = self;
+        Destination {
+            table: "traces",
+            endpoint: endpoint.as_deref(),
+            headers,
+            ca_files,
+            timeout_ms: *timeout_ms,
+        }
+    }
+}
+
+impl Destination<'_> {
+    /// The URL of requests, for the exporter and for the client. An endpoint without a path gets
     /// the one that OTLP defines.
     pub(super) fn url(&self) -> Option<(Uri, Url)> {
-        let mut url: Uri = self.endpoint.as_ref()?.parse().ok()?;
+        let mut url: Uri = self.endpoint?.parse().ok()?;
         if (url.path(), url.query()) == ("/", None) {
-            url = format!("{url}v1/traces").parse().ok()?;
+            url = format!("{url}v1/{}", self.table).parse().ok()?;
         }
         Url::configured(&url.to_string()).ok().map(|target| (url, target))
     }
@@ -144,7 +203,7 @@ mod tests {
 
     fn url(endpoint: &str) -> Option<String> {
         let settings = TraceSettings { endpoint: Some(endpoint.into()), ..TraceSettings::default() };
-        settings.url().map(|(url, _)| url.to_string())
+        settings.destination().url().map(|(url, _)| url.to_string())
     }
 
     #[test]

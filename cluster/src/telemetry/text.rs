@@ -5,6 +5,8 @@
 
 use std::fmt::{Display, Write};
 
+use super::otlp::{Request, Requests};
+
 /// A text format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
@@ -59,12 +61,29 @@ pub type Labels<'a> = &'a [(&'a str, &'a str)];
 pub struct Text {
     format: Format,
     text: String,
+    /// Gets everything instead of the text.
+    for_collector: Option<Requests>,
 }
 
 impl Text {
     /// An empty text with room for this many bytes.
     pub fn new(format: Format, bytes: usize) -> Self {
-        Self { format, text: String::with_capacity(bytes) }
+        Self { format, text: String::with_capacity(bytes), for_collector: None }
+    }
+
+    /// Adds the metrics to `requests` instead of writing them.
+    pub fn for_collector(requests: Requests) -> Self {
+        Self { for_collector: Some(requests), ..Self::new(Format::Prometheus, 0) }
+    }
+
+    /// Returns the requests of [`Self::for_collector`].
+    pub fn into_requests(self) -> Vec<Request> {
+        self.for_collector.map(Requests::finish).unwrap_or_default()
+    }
+
+    /// Tells a collector when the following counters were 0, in milliseconds of Unix time.
+    pub fn counted_since(&mut self, ms: Option<u64>) {
+        self.for_collector.iter_mut().for_each(|requests| requests.counted_since(ms));
     }
 
     /// Begins a family of counters if the name ends in `_total`, and else one of gauges.
@@ -83,6 +102,9 @@ impl Text {
 
     /// Adds a sample to the present family.
     pub fn sample(&mut self, name: &str, labels: Labels<'_>, value: impl Display) {
+        if let Some(requests) = &mut self.for_collector {
+            return value.to_string().parse().into_iter().for_each(|value| requests.number(labels, value));
+        }
         self.series(name, "", labels, None);
         self.add(format_args!(" {value}\n"));
     }
@@ -122,6 +144,9 @@ impl Text {
         buckets: impl IntoIterator<Item = Bucket>,
         sum: impl Display,
     ) {
+        if let Some(requests) = &mut self.for_collector {
+            return requests.histogram(labels, buckets, sum.to_string().parse().ok());
+        }
         let mut all = 0;
         for Bucket { bound, count, exemplar } in buckets {
             let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".to_owned() };
@@ -148,6 +173,9 @@ impl Text {
     }
 
     fn head(&mut self, name: &str, kind: &str, help: &str) {
+        if let Some(requests) = &mut self.for_collector {
+            return requests.head(name, kind, help);
+        }
         self.add(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
         let unit = name.rsplit('_').next().filter(|unit| ["seconds", "bytes"].contains(unit));
         if let (Some(unit), Format::OpenMetrics) = (unit, self.format) {

@@ -409,6 +409,33 @@ fn tokens_and_projects_beyond_their_rates_get_429_and_others_do_not() {
 }
 
 #[test]
+fn an_action_beyond_its_rate_gets_429_and_other_actions_and_tokens_do_not() {
+    let (node, file) = configured("[rate-limits.per-action]\n'vm:list' = 0.001\n'image:read' = 0.001");
+    let port = Port::of(&node);
+    let [busy, other] = ["busy", "other"].map(|name| token(&node, name, &json!({"role": "viewer"})));
+    let get = |token, path| port.ask(token, "GET", path, "");
+    assert_eq!(get(&busy, VMS).status, 200);
+    let refusal = get(&busy, VMS);
+    assert_eq!(refusal.status, 429);
+    assert!(
+        refusal.text().contains("0.001 requests per second for vm:list by token:busy"),
+        "{}",
+        refusal.text()
+    );
+    assert!(refusal.header("retry-after").unwrap().parse::<u32>().unwrap() > 500);
+    assert_eq!([get(&other, VMS).status, get(&busy, "/v1/nodes").status, node.get(VMS).status], [200; 3]);
+    assert_eq!(["/v1/images", "/v1/projects/default/images"].map(|path| get(&busy, path).status), [200, 429]);
+    assert_eq!(metric(&node, r#"blixard_rate_limited_requests_total{limit="action"}"#), Some(2.0));
+    assert_eq!(reload(&node, &file, "rate-limits.per-action.'vm:list' = 1000").status, 200);
+    assert_eq!(get(&busy, "/v1/images").status, 200);
+
+    let wrong =
+        "[rate-limits.per-action]\n'vm:make' = 1\n'vm:publish-ssh' = 1\n'vm:list' = 0\n'vm:create' = 2";
+    let keys = ["vm:list", "vm:make", "vm:publish-ssh"].map(|name| format!("rate-limits.per-action.{name}"));
+    assert_eq!(refused(&check(wrong, &[], &[])), keys);
+}
+
+#[test]
 fn the_breaker_of_a_node_opens_while_it_is_away_and_closes_when_it_is_back() {
     let mut nodes = without_agents();
     let file = NamedTempFile::new().unwrap();

@@ -4,18 +4,21 @@ use std::net::{IpAddr, SocketAddr};
 
 use blixard_api::token::JoinToken;
 use blixard_netd_api::Subnet;
+use blixard_policy::Action;
 use blixard_registry::Registries;
 use blixard_service::Reading;
 use blixard_vmm_api::names::SERVERS_MAX;
 
 use super::{Options, REGISTRY_TIMEOUTS_MS, SNAPSHOT_AFTER_MIN};
 use crate::setting_rules::{self, Ports, require, wrong};
+use crate::tuning::ACTION_RATES;
 
 impl Options {
     /// Notes all problems. Some mistakes cause only a warning, because earlier releases accept them.
     pub(super) fn check(&self, reading: &mut Reading) {
         setting_rules::check(self, reading);
         self.check_registries(reading);
+        self.check_action_rates(reading);
         if self.bind.is_some() && self.address.is_none() {
             reading.warn("bind is ignored, because address is not set");
         }
@@ -42,6 +45,20 @@ impl Options {
         {
             let allowed = "URLs of mirrors and proxies, and files with certificates in PEM";
             reading.wrong_table("registries", &error.to_string(), allowed);
+        }
+    }
+
+    fn check_action_rates(&self, reading: &mut Reading) {
+        for (name, rate) in &self.rate_limits.per_action {
+            let key = format!("rate-limits.per-action.{name}");
+            let allowed = "the action of a request, such as vm:create; see docs/reference/policies.md";
+            match Action::named(name) {
+                None => reading.wrong_table(&key, "there is no such action", allowed),
+                Some(action) if !crate::http::has_endpoint(action) => {
+                    reading.wrong_table(&key, "is only a further right of other requests", allowed);
+                }
+                Some(_) => reading.within(&key, *rate, &ACTION_RATES),
+            }
         }
     }
 

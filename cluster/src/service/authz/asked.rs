@@ -45,6 +45,11 @@ impl Asked {
         self.endpoint
     }
 
+    /// The action.
+    pub fn action(&self) -> Action {
+        self.action
+    }
+
     /// The project and the whole name.
     pub fn object(&self) -> (String, String) {
         let whole = self.suffix.as_ref().map(|suffix| format!("{}:{suffix}", self.name));

@@ -22,6 +22,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use self::starts::TracedStarts;
 use self::vm_metrics::Readings;
 use super::{Api, Call, Failure, Operation, Replied, Reply, Shared};
+use crate::clock;
+use crate::telemetry::otlp::{Request, Requests};
 use crate::telemetry::services::Services;
 use crate::telemetry::text::{Format, Text};
 use crate::telemetry::{meters, process};
@@ -102,27 +104,42 @@ pub(crate) async fn scrape(api: Shared, format: Format) -> Result<Bytes, Failure
     Ok(Bytes::from_owner(scrape))
 }
 
+/// The metrics as requests for a collector.
+pub(crate) async fn for_collector(api: Shared) -> Vec<Request> {
+    api.metrics.readings.want().await;
+    let encoded = tokio::task::spawn_blocking(move || {
+        let mut text = Text::for_collector(Requests::new(&api.metrics.node, clock::now_ms()));
+        write(&api, &mut text);
+        text.into_requests()
+    });
+    encoded.await.unwrap_or_default()
+}
+
 fn text(api: &Api, format: Format) -> String {
     let last = api.metrics.last_bytes.load(Ordering::Relaxed);
     let mut text = Text::new(format, last.saturating_add(last / 8));
+    write(api, &mut text);
+    let text = text.finish();
+    api.metrics.last_bytes.store(text.len(), Ordering::Relaxed);
+    text
+}
+
+fn write(api: &Api, text: &mut Text) {
     text.family("blixard_build_info", "Version and name of this node; always 1");
     text.sample(
         "blixard_build_info",
         &[("node", &api.metrics.node), ("version", env!("CARGO_PKG_VERSION"))],
         1,
     );
-    process::write(&mut text);
-    api.metrics.services.write(&mut text);
+    process::write(text);
+    api.metrics.services.write(text);
     let help = "Requests whose response has not begun";
     text.single("blixard_requests_in_flight", help, IN_FLIGHT.load(Ordering::Relaxed));
-    meters::write(&mut text);
-    node_metrics::write(api, &mut text);
-    anomaly_metrics::write(api, &mut text);
-    backup_metrics::write(api, &mut text);
-    storage_metrics::write(api, &mut text);
-    path_metrics::write(api, &mut text);
-    vm_metrics::write(api, &mut text);
-    let text = text.finish();
-    api.metrics.last_bytes.store(text.len(), Ordering::Relaxed);
-    text
+    meters::write(text);
+    node_metrics::write(api, text);
+    anomaly_metrics::write(api, text);
+    backup_metrics::write(api, text);
+    storage_metrics::write(api, text);
+    path_metrics::write(api, text);
+    vm_metrics::write(api, text);
 }

@@ -5,8 +5,10 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use opentelemetry_proto::tonic::collector::metrics::v1::ExportMetricsServiceRequest;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value};
+use opentelemetry_proto::tonic::metrics::v1::ResourceMetrics;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
@@ -73,6 +75,7 @@ pub fn attribute(attributes: &[KeyValue], key: &str) -> String {
 struct Seen {
     heads: Vec<String>,
     spans: Vec<Received>,
+    metrics: Vec<ResourceMetrics>,
     times: Vec<Instant>,
     refusals: Vec<&'static str>,
 }
@@ -120,6 +123,10 @@ impl Collector {
         self.seen.lock().unwrap().heads.clone()
     }
 
+    pub fn metrics(&self) -> Vec<ResourceMetrics> {
+        self.seen.lock().unwrap().metrics.clone()
+    }
+
     pub fn spans(&self) -> Vec<Received> {
         self.seen.lock().unwrap().spans.clone()
     }
@@ -139,6 +146,10 @@ fn take(stream: impl Read + Write, seen: &Mutex<Seen>) -> Option<()> {
     // Only accepted spans of nodes are kept. Clients send JSON.
     if refusal.is_some() || head.contains("application/json") {
         body.clear();
+    }
+    if head.starts_with("POST /v1/metrics ") {
+        let request = ExportMetricsServiceRequest::decode(std::mem::take(&mut body).as_slice()).unwrap();
+        seen.metrics.extend(request.resource_metrics);
     }
     for of_service in ExportTraceServiceRequest::decode(body.as_slice()).unwrap().resource_spans {
         let facts = of_service.resource.unwrap().attributes;
