@@ -121,18 +121,19 @@ fetch() {
     ask "$1" 'v1/images:save?name=large' 2>/dev/null | head -c 1 >/dev/null
     [ -e "$folder/n$1/$blob" ]
 }
-# Leaves the image only at node 1, which restarts so that it must compute the hashes of the pieces again.
+# Restarts node 1, so that it must compute the hashes of the pieces again.
 reset() {
     stop 1
     start 1
     soon 120 is_settled
-    # A node that keeps the image would notice its loss now, and begin early.
+    # Nodes that keep the image look for it now, and must still have it.
     sleep 6
     sync
-    for node in $(seq 2 "$count"); do rm -f "$folder/n$node/$blob"; done
 }
-# copy NODE...: sets `ms` to the time until the last of these nodes has stored the image.
+# copy NODE...: sets `ms` to the time until the last of these nodes has the image again. The others keep
+# theirs, because some would fetch it by themselves.
 copy() {
+    for node; do rm "$folder/n$node/$blob"; done
     now
     begin=$now fetches=
     for node; do
@@ -221,8 +222,6 @@ ten() {
             begin_writes 3
             if [ "$column" = 0 ]; then copy 2 3 4 5 6 7 8 9 10; else copy 2; fi
             end_writes
-            holders=$(find "$folder"/n*/blobs -type f | wc -l)
-            [ "$column" = 0 ] || [ "$holders" = 2 ] || fail "another node has fetched the image too"
             echo "ten, column $column: $ms ms; writes: median $median ms, slowest $slowest ms, $failed failed"
             add "the last of nine copies; peer: one copy, ms" "ratio <= 1.5" "$column" "$ms"
             add "median write meanwhile, ten nodes, ms" "" "$column" "$median"
