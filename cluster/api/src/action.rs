@@ -179,6 +179,7 @@ actions! {
     VmRestore = "vm:restore", Write, Vm;
     VmMoveDisk = "vm:move-disk", Write, Vm;
     VmMigrate = "vm:migrate", Write, Vm;
+    VmExport = "vm:export", Write, Vm;
     VmExec = "vm:exec", Write, Vm;
     VmConsole = "vm:console", Write, Vm;
     VolumeGrow = "volume:grow", Write, Volume;

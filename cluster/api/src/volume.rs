@@ -217,6 +217,9 @@ pub struct CreateVolume {
     /// which the volume grows when it gets full. A copy cannot be smaller than what it was copied from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_mib: Option<u64>,
+    /// It grows when it gets full, also with `size_mib` or `import`. Ignored below feature level 18.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub grows: bool,
     /// Name of its storage, or `local`. Absent: that of what is replaced or copied, or else the default of
     /// the project. A shared volume is always local.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -252,6 +255,7 @@ impl CreateVolume {
             id,
             name: Some(name.into()),
             size_mib: None,
+            grows: false,
             storage: None,
             node: None,
             labels: BTreeMap::new(),
@@ -266,6 +270,35 @@ impl CreateVolume {
     /// A snapshot, with the time as its name if it has none.
     pub fn snapshot(id: VolumeId, of: VolumeSource, name: Option<String>) -> Self {
         Self { name, copy_of: Some(of), snapshot: true, ..Self::new(id, "") }
+    }
+}
+
+/// First feature level at which all nodes export the disks of VMs, and know each [`DiskFormat`].
+pub const DISK_FORMAT_LEVEL: u32 = 18;
+
+/// The form in which a disk is exported.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum DiskFormat {
+    /// All its bytes.
+    #[default]
+    Raw,
+    /// The blocks that are not zero, and their digest.
+    Sparse,
+    /// Like `Sparse`, without the blocks.
+    Digest,
+}
+
+impl DiskFormat {
+    /// All formats.
+    pub const ALL: [Self; 3] = [Self::Raw, Self::Sparse, Self::Digest];
+
+    /// Its name in a query.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Raw => "raw",
+            Self::Sparse => "sparse",
+            Self::Digest => "digest",
+        }
     }
 }
 

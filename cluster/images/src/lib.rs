@@ -6,6 +6,7 @@
 //! * [`import_layout`] does the same with an OCI layout in a folder, as a pull from a registry leaves it.
 //! * [`convert_to_ext4`] makes an ext4 image of it, for kernels without EROFS.
 //! * [`save`] writes images as an archive for other programs.
+//! * [`extents`] packs a disk without its zeros, and unpacks and verifies it.
 //! * [`build_initramfs`] builds the first root file system of a guest.
 //! * [`kernel`] reads and checks guest kernels with their modules.
 #![forbid(unsafe_code)]
@@ -15,6 +16,7 @@ mod decompress;
 mod disk;
 mod erofs;
 mod ext4_image;
+pub mod extents;
 mod flush;
 mod go_json;
 mod hash;

@@ -183,6 +183,7 @@ fn a_drained_node_keeps_a_vm_until_the_copy_of_its_disk_is_complete() {
         snapshot: true,
         import: false,
         kept: false,
+        grows: false,
         replace: false,
         storage: None,
         shared: false,

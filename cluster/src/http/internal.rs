@@ -14,6 +14,7 @@ use axum::routing::{delete, get, post};
 use axum::{Extension, Router};
 use blixard_agent_api::usage::Scope;
 use blixard_api::endpoint::body::Empty;
+use blixard_api::volume::DiskFormat;
 use blixard_api::volume::VolumeList;
 use blixard_api::{REVISION_HEADER, VmId};
 use tokio::sync::{Mutex, mpsc};
@@ -31,7 +32,7 @@ use crate::service::authz::{self, Grant};
 use crate::service::images::pull;
 use crate::service::options::ReadLog;
 use crate::service::vms::{logs, streams};
-use crate::service::volumes::transfer;
+use crate::service::volumes::{export, transfer};
 use crate::service::{Api, Failure, Input, Reply, Shared, audit, backups, secrets, usage};
 use crate::subnet;
 
@@ -133,6 +134,11 @@ async fn vm(
 ) -> Result<Response, Failure> {
     know(&api, &head.headers).await?;
     let (name, verb) = name.split_once(':').unwrap_or((&name, ""));
+    // A disk on a storage can be on another node than its VM.
+    if (&head.method, verb) == (&Method::POST, "export") {
+        let disk = export::disk_here(&api, &project, name, DiskFormat::read(&head)?).await?;
+        return Ok(respond::stream(respond::BYTES, disk));
+    }
     let vm = api.find_here(&project, name)?;
     let kind = match (&head.method, verb) {
         (&Method::GET, "logs") => {
@@ -158,7 +164,10 @@ async fn volume(
     let (name, verb) = name.split_once(':').unwrap_or((&name, ""));
     let volume = transfer::find_here(&api, &project, name).await?;
     match verb {
-        "export" => Ok(respond::stream(respond::BYTES, transfer::export_here(&api, &volume).await?)),
+        "export" => {
+            let disk = export::volume_here(&api, volume.id, DiskFormat::read(&head)?).await?;
+            Ok(respond::stream(respond::BYTES, disk))
+        }
         "import" => transfer::import_here(&api, &volume, content.into()).await.map(respond::value),
         "restore" => {
             let vm = Parameters::of(&head.uri, &["vm"])?.value("vm", "the id of a VM")?;

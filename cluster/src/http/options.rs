@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::http::header;
 use axum::http::request::Parts;
 use blixard_api::vm::StopVm;
+use blixard_api::volume::DiskFormat;
 use blixard_api::watch::Kind;
 use blixard_api::{PAGE_ITEMS_MAX, WAIT_MS_MAX};
 use blixard_vmm_api::guest::Command;
@@ -203,6 +204,15 @@ impl FromHead for WithSnapshots {
     fn read(head: &Parts) -> Result<Self, Failure> {
         let parameters = Parameters::of(&head.uri, &["snapshots"])?;
         parameters.flag("snapshots").map(Self)
+    }
+}
+
+impl FromHead for DiskFormat {
+    fn read(head: &Parts) -> Result<Self, Failure> {
+        let parameters = Parameters::of(&head.uri, &["format"])?;
+        let Some(word) = parameters.text("format")? else { return Ok(Self::Raw) };
+        let found = Self::ALL.into_iter().find(|format| format.word() == word);
+        found.ok_or_else(|| Failure::field("format", "bad_format", "raw, sparse or digest is needed"))
     }
 }
 

@@ -171,6 +171,7 @@ async fn adopt_kept(
         copy_of: None,
         import: false,
         kept: true,
+        grows: false,
         shared: volume.shared,
         replace: false,
         storage: None,

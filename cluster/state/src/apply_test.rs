@@ -383,6 +383,7 @@ fn volume_commands() -> impl Strategy<Value = VolumeCommand> {
                     snapshot: snapshot && original.is_some(),
                     import: snapshot && original.is_none(),
                     kept: false,
+                    grows: false,
                     replace: false, shared: false, storage: None }))
             }
         ),

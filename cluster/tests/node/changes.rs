@@ -24,6 +24,7 @@ use crate::rights::fits;
 const NOT_HERE: &[&str] = &[
     "POST P/vms/web:exec",
     "POST P/vms/web:console",
+    "POST P/vms/web:export",
     "POST P/volumes/data:export",
     "POST P/vms:check",
     "POST P/applications/shop:rollout",

@@ -56,7 +56,7 @@ pub const TABLE: &[(&str, &[&str])] = &[
     ("uoaUOA", &["POST P/vms", "PATCH P/vms/none", "DELETE P/vms/none", "POST P/vms/none:start"]),
     ("uoaUOA", &["POST P/vms/none:stop", "POST P/vms/none:restart", "POST P/vms/none:fork"]),
     ("uoaUOA", &["POST P/vms/none:restore", "POST P/vms/none:exec", "POST P/vms/none:console"]),
-    ("uoaUOA", &["GET P/vms/none:exec", "GET P/vms/none:console"]),
+    ("uoaUOA", &["GET P/vms/none:exec", "GET P/vms/none:console", "POST P/vms/none:export"]),
     ("uoaUOA", &["POST P/volumes", "DELETE P/volumes/none", "POST P/volumes/none:grow"]),
     ("uoaUOA", &["POST P/volumes/none:export", "POST P/volumes/none:import", "POST P/volumes/none:restore"]),
     ("uoaUOA", &["POST P/volumes/none:hold"]),

@@ -222,6 +222,7 @@ fn volumes(roles: &mut Roles<'_>, agent: &SimAgent) {
     roles.all(&[
         (Action::VolumeExport, "POST P/volumes/data:export", json!({})),
         (Action::VolumeRestore, "POST P/volumes/data:restore", json!({"vm": "web"})),
+        (Action::VmExport, "POST P/vms/web:export?format=digest", json!({})),
         (Action::VolumeGrow, "POST P/volumes/data:grow", json!({"size_mib": 32})),
         (Action::VolumeDelete, "DELETE P/volumes/data", NONE),
     ]);

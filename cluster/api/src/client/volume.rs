@@ -8,8 +8,8 @@ use super::stream::ByteStream;
 use super::{Client, ClientError, Upload, WAIT_SLACK};
 use crate::endpoint;
 use crate::volume::{
-    AdoptDisk, AdoptVolume, AttachDisk, AttachVolume, CreateVolume, GrowVolume, NamedVolume, RestoreSnapshot,
-    VolumeList,
+    AdoptDisk, AdoptVolume, AttachDisk, AttachVolume, CreateVolume, DiskFormat, GrowVolume, NamedVolume,
+    RestoreSnapshot, VolumeList,
 };
 use crate::{Page, WAIT_MS_MAX};
 
@@ -154,8 +154,36 @@ impl Client {
             .await
     }
 
-    /// Fills a named volume that was created for an import. `disk` is a raw disk with an ext4 file system, at
-    /// most as large as the volume.
+    /// Like [`Self::export_volume`], in this format.
+    ///
+    /// # Errors
+    /// See [`Self::export_volume`]; 422 from an older node.
+    pub async fn export_volume_as(
+        &self,
+        project: &str,
+        name: &str,
+        format: DiskFormat,
+    ) -> Result<ByteStream, ClientError> {
+        let request = to(endpoint::ExportVolume, [project, name]).query("format", [format.word()]);
+        self.download(request.repeatable().within(COPY_TIME).slow()?).await
+    }
+
+    /// Returns the disk of a stopped VM.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404, 409 if the VM is not stopped.
+    pub async fn export_vm_disk(
+        &self,
+        project: &str,
+        name: &str,
+        format: DiskFormat,
+    ) -> Result<ByteStream, ClientError> {
+        let request = to(endpoint::ExportVmDisk, [project, name]).query("format", [format.word()]);
+        self.download(request.repeatable().within(COPY_TIME).slow()?).await
+    }
+
+    /// Fills a named volume that was created for an import. `disk` is a raw or sparse disk with an ext4 file
+    /// system, at most as large as the volume.
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the volume has content, 413 if the disk is larger.

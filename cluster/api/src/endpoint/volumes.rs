@@ -12,6 +12,12 @@ const GROUP: Group = Group {
     description: "Named volumes and snapshots. The `name` of a snapshot is `SOURCE@NAME`.",
 };
 
+const FORMAT: Property = Query(
+    "format",
+    Word(&["raw", "sparse", "digest"]),
+    "`sparse` leaves out zeros and ends with a digest, and `digest` also leaves out the data. Absent: `raw`.",
+);
+
 endpoints! {
     /// List the volumes of a project
     ListVolumes: GET "/v1/projects/{project}/volumes", VolumeList,
@@ -36,12 +42,22 @@ endpoints! {
 
     /// Download a volume
     ExportVolume: POST "/v1/projects/{project}/volumes/{name}:export", VolumeExport,
-        NoBody => Disk, [Slow, Status(200, "A raw disk with an ext4 file system."), Fails(&[409])];
+        NoBody => Disk, [Slow, FORMAT, Status(200, "A disk with an ext4 file system."), Fails(&[409])];
+
+    /// Download the disk of a stopped VM
+    ExportVmDisk: POST "/v1/projects/{project}/vms/{name}:export", VmExport,
+        NoBody => Disk, [
+            Note("The disk holds the changes to the VM's image. The caller also needs `volume:export`."),
+            Slow, FORMAT,
+            Status(200, "A disk with an ext4 file system. If the VM has none, a sparse disk has the size 0."),
+            Fails(&[409]),
+        ];
 
     /// Upload the content of a volume
     ImportVolume: POST "/v1/projects/{project}/volumes/{name}:import", VolumeImport,
         Upload => Json<volume::NamedVolume>, [
-            Note("The volume must have been created with `import`. The body is a raw disk with ext4."),
+            Note("The volume must have been created with `import`. The body is a raw or sparse disk \
+                with ext4."),
             Keyed, Conditional, Tagged, Fails(&[507]),
         ];
 

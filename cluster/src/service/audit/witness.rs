@@ -219,6 +219,7 @@ impl<'a> Witness<'a> {
             action,
             Action::VmExec
                 | Action::VmConsole
+                | Action::VmExport
                 | Action::VolumeExport
                 | Action::VolumeImport
                 | Action::VolumeRestore

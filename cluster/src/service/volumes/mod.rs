@@ -1,5 +1,6 @@
 //! Named volumes: create, clone, snapshot, list, read, grow, delete.
 
+pub(crate) mod export;
 mod own_disk;
 mod parts;
 pub(super) mod refusals;
@@ -20,6 +21,7 @@ use super::options::{Labelled, Listing, ReadVolume, WithSnapshots};
 use super::vms::validate;
 use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, storages};
 use crate::scheduler::{self, Data, Decision, Size};
+use crate::state::level::SIZES_LEVEL;
 use crate::state::storage::StorageRefusal;
 use crate::state::{
     Answer, Command, NewVolume, NodeId, NodeStatus, Resource, State as ClusterState, VolumeCommand,
@@ -291,6 +293,7 @@ impl Api {
             _ => wanted.name.unwrap_or_default(),
         };
         let storage = storages::defaults::at_level(&self.consensus.replica().state(), wanted.storage);
+        let grows = wanted.grows && self.feature_level() >= SIZES_LEVEL;
         let mut new = NewVolume {
             id: wanted.id,
             project,
@@ -303,6 +306,7 @@ impl Api {
             import: wanted.import,
             shared: wanted.shared,
             kept: false,
+            grows,
             replace: wanted.replace,
             storage,
         };

@@ -45,6 +45,7 @@ pub(super) async fn restore(
         import: false,
         shared: false,
         kept: false,
+        grows: false,
         replace: true,
         storage: None,
     };

@@ -1,8 +1,8 @@
-//! The content of named volumes: export, import, and restoring the disk of a VM from a snapshot. The node of
-//! the volume does this; others forward the request.
+//! The content of named volumes: import, and restoring the disk of a VM from a snapshot. The node of the
+//! volume does this; others forward the request.
 
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Seek, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use blixard_api::endpoint::body::Empty;
 use blixard_api::endpoint::{self, Endpoint};
 use blixard_api::volume::{NamedVolume, RestoreSnapshot};
 use blixard_images::sparse::SparseWriter;
-use blixard_images::{Reserve, ext4_bytes};
+use blixard_images::{Reserve, ext4_bytes, extents};
 use http::Method;
 
 use crate::byte_stream::ByteStream;
 use crate::errors::chain;
+use crate::images::FREE_BYTES_MIN;
 use crate::images::upload::upload;
-use crate::images::{FREE_BYTES_MIN, save};
 use crate::member_client::Question;
 use crate::service::kept_disks::check_stopped;
 use crate::service::progress::Step;
@@ -31,7 +31,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 /// Longest wait for the report about an imported volume.
 const REPORT_MAX: Duration = Duration::from_secs(30);
 /// Seconds after which a client may retry an export or import that found no free place.
-const RETRY_AFTER_S: u32 = 10;
+pub(super) const RETRY_AFTER_S: u32 = 10;
 /// How many bytes of an import are written between two looks at the free space.
 const STEP: u64 = 1 << 20;
 
@@ -99,27 +99,8 @@ impl Operation for endpoint::RestoreSnapshot {
     }
 }
 
-impl Operation for endpoint::ExportVolume {
-    type Options = ();
-
-    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<ByteStream> {
-        let api = &cx.api;
-        let _step = api.controls.progress.enter(Step::CopyDisk);
-        let found = located(api, &cx.project, &cx.name, None).await?;
-        super::parts::check_whole(&api.consensus.replica().state(), &found.0)?;
-        match found {
-            (volume, _) if !volume.exists => Err(VolumeRefusal::Empty(volume.name.clone()).into()),
-            (volume, node) if node == api.consensus.node() => export_here(api, &volume).await,
-            (volume, node) => {
-                let path = Self.path([&cx.project, &volume.id.to_string()]);
-                api.forward_stream("the volume is on", node, question(path)).await
-            }
-        }
-    }
-}
-
 /// A volume and its node. The agent does the work without a command, so a condition is checked before.
-async fn located(
+pub(super) async fn located(
     api: &Api,
     project: &str,
     name: &str,
@@ -132,7 +113,7 @@ async fn located(
     Ok((volume, node))
 }
 
-fn question(path: String) -> Question {
+pub(super) fn question(path: String) -> Question {
     Question::new(Method::POST, path).within(ANSWER_MAX)
 }
 
@@ -192,29 +173,6 @@ fn check_restore(api: &Api, vm: &VmRecord, volume: &VolumeRecord) -> Result<(), 
     check_stopped(vm)
 }
 
-pub(crate) async fn export_here(api: &Api, volume: &VolumeRecord) -> Replied<ByteStream> {
-    let id = volume.id;
-    let place = api.importer.begin_export().ok_or_else(|| {
-        Failure::unavailable("the node of the volume already exports as many volumes as it can")
-            .suggest("try again when one of them has ended")
-            .retry_after(RETRY_AFTER_S)
-    })?;
-    let disk = api.ask_agent(move |agent| agent.export_volume(id)).await?;
-    let mut disk = File::from(disk);
-    let cannot = |error: io::Error| Failure::internal(format!("cannot read the volume: {error}"));
-    // This also tells the size of a block device.
-    let bytes = disk.seek(SeekFrom::End(0)).map_err(cannot)?;
-    disk.rewind().map_err(cannot)?;
-    // The agent's copy takes room until the file is closed, so the export ends if the client stops reading.
-    let mut parts = save::send("the export of a volume", move |out| {
-        let written = io::copy(&mut disk.take(bytes), out).map(drop);
-        drop(place);
-        written
-    });
-    let parts = futures::stream::poll_fn(move |context| parts.poll_recv(context));
-    Ok(Reply::new(ByteStream::sized(parts, Some(bytes))))
-}
-
 pub(crate) async fn import_here(
     api: &Api,
     volume: &VolumeRecord,
@@ -245,6 +203,9 @@ pub(crate) async fn import_here(
             .suggest("make one: mkfs.ext4 -d FOLDER FILE SIZE"),
         io::ErrorKind::UnexpectedEof => Failure::malformed(format!("the disk is not complete: {error}"))
             .suggest("export it again, and check the exit code of the export"),
+        io::ErrorKind::InvalidInput => {
+            Failure::malformed(format!("the disk is damaged: {error}")).suggest("send it again")
+        }
         _ => Failure::internal(format!("cannot store the disk: {}", chain(&error))),
     })?;
     let id = volume.id;
@@ -263,19 +224,52 @@ pub(crate) async fn import_here(
 
 /// Stores a disk in a file without a name, which disappears with its last descriptor. The log of the cluster
 /// is on the same file system, so `reserve` stays free.
-fn receive(mut source: impl Read, mut reserve: Reserve, folder: &Path, most: u64) -> io::Result<File> {
+fn receive(mut source: impl Read, reserve: Reserve, folder: &Path, most: u64) -> io::Result<File> {
+    let start = first_block(&mut source)?;
+    let is_sparse = start.starts_with(&extents::MAGIC);
+    let needed = if is_sparse { None } else { Some(file_system_bytes(&start, most)?) };
+    let (source, file) = (io::Cursor::new(start).chain(source), tempfile::tempfile_in(folder)?);
+    let mut disk = if is_sparse {
+        receive_sparse(source, reserve, file, most)
+    } else {
+        receive_raw(source, reserve, file, most)
+    }?;
+    disk.rewind()?;
+    let needed = needed.map_or_else(|| file_system_bytes(&first_block(&mut disk)?, most), Ok)?;
+    let length = disk.metadata()?.len();
+    if length < needed {
+        let text = format!("it ends after {length} bytes, and its file system has {needed}");
+        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
+    }
+    disk.rewind()?;
+    Ok(disk)
+}
+
+fn first_block(source: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut start = vec![];
-    source.by_ref().take(4096).read_to_end(&mut start)?;
-    let needed = match ext4_bytes(&start) {
+    source.take(4096).read_to_end(&mut start)?;
+    Ok(start)
+}
+
+fn file_system_bytes(start: &[u8], most: u64) -> io::Result<u64> {
+    match ext4_bytes(start) {
         None => {
             let text = "the disk has no ext4 file system at its beginning (partitions are not possible)";
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+            Err(io::Error::new(io::ErrorKind::InvalidData, text))
         }
-        Some(bytes) if bytes > most => return Err(io::ErrorKind::FileTooLarge.into()),
-        Some(bytes) => bytes,
-    };
-    let mut source = io::Cursor::new(start).chain(source).take(most.saturating_add(1));
-    let mut disk = SparseWriter::new(tempfile::tempfile_in(folder)?);
+        Some(bytes) if bytes > most => Err(io::ErrorKind::FileTooLarge.into()),
+        Some(bytes) => Ok(bytes),
+    }
+}
+
+fn receive_sparse(mut source: impl Read, mut reserve: Reserve, disk: File, most: u64) -> io::Result<File> {
+    extents::unpack(&mut source, &disk, most, &mut |bytes| reserve.take(bytes))?;
+    Ok(disk)
+}
+
+fn receive_raw(source: impl Read, mut reserve: Reserve, file: File, most: u64) -> io::Result<File> {
+    let mut source = source.take(most.saturating_add(1));
+    let mut disk = SparseWriter::new(file);
     let mut length = 0;
     loop {
         reserve.take(STEP)?;
@@ -287,14 +281,8 @@ fn receive(mut source: impl Read, mut reserve: Reserve, folder: &Path, most: u64
     if length > most {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
-    if length < needed {
-        let text = format!("it ends after {length} bytes, and its file system has {needed}");
-        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
-    }
     disk.flush()?;
-    let mut disk = disk.finish()?;
-    disk.rewind()?;
-    Ok(disk)
+    disk.finish()
 }
 
 pub(crate) async fn restore_here(api: &Shared, volume: &VolumeRecord, vm: VmId) -> Replied<Empty> {

@@ -57,6 +57,7 @@ pub(super) fn new_volume(project: &str, item: &RestoreItem, size_mib: u64) -> Ne
         import: has_data,
         shared: false,
         kept: false,
+        grows: false,
         replace: false,
         storage: Some(item.storage.clone().unwrap_or_else(|| LOCAL.to_owned())),
     }

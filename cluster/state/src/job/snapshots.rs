@@ -88,6 +88,7 @@ impl State {
                 snapshot: true,
                 import: false,
                 kept: false,
+                grows: false,
                 replace: false,
                 shared: false,
                 storage: None,

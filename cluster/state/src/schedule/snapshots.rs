@@ -234,6 +234,7 @@ impl State {
                 snapshot: true,
                 import: false,
                 kept: false,
+                grows: false,
                 replace: false,
                 storage: None,
                 shared: false,

@@ -242,6 +242,7 @@ impl Plan {
             import: false,
             shared: volume.shared,
             kept: false,
+            grows: false,
             replace: false,
             storage: Some(chosen.filter(|_| !volume.shared).unwrap_or(volume.storage_name()).to_owned()),
         });

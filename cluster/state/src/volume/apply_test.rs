@@ -41,6 +41,7 @@ fn new(number: u128, name: &str) -> NewVolume {
         snapshot: false,
         import: false,
         kept: false,
+        grows: false,
         replace: false,
         storage: None,
         shared: false,

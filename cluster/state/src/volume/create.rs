@@ -68,7 +68,7 @@ impl State {
         let defaults = self.defaults(&new.project).filter(|_| !new.import);
         let default_mib = defaults.and_then(|defaults| defaults.effective.disk_mib).unwrap_or(VOLUME_MIB);
         let inherited = old.as_ref().map(|old| old.grows).or(found.as_ref().map(|of| of.grows));
-        let grows = new.size_mib.is_none() && inherited.unwrap_or(defaults.is_some());
+        let grows = new.grows || (new.size_mib.is_none() && inherited.unwrap_or(defaults.is_some()));
         let usual = || found.as_ref().map_or(default_mib, |of| of.size_mib);
         let size_mib =
             new.size_mib.unwrap_or_else(|| usual().max(old.as_ref().map_or(0, |old| old.size_mib)));

@@ -218,6 +218,9 @@ pub struct NewVolume {
     /// Several VMs of its node can write to it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
+    /// It grows when it gets full, although it has a size.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub grows: bool,
     /// Its node has kept it under this id, so it exists already.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub kept: bool,
