@@ -88,6 +88,8 @@ for group in "$@"; do
         program haproxy haproxy
         program nbdcopy libnbd-bin
         program nbdkit nbdkit
+        file /usr/bin/nix nix-bin
+        program busybox busybox
         program restic restic
         program skopeo skopeo
         program systemd-analyze systemd

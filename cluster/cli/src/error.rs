@@ -25,6 +25,8 @@ pub mod code {
     pub const TIMEOUT: u8 = 6;
     /// Not permitted.
     pub const DENIED: u8 = 7;
+    /// A list of all contexts lacks some of them.
+    pub const PARTIAL: u8 = 8;
     /// The VM or the connection failed after `exec` or `run` had begun. Earlier errors have the usual codes.
     pub const OWN: u8 = 125;
     /// The user left, by Ctrl-C or the detach keys.
@@ -84,6 +86,14 @@ pub enum CliError {
     /// An error after `exec` or `run` had begun, see [`code::OWN`].
     #[error(transparent)]
     Own(Box<CliError>),
+    /// An error of one of several clusters.
+    #[error("context {name}")]
+    InContext {
+        /// Name of the cluster's context.
+        name: String,
+        /// The error.
+        source: Box<CliError>,
+    },
 }
 
 impl From<WorkError> for CliError {
@@ -114,6 +124,11 @@ impl CliError {
         Self::Local { what: what.into(), source, suggestion: None }
     }
 
+    /// The same error, with the name of the context in which it happened.
+    pub fn in_context(self, name: &str) -> Self {
+        Self::InContext { name: name.to_owned(), source: Box::new(self) }
+    }
+
     /// The exit code.
     pub fn code(&self) -> u8 {
         match self {
@@ -124,6 +139,7 @@ impl CliError {
             Self::Kernel(CollectError::Read { source, .. }) => io_code(source),
             Self::Value { .. } | Self::Kernel(_) | Self::Output(_) => code::ERROR,
             Self::Own(_) => code::OWN,
+            Self::InContext { source, .. } => source.code(),
         }
     }
 
@@ -137,7 +153,7 @@ impl CliError {
                 "use sudo, or name one: blixard kernel import --kernel FILE --modules DIR".into()
             })),
             Self::Value { .. } | Self::Output(_) => None,
-            Self::Own(error) => error.suggestion(),
+            Self::Own(source) | Self::InContext { source, .. } => source.suggestion(),
         }
     }
 
@@ -154,6 +170,10 @@ impl CliError {
     pub fn to_api(&self) -> ApiError {
         let inner = match self {
             Self::Own(error) => return error.to_api(),
+            Self::InContext { source, .. } => {
+                let error = source.to_api();
+                return ApiError { message: format!("{self}: {}", error.message), ..error };
+            }
             Self::Client(ClientError::Refused(refusal)) => return refusal.error.clone(),
             other => other,
         };
@@ -164,6 +184,7 @@ impl CliError {
             code::CONFLICT => "conflict",
             code::TIMEOUT => "timeout",
             code::DENIED => "denied",
+            code::PARTIAL => "partial",
             _ if matches!(inner, Self::Client(e) if e.retryable()) => "unavailable",
             _ => "error",
         };
@@ -209,6 +230,9 @@ impl CliError {
         let mut value = serde_json::to_value(self.to_api()).unwrap_or_default();
         if let Some(map) = value.as_object_mut() {
             map.insert("exit_code".into(), self.code().into());
+            if let Self::InContext { name, .. } = self {
+                map.insert("context".into(), name.as_str().into());
+            }
         }
         value.sort_all_objects();
         value.to_string()

@@ -17,10 +17,7 @@ mod units;
 
 use std::process::ExitCode;
 
-use blixard_api::Client;
-use blixard_api::client::{ClientError, Host};
-use blixard_api::token::{ApiToken, NotAToken};
-use clap::{CommandFactory, FromArgMatches};
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
 use args::cli::{Cli, Command};
 use args::hints;
@@ -34,18 +31,19 @@ use commands::{
     stats, suspend, token, top, update, version,
 };
 use error::{CliError, code};
-use output::{Format, Output, progress};
-use remote::context::Context;
+use local::contexts::Contexts;
+use output::{Format, Output};
+use remote::choice::{Choice, Wishes};
 use trace::CommandSpan;
 
 /// Runs the program with the arguments of this process.
 pub fn main() -> ExitCode {
     let parsed = args::parse(&std::env::args_os().collect::<Vec<_>>());
     let span = CommandSpan::begin(parsed.as_ref().ok());
-    let (code, output) = match parsed.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
-        Ok(cli) => {
+    let (code, output) = match parsed.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches))) {
+        Ok((cli, matches)) => {
             let output = Output { format: cli.global.format(), quiet: cli.global.quiet };
-            (execute(cli, output), Some(output))
+            (execute(cli, &matches, output), Some(output))
         }
         Err(error) => (usage(&error), None),
     };
@@ -56,7 +54,7 @@ pub fn main() -> ExitCode {
 }
 
 /// Runs a command, and returns its exit code.
-fn execute(cli: Cli, output: Output) -> u8 {
+fn execute(cli: Cli, matches: &ArgMatches, output: Output) -> u8 {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(source) => {
@@ -64,7 +62,7 @@ fn execute(cli: Cli, output: Output) -> u8 {
             return code::ERROR;
         }
     };
-    let result = runtime.block_on(dispatch(cli, output));
+    let result = runtime.block_on(in_clusters(cli, matches, output));
     // Do not wait for the threads: one may be blocked on standard input forever.
     runtime.shutdown_background();
     match result {
@@ -76,26 +74,40 @@ fn execute(cli: Cli, output: Output) -> u8 {
     }
 }
 
-async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
-    let mut host: Host = cli.global.host.parse().map_err(ClientError::from)?;
-    if let Some(text) = cli.global.token.filter(|_| matches!(host, Host::Https(..))) {
-        let token: ApiToken = text.parse().map_err(|error: NotAToken| CliError::Usage {
-            message: error.to_string(),
-            suggestion: "blixard token create NAME, on a node".into(),
-        })?;
-        host = host.with_access(token.0);
-    }
+/// Runs a command in the cluster that the user has chosen, or a list in all of them.
+async fn in_clusters(cli: Cli, matches: &ArgMatches, output: Output) -> Result<u8, CliError> {
     if let Some(project) = &cli.global.project {
         hints::check_project(project)?;
     }
-    let project = cli.global.project.or_else(|| std::env::var("BLIXARD_PROJECT").ok());
-    // Without a project, policies and the audit log are those of the whole cluster.
-    let named = project.clone().filter(|name| !name.is_empty());
-    let project = project.unwrap_or_else(|| blixard_api::DEFAULT_PROJECT.into());
-    let client = Client::new(host);
-    let client = if output.progress() { client.reporting_steps(progress::show_node_step) } else { client };
-    let context = Context { client, project, output };
-    match cli.command {
+    let wishes = Wishes::of(&cli.global);
+    if let Some(time) = cli.global.all_contexts {
+        let list = async |choice: &Choice| {
+            let again = Cli::from_arg_matches(matches).map_err(|error| CliError::Usage {
+                message: error.to_string(),
+                suggestion: "blixard --help".into(),
+            })?;
+            Box::pin(dispatch(again.command, choice, &wishes, output)).await
+        };
+        return commands::all_contexts::list(matches, &wishes, output, time, list).await;
+    }
+    let choice = match cli.command {
+        // These ask no cluster, so a wrong context must not stop them.
+        Command::Context(_) | Command::Dev(_) | Command::Completion { .. } | Command::ManPages { .. } => {
+            Wishes::default().choose(|| Ok(Contexts::default()))
+        }
+        _ => wishes.choose(Contexts::read),
+    }?;
+    dispatch(cli.command, &choice, &wishes, output).await.map_err(|error| choice.explain(error))
+}
+
+async fn dispatch(
+    command: Command,
+    choice: &Choice,
+    wishes: &Wishes,
+    output: Output,
+) -> Result<u8, CliError> {
+    let (context, named) = (choice.open(output)?, choice.named_project());
+    match command {
         Command::Run(options) => run::run(&context, *options).await,
         Command::Create(options) => run::run(&context, options.for_run()?).await,
         Command::Fork(options) => fork::fork(&context, &options).await,
@@ -104,7 +116,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Logs(options) => logs::logs(&context, &options).await,
         Command::Stats(options) => stats::stats(&context, &options).await,
         Command::Top(options) => top::top(&context, &options).await,
-        Command::Ui(options) => commands::ui::ui(&context, named.as_deref(), &options).await,
+        Command::Ui(options) => commands::ui::ui(&context, named, &options).await,
         Command::Events(options) => events::events(&context, &options).await,
         Command::Console(options) => console::console(&context, &options.vm).await,
         Command::Exec(options) => exec::exec(&context, options).await,
@@ -118,6 +130,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Suspend(options) => suspend::suspend(&context, &options).await,
         Command::Resume(options) => suspend::resume(&context, &options).await,
         Command::Migrate(options) => migrate::migrate(&context, &options).await,
+        Command::Copy(options) => commands::copy::copy(&context, &options).await,
         Command::Update(options) => update::update(&context, &options).await,
         Command::Rename(options) => update::rename(&context, &options).await,
         Command::Rm(options) => lifecycle::remove(&context, &options).await,
@@ -153,9 +166,10 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Snapshot(options) => snapshot::snapshot(&context, options).await,
         Command::Restore(options) => snapshot::restore(&context, &options).await,
         Command::Token(command) => token::token(&context, command).await,
+        Command::Context(command) => commands::context::context(wishes, output, command).await,
         Command::Config(command) => config::config(&context, &command).await,
-        Command::Policy(command) => policy::policy(&context, named.as_deref(), command).await,
-        Command::Audit(options) => audit::audit(&context, named.as_deref(), &options).await,
+        Command::Policy(command) => policy::policy(&context, named, command).await,
+        Command::Audit(options) => audit::audit(&context, named, &options).await,
         Command::Doctor(options) => doctor::doctor(&context, &options).await,
         Command::Bench(command) => commands::bench::bench(&context, command).await,
         Command::Dev(options) => dev::dev(output, options).await,

@@ -34,14 +34,19 @@ impl Cluster {
         Self { hosts: (0..count).map(Host).collect() }
     }
 
-    /// Starts the services, and joins the hosts as an operator does. A single host stays on its own.
-    pub fn form(&self) {
+    /// Starts the services. Each host is then a cluster of its own.
+    pub fn start(&self) {
         self.on_all(|host| {
             if !is_lab() {
                 host.configure(&format!("{SLOW} {SMALL_DEFAULTS}"));
             }
             host.start();
         });
+    }
+
+    /// Starts the services, and joins the hosts as an operator does. A single host stays on its own.
+    pub fn form(&self) {
+        self.start();
         if self.hosts.len() == 1 {
             return;
         }

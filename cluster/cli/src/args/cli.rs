@@ -15,6 +15,8 @@ use crate::commands::backup::BackupCommand;
 use crate::commands::bench::BenchCommand;
 use crate::commands::cluster::ClusterCommand;
 use crate::commands::config::ConfigCommand;
+use crate::commands::context::ContextCommand;
+use crate::commands::copy::CopyVmOptions;
 use crate::commands::cp::CopyOptions;
 use crate::commands::defaults::DefaultsCommand;
 use crate::commands::dev::DevOptions;
@@ -61,8 +63,8 @@ use crate::options::vm::{VmArg, VmArgs};
 #[command(name = "blixard", version, propagate_version = false, max_term_width = 110)]
 #[command(
     after_help = "Exit codes: 0 ok, 1 error, 2 usage, 3 not found, 4 conflict, 5 no capacity, 6 timeout, \
-    7 denied. exec and run return the exit code of the command, or 125 if the VM or the connection \
-    fails meanwhile, 126 if the command is not executable, 127 if it does not exist."
+    7 denied, 8 partial list. exec and run return the exit code of the command, or 125 if the VM or the \
+    connection fails meanwhile, 126 if the command is not executable, 127 if it does not exist."
 )]
 pub struct Cli {
     #[command(flatten)]
@@ -126,6 +128,10 @@ pub enum Command {
     /// `exec` and `console` end. Other VMs that mount its local volumes move with it. The move continues if
     /// this command is interrupted.
     Migrate(MigrateOptions),
+    /// Copy a stopped VM to another cluster, with its disk, its volumes and its image
+    ///
+    /// The copy is stopped, and the original stays as it is. Repeat the command after an interruption.
+    Copy(CopyVmOptions),
     /// Change VMs that exist: size, image, environment, command, labels, ports, policies
     Update(Box<UpdateOptions>),
     /// Give a VM another name
@@ -153,7 +159,7 @@ pub enum Command {
     Rollout(RolloutCommand),
     /// Download an image, or a newer version of it, from a registry
     Pull(PullOptions),
-    /// Images: pull, import, save, list, tag, remove
+    /// Images: pull, import, save, copy, list, tag, remove
     #[command(subcommand)]
     Image(ImageCommand),
     #[command(flatten)]
@@ -217,6 +223,9 @@ pub enum Command {
     /// Tokens for the API over TLS: create, list, revoke
     #[command(subcommand)]
     Token(TokenCommand),
+    /// Contexts, which are names for clusters: add, use, list, remove
+    #[command(subcommand)]
+    Context(ContextCommand),
     /// Settings of the node: reload
     #[command(subcommand)]
     Config(ConfigCommand),

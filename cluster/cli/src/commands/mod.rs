@@ -2,6 +2,7 @@
 
 pub mod address;
 pub mod address_pool;
+pub mod all_contexts;
 pub mod application;
 pub mod audit;
 pub mod backup;
@@ -9,6 +10,8 @@ pub mod bench;
 pub mod cluster;
 pub mod config;
 pub mod console;
+pub mod context;
+pub mod copy;
 pub mod cp;
 pub mod defaults;
 pub mod dev;

@@ -1,9 +1,11 @@
 //! Files, programs, credentials and signals of this computer.
 
+pub mod contexts;
 pub mod credentials;
 pub mod env_file;
 pub mod folder;
 pub mod host_paths;
+pub mod nix;
 pub mod paths;
 pub mod place;
 pub mod programs;

@@ -1,28 +1,40 @@
 //! The options of every command.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use clap::builder::{EnumValueParser, TypedValueParser};
 
 use crate::output::Format;
+use crate::units::parse_duration;
 
 /// Options of every command.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Global {
     /// Address of the node: unix:///PATH, https://HOST:PORT with a token, or http://HOST:PORT
+    /// [env: BLIXARD_HOST] [default: that of the context]
     ///
     /// A path alone means the same as unix:///PATH.
-    #[arg(short = 'H', long, global = true, env = "BLIXARD_HOST", value_name = "URL",
-        default_value = blixard_api::client::DEFAULT_HOST)]
-    pub host: String,
-    /// API token for https:// (created by: blixard token create NAME)
+    // Clap does not read these variables, because they rank below all options, also below `--context`.
+    #[arg(short = 'H', long, global = true, value_name = "URL")]
+    pub host: Option<String>,
+    /// API token for https:// (created by: blixard token create NAME) [env: BLIXARD_TOKEN]
     ///
-    /// Prefer the variable: other users of the host can see command lines, but not variables.
-    #[arg(long, global = true, env = "BLIXARD_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+    /// Prefer the variable or a context: other users of the host can see command lines.
+    #[arg(long, global = true, value_name = "TOKEN")]
     pub token: Option<String>,
-    /// Project [env: BLIXARD_PROJECT] [default: default]
+    /// Cluster, by the name of its context [env: BLIXARD_CONTEXT] [default: that of `context use`]
+    ///
+    /// Without any, commands go to unix:///run/blixard/node.sock.
+    #[arg(long, global = true, value_name = "NAME")]
+    pub context: Option<String>,
+    /// For lists: ask all contexts that were added, and wait this long for each [default: 10s]
+    #[arg(long, global = true, value_name = "TIME", num_args = 0..=1, require_equals = true,
+        default_missing_value = "10s", value_parser = parse_duration)]
+    pub all_contexts: Option<Duration>,
+    /// Project [env: BLIXARD_PROJECT] [default: that of the context, or default]
     ///
     /// Names are looked up in this project.
     // Clap does not fill in the default: `token create` has the same option, and without it the token is

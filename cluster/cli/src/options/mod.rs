@@ -4,6 +4,7 @@ pub mod addresses;
 pub mod backup_place;
 pub mod cloud_init;
 pub mod container;
+pub mod copy;
 pub mod filter;
 pub mod global;
 pub mod guest_names;

@@ -2,6 +2,7 @@
 //! cannot control the terminal.
 
 pub mod cluster;
+pub mod gathered;
 pub mod ports;
 pub mod progress;
 pub mod rates;
@@ -19,6 +20,9 @@ use serde_json::Value;
 use crate::error::CliError;
 use screen::is_control;
 
+/// The least room between two columns of a table.
+const GAP: &str = "   ";
+
 static HIDES_PROGRESS: AtomicBool = AtomicBool::new(false);
 
 /// Turns off lines of progress for the rest of this process. Results and notes are still printed.
@@ -35,13 +39,31 @@ pub struct Output {
 
 /// A table with a header. Each column is as wide as its widest cell.
 pub struct Table {
-    head: Vec<&'static str>,
+    head: Vec<String>,
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
-    pub fn new(head: &[&'static str]) -> Self {
-        Self { head: head.to_vec(), rows: vec![] }
+    pub fn new(head: &[&str]) -> Self {
+        Self { head: head.iter().map(|name| (*name).to_owned()).collect(), rows: vec![] }
+    }
+
+    /// Reads what [`Self::render`] has written. Cells can contain the gap, but the names of columns cannot.
+    fn of_text(text: &str) -> Self {
+        let first = text.lines().next().unwrap_or_default();
+        let after_gap = |at: &usize| {
+            first.split_at_checked(*at).is_some_and(|(before, rest)| {
+                (before.is_empty() || before.ends_with(GAP)) && !rest.starts_with(' ')
+            })
+        };
+        let starts: Vec<usize> = (0..first.len()).filter(after_gap).collect();
+        let mut lines = text.lines().map(|line| {
+            let ends = starts.iter().skip(1).copied().chain([usize::MAX]);
+            let cell =
+                |(start, end): (&usize, usize)| line.chars().take(end).skip(*start).collect::<String>();
+            starts.iter().zip(ends).map(|place| cell(place).trim_end().to_owned()).collect()
+        });
+        Self { head: lines.next().unwrap_or_default(), rows: lines.collect() }
     }
 
     pub fn row(&mut self, cells: Vec<String>) {
@@ -50,19 +72,18 @@ impl Table {
 
     /// The table as text. Each line ends with a newline.
     pub fn render(&self) -> String {
-        let mut widths: Vec<usize> = self.head.iter().map(|h| h.len()).collect();
+        let mut widths: Vec<usize> = self.head.iter().map(String::len).collect();
         for row in &self.rows {
             for (width, cell) in widths.iter_mut().zip(row) {
                 *width = (*width).max(cell.chars().count());
             }
         }
         let mut text = String::new();
-        let head: Vec<String> = self.head.iter().map(|h| (*h).to_owned()).collect();
-        for row in std::iter::once(&head).chain(&self.rows) {
+        for row in std::iter::once(&self.head).chain(&self.rows) {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(&widths) {
                 let cell = if cell.is_empty() { "-" } else { cell };
-                line.push_str(&format!("{cell:<width$}   "));
+                line.push_str(&format!("{cell:<width$}{GAP}"));
             }
             text.push_str(line.trim_end());
             text.push('\n');
@@ -118,6 +139,7 @@ impl Output {
     pub fn progress(self) -> bool {
         !self.quiet
             && !self.structured()
+            && !gathered::is_on()
             && io::stderr().is_terminal()
             && !HIDES_PROGRESS.load(Ordering::Relaxed)
     }
@@ -157,6 +179,9 @@ impl Output {
 
     /// Prints to standard error. A failure is ignored, because there is nowhere left to report it.
     pub fn note(self, text: &str) {
+        if gathered::is_on() {
+            return gathered::add(|listing| listing.notes.push(text.to_owned()));
+        }
         let _ = writeln!(io::stderr().lock(), "{text}");
     }
 

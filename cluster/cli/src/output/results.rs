@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::Output;
+use super::{Output, gathered, sorted};
 use crate::error::{CliError, code};
 
 /// Characters of a digest that a table shows.
@@ -15,7 +15,12 @@ pub fn list<T: Serialize>(
     name: impl Fn(&T) -> String,
     table: impl FnOnce(bool) -> String,
 ) -> Result<(), CliError> {
-    if output.structured() {
+    if gathered::is_on() {
+        let values = items.iter().filter(|_| output.structured()).map(sorted).collect::<Result<_, _>>()?;
+        let (names, table) = (items.iter().map(name).collect(), table(output.wide()));
+        gathered::add(|listing| (listing.values, listing.names, listing.table) = (values, names, table));
+        Ok(())
+    } else if output.structured() {
         output.value(&items)
     } else if output.names_only() {
         items.iter().try_for_each(|item| output.line(&name(item)))

@@ -1,7 +1,9 @@
 //! Requests to the node and streams to guests that several commands need.
 
+pub mod choice;
 pub mod console;
 pub mod context;
+pub mod copies;
 pub mod delivery;
 pub mod download;
 pub mod exec;

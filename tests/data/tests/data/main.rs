@@ -12,6 +12,7 @@ mod crowd;
 mod density;
 mod disks;
 mod exchanges;
+mod from_nix;
 mod harness;
 mod images;
 mod jobs;
@@ -26,6 +27,7 @@ mod schedules;
 mod scripts;
 mod sealed;
 mod services;
+mod sites;
 mod spread;
 mod stand_in;
 mod state_backups;
@@ -49,6 +51,7 @@ const ALL: &[&[Case]] = &[
     density::ALL,
     disks::ALL,
     exchanges::ALL,
+    from_nix::ALL,
     images::ALL,
     jobs::ALL,
     mishaps::ALL,
@@ -60,6 +63,7 @@ const ALL: &[&[Case]] = &[
     schedules::ALL,
     scripts::ALL,
     sealed::ALL,
+    sites::ALL,
     spread::ALL,
     state_backups::ALL,
 ];

@@ -10,6 +10,7 @@ mod echo;
 mod emulator;
 mod files;
 mod first_hour;
+mod from_nix;
 mod guest;
 mod lifecycle;
 mod mesh;
@@ -27,6 +28,7 @@ mod rollouts;
 mod scenario;
 mod secrets;
 mod sharing;
+mod sites;
 mod sizes;
 mod suspension;
 mod systemd;
@@ -59,6 +61,7 @@ const ALL: &[&[Scenario]] = &[
     first_hour::jobs::ALL,
     first_hour::kubectl::ALL,
     first_hour::volumes::ALL,
+    from_nix::ALL,
     guest::ALL,
     lifecycle::ALL,
     addresses::ALL,
@@ -72,6 +75,7 @@ const ALL: &[&[Scenario]] = &[
     rollouts::ALL,
     secrets::ALL,
     sharing::ALL,
+    sites::ALL,
     sizes::ALL,
     suspension::ALL,
     systemd::ALL,

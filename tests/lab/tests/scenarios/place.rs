@@ -15,6 +15,9 @@ pub const HUNG: u8 = 123;
 /// The programs of the last release, on each host of a scenario that needs them.
 pub const RELEASE: &str = "/opt/release";
 
+/// The folder `/usr` of this machine, on each host of a scenario that needs Nix.
+pub const MACHINE_USR: &str = "/opt/machine-usr";
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     Lab,
@@ -57,7 +60,8 @@ impl Place {
     }
 
     fn run(self, scenario: &Scenario) -> Result<(), Failed> {
-        if self == Self::Lab && !can_run_lab() {
+        let lacks_nix = || scenario.needs_nix && !blixard_needs::program("/usr/bin/nix");
+        if (self == Self::Lab && !can_run_lab()) || lacks_nix() {
             return Ok(());
         }
         let mut command = self.command(scenario);
@@ -88,6 +92,7 @@ impl Place {
         };
         command.arg(format!("--hosts={}", scenario.hosts));
         command.arg(share(own.parent().unwrap().to_str().unwrap(), "/opt/scenarios"));
+        command.args(scenario.needs_nix.then(|| share("/usr", MACHINE_USR)));
         if let Some(folder) = release().filter(|_| scenario.needs_release) {
             // The released netd does not work with the nft of Debian 13.
             command.arg(share(&folder, RELEASE)).env("BLIXARD_RIG_SUITE", "bookworm");

@@ -13,6 +13,8 @@ pub struct Scenario {
     story: fn(&Cluster),
     is_warm: bool,
     runs_release: bool,
+    are_apart: bool,
+    pub needs_nix: bool,
     pub hosts: u8,
     pub only_in: Option<Place>,
     pub is_long: bool,
@@ -35,7 +37,14 @@ macro_rules! three_hosts {
     };
 }
 
-pub(crate) use {one_host, three_hosts};
+/// The same with two hosts that have not joined each other. Only the first has a kernel and an image.
+macro_rules! two_clusters {
+    ($story:ident) => {
+        Scenario::new(concat!(module_path!(), "::", stringify!($story)), 2, $story).apart()
+    };
+}
+
+pub(crate) use {one_host, three_hosts, two_clusters};
 
 impl Scenario {
     pub const fn new(path: &'static str, hosts: u8, story: fn(&Cluster)) -> Self {
@@ -50,6 +59,8 @@ impl Scenario {
             imports: false,
             needs_release: false,
             runs_release: false,
+            are_apart: false,
+            needs_nix: false,
         }
     }
 
@@ -61,6 +72,16 @@ impl Scenario {
     /// The lab does not reuse an earlier import of kernel and image. The rig never does.
     pub const fn importing(self) -> Self {
         Self { imports: true, ..self }
+    }
+
+    /// Each host is a cluster of its own.
+    pub const fn apart(self) -> Self {
+        Self { are_apart: true, ..self.only_in_lab() }
+    }
+
+    /// It runs the `nix` of this machine.
+    pub const fn with_nix(self) -> Self {
+        Self { needs_nix: true, ..self.only_in_lab() }
     }
 
     /// It is left out of `make test`.
@@ -109,7 +130,11 @@ impl Scenario {
             if self.runs_release {
                 cluster.on_all(|host| drop(host.sh(&format!("sh {SOURCE}/tests/release/unpack.sh")).good()));
             }
-            cluster.form();
+            if self.are_apart {
+                cluster.start();
+            } else {
+                cluster.form();
+            }
             cluster.import();
             if is_warm {
                 warm::warm_up(cluster.hosts::<1>()[0]);

@@ -111,9 +111,25 @@ pub const HINTS: &[Hint] = &[
         instead: "blixard -p NAME run IMAGE; blixard quota ls",
     },
     Hint {
-        words: &["context", "use-context", "config use-context", "config get-contexts", "remote"],
-        reason: "an option or a variable chooses the cluster",
-        instead: "blixard -H https://HOST:7440 --token TOKEN ps, or BLIXARD_HOST and BLIXARD_TOKEN",
+        words: &[
+            "use-context",
+            "config use-context",
+            "config get-contexts",
+            "config current-context",
+            "remote",
+        ],
+        reason: "these are commands of `context`",
+        instead: "blixard context add NAME --host URL; blixard context use NAME; blixard context ls",
+    },
+    Hint {
+        words: &["copy *"],
+        reason: "`copy` leads to another cluster, and `fork` copies within one",
+        instead: "blixard fork VM NAME; blixard copy VM --to CONTEXT",
+    },
+    Hint {
+        words: &["context update", "config set-context"],
+        reason: "a context is replaced as a whole",
+        instead: "blixard context add NAME --replace --host URL",
     },
     Hint {
         words: &["run --image"],
@@ -220,7 +236,6 @@ pub const HINTS: &[Hint] = &[
         reason: "files are copied by `cp`",
         instead: "blixard cp FILE VM:/PATH; blixard cp VM:/PATH FILE",
     },
-    Hint { words: &["copy"], reason: "running VMs are copied by `fork`", instead: "blixard fork VM NAME" },
     Hint {
         words: &["move"],
         reason: "`migrate` moves VMs to other nodes, and `rename` renames them",

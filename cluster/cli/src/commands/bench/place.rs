@@ -18,7 +18,7 @@ pub async fn check_local(host: &Host) -> Result<(), CliError> {
             "cannot measure the node at {host}: {why}, and memory and processor time are read from /proc of \
              this host"
         ),
-        suggestion: "run the command on the node's host, without --host and BLIXARD_HOST".into(),
+        suggestion: "run the command on the node's host, with --context default".into(),
     };
     let Host::Unix(path) = host else { return Err(refuse("it is not at a local socket".into())) };
     // The first request reports a socket that does not work.

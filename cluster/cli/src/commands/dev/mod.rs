@@ -22,6 +22,7 @@ use clap::Args;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::error::{CliError, code};
+use crate::local::contexts::Contexts;
 use crate::local::programs;
 use crate::output::{Format, Output};
 use crate::remote::kernels;
@@ -137,7 +138,8 @@ fn announce(output: Output, host: &str) -> Result<(), CliError> {
     if output.format == Format::Json {
         return output.event(&serde_json::json!({ "ready": true, "host": host }));
     }
-    let flag = if host == blixard_api::client::DEFAULT_HOST {
+    let has_context = Contexts::read().is_ok_and(|contexts| contexts.current.is_some());
+    let flag = if host == blixard_api::client::DEFAULT_HOST && !has_context {
         String::new()
     } else {
         format!("export BLIXARD_HOST={host}\n  ")

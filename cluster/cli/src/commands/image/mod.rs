@@ -3,19 +3,24 @@
 pub mod pull;
 mod save;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use blixard_api::action::Action;
+use blixard_api::client::Upload;
 use blixard_api::image::{COMMON, ImageSource, ImageView};
 use blixard_workflow::error::unless;
 use clap::{Args, Subcommand};
 
-use crate::error::CliError;
+use crate::error::{CliError, code};
+use crate::local::nix;
+use crate::local::signals::interrupted;
 use crate::local::upload::{self, check_name};
+use crate::options::copy::Destination;
 use crate::output::Table;
 use crate::output::results::{change_each, created, inspect_each, lines, list, short_digest};
 use crate::output::terminal::confirm;
 use crate::remote::context::Context;
+use crate::remote::copies::{self, sites::Sites};
 use crate::remote::images::{Owners, import_upload, owner_of, owners, warn_if_hidden};
 use crate::remote::kernels;
 use crate::units::{now_ms, show_age, show_bytes};
@@ -33,6 +38,12 @@ pub enum ImageCommand {
     /// Import a root file system: tar file, docker archive, disk (raw or qcow2), OCI layout folder, or - for
     /// stdin
     Import {
+        /// Import a package with its closure, or a NixOS system, instead of a file
+        ///
+        /// Takes a store path, a link such as `./result`, a `.nix` file, or a flake such as `nixpkgs#hello`
+        /// or `.#nixosConfigurations.web`. Your own `nix` builds it, with your settings.
+        #[arg(long, value_name = "PATH-OR-FLAKE", conflicts_with_all = ["source", "with_kernel"])]
+        nix: Option<String>,
         /// Name of the image [default: derived from the file name]
         ///
         /// For example, `busybox.tar.gz` becomes `busybox`.
@@ -47,7 +58,17 @@ pub enum ImageCommand {
         #[arg(long, conflicts_with = "with_kernel")]
         private: bool,
         /// File, folder or -
-        source: PathBuf,
+        #[arg(required_unless_present = "nix")]
+        source: Option<PathBuf>,
+    },
+    /// Copy an image to another cluster
+    ///
+    /// As after an import, the name then refers to this image there.
+    Copy {
+        /// Name
+        image: String,
+        #[command(flatten)]
+        to: Destination,
     },
     /// Write images into an archive, which `docker load`, `podman load` and `image import` read
     Save(SaveOptions),
@@ -111,7 +132,7 @@ impl From<DockerCommand> for ImageCommand {
             DockerCommand::Tag(options) => Self::Tag(options),
             DockerCommand::Save(options) => Self::Save(options),
             DockerCommand::Load { name, input } => {
-                Self::Import { name, with_kernel: false, private: false, source: input }
+                Self::Import { nix: None, name, with_kernel: false, private: false, source: Some(input) }
             }
         }
     }
@@ -150,8 +171,24 @@ pub async fn image(context: &Context, command: ImageCommand) -> Result<u8, CliEr
     match command {
         ImageCommand::Pull(options) => pull::pull(context, options).await,
         ImageCommand::Save(options) => save::save(context, options).await,
-        ImageCommand::Import { name, with_kernel, private, source } => {
-            import(context, name, with_kernel, private, &source).await
+        ImageCommand::Import { nix: Some(wanted), name, private, .. } => {
+            // The signal alone would leave the links that protect the closure.
+            tokio::select! {
+                biased;
+                () = interrupted() => Ok(code::INTERRUPTED),
+                done = import_from_nix(context, &wanted, name, private) => done,
+            }
+        }
+        ImageCommand::Import { nix: None, name, with_kernel, private, source } => {
+            let source = source.unwrap_or_default();
+            let name = name_or(name, upload::name_from(&source), &source.display().to_string())?;
+            let upload = upload::open(&source).await?;
+            import(context, owners(context, Action::ImageImport).await?, &name, with_kernel, private, upload)
+                .await
+        }
+        ImageCommand::Copy { image, to } => {
+            let copy = copies::image::copy(&Sites::open(context, &to).await?, &image, &to).await?;
+            created(context.output, &copy, &copy.name)
         }
         ImageCommand::Ls => {
             show(context, &context.client.list_images(&context.project).await?.items)?;
@@ -180,24 +217,45 @@ pub async fn image(context: &Context, command: ImageCommand) -> Result<u8, CliEr
     }
 }
 
-async fn import(
+async fn import_from_nix(
     context: &Context,
+    wanted: &str,
     name: Option<String>,
-    with_kernel: bool,
     private: bool,
-    source: &Path,
 ) -> Result<u8, CliError> {
-    let name = name.or_else(|| upload::name_from(source)).ok_or_else(|| CliError::Usage {
-        message: format!("cannot derive an image name from {:?}", source.display().to_string()),
+    // A build can take long, so the name and the cluster are checked first.
+    name.as_deref().map(check_name).transpose()?;
+    let owners = owners(context, Action::ImageImport).await?;
+    let image = nix::build(wanted, context.output.quiet).await?;
+    let name = name_or(name, image.name(), wanted)?;
+    if !image.has_command() {
+        context.note("The package has no main program, so name one: blixard run IMAGE PROGRAM");
+    }
+    import(context, owners, &name, false, private, image.upload()).await
+}
+
+/// The checked name of a new image.
+fn name_or(given: Option<String>, derived: Option<String>, source: &str) -> Result<String, CliError> {
+    let name = given.or(derived).ok_or_else(|| CliError::Usage {
+        message: format!("cannot derive an image name from {source:?}"),
         suggestion: "give one with --name".into(),
     })?;
     check_name(&name)?;
-    let upload = upload::open(source).await?;
-    let owners = owners(context, Action::ImageImport).await?;
+    Ok(name)
+}
+
+async fn import(
+    context: &Context,
+    owners: Owners,
+    name: &str,
+    with_kernel: bool,
+    private: bool,
+    upload: Upload,
+) -> Result<u8, CliError> {
     // Kernels are common, so they come from common images only.
     let is_private = private || (owners == Owners::Project && !with_kernel);
     let owner = if is_private { context.project.as_str() } else { COMMON };
-    let view = import_upload(context, owner, &name, upload).await?;
+    let view = import_upload(context, owner, name, upload).await?;
     if owners == Owners::Both {
         warn_if_hidden(context, &view).await;
     }

@@ -12,10 +12,12 @@ use super::moving::{self, MoveOptions};
 use super::new_volume::NewVolume;
 use super::volume_list::ls;
 use crate::error::CliError;
+use crate::options::copy::{Destination, DiskOptions};
 use crate::options::moments::parse_past_moment;
 use crate::output::progress::Progress;
 use crate::output::results::{change_each, created, inspect_each};
 use crate::remote::context::{Context, new_id};
+use crate::remote::copies::{self, sites::Sites};
 use crate::remote::volumes::{named, note_other_image, until_there};
 use crate::units::{parse_label, parse_mib};
 
@@ -97,6 +99,17 @@ pub enum VolumeCommand {
         /// Copy the newest snapshot of the source that is not after this time: 2026-01-31T14:00:00Z, or 2h
         #[arg(long, value_name = "TIME", value_parser = parse_past_moment)]
         at: Option<u64>,
+    },
+    /// Copy a volume or a snapshot to another cluster
+    ///
+    /// Repeat the command after an interruption. It never replaces a volume with other content.
+    Copy {
+        /// Name or id of a volume or snapshot
+        volume: String,
+        #[command(flatten)]
+        to: Destination,
+        #[command(flatten)]
+        disks: DiskOptions,
     },
     /// Move a volume or the disk of a VM to another storage or node
     ///
@@ -205,6 +218,10 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
                 CreateVolume { copy_of, storage, node, labels, ..CreateVolume::new(new_id()?, name) },
             )
             .await
+        }
+        VolumeCommand::Copy { volume, to, disks } => {
+            let copy = copies::volume::copy(&Sites::open(context, &to).await?, &volume, &to, &disks).await?;
+            created(context.output, &copy, &copy.name)
         }
         VolumeCommand::Move(options) => moving::run(context, options).await,
         VolumeCommand::Restore { volume, snapshot, at } => restore(context, &volume, snapshot, at).await,

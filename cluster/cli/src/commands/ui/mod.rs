@@ -58,6 +58,7 @@ pub async fn ui(context: &Context, project: Option<&str>, options: &UiOptions) -
         page: format!("http://{site}{}{query}", blixard_ui::ROOT),
         gate: Mutex::new(Gate::new(secret()?, code.clone())),
     });
+    context.note(&format!("This is the console for the node at {}.", context.client.host()));
     context.note("Open this link, which works once. The console runs until you press Ctrl-C.");
     context.output.line(&server.link(&code))?;
     if let Some(browser) = browser().filter(|_| !options.no_open) {

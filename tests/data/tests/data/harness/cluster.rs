@@ -62,11 +62,17 @@ impl Cluster {
     pub fn form(&self, hosts: u32) {
         (1..=hosts).for_each(|host| self.add_host(host));
         self.until_formed(hosts);
-        self.write("kernel", fake_kernel());
-        self.good("echo 6.1.0-test >release; tar -cf kernel.tar kernel release");
-        let kernel = self.request("POST", "/v1/kernels?name=default", &fs::read("kernel.tar").unwrap());
-        assert_eq!(kernel["name"], "default", "{kernel}");
+        import_kernel(self);
         self.image("img", "img");
+    }
+
+    /// Starts a host as a cluster of its own, with a kernel. Returns its administrator.
+    pub fn add_cluster(&self, host: u32) -> User {
+        self.prepare_boot(host);
+        SERVICES.into_iter().for_each(|service| self.start(service, host));
+        self.until_serves(host);
+        import_kernel(&self.on(host));
+        self.on(host)
     }
 
     /// Waits until a cluster of this size has its voters and leases.
@@ -323,6 +329,13 @@ impl Cluster {
             .filter_map(|line| Some(line.split_once("VMM started vm=")?.1.split_once(' ')?.0.into()))
             .collect()
     }
+}
+
+fn import_kernel(user: &User) {
+    user.write("kernel", fake_kernel());
+    user.good("echo 6.1.0-test >release; tar -cf kernel.tar kernel release");
+    let kernel = user.request("POST", "/v1/kernels?name=default", &fs::read("kernel.tar").unwrap());
+    assert_eq!(kernel["name"], "default", "{kernel}");
 }
 
 fn first_uid(host: u32) -> u32 {

@@ -56,7 +56,8 @@ fn run(name: &str) -> Result<(), Failed> {
     let mut command = unshare();
     command.args(["sh", "-ec", SCRIPT, "sh"]).arg(env::current_exe()?).args([INSIDE, name]);
     for (name, value) in env::vars() {
-        if name.starts_with("BLIXARD_") || name.to_lowercase().ends_with("_proxy") {
+        if name.starts_with("BLIXARD_") || name.starts_with("XDG_") || name.to_lowercase().ends_with("_proxy")
+        {
             command.env_remove(name);
         } else if name == "DATA_LOGS" {
             command.env(name, absolute(value)?);
