@@ -90,6 +90,7 @@ fn every_change_takes_if_match() {
         "checkVmSteps",
         "execVmRaw",
         "openVmConsoleRaw",
+        "exportVmDisk",
         "exportVolume",
         "readRecoveryKey",
         "testClusterPolicies",

@@ -7,7 +7,7 @@ use clap::ArgMatches;
 
 use crate::error::{CliError, code};
 use crate::local::contexts::Contexts;
-use crate::output::{Output, gathered};
+use crate::output::{Output, gathered, joined};
 use crate::remote::choice::{Choice, Wishes};
 
 /// The commands that print one list and change nothing.
@@ -64,7 +64,7 @@ pub async fn list(
             Err(error) => failures.push((name, error.in_context(name))),
         }
     }
-    gathered::print(output, &listings)?;
+    joined::print(output, &listings)?;
     failures.iter().for_each(|(_, error)| output.error(error));
     let Some((_, first)) = failures.first() else { return Ok(0) };
     if listings.is_empty() {

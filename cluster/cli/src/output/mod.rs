@@ -3,6 +3,7 @@
 
 pub mod cluster;
 pub mod gathered;
+pub mod joined;
 pub mod ports;
 pub mod progress;
 pub mod rates;

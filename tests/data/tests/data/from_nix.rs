@@ -15,8 +15,8 @@ fn an_image_has_exactly_the_closure_of_a_package(c: &Cluster) {
         return;
     }
     let with_nix = |script: &str| format!("{SETTINGS}; {script}");
-    // Nix gives each builder a terminal, and the test's own /dev may have none.
-    c.good("mount -t devpts -o newinstance,ptmxmode=666 none /dev/pts");
+    // The sandbox of Nix needs terminals, and a /proc of which no file is covered.
+    c.good("mount -t devpts -o newinstance,ptmxmode=666 none /dev/pts; mkdir proc; mount -t proc none proc");
     c.good(format!("mkdir tmp; sh {TESTS}/nix-guest/prepare.sh /bin/busybox $PWD/root"));
     assert_eq!(c.good(with_nix("blixard image import --nix ./flake")), "greeter");
     let image = c.get("/v1/images/greeter");
