@@ -116,11 +116,12 @@ pub fn load(
     config: &VmConfig,
     kernel: &File,
     initramfs: Option<&File>,
+    host: &acpi::HostDevices,
 ) -> Result<(Entry, Images), BootError> {
     let mut images = Images::new(config.memory.merge);
     let kernel = load_kernel(guest, &mut images, kernel)?;
     let initramfs = load_initramfs(guest, &mut images, &kernel, initramfs, config.guest.as_ref())?;
-    write_structures(guest, config, &kernel, initramfs).map_err(BootError::Structures)?;
+    write_structures(guest, config, &kernel, initramfs, host).map_err(BootError::Structures)?;
     Ok((kernel.entry, images))
 }
 
@@ -129,13 +130,14 @@ fn write_structures(
     config: &VmConfig,
     kernel: &Kernel,
     initramfs: Initramfs,
+    host: &acpi::HostDevices,
 ) -> Result<(), GuestMemoryError> {
     write_cmdline(guest, &config.cmdline)?;
     match kernel.entry {
         Entry::Linux64 { .. } => boot_params::write_zero_page(guest, &kernel.header, initramfs)?,
         Entry::Pvh { .. } => boot_params::write_pvh(guest, initramfs)?,
     }
-    acpi::write(guest, config.vcpus)?;
+    acpi::write(guest, config.vcpus, host)?;
     registers::write_tables(guest, kernel.entry)
 }
 

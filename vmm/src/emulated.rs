@@ -122,7 +122,8 @@ fn start(
         processor: Emulated { emulator: None, vcpus: config.vcpus, memory: memory.clone() },
         ram: Ram::new(&mapped, Some(memory.clone()), options),
         pmems: vec![],
-        routes: Routes::direct(signal.clone()),
+        routes: Arc::new(Routes::direct(signal.clone())),
+        passthrough: None,
         signal,
         kernel: None,
     };
@@ -131,7 +132,13 @@ fn start(
     let begin = match from {
         Source::Kernel { kernel, initramfs } => {
             // The emulator loads the files itself. This refuses the same files and sizes as with KVM.
-            boot::load(&memory::create(config.memory_mib)?, config, &kernel, initramfs.as_ref())?;
+            boot::load(
+                &memory::create(config.memory_mib)?,
+                config,
+                &kernel,
+                initramfs.as_ref(),
+                &Default::default(),
+            )?;
             let archive = config.guest.as_ref().map(boot::archive).transpose()?.unwrap_or_default();
             Begin::Kernel { kernel, initramfs, archive }
         }

@@ -25,8 +25,11 @@ const ROUTES_MAX: usize = 1024;
 /// The kernel's routing table, as we last set it.
 pub struct Routes {
     target: Target,
-    table: Mutex<Vec<(u64, u32)>>,
+    table: Mutex<Vec<Route>>,
 }
+
+/// Number of an interrupt, and address and data of its message.
+type Route = (u32, u64, u32);
 
 enum Target {
     Kvm(Arc<VmFd>),
@@ -39,6 +42,7 @@ enum Target {
 pub struct Vector {
     event: Option<EventFd>,
     index: usize,
+    number: u32,
     address: u64,
     data: u32,
     /// Whether the kernel raises the interrupt when the event is written.
@@ -74,7 +78,7 @@ impl Routes {
     /// Sends an interrupt and creates a route for the next ones. Without a route (no descriptor left), each
     /// interrupt takes a call to KVM.
     pub fn send_and_route(&self, address: u64, data: u32) -> Option<Vector> {
-        let vector = self.add(address, data);
+        let vector = self.add(None, address, data);
         match &vector {
             Some(vector) => vector.trigger(self),
             None => self.send_directly(address, data),
@@ -84,7 +88,15 @@ impl Routes {
 
     /// Creates a route without sending anything. `None` if no descriptor or place is left.
     pub fn reserve(&self, address: u64, data: u32) -> Option<Vector> {
-        self.add(address, data)
+        self.add(None, address, data)
+    }
+
+    /// Creates the route of a level-triggered pin of the I/O APIC, which is masked. KVM reports the end of an
+    /// interrupt only for routes with the number of a pin.
+    pub fn reserve_pin(&self, pin: u8) -> Option<Vector> {
+        let mut vector = self.add(Some(pin), 0, 0)?;
+        vector.connect(self, 0, 0, false);
+        Some(vector)
     }
 
     /// Sends an interrupt without a route.
@@ -97,17 +109,18 @@ impl Routes {
         }
     }
 
-    fn add(&self, address: u64, data: u32) -> Option<Vector> {
+    fn add(&self, pin: Option<u8>, address: u64, data: u32) -> Option<Vector> {
         let mut table = ignore_poison(self.table.lock());
         let index = table.len();
         if index >= ROUTES_MAX {
             return None;
         }
+        let number = pin.map_or_else(|| number(index), u32::from);
         let event = match &self.target {
             Target::Kvm(vm) => {
                 let event = EventFd::new(EFD_NONBLOCK | EFD_CLOEXEC).ok()?;
-                table.push((address, data));
-                let made = set(vm, &table).and_then(|()| vm.register_irqfd(&event, number(index)).ok());
+                table.push((number, address, data));
+                let made = set(vm, &table).and_then(|()| vm.register_irqfd(&event, number).ok());
                 if made.is_none() {
                     table.pop();
                     return None;
@@ -117,16 +130,17 @@ impl Routes {
             Target::Direct(_) => return None,
             #[cfg(any(test, feature = "guest-driver"))]
             Target::Test(_) => {
-                table.push((address, data));
+                table.push((number, address, data));
                 None
             }
         };
-        Some(Vector { event, index, address, data, connected: true })
+        Some(Vector { event, index, number, address, data, connected: true })
     }
 
     fn change(&self, index: usize, address: u64, data: u32) -> Option<()> {
         let mut table = ignore_poison(self.table.lock());
-        *table.get_mut(index)? = (address, data);
+        let route = table.get_mut(index)?;
+        *route = (route.0, address, data);
         match &self.target {
             Target::Kvm(vm) => set(vm, &table),
             Target::Direct(_) => None,
@@ -159,7 +173,7 @@ impl Vector {
     pub fn connect(&mut self, routes: &Routes, address: u64, data: u32, open: bool) {
         let (Some(event), Target::Kvm(vm)) = (&self.event, &routes.target) else { return };
         if !open {
-            if self.connected && vm.unregister_irqfd(event, number(self.index)).is_ok() {
+            if self.connected && vm.unregister_irqfd(event, self.number).is_ok() {
                 self.connected = false;
             }
             return;
@@ -169,7 +183,7 @@ impl Vector {
         {
             (self.address, self.data) = (address, data);
         }
-        if !self.connected && vm.register_irqfd(event, number(self.index)).is_ok() {
+        if !self.connected && vm.register_irqfd(event, self.number).is_ok() {
             self.connected = true;
         }
     }
@@ -188,11 +202,10 @@ fn number(index: usize) -> u32 {
     u32::from(IOAPIC_PINS) + u32::try_from(index).unwrap_or(0)
 }
 
-fn set(vm: &VmFd, table: &[(u64, u32)]) -> Option<()> {
+fn set(vm: &VmFd, table: &[Route]) -> Option<()> {
     let entries: Vec<_> = table
         .iter()
-        .enumerate()
-        .map(|(index, (address, data))| {
+        .map(|(number, address, data)| {
             let part = |shift: u32| u32::try_from(address >> shift & 0xFFFF_FFFF).unwrap_or(0);
             let msi = kvm_irq_routing_msi {
                 address_lo: part(0),
@@ -201,7 +214,7 @@ fn set(vm: &VmFd, table: &[(u64, u32)]) -> Option<()> {
                 __bindgen_anon_1: kvm_irq_routing_msi__bindgen_ty_1 { pad: 0 },
             };
             kvm_irq_routing_entry {
-                gsi: number(index),
+                gsi: *number,
                 type_: KVM_IRQ_ROUTING_MSI,
                 u: kvm_irq_routing_entry__bindgen_ty_1 { msi },
                 ..Default::default()

@@ -10,6 +10,7 @@
 //! 0xFFFB_C000  pages that KVM needs on old Intel processors
 //! 1_0000_0000  high memory: what does not fit below 3 GiB                        RAM
 //! above it     persistent memories, each from a multiple of 128 MiB on           their files
+//! or instead   64-bit BARs of the host's devices, from a multiple of 1 GiB on
 //! ```
 
 /// A range of guest physical addresses.

@@ -66,6 +66,7 @@ mod times;
 mod vcpu;
 mod vcpu_stats;
 mod vcpu_thread;
+mod vfio;
 mod virtio;
 mod worker;
 

@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, AsRawFd, FromRawFd, RawFd};
 use std::sync::Arc;
 
 use blixard_vmm_api::changes::Changes;
-use blixard_vmm_api::config::CONFIG_BYTES_MAX;
+use blixard_vmm_api::config::{CONFIG_BYTES_MAX, PASSTHROUGH_ARGUMENT};
 use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::spare::PROCESS_NAME;
@@ -84,8 +84,11 @@ pub fn config_fd(number: &str) -> Option<RawFd> {
 /// `None` for another command.
 pub fn command(words: &[&str], times: &Arc<Times>, extras: Option<&Extras>) -> Option<u8> {
     match words {
-        ["--config-fd", number] => {
+        ["--config-fd", number] | ["--config-fd", number, PASSTHROUGH_ARGUMENT] => {
             let fd = config_fd(number)?;
+            if words.ends_with(&[PASSTHROUGH_ARGUMENT]) {
+                sandbox::allow_passthrough();
+            }
             Some(finish(run_config(fd, times.clone(), extras)))
         }
         ["probe"] => Some(tell(&probe::probe().to_string())),
@@ -207,6 +210,9 @@ fn parse_config(file: File) -> Result<VmConfig, String> {
     let config: VmConfig =
         serde_json::from_slice(&text).map_err(|error| format!("configuration: {error}"))?;
     config.validate().map_err(|error| error.to_string())?;
+    if config.passthrough.is_some() && !sandbox::allows_passthrough() {
+        return Err(format!("passthrough: the VMM must be started with {PASSTHROUGH_ARGUMENT}"));
+    }
     Ok(config)
 }
 

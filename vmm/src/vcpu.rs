@@ -366,7 +366,8 @@ impl Vcpu {
             Ok(VcpuExit::IoIn(port, data)) => bus.port_read(port, data),
             Ok(VcpuExit::MmioRead(address, data)) => bus.memory_read(address, data),
             Ok(VcpuExit::MmioWrite(address, data)) => bus.memory_write(address, data),
-            Ok(VcpuExit::Intr | VcpuExit::IoapicEoi(_) | VcpuExit::IrqWindowOpen | VcpuExit::Hlt) => {}
+            Ok(VcpuExit::IoapicEoi(vector)) => bus.ioapic.end_of_interrupt(vector),
+            Ok(VcpuExit::Intr | VcpuExit::IrqWindowOpen | VcpuExit::Hlt) => {}
             Ok(VcpuExit::Unsupported(KVM_EXIT_DIRTY_RING_FULL)) => {
                 let error = rings?.collect().err()?;
                 return Some(End::Reason(ExitReason::Internal { detail: crate::chain(&error) }));

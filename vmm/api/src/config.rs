@@ -36,6 +36,11 @@ pub const PMEMS_MAX: usize = 8;
 pub const FILE_SYSTEMS_MAX: usize = 16;
 /// Longest tag of a virtio-fs device in bytes (virtio 1.3 section 5.11.4).
 pub const TAG_MAX: usize = 36;
+/// Maximum number of PCI functions of the host that one VM gets.
+pub const HOST_FUNCTIONS_MAX: usize = 16;
+/// The last argument of a VMM whose configuration has [`VmConfig::passthrough`]. The VMM applies its seccomp
+/// filter before it reads the configuration, and allows the calls of VFIO only with this argument.
+pub const PASSTHROUGH_ARGUMENT: &str = "--passthrough";
 /// Maximum number of nics of one VM.
 pub const NICS_MAX: usize = 8;
 /// Maximum number of TAP queues of one nic. Each has its own pair of virtio queues.
@@ -90,6 +95,9 @@ pub struct VmConfig {
     /// neither saved nor restored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub file_systems: Vec<FileSystemConfig>,
+    /// PCI functions of the host. All memory is then pinned, and the VM cannot be saved or restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub passthrough: Option<Box<PassthroughConfig>>,
     /// Entropy device.
     #[serde(default)]
     pub rng: bool,
@@ -149,6 +157,7 @@ impl VmConfig {
             vsock: None,
             pmem: vec![],
             file_systems: vec![],
+            passthrough: None,
             rng: false,
             rng_limit: RateLimit::default(),
             balloon: None,
@@ -213,6 +222,18 @@ pub struct FileSystemConfig {
     pub tag: String,
     /// STREAM socket that is connected to the daemon. The VM fails when the daemon closes it.
     pub socket: DescriptorName,
+}
+
+/// PCI functions of the host that the guest drives itself, through VFIO.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PassthroughConfig {
+    /// The VFIO container, with an IOMMU of type 1 and without mappings.
+    pub container: DescriptorName,
+    /// The IOMMU groups in that container.
+    pub groups: Vec<DescriptorName>,
+    /// VFIO devices of these groups, in the order in which the guest finds them.
+    pub functions: Vec<DescriptorName>,
 }
 
 /// The virtio-balloon device, through which the guest lends memory back to the host.

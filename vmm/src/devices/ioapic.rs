@@ -1,9 +1,9 @@
-//! The I/O APIC (Intel 82093AA), for the two interrupt lines: serial port and ACPI events. Everything else
-//! uses MSI-X.
+//! The I/O APIC (Intel 82093AA), for the serial port, ACPI events and the INTx of the host's devices.
+//! Everything else uses MSI-X.
 //!
-//! With the split interrupt controller, KVM emulates the local APICs and this module the I/O APIC. All pins
-//! are edge-triggered, as the DSDT declares them, so the kernel does not have to report the end of an
-//! interrupt.
+//! With the split interrupt controller, KVM emulates the local APICs and this module the I/O APIC. Only the
+//! pins of a [`LevelSource`] are level-triggered. For all others the kernel does not have to report the end
+//! of an interrupt.
 
 use std::sync::{Arc, Mutex};
 
@@ -23,6 +23,8 @@ const REDIRECTION: u8 = 0x10;
 /// Bits of a redirection entry that software cannot write: delivery status and remote IRR.
 const READ_ONLY: u64 = 1 << 12 | 1 << 14;
 const MASKED: u64 = 1 << 16;
+/// Bits of a message's data: level-triggered, and raised.
+const LEVEL: u32 = 3 << 14;
 
 /// Sends message-signalled interrupts to the local APICs.
 pub trait Signal: Send + Sync {
@@ -39,12 +41,21 @@ impl Signal for VmFd {
     }
 }
 
+/// A level-triggered line whose interrupts the kernel delivers. After each, it is held until it is released.
+pub trait LevelSource: Send + Sync {
+    /// Its interrupts have this message from now on. They wait while the pin is not open.
+    fn route(&self, address: u64, data: u32, is_open: bool);
+    /// Lets it interrupt again, at once if the line is still raised.
+    fn release(&self);
+}
+
 struct State {
     select: u8,
     id: u32,
     entries: [u64; IOAPIC_PINS as usize],
     /// Line levels, one bit per pin.
     lines: u32,
+    sources: Vec<(u8, Arc<dyn LevelSource>)>,
 }
 
 /// The controller.
@@ -56,12 +67,28 @@ pub struct IoApic {
 impl IoApic {
     /// A controller with all pins masked.
     pub fn new(signal: Arc<dyn Signal>) -> Self {
-        let state = State { select: 0, id: 0, entries: [MASKED; IOAPIC_PINS as usize], lines: 0 };
+        let state =
+            State { select: 0, id: 0, entries: [MASKED; IOAPIC_PINS as usize], lines: 0, sources: vec![] };
         Self { state: Mutex::new(state), signal }
     }
 
     fn state(&self) -> std::sync::MutexGuard<'_, State> {
         ignore_poison(self.state.lock())
+    }
+
+    /// Connects a level-triggered line to a pin.
+    pub fn attach(&self, pin: u8, source: Arc<dyn LevelSource>) {
+        self.state().sources.push((pin, source));
+    }
+
+    /// The guest has handled a level-triggered interrupt with this vector.
+    pub fn end_of_interrupt(&self, vector: u8) {
+        let state = self.state();
+        for (pin, source) in &state.sources {
+            if state.entries.get(usize::from(*pin)).is_some_and(|entry| entry & 0xFF == u64::from(vector)) {
+                source.release();
+            }
+        }
     }
 
     /// Register at `offset` of the controller's page.
@@ -101,6 +128,14 @@ impl IoApic {
                     *entry & 0xFFFF_FFFF | value << 32
                 };
                 let entry = *entry;
+                if let Some((_, source)) =
+                    state.sources.iter().find(|(at, _)| usize::from(*at) == pin(select))
+                {
+                    let (address, data) = message(entry);
+                    source.route(address, data | LEVEL, entry & MASKED == 0);
+                    // The end of an interrupt with the previous vector would not be noticed.
+                    source.release();
+                }
                 // Deliver an edge that came while the pin was masked: a driver may have missed it during its
                 // set-up.
                 if was_masked && high && entry & MASKED == 0 {
@@ -159,11 +194,16 @@ impl IoApic {
     }
 
     fn deliver(&self, entry: u64) {
-        // Vector and delivery mode have their places in the data, destination and its mode in the address
-        // (SDM 3, 11.11).
-        let address = LOCAL_APIC.start | (entry >> 56) << 12 | (entry >> 11 & 1) << 2;
-        self.signal.signal(address, u32::try_from(entry & 0x7FF).unwrap_or(0));
+        let (address, data) = message(entry);
+        self.signal.signal(address, data);
     }
+}
+
+/// Vector and delivery mode have their places in the data, destination and its mode in the address (SDM 3,
+/// 11.11).
+fn message(entry: u64) -> (u64, u32) {
+    let address = LOCAL_APIC.start | (entry >> 56) << 12 | (entry >> 11 & 1) << 2;
+    (address, u32::try_from(entry & 0x7FF).unwrap_or(0))
 }
 
 fn pin(select: u8) -> usize {

@@ -104,7 +104,13 @@ pub(super) fn kernel_load(data: &[u8]) {
     initramfs.set_len(u64::from(mode) << 17).unwrap();
     let config: VmConfig = serde_json::from_str(CONFIG).unwrap();
     let memory = crate::memory::create(32).unwrap();
-    let loaded = crate::boot::load(&memory, &config, &kernel, (mode & 4 != 0).then_some(&initramfs));
+    let loaded = crate::boot::load(
+        &memory,
+        &config,
+        &kernel,
+        (mode & 4 != 0).then_some(&initramfs),
+        &Default::default(),
+    );
     if content == elf() || content == bzimage() {
         assert!(loaded.is_ok() || mode & 4 != 0, "an unchanged kernel must be loaded");
     }

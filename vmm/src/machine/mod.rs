@@ -22,6 +22,7 @@ use blixard_vmm_api::template::Assignment;
 use blixard_vmm_api::{ExitReason, VmConfig};
 use kvm_ioctls::{VcpuFd, VmFd};
 
+use crate::arch::x86_64::acpi::HostDevices;
 use crate::boot::{self, BootError};
 use crate::bus::Bus;
 use crate::control::Control;
@@ -48,6 +49,7 @@ use crate::spare::{Spare, SpareError};
 use crate::times::Times;
 use crate::vcpu::{self, Begin, VcpuError, Vcpus};
 use crate::vcpu_thread::WaitingThread;
+use crate::vfio::{Passthrough, VfioError};
 use crate::virtio::balloon::{Balloon, BalloonError};
 use crate::virtio::block::{Block, BlockError};
 use crate::virtio::device::{Device, GuestMemory};
@@ -116,6 +118,9 @@ pub enum StartError {
     /// The daemon of a virtio-fs device has failed. This also ends a VM that runs.
     #[error("shared file system {0}")]
     FileSystem(String, #[source] DaemonError),
+    /// The guest cannot get a device of the host.
+    #[error("passthrough")]
+    Vfio(#[from] VfioError),
     /// The balloon cannot be created.
     #[error("balloon")]
     Balloon(#[source] BalloonError),
@@ -184,6 +189,7 @@ impl StartError {
             | Self::Generation(_)
             | Self::Balloon(_)
             | Self::FileSystem(..)
+            | Self::Vfio(_)
             | Self::Spare(_)
             | Self::Vcpu(_)
             | Self::Sandbox(_)
@@ -203,6 +209,7 @@ pub struct Assembled<'a> {
     vcpus: Vec<VcpuFd>,
     first_thread: Option<WaitingThread>,
     userfault: Option<Userfault>,
+    host_devices: HostDevices,
     worker: Worker<Kvm>,
 }
 
@@ -243,11 +250,17 @@ impl<'a> Assembled<'a> {
             None => Board::new(config, &mut given, &from, extras)?,
         };
         let (fd, used) = (vm.fd().clone(), userfault.as_ref().map(Userfault::used));
+        let routes = Arc::new(Routes::new(fd.clone()));
+        let attach = |wanted| {
+            Passthrough::new(wanted, &mut given, (&fd, &routes), ram.memory(), template.address_bits())
+        };
+        let attached = config.passthrough.as_deref().map(attach).transpose()?;
         let processor = Kvm { vm, template: Arc::new(template), vcpus: Vcpus::default(), used };
-        let routes = Routes::new(fd.clone());
-        let platform = Platform { processor, ram, pmems, signal: fd.clone(), routes, kernel: Some(fd) };
+        let (signal, passthrough) = (fd.clone(), attached.as_ref());
+        let platform = Platform { processor, ram, pmems, passthrough, signal, routes, kernel: Some(fd) };
         let worker = platform.with_devices(config, given, &from, times)?;
-        Ok(Self { config, from, vcpus, first_thread, userfault, worker })
+        let host_devices = attached.map(|it| it.description(worker.machine.slots.len())).unwrap_or_default();
+        Ok(Self { config, from, vcpus, first_thread, userfault, host_devices, worker })
     }
 
     /// Loads the kernel, the initramfs and boot structures, or restores a snapshot, or receives the VM.
@@ -267,7 +280,8 @@ impl<'a> Assembled<'a> {
             Source::Kernel { kernel, initramfs } => {
                 generation::renew(machine.ram.memory())?;
                 let memory = machine.ram.memory().clone();
-                let (entry, images) = boot::load(&memory, self.config, kernel, initramfs.as_ref())?;
+                let (entry, images) =
+                    boot::load(&memory, self.config, kernel, initramfs.as_ref(), &self.host_devices)?;
                 machine.ram.keep(images);
                 Begin::Kernel(machine.processor.template.clone(), entry)
             }
@@ -328,19 +342,20 @@ impl<P: Processor> Running<P> {
 }
 
 /// What the devices of a VM are attached to.
-pub(crate) struct Platform<P> {
+pub(crate) struct Platform<'a, P> {
     pub processor: P,
     pub ram: Ram,
     pub pmems: NamedDevices,
+    pub passthrough: Option<&'a Passthrough>,
     /// Delivers the interrupts of the I/O APIC.
     pub signal: Arc<dyn Signal>,
     /// Delivers those of PCI functions.
-    pub routes: Routes,
+    pub routes: Arc<Routes>,
     /// The VM in KVM, which passes queue kicks on without an exit.
     pub kernel: Option<Arc<VmFd>>,
 }
 
-impl<P: Processor> Platform<P> {
+impl<P: Processor> Platform<'_, P> {
     /// Creates the devices, the console, the control socket and the loop that serves them.
     pub(crate) fn with_devices(
         self,
@@ -349,7 +364,7 @@ impl<P: Processor> Platform<P> {
         from: &Source,
         times: Arc<Times>,
     ) -> Result<Worker<P>, StartError> {
-        let Self { processor, ram, pmems, signal, routes, kernel } = self;
+        let Self { processor, ram, pmems, passthrough, signal, routes, kernel } = self;
         let mailbox = Arc::new(Mailbox::new().map_err(set("mailbox"))?);
         let ioapic = Arc::new(IoApic::new(signal));
         let serial = Arc::new(Serial::new(ioapic.clone(), mailbox.clone(), times.clone()));
@@ -364,8 +379,13 @@ impl<P: Processor> Platform<P> {
         devices.extend(pmems);
         devices.extend(file_systems(config, &mut given, &mailbox)?);
         let devices = from.in_order(devices)?;
-        let slots = slots(devices, routes, kernel.as_ref(), ram.memory(), &mailbox)?;
-        let functions = slots.iter().map(|slot| slot.transport.clone() as Arc<dyn Function>).collect();
+        let slots = slots(devices, &routes, kernel.as_ref(), ram.memory(), &mailbox);
+        let mut functions: Vec<_> =
+            slots.iter().map(|slot| slot.transport.clone() as Arc<dyn Function>).collect();
+        passthrough.iter().for_each(|host| host.plug(&ioapic, &mut functions));
+        if functions.len() > FUNCTIONS_MAX {
+            return Err(StartError::TooManyDevices(functions.len()));
+        }
         let pci = Arc::new(Root::new(functions));
         let boot_timer = from.boot_timer(config);
         let bus = Arc::new(Bus { serial, ioapic, pci, times, mailbox, boot_timer });
@@ -387,6 +407,7 @@ impl<P: Processor> Platform<P> {
             outgoing: None,
             received: config.incoming.as_ref().map(|incoming| incoming.id),
             has_stale_logs: config.incoming.is_some(),
+            has_host_devices: passthrough.is_some(),
         };
         // Before the first thread starts, because threads inherit the signal mask.
         let signals = block_signals().map_err(set("signal descriptor"))?;
@@ -546,22 +567,18 @@ fn net_parts(nic: &NicConfig, given: &mut Descriptors) -> Result<net::Parts, Sta
 
 fn slots(
     devices: NamedDevices,
-    routes: Routes,
+    routes: &Arc<Routes>,
     kernel: Option<&Arc<VmFd>>,
     memory: &GuestMemory,
     mailbox: &Arc<Mailbox>,
-) -> Result<Vec<Slot>, StartError> {
-    if devices.len() > FUNCTIONS_MAX {
-        return Err(StartError::TooManyDevices(devices.len()));
-    }
-    let routes = Arc::new(routes);
+) -> Vec<Slot> {
     let slot = |(index, (id, device)): (usize, (DeviceId, Box<dyn Device>))| {
         let kernel = kernel.cloned();
         let (bar, mailbox) = (first_bar(index), mailbox.clone());
         let transport = Transport::new(index, device.as_ref(), memory, bar, routes.clone(), mailbox, kernel);
         Slot { name: id.to_string(), id, device, transport: Arc::new(transport), active: false }
     };
-    Ok(devices.into_iter().enumerate().map(slot).collect())
+    devices.into_iter().enumerate().map(slot).collect()
 }
 
 /// Blocks SIGTERM and SIGINT and returns a descriptor that reports them, so that they end the VM in order.

@@ -1,8 +1,8 @@
 //! The PCI root: one bus, the host bridge and one function per device, all present from the beginning.
 //!
 //! Guests reach configuration space through ECAM and through the ports 0xCF8 and 0xCFC. Small guests know
-//! only the ports, and early in its boot Linux trusts ECAM only if the ports exist too. Functions have no
-//! interrupt line, only MSI-X.
+//! only the ports, and early in its boot Linux trusts ECAM only if the ports exist too. Virtio functions have
+//! no interrupt line, only MSI-X.
 
 pub mod config;
 pub mod msix;

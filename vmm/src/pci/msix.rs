@@ -59,6 +59,11 @@ impl MsiX {
         self.enabled
     }
 
+    /// Whether the guest has cleared the mask of this vector.
+    pub fn is_unmasked(&self, vector: u16) -> bool {
+        self.entries.get(usize::from(vector)).is_some_and(|entry| entry.control & MASKED == 0)
+    }
+
     /// Number of vectors.
     pub fn count(&self) -> usize {
         self.entries.len()

@@ -343,7 +343,10 @@ const fn numbers(tables: &[&[Row]]) -> ([i64; CALLS_MAX], usize) {
 #[cfg(test)]
 mod tests {
     use super::super::filters::{IO, PAGER, SETUP, VCPU};
-    use super::super::{PROGRAM_IO, PROGRAM_PAGER, PROGRAM_SETUP, PROGRAM_VCPU};
+    use super::super::{
+        PASSTHROUGH_SETUP, PASSTHROUGH_VCPU, PROGRAM_IO, PROGRAM_PAGER, PROGRAM_PASSTHROUGH_SETUP,
+        PROGRAM_PASSTHROUGH_VCPU, PROGRAM_SETUP, PROGRAM_VCPU,
+    };
     use super::*;
     use proptest::prelude::*;
 
@@ -381,11 +384,13 @@ mod tests {
         })
     }
 
-    fn programs() -> [(&'static [sock_filter], Vec<&'static [Row]>); 4] {
+    fn programs() -> [(&'static [sock_filter], Vec<&'static [Row]>); 6] {
         [
             (PROGRAM_IO, vec![IO]),
             (PROGRAM_VCPU, vec![VCPU]),
             (PROGRAM_PAGER, vec![PAGER]),
+            (PROGRAM_PASSTHROUGH_VCPU, vec![VCPU, PASSTHROUGH_VCPU]),
+            (PROGRAM_PASSTHROUGH_SETUP, vec![SETUP, IO, VCPU, PASSTHROUGH_SETUP, PASSTHROUGH_VCPU]),
             (PROGRAM_SETUP, vec![SETUP, IO, VCPU, PAGER]),
         ]
     }

@@ -120,6 +120,11 @@ const VHOST_SET_VRING_KICK: u64 = 0x4008_AF20;
 const VHOST_SET_VRING_CALL: u64 = 0x4008_AF21;
 const VHOST_SET_VRING_ERR: u64 = 0x4008_AF22;
 const VHOST_NET_SET_BACKEND: u64 = 0x4008_AF30;
+const KVM_CREATE_DEVICE: u64 = 0xC00C_AEE0;
+const KVM_SET_DEVICE_ATTR: u64 = 0x4018_AEE1;
+pub(crate) const VFIO_DEVICE_GET_REGION_INFO: u32 = 0x3B6C;
+pub(crate) const VFIO_DEVICE_SET_IRQS: u32 = 0x3B6E;
+pub(crate) const VFIO_IOMMU_MAP_DMA: u32 = 0x3B71;
 /// `AF_UNIX`.
 const UNIX: u64 = 1;
 /// `FALLOC_FL_PUNCH_HOLE` and `FALLOC_FL_KEEP_SIZE`.
@@ -318,6 +323,25 @@ pub const VCPU: &[Row] = &[
     unseen(any(libc::SYS_mremap), ALLOCATOR),
     unseen(any(libc::SYS_madvise), ALLOCATOR),
     only(libc::SYS_mmap, &[(2, EXECUTABLE, Only::Without)]),
+];
+
+/// What a VM with devices of the host needs in addition to [`SETUP`]. It cannot open further devices of its
+/// groups.
+#[rustfmt::skip]
+pub const PASSTHROUGH_SETUP: &[Row] = &[
+    ioctl!(KVM_CREATE_DEVICE),           // tells KVM of the IOMMU groups, as the next one
+    ioctl!(KVM_SET_DEVICE_ATTR),
+    ioctl!(VFIO_IOMMU_MAP_DMA as u64),
+    ioctl!(VFIO_DEVICE_GET_REGION_INFO as u64),
+];
+
+/// What its vCPU threads need in addition to [`VCPU`]. They cannot change what the devices reach by DMA.
+#[rustfmt::skip]
+pub const PASSTHROUGH_VCPU: &[Row] = &[
+    any(libc::SYS_pread64),              // configuration space, and parts of BARs that are not mapped
+    any(libc::SYS_pwrite64),
+    ioctl!(VFIO_DEVICE_SET_IRQS as u64),
+    ioctl!(KVM_SET_USER_MEMORY_REGION),  // the guest moves a BAR, or turns it off
 ];
 
 /// The thread that handles page faults.

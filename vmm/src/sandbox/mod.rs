@@ -20,12 +20,12 @@ mod bpf;
 mod landlock;
 
 use std::io;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use libc::sock_filter;
 
 use bpf::Assembler;
-use filters::{IO, PAGER, SETUP, VCPU};
+use filters::{IO, PAGER, PASSTHROUGH_SETUP, PASSTHROUGH_VCPU, SETUP, VCPU};
 
 /// Why the sandbox cannot be entered.
 #[derive(Debug, thiserror::Error)]
@@ -65,6 +65,21 @@ program!(PROGRAM_SETUP, &[VCPU, IO, SETUP, PAGER]);
 program!(PROGRAM_IO, &[IO]);
 program!(PROGRAM_VCPU, &[VCPU]);
 program!(PROGRAM_PAGER, &[PAGER]);
+program!(PROGRAM_PASSTHROUGH_SETUP, &[VCPU, PASSTHROUGH_VCPU, IO, SETUP, PASSTHROUGH_SETUP]);
+program!(PROGRAM_PASSTHROUGH_VCPU, &[VCPU, PASSTHROUGH_VCPU]);
+
+/// The filters of this process allow the calls of VFIO.
+static PASSTHROUGH: AtomicBool = AtomicBool::new(false);
+
+/// Makes the filters allow the calls for devices of the host. It has no use after [`enter`].
+pub fn allow_passthrough() {
+    PASSTHROUGH.store(true, Ordering::Relaxed);
+}
+
+/// Whether [`allow_passthrough`] was called.
+pub fn allows_passthrough() -> bool {
+    PASSTHROUGH.load(Ordering::Relaxed)
+}
 
 /// Version of Landlock's interface that restricts this process; 0 if none does.
 static LANDLOCK: AtomicU32 = AtomicU32::new(0);
@@ -82,7 +97,7 @@ pub fn enter(log_only: bool) -> Result<(), SandboxError> {
     let version = landlock::deny_all().map_err(SandboxError::Landlock)?;
     LANDLOCK.store(version.unwrap_or(0), Ordering::Relaxed);
     forbidden::catch().map_err(SandboxError::Handler)?;
-    apply("set-up", PROGRAM_SETUP, log_only)
+    apply("set-up", if allows_passthrough() { PROGRAM_PASSTHROUGH_SETUP } else { PROGRAM_SETUP }, log_only)
 }
 
 /// Version of Landlock's interface that restricts this process; `None` if the kernel has none.
@@ -103,7 +118,11 @@ pub fn enter_io(log_only: bool) -> Result<(), SandboxError> {
 /// # Errors
 /// The kernel refuses, for instance because [`enter`] was not called before.
 pub fn enter_vcpu(log_only: bool) -> Result<(), SandboxError> {
-    apply("a vCPU thread", PROGRAM_VCPU, log_only)
+    apply(
+        "a vCPU thread",
+        if allows_passthrough() { PROGRAM_PASSTHROUGH_VCPU } else { PROGRAM_VCPU },
+        log_only,
+    )
 }
 
 /// Applies the filter of the thread that handles page faults to the calling thread.

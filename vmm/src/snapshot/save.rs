@@ -33,6 +33,11 @@ pub enum SaveError {
         "a VM with a shared file system cannot be copied or moved live, because virtiofsd has its open files"
     )]
     FileSystem,
+    /// The VM has devices of the host.
+    #[error(
+        "a VM with devices of the host cannot be copied or moved live, because they have a part of its state"
+    )]
+    HostDevices,
     /// The guest is a copy of a template, and may not have all of its assignment.
     #[error("the VM is still starting: try again when it is ready")]
     Starting,

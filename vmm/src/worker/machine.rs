@@ -110,6 +110,8 @@ pub(crate) struct Machine<P> {
     pub(crate) received: Option<VmId>,
     /// The VM was received and has not run yet. Its client may still write the log files.
     pub(crate) has_stale_logs: bool,
+    /// Their state cannot be saved, and nothing logs their writes to memory.
+    pub(crate) has_host_devices: bool,
 }
 
 impl<P: Processor> Machine<P> {
@@ -169,7 +171,7 @@ impl<P: Processor> Machine<P> {
             landlock: crate::sandbox::landlock_version(),
             io_uring_errno: crate::virtio::block::engine::io_uring_errno(),
             migration: self.migration(),
-            can_migrate: !self.has_file_system(),
+            can_migrate: !self.has_file_system() && !self.has_host_devices,
             has_secrets: self.log_mask.has_values(),
         })
     }

@@ -187,6 +187,9 @@ impl<P: Processor> Machine<P> {
         poll: &mut Poll,
         act: impl FnOnce(&mut Self) -> Result<T, SaveError>,
     ) -> Result<(T, Option<u64>), SaveError> {
+        if self.has_host_devices {
+            return Err(SaveError::HostDevices);
+        }
         let was_running = self.phase == Phase::Running;
         let start = now_us();
         self.pause_for_copy(poll)?;

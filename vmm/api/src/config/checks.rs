@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    CMDLINE_MAX, DISKS_MAX, FILE_SYSTEMS_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN, NAME_MAX, NICS_MAX, NicConfig,
-    PMEMS_MAX, QUEUE_PAIRS_MAX, TAG_MAX, VCPUS_MAX, VmConfig,
+    CMDLINE_MAX, DISKS_MAX, FILE_SYSTEMS_MAX, HOST_FUNCTIONS_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN, NAME_MAX,
+    NICS_MAX, NicConfig, PMEMS_MAX, QUEUE_PAIRS_MAX, TAG_MAX, VCPUS_MAX, VmConfig,
 };
 use crate::guest::LinkRecord;
 
@@ -99,6 +99,7 @@ impl VmConfig {
             "needs restore.template, and excludes memory.track_writes and memory.write_rings".into()
         })?;
         self.validate_file_systems()?;
+        self.validate_passthrough()?;
         self.validate_descriptors()
     }
 
@@ -118,6 +119,21 @@ impl VmConfig {
             check(tags.insert(tag), &field, || "used twice".into())?;
         }
         Ok(())
+    }
+
+    fn validate_passthrough(&self) -> Result<(), ConfigError> {
+        let Some(passthrough) = &self.passthrough else { return Ok(()) };
+        check(
+            (1..=HOST_FUNCTIONS_MAX).contains(&passthrough.functions.len()),
+            "passthrough.functions",
+            || format!("1 to {HOST_FUNCTIONS_MAX} are allowed"),
+        )?;
+        // A device keeps writing to the pinned page when the VMM releases or replaces the guest's page.
+        let replaces_pages = self.balloon.is_some() || self.memory.merge;
+        let continues = self.restore.is_some() || self.incoming.is_some();
+        check(!replaces_pages && !continues && self.pmem.is_empty(), "passthrough", || {
+            "excludes balloon, memory.merge, restore, incoming and pmem".into()
+        })
     }
 
     fn validate_descriptors(&self) -> Result<(), ConfigError> {
@@ -176,6 +192,12 @@ impl VmConfig {
         }
         for (i, file_system) in self.file_systems.iter().enumerate() {
             uses.push((format!("file_systems[{i}].socket"), &file_system.socket));
+        }
+        if let Some(passthrough) = &self.passthrough {
+            let names = [&passthrough.container].into_iter().chain(&passthrough.groups);
+            uses.extend(
+                names.chain(&passthrough.functions).map(|name| ("passthrough".into(), name.as_str())),
+            );
         }
         for (i, nic) in self.nics.iter().enumerate() {
             if !nic.tap.is_empty() {

@@ -2,15 +2,15 @@
 //! DSDT.
 //!
 //! No PM timer, no legacy interrupt controller, no RTC, no keyboard: the FADT says so and a kernel does not
-//! look for them. The sleep control register powers off, the reset register resets. PCI functions use MSI-X,
-//! so there is no `_PRT`.
+//! look for them. The sleep control register powers off, the reset register resets. Virtio functions use
+//! MSI-X, so only a VM with devices of the host has a `_PRT`.
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryError};
 
 use super::aml;
 use crate::layout::{
-    ACPI, ECAM, EVENT_PIN, GENERATION, IOAPIC, LOCAL_APIC, PCI_WINDOW, RESET_PORT, SERIAL_PIN, SERIAL_PORT,
-    SERIAL_PORTS, SLEEP_CONTROL_PORT, SLEEP_STATUS_PORT,
+    ACPI, Area, ECAM, EVENT_PIN, GENERATION, IOAPIC, LOCAL_APIC, PCI_WINDOW, RESET_PORT, SERIAL_PIN,
+    SERIAL_PORT, SERIAL_PORTS, SLEEP_CONTROL_PORT, SLEEP_STATUS_PORT,
 };
 use crate::virtio::device::GuestMemory;
 
@@ -29,11 +29,20 @@ const FADT_FLAGS: u32 = 1 << 4 | 1 << 5 | 1 << 10 | 1 << 20;
 /// devices, no 8042.
 const BOOT_FLAGS: u16 = 1 << 2 | 1 << 4 | 1 << 5;
 
+/// What devices of the host add to the PCI root.
+#[derive(Debug, Default)]
+pub struct HostDevices {
+    /// The window for 64-bit BARs.
+    pub window: Option<Area>,
+    /// Device numbers, each with the pin of the I/O APIC to which its INTA leads.
+    pub pins: Vec<(u8, u8)>,
+}
+
 /// Writes all tables for `vcpus` vCPUs to guest memory; the RSDP is at [`ACPI`]`.start`.
 ///
 /// # Errors
 /// Guest memory is too small for them.
-pub fn write(memory: &GuestMemory, vcpus: u8) -> Result<(), GuestMemoryError> {
+pub fn write(memory: &GuestMemory, vcpus: u8, host: &HostDevices) -> Result<(), GuestMemoryError> {
     let mut at = ACPI.start + 64;
     let mut place = |table: Vec<u8>| -> Result<u64, GuestMemoryError> {
         let here = at;
@@ -41,7 +50,7 @@ pub fn write(memory: &GuestMemory, vcpus: u8) -> Result<(), GuestMemoryError> {
         at = (at + u64::try_from(table.len()).unwrap_or(0)).next_multiple_of(16);
         Ok(here)
     };
-    let dsdt = place(table(*b"DSDT", 2, &dsdt()))?;
+    let dsdt = place(table(*b"DSDT", 2, &dsdt(host)))?;
     let tables = [place(table(*b"FACP", 6, &fadt(dsdt)))?, place(table(*b"APIC", 5, &madt(vcpus)))?, {
         place(table(*b"MCFG", 1, &mcfg()))?
     }];
@@ -127,7 +136,19 @@ fn mcfg() -> Vec<u8> {
     [[0; 8].as_slice(), &ECAM.start.to_le_bytes(), &[0; 8]].concat()
 }
 
-fn dsdt() -> Vec<u8> {
+/// `_PRT` (section 6.2.13): for each device its address, the pin A, no link device, and the interrupt.
+fn interrupt_routes(pins: &[(u8, u8)]) -> Vec<u8> {
+    let route = |(device, pin): &(u8, u8)| {
+        aml::package(&[u64::from(*device) << 16 | 0xFFFF, 0, 0, u64::from(*pin)].map(aml::integer))
+    };
+    if pins.is_empty() {
+        vec![]
+    } else {
+        aml::name(*b"_PRT", &aml::package(&Vec::from_iter(pins.iter().map(route))))
+    }
+}
+
+fn dsdt(host: &HostDevices) -> Vec<u8> {
     let word = |address: u64| u32::try_from(address).unwrap_or(0);
     let bridge = aml::device(
         *b"PCI0",
@@ -143,8 +164,12 @@ fn dsdt() -> Vec<u8> {
                 &aml::resources(&[
                     aml::bus_numbers(0, 0),
                     aml::memory_window(word(PCI_WINDOW.start), word(PCI_WINDOW.end() - 1)),
+                    host.window
+                        .map(|high| aml::wide_memory_window(high.start, high.size))
+                        .unwrap_or_default(),
                 ]),
             ),
+            interrupt_routes(&host.pins),
         ],
     );
     // Linux uses ECAM only if a motherboard device reserves it.
@@ -202,7 +227,7 @@ mod tests {
     #[test]
     fn each_acpi_table_has_a_valid_checksum_and_length() {
         let memory = crate::memory::create(16).unwrap();
-        write(&memory, 32).unwrap();
+        write(&memory, 32, &HostDevices::default()).unwrap();
         let bytes = |at: u64, length: usize| {
             let mut data = vec![0; length];
             memory.read_slice(&mut data, GuestAddress(at)).unwrap();

@@ -81,6 +81,12 @@ pub fn memory_window(start: u32, last: u32) -> Vec<u8> {
     [&[0x87, 23, 0, 0, 0x0C, 1], bytes.as_slice()].concat()
 }
 
+/// Like [`memory_window`], with 64 bits (section 6.4.3.5.1).
+pub fn wide_memory_window(start: u64, size: u64) -> Vec<u8> {
+    let fields = [0, start, start + size - 1, 0, size].map(u64::to_le_bytes);
+    [&[0x8A, 43, 0, 0, 0x0C, 1], fields.as_flattened()].concat()
+}
+
 /// Fixed writable 32-bit memory (section 6.4.3.4).
 pub fn memory_fixed(start: u32, size: u32) -> Vec<u8> {
     [&[0x86, 9, 0, 1], start.to_le_bytes().as_slice(), &size.to_le_bytes()].concat()

@@ -124,6 +124,14 @@ impl Template {
         features::has_msr(&self.entries, msr)
     }
 
+    /// The width of the guest's physical addresses.
+    pub fn address_bits(&self) -> u32 {
+        let eax =
+            self.entries.iter().find(|entry| entry.function == 0x8000_0008).map_or(36, |entry| entry.eax);
+        // KVM has the width that it can map in the third byte, if that differs.
+        Some(eax >> 16 & 0xFF).filter(|bits| *bits > 0).unwrap_or(eax & 0xFF)
+    }
+
     /// Adds the frequencies of the TSC and the APIC timer. A kernel that does not get them from kvmclock has
     /// no PIT to measure them with.
     pub fn show_frequencies(&mut self, tsc_khz: u32) {
