@@ -9,6 +9,7 @@ use clap::Args;
 use nix::unistd::User;
 use serde::Deserialize;
 
+use crate::passthrough::offer::{self, Offer};
 use crate::uid_range;
 
 /// Longest path of the run folder in bytes. The address of a unix socket has 107 bytes (`unix(7)`), of which
@@ -67,6 +68,10 @@ pub struct Settings {
     /// Folder in which `blixard share add` declares shares [default: /etc/blixard/shares]
     #[arg(long, value_name = "DIR")]
     pub shares: Option<PathBuf>,
+    /// PCI devices that VMs can get, each as KIND=ADDRESS, such as gpu=0000:01:00.0. The functions of one
+    /// device are joined with +. `blixard doctor` lists them
+    #[arg(long, value_name = "KIND=ADDRESS", value_delimiter = ',')]
+    pub devices: Vec<String>,
     /// First user id for VMs [default: the range of the user `blixard-vms` in /etc/subuid, or 700000]
     #[arg(long, value_name = "UID")]
     pub uid_base: Option<u32>,
@@ -130,6 +135,8 @@ pub struct Config {
     pub virtiofsd: Option<PathBuf>,
     /// Folder with the declarations of shares.
     pub shares: PathBuf,
+    /// The PCI devices that VMs can get.
+    pub devices: Vec<Offer>,
     /// First user id for VMs.
     pub uid_base: u32,
     /// Number of user ids for VMs.
@@ -200,6 +207,8 @@ impl Config {
         // The count in /etc/subuid belongs to the first id there. Another first id gets the default count.
         let reserved = if uid_base.is_none() { uid_range::reserved() } else { None };
         let (reserved_base, reserved_count) = reserved.unwrap_or((700_000, 10_000));
+        let devices = if settings.devices.is_empty() { from_file.devices } else { settings.devices };
+        let devices = offer::read_all(&devices, &mut reading);
         let config = Self {
             loaded: reading.load(settings.log, from_file.log),
             state: settings.state.or(from_file.state).unwrap_or_else(|| "/var/lib/blixard/agent".into()),
@@ -217,6 +226,7 @@ impl Config {
                 .shares
                 .or(from_file.shares)
                 .unwrap_or_else(|| blixard_vmm_api::share::FOLDER.into()),
+            devices,
             uid_base: uid_base.unwrap_or(reserved_base),
             uid_count: uid_count.unwrap_or(reserved_count),
             cgroup: settings.cgroup.or(from_file.cgroup),

@@ -10,6 +10,7 @@ use crate::error::sentence;
 use crate::jail::JailError;
 use crate::launch::LaunchError;
 use crate::ledger::LedgerError;
+use crate::passthrough::ClaimError;
 use crate::volume::VolumeError;
 
 /// What mkfs.ext4 prints in the C locale if the disk is full, or if udev still has a new device open.
@@ -139,6 +140,15 @@ impl From<String> for Failure {
 impl From<LedgerError> for Failure {
     fn from(error: LedgerError) -> Self {
         Self::temporary(&error)
+    }
+}
+
+impl From<ClaimError> for Failure {
+    fn from(error: ClaimError) -> Self {
+        match error {
+            ClaimError::TooFew { has_busy, .. } => Self::new(sentence(&error), !has_busy),
+            ClaimError::Vfio(_) => Self::of(&error),
+        }
     }
 }
 

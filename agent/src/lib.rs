@@ -47,6 +47,7 @@
 //! * `named`: named volumes, which outlive their VMs; `disks`: which volumes are the disks of a VM
 //! * `tracking`: which segments of a volume have changed since a backup; `histories`: stores that
 //! * [`share`]: serves folders of the host and shared volumes with virtiofsd
+//! * [`passthrough`]: PCI devices of the host that VMs get
 //! * [`content_check`]: finds content that the disk has damaged
 //! * `kept`: kept volumes, whose VMs have left this host
 //! * [`doctor`]: checks whether the host can run VMs
@@ -72,6 +73,7 @@ pub mod launch;
 pub mod lease;
 pub mod lease_file;
 pub mod observe;
+pub mod passthrough;
 pub mod plan_check;
 pub mod plan_file;
 pub mod plan_journal;

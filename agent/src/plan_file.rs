@@ -40,8 +40,8 @@ const NEWER_FILE: &str = "plan-more.json";
 /// the journal, and refuses the unknown field.
 const JOURNAL_MARK: &[u8] = br#"{"needs_an_agent_of_feature_level_18":true,"#;
 const FILE_BYTES_MAX: usize = MESSAGE_BYTES_MAX + JOURNAL_MARK.len();
-/// In `plan.json` this stands for a running VM with named volumes or limits. An older agent, which would
-/// start the VM without them, keeps it stopped. No plan has such a grace time.
+/// In `plan.json` this stands for a running VM with named volumes, devices or limits. An older agent, which
+/// would start the VM without them, keeps it stopped. No plan has such a grace time.
 const RUNS_WITH_ATTACHMENTS: Run = Run::Stopped { grace_ms: u64::MAX };
 /// This stands for a VM that is paused or suspended. An older agent would take it for one that must run.
 const INACTIVE: Run = Run::Stopped { grace_ms: u64::MAX - 1 };
@@ -130,6 +130,8 @@ struct NewerVmFields {
     domains: Option<Box<DomainsPlan>>,
     mounts: Vec<MountPlan>,
     shares: Vec<SharePlan>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    devices: BTreeMap<String, u32>,
     stack: Stack,
     growing: Vec<VmId>,
     ports: Vec<PortSpec>,
@@ -151,6 +153,7 @@ impl NewerVmFields {
             domains: plan.domains.clone(),
             mounts: plan.mounts.clone(),
             shares: plan.shares.clone(),
+            devices: plan.devices.clone(),
             stack: plan.stack.clone(),
             growing: plan.growing.clone(),
             ports: plan.nic.as_ref().map(|nic| nic.spec.ports.clone()).unwrap_or_default(),
@@ -174,6 +177,7 @@ impl NewerVmFields {
         // limits any more.
         if plan.run != Run::Running {
             (plan.mounts, plan.shares, plan.limits) = (self.mounts, self.shares, self.limits);
+            plan.devices = self.devices;
         }
         if plan.run == INACTIVE || plan.run == RUNS_WITH_ATTACHMENTS && plan.needs_attachments() {
             plan.run = Run::Running;
@@ -296,6 +300,7 @@ fn older_form(vm: &VmPlan) -> VmPlan {
         stack: Default::default(),
         mounts: vec![],
         shares: vec![],
+        devices: Default::default(),
         growing: vec![],
         replace_grace_ms: None,
         limits: LimitsPlan::default(),

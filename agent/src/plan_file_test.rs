@@ -20,6 +20,7 @@ fn plan() -> HostPlan {
         replace_grace_ms: Some(5),
         growing: vec![volume],
         limits: LimitsPlan { disk_iops: Some(500), ..LimitsPlan::default() },
+        devices: BTreeMap::from([("gpu".into(), 2)]),
         ..vm
     };
     let named = NamedVolumePlan {

@@ -32,7 +32,8 @@ pub struct Shape {
 impl Shape {
     /// The shape of a VM; `None` if it cannot start from a template.
     pub fn of(plan: &VmPlan, cpu: Option<&Baseline>) -> Option<Self> {
-        if plan.fork.is_some() || plan.needs_virtiofsd() || !allows_warm_start(&plan.cmdline) {
+        let needs_host = plan.needs_virtiofsd() || !plan.devices.is_empty();
+        if plan.fork.is_some() || needs_host || !allows_warm_start(&plan.cmdline) {
             return None;
         }
         let volumes = disks::planned(plan).into_iter().map(|disk| disk.read_only);

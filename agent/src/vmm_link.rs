@@ -100,7 +100,7 @@ fn resume_interrupted(host: &Host, vm: VmId, link: &Link) -> io::Result<()> {
     }
     let plan = host.core().planned.get(&vm).cloned();
     if let (Some(plan), Ok(Some(tree))) = (plan, &host.cgroups) {
-        tree.limit(vm, &Limits::of_plan(&plan)).map_err(io::Error::other)?;
+        tree.limit(vm, &Limits::of_plan(&plan, &host.config.devices)).map_err(io::Error::other)?;
     }
     host.change(vm, |entry| entry.interrupted = false);
     Ok(())

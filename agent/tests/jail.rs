@@ -49,6 +49,7 @@ fn a_program_that_writes_without_end_cannot_fill_the_disk() {
         root: &root,
         identity: 700_000,
         file_bytes_max: LIMIT,
+        pinned_bytes: 0,
         ends_with_caller: false,
         descriptors: vec![file.as_fd()],
     };

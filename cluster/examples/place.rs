@@ -33,7 +33,7 @@ fn node(id: u64) -> NodeInfo {
     NodeInfo {
         id,
         name: format!("n{id}"),
-        room: Some(Size { cpu_milli: 64_000 * 4, memory_mib: 256 << 10, disk_mib: 16 << 20 }),
+        room: Some(Size { cpu_milli: 64_000 * 4, memory_mib: 256 << 10, pinned_mib: 0, disk_mib: 16 << 20 }),
         labels,
         taints: if id.is_multiple_of(50) {
             "gpu:no-schedule".parse().into_iter().collect()
@@ -51,7 +51,7 @@ fn node(id: u64) -> NodeInfo {
 fn wanted(numbers: &mut Numbers) -> Result<(Size, Placement)> {
     // 256 MiB to 8 GiB, on average 4.2 GiB: 50 of these fill a node to more than eight tenths.
     let memory_mib = 256 << [0, 2, 4, 4, 5, 5].get(usize::try_from(numbers.below(6))?).copied().unwrap_or(0);
-    let size = Size { cpu_milli: 1000 << numbers.below(3), memory_mib, disk_mib: 10 << 10 };
+    let size = Size { cpu_milli: 1000 << numbers.below(3), memory_mib, pinned_mib: 0, disk_mib: 10 << 10 };
     let mut placement = Placement::default();
     match numbers.below(10) {
         0 => placement.constraints = vec!["disk=ssd".parse()?],

@@ -262,6 +262,9 @@ pub struct VmPlan {
     /// Folders of the host that the guest mounts. Only for agents with `has_keep`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shares: Vec<SharePlan>,
+    /// How many of the host's PCI devices of each kind it gets. Only for agents with `has_keep`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub devices: BTreeMap<String, u32>,
     /// Limits for its disk and network traffic. A running VM keeps those with which it was started.
     #[serde(default, skip_serializing_if = "LimitsPlan::is_default")]
     pub limits: LimitsPlan,
@@ -316,9 +319,10 @@ impl LimitsPlan {
 
 impl VmPlan {
     /// Whether an agent that does not report [`has_attachments`](crate::HostReport::has_attachments) must not
-    /// run the VM: it would leave out the volumes or the limits.
+    /// run the VM: it would leave out the volumes, the devices or the limits.
     pub fn needs_attachments(&self) -> bool {
-        !self.mounts.is_empty() || !self.shares.is_empty() || !self.limits.is_default()
+        let has_mounts = !self.mounts.is_empty() || !self.shares.is_empty();
+        has_mounts || !self.devices.is_empty() || !self.limits.is_default()
     }
 
     /// A copy whose nics have its outbound rules and those of its project. A plan has each list only once.

@@ -87,6 +87,9 @@ pub struct HostReport {
     /// What the host can share.
     #[serde(default, skip_serializing_if = "Sharing::is_empty")]
     pub sharing: Sharing,
+    /// How many PCI devices of each kind the host offers to VMs, whether they are in use or not.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub devices: BTreeMap<String, u32>,
     /// The newest result for each planned storage. One is absent until this agent has checked its pool.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub storages: BTreeMap<String, StorageState>,

@@ -24,7 +24,9 @@ pub fn capabilities() -> Option<Finding> {
 fn consequence(missing: Capability) -> (FindingState, &'static str) {
     match missing {
         Capability::CAP_SYS_RESOURCE => {
-            (Warning, "without a thin pool, a VM sees that a volume has grown only after its next start")
+            let text = "without a thin pool, a VM sees that a volume has grown only after its next start. \
+                VMs with devices do not start";
+            (Warning, text)
         }
         Capability::CAP_KILL => (Warning, "it cannot send a signal to a VMM that hangs"),
         Capability::CAP_DAC_OVERRIDE => {

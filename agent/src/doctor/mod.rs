@@ -3,6 +3,7 @@
 //! namespace of its own and does not see the host's settings there.
 
 mod capabilities;
+mod devices;
 mod firewall;
 mod io_uring;
 mod kvm;
@@ -49,6 +50,7 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     findings.extend(firewall::firewall(&config.netd));
     findings.extend(capabilities::capabilities());
     findings.extend(sharing::sharing(config));
+    findings.extend(devices::devices(&config.devices, Path::new(crate::passthrough::sysfs::DEVICES)));
     findings.push(files());
     findings.push(disk(&config.state));
     findings.extend(lease_guard(config));

@@ -156,6 +156,7 @@ fn launch(
         volumes,
         file_systems,
         module_image,
+        devices: None,
         taps: launching::take_taps(host, vm, wakes || plan.idle_suspend_ms.is_some()),
         vhost: launching::vhost(host, plan),
         mtu: mtu(host, plan),

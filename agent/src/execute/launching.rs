@@ -20,7 +20,7 @@ use crate::record::{ProcessId, Record, Slot};
 use crate::system::{monotonic_us, unix_ms};
 use crate::template::spare;
 use crate::vmm_watch::VmmProcess;
-use crate::{disks, exit, process, snapshot, template, tracking, vmm_link};
+use crate::{disks, exit, passthrough, process, snapshot, template, tracking, vmm_link};
 
 /// In the report of a warm start: the part of the launch that opens the template.
 const TEMPLATE_STEP: &str = "template";
@@ -142,6 +142,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let image = open_content(host, &plan.image)?;
     let module_image = plan.module_image.map(|blob| open_content(host, &blob)).transpose()?;
     let volumes = open_disks(host, &plan)?;
+    let devices = passthrough::claim(vm, &host.config.devices, &plan.devices)?;
     let file_systems = serving::start_daemons(host, &plan, false)?;
     // This comes after the volumes, because the launch is repeated while another VM has one of them.
     let spare = warm_from.and_then(|(shape, template)| spare::claim(host, vm, &shape, &template));
@@ -182,6 +183,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         working_set,
         volumes,
         file_systems,
+        devices,
         module_image,
         taps: take_taps(host, vm, plan.idle_suspend_ms.is_some()),
         vhost: vhost(host, &plan),

@@ -212,7 +212,7 @@ fn begin(host: &Host, vm: VmId, start: Start) -> Result<(), Failure> {
     if let Ok(Some(tree)) = &host.cgroups
         && has_cgroup
     {
-        let limits = Limits::of_plan(&plan);
+        let limits = Limits::of_plan(&plan, &host.config.devices);
         tree.create(vm, &limits).map_err(|e| Failure::of(&e))?;
     }
     let mtu = mtu(host, &plan);
@@ -372,7 +372,7 @@ fn make_cgroup(host: &Host, vm: VmId) -> Result<(), Failure> {
         Err(reason) => return Err(Failure::refused_by_host(format!("cannot create its cgroup: {reason}"))),
         Ok(None) => {}
         Ok(Some(tree)) => {
-            let limits = Limits::of_plan(&plan);
+            let limits = Limits::of_plan(&plan, &host.config.devices);
             tree.create(vm, &limits).map_err(|e| Failure::of(&e))?;
         }
     }

@@ -52,7 +52,7 @@ pub(super) fn suspend(host: &Host, vm: VmId) -> Result<(), Failure> {
         Ok(Some(tree)) => tree.limit(vm, limits).map_err(cannot("change its memory limit")),
         _ => Ok(()),
     };
-    let limits = Limits::of_plan(&plan);
+    let limits = Limits::of_plan(&plan, &host.config.devices);
     // The pages of the file are charged to the VMM.
     let result = check(host, &plan)
         .and_then(|()| set_limits(&limits.with_room(u64::from(plan.memory_mib) << 20)))
@@ -80,6 +80,9 @@ pub(super) fn suspend(host: &Host, vm: VmId) -> Result<(), Failure> {
 }
 
 fn check(host: &Host, plan: &VmPlan) -> Result<(), String> {
+    if !plan.devices.is_empty() {
+        return Err("the state of its devices cannot be saved".into());
+    }
     let can_migrate =
         host.core().vms.get(&plan.vm).and_then(|it| it.vmm.status()).is_some_and(|it| it.can_migrate);
     if !(can_migrate || plan.needs_virtiofsd() && streaming::is_known_to_vmm(host, plan)) {

@@ -104,6 +104,8 @@ pub struct Host {
     cpus: Mutex<Option<(Instant, u32)>>,
     /// What the report says about shares.
     sharing: Mutex<Sharing>,
+    /// What the report says about PCI devices.
+    devices: Mutex<BTreeMap<String, u32>>,
     core: Mutex<Core>,
     /// Wakes the reconcile loop.
     pub wake: Condvar,
@@ -154,6 +156,7 @@ impl Host {
             cpu: OnceLock::new(),
             cpus: Mutex::default(),
             sharing: Mutex::new(declared::read(&config).0),
+            devices: Mutex::new(crate::passthrough::count(&config.devices)),
             wake: Condvar::new(),
             report_changed: Condvar::new(),
             lease_changed: Condvar::new(),
@@ -447,6 +450,7 @@ impl Host {
             volumes: core.named.report(),
             kept: self.kept.list(),
             sharing: ignore_poison(self.sharing.lock()).clone(),
+            devices: ignore_poison(self.devices.lock()).clone(),
             storages: core.storages.report(),
             has_moves: true,
             has_changes: true,

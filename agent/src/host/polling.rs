@@ -1,4 +1,4 @@
-//! Polls the parts of the report that have no event: shares, refused databases and the space of full disks.
+//! Polls the parts of the report that have no event: shares, devices, refused databases and full disks.
 
 use std::thread;
 use std::time::Duration;
@@ -47,8 +47,10 @@ impl Host {
             self.note_refused_databases();
             let (now, _) = declared::read(&self.config);
             let before = std::mem::replace(&mut *ignore_poison(self.sharing.lock()), now.clone());
+            let devices = crate::passthrough::count(&self.config.devices);
+            let devices_before = std::mem::replace(&mut *ignore_poison(self.devices.lock()), devices.clone());
             let stored = self.stored_steps();
-            if before != now || stored_before != stored {
+            if before != now || devices_before != devices || stored_before != stored {
                 let mut core = self.core();
                 stored.iter().for_each(|(vm, _)| core.note_change(*vm));
                 stored_before = stored;

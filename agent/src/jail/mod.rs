@@ -173,6 +173,8 @@ pub struct JailCommand<'a> {
     pub identity: u32,
     /// Maximum size in bytes to which it can make a file grow.
     pub file_bytes_max: u64,
+    /// Bytes of guest memory that it may pin for devices.
+    pub pinned_bytes: u64,
     /// It is killed when the calling thread ends, instead of outliving the agent.
     pub ends_with_caller: bool,
     /// Descriptors that it gets, numbered from [`FIRST_DESCRIPTOR`].
@@ -204,9 +206,10 @@ pub fn start(command: &JailCommand) -> Result<JailedProcess, JailError> {
     let own = std::iter::once(command.program.image.as_fd()).chain(command.cgroup);
     let descriptors: Vec<BorrowedFd> =
         own.chain(streams).chain(command.descriptors.iter().copied()).collect();
-    let JailCommand { identity, file_bytes_max, ends_with_caller, .. } = *command;
+    let JailCommand { identity, file_bytes_max, pinned_bytes, ends_with_caller, .. } = *command;
     let (arguments, has_cgroup) = (command.arguments.clone(), command.cgroup.is_some());
-    let settings = spawn::Settings { arguments, identity, file_bytes_max, ends_with_caller, has_cgroup };
+    let settings =
+        spawn::Settings { arguments, identity, file_bytes_max, pinned_bytes, ends_with_caller, has_cgroup };
     let (pid, pidfd) = launcher::start(command.root, settings, &descriptors)?;
     Ok(JailedProcess { pid, pidfd, stderr })
 }

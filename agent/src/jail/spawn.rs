@@ -29,6 +29,7 @@ pub struct Settings {
     pub arguments: Vec<CString>,
     pub identity: u32,
     pub file_bytes_max: u64,
+    pub pinned_bytes: u64,
     pub ends_with_caller: bool,
     pub has_cgroup: bool,
 }
@@ -56,6 +57,14 @@ fn limit(kind: Resource, number: c_long, most: u64) -> (c_long, libc::rlimit64) 
     (number, libc::rlimit64 { rlim_cur: value, rlim_max: value })
 }
 
+/// The limit of locked memory. Pinned memory exceeds the agent's own limit, so it needs CAP_SYS_RESOURCE.
+fn locked_limit(pinned_bytes: u64) -> (c_long, libc::rlimit64) {
+    let (number, usual) =
+        limit(Resource::RLIMIT_MEMLOCK, c_long::from(libc::RLIMIT_MEMLOCK), LOCKED_BYTES_MAX);
+    let value = usual.rlim_max.saturating_add(pinned_bytes);
+    (number, libc::rlimit64 { rlim_cur: value, rlim_max: value })
+}
+
 impl<'a> Child<'a> {
     fn new(settings: &'a Settings, targets: Vec<RawFd>, program: RawFd) -> Self {
         let count = RawFd::try_from(targets.len()).unwrap_or(RawFd::MAX);
@@ -65,7 +74,7 @@ impl<'a> Child<'a> {
         let limits = [
             limit(Resource::RLIMIT_NOFILE, c_long::from(libc::RLIMIT_NOFILE), FILES_MAX),
             limit(Resource::RLIMIT_CORE, c_long::from(libc::RLIMIT_CORE), 0),
-            limit(Resource::RLIMIT_MEMLOCK, c_long::from(libc::RLIMIT_MEMLOCK), LOCKED_BYTES_MAX),
+            locked_limit(settings.pinned_bytes),
             limit(Resource::RLIMIT_FSIZE, c_long::from(libc::RLIMIT_FSIZE), settings.file_bytes_max),
         ];
         Self { settings, targets, program, free, arguments, limits, failure: Cell::new(None) }

@@ -15,7 +15,8 @@ use std::path::Path;
 use blixard_agent_api::plan::NicPlan;
 use blixard_agent_api::{MountPlan, VmPlan};
 use blixard_vmm_api::config::{
-    BalloonConfig, ConfigError, ConsoleConfig, DiskConfig, FileSystemConfig, NicConfig, VsockConfig,
+    BalloonConfig, ConfigError, ConsoleConfig, DiskConfig, FileSystemConfig, NicConfig, PASSTHROUGH_ARGUMENT,
+    PassthroughConfig, VsockConfig,
 };
 use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::exit::ExitRecord;
@@ -33,6 +34,7 @@ use nix::sys::socket::{AddressFamily, Backlog, SockFlag, SockType, UnixAddr, bin
 use crate::disks::{self, VOLUME_DISK};
 use crate::durable;
 use crate::jail::{self, FIRST_DESCRIPTOR, JailCommand, JailError, JailedProcess, Program};
+use crate::passthrough::Claim;
 use crate::record::Slot;
 use crate::share::devices;
 
@@ -375,6 +377,8 @@ pub struct Resources<'a> {
     pub volumes: Vec<OwnedFd>,
     /// The connections to its virtiofsd processes, in the order of `devices::planned`.
     pub file_systems: Vec<OwnedFd>,
+    /// Its PCI devices, when the plan has any.
+    pub devices: Option<Claim>,
     /// All modules of the kernel, open for reading, when the plan has them.
     pub module_image: Option<OwnedFd>,
     /// The TAP of each nic.
@@ -439,7 +443,33 @@ pub fn invocation(plan: &VmPlan, resources: Resources) -> Result<Invocation, Lau
         return Err(failed("pass the TAP to the VMM")(io::Error::from(io::ErrorKind::NotFound)));
     }
     add_working_set(&mut config, &mut descriptors, resources.working_set);
+    match resources.devices {
+        Some(claim) => add_devices(&mut config, &mut descriptors, claim).map_err(LaunchError::Config)?,
+        None if plan.devices.is_empty() => {}
+        None => return Err(failed("continue a guest that has devices")(io::ErrorKind::Unsupported)),
+    }
     Invocation::new(&config, descriptors, file_bytes_max)
+}
+
+fn add_devices(
+    config: &mut VmConfig,
+    descriptors: &mut Vec<OwnedFd>,
+    claim: Claim,
+) -> Result<(), ConfigError> {
+    let mut add = |descriptor| {
+        let number = next_number(descriptors);
+        let name = format!("vfio-{number}");
+        config.descriptors.insert(name.clone(), number);
+        descriptors.push(descriptor);
+        name
+    };
+    let passthrough = PassthroughConfig {
+        container: add(claim.container),
+        groups: claim.groups.into_iter().map(&mut add).collect(),
+        functions: claim.functions.into_iter().map(add).collect(),
+    };
+    (config.passthrough, config.balloon) = (Some(Box::new(passthrough)), None);
+    config.validate()
 }
 
 fn open_kvm() -> Result<OwnedFd, LaunchError> {
@@ -490,6 +520,8 @@ pub struct Invocation {
     /// The last one is the file with the configuration.
     descriptors: Vec<OwnedFd>,
     file_bytes_max: u64,
+    /// All memory of a guest with devices, and otherwise 0.
+    pinned_bytes: u64,
 }
 
 impl Invocation {
@@ -500,7 +532,8 @@ impl Invocation {
     ) -> Result<Self, LaunchError> {
         let encoded = serde_json::to_vec(config).map_err(LaunchError::Encode)?;
         descriptors.push(jail::sealed("config", &encoded).map_err(LaunchError::Jail)?);
-        Ok(Self { descriptors, file_bytes_max })
+        let pinned_bytes = config.passthrough.as_ref().map_or(0, |_| u64::from(config.memory_mib) << 20);
+        Ok(Self { descriptors, file_bytes_max, pinned_bytes })
     }
 
     /// Starts a new VMM that outlives the agent.
@@ -513,7 +546,8 @@ impl Invocation {
 
     fn start(self, jail: &Jail<'_>, lifetime: Lifetime) -> Result<JailedProcess, LaunchError> {
         let number = next_number(&self.descriptors) - 1;
-        let words = ["blixard-vmm".into(), "--config-fd".into(), number.to_string()];
+        let mut words = vec!["blixard-vmm".into(), "--config-fd".into(), number.to_string()];
+        words.extend((self.pinned_bytes > 0).then(|| PASSTHROUGH_ARGUMENT.into()));
         let command = JailCommand {
             program: jail.program,
             arguments: words.into_iter().filter_map(|word| CString::new(word).ok()).collect(),
@@ -521,6 +555,7 @@ impl Invocation {
             root: jail.root,
             identity: jail.identity,
             file_bytes_max: self.file_bytes_max,
+            pinned_bytes: self.pinned_bytes,
             ends_with_caller: lifetime == Lifetime::EndsWithThread,
             descriptors: self.descriptors.iter().map(AsFd::as_fd).collect(),
         };

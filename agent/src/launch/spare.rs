@@ -158,8 +158,11 @@ mod tests {
         for (limits_itself, message) in [(false, b"run".as_slice()), (true, b"run\0\x10\0\0\0\0\0\0")] {
             let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
             let (pid, (socket, theirs)) = (child.id().cast_signed(), UnixDatagram::pair().unwrap());
-            let vm =
-                Invocation { descriptors: vec![tempfile::tempfile().unwrap().into()], file_bytes_max: 4096 };
+            let vm = Invocation {
+                descriptors: vec![tempfile::tempfile().unwrap().into()],
+                pinned_bytes: 0,
+                file_bytes_max: 4096,
+            };
             SpareOrigin { bytes: 0, socket, limits_itself }.send(pid, &vm).unwrap();
             let mut text = [0; 16];
             let length = theirs.recv(&mut text).unwrap();

@@ -7,7 +7,8 @@ use blixard_agent_api::{MountPlan, VmPlan};
 use blixard_vmm_api::guest::stack::SharePart;
 
 use crate::cgroup::Limits;
-use crate::disks;
+use crate::passthrough::offer::Offer;
+use crate::{disks, passthrough};
 
 /// Memory in MiB for the inodes and the page cache of all daemons of a VM. It holds about 100,000 inodes.
 const FILES_MIB: u64 = 192;
@@ -50,13 +51,14 @@ pub fn guest_parts(devices: &[(String, Source<'_>)]) -> Vec<SharePart> {
 }
 
 impl Limits {
-    /// The limits of a VM with its daemons.
+    /// The limits of a VM with its daemons, and with its PCI devices of those that the host offers.
     ///
     /// Each daemon has one busy thread and a few idle ones, and fills the page cache. Together they hold a
     /// descriptor for each inode in the guest's cache. The host cannot reclaim the memory of those, so init
     /// limits their number. Page tables and the files that a guest can watch grow with its memory.
-    pub fn of_plan(plan: &VmPlan) -> Self {
-        let own = Self::of(plan.vcpus, plan.memory_mib);
+    pub fn of_plan(plan: &VmPlan, offers: &[Offer]) -> Self {
+        let own = Self::of(plan.vcpus, plan.memory_mib)
+            .with_room(passthrough::overhead_bytes(offers, &plan.devices));
         let daemons = u8::try_from(planned(plan).len()).unwrap_or(u8::MAX);
         let files_mib = if daemons == 0 { 0 } else { FILES_MIB + u64::from(plan.memory_mib) / 16 };
         Self {

@@ -72,7 +72,7 @@ pub fn capture(host: &Host, saved: Saved, of: &VmPlan) -> Result<(), SnapshotErr
         }
     }
     let sizes = begin_copies(host, of.vm, &copies)?;
-    let limits = Limits::of_plan(of);
+    let limits = Limits::of_plan(of, &host.config.devices);
     let set_limits = |limits: &Limits| match &host.cgroups {
         Ok(Some(tree)) => tree.limit(of.vm, limits).map_err(SnapshotError::Room),
         _ => Ok(()),

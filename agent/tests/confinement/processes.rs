@@ -36,6 +36,7 @@ fn command<'a>(program: &'a Program, root: &'a Path) -> JailCommand<'a> {
         root,
         identity: 700_000,
         file_bytes_max: 1 << 20,
+        pinned_bytes: 0,
         ends_with_caller: true,
         descriptors: vec![],
     }
@@ -62,6 +63,7 @@ fn failed_launch(stage: &Stage, plan: &VmPlan) -> String {
         mtu: 1500,
         name_options: NameOptions::default(),
         file_systems: vec![],
+        devices: None,
     };
     sentence(&launch::invocation(plan, resources).and_then(|vm| vm.launch(&jail)).unwrap_err())
 }

@@ -241,6 +241,7 @@ pub fn vm(number: u128, name: &str) -> VmPlan {
         limits: Default::default(),
         growing: vec![],
         shares: vec![],
+        devices: Default::default(),
         outbound: None,
         inactive: None,
         idle_suspend_ms: None,

@@ -293,12 +293,25 @@ pub struct NodeView {
     /// the host has; until then the node gets no VMs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room: Option<NodeRoom>,
+    /// The PCI devices that its host offers to VMs, by kind.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub devices: BTreeMap<String, NodeDevices>,
     /// Milliseconds since it last replied to the leader. Only the leader knows this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub heard_ms_ago: Option<u64>,
     /// In the response to its removal: the images, kernels and kept disks that no other node has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost_content: Vec<String>,
+}
+
+/// The devices of one kind on a node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct NodeDevices {
+    /// How many its host offers.
+    pub offered: u32,
+    /// How many its VMs have.
+    pub used: u32,
 }
 
 /// The code of the details that name what only a node has, if its removal is refused for that.

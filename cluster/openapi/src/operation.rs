@@ -191,6 +191,7 @@ mod tests {
             unused,
             [
                 Action::ShareMount,
+                Action::DeviceUse,
                 Action::NetworkChooseAddresses,
                 Action::VmPublishSsh,
                 Action::VmTolerate,

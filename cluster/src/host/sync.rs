@@ -401,6 +401,7 @@ fn news(
     commands.extend(node_news(state, node, report));
     commands.extend(lack_news(state, node, report));
     commands.extend(state.sharing_news(node, report));
+    commands.extend(state.device_news(node, report));
     commands.extend(state.copies_news(node, report));
     commands.extend(state.storage_news(node, report));
     commands.extend(state.mobility_news(node, report));

@@ -162,7 +162,7 @@ async fn put(cx: &Context, name: Option<String>, body: Input<CreateJob>) -> Repl
     shares::permit(&cx.caller, &new.attachments, None)?;
     privileges::confine(
         &cx.caller,
-        api.feature_level(),
+        &api.consensus.replica().state(),
         &mut new.spec,
         before.as_ref().map(|job| &job.spec),
     )?;

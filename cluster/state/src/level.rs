@@ -132,6 +132,9 @@ pub const PLAN_CHANGE_LEVEL: u32 = 18;
 /// First feature level at which nodes report anomalies, and slow hosts can be drained.
 pub const ANOMALY_LEVEL: u32 = 18;
 
+/// First feature level at which VMs get PCI devices of their hosts.
+pub const DEVICE_LEVEL: u32 = 18;
+
 /// The highest feature level of this version.
 const NEWEST_LEVEL: u32 = 18;
 
@@ -150,6 +153,7 @@ const FIELD_LEVELS: &[(&str, u32)] = &[
     ("attachments.exposed_scope", MESH),
     ("attachments.outbound", MESH),
     ("attachments.shares", SHARE_LEVEL),
+    ("spec.placement.devices", DEVICE_LEVEL),
     ("attachments.tmpfs", STACK_LEVEL),
     ("attachments.copies", STACK_LEVEL),
     ("attachments.anonymous", STACK_LEVEL),

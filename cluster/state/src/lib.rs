@@ -18,6 +18,7 @@ pub mod backup_restore;
 pub mod changes;
 mod command;
 pub mod content;
+mod devices;
 mod dispatch;
 pub mod events;
 pub mod invariants;

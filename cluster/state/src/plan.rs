@@ -289,6 +289,9 @@ impl Understood {
             if !self.keep && !std::mem::take(&mut vm.stack).is_empty() && vm.run == Run::Running {
                 vm.run = Run::Stopped { grace_ms: grace_default() };
             }
+            if !self.keep && !std::mem::take(&mut vm.devices).is_empty() && vm.run == Run::Running {
+                vm.run = Run::Stopped { grace_ms: grace_default() };
+            }
             if !self.keep && vm.needs_virtiofsd() {
                 vm.shares.clear();
                 vm.mounts.retain(|mount| !mount.shared);
@@ -436,6 +439,7 @@ pub(crate) fn plan_with_volumes(state: &State, vm: &VmRecord) -> VmPlan {
         stack: Stack { volumes: stack::parts(&vm.attachments), ..stack::planned(config.attachments) },
         mounts: vm.attachments.disks().iter().filter_map(|mount| mount_plan(state, vm, mount)).collect(),
         shares: crate::share::planned(config.attachments),
+        devices: config.spec.placement.devices.clone(),
         limits: LimitsPlan {
             disk_bps: config.attachments.limits.disk_bps,
             disk_iops: config.attachments.limits.disk_iops,

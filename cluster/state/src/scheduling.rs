@@ -8,7 +8,9 @@ use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::VmSpec;
 
 use crate::application::spread::member;
-use crate::scheduler::{Data, NodeInfo, Placed, Reason, Request, Size, View};
+use crate::scheduler::{
+    Data, NodeInfo, Placed, Reason, Request, Size, View, counted, counted_for, device_key,
+};
 use crate::{
     Capacity, MountNeeds, NodeId, NodePolicy, NodeRecord, NodeStatus, State, VmRecord, VolumeRecord,
 };
@@ -18,6 +20,7 @@ pub fn size(spec: &VmSpec) -> Size {
     Size {
         cpu_milli: u64::from(spec.vcpus).saturating_mul(1000),
         memory_mib: u64::from(spec.memory_mib),
+        pinned_mib: if spec.placement.devices.is_empty() { 0 } else { spec.memory_mib.into() },
         disk_mib: spec.disk_mib,
     }
 }
@@ -31,7 +34,7 @@ pub fn node_info(node: &NodeRecord) -> NodeInfo {
         name: node.name.clone(),
         arch: offer.capacity.map(|capacity| capacity.arch).unwrap_or_default(),
         room: offer.capacity.map(|capacity| room(&capacity, policy)),
-        accelerators: policy.accelerators.clone(),
+        accelerators: counted(&policy.accelerators, &offer.devices).into_owned(),
         labels: node.all_labels(),
         taints: policy.taints.clone(),
         up: offer.status == NodeStatus::Up,
@@ -57,6 +60,7 @@ fn room(capacity: &Capacity, policy: &NodePolicy) -> Size {
     Size {
         cpu_milli: share(cpu_milli, policy.cpu_percent),
         memory_mib: share(memory_mib, policy.memory_percent),
+        pinned_mib: share(memory_mib, policy.memory_percent.min(100)),
         disk_mib: share(capacity.disk_mib, policy.disk_percent),
     }
 }
@@ -88,7 +92,7 @@ pub fn placed_whole(vm: &VmRecord) -> Placed {
         id: vm.id,
         project: vm.project.clone(),
         size: size(&vm.largest()),
-        accelerators: placement.accelerators.clone(),
+        accelerators: counted_for(placement).into_owned(),
         groups: placement.anti_affinity.iter().cloned().chain(member(&vm.spec).group()).collect(),
         priority: placement.priority,
         stays: placement.on_node_loss == OnNodeLoss::Wait
@@ -128,7 +132,12 @@ pub fn refuses_again(view: &View, vm: &VmRecord) -> Option<Reason> {
         return Some(Reason::Reserved);
     }
     let short = node.short_of(size(&vm.largest()), own).map(Reason::Room);
-    short.or((!node.has_accelerators(&vm.spec.placement.accelerators)).then_some(Reason::Accelerators))
+    let mut wanted = counted_for(&vm.spec.placement).into_owned();
+    // A VM that waits for its restart still has its devices.
+    for key in vm.spec.placement.devices.keys().filter(|_| own.pinned_mib > 0).map(|kind| device_key(kind)) {
+        wanted.insert(key, 0);
+    }
+    short.or((!node.has_accelerators(&wanted)).then_some(Reason::Accelerators))
 }
 
 /// The request for a node for this VM.

@@ -25,6 +25,7 @@ mod changes;
 mod cluster;
 mod common;
 mod conditions;
+mod devices;
 mod doctor;
 mod endurance;
 mod failures;

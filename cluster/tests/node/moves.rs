@@ -51,7 +51,7 @@ fn post(node: &Node, path: &str, body: &Value) -> Answer {
 }
 
 #[track_caller]
-fn expect(answer: &Answer, status: u16, text: &str) {
+pub fn expect(answer: &Answer, status: u16, text: &str) {
     assert!(answer.status == status && answer.text().contains(text), "{} {}", answer.status, answer.text());
 }
 

@@ -111,6 +111,7 @@ impl SimAgent {
             wants_blobs: false,
             capacity,
             problems: Vec::new(),
+            devices: Default::default(),
             logs: BTreeMap::new(),
             outputs: BTreeMap::new(),
             plans: 0,
@@ -208,6 +209,11 @@ impl SimAgent {
     /// Sets the memory of the host in MiB.
     pub fn set_memory(&self, mib: u64) {
         self.shared.change(|world| world.capacity.memory_mib = mib);
+    }
+
+    /// Sets how many PCI devices of a kind the host offers.
+    pub fn offer_devices(&self, kind: &str, count: u32) {
+        self.shared.change(|world| world.devices.insert(kind.to_owned(), count));
     }
 
     /// Sets the problems of the host that the agent reports.

@@ -24,6 +24,11 @@ pub const PLACEMENT_ITEMS_MAX: usize = 32;
 /// Longest key, value, group or name of an accelerator in characters.
 pub const PLACEMENT_CHARS_MAX: usize = 128;
 
+/// The kind of devices that `--gpus` asks for.
+pub const GPU: &str = "gpu";
+/// The count in a request that stands for all devices of a node; see [`Placement::devices`].
+pub const ALL_DEVICES: u32 = u32::MAX;
+
 /// Which nodes a VM may run on, and what happens when its node fails.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -37,8 +42,14 @@ pub struct Placement {
     pub tolerations: Vec<Toleration>,
     /// Groups of the VM, whose members are placed apart.
     pub anti_affinity: Vec<AntiAffinity>,
-    /// Number of devices of each kind that the VM needs.
+    /// Number of accelerators of each kind that the VM needs. They are only counted. If a host offers devices
+    /// of a requested kind and no node's policy counts it, the cluster moves the entry to `devices`.
     pub accelerators: BTreeMap<String, u32>,
+    /// Number of its host's PCI devices of each kind that the VM gets, at most 16 in all. In a request,
+    /// 4294967295 stands for the most that a node which meets the constraints offers. They can change only
+    /// while the VM is stopped.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub devices: BTreeMap<String, u32>,
     /// 0 to [`PRIORITY_MAX`]. VMs with a higher priority are placed first.
     #[cfg_attr(feature = "openapi", schema(maximum = 1000))]
     pub priority: u16,
@@ -59,6 +70,7 @@ impl Default for Placement {
             tolerations: Vec::new(),
             anti_affinity: Vec::new(),
             accelerators: BTreeMap::new(),
+            devices: BTreeMap::new(),
             priority: 500,
             preemption: Preemption::default(),
             strategy: Strategy::default(),
@@ -187,6 +199,26 @@ pub struct PlacementView {
     /// How many nodes each constraint excludes. Each node counts for the first constraint that excludes it,
     /// so that all these numbers and `possible` add up to `nodes`.
     pub refused: Vec<RefusedBy>,
+    /// The verdict on each node, the best first, for at most 100 nodes. Empty for a caller who may not see
+    /// nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ranking: Vec<RankedNode>,
+}
+
+/// How well a node suits a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RankedNode {
+    /// Name of the node.
+    pub node: String,
+    /// The node with the highest score gets the VM. Absent if a constraint excludes the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub score: Option<i64>,
+    /// The cost in the node's policy.
+    pub cost: u32,
+    /// The first constraint that excludes the node, in words.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refused_by: Option<String>,
 }
 
 /// How many nodes a constraint excludes.

@@ -27,7 +27,7 @@ pub struct NodePolicy {
     pub reserve_cpu_milli: u64,
     /// Cost of the node, in any unit that all nodes share.
     pub cost: u32,
-    /// Number of devices for VMs, by kind.
+    /// Number of accelerators that are only counted, by kind.
     pub accelerators: BTreeMap<String, u32>,
     /// The cluster drains the node when its disks or starts are much slower than usual.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

@@ -72,8 +72,8 @@ pub struct UpdateOptions {
     /// Label to add or replace; KEY- removes it
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label_change)]
     pub label: Vec<Change>,
-    /// Remove all published ports, volumes, aliases, name servers, extra hosts or process settings; can be
-    /// repeated
+    /// Remove all published ports, volumes, aliases, name servers, extra hosts, process settings or devices;
+    /// can be repeated
     #[arg(long, value_enum, value_name = "WHAT")]
     pub clear: Vec<ListSetting>,
     /// Keep the VM when it ends, although it was created with --rm
@@ -106,6 +106,8 @@ pub enum ListSetting {
     Links,
     /// Limits, capabilities, groups, sysctls and the stop signal
     Process,
+    /// Devices and accelerators from --gpus and --accelerator
+    Devices,
 }
 
 /// Options of `rename`.
@@ -232,6 +234,9 @@ fn patch(
     if options.clear.contains(&ListSetting::Process) {
         spec.process = Default::default();
     }
+    if options.clear.contains(&ListSetting::Devices) {
+        (spec.placement.devices, spec.placement.accelerators) = Default::default();
+    }
     options.settings.change(&options.command, &mut spec)?;
     // Scripts may change the data for cloud-init by the variables of the stored form.
     compat::store(&mut spec);
@@ -315,7 +320,7 @@ fn cleared(settings: &[ListSetting], present: &Attachments) -> Attachments {
                 old.hosts.clone_from(&present.hosts);
                 old.more_hosts.clone_from(&present.more_hosts);
             }
-            ListSetting::Process => {}
+            ListSetting::Process | ListSetting::Devices => {}
         }
     }
     old

@@ -73,7 +73,7 @@ const FIELDS: &[(&str, Support)] = &[
     ("uts", Support::Checked(container::uts)),
     (
         "gpus deploy.resources.reservations.devices",
-        Support::Refused("a VM does not see devices of the host; leave it out"),
+        Support::Refused("a service gets no devices of the host; leave it out, or use `blixard run --gpus`"),
     ),
     (
         "pre_start post_start pre_stop",

@@ -68,7 +68,8 @@ pub fn device(text: &str) -> Result<(), &'static str> {
     let source = parts.next().unwrap_or_default();
     allow(
         GUEST_DEVICES.split(' ').any(|name| source.strip_prefix("/dev/") == Some(name)),
-        "a VM does not see devices of the host, only its own such as /dev/net/tun and /dev/fuse; leave it out",
+        "a VM has its own /dev/net/tun and /dev/fuse, but no files of devices of the host; leave it out. \
+        `blixard run` has --gpus and --accelerator for whole PCI devices",
     )?;
     allow(
         parts.all(|part| part == source || !part.starts_with('/')),
@@ -101,7 +102,7 @@ pub fn pid(text: &str) -> Result<(), &'static str> {
 pub fn runtime(text: &str) -> Result<(), &'static str> {
     allow(
         text.is_empty() || ["runc", "crun", "runsc", "kata"].iter().any(|name| text.contains(name)),
-        "a VM runs Linux programs without devices of the host; leave it out",
+        "a VM needs no runtime; leave it out. `blixard run --gpus` gives it GPUs",
     )
 }
 

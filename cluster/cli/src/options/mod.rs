@@ -7,6 +7,7 @@ pub mod container;
 pub mod copy;
 pub mod filter;
 pub mod global;
+mod gpus;
 pub mod guest_names;
 mod health;
 pub mod job;

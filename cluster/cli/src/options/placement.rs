@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::time::Duration;
 
 use blixard_api::placement::{
-    AntiAffinity, Constraint, OnNodeLoss, Placement, Preemption, PreemptionPolicy, Restart, RestartWhen,
+    AntiAffinity, Constraint, GPU, OnNodeLoss, Placement, Preemption, PreemptionPolicy, Restart, RestartWhen,
     Strategy, Toleration,
 };
 use clap::builder::{PossibleValue, TypedValueParser};
@@ -30,11 +30,17 @@ pub struct PlacementOptions {
     /// For example, `web:zone` keeps the VMs of the group `web` in different zones.
     #[arg(long, value_name = "GROUP")]
     pub anti_affinity: Vec<AntiAffinity>,
-    /// Devices that the node must have left. They are only counted: VMs cannot use devices of the host
+    /// PCI devices of the host that the VM gets, such as nvme=1; `blixard doctor` says how to offer one
     ///
-    /// `blixard node set --accelerator` sets how many a node has.
+    /// A kind that `blixard node set --accelerator` has set for any node is only counted: the VM is placed
+    /// where enough are left, and gets no device.
     #[arg(long = "accelerator", value_name = "KIND=COUNT", value_parser = units::parse_accelerator)]
     pub accelerators: Vec<(String, u32)>,
+    /// Number of the host's GPUs that the VM gets, or `all` for as many as the best equipped node has
+    ///
+    /// These are the devices that a host offers with the kind `gpu`.
+    #[arg(long, value_name = "N", value_parser = super::gpus::parse)]
+    pub gpus: Option<u32>,
     /// Priority, 0 to 1000; VMs with a higher one get room first [new VMs: 500]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(0..=1000))]
     pub priority: Option<u16>,
@@ -122,6 +128,11 @@ impl PlacementOptions {
         replace(&self.anti_affinity, &mut placement.anti_affinity);
         if !self.accelerators.is_empty() {
             placement.accelerators = self.accelerators.iter().cloned().collect();
+        }
+        match self.gpus {
+            Some(0) => drop(placement.devices.remove(GPU)),
+            Some(count) => drop(placement.devices.insert(GPU.into(), count)),
+            None => {}
         }
         let Preemption { policy, grace_ms, within_project } = placement.preemption;
         placement.priority = self.priority.unwrap_or(placement.priority);

@@ -33,6 +33,7 @@ impl Host {
             volumes: table.volumes.reports(),
             kept: Vec::new(),
             sharing: Default::default(),
+            devices: Default::default(),
             storages: Default::default(),
             has_moves: !table.moves.is_old,
             has_changes: !table.moves.is_old,

@@ -62,6 +62,7 @@ fn vm(number: u8, memory_mib: u32, port: PortSpec) -> VmPlan {
         limits: Default::default(),
         growing: vec![],
         shares: vec![],
+        devices: Default::default(),
         outbound: None,
         inactive: None,
         idle_suspend_ms: None,

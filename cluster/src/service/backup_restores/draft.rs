@@ -169,7 +169,7 @@ impl Draft<'_> {
     ) -> Result<(), Failure> {
         let caller = &self.cx.caller;
         shares::permit(caller, attachments, old.map(|old| &*old.attachments))?;
-        privileges::confine(caller, self.state.feature_level(), spec, old.map(|old| &*old.spec))?;
+        privileges::confine(caller, self.state, spec, old.map(|old| &*old.spec))?;
         let ports = old.map(|old| old.attachments.ports.as_slice()).unwrap_or_default();
         vm_network::refuse_administration(caller, self.state, &attachments.ports, ports)
     }

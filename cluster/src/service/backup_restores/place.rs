@@ -201,9 +201,12 @@ fn with_group(
             }
             taken.groups =
                 spec.placement.anti_affinity.iter().cloned().chain(request.member.group()).collect();
-            taken
-                .accelerators
-                .extend(spec.placement.accelerators.clone().into_iter().filter(|_| unplaced.item.starts));
+            taken.accelerators.extend(
+                scheduler::counted_for(&spec.placement)
+                    .into_owned()
+                    .into_iter()
+                    .filter(|_| unplaced.item.starts),
+            );
         } else {
             let there = view.node(node).filter(|it| it.info.up).ok_or("the node is down")?;
             if (there.info.cordoned || there.info.agentless) && !is_required {

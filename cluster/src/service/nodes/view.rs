@@ -69,6 +69,7 @@ impl Roles {
             vms: state.vm_count_on(node.id),
             used: seen.map(|seen| room(seen.used)).unwrap_or_default(),
             room: seen.and_then(|seen| seen.info.room).map(room),
+            devices: state.devices_of(node),
             heard_ms_ago: self.heard.get(&node.id).copied(),
             lost_content: Vec::new(),
         }

@@ -1,6 +1,7 @@
 //! VMs: create, fork, list, read, start, stop, delete.
 
 mod auto_remove;
+mod devices;
 pub(super) mod disk_image;
 mod hooks;
 mod inactive;
@@ -92,7 +93,8 @@ impl Operation for endpoint::CreateVm {
             checked => checked?,
         };
         shares::permit(caller, &wanted.attachments, None)?;
-        privileges::confine(caller, api.feature_level(), &mut wanted.spec, None)?;
+        privileges::confine(caller, &api.consensus.replica().state(), &mut wanted.spec, None)?;
+        devices::check_awake(&wanted.spec.placement, &wanted.attachments)?;
         let client = cx.conditions.client;
         own_disk::default_node_loss(
             &api.consensus.replica().state(),

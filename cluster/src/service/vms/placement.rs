@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::{
-    PLACEMENT_CHARS_MAX, PLACEMENT_ITEMS_MAX, PRIORITY_MAX, Placement, PlacementView, Preemption, RefusedBy,
-    Restart,
+    PLACEMENT_CHARS_MAX, PLACEMENT_ITEMS_MAX, PRIORITY_MAX, Placement, PlacementView, Preemption, RankedNode,
+    RefusedBy, Restart,
 };
 use blixard_api::vm::{CreateVm, VmSpec};
 use blixard_policy::Action;
@@ -23,6 +23,8 @@ use crate::telemetry::meters::{DECISION_TIME, DECISIONS};
 const REPORT_MAX: Duration = Duration::from_secs(3);
 /// How often a placement is tried, if it no longer fits when it is applied.
 const TRIES_MAX: usize = 5;
+/// Most nodes whose scores an explanation lists.
+const RANKED_MAX: usize = 100;
 /// Longest grace time of a preemption in milliseconds (a day).
 const GRACE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// Shortest pause before a restart in milliseconds.
@@ -243,12 +245,19 @@ impl Api {
             Some(_) => "a VM of another project".to_owned(),
             None => id.to_string(),
         };
+        let ranked = |(id, verdict): (NodeId, Result<i64, Reason>)| {
+            let info = &plan.view.node(id)?.info;
+            let refused_by = verdict.err().map(|reason| Explanation::words(reason, &spec.placement));
+            Some(RankedNode { node: info.name.clone(), score: verdict.ok(), cost: info.cost, refused_by })
+        };
+        let ranking = if caller.sees_nodes() { scheduler::rank(&plan.view, &request) } else { Vec::new() };
         Ok(PlacementView {
             node,
             victims: victims.into_iter().map(name).collect(),
             nodes: why.nodes,
             possible: why.possible,
             refused: refused_by(&why, &spec.placement),
+            ranking: ranking.into_iter().filter_map(ranked).take(RANKED_MAX).collect(),
         })
     }
 }
@@ -281,6 +290,8 @@ fn no_room(why: &Explanation, spec: &VmSpec) -> Failure {
     );
     Failure::no_capacity(text).suggest(if why.refused.contains_key(&Reason::UnknownCapacity) {
         "check whether the agent runs there: systemctl status blixard-agent"
+    } else if why.refused.contains_key(&Reason::Accelerators) && !spec.placement.devices.is_empty() {
+        "stop a VM that has such a device, or offer one; blixard doctor lists the devices of a host"
     } else if why.refused.contains_key(&Reason::Data) {
         "a VM runs where its volumes are: make room there, or see blixard volume ls"
     } else {
@@ -290,9 +301,18 @@ fn no_room(why: &Explanation, spec: &VmSpec) -> Failure {
 
 /// Checks what a spec sets about placement and restarts.
 pub fn check(spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
-    let Placement { constraints, tolerations, anti_affinity, accelerators, priority, preemption, .. } =
-        &spec.placement;
-    let lists = [constraints.len(), tolerations.len(), anti_affinity.len(), accelerators.len()];
+    let Placement {
+        constraints,
+        tolerations,
+        anti_affinity,
+        accelerators,
+        devices,
+        priority,
+        preemption,
+        ..
+    } = &spec.placement;
+    let lists =
+        [constraints.len(), tolerations.len(), anti_affinity.len(), accelerators.len(), devices.len()];
     if lists.iter().any(|length| *length > PLACEMENT_ITEMS_MAX) {
         wrong(
             "placement",
@@ -308,7 +328,7 @@ pub fn check(spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
         .map(|c| c.key.as_str())
         .chain(tolerations.iter().map(|t| t.key.as_str()))
         .chain(anti_affinity.iter().map(|a| a.group.as_str()))
-        .chain(accelerators.keys().map(String::as_str));
+        .chain(accelerators.keys().chain(devices.keys()).map(String::as_str));
     if !words.into_iter().all(good) {
         let form = format!(
             "keys, groups and kinds need 1 to {PLACEMENT_CHARS_MAX} characters without control characters"
@@ -319,6 +339,9 @@ pub fn check(spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
     groups.sort_unstable();
     if groups.windows(2).any(|pair| matches!(pair, [a, b] if a == b)) {
         wrong("placement.anti_affinity", "bad_format", "each group may be named only once".into());
+    }
+    if devices.values().any(|count| *count == 0) {
+        wrong("placement.devices", "out_of_range", "each count must be at least 1".into());
     }
     if *priority > PRIORITY_MAX {
         wrong("placement.priority", "out_of_range", format!("0 to {PRIORITY_MAX} are allowed"));

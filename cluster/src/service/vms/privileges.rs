@@ -9,21 +9,25 @@ use blixard_policy::Action;
 
 use crate::service::Failure;
 use crate::service::authz::Grant;
+use crate::state::State;
 use crate::state::level::PREEMPTION_LEVEL;
 use crate::state::scheduling::size;
 
 /// Checks a new or changed VM or job, and limits its preemptions to its project unless the caller may preempt
-/// others. What it had `before` needs no permission.
+/// others. It also settles which devices the request means. What it had `before` needs no permission.
 ///
 /// # Errors
-/// 403.
+/// 403, or 400 for devices that no VM can have.
 pub fn confine(
     caller: &Grant,
-    level: u32,
+    state: &State,
     spec: &mut VmSpec,
     before: Option<&VmSpec>,
 ) -> Result<(), Failure> {
-    let (new, old) = (&spec.placement, before.map(|before| &before.placement));
+    let old = before.map(|before| &before.placement);
+    state.resolve_devices(&mut spec.placement, old);
+    let (new, level) = (&spec.placement, state.feature_level());
+    super::devices::permit(caller, new, old)?;
     permit_tolerations(caller, new, old)?;
     if !preempts_others(new) || before.is_some_and(|before| has_same_victims(before, spec)) {
         return Ok(());

@@ -135,7 +135,7 @@ impl Trial<'_> {
         let mut new = self.api.check_job(self.project, Some(name), &body)?;
         vm_network::refuse_administration(self.caller, &self.state, &new.attachments.ports, &[])?;
         let before = self.state.job_named(self.project, name).map(|job| &job.spec);
-        privileges::confine(self.caller, self.state.feature_level(), &mut new.spec, before)?;
+        privileges::confine(self.caller, &self.state, &mut new.spec, before)?;
         shares::permit(self.caller, &new.attachments, None)?;
         self.apply(Command::Job(JobCommand::Put(Box::new(new))))
     }
@@ -160,7 +160,8 @@ impl Trial<'_> {
         }
         let mut wanted = self.api.check(self.project, parsed)?;
         vm_network::refuse_administration(self.caller, &self.state, &wanted.attachments.ports, &[])?;
-        privileges::confine(self.caller, self.state.feature_level(), &mut wanted.spec, None)?;
+        privileges::confine(self.caller, &self.state, &mut wanted.spec, None)?;
+        super::devices::check_awake(&wanted.spec.placement, &wanted.attachments)?;
         shares::permit(self.caller, &wanted.attachments, None)?;
         let (node, waits) = placement::place_in(&self.state, self.project, &wanted)?;
         Ok(Command::CreateVm {
@@ -179,7 +180,8 @@ impl Trial<'_> {
         let mut update = self.api.patched(vm, &Value::Object(patch), Client::Current)?;
         self.count(&json!(update).to_string())?;
         update.restart_grace_ms = Some(0);
-        privileges::confine(self.caller, self.state.feature_level(), &mut update.spec, Some(&vm.spec))?;
+        privileges::confine(self.caller, &self.state, &mut update.spec, Some(&vm.spec))?;
+        super::devices::check_awake(&update.spec.placement, &update.attachments)?;
         shares::permit(self.caller, &update.attachments, Some(&*vm.attachments))?;
         let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
         vm_network::refuse_administration(self.caller, &self.state, ports, before)?;

@@ -68,7 +68,8 @@ impl Operation for endpoint::UpdateVm {
                 Err(failure) => return Err(failure),
             };
             shares::permit(caller, &update.attachments, Some(&*vm.attachments))?;
-            privileges::confine(caller, api.feature_level(), &mut update.spec, Some(&vm.spec))?;
+            privileges::confine(caller, &api.consensus.replica().state(), &mut update.spec, Some(&vm.spec))?;
+            super::devices::check_awake(&update.spec.placement, &update.attachments)?;
             let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
             vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, before)?;
             auto_remove::permit_update(cx, &vm, &update)?;

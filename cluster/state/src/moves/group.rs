@@ -362,6 +362,7 @@ impl State {
             {
                 "it has a shared volume".into()
             }
+            None if vm.has_devices() => "it has devices of its host, whose state cannot be copied".into(),
             None if !vm.observed.can_migrate && !vm.observed.asleep => {
                 "its VMM is of a version without live migration".into()
             }

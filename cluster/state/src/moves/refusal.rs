@@ -39,6 +39,8 @@ pub enum MoveRefusal {
     FailedVolume { volume: String, why: String },
     #[error("the VM {0:?} uses a folder of its host")]
     Shares(String),
+    #[error("the VM {0:?} has devices of its host. Their state cannot be saved, so neither can its memory")]
+    Devices(String),
     #[error("the VM {vm:?} publishes a port on the address {address} of its host")]
     Port { vm: String, address: String },
     #[error("the fork {0:?} has not continued from its snapshot")]
@@ -109,6 +111,9 @@ impl MoveRefusal {
                 format!("remove it first: blixard volume rm {volume}")
             }
             Self::Shares(vm) => format!("stop {vm}, and remove its shares with blixard update"),
+            Self::Devices(vm) => {
+                format!("stop it instead, or take a snapshot without memory: blixard snapshot {vm}")
+            }
             Self::Port { vm, .. } => format!("publish the port without an address; see blixard update {vm}"),
             Self::Unforked(vm) => format!("blixard start {vm}"),
             Self::Exchanging(_) => "repeat that command first".into(),

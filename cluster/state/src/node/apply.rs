@@ -65,6 +65,7 @@ impl State {
             NodeChange::Lacks(images) => offer.lacks = images.iter().take(LACKS_MAX).copied().collect(),
             NodeChange::Agent(trouble) => offer.agent.clone_from(trouble),
             NodeChange::Sharing(sharing) => offer.sharing.clone_from(sharing),
+            NodeChange::Devices(devices) => offer.devices.clone_from(devices),
             NodeChange::Copies(copies) => offer.copies = *copies,
             NodeChange::Mobility { has_moves, cpu } => {
                 (offer.has_moves, offer.cpu, offer.awaits_mobility) = (*has_moves, cpu.clone(), false);

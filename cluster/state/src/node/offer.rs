@@ -9,8 +9,8 @@ use blixard_vmm_api::share::Sharing;
 use serde::{Deserialize, Serialize};
 
 use crate::level::{
-    AGENT_LEVEL, ANOMALY_LEVEL, BACKUP_LEVEL, FIRST_LEVEL, MOVE_LEVEL, REBOOT_LEVEL, SHARE_LEVEL,
-    STOP_GRACE_LEVEL,
+    AGENT_LEVEL, ANOMALY_LEVEL, BACKUP_LEVEL, DEVICE_LEVEL, FIRST_LEVEL, MOVE_LEVEL, REBOOT_LEVEL,
+    SHARE_LEVEL, STOP_GRACE_LEVEL,
 };
 use crate::schedule::Copies;
 use crate::storage::Access;
@@ -31,6 +31,9 @@ pub struct NodeOffer {
     /// What its host can share. Recorded from feature level 18 on.
     #[serde(skip_serializing_if = "Sharing::is_empty")]
     pub sharing: Sharing,
+    /// How many PCI devices of each kind its host offers. Recorded from feature level 18 on.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub devices: BTreeMap<String, u32>,
     /// What a snapshot costs on its host. Recorded from feature level 18 on.
     #[serde(skip_serializing_if = "Copies::is_full")]
     pub copies: Copies,
@@ -186,6 +189,8 @@ pub enum NodeChange {
     Agent(Option<AgentTrouble>),
     /// The node reports what its host can share.
     Sharing(Sharing),
+    /// The node reports the PCI devices that its host offers.
+    Devices(BTreeMap<String, u32>),
     /// The node reports what a snapshot costs on its host.
     Copies(Copies),
     /// The node reports what moves need to know about its host.
@@ -205,6 +210,7 @@ impl NodeChange {
             Self::Anomalies(_) | Self::DrainSlow { .. } => ANOMALY_LEVEL,
             Self::Policy(policy) if policy.drain_when_slow => ANOMALY_LEVEL,
             Self::Sharing(_) => SHARE_LEVEL,
+            Self::Devices(_) => DEVICE_LEVEL,
             Self::Copies(_) => BACKUP_LEVEL,
             Self::Mobility { .. } => MOVE_LEVEL,
             Self::Reboot { .. } => REBOOT_LEVEL,

@@ -166,6 +166,7 @@ fn port(spec: &PortSpec) -> Port {
 fn adopt_settings(vm: &mut VmRecord, plan: &VmPlan, derived: &VmPlan) {
     let spec = Arc::make_mut(&mut vm.spec);
     (spec.vcpus, spec.memory_mib) = (plan.vcpus, plan.memory_mib);
+    spec.placement.devices.clone_from(&plan.devices);
     spec.placement.on_node_loss = match plan.on_lease_end {
         OnLeaseEnd::Freeze => OnNodeLoss::Restart,
         OnLeaseEnd::RunOn => OnNodeLoss::Wait,

@@ -12,7 +12,8 @@ mod preempt;
 mod view;
 
 pub use model::{
-    Data, Decision, Explanation, Member, NodeId, NodeInfo, Placed, Reason, Request, Resource, Size,
+    Data, Decision, Explanation, Member, NodeId, NodeInfo, Placed, Reason, Request, Resource, Size, counted,
+    counted_for, device_key,
 };
-pub use place::{explain, find, find_free, place, refuses, score};
+pub use place::{explain, find, find_free, place, rank, refuses, score};
 pub use view::View;

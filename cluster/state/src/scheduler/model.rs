@@ -1,5 +1,6 @@
 //! The scheduler's model: nodes, VMs, requests and decisions.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -17,6 +18,8 @@ pub struct Size {
     pub cpu_milli: u64,
     /// Memory in MiB.
     pub memory_mib: u64,
+    /// The part of the memory that is pinned for devices. For a node: its memory without overcommit.
+    pub pinned_mib: u64,
     /// Space for volumes in MiB.
     pub disk_mib: u64,
 }
@@ -27,6 +30,7 @@ impl Size {
         Self {
             cpu_milli: self.cpu_milli.saturating_add(other.cpu_milli),
             memory_mib: self.memory_mib.saturating_add(other.memory_mib),
+            pinned_mib: self.pinned_mib.saturating_add(other.pinned_mib),
             disk_mib: self.disk_mib.saturating_add(other.disk_mib),
         }
     }
@@ -36,9 +40,32 @@ impl Size {
         Self {
             cpu_milli: self.cpu_milli.saturating_sub(other.cpu_milli),
             memory_mib: self.memory_mib.saturating_sub(other.memory_mib),
+            pinned_mib: self.pinned_mib.saturating_sub(other.pinned_mib),
             disk_mib: self.disk_mib.saturating_sub(other.disk_mib),
         }
     }
+}
+
+/// The key under which the devices of a kind are counted. Kinds of accelerators have no control characters.
+pub fn device_key(kind: &str) -> String {
+    format!("\0{kind}")
+}
+
+/// Accelerators and devices in one map, because the scheduler counts both in the same way.
+pub fn counted<'a>(
+    accelerators: &'a BTreeMap<String, u32>,
+    devices: &BTreeMap<String, u32>,
+) -> Cow<'a, BTreeMap<String, u32>> {
+    let mut all = Cow::Borrowed(accelerators);
+    for (kind, count) in devices {
+        all.to_mut().insert(device_key(kind), *count);
+    }
+    all
+}
+
+/// The accelerators and devices that a VM takes.
+pub fn counted_for(placement: &Placement) -> Cow<'_, BTreeMap<String, u32>> {
+    counted(&placement.accelerators, &placement.devices)
 }
 
 /// A resource that can run short.
@@ -63,7 +90,7 @@ pub struct NodeInfo {
     pub arch: Arch,
     /// The room for VMs, with overcommit and without reserves; absent until the node has reported it.
     pub room: Option<Size>,
-    /// Devices by kind.
+    /// Accelerators and devices; see [`counted`].
     pub accelerators: BTreeMap<String, u32>,
     /// Labels.
     pub labels: BTreeMap<String, String>,
@@ -107,7 +134,7 @@ pub struct Placed {
     pub project: String,
     /// What it takes.
     pub size: Size,
-    /// Devices by kind.
+    /// Accelerators and devices; see [`counted`].
     pub accelerators: BTreeMap<String, u32>,
     /// Its groups.
     pub groups: Vec<AntiAffinity>,
@@ -246,6 +273,11 @@ impl Explanation {
             Reason::Agent => "the agent of the node does not work".into(),
             Reason::UnknownCapacity => "the node has not reported its capacity yet".into(),
             Reason::Reserved => "its free room is reserved for a VM of higher priority".into(),
+            Reason::Accelerators if !placement.devices.is_empty() => {
+                let all = placement.accelerators.iter().chain(&placement.devices);
+                let wanted: Vec<_> = all.map(|(kind, count)| format!("{kind}={count}")).collect();
+                format!("not enough free devices for {}", wanted.join(" and "))
+            }
             Reason::Accelerators => "not enough accelerators".into(),
             Reason::Room(Resource::Cpu) => "not enough processors".into(),
             Reason::Room(Resource::Memory) => "not enough memory".into(),

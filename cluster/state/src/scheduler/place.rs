@@ -1,11 +1,13 @@
 //! `place(view, request)`: filters, scores, and the search for the best node in order of fullness.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use blixard_api::VmId;
 use blixard_api::placement::{Scope, Strategy, TaintEffect};
 
-use super::model::{Data, Decision, Explanation, NodeId, Reason, Request};
+use super::model::{Data, Decision, Explanation, NodeId, Reason, Request, counted_for};
 use super::preempt;
 use super::view::{FULL, Neighbours, NodeState, View};
 
@@ -74,6 +76,15 @@ pub fn explain(view: &View, request: &Request<'_>) -> Explanation {
     explanation
 }
 
+/// The score of each node, or why it is refused. The node that [`find_free`] chooses comes first.
+pub fn rank(view: &View, request: &Request<'_>) -> Vec<(NodeId, Result<i64, Reason>)> {
+    let search = Search::new(view, request, Weights::DEFAULT);
+    let judge = |node: &NodeState| search.refuses(node).map_or_else(|| Ok(search.score(node)), Err);
+    let mut all: Vec<_> = view.nodes().map(|node| (node.info.id, judge(node))).collect();
+    all.sort_by_key(|(node, verdict)| (Reverse(verdict.ok()), *node));
+    all
+}
+
 /// The reason why this node cannot take the VM, if there is one.
 pub fn refuses(view: &View, request: &Request<'_>, node: NodeId) -> Option<Reason> {
     let search = Search::new(view, request, Weights::DEFAULT);
@@ -91,6 +102,8 @@ pub(super) struct Search<'a> {
     request: &'a Request<'a>,
     weights: Weights,
     neighbours: Neighbours<'a>,
+    /// Its accelerators and devices.
+    counted: Cow<'a, BTreeMap<String, u32>>,
     /// Failure domains of the nodes near which the VM should be, because of its data.
     near: Vec<[u32; 4]>,
     least_cost: u32,
@@ -115,7 +128,8 @@ impl<'a> Search<'a> {
         };
         let (least_cost, most_cost) = view.costs();
         let neighbours = view.neighbours(request);
-        Self { view, request, weights, neighbours, near, least_cost, most_cost }
+        let counted = counted_for(request.placement);
+        Self { view, request, weights, neighbours, counted, near, least_cost, most_cost }
     }
 
     /// The first constraint that refuses this node.
@@ -178,7 +192,7 @@ impl<'a> Search<'a> {
         if node.info.agentless && self.view.has_agents() {
             return Some(Reason::Agent);
         }
-        if !node.has_accelerators(&self.request.placement.accelerators) {
+        if !node.has_accelerators(&self.counted) {
             return Some(Reason::Accelerators);
         }
         if node.info.room.is_none() {

@@ -12,7 +12,7 @@ use super::super::model::{NodeInfo, Placed, Size};
 use super::*;
 
 fn size(memory_mib: u64) -> Size {
-    Size { cpu_milli: memory_mib, memory_mib, disk_mib: memory_mib }
+    Size { cpu_milli: memory_mib, memory_mib, pinned_mib: 0, disk_mib: memory_mib }
 }
 
 fn node(id: NodeId, memory: u64) -> NodeInfo {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use blixard_api::VmId;
 use blixard_api::placement::PreemptionPolicy;
 
-use super::model::{NodeId, Placed, Request, Size};
+use super::model::{NodeId, Placed, Request, Size, counted_for};
 use super::place::Search;
 use super::view::{NodeState, View};
 
@@ -68,7 +68,7 @@ fn first_enough(
     sums: impl Iterator<Item = (u16, Size)>,
 ) -> Option<u16> {
     let mut freed = Size::default();
-    let devices = !request.placement.accelerators.is_empty();
+    let devices = !request.placement.accelerators.is_empty() || !request.placement.devices.is_empty();
     for (priority, size) in sums {
         freed = freed.plus(without_disk(size));
         if node.short_of(request.size, freed).is_none() && (!devices || fits(node, request, priority)) {
@@ -96,7 +96,7 @@ fn enough(node: &NodeState, request: &Request<'_>, gone: &[&Arc<Placed>]) -> boo
     if node.short_of(request.size, freed).is_some() {
         return false;
     }
-    let wanted = &request.placement.accelerators;
+    let wanted = counted_for(request.placement);
     if wanted.is_empty() {
         return true;
     }

@@ -54,7 +54,7 @@ impl NodeState {
         let after = self.used.minus(freed).plus(size);
         if size.cpu_milli > 0 && after.cpu_milli > room.cpu_milli {
             Some(Resource::Cpu)
-        } else if size.memory_mib > 0 && after.memory_mib > room.memory_mib {
+        } else if (size.memory_mib > 0 || size.pinned_mib > 0) && !has_memory(room, after) {
             Some(Resource::Memory)
         } else if size.disk_mib > 0 && after.disk_mib > room.disk_mib {
             Some(Resource::Disk)
@@ -110,6 +110,15 @@ impl NodeState {
         }
         Some(vm)
     }
+}
+
+/// Whether a node has memory for what its VMs use. Pinned memory is not overcommitted: it takes its share of
+/// the node's real memory, and the other VMs overcommit the rest.
+fn has_memory(room: Size, used: Size) -> bool {
+    let pinned = u128::from(used.pinned_mib) * u128::from(room.memory_mib);
+    let others = used.memory_mib.saturating_sub(used.pinned_mib);
+    let all = u128::from(others) + pinned.div_ceil(room.pinned_mib.max(1).into());
+    used.memory_mib <= room.memory_mib && all <= room.memory_mib.into()
 }
 
 /// Members of a group in one failure domain.
@@ -267,7 +276,7 @@ impl View {
     /// The most processors and memory that any node has for VMs. Disk is not counted and always 0.
     pub fn largest(&self) -> Size {
         let most = |sizes: &BTreeMap<u64, usize>| sizes.last_key_value().map_or(0, |(size, _)| *size);
-        Size { cpu_milli: most(&self.cpus), memory_mib: most(&self.memories), disk_mib: 0 }
+        Size { cpu_milli: most(&self.cpus), memory_mib: most(&self.memories), ..Size::default() }
     }
 
     /// Least and greatest cost of a node.

@@ -59,6 +59,7 @@ impl State {
         if self.needs_virtiofsd(project, of.config().attachments) {
             return Err(ShareRefusal::Memory(of.name.clone()).into());
         }
+        of.check_no_devices()?;
         Self::check_no_storage(of)?;
         self.check_saved_volumes(of)?;
         let saved_volumes = self.volumes_to_save(of, suspended)?;
@@ -151,6 +152,7 @@ impl State {
         if self.needs_virtiofsd(&before.project, &before.attachments) {
             return Err(ShareRefusal::Memory(name).into());
         }
+        before.check_no_devices()?;
         Self::check_no_storage(&before)?;
         self.check_disk_not_moving(&before)?;
         let with_volumes = !from.saved_volumes.is_empty();

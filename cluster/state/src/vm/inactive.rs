@@ -56,6 +56,9 @@ impl State {
                 Self::unchanged(vm)
             };
         }
+        if inactive == Some(Inactive::Suspended) {
+            vm.check_no_devices()?;
+        }
         match inactive {
             Some(_) => self.check_inactive(&vm)?,
             None if vm.stays_suspended() => self.has_room_again(&vm)?,

@@ -119,5 +119,13 @@ fn config_bytes(config: running::Config<'_>) -> usize {
     let parameters: usize = config.pins.parameters.iter().map(|word| word.len() + 1).sum();
     let stack = crate::volume::stack::planned(config.attachments);
     let stacked = if stack.is_empty() { 0 } else { json(serde_json::to_vec(&stack)) };
-    words + parameters + health + attached + stacked + config.attachments.more_nics.len() * NIC_BYTES
+    let wanted = &config.spec.placement.devices;
+    let devices = if wanted.is_empty() { 0 } else { json(serde_json::to_vec(&("devices", wanted))) };
+    words
+        + parameters
+        + health
+        + attached
+        + stacked
+        + devices
+        + config.attachments.more_nics.len() * NIC_BYTES
 }

@@ -212,6 +212,7 @@ impl State {
         let has_other_volumes = vm.attachments.mounts != before.attachments.mounts;
         for (is_refused, what) in [
             (vm.wants_other_nics(&before) && !ended, "network"),
+            (vm.spec.placement.devices != before.spec.placement.devices && !ended, "devices"),
             (has_other_volumes && (!ended || before.holds_volumes()), "volumes"),
         ] {
             if is_refused {

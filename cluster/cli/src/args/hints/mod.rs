@@ -86,7 +86,7 @@ mod tests {
             ("job stop nightly", "blixard stop VM"),
             ("image load -i a.tar", "blixard image import FILE"),
             ("create -f app.yaml", "blixard apply -f"),
-            ("create --gpus all img", "leave out"),
+            ("create --device-read-bps /dev/sda:1mb img", "--disk-bps"),
             ("start -a web", "blixard logs -f"),
             ("edit web", "blixard update VM"),
             ("config set box limits.cpu=2", "blixard update VM"),
@@ -116,7 +116,6 @@ mod tests {
             ("move web b", "blixard migrate"),
             ("compose up --watch", "compose up -d"),
             ("compose --dry-run up", "blixard diff"),
-            ("run --gpus all img", "leave out"),
             ("run --device-write-bps /dev/sda:1mb img", "--disk-bps"),
         ] {
             let text = explained(words).unwrap_or_default();

@@ -294,11 +294,6 @@ pub const HINTS: &[Hint] = &[
         instead: "blixard run --disk-bps 50MB --disk-iops 500 IMAGE",
     },
     Hint {
-        words: &["run --gpus"],
-        reason: "VMs cannot use devices of the host",
-        instead: "leave out the option",
-    },
-    Hint {
         words: &["run -a", "run --attach"],
         reason: "`run` shows both outputs, and -i connects the input",
         instead: "blixard run -i IMAGE 2>/dev/null",

@@ -130,7 +130,7 @@ pub struct NodeSetOptions {
     /// Cost of the node, in any unit that all nodes share
     #[arg(long, value_name = "N")]
     pub cost: Option<u32>,
-    /// Number of devices, for `run --accelerator`
+    /// Number of accelerators that `run --accelerator` only counts
     #[arg(long = "accelerator", value_name = "KIND=COUNT", value_parser = units::parse_accelerator)]
     pub accelerators: Vec<(String, u32)>,
     /// Drain the node when its disks or starts are much slower than usual
@@ -324,6 +324,7 @@ mod tests {
             vms: 3,
             used: NodeRoom { cpu_milli: 1500, memory_mib: 384, disk_mib: 0 },
             room: Some(NodeRoom { cpu_milli: 200_000, memory_mib: 7680, disk_mib: 102_400 }),
+            devices: Default::default(),
             heard_ms_ago: None,
             lost_content: vec![],
         };

@@ -1,5 +1,6 @@
 //! `run --dry-run` and `run --explain`.
 
+use blixard_api::placement::RankedNode;
 use blixard_api::vm::CreateVm;
 use clap::Args;
 
@@ -15,7 +16,7 @@ pub struct ExplainOptions {
     /// The exit code is 5 if there is none.
     #[arg(long)]
     pub dry_run: bool,
-    /// Print how many nodes each constraint rules out; starts nothing
+    /// Print how many nodes each constraint rules out, and the score and cost of each; starts nothing
     ///
     /// It also prints the node, and has the same exit code as --dry-run.
     #[arg(long)]
@@ -45,7 +46,23 @@ pub async fn explain(
             for by in &view.refused {
                 output.line(&format!("{:>6} refused by: {}", by.nodes, by.constraint))?;
             }
+            for line in ranking(&view.ranking) {
+                output.line(&line)?;
+            }
         }
     }
     Ok(if view.node.is_some() { 0 } else { code::NO_CAPACITY })
+}
+
+/// The nodes as a table after an empty line; nothing if the caller may not see nodes.
+fn ranking(nodes: &[RankedNode]) -> Vec<String> {
+    let Some(width) = nodes.iter().map(|it| it.node.len().max("NODE".len())).max() else { return Vec::new() };
+    let row = |node: &str, score: &str, cost: &str, refused_by: &str| {
+        format!("{node:width$}  {score:>8}  {cost:>6}  {refused_by}").trim_end().to_owned()
+    };
+    let rows = nodes.iter().map(|it| {
+        let score = it.score.map_or_else(|| "-".to_owned(), |score| score.to_string());
+        row(&it.node, &score, &it.cost.to_string(), it.refused_by.as_deref().unwrap_or_default())
+    });
+    [String::new(), row("NODE", "SCORE", "COST", "REFUSED BY")].into_iter().chain(rows).collect()
 }

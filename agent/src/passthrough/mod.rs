@@ -1,0 +1,123 @@
+//! PCI devices of the host that VMs get through VFIO. Plans name kinds and counts, never addresses.
+//!
+//! The kernel lets only one process open an IOMMU group. That open file is the record of who has a device:
+//! it passes to the VMM, so it outlives the agent and ends with the VM, however that ends.
+
+pub mod offer;
+pub mod sysfs;
+pub mod usable;
+mod vfio;
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use blixard_vmm_api::VmId;
+
+use self::offer::Offer;
+use self::usable::Usable;
+use self::vfio::VfioError;
+
+/// Why a VM does not get its devices.
+#[derive(Debug, thiserror::Error)]
+pub enum ClaimError {
+    /// Too few are usable and free.
+    #[error("{reasons}; see blixard doctor")]
+    TooFew {
+        /// What is needed, and why each other device was not taken.
+        reasons: String,
+        /// One is in use. The VMM of its previous VM may still be ending.
+        has_busy: bool,
+    },
+    /// The kernel refuses one.
+    #[error(transparent)]
+    Vfio(#[from] VfioError),
+}
+
+/// The devices of one VM, open and reset.
+#[derive(Debug)]
+pub struct Claim {
+    /// The address space in which they do DMA.
+    pub container: OwnedFd,
+    /// Their IOMMU groups.
+    pub groups: Vec<OwnedFd>,
+    /// The functions that the guest sees.
+    pub functions: Vec<OwnedFd>,
+}
+
+/// The number of usable devices of each kind that is offered.
+pub fn count(offers: &[Offer]) -> BTreeMap<String, u32> {
+    let mut counts = BTreeMap::new();
+    for offer in offers {
+        let is_usable = usable::examine(offer, Path::new(sysfs::DEVICES)).is_ok();
+        *counts.entry(offer.kind.clone()).or_default() += u32::from(is_usable);
+    }
+    counts
+}
+
+/// The most memory that the kernel charges a VMM for the BARs of such devices. Each page takes 8 bytes
+/// in the tables of the process, and up to 24 in those of KVM.
+pub fn overhead_bytes(offers: &[Offer], wanted: &BTreeMap<String, u32>) -> u64 {
+    let of_function = |address: &String| sysfs::bar_bytes(Path::new(sysfs::DEVICES), address) / 128;
+    let of_kind = |(kind, count): (&String, &u32)| {
+        let devices = offers.iter().filter(|offer| offer.kind == *kind);
+        let largest = devices.map(|offer| offer.addresses.iter().map(of_function).sum::<u64>()).max();
+        largest.unwrap_or(0).saturating_mul((*count).into())
+    };
+    wanted.iter().map(of_kind).fold(0, u64::saturating_add)
+}
+
+/// Takes free devices of the wanted kinds, in the order of the settings, and resets them. `None` if the VM
+/// wants none.
+///
+/// # Errors
+/// Too few are usable or free, or the kernel refuses one. The others are free again then.
+pub fn claim(
+    vm: VmId,
+    offers: &[Offer],
+    wanted: &BTreeMap<String, u32>,
+) -> Result<Option<Claim>, ClaimError> {
+    if wanted.is_empty() {
+        return Ok(None);
+    }
+    let (mut groups, mut addresses) = (Vec::new(), Vec::new());
+    for (kind, count) in wanted {
+        for (device, opened) in take(offers, kind, *count)? {
+            groups.extend(opened);
+            addresses.extend(device.visible);
+        }
+    }
+    let claim = vfio::attach(groups, &addresses)?;
+    tracing::info!(%vm, devices = addresses.join(" "), "the VM gets devices");
+    Ok(Some(claim))
+}
+
+/// Opens the groups of `count` devices of one kind.
+fn take(offers: &[Offer], kind: &str, count: u32) -> Result<Vec<(Usable, Vec<OwnedFd>)>, ClaimError> {
+    let (mut taken, mut reasons, mut has_busy) = (Vec::new(), Vec::new(), false);
+    let count = usize::try_from(count).unwrap_or(usize::MAX);
+    for offer in offers.iter().filter(|offer| offer.kind == kind) {
+        if taken.len() == count {
+            break;
+        }
+        let device = match usable::examine(offer, Path::new(sysfs::DEVICES)) {
+            Ok(device) => device,
+            Err(problem) => {
+                reasons.push(problem.to_string());
+                continue;
+            }
+        };
+        match device.groups.iter().map(|group| vfio::open_group(*group)).collect() {
+            Ok(opened) => taken.push((device, opened)),
+            Err(error) => {
+                has_busy |= matches!(error, VfioError::Busy(_));
+                reasons.push(format!("{}: {}", offer.addresses.join("+"), crate::error::sentence(&error)));
+            }
+        }
+    }
+    if taken.len() == count {
+        return Ok(taken);
+    }
+    reasons.insert(0, format!("the VM needs {kind}={count}, and the host has {} free", taken.len()));
+    Err(ClaimError::TooFew { reasons: reasons.join("; "), has_busy })
+}

@@ -1,0 +1,83 @@
+//! Reads what the kernel knows about PCI functions. Nothing here reaches a device.
+
+use std::fs;
+use std::path::Path;
+
+/// The folder with all PCI functions.
+pub const DEVICES: &str = "/sys/bus/pci/devices";
+/// The driver that hands functions to VMs.
+pub const VFIO_DRIVER: &str = "vfio-pci";
+
+/// A PCI function of the host.
+#[derive(Debug, Clone)]
+pub struct Function {
+    /// Its address.
+    pub address: String,
+    /// Vendor and device, as `lspci -n` shows them.
+    pub id: String,
+    /// Class and subclass.
+    pub class: u32,
+    /// The driver that has it.
+    pub driver: Option<String>,
+    /// Its IOMMU group; `None` without an IOMMU.
+    pub group: Option<u32>,
+    /// The kernel can reset it without touching other functions.
+    pub can_reset: bool,
+}
+
+impl Function {
+    /// Reads the function with this address in the folder `devices`.
+    pub fn read(devices: &Path, address: &str) -> Option<Self> {
+        let folder = devices.join(address);
+        let number = |name| {
+            let text = fs::read_to_string(folder.join(name)).ok()?;
+            u32::from_str_radix(text.trim().strip_prefix("0x")?, 16).ok()
+        };
+        let target = |name| Some(fs::read_link(folder.join(name)).ok()?.file_name()?.to_str()?.to_owned());
+        Some(Self {
+            address: address.into(),
+            id: format!("{:04x}:{:04x}", number("vendor")?, number("device")?),
+            class: number("class")? >> 8,
+            driver: target("driver"),
+            group: target("iommu_group").and_then(|name| name.parse().ok()),
+            // Since Linux 5.15 an operator can turn off all methods, and the file `reset` stays.
+            can_reset: folder.join("reset").exists()
+                && fs::read_to_string(folder.join("reset_method"))
+                    .ok()
+                    .is_none_or(|it| !it.trim().is_empty()),
+        })
+    }
+
+    /// Whether it is a bridge to another bus, which stays with the host in any group.
+    pub fn is_bridge(&self) -> bool {
+        self.class == 0x0604
+    }
+
+    /// The functions of its IOMMU group, including itself.
+    pub fn group_members(&self, devices: &Path) -> Vec<Self> {
+        listed(devices, &devices.join(&self.address).join("iommu_group/devices"))
+    }
+}
+
+/// The bytes of all BARs of a function. Each line of the file has a first and a last address, and flags.
+pub fn bar_bytes(devices: &Path, address: &str) -> u64 {
+    let size = |line: &str| {
+        let mut numbers = line.split(' ').map(|word| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok());
+        let (first, last) = (numbers.next()??, numbers.next()??);
+        last.checked_sub(first).filter(|size| *size > 0).map(|size| size.saturating_add(1))
+    };
+    let text = fs::read_to_string(devices.join(address).join("resource")).unwrap_or_default();
+    text.lines().take(6).filter_map(size).fold(0, u64::saturating_add)
+}
+
+/// All functions in the order of their addresses.
+pub fn all(devices: &Path) -> Vec<Function> {
+    listed(devices, devices)
+}
+
+fn listed(devices: &Path, folder: &Path) -> Vec<Function> {
+    let names = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let mut functions: Vec<_> = names.filter_map(|name| Function::read(devices, name.to_str()?)).collect();
+    functions.sort_by(|one, other| one.address.cmp(&other.address));
+    functions
+}

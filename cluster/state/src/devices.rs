@@ -1,0 +1,67 @@
+//! PCI devices that hosts offer and VMs get. The scheduler counts them; each agent chooses among its own.
+
+use std::collections::BTreeMap;
+
+use blixard_agent_api::HostReport;
+use blixard_api::cluster::NodeDevices;
+use blixard_api::placement::{ALL_DEVICES, Placement};
+
+use crate::level::DEVICE_LEVEL;
+use crate::moves::MoveRefusal;
+use crate::scheduler::device_key;
+use crate::{Command, NodeChange, NodeId, NodeRecord, State, VmRecord};
+
+impl VmRecord {
+    /// Whether it gets devices of its host. That changes only while it is stopped.
+    pub fn has_devices(&self) -> bool {
+        !self.spec.placement.devices.is_empty()
+    }
+
+    /// Checks that a copy of its memory would be complete.
+    pub(crate) fn check_no_devices(&self) -> Result<(), MoveRefusal> {
+        if self.has_devices() { Err(MoveRefusal::Devices(self.name.clone())) } else { Ok(()) }
+    }
+}
+
+impl State {
+    /// The command that records the devices of a host, if they have changed.
+    pub fn device_news(&self, node: NodeId, report: &HostReport) -> Option<Command> {
+        let is_news =
+            self.feature_level() >= DEVICE_LEVEL && self.node(node)?.offer.devices != report.devices;
+        is_news.then(|| Command::Node { node, change: NodeChange::Devices(report.devices.clone()) })
+    }
+
+    /// The devices of a node, and how many of them its VMs have.
+    pub fn devices_of(&self, node: &NodeRecord) -> BTreeMap<String, NodeDevices> {
+        let used = |kind| self.view.node(node.id)?.used_accelerators.get(&device_key(kind)).copied();
+        let offers = node.offer.devices.iter();
+        offers
+            .map(|(kind, count)| {
+                (kind.clone(), NodeDevices { offered: *count, used: used(kind).unwrap_or(0) })
+            })
+            .collect()
+    }
+
+    /// Decides which devices a request means, so that a VM gets the same on each node and at each start.
+    /// Accelerators that it had `before` stay counted.
+    pub fn resolve_devices(&self, placement: &mut Placement, before: Option<&Placement>) {
+        let is_device = |kind: &String| {
+            before.is_none_or(|before| !before.accelerators.contains_key(kind))
+                && self.nodes().any(|node| node.offer.devices.contains_key(kind))
+                && !self.nodes().any(|node| node.offer.policy.accelerators.contains_key(kind))
+        };
+        let Placement { accelerators, devices, constraints, .. } = placement;
+        devices.extend(accelerators.extract_if(.., |kind, count| *count > 0 && is_device(kind)));
+        for (kind, count) in devices.iter_mut().filter(|(_, count)| **count == ALL_DEVICES) {
+            let nodes = self.view.nodes().map(|node| &node.info);
+            let allowed = nodes.filter(|node| constraints.iter().all(|it| it.holds(node.label(&it.key))));
+            let key = device_key(kind);
+            // Without any, the scheduler refuses the request for one and gives the reason.
+            *count = allowed.filter_map(|node| node.accelerators.get(&key).copied()).fold(1, u32::max);
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "devices_test.rs"]
+mod tests;
