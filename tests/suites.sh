@@ -12,7 +12,7 @@ installed=$(realpath -m "${INSTALLED:-$programs}")
 
 # Each of these suites uses one processor, so two run at a time. The longest ones come first.
 paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 reboot thin-pool"
-paired+=" selinux rpm api backups ceph-pool compose-files registry"
+paired+=" selinux rpm api backups ceph-pool compose-files registry passthrough"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="slow simulation lab data crowd first-hour release web-application images small-guests system-calls rig kernels"
 alone+=" php-application disaster ceph-manual ceph-lab ceph-rig cargo docker mesh-13 mesh-12 operations"
@@ -198,6 +198,13 @@ suite_selinux() {
 suite_reboot() {
     in_rig --hosts 2 --share "$installed:/opt/blixard:ro" -- \
         timeout 3600 sh tests/reboot.sh /opt/blixard /opt/images /opt/source/nix/systemd
+}
+
+suite_passthrough() {
+    . tests/debian-packages.sh
+    download_packages "$programs/blixard-rig" "$work" driverctl
+    in_rig --iommu --share "$installed:/opt/blixard:ro" -- \
+        sh tests/passthrough.sh /opt/blixard /opt/images /opt/work
 }
 
 # The programs are in a folder that only root can enter, as ~/.cargo/bin usually is.

@@ -6,6 +6,7 @@ mod accel;
 mod cache;
 mod guests;
 mod image;
+mod iommu;
 mod leash;
 mod power;
 mod programs;
@@ -95,6 +96,9 @@ struct RunArgs {
     /// Boot instead of restoring a snapshot
     #[arg(long)]
     boot: bool,
+    /// Give the hosts an IOMMU and PCI devices for passthrough. They boot: QEMU cannot save NVMe disks
+    #[arg(long)]
+    iommu: bool,
     /// Copy the console logs of the hosts to this folder
     #[arg(long, value_name = "DIR")]
     logs: Option<PathBuf>,
@@ -181,10 +185,10 @@ fn perform(verb: Verb, suite: Suite, leash: &Leash) -> Result<u8, Box<dyn Error>
             let options = run::Options {
                 suite,
                 hosts: args.hosts,
-                shape: qemu::Shape { cpus: args.cpus, mem: args.mem },
+                shape: qemu::Shape { cpus: args.cpus, mem: args.mem, iommu: args.iommu },
                 shares: args.share,
                 timeout: Duration::from_secs(args.timeout.into()),
-                boot: args.boot,
+                boot: args.boot || args.iommu,
                 logs: args.logs,
                 tty: args.tty,
                 command: args.command,

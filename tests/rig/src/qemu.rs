@@ -4,7 +4,7 @@ use crate::accel::Accel;
 use crate::leash::{self, Leash, Running};
 use crate::qcow2::{self, Base};
 use crate::qmp::{self, Qmp};
-use crate::{programs, recipe, shell};
+use crate::{iommu, programs, recipe, shell};
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::io;
@@ -79,6 +79,8 @@ pub struct Shape {
     pub cpus: u8,
     /// Memory in MiB.
     pub mem: u32,
+    /// It has an IOMMU, and devices for passthrough.
+    pub iommu: bool,
 }
 
 /// A folder of this machine that is mounted in the hosts.
@@ -159,6 +161,12 @@ impl Plan<'_> {
             .chain(self.accel.args)
             .map(str::to_owned)
             .collect();
+        let line = if self.shape.iommu {
+            args.extend(iommu::args(folder, self.accel.emulated));
+            format!("{line} intel_iommu=on")
+        } else {
+            line
+        };
         let mut add = |option: &str, value: String| args.extend([option.to_owned(), value]);
         add("-smp", cpus.to_string());
         add("-m", format!("{mem}M"));
@@ -218,6 +226,9 @@ impl Plan<'_> {
         File::create_new(&scratch)
             .and_then(|file| file.set_len(recipe::SCRATCH_SIZE))
             .map_err(failed(&scratch))?;
+        for disk in iommu::DISKS.iter().filter(|_| self.shape.iommu).map(|name| folder.join(name)) {
+            File::create_new(&disk).and_then(|file| file.set_len(iommu::DISK_SIZE)).map_err(failed(&disk))?;
+        }
         let log = File::create(folder.join("qemu.log")).map_err(failed(folder))?;
         let (ours, theirs) = UnixStream::pair().map_err(failed(folder))?;
         let mut command = programs::command("qemu-system-x86_64");
@@ -450,18 +461,18 @@ mod tests {
     #[test]
     fn a_snapshot_depends_on_the_size_of_the_host_and_not_on_shared_folders() {
         let (accel, image) = (accel(), Path::new("/image"));
-        let shape = Shape { cpus: 2, mem: 1024 };
+        let shape = Shape { cpus: 2, mem: 1024, iommu: false };
         let plan = Plan { accel: &accel, shape: &shape, image, shares: &[], switch: None };
         let share = [Share { folder: "/x".into(), target: "/y".into(), read_only: false }];
         let shared = Plan { shares: &share, switch: Some(Path::new("/s")), ..plan };
         assert_eq!(plan.fingerprint(), shared.fingerprint());
-        let more = Shape { cpus: 3, mem: 1024 };
+        let more = Shape { cpus: 3, mem: 1024, iommu: false };
         assert_ne!(plan.fingerprint(), Plan { shape: &more, ..plan }.fingerprint());
     }
 
     #[test]
     fn an_emulated_host_has_an_additional_isolated_processor() {
-        let shape = Shape { cpus: 2, mem: 512 };
+        let shape = Shape { cpus: 2, mem: 512, iommu: false };
         let line = |accel: &Accel| {
             let image = Path::new("/i");
             let plan = Plan { accel, shape: &shape, image, shares: &[], switch: None };
@@ -474,7 +485,7 @@ mod tests {
 
     #[test]
     fn commas_in_folders_do_not_become_options() {
-        let (accel, shape) = (accel(), Shape { cpus: 1, mem: 512 });
+        let (accel, shape) = (accel(), Shape { cpus: 1, mem: 512, iommu: false });
         let share = [Share { folder: "/a,path=/etc".into(), target: "/y".into(), read_only: false }];
         let plan =
             Plan { accel: &accel, shape: &shape, image: Path::new("/i"), shares: &share, switch: None };
