@@ -19,6 +19,8 @@ use super::{JailError, prepare, setup};
 /// Maximum number of descriptors of a process (`RLIMIT_NOFILE`): 32 vCPUs, 16 disks and 8 nics with their
 /// event descriptors, and 256 connections.
 const FILES_MAX: u64 = 1024;
+/// The same for a VM with devices: each of their interrupt vectors has an event descriptor.
+const FILES_WITH_DEVICES_MAX: u64 = 2 * FILES_MAX;
 /// Maximum locked memory in bytes (`RLIMIT_MEMLOCK`): registered io_uring buffers.
 const LOCKED_BYTES_MAX: u64 = 16 << 20;
 /// Exit code of a process that could not set up its jail.
@@ -71,8 +73,9 @@ impl<'a> Child<'a> {
         let free = targets.iter().copied().fold(program.max(count), RawFd::max).saturating_add(1);
         let mut arguments: Vec<*const c_char> = settings.arguments.iter().map(|word| word.as_ptr()).collect();
         arguments.push(std::ptr::null());
+        let files_max = if settings.pinned_bytes == 0 { FILES_MAX } else { FILES_WITH_DEVICES_MAX };
         let limits = [
-            limit(Resource::RLIMIT_NOFILE, c_long::from(libc::RLIMIT_NOFILE), FILES_MAX),
+            limit(Resource::RLIMIT_NOFILE, c_long::from(libc::RLIMIT_NOFILE), files_max),
             limit(Resource::RLIMIT_CORE, c_long::from(libc::RLIMIT_CORE), 0),
             locked_limit(settings.pinned_bytes),
             limit(Resource::RLIMIT_FSIZE, c_long::from(libc::RLIMIT_FSIZE), settings.file_bytes_max),

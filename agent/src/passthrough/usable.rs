@@ -54,7 +54,7 @@ pub struct Usable {
     /// Its IOMMU groups.
     pub groups: BTreeSet<u32>,
     /// The functions that the guest sees. One that cannot be reset, such as the sound of many graphics cards,
-    /// stays hidden, so that no guest leaves anything in it.
+    /// stays hidden. The other functions of its group may still reach it by DMA.
     pub visible: Vec<String>,
 }
 

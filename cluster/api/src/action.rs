@@ -152,7 +152,6 @@ actions! {
     AddressAdd = "address:add", Write, Project;
     AddressRelease = "address:release", Write, Project;
     ShareMount = "share:mount", Write, Project;
-    DeviceUse = "device:use", Write, Project;
     KeptDiskAttach = "kept-disk:attach", Write, Project;
     KeptDiskAdopt = "kept-disk:adopt", Write, Project;
     KeptDiskDelete = "kept-disk:delete", Write, Project;
@@ -214,6 +213,7 @@ actions! {
     NetworkChooseAddresses = "network:choose-addresses", Administer, Project;
     VmPublishSsh = "vm:publish-ssh", Administer, Project;
     VmTolerate = "vm:tolerate", Administer, Project;
+    DeviceUse = "device:use", Administer, Project;
     VmPreemptOthers = "vm:preempt-others", Administer, Project;
     ImageImport = "image:import", Administer, Cluster;
     ImagePull = "image:pull", Administer, Cluster;

@@ -191,10 +191,10 @@ mod tests {
             unused,
             [
                 Action::ShareMount,
-                Action::DeviceUse,
                 Action::NetworkChooseAddresses,
                 Action::VmPublishSsh,
                 Action::VmTolerate,
+                Action::DeviceUse,
                 Action::VmPreemptOthers,
                 Action::Other
             ]

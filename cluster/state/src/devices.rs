@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use blixard_agent_api::HostReport;
 use blixard_api::cluster::NodeDevices;
 use blixard_api::placement::{ALL_DEVICES, Placement};
+use blixard_vmm_api::config::HOST_FUNCTIONS_MAX;
 
 use crate::level::DEVICE_LEVEL;
 use crate::moves::MoveRefusal;
@@ -43,21 +44,27 @@ impl State {
     }
 
     /// Decides which devices a request means, so that a VM gets the same on each node and at each start.
-    /// Accelerators that it had `before` stay counted.
+    /// Accelerators that are the same as `before` stay counted.
     pub fn resolve_devices(&self, placement: &mut Placement, before: Option<&Placement>) {
-        let is_device = |kind: &String| {
-            before.is_none_or(|before| !before.accelerators.contains_key(kind))
+        let is_device = |kind: &String, count: &u32| {
+            before.is_none_or(|before| before.accelerators.get(kind) != Some(count))
                 && self.nodes().any(|node| node.offer.devices.contains_key(kind))
                 && !self.nodes().any(|node| node.offer.policy.accelerators.contains_key(kind))
         };
         let Placement { accelerators, devices, constraints, .. } = placement;
-        devices.extend(accelerators.extract_if(.., |kind, count| *count > 0 && is_device(kind)));
+        // A kind that is in both lists stays there, and the node refuses the request.
+        let moves = |kind: &String, count: &mut u32| {
+            *count > 0 && !devices.contains_key(kind) && is_device(kind, count)
+        };
+        let moved: Vec<_> = accelerators.extract_if(.., moves).collect();
+        devices.extend(moved);
         for (kind, count) in devices.iter_mut().filter(|(_, count)| **count == ALL_DEVICES) {
-            let nodes = self.view.nodes().map(|node| &node.info);
+            let nodes = self.view.nodes().map(|node| &node.info).filter(|node| node.takes());
             let allowed = nodes.filter(|node| constraints.iter().all(|it| it.holds(node.label(&it.key))));
             let key = device_key(kind);
             // Without any, the scheduler refuses the request for one and gives the reason.
             *count = allowed.filter_map(|node| node.accelerators.get(&key).copied()).fold(1, u32::max);
+            *count = (*count).min(u32::try_from(HOST_FUNCTIONS_MAX).unwrap_or(1));
         }
     }
 }

@@ -64,9 +64,8 @@ fn a_vm_keeps_its_device_between_restarts_and_loses_it_to_a_higher_priority() {
     assert_eq!(scheduler::find(cluster.state.view(), &request), Some((1, vec![id(1)])));
 
     let observed = Observed { phase: Phase::Failed, ..Observed::nothing(1) }.into();
-    assert!(
-        cluster.vm(Command::RecordReport { id: id(1), node: 1, epoch: 1, observed }).restarts_by_itself()
-    );
+    cluster.run(Command::RecordReport { id: id(1), node: 1, epoch: 1, observed }).unwrap();
+    assert!(cluster.state.vm(id(1)).unwrap().restarts_by_itself());
     let second = cluster.run(vm_with(2, 1, &[], |spec| sized(spec, 100, true)));
     assert!(matches!(second, Err(Refusal::NoRoom { .. })), "{second:?}");
     cluster.run(start(1)).unwrap();
@@ -86,4 +85,23 @@ fn older_members_and_agents_never_run_a_vm_without_its_devices() {
     assert_eq!((plan.vms[0].run, &plan.vms[0].devices), (Run::Running, &report.devices));
     let older = Understood::by(&HostReport { has_attachments: true, ..HostReport::default() }).part_of(plan);
     assert!(older.vms[0].run != Run::Running && older.vms[0].devices.is_empty());
+}
+
+#[test]
+fn only_a_changed_count_becomes_devices_and_all_means_what_a_vm_can_get_now() {
+    let mut cluster = cluster(20);
+    let gpus = |count| BTreeMap::from([("gpu".to_owned(), count)]);
+    let resolved = |cluster: &Cluster, accelerators, devices| {
+        let before = Placement { accelerators: gpus(1), ..Placement::default() };
+        let mut placement = Placement { accelerators, devices, ..Placement::default() };
+        cluster.state.resolve_devices(&mut placement, Some(&before));
+        (placement.accelerators, placement.devices)
+    };
+    let none = BTreeMap::new;
+    assert_eq!(resolved(&cluster, gpus(1), none()), (gpus(1), none()));
+    assert_eq!(resolved(&cluster, gpus(2), none()), (none(), gpus(2)));
+    assert_eq!(resolved(&cluster, gpus(2), gpus(3)), (gpus(2), gpus(3)));
+    assert_eq!(resolved(&cluster, none(), gpus(ALL_DEVICES)).1, gpus(16));
+    cluster.run(change(NodeChange::Drain { grace_ms: 1 })).unwrap();
+    assert_eq!(resolved(&cluster, none(), gpus(ALL_DEVICES)).1, gpus(1));
 }

@@ -26,7 +26,7 @@ fn patch(node: &Node, vm: &str, body: &Value) -> Answer {
 }
 
 #[test]
-fn accelerators_become_devices_unless_a_node_counts_them_and_a_policy_can_forbid_devices() {
+fn accelerators_become_devices_unless_a_node_counts_them_and_users_need_a_permission() {
     let (node, agent) = founder_with_agent();
     let gpu = || json!({"devices": {"gpu": 1}});
     expect(&node.post(VMS, &wanting(1, "a", gpu())), 507, "not enough free devices for gpu=1");
@@ -49,10 +49,13 @@ fn accelerators_become_devices_unless_a_node_counts_them_and_a_policy_can_forbid
     }
 
     let (port, user) = (Port::of(&node), token(&node, "user", &json!({"role": "user"})));
-    let forbid = r#"forbid (principal, action == Action::"device:use", resource);"#;
-    assert_eq!(put(&node, "/v1/policies/p", forbid).status, 200);
     expect(&port.ask(&user, "POST", VMS, &wanting(3, "c", gpu()).to_string()), 403, "device:use");
     assert_eq!(port.ask(&user, "PATCH", &format!("{VMS}/a"), r#"{"spec":{"vcpus":2}}"#).status, 200);
+    let permit = r#"permit (principal, action == Action::"device:use", resource);"#;
+    assert_eq!(put(&node, "/v1/policies/p", permit).status, 200);
+    assert_eq!(port.ask(&user, "POST", VMS, &wanting(3, "c", gpu()).to_string()).status, 201);
+    let both = json!({"devices": {"gpu": 2}, "accelerators": {"gpu": 1}});
+    expect(&node.post(VMS, &wanting(4, "d", both)), 422, "twice");
 }
 
 #[test]

@@ -79,13 +79,14 @@ pub fn around(table: Option<Area>, size: u64) -> [Area; 2] {
 }
 
 impl HostFunction {
-    /// A function with these BARs, whose INTx leads to `pin` of the I/O APIC.
+    /// A function with these BARs, whose INTx leads to `pin` of the I/O APIC. The guest sees at most
+    /// `vectors_max` vectors of MSI-X.
     pub fn new(
         device: Device,
         mut bars: Vec<Bar>,
         slots: Option<Arc<Slots>>,
         routes: Arc<Routes>,
-        pin: u8,
+        (pin, vectors_max): (u8, u32),
     ) -> Self {
         let mut shadow = Shadow::default();
         // Each function is a device of its own in the guest.
@@ -93,7 +94,7 @@ impl HostFunction {
         hide_extended_capabilities(&device, &mut shadow);
         bars::keep_registers(&bars, &mut shadow);
         let [power, msi, msix] = [POWER_MANAGEMENT, MSI, MSIX].map(|id| find_capability(&device, id));
-        let interrupts = Interrupts::new(&device, &mut shadow, (msi, msix), routes, pin);
+        let interrupts = Interrupts::new(&device, &mut shadow, (msi, msix), routes, (pin, vectors_max));
         for bar in &mut bars {
             let table = interrupts.table_place.filter(|(region, _)| *region == bar.region).map(|(_, it)| it);
             let parts = around(table, device.region(bar.region).size).into_iter();
@@ -109,9 +110,21 @@ impl HostFunction {
         ignore_poison(self.state.lock())
     }
 
-    fn follow_bars(&self, State { shadow, bars, decodes, .. }: &mut State) {
+    /// Whether this write to configuration space turns the device's memory off.
+    pub fn stops_decoding(&self, offset: u16, data: &[u8]) -> bool {
+        data.first().map(|byte| u32::from(*byte)).is_some_and(|byte| {
+            (offset == COMMAND && byte & COMMAND_MEMORY == 0)
+                || (Some(offset) == self.power && byte & D3 == D3)
+        })
+    }
+
+    fn follow_bars(&self, state: &mut State) {
         let sleeps = self.power.is_some_and(|at| self.device.register(at) & D3 == D3);
-        *decodes = self.device.register(COMMAND) & COMMAND_MEMORY != 0 && !sleeps;
+        self.show_bars(state, self.device.register(COMMAND) & COMMAND_MEMORY != 0 && !sleeps);
+    }
+
+    fn show_bars(&self, State { shadow, bars, decodes, .. }: &mut State, is_on: bool) {
+        *decodes = is_on;
         let Some(slots) = &self.slots else { return };
         for bar in bars {
             let address = bar.address(shadow).filter(|_| *decodes);
@@ -139,6 +152,10 @@ impl Function for HostFunction {
 
     fn config_write(&self, offset: u16, data: &[u8]) {
         let state = &mut *self.state();
+        if self.stops_decoding(offset, data) {
+            // Another vCPU must not find a mapping that the kernel has already taken away.
+            self.show_bars(state, false);
+        }
         if state.shadow.write(offset, data) {
             self.device.write(VFIO_PCI_CONFIG_REGION_INDEX, offset.into(), data);
         } else {

@@ -16,8 +16,10 @@ use crate::interrupt::{Routes, Vector};
 use crate::layout::Area;
 use crate::pci::msix::{ENTRY, MsiX};
 
-/// Most MSI-X vectors that the guest sees. Each one in use takes a descriptor, and a VM has at most 32 vCPUs.
-const VECTORS_MAX: u32 = 128;
+/// Most MSI-X vectors of one function: the bits of [`Interrupts::wired`].
+const VECTORS_MAX: u32 = u128::BITS;
+/// Most MSI-X vectors of all functions. Each one in use takes a descriptor, and one of the VM's 1024 routes.
+const ALL_VECTORS_MAX: usize = 512;
 /// Interrupt line, which is scratch space for software, and interrupt pin.
 const LINE_REGISTER: u16 = 0x3C;
 const PIN: u32 = 0xFF00;
@@ -51,6 +53,11 @@ pub struct Interrupts {
     wired: u128,
 }
 
+/// The most MSI-X vectors that each of so many functions has in the guest.
+pub fn vectors_max(functions: usize) -> u32 {
+    u32::try_from(ALL_VECTORS_MAX / functions.max(1)).unwrap_or(0).clamp(1, VECTORS_MAX)
+}
+
 fn high_half(register: u32) -> u16 {
     u16::try_from(register >> 16).unwrap_or(0)
 }
@@ -62,7 +69,7 @@ impl Interrupts {
         shadow: &mut Shadow,
         (msi, msix): (Option<u16>, Option<u16>),
         routes: Arc<Routes>,
-        pin: u8,
+        (pin, vectors_max): (u8, u32),
     ) -> Self {
         let msi = msi.map(|at| {
             // Masks are optional, and the guest sees none.
@@ -81,7 +88,7 @@ impl Interrupts {
             let last = first >> 16 & 0x7FF;
             let size = (u64::from(last) + 1) * ENTRY as u64;
             table_place = Some((place & 7, Area { start: (place & !7).into(), size }));
-            let first = first & HEADER | last.min(VECTORS_MAX - 1) << 16;
+            let first = first & HEADER | last.min(vectors_max - 1) << 16;
             shadow.keep(at, first, MSIX_ENABLE | MSIX_MASK);
             Messages { at, table: MsiX::new(high_half(first) + 1, routes.clone()) }
         });
@@ -134,11 +141,13 @@ impl Interrupts {
             return;
         };
         for vector in (0..).take(count) {
-            if self.wired >> vector & 1 == 0
-                && table.is_unmasked(vector)
-                && table.connect(vector).is_some_and(|event| device.signal(kind, vector.into(), &[event]))
-            {
+            if self.wired >> vector & 1 == 1 || !table.is_unmasked(vector) {
+                continue;
+            }
+            if table.connect(vector).is_some_and(|event| device.signal(kind, vector.into(), &[event])) {
                 self.wired |= 1 << vector;
+            } else {
+                flight::note(Subject::Vm, "the host refuses a vector of a device");
             }
         }
     }

@@ -83,8 +83,9 @@ impl Passthrough {
         let window = bars::place(bars.iter_mut().flatten().collect(), ram_end, address_bits)?;
         let first_slot = u32::try_from(memory.num_regions()).unwrap_or(u32::MAX);
         let slots = Arc::new(Slots::new(vm.clone(), first_slot, window, container));
+        let vectors_max = interrupts::vectors_max(devices.len());
         let function = |((device, bars), pin)| {
-            Arc::new(HostFunction::new(device, bars, Some(slots.clone()), routes.clone(), pin))
+            Arc::new(HostFunction::new(device, bars, Some(slots.clone()), routes.clone(), (pin, vectors_max)))
         };
         Ok(Self { functions: devices.into_iter().zip(bars).zip(pins()).map(function).collect(), window })
     }

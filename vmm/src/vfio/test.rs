@@ -43,7 +43,10 @@ fn card() -> (HostFunction, std::fs::File) {
     let device = Device { file: file.try_clone().unwrap(), regions };
     let mut bars = bars::of(&device);
     bars::place(bars.iter_mut().collect(), GIB, 40).unwrap();
-    (HostFunction::new(device, bars, None, Arc::new(Routes::for_test()), 23), file)
+    (
+        HostFunction::new(device, bars, None, Arc::new(Routes::for_test()), (23, interrupts::vectors_max(1))),
+        file,
+    )
 }
 
 fn read(function: &HostFunction, at: u16) -> u32 {
@@ -99,6 +102,19 @@ fn memory_reaches_the_device_while_it_decodes_and_the_table_never_does() {
         write(&card, at, on);
         assert_eq!(card.decodes(8 * GIB, 4), Some(0));
     }
+}
+
+#[test]
+fn writes_that_turn_memory_off_are_known_before_they_reach_the_device() {
+    let (card, _) = card();
+    let writes = [(0x04, 0x04), (0x44, 3), (0x04, 0x06), (0x05, 0), (0x44, 0), (0x40, 3)];
+    let stop = writes.map(|(at, value)| card.stops_decoding(at, &[value]));
+    assert_eq!(stop, [true, true, false, false, false, false]);
+}
+
+#[test]
+fn many_functions_share_half_of_the_routes() {
+    assert_eq!([1, 4, 5, HOST_FUNCTIONS_MAX].map(interrupts::vectors_max), [128, 128, 102, 32]);
 }
 
 #[test]

@@ -128,6 +128,8 @@ impl PlacementOptions {
         replace(&self.anti_affinity, &mut placement.anti_affinity);
         if !self.accelerators.is_empty() {
             placement.accelerators = self.accelerators.iter().cloned().collect();
+            // The list replaces all devices too, except the GPUs of `--gpus`.
+            placement.devices.retain(|kind, _| kind == GPU && !placement.accelerators.contains_key(GPU));
         }
         match self.gpus {
             Some(0) => drop(placement.devices.remove(GPU)),
@@ -201,5 +203,24 @@ impl TypedValueParser for RestartParser {
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
         Some(Box::new(RestartOption::value_variants().iter().filter_map(ValueEnum::to_possible_value)))
+    }
+}
+
+#[cfg(test)]
+mod device_tests {
+    use clap::FromArgMatches;
+
+    use super::*;
+
+    #[test]
+    fn accelerators_replace_the_devices_except_gpus_that_they_do_not_name() {
+        for (given, left) in [("b=1", vec!["gpu"]), ("gpu=1", vec![])] {
+            let command = PlacementOptions::augment_args(Command::new("update"));
+            let matches = command.get_matches_from(["update", "--accelerator", given]);
+            let devices = ["a", GPU].map(|kind| (kind.to_owned(), 2)).into();
+            let mut placement = Placement { devices, ..Placement::default() };
+            PlacementOptions::from_arg_matches(&matches).unwrap().change(&mut placement);
+            assert_eq!(Vec::from_iter(placement.devices.keys()), left);
+        }
     }
 }

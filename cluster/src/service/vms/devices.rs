@@ -13,8 +13,14 @@ use crate::service::authz::Grant;
 pub(super) fn permit(caller: &Grant, new: &Placement, before: Option<&Placement>) -> Result<(), Failure> {
     let count = new.devices.values().fold(0_u32, |sum, count| sum.saturating_add(*count));
     if !usize::try_from(count).is_ok_and(|count| count <= HOST_FUNCTIONS_MAX) {
-        let text = format!("a VM can have at most {HOST_FUNCTIONS_MAX} devices");
+        let text = format!(
+            "a VM can have at most {HOST_FUNCTIONS_MAX} PCI functions, and each device has one or more"
+        );
         return Err(Failure::field("placement.devices", "out_of_range", text));
+    }
+    if let Some(kind) = new.devices.keys().find(|kind| new.accelerators.contains_key(*kind)) {
+        let text = format!("the kind {kind:?} is asked for twice, as devices and as accelerators");
+        return Err(Failure::field("placement.devices", "bad_format", text).suggest("leave out one of them"));
     }
     let had = |kind| before.and_then(|old| old.devices.get(kind));
     let adds = new.devices.iter().any(|(kind, count)| had(kind).is_none_or(|old| old < count));

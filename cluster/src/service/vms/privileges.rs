@@ -17,7 +17,7 @@ use crate::state::scheduling::size;
 /// others. It also settles which devices the request means. What it had `before` needs no permission.
 ///
 /// # Errors
-/// 403, or 400 for devices that no VM can have.
+/// 403, or 422 for devices that no VM can have.
 pub fn confine(
     caller: &Grant,
     state: &State,
