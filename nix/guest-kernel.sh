@@ -83,8 +83,9 @@ chmod -R u=rwX,go=rX "$tree"
 size=$(du -sk --apparent-size "$tree" | cut -f1)
 same_time "$tree"
 
-# An installation must not fail because no node runs.
-import='if ! command -v blixard >/dev/null || ! timeout 900 blixard kernel import </dev/null; then
+# An installation must not fail because no node runs. The administrator's context may name another cluster.
+import='if ! command -v blixard >/dev/null ||
+    ! timeout 900 blixard -H unix:///run/blixard/node.sock kernel import </dev/null; then
     echo "blixard-guest-kernel: when Blixard runs, make this kernel the default with: sudo blixard kernel import" >&2
 fi'
 

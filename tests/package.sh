@@ -96,7 +96,8 @@ if [ $# -ge 4 ]; then
     mount -t tmpfs -o ro none /boot
     created() { blixard kernel inspect default | sed -n 's/.*"created_at_ms": *\([0-9]*\).*/\1/p'; }
     before=$(created)
-    try dpkg -i "$4" </dev/null
+    # The kernel goes to the node of this host, whatever context the administrator uses.
+    try env BLIXARD_CONTEXT=elsewhere dpkg -i "$4" </dev/null
     [ "$(created)" -gt "$before" ] || fail "the installation did not import the guest kernel"
     is "$(cat /usr/lib/blixard-guest-kernel/release)" blixard run --rm busybox uname -r
     try dpkg -P blixard-guest-kernel
