@@ -247,7 +247,7 @@ mod tests {
             size in 0..3u64 << 20,
             writes in prop::collection::vec((0..3u64 << 20, 0..3u8, 0..1_200_000usize), 0..6),
         ) {
-            let writes: Vec<_> = writes.into_iter().map(|(at, byte, count)| (at, vec![byte; count])).collect();
+            let writes = Vec::from_iter(writes.into_iter().map(|(at, byte, count)| (at, vec![byte; count])));
             let file = disk(size, &writes);
             prop_assert!(whole(&unpacked(&packed(&file, true), size).unwrap()) == whole(&file));
         }
