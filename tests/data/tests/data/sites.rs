@@ -18,6 +18,7 @@ pub const ALL: &[Case] = &[
     case!(2, a_vm_goes_to_another_cluster_and_back_with_all_its_data),
     case!(1, what_the_target_lacks_is_refused_before_anything_is_created),
     case!(1, a_broken_copy_is_never_used_and_can_be_repeated),
+    case!(1, neither_the_original_nor_the_volume_of_another_vm_counts_as_a_copy),
 ];
 
 /// Starts the cluster `b`, adds both contexts, and returns the administrator of `b`.
@@ -209,6 +210,26 @@ fn what_the_target_lacks_is_refused_before_anything_is_created(c: &Cluster) {
     c.good(format!("blixard policy rm stay -p default; {copy} --name db2"));
     b.good("blixard start db2");
     b.has("db2", "/data/a", "orders");
+}
+
+fn neither_the_original_nor_the_volume_of_another_vm_counts_as_a_copy(c: &Cluster) {
+    let b = two_sites(c);
+    c.run("--name db -v data:/data img serve");
+    c.good("blixard exec db put /data/a orders; blixard stop db; blixard volume snapshot data old");
+    c.good("blixard volume create unused");
+    let before = contents(c);
+    for words in ["volume copy data", "volume copy unused", "image copy img"] {
+        c.fails(format!("blixard {words} --to a"), "is the original itself");
+    }
+    c.fails("blixard volume copy data@old --to a", "belongs to the VM \"db\"");
+    assert_eq!(contents(c), before);
+
+    c.good(
+        "blixard volume copy data --to a --name second; blixard volume copy data --to a --to-project shop",
+    );
+    c.good("blixard image copy img --to b");
+    c.says("blixard image copy img --to b", "has this image already");
+    assert_eq!(names(&b, "image ls"), "img");
 }
 
 /// What a link does with the first connection that carries more than a MiB in one direction.

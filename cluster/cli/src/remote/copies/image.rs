@@ -31,6 +31,14 @@ pub async fn copy(sites: &Sites<'_>, name: &str, to: &Destination) -> Result<Ima
         to.name.clone().unwrap_or_else(|| own_name(&original).unwrap_or_else(|| derived_name(&original)));
     check_name(&name)?;
     let present = find(sites, &name).await?.filter(|found| is_same(found, &original));
+    // Images have no id. The time of the import tells the original from a copy.
+    if present.as_ref().is_some_and(|found| {
+        (&found.project, &found.name, found.created_at_ms)
+            == (&original.project, &original.name, original.created_at_ms)
+    }) {
+        let message = format!("the image {name:?} is the original itself");
+        return Err(sites.conflict(message, "choose another --name or --to".into()));
+    }
     if present.is_some() {
         sites.source.note(&format!("The context {} has this image already.", sites.name));
     }

@@ -81,6 +81,7 @@ impl VolumeCopy {
         };
         let mut copy = Self { original, wanted, present: None };
         if let Some(found) = copy.find(sites).await?.filter(|found| !copy.is_unfinished(found)) {
+            copy.check_apart(sites, &found)?;
             copy.check_same(sites, &found).await?;
             copy.present = Some(found);
         }
@@ -100,6 +101,21 @@ impl VolumeCopy {
     fn is_unfinished(&self, found: &NamedVolume) -> bool {
         let is_own = found.labels.get(COPY_LABEL) == self.wanted.labels.get(COPY_LABEL);
         is_own && self.wanted.import && !found.exists && found.copy_of.is_none() && found.used_by.is_empty()
+    }
+
+    /// Users remove the original after a copy. So equal content must not make the original count as its own
+    /// copy, nor the volume of some other VM.
+    fn check_apart(&self, sites: &Sites<'_>, found: &NamedVolume) -> Result<(), CliError> {
+        let (name, is_own) =
+            (&found.name, found.labels.get(COPY_LABEL) == self.wanted.labels.get(COPY_LABEL));
+        let message = if found.id == self.original.id {
+            format!("the volume {name:?} is the original itself")
+        } else if let Some(user) = found.used_by.first().filter(|_| !is_own) {
+            format!("the volume {name:?} exists already, and belongs to the VM {:?}", user.vm)
+        } else {
+            return Ok(());
+        };
+        Err(sites.conflict(message, "choose another --name, --to or --to-project".into()))
     }
 
     async fn check_same(&self, sites: &Sites<'_>, found: &NamedVolume) -> Result<(), CliError> {
