@@ -19,6 +19,7 @@ pub const ALL: &[Case] = &[
     case!(1, what_the_target_lacks_is_refused_before_anything_is_created),
     case!(1, a_broken_copy_is_never_used_and_can_be_repeated),
     case!(1, neither_the_original_nor_the_volume_of_another_vm_counts_as_a_copy),
+    case!(1, the_copy_of_a_vm_changes_no_name_of_an_image),
 ];
 
 /// Starts the cluster `b`, adds both contexts, and returns the administrator of `b`.
@@ -187,9 +188,13 @@ fn what_the_target_lacks_is_refused_before_anything_is_created(c: &Cluster) {
     c.fails(format!("{copy} --storage fast"), "no storage \"fast\"");
     assert_eq!(contents(&b), before);
 
+    // Without any image, the scheduler answers only when that of the VM has arrived.
+    b.good("blixard node cordon n3");
+    c.fails(copy, "no node can take the VM");
+    assert_eq!(contents(&b), before);
+
     // Another image is enough for the scheduler to answer.
     b.image("other", "other");
-    b.good("blixard node cordon n3");
     let before = contents(&b);
     c.fails(copy, "no node can take the VM");
     assert_eq!(contents(&b), before);
@@ -230,6 +235,20 @@ fn neither_the_original_nor_the_volume_of_another_vm_counts_as_a_copy(c: &Cluste
     c.good("blixard image copy img --to b");
     c.says("blixard image copy img --to b", "has this image already");
     assert_eq!(names(&b, "image ls"), "img");
+}
+
+fn the_copy_of_a_vm_changes_no_name_of_an_image(c: &Cluster) {
+    let b = two_sites(c);
+    // A common image with this name would take it from the default project.
+    b.write("version", "own");
+    b.good("tar -c version | blixard image import - --name img --private");
+    let own = b.get("images/img");
+    c.good("blixard create --name db -m 64M --disk 64M img serve; blixard copy db --to b --to-project shop");
+    assert_eq!((names(&b, "image ls"), &b.get("images/img")["digest"]), ("img".into(), &own["digest"]));
+    let shop = b.in_project("shop");
+    assert!(names(&shop, "image ls").starts_with("copy-"));
+    shop.good("blixard start db");
+    shop.has("db", "/version", "img");
 }
 
 /// What a link does with the first connection that carries more than a MiB in one direction.
@@ -310,7 +329,8 @@ fn a_broken_copy_is_never_used_and_can_be_repeated(c: &Cluster) {
     assert!(placeholder["name"].as_str().unwrap().starts_with("copying-"));
     assert_eq!(placeholder["spec"]["entrypoint"], json!(["/this-copy-is-not-complete"]));
     assert_eq!(placeholder["attachments"]["mounts"], Value::Null);
-    b.fails("blixard run -d -m 64M -v second:/second img serve", "import");
+    let image = names(&b, "image ls");
+    b.fails(format!("blixard run -d -m 64M -v second:/second {image} serve"), "import");
 
     let first = b.get("volumes/first")["id"].clone();
     c.good("blixard copy db --to b");
@@ -325,7 +345,7 @@ fn a_broken_copy_is_never_used_and_can_be_repeated(c: &Cluster) {
     for (name, fault) in [("cut-image", Fault::Break), ("bad-image", Fault::ChangeByte)] {
         faulty_link(c, name, 1, fault);
         c.fails(format!("blixard --context {name} image copy large --to b"), "Error");
-        assert_eq!(names(&b, "image ls"), "img");
+        assert_eq!(names(&b, "image ls"), image);
     }
     c.good("blixard image copy large --to b");
     assert_eq!(b.get("/v1/images/large")["digest"], c.get("/v1/images/large")["digest"]);

@@ -42,30 +42,33 @@ pub async fn copy(sites: &Sites<'_>, name: &str, to: &Destination) -> Result<Ima
     if present.is_some() {
         sites.source.note(&format!("The context {} has this image already.", sites.name));
     }
-    let planned = ImageCopy::new(sites, original, name, present).await?;
+    let wants_common = original.project == COMMON;
+    let planned = ImageCopy::new(sites, original, name, present, wants_common).await?;
     let copy = sites.or_clear(planned.carry_out(sites), async { Ok(()) }).await?;
     warn_if_hidden(&sites.target, &copy).await;
     Ok(copy)
 }
 
 impl ImageCopy {
-    /// Plans the copy of the image below a VM's disk. Other VMs of the target keep what its names mean.
+    /// Plans the copy of the image below a VM's disk. It takes no name that users choose: even a free one may
+    /// mean an image of a registry, or one of another project.
     pub async fn of_vm(sites: &Sites<'_>, vm: &VmView) -> Result<Self, CliError> {
         let (client, project) = (&sites.source.client, &sites.source.project);
         // The name may refer to a newer image by now.
         let mut original = client.image(project, &vm.image_digest, true).await?;
         let named = unless(404, client.image(project, &vm.spec.image, true).await)?;
         original = named.filter(|named| named.digest == original.digest).unwrap_or(original);
-        let wanted = Some(vm.spec.image.clone()).filter(|name| !is_digest(name));
-        if let Some(name) = wanted {
-            let found = find(sites, &name).await?;
-            if found.as_ref().is_none_or(|found| is_same(found, &original)) {
-                return Self::new(sites, original, name, found).await;
+        let mut name = derived_name(&original);
+        let mut present = find(sites, &name).await?.filter(|found| is_same(found, &original));
+        if present.is_none() && !is_digest(&vm.spec.image) {
+            present = find(sites, &vm.spec.image).await?.filter(|found| is_same(found, &original));
+            if present.is_some() {
+                name.clone_from(&vm.spec.image);
             }
         }
-        let name = derived_name(&original);
-        let found = find(sites, &name).await?.filter(|found| is_same(found, &original));
-        Self::new(sites, original, name, found).await
+        // Kernels come from common images only. Nothing else is a reason to show it to other projects.
+        let wants_common = original.project == COMMON && original.kernel.is_some();
+        Self::new(sites, original, name, present, wants_common).await
     }
 
     async fn new(
@@ -73,11 +76,12 @@ impl ImageCopy {
         original: ImageView,
         name: String,
         present: Option<ImageView>,
+        wants_common: bool,
     ) -> Result<Self, CliError> {
         let is_common = match sites.there(owners(&sites.target, Action::ImageImport).await)? {
             Owners::Common => true,
             Owners::Project => false,
-            Owners::Both => original.project == COMMON,
+            Owners::Both => wants_common,
         };
         let owner = if is_common { COMMON.to_owned() } else { sites.target.project.clone() };
         let copy = Self { original, owner, name, present };
@@ -104,6 +108,15 @@ impl ImageCopy {
             sites.there(kernels::import_from(&sites.target, &copy.name).await)?;
         }
         Ok(copy)
+    }
+
+    /// Removes the image of a VM that the target has refused, unless it was there before.
+    pub async fn take_back(&self, sites: &Sites<'_>) -> Result<(), CliError> {
+        if self.present.is_none() {
+            // It may not have arrived, and the target keeps it if the copy of another VM needs it by now.
+            sites.target.client.delete_image(&self.owner, &self.name).await.ok();
+        }
+        Ok(())
     }
 
     async fn send(&self, sites: &Sites<'_>) -> Result<ImageView, CliError> {

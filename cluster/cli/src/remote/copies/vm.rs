@@ -81,7 +81,13 @@ pub async fn copy(
         source.note(&format!("The context {} has this VM already.", sites.name));
         return Ok(present);
     }
-    let done = sites.or_clear(Box::pin(copy.carry_out()), Box::pin(copy.clear())).await?;
+    let done = sites.or_clear(Box::pin(copy.carry_out()), Box::pin(copy.clear())).await;
+    // After a break, the repeated command needs the image.
+    let refusals = [code::NOT_FOUND, code::CONFLICT, code::NO_CAPACITY, code::DENIED];
+    if done.as_ref().is_err_and(|error| refusals.contains(&error.code())) {
+        sites.or_clear(copy.image.take_back(sites), async { Ok(()) }).await?;
+    }
+    let done = done?;
     copy.note_differences();
     Ok(done)
 }
