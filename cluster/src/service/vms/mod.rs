@@ -185,8 +185,8 @@ impl Operation for endpoint::GetVm {
         let host = api.local.host();
         let state = api.consensus.replica().state();
         let vm = state.vm(id).or(removed.as_ref()).ok_or_else(|| no_vm(&cx.name))?;
-        let response = Reply::at(state.revision(), view(api, &state, &host, vm));
-        Ok(response.tagged(Some(vm.generation)))
+        let shown = VmView { image_differs: view::image_differs(&state, vm), ..view(api, &state, &host, vm) };
+        Ok(Reply::at(state.revision(), shown).tagged(Some(vm.generation)))
     }
 }
 

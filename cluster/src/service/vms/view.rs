@@ -4,12 +4,14 @@ use blixard_agent_api::VmReport;
 use blixard_api::attachments::Mount;
 use blixard_api::compat;
 use blixard_api::vm::{Phase, ReasonCode, Timing, VmView};
+use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::shortage::{PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 
 use super::update;
 use crate::host::local::{Host, Link};
 use crate::service::Api;
 use crate::service::storages::moves::moving;
+use crate::state::vm::workload;
 use crate::state::{State, VmRecord};
 
 /// The view of a VM from this node. `host` is this node's host, which has no data about VMs of other nodes.
@@ -44,6 +46,7 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
         epoch: vm.epoch,
         start: vm.start,
         image_digest: vm.pins.image.digest.to_string(),
+        image_differs: false,
         kernel_parameters: vm.config().kernel_parameters(),
         forked_from: vm.fork.map(|fork| fork.of).filter(|of| *of != vm.id),
         moving: moving(state, vm.id),
@@ -67,6 +70,19 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
         memory_bytes: current.and_then(|t| t.memory_bytes),
         observed_age_ms: report.and(host.seen.as_ref()).map(crate::host::local::Seen::age_ms),
     }
+}
+
+/// The value of [`VmView::image_differs`]. A digest covers the files of an image, but not its settings.
+pub(super) fn image_differs(state: &State, vm: &VmRecord) -> bool {
+    if !matches!(vm.observed.phase, Phase::Stopped | Phase::Failed) {
+        return false;
+    }
+    let named = state.image_in(&vm.project, &vm.spec.image);
+    let named = named.filter(|image| image.blobs().any(|blob| blob == vm.pins.image));
+    let image = named.or_else(|| state.image_in(&vm.project, &vm.pins.image.digest.to_string()));
+    // Older versions did not store the other fields.
+    let runs = |it: Option<Workload>| it.map(|it| (it.args, it.env, it.cwd, it.user));
+    image.is_some_and(|image| runs(workload::effective(&image.config, &vm.spec)) != runs(vm.workload.clone()))
 }
 
 fn reason(

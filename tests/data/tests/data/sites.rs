@@ -20,6 +20,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_broken_copy_is_never_used_and_can_be_repeated),
     case!(1, neither_the_original_nor_the_volume_of_another_vm_counts_as_a_copy),
     case!(1, the_copy_of_a_vm_changes_no_name_of_an_image),
+    case!(1, the_copy_of_a_vm_runs_what_the_original_runs),
 ];
 
 /// Starts the cluster `b`, adds both contexts, and returns the administrator of `b`.
@@ -249,6 +250,34 @@ fn the_copy_of_a_vm_changes_no_name_of_an_image(c: &Cluster) {
     assert!(names(&shop, "image ls").starts_with("copy-"));
     shop.good("blixard start db");
     shop.has("db", "/version", "img");
+}
+
+fn the_copy_of_a_vm_runs_what_the_original_runs(c: &Cluster) {
+    let b = two_sites(c);
+    // These images have the same files, and so the same digest.
+    c.write("manifest.json", r#"[{"Config": "config.json", "Layers": ["layer.tar"]}]"#);
+    let layer = c.good("mkdir folder; tar -cf layer.tar folder; sha256sum layer.tar | cut -c-64");
+    let import = |user: &User, words: &str, mode: &str| {
+        let config = json!({
+            "architecture": "amd64", "os": "linux",
+            "config": {"Cmd": ["serve"], "Env": [format!("MODE={mode}")]},
+            "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{layer}")]},
+        });
+        user.write("config.json", config.to_string());
+        user.good(format!("tar -c manifest.json config.json layer.tar | blixard image import - {words}"));
+    };
+    import(c, "--name app", "keep");
+    import(&b, "--name another --private", "wipe");
+    c.run("--name db app");
+    c.good("blixard stop db; blixard copy db --to b");
+    assert_eq!(b.vm("db")["image_digest"], b.get("images/another")["digest"]);
+    b.good("blixard start db");
+    b.until_phase("db", "running");
+    assert_eq!(b.good("blixard exec db env MODE"), "keep");
+
+    import(c, "--name app", "wipe");
+    c.fails("blixard copy db --to b --name later", "would run something else");
+    c.good("blixard update db --image app; blixard copy db --to b --name later");
 }
 
 /// What a link does with the first connection that carries more than a MiB in one direction.

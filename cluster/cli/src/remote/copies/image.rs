@@ -110,6 +110,15 @@ impl ImageCopy {
         Ok(copy)
     }
 
+    /// Checks that the name still means `copy`, the result of [`Self::carry_out`].
+    pub async fn check_unchanged(&self, sites: &Sites<'_>, copy: &ImageView) -> Result<(), CliError> {
+        if find(sites, &self.name).await?.is_some_and(|found| is_same(&found, copy)) {
+            return Ok(());
+        }
+        let message = format!("the image {} has changed during the copy", self.name);
+        Err(sites.conflict(message, "repeat the command".into()))
+    }
+
     /// Removes the image of a VM that the target has refused, unless it was there before.
     pub async fn take_back(&self, sites: &Sites<'_>) -> Result<(), CliError> {
         if self.present.is_none() {

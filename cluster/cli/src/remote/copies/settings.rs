@@ -51,6 +51,13 @@ pub fn check_original(vm: &VmView) -> Result<(), CliError> {
             format!("the VM {name:?} is {}, and only a stopped one can be copied", vm.phase),
             format!("blixard stop {name}"),
         )
+    } else if vm.image_differs {
+        (
+            format!(
+                "the image of the VM {name:?} has other settings by now, so a copy would run something else"
+            ),
+            format!("give the VM the present image: blixard update {name} --image {}", vm.spec.image),
+        )
     } else {
         return Ok(());
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use blixard_api::placement::{Condition, Constraint, Restart};
 use blixard_api::storage::LOCAL;
-use blixard_api::update::{UpdateOptions, difference, spec_difference};
+use blixard_api::update::{UpdateOptions, difference, merge, spec_difference};
 use blixard_api::vm::{CreateVm, VmSpec, VmView};
 use blixard_api::volume::{CreateVolume, DiskFormat, RestoreSnapshot};
 use blixard_workflow::error::unless;
@@ -186,7 +186,7 @@ impl VmCopy<'_> {
                 self.choose_node(&other.name).await?;
             }
         }
-        self.image.carry_out(sites).await?;
+        let image = self.image.carry_out(sites).await?;
         let node = self.choose_node(&self.image.name).await?;
         let placeholder = self.placeholder(&node);
         let request = self.request(self.temporary_name(), placeholder.clone())?;
@@ -202,9 +202,13 @@ impl VmCopy<'_> {
         for volume in &volumes {
             sites.there(client.named_volume(project, &volume.id.to_string()).await)?;
         }
+        self.image.check_unchanged(sites, &image).await?;
+        // Without the name, the cluster would take the settings of any image with the same files.
+        let mut spec = spec_difference(&placeholder.spec, &self.settings.spec);
+        merge(&mut spec, json!({ "image": self.image.name }));
         let patch = json!({
             "name": self.name,
-            "spec": spec_difference(&placeholder.spec, &self.settings.spec),
+            "spec": spec,
             "attachments": difference(&json!(placeholder.attachments), &json!(self.settings.attachments)),
         });
         // Any start or change of the placeholder gives it another generation.
