@@ -44,17 +44,21 @@ impl State {
     }
 
     /// Decides which devices a request means, so that a VM gets the same on each node and at each start.
-    /// Accelerators that are the same as `before` stay counted.
+    /// The devices of `before` stay devices, and its accelerators stay counted unless their number changes.
     pub fn resolve_devices(&self, placement: &mut Placement, before: Option<&Placement>) {
-        let is_device = |kind: &String, count: &u32| {
-            before.is_none_or(|before| before.accelerators.get(kind) != Some(count))
+        let is_device = |kind: &str, count: u32| {
+            // `node set` cannot remove a kind, only set it to 0.
+            let counts = |all: &BTreeMap<String, u32>| all.get(kind).is_some_and(|count| *count > 0);
+            before.is_none_or(|before| before.accelerators.get(kind) != Some(&count))
                 && self.nodes().any(|node| node.offer.devices.contains_key(kind))
-                && !self.nodes().any(|node| node.offer.policy.accelerators.contains_key(kind))
+                && !self.nodes().any(|node| counts(&node.offer.policy.accelerators))
         };
         let Placement { accelerators, devices, constraints, .. } = placement;
-        // A kind that is in both lists stays there, and the node refuses the request.
         let moves = |kind: &String, count: &mut u32| {
-            *count > 0 && !devices.contains_key(kind) && is_device(kind, count)
+            let had = before.and_then(|before| before.devices.get(kind));
+            // If a request sets a kind in both lists, it stays there, and the node refuses the request.
+            let is_set_twice = devices.get(kind).is_some_and(|now| Some(now) != had);
+            *count > 0 && !is_set_twice && (had.is_some() || is_device(kind.as_str(), *count))
         };
         let moved: Vec<_> = accelerators.extract_if(.., moves).collect();
         devices.extend(moved);

@@ -59,6 +59,32 @@ fn accelerators_become_devices_unless_a_node_counts_them_and_users_need_a_permis
 }
 
 #[test]
+fn a_count_of_zero_ends_counting_and_a_change_never_turns_devices_into_a_count() {
+    let (node, agent) = founder_with_agent();
+    offer(&node, ("one", &agent), 2);
+    let count = |gpus: u32| {
+        let policy = json!({"accelerators": {"gpu": gpus}}).to_string();
+        assert_eq!(node.ask("PUT", "/v1/nodes/one/policy", &[], policy.as_bytes()).status, 200);
+    };
+    count(0);
+    let created = node.post(VMS, &wanting(1, "a", json!({"accelerators": {"gpu": 1}}))).json();
+    assert_eq!(created["spec"]["placement"]["devices"], json!({"gpu": 1}), "{created}");
+    assert_eq!(node.get(&format!("{VMS}/a?wait=ready")).status, 200);
+    assert_eq!(node.post(&format!("{VMS}/a:stop"), &json!({})).status, 200);
+    assert_eq!(node.get(&format!("{VMS}/a?wait=stopped")).status, 200);
+
+    count(4);
+    // The first is what a client sends that does not know devices, the second what `update` sends.
+    for (gpus, placement) in [
+        (2, json!({"accelerators": {"gpu": 2}})),
+        (1, json!({"accelerators": {"gpu": 1}, "devices": {"gpu": null}})),
+    ] {
+        let changed = patch(&node, "a", &json!({"spec": {"placement": placement}})).json();
+        assert_eq!(changed["spec"]["placement"]["devices"], json!({"gpu": gpus}), "{changed}");
+    }
+}
+
+#[test]
 fn nothing_saves_the_memory_of_such_a_vm_and_its_devices_change_only_while_it_is_stopped() {
     let (node, agent) = Node::with_agent(Manner::Prompt);
     agent.offer_moves(Moves::Stuck);

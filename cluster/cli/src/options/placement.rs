@@ -133,7 +133,13 @@ impl PlacementOptions {
         }
         match self.gpus {
             Some(0) => drop(placement.devices.remove(GPU)),
-            Some(count) => drop(placement.devices.insert(GPU.into(), count)),
+            Some(count) => {
+                // They replace the GPUs that were only counted.
+                if self.accelerators.is_empty() {
+                    placement.accelerators.remove(GPU);
+                }
+                placement.devices.insert(GPU.into(), count);
+            }
             None => {}
         }
         let Preemption { policy, grace_ms, within_project } = placement.preemption;
@@ -222,5 +228,16 @@ mod device_tests {
             PlacementOptions::from_arg_matches(&matches).unwrap().change(&mut placement);
             assert_eq!(Vec::from_iter(placement.devices.keys()), left);
         }
+    }
+
+    #[test]
+    fn gpus_replace_those_that_were_only_counted() {
+        let command = PlacementOptions::augment_args(Command::new("update"));
+        let matches = command.get_matches_from(["update", "--gpus", "1"]);
+        let accelerators = ["a", GPU].map(|kind| (kind.to_owned(), 2)).into();
+        let mut placement = Placement { accelerators, ..Placement::default() };
+        PlacementOptions::from_arg_matches(&matches).unwrap().change(&mut placement);
+        assert_eq!(Vec::from_iter(placement.accelerators.keys()), vec!["a"]);
+        assert_eq!(placement.devices.get(GPU), Some(&1));
     }
 }
