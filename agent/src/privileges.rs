@@ -16,7 +16,8 @@ pub const KEPT: [(Capability, &str); 7] = [
     (Capability::CAP_KILL, "ending a VMM, which has another user"),
     (
         Capability::CAP_SYS_RESOURCE,
-        "raising the file size limit of a VMM whose volume grows, and the locked memory of one with devices; growing a shared volume",
+        "raising the file size limit of a VMM whose volume grows, and the locked memory of one with \
+         devices; growing a shared volume",
     ),
 ];
 

@@ -110,6 +110,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let (root, devices_folder) = (root.path(), root.path().join("devices"));
         add(root, "0000:06:00.0", 0x0200, "", None, true);
+        add(root, "0000:07:00.0", 0x0200, "vfio-pci", Some(0), true);
+        fs::write(root.join("groups/0/name"), "vfio-noiommu\n").unwrap();
         assert!(devices(&[], &devices_folder)[0].found.starts_with("off"));
         add(root, "0000:00:01.0", 0x0604, "pcieport", Some(1), false);
         add(root, "0000:00:1f.0", 0x0601, "", Some(9), false);
@@ -139,6 +141,7 @@ mod tests {
             ("a=04:00.0", "cannot reset", Some("another device")),
             ("a=05:00.0", "no PCI function", Some("settings")),
             ("a=06:00.0", "in no IOMMU group", Some("intel_iommu=on")),
+            ("a=07:00.0", "in no IOMMU group", Some("intel_iommu=on")),
             ("a=00:01.0", "is a bridge", Some("settings")),
         ] {
             let got = offered(&Offer::parse(entry).unwrap(), &devices_folder);

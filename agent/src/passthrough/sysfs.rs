@@ -34,12 +34,15 @@ impl Function {
             u32::from_str_radix(text.trim().strip_prefix("0x")?, 16).ok()
         };
         let target = |name| Some(fs::read_link(folder.join(name)).ok()?.file_name()?.to_str()?.to_owned());
+        // VFIO's unsafe mode for hosts without an IOMMU makes up groups, which isolate nothing.
+        let is_made_up = fs::read_to_string(folder.join("iommu_group/name"))
+            .is_ok_and(|name| name.trim() == "vfio-noiommu");
         Some(Self {
             address: address.into(),
             id: format!("{:04x}:{:04x}", number("vendor")?, number("device")?),
             class: number("class")? >> 8,
             driver: target("driver"),
-            group: target("iommu_group").and_then(|name| name.parse().ok()),
+            group: target("iommu_group").filter(|_| !is_made_up).and_then(|name| name.parse().ok()),
             // Since Linux 5.15 an operator can turn off all methods, and the file `reset` stays.
             can_reset: folder.join("reset").exists()
                 && fs::read_to_string(folder.join("reset_method"))
