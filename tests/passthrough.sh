@@ -35,6 +35,8 @@ start() {
 }
 inside() { blixard exec "$1" sh -ec "$2"; }
 vmm() { pgrep -f 'blixard-vmm --config-fd [0-9]* --passthrough'; }
+group_of() { basename "$(readlink "/sys/bus/pci/devices/$1/iommu_group")"; }
+groups_of_vmm() { readlink "/proc/$(vmm)"/fd/* | sed -n 's|.*/vfio/\([0-9][0-9]*\)$|\1|p'; }
 # The checksum of the first 4 MiB of a disk, read from the device.
 sum_of() { echo "dd if=$1 bs=1M count=4 iflag=direct 2>/dev/null | md5sum"; }
 # A command that prints how many interrupts these lines of /proc/interrupts count.
@@ -132,9 +134,21 @@ is "55aa 55aa 0x00000001 0x00000002" inside third 'n=0 words=
 is 325 sh -c 'echo $(($(cat /sys/fs/cgroup/blixard/vm-*/memory.max | sort -n | tail -n 1) >> 20))'
 try blixard rm -f third
 
+step "a VM gets its device again, although one before it in the settings has become free"
+counts gpu 2 0
+exec 7<>"/dev/vfio/$(group_of $card)"
+start again --gpus 1
+exec 7<&-
+is "$(group_of $card2)" groups_of_vmm
+try blixard stop again
+try blixard start again
+try blixard wait --for ready --timeout 1000s again
+is "$(group_of $card2)" groups_of_vmm
+try blixard rm -f again
+
 step "a device that another program has stays with it, and other VMs have no calls of VFIO"
 counts nvme 1 0
-exec 7<>"/dev/vfio/$(basename "$(readlink /sys/bus/pci/devices/$disk/iommu_group)")"
+exec 7<>"/dev/vfio/$(group_of $disk)"
 denied "another VM or program has the IOMMU group" blixard run --rm --accelerator nvme=1 busybox true
 exec 7<&-
 try blixard node set "$(blixard node ls -o name)" --accelerator licence=1

@@ -142,7 +142,8 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let image = open_content(host, &plan.image)?;
     let module_image = plan.module_image.map(|blob| open_content(host, &blob)).transpose()?;
     let volumes = open_disks(host, &plan)?;
-    let devices = passthrough::claim(vm, &host.config.devices, &plan.devices)?;
+    let is_here = |other: VmId| host.core().planned.contains_key(&other);
+    let devices = passthrough::claim(vm, &host.config.devices, &plan.devices, &host.config.state, is_here)?;
     let file_systems = serving::start_daemons(host, &plan, false)?;
     // This comes after the volumes, because the launch is repeated while another VM has one of them.
     let spare = warm_from.and_then(|(shape, template)| spare::claim(host, vm, &shape, &template));

@@ -6,6 +6,7 @@
 pub mod offer;
 pub mod sysfs;
 pub mod usable;
+mod users;
 mod vfio;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use blixard_vmm_api::VmId;
 
 use self::offer::Offer;
 use self::usable::Usable;
+use self::users::Users;
 use self::vfio::VfioError;
 
 /// Why a VM does not get its devices.
@@ -67,8 +69,8 @@ pub fn overhead_bytes(offers: &[Offer], wanted: &BTreeMap<String, u32>) -> u64 {
     wanted.iter().map(of_kind).fold(0, u64::saturating_add)
 }
 
-/// Takes free devices of the wanted kinds, in the order of the settings, and resets them. `None` if the VM
-/// wants none.
+/// Takes free devices of the wanted kinds, if possible those that the VM had last, and resets them. `None` if
+/// the VM wants none. `state` is the agent's state folder, and `is_here` tells which VMs this host has.
 ///
 /// # Errors
 /// Too few are usable or free, or the kernel refuses one. The others are free again then.
@@ -76,27 +78,41 @@ pub fn claim(
     vm: VmId,
     offers: &[Offer],
     wanted: &BTreeMap<String, u32>,
+    state: &Path,
+    is_here: impl Fn(VmId) -> bool,
 ) -> Result<Option<Claim>, ClaimError> {
     if wanted.is_empty() {
         return Ok(None);
     }
-    let (mut groups, mut addresses) = (Vec::new(), Vec::new());
+    let users = Users::new(state);
+    let ordered = users.order(vm, offers, is_here);
+    let (mut taken, mut groups, mut addresses) = (Vec::new(), Vec::new(), Vec::new());
     for (kind, count) in wanted {
-        for (device, opened) in take(offers, kind, *count)? {
+        for (offer, device, opened) in take(&ordered, kind, *count)? {
+            taken.push(offer);
             groups.extend(opened);
             addresses.extend(device.visible);
         }
     }
     let claim = vfio::attach(groups, &addresses)?;
+    for offer in taken {
+        // A full disk must not keep the VM from starting.
+        if let Err(error) = users.record(vm, offer) {
+            tracing::warn!(%vm, %error, "cannot record which device the VM gets");
+        }
+    }
     tracing::info!(%vm, devices = addresses.join(" "), "the VM gets devices");
     Ok(Some(claim))
 }
 
-/// Opens the groups of `count` devices of one kind.
-fn take(offers: &[Offer], kind: &str, count: u32) -> Result<Vec<(Usable, Vec<OwnedFd>)>, ClaimError> {
+/// A device with its open groups.
+type Taken<'a> = (&'a Offer, Usable, Vec<OwnedFd>);
+
+/// Opens the groups of the first `count` free devices of one kind.
+fn take<'a>(offers: &[&'a Offer], kind: &str, count: u32) -> Result<Vec<Taken<'a>>, ClaimError> {
     let (mut taken, mut reasons, mut has_busy) = (Vec::new(), Vec::new(), false);
     let count = usize::try_from(count).unwrap_or(usize::MAX);
-    for offer in offers.iter().filter(|offer| offer.kind == kind) {
+    for offer in offers.iter().copied().filter(|offer| offer.kind == kind) {
         if taken.len() == count {
             break;
         }
@@ -108,7 +124,7 @@ fn take(offers: &[Offer], kind: &str, count: u32) -> Result<Vec<(Usable, Vec<Own
             }
         };
         match device.groups.iter().map(|group| vfio::open_group(*group)).collect() {
-            Ok(opened) => taken.push((device, opened)),
+            Ok(opened) => taken.push((offer, device, opened)),
             Err(error) => {
                 has_busy |= matches!(error, VfioError::Busy(_));
                 reasons.push(format!("{}: {}", offer.addresses.join("+"), crate::error::sentence(&error)));
