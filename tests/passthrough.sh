@@ -79,6 +79,8 @@ is 0 inside first 'cat /sys/bus/virtio/devices/*/device | grep -c 0x0005 || :'
 
 step "what needs the state of the device is refused, and the VM keeps it through a restart of the agent"
 denied "not enough free devices for nvme=1" blixard run --rm --accelerator nvme=1 busybox true
+says "SCORE    COST  REFUSED BY" blixard run --explain busybox true
+says "-       0  not enough free devices for nvme=1" blixard run --explain --accelerator nvme=1 busybox true
 denied "has devices of its host" blixard fork first
 denied "has devices of its host" blixard snapshot --memory first
 denied "has devices of its host" blixard suspend first
