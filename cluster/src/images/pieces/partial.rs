@@ -133,15 +133,23 @@ impl Partial {
         self.pieces.of_whole(self.blob, || Arc::clone(&self.held));
         Ok(())
     }
+
+    /// Removes the file after an error of the disk. It may fill the disk, or have a block that fails each
+    /// later copy. After a failed flush it may also read as right, while the disk has other bytes. Blocks.
+    pub fn remove(&self) {
+        let path = self.pieces.path(self.blob.digest);
+        if is_at(&self.file, &path) {
+            fs::remove_file(path).ok();
+        }
+    }
 }
 
 impl Drop for Partial {
     fn drop(&mut self) {
         ignore_poison(self.pieces.growing.lock()).remove(&self.blob);
         self.held.holding.send_modify(|holding| holding.has_ended = !holding.is_whole);
-        let path = self.pieces.path(self.blob.digest);
-        if self.lacks_bytes() == self.blob.size_bytes && is_at(&self.file, &path) {
-            fs::remove_file(path).ok();
+        if self.lacks_bytes() == self.blob.size_bytes {
+            self.remove();
         }
         // A child process may hold a copy of the descriptor until its exec.
         self.file.unlock().ok();

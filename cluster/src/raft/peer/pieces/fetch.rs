@@ -92,7 +92,7 @@ struct Candidate {
 }
 
 impl Fetch<'_> {
-    /// Asks these members, of which the best come first. The pieces stay on the disk if this fails.
+    /// Asks these members, of which the best come first. If they fail, the pieces stay on the disk.
     ///
     /// # Errors
     /// The disk is full or fails, or the members cannot send all pieces: then the last error of a member.
@@ -109,13 +109,18 @@ impl Fetch<'_> {
                 check_present(&shared, present).await?;
                 std::future::pending().await
             };
-            tokio::select! {
+            let ended: io::Result<()> = tokio::select! {
                 ended = self.round(&shared, members, &mut answers, &sent) => ended,
                 failed = check => failed,
-            }?;
-            if shared.plan.borrow().is_complete() {
-                let blobs = self.blobs.clone();
-                blocking(move || shared.partial.finish(&blobs)).await?;
+            };
+            let is_complete = shared.plan.borrow().is_complete();
+            let (partial, blobs) = (shared.partial, self.blobs.clone());
+            let close = move || {
+                let closed = ended.and_then(|()| if is_complete { partial.finish(&blobs) } else { Ok(()) });
+                closed.inspect_err(|_| partial.remove())
+            };
+            blocking(close).await?;
+            if is_complete {
                 return Ok(Outcome::Done(ignore_poison(sent.into_inner())));
             }
             members = std::mem::take(&mut answers.disagreeing);
@@ -129,7 +134,7 @@ impl Fetch<'_> {
         Ok(Outcome::Older(answers.older))
     }
 
-    /// Returns when all pieces are verified, or when no member is left to ask.
+    /// Returns when all pieces are verified, or when no member is left to ask. Only the disk causes errors.
     async fn round(
         &self,
         shared: &Shared,

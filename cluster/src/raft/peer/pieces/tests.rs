@@ -290,3 +290,19 @@ async fn partial_files_are_removed_when_they_are_old_or_room_is_needed_but_not_w
     node.blobs.make_room(u64::MAX).await;
     assert_eq!(node.partial_files(), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_partial_file_that_cannot_be_read_is_removed() {
+    let (blob, bytes) = content();
+    let (node, holder) = (Node::empty(), Node::with(blob, &bytes));
+    node.failure(blob, &[&Node::with(blob, &bytes).breaking_after(2)]).await;
+    let (from, late) = ([&holder], holder.link.lock().await);
+    let (_error, ()) = tokio::join!(node.failure(blob, &from), async {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        // The copy has found its pieces by now, and cannot read them any more.
+        fs::write(node.folder.path().join("partial").join(blob.digest.hex()), b"short").unwrap();
+        drop(late);
+    });
+    assert_eq!(node.partial_files(), 0);
+    assert_eq!(node.fetch(blob, &from).await, [PIECES]);
+}
