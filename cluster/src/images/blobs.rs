@@ -154,16 +154,17 @@ impl BlobStore {
         &self.layers
     }
 
-    /// Evicts cached layers if that gives the file system `bytes` free bytes. If it does not, removes the
-    /// remains of interrupted copies.
+    /// Evicts cached layers if that gives the file system `bytes` free bytes. Also removes the remains of
+    /// interrupted copies if that is needed and enough.
     pub async fn make_room(&self, bytes: u64) {
-        let is_short = move |store: &Self| store.free_bytes().is_some_and(|free| free < bytes);
-        if is_short(self) {
+        let lacks = move |store: &Self| store.free_bytes().map_or(0, |free| bytes.saturating_sub(free));
+        if lacks(self) > 0 {
             let store = self.clone();
             let evicted = tokio::task::spawn_blocking(move || {
                 store.layers.make_room(bytes);
-                if is_short(&store) {
-                    store.pieces.sweep(|_| Duration::ZERO);
+                if lacks(&store) > 0 {
+                    store.layers.make_room(bytes.saturating_sub(store.pieces.idle_bytes()));
+                    store.pieces.free(lacks(&store));
                 }
             });
             evicted.await.ok();

@@ -72,8 +72,7 @@ impl Partial {
 
     /// The bytes that the file still needs on the disk.
     pub fn lacks_bytes(&self) -> u64 {
-        let taken = self.file.metadata().map_or(0, |found| found.blocks().saturating_mul(512));
-        self.blob.size_bytes.saturating_sub(taken)
+        self.blob.size_bytes.saturating_sub(taken_bytes(&self.file))
     }
 
     fn fits(&self, piece: usize, bytes: &[u8]) -> bool {
@@ -162,19 +161,41 @@ fn is_at(file: &File, path: &Path) -> bool {
 }
 
 impl Pieces {
+    /// The partial files that no copy uses. Each is locked until its item is dropped. Blocks.
+    fn idle(&self) -> impl Iterator<Item = (Digest, File)> {
+        let open = |entry: fs::DirEntry| {
+            let digest: Digest = format!("sha256:{}", entry.file_name().to_str()?).parse().ok()?;
+            let file = File::open(entry.path()).ok()?;
+            file.try_lock().ok()?;
+            is_at(&file, &entry.path()).then_some((digest, file))
+        };
+        fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(open)
+    }
+
+    /// The bytes that the partial files take which no copy uses. Blocks.
+    pub fn idle_bytes(&self) -> u64 {
+        self.idle().map(|(_, file)| taken_bytes(&file)).fold(0, u64::saturating_add)
+    }
+
+    /// Removes the partial files that no copy uses, if that frees at least `bytes`. Blocks.
+    pub fn free(&self, bytes: u64) {
+        if (1..=self.idle_bytes()).contains(&bytes) {
+            self.sweep(|_| Duration::ZERO);
+        }
+    }
+
     /// Removes the partial files that no copy uses and that have not grown for as long as `stays` returns.
     /// Returns their number. Blocks.
     pub fn sweep(&self, stays: impl Fn(Digest) -> Duration) -> usize {
-        let remove = |path: &Path| {
-            let digest: Digest = format!("sha256:{}", path.file_name()?.to_str()?).parse().ok()?;
-            let file = File::open(path).ok()?;
-            file.try_lock().ok()?;
+        let remove = |(digest, file): (Digest, File)| {
             // A file from the future was written while the clock was ahead.
             let age = file.metadata().ok()?.modified().ok()?.elapsed().unwrap_or(Duration::MAX);
-            let is_due = age >= stays(digest) && is_at(&file, path);
-            is_due.then(|| fs::remove_file(path).ok())?
+            (age >= stays(digest)).then(|| fs::remove_file(self.path(digest)).ok())?
         };
-        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
-        entries.filter_map(|entry| remove(&entry.path())).count()
+        self.idle().filter_map(remove).count()
     }
+}
+
+fn taken_bytes(file: &File) -> u64 {
+    file.metadata().map_or(0, |found| found.blocks().saturating_mul(512))
 }

@@ -286,8 +286,9 @@ async fn partial_files_are_removed_when_they_are_old_or_room_is_needed_but_not_w
     drop(in_use);
     assert_eq!(node.blobs.pieces().sweep(|_| Duration::ZERO), 1);
     interrupt().await;
-    assert_eq!(node.partial_files(), 1);
     node.blobs.make_room(u64::MAX).await;
+    assert_eq!(node.partial_files(), 1, "its removal would not make that much room");
+    node.blobs.pieces().free(1);
     assert_eq!(node.partial_files(), 0);
 }
 
