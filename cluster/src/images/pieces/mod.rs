@@ -12,6 +12,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
 
 use blixard_agent_api::{BlobRef, Digest};
 use blixard_util::locks::ignore_poison;
@@ -36,6 +37,8 @@ pub struct Holding {
     pub is_whole: bool,
     /// The copy to this node was given up.
     pub has_ended: bool,
+    /// The whole file has another digest. This is the time of its last change, by which a repair is noticed.
+    damaged: Option<SystemTime>,
 }
 
 /// A [`Holding`] that connections follow.
@@ -92,7 +95,7 @@ impl Pieces {
         held
     }
 
-    /// Forgets the list of a file that is damaged or replaced.
+    /// Forgets the list of a file that is replaced.
     pub(super) fn forget(&self, digest: Digest) {
         ignore_poison(self.whole.lock()).retain(|(known, _)| known.digest != digest);
     }
@@ -101,7 +104,13 @@ impl Pieces {
     pub fn source(self: &Arc<Self>, blob: BlobRef, whole: Option<File>) -> Option<Source> {
         let fits = |file: &File| file.metadata().is_ok_and(|found| found.len() == blob.size_bytes);
         let (file, held) = match whole.filter(fits) {
-            Some(file) => (file, self.of_whole(blob, || Held::new(true))),
+            Some(file) => {
+                let damaged = self.of_whole(blob, || Held::new(true)).holding.borrow().damaged;
+                if damaged.is_some() && damaged != modified(&file) {
+                    self.forget(blob.digest);
+                }
+                (file, self.of_whole(blob, || Held::new(true)))
+            }
             None => {
                 let held = ignore_poison(self.growing.lock()).get(&blob).cloned();
                 // Otherwise nodes would wait for each other when nobody has the content.
@@ -160,16 +169,23 @@ impl Source {
             let file = Arc::clone(&self.file);
             let hash = move || Ok(list::entry(blob, piece, before, &read(&file, list::span(blob, piece))?));
             let entry = self.pieces.work(hash).await?;
+            // The wrong list stays, so that later receivers refuse it before they take any piece.
+            let mut damaged = None;
             if piece + 1 == list::count(blob) && entry != blob.digest {
                 tracing::warn!(digest = %blob.digest, "this node's copy is damaged, so others refuse it");
-                self.pieces.forget(blob.digest);
+                damaged = modified(&self.file);
             }
             self.held.holding.send_modify(|holding| {
+                holding.damaged = damaged;
                 holding.list.push(entry);
                 holding.pieces.push(piece);
             });
         }
     }
+}
+
+fn modified(file: &File) -> Option<SystemTime> {
+    file.metadata().and_then(|found| found.modified()).ok()
 }
 
 fn read(file: &File, (offset, length): (u64, u64)) -> io::Result<Vec<u8>> {

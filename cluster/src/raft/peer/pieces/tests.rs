@@ -307,3 +307,19 @@ async fn a_partial_file_that_cannot_be_read_is_removed() {
     assert_eq!(node.partial_files(), 0);
     assert_eq!(node.fetch(blob, &from).await, [PIECES]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_holder_is_refused_without_reading_its_file_again_until_that_changes() {
+    let (blob, bytes) = content();
+    let holder = Node::with(blob, &bytes);
+    holder.damage("blobs", blob, 2);
+    assert!(Node::empty().failure(blob, &[&holder]).await.contains("its copy has another digest"));
+    let path = holder.folder.path().join("blobs").join(blob.digest.hex());
+    let file = File::options().write(true).open(path).unwrap();
+    let damaged_at = file.metadata().unwrap().modified().unwrap();
+    file.write_all_at(&bytes, 0).unwrap();
+    file.set_modified(damaged_at).unwrap();
+    assert!(Node::empty().failure(blob, &[&holder]).await.contains("its copy has another digest"));
+    file.set_modified(damaged_at + Duration::from_secs(1)).unwrap();
+    assert_eq!(Node::empty().fetch(blob, &[&holder]).await, [PIECES]);
+}
