@@ -69,7 +69,8 @@ pub(super) enum Left {
 
 impl From<io::Error> for Left {
     fn from(error: io::Error) -> Self {
-        if error.kind() == io::ErrorKind::InvalidData { Self::Wrong(error) } else { Self::Broken(error) }
+        // Also `InvalidData`: TLS reports with it a record that was damaged on the way.
+        Self::Broken(error)
     }
 }
 
@@ -196,7 +197,7 @@ impl<'a> Link<'a> {
                 End::Busy => Err(Left::Busy),
                 End::Missing | End::Whole => Err(Left::Lacks),
             },
-            other => Err(wrong(format!("unexpected frame within content: {other:?}")).into()),
+            other => Err(Left::Wrong(wrong(format!("unexpected frame within content: {other:?}")))),
         }
     }
 
@@ -207,10 +208,10 @@ impl<'a> Link<'a> {
             && self.listed.max(self.offered) <= list::count(blob)
             && offer.pieces.iter().all(|piece| *piece < self.listed);
         if !is_possible {
-            return Err(wrong("it offers pieces that the content does not have".into()).into());
+            return Err(Left::Wrong(wrong("it offers pieces that the content does not have".into())));
         }
         if self.listed == list::count(blob) && offer.list.last().is_some_and(|last| *last != blob.digest) {
-            return Err(wrong("its copy has another digest".into()).into());
+            return Err(Left::Wrong(wrong("its copy has another digest".into())));
         }
         let mut agrees = true;
         self.shared.partial.held.holding.send_if_modified(|holding| {
@@ -234,7 +235,7 @@ impl<'a> Link<'a> {
     fn arrived(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Left> {
         let want = self.wants.pop_front().filter(|it| (it.offset, it.length) == (offset, bytes.len() as u64));
         let Want { piece, length, since, .. } =
-            want.ok_or_else(|| wrong("it sends bytes that were not asked for".into()))?;
+            want.ok_or_else(|| Left::Wrong(wrong("it sends bytes that were not asked for".into())))?;
         self.heard_at = Instant::now();
         self.window.arrived(length, since.elapsed());
         let size =
@@ -246,7 +247,7 @@ impl<'a> Link<'a> {
             let store = async move {
                 // The member has offered the same entries, so the piece is its fault.
                 if !shared.partial.store(piece, bytes).await.map_err(Left::Disk)? {
-                    return Err(wrong(format!("its piece {piece} does not fit its own list")).into());
+                    return Err(Left::Wrong(wrong(format!("its piece {piece} does not fit its own list"))));
                 }
                 shared.verified(piece);
                 Ok(())

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use blixard_agent_api::{BlobRef, Digest};
@@ -13,7 +15,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream, ReadBuf};
 
 use super::{Fetch, Member, Outcome};
 use crate::images::blobs::BlobStore;
@@ -35,6 +37,15 @@ fn content() -> (BlobRef, Vec<u8>) {
     (BlobRef { digest, size_bytes: bytes.len() as u64 }, bytes)
 }
 
+/// Fails as TLS does if a record was damaged on the way.
+struct BadRecord;
+
+impl AsyncRead for BadRecord {
+    fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Err(io::ErrorKind::InvalidData.into()))
+    }
+}
+
 /// A member. The time of the tests is simulated, so the rate of its link is exact.
 #[derive(Clone)]
 struct Node {
@@ -43,6 +54,8 @@ struct Node {
     places: Arc<Places>,
     is_near: bool,
     is_older: bool,
+    /// Each connection ends with a [`BadRecord`] after this many bytes.
+    intact_bytes: u64,
     /// It is out of reach once it has sent this many bytes.
     bytes_left: Arc<std::sync::Mutex<u64>>,
     /// All its connections share one link.
@@ -54,7 +67,16 @@ impl Node {
         let folder = Arc::new(TempDir::new().unwrap());
         let (blobs, bytes_left) = (BlobStore::open_at(folder.path()).unwrap(), Arc::new(u64::MAX.into()));
         let (places, link) = (Arc::default(), Arc::default());
-        Self { folder, blobs, places, is_near: true, is_older: false, bytes_left, link }
+        Self {
+            folder,
+            blobs,
+            places,
+            is_near: true,
+            is_older: false,
+            intact_bytes: u64::MAX,
+            bytes_left,
+            link,
+        }
     }
 
     fn with(blob: BlobRef, bytes: &[u8]) -> Self {
@@ -92,7 +114,11 @@ impl Node {
             let request = serde_json::to_vec(&begin).unwrap();
             content::serve(&mut theirs, &request, &node.blobs, &node.places).await.ok()
         });
-        Ok(Box::new(ours))
+        if self.intact_bytes == u64::MAX {
+            return Ok(Box::new(ours));
+        }
+        let (reader, writer) = tokio::io::split(ours);
+        Ok(Box::new(tokio::io::join(reader.take(self.intact_bytes).chain(BadRecord), writer)))
     }
 
     /// Passes on at most 32 KiB in a millisecond.
@@ -321,5 +347,12 @@ async fn a_damaged_holder_is_refused_without_reading_its_file_again_until_that_c
     file.set_modified(damaged_at).unwrap();
     assert!(Node::empty().failure(blob, &[&holder]).await.contains("its copy has another digest"));
     file.set_modified(damaged_at + Duration::from_secs(1)).unwrap();
+    assert_eq!(Node::empty().fetch(blob, &[&holder]).await, [PIECES]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_is_asked_again_after_the_network_has_damaged_a_record() {
+    let (blob, bytes) = content();
+    let holder = Node { intact_bytes: 4 * PIECE_BYTES, ..Node::with(blob, &bytes) };
     assert_eq!(Node::empty().fetch(blob, &[&holder]).await, [PIECES]);
 }
