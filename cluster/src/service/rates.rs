@@ -49,24 +49,25 @@ impl Rates {
         ]
     }
 
-    /// Counts a request for all its limits, or for none. `action` has a rate of its own. The error has the
-    /// limit that is reached, and the time until it allows a request.
+    /// Counts a request for all its limits, or for none. `actions` have rates of their own. The error has
+    /// the limit that is reached, and the time until it allows a request.
     fn take(
         &self,
         limits: RateLimits,
         user: &str,
         project: Option<&str>,
-        action: Option<(&'static str, f64)>,
+        actions: impl IntoIterator<Item = (&'static str, f64)>,
         now: Instant,
     ) -> Result<(), (Scope, Duration)> {
-        let (action, of_action) = action.unwrap_or_default();
+        let of_actions = actions
+            .into_iter()
+            .map(|(action, rate)| (Scope::Action(action), Some(user), rate, &self.of_actions));
         let mut rested = ignore_poison(self.rested.lock());
         let mut taken = Vec::new();
-        for (scope, name, rate, refused) in [
-            (Scope::Action(action), Some(user), of_action, &self.of_actions),
-            (Scope::Token, Some(user), limits.per_token.into(), &self.of_tokens),
-            (Scope::Project, project, limits.per_project.into(), &self.of_projects),
-        ] {
+        for (scope, name, rate, refused) in of_actions.chain([
+            (Scope::Token, Some(user), f64::from(limits.per_token), &self.of_tokens),
+            (Scope::Project, project, f64::from(limits.per_project), &self.of_projects),
+        ]) {
             let Some((name, cost)) = name.zip(cost(rate)) else { continue };
             // A rate below one request in the burst still allows one.
             let burst = Duration::from_secs(limits.burst_seconds.into()).max(cost);
@@ -104,21 +105,21 @@ pub(crate) fn limit(api: &Api, sender: &Sender, project: &str, action: Action) -
     let tuning = api.controls.tuning.get();
     let limits = tuning.rate_limits;
     // As in a policy that forbids, the action for the cluster also covers that for a project.
-    let mut names = [Some(action), action.of_cluster()].into_iter().flatten().map(Action::name);
-    let action = names.find_map(|name| Some((name, *tuning.action_rates.get(name)?)));
+    let names = [Some(action), action.of_cluster()].into_iter().flatten().map(Action::name);
+    let actions = Vec::from_iter(names.filter_map(|name| Some((name, *tuning.action_rates.get(name)?))));
     let is_free = matches!(sender.caller, Caller::Host | Caller::Applicant);
-    if is_free || (limits.per_token == 0 && limits.per_project == 0 && action.is_none()) {
+    if is_free || (limits.per_token == 0 && limits.per_project == 0 && actions.is_empty()) {
         return Ok(());
     }
     let project = blixard_api::check_name(project, false).is_ok().then_some(project);
     let user = sender.caller.label(sender.uid).to_string();
-    let Err((scope, wait)) = api.controls.rates.take(limits, &user, project, action, Instant::now()) else {
+    let Err((scope, wait)) = api.controls.rates.take(limits, &user, project, actions, Instant::now()) else {
         return Ok(());
     };
     let (who, rate, setting) = match scope {
         Scope::Token => (user, limits.per_token.into(), "per-token"),
         Scope::Action(name) => {
-            (format!("{name} by {user}"), action.map_or(0.0, |(_, rate)| rate), "per-action")
+            (format!("{name} by {user}"), tuning.action_rates.get(name).copied().unwrap_or(0.0), "per-action")
         }
         Scope::Project => {
             (format!("project {}", project.unwrap_or_default()), limits.per_project.into(), "per-project")
@@ -154,7 +155,7 @@ mod tests {
         let (rates, now) = (Rates::default(), Instant::now());
         let limits = RateLimits { per_token: 6, per_project: 0, burst_seconds: 5 };
         let (pull, create) = (Some(("image:pull", 0.1)), Some(("vm:create", 3.0)));
-        let allowed = |user, action, at| {
+        let allowed = |user, action: Option<(&'static str, f64)>, at| {
             (0..100).filter(|_| rates.take(limits, user, None, action, at).is_ok()).count()
         };
         assert_eq!([pull, create, None].map(|action| allowed("a", action, now)), [1, 15, 14]);

@@ -410,7 +410,8 @@ fn tokens_and_projects_beyond_their_rates_get_429_and_others_do_not() {
 
 #[test]
 fn an_action_beyond_its_rate_gets_429_and_other_actions_and_tokens_do_not() {
-    let (node, file) = configured("[rate-limits.per-action]\n'vm:list' = 0.001\n'image:read' = 0.001");
+    let rates = "'vm:list' = 0.001\n'image:read' = 0.001\n'project-image:read' = 1000";
+    let (node, file) = configured(&format!("[rate-limits.per-action]\n{rates}"));
     let port = Port::of(&node);
     let [busy, other] = ["busy", "other"].map(|name| token(&node, name, &json!({"role": "viewer"})));
     let get = |token, path| port.ask(token, "GET", path, "");
