@@ -6,7 +6,7 @@
 #     free      the same without a limit
 #     ten       nine nodes fetch from the tenth at once, beside one of them; TEN_MBIT=100 TEN_MIB=256
 #     distant   three voters with round trips of 100 ms and 1 % loss, for DISTANT_S (600) seconds; the
-#               nodes have --election-timeout 1000
+#               nodes have --election-timeout DISTANT_ELECTION_MS (1000)
 # RUNS=N sets the number of samples, and NODE_OPTIONS further options of the nodes.
 # shellcheck source-path=SCRIPTDIR
 set -eu
@@ -14,6 +14,7 @@ if [ $$ != 1 ]; then
     [ -x "${1:-}/blixard-node" ] || { echo "$0: expected a folder with blixard-node, and rows" >&2; exit 2; }
     folder=$(mktemp -d "${TMPDIR:-/var/tmp}/bench-copies.XXXXXX")
     trap 'rm -rf "$folder"' EXIT
+    trap 'exit 1' HUP INT TERM
     folder=$folder unshare --net --pid --fork --mount-proc --kill-child sh "$0" "$@"
     exit
 fi
@@ -22,7 +23,7 @@ here=$(dirname "$0")
 PATH=$(realpath "$1"):$PATH
 shift
 [ $# -gt 0 ] || set -- pair free ten
-runs=${RUNS:-3}
+runs=${RUNS:-4} row_options=
 mount -t tmpfs tmpfs /run
 echo init >"${folder:?}/init"
 
@@ -53,8 +54,8 @@ start() {
     shift
     # shellcheck disable=SC2086 # several words
     ip netns exec "n$number" blixard-node --state "$own" --agent "$own/none" --socket "$own/node.sock" \
-        --init "$folder/init" --name "n$number" --address "192.0.2.$number:7440" ${NODE_OPTIONS:-} "$@" \
-        2>>"$own/log" &
+        --init "$folder/init" --name "n$number" --address "192.0.2.$number:7440" \
+        $row_options ${NODE_OPTIONS:-} "$@" 2>>"$own/log" &
     echo $! >"$own/pid"
     soon 120 ask "$number" "v1/nodes/n$number"
 }
@@ -130,8 +131,10 @@ reset() {
     sleep 6
     sync
 }
+# The columns of this run. They take turns to be the first.
+columns() { if [ $(($1 % 2)) = 1 ]; then echo 0 1; else echo 1 0; fi; }
 # copy NODE...: sets `ms` to the time until the last of these nodes has the image again. The others keep
-# theirs, because some would fetch it by themselves.
+# theirs, because some would fetch it by themselves. Ends the writes.
 copy() {
     for node; do rm "$folder/n$node/$blob"; done
     now
@@ -143,6 +146,7 @@ copy() {
     for node; do soon 900 test -e "$folder/n$node/$blob"; done
     now
     ms=$((now - begin))
+    end_writes
     for pid in $fetches; do wait "$pid"; done
     for node; do cmp "$folder/n1/$blob" "$folder/n$node/$blob" || fail "the copy of n$node differs"; done
 }
@@ -166,6 +170,19 @@ $(sort -k 2,2n "$folder/writes" | awk '{ ms[NR] = $2 * 1000; failed += $1 != 200
     END { printf "%.1f %.1f %d %d\n", ms[int((NR + 1) / 2)], ms[NR], failed, NR }')
 X
 }
+# idle_writes NODE: sets `idle` to the median of writes without a copy.
+idle_writes() {
+    begin_writes "$1"
+    sleep 2
+    end_writes
+    idle=$median
+}
+rate() { awk -v bytes="$bytes" -v ms="$ms" 'BEGIN { print bytes / ms / 1000 }'; }
+# against_idle ROW: compares the writes during a copy with those before it.
+against_idle() {
+    add "$1" "" 0 "$median"
+    add "$1" "" 1 "$idle"
+}
 term() { ask 2 v1/cluster | jq -e .term; }
 
 tls_stream() {
@@ -176,6 +193,7 @@ tls_stream() {
     sync "$folder/n2/plain"
     now
     ms=$((now - begin))
+    end_writes
     cmp "$folder/n1/$blob" "$folder/n2/plain"
     rm "$folder/n2/plain"
 }
@@ -191,16 +209,16 @@ two() {
     ip netns exec n1 env -C "$folder/n1" openssl s_server -quiet -WWW -accept 192.0.2.1:4433 \
         -cert "$folder/tls.pem" -key "$folder/tls.key" >/dev/null 2>&1 &
     server=$!
-    for _ in $(seq "$runs"); do
-        reset
-        for column in 0 1; do
+    for run in $(seq "$runs"); do
+        for column in $(columns "$run"); do
+            reset
+            idle_writes 2
             begin_writes 2
             if [ "$column" = 0 ]; then copy 2; else tls_stream; fi
-            end_writes
             [ "$failed" = 0 ] || fail "$failed writes have failed"
             echo "$link, column $column: $ms ms; writes: median $median ms, slowest $slowest ms"
-            add "copy, $link; peer: a TLS stream, MB/s" ">= 100, ratio >= 0.8" "$column" \
-                "$(awk -v bytes="$bytes" -v ms="$ms" 'BEGIN { print bytes / ms / 1000 }')"
+            add "copy, $link; peer: a TLS stream, MB/s" ">= 100, ratio >= 0.8" "$column" "$(rate)"
+            [ "$column" = 1 ] || against_idle "write during a copy, $link; peer: no copy, ms"
             add "median write meanwhile, $link, ms" "" "$column" "$median"
             add "slowest write meanwhile, $link, ms" "" "$column" "$slowest"
         done
@@ -215,20 +233,32 @@ ten() {
     cluster 10
     import "${TEN_MIB:-256}"
     limit "${TEN_MBIT:-100}"
-    for _ in $(seq "$runs"); do
-        for column in 1 0; do
+    failures=0 terms=0
+    for run in $(seq "$runs"); do
+        for column in $(columns "$run"); do
             reset
+            idle_writes 3
             before=$(term)
             begin_writes 3
             if [ "$column" = 0 ]; then copy 2 3 4 5 6 7 8 9 10; else copy 2; fi
-            end_writes
             echo "ten, column $column: $ms ms; writes: median $median ms, slowest $slowest ms, $failed failed"
             add "the last of nine copies; peer: one copy, ms" "ratio <= 1.5" "$column" "$ms"
             add "median write meanwhile, ten nodes, ms" "" "$column" "$median"
             add "slowest write meanwhile, ten nodes, ms" "" "$column" "$slowest"
-            add "new terms meanwhile, ten nodes; plus 1" "1" "$column" $(($(term) - before + 1))
+            if [ "$column" = 0 ]; then
+                against_idle "write during nine copies; peer: no copy, ms"
+            else
+                # A slow single copy would make the ratio look good.
+                add "one copy among ten nodes; peer: the rate of its link, MB/s" "" 0 "$(rate)"
+                add "one copy among ten nodes; peer: the rate of its link, MB/s" "" 1 \
+                    "$(awk -v mbit="${TEN_MBIT:-100}" 'BEGIN { print mbit / 8 }')"
+            fi
+            failures=$((failures + failed)) terms=$((terms + $(term) - before))
         done
     done
+    # These are sums, because a median would hide a bad run.
+    add "failed writes in all runs, ten nodes" "0" 0 "$failures"
+    add "new terms in all runs, ten nodes" "0" 0 "$terms"
     dissolve
 }
 
@@ -243,7 +273,8 @@ slow_wire() {
 counted() { cat "$folder"/n*/log | grep -c "$1" || :; }
 
 distant() {
-    NODE_OPTIONS=${NODE_OPTIONS:---election-timeout 1000}
+    election=${DISTANT_ELECTION_MS:-1000}
+    row_options="--election-timeout $election"
     cluster 3 slow_wire
     soon 120 is_settled
     for _ in 1 2 3 4 5; do
@@ -256,6 +287,7 @@ distant() {
     begin_writes "$follower"
     sleep "${DISTANT_S:-600}"
     end_writes
+    add "distant: election timeout, ms" "default: 250" 0 "$election"
     add "distant: writes through a follower" "" 0 "$written"
     add "distant: failed writes" "0" 0 "$failed"
     add "distant: median write, ms" "" 0 "$median"
@@ -263,6 +295,7 @@ distant() {
     add "distant: new terms" "0" 0 $(($(term) - before))
     add "distant: suspicions of a node" "0" 0 $(($(counted ': suspected') - suspected))
     dissolve
+    row_options=
 }
 
 for name; do
