@@ -35,7 +35,7 @@ pub struct ServiceConfig {
     /// Time for open requests before a VM that has left it is asked to stop, in milliseconds: at most 45,000.
     pub drain_ms: u64,
     /// Each host sends new connections only to the VMs in its own zone, while one of them is fit for that.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "Clone::clone")]
     pub prefer_zone: bool,
 }
 
@@ -48,7 +48,7 @@ impl Default for ServiceConfig {
             aliases: Vec::new(),
             labels: BTreeMap::new(),
             drain_ms: DRAIN_MS_DEFAULT,
-            prefer_zone: false,
+            prefer_zone: true,
         }
     }
 }
@@ -197,7 +197,7 @@ pub struct Balancer {
     /// Time for open requests in milliseconds, by default 2,000.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain_ms: Option<u64>,
-    /// Whether hosts prefer the replicas in their own zone.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub prefer_zone: bool,
+    /// Whether hosts prefer the replicas in their own zone, as they do by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefer_zone: Option<bool>,
 }

@@ -20,7 +20,7 @@ pub fn read(node: &Node) -> Result<Option<Balancer>, Problem> {
         return Err(problem(node.line, text));
     }
     let prefer_zone = node.get("prefer_zone").map(|node| truth(node, "prefer_zone")).transpose()?;
-    Ok(Some(Balancer { drain_ms, prefer_zone: prefer_zone.unwrap_or(false) }))
+    Ok(Some(Balancer { drain_ms, prefer_zone }))
 }
 
 #[cfg(test)]
@@ -29,9 +29,9 @@ mod tests {
     use crate::manifest::tree::yaml;
 
     #[test]
-    fn zones_are_preferred_only_on_request() {
+    fn a_file_can_turn_off_the_preference_for_zones() {
         let prefers = |text| read(&yaml(text).unwrap()[0]).ok().flatten().map(|it| it.prefer_zone);
-        let texts = ["true", "{drain: 1s}", "{prefer_zone: true}", "{prefer_zone: near}"];
-        assert_eq!(texts.map(prefers), [Some(false), Some(false), Some(true), None]);
+        let texts = ["true", "{drain: 1s}", "{prefer_zone: false}", "{prefer_zone: near}"];
+        assert_eq!(texts.map(prefers), [Some(None), Some(None), Some(Some(false)), None]);
     }
 }

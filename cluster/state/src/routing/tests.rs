@@ -133,7 +133,8 @@ fn a_service_that_prefers_zones_uses_other_zones_only_while_its_own_has_no_fit_v
             vms.map(|vm| vm.node.to_string()).collect::<String>()
         })
     };
-    assert_eq!(after(service("a", "web", Some(8080))), ["234", ""]);
+    assert_eq!(after(service("a", "web", Some(8080))), ["2", "34"]);
+    assert_eq!(after(prefer(false)), ["234", ""]);
     assert_eq!(after(prefer(true)), ["2", "34"]);
     assert_eq!(after(Command::Node { node: 2, change: NodeChange::Suspect }), ["34", ""]);
     assert_eq!(after(Command::Node { node: 2, change: NodeChange::Clear }), ["2", "34"]);

@@ -87,7 +87,7 @@ pub(crate) fn wanted(application: &ApplicationSpec, service: &ServiceSpec) -> Ve
             aliases: nic.aliases,
             labels: labels.clone(),
             drain_ms: settings.drain_ms.unwrap_or(DRAIN_MS_DEFAULT),
-            prefer_zone: settings.prefer_zone,
+            prefer_zone: settings.prefer_zone.unwrap_or(true),
         };
         CreateService { name, spec, vm_ports: BTreeMap::new() }
     });
