@@ -5,8 +5,7 @@
 #     pair      two nodes on a link of PAIR_MBIT (1000), beside a plain TLS stream; PAIR_MIB=1024
 #     free      the same without a limit
 #     ten       nine nodes fetch from the tenth at once, beside one of them; TEN_MBIT=100 TEN_MIB=256
-#     distant   three voters with round trips of 100 ms and 1 % loss, for DISTANT_S (600) seconds; the
-#               nodes have --election-timeout DISTANT_ELECTION_MS (1000)
+#     distant   three voters with round trips of 100 ms and 1 % loss, for DISTANT_S (600) seconds
 # RUNS=N sets the number of samples, and NODE_OPTIONS further options of the nodes.
 # shellcheck source-path=SCRIPTDIR
 set -eu
@@ -23,7 +22,7 @@ here=$(dirname "$0")
 PATH=$(realpath "$1"):$PATH
 shift
 [ $# -gt 0 ] || set -- pair free ten
-runs=${RUNS:-4} row_options=
+runs=${RUNS:-4}
 mount -t tmpfs tmpfs /run
 echo init >"${folder:?}/init"
 
@@ -55,7 +54,7 @@ start() {
     # shellcheck disable=SC2086 # several words
     ip netns exec "n$number" blixard-node --state "$own" --agent "$own/none" --socket "$own/node.sock" \
         --init "$folder/init" --name "n$number" --address "192.0.2.$number:7440" \
-        $row_options ${NODE_OPTIONS:-} "$@" 2>>"$own/log" &
+        ${NODE_OPTIONS:-} "$@" 2>>"$own/log" &
     echo $! >"$own/pid"
     soon 120 ask "$number" "v1/nodes/n$number"
 }
@@ -273,8 +272,6 @@ slow_wire() {
 counted() { cat "$folder"/n*/log | grep -c "$1" || :; }
 
 distant() {
-    election=${DISTANT_ELECTION_MS:-1000}
-    row_options="--election-timeout $election"
     cluster 3 slow_wire
     soon 120 is_settled
     for _ in 1 2 3 4 5; do
@@ -287,7 +284,6 @@ distant() {
     begin_writes "$follower"
     sleep "${DISTANT_S:-600}"
     end_writes
-    add "distant: election timeout, ms" "default: 250" 0 "$election"
     add "distant: writes through a follower" "" 0 "$written"
     add "distant: failed writes" "0" 0 "$failed"
     add "distant: median write, ms" "" 0 "$median"
@@ -295,7 +291,6 @@ distant() {
     add "distant: new terms" "0" 0 $(($(term) - before))
     add "distant: suspicions of a node" "0" 0 $(($(counted ': suspected') - suspected))
     dissolve
-    row_options=
 }
 
 for name; do

@@ -277,14 +277,15 @@ fn tick_interval(config: &Config) -> Duration {
     Duration::from_millis((config.heartbeat_interval.saturating_mul(13) / 64).max(1))
 }
 
-/// openraft's settings for this member. A heartbeat is sent at the first tick after 75 ms, which is 90 ms
-/// after the last one, and an election begins after 250 to 350 ms of silence; with another `election_ms`, in
+/// openraft's settings for this member. A heartbeat is sent at the first tick after 125 ms, and an election
+/// begins 250 to 350 ms after the leader's lease of 350 ms has ended; with another `election_ms`, in
 /// proportion. Before an election a member asks the others whether they would elect it, so that a member that
 /// comes back does not disturb a working leader.
 fn settings(snapshot_after: u64, election_ms: u64) -> Config {
     Config {
         cluster_name: "blixard".into(),
-        heartbeat_interval: election_ms.saturating_mul(3) / 10,
+        // openraft ignores an answer that takes longer than this, so it must exceed the round trip.
+        heartbeat_interval: election_ms / 2,
         election_timeout_min: election_ms,
         election_timeout_max: election_ms.saturating_mul(7) / 5,
         enable_pre_vote: Some(true),

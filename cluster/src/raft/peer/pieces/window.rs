@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::WANT_BYTES_MAX;
 
-/// The delay that a copy may add to a round trip. By default a heartbeat needs its answer within 75 ms.
+/// The delay that a copy may add to a round trip. By default a heartbeat needs its answer within 125 ms.
 const DELAY: Duration = Duration::from_millis(15);
 /// The smallest window and want. All connections of a node may share one slow link.
 const BYTES_MIN: u64 = 16 << 10;
