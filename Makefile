@@ -17,6 +17,8 @@ packaged-programs: prerequisites-build
 	$(CARGO) build --release -p blixard-bundle -p blixard-cli -p blixard-agent -p blixard-netd -p blixard-backup \
 		-p blixard-rbd
 	sh nix/link-bundle.sh $(RELEASE)
+# In one build with the others, iroh would turn on features of the libraries that they share.
+	$(CARGO) build --release -p blixard-link
 	$(CARGO) build --profile lean -p blixard-vmm -p blixard-init --bin blixard-vmm --bin blixard-init
 	install $(LEAN)/blixard-vmm $(LEAN)/blixard-init $(RELEASE)
 

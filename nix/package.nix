@@ -28,7 +28,9 @@ pkgsStatic.rustPlatform.buildRustPackage {
     "CARGO_TARGET_X86_64_UNKNOWN_LINUX_MUSL_LINKER"
   ] (_: "${pkgsStatic.stdenv.cc.targetPrefix}cc");
   cargoBuildFlags = lib.concatMap (name: [ "--package=blixard-${name}" ]) programs;
+  # In one build with the others, iroh would turn on features of the libraries that they share.
   postBuild = ''
+    cargo build --offline --target ${target} --release --package blixard-link
     cargo build --offline --target ${target} --profile lean --package blixard-vmm --package blixard-init
     install target/${target}/lean/blixard-{vmm,init} target/${target}/release
   '';

@@ -8,7 +8,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 names="blixard blixard-agent blixard-init blixard-names blixard-netd blixard-node blixard-vmm blixard-vmm-run"
-names="$names blixard-backup blixard-rbd blixard-lab blixard-lab-vmm blixard-rig"
+names="$names blixard-backup blixard-link blixard-rbd blixard-lab blixard-lab-vmm blixard-rig"
 for name in $names; do set -- "$@" --bin "$name"; done
 messages=$(${CARGO:-cargo} build --workspace --message-format=json-render-diagnostics "$@")
 mkdir -p target/programs

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use blixard_api::client::{Client, ClientError, Host};
-use blixard_api::cluster::{Admission, Applicant};
+use blixard_api::cluster::{Admission, Applicant, Nat};
 use blixard_api::token::JoinToken;
 
 use crate::auth::authority::{self, NODE_VALID};
@@ -72,6 +72,7 @@ pub async fn create_authority(
             bind,
             trust_version: trust.version,
             others: Some(BTreeMap::new()),
+            contacts: BTreeMap::new(),
         },
         key_pem,
         certificate_pem: certificate,
@@ -105,6 +106,19 @@ async fn set_authority(
 /// # Errors
 /// The refusal, or the error of the last address.
 pub async fn join(token: &JoinToken, applicant: &Applicant) -> Result<Admission, ClientError> {
+    let result = apply(token, applicant).await;
+    let refusal = result.as_ref().err().and_then(ClientError::refusal);
+    let is_unknown = refusal.is_some_and(|it| it.error.details.iter().any(|detail| detail.field == "link"));
+    match &applicant.link {
+        // Earlier versions refuse that field, and have no hosts behind NAT.
+        Some(link) if is_unknown && link.nat == Nat::Detect => {
+            apply(token, &Applicant { link: None, ..applicant.clone() }).await
+        }
+        _ => result,
+    }
+}
+
+async fn apply(token: &JoinToken, applicant: &Applicant) -> Result<Admission, ClientError> {
     let mut last = ClientError::BadRequest("the token has no address".into());
     for address in &token.addresses {
         let host = Host::Https(address.to_string(), Some(Box::new(token.access.clone())));
@@ -126,6 +140,7 @@ pub fn admitted(admission: &Admission, key_pem: String, address: SocketAddr, bin
             bind,
             trust_version: admission.trust_version,
             others: None,
+            contacts: admission.contacts.clone(),
         },
         key_pem,
         certificate_pem: admission.certificate_pem.clone(),

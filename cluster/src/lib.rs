@@ -15,6 +15,7 @@
 //! | [`moves`] | copies disks and memory between nodes | each applied entry, connections |
 //! | `paths` | probes the paths through the mesh, and finds why one is broken | the clock, `doctor` |
 //! | [`background`] | looks after VMs, members and more; runs all tasks | each applied entry, the clock |
+//! | `link` | derives the plans of `blixard-link`, detects NAT | each applied entry, joins |
 //! | `admission` | creates a cluster's authority, asks to join a cluster | requests, the start |
 //! | `hooks` | calls programs and endpoints of operators | requests, changes of this node's VMs |
 //! | [`images`] | imports images and kernels, stores content by digest | uploads |
@@ -41,6 +42,7 @@ mod hooks;
 pub mod host;
 pub mod http;
 pub mod images;
+mod link;
 mod liveness;
 mod member_client;
 mod mesh;

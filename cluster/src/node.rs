@@ -32,9 +32,9 @@ use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
     addresses, audit, audit_notes, auto_remove, backends, backup_restores, backups, events, heartbeats,
-    job_images, job_results, jobs, keep, membership, memory_keys, mesh, moves, paths, replicas, reserve,
-    resolvers, rollouts, schedules, secret_delivery, secret_keys, state_backups, stored_values, subnets,
-    sweep, telemetry, upkeep,
+    job_images, job_results, jobs, keep, link, membership, memory_keys, mesh, moves, paths, replicas,
+    reserve, resolvers, rollouts, schedules, secret_delivery, secret_keys, state_backups, stored_values,
+    subnets, sweep, telemetry, upkeep,
 };
 use crate::clock::Clock;
 use crate::hooks::{self, Hooks};
@@ -51,6 +51,7 @@ use crate::images::Importer;
 use crate::images::blobs::BlobStore;
 use crate::images::pull::Pulls;
 use crate::images::registries::LiveRegistries;
+use crate::link::key::LinkKey;
 use crate::raft::peer::Connect;
 use crate::raft::peer::server::PeerServer;
 use crate::raft::rebuild::MemberAddresses;
@@ -349,7 +350,20 @@ async fn start<S: Storage>(
         tracing::warn!(address = ?config.listen, "the API is open to every user of this host");
         driver.start("TCP port", |stop| serve::tuned(listener, router.clone(), config.tuning.clone(), stop));
     }
+    let link_key = tls.as_ref().map(|_| LinkKey::load(&config.state)).transpose()?;
+    if let Some((tls, key)) = tls.as_ref().zip(link_key.as_ref()) {
+        let planner = link::Planner {
+            consensus: consensus.clone(),
+            local: Arc::clone(&api.local),
+            identity: tls.identity(),
+            seed: key.seed.clone(),
+            folder: config.state.clone(),
+            socket: config.agent.with_file_name("link.sock"),
+        };
+        driver.start("link", |stop| planner.run(stop));
+    }
     let keeper = Keeper {
+        link_key: link_key.map(|key| key.public),
         consensus: consensus.clone(),
         tls,
         folder: config.state.clone(),

@@ -23,7 +23,7 @@ make_tree() {
     else
         echo "warning: $1 has no blixard-backup, which backup targets need; make release builds it" >&2
     fi
-    [ ! -e "$1/blixard-rbd" ] || cp "$1/blixard-rbd" "$2$libexec/"
+    for program in blixard-link blixard-rbd; do [ ! -e "$1/$program" ] || cp "$1/$program" "$2$libexec/"; done
     chmod 755 "$2/usr/bin/"* "$2$libexec/"*
     for folder in systemd/system sysusers.d tmpfiles.d sysctl.d; do mkdir -p "$2/usr/lib/$folder"; done
     cp "$units"/*.service "$units"/*.socket "$2/usr/lib/systemd/system/"
@@ -38,6 +38,10 @@ make_tree() {
     else
         rm "$2/usr/lib/systemd/system/"blixard-rbd.* "$2/usr/share/blixard/settings/rbd.toml"
         echo "warning: $1 has no blixard-rbd, which volumes on Ceph need; make release builds it" >&2
+    fi
+    if [ ! -e "$1/blixard-link" ]; then
+        rm "$2/usr/lib/systemd/system/"blixard-link.* "$2/usr/share/blixard/settings/link.toml"
+        echo "warning: $1 has no blixard-link, which hosts behind NAT need; make release builds it" >&2
     fi
     # Tests install from this folder alone, without the one beside it.
     if [ -d "$units/../network" ]; then

@@ -121,7 +121,8 @@ restart_services() {
     announce_absence 600 || echo "blixard: cannot announce the restart; VMs may move if it outlasts the lease" >&2
     # Restart one after the other. The guard and the agent stand in for each other.
     $invoke restart blixard-netd.socket blixard-guard.service
-    # This restarts the service too, if it runs.
+    # These restart their services too, if those run.
+    [ ! -e $libexec/blixard-link ] || $invoke restart blixard-link.socket
     [ ! -e $libexec/blixard-rbd ] || $invoke restart blixard-rbd.socket
     $invoke restart blixard-netd.service blixard-agent.service
     # The node looks at its start whether the name server runs.
@@ -178,7 +179,7 @@ forget_everything() {
     rm -f /etc/NetworkManager/conf.d/99-blixard.conf /etc/systemd/network/00-blixard.network
     # A mount point cannot be removed. The removal of the package must not fail for that.
     rm -rf /var/lib/blixard || echo "blixard: unmount and remove what is left in /var/lib/blixard" >&2
-    for user in blixard blixard-names blixard-net blixard-vms; do
+    for user in blixard blixard-link blixard-names blixard-net blixard-vms; do
         ! getent passwd $user >/dev/null || userdel $user
         ! getent group $user >/dev/null || groupdel $user
     done

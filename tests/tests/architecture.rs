@@ -290,6 +290,13 @@ fn only_the_backup_program_links_the_libraries_for_backups() {
 }
 
 #[test]
+fn only_the_link_links_iroh() {
+    let links = |package| linked_by(package).lines().any(|line| line.starts_with("iroh"));
+    assert!(links("blixard-link"));
+    assert!(!["blixard-bundle", "blixard-cli", "blixard-agent", "blixard-netd"].into_iter().any(links));
+}
+
+#[test]
 fn the_state_uses_no_clock_and_no_io() {
     let pure =
         ["borrow", "cmp", "collections", "fmt", "hint", "iter", "mem", "net", "ops", "slice", "str", "sync"];

@@ -39,6 +39,31 @@ pub struct JoinCluster {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub bind: Option<SocketAddr>,
+    /// Whether this host is behind NAT. Absent: other nodes reach it at `address`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nat: Option<Nat>,
+}
+
+/// How it is decided that a joining host is behind NAT.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum Nat {
+    /// It is, if its request comes from another address and the cluster does not reach it at its own.
+    Detect,
+    /// It is. It then listens only at `bind`, or else at the loopback address.
+    Assume,
+}
+
+/// What a node that may be behind NAT adds to its request to join.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ApplicantLink {
+    /// With `detect`, the node sends its `public_key` to each connection at its `address` meanwhile.
+    pub nat: Nat,
+    /// The public key (Ed25519) of its `blixard-link`, in hexadecimal.
+    pub key: String,
 }
 
 /// A node that asks to join a cluster.
@@ -60,6 +85,9 @@ pub struct Applicant {
     pub version: String,
     /// Highest feature level that its program supports.
     pub feature_level: u32,
+    /// Absent: it is not behind NAT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub link: Option<ApplicantLink>,
 }
 
 /// Response to a node that has joined.
@@ -77,6 +105,10 @@ pub struct Admission {
     /// Version of the cluster's trust that both are from. 0 if the other node is too old to send it.
     #[serde(default)]
     pub trust_version: u64,
+    /// If it is behind NAT: the addresses of some members by their numbers, from which it learns the relays.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
+    pub contacts: BTreeMap<u64, SocketAddr>,
 }
 
 /// Body of a request that creates a join token or an API token.
@@ -196,6 +228,31 @@ impl std::fmt::Display for NodeRole {
     }
 }
 
+/// The way between two hosts of which one is behind NAT.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self", rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum NodePath {
+    /// UDP between the two hosts.
+    Direct,
+    /// Through the relay of a member.
+    Relayed,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
+}
+open_enum!(NodePath);
+
+impl std::fmt::Display for NodePath {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Direct => "direct",
+            Self::Relayed => "relayed",
+            Self::Unknown(name) => name.as_str(),
+        })
+    }
+}
+
 /// Whether a node responds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self", rename_all = "lowercase")]
@@ -251,6 +308,13 @@ pub struct NodeView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub address: Option<SocketAddr>,
+    /// It has no address, and other nodes reach it through `blixard-link`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub behind_nat: bool,
+    /// The way to it from the node that answers, if one of them is behind NAT and they are connected. Only
+    /// reading or listing nodes reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<NodePath>,
     /// Its labels: those that it was started with, and those of its policy.
     pub labels: BTreeMap<String, String>,
     /// It gets no new VMs.

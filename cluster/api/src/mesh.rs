@@ -56,7 +56,7 @@ pub struct MeshSettings {
 pub struct MeshNode {
     /// Name of the node.
     pub name: String,
-    /// The address to which other hosts send.
+    /// The address to which other hosts send. A host behind NAT has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub endpoint: Option<IpAddr>,

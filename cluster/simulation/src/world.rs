@@ -128,6 +128,7 @@ fn facts(node: NodeId) -> Box<NodeFacts> {
         name: format!("n{node}"),
         address: Some(std::net::SocketAddr::from(([10, 0, 0, 1], 9000))),
         public_key: Some(format!("key of {node}")),
+        link_key: None,
         labels: BTreeMap::new(),
         version: "simulated".into(),
         feature_level: feature_level(),

@@ -43,6 +43,16 @@ pub struct Identity {
     /// means that data was lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub others: Option<BTreeMap<NodeId, SocketAddr>>,
+    /// Only on a host behind NAT: the members that it asks for the relays until it has the state.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub contacts: BTreeMap<NodeId, SocketAddr>,
+}
+
+impl Identity {
+    /// Whether other nodes reach this one only through `blixard-link`, and not at its `address`.
+    pub fn is_behind_nat(&self) -> bool {
+        !self.contacts.is_empty()
+    }
 }
 
 /// An identity with its key and certificates.
@@ -235,8 +245,15 @@ mod tests {
         let (key_pem, public) = new_key().unwrap();
         assert_eq!(public_key(&key_pem).unwrap(), public);
         let address = "192.0.2.1:7440".parse().unwrap();
-        let identity =
-            Identity { cluster: "c".into(), node: 3, address, bind: address, trust_version: 1, others: None };
+        let identity = Identity {
+            cluster: "c".into(),
+            node: 3,
+            address,
+            bind: address,
+            trust_version: 1,
+            others: None,
+            contacts: Default::default(),
+        };
         let keys = Keys { identity, key_pem, certificate_pem: "x".into(), authorities_pem: "y".into() };
         keys.store(state.path()).unwrap();
         let back = Keys::load(state.path()).unwrap().unwrap();
@@ -259,6 +276,7 @@ mod tests {
                 bind: address,
                 trust_version: 0,
                 others: None,
+                contacts: Default::default(),
             },
             key_pem: String::new(),
             certificate_pem: String::new(),
@@ -289,6 +307,7 @@ mod tests {
                 bind: address,
                 trust_version,
                 others: None,
+                contacts: Default::default(),
             };
             let certificate_pem =
                 authority::certify_vouched(&trust, 1, &public, 0, authority::NODE_VALID, &[]).unwrap();

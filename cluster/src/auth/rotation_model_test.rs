@@ -157,6 +157,7 @@ impl Explorer {
             name: format!("n{node}"),
             address: Some(address()),
             public_key: Some(self.keys[&node].1.clone()),
+            link_key: None,
             labels: Default::default(),
             version: "1".into(),
             feature_level: feature_level(),
@@ -202,6 +203,7 @@ impl Explorer {
             bind: address(),
             trust_version: if self.story.remembers { files.version } else { 0 },
             others: None,
+            contacts: Default::default(),
         };
         Keys {
             identity,

@@ -23,6 +23,7 @@ fn node(trust: &TrustRecord, node: NodeId, made_ms: u64) -> Tls {
         bind: address,
         trust_version: 1,
         others: None,
+        contacts: Default::default(),
     };
     let certificate_pem =
         certify_vouched(trust, node, &public, made_ms, Duration::from_millis(DAY_MS), &[]).unwrap();

@@ -179,6 +179,7 @@ pub(crate) mod tests {
             bind: address,
             trust_version: 1,
             others: None,
+            contacts: Default::default(),
         };
         Keys { identity, key_pem, certificate_pem, authorities_pem: trust.authorities_pem() }
     }
@@ -189,6 +190,7 @@ pub(crate) mod tests {
             name: "one".into(),
             address: None,
             public_key: Some(public_key(&keys.key_pem).unwrap()),
+            link_key: None,
             labels: Default::default(),
             version: "1".into(),
             feature_level: crate::state::feature_level(),

@@ -17,6 +17,7 @@ use crate::clock;
 use crate::errors::chain;
 use crate::raft::Consensus;
 use crate::raft::rebuild::MemberAddresses;
+use crate::state::level::NAT_LEVEL;
 use crate::state::{Command, MemberCommand, NodeFacts, Proposal, TrustRecord, feature_level};
 
 /// Time between two rounds if nothing changes.
@@ -40,6 +41,8 @@ pub struct Keeper {
     pub name: String,
     /// Labels for the location of this node.
     pub labels: BTreeMap<String, String>,
+    /// The public key of this host's link, if the node has keys.
+    pub link_key: Option<String>,
 }
 
 impl Keeper {
@@ -126,9 +129,12 @@ impl Keeper {
     /// Returns what this node announces about itself.
     fn facts(&self, trust: Option<&TrustRecord>) -> Result<NodeFacts, AuthError> {
         let keys = self.tls.as_ref().map(Tls::keys);
+        let identity = keys.as_ref().map(|keys| &keys.identity);
+        let level = self.consensus.replica().state().feature_level();
         Ok(NodeFacts {
             name: self.name.clone(),
-            address: keys.as_ref().map(|keys| keys.identity.address),
+            address: identity.filter(|it| !it.is_behind_nat()).map(|it| it.address),
+            link_key: self.link_key.clone().filter(|_| level >= NAT_LEVEL),
             public_key: keys.as_ref().map(|keys| public_key(&keys.key_pem)).transpose()?,
             labels: self.labels.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
@@ -155,7 +161,10 @@ impl Keeper {
                 return true;
             }
         };
-        if known.address != facts.address && self.announce_address(facts.clone()).await {
+        // The leader cannot reach a node behind NAT whose link has a new key either.
+        let has_moved =
+            known.address != facts.address || (known.is_behind_nat() && known.link_key != facts.link_key);
+        if has_moved && self.announce_address(facts.clone()).await {
             return false;
         }
         if known.facts() != facts {

@@ -45,7 +45,9 @@ pub fn next_step(state: &State, members: &Members) -> Option<Step> {
     if !new.is_empty() {
         return Some(Step::Add(new));
     }
-    let wanted = voters(&nodes, members);
+    // A voter behind NAT would depend on its relay, which is another member.
+    let reachable = nodes.iter().filter(|(_, node)| !node.is_behind_nat()).map(|(id, node)| (*id, *node));
+    let wanted = voters(&reachable.collect(), members);
     // Begin a change only if a majority of the new voters answers: until they confirm it, nothing else
     // can be agreed on.
     let answers = wanted.iter().filter(|node| !members.silent.contains(node)).count();
@@ -67,7 +69,7 @@ pub fn next_step(state: &State, members: &Members) -> Option<Step> {
     if !gone.is_empty() {
         return Some(Step::Remove(gone));
     }
-    let moved = nodes.values().filter_map(|node| Some((node.id, node.address?)));
+    let moved = nodes.values().filter_map(|node| Some((node.id, node.contact()?)));
     let known = |(node, address): &(NodeId, SocketAddr)| {
         members.addresses.get(node).is_none_or(|known| *known == address.to_string())
     };
@@ -123,6 +125,7 @@ mod tests {
                 name: format!("n{n}"),
                 address: None,
                 public_key: Some(format!("k{n}")),
+                link_key: None,
                 labels: [("zone".to_owned(), (*zone).to_owned())].into(),
                 version: String::new(),
                 feature_level: crate::state::feature_level(),

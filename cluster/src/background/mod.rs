@@ -20,6 +20,7 @@
 //! * `keep`: fetches the images that this node keeps for others
 //! * [`lease`]: passes the lease of this host to its agent
 //! * [`lease_file`]: writes the lease to a file, for when the agent does not answer
+//! * `link`: gives `blixard-link` its plan while the cluster has hosts behind NAT
 //! * `paths`: probes the paths through the mesh, and answers the probes of other nodes
 //! * `resolvers`: finds the name servers that guests can use
 //! * `api_certificate`: renews the certificate for clients
@@ -54,6 +55,7 @@ pub(crate) mod jobs;
 pub(crate) mod keep;
 pub mod lease;
 pub mod lease_file;
+pub(crate) mod link;
 pub mod membership;
 pub(crate) mod memory_keys;
 pub(crate) mod mesh;

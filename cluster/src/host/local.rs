@@ -71,6 +71,7 @@ pub struct Local {
     moments: Mutex<HashMap<VmId, Moments>>,
     usage: Recent,
     history: Mutex<History>,
+    link: Mutex<Option<blixard_link_api::Report>>,
 }
 
 impl Default for Local {
@@ -83,11 +84,25 @@ impl Default for Local {
             moments: Mutex::default(),
             usage: Recent::default(),
             history: Mutex::default(),
+            link: Mutex::default(),
         }
     }
 }
 
 impl Local {
+    /// The newest report of `blixard-link`, while the cluster has hosts behind NAT.
+    pub(crate) fn link_report(&self) -> Option<blixard_link_api::Report> {
+        ignore_poison(self.link.lock()).clone()
+    }
+
+    /// Replaces that report, and returns the old one.
+    pub(crate) fn note_link(
+        &self,
+        report: Option<blixard_link_api::Report>,
+    ) -> Option<blixard_link_api::Report> {
+        std::mem::replace(&mut *ignore_poison(self.link.lock()), report)
+    }
+
     /// The present knowledge about the host.
     pub fn host(&self) -> Host {
         self.host.borrow().clone()

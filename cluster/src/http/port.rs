@@ -14,6 +14,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use blixard_api::ApiError;
 use blixard_api::endpoint::{AdmitNode, Endpoint};
+use blixard_netd_api::linked::is_linked;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -109,6 +110,10 @@ pub fn open(
                         }
                         return Some(stream).filter(|_| known);
                     }
+                    // Users of other hosts could pass for users of this one in policies and the audit log.
+                    if is_linked(from.ip()) {
+                        return None;
+                    }
                     // The connection is dropped if the API server has ended or does not take it in time.
                     tokio::time::timeout(time, users.send(stream)).await.ok();
                     None
@@ -132,7 +137,7 @@ pub fn open(
 fn is_of_member(consensus: &Consensus, address: IpAddr) -> bool {
     let address = address.to_canonical();
     let state = consensus.replica().state();
-    state.nodes().any(|node| node.address.is_some_and(|known| known.ip().to_canonical() == address))
+    is_linked(address) || state.nodes().any(|node| node.endpoint() == Some(address))
 }
 
 async fn handshake(tls: &Tls, stream: TcpStream, from: SocketAddr, time: Duration) -> Option<Inbound> {

@@ -108,11 +108,15 @@ pub struct Options {
     /// Address to listen on for them, if it is another one
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub bind: Option<SocketAddr>,
-    /// Join the cluster of this token at the first start; needs --address
+    /// Join the cluster of this token at the first start; needs --address or --behind-nat
     #[arg(long, value_name = "TOKEN", env = "BLIXARD_JOIN", hide_env_values = true)]
     #[garde(inner(custom(parses(checks::token))))]
-    #[garde(inner(if(cond = self.address.is_none(), custom(checks::needs_address))))]
+    #[garde(inner(if(cond = self.address.is_none() && self.behind_nat != Some(true), custom(checks::needs_address))))]
     pub join: Option<String>,
+    /// Join as a host that other nodes cannot reach at an address; it listens at --bind, or else at
+    /// 127.0.0.1:7440 [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub behind_nat: Option<bool>,
     /// Label for the location of this node, for example zone=a or rack=7
     #[arg(long = "label", value_name = "KEY=VALUE")]
     #[serde(default)]
@@ -163,7 +167,7 @@ pub struct Options {
     #[arg(long, value_name = "ENTRIES")]
     pub snapshot_after: Option<u64>,
     /// Time in milliseconds after which a voter that has not heard from the leader starts an election; it may
-    /// wait up to 40 % longer. The leader sends three to four times as often. Use more where hosts or the
+    /// wait up to 40 % longer. The leader sends about twice as often. Use more where hosts or the
     /// network between them are slow, and the same on all nodes [default: 250]
     #[arg(long, value_name = "MS")]
     #[garde(inner(custom(within(ELECTION_TIMEOUTS_MS))))]
@@ -272,6 +276,8 @@ pub struct Config {
     pub address: Option<(SocketAddr, SocketAddr)>,
     /// Token of the cluster to join.
     pub join: Option<JoinToken>,
+    /// Whether it joins as a host behind NAT.
+    pub behind_nat: bool,
     /// Labels for the location of this node.
     pub labels: BTreeMap<String, String>,
     /// Make this node the only voter, and exit.
@@ -377,6 +383,9 @@ impl Options {
             registries,
             hook_timeouts_ms: BTreeMap::new(),
         };
+        let behind_nat = self.behind_nat == Some(true) && self.join.is_some();
+        let local = self.bind.unwrap_or((std::net::Ipv4Addr::LOCALHOST, 7440).into());
+        let address = self.address.or(behind_nat.then_some(local));
         // The check has noted the texts that cannot be parsed, so `finish` fails for them.
         Ok(Config {
             state: self.state.unwrap_or_else(|| "/var/lib/blixard/node".into()),
@@ -386,7 +395,8 @@ impl Options {
             socket_group: self.socket_group,
             socket_access: self.socket_access.into(),
             listen: self.listen,
-            address: self.address.map(|address| (address, self.bind.unwrap_or(address))),
+            address: address.map(|address| (address, self.bind.unwrap_or(address))),
+            behind_nat,
             join: self.join.and_then(|text| checks::token(&text).ok()),
             labels: self.labels.iter().filter_map(|text| checks::label(text).ok()).collect(),
             force_new_cluster: self.force_new_cluster,
@@ -424,6 +434,7 @@ impl Options {
             ("address", self.address.is_some()),
             ("bind", self.bind.is_some()),
             ("join", self.join.is_some()),
+            ("behind-nat", self.behind_nat.is_some()),
             ("labels", !self.labels.is_empty()),
             ("name", self.name.is_some()),
             ("init", self.init.is_some()),
@@ -450,6 +461,7 @@ impl Options {
             address: self.address.or(file.address),
             bind: self.bind.or(file.bind),
             join: self.join.or(file.join),
+            behind_nat: self.behind_nat.or(file.behind_nat),
             labels: if self.labels.is_empty() { file.labels } else { self.labels },
             force_new_cluster: self.force_new_cluster,
             keep_level_and_revert_vms: self.keep_level_and_revert_vms,

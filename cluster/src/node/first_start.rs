@@ -2,13 +2,14 @@
 
 use std::net::SocketAddr;
 
-use blixard_api::cluster::Applicant;
+use blixard_api::cluster::{Applicant, ApplicantLink, Nat};
 use blixard_api::token::JoinToken;
 
 use super::NodeError;
 use super::config::Config;
 use crate::admission::{admitted, join};
 use crate::auth::identity::{Keys, new_key, public_key};
+use crate::link::key::LinkKey;
 use crate::mesh::{HostFacts, first_settings};
 use crate::raft::Consensus;
 use crate::state::mesh::{MeshCommand, MeshRecord};
@@ -35,7 +36,9 @@ pub(super) async fn join_at_start(
             key
         }
     };
+    let link_key = config.behind_nat.then(|| LinkKey::load(&config.state)).transpose()?;
     let applicant = Applicant {
+        link: link_key.map(|key| ApplicantLink { nat: Nat::Assume, key: key.public }),
         name: config.name.clone(),
         address,
         public_key: public_key(&key_pem)?,

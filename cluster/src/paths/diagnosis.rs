@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use blixard_netd_api::linked::{DIRECT_PORT, RELAY_PORT, is_linked};
 use blixard_netd_api::routing::{MeshSpec, PROBE_PORT, VXLAN_DEVICE};
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +28,14 @@ pub struct End<'a> {
     pub received: Received,
 }
 
+/// The next step if a host behind NAT is not reached.
+pub fn check_links() -> String {
+    format!(
+        "allow TCP port {RELAY_PORT} and UDP ports {RELAY_PORT} and {DIRECT_PORT} on the hosts that have an \
+         address, and check `systemctl status blixard-link.socket blixard-link` on all hosts"
+    )
+}
+
 /// The cause of a probe's failure, and the next step.
 pub fn diagnose(mesh: &MeshSpec, here: End<'_>, there: End<'_>, outcome: Outcome) -> (String, String) {
     let (from, to) = if there.received <= here.received { (here, there) } else { (there, here) };
@@ -38,6 +47,10 @@ pub fn diagnose(mesh: &MeshSpec, here: End<'_>, there: End<'_>, outcome: Outcome
     let port = if mesh.encrypted { mesh.wireguard_port } else { mesh.vxlan_port };
     let probes = format!("TCP and UDP port {PROBE_PORT} on {VXLAN_DEVICE}");
     match to.received {
+        // The link splits large packets, and passes them all over the same connection.
+        Received::Nothing | Received::Small if is_linked(there.endpoint) => {
+            (format!("packets are lost {nodes}, on the way through blixard-link"), check_links())
+        }
         Received::Nothing => {
             let other = if is_mutual { " in either direction" } else { "; the other direction works" };
             // Without WireGuard's counters, dropped probes look like a blocked tunnel.

@@ -139,7 +139,7 @@ impl Consensus {
 
     fn addresses_of(&self, nodes: BTreeSet<NodeId>) -> BTreeMap<NodeId, BasicNode> {
         let state = self.replica.state();
-        let address = |node| state.node(node).and_then(|record| record.address);
+        let address = |node| state.node(node).and_then(|record| record.contact());
         let known = |node| BasicNode { addr: address(node).map(|a| a.to_string()).unwrap_or_default() };
         nodes.into_iter().map(|node| (node, known(node))).collect()
     }

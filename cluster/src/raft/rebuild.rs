@@ -72,7 +72,7 @@ impl MemberAddresses {
         let others = state.nodes().filter(|other| other.id != node);
         Some(Self {
             cluster: state.trust()?.cluster.clone(),
-            others: others.filter_map(|other| Some((other.id, other.address?))).collect(),
+            others: others.filter_map(|other| Some((other.id, other.contact()?))).collect(),
         })
     }
 

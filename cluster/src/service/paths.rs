@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Api, Failure};
 use crate::member_client::Question;
-use crate::paths::diagnosis::{End, Received, diagnose};
+use crate::paths::diagnosis::{End, Received, check_links, diagnose};
 use crate::paths::history::Health;
 use crate::paths::probe::{Outcome, PROBE_MAX};
 use crate::paths::{Listener, path, peers};
@@ -63,6 +63,10 @@ impl Api {
             let fix = "follow the advice in the message; netd tries again by itself";
             findings.push(finding("routing", WARNING, list(problems, "; "), Some(fix)));
         }
+        findings.extend(self.local.link_report().map(|report| match report.problems.as_slice() {
+            [] => finding("hosts behind NAT", OK, "blixard-link runs; blixard node ls shows the paths", None),
+            problems => finding("hosts behind NAT", BAD, problems.join("; "), Some(&check_links())),
+        }));
         if let Listener::Failed(problem) = self.paths.listener() {
             let fix = format!("move the program that has the port: sudo ss -lntup sport = {PROBE_PORT}");
             findings.push(finding("path probes", WARNING, problem, Some(&fix)));
@@ -120,7 +124,7 @@ impl Api {
 
     /// Finds out why a probe has failed. `None` if the path works now.
     async fn examine_path(&self, mesh: &MeshSpec, node: NodeId) -> Option<Finding> {
-        let peer = self.consensus.replica().state().peer_spec(node)?;
+        let peer = self.consensus.replica().state().peer_spec_from(self.consensus.node(), node)?;
         let name = self.consensus.name_of(node);
         let check = format!("path to {name}");
         let route = format!("/v1/paths/{}", self.consensus.node());

@@ -7,7 +7,7 @@ use blixard_service::runs::Runs;
 use super::text::Text;
 
 /// The values of the label `program`, which are also the names of the files.
-const PROGRAMS: [&str; 5] = ["agent", "guard", "names", "netd", "rbd"];
+const PROGRAMS: [&str; 6] = ["agent", "guard", "link", "names", "netd", "rbd"];
 
 /// The folder with the files of the services.
 #[derive(Debug)]

@@ -135,6 +135,9 @@ pub const ANOMALY_LEVEL: u32 = 18;
 /// First feature level at which VMs get PCI devices of their hosts.
 pub const DEVICE_LEVEL: u32 = 18;
 
+/// First feature level at which hosts behind NAT can join.
+pub const NAT_LEVEL: u32 = 18;
+
 /// The highest feature level of this version.
 const NEWEST_LEVEL: u32 = 18;
 

@@ -145,6 +145,7 @@ fn a_certificate_is_accepted_only_for_a_current_member_and_its_announced_key() {
             bind: address,
             trust_version: 1,
             others: None,
+            contacts: Default::default(),
         };
         let authorities_pem = trust.authorities_pem();
         let tls = Tls::new(Keys { identity, key_pem, certificate_pem, authorities_pem }).unwrap();

@@ -9,10 +9,12 @@
 //! * [`request`]: requests and replies
 //! * [`routing`]: other hosts, their VMs, services and pool addresses; `parts` splits large updates
 //! * `client`: typed calls for the agent
+//! * [`linked`]: the addresses that lead to hosts behind NAT
 //! * [`listening`]: which sockets of the host listen
 #![forbid(unsafe_code)]
 
 mod client;
+pub mod linked;
 pub mod listening;
 mod parts;
 pub mod request;

@@ -139,7 +139,8 @@ impl Entry {
 pub struct MeshSpec {
     /// The index of this host.
     pub index: MeshIndex,
-    /// The address at which other hosts reach this one. It may belong to a NAT gateway.
+    /// The address at which other hosts reach this one. It may belong to a NAT gateway, or be a
+    /// [linked](crate::linked) one.
     pub endpoint: IpAddr,
     /// First of the IPv4 tunnel addresses, with a prefix of [`MESH_PREFIX`] bits.
     pub range: Ipv4Addr,
@@ -176,7 +177,7 @@ impl MeshSpec {
 pub struct PeerSpec {
     /// Its index.
     pub index: MeshIndex,
-    /// The address at which this host reaches it.
+    /// The address at which this host reaches it. It may be a [linked](crate::linked) one.
     pub endpoint: IpAddr,
     /// Its key. An encrypted mesh sends nothing to a host without one.
     pub key: Option<MeshKey>,

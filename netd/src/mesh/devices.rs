@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Once;
 
 use blixard_netd_api::routing::MeshSpec;
-use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
-use rtnetlink::{LinkUnspec, LinkVxlan, LinkWireguard};
+use rtnetlink::packet_route::link::{InfoData, InfoVxlan, LinkAttribute, LinkInfo, LinkMessage};
+use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVxlan, LinkWireguard};
 
 use super::items::{Devices, single};
 use super::uplink::{ETHERNET, Uplink};
@@ -66,7 +66,22 @@ impl Wanted<'_> {
     /// Creates or repairs the devices.
     pub fn ensure(&self) -> Result<(Devices, Found), ChangeError> {
         let (wireguard, found) = self.spec.encrypted.then(|| self.wireguard()).transpose()?.unzip();
-        Ok((Devices { vxlan: self.vxlan()?, wireguard }, found.unwrap_or_default()))
+        let vxlan = self.vxlan()?;
+        let reach_link = self.spec.encrypted || self.end_local_bypass(vxlan)?;
+        Ok((Devices { vxlan, wireguard, reach_link }, found.unwrap_or_default()))
+    }
+
+    /// VXLAN hands a packet for a local address only to other VXLAN devices, and not to a socket. Returns
+    /// whether the kernel can turn that off.
+    fn end_local_bypass(&self, vxlan: u32) -> Result<bool, LinkError> {
+        let bypasses = self.links.message(VXLAN)?.as_ref().and_then(local_bypass);
+        if bypasses == Some(true) {
+            let data = InfoData::Vxlan(vec![InfoVxlan::Localbypass(false)]);
+            let change = LinkMessageBuilder::<LinkVxlan>::new(VXLAN).index(vxlan).set_info_data(data).build();
+            let changed = self.links.handle.link().change(change).execute();
+            self.links.wait(changed, || format!("let {VXLAN} send to programs on this host"))?;
+        }
+        Ok(bypasses.is_some())
     }
 
     fn wireguard(&self) -> Result<(u32, Found), ChangeError> {
@@ -172,6 +187,20 @@ impl Wanted<'_> {
         }
         self.links.add_address(link.index, &link.name, single(address))
     }
+}
+
+fn local_bypass(link: &LinkMessage) -> Option<bool> {
+    let infos = link.attributes.iter().find_map(|attribute| match attribute {
+        LinkAttribute::LinkInfo(infos) => Some(infos),
+        _ => None,
+    });
+    let settings = infos?.iter().find_map(|info| match info {
+        LinkInfo::Data(InfoData::Vxlan(settings)) => Some(settings),
+        _ => None,
+    });
+    settings?
+        .iter()
+        .find_map(|setting| if let InfoVxlan::Localbypass(it) = setting { Some(*it) } else { None })
 }
 
 /// The tunnels work without the filter, so a failure is logged once.

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use blixard_netd_api::Subnet;
+use blixard_netd_api::linked::{LOCAL_PORT, is_linked};
 use blixard_netd_api::routing::{Entry, MESH_INDEX_MAX, MESH_PREFIX, MeshIndex, MeshKey, MeshSpec, PeerSpec};
 
 use super::marks::{Marks, PASSED};
@@ -90,6 +91,8 @@ pub type Item = (Slot, Value);
 pub struct Devices {
     pub vxlan: u32,
     pub wireguard: Option<u32>,
+    /// Whether the tunnels can send to a program on this host.
+    pub reach_link: bool,
 }
 
 /// Everything besides an entry that decides about its items.
@@ -129,7 +132,7 @@ impl Layout {
     fn own(&self, items: &mut Vec<Item>) {
         let [range, range6] = ranges(&self.spec);
         items.extend([barrier(MAIN, range), barrier(MAIN, range6)]);
-        let Some(Devices { vxlan, wireguard }) = self.devices else { return };
+        let Some(Devices { vxlan, wireguard, .. }) = self.devices else { return };
         let half = |first: Ipv4Addr| Subnet { gateway: first.into(), prefix: MESH_PREFIX + 1 };
         let over =
             |device, to| (route(REMOTE, to, USUAL), Value::Next { address: None, device: Some(device) });
@@ -154,9 +157,17 @@ impl Layout {
             return Err(format!("index: {index} belongs to this host"));
         }
         let Some(devices) = self.devices else { return Ok(()) };
+        if is_linked(endpoint) && !devices.reach_link {
+            return Err(
+                "without encryption, a tunnel to a host behind NAT needs Linux 6.5; upgrade this host's \
+                        kernel, or encrypt the mesh with `blixard cluster mesh --encrypted`"
+                    .into(),
+            );
+        }
         let address = if spec.encrypted {
             let address = spec.wireguard_address(index).into();
-            let endpoint = SocketAddr::new(endpoint, spec.wireguard_port);
+            let port = if is_linked(endpoint) { LOCAL_PORT } else { spec.wireguard_port };
+            let endpoint = SocketAddr::new(endpoint, port);
             let keepalive = if self.uplink.has_endpoint { 0 } else { KEEPALIVE };
             items.extend(peer.key.map(|key| (Slot::Peer(key), Value::Peer { address, endpoint, keepalive })));
             address

@@ -2,8 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use blixard_netd_api::linked::{LOCAL_PORT, is_linked};
 use nix::libc::{
-    NDA_DST, NDA_IFINDEX, NDA_LLADDR, NTF_SELF, NUD_PERMANENT, RT_SCOPE_LINK, RT_SCOPE_NOWHERE,
+    NDA_DST, NDA_IFINDEX, NDA_LLADDR, NDA_PORT, NTF_SELF, NUD_PERMANENT, RT_SCOPE_LINK, RT_SCOPE_NOWHERE,
     RT_SCOPE_UNIVERSE, RTA_DST, RTA_GATEWAY, RTA_OIF, RTA_PRIORITY, RTA_TABLE, RTM_DELNEIGH, RTM_DELROUTE,
     RTM_DELRULE, RTM_F_CLONED, RTM_GETNEIGH, RTM_GETROUTE, RTM_GETRULE, RTM_NEWNEIGH, RTM_NEWROUTE,
     RTM_NEWRULE, RTN_UNICAST, RTN_UNREACHABLE, RTPROT_KERNEL,
@@ -59,7 +60,11 @@ pub fn write(slot: &Slot, value: Option<Value>, vxlan: u32) -> Option<(u16, u16,
     // systemd-networkd removes all routes and rules except its own and those with the kernel's protocol.
     let (new, flags, delete, content) = match slot {
         Slot::Peer(_) => return None,
-        Slot::Forward(mac) => neighbour(AF_BRIDGE, NTF_SELF, encode(NDA_LLADDR, mac)),
+        Slot::Forward(mac) => {
+            let to_link = matches!(value, Some(Value::Next { address: Some(to), .. }) if is_linked(to));
+            let port = if to_link { encode(NDA_PORT, &LOCAL_PORT.to_be_bytes()) } else { Vec::new() };
+            neighbour(AF_BRIDGE, NTF_SELF, [encode(NDA_LLADDR, mac), port].concat())
+        }
         Slot::Neighbour(address) => neighbour(family, 0, ip(NDA_DST, *address)),
         Slot::Route { table, to, prefix, metric } => {
             let (protocol, scope, kind, flags) = match value {

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use blixard_netd_api::PortSpec;
+use blixard_netd_api::linked::is_linked;
 use blixard_netd_api::routing::{Entry, MESH_INDEX_MAX, MESH_PREFIX, MeshIndex};
 use blixard_netd_api::spec::validate_network_name;
 
@@ -17,6 +18,7 @@ pub fn entry(entry: &Entry) -> Result<(), String> {
             let (vxlan, wireguard) = (mesh.vxlan_port, mesh.wireguard_port);
             require(vxlan != wireguard && vxlan.min(wireguard) > 0, "ports: must differ, and must not be 0")
         }
+        Entry::Peer(peer) if is_linked(peer.endpoint) => index(peer.index),
         Entry::Peer(peer) => index(peer.index).and(hosts("endpoint", &[peer.endpoint])),
         Entry::Network(network) => {
             validate_network_name(&network.name)?;

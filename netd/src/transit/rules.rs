@@ -2,6 +2,7 @@
 //!
 //! A line with `$ip` or `$v` is written once for each address family.
 
+use blixard_netd_api::linked;
 use blixard_netd_api::routing::{MESH_INDEX_MAX, MESH_PREFIX};
 
 use super::frontend::Kind;
@@ -133,6 +134,7 @@ const MESH: &str = r#"
   chain wrapped {
     type filter hook output priority raw; policy accept;
     udp dport $vxlan $to_peer $hops set 64 notrack accept
+    udp dport $link_port ip daddr $linked ip ttl set 64 notrack accept
     oifname "bxm" icmp type redirect drop
   }
   chain tracked {
@@ -298,6 +300,8 @@ pub fn definition(tunnels: Option<&Tunnels>, marks: Marks) -> String {
         text += &MESH
             .replace("$from_peer", from_peer)
             .replace("$to_peer", to_peer)
+            .replace("$link_port", &linked::LOCAL_PORT.to_string())
+            .replace("$linked", &linked::RANGE.to_string())
             .replace("$vxlan", &spec.vxlan_port.to_string())
             .replace("$ports", &format!("{{ {} }}", ports.join(", ")))
             .replace("$approved", APPROVED)

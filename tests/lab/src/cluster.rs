@@ -50,21 +50,25 @@ impl Cluster {
         if self.hosts.len() == 1 {
             return;
         }
-        let address = |host: Host| format!("--address={}:7440", host.ip());
-        // A lab uses the kernel of this machine.
-        let is_plain = is_lab() && FIRST.sh("unshare --net ip link add wg0 type wireguard").code != 0;
-        // Released versions have no mesh.
-        let has_mesh = FIRST.blixard(&["cluster", "mesh"]).code == 0;
-        let trust = if is_plain && has_mesh { "--trusted-network" } else { "" };
-        FIRST.sh(&format!("blixard cluster init {} {trust}", address(FIRST))).good();
+        self.init();
         for &host in &self.hosts[1..] {
             let token = FIRST.blixard(&["cluster", "token", "create"]).good();
-            host.blixard(&["join", token.trim(), &address(host)]).good();
+            host.blixard(&["join", token.trim(), &format!("--address={}:7440", host.ip())]).good();
         }
         if self.hosts.len() >= 3 {
             eventually("three hosts vote", || FIRST.get("/v1/cluster"), |all| !all["voters"][2].is_null());
         }
         self.on_all(|host| self.until_up(host));
+    }
+
+    /// Lets other hosts join host 0.
+    pub fn init(&self) {
+        // A lab uses the kernel of this machine.
+        let is_plain = is_lab() && FIRST.sh("unshare --net ip link add wg0 type wireguard").code != 0;
+        // Released versions have no mesh.
+        let has_mesh = FIRST.blixard(&["cluster", "mesh"]).code == 0;
+        let trust = if is_plain && has_mesh { "--trusted-network" } else { "" };
+        FIRST.sh(&format!("blixard cluster init --address={}:7440 {trust}", FIRST.ip())).good();
     }
 
     /// Imports the image `busybox` and a default kernel on host 0, unless the hosts started with them. Waits
@@ -82,7 +86,11 @@ impl Cluster {
             .good();
         // A kernel has three files. Only three hosts keep the image.
         let files = if self.hosts.len() <= 3 { 4 } else { 3 };
+        let members = FIRST.get("/v1/cluster")["nodes"].as_u64().unwrap();
         self.on_all(|host| {
+            if host.0 as u64 >= members {
+                return;
+            }
             host.until(&format!("[ $(ls {STATE}/agent/blobs | grep -vc incoming) -ge {files} ]"));
         });
     }

@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use blixard_api::cluster::JoinCluster;
+use blixard_api::cluster::{JoinCluster, Nat};
 use blixard_api::token::JoinToken;
 use clap::Args;
 
@@ -26,6 +26,12 @@ pub struct JoinOptions {
     pub token: String,
     #[command(flatten)]
     pub addresses: HostAddresses,
+    /// Other nodes cannot reach this host at an address, so connect it through relays and hole punching
+    ///
+    /// Without --address, a NAT gateway between this host and the cluster is detected. This option is for
+    /// other cases, such as a firewall that stays closed.
+    #[arg(long, conflicts_with = "address")]
+    pub behind_nat: bool,
 }
 
 /// `join`.
@@ -36,12 +42,22 @@ pub async fn join(context: &Context, options: JoinOptions) -> Result<u8, CliErro
         suggestion: "blixard cluster token create, on a node of the cluster".into(),
     })?;
     let address = options.addresses.address(token.addresses.first().copied().unwrap_or(OUTSIDE))?;
-    let HostAddresses { bind, timeout, .. } = options.addresses;
+    let HostAddresses { bind, timeout, address: named } = options.addresses;
+    let nat = if options.behind_nat { Some(Nat::Assume) } else { named.is_none().then_some(Nat::Detect) };
     let client = &context.client;
-    let admission = client.join_cluster(&JoinCluster { token: token.to_string(), address, bind }).await?;
-    until(timeout, "the node has joined, but has not received the state of the cluster yet", async || {
+    let admission =
+        client.join_cluster(&JoinCluster { token: token.to_string(), address, bind, nat }).await?;
+    let (address, late) = if admission.contacts.is_empty() {
+        (Some(address), "the node has joined, but has not received the state of the cluster yet")
+    } else {
+        context
+            .output
+            .note("this host is behind NAT: other hosts reach it through blixard-link, and it does not vote");
+        (None, "the node has joined, but the cluster has not reached it yet; blixard doctor shows the cause")
+    };
+    until(timeout, late, async || {
         let nodes = client.list_nodes().await.ok()?;
-        nodes.items.into_iter().find(|node| node.id == admission.node && node.address == Some(address))
+        nodes.items.into_iter().find(|node| node.id == admission.node && node.address == address)
     })
     .await?;
     show_status(context.output, &client.cluster().await?)?;

@@ -19,7 +19,10 @@ impl Options {
         setting_rules::check(self, reading);
         self.check_registries(reading);
         self.check_action_rates(reading);
-        if self.bind.is_some() && self.address.is_none() {
+        if self.bind.is_some()
+            && self.address.is_none()
+            && (self.behind_nat != Some(true) || self.join.is_none())
+        {
             reading.warn("bind is ignored, because address is not set");
         }
         if let Some(address) = self.address.filter(|one| one.ip().is_unspecified() || one.port() == 0) {
@@ -127,7 +130,11 @@ pub(super) fn gives_all_rights<C>(listen: &SocketAddr, _: &C) -> garde::Result {
 }
 
 pub(super) fn needs_address<C>(_: &str, _: &C) -> garde::Result {
-    Err(wrong("", "needs --address, so that other nodes can reach this one", "join together with address"))
+    Err(wrong(
+        "",
+        "needs --address, so that other nodes can reach this one",
+        "join together with address or behind-nat",
+    ))
 }
 
 pub(super) fn are_few<C>(resolvers: &[IpAddr], _: &C) -> garde::Result {

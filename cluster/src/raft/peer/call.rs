@@ -67,6 +67,8 @@ pub enum Question {
         /// Revision of the suspicion that the voter must have applied.
         suspicion: u64,
     },
+    /// Asks for what `blixard-link` must know, with the revision that it is from. Needs `NAT_LEVEL`.
+    Links,
     /// Another question, which belongs to a trace. Needs
     /// `CONTROL_LEVEL`.
     Traced {
@@ -92,6 +94,7 @@ impl Question {
             Self::Connected => "connected",
             Self::Reach(_) => "reach",
             Self::Unanswered { .. } => "unanswered",
+            Self::Links => "links",
             Self::Traced { question, .. } => question.name(),
         }
     }

@@ -28,6 +28,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
+use blixard_link_api::Directory;
 use blixard_util::locks::ignore_poison;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -36,7 +37,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use self::call::Caller;
 use super::Consensus;
 use super::replica::Replica;
-use crate::auth::tls::{GREETED_PEER, Tls};
+use crate::auth::tls::{CONNECT_MAX, GREETED_PEER, Tls};
 use crate::auth::vouch::PeerCertificate;
 use crate::state::NodeId;
 use crate::state::level::ACCESS_LEVEL;
@@ -113,7 +114,7 @@ pub struct Peers {
 impl Dialer {
     /// The address that a member has announced, or else `known`, its address in the Raft membership.
     fn address(&self, node: NodeId, known: Option<&str>) -> io::Result<SocketAddr> {
-        let said = self.replica.state().node(node).and_then(|record| record.address);
+        let said = self.replica.state().node(node).and_then(|record| record.contact());
         said.or_else(|| known?.parse().ok()).ok_or_else(|| {
             let text = format!("the address of node {node} is not known");
             io::Error::new(io::ErrorKind::AddrNotAvailable, text)
@@ -185,6 +186,15 @@ impl Consensus {
         let mut stream = self.peers.dialer.connect(node, None).await?;
         frame::write(&mut stream, frame::Kind::Requests, 0, &[]).await?;
         Ok(stream)
+    }
+
+    /// Asks a member for the directory of links, and for the revision that it is from.
+    pub(crate) async fn ask_for_links(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+    ) -> io::Result<(u64, Directory)> {
+        self.peers.caller(node, Some(&address.to_string())).ask(&call::Question::Links, CONNECT_MAX).await
     }
 
     /// Opens a connection to another member. The first frame says what it is for.

@@ -408,6 +408,10 @@ impl PeerServer {
                 suspicion,
                 self.consensus.clock().boottime_ms(),
             )),
+            Question::Links => {
+                let state = self.consensus.replica().state();
+                serde_json::to_vec(&(state.revision(), crate::link::directory::of(&state)))
+            }
             Question::Traced { .. } => return Err(failed("a question has two traces".into())),
         };
         Ok(answer?)

@@ -88,7 +88,7 @@ fn view(state: &State) -> MeshView {
         let is_up = node.offer.status == NodeStatus::Up;
         MeshNode {
             name: node.name.clone(),
-            endpoint: node.endpoint(),
+            endpoint: node.endpoint().filter(|_| !node.is_behind_nat()),
             address: state.mesh_spec(node.id).map(|mesh| mesh.address(mesh.index).into()),
             edge: state.is_edge(node.id),
             in_mesh: is_up && state.is_in_mesh(node.id),
@@ -190,6 +190,12 @@ impl From<MeshRefusal> for Failure {
                 "publish another port, or move the tunnels: blixard cluster mesh --help"
             }
             MeshRefusal::MixedFamilies => "give all nodes addresses of one kind, or keep the mesh encrypted",
+            MeshRefusal::NatNeedsEncryption => "blixard cluster mesh --encrypted",
+            MeshRefusal::LinkPortTaken(_) => {
+                "find it with blixard ps or blixard cluster mesh, and use another"
+            }
+            MeshRefusal::LinkPort(_) => "name another port",
+            MeshRefusal::LastReachable => "add a node that has an address first, or remove the others",
         })
     }
 }

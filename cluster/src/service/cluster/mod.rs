@@ -4,16 +4,18 @@ mod authority_key;
 mod identity_change;
 mod mesh;
 
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use blixard_api::cluster::{
-    Admission, Applicant, Authorities, ClusterStatus, DownLimit, InitCluster, JoinCluster, RaiseLevel,
-    TransferLeader,
+    Admission, Applicant, ApplicantLink, Authorities, ClusterStatus, DownLimit, InitCluster, JoinCluster,
+    Nat, RaiseLevel, TransferLeader,
 };
 use blixard_api::mesh::UpdateMesh;
 use blixard_api::token::JoinToken;
 use blixard_api::{check_name, endpoint};
 use http::StatusCode;
+use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use super::options::Freshness;
@@ -24,6 +26,9 @@ use crate::auth::identity::{new_key, public_key};
 use crate::auth::{AuthError, sha256_hex, vouch};
 use crate::clock;
 use crate::errors::chain;
+use crate::link::key::LinkKey;
+use crate::link::{directory, reach};
+use crate::state::level::NAT_LEVEL;
 use crate::state::{
     Answer, Command, Expected, Key, MemberCommand, NodeFacts, NodeStatus, Refusal, Resource, feature_level,
 };
@@ -111,7 +116,7 @@ async fn found(
             return Err(Failure::conflict("other nodes can already join this one")
                 .suggest("create a join token: blixard cluster token create"));
         }
-        None => check_address(wanted.address, bind).await?,
+        None => drop(check_address(wanted.address, bind).await?),
     }
     if wanted.trusted_network {
         let command =
@@ -125,18 +130,14 @@ async fn found(
     Ok((revision, api.status()))
 }
 
-async fn check_address(address: std::net::SocketAddr, bind: std::net::SocketAddr) -> Result<(), Failure> {
+async fn check_address(address: SocketAddr, bind: SocketAddr) -> Result<TcpListener, Failure> {
     if address.ip().is_unspecified() || address.port() == 0 {
         let text = "must be an address and port by which other hosts reach this one";
         return Err(Failure::field("address", "bad_format", text));
     }
     // Check this now, while the node still works, and not after its restart.
-    match tokio::net::TcpListener::bind(bind).await {
-        Ok(_) => Ok(()),
-        Err(error) => {
-            Err(Failure::field("address", "bad_format", format!("cannot listen at {bind}: {error}")))
-        }
-    }
+    let failed = |error| Failure::field("address", "bad_format", format!("cannot listen at {bind}: {error}"));
+    TcpListener::bind(bind).await.map_err(failed)
 }
 
 /// The digest of the join token that the caller has shown.
@@ -144,6 +145,23 @@ fn join_token(cx: &Context) -> Result<String, Failure> {
     let secret = cx.conditions.join_secret.as_ref();
     let secret = secret.ok_or_else(|| Failure::unauthenticated("the secret of a join token is needed"))?;
     Ok(sha256_hex(secret.as_bytes()))
+}
+
+/// The key of an applicant's link, if it is behind NAT.
+async fn link_of(cx: &Context, applicant: &Applicant) -> Result<Option<String>, Failure> {
+    let Some(link) = &applicant.link else { return Ok(None) };
+    if authority::public_key_bytes(&link.key).is_none() {
+        return Err(Failure::field("link.key", "bad_format", "64 hexadecimal digits are needed"));
+    }
+    if !reach::is_behind_nat(applicant, cx.sender.address).await {
+        return Ok(None);
+    }
+    cx.api.catch_up().await?;
+    if cx.api.feature_level() < NAT_LEVEL {
+        let text = format!("its host is behind NAT, which needs the feature level {NAT_LEVEL}");
+        return Err(Failure::conflict(text).suggest("upgrade all nodes, then: blixard cluster raise-level"));
+    }
+    Ok(Some(link.key.clone()))
 }
 
 impl Operation for endpoint::AdmitNode {
@@ -170,9 +188,11 @@ impl Operation for endpoint::AdmitNode {
                 "at most 64 labels with keys and values of up to 63 characters are allowed",
             ));
         }
+        let link_key = link_of(cx, &applicant).await?;
         let facts = NodeFacts {
             name: applicant.name,
-            address: Some(applicant.address),
+            address: link_key.is_none().then_some(applicant.address),
+            link_key,
             public_key: Some(applicant.public_key),
             labels: applicant.labels,
             version: applicant.version.chars().take(64).collect(),
@@ -211,7 +231,9 @@ impl Operation for endpoint::AdmitNode {
         let endorsements = endorsements.map_err(|error| auth_failure(&error))?;
         let certificate =
             authority::certify_vouched(&trust, node.id, key, clock::now_ms(), NODE_VALID, &endorsements);
+        let contacts = || directory::contacts(&api.consensus.replica().state(), api.consensus.node());
         let admission = Admission {
+            contacts: node.is_behind_nat().then(contacts).unwrap_or_default(),
             node: node.id,
             cluster: trust.cluster.clone(),
             certificate_pem: certificate.map_err(|error| auth_failure(&error))?,
@@ -350,7 +372,11 @@ async fn join_other(
                 .suggest("remove them first: blixard rm NAME"));
         }
     }
-    check_address(wanted.address, bind).await?;
+    let local = wanted.bind.unwrap_or((Ipv4Addr::LOCALHOST, wanted.address.port()).into());
+    let listener =
+        check_address(wanted.address, if wanted.nat == Some(Nat::Assume) { local } else { bind }).await?;
+    let link = |nat| LinkKey::load(&api.folder).map(|key| ApplicantLink { nat, key: key.public });
+    let link = wanted.nat.map(link).transpose().map_err(|error| auth_failure(&error))?;
     let (key_pem, _) = new_key().map_err(|error| auth_failure(&error))?;
     let public = public_key(&key_pem).map_err(|error| auth_failure(&error))?;
     let applicant = Applicant {
@@ -360,8 +386,13 @@ async fn join_other(
         labels: api.labels.clone(),
         version: env!("CARGO_PKG_VERSION").into(),
         feature_level: feature_level(),
+        link,
     };
-    let admission = join(&token, &applicant).await.map_err(|error| match error.refusal() {
+    let admission = tokio::select! {
+        admission = join(&token, &applicant) => admission,
+        never = reach::show(listener, &applicant.public_key) => match never {},
+    };
+    let admission = admission.map_err(|error| match error.refusal() {
         Some(refusal) => {
             let failure =
                 Failure::denied(format!("the cluster refuses this node: {}", refusal.error.message));
@@ -369,7 +400,9 @@ async fn join_other(
         }
         None => Failure::unavailable(format!("cannot reach the cluster: {}", chain(&error))),
     })?;
-    let keys = admitted(&admission, key_pem, wanted.address, bind);
+    // The address of a host behind NAT may be its own only until its next DHCP lease.
+    let (address, bind) = if admission.contacts.is_empty() { (wanted.address, bind) } else { (local, local) };
+    let keys = admitted(&admission, key_pem, address, bind);
     keys.store_next(&api.folder).map_err(|error| auth_failure(&error))?;
     Ok((0, admission))
 }

@@ -28,7 +28,7 @@ impl Operation for endpoint::ListNodes {
     async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<Page<NodeView>> {
         let api = &cx.api;
         api.at_least(freshness).await?;
-        let roles = Roles::of(&api.consensus);
+        let roles = Roles::of(&api.consensus).with_paths(&api.local);
         let page = roles.page(&api.consensus.replica().state());
         Ok(Reply::at(page.revision, page))
     }
@@ -40,7 +40,7 @@ impl Operation for endpoint::GetNode {
     async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<NodeView> {
         let api = &cx.api;
         api.at_least(freshness).await?;
-        let roles = Roles::of(&api.consensus);
+        let roles = Roles::of(&api.consensus).with_paths(&api.local);
         let state = api.consensus.replica().state();
         let node = state.node_named(&cx.name).ok_or_else(|| no_node(&cx.name))?;
         Ok(conditions::read_answer(&state, &Resource::Node(node.id), roles.view(&state, node)))

@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::Page;
-use blixard_api::cluster::{NodeRole, NodeRoom, NodeState, NodeView};
+use blixard_api::cluster::{NodePath, NodeRole, NodeRoom, NodeState, NodeView};
 use blixard_api::vm::Desired;
+use blixard_link_api::Path;
 
 use crate::drain::Drain;
+use crate::host::local::Local;
 use crate::raft::Consensus;
 use crate::scheduler::Size;
 use crate::state::{NodeId, NodeRecord, NodeStatus, State};
@@ -22,13 +24,22 @@ pub(in crate::service) struct Roles {
     /// Milliseconds since each member last answered the leader.
     heard: BTreeMap<NodeId, u64>,
     now_ms: u64,
+    paths: BTreeMap<NodeId, NodePath>,
 }
 
 impl Roles {
     /// Call this once for a request, before the state is locked. On the leader it visits every member.
     pub(in crate::service) fn of(consensus: &Consensus) -> Self {
         let (voters, heard) = consensus.standing();
-        Self { leader: consensus.leader_id(), voters, heard, now_ms: consensus.clock().now_ms() }
+        let now_ms = consensus.clock().now_ms();
+        Self { leader: consensus.leader_id(), voters, heard, now_ms, paths: BTreeMap::new() }
+    }
+
+    /// Adds the paths of this host's link. A watch has none, because they change without an event.
+    pub(in crate::service) fn with_paths(self, local: &Local) -> Self {
+        let shown = |path| if path == Path::Direct { NodePath::Direct } else { NodePath::Relayed };
+        let paths = local.link_report().unwrap_or_default().paths;
+        Self { paths: paths.into_iter().map(|(node, path)| (node, shown(path))).collect(), ..self }
     }
 
     /// The views of all nodes.
@@ -51,6 +62,8 @@ impl Roles {
                 NodeRole::Learner
             },
             address: node.address,
+            behind_nat: node.is_behind_nat(),
+            path: self.paths.get(&node.id).copied(),
             labels: node.all_labels(),
             cordoned: node.cordoned,
             draining: node.offer.drain_grace_ms.is_some(),
@@ -103,7 +116,8 @@ mod tests {
         let capacity = Capacity { cpus: 8, memory_mib: 8192, disk_mib: 100_000, arch: Default::default() };
         let build = |nodes: u64| {
             let heard = (1..=nodes).map(|node| (node, node)).collect();
-            let roles = Roles { leader: Some(1), voters: [1, 2, 3].into(), heard, now_ms: 0 };
+            let roles =
+                Roles { leader: Some(1), voters: [1, 2, 3].into(), heard, now_ms: 0, paths: BTreeMap::new() };
             let state = Cluster::crowded(nodes, 8, capacity, |_| ()).state;
             let items = roles.page(&state).items;
             assert_eq!(items.len() as u64, nodes);

@@ -115,6 +115,9 @@ impl State {
         if facts.feature_level < cluster.feature_level {
             return Err(Refusal::Level { needs: cluster.feature_level, has: facts.feature_level });
         }
+        if facts.address.is_none() && facts.link_key.is_some() {
+            self.check_nat()?;
+        }
         let (id, removed_plans) = (cluster.next_node, cluster.removed_plans);
         self.cluster.edit(()).ok_or(Refusal::NoToken)?.next_node = id.saturating_add(1);
         self.join_tokens.remove(token);
@@ -153,12 +156,14 @@ impl State {
     /// The record of a node that can be removed.
     ///
     /// # Errors
-    /// It is unknown or the only one, or it has VMs or volumes that no other node can take over.
+    /// It is unknown or the only one with an address, or it has VMs or volumes that no other node can take
+    /// over.
     pub fn removable_node(&self, node: NodeId) -> Result<NodeRecord, Refusal> {
         let record = self.known_node(node)?;
         if self.nodes.len() == 1 {
             return Err(Refusal::LastNode);
         }
+        self.check_reachable_without(node)?;
         let staying =
             self.vms_on(node).filter(|vm| vm.desired != Desired::Gone && self.heir_of_vm(vm).is_none());
         in_use(staying.map(|vm| User::Vm(vm)))?;

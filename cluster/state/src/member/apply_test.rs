@@ -15,6 +15,7 @@ fn facts(name: &str, key: &str) -> NodeFacts {
         name: name.into(),
         address: Some("192.0.2.1:7440".parse().unwrap()),
         public_key: Some(key.into()),
+        link_key: None,
         labels: [("zone".to_owned(), "a".to_owned())].into(),
         version: "1".into(),
         feature_level: LEVEL,

@@ -60,6 +60,7 @@ fn join(token: &str, key: &str) -> Command {
         name: key.into(),
         address: None,
         public_key: Some(key.into()),
+        link_key: None,
         labels: BTreeMap::new(),
         version: "1".into(),
         feature_level: crate::feature_level(),

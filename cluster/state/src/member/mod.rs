@@ -202,6 +202,10 @@ pub struct NodeFacts {
     /// Its public key (Ed25519), hexadecimal.
     #[serde(default)]
     pub public_key: Option<String>,
+    /// The public key of its `blixard-link` (Ed25519), hexadecimal. A node with this key and without an
+    /// address is behind NAT. Absent below [`NAT_LEVEL`](crate::level::NAT_LEVEL).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub link_key: Option<String>,
     /// Labels that describe its location and kind, such as `zone` and `rack`.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,

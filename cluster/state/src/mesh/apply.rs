@@ -81,6 +81,7 @@ impl State {
         if let Some(port) = mesh.ports().into_iter().find(|port| self.publishes_udp(*port)) {
             return Err(MeshRefusal::PortTaken(port));
         }
+        mesh.ports().into_iter().try_for_each(|port| self.check_link_ports(port, port))?;
         let families: BTreeSet<bool> =
             self.nodes().filter_map(|node| Some(node.endpoint()?.is_ipv4())).collect();
         if !mesh.encrypted && families.len() > 1 { Err(MeshRefusal::MixedFamilies) } else { Ok(()) }
@@ -121,8 +122,9 @@ impl State {
     /// Refuses to publish a port of the tunnels.
     ///
     /// # Errors
-    /// [`MeshRefusal::TunnelPort`].
+    /// [`MeshRefusal::TunnelPort`], [`MeshRefusal::LinkPort`].
     pub fn check_mesh_ports(&self, port: &Port) -> Result<(), Refusal> {
+        self.check_link_ports(port.host, port.last_host())?;
         match self.mesh_ports(port.protocol).find(|own| (port.host..=port.last_host()).contains(own)) {
             Some(own) => Err(MeshRefusal::TunnelPort(own).into()),
             None => Ok(()),

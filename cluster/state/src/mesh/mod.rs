@@ -2,6 +2,7 @@
 
 mod apply;
 pub(crate) mod edges;
+mod nat;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -169,6 +170,18 @@ pub enum MeshRefusal {
     /// One VXLAN device sends over one version of IP.
     #[error("some nodes have IPv4 addresses and others IPv6 addresses, which a trusted network cannot mix")]
     MixedFamilies,
+    /// The link has only IPv4 addresses on a host, and one VXLAN device sends over one version of IP.
+    #[error("a trusted network with IPv6 addresses cannot have hosts behind NAT")]
+    NatNeedsEncryption,
+    /// The links need a port that is in use.
+    #[error("hosts behind NAT need the port {0} on all hosts, but it is published or belongs to the tunnels")]
+    LinkPortTaken(u16),
+    /// The links have this port.
+    #[error("the port {0} belongs to the connections to hosts behind NAT")]
+    LinkPort(u16),
+    /// No voter would be left.
+    #[error("all other nodes are behind NAT, so none of them can vote or relay")]
+    LastReachable,
 }
 
 impl From<MeshRefusal> for Refusal {
@@ -180,7 +193,7 @@ impl From<MeshRefusal> for Refusal {
 impl NodeRecord {
     /// The address to which other hosts send the packets of tunnels.
     pub fn endpoint(&self) -> Option<IpAddr> {
-        self.address.map(|address| address.ip().to_canonical())
+        self.contact().map(|address| address.ip().to_canonical())
     }
 }
 

@@ -34,6 +34,9 @@ pub struct NodeRecord {
     /// Its public key (Ed25519), hexadecimal.
     #[serde(default)]
     pub public_key: Option<String>,
+    /// See [`NodeFacts::link_key`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub link_key: Option<String>,
     /// Labels that describe its location and kind, such as `zone` and `rack`.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
@@ -96,6 +99,7 @@ impl NodeRecord {
             plan_generation: 0,
             address: None,
             public_key: None,
+            link_key: None,
             labels: BTreeMap::new(),
             version: String::new(),
             feature_level: FIRST_LEVEL,
@@ -142,6 +146,7 @@ impl NodeRecord {
                 name,
                 address,
                 public_key,
+                link_key,
                 labels,
                 version,
                 feature_level,
@@ -154,7 +159,7 @@ impl NodeRecord {
                 offer,
             } = node;
             let facts = (id, name, address, public_key, labels, version, feature_level, trust_version);
-            (facts, cordoned, joined_with, joined_at_ms, plan_base, lease_generation, offer)
+            (facts, link_key, cordoned, joined_with, joined_at_ms, plan_base, lease_generation, offer)
         }
         rest(self) == rest(other)
     }
@@ -164,6 +169,7 @@ impl NodeRecord {
         self.name.clone_from(&facts.name);
         self.address = facts.address;
         self.public_key.clone_from(&facts.public_key);
+        self.link_key.clone_from(&facts.link_key);
         self.labels.clone_from(&facts.labels);
         self.version.clone_from(&facts.version);
         self.feature_level = facts.feature_level;
@@ -183,6 +189,7 @@ impl NodeRecord {
             name: self.name.clone(),
             address: self.address,
             public_key: self.public_key.clone(),
+            link_key: self.link_key.clone(),
             labels: self.labels.clone(),
             version: self.version.clone(),
             feature_level: self.feature_level,

@@ -18,6 +18,7 @@ fn join(cluster: &mut Cluster, name: &str) -> NodeId {
         name: name.into(),
         address: Some("192.0.2.1:7440".parse().unwrap()),
         public_key: Some(name.into()),
+        link_key: None,
         labels: Default::default(),
         version: "1".into(),
         feature_level: crate::feature_level(),

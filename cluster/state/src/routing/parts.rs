@@ -79,7 +79,7 @@ impl Host<'_> {
     }
 
     fn peer(&self, node: NodeId) -> Option<PeerSpec> {
-        self.state.peer_spec(node).filter(|_| node != self.node && self.has_peers())
+        self.state.peer_spec_from(self.node, node).filter(|_| node != self.node && self.has_peers())
     }
 
     fn network(&self, network: &NetworkRecord) -> Part {

@@ -179,7 +179,7 @@ function Details({ node }: { node: NodeView }) {
       <Facts
         facts={[
           ["Role", node.role],
-          ["Address", node.address && <code>{node.address}</code>],
+          ["Address", node.behind_nat ? "Behind NAT" : node.address && <code>{node.address}</code>],
           ["Version", `${node.version}, feature level ${node.feature_level}`],
           ["Labels", labels.length > 0 && <code>{labels.join("\n")}</code>],
           ["Assigned", <NodeMeters key="meters" node={node} />],

@@ -12,11 +12,12 @@ use crate::enclosure::{FOLDER, lock};
 use crate::options::{Options, Stage};
 use crate::{mounts, output};
 
-const UNDER_TEST: [&str; 8] = [
+const UNDER_TEST: [&str; 9] = [
     "blixard",
     "blixard-agent",
     "blixard-backup",
     "blixard-init",
+    "blixard-link",
     "blixard-names",
     "blixard-netd",
     "blixard-node",

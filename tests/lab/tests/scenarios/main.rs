@@ -18,6 +18,7 @@ mod mishaps;
 mod mounts;
 mod move_faults;
 mod moves;
+mod nat;
 mod networks;
 mod partitions;
 mod paths;
@@ -76,6 +77,7 @@ const ALL: &[&[Scenario]] = &[
     secrets::ALL,
     sharing::ALL,
     sites::ALL,
+    nat::ALL,
     sizes::ALL,
     suspension::ALL,
     systemd::ALL,

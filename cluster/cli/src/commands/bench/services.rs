@@ -9,7 +9,7 @@ use super::results::ServiceUse;
 /// The program of the node.
 pub const NODE: &str = "blixard-node";
 const AGENT: &str = "blixard-agent";
-const PROGRAMS: [&str; 5] = [NODE, AGENT, "blixard-netd", "blixard-names", "blixard-rbd"];
+const PROGRAMS: [&str; 6] = [NODE, AGENT, "blixard-link", "blixard-netd", "blixard-names", "blixard-rbd"];
 /// Processes of the agent's program that work for one VM.
 const HELPERS: [&str; 2] = ["blixard-share", "blixard-archive"];
 

@@ -255,12 +255,17 @@ fn table(nodes: &[NodeView], wide: bool) -> String {
     if wide {
         head.extend(["ID", "LEVEL", "CPUS", "MEMORY", "DISK", "LABELS", "HEARD"]);
     }
+    let has_paths = nodes.iter().any(|node| node.behind_nat);
+    head.extend(has_paths.then_some("PATH"));
     let mut table = Table::new(&head);
     for node in nodes {
         let mut row = vec![
             node.name.clone(),
             node.role.to_string(),
-            node.address.map(|address| address.to_string()).unwrap_or_default(),
+            match node.address {
+                None if node.behind_nat => "NAT".into(),
+                address => address.map(|address| address.to_string()).unwrap_or_default(),
+            },
             node.status.to_string(),
             node.vms.to_string(),
             if node.draining {
@@ -279,6 +284,7 @@ fn table(nodes: &[NodeView], wide: bool) -> String {
             row.extend(fill(&node.used, node.room.as_ref()));
             row.extend([labels.join(","), heard]);
         }
+        row.extend(has_paths.then(|| node.path.map(|path| path.to_string()).unwrap_or_default()));
         table.row(row);
     }
     table.render()
@@ -306,6 +312,8 @@ mod tests {
     #[test]
     fn the_table_shows_the_leader_and_which_nodes_accept_vms() {
         let node = NodeView {
+            behind_nat: false,
+            path: None,
             name: "a".into(),
             id: 1,
             role: NodeRole::Leader,
