@@ -148,7 +148,9 @@ in
       allowedUDPPorts = [ 18053 ];
     };
     # The tunnels between hosts, and the probes of nodes inside them.
-    networking.firewall.allowedUDPPorts = [ 4797 4798 ];
+    # blixard-link listens at 18055 and 18056 while the cluster has hosts behind NAT.
+    networking.firewall.allowedUDPPorts = [ 4797 4798 18055 18056 ];
+    networking.firewall.allowedTCPPorts = [ 18055 ];
     networking.firewall.interfaces.bxm = {
       allowedTCPPorts = [ 18054 ];
       allowedUDPPorts = [ 18054 ];

@@ -10,7 +10,7 @@
   };
   testScript = ''
     host.wait_for_unit("multi-user.target")
-    for unit in ["netd.socket", "rbd.socket", "names.service", "guard.service", "agent.service", "node.service", "guests.service"]:
+    for unit in ["netd.socket", "link.socket", "rbd.socket", "names.service", "guard.service", "agent.service", "node.service", "guests.service"]:
         host.wait_for_unit(f"blixard-{unit}")
     host.wait_until_succeeds("blixard ps")
     # netd creates this bridge only after nft has accepted the packet filter.

@@ -6,7 +6,7 @@ set -eu
 source=$(cd "$(dirname "$0")/.." && pwd)
 mkdir -p "$1"
 cd "$1"
-commands=$(sed -n '/^export CC_x86/,/ blixard-init$/p' "$source/README.md")
+commands=$(sed -n '/^export CC_x86/,/ blixard-rbd$/p' "$source/README.md")
 [ -n "$commands" ] || { echo "README.md has no commands for cargo install" >&2; exit 1; }
 export CARGO_INSTALL_ROOT="$PWD" CARGO_TARGET_DIR="$PWD/build" URL="file://$source"
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_STRIP=true

@@ -12,8 +12,8 @@ sh tests/prerequisites.sh check
     grep -rlIZE --exclude-dir=target --exclude-dir=node_modules --exclude-dir=.git --exclude='*.md' --exclude='*.rs' \
         '^(#!.*[/ ](ba)?sh$|# shellcheck shell=)' .
 } | sort -zu | xargs -0 -r shellcheck
-flake8 --max-line-length 110 tests/ceph tests/docker tests/mesh
-mypy --strict --cache-dir target/mypy tests/ceph tests/docker tests/mesh
+flake8 --max-line-length 110 tests/ceph tests/docker tests/mesh bench/slow-link.py
+mypy --strict --cache-dir target/mypy tests/ceph tests/docker tests/mesh bench/slow-link.py
 sh tests/manual.sh check
 sh tests/prerequisites.sh console
 npm --prefix cluster/ui ci --loglevel=error --no-audit --no-fund

@@ -44,7 +44,7 @@ sha256sum /etc/blixard/*.toml >/tmp/settings
 install_package "$1"
 sha256sum --quiet -c /tmp/settings || fail "the installation changed settings"
 [ -e /etc/blixard/netd.env ] || fail "the installation did not create missing settings"
-for unit in netd.socket rbd.socket names.service guard.service agent.service node.service; do
+for unit in netd.socket link.socket rbd.socket names.service guard.service agent.service node.service; do
     systemctl is-active -q "blixard-$unit" || fail "blixard-$unit does not run after the installation"
     systemctl is-enabled -q "blixard-$unit" || fail "blixard-$unit will not start at the next boot"
 done

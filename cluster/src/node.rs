@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use self::config::Config;
 use self::damaged::{member_addresses, rebuild_state, remove_folder};
 pub use self::error::NodeError;
-use self::first_start::{JOIN_KEY, begin, join_at_start, trust_network};
+use self::first_start::{JOIN_KEY, begin, join_at_start, refuse_behind_nat, take_address, trust_network};
 use crate::admission::create_authority;
 use crate::auth::identity::Keys;
 use crate::auth::local::warn_of_unknown;
@@ -85,6 +85,9 @@ enum RestartReason {
 /// # Errors
 /// See [`NodeError`].
 pub async fn run(config: Config, stop: CancellationToken, ready: impl FnOnce()) -> Result<(), NodeError> {
+    if config.restore.restore || config.force_new_cluster {
+        refuse_behind_nat(&config)?;
+    }
     if config.restore.restore || config.restore.list_backups {
         return Box::pin(restore::run(&config))
             .await
@@ -165,9 +168,7 @@ async fn start<S: Storage>(
         std::fs::remove_file(config.state.join(JOIN_KEY)).ok();
         keys = Some(joined);
     }
-    if let (Some(keys), Some((address, bind))) = (&mut keys, config.address) {
-        (keys.identity.address, keys.identity.bind) = (address, bind);
-    }
+    keys.iter_mut().for_each(|keys| take_address(config, &mut keys.identity));
     let tls = keys.map(Tls::new).transpose()?;
     let opened = async {
         let opening = Opening {
@@ -357,6 +358,7 @@ async fn start<S: Storage>(
             local: Arc::clone(&api.local),
             identity: tls.identity(),
             seed: key.seed.clone(),
+            addresses: config.join.iter().flat_map(|token| token.addresses.clone()).collect(),
             folder: config.state.clone(),
             socket: config.agent.with_file_name("link.sock"),
         };

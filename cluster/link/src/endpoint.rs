@@ -7,19 +7,17 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blixard_link_api::{DIRECT_PORT, Plan, RELAY_PORT, Seed};
-use iroh::endpoint::{Incoming, QuicTransportConfig, presets};
+use iroh::endpoint::{Incoming, IncomingAddr, QuicTransportConfig, presets};
 use iroh::{Endpoint, NetReportConfig, RelayConfig, RelayMode, SecretKey, Watcher};
 use iroh_relay::RelayQuicConfig;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::names;
-use crate::peer::Peers;
+use crate::peer::{Peers, Traffic};
+use crate::strangers::{self, Strangers};
 use crate::trust::Members;
 
-/// The protocol between links, with its version.
-pub const PROTOCOL: &[u8] = b"blixard-link/1";
 /// A connection from which nothing arrives for this long ends, and the next packet opens another one.
 const IDLE_MAX: Duration = Duration::from_secs(6);
 const KEEPALIVE: Duration = Duration::from_secs(1);
@@ -27,8 +25,8 @@ const KEEPALIVE: Duration = Duration::from_secs(1);
 const STREAMS_MAX: u32 = 4096;
 /// Bytes that one host may send before the node has read them.
 const UNREAD_MAX: u32 = 64 << 20;
-/// Handshakes at a time. Anybody can begin one.
-const HANDSHAKES_MAX: usize = 256;
+/// Bytes of packets that may wait for the line. More would only add delay.
+const QUEUE_BYTES: usize = 256 << 10;
 /// Time without a relay after which another one is chosen. iroh by itself waits for about 25 s.
 const HOMELESS_MAX: Duration = Duration::from_secs(4);
 /// How long other hosts get to confirm the end of their connections.
@@ -90,6 +88,7 @@ impl Bound {
             .default_path_keep_alive_interval(KEEPALIVE)
             .max_concurrent_bidi_streams(STREAMS_MAX.into())
             .max_concurrent_uni_streams(0_u32.into())
+            .datagram_send_buffer_size(QUEUE_BYTES)
             .receive_window(UNREAD_MAX.into());
         let mut probes = NetReportConfig::default();
         probes.captive_portal_check = false;
@@ -101,10 +100,10 @@ impl Bound {
                 .copied()
                 .find(|source| place.public.is_some_and(|public| public.is_ipv4() == source.is_ipv4())),
         );
-        // This preset has no relays and no lookup of addresses. The others contact the servers of iroh's maker.
+        // The other presets would contact the servers of iroh's maker.
         let mut builder = Endpoint::builder(presets::Minimal)
             .secret_key(SecretKey::from_bytes(&place.seed.0))
-            .alpns(vec![PROTOCOL.to_vec()])
+            .alpns(Traffic::ALL.map(|traffic| traffic.protocol().to_vec()).into())
             .transport_config(transport.build())
             .net_report_config(probes)
             .dns_resolver(names::resolver(own))
@@ -156,7 +155,8 @@ impl Bound {
     }
 
     pub async fn close(self) {
-        tokio::time::timeout(CLOSE_MAX, self.endpoint.close()).await.ok();
+        let endpoint = self.endpoint;
+        tokio::time::timeout(CLOSE_MAX, tokio::spawn(async move { endpoint.close().await })).await.ok();
     }
 }
 
@@ -164,24 +164,34 @@ fn relay_config(address: IpAddr) -> Option<RelayConfig> {
     Some(RelayConfig::new(names::url(address)?, Some(RelayQuicConfig::new(RELAY_PORT))))
 }
 
+/// A first connection always comes through a relay, which has admitted its caller. iroh keeps a record of
+/// each key that completes a handshake, so a stranger must not get that far.
 async fn accept(endpoint: Endpoint, peers: Peers) {
-    let room = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    let unproven = Strangers::default();
     while let Some(incoming) = endpoint.accept().await {
-        // A forged sender cannot answer a retry, so it takes no place when there are few left.
-        if room.available_permits() < HANDSHAKES_MAX / 2 && !incoming.remote_addr_validated() {
-            incoming.retry().ok();
-        } else if let Ok(place) = Arc::clone(&room).try_acquire_owned() {
-            let peers = peers.clone();
-            tokio::spawn(async move {
-                greet(incoming, &peers).await;
-                drop(place);
-            });
-        }
+        let visit = match incoming.remote_addr() {
+            IncomingAddr::Relay { .. } => None,
+            IncomingAddr::Ip(from) => {
+                match peers.have_path_to(from).then(|| unproven.admit(from.ip())).flatten() {
+                    None => {
+                        incoming.ignore();
+                        continue;
+                    }
+                    visit => visit,
+                }
+            }
+            _ => continue,
+        };
+        let peers = peers.clone();
+        tokio::spawn(async move {
+            greet(incoming, &peers).await;
+            drop(visit);
+        });
     }
 }
 
 async fn greet(incoming: Incoming, peers: &Peers) {
-    let Ok(Ok(connection)) = tokio::time::timeout(IDLE_MAX, incoming).await else { return };
+    let Ok(Ok(connection)) = tokio::time::timeout(strangers::TIME_MAX, incoming).await else { return };
     match peers.get(connection.remote_id().as_bytes()) {
         Some(peer) => peer.adopt(connection),
         None => connection.close(0_u32.into(), b"not a member of this cluster"),

@@ -1,11 +1,12 @@
 //! Keeps relay, endpoint and peers as the newest plan wants them, and tries again what has failed.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_link_api::{Member, Plan, Report, Request};
+use blixard_link_api::{Key, Member, Plan, Report, Request};
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
@@ -54,7 +55,7 @@ struct Link {
     targets: watch::Sender<Targets>,
     relay: Option<Relay>,
     bound: Option<Bound>,
-    forwarded: BTreeMap<u64, (Member, Arc<Peer>)>,
+    forwarded: BTreeMap<u64, (Key, Arc<Peer>)>,
     peers: Peers,
     problems: Vec<String>,
 }
@@ -83,7 +84,8 @@ impl Link {
         let is_linked = |(node, member): &(&u64, &Member)| {
             **node != plan.node && (is_behind_nat || member.address.is_none())
         };
-        let wanted = plan.directory.members.iter().filter(is_linked).collect();
+        let wanted =
+            plan.directory.members.iter().filter(is_linked).map(|(node, it)| (*node, it.key)).collect();
         problems.extend(self.forward(&wanted).await.err().map(|error| format!("{error:#}")));
         for problem in problems.iter().filter(|problem| !self.problems.contains(problem)) {
             tracing::warn!("{problem}");
@@ -115,26 +117,24 @@ impl Link {
     }
 
     /// Returns the last error. The other peers work without that one.
-    async fn forward(&mut self, wanted: &BTreeMap<&u64, &Member>) -> anyhow::Result<()> {
+    async fn forward(&mut self, wanted: &BTreeMap<u64, Key>) -> anyhow::Result<()> {
         let Some(bound) = &self.bound else { return Ok(()) };
-        let is_obsolete = |node: &u64, (old, _): &mut (Member, Arc<Peer>)| {
-            wanted.get(node).is_none_or(|new| (new.key, new.address) != (old.key, old.address))
-        };
-        let obsolete: Vec<_> = self.forwarded.extract_if(.., is_obsolete).collect();
+        let obsolete: Vec<_> =
+            self.forwarded.extract_if(.., |node, (key, _)| wanted.get(node) != Some(key)).collect();
+        self.peers.replace(self.forwarded.values().cloned().collect());
         for (_, (_, peer)) in obsolete {
             peer.stop().await;
         }
         let mut result = Ok(());
-        for (&&node, &member) in wanted {
-            if !self.forwarded.contains_key(&node) {
-                match Peer::start(node, member, bound.endpoint.clone(), self.targets.subscribe()).await {
-                    Ok(peer) => drop(self.forwarded.insert(node, (member.clone(), peer))),
+        for (&node, key) in wanted {
+            if let Entry::Vacant(place) = self.forwarded.entry(node) {
+                match Peer::start(node, key, bound.endpoint.clone(), self.targets.subscribe()).await {
+                    Ok(peer) => _ = place.insert((*key, peer)),
                     Err(error) => result = Err(error),
                 }
             }
         }
-        let by_key = |(member, peer): &(Member, Arc<Peer>)| (member.key, Arc::clone(peer));
-        self.peers.replace(self.forwarded.values().map(by_key).collect());
+        self.peers.replace(self.forwarded.values().cloned().collect());
         result
     }
 

@@ -13,7 +13,7 @@ use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 
 use crate::packets::{self, Assembler};
-use crate::peer::Peer;
+use crate::peer::{Peer, Traffic};
 
 /// Pause after a failure to accept, which lasts while the process has no descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -38,8 +38,11 @@ impl Ports {
     }
 
     /// Sends the peer what arrives at the ports.
-    pub async fn send(self: Arc<Self>, peer: Arc<Peer>) {
-        tokio::join!(self.send_streams(&peer), self.send_packets(&peer));
+    pub async fn send(&self, traffic: Traffic, peer: &Arc<Peer>) {
+        match traffic {
+            Traffic::Streams => self.send_streams(peer).await,
+            Traffic::Packets => self.send_packets(peer).await,
+        }
     }
 
     async fn send_streams(&self, peer: &Arc<Peer>) {
@@ -50,7 +53,7 @@ impl Ports {
             };
             let to = Arc::clone(peer);
             peer.spawn(async move {
-                let Some(connection) = to.connection().await else { return };
+                let Some(connection) = to.connection(Traffic::Streams).await else { return };
                 if let Ok(stream) = connection.open_bi().await {
                     join(local, stream).await;
                 }
@@ -66,7 +69,9 @@ impl Ports {
             let Ok(Some(length)) = self.udp.try_io(Interest::READABLE, || self.read(&mut buffer)) else {
                 continue;
             };
-            let (Some(packet), Some(connection)) = (buffer.get(..length), peer.connection().await) else {
+            let (Some(packet), Some(connection)) =
+                (buffer.get(..length), peer.connection(Traffic::Packets).await)
+            else {
                 continue;
             };
             number = number.wrapping_add(1);
@@ -81,7 +86,7 @@ impl Ports {
     /// Returns the length of a packet, or `None` for one that must not be sent.
     ///
     /// VXLAN sends with a TTL of 1, which the host's packet filter raises. Without that filter, nothing has
-    /// checked the guest's packet. Other hosts would refuse it by its TTL, which does not travel through here.
+    /// checked the guest's packet. Other hosts would refuse it by its TTL, which the link does not carry.
     fn read(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         let (mut slices, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(i32));
         let message =
@@ -91,8 +96,11 @@ impl Ports {
     }
 
     /// Delivers what the peer sends, until the connection ends.
-    pub async fn receive(&self, peer: &Peer, connection: &Connection) {
-        tokio::join!(self.receive_streams(peer, connection), self.receive_packets(peer, connection));
+    pub async fn receive(&self, traffic: Traffic, peer: &Peer, connection: &Connection) {
+        match traffic {
+            Traffic::Streams => self.receive_streams(peer, connection).await,
+            Traffic::Packets => self.receive_packets(peer, connection).await,
+        }
     }
 
     async fn receive_streams(&self, peer: &Peer, connection: &Connection) {

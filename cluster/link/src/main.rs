@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod control;
+mod discovery;
 mod endpoint;
 mod follow;
 mod forward;
@@ -9,6 +10,7 @@ mod names;
 mod packets;
 mod peer;
 mod relay;
+mod strangers;
 mod trust;
 
 use std::path::PathBuf;

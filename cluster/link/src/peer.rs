@@ -6,24 +6,45 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use anyhow::Context;
-use blixard_link_api::{DIRECT_PORT, Key, LOCAL_PORT, Member, Path, address_of};
+use blixard_link_api::{Key, LOCAL_PORT, Path, address_of};
 use blixard_util::locks::ignore_poison;
 use iroh::endpoint::Connection;
 use iroh::{Endpoint, EndpointAddr, EndpointId, TransportAddr};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::endpoint::PROTOCOL;
 use crate::forward::Ports;
 use crate::names;
 
-/// Connections to one host. Both sides may open one at the same time, and a restart leaves one behind.
+/// Connections of one kind to one host. Both sides may open one at once, and a restart leaves one behind.
 const CONNECTIONS_MAX: usize = 4;
 /// How long one attempt to connect may take.
 const DIAL_MAX: Duration = Duration::from_secs(5);
 /// Time between two attempts.
 const DIAL_PAUSE: Duration = Duration::from_millis(200);
+
+/// What a connection carries. QUIC sends datagrams before streams, so on one connection a guest could keep
+/// the log from reaching a node.
+#[derive(Debug, Clone, Copy)]
+pub enum Traffic {
+    /// The connections of nodes.
+    Streams,
+    /// The packets of tunnels.
+    Packets,
+}
+
+impl Traffic {
+    pub const ALL: [Self; 2] = [Self::Streams, Self::Packets];
+
+    /// The name of its protocol, with the version.
+    pub fn protocol(self) -> &'static [u8] {
+        match self {
+            Self::Streams => b"blixard-streams/1",
+            Self::Packets => b"blixard-packets/1",
+        }
+    }
+}
 
 /// Where traffic goes. A new plan changes this without ending connections.
 #[derive(Debug, Clone, Default)]
@@ -47,19 +68,38 @@ impl Peers {
     pub fn get(&self, key: &Key) -> Option<Arc<Peer>> {
         ignore_poison(self.0.read()).get(key).cloned()
     }
+
+    /// Whether a peer is connected at this address.
+    pub fn have_path_to(&self, address: SocketAddr) -> bool {
+        let address = TransportAddr::Ip(address);
+        let has_it = |it: Connection| it.paths().iter().any(|path| *path.remote_addr() == address);
+        ignore_poison(self.0.read()).values().flat_map(|peer| peer.newest()).any(has_it)
+    }
+}
+
+/// The connections for one kind of traffic.
+#[derive(Default)]
+struct Line {
+    /// The last one is the newest, and carries what this host sends.
+    connections: watch::Sender<VecDeque<Connection>>,
+    needed: Notify,
+}
+
+impl Line {
+    fn newest(&self) -> Option<Connection> {
+        self.connections.borrow().back().cloned()
+    }
 }
 
 /// Another host.
 pub struct Peer {
     node: u64,
-    /// Its key, and its address if it has one.
-    address: EndpointAddr,
+    id: EndpointId,
     endpoint: Endpoint,
     targets: watch::Receiver<Targets>,
-    /// The open connections. The last one is the newest, and carries what this host sends.
-    connections: watch::Sender<VecDeque<Connection>>,
-    adopted: mpsc::Sender<Connection>,
-    needed: Notify,
+    ports: Ports,
+    streams: Line,
+    packets: Line,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -69,47 +109,41 @@ fn close(connection: &Connection) {
 }
 
 impl Peer {
-    /// Opens the ports on this host that lead to the member.
+    /// Opens the ports on this host that lead to the node. They close when the last reference is dropped.
     pub async fn start(
         node: u64,
-        member: &Member,
+        key: &Key,
         endpoint: Endpoint,
         targets: watch::Receiver<Targets>,
     ) -> anyhow::Result<Arc<Self>> {
-        let id =
-            EndpointId::from_bytes(&member.key).with_context(|| format!("node {node} has a wrong key"))?;
-        let direct = member.address.map(|at| SocketAddr::new(at.ip().to_canonical(), DIRECT_PORT));
         let local = SocketAddrV4::new(address_of(node), LOCAL_PORT);
-        let ports = Arc::new(Ports::open(local).await.with_context(|| format!("cannot listen at {local}"))?);
-        let (adopted, mut new) = mpsc::channel(CONNECTIONS_MAX);
         let peer = Arc::new(Self {
             node,
-            address: EndpointAddr::from_parts(id, direct.map(TransportAddr::Ip)),
+            id: EndpointId::from_bytes(key).with_context(|| format!("node {node} has a wrong key"))?,
             endpoint,
             targets,
-            connections: watch::Sender::default(),
-            adopted,
-            needed: Notify::new(),
+            ports: Ports::open(local).await.with_context(|| format!("cannot listen at {local}"))?,
+            streams: Line::default(),
+            packets: Line::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         });
-        peer.spawn(Arc::clone(&peer).dial());
-        peer.spawn(Arc::clone(&ports).send(Arc::clone(&peer)));
-        let serving = Arc::clone(&peer);
-        peer.spawn(async move {
-            while let Some(connection) = new.recv().await {
-                serving.spawn(Arc::clone(&serving).serve(connection, Arc::clone(&ports)));
-            }
-        });
+        for traffic in Traffic::ALL {
+            peer.spawn(Arc::clone(&peer).dial(traffic));
+            let sender = Arc::clone(&peer);
+            peer.spawn(async move { sender.ports.send(traffic, &sender).await });
+        }
         Ok(peer)
     }
 
-    /// Closes connections and ports. Returns when the ports are free.
+    /// Ends all tasks and connections.
     pub async fn stop(&self) {
         self.stop.cancel();
         self.tasks.close();
         self.tasks.wait().await;
-        self.connections.send_replace(VecDeque::new()).iter().for_each(close);
+        for traffic in Traffic::ALL {
+            self.line(traffic).connections.send_replace(VecDeque::new()).iter().for_each(close);
+        }
     }
 
     /// Runs a task until this host is no longer a peer.
@@ -121,48 +155,55 @@ impl Peer {
         self.targets.borrow()
     }
 
-    /// Takes a connection whose other end has shown this peer's key.
-    pub fn adopt(&self, connection: Connection) {
-        self.adopted.try_send(connection).ok();
+    fn line(&self, traffic: Traffic) -> &Line {
+        match traffic {
+            Traffic::Streams => &self.streams,
+            Traffic::Packets => &self.packets,
+        }
     }
 
-    async fn serve(self: Arc<Self>, connection: Connection, ports: Arc<Ports>) {
-        self.connections.send_modify(|all| {
+    /// Takes a connection whose other end has shown this peer's key.
+    pub fn adopt(self: Arc<Self>, connection: Connection) {
+        if let Some(traffic) = Traffic::ALL.into_iter().find(|it| it.protocol() == connection.alpn()) {
+            self.spawn(Arc::clone(&self).serve(traffic, connection));
+        }
+    }
+
+    async fn serve(self: Arc<Self>, traffic: Traffic, connection: Connection) {
+        let connections = &self.line(traffic).connections;
+        connections.send_modify(|all| {
             all.push_back(connection.clone());
             all.drain(..all.len().saturating_sub(CONNECTIONS_MAX)).for_each(|oldest| close(&oldest));
         });
-        tracing::debug!(node = self.node, "connected");
-        ports.receive(&self, &connection).await;
-        tracing::debug!(node = self.node, reason = ?connection.close_reason(), "disconnected");
-        self.connections.send_modify(|all| all.retain(|it| it.stable_id() != connection.stable_id()));
-    }
-
-    fn newest(&self) -> Option<Connection> {
-        self.connections.borrow().back().cloned()
+        tracing::debug!(node = self.node, ?traffic, "connected");
+        self.ports.receive(traffic, &self, &connection).await;
+        tracing::debug!(node = self.node, ?traffic, reason = ?connection.close_reason(), "disconnected");
+        connections.send_modify(|all| all.retain(|it| it.stable_id() != connection.stable_id()));
     }
 
     /// The newest connection. If there is none, this waits while one is opened, but not for ever.
-    pub async fn connection(&self) -> Option<Connection> {
-        if let Some(connection) = self.newest() {
+    pub async fn connection(&self, traffic: Traffic) -> Option<Connection> {
+        let line = self.line(traffic);
+        if let Some(connection) = line.newest() {
             return Some(connection);
         }
-        self.needed.notify_one();
-        let mut connections = self.connections.subscribe();
+        line.needed.notify_one();
+        let mut connections = line.connections.subscribe();
         let opened = tokio::time::timeout(DIAL_MAX, connections.wait_for(|all| !all.is_empty())).await;
         opened.ok()?.ok()?.back().cloned()
     }
 
-    async fn dial(self: Arc<Self>) {
+    async fn dial(self: Arc<Self>, traffic: Traffic) {
         loop {
-            self.needed.notified().await;
-            if self.newest().is_some() {
+            self.line(traffic).needed.notified().await;
+            if self.line(traffic).newest().is_some() {
                 continue;
             }
             // Nobody knows which of the relays the other host has chosen.
             let relays: Vec<_> = self.targets().relays.iter().copied().filter_map(names::url).collect();
-            let address = self.address.clone().with_addrs(relays.into_iter().map(TransportAddr::Relay));
-            match tokio::time::timeout(DIAL_MAX, self.endpoint.connect(address, PROTOCOL)).await {
-                Ok(Ok(connection)) => self.adopt(connection),
+            let address = EndpointAddr::from_parts(self.id, relays.into_iter().map(TransportAddr::Relay));
+            match tokio::time::timeout(DIAL_MAX, self.endpoint.connect(address, traffic.protocol())).await {
+                Ok(Ok(connection)) => Arc::clone(&self).adopt(connection),
                 Ok(Err(error)) => tracing::debug!(node = self.node, "cannot connect: {error:#}"),
                 Err(_) => tracing::debug!(node = self.node, "cannot connect: no answer"),
             }
@@ -170,10 +211,14 @@ impl Peer {
         }
     }
 
-    /// The way that this host's packets take now.
+    /// The newest connection of each kind.
+    fn newest(&self) -> impl Iterator<Item = Connection> {
+        Traffic::ALL.into_iter().filter_map(|traffic| self.line(traffic).newest())
+    }
+
+    /// The way that this host's packets take now. It is direct if that of each connection is.
     pub fn path(&self) -> Option<Path> {
-        let connection = self.newest()?;
-        let is_relayed = connection.paths().iter().find(|path| path.is_selected())?.is_relay();
-        Some(if is_relayed { Path::Relayed } else { Path::Direct })
+        let is_relayed = |it: Connection| Some(it.paths().iter().find(|path| path.is_selected())?.is_relay());
+        Some(if self.newest().filter_map(is_relayed).max()? { Path::Relayed } else { Path::Direct })
     }
 }

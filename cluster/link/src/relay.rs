@@ -1,25 +1,42 @@
-//! The relay of a member with a reachable address. It passes on encrypted packets between links, and tells
-//! each link from which address its packets come.
+//! The relay of a member with a reachable address, which passes on encrypted packets between links.
+//!
+//! It accepts connections itself, because the server of `iroh-relay` waits for ever for a caller's key.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
+use std::os::fd::AsFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 use blixard_link_api::{Key, RELAY_PORT, Seed};
+use futures::FutureExt;
+use hyper::Method;
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
 use iroh::EndpointId;
-use iroh_relay::server::{
-    Access, AccessControl, CertConfig, ClientRequest, QuicConfig, RelayConfig, Server, ServerConfig,
-    TlsConfig,
-};
+use iroh_relay::KeyCache;
+use iroh_relay::http::RELAY_PROBE_PATH;
+use iroh_relay::server::http_server::{BytesBody, RelayServiceWithNotify};
+use iroh_relay::server::streams::MaybeTlsStream;
+use iroh_relay::server::{Access, AccessControl, ClientRequest, Handlers, RelayService};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
 
+use crate::discovery;
+use crate::strangers::{self, Strangers, Visit};
 use crate::trust::{self, Members};
 
-/// Keys whose decoded form the relay keeps. Its default takes 56 MB.
+/// Keys whose decoded form the relay keeps.
 const KEYS_CACHED: usize = 1024;
+/// Pause after a failure to accept, which lasts while the process has no descriptors left.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A running relay.
+/// A running relay, with address discovery at the same port.
 pub struct Relay {
-    server: Server,
+    service: RelayService,
+    tasks: JoinSet<()>,
     address: IpAddr,
     seed: Seed,
 }
@@ -31,19 +48,24 @@ impl Relay {
             IpAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, RELAY_PORT)),
             IpAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, RELAY_PORT)),
         };
-        // The server always has a port without TLS for the detection of captive portals, which no link uses.
-        let mut relay = RelayConfig::new((Ipv4Addr::LOCALHOST, 0));
-        let server_config = trust::of_relay(seed).context("cannot use the relay's key")?;
-        relay.tls = Some(TlsConfig::new(at, CertConfig::Manual { server_config }));
-        relay.key_cache_capacity = Some(KEYS_CACHED);
-        relay.access = Arc::new(members.clone());
-        let mut config = ServerConfig::default();
-        (config.relay, config.quic) = (Some(relay), Some(QuicConfig::new(at)));
-        let server = Server::spawn(config).await;
-        let server =
-            server.with_context(|| format!("cannot run the relay at TCP and UDP port {RELAY_PORT}"))?;
+        let tls = trust::of_relay(seed).context("cannot use the relay's key")?;
+        let failed = |protocol| format!("cannot run the relay at {protocol} port {RELAY_PORT}");
+        let listener = TcpListener::bind(at).await.with_context(|| failed("TCP"))?;
+        let discovery = discovery::listen(at, tls.clone()).with_context(|| failed("UDP"))?;
+        // A link without UDP measures its way to each relay with this request.
+        let mut handlers = Handlers::default();
+        handlers.insert(
+            (Method::GET, RELAY_PROBE_PATH),
+            Box::new(|_, response| Ok(response.body(Box::new(String::new()) as BytesBody)?)),
+        );
+        let (keys, access) = (KeyCache::new(KEYS_CACHED), Arc::new(members.clone()));
+        let service =
+            RelayService::new(handlers, hyper::HeaderMap::new(), None, keys, access, Arc::default());
+        let mut tasks = JoinSet::new();
+        tasks.spawn(accept(listener, Arc::new(tls).into(), service.clone()));
+        tasks.spawn(discovery::serve(discovery));
         tracing::info!(%at, "relaying for hosts behind NAT");
-        Ok(Self { server, address, seed: seed.clone() })
+        Ok(Self { service, tasks, address, seed: seed.clone() })
     }
 
     pub fn fits(&self, address: IpAddr, seed: &Seed) -> bool {
@@ -52,16 +74,53 @@ impl Relay {
 
     /// Closes the connections of former members.
     pub fn disconnect(&self, keys: &[Key]) {
-        let Some(service) = self.server.relay_service() else { return };
         for id in keys.iter().filter_map(|key| EndpointId::from_bytes(key).ok()) {
-            service.clients().disconnect(id, None);
+            self.service.clients().disconnect(id, None);
         }
     }
 
-    pub async fn stop(self) {
-        if let Err(error) = self.server.shutdown().await {
-            tracing::warn!("the relay has ended with an error: {error}");
+    pub async fn stop(mut self) {
+        self.tasks.shutdown().await;
+        self.service.shutdown().await;
+    }
+}
+
+async fn accept(listener: TcpListener, tls: TlsAcceptor, service: RelayService) {
+    let strangers = Strangers::default();
+    loop {
+        let Ok((stream, from)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        if let Some(visit) = strangers.admit(from.ip()) {
+            tokio::spawn(greet(stream, tls.clone(), service.clone(), visit));
         }
+    }
+}
+
+/// Closes the connection unless the relay admits its caller in time.
+async fn greet(stream: TcpStream, tls: TlsAcceptor, service: RelayService, _visit: Visit) {
+    // The service moves the stream into a task of its own, so only the socket can end it.
+    let Ok(socket) = stream.as_fd().try_clone_to_owned().map(std::net::TcpStream::from) else { return };
+    let admitted = Arc::new(Notify::new());
+    let is_admitted = admitted.notified();
+    let serve = async {
+        let Ok(stream) = tls.accept(stream).await else { return };
+        let service = RelayServiceWithNotify::new(service, Arc::clone(&admitted));
+        let stream = TokioIo::new(MaybeTlsStream::Tls(stream));
+        http1::Builder::new().serve_connection(stream, service).with_upgrades().await.ok();
+        // That task holds a reference until it has admitted or refused the caller. A probe starts none.
+        if Arc::strong_count(&admitted) > 1 {
+            std::future::pending::<()>().await;
+        }
+    };
+    tokio::pin!(is_admitted);
+    tokio::select! {
+        () = &mut is_admitted => return,
+        _ = tokio::time::timeout(strangers::TIME_MAX, serve) => {}
+    }
+    if is_admitted.now_or_never().is_none() {
+        socket.shutdown(Shutdown::Both).ok();
     }
 }
 

@@ -134,7 +134,11 @@ impl Keeper {
         Ok(NodeFacts {
             name: self.name.clone(),
             address: identity.filter(|it| !it.is_behind_nat()).map(|it| it.address),
-            link_key: self.link_key.clone().filter(|_| level >= NAT_LEVEL),
+            // A node behind NAT has joined at that level, even if its own state is still older.
+            link_key: self
+                .link_key
+                .clone()
+                .filter(|_| level >= NAT_LEVEL || identity.is_some_and(|it| it.is_behind_nat())),
             public_key: keys.as_ref().map(|keys| public_key(&keys.key_pem)).transpose()?,
             labels: self.labels.clone(),
             version: env!("CARGO_PKG_VERSION").into(),

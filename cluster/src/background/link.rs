@@ -1,9 +1,8 @@
 //! Gives this host's `blixard-link` its plan while the cluster has nodes behind NAT, and keeps its report.
 //!
-//! The log reaches a node behind NAT only through its link, so its own state cannot be the source of that
-//! link's plan. It asks the other members in turn.
+//! The log reaches a node behind NAT only through its link, so its own state may be too old for that
+//! link's plan. It also asks the other members, in turn.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,12 +18,13 @@ use crate::errors::chain;
 use crate::host::local::Local;
 use crate::link::directory;
 use crate::raft::Consensus;
-use crate::state::{NodeId, NodeStatus};
 
 /// Time between two rounds while the link is needed.
 const LOOK: Duration = Duration::from_secs(1);
 /// How long changes are collected otherwise.
 const GATHER: Duration = Duration::from_millis(200);
+/// Time between two questions to members, while this node's state is as new as their last answer.
+const ASK_PAUSE: Duration = Duration::from_secs(5);
 /// Longest wait for the link, which systemd may have to start first.
 const CALL_MAX: Duration = Duration::from_secs(20);
 /// This file in the state folder says that the link may run. Asking the link would start it.
@@ -36,18 +36,21 @@ pub struct Planner {
     pub local: Arc<Local>,
     pub identity: Identity,
     pub seed: Seed,
+    /// The addresses of the join token in the settings.
+    pub addresses: Vec<SocketAddr>,
     /// The state folder.
     pub folder: PathBuf,
     /// The socket of the link.
     pub socket: PathBuf,
 }
 
-/// The newest directory that a member has sent.
+/// What a node behind NAT has heard from the members.
 #[derive(Default)]
 struct Asked {
-    revision: u64,
-    directory: Option<Directory>,
-    member: NodeId,
+    /// The last answer: a revision and its directory.
+    answer: Option<(u64, Directory)>,
+    at: Option<Instant>,
+    turn: usize,
 }
 
 /// A connection to the link, and the plan that was sent on it.
@@ -71,7 +74,7 @@ impl Planner {
                 }
                 if std::mem::take(&mut is_used) {
                     // The link ends without a reply.
-                    self.call(&mut None, Request::End).await.ok();
+                    self.call(&mut session, Request::End).await.ok();
                     std::fs::remove_file(&marker).ok();
                     self.note(None);
                 }
@@ -93,12 +96,7 @@ impl Planner {
 
     async fn follow(&self, asked: &mut Asked, session: &mut Session) -> Report {
         let failed = |problem| Report { problems: vec![problem], ..Report::default() };
-        let directory = if self.identity.is_behind_nat() {
-            self.ask(asked).await;
-            asked.directory.clone()
-        } else {
-            Some(directory::of(&self.consensus.replica().state()))
-        };
+        let directory = self.newest_directory(asked).await;
         let Some(directory) = directory else { return failed("no member has named the relays yet".into()) };
         let (node, listener) = (self.identity.node, self.identity.bind);
         let plan = Plan { node, seed: self.seed.clone(), listener, directory };
@@ -108,35 +106,28 @@ impl Planner {
         report.unwrap_or_else(|error| failed(format!("blixard-link does not answer: {}", chain(&error))))
     }
 
-    /// Asks the member after the one that was asked last.
-    async fn ask(&self, asked: &mut Asked) {
-        let members = self.contacts(asked.directory.as_ref());
-        let next = members.range(asked.member.saturating_add(1)..).next().or(members.first_key_value());
-        let Some((&member, &address)) = next else { return };
-        asked.member = member;
-        match self.consensus.ask_for_links(member, address).await {
-            Ok((revision, directory)) if revision >= asked.revision => {
-                (asked.revision, asked.directory) = (revision, Some(directory));
+    /// The directory of this node's state, or that of a member whose state is newer.
+    async fn newest_directory(&self, asked: &mut Asked) -> Option<Directory> {
+        let replica = self.consensus.replica();
+        let is_behind = |answer: &Option<(u64, Directory)>| {
+            answer.as_ref().is_none_or(|(revision, _)| replica.state().revision() < *revision)
+        };
+        let is_due = is_behind(&asked.answer) || asked.at.is_none_or(|at| at.elapsed() >= ASK_PAUSE);
+        if self.identity.is_behind_nat() && is_due {
+            let contacts =
+                directory::to_ask(&replica.state(), &self.identity, &self.addresses, asked.answer.as_ref());
+            asked.turn = asked.turn.wrapping_add(1);
+            if let Some((member, address)) = contacts.get(asked.turn % contacts.len().max(1)).copied() {
+                match self.consensus.ask_for_links(member, address).await {
+                    Ok(answer) => (asked.answer, asked.at) = (Some(answer), Some(Instant::now())),
+                    Err(error) => tracing::debug!(member, %address, "cannot ask for the relays: {error}"),
+                }
             }
-            Ok(_) => {}
-            Err(error) => tracing::debug!(member, "cannot ask for the relays: {error}"),
         }
-    }
-
-    /// The relays of the newest directory. Those may all have been replaced, so the members in this node's
-    /// state count too, unless they are down. Before it has a state, it knows those of its admission.
-    fn contacts(&self, directory: Option<&Directory>) -> BTreeMap<NodeId, SocketAddr> {
-        let state = self.consensus.replica().state();
-        let mut members = BTreeMap::new();
-        if state.node(self.identity.node).is_none() {
-            members.clone_from(&self.identity.contacts);
-        } else {
-            let up = state.nodes().filter(|node| node.offer.status != NodeStatus::Down);
-            members.extend(up.filter_map(|node| Some((node.id, node.address?))));
-        }
-        let relays = directory.iter().flat_map(|it| &it.members).filter(|(_, member)| member.relays);
-        members.extend(relays.filter_map(|(node, member)| Some((*node, member.address?))));
-        members
+        let state = replica.state();
+        let newer = asked.answer.as_ref().filter(|(revision, _)| state.revision() < *revision);
+        let own = || state.node(self.identity.node).map(|_| directory::of(&state));
+        newer.map(|(_, directory)| directory.clone()).or_else(own)
     }
 
     /// After a failure there is no session, so the next round sends the plan again.

@@ -7,3 +7,8 @@
 pub mod directory;
 pub mod key;
 pub mod reach;
+
+/// Whether a link can connect to a node that listens at this address. It calls from an IPv4 address.
+pub fn reaches(bind: std::net::SocketAddr) -> bool {
+    bind.is_ipv4() || bind.ip().is_unspecified()
+}

@@ -383,9 +383,9 @@ impl Options {
             registries,
             hook_timeouts_ms: BTreeMap::new(),
         };
-        let behind_nat = self.behind_nat == Some(true) && self.join.is_some();
+        let behind_nat = self.behind_nat == Some(true);
         let local = self.bind.unwrap_or((std::net::Ipv4Addr::LOCALHOST, 7440).into());
-        let address = self.address.or(behind_nat.then_some(local));
+        let address = if behind_nat { self.join.is_some().then_some(local) } else { self.address };
         // The check has noted the texts that cannot be parsed, so `finish` fails for them.
         Ok(Config {
             state: self.state.unwrap_or_else(|| "/var/lib/blixard/node".into()),

@@ -44,6 +44,12 @@ pub enum NodeError {
         "this node has VMs, which it would lose by joining a cluster: remove them first, or remove `join` from its settings"
     )]
     HasVms,
+    /// The node would become the only voter, although no other node can reach it.
+    #[error(
+        "this node is behind NAT, so it cannot vote: use a node that has an address, or set `address` in place \
+         of `behind-nat` to one that other hosts reach"
+    )]
+    BehindNat,
     /// The settings of registries are wrong.
     #[error("cannot use the settings in [registries]")]
     Registries(#[from] RegistryError),

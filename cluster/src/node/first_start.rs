@@ -8,7 +8,7 @@ use blixard_api::token::JoinToken;
 use super::NodeError;
 use super::config::Config;
 use crate::admission::{admitted, join};
-use crate::auth::identity::{Keys, new_key, public_key};
+use crate::auth::identity::{Identity, Keys, new_key, public_key};
 use crate::link::key::LinkKey;
 use crate::mesh::{HostFacts, first_settings};
 use crate::raft::Consensus;
@@ -48,6 +48,27 @@ pub(super) async fn join_at_start(
     };
     let admission = join(token, &applicant).await.map_err(|error| NodeError::Join(Box::new(error)))?;
     Ok(admitted(&admission, key_pem, address, bind))
+}
+
+/// Applies the settings `address` and `bind`. A node behind NAT that gets an address is no longer behind NAT.
+pub(super) fn take_address(config: &Config, identity: &mut Identity) {
+    let Some((address, bind)) = config.address else { return };
+    if config.behind_nat && !identity.is_behind_nat() {
+        tracing::warn!("behind-nat has no effect, because this node has joined with an address; join again");
+        return;
+    }
+    (identity.address, identity.bind) = (address, bind);
+    if !config.behind_nat {
+        identity.contacts.clear();
+    }
+}
+
+/// Refuses to make a node behind NAT the only voter, because no other node could reach it or join it.
+pub(super) fn refuse_behind_nat(config: &Config) -> Result<(), NodeError> {
+    // A restore may be needed because the identity is damaged.
+    let Ok(Some(Keys { mut identity, .. })) = Keys::load(&config.state) else { return Ok(()) };
+    take_address(config, &mut identity);
+    if identity.is_behind_nat() { Err(NodeError::BehindNat) } else { Ok(()) }
 }
 
 /// Creates the cluster at the first start. Later, updates the name of this node if it has changed.

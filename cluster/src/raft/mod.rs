@@ -55,6 +55,7 @@ pub mod runtime;
 mod snapshot_data;
 pub(crate) mod state_store;
 pub mod storage;
+mod timing;
 mod types;
 pub(crate) mod unread;
 pub mod vault;
@@ -69,7 +70,7 @@ use std::time::Duration;
 use blixard_util::locks::ignore_poison;
 use futures::future::BoxFuture;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
-use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
+use openraft::{BasicNode, Raft, ServerState};
 
 use self::archive::Archive;
 use self::catching_up::{CatchingUp, Target};
@@ -80,6 +81,7 @@ pub use self::propose::ProposeError;
 use self::replica::Replica;
 use self::state_store::{StateError, StateStore};
 use self::storage::Storage;
+use self::timing::{TICK_EVERY, settings, tick_interval};
 use self::types::Types;
 use self::vault::migration::Migration;
 use self::vault::{Vault, VaultError};
@@ -266,41 +268,6 @@ pub struct Consensus {
 
 fn index(id: Option<types::LogId>) -> u64 {
     id.map_or(0, |id| id.index)
-}
-
-/// openraft waits for only one of this many ticks. By itself it would wake 66 times a second, and have
-/// something to do only every fifth time: that was half of all wake-ups of an idle node.
-const TICK_EVERY: u32 = 3;
-
-/// The time between two ticks of openraft (see [`Config::heartbeat_interval`]).
-fn tick_interval(config: &Config) -> Duration {
-    Duration::from_millis((config.heartbeat_interval.saturating_mul(13) / 64).max(1))
-}
-
-/// openraft's settings for this member. A heartbeat is sent at the first tick after 125 ms, and an election
-/// begins 250 to 350 ms after the leader's lease of 350 ms has ended; with another `election_ms`, in
-/// proportion. Before an election a member asks the others whether they would elect it, so that a member that
-/// comes back does not disturb a working leader.
-fn settings(snapshot_after: u64, election_ms: u64) -> Config {
-    Config {
-        cluster_name: "blixard".into(),
-        // openraft ignores an answer that takes longer than this, so it must exceed the round trip.
-        heartbeat_interval: election_ms / 2,
-        election_timeout_min: election_ms,
-        election_timeout_max: election_ms.saturating_mul(7) / 5,
-        enable_pre_vote: Some(true),
-        // A leader that restarts must be elected again. Otherwise it would continue its term with what its
-        // disk kept: it does not know what was agreed on and would answer reads without it, and it may have
-        // lost entries that the others flushed before it did.
-        enable_leader_restore: Some(false),
-        // A voter that was restored from a backup lacks entries that it had acknowledged. The leader sends
-        // them again; without this setting the voter would stay behind until the next election.
-        allow_log_reversion: Some(true),
-        max_payload_entries: 1024,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_after),
-        max_in_snapshot_log_to_keep: snapshot_after,
-        ..Config::default()
-    }
 }
 
 /// Opens log and state, and checks whether they belong together.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use blixard_netd_api::linked::{DIRECT_PORT, RELAY_PORT};
 use blixard_netd_api::routing::{MeshSpec, PROBE_PORT};
 use serde_json::Value;
 
@@ -32,6 +33,9 @@ impl Opening {
             false => vec![udp(UPLINK, spec.vxlan_port)],
         };
         all.extend(["tcp", "udp"].map(|protocol| Self { side: IN_VXLAN, protocol, port: PROBE_PORT }));
+        // The first host behind NAT needs these before it can be in the routing.
+        let relay = Self { side: UPLINK, protocol: "tcp", port: RELAY_PORT };
+        all.extend([relay, udp(UPLINK, RELAY_PORT), udp(UPLINK, DIRECT_PORT)]);
         all
     }
 

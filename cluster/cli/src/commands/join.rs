@@ -28,8 +28,8 @@ pub struct JoinOptions {
     pub addresses: HostAddresses,
     /// Other nodes cannot reach this host at an address, so connect it through relays and hole punching
     ///
-    /// Without --address, a NAT gateway between this host and the cluster is detected. This option is for
-    /// other cases, such as a firewall that stays closed.
+    /// Without --address and --bind, a NAT gateway between this host and the cluster is detected. This option
+    /// is for other cases, such as a firewall that stays closed.
     #[arg(long, conflicts_with = "address")]
     pub behind_nat: bool,
 }
@@ -43,7 +43,8 @@ pub async fn join(context: &Context, options: JoinOptions) -> Result<u8, CliErro
     })?;
     let address = options.addresses.address(token.addresses.first().copied().unwrap_or(OUTSIDE))?;
     let HostAddresses { bind, timeout, address: named } = options.addresses;
-    let nat = if options.behind_nat { Some(Nat::Assume) } else { named.is_none().then_some(Nat::Detect) };
+    let nat =
+        if options.behind_nat { Some(Nat::Assume) } else { named.or(bind).is_none().then_some(Nat::Detect) };
     let client = &context.client;
     let admission =
         client.join_cluster(&JoinCluster { token: token.to_string(), address, bind, nat }).await?;

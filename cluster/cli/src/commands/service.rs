@@ -75,7 +75,7 @@ pub struct ServiceSettings {
     /// Time for open requests before a VM is asked to stop; a new service has 2s
     #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
     drain: Option<Duration>,
-    /// Send connections only to the VMs in the client's zone, while one of them is healthy; a new service does
+    /// Send connections only to the VMs in the client's zone, while one is healthy; a new service does
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     prefer_zone: Option<bool>,
 }

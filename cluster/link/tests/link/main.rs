@@ -3,6 +3,10 @@
 
 mod world;
 
+use std::net::{TcpStream, UdpSocket};
+use std::sync::mpsc::RecvTimeoutError;
+use std::time::Duration;
+
 use blixard_link_api::{DIRECT_PORT, LOCAL_PORT, Path, RELAY_PORT, Request, address_of};
 
 use self::world::{Gateway, RELAYS, World, public, until};
@@ -109,7 +113,6 @@ fn a_stranger_and_a_removed_host_get_no_relay_and_no_connection() {
     for outsider in [4, 5] {
         until_problem(&world, outsider, "no relay admits this host");
         assert!(!world.hosts[&outsider].reaches(3));
-        // This host has an address, so no relay is needed to reach its link.
         assert!((0..3).all(|_| world.hosts[&outsider].ping(1, b"outsider", 64).is_none()));
     }
 }
@@ -136,8 +139,7 @@ fn a_host_is_reached_again_after_a_restart_a_new_address_and_a_port_in_use() {
     world.start(1..=3);
     until_reaches(&world, 1, 3);
     world.kill(3);
-    let taken =
-        world.hosts[&3].network.enter(|| std::net::UdpSocket::bind(("0.0.0.0", DIRECT_PORT)).unwrap());
+    let taken = world.hosts[&3].network.enter(|| UdpSocket::bind(("0.0.0.0", DIRECT_PORT)).unwrap());
     world.start([3]);
     until_problem(&world, 3, &format!("cannot use UDP port {DIRECT_PORT}"));
     drop(taken);
@@ -152,4 +154,46 @@ fn a_host_is_reached_again_after_a_restart_a_new_address_and_a_port_in_use() {
     host.gateway.as_ref().unwrap().sh("nft insert rule ip gateway forward meta l4proto udp drop");
     until_path(&world, 1, 3, Path::Relayed);
     until_reaches(&world, 1, 3);
+}
+
+#[test]
+fn silent_callers_are_limited_and_closed_while_members_still_connect() {
+    if !can_run() {
+        return;
+    }
+    let mut world = World::new(&[Gateway::BlocksUdp; 3]);
+    world.start([1]);
+    let call = |_| TcpStream::connect((public(1), RELAY_PORT)).unwrap();
+    let callers: Vec<_> = world.hosts[&5].network.enter(|| (0..300).map(call).collect());
+    let open = || {
+        let is_open =
+            |caller: &&TcpStream| caller.set_nonblocking(true).is_ok() && caller.peek(&mut [0]).is_err();
+        callers.iter().filter(is_open).count()
+    };
+    assert!(until("most are refused", || Some(open()).filter(|open| *open <= 32)) > 0);
+    world.start([3, 4]);
+    until_reaches(&world, 3, 4);
+    until("the rest are closed", || (open() == 0).then_some(()));
+}
+
+#[test]
+fn a_flood_of_packets_does_not_stop_the_streams_of_nodes() {
+    if !can_run() || !blixard_needs::program("tc") {
+        return;
+    }
+    let mut world = World::new(&[Gateway::Ordinary]);
+    world.start(1..=3);
+    until_reaches(&world, 1, 3);
+    until_path(&world, 1, 3, Path::Direct);
+    let (host, data) = (&world.hosts[&1], vec![7; 200_000]);
+    host.network.sh("tc qdisc add dev eth0 root tbf rate 2mbit burst 16kb latency 50ms");
+    let guest = host.network.enter(|| UdpSocket::bind("127.0.0.1:0").unwrap());
+    let (done, flood) = std::sync::mpsc::channel::<()>();
+    std::thread::spawn(move || {
+        while flood.recv_timeout(Duration::from_millis(1)) == Err(RecvTimeoutError::Timeout) {
+            guest.send_to(&[0; 1380], (address_of(3), LOCAL_PORT)).unwrap();
+        }
+    });
+    assert_eq!(host.call_at((address_of(3), LOCAL_PORT).into(), &data).unwrap().len(), data.len() + 2);
+    drop(done);
 }

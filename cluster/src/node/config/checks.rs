@@ -25,6 +25,14 @@ impl Options {
         {
             reading.warn("bind is ignored, because address is not set");
         }
+        if self.behind_nat == Some(true) {
+            if let Some(address) = self.address {
+                reading.wrong("address", address, "contradicts behind-nat", "only one of the two");
+            }
+            if let Some(bind) = self.bind.filter(|bind| !crate::link::reaches(*bind)) {
+                reading.wrong("bind", bind, "cannot be used with behind-nat", "an IPv4 address, or [::]");
+            }
+        }
         if let Some(address) = self.address.filter(|one| one.ip().is_unspecified() || one.port() == 0) {
             reading.warn(format!("address is {address}, which other nodes cannot reach; use it as bind"));
         }

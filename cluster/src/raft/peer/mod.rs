@@ -32,7 +32,7 @@ use blixard_link_api::Directory;
 use blixard_util::locks::ignore_poison;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use self::call::Caller;
 use super::Consensus;
@@ -122,28 +122,31 @@ impl Dialer {
     }
 
     async fn connect(&self, node: NodeId, known: Option<&str>) -> io::Result<Box<dyn Stream>> {
+        let connected = self.verified(node, self.address(node, known)?, known.is_some()).await?;
+        let incarnation = self.replica.state().incarnation();
+        connected.greet(incarnation).await
+    }
+
+    /// Connects, and checks the key of the other end. With `may_leave`, the state need not have the node.
+    async fn verified(&self, node: NodeId, address: SocketAddr, may_leave: bool) -> io::Result<Connected> {
         let connector = self.connector.as_ref().ok_or_else(|| {
             io::Error::new(io::ErrorKind::NotConnected, "this node has no keys to connect to other nodes")
         })?;
-        let connected = connector.connect(node, self.address(node, known)?).await?;
-        let incarnation = {
-            let state = self.replica.state();
-            // A removed node still has the authority's key, and can create a certificate for any
-            // member with it.
-            let vouches = state.feature_level() >= ACCESS_LEVEL;
-            let is_known = |(certificate, cluster): &(PeerCertificate, String)| {
-                certificate.is_known(&state, cluster, true)
-            };
-            // A removed voter no longer has a known key, but is needed until others vote in its place.
-            let leaves = known.is_some() && state.node(node).is_none();
-            if vouches && !leaves && !connected.certificate.as_ref().is_none_or(is_known) {
-                return Err(refused(format!(
-                    "the node at this address shows a key that node {node} has not announced"
-                )));
-            }
-            state.incarnation()
-        };
-        connected.greet(incarnation).await
+        let connected = connector.connect(node, address).await?;
+        let state = self.replica.state();
+        // A removed node still has the authority's key, and can create a certificate for any
+        // member with it.
+        let vouches = state.feature_level() >= ACCESS_LEVEL;
+        let is_known =
+            |(certificate, cluster): &(PeerCertificate, String)| certificate.is_known(&state, cluster, true);
+        // A removed voter no longer has a known key, but is needed until others vote in its place.
+        let leaves = may_leave && state.node(node).is_none();
+        if vouches && !leaves && !connected.certificate.as_ref().is_none_or(is_known) {
+            return Err(refused(format!(
+                "the node at this address shows a key that node {node} has not announced"
+            )));
+        }
+        Ok(connected)
     }
 
     fn knows(&self, node: NodeId) -> bool {
@@ -189,12 +192,18 @@ impl Consensus {
     }
 
     /// Asks a member for the directory of links, and for the revision that it is from.
+    ///
+    /// This node's state may be old, so neither its address of the member nor its incarnation is used.
     pub(crate) async fn ask_for_links(
         &self,
         node: NodeId,
         address: SocketAddr,
     ) -> io::Result<(u64, Directory)> {
-        self.peers.caller(node, Some(&address.to_string())).ask(&call::Question::Links, CONNECT_MAX).await
+        let mut stream = self.peers.dialer.verified(node, address, true).await?.greet(0).await?;
+        frame::write(&mut stream, frame::Kind::Call, 1, &serde_json::to_vec(&call::Question::Links)?).await?;
+        let answer = tokio::time::timeout(CONNECT_MAX, frame::read(&mut stream)).await??;
+        stream.shutdown().await.ok();
+        Ok(serde_json::from_slice(&answer.ok_or(io::ErrorKind::UnexpectedEof)?.content)?)
     }
 
     /// Opens a connection to another member. The first frame says what it is for.

@@ -373,6 +373,13 @@ async fn join_other(
         }
     }
     let local = wanted.bind.unwrap_or((Ipv4Addr::LOCALHOST, wanted.address.port()).into());
+    if wanted.nat.is_some() && !crate::link::reaches(local) {
+        return Err(Failure::field(
+            "bind",
+            "bad_format",
+            "a host behind NAT listens at an IPv4 address, or at [::]",
+        ));
+    }
     let listener =
         check_address(wanted.address, if wanted.nat == Some(Nat::Assume) { local } else { bind }).await?;
     let link = |nat| LinkKey::load(&api.folder).map(|key| ApplicantLink { nat, key: key.public });

@@ -108,7 +108,9 @@ impl State {
     }
 
     fn is_gate(&self, node: NodeId) -> bool {
-        !self.has_leases() || (self.is_in_mesh(node) && self.is_edge(node))
+        // The LAN of a host behind NAT is another one, even if it has the same addresses.
+        let is_remote = self.node(node).is_some_and(|node| node.is_behind_nat());
+        !self.has_leases() || (self.is_in_mesh(node) && self.is_edge(node) && !is_remote)
     }
 
     fn next_for_holder(

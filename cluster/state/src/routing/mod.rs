@@ -66,6 +66,7 @@ struct Standing {
     index: Option<MeshIndex>,
     is_in_mesh: bool,
     is_edge: bool,
+    is_behind_nat: bool,
     is_unheard: bool,
     status: NodeStatus,
 }
@@ -78,6 +79,7 @@ impl Standing {
             index: state.peer_spec(node).map(|peer| peer.index),
             is_in_mesh: state.is_in_mesh(node),
             is_edge: state.is_edge(node),
+            is_behind_nat: state.node(node)?.is_behind_nat(),
             is_unheard: state.is_unheard(node),
         })
     }

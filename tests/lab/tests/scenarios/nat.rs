@@ -53,7 +53,7 @@ fn join_and_run(all: &Cluster, translation: &str, more_rules: &str) {
         put_behind_gateway(host, translation);
         host.sh(more_rules).good();
         let token = first.blixard(&["cluster", "token", "create"]).good();
-        let joined = host.blixard(&["join", token.trim(), "--timeout", "5m"]);
+        let joined = host.sh(&format!("blixard join {} --timeout 5m", token.trim()));
         assert!(joined.err.contains("this host is behind NAT"), "{}", joined.err);
         joined.good();
     }

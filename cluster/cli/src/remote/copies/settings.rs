@@ -1,12 +1,12 @@
 //! The settings that the copy of a VM gets, and those that would lose their meaning in the target. Pure.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use blixard_api::application::{APP_LABEL, JOB_APP_LABEL};
 use blixard_api::attachments::Attachments;
 use blixard_api::cluster::NodeView;
 use blixard_api::job::JOB_LABEL;
-use blixard_api::network::NetworkView;
+use blixard_api::network::{Cidr, NetworkView};
 use blixard_api::nic::{DEFAULT_NETWORK, Nic};
 use blixard_api::port_scope::PortScope;
 use blixard_api::share::ShareView;
@@ -156,7 +156,6 @@ impl Settings {
 
 /// Whether an IPv4 subnet such as `10.64.0.0/20` contains an address.
 fn contains(subnet: &str, address: IpAddr) -> bool {
-    let parsed = subnet.split_once('/').and_then(|(net, bits)| Some((net.parse().ok()?, bits.parse().ok()?)));
-    let (Some::<(Ipv4Addr, u32)>((net, bits)), IpAddr::V4(address)) = (parsed, address) else { return false };
-    (net.to_bits() ^ address.to_bits()).leading_zeros() >= bits
+    let (Ok(subnet), IpAddr::V4(address)) = (subnet.parse::<Cidr>(), address) else { return false };
+    subnet.covers(Cidr { address, prefix: 32 })
 }

@@ -8,15 +8,15 @@ use serde_json::{Map, Value};
 use super::mask::HIDDEN;
 use super::sections::{Sections, output_of};
 
-const SERVICES: [&str; 5] =
-    ["blixard-agent", "blixard-guard", "blixard-names", "blixard-netd", "blixard-node"];
+const SERVICES: [&str; 6] =
+    ["blixard-agent", "blixard-guard", "blixard-link", "blixard-names", "blixard-netd", "blixard-node"];
 /// Lines that are read of each service. Most lines of a node are about requests that have succeeded.
 const LINES_READ: &str = "--lines=2000";
 /// Lines that are shown of each service.
 const LINES_SHOWN: usize = 100;
 /// Beginnings of the targets whose errors are shown. Others may quote hooks, registries or requests.
-const TARGETS: &str = "blixard_agent blixard_names blixard_netd blixard_service blixard_node::host \
-    blixard_node::node blixard_node::raft blixard_node::background::driver \
+const TARGETS: &str = "blixard_agent blixard_link blixard_names blixard_netd blixard_service \
+    blixard_node::host blixard_node::node blixard_node::raft blixard_node::background::driver \
     blixard_node::background::heartbeats blixard_node::background::lease request";
 /// Fields that are shown for these targets.
 const FIELDS: &str = "about address agent_uid bytes cgroup changed digest duration_ms errno error exit fault \
