@@ -12,6 +12,7 @@ mod clients;
 mod clock;
 mod dice;
 mod disk;
+pub mod distant;
 mod faults;
 mod history;
 mod host;

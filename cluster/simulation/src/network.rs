@@ -156,6 +156,8 @@ struct Inner {
     said: VecDeque<(NodeId, NodeId, Said)>,
     /// How many of 1000 requests or replies are delivered twice.
     twice_per_mille: u64,
+    /// What the distance adds to each message.
+    distance_ms: u64,
 }
 
 impl Inner {
@@ -167,7 +169,7 @@ impl Inner {
         let slow_ms = self.path(from, to).slow_ms;
         let usual = self.dice.within(0..=2);
         let more = if slow_ms > 0 { self.dice.within(0..=slow_ms) } else { 0 };
-        Duration::from_millis(usual + more)
+        Duration::from_millis(self.distance_ms + usual + more)
     }
 
     fn each_pipe(&mut self, mut work: impl FnMut(&mut Pipe, &mut Dice)) {
@@ -196,6 +198,7 @@ impl Network {
             said: VecDeque::new(),
             trace,
             twice_per_mille,
+            distance_ms: 0,
         })))
     }
 
@@ -283,6 +286,11 @@ impl Network {
         let mut inner = self.inner();
         let cut = inner.path(from, to).cut;
         inner.paths.insert((from, to), PathState { cut, slow_ms });
+    }
+
+    /// Delays each message between any two nodes.
+    pub fn move_apart(&self, distance_ms: u64) {
+        self.inner().distance_ms = distance_ms;
     }
 
     /// Breaks all connections between two nodes.

@@ -2,6 +2,7 @@
 
 mod joining;
 mod mesh;
+mod nat;
 pub mod recovery;
 
 use std::io::{Read, Write};

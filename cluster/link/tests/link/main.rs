@@ -22,7 +22,9 @@ fn until_reaches(world: &World, from: u64, to: u64) {
 
 #[track_caller]
 fn until_path(world: &World, from: u64, to: u64, path: Path) {
-    let is_so = || world.hosts[&from].ask(&Request::Report).paths.get(&to) == Some(&path);
+    // There is a path only while there is a connection, and only a call opens one.
+    let host = &world.hosts[&from];
+    let is_so = || host.reaches(to) && host.ask(&Request::Report).paths.get(&to) == Some(&path);
     until(&format!("the path from {from} to {to} is {path:?}"), || is_so().then_some(()));
 }
 
@@ -46,7 +48,6 @@ fn two_hosts_behind(kind: Gateway, to_public: Path, between: Path) {
     world.start(1..=4);
     world.hosts[&4].echo_packets();
     for (from, path) in [(1, to_public), (3, between)] {
-        until_reaches(&world, from, 4);
         until_path(&world, from, 4, path);
         let (host, data) = (&world.hosts[&from], Vec::from_iter((0..1 << 18).flat_map(u32::to_le_bytes)));
         let reply = host.call_at((address_of(4), LOCAL_PORT).into(), &data).unwrap();
@@ -148,12 +149,10 @@ fn a_host_is_reached_again_after_a_restart_a_new_address_and_a_port_in_use() {
     let host = &world.hosts[&3];
     host.network
         .sh("ip addr flush eth0; ip addr add 192.168.1.9/24 dev eth0; ip route add default via 192.168.1.1");
-    until_reaches(&world, 1, 3);
     until_path(&world, 1, 3, Path::Direct);
 
     host.gateway.as_ref().unwrap().sh("nft insert rule ip gateway forward meta l4proto udp drop");
     until_path(&world, 1, 3, Path::Relayed);
-    until_reaches(&world, 1, 3);
 }
 
 #[test]
@@ -183,7 +182,6 @@ fn a_flood_of_packets_does_not_stop_the_streams_of_nodes() {
     }
     let mut world = World::new(&[Gateway::Ordinary]);
     world.start(1..=3);
-    until_reaches(&world, 1, 3);
     until_path(&world, 1, 3, Path::Direct);
     let (host, data) = (&world.hosts[&1], vec![7; 200_000]);
     host.network.sh("tc qdisc add dev eth0 root tbf rate 2mbit burst 16kb latency 50ms");

@@ -9,7 +9,7 @@ mod plans;
 use std::time::Duration;
 
 use blixard_simulation::run::{Outcome, Settings, run};
-use blixard_simulation::{agentless, alone, amnesia, change, outdated, stalled, takeover, transfer};
+use blixard_simulation::{agentless, alone, amnesia, change, distant, outdated, stalled, takeover, transfer};
 
 fn simulate(seed: u64) -> Outcome {
     run(Settings { seed, nodes: None, steps: 60, loss: false, print: false }).unwrap()
@@ -196,6 +196,13 @@ fn two_of_three_voters_continue_if_the_first_one_dies_while_the_others_are_promo
         unfinished += usize::from(result.unwrap());
     }
     assert!(unfinished > 0, "in none of the runs did the first voter come back with two sets of voters");
+}
+
+#[test]
+fn the_leader_stays_and_answers_with_round_trips_of_100_ms() {
+    for seed in 1..=3 {
+        assert_eq!(distant::run(seed), Ok(0), "seed {seed}");
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use blixard_netd_api::Subnet;
 use blixard_netd_api::routing::{Entry, HeldAddresses, Key, RoutingStatus};
 
 use super::*;
-use crate::mesh::tests::{join, member, meshed, report};
+use crate::mesh::tests::{behind_nat, join, member, meshed, report};
 use crate::routing::Routing;
 use crate::testing::{Cluster, create, id, network, service};
 use crate::{Answer, Command, MemberCommand, NetworkCommand, NodeChange};
@@ -84,6 +84,17 @@ fn serving(nodes: NodeId) -> Cluster {
 
 fn on_first(change: NodeChange) -> Command {
     Command::Node { node: 1, change }
+}
+
+#[test]
+fn a_host_behind_nat_takes_no_address_of_a_service() {
+    let mut cluster = meshed(2);
+    run(&mut cluster, [member(MemberCommand::Announce { node: 1, facts: behind_nat(1) })]);
+    report(&mut cluster, 1, Ok(1));
+    assert!(cluster.state.is_in_mesh(1));
+    run(&mut cluster, [pool("lan", "192.0.2.50", &[]), service("default", "web", &[])]);
+    add(&mut cluster, for_service());
+    assert_eq!(lead(&mut cluster, Delay::None), 2);
 }
 
 #[test]

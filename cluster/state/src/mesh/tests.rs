@@ -31,6 +31,11 @@ pub(crate) fn join(cluster: &mut Cluster) -> NodeId {
     node
 }
 
+/// The facts of a node that has no address.
+pub(crate) fn behind_nat(node: NodeId) -> Box<NodeFacts> {
+    Box::new(NodeFacts { address: None, link_key: Some("00".repeat(32)), ..*facts(node, 1) })
+}
+
 /// Reports as a node does. Returns whether that needed a command.
 pub(crate) fn report(cluster: &mut Cluster, node: NodeId, key: Result<u8, &str>) -> bool {
     let problems = key.err().map(|text| (Key::Mesh, text.to_owned())).into_iter().collect();
@@ -116,4 +121,30 @@ fn the_mesh_shares_no_address_and_no_port_whichever_comes_first() {
     }
     cluster.run(Command::Mesh(MeshCommand::Form(settings()))).unwrap();
     assert_eq!(**cluster.state.mesh().unwrap(), from);
+}
+
+#[test]
+fn a_host_behind_nat_is_refused_where_its_link_could_not_work() {
+    let join = |cluster: &mut Cluster| {
+        let token = JoinTokenRecord { sha256: "nat".into(), created_at_ms: 1, expires_at_ms: u64::MAX };
+        cluster.run(member(MemberCommand::PutJoinToken(token))).unwrap();
+        let joined = cluster.run(member(MemberCommand::Join { token: "nat".into(), facts: behind_nat(2) }));
+        joined.map(drop).map_err(|refusal| refusal.to_string())
+    };
+    let configure = |to| Command::Mesh(MeshCommand::Configure { from: Some(settings()), to });
+    let on_link_port = MeshRecord { wireguard_port: 18056, ..settings() };
+
+    let mut cluster = meshed(1);
+    cluster.run(configure(on_link_port)).unwrap();
+    assert!(join(&mut cluster).unwrap_err().contains("need the port 18056"));
+
+    let mut cluster = meshed(1);
+    let facts = Box::new(NodeFacts { address: "[2001:db8::1]:7440".parse().ok(), ..*facts(1, 1) });
+    cluster.run(member(MemberCommand::Announce { node: 1, facts })).unwrap();
+    cluster.run(configure(MeshRecord { encrypted: false, ..settings() })).unwrap();
+    assert!(join(&mut cluster).unwrap_err().contains("IPv6 addresses cannot have hosts behind NAT"));
+
+    let mut cluster = meshed(1);
+    join(&mut cluster).unwrap();
+    assert!(cluster.run(configure(on_link_port)).unwrap_err().to_string().contains("18056 belongs to"));
 }

@@ -53,7 +53,9 @@ fn join_and_run(all: &Cluster, translation: &str, more_rules: &str) {
         put_behind_gateway(host, translation);
         host.sh(more_rules).good();
         let token = first.blixard(&["cluster", "token", "create"]).good();
-        let joined = host.sh(&format!("blixard join {} --timeout 5m", token.trim()));
+        // The cluster detects the gateway of one host, and the other host names its own.
+        let option = if host == third { "--behind-nat" } else { "" };
+        let joined = host.sh(&format!("blixard join {} {option} --timeout 5m", token.trim()));
         assert!(joined.err.contains("this host is behind NAT"), "{}", joined.err);
         joined.good();
     }

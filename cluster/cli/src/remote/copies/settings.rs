@@ -159,3 +159,36 @@ fn contains(subnet: &str, address: IpAddr) -> bool {
     let (Ok(subnet), IpAddr::V4(address)) = (subnet.parse::<Cidr>(), address) else { return false };
     subnet.covers(Cidr { address, prefix: 32 })
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn each_missing_thing_names_the_word_that_leaves_it_out() {
+        let network = json!({"name": "default", "project": "default", "subnets": ["10.64.0.0/20"],
+            "gateways": [], "mtu": 1500, "vms": 0});
+        let offer =
+            Offer { networks: vec![from_value(network).unwrap()], nodes: Some(vec![]), ..Offer::default() };
+        let plain = Settings {
+            spec: from_value(json!({"image": "img"})).unwrap(),
+            attachments: Attachments { address: "10.64.0.9".parse().ok(), ..Attachments::default() },
+        };
+        let anywhere = Offer { nodes: None, networks: offer.networks.clone(), ..Offer::default() };
+        assert_eq!(plain.missing_in(&anywhere, &[]), []);
+        let words = |settings: &Settings, offer, internal: &[&str]| -> Vec<&str> {
+            settings.missing_in(offer, internal).into_iter().filter_map(|(_, word)| word).collect()
+        };
+        assert_eq!(words(&plain, &anywhere, &["default"]), ["networks"]);
+
+        let mut tied = plain.clone();
+        tied.attachments.address = "10.64.16.9".parse().ok();
+        tied.attachments.ports = vec!["192.0.2.1:80:80".parse().unwrap()];
+        tied.spec.placement.constraints = vec!["zone=a".parse().unwrap()];
+        assert_eq!(words(&tied, &offer, &[]), ["addresses", "ports", "constraints"]);
+        [Tie::Addresses, Tie::Ports].into_iter().for_each(|tie| tied.leave_out(tie));
+        assert_eq!(tied.missing_in(&anywhere, &[]), []);
+    }
+}
