@@ -6,22 +6,17 @@ use crate::common::Node;
 use crate::common::three::{founder, free_address, join_token, joined};
 
 #[test]
-fn a_node_behind_nat_cannot_recover_a_cluster_and_becomes_ordinary_with_an_address() {
+fn a_node_behind_nat_cannot_recover_a_cluster() {
     let (one, address) = (founder("one"), free_address().to_string());
     let mut two = Node::named("two", &[], &["--behind-nat", "--bind", &address, "--join", &join_token(&one)]);
-    let seen = || one.get("/v1/nodes/two").json();
-    assert_eq!((&seen()["behind_nat"], &seen()["address"]), (&json!(true), &json!(null)));
+    let seen = one.get("/v1/nodes/two").json();
+    assert_eq!((&seen["behind_nat"], &seen["address"]), (&json!(true), &json!(null)));
 
     assert!(two.terminate());
     two.configure(&["--force-new-cluster"]);
     assert!(!two.try_start());
     assert!(!two.logged("this node is behind NAT, so it cannot vote").is_empty(), "{:#?}", two.logged(""));
     two.wait();
-
-    two.configure(&["--address", &address]);
-    two.start();
-    one.until("it has an address", || seen()["address"] == *address && seen()["behind_nat"] != true);
-    two.until("it gets the log", || two.get("/v1/nodes/one").status == 200);
 }
 
 #[test]

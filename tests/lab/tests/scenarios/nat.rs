@@ -6,7 +6,7 @@ use crate::scenario::{Scenario, three_hosts};
 
 pub const ALL: &[Scenario] = &[
     three_hosts!(hosts_behind_ordinary_nat_join_run_vms_and_leave).apart(),
-    three_hosts!(hosts_behind_random_ports_join_and_run_vms).apart().long(),
+    three_hosts!(hosts_behind_random_ports_run_vms_and_one_gets_an_address).apart().long(),
     three_hosts!(hosts_without_udp_join_and_run_vms).apart().long(),
     three_hosts!(vms_behind_nat_reach_each_other_through_wireguard).apart().long().only_in_rig(),
 ];
@@ -131,9 +131,20 @@ fn hosts_behind_ordinary_nat_join_run_vms_and_leave(all: &Cluster) {
     eventually("the link ends", || link_runs(first), |runs| !runs);
 }
 
-fn hosts_behind_random_ports_join_and_run_vms(all: &Cluster) {
+fn hosts_behind_random_ports_run_vms_and_one_gets_an_address(all: &Cluster) {
     join_and_run(all, RANDOM_PORTS, ":");
     all_reach_each_other(all, "direct", "relayed");
+
+    let [first, second, third] = all.hosts();
+    let (address, life) = (format!("{}:7440", third.ip()), all.life(&vm_on(third)));
+    third.sh("nft delete table inet only_ssh && ip route del 10.77.0.0/25").good();
+    third.sh(&format!("sed -i '1i address = \"{address}\"' /etc/blixard/node.toml")).good();
+    third.sh("systemctl restart blixard-node").good();
+    let node = || first.get(&format!("/v1/nodes/{}", third.name()));
+    eventually("the host has an address", node, |it| it["address"] == *address && it["behind_nat"] != true);
+    until_fetches(first, third, first);
+    until_fetches(third, second, third);
+    assert_eq!(all.life(&vm_on(third)), life);
 }
 
 fn hosts_without_udp_join_and_run_vms(all: &Cluster) {
