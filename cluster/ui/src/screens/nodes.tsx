@@ -111,7 +111,11 @@ export function Nodes() {
           { title: "Role", cell: (node) => node.role },
           { title: "VMs", cell: (node) => node.vms },
           { title: "Assigned", kind: "minor", cell: (node) => <NodeMeters node={node} /> },
-          { title: "Address", kind: "minor", cell: (node) => (node.behind_nat ? "Behind NAT" : <code>{node.address}</code>) },
+          {
+            title: "Address",
+            kind: "minor",
+            cell: (node) => (node.behind_nat ? "Behind NAT" : <code>{node.address}</code>),
+          },
           { title: "Version", kind: "minor", cell: (node) => node.version },
         ]}
       />
