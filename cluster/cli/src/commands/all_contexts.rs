@@ -11,7 +11,7 @@ use crate::output::{Output, gathered, joined};
 use crate::remote::choice::{Choice, Wishes};
 
 /// The commands that print one list and change nothing.
-const LISTS: [&str; 20] = [
+const LISTS: [&str; 24] = [
     "ps",
     "images",
     "address ls",
@@ -19,6 +19,8 @@ const LISTS: [&str; 20] = [
     "backup ls",
     "backup restores",
     "backup target ls",
+    "cluster token ls",
+    "compose ls",
     "image ls",
     "job ls",
     "kernel ls",
@@ -30,7 +32,9 @@ const LISTS: [&str; 20] = [
     "secret ls",
     "service ls",
     "share ls",
+    "snapshot ls",
     "storage ls",
+    "token ls",
     "volume ls",
 ];
 
@@ -92,6 +96,9 @@ fn check(matches: &ArgMatches, wishes: &Wishes) -> Result<(), CliError> {
     if watches || !LISTS.contains(&words.join(" ").as_str()) {
         let suggestion = format!("name one cluster with --context; the lists are: {}", LISTS.join(", "));
         return Err(usage("--all-contexts only works with lists, and not with --watch", suggestion));
+    }
+    if words == ["compose", "ls"] && last.try_contains_id("format").unwrap_or_default() {
+        return Err(usage("--all-contexts does not work with --format", "use -o in its place".into()));
     }
     let given = &wishes.options;
     if given.host.is_some() || given.context.is_some() || given.token.is_some() {

@@ -86,12 +86,13 @@ fn contexts_choose_the_cluster_and_keep_their_tokens_apart(c: &Cluster) {
     let all = "unset BLIXARD_PROJECT; blixard volume ls --all-contexts=1m";
     assert_eq!(c.good(format!("{all} -q")), "a/one\nb/two\nshop/three");
     assert_eq!(c.good(format!("{all} | awk '{{print $1, $2}}'")), "CONTEXT NAME\na one\nb two\nshop three");
-    for list in
-        ["ps -A", "images", "node ls", "network ls", "kernel list", "job ls", "secret ls", "backup ls"]
-    {
+    let lists = "ps -A, images, node ls, network ls, kernel list, job ls, secret ls, backup ls, snapshot ls, \
+        token ls, cluster token ls, compose ls";
+    for list in lists.split(", ") {
         assert!(c.json(format!("{list} --all-contexts=1m")).is_array(), "{list}");
     }
     c.fails("blixard volume rm one --all-contexts", "only works with lists");
+    c.fails("blixard compose ls --format json --all-contexts", "use -o");
     c.fails("blixard ps -w --all-contexts", "--watch");
 
     c.kill("node", 3);
