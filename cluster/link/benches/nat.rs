@@ -8,7 +8,8 @@
 #[path = "../tests/link/world.rs"]
 mod world;
 
-use std::time::Instant;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use blixard_link_api::{LOCAL_PORT, Request, address_of};
 
@@ -16,6 +17,7 @@ use self::world::{ECHO_PORT, Gateway, World, public, until};
 
 const TRIES: usize = 100;
 const STREAM_BYTES: usize = 64 << 20;
+const INTERFACES: usize = 1000;
 
 fn seconds(work: impl FnOnce() -> bool) -> Option<f64> {
     let begin = Instant::now();
@@ -33,6 +35,40 @@ fn median(times: &[f64]) -> f64 {
 }
 
 fn main() {
+    connections();
+    calls_while_vms_start();
+}
+
+/// iroh reads all interfaces of the host after each change, and each VM has one.
+fn calls_while_vms_start() {
+    let mut world = World::new(&[Gateway::Ordinary]);
+    let add = "link add vm$n up type veth peer name guest$n";
+    world.hosts[&3]
+        .network
+        .sh(&format!("for n in $(seq {}); do echo {add}; done | ip -batch -", INTERFACES / 2));
+    world.start(1..=3);
+    until("the called host has a relay", || world.hosts[&1].reaches(3).then_some(()));
+    println!(
+        "\n| beside {INTERFACES} interfaces | calls | failed | median | slowest |\n|---|---|---|---|---|"
+    );
+    for (row, change) in [("no change", ":".into()), ("a new one each second", format!("ip {add}"))] {
+        let script = format!("for n in $(seq 9000 9019); do {change}; sleep 1; done");
+        let network = &world.hosts[&3].network;
+        let times: Vec<_> = thread::scope(|scope| {
+            let changes = scope.spawn(|| network.sh(&script));
+            let call = || {
+                thread::sleep(Duration::from_millis(10));
+                (!changes.is_finished()).then(|| seconds(|| world.hosts[&1].reaches(3)))
+            };
+            std::iter::from_fn(call).collect()
+        });
+        let (calls, times) = (times.len(), sorted(times));
+        let (median, slowest) = (median(&times) * 1e3, times.last().unwrap_or(&f64::NAN) * 1e3);
+        println!("| {row} | {calls} | {} | {median:.1} ms | {slowest:.0} ms |", calls - times.len());
+    }
+}
+
+fn connections() {
     println!(
         "| gateways | succeeded | median | slowest | median / plain TCP | path | stream | stream / plain TCP |"
     );
