@@ -6,7 +6,7 @@ use std::sync::Once;
 
 use blixard_netd_api::routing::MeshSpec;
 use rtnetlink::packet_route::link::{InfoData, InfoVxlan, LinkAttribute, LinkInfo, LinkMessage};
-use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVxlan, LinkWireguard};
+use rtnetlink::{LinkUnspec, LinkVxlan, LinkWireguard};
 
 use super::items::{Devices, single};
 use super::uplink::{ETHERNET, Uplink};
@@ -53,12 +53,18 @@ pub struct Wanted<'a> {
     pub uplink: &'a Uplink,
     /// All addresses of the host.
     pub addresses: &'a [Address],
+    /// Whether some peer is reached through `blixard-link`.
+    pub has_linked_peers: bool,
 }
 
 impl Wanted<'_> {
     /// Removes devices that were created for other settings. Returns whether the VXLAN device is left.
     pub fn remove_unfit(&self) -> Result<bool, LinkError> {
-        remove_unless(self.links, VXLAN, Some(self.vxlan_alias()))?;
+        // Earlier releases left the bypass on. It is not changed in place, because after any change of its
+        // settings a device of Linux 6.18 drops packets with a mark.
+        let misses_link =
+            self.has_linked_peers && !self.spec.encrypted && self.has_local_bypass()? == Some(true);
+        remove_unless(self.links, VXLAN, (!misses_link).then(|| self.vxlan_alias()))?;
         remove_unless(self.links, WIREGUARD, self.spec.encrypted.then(|| self.wireguard_alias()))?;
         Ok(self.links.find(VXLAN)?.is_some())
     }
@@ -67,21 +73,14 @@ impl Wanted<'_> {
     pub fn ensure(&self) -> Result<(Devices, Found), ChangeError> {
         let (wireguard, found) = self.spec.encrypted.then(|| self.wireguard()).transpose()?.unzip();
         let vxlan = self.vxlan()?;
-        let reach_link = self.spec.encrypted || self.end_local_bypass(vxlan)?;
+        let reach_link = self.spec.encrypted || self.has_local_bypass()? == Some(false);
         Ok((Devices { vxlan, wireguard, reach_link }, found.unwrap_or_default()))
     }
 
-    /// VXLAN hands a packet for a local address only to other VXLAN devices, and not to a socket. Returns
-    /// whether the kernel can turn that off.
-    fn end_local_bypass(&self, vxlan: u32) -> Result<bool, LinkError> {
-        let bypasses = self.links.message(VXLAN)?.as_ref().and_then(local_bypass);
-        if bypasses == Some(true) {
-            let data = InfoData::Vxlan(vec![InfoVxlan::Localbypass(false)]);
-            let change = LinkMessageBuilder::<LinkVxlan>::new(VXLAN).index(vxlan).set_info_data(data).build();
-            let changed = self.links.handle.link().change(change).execute();
-            self.links.wait(changed, || format!("let {VXLAN} send to programs on this host"))?;
-        }
-        Ok(bypasses.is_some())
+    /// Whether the VXLAN device hands packets for local addresses only to other VXLAN devices, and not to
+    /// sockets. A kernel that cannot turn this off does not say it.
+    fn has_local_bypass(&self) -> Result<Option<bool>, LinkError> {
+        Ok(self.links.message(VXLAN)?.as_ref().and_then(local_bypass))
     }
 
     fn wireguard(&self) -> Result<(u32, Found), ChangeError> {
@@ -104,7 +103,7 @@ impl Wanted<'_> {
         // With GBP, the header carries the mark by which the packet filter knows clients of published ports.
         let new = LinkVxlan::new(VXLAN, SEGMENT).port(spec.vxlan_port).learning(false).gbp().arp(false);
         // The packet filter raises this limit. Other hosts refuse what has left without being checked.
-        let new = new.ttl(1);
+        let new = new.ttl(1).append_info_data(InfoVxlan::Localbypass(false));
         // The kernel fragments the outer packet only with IPv4. With IPv6, guests must get an ICMP error.
         let (new, mtu) = match self.source() {
             IpAddr::V4(source) => (new.local(source), ETHERNET),

@@ -17,6 +17,7 @@ mod wireguard;
 use std::collections::BTreeMap;
 use std::io;
 
+use blixard_netd_api::linked::is_linked;
 use blixard_netd_api::routing::{Entry, Key, MeshIndex, MeshKey, MeshSpec};
 use blixard_util::errors::chain;
 use blixard_vmm_api::config::MacAddr;
@@ -78,6 +79,11 @@ pub(crate) struct Mesh {
     pub problems: BTreeMap<Key, String>,
 }
 
+/// Whether this is a peer that is reached through `blixard-link`. It may need another device.
+pub fn is_linked_peer(entry: &Entry) -> bool {
+    matches!(entry, Entry::Peer(peer) if is_linked(peer.endpoint))
+}
+
 impl Mesh {
     pub fn new(marks: Marks) -> Self {
         Self { marks, ..Self::default() }
@@ -102,7 +108,9 @@ impl Mesh {
         let before = self.layout.clone();
         self.is_unknown = true;
         let result = match entries.get(&Key::Mesh) {
-            Some(Entry::Mesh(spec)) => self.ensure_devices(spec, may_create),
+            Some(Entry::Mesh(spec)) => {
+                self.ensure_devices(spec, entries.values().any(is_linked_peer), may_create)
+            }
             _ => self.remove_devices(),
         };
         self.failure = result.err().map(|error| chain(&error));
@@ -116,18 +124,24 @@ impl Mesh {
         Ok(())
     }
 
-    fn ensure_devices(&mut self, spec: &MeshSpec, may_create: bool) -> Result<(), ChangeError> {
+    fn ensure_devices(
+        &mut self,
+        spec: &MeshSpec,
+        has_linked_peers: bool,
+        may_create: bool,
+    ) -> Result<(), ChangeError> {
         self.lacks_wireguard =
             Wireguard::connect().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         let links = Links::connect()?;
         let addresses = links.addresses()?;
         let uplink = Uplink::read(&links, &addresses, spec)?;
-        let wanted = devices::Wanted { links: &links, spec, uplink: &uplink, addresses: &addresses };
+        let wanted =
+            devices::Wanted { links: &links, spec, uplink: &uplink, addresses: &addresses, has_linked_peers };
         let old = self.layout.as_ref().map(|old| old.spec.clone());
         if let Some(conflict) = conflict::find(&wanted, old.as_ref())? {
             // The old tunnels stay, unless they would send plain text that must now be encrypted.
             match old.filter(|old| old.encrypted || !spec.encrypted) {
-                Some(old) => self.ensure_devices(&old, may_create)?,
+                Some(old) => self.ensure_devices(&old, has_linked_peers, may_create)?,
                 None => self.remove_devices()?,
             }
             return Err(ChangeError::Conflict(conflict));

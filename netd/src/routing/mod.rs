@@ -102,7 +102,10 @@ impl Router {
             }
             if is_whole || !before.is_empty() {
                 tracing::debug!(is_whole, changed = before.len(), "the routing has changed");
-                state.carry_out(&self.node, &before, is_whole, is_whole || before.contains_key(&Key::Mesh));
+                let mut changed = before.keys().filter_map(|key| state.routing.entries.get(key));
+                let survey =
+                    is_whole || before.contains_key(&Key::Mesh) || changed.any(crate::mesh::is_linked_peer);
+                state.carry_out(&self.node, &before, is_whole, survey);
             }
             // Without the packet filter, the services of the host would answer at these addresses.
             if state.filter.failure.is_some() {

@@ -3,9 +3,11 @@
 use std::process::Command;
 
 use blixard_netd_api::NicSpec;
+use blixard_netd_api::linked::{LOCAL_PORT, address_of};
 use blixard_netd_api::routing::{Entry, Key, MeshSpec, PROBE_PORT, PeerSpec, RoutingUpdate};
 
-use crate::hosts::{Computer, Host, WIREGUARD_PORT, connect, eventually, hosts};
+use crate::hosts::{Computer, Host, VXLAN_PORT, WIREGUARD_PORT, connect, eventually, hosts};
+use crate::site::socket;
 use crate::support::{default_network, nft, nic};
 use crate::updates::assert_problem;
 
@@ -45,6 +47,37 @@ fn guests_reach_each_other_after_the_tunnels_get_another_range() {
     }
     let state = a.sh("ip address; ip route show table all; ip neighbour");
     assert!(!state.contains("172.20."), "{state}");
+}
+
+#[test]
+fn the_device_of_an_earlier_release_stays_until_a_host_behind_nat_joins() {
+    let Some([a, b]) = hosts() else { return };
+    let [first, _second] = guests(&a, &b);
+    a.kill();
+    a.sh(&format!(
+        "alias=$(ip link show bxm | sed -n 's/^ *alias //p'); ip link delete bxm
+        ip link add bxm type vxlan id 1 dstport {VXLAN_PORT} local 192.0.2.1 ttl 1 nolearning gbp
+        ip link set bxm addrgenmode none alias \"$alias\""
+    ));
+    let index = || a.sh("ip -o link show bxm | cut -d: -f1");
+    let old = index();
+    a.start("");
+    a.send_all();
+    assert_reaches(&first);
+    assert_eq!(index(), old);
+
+    let peer = PeerSpec { index: 3, endpoint: address_of(3).into(), key: None, is_edge: true };
+    let status = a.try_put([Entry::Peer(peer)]);
+    if status.problems.iter().any(|(_, problem)| problem.contains("needs Linux 6.5")) {
+        let release = a.sh("printf '6.5\\n%s\\n' $(uname -r) | sort -V | head -n 1");
+        assert_ne!(release.trim(), "6.5", "this kernel is new enough");
+    } else {
+        let (link, sender) = (socket(&a, LOCAL_PORT), socket(&a, 0));
+        eventually("the link gets the packets of the tunnel", || {
+            sender.send_to(b"?", (a.mesh.address(3), PROBE_PORT)).is_ok() && link.recv(&mut [0]).is_ok()
+        });
+    }
+    assert_reaches(&first);
 }
 
 /// Damages a host in each of these ways, and waits until it is as before.
