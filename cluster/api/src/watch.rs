@@ -73,8 +73,9 @@ pub enum Change {
     JoinToken(Box<TokenView>),
     /// The feature level, the limit of nodes that are down, or the authorities. This is the present status.
     Cluster(Box<ClusterStatus>),
-    /// A resource was created or changed, and the event has no view of it. Read the resource or its list. This
-    /// applies to backups, their targets and restores, schedules, moves, rollouts, kept disks and anomalies.
+    /// A resource was created or changed, and the event has no view of it. Read the resource or its list.
+    /// This applies to backups, their targets and restores, schedules, moves, rollouts, kept disks and
+    /// anomalies.
     Updated {
         /// Its kind.
         kind: Kind,

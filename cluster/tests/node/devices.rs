@@ -126,9 +126,9 @@ fn nodes_are_ranked_and_a_drain_restarts_such_a_vm_where_a_device_is_free() {
         json!({"node": "two", "cost": 0, "refused_by": "not enough free devices for gpu=1"})
     );
     let tenant = token(&one, "tenant", &json!({"role": "operator", "projects": ["default"]}));
-    let hidden =
-        Port::of(&one).ask(&tenant, "POST", &format!("{VMS}?dry_run=true"), &wanted.to_string()).json();
-    assert_eq!((&hidden["node"], &hidden["ranking"]), (&json!("one"), &Value::Null));
+    let body = create(1, "a").to_string();
+    let hidden = Port::of(&one).ask(&tenant, "POST", &format!("{VMS}?dry_run=true"), &body).json();
+    assert_eq!((&hidden["node"], &hidden["ranking"]), (&json!("two"), &Value::Null));
 
     assert_eq!(one.post(VMS, &wanted).json()["node"], "one");
     assert_eq!(one.get(&format!("{VMS}/a?wait=ready")).status, 200);

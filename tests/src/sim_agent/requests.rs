@@ -166,8 +166,7 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             shared.change(|world| world.kept.iter_mut().for_each(|kept| kept.stays &= kept.id != id));
             plain(Reply::Done)
         }
-        Request::ExportVolume { id } => match shared.world().volumes.get(&id).map(|content| file_of(content))
-        {
+        Request::ExportVolume { id } => match shared.world().content(id).map(file_of) {
             None => refused(ProblemKind::NotFound, "there is no such volume here"),
             Some(Err(error)) => refused(ProblemKind::Host, &error.to_string()),
             Some(Ok(file)) => (Reply::Stream, vec![file.into()]),

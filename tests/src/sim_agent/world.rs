@@ -56,6 +56,12 @@ pub(super) struct World {
 }
 
 impl World {
+    /// What a disk holds. That of a VM is empty until it is imported.
+    pub(super) fn content(&self, id: VmId) -> Option<&[u8]> {
+        let is_vm = || self.plan.vms.iter().any(|vm| vm.vm == id);
+        self.volumes.get(&id).map(Vec::as_slice).or_else(|| is_vm().then_some(&[]))
+    }
+
     fn missing(&self) -> Vec<BlobRef> {
         if !self.wants_blobs {
             return Vec::new();
