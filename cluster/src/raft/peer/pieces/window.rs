@@ -7,13 +7,10 @@ use std::time::Duration;
 
 use super::WANT_BYTES_MAX;
 
-/// A copy may add a round trip's own time to it, within these limits, because long paths vary more.
-const DELAY_MIN: Duration = Duration::from_millis(2);
-const DELAY_MAX: Duration = Duration::from_millis(15);
+/// The delay that a copy may add to a round trip. By default a heartbeat needs its answer within 125 ms.
+const DELAY: Duration = Duration::from_millis(15);
 /// The smallest window and want. All connections of a node may share one slow link.
-const BYTES_MIN: u64 = 4 << 10;
-/// Other traffic may keep the queue full. A connection then keeps a byte per microsecond, up to this window.
-const KEPT_BYTES_MAX: u64 = 16 << 10;
+const BYTES_MIN: u64 = 16 << 10;
 const BYTES_MAX: u64 = 16 << 20;
 
 /// The window of one connection.
@@ -47,20 +44,18 @@ impl Window {
     /// Notes an answer that has taken `time`. In one round trip the window at most doubles or halves.
     pub fn arrived(&mut self, bytes: u64, time: Duration) {
         self.quickest = self.quickest.min(time);
-        let goal = self.quickest + self.quickest.clamp(DELAY_MIN, DELAY_MAX);
+        let goal = self.quickest + DELAY;
         let share = |part: Duration| {
             u64::try_from(u128::from(bytes) * part.as_micros() / goal.as_micros()).unwrap_or(bytes)
         };
         self.late = if time > goal { self.late + bytes } else { 0 };
         // A short stall of a busy host delays one window. A queue also delays the next one.
         if self.late > self.bytes {
-            self.bytes = self.bytes.saturating_sub(share((time - goal).min(goal / 2)));
+            self.bytes = self.bytes.saturating_sub(share((time - goal).min(goal / 2))).max(BYTES_MIN);
         } else if time <= goal && self.under_way >= self.bytes / 2 {
             // Quick answers say nothing about a window that is not used.
             self.bytes = (self.bytes + share(goal - time)).min(BYTES_MAX);
         }
-        let kept = u64::try_from(time.as_micros()).unwrap_or(u64::MAX).clamp(BYTES_MIN, KEPT_BYTES_MAX);
-        self.bytes = self.bytes.max(kept);
         self.under_way = self.under_way.saturating_sub(bytes);
     }
 }
@@ -99,19 +94,7 @@ mod tests {
             cases.into_iter().chain([(4, 12_500_000, 10), (9, 12_500_000, 1)])
         {
             let (used, wait_ms) = play(connections, rate, round_trip_ms);
-            let most_ms = if round_trip_ms == 1 { 10 } else { 30 };
-            assert!(used >= 80 && wait_ms <= most_ms, "{connections} at {rate}: {used} %, {wait_ms} ms");
+            assert!(used >= 80 && wait_ms <= 30, "{connections} at {rate}: {used} %, {wait_ms} ms");
         }
-    }
-
-    #[test]
-    fn a_copy_continues_beside_traffic_that_fills_the_queue() {
-        let mut window = Window::default();
-        for time_ms in [1].into_iter().chain([100; 100]) {
-            let size = window.room().unwrap();
-            window.wanted(size);
-            window.arrived(size, Duration::from_millis(time_ms));
-        }
-        assert_eq!(window.bytes, KEPT_BYTES_MAX);
     }
 }
