@@ -161,6 +161,7 @@ async fn dispatch(
         Command::Network(command) => network::network(&context, command).await,
         Command::Service(command) => commands::service::service(&context, command).await,
         Command::Job(command) => job::job(&context, command).await,
+        Command::Sandbox(command) => commands::sandbox::sandbox(&context, command).await,
         Command::Secret(command) => secret::secret(&context, command).await,
         Command::Port(options) => port::port(&context, &options).await,
         Command::Snapshot(options) => snapshot::snapshot(&context, options).await,

@@ -12,6 +12,7 @@ use crate::audit::Chains;
 use crate::cluster::Authorities;
 use crate::endpoint;
 use crate::policy::{PolicyView, PutPolicy, TestPolicies, Verdict};
+use crate::rights::CallerView;
 
 /// Which lines of the audit log to read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -37,6 +38,14 @@ pub struct AuditQuery<'a> {
 }
 
 impl Client {
+    /// Returns who the caller is, and what they may do.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn caller(&self) -> Result<CallerView, ClientError> {
+        self.ask(to(endpoint::GetCaller, [])).await
+    }
+
     /// Lists policies in order of name.
     ///
     /// # Errors

@@ -42,6 +42,7 @@ use crate::commands::ps::PsOptions;
 use crate::commands::quota::QuotaCommand;
 use crate::commands::run::create::CreateOptions;
 use crate::commands::run::options::RunOptions;
+use crate::commands::sandbox::SandboxCommand;
 use crate::commands::schedule::ScheduleCommand;
 use crate::commands::secret::SecretCommand;
 use crate::commands::service::ServiceCommand;
@@ -199,6 +200,9 @@ pub enum Command {
     /// Jobs, which `run --schedule` creates: list, show results and output, run now, pause, remove
     #[command(subcommand)]
     Job(JobCommand),
+    /// Sandboxes for programs that use E2B's SDKs: serve
+    #[command(subcommand)]
+    Sandbox(SandboxCommand),
     /// Secrets, which only the workloads of VMs can read: set, list, remove
     #[command(subcommand)]
     Secret(SecretCommand),

@@ -35,6 +35,7 @@ pub mod port;
 pub mod ps;
 pub mod quota;
 pub mod run;
+pub mod sandbox;
 pub mod schedule;
 pub mod secret;
 pub mod service;

@@ -1,0 +1,94 @@
+//! Who has sent a request to the control API.
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use blixard_api::Client;
+use blixard_api::rights::Rights;
+use blixard_api::token::ApiToken;
+use blixard_util::locks::ignore_poison;
+use ring::digest::{SHA256, digest};
+
+use crate::error::Error;
+use crate::gateway::Shared;
+use crate::places;
+
+/// Most tokens whose project the gateway remembers.
+const REMEMBERED_MAX: usize = 1024;
+/// Older SDKs accept only keys that begin with this.
+const KEY_PREFIX: &str = "e2b_";
+
+/// The holder of an API key. The node checks the key again at each call.
+#[derive(Clone)]
+pub struct Caller {
+    /// A client with the caller's rights.
+    pub client: Client,
+    pub project: String,
+    pub token: ApiToken,
+    pub gateway: Shared,
+}
+
+impl FromRequestParts<Shared> for Caller {
+    type Rejection = Error;
+
+    async fn from_request_parts(parts: &mut Parts, gateway: &Shared) -> Result<Self, Error> {
+        let text = |name: &str| parts.headers.get(name)?.to_str().ok();
+        let key = text("x-api-key").or_else(|| text(header::AUTHORIZATION.as_str())?.strip_prefix("Bearer "));
+        let token = key.and_then(token_in).ok_or_else(|| {
+            Error::unauthenticated("set E2B_API_KEY to a Blixard token, as `blixard token create` prints it")
+        })?;
+        let client = gateway.client(&token);
+        let name = digest(&SHA256, token.to_string().as_bytes()).as_ref().to_vec();
+        let known = ignore_poison(gateway.projects.lock()).get(&name).cloned();
+        let project = match known {
+            Some(project) => project,
+            None => {
+                let project = project_of(&client.caller().await?.rights, &gateway.settings.project)?;
+                let mut projects = ignore_poison(gateway.projects.lock());
+                if projects.len() >= REMEMBERED_MAX {
+                    projects.clear();
+                }
+                projects.insert(name, project.clone());
+                project
+            }
+        };
+        places::admit(&parts.extensions);
+        Ok(Self { client, project, token, gateway: gateway.clone() })
+    }
+}
+
+/// Reads a token, or `e2b_` followed by the text of a token in hexadecimal.
+fn token_in(key: &str) -> Option<ApiToken> {
+    let Some(digits) = key.strip_prefix(KEY_PREFIX) else { return key.parse().ok() };
+    let byte = |pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
+    String::from_utf8(digits.as_bytes().chunks(2).map(byte).collect::<Option<_>>()?).ok()?.parse().ok()
+}
+
+fn project_of(rights: &[Rights], default: &str) -> Result<String, Error> {
+    let named: Vec<&str> = rights.iter().flat_map(|rights| &rights.projects).map(String::as_str).collect();
+    match named.as_slice() {
+        [only] => Ok((*only).to_owned()),
+        several if several.is_empty() || several.contains(&default) => Ok(default.to_owned()),
+        _ => Err(Error::new(
+            StatusCode::FORBIDDEN,
+            format!("this token is for several projects, but not for {default}; use a token for one project"),
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_project_is_the_only_one_of_the_token_or_the_default() {
+        let project = |names: &[&str]| {
+            let projects = names.iter().map(ToString::to_string).collect();
+            project_of(&[Rights { projects, ..Rights::default() }], "usual").ok()
+        };
+        assert_eq!(project(&["web"]).as_deref(), Some("web"));
+        assert_eq!(project(&[]).as_deref(), Some("usual"));
+        assert_eq!(project(&["web", "usual"]).as_deref(), Some("usual"));
+        assert_eq!(project(&["web", "shop"]), None);
+    }
+}

@@ -1,0 +1,130 @@
+//! Requests for one sandbox. They carry its access token instead of the API key.
+
+mod address;
+mod files;
+mod ports;
+mod process;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{FromRequestParts, Request};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use blixard_api::client::Stream;
+use blixard_api::vm::Phase;
+use blixard_api::{Client, VmId};
+use hyper::service::Service;
+use hyper_util::service::TowerToHyperService;
+
+pub use self::address::Address;
+use self::address::DAEMON_PORT;
+use crate::connect::{self, Code, Protocol};
+use crate::gateway::Shared;
+use crate::places::{self, Place};
+use crate::seal::Scope;
+
+const ACCESS_HEADER: &str = "x-access-token";
+const TRAFFIC_HEADER: &str = "e2b-traffic-access-token";
+
+/// The sandbox of a request whose access token is valid. The node checks the caller's rights at each call.
+#[derive(Clone)]
+pub struct Sandbox {
+    /// A client with the caller's rights.
+    pub client: Client,
+    pub project: String,
+    /// The id of the VM, as the client's calls take it.
+    pub vm: String,
+    /// The user that the request names. Absent: the user of the image.
+    pub user: Option<String>,
+    _place: Option<Arc<Place>>,
+}
+
+impl Sandbox {
+    /// Opens a stream of exec frames to the guest's init.
+    pub async fn exec(&self) -> Result<Stream, connect::Error> {
+        Ok(self.client.exec(&self.project, &self.vm).await?)
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Sandbox {
+    type Rejection = connect::Error;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, connect::Error> {
+        parts.extensions.remove().ok_or_else(|| connect::Error::internal("the request has no sandbox"))
+    }
+}
+
+/// The routes of E2B's guest daemon. Handlers take a [`Sandbox`].
+pub fn routes() -> Router<Shared> {
+    Router::new()
+        .route("/health", get(health))
+        .merge(process::routes())
+        .merge(files::routes())
+        .fallback(unknown)
+}
+
+/// Serves a request for a sandbox. An error gets the form of the request's protocol.
+pub async fn answer(gateway: &Shared, routes: &Router, address: Address, mut request: Request) -> Response {
+    let protocol = if address.port == DAEMON_PORT { Protocol::of(&request) } else { Protocol::Plain };
+    let response = match open(gateway, address, &mut request).await {
+        Ok(sandbox) if address.port == DAEMON_PORT => {
+            request.extensions_mut().insert(sandbox);
+            TowerToHyperService::new(routes.clone()).call(request).await.into_response()
+        }
+        Ok(sandbox) => ports::forward(sandbox, address.port, request).await.into_response(),
+        Err(error) => error.into_response(),
+    };
+    protocol.adapt(response)
+}
+
+/// Checks the access token, and takes it out of the request, so that no guest sees it.
+async fn open(gateway: &Shared, address: Address, request: &mut Request) -> Result<Sandbox, connect::Error> {
+    let Address { vm, port } = address;
+    let mut grant = |name: &str, scope| {
+        let value = request.headers_mut().remove(name)?;
+        gateway.key.open(scope, vm, value.to_str().ok()?)
+    };
+    let (whole, ports) = (grant(ACCESS_HEADER, Scope::Guest), grant(TRAFFIC_HEADER, Scope::Ports));
+    let grant = whole.or(ports.filter(|_| port != DAEMON_PORT)).ok_or_else(|| refusal(vm, port))?;
+    let token = grant.token.parse().map_err(|_| refusal(vm, port))?;
+    Ok(Sandbox {
+        client: gateway.client(&token),
+        project: grant.project,
+        vm: vm.to_string(),
+        user: if port == DAEMON_PORT { user_in(request.headers())? } else { None },
+        _place: places::admit(request.extensions()),
+    })
+}
+
+fn refusal(vm: VmId, port: u16) -> connect::Error {
+    let advice = match port {
+        DAEMON_PORT => "`Sandbox.connect` gets a new one; Blixard does not support signed URLs",
+        _ => "ports are not public; send the sandbox's traffic access token as E2B-Traffic-Access-Token",
+    };
+    let id = vm.to_string().to_lowercase();
+    connect::Error::new(Code::Unauthenticated, format!("no valid access token for sandbox {id}: {advice}"))
+}
+
+/// The SDKs name the guest's user by basic authentication without a password.
+fn user_in(headers: &HeaderMap) -> Result<Option<String>, connect::Error> {
+    let value = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let Some(encoded) = value.and_then(|value| value.strip_prefix("Basic ")) else { return Ok(None) };
+    let text = STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    let text = text.ok_or_else(|| connect::Error::invalid("the name of the user is not Base64 of UTF-8"))?;
+    Ok(Some(text.strip_suffix(':').unwrap_or(&text).to_owned()).filter(|name| !name.is_empty()))
+}
+
+async fn health(sandbox: Sandbox) -> Result<StatusCode, connect::Error> {
+    let vm = sandbox.client.vm(&sandbox.project, &sandbox.vm).await?;
+    let runs = vm.phase == Phase::Running && vm.desired == blixard_api::vm::Desired::Running;
+    if runs { Ok(StatusCode::NO_CONTENT) } else { Err(connect::Error::not_running()) }
+}
+
+async fn unknown(uri: Uri) -> connect::Error {
+    connect::Error::new(Code::Unimplemented, format!("Blixard does not support {:.200}", uri.path()))
+}
