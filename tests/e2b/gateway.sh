@@ -16,7 +16,5 @@ cat >/etc/blixard/sandbox.env <<END
 BLIXARD_HOST=https://10.77.0.1:7440
 OPTIONS=--domain sandbox.localhost:7450 --template busybox
 END
-cp /opt/source/nix/systemd/blixard-sandbox.service /run/systemd/system/
-systemctl daemon-reload
 systemctl restart blixard-sandbox
 curl -so /dev/null --retry 100 --retry-delay 1 --retry-connrefused "$E2B_API_URL/health"

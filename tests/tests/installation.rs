@@ -55,8 +55,16 @@ fn the_units_for_ceph_are_installed_only_with_their_program() {
 fn services_have_few_rights_that_they_do_not_need() {
     // The highest exposure that `systemd-analyze security` may find, of 100. The agent needs capabilities,
     // devices and mounts.
-    let limits =
-        [("node", 30), ("netd", 35), ("names", 30), ("link", 30), ("guard", 32), ("rbd", 30), ("agent", 56)];
+    let limits = [
+        ("node", 30),
+        ("netd", 35),
+        ("names", 30),
+        ("link", 30),
+        ("guard", 32),
+        ("rbd", 30),
+        ("sandbox", 30),
+        ("agent", 56),
+    ];
     for (service, most) in limits {
         let output = Command::new("systemd-analyze")
             .args(["security", "--no-pager", "--offline=yes", &format!("--threshold={most}")])
