@@ -120,6 +120,7 @@ async fn dispatch(
         Command::Events(options) => events::events(&context, &options).await,
         Command::Console(options) => console::console(&context, &options.vm).await,
         Command::Exec(options) => exec::exec(&context, options).await,
+        Command::Process(command) => commands::process::process(&context, command).await,
         Command::Cp(options) => cp::cp(&context, &options).await,
         Command::Stop(options) => lifecycle::stop(&context, &options).await,
         Command::Kill(options) => kill::kill(&context, &options.vms.vms, options.signal).await,

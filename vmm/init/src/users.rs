@@ -57,6 +57,12 @@ pub fn look_up(root: &Path, spec: &str) -> Result<Identity, UserError> {
     identity(spec, &read(&root.join("etc/passwd")), &read(&root.join("etc/group")))
 }
 
+/// Returns the name of a user in the files below `root`.
+pub fn name_of(root: &Path, uid: u32) -> Option<String> {
+    let passwd = read(&root.join("etc/passwd"));
+    passwd_entries(&passwd).find(|entry| entry.uid == uid).map(|entry| entry.name.to_owned())
+}
+
 fn read(path: &Path) -> String {
     let mut bytes = vec![];
     if let Ok(file) = std::fs::File::open(path) {

@@ -38,6 +38,7 @@ use crate::commands::node::NodeCommand;
 use crate::commands::outbound::OutboundCommand;
 use crate::commands::policy::PolicyCommand;
 use crate::commands::port::PortOptions;
+use crate::commands::process::ProcessCommand;
 use crate::commands::ps::PsOptions;
 use crate::commands::quota::QuotaCommand;
 use crate::commands::run::create::CreateOptions;
@@ -100,6 +101,9 @@ pub enum Command {
     Events(EventsOptions),
     /// Run a command inside a VM
     Exec(ExecOptions),
+    /// Commands that `exec -d` has started in a VM: list, attach, kill
+    #[command(subcommand)]
+    Process(ProcessCommand),
     /// Copy files and folders between this computer and VMs
     Cp(CopyOptions),
     /// Use the serial console of a VM (detach: ctrl-p ctrl-q)

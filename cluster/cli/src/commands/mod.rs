@@ -32,6 +32,7 @@ pub mod node;
 pub mod outbound;
 pub mod policy;
 pub mod port;
+pub mod process;
 pub mod ps;
 pub mod quota;
 pub mod run;

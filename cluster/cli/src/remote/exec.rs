@@ -1,13 +1,14 @@
 //! Opens the stream for a command in a VM, and explains why it broke.
 
-use blixard_api::client::Stream;
+use blixard_api::client::{ProcessError, Stream};
 use blixard_api::vm::{Desired, Phase};
 use blixard_util::errors::chain;
+use blixard_vmm_api::guest::processes::FailureKind;
 use blixard_workflow::wait::VmRef;
 
 use super::context::Context;
 use super::pump::PumpError;
-use crate::error::CliError;
+use crate::error::{CliError, code};
 use crate::output::progress::Progress;
 
 /// Opens the stream. If the VM is still starting, waits until it is ready.
@@ -44,6 +45,28 @@ pub async fn lost(vm: VmRef<'_>, error: PumpError) -> CliError {
     CliError::Vm {
         message: format!("{cause}{now}"),
         suggestion: format!("blixard logs {0}; blixard inspect {0}", vm.name),
-        code: crate::error::code::OWN,
+        code: code::OWN,
     }
+}
+
+/// The error of a call for a process that outlives its connection.
+pub fn process_error(vm: &str, error: ProcessError) -> CliError {
+    let list = format!("blixard process ls -a {vm}");
+    let (code, suggestion) = match error {
+        ProcessError::Client(error) => return error.into(),
+        ProcessError::Failed(ref failure) => match failure.kind {
+            FailureKind::NotFound => (code::NOT_FOUND, list),
+            FailureKind::Conflict => (code::CONFLICT, list),
+            FailureKind::Exhausted => (code::NO_CAPACITY, list),
+            FailureKind::Invalid | FailureKind::NoUser => (code::USAGE, "blixard exec --help".into()),
+            // The guest must not be able to turn this error into a success.
+            FailureKind::NotStarted(code) => (code.clamp(126, 127), "check the program, -u and -w".into()),
+        },
+        ProcessError::OldInit => (
+            code::ERROR,
+            format!("sudo blixard kernel import, then: blixard update --kernel default --now {vm}"),
+        ),
+        _ => (code::ERROR, format!("{list}; blixard inspect {vm}")),
+    };
+    CliError::Vm { message: chain(&error), suggestion, code }
 }

@@ -54,6 +54,9 @@ pub enum Frame {
     Flush,
     /// Host → guest, first and up to the last one: a secret of the workload (see [`super::secret`]).
     Secret(Secret),
+    /// Both directions: a message in JSON about processes that outlive their connection (see
+    /// [`super::processes`]).
+    Process(Vec<u8>),
     /// Guest → host: bytes from standard output (or the terminal).
     Stdout(Vec<u8>),
     /// Guest → host: bytes from standard error.
@@ -110,6 +113,7 @@ impl Frame {
             Self::Begin(paths) => (7, paths.join("\0").into_bytes()),
             Self::Flush => (8, vec![]),
             Self::Secret(secret) => (9, secret.to_bytes()?),
+            Self::Process(json) => (10, json.clone()),
             Self::Stdout(bytes) => (16, bytes.clone()),
             Self::Stderr(bytes) => (17, bytes.clone()),
             Self::Exit(exit) => (18, exit.to_bytes().into()),
@@ -147,6 +151,7 @@ impl Frame {
             }
             (8, []) => Ok(Self::Flush),
             (9, bytes) => Secret::from_bytes(bytes).map(Self::Secret).ok_or_else(wrong),
+            (10, _) => Ok(Self::Process(payload)),
             (16, _) => Ok(Self::Stdout(payload)),
             (17, _) => Ok(Self::Stderr(payload)),
             (18, bytes) => WorkloadExit::from_bytes(bytes).map(Self::Exit).ok_or_else(wrong),
@@ -180,6 +185,7 @@ mod tests {
             Frame::ResolvConf("nameserver 192.0.2.1\n".into()),
             Frame::Begin(vec![]),
             Frame::Flush,
+            Frame::Process(b"\"list\"".to_vec()),
             Frame::Begin(vec!["/etc/app".into(), "/srv".into()]),
             Frame::Stdout(vec![1, 2]),
             Frame::Stderr(vec![3]),

@@ -30,6 +30,7 @@ use crate::streams::StreamMode;
 
 pub mod frame;
 mod link;
+pub mod processes;
 pub mod secret;
 pub mod stack;
 

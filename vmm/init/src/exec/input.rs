@@ -12,7 +12,7 @@ use crate::link::is_transient;
 /// Frames are read only while fewer bytes than this wait.
 const LOW: usize = 256 << 10;
 /// End of file, typed on a terminal (`VEOF`, Ctrl-D).
-const TYPED_END: u8 = 4;
+pub const TYPED_END: u8 = 4;
 
 /// Buffers the standard input of a program.
 pub struct Input {

@@ -1,9 +1,12 @@
 //! Exec streams: one connection, one command and one thread each. This file accepts streams and limits their
 //! number; [`wire`] moves frames, [`stream`] runs a command, [`input`] is its standard input. Instead of a
 //! command, a stream can follow the workload ([`crate::streams`]), let it begin ([`crate::files`]), bring
-//! its secrets ([`crate::secrets`]), send it a signal or replace `/etc/resolv.conf`.
+//! its secrets ([`crate::secrets`]), send it a signal or replace `/etc/resolv.conf`. [`kept`] has the
+//! processes that outlive their connection.
 
+mod child;
 pub mod input;
+mod kept;
 mod stream;
 #[cfg(test)]
 pub mod tests;
@@ -47,6 +50,7 @@ pub struct Executor {
     signals: OnceLock<Sender<Event>>,
     /// Where files of clients go.
     stores: OnceLock<Stores>,
+    kept: kept::Table,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -84,6 +88,7 @@ impl Executor {
             volumes: OnceLock::new(),
             signals: OnceLock::new(),
             stores: OnceLock::new(),
+            kept: kept::Table::default(),
             state: Mutex::default(),
             changed: Condvar::new(),
         })

@@ -5,27 +5,23 @@
 //! while the command does not read its standard input. So a signal that follows unread input waits with it.
 //! Closing the connection takes effect at once.
 
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io::{self, PipeReader, Read};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
-use std::process::{self, Stdio};
-use std::sync::mpsc;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
 use blixard_vmm_api::guest::secret::{SECRETS_MAX, Secret};
 use blixard_vmm_api::guest::{Command, WorkloadExit};
 use libc::{POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP};
-use nix::fcntl::OFlag;
-use nix::unistd::{Gid, Uid};
 
-use super::Executor;
+use super::child::{self, Child, TERMINAL_LIMIT};
 use super::input::Input;
 use super::wire::{CHUNK, DRAIN_LIMIT, Wire, WireError};
-use crate::children::{Children, OnExit};
-use crate::command::{self, NotStarted, SpawnOptions};
-use crate::link::{is_transient, set_nonblocking};
+use super::{Executor, kept};
+use crate::children::Children;
+use crate::link::is_transient;
 use crate::{console, mounts, names, sys};
 
 /// How long the host may take to send its request.
@@ -36,21 +32,18 @@ const ADMISSION_LIMITS: (Duration, Duration) = (Duration::from_secs(30), Duratio
 const HANG_UP_LIMIT: Duration = Duration::from_secs(5);
 /// How long the host may take to close a connection after the last frame.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
-/// How long other processes may keep a terminal open after its session leader has ended and the kernel hung
-/// it up.
-const TERMINAL_LIMIT: Duration = Duration::from_secs(1);
 /// Index of standard error in [`Running::outputs`].
 const STDERR: usize = 1;
 
 /// Serves one connection from its first frame to its end.
-pub fn run(executor: &Executor, mut wire: Wire) {
+pub fn run(executor: &Arc<Executor>, mut wire: Wire) {
     // An error of the connection cannot be reported: there is no other way to the client.
     if serve(executor, &mut wire).is_ok() {
         wire.finish(CLOSE_LIMIT);
     }
 }
 
-fn serve(executor: &Executor, wire: &mut Wire) -> Result<(), WireError> {
+fn serve(executor: &Arc<Executor>, wire: &mut Wire) -> Result<(), WireError> {
     let first = first_frame(wire)?.and_then(|first| admit(executor, first));
     let (children, mut workload) = (&executor.children, executor.workload.clone());
     workload.env.extend(executor.secrets.variables());
@@ -70,6 +63,7 @@ fn serve(executor: &Executor, wire: &mut Wire) -> Result<(), WireError> {
             Some(streams) => return streams.follow(wire, from, stdin),
             None => Frame::Refused("the workload uses the serial console".into()),
         },
+        Ok(First::Process(json)) => return kept::serve(executor, workload, &json, wire),
         Ok(First::ResolvConf(text)) => match names::replace_resolv_conf(&text) {
             Ok(()) => Frame::Exit(WorkloadExit::Code(0)),
             Err(reason) => Frame::Refused(reason),
@@ -87,7 +81,7 @@ fn serve(executor: &Executor, wire: &mut Wire) -> Result<(), WireError> {
             }
             Frame::Exit(WorkloadExit::Code(0))
         }
-        Ok(First::Run(request)) => match start(executor, &workload, &request) {
+        Ok(First::Run(request)) => match child::start(executor, &workload, &request).map(Running::from) {
             Ok(mut running) => match running.pump(children, wire) {
                 Ok(exit) => Frame::Exit(exit),
                 Err(error) => {
@@ -114,7 +108,7 @@ fn admit(executor: &Executor, first: First) -> Result<First, String> {
     let limit = match &first {
         // The workload may wait for these files too.
         First::Run(request) if !is_copy(&request.command) => ADMISSION_LIMITS.0,
-        First::Signal(_) => ADMISSION_LIMITS.0,
+        First::Signal(_) | First::Process(_) => ADMISSION_LIMITS.0,
         First::Follow { .. } => ADMISSION_LIMITS.1,
         _ => return Ok(first),
     };
@@ -129,6 +123,8 @@ fn admit(executor: &Executor, first: First) -> Result<First, String> {
 enum First {
     /// Run a command.
     Run(ExecRequest),
+    /// This request in JSON about processes that outlive their connection.
+    Process(Vec<u8>),
     /// Replace `/etc/resolv.conf` by this text.
     ResolvConf(String),
     /// Start the workload, because its files are there. It cannot write to these paths.
@@ -164,6 +160,7 @@ fn first_frame(wire: &mut Wire) -> Result<Result<First, String>, WireError> {
             Ok(Some(Frame::ResolvConf(text))) => return Ok(Ok(First::ResolvConf(text))),
             Ok(Some(Frame::Begin(read_only))) => return Ok(Ok(First::Begin(read_only))),
             Ok(Some(Frame::Signal(number))) => return Ok(Ok(First::Signal(number))),
+            Ok(Some(Frame::Process(json))) => return Ok(Ok(First::Process(json))),
             Ok(Some(Frame::Flush)) => return Ok(Ok(First::Flush)),
             Ok(Some(Frame::Attach { from, stdin })) => return Ok(Ok(First::Follow { from, stdin })),
             Ok(Some(_)) => return Ok(Err("the first frame must be the request".into())),
@@ -194,90 +191,18 @@ struct Running {
     exit: mpsc::Receiver<WorkloadExit>,
 }
 
-fn start(executor: &Executor, workload: &Command, request: &ExecRequest) -> Result<Running, NotStarted> {
-    let program = request.command.args.first().map_or("", String::as_str);
-    let internal = |error: io::Error| NotStarted { code: 126, reason: format!("{program}: {error}") };
-    let children = &executor.children;
-    let delivery = executor.redirect(&request.command).map_err(internal)?;
-    // Init cannot reach the stores through the workload's `/proc`.
-    if delivery.is_none() {
-        children.join_workload().map_err(internal)?;
-    }
-    let terminal = request.terminal.map(|_| "xterm");
-    let options = SpawnOptions { terminal, make_directory: false, is_process_1: false };
-    let wanted = command::surrounded(delivery.as_ref().unwrap_or(&request.command), workload);
-    let (mut command, identity) = command::prepare(&wanted, options)?;
-    let streams = Streams::open(&mut command, request, identity.uid).map_err(internal)?;
-    let (ended, ends) = io::pipe().map_err(internal)?;
-    let (tell, exit) = mpsc::channel();
-    let on_exit: OnExit = Box::new(move |how| {
-        // The stream may be gone already. Then it has killed the command.
-        let _gone = tell.send(how);
-        drop(ends);
-    });
-    let pid =
-        children.spawn(&mut command, on_exit).map_err(|error| NotStarted::from_spawn(program, &error))?;
-    // `command` still holds the other sides of the streams, which must not stay open here.
-    drop(command);
-    let Streams { terminal, stdin, outputs } = streams;
-    Ok(Running {
-        pid,
-        input: Input::new(stdin, terminal.is_some()),
-        terminal,
-        outputs,
-        left: [0; 2],
-        ended,
-        exit,
-    })
-}
-
-/// Init's sides of the standard streams of a command.
-struct Streams {
-    terminal: Option<File>,
-    stdin: Option<File>,
-    outputs: [Option<File>; 2],
-}
-
-impl Streams {
-    /// Opens what the request asks for, and gives the other sides to `command`.
-    fn open(command: &mut process::Command, request: &ExecRequest, uid: u32) -> io::Result<Self> {
-        if let Some((columns, rows)) = request.terminal {
-            let (ours, theirs) = open_terminal(columns, rows, uid)?;
-            command.stdin(theirs.try_clone()?).stdout(theirs.try_clone()?).stderr(theirs);
-            set_nonblocking(&ours)?;
-            let (stdin, output) = (ours.try_clone()?, ours.try_clone()?);
-            return Ok(Self { terminal: Some(ours), stdin: Some(stdin), outputs: [Some(output), None] });
+impl From<Child> for Running {
+    fn from(Child { pid, terminal, stdin, outputs, ended, exit }: Child) -> Self {
+        Self {
+            pid,
+            input: Input::new(stdin, terminal.is_some()),
+            terminal,
+            outputs,
+            left: [0; 2],
+            ended,
+            exit,
         }
-        let ours = |descriptor: OwnedFd| set_nonblocking(&descriptor).map(|()| File::from(descriptor));
-        let mut stdin = None;
-        command.stdin(Stdio::null());
-        if request.stdin {
-            let (theirs, write) = command::pipe()?;
-            command.stdin(theirs);
-            stdin = Some(ours(write.into())?);
-        }
-        let (stdout, theirs) = command::pipe()?;
-        command.stdout(theirs);
-        let (stderr, theirs) = command::pipe()?;
-        command.stderr(theirs);
-        Ok(Self { terminal: None, stdin, outputs: [Some(ours(stdout.into())?), Some(ours(stderr.into())?)] })
     }
-}
-
-/// Opens a terminal that belongs to the command's user. Returns our side and the command's side.
-fn open_terminal(columns: u16, rows: u16, uid: u32) -> io::Result<(File, File)> {
-    let flags = OFlag::O_RDWR | OFlag::O_NOCTTY | OFlag::O_CLOEXEC;
-    let ours = nix::pty::posix_openpt(flags)?;
-    nix::pty::unlockpt(&ours)?;
-    let theirs =
-        nix::fcntl::open(nix::pty::ptsname_r(&ours)?.as_str(), flags, nix::sys::stat::Mode::empty())?;
-    sys::set_terminal_size(theirs.as_fd(), columns, rows)?;
-    if Uid::effective().is_root() {
-        nix::unistd::fchown(&theirs, Some(Uid::from_raw(uid)), None::<Gid>)?;
-    }
-    let theirs = File::from(theirs);
-    theirs.set_permissions(Permissions::from_mode(command::TERMINAL_MODE))?;
-    Ok((File::from(OwnedFd::from(ours)), theirs))
 }
 
 /// What became ready.

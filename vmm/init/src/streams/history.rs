@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 
 use blixard_vmm_api::output::OutputStream;
 
-/// Most bytes that are kept.
+/// Most bytes that are kept of the workload.
 pub const KEPT_MAX: usize = 1 << 20;
 /// Maximum number of switches between standard output and standard error that are kept.
 const RUNS_MAX: usize = 16 << 10;
 
-/// A bounded buffer with the newest output.
+/// A bounded buffer with the newest `MOST` bytes of output.
 #[derive(Debug, Default)]
-pub struct History {
+pub struct History<const MOST: usize = KEPT_MAX> {
     bytes: VecDeque<u8>,
     begin: u64,
     /// For each piece of one output: which one, and the position of its end.
@@ -23,7 +23,7 @@ fn position(count: usize) -> u64 {
     u64::try_from(count).unwrap_or(u64::MAX)
 }
 
-impl History {
+impl<const MOST: usize> History<MOST> {
     /// Position of the oldest byte that is kept.
     pub fn begin(&self) -> u64 {
         self.begin
@@ -36,7 +36,7 @@ impl History {
 
     /// What [`Self::begin`] will be when `more` bytes have been added.
     pub fn begin_with(&self, more: usize) -> u64 {
-        let surplus = (self.bytes.len() + more).saturating_sub(KEPT_MAX).min(self.bytes.len());
+        let surplus = (self.bytes.len() + more).saturating_sub(MOST).min(self.bytes.len());
         let by_runs = self.runs.front().filter(|_| self.runs.len() >= RUNS_MAX).map_or(0, |(_, end)| *end);
         (self.begin + position(surplus)).max(by_runs)
     }
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn stdout_and_stderr_keep_their_order_and_adjacent_pieces_are_joined() {
-        let mut history = History::default();
+        let mut history: History = History::default();
         for (stream, text) in [(Stdout, "a"), (Stdout, "b"), (Stderr, "c"), (Stdout, "d")] {
             history.push(stream, text.as_bytes());
         }
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn the_oldest_output_goes_first_and_the_size_is_limited() {
-        let mut history = History::default();
+        let mut history: History = History::default();
         let part = |number: u64| vec![(number % 251) as u8; 1000];
         for number in 0..3000 {
             let begin = history.begin_with(1000);

@@ -29,7 +29,7 @@ use libc::POLLIN;
 
 use crate::link::set_nonblocking;
 use crate::{command, sys};
-use history::History;
+pub use history::History;
 use masking::Masking;
 pub use masking::SecretIndex;
 
@@ -121,7 +121,8 @@ impl State {
     }
 }
 
-fn frame(stream: OutputStream, bytes: Vec<u8>) -> Frame {
+/// The frame for a piece of output.
+pub fn frame(stream: OutputStream, bytes: Vec<u8>) -> Frame {
     match stream {
         OutputStream::Stdout => Frame::Stdout(bytes),
         OutputStream::Stderr => Frame::Stderr(bytes),

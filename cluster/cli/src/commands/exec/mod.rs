@@ -8,8 +8,10 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use blixard_api::client::Processes;
 use blixard_api::vm::Phase;
 use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
+use blixard_vmm_api::guest::processes::{Start, check_tag};
 use blixard_vmm_api::guest::{Command, WorkloadExit};
 use blixard_vmm_api::output::OutputStream;
 use blixard_workflow::wait::VmRef;
@@ -21,9 +23,10 @@ use crate::error::CliError;
 use crate::local::env_file;
 use crate::local::signals::{ending, told_to_end};
 use crate::options::vm::VmArg;
+use crate::output::results::created;
 use crate::output::terminal::{self, RawMode};
 use crate::remote::context::Context;
-use crate::remote::exec::{lost, open};
+use crate::remote::exec::{lost, open, process_error};
 use crate::remote::pump::{PumpError, converse, show};
 use crate::units;
 
@@ -33,6 +36,15 @@ const SILENCE: Duration = Duration::from_secs(3);
 /// Options of `exec`.
 #[derive(Debug, Args)]
 pub struct ExecOptions {
+    /// Run the command in the background, and print its process id
+    ///
+    /// `blixard process` lists such commands, shows their output and sends them signals. With -i or -t the
+    /// input of the command stays open for `process attach -i`.
+    #[arg(short, long)]
+    pub detach: bool,
+    /// Name that `blixard process` accepts instead of the process id
+    #[arg(long, requires = "detach", value_parser = parse_tag)]
+    pub tag: Option<String>,
     /// Connect standard input
     #[arg(short, long, alias = "stdin")]
     pub interactive: bool,
@@ -68,6 +80,10 @@ pub struct ExecOptions {
     pub command: Vec<String>,
 }
 
+fn parse_tag(text: &str) -> Result<String, String> {
+    check_tag(text).map(|()| text.to_owned())
+}
+
 /// `exec`.
 pub async fn exec(context: &Context, options: ExecOptions) -> Result<u8, CliError> {
     let command = Command {
@@ -86,6 +102,12 @@ pub async fn exec(context: &Context, options: ExecOptions) -> Result<u8, CliErro
     })?;
     let vm = context.vm(&options.vm.vm);
     let stream = open(context, vm).await?;
+    if options.detach {
+        let (terminal, stdin) = (options.tty.then(terminal::size), options.interactive);
+        let start = Start { command, terminal, stdin, tag: options.tag, ..Start::default() };
+        let pid = Processes::start_detached(stream, start).await.map_err(|e| process_error(vm.name, e))?;
+        return created(context.output, &serde_json::json!({ "pid": pid }), &pid.to_string());
+    }
     let raw = options.tty.then(RawMode::enter).transpose()?;
     let request = ExecRequest {
         command,

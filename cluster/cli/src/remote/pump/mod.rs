@@ -114,6 +114,7 @@ async fn receive(
             | Frame::Begin(_)
             | Frame::Flush
             | Frame::Secret(_)
+            | Frame::Process(_)
             | Frame::Stdin(_)
             | Frame::Resize(..)
             | Frame::Signal(_) => {

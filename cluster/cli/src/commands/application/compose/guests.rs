@@ -197,6 +197,8 @@ pub async fn logs(
 
 fn plain_exec(vm: &VmView, command: Vec<String>) -> ExecOptions {
     ExecOptions {
+        detach: false,
+        tag: None,
         interactive: false,
         tty: false,
         env: vec![],
