@@ -31,10 +31,10 @@ use crate::background::lease::Renewer;
 use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
-    addresses, audit, audit_notes, auto_remove, backends, backup_restores, backups, events, heartbeats,
-    job_images, job_results, jobs, keep, link, membership, memory_keys, mesh, moves, paths, replicas,
-    reserve, resolvers, rollouts, schedules, secret_delivery, secret_keys, state_backups, stored_values,
-    subnets, sweep, telemetry, upkeep,
+    addresses, audit, audit_notes, auto_remove, backends, backup_restores, backups, events, expiry,
+    heartbeats, job_images, job_results, jobs, keep, link, membership, memory_keys, mesh, moves, paths,
+    replicas, reserve, resolvers, rollouts, schedules, secret_delivery, secret_keys, state_backups,
+    stored_values, subnets, sweep, telemetry, upkeep,
 };
 use crate::clock::Clock;
 use crate::hooks::{self, Hooks};
@@ -377,6 +377,7 @@ async fn start<S: Storage>(
     });
     driver.start("API socket", |stop| serve::tuned(unix, router, config.tuning.clone(), stop));
     driver.start("auto-remove", |stop| auto_remove::run(consensus.clone(), Arc::clone(&hooks), stop));
+    driver.start("expiry", |stop| expiry::run(consensus.clone(), Arc::clone(&hooks), stop));
     driver.start("hooks", |stop| hooks::follow::run(hooks, consensus.clone(), &config.state, stop));
     driver.start("mesh", |stop| mesh::run(Arc::clone(&api), stop));
     driver.start("routing", |stop| routing.run(stop));

@@ -14,6 +14,7 @@ mod backup_restore;
 mod cluster;
 mod early_answer;
 mod error;
+mod expiry;
 mod host;
 mod image;
 mod job;

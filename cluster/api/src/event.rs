@@ -39,7 +39,7 @@ pub struct Event {
 }
 
 /// All actions that this version knows.
-pub const ACTIONS: [&str; 42] = [
+pub const ACTIONS: [&str; 43] = [
     "agent-back",
     "agent-trouble",
     "anomaly",
@@ -54,6 +54,7 @@ pub const ACTIONS: [&str; 42] = [
     "down",
     "draining",
     "ended",
+    "expired",
     "failed",
     "gap",
     "healthy",

@@ -54,6 +54,7 @@
 
 pub mod action;
 pub mod address;
+pub mod annotations;
 pub mod anomaly;
 pub mod application;
 pub mod application_spec;
@@ -72,6 +73,7 @@ pub mod drain;
 pub mod endpoint;
 mod error;
 pub mod event;
+pub mod expiry;
 pub mod guest_names;
 pub mod health;
 mod id;

@@ -10,6 +10,7 @@ use blixard_vmm_api::{ExitReason, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::attachments::{Attachments, Mount};
+use crate::expiry::Expiry;
 use crate::health::{Health, HealthSpec};
 use crate::moves::{Inactive, Migration};
 use crate::placement::{Placement, Restart};
@@ -56,6 +57,19 @@ pub struct ForkVm {
     /// The new VM waits on disk until it is started. Others can be forked from it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub suspended: bool,
+    /// The expiry of the new VM. Absent: it has none, even if the parent has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expiry: Option<Expiry>,
+    /// The annotations of the new VM. Absent: those of the parent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub annotations: Option<BTreeMap<String, String>>,
+}
+
+impl ForkVm {
+    /// The request for a running fork with a new snapshot.
+    pub fn new(id: VmId, name: Option<String>) -> Self {
+        Self { id, name, with: None, suspended: false, expiry: None, annotations: None }
+    }
 }
 
 /// Body of a request that has a VM continue from a snapshot with its memory. The VM must be stopped. The disk
@@ -146,6 +160,10 @@ pub struct VmSpec {
     /// Labels for selection: at most 1,024, with up to 64 KiB together.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
+    /// Any text for other tools: at most 1,024 entries, with up to 64 KiB together. Everybody who may read
+    /// the VM sees it, and the guest does not.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
     /// Requirements for the node, and what happens when the node fails.
     #[serde(default, skip_serializing_if = "Placement::is_default")]
     pub placement: Placement,
@@ -156,6 +174,9 @@ pub struct VmSpec {
     /// `vm:delete`, and excludes a restart policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_remove: Option<AutoRemove>,
+    /// The cluster removes or suspends the VM after some time. A change of this field begins that time again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expiry: Option<Expiry>,
     /// Health check. Absent: that of the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthSpec>,
@@ -191,8 +212,10 @@ impl VmSpec {
             cloud_init: CloudInit::default(),
             stop_grace_ms: None,
             auto_remove: None,
+            expiry: None,
             mirrored: Vec::new(),
             labels: BTreeMap::new(),
+            annotations: BTreeMap::new(),
             placement: Placement::default(),
             restart: Restart::default(),
             health: None,
@@ -315,6 +338,9 @@ pub struct VmView {
     pub generation: u64,
     /// When it was created, in milliseconds of Unix time.
     pub created_at_ms: u64,
+    /// When it expires (`spec.expiry`), in milliseconds of Unix time. Absent while that time does not pass.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at_ms: Option<u64>,
     /// The wanted state.
     pub desired: Desired,
     /// It should run, but a user has paused or suspended it. The phase follows when that has happened.

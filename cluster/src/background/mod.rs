@@ -11,6 +11,7 @@
 //! * [`membership`]: the leader decides who is a member and who votes
 //! * `mesh`: the leader gives the mesh its first settings
 //! * `auto_remove`: the leader removes VMs of `run --rm` that have ended
+//! * `expiry`: the leader removes or suspends VMs whose time to live has ended
 //! * [`heartbeats`]: every node sends heartbeats, and the leader watches for silent nodes
 //! * `addresses`: moves pool addresses between hosts
 //! * `subnets`: the leader adds subnets to full networks
@@ -47,6 +48,7 @@ pub(crate) mod backup_restores;
 pub(crate) mod backups;
 pub(crate) mod driver;
 pub(crate) mod events;
+pub(crate) mod expiry;
 pub mod heartbeats;
 pub(crate) mod identity;
 pub(crate) mod job_images;

@@ -324,6 +324,10 @@ impl Api {
         if spec.auto_remove.is_some() {
             wrong("spec.auto_remove", "bad_format", "a job removes the VM of each run; leave it out".into());
         }
+        if spec.expiry.is_some() {
+            let text = "a job removes the VM of each run; use settings.deadline_ms (--deadline)";
+            wrong("spec.expiry", "bad_format", text.into());
+        }
         if attachments.idle_suspend_ms.is_some() {
             let text = "nothing would wake the VM of a job; leave it out";
             wrong("attachments.idle_suspend_ms", "bad_format", text.into());

@@ -321,7 +321,7 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
         4 => volume_commands().prop_map(Command::Volume),
         4 => crate::job::apply::tests::random().prop_map(Command::Job),
         2 => (number(), "[ab]", "[pq]", number(), any::<bool>()).prop_map(|(n, name, project, of, suspended)| {
-            Command::ForkVm { id: id(n), project, name, of: id(of), with: id(n), suspended }
+            Command::ForkVm { id: id(n), project, name, of: id(of), with: id(n), suspended, own: Box::default() }
         }),
         1 => (number(), number()).prop_map(|(n, snapshot)| {
             Command::RestoreVm { id: id(n), snapshot: id(snapshot), if_generation: None }

@@ -11,6 +11,7 @@ use blixard_agent_api::{BlobRef, Digest, Inactive};
 use blixard_api::VmId;
 use blixard_api::application::KeepRevision;
 use blixard_api::attachments::Attachments;
+use blixard_api::expiry::RenewVm;
 use blixard_api::project::Quota;
 use blixard_api::removal::KeepDisk;
 use blixard_api::sizes::Sizes;
@@ -23,14 +24,15 @@ use crate::address::AddressCommand;
 use crate::application::rollout::RolloutCommand;
 use crate::content::image::{image_key, split_image_key};
 use crate::level::{
-    ATTACHMENT_LEVEL, AUTO_REMOVE_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, KEEP_DISK_LEVEL,
-    PROJECT_IMAGE_LEVEL, RESTORE_LEVEL, ROLLOUT_LEVEL, SIZES_LEVEL, UNSTARTED_LEVEL,
+    ATTACHMENT_LEVEL, AUTO_REMOVE_LEVEL, CONTROL_LEVEL, EXPIRY_LEVEL, FIRST_LEVEL, IMAGE_LEVEL,
+    KEEP_DISK_LEVEL, PROJECT_IMAGE_LEVEL, RESTORE_LEVEL, ROLLOUT_LEVEL, SIZES_LEVEL, UNSTARTED_LEVEL,
 };
 use crate::mesh::MeshCommand;
 use crate::restore::RestoreCommand;
 use crate::schedule::{ScheduleChange, ScheduleCommand};
 use crate::secret::SecretCommand;
 use crate::table::Record;
+use crate::vm::fork::OwnSettings;
 use crate::{
     Expected, ImageRecord, JobCommand, KeptResponse, KernelRecord, MemberCommand, NetworkCommand,
     NetworkRecord, NodeChange, NodeId, Observed, Resource, State, VmChange, VmUpdate, VolumeCommand,
@@ -147,6 +149,9 @@ pub enum Command {
         /// It stays suspended until it is started.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         suspended: bool,
+        /// What it does not get from the parent, checked by the proposer.
+        #[serde(default, skip_serializing_if = "OwnSettings::is_empty")]
+        own: Box<OwnSettings>,
     },
     /// Asks a VM to run. Legal unless it is being deleted. Begins a new start if the newest one has ended or
     /// a stop was requested. Otherwise it only ends a pause or a suspension.
@@ -374,6 +379,16 @@ pub enum Command {
         /// What is wanted. Absent: the VM continues.
         inactive: Option<Inactive>,
     },
+    /// Begins the time to live of a VM again. Legal unless it is being deleted.
+    RenewVm {
+        /// The VM.
+        id: VmId,
+        /// What changes about its expiry, checked by the proposer.
+        renewal: RenewVm,
+        /// Refuse the command if the VM has another generation.
+        #[serde(default)]
+        if_generation: Option<u64>,
+    },
     /// Applies another command if a resource is as the client expects it.
     If {
         /// The resource.
@@ -442,6 +457,7 @@ impl Command {
             Self::Storage(command) => command.kind(),
             Self::Move(command) => command.kind(),
             Self::SetInactive { .. } => "set_inactive",
+            Self::RenewVm { .. } => "renew_vm",
             Self::If { command, .. } => command.kind(),
             Self::KeepResponse(_) => "keep_response",
         }
@@ -511,6 +527,8 @@ impl Command {
             Self::Member(command) => command.level(),
             Self::Mesh(_) => crate::level::MESH,
             Self::Vm { change: VmChange::Hold | VmChange::Remove(_), .. } => AUTO_REMOVE_LEVEL,
+            Self::RenewVm { .. } | Self::Vm { change: VmChange::Expire(_), .. } => EXPIRY_LEVEL,
+            Self::ForkVm { own, .. } if !own.is_empty() => EXPIRY_LEVEL,
             Self::Service(_)
             | Self::Vm { change: VmChange::Withdrawn { .. } | VmChange::Warm { .. }, .. } => {
                 crate::level::MESH
@@ -637,6 +655,7 @@ impl Command {
             | Self::StateBackup(_)
             | Self::Move(_)
             | Self::SetInactive { .. }
+            | Self::RenewVm { .. }
             | Self::KeepResponse(_) => None,
         }
     }

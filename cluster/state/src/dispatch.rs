@@ -22,8 +22,8 @@ impl State {
                 let place = Place { node: *node, waits: false, starts: false };
                 self.create_vm(*id, project, name, (spec, attachments), place, now_ms)
             }
-            Command::ForkVm { id, project, name, of, with, suspended } => {
-                let wanted = Forked { of: *of, with: *with, suspended: *suspended };
+            Command::ForkVm { id, project, name, of, with, suspended, own } => {
+                let wanted = Forked { of: *of, with: *with, suspended: *suspended, own };
                 self.fork_vm(*id, project, name, wanted, now_ms)
             }
             Command::StartVm { id, if_generation } => self.start_vm(*id, *if_generation),
@@ -85,6 +85,7 @@ impl State {
             Command::Storage(command) => self.run_storage(command),
             Command::Move(command) => self.run_move(command),
             Command::SetInactive { id, inactive } => self.set_inactive(*id, *inactive),
+            Command::RenewVm { id, renewal, if_generation } => self.renew_vm(*id, *renewal, *if_generation),
             Command::If { resource, expected, command } => {
                 self.check_version(resource, *expected)?;
                 self.run(command, now_ms)

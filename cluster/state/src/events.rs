@@ -174,8 +174,14 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
     if matches!(command, Command::Move(_)) || is_about_another(command, vm.id) {
         return found;
     }
+    let has_expired = matches!(command, Command::Vm { change: VmChange::Expire(_), .. });
+    if has_expired {
+        let result = if vm.desired == Desired::Gone { "removed" } else { "suspended" };
+        found.push(("expired", format!("it is {result}")));
+    }
     match vm.desired {
         desired if desired == before.desired => {}
+        Desired::Gone if has_expired => found.push(("removing", "its time to live has ended".into())),
         Desired::Stopped => found.push(("stopping", "requested".into())),
         Desired::Gone if matches!(command, Command::Vm { .. }) => {
             found.push(("removing", "it has ended, and was created with --rm".into()));

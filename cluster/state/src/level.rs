@@ -138,6 +138,9 @@ pub const DEVICE_LEVEL: u32 = 18;
 /// First feature level at which hosts behind NAT can join.
 pub const NAT_LEVEL: u32 = 18;
 
+/// First feature level at which VMs have annotations and a time to live.
+pub const EXPIRY_LEVEL: u32 = 18;
+
 /// The highest feature level of this version.
 const NEWEST_LEVEL: u32 = 18;
 
@@ -181,6 +184,8 @@ const FIELD_LEVELS: &[(&str, u32)] = &[
     ("spec.health.tcp", MESH),
     ("spec.default_sizes", SIZES_LEVEL),
     ("spec.auto_remove", AUTO_REMOVE_LEVEL),
+    ("spec.annotations", EXPIRY_LEVEL),
+    ("spec.expiry", EXPIRY_LEVEL),
     ("spec.placement.preemption.within_project", PREEMPTION_LEVEL),
 ];
 

@@ -73,7 +73,7 @@ pub const TABLE: &[(&str, &[&str])] = &[
     ("oa", &["PUT P/defaults/storage", "PUT /v1/cluster/defaults/storage"]),
     ("uoaUOA", &["POST P/volumes/none:move", "POST P/volumes/none:cancel-move"]),
     ("uoaUOA", &["POST P/vms/none:move-disk", "POST P/vms/none:cancel-move"]),
-    ("uoaUOA", &["POST P/vms/none:pause", "POST P/vms/none:unpause"]),
+    ("uoaUOA", &["POST P/vms/none:pause", "POST P/vms/none:unpause", "POST P/vms/none:renew"]),
     ("uoaUOA", &["POST P/vms/none:suspend", "POST P/vms/none:resume"]),
     ("uoaUOA", &["POST P/vms/none:migrate", "POST P/volumes/none:migrate", "POST P/moves/none:cancel"]),
     (ANYONE, &["GET P/moves", "GET P/moves/none"]),

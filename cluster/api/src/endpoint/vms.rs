@@ -11,7 +11,7 @@
 //!   secrets.
 
 use super::prelude::*;
-use crate::{placement, removal, update, vm};
+use crate::{expiry, placement, removal, update, vm};
 
 const GROUP: Group = Group {
     name: "vms",
@@ -86,6 +86,15 @@ endpoints! {
         NoBody => Json<vm::VmView>, [
             Note("The response is 507 if its node has no room. Move the VM first in that case."),
             Keyed, Conditional, Tagged, Fails(&[507]),
+        ];
+
+    /// Begin the time to live of a VM again
+    RenewVm: POST "/v1/projects/{project}/vms/{name}:renew", VmUpdate,
+        OptionalJson<expiry::RenewVm> => Json<vm::VmView>, [
+            Note("After a successful response, the earlier expiry has no effect. A VM that it has suspended \
+                before stays so, and gets the new time when it is resumed. A first expiry, a shorter time and \
+                another action also need `vm:delete` or `vm:stop`. Needs feature level 18."),
+            Keyed, Conditional, Tagged,
         ];
 
     /// Create a VM that continues from the state of this one

@@ -6,6 +6,7 @@ use clap::Args;
 use futures::StreamExt;
 
 use crate::error::CliError;
+use crate::options::expiry::{AnnotationOptions, ExpiryOptions};
 use crate::options::vm::VmArg;
 use crate::options::wait::WaitOptions;
 use crate::output::Format;
@@ -32,6 +33,10 @@ pub struct ForkOptions {
     #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub count: Option<u16>,
     #[command(flatten)]
+    pub expiry: ExpiryOptions,
+    #[command(flatten)]
+    pub annotations: AnnotationOptions,
+    #[command(flatten)]
     pub waiting: WaitOptions,
     #[command(flatten)]
     pub vm: VmArg,
@@ -43,7 +48,12 @@ pub struct ForkOptions {
 /// `fork`.
 pub async fn fork(context: &Context, options: &ForkOptions) -> Result<u8, CliError> {
     let output = context.output;
-    let (parent, requests) = (&options.vm.vm, requests(options)?);
+    let (parent, mut requests) = (&options.vm.vm, requests(options)?);
+    if !options.annotations.annotation.is_empty() {
+        let mut annotations = context.client.vm(&context.project, parent).await?.spec.annotations;
+        options.annotations.change(&mut annotations);
+        requests.iter_mut().for_each(|request| request.annotations = Some(annotations.clone()));
+    }
     let progress = Progress::start(output, &format!("forking {parent}"));
     let made = match &options.node {
         Some(node) => forks::on_node(context, parent, &requests, node).await?,
@@ -89,12 +99,18 @@ fn requests(options: &ForkOptions) -> Result<Vec<ForkVm>, CliError> {
             suggestion: "give one name per VM, or leave out the names or --count".into(),
         });
     }
+    let expiry = options.expiry.applied_to(None)?;
     let mut first = None;
     let request = |number| {
         let id = VmId::from_parts(now_ms(), client::random()?);
         let with = first;
         first.get_or_insert(id);
-        Ok(ForkVm { id, name: names.get(number).cloned(), with, suspended: options.suspended })
+        Ok(ForkVm {
+            with,
+            suspended: options.suspended,
+            expiry,
+            ..ForkVm::new(id, names.get(number).cloned())
+        })
     };
     (0..count).map(request).collect()
 }

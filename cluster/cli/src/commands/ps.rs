@@ -2,6 +2,7 @@
 
 use std::str::FromStr;
 
+use blixard_api::expiry::ExpiryAction;
 use blixard_api::health::HealthState;
 use blixard_api::moves::Inactive;
 use blixard_api::vm::{Phase, ReasonCode, VmView};
@@ -234,6 +235,10 @@ fn table(views: &[VmView], wide: bool, has_projects: bool, now_ms: u64) -> Strin
     if has_projects {
         head.insert(0, "PROJECT");
     }
+    let has_expiries = wide && views.iter().any(|view| view.spec.expiry.is_some());
+    if has_expiries {
+        head.push("EXPIRES");
+    }
     let has_ports = views.iter().any(|view| !view.attachments.ports.is_empty());
     if has_ports {
         head.push("PORTS");
@@ -259,6 +264,9 @@ fn table(views: &[VmView], wide: bool, has_projects: bool, now_ms: u64) -> Strin
             row.push(view.spec.kernel.clone().unwrap_or_else(|| "default".into()));
             row.push(view.reason.clone().unwrap_or_default());
         }
+        if has_expiries {
+            row.push(expires(view, now_ms));
+        }
         if has_ports {
             row.push(ports::show(&view.attachments.ports));
         }
@@ -268,6 +276,13 @@ fn table(views: &[VmView], wide: bool, has_projects: bool, now_ms: u64) -> Strin
         table.row(row);
     }
     table.render()
+}
+
+/// When a VM expires, and what happens then.
+fn expires(view: &VmView, now_ms: u64) -> String {
+    let (Some(expiry), Some(at_ms)) = (view.spec.expiry, view.expires_at_ms) else { return String::new() };
+    let action = if expiry.action == ExpiryAction::Suspend { " (suspend)" } else { "" };
+    format!("in {}{action}", show_age(at_ms.saturating_sub(now_ms)))
 }
 
 /// The phase and, if there is a health check, the health, in the style of docker.

@@ -213,7 +213,17 @@ async fn change(
         let how = update::UpdateOptions { restart_grace_ms, if_generation: Some(view.generation) };
         match vm.client.update_vm(vm.project, &view.id.to_string(), &patch, how).await {
             Err(error) if error.status() == Some(412) && tries < TRIES_MAX => {}
-            other => return Ok(other?),
+            Err(error) => return Err(error.into()),
+            // A patch begins the time to live again only if it changes the expiry.
+            Ok(changed) => {
+                let is_same = changed.spec.expiry.is_some() && changed.spec.expiry == view.spec.expiry;
+                return match options.settings.expiry.renewal().filter(|_| is_same) {
+                    Some(renewal) => {
+                        Ok(vm.client.renew_vm(vm.project, &view.id.to_string(), renewal).await?)
+                    }
+                    None => Ok(changed),
+                };
+            }
         }
     }
 }

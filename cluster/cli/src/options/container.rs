@@ -10,7 +10,7 @@ pub type Check = fn(&str) -> Result<(), &'static str>;
 /// Options without a value.
 const FLAGS: [&str; 4] = ["init", "oom-kill-disable", "disable-content-trust", "sig-proxy"];
 /// Options of which each value is harmless.
-const ANY_VALUE: &str = "annotation blkio-weight blkio-weight-device cgroup-parent cgroupns cpu-period \
+const ANY_VALUE: &str = "blkio-weight blkio-weight-device cgroup-parent cgroupns cpu-period \
     cpu-rt-period cpu-rt-runtime cpu-shares cpuset-cpus cpuset-mems device-cgroup-rule isolation \
     kernel-memory log-opt memory-reservation memory-swap memory-swappiness userns";
 /// Options of which some values are harmless.

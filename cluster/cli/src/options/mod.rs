@@ -5,6 +5,7 @@ pub mod backup_place;
 pub mod cloud_init;
 pub mod container;
 pub mod copy;
+pub mod expiry;
 pub mod filter;
 pub mod global;
 mod gpus;

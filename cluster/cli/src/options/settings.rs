@@ -8,6 +8,7 @@ use blixard_api::vm::VmSpec;
 use clap::Args;
 
 use super::container::ContainerOptions;
+use super::expiry::{AnnotationOptions, ExpiryOptions};
 use super::guest_names::NameOptions;
 use super::health::HealthOptions;
 use super::limits::{Limit, LimitOptions, parse_idle_time};
@@ -81,6 +82,10 @@ pub struct Settings {
         hide_possible_values = true, help_heading = "Machine")]
     pub cold: Option<bool>,
     #[command(flatten)]
+    pub expiry: ExpiryOptions,
+    #[command(flatten)]
+    pub annotations: AnnotationOptions,
+    #[command(flatten)]
     pub secrets: SecretOptions,
     #[command(flatten)]
     pub limits: LimitOptions,
@@ -116,7 +121,7 @@ impl Settings {
     /// Changes a specification. An empty `command` keeps that of the specification.
     ///
     /// # Errors
-    /// A number that has no form in the API.
+    /// A number that has no form in the API, or an action without a time to live.
     pub fn change(&self, command: &[String], spec: &mut VmSpec) -> Result<(), CliError> {
         if let Some(vcpus) = self.vcpus {
             spec.vcpus = u8::try_from(vcpus).map_err(|_| CliError::Value {
@@ -152,6 +157,8 @@ impl Settings {
         }
         spec.cold = self.cold.unwrap_or(spec.cold);
         spec.stop_grace_ms = self.stop_timeout.map(units::seconds_in_ms).or(spec.stop_grace_ms);
+        spec.expiry = self.expiry.applied_to(spec.expiry)?;
+        self.annotations.change(&mut spec.annotations);
         self.placement.change(&mut spec.placement);
         if let Some(restart) = &self.placement.restart {
             spec.restart = restart.clone();

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use blixard_agent_api::plan::Inactive;
 use blixard_api::audit::Activity;
 use blixard_api::check_name;
+use blixard_api::expiry::{Expiry, ExpiryAction};
 use blixard_api::network::split_name;
 use blixard_policy::Action;
 use blixard_util::locks::ignore_poison;
@@ -100,6 +101,12 @@ pub fn describe(api: &Api, command: &Command) -> Option<String> {
     text(activity)
 }
 
+/// The end of a description that names an expiry.
+fn expires(expiry: Option<Expiry>) -> String {
+    let Some(Expiry { ttl_ms, action }) = expiry else { return String::new() };
+    format!(", {} after {ttl_ms} ms", if action == ExpiryAction::Suspend { "suspend" } else { "remove" })
+}
+
 /// Adds what the path of the request does not say. Other commands have only the object of the path.
 fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
     let short = |digest: &str| digest.chars().take(DIGEST_SHOWN).collect::<String>();
@@ -107,9 +114,13 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
     let (name, detail) = match command {
         Command::CreateVm { id, name, spec, .. } | Command::CreateStoppedVm { id, name, spec, .. } => {
             let removal = if spec.auto_remove.is_some() { ", auto_remove" } else { "" };
-            (Some(name.clone()), format!("id {id}, image {}{removal}", spec.image))
+            (Some(name.clone()), format!("id {id}, image {}{removal}{}", spec.image, expires(spec.expiry)))
         }
-        Command::ForkVm { id, name, .. } => (None, format!("as {name}, id {id}")),
+        Command::ForkVm { id, name, own, .. } => (None, format!("as {name}, id {id}{}", expires(own.expiry))),
+        Command::RenewVm { id, renewal, .. } => {
+            let expiry = renewal.applied_to(state.vm(*id).and_then(|vm| vm.spec.expiry));
+            (None, expiry.map_or_else(|| "no expiry".to_owned(), |_| format!("renew{}", expires(expiry))))
+        }
         Command::SetInactive { inactive, .. } => {
             let verb = match inactive {
                 Some(Inactive::Paused) => "pause",
@@ -135,6 +146,8 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
                 (old.process != new.process).then(|| "process".to_owned()),
                 (old.labels != new.labels).then(|| "labels".to_owned()),
                 (old.auto_remove != new.auto_remove).then(|| "auto_remove".to_owned()),
+                (old.expiry != new.expiry).then(|| "expiry".to_owned()),
+                (old.annotations != new.annotations).then(|| "annotations".to_owned()),
                 (*vm.shown_attachments() != update.attachments).then(|| "attachments".to_owned()),
             ];
             (None, changes.into_iter().flatten().collect::<Vec<_>>().join(", "))

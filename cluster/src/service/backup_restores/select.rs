@@ -259,6 +259,9 @@ pub(super) fn configuration(
     if spec.auto_remove.take().is_some() {
         notes.push("a restored VM is not removed at its end, although it had --rm".to_owned());
     }
+    if spec.expiry.take().is_some() {
+        notes.push("a restored VM does not expire, although it had --ttl".to_owned());
+    }
     if let Some(copy) = &request.copy_as {
         disown(&mut spec.labels);
         spec.placement.anti_affinity.clear();

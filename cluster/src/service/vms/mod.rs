@@ -3,6 +3,7 @@
 mod auto_remove;
 mod devices;
 pub(super) mod disk_image;
+mod expiry;
 mod hooks;
 mod inactive;
 mod log_lines;
@@ -44,6 +45,7 @@ use super::{
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::state::level::CONTROL_LEVEL;
+use crate::state::vm::fork::OwnSettings;
 use crate::state::{Answer, Command, Key, Refusal, Resource, VmRecord, labels_match};
 
 /// Shortest prefix of an id that names a VM.
@@ -107,6 +109,7 @@ impl Operation for endpoint::CreateVm {
         vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, &[])?;
         let name = wanted.name.clone().unwrap_or_else(|| default_name("vm", wanted.id));
         auto_remove::permit(cx, &name, &wanted.spec)?;
+        expiry::permit(cx, &name, &wanted.spec, wanted.spec.expiry)?;
         client.check_new(&api.consensus.replica().state(), project, &name, &wanted.spec)?;
         if dry_run {
             let revision = {
@@ -255,7 +258,11 @@ impl Operation for endpoint::ForkVm {
         let mut parsed = body.parse()?;
         let own = parsed.value.as_ref().and_then(|fork| fork.name.as_deref());
         validate::names(project, own, &mut parsed.details);
-        let ForkVm { id, name: own, with, suspended } = parsed.complete()?;
+        if let Some(fork) = &parsed.value {
+            expiry::check_fork(fork, &mut parsed.details);
+        }
+        let ForkVm { id, name: own, with, suspended, expiry, annotations } = parsed.complete()?;
+        let settings = Box::new(OwnSettings { expiry, annotations });
         let (key, kept) = cx.recall(body.bytes())?;
         let request_us = api.consensus.clock().monotonic_us();
         if let Some((revision, kept)) = kept {
@@ -273,11 +280,13 @@ impl Operation for endpoint::ForkVm {
         let parent = api.find_newest(project, name).await.ok();
         if let Some(parent) = &parent {
             privileges::permit_fork(&cx.caller, &parent.spec.placement)?;
+            expiry.map_or(Ok(()), |wanted| expiry::permit_fork(cx, &own, parent, wanted))?;
         }
         api.check_not_kept(id, parent.map(|parent| parent.node)).await?;
         let command = |vm: &VmRecord| {
             let (project, name, with) = (project.to_owned(), own.clone(), with.unwrap_or(id));
-            let fork = Command::ForkVm { id, project, name, of: vm.id, with, suspended };
+            let fork =
+                Command::ForkVm { id, project, name, of: vm.id, with, suspended, own: settings.clone() };
             conditions::only_if(expected, Resource::Vm(vm.id), fork)
         };
         let (revision, done) = match api.change_vm(key, project, name, command).await {

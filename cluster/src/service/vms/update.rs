@@ -11,7 +11,7 @@ use blixard_api::vm::{StopVm, VmSpec, VmView};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{auto_remove, port_scopes, privileges, vm_network};
+use super::{auto_remove, expiry, port_scopes, privileges, vm_network};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::service::compat::Client;
@@ -73,6 +73,7 @@ impl Operation for endpoint::UpdateVm {
             let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
             vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, before)?;
             auto_remove::permit_update(cx, &vm, &update)?;
+            expiry::permit_update(cx, &vm, &update)?;
             let generation = Some(if_generation.unwrap_or(vm.generation));
             if dry_run {
                 let state = api.consensus.replica().state();

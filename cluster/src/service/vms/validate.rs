@@ -13,7 +13,7 @@ use blixard_api::{Detail, check_name, compat};
 use blixard_vmm_api::config::{CMDLINE_MAX, MEMORY_MIB_MAX, VCPUS_MAX};
 use blixard_vmm_api::guest::{Command as Workload, RELEASED_WORDS_MAX};
 
-use super::{GRACE_MS_MAX, auto_remove, placement};
+use super::{GRACE_MS_MAX, auto_remove, expiry, placement};
 use crate::service::error::detail;
 use crate::state::level::PROCESS_LEVEL;
 use crate::state::secret::lost;
@@ -110,6 +110,10 @@ pub fn spec(state: &State, project: &str, spec: &VmSpec, without: &[String], fou
     labels(&spec.labels, &mut wrong);
     placement::check(spec, &mut wrong);
     auto_remove::check(spec, &mut wrong);
+    expiry::check(spec, &mut wrong);
+    if let Some((code, message)) = blixard_api::annotations::problem(&spec.annotations) {
+        wrong("annotations", code, message);
+    }
 }
 
 fn health(image: &ImageConfig, spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {

@@ -35,6 +35,7 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
         rescue: vm.is_rescue(),
         generation: vm.generation,
         created_at_ms: vm.created_at_ms,
+        expires_at_ms: state.expires_at_ms(vm),
         desired: vm.desired,
         inactive: super::inactive::shown(vm),
         phase: observed.phase,

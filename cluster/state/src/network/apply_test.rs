@@ -248,7 +248,7 @@ fn a_fork_is_in_the_network_of_its_parent_with_its_own_address_and_no_ports() {
 
 fn fork(id: VmId, project: &str, of: VmId) -> Command {
     let name = format!("fork-{}", id.to_string().to_lowercase());
-    Command::ForkVm { id, project: project.into(), name, of, with: id, suspended: false }
+    Command::ForkVm { id, project: project.into(), name, of, with: id, suspended: false, own: Box::default() }
 }
 
 #[test]

@@ -146,7 +146,7 @@ impl State {
             Command::Vm { id, change: VmChange::Restart { .. } | VmChange::Unhealthy { .. }, .. } => {
                 pause(self.is_unconfirmed(*id) || self.is_incomplete(*id))
             }
-            Command::Vm { id, change: VmChange::Remove(_), .. } => {
+            Command::Vm { id, change: VmChange::Remove(_) | VmChange::Expire(_), .. } => {
                 pause(self.is_unconfirmed(*id) || self.is_held(*id))
             }
             Command::Vm { id, change: VmChange::Evict { .. }, .. } => {

@@ -285,6 +285,7 @@ impl State {
         self.forget_ended(&mut vm);
         self.forget_withdrawal(&mut vm);
         self.forget_inactive(&mut vm);
+        self.follow_expiry(&mut vm);
         if vm.moved_in_this_start().is_none() {
             vm.former_nodes.clear();
         }
@@ -364,6 +365,7 @@ impl Content {
             stored: Default::default(),
             inactive: None,
             former_nodes: Vec::new(),
+            deadline: None,
         }
     }
 }

@@ -109,7 +109,15 @@ fn a_removal_has_no_effect_after_a_start_a_change_or_a_hold() {
 fn forks_do_not_inherit_the_setting_and_it_changes_without_a_restart() {
     let mut cluster = running(create(1, "a"));
     let (project, name) = ("default".into(), "b".into());
-    let fork = Command::ForkVm { id: id(2), project, name, of: id(1), with: id(2), suspended: false };
+    let fork = Command::ForkVm {
+        id: id(2),
+        project,
+        name,
+        of: id(1),
+        with: id(2),
+        suspended: false,
+        own: Box::default(),
+    };
     assert_eq!(cluster.vm(fork).spec.auto_remove, None);
     assert_eq!(cluster.vm(update(|spec| spec.auto_remove = None)).start, 1);
     assert_eq!(report(&mut cluster, seen(1, Phase::Stopped)), None);

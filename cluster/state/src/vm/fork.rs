@@ -12,11 +12,15 @@
 //! A suspended fork is also a snapshot with memory: its parent can be restored from it repeatedly.
 //! `volume/saved.rs` has what that means for named volumes.
 
+use std::collections::BTreeMap;
+
 use blixard_api::VmId;
 use blixard_api::application::OWNER_LABELS;
 use blixard_api::attachments::Attachments;
+use blixard_api::expiry::Expiry;
 use blixard_api::nic::Nic;
 use blixard_api::vm::{Desired, Phase, VmSpec};
+use serde::{Deserialize, Serialize};
 
 use crate::level::MOVE_LEVEL;
 use crate::scheduler::{Request, Size};
@@ -24,12 +28,32 @@ use crate::secret::SecretRefusal;
 use crate::vm::apply::{Content, repeated};
 use crate::{Fork, KeptRecord, Outcome, Refusal, ShareRefusal, State, UpdateRefusal, VmRecord, scheduling};
 
+/// The settings that a fork does not get from its parent.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OwnSettings {
+    /// Its expiry.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expiry: Option<Expiry>,
+    /// Its annotations. Absent: those of the parent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub annotations: Option<BTreeMap<String, String>>,
+}
+
+impl OwnSettings {
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// A request to fork a VM.
-pub(crate) struct Forked {
+pub(crate) struct Forked<'a> {
     pub(crate) of: VmId,
     /// The sibling fork whose snapshot it shares, or its own id for a new snapshot.
     pub(crate) with: VmId,
     pub(crate) suspended: bool,
+    pub(crate) own: &'a OwnSettings,
 }
 
 impl State {
@@ -38,7 +62,7 @@ impl State {
         id: VmId,
         project: &str,
         name: &str,
-        Forked { of, with, suspended }: Forked,
+        Forked { of, with, suspended, own }: Forked<'_>,
         now_ms: u64,
     ) -> Outcome {
         if let Some(vm) = self.vms.get(&id) {
@@ -72,6 +96,10 @@ impl State {
         let mut spec = parent.spec.clone();
         // The user has asked only for the removal of the parent.
         spec.auto_remove = None;
+        spec.expiry = own.expiry;
+        if let Some(annotations) = &own.annotations {
+            spec.annotations.clone_from(annotations);
+        }
         // What looks after the parent would otherwise change or remove its forks too. Members of older
         // versions keep these labels, and all have to do the same.
         if self.has_project_networks() {

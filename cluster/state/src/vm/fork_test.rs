@@ -18,6 +18,7 @@ fn fork(number: u128, name: &str, of: u128) -> Command {
         of: id(of),
         with: id(number),
         suspended: false,
+        own: Box::default(),
     }
 }
 
@@ -127,7 +128,8 @@ fn only_running_vms_of_the_same_project_can_be_forked() {
     assert_eq!(cluster.run(fork(2, "a", 1)), Err(Refusal::NameTaken { name: "a".into(), id: id(1) }));
     assert_eq!(cluster.run(fork(2, "b", 7)), Err(Refusal::NoVm));
     let Command::ForkVm { id: new, name, of, with, suspended, .. } = fork(2, "b", 1) else { panic!() };
-    let elsewhere = Command::ForkVm { id: new, project: "other".into(), name, of, with, suspended };
+    let elsewhere =
+        Command::ForkVm { id: new, project: "other".into(), name, of, with, suspended, own: Box::default() };
     assert_eq!(cluster.run(elsewhere), Err(Refusal::NoVm));
     cluster.run(create(3, "c")).unwrap();
     assert_eq!(cluster.run(fork(2, "b", 3)), Err(Refusal::NotRunning("c".into())), "it does not run yet");
@@ -216,7 +218,7 @@ fn a_suspended_fork_waits_on_disk_and_is_forked_and_started_once() {
     let mut cluster = running();
     let suspended = |number, name, of| {
         let Command::ForkVm { id, project, name, of, with, .. } = fork(number, name, of) else { panic!() };
-        Command::ForkVm { id, project, name, of, with, suspended: true }
+        Command::ForkVm { id, project, name, of, with, suspended: true, own: Box::default() }
     };
     let waiting = cluster.vm(suspended(2, "b", 1));
     assert_eq!((waiting.start, waiting.desired), (0, Desired::Stopped));
@@ -257,7 +259,9 @@ fn a_suspended_fork_waits_on_disk_and_is_forked_and_started_once() {
 fn a_stopped_vm_can_be_restored_repeatedly_from_a_suspended_fork() {
     let mut cluster = running();
     let Command::ForkVm { id: new, project, name, of, with, .. } = fork(2, "b", 1) else { panic!() };
-    cluster.run(Command::ForkVm { id: new, project, name, of, with, suspended: true }).unwrap();
+    cluster
+        .run(Command::ForkVm { id: new, project, name, of, with, suspended: true, own: Box::default() })
+        .unwrap();
     let restore = |snapshot| Command::RestoreVm { id: id(1), snapshot: id(snapshot), if_generation: None };
     let tell = |cluster: &mut Cluster, phase, vm: &VmRecord| {
         let observed =
@@ -313,7 +317,7 @@ fn forks_share_a_snapshot_only_if_they_come_from_the_same_start_of_the_same_vm()
         let Command::ForkVm { id: new, project, name, of, suspended, .. } = fork(number, name, of) else {
             panic!()
         };
-        Command::ForkVm { id: new, project, name, of, with: id(first), suspended }
+        Command::ForkVm { id: new, project, name, of, with: id(first), suspended, own: Box::default() }
     };
     let snapshot = |vm: &VmRecord| vm.fork.unwrap().snapshot;
     let first = cluster.vm(fork(2, "b", 1));

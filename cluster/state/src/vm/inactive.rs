@@ -74,7 +74,7 @@ impl State {
         self.changed_vm(vm)
     }
 
-    fn check_inactive(&self, vm: &VmRecord) -> Result<(), MoveRefusal> {
+    pub(crate) fn check_inactive(&self, vm: &VmRecord) -> Result<(), MoveRefusal> {
         self.check_agent_moves(vm.node)?;
         if let Some(other) = vm.inactive {
             let is = if other == Inactive::Paused { "paused" } else { "suspended" }.into();

@@ -4,7 +4,8 @@ pub(crate) mod apply;
 pub mod auto_remove;
 pub mod disk;
 mod exchange;
-pub(crate) mod fork;
+pub mod expiry;
+pub mod fork;
 pub mod growth;
 mod health;
 pub mod inactive;
@@ -35,6 +36,7 @@ use crate::changes::Item;
 use crate::content::disk_image::DiskImage;
 use crate::storage::Stored;
 use crate::table::Record;
+use crate::vm::expiry::Deadline;
 use crate::vm::running::{Running, SpecialStart};
 use crate::volume::saved::SavedVolume;
 use crate::{NicRecord, NodeId, Pins, State, Upkeep, list_version};
@@ -193,6 +195,9 @@ pub struct VmRecord {
     /// The other nodes on which its newest start has run. Their hosts may still translate its connections.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_nodes: Vec<NodeId>,
+    /// When it expires, if it has `spec.expiry`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deadline: Option<Deadline>,
 }
 
 impl Record for VmRecord {

@@ -40,6 +40,7 @@ impl State {
             VmChange::Withdrawn { since } => self.withdrawn(vm, *since),
             VmChange::Warm { start } => self.warmed(vm, *start),
             VmChange::Remove(ending) => self.auto_remove(vm, *ending),
+            VmChange::Expire(seen) => self.expire(vm, *seen),
         }
     }
 

@@ -327,7 +327,7 @@ fn changes() -> impl Strategy<Value = Vec<Command>> {
         4 => (number(), node(), 1u64..4, 0u64..5, phase).prop_map(|(n, node, epoch, start, phase)| report(n, node, epoch, start, phase)),
         3 => (number(), number()).prop_map(|(n, of)| {
             let (id, of, name) = (id(n), id(of), format!("v{n}"));
-            Command::ForkVm { id, project: "default".into(), name, of, with: id, suspended: false }
+            Command::ForkVm { id, project: "default".into(), name, of, with: id, suspended: false, own: Box::default() }
         }),
         3 => (number(), node(), 1u64..4, 0u64..5, any::<bool>()).prop_map(|(n, node, epoch, start, well)| {
             let state = if well { HealthState::Healthy } else { HealthState::Unhealthy };

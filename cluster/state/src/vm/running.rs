@@ -216,6 +216,8 @@ fn taken_over(running: &VmSpec, wanted: &VmSpec) -> VmSpec {
         stop_grace_ms: wanted.stop_grace_ms,
         restart: wanted.restart.clone(),
         auto_remove: wanted.auto_remove,
+        expiry: wanted.expiry,
+        annotations: wanted.annotations.clone(),
         placement: Placement { on_node_loss, ..wanted.placement.clone() },
         ..running.clone()
     }

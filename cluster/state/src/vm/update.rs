@@ -184,6 +184,7 @@ impl State {
             attachments: update.attachments.clone().into(),
             ..before.clone()
         };
+        vm.deadline = vm.deadline.filter(|_| vm.spec.expiry == before.spec.expiry);
         self.configure_vm(&mut vm);
         self.check_named_storages(Some(&before), &vm)?;
         if vm.spec.disk_mib < before.spec.disk_mib {

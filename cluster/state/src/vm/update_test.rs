@@ -352,6 +352,7 @@ fn a_fork_continues_from_its_snapshot_before_it_changes() {
         of: id(1),
         with: id(2),
         suspended: true,
+        own: Box::default(),
     };
     assert_eq!(cluster.vm(fork).spec.memory_mib, 256, "as its parent runs");
     cluster.run(report(2, 0, Phase::Suspended)).unwrap();

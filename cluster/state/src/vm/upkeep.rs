@@ -11,6 +11,7 @@ use crate::moves::Moved;
 use crate::service::Withdrawal;
 use crate::table::is_zero;
 use crate::vm::auto_remove::Ending;
+use crate::vm::expiry::Deadline;
 use crate::vm::growth::{Filling, Growth};
 
 /// What the cluster itself does with a VM, besides what users ask for.
@@ -142,6 +143,8 @@ pub enum VmChange {
     Hold,
     /// The delay before its automatic removal is over. No effect if it was started, changed or held since.
     Remove(Ending),
+    /// Its time to live has ended. No effect if it was renewed, suspended or resumed since.
+    Expire(Deadline),
     /// One of its disks is getting full. No effect if the report is outdated, or was refused before.
     Filling(Filling),
     /// Its services have let go of it, so its guest may stop. No effect on another withdrawal.

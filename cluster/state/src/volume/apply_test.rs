@@ -284,6 +284,7 @@ fn a_node_with_volumes_cannot_be_removed_and_a_vm_with_volumes_cannot_be_forked(
         of: id(1),
         with: id(2),
         suspended: false,
+        own: Box::default(),
     };
     assert_eq!(refusal(cluster.run(fork)), VolumeRefusal::Fork("vm".into()));
 }
@@ -320,7 +321,15 @@ fn a_fork_that_has_run_can_get_volumes_and_is_then_planned_like_other_vms() {
     let parent = cluster.vm(create(1, "parent"));
     cluster.run(told(&parent, Phase::Running)).unwrap();
     let (project, name) = ("default".into(), "fork".into());
-    let fork = Command::ForkVm { id: id(2), project, name, of: id(1), with: id(2), suspended: false };
+    let fork = Command::ForkVm {
+        id: id(2),
+        project,
+        name,
+        of: id(1),
+        with: id(2),
+        suspended: false,
+        own: Box::default(),
+    };
     let fork = cluster.vm(fork);
     cluster.run(told(&fork, Phase::Running)).unwrap();
     cluster.run(Command::StopVm { id: id(2), grace_ms: 0, if_generation: None }).unwrap();
@@ -397,7 +406,15 @@ fn a_vm_cannot_have_the_id_of_a_volume() {
     let parent = cluster.vm(create(1, "parent"));
     cluster.run(told(&parent, Phase::Running)).unwrap();
     let (project, name) = ("default".into(), "fork".into());
-    let fork = Command::ForkVm { id: id(11), project, name, of: id(1), with: id(11), suspended: false };
+    let fork = Command::ForkVm {
+        id: id(11),
+        project,
+        name,
+        of: id(1),
+        with: id(11),
+        suspended: false,
+        own: Box::default(),
+    };
     assert_eq!(cluster.run(fork), Err(Refusal::IdTaken(id(11))));
 }
 

@@ -34,7 +34,15 @@ fn vm_with(number: u128, name: &str, volumes: &[&str]) -> Command {
 
 fn fork(number: u128, of: u128, suspended: bool) -> Command {
     let (project, name) = ("default".into(), format!("fork-{number}"));
-    Command::ForkVm { id: id(number), project, name, of: id(of), with: id(number), suspended }
+    Command::ForkVm {
+        id: id(number),
+        project,
+        name,
+        of: id(of),
+        with: id(number),
+        suspended,
+        own: Box::default(),
+    }
 }
 
 fn restore() -> Command {

@@ -12,8 +12,9 @@ use super::anonymous;
 use super::present::Images;
 
 /// The fields that no workload sees, or that a running VM takes over. A change of them costs no root layer.
-const OUTER_FIELDS: [&str; 15] = [
+const OUTER_FIELDS: [&str; 16] = [
     "labels",
+    "annotations",
     "disk_mib",
     "default_sizes",
     "stop_grace_ms",

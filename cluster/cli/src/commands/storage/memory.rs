@@ -119,7 +119,7 @@ pub fn check_volumes(vm: &VmView, snapshot: &VmView, all: &[NamedVolume]) -> Res
 pub async fn take(context: &Context, vm: &VmView, name: Option<String>) -> Result<u8, CliError> {
     let own = name.unwrap_or_else(|| moment::name(now_ms()));
     let id = VmId::from_parts(now_ms(), client::random()?);
-    let fork = ForkVm { id, name: Some(full_name(vm, &own)), with: None, suspended: true };
+    let fork = ForkVm { suspended: true, ..ForkVm::new(id, Some(full_name(vm, &own))) };
     let progress = Progress::start(context.output, &format!("saving memory and disks of {}", vm.name));
     let (client, project) = (&context.client, &context.project);
     let id = client.fork_vm(project, &vm.id.to_string(), &fork).await?.id.to_string();

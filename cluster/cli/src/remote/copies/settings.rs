@@ -65,13 +65,13 @@ pub fn check_original(vm: &VmView) -> Result<(), CliError> {
 }
 
 impl Settings {
-    /// Those of a VM, without the places of its disks.
+    /// Those of a VM, without its expiry and the places of its disks.
     pub fn of(vm: &VmView) -> Self {
         let mut attachments = vm.attachments.with_secrets(&vm.secrets);
         // A response leaves out `host`, but a request without a scope means `cluster`.
         attachments.scopes_mut().for_each(|scope| *scope = scope.or(Some(PortScope::Host)));
         attachments.mounts.iter_mut().for_each(|mount| (mount.storage, mount.size_mib) = (None, None));
-        Self { spec: VmSpec { storage: None, ..vm.spec.clone() }, attachments }
+        Self { spec: VmSpec { storage: None, expiry: None, ..vm.spec.clone() }, attachments }
     }
 
     /// Removes one kind of settings.

@@ -53,7 +53,15 @@ fn suspend(number: u128) -> Command {
 
 fn fork(number: u128, of: u128, suspended: bool) -> Command {
     let (project, name) = ("default".into(), format!("v{number}"));
-    Command::ForkVm { id: id(number), project, name, of: id(of), with: id(number), suspended }
+    Command::ForkVm {
+        id: id(number),
+        project,
+        name,
+        of: id(of),
+        with: id(number),
+        suspended,
+        own: Box::default(),
+    }
 }
 
 /// Gives a node room for so many VMs of the usual size.

@@ -43,7 +43,15 @@ fn nothing_else_can_mount_grow_delete_or_fork_it() {
     let mut world = World::with([stored_vm(1, 1, &[]), vm(2, 1, &["data"])]);
     for of in [1, 2] {
         let (project, name) = ("default".into(), "f".into());
-        let fork = Command::ForkVm { id: id(3), project, name, of: id(of), with: id(3), suspended: true };
+        let fork = Command::ForkVm {
+            id: id(3),
+            project,
+            name,
+            of: id(of),
+            with: id(3),
+            suspended: true,
+            own: Box::default(),
+        };
         assert!(matches!(refusal(world.run(fork)), StorageRefusal::Memory(_)));
     }
     world.settled([stop(1)]);

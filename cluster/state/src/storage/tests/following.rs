@@ -247,6 +247,14 @@ fn a_vm_whose_disk_has_left_a_storage_has_no_disk_for_a_snapshot_with_memory() {
     world.settled([move_to(9, id(1), "local", None)]);
     world.settled([start(1)]);
     let (project, name) = ("default".into(), "f".into());
-    let fork = Command::ForkVm { id: id(3), project, name, of: id(1), with: id(3), suspended: true };
+    let fork = Command::ForkVm {
+        id: id(3),
+        project,
+        name,
+        of: id(1),
+        with: id(3),
+        suspended: true,
+        own: Box::default(),
+    };
     assert!(matches!(refusal(world.run(fork)), StorageRefusal::Memory(_)));
 }

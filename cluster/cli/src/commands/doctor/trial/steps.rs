@@ -122,7 +122,7 @@ async fn names(trial: &Trial<'_>, from: &VmView, of: &VmView) -> Result<(), CliE
 async fn fork(trial: &Trial<'_>, parent: &VmView, workload: &str) -> Result<(), CliError> {
     let Context { client, project, .. } = trial.context;
     let name = Some(format!("{}-fork", trial.name));
-    let request = ForkVm { id: new_id()?, name, with: None, suspended: false };
+    let request = ForkVm::new(new_id()?, name);
     let fork = trial.create(client.fork_vm(project, &parent.name, &request)).await?;
     let fork = trial.running(&fork).await?;
     if trial.call(parent, &fork, IpAddr::is_ipv4).await? != workload {
