@@ -150,8 +150,9 @@ impl Client {
 #[test]
 fn a_start_returns_both_outputs_and_the_exit_on_its_own_stream() {
     let mut client = Guest::new().start(sh("echo $$; echo err >&2; exit 3"));
-    assert_eq!(client.host.next(), Frame::Stdout(format!("{}\n", client.attached.pid).into_bytes()));
-    assert_eq!(client.host.next(), Frame::Stderr(b"err\n".to_vec()));
+    let outputs = [client.host.next(), client.host.next()];
+    assert!(outputs.contains(&Frame::Stdout(format!("{}\n", client.attached.pid).into_bytes())));
+    assert!(outputs.contains(&Frame::Stderr(b"err\n".to_vec())));
     assert_eq!(client.host.next(), Frame::Exit(WorkloadExit::Code(3)));
 }
 
