@@ -4,6 +4,7 @@
 //! * [`pack`] writes a tar, [`unpack`] creates its files; both need little memory
 //! * [`place`]: where files go, by the rules of `docker cp`
 //! * [`program`]: the program in the guest, and its arguments
+//! * [`operation`]: what that program does with single files and with ports
 //! * [`delivery`]: keeps the copy of a mounted folder up to date; [`tree`]: folders within one machine
 //! * `entry`, [`read`], `write`: the stream, whose headers `blixard-tar` encodes and decodes
 #![forbid(unsafe_code)]
@@ -13,6 +14,7 @@ pub mod delivery;
 mod entry;
 mod error;
 mod folder;
+pub mod operation;
 pub mod pack;
 pub mod place;
 pub mod program;

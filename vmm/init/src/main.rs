@@ -19,9 +19,11 @@
 //! * [`probe`]: health checks over HTTP and TCP
 //! * [`files`]: files of the user's computer that the workload waits for; [`secrets`]: its secrets;
 //!   [`console_mask`]: keeps them out of the log of the console
+//! * [`access`]: the program with which clients use single files and ports
 //! * [`power`] for the shutdown
 //! * [`trial`]: the program in the guests of `blixard doctor --try`
 
+mod access;
 mod children;
 mod clock;
 mod cloud_init;
@@ -186,6 +188,10 @@ fn main() -> ExitCode {
 
 /// Reads or writes files for the host, which has started this program in the guest for that.
 fn copy_files() -> ExitCode {
+    let args: Vec<String> = std::env::args_os().map_while(|word| word.into_string().ok()).collect();
+    if let Some(operation) = blixard_copy::operation::Operation::from_args(&args) {
+        return access::main(operation);
+    }
     // If the connection breaks, this program gets SIGHUP and the end of its input. It then deletes the file
     // that is not complete.
     let mut hang_up = SigSet::empty();
@@ -193,7 +199,6 @@ fn copy_files() -> ExitCode {
     let _not_blocked = hang_up.thread_block();
     // Clear the umask, so that files keep their modes.
     nix::sys::stat::umask(nix::sys::stat::Mode::empty());
-    let args: Vec<String> = std::env::args_os().map_while(|word| word.into_string().ok()).collect();
     let result = if let Some(delivery) = Delivery::from_args(&args) {
         stack::stores::receive(&delivery).map_err(|error| (console::chain(&error), 1))
     } else if let Some(request) = blixard_copy::program::Request::from_args(std::env::args_os()) {

@@ -63,6 +63,29 @@ pub fn name_of(root: &Path, uid: u32) -> Option<String> {
     passwd_entries(&passwd).find(|entry| entry.uid == uid).map(|entry| entry.name.to_owned())
 }
 
+/// The names of users and groups.
+pub struct Names {
+    passwd: String,
+    group: String,
+}
+
+impl Names {
+    /// Reads the files below `root`.
+    pub fn read(root: &Path) -> Self {
+        Self { passwd: read(&root.join("etc/passwd")), group: read(&root.join("etc/group")) }
+    }
+
+    /// The name of a user, or else its number.
+    pub fn user(&self, uid: u32) -> String {
+        passwd_entries(&self.passwd).find(|e| e.uid == uid).map_or_else(|| uid.to_string(), |e| e.name.into())
+    }
+
+    /// The name of a group, or else its number.
+    pub fn group(&self, gid: u32) -> String {
+        group_entries(&self.group).find(|g| g.gid == gid).map_or_else(|| gid.to_string(), |g| g.name.into())
+    }
+}
+
 fn read(path: &Path) -> String {
     let mut bytes = vec![];
     if let Ok(file) = std::fs::File::open(path) {

@@ -23,6 +23,7 @@ use crate::commands::dev::DevOptions;
 use crate::commands::doctor::DoctorOptions;
 use crate::commands::events::EventsOptions;
 use crate::commands::exec::ExecOptions;
+use crate::commands::file::FileOptions;
 use crate::commands::fork::ForkOptions;
 use crate::commands::image::pull::PullOptions;
 use crate::commands::image::{DockerCommand, ImageCommand};
@@ -38,6 +39,7 @@ use crate::commands::node::NodeCommand;
 use crate::commands::outbound::OutboundCommand;
 use crate::commands::policy::PolicyCommand;
 use crate::commands::port::PortOptions;
+use crate::commands::port_forward::PortForwardOptions;
 use crate::commands::process::ProcessCommand;
 use crate::commands::ps::PsOptions;
 use crate::commands::quota::QuotaCommand;
@@ -106,6 +108,12 @@ pub enum Command {
     Process(ProcessCommand),
     /// Copy files and folders between this computer and VMs
     Cp(CopyOptions),
+    /// Files of a running VM: list, show, print, write, move, remove, watch
+    File(FileOptions),
+    /// Pass connections from ports of this computer to a VM, until Ctrl-C
+    ///
+    /// The VM needs no network and no published port. Its server may listen on loopback.
+    PortForward(PortForwardOptions),
     /// Use the serial console of a VM (detach: ctrl-p ctrl-q)
     #[command(visible_alias = "attach")]
     Console(VmArg),

@@ -9,6 +9,7 @@ pub mod download;
 pub mod exec;
 pub mod folders;
 pub mod forks;
+pub mod guest;
 pub mod images;
 pub mod inactive;
 pub mod job_runs;

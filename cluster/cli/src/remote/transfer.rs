@@ -115,10 +115,7 @@ pub fn older(vm: VmRef<'_>) -> CliError {
             "the guest of VM {:?} cannot copy files: its kernel was imported by an older version of Blixard",
             vm.name
         ),
-        suggestion: format!(
-            "sudo blixard kernel import; new VMs use that kernel, and others after: blixard update --kernel default --now {}",
-            vm.name
-        ),
+        suggestion: super::guest::newer_kernel(vm.name),
         code: code::ERROR,
     }
 }

@@ -1,6 +1,7 @@
 //! System tests. Each scenario gets new hosts, in the lab or in the rig: see `tests/lab/README.md`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
 
+mod access;
 mod addresses;
 mod cluster;
 mod compose_data;
@@ -48,6 +49,7 @@ use place::Place;
 use scenario::Scenario;
 
 const ALL: &[&[Scenario]] = &[
+    access::ALL,
     cluster::ALL,
     compose_data::ALL,
     control_plane::ALL,

@@ -98,7 +98,7 @@ mod tests {
             ("get pods", "blixard ps"),
             ("volume create --driver rbd data", "--storage"),
             ("volume prune", "blixard volume rm NAME"),
-            ("port-forward web 8080:80", "blixard update VM -p"),
+            ("expose web", "blixard update VM -p"),
             ("ps --format json", "-o json"),
             ("ps -n web", "-p PROJECT"),
             ("inspect web --namespace x", "-p PROJECT"),

@@ -232,7 +232,7 @@ pub const HINTS: &[Hint] = &[
         instead: "blixard exec -it VM sh",
     },
     Hint {
-        words: &["file"],
+        words: &["file push", "file pull"],
         reason: "files are copied by `cp`",
         instead: "blixard cp FILE VM:/PATH; blixard cp VM:/PATH FILE",
     },
@@ -277,9 +277,9 @@ pub const HINTS: &[Hint] = &[
         instead: "blixard volume ls; blixard volume rm NAME",
     },
     Hint {
-        words: &["port-forward", "expose", "forward"],
+        words: &["expose", "forward"],
         reason: "ports are published by `run` and `update`",
-        instead: "blixard update VM -p 8080:80",
+        instead: "blixard update VM -p 8080:80; or until Ctrl-C: blixard port-forward VM 8080:80",
     },
     Hint {
         words: &[

@@ -1,0 +1,40 @@
+//! Operations on the files and ports of a guest, and their errors.
+
+use blixard_files::{Error, FailureKind, Guest};
+use blixard_util::errors::chain;
+
+use super::context::Context;
+use super::exec;
+use crate::error::{CliError, code};
+
+/// Opens the stream for one operation, as `user` or else as the user of the workload.
+pub async fn open(context: &Context, vm: &str, user: Option<&str>) -> Result<Guest, CliError> {
+    Ok(Guest::new(exec::open(context, context.vm(vm)).await?, user.unwrap_or_default()))
+}
+
+/// The error with its exit code and the next step.
+pub fn explain(vm: &str, error: &Error) -> CliError {
+    let look = || format!("blixard file ls {vm}:FOLDER");
+    let (code, suggestion) = match (error, error.kind()) {
+        (Error::OlderInit, _) => (code::ERROR, newer_kernel(vm)),
+        (Error::NotStarted(_), _) => (code::ERROR, "--user root, and an absolute path".into()),
+        (_, Some(FailureKind::NotFound)) => (code::NOT_FOUND, look()),
+        (_, Some(FailureKind::Exists)) => (code::CONFLICT, look()),
+        (_, Some(FailureKind::IsFolder | FailureKind::NotFolder | FailureKind::Invalid)) => {
+            (code::ERROR, look())
+        }
+        (_, Some(FailureKind::Denied)) => (code::DENIED, "--user root, unless the mount is read-only".into()),
+        (_, Some(FailureKind::DiskFull)) => (code::ERROR, format!("blixard update --disk SIZE {vm}")),
+        (_, Some(FailureKind::Limit)) => (code::ERROR, "a folder with fewer files".into()),
+        _ => (code::ERROR, format!("blixard logs {vm}; blixard inspect {vm}")),
+    };
+    CliError::Vm { message: format!("in VM {vm:?}: {}", chain(error)), suggestion, code }
+}
+
+/// How a VM gets the current init.
+pub fn newer_kernel(vm: &str) -> String {
+    format!(
+        "sudo blixard kernel import; new VMs use that kernel, and others after: blixard update --kernel \
+        default --now {vm}"
+    )
+}
