@@ -2,6 +2,7 @@
 
 mod address;
 mod files;
+mod operations;
 mod ports;
 mod process;
 

@@ -1,0 +1,70 @@
+//! The SDKs' view of files.
+
+use std::collections::BTreeMap;
+
+use blixard_files::{Entry, Kind};
+use chrono::{DateTime, SecondsFormat};
+use serde::Serialize;
+
+/// The metadata of a file is in the extended attributes with this prefix, as in E2B.
+pub const METADATA_PREFIX: &str = "user.e2b.";
+/// The times that a Protobuf timestamp can have, in milliseconds: the years 1 to 9999.
+const TIMES_MS: (i64, i64) = (-62_135_596_800_000, 253_402_300_799_999);
+
+/// The path that the guest gets. An empty one is the default folder.
+pub fn guest_path(path: &str) -> &str {
+    if path.is_empty() { "." } else { path }
+}
+
+/// `filesystem.EntryInfo`.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Info {
+    name: String,
+    r#type: &'static str,
+    path: String,
+    size: u64,
+    mode: u32,
+    permissions: String,
+    owner: String,
+    group: String,
+    modified_time: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    symlink_target: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_symlink: bool,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    metadata: BTreeMap<String, String>,
+}
+
+impl From<Entry> for Info {
+    fn from(entry: Entry) -> Self {
+        let time = DateTime::from_timestamp_millis(entry.modified_ms.clamp(TIMES_MS.0, TIMES_MS.1));
+        Self {
+            name: entry.name().into(),
+            r#type: match entry.final_kind() {
+                Kind::File => "FILE_TYPE_FILE",
+                Kind::Folder => "FILE_TYPE_DIRECTORY",
+                Kind::Link => "FILE_TYPE_SYMLINK",
+                Kind::Other => "FILE_TYPE_UNSPECIFIED",
+            },
+            permissions: entry.permissions(),
+            metadata: metadata(&entry),
+            size: entry.bytes,
+            mode: entry.mode & 0o777,
+            modified_time: time.unwrap_or_default().to_rfc3339_opts(SecondsFormat::Millis, true),
+            is_symlink: entry.kind == Kind::Link,
+            symlink_target: entry.link.map(|link| link.target),
+            path: entry.path,
+            owner: entry.user,
+            group: entry.group,
+        }
+    }
+}
+
+/// The metadata of a file.
+pub fn metadata(entry: &Entry) -> BTreeMap<String, String> {
+    let all = entry.attributes.iter();
+    all.filter_map(|(name, value)| Some((name.strip_prefix(METADATA_PREFIX)?.into(), value.clone())))
+        .collect()
+}
