@@ -159,7 +159,8 @@ fn environment(wanted: &Command, identity: &Identity, terminal: Option<&str>) ->
 /// Finds the file to execute for `name`: the name itself if it contains a `/`, else the first executable file
 /// in `path`.
 fn find(name: &str, path: &str, cwd: &Path) -> Result<PathBuf, NotStarted> {
-    if name == blixard_copy::program::NAME {
+    // Only root may follow the link of process 1, and the workload of a sandbox has the image's user.
+    if name == blixard_copy::program::NAME || name == "/proc/1/exe" {
         return Ok(OWN_PROGRAM.into());
     }
     let mut candidates = path.split(':').map(|directory| cwd.join(directory).join(name));

@@ -27,7 +27,7 @@ const WRITE_OUT: Duration = Duration::from_secs(1);
 /// The signal that shuts systemd down (systemd(1)): SIGRTMIN+3. SIGTERM only makes it start again.
 const SYSTEMD_STOP: i32 = 37;
 
-/// Arguments with which init's own program only waits. The link works although the initramfs is gone.
+/// Arguments with which init's own program only waits. The sandbox gateway uses them too.
 const PLACEHOLDER: [&str; 2] = ["/proc/1/exe", "rest"];
 
 /// Events after the start.
