@@ -128,6 +128,7 @@ restart_services() {
     # The node looks at its start whether the name server runs.
     $invoke restart blixard-names.service
     $invoke restart blixard-node.service
+    ! systemctl -q is-active blixard-sandbox.service || $invoke restart blixard-sandbox.service
     # Only a node that works can shorten the time. The leader may not have its heartbeats yet.
     announce_absence 15 || :
     # shellcheck disable=SC2046 # a list of words
@@ -141,7 +142,7 @@ stop_everything() {
         $libexec/blixard-agent --config /etc/blixard/agent.toml shutdown --within 60 || :
     # blixard-rbd stops with its socket, and unmaps the images of the VMs.
     # shellcheck disable=SC2046 # a list of words
-    $invoke stop $(enabled_units) blixard-netd.service || :
+    $invoke stop $(enabled_units) blixard-netd.service blixard-sandbox.service || :
     # systemd lists a unit that has failed even when its file is gone.
     systemctl reset-failed 'blixard-*' 2>/dev/null || :
     # VMs outlive an agent that did not run.
@@ -173,7 +174,8 @@ deactivate_pools() {
 
 # Removes what the services and prepare_host have created, with all disks of VMs.
 forget_everything() {
-    rm -rf /run/blixard /run/blixard-node /etc/blixard
+    rm -rf /run/blixard /run/blixard-node /etc/blixard /var/lib/blixard-sandbox /var/lib/private/blixard-sandbox
+    rm -f /etc/systemd/system/*.wants/blixard-sandbox.service
     # `blixard doctor --fix` writes these.
     rm -f /etc/sysctl.d/99-zz-blixard.conf /etc/modules-load.d/blixard.conf
     rm -f /etc/NetworkManager/conf.d/99-blixard.conf /etc/systemd/network/00-blixard.network

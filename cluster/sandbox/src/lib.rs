@@ -11,6 +11,7 @@ mod error;
 mod gateway;
 mod guest;
 mod places;
+mod record;
 mod seal;
 mod server;
 mod settings;

@@ -30,8 +30,8 @@ pub struct Grant {
     /// The caller's Blixard token.
     pub token: String,
     pub project: String,
-    /// A request resumes the sandbox if it is paused.
-    pub resumes: bool,
+    /// Each request must read the sandbox's record, because it has variables or resumes by itself.
+    pub has_options: bool,
 }
 
 /// The key of a gateway.
@@ -109,7 +109,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let key = |name: &str| Key::of_file(&folder.path().join("new").join(name)).unwrap();
         let (own, other) = (VmId::from_u128(1), VmId::from_u128(2));
-        let grant = Grant { token: "secret".into(), project: "web".into(), resumes: false };
+        let grant = Grant { token: "secret".into(), project: "web".into(), has_options: false };
         let text = key("a").seal(Scope::Ports, own, &grant).unwrap();
         assert_eq!(key("a").open(Scope::Ports, own, &text).unwrap().token, "secret");
         assert!(key("a").open(Scope::Ports, other, &text).is_none());

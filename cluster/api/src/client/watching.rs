@@ -6,7 +6,7 @@ use super::stream::{ByteStream, Lines, SILENCE};
 use super::{Client, ClientError};
 use crate::endpoint;
 use crate::event::Event;
-use crate::stats::StatsList;
+use crate::stats::{StatsList, UsageHistory};
 
 /// Which part of a log to read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -69,6 +69,14 @@ impl Client {
     /// See [`ClientError`]; 404 if there is no such node.
     pub async fn stats(&self, project: Option<&str>, node: Option<&str>) -> Result<StatsList, ClientError> {
         self.ask(to(endpoint::GetStats, []).query("project", project).query("node", node)).await
+    }
+
+    /// Returns what a VM has used recently.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404.
+    pub async fn usage_history(&self, project: &str, vm: &str) -> Result<UsageHistory, ClientError> {
+        self.ask(to(endpoint::GetUsageHistory, []).query("project", [project]).query("vm", [vm])).await
     }
 
     /// Like [`Client::stats`] for all nodes, but they may return only processor time.

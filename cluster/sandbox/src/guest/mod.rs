@@ -6,6 +6,7 @@ mod operations;
 mod ports;
 mod process;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Router;
@@ -19,6 +20,7 @@ use base64::engine::general_purpose::STANDARD;
 use blixard_api::client::Stream;
 use blixard_api::vm::Phase;
 use blixard_api::{Client, VmId};
+use blixard_workflow::wait::VmRef;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 
@@ -27,8 +29,10 @@ use self::address::DAEMON_PORT;
 use crate::connect::{self, Code, Protocol};
 use crate::gateway::Shared;
 use crate::places::{self, Place};
+use crate::record::{self, Record, State};
 use crate::seal::Scope;
 
+const HEALTH_PATH: &str = "/health";
 const ACCESS_HEADER: &str = "x-access-token";
 const TRAFFIC_HEADER: &str = "e2b-traffic-access-token";
 
@@ -42,6 +46,8 @@ pub struct Sandbox {
     pub vm: String,
     /// The user that the request names. Absent: the user of the image.
     pub user: Option<String>,
+    /// Variables that commands need in addition to those of the guest.
+    pub env: BTreeMap<String, String>,
     _place: Option<Arc<Place>>,
 }
 
@@ -49,6 +55,22 @@ impl Sandbox {
     /// Opens a stream of exec frames to the guest's init.
     pub async fn exec(&self) -> Result<Stream, connect::Error> {
         Ok(self.client.exec(&self.project, &self.vm).await?)
+    }
+
+    async fn apply_options(&mut self) -> Result<(), connect::Error> {
+        let (client, project, name) = (&self.client, self.project.as_str(), self.vm.as_str());
+        let mut vm = client.vm(project, name).await?;
+        let record = Record::of(&vm).ok_or_else(connect::Error::not_running)?;
+        if record.resumes && vm.inactive.is_some() {
+            vm = client.resume_vm(project, name).await?;
+        }
+        // Another request may have begun to resume it.
+        if record.resumes && vm.phase != Phase::Running {
+            let vm = VmRef { client, project, name }.wait_started(Some(vm), None, &()).await;
+            vm.map_err(crate::error::Error::from)?;
+        }
+        self.env = record.env;
+        Ok(())
     }
 }
 
@@ -63,7 +85,7 @@ impl<S: Sync> FromRequestParts<S> for Sandbox {
 /// The routes of E2B's guest daemon. Handlers take a [`Sandbox`].
 pub fn routes() -> Router<Shared> {
     Router::new()
-        .route("/health", get(health))
+        .route(HEALTH_PATH, get(health))
         .merge(process::routes())
         .merge(files::routes())
         .fallback(unknown)
@@ -93,13 +115,19 @@ async fn open(gateway: &Shared, address: Address, request: &mut Request) -> Resu
     let (whole, ports) = (grant(ACCESS_HEADER, Scope::Guest), grant(TRAFFIC_HEADER, Scope::Ports));
     let grant = whole.or(ports.filter(|_| port != DAEMON_PORT)).ok_or_else(|| refusal(vm, port))?;
     let token = grant.token.parse().map_err(|_| refusal(vm, port))?;
-    Ok(Sandbox {
+    let mut sandbox = Sandbox {
         client: gateway.client(&token),
         project: grant.project,
         vm: vm.to_string(),
         user: if port == DAEMON_PORT { user_in(request.headers())? } else { None },
+        env: BTreeMap::new(),
         _place: places::admit(request.extensions()),
-    })
+    };
+    // `is_running` must not resume a sandbox.
+    if grant.has_options && (port != DAEMON_PORT || request.uri().path() != HEALTH_PATH) {
+        sandbox.apply_options().await?;
+    }
+    Ok(sandbox)
 }
 
 fn refusal(vm: VmId, port: u16) -> connect::Error {
@@ -107,7 +135,7 @@ fn refusal(vm: VmId, port: u16) -> connect::Error {
         DAEMON_PORT => "`Sandbox.connect` gets a new one; Blixard does not support signed URLs",
         _ => "ports are not public; send the sandbox's traffic access token as E2B-Traffic-Access-Token",
     };
-    let id = vm.to_string().to_lowercase();
+    let id = record::sandbox_id(vm);
     connect::Error::new(Code::Unauthenticated, format!("no valid access token for sandbox {id}: {advice}"))
 }
 
@@ -122,7 +150,7 @@ fn user_in(headers: &HeaderMap) -> Result<Option<String>, connect::Error> {
 
 async fn health(sandbox: Sandbox) -> Result<StatusCode, connect::Error> {
     let vm = sandbox.client.vm(&sandbox.project, &sandbox.vm).await?;
-    let runs = vm.phase == Phase::Running && vm.desired == blixard_api::vm::Desired::Running;
+    let runs = vm.phase == Phase::Running && record::state(&vm) == Some(State::Running);
     if runs { Ok(StatusCode::NO_CONTENT) } else { Err(connect::Error::not_running()) }
 }
 

@@ -1,0 +1,199 @@
+//! Creates a sandbox.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::http::{HeaderMap, StatusCode};
+use blixard_api::attachments::Attachments;
+use blixard_api::health::HealthSpec;
+use blixard_api::placement::OnNodeLoss;
+use blixard_api::sizes::Unstated;
+use blixard_api::vm::{CreateVm, ForkVm, VmSpec, VmView};
+use blixard_api::{ClientError, VmId};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::network::{self, Network};
+use super::options::{self, Others};
+use super::pending::{Pending, first_expiry};
+use super::view::{Found, vm_ref};
+use super::{fork, template};
+use crate::body::JsonBody;
+use crate::caller::Caller;
+use crate::error::Error;
+use crate::record::{Egress, RESERVED, Record, vm_name};
+
+/// Init's own program, which only waits. So an image needs no particular program.
+const IDLE: [&str; 2] = ["/proc/1/exe", "rest"];
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NewSandbox {
+    #[serde(rename = "templateID")]
+    template: String,
+    timeout: Option<u64>,
+    cpu_count: Option<u8>,
+    #[serde(rename = "memoryMB")]
+    memory_mib: Option<u32>,
+    auto_pause: Option<bool>,
+    auto_pause_memory: Option<bool>,
+    auto_resume: Option<AutoResume>,
+    /// Every sandbox needs its access token, as at E2B.
+    #[serde(rename = "secure")]
+    _secure: Option<bool>,
+    #[serde(rename = "allow_internet_access")]
+    internet: Option<bool>,
+    network: Option<Network>,
+    metadata: Option<BTreeMap<String, String>>,
+    env_vars: Option<BTreeMap<String, String>>,
+    #[serde(flatten)]
+    others: Others,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AutoResume {
+    enabled: bool,
+}
+
+/// A request that was checked.
+struct Wanted {
+    record: Record,
+    metadata: BTreeMap<String, String>,
+    ttl_ms: u64,
+    pauses: bool,
+    vcpus: Option<u8>,
+    memory_mib: Option<u32>,
+    is_repeatable: bool,
+}
+
+pub async fn create(
+    caller: Caller,
+    headers: HeaderMap,
+    JsonBody(request): JsonBody<NewSandbox>,
+) -> Result<(StatusCode, Json<Value>), Error> {
+    let keyed = options::keyed_id(&caller, &headers, &request);
+    let wanted = check(&caller, request, keyed)?;
+    let found = match repeated(&caller, keyed).await? {
+        Some(found) => found,
+        None => match template::suspended(&caller, &wanted.record.template).await? {
+            Some(parent) => from_vm(&caller, wanted, &parent).await?,
+            None => from_image(&caller, wanted).await?,
+        },
+    };
+    Ok((StatusCode::CREATED, Json(found.connection(&caller)?)))
+}
+
+fn check(caller: &Caller, request: NewSandbox, keyed: Option<VmId>) -> Result<Wanted, Error> {
+    options::refuse_others(&request.others)?;
+    let pauses = request.auto_pause == Some(true);
+    options::refuse_without_memory(request.auto_pause_memory.filter(|_| pauses))?;
+    let metadata = request.metadata.unwrap_or_default();
+    if metadata.keys().any(|key| key.starts_with(RESERVED)) {
+        return Err(Error::invalid(format!("keys of metadata must not begin with {RESERVED:?}")));
+    }
+    let env = request.env_vars.unwrap_or_default();
+    if env.iter().any(|(name, value)| name.is_empty() || name.contains(['=', '\0']) || value.contains('\0')) {
+        return Err(Error::invalid("a variable needs a name without \"=\", and must contain no NUL"));
+    }
+    let name = match (template::untagged(&request.template), &caller.gateway.settings.template) {
+        (template::DEFAULT, Some(default)) => default.as_str(),
+        (name, _) => name,
+    };
+    let record = Record {
+        resumes: request.auto_resume.is_some_and(|it| it.enabled),
+        env,
+        egress: request.network.unwrap_or_default().egress(request.internet)?,
+        ..Record::new(keyed.map_or_else(options::new_id, Ok)?, name)
+    };
+    let (vcpus, memory_mib, ttl_ms) =
+        (request.cpu_count, request.memory_mib, options::ttl_ms(request.timeout)?);
+    Ok(Wanted { record, metadata, ttl_ms, pauses, vcpus, memory_mib, is_repeatable: keyed.is_some() })
+}
+
+/// The sandbox that an earlier request with the same idempotency key has created.
+async fn repeated(caller: &Caller, keyed: Option<VmId>) -> Result<Option<Found>, Error> {
+    let Some(id) = keyed.map(|id| id.to_string()) else { return Ok(None) };
+    let Some(found) = template::vm_named(caller, &id).await?.and_then(Found::of) else { return Ok(None) };
+    if found.vm.inactive.is_none() {
+        vm_ref(caller, &id).wait_ready(None, &()).await?;
+    }
+    Ok(Some(found))
+}
+
+async fn from_image(caller: &Caller, mut wanted: Wanted) -> Result<Found, Error> {
+    let settings = &caller.gateway.settings;
+    let (vcpus, memory_mib) = (wanted.vcpus.or(settings.vcpus), wanted.memory_mib.or(settings.memory_mib));
+    let usual = VmSpec::of_image(&wanted.record.template);
+    let mut spec = VmSpec {
+        vcpus: vcpus.unwrap_or(usual.vcpus),
+        memory_mib: memory_mib.unwrap_or(usual.memory_mib),
+        disk_mib: settings.disk_mib.unwrap_or(usual.disk_mib),
+        unstated: Unstated {
+            vcpus: vcpus.is_none().then_some(0),
+            memory_mib: memory_mib.is_none().then_some(0),
+            disk: settings.disk_mib.is_none(),
+        },
+        entrypoint: Some(IDLE.map(str::to_owned).into()),
+        env: std::mem::take(&mut wanted.record.env),
+        // The image's health check is about a command that does not run.
+        health: Some(HealthSpec { command: Some(Vec::new()), ..HealthSpec::default() }),
+        expiry: Some(first_expiry(wanted.ttl_ms, wanted.pauses)),
+        annotations: wanted.record.beside(wanted.metadata),
+        ..usual
+    };
+    // On another node it would have the same id, but an empty disk.
+    spec.placement.on_node_loss = OnNodeLoss::Wait;
+    let id = wanted.record.id;
+    let attachments = Attachments { outbound: network::rules(&wanted.record.egress)?, ..Default::default() };
+    let mut request = CreateVm { id, name: Some(vm_name(id)), spec, attachments, chose_node_loss: true };
+    let (mut pending, vm) = match submit(caller, request.clone()).await {
+        Err(error) if template::lacks_image(&error) => {
+            request.spec.image = template::pull(caller, &request.spec.image).await?;
+            submit(caller, request).await?
+        }
+        other => other?,
+    };
+    pending.keep_if(wanted.is_repeatable);
+    let ready = pending.ready(Some(vm), wanted.ttl_ms).await;
+    pending.settle(ready).await
+}
+
+async fn submit(caller: &Caller, request: CreateVm) -> Result<(Pending, VmView), ClientError> {
+    Pending::submit(caller, request.id, |it| async move { it.client.create_vm(&it.project, &request).await })
+        .await
+}
+
+async fn from_vm(caller: &Caller, wanted: Wanted, parent: &VmView) -> Result<Found, Error> {
+    let Wanted { mut record, metadata, ttl_ms, pauses, vcpus, memory_mib, is_repeatable } = wanted;
+    options::refuse_resize(parent, vcpus, memory_mib)?;
+    let inherited = Record::of(parent).unwrap_or_else(|| Record::new(parent.id, ""));
+    record.env = inherited.env.into_iter().chain(record.env).collect();
+    let outbound = if record.egress == Egress::default() {
+        record.egress = inherited.egress;
+        parent.attachments.outbound.clone()
+    } else {
+        network::rules(&record.egress)?
+    };
+    // A fork begins with the rules of its parent, so it must not run before it has its own.
+    let has_own_rules = outbound != parent.attachments.outbound;
+    let request = ForkVm {
+        suspended: has_own_rules,
+        expiry: Some(first_expiry(ttl_ms, pauses)),
+        annotations: Some(record.beside(metadata)),
+        ..ForkVm::new(record.id, Some(vm_name(record.id)))
+    };
+    let (mut pending, vm) = fork::submit(caller, parent.id, request).await?;
+    pending.keep_if(is_repeatable && !has_own_rules);
+    let ready = async {
+        if !has_own_rules {
+            return pending.ready(Some(vm), ttl_ms).await;
+        }
+        let id = record.id.to_string();
+        vm_ref(caller, &id).wait_ready(None, &()).await?;
+        network::apply(caller, &record).await?;
+        pending.ready(Some(caller.client.start_vm(&caller.project, &id).await?), ttl_ms).await
+    };
+    let ready = ready.await;
+    pending.settle(ready).await
+}
