@@ -14,10 +14,18 @@ sh tests/prerequisites.sh check
 } | sort -zu | xargs -0 -r shellcheck
 flake8 --max-line-length 110 tests/ceph tests/docker tests/mesh bench/slow-link.py
 mypy --strict --cache-dir target/mypy tests/ceph tests/docker tests/mesh bench/slow-link.py
+sh tests/e2b.sh pinned
+for cases in tests/e2b/python tests/e2b/langchain bench/sandboxes.py; do
+    flake8 --max-line-length 110 $cases
+    # Debian 12's mypy cannot read the types of the SDK.
+    mypy --strict --cache-dir target/mypy --ignore-missing-imports --allow-untyped-decorators --no-warn-return-any $cases
+done
 sh tests/manual.sh check
 sh tests/prerequisites.sh console
 npm --prefix cluster/ui ci --loglevel=error --no-audit --no-fund
 npm --prefix cluster/ui run --silent check
+cluster/ui/node_modules/.bin/tsc --project tests/e2b/js
+(cd tests/e2b/js && ../../../cluster/ui/node_modules/.bin/biome ci)
 npm --prefix cluster/ui run --silent check-dist || { echo "cluster/ui/dist is out of date: npm run build" >&2; exit 1; }
 $cargo clippy --workspace --all-targets -- -D warnings
 RUSTDOCFLAGS=-Dwarnings $cargo doc --workspace --no-deps

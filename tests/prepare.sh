@@ -18,6 +18,7 @@ provide() {
         # Otherwise the first scenarios would spend their time limit on this.
         "$rig" guest-images target/guest-images
         sh tests/prerequisites.sh console browser || :
+        sh tests/e2b.sh pinned || :
     fi
 }
 

@@ -27,6 +27,7 @@ mod place;
 mod process;
 mod release;
 mod rollouts;
+mod sandboxes;
 mod scenario;
 mod secrets;
 mod sharing;
@@ -76,6 +77,7 @@ const ALL: &[&[Scenario]] = &[
     process::ALL,
     release::ALL,
     rollouts::ALL,
+    sandboxes::ALL,
     secrets::ALL,
     sharing::ALL,
     sites::ALL,

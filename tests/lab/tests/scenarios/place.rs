@@ -64,6 +64,13 @@ impl Place {
         if (self == Self::Lab && !can_run_lab()) || lacks_nix() {
             return Ok(());
         }
+        if let Some(sdk) = scenario.sdk {
+            if !blixard_needs::program("micromamba") {
+                return Ok(());
+            }
+            let status = Command::new("sh").args([&format!("{SOURCE_TREE}/tests/e2b.sh"), sdk]).status()?;
+            assert!(status.success(), "cannot install the SDKs");
+        }
         let mut command = self.command(scenario);
         let mut run = || command.status().map_err(|error| format!("run `sh tests/build.sh` first: {error}"));
         let mut status = run()?;

@@ -15,6 +15,7 @@ pub struct Scenario {
     runs_release: bool,
     are_apart: bool,
     pub needs_nix: bool,
+    pub sdk: Option<&'static str>,
     pub hosts: u8,
     pub only_in: Option<Place>,
     pub is_long: bool,
@@ -61,6 +62,7 @@ impl Scenario {
             runs_release: false,
             are_apart: false,
             needs_nix: false,
+            sdk: None,
         }
     }
 
@@ -82,6 +84,11 @@ impl Scenario {
     /// It runs the `nix` of this machine.
     pub const fn with_nix(self) -> Self {
         Self { needs_nix: true, ..self.only_in_lab() }
+    }
+
+    /// It runs this installation of `tests/e2b.sh`.
+    pub const fn with_sdk(self, name: &'static str) -> Self {
+        Self { sdk: Some(name), ..self.only_in_lab() }
     }
 
     /// It is left out of `make test`.
