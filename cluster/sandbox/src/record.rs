@@ -96,6 +96,11 @@ pub fn sandbox_id(id: VmId) -> String {
     id.to_string().to_lowercase()
 }
 
+/// The reverse of [`sandbox_id`].
+pub fn vm_id(text: &str) -> Option<VmId> {
+    text.to_ascii_uppercase().parse().ok()
+}
+
 /// The name of a sandbox's VM.
 pub fn vm_name(id: VmId) -> String {
     format!("sandbox-{}", sandbox_id(id))

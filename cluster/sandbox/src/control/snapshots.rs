@@ -20,7 +20,7 @@ use super::{fork, template};
 use crate::body::JsonBody;
 use crate::caller::Caller;
 use crate::error::Error;
-use crate::record::{Record, sandbox_id};
+use crate::record::{Record, sandbox_id, vm_id};
 
 #[derive(Deserialize)]
 pub struct NewSnapshot {
@@ -95,7 +95,7 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Error> {
     let query: Query = options::query(&uri)?;
     let fits = |vm: &&VmView| {
         is_snapshot(vm)
-            && query.sandbox.as_ref().is_none_or(|id| id.parse().ok() == vm.forked_from)
+            && query.sandbox.as_ref().is_none_or(|id| vm_id(id) == vm.forked_from)
             && query.name.as_deref().is_none_or(|name| template::untagged(name) == vm.name)
     };
     let all = caller.client.list_vms(&caller.project, &[]).await?.items;

@@ -7,7 +7,7 @@ use blixard_workflow::error::unless;
 
 use crate::caller::Caller;
 use crate::error::Error;
-use crate::record::Record;
+use crate::record::{Record, vm_id};
 
 /// The template of the SDKs if the user names none.
 pub const DEFAULT: &str = "base";
@@ -26,7 +26,7 @@ pub async fn vm_named(caller: &Caller, name: &str) -> Result<Option<VmView>, Err
         Err(error) if matches!(error.status(), Some(403 | 409)) => None,
         other => other?,
     };
-    Ok(found.filter(|vm| vm.name == name || name.parse() == Ok(vm.id)))
+    Ok(found.filter(|vm| vm.name == name || vm_id(name) == Some(vm.id)))
 }
 
 /// The suspended VM that a template names, if any.

@@ -1,6 +1,5 @@
 //! Finds sandboxes, and describes them as the SDKs expect.
 
-use blixard_api::VmId;
 use blixard_api::vm::VmView;
 use blixard_workflow::error::unless;
 use blixard_workflow::wait::VmRef;
@@ -15,7 +14,7 @@ use crate::seal::{Grant, Scope};
 
 /// The version of E2B's guest daemon whose features the gateway has. From 0.4.0 on, the SDKs leave the default
 /// user to the sandbox instead of asking for `user`, which ordinary images lack.
-const DAEMON_VERSION: &str = "0.5.7";
+const DAEMON_VERSION: &str = "0.6.4";
 /// The end of a sandbox whose expiry was removed: the year 9999.
 const NEVER_MS: u64 = 253_370_764_800_000;
 
@@ -35,7 +34,7 @@ impl Found {
 
     /// Finds a sandbox, even if its guest has ended.
     pub async fn any(caller: &Caller, id: &str) -> Result<Self, Error> {
-        let parsed: VmId = id.parse().map_err(|_| missing(id))?;
+        let parsed = record::vm_id(id).ok_or_else(|| missing(id))?;
         let vm = unless(404, caller.client.vm(&caller.project, &parsed.to_string()).await)?;
         vm.and_then(Self::of).ok_or_else(|| missing(id))
     }

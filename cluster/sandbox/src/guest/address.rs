@@ -4,6 +4,7 @@ use axum::http::{HeaderMap, header};
 use blixard_api::VmId;
 
 use crate::error::Error;
+use crate::record::vm_id;
 
 /// The port of E2B's guest daemon, whose part the gateway plays.
 pub const DAEMON_PORT: u16 = 49983;
@@ -24,7 +25,7 @@ impl Address {
             return Ok(named);
         }
         let Some(id) = text("e2b-sandbox-id") else { return Ok(None) };
-        let vm = id.parse().map_err(|_| Error::invalid("E2b-Sandbox-Id is not the id of a sandbox"))?;
+        let vm = vm_id(id).ok_or_else(|| Error::invalid("E2b-Sandbox-Id is not the id of a sandbox"))?;
         let port = text("e2b-sandbox-port").map_or(Some(DAEMON_PORT), port);
         Ok(Some(Self { vm, port: port.ok_or_else(|| Error::invalid("E2b-Sandbox-Port is not a port"))? }))
     }
@@ -34,7 +35,7 @@ fn in_name(host: &str, domain: &str) -> Option<Address> {
     let (label, rest) = host.split_once('.')?;
     let (number, id) = label.split_once('-')?;
     let is_ours = rest.split(':').next()?.eq_ignore_ascii_case(domain.split(':').next()?);
-    is_ours.then_some(Address { vm: id.parse().ok()?, port: port(number)? })
+    is_ours.then_some(Address { vm: vm_id(id)?, port: port(number)? })
 }
 
 fn port(text: &str) -> Option<u16> {

@@ -56,7 +56,8 @@ fn processes(sandbox: &Sandbox) -> Processes {
 
 /// As at E2B, the timeout of the request also kills the process, even if the client has left by then.
 async fn start(sandbox: Sandbox, timing: Timing, Enveloped(request): Enveloped<StartProcess>) -> Response {
-    let start = request.into_start(sandbox.user.clone(), timing.timeout);
+    let mut start = request.into_start(sandbox.user.clone(), timing.timeout);
+    start.command.env = sandbox.env.clone().into_iter().chain(start.command.env).collect();
     connect::stream(timing, &events::keepalive(), |sender| async move {
         follow(processes(&sandbox).start(start).await?, &sender).await
     })
