@@ -310,7 +310,15 @@ impl Consensus {
         let (breakers, settings) = (&self.breakers, self.tuning.get().breaker);
         if in_pieces {
             let connect = |node| self.connect_to(node).boxed();
-            let fetch = Fetch { blob, blobs, connect: &connect, breakers, settings, progress };
+            let fetch = Fetch {
+                blob,
+                blobs,
+                connect: &connect,
+                breakers,
+                settings,
+                pace: &self.peers.pace,
+                progress,
+            };
             match fetch.run(members.clone()).await? {
                 Outcome::Done(sent) => {
                     let sent =

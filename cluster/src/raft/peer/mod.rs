@@ -109,6 +109,7 @@ pub struct Peers {
     node: NodeId,
     dialer: Dialer,
     callers: Arc<Mutex<BTreeMap<NodeId, Arc<Caller>>>>,
+    pace: Arc<Mutex<pieces::Pace>>,
 }
 
 impl Dialer {
@@ -157,7 +158,7 @@ impl Dialer {
 impl Peers {
     /// Connects `node` with `connector` to the members that the replica contains. Without keys there is none.
     pub fn new(node: NodeId, replica: Arc<Replica>, connector: Option<Arc<dyn Connect>>) -> Self {
-        Self { node, dialer: Dialer { replica, connector }, callers: Arc::default() }
+        Self { node, dialer: Dialer { replica, connector }, callers: Arc::default(), pace: Arc::default() }
     }
 
     /// This node.

@@ -18,6 +18,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::time::Instant;
 
+use super::Pace;
 use super::link::{Left, Link, Shared};
 use super::plan::Plan;
 use crate::images::blobs::BlobStore;
@@ -70,6 +71,7 @@ pub(in crate::raft::peer) struct Fetch<'a> {
     pub connect: &'a (dyn Fn(NodeId) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> + Sync),
     pub breakers: &'a Breakers,
     pub settings: BreakerSettings,
+    pub pace: &'a Arc<Mutex<Pace>>,
     pub progress: &'a watch::Sender<PullProgress>,
 }
 
@@ -104,7 +106,7 @@ impl Fetch<'_> {
             let (present, partial) = blocking(open).await?;
             check_room(self.blobs, partial.lacks_bytes()).await?;
             let plan = watch::Sender::new(Plan::new(list::count(blob), &present));
-            let shared = Shared { partial: Arc::new(partial), plan };
+            let shared = Shared { partial: Arc::new(partial), plan, pace: Arc::clone(self.pace) };
             let check = async {
                 check_present(&shared, present).await?;
                 std::future::pending().await

@@ -3,9 +3,10 @@
 use std::collections::VecDeque;
 use std::io;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use blixard_util::locks::ignore_poison;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -14,7 +15,7 @@ use tokio::time::Instant;
 
 use super::plan::Plan;
 use super::window::Window;
-use super::{Offer, frames};
+use super::{Offer, Pace, frames};
 use crate::images::pieces::{Partial, list};
 use crate::raft::peer::content::{Begin, End, in_time, send_request, wrong};
 use crate::raft::peer::frame::{self, Frame, Kind};
@@ -32,6 +33,8 @@ const STORING_MAX: usize = 4;
 pub(super) struct Shared {
     pub partial: Arc<Partial>,
     pub plan: watch::Sender<Plan>,
+    /// All copies to this node share it.
+    pub pace: Arc<Mutex<Pace>>,
 }
 
 impl Shared {
@@ -89,6 +92,8 @@ pub(super) struct Link<'a> {
     listed: usize,
     offered: usize,
     window: Window,
+    /// The time that the pace has given to the next want.
+    due: Option<Instant>,
     wants: VecDeque<Want>,
     /// The piece of which not all is wanted yet, and how much is.
     begun: Option<(usize, u64)>,
@@ -112,6 +117,7 @@ impl<'a> Link<'a> {
             listed: 0,
             offered: 0,
             window: Window::default(),
+            due: None,
             wants: VecDeque::new(),
             begun: None,
             bytes: Vec::new(),
@@ -151,7 +157,7 @@ impl<'a> Link<'a> {
                     self.take(frame.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))??)?;
                 }
                 Ok(()) = plan.changed() => {}
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep_until(self.due.unwrap_or_else(|| Instant::now() + LOOK)) => {}
             }
             if self.heard_at.elapsed() >= SILENCE_MAX {
                 let is_idle = self.wants.is_empty() && self.listed > 0;
@@ -160,9 +166,10 @@ impl<'a> Link<'a> {
         }
     }
 
-    /// Fills the window, and returns the frames for that.
+    /// Fills the window as far as the pace allows, and returns the frames for that.
     fn next_wants(&mut self) -> io::Result<Vec<u8>> {
         let (mut out, now) = (Vec::new(), Instant::now());
+        let mut reserved = self.due.take();
         while let Some(room) = self.window.room() {
             if self.begun.is_none() && self.storing.len() < STORING_MAX {
                 self.shared.plan.send_if_modified(|plan| {
@@ -173,6 +180,11 @@ impl<'a> Link<'a> {
             let Some((piece, done)) = self.begun else { break };
             let (start, size) = list::span(self.shared.partial.blob, piece);
             let (offset, length) = (start + done, room.min(size - done));
+            let reserve = || ignore_poison(self.shared.pace.lock()).reserve(length, now);
+            self.due = Some(reserved.take().unwrap_or_else(reserve)).filter(|due| *due > now);
+            if self.due.is_some() {
+                break;
+            }
             frame::put(&mut out, Kind::ContentWant, offset, |out| {
                 out.extend(length.to_le_bytes());
                 Ok(())
@@ -237,7 +249,11 @@ impl<'a> Link<'a> {
         let Want { piece, length, since, .. } =
             want.ok_or_else(|| Left::Wrong(wrong("it sends bytes that were not asked for".into())))?;
         self.heard_at = Instant::now();
-        self.window.arrived(length, since.elapsed());
+        {
+            let (mut pace, time) = (ignore_poison(self.shared.pace.lock()), self.heard_at - since);
+            self.window.arrived(length, time, pace.is_limiting());
+            pace.arrived(length, self.window.queued(time), self.heard_at);
+        }
         let size =
             usize::try_from(list::span(self.shared.partial.blob, piece).1).map_err(io::Error::other)?;
         self.bytes.reserve_exact(size.saturating_sub(self.bytes.len()));

@@ -5,12 +5,13 @@
 //! size and begins to send the whole file.
 //!
 //! * `serve`: the sending end of a connection; `link`: the receiving end
-//! * `window`: how many bytes may be under way on a connection
+//! * `window`: how many bytes may be under way on a connection; `pace`: how fast a node asks
 //! * `plan`: which piece comes from which member
 //! * `fetch`: which members are asked, and when
 
 mod fetch;
 mod link;
+mod pace;
 mod plan;
 mod serve;
 #[cfg(test)]
@@ -25,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncRead;
 
 pub(super) use self::fetch::{Fetch, Member, Outcome};
+pub(super) use self::pace::Pace;
 pub(super) use self::serve::serve;
 use super::frame::{self, Frame};
 

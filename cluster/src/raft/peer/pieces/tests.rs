@@ -160,6 +160,7 @@ impl Node {
             connect: &connect,
             breakers,
             settings: Default::default(),
+            pace: &Default::default(),
             progress,
         };
         fetch.run((0..).zip(from).map(member).collect()).await
