@@ -15,6 +15,7 @@
 //! * [`sync`]: the loops that exchange plans, reports and content
 
 mod agent_trouble;
+pub(crate) mod arrivals;
 pub(crate) mod content;
 pub mod disks;
 mod feed;

@@ -33,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Agent;
 use super::agent_trouble;
+use super::arrivals::Arrivals;
 use super::feed::{PlanFeed, ReplicaFeed};
 use super::local::{Host, Link, Local, Trouble};
 use super::names::{NameService, Names, Readers, RunningGuests};
@@ -247,7 +248,7 @@ impl HostSync {
         let mut hosts = self.local.changes();
         let mut sending: JoinSet<(BlobRef, bool)> = JoinSet::new();
         let mut copies = Copies::default();
-        let mut preparations = Preparations::default();
+        let (mut preparations, mut arrivals) = (Preparations::default(), Arrivals::default());
         let mut again = false;
         // The newest report that was examined, and the VMs for which the state had to be changed.
         let (mut examined, mut unsettled) = (0, BTreeSet::new());
@@ -295,7 +296,14 @@ impl HostSync {
             let mut news = {
                 let state = self.consensus.replica().state();
                 let ending = ending.update(&state, unread.take().as_ref());
-                news(&state, self.consensus.node(), &seen.report, vms, &ending)
+                let (node, fetches) = (self.consensus.node(), self.blobs.fetches().progress());
+                let news = news(&state, node, &seen.report, vms, &ending);
+                // Progress repeats the rest of a record, which other news would change.
+                if news.is_empty() {
+                    arrivals.news(&state, node, &seen.report, &fetches, Instant::now())
+                } else {
+                    news
+                }
             };
             // A client that sees a move end expects its pause and its final sizes to be recorded.
             news.retain(|it| !matches!(it, Command::Move(MoveCommand::Cleaned { id }) if moves.contains(id)));

@@ -236,3 +236,29 @@ fn reports_about_the_pause_the_receiver_and_the_departed_vmm_are_not_replicated(
     assert_eq!(phases(&cluster.state, 2, before, ended.clone()), 0);
     assert_eq!(phases(&cluster.state, 2, after, ended), 1);
 }
+
+#[test]
+fn the_progress_of_a_long_copy_is_recorded_for_the_vms_that_wait_for_it() {
+    let mut cluster = Cluster::new(16);
+    cluster.run(create(1, "a")).unwrap();
+    cluster.run(create(2, "b")).unwrap();
+    let reason = Some("it waits for its image or kernel".to_owned());
+    let waiting = VmReport { reason, ..told(1, 1, AgentPhase::Preparing) };
+    let missing = vec![cluster.state.vm(id(1)).unwrap().pins.image];
+    let report = HostReport { missing, ..report(1, vec![waiting, told(2, 1, AgentPhase::Preparing)]) };
+    for command in news(&cluster.state, 1, &report) {
+        cluster.run(command).unwrap();
+    }
+    let (mut arrivals, begin) = (Arrivals::default(), Instant::now());
+    let entries = [(0, 1), (5, 2), (30, 3), (35, 4), (60, 5), (90, 5)].map(|(seconds, mib)| {
+        let (received_bytes, total_bytes) = (mib << 20, 9 << 20);
+        let copies = [blixard_api::image::PullProgress { received_bytes, total_bytes, importing: false }];
+        let commands =
+            arrivals.news(&cluster.state, 1, &report, &copies, begin + Duration::from_secs(seconds));
+        commands.into_iter().map(|command| cluster.run(command).unwrap()).count()
+    });
+    assert_eq!(entries, [0, 0, 1, 0, 1, 0]);
+    let reason = cluster.state.vm(id(1)).unwrap().observed.reason.as_deref();
+    assert_eq!(reason, Some("it waits for its image or kernel; its host has fetched 5 of 9 MiB"));
+    assert_eq!(news(&cluster.state, 1, &report), [], "the next report does not undo it");
+}

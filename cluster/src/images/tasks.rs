@@ -69,6 +69,14 @@ where
         });
         Waiter { progress: task.progress.clone(), end: task.end.clone(), _task: task }
     }
+
+    /// The progress of each task that is running.
+    pub fn progress(&self) -> Vec<PullProgress> {
+        let tasks = ignore_poison(self.0.lock());
+        let running =
+            tasks.iter().filter_map(|(_, task)| task.upgrade()).filter(|it| it.end.borrow().is_none());
+        running.map(|task| *task.progress.borrow()).collect()
+    }
 }
 
 impl<V: Clone, E: Clone> Waiter<V, E> {

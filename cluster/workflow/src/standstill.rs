@@ -66,7 +66,7 @@ fn progress(view: &VmView, memory_steps: u64) -> Progress {
 }
 
 /// How long a VM may make no progress. A node reports the memory of its own VMs every 30 s. For VMs on other
-/// nodes only the phase is known, and nothing is reported while an image is copied or a queue advances.
+/// nodes only the phase is known, and nothing is reported while a queue advances.
 fn patience(view: &VmView) -> Duration {
     Duration::from_secs(match view.phase {
         // Its host has said why it cannot continue.

@@ -8,6 +8,7 @@ use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::shortage::{PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 
 use super::update;
+use crate::host::arrivals::has_progress;
 use crate::host::local::{Host, Link};
 use crate::service::Api;
 use crate::service::storages::moves::moving;
@@ -102,8 +103,9 @@ fn reason(
             return Some((trouble.reason.clone(), Some(ReasonCode::AgentTrouble)));
         }
     }
-    let text =
-        report.filter(|_| !vm.is_parked()).and_then(|t| t.reason.as_ref()).or(vm.observed.reason.as_ref())?;
+    let recorded = vm.observed.reason.as_ref();
+    let reported = report.filter(|_| !vm.is_parked()).and_then(|t| t.reason.as_ref());
+    let text = reported.filter(|it| !has_progress(it, recorded.map(String::as_str))).or(recorded)?;
     let shown = match text.as_str() {
         PROCESS_KILLED_REASON | WORKLOAD_KILLED_REASON => {
             format!("{text}; {}", vm.config().spec.memory_advice(&vm.name))
