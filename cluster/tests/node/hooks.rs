@@ -112,6 +112,18 @@ fn a_hook_can_refuse_an_automatic_removal_and_is_asked_again_after_a_change() {
 }
 
 #[test]
+fn a_hook_can_refuse_the_removal_of_an_expired_vm() {
+    let folder = Folder::new();
+    let (node, _agent) =
+        folder.node(&hook("guard", "'before-delete'", "! tee -a DIR/asked | grep precious", ""));
+    crate::expiry::run(&node, 1, "precious", 1000, "remove");
+    crate::expiry::run(&node, 2, "other", 3000, "remove");
+    assert_goes(&node, "other");
+    assert_eq!(node.get(&format!("{VMS}/precious")).json()["desired"], "running");
+    assert_eq!(folder.read("asked").lines().count(), 2);
+}
+
+#[test]
 fn hooks_run_in_their_order_up_to_the_first_veto() {
     let folder = Folder::new();
     let before = "'before-create', 'before-stop', 'before-delete'";

@@ -28,6 +28,7 @@ mod conditions;
 mod devices;
 mod doctor;
 mod endurance;
+mod expiry;
 mod failures;
 mod health;
 mod hooks;

@@ -219,20 +219,20 @@ fn a_cluster_of_an_older_release_refuses_all_of_it() {
 }
 
 /// The command line, which belongs to another crate.
-struct Cli<'a>(&'a Node);
+pub struct Cli<'a>(pub &'a Node);
 
 impl Cli<'_> {
     fn program() -> std::path::PathBuf {
         Path::new(env!("CARGO_BIN_EXE_blixard-node")).with_file_name("blixard")
     }
 
-    fn is_built() -> bool {
+    pub fn is_built() -> bool {
         blixard_needs::check(Self::program().exists(), "the program blixard (sh tests/build.sh)")
     }
 
     /// Checks the exit code of a command. Returns its standard output, and then its standard error.
     #[track_caller]
-    fn run(&self, words: &str, code: i32) -> String {
+    pub fn run(&self, words: &str, code: i32) -> String {
         let mut command = Command::new(Self::program());
         command.env("BLIXARD_HOST", self.0.socket()).env_remove("BLIXARD_PROJECT").stdin(Stdio::null());
         let output = command.args(words.split(' ')).output().unwrap();
@@ -242,7 +242,7 @@ impl Cli<'_> {
     }
 
     #[track_caller]
-    fn says(&self, words: &str, code: i32, part: &str) {
+    pub fn says(&self, words: &str, code: i32, part: &str) {
         let text = self.run(words, code);
         assert!(text.contains(part), "{words}: {text}");
     }

@@ -102,3 +102,7 @@ impl State {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "expiry_test.rs"]
+mod tests;
