@@ -122,6 +122,7 @@ async fn dispatch(
         Command::Exec(options) => exec::exec(&context, options).await,
         Command::Process(command) => commands::process::process(&context, command).await,
         Command::Cp(options) => cp::cp(&context, &options).await,
+        Command::Commit(options) => commands::commit::commit(&context, &options).await,
         Command::File(options) => commands::file::file(&context, &options).await,
         Command::PortForward(options) => commands::port_forward::port_forward(&context, &options).await,
         Command::Stop(options) => lifecycle::stop(&context, &options).await,

@@ -101,6 +101,9 @@ fn read_archive(
     limits: &Limits,
 ) -> Result<(Tree, ImageConfig), ImportError> {
     let mut tree = Tree::new(limits);
+    if let Some(config) = crate::described::read(&mut tree, spool, archive)? {
+        return Ok((tree, config));
+    }
     apply_archive(&mut tree, spool, archive)?;
     // Debian and Google Cloud pack a disk as the only file of an archive.
     if let Some(file) = tree.only_file()

@@ -3,6 +3,7 @@
 //! name the entry at fault.
 //!
 //! * [`import_rootfs`] converts a tar, an OCI layout, a docker archive or a disk to an EROFS image.
+//! * [`config_entry`] gives the tar of a root file system the settings of its image.
 //! * [`import_layout`] does the same with an OCI layout in a folder, as a pull from a registry leaves it.
 //! * [`convert_to_ext4`] makes an ext4 image of it, for kernels without EROFS.
 //! * [`save`] writes images as an archive for other programs.
@@ -13,6 +14,7 @@
 
 mod config;
 mod decompress;
+mod described;
 mod disk;
 mod erofs;
 mod ext4_image;
@@ -37,6 +39,7 @@ mod tree;
 
 pub use config::{Healthcheck, ImageConfig};
 pub use decompress::Decoder;
+pub use described::config_entry;
 pub use disk::{DiskError, ext4_bytes};
 pub use erofs::{ErofsError, Written};
 pub use ext4_image::{ConvertError, convert_to_ext4};

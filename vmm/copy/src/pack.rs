@@ -96,7 +96,10 @@ pub fn pack(source: &Source, out: impl Write) -> Result<(), CopyError> {
 }
 
 /// Like [`pack`], but of a folder only the files and folders whose relative paths are selected.
-pub(crate) fn pack_selected(
+///
+/// # Errors
+/// As [`pack`].
+pub fn pack_selected(
     source: &Source,
     selects: &dyn Fn(&Path) -> bool,
     out: impl Write,

@@ -15,6 +15,9 @@ use crate::unpack::{Destination, unpack};
 /// Name of the program.
 pub const NAME: &str = "blixard-copy";
 
+/// The only argument with which init's program writes the files of the root, without those of mounts.
+pub const ROOT_WORD: &str = "send-root";
+
 /// Exit code if the host asks for something that this program does not know. It is that of a shell for a
 /// command that does not exist, as with an init without this program.
 pub const UNKNOWN: u8 = 127;

@@ -23,11 +23,12 @@ const MORE: &str = "etc/cloud/cloud.cfg.d";
 /// Restricts cloud-init to these data. Otherwise it would ask for those of several clouds and wait for
 /// answers. The root has no partition that could grow. The last file by name has precedence, and installers
 /// and templates write files such as `99-installer.cfg`.
-const CHOICE: (&str, &str) = (
+pub const CHOICE: (&str, &str) = (
     "etc/cloud/cloud.cfg.d/zz-blixard.cfg",
     "datasource_list: [ NoCloud, None ]\ngrowpart: { mode: \"off\" }\nresize_rootfs: false\n",
 );
-const SEED: &str = "var/lib/cloud/seed/nocloud";
+/// The folder with the data.
+pub const SEED: &str = "var/lib/cloud/seed/nocloud";
 
 /// The data that the user gives to cloud-init.
 #[derive(Debug, Default)]

@@ -7,6 +7,9 @@ use blixard_vmm_api::guest::Command;
 
 use crate::workload::is_init_of_a_system;
 
+/// The file by which programs know that they are in a container.
+pub const MARK: &str = "/.dockerenv";
+
 /// Adds those that the root lacks. Most programs run without them, so a full disk is no error.
 pub fn add(workload: &Command) {
     // A whole system must not take itself for a container.
@@ -16,5 +19,5 @@ pub fn add(workload: &Command) {
     let _exists = std::fs::create_dir("/etc");
     let _exists = symlink("/proc/mounts", "/etc/mtab");
     // Some servers listen on all addresses only if they find this file.
-    let _exists = File::options().write(true).create_new(true).mode(0o755).open("/.dockerenv");
+    let _exists = File::options().write(true).create_new(true).mode(0o755).open(MARK);
 }

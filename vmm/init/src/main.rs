@@ -19,6 +19,7 @@
 //! * [`probe`]: health checks over HTTP and TCP
 //! * [`files`]: files of the user's computer that the workload waits for; [`secrets`]: its secrets;
 //!   [`console_mask`]: keeps them out of the log of the console
+//! * [`root_files`]: the files for an image of this VM
 //! * [`access`]: the program with which clients use single files and ports
 //! * [`power`] for the shutdown
 //! * [`trial`]: the program in the guests of `blixard doctor --try`
@@ -52,6 +53,7 @@ mod power;
 mod probe;
 mod process;
 mod root;
+mod root_files;
 mod secrets;
 mod settings;
 mod shortage;
@@ -201,6 +203,8 @@ fn copy_files() -> ExitCode {
     nix::sys::stat::umask(nix::sys::stat::Mode::empty());
     let result = if let Some(delivery) = Delivery::from_args(&args) {
         stack::stores::receive(&delivery).map_err(|error| (console::chain(&error), 1))
+    } else if matches!(args.as_slice(), [_, word] if word == blixard_copy::program::ROOT_WORD) {
+        root_files::send(io::stdout().lock()).map_err(|error| (console::chain(&error), error.code()))
     } else if let Some(request) = blixard_copy::program::Request::from_args(std::env::args_os()) {
         let copied = request.run(io::stdin().lock(), io::stdout().lock());
         copied.map_err(|error| (console::chain(&error), error.code()))

@@ -14,6 +14,7 @@ use crate::commands::audit::AuditOptions;
 use crate::commands::backup::BackupCommand;
 use crate::commands::bench::BenchCommand;
 use crate::commands::cluster::ClusterCommand;
+use crate::commands::commit::CommitOptions;
 use crate::commands::config::ConfigCommand;
 use crate::commands::context::ContextCommand;
 use crate::commands::copy::CopyVmOptions;
@@ -108,6 +109,8 @@ pub enum Command {
     Process(ProcessCommand),
     /// Copy files and folders between this computer and VMs
     Cp(CopyOptions),
+    /// Make an image from the files and settings of a VM
+    Commit(CommitOptions),
     /// Files of a running VM: list, show, print, write, move, remove, watch
     File(FileOptions),
     /// Pass connections from ports of this computer to a VM, until Ctrl-C

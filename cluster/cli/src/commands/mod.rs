@@ -8,6 +8,7 @@ pub mod audit;
 pub mod backup;
 pub mod bench;
 pub mod cluster;
+pub mod commit;
 pub mod config;
 pub mod console;
 pub mod context;

@@ -24,6 +24,8 @@ use crate::local::upload;
 use crate::output::printable;
 use crate::output::progress::{Counter, Progress};
 
+/// What the program in the guest usually does.
+const COPY: &str = "copy files";
 /// Pieces of a stream that may wait until they are written.
 const PIECES: usize = 8;
 /// How long an interrupted copy may take to end.
@@ -71,13 +73,14 @@ pub async fn run(
     input: Option<impl AsyncRead + Unpin>,
     take: impl AsyncFnMut(&[u8]) -> io::Result<()>,
 ) -> Result<(), CliError> {
-    run_with(vm, stream, request.to_args(), input, take).await
+    run_with(vm, stream, (request.to_args(), COPY), input, take).await
 }
 
-async fn run_with(
+/// Like [`run`], for the program with these arguments. `purpose` is what an older guest cannot do.
+pub async fn run_with(
     vm: VmRef<'_>,
     stream: Stream,
-    args: Vec<String>,
+    (args, purpose): (Vec<String>, &str),
     input: Option<impl AsyncRead + Unpin>,
     mut take: impl AsyncFnMut(&[u8]) -> io::Result<()>,
 ) -> Result<(), CliError> {
@@ -96,7 +99,7 @@ async fn run_with(
     let (_events, events) = mpsc::channel(1);
     match converse(stream, &start, input, events, show).await {
         Ok(exit) if exit.shell_code() == 0 => Ok(()),
-        Ok(exit) if exit.shell_code() == UNKNOWN => Err(older(vm)),
+        Ok(exit) if exit.shell_code() == UNKNOWN => Err(too_old(vm, purpose)),
         Ok(exit) => Err(in_guest(vm, &String::from_utf8_lossy(&message), exit.shell_code())),
         Err(PumpError::Output(error)) => Err(CliError::Output(error)),
         Err(error) => match exec::lost(vm, error).await {
@@ -110,9 +113,13 @@ async fn run_with(
 
 /// The error for a guest that cannot copy files.
 pub fn older(vm: VmRef<'_>) -> CliError {
+    too_old(vm, COPY)
+}
+
+fn too_old(vm: VmRef<'_>, purpose: &str) -> CliError {
     CliError::Vm {
         message: format!(
-            "the guest of VM {:?} cannot copy files: its kernel was imported by an older version of Blixard",
+            "the guest of VM {:?} cannot {purpose}: its kernel was imported by an older version of Blixard",
             vm.name
         ),
         suggestion: super::guest::newer_kernel(vm.name),
@@ -175,7 +182,7 @@ pub async fn exchange(
         answer.extend(bytes.iter().take(most.saturating_sub(answer.len())));
         Ok(())
     };
-    let result = run_with(vm, stream, args, Some(input), take).await;
+    let result = run_with(vm, stream, (args, COPY), Some(input), take).await;
     match result {
         Ok(()) => reported.await.unwrap_or(Ok(())).map(|()| answer),
         // The source may have failed first. If it has not, it may wait for its own input forever.

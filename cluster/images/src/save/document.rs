@@ -67,7 +67,8 @@ pub fn manifest<'a>(images: impl Iterator<Item = (&'a Documents, &'a [u8; 32])>)
     Value::Array(images.collect()).to_string().into_bytes()
 }
 
-fn run_config(config: &ImageConfig) -> Value {
+/// The member `config` of a configuration.
+pub fn run_config(config: &ImageConfig) -> Value {
     let set = |names: &[String]| names.iter().map(|name| (name.clone(), json!({}))).collect::<Map<_, _>>();
     let fields = [
         ("Entrypoint", json!(config.entrypoint)),

@@ -2,7 +2,7 @@
 //! form of `docker save`. The archive is written from its beginning to its end, and the same images always
 //! give the same bytes.
 
-mod document;
+pub(crate) mod document;
 mod layer;
 
 use std::fs::File;

@@ -1,5 +1,6 @@
 //! Imports through the public function, with archives made by the `tar` crate and by hand.
 
+mod described;
 mod disks;
 mod ext4;
 mod folder;

@@ -4,6 +4,7 @@
 mod access;
 mod addresses;
 mod cluster;
+mod commit;
 mod compose_data;
 mod control_plane;
 mod disks;
@@ -52,6 +53,7 @@ use scenario::Scenario;
 const ALL: &[&[Scenario]] = &[
     access::ALL,
     cluster::ALL,
+    commit::ALL,
     compose_data::ALL,
     control_plane::ALL,
     disks::ALL,

@@ -163,8 +163,8 @@ pub const HINTS: &[Hint] = &[
     },
     Hint {
         words: &["compose commit", "compose export"],
-        reason: "the disk of a VM does not become an image",
-        instead: "blixard snapshot VM; blixard compose cp SERVICE:/PATH - >FILE.tar",
+        reason: "`commit` makes an image from one VM, and `cp` copies its files",
+        instead: "blixard commit VM IMAGE; blixard compose cp SERVICE:/PATH - >FILE.tar",
     },
     Hint {
         words: &["compose watch", "compose up --watch", "compose up -w"],
@@ -245,11 +245,6 @@ pub const HINTS: &[Hint] = &[
         words: &["storage volume"],
         reason: "`volume` manages volumes, and `run -v` mounts them",
         instead: "blixard volume create NAME; blixard run -v NAME:/PATH IMAGE",
-    },
-    Hint {
-        words: &["commit"],
-        reason: "`snapshot` keeps the disk of a VM, and images come from registries and files",
-        instead: "blixard snapshot VM NAME",
     },
     Hint {
         words: &["export"],

@@ -19,5 +19,5 @@ mod scalars;
 pub mod short_form;
 mod tags;
 mod types;
-mod variables;
+pub mod variables;
 mod words;
