@@ -211,6 +211,7 @@ pub fn applications_of_the_release_keep_their_data(host: Host) {
     host.enter("blixard compose -p early down");
     host.until("blixard cluster raise-level");
     host.shows("blixard compose -p running up -d", "kernel import");
+    host.fails("blixard exec -d running-db-1 true", "kernel import");
     assert_eq!(host.vm("running-db-1")["start"], 1);
     host.enter("blixard compose -p late down");
 

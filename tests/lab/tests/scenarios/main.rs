@@ -3,6 +3,7 @@
 
 mod access;
 mod addresses;
+mod background;
 mod cluster;
 mod commit;
 mod compose_data;
@@ -52,6 +53,7 @@ use scenario::Scenario;
 
 const ALL: &[&[Scenario]] = &[
     access::ALL,
+    background::ALL,
     cluster::ALL,
     commit::ALL,
     compose_data::ALL,
