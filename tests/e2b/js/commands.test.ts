@@ -1,7 +1,13 @@
 // Commands and terminals.
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { AuthenticationError, CommandExitError, InvalidArgumentError, NotFoundError, TimeoutError } from "e2b";
+import {
+  AuthenticationError,
+  CommandExitError,
+  InvalidArgumentError,
+  NotFoundError,
+  TimeoutError,
+} from "e2b";
 import { sandbox } from "./shared.ts";
 
 test("a command has its outputs, exit code, variables and folder", async () => {

@@ -1,7 +1,6 @@
 """Commands and terminals."""
 
 import hashlib
-import time
 
 import pytest
 from e2b import (
@@ -15,6 +14,7 @@ from e2b import (
     SandboxNotRunningException,
     TimeoutException,
 )
+from host import until
 
 
 def running(sandbox: Sandbox) -> list[int]:
@@ -23,7 +23,8 @@ def running(sandbox: Sandbox) -> list[int]:
 
 def test_a_command_has_its_outputs_exit_code_variables_folder_and_user(sandbox: Sandbox) -> None:
     result = sandbox.commands.run('echo "$A $USER $PWD"; echo é >&2', envs={"A": "'$b"}, cwd="/etc")
-    assert (result.stdout, result.stderr, result.exit_code, result.error) == ("'$b root /etc\n", "é\n", 0, None)
+    assert (result.stdout, result.stderr) == ("'$b root /etc\n", "é\n")
+    assert (result.exit_code, result.error) == (0, None)
     sandbox.commands.run("mkdir -p /home/ada/src; echo ada:x:1234:1234::/home/ada:/bin/sh >>/etc/passwd")
     with pytest.raises(CommandExitException) as failed:
         sandbox.commands.run("echo $(id -u) $USER $PWD; exit 3", user="ada", cwd="src")
@@ -75,10 +76,7 @@ def test_input_reaches_a_command_whose_client_connects_later(sandbox: Sandbox) -
 def test_the_timeout_ends_the_call_and_the_command(sandbox: Sandbox) -> None:
     with pytest.raises(TimeoutException):
         sandbox.commands.run("sleep 601", timeout=1)
-    end = time.monotonic() + 30
-    while any("sleep 601" in process.args for process in sandbox.commands.list()):
-        assert time.monotonic() < end
-        time.sleep(0.1)
+    until(lambda: all("sleep 601" not in process.args for process in sandbox.commands.list()))
 
 
 def test_a_terminal_takes_keys_and_a_new_size(sandbox: Sandbox) -> None:
@@ -98,7 +96,8 @@ def test_megabytes_of_input_and_output_arrive_whole(sandbox: Sandbox) -> None:
     handle.send_stdin(text)
     sandbox.commands.stream_input(handle.pid, [text[:100_000]] * 20)
     handle.close_stdin()
-    assert handle.wait().stdout.split()[0] == hashlib.sha256((text + text[:100_000] * 20).encode()).hexdigest()
+    digest = hashlib.sha256((text + text[:100_000] * 20).encode()).hexdigest()
+    assert handle.wait().stdout.split()[0] == digest
 
 
 @pytest.mark.long

@@ -64,7 +64,8 @@ def test_endless_output(sandbox: Sandbox, noisy: Sandbox) -> None:
 
 def test_a_fork_bomb(sandbox: Sandbox, noisy: Sandbox) -> None:
     before = gateway()
-    bomb = noisy.commands.run("f() { while :; do f & done; }; echo lit; f; sleep 600", background=True, timeout=0)
+    script = "f() { while :; do f & done; }; echo lit; f; sleep 600"
+    bomb = noisy.commands.run(script, background=True, timeout=0)
     assert next(iter(bomb))[0]
     assert_unharmed(sandbox, before, seconds=30)
 

@@ -1,6 +1,5 @@
 """Gateway and node restart while a command runs."""
 
-import os
 import subprocess
 import time
 from collections.abc import Iterator
@@ -47,7 +46,7 @@ def test_a_client_misses_no_output_when_node_and_gateway_restart(sandbox: Sandbo
         host(f"{inside} sh -c 'touch /tmp/away; until test -e /tmp/written; do sleep 0.1; done'")
     finally:
         host("systemctl start blixard-sandbox")
-        host(f"curl -so /dev/null --retry 100 --retry-delay 1 --retry-connrefused {os.environ['E2B_API_URL']}")
+        host('curl -so /dev/null --retry 100 --retry-delay 1 --retry-connrefused "$E2B_API_URL"')
     again = sandbox.commands.connect(handle.pid)
     again.send_stdin("back\n")
     again.close_stdin()
