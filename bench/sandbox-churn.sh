@@ -13,6 +13,12 @@ blixard -H https://127.0.0.1:7440 sandbox serve --key-file "$work/key" --templat
 gateway=$!
 curl -s --retry 10 --retry-connrefused $E2B_API_URL/health
 
+count() {
+    echo "$1: $(find "$cgroup" -name cgroup.procs -exec cat {} + | wc -l) VMMs, $(ip -o link | grep -c ': bxv' || :) nics," \
+        "$(find "$cgroup" "$work/agent" /run/blixard | grep -cE '[0-9A-Z]{26}' || :) cgroups and files of VMs"
+}
+blixard run -d --wait ready --name probe -m 32M stand-in sync >/dev/null
+count "with one VM"
+blixard rm -f --wait probe >/dev/null
 PYTHONPATH=$tools/pinned/python "$tools/runtime/bin/python" "$(dirname "$0")/sandboxes.py" churn "${1:-1000}" $gateway
-echo "left: $(pgrep -fc "^$work/vmm|^blixard-vmm" || :) VMMs, $(ip -o tuntap | wc -l) nics," \
-    "$(find "$cgroup" "$work/agent" /run/blixard | grep -ciE '[0-9A-Z]{26}' || :) cgroups and files of VMs"
+count left

@@ -8,7 +8,7 @@ sdk=langchain
 
 # The suite needs python3 in the guest, so the image is Debian with the files of this host's Python.
 root=$(mktemp -d)
-tar -xf /opt/images/debian.tar -C "$root"
+tar -xf /opt/images/debian.tar -C "$root" --exclude './dev/?*'
 mkdir "$root/opt/libraries"
 cp -a /usr/lib/python3.* "$root/usr/lib/"
 cp -L /usr/bin/python3 "$root/opt/"

@@ -67,12 +67,12 @@ def test_the_node_decides_what_a_key_may_do(sandbox: Sandbox) -> None:
 
 @pytest.mark.long
 def test_a_gateway_with_tls_and_the_same_key_takes_the_same_tokens(sandbox: Sandbox, tmp_path: Path) -> None:
-    certificates = """set -e
+    certificates = """set -e; export OPENSSL_CONF=/etc/ssl/openssl.cnf
         openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=authority -keyout ca.key -out ca.pem \
             -addext keyUsage=keyCertSign
         openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=gateway -keyout key.pem -out cert.pem \
             -CA ca.pem -CAkey ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"""
-    subprocess.run(certificates, shell=True, cwd=tmp_path, check=True, capture_output=True)
+    subprocess.run(certificates, shell=True, cwd=tmp_path, check=True)
     serve = """blixard --host https://10.77.0.1:7440 sandbox serve --listen 127.0.0.1:0
         --tls-cert cert.pem --tls-key key.pem --key-file /var/lib/blixard-sandbox/key"""
     # The gateway must not use a token of its own.

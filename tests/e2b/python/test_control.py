@@ -1,12 +1,15 @@
 """The life of sandboxes and snapshots."""
 
 import asyncio
+import hashlib
 import http.server
 import io
+import json
 import subprocess
 import tarfile
 import threading
 from datetime import datetime, timezone
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -102,8 +105,13 @@ def test_network_rules_apply_to_a_running_sandbox(sandbox: Sandbox) -> None:
 
 
 def test_metrics_show_the_present_use(sandbox: Sandbox) -> None:
+    busy = sandbox.commands.run("while :; do :; done", background=True)
+    until(lambda: sandbox.get_metrics()[-1].cpu_used_pct > 5)
+    busy.kill()
     newest = sandbox.get_metrics()[-1]
-    assert 0 < newest.mem_used and newest.mem_total == sandbox.get_info().memory_mb << 20
+    # The hosts of a lab cannot measure memory.
+    assert 0 < newest.disk_used < newest.disk_total
+    assert newest.mem_total == sandbox.get_info().memory_mb << 20
     assert sandbox.get_metrics(end=datetime.fromtimestamp(1000)) == []
 
 
@@ -147,6 +155,7 @@ def test_a_sandbox_pauses_at_its_timeout_and_resumes_for_a_command() -> None:
         until(lambda: inspect(sandbox.sandbox_id)["phase"] == "suspended")
         assert not sandbox.is_running()
         assert sandbox.commands.run("echo awake").stdout == "awake\n"
+        assert seconds_left(sandbox) > 200
 
 
 @pytest.mark.long
@@ -165,13 +174,16 @@ def test_a_repeated_request_creates_one_sandbox_and_an_abandoned_one_none() -> N
     until(lambda: vms() == before)
 
 
-def import_image(name: str, config: str) -> None:
+def import_image(name: str, config: dict[str, object]) -> None:
     """Imports busybox with these settings, as an archive of Docker."""
+    layer = Path("/opt/images/busybox.tar")
+    layers = {"type": "layers", "diff_ids": ["sha256:" + hashlib.sha256(layer.read_bytes()).hexdigest()]}
+    settings = {"architecture": "amd64", "os": "linux", "config": config, "rootfs": layers}
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
-        tar.add("/opt/images/busybox.tar", "layer.tar")
+        tar.add(layer, "layer.tar")
         for path, text in [
-            ("config.json", f'{{"architecture": "amd64", "os": "linux", "config": {config}}}'),
+            ("config.json", json.dumps(settings)),
             ("manifest.json", '[{"Config": "config.json", "Layers": ["layer.tar"]}]'),
         ]:
             entry = tarfile.TarInfo(path)
@@ -182,7 +194,7 @@ def import_image(name: str, config: str) -> None:
 
 @pytest.mark.long
 def test_commands_have_the_user_of_the_image_whose_own_command_does_not_run() -> None:
-    import_image("modest", '{"User": "nobody", "Entrypoint": ["touch", "/tmp/ran"]}')
+    import_image("modest", {"User": "nobody", "Entrypoint": ["touch", "/tmp/ran"]})
     with Sandbox.create("modest") as sandbox:
         assert sandbox.commands.run("id -un; ls /tmp").stdout == "nobody\n"
         assert sandbox.commands.run("id -un", user="root").stdout == "root\n"

@@ -59,7 +59,7 @@ fn present(before: &VmStats, now: &VmStats) -> UsageSample {
     }
 }
 
-/// The SDKs need every value, so an incomplete sample is left out.
+/// The SDKs need every value, so one that the host does not measure is 0. The first sample has no rates.
 fn entry(vm: &VmView, sample: &UsageSample) -> Option<Value> {
     let percent = sample.cpu_milli? as f64 / 10.0 / f64::from(vm.spec.vcpus);
     Some(json!({
@@ -67,11 +67,11 @@ fn entry(vm: &VmView, sample: &UsageSample) -> Option<Value> {
         "timestampUnix": sample.at_ms / 1000,
         "cpuCount": vm.spec.vcpus,
         "cpuUsedPct": percent.min(100.0),
-        "memUsed": sample.memory_used_bytes?,
+        "memUsed": sample.memory_used_bytes.unwrap_or(0),
         "memTotal": u64::from(vm.spec.memory_mib) << 20,
         // The host cannot tell the guest's page cache from its other memory.
         "memCache": 0,
-        "diskUsed": sample.disk_used_bytes?,
+        "diskUsed": sample.disk_used_bytes.unwrap_or(0),
         "diskTotal": vm.spec.disk_mib << 20,
     }))
 }

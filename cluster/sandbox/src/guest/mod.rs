@@ -18,6 +18,7 @@ use axum::routing::get;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use blixard_api::client::Stream;
+use blixard_api::expiry::RenewVm;
 use blixard_api::vm::Phase;
 use blixard_api::{Client, VmId};
 use blixard_workflow::wait::VmRef;
@@ -32,6 +33,8 @@ use crate::places::{self, Place};
 use crate::record::{self, Record, State};
 use crate::seal::Scope;
 
+/// The shortest timeout after a request has resumed a sandbox. It must not pause again during that request.
+const RESUMED_TTL_MS: u64 = 300_000;
 const HEALTH_PATH: &str = "/health";
 const ACCESS_HEADER: &str = "x-access-token";
 const TRAFFIC_HEADER: &str = "e2b-traffic-access-token";
@@ -62,6 +65,9 @@ impl Sandbox {
         let mut vm = client.vm(project, name).await?;
         let record = Record::of(&vm).ok_or_else(connect::Error::not_running)?;
         if record.resumes && vm.inactive.is_some() {
+            if vm.spec.expiry.is_some_and(|expiry| expiry.ttl_ms < RESUMED_TTL_MS) {
+                client.renew_vm(project, name, RenewVm::to(RESUMED_TTL_MS)).await?;
+            }
             vm = client.resume_vm(project, name).await?;
         }
         // Another request may have begun to resume it.
