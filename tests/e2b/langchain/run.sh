@@ -18,7 +18,9 @@ done
 printf '#!/bin/sh\nPYTHONHOME=/usr exec %s --library-path /opt/libraries /opt/python3 "$@"\n' \
     /opt/libraries/ld-linux-x86-64.so.2 >"$root/usr/bin/python3"
 chmod 755 "$root" "$root/usr/bin/python3"
-chroot "$root" python3 -m compileall -q /usr/lib/python3.*/json /usr/lib/python3.*/*.py
+ln -s python3 "$root/usr/bin/python"
+rm -f "$root"/usr/lib/python3.*/sitecustomize.py
+chroot "$root" python3 -m compileall -q -x "/test" /usr/lib >/dev/null
 tar -cC "$root" . | blixard image import - --name python >/dev/null
 
 cd /opt/source/tests/e2b/langchain
