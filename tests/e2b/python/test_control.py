@@ -214,3 +214,21 @@ def test_large_requests_are_refused(sandbox: Sandbox) -> None:
     url, headers = f"{config.api_url}/v2/sandboxes", {"X-API-Key": config.api_key or ""}
     assert "over 1048576 bytes" in httpx.post(url, headers=headers, content=b" " * 1048577).json()["message"]
     assert httpx.get(url, headers=headers | {f"x-{number}": "a" for number in range(200)}).status_code == 431
+
+
+@pytest.mark.long
+def test_a_sandbox_that_runs_wild_harms_neither_another_nor_the_gateway(sandbox: Sandbox) -> None:
+    def gateway_kib() -> int:
+        pid = subprocess.check_output(["systemctl", "show", "-P", "MainPID", "blixard-sandbox"], text=True)
+        return int(Path("/proc", pid.strip(), "status").read_text().split("RssAnon:")[1].split()[0])
+
+    before = gateway_kib()
+    with Sandbox.create() as wild:
+        # Nobody reads this output.
+        endless = wild.commands.run("yes", background=True, timeout=0)
+        wild.commands.run("f() { f | f & sleep 999; }; sleep 5; f", background=True, timeout=0)
+        for _ in range(10):
+            assert sandbox.commands.run("sleep 1; echo well").stdout == "well\n"
+        assert gateway_kib() < before + 16384
+        endless.disconnect()
+    assert not wild.is_running()
