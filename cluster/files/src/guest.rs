@@ -8,38 +8,52 @@ use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::Error;
-use crate::streams::{Changes, Connection, Download, Upload, last_entry};
+use crate::streams::{Changes, Connection, Download, List, Upload, last_entry};
 use crate::wire::{Input, Output};
 
 /// Longest request in bytes. The kernel limits an argument to 128 KiB.
 const REQUEST_MAX: usize = 64 << 10;
-/// Most bytes of the answers that make up one list.
-const LIST_BYTES_MAX: usize = 16 << 20;
 
-/// An exec stream for one operation. A path may begin with `~`, or be relative to the working directory of the
-/// workload. Each operation fails with an [`Error`].
+/// An exec stream for one operation. A path may begin with `~`, or be relative to the working directory of
+/// the workload. Each operation fails with an [`Error`].
 pub struct Guest {
     input: Input,
     output: Output,
     user: String,
+    is_logged_in: bool,
 }
 
 impl Guest {
-    /// Takes a new exec stream. The operation runs as `user`, or as the user of the workload if that is empty.
+    /// Takes a new exec stream. The operation runs as `user`, or as the user of the workload if that is
+    /// empty.
     pub fn new(stream: impl AsyncRead + AsyncWrite + Send + 'static, user: &str) -> Self {
         let (read, write) = tokio::io::split(stream);
-        Self { input: Input(Box::new(write)), output: Output::new(Box::new(read)), user: user.into() }
+        Self {
+            input: Input(Box::new(write)),
+            output: Output::new(Box::new(read)),
+            user: user.into(),
+            is_logged_in: false,
+        }
+    }
+
+    /// Lets relative paths begin at the user's home if the workload has no working directory of its own.
+    #[must_use]
+    pub fn logged_in(self) -> Self {
+        Self { is_logged_in: true, ..self }
     }
 
     async fn begin(&mut self, operation: Operation) -> Result<(), Error> {
-        let args = operation.to_args();
+        let stdin = matches!(operation, Operation::Write { .. } | Operation::Connect(_));
+        // Init refuses a command if the working directory of the workload no longer exists.
+        let (cwd, args) = match (has_relative_path(&operation), self.is_logged_in) {
+            (true, true) => ("", Operation::LoggedIn(operation.into()).to_args()),
+            (true, false) => ("", operation.to_args()),
+            (false, _) => ("/", operation.to_args()),
+        };
         if args.iter().map(String::len).sum::<usize>() + self.user.len() > REQUEST_MAX {
             let message = format!("paths and attributes are longer than {REQUEST_MAX} bytes");
             return Err(Failure { kind: FailureKind::Invalid, message }.into());
         }
-        let stdin = matches!(operation, Operation::Write { .. } | Operation::Connect(_));
-        // Init refuses a command if the working directory of the workload no longer exists.
-        let cwd = if has_relative_path(&operation) { "" } else { "/" };
         let command = Command { args, cwd: cwd.into(), user: self.user.clone(), ..Command::default() };
         // If init has refused the stream, its reason is still to be read.
         let _closed = self.input.send(Frame::Start(ExecRequest { command, terminal: None, stdin })).await;
@@ -56,35 +70,16 @@ impl Guest {
         self.output.expect(&Answer::Done).await
     }
 
-    async fn all<T>(
-        mut self,
-        operation: Operation,
-        most: usize,
-        take: fn(Answer) -> Option<T>,
-    ) -> Result<Vec<T>, Error> {
-        self.begin(operation).await?;
-        let mut all = vec![];
-        loop {
-            match self.output.answer().await? {
-                Answer::Done => return Ok(all),
-                _ if all.len() >= most || self.output.answered > LIST_BYTES_MAX => {
-                    let message = format!("the list has more than {most} entries or {LIST_BYTES_MAX} bytes");
-                    return Err(Failure { kind: FailureKind::Limit, message }.into());
-                }
-                answer => all.push(take(answer).ok_or(Error::Invalid)?),
-            }
-        }
-    }
-
     /// Describes a file, without following a link at the end of the path.
     pub async fn stat(self, path: &str) -> Result<Entry, Error> {
         self.entry(Operation::Stat(path.into())).await
     }
 
     /// Lists a folder, and `depth - 1` levels of folders below it.
-    pub async fn list(self, path: &str, depth: u32) -> Result<Vec<Entry>, Error> {
+    pub async fn list(mut self, path: &str, depth: u32) -> Result<List<Entry>, Error> {
         let entry = |answer| if let Answer::Entry(entry) = answer { Some(*entry) } else { None };
-        self.all(Operation::List { path: path.into(), depth }, ENTRIES_MAX, entry).await
+        self.begin(Operation::List { path: path.into(), depth }).await?;
+        List::begin(self.output, ENTRIES_MAX, entry).await
     }
 
     /// Creates a folder and those above it. It fails with [`FailureKind::Exists`] if the folder exists.
@@ -129,9 +124,10 @@ impl Guest {
     }
 
     /// Returns the changes that a watcher has seen since the last call.
-    pub async fn fetch_changes(self, id: &str) -> Result<Vec<Change>, Error> {
+    pub async fn fetch_changes(mut self, id: &str) -> Result<List<Change>, Error> {
         let change = |answer| if let Answer::Change(change) = answer { Some(change) } else { None };
-        self.all(Operation::FetchChanges(id.into()), CHANGES_MAX, change).await
+        self.begin(Operation::FetchChanges(id.into())).await?;
+        List::begin(self.output, CHANGES_MAX, change).await
     }
 
     /// Ends a watcher.
@@ -159,6 +155,7 @@ fn has_relative_path(operation: &Operation) -> bool {
         | Operation::Watch(Watch { path, .. })
         | Operation::StartWatcher { watch: Watch { path, .. }, .. } => is_relative(path),
         Operation::Move { from, to } => is_relative(from) || is_relative(to),
+        Operation::LoggedIn(operation) => has_relative_path(operation),
         Operation::FetchChanges(_) | Operation::StopWatcher(_) | Operation::Connect(_) => false,
     }
 }

@@ -1,7 +1,7 @@
-//! The client for operations on the files and ports of a guest. Each operation uses one exec stream, over which
-//! it runs init's own program. So the image needs no programs, and the guest no network.
+//! The client for operations on the files and ports of a guest. Each operation uses one exec stream, over
+//! which it runs init's own program. So the image needs no programs, and the guest no network.
 //!
-//! A guest may send anything. The client limits the size of each answer, and of each list that it collects.
+//! A guest may send anything. The client limits the size of each answer, and the length of each list.
 #![forbid(unsafe_code)]
 
 mod guest;
@@ -14,7 +14,7 @@ pub use blixard_copy::operation::{
     Attributes, Change, ChangeKind, Entry, Failure, FailureKind, Kind, Link, Watch,
 };
 pub use guest::Guest;
-pub use streams::{Changes, Connection, Download, Upload};
+pub use streams::{Changes, Connection, Download, List, Upload};
 
 /// An operation that did not succeed.
 #[derive(Debug, thiserror::Error)]

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use blixard_copy::operation::{Answer, Change, Entry, HEADER, Record};
+use blixard_copy::operation::{Answer, Change, Entry, Failure, FailureKind, HEADER, Record};
 use blixard_vmm_api::guest::frame::Frame;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -12,11 +12,64 @@ use crate::wire::{Input, Item, Output};
 
 /// Most bytes of standard input in one frame.
 const PIECE: usize = 64 << 10;
+/// Most bytes of the answers that make up one list.
+const LIST_BYTES_MAX: usize = 32 << 20;
 
 pub(crate) async fn last_entry(output: &mut Output) -> Result<Entry, Error> {
     let Answer::Entry(entry) = output.answer().await? else { return Err(Error::Invalid) };
     output.expect(&Answer::Done).await?;
     Ok(*entry)
+}
+
+/// A list that is being read. A guest that keeps to the protocol has reported its failure before.
+pub struct List<T> {
+    output: Output,
+    /// The next item. It is absent at the end.
+    ahead: Option<T>,
+    /// How many more items may come.
+    room: usize,
+    take: fn(Answer) -> Option<T>,
+}
+
+impl<T> List<T> {
+    pub(crate) async fn begin(
+        output: Output,
+        most: usize,
+        take: fn(Answer) -> Option<T>,
+    ) -> Result<Self, Error> {
+        let mut list = Self { output, ahead: None, room: most, take };
+        list.read().await?;
+        Ok(list)
+    }
+
+    /// Returns the next item, or `None` at the end.
+    pub async fn next(&mut self) -> Result<Option<T>, Error> {
+        let Some(item) = self.ahead.take() else { return Ok(None) };
+        self.read().await?;
+        Ok(Some(item))
+    }
+
+    /// Returns all remaining items.
+    pub async fn collect(mut self) -> Result<Vec<T>, Error> {
+        let mut all = vec![];
+        while let Some(item) = self.next().await? {
+            all.push(item);
+        }
+        Ok(all)
+    }
+
+    async fn read(&mut self) -> Result<(), Error> {
+        let answer = self.output.answer().await?;
+        if answer == Answer::Done {
+            return Ok(());
+        }
+        if self.room == 0 || self.output.answered > LIST_BYTES_MAX {
+            return Err(Failure { kind: FailureKind::Limit, message: "the list is too long".into() }.into());
+        }
+        self.room -= 1;
+        self.ahead = Some((self.take)(answer).ok_or(Error::Invalid)?);
+        Ok(())
+    }
 }
 
 /// A file that is being read.
@@ -122,8 +175,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Copies between the server and `client`. Each side can close its direction alone. This returns when both
-    /// have done so and the server has got all bytes, or when the client is gone.
+    /// Copies between the server and `client`. Each side can close its direction alone. This returns when
+    /// both have done so and the server has got all bytes, or when the client is gone.
     pub async fn relay(self, client: impl AsyncRead + AsyncWrite) -> Result<(), Error> {
         let Self { mut input, mut output } = self;
         let (mut from_client, mut to_client) = tokio::io::split(client);

@@ -39,10 +39,10 @@ async fn an_older_init_is_recognised_with_and_without_the_program() {
 
 #[tokio::test]
 async fn an_endless_list_ends_with_an_error() {
-    for length in [1, 100_000] {
+    for length in [1, 200_000] {
         let change = Change { kind: ChangeKind::Written, name: "x".repeat(length), entry: None };
         let changes = guest(std::iter::repeat(answer(&Answer::Change(change)))).fetch_changes("id").await;
-        assert_eq!(changes.unwrap_err().kind(), Some(FailureKind::Limit));
+        assert_eq!(changes.unwrap().collect().await.unwrap_err().kind(), Some(FailureKind::Limit));
     }
 }
 

@@ -77,6 +77,9 @@ pub enum Operation {
     /// Connects to this TCP port. After [`Answer::Ready`], the server gets standard input as it is. Its
     /// bytes arrive as data, until [`Answer::Done`]. The program ends when both directions have ended.
     Connect(u16),
+    /// Carries out this operation in the folder where a login begins: the working directory, or the user's
+    /// home if the working directory is the root.
+    LoggedIn(Box<Operation>),
 }
 
 /// The extended attributes whose names begin with a prefix.

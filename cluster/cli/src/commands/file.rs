@@ -27,7 +27,8 @@ enum FileCommand {
     #[command(visible_alias = "list")]
     Ls {
         /// Levels of folders to list
-        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+        #[arg(long, value_name = "N", default_value_t = 1,
+            value_parser = clap::value_parser!(u32).range(1..))]
         depth: u32,
         #[command(flatten)]
         at: PlaceArg,
@@ -130,7 +131,8 @@ impl File<'_> {
     }
 
     async fn list(&self, depth: u32) -> Result<(), CliError> {
-        let entries = match self.guest().await?.list(self.path, depth).await {
+        let guest = self.guest().await?;
+        let entries = match async { guest.list(self.path, depth).await?.collect().await }.await {
             Err(error) if error.kind() == Some(FailureKind::NotFolder) => vec![self.stat().await?],
             entries => entries.map_err(|error| self.failed(error))?,
         };

@@ -1,4 +1,5 @@
-//! Opens operations on the files and ports of a sandbox, and gives their errors the codes that the SDKs expect.
+//! Opens operations on the files and ports of a sandbox, and gives their errors the codes that the SDKs
+//! expect.
 
 use axum::http::StatusCode;
 use blixard_files::{FailureKind, Guest};
@@ -8,9 +9,9 @@ use super::Sandbox;
 use crate::connect::{self, Code};
 use crate::error;
 
-/// Opens the stream for one operation, as the user of the request.
+/// Opens the stream for one operation, as the user of the request. Relative paths begin where commands do.
 pub async fn open(sandbox: &Sandbox) -> Result<Guest, connect::Error> {
-    Ok(Guest::new(sandbox.exec().await?, sandbox.user.as_deref().unwrap_or_default()))
+    Ok(Guest::new(sandbox.exec().await?, sandbox.user.as_deref().unwrap_or_default()).logged_in())
 }
 
 impl From<blixard_files::Error> for connect::Error {

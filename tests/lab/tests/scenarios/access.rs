@@ -10,7 +10,8 @@ use crate::scenario::{Scenario, one_host};
 
 pub const ALL: &[Scenario] = &[one_host!(files_and_ports_of_a_guest_need_no_network)];
 
-/// The first server listens only on the loopback address of IPv6. The second answers after the end of its input.
+/// The first server listens only on the loopback address of IPv6. The second answers after the end of its
+/// input.
 const SERVERS: &str = "echo page >/small/index.html; httpd -p '[::1]:80' -h /small; \
     exec nc -ll -p 7 -e wc -c";
 

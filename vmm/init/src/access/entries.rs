@@ -1,11 +1,10 @@
 //! Describes files, and lists folders.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs::{self, Metadata};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use blixard_copy::operation::{Answer, ENTRIES_MAX, Entry, Failure, FailureKind, Kind, Link};
 
@@ -74,44 +73,43 @@ fn attributes(path: &Path) -> BTreeMap<String, String> {
     attribute_names(path, "user.").into_iter().filter_map(read).collect()
 }
 
-/// Answers with the entries below a folder. Links below it are not followed.
+/// Answers with the entries below a folder. Links below it are not followed. A failure precedes all entries,
+/// so a client can pass them on as they come.
 pub fn list(top: &Path, depth: u32, answers: &mut Answers) -> Result<(), Failure> {
-    let describer = Describer::new();
-    let mut room = ENTRIES_MAX;
-    let mut names_in = |folder: &Path| -> Result<io::Result<Vec<OsString>>, Failure> {
-        let names = names(folder, room + 1);
-        room = room.checked_sub(names.as_ref().map_or(0, Vec::len)).ok_or_else(|| {
-            refused(FailureKind::Limit, "list", top, &format!("it has more than {ENTRIES_MAX} entries"))
-        })?;
-        Ok(names)
-    };
-    // Each open folder has the names that are still to come.
-    let mut open = vec![(top.to_owned(), names_in(top)?.map_err(at("list", top))?, 1)];
-    while let Some((folder, names, level)) = open.last_mut() {
-        let Some(name) = names.pop() else {
-            open.pop();
-            continue;
+    let mut waiting = children(top, 1, ENTRIES_MAX + 1).map_err(at("list", top))?;
+    let mut paths = vec![];
+    while let Some(Child { path, is_folder, level }) = waiting.pop() {
+        let Some(room) = ENTRIES_MAX.checked_sub(paths.len() + waiting.len() + 1) else {
+            let why = format!("it has more than {ENTRIES_MAX} entries");
+            return Err(refused(FailureKind::Limit, "list", top, &why));
         };
-        let (path, level) = (folder.join(name), *level);
-        let entry = match describer.entry(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            entry => entry.map_err(at("list", &path))?,
-        };
-        let descends = entry.kind == Kind::Folder && level < depth;
-        answers.add(&Answer::Entry(entry))?;
-        // One folder that the user cannot read must not hide all others.
-        if descends && let Ok(names) = names_in(&path)? {
-            open.push((path, names, level + 1));
+        if is_folder && level < depth {
+            // One folder that the user cannot read must not hide all others.
+            waiting.extend(children(&path, level + 1, room + 1).unwrap_or_default());
         }
+        paths.push(path);
     }
-    Ok(())
+    let describer = Describer::new();
+    // The workload may have removed some meanwhile.
+    let mut entries = paths.iter().filter_map(|path| describer.entry(path).ok());
+    entries.try_for_each(|entry| answers.add(&Answer::Entry(entry)))
 }
 
-/// Up to `most` names in a folder, in descending order.
-fn names(folder: &Path, most: usize) -> io::Result<Vec<OsString>> {
-    let names = fs::read_dir(folder)?.take(most).map(|entry| Ok(entry?.file_name()));
-    let mut names = names.collect::<io::Result<Vec<_>>>()?;
-    names.sort_unstable();
-    names.reverse();
-    Ok(names)
+struct Child {
+    path: PathBuf,
+    is_folder: bool,
+    level: u32,
+}
+
+/// Up to `most` entries of a folder, in descending order of their names.
+fn children(folder: &Path, level: u32, most: usize) -> io::Result<Vec<Child>> {
+    // With the dot, the user also needs the permission to describe the entries.
+    let all = fs::read_dir(folder.join("."))?.take(most).map(|entry| {
+        let entry = entry?;
+        let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
+        Ok(Child { path: folder.join(entry.file_name()), is_folder, level })
+    });
+    let mut all = all.collect::<io::Result<Vec<_>>>()?;
+    all.sort_unstable_by(|one, other| other.path.as_os_str().cmp(one.path.as_os_str()));
+    Ok(all)
 }

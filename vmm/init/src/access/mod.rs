@@ -49,6 +49,10 @@ fn run(operation: Operation, answers: &mut Answers) -> Result<(), Failure> {
         Operation::FetchChanges(id) => return watcher::ask(&id, watcher::FETCH, answers),
         Operation::StopWatcher(id) => return watcher::ask(&id, watcher::STOP, answers),
         Operation::Connect(port) => return port::relay(port, answers),
+        Operation::LoggedIn(operation) => {
+            paths::go_home();
+            return run(*operation, answers);
+        }
     };
     let entry = Describer::new().entry(&changed).map_err(answers::at("find", &changed))?;
     answers.add(&Answer::Entry(entry))

@@ -5,6 +5,18 @@ use std::path::{Component, Path, PathBuf};
 use blixard_copy::operation::{Failure, FailureKind};
 
 use super::answers::at;
+use crate::users;
+
+/// Changes to the user's home, unless the workload has a working directory of its own.
+pub fn go_home() {
+    let root = Path::new("/");
+    if std::env::current_dir().is_ok_and(|folder| folder == root)
+        && let Ok(user) = users::look_up(root, &nix::unistd::getuid().to_string())
+    {
+        // System users often have a home that does not exist.
+        let _stays = std::env::set_current_dir(user.home);
+    }
+}
 
 /// The absolute path, without `.` and `..`. As in a shell, `~` stands for `HOME`.
 pub fn resolve(text: &str) -> Result<PathBuf, Failure> {

@@ -1,11 +1,12 @@
 //! The calls about single files and folders.
 
 use axum::Json;
+use axum::response::Response;
 use blixard_files::{Entry, FailureKind};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::info::{Info, guest_path};
+use super::info::{Info, guest_path, list_response};
 use crate::connect::{Error, Unary};
 use crate::guest::Sandbox;
 use crate::guest::operations::open;
@@ -35,11 +36,6 @@ pub struct One {
     entry: Info,
 }
 
-#[derive(Serialize)]
-pub struct Listing {
-    entries: Vec<Info>,
-}
-
 fn one(entry: Entry) -> Json<One> {
     Json(One { entry: entry.into() })
 }
@@ -55,9 +51,9 @@ pub async fn stat(sandbox: Sandbox, Unary(at): Unary<At>) -> Result<Json<One>, E
     }
 }
 
-pub async fn list(sandbox: Sandbox, Unary(list): Unary<List>) -> Result<Json<Listing>, Error> {
+pub async fn list(sandbox: Sandbox, Unary(list): Unary<List>) -> Result<Response, Error> {
     let entries = open(&sandbox).await?.list(guest_path(&list.path), list.depth.max(1)).await?;
-    Ok(Json(Listing { entries: entries.into_iter().map(Info::from).collect() }))
+    Ok(list_response("entries", entries, Info::from))
 }
 
 pub async fn make_folder(sandbox: Sandbox, Unary(at): Unary<At>) -> Result<Json<One>, Error> {

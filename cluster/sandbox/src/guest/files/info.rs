@@ -2,7 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use blixard_files::{Entry, Kind};
+use axum::BoxError;
+use axum::body::Body;
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use blixard_files::{Entry, Kind, List};
 use chrono::{DateTime, SecondsFormat};
 use serde::Serialize;
 
@@ -10,6 +14,8 @@ use serde::Serialize;
 pub const METADATA_PREFIX: &str = "user.e2b.";
 /// The times that a Protobuf timestamp can have, in milliseconds: the years 1 to 9999.
 const TIMES_MS: (i64, i64) = (-62_135_596_800_000, 253_402_300_799_999);
+/// The length in bytes from which a part of a list is sent.
+const PIECE_BYTES: usize = 32 << 10;
 
 /// The path that the guest gets. An empty one is the default folder.
 pub fn guest_path(path: &str) -> &str {
@@ -60,6 +66,29 @@ impl From<Entry> for Info {
             group: entry.group,
         }
     }
+}
+
+/// A message whose only field is a list. It streams, so that long lists do not add up in the gateway's
+/// memory.
+pub fn list_response<T, M>(field: &str, list: List<T>, message: fn(T) -> M) -> Response
+where
+    T: Send + 'static,
+    M: Serialize + 'static,
+{
+    let start = Some((list, format!("{{\"{field}\":[").into_bytes(), ""));
+    let pieces = futures::stream::try_unfold(start, move |state| async move {
+        let Some((mut list, mut piece, mut comma)) = state else { return Ok::<_, BoxError>(None) };
+        while let Some(item) = list.next().await? {
+            piece.extend(std::mem::replace(&mut comma, ",").bytes());
+            serde_json::to_writer(&mut piece, &message(item))?;
+            if piece.len() >= PIECE_BYTES {
+                return Ok(Some((piece, Some((list, vec![], comma)))));
+            }
+        }
+        piece.extend(b"]}");
+        Ok(Some((piece, None)))
+    });
+    ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(pieces)).into_response()
 }
 
 /// The metadata of a file.

@@ -1,5 +1,5 @@
-//! Reads `multipart/form-data` (RFC 7578) in bounded memory. The crate multer limits neither the head of a part
-//! nor the bytes that it reads ahead.
+//! Reads `multipart/form-data` (RFC 7578) in bounded memory. The crate multer limits neither the head of a
+//! part nor the bytes that it reads ahead.
 
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memmem;
@@ -142,7 +142,8 @@ mod tests {
         Ok(all)
     }
 
-    const FORM: &str = "--b;1\r\nContent-Disposition: form-data; name=\"file\"; filename=\"a/ü; x=%22\\\\\\y\"\r\n\
+    const FORM: &str = "--b;1\r\nContent-Disposition: form-data; name=\"file\"; \
+        filename=\"a/ü; x=%22\\\\\\y\"\r\n\
         Content-Type: text/plain\r\n\r\n\r\n--b;\r\n--b;1\r\ncontent-disposition: form-data; filename=empty; \
         name=file\r\n\r\n\r\n--b;1--";
 

@@ -1,5 +1,5 @@
-//! Watches folders. The asynchronous SDKs read a stream. The synchronous one asks a watcher, which runs in the
-//! guest, so it outlives the gateway.
+//! Watches folders. The asynchronous SDKs read a stream. The synchronous one asks a watcher, which runs in
+//! the guest, so it outlives the gateway.
 
 use axum::Json;
 use axum::response::Response;
@@ -7,7 +7,7 @@ use blixard_files::{Change, ChangeKind, Watch};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::info::{Info, guest_path};
+use super::info::{Info, guest_path, list_response};
 use crate::connect::{self, Enveloped, Error, Timing, Unary};
 use crate::guest::Sandbox;
 use crate::guest::operations::open;
@@ -50,11 +50,6 @@ struct Event {
     entry: Option<Info>,
 }
 
-#[derive(Serialize)]
-pub struct Events {
-    events: Vec<Event>,
-}
-
 impl From<Change> for Event {
     fn from(change: Change) -> Self {
         let r#type = match change.kind {
@@ -85,9 +80,9 @@ pub async fn start(sandbox: Sandbox, Unary(wanted): Unary<Wanted>) -> Result<Jso
     Ok(Json(Watcher { watcher_id }))
 }
 
-pub async fn fetch(sandbox: Sandbox, Unary(watcher): Unary<Watcher>) -> Result<Json<Events>, Error> {
+pub async fn fetch(sandbox: Sandbox, Unary(watcher): Unary<Watcher>) -> Result<Response, Error> {
     let changes = open(&as_root(sandbox)).await?.fetch_changes(&watcher.watcher_id).await?;
-    Ok(Json(Events { events: changes.into_iter().map(Event::from).collect() }))
+    Ok(list_response("events", changes, Event::from))
 }
 
 pub async fn stop(sandbox: Sandbox, Unary(watcher): Unary<Watcher>) -> Result<Json<Value>, Error> {
