@@ -146,6 +146,8 @@ async fn dispatch(
         Command::Rollout(command) => commands::application::rollout::rollout(&context, command).await,
         Command::Scale(options) => scale::scale(&context, &options).await,
         Command::Pull(options) => pull::pull(&context, options).await,
+        Command::Build(options) => image::build::build(&context, *options).await,
+        Command::Builder(command) => image::build::builder(&context, command).await,
         Command::Image(command) => image::image(&context, command).await,
         Command::Docker(command) => image::image(&context, command.into()).await,
         Command::Kernel(command) => kernel::kernel(&context, command).await,

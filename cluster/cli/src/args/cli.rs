@@ -26,6 +26,7 @@ use crate::commands::events::EventsOptions;
 use crate::commands::exec::ExecOptions;
 use crate::commands::file::FileOptions;
 use crate::commands::fork::ForkOptions;
+use crate::commands::image::build::{BuildOptions, BuilderCommand};
 use crate::commands::image::pull::PullOptions;
 use crate::commands::image::{DockerCommand, ImageCommand};
 use crate::commands::job::JobCommand;
@@ -175,7 +176,12 @@ pub enum Command {
     Rollout(RolloutCommand),
     /// Download an image, or a newer version of it, from a registry
     Pull(PullOptions),
-    /// Images: pull, import, save, copy, list, tag, remove
+    /// Build an image from a Dockerfile, in a VM of the project
+    Build(Box<BuildOptions>),
+    /// The cache of builds: delete
+    #[command(subcommand)]
+    Builder(BuilderCommand),
+    /// Images: pull, build, import, save, copy, list, tag, remove
     #[command(subcommand)]
     Image(ImageCommand),
     #[command(flatten)]

@@ -78,6 +78,8 @@ fn command_lines_of_docker_and_kubectl_are_accepted() {
         "compose run --rm -it -e A=b -v ./a:/a --entrypoint sh web -c true",
         "compose exec --interactive=false -T --index 2 web ls -l",
         "compose build --no-cache --pull --build-arg A=b",
+        "build -t a -t a:1 -f - --build-arg A=b --target t --no-cache --pull --label a --rm --load .",
+        "builder prune -af",
         "compose rm -fsv web",
         "update -m 1G --cpus 2 a b",
         "update a --image nginx:1.27 -e A=b -e C- --restart always --now -- nginx -g x",

@@ -1,5 +1,6 @@
 //! Files, programs, credentials and signals of this computer.
 
+pub mod build_files;
 pub mod contexts;
 pub mod credentials;
 pub mod env_file;

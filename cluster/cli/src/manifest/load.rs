@@ -10,7 +10,7 @@ use super::model::released;
 use super::storage::files;
 use super::tree::{Node, problem};
 use super::wanted::{Recipe, Wanted};
-use super::{compose, documents, names, own};
+use super::{build, compose, documents, names, own};
 use crate::error::CliError;
 use crate::local::env_file;
 
@@ -113,6 +113,7 @@ impl Loaded {
             project_directory,
             profiles,
             has_chosen_name: name.is_some(),
+            builds: build::sections(&model),
         };
         wanted.released_name.clone_from(&model.released_name);
         Ok(Self { wanted, base: model.inputs.folder.clone(), model: Some(model) })

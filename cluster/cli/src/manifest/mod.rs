@@ -2,6 +2,7 @@
 //! `load` is the entry point.
 
 mod balancer;
+pub mod build;
 mod compose;
 mod compose_service;
 mod dependencies;

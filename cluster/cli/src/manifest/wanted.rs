@@ -12,6 +12,7 @@ use blixard_api::attachments::{Mount, Port};
 use blixard_api::nic::Nic;
 use blixard_api::project::Quota;
 
+use super::build::Section;
 use super::notes::Notes;
 use crate::local::folder::Folder;
 
@@ -290,4 +291,6 @@ pub struct Recipe {
     pub profiles: Vec<String>,
     /// An option or `COMPOSE_PROJECT_NAME` has named the project.
     pub has_chosen_name: bool,
+    /// The section `build` of each service that has one, or why only Docker can carry it out.
+    pub builds: BTreeMap<String, Result<Section, String>>,
 }

@@ -2,6 +2,7 @@
 
 pub mod addresses;
 pub mod backup_place;
+pub mod builder;
 pub mod cloud_init;
 pub mod container;
 pub mod copy;

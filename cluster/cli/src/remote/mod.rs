@@ -1,5 +1,6 @@
 //! Requests to the node and streams to guests that several commands need.
 
+pub mod builds;
 pub mod choice;
 pub mod console;
 pub mod context;

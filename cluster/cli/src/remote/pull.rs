@@ -145,7 +145,8 @@ fn or_import(error: ClientError, image: &Reference) -> ClientError {
     ClientError::Refused(refusal)
 }
 
-async fn credentials(context: &Context, image: &Reference) -> Option<Credentials> {
+/// The user's credentials for the registry of an image, if the connection to the node protects them.
+pub async fn credentials(context: &Context, image: &Reference) -> Option<Credentials> {
     let warn = |text: String| context.output.note(&printable(&format!("Warning: {text}")));
     let places = Places::new(|name| std::env::var_os(name));
     let found = credentials::find(image, &places, warn).await?;

@@ -16,8 +16,16 @@ const NO_FORMAT: &str = "there are no templates; use a program such as jq";
 /// All hints.
 pub const HINTS: &[Hint] = &[
     Hint {
-        words: &["build", "image build"],
-        reason: "Blixard does not build images",
+        words: &[
+            "buildx",
+            "build --push",
+            "build --ssh",
+            "build --build-context",
+            "build --cache-from",
+            "build --cache-to",
+            "build --no-cache-filter",
+        ],
+        reason: "`build` has only the options in `blixard build --help`",
         instead: "docker build -t NAME . && docker save NAME | blixard image import - --name NAME",
     },
     Hint {

@@ -1,5 +1,5 @@
 //! Images that a compose file only says how to build. Docker or Podman on this computer builds them, and the
-//! project gets a copy.
+//! project gets a copy. Without these programs, a VM of the project builds them.
 
 use std::io;
 use std::process::{Command, Stdio};
@@ -10,15 +10,20 @@ use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::image::COMMON;
 use blixard_workflow::plan::present::{Images, short};
 
+use super::build_in_vm::{self, Flags};
 use crate::error::{CliError, code};
 use crate::local::upload;
 use crate::manifest::names::usual_image;
 use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
 use crate::remote::images::{self, Owners};
+use crate::remote::pull;
 
 /// Programs that build images, the first choice first.
 const PROGRAMS: [&str; 2] = ["docker", "podman"];
+
+/// With this variable, a VM builds the images even if there is such a program.
+const IN_CLUSTER: &str = "BLIXARD_BUILD_IN_CLUSTER";
 
 /// The name of a build in a cluster that has only common images.
 fn common_name(project: &str, image: &str) -> String {
@@ -53,34 +58,35 @@ pub async fn missing(context: &Context, wanted: &Wanted, images: &Images) -> Res
     let mut services: Vec<&Service> =
         wanted.services.iter().filter(|service| service.builds).filter(lacks).collect();
     if !services.is_empty() && program().is_none() {
-        // The registry may have the others.
-        services.retain(|service| service.spec.image == usual_image(&wanted.name, &service.name));
+        for service in std::mem::take(&mut services) {
+            // A registry may have an image that the file names.
+            let (image, usual) = (&service.spec.image, usual_image(&wanted.name, &service.name));
+            if *image == usual {
+                services.push(service);
+            } else if let Err(error) = pull::unless_known(context, image).await {
+                context.note(&format!("Building {image}, because {error}"));
+                services.push(service);
+            }
+        }
     }
-    build(context, wanted, &services, &[]).await.map(drop)
+    build(context, wanted, &services, &Flags::default()).await.map(drop)
 }
 
 /// Builds the images of these services, and imports them. Returns their names.
 ///
 /// # Errors
-/// There is no program for that, or it fails.
+/// A build or an import fails.
 pub async fn build(
     context: &Context,
     wanted: &Wanted,
     services: &[&Service],
-    options: &[String],
+    flags: &Flags,
 ) -> Result<Vec<String>, CliError> {
     if services.is_empty() {
         return Ok(vec![]);
     }
     let Some(program) = program() else {
-        return Err(CliError::Usage {
-            message:
-                "images are built by `docker compose` or `podman compose`, and this computer has neither"
-                    .into(),
-            suggestion:
-                "install one, or build elsewhere: docker save IMAGE | blixard image import - --name IMAGE"
-                    .into(),
-        });
+        return build_in_vm::build(context, wanted, services, flags).await;
     };
     let recipe = &wanted.recipe;
     let mut command = Command::new(program);
@@ -98,7 +104,7 @@ pub async fn build(
     for profile in &recipe.profiles {
         command.args(["--profile", profile]);
     }
-    command.arg("build").args(options).arg("--").args(services.iter().map(|service| &service.name));
+    command.arg("build").args(flags.words()).arg("--").args(services.iter().map(|service| &service.name));
     let ended = command.stdin(Stdio::null()).stdout(io::stderr()).status();
     let ended = ended.map_err(|error| CliError::local(format!("cannot run {program}"), error))?;
     if !ended.success() {
@@ -125,6 +131,9 @@ pub async fn build(
 }
 
 fn program() -> Option<&'static str> {
+    if std::env::var_os(IN_CLUSTER).is_some_and(|value| value == "1") {
+        return None;
+    }
     let has_compose = |program: &&&str| {
         let mut command = Command::new(program);
         command.args(["compose", "version"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());

@@ -3,6 +3,7 @@
 
 pub mod apply;
 mod build;
+mod build_in_vm;
 pub mod compose;
 mod digests;
 mod joined;

@@ -1,5 +1,6 @@
 //! `image`: root file systems of the cluster.
 
+pub mod build;
 pub mod pull;
 mod save;
 
@@ -35,6 +36,8 @@ const ASKED_NAMES_MAX: usize = 10;
 pub enum ImageCommand {
     /// Download an image, or a newer version of it, from a registry
     Pull(PullOptions),
+    /// Build an image from a Dockerfile, in a VM of the project
+    Build(Box<build::BuildOptions>),
     /// Import a root file system: tar file, docker archive, disk (raw or qcow2), OCI layout folder, or - for
     /// stdin
     Import {
@@ -170,6 +173,7 @@ pub struct PruneOptions {
 pub async fn image(context: &Context, command: ImageCommand) -> Result<u8, CliError> {
     match command {
         ImageCommand::Pull(options) => pull::pull(context, options).await,
+        ImageCommand::Build(options) => build::build(context, *options).await,
         ImageCommand::Save(options) => save::save(context, options).await,
         ImageCommand::Import { nix: Some(wanted), name, private, .. } => {
             // The signal alone would leave the links that protect the closure.

@@ -10,7 +10,7 @@ pub mod inputs;
 mod interpolate;
 mod long_form;
 mod merge;
-mod paths;
+pub mod paths;
 mod printed;
 pub mod project;
 mod reading;

@@ -9,6 +9,7 @@ use clap::Args;
 
 use super::project::{Project, ServiceArgs};
 use crate::commands::application::build as builder;
+use crate::commands::application::build_in_vm::Flags;
 use crate::error::{CliError, code};
 use crate::manifest::names::usual_image;
 use crate::output::hide_progress;
@@ -175,8 +176,8 @@ pub async fn provide(
             _ => {}
         }
     }
-    let words = Vec::from_iter(options.quiet_build.then(|| "--quiet".to_owned()));
-    builder::build(context, &project.wanted, &builds, &words).await.map(drop)
+    let flags = Flags { quiet: options.quiet_build, ..Flags::default() };
+    builder::build(context, &project.wanted, &builds, &flags).await.map(drop)
 }
 
 /// Whether any service builds this image.
@@ -207,12 +208,14 @@ pub async fn build(context: &Context, mut project: Project, options: &BuildOptio
     if services.is_empty() {
         context.output.note("No service has something to build.");
     }
-    let flags =
-        [("--no-cache", options.no_cache), ("--pull", options.pull), ("--quiet", context.output.quiet)];
-    let mut words: Vec<String> = flags.into_iter().filter(|it| it.1).map(|it| it.0.to_owned()).collect();
-    words.extend(options.build_arg.iter().map(|value| format!("--build-arg={value}")));
-    words.extend(options.ssh.iter().map(|value| format!("--ssh={value}")));
-    for name in builder::build(context, &project.wanted, &services, &words).await? {
+    let flags = Flags {
+        args: options.build_arg.clone(),
+        no_cache: options.no_cache,
+        pull: options.pull,
+        quiet: context.output.quiet,
+        ssh: options.ssh.clone(),
+    };
+    for name in builder::build(context, &project.wanted, &services, &flags).await? {
         context.output.line(&name)?;
     }
     Ok(0)
