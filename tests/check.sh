@@ -15,7 +15,7 @@ sh tests/prerequisites.sh check
 flake8 --max-line-length 110 tests/ceph tests/docker tests/mesh bench/slow-link.py
 mypy --strict --cache-dir target/mypy tests/ceph tests/docker tests/mesh bench/slow-link.py
 sh tests/e2b.sh pinned
-for cases in tests/e2b/python tests/e2b/langchain bench/sandboxes.py; do
+for cases in tests/e2b/python tests/e2b/langchain tests/e2b/templates bench/sandboxes.py; do
     flake8 --max-line-length 110 $cases
     # Debian 12's mypy cannot read the types of the SDK.
     mypy --strict --cache-dir target/mypy --ignore-missing-imports --allow-untyped-decorators --no-warn-return-any $cases

@@ -14,7 +14,7 @@ export E2B_API_KEY
 
 cat >/etc/blixard/sandbox.env <<END
 BLIXARD_HOST=https://10.77.0.1:7440
-OPTIONS=--domain sandbox.localhost:7450 --template busybox
+OPTIONS=--domain sandbox.localhost:7450 --template busybox ${BUILDER:-}
 END
 systemctl restart blixard-sandbox
 curl -so /dev/null --retry 100 --retry-delay 1 --retry-connrefused "$E2B_API_URL/health"

@@ -22,6 +22,8 @@ pub enum Scope {
     Guest,
     /// Only ports.
     Ports,
+    /// Only the upload of files for a template, while this builder exists.
+    Upload,
 }
 
 /// The content of an access token.
@@ -77,6 +79,7 @@ fn binding(scope: Scope, vm: VmId) -> Aad<String> {
     let scope = match scope {
         Scope::Guest => "guest",
         Scope::Ports => "ports",
+        Scope::Upload => "upload",
     };
     Aad::from(format!("blixard-sandbox 1 {scope} {vm}"))
 }

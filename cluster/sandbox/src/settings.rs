@@ -32,6 +32,8 @@ pub struct Settings {
     pub memory_mib: Option<u32>,
     /// Its disk in MiB. Absent: the project's default.
     pub disk_mib: Option<u64>,
+    /// Image and size of the VMs that build templates.
+    pub builder: blixard_build::Settings,
     /// Where failures are reported.
     pub log: Log,
 }

@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 
 use crate::error::CliError;
 use crate::local::signals::interrupted;
+use crate::options::builder::BuilderOptions;
 use crate::output::printable;
 use crate::remote::context::Context;
 use crate::units;
@@ -59,6 +60,8 @@ pub struct ServeOptions {
     /// Disk of sandboxes [default: that of the project]
     #[arg(long, value_name = "SIZE", value_parser = units::parse_mib)]
     disk: Option<u64>,
+    #[command(flatten)]
+    builder: BuilderOptions,
 }
 
 /// `sandbox`.
@@ -80,6 +83,7 @@ pub async fn sandbox(context: &Context, command: SandboxCommand) -> Result<u8, C
         vcpus: options.cpus,
         memory_mib: options.memory,
         disk_mib: options.disk,
+        builder: options.builder.settings(),
         log: Arc::new(move |line| output.note(&printable(line))),
     };
     // The runtime of the command line has only one thread.

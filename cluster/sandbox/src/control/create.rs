@@ -22,6 +22,7 @@ use crate::body::JsonBody;
 use crate::caller::Caller;
 use crate::error::Error;
 use crate::record::{Egress, RESERVED, Record, vm_name};
+use crate::templates::Built;
 
 /// Init's own program, which only waits. So an image needs no particular program.
 const IDLE: [&str; 2] = ["/proc/1/exe", "rest"];
@@ -76,12 +77,40 @@ pub async fn create(
     let wanted = check(&caller, request, keyed)?;
     let found = match repeated(&caller, keyed).await? {
         Some(found) => found,
-        None => match template::suspended(&caller, &wanted.record.template).await? {
-            Some(parent) => from_vm(&caller, wanted, &parent).await?,
-            None => from_image(&caller, wanted).await?,
-        },
+        None => from_template(&caller, wanted).await?,
     };
     Ok((StatusCode::CREATED, Json(found.connection(&caller)?)))
+}
+
+async fn from_template(caller: &Caller, mut wanted: Wanted) -> Result<Found, Error> {
+    let name = &wanted.record.template;
+    let (suspended, built) = tokio::join!(template::suspended(caller, name), Built::find(caller, name));
+    if let Some(parent) = suspended? {
+        return from_vm(caller, wanted, &parent).await;
+    }
+    let Some(built) = built? else { return from_image(caller, wanted, None).await };
+    if let Some(parent) = built.snapshot(caller).await?
+        && options::refuse_resize(&parent, wanted.vcpus, wanted.memory_mib).is_ok()
+    {
+        return from_vm(caller, wanted, &parent).await;
+    }
+    (wanted.vcpus, wanted.memory_mib) =
+        (wanted.vcpus.or(built.vcpus), wanted.memory_mib.or(built.memory_mib));
+    from_image(caller, wanted, Some(&built).filter(|built| built.has_commands())).await
+}
+
+/// Creates a sandbox of a template without running its commands.
+pub async fn for_template(caller: &Caller, built: &Built, timeout: u64) -> Result<Found, Error> {
+    let wanted = Wanted {
+        record: Record::new(options::new_id()?, &built.image.name),
+        metadata: BTreeMap::new(),
+        ttl_ms: options::ttl_ms(Some(timeout))?,
+        pauses: false,
+        vcpus: built.vcpus,
+        memory_mib: built.memory_mib,
+        is_repeatable: false,
+    };
+    from_image(caller, wanted, None).await
 }
 
 fn check(caller: &Caller, request: NewSandbox, keyed: Option<VmId>) -> Result<Wanted, Error> {
@@ -121,7 +150,8 @@ async fn repeated(caller: &Caller, keyed: Option<VmId>) -> Result<Option<Found>,
     Ok(Some(found))
 }
 
-async fn from_image(caller: &Caller, mut wanted: Wanted) -> Result<Found, Error> {
+/// The sandbox is ready after the commands of `built`.
+async fn from_image(caller: &Caller, mut wanted: Wanted, built: Option<&Built>) -> Result<Found, Error> {
     let settings = &caller.gateway.settings;
     let (vcpus, memory_mib) = (wanted.vcpus.or(settings.vcpus), wanted.memory_mib.or(settings.memory_mib));
     let usual = VmSpec::of_image(&wanted.record.template);
@@ -155,7 +185,13 @@ async fn from_image(caller: &Caller, mut wanted: Wanted) -> Result<Found, Error>
         other => other?,
     };
     pending.keep_if(wanted.is_repeatable);
-    let ready = pending.ready(Some(vm), wanted.ttl_ms).await;
+    let ready = async {
+        let found = pending.ready(Some(vm), wanted.ttl_ms).await?;
+        let Some(built) = built else { return Ok(found) };
+        built.run_commands(caller, &found.id, &mut tokio::io::sink()).await?;
+        pending.ready(None, wanted.ttl_ms).await
+    };
+    let ready = ready.await;
     pending.settle(ready).await
 }
 

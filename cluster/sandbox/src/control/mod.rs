@@ -1,16 +1,16 @@
 //! The control API: the life of sandboxes and snapshots.
 
-mod create;
+pub mod create;
 mod fork;
 mod lifecycle;
 mod list;
 mod metrics;
 mod network;
-mod options;
+pub mod options;
 mod pending;
 mod snapshots;
-mod template;
-mod view;
+pub mod template;
+pub mod view;
 
 use axum::Router;
 use axum::http::{Method, StatusCode, Uri};

@@ -105,8 +105,11 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Error> {
 
 pub async fn delete(caller: Caller, Path(name): Path<String>) -> Result<StatusCode, Error> {
     let found = template::vm_named(&caller, template::untagged(&name)).await?.filter(is_snapshot);
-    let found = found.ok_or_else(|| Error::not_found(format!("snapshot {name:.100} was not found")))?;
-    remove(&caller, &found).await?;
+    if let Some(found) = found {
+        remove(&caller, &found).await?;
+    } else if !crate::templates::delete(&caller, &name).await? {
+        return Err(Error::not_found(format!("there is no snapshot or built template {name:.100}")));
+    }
     Ok(StatusCode::NO_CONTENT)
 }
 

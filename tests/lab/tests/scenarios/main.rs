@@ -4,6 +4,7 @@
 mod access;
 mod addresses;
 mod background;
+mod builds;
 mod cluster;
 mod commit;
 mod compose_data;
@@ -54,6 +55,7 @@ use scenario::Scenario;
 const ALL: &[&[Scenario]] = &[
     access::ALL,
     background::ALL,
+    builds::ALL,
     cluster::ALL,
     commit::ALL,
     compose_data::ALL,

@@ -71,6 +71,10 @@ impl Place {
             let status = Command::new("sh").args([&format!("{SOURCE_TREE}/tests/e2b.sh"), sdk]).status()?;
             assert!(status.success(), "cannot install the SDKs");
         }
+        if scenario.needs_buildah {
+            let status = Command::new("sh").arg(format!("{SOURCE_TREE}/tests/buildah.sh")).status()?;
+            assert!(status.success(), "cannot create the image with Buildah");
+        }
         let mut command = self.command(scenario);
         let mut run = || command.status().map_err(|error| format!("run `sh tests/build.sh` first: {error}"));
         let mut status = run()?;

@@ -15,6 +15,7 @@ pub struct Scenario {
     runs_release: bool,
     are_apart: bool,
     pub needs_nix: bool,
+    pub needs_buildah: bool,
     pub sdk: Option<&'static str>,
     pub hosts: u8,
     pub only_in: Option<Place>,
@@ -62,6 +63,7 @@ impl Scenario {
             runs_release: false,
             are_apart: false,
             needs_nix: false,
+            needs_buildah: false,
             sdk: None,
         }
     }
@@ -89,6 +91,11 @@ impl Scenario {
     /// It runs this installation of `tests/e2b.sh`.
     pub const fn with_sdk(self, name: &'static str) -> Self {
         Self { sdk: Some(name), ..self.only_in_lab() }
+    }
+
+    /// It needs the image of `tests/buildah.sh`.
+    pub const fn with_buildah(self) -> Self {
+        Self { needs_buildah: true, ..self.long().only_in_lab() }
     }
 
     /// It is left out of `make test`.
