@@ -62,7 +62,9 @@ END
     is fresh "${build[@]}" -q --no-cache -t fresh app
     refused test "$(digest app)" = "$(digest fresh)"
 
-    ends 1 'the reason' blixard build -q -t app -f - app <<<$'FROM app\nRUN echo the rea""son; exit 7'
+    ends 2 'is not possible' blixard build --network none --add-host db:192.0.2.7 app
+    ends 1 192.0.2.7 blixard build -q -t app --add-host db=192.0.2.7 -f - app \
+        <<<$'FROM app\nRUN grep -w db /etc/hosts; exit 7'
     try grep -q 'exit status 7' messages
     is "$(digest again)" digest app
     ends 1 'has no buildah' blixard build --builder-image busybox - <<<'FROM busybox'
@@ -94,12 +96,14 @@ services:
     build: {context: web, args: [WORD]}
     stop_grace_period: 0s
 END
-    printf '%s\n' 'FROM busybox' 'ARG WORD' 'ENV WORD=$WORD' 'CMD ["sleep", "1000"]' >site/web/Dockerfile
+    printf '%s\n' 'FROM busybox' 'ARG WORD' 'ENV WORD=$WORD' 'COPY . /app' 'CMD ["sleep", "1000"]' \
+        >site/web/Dockerfile
     local compose=(blixard compose -f site/compose.yaml)
     WORD=first try "${compose[@]}" up -d
     is first "${compose[@]}" exec -T web sh -c 'echo $WORD'
     is site-web "${compose[@]}" build --build-arg WORD=second
     is second jq -r '.[0].config.env.WORD' <(blixard image inspect site-web)
+    touch site/web/new
     WORD=third try "${compose[@]}" up -d --build
     is third "${compose[@]}" exec -T web sh -c 'echo $WORD'
     sed -i 's/args:/ssh: [default], &/' site/compose.yaml

@@ -171,7 +171,7 @@ impl Translation {
                 self.switch_to(origin, &usual);
                 self.add(origin, &format!("WORKDIR {}", word(path)));
             }
-            ("ENV", pairs) if !pairs.is_empty() && pairs.len() % 2 == 0 => {
+            ("ENV", pairs) if !pairs.is_empty() && pairs.len().is_multiple_of(2) => {
                 for [name, value] in pairs.as_chunks::<2>().0 {
                     if name.is_empty() || !name.chars().all(is_plain) {
                         return Err(Error::invalid(format!("{name:.100?} is not the name of a variable")));

@@ -129,6 +129,11 @@ fn read_secret(text: &str) -> Result<(String, Vec<u8>), CliError> {
 
 /// `build`.
 pub async fn build(context: &Context, options: BuildOptions) -> Result<u8, CliError> {
+    if options.network == "none" && !options.add_host.is_empty() {
+        // Buildah would ignore the entries.
+        let message = "--add-host is not possible with --network none".into();
+        return Err(CliError::Usage { message, suggestion: "leave out one of them".into() });
+    }
     let label = |text: &String| {
         let (key, value) = text.split_once('=').unwrap_or((text, ""));
         (key.to_owned(), value.to_owned())
