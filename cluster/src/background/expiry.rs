@@ -14,6 +14,7 @@ use crate::hooks::Hooks;
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::raft::Consensus;
+use crate::state::vm::expiry::Deadline;
 use crate::state::{Command, State, VmChange, VmRecord};
 
 /// Time between two rounds.
@@ -29,27 +30,35 @@ const GAP_MS_MAX: u64 = 5000;
 /// Time that clients have after such a gap to renew their VMs, unless their time to live is shorter.
 const GRACE_MS: u64 = 60_000;
 
-/// Since when clients have been able to renew their VMs. Pure; all times are milliseconds of Unix time.
+/// How long clients have been able to renew their VMs. Pure; all times are milliseconds of Unix time.
 #[derive(Debug, Default)]
 struct Rounds {
-    since_ms: u64,
     last_ms: u64,
+    /// The earliest end of each deadline by this node's clock. The deadline itself has the time of the node
+    /// that took the request, whose clock may be behind.
+    earliest: BTreeMap<VmId, (Deadline, u64)>,
 }
 
 impl Rounds {
     /// Notes a round at this moment, and returns the VMs that have expired.
     fn due(&mut self, state: &State, now_ms: u64) -> Vec<Arc<VmRecord>> {
-        if now_ms.abs_diff(self.last_ms) > GAP_MS_MAX {
-            self.since_ms = now_ms;
-        }
-        self.last_ms = now_ms;
-        let waited_ms = now_ms.saturating_sub(self.since_ms);
-        let is_due = |vm: &&Arc<VmRecord>| {
-            state.expires_at_ms(vm).is_some_and(|at_ms| at_ms <= now_ms)
-                && vm.spec.expiry.is_some_and(|expiry| waited_ms >= expiry.ttl_ms.min(GRACE_MS))
+        let follows_gap = now_ms.abs_diff(std::mem::replace(&mut self.last_ms, now_ms)) > GAP_MS_MAX;
+        let (known, mut due) = (std::mem::take(&mut self.earliest), Vec::new());
+        for vm in state.vms() {
+            let (Some(expiry), Some(deadline)) = (vm.spec.expiry, vm.deadline) else { continue };
+            let earliest_ms = match known.get(&vm.id) {
+                _ if follows_gap => now_ms.saturating_add(expiry.ttl_ms.min(GRACE_MS)),
+                Some((seen, earliest_ms)) if *seen == deadline => *earliest_ms,
+                _ => now_ms.saturating_add(expiry.ttl_ms),
+            };
+            self.earliest.insert(vm.id, (deadline, earliest_ms));
+            if state.expires_at_ms(vm).is_some_and(|at_ms| at_ms.max(earliest_ms) <= now_ms)
                 && state.can_expire(vm)
-        };
-        state.vms().filter(is_due).cloned().collect()
+            {
+                due.push(Arc::clone(vm));
+            }
+        }
+        due
     }
 }
 
@@ -121,5 +130,20 @@ mod tests {
             assert_eq!(first_due(at_ms - ttl_ms), at_ms);
             assert_eq!(first_due(at_ms + 3_600_000), at_ms + 3_600_000 + grace_ms);
         }
+    }
+
+    #[test]
+    fn a_vm_gets_its_whole_time_if_the_clock_of_the_node_that_created_it_is_behind() {
+        let (mut cluster, mut command, mut rounds) = (Cluster::new(16), create(1, "a"), Rounds::default());
+        let Command::CreateVm { spec, .. } = &mut command else { panic!() };
+        spec.expiry = Some(Expiry { ttl_ms: 90_000, action: ExpiryAction::Remove });
+        let before = cluster.state.clone();
+        cluster.run(command).unwrap();
+        let created_ms = cluster.state.vm(id(1)).unwrap().created_at_ms + 300_000;
+        for ms in (created_ms - 100_000..created_ms).step_by(1000) {
+            rounds.due(&before, ms);
+        }
+        let due_ms = (created_ms..).step_by(1000).find(|ms| !rounds.due(&cluster.state, *ms).is_empty());
+        assert_eq!(due_ms, Some(created_ms + 90_000));
     }
 }

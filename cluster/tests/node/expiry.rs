@@ -75,7 +75,11 @@ fn a_suspended_vm_does_not_expire_and_gets_its_whole_time_when_it_is_resumed() {
     run(&node, 2, "later", 2000, "remove");
     assert_goes(&node, "later");
     expect(&ask(&node, "sandbox:renew", &json!({"ttl_ms": 300_000})), 200, "suspended");
-    assert_eq!(left(&node.ask("POST", &format!("{VMS}/sandbox:resume"), &[], b"").json()), Some(300));
+    agent.set_manner(Manner::Manual);
+    let waiting = node.ask("POST", &format!("{VMS}/sandbox:resume"), &[], b"").json();
+    assert_eq!(left(&waiting), None, "its host has not resumed it yet");
+    assert!(agent.happen(id(1).parse().unwrap(), |report| report.phase = blixard_agent_api::Phase::Running));
+    assert_eq!(left(&vm(&node, "sandbox?wait=running&timeout_ms=25000")), Some(300));
 }
 
 #[test]
@@ -138,6 +142,16 @@ fn a_user_renews_vms_but_needs_the_right_to_delete_one_to_make_it_expire_sooner(
     assert_eq!(node.post("/v1/projects/a/vms/db:renew", &json!({"ttl_ms": 60_000})).status, 200);
     assert_eq!(status("POST", "/db:renew", ""), 200);
     assert_eq!(status("POST", "/db:renew", r#"{"ttl_ms":59000}"#), 403);
+    for _ in 0..20 {
+        let suspends = json!({"ttl_ms": 600_000, "action": "suspend"});
+        assert_eq!(node.post("/v1/projects/a/vms/db:renew", &suspends).status, 200);
+        std::thread::scope(|scope| {
+            for body in [r#"{"ttl_ms":0}"#, r#"{"ttl_ms":600000}"#] {
+                scope.spawn(move || status("POST", "/db:renew", body));
+            }
+        });
+        assert_ne!(node.get("/v1/projects/a/vms/db").json()["spec"]["expiry"]["action"], "remove");
+    }
 }
 
 #[test]

@@ -8,9 +8,10 @@ use blixard_api::vm::{ForkVm, VmSpec, VmView};
 use blixard_api::{Detail, annotations, endpoint};
 use blixard_policy::Action;
 
+use super::update::TRIES_MAX;
 use crate::service::error::detail;
 use crate::service::{Call, Context, Failure, Input, Operation, Replied};
-use crate::state::{Command, VmRecord, VmUpdate};
+use crate::state::{Command, Refusal, VmRecord, VmUpdate};
 
 impl Operation for endpoint::RenewVm {
     type Options = ();
@@ -25,19 +26,30 @@ impl Operation for endpoint::RenewVm {
         let if_generation = cx.if_generation()?;
         // The checks depend on the present expiry.
         api.catch_up().await?;
-        let vm = api.find(&cx.project, &cx.name)?;
-        if renewal.ttl_ms.is_none() && vm.spec.expiry.is_none() {
-            return Err(Failure::field("ttl_ms", "required", "is required, since the VM has no expiry"));
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            let vm = api.find(&cx.project, &cx.name)?;
+            check_renewal(cx, &vm, renewal)?;
+            let command =
+                Command::RenewVm { id: vm.id, renewal, if_generation: if_generation.or(Some(vm.generation)) };
+            match api.propose_raw(key.clone(), command).await? {
+                (_, Err(Refusal::Generation { .. })) if if_generation.is_none() && tries < TRIES_MAX => {}
+                (revision, outcome) => return api.vm_answer(revision, outcome?),
+            }
         }
-        let wanted = renewal.applied_to(vm.spec.expiry);
-        if let Some((field, code, text)) = wanted.and_then(|expiry| problem(expiry, &vm.spec)) {
-            return Err(Failure::field(field, code, text));
-        }
-        permit(cx, &vm.name, &vm.spec, wanted.filter(|it| is_stricter(*it, &vm)))?;
-        let (revision, done) =
-            api.propose(key, Command::RenewVm { id: vm.id, renewal, if_generation }).await?;
-        api.vm_answer(revision, done)
     }
+}
+
+fn check_renewal(cx: &Context, vm: &VmRecord, renewal: RenewVm) -> Result<(), Failure> {
+    if renewal.ttl_ms.is_none() && vm.spec.expiry.is_none() {
+        return Err(Failure::field("ttl_ms", "required", "is required, since the VM has no expiry"));
+    }
+    let wanted = renewal.applied_to(vm.spec.expiry);
+    if let Some((field, code, text)) = wanted.and_then(|expiry| problem(expiry, &vm.spec)) {
+        return Err(Failure::field(field, code, text));
+    }
+    permit(cx, &vm.name, &vm.spec, wanted.filter(|it| is_stricter(*it, vm)))
 }
 
 /// Why a VM with this specification cannot have an expiry: the field, the code and the message.

@@ -23,7 +23,7 @@ use crate::state::storage::StorageRefusal;
 use crate::state::{Answer, Command, Refusal, State, UpdateRefusal, VmRecord, VmUpdate};
 
 /// How often a patch is applied again to a VM that others change at the same time.
-const TRIES_MAX: usize = 8;
+pub(super) const TRIES_MAX: usize = 8;
 
 impl Operation for endpoint::UpdateVm {
     type Options = PatchVm;

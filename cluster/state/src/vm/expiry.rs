@@ -26,7 +26,10 @@ impl VmRecord {
         match action {
             ExpiryAction::Remove => {
                 let is_suspended_fork = self.start == 0 && self.fork.is_some();
+                // A host may be unable to resume it. A sleeping VM counts as running.
+                let is_saved = self.is_suspended() && !self.observed.asleep;
                 self.desired != Desired::Gone
+                    && !is_saved
                     && self.inactive != Some(Inactive::Suspended)
                     && !is_suspended_fork
             }
