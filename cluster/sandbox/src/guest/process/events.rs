@@ -3,10 +3,15 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use blixard_vmm_api::guest::WorkloadExit;
-use blixard_vmm_api::guest::processes::ProcessView;
+use blixard_vmm_api::guest::processes::{ProcessView, RUNNING_MAX};
 use blixard_vmm_api::output::OutputStream;
 use blixard_vmm_api::signal::{SIGKILL, SIGTERM};
 use serde_json::{Value, json};
+
+use crate::connect::Error;
+
+/// Most arguments and variables in a list. As a JSON value, a short one takes many times its length.
+const LIST_WORDS_MAX: usize = 32 << 10;
 
 pub fn keepalive() -> Value {
     json!({ "event": { "keepalive": {} } })
@@ -39,7 +44,17 @@ pub fn ended(exit: WorkloadExit) -> Value {
     json!({ "event": { "end": { "exitCode": code, "exited": code >= 0, "status": status, "error": error } } })
 }
 
-pub fn listed(view: &ProcessView) -> Value {
+/// The processes that run.
+pub fn list(views: &[ProcessView]) -> Result<Value, Error> {
+    let running = || views.iter().filter(|view| view.exit.is_none());
+    let words: usize = running().map(|view| view.command.args.len() + view.command.env.len()).sum();
+    if running().count() > RUNNING_MAX || words > LIST_WORDS_MAX {
+        return Err(Error::internal("the sandbox lists too many commands, arguments and variables"));
+    }
+    Ok(json!({ "processes": running().map(listed).collect::<Vec<_>>() }))
+}
+
+fn listed(view: &ProcessView) -> Value {
     let command = &view.command;
     let (program, args) = (command.args.first(), command.args.get(1..));
     let cwd = Some(&command.cwd).filter(|cwd| !cwd.is_empty());

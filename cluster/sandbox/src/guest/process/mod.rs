@@ -96,8 +96,7 @@ async fn follow(mut attachment: Attachment, sender: &Sender) -> Result<(), Error
 
 async fn list(sandbox: Sandbox, Unary(Nothing {}): Unary<Nothing>) -> Answer {
     let views = processes(&sandbox).list().await?;
-    let running: Vec<Value> = views.iter().filter(|view| view.exit.is_none()).map(events::listed).collect();
-    Ok(Json(json!({ "processes": running })))
+    Ok(Json(events::list(&views)?))
 }
 
 async fn update(sandbox: Sandbox, Unary(request): Unary<Update>) -> Answer {

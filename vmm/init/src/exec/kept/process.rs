@@ -10,17 +10,22 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 use blixard_util::locks::ignore_poison;
-use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::guest::frame::Frame;
 use blixard_vmm_api::guest::processes::{
     Attached, Failure, FailureKind, OUTPUT_MAX, PATIENCE, Position, ProcessView, Selector, Start,
 };
+use blixard_vmm_api::guest::{Command, WorkloadExit};
 use blixard_vmm_api::output::OutputStream;
 
 use crate::exec::wire::CHUNK;
 use crate::link::{is_transient, set_nonblocking};
 use crate::streams::{History, frame};
 use crate::sys;
+
+/// Most arguments of an ended process in a list.
+const SUMMARY_WORDS: usize = 32;
+/// Most characters of each of them.
+const SUMMARY_CHARACTERS: usize = 256;
 
 /// A kept process.
 pub struct Process {
@@ -131,11 +136,11 @@ impl Process {
     }
 
     pub fn view(&self) -> ProcessView {
-        let state = self.lock();
+        let (state, command) = (self.lock(), &self.request.command);
         ProcessView {
             pid: self.pid.unsigned_abs(),
             tag: self.request.tag.clone(),
-            command: self.request.command.clone(),
+            command: if state.exit.is_some() { summary(command) } else { command.clone() },
             terminal: self.request.terminal.is_some(),
             started_ms: self.started_ms,
             output_bytes: state.history.end(),
@@ -230,6 +235,13 @@ impl Process {
         let attached = Attached { pid, started_ms: self.started_ms, terminal, reader, offset };
         Subscription { process: self, attached, woken }
     }
+}
+
+/// The beginning of a command. Long commands that have ended must not make a list too long for its client.
+fn summary(command: &Command) -> Command {
+    let shortened = |word: &String| word.chars().take(SUMMARY_CHARACTERS).collect();
+    let args = command.args.iter().take(SUMMARY_WORDS).map(shortened).collect();
+    Command { args, cwd: shortened(&command.cwd), user: shortened(&command.user), ..Command::default() }
 }
 
 /// Opens the pipe that wakes a reader.

@@ -308,11 +308,15 @@ fn a_login_begins_at_home_and_a_missing_program_has_a_fallback() {
 }
 
 #[test]
-fn a_list_does_not_show_the_variables_of_the_workload() {
+fn a_list_hides_the_variables_of_the_workload_and_shortens_ended_commands() {
     let env = [("KEY".to_owned(), "value".to_owned())].into();
     let guest = Guest(Executor::new(children(), Command { env, ..Command::default() }));
-    assert_eq!(guest.start(sh("echo $KEY")).text(), "value\n");
-    assert_eq!(guest.list()[0].command, sh("echo $KEY").command);
+    let start = Start { stdin: true, ..sh(&format!("echo $KEY; cat # {}", "x".repeat(9999))) };
+    let client = guest.start(start.clone());
+    assert_eq!(guest.list()[0].command, start.command);
+    assert_eq!(guest.input(&client.process(), b""), Ok(Reply::Done));
+    assert_eq!(client.text(), "value\n");
+    assert_eq!(guest.list()[0].command.args[2], start.command.args[2].get(..256).unwrap());
 }
 
 #[test]
