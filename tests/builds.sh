@@ -29,6 +29,7 @@ no_vms() { [ -z "$(blixard ps -aq)" ]; }
 digest() { blixard image inspect "$1" | jq -r '.[0].digest'; }
 
 dockerfile() {
+    try blixard builder prune -f
     mkdir -p app/docs
     echo hello >app/greeting
     touch app/private.key app/docs/keep app/docs/drop
