@@ -44,7 +44,8 @@ pkgsStatic.rustPlatform.buildRustPackage {
     make_tree target/${target}/release tree
     mkdir -p $out
     cp -r tree/usr/. $out/
-    sed -i "s|/usr/libexec/blixard|$out/libexec/blixard|g; s|/usr/bin/install|${coreutils}/bin/install|g" \
+    sed -i -e "s|/usr/libexec/blixard|$out/libexec/blixard|g; s|/usr/bin/blixard|$out/bin/blixard|g" \
+      -e "s|/usr/bin/install|${coreutils}/bin/install|g" \
       $out/lib/systemd/system/*
     runHook postInstall
   '';

@@ -12,8 +12,8 @@ use crate::error::Error;
 use crate::record::{self, Record, State};
 use crate::seal::{Grant, Scope};
 
-/// The version of E2B's guest daemon whose features the gateway has. From 0.4.0 on, the SDKs leave the default
-/// user to the sandbox instead of asking for `user`, which ordinary images lack.
+/// The version of E2B's guest daemon whose features the gateway has. From 0.4.0 on, the SDKs leave the
+/// default user to the sandbox instead of asking for `user`, which ordinary images lack.
 const DAEMON_VERSION: &str = "0.6.4";
 /// The end of a sandbox whose expiry was removed: the year 9999.
 const NEVER_MS: u64 = 253_370_764_800_000;
