@@ -6,15 +6,11 @@ use axum::http::{StatusCode, header};
 use blixard_api::Client;
 use blixard_api::rights::Rights;
 use blixard_api::token::ApiToken;
-use blixard_util::locks::ignore_poison;
-use ring::digest::{SHA256, digest};
 
 use crate::error::Error;
 use crate::gateway::Shared;
 use crate::places;
 
-/// Most tokens whose project the gateway remembers.
-const REMEMBERED_MAX: usize = 1024;
 /// Older SDKs accept only keys that begin with this.
 const KEY_PREFIX: &str = "e2b_";
 
@@ -38,27 +34,15 @@ impl FromRequestParts<Shared> for Caller {
             Error::unauthenticated("set E2B_API_KEY to a Blixard token, as `blixard token create` prints it")
         })?;
         let client = gateway.client(&token);
-        let name = digest(&SHA256, token.to_string().as_bytes()).as_ref().to_vec();
-        let known = ignore_poison(gateway.projects.lock()).get(&name).cloned();
-        let project = match known {
-            Some(project) => project,
-            None => {
-                let project = project_of(&client.caller().await?.rights, &gateway.settings.project)?;
-                let mut projects = ignore_poison(gateway.projects.lock());
-                if projects.len() >= REMEMBERED_MAX {
-                    projects.clear();
-                }
-                projects.insert(name, project.clone());
-                project
-            }
-        };
-        places::admit(&parts.extensions);
+        let holder = gateway.holders.of(&token, &client).await?;
+        let project = project_of(&holder.rights, &gateway.settings.project)?;
+        places::admit(&parts.extensions, &holder)?;
         Ok(Self { client, project, token, gateway: gateway.clone() })
     }
 }
 
 /// Reads a token, or `e2b_` followed by the text of a token in hexadecimal.
-fn token_in(key: &str) -> Option<ApiToken> {
+pub fn token_in(key: &str) -> Option<ApiToken> {
     let Some(digits) = key.strip_prefix(KEY_PREFIX) else { return key.parse().ok() };
     let byte = |pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
     String::from_utf8(digits.as_bytes().chunks(2).map(byte).collect::<Option<_>>()?).ok()?.parse().ok()

@@ -1,12 +1,12 @@
 //! What all requests share.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use blixard_api::Client;
 use blixard_api::client::Host;
 use blixard_api::token::ApiToken;
 
+use crate::holders::Holders;
 use crate::seal::Key;
 use crate::settings::{Settings, StartError};
 
@@ -16,8 +16,7 @@ pub type Shared = Arc<Gateway>;
 pub struct Gateway {
     pub settings: Settings,
     pub key: Key,
-    /// The projects of recent tokens, by the digest of the token. The rights of a token never change.
-    pub projects: Mutex<HashMap<Vec<u8>, String>>,
+    pub holders: Holders,
     /// `HOST:PORT` of the node.
     node: String,
 }
@@ -33,7 +32,7 @@ impl Gateway {
             what: format!("cannot use the key file {}", settings.key_file.display()),
             source,
         })?;
-        Ok(Self { settings, key, projects: Mutex::default(), node })
+        Ok(Self { settings, key, holders: Holders::default(), node })
     }
 
     /// A client with the rights of this token. The gateway has no other way to reach the node.

@@ -10,6 +10,7 @@ mod control;
 mod error;
 mod gateway;
 mod guest;
+mod holders;
 mod places;
 mod record;
 mod seal;

@@ -1,11 +1,14 @@
-//! Limits the connections, so that clients without a token cannot block the others.
+//! Limits the connections, so that no client can block the others.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use axum::http::Extensions;
+use axum::http::{Extensions, StatusCode};
 use blixard_util::locks::ignore_poison;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+use crate::error::Error;
+use crate::holders::{self, Holder};
 
 /// Most connections. Further ones wait.
 const CONNECTIONS_MAX: usize = 8192;
@@ -26,6 +29,8 @@ pub struct Place {
     anonymous: Anonymous,
     displaced: Arc<Notify>,
     _permit: Option<OwnedSemaphorePermit>,
+    /// The token of its last request. A proxy may send the requests of several tokens over one connection.
+    counted_for: Mutex<Option<(Arc<Holder>, OwnedSemaphorePermit)>>,
 }
 
 impl Places {
@@ -50,6 +55,7 @@ impl Places {
             anonymous: Arc::clone(&self.anonymous),
             displaced,
             _permit: permit,
+            counted_for: Mutex::default(),
         })
     }
 }
@@ -72,8 +78,19 @@ impl Drop for Place {
 }
 
 /// Records that the connection of a request has shown a valid token, and returns its place.
-pub fn admit(extensions: &Extensions) -> Option<Arc<Place>> {
-    extensions.get::<Arc<Place>>().inspect(|place| place.leave_anonymous()).cloned()
+pub fn admit(extensions: &Extensions, holder: &Arc<Holder>) -> Result<Option<Arc<Place>>, Error> {
+    let Some(place) = extensions.get::<Arc<Place>>() else { return Ok(None) };
+    let mut counted_for = ignore_poison(place.counted_for.lock());
+    if !counted_for.as_ref().is_some_and(|(known, _)| Arc::ptr_eq(known, holder)) {
+        let permit = Arc::clone(&holder.connections).try_acquire_owned().map_err(|_| {
+            let most = holders::CONNECTIONS_MAX;
+            let message = format!("this token has {most} connections; close some, or use another token");
+            Error::new(StatusCode::TOO_MANY_REQUESTS, message)
+        })?;
+        *counted_for = Some((Arc::clone(holder), permit));
+    }
+    place.leave_anonymous();
+    Ok(Some(Arc::clone(place)))
 }
 
 #[cfg(test)]
@@ -92,5 +109,22 @@ mod tests {
         }
         let displaced = all.iter().filter(|place| place.displaced().now_or_never().is_some());
         assert_eq!(displaced.map(|place| place.number).collect::<Vec<_>>(), [2]);
+    }
+
+    #[tokio::test]
+    async fn one_token_cannot_take_all_places() {
+        let (mut places, holder, mut all) = (Places::new(), Holder::new(vec![]), Vec::new());
+        let mut admitted = async |holder: &Arc<Holder>| {
+            let mut extensions = Extensions::new();
+            extensions.insert(places.take().await);
+            admit(&extensions, holder).and_then(|_| admit(&extensions, holder))
+        };
+        while let Ok(place) = admitted(&holder).await {
+            all.push(place);
+        }
+        assert_eq!(all.len(), holders::CONNECTIONS_MAX);
+        assert!(admitted(&Holder::new(vec![])).await.is_ok());
+        all.pop();
+        assert!(admitted(&holder).await.is_ok());
     }
 }

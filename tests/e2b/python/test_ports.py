@@ -44,6 +44,9 @@ def port(sandbox: Sandbox) -> int:
 def test_a_server_gets_the_request_without_the_tokens(sandbox: Sandbox, port: int) -> None:
     url, key = os.environ["E2B_SANDBOX_URL"] + "/a.b?c=d", os.environ["E2B_API_KEY"]
     own = {"X-API-Key": key, "Authorization": "Bearer of-the-application"}
+    older = {"X-API-Key": "e2b_" + key.encode().hex(), "X-Access-Token": "of-the-application"}
+    seen = httpx.get(url, headers=headers(sandbox, port) | older, timeout=60).text
+    assert "e2b_" not in seen and "of-the-application" in seen
     seen = httpx.get(url, headers=headers(sandbox, port) | own, timeout=60).text
     assert seen.startswith("GET /a.b?c=d HTTP/1.1") and "of-the-application" in seen
     assert key not in seen and str(sandbox.traffic_access_token) not in seen

@@ -6,7 +6,7 @@ use blixard_api::VmId;
 use crate::error::Error;
 use crate::record::vm_id;
 
-/// The port of E2B's guest daemon, whose part the gateway plays.
+/// The port of E2B's guest daemon, which the gateway replaces.
 pub const DAEMON_PORT: u16 = 49983;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

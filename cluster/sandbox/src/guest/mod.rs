@@ -29,6 +29,7 @@ pub use self::address::Address;
 use self::address::DAEMON_PORT;
 use crate::connect::{self, Code, Protocol};
 use crate::gateway::Shared;
+use crate::holders::Turn;
 use crate::places::{self, Place};
 use crate::record::{self, Record, State};
 use crate::seal::Scope;
@@ -52,6 +53,7 @@ pub struct Sandbox {
     /// Variables that commands need in addition to those of the guest.
     pub env: BTreeMap<String, String>,
     _place: Option<Arc<Place>>,
+    _turn: Turn,
 }
 
 impl Sandbox {
@@ -115,19 +117,29 @@ pub async fn answer(gateway: &Shared, routes: &Router, address: Address, mut req
 async fn open(gateway: &Shared, address: Address, request: &mut Request) -> Result<Sandbox, connect::Error> {
     let Address { vm, port } = address;
     let mut grant = |name: &str, scope| {
-        let value = request.headers_mut().remove(name)?;
-        gateway.key.open(scope, vm, value.to_str().ok()?)
+        let grant = gateway.key.open(scope, vm, request.headers().get(name)?.to_str().ok()?);
+        // A server in the guest may have a header `X-Access-Token` of its own.
+        if grant.is_some() || name != ACCESS_HEADER {
+            request.headers_mut().remove(name);
+        }
+        grant
     };
     let (whole, ports) = (grant(ACCESS_HEADER, Scope::Guest), grant(TRAFFIC_HEADER, Scope::Ports));
     let grant = whole.or(ports.filter(|_| port != DAEMON_PORT)).ok_or_else(|| refusal(vm, port))?;
     let token = grant.token.parse().map_err(|_| refusal(vm, port))?;
+    let (client, turn) = (gateway.client(&token), Turn::default());
+    let holder = gateway.holders.of(&token, &client).await?;
+    if port == DAEMON_PORT && !matches!(Protocol::of(request), Protocol::Plain) {
+        *request.body_mut() = holder.limited(std::mem::take(request.body_mut()), &turn);
+    }
     let mut sandbox = Sandbox {
-        client: gateway.client(&token),
+        client,
         project: grant.project,
         vm: vm.to_string(),
         user: if port == DAEMON_PORT { user_in(request.headers())? } else { None },
         env: BTreeMap::new(),
-        _place: places::admit(request.extensions()),
+        _place: places::admit(request.extensions(), &holder)?,
+        _turn: turn,
     };
     // `is_running` must not resume a sandbox.
     if grant.has_options && (port != DAEMON_PORT || request.uri().path() != HEALTH_PATH) {

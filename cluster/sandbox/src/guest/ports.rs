@@ -6,7 +6,6 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, Version, header};
 use axum::response::Response;
-use blixard_api::token::ApiToken;
 use blixard_util::errors::chain;
 use http_body_util::BodyExt;
 use hyper::client::conn::http1;
@@ -16,6 +15,7 @@ use tokio::task::JoinSet;
 
 use super::Sandbox;
 use super::operations::open;
+use crate::caller::token_in;
 use crate::error::Error;
 
 /// Most bytes that are buffered in each direction. The head of a response must fit.
@@ -79,8 +79,7 @@ fn prepare(request: &mut Request) -> Result<bool, Error> {
     let headers = request.headers_mut();
     // A client may send the headers of the control API with each request.
     for name in ["x-api-key", "authorization"] {
-        let is_token =
-            |text: &str| text.rsplit(' ').next().is_some_and(|last| last.parse::<ApiToken>().is_ok());
+        let is_token = |text: &str| text.rsplit(' ').next().and_then(token_in).is_some();
         if headers.get_all(name).iter().any(|value| value.to_str().is_ok_and(is_token)) {
             headers.remove(name);
         }

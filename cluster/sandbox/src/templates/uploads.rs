@@ -107,7 +107,8 @@ pub async fn upload(
     };
     let caller = Caller { client: gateway.client(&token), project, token, gateway };
     let (_, job) = Job::find(&caller, id).await?.ok_or_else(|| job::missing(&build))?;
-    places::admit(request.extensions());
+    let holder = caller.gateway.holders.of(&caller.token, &caller.client).await?;
+    places::admit(request.extensions(), &holder)?;
     let length = request.headers().get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok());
     let length =
         length.ok_or_else(|| Error::invalid("an upload needs the header Content-Length"))?.to_owned();
