@@ -34,6 +34,7 @@ def test_steps_become_an_image_and_the_next_build_uses_the_cache(tmp_path: Path)
             .copy("src/b.py", "/bin/b <<x", user="root", mode=0o750)
             .copy("src", ".", gzip=False)
             .run_cmd("cat >made <<'END'\n$TEXT\nEND\nid -un >>made; echo done")
+            .run_cmd('printf "%s|" "$TEXT" "$MORE" >seen')
         )
         log: list[LogEntry] = []
         Template.build(template, name, memory_mb=192, on_build_logs=log.append, request_timeout=PATIENCE)
@@ -42,14 +43,14 @@ def test_steps_become_an_image_and_the_next_build_uses_the_cache(tmp_path: Path)
 
     assert not Template.exists("my_app")
     first = build("my_app")
-    assert "Uploaded 'src'" in first and "[2/6] WORKDIR /my 'app'" in first and "\ndone\n" in first
+    assert "Uploaded 'src'" in first and "[2/7] WORKDIR /my 'app'" in first and "\ndone\n" in first
     second = build("my_app:v2")
     assert "Skipping upload of 'src'" in second and "\ndone\n" not in second
     assert sorted(tag.tag for tag in Template.get_tags("my_app")) == ["default", "v2"]
 
     sandbox = Sandbox.create("my_app:v2", request_timeout=PATIENCE)
     assert sandbox.get_info().memory_mb == 192
-    assert output(sandbox, 'printf "%s|" "$TEXT" "$MORE" "$PWD"') == f"{TEXT}|{TEXT}!|/my 'app'|"
+    assert output(sandbox, 'cat seen; printf "%s|" "$TEXT" "$PWD"') == f"{TEXT}|{TEXT}!||/my 'app'|"
     assert output(sandbox, "cat made all/* .c.py d.txt") == "$TEXT\nuser\na [1].txtsrc/.c.pysrc/d.txt"
     assert output(sandbox, "stat -c '%U %a' '/bin/b <<x'; stat -c %U b.py") == "root 750\nuser\n"
     sandbox.kill()
@@ -72,14 +73,17 @@ def test_what_is_not_enforced_is_refused() -> None:
 
 
 def test_sandboxes_continue_from_the_start_command() -> None:
-    start = 'cat /proc/sys/kernel/random/uuid >"$HOME/id"; touch /tmp/up; exec sleep 10000'
-    template = Template().from_image("own").set_start_cmd(start, wait_for_file("/tmp/up"))
+    start = 'cat /proc/sys/kernel/random/uuid >"$HOME/id"; touch "/tmp/$UP"; exec sleep 10000'
+    base = Template().from_image("own").set_envs({"UP": "up"})
+    template = base.set_start_cmd(start, wait_for_file("/tmp/up"))
     Template.build(template, "server", request_timeout=PATIENCE)
     assert not [name for name in blixard("image", "ls", "-o", "name") if name.startswith("build:")]
 
     def identity(memory_mb: int | None) -> str:
         sandbox = Sandbox.create("server", memory_mb=memory_mb, request_timeout=PATIENCE)
         text = output(sandbox, "pidof sleep >/dev/null && cat /home/user/id")
+        with pytest.raises(Exception, match="uses the template"):
+            Template.delete("server")
         sandbox.kill()
         return text
 

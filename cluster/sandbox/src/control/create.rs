@@ -1,6 +1,6 @@
 //! Creates a sandbox.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
 use axum::http::{HeaderMap, StatusCode};
@@ -66,6 +66,8 @@ struct Wanted {
     vcpus: Option<u8>,
     memory_mib: Option<u32>,
     is_repeatable: bool,
+    /// Variables of the image that the guest does not get.
+    hidden_env: BTreeSet<String>,
 }
 
 pub async fn create(
@@ -96,19 +98,21 @@ async fn from_template(caller: &Caller, mut wanted: Wanted) -> Result<Found, Err
     }
     (wanted.vcpus, wanted.memory_mib) =
         (wanted.vcpus.or(built.vcpus), wanted.memory_mib.or(built.memory_mib));
+    wanted.hidden_env.clone_from(&built.build_env);
     from_image(caller, wanted, Some(&built).filter(|built| built.has_commands())).await
 }
 
 /// Creates a sandbox of a template without running its commands.
-pub async fn for_template(caller: &Caller, built: &Built, timeout: u64) -> Result<Found, Error> {
+pub async fn for_template(caller: &Caller, built: &Built) -> Result<Found, Error> {
     let wanted = Wanted {
         record: Record::new(options::new_id()?, &built.image.name),
         metadata: BTreeMap::new(),
-        ttl_ms: options::ttl_ms(Some(timeout))?,
+        ttl_ms: Built::starting_ttl_ms(),
         pauses: false,
         vcpus: built.vcpus,
         memory_mib: built.memory_mib,
         is_repeatable: false,
+        hidden_env: built.build_env.clone(),
     };
     from_image(caller, wanted, None).await
 }
@@ -137,7 +141,16 @@ fn check(caller: &Caller, request: NewSandbox, keyed: Option<VmId>) -> Result<Wa
     };
     let (vcpus, memory_mib, ttl_ms) =
         (request.cpu_count, request.memory_mib, options::ttl_ms(request.timeout)?);
-    Ok(Wanted { record, metadata, ttl_ms, pauses, vcpus, memory_mib, is_repeatable: keyed.is_some() })
+    Ok(Wanted {
+        record,
+        metadata,
+        ttl_ms,
+        pauses,
+        vcpus,
+        memory_mib,
+        is_repeatable: keyed.is_some(),
+        hidden_env: BTreeSet::new(),
+    })
 }
 
 /// The sandbox that an earlier request with the same idempotency key has created.
@@ -172,6 +185,7 @@ async fn from_image(caller: &Caller, mut wanted: Wanted, built: Option<&Built>) 
         annotations: wanted.record.beside(wanted.metadata),
         ..usual
     };
+    spec.process.unset_env = wanted.hidden_env;
     // On another node it would have the same id, but an empty disk.
     spec.placement.on_node_loss = OnNodeLoss::Wait;
     let id = wanted.record.id;
@@ -186,8 +200,8 @@ async fn from_image(caller: &Caller, mut wanted: Wanted, built: Option<&Built>) 
     };
     pending.keep_if(wanted.is_repeatable);
     let ready = async {
-        let found = pending.ready(Some(vm), wanted.ttl_ms).await?;
-        let Some(built) = built else { return Ok(found) };
+        let Some(built) = built else { return pending.ready(Some(vm), wanted.ttl_ms).await };
+        let found = pending.ready(Some(vm), Built::starting_ttl_ms()).await?;
         built.run_commands(caller, &found.id, &mut tokio::io::sink()).await?;
         pending.ready(None, wanted.ttl_ms).await
     };
@@ -201,7 +215,7 @@ async fn submit(caller: &Caller, request: CreateVm) -> Result<(Pending, VmView),
 }
 
 async fn from_vm(caller: &Caller, wanted: Wanted, parent: &VmView) -> Result<Found, Error> {
-    let Wanted { mut record, metadata, ttl_ms, pauses, vcpus, memory_mib, is_repeatable } = wanted;
+    let Wanted { mut record, metadata, ttl_ms, pauses, vcpus, memory_mib, is_repeatable, .. } = wanted;
     options::refuse_resize(parent, vcpus, memory_mib)?;
     let inherited = Record::of(parent).unwrap_or_else(|| Record::new(parent.id, ""));
     record.env = inherited.env.into_iter().chain(record.env).collect();

@@ -8,7 +8,7 @@ mod metrics;
 mod network;
 pub mod options;
 mod pending;
-mod snapshots;
+pub mod snapshots;
 pub mod template;
 pub mod view;
 

@@ -76,7 +76,7 @@ pub async fn create(
     Ok((StatusCode::CREATED, Json(entry(&name))))
 }
 
-fn check_saved(vm: VmView) -> Result<(), Error> {
+pub fn check_saved(vm: VmView) -> Result<(), Error> {
     if vm.phase == Phase::Suspended {
         return Ok(());
     }

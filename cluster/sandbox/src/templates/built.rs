@@ -1,5 +1,7 @@
 //! The labels with which an image describes a template.
 
+use std::collections::BTreeSet;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use blixard_api::image::ImageView;
@@ -16,6 +18,8 @@ pub const MEMORY: &str = "blixard.template.memory-mib";
 /// The commands are in Base64, because a label of a Dockerfile has only one line.
 pub const START: &str = "blixard.template.start";
 pub const READY: &str = "blixard.template.ready";
+/// The variables that only the build and its commands get, separated by commas.
+pub const BUILD_ENV: &str = "blixard.template.build-env";
 
 /// An image that the gateway has built, or one that is based on it.
 #[derive(Debug, Clone)]
@@ -27,6 +31,7 @@ pub struct Built {
     pub memory_mib: Option<u32>,
     pub start: Option<String>,
     pub ready: Option<String>,
+    pub build_env: BTreeSet<String>,
 }
 
 impl Built {
@@ -39,6 +44,11 @@ impl Built {
             memory_mib: label(MEMORY).and_then(|value| value.parse().ok()),
             start: label(START).and_then(command),
             ready: label(READY).and_then(command),
+            build_env: label(BUILD_ENV)
+                .iter()
+                .flat_map(|names| names.split(','))
+                .map(str::to_owned)
+                .collect(),
             image,
         })
     }

@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use blixard_api::reference::Reference;
+use blixard_api::vm::VmView;
 use blixard_workflow::wait::DONE_TIME;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -99,6 +100,14 @@ async fn remove_snapshot_unless_named(
         !is_provisional(name) && Some(name) != leaving && other.snapshot_name() == snapshot.name
     };
     if !Built::list(caller).await?.iter().any(keeps) {
+        // The image of a sandbox cannot be removed, and the template that stays needs its snapshot.
+        if let Some(name) = leaving {
+            let all = caller.client.list_vms(&caller.project, &[]).await?.items;
+            let uses = |vm: &&VmView| vm.id != snapshot.id && vm.image_digest == snapshot.image_digest;
+            if let Some(vm) = all.iter().find(uses) {
+                return Err(Error::conflict(format!("{} uses the template {name}; kill it first", vm.name)));
+            }
+        }
         let id = snapshot.id.to_string();
         caller.client.delete_vm(&caller.project, &id, false).await?;
         vm_ref(caller, &id).wait_gone(DONE_TIME).await?;

@@ -1,5 +1,6 @@
 //! Takes the steps of a build, and carries them out in a task that outlives the request.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::Path;
@@ -106,12 +107,17 @@ async fn plan(caller: &Caller, job: &Job, build: &str, definition: Definition) -
     let translation = steps::translate(&base.name(), user, &definition.steps.unwrap_or_default(), build)?;
     let mut recipe = Recipe { no_cache: definition.force == Some(true), ..Recipe::default() };
     recipe.args.extend(translation.has_newline.then(|| (quoting::NEWLINE.into(), "\n".into())));
+    let inherited = parent.iter().flat_map(|parent| &parent.build_env);
+    let build_env: BTreeSet<&str> =
+        translation.build_env.iter().chain(inherited).map(String::as_str).collect();
+    let build_env = Vec::from_iter(build_env).join(",");
     let (start, ready) = match (definition.start_cmd, definition.ready_cmd, parent) {
         (None, None, Some(parent)) => (parent.start, parent.ready),
         (start, ready, _) => (start, ready),
     };
     let labels = [
         (built::BUILD, Some(build.to_owned())),
+        (built::BUILD_ENV, Some(build_env)),
         (built::VCPUS, job.vcpus.map(|it| it.to_string())),
         (built::MEMORY, job.memory_mib.map(|it| it.to_string())),
         (built::START, start.map(|command| BASE64_STANDARD.encode(command))),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_api::client::{Attachment, ProcessError, ProcessEvent, Processes};
-use blixard_api::vm::{ForkVm, Phase};
+use blixard_api::vm::ForkVm;
 use blixard_build::Log;
 use blixard_vmm_api::guest::Command;
 use blixard_vmm_api::guest::processes::Start;
@@ -14,6 +14,7 @@ use tokio::io::AsyncWriteExt;
 use super::built::Built;
 use super::steps::SHELL;
 use crate::caller::Caller;
+use crate::control::snapshots::check_saved;
 use crate::control::view::vm_ref;
 use crate::control::{create, options};
 use crate::error::Error;
@@ -26,7 +27,7 @@ impl Built {
     /// Runs the commands in a new sandbox, and leaves a suspended fork of it.
     pub(super) async fn save_snapshot(&self, caller: &Caller, log: Log<'_>) -> Result<(), Error> {
         log.write_all(b"Starting a sandbox\n").await.ok();
-        let sandbox = create::for_template(caller, self, 2 * READY_TIME.as_secs()).await?;
+        let sandbox = create::for_template(caller, self).await?;
         let saved = async {
             self.run_commands(caller, &sandbox.id, log).await?;
             let request = ForkVm {
@@ -35,10 +36,7 @@ impl Built {
                 ..ForkVm::new(options::new_id()?, Some(self.snapshot_name()))
             };
             let id = caller.client.fork_vm(&caller.project, &sandbox.id, &request).await?.id.to_string();
-            match vm_ref(caller, &id).wait_ready(None, &()).await? {
-                vm if vm.phase == Phase::Suspended => Ok(()),
-                vm => Err(Error::internal(format!("the snapshot was not saved: it is {}", vm.phase))),
-            }
+            check_saved(vm_ref(caller, &id).wait_ready(None, &()).await?)
         };
         let saved = saved.await;
         // After a failure of this request, the sandbox expires.
@@ -52,7 +50,7 @@ impl Built {
     pub async fn run_commands(&self, caller: &Caller, vm: &str, log: Log<'_>) -> Result<(), Error> {
         let processes = caller.client.processes(&caller.project, vm);
         let started = match &self.start {
-            Some(command) => Some(processes.start(in_shell(command)).await.map_err(failed)?),
+            Some(command) => Some(processes.start(self.in_shell(command)).await.map_err(failed)?),
             None => None,
         };
         let start_fails = async {
@@ -65,7 +63,7 @@ impl Built {
             std::future::pending().await
         };
         let ready = async {
-            while !is_ready(&processes, self.ready.as_deref()).await? {
+            while !is_ready(&processes, self.ready.as_deref().map(|command| self.in_shell(command))).await? {
                 tokio::time::sleep(READY_PAUSE).await;
             }
             Ok(())
@@ -78,17 +76,24 @@ impl Built {
             }),
         }
     }
+
+    fn in_shell(&self, command: &str) -> Start {
+        let args = ["/bin/sh", "-c", SHELL, "sh", command].map(str::to_owned).into();
+        let mut env = self.image.config.env.clone();
+        env.retain(|name, _| self.build_env.contains(name));
+        Start { command: Command { args, env, ..Command::default() }, login: true, ..Start::default() }
+    }
+
+    /// The time to live of a sandbox while the commands run in it.
+    pub fn starting_ttl_ms() -> u64 {
+        2 * READY_TIME.as_secs() * 1000
+    }
 }
 
-async fn is_ready(processes: &Processes, command: Option<&str>) -> Result<bool, Error> {
+async fn is_ready(processes: &Processes, command: Option<Start>) -> Result<bool, Error> {
     let Some(command) = command else { return Ok(true) };
-    let started = processes.start(in_shell(command)).await.map_err(failed)?;
+    let started = processes.start(command).await.map_err(failed)?;
     Ok(follow(started, &mut tokio::io::sink()).await? == 0)
-}
-
-fn in_shell(command: &str) -> Start {
-    let args = ["/bin/sh", "-c", SHELL, "sh", command].map(str::to_owned).into();
-    Start { command: Command { args, ..Command::default() }, login: true, ..Start::default() }
 }
 
 /// Returns the exit code.

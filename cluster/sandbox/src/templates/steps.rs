@@ -1,5 +1,7 @@
 //! Translates the steps of a template into a Dockerfile.
 
+use std::collections::BTreeSet;
+
 use serde::Deserialize;
 
 use super::quoting::{NEWLINE, array, word};
@@ -84,6 +86,8 @@ pub struct Translation {
     pub files: Vec<Files>,
     /// A value has a line break, so the build needs the argument [`NEWLINE`].
     pub has_newline: bool,
+    /// The variables that the steps have set. They may be secrets, so sandboxes do not get them.
+    pub build_env: BTreeSet<String>,
     /// The user of the template's steps.
     user: String,
     /// The user that the instructions so far have set.
@@ -177,6 +181,8 @@ impl Translation {
                         return Err(Error::invalid(format!("{name:.100?} is not the name of a variable")));
                     }
                     self.add(origin, &format!("ENV {name}={}", word(value)));
+                    // Without `PATH`, a sandbox would not even have that of the base.
+                    self.build_env.extend((*name != "PATH").then(|| (*name).to_owned()));
                 }
             }
             ("COPY", [source, target, rest @ ..]) if rest.len() <= 2 => {
