@@ -12,6 +12,4 @@ class TestSuite(SandboxIntegrationTests):  # type: ignore[misc]
     @pytest.fixture(scope="class")
     def sandbox(self) -> Iterator[E2BSandbox]:
         with Sandbox.create("python", timeout=3600, memory_mb=512, request_timeout=300) as sandbox:
-            # The adapter works in this folder, which E2B's own template has.
-            sandbox.files.make_dir("/home/user")
             yield E2BSandbox(sandbox=sandbox)

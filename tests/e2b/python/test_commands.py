@@ -30,6 +30,10 @@ def test_a_command_has_its_outputs_exit_code_variables_folder_and_user(sandbox: 
         sandbox.commands.run("echo $(id -u) $USER $PWD; exit 3", user="ada", cwd="src")
     assert (failed.value.stdout, failed.value.exit_code) == ("1234 ada /home/ada/src\n", 3)
     assert failed.value.error == "exit status 3"
+    assert sandbox.commands.run("stat -c %u .", user="ada", cwd="/home/user").stdout == "1234\n"
+    sandbox.commands.run("echo PATH=/bin >/home/ada/.profile")
+    result = sandbox.commands.run("echo $PATH$BLIXARD_PATH", user="ada", envs={"PATH": "/venv:/bin"})
+    assert result.stdout == "/venv:/bin:/bin\n"
 
 
 def test_wrong_requests_raise_the_exceptions_of_the_sdk(sandbox: Sandbox) -> None:

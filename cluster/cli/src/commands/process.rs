@@ -192,7 +192,7 @@ async fn send_input(processes: &Processes, process: Selector, is_typed: bool) ->
             Ok(())
         };
         let sent = send.await;
-        // A user sees which keys are lost, and types them again. Data of a pipe must not get a hole.
+        // A user sees which keys are lost, and types them again. Data of a pipe must not lose bytes.
         if !is_typed {
             sent?;
         }

@@ -62,10 +62,7 @@ pub fn process_error(vm: &str, error: ProcessError) -> CliError {
             // The guest must not be able to turn this error into a success.
             FailureKind::NotStarted(code) => (code.clamp(126, 127), "check the program, -u and -w".into()),
         },
-        ProcessError::OldInit => (
-            code::ERROR,
-            format!("sudo blixard kernel import, then: blixard update --kernel default --now {vm}"),
-        ),
+        ProcessError::OldInit => (code::ERROR, super::guest::newer_kernel(vm)),
         _ => (code::ERROR, format!("{list}; blixard inspect {vm}")),
     };
     CliError::Vm { message: chain(&error), suggestion, code }

@@ -14,6 +14,12 @@ pub async fn open(sandbox: &Sandbox) -> Result<Guest, connect::Error> {
     Ok(Guest::new(sandbox.exec().await?, sandbox.user.as_deref().unwrap_or_default()).logged_in())
 }
 
+/// The error for a guest whose init lacks a feature.
+pub fn older_init(cause: &dyn std::fmt::Display) -> connect::Error {
+    let message = format!("{cause}; run `sudo blixard kernel import`, and create a new sandbox");
+    connect::Error::new(Code::FailedPrecondition, message)
+}
+
 impl From<blixard_files::Error> for connect::Error {
     fn from(error: blixard_files::Error) -> Self {
         use blixard_files::Error::{Ended, Failed, Invalid, Lost, NotStarted, OlderInit, Refused};
@@ -31,12 +37,11 @@ impl From<blixard_files::Error> for connect::Error {
                 FailureKind::PortClosed => Code::Unavailable,
                 FailureKind::Other => Code::Internal,
             },
-            OlderInit => {
-                let message = format!("{error}; run `sudo blixard kernel import`, and create a new sandbox");
-                return Self::new(Code::Unimplemented, message);
-            }
+            OlderInit => return older_init(&error),
             // E2B reports an unknown user in this way.
-            NotStarted(reason) if reason.contains("/etc/") => Code::Unauthenticated,
+            NotStarted(reason) if reason.contains("/etc/") && reason.contains("of the image") => {
+                Code::Unauthenticated
+            }
             NotStarted(_) => Code::FailedPrecondition,
             Refused(_) => Code::ResourceExhausted,
             Lost(_) => Code::Unavailable,

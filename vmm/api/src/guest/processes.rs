@@ -70,9 +70,13 @@ pub struct Start {
     pub tag: Option<String>,
     /// Init kills the process group after this time.
     pub time_limit_ms: Option<u64>,
-    /// Set `USER` and `LOGNAME`, and resolve a relative working directory and `~` in the user's home. The
-    /// home is also the default, unless the workload has a working directory.
+    /// Set `USER` and `LOGNAME`, and resolve `~` in the working directory. The default, in which relative
+    /// paths begin, is the workload's working directory or else the user's home.
     pub login: bool,
+    /// With `login`: create the working directory for the user if it is missing.
+    pub creates_cwd: bool,
+    /// Give this variable the value of `PATH`, which the profile of a login shell may replace.
+    pub path_copy: Option<String>,
     /// The client does not read the output on this stream.
     pub detached: bool,
 }

@@ -100,7 +100,7 @@ impl Drop for Attachment {
 }
 
 impl Processes {
-    /// Tries to attach in the place of a reader until it succeeds or there is no hope.
+    /// Tries to attach in the place of a reader until it succeeds or the error is permanent.
     async fn resume(&self, before: Attached) -> Result<(Link, Attached), ProcessError> {
         let request = Request::Attach(Selector::Pid(before.pid), Position::Resume(before));
         let mut pauses = Pauses::new(PAUSES);

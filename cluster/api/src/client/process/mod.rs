@@ -32,10 +32,7 @@ pub enum ProcessError {
     #[error("the VM refused: {0}")]
     Busy(String),
     /// The guest's init is older than this feature.
-    #[error(
-        "the VM cannot keep processes, because an older version has imported its kernel; run `blixard kernel \
-         import`, and start the VM with the new kernel"
-    )]
+    #[error("the VM cannot keep processes, because an older version has imported its kernel")]
     OldInit,
     /// The connection broke. The request may have been carried out.
     #[error("the connection to the VM broke")]

@@ -8,6 +8,7 @@ use blixard_vmm_api::output::OutputStream;
 use blixard_vmm_api::signal::{SIGKILL, SIGTERM};
 use serde_json::{Value, json};
 
+use super::requests::RESTORE_PATH;
 use crate::connect::Error;
 
 /// Most arguments and variables in a list. As a JSON value, a short one takes many times its length.
@@ -56,7 +57,8 @@ pub fn list(views: &[ProcessView]) -> Result<Value, Error> {
 
 fn listed(view: &ProcessView) -> Value {
     let command = &view.command;
-    let (program, args) = (command.args.first(), command.args.get(1..));
+    let mut words = command.args.iter().map(|word| word.strip_prefix(RESTORE_PATH).unwrap_or(word));
+    let (program, args) = (words.next(), words.collect::<Vec<_>>());
     let cwd = Some(&command.cwd).filter(|cwd| !cwd.is_empty());
     let config = json!({ "cmd": program, "args": args, "envs": command.env, "cwd": cwd });
     json!({ "pid": view.pid, "tag": view.tag, "config": config })

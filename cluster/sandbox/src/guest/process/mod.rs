@@ -43,7 +43,7 @@ impl From<ProcessError> for Error {
                 FailureKind::Exhausted => Code::ResourceExhausted,
             },
             ProcessError::Busy(_) | ProcessError::Lost(_) => Code::Unavailable,
-            ProcessError::OldInit => Code::FailedPrecondition,
+            ProcessError::OldInit => return super::operations::older_init(&error),
             ProcessError::Protocol(_) => Code::Internal,
         };
         Self::new(code, chain(&error))

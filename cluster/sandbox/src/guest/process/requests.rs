@@ -15,6 +15,12 @@ use crate::connect::Error;
 
 /// The shell that the SDKs start by default. Many images have only `sh`.
 const SDK_SHELL: &str = "/bin/bash";
+/// E2B's own template has this folder, and frameworks run their commands in it.
+const SDK_HOME: &str = "/home/user";
+const PATH_COPY: &str = "BLIXARD_PATH";
+/// Comes before the script of a login shell, because Debian's profile replaces the `PATH` of the image.
+pub const RESTORE_PATH: &str =
+    r#"[ "$PATH" = "$BLIXARD_PATH" ] || PATH=$BLIXARD_PATH:$PATH; unset BLIXARD_PATH; "#;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -96,7 +102,15 @@ pub enum InputEvent {
 
 impl StartProcess {
     pub fn into_start(self, user: Option<String>, time_limit: Option<Duration>) -> Start {
-        let Program { cmd, args, envs, cwd } = self.process;
+        let Program { cmd, mut args, envs, cwd } = self.process;
+        let path_copy = match args.as_mut_slice() {
+            [login, option, script] if cmd == SDK_SHELL && login == "-l" && option == "-c" => {
+                script.insert_str(0, RESTORE_PATH);
+                Some(PATH_COPY.to_owned())
+            }
+            _ => None,
+        };
+        let creates_cwd = cwd.as_deref() == Some(SDK_HOME);
         let fallback = (cmd == SDK_SHELL).then(|| "sh".to_owned());
         let command = Command {
             args: [cmd].into_iter().chain(args).collect(),
@@ -114,6 +128,8 @@ impl StartProcess {
             tag: self.tag,
             time_limit_ms: time_limit.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
             login: true,
+            creates_cwd,
+            path_copy,
             detached: false,
         }
     }

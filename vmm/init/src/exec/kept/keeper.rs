@@ -62,7 +62,11 @@ fn launch(executor: &Executor, mut workload: Command, request: &Start) -> Result
         Failure::new(FailureKind::NotStarted(126), format!("cannot enter the workload's namespaces: {error}"))
     })?;
     if request.login {
-        log_in(&mut command, &mut workload)?;
+        log_in(&mut command, &mut workload, request.creates_cwd)?;
+    }
+    if let Some(name) = &request.path_copy {
+        let path = command.env.get("PATH").or(workload.env.get("PATH")).cloned();
+        workload.env.insert(name.clone(), path.unwrap_or_else(|| command::PATH_DEFAULT.into()));
     }
     if let Some(fallback) = &request.fallback
         && command::file_of(&command::surrounded(&command, &workload)).is_none()
@@ -76,7 +80,7 @@ fn launch(executor: &Executor, mut workload: Command, request: &Start) -> Result
 }
 
 /// See [`Start::login`].
-fn log_in(command: &mut Command, workload: &mut Command) -> Result<(), Failure> {
+fn log_in(command: &mut Command, workload: &mut Command, creates_cwd: bool) -> Result<(), Failure> {
     let (root, user) = (Path::new("/"), if command.user.is_empty() { &workload.user } else { &command.user });
     let identity =
         users::look_up(root, user).map_err(|e| Failure::new(FailureKind::NoUser, e.to_string()))?;
@@ -86,13 +90,18 @@ fn log_in(command: &mut Command, workload: &mut Command) -> Result<(), Failure> 
         }
     }
     let home = Path::new(&identity.home);
+    // System users often have a home that does not exist.
+    let begins_at_home = ["", "/"].contains(&workload.cwd.as_str()) && home.is_dir();
+    let usual = if begins_at_home { home.to_owned() } else { root.join(&workload.cwd) };
     let cwd = match command.cwd.as_str() {
-        "" if !["", "/"].contains(&workload.cwd.as_str()) => return Ok(()),
-        // System users often have a home that does not exist.
-        "" if !home.is_dir() => return Ok(()),
+        "" if !begins_at_home => return Ok(()),
         "" | "~" => home.to_owned(),
-        path => home.join(path.strip_prefix("~/").unwrap_or(path)),
+        path => path.strip_prefix("~/").map_or_else(|| usual.join(path), |path| home.join(path)),
     };
+    // The check below reports a failure.
+    if creates_cwd && !cwd.exists() && std::fs::create_dir_all(&cwd).is_ok() {
+        std::os::unix::fs::lchown(&cwd, Some(identity.uid), Some(identity.gid)).ok();
+    }
     if !cwd.is_dir() {
         let message = format!("working directory {} does not exist", cwd.display());
         return Err(Failure::new(FailureKind::Invalid, message));
