@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn patterns_mean_what_they_mean_to_docker() {
         for (text, ignored, kept) in [
-            ("*.md", "a.md a.md/b .md", "docs/a.md a.mdx"),
+            ("*.md", "a.md a.md/b .md", "notes/a.md a.mdx"),
             ("/build/", "build build/a", "src/build builder"),
             ("./a/../b", "b", "a"),
             ("*/temp*", "a/temp a/temporary/b", "temp a/b/temp"),
