@@ -27,7 +27,10 @@ const LARGE_MAX: usize = 32;
 
 /// By the digest of their tokens.
 #[derive(Default)]
-pub struct Holders(Mutex<HashMap<Vec<u8>, (Arc<Holder>, Instant)>>);
+pub struct Holders(Mutex<HashMap<Vec<u8>, Checked>>);
+
+/// A holder, and when the node last accepted its token.
+type Checked = (Arc<Holder>, Instant);
 
 pub struct Holder {
     /// The rights of a token never change.

@@ -58,8 +58,14 @@ pub struct Definition {
 #[derive(Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase", rename_all_fields = "camelCase")]
 enum Registry {
-    Registry { username: String, password: String },
-    Gcp { service_account_json: String },
+    #[serde(rename = "registry")]
+    Password {
+        username: String,
+        password: String,
+    },
+    Gcp {
+        service_account_json: String,
+    },
     Aws {},
 }
 
@@ -127,7 +133,7 @@ async fn plan(caller: &Caller, job: &Job, build: &str, definition: Definition) -
     recipe.labels.extend(labels.map(|(name, value)| (name.to_owned(), value.unwrap_or_default())));
     let (username, password) = match definition.from_image_registry {
         None => Default::default(),
-        Some(Registry::Registry { username, password }) => (username, password),
+        Some(Registry::Password { username, password }) => (username, password),
         Some(Registry::Gcp { service_account_json }) => ("_json_key".into(), service_account_json),
         Some(Registry::Aws {}) => {
             let advice = "give the user AWS and the output of `aws ecr get-login-password` with the image";
