@@ -41,10 +41,21 @@ pub struct DiskCopy<'a> {
     pub to: &'a Saved,
 }
 
-fn new_file(folder: &Path, name: &str) -> Result<File, SnapshotError> {
+pub(super) fn new_file(folder: &Path, name: &str) -> Result<File, SnapshotError> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create_new(true).mode(0o600);
     options.open(folder.join(name)).map_err(failed("create a file of the snapshot"))
+}
+
+/// The volumes of a VM, each with a new folder for its copy in this snapshot.
+pub(super) fn volumes(saved: &Saved, of: &VmPlan) -> Result<Vec<(VmId, Saved)>, SnapshotError> {
+    let mut volumes = vec![(of.vm, saved.clone())];
+    for (index, mount) in of.mounts.iter().enumerate() {
+        let to = mounts::of_mount(saved, index);
+        durable::folder(&to.folder).map_err(failed("create a folder for the copy of a volume"))?;
+        volumes.push((mount.volume, to));
+    }
+    Ok(volumes)
 }
 
 /// Fills the folder of a snapshot that is being taken. The VM keeps running, except for a short pause.
@@ -55,12 +66,7 @@ pub fn capture(host: &Host, saved: Saved, of: &VmPlan) -> Result<(), SnapshotErr
     let folder = &saved.folder;
     let [state, memory] = WRITTEN;
     let written = [new_file(folder, state)?, new_file(folder, memory)?];
-    let mut volumes = vec![(of.vm, saved.clone())];
-    for (index, mount) in of.mounts.iter().enumerate() {
-        let to = mounts::of_mount(&saved, index);
-        durable::folder(&to.folder).map_err(failed("create a folder for the copy of a volume"))?;
-        volumes.push((mount.volume, to));
-    }
+    let volumes = volumes(&saved, of)?;
     let planned = disks::planned(of);
     let mut copies = vec![];
     for (volume, to) in &volumes {

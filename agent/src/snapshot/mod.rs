@@ -46,6 +46,7 @@ use crate::{disks, durable};
 mod capture;
 mod mounts;
 pub mod moved;
+mod of_suspended;
 mod orphans;
 mod pool_copies;
 #[cfg(test)]
@@ -65,7 +66,7 @@ pub enum SnapshotError {
     /// The parent does not run here.
     #[error("it is a fork of {0}, which does not run here")]
     NotRunning(VmId),
-    /// The parent has no VMM for now.
+    /// The parent's memory is saved in a form from which no other VM can continue.
     #[error("it is a fork of {0}, which is suspended: resume it first")]
     Suspended(VmId),
     /// The parent has been started again.
@@ -224,7 +225,7 @@ pub fn release_reserved(host: &Host, copies: &[VmId], of: Option<VmId>) {
 /// # Errors
 /// See [`SnapshotError`]; the VM keeps running.
 pub fn take(host: &Host, fork: &ForkPlan, with_volumes: bool) -> Result<(), SnapshotError> {
-    let of = {
+    let (of, is_suspended) = {
         let mut core = host.core();
         if core.snapshots.state_of(fork) != SnapshotState::Absent {
             return Ok(());
@@ -233,8 +234,9 @@ pub fn take(host: &Host, fork: &ForkPlan, with_volumes: bool) -> Result<(), Snap
         // It may run with other mounts than its newest plan has.
         let writes = core.vms.get(&fork.of).map(|entry| entry.named_volumes().to_vec()).unwrap_or_default();
         let of = match (phase, core.planned.get(&fork.of)) {
-            (Some(Phase::Suspended), Some(of)) if of.inactive.is_some() => {
-                return Err(SnapshotError::Suspended(fork.of));
+            (Some(Phase::Suspended), Some(of)) if of.start == fork.start && core.saved(fork.of).is_some() => {
+                of_suspended::check(&core, of, with_volumes)?;
+                Arc::clone(of)
             }
             (Some(Phase::Stopping | Phase::Stopped | Phase::Suspended | Phase::Failed) | None, _)
             | (_, None) => {
@@ -249,9 +251,9 @@ pub fn take(host: &Host, fork: &ForkPlan, with_volumes: bool) -> Result<(), Snap
             _ => return Err(SnapshotError::NotReady(fork.of)),
         };
         core.snapshots.busy.extend([fork.snapshot, fork.of]);
-        of
+        (of, phase == Some(Phase::Suspended))
     };
-    let taken = make(host, fork, &of);
+    let taken = make(host, fork, &of, is_suspended);
     let mut core = host.core();
     core.snapshots.busy.remove(&fork.snapshot);
     core.snapshots.busy.remove(&fork.of);
@@ -363,11 +365,12 @@ fn wake_forks(host: &Host, core: &mut Core) {
     host.wake.notify_one();
 }
 
-fn make(host: &Host, fork: &ForkPlan, of: &VmPlan) -> Result<(), SnapshotError> {
+fn make(host: &Host, fork: &ForkPlan, of: &VmPlan, is_suspended: bool) -> Result<(), SnapshotError> {
+    let fill = if is_suspended { of_suspended::copy } else { capture::capture };
     let complete = boot_folder(host).join(fork.snapshot.to_string());
     let unfinished = unfinished(host, fork.snapshot, fork.of);
     durable::folder(&unfinished).map_err(failed("create a folder for the snapshot"))?;
-    let made = capture::capture(host, Saved { snapshot: fork.snapshot, folder: unfinished.clone() }, of)
+    let made = fill(host, Saved { snapshot: fork.snapshot, folder: unfinished.clone() }, of)
         .and_then(|()| fs::rename(&unfinished, &complete).map_err(failed("rename the snapshot")));
     if made.is_err()
         && let Err(error) = discard(host, fork.snapshot, &unfinished)

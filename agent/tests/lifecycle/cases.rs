@@ -143,6 +143,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("an_agent_that_lost_its_state_makes_no_empty_disks_and_waits_for_leases", lost::state),
     ("a_paused_vm_stays_paused_when_it_is_copied_or_its_agent_restarts", super::resting::paused),
     ("a_vm_with_saved_memory_continues_in_the_same_start_after_a_reboot", super::resting::continues),
+    ("a_fork_of_a_suspended_vm_continues_without_it", super::resting::forked_while_suspended),
     ("a_vm_with_saved_memory_shuts_down_or_gives_it_up_only_when_asked", super::resting::ends),
     ("a_vm_that_cannot_get_saved_memory_keeps_running_and_says_why", super::resting::refused),
     ("a_vm_whose_saved_memory_is_unfinished_runs_on_with_the_next_agent", super::resting::interrupted),

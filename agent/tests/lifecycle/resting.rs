@@ -99,6 +99,19 @@ pub fn paused() {
     assert_eq!(console(&agent, &a), "a runs\n");
 }
 
+pub fn forked_while_suspended() {
+    let a = vm(1, "caching");
+    let agent = running(std::slice::from_ref(&a));
+    reach(&agent, &[suspended(&a)], Phase::Suspended);
+    let fork = Some(ForkPlan { of: a.vm, start: a.start, snapshot: VmId::from_u128(9) });
+    let b = VmPlan { fork, ..vm(2, "b") };
+    apply(&agent, &[suspended(&a), b.clone()]);
+    agent.until_phase(b.vm, Phase::Running);
+    assert_eq!((agent.vmms().len(), &read(&agent, b.vm)), (1, FLUSHED));
+    assert!(has_memory(&agent, &a));
+    reach(&agent, &[a, b], Phase::Running);
+}
+
 pub fn continues() {
     let both = [vm(1, "caching"), vm(2, "b")];
     let mut agent = running(&both);

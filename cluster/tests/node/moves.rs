@@ -140,7 +140,7 @@ fn a_move_needs_the_right_to_see_nodes_and_policies_hide_and_protect_its_vms() {
 }
 
 #[test]
-fn a_paused_or_suspended_vm_refuses_sessions_and_forks_and_a_sleeping_one_does_not() {
+fn a_paused_vm_refuses_sessions_and_forks_a_suspended_one_sessions_and_a_sleeping_one_nothing() {
     let ([one, two], [agent, _other]) = two_nodes(Moves::Stuck);
     let session = |kind: &str| {
         let upgrade = [("Connection", "upgrade"), ("Upgrade", blixard_api::UPGRADE)];
@@ -156,7 +156,10 @@ fn a_paused_or_suspended_vm_refuses_sessions_and_forks_and_a_sleeping_one_does_n
         }
         assert_eq!(two.get(&format!("{VMS}/web?wait={phase}")).status, 200);
         let fork = post(&two, "P/vms/web:fork", &json!({"id": id(3)}));
-        for refused in [session("exec"), session("console"), fork] {
+        assert_eq!(fork.status == 201, verb == "suspend");
+        for refused in
+            [session("exec"), session("console")].into_iter().chain((verb == "pause").then_some(fork))
+        {
             expect(&refused, 409, &format!("blixard {undo} web"));
         }
         for _ in 0..2 {

@@ -150,6 +150,20 @@ def test_any_suspended_fork_is_a_template_but_no_sandbox(sandbox: Sandbox) -> No
 
 
 @pytest.mark.long
+def test_a_suspended_vm_is_a_template_and_stays_suspended() -> None:
+    blixard("run", "-d", "--wait", "ready", "--name", "asleep", "busybox", "sleep", "10000")
+    blixard("exec", "asleep", "sh", "-c", "echo memory >/dev/shm/a; echo disk >/a")
+    blixard("suspend", "asleep")
+    for _ in range(2):
+        with Sandbox.create("asleep") as child:
+            assert child.commands.run("cat /dev/shm/a /a; rm /dev/shm/a /a").stdout == "memory\ndisk\n"
+        assert inspect("asleep")["phase"] == "suspended"
+    blixard("resume", "asleep")
+    assert blixard("exec", "asleep", "cat", "/dev/shm/a", "/a").split() == ["memory", "disk"]
+    blixard("rm", "--force", "asleep")
+
+
+@pytest.mark.long
 def test_a_sandbox_pauses_at_its_timeout_and_resumes_for_a_command() -> None:
     with Sandbox.create(timeout=1, lifecycle={"on_timeout": "pause", "auto_resume": True}) as sandbox:
         until(lambda: inspect(sandbox.sandbox_id)["phase"] == "suspended")

@@ -48,7 +48,7 @@ pub struct ServeOptions {
     /// The first start creates it. Gateways behind one address need the same key.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Image or suspended fork for sandboxes that name no template [default: the one named base]
+    /// Image or suspended VM for sandboxes that name no template [default: the one named base]
     #[arg(long, value_name = "NAME")]
     template: Option<String>,
     /// vCPUs of sandboxes that name none [default: that of the project]

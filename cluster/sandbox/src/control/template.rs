@@ -1,4 +1,4 @@
-//! What the name of a template stands for: a suspended fork, or else an image.
+//! What the name of a template stands for: a suspended VM, or else an image.
 
 use blixard_api::image::PullImage;
 use blixard_api::vm::{Phase, VmView};
@@ -32,11 +32,7 @@ pub async fn vm_named(caller: &Caller, name: &str) -> Result<Option<VmView>, Err
 /// The suspended VM that a template names, if any.
 pub async fn suspended(caller: &Caller, name: &str) -> Result<Option<VmView>, Error> {
     match vm_named(caller, name).await? {
-        Some(vm) if vm.phase == Phase::Suspended && vm.start == 0 => Ok(Some(vm)),
-        Some(vm) if vm.phase == Phase::Suspended => Err(Error::invalid(format!(
-            "the VM {name} must be resumed before it can be forked; `blixard fork --suspended` then makes a \
-             template of it"
-        ))),
+        Some(vm) if vm.phase == Phase::Suspended => Ok(Some(vm)),
         Some(vm) if Record::of(&vm).is_some_and(|record| record.is_snapshot) => {
             Err(Error::conflict(format!("the snapshot {name} cannot be used now: it is {}", vm.phase)))
         }

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use blixard_api::reference::Reference;
-use blixard_api::vm::VmView;
+use blixard_api::vm::{Phase, VmView};
 use blixard_workflow::wait::DONE_TIME;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -131,12 +131,12 @@ pub async fn delete(caller: &Caller, template: &str) -> Result<bool, Error> {
     remove(caller, images).await.map(|()| has_existed)
 }
 
-/// Any image and any suspended fork is a template too.
+/// Any image and any suspended VM is a template too.
 pub async fn exists(caller: Caller, Path(alias): Path<String>) -> Result<Json<Value>, Error> {
     let name = untagged(&alias);
     let is_found = built::image(&caller, name).await?.is_some()
         || !images_of(&caller, &alias).await?.is_empty()
-        || vm_named(&caller, name).await?.is_some_and(|vm| vm.start == 0 && vm.forked_from.is_some());
+        || vm_named(&caller, name).await?.is_some_and(|vm| vm.phase == Phase::Suspended);
     let answer = json!({ "templateID": split(name).0, "public": false });
     is_found.then_some(Json(answer)).ok_or_else(|| missing(&alias))
 }

@@ -291,7 +291,8 @@ impl Operation for endpoint::ForkVm {
         };
         let (revision, done) = match api.change_vm(key, project, name, command).await {
             Err(failure) if failure.status == StatusCode::CONFLICT => {
-                api.find(project, name).map_or(Ok(()), |parent| inactive::check_active(&parent))?;
+                let parent = api.find(project, name).ok().filter(|parent| !parent.can_be_forked());
+                parent.map_or(Ok(()), |parent| inactive::check_active(&parent))?;
                 return Err(failure);
             }
             other => other?,

@@ -237,11 +237,12 @@ pub(crate) fn note_begin(vm: &mut VmRecord) {
 }
 
 impl VmRecord {
-    /// Whether it runs, its guest is ready, and it is neither to stop nor to leave its node.
-    fn can_be_forked(&self) -> bool {
+    /// Whether its guest is ready or suspended, and it is neither to stop nor to leave its node.
+    pub fn can_be_forked(&self) -> bool {
         let stays =
             self.desired == Desired::Running && self.unlisted_since == 0 && self.upkeep.leaving.is_none();
-        stays && self.inactive.is_none() && self.observed.phase == Phase::Running && self.observed.guest_ready
+        let is_ready = self.observed.phase == Phase::Running && self.observed.guest_ready;
+        stays && if self.inactive.is_some() { self.is_suspended() } else { is_ready }
     }
 
     /// Whether it is a suspended fork that waits on disk for its first start.
