@@ -403,7 +403,7 @@ impl Vm {
         // Copies, moves and suspensions pause a VM too. Reporting that would take it out of its services.
         let lasts = match self.inactive {
             Some(Inactive::Paused) => true,
-            Some(Inactive::Suspended) if self.volatile.paused => true,
+            _ if self.volatile.paused => true,
             _ => {
                 !vmm.copying
                     && (status.storage_problem.is_some() || self.interrupted || self.failing.is_some())
