@@ -54,12 +54,13 @@ impl Roles {
         NodeView {
             name: node.name.clone(),
             id: node.id,
-            role: if self.leader == Some(node.id) {
-                NodeRole::Leader
-            } else if self.voters.contains(&node.id) {
-                NodeRole::Voter
-            } else {
+            // A node may hear of a leader's removal before it hears of the next leader.
+            role: if !self.voters.contains(&node.id) {
                 NodeRole::Learner
+            } else if self.leader == Some(node.id) {
+                NodeRole::Leader
+            } else {
+                NodeRole::Voter
             },
             address: node.address,
             behind_nat: node.is_behind_nat(),
