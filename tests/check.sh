@@ -24,8 +24,8 @@ sh tests/manual.sh check
 sh tests/prerequisites.sh console
 npm --prefix cluster/ui ci --loglevel=error --no-audit --no-fund
 npm --prefix cluster/ui run --silent check
-cluster/ui/node_modules/.bin/tsc --project tests/e2b/js
-(cd tests/e2b/js && ../../../cluster/ui/node_modules/.bin/biome ci)
+npm --prefix cluster/ui exec --no -- tsc --project tests/e2b/js
+(cd tests/e2b/js && npm --prefix ../../../cluster/ui exec --no -- biome ci)
 npm --prefix cluster/ui run --silent check-dist || { echo "cluster/ui/dist is out of date: npm run build" >&2; exit 1; }
 $cargo clippy --workspace --all-targets -- -D warnings
 RUSTDOCFLAGS=-Dwarnings $cargo doc --workspace --no-deps

@@ -16,6 +16,7 @@ PATH=$tools/runtime/bin:$PATH
 install() {
     [ "$1" != newest ] && [ "$(cat "$tools/$1/installed" 2>/dev/null)" = "$*" ] && return
     rm -rf "${tools:?}/$1"
+    mkdir "$tools/$1"
     # shellcheck disable=SC2086 # lists of words
     python -m pip install -q --root-user-action ignore --target "$tools/$1/python" $2
     # shellcheck disable=SC2086

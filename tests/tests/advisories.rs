@@ -9,7 +9,8 @@ use std::process::Command;
 fn check_passes(code: u8) -> bool {
     let folder = tempfile::tempdir().unwrap();
     let script = format!("#!/bin/sh\n[ \"$*\" != 'deny check advisories' ] || exit {code}\n");
-    for name in ["cargo", "cargo-deny", "flake8", "lychee", "mdbook", "mypy", "node", "npm", "shellcheck"] {
+    let programs = "cargo cargo-deny flake8 lychee mdbook micromamba mypy node npm python shellcheck";
+    for name in programs.split(' ') {
         let program = folder.path().join(name);
         std::fs::write(&program, &script).unwrap();
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();

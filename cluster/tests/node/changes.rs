@@ -192,6 +192,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("POST P/addresses", json!({"vm": "web"}), "P/addresses"),
         ("DELETE P/addresses/203.0.113.9", none(), "P/addresses"),
         ("DELETE /v1/address-pools/lan", none(), "/v1/address-pools/lan"),
+        ("POST P/vms/web:renew", json!({"ttl_ms": 3_600_000}), web),
         ("POST P/vms/web:restart", none(), web),
         ("POST P/vms/web:stop", none(), web),
         ("POST P/vms/web:start", none(), web),

@@ -16,7 +16,7 @@ pub async fn open(context: &Context, vm: &str, user: Option<&str>) -> Result<Gue
 pub fn explain(vm: &str, error: &Error) -> CliError {
     let look = || format!("blixard file ls {vm}:FOLDER");
     let (code, suggestion) = match (error, error.kind()) {
-        (Error::OlderInit, _) => (code::ERROR, newer_kernel(vm)),
+        (Error::OlderInit, _) => (code::ERROR, exec::newer_kernel(vm)),
         (Error::NotStarted(_), _) => (code::ERROR, "--user root, and an absolute path".into()),
         (_, Some(FailureKind::NotFound)) => (code::NOT_FOUND, look()),
         (_, Some(FailureKind::Exists)) => (code::CONFLICT, look()),
@@ -29,12 +29,4 @@ pub fn explain(vm: &str, error: &Error) -> CliError {
         _ => (code::ERROR, format!("blixard logs {vm}; blixard inspect {vm}")),
     };
     CliError::Vm { message: format!("in VM {vm:?}: {}", chain(error)), suggestion, code }
-}
-
-/// How a VM gets the current init.
-pub fn newer_kernel(vm: &str) -> String {
-    format!(
-        "sudo blixard kernel import; new VMs use that kernel, and others after: blixard update --kernel \
-        default --now {vm}"
-    )
 }

@@ -122,7 +122,7 @@ fn too_old(vm: VmRef<'_>, purpose: &str) -> CliError {
             "the guest of VM {:?} cannot {purpose}: its kernel was imported by an older version of Blixard",
             vm.name
         ),
-        suggestion: super::guest::newer_kernel(vm.name),
+        suggestion: super::exec::newer_kernel(vm.name),
         code: code::ERROR,
     }
 }
