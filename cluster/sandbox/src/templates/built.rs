@@ -76,7 +76,7 @@ impl Built {
         format!("template-{hash:.24}")
     }
 
-    /// That VM, if it exists and nobody has started it.
+    /// The suspended VM of this template, if it exists and has never been started.
     pub async fn snapshot(&self, caller: &Caller) -> Result<Option<VmView>, Error> {
         if !self.has_commands() {
             return Ok(None);

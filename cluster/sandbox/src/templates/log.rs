@@ -35,7 +35,7 @@ impl<'a> Filter<'a> {
         self.origins.get(self.begun.min(self.origins.len()).checked_sub(1)?)
     }
 
-    /// Copies all of `output` to `log`. A build must not wait for a log that nobody takes.
+    /// Copies all of `output` to `log`. An unread log must not block the build.
     pub async fn copy(&mut self, output: DuplexStream, mut log: DuplexStream) {
         let (mut output, mut line, mut hides_rest) = (BufReader::new(output), Vec::<u8>::new(), false);
         while (&mut output).take(LINE_MAX).read_until(b'\n', &mut line).await.is_ok_and(|length| length > 0) {

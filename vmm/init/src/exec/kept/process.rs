@@ -208,7 +208,7 @@ impl Process {
             Position::Offset(offset) => (offset, None),
             Position::Resume(before) => (before.offset, Some(before.reader)),
             Position::Unread => {
-                // This client continues for one that has lost its state, so nobody would come for that place.
+                // This client replaces a disconnected reader that has lost its state and will not return.
                 let broken = state.readers.iter().filter(|reader| matches!(reader.link, Link::Broken(_)));
                 (state.received, broken.max_by_key(|reader| reader.received).map(|reader| reader.number))
             }

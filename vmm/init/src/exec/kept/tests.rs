@@ -262,7 +262,7 @@ fn a_tag_names_one_running_process_and_what_it_lacks_is_refused() {
 }
 
 #[test]
-fn short_commands_do_not_displace_a_result_that_nobody_has_seen() {
+fn short_commands_do_not_displace_an_unread_result() {
     let guest = Guest::new();
     let background = guest.detach(sh("exit 7"));
     guest.wait_until(|view| view.exit.is_some());
