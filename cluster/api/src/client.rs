@@ -14,6 +14,7 @@ mod backup_restore;
 mod cluster;
 mod early_answer;
 mod error;
+pub mod exec;
 mod expiry;
 mod host;
 mod image;
@@ -375,6 +376,11 @@ pub fn random() -> Result<u128, ClientError> {
         .and_then(|mut file| file.read_exact(&mut bytes))
         .map_err(ClientError::Random)?;
     Ok(u128::from_ne_bytes(bytes))
+}
+
+/// The client's clock in milliseconds of Unix time, as new ids have it.
+pub fn now_ms() -> u64 {
+    u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Refuses an image or a kernel that no node would accept.

@@ -1,6 +1,7 @@
 //! The volumes that keep layers between builds. Only one VM can write to a volume, so builds that run at the
 //! same time use one each.
 
+use blixard_api::client::{now_ms, random};
 use blixard_api::volume::{CreateVolume, NamedVolume};
 use blixard_api::{Client, VolumeId};
 use blixard_workflow::error::{Error, unless};
@@ -16,9 +17,9 @@ pub(crate) async fn provide(client: &Client, project: &str, number: u32) -> Resu
     let name = format!("build-cache-{number}");
     let mut found = unless(404, client.named_volume(project, &name).await)?;
     if found.is_none() {
-        let (now, random) = crate::id_parts()?;
+        let id = VolumeId::from_parts(now_ms(), random()?);
         let labels = [(LABEL.0.to_owned(), LABEL.1.to_owned())].into();
-        let wanted = CreateVolume { labels, ..CreateVolume::new(VolumeId::from_parts(now, random), &name) };
+        let wanted = CreateVolume { labels, ..CreateVolume::new(id, &name) };
         found = match client.create_volume(project, &wanted).await {
             // With 409, another build has just created it.
             Err(error) if matches!(error.status(), Some(409 | 507)) => None,

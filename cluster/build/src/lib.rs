@@ -28,9 +28,3 @@ pub use steps::CONTEXT;
 fn failed(message: impl Into<String>, suggestion: impl Into<String>) -> Error {
     Error::State { message: message.into(), suggestion: suggestion.into(), kind: Kind::Other }
 }
-
-/// The time and the random bits of a new id.
-fn id_parts() -> Result<(u64, u128), Error> {
-    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
-    Ok((u64::try_from(now.as_millis()).unwrap_or(u64::MAX), blixard_api::client::random()?))
-}

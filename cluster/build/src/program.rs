@@ -4,9 +4,10 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use blixard_api::client::exec::{self, INPUT_BYTES, Received};
 use blixard_util::errors::chain;
 use blixard_vmm_api::guest::Command;
-use blixard_vmm_api::guest::frame::{self, ExecRequest, Frame};
+use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
 use blixard_workflow::error::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -17,8 +18,6 @@ pub type Input<'a> = &'a mut (dyn AsyncRead + Unpin + Send);
 /// Takes the progress of a build: Buildah's output, and lines about the other steps.
 pub type Log<'a> = &'a mut (dyn AsyncWrite + Unpin + Send);
 
-/// Bytes of standard input in one frame.
-const INPUT_BYTES: usize = 64 << 10;
 /// Bytes from the end of standard error that explain a failure.
 const TAIL_BYTES: usize = 4 << 10;
 
@@ -93,7 +92,7 @@ impl Builder {
 
 /// Returns only if the input fails. If the guest takes no more, its exit code says why.
 async fn send(write: &mut (impl AsyncWrite + Unpin), start: &Frame, input: Option<Input<'_>>) -> io::Error {
-    let mut is_open = match put(write, start).await {
+    let mut is_open = match exec::send(write, start).await {
         Err(error) => return error,
         Ok(()) => true,
     };
@@ -101,7 +100,7 @@ async fn send(write: &mut (impl AsyncWrite + Unpin), start: &Frame, input: Optio
         while is_open {
             let mut bytes = Vec::with_capacity(INPUT_BYTES);
             match input.read_buf(&mut bytes).await {
-                Ok(length) => is_open = put(write, &Frame::Stdin(bytes)).await.is_ok() && length > 0,
+                Ok(length) => is_open = exec::send(write, &Frame::Stdin(bytes)).await.is_ok() && length > 0,
                 Err(error) => return error,
             }
         }
@@ -109,35 +108,22 @@ async fn send(write: &mut (impl AsyncWrite + Unpin), start: &Frame, input: Optio
     std::future::pending().await
 }
 
-async fn put(write: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
-    let bytes = frame.encode(|request| serde_json::to_vec(request).ok());
-    write.write_all(&bytes.ok_or_else(|| io::Error::other("the arguments are too long"))?).await?;
-    write.flush().await
-}
-
 async fn receive(mut read: impl AsyncRead + Unpin, output: Log<'_>, joined: bool) -> io::Result<Ended> {
-    let lost = |_| io::Error::other("the connection to the builder has ended");
     let mut tail = vec![];
     loop {
-        let mut header = [0; frame::HEADER];
-        read.read_exact(&mut header).await.map_err(lost)?;
-        let (kind, length) = frame::decode_header(header).map_err(io::Error::other)?;
-        let mut payload = vec![0; length];
-        read.read_exact(&mut payload).await.map_err(lost)?;
-        match Frame::decode(kind, payload, |_| None).map_err(io::Error::other)? {
-            Frame::Stdout(bytes) => output.write_all(&bytes).await?,
-            Frame::Stderr(bytes) => {
+        match exec::receive(&mut read).await.map_err(io::Error::other)? {
+            Received::Stdout(bytes) => output.write_all(&bytes).await?,
+            Received::Stderr(bytes) => {
                 if joined {
                     output.write_all(&bytes).await?;
                 }
                 tail.extend(bytes);
                 tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
             }
-            Frame::Exit(exit) => {
+            Received::Exit(exit) => {
                 return Ok(Ended { code: exit.shell_code(), errors: String::from_utf8_lossy(&tail).into() });
             }
-            Frame::Refused(reason) => return Err(io::Error::other(reason)),
-            _ => return Err(io::Error::other("the builder sent an invalid frame")),
+            Received::Refused(reason) => return Err(io::Error::other(reason)),
         }
     }
 }

@@ -8,7 +8,7 @@ use blixard_api::image::Credentials;
 use serde_json::{Map, json};
 
 /// The options of a build.
-#[derive(Default, Clone)]
+#[derive(Default, Clone, PartialEq, Eq)]
 pub struct Recipe {
     /// The names that the image gets in the project. Without any, it is called `build:ID`.
     pub names: Vec<String>,
@@ -30,6 +30,13 @@ pub struct Recipe {
     pub secrets: BTreeMap<String, Vec<u8>>,
     /// Credentials by the host name of their registry.
     pub credentials: BTreeMap<String, Credentials>,
+}
+
+/// It leaves out all values that may be secret.
+impl std::fmt::Debug for Recipe {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Recipe").field("names", &self.names).finish_non_exhaustive()
+    }
 }
 
 impl Recipe {

@@ -1,6 +1,8 @@
 //! Parsers for option values (sizes, times, environment, labels, devices), and the display of sizes and ages.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
+
+pub use blixard_api::client::now_ms;
 
 pub use blixard_workflow::wait::show_short;
 
@@ -174,12 +176,6 @@ pub fn parse_accelerator(text: &str) -> Result<(String, u32), String> {
     let (kind, count) = text.split_once('=').ok_or_else(form)?;
     let count = count.parse().ok().filter(|count| *count > 0).ok_or_else(form)?;
     if kind.is_empty() { Err(form()) } else { Ok((kind.to_owned(), count)) }
-}
-
-/// The current Unix time in milliseconds.
-pub fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Bytes for people.

@@ -10,6 +10,7 @@ mod streams;
 mod tests;
 mod wire;
 
+use blixard_api::client::exec::ReceiveError;
 pub use blixard_copy::operation::{
     Attributes, Change, ChangeKind, Entry, Failure, FailureKind, Kind, Link, Watch,
 };
@@ -40,6 +41,15 @@ pub enum Error {
     /// The guest violates the protocol.
     #[error("the guest sent an invalid answer")]
     Invalid,
+}
+
+impl From<ReceiveError> for Error {
+    fn from(error: ReceiveError) -> Self {
+        match error {
+            ReceiveError::Lost(error) => Self::Lost(error),
+            ReceiveError::Invalid(_) => Self::Invalid,
+        }
+    }
 }
 
 impl Error {

@@ -5,12 +5,13 @@ use std::io;
 use std::pin::Pin;
 use std::task::Poll;
 
+use blixard_api::client::exec::{self, Received};
 use blixard_copy::operation::{self, Answer, Failure, Record};
 use blixard_copy::program::UNKNOWN;
 use blixard_vmm_api::guest::WorkloadExit;
-use blixard_vmm_api::guest::frame::{self, Frame};
+use blixard_vmm_api::guest::frame::Frame;
 use bytes::Bytes;
-use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, BufReader};
 
 use crate::Error;
 
@@ -23,9 +24,7 @@ pub struct Input(pub Box<dyn AsyncWrite + Send + Unpin>);
 impl Input {
     /// Sends a frame.
     pub async fn send(&mut self, frame: Frame) -> io::Result<()> {
-        let bytes = frame.encode(|request| serde_json::to_vec(request).ok());
-        self.0.write_all(&bytes.ok_or(io::ErrorKind::InvalidInput)?).await?;
-        self.0.flush().await
+        exec::send(&mut self.0, &frame).await
     }
 }
 
@@ -126,32 +125,21 @@ impl Output {
     /// Returns at least one byte of standard output.
     async fn up_to(&mut self, most: usize) -> Result<Bytes, Error> {
         while self.rest.is_empty() {
-            match self.frame().await? {
-                Frame::Stdout(bytes) => self.rest = bytes.into(),
-                Frame::Stderr(bytes) => {
+            match exec::receive(&mut self.stream).await? {
+                Received::Stdout(bytes) => self.rest = bytes.into(),
+                Received::Stderr(bytes) => {
                     let room = MESSAGE_MAX.saturating_sub(self.message.len());
                     self.message.extend(bytes.iter().take(room));
                 }
-                Frame::Exit(exit) if exit.shell_code() == UNKNOWN => return Err(Error::OlderInit),
-                Frame::Exit(WorkloadExit::NotStarted(_)) => {
+                Received::Exit(exit) if exit.shell_code() == UNKNOWN => return Err(Error::OlderInit),
+                Received::Exit(WorkloadExit::NotStarted(_)) => {
                     return Err(Error::NotStarted(printable(&String::from_utf8_lossy(&self.message))));
                 }
-                Frame::Exit(exit) => return Err(Error::Ended(exit.shell_code())),
-                Frame::Refused(reason) => return Err(Error::Refused(printable(&reason))),
-                _ => return Err(Error::Invalid),
+                Received::Exit(exit) => return Err(Error::Ended(exit.shell_code())),
+                Received::Refused(reason) => return Err(Error::Refused(printable(&reason))),
             }
         }
         Ok(self.rest.split_to(most.min(self.rest.len())))
-    }
-
-    async fn frame(&mut self) -> Result<Frame, Error> {
-        let mut header = [0; frame::HEADER];
-        self.stream.read_exact(&mut header).await.map_err(Error::Lost)?;
-        let (kind, length) = frame::decode_header(header).map_err(|_| Error::Invalid)?;
-        let mut payload = vec![0; length];
-        self.stream.read_exact(&mut payload).await.map_err(Error::Lost)?;
-        // The guest never sends a request, so there is no decoder for one.
-        Frame::decode(kind, payload, |_| None).map_err(|_| Error::Invalid)
     }
 }
 

@@ -1,7 +1,6 @@
 //! Asks the cluster what exists of an application.
 
 use std::collections::{BTreeSet, HashMap};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use blixard_api::Client;
 use blixard_api::application::{APP_LABEL, Application};
@@ -75,8 +74,12 @@ pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Pr
 /// The node does not answer, or an external volume or network is missing.
 pub async fn facts(client: &Client, project: &str, order: &Order, plan: &Plan<'_>) -> Result<Facts, Error> {
     check_external(client, project, &order.application, plan).await?;
-    let mut facts =
-        Facts { project: project.to_owned(), now_ms: now_ms(), seed: client::random()?, ..Facts::default() };
+    let mut facts = Facts {
+        project: project.to_owned(),
+        now_ms: client::now_ms(),
+        seed: client::random()?,
+        ..Facts::default()
+    };
     if !plan.leaving().is_empty() || !plan.balancers.is_empty() {
         facts.level = client.version().await?.feature_level;
     }
@@ -199,9 +202,4 @@ pub(crate) async fn jobs(client: &Client, project: &str, order: &Order) -> Resul
         Err(error) if error.status() == Some(404) && !are_needed => Ok(vec![]),
         other => Ok(other?.items),
     }
-}
-
-pub(crate) fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }

@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
+use blixard_vmm_api::guest::REST;
 use blixard_vmm_api::guest::{Command, RESCUE_WORD, WorkloadExit};
 use blixard_vmm_api::process_1::needs_process_1;
 use blixard_vmm_api::streams::StreamMode;
@@ -26,9 +27,6 @@ const STOP_LIMIT: Duration = Duration::from_secs(10);
 const WRITE_OUT: Duration = Duration::from_secs(1);
 /// The signal that shuts systemd down (systemd(1)): SIGRTMIN+3. SIGTERM only makes it start again.
 const SYSTEMD_STOP: i32 = 37;
-
-/// Arguments with which init's own program only waits. The sandbox gateway uses them too.
-const PLACEHOLDER: [&str; 2] = ["/proc/1/exe", "rest"];
 
 /// Events after the start.
 #[derive(Debug, Clone, Copy)]
@@ -62,12 +60,12 @@ pub fn shell() -> Result<Command, NotStarted> {
 /// stopped. `None` if the VM was not started for that.
 pub fn placeholder() -> Option<Command> {
     crate::cmdline::has(RESCUE_WORD)
-        .then(|| Command { args: PLACEHOLDER.map(str::to_owned).into(), ..Command::default() })
+        .then(|| Command { args: REST.map(str::to_owned).into(), ..Command::default() })
 }
 
 /// Whether this program was started as a [`placeholder`].
 pub fn is_placeholder(args: impl Iterator<Item = String>) -> bool {
-    args.eq(PLACEHOLDER)
+    args.eq(REST)
 }
 
 /// Whether a workload is the init of a distribution, and not that of s6-overlay.

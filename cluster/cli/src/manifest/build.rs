@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use blixard_api::platform::amd64_level;
+use blixard_build::Recipe;
 
 use super::fields::{items, map, pairs, text, texts, truth};
 use super::model::paths::{absolute, is_remote};
@@ -24,14 +25,8 @@ pub enum Secret {
 pub struct Section {
     pub context: PathBuf,
     pub dockerfile: Place,
-    /// Further names of the image.
-    pub tags: Vec<String>,
-    pub args: BTreeMap<String, String>,
-    pub labels: BTreeMap<String, String>,
-    pub target: Option<String>,
-    pub no_cache: bool,
-    pub pull: bool,
-    pub offline: bool,
+    /// It still lacks the image's first name and the secrets.
+    pub recipe: Recipe,
     pub secrets: BTreeMap<String, Secret>,
 }
 
@@ -53,13 +48,7 @@ fn read(model: &Model, build: &Node) -> Result<Section, Problem> {
     let mut section = Section {
         context: absolute(&model.inputs.folder, context).into(),
         dockerfile: Place::Usual,
-        tags: vec![],
-        args: BTreeMap::new(),
-        labels: BTreeMap::new(),
-        target: None,
-        no_cache: false,
-        pull: false,
-        offline: false,
+        recipe: Recipe::default(),
         secrets: BTreeMap::new(),
     };
     let fields = if build.as_text().is_some() { &[] } else { map(build, "build")? };
@@ -68,22 +57,25 @@ fn read(model: &Model, build: &Node) -> Result<Section, Problem> {
             "context" => {}
             "dockerfile" => section.dockerfile = Place::File(section.context.join(text(node, key)?)),
             "dockerfile_inline" => section.dockerfile = Place::Inline(text(node, key)?.to_owned()),
-            "tags" => section.tags = texts(node, key)?,
+            "tags" => section.recipe.names = texts(node, key)?,
             "args" => {
                 for (name, value) in pairs(node, key)? {
                     let value = value.or_else(|| model.inputs.variables.get(&name).cloned());
-                    section.args.extend(value.map(|value| (name, value)));
+                    section.recipe.args.extend(value.map(|value| (name, value)));
                 }
             }
             "labels" => {
                 let labels = pairs(node, key)?.into_iter();
-                section.labels = labels.map(|(name, value)| (name, value.unwrap_or_default())).collect();
+                section.recipe.labels =
+                    labels.map(|(name, value)| (name, value.unwrap_or_default())).collect();
             }
-            "target" => section.target = Some(text(node, key)?.to_owned()).filter(|stage| !stage.is_empty()),
-            "no_cache" => section.no_cache = truth(node, key)?,
-            "pull" => section.pull = truth(node, key)?,
+            "target" => {
+                section.recipe.target = Some(text(node, key)?.to_owned()).filter(|stage| !stage.is_empty())
+            }
+            "no_cache" => section.recipe.no_cache = truth(node, key)?,
+            "pull" => section.recipe.pull = truth(node, key)?,
             "network" => match text(node, key)? {
-                "none" => section.offline = true,
+                "none" => section.recipe.offline = true,
                 "default" | "host" => {}
                 other => return Err(refused(node, &format!("network {other:?}"))),
             },

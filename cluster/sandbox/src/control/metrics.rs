@@ -50,7 +50,7 @@ async fn counters(caller: &Caller, vm: &VmView) -> Result<Option<VmStats>, Error
 fn present(before: &VmStats, now: &VmStats) -> UsageSample {
     let used_us = now.cpu_us.zip(before.cpu_us).and_then(|(now, before)| now.checked_sub(before));
     UsageSample {
-        at_ms: options::now_ms(),
+        at_ms: blixard_api::client::now_ms(),
         cpu_milli: used_us
             .and_then(|us| us.saturating_mul(1000).checked_div(now.at_us.saturating_sub(before.at_us))),
         memory_used_bytes: now.memory_used_bytes,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::http::{HeaderMap, Uri};
 use blixard_api::VmId;
+use blixard_api::client::{now_ms, random};
 use blixard_api::expiry::TTL_MS;
 use blixard_api::vm::VmView;
 use ring::digest::{SHA256, digest};
@@ -59,12 +60,8 @@ pub fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Error> {
     parsed.map(|query| query.0).map_err(|error| Error::invalid(error.body_text()))
 }
 
-pub fn now_ms() -> u64 {
-    u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
-}
-
 pub fn new_id() -> Result<VmId, Error> {
-    Ok(VmId::from_parts(now_ms(), blixard_api::client::random()?))
+    Ok(VmId::from_parts(now_ms(), random()?))
 }
 
 /// The id that all repetitions of a request with an `Idempotency-Key` give their VM.

@@ -1,12 +1,12 @@
 //! Finds sandboxes, and describes them as the SDKs expect.
 
+use blixard_api::client::now_ms;
 use blixard_api::vm::VmView;
 use blixard_workflow::error::unless;
 use blixard_workflow::wait::VmRef;
 use chrono::{DateTime, SecondsFormat};
 use serde_json::{Value, json};
 
-use super::options::now_ms;
 use crate::caller::Caller;
 use crate::error::Error;
 use crate::record::{self, Record, State};

@@ -132,7 +132,7 @@ impl Runner<'_> {
         let Some(name) = service.vms.first() else { return Ok(None) };
         let template =
             Template { wanted: &self.order.application, service, stores_grace: self.runs_rollouts };
-        let id = VmId::from_parts(survey::now_ms(), client::random()?);
+        let id = VmId::from_parts(client::now_ms(), client::random()?);
         let request = template.request(id, name, &Images::default());
         Ok(self.client.explain_vm(self.project, &request).await.ok().and_then(|placed| placed.node))
     }

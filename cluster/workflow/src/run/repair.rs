@@ -48,7 +48,7 @@ impl Runner<'_> {
     ) -> Result<(), Error> {
         let template = self.template(name)?;
         let mut request =
-            template.request(VmId::from_parts(survey::now_ms(), client::random()?), name, images);
+            template.request(VmId::from_parts(client::now_ms(), client::random()?), name, images);
         request.attachments.keep_scopes(&model.attachments.ports);
         let spec = &mut request.spec;
         // The name may refer to an image that no rollout has checked, or that has failed.

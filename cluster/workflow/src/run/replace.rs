@@ -135,7 +135,7 @@ impl Runner<'_> {
         spec.storage = spec.storage.or_else(|| self.runs_rollouts.then(|| LOCAL.into()));
         spec.placement.constraints.extend(node.map(on_node));
         attachments.address = attachments.address.or(old.address);
-        let id = VmId::from_parts(survey::now_ms(), client::random()?);
+        let id = VmId::from_parts(client::now_ms(), client::random()?);
         let request = CreateVm { id, name: Some(old.name.clone()), spec, attachments, chose_node_loss: true };
         Ok(self.client.create_stopped_vm(self.project, &request).await?)
     }

@@ -12,7 +12,6 @@ use blixard_api::{JobId, client};
 use super::{Runner, entry};
 use crate::error::{Error, unless};
 use crate::plan::jobs;
-use crate::survey::now_ms;
 use crate::wait::DONE_TIME;
 
 impl Runner<'_> {
@@ -78,7 +77,7 @@ impl Runner<'_> {
         spec.labels.extend(jobs::labels(job, &self.order.application.name));
         spec.placement.constraints.extend(self.beside_others(job, &[]).await?);
         Ok(CreateJob {
-            id: JobId::from_parts(now_ms(), client::random()?),
+            id: JobId::from_parts(client::now_ms(), client::random()?),
             name: Some(name.to_owned()),
             spec,
             attachments: job.attachments.clone(),

@@ -36,6 +36,8 @@ pub mod stack;
 
 pub use link::{HostTime, LinkRecord, NotALinkRecord};
 
+/// A command with which init's own program only waits, so that the image needs no program.
+pub const REST: [&str; 2] = ["/proc/1/exe", "rest"];
 /// Host port of the guest link.
 pub const LINK_PORT: u32 = 1024;
 /// Ports of the guest below this one are for processes with `CAP_NET_BIND_SERVICE` (Linux

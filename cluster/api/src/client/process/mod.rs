@@ -12,12 +12,11 @@ use blixard_vmm_api::guest::processes::{Failure, Position, ProcessView, Reply, R
 pub use attachment::{Attachment, ProcessEvent};
 use link::Link;
 
+use super::exec::INPUT_BYTES;
 use super::{Client, ClientError, Stream};
 
 /// Most bytes of a list, which the guest controls.
 const LIST_BYTES_MAX: usize = 4 << 20;
-/// Most bytes of input in one frame.
-const INPUT_BYTES: usize = 64 << 10;
 
 /// Why a call for a process failed.
 #[derive(Debug, thiserror::Error)]

@@ -1,13 +1,10 @@
 //! Builds the images of compose services in a VM of the project.
 
-use std::collections::BTreeMap;
-
-use blixard_build::Recipe;
 use blixard_workflow::plan::present::short;
 
 use crate::error::CliError;
 use crate::local::build_files::{self, BuildFiles};
-use crate::manifest::build::Secret;
+use crate::manifest::build::{Secret, Section};
 use crate::manifest::wanted::{Service, Wanted};
 use crate::options::builder::BuilderOptions;
 use crate::remote::builds::{self, Build};
@@ -61,29 +58,21 @@ pub async fn build(
 fn one(wanted: &Wanted, service: &Service, flags: &Flags) -> Result<Build, CliError> {
     let missing = || Err(format!("{} has no section `build`", service.name));
     let section = wanted.recipe.builds.get(&service.name).cloned().unwrap_or_else(missing);
-    let mut section = section.map_err(needs_docker)?;
+    let Section { context, dockerfile, mut recipe, secrets } = section.map_err(needs_docker)?;
     for text in &flags.args {
         let (name, value) = parse_optional_env(text).map_err(|why| CliError::Usage {
             message: format!("--build-arg: {why}"),
             suggestion: "--build-arg NAME=VALUE".into(),
         })?;
-        section.args.extend(value.map(|value| (name, value)));
+        recipe.args.extend(value.map(|value| (name, value)));
     }
     let content = |(id, secret)| match secret {
         Secret::File(path) => build_files::secret(&path).map(|content| (id, content)),
         Secret::Value(text) => Ok((id, String::into_bytes(text))),
     };
-    let recipe = Recipe {
-        names: [short(&service.spec.image)].into_iter().chain(section.tags).collect(),
-        args: section.args,
-        labels: section.labels,
-        target: section.target,
-        no_cache: section.no_cache || flags.no_cache,
-        pull: section.pull || flags.pull,
-        offline: section.offline,
-        hosts: vec![],
-        secrets: section.secrets.into_iter().map(content).collect::<Result<_, _>>()?,
-        credentials: BTreeMap::new(),
-    };
-    Build::new(BuildFiles::find(&section.context, &section.dockerfile)?, recipe)
+    recipe.names.insert(0, short(&service.spec.image));
+    recipe.no_cache |= flags.no_cache;
+    recipe.pull |= flags.pull;
+    recipe.secrets = secrets.into_iter().map(content).collect::<Result<_, _>>()?;
+    Build::new(BuildFiles::find(&context, &dockerfile)?, recipe)
 }

@@ -3,24 +3,19 @@
 
 use std::io;
 
+use blixard_api::client::exec::{self, INPUT_BYTES, ReceiveError, Received};
 use blixard_vmm_api::guest::WorkloadExit;
-use blixard_vmm_api::guest::frame::{self, Frame, NotAFrame};
+use blixard_vmm_api::guest::frame::Frame;
 use blixard_vmm_api::output::OutputStream;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 
-/// Bytes of standard input that are read at once.
-const INPUT_BYTES: usize = 64 << 10;
-
 /// An exec stream that did not end with an exit.
 #[derive(Debug, thiserror::Error)]
 pub enum PumpError {
-    /// The connection ended without saying how the command ended.
-    #[error("the connection to the VM ended before the command did")]
-    Lost(#[source] io::Error),
-    /// The VM sent something that is not a frame.
-    #[error("the VM sent an invalid frame")]
-    Frame(#[from] NotAFrame),
+    /// The stream broke, or the VM violated the protocol.
+    #[error(transparent)]
+    Stream(#[from] ReceiveError),
     /// The request is too long for a frame.
     #[error("the command and its environment are too long")]
     TooLong,
@@ -40,7 +35,7 @@ pub async fn converse(
     mut events: mpsc::Receiver<Frame>,
     show: impl AsyncFnMut(OutputStream, &[u8]) -> Result<(), PumpError>,
 ) -> Result<WorkloadExit, PumpError> {
-    let start = encode(first)?;
+    let start = exec::encode(first).ok_or(PumpError::TooLong)?;
     let (read, mut write) = tokio::io::split(stream);
     let sending = async {
         write.write_all(&start).await?;
@@ -82,11 +77,7 @@ async fn send_input(
             None => std::future::pending().await,
         };
         match frame {
-            Some(frame) => {
-                let bytes = encode(&frame).map_err(io::Error::other)?;
-                write.write_all(&bytes).await?;
-                write.flush().await?;
-            }
+            Some(frame) => exec::send(write, &frame).await?,
             None => more_events = false,
         }
     }
@@ -97,29 +88,11 @@ async fn receive(
     mut show: impl AsyncFnMut(OutputStream, &[u8]) -> Result<(), PumpError>,
 ) -> Result<WorkloadExit, PumpError> {
     loop {
-        let mut header = [0; frame::HEADER];
-        read.read_exact(&mut header).await.map_err(PumpError::Lost)?;
-        let (kind, length) = frame::decode_header(header)?;
-        let mut payload = vec![0; length];
-        read.read_exact(&mut payload).await.map_err(PumpError::Lost)?;
-        // The guest never sends a request, so there is no decoder for one.
-        match Frame::decode(kind, payload, |_| None)? {
-            Frame::Stdout(bytes) => show(OutputStream::Stdout, &bytes).await?,
-            Frame::Stderr(bytes) => show(OutputStream::Stderr, &bytes).await?,
-            Frame::Exit(exit) => return Ok(exit),
-            Frame::Refused(reason) => return Err(PumpError::Refused(reason)),
-            Frame::Start(_)
-            | Frame::Attach { .. }
-            | Frame::ResolvConf(_)
-            | Frame::Begin(_)
-            | Frame::Flush
-            | Frame::Secret(_)
-            | Frame::Process(_)
-            | Frame::Stdin(_)
-            | Frame::Resize(..)
-            | Frame::Signal(_) => {
-                return Err(NotAFrame { kind, length: u32::try_from(length).unwrap_or(u32::MAX) }.into());
-            }
+        match exec::receive(&mut read).await? {
+            Received::Stdout(bytes) => show(OutputStream::Stdout, &bytes).await?,
+            Received::Stderr(bytes) => show(OutputStream::Stderr, &bytes).await?,
+            Received::Exit(exit) => return Ok(exit),
+            Received::Refused(reason) => return Err(PumpError::Refused(reason)),
         }
     }
 }
@@ -131,10 +104,6 @@ async fn receive(
 pub async fn show(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<(), PumpError> {
     to.write_all(bytes).await.map_err(PumpError::Output)?;
     to.flush().await.map_err(PumpError::Output)
-}
-
-fn encode(frame: &Frame) -> Result<Vec<u8>, PumpError> {
-    frame.encode(|request| serde_json::to_vec(request).ok()).ok_or(PumpError::TooLong)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The pump connected to a simulated guest by a pipe in memory.
 
 use blixard_vmm_api::guest::Command;
-use blixard_vmm_api::guest::frame::ExecRequest;
+use blixard_vmm_api::guest::frame::{self, ExecRequest};
 use tokio::io::{DuplexStream, duplex};
 
 use super::*;
@@ -112,9 +112,15 @@ async fn refusals_lost_connections_and_invalid_data_are_different_errors() {
     let refused = Frame::Refused("busy".into()).encode(|_| None).unwrap();
     assert_eq!(run(refused).await.to_string(), "the VM refused: busy");
     let half = Frame::Stdout(vec![1; 100]).encode(|_| None).unwrap()[..50].to_vec();
-    assert!(matches!(run(half).await, PumpError::Lost(_)));
-    assert!(matches!(run(vec![16, 0, 0, 0, 255, 255, 255, 255]).await, PumpError::Frame(_)));
-    assert!(matches!(run(vec![99, 0, 0, 0, 0, 0, 0, 0]).await, PumpError::Frame(_)));
+    assert!(matches!(run(half).await, PumpError::Stream(ReceiveError::Lost(_))));
+    assert!(matches!(
+        run(vec![16, 0, 0, 0, 255, 255, 255, 255]).await,
+        PumpError::Stream(ReceiveError::Invalid(_))
+    ));
+    assert!(matches!(run(vec![99, 0, 0, 0, 0, 0, 0, 0]).await, PumpError::Stream(ReceiveError::Invalid(_))));
     let backwards = Frame::Signal(9).encode(|_| None).unwrap();
-    assert!(matches!(run(backwards).await, PumpError::Frame(_)), "only hosts send this frame");
+    assert!(
+        matches!(run(backwards).await, PumpError::Stream(ReceiveError::Invalid(_))),
+        "only hosts send this frame"
+    );
 }
