@@ -9,6 +9,7 @@ pub const ALL: &[Scenario] = &[
     one_host!(the_pinned_sdks_pass_all_cases).with_sdk("pinned").warm().long(),
     one_host!(the_newest_sdks_pass_all_cases).with_sdk("newest").warm().long(),
     one_host!(the_sandbox_suite_of_langchain_passes).with_sdk("langchain").long(),
+    one_host!(the_five_lines_of_the_how_to_run_a_command).with_sdk("pinned").long(),
 ];
 
 fn run(host: Host, script: &str) {
@@ -29,4 +30,8 @@ fn the_newest_sdks_pass_all_cases(host: Host) {
 
 fn the_sandbox_suite_of_langchain_passes(host: Host) {
     run(host, "sh langchain/run.sh");
+}
+
+fn the_five_lines_of_the_how_to_run_a_command(host: Host) {
+    run(host, "sh how-to.sh");
 }
