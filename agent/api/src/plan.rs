@@ -275,6 +275,9 @@ pub struct VmPlan {
     /// Its own outbound rules. Only for agents with `has_keep`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outbound: Option<Vec<Rule>>,
+    /// See [`Outbound::isolated`]. Only for agents with `has_keep`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub isolated: bool,
     /// With [`Run::Running`]: the guest must not run for now, and its start does not end. Only for agents
     /// with `has_moves`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -331,7 +334,7 @@ impl VmPlan {
         let mut plan = self.clone();
         for nic in plan.nic.iter_mut().chain(&mut plan.more_nics) {
             let project = host.outbound.get(&self.project).cloned();
-            nic.spec.outbound = Outbound { project, own: self.outbound.clone() };
+            nic.spec.outbound = Outbound { project, own: self.outbound.clone(), isolated: self.isolated };
         }
         plan
     }

@@ -243,6 +243,7 @@ pub fn vm(number: u128, name: &str) -> VmPlan {
         shares: vec![],
         devices: Default::default(),
         outbound: None,
+        isolated: false,
         inactive: None,
         idle_suspend_ms: None,
     }

@@ -99,6 +99,10 @@ pub struct Attachments {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<String>>))]
     pub outbound: Option<Vec<Rule>>,
+    /// It opens no connections to other VMs and to services, except at published ports, and does not resolve
+    /// their names. Others can still connect to it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub isolated: bool,
     /// Limits for its disk and network traffic.
     #[serde(skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,

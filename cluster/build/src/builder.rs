@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use blixard_api::attachments::{Attachments, Mount};
+use blixard_api::client::{now_ms, random};
 use blixard_api::expiry::{Expiry, ExpiryAction, RenewVm};
 use blixard_api::removal::AutoRemove;
 use blixard_api::vm::{CreateVm, Stdio, VmSpec, VmView};
@@ -101,16 +102,22 @@ pub struct Builder {
 
 impl Builder {
     /// Creates a builder with the first cache that is free, or else without one. Returns before it runs.
+    /// If it is `isolated`, the steps of its builds cannot connect to other VMs.
     ///
     /// # Errors
     /// The node refuses the VM.
-    pub async fn create(client: &Client, project: &str, spec: &VmSpec) -> Result<(Self, VmView), Error> {
+    pub async fn create(
+        client: &Client,
+        project: &str,
+        spec: &VmSpec,
+        isolated: bool,
+    ) -> Result<(Self, VmView), Error> {
         let made = |view: VmView| Ok((Self::of(client, &view), view));
         for number in 1..=cache::COUNT {
             let Some(volume) = cache::provide(client, project, number).await? else { continue };
             // Names are unique, so the name locks the cache.
             let name = format!("blixard-builder-{number}");
-            match client.create_vm(project, &request(spec, Some((name, volume)))?).await {
+            match client.create_vm(project, &request(spec, isolated, Some((name, volume)))?).await {
                 Ok(view) if view.node.is_some() => return made(view),
                 // The node of this cache is away or full.
                 Ok(view) => {
@@ -122,7 +129,7 @@ impl Builder {
                 Err(error) => return Err(error.into()),
             }
         }
-        made(client.create_vm(project, &request(spec, None)?).await?)
+        made(client.create_vm(project, &request(spec, isolated, None)?).await?)
     }
 
     /// The builder that this VM is.
@@ -194,10 +201,10 @@ impl Builder {
 }
 
 /// `cached` has the name of the VM and that of its cache.
-fn request(spec: &VmSpec, cached: Option<(String, String)>) -> Result<CreateVm, Error> {
-    let (now, random) = crate::id_parts()?;
+fn request(spec: &VmSpec, isolated: bool, cached: Option<(String, String)>) -> Result<CreateVm, Error> {
+    let random = random()?;
     // Buildah's overlays cannot lie on the overlay of the VM's root.
-    let mut attachments = Attachments { anonymous: vec!["/work".into()], ..Attachments::default() };
+    let mut attachments = Attachments { anonymous: vec!["/work".into()], isolated, ..Attachments::default() };
     let name = match cached {
         Some((name, volume)) => {
             attachments.mounts.push(Mount { volume, path: CACHE.into(), ..Mount::default() });
@@ -208,6 +215,6 @@ fn request(spec: &VmSpec, cached: Option<(String, String)>) -> Result<CreateVm, 
             format!("blixard-builder-{:08x}", random >> 96)
         }
     };
-    let id = VmId::from_parts(now, random);
+    let id = VmId::from_parts(now_ms(), random);
     Ok(CreateVm { id, name: Some(name), spec: spec.clone(), attachments, chose_node_loss: false })
 }

@@ -96,7 +96,7 @@ pub fn answer(table: &Table, query: &[u8], from: IpAddr, transport: Transport, t
         .collect();
     let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
     if let Some(vm) = reverse(&labels).and_then(|address| table.at(address)) {
-        return reply.pointer(name, kind, vm);
+        return if asker.sees(vm) { reply.pointer(name, kind, vm) } else { reply.nothing(name, false) };
     }
     let addresses = |found: Vec<Found<'_>>| {
         let mut addresses: Vec<IpAddr> = Vec::new();

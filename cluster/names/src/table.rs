@@ -70,6 +70,7 @@ impl From<&VmView> for Vm {
             outbound: Outbound {
                 project: view.project_outbound.clone(),
                 own: view.attachments.outbound.clone(),
+                isolated: view.attachments.isolated,
             },
             has_own_servers: matches!(view.attachments.dns.as_slice(), [first, _, ..] if *first == NAMES_ADDRESS),
             serves: view.phase == Phase::Running && view.desired == Desired::Running && healthy,
@@ -113,6 +114,11 @@ impl Vm {
     /// Whether all its networks are internal.
     pub fn is_cut_off(&self) -> bool {
         self.nics().all(|nic| nic.internal)
+    }
+
+    /// Whether it may learn the names and addresses of `other`.
+    pub fn sees(&self, other: &Self) -> bool {
+        !self.outbound.isolated || other.id == self.id
     }
 
     fn nics(&self) -> impl Iterator<Item = &NicView> {
@@ -269,7 +275,8 @@ impl Table {
         let names = self.names.get(project)?;
         let (name, ids) =
             names.get_key_value(name).or_else(|| names.get_key_value(&docker_names::replica(name)?))?;
-        let vms: Vec<&Vm> = ids.iter().filter_map(|id| self.vms.get(id)).collect();
+        let vms: Vec<&Vm> =
+            ids.iter().filter_map(|id| self.vms.get(id)).filter(|vm| asker.sees(vm)).collect();
         let mut found = nearest(asker, &vms, name)?;
         let best = found.iter().map(|(vm, _)| (vm.is_service, vm.serves)).max()?;
         found.retain(|(vm, _)| (vm.is_service, vm.serves) == best);

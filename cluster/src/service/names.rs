@@ -66,8 +66,9 @@ pub fn without_secrets(view: VmView) -> VmView {
     // A new field must not get here: it may be secret, and a name server of 0.1.0 would refuse it.
     let spec = VmSpec { network: view.spec.network, ..VmSpec::of_image(&view.spec.image) };
     // Links and outbound rules need feature level 18, at which no such server runs.
-    let Attachments { aliases, hostname, dns, links, outbound, .. } = view.attachments;
-    let attachments = Attachments { aliases, hostname, dns, links, outbound, ..Attachments::default() };
+    let Attachments { aliases, hostname, dns, links, outbound, isolated, .. } = view.attachments;
+    let attachments =
+        Attachments { aliases, hostname, dns, links, outbound, isolated, ..Attachments::default() };
     let health = view.health.map(|health| blixard_api::health::Health { output: String::new(), ..health });
     VmView {
         spec,

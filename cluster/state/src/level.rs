@@ -158,6 +158,7 @@ const FIELD_LEVELS: &[(&str, u32)] = &[
     ("attachments.ports.scope", MESH),
     ("attachments.exposed_scope", MESH),
     ("attachments.outbound", MESH),
+    ("attachments.isolated", MESH),
     ("attachments.shares", SHARE_LEVEL),
     ("spec.placement.devices", DEVICE_LEVEL),
     ("attachments.tmpfs", STACK_LEVEL),

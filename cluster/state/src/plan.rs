@@ -432,6 +432,7 @@ pub(crate) fn plan_with_volumes(state: &State, vm: &VmRecord) -> VmPlan {
         has_volume: vm.has_volume,
         growing: state.growing(vm),
         outbound: vm.attachments.outbound.clone(),
+        isolated: vm.attachments.isolated,
         replace_grace_ms: vm.special().and_then(|special| special.grace_ms).or(vm.spec.stop_grace_ms),
         hostname: config.attachments.hostname.clone().unwrap_or_else(|| usual_hostname(&vm.name)),
         hosts: hosts(state, vm),

@@ -38,12 +38,20 @@ fn rules_reach_the_plans_of_running_vms_and_forks_and_useless_ones_are_refused()
     assert_eq!(send(&node, "PUT", OUTBOUND, json!({"rules": []})).status, 200);
     assert!(agent.wait_for_plan(|plan| json!(plan.outbound) == json!({"default": []})).is_some());
     let own = json!(["a.example.com"]);
-    let changed =
-        send(&node, "PATCH", &format!("{VMS}/web"), json!({"attachments": {"outbound": own}})).json();
+    let changed = send(
+        &node,
+        "PATCH",
+        &format!("{VMS}/web"),
+        json!({"attachments": {"outbound": own, "isolated": true}}),
+    )
+    .json();
     assert!(changed["project_outbound"] == json!([]) && changed["next_start"].is_null(), "{changed}");
     assert_eq!(node.post(&format!("{VMS}/web:fork"), &json!({"id": id(2)})).status, 201);
     let plan = agent.wait_for_plan(|plan| plan.vms.len() == 2).unwrap();
-    assert!(plan.vms.iter().all(|vm| json!(vm.outbound) == own && vm.start.0 == 1), "{plan:?}");
+    assert!(
+        plan.vms.iter().all(|vm| json!(vm.outbound) == own && vm.isolated && vm.start.0 == 1),
+        "{plan:?}"
+    );
 }
 
 #[test]

@@ -163,7 +163,7 @@ impl Node {
             tracing::warn!(%error, "cannot take over the IPsec policies of nics with outbound rules");
         }
         for id in taps.into_keys() {
-            let rules = Outbound { project: Some(Vec::new()), own: None };
+            let rules = Outbound { project: Some(Vec::new()), own: None, isolated: true };
             let limits = found.remove(&id).unwrap_or(Limits { rules, learned: BTreeMap::new() });
             changed.push((id.clone(), limits.learned.keys().copied().collect()));
             limited.nics.insert(id, limits);

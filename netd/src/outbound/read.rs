@@ -8,7 +8,7 @@ use blixard_vmm_api::outbound::Rule;
 use serde_json::Value;
 
 use super::limits::Limits;
-use super::rules::LISTS;
+use super::rules::{ISOLATED, LISTS};
 
 /// The nics in the output of `nft -j list table`.
 pub fn nics(listing: &Value) -> BTreeMap<NicId, Limits> {
@@ -26,6 +26,12 @@ pub fn nics(listing: &Value) -> BTreeMap<NicId, Limits> {
             let list = if text(map, "/name") == project { &mut rules.project } else { &mut rules.own };
             *list = Some(chains.get(text(element, "/1/jump/target")).cloned().unwrap_or_default());
         }
+    }
+    for element in
+        objects("set").filter(|set| text(set, "/name") == ISOLATED).flat_map(|set| items(set, "elem"))
+    {
+        let Ok(id) = text(element, "").parse() else { continue };
+        nics.entry(id).or_default().rules.isolated = true;
     }
     for element in objects("set").flat_map(|set| items(set, "elem")) {
         let limits = text(element, "/elem/val/concat/0").parse().ok().and_then(|id: NicId| nics.get_mut(&id));

@@ -18,8 +18,12 @@ use crate::table::Item;
 /// The maps for the rules of the project and of the VM. Names of their sets and chains begin with these.
 pub const LISTS: [&str; 2] = ["project", "own"];
 
+/// The set of the nics that open no connections to other guests.
+pub const ISOLATED: &str = "isolated";
+
 const COMMON: &str = r#"
   set limited { type ifname; }
+  set isolated { type ifname; }
   set fresh4 { type ifname . ipv4_addr; }
   set fresh6 { type ifname . ipv6_addr; }
   chain refuse {
@@ -45,10 +49,19 @@ const COMMON: &str = r#"
     oifname "bx*" accept
     goto check
   }
-  # After this priority, a packet to a published port looks like any other between guests.
+  chain to_neighbour {
+    ct state established ct direction reply accept
+    # The host answers these itself.
+    icmpv6 type nd-neighbor-solicit accept
+    # A nic that has lost its rules counts as isolated for a moment. Its connections should survive that.
+    ct state new goto refuse
+    drop
+  }
+  # After this priority, a packet to a published port or a service looks like any other between guests.
   chain prerouting {
     type filter hook prerouting priority -140; policy accept;
     iifname @limited fib daddr type local goto to_host
+    iifname @isolated fib daddr oifname "bx*" goto to_neighbour
   }
   # The policies of `backstop.rs` block unmarked packets from the addresses of these nics. Such an address is
   # also the sender of the host's neighbour advertisements, and of a VM that has moved to another host.
@@ -103,15 +116,17 @@ pub fn definition(marks: Marks) -> String {
 
 /// What the rules of a nic add. With a secret `hasher`, users cannot choose the chain of another project.
 pub fn of_nic(id: &NicId, outbound: &Outbound, hasher: &RandomState) -> Vec<Item> {
+    let member = |set| Item::element(set, format!("\"{id}\""));
+    let isolation = outbound.isolated.then(|| [member("limited"), member(ISOLATED)]);
     let items = lists(outbound).flat_map(|(list, rules)| {
         let name = format!("{list}_{:016x}", hasher.hash_one(rules));
         [
-            Item::element("limited", format!("\"{id}\"")),
+            member("limited"),
             Item::element(list, format!("\"{id}\" : jump {name}")),
             Item::Chain { name, rules: chain(list, rules) },
         ]
     });
-    items.collect()
+    items.chain(isolation.into_iter().flatten()).collect()
 }
 
 /// What an address from an answer adds.

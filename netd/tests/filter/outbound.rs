@@ -28,7 +28,7 @@ fn host() -> Option<(Node, Outside)> {
 fn limited(vm: u128, project: &str, own: &str) -> NicSpec {
     let rules =
         |text: &str| (text != "all").then(|| text.split_whitespace().map(|it| it.parse().unwrap()).collect());
-    let outbound = Outbound { project: rules(project), own: rules(own) };
+    let outbound = Outbound { project: rules(project), own: rules(own), isolated: false };
     NicSpec {
         id: NicId::new(VmId::from_u128(vm), 0),
         outbound,
@@ -120,6 +120,47 @@ fn a_vm_that_may_reach_nothing_keeps_its_neighbours_names_and_clients() {
     let router = "fd88::1".parse().unwrap();
     let solicitation = support::icmp6(guest.v6, router, 135, &support::solicited(router, guest.mac));
     guest.ask(&ethernet(gateway("default"), guest.mac, IPV6, &solicitation), support::advertised);
+}
+
+#[test]
+fn an_isolated_vm_only_answers_other_vms_also_after_a_restart_and_a_flush() {
+    let Some((node, _outside)) = host() else { return };
+    let open = limited(1, "all", "all");
+    let spec = NicSpec { outbound: Outbound { isolated: true, ..Outbound::default() }, ..open.clone() };
+    let ports = vec![PortSpec { protocol: Protocol::Udp, address: None, host: 8082, nic: 80, count: 1 }];
+    let mut guest = Guest::ensure(&node, &spec);
+    let mut other =
+        Guest::ensure(&node, &NicSpec { ports, ..nic(2, "default", &["10.88.0.12", "fd88::12"]) });
+    let mut check = |node: &Node| {
+        node.ensure_network(&default_network()).unwrap();
+        for (to, back) in [("10.88.0.12", "10.88.0.11:80"), ("[fd88::12]", "[fd88::11]:80")] {
+            assert!(!reaches(&mut guest, &format!("{to}:80")), "{to}");
+            let port = unique();
+            other.send(&frame(&other, port, back, b"request"));
+            guest.receive_until(b"request");
+            guest.send(&frame(&guest, 80, &format!("{to}:{port}"), b"reply"));
+            other.receive_until(b"reply");
+        }
+        assert!(reaches(&mut guest, FOUR) && reaches(&mut guest, SIX));
+        guest.send(&frame(&guest, unique(), "192.0.2.1:8082", b"published"));
+        other.receive_until(b"published");
+        let router = "fd88::1".parse().unwrap();
+        let solicitation = support::icmp6(guest.v6, router, 135, &support::solicited(other.v6, guest.mac));
+        guest.ask(&ethernet(gateway("default"), guest.mac, IPV6, &solicitation), support::advertised);
+    };
+    check(&node);
+    let node = Node::open().unwrap();
+    check(&node);
+    nft("flush ruleset");
+    check(&node);
+
+    nft("flush ruleset");
+    let node = Node::open().unwrap();
+    node.ensure_network(&default_network()).unwrap();
+    assert!(!reaches(&mut guest, "10.88.0.12:80"), "netd does not know the rules yet");
+    node.ensure_nic(&open, false).unwrap();
+    guest.send(&frame(&guest, 1, "10.88.0.12:80", b"neighbour"));
+    other.receive_until(b"neighbour");
 }
 
 #[test]

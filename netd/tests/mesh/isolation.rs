@@ -224,13 +224,40 @@ fn the_tunnels_are_closed_while_the_filter_is_flushed() {
 }
 
 #[test]
+fn an_isolated_vm_reaches_no_vm_or_service_of_any_host_but_published_ports() {
+    let Some(site) = Site::new() else { return };
+    let [a, b, _] = &site.hosts;
+    let guests = [site.guest(a, 88, 11), site.guest(b, 88, 12), site.guest(a, 88, 13)];
+    let [near, far, sender] = guests.each_ref().map(|guest| socket(guest, 81));
+    let spec = nic(13, "shop", &["10.88.0.13", "fd88::13"]);
+    for (number, receiver) in [(11, &near), (12, &far)] {
+        site.put(&Entry::Service(service(&[number], &[])));
+        let targets = [number, 200].map(|last| [format!("10.88.0.{last}:81"), format!("[fd88::{last}]:81")]);
+        a.netd.ensure_nic(&spec).unwrap();
+        for to in targets.as_flattened() {
+            eventually("it arrives without isolation", || arrives(&sender, to, receiver));
+        }
+        let outbound = Outbound { isolated: true, ..Outbound::default() };
+        a.netd.ensure_nic(&NicSpec { outbound, ..spec.clone() }).unwrap();
+        for to in targets.as_flattened() {
+            assert!(!arrives(&sender, to, receiver), "{to}");
+        }
+        for host in ["192.0.2.1:9090", "192.0.2.2:9090"] {
+            guests[2].call(host).exchange();
+        }
+    }
+    guests[1].call("10.88.0.13:80").exchange();
+    guests[1].call("[fd88::13]:80").exchange();
+}
+
+#[test]
 fn a_vm_with_outbound_rules_keeps_its_connections_to_other_hosts_with_any_mask() {
     let Some(site) = Site::new() else { return };
     let [a, b, _] = &site.hosts;
     let (server, client) = (site.guest(a, 88, 11), site.guest(b, 88, 12));
     b.put([remote(port(Protocol::Tcp, 8080))]);
     let mut call = client.call("10.88.0.11:80");
-    let outbound = Outbound { project: None, own: Some(vec![]) };
+    let outbound = Outbound { own: Some(vec![]), ..Outbound::default() };
     a.netd.ensure_nic(&NicSpec { outbound, ..nic(11, "shop", &["10.88.0.11", "fd88::11"]) }).unwrap();
     for options in ["", "--mark-mask 0x3fff0000"] {
         a.start(options);

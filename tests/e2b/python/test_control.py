@@ -100,7 +100,7 @@ def test_network_rules_apply_to_a_running_sandbox(sandbox: Sandbox) -> None:
     sandbox.update_network({"deny_out": ["0.0.0.0/0"], "allow_out": ["10.77.0.1"]})
     until(reaches_host)
     sandbox.update_network({})
-    assert "outbound" not in inspect(sandbox.sandbox_id).get("attachments", {})
+    assert inspect(sandbox.sandbox_id)["attachments"] == {"isolated": True}
     server.shutdown()
 
 

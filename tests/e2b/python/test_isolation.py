@@ -1,4 +1,4 @@
-"""A sandbox that exhausts its own guest harms neither another sandbox nor the gateway."""
+"""A sandbox harms neither another sandbox nor the gateway."""
 
 import re
 import subprocess
@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 from e2b import CommandExitException, Sandbox
+
+from host import blixard, inspect, until
 
 pytestmark = pytest.mark.long
 
@@ -76,3 +78,22 @@ def test_a_full_disk(sandbox: Sandbox, noisy: Sandbox) -> None:
         noisy.commands.run("cat /dev/zero >/full", timeout=900)
     assert_unharmed(sandbox, before)
     assert noisy.commands.run("rm /full && echo again >/again && cat /again").stdout == "again\n"
+
+
+def test_sandboxes_of_every_origin_cannot_connect_to_each_other(sandbox: Sandbox, noisy: Sandbox) -> None:
+    server = sandbox.commands.run("httpd -f -p 8058 -h /etc", background=True, timeout=0)
+    address = inspect(sandbox.sandbox_id)["addresses"][0]
+    fetch = f"wget -qO /dev/null {address}:8058/hostname 2>&1 && echo fetched; true"
+    blixard("run", "-d", "--wait", "ready", "--name", "ordinary", "busybox", "sleep", "10000")
+    until(lambda: "fetched" in blixard("exec", "ordinary", "sh", "-c", fetch))
+    blixard("suspend", "ordinary")
+
+    [fork] = noisy.fork(request_timeout=300)
+    assert isinstance(fork, Sandbox)
+    with fork, Sandbox.create("ordinary", request_timeout=300) as of_vm:
+        for client in [noisy, fork, of_vm]:
+            assert "Connection refused" in client.commands.run(fetch).stdout
+    blixard("update", noisy.sandbox_id, "--isolated=false")
+    until(lambda: "fetched" in noisy.commands.run(fetch).stdout)
+    blixard("rm", "--force", "ordinary")
+    server.kill()

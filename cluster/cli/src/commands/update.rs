@@ -288,6 +288,7 @@ fn patch(
     if !options.settings.network.outbound.is_empty() {
         replaced.outbound.clone_from(&view.attachments.outbound);
     }
+    replaced.isolated = view.attachments.isolated && options.settings.network.isolated.is_some();
     // A name that is given loses all its earlier addresses.
     let earlier = view.attachments.more_hosts.clone().into_iter();
     replaced.more_hosts.extend(earlier.filter(|(name, _)| attachments.hosts.contains_key(name)));

@@ -8,7 +8,7 @@ use super::tree::{Entry, Node, Problem, problem};
 /// The name of the block.
 pub const KEY: &str = "x-blixard";
 /// Its fields.
-pub const FIELDS: [&str; 21] = [
+pub const FIELDS: [&str; 22] = [
     "vcpus",
     "memory",
     "disk",
@@ -17,6 +17,7 @@ pub const FIELDS: [&str; 21] = [
     "disk_iops",
     "net_bps",
     "outbound",
+    "isolated",
     "kernel",
     "cold",
     "idle_suspend",

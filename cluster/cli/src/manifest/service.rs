@@ -205,6 +205,7 @@ impl Reader<'_> {
                 let rules = crate::options::outbound::parse(&texts(node, key)?);
                 attachments.outbound = rules.map_err(|why| problem(node.line, format!("{key}: {why}")))?;
             }
+            "isolated" => attachments.isolated = truth(node, key)?,
             "aliases" => attachments.aliases.extend(texts(node, key)?),
             "hostname" => attachments.hostname = Some(text(node, key)?.to_owned()),
             "dns" => {

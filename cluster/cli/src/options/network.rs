@@ -45,6 +45,9 @@ pub struct NetworkOptions {
     /// The rules of the project apply too. `update` replaces all rules of the VM, also while it runs.
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     pub outbound: Vec<String>,
+    /// Do not let it connect to other VMs and services, except at published ports
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub isolated: Option<bool>,
 }
 
 impl NetworkOptions {
@@ -52,6 +55,7 @@ impl NetworkOptions {
     pub fn add_to(&self, attachments: &mut Attachments) {
         attachments.ports.extend(self.publish.iter().cloned());
         attachments.publish_exposed |= self.publish_all;
+        attachments.isolated |= self.isolated == Some(true);
         let mut nics = self.network.iter().cloned();
         let first = nics.next().unwrap_or_default();
         attachments.address = self.ip.or(first.address);

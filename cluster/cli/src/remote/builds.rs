@@ -73,7 +73,7 @@ pub async fn run(
         });
     }
     pull::unless_known(context, &settings.image).await?;
-    let (builder, _) = Builder::create(&context.client, &context.project, &settings.spec()).await?;
+    let (builder, _) = Builder::create(&context.client, &context.project, &settings.spec(), false).await?;
     let mut log = Shown { screen: Screen::for_errors(false), hidden: quiet.then(Vec::new) };
     let built = builder.kept_alive(async {
         builder.ready(&Progress::start(context.output, "starting the builder")).await?;

@@ -56,3 +56,19 @@ fn only_allowed_names_are_forwarded_and_their_addresses_are_admitted_first() {
     let expected = json!({"vm": vm["id"], "domain": "*.a.test", "addresses": ["192.0.2.1"], "seconds": 300});
     assert_eq!(json!(node.join().unwrap().unwrap().unwrap()), expected);
 }
+
+#[test]
+fn an_isolated_vm_learns_no_names_of_other_vms() {
+    let upstream = Upstream::start(|query, _| Some(with_aliases(query)));
+    let vm = |number: u8, name: &str, address: String| {
+        json!({"id": format!("{number:026}"), "project": "shop", "name": name, "network": "default",
+            "addresses": [address], "outbound": {"isolated": true}})
+    };
+    let vms = json!([vm(1, "web", WEB.to_string()), vm(2, "db", "10.88.0.9".into())]);
+    let program = Program::start(&vms, &[&upstream]);
+    let answer = |name: &str, kind| ask(WEB, program.udp(), &query(name, kind, None)).unwrap();
+    assert_eq!(rcode(&answer("db.shop.internal", Rtype::A)), Rcode::NXDOMAIN);
+    assert_eq!(rcode(&answer("9.0.88.10.in-addr.arpa", Rtype::PTR)), Rcode::NXDOMAIN);
+    assert_eq!(addresses(&answer("web", Rtype::A)), [WEB]);
+    assert_eq!(addresses(&answer("www.a.test", Rtype::A)), ["192.0.2.1", "192.0.2.2"]);
+}

@@ -10,6 +10,7 @@ use blixard_api::placement::OnNodeLoss;
 use blixard_api::sizes::Unstated;
 use blixard_api::vm::{CreateVm, ForkVm, VmSpec, VmView};
 use blixard_api::{ClientError, VmId};
+use blixard_vmm_api::guest::REST;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -23,9 +24,6 @@ use crate::caller::Caller;
 use crate::error::Error;
 use crate::record::{Egress, RESERVED, Record, vm_name};
 use crate::templates::Built;
-
-/// Init's own program, which only waits. So an image needs no particular program.
-const IDLE: [&str; 2] = ["/proc/1/exe", "rest"];
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -177,7 +175,7 @@ async fn from_image(caller: &Caller, mut wanted: Wanted, built: Option<&Built>) 
             memory_mib: memory_mib.is_none().then_some(0),
             disk: settings.disk_mib.is_none(),
         },
-        entrypoint: Some(IDLE.map(str::to_owned).into()),
+        entrypoint: Some(REST.map(str::to_owned).into()),
         env: std::mem::take(&mut wanted.record.env),
         // The image's health check is about a command that does not run.
         health: Some(HealthSpec { command: Some(Vec::new()), ..HealthSpec::default() }),
@@ -189,7 +187,8 @@ async fn from_image(caller: &Caller, mut wanted: Wanted, built: Option<&Built>) 
     // On another node it would have the same id, but an empty disk.
     spec.placement.on_node_loss = OnNodeLoss::Wait;
     let id = wanted.record.id;
-    let attachments = Attachments { outbound: network::rules(&wanted.record.egress)?, ..Default::default() };
+    let outbound = network::rules(&wanted.record.egress)?;
+    let attachments = Attachments { outbound, isolated: true, ..Default::default() };
     let mut request = CreateVm { id, name: Some(vm_name(id)), spec, attachments, chose_node_loss: true };
     let (mut pending, vm) = match submit(caller, request.clone()).await {
         Err(error) if template::lacks_image(&error) => {
@@ -226,7 +225,7 @@ async fn from_vm(caller: &Caller, wanted: Wanted, parent: &VmView) -> Result<Fou
         network::rules(&record.egress)?
     };
     // A fork begins with the rules of its parent, so it must not run before it has its own.
-    let has_own_rules = outbound != parent.attachments.outbound;
+    let has_own_rules = outbound != parent.attachments.outbound || !parent.attachments.isolated;
     let request = ForkVm {
         suspended: has_own_rules,
         expiry: Some(first_expiry(ttl_ms, pauses)),

@@ -64,7 +64,7 @@ pub async fn update(
 /// Gives a VM this record and its rules.
 pub async fn apply(caller: &Caller, record: &Record) -> Result<(), Error> {
     let patch = json!({
-        "attachments": { "outbound": rules(&record.egress)? },
+        "attachments": { "outbound": rules(&record.egress)?, "isolated": true },
         "spec": { "annotations": { record::KEY: record.text() } },
     });
     caller

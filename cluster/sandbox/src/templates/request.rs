@@ -60,7 +60,7 @@ pub async fn request(
     // The client reads the log and the result after the builder has stopped.
     spec.auto_remove = None;
     spec.expiry = Some(Expiry { ttl_ms: job::IDLE_MS, action: ExpiryAction::Remove });
-    let (_, vm) = Builder::create(&caller.client, &caller.project, &spec).await?;
+    let (_, vm) = Builder::create(&caller.client, &caller.project, &spec, true).await?;
     let answer = json!({
         "templateID": template,
         "buildID": job::build_id(vm.id),

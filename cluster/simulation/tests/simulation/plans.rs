@@ -64,6 +64,7 @@ fn vm(number: u8, memory_mib: u32, port: PortSpec) -> VmPlan {
         shares: vec![],
         devices: Default::default(),
         outbound: None,
+        isolated: false,
         inactive: None,
         idle_suspend_ms: None,
     }

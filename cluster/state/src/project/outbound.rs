@@ -65,7 +65,8 @@ pub(crate) fn rules_plan_bytes(project: &str, rules: Option<&Vec<Rule>>) -> u64 
 pub(crate) fn withhold(plan: &mut HostPlan) {
     let projects = std::mem::take(&mut plan.outbound);
     for vm in &mut plan.vms {
-        let has_rules = vm.outbound.take().is_some() || projects.contains_key(&vm.project);
+        let has_own = vm.outbound.take().is_some() | std::mem::take(&mut vm.isolated);
+        let has_rules = has_own || projects.contains_key(&vm.project);
         if has_rules && vm.nic.is_some() && vm.run == Run::Running {
             vm.run = Run::Stopped { grace_ms: grace_default() };
         }

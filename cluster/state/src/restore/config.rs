@@ -53,6 +53,7 @@ impl State {
         if plan.outbound.is_some() {
             Arc::make_mut(&mut vm.attachments).outbound.clone_from(&plan.outbound);
         }
+        Arc::make_mut(&mut vm.attachments).isolated |= plan.isolated;
         if plan.idle_suspend_ms.is_some() {
             Arc::make_mut(&mut vm.attachments).idle_suspend_ms = plan.idle_suspend_ms;
         }
@@ -62,6 +63,7 @@ impl State {
             running.attachments.ports.clone_from(&vm.attachments.ports);
             running.attachments.idle_suspend_ms = vm.attachments.idle_suspend_ms;
             running.attachments.outbound.clone_from(&vm.attachments.outbound);
+            running.attachments.isolated = vm.attachments.isolated;
             if plan.on_lease_end == OnLeaseEnd::RunOn
                 && running.spec.placement.on_node_loss != OnNodeLoss::Wait
             {

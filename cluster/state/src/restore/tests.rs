@@ -103,7 +103,7 @@ fn newer_rules_are_adopted_and_an_older_agent_runs_no_vm_without_them() {
     run(&mut cluster, [crate::testing::network("shop"), create(1, "db")]);
     let mut closed = create(2, "web");
     if let Command::CreateVm { attachments, .. } = &mut closed {
-        attachments.outbound = Some(vec![]);
+        (attachments.outbound, attachments.isolated) = (Some(vec![]), true);
     }
     let (name, from, ports) = ("default".into(), "shop/default".into(), vec!["53/udp".parse().unwrap()]);
     let allow = Command::Network(crate::NetworkCommand::AllowPorts { name, from, ports, allowed: true });
@@ -112,11 +112,12 @@ fn newer_rules_are_adopted_and_an_older_agent_runs_no_vm_without_them() {
     let (plan, stored) = (hear(&mut cluster, 1, &lost), plan_for(&lost, 1).unwrap());
     assert_eq!((&plan.outbound, &plan.networks), (&stored.outbound, &stored.networks));
     assert_eq!((&plan.vms[1].outbound, plan.vms[0].run), (&Some(vec![]), Run::Running));
+    assert!(plan.vms[1].isolated && !plan.vms[0].isolated);
 
     let older = blixard_agent_api::HostReport { has_attachments: true, ..Default::default() };
     let plan = crate::plan::Understood::by(&older).part_of(plan);
     let text = serde_json::to_string(&plan).unwrap();
-    assert!(!text.contains("outbound") && !text.contains("allowed"), "{text}");
+    assert!(["outbound", "isolated", "allowed"].iter().all(|field| !text.contains(field)), "{text}");
     assert!(plan.vms.iter().all(|vm| vm.run != Run::Running));
 
     let mut withheld = plan_for(&lose(&mut cluster, [restart(2)]), 1).unwrap();
@@ -126,6 +127,7 @@ fn newer_rules_are_adopted_and_an_older_agent_runs_no_vm_without_them() {
     run(&mut cluster, commands);
     let plan = plan_for(&cluster.state, 1).unwrap();
     assert_eq!((&plan.vms[1].outbound, &plan.outbound), (&Some(vec![]), &stored.outbound));
+    assert!(plan.vms[1].isolated);
 }
 
 #[test]

@@ -119,6 +119,7 @@ impl State {
             more_nics: parent.attachments.more_nics.iter().map(|nic| Nic::of(&nic.network)).collect(),
             links: parent.attachments.links.clone(),
             outbound: parent.attachments.outbound.clone(),
+            isolated: parent.attachments.isolated,
             idle_suspend_ms: parent.attachments.idle_suspend_ms,
             ..parent.attachments.own_mounts()
         };

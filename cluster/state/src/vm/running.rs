@@ -179,6 +179,7 @@ impl VmRecord {
                 more_nics: self.attachments.more_nics.clone(),
                 links: self.attachments.links.clone(),
                 outbound: self.attachments.outbound.clone(),
+                isolated: self.attachments.isolated,
                 idle_suspend_ms: self.attachments.idle_suspend_ms,
                 ..config.attachments.clone()
             },

@@ -67,6 +67,7 @@ const FILE_FIELDS: &[&str] = &[
     "attachments.limits",
     "attachments.idle_suspend_ms",
     "attachments.outbound",
+    "attachments.isolated",
     "attachments.secrets",
 ];
 /// The beginning of the kernel parameters into which released versions turn `sysctls` of a compose file.

@@ -12,7 +12,7 @@ use super::anonymous;
 use super::present::Images;
 
 /// The fields that no workload sees, or that a running VM takes over. A change of them costs no root layer.
-const OUTER_FIELDS: [&str; 16] = [
+const OUTER_FIELDS: [&str; 17] = [
     "labels",
     "annotations",
     "disk_mib",
@@ -29,6 +29,7 @@ const OUTER_FIELDS: [&str; 16] = [
     "limits",
     "idle_suspend_ms",
     "outbound",
+    "isolated",
 ];
 
 /// Whether a mount stands for a folder of the client or for an anonymous volume.

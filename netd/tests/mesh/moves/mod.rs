@@ -241,7 +241,7 @@ fn the_former_host_keeps_its_connections_and_the_rules_of_the_vm_still_apply() {
     eventually("the entries are gone", || entries().trim() == "0");
     assert_work(&mut links, 2);
 
-    let outbound = Outbound { project: None, own: Some(vec![]) };
+    let outbound = Outbound { own: Some(vec![]), ..Outbound::default() };
     target.netd.ensure_nic(&NicSpec { outbound, ..stage.nic.clone() }).unwrap();
     assert_eq!(lost(&mut links, 4, SILENCE).len(), 4);
 }

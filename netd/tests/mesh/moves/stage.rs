@@ -128,7 +128,7 @@ impl Stage {
         let nic = NicSpec {
             id: NicId::new(id, 0),
             ports: [ports(PORTS[0]), ports(PORTS[1])].concat(),
-            outbound: Outbound { project: None, own },
+            outbound: Outbound { own, ..Outbound::default() },
             ..nic(11, "shop", &VM)
         };
         let (vm, inner) = Computer::with_nic(&site.shop, &nic);

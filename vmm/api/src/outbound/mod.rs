@@ -105,12 +105,15 @@ pub struct Outbound {
     pub project: Option<Vec<Rule>>,
     /// Its own rules.
     pub own: Option<Vec<Rule>>,
+    /// It opens no connections to other VMs and to services, except at published ports.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub isolated: bool,
 }
 
 impl Outbound {
     /// Whether everything is allowed.
     pub fn is_open(&self) -> bool {
-        self.lists().next().is_none()
+        self.lists().next().is_none() && !self.isolated
     }
 
     /// Whether the VM may ask other servers about a name in lower case.
@@ -153,7 +156,8 @@ mod tests {
 
     #[test]
     fn a_name_must_pass_both_lists() {
-        let both = Outbound { project: rules("*.a.test b.test"), own: rules("x.a.test *.test") };
+        let both =
+            Outbound { project: rules("*.a.test b.test"), own: rules("x.a.test *.test"), isolated: false };
         for (name, domain) in [
             ("x.a.test", Some("x.a.test")),
             ("y.x.a.test", Some("*.a.test")),
