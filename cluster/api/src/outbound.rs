@@ -18,3 +18,14 @@ pub struct ProjectOutbound {
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<String>>))]
     pub rules: Option<Vec<Rule>>,
 }
+
+/// The outbound rules of a fork, instead of those of its parent.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ForkOutbound {
+    /// The rules, as in the attachments of a VM. Empty: nowhere. Absent: anywhere.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<String>>))]
+    pub rules: Option<Vec<Rule>>,
+}

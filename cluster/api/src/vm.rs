@@ -13,6 +13,7 @@ use crate::attachments::{Attachments, Mount};
 use crate::expiry::Expiry;
 use crate::health::{Health, HealthSpec};
 use crate::moves::{Inactive, Migration};
+use crate::outbound::ForkOutbound;
 use crate::placement::{Placement, Restart};
 use crate::removal::AutoRemove;
 use crate::secret::SecretUse;
@@ -63,12 +64,31 @@ pub struct ForkVm {
     /// The annotations of the new VM. Absent: those of the parent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub annotations: Option<BTreeMap<String, String>>,
+    /// The outbound rules of the new VM. They need the action `vm:update`. Absent: those of the parent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outbound: Option<ForkOutbound>,
+    /// The new VM is isolated, even if its parent is not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub isolated: bool,
+    /// The new VM waits if its node is lost, even if its parent would start elsewhere with an empty disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub waits_for_node: bool,
 }
 
 impl ForkVm {
     /// The request for a running fork with a new snapshot.
     pub fn new(id: VmId, name: Option<String>) -> Self {
-        Self { id, name, with: None, suspended: false, expiry: None, annotations: None }
+        Self {
+            id,
+            name,
+            with: None,
+            suspended: false,
+            expiry: None,
+            annotations: None,
+            outbound: None,
+            isolated: false,
+            waits_for_node: false,
+        }
     }
 }
 

@@ -1,15 +1,18 @@
 //! Reads and sets the outbound rules of projects, and refuses rules that could never apply.
 
-use blixard_api::outbound::{ProjectOutbound, RULES_MAX, Range, Rule, Target};
+use blixard_api::application::OWNER_LABELS;
+use blixard_api::attachments::Attachments;
+use blixard_api::outbound::{ForkOutbound, ProjectOutbound, RULES_MAX, Range, Rule, Target};
 use blixard_api::vm::CreateVm;
-use blixard_api::{Detail, NAMES_ADDRESS, endpoint};
+use blixard_api::{Detail, NAMES_ADDRESS, VmId, endpoint};
+use blixard_policy::Action;
 use http::StatusCode;
 
 use super::error::detail;
 use super::options::Freshness;
 use super::quotas::check_project;
-use super::{Call, Input, Operation, Replied, conditions};
-use crate::state::{Command, Resource, State};
+use super::{Call, Context, Failure, Input, Operation, Replied, conditions};
+use crate::state::{Command, Resource, State, VmRecord};
 
 impl Operation for endpoint::GetOutbound {
     type Options = Freshness;
@@ -45,6 +48,10 @@ impl Operation for endpoint::PutOutbound {
 
 /// Checks the rules of a new or changed VM.
 pub(super) fn check_vm(state: &State, project: &str, vm: &CreateVm, found: &mut Vec<Detail>) {
+    check_rules(state, project, vm, "attachments.outbound", found);
+}
+
+fn check_rules(state: &State, project: &str, vm: &CreateVm, field: &str, found: &mut Vec<Detail>) {
     let Some(rules) = &vm.attachments.outbound else { return };
     let before = state.vm(vm.id).filter(|known| known.project == project);
     let before = before.and_then(|known| known.attachments.outbound.as_ref());
@@ -66,7 +73,26 @@ pub(super) fn check_vm(state: &State, project: &str, vm: &CreateVm, found: &mut 
             among_vms(state, rule)
         }
     };
-    check("attachments.outbound", rules, obstacle, found);
+    check(field, rules, obstacle, found);
+}
+
+/// Checks the rules that a fork gets instead of its parent's. They may be wider, so they count as an update.
+pub(super) fn check_fork(
+    cx: &Context,
+    id: VmId,
+    name: &str,
+    parent: &VmRecord,
+    wanted: &ForkOutbound,
+) -> Result<(), Failure> {
+    let parent = parent.config();
+    let mut spec = parent.spec.clone();
+    spec.labels.retain(|label, _| !label.starts_with(OWNER_LABELS));
+    cx.caller.need_for(Action::VmUpdate, name, &spec.labels)?;
+    let (outbound, more_nics) = (wanted.rules.clone(), parent.attachments.more_nics.clone());
+    let attachments = Attachments { outbound, more_nics, ..Attachments::default() };
+    let (fork, mut found) = (CreateVm { id, name: None, spec, attachments, chose_node_loss: false }, vec![]);
+    check_rules(&cx.api.consensus.replica().state(), &cx.project, &fork, "outbound.rules", &mut found);
+    if found.is_empty() { Ok(()) } else { Err(Failure::invalid(found)) }
 }
 
 fn check(

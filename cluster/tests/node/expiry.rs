@@ -155,6 +155,19 @@ fn a_user_renews_vms_but_needs_the_right_to_delete_one_to_make_it_expire_sooner(
 }
 
 #[test]
+fn a_fork_with_its_own_outbound_rules_needs_the_right_to_update_it() {
+    let (node, _agent, port) = with_vms();
+    let policy = r#"forbid (principal, action == Action::"vm:update", resource);"#;
+    assert!(put(&node, "/v1/policies/fixed", policy).status < 300);
+    assert_eq!(node.get("/v1/projects/a/vms/web?wait=ready&timeout_ms=20000").json()["phase"], "running");
+    let user = token(&node, "ci", &json!({"role": "user", "projects": ["a"]}));
+    let status =
+        |body: Value| port.ask(&user, "POST", "/v1/projects/a/vms/web:fork", &body.to_string()).status;
+    assert_eq!(status(json!({"id": id(77), "outbound": {}})), 403);
+    assert_eq!(status(json!({"id": id(77), "isolated": true})), 201);
+}
+
+#[test]
 fn clients_can_renew_after_a_time_without_a_majority() {
     let mut nodes = without_agents();
     let leader = nodes.remove(leader_of(&nodes));

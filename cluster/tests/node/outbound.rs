@@ -88,3 +88,23 @@ fn ports_are_added_and_removed_and_never_look_like_a_full_permission() {
         [200, 409, 409]
     );
 }
+
+#[test]
+fn a_fork_has_its_own_rules_from_its_first_plan_on() {
+    let (node, agent) = Node::with_agent(Manner::Prompt);
+    let mut parent = create(1, "web");
+    parent["attachments"] = json!({"outbound": []});
+    assert_eq!(node.post(VMS, &parent).status, 201);
+    assert_eq!(node.get(&format!("{VMS}/web?wait=ready&timeout_ms=20000")).json()["phase"], "running");
+    let fork = |body: Value| node.post(&format!("{VMS}/web:fork"), &body);
+
+    let refused = fork(json!({"id": id(2), "outbound": {"rules": ["10.88.0.7"]}}));
+    assert!(refused.status == 422 && refused.text().contains("outbound.rules"), "{}", refused.text());
+    let apart = fork(json!({"id": id(2), "isolated": true, "waits_for_node": true})).json();
+    assert_eq!(apart["spec"]["placement"]["on_node_loss"], "wait", "{apart}");
+    assert_eq!(fork(json!({"id": id(3), "outbound": {"rules": ["a.test"]}})).status, 201);
+    assert_eq!(fork(json!({"id": id(4), "outbound": {}})).status, 201);
+    let plan = agent.wait_for_plan(|plan| plan.vms.len() == 4).unwrap();
+    let found = Vec::from_iter(plan.vms.iter().map(|vm| (&vm.outbound, vm.isolated)));
+    assert_eq!(json!(found), json!([[[], false], [[], true], [["a.test"], false], [null, false]]));
+}

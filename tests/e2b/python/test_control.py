@@ -95,12 +95,13 @@ def test_network_rules_apply_to_a_running_sandbox(sandbox: Sandbox) -> None:
         url = f"http://10.77.0.1:{server.server_port}/host.py"
         return "fetched" in sandbox.commands.run(f"wget -qO /dev/null {url} && echo fetched; true").stdout
 
+    assert inspect(sandbox.sandbox_id)["attachments"] == {"isolated": True}
     sandbox.update_network({"deny_out": ["10.77.0.0/24"]})
     until(lambda: not reaches_host())
     sandbox.update_network({"deny_out": ["0.0.0.0/0"], "allow_out": ["10.77.0.1"]})
     until(reaches_host)
     sandbox.update_network({})
-    assert inspect(sandbox.sandbox_id)["attachments"] == {"isolated": True}
+    assert "outbound" not in inspect(sandbox.sandbox_id)["attachments"]
     server.shutdown()
 
 
@@ -158,6 +159,12 @@ def test_a_suspended_vm_is_a_template_and_stays_suspended() -> None:
         with Sandbox.create("asleep") as child:
             assert child.commands.run("cat /dev/shm/a /a; rm /dev/shm/a /a").stdout == "memory\ndisk\n"
         assert inspect("asleep")["phase"] == "suspended"
+    blixard("image", "tag", "busybox", "asleep")
+    with pytest.raises(SandboxException, match="both an image and a suspended VM"):
+        Sandbox.create("asleep")
+    with Sandbox.create("asleep:latest") as child:
+        assert not child.files.exists("/a")
+    blixard("image", "rm", "asleep")
     blixard("resume", "asleep")
     assert blixard("exec", "asleep", "cat", "/dev/shm/a", "/a").split() == ["memory", "disk"]
     blixard("rm", "--force", "asleep")
@@ -178,13 +185,19 @@ def test_a_repeated_request_creates_one_sandbox_and_an_abandoned_one_none() -> N
     first, second = (Sandbox.create(idempotency_key="once") for _ in range(2))
     assert first.sandbox_id == second.sandbox_id and first.kill()
 
-    async def abandon() -> None:
+    async def abandon(**options: Any) -> None:
         # No template has this size, so the guest boots.
-        request = asyncio.create_task(AsyncSandbox.create(memory_mb=200))
+        request = asyncio.create_task(AsyncSandbox.create(memory_mb=200, **options))
         await asyncio.to_thread(until, lambda: vms() != before)
         request.cancel()
 
     asyncio.run(abandon())
+    until(lambda: vms() == before)
+
+    asyncio.run(abandon(timeout=100, idempotency_key="again"))
+    [kept] = vms() - before
+    with Sandbox.create(memory_mb=200, timeout=100, idempotency_key="again") as repeated:
+        assert vms() - before == {kept} and 50 < seconds_left(repeated) <= 100
     until(lambda: vms() == before)
 
 

@@ -1,10 +1,11 @@
 """Builds templates with real Buildah."""
 
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from e2b import BuildException, LogEntry, Sandbox, Template, wait_for_file
+from e2b import BuildException, LogEntry, Sandbox, SandboxException, Template, wait_for_file
 
 # An emulated builder starts slowly.
 PATIENCE = 600.0
@@ -89,6 +90,19 @@ def test_sandboxes_continue_from_the_start_command() -> None:
 
     # A sandbox of another size runs the command itself.
     assert identity(None) == identity(None) != identity(160)
+
+    def create_once() -> Sandbox:
+        return Sandbox.create("server", memory_mb=160, idempotency_key="once", request_timeout=PATIENCE)
+
+    before = blixard("ps", "-a", "-o", "name")
+    with ThreadPoolExecutor() as threads:
+        first = threads.submit(create_once)
+        while set(blixard("ps", "-a", "-o", "name")) <= set(before):
+            assert not first.done()
+        with pytest.raises(SandboxException, match="has not finished the commands"):
+            create_once()
+        assert first.result().sandbox_id == create_once().sandbox_id and first.result().kill()
+
     Template.assign_tags("server", ["stable"])
     Template.remove_tags("server", ["default"])
     assert [tag.tag for tag in Template.get_tags("server")] == ["stable"]

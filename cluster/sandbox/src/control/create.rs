@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::Json;
 use axum::http::{HeaderMap, StatusCode};
 use blixard_api::attachments::Attachments;
+use blixard_api::expiry::RenewVm;
 use blixard_api::health::HealthSpec;
+use blixard_api::outbound::ForkOutbound;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::sizes::Unstated;
 use blixard_api::vm::{CreateVm, ForkVm, VmSpec, VmView};
@@ -16,7 +18,7 @@ use serde_json::Value;
 
 use super::network::{self, Network};
 use super::options::{self, Others};
-use super::pending::{Pending, first_expiry};
+use super::pending::{Pending, STARTING_TTL_MS, first_expiry};
 use super::view::{Found, vm_ref};
 use super::{fork, template};
 use crate::body::JsonBody;
@@ -75,7 +77,7 @@ pub async fn create(
 ) -> Result<(StatusCode, Json<Value>), Error> {
     let keyed = options::keyed_id(&caller, &headers, &request);
     let wanted = check(&caller, request, keyed)?;
-    let found = match repeated(&caller, keyed).await? {
+    let found = match repeated(&caller, keyed, wanted.ttl_ms).await? {
         Some(found) => found,
         None => from_template(&caller, wanted).await?,
     };
@@ -86,6 +88,7 @@ async fn from_template(caller: &Caller, mut wanted: Wanted) -> Result<Found, Err
     let name = &wanted.record.template;
     let (suspended, built) = tokio::join!(template::suspended(caller, name), Built::find(caller, name));
     if let Some(parent) = suspended? {
+        template::refuse_ambiguous(caller, name, &parent).await?;
         return from_vm(caller, wanted, &parent).await;
     }
     let Some(built) = built? else { return from_image(caller, wanted, None).await };
@@ -152,19 +155,30 @@ fn check(caller: &Caller, request: NewSandbox, keyed: Option<VmId>) -> Result<Wa
 }
 
 /// The sandbox that an earlier request with the same idempotency key has created.
-async fn repeated(caller: &Caller, keyed: Option<VmId>) -> Result<Option<Found>, Error> {
+async fn repeated(caller: &Caller, keyed: Option<VmId>, ttl_ms: u64) -> Result<Option<Found>, Error> {
     let Some(id) = keyed.map(|id| id.to_string()) else { return Ok(None) };
     let Some(found) = template::vm_named(caller, &id).await?.and_then(Found::of) else { return Ok(None) };
+    let present_ms = found.vm.spec.expiry.map(|expiry| expiry.ttl_ms);
+    if present_ms == Some(Built::starting_ttl_ms()) {
+        return Err(Error::conflict(
+            "the first request with this idempotency key has not finished the commands of the template; try \
+             again later, or use another key",
+        ));
+    }
     if found.vm.inactive.is_none() {
         vm_ref(caller, &id).wait_ready(None, &()).await?;
     }
-    Ok(Some(found))
+    if present_ms != Some(STARTING_TTL_MS) {
+        return Ok(Some(found));
+    }
+    Ok(Found::of(caller.client.renew_vm(&caller.project, &id, RenewVm::to(ttl_ms)).await?))
 }
 
 /// The sandbox is ready after the commands of `built`.
 async fn from_image(caller: &Caller, mut wanted: Wanted, built: Option<&Built>) -> Result<Found, Error> {
     let settings = &caller.gateway.settings;
     let (vcpus, memory_mib) = (wanted.vcpus.or(settings.vcpus), wanted.memory_mib.or(settings.memory_mib));
+    let first_ttl_ms = if built.is_some() { Built::starting_ttl_ms() } else { wanted.ttl_ms };
     let usual = VmSpec::of_image(&wanted.record.template);
     let mut spec = VmSpec {
         vcpus: vcpus.unwrap_or(usual.vcpus),
@@ -179,7 +193,7 @@ async fn from_image(caller: &Caller, mut wanted: Wanted, built: Option<&Built>) 
         env: std::mem::take(&mut wanted.record.env),
         // The image's health check is about a command that does not run.
         health: Some(HealthSpec { command: Some(Vec::new()), ..HealthSpec::default() }),
-        expiry: Some(first_expiry(wanted.ttl_ms, wanted.pauses)),
+        expiry: Some(first_expiry(first_ttl_ms, wanted.pauses)),
         annotations: wanted.record.beside(wanted.metadata),
         ..usual
     };
@@ -197,10 +211,11 @@ async fn from_image(caller: &Caller, mut wanted: Wanted, built: Option<&Built>) 
         }
         other => other?,
     };
-    pending.keep_if(wanted.is_repeatable);
+    // A repetition could not continue the commands.
+    pending.keep_if(wanted.is_repeatable && built.is_none());
     let ready = async {
-        let Some(built) = built else { return pending.ready(Some(vm), wanted.ttl_ms).await };
-        let found = pending.ready(Some(vm), Built::starting_ttl_ms()).await?;
+        let found = pending.ready(Some(vm), first_ttl_ms).await?;
+        let Some(built) = built else { return Ok(found) };
         built.run_commands(caller, &found.id, &mut tokio::io::sink()).await?;
         pending.ready(None, wanted.ttl_ms).await
     };
@@ -220,29 +235,18 @@ async fn from_vm(caller: &Caller, wanted: Wanted, parent: &VmView) -> Result<Fou
     record.env = inherited.env.into_iter().chain(record.env).collect();
     let outbound = if record.egress == Egress::default() {
         record.egress = inherited.egress;
-        parent.attachments.outbound.clone()
+        None
     } else {
-        network::rules(&record.egress)?
+        Some(ForkOutbound { rules: network::rules(&record.egress)? })
     };
-    // A fork begins with the rules of its parent, so it must not run before it has its own.
-    let has_own_rules = outbound != parent.attachments.outbound || !parent.attachments.isolated;
     let request = ForkVm {
-        suspended: has_own_rules,
         expiry: Some(first_expiry(ttl_ms, pauses)),
         annotations: Some(record.beside(metadata)),
-        ..ForkVm::new(record.id, Some(vm_name(record.id)))
+        outbound,
+        ..fork::of_sandbox(record.id)
     };
     let (mut pending, vm) = fork::submit(caller, parent.id, request).await?;
-    pending.keep_if(is_repeatable && !has_own_rules);
-    let ready = async {
-        if !has_own_rules {
-            return pending.ready(Some(vm), ttl_ms).await;
-        }
-        let id = record.id.to_string();
-        vm_ref(caller, &id).wait_ready(None, &()).await?;
-        network::apply(caller, &record).await?;
-        pending.ready(Some(caller.client.start_vm(&caller.project, &id).await?), ttl_ms).await
-    };
-    let ready = ready.await;
+    pending.keep_if(is_repeatable);
+    let ready = pending.ready(Some(vm), ttl_ms).await;
     pending.settle(ready).await
 }

@@ -46,7 +46,7 @@ pub async fn fork(
         with,
         expiry: Some(first_expiry(ttl_ms, record::pauses(&parent.vm))),
         annotations: Some(Record { id, ..parent.record.clone() }.beside(record::metadata(&parent.vm))),
-        ..ForkVm::new(id, Some(record::vm_name(id)))
+        ..of_sandbox(id)
     };
     let first = options::new_id()?;
     let mut made = vec![Ok(submit(&caller, parent.vm.id, request(first, None)).await?)];
@@ -68,6 +68,11 @@ pub async fn fork(
             .push(result.map_or_else(|it| json!({ "error": it.to_json() }), |it| json!({ "sandbox": it })));
     }
     Ok((StatusCode::CREATED, Json(results)))
+}
+
+/// The request for a fork that is a sandbox. On another node it would have the same id, but an empty disk.
+pub fn of_sandbox(id: VmId) -> ForkVm {
+    ForkVm { isolated: true, waits_for_node: true, ..ForkVm::new(id, Some(record::vm_name(id))) }
 }
 
 pub async fn submit(caller: &Caller, of: VmId, request: ForkVm) -> Result<(Pending, VmView), ClientError> {

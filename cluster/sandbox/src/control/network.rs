@@ -57,21 +57,13 @@ pub async fn update(
 ) -> Result<StatusCode, Error> {
     let egress = network.egress(None)?;
     let (found, _) = Found::live(&caller, &id).await?;
-    apply(&caller, &Record { egress, ..found.record }).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-/// Gives a VM this record and its rules.
-pub async fn apply(caller: &Caller, record: &Record) -> Result<(), Error> {
+    let record = Record { egress, ..found.record };
     let patch = json!({
         "attachments": { "outbound": rules(&record.egress)?, "isolated": true },
         "spec": { "annotations": { record::KEY: record.text() } },
     });
-    caller
-        .client
-        .update_vm(&caller.project, &record.id.to_string(), &patch, UpdateOptions::default())
-        .await?;
-    Ok(())
+    caller.client.update_vm(&caller.project, &found.id, &patch, UpdateOptions::default()).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// The outbound rules. `None` allows everything. As at E2B, an allowed destination wins over a denied one.

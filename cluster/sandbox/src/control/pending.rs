@@ -14,6 +14,10 @@ use crate::error::Error;
 /// A start that takes longer than this does not count against the timeout.
 const QUICK_START: Duration = Duration::from_secs(2);
 
+/// The time to live of a sandbox with a short timeout while it starts. The SDKs name whole seconds, so a
+/// repeated request recognises it.
+pub const STARTING_TTL_MS: u64 = TIMEOUT_DEFAULT * 1000 - 1;
+
 /// A VM that its client does not know yet. It is removed when this is dropped.
 pub struct Pending {
     caller: Caller,
@@ -89,7 +93,7 @@ impl Drop for Pending {
 /// The expiry while a sandbox starts. A short timeout must not end it before it is ready.
 pub fn first_expiry(ttl_ms: u64, pauses: bool) -> Expiry {
     let action = if pauses { ExpiryAction::Suspend } else { ExpiryAction::Remove };
-    Expiry { ttl_ms: ttl_ms.max(TIMEOUT_DEFAULT * 1000), action }
+    Expiry { ttl_ms: ttl_ms.max(STARTING_TTL_MS), action }
 }
 
 async fn remove(caller: &Caller, id: &str) {

@@ -8,6 +8,7 @@ use blixard_workflow::error::unless;
 use crate::caller::Caller;
 use crate::error::Error;
 use crate::record::{Record, vm_id};
+use crate::templates::image;
 
 /// The template of the SDKs if the user names none.
 pub const DEFAULT: &str = "base";
@@ -37,6 +38,21 @@ pub async fn suspended(caller: &Caller, name: &str) -> Result<Option<VmView>, Er
             Err(Error::conflict(format!("the snapshot {name} cannot be used now: it is {}", vm.phase)))
         }
         _ => Ok(None),
+    }
+}
+
+/// Refuses the name of an ordinary VM that is also the name of an image. A caller who means the image would
+/// get a sandbox with the data of that VM.
+pub async fn refuse_ambiguous(caller: &Caller, name: &str, vm: &VmView) -> Result<(), Error> {
+    if vm.name != name || Record::of(vm).is_some() {
+        return Ok(());
+    }
+    match image(caller, name).await? {
+        None => Ok(()),
+        Some(_) => Err(Error::conflict(format!(
+            "{name} is both an image and a suspended VM; name the image as {name}:latest, or the VM as {}",
+            vm.id
+        ))),
     }
 }
 

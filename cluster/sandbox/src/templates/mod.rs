@@ -17,7 +17,7 @@ mod uploads;
 
 use axum::Router;
 use axum::routing::{get, post, put};
-pub use built::Built;
+pub use built::{Built, image};
 pub use names::delete;
 
 use crate::gateway::Shared;

@@ -84,9 +84,10 @@ impl Built {
         Start { command: Command { args, env, ..Command::default() }, login: true, ..Start::default() }
     }
 
-    /// The time to live of a sandbox while the commands run in it.
+    /// The time to live of a sandbox while the commands run in it. The SDKs name whole seconds, so a repeated
+    /// request recognises it.
     pub fn starting_ttl_ms() -> u64 {
-        2 * READY_TIME.as_secs() * 1000
+        2 * READY_TIME.as_secs() * 1000 + 1
     }
 }
 

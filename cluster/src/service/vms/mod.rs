@@ -261,8 +261,18 @@ impl Operation for endpoint::ForkVm {
         if let Some(fork) = &parsed.value {
             expiry::check_fork(fork, &mut parsed.details);
         }
-        let ForkVm { id, name: own, with, suspended, expiry, annotations } = parsed.complete()?;
-        let settings = Box::new(OwnSettings { expiry, annotations });
+        let ForkVm {
+            id,
+            name: own,
+            with,
+            suspended,
+            expiry,
+            annotations,
+            outbound,
+            isolated,
+            waits_for_node,
+        } = parsed.complete()?;
+        let settings = Box::new(OwnSettings { expiry, annotations, outbound, isolated, waits_for_node });
         let (key, kept) = cx.recall(body.bytes())?;
         let request_us = api.consensus.clock().monotonic_us();
         if let Some((revision, kept)) = kept {
@@ -281,6 +291,9 @@ impl Operation for endpoint::ForkVm {
         if let Some(parent) = &parent {
             privileges::permit_fork(&cx.caller, &parent.spec.placement)?;
             expiry.map_or(Ok(()), |wanted| expiry::permit_fork(cx, &own, parent, wanted))?;
+            if let Some(outbound) = &settings.outbound {
+                super::outbound::check_fork(cx, id, &own, parent, outbound)?;
+            }
         }
         api.check_not_kept(id, parent.map(|parent| parent.node)).await?;
         let command = |vm: &VmRecord| {

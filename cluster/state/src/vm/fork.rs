@@ -19,6 +19,8 @@ use blixard_api::application::OWNER_LABELS;
 use blixard_api::attachments::Attachments;
 use blixard_api::expiry::Expiry;
 use blixard_api::nic::Nic;
+use blixard_api::outbound::ForkOutbound;
+use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::{Desired, Phase, VmSpec};
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +40,15 @@ pub struct OwnSettings {
     /// Its annotations. Absent: those of the parent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub annotations: Option<BTreeMap<String, String>>,
+    /// Its outbound rules. Absent: those of the parent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outbound: Option<ForkOutbound>,
+    /// It is isolated, even if its parent is not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub isolated: bool,
+    /// It waits if its node is lost, even if its parent does not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub waits_for_node: bool,
 }
 
 impl OwnSettings {
@@ -100,6 +111,9 @@ impl State {
         if let Some(annotations) = &own.annotations {
             spec.annotations.clone_from(annotations);
         }
+        if own.waits_for_node {
+            spec.placement.on_node_loss = OnNodeLoss::Wait;
+        }
         // What looks after the parent would otherwise change or remove its forks too. Members of older
         // versions keep these labels, and all have to do the same.
         if self.has_project_networks() {
@@ -118,8 +132,8 @@ impl State {
             limits: parent.attachments.limits,
             more_nics: parent.attachments.more_nics.iter().map(|nic| Nic::of(&nic.network)).collect(),
             links: parent.attachments.links.clone(),
-            outbound: parent.attachments.outbound.clone(),
-            isolated: parent.attachments.isolated,
+            outbound: own.outbound.as_ref().map_or(&parent.attachments.outbound, |it| &it.rules).clone(),
+            isolated: own.isolated || parent.attachments.isolated,
             idle_suspend_ms: parent.attachments.idle_suspend_ms,
             ..parent.attachments.own_mounts()
         };

@@ -18,7 +18,6 @@ use crate::error::{Error, unless};
 use crate::exit::ended;
 use crate::plan::links::on_node;
 use crate::plan::reverse::{config, reverse};
-use crate::survey;
 
 impl Runner<'_> {
     /// The trial for the VM that will replace `old`.
