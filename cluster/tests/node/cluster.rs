@@ -3,6 +3,7 @@
 mod joining;
 mod mesh;
 mod nat;
+mod priority;
 pub mod recovery;
 
 use std::io::{Read, Write};

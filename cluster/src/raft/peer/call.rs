@@ -294,7 +294,8 @@ impl Caller {
         let (dialer, node, known) =
             (self.dialer.clone(), self.node, ignore_poison(self.known.lock()).clone());
         let dial = async move {
-            let stream = tokio::time::timeout(CONNECT_MAX, dialer.connect(node, known.as_deref())).await;
+            let stream =
+                tokio::time::timeout(CONNECT_MAX, dialer.connect_with_priority(node, known.as_deref())).await;
             stream
                 .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
                 .map(|stream| Line::new(stream, node))

@@ -95,7 +95,7 @@ impl Lane {
                 if was_unanswered {
                     tokio::time::sleep(RETRY).await;
                 }
-                dialer.connect(node, Some(&known)).await
+                dialer.connect_with_priority(node, Some(&known)).await
             })
         });
         let connected = connecting.await;

@@ -6,6 +6,7 @@
 //! * [`snapshot`]: sends a snapshot, record by record
 //! * `content`: sends images and kernels by their digest; `pieces`: from several members at once
 //! * `senders`: chooses the members to ask for them
+//! * `priority`: puts heartbeats and log entries before other packets
 //! * `client`: sends openraft's requests
 //! * [`server`]: serves the connections of other members
 //!
@@ -19,10 +20,12 @@ mod content;
 pub mod frame;
 mod lane;
 mod pieces;
+mod priority;
 mod senders;
 pub mod server;
 pub mod snapshot;
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -43,7 +46,7 @@ use crate::state::NodeId;
 use crate::state::level::ACCESS_LEVEL;
 
 /// An authenticated connection to another member.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + Any {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for S {}
 
@@ -126,6 +129,11 @@ impl Dialer {
         let connected = self.verified(node, self.address(node, known)?, known.is_some()).await?;
         let incarnation = self.replica.state().incarnation();
         connected.greet(incarnation).await
+    }
+
+    /// Connects for heartbeats, questions or log entries.
+    async fn connect_with_priority(&self, node: NodeId, known: Option<&str>) -> io::Result<Box<dyn Stream>> {
+        self.connect(node, known).await.inspect(|stream| priority::raise(&**stream))
     }
 
     /// Connects, and checks the key of the other end. With `may_leave`, the state need not have the node.

@@ -17,7 +17,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use super::call::{CALLS_MAX, Proposed, Question, ReadIndex};
 use super::frame::{self, Frame, Kind};
 use super::snapshot::{self, Begin, Installed};
-use super::{Stream, content};
+use super::{Stream, content, priority};
 use crate::auth::tls::Inbound;
 use crate::auth::vouch::PeerCertificate;
 use crate::images::blobs::BlobStore;
@@ -190,6 +190,9 @@ impl PeerServer {
         let first = tokio::time::timeout(FIRST_MAX, first).await;
         let first = first.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         let Some(first) = first else { return Ok(()) };
+        if matches!(first.kind, Kind::Append | Kind::Call) {
+            priority::raise(&stream);
+        }
         match first.kind {
             Kind::Append => self.append(stream, first, node).await,
             Kind::Call => self.calls(stream, first, node).await,
