@@ -7,6 +7,7 @@
 #     ten       nine nodes fetch from the tenth at once, beside one of them; TEN_MBIT=100 TEN_MIB=256
 #     distant   three voters with round trips of 100 ms and 1 % loss, for DISTANT_S (600) seconds
 # RUNS=N sets the number of samples, and NODE_OPTIONS further options of the nodes.
+# HOST_QUEUE=pfifo_fast gives the uplink of each host this queue instead of a plain one.
 # shellcheck source-path=SCRIPTDIR
 set -eu
 if [ $$ != 1 ]; then
@@ -62,34 +63,41 @@ stop() {
     kill "$(cat "$folder/n$1/pid")"
     wait "$(cat "$folder/n$1/pid")" || :
 }
-has_address() { ask 1 v1/nodes/n1 | jq -e .address; }
-has_voters() { ask 1 v1/cluster | jq -e "(.voters | length) == $1 and .changing_voters != true"; }
+has_address() { ask "$1" "v1/nodes/n$1" | jq -e .address; }
+has_voters() { ask "$1" v1/cluster | jq -e "(.voters | length) == $2 and .changing_voters != true"; }
 is_settled() { ask 1 v1/nodes | jq -e 'all(.items[]; .status == "up")' && write 1; }
 
 wire() { ip link add "v$1" type veth peer name eth0 netns "n$1"; }
 
-# cluster COUNT [WIRE]: starts nodes, which the function WIRE connects to a bridge.
-cluster() {
-    count=$1
-    ip link add br0 up type bridge
-    for node in $(seq "$count"); do
+# form FIRST WIRE: starts a cluster of `count` nodes, which the function WIRE connects to the bridge.
+form() {
+    for node in $(seq "$1" $(($1 + count - 1))); do
         mkdir "$folder/n$node"
         ip netns add "n$node"
-        "${2:-wire}" "$node"
+        "$2" "$node"
         ip link set "v$node" master br0 up
         ip -n "n$node" address add "192.0.2.$node/24" dev eth0
         ip -n "n$node" link set eth0 up
-        if [ "$node" = 1 ]; then
-            start 1
-            soon 60 has_address
+        if [ "$node" = "$1" ]; then
+            start "$node"
+            soon 60 has_address "$node"
         else
-            start "$node" --join "$(ask 1 v1/join-tokens --json '{}' | jq -r .token)"
+            start "$node" --join "$(ask "$1" v1/join-tokens --json '{}' | jq -r .token)"
         fi
     done
-    soon 120 has_voters $((count < 5 ? (count - 1) / 2 * 2 + 1 : 5))
+    soon 120 has_voters "$1" $((count < 5 ? (count - 1) / 2 * 2 + 1 : 5))
+    all=$node
 }
+# cluster COUNT [WIRE]
+cluster() {
+    count=$1
+    ip link add br0 up type bridge
+    form 1 "${2:-wire}"
+}
+# Adds a second cluster of the same size. It shares processors and disk with the first, but copies nothing.
+bystanders() { form $((count + 1)) wire; }
 dissolve() {
-    for node in $(seq "$count"); do
+    for node in $(seq "$all"); do
         kill -KILL "$(cat "$folder/n$node/pid")"
         ip link delete "v$node"
         ip netns delete "n$node"
@@ -100,10 +108,11 @@ dissolve() {
 
 # Limits both directions of each link. The long queue shows what a sender does to other traffic.
 limit() {
-    for node in $(seq "$count"); do
+    for node in $(seq "$all"); do
         queue="root tbf rate $1mbit burst $(($1 / 4 + 64))kb latency 200ms"
         # shellcheck disable=SC2086 # several words
-        tc qdisc replace dev "v$node" $queue && tc -n "n$node" qdisc replace dev eth0 $queue
+        tc qdisc replace dev "v$node" $queue && tc -n "n$node" qdisc replace dev eth0 handle 1: $queue
+        [ -z "${HOST_QUEUE:-}" ] || tc -n "n$node" qdisc replace dev eth0 parent 1:1 "$HOST_QUEUE"
     done
 }
 
@@ -152,22 +161,33 @@ copy() {
 
 # Prints the status and the seconds of a write through a node.
 write() {
-    ask "$1" v1/nodes/n1/policy -X PUT --json "{\"labels\": {\"at\": \"$(date +%s%N)\"}}" -o /dev/null \
+    ask "$1" "v1/nodes/n$1/policy" -X PUT --json "{\"labels\": {\"at\": \"$(date +%s%N)\"}}" -o /dev/null \
         -w '%{http_code} %{time_total}\n'
 }
+# begin_writes NODE: writes through this node, in turns with the same node of the bystanders.
 begin_writes() {
     rm -f "$folder/enough"
-    while [ ! -e "$folder/enough" ]; do write "$1" || :; sleep 0.1; done >"$folder/writes" &
+    while [ ! -e "$folder/enough" ]; do
+        write "$1" || :
+        sleep 0.05
+        [ "$all" = "$count" ] || write $(($1 + count)) >&3 || :
+        sleep 0.05
+    done >"$folder/writes" 3>"$folder/other-writes" &
     writer=$!
 }
-# Sets `median` and `slowest` to the times of the writes in milliseconds, and `failed` to a number.
+summary() {
+    sort -k 2,2n "$folder/$1" | awk '{ ms[NR] = $2 * 1000; failed += $1 != 200 }
+        END { printf "%.1f %.1f %d %d\n", ms[int((NR + 1) / 2)], ms[NR], failed, NR }'
+}
+# Sets `median`, `slowest` and the bystanders' `other` to times of writes in milliseconds, and `failed` to a
+# number.
 end_writes() {
     : >"$folder/enough"
     wait "$writer"
     read -r median slowest failed written <<X
-$(sort -k 2,2n "$folder/writes" | awk '{ ms[NR] = $2 * 1000; failed += $1 != 200 }
-    END { printf "%.1f %.1f %d %d\n", ms[int((NR + 1) / 2)], ms[NR], failed, NR }')
+$(summary writes)
 X
+    other=$(summary other-writes | cut -d ' ' -f 1)
 }
 # idle_writes NODE: sets `idle` to the median of writes without a copy.
 idle_writes() {
@@ -177,10 +197,12 @@ idle_writes() {
     idle=$median
 }
 rate() { awk -v bytes="$bytes" -v ms="$ms" 'BEGIN { print bytes / ms / 1000 }'; }
-# against_idle ROW: compares the writes during a copy with those before it.
-against_idle() {
-    add "$1" "" 0 "$median"
-    add "$1" "" 1 "$idle"
+# compare_writes WHAT: compares the writes during a copy with those before it, and with the bystanders'.
+compare_writes() {
+    add "write during $1; peer: no copy, ms" "" 0 "$median"
+    add "write during $1; peer: no copy, ms" "" 1 "$idle"
+    add "write during $1; peer: bystanders meanwhile, ms" "" 0 "$median"
+    add "write during $1; peer: bystanders meanwhile, ms" "" 1 "$other"
 }
 term() { ask 2 v1/cluster | jq -e .term; }
 
@@ -200,6 +222,7 @@ tls_stream() {
 # two LINK: LINK is a rate in Mbit/s, or empty.
 two() {
     cluster 2
+    bystanders
     import "${PAIR_MIB:-1024}"
     [ -z "$1" ] || limit "$1"
     link=${1:-no limit}${1:+ Mbit/s}
@@ -215,9 +238,9 @@ two() {
             begin_writes 2
             if [ "$column" = 0 ]; then copy 2; else tls_stream; fi
             [ "$failed" = 0 ] || fail "$failed writes have failed"
-            echo "$link, column $column: $ms ms; writes: median $median ms, slowest $slowest ms"
+            echo "$link, column $column: $ms ms; writes: median $median ms, slowest $slowest ms, others $other ms"
             add "copy, $link; peer: a TLS stream, MB/s" ">= 100, ratio >= 0.8" "$column" "$(rate)"
-            [ "$column" = 1 ] || against_idle "write during a copy, $link; peer: no copy, ms"
+            [ "$column" = 1 ] || compare_writes "a copy, $link"
             add "median write meanwhile, $link, ms" "" "$column" "$median"
             add "slowest write meanwhile, $link, ms" "" "$column" "$slowest"
         done
@@ -230,6 +253,7 @@ free() { two ''; }
 
 ten() {
     cluster 10
+    bystanders
     import "${TEN_MIB:-256}"
     limit "${TEN_MBIT:-100}"
     failures=0 terms=0
@@ -240,12 +264,12 @@ ten() {
             before=$(term)
             begin_writes 3
             if [ "$column" = 0 ]; then copy 2 3 4 5 6 7 8 9 10; else copy 2; fi
-            echo "ten, column $column: $ms ms; writes: median $median ms, slowest $slowest ms, $failed failed"
+            echo "ten, column $column: $ms ms; writes: median $median ms, slowest $slowest ms, $failed failed, others $other ms"
             add "the last of nine copies; peer: one copy, ms" "ratio <= 1.5" "$column" "$ms"
             add "median write meanwhile, ten nodes, ms" "" "$column" "$median"
             add "slowest write meanwhile, ten nodes, ms" "" "$column" "$slowest"
             if [ "$column" = 0 ]; then
-                against_idle "write during nine copies; peer: no copy, ms"
+                compare_writes "nine copies"
             else
                 # A slow single copy would make the ratio look good.
                 add "one copy among ten nodes; peer: the rate of its link, MB/s" "" 0 "$(rate)"
