@@ -18,7 +18,26 @@ pub const ALL: &[Case] = &[
     case!(1, a_moved_folder_is_recognised_and_a_copy_is_not),
     case!(1, two_projects_do_not_split_one_folder_unasked),
     case!(1, older_data_outlasts_a_renamed_service_and_a_full_quota),
+    case!(1, an_image_with_only_new_settings_replaces_the_vm_once),
 ];
+
+fn an_image_with_only_new_settings_replaces_the_vm_once(c: &Cluster) {
+    let import = |value: &str| {
+        c.write(".blixard-image.json", json!({"config": {"Env": [format!("MODE={value}")]}}).to_string());
+        c.good("touch file; tar -c --mtime=@0 .blixard-image.json file | blixard image import - --name img");
+        c.good(UP);
+        let vm = c.vm(DB);
+        (vm["image_digest"].clone(), vm["id"].clone())
+    };
+    write(c, "db", VOLUMES);
+    let first = import("one");
+    c.good(WRITE);
+    assert_eq!(import("one"), first);
+    let second = import("two");
+    assert!(second.0 == first.0 && second.1 != first.1, "{first:?} and {second:?}");
+    assert_eq!(import("two"), second);
+    sees(c, DB, "- rows cache");
+}
 
 fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster) {
     write(c, "db", VOLUMES);
