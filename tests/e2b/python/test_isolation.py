@@ -84,7 +84,7 @@ def test_sandboxes_of_every_origin_cannot_connect_to_each_other(sandbox: Sandbox
     server = sandbox.commands.run("httpd -f -p 8058 -h /etc", background=True, timeout=0)
     address = inspect(sandbox.sandbox_id)["addresses"][0]
     fetch = f"wget -qO /dev/null {address}:8058/hostname 2>&1 && echo fetched; true"
-    blixard("run", "-d", "--wait", "ready", "--name", "ordinary", "--outbound", "none", "busybox", "sleep", "10000")
+    blixard("run", "-d", "--wait=ready", "--name=ordinary", "--outbound=none", "busybox", "sleep", "10000")
     until(lambda: "fetched" in blixard("exec", "ordinary", "sh", "-c", fetch))
     blixard("suspend", "ordinary")
 
