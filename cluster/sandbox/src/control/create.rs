@@ -25,7 +25,7 @@ use crate::body::JsonBody;
 use crate::caller::Caller;
 use crate::error::Error;
 use crate::record::{Egress, RESERVED, Record, vm_name};
-use crate::templates::Built;
+use crate::templates::{Built, image};
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -86,12 +86,15 @@ pub async fn create(
 
 async fn from_template(caller: &Caller, mut wanted: Wanted) -> Result<Found, Error> {
     let name = &wanted.record.template;
-    let (suspended, built) = tokio::join!(template::suspended(caller, name), Built::find(caller, name));
+    let (suspended, image) = tokio::join!(template::suspended(caller, name), image(caller, name));
+    let image = image?;
     if let Some(parent) = suspended? {
-        template::refuse_ambiguous(caller, name, &parent).await?;
+        if image.is_some() {
+            template::refuse_ambiguous(name, &parent)?;
+        }
         return from_vm(caller, wanted, &parent).await;
     }
-    let Some(built) = built? else { return from_image(caller, wanted, None).await };
+    let Some(built) = image.and_then(Built::of) else { return from_image(caller, wanted, None).await };
     if let Some(parent) = built.snapshot(caller).await?
         && options::refuse_resize(&parent, wanted.vcpus, wanted.memory_mib).is_ok()
     {

@@ -8,7 +8,6 @@ use blixard_workflow::error::unless;
 use crate::caller::Caller;
 use crate::error::Error;
 use crate::record::{Record, vm_id};
-use crate::templates::image;
 
 /// The template of the SDKs if the user names none.
 pub const DEFAULT: &str = "base";
@@ -41,19 +40,16 @@ pub async fn suspended(caller: &Caller, name: &str) -> Result<Option<VmView>, Er
     }
 }
 
-/// Refuses the name of an ordinary VM that is also the name of an image. A caller who means the image would
+/// Refuses the name of an image if it is also that of this ordinary VM. A caller who means the image would
 /// get a sandbox with the data of that VM.
-pub async fn refuse_ambiguous(caller: &Caller, name: &str, vm: &VmView) -> Result<(), Error> {
+pub fn refuse_ambiguous(name: &str, vm: &VmView) -> Result<(), Error> {
     if vm.name != name || Record::of(vm).is_some() {
         return Ok(());
     }
-    match image(caller, name).await? {
-        None => Ok(()),
-        Some(_) => Err(Error::conflict(format!(
-            "{name} is both an image and a suspended VM; name the image as {name}:latest, or the VM as {}",
-            vm.id
-        ))),
-    }
+    Err(Error::conflict(format!(
+        "{name} is both an image and a suspended VM; use {name}:latest for the image, or {} for the VM",
+        vm.id
+    )))
 }
 
 /// Whether the node has refused a VM only because the cluster lacks its image.
