@@ -19,9 +19,6 @@ use crate::volume::CreateVolume;
 pub const SERVICE: &str = "blixard.service";
 /// Label of a VM of `compose run`, with the name of the service that it was modelled on.
 pub const ONE_OFF: &str = "blixard.one-off";
-/// Label of a VM of compose, with a digest of the settings of its image. The image's own digest covers only
-/// its files.
-pub const IMAGE_SETTINGS: &str = "blixard.image-settings";
 /// Label with the digest of the files that were copied into a VM.
 pub const FILES: &str = "blixard.files";
 /// The value of [`FILES`] while the workload waits for its files.

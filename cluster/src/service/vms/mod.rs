@@ -153,7 +153,10 @@ impl Operation for endpoint::ListVms {
             let matching = state
                 .vms_of(&cx.project, after.as_deref())
                 .filter(|vm| labels_match(&vm.spec.labels, labels));
-            let views = matching.map(|vm| cx.conditions.client.listed(view(api, &state, &host, vm)));
+            let views = matching.map(|vm| {
+                let image_differs = vm.spec.labels.contains_key(APP_LABEL) && view::image_differs(&state, vm);
+                cx.conditions.client.listed(VmView { image_differs, ..view(api, &state, &host, vm) })
+            });
             items::page(views, *limit, state.revision(), |vm: &VmView| &vm.name)
         };
         items::list(cx, listing, Resource::Vms, next).await
@@ -285,15 +288,19 @@ impl Operation for endpoint::ForkVm {
             let parent = api.find_newest(project, name).await?.id;
             api.check_now(expected.take(), Resource::Vm(parent)).await?;
         }
-        let name = &api.before_fork(project, name, id, &own).await?;
+        let mut name = api.before_fork(project, name, id, &own).await?;
+        if let Some(outbound) = &settings.outbound {
+            let parent = api.find_newest(project, &name).await?;
+            super::outbound::check_fork(cx, id, &own, &parent, outbound)?;
+            // Another VM could get the name meanwhile.
+            name = parent.id.to_string();
+        }
+        let name = &name;
         // A missing parent is reported below, unless the request is a repetition.
         let parent = api.find_newest(project, name).await.ok();
         if let Some(parent) = &parent {
             privileges::permit_fork(&cx.caller, &parent.spec.placement)?;
             expiry.map_or(Ok(()), |wanted| expiry::permit_fork(cx, &own, parent, wanted))?;
-            if let Some(outbound) = &settings.outbound {
-                super::outbound::check_fork(cx, id, &own, parent, outbound)?;
-            }
         }
         api.check_not_kept(id, parent.map(|parent| parent.node)).await?;
         let command = |vm: &VmRecord| {

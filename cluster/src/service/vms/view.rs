@@ -1,6 +1,7 @@
 //! What users see of a VM: its record, and what this node knows from its own host.
 
 use blixard_agent_api::VmReport;
+use blixard_api::application::APP_LABEL;
 use blixard_api::attachments::Mount;
 use blixard_api::compat;
 use blixard_api::vm::{Phase, ReasonCode, Timing, VmView};
@@ -76,7 +77,8 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
 
 /// The value of [`VmView::image_differs`]. A digest covers the files of an image, but not its settings.
 pub(super) fn image_differs(state: &State, vm: &VmRecord) -> bool {
-    if !matches!(vm.observed.phase, Phase::Stopped | Phase::Failed) {
+    let has_ended = matches!(vm.observed.phase, Phase::Stopped | Phase::Failed);
+    if !has_ended && !vm.spec.labels.contains_key(APP_LABEL) {
         return false;
     }
     let named = state.image_in(&vm.project, &vm.spec.image);

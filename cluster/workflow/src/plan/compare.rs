@@ -112,7 +112,7 @@ fn of_vms<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
     let known: HashMap<&str, &VmView> = present.vms.iter().map(|vm| (vm.name.as_str(), vm)).collect();
     let mut plan = Plan::default();
     for service in &wanted.services {
-        let template = Template { wanted, service, stores_grace: present.runs_rollouts() };
+        let template = Template::of(order, service, present.runs_rollouts());
         let is_forced = (options.force_recreate || options.renew_anonymous) && options.selects(&service.name);
         let mut changes = vec![];
         for vm in &service.vms {

@@ -5,18 +5,19 @@ use std::collections::BTreeSet;
 use blixard_api::VmId;
 use blixard_api::application::{APP_LABEL, COMPOSE_LABEL};
 use blixard_api::application_spec::{
-    ApplicationSpec, DATA, DATA_APART, DiskData, FILES, IMAGE_SETTINGS, SERVICE, ServiceSpec,
+    ApplicationSpec, DATA, DATA_APART, DiskData, FILES, SERVICE, ServiceSpec,
 };
 use blixard_api::attachments::{Attachments, Port};
 use blixard_api::image::ImageConfig;
 use blixard_api::placement::{OnNodeLoss, Placement};
 use blixard_api::process::sysctl_parameter;
+use blixard_api::rollout::Goal;
+use blixard_api::rollout::progress::Order;
 use blixard_api::storage;
 use blixard_api::update::{self, merge};
 use blixard_api::vm::{CreateVm, VmSpec, VmView};
 use serde::Serialize;
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
 use super::balancers::split_ports;
 use super::disks::{data_label, image_data};
@@ -83,9 +84,16 @@ pub struct Template<'a> {
     pub service: &'a ServiceSpec,
     /// The cluster can store the time to shut down with a VM.
     pub stores_grace: bool,
+    /// The rollout goes back to an earlier state, so newer settings of an image are no reason for a change.
+    pub is_rollback: bool,
 }
 
-impl Template<'_> {
+impl<'a> Template<'a> {
+    /// A service of an order.
+    pub fn of(order: &'a Order, service: &'a ServiceSpec, stores_grace: bool) -> Self {
+        Self { wanted: &order.application, service, stores_grace, is_rollback: order.goal == Goal::Rollback }
+    }
+
     /// The request for a new VM, without the constraint that places it beside others.
     pub fn request(&self, id: VmId, name: &str, images: &Images) -> CreateVm {
         let mut spec = self.spec();
@@ -95,7 +103,6 @@ impl Template<'_> {
             spec.labels.insert(DATA_APART.into(), "true".into());
         }
         spec.labels.extend(data_label(self.wanted, self.data(images), None));
-        spec.labels.extend(self.image_settings(images).map(|digest| (IMAGE_SETTINGS.into(), digest)));
         let chose_node_loss = self.service.on_node_loss.is_some();
         // An older node does not see the anonymous volumes of a file. A newer one reads the label, and knows
         // whether the disk will be on a storage.
@@ -111,14 +118,6 @@ impl Template<'_> {
         let Some(image) = images.config(&spec.image).filter(|_| self.wanted.together) else { return };
         let command = image.health.as_ref().and_then(|health| health.command.as_ref());
         spec.health.take_if(|own| own.kinds() == 0 && command.is_none_or(Vec::is_empty));
-    }
-
-    /// The value of [`IMAGE_SETTINGS`] for a new VM. Only compose has it, because the cluster keeps no earlier
-    /// settings of an image for a rollback, and Docker has no rollback.
-    fn image_settings(&self, images: &Images) -> Option<String> {
-        let image = images.named(&self.service.spec.image).filter(|_| self.wanted.together)?;
-        let digest = blixard_util::hex::of(&Sha256::digest(serde_json::to_vec(&image.config).ok()?));
-        Some(format!("{digest:.32}"))
     }
 
     /// The attachments of a new VM with this name and image.
@@ -160,16 +159,16 @@ impl Template<'_> {
         let mut spec = self.spec();
         self.settle_health(&mut spec, images);
         let newest = images.named(&spec.image).map(|image| &image.digest);
-        let (settings, known) = (self.image_settings(images), view.spec.labels.get(IMAGE_SETTINGS));
-        let has_settings = settings.as_ref().zip(known).is_none_or(|(new, known)| new == known);
         let mut moved = false;
         let is_same = short(&spec.image) == short(&view.spec.image) || spec.image == view.image_digest;
-        if is_same || (newest == Some(&view.image_digest) && has_settings) {
+        // A digest covers only the files of an image. As in Docker, compose also follows its settings.
+        let follows = self.wanted.together && !self.is_rollback && !root::is_older(view);
+        let is_alike = !follows || images.config(&spec.image) == images.config(&view.spec.image);
+        if is_same || (newest == Some(&view.image_digest) && is_alike) {
             spec.image.clone_from(&view.spec.image);
-            moved = newest.is_some_and(|digest| *digest != view.image_digest) || !has_settings;
+            moved =
+                newest.is_some_and(|digest| *digest != view.image_digest || (follows && view.image_differs));
         }
-        let settings = if moved || spec.image != view.spec.image { settings } else { known.cloned() };
-        spec.labels.extend(settings.map(|digest| (IMAGE_SETTINGS.into(), digest)));
         let has = view.attachments.with_secrets(&view.secrets);
         let is_unchanged = root::is_unchanged(self.service, view, images);
         let is_renewable = !is_unchanged && root::is_renewable(self.wanted, self.service, view, images);

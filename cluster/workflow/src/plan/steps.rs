@@ -348,8 +348,8 @@ impl List<'_> {
     fn replacement(&mut self, service: &ServiceSpec, old: &VmView) {
         let (id, disk, has_files) = (self.new_vm(&old.name), self.disposal(old), !service.files.is_empty());
         let keeps_address = old.spec.network == service.spec.network && service.attachments.address.is_none();
-        let Order { application: wanted, options, .. } = self.order;
-        let template = Template { wanted, service, stores_grace: self.present.runs_rollouts() };
+        let options = &self.order.options;
+        let template = Template::of(self.order, service, self.present.runs_rollouts());
         // `--force-recreate` is the way back to exactly what the file says.
         let inherits = service.fresh_root && !(options.force_recreate && options.selects(&service.name));
         let creation = Creation {

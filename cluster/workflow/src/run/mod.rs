@@ -170,9 +170,7 @@ impl<'a> Runner<'a> {
 
     /// The service of the VM with this name.
     fn template(&self, vm: &str) -> Result<Template<'a>, Error> {
-        let wanted = &self.order.application;
-        let service = entry(&wanted.services, vm)?;
-        Ok(Template { wanted, service, stores_grace: self.runs_rollouts })
+        Ok(Template::of(self.order, entry(&self.order.application.services, vm)?, self.runs_rollouts))
     }
 
     fn timeout(&self) -> Option<Duration> {

@@ -130,8 +130,7 @@ impl Runner<'_> {
     /// The node that a new VM of a service would get. The creation of that VM reports any refusal.
     async fn node_for(&self, service: &ServiceSpec) -> Result<Option<String>, Error> {
         let Some(name) = service.vms.first() else { return Ok(None) };
-        let template =
-            Template { wanted: &self.order.application, service, stores_grace: self.runs_rollouts };
+        let template = Template::of(self.order, service, self.runs_rollouts);
         let id = VmId::from_parts(client::now_ms(), client::random()?);
         let request = template.request(id, name, &Images::default());
         Ok(self.client.explain_vm(self.project, &request).await.ok().and_then(|placed| placed.node))

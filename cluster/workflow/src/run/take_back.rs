@@ -24,9 +24,16 @@ impl Runner<'_> {
         for (id, trial) in &progress.trials {
             let mut outcome = "It keeps its new configuration".to_owned();
             if let Some(before) = &trial.before {
+                // The cluster keeps no earlier settings of an image, so their change cannot be taken back.
+                let tried = self.client.vm(self.project, &id.to_string()).await;
+                let is_alike = tried
+                    .is_ok_and(|vm| (&vm.spec, &vm.image_digest) == (&before.spec, &before.image_digest));
                 match self.go_back(*id, trial, before).await {
                     Ok(()) => {
                         outcome = "It has its earlier configuration again".into();
+                        if is_alike {
+                            outcome += ", but with the present settings of its image";
+                        }
                         advance.trials.push((*id, None));
                     }
                     // The trial stays for the next rollout. Naming it asks the leader for another attempt.

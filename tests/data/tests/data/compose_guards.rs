@@ -1,6 +1,6 @@
 //! No command lets a compose service start without its data, unless the user asks for that.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::compose_data::{DB, UP, VOLUMES, WRITE, create_older, sees, write};
 use crate::harness::{Case, Cluster, case, until};
@@ -19,24 +19,51 @@ pub const ALL: &[Case] = &[
     case!(1, two_projects_do_not_split_one_folder_unasked),
     case!(1, older_data_outlasts_a_renamed_service_and_a_full_quota),
     case!(1, an_image_with_only_new_settings_replaces_the_vm_once),
+    case!(1, a_failed_change_of_only_the_settings_of_an_image_is_reported_and_can_be_corrected),
 ];
 
 fn an_image_with_only_new_settings_replaces_the_vm_once(c: &Cluster) {
-    let import = |value: &str| {
-        c.write(".blixard-image.json", json!({"config": {"Env": [format!("MODE={value}")]}}).to_string());
-        c.good("touch file; tar -c --mtime=@0 .blixard-image.json file | blixard image import - --name img");
-        c.good(UP);
+    let import = |value: &str, command: &str| {
+        import_with(c, &json!({"Env": [format!("MODE={value}")]}));
+        c.good(command);
         let vm = c.vm(DB);
         (vm["image_digest"].clone(), vm["id"].clone())
     };
     write(c, "db", VOLUMES);
-    let first = import("one");
+    let first = import("one", UP);
     c.good(WRITE);
-    assert_eq!(import("one"), first);
-    let second = import("two");
+    assert_eq!(import("one", UP), first);
+    let second = import("two", UP);
     assert!(second.0 == first.0 && second.1 != first.1, "{first:?} and {second:?}");
-    assert_eq!(import("two"), second);
+    assert_eq!(import("two", UP), second);
     sees(c, DB, "- rows cache");
+
+    write(c, "db", &format!("{VOLUMES}, labels: {{a: b}}"));
+    c.good(UP);
+    let before = c.vm(DB)["id"].clone();
+    import("three", "blixard apply --rollback -f compose.yaml");
+    assert!(c.vm(DB)["id"] == before && c.vm(DB)["image_differs"] == true, "a rollback does not go forward");
+}
+
+fn a_failed_change_of_only_the_settings_of_an_image_is_reported_and_can_be_corrected(c: &Cluster) {
+    c.write(
+        "compose.yaml",
+        "name: shop\nservices:\n  db: {image: img, mem_limit: 128m, healthcheck: {test: check}}",
+    );
+    import_with(c, &json!({"Cmd": ["serve"]}));
+    c.good(UP);
+    import_with(c, &json!({"Cmd": ["sick"]}));
+    c.fails(UP, "with the present settings of its image");
+    import_with(c, &json!({"Cmd": ["serve"]}));
+    c.good(UP);
+    c.until_phase(DB, "running");
+    c.says(UP, "up to date");
+}
+
+/// All these images have the same files.
+fn import_with(c: &Cluster, config: &Value) {
+    c.write(".blixard-image.json", json!({ "config": config }).to_string());
+    c.good("touch file; tar -c --mtime=@0 .blixard-image.json file | blixard image import - --name img");
 }
 
 fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster) {
