@@ -130,11 +130,16 @@ fetch() {
     ask "$1" 'v1/images:save?name=large' 2>/dev/null | head -c 1 >/dev/null
     [ -e "$folder/n$1/$blob" ]
 }
-# Restarts node 1, so that it must compute the hashes of the pieces again.
+leads() {
+    ask 1 v1/cluster | jq -e '.leader == "n1"' || ask 1 v1/cluster:transfer-leader --json '{"to": "n1"}'
+}
+# Restarts node 1, so that it must compute the hashes of the pieces again. It then leads, so that each write
+# needs the link of the sender.
 reset() {
     stop 1
     start 1
     soon 120 is_settled
+    soon 60 leads
     # Nodes that keep the image look for it now, and must still have it.
     sleep 6
     sync
