@@ -56,13 +56,12 @@ pub(super) struct Begin {
 pub(super) struct Places {
     /// Further members wait, and ask elsewhere when that takes too long.
     whole: Semaphore,
-    /// Further members are refused, and take pieces from those that have a place.
-    pub pieces: Semaphore,
+    pub pieces: pieces::Uplink,
 }
 
 impl Default for Places {
     fn default() -> Self {
-        Self { whole: Semaphore::new(8), pieces: Semaphore::new(24) }
+        Self { whole: Semaphore::new(8), pieces: pieces::Uplink::default() }
     }
 }
 

@@ -36,7 +36,8 @@ pub enum Kind {
     ContentEnd,
     /// Further hashes and pieces that a member has of the content, as JSON.
     ContentOffer,
-    /// A request for bytes of the content. Its number is their offset, and its content their length.
+    /// A request for bytes of the content. Its number is their offset. Its content is their length, and the
+    /// microseconds for which the last answer has waited in a queue.
     ContentWant,
     /// HTTP/1.1 follows instead of frames.
     Requests,

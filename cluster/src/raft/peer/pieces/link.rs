@@ -94,6 +94,8 @@ pub(super) struct Link<'a> {
     window: Window,
     /// The time that the pace has given to the next want.
     due: Option<Instant>,
+    /// How long the last answer has waited in a queue, if that was long.
+    queued: Option<Duration>,
     wants: VecDeque<Want>,
     /// The piece of which not all is wanted yet, and how much is.
     begun: Option<(usize, u64)>,
@@ -118,6 +120,7 @@ impl<'a> Link<'a> {
             offered: 0,
             window: Window::default(),
             due: None,
+            queued: None,
             wants: VecDeque::new(),
             begun: None,
             bytes: Vec::new(),
@@ -186,7 +189,8 @@ impl<'a> Link<'a> {
                 break;
             }
             frame::put(&mut out, Kind::ContentWant, offset, |out| {
-                out.extend(length.to_le_bytes());
+                let queued_us = self.queued.and_then(|time| u64::try_from(time.as_micros()).ok());
+                out.extend([length, queued_us.unwrap_or(0)].map(u64::to_le_bytes).as_flattened());
                 Ok(())
             })?;
             if self.wants.is_empty() {
@@ -252,7 +256,8 @@ impl<'a> Link<'a> {
         {
             let (mut pace, time) = (ignore_poison(self.shared.pace.lock()), self.heard_at - since);
             self.window.arrived(length, time, pace.is_limiting());
-            pace.arrived(length, self.window.queued(time), self.heard_at);
+            self.queued = self.window.queued(time);
+            pace.arrived(length, self.queued, self.heard_at);
         }
         let size =
             usize::try_from(list::span(self.shared.partial.blob, piece).1).map_err(io::Error::other)?;

@@ -5,7 +5,8 @@
 //! size and begins to send the whole file.
 //!
 //! * `serve`: the sending end of a connection; `link`: the receiving end
-//! * `window`: how many bytes may be under way on a connection; `pace`: how fast a node asks
+//! * `window`: how many bytes may be under way on a connection; `pace`: how fast a node asks;
+//!   `uplink`: how fast it sends
 //! * `plan`: which piece comes from which member
 //! * `fetch`: which members are asked, and when
 
@@ -16,6 +17,7 @@ mod plan;
 mod serve;
 #[cfg(test)]
 mod tests;
+mod uplink;
 mod window;
 
 use std::io;
@@ -28,6 +30,7 @@ use tokio::io::AsyncRead;
 pub(super) use self::fetch::{Fetch, Member, Outcome};
 pub(super) use self::pace::Pace;
 pub(super) use self::serve::serve;
+pub(super) use self::uplink::Uplink;
 use super::frame::{self, Frame};
 
 /// Most bytes of one want.

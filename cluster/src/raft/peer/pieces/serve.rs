@@ -7,9 +7,9 @@ use std::time::Duration;
 use blixard_agent_api::BlobRef;
 use futures::StreamExt;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
-use super::{Offer, WANT_BYTES_MAX, frames};
+use super::{Offer, Uplink, WANT_BYTES_MAX, frames};
 use crate::images::blobs::BlobStore;
 use crate::images::pieces::{Holding, Source};
 use crate::raft::peer::content::{End, in_time, wrong};
@@ -21,16 +21,16 @@ const OFFERED_MAX: usize = 1024;
 /// A connection without wants and news is closed after this time. The receiver leaves much earlier.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// Serves a request for pieces, if one of the `places` is free.
+/// Serves a request for pieces, if the `uplink` has a free place.
 pub(in crate::raft::peer) async fn serve(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     blob: BlobRef,
     blobs: &BlobStore,
-    places: &Semaphore,
+    uplink: &Uplink,
 ) -> io::Result<()> {
     let blobs = blobs.clone();
     let source = blocking(move || Ok(blobs.pieces().source(blob, blobs.open(blob.digest).ok()))).await?;
-    let end = match (source, places.try_acquire()) {
+    let end = match (source, uplink.places.try_acquire()) {
         (None, _) => End::Missing,
         (Some(_), Err(_)) => End::Busy,
         (Some(source), Ok(_place)) => {
@@ -39,7 +39,7 @@ pub(in crate::raft::peer) async fn serve(
                 std::future::pending().await
             };
             let is_given_up: io::Result<bool> =
-                tokio::select! { sent = send(stream, &source) => sent, failed = hash => failed };
+                tokio::select! { sent = send(stream, &source, uplink) => sent, failed = hash => failed };
             if !is_given_up? {
                 return Ok(());
             }
@@ -50,7 +50,11 @@ pub(in crate::raft::peer) async fn serve(
 }
 
 /// Returns true if this node gives up its own copy before the receiver leaves.
-async fn send(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), source: &Source) -> io::Result<bool> {
+async fn send(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    source: &Source,
+    uplink: &Uplink,
+) -> io::Result<bool> {
     let (reader, mut writer) = tokio::io::split(stream);
     let (mut wants, mut holding) = (pin!(frames(reader)), source.held.holding.subscribe());
     let (mut told, mut ahead) = (Told::default(), Ahead::default());
@@ -69,8 +73,13 @@ async fn send(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), source: &Sourc
         tokio::select! {
             want = wants.next() => {
                 let Some(want) = want else { return Ok(false) };
-                let (offset, length) = wanted(&want?)?;
-                let bytes = ahead.read(source, offset, length).await?;
+                let (offset, length, queued) = wanted(&want?)?;
+                let (bytes, now) = (ahead.read(source, offset, length).await?, Instant::now());
+                // A member that passes pieces on sends only as fast as it receives them.
+                let due = if told.is_whole { uplink.due(length, queued, now) } else { now };
+                if due > now {
+                    tokio::time::sleep_until(due).await;
+                }
                 in_time(frame::write(&mut writer, Kind::ContentPart, offset, bytes)).await?;
             }
             Ok(()) = holding.changed() => {}
@@ -79,11 +88,19 @@ async fn send(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), source: &Sourc
     }
 }
 
-/// The offset and the length that a frame asks for.
-fn wanted(frame: &Frame) -> io::Result<(u64, u64)> {
-    let length = frame.content.as_slice().try_into().map(u64::from_le_bytes).ok();
-    let length = length.filter(|length| frame.kind == Kind::ContentWant && *length <= WANT_BYTES_MAX);
-    length.map(|length| (frame.number, length)).ok_or_else(|| wrong("not a request for a piece".into()))
+/// The offset and the length that a frame asks for, and how long the last answer has waited in a queue.
+fn wanted(frame: &Frame) -> io::Result<(u64, u64, Option<Duration>)> {
+    let read = || {
+        let ([length, queued_us], []) = frame.content.as_chunks() else { return None };
+        let (length, queued_us) = (u64::from_le_bytes(*length), u64::from_le_bytes(*queued_us));
+        let queued = (queued_us > 0).then(|| Duration::from_micros(queued_us));
+        (frame.kind == Kind::ContentWant && length <= WANT_BYTES_MAX).then_some((
+            frame.number,
+            length,
+            queued,
+        ))
+    };
+    read().ok_or_else(|| wrong("not a request for a piece".into()))
 }
 
 /// Bytes that were read ahead, because a thread for each small want would cost more than its encryption.
@@ -112,6 +129,7 @@ impl Ahead {
 struct Told {
     list: usize,
     pieces: usize,
+    is_whole: bool,
 }
 
 impl Told {
@@ -121,6 +139,7 @@ impl Told {
         let most = if self.list == holding.list.len() { OFFERED_MAX } else { 0 };
         let pieces = Vec::from_iter(holding.pieces.iter().skip(self.pieces).take(most).copied());
         self.pieces += pieces.len();
+        self.is_whole = holding.is_whole;
         (!list.is_empty() || !pieces.is_empty()).then_some(Offer { list, pieces, is_whole: holding.is_whole })
     }
 }

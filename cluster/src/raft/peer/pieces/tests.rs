@@ -275,7 +275,7 @@ async fn a_silent_member_is_overtaken_and_a_busy_one_is_waited_for() {
     let (blob, bytes) = content();
     let (silent, busy) = (Node::with(blob, &bytes), Node::with(blob, &bytes));
     let (node, from) = (Node::empty(), [&silent, &busy]);
-    let places = busy.places.pieces.acquire_many(24).await.unwrap();
+    let places = busy.places.pieces.places.acquire_many(24).await.unwrap();
     let (sent, _hangs) = tokio::join!(node.fetch(blob, &from), async {
         tokio::time::sleep(Duration::from_millis(50)).await;
         let hangs = silent.link.lock().await;
