@@ -127,6 +127,17 @@ fn wrong_volumes_are_refused_with_all_reasons() {
 }
 
 #[test]
+fn an_import_waits_until_the_agent_knows_its_volume() {
+    let (node, agent) = Node::with_agent(Manner::Prompt);
+    agent.miss_imports(3);
+    let body = json!({ "id": id(1), "name": "data", "size_mib": 16, "import": true });
+    assert_eq!(node.post(VOLUMES, &body).status, 201);
+    let imported = node.ask("POST", &format!("{VOLUMES}/data:import"), &[], &disk());
+    assert_eq!(imported.status, 200, "{}", imported.text());
+    assert!(node.post(&format!("{VOLUMES}/data:export"), &json!({})).body == disk());
+}
+
+#[test]
 fn a_disk_is_imported_exported_copied_and_restored_through_any_node() {
     let nodes = three();
     let agents: Vec<SimAgent> =

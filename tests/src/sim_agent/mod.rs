@@ -127,6 +127,7 @@ impl SimAgent {
             copy_problem: None,
             moves: None,
             suspension_problem: None,
+            missed_imports: 0,
         };
         world.settle();
         let shared = Arc::new(Shared {
@@ -239,6 +240,11 @@ impl SimAgent {
     /// Makes suspensions fail with this problem, or lets them succeed.
     pub fn set_suspension_problem(&self, problem: Option<&str>) {
         self.shared.change(|world| world.suspension_problem = problem.map(str::to_owned));
+    }
+
+    /// Refuses so many imports, as if the plan with their volume had not arrived yet.
+    pub fn miss_imports(&self, count: u32) {
+        self.shared.change(|world| world.missed_imports = count);
     }
 
     /// Changes how VMs are treated.

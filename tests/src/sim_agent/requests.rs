@@ -171,6 +171,10 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             Some(Err(error)) => refused(ProblemKind::Host, &error.to_string()),
             Some(Ok(file)) => (Reply::Stream, vec![file.into()]),
         },
+        Request::ImportVolume { .. } if shared.world().missed_imports > 0 => {
+            shared.change(|world| world.missed_imports -= 1);
+            refused(ProblemKind::NotFound, "the plan has no such volume")
+        }
         Request::ImportVolume { id } | Request::ImportDisk { vm: id } => {
             let mut content = Vec::new();
             let read = passed.into_iter().next().map(|disk| File::from(disk).read_to_end(&mut content));

@@ -53,6 +53,8 @@ pub(super) struct World {
     pub(super) moves: Option<Moves>,
     /// Why no VM is suspended.
     pub(super) suspension_problem: Option<String>,
+    /// See [`super::SimAgent::miss_imports`].
+    pub(super) missed_imports: u32,
 }
 
 impl World {

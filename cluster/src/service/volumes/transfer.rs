@@ -5,12 +5,13 @@ use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use blixard_api::VmId;
+use blixard_agent_api::{AgentError, ProblemKind};
 use blixard_api::endpoint::body::Empty;
 use blixard_api::endpoint::{self, Endpoint};
 use blixard_api::volume::{NamedVolume, RestoreSnapshot};
+use blixard_api::{VmId, VolumeId};
 use blixard_images::sparse::SparseWriter;
 use blixard_images::{Reserve, ext4_bytes, extents};
 use http::Method;
@@ -28,8 +29,9 @@ use crate::state::{Expected, NodeId, Resource, VmRecord, VolumeRecord, VolumeRef
 
 /// Longest time until another node answers. It may have to copy a whole disk first.
 const ANSWER_MAX: Duration = Duration::from_secs(6 * 60 * 60);
-/// Longest wait for the report about an imported volume.
+/// Longest wait until the agent knows a new volume, and until it reports the imported one.
 const REPORT_MAX: Duration = Duration::from_secs(30);
+const PLAN_PAUSE: Duration = Duration::from_millis(20);
 /// Seconds after which a client may retry an export or import that found no free place.
 pub(super) const RETRY_AFTER_S: u32 = 10;
 /// How many bytes of an import are written between two looks at the free space.
@@ -209,7 +211,7 @@ pub(crate) async fn import_here(
         _ => Failure::internal(format!("cannot store the disk: {}", chain(&error))),
     })?;
     let id = volume.id;
-    api.ask_agent(move |agent| agent.import_volume(id, &disk)).await?;
+    hand_over(api, id, disk).await?;
     // The volume is on disk. The state learns it from the next report, and VMs can use it from then on. If
     // that takes long, the import has succeeded anyway.
     let reported = api.wait_until(REPORT_MAX, |state| {
@@ -220,6 +222,24 @@ pub(crate) async fn import_here(
     let volume = state.volume(id).map_or(volume, |volume| volume.as_ref());
     let response = Reply::at(state.revision(), volumes::view(&state, volume));
     Ok(response.tagged(Some(volume.generation)))
+}
+
+/// Gives the agent the content of a volume. A small disk can arrive before the plan that has the volume.
+async fn hand_over(api: &Api, id: VolumeId, disk: File) -> Result<(), Failure> {
+    let (disk, deadline) = (Arc::new(disk), Instant::now() + REPORT_MAX);
+    loop {
+        let disk = Arc::clone(&disk);
+        match api.ask_agent(move |agent| Ok(agent.import_volume(id, &disk))).await? {
+            Err(AgentError::Refused(problem))
+                if problem.kind == ProblemKind::NotFound
+                    && Instant::now() < deadline
+                    && api.consensus.replica().state().volume(id).is_some() =>
+            {
+                tokio::time::sleep(PLAN_PAUSE).await;
+            }
+            imported => return Ok(imported?),
+        }
+    }
 }
 
 /// Stores a disk in a file without a name, which disappears with its last descriptor. The log of the cluster
