@@ -120,6 +120,28 @@ soon 900 boot
 is "kept
 kept" in_both cat /marker
 
+# The gateway for sandboxes, with the settings of its how-to.
+! systemctl is-active -q blixard-sandbox || fail "the gateway runs without being asked for"
+try blixard cluster init --address 10.77.0.1:7440
+openssl req -x509 -newkey ed25519 -nodes -subj /CN=gateway -addext subjectAltName=IP:127.0.0.1 \
+    -keyout /tmp/key -out /tmp/cert 2>/dev/null
+mkdir /run/systemd/system/blixard-sandbox.service.d
+printf '[Service]\nLoadCredential=cert:/tmp/cert\nLoadCredential=key:/tmp/key\n' \
+    >/run/systemd/system/blixard-sandbox.service.d/tls.conf
+credentials=/run/credentials/blixard-sandbox.service
+printf 'BLIXARD_HOST=https://10.77.0.1:7440\nOPTIONS=--tls-cert %s/cert --tls-key %s/key\n' $credentials $credentials \
+    >/etc/blixard/sandbox.env
+try systemctl add-wants multi-user.target blixard-sandbox
+try systemctl start blixard-sandbox
+gateway() { path=$1 && shift && curl -sS --fail-with-body --cacert /tmp/cert "$@" "https://127.0.0.1:7450$path"; }
+soon 120 gateway /health
+token=$(blixard token create --role user --project agents sdk)
+sandbox=$(gateway /sandboxes -H "X-API-Key: $token" --json '{"templateID": "busybox"}') || fail "$sandbox"
+field() { echo "$sandbox" | sed "s/.*\"$1\":\"\([^\"]*\).*/\1/"; }
+is "sandbox-$(field sandboxID)" gateway '/files?path=/etc/hostname' -H "E2b-Sandbox-Id: $(field sandboxID)" \
+    -H 'E2b-Sandbox-Port: 49983' -H "X-Access-Token: $(field envdAccessToken)"
+rm -r /run/systemd/system/blixard-sandbox.service.d
+
 # `doctor --fix` writes these files.
 touch /etc/sysctl.d/99-zz-blixard.conf /etc/modules-load.d/blixard.conf /etc/systemd/network/00-blixard.network
 purge_package
