@@ -333,7 +333,9 @@ fn a_cluster_of_both_versions_works_at_each_step_of_an_upgrade(cluster: &Cluster
     assert_eq!(first.retry(&["exec", "early", "cat", "/file"]), "kept\n");
     assert_ne!(boots(first)[0], before[0]);
 
-    assert_ne!(last.install(RELEASED_HOST).code, 0, "the released node must not start");
+    assert_ne!(last.install(RELEASED_HOST).code, 0, "the released services must not start");
+    // The installation may have ended at the agent, which refuses a plan with a journal.
+    assert_ne!(last.sh("systemctl restart blixard-node").code, 0, "the released node must not start");
     assert!(last.log().contains("this program knows up to 1: install a newer one"));
     install(last, PROGRAMS);
     assert_eq!(boots(last)[1], before[1]);
