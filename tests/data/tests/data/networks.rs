@@ -7,6 +7,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_vm_keeps_its_addresses_through_changes_and_a_restore),
     case!(1, applications_share_networks_by_the_names_of_docker),
     case!(0, services_that_shared_a_network_at_level_17_get_their_own),
+    case!(1, isolation_follows_the_file_and_the_option_without_a_restart),
 ];
 
 /// The networks of a VM, each with its IPv4 address.
@@ -116,4 +117,25 @@ fn services_that_shared_a_network_at_level_17_get_their_own(c: &Cluster) {
     assert_eq!(nics(c, "shop-db"), "my-shop-back=172.29.0.2");
     assert_eq!(nics(c, "my-shop-web-1"), "edge_net=172.28.0.2 my-shop-back=172.29.0.3");
     c.good("blixard compose down; ! blixard network inspect my-shop");
+}
+
+fn isolation_follows_the_file_and_the_option_without_a_restart(c: &Cluster) {
+    let up = |fields: &str| {
+        crate::compose_data::write(c, "db", fields);
+        c.good("blixard compose up -d");
+    };
+    up("x-blixard: {isolated: true}");
+    let first = c.vm("shop-db-1");
+    let check = |is_isolated: bool| {
+        let vm = c.vm("shop-db-1");
+        assert_eq!(vm["attachments"]["isolated"] == true, is_isolated);
+        assert_eq!((&vm["id"], &vm["start"]), (&first["id"], &first["start"]));
+    };
+    check(true);
+    up("");
+    check(false);
+    for (option, is_isolated) in [("--isolated", true), ("-l a=b", true), ("--isolated=false", false)] {
+        c.good(format!("blixard update {option} shop-db-1"));
+        check(is_isolated);
+    }
 }
