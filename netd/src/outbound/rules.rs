@@ -24,6 +24,9 @@ pub const ISOLATED: &str = "isolated";
 const COMMON: &str = r#"
   set limited { type ifname; }
   set isolated { type ifname; }
+  # The addresses of this host to which isolated nics send.
+  set local4 { type ipv4_addr; size 65535; flags dynamic,timeout; timeout 1m; }
+  set local6 { type ipv6_addr; size 65535; flags dynamic,timeout; timeout 1m; }
   set fresh4 { type ifname . ipv4_addr; }
   set fresh6 { type ifname . ipv6_addr; }
   chain refuse {
@@ -46,20 +49,29 @@ const COMMON: &str = r#"
   chain forwarded {
     # The VM has opened this connection on its former host, which passes it on.
     oifname "bxm" ct mark & FLAG == FLAG goto check
+    iifname @isolated oifname "bx*" ct status dnat ct direction original jump only_published
     oifname "bx*" accept
     goto check
   }
+  # A service is translated too, and its address may have a route to the LAN instead of one to the guests.
+  chain only_published {
+    ct original ip daddr @local4 return
+    ct original ip6 daddr @local6 return
+    drop
+  }
   chain to_neighbour {
     ct state established ct direction reply accept
-    # The host answers these itself.
+    # The host answers solicitations itself.
     icmpv6 type nd-neighbor-solicit accept
-    # A nic that has lost its rules counts as isolated for a moment. Its connections should survive that.
     ct state new goto refuse
+    # A reset would end the connections of a nic that is isolated only until netd has its rules again.
     drop
   }
   # After this priority, a packet to a published port or a service looks like any other between guests.
   chain prerouting {
     type filter hook prerouting priority -140; policy accept;
+    iifname @isolated fib daddr type local update @local4 { ip daddr }
+    iifname @isolated fib daddr type local update @local6 { ip6 daddr }
     iifname @limited fib daddr type local goto to_host
     iifname @isolated fib daddr oifname "bx*" goto to_neighbour
   }

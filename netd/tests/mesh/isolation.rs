@@ -246,6 +246,12 @@ fn an_isolated_vm_reaches_no_vm_or_service_of_any_host_but_published_ports() {
             guests[2].call(host).exchange();
         }
     }
+    guests[2].call("[2001:db8::1]:9090").exchange();
+    // As on a host whose LAN overlaps the subnet of the service.
+    a.sh("ip route add 10.88.0.200 via 192.0.2.100; ip route add fd88::200 via 2001:db8::100");
+    for to in ["10.88.0.200:81", "[fd88::200]:81"] {
+        assert!(!arrives(&socket(&guests[2], 82), to, &far), "{to}");
+    }
     guests[1].call("10.88.0.13:80").exchange();
     guests[1].call("[fd88::13]:80").exchange();
 }
