@@ -1,6 +1,5 @@
 //! Reads and sets the outbound rules of projects, and refuses rules that could never apply.
 
-use blixard_api::application::OWNER_LABELS;
 use blixard_api::attachments::Attachments;
 use blixard_api::outbound::{ForkOutbound, ProjectOutbound, RULES_MAX, Range, Rule, Target};
 use blixard_api::vm::CreateVm;
@@ -11,6 +10,7 @@ use http::StatusCode;
 use super::error::detail;
 use super::options::Freshness;
 use super::quotas::check_project;
+use super::vms::spec_of_fork;
 use super::{Call, Context, Failure, Input, Operation, Replied, conditions};
 use crate::state::{Command, Resource, State, VmRecord};
 
@@ -85,8 +85,7 @@ pub(super) fn check_fork(
     wanted: &ForkOutbound,
 ) -> Result<(), Failure> {
     let parent = parent.config();
-    let mut spec = parent.spec.clone();
-    spec.labels.retain(|label, _| !label.starts_with(OWNER_LABELS));
+    let spec = spec_of_fork(parent.spec);
     cx.caller.need_for(Action::VmUpdate, name, &spec.labels)?;
     let (outbound, more_nics) = (wanted.rules.clone(), parent.attachments.more_nics.clone());
     let attachments = Attachments { outbound, more_nics, ..Attachments::default() };

@@ -14,8 +14,8 @@ use crate::error::Error;
 /// A start that takes longer than this does not count against the timeout.
 const QUICK_START: Duration = Duration::from_secs(2);
 
-/// The time to live of a sandbox with a short timeout while it starts. The SDKs name whole seconds, so a
-/// repeated request recognises it.
+/// The time to live of a sandbox with a short timeout while it starts. Timeouts are whole seconds, so this
+/// value shows a repeated request that the sandbox still lacks its own timeout.
 pub const STARTING_TTL_MS: u64 = TIMEOUT_DEFAULT * 1000 - 1;
 
 /// A VM that its client does not know yet. It is removed when this is dropped.

@@ -40,8 +40,8 @@ pub async fn suspended(caller: &Caller, name: &str) -> Result<Option<VmView>, Er
     }
 }
 
-/// Refuses the name of an image if it is also that of this ordinary VM. A caller who means the image would
-/// get a sandbox with the data of that VM.
+/// `name` is the name of an image. Refuses it if a VM that the gateway has not created has it too, because a
+/// caller who means the image would get the data of that VM.
 pub fn refuse_ambiguous(name: &str, vm: &VmView) -> Result<(), Error> {
     if vm.name != name || Record::of(vm).is_some() {
         return Ok(());

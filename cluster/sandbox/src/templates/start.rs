@@ -84,8 +84,8 @@ impl Built {
         Start { command: Command { args, env, ..Command::default() }, login: true, ..Start::default() }
     }
 
-    /// The time to live of a sandbox while the commands run in it. The SDKs name whole seconds, so a repeated
-    /// request recognises it.
+    /// The time to live of a sandbox while the commands run in it. Timeouts are whole seconds, so this value
+    /// shows a repeated request that the commands have not finished.
     pub fn starting_ttl_ms() -> u64 {
         2 * READY_TIME.as_secs() * 1000 + 1
     }

@@ -1,6 +1,6 @@
 //! Sets and renews the time to live of VMs. `background/expiry.rs` acts when it has ended.
 
-use blixard_api::application::{APP_LABEL, OWNER_LABELS};
+use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::ONE_OFF;
 use blixard_api::expiry::{Expiry, ExpiryAction, RenewVm, TTL_MS};
 use blixard_api::job::JOB_LABEL;
@@ -96,9 +96,7 @@ pub(super) fn permit_fork(
     parent: &VmRecord,
     expiry: Expiry,
 ) -> Result<(), Failure> {
-    let mut spec = VmSpec::clone(&parent.spec);
-    spec.labels.retain(|label, _| !label.starts_with(OWNER_LABELS));
-    permit(cx, name, &spec, Some(expiry))
+    permit(cx, name, &super::spec_of_fork(&parent.spec), Some(expiry))
 }
 
 /// The same for an update. It may also remove a name or a label that protects the VM.

@@ -25,11 +25,11 @@ pub(super) mod vm_network;
 use std::sync::Arc;
 
 use blixard_agent_api::Digest;
-use blixard_api::application::APP_LABEL;
+use blixard_api::application::{APP_LABEL, OWNER_LABELS};
 use blixard_api::docker_names;
 use blixard_api::endpoint::body::OrDryRun;
 use blixard_api::placement::PlacementView;
-use blixard_api::vm::{CreateVm, ForkVm, RestoreVm, StartVm, StopVm, VmView};
+use blixard_api::vm::{CreateVm, ForkVm, RestoreVm, StartVm, StopVm, VmSpec, VmView};
 use blixard_api::{Page, VmId, endpoint};
 use blixard_policy::Action;
 use http::StatusCode;
@@ -251,6 +251,13 @@ impl Operation for endpoint::StopVm {
         let (revision, done) = api.change_vm(key, &cx.project, name, command).await?;
         api.vm_answer(revision, done)
     }
+}
+
+/// The specification by which policies judge a fork. It belongs to no application or job of its parent.
+pub(super) fn spec_of_fork(parent: &VmSpec) -> VmSpec {
+    let mut spec = parent.clone();
+    spec.labels.retain(|label, _| !label.starts_with(OWNER_LABELS));
+    spec
 }
 
 impl Operation for endpoint::ForkVm {
