@@ -30,7 +30,9 @@ pub(super) fn migration(data: &[u8]) {
                 // Memory has four groups.
                 let (group, data) = (u64::from(input.byte() % 5), input.long());
                 let zero = if kind == 5 { input.long() } else { input.long() & !data };
-                let pages = vec![input.byte(); data.count_ones() as usize * 4096];
+                let lines = if kind == 6 { u64::MAX } else { input.long() };
+                let bytes = vec![input.byte(); lines.count_ones() as usize * 64];
+                let pages = [lines.to_le_bytes().to_vec(), bytes].concat().repeat(data.count_ones() as usize);
                 frames
                     .add(Kind::Pages, &[[group, data, zero].map(u64::to_le_bytes).concat(), pages].concat());
             }

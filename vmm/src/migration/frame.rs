@@ -9,7 +9,7 @@ use crate::snapshot::file::{FILE_MAX, crc32c};
 /// First bytes of a stream.
 pub const MAGIC: [u8; 8] = *b"BLXMOVE\x1A";
 /// Version of the stream. A receiver refuses any other.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 /// Bytes of a frame's header.
 const HEADER: usize = 16;
 

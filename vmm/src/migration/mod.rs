@@ -6,6 +6,7 @@ pub mod frame;
 pub mod header;
 pub mod pages;
 pub mod receiver;
+mod recent;
 pub mod sender;
 #[cfg(test)]
 mod test;

@@ -1,5 +1,6 @@
 //! The content of a frame with pages. A frame covers one group of 64 pages, which is one word of a dirty log:
 //! the number of the group, a bit for each page whose bytes follow, and a bit for each page that is zero.
+//! Each page begins with a bit for each of its lines that follows.
 
 use vm_memory::{GuestMemoryBackend, GuestMemoryRegion, VolatileMemory};
 
@@ -15,8 +16,12 @@ pub const GROUP: u64 = 64;
 const GROUP_BYTES: usize = 64 * PAGE;
 /// Bytes before the pages.
 const FIELDS: usize = 24;
+/// Bytes of a line. A page has 64.
+pub const LINE: usize = PAGE / 64;
+/// Bytes of the field that says which lines of a page follow.
+const LINES_FIELD: usize = 8;
 /// Longest content of a frame.
-pub const FRAME_BYTES_MAX: usize = FIELDS + GROUP_BYTES;
+pub const FRAME_BYTES_MAX: usize = FIELDS + 64 * (LINES_FIELD + PAGE);
 
 /// The bytes of a page.
 pub type Page = [u8; PAGE];
@@ -53,9 +58,17 @@ impl<'a> Group<'a> {
         }
     }
 
-    fn write(&self, index: usize, from: &Page) {
-        if let Ok(page) = self.slice.subslice(index * PAGE, PAGE) {
-            page.copy_from(from.as_slice());
+    /// Writes the lines of `mask` to a page.
+    fn write(&self, index: usize, mask: u64, lines: &[u8]) {
+        let write = |offset: usize, bytes: &[u8]| {
+            if let Ok(place) = self.slice.subslice(index * PAGE + offset, bytes.len()) {
+                place.copy_from(bytes);
+            }
+        };
+        if mask == u64::MAX {
+            write(0, lines);
+        } else {
+            indices(mask).zip(lines.chunks(LINE)).for_each(|(line, bytes)| write(line * LINE, bytes));
         }
     }
 
@@ -65,28 +78,53 @@ impl<'a> Group<'a> {
         // SAFETY: the range is whole pages of anonymous guest memory, to which no Rust reference exists.
         let release = || unsafe { libc::madvise(guard.as_ptr().cast(), GROUP_BYTES, libc::MADV_DONTNEED) };
         if mask != 0 && !(is_whole && self.is_anonymous && release() == 0) {
-            indices(mask).for_each(|index| self.write(index, &[0; PAGE]));
+            indices(mask).for_each(|index| self.write(index, u64::MAX, &[0; PAGE]));
         }
     }
 
     /// Writes the content of a frame with the pages of `mask` to `room`, which has [`FRAME_BYTES_MAX`] bytes.
-    /// Returns its length. `sent` gets the number of each page, and its bytes unless they are zero.
-    pub fn encode(&self, mask: u64, room: &mut [u8], sent: &mut dyn FnMut(u64, Option<&Page>)) -> usize {
+    /// Returns its length. `choose` gets the number of each page, and its bytes unless they are zero. It
+    /// returns a bit for each line that must be sent.
+    pub fn encode(
+        &self,
+        mask: u64,
+        room: &mut [u8],
+        choose: &mut dyn FnMut(u64, Option<&Page>) -> u64,
+    ) -> usize {
         let Some((fields, rest)) = room.split_first_chunk_mut::<FIELDS>() else { return 0 };
-        let (places, _) = rest.as_chunks_mut::<PAGE>();
-        let (mut data, mut count) = (0, 0);
+        let (mut data, mut length) = (0, 0);
         for index in indices(mask) {
-            let Some(page) = places.get_mut(count) else { return 0 };
+            let place = rest.get_mut(length..).and_then(<[u8]>::split_first_chunk_mut::<LINES_FIELD>);
+            let Some((field, Some(page))) = place.map(|(field, rest)| (field, rest.first_chunk_mut())) else {
+                return 0;
+            };
             self.read(index, page);
             let content = Some(&*page).filter(|page| !is_zero(page));
-            sent(self.number * GROUP + index as u64, content);
+            let lines = choose(self.number * GROUP + index as u64, content);
             if content.is_some() {
-                (data, count) = (data | 1 << index, count + 1);
+                *field = lines.to_le_bytes();
+                (data, length) = (data | 1 << index, length + LINES_FIELD + keep_lines(page, lines));
             }
         }
         fields.copy_from_slice([self.number, data, mask & !data].map(u64::to_le_bytes).as_flattened());
-        FIELDS + count * PAGE
+        FIELDS + length
     }
+}
+
+/// Moves the lines of `mask` to the beginning of a page, and returns their length in bytes.
+fn keep_lines(page: &mut Page, mask: u64) -> usize {
+    if mask != u64::MAX {
+        for (place, line) in indices(mask).enumerate() {
+            page.copy_within(line * LINE..(line + 1) * LINE, place * LINE);
+        }
+    }
+    mask.count_ones() as usize * LINE
+}
+
+/// Takes the first page from `bytes`. Returns the bits of its lines, and these lines.
+fn take_page<'a>(bytes: &mut &'a [u8]) -> Option<(u64, &'a [u8])> {
+    let mask = u64::from_le_bytes(bytes.split_off(..LINES_FIELD)?.try_into().ok()?);
+    Some((mask, bytes.split_off(..mask.count_ones() as usize * LINE)?))
 }
 
 /// The positions of the bits in `mask`.
@@ -123,15 +161,18 @@ impl<'a> Filler<'a> {
     /// It contradicts itself, or lies outside of memory. Memory is unchanged then.
     pub fn apply(&mut self, content: &[u8]) -> Result<(), StreamError> {
         let wrong = || StreamError::Damaged("a frame has invalid pages");
-        let (fields, bytes) = content.split_first_chunk::<FIELDS>().ok_or_else(wrong)?;
+        let (fields, mut bytes) = content.split_first_chunk::<FIELDS>().ok_or_else(wrong)?;
         let [number, data, zero] = read_fields(&mut Reader::new(fields)).map_err(|_| wrong())?;
         let group = Group::of(self.memory, number).ok_or_else(wrong)?;
         let filled = self.filled.words_from(number * GROUP).first_mut().ok_or_else(wrong)?;
-        if data & zero != 0 || bytes.len() != data.count_ones() as usize * PAGE {
+        let pages: Option<Vec<_>> =
+            indices(data).map(|index| Some((index, take_page(&mut bytes)?))).collect();
+        let pages = pages.ok_or_else(wrong)?;
+        if data & zero != 0 || !bytes.is_empty() {
             return Err(wrong());
         }
         group.clear(zero & *filled, zero == u64::MAX);
-        indices(data).zip(bytes.as_chunks().0).for_each(|(index, page)| group.write(index, page));
+        pages.into_iter().for_each(|(index, (mask, lines))| group.write(index, mask, lines));
         *filled = *filled & !zero | data;
         Ok(())
     }

@@ -8,6 +8,7 @@ use blixard_vmm_api::migration::Progress;
 use super::digest::SentPages;
 use super::frame::{FrameWriter, Kind};
 use super::pages::{FRAME_BYTES_MAX, GROUP, Group, Page};
+use super::recent::RecentPages;
 use crate::memory::pages::Pages;
 use crate::memory::sparse;
 use crate::virtio::device::GuestMemory;
@@ -40,6 +41,7 @@ pub struct Sender {
     is_last_round: bool,
     /// Set if there is no dirty log.
     sent_pages: Option<SentPages>,
+    recent: RecentPages,
     progress: Progress,
 }
 
@@ -57,6 +59,7 @@ impl Sender {
             last: None,
             is_last_round: false,
             sent_pages: (!has_log).then(|| SentPages::new(memory)),
+            recent: RecentPages::default(),
             progress: Progress::default(),
         }
     }
@@ -79,6 +82,9 @@ impl Sender {
     /// Begins a round with these pages. Those that an earlier round has left become a part of it.
     pub fn begin_round(&mut self, pages: &Pages, last: Option<Last>) {
         self.queued.add_all(pages);
+        if self.progress.round > 0 {
+            self.recent.begin_round(&self.queued);
+        }
         self.next_group = 0;
         self.progress.round = self.progress.round.saturating_add(1);
         self.progress.queued_bytes = self.queued.count() * 4096;
@@ -146,9 +152,10 @@ impl Sender {
     fn gather(&mut self, memory: &GuestMemory, pages_left: &mut u32) {
         while *pages_left > 0 && self.frames.unsent().len() < GATHER_BYTES {
             let Some((group, mask)) = self.take_group(memory) else { return self.end_rounds() };
-            let Self { frames, sent_pages, .. } = self;
+            let Self { frames, sent_pages, recent, .. } = self;
             let mut note = |page, content: Option<&Page>| {
                 sent_pages.iter_mut().for_each(|sent| sent.note(page, content));
+                recent.replace(page, content)
             };
             frames.add_with(Kind::Pages, FRAME_BYTES_MAX, |room| group.encode(mask, room, &mut note));
             *pages_left = pages_left.saturating_sub(mask.count_ones());

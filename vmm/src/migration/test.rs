@@ -53,8 +53,12 @@ impl Source {
 
     /// Sets the last byte of some pages. With 0 they are zero.
     fn write(&mut self, first: u32, count: u32, value: u8) {
+        self.write_at(first, count, 4095, value);
+    }
+
+    fn write_at(&mut self, first: u32, count: u32, offset: u64, value: u8) {
         for page in first..first + count {
-            self.memory.write_obj(value, GuestAddress(address(page).0 + 4095)).unwrap();
+            self.memory.write_obj(value, GuestAddress(address(page).0 + offset)).unwrap();
         }
         self.log.add((first, count));
     }
@@ -95,14 +99,15 @@ fn receive(stream: &[u8], memory: &GuestMemory) -> Result<Vec<u32>, ReceiveError
 
 #[derive(Debug, Clone)]
 enum Step {
-    Write(u32, u32, u8),
+    Write(u32, u32, u64, u8),
     Round,
     Turn,
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let write = (0..PAGES, 1..150_u32, 0..3_u8);
-    let write = write.prop_map(|(first, count, value)| Step::Write(first, count.min(PAGES - first), value));
+    let write = (0..PAGES, 1..150_u32, prop::sample::select(&[0_u64, 63, 64, 4095]), 0..3_u8);
+    let write =
+        write.prop_map(|(first, count, at, value)| Step::Write(first, count.min(PAGES - first), at, value));
     prop_oneof![2 => write, 1 => Just(Step::Round), 1 => Just(Step::Turn)]
 }
 
@@ -125,7 +130,7 @@ proptest! {
         let mut source = Source::new(PAGES, has_log);
         for step in steps {
             match step {
-                Step::Write(first, count, value) => source.write(first, count, value),
+                Step::Write(first, count, offset, value) => source.write_at(first, count, offset, value),
                 Step::Round => source.begin_round(false),
                 Step::Turn => source.turn(),
             }
@@ -160,7 +165,7 @@ fn a_stream_that_lacks_a_whole_frame_is_refused() {
     let mut stream = sample();
     let first_pages = 12 + 16 + b"header".len();
     assert_eq!(stream[first_pages], Kind::Pages as u8);
-    stream.drain(first_pages..first_pages + 16 + 24 + 4096);
+    stream.drain(first_pages..first_pages + 16 + 24 + 8 + 4096);
     let refused = receive(&stream, &memory_of(PAGES)).unwrap_err();
     assert!(refused.to_string().contains("checksum of a frame's header"), "{refused}");
 }
@@ -172,7 +177,7 @@ fn pages_outside_of_memory_or_in_contradiction_are_refused() {
     {
         let mut frames = FrameWriter::new();
         frames.add(Kind::Header, b"header");
-        frames.add(Kind::Pages, &[fields.map(u64::to_le_bytes).concat(), vec![7; pages * 4096]].concat());
+        frames.add(Kind::Pages, &[fields.map(u64::to_le_bytes).concat(), vec![255; pages * 4104]].concat());
         let refused = receive(frames.unsent(), &memory_of(PAGES)).unwrap_err();
         assert!(refused.to_string().contains("invalid pages"), "{fields:?}: {refused}");
     }
@@ -203,6 +208,41 @@ fn zero_pages_take_almost_no_room_in_the_stream_and_none_in_the_receiver() {
     receive(&source.stream, &memory).unwrap();
     // With swap, all pages count as resident.
     assert_eq!(sparse::resident(&memory).unwrap(), sparse::resident(&memory_of(PAGES)).unwrap());
+}
+
+#[test]
+fn of_pages_that_the_guest_keeps_writing_only_the_changes_are_sent() {
+    let all = 12 * PAGES;
+    let mut source = Source::new(all, true);
+    let mut bytes_of_round = |first, count, offset, value| {
+        let before = source.stream.len();
+        source.write_at(first, count, offset, value);
+        source.round(false);
+        source.stream.len() - before
+    };
+    bytes_of_round(0, all, 4095, 1);
+    // These pages take all room for copies, and are not written again.
+    bytes_of_round(0, all, 0, 2);
+    assert!(bytes_of_round(all - 100, 100, 0, 3) > 100 * 4096);
+    assert!(bytes_of_round(all - 100, 100, 700, 4) < 100 * 80);
+    assert!(bytes_of_round(all - 100, 100, 700, 4) < 100 * 16);
+    source.round(true);
+    let memory = memory_of(all);
+    receive(&source.stream, &memory).unwrap();
+    assert!(bytes_of(&memory, 0, all as usize) == bytes_of(&source.memory, 0, all as usize));
+}
+
+#[test]
+fn a_page_that_was_zero_in_between_gets_its_earlier_content_again() {
+    let mut source = Source::new(PAGES, true);
+    for value in [1, 1, 0, 1] {
+        source.write(9, 1, value);
+        source.round(false);
+    }
+    source.round(true);
+    let memory = memory_of(PAGES);
+    receive(&source.stream, &memory).unwrap();
+    assert_eq!(bytes_of(&memory, 9, 1)[4095], 1);
 }
 
 #[test]
