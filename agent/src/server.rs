@@ -3,13 +3,12 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::request::OBSERVE_WAIT_MS_MAX;
 use blixard_agent_api::usage::Scope;
 use blixard_agent_api::{BlobRef, Problem, ProblemKind, Reply, Request};
-use blixard_ipc::{Connection, IpcError, Listener, MESSAGE_BYTES_MAX, Message};
+use blixard_ipc::{Connection, IpcError, Listener, MESSAGE_BYTES_MAX, Message, Threads};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
@@ -103,6 +102,7 @@ impl Server {
     /// # Errors
     /// Connections cannot be accepted any more.
     pub fn serve(self: &Arc<Self>, listener: &Listener) -> Result<(), IpcError> {
+        let threads = Threads::new("request");
         loop {
             let connection = listener.accept()?;
             let is_node = match connection.peer() {
@@ -119,7 +119,7 @@ impl Server {
                 }
             };
             let server = Arc::clone(self);
-            let spawned = thread::Builder::new().name("request".into()).spawn(move || {
+            let spawned = threads.run(move || {
                 let Some(_one) = Counted::take(&server.connections, CONNECTIONS_MAX) else {
                     let problem = refused(ProblemKind::Host, "too many requests at a time");
                     let _ = connection.send(&Reply::Refused(problem), &[], Instant::now() + REPLY_TIME_MAX);
@@ -431,7 +431,7 @@ mod tests {
         host.config.node_uid = nix::unistd::geteuid().as_raw();
         let (server, socket) = (Server::new(Arc::new(host)), folder.join("agent.sock"));
         let (serving, listener) = (Arc::clone(&server), Listener::bind(&socket, 0o600).unwrap());
-        thread::spawn(move || serving.serve(&listener));
+        std::thread::spawn(move || serving.serve(&listener));
         (server, AgentClient::new(socket))
     }
 

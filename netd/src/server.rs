@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use blixard_ipc::{Connection, IpcError, Listener};
+use blixard_ipc::{Connection, IpcError, Listener, Threads};
 use blixard_netd_api::request::DAMAGE_WAIT_MAX;
 use blixard_netd_api::{Problem, ProblemKind, Reply, Request};
 use blixard_util::errors::chain;
@@ -51,7 +51,7 @@ pub fn serve(listener: &Listener, agent_uid: u32, mut node: Node, marks: Marks) 
     if let Err(error) = loading {
         warn!(%error, "cannot load the kernel's modules in advance");
     }
-    let slots = Arc::new(Slots::default());
+    let (slots, threads) = (Arc::new(Slots::default()), Threads::new("connection"));
     loop {
         slots.take();
         let slot = Slot(Arc::clone(&slots));
@@ -68,7 +68,7 @@ pub fn serve(listener: &Listener, agent_uid: u32, mut node: Node, marks: Marks) 
             }
         }
         let (node, router, damage) = (Arc::clone(&node), Arc::clone(&router), Arc::clone(&damage));
-        let spawned = std::thread::Builder::new().name("connection".into()).spawn(move || {
+        let spawned = threads.run(move || {
             let _slot = slot;
             if let Err(error) = answer_all(&connection, &node, &router, &damage) {
                 debug!(%error, "connection ended");

@@ -12,10 +12,12 @@ pub mod frame;
 pub mod peer;
 
 mod systemd;
+mod threads;
 
 pub use connection::{Connection, IpcError, Listener, Message};
 pub use peer::Peer;
 pub use systemd::{PassedError, passed_listener};
+pub use threads::Threads;
 
 /// Maximum number of descriptors in one message.
 pub const DESCRIPTORS_MAX: usize = 16;

@@ -3,10 +3,9 @@
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_ipc::{Connection, IpcError, Listener, Message};
+use blixard_ipc::{Connection, IpcError, Listener, Message, Threads};
 use blixard_rbd_api::{Image, Problem, ProblemKind, Reply, Request};
 
 use crate::ceph::Ceph;
@@ -39,6 +38,7 @@ impl Server {
     /// # Errors
     /// The listener has failed.
     pub fn serve(self: &Arc<Self>, listener: &Listener, agent_uid: u32) -> Result<(), IpcError> {
+        let threads = Threads::new("connection");
         loop {
             let connection = listener.accept()?;
             if !connection.peer().is_ok_and(|peer| peer.uid == agent_uid) {
@@ -55,7 +55,7 @@ impl Server {
                     images::tidy(&server.devices, &volume);
                 }
             };
-            if let Err(error) = thread::Builder::new().name("connection".into()).spawn(serve) {
+            if let Err(error) = threads.run(serve) {
                 tracing::warn!(%error, "cannot start a thread for a connection");
             }
         }
