@@ -41,7 +41,8 @@ async fn serve(address: &str, path: &str) -> Result<()> {
 }
 
 async fn send(address: &str, path: &str) -> Result<()> {
-    let (disk, begin) = (Arc::new(Disk::new(File::open(path)?)?), Instant::now());
+    let (disk, begin) =
+        (Arc::new(Disk::with_direct_reads(File::open(path)?, File::open(path)?)?), Instant::now());
     let (stream, size) = (TcpStream::connect(address).await?, disk.size()?);
     stream.set_nodelay(true)?;
     let mut client = Client::connect(Box::new(stream), Arc::default()).await?;

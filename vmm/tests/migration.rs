@@ -276,8 +276,10 @@ fn a_sealed_vm_continues_only_when_its_migration_is_cancelled() {
         is_refused(&moving.source, &request, "is being migrated");
     }
     vmm.ask(&Resume);
+    assert!(!moving.ask(Request::Status).has_sent_all_writes, "a guest that runs may still write");
     moving.finish();
     assert_eq!(moving.ask(Request::Finish { checksum: false }).round, 1, "it may be repeated");
+    assert!(moving.ask(Request::Status).has_sent_all_writes);
     assert_eq!(moving.source.ask(&Migrate(Request::Written { disk: id() })), Reply::Written { runs: vec![] });
     is_refused(&moving.source, &Migrate(Request::Round), "last round");
     is_refused(&moving.source, &Resume, "may already run");

@@ -147,7 +147,7 @@ pub enum MoveRequest {
     Receive,
     /// Target, also after the handover: take over connections of the live VM. Returns [`MoveReply::Done`].
     Adopt(Vec<Connection>),
-    /// Target: the node has flushed and closed all parts. Make their names and sizes durable. Returns
+    /// Target: the node has flushed all parts. Make their names and sizes durable. Returns
     /// [`MoveReply::Done`].
     Complete,
 }

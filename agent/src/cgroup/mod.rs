@@ -107,9 +107,10 @@ impl Limits {
     /// The limits of a VM with this many vCPUs and this much memory.
     ///
     /// * Processor: one processor per vCPU and half of one for the VMM's I/O thread; weight 100 per vCPU.
-    /// * Memory: the guest's, plus 48 MiB for the VMM, its io_uring buffers and the page cache of its disks,
-    ///   plus 1/64 of the guest's for page tables (8 bytes per 4 KiB twice: host and nested, with room), plus
-    ///   1 MiB per vCPU. The VMM is slowed down 8 MiB below that, so that page cache is reclaimed first.
+    /// * Memory: the guest's, plus 48 MiB for the VMM, its buffers for io_uring and moves, and the page cache
+    ///   of its disks, plus 1/64 of the guest's for page tables (8 bytes per 4 KiB twice: host and nested,
+    ///   with room), plus 1 MiB per vCPU. The VMM is slowed down 8 MiB below that, so that page cache is
+    ///   reclaimed first.
     /// * Threads: one per vCPU and 64 for I/O threads, io_uring workers and the kernel's own threads of a VM.
     pub fn of(vcpus: u8, memory_mib: u32) -> Self {
         let cpus = u64::from(vcpus);

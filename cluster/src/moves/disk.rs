@@ -3,10 +3,13 @@
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use blixard_util::locks::ignore_poison;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, PosixFadviseAdvice, fallocate, fcntl, posix_fadvise};
+use nix::sys::statfs::{FsType, fstatfs};
 use nix::unistd::{Whence, lseek};
 use ring::digest::{Context, SHA256};
 use tokio::task::JoinHandle;
@@ -17,6 +20,10 @@ pub const BLOCK: usize = 4096;
 pub const PIECE: usize = 1 << 20;
 /// The kernel evicts a large page only if a request covers all of it.
 const LARGE_PAGE: u64 = 2 << 20;
+/// A guest that has not written to a file for this long is unlikely to do so during the next read.
+const QUIET_TIME: Duration = Duration::from_secs(1);
+/// `ZFS_SUPER_MAGIC` of OpenZFS.
+const ZFS: FsType = FsType(0x2fc1_2fc1);
 
 /// An offset and a length in bytes.
 pub type Range = (u64, u64);
@@ -54,8 +61,10 @@ fn too_long() -> io::Error {
 pub struct Disk {
     file: File,
     is_direct: bool,
-    /// A second descriptor with `O_DIRECT`, for all reads.
+    /// A second descriptor with `O_DIRECT`, for uncached reads.
     reader: Option<File>,
+    /// The kernel allows one buffered write per file, and the others spin. This lock lets them sleep.
+    writing: Mutex<()>,
 }
 
 impl Disk {
@@ -65,10 +74,10 @@ impl Disk {
     /// Its flags cannot be read.
     pub fn new(file: File) -> io::Result<Self> {
         let is_direct = flags(&file)?.contains(OFlag::O_DIRECT);
-        Ok(Self { file, is_direct, reader: None })
+        Ok(Self { file, is_direct, reader: None, writing: Mutex::default() })
     }
 
-    /// Like [`Self::new`], but reads bypass the page cache if the file system and the size allow it. `reader`
+    /// Like [`Self::new`], but uncached reads are direct if the file system and the size allow it. `reader`
     /// is the same disk, opened again. Writes still use the cache, which joins them into large requests.
     ///
     /// # Errors
@@ -94,8 +103,9 @@ impl Disk {
     /// The file system fails.
     pub fn data_from(&self, from: u64) -> io::Result<Option<Range>> {
         let seek = |from: u64, whence| lseek(&self.file, from.cast_signed(), whence).map(i64::cast_unsigned);
-        match seek(from, Whence::SeekData) {
-            Ok(begin) => Ok(Some((begin, seek(begin, Whence::SeekHole)?.saturating_sub(begin)))),
+        match seek(from, Whence::SeekData).and_then(|begin| Ok((begin, seek(begin, Whence::SeekHole)?))) {
+            Ok((begin, end)) => Ok(Some((begin, end.saturating_sub(begin)))),
+            // The second call also fails like this if a log was truncated after the first.
             Err(Errno::ENXIO) => Ok(None),
             Err(Errno::EINVAL) => {
                 Ok(Some((from, self.size()?.saturating_sub(from))).filter(|rest| rest.1 > 0))
@@ -104,16 +114,41 @@ impl Disk {
         }
     }
 
+    /// Whether [`Self::data_from`] is quick. ZFS first flushes its whole pool if the file has changed.
+    pub(super) fn finds_data_quickly(&self) -> bool {
+        fstatfs(&self.file).is_ok_and(|found| found.filesystem_type() != ZFS)
+    }
+
     /// Offsets and lengths must be multiples of this.
     pub(super) fn alignment(&self) -> u32 {
         if self.is_direct || self.reader.is_some() { 4096 } else { 1 }
     }
 
     pub(super) fn read(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
-        self.reader.as_ref().unwrap_or(&self.file).read_exact_at(into, offset)
+        self.file.read_exact_at(into, offset)
+    }
+
+    /// Reads bytes that must not stay in the page cache.
+    pub(super) fn read_uncached(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
+        match &self.reader {
+            Some(reader) => reader.read_exact_at(into, offset),
+            None => self.read_and_evict(into, offset),
+        }
+    }
+
+    /// Like [`Self::read_uncached`], but avoids direct reads while a guest writes to the file. On ext4 and
+    /// Btrfs, its writes would wait for them.
+    pub(super) fn read_beside_guest(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
+        let is_quiet = self.file.metadata()?.modified()?.elapsed().is_ok_and(|time| time >= QUIET_TIME);
+        if is_quiet { self.read_uncached(into, offset) } else { self.read_and_evict(into, offset) }
+    }
+
+    fn read_and_evict(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read(into, offset).map(|()| self.evict((offset, into.len() as u64)))
     }
 
     pub(super) fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let _turn = (!self.is_direct).then(|| ignore_poison(self.writing.lock()));
         self.file.write_all_at(bytes, offset)
     }
 
@@ -218,8 +253,7 @@ pub(super) async fn digest(disk: &Arc<Disk>, size: u64) -> io::Result<String> {
                 return Ok((buffer, size, None));
             };
             let bytes = buffer.get_mut(0, length)?;
-            disk.read(bytes, offset)?;
-            disk.evict((offset, length as u64));
+            disk.read_uncached(bytes, offset)?;
             let sum = (!is_zero(bytes)).then(|| checksum(bytes));
             Ok((buffer, offset + length as u64, sum))
         });
@@ -258,6 +292,25 @@ mod tests {
         assert_eq!(sparse, of(&[(0, &vec![0; 9 << 20]), (far, b"x")]).await);
         assert_ne!(sparse, of(&[(far + (1 << 20), b"x")]).await);
         assert_ne!(sparse, of(&[(far, b"x"), (size - 1, b"y")]).await);
+    }
+
+    #[test]
+    fn a_file_is_read_directly_only_while_no_guest_writes_to_it() {
+        let file_with = |byte| {
+            let file = tempfile::tempfile().unwrap();
+            file.write_all_at(&[byte; BLOCK], 0).unwrap();
+            file
+        };
+        // The other content shows which descriptor a read has used.
+        let disk = Disk { reader: Some(file_with(2)), ..Disk::new(file_with(1)).unwrap() };
+        let (now, hour) = (std::time::SystemTime::now(), Duration::from_secs(3600));
+        let first_bytes = [now + hour, now - hour].map(|modified| {
+            disk.file.set_modified(modified).unwrap();
+            let mut bytes = [0];
+            disk.read_beside_guest(&mut bytes, 0).unwrap();
+            bytes
+        });
+        assert_eq!(first_bytes, [[1], [2]]);
     }
 
     #[test]

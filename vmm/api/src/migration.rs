@@ -66,6 +66,9 @@ pub struct Progress {
     /// The last round and the state are written to the stream.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_complete: bool,
+    /// The VM is sealed, and [`Request::Written`] has no more ranges for any disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_sent_all_writes: bool,
     /// Why nothing more is sent. The VM is not affected, and [`Request::Cancel`] ends the migration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,

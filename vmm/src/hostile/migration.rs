@@ -4,6 +4,7 @@ use super::Input;
 use crate::log_mask::LogMask;
 use crate::memory;
 use crate::migration::frame::{FrameReader, FrameWriter, Kind};
+use crate::migration::pages::LINE;
 use crate::migration::receiver::rounds;
 use crate::snapshot::codec::Reader;
 use crate::worker::Guest;
@@ -31,7 +32,7 @@ pub(super) fn migration(data: &[u8]) {
                 let (group, data) = (u64::from(input.byte() % 5), input.long());
                 let zero = if kind == 5 { input.long() } else { input.long() & !data };
                 let lines = if kind == 6 { u64::MAX } else { input.long() };
-                let bytes = vec![input.byte(); lines.count_ones() as usize * 64];
+                let bytes = vec![input.byte(); lines.count_ones() as usize * LINE];
                 let pages = [lines.to_le_bytes().to_vec(), bytes].concat().repeat(data.count_ones() as usize);
                 frames
                     .add(Kind::Pages, &[[group, data, zero].map(u64::to_le_bytes).concat(), pages].concat());

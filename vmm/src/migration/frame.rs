@@ -8,7 +8,8 @@ use crate::snapshot::file::{FILE_MAX, crc32c};
 
 /// First bytes of a stream.
 pub const MAGIC: [u8; 8] = *b"BLXMOVE\x1A";
-/// Version of the stream. A receiver refuses any other.
+/// Version of the stream. A receiver refuses any other. Agents also store suspended VMs as streams, so a
+/// release must read the versions of earlier releases.
 pub const VERSION: u32 = 2;
 /// Bytes of a frame's header.
 const HEADER: usize = 16;

@@ -1,6 +1,6 @@
 //! The content of a frame with pages. A frame covers one group of 64 pages, which is one word of a dirty log:
 //! the number of the group, a bit for each page whose bytes follow, and a bit for each page that is zero.
-//! Each page begins with a bit for each of its lines that follows.
+//! The data of each page begins with a mask of the lines that follow.
 
 use vm_memory::{GuestMemoryBackend, GuestMemoryRegion, VolatileMemory};
 

@@ -6,19 +6,19 @@ use std::collections::BTreeMap;
 use super::pages::{LINE, Page};
 use crate::memory::pages::Pages;
 
-/// Most pages that are kept. Their 8 MiB fit into what the VM's cgroup allows besides guest memory.
+/// Most pages that are kept. The limit of the VM's cgroup includes their 8 MiB.
 const PAGES_MAX: usize = 2048;
 
 /// The copies, by the numbers of their pages.
 #[derive(Default)]
 pub struct RecentPages {
     copies: BTreeMap<u64, Box<Page>>,
-    /// False in the first round, which has all pages.
+    /// False in the first round. That has all pages, so its copies would take all the room.
     keeps_new: bool,
 }
 
 impl RecentPages {
-    /// Begins a round after the first. If there is no room, it forgets the pages that the round lacks.
+    /// Begins a round after the first. If there is no room, it forgets the pages that it does not send.
     pub fn begin_round(&mut self, queued: &Pages) {
         self.keeps_new = true;
         if self.copies.len() >= PAGES_MAX {

@@ -8,6 +8,7 @@ use vm_memory::{Bytes, GuestAddress};
 
 use super::digest;
 use super::frame::{FrameReader, FrameWriter, Kind, StreamError};
+use super::pages::LINE;
 use super::receiver::{ReceiveError, rounds};
 use super::sender::{Last, Sender};
 use crate::layout::{HIGH_RAM_START, LOW_RAM};
@@ -177,9 +178,23 @@ fn pages_outside_of_memory_or_in_contradiction_are_refused() {
     {
         let mut frames = FrameWriter::new();
         frames.add(Kind::Header, b"header");
-        frames.add(Kind::Pages, &[fields.map(u64::to_le_bytes).concat(), vec![255; pages * 4104]].concat());
+        frames.add(
+            Kind::Pages,
+            &[fields.map(u64::to_le_bytes).concat(), vec![255; pages * (8 + 4096)]].concat(),
+        );
         let refused = receive(frames.unsent(), &memory_of(PAGES)).unwrap_err();
         assert!(refused.to_string().contains("invalid pages"), "{fields:?}: {refused}");
+    }
+}
+
+#[test]
+fn a_page_with_more_or_fewer_lines_than_its_mask_is_refused() {
+    for length in [0, 2 * LINE - 1, 2 * LINE + 1, 3 * LINE] {
+        let mut frames = FrameWriter::new();
+        frames.add(Kind::Header, b"header");
+        frames.add(Kind::Pages, &[[0, 1, 0, 0b101].map(u64::to_le_bytes).concat(), vec![7; length]].concat());
+        let refused = receive(frames.unsent(), &memory_of(PAGES)).unwrap_err();
+        assert!(refused.to_string().contains("invalid pages"), "{length}: {refused}");
     }
 }
 
@@ -211,7 +226,7 @@ fn zero_pages_take_almost_no_room_in_the_stream_and_none_in_the_receiver() {
 }
 
 #[test]
-fn of_pages_that_the_guest_keeps_writing_only_the_changes_are_sent() {
+fn only_the_changed_lines_of_a_rewritten_page_are_sent() {
     let all = 12 * PAGES;
     let mut source = Source::new(all, true);
     let mut bytes_of_round = |first, count, offset, value| {

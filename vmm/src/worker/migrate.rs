@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{self, Phase, Reply};
-use blixard_vmm_api::migration::{Migration, Request, Stage, THROTTLE_PERCENT_MAX};
+use blixard_vmm_api::migration::{Migration, Progress, Request, Stage, THROTTLE_PERCENT_MAX};
 
 use super::{Machine, Processor};
 use crate::devices::console::Console;
@@ -102,7 +102,12 @@ impl<P: Processor> Machine<P> {
         };
         self.watch_stream(poll);
         match (done, &self.outgoing) {
-            (Ok(()), Some(outgoing)) => Reply::Migrating(outgoing.sender.progress().clone()),
+            (Ok(()), Some(outgoing)) => {
+                let mut disks = self.slots.iter_mut().filter_map(|slot| slot.device.as_disk());
+                let has_sent_all_writes =
+                    outgoing.sealed_in.is_some() && disks.all(|disk| disk.is_unwritten());
+                Reply::Migrating(Progress { has_sent_all_writes, ..outgoing.sender.progress().clone() })
+            }
             (Ok(()), None) => Reply::Done,
             (Err(reason), _) => Reply::Refused { reason },
         }

@@ -206,6 +206,7 @@ fn a_guest_that_writes_memory_and_disk_on_three_vcpus_moves_with_equal_checksum(
     moving.round();
     write(1, b"one!");
     assert_eq!(copy_written(&moving, &disks), [(1, 1)]);
+    assert!(!moving.ask(Request::Status).has_sent_all_writes, "a guest that runs may still write");
     guest.write(CHANGES, b"later");
     guest.write(EMPTIES, &[0; 5]);
     balloon.is_served(&guest);
@@ -213,7 +214,9 @@ fn a_guest_that_writes_memory_and_disk_on_three_vcpus_moves_with_equal_checksum(
     write(3, b"two!");
     let counts = guest.wait_for_processors(2, &[]);
     moving.finish();
+    assert!(!moving.ask(Request::Status).has_sent_all_writes);
     assert_eq!(copy_written(&moving, &disks), [(3, 1)]);
+    assert!(moving.ask(Request::Status).has_sent_all_writes);
     kill(guest.0);
 
     resume(&target.0);

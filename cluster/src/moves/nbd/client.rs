@@ -13,7 +13,7 @@ use crate::moves::disk::{BLOCK, Buffer, Disk, PIECE, Range, checksum, is_zero, j
 use crate::raft::peer::Stream;
 
 /// Reads that are under way. Each has a buffer.
-const READS_AT_ONCE: usize = 4;
+const READS_AT_ONCE: usize = 8;
 /// Most requests without a reply. Their replies fit into a socket's buffer, so the server never waits for
 /// the client to read them.
 const UNANSWERED_MAX: u32 = 128;
@@ -153,17 +153,17 @@ impl Client {
         self.until_unanswered(0).await
     }
 
-    /// Flushes and disconnects in one round trip.
+    /// Waits until the server has made all writes, without a flush.
+    pub(in crate::moves) async fn until_written(&mut self) -> Result<(), CopyError> {
+        self.until_unanswered(0).await
+    }
+
+    /// Flushes and disconnects in one round trip. The server has closed its disk afterwards.
     ///
     /// # Errors
     /// See [`CopyError`].
     pub async fn finish(mut self) -> Result<(), CopyError> {
         self.begin_flush().await?;
-        self.disconnect().await
-    }
-
-    /// Waits until the server has made all writes and closed its disk.
-    pub(in crate::moves) async fn disconnect(mut self) -> Result<(), CopyError> {
         let request = Request { flags: 0, command: command::DISCONNECT, cookie: 0, offset: 0, length: 0 };
         if !self.export.verifies {
             self.until_unanswered(0).await?;
@@ -248,10 +248,10 @@ fn read(
     let (mut runs, mut at) = (Vec::<Run>::new(), 0);
     for &(begin, length) in batch {
         let bytes = buffer.get_mut(at, length)?;
-        disk.read(bytes, begin)?;
-        // Later copies have only what the guest has just written, which is in the cache anyway.
-        if zeros == Zeros::Skip {
-            disk.evict((begin, length as u64));
+        match zeros {
+            Zeros::Skip => disk.read_beside_guest(bytes, begin)?,
+            // Later copies have only what the guest has just written, which is in the cache anyway.
+            Zeros::Punch => disk.read(bytes, begin)?,
         }
         for (block, offset) in bytes.chunks(BLOCK).zip((begin..).step_by(BLOCK)) {
             let (length, is_zero) = (block.len(), is_zero(block));

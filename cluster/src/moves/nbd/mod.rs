@@ -7,6 +7,7 @@
 //! * The server replies to a flush when it has flushed all earlier writes, read them back and compared them.
 //!   The client need not wait for the replies to those writes.
 //! * The client writes no byte twice before it has the reply to a flush.
+//! * Once it has all replies, the client may close the connection without a request.
 
 mod client;
 mod handshake;

@@ -60,7 +60,7 @@ impl Served {
         let mut buffer = self.buffer();
         for written in writes {
             let bytes = buffer.get_mut(0, written.length)?;
-            self.disk.read(bytes, written.offset)?;
+            self.disk.read_uncached(bytes, written.offset)?;
             if checksum(bytes) != written.checksum {
                 let text =
                     format!("the disk returns other bytes than were sent for offset {}", written.offset);
@@ -249,7 +249,7 @@ async fn verify(served: Arc<Served>, writes: Vec<Written>) -> io::Result<()> {
     let mut readers = Vec::new();
     for share in writes.chunks(writes.len().div_ceil(READERS).max(1)) {
         let (served, share) = (Arc::clone(&served), share.to_vec());
-        readers.push(spawn_blocking(move || served.compare(&share).map(|()| served.disk.evict((0, 0)))));
+        readers.push(spawn_blocking(move || served.compare(&share)));
     }
     for reader in readers {
         joined(reader).await?;

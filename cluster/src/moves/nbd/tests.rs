@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -46,7 +46,7 @@ fn opened(path: &Path) -> File {
 }
 
 fn disk(file: &NamedTempFile) -> Arc<Disk> {
-    Arc::new(Disk::new(opened(file.path())).unwrap())
+    Arc::new(cached(file))
 }
 
 fn used_mib(file: &NamedTempFile) -> u64 {
@@ -100,6 +100,21 @@ async fn holes_stay_holes_and_a_piece_that_became_zero_is_punched() {
         let (client, server) = served(open(&to), None).await;
         copy_twice(&from, &to, client).await;
         server.await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn direct_reads_find_unflushed_writes_and_an_odd_size_uses_the_page_cache() {
+    for (size, alignment) in [(SIZE, 4096), (SIZE + 1, 1)] {
+        let (from, to) = (original(), blank(size));
+        fill(&from, size - 1, 1, 7);
+        from.as_file().set_modified(UNIX_EPOCH).unwrap();
+        let ((mut client, _server), source) =
+            (served(cached(&to), None).await, Arc::new(with_direct_reads(&from)));
+        assert_eq!(source.alignment(), alignment);
+        client.copy(&source, size, vec![(0, size)], Zeros::Skip).await.unwrap();
+        client.finish().await.unwrap();
+        assert_equal(&from, &to);
     }
 }
 
@@ -176,6 +191,24 @@ async fn the_copy_of_a_log_follows_growth_rewrites_and_truncation() {
     for (size, offset, length, seed) in changes.into_iter().chain([(500_000, 499_999, 1, 9), (0, 0, 0, 1)]) {
         from.as_file().set_len(size).unwrap();
         fill(&from, offset, length, seed);
+        copy.update(&disk(&from), &mut client).await.unwrap();
+        client.flush().await.unwrap();
+        assert_equal(&from, &to);
+    }
+}
+
+#[tokio::test]
+async fn the_copy_of_a_log_follows_data_between_holes_and_data_that_becomes_a_hole() {
+    let (from, to) = (blank(MIB), blank(0));
+    let (mut client, _server) = served(cached(&to), Some(MIB)).await;
+    let mut copy = LogCopy::default();
+    for offsets in [[0, 500_000], [65_535, MIB - 9], [500_000, 700_000]] {
+        for size in [0, MIB] {
+            from.as_file().set_len(size).unwrap();
+        }
+        for offset in offsets {
+            fill(&from, offset, 9, 3);
+        }
         copy.update(&disk(&from), &mut client).await.unwrap();
         client.flush().await.unwrap();
         assert_equal(&from, &to);

@@ -45,9 +45,8 @@ impl Source {
     /// Copies a group in which nothing runs.
     pub(super) async fn copy_idle(&self, parts: &[Part], requests: &mut Link) -> Result<(), Failure> {
         self.step("prepared").await;
-        let changing = self.copy_parts(parts).await?;
+        self.copy_parts(parts).await?;
         self.step("disks").await;
-        self.watched(try_join_all(changing.into_iter().map(PartCopy::last))).await?;
         self.within(TARGET_MAX, self.target.ask(requests, &MoveRequest::Complete)).await
     }
 
@@ -70,12 +69,14 @@ impl Source {
 
         let (paused, checksum) = (self.pause.begin(), self.record.verify);
         let limit = if checksum { TARGET_MAX } else { ms(self.sender.tuning.get().timeouts.move_pause_ms) };
-        self.in_pause(limit, self.vmm("pause the VM", migration::Request::Finish { checksum })).await?;
+        let sealed =
+            self.in_pause(limit, self.vmm("pause the VM", migration::Request::Finish { checksum })).await?;
         let left = limit.saturating_sub(paused.elapsed());
         self.pause.note("sealed");
         self.step("paused").await;
         let disks = async {
-            try_join_all(changing.into_iter().map(PartCopy::last)).await?;
+            // The source does not wait until the target has closed the parts. That would lengthen the pause.
+            try_join_all(changing.iter_mut().map(|part| part.last(sealed.has_sent_all_writes))).await?;
             self.compare(parts).await?;
             self.pause.note("disks");
             // This overlaps with the last memory. Without the handover the target still discards everything.

@@ -93,22 +93,20 @@ impl<'a> PartCopy<'a> {
         self.flush().await
     }
 
-    /// Copies the rest while the guest is paused, and lets the target close the part.
-    pub async fn last(mut self) -> Result<(), Failure> {
-        let closed = if self.part.changes == Changes::Log {
+    /// Copies the rest while the guest is paused. `has_sent_all_writes` says that no disk has a rest.
+    pub async fn last(&mut self, has_sent_all_writes: bool) -> Result<(), Failure> {
+        if self.part.changes == Changes::Log {
             self.update_log().await?;
             // The VMM does not flush its logs either.
-            self.client.disconnect().await
-        } else {
-            loop {
-                let ranges = self.written().await?;
-                if ranges.is_empty() {
-                    break self.client.finish().await;
-                }
-                self.send(ranges, Zeros::Punch).await?;
+            return self.client.until_written().await.map_err(|error| failure(self.source, self.part, error));
+        }
+        loop {
+            let ranges = if has_sent_all_writes { Vec::new() } else { self.written().await? };
+            if ranges.is_empty() {
+                return self.flush().await;
             }
-        };
-        closed.map_err(|error| failure(self.source, self.part, error))
+            self.send(ranges, Zeros::Punch).await?;
+        }
     }
 
     async fn written(&mut self) -> Result<Vec<Range>, Failure> {
@@ -164,8 +162,9 @@ pub(super) fn differs(source: &Source, part: Part) -> Failure {
 
 async fn open(source: &Source, index: u32) -> Result<Arc<Disk>, Failure> {
     let what = "open a disk";
-    let file = File::from(source.agent.open(what, MoveRequest::Read { part: index }).await?);
-    Disk::new(file).map(Arc::new).map_err(|error| source.agent.cannot(what, error))
+    let open = async || source.agent.open(what, MoveRequest::Read { part: index }).await.map(File::from);
+    let disk = Disk::with_direct_reads(open().await?, open().await?);
+    disk.map(Arc::new).map_err(|error| source.agent.cannot(what, error))
 }
 
 fn failure(source: &Source, part: Part, error: CopyError) -> Failure {

@@ -293,6 +293,11 @@ impl Block {
         (!self.limits.read_only).then(|| self.written.take(size))
     }
 
+    /// Whether no write is recorded since the last [`Self::take_written`].
+    pub fn is_unwritten(&self) -> bool {
+        self.limits.read_only || self.written.has_recorded_nothing()
+    }
+
     /// Stops recording what is written.
     pub fn forget_written(&mut self) {
         self.written = Written::default();

@@ -29,6 +29,11 @@ impl Written {
         }
     }
 
+    /// Whether the recording has begun, and has no pieces.
+    pub fn has_recorded_nothing(&self) -> bool {
+        self.0.as_ref().is_some_and(|pieces| pieces.runs().next().is_none())
+    }
+
     /// Takes the pieces recorded so far on a disk of this size. The first call starts the recording.
     pub fn take(&mut self, size: u64) -> Vec<Extent> {
         self.0.get_or_insert_with(|| Pages::new(size.div_ceil(DISK_PIECE))).take_extents(RUNS_MAX)

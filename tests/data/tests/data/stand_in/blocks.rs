@@ -35,6 +35,10 @@ impl Written {
         take_runs(&mut self.pieces)
     }
 
+    pub fn has_pieces(&self) -> bool {
+        !self.pieces.is_empty()
+    }
+
     pub fn take_changes(&mut self, token: u64) -> Changes {
         Changes { after: std::mem::replace(&mut self.token, token), runs: take_runs(&mut self.segments) }
     }

@@ -88,6 +88,8 @@ impl Vm {
         progress.queued_bytes = line.len() as u64;
         progress.sent_bytes += progress.queued_bytes;
         progress.is_complete = is_last;
+        progress.has_sent_all_writes =
+            is_last && !self.written.lock().unwrap().values().any(|disk| disk.has_pieces());
         progress.failure = stream.write_all(line.as_bytes()).err().map(|error| error.to_string());
         Reply::Migrating(progress.clone())
     }
@@ -103,6 +105,9 @@ impl Vm {
             let (round, is_last, words): Line = serde_json::from_str(&line).unwrap();
             if self.workload() == ["picky"] {
                 answer(Answer::Refused { reason: "the processor lacks avx512f".into(), incompatible: true });
+                break;
+            } else if is_last && self.workload() == ["garbled"] {
+                answer(Answer::Refused { reason: "the stream is damaged".into(), incompatible: false });
                 break;
             } else if is_last {
                 *self.cache.lock().unwrap() = words;
