@@ -56,6 +56,7 @@ long_scenarios() {
 suite_slow() {
     . tests/slow.sh
     BLIXARD_PROGRAMS=$installed sh tests/nextest.sh --workspace --tests -E "$(slow_tests)"
+    sh tests/nextest.sh --workspace --test mesh --run-ignored only -E 'test(in_100_moves)'
 }
 suite_lab() { long_scenarios 'not test(::release::)'; }
 suite_release() {
@@ -71,7 +72,7 @@ suite_kernels() { sh tests/kernels.sh cloud generic backports; }
 
 suite_simulation() {
     sh tests/nextest.sh --workspace --lib --test simulation --run-ignored only \
-        -E 'binary(simulation) | test(_model_test::)'
+        -E 'binary(simulation) | test(_model_test::) | test(moves::tests::random::)'
     # --loss changes at most half of the seeds. The others run exactly as without it.
     sh tests/simulate.sh --seeds "0..${SEEDS:-1000}" --loss
 }

@@ -194,6 +194,13 @@ impl Host {
         self.sh(&format!("echo '{CUT}' | nft -f -")).good();
     }
 
+    /// Cuts only the link to one other host, until [`Host::reconnect`].
+    pub fn disconnect_from(self, other: Self) {
+        let only = |direction| format!("eth1 ip {direction} {} jump", other.ip());
+        let rules = CUT.replacen("eth1 jump", &only("saddr"), 1).replacen("eth1 jump", &only("daddr"), 1);
+        self.sh(&format!("echo '{rules}' | nft -f -")).good();
+    }
+
     /// Ends [`Host::disconnect`].
     pub fn reconnect(self) {
         self.sh("nft delete table inet cut").good();

@@ -1,6 +1,7 @@
 //! A process is killed or a link is cut at each step of a live move.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use blixard_lab::{Cluster, Host, STATE, eventually, until};
 
@@ -12,10 +13,14 @@ pub const ALL: &[Scenario] = &[
     three_hosts!(a_move_survives_the_death_of_each_service_at_each_step).long().only_in_lab(),
     three_hosts!(a_move_survives_the_death_of_each_vmm_at_each_step).long().only_in_lab(),
     three_hosts!(a_move_survives_a_cut_link_and_a_cancellation_at_each_step).long().only_in_lab(),
+    three_hosts!(a_move_survives_a_cut_between_two_hosts_at_each_step).long().only_in_lab(),
+    three_hosts!(a_move_survives_the_loss_of_the_leader_at_each_step).long().only_in_lab(),
 ];
 
 /// A development build of the node waits at the step that its file `hold-move` names.
 const STEPS: [&str; 6] = ["prepared", "disks", "memory", "paused", "loaded", "handed-over"];
+/// Several times the lab's election timeout.
+const CUT_TIME: Duration = Duration::from_secs(6);
 
 /// Continues from the last number on its volume. It flushes each number, and then tells its host. So a host
 /// hears a number twice if the VM runs twice, or loses a flushed write.
@@ -27,6 +32,7 @@ enum Fault {
     Kill(&'static str),
     KillVmm,
     Cut,
+    CutFrom(Side),
     Cancel,
 }
 
@@ -34,6 +40,7 @@ enum Fault {
 enum Side {
     Source,
     Target,
+    Leader,
 }
 
 fn a_move_survives_the_death_of_each_service_at_each_step(cluster: &Cluster) {
@@ -47,6 +54,15 @@ fn a_move_survives_the_death_of_each_vmm_at_each_step(cluster: &Cluster) {
 
 fn a_move_survives_a_cut_link_and_a_cancellation_at_each_step(cluster: &Cluster) {
     play(cluster, &[(Fault::Cancel, Side::Source), (Fault::Cut, Side::Source), (Fault::Cut, Side::Target)]);
+}
+
+fn a_move_survives_a_cut_between_two_hosts_at_each_step(cluster: &Cluster) {
+    let [source, target] = on_both_sides(Fault::CutFrom(Side::Leader));
+    play(cluster, &[(Fault::CutFrom(Side::Target), Side::Source), source, target]);
+}
+
+fn a_move_survives_the_loss_of_the_leader_at_each_step(cluster: &Cluster) {
+    play(cluster, &[(Fault::Kill("node"), Side::Leader), (Fault::Cut, Side::Leader)]);
 }
 
 fn on_both_sides(fault: Fault) -> [(Fault, Side); 2] {
@@ -74,7 +90,12 @@ fn disturb_a_move(cluster: &Cluster, step: &str, fault: Fault, side: Side) {
     cluster.make_leader(first);
     let (source, target) =
         if cluster.place("counter") == Some(second) { (second, third) } else { (third, second) };
-    let victim = if side == Side::Source { source } else { target };
+    let host_of = |side| match side {
+        Side::Source => source,
+        Side::Target => target,
+        Side::Leader => first,
+    };
+    let victim = host_of(side);
     let boot = boot_id(first, "counter");
 
     let hold = format!("{STATE}/node/hold-move");
@@ -83,11 +104,20 @@ fn disturb_a_move(cluster: &Cluster, step: &str, fault: Fault, side: Side) {
     let begun = eventually("the move begins", begin, |answer| answer.code == 0).json();
     let record = format!("/v1/projects/default/moves/{}", begun["id"].as_str().unwrap());
     source.until(&format!("test -e {hold}.reached"));
-    cause(cluster, fault, victim);
+    cause(cluster, fault, victim, host_of);
     source.sh(&format!("rm {hold}")).good();
-    if let Fault::Cut = fault {
-        eventually("the host is down", || first.node(victim), |node| node["status"] != "up");
-        victim.reconnect();
+    match fault {
+        Fault::Cut => {
+            let witness = if victim == first { source } else { first };
+            eventually("the host is down", || witness.node(victim), |node| node["status"] != "up");
+            victim.reconnect();
+        }
+        // The third host still reaches both, so the cluster may never notice this cut.
+        Fault::CutFrom(_) => {
+            std::thread::sleep(CUT_TIME);
+            victim.reconnect();
+        }
+        _ => drop(first.retry(&["ps"])),
     }
 
     let has_ended = |it: &serde_json::Value| it["phase"] == "done" || it["phase"] == "failed";
@@ -103,7 +133,7 @@ fn disturb_a_move(cluster: &Cluster, step: &str, fault: Fault, side: Side) {
     assert!(has_lost_its_vmm || boot_id(first, "counter") == boot, "the guest has booted again");
 }
 
-fn cause(cluster: &Cluster, fault: Fault, victim: Host) {
+fn cause(cluster: &Cluster, fault: Fault, victim: Host, host_of: impl Fn(Side) -> Host) {
     match fault {
         Fault::Kill(service) => {
             let unit = format!("blixard-{service}.service");
@@ -114,6 +144,7 @@ fn cause(cluster: &Cluster, fault: Fault, victim: Host) {
         // After the handover, the source's VMM may be gone already.
         Fault::KillVmm => drop(victim.sh(&format!("echo 1 >{}/cgroup.kill", cluster.cgroup("counter")))),
         Fault::Cut => victim.disconnect(),
+        Fault::CutFrom(other) => victim.disconnect_from(host_of(other)),
         // It is refused after the handover.
         Fault::Cancel => drop(victim.blixard(&["migrate", "--cancel", "counter"])),
     }

@@ -5,7 +5,9 @@ use serde_json::Value;
 
 use crate::disks::use_pool;
 use crate::echo::WORD;
+use crate::place::is_cold;
 use crate::scenario::{Scenario, three_hosts};
+use crate::warm::is_warm;
 use crate::workers::only_on;
 
 pub const ALL: &[Scenario] = &[
@@ -174,6 +176,7 @@ fn warm_and_forked_vms_move_and_forks_start_on_other_hosts(cluster: &Cluster) {
     let counter = "head -c 4m /dev/urandom >/dev/shm/data; md5sum /dev/shm/data >/sum; n=0
         while :; do n=$((n+1)); echo $n; sleep 0.5; done";
     only_on(cluster, first, || first.run("parent", &[], "busybox", &["sh", "-c", counter]));
+    assert!(is_warm(&first.inspect("parent")) || is_cold());
     assert_counts_on(first, "parent");
     first.blixard(&["fork", "parent", "child"]).good();
     first.blixard(&["fork", "--node", &third.name(), "parent", "far"]).good();

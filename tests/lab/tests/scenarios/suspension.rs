@@ -65,6 +65,9 @@ fn an_idle_vm_sleeps_and_answers_its_first_packet_and_exec(host: Host) {
     until_asleep(host);
     assert_eq!(host.exec("web", &["cat", "/proc/sys/kernel/random/boot_id"]), boot);
     until_asleep(host);
+    // Unlike TCP, ping does not repeat a packet that was lost.
+    host.sh(&format!("ping -c 1 -W 120 {}", host.vm("web")["addresses"][0].as_str().unwrap())).good();
+    until_asleep(host);
     host.sh("systemctl restart blixard-netd blixard-agent").good();
     assert_eq!(page(), "memory\n");
     assert_eq!(boot_id(host, "web"), boot);

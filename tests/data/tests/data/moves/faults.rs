@@ -11,6 +11,7 @@ pub const ALL: &[Case] = &[
     case!(2, a_link_that_crawls_fails_the_move_with_the_reason_in_the_events).long(),
     case!(2, a_guest_that_writes_too_fast_is_slowed_until_it_can_move).long(),
     case!(2, a_target_that_lacks_a_feature_refuses_before_any_disk_is_copied).long(),
+    case!(2, a_receiver_that_refuses_the_last_round_leaves_the_guest_at_home).long(),
     case!(3, a_target_that_hangs_in_the_pause_lets_the_guest_continue_at_home).long(),
     case!(3, a_killed_node_never_costs_a_live_vm_its_memory).long(),
     case!(3, a_killed_agent_never_costs_a_live_vm_its_memory).long(),
@@ -102,8 +103,20 @@ fn a_target_that_lacks_a_feature_refuses_before_any_disk_is_copied(c: &Cluster) 
     c.good("blixard exec db put /file cached");
     c.fails("blixard migrate db", "avx512f");
     assert_eq!(c.list("migrate --list")[0]["failure"], "incompatible");
+    c.says("blixard events", "avx512f");
     assert!(!c.quietly("grep -q 'a move has reached a step' 1/node.log").is_good);
     c.has("db", "/file", "cached");
+    until_empty(c, 2);
+}
+
+fn a_receiver_that_refuses_the_last_round_leaves_the_guest_at_home(c: &Cluster) {
+    run_on_n1(c, "--name db img garbled");
+    c.good("blixard exec db put /file cached");
+    c.fails("blixard migrate db", "the stream is damaged");
+    c.says("blixard events", "the stream is damaged");
+    c.until("blixard exec db sync");
+    c.has("db", "/file", "cached");
+    assert_eq!((c.host_of("db"), c.starts("db")), (1, 1));
     until_empty(c, 2);
 }
 
