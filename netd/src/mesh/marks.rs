@@ -60,7 +60,7 @@ impl Marks {
         KEPT << self.shift
     }
 
-    /// The mark of a connection that a VM has opened to this host while it was about to move here.
+    /// The mark of a connection that has begun between this host and a VM that was about to move here.
     pub fn uncopied(self) -> u32 {
         UNCOPIED << self.shift
     }

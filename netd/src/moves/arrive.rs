@@ -72,6 +72,11 @@ impl Node {
                 older.insert(local.identity());
                 moves.joined.extend(Some(entry.identity()).filter(|it| *it != local.identity()));
                 joined.push((vm, entry));
+            } else if through == Some(host.index) && entry.sent.to.ip() == vm {
+                // This host's own entry is right as it is.
+                let own = kernel.find(&entry, entry.sent.reversed());
+                result = result
+                    .and(own.and_then(|own| own.map_or(Ok(()), |own| unmark(&mut kernel, &host, &own))));
             } else {
                 others.extend(host.import(entry, through, vm).map(|entry| (vm, entry)));
             }
@@ -166,10 +171,16 @@ fn place(
             Verdict::Renew => kernel.renew(entry)?,
             Verdict::Replace => continue,
         }
-        if rival.mark & host.marks.mask() == host.marks.uncopied() && rival.sent == entry.sent {
-            kernel.mark(&rival, 0, host.marks.mask())?;
+        if rival.sent == entry.sent {
+            unmark(kernel, host, &rival)?;
         }
         return Ok(true);
     }
     Ok(false)
+}
+
+/// Lets the packets of a connection pass that has waited for the copy.
+fn unmark(kernel: &mut Kernel, host: &Host, entry: &Entry) -> io::Result<()> {
+    let waits = entry.mark & host.marks.mask() == host.marks.uncopied();
+    if waits { kernel.mark(entry, 0, host.marks.mask()) } else { Ok(()) }
 }

@@ -210,7 +210,8 @@ const MESH: &str = r#"
     # The way back to the host that passed this connection on is gone.
     iifname "bx*" $is_passed drop
     iifname "bx*" $is_diverted drop
-    # The VM may have called a service. Only the copy of its connections has that translation.
+    # The VM may have called a service, or know its client by another port. Only the copy of its connections
+    # has that translation.
     ct mark & $mask == $uncopied $ip daddr @incoming$v drop
   }
   chain to_outside {
@@ -220,6 +221,8 @@ const MESH: &str = r#"
   chain from_mesh {
     oifname "bxm" goto relayed
     tcp flags syn tcp option maxseg size set rt mtu
+    # The VM's present host may have changed the client's port. Only the next copy of its connections says so.
+    tcp flags syn ct direction reply ct status dnat ct mark & $mask == 0 $ip saddr @incoming$v jump uncopied
     oifname != "bx*" ct status dnat ct direction reply $approve
     oifname != "bx*" goto of_former_guest
     goto to_guest

@@ -158,6 +158,25 @@ fn closed_connections_and_late_packets_displace_nothing_when_the_vm_returns() {
 }
 
 #[test]
+fn a_connection_through_the_target_survives_if_the_source_has_changed_its_port_after_the_first_copy() {
+    for steps in [USUAL, TARGET_FIRST, SOURCE_FIRST] {
+        // Each stage needs a thread, because it gives that a namespace.
+        let play = move || {
+            let Some(mut stage) = Stage::new(Exit::Limited) else { return };
+            stage.prepare(1);
+            // The source keeps the entries of these closed connections, so the next ones get another port.
+            drop(stage.inbound(40_000, 0));
+            let all = [40_000, 40_001].into_iter().flat_map(|port| stage.inbound(port, 1));
+            let mut links: Vec<Link> = all.filter(Link::is_tcp).collect();
+            stage.hand_over(1, steps, || links.iter_mut().for_each(Link::poke));
+            // A packet that waits for the end of the minute after the activation comes too late.
+            assert_eq!(lost(&mut links, 0, RECOVERY / 2), [""; 0], "{steps:?}");
+        };
+        std::thread::spawn(play).join().unwrap();
+    }
+}
+
+#[test]
 fn the_connections_of_a_pool_address_move_with_it() {
     let Some(mut stage) = Stage::new(Exit::Pool) else { return };
     let mut links = stage.connect();

@@ -173,6 +173,15 @@ impl Stage {
         [0, 1].into_iter().flat_map(to).collect()
     }
 
+    /// Connections from this port of the outside to the VM's published port on one host.
+    pub fn inbound(&self, from: u16, at: usize) -> Vec<Link> {
+        let hosts = [format!("192.0.2.{}", at + 1), format!("2001:db8::{}", at + 1)];
+        let call = |(server, host): (&Server, String)| {
+            server.links("outside", &self.site.outside, Some(from), (ip(&host), PORTS[0]).into())
+        };
+        self.in_vm.iter().zip(hosts).flat_map(call).collect()
+    }
+
     /// Opens connections of every kind.
     pub fn connect(&self) -> Vec<Link> {
         let (mut links, here, outside) = (self.outbound(), self.at, &self.site.outside);
