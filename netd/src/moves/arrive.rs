@@ -73,7 +73,7 @@ impl Node {
                 moves.joined.extend(Some(entry.identity()).filter(|it| *it != local.identity()));
                 joined.push((vm, entry));
             } else if through == Some(host.index) && entry.sent.to.ip() == vm {
-                // This host's own entry is right as it is.
+                // This host has passed the connection on, so it has an entry already.
                 let own = kernel.find(&entry, entry.sent.reversed());
                 result = result
                     .and(own.and_then(|own| own.map_or(Ok(()), |own| unmark(&mut kernel, &host, &own))));
@@ -179,7 +179,7 @@ fn place(
     Ok(false)
 }
 
-/// Lets the packets of a connection pass that has waited for the copy.
+/// Ends the wait of a connection for the copy, so that its packets pass.
 fn unmark(kernel: &mut Kernel, host: &Host, entry: &Entry) -> io::Result<()> {
     let waits = entry.mark & host.marks.mask() == host.marks.uncopied();
     if waits { kernel.mark(entry, 0, host.marks.mask()) } else { Ok(()) }

@@ -93,7 +93,7 @@ impl<'a> PartCopy<'a> {
         self.flush().await
     }
 
-    /// Copies the rest while the guest is paused. `has_sent_all_writes` says that no disk has a rest.
+    /// Copies the rest while the guest is paused. `has_sent_all_writes` says that no disk has unsent writes.
     pub async fn last(&mut self, has_sent_all_writes: bool) -> Result<(), Failure> {
         if self.part.changes == Changes::Log {
             self.update_log().await?;
