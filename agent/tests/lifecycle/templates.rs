@@ -229,8 +229,10 @@ pub fn full_disk() {
     let filler = File::create(state.join("filler")).unwrap();
     let free = Space::of(&state).free_bytes;
     fallocate(&filler, FallocateFlags::empty(), 0, (free - (30 << 20)).cast_signed()).unwrap();
-    // A removal makes the agent check the host.
-    agent.client.apply(removed(3, &[&stop])).unwrap();
+    // The agent checks its disk every minute, and at once when the kernels change.
+    let kernel = KernelPlan { kernel: stop.kernel, initramfs: stop.initramfs, modules: None };
+    let kernels = [("default".to_owned(), kernel)].into();
+    agent.client.apply(HostPlan { kernels, ..removed(3, &[&stop]) }).unwrap();
     until("the removal of the template", || files_of_templates(&agent).is_empty());
     let second = vm(2, "short");
     agent.client.apply(plan(4, std::slice::from_ref(&second))).unwrap();
