@@ -103,6 +103,22 @@ fn a_bad_version_is_taken_back_when_client_and_leader_are_killed_at_each_step() 
 }
 
 #[test]
+fn a_change_that_was_already_taken_back_is_not_blamed_on_the_image() {
+    let host = Host::first(&[]);
+    version(&host, "good", "starting", 1);
+    host.good(APPLY);
+    set_health(&host, "app-1", HealthState::Healthy);
+    version(&host, "bad", "starting", 1);
+    interrupt(&host, APPLY);
+    until("the change is recorded", || host.get(ROLLOUT)["finished"].as_array().unwrap().len() == 2);
+    host.good("blixard update app-1 -- good");
+    let id = host.vm("app-1")["id"].as_str().unwrap().parse().unwrap();
+    let health = Some(Health { state: HealthState::Unhealthy, output: String::new() });
+    host.agent.happen(id, |vm| vm.health = health);
+    host.fails(STATUS, "It has its earlier configuration again\n");
+}
+
+#[test]
 fn a_repeated_rollback_does_not_undo_the_interrupted_one() {
     let host = Host::first(&[]);
     for is_finished in [true, false] {

@@ -14,6 +14,7 @@ use futures::future::try_join_all;
 use super::Runner;
 use crate::error::{Error, Kind, unless};
 use crate::exit::{ended, exit_code, failed, works};
+use crate::plan::reverse::config;
 use crate::wait::{ONE_WAIT, VmRef};
 
 /// A VM without a health check must have run for this long after a change.
@@ -76,6 +77,7 @@ impl Runner<'_> {
         let is_stopped = vm.client.vm(vm.project, vm.name).await?.desired != Desired::Running;
         if let Some(trial) = trial {
             trial.is_stopped = is_stopped;
+            trial.after.get_or_insert_with(|| config(&view));
         }
         if is_stopped {
             return Err(Error::State {

@@ -25,9 +25,9 @@ impl Runner<'_> {
             let mut outcome = "It keeps its new configuration".to_owned();
             if let Some(before) = &trial.before {
                 // The cluster keeps no earlier settings of an image, so their change cannot be taken back.
-                let tried = self.client.vm(self.project, &id.to_string()).await;
-                let is_alike = tried
-                    .is_ok_and(|vm| (&vm.spec, &vm.image_digest) == (&before.spec, &before.image_digest));
+                let is_alike = trial.after.as_ref().is_some_and(|after| {
+                    (&after.spec, &after.image_digest) == (&before.spec, &before.image_digest)
+                });
                 match self.go_back(*id, trial, before).await {
                     Ok(()) => {
                         outcome = "It has its earlier configuration again".into();
