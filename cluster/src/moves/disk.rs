@@ -14,12 +14,12 @@ use nix::unistd::{Whence, lseek};
 use ring::digest::{Context, SHA256};
 use tokio::task::JoinHandle;
 
+use super::buffer::{Buffer, HUGE_PAGE};
+
 /// The unit of holes, and the alignment that `O_DIRECT` needs.
 pub const BLOCK: usize = 4096;
 /// Most bytes that are read or written at once.
 pub const PIECE: usize = 1 << 20;
-/// The kernel evicts a large page only if a request covers all of it.
-const LARGE_PAGE: u64 = 2 << 20;
 /// A guest that has not written to a file for this long is unlikely to do so during the next read.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 /// `ZFS_SUPER_MAGIC` of OpenZFS.
@@ -27,34 +27,6 @@ const ZFS: FsType = FsType(0x2fc1_2fc1);
 
 /// An offset and a length in bytes.
 pub type Range = (u64, u64);
-
-/// [`PIECE`] bytes that are aligned for `O_DIRECT`.
-pub(super) struct Buffer {
-    bytes: Vec<u8>,
-    begin: usize,
-}
-
-impl Default for Buffer {
-    fn default() -> Self {
-        let bytes = vec![0; PIECE + BLOCK];
-        let address = bytes.as_ptr().addr();
-        Self { begin: address.next_multiple_of(BLOCK) - address, bytes }
-    }
-}
-
-impl Buffer {
-    pub fn get(&self, at: usize, length: usize) -> io::Result<&[u8]> {
-        self.bytes.get(self.begin + at..self.begin + at + length).ok_or_else(too_long)
-    }
-
-    pub fn get_mut(&mut self, at: usize, length: usize) -> io::Result<&mut [u8]> {
-        self.bytes.get_mut(self.begin + at..self.begin + at + length).ok_or_else(too_long)
-    }
-}
-
-fn too_long() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, "a piece is longer than its buffer")
-}
 
 /// A regular file or a block device.
 #[derive(Debug)]
@@ -192,7 +164,8 @@ impl Disk {
     /// Removes the clean pages of a range from the page cache. The length 0 reaches to the end.
     pub(super) fn evict(&self, (offset, length): Range) {
         if !self.is_direct {
-            let begin = offset - offset % LARGE_PAGE;
+            // The kernel evicts a huge page only if a request covers all of it.
+            let begin = offset - offset % HUGE_PAGE as u64;
             let (begin, length) = (begin.cast_signed(), (length + offset - begin).cast_signed());
             posix_fadvise(&self.file, begin, length, PosixFadviseAdvice::POSIX_FADV_DONTNEED).ok();
         }
@@ -252,6 +225,7 @@ pub(super) async fn digest(disk: &Arc<Disk>, size: u64) -> io::Result<String> {
             let Some((offset, length)) = pieces((data, size.saturating_sub(data)), PIECE).next() else {
                 return Ok((buffer, size, None));
             };
+            buffer.prepare(length);
             let bytes = buffer.get_mut(0, length)?;
             disk.read_uncached(bytes, offset)?;
             let sum = (!is_zero(bytes)).then(|| checksum(bytes));

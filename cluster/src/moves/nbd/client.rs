@@ -9,7 +9,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufStream};
 use tokio::task::spawn_blocking;
 
 use super::{Export, REPLY_MAGIC, Request, command, errno, flag, handshake, violation};
-use crate::moves::disk::{BLOCK, Buffer, Disk, PIECE, Range, checksum, is_zero, joined, normalize, pieces};
+use crate::moves::buffer::Buffer;
+use crate::moves::disk::{BLOCK, Disk, PIECE, Range, checksum, is_zero, joined, normalize, pieces};
 use crate::raft::peer::Stream;
 
 /// Reads that are under way. Each has a buffer.
@@ -245,6 +246,7 @@ fn read(
     mut buffer: Buffer,
     zeros: Zeros,
 ) -> io::Result<(Buffer, Vec<Run>)> {
+    buffer.prepare(batch.iter().map(|(_, length)| *length).sum());
     let (mut runs, mut at) = (Vec::<Run>::new(), 0);
     for &(begin, length) in batch {
         let bytes = buffer.get_mut(at, length)?;

@@ -9,7 +9,8 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::{Export, NO_HOLE, REPLY_MAGIC, Request, command, errno, flag, handshake, violation};
-use crate::moves::disk::{BLOCK, Buffer, Disk, PIECE, checksum, joined};
+use crate::moves::buffer::Buffer;
+use crate::moves::disk::{BLOCK, Disk, PIECE, checksum, joined};
 use crate::raft::peer::Stream;
 
 /// Requests that wait for the disk. Each has a buffer.
@@ -59,6 +60,7 @@ impl Served {
     fn compare(&self, writes: &[Written]) -> io::Result<()> {
         let mut buffer = self.buffer();
         for written in writes {
+            buffer.prepare(written.length);
             let bytes = buffer.get_mut(0, written.length)?;
             self.disk.read_uncached(bytes, written.offset)?;
             if checksum(bytes) != written.checksum {
@@ -124,6 +126,8 @@ async fn receive(
                 Work::Running(spawn_blocking(move || {
                     let done =
                         if is_valid { served.disk.write(buffer.get(0, length)?, offset) } else { invalid() };
+                    // The next write is probably as long as this one.
+                    buffer.prepare(length);
                     served.give_back(buffer);
                     done.map(|()| outcome)
                 }))
