@@ -74,7 +74,8 @@ impl Receiver {
             .ok()
             .and_then(Result::ok)
             .ok_or_else(|| refusal("does not get the cluster's newest changes"))?;
-        let expects = record_of(&self.consensus, opening.id).is_some_and(|it| is_expected(&it, from, here));
+        let record = record_of(&self.consensus, opening.id);
+        let expects = record.is_some_and(|it| is_expected(&it, from, here, opening.purpose));
         if expects { Ok(opening) } else { Err(refusal("does not expect this move")) }
     }
 
@@ -153,8 +154,14 @@ impl Receiver {
     }
 }
 
-fn is_expected(record: &MoveRecord, from: NodeId, here: NodeId) -> bool {
-    (record.from, record.to, record.phase) == (from, here, MovePhase::Copying)
+fn is_expected(record: &MoveRecord, from: NodeId, here: NodeId, purpose: Purpose) -> bool {
+    let is_in_time = match record.phase {
+        MovePhase::Copying => true,
+        // The source may have to repeat the copy of the connections.
+        MovePhase::HandedOver | MovePhase::Cleaning => matches!(purpose, Purpose::Requests),
+        _ => false,
+    };
+    is_in_time && (record.from, record.to) == (from, here)
 }
 
 /// Tells the source whether its connection can be served.
@@ -190,12 +197,15 @@ mod tests {
     use crate::state::moves::MoveCommand;
 
     #[test]
-    fn only_the_source_may_connect_and_only_while_the_move_copies() {
+    fn only_the_source_may_connect_and_after_the_handover_only_for_requests() {
         let (mut cluster, id) = copying();
         let record = Arc::clone(cluster.state.move_record(id).unwrap());
         let pairs = [(1, 2), (3, 2), (1, 3), (2, 1)];
-        assert_eq!(pairs.map(|(from, here)| is_expected(&record, from, here)), [true, false, false, false]);
+        let expected = |record, purpose| pairs.map(|(from, here)| is_expected(record, from, here, purpose));
+        assert_eq!(expected(&record, Purpose::Memory), [true, false, false, false]);
         cluster.run(MoveCommand::HandOver { id }.into()).unwrap();
-        assert!(!is_expected(cluster.state.move_record(id).unwrap(), 1, 2));
+        let record = cluster.state.move_record(id).unwrap();
+        assert_eq!(expected(record, Purpose::Requests), [true, false, false, false]);
+        assert_eq!(expected(record, Purpose::Part { part: 0, is_log: false }), [false; 4]);
     }
 }

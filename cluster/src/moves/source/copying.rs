@@ -137,6 +137,7 @@ impl Source {
                 Next::Pause => {
                     let logs = try_join_all(changing.iter_mut().map(PartCopy::before_pause));
                     self.watched(async { tokio::try_join!(logs, self.copy_connections(requests)) }).await?;
+                    self.step("primed").await;
                     // Only once, because slow rounds would outlast every further copy of the logs.
                     if primed.replace(Instant::now()).is_none() {
                         pacing.after_break();

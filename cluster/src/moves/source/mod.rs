@@ -42,6 +42,8 @@ const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 const QUIET_TIME: Duration = Duration::from_secs(2);
 /// Pause before a proposal without an answer is repeated.
 const REPEAT_PAUSE: Duration = Duration::from_millis(50);
+/// Pause before the last copy of the connections is repeated.
+const COPY_AGAIN_PAUSE: Duration = Duration::from_millis(250);
 /// How long the reason of a VMM that refuses may come after the news that it has ended.
 const REASON_MAX: Duration = Duration::from_millis(250);
 /// How long a node that stops tries to record that its moves have failed.
@@ -204,7 +206,7 @@ impl Source {
         }
     }
 
-    async fn hand_over(&self, Copied { mut requests, paused }: Copied, mut outcome: Link) {
+    async fn hand_over(&self, Copied { requests, paused }: Copied, mut outcome: Link) {
         let id = self.record.id;
         let taken = async {
             self.target.answer::<()>(&mut outcome).await?;
@@ -233,10 +235,8 @@ impl Source {
         self.pause.note("handover");
         self.step("handed-over").await;
         let connections = async {
-            if paused.is_some()
-                && let Err(failure) = self.copy_connections(&mut requests).await
-            {
-                tracing::warn!(%id, "new connections of the VM may break: {}", failure.reason);
+            if paused.is_some() {
+                self.copy_last_connections(requests).await;
             }
             self.pause.note("connections");
         };
@@ -251,6 +251,20 @@ impl Source {
             MOVE_PAUSE.took(&[], pause);
             let pause_us = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
             self.propose(MoveCommand::Measured { id, pause_us }).await.ok();
+        }
+    }
+
+    /// Repeats the copy until it succeeds, because the newest connections of the VM stall without it.
+    async fn copy_last_connections(&self, mut requests: Link) {
+        let Err(failure) = self.copy_connections(&mut requests).await else { return };
+        tracing::warn!(id = %self.record.id, "the copy of the connections is repeated: {}", failure.reason);
+        while self.phase().is_some_and(|phase| !phase.has_ended()) {
+            sleep(COPY_AGAIN_PAUSE).await;
+            if let Ok(mut requests) = self.target.open(Purpose::Requests).await
+                && self.copy_connections(&mut requests).await.is_ok()
+            {
+                return;
+            }
         }
     }
 
@@ -298,9 +312,10 @@ impl Source {
             tracing::info!(id = %self.record.id, name = self.record.name, step, "a move has reached a step");
         }
         let file = self.sender.folder.join("hold-move");
-        if cfg!(debug_assertions) && std::fs::read_to_string(&file).is_ok_and(|text| text.contains(step)) {
+        let is_held = || std::fs::read_to_string(&file).is_ok_and(|text| text.contains(step));
+        if cfg!(debug_assertions) && is_held() {
             std::fs::write(file.with_extension("reached"), step).ok();
-            while file.exists() {
+            while is_held() {
                 sleep(Duration::from_millis(20)).await;
             }
         }

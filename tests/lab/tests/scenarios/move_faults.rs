@@ -1,7 +1,7 @@
 //! A process is killed or a link is cut at each step of a live move.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_lab::{Cluster, Host, STATE, eventually, until};
 
@@ -15,6 +15,7 @@ pub const ALL: &[Scenario] = &[
     three_hosts!(a_move_survives_a_cut_link_and_a_cancellation_at_each_step).long().only_in_lab(),
     three_hosts!(a_move_survives_a_cut_between_two_hosts_at_each_step).long().only_in_lab(),
     three_hosts!(a_move_survives_the_loss_of_the_leader_at_each_step).long().only_in_lab(),
+    three_hosts!(a_new_connection_goes_on_if_the_target_restarts_after_the_handover).long().only_in_lab(),
 ];
 
 /// A development build of the node waits at the step that its file `hold-move` names.
@@ -63,6 +64,35 @@ fn a_move_survives_a_cut_between_two_hosts_at_each_step(cluster: &Cluster) {
 
 fn a_move_survives_the_loss_of_the_leader_at_each_step(cluster: &Cluster) {
     play(cluster, &[(Fault::Kill("node"), Side::Leader), (Fault::Cut, Side::Leader)]);
+}
+
+fn a_new_connection_goes_on_if_the_target_restarts_after_the_handover(cluster: &Cluster) {
+    let [first, source, target] = cluster.hosts();
+    let options = [&SMALL[..], &["-p", "7000:7000"]].concat();
+    let server = ["sh", "-c", "nc -ll -p 7000 -e cat"];
+    only_on(cluster, source, || first.run("server", &options, "busybox", &server));
+    first.until(&format!("echo up | socat -t 5 - TCP:{}:7000 | grep -q up", target.ip()));
+    let hold = format!("{STATE}/node/hold-move");
+    let hold_at = |step| source.sh(&format!("printf {step} >{hold}.new; mv {hold}.new {hold}")).good();
+    let until_held = || source.until(&format!("rm {hold}.reached"));
+    let replies = || first.sh("wc -l </run/replies").out.trim().parse().unwrap_or(0_usize);
+
+    hold_at("primed");
+    first.blixard(&["migrate", "-d", "server", "--to", &target.name()]).good();
+    until_held();
+    let client = format!("while sleep 0.1; do echo line; done | socat - TCP:{}:7000", target.ip());
+    first.sh(&format!("systemd-run -q sh -c '{client} >/run/replies'")).good();
+    until("the server answers through the target", || replies() > 0);
+    hold_at("handed-over");
+    until_held();
+    let handed_over = Instant::now();
+    cause(cluster, Fault::Kill("node"), target, |_| target);
+    source.sh(&format!("rm {hold}")).good();
+    until_empty(source);
+    let before = replies();
+    until("the server answers again", || replies() >= before + 3);
+    // Without the second copy, the target drops the connection's packets for a minute.
+    assert!(handed_over.elapsed() < Duration::from_secs(55), "the connection has stalled");
 }
 
 fn on_both_sides(fault: Fault) -> [(Fault, Side); 2] {
