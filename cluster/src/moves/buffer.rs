@@ -14,6 +14,9 @@ pub(super) const HUGE_PAGE: usize = 2 << 20;
 /// A request of this length repays the time that the kernel needs to clear a huge page.
 const LONG: usize = PIECE / 2;
 
+/// Held while a thread changes the process's setting for huge pages.
+static TURN: Mutex<()> = Mutex::new(());
+
 /// [`PIECE`] bytes that are aligned for `O_DIRECT`.
 pub(super) struct Buffer {
     bytes: Box<dyn DerefMut<Target = [u8]> + Send + Sync>,
@@ -42,7 +45,6 @@ impl Buffer {
 
     /// The node disables huge pages for its process, so this enables them during one page fault.
     fn huge() -> io::Result<Self> {
-        static TURN: Mutex<()> = Mutex::new(());
         let bytes = MmapMut::map_anon(2 * HUGE_PAGE)?;
         let begin = padding(&bytes, HUGE_PAGE);
         let _turn = ignore_poison(TURN.lock());
@@ -79,13 +81,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_long_requests_get_a_huge_page_and_the_process_keeps_its_setting() {
-        set_thp_disable(true).unwrap();
+    fn only_long_requests_ask_for_a_huge_page_and_the_process_keeps_its_setting() {
+        TURN.lock().map(|_turn| set_thp_disable(true).unwrap()).unwrap();
         let mut buffer = Buffer::default();
         buffer.prepare(BLOCK);
         assert!(!buffer.is_huge && padding(buffer.get(0, PIECE).unwrap(), BLOCK) == 0);
         buffer.prepare(PIECE);
         assert!(buffer.is_huge && padding(buffer.get(0, PIECE).unwrap(), HUGE_PAGE) == 0);
+        let _turn = TURN.lock().unwrap();
         assert!(get_thp_disable().unwrap());
     }
 }

@@ -44,6 +44,8 @@ const QUIET_TIME: Duration = Duration::from_secs(2);
 const REPEAT_PAUSE: Duration = Duration::from_millis(50);
 /// Pause before the last copy of the connections is repeated.
 const COPY_AGAIN_PAUSE: Duration = Duration::from_millis(250);
+/// Most tries of that copy with a target that answers. An agent that was restarted refuses all of them.
+const COPY_TRIES: u32 = 12;
 /// How long the reason of a VMM that refuses may come after the news that it has ended.
 const REASON_MAX: Duration = Duration::from_millis(250);
 /// How long a node that stops tries to record that its moves have failed.
@@ -254,17 +256,18 @@ impl Source {
         }
     }
 
-    /// Repeats the copy until it succeeds, because the newest connections of the VM stall without it.
+    /// Repeats the copy if it fails, because the newest connections of the VM stall without it.
     async fn copy_last_connections(&self, mut requests: Link) {
         let Err(failure) = self.copy_connections(&mut requests).await else { return };
-        tracing::warn!(id = %self.record.id, "the copy of the connections is repeated: {}", failure.reason);
-        while self.phase().is_some_and(|phase| !phase.has_ended()) {
+        tracing::warn!(id = %self.record.id, "new connections of the VM may stall: {}", failure.reason);
+        let mut tries = 1;
+        while tries < COPY_TRIES && self.phase().is_some_and(|phase| !phase.has_ended()) {
             sleep(COPY_AGAIN_PAUSE).await;
-            if let Ok(mut requests) = self.target.open(Purpose::Requests).await
-                && self.copy_connections(&mut requests).await.is_ok()
-            {
+            let Ok(mut requests) = self.target.open(Purpose::Requests).await else { continue };
+            if self.copy_connections(&mut requests).await.is_ok() {
                 return;
             }
+            tries += 1;
         }
     }
 
