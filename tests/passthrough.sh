@@ -59,7 +59,9 @@ says "the host uses $disk with the driver nvme" blixard doctor
 says "with $pair2, which it could reach" blixard doctor
 counts nvme 0 0
 denied "not enough free devices for nvme=1" blixard run --rm --accelerator nvme=1 busybox true
+denied "the host uses $disk with the driver nvme" blixard run --rm --accelerator nvme=1 busybox true
 denied "not enough free devices for pair=1" blixard run --rm --accelerator pair=1 busybox true
+denied "with $pair2, which it could reach" blixard run --rm --accelerator pair=1 busybox true
 for address in $disk $pair2 $sata $card $card2; do try driverctl set-override "$address" vfio-pci; done
 offer "\"nvme=$disk\", \"pair=$pair+$pair2\", \"sata=$sata\", \"gpu=$card\", \"gpu=$card2\""
 counts gpu 2 0

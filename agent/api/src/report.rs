@@ -90,6 +90,10 @@ pub struct HostReport {
     /// How many PCI devices of each kind the host offers to VMs, whether they are in use or not.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub devices: BTreeMap<String, u32>,
+    /// For each kind with a device that the settings list but no VM can get: the cause for the first such
+    /// device.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unusable_devices: BTreeMap<String, String>,
     /// The newest result for each planned storage. One is absent until this agent has checked its pool.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub storages: BTreeMap<String, StorageState>,

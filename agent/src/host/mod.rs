@@ -105,7 +105,7 @@ pub struct Host {
     /// What the report says about shares.
     sharing: Mutex<Sharing>,
     /// What the report says about PCI devices.
-    devices: Mutex<BTreeMap<String, u32>>,
+    devices: Mutex<crate::passthrough::Inventory>,
     core: Mutex<Core>,
     /// Wakes the reconcile loop.
     pub wake: Condvar,
@@ -156,7 +156,7 @@ impl Host {
             cpu: OnceLock::new(),
             cpus: Mutex::default(),
             sharing: Mutex::new(declared::read(&config).0),
-            devices: Mutex::new(crate::passthrough::count(&config.devices)),
+            devices: Mutex::new(crate::passthrough::inventory(&config.devices)),
             wake: Condvar::new(),
             report_changed: Condvar::new(),
             lease_changed: Condvar::new(),
@@ -427,6 +427,7 @@ impl Host {
 
     /// The report without its VMs.
     fn report(&self, core: &Core) -> HostReport {
+        let devices = ignore_poison(self.devices.lock()).clone();
         HostReport {
             revision: core.revision,
             agent_instance: core.instance,
@@ -450,7 +451,8 @@ impl Host {
             volumes: core.named.report(),
             kept: self.kept.list(),
             sharing: ignore_poison(self.sharing.lock()).clone(),
-            devices: ignore_poison(self.devices.lock()).clone(),
+            devices: devices.usable,
+            unusable_devices: devices.unusable,
             storages: core.storages.report(),
             has_moves: true,
             has_changes: true,

@@ -47,7 +47,7 @@ impl Host {
             self.note_refused_databases();
             let (now, _) = declared::read(&self.config);
             let before = std::mem::replace(&mut *ignore_poison(self.sharing.lock()), now.clone());
-            let devices = crate::passthrough::count(&self.config.devices);
+            let devices = crate::passthrough::inventory(&self.config.devices);
             let devices_before = std::mem::replace(&mut *ignore_poison(self.devices.lock()), devices.clone());
             let stored = self.stored_steps();
             if before != now || devices_before != devices || stored_before != stored {

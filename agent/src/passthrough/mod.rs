@@ -47,14 +47,26 @@ pub struct Claim {
     pub functions: Vec<OwnedFd>,
 }
 
-/// The number of usable devices of each kind that is offered.
-pub fn count(offers: &[Offer]) -> BTreeMap<String, u32> {
-    let mut counts = BTreeMap::new();
+/// What the host's report says about the offered devices.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Inventory {
+    /// The number of usable devices of each kind.
+    pub usable: BTreeMap<String, u32>,
+    /// The problem of the first unusable device of each kind.
+    pub unusable: BTreeMap<String, String>,
+}
+
+/// Examines all offered devices.
+pub fn inventory(offers: &[Offer]) -> Inventory {
+    let mut found = Inventory::default();
     for offer in offers {
-        let is_usable = usable::examine(offer, Path::new(sysfs::DEVICES)).is_ok();
-        *counts.entry(offer.kind.clone()).or_default() += u32::from(is_usable);
+        let problem = usable::examine(offer, Path::new(sysfs::DEVICES)).err();
+        *found.usable.entry(offer.kind.clone()).or_default() += u32::from(problem.is_none());
+        if let Some(problem) = problem {
+            found.unusable.entry(offer.kind.clone()).or_insert_with(|| problem.to_string());
+        }
     }
-    counts
+    found
 }
 
 /// The most memory that the kernel charges a VMM for the BARs of such devices. Each page takes 8 bytes

@@ -9,7 +9,7 @@ use blixard_vmm_api::config::HOST_FUNCTIONS_MAX;
 
 use crate::level::DEVICE_LEVEL;
 use crate::moves::MoveRefusal;
-use crate::scheduler::device_key;
+use crate::scheduler::{Explanation, Reason, device_key};
 use crate::{Command, NodeChange, NodeId, NodeRecord, State, VmRecord};
 
 impl VmRecord {
@@ -24,12 +24,32 @@ impl VmRecord {
     }
 }
 
+impl NodeRecord {
+    /// Why no VM can get a device that this host lists and this placement asks for.
+    pub fn unusable_device(&self, placement: &Placement) -> Option<&str> {
+        placement.devices.keys().find_map(|kind| self.offer.unusable_devices.get(kind)).map(String::as_str)
+    }
+
+    /// The reason why this node refuses a VM, in words.
+    pub(crate) fn refusal_words(&self, reason: Reason, placement: &Placement) -> String {
+        let words = Explanation::words(reason, placement);
+        match self.unusable_device(placement).filter(|_| reason == Reason::Accelerators) {
+            Some(cause) => format!("{words}; {cause}"),
+            None => words,
+        }
+    }
+}
+
 impl State {
-    /// The command that records the devices of a host, if they have changed.
-    pub fn device_news(&self, node: NodeId, report: &HostReport) -> Option<Command> {
-        let is_news =
-            self.feature_level() >= DEVICE_LEVEL && self.node(node)?.offer.devices != report.devices;
-        is_news.then(|| Command::Node { node, change: NodeChange::Devices(report.devices.clone()) })
+    /// The commands that record the devices of a host, if they have changed.
+    pub fn device_news(&self, node: NodeId, report: &HostReport) -> Vec<Command> {
+        let record = self.node(node).filter(|_| self.feature_level() >= DEVICE_LEVEL);
+        let Some(offer) = record.map(|record| &record.offer) else { return Vec::new() };
+        let causes = (offer.unusable_devices != report.unusable_devices)
+            .then(|| NodeChange::UnusableDevices(report.unusable_devices.clone()));
+        let counts = (offer.devices != report.devices).then(|| NodeChange::Devices(report.devices.clone()));
+        // The causes come first, so that each refusal after a lower count has its cause.
+        causes.into_iter().chain(counts).map(|change| Command::Node { node, change }).collect()
     }
 
     /// The devices of a node, and how many of them its VMs have.

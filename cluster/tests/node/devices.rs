@@ -147,3 +147,28 @@ fn nodes_are_ranked_and_a_drain_restarts_such_a_vm_where_a_device_is_free() {
     assert_eq!(moving()["method"], "restart");
     assert_eq!(one.get("/v1/nodes/two").json()["devices"]["gpu"]["used"], 1);
 }
+
+#[test]
+fn a_refusal_says_why_a_listed_device_of_the_wanted_kind_is_unusable() {
+    const CAUSE: &str = "the host uses 0000:01:00.0 with the driver nouveau";
+    let (one, agent) = founder_with_agent();
+    let (_two, other) = second(&one, Moves::Stuck);
+    let gpu = || json!({"devices": {"gpu": 1}});
+    offer(&one, ("two", &other), 1);
+    assert_eq!(one.post(VMS, &wanting(1, "a", gpu())).json()["node"], "two");
+    assert_eq!(one.get(&format!("{VMS}/a?wait=ready")).status, 200);
+    assert_eq!(one.post(&format!("{VMS}/a:stop"), &json!({})).status, 200);
+    assert_eq!(one.get(&format!("{VMS}/a?wait=stopped")).status, 200);
+
+    agent.set_unusable_device("disk", Some("0000:02:00.0 is in no IOMMU group"));
+    offer(&one, ("one", &agent), 0);
+    other.set_unusable_device("gpu", Some(CAUSE));
+    offer(&one, ("two", &other), 0);
+    let refusal = || one.post(VMS, &wanting(2, "b", gpu()));
+    expect(&refusal(), 507, &format!("not enough free devices for gpu=1 (2); on two, {CAUSE}"));
+    assert!(!refusal().text().contains("IOMMU group"));
+    expect(&one.post(&format!("{VMS}/a:start"), &json!({})), 507, &format!("for gpu=1; {CAUSE}"));
+
+    other.set_unusable_device("gpu", None);
+    one.until("the cause is gone", || !refusal().text().contains(CAUSE));
+}

@@ -112,6 +112,7 @@ impl SimAgent {
             capacity,
             problems: Vec::new(),
             devices: Default::default(),
+            unusable_devices: Default::default(),
             logs: BTreeMap::new(),
             outputs: BTreeMap::new(),
             plans: 0,
@@ -215,6 +216,14 @@ impl SimAgent {
     /// Sets how many PCI devices of a kind the host offers.
     pub fn offer_devices(&self, kind: &str, count: u32) {
         self.shared.change(|world| world.devices.insert(kind.to_owned(), count));
+    }
+
+    /// Sets why no VM can get a further device of a kind, or that there is no such device.
+    pub fn set_unusable_device(&self, kind: &str, cause: Option<&str>) {
+        self.shared.change(|world| match cause {
+            Some(cause) => world.unusable_devices.insert(kind.to_owned(), cause.to_owned()),
+            None => world.unusable_devices.remove(kind),
+        });
     }
 
     /// Sets the problems of the host that the agent reports.

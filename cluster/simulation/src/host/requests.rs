@@ -34,6 +34,7 @@ impl Host {
             kept: Vec::new(),
             sharing: Default::default(),
             devices: Default::default(),
+            unusable_devices: Default::default(),
             storages: Default::default(),
             has_moves: !table.moves.is_old,
             has_changes: !table.moves.is_old,

@@ -25,6 +25,8 @@ const REPORT_MAX: Duration = Duration::from_secs(3);
 const TRIES_MAX: usize = 5;
 /// Most nodes whose scores an explanation lists.
 const RANKED_MAX: usize = 100;
+/// Most nodes whose unusable devices a refusal names.
+const CAUSES_MAX: usize = 3;
 /// Longest grace time of a preemption in milliseconds (a day).
 const GRACE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// Shortest pause before a restart in milliseconds.
@@ -60,7 +62,7 @@ pub(in crate::service) fn place_in(
     let plan = Plan::of(state, vm.id, project, (&vm.spec, &vm.attachments))?;
     match scheduler::place(&plan.view, &request(project, &vm.spec, &plan)) {
         Decision::Place { node, victims } => Ok((node, !victims.is_empty())),
-        Decision::Refused(why) => Err(no_room(&why, &vm.spec)),
+        Decision::Refused(why) => Err(no_room(state, &why, &vm.spec)),
     }
 }
 
@@ -186,8 +188,9 @@ impl Api {
                 caught_up = true;
                 continue;
             }
+            let refusal = || no_room(&self.consensus.replica().state(), &why, spec);
             if !why.refused.contains_key(&Reason::UnknownCapacity) {
-                return Err(no_room(&why, spec));
+                return Err(refusal());
             }
             tokio::select! {
                 biased;
@@ -195,7 +198,7 @@ impl Api {
                     return Err(Failure::unavailable("this node is stopping"));
                 },
                 () = self.stop.cancelled() => return Err(Failure::unavailable("this node is stopping")),
-                () = &mut timeout => return Err(no_room(&why, spec)),
+                () = &mut timeout => return Err(refusal()),
             }
         }
     }
@@ -274,13 +277,13 @@ fn refused_by(why: &Explanation, placement: &Placement) -> Vec<RefusedBy> {
         .collect()
 }
 
-fn no_room(why: &Explanation, spec: &VmSpec) -> Failure {
+fn no_room(state: &crate::state::State, why: &Explanation, spec: &VmSpec) -> Failure {
     DECISIONS.add(&["no_room"], 1);
     let counts: Vec<String> = refused_by(why, &spec.placement)
         .iter()
         .map(|by| format!("{} ({})", by.constraint, by.nodes))
         .collect();
-    let text = format!(
+    let mut text = format!(
         "none of {} nodes can take a VM with {} vCPUs, {} MiB of memory and {} MiB of disk: {}",
         why.nodes,
         spec.vcpus,
@@ -288,9 +291,16 @@ fn no_room(why: &Explanation, spec: &VmSpec) -> Failure {
         spec.disk_mib,
         counts.join(", ")
     );
+    let lacks_devices = why.refused.contains_key(&Reason::Accelerators) && !spec.placement.devices.is_empty();
+    if lacks_devices {
+        let causes = state.nodes().filter_map(|node| {
+            node.unusable_device(&spec.placement).map(|cause| format!("; on {}, {cause}", node.name))
+        });
+        text.extend(causes.take(CAUSES_MAX));
+    }
     Failure::no_capacity(text).suggest(if why.refused.contains_key(&Reason::UnknownCapacity) {
         "check whether the agent runs there: systemctl status blixard-agent"
-    } else if why.refused.contains_key(&Reason::Accelerators) && !spec.placement.devices.is_empty() {
+    } else if lacks_devices {
         "stop a VM that has such a device, or offer one; blixard doctor lists the devices of a host"
     } else if why.refused.contains_key(&Reason::Data) {
         "a VM runs where its volumes are: make room there, or see blixard volume ls"

@@ -66,6 +66,7 @@ impl State {
             NodeChange::Agent(trouble) => offer.agent.clone_from(trouble),
             NodeChange::Sharing(sharing) => offer.sharing.clone_from(sharing),
             NodeChange::Devices(devices) => offer.devices.clone_from(devices),
+            NodeChange::UnusableDevices(causes) => offer.unusable_devices.clone_from(causes),
             NodeChange::Copies(copies) => offer.copies = *copies,
             NodeChange::Mobility { has_moves, cpu } => {
                 (offer.has_moves, offer.cpu, offer.awaits_mobility) = (*has_moves, cpu.clone(), false);

@@ -34,6 +34,9 @@ pub struct NodeOffer {
     /// How many PCI devices of each kind its host offers. Recorded from feature level 18 on.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub devices: BTreeMap<String, u32>,
+    /// Why no VM can get a further device of such a kind. Recorded from feature level 18 on.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unusable_devices: BTreeMap<String, String>,
     /// What a snapshot costs on its host. Recorded from feature level 18 on.
     #[serde(skip_serializing_if = "Copies::is_full")]
     pub copies: Copies,
@@ -191,6 +194,8 @@ pub enum NodeChange {
     Sharing(Sharing),
     /// The node reports the PCI devices that its host offers.
     Devices(BTreeMap<String, u32>),
+    /// The node reports [`NodeOffer::unusable_devices`].
+    UnusableDevices(BTreeMap<String, String>),
     /// The node reports what a snapshot costs on its host.
     Copies(Copies),
     /// The node reports what moves need to know about its host.
@@ -210,7 +215,7 @@ impl NodeChange {
             Self::Anomalies(_) | Self::DrainSlow { .. } => ANOMALY_LEVEL,
             Self::Policy(policy) if policy.drain_when_slow => ANOMALY_LEVEL,
             Self::Sharing(_) => SHARE_LEVEL,
-            Self::Devices(_) => DEVICE_LEVEL,
+            Self::Devices(_) | Self::UnusableDevices(_) => DEVICE_LEVEL,
             Self::Copies(_) => BACKUP_LEVEL,
             Self::Mobility { .. } => MOVE_LEVEL,
             Self::Reboot { .. } => REBOOT_LEVEL,
