@@ -1,6 +1,6 @@
 # shellcheck shell=sh source-path=SCRIPTDIR
 # To be sourced. It runs the calling script again in its own namespaces, with a node, an agent and netd. It takes
-# the first two arguments: the folder of the programs, and the stand-in VMM of tests/data.
+# the first two arguments: the folder of the programs, and the VMM, which may be the stand-in of tests/data.
 if [ $$ != 1 ]; then
     work=$(mktemp -d /var/tmp/bench-stand-in-XXXXXX)
     trap 'rm -rf "$work"' EXIT

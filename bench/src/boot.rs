@@ -181,6 +181,8 @@ fn add(table: &mut Table, prefix: &str, begin: u64, end: u64, timing: &Value) {
     row("plan (derive, hand to agent)", at("/applied_us"), at("/planned_us"));
     let steps: Vec<&Value> =
         timing.pointer("/steps").and_then(Value::as_array).into_iter().flatten().collect();
+    let first_step = steps.first().and_then(|step| step.get(1)).and_then(Value::as_u64);
+    row("agent: receive and store the plan", at("/planned_us"), first_step);
     for step in &steps {
         let name = step.get(0).and_then(Value::as_str).unwrap_or_default();
         row(
