@@ -85,7 +85,8 @@ impl StartQueue {
     /// new end. Call it before [`Self::update`]. Without this, an overloaded host would admit ever more
     /// guests, and each would slow down the others.
     pub fn extend(&mut self, vm: VmId, now: Instant, waited: impl FnOnce() -> Duration) -> Option<Instant> {
-        let turn = self.starting.get_mut(&vm).filter(|turn| turn.ends_at <= now)?;
+        // Without a limit, no VM waits for this turn, and `waited` would read files in vain.
+        let turn = self.starting.get_mut(&vm).filter(|turn| self.limit > 0 && turn.ends_at <= now)?;
         let ends_at = turn.began_at + TURN_BASE + waited().min(EXTENSION_MAX);
         if ends_at <= now {
             return None;
@@ -186,6 +187,14 @@ mod tests {
         assert_eq!(check(9, 50, 20), (None, vec![vm(7)]), "it has been idle since");
         assert_eq!(check(8, 290, 289), (Some(300), vec![]));
         assert_eq!(check(8, 300, 299), (None, vec![vm(6)]));
+    }
+
+    #[test]
+    fn without_a_limit_no_turn_is_extended() {
+        let now = Instant::now();
+        let mut queue = full(now);
+        queue.set_limit(0, now);
+        assert_eq!(queue.extend(vm(9), now + TURN_BASE, || panic!("the wait is read")), None);
     }
 
     #[test]
