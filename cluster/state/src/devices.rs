@@ -24,23 +24,24 @@ impl VmRecord {
     }
 }
 
-impl NodeRecord {
-    /// Why no VM can get a device that this host lists and this placement asks for.
-    pub fn unusable_device(&self, placement: &Placement) -> Option<&str> {
-        placement.devices.keys().find_map(|kind| self.offer.unusable_devices.get(kind)).map(String::as_str)
+impl State {
+    /// If a node has too few free devices of a requested kind, why a further one there is unusable.
+    pub fn unusable_device(&self, node: NodeId, placement: &Placement) -> Option<&str> {
+        let (causes, room) = (&self.node(node)?.offer.unusable_devices, self.view.node(node)?);
+        let is_short = |kind: &str, count| !room.has_accelerators(&[(device_key(kind), count)].into());
+        let mut short = placement.devices.iter().filter(|(kind, count)| is_short(kind, **count));
+        short.find_map(|(kind, _)| causes.get(kind)).map(String::as_str)
     }
 
-    /// The reason why this node refuses a VM, in words.
-    pub(crate) fn refusal_words(&self, reason: Reason, placement: &Placement) -> String {
+    /// The reason why a node refuses a VM, in words.
+    pub(crate) fn refusal_words(&self, node: NodeId, reason: Reason, placement: &Placement) -> String {
         let words = Explanation::words(reason, placement);
-        match self.unusable_device(placement).filter(|_| reason == Reason::Accelerators) {
+        match self.unusable_device(node, placement).filter(|_| reason == Reason::Accelerators) {
             Some(cause) => format!("{words}; {cause}"),
             None => words,
         }
     }
-}
 
-impl State {
     /// The commands that record the devices of a host, if they have changed.
     pub fn device_news(&self, node: NodeId, report: &HostReport) -> Vec<Command> {
         let record = self.node(node).filter(|_| self.feature_level() >= DEVICE_LEVEL);

@@ -169,6 +169,15 @@ fn a_refusal_says_why_a_listed_device_of_the_wanted_kind_is_unusable() {
     assert!(!refusal().text().contains("IOMMU group"));
     expect(&one.post(&format!("{VMS}/a:start"), &json!({})), 507, &format!("for gpu=1; {CAUSE}"));
 
+    assert_eq!(one.post("/v1/nodes/two:cordon", &json!({})).status, 200);
+    assert!(!refusal().text().contains(CAUSE), "a cordoned node would not take the VM anyway");
+    assert_eq!(one.post("/v1/nodes/two:uncordon", &json!({})).status, 200);
+    offer(&one, ("two", &other), 1);
+    let both = one.post(VMS, &wanting(2, "b", json!({"devices": {"gpu": 1, "disk": 1}})));
+    expect(&both, 507, "on one, 0000:02:00.0 is in no IOMMU group");
+    assert!(!both.text().contains(CAUSE), "the node has a free GPU");
+
+    offer(&one, ("two", &other), 0);
     other.set_unusable_device("gpu", None);
     one.until("the cause is gone", || !refusal().text().contains(CAUSE));
 }

@@ -62,7 +62,7 @@ pub(in crate::service) fn place_in(
     let plan = Plan::of(state, vm.id, project, (&vm.spec, &vm.attachments))?;
     match scheduler::place(&plan.view, &request(project, &vm.spec, &plan)) {
         Decision::Place { node, victims } => Ok((node, !victims.is_empty())),
-        Decision::Refused(why) => Err(no_room(state, &why, &vm.spec)),
+        Decision::Refused(why) => Err(no_room(state, &plan, project, &vm.spec, &why)),
     }
 }
 
@@ -188,7 +188,7 @@ impl Api {
                 caught_up = true;
                 continue;
             }
-            let refusal = || no_room(&self.consensus.replica().state(), &why, spec);
+            let refusal = || no_room(&self.consensus.replica().state(), &plan, project, spec, &why);
             if !why.refused.contains_key(&Reason::UnknownCapacity) {
                 return Err(refusal());
             }
@@ -277,7 +277,13 @@ fn refused_by(why: &Explanation, placement: &Placement) -> Vec<RefusedBy> {
         .collect()
 }
 
-fn no_room(state: &crate::state::State, why: &Explanation, spec: &VmSpec) -> Failure {
+fn no_room(
+    state: &crate::state::State,
+    plan: &Plan,
+    project: &str,
+    spec: &VmSpec,
+    why: &Explanation,
+) -> Failure {
     DECISIONS.add(&["no_room"], 1);
     let counts: Vec<String> = refused_by(why, &spec.placement)
         .iter()
@@ -293,8 +299,11 @@ fn no_room(state: &crate::state::State, why: &Explanation, spec: &VmSpec) -> Fai
     );
     let lacks_devices = why.refused.contains_key(&Reason::Accelerators) && !spec.placement.devices.is_empty();
     if lacks_devices {
-        let causes = state.nodes().filter_map(|node| {
-            node.unusable_device(&spec.placement).map(|cause| format!("; on {}, {cause}", node.name))
+        let ranking = scheduler::rank(&plan.view, &request(project, spec, plan));
+        let short = ranking.iter().filter(|(_, verdict)| *verdict == Err(Reason::Accelerators));
+        let causes = short.filter_map(|(node, _)| {
+            let cause = state.unusable_device(*node, &spec.placement)?;
+            Some(format!("; on {}, {cause}", state.node(*node)?.name))
         });
         text.extend(causes.take(CAUSES_MAX));
     }

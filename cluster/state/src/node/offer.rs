@@ -34,7 +34,7 @@ pub struct NodeOffer {
     /// How many PCI devices of each kind its host offers. Recorded from feature level 18 on.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub devices: BTreeMap<String, u32>,
-    /// Why no VM can get a further device of such a kind. Recorded from feature level 18 on.
+    /// For each kind, why its first unusable device cannot be used. Recorded from feature level 18 on.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unusable_devices: BTreeMap<String, String>,
     /// What a snapshot costs on its host. Recorded from feature level 18 on.

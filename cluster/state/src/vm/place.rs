@@ -200,7 +200,7 @@ impl State {
     ) -> Result<(), Refusal> {
         let record = self.nodes.get(&node).ok_or(Refusal::NoNode(node))?;
         if let Some(reason) = scheduler::refuses(&self.view, request, node) {
-            let why = record.refusal_words(reason, &vm.spec.placement);
+            let why = self.refusal_words(node, reason, &vm.spec.placement);
             return Err(Refusal::NoRoom { node: record.name.clone(), why });
         }
         self.fits_plan(vm, node)
@@ -220,11 +220,11 @@ impl State {
 
     /// Checks whether its node has room to start a VM again that has ended.
     pub(crate) fn has_room_again(&self, vm: &VmRecord) -> Result<(), Refusal> {
-        let Some(node) = self.node(vm.node) else { return Ok(()) };
+        let Some(node) = self.view.node(vm.node) else { return Ok(()) };
         match scheduling::refuses_again(&self.view, vm) {
             Some(reason) => {
-                let why = node.refusal_words(reason, &vm.spec.placement);
-                Err(Refusal::NoRoom { node: node.name.clone(), why })
+                let why = self.refusal_words(vm.node, reason, &vm.spec.placement);
+                Err(Refusal::NoRoom { node: node.info.name.clone(), why })
             }
             None => Ok(()),
         }
