@@ -19,7 +19,7 @@ pub const ALL: &[Scenario] = &[
 ];
 
 /// A development build of the node waits at the step that its file `hold-move` names.
-const STEPS: [&str; 6] = ["prepared", "disks", "memory", "paused", "loaded", "handed-over"];
+const STEPS: [&str; 7] = ["prepared", "disks", "memory", "primed", "paused", "loaded", "handed-over"];
 /// Several times the lab's election timeout.
 const CUT_TIME: Duration = Duration::from_secs(6);
 
@@ -45,7 +45,7 @@ enum Side {
 }
 
 fn a_move_survives_the_death_of_each_service_at_each_step(cluster: &Cluster) {
-    let services = ["node", "agent", "netd"].map(Fault::Kill);
+    let services = ["node", "agent", "netd", "guard"].map(Fault::Kill);
     play(cluster, &services.map(on_both_sides).concat());
 }
 

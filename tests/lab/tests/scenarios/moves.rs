@@ -169,6 +169,22 @@ fn disks_move_between_files_and_a_thin_pool(cluster: &Cluster) {
     assert_eq!(with_files("cat /files/file"), "shared\n");
     let mib: u64 = last.sh(&format!("du -sm {STATE}/agent/volumes | cut -f1")).good().trim().parse().unwrap();
     assert!(mib < 64, "the disks take {mib} MiB, so their holes were filled");
+
+    let boot = boot_id(first, "db");
+    first.blixard(&["suspend", "db"]).good();
+    first.blixard(&["migrate", "db", "--to", &pool.name()]).good();
+    assert_eq!(cluster.place("db"), Some(pool));
+    first.blixard(&["resume", "db"]).good();
+    assert_eq!((digests(), boot_id(first, "db")), (before.clone(), boot));
+    first.blixard(&["stop", "db"]).good();
+    first.blixard(&["migrate", "db", "--to", &first.name()]).good();
+    until_empty(pool);
+    first.blixard(&["start", "db"]).good();
+    first.blixard(&["wait", "--for", "ready", "db"]).good();
+    assert_eq!(digests(), before);
+    first.blixard(&["volume", "clone", "data@before", "old"]).good();
+    let old = first.blixard(&["run", "--rm", "-v", "old:/data", "busybox", "md5sum", "/data/file"]).good();
+    assert!(before.ends_with(&old) && !old.is_empty(), "the snapshot has {old}, and the volume had {before}");
 }
 
 fn warm_and_forked_vms_move_and_forks_start_on_other_hosts(cluster: &Cluster) {

@@ -21,7 +21,7 @@ pub const ALL: &[Case] = &[
     case!(2, the_leader_fails_the_move_of_a_source_that_stays_silent).long(),
 ];
 
-const BEFORE_HANDOVER: [&str; 5] = ["prepared", "disks", "memory", "paused", "loaded"];
+const BEFORE_HANDOVER: [&str; 6] = ["prepared", "disks", "memory", "primed", "paused", "loaded"];
 
 /// Runs `db` on host 1, with a word that only its memory has.
 fn run_db(c: &Cluster, workload: &str) {
