@@ -59,6 +59,10 @@ pub async fn begin(
             "No VM or volume is left on {0}. After the maintenance: blixard node uncordon {0}",
             nodes.join(" ")
         ));
+        output.note(
+            "A reboot of a drained host still ends the connections to its published ports, and the outbound \
+             connections that VMs have opened there.",
+        );
     }
     Ok(())
 }
