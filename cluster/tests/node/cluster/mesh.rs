@@ -133,7 +133,7 @@ fn back_up(node: &mut Node) -> [PathBuf; 2] {
 
 #[test]
 fn a_node_whose_state_is_lost_or_restored_keeps_routes_and_encryption() {
-    let [(mut one, first), (mut two, _second)] = pair(&["--trusted-network", "--lease", "300000"]);
+    let [(mut one, first), (mut two, second)] = pair(&["--trusted-network", "--lease", "300000"]);
     assert_eq!(mesh(&one)["settings"]["encrypted"], false);
     create_patiently(&one, "one", 1, "a");
     create_patiently(&one, "two", 2, "b");
@@ -143,6 +143,10 @@ fn a_node_whose_state_is_lost_or_restored_keeps_routes_and_encryption() {
     create_patiently(&one, "two", 4, "d");
     until_meshed(&one);
     one.until("both VMs have routes", || routes(&first) == 4);
+    // The restored state learns of the newer VMs only from the plans that the agents have stored.
+    for agent in [&first, &second] {
+        agent.wait_for_plan(|plan| plan.vms.len() == 2).unwrap();
+    }
     assert!(two.terminate() && one.terminate());
     let wholes = first.netd(|netd| netd.wholes);
     let is_untouched = || {
