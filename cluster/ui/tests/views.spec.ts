@@ -171,7 +171,9 @@ test("a backup is restored as a copy, and a job is run once and removed", async 
   await button(ui, "Run").click();
   // The node begins the run, but the page gets no response.
   const lose = async (route: Route) => route.fetch().then(() => route.abort());
-  await ui.route(/:run$/, lose, { times: 1 });
+  // The route stays in place, because removing it can leave a concurrent request of the page pending for ever.
+  let attempts = 0;
+  await ui.route(/:run$/, (route) => (attempts++ === 0 ? lose(route) : route.continue()));
   await dialog(ui).locator("[type=submit]").click();
   await expect(dialog(ui).getByRole("alert")).toBeVisible();
   await expect(ui.getByText("1 succeeded")).toBeVisible(SLOW);
