@@ -50,12 +50,24 @@ in_lab() {
         --share "$PWD:/opt/source:ro" --share "$work:/opt/work:ro" "$@"
 }
 
-long_scenarios() {
-    BLIXARD_PROGRAMS=$installed sh tests/nextest.sh --workspace --test scenarios --run-ignored only -E "$1"
+# Only a development build can hold a move at a step, or act as the next version.
+needs_development='test(/^(moves|storages::live|hosts::move_faults|hosts::upgrade)::/)'
+needs_development+=' | test(=disks::a_drain_does_what_it_has_said_and_can_be_interrupted)'
+
+# run_tests FILTER OPTION...: runs tests with the installed programs, or with development builds where they must.
+run_tests() {
+    local filter=$1 code=0
+    shift
+    BLIXARD_PROGRAMS=$programs sh tests/nextest.sh --workspace "$@" --no-tests pass \
+        -E "($filter) & ($needs_development)" || code=$?
+    BLIXARD_PROGRAMS=$installed sh tests/nextest.sh --workspace "$@" -E "($filter) - ($needs_development)"
+    return $code
 }
+
+long_scenarios() { run_tests "$1" --test scenarios --run-ignored only; }
 suite_slow() {
     . tests/slow.sh
-    BLIXARD_PROGRAMS=$installed sh tests/nextest.sh --workspace --tests -E "$(slow_tests)"
+    run_tests "$(slow_tests)" --tests
     sh tests/nextest.sh --workspace --test mesh --run-ignored only -E 'test(in_100_moves)'
 }
 suite_lab() { long_scenarios 'not test(::release::)'; }
@@ -81,9 +93,8 @@ suite_simulation() {
 # take longer, and its idle services would use more processor time.
 suite_data() {
     sh tests/prerequisites.sh unit ceph
-    BLIXARD_PROGRAMS=$installed DATA_SEEDS=${DATA_SEEDS:-0..2000} DATA_LOGS=$work \
-        sh tests/nextest.sh --workspace --test data --run-ignored all --test-threads $((6 * $(nproc))) \
-        -E 'not test(/^crowd::/)'
+    DATA_SEEDS=${DATA_SEEDS:-0..2000} DATA_LOGS=$work \
+        run_tests 'not test(/^crowd::/)' --test data --run-ignored all --test-threads $((6 * $(nproc)))
 }
 
 suite_crowd() {
