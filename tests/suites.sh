@@ -58,7 +58,8 @@ needs_development+=' | test(=disks::a_drain_does_what_it_has_said_and_can_be_int
 run_tests() {
     local filter=$1 code=0
     shift
-    BLIXARD_PROGRAMS=$programs sh tests/nextest.sh --workspace "$@" --no-tests pass \
+    # These tests keep processors busy, so they never run more than the default number at a time.
+    BLIXARD_PROGRAMS=$programs env -u NEXTEST_TEST_THREADS sh tests/nextest.sh --workspace "$@" --no-tests pass \
         -E "($filter) & ($needs_development)" || code=$?
     BLIXARD_PROGRAMS=$installed sh tests/nextest.sh --workspace "$@" -E "($filter) - ($needs_development)"
     return $code
@@ -93,8 +94,8 @@ suite_simulation() {
 # take longer, and its idle services would use more processor time.
 suite_data() {
     sh tests/prerequisites.sh unit ceph
-    DATA_SEEDS=${DATA_SEEDS:-0..2000} DATA_LOGS=$work \
-        run_tests 'not test(/^crowd::/)' --test data --run-ignored all --test-threads $((6 * $(nproc)))
+    DATA_SEEDS=${DATA_SEEDS:-0..2000} DATA_LOGS=$work NEXTEST_TEST_THREADS=$((6 * $(nproc))) \
+        run_tests 'not test(/^crowd::/)' --test data --run-ignored all
 }
 
 suite_crowd() {

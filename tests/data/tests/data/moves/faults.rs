@@ -61,7 +61,8 @@ fn a_full_target_fails_the_move_before_or_during_the_copy(c: &Cluster) {
     run_db(c, "writer");
     let fill = "fallocate -l $(( $(df -B1 --output=avail 2/agent | tail -1) - 4194304 )) 2/agent/ballast";
     let (hold, id) = Hold::at(c, "prepared", 1, "db");
-    c.good(fill);
+    // The target may write between `df` and `fallocate`.
+    c.until(fill);
     drop(hold);
     let is_refused = |id: &str| {
         let ended = end_of(c, id);
