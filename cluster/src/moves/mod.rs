@@ -49,11 +49,23 @@ const LOG_BYTES_MAX: u64 = 64 << 20;
 struct Failure {
     kind: MoveFailure,
     reason: String,
+    /// The reason comes from the VMM on the target, which ends after it has refused the VM.
+    #[serde(skip)]
+    is_refusal: bool,
 }
 
 impl Failure {
+    fn new(kind: MoveFailure, reason: impl Display) -> Self {
+        Self { kind, reason: reason.to_string(), is_refusal: false }
+    }
+
     fn other(reason: impl Display) -> Self {
-        Self { kind: MoveFailure::Other, reason: reason.to_string() }
+        Self::new(MoveFailure::Other, reason)
+    }
+
+    /// Whether it can be the cause of a failure that the target reports, instead of its result.
+    fn is_cause(&self) -> bool {
+        self.is_refusal || self.kind != MoveFailure::Other
     }
 }
 

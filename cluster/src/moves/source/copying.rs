@@ -231,6 +231,6 @@ impl Source {
             time.as_millis(),
             PAUSE_ACCEPTED.as_millis()
         );
-        Failure { kind: MoveFailure::NotConverging, reason }
+        Failure::new(MoveFailure::NotConverging, reason)
     }
 }

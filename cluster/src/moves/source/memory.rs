@@ -73,10 +73,13 @@ impl Memory {
             Some(Ok(Answer::Refused { reason, incompatible: true })) => Failure {
                 kind: MoveFailure::Incompatible,
                 reason: format!("the VM cannot continue on node {target}: {reason}"),
+                is_refusal: true,
             },
-            Some(Ok(Answer::Refused { reason, .. })) => {
-                Failure::other(format!("the VMM on node {target} cannot receive the VM: {reason}"))
-            }
+            Some(Ok(Answer::Refused { reason, .. })) => Failure {
+                kind: MoveFailure::Other,
+                reason: format!("the VMM on node {target} cannot receive the VM: {reason}"),
+                is_refusal: true,
+            },
             Some(Ok(other)) => {
                 Failure::other(format!("the VMM on node {target} has sent an unexpected answer: {other:?}"))
             }
@@ -117,5 +120,16 @@ mod tests {
         assert!(memory.broken().await.reason.contains("has ended"));
         drop(memory);
         assert_eq!(vmm.read(&mut [0]).await.unwrap(), 0);
+    }
+
+    #[tokio::test]
+    async fn a_damaged_stream_is_a_cause_and_the_end_of_the_vmm_is_not() {
+        let ((_vmm, ours), (link, mut far)) = (UnixStream::pair().unwrap(), tokio::io::duplex(1024));
+        let mut memory = Memory::start(ours, Box::new(link), "n2".into(), Arc::default());
+        let answer = Answer::Refused { reason: "the stream is damaged".into(), incompatible: false };
+        far.write_all(format!("{}\n", serde_json::to_string(&answer).unwrap()).as_bytes()).await.unwrap();
+        drop(far);
+        assert!(memory.broken().await.is_cause());
+        assert!(!memory.broken().await.is_cause());
     }
 }

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::moves::{MoveFailure, MovePhase, MoveProgress};
+use blixard_api::moves::{MovePhase, MoveProgress};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -146,7 +146,7 @@ impl Source {
             tokio::select! {
                 biased;
                 failure = self.target_lost(&mut outcome) => match timeout(REASON_MAX, &mut copy).await {
-                    Ok(Err(own)) if own.kind != MoveFailure::Other => Err(own),
+                    Ok(Err(own)) if own.is_cause() => Err(own),
                     _ => Err(failure),
                 },
                 paused = &mut copy => paused,
@@ -271,7 +271,7 @@ impl Source {
         }
     }
 
-    async fn fail(&self, Failure { kind, reason }: Failure) {
+    async fn fail(&self, Failure { kind, reason, .. }: Failure) {
         let id = self.record.id;
         if self.is_under_way() {
             tracing::warn!(%id, name = self.record.name, "a move fails: {reason}");

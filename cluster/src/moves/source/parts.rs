@@ -172,10 +172,10 @@ fn failure(source: &Source, part: Part, error: CopyError) -> Failure {
     match error {
         CopyError::Read(error) => source.agent.cannot(&format!("read {name}"), error),
         CopyError::Link(error) => source.target.broken(&error),
-        CopyError::NoRoom => Failure {
-            kind: MoveFailure::NoRoom,
-            reason: format!("node {target} has no room for {name}; free space there, or choose another node"),
-        },
+        CopyError::NoRoom => Failure::new(
+            MoveFailure::NoRoom,
+            format!("node {target} has no room for {name}; free space there, or choose another node"),
+        ),
         CopyError::Refused(_) => {
             Failure::other(format!("cannot copy {name}: {}; see the log of node {target}", chain(&error)))
         }
