@@ -63,8 +63,8 @@ impl Failure {
         Self::new(MoveFailure::Other, reason)
     }
 
-    /// Whether it can be the cause of a failure that the target reports, instead of its result.
-    fn is_cause(&self) -> bool {
+    /// Whether it names a cause. Other failures, such as a closed connection, may only follow from one.
+    fn names_cause(&self) -> bool {
         self.is_refusal || self.kind != MoveFailure::Other
     }
 }

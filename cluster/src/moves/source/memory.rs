@@ -123,13 +123,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_damaged_stream_is_a_cause_and_the_end_of_the_vmm_is_not() {
+    async fn a_refusal_names_a_cause_and_a_closed_connection_does_not() {
         let ((_vmm, ours), (link, mut far)) = (UnixStream::pair().unwrap(), tokio::io::duplex(1024));
         let mut memory = Memory::start(ours, Box::new(link), "n2".into(), Arc::default());
         let answer = Answer::Refused { reason: "the stream is damaged".into(), incompatible: false };
         far.write_all(format!("{}\n", serde_json::to_string(&answer).unwrap()).as_bytes()).await.unwrap();
         drop(far);
-        assert!(memory.broken().await.is_cause());
-        assert!(!memory.broken().await.is_cause());
+        assert!(memory.broken().await.names_cause());
+        assert!(!memory.broken().await.names_cause());
     }
 }

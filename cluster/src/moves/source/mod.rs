@@ -146,7 +146,7 @@ impl Source {
             tokio::select! {
                 biased;
                 failure = self.target_lost(&mut outcome) => match timeout(REASON_MAX, &mut copy).await {
-                    Ok(Err(own)) if own.is_cause() => Err(own),
+                    Ok(Err(own)) if own.names_cause() => Err(own),
                     _ => Err(failure),
                 },
                 paused = &mut copy => paused,
