@@ -58,7 +58,7 @@ needs_development+=' | test(=disks::a_drain_does_what_it_has_said_and_can_be_int
 run_tests() {
     local filter=$1 code=0
     shift
-    # These tests keep processors busy, so they never run more than the default number at a time.
+    # Moves with development builds overload the processors if more than nextest's default number run at once.
     BLIXARD_PROGRAMS=$programs env -u NEXTEST_TEST_THREADS sh tests/nextest.sh --workspace "$@" --no-tests pass \
         -E "($filter) & ($needs_development)" || code=$?
     BLIXARD_PROGRAMS=$installed sh tests/nextest.sh --workspace "$@" -E "($filter) - ($needs_development)"
