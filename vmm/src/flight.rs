@@ -3,8 +3,9 @@
 //!
 //! There is one recorder per process, as there is one VM per process, so that a panic can reach it too. It
 //! records only rare events: phases, activations, resets and failures of devices, requests, and exits that
-//! end the guest. Its memory is fixed, and none of it is touched before the first event.
+//! end the guest. Its memory grows with the events, up to a limit.
 
+use std::collections::VecDeque;
 use std::sync::Mutex;
 
 use blixard_util::locks::ignore_poison;
@@ -42,37 +43,28 @@ struct Entry {
 }
 
 /// A ring of events.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Recorder {
-    entries: [Entry; EVENTS_MAX],
-    /// Number of events so far. The newest one is just before this place in the ring.
-    count: usize,
-}
-
-impl Default for Recorder {
-    fn default() -> Self {
-        Self::new()
-    }
+    entries: VecDeque<Entry>,
 }
 
 impl Recorder {
     /// No events.
     pub const fn new() -> Self {
-        Self { entries: [Entry { at_us: 0, subject: Subject::Vm, event: "" }; EVENTS_MAX], count: 0 }
+        Self { entries: VecDeque::new() }
     }
 
     fn note(&mut self, at_us: u64, subject: Subject, event: &'static str) {
-        if let Some(entry) = self.entries.get_mut(self.count % EVENTS_MAX) {
-            *entry = Entry { at_us, subject, event };
+        if self.entries.len() == EVENTS_MAX {
+            self.entries.pop_front();
         }
-        self.count = self.count.wrapping_add(1);
+        self.entries.push_back(Entry { at_us, subject, event });
     }
 
     /// The events that are still in the ring, oldest first. `name` returns the names of devices.
     pub fn events(&self, name: &dyn Fn(u8) -> Option<String>) -> Vec<FlightEvent> {
-        let first = self.count.saturating_sub(EVENTS_MAX);
-        (first..self.count)
-            .filter_map(|number| self.entries.get(number % EVENTS_MAX))
+        self.entries
+            .iter()
             .map(|entry| FlightEvent {
                 at_us: entry.at_us,
                 what: match entry.subject {

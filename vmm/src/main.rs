@@ -3,6 +3,9 @@
 //! `blixard-vmm-run`, which it executes for them.
 #![no_main]
 
+#[cfg(panic = "abort")]
+mod no_unwinder;
+
 use std::ffi::{CString, c_char, c_int};
 use std::io;
 use std::os::unix::ffi::OsStrExt;

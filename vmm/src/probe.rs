@@ -98,6 +98,8 @@ const XSETBV: &[u8] = &[
 ];
 
 /// Runs the probe guests.
+// Out of line, so that a VM does not keep its stack.
+#[inline(never)]
 pub fn probe() -> Answer {
     let kvm = match OpenOptions::new().read(true).write(true).open("/dev/kvm") {
         Ok(file) => file,

@@ -102,6 +102,8 @@ pub fn command(words: &[&str], times: &Arc<Times>, extras: Option<&Extras>) -> O
 }
 
 /// The CPU features that this host offers to guests, as JSON.
+// Out of line, so that a VM does not keep its stack.
+#[inline(never)]
 fn baseline() -> Result<String, String> {
     let kvm = File::options().read(true).write(true).open("/dev/kvm");
     let kvm = kvm.map_err(|error| format!("cannot open /dev/kvm: {error}"))?;
@@ -116,7 +118,7 @@ fn tell(line: &str) -> u8 {
 
 /// The end of a VM: the reason, and the content of its exit record.
 pub struct End {
-    record: Option<(File, VmConfig)>,
+    record: Option<(File, VmId)>,
     reason: ExitReason,
     workload: Option<WorkloadExit>,
     guest_problem: Option<String>,
@@ -279,7 +281,7 @@ pub(crate) fn run_machine<P: Processor>(
         Err(error) => (error.exit_reason(), (None, None), vec![], config.is_warm()),
     };
     End {
-        record: record.map(|file| (file, config)),
+        record: record.map(|file| (file, config.vm)),
         reason,
         workload,
         guest_problem,
@@ -353,9 +355,9 @@ fn record_panics(record: RawFd, vm: VmId) {
 /// Writes the exit record, prints the reason of an abnormal end, and returns the exit code.
 pub fn finish(end: End) -> u8 {
     let End { record, reason, workload, guest_problem, events, unassigned, out_of_memory, changes } = end;
-    if let Some((mut file, config)) = record {
+    if let Some((mut file, vm)) = record {
         let record = ExitRecord {
-            vm: config.vm,
+            vm,
             reason: reason.clone(),
             workload,
             guest_problem,

@@ -4,6 +4,9 @@
 
 mod client;
 mod migrate;
+#[cfg(panic = "abort")]
+#[path = "../no_unwinder.rs"]
+mod no_unwinder;
 mod open;
 mod options;
 mod terminal;
