@@ -3,6 +3,9 @@
 //! A new process copies the descriptors and the mounts of its parent, and `pivot_root` visits each thread of
 //! the host. With thousands of VMs, that takes longer than the rest of a launch. So a launcher has its own
 //! small table of descriptors, and a mount namespace that has only the empty root.
+//!
+//! Creating a network namespace takes a third of a launch. So a launcher creates one in advance, leaves it to
+//! the next process, and moves on to a new one.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -89,12 +92,24 @@ fn ended() -> JailError {
 
 /// Starts processes until the caller's thread ends. The first reply says that it is ready.
 fn serve(socket: &OwnedFd, requests: &Receiver<Settings>, replies: &Sender<Result<i32, JailError>>) {
-    let start = |settings: Settings| {
-        let (pid, pidfd) = spawn::start(&settings, &receive(socket)?)?;
+    let start = |settings: &Settings, descriptors: &[OwnedFd]| {
+        let (pid, pidfd) = spawn::start(settings, descriptors)?;
         send(socket, &[pidfd.as_fd()]).map(|()| pid).inspect_err(|_| spawn::end(pid))
     };
+    let mut reply = Ok(0);
     // If a reply cannot be sent, the caller has ended.
-    let _ = std::iter::once(Ok(0)).chain(requests.iter().map(start)).try_for_each(|it| replies.send(it));
+    while replies.send(reply).is_ok() {
+        let prepared = enter_new_network();
+        let Ok(settings) = requests.recv() else { return };
+        reply = receive(socket).and_then(|descriptors| {
+            prepared.or_else(|_| enter_new_network())?;
+            start(&settings, &descriptors)
+        });
+    }
+}
+
+fn enter_new_network() -> Result<(), JailError> {
+    unshare(CloneFlags::CLONE_NEWNET).map_err(prepare("create a network namespace"))
 }
 
 /// Gives this thread its own table of descriptors, with only the standard streams and a copy of `socket`. The

@@ -110,6 +110,7 @@ fn unsigned(flags: i32) -> u64 {
 
 /// Starts a process, and waits until it has executed the program. Returns its process id and pidfd.
 /// `descriptors` are the program, the cgroup if there is one, and then those that become 0, 1, 2, …
+/// The process gets new namespaces, except that it shares the network namespace of this thread.
 pub fn start(settings: &Settings, descriptors: &[OwnedFd]) -> Result<(i32, OwnedFd), JailError> {
     let mut numbers = descriptors.iter().map(AsRawFd::as_raw_fd);
     let program = numbers.next().unwrap_or(-1);
@@ -131,7 +132,6 @@ fn clone_into(cgroup: Option<RawFd>, child: &Child) -> io::Result<(i32, OwnedFd)
     let mut pidfd: RawFd = -1;
     let namespaces = libc::CLONE_NEWNS
         | libc::CLONE_NEWPID
-        | libc::CLONE_NEWNET
         | libc::CLONE_NEWIPC
         | libc::CLONE_NEWUTS
         | libc::CLONE_NEWCGROUP;

@@ -49,6 +49,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("the_declaration_of_a_share_counts_and_not_the_plan", sharing::declarations),
     ("a_planned_vm_waits_for_its_content_then_runs_and_leaves_nothing", runs_and_leaves_nothing),
     ("a_jailed_process_has_what_it_was_handed_and_nothing_else", jail),
+    ("no_two_vmms_share_a_namespace", namespaces),
     ("files_of_a_vmm_are_limited_to_the_size_of_its_volume_or_memory", file_limit),
     ("a_vm_whose_log_or_exit_record_is_too_large_is_ended_and_the_file_is_emptied", oversized),
     ("a_killed_agent_adopts_its_vms_and_starts_none_twice", adopts),
@@ -298,6 +299,23 @@ fn jail() {
     assert_eq!(seen["host name"], "vm");
     // Standard streams, ten resources, the configuration.
     assert_eq!(seen["descriptors"], "0,1,2,3,4,5,6,7,8,9,10,11,12,13");
+}
+
+fn namespaces() {
+    let agent = Agent::new();
+    with_content(&agent);
+    let (mut vms, mut processes) = (vec![], vec![agent.pid().to_string()]);
+    // There are more starts than the agent has workers, so some come from the same thread.
+    for number in 1..=33 {
+        let planned = vm(number.into(), "a");
+        vms.push(planned.clone());
+        agent.client.apply(plan(number, &vms)).unwrap();
+        processes.push(agent.until_phase(planned.vm, Phase::Running).vmm_pid.unwrap().to_string());
+    }
+    for kind in ["cgroup", "ipc", "mnt", "net", "pid", "uts"] {
+        let namespace = |pid| std::fs::read_link(format!("/proc/{pid}/ns/{kind}")).unwrap();
+        assert_eq!(processes.iter().map(namespace).collect::<BTreeSet<_>>().len(), 34, "{kind}");
+    }
 }
 
 fn file_limit() {
