@@ -51,6 +51,20 @@ fn meminfo(field: &str) -> Result<f64, VmmError> {
     Ok(line.split_ascii_whitespace().nth(1).and_then(|w| w.parse().ok()).unwrap_or(f64::NAN))
 }
 
+/// Waits until MemAvailable stops rising, for at most two minutes. The kernel releases the memory of earlier VMs
+/// slowly, which would make the next program look smaller.
+fn settle() -> Result<(), VmmError> {
+    const RISE_KIB_MAX: f64 = 1024.0;
+    for _ in 0..30 {
+        let before = meminfo("MemAvailable:")?;
+        thread::sleep(Duration::from_secs(4));
+        if meminfo("MemAvailable:")? - before <= RISE_KIB_MAX {
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// Processor time of all threads of a process in nanoseconds.
 fn ran(process: u32) -> Result<f64, VmmError> {
     let folder = format!("/proc/{process}/task");
@@ -109,6 +123,7 @@ pub fn among_many(bench: &Bench, table: &mut Comparison) -> Result<(), VmmError>
     }
     for (column, program) in bench.programs.iter().enumerate() {
         let fields = ["MemAvailable:", "Slab:", "KernelStack:", "PageTables:", "VmallocUsed:"];
+        settle()?;
         let before = fields.map(meminfo);
         let all = start_many(program, bench, &shape, count)?;
         // Give the kernel time to free what the last starts have left.
