@@ -4,8 +4,8 @@
 //! the host. With thousands of VMs, that takes longer than the rest of a launch. So a launcher has its own
 //! small table of descriptors, and a mount namespace that has only the empty root.
 //!
-//! Creating a network namespace takes a third of a launch. So a launcher creates one in advance, leaves it to
-//! the next process, and moves on to a new one.
+//! The network namespace is the slowest part of a new process. So a launcher enters a new one in advance, and
+//! leaves it as soon as one process has inherited it.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, IoSliceMut};
