@@ -1,16 +1,24 @@
-//! Makes the linker keep release programs small, because a VMM maps nearly all of its file.
+//! Passes linker options that shrink release builds. Nearly all of a VMM's executable is resident in memory.
 
 use std::env::var;
-use std::io::{Result, Write, stdout};
+use std::error::Error;
+use std::io::{Write, stdout};
 
-fn main() -> Result<()> {
+/// Release programs never unwind (`src/no_unwinder.rs`). The compiler emits the tables even with
+/// `-Cforce-unwind-tables=no`, because the standard library has them.
+const NO_UNWIND_TABLES: &str =
+    "SECTIONS { /DISCARD/ : { *(.eh_frame .gcc_except_table*) } } INSERT AFTER .text;\n";
+
+fn main() -> Result<(), Box<dyn Error>> {
     let mut cargo = stdout();
-    writeln!(cargo, "cargo::rerun-if-changed=no-unwind-tables.ld")?;
+    writeln!(cargo, "cargo::rerun-if-changed=build.rs")?;
     // Other linkers lack these options, or need them in another form.
     let uses_lld = var("RUSTC_LINKER").is_ok_and(|linker| linker.ends_with("rust-lld"));
-    if uses_lld && var("PROFILE").is_ok_and(|profile| profile == "release") {
-        let script = concat!("-T", env!("CARGO_MANIFEST_DIR"), "/no-unwind-tables.ld");
-        for option in ["--icf=all", "-O2", "-zpack-relative-relocs", script] {
+    if uses_lld && var("PROFILE")? == "release" {
+        // Cargo corrects paths below `OUT_DIR` when the folder is moved.
+        let script = format!("{}/no-unwind-tables.ld", var("OUT_DIR")?);
+        std::fs::write(&script, NO_UNWIND_TABLES)?;
+        for option in ["--icf=all", "-O2", "-zpack-relative-relocs", &format!("-T{script}")] {
             writeln!(cargo, "cargo::rustc-link-arg-bins={option}")?;
         }
     }

@@ -1,9 +1,9 @@
-//! Replaces the unwinder in programs that abort at a panic. These have no symbols and no unwind tables, and
-//! their sandbox forbids opening files, so they cannot print a backtrace. The standard library would still link
-//! an unwinder, a DWARF parser and a decompressor, which would make the VMM a fifth larger.
+//! Replaces the unwinder in programs that abort on a panic. These programs cannot print a backtrace, because
+//! they have no symbols and their sandbox forbids opening files. The standard library would still link an
+//! unwinder, a DWARF parser and a decompressor, which would make the VMM a fifth larger.
 //!
-//! The names are those that the standard library imports. If one is missing here, the linker takes the real
-//! unwinder too, and reports duplicate symbols.
+//! The standard library imports these symbols. If one is missing here, the linker pulls in the real unwinder
+//! and reports duplicate symbols.
 
 use std::ffi::{c_int, c_void};
 

@@ -98,7 +98,7 @@ const XSETBV: &[u8] = &[
 ];
 
 /// Runs the probe guests.
-// Out of line, so that a VM does not keep its stack.
+// Not inlined, because its locals would enlarge a stack frame that lasts as long as the VM.
 #[inline(never)]
 pub fn probe() -> Answer {
     let kvm = match OpenOptions::new().read(true).write(true).open("/dev/kvm") {

@@ -102,7 +102,7 @@ pub fn command(words: &[&str], times: &Arc<Times>, extras: Option<&Extras>) -> O
 }
 
 /// The CPU features that this host offers to guests, as JSON.
-// Out of line, so that a VM does not keep its stack.
+// Not inlined, because its locals would enlarge a stack frame that lasts as long as the VM.
 #[inline(never)]
 fn baseline() -> Result<String, String> {
     let kvm = File::options().read(true).write(true).open("/dev/kvm");
