@@ -82,6 +82,8 @@ test-hosts: prerequisites-build ## run only the scenarios with three hosts, in t
 
 .PHONY: test-full
 test-full: release ## run all tests that `make test` does not, with release programs; FILTER="suite…" selects suites
+# The VMM may be 5 % larger than that of release dc91829f, which has 1,086,952 bytes.
+	@size=$$(stat -c %s $(RELEASE)/blixard-vmm); [ $$size -le 1141300 ] || { echo "the VMM has grown to $$size bytes" >&2; exit 1; }
 	INSTALLED=$(RELEASE) sh tests/timed.sh $@ bash tests/suites.sh $(or $(FILTER),full)
 
 .PHONY: test-install

@@ -4,8 +4,8 @@
 //! the host. With thousands of VMs, that takes longer than the rest of a launch. So a launcher has its own
 //! small table of descriptors, and a mount namespace that has only the empty root.
 //!
-//! The network namespace is the slowest part of a new process. So a launcher enters a new one in advance, and
-//! leaves it as soon as one process has inherited it.
+//! Creating the network namespace is the slowest step of a launch. So a launcher enters a new one in advance.
+//! After each launch it enters another one, so that no two processes share a namespace.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -102,6 +102,7 @@ fn serve(socket: &OwnedFd, requests: &Receiver<Settings>, replies: &Sender<Resul
         let prepared = enter_new_network();
         let Ok(settings) = requests.recv() else { return };
         reply = receive(socket).and_then(|descriptors| {
+            // If the attempt in advance has failed, try again.
             prepared.or_else(|_| enter_new_network())?;
             start(&settings, &descriptors)
         });

@@ -3,7 +3,7 @@
 //! The steps in order, each with its reason:
 //! 1. `clone3` into the VM's cgroup, so that its limits apply from the first instruction. New mount, process,
 //!    network, IPC, host name and cgroup namespaces hide the host's files, processes, interfaces, queues and
-//!    names. The agent gets a pidfd.
+//!    names. The launcher has created the network namespace in advance. The agent gets a pidfd.
 //! 2. Standard input and output are `/dev/null`, and standard error is a memory file of limited size. The
 //!    descriptors for the process get fixed numbers from 3, and all others are closed. The process has a
 //!    session of its own, so that nothing that ends the agent ends it, and it blocks no signal.

@@ -51,8 +51,8 @@ fn meminfo(field: &str) -> Result<f64, VmmError> {
     Ok(line.split_ascii_whitespace().nth(1).and_then(|w| w.parse().ok()).unwrap_or(f64::NAN))
 }
 
-/// Waits until MemAvailable stops rising, for at most two minutes. The kernel releases the memory of earlier VMs
-/// slowly, which would make the next program look smaller.
+/// Waits until MemAvailable stops rising, for at most two minutes. The kernel releases the memory of earlier
+/// VMs slowly, which would make the next program look smaller.
 fn settle() -> Result<(), VmmError> {
     const RISE_KIB_MAX: f64 = 1024.0;
     for _ in 0..30 {
