@@ -237,8 +237,11 @@ impl Host {
     /// Starts a new netd with these options. It has no routing until [`Self::send_all`].
     pub fn start(&self, options: &str) {
         self.kill();
+        let socket = self.folder.path().join("netd.sock");
+        // A child of the killed netd keeps the socket open until it has executed its program.
+        eventually("the old socket is closed", || blixard_ipc::Connection::connect(&socket).is_err());
         let mut command = Command::new(PROGRAM);
-        command.arg("--socket").arg(self.folder.path().join("netd.sock")).args(options.split_whitespace());
+        command.arg("--socket").arg(socket).args(options.split_whitespace());
         self.process.replace(Some(self.enter(|| command.env("RUST_LOG", "warn").spawn().unwrap())));
         eventually("netd serves", || self.netd.list().is_ok());
     }
