@@ -2,7 +2,7 @@
 //! they have no symbols and their sandbox forbids opening files. The standard library would still link an
 //! unwinder, a DWARF parser and a decompressor, which would make the VMM a fifth larger.
 //!
-//! The standard library imports these symbols. If one is missing here, the linker pulls in the real unwinder
+//! The standard library imports the symbols below. If one is missing, the linker pulls in the real unwinder
 //! and reports duplicate symbols.
 
 use std::ffi::{c_int, c_void};

@@ -4,8 +4,8 @@
 //! the host. With thousands of VMs, that takes longer than the rest of a launch. So a launcher has its own
 //! small table of descriptors, and a mount namespace that has only the empty root.
 //!
-//! Creating the network namespace is the slowest step of a launch. So a launcher enters a new one in advance.
-//! After each launch it enters another one, so that no two processes share a namespace.
+//! Creating a network namespace is slow, so a launcher enters a new one in advance. The next process inherits
+//! it. The launcher then enters another one, so that no two jailed processes share a namespace.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, IoSliceMut};
