@@ -116,7 +116,8 @@ fn may_fall_asleep(plan: &VmPlan, role: Role, entry: &Vm) -> bool {
 fn due(core: &mut Core, now: Instant) -> (Vec<(Arc<VmPlan>, Duration)>, Instant) {
     let with_time =
         |plan: &Arc<VmPlan>| Some((Duration::from_millis(plan.idle_suspend_ms?), Arc::clone(plan)));
-    let planned: Vec<_> = core.planned.values().filter_map(with_time).collect();
+    let planned: Vec<_> =
+        core.with_idle_time.iter().filter_map(|vm| with_time(core.planned.get(vm)?)).collect();
     let (mut found, mut next) = (Vec::new(), now + SEARCH_PAUSE);
     for (idle_time, plan) in planned {
         let role = core.role(plan.vm);

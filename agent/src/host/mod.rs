@@ -273,6 +273,9 @@ impl Host {
             core.timers.insert((at, vm));
         }
         let change = entry.update_report(vm, planned.as_deref(), snapshot, &self.store);
+        if entry.report().is_some_and(|report| !report.filling.is_empty()) {
+            core.with_filling_disk.insert(vm);
+        }
         if !matches!(change, Change::None) {
             core.note_change(vm);
         }

@@ -16,8 +16,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 impl Host {
     /// Only the first one of each start counts, because the cluster replicates it.
     fn note_refused_databases(&self) {
-        let vms: Vec<_> =
-            self.core().planned.values().filter(|it| it.needs_virtiofsd()).map(|it| it.vm).collect();
+        let vms = self.core().with_virtiofsd.clone();
         for vm in vms {
             let has_none = |it: &Vm| it.vmm.is_running() && it.start.refused_database.is_none();
             let is_wanted = self.core().vms.get(&vm).is_some_and(|it| has_none(it));
@@ -31,10 +30,13 @@ impl Host {
     /// What the host stores for each disk that is getting full, in steps of 256 MiB. A guest reports such a
     /// disk before it has written its cache.
     fn stored_steps(&self) -> Vec<(VmId, Option<u64>)> {
-        let filling: Vec<_> = {
-            let core = self.core();
-            let reports = core.vms.values().filter_map(|it| it.report());
-            reports.flat_map(|it| it.filling.iter().map(|(disk, _)| (it.vm, *disk))).collect()
+        let filling = {
+            let mut core = self.core();
+            let reports = core.with_filling_disk.iter().filter_map(|vm| core.vms.get(vm)?.report());
+            let disks: Vec<_> =
+                reports.flat_map(|it| it.filling.iter().map(|(disk, _)| (it.vm, *disk))).collect();
+            core.with_filling_disk = disks.iter().map(|(vm, _)| *vm).collect();
+            disks
         };
         filling.into_iter().map(|(vm, disk)| (vm, self.volumes.used_bytes(disk).map(|it| it >> 28))).collect()
     }

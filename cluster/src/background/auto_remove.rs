@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::lead;
+use super::selection::Selection;
 use crate::hooks::Hooks;
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
@@ -31,6 +32,7 @@ const STEP_MS_MAX: u64 = 1000;
 struct Delays {
     left_ms: BTreeMap<VmId, (Ending, u64)>,
     round_ms: u64,
+    removable: Selection,
 }
 
 impl Delays {
@@ -40,9 +42,8 @@ impl Delays {
         self.round_ms = now_ms;
         let before = std::mem::take(&mut self.left_ms);
         let mut due = Vec::new();
-        for (vm, ending, wanted) in
-            state.vms().filter_map(|vm| Some((vm, vm.ending()?, vm.spec.auto_remove?)))
-        {
+        for vm in self.removable.of(state, |vm| vm.ending().is_some()) {
+            let (Some(ending), Some(wanted)) = (vm.ending(), vm.spec.auto_remove) else { continue };
             let known = before.get(&vm.id).filter(|(known, _)| *known == ending);
             let left_ms = known.map_or(wanted.delay_ms, |(_, left_ms)| left_ms.saturating_sub(step_ms));
             self.left_ms.insert(vm.id, (ending, left_ms));

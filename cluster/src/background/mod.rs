@@ -71,6 +71,7 @@ pub(crate) mod rollouts;
 pub(crate) mod schedules;
 pub(crate) mod secret_delivery;
 pub(crate) mod secret_keys;
+mod selection;
 mod starts;
 pub(crate) mod state_backups;
 pub(crate) mod stored_values;

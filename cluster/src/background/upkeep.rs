@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::drains::{Targets, drains};
 use super::lead;
+use super::selection::Selection;
 use crate::drain::linked;
 use crate::raft::Consensus;
 use crate::scheduler::{Data, Request, View, find, refuses};
@@ -41,6 +42,10 @@ pub struct Memory {
     starting: Ages,
     /// The Unix time of the round, for the ids of new moves.
     unix_ms: u64,
+    /// The VMs that wait for a place.
+    waiting: Selection,
+    /// The VMs that are restarted when their pause is over.
+    restartable: Selection,
 }
 
 /// Since when each of some things has been seen in every round.
@@ -81,7 +86,8 @@ impl Round {
         others.extend(restarts(state, memory, now_ms));
         let victims = victims::Victims::of(state, memory);
         others.extend(victims.too_slow(state));
-        Self { waiting: Waiting::of(state, &targets, victims), others }
+        let waiting = memory.waiting.of(state, |vm| state.may_be_placed(vm));
+        Self { waiting: Waiting::of(state, &waiting, &targets, victims), others }
     }
 
     /// Returns the commands of this round. `newest` returns the present state, for a moment.
@@ -146,10 +152,9 @@ impl Destination {
 }
 
 impl Waiting {
-    fn of(state: &State, targets: &Targets, victims: victims::Victims) -> Self {
-        let waiting = state.vms().filter(|vm| state.may_be_placed(vm));
+    fn of(state: &State, waiting: &[&Arc<VmRecord>], targets: &Targets, victims: victims::Victims) -> Self {
         let mut vms: Vec<_> =
-            waiting.map(|vm| (Arc::clone(vm), Destination::of(state, vm, targets))).collect();
+            waiting.iter().map(|vm| (Arc::clone(vm), Destination::of(state, vm, targets))).collect();
         let lost = vms.iter().filter(|(vm, _)| state.cause_to_move(vm) == Cause::NodeLost);
         let held = linked::waiting_for(state, &lost.map(|(vm, _)| vm.node).collect());
         vms.retain(|(vm, _)| !vm.has_node() || !held.contains(&vm.id));
@@ -253,7 +258,7 @@ fn restarts(state: &State, memory: &mut Memory, now_ms: u64) -> Vec<Command> {
     let mut commands = Vec::new();
     let mut ended = BTreeMap::new();
     let due = |vm: &VmRecord| (vm.restarts_by_itself() && vm.unlisted_since == 0) || vm.restarts_for_health();
-    for vm in state.vms().filter(|vm| due(vm) && state.moving(vm.id).is_none()) {
+    for vm in memory.restartable.of(state, |vm| due(vm) && state.moving(vm.id).is_none()) {
         let seen = memory.ended.get(&vm.id).filter(|(start, _)| *start == vm.start);
         let (_, seen_ms) = seen.copied().unwrap_or((vm.start, now_ms));
         ended.insert(vm.id, (vm.start, seen_ms));
