@@ -6,7 +6,8 @@ set -eu
 cd "$(dirname "$0")/.."
 . tests/processes.sh
 sh tests/prerequisites.sh console browser
-[ -d cluster/ui/node_modules ] || (cd cluster/ui && npm ci --loglevel=error --no-audit --no-fund)
+[ -n "$(find cluster/ui/node_modules -prune -newer cluster/ui/package-lock.json 2>/dev/null)" ] ||
+    npm --prefix cluster/ui ci --loglevel=error --no-audit --no-fund
 
 rm -rf target/console-backups
 install -d -m 777 target/console-backups

@@ -2,8 +2,8 @@
 # Checks that this machine has what building and testing need besides a Rust toolchain.
 #
 #   tests/prerequisites.sh build       a linker, TLS certificates, Rust's library for static programs
-#   tests/prerequisites.sh check       the linters for shell and Python scripts
-#   tests/prerequisites.sh console     Node.js, to build and check the web console
+#   tests/prerequisites.sh check       the linter for shell scripts
+#   tests/prerequisites.sh console     Node.js 26, to build and check the web console; it is never installed
 #   tests/prerequisites.sh browser     Chromium, to test it
 #   tests/prerequisites.sh demo        the programs that the demo calls if it runs on this machine
 #   tests/prerequisites.sh unit        programs that tests compare ours with, or that ours call
@@ -45,6 +45,16 @@ rust_target() {
     rustup target add $target >&2
 }
 
+# The packages of Debian and Ubuntu have an older Node.js.
+node_js() {
+    node -e 'process.exit(parseInt(process.versions.node) >= 26 ? 0 : 1)' 2>/dev/null &&
+        command -v npm >/dev/null 2>&1 && return
+    echo "the web console's checks and tests need Node.js 26 or newer, with npm" >&2
+    echo "found: node $(node -v 2>/dev/null || echo none), npm $(npm -v 2>/dev/null || echo none)" >&2
+    echo "install it from https://nodejs.org, or with: micromamba install -c conda-forge nodejs=26" >&2
+    exit 3
+}
+
 [ $# -gt 0 ] || { echo "usage: $0 build|check|console|browser|demo|unit|api|package|images|registry|ceph|rig..." >&2; exit 2; }
 for group in "$@"; do
     case $group in
@@ -57,15 +67,8 @@ for group in "$@"; do
         file /etc/ssl/certs/ca-certificates.crt ca-certificates
         program pgrep procps
         ;;
-    check)
-        program shellcheck shellcheck
-        program flake8 flake8
-        program mypy mypy
-        ;;
-    console)
-        program node nodejs
-        program npm npm
-        ;;
+    check) program shellcheck shellcheck ;;
+    console) node_js ;;
     browser) program chromium chromium ;;
     demo)
         program ip iproute2

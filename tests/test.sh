@@ -28,7 +28,7 @@ if [ "${1:-}" != unit ]; then
     if [ "${BLIXARD_TESTS_STRICT:-}" = 1 ] || { has_namespaces && sh tests/prerequisites.sh console browser rig; }; then
         sh tests/console.sh || code=1
     else
-        printf 'needs Node.js, Chromium and the lab\ttests/console.sh\n' >>"$BLIXARD_LEFT_OUT"
+        printf 'needs Node.js 26, Chromium and the lab\ttests/console.sh\n' >>"$BLIXARD_LEFT_OUT"
     fi
 fi
 
