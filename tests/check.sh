@@ -12,14 +12,18 @@ sh tests/prerequisites.sh check
     grep -rlIZE --exclude-dir=target --exclude-dir=node_modules --exclude-dir=.git --exclude='*.md' --exclude='*.rs' \
         '^(#!.*[/ ](ba)?sh$|# shellcheck shell=)' .
 } | sort -zu | xargs -0 -r shellcheck
-flake8 --max-line-length 110 tests/ceph tests/docker tests/mesh bench/slow-link.py
-mypy --strict --cache-dir target/mypy tests/ceph tests/docker tests/mesh bench/slow-link.py
-sh tests/e2b.sh pinned
-for cases in tests/e2b/python tests/e2b/langchain tests/e2b/templates bench/sandboxes.py; do
-    flake8 --max-line-length 110 $cases
-    # Debian 12's mypy cannot read the types of the SDK.
-    mypy --strict --cache-dir target/mypy --ignore-missing-imports --allow-untyped-decorators --no-warn-return-any $cases
-done
+sh tests/e2b.sh pinned linters
+linter() {
+    PYTHONPATH=target/e2b/linters/python:target/e2b/pinned/python PATH=$PWD/target/e2b/runtime/bin:$PATH \
+        python -m "$@"
+}
+mypy() { linter mypy --strict --cache-dir target/mypy "$@"; }
+linter flake8 --max-line-length 110 tests/ceph tests/docker tests/mesh tests/e2b bench/*.py
+# These run with the Python of Debian 12.
+mypy --python-version 3.11 tests/ceph tests/docker tests/mesh bench/slow-link.py
+for cases in tests/e2b/python tests/e2b/templates bench/sandboxes.py; do mypy $cases; done
+# Only a long scenario installs LangChain.
+mypy --ignore-missing-imports tests/e2b/langchain
 sh tests/manual.sh check
 sh tests/prerequisites.sh console
 npm --prefix cluster/ui ci --loglevel=error --no-audit --no-fund

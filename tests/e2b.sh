@@ -1,6 +1,7 @@
 #!/bin/sh
-# Installs E2B's SDKs from their registries in target/e2b, where the hosts of a lab find them. It needs micromamba.
-#   e2b.sh pinned|newest|langchain...
+# Installs E2B's SDKs from their registries in target/e2b, where the hosts of a lab find them, and the
+# linters for Python. It needs micromamba.
+#   e2b.sh pinned|newest|langchain|linters...
 set -eu
 cd "$(dirname "$0")/.."
 tools=$PWD/target/e2b
@@ -9,7 +10,14 @@ exec 9<"$tools"
 flock 9
 
 # These builds need no library of this machine, so they also run in the lab.
-[ -x "$tools/runtime/bin/node" ] || micromamba create -q -y -p "$tools/runtime" -c conda-forge python=3.13 pip nodejs=24
+runtime="python=3.15 pip nodejs=26"
+if [ "$(cat "$tools/installed" 2>/dev/null)" != "$runtime" ]; then
+    # Compiled packages work with only one version of Python.
+    rm -rf "${tools:?}"/*
+    # shellcheck disable=SC2086 # a list of words
+    micromamba create -q -y -p "$tools/runtime" -c conda-forge $runtime
+    echo "$runtime" >"$tools/installed"
+fi
 PATH=$tools/runtime/bin:$PATH
 
 # install NAME "PYTHON PACKAGES" "NPM PACKAGES"
@@ -26,9 +34,10 @@ install() {
 
 for name; do
     case $name in
-    pinned) install pinned "e2b==2.68.0 pytest" "e2b@2.52.0 @types/node@24" ;;
+    pinned) install pinned "e2b==2.68.1 pytest==9.2.0" e2b@2.68.0 ;;
     newest) install newest "e2b pytest" e2b ;;
     langchain) install langchain "langchain-tests==1.1.9 langchain-e2b==0.0.6" "" ;;
-    *) echo "usage: $0 pinned|newest|langchain..." >&2 && exit 2 ;;
+    linters) install linters "flake8==7.5.0 mypy==2.5.0" "" ;;
+    *) echo "usage: $0 pinned|newest|langchain|linters..." >&2 && exit 2 ;;
     esac
 done

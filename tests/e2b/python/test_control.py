@@ -122,7 +122,8 @@ def test_a_snapshot_outlives_its_sandbox_and_its_sandboxes_have_their_own_option
     for note in ["first", "second"]:
         parent.commands.run(f"echo {note} >/dev/shm/note")
         assert parent.create_snapshot("saved").snapshot_id == "saved"
-    assert [it.snapshot_id for it in parent.list_snapshots().next_items()] == ["saved"]
+    snapshots = parent.list_snapshots()  # type: ignore[misc]  # mypy misreads the SDK's overloads
+    assert [it.snapshot_id for it in snapshots.next_items()] == ["saved"]
     assert parent.kill()
 
     child = Sandbox.create("saved", envs={"B": "child"}, allow_internet_access=False)

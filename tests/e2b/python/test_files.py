@@ -134,7 +134,7 @@ def test_the_asynchronous_sdk_gets_a_stream_of_changes(sandbox: Sandbox) -> None
         watch = await box.files.watch_dir("/streamed", events.put_nowait)
         await box.files.remove("/streamed/old")
         event = await asyncio.wait_for(events.get(), 60)
-        await watch.stop()
+        await watch.stop()  # type: ignore[no-untyped-call]  # the SDK does not annotate it
         return event
 
     event = asyncio.run(first_event())
