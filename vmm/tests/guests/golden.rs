@@ -26,7 +26,7 @@ const PROCESSOR: [&str; 4] = ["section cpu", "section vcpu.0", "section vcpu.1",
 
 /// Each version of the file, and each release that has written other sections within a version.
 fn names() -> impl Iterator<Item = String> {
-    (1..=VERSION).map(|version| version.to_string()).chain(["dc91829f".into()])
+    (1..=VERSION).map(|version| version.to_string()).chain(["dc91829f", "dfaad5a1"].map(String::from))
 }
 
 /// The folder of a golden snapshot.
