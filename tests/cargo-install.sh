@@ -11,6 +11,6 @@ commands=$(sed -n '/^export CC_x86/,/ blixard-rbd$/p' "$source/README.md")
 export CARGO_INSTALL_ROOT="$PWD" CARGO_TARGET_DIR="$PWD/build" URL="file://$source"
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_STRIP=true
 # Cargo assumes that sources from git never change, so it would reuse our crates from an earlier commit.
-rm -rf build/*/debug/.fingerprint/blixard-*
+rm -rf build/*/debug/build/blixard-*
 # shellcheck disable=SC2016 # the new shell expands it
 sh -ec "$(echo "$commands" | sed 's/--git URL/--debug --git "$URL"/')"

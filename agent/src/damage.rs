@@ -1,7 +1,6 @@
 //! Has networks and nics repaired as soon as another program has damaged them, for example by restarting the
 //! host's firewall. netd detects the damage, and this thread waits for its reply.
 
-use std::convert::Infallible;
 use std::thread;
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// None. The type is that of all tasks of the agent.
-pub fn run(host: &Host) -> Result<Infallible, String> {
+pub fn run(host: &Host) -> Result<!, String> {
     let mut seen = None;
     loop {
         let pause = match host.netd.await_damage(seen) {

@@ -96,7 +96,7 @@ pub fn check(plan: &VmPlan, named: &BTreeSet<VmId>) -> Result<(), String> {
         if !volumes.insert(volume) || !paths.insert(path.trim_end_matches('/')) {
             return wrong("the volume or the path is used twice");
         }
-        let inner = path.strip_prefix('/').map(|path| path.strip_suffix('/').unwrap_or(path));
+        let inner = path.strip_prefix('/').map(|path| path.trim_suffix('/'));
         let is_plain = |part: &str| !matches!(part, "" | "." | "..") && !part.contains(char::is_control);
         let fits = path == ROOT || inner.is_some_and(|inner| inner.split('/').all(is_plain));
         if !fits || path.len() > MOUNT_PATH_MAX {

@@ -6,7 +6,6 @@
 //! copy.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
@@ -297,7 +296,7 @@ impl Freezer {
     ///
     /// # Errors
     /// The timer for the end of a lease failed.
-    pub fn run(&self) -> io::Result<Infallible> {
+    pub fn run(&self) -> io::Result<!> {
         // The clock of leases, which also counts while the host sleeps.
         let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, TimerFlags::TFD_CLOEXEC)?;
         // The last lease after whose end everything was frozen.

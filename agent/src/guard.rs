@@ -23,7 +23,6 @@
 //! Failures: if the terms cannot be read, all VMs are frozen, because a frozen VM is better than one that
 //! runs twice. A VM that cannot be frozen is tried again every 250 ms.
 
-use std::convert::Infallible;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsFd;
@@ -269,7 +268,7 @@ impl Guard {
     ///
     /// # Errors
     /// See [`GuardError`].
-    pub fn run(mut self, ready: impl FnOnce()) -> Result<Infallible, GuardError> {
+    pub fn run(mut self, ready: impl FnOnce()) -> Result<!, GuardError> {
         // Keep the program in memory: a disk that hangs later must not stop the guard.
         if let Err(errno) = mlockall(MlockAllFlags::MCL_CURRENT) {
             tracing::warn!(%errno, "cannot lock the program in memory: a disk that hangs may stop the guard from freezing VMs");

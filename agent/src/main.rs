@@ -1,6 +1,5 @@
 //! `blixard-agent`: prepares the host, gives up the privileges that it does not need, and serves the node.
 
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -233,10 +232,7 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
 
 /// Starts a thread that the agent cannot do without. If it fails, the agent ends with the reason, and systemd
 /// starts it again.
-fn spawn(
-    name: &str,
-    task: impl FnOnce() -> Result<Infallible, String> + Send + 'static,
-) -> Result<(), String> {
+fn spawn(name: &str, task: impl FnOnce() -> Result<!, String> + Send + 'static) -> Result<(), String> {
     let run = move || {
         let Err(reason) = task();
         log::fatal(&reason);

@@ -3,7 +3,6 @@
 //! time. At most one worker handles a VM.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::Instant;
@@ -52,7 +51,7 @@ impl Queue {
 ///
 /// # Errors
 /// A thread cannot be started.
-pub fn run(host: &Arc<Host>) -> std::io::Result<Infallible> {
+pub fn run(host: &Arc<Host>) -> std::io::Result<!> {
     let queue = Arc::new(Queue::default());
     let workers = thread::available_parallelism().map_or(1, usize::from).saturating_mul(2).clamp(4, 32);
     for number in 0..workers {

@@ -3,7 +3,6 @@
 //! A VM is idle while its nics pass no frames and it has no exec or console stream. Health checks run inside
 //! the guest and metrics come from the VMM, so neither counts.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -160,7 +159,7 @@ fn check(host: &Host, plan: &VmPlan, idle_time: Duration) {
 ///
 /// # Errors
 /// None. The type is that of all tasks of the agent.
-pub fn run(host: &Host) -> Result<Infallible, String> {
+pub fn run(host: &Host) -> Result<!, String> {
     loop {
         let (found, next) = due(&mut host.core(), Instant::now());
         for (plan, idle_time) in found {

@@ -3,7 +3,6 @@
 //! Each request or event is one JSON datagram (see `blixard_vmm_api::control`). A VMM is hostile: its
 //! messages are limited in size, and are trusted only in what they say about its own VM.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -110,7 +109,7 @@ fn resume_interrupted(host: &Host, vm: VmId, link: &Link) -> io::Result<()> {
 ///
 /// # Errors
 /// Waiting for events has failed.
-pub fn run(host: &Host) -> io::Result<Infallible> {
+pub fn run(host: &Host) -> io::Result<!> {
     let mut events = [EpollEvent::empty(); 64];
     loop {
         let count = match host.watch.epoll.wait(&mut events, EpollTimeout::NONE) {

@@ -109,16 +109,16 @@ mod tests {
         bind(listener.as_raw_fd(), &address).unwrap();
         listen(&listener, Backlog::new(1).unwrap()).unwrap();
         let vmm = thread::spawn(move || {
-            let client = accept(listener.as_raw_fd()).unwrap();
+            let client = accept(&listener).unwrap();
             let mut request = [0; 1000];
             for answer in answers {
-                if recv(client, &mut request, MsgFlags::empty()).unwrap() == 0 {
+                if recv(client.as_raw_fd(), &mut request, MsgFlags::empty()).unwrap() == 0 {
                     return;
                 }
-                send(client, &answer, MsgFlags::empty()).unwrap();
+                send(client.as_raw_fd(), &answer, MsgFlags::empty()).unwrap();
             }
             // Until the agent gives up.
-            while recv(client, &mut request, MsgFlags::empty()).is_ok_and(|length| length > 0) {}
+            while recv(client.as_raw_fd(), &mut request, MsgFlags::empty()).is_ok_and(|length| length > 0) {}
         });
         let result = read(folder.path());
         vmm.join().unwrap();

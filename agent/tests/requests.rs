@@ -148,7 +148,7 @@ fn a_vmm_that_says_something_else_a_thousand_times_changes_the_report_a_few_time
     // Ends with the test's process.
     thread::spawn(move || vmm_link::run(&hearing));
     vmm_link::reconnect(&host, vm);
-    let agent = accept(listener.as_raw_fd()).unwrap();
+    let agent = accept(&listener).unwrap();
     let revision = || host.report_after(0, 0, Instant::now()).revision;
 
     let (before, begun) = (revision(), Instant::now());
@@ -171,7 +171,7 @@ fn a_vmm_that_says_something_else_a_thousand_times_changes_the_report_a_few_time
             has_secrets: false,
         };
         let told = serde_json::to_vec(&FromVmm::Event(Event::Changed(status))).unwrap();
-        send(agent, &told, MsgFlags::empty()).unwrap();
+        send(agent.as_raw_fd(), &told, MsgFlags::empty()).unwrap();
         thread::sleep(Duration::from_micros(500));
     }
     // One change for the first status, then at most one pause and one resume in each second that has begun.
@@ -242,11 +242,7 @@ fn a_connection_that_a_vmm_closes_at_once_does_not_stay_its_connection() {
     let receiving = Arc::clone(&host);
     // These two end with the test's process.
     thread::spawn(move || vmm_link::run(&receiving));
-    thread::spawn(move || {
-        while let Ok(agent) = accept(listener.as_raw_fd()) {
-            nix::unistd::close(agent).unwrap();
-        }
-    });
+    thread::spawn(move || while accept(&listener).is_ok() {});
     for _ in 0..20 {
         // Connecting and the end of the connection then compete for the state.
         let state = host.core();

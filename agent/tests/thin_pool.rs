@@ -131,7 +131,7 @@ fn empty(state: &Path, disk: &Path) {
     let mut found = vec![0; 1 << 20];
     for at in 0..64 {
         volume.read_exact_at(&mut found, at * MIB).unwrap();
-        assert!(found.chunks_exact(16).all(|part| part != SECRET), "at {at} MiB");
+        assert!(found.as_chunks::<16>().0.iter().all(|part| *part != SECRET), "at {at} MiB");
     }
     drop(volume);
     volumes.remove(vm(2)).unwrap();

@@ -22,10 +22,6 @@ impl Storage for BadJournal {
         self.0.open(name, cache_bytes)
     }
 
-    fn file(&self, name: &str) -> Result<Option<Box<dyn StorageBackend>>, DatabaseError> {
-        self.0.file(name)
-    }
-
     fn journal(&self) -> io::Result<(Box<dyn StorageBackend>, usize)> {
         self.1.journal()
     }

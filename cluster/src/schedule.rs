@@ -99,8 +99,6 @@ impl Schedule {
 
 #[cfg(test)]
 mod tests {
-    use chrono::{DateTime, Datelike, Timelike, Utc};
-    use chrono_tz::Tz;
     use proptest::prelude::*;
 
     use super::*;
@@ -108,7 +106,7 @@ mod tests {
     const BERLIN: Option<&str> = Some("Europe/Berlin");
 
     fn ms(text: &str) -> u64 {
-        u64::try_from(DateTime::parse_from_rfc3339(text).unwrap().timestamp_millis()).unwrap()
+        u64::try_from(text.parse::<Timestamp>().unwrap().as_millisecond()).unwrap()
     }
 
     /// The next times in UTC.
@@ -221,25 +219,22 @@ mod tests {
     proptest! {
         #[test]
         fn the_next_time_is_the_first_later_minute_that_fits(
-            minute in 0_u32..60, hour in 0_u32..24, day in prop::option::of(1_u32..29),
+            minute in 0_i8..60, hour in 0_i8..24, day in prop::option::of(1_i8..29),
             zone in prop::sample::select(vec!["UTC", "Europe/Berlin", "America/New_York", "Asia/Kolkata", "Australia/Lord_Howe"]),
-            // The host and the library below agree about past years, whatever their versions are.
             after_ms in 1_400_000_000_000_u64..1_700_000_000_000,
         ) {
             let text = format!("{minute} {hour} {} * *", day.map_or("*".to_owned(), |day| day.to_string()));
             let schedule = Schedule::new(&text, Some(zone)).unwrap();
             let next = schedule.next(after_ms).unwrap();
             prop_assert!(next > after_ms && next.is_multiple_of(60_000));
-            let local = |at: u64| {
-                let moment = DateTime::<Utc>::from_timestamp_millis(i64::try_from(at).unwrap()).unwrap();
-                moment.with_timezone(&zone.parse::<Tz>().unwrap())
-            };
+            let local =
+                |at: u64| schedule.zone().to_datetime(Timestamp::from_millisecond(at.try_into().unwrap()).unwrap());
             let fits = |at: u64| {
                 let time = local(at);
                 time.minute() == minute && time.hour() == hour && day.is_none_or(|day| time.day() == day)
             };
             // When the clocks skip the time, the first minute after that counts.
-            let skipped = local(next).naive_local() - local(next - 60_000).naive_local() > chrono::TimeDelta::minutes(1);
+            let skipped = local(next).duration_since(local(next - 60_000)).as_secs() > 60;
             prop_assert!(fits(next) || skipped, "{text} {zone}: {}", local(next));
             // No earlier day is left out: only times that come twice are passed over.
             let first = (after_ms / 60_000 + 1) * 60_000;

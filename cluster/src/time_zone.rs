@@ -40,9 +40,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_names_that_releases_accepted_are_found_and_other_files_are_not() {
-        for zone in chrono_tz::TZ_VARIANTS {
-            assert!(find(zone.name()).is_some() && find(&zone.name().to_lowercase()).is_some(), "{zone}");
+    fn all_names_of_zones_are_found_and_other_files_are_not() {
+        let built_in: Vec<_> = TimeZoneDatabase::bundled().available().map(|name| name.to_string()).collect();
+        // Stored schedules may have any of the 597 names of tzdata 2025b, also the obsolete ones.
+        assert!(built_in.len() >= 597, "{}", built_in.len());
+        let obsolete = ["Europe/Kiev", "US/Pacific", "Asia/Calcutta", "CET", "EST5EDT", "Etc/GMT+5", "Zulu"];
+        for name in built_in.iter().map(String::as_str).chain(obsolete) {
+            assert!(find(name).is_some() && find(&name.to_lowercase()).is_some(), "{name}");
         }
         for wrong in ["", "Europe", "localtime", "Etc/Unknown", "right/UTC", "../zoneinfo/UTC"] {
             assert!(find(wrong).is_none(), "{wrong}");

@@ -1,12 +1,11 @@
 //! Fuzzes the journal of the Raft log as a disk may return it: records with any content, and damage anywhere.
 #![no_main]
 
-use std::io;
 use std::sync::Arc;
 
 use blixard_node::raft::journal::{Journal, Op};
 use libfuzzer_sys::fuzz_target;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use redb::backends::InMemoryBackend;
 use sha2::{Digest, Sha256};
 
@@ -31,23 +30,23 @@ fn record(generation: u64, number: u64, content: &[u8]) -> Vec<u8> {
 struct Disk(Arc<InMemoryBackend>);
 
 impl StorageBackend for Disk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.0.len()
     }
 
-    fn read(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, at: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.0.read(at, out)
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         self.0.set_len(length)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.0.sync_data()
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+    fn write(&self, at: u64, bytes: &[u8]) -> Result<(), BackendError> {
         self.0.write(at, bytes)
     }
 }

@@ -155,8 +155,8 @@ impl BitOrAssign for Changes {
 }
 
 /// Opens a socket that receives the notifications of these groups.
-pub fn subscribe(protocol: isize, groups: &[u32]) -> io::Result<Socket> {
-    let mut socket = Socket::new(protocol)?;
+pub fn subscribe(protocol: i32, groups: &[u32]) -> io::Result<Socket> {
+    let socket = Socket::new(protocol)?;
     socket.bind_auto()?;
     if let Err(error) = setsockopt(&socket, RcvBufForce, &ROOM) {
         tracing::debug!(%error, "cannot enlarge the buffer for notifications");

@@ -339,7 +339,7 @@ fn protocol_number(protocol: Protocol) -> u8 {
 
 /// The name of a network from the name of its bridge.
 pub(crate) fn network_of(bridge: &str) -> &str {
-    bridge.strip_prefix("bx-").unwrap_or(bridge)
+    bridge.trim_prefix("bx-")
 }
 
 /// Addresses that no guest may reach, of both families.

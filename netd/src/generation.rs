@@ -10,7 +10,7 @@ use rtnetlink::sys::{Socket, SocketAddr};
 use crate::message::{self, FAMILY_HEADER, Message};
 
 /// NETLINK_NETFILTER.
-pub const PROTOCOL: isize = 12;
+pub const PROTOCOL: i32 = 12;
 /// Subsystem nf_tables in the high byte, the message in the low one.
 const GET: u16 = 10 << 8 | 16;
 /// The message with a new or requested generation.
@@ -56,7 +56,7 @@ impl Generations {
 /// # Errors
 /// The system's error.
 pub fn connect() -> io::Result<Socket> {
-    let mut socket = Socket::new(PROTOCOL)?;
+    let socket = Socket::new(PROTOCOL)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
     Ok(socket)

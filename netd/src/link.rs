@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use blixard_netd_api::{Subnet, Traffic};
 use blixard_vmm_api::config::MacAddr;
-use futures::{StreamExt, TryStreamExt};
+use futures::StreamExt;
 use nix::libc::{EACCES, EAFNOSUPPORT, EHOSTUNREACH, EINVAL, ENETUNREACH, ENODEV};
-use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, BridgeStpState, In6AddrGenMode, InfoKind, LinkAttribute, LinkFlags, LinkInfo,
-    LinkMessage,
+    AfSpecInet6, AfSpecUnspec, BridgeGroupFwdMask, BridgeStpState, In6AddrGenMode, InfoKind, LinkAttribute,
+    LinkFlags, LinkInfo, LinkMessage,
 };
 use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteType};
-use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkGetRequest, LinkUnspec};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkGetRequest, LinkUnspec, NeighbourMessageBuilder};
 use tokio::runtime::Runtime;
 
 use crate::link_list::Lister;
@@ -31,7 +31,7 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 /// Bit of the group address 01:80:c2:00:00:0e. If frames to this group are not forwarded, they reach the
 /// host's IP past every hook of the packet filter, whatever they contain (br_handle_frame in
 /// net/bridge/br_input.c).
-const LLDP_GROUP: u16 = 1 << 0xe;
+const LLDP_GROUP: BridgeGroupFwdMask = BridgeGroupFwdMask::from_bits_retain(1 << 0xe);
 
 /// Why an interface could not be read or changed.
 #[derive(Debug, thiserror::Error)]
@@ -146,8 +146,7 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn addresses(&self) -> Result<Vec<Address>, LinkError> {
-        let found = self.handle.address().get().execute();
-        let messages: Vec<AddressMessage> = self.wait(found.try_collect(), || "list the addresses".into())?;
+        let messages = self.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()), "addresses")?;
         Ok(messages.into_iter().filter_map(read_address).collect())
     }
 
@@ -170,8 +169,8 @@ impl Links {
         // The route itself instead of what follows from it for this address.
         question.header.flags = RouteFlags::FibMatch;
         question.attributes.push(RouteAttribute::Destination(address.into()));
-        let mut found = Box::pin(self.handle.route().get(question).execute());
-        let answer = async { found.next().await.transpose() };
+        let answer =
+            async { Box::pin(self.handle.route().lookup(question)?.execute()).next().await.transpose() };
         let message = match self.wait(answer, || format!("find the route to {address}")) {
             Err(LinkError::Refused { source, .. }) if is_unreachable(&source) => None,
             result => result?,
@@ -192,12 +191,8 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn add_bridge(&self, name: &str, mac: MacAddr) -> Result<u32, LinkError> {
-        let message = LinkUnspec::new_with_name(name).build();
-        let mut kind = LinkMessage::default();
-        kind.attributes = message.attributes;
-        kind.attributes.push(LinkAttribute::Address(mac.0.to_vec()));
-        kind.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Bridge)]));
-        self.wait(self.handle.link().add(kind).execute(), || format!("create the bridge {name}"))?;
+        let message = LinkBridge::new(name).address(mac.0.to_vec()).build();
+        self.wait(self.handle.link().add(message).execute(), || format!("create the bridge {name}"))?;
         Ok(self.get(name)?.index)
     }
 
@@ -210,7 +205,7 @@ impl Links {
         // By number only: up to Linux 6.1 a name in the message counts as renaming, which fails while a
         // bridge is up.
         let message = rtnetlink::LinkMessageBuilder::<LinkBridge>::new_with_info_kind(InfoKind::Bridge)
-            .index(index)
+            .ifindex(index)
             .stp_state(BridgeStpState::Disabled)
             .forward_delay(0)
             .mcast_snooping(false)
@@ -227,7 +222,7 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn set_mac(&self, index: u32, name: &str, mac: MacAddr) -> Result<(), LinkError> {
-        let message = LinkUnspec::new_with_index(index).address(mac.0.to_vec()).build();
+        let message = LinkUnspec::new_with_ifindex(index).address(mac.0.to_vec()).build();
         self.wait(self.handle.link().change(message).execute(), || {
             format!("set the hardware address of {name}")
         })
@@ -238,7 +233,7 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn up(&self, index: u32, name: &str) -> Result<(), LinkError> {
-        let message = LinkUnspec::new_with_index(index).up().build();
+        let message = LinkUnspec::new_with_ifindex(index).up().build();
         self.wait(self.handle.link().change(message).execute(), || format!("bring {name} up"))
     }
 
@@ -247,7 +242,7 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn set_mtu(&self, index: u32, name: &str, mtu: u32) -> Result<(), LinkError> {
-        let message = LinkUnspec::new_with_index(index).mtu(mtu).build();
+        let message = LinkUnspec::new_with_ifindex(index).mtu(mtu).build();
         self.wait(self.handle.link().change(message).execute(), || format!("set the mtu of {name}"))
     }
 
@@ -256,7 +251,7 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn set_group(&self, index: u32, name: &str, group: u32) -> Result<(), LinkError> {
-        let message = LinkUnspec::new_with_index(index).link_group(group).build();
+        let message = LinkUnspec::new_with_ifindex(index).link_group(group).build();
         self.wait(self.handle.link().change(message).execute(), || format!("set the group of {name}"))
     }
 
@@ -266,8 +261,8 @@ impl Links {
     /// See [`LinkError`].
     pub fn forbid_own_address(&self, index: u32, name: &str) -> Result<(), LinkError> {
         let none = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
-        let message = LinkUnspec::new_with_index(index)
-            .append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![none]))
+        let message = LinkUnspec::new_with_ifindex(index)
+            .append_attribute(LinkAttribute::AfSpecUnspec(vec![none]))
             .build();
         let request = self.handle.link().change(message).execute();
         match self.wait(request, || format!("disable automatic addresses of {name}")) {
@@ -283,7 +278,7 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn attach(&self, port: u32, bridge: u32, name: &str) -> Result<(), LinkError> {
-        let message = LinkUnspec::new_with_index(port).controller(bridge).build();
+        let message = LinkUnspec::new_with_ifindex(port).controller(bridge).build();
         let what = || format!("attach {name} to its bridge");
         self.wait(self.handle.link().change(message).execute(), what)?;
         let message = LinkBridgePort::new(port).learning(false).flood(false).hairpin(false).build();
@@ -295,13 +290,13 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn add_forwarding(&self, port: u32, name: &str, mac: MacAddr) -> Result<(), LinkError> {
-        let request = self
-            .handle
-            .neighbours()
-            .add_bridge(port, &mac.0)
-            .state(NeighbourState::Noarp)
-            .flags(NeighbourFlags::Controller)
-            .replace();
+        let entry = NeighbourMessageBuilder::new()
+            .family(AddressFamily::Bridge)
+            .ifindex(port)
+            .link_layer_address(&mac.0)
+            .state(NeighbourState::NoArp)
+            .flags(NeighbourFlags::Controller);
+        let request = self.handle.neighbour().replace(entry.build());
         self.wait(request.execute(), || format!("add a forwarding entry for {name}"))
     }
 
@@ -310,9 +305,9 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn add_address(&self, index: u32, name: &str, subnet: Subnet) -> Result<(), LinkError> {
-        let mut request = self.handle.address().add(index, subnet.gateway, subnet.prefix).replace();
+        let mut request = self.handle.address().replace_ip(index, subnet.gateway, subnet.prefix);
         if subnet.gateway.is_ipv6() {
-            request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
+            request.message_mut().header.flags |= AddressHeaderFlags::NoDad;
         }
         self.wait(request.execute(), || format!("add the address {subnet} to {name}"))
     }
@@ -331,7 +326,7 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn remove(&self, index: u32, name: &str) -> Result<(), LinkError> {
-        match self.wait(self.handle.link().del(index).execute(), || format!("remove {name}")) {
+        match self.wait(self.handle.link().del_ifindex(index).execute(), || format!("remove {name}")) {
             Err(LinkError::Refused { source, .. }) if is_absent(&source) => Ok(()),
             result => result,
         }
@@ -357,13 +352,13 @@ impl Links {
     /// The interface with this number, if there is one.
     pub(crate) fn find_index(&self, index: u32) -> Result<Option<Link>, LinkError> {
         Ok(self
-            .first(self.handle.link().get().match_index(index), "an interface")?
+            .first(self.handle.link().dump().match_ifindex(index), "an interface")?
             .as_ref()
             .and_then(read_link))
     }
 
     pub(crate) fn message(&self, name: &str) -> Result<Option<LinkMessage>, LinkError> {
-        self.first(self.handle.link().get().match_name(name), name)
+        self.first(self.handle.link().dump().match_name(name), name)
     }
 
     fn first(&self, request: LinkGetRequest, name: &str) -> Result<Option<LinkMessage>, LinkError> {
@@ -458,7 +453,8 @@ fn read_kind(info: &LinkInfo) -> Option<LinkKind> {
     }
 }
 
-fn read_address(message: AddressMessage) -> Option<Address> {
+fn read_address(message: RouteNetlinkMessage) -> Option<Address> {
+    let RouteNetlinkMessage::NewAddress(message) = message else { return None };
     let mut found: Option<IpAddr> = None;
     for attribute in &message.attributes {
         match attribute {

@@ -9,13 +9,14 @@ use blixard_vmm_api::config::MacAddr;
 use nix::libc::MSG_DONTWAIT;
 use rtnetlink::sys::{Socket, SocketAddr};
 
+use crate::dump::settled;
 use crate::link::{Link, LinkKind};
 use crate::message::{
     ALL, DATAGRAM_MAX, END, FAMILY_HEADER, attribute, attributes, encode, error_of, messages, request,
 };
 
 /// NETLINK_ROUTE.
-pub const ROUTE: isize = 0;
+pub const ROUTE: i32 = 0;
 /// RTM_NEWLINK.
 pub const NEW_LINK: u16 = 16;
 /// RTM_GETLINK.
@@ -36,8 +37,6 @@ const MASK: u16 = 29;
 const KIND: u16 = 1;
 /// RTEXT_FILTER_SKIP_STATS.
 const SKIP_STATS: u32 = 1 << 3;
-/// How often a list that has changed while it was read is asked for again.
-const REPEATS_MAX: u32 = 5;
 
 /// A connection for lists.
 #[derive(Debug)]
@@ -51,7 +50,7 @@ impl Lister {
     /// # Errors
     /// The system's error.
     pub fn connect() -> io::Result<Self> {
-        let mut socket = Socket::new(ROUTE)?;
+        let socket = Socket::new(ROUTE)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
         Ok(Self { socket })
@@ -62,14 +61,7 @@ impl Lister {
     /// # Errors
     /// The system's error.
     pub fn list(&self) -> io::Result<Vec<Link>> {
-        // Kernels before 6.9 can skip an interface if another one is removed meanwhile. On a host where that
-        // happens all the time, a list that may lack one is better than none.
-        for _ in 0..REPEATS_MAX {
-            if let (links, true) = self.dump()? {
-                return Ok(links);
-            }
-        }
-        self.dump().map(|(links, _)| links)
+        settled(|| self.dump())
     }
 
     /// The interfaces, and whether none came or went meanwhile.

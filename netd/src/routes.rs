@@ -13,7 +13,7 @@ use rtnetlink::packet_route::route::{
     RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use rtnetlink::{
-    LinkUnspec,
+    LinkUnspec, NeighbourMessageBuilder,
     packet_route::link::{LinkAttribute, LinkMode, State},
 };
 
@@ -47,7 +47,7 @@ impl Links {
         if changes.is_empty() {
             return Ok(());
         }
-        let mut message = LinkUnspec::new_with_index(link.index).build();
+        let mut message = LinkUnspec::new_with_ifindex(link.index).build();
         message.attributes.extend(changes);
         self.wait(self.handle.link().change(message).execute(), || format!("configure {}", link.name))
     }
@@ -92,7 +92,7 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn accept_names(&self) -> Result<(), LinkError> {
-        let request = self.handle.route().add(names_route()).replace().execute();
+        let request = self.handle.route().replace(names_route()).execute();
         self.wait(request, || format!("add a local route to {NAMES_ADDRESS}"))
     }
 
@@ -110,8 +110,8 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn add_gateway(&self, index: u32, name: &str, subnet: Subnet) -> Result<(), LinkError> {
-        let mut request = self.handle.address().add(index, subnet.gateway, subnet.prefix).replace();
-        request.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
+        let mut request = self.handle.address().replace_ip(index, subnet.gateway, subnet.prefix);
+        request.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::NoPrefixRoute));
         self.wait(request.execute(), || format!("add the address {subnet} to {name}"))
     }
 
@@ -126,13 +126,12 @@ impl Links {
         address: IpAddr,
         mac: MacAddr,
     ) -> Result<(), LinkError> {
-        let request = self
-            .handle
-            .neighbours()
-            .add(index, address)
+        let entry = NeighbourMessageBuilder::new()
+            .ifindex(index)
+            .destination(address)
             .link_layer_address(&mac.0)
-            .state(NeighbourState::Permanent)
-            .replace();
+            .state(NeighbourState::Permanent);
+        let request = self.handle.neighbour().replace(entry.build());
         self.wait(request.execute(), || format!("add a neighbour entry for {address} on {name}"))
     }
 
@@ -141,9 +140,7 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn remove_neighbour(&self, index: u32, name: &str, address: IpAddr) -> Result<(), LinkError> {
-        let mut request = self.handle.neighbours().add(index, address);
-        let message = request.message_mut().clone();
-        let request = self.handle.neighbours().del(message).execute();
+        let request = self.handle.neighbour().del_neigh(index, address).execute();
         tolerate_absence(self.wait(request, || format!("remove the neighbour entry for {address} on {name}")))
     }
 }

@@ -1,5 +1,4 @@
 //! Searches the files of a host for a secret.
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "test harness: failing is its job")]
 
 use std::fs::{self, File};
 use std::io::BufRead;

@@ -120,7 +120,7 @@ pub fn parse(head: &[u8], file: &File, size: u64) -> Result<Image, ElfError> {
     }
     let headers = read(file, table, usize::from(count) * PROGRAM_HEADER_SIZE, size)?;
     let mut image = Image { entry, pvh_entry: None, segments: vec![] };
-    for header in headers.chunks_exact(PROGRAM_HEADER_SIZE) {
+    for header in headers.as_chunks::<PROGRAM_HEADER_SIZE>().0 {
         let (offset, address) = (field(header, 8, 8), field(header, 24, 8));
         let (in_file, in_memory) = (field(header, 32, 8), field(header, 40, 8));
         match word(header, 0) {

@@ -28,8 +28,7 @@ pub struct Histogram {
 
 /// The bucket that `value` belongs to.
 pub fn bucket(value: u64) -> usize {
-    let bits = u64::BITS - value.leading_zeros();
-    usize::try_from(bits).unwrap_or(0).min(BUCKETS_MAX - 1)
+    usize::try_from(value.bit_width()).unwrap_or(0).min(BUCKETS_MAX - 1)
 }
 
 impl Histogram {

@@ -343,12 +343,8 @@ impl Listener {
     /// [`IpcError::Socket`].
     pub fn accept(&self) -> Result<Connection, IpcError> {
         loop {
-            match accept4(self.fd.as_raw_fd(), SockFlag::SOCK_CLOEXEC) {
-                Ok(number) => {
-                    // SAFETY: the kernel has just created this descriptor for us, and nothing else uses it.
-                    let fd = unsafe { OwnedFd::from_raw_fd(number) };
-                    return Ok(Connection { fd });
-                }
+            match accept4(&self.fd, SockFlag::SOCK_CLOEXEC) {
+                Ok(fd) => return Ok(Connection { fd }),
                 Err(Errno::EINTR | Errno::ECONNABORTED) => {}
                 Err(Errno::EMFILE | Errno::ENFILE | Errno::ENOBUFS | Errno::ENOMEM) => {
                     std::thread::sleep(ACCEPT_AGAIN);

@@ -105,7 +105,7 @@ impl Ceph<'_> {
     fn conclude(&self, what: &str, output: io::Result<Output>) -> Result<String, Problem> {
         let Output { status, stdout, stderr } = output.map_err(|error| not_run(what, &error))?;
         if status.success() {
-            return Ok(String::from_utf8_lossy(&stdout).into_owned());
+            return Ok(String::from_utf8_lossy_owned(stdout));
         }
         let errors = String::from_utf8_lossy(&stderr);
         tracing::debug!(what, %status, ?errors, "a command has failed");

@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use blixard_vmm_api::VmId;
-use cgroups_rs::MaxValue;
-use cgroups_rs::cpu::CpuController;
-use cgroups_rs::memory::MemController;
-use cgroups_rs::pid::PidController;
+use cgroups_rs::fs::MaxValue;
+use cgroups_rs::fs::cpu::CpuController;
+use cgroups_rs::fs::memory::MemController;
+use cgroups_rs::fs::pid::PidController;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 /// Controllers that must be available.
@@ -76,7 +76,7 @@ pub enum CgroupError {
         path: PathBuf,
         /// The error of cgroups-rs.
         #[source]
-        source: cgroups_rs::error::Error,
+        source: cgroups_rs::fs::error::Error,
     },
     /// A leaf does not reach a state in time.
     #[error("{path} did not report {event:?} in time")]
@@ -301,11 +301,11 @@ impl CgroupTree {
             move |source| CgroupError::Limit { limit, path, source }
         };
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-        let cpu = CpuController::new(path.clone(), true);
+        let cpu = CpuController::new(path.clone(), self.root.clone(), true);
         cpu.set_cfs_quota_and_period(Some(number(limits.cpu_quota_us)), Some(PERIOD_US))
             .map_err(wrong("cpu.max"))?;
         cpu.set_shares(limits.weight).map_err(wrong("cpu.weight"))?;
-        let memory = MemController::new(path.clone(), true);
+        let memory = MemController::new(path.clone(), self.root.clone(), true);
         memory.set_limit(number(limits.memory_max)).map_err(wrong("memory.max"))?;
         write(&path.join("memory.high"), &limits.memory_high.to_string())?;
         self.limit_swap(&path)?;
@@ -318,7 +318,7 @@ impl CgroupTree {
         // When memory runs out, the kernel must kill everything in the leaf: a VMM does not work without
         // one of its threads.
         write(&path.join("memory.oom.group"), "1")?;
-        let pids = PidController::new(path.clone(), true);
+        let pids = PidController::new(path.clone(), self.root.clone(), true);
         pids.set_pid_max(MaxValue::Value(i64::from(limits.pids))).map_err(wrong("pids.max"))
     }
 
@@ -380,8 +380,7 @@ impl CgroupTree {
     /// Whether a process of the VM was killed because of the memory limit.
     pub fn ended_by_memory(&self, vm: VmId) -> bool {
         let found = words(&self.leaf(vm).join("memory.events")).unwrap_or_default();
-        let mut pairs = found.chunks_exact(2);
-        pairs.any(|pair| matches!(pair, [key, count] if key == "oom_kill" && count != "0"))
+        found.as_chunks().0.iter().any(|[key, count]| key == "oom_kill" && count != "0")
     }
 
     /// Kills all processes in the leaf.

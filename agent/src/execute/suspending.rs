@@ -121,7 +121,7 @@ fn save(host: &Host, plan: &VmPlan, guest: &Exclusive<'_>) -> Result<bool, Strin
     let [_, memory] = &files;
     let deadline = deadline_for(plan);
     if host.core().vms.get(&vm).and_then(|it| it.vmm.status()).is_some_and(|it| it.phase == Phase::Running) {
-        copy_ahead(host, vm, Some(memory).filter(|_| !is_stream), deadline);
+        copy_ahead(host, vm, (!is_stream).then_some(memory), deadline);
     }
     if !is_unused() {
         return Ok(false);

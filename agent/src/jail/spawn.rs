@@ -3,7 +3,6 @@
 //! prepared before: no allocation, no lock, no panic.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::ffi::{CStr, CString, c_char, c_long, c_ulong};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -218,7 +217,7 @@ extern "C" fn run_child(child: &Child) -> ! {
 }
 
 /// Runs all setup steps in order. Returns only if one fails.
-fn set_up_jail(child: &Child) -> Result<Infallible, Failure> {
+fn set_up_jail(child: &Child) -> Result<!, Failure> {
     let at = |step: &'static str| move |errno: i32| (step, errno);
     pass_descriptors(child).map_err(at("hand over descriptors"))?;
 

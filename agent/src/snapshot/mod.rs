@@ -440,7 +440,7 @@ pub fn clean(host: &Host) {
         let (now_ms, is_crowded) = if core.keeps_all() { (0, false) } else { (now_ms, is_crowded) };
         let suspended = core.planned.iter().filter_map(|(vm, plan)| {
             let recorded = core.vms.get(vm)?.recorded.as_ref()?;
-            Some((plan.fork?.snapshot, *vm)).filter(|_| recorded.suspended && !recorded.ran)
+            (recorded.suspended && !recorded.ran).then_some((plan.fork?.snapshot, *vm))
         });
         let suspended: Vec<(VmId, VmId)> = suspended.collect();
         let Core { snapshots: Snapshots { complete, busy, .. }, vms, .. } = &mut *core;

@@ -256,7 +256,7 @@ pub fn run(number: RawFd) -> ! {
     });
     let control = own(fd(config.control.as_ref().unwrap()));
     loop {
-        let connection = own(accept4(control.as_raw_fd(), SockFlag::SOCK_CLOEXEC).unwrap());
+        let connection = accept4(&control, SockFlag::SOCK_CLOEXEC).unwrap();
         let config = config.clone();
         thread::spawn(move || converse(&connection, &config));
     }

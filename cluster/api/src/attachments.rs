@@ -171,7 +171,7 @@ impl FromStr for HostAddress {
             return Ok(Self::Gateway);
         }
         // Addresses with a port often have brackets.
-        let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+        let bare = text.strip_circumfix('[', ']').unwrap_or(text);
         let wrong = |_| format!("{text:?} is neither an IP address nor {GATEWAY}");
         bare.parse().map(Self::Address).map_err(wrong)
     }

@@ -99,8 +99,7 @@ impl Head {
     /// copied and not parsed. Nodes of all versions must produce the same bytes here, so this form never
     /// changes.
     pub fn append(&mut self, revision: u64, at_ms: u64, outcome: &str, activity: &str) -> String {
-        let fields =
-            activity.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or("\"by\":\"\"");
+        let fields = activity.strip_circumfix('{', '}').unwrap_or("\"by\":\"\"");
         self.seq = self.seq.saturating_add(1);
         let Self { seq, hash: prev } = &*self;
         let mut line = String::with_capacity(fields.len() + FRAME_BYTES);

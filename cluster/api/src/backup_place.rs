@@ -105,7 +105,7 @@ impl GivenPlace {
             return refuse("the place names no bucket", FORMS);
         }
         let endpoint = if endpoint.contains("://") { endpoint.into() } else { format!("https://{endpoint}") };
-        let in_name = endpoint.strip_prefix("https://s3.").and_then(|it| it.strip_suffix(".amazonaws.com"));
+        let in_name = endpoint.strip_circumfix("https://s3.", ".amazonaws.com");
         let region = (self.region.clone())
             .or_else(|| in_name.and_then(|labels| labels.rsplit('.').next()).map(str::to_owned))
             .or_else(|| variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION")))

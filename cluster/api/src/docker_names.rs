@@ -48,5 +48,5 @@ pub fn network(name: &str) -> Option<String> {
         return Some(DEFAULT_NETWORK.to_owned());
     }
     let is_composed = name.contains('_') && check(name).is_ok();
-    is_composed.then(|| plain(name.strip_suffix("_default").unwrap_or(name)))
+    is_composed.then(|| plain(name.trim_suffix("_default")))
 }

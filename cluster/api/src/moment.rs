@@ -1,21 +1,23 @@
 //! Moments as text.
 
-use chrono::{DateTime, SecondsFormat, Utc};
+use jiff::SignedDuration;
+use jiff::civil::{DateTime, datetime};
 
-/// A moment in milliseconds of Unix time as in RFC 3339, in UTC. Years after 262,000 have no such form and
-/// are shown as the last one that has.
+/// The date and time in UTC at these milliseconds of Unix time. Moments after the year 9999 have no form in
+/// RFC 3339, and become the last one that has.
+pub fn utc(ms: impl TryInto<i64>) -> DateTime {
+    const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
+    EPOCH.saturating_add(SignedDuration::from_millis(ms.try_into().unwrap_or(i64::MAX)))
+}
+
+/// A moment in milliseconds of Unix time as in RFC 3339, in UTC.
 pub fn show(ms: u64) -> String {
-    let moment = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
-    moment.unwrap_or(DateTime::<Utc>::MAX_UTC).to_rfc3339_opts(SecondsFormat::Millis, true)
+    format!("{:.3}Z", utc(ms))
 }
 
 /// A moment as the name of a snapshot: `20261118-110640`. Such names sort by age.
 pub fn name(ms: u64) -> String {
-    let text = show(ms);
-    let (day, clock) = text.split_once('T').unwrap_or((&text, ""));
-    let digits =
-        |text: &str, count| text.chars().filter(char::is_ascii_digit).take(count).collect::<String>();
-    format!("{}-{}", digits(day, 8), digits(clock, 6))
+    utc(ms).strftime("%Y%m%d-%H%M%S").to_string()
 }
 
 #[cfg(test)]
@@ -34,6 +36,6 @@ mod tests {
     fn moments_are_in_utc_with_milliseconds() {
         assert_eq!(show(0), "1970-01-01T00:00:00.000Z");
         assert_eq!(show(1_795_000_000_007), "2026-11-18T11:06:40.007Z");
-        assert!(show(u64::MAX).ends_with('Z'));
+        assert_eq!(show(u64::MAX), "9999-12-31T23:59:59.999Z");
     }
 }

@@ -133,7 +133,7 @@ impl FromStr for Port {
 }
 
 fn read_address(text: &str) -> Result<IpAddr, String> {
-    let inner = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    let inner = text.strip_circumfix('[', ']').unwrap_or(text);
     inner.parse().map_err(|_| match text {
         "localhost" => "an address is needed instead of a name, such as 127.0.0.1".to_owned(),
         _ => format!("{text:?} is not an address of the host"),

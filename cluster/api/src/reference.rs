@@ -143,7 +143,7 @@ fn check_registry(registry: &str) -> Result<(), String> {
     if port.is_some_and(|port| !port.bytes().all(|b| b.is_ascii_digit()) || port.parse::<u16>().is_err()) {
         return wrong();
     }
-    let good = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+    let good = match host.strip_circumfix('[', ']') {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
         None => host.split('.').all(|label| {
             let inner = label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');

@@ -121,7 +121,7 @@ async fn receive(mut read: impl AsyncRead + Unpin, output: Log<'_>, joined: bool
                 tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
             }
             Received::Exit(exit) => {
-                return Ok(Ended { code: exit.shell_code(), errors: String::from_utf8_lossy(&tail).into() });
+                return Ok(Ended { code: exit.shell_code(), errors: String::from_utf8_lossy_owned(tail) });
             }
             Received::Refused(reason) => return Err(io::Error::other(reason)),
         }

@@ -49,7 +49,7 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
     let digits = text.bytes().take_while(|b| b.is_ascii_digit() || *b == b'.').count();
     let (number, unit) =
         text.split_at_checked(digits).filter(|(number, _)| !number.is_empty()).ok_or(FORMS)?;
-    let unit = unit.strip_suffix("/s").unwrap_or(unit);
+    let unit = unit.trim_suffix("/s");
     if unit.is_empty() {
         return Err(format!("the unit is missing; try {number}MB or {number}Mbit"));
     }

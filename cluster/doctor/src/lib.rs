@@ -52,7 +52,7 @@ pub fn finding(check: &str, state: &str, found: impl Into<String>, fix: Option<&
 pub fn read(root: &Path, path: &str) -> Option<String> {
     let mut bytes = Vec::new();
     File::open(root.join(path)).ok()?.take(FILE_BYTES_MAX).read_to_end(&mut bytes).ok()?;
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+    Some(String::from_utf8_lossy_owned(bytes))
 }
 
 /// The file of a setting that `sysctl` knows by this name, below a folder `root`.

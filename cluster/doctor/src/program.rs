@@ -56,7 +56,7 @@ async fn read_capped(stream: Option<impl AsyncRead + Unpin>) -> String {
         // What was read before an error is still of use.
         let _ = stream.take(OUTPUT_MAX).read_to_end(&mut bytes).await;
     }
-    String::from_utf8_lossy(&bytes).into_owned()
+    String::from_utf8_lossy_owned(bytes)
 }
 
 /// Finds a program in PATH or among the programs for root. An absolute path is only checked.

@@ -43,7 +43,8 @@ impl Proxies {
         if direct.contains(&"*") {
             return None;
         }
-        let matcher = Matcher::builder().http(&*self.http).https(&*self.https).no(direct.join(",")).build();
+        let matcher =
+            Matcher::builder().http(&*self.http).https(&*self.https).no(direct.join(",")).build_lossy();
         let scheme = if url.tls { "https" } else { "http" };
         let found = matcher.intercept(&format!("{scheme}://{}/", url.authority()).parse::<Uri>().ok()?)?;
         let server = Url::parse(&found.uri().to_string())?;
@@ -67,7 +68,7 @@ fn without_port(entry: &str, port: u16) -> Option<&str> {
 
 /// Whether this is the URL of a proxy for HTTP. `proxy:3128` is one, too.
 pub fn is_proxy(text: &str) -> bool {
-    let found = Matcher::builder().http(text).build().intercept(&Uri::from_static("http://r.example/"));
+    let found = Matcher::builder().http(text).build_lossy().intercept(&Uri::from_static("http://r.example/"));
     found.is_some_and(|proxy| matches!(proxy.uri().scheme_str(), Some("http" | "https")))
 }
 

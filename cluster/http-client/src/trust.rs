@@ -125,7 +125,7 @@ fn configure(roots: Roots, like_docker: bool) -> Result<Loaded, TrustError> {
     };
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authorities.iter().cloned());
-    let (is_empty, provider) = (roots.is_empty(), Arc::new(rustls::crypto::ring::default_provider()));
+    let (is_empty, provider) = (roots.is_empty(), blixard_tls::provider());
     let failed = |error: &dyn std::fmt::Display| TrustError::Tls(error.to_string());
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()

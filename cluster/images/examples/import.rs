@@ -14,7 +14,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         return Err("usage: import ARCHIVE|FOLDER IMAGE".into());
     };
     let (from, to) = (Path::new(&from), Path::new(&to));
-    let spool = to.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let spool = to.parent().filter(|parent| !parent.is_empty()).unwrap_or(Path::new("."));
     let mut out = File::create(to)?;
     let (limits, started) = (Limits::default(), Instant::now());
     let mut read = 0;

@@ -88,11 +88,11 @@ pub fn apply_layer(tree: &mut Tree, spool: &mut Spool, archive: Region) -> Resul
 
 /// Splits a path into directory and name. The directory of a bare name is `.`.
 fn split_last(path: &[u8]) -> (&[u8], &[u8]) {
-    let path = path.strip_suffix(b"/").unwrap_or(path);
+    let path = path.trim_suffix(b"/");
     match path.iter().rposition(|byte| *byte == b'/') {
         Some(slash) => {
             let (directory, name) = path.split_at(slash);
-            (if directory.is_empty() { b"/" } else { directory }, name.strip_prefix(b"/").unwrap_or(name))
+            (if directory.is_empty() { b"/" } else { directory }, name.trim_prefix(b"/"))
         }
         None => (b".", path),
     }

@@ -1,31 +1,30 @@
 //! The relay of a member with a reachable address, which passes on encrypted packets between links.
 //!
-//! It accepts connections itself, because the server of `iroh-relay` waits for ever for a caller's key.
+//! It accepts connections itself, because the server of `iroh-relay` does not limit the number of strangers.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
-use std::os::fd::AsFd;
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::Context;
 use blixard_link_api::{Key, RELAY_PORT, Seed};
-use futures::FutureExt;
 use hyper::Method;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use iroh::EndpointId;
 use iroh_relay::KeyCache;
-use iroh_relay::http::RELAY_PROBE_PATH;
+use iroh_relay::http::RELAY_PROBE_RELATIVE_PATH;
 use iroh_relay::server::http_server::{BytesBody, RelayServiceWithNotify};
 use iroh_relay::server::streams::MaybeTlsStream;
 use iroh_relay::server::{Access, AccessControl, ClientRequest, Handlers, RelayService};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use crate::discovery;
-use crate::strangers::{self, Strangers, Visit};
+use crate::strangers::{Strangers, TIME_MAX, Visit};
 use crate::trust::{self, Members};
 
 /// Keys whose decoded form the relay keeps.
@@ -53,9 +52,10 @@ impl Relay {
         let listener = TcpListener::bind(at).await.with_context(|| failed("TCP"))?;
         let discovery = discovery::listen(at, tls.clone()).with_context(|| failed("UDP"))?;
         // A link without UDP measures its way to each relay with this request.
+        static PROBE_PATH: LazyLock<String> = LazyLock::new(|| format!("/{RELAY_PROBE_RELATIVE_PATH}"));
         let mut handlers = Handlers::default();
         handlers.insert(
-            (Method::GET, RELAY_PROBE_PATH),
+            (Method::GET, PROBE_PATH.as_str()),
             Box::new(|_, response| Ok(response.body(Box::new(String::new()) as BytesBody)?)),
         );
         let (keys, access) = (KeyCache::new(KEYS_CACHED), Arc::new(members.clone()));
@@ -100,27 +100,19 @@ async fn accept(listener: TcpListener, tls: TlsAcceptor, service: RelayService) 
 
 /// Closes the connection unless the relay admits its caller in time.
 async fn greet(stream: TcpStream, tls: TlsAcceptor, service: RelayService, _visit: Visit) {
-    // The service moves the stream into a task of its own, so only the socket can end it.
-    let Ok(socket) = stream.as_fd().try_clone_to_owned().map(std::net::TcpStream::from) else { return };
     let admitted = Arc::new(Notify::new());
     let is_admitted = admitted.notified();
     let serve = async {
         let Ok(stream) = tls.accept(stream).await else { return };
-        let service = RelayServiceWithNotify::new(service, Arc::clone(&admitted));
+        let service = RelayServiceWithNotify::with_timeout(service, Arc::clone(&admitted), TIME_MAX);
         let stream = TokioIo::new(MaybeTlsStream::Tls(stream));
         http1::Builder::new().serve_connection(stream, service).with_upgrades().await.ok();
-        // That task holds a reference until it has admitted or refused the caller. A probe starts none.
-        if Arc::strong_count(&admitted) > 1 {
-            std::future::pending::<()>().await;
-        }
     };
-    tokio::pin!(is_admitted);
-    tokio::select! {
-        () = &mut is_admitted => return,
-        _ = tokio::time::timeout(strangers::TIME_MAX, serve) => {}
-    }
-    if is_admitted.now_or_never().is_none() {
-        socket.shutdown(Shutdown::Both).ok();
+    timeout(TIME_MAX, serve).await.ok();
+    // A task of the service holds a reference until it has admitted or refused the caller, who is a stranger
+    // for that long. A probe starts no task.
+    if Arc::strong_count(&admitted) > 1 {
+        timeout(TIME_MAX, is_admitted).await.ok();
     }
 }
 

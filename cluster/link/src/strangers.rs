@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use blixard_util::locks::ignore_poison;
 
-/// How long such a connection may last.
+/// How long such a connection may last. A caller of the relay gets as long again to show its key.
 pub const TIME_MAX: Duration = Duration::from_secs(5);
 /// Each may make the relay buffer a frame of 1 MiB.
 const ALL_MAX: usize = 256;

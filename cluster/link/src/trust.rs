@@ -9,7 +9,6 @@ use blixard_util::locks::ignore_poison;
 use iroh::SecretKey;
 use iroh::tls::CaTlsConfig;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring::default_provider;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::AlwaysResolvesServerRawPublicKeys;
@@ -41,7 +40,7 @@ impl Members {
 
     /// Trusts the relays of these members, and no certificate authority.
     pub fn of_relays(&self) -> CaTlsConfig {
-        let algorithms = default_provider().signature_verification_algorithms;
+        let algorithms = blixard_tls::provider().signature_verification_algorithms;
         let verifier: Arc<dyn ServerCertVerifier> = Arc::new(OfMember { members: self.clone(), algorithms });
         CaTlsConfig::custom_server_cert_verifier(Arc::new(move |_| Ok(Arc::clone(&verifier))))
     }
@@ -49,7 +48,7 @@ impl Members {
 
 /// The settings of a relay that shows the key of this seed.
 pub fn of_relay(seed: &Seed) -> Result<ServerConfig, Error> {
-    let provider = Arc::new(default_provider());
+    let provider = blixard_tls::provider();
     let private = PrivatePkcs8KeyDer::from([PRIVATE_PREFIX, &seed.0].concat());
     let public = [PUBLIC_PREFIX, SecretKey::from_bytes(&seed.0).public().as_bytes()].concat();
     let key = CertifiedKey::new(vec![public.into()], provider.key_provider.load_private_key(private.into())?);

@@ -1,6 +1,5 @@
 //! Learns from the node which VMs there are, and which name servers the host has.
 
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
@@ -40,7 +39,7 @@ pub async fn vms(client: &Client, known: &Known) {
 }
 
 /// Lists all VMs, then follows their changes.
-async fn once(client: &Client, known: &Known, is_listed: &mut bool) -> Result<Infallible, ClientError> {
+async fn once(client: &Client, known: &Known, is_listed: &mut bool) -> Result<!, ClientError> {
     let projects = client.list_quotas().await?;
     let mut table = Table::default();
     for project in &projects.items {

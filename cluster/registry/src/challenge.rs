@@ -76,7 +76,7 @@ fn split_at_commas(header: &str) -> impl Iterator<Item = &str> {
 }
 
 fn unquote(value: &str) -> String {
-    let Some(inner) = value.strip_prefix('"').and_then(|value| value.strip_suffix('"')) else {
+    let Some(inner) = value.strip_circumfix('"', '"') else {
         return value.to_owned();
     };
     let mut escaped = false;

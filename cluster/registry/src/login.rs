@@ -143,7 +143,7 @@ impl Login<'_> {
 /// The registry refuses requests for now.
 pub(crate) fn too_many_requests(registry: &str, refusal: &Refusal) -> RegistryError {
     let seconds = refusal.retry_after.map(|after| u32::try_from(after.as_secs()).unwrap_or(u32::MAX));
-    let when = seconds.map_or_else(String::new, |seconds| format!(" in {seconds} seconds"));
+    let when = seconds.map_or_default(|seconds| format!(" in {seconds} seconds"));
     let message = format!("{registry} allows no more requests for now ({})", refusal.shown());
     RegistryError::new(Kind::TooManyRequests { retry_after_s: seconds }, message)
         .suggest(format!("try again{when}, or log in for a higher limit: {}", login_command(registry)))

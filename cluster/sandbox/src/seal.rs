@@ -92,7 +92,7 @@ fn random<const N: usize>() -> io::Result<[u8; N]> {
 
 /// Writes a new key with the mode 0600. Of two gateways that start at once, both get the first one's key.
 fn create(path: &Path) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let folder = path.parent().filter(|folder| !folder.is_empty()).unwrap_or(Path::new("."));
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let mut file = tempfile::NamedTempFile::new_in(folder)?;
     file.write_all(&random::<KEY_BYTES>()?)?;

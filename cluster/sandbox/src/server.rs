@@ -1,6 +1,5 @@
 //! Accepts connections, and passes each request to the control API or to a guest.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -132,7 +131,7 @@ impl Routes {
         let service = service_fn(|mut request: Request<Incoming>| {
             let routes = Arc::clone(self);
             request.extensions_mut().insert(Arc::clone(place));
-            async move { Ok::<_, Infallible>(routes.answer(request.map(Body::new)).await) }
+            async move { Ok::<_, !>(routes.answer(request.map(Body::new)).await) }
         });
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())

@@ -19,7 +19,7 @@ pub fn acceptor(certificate: &Path, key: &Path) -> Result<TlsAcceptor, StartErro
     let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
     let chain: Vec<_> = chain.map_err(|error| failed("certificate", certificate, &error))?;
     let private = PrivateKeyDer::from_pem_file(key).map_err(|error| failed("TLS key", key, &error))?;
-    let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let mut config = ServerConfig::builder_with_provider(blixard_tls::provider())
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private))
         .map_err(|error| failed("certificate", certificate, &error))?;

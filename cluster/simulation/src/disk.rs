@@ -11,7 +11,7 @@ use std::time::Duration;
 use blixard_node::raft::log_store::Writer;
 use blixard_node::raft::storage::{self, Storage};
 use blixard_util::locks::ignore_poison;
-use redb::{Database, StorageBackend};
+use redb::{BackendError, Database, StorageBackend};
 
 use crate::dice::Dice;
 use crate::trace::Trace;
@@ -247,11 +247,7 @@ impl Mounted {
 impl Storage for Mounted {
     fn open(&self, name: &str, cache_bytes: usize) -> Result<Database, redb::DatabaseError> {
         let file = OpenFile { mounted: self.clone(), name: name.to_owned() };
-        Database::builder().set_cache_size(cache_bytes.min(1 << 20)).create_with_backend(file)
-    }
-
-    fn file(&self, name: &str) -> Result<Option<Box<dyn StorageBackend>>, redb::DatabaseError> {
-        Ok(Some(Box::new(OpenFile { mounted: self.clone(), name: name.to_owned() })))
+        storage::open_database(file, cache_bytes.min(1 << 20))
     }
 
     fn journal(&self) -> io::Result<(Box<dyn StorageBackend>, usize)> {
@@ -319,24 +315,24 @@ impl OpenFile {
 }
 
 impl StorageBackend for OpenFile {
-    fn len(&self) -> io::Result<u64> {
-        self.with(|file, _| u64::try_from(file.content.len()).map_err(io::Error::other))
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.with(|file, _| u64::try_from(file.content.len()).map_err(io::Error::other))?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.with(|file, _| {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.with(|file, _| {
             let at = place(offset)?;
             let found = file.content.get(at..at + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
             out.copy_from_slice(found);
             Ok(())
-        })
+        })?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.change(Change::Length(place(len)?))
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.change(Change::Length(place(len)?))?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.mounted.disk.inner().wear();
         let pending = self.with(|file, mood| {
             if mood == Mood::Broken {
@@ -350,7 +346,7 @@ impl StorageBackend for OpenFile {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.change(Change::Data { at: place(offset)?, bytes: data.to_vec() })
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.change(Change::Data { at: place(offset)?, bytes: data.to_vec() })?)
     }
 }

@@ -40,7 +40,7 @@ pub struct Settings {
 }
 
 fn is_host<C>(name: &str, _: &C) -> garde::Result {
-    let is_name = ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok();
+    let is_name = ServerName::try_from(name.trim_prefix("*.")).is_ok();
     require(is_name, name, "is not a name", "host names and addresses, without a port")
 }
 
@@ -98,7 +98,7 @@ impl ApiCertificate {
             chain.ok().filter(|chain| !chain.is_empty()).ok_or("the certificate is not in PEM format")?;
         let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes());
         let key = key.map_err(|_| "the key is not in PEM format, or is encrypted")?;
-        let both = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
+        let both = CertifiedKey::from_der(chain, key, &blixard_tls::provider());
         let both = both.map_err(|error| format!("the key cannot be used with the certificate: {error}"))?;
         *ignore_poison(self.0.write()) = Some(Arc::new(both));
         Ok(())

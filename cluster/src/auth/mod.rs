@@ -90,7 +90,7 @@ pub fn sha256_hex(bytes: &[u8]) -> String {
 /// [`AuthError::Random`].
 pub fn random_hex() -> Result<String, AuthError> {
     let mut bytes = [0; 32];
-    let random = rustls::crypto::ring::default_provider().secure_random;
+    let random = blixard_tls::provider().secure_random;
     random.fill(&mut bytes).map_err(|_| AuthError::Random)?;
     Ok(hex(&bytes))
 }

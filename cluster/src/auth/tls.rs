@@ -128,7 +128,7 @@ impl Tls {
 
 impl Present {
     fn new(keys: Keys, api: &ApiCertificate) -> Result<Self, AuthError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = blixard_tls::provider();
         let authorities = roots(&keys.authorities_pem)?;
         let mut store = RootCertStore::empty();
         for authority in &authorities {

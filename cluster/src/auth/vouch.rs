@@ -102,7 +102,7 @@ fn endorsement(bytes: &[u8]) -> Option<Endorsement> {
 impl Endorsement {
     /// Returns true if this endorsement vouches for this key of this node, and its signature is valid.
     fn is_for(&self, cluster: &str, node: NodeId, key: &[u8]) -> bool {
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+        let algorithms = blixard_tls::provider().signature_verification_algorithms.all;
         let algorithm = algorithms.iter().find(|one| one.signature_alg_id() == alg_id::ED25519);
         let message = statement(cluster, node, key);
         algorithm.is_some_and(|one| one.verify_signature(&self.key, &message, &self.signature).is_ok())
@@ -123,8 +123,13 @@ impl PeerCertificate {
             .iter()
             .find(|one| one.oid.iter().is_some_and(|parts| parts.eq(EXTENSION.iter().copied())));
         let content = found.and_then(|one| one.value.get(4..)).unwrap_or_default();
-        let endorsements =
-            content.chunks_exact(ENDORSEMENT_BYTES).take(ENDORSEMENTS_MAX).filter_map(endorsement).collect();
+        let endorsements = content
+            .as_chunks::<ENDORSEMENT_BYTES>()
+            .0
+            .iter()
+            .take(ENDORSEMENTS_MAX)
+            .filter_map(|bytes| endorsement(bytes))
+            .collect();
         Ok(Self { node, key: hex(&parsed.public_key().subject_public_key.data), endorsements })
     }
 

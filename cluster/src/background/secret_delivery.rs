@@ -71,7 +71,7 @@ pub async fn run(api: Shared, stop: CancellationToken) {
                 revisions.mark_unchanged();
                 reports.mark_unchanged();
                 api.secrets.sent.forget_others(&api.consensus.replica().state(), api.consensus.node());
-                let all = api.local.host().seen.map_or_else(Vec::new, |seen| {
+                let all = api.local.host().seen.map_or_default(|seen| {
                     let state = api.consensus.replica().state();
                     wanted(&state, with_secrets.update(&state, unread.take().as_ref()), &seen)
                 });

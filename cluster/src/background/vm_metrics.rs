@@ -83,7 +83,7 @@ async fn pause(api: &Api, settings: &mut watch::Receiver<MetricsSettings>) {
 }
 
 async fn read_devices(api: &Api, most: usize) -> Devices {
-    let running: Vec<VmId> = api.local.host().seen.map_or_else(Vec::new, |seen| {
+    let running: Vec<VmId> = api.local.host().seen.map_or_default(|seen| {
         seen.report.vms.iter().filter(|vm| vm.phase == Phase::Running && !vm.asleep).map(|vm| vm.vm).collect()
     });
     let asked: Vec<VmId> = running.iter().copied().take(most).collect();

@@ -328,7 +328,7 @@ impl HostSync {
                 sending.spawn(self.clone().send(blob));
             }
             // A move changes the plan of the node that the VM has left, so a new report follows it.
-            let disks = self.local.host().seen.filter(|_| has_kept).map_or_else(Vec::new, |seen| {
+            let disks = self.local.host().seen.filter(|_| has_kept).map_or_default(|seen| {
                 replaced::find(&self.consensus.replica().state(), self.consensus.node(), &seen.report)
             });
             again |= !replaced::expire(self.agent.as_ref(), disks).await;

@@ -108,7 +108,7 @@ pub fn open(
                         if !known && LOG_LIMIT.may_log(from.ip(), Instant::now()) {
                             tracing::warn!(%from, "a connection of another node is refused: it shows no certificate");
                         }
-                        return Some(stream).filter(|_| known);
+                        return known.then_some(stream);
                     }
                     // Users of other hosts could pass for users of this one in policies and the audit log.
                     if is_linked(from.ip()) {

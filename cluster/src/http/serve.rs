@@ -154,7 +154,7 @@ pub fn unix(path: &Path, mode: u32, group: Option<&str>) -> Result<UnixListener,
         }
         Err(_) => {}
     }
-    if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
+    if let Some(folder) = path.parent().filter(|folder| !folder.is_empty()) {
         std::fs::create_dir_all(folder).map_err(wrong)?;
     }
     // Mode and group are set before the socket listens, so that no client can connect earlier.

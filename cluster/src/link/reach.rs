@@ -1,7 +1,6 @@
 //! Finds out whether a joining host is behind NAT. The host shows its key at its own address meanwhile,
 //! because a private address may belong to another computer on the cluster's side.
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 const CALL_MAX: Duration = Duration::from_secs(2);
 
 /// Sends the public key to each connection.
-pub async fn show(listener: TcpListener, public_key: &str) -> Infallible {
+pub async fn show(listener: TcpListener, public_key: &str) -> ! {
     loop {
         match listener.accept().await {
             Ok((mut stream, _)) => drop(stream.write_all(public_key.as_bytes()).await),

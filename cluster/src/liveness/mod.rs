@@ -22,8 +22,8 @@
 //!
 //! The set of voters may change. A reply counts only if the voter has the same [`Electorate`] as the node
 //! that counts it. A voter that learns of another one starts again, as if it had answered every node at that
-//! moment. Majorities of one electorate and the next always overlap (a change goes through both), so no lease
-//! of the old one is overlooked.
+//! moment. Majorities of one electorate and the next always overlap (otherwise the change goes through
+//! both), so no lease of the old one is overlooked.
 //!
 //! A node counts as alive when it reports that a majority of voters replies to it. A node that reaches only
 //! the leader, or only other nodes, has no lease to run anything with, and is treated like a silent one. So

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use redb::BackendError;
+
 use super::{log_store, storage};
 
 /// A disk in memory that fails or hangs on request.
@@ -33,12 +35,8 @@ impl BadDisk {
 }
 
 impl storage::Storage for BadDisk {
-    fn open(&self, _: &str, _: usize) -> Result<redb::Database, redb::DatabaseError> {
-        redb::Database::builder().create_with_backend(self.clone())
-    }
-
-    fn file(&self, _: &str) -> Result<Option<Box<dyn redb::StorageBackend>>, redb::DatabaseError> {
-        Ok(Some(Box::new(self.clone())))
+    fn open(&self, _: &str, cache_bytes: usize) -> Result<redb::Database, redb::DatabaseError> {
+        storage::open_database(self.clone(), cache_bytes)
     }
 
     fn journal(&self) -> io::Result<(Box<dyn redb::StorageBackend>, usize)> {
@@ -53,25 +51,25 @@ impl storage::Storage for BadDisk {
 }
 
 impl redb::StorageBackend for BadDisk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.memory.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.memory.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.check()?;
         self.memory.set_len(len)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.check()?;
         self.memory.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.check()?;
         self.memory.write(offset, data)
     }

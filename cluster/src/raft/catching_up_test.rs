@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::images::blobs::BlobStore;
+use crate::raft::codec;
 use crate::raft::log_store::Writer;
-use crate::raft::peer::call::Question;
 use crate::raft::peer::frame::{self, Kind};
 use crate::raft::peer::server::PeerServer;
 use crate::raft::recover::force_new_cluster;
@@ -30,10 +30,6 @@ struct InPlace(Folder);
 impl Storage for InPlace {
     fn open(&self, name: &str, cache_bytes: usize) -> Result<Database, DatabaseError> {
         self.0.open(name, cache_bytes)
-    }
-
-    fn file(&self, name: &str) -> Result<Option<Box<dyn StorageBackend>>, DatabaseError> {
-        self.0.file(name)
     }
 
     fn journal(&self) -> io::Result<(Box<dyn StorageBackend>, usize)> {
@@ -92,8 +88,9 @@ async fn send(to: &Consensus, after: Option<LogId>, entries: Vec<Entry>, committ
     );
     let (mut ours, theirs) = tokio::io::duplex(1 << 16);
     let serving = tokio::spawn(server.serve_member(theirs, 2, SocketAddr::from(([127, 0, 0, 1], 1))));
-    let question = serde_json::to_vec(&Question::Append(request)).unwrap();
-    frame::write(&mut ours, Kind::Call, 0, &question).await.unwrap();
+    let mut bytes = Vec::new();
+    codec::put_append(&mut bytes, &request).unwrap();
+    frame::write(&mut ours, Kind::Append, 0, &bytes).await.unwrap();
     frame::read(&mut ours).await.unwrap().unwrap();
     drop(ours);
     serving.await.unwrap();

@@ -236,7 +236,7 @@ fn fill(file: &dyn StorageBackend, capacity: usize) -> io::Result<()> {
     for at in (0..capacity).step_by(FILL) {
         file.write(place(at)?, zeros.get(..capacity - at).unwrap_or(&zeros))?;
     }
-    file.sync_data()
+    Ok(file.sync_data()?)
 }
 
 fn place(at: usize) -> io::Result<u64> {

@@ -113,7 +113,7 @@ pub(super) async fn limit(
                 return;
             }
         }
-        if let Some(upto) = sizes.excess(snapshot, most).filter(|upto| !is_in_use(&raft, *upto))
+        if let Some(upto) = sizes.excess(snapshot, most)
             && raft.trigger().purge_log(upto).await.is_err()
         {
             return;
@@ -122,15 +122,6 @@ pub(super) async fn limit(
             return;
         }
     }
-}
-
-/// Whether a member may still get these entries. openraft would postpone their removal, and an assertion in
-/// it fails if its own removal by number ends earlier then.
-fn is_in_use(raft: &Raft<Types, StateStore>, upto: u64) -> bool {
-    let metrics = raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let mut members = metrics.replication.iter().flat_map(|all| all.values());
-    members.any(|matching| matching.is_none_or(|id| id.index < upto))
 }
 
 #[cfg(test)]
@@ -155,10 +146,6 @@ mod tests {
     impl Storage for SmallLog {
         fn open(&self, name: &str, cache_bytes: usize) -> Result<Database, DatabaseError> {
             self.0.open(name, cache_bytes)
-        }
-
-        fn file(&self, name: &str) -> Result<Option<Box<dyn StorageBackend>>, DatabaseError> {
-            self.0.file(name)
         }
 
         fn journal(&self) -> io::Result<(Box<dyn StorageBackend>, usize)> {

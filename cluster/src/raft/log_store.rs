@@ -159,8 +159,6 @@ impl LogStore {
     /// See [`LogError`].
     pub fn open(storage: &dyn Storage) -> Result<Opened, LogError> {
         let opened = |error: redb::Error| LogError::Open(Box::new(error));
-        let file = storage.file(storage::LOG).map_err(|e| opened(e.into()))?;
-        file.map_or(Ok(()), db::check).map_err(opened)?;
         let db = storage.open(storage::LOG, CACHE_BYTES).map_err(|e| opened(e.into()))?;
         let found = schema(&db).map_err(opened)?;
         match found {

@@ -24,10 +24,6 @@ impl Storage for Small {
         self.0.open(name, cache_bytes)
     }
 
-    fn file(&self, name: &str) -> Result<Option<Box<dyn StorageBackend>>, redb::DatabaseError> {
-        self.0.file(name)
-    }
-
     fn journal(&self) -> io::Result<(Box<dyn StorageBackend>, usize)> {
         Ok((self.0.journal()?.0, 4096))
     }

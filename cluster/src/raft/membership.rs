@@ -111,8 +111,7 @@ impl Consensus {
         let Some(alone) = stop.run_until_cancelled(self.changing.lock()).await else { return Ok(()) };
         let present = members(&self.raft.metrics().borrow_watched());
         let step = next(&self.replica.state(), &present);
-        // A single member needs neither heartbeats nor elections. Stop their clock, which would wake the
-        // process 22 times a second.
+        // A single member needs no heartbeats, whose timer would wake the process 8 times a second.
         self.raft.runtime_config().tick(present.all.len() > 1 || step.is_some());
         let Some(step) = step else { return Ok(()) };
         tracing::info!(?step, "changing the membership");
@@ -233,7 +232,7 @@ impl Consensus {
     }
 
     fn check_voter(&self, node: NodeId) -> Result<(), String> {
-        self.votes(node).then_some(()).ok_or_else(|| format!("{} does not vote", self.name_of(node)))
+        self.votes(node).ok_or_else(|| format!("{} does not vote", self.name_of(node)))
     }
 
     /// Waits until a member other than `node` leads.

@@ -81,7 +81,7 @@ pub use self::propose::ProposeError;
 use self::replica::Replica;
 use self::state_store::{StateError, StateStore};
 use self::storage::Storage;
-use self::timing::{TICK_EVERY, settings, tick_interval};
+use self::timing::settings;
 use self::types::Types;
 use self::vault::migration::Migration;
 use self::vault::{Vault, VaultError};
@@ -246,7 +246,7 @@ pub struct Consensus {
     replica: Arc<Replica>,
     peers: Peers,
     proposals: Arc<AtomicU64>,
-    /// Held while this member, as the leader, changes the membership. A change takes two steps, and fails
+    /// Held while this member, as the leader, changes the membership. A change may take two steps, and fails
     /// when another change comes between them.
     changing: Arc<tokio::sync::Mutex<()>>,
     node: NodeId,
@@ -369,7 +369,6 @@ impl Consensus {
         config.enable_elect = false;
         let config = config.validate();
         let config = config.map_err(|e| failed("use its settings")(e.to_string()))?;
-        runtime::tick_every(TICK_EVERY, tick_interval(&config));
         let raft = Raft::new(node, Arc::new(config), peers.clone(), log, state).await;
         let raft = raft.map_err(|e| failed("start")(e.to_string()))?;
         let known = raft.is_initialized().await.map_err(|e| failed("read its state")(e.to_string()))?;

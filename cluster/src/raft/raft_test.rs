@@ -273,7 +273,7 @@ async fn write_log(folder: &Path, entries: &[types::Entry]) {
     transaction.commit().unwrap();
 }
 
-fn entry(index: u64, payload: openraft::EntryPayload<types::Command, u64, BasicNode>) -> types::Entry {
+fn entry(index: u64, payload: openraft::alias::EntryPayloadOf<Types>) -> types::Entry {
     use openraft::vote::RaftLeaderId;
     let leader = types::LeaderId { term: 1, node_id: 1 }.to_committed();
     types::Entry { log_id: openraft::LogId::new(leader, index), payload }
@@ -464,10 +464,6 @@ struct TwoDisks {
 impl storage::Storage for TwoDisks {
     fn open(&self, name: &str, cache_bytes: usize) -> Result<redb::Database, redb::DatabaseError> {
         self.database.open(name, cache_bytes)
-    }
-
-    fn file(&self, _: &str) -> Result<Option<Box<dyn redb::StorageBackend>>, redb::DatabaseError> {
-        Ok(None)
     }
 
     fn journal(&self) -> io::Result<(Box<dyn redb::StorageBackend>, usize)> {

@@ -1,6 +1,5 @@
 //! A database file that gets room from the node's reserve when its disk is full.
 
-use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
@@ -22,32 +21,32 @@ impl Reserved {
         let mut options = std::fs::OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).open(member.join(name))?;
         let folder = member.parent().unwrap_or(member).to_owned();
-        Ok(Self { file: FileBackend::new(file)?, folder })
+        Ok(Self { file: FileBackend::new(file), folder })
     }
 }
 
 impl StorageBackend for Reserved {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
-        reserve::write(&self.folder, || self.file.set_len(length))
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
+        Ok(reserve::write(&self.folder, || Ok(self.file.set_len(length)?))?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.file.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        reserve::write(&self.folder, || self.file.write(offset, data))
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(reserve::write(&self.folder, || Ok(self.file.write(offset, data)?))?)
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 

@@ -1,17 +1,15 @@
-//! The runtime for openraft: tokio with three differences. openraft takes the times of its elections from
+//! The runtime for openraft: tokio with two differences. openraft takes the times of its elections from
 //! [`AsyncRuntime::thread_rng`], which follows from a seed in a simulation. Tasks that wait for a value are
-//! woken in order ([`watch`]). openraft's clock for elections and heartbeats ticks less often than it would
-//! by itself (`tick_every`).
+//! woken in order ([`watch`]).
 
 use std::cell::Cell;
 use std::future::Future;
 use std::sync::RwLockReadGuard;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
 use openraft::impls::TokioRuntime as Tokio;
-use openraft::{AsyncRuntime, Instant as _, OptionalSend, OptionalSync};
+use openraft::{AsyncRuntime, OptionalSend, OptionalSync};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
@@ -26,20 +24,6 @@ thread_local! {
 /// without other random events, two runs of a program are then the same.
 pub fn determine(seed: u64) {
     NEXT_SEED.set(Some(seed));
-}
-
-/// Added to each wait for a tick, in microseconds.
-static REST_US: AtomicU64 = AtomicU64::new(0);
-/// A `sleep_until` that lasts at least this long is a wait for a tick. openraft's other ones last
-/// a microsecond.
-const SHORTEST_TICK: Duration = Duration::from_millis(1);
-
-/// Makes openraft's clock leave out ticks: by itself it ticks once per `period`, and from now on only each
-/// `nth` tick comes. openraft skips the ticks that it has missed and stays in phase. All members of this
-/// process have the same period.
-pub(super) fn tick_every(nth: u32, period: Duration) {
-    let rest = period * nth.saturating_sub(1);
-    REST_US.store(u64::try_from(rest.as_micros()).unwrap_or(0), Ordering::Relaxed);
 }
 
 fn generator() -> SmallRng {
@@ -107,7 +91,7 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<Watched, T> for watch::Receiv
     }
 }
 
-/// Tokio, except for watches, [`AsyncRuntime::thread_rng`] and the waits for ticks.
+/// Tokio, except for watches and [`AsyncRuntime::thread_rng`].
 #[derive(Debug)]
 pub struct Runtime(Tokio);
 
@@ -137,10 +121,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        let is_tick = deadline.saturating_duration_since(Self::Instant::now()) >= SHORTEST_TICK;
-        let rest =
-            if is_tick { Duration::from_micros(REST_US.load(Ordering::Relaxed)) } else { Duration::ZERO };
-        Tokio::sleep_until(deadline + rest)
+        Tokio::sleep_until(deadline)
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(

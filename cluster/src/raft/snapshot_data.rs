@@ -136,7 +136,7 @@ impl SnapshotData {
         let table = transaction.open_table(RECORDS).map_err(io_error)?;
         let begin = after.map_or(Bound::Unbounded, Bound::Excluded);
         let (mut part, mut last) = (Vec::with_capacity(bytes), None);
-        for item in table.range::<&str>((begin, Bound::Unbounded)).map_err(io_error)? {
+        for item in table.range((begin, Bound::Unbounded)).map_err(io_error)? {
             let (key, value) = item.map_err(io_error)?;
             put_record(&mut part, key.value(), &convert(vault, value.value())?)?;
             last = Some(key.value().to_owned());

@@ -175,8 +175,6 @@ impl StateStore {
     /// See [`StateError`].
     pub fn open(storage: &dyn Storage, clock: Clock) -> Result<(Self, Closed), StateError> {
         let opened = |error: redb::Error| StateError::Open(Box::new(error));
-        let file = storage.file(storage::STATE).map_err(|e| opened(e.into()))?;
-        file.map_or(Ok(()), db::check).map_err(opened)?;
         let db = storage.open(storage::STATE, CACHE_BYTES).map_err(|e| opened(e.into()))?;
         let found = prepare(&db).map_err(opened)?;
         if found > SCHEMA_VERSION {

@@ -11,6 +11,7 @@ use redb::{Database, StorageBackend};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::ConsensusError;
+pub use super::db::open as open_database;
 use super::log_store::Writer;
 use super::reserved::Reserved;
 use super::vault::Vault;
@@ -33,17 +34,11 @@ pub const STATE: &str = "state.redb";
 
 /// The storage of a member.
 pub trait Storage: Send + Sync {
-    /// Opens the database with this name, or creates it.
+    /// Opens the database with this name with [`open_database`].
     ///
     /// # Errors
     /// redb cannot open it.
     fn open(&self, name: &str, cache_bytes: usize) -> Result<Database, redb::DatabaseError>;
-
-    /// Opens the file of a database; `None` when there is none.
-    ///
-    /// # Errors
-    /// It cannot be opened.
-    fn file(&self, name: &str) -> Result<Option<Box<dyn StorageBackend>>, redb::DatabaseError>;
 
     /// Opens the log's journal, or creates it. Returns its size in bytes, too.
     ///
@@ -126,15 +121,7 @@ impl Storage for Folder {
     }
 
     fn open(&self, name: &str, cache_bytes: usize) -> Result<Database, redb::DatabaseError> {
-        Database::builder().set_cache_size(cache_bytes).create_with_backend(Reserved::open(&self.0, name)?)
-    }
-
-    fn file(&self, name: &str) -> Result<Option<Box<dyn StorageBackend>>, redb::DatabaseError> {
-        match std::fs::OpenOptions::new().read(true).write(true).open(self.0.join(name)) {
-            Ok(file) => Ok(Some(Box::new(FileBackend::new(file)?))),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        open_database(Reserved::open(&self.0, name)?, cache_bytes)
     }
 
     fn journal(&self) -> io::Result<(Box<dyn StorageBackend>, usize)> {
@@ -142,8 +129,7 @@ impl Storage for Folder {
         let file = options.read(true).write(true).create(true).truncate(false).open(self.0.join(JOURNAL))?;
         // Flush the folder, too: otherwise a new file may be gone after a power loss.
         std::fs::File::open(&self.0)?.sync_all()?;
-        let file = FileBackend::new(file).map_err(io::Error::other)?;
-        Ok((Box::new(file), JOURNAL_BYTES))
+        Ok((Box::new(FileBackend::new(file)), JOURNAL_BYTES))
     }
 
     fn run(&self, writer: Writer) -> io::Result<()> {

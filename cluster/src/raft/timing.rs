@@ -1,22 +1,11 @@
 //! The settings of openraft, most of which are times.
 
-use std::time::Duration;
-
 use openraft::{Config, SnapshotPolicy};
 
-/// openraft waits for only one of this many ticks. By itself it would wake 40 times a second, and have
-/// something to do only every fifth time: that was half of all wake-ups of an idle node.
-pub(super) const TICK_EVERY: u32 = 3;
-
-/// The time between two ticks of openraft (see [`Config::heartbeat_interval`]).
-pub(super) fn tick_interval(config: &Config) -> Duration {
-    Duration::from_millis((config.heartbeat_interval.saturating_mul(13) / 64).max(1))
-}
-
-/// openraft's settings for this member. A heartbeat is sent at the first tick after 125 ms, and an election
-/// begins 250 to 350 ms after the leader's lease of 350 ms has ended; with another `election_ms`, in
-/// proportion. Before an election a member asks the others whether they would elect it, so that a member that
-/// comes back does not disturb a working leader.
+/// openraft's settings for this member. A heartbeat is sent every 125 ms, and an election begins 250 to
+/// 350 ms after the leader's lease of 350 ms has ended; with another `election_ms`, in proportion. Before an
+/// election a member asks the others whether they would elect it, so that a member that comes back does not
+/// disturb a working leader.
 pub(super) fn settings(snapshot_after: u64, election_ms: u64) -> Config {
     Config {
         cluster_name: "blixard".into(),
@@ -25,9 +14,8 @@ pub(super) fn settings(snapshot_after: u64, election_ms: u64) -> Config {
         election_timeout_min: election_ms,
         election_timeout_max: election_ms.saturating_mul(7) / 5,
         enable_pre_vote: Some(true),
-        // A leader that restarts must be elected again. Otherwise it would continue its term with what its
-        // disk kept: it does not know what was agreed on and would answer reads without it, and it may have
-        // lost entries that the others flushed before it did.
+        // Otherwise a former leader would stand for election at its start, before it is known whether its
+        // folder is from a backup.
         enable_leader_restore: Some(false),
         // A voter that was restored from a backup lacks entries that it had acknowledged. The leader sends
         // them again; without this setting the voter would stay behind until the next election.

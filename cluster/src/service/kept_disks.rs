@@ -282,9 +282,7 @@ fn check_attach(
         )));
     }
     if vm.node != node || vm.unlisted_since > 0 {
-        let there = state
-            .node(vm.node)
-            .map_or_else(String::new, |node| format!(", the VM {name:?} on {}", node.name));
+        let there = state.node(vm.node).map_or_default(|node| format!(", the VM {name:?} on {}", node.name));
         let on = &volume.node;
         return Err(Failure::conflict(format!("the kept disk is on node {on}{there}"))
             .suggest(format!("create a VM there (blixard run -d --constraint node={on} IMAGE), stop it, and attach the disk to it")));

@@ -172,7 +172,7 @@ impl Api {
 async fn text_of(answer: MemberResponse, time: Duration) -> Result<String, Failure> {
     let status = answer.status();
     match tokio::time::timeout(time, answer.bytes(BODY_BYTES_MAX)).await {
-        Ok(Ok(bytes)) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+        Ok(Ok(bytes)) => Ok(String::from_utf8_lossy_owned(bytes.into())),
         _ => Err(broken_off(status)),
     }
 }

@@ -28,7 +28,8 @@ pub fn filling(
     horizon_ms: u64,
 ) -> Option<Filling> {
     let samples: Vec<(u64, u64)> = samples.take(PERIODS * PERIOD_SAMPLES).collect();
-    let periods: Vec<(u64, u64)> = samples.chunks_exact(PERIOD_SAMPLES).filter_map(medians).collect();
+    let periods: Vec<(u64, u64)> =
+        samples.as_chunks::<PERIOD_SAMPLES>().0.iter().filter_map(|period| medians(period)).collect();
     let (&(newest_ms, usual_bytes), &(_, newest_bytes)) = periods.first().zip(samples.first())?;
     let used_bytes = usual_bytes.min(newest_bytes);
     let percent = used_bytes.saturating_mul(100).checked_div(size_bytes)?.min(100);

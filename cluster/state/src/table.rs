@@ -281,7 +281,7 @@ macro_rules! define_state {
             fn items(&self, key: &RecordKey) -> Vec<changes::Item> {
                 match key {
                     $(RecordKey::$variant(key) => {
-                        self.$table.get(key).map_or_else(Vec::new, |one| table::Record::items(one, self))
+                        self.$table.get(key).map_or_default(|one| table::Record::items(one, self))
                     })*
                 }
             }

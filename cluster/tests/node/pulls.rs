@@ -363,7 +363,7 @@ fn a_prune_at_any_node_empties_the_cache_of_the_leader() {
 fn a_reload_with_the_same_settings_reads_the_certificate_authorities_again() {
     let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".into()]).unwrap());
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
-    let config = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let config = rustls::ServerConfig::builder_with_provider(blixard_tls::provider());
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let config = Arc::new(config.with_single_cert(vec![own.cert.der().clone()], key.into()).unwrap());
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -292,7 +292,7 @@ fn a_move_shows_its_problem_and_can_be_repeated_cancelled_and_finished() {
             begin(target);
             node.until("it has moved", || get(&node, path)["moving"].is_null());
             let again = begin(target);
-            let expected = Some(json!(target)).filter(|_| target != "local");
+            let expected = (target != "local").then(|| json!(target));
             assert_eq!(
                 (&again["moving"], again.pointer(storage)),
                 (&Value::Null, expected.as_ref()),

@@ -99,7 +99,7 @@ fn vendor() -> (Collector, NamedTempFile) {
     let authority = NamedTempFile::new().unwrap();
     std::fs::write(&authority, made.cert.pem()).unwrap();
     let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der()).into();
-    let tls = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let tls = ServerConfig::builder_with_provider(blixard_tls::provider());
     let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let collector =
         Collector::start(Some(Arc::new(tls.with_single_cert(vec![made.cert.into()], key).unwrap())));

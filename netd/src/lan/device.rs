@@ -6,12 +6,13 @@ use std::net::IpAddr;
 
 use blixard_vmm_api::config::MacAddr;
 use futures::TryStreamExt;
-use rtnetlink::LinkMacVlan;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, CacheInfo};
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::address::AddressFlags;
 use rtnetlink::packet_route::link::{LinkFlags, LinkMessage, MacVlanMode};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
+use rtnetlink::{AddressMessageBuilder, LinkMacVlan, NeighbourMessageBuilder};
 
 use crate::link::{Link, LinkError, Links};
 use crate::network::fnv;
@@ -49,15 +50,12 @@ impl Links {
         seconds: u32,
     ) -> Result<(), LinkError> {
         let flags = match address {
-            IpAddr::V4(_) => AddressFlags::Noprefixroute,
-            IpAddr::V6(_) => AddressFlags::Noprefixroute | AddressFlags::Nodad,
+            IpAddr::V4(_) => AddressFlags::NoPrefixRoute,
+            IpAddr::V6(_) => AddressFlags::NoPrefixRoute | AddressFlags::NoDad,
         };
-        let mut lifetime = CacheInfo::default();
-        lifetime.ifa_valid = seconds;
-        let mut request = self.handle.address().add(device.index, address, bits(address)).replace();
-        let attributes = &mut request.message_mut().attributes;
-        attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
-        attributes.extend([AddressAttribute::CacheInfo(lifetime), AddressAttribute::Flags(flags)]);
+        let message =
+            AddressMessageBuilder::<IpAddr>::new().ifindex(device.index).address(address, bits(address));
+        let request = self.handle.address().replace(message.lifetimes(0, seconds).flags(flags).build());
         self.wait(request.execute(), || format!("add the address {address} to {}", device.name))
     }
 
@@ -67,7 +65,7 @@ impl Links {
     }
 
     pub(super) fn has_carrier(&self, index: u32) -> Result<bool, LinkError> {
-        let found = self.handle.link().get().match_index(index).execute();
+        let found = self.handle.link().dump().match_ifindex(index).execute();
         let found: Vec<LinkMessage> =
             self.wait(found.try_collect(), || "read the state of the uplink".into())?;
         Ok(found.iter().any(|link| link.header.flags.contains(LinkFlags::LowerUp)))
@@ -76,21 +74,23 @@ impl Links {
     /// Has the kernel ask the LAN who has an address. An answer appears in [`Self::answers`].
     pub(super) fn ask_for(&self, uplink: u32, address: IpAddr) -> Result<(), LinkError> {
         self.remove_neighbour(uplink, "the uplink", address)?;
-        let entry = self.handle.neighbours().add(uplink, address).state(NeighbourState::None);
-        self.wait(entry.flags(NeighbourFlags::Use).replace().execute(), || {
+        let entry = NeighbourMessageBuilder::new().ifindex(uplink).destination(address);
+        let entry = entry.state(NeighbourState::None).flags(NeighbourFlags::Use).build();
+        self.wait(self.handle.neighbour().replace(entry).execute(), || {
             format!("look for {address} in the LAN")
         })
     }
 
     /// The neighbours that have answered, by interface and address.
     pub(super) fn answers(&self) -> Result<BTreeMap<(u32, IpAddr), MacAddr>, LinkError> {
-        let found = self.handle.neighbours().get().execute();
-        let found: Vec<NeighbourMessage> = self.wait(found.try_collect(), || "list the neighbours".into())?;
+        let found =
+            self.dump(&RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()), "neighbours")?;
         Ok(found.iter().filter_map(read_neighbour).collect())
     }
 }
 
-fn read_neighbour(message: &NeighbourMessage) -> Option<((u32, IpAddr), MacAddr)> {
+fn read_neighbour(message: &RouteNetlinkMessage) -> Option<((u32, IpAddr), MacAddr)> {
+    let RouteNetlinkMessage::NewNeighbour(message) = message else { return None };
     let (mut address, mut mac) = (None, None);
     for attribute in &message.attributes {
         match attribute {

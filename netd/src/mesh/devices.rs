@@ -103,7 +103,7 @@ impl Wanted<'_> {
         // With GBP, the header carries the mark by which the packet filter knows clients of published ports.
         let new = LinkVxlan::new(VXLAN, SEGMENT).port(spec.vxlan_port).learning(false).gbp().arp(false);
         // The packet filter raises this limit. Other hosts refuse what has left without being checked.
-        let new = new.ttl(1).append_info_data(InfoVxlan::Localbypass(false));
+        let new = new.ttl(1).append_info_data(InfoVxlan::LocalBypass(false));
         // The kernel fragments the outer packet only with IPv4. With IPv6, guests must get an ICMP error.
         let (new, mtu) = match self.source() {
             IpAddr::V4(source) => (new.local(source), ETHERNET),
@@ -165,7 +165,7 @@ impl Wanted<'_> {
         }
         let link = links.get(name)?;
         links.forbid_own_address(link.index, name)?;
-        let named = LinkUnspec::new_with_index(link.index).alias(alias).build();
+        let named = LinkUnspec::new_with_ifindex(link.index).alias(alias).build();
         links.wait(links.handle.link().change(named).execute(), || format!("set the alias of {name}"))?;
         Ok(link)
     }
@@ -199,7 +199,7 @@ fn local_bypass(link: &LinkMessage) -> Option<bool> {
     });
     settings?
         .iter()
-        .find_map(|setting| if let InfoVxlan::Localbypass(it) = setting { Some(*it) } else { None })
+        .find_map(|setting| if let InfoVxlan::LocalBypass(it) = setting { Some(*it) } else { None })
 }
 
 /// The tunnels work without the filter, so a failure is logged once.

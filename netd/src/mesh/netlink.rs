@@ -7,9 +7,9 @@ use rtnetlink::sys::{Socket, SocketAddr};
 use crate::message::{self, DATAGRAM_MAX, END, HEADER, Message};
 
 /// NETLINK_ROUTE.
-pub const ROUTE: isize = 0;
+pub const ROUTE: i32 = 0;
 /// NETLINK_GENERIC.
-pub const GENERIC: isize = 16;
+pub const GENERIC: i32 = 16;
 /// NLM_F_CREATE and NLM_F_REPLACE.
 pub const REPLACE: u16 = 0x500;
 /// NLM_F_CREATE and NLM_F_EXCL. The kernel would add a second rule instead of replacing the first.
@@ -25,8 +25,8 @@ pub struct Netlink {
 
 impl Netlink {
     /// Connects, in the network namespace of the calling thread.
-    pub fn connect(protocol: isize) -> io::Result<Self> {
-        let mut socket = Socket::new(protocol)?;
+    pub fn connect(protocol: i32) -> io::Result<Self> {
+        let socket = Socket::new(protocol)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
         Ok(Self { socket, buffer: Vec::with_capacity(DATAGRAM_MAX) })

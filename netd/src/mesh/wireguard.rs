@@ -5,12 +5,12 @@ use std::fs::File;
 use std::io::{self, Read};
 
 use blixard_netd_api::routing::MeshKey;
+use netlink_packet_core::{Emitable, NlasIterator, Parseable};
 use netlink_packet_wireguard::{
     WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr as Allowed,
     WireguardAttribute as Attribute, WireguardCmd, WireguardPeer, WireguardPeerAttribute as OfPeer,
     WireguardPeerFlags,
 };
-use rtnetlink::packet_core::{Emitable, NlasIterator, Parseable};
 
 use super::WIREGUARD;
 use super::items::Value;

@@ -16,7 +16,7 @@ use crate::message::{ALL, attribute, encode};
 use crate::routes::bits;
 
 // From linux/netlink.h and linux/xfrm.h.
-const NETLINK_XFRM: isize = 6;
+const NETLINK_XFRM: i32 = 6;
 const XFRM_MSG_DELPOLICY: u16 = 0x14;
 const XFRM_MSG_GETPOLICY: u16 = 0x15;
 const XFRM_MSG_UPDPOLICY: u16 = 0x19;
@@ -92,7 +92,7 @@ fn own_frames(addresses: &[IpAddr]) -> Vec<Vec<Test>> {
         IpAddr::V4(address) => vec![Test::is(PROTOCOL, IPV4), Test::is(PACKET + 12, address.to_bits())],
         IpAddr::V6(address) => {
             let octets = address.octets();
-            let words = octets.chunks_exact(4).filter_map(|word| word.first_chunk().copied());
+            let words = octets.as_chunks().0.iter().copied();
             let tests =
                 words.zip([8, 12, 16, 20]).map(|(w, at)| Test::is(PACKET + at, u32::from_be_bytes(w)));
             [Test::is(PROTOCOL, IPV6)].into_iter().chain(tests).collect()

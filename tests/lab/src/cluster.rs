@@ -168,7 +168,6 @@ const REPORT: &str = r#"show() { timeout 20 blixard "$@" 2>&1; }
     done"#;
 
 impl Drop for Cluster {
-    #[expect(clippy::print_stderr, reason = "the report of a failed test")]
     fn drop(&mut self) {
         if !std::thread::panicking() {
             return;

@@ -2,7 +2,6 @@
 //!
 //! It panics on every failure, which fails the scenario.
 #![forbid(unsafe_code)]
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a panic fails the test")]
 
 mod answer;
 mod cluster;

@@ -122,7 +122,7 @@ pub fn capability_bits(text: &str) -> Result<u64, String> {
     if name == "ALL" {
         return Ok(u64::MAX);
     }
-    let number = position(CAPABILITIES, name.strip_prefix("CAP_").unwrap_or(&name));
+    let number = position(CAPABILITIES, name.trim_prefix("CAP_"));
     let wrong = || format!("there is no capability {text:?}; use a name such as NET_ADMIN, or ALL");
     number.map(|number| 1 << number).ok_or_else(wrong)
 }

@@ -18,7 +18,7 @@ const RTMAX: u8 = 64;
 /// Number of a signal by number or name, with or without `SIG`; `None` if there is no such signal.
 pub fn number(text: &str) -> Option<u8> {
     let name = text.trim().to_ascii_uppercase();
-    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    let name = name.trim_prefix("SIG");
     let offset = |rest: &str, sign| match rest.strip_prefix(sign) {
         Some(digits) => digits.parse::<u8>().ok(),
         None => rest.is_empty().then_some(0),

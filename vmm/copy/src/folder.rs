@@ -39,7 +39,7 @@ impl Folder {
     pub fn above<'a>(&mut self, path: &'a [u8]) -> io::Result<(Rc<OwnedFd>, &'a [u8])> {
         let slash = path.iter().rposition(|byte| *byte == b'/');
         let (above, name) = slash.and_then(|at| path.split_at_checked(at)).unwrap_or((&[], path));
-        let name = name.strip_prefix(b"/").unwrap_or(name);
+        let name = name.trim_prefix(b"/");
         if above.is_empty() {
             return Ok((Rc::clone(&self.base), name));
         }

@@ -157,7 +157,7 @@ impl<W: Write> Packer<W> {
             let path = folder.path.as_os_str().as_bytes();
             let file = next.map_err(|error| CopyError::on("list", path, error))?;
             let path = file.path();
-            if !selects(path.strip_prefix(&source.path).unwrap_or(&path)) {
+            if !selects(path.trim_prefix(&source.path)) {
                 continue;
             }
             let found = match path.symlink_metadata() {

@@ -399,7 +399,7 @@ proptest! {
             stream[at] = byte;
         }
         if fixes {
-            for block in stream.chunks_exact_mut(512) {
+            for block in stream.as_chunks_mut::<512>().0 {
                 block[148..156].fill(b' ');
                 let sum: u32 = block.iter().map(|byte| u32::from(*byte)).sum();
                 block[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());

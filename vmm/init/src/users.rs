@@ -92,7 +92,7 @@ fn read(path: &Path) -> String {
         // After a read error, use the part that was read.
         let _partly = file.take(FILE_MAX).read_to_end(&mut bytes);
     }
-    String::from_utf8_lossy(&bytes).into_owned()
+    String::from_utf8_lossy_owned(bytes)
 }
 
 /// Numbers that the kernel accepts as an id: -1 means "unchanged" to setuid(2) and its relatives.

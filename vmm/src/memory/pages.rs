@@ -99,7 +99,12 @@ impl Pages {
 
     /// Removes each aligned block of 2 MiB whose pages are all in the set.
     pub fn remove_whole_blocks(&mut self) {
-        let whole = self.0.chunks_exact_mut(8).filter(|block| block.iter().all(|word| *word == u64::MAX));
+        let whole = self
+            .0
+            .as_chunks_mut::<8>()
+            .0
+            .iter_mut()
+            .filter(|block| block.iter().all(|word| *word == u64::MAX));
         whole.for_each(|block| block.fill(0));
     }
 

@@ -165,7 +165,7 @@ impl Queue {
 /// Escapes line breaks, so that text from users cannot look like a line of its own.
 fn one_line(event: &[u8]) -> Vec<u8> {
     let mut line = Vec::with_capacity(event.len() + 1);
-    for byte in event.strip_suffix(b"\n").unwrap_or(event) {
+    for byte in event.trim_suffix(b"\n") {
         match byte {
             b'\n' => line.extend_from_slice(b"\\n"),
             b'\r' => line.extend_from_slice(b"\\r"),

@@ -62,7 +62,7 @@ impl FromStr for Host {
 
     fn from_str(text: &str) -> Result<Self, NotAHost> {
         let wrong = || NotAHost { text: text.chars().take(200).collect() };
-        let path = text.strip_prefix("unix://").unwrap_or(text);
+        let path = text.trim_prefix("unix://");
         if path.starts_with('/') {
             return Ok(Self::Unix(path.into()));
         }
@@ -71,7 +71,7 @@ impl FromStr for Host {
             (None, Some(authority)) => (true, authority),
             (None, None) => return Err(wrong()),
         };
-        let authority = authority.strip_suffix('/').unwrap_or(authority);
+        let authority = authority.trim_suffix('/');
         let (name, port) = authority.rsplit_once(':').ok_or_else(wrong)?;
         let name_ok =
             !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-.:[]_".contains(&b));

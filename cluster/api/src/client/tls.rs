@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
@@ -87,7 +87,7 @@ impl ServerCertVerifier for Pinned {
 
 /// Opens an encrypted connection to a node of the cluster that `access` is for.
 pub(super) async fn connect(stream: TcpStream, access: &Access) -> io::Result<TlsStream<TcpStream>> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = blixard_tls::provider();
     let verifier =
         Pinned { provider: Arc::clone(&provider), authority_sha256: access.authority_sha256.clone() };
     let config = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13]);

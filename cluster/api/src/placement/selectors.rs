@@ -92,7 +92,7 @@ impl FromStr for Constraint {
             return made(key, Condition::Equal(word(value.trim(), form)?));
         }
         if let Some((key, rest)) = text.split_once(" in ") {
-            let inner = rest.trim().strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
+            let inner = rest.trim().strip_circumfix('(', ')');
             let values = inner.ok_or(PlacementFormError { form })?.split(',');
             let values: Result<Vec<String>, _> = values.map(|value| word(value.trim(), form)).collect();
             return made(key, Condition::In(values?));

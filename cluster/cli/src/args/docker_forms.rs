@@ -39,7 +39,7 @@ pub fn respelled(word: &str, next: Option<&OsString>, command: &Command) -> Opti
         |letters: &str| letters.chars().all(|letter| is_flag(&|arg| arg.get_short() == Some(letter)));
     let rest = word.strip_prefix('-')?;
     if let Some((flags, name)) = rest.split_once('h').filter(|(flags, _)| are_flags(flags)) {
-        let option = match name.strip_prefix('=').unwrap_or(name) {
+        let option = match name.trim_prefix('=') {
             "" if next?.as_encoded_bytes().starts_with(b"-") => return None,
             "" => "--hostname".to_owned(),
             name => format!("--hostname={name}"),

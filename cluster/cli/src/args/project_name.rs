@@ -19,7 +19,7 @@ pub fn with_names(words: impl IntoIterator<Item = OsString>, program: &Command) 
     let end = next_command(&words, found + 1, &[compose, program]).unwrap_or(words.len());
     for word in words.iter_mut().take(end).skip(found + 1) {
         let Some(value) = word.to_str().and_then(|text| text.strip_prefix("-p")) else { continue };
-        *word = match value.strip_prefix('=').unwrap_or(value) {
+        *word = match value.trim_prefix('=') {
             "" => "--project-name".into(),
             name => format!("--project-name={name}").into(),
         };

@@ -69,7 +69,7 @@ pub fn with_ports(words: impl IntoIterator<Item = OsString>, program: &Command) 
             };
             let (flags, rest) = letters.split_at_checked(at).unwrap_or((letters, ""));
             let value = rest.strip_prefix(letter).unwrap_or_default();
-            let value = value.strip_prefix('=').unwrap_or(value);
+            let value = value.trim_prefix('=');
             let next = if value.is_empty() { words.next() } else { None };
             let port = next.as_ref().map_or(Some(value), |next| next.to_str()).filter(|value| is_port(value));
             let publishes =

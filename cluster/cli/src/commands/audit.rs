@@ -91,7 +91,7 @@ fn show(Entry { seq, at_ms, outcome, activity, .. }: &Entry, wide: bool) -> Stri
     let is_own_command =
         activity.action.split_once(':').is_some_and(|(kind, _)| activity.command.contains(kind));
     let notes = [
-        Some(activity.command.clone()).filter(|_| wide || !is_own_command),
+        (wide || !is_own_command).then(|| activity.command.clone()),
         Some(activity.detail.clone()),
         activity.count.map(|count| format!("{count} times")),
         activity.address.map(|address| format!("from {address}")),

@@ -58,7 +58,7 @@ impl Side {
         let Some((vm, path)) = parts.filter(|_| !bytes.starts_with(b".")) else {
             return Ok(if bytes == b"-" { Self::Stream } else { Self::Here(text.into()) });
         };
-        let path = path.strip_prefix(b":").unwrap_or(path);
+        let path = path.trim_prefix(b":");
         match str::from_utf8(vm) {
             Ok(vm) if !vm.is_empty() && !path.is_empty() => {
                 let Ok(name) = parse_vm(vm);

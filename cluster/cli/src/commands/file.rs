@@ -140,14 +140,13 @@ impl File<'_> {
         results::list(self.context.output, &entries, name, |_| {
             let mut table = Table::new(&["MODE", "USER", "GROUP", "SIZE", "MODIFIED", "NAME"]);
             for entry in &entries {
-                let time = chrono::DateTime::from_timestamp_millis(entry.modified_ms).unwrap_or_default();
                 let target = entry.link.as_ref().map(|link| format!(" -> {}", link.target));
                 table.row(vec![
                     entry.permissions(),
                     entry.user.clone(),
                     entry.group.clone(),
                     show_bytes(entry.bytes),
-                    time.to_rfc3339_opts(chrono::SecondsFormat::Secs, true),
+                    format!("{:.0}Z", blixard_api::moment::utc(entry.modified_ms)),
                     name(entry) + &target.unwrap_or_default(),
                 ]);
             }

@@ -245,7 +245,7 @@ fn split(mut line: Vec<u8>, before: &str) -> Line {
     let space = line.iter().position(|byte| *byte == b' ');
     let time = space.and_then(|at| std::str::from_utf8(line.get(..at)?).ok());
     // Older nodes send lines without the place for a time.
-    let time = time.filter(|time| time.is_empty() || chrono::DateTime::parse_from_rfc3339(time).is_ok());
+    let time = time.filter(|time| time.is_empty() || time.parse::<jiff::Timestamp>().is_ok());
     let Some(time) = time.map(str::to_owned) else {
         return Line { time: String::new(), order: before.to_owned(), text: line };
     };
@@ -320,7 +320,7 @@ impl Printer {
         }
         // Colours end with the line, since the next one may be from another VM.
         let mut screen = Screen::new(self.raw);
-        shown.extend(screen.show(line.text.strip_suffix(b"\n").unwrap_or(&line.text)));
+        shown.extend(screen.show(line.text.trim_suffix(b"\n")));
         shown.extend_from_slice(screen.end());
         shown.push(b'\n');
     }

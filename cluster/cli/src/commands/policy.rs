@@ -111,7 +111,7 @@ pub async fn policy(
 
 fn read(file: &Path, name: Option<String>) -> Result<Draft, CliError> {
     let is_input = file == Path::new("-");
-    let own = || Some(file.file_stem()?.to_str()?.to_owned()).filter(|_| !is_input);
+    let own = || (!is_input).then_some(file.file_stem()?.to_str()?.to_owned());
     let name = name.or_else(own).ok_or_else(|| CliError::Usage {
         message: "the policy needs a name".into(),
         suggestion: "add --name NAME".into(),

@@ -1,6 +1,5 @@
 //! `process`: the commands that `exec -d` and the sandbox gateway have started in a VM.
 
-use std::convert::Infallible;
 use std::io::IsTerminal;
 
 use blixard_api::client::{Attachment, ProcessError, ProcessEvent, Processes};
@@ -203,12 +202,12 @@ async fn send_input(processes: &Processes, process: Selector, is_typed: bool) ->
 }
 
 /// Sends the size of the terminal, and each new one.
-async fn send_sizes(processes: &Processes, process: &Selector) -> Infallible {
+async fn send_sizes(processes: &Processes, process: &Selector) -> ! {
     let mut changes = tokio::signal::unix::signal(SignalKind::window_change());
     loop {
         // If this fails, the output shows why.
         let _failed = processes.resize(process.clone(), terminal::size()).await;
-        let Ok(changes) = &mut changes else { return std::future::pending().await };
+        let Ok(changes) = &mut changes else { std::future::pending().await };
         changes.recv().await;
     }
 }

@@ -70,7 +70,7 @@ pub fn parse(text: &[u8]) -> Result<Vec<(String, Option<String>)>, String> {
     let mut variables = vec![];
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
         let line = str::from_utf8(line).map_err(|_| format!("line {number} is not UTF-8"))?;
-        let line = line.strip_suffix('\r').unwrap_or(line).trim_start();
+        let line = line.trim_suffix('\r').trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }

@@ -13,10 +13,11 @@ pub fn read(file: impl Read, mib_max: u64) -> io::Result<Vec<u8>> {
         let why = format!("the file is larger than {mib_max} MiB");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
     }
+    let invalid = |_| io::Error::new(io::ErrorKind::InvalidData, "it is not valid UTF-16 text");
     let mut bytes = match bytes.as_slice() {
         // PowerShell writes UTF-16.
-        [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes)?,
+        [0xff, 0xfe, rest @ ..] => String::from_utf16le(rest).map_err(invalid)?.into_bytes(),
+        [0xfe, 0xff, rest @ ..] => String::from_utf16be(rest).map_err(invalid)?.into_bytes(),
         [0xef, 0xbb, 0xbf, rest @ ..] => rest.to_vec(),
         _ => bytes,
     };
@@ -25,10 +26,4 @@ pub fn read(file: impl Read, mib_max: u64) -> io::Result<Vec<u8>> {
         bytes.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
     }
     Ok(bytes)
-}
-
-fn from_utf16(bytes: &[u8], decode: fn([u8; 2]) -> u16) -> io::Result<Vec<u8>> {
-    let units: Vec<u16> = bytes.as_chunks::<2>().0.iter().map(|unit| decode(*unit)).collect();
-    let text = String::from_utf16(&units).map(String::into_bytes);
-    text.map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not valid UTF-16 text"))
 }

@@ -16,7 +16,7 @@ use crate::options::job::OverlapOption;
 /// # Errors
 /// The value has the wrong form.
 pub fn read(job: &mut Option<JobSettings>, entry: &Entry) -> Result<bool, Problem> {
-    let (key, node) = (entry.key.strip_prefix("x-").unwrap_or(&entry.key), &entry.node);
+    let (key, node) = (entry.key.trim_prefix("x-"), &entry.node);
     let mut settings = job.clone().unwrap_or_default();
     match key {
         "schedule" => settings.schedule = Some(text(node, key)?.to_owned()),
@@ -51,7 +51,7 @@ pub fn take(services: Vec<Service>, jobs: &mut Vec<Service>) -> Result<Vec<Servi
         let [vm] = job.vms.as_slice() else { return wrong("a job has no replicas") };
         // Names of VMs in compose files end with their number.
         let numbered = format!("{}-1", plain(&job.name));
-        let name = if vm.ends_with(&numbered) { vm.strip_suffix("-1").unwrap_or(vm) } else { vm };
+        let name = if vm.ends_with(&numbered) { vm.trim_suffix("-1") } else { vm };
         job.vms = vec![name.to_owned()];
         job.spec.restart = Restart::default();
         jobs.push(job);

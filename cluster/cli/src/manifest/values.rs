@@ -66,7 +66,7 @@ pub fn restart_policy(node: &Node) -> Result<Restart, Problem> {
 /// # Errors
 /// The value has the wrong form.
 pub fn limit(limits: &mut Limits, entry: &Entry) -> Result<bool, Problem> {
-    let (key, node) = (entry.key.strip_prefix("x-").unwrap_or(&entry.key), &entry.node);
+    let (key, node) = (entry.key.trim_prefix("x-"), &entry.node);
     match key {
         "disk_bps" => limits.disk_bps = parsed(node, key, parse_rate)?.0,
         "disk_iops" => limits.disk_iops = parsed(node, key, parse_count)?.0,

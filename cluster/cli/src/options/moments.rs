@@ -1,6 +1,8 @@
 //! Moments as users of docker and kubectl give them.
 
-use chrono::{DateTime, Local, NaiveDate, NaiveDateTime};
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
 
 use crate::units::{milliseconds, now_ms, parse_duration};
 
@@ -8,7 +10,7 @@ use crate::units::{milliseconds, now_ms, parse_duration};
 const FORMS: &str = "expected a time ago such as 10m or 1h30m, a date and time such as 2026-01-31T14:00:00Z, or seconds \
      of Unix time";
 /// Dates and times without a zone, which are in that of this machine.
-const LOCAL: [&str; 4] = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%d %H:%M"];
+const LOCAL: [&str; 5] = ["%FT%T%.f", "%F %T%.f", "%FT%R", "%F %R", "%F"];
 
 /// How far the clocks of this machine and of a host may differ, in milliseconds.
 const SKEW_MS: u64 = 60_000;
@@ -53,14 +55,12 @@ fn seconds(text: &str) -> Option<u64> {
 }
 
 fn date(text: &str) -> Option<u64> {
-    if let Ok(moment) = DateTime::parse_from_rfc3339(text) {
-        return u64::try_from(moment.timestamp_millis()).ok();
-    }
-    let with_time = LOCAL.into_iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok());
-    let day = || NaiveDate::parse_from_str(text, "%Y-%m-%d").ok()?.and_hms_opt(0, 0, 0);
-    // When clocks are set back, the same time comes twice: take the first one.
-    let moment = with_time.or_else(day)?.and_local_timezone(Local).earliest()?;
-    u64::try_from(moment.timestamp_millis()).ok()
+    let local = || {
+        let time = LOCAL.into_iter().find_map(|form| DateTime::strptime(form, text).ok())?;
+        // When clocks are set back, the same time comes twice. This is the first one.
+        TimeZone::system().to_timestamp(time).ok()
+    };
+    text.parse::<Timestamp>().ok().or_else(local)?.as_millisecond().try_into().ok()
 }
 
 #[cfg(test)]

@@ -109,7 +109,7 @@ fn fields(text: &str) -> impl Iterator<Item = String> {
         letter == ',' && !is_quoted
     };
     text.split(ends).map(|field| {
-        let quoted = field.strip_prefix('"').and_then(|field| field.strip_suffix('"'));
+        let quoted = field.strip_circumfix('"', '"');
         quoted.map_or_else(|| field.to_owned(), |field| field.replace("\"\"", "\""))
     })
 }

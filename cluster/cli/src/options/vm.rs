@@ -1,7 +1,5 @@
 //! Arguments that name VMs.
 
-use std::convert::Infallible;
-
 use clap::Args;
 
 /// One VM.
@@ -13,7 +11,7 @@ pub struct VmArg {
 }
 
 /// Reads the name of a VM, also as kubectl writes it: `pod/web`. Names have no slash.
-pub fn parse_vm(text: &str) -> Result<String, Infallible> {
+pub fn parse_vm(text: &str) -> Result<String, !> {
     const KINDS: [&str; 7] = ["vm", "pod", "pods", "deploy", "deployment", "sts", "statefulset"];
     let name = text.split_once('/').filter(|(kind, _)| KINDS.contains(kind)).map_or(text, |(_, name)| name);
     Ok(name.to_owned())

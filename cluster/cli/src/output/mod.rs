@@ -220,7 +220,7 @@ fn yaml_block(value: &Value, depth: usize, text: &mut String) {
                 let mut block = String::new();
                 yaml_block(inner, depth + 1, &mut block);
                 let nested = "  ".repeat(depth + 1);
-                text.push_str(&format!("{indent}- {}", block.strip_prefix(&nested).unwrap_or(&block)));
+                text.push_str(&format!("{indent}- {}", block.trim_prefix(&nested)));
             }
         }
         scalar => text.push_str(&format!("{indent}{}\n", yaml_scalar(scalar))),

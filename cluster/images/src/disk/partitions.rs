@@ -26,7 +26,8 @@ pub fn find(disk: Region, spool: &Spool) -> Result<Vec<Region>, DiskError> {
     }
     // The boot sector of a file system has the same mark, but no valid table.
     let entries = head.0.get(446..510).unwrap_or_default();
-    let is_table = entries.chunks_exact(16).all(|entry| entry.first().is_some_and(|flag| flag & 0x7f == 0));
+    let is_table =
+        entries.as_chunks::<16>().0.iter().all(|entry| entry.first().is_some_and(|flag| flag & 0x7f == 0));
     let known = if head.has(510, b"\x55\xaa") && is_table { mbr(disk, spool, entries)? } else { vec![] };
     Ok(if known.is_empty() { vec![disk] } else { known })
 }
@@ -62,7 +63,7 @@ fn complete(found: Vec<Option<Region>>) -> Result<Vec<Region>, DiskError> {
 /// the next one.
 fn mbr(disk: Region, spool: &Spool, entries: &[u8]) -> Result<Vec<Region>, DiskError> {
     let mut found = vec![];
-    for entry in entries.chunks_exact(16) {
+    for entry in entries.as_chunks::<16>().0 {
         let kind = entry.get(4).copied().unwrap_or(0);
         let entry = Fields(entry);
         let (first, count) = (u64::from(entry.u32(8)), u64::from(entry.u32(12)));

@@ -78,7 +78,7 @@ pub fn expand(source: Region, spool: &mut Spool) -> Result<Region, DiskError> {
     let mut from =
         Clusters { source, cluster_bits, compression, table: zeros(cluster), data: zeros(cluster) };
     let mut at = 0_u64;
-    for table in tables.chunks_exact(8) {
+    for table in tables.as_chunks::<8>().0 {
         let position = Fields(table).be64(0) & POSITION;
         if position != 0 {
             from.copy(spool, position, disk, at)?;
@@ -115,7 +115,7 @@ impl Clusters {
     fn copy(&mut self, spool: &mut Spool, table: u64, disk: Region, mut at: u64) -> Result<(), DiskError> {
         read(spool, self.source, table, &mut self.table)?;
         let table = std::mem::take(&mut self.table);
-        for entry in table.chunks_exact(8) {
+        for entry in table.as_chunks::<8>().0 {
             let Some(left) = disk.length.checked_sub(at).filter(|left| *left > 0) else { break };
             let entry = Fields(entry).be64(0);
             let is_there = if entry & COMPRESSED != 0 {

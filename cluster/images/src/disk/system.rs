@@ -26,7 +26,7 @@ const TEXT_MAX: u64 = 1 << 20;
 pub fn adapt(tree: &mut Tree, spool: &mut Spool) -> Result<ImageConfig, DiskError> {
     let entry = default_entry(&mut |path| {
         let text = spool.bytes(tree.file(path.as_bytes())?, TEXT_MAX, "bytes of a boot loader file").ok()?;
-        Some(String::from_utf8_lossy(&text).into_owned())
+        Some(String::from_utf8_lossy_owned(text))
     })
     .unwrap_or_default();
     let version = entry.version.filter(|version| is_release(version)).unwrap_or_default();
@@ -66,7 +66,7 @@ pub fn adapt_archive(tree: &mut Tree, spool: &mut Spool) -> Result<ImageConfig, 
 fn fstab(tree: &mut Tree, spool: &Spool) -> Result<Option<String>, DiskError> {
     let Some(file) = tree.file(FSTAB).filter(|file| file.length <= TEXT_MAX) else { return Ok(None) };
     let text = spool.bytes(file, TEXT_MAX, "bytes of fstab")?;
-    Ok(Some(String::from_utf8_lossy(&text).into_owned()))
+    Ok(Some(String::from_utf8_lossy_owned(text)))
 }
 
 /// Whether a line of fstab makes the system wait for a partition when it boots.

@@ -240,14 +240,14 @@ impl Parts {
         while let Some(entry) = archive.next(spool)? {
             let unknown = || BundleError::Unknown(shown(&entry.path));
             let path = std::str::from_utf8(&entry.path).map_err(|_| unknown())?;
-            let path = path.strip_prefix("./").unwrap_or(path);
+            let path = path.trim_prefix("./");
             match entry.kind {
                 EntryKind::Directory => {}
                 EntryKind::File(region) if path == KERNEL => parts.kernel = Some(region),
                 EntryKind::File(region) if path == RELEASE => parts.release = Some(region),
                 EntryKind::File(_) if path == LACKS_EROFS => parts.lacks_erofs = true,
                 EntryKind::File(region) if path.starts_with(ALL_MODULES) => {
-                    let path = path.strip_prefix(ALL_MODULES).unwrap_or(path);
+                    let path = path.trim_prefix(ALL_MODULES);
                     Budget::new("files", FILES_MAX).take(parts.all_modules.len() as u64 + 1)?;
                     parts.all_modules.push((path.into(), region));
                 }

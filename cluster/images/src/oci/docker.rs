@@ -66,7 +66,7 @@ pub fn read(files: &mut Files<'_>, images: &[DockerImage]) -> Result<Image, OciE
 fn config(files: &mut Files<'_>, path: &str) -> Result<ConfigFile, OciError> {
     let text = files.read("configuration", path)?;
     let name = path.rsplit('/').next().unwrap_or("").trim_end_matches(".json");
-    let digits = name.strip_prefix("sha256:").unwrap_or(name);
+    let digits = name.trim_prefix("sha256:");
     if let Ok(wanted) = parse_digest(&format!("sha256:{digits}"))
         && digest(&SHA256, &text).as_ref() != wanted
     {

@@ -1,7 +1,5 @@
 //! Responses that stream messages.
 
-use std::convert::Infallible;
-
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
@@ -61,7 +59,7 @@ where
             } else {
                 receiver.recv().await
             };
-            Some((Ok::<_, Infallible>(next?), (receiver, true)))
+            Some((Ok::<_, !>(next?), (receiver, true)))
         }
     });
     ([(header::CONTENT_TYPE, STREAM_TYPE)], Body::from_stream(envelopes)).into_response()

@@ -5,7 +5,7 @@ use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use blixard_api::VmId;
 use blixard_api::vm::VmView;
-use chrono::DateTime;
+use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -64,9 +64,9 @@ async fn matching(caller: &Caller, query: &Query) -> Result<Vec<(Position, Value
     };
     let states = query.state.as_deref().unwrap_or("running,paused").split(',').map(state);
     let states = states.collect::<Result<Vec<_>, _>>()?;
-    let after = query.started_after.as_deref().map(DateTime::parse_from_rfc3339).transpose();
+    let after = query.started_after.as_deref().map(str::parse::<Timestamp>).transpose();
     let after = after.map_err(|_| Error::invalid("startedAfter must be a time as in RFC 3339"))?;
-    let after_ms = after.and_then(|time| u64::try_from(time.timestamp_millis()).ok()).unwrap_or(0);
+    let after_ms = after.and_then(|time| u64::try_from(time.as_millisecond()).ok()).unwrap_or(0);
     let metadata = pairs(query.metadata.as_deref().unwrap_or_default());
     let all = caller.client.list_vms(&caller.project, &[]).await?.items;
     let entries = all.into_iter().filter_map(Found::of).filter_map(|found| {

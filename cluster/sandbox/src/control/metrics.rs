@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::options;
-use super::view::{Found, time};
+use super::view::Found;
 use crate::caller::Caller;
 use crate::error::Error;
 use crate::record::State;
@@ -63,7 +63,7 @@ fn present(before: &VmStats, now: &VmStats) -> UsageSample {
 fn entry(vm: &VmView, sample: &UsageSample) -> Option<Value> {
     let percent = sample.cpu_milli? as f64 / 10.0 / f64::from(vm.spec.vcpus);
     Some(json!({
-        "timestamp": time(sample.at_ms),
+        "timestamp": blixard_api::moment::show(sample.at_ms),
         "timestampUnix": sample.at_ms / 1000,
         "cpuCount": vm.spec.vcpus,
         "cpuUsedPct": percent.min(100.0),

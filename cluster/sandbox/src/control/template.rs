@@ -14,7 +14,7 @@ pub const DEFAULT: &str = "base";
 
 /// The name of a template without the tag that E2B gives it by default.
 pub fn untagged(name: &str) -> &str {
-    name.strip_suffix(":default").unwrap_or(name)
+    name.trim_suffix(":default")
 }
 
 /// The VM with exactly this name or id. The node would also take the beginning of an id.

@@ -1,10 +1,10 @@
 //! Finds sandboxes, and describes them as the SDKs expect.
 
 use blixard_api::client::now_ms;
+use blixard_api::moment;
 use blixard_api::vm::VmView;
 use blixard_workflow::error::unless;
 use blixard_workflow::wait::VmRef;
-use chrono::{DateTime, SecondsFormat};
 use serde_json::{Value, json};
 
 use crate::caller::Caller;
@@ -87,8 +87,8 @@ impl Found {
         extend(
             &mut value,
             json!({
-                "startedAt": time(vm.created_at_ms),
-                "endAt": time(end_ms),
+                "startedAt": moment::show(vm.created_at_ms),
+                "endAt": moment::show(end_ms),
                 "diskSizeMB": vm.spec.disk_mib,
                 "state": state,
                 "metadata": record::metadata(vm),
@@ -143,11 +143,6 @@ fn domain(caller: &Caller) -> &str {
 
 pub fn vm_ref<'a>(caller: &'a Caller, name: &'a str) -> VmRef<'a> {
     VmRef { client: &caller.client, project: &caller.project, name }
-}
-
-pub fn time(unix_ms: u64) -> String {
-    let moment = i64::try_from(unix_ms).ok().and_then(DateTime::from_timestamp_millis);
-    moment.unwrap_or_default().to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
 fn missing(id: &str) -> Error {

@@ -163,7 +163,7 @@ fn user_in(headers: &HeaderMap) -> Result<Option<String>, connect::Error> {
     let Some(encoded) = value.and_then(|value| value.strip_prefix("Basic ")) else { return Ok(None) };
     let text = STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let text = text.ok_or_else(|| connect::Error::invalid("the name of the user is not Base64 of UTF-8"))?;
-    Ok(Some(text.strip_suffix(':').unwrap_or(&text).to_owned()).filter(|name| !name.is_empty()))
+    Ok(Some(text.trim_suffix(':').to_owned()).filter(|name| !name.is_empty()))
 }
 
 async fn health(sandbox: Sandbox) -> Result<StatusCode, connect::Error> {

@@ -13,7 +13,7 @@ use super::built::{self, Built};
 use crate::body::JsonBody;
 use crate::caller::Caller;
 use crate::control::template::{untagged, vm_named};
-use crate::control::view::{time, vm_ref};
+use crate::control::view::vm_ref;
 use crate::error::Error;
 
 pub const DEFAULT_TAG: &str = "default";
@@ -144,7 +144,7 @@ pub async fn exists(caller: Caller, Path(alias): Path<String>) -> Result<Json<Va
 pub async fn tags(caller: Caller, Path(template): Path<String>) -> Result<Json<Vec<Value>>, Error> {
     let entry = |Built { image, build, .. }: Built| {
         let tag = split(&image.name).1.unwrap_or(DEFAULT_TAG);
-        json!({ "tag": tag, "buildID": build, "createdAt": time(image.created_at_ms) })
+        json!({ "tag": tag, "buildID": build, "createdAt": blixard_api::moment::show(image.created_at_ms) })
     };
     let all: Vec<Value> = images_of(&caller, &template).await?.into_iter().map(entry).collect();
     if all.is_empty() { Err(missing(&template)) } else { Ok(Json(all)) }

@@ -64,7 +64,7 @@ async fn entries(caller: &Caller, vm: &VmView, query: &Query) -> Result<Vec<Valu
     let entry = |line: &[u8]| {
         let line = String::from_utf8_lossy(line);
         let (time, message) = line.split_once(' ').unwrap_or(("", &line));
-        let time = if time.is_empty() { crate::control::view::time(vm.created_at_ms) } else { time.into() };
+        let time = if time.is_empty() { blixard_api::moment::show(vm.created_at_ms) } else { time.into() };
         json!({ "timestamp": time, "level": "info", "message": message })
     };
     let most = query.limit.unwrap_or(LINES_MAX).min(LINES_MAX);

@@ -86,7 +86,7 @@ mod tests {
     async fn a_slow_link_goes_on_and_one_that_crawls_stalls() {
         let (meter, begin) = (Meter::default(), Instant::now());
         let copy = async {
-            for second in 0.. {
+            for second in 0..1000 {
                 meter.disk.fetch_add(if second < 300 { 100 << 10 } else { 1 << 10 }, Ordering::Relaxed);
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }

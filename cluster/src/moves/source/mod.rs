@@ -11,7 +11,6 @@ mod parts;
 mod shared;
 mod timeline;
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -196,7 +195,7 @@ impl Source {
         }
     }
 
-    async fn report_progress(&self) -> Infallible {
+    async fn report_progress(&self) -> ! {
         let mut reported = self.meter.progress();
         loop {
             sleep(PROGRESS_PERIOD).await;

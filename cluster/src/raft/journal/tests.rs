@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use proptest::prelude::*;
+use redb::BackendError;
 use redb::backends::InMemoryBackend;
 
 use super::*;
@@ -15,22 +16,22 @@ const CAPACITY: usize = 8 << 10;
 struct Shared(Arc<InMemoryBackend>, Arc<AtomicBool>);
 
 impl StorageBackend for Shared {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.0.len()
     }
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.0.read(offset, out)
     }
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.0.set_len(len)
     }
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         match self.1.swap(false, Ordering::SeqCst) {
-            true => Err(io::ErrorKind::StorageFull.into()),
+            true => Err(io::Error::from(io::ErrorKind::StorageFull).into()),
             false => self.0.sync_data(),
         }
     }
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.0.write(offset, data)
     }
 }

@@ -37,8 +37,6 @@ pub enum Question {
     PreVote(openraft::raft::VoteRequest<Types>),
     /// Asks the member to stand for election at once.
     TransferLeader(openraft::raft::TransferLeaderRequest<Types>),
-    /// One append request, outside of a lane.
-    Append(openraft::raft::AppendEntriesRequest<Types>),
     /// Asks the leader to propose a command.
     Propose(Box<Proposal>),
     /// The same for a caller with limited rights, if the leader's state agrees with the basis. Needs
@@ -86,7 +84,6 @@ impl Question {
             Self::Vote(_) => "vote",
             Self::PreVote(_) => "pre_vote",
             Self::TransferLeader(_) => "transfer_leader",
-            Self::Append(_) => "append",
             Self::Propose(_) | Self::ProposeOn(..) => "propose",
             Self::ReadIndex => "read_index",
             Self::GiveUp(_) => "give_up",

@@ -8,9 +8,12 @@ use futures::{FutureExt, Stream, StreamExt};
 use openraft::alias::SnapshotOf;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{
+    Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
+    RaftNetworkFactory,
+};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendError, StreamAppendResult,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend};
@@ -106,25 +109,12 @@ impl Peer {
     }
 }
 
-impl RaftNetworkV2<Types> for Peer {
-    type SnapshotData = SnapshotData;
-
-    async fn append_entries(
-        &mut self,
-        request: AppendEntriesRequest<Types>,
-        _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        self.ask(Question::Append(request)).await
-    }
-
+impl NetStreamAppend<Types> for Peer {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         _: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
@@ -142,14 +132,16 @@ impl RaftNetworkV2<Types> for Peer {
                     // would continue that term with other entries.
                     return Err(rpc(&io::Error::other("it knows a later vote of this node")));
                 }
-                answer.map_err(|error| rpc(&error))
+                answer.map(|answer| answer.map_err(Into::into)).map_err(|error| rpc(&error))
             });
             let answers: BoxStream<'s, _> = answers.boxed();
             Ok(answers)
         }
         .boxed()
     }
+}
 
+impl NetVote<Types> for Peer {
     async fn vote(
         &mut self,
         request: VoteRequest<Types>,
@@ -165,7 +157,9 @@ impl RaftNetworkV2<Types> for Peer {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         self.ask(Question::PreVote(request)).await
     }
+}
 
+impl NetTransferLeader<Types> for Peer {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<Types>,
@@ -173,6 +167,10 @@ impl RaftNetworkV2<Types> for Peer {
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         self.ask(Question::TransferLeader(request)).await
     }
+}
+
+impl NetSnapshot<Types> for Peer {
+    type SnapshotData = SnapshotData;
 
     async fn full_snapshot(
         &mut self,
@@ -192,7 +190,9 @@ impl RaftNetworkV2<Types> for Peer {
             Ok(Ok(Installed::Failed(reason))) => Err(unreachable(&io::Error::other(reason))),
         }
     }
+}
 
+impl NetBackoff<Types> for Peer {
     fn backoff(&self) -> Option<Backoff> {
         Some(Backoff::new(std::iter::repeat(RETRY)))
     }

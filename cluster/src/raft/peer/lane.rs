@@ -13,10 +13,10 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
+use super::Dialer;
 use super::frame::{self, Frame, Kind};
-use super::{Dialer, Stream as Connection};
 use crate::raft::codec::{self, Reader};
 use crate::raft::types::Types;
 use crate::state::NodeId;
@@ -46,11 +46,10 @@ pub struct Lane {
     node: NodeId,
     known: String,
     line: Option<Line>,
-    /// A connection that is being made. It outlives the session that asked for it, because a heartbeat waits
-    /// for less time than a handshake may take on a busy host.
-    connecting: Option<JoinHandle<io::Result<Box<dyn Connection>>>>,
-    /// The member has sent no answer on the last connection.
-    is_unanswered: bool,
+    /// The earliest time for the next connection, if the last attempt has brought no answer. A member that
+    /// refuses this node closes the connection after the handshake, and openraft tries again at once. It also
+    /// sends a heartbeat for each linearizable read.
+    retry_at: Option<Instant>,
 }
 
 fn gone() -> io::Error {
@@ -77,7 +76,7 @@ async fn read_answers(mut reader: impl AsyncRead + Unpin, answered: mpsc::Sender
 
 impl Lane {
     pub(super) fn new(dialer: Dialer, node: NodeId, known: String) -> Self {
-        Self { dialer, node, known, line: None, connecting: None, is_unanswered: false }
+        Self { dialer, node, known, line: None, retry_at: None }
     }
 
     /// Connects, unless there is a connection that works as far as we know.
@@ -86,29 +85,11 @@ impl Lane {
             return Ok(());
         }
         self.line = None;
-        let connecting = self.connecting.get_or_insert_with(|| {
-            let (dialer, node, known) = (self.dialer.clone(), self.node, self.known.clone());
-            let was_unanswered = std::mem::take(&mut self.is_unanswered);
-            tokio::spawn(async move {
-                // A member that refuses this node closes the connection after the handshake, and openraft
-                // tries again at once.
-                if was_unanswered {
-                    tokio::time::sleep(RETRY).await;
-                }
-                dialer.connect_with_priority(node, Some(&known)).await
-            })
-        });
-        let connected = connecting.await;
-        self.connecting = None;
-        let stream = match connected.map_err(io::Error::other).flatten() {
-            Ok(stream) => stream,
-            Err(error) => {
-                // Pause here: openraft pauses only when it is asked for a request, and without a connection
-                // it is not asked.
-                tokio::time::sleep(RETRY).await;
-                return Err(error);
-            }
-        };
+        if let Some(retry_at) = self.retry_at {
+            tokio::time::sleep_until(retry_at).await;
+        }
+        self.retry_at = Some(Instant::now() + RETRY);
+        let stream = self.dialer.connect_with_priority(self.node, Some(&self.known)).await?;
         let (reader, writer) = tokio::io::split(stream);
         let (frames, queue) = mpsc::channel::<Vec<u8>>(64);
         let (answered, answers) = mpsc::channel(WINDOW.into());
@@ -122,7 +103,6 @@ impl Lane {
             }
         });
         self.line = Some(Line { frames, answers, next: 0, awaited: 0 });
-        self.is_unanswered = true;
         Ok(())
     }
 
@@ -186,7 +166,7 @@ where
                 biased;
                 frame = line.answers.recv() => {
                     let frame = frame.ok_or_else(gone)?;
-                    self.lane.is_unanswered = false;
+                    self.lane.retry_at = None;
                     if frame.number != line.awaited {
                         return Err(io::Error::new(io::ErrorKind::InvalidData, "an answer out of order"));
                     }
@@ -241,7 +221,7 @@ mod tests {
         let dialer = Dialer { replica, connector: Some(Arc::new(Closes)) };
         let mut lane = Lane::new(dialer, 1, "192.0.2.1:7440".into());
         for has_pause in [false, true, true] {
-            let begun = tokio::time::Instant::now();
+            let begun = Instant::now();
             let mut answers = lane.session(stream::pending()).await.unwrap();
             assert!(answers.next().await.unwrap().is_err());
             assert_eq!(begun.elapsed() >= RETRY, has_pause);

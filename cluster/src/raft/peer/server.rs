@@ -285,7 +285,7 @@ impl PeerServer {
                     let answer = answer.map_err(|fatal| io::Error::other(fatal.to_string()))?;
                     refused |= answer.is_err();
                     frame::put(&mut bytes, Kind::Append, number, |out| {
-                        codec::put_appended(out, &answer);
+                        codec::put_appended(out, &answer.map_err(Into::into));
                         Ok(())
                     })?;
                     number = number.saturating_add(1);
@@ -370,12 +370,6 @@ impl PeerServer {
             }
             Question::TransferLeader(request) => {
                 let answer = raft.handle_transfer_leader(request).await;
-                serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
-            }
-            Question::Append(request) => {
-                check_sender(node, request.vote.leader_id.node_id)?;
-                self.consensus.before_append(&request).await;
-                let answer = raft.append_entries(request).await;
                 serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }
             Question::Propose(proposal) => serde_json::to_vec(&self.propose(*proposal).await),

@@ -92,7 +92,7 @@ pub fn caller_header() -> Result<Option<String>, Failure> {
 pub fn note_refusal(detail: &str, failure: Failure) -> Failure {
     let Some(behalf) = present() else { return failure };
     let detail = BASE64.decode(detail.as_bytes()).unwrap_or_default();
-    behalf.refuse(Refused { detail: String::from_utf8_lossy(&detail).into_owned(), failure })
+    behalf.refuse(Refused { detail: String::from_utf8_lossy_owned(detail), failure })
 }
 
 /// Stops a handler that has asked all nodes, where a refusal looks like a missing answer.

@@ -167,7 +167,7 @@ impl HealthMask for Api {
         Box::pin(async move {
             let Some(values) = values else { return String::new() };
             match self.mask_values(values, output.into_bytes()).await {
-                Ok(masked) => String::from_utf8_lossy(&masked).into_owned(),
+                Ok(masked) => String::from_utf8_lossy_owned(masked),
                 Err(reason) => withheld(&reason).trim_end().to_owned(),
             }
         })

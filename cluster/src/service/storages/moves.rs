@@ -99,7 +99,7 @@ async fn change_disk(cx: &Context, body: &[u8], wanted: Option<MoveVolume>) -> R
             let vm = api.find(project, &cx.name)?;
             // With a volume of its user at `/`, the VM has no disk, and the state refuses the move.
             let has_disk = vm.has_own_volume || vm.root_volume().is_none();
-            let (storage, node) = (vm.spec.storage.clone(), Some(vm.node).filter(|_| has_disk));
+            let (storage, node) = (vm.spec.storage.clone(), has_disk.then_some(vm.node));
             change(cx, key, Subject { resource: Resource::Vm(vm.id), id: vm.id, storage, node }, wanted)
                 .await?
         }

@@ -1,6 +1,5 @@
 //! What requests have to do with `spec.auto_remove`. `background/auto_remove.rs` removes the VMs.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,7 +85,7 @@ pub(super) async fn leave_time_to_restore(cx: &Context, name: &str) -> Result<()
 }
 
 /// Delays the automatic removal of a VM until this future is dropped.
-pub(super) async fn hold(api: &Api, id: VmId) -> Infallible {
+pub(super) async fn hold(api: &Api, id: VmId) -> ! {
     loop {
         let vm = api.consensus.replica().state().vm(id).cloned();
         if let Some(vm) = vm.as_ref().filter(|vm| vm.ending().is_some()) {

@@ -446,7 +446,7 @@ impl State {
         after: Option<&str>,
     ) -> impl Iterator<Item = &'a Arc<JobRecord>> {
         use std::ops::Bound;
-        let name = after.map_or_else(String::new, str::to_owned);
+        let name = after.map_or_default(str::to_owned);
         let begin = Bound::Excluded((project.to_owned(), name));
         let names = self.job_index.names.range((begin, Bound::Unbounded));
         names.take_while(move |((of, _), _)| of == project).filter_map(|(_, id)| self.jobs.get(id))

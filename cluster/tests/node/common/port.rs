@@ -43,7 +43,7 @@ impl Port {
         for authority in roots(&std::fs::read_to_string(folder.join("authorities.crt")).unwrap()).unwrap() {
             store.add(authority).unwrap();
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = blixard_tls::provider();
         let config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()

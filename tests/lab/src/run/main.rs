@@ -42,7 +42,6 @@ fn main() -> ExitCode {
     }))
 }
 
-#[expect(clippy::print_stderr, reason = "messages for the developer")]
 fn say(text: impl std::fmt::Display) {
     eprintln!("lab: {text}");
 }

@@ -119,7 +119,7 @@ impl Tmpfs {
         match option.split_once('=') {
             None => ["exec", "suid", "dev", "noatime", "nodiratime", "strictatime"].contains(&option),
             Some(("nr_inodes" | "nr_blocks", count)) => {
-                is_number(count.strip_suffix(['k', 'm', 'g', 'K', 'M', 'G']).unwrap_or(count))
+                is_number(count.trim_suffix(['k', 'm', 'g', 'K', 'M', 'G']))
             }
             Some(("size", share)) => share.strip_suffix('%').is_some_and(is_number),
             Some(_) => false,

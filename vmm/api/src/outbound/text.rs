@@ -60,7 +60,7 @@ impl FromStr for Rule {
 }
 
 fn range(text: &str) -> Option<Range> {
-    let text = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+    let text = text.strip_circumfix('[', ']').unwrap_or(text);
     match text.split_once('/') {
         Some((address, prefix)) => {
             Some(Range { address: address.parse().ok()?, prefix: prefix.parse().ok()? })
@@ -92,7 +92,7 @@ fn domain(text: &str) -> Result<Target, String> {
     if !text.is_ascii() {
         return Err("write an international name in its ASCII form, which begins with xn--".into());
     }
-    let text = text.strip_suffix('.').unwrap_or(text);
+    let text = text.trim_suffix('.');
     let below = text.strip_prefix("*.").or_else(|| text.strip_prefix('.'));
     let name = below.unwrap_or(text);
     if name.contains('*') {

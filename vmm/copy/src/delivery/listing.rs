@@ -79,7 +79,7 @@ pub type Listing = BTreeMap<PathBuf, Item>;
 
 /// Joins paths. Unlike [`Path::join`] it adds no slash for an empty one, because `top` may be a file.
 pub fn below(top: &Path, path: &Path) -> PathBuf {
-    if path.as_os_str().is_empty() { top.into() } else { top.join(path) }
+    if path.is_empty() { top.into() } else { top.join(path) }
 }
 
 /// Whether a relative path has only names.

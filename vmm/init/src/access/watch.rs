@@ -96,7 +96,7 @@ impl Watched {
         let (Some(folder), Some(kind)) = (self.folders.get(&event.wd), kind) else { return Ok(()) };
         let name = match event.name {
             Some(name) => folder.join(name),
-            None if folder.as_os_str().is_empty() => return report(self.change(kind, Path::new("."))),
+            None if folder.is_empty() => return report(self.change(kind, Path::new("."))),
             // The folder above reports the same.
             None => return Ok(()),
         };
@@ -128,7 +128,7 @@ impl Watched {
         let events = KINDS.iter().fold(Flags::IN_ONLYDIR, |all, (flag, _)| all | *flag);
         let mut waiting = vec![first];
         while let Some(folder) = waiting.pop() {
-            let is_top = folder.as_os_str().is_empty();
+            let is_top = folder.is_empty();
             let path = if is_top { self.top.clone() } else { self.top.join(&folder) };
             let flags = if is_top { events } else { events | Flags::IN_DONT_FOLLOW };
             match self.inotify.add_watch(&path, flags) {

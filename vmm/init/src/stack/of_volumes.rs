@@ -75,7 +75,7 @@ impl Stack {
         let Ok(path) = path.canonicalize() else { return false };
         let disk = path_of(&self.stores.disk);
         let device = |path: &Path| path.metadata().map(|it| it.dev()).ok();
-        disk.join("upper").join(path.strip_prefix("/").unwrap_or(&path)).exists()
+        disk.join("upper").join(path.trim_prefix("/")).exists()
             || device(&path) == device(&disk)
             || crate::volumes::stored(&disk).iter().any(|volume| volume.starts_with(&path))
     }

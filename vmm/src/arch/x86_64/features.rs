@@ -75,14 +75,14 @@ static FEATURES: &[Feature] = &[
     // AVX10.
     Feature { leaves: &[0x24], ..offered(Bits(7, 1, EDX, 1 << 19), AVX512) },
     // MPX.
-    Feature { components: &[3, 4], msrs: &[0xD90..=0xD90], ..offered(Bits(7, 0, EBX, 1 << 14), XSAVE) },
+    Feature { components: &[3, 4], msrs: &[RangeInclusive::new(0xD90, 0xD90)], ..offered(Bits(7, 0, EBX, 1 << 14), XSAVE) },
     // PKU.
     Feature { components: &[9], ..offered(Bits(7, 0, ECX, 1 << 3), XSAVE) },
     // CET: indirect branch tracking, which shares its state with shadow stacks.
     Feature {
         flags: &[SHADOW_STACKS],
         components: &[11, 12],
-        msrs: &[0x6A0..=0x6A8],
+        msrs: &[RangeInclusive::new(0x6A0, 0x6A8)],
         ..offered(Bits(7, 0, EDX, 1 << 20), XSAVES)
     },
     // A snapshot does not have the pointer to the shadow stack.
@@ -98,7 +98,7 @@ static FEATURES: &[Feature] = &[
         ],
         components: &[17, 18],
         leaves: &[0x1D, 0x1E],
-        msrs: &[0x1C4..=0x1C5],
+        msrs: &[RangeInclusive::new(0x1C4, 0x1C5)],
         ..HIDDEN
     },
     // APX: snapshots are not tested with its additional general registers.
@@ -133,14 +133,14 @@ static FEATURES: &[Feature] = &[
         flags: &[Bits(7, 0, EDX, 1 << 19)],
         components: &[15],
         leaves: &[0x1C],
-        msrs: &[0x14CE..=0x14CF],
+        msrs: &[RangeInclusive::new(0x14CE, 0x14CF)],
         ..HIDDEN
     },
     // MONITOR and WAITPKG: a guest could wait without leaving its core to others.
     Feature { flags: &[Bits(1, 0, ECX, 1 << 3)], leaves: &[5], ..HIDDEN },
-    Feature { flags: &[Bits(7, 0, ECX, 1 << 5)], msrs: &[0xE1..=0xE1], ..HIDDEN },
+    Feature { flags: &[Bits(7, 0, ECX, 1 << 5)], msrs: &[RangeInclusive::new(0xE1, 0xE1)], ..HIDDEN },
     // VMX, and SVM with SEV: there are no nested guests.
-    Feature { flags: &[Bits(1, 0, ECX, 1 << 5)], msrs: &[0x480..=0x493], ..HIDDEN },
+    Feature { flags: &[Bits(1, 0, ECX, 1 << 5)], msrs: &[RangeInclusive::new(0x480, 0x493)], ..HIDDEN },
     Feature {
         flags: &[Bits(0x8000_0001, 0, ECX, 1 << 2)],
         leaves: &[0x8000_000A, 0x8000_001F],
@@ -152,7 +152,7 @@ static FEATURES: &[Feature] = &[
     // The core type of a hybrid processor: a vCPU moves between cores of both types.
     Feature { flags: &[Bits(7, 0, EDX, 1 << 15)], leaves: &[0x1A], ..HIDDEN },
     // Hyper-V: KVM lists these registers, although guests see only KVM's own leaves.
-    Feature { msrs: &[0x4000_0000..=0x4000_01FF], ..HIDDEN },
+    Feature { msrs: &[RangeInclusive::new(0x4000_0000, 0x4000_01FF)], ..HIDDEN },
 ];
 
 /// Removes all parts of the features that are hidden or incomplete.

@@ -261,7 +261,7 @@ impl Balloon {
 
     fn check_hinting(&self) -> Result<(), String> {
         let is_configured = self.features & feature::HINTING != 0;
-        is_configured.then_some(()).ok_or_else(|| "free page hinting is not configured".into())
+        is_configured.ok_or_else(|| "free page hinting is not configured".into())
     }
 
     fn set_hint(&mut self, command: u32) {

@@ -137,7 +137,7 @@ fn look(socket: BorrowedFd<'_>) -> Line {
 
 /// The port in `CONNECT <port>\n`.
 fn parse(line: &[u8]) -> Option<u32> {
-    let port = line.strip_prefix(b"CONNECT ")?.strip_suffix(b"\n")?;
+    let port = line.strip_circumfix(b"CONNECT ", b"\n")?;
     let digits = !port.is_empty() && port.iter().all(u8::is_ascii_digit);
     std::str::from_utf8(port).ok().filter(|_| digits)?.parse().ok()
 }

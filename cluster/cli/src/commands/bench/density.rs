@@ -12,7 +12,7 @@ use blixard_api::server::Finding;
 use blixard_doctor::OK;
 use blixard_util::errors::chain;
 use blixard_workflow::error::unless;
-use chrono::{SecondsFormat, Utc};
+use jiff::Timestamp;
 use tokio::sync::RwLock;
 
 use super::budget::Budget;
@@ -114,7 +114,7 @@ impl<'a> Run<'a> {
         let shortage = limits.shortage(&guests, most);
         let budget = Budget::new(host::available()?, options.memory_share, guests.memory_mib);
         let report = Report {
-            began_at: Utc::now().to_rfc3339_opts(SecondsFormat::Secs, true),
+            began_at: format!("{:.0}", Timestamp::now()),
             version: node.version.clone(),
             node: node.name.clone(),
             note: options.note.clone(),

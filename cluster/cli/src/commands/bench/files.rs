@@ -22,7 +22,7 @@ fn failure(path: &Path, source: io::Error) -> CliError {
 
 /// The folder for a run that begins now.
 pub fn default_folder() -> PathBuf {
-    chrono::Local::now().format("blixard-density-%Y%m%d-%H%M%S").to_string().into()
+    jiff::ZonedDateTime::now().strftime("blixard-density-%Y%m%d-%H%M%S").to_string().into()
 }
 
 /// Checks that the files can be written, so that a long run does not fail at its end. Creates nothing.

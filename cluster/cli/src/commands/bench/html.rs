@@ -1,6 +1,6 @@
 //! The report as one HTML page, which needs no other file. Pure.
 
-use maud::{DOCTYPE, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::results::Report;
 use super::summary;
@@ -26,7 +26,7 @@ pub fn page(report: &Report, main: &str, others: &[String]) -> String {
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 meta http-equiv="Content-Security-Policy" content=(POLICY);
                 title { (title) }
-                style { (PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
             }
             body {
                 h1 { (title) }
@@ -35,7 +35,7 @@ pub fn page(report: &Report, main: &str, others: &[String]) -> String {
                 p { "The host ran " (printable(&summary::guests(&report.guests))) "." }
                 p { "End of the run: " (printable(&report.end.message)) }
                 @if let Some(next) = &report.end.suggestion { p { "Try: " code { (printable(next)) } } }
-                figure { (PreEscaped(main)) }
+                figure { (Html::from_already_escaped(main.to_owned())) }
                 h2 { "Figures" }
                 div.figures {
                     table {
@@ -46,7 +46,7 @@ pub fn page(report: &Report, main: &str, others: &[String]) -> String {
                     }
                 }
                 ul { @for line in summary::legend(report) { li { (line) } } }
-                @for plot in others { figure { (PreEscaped(plot)) } }
+                @for plot in others { figure { (Html::from_already_escaped(plot.clone())) } }
                 h2 { "Host and run" }
                 table.facts {
                     @for (name, value) in facts(report) { tr { th { (name) } td { (printable(&value)) } } }

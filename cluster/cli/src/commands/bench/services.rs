@@ -22,7 +22,7 @@ pub struct Process {
 
 fn read(pid: i32, file: &str) -> Option<String> {
     let bytes = std::fs::read(format!("/proc/{pid}/{file}")).ok()?;
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+    Some(String::from_utf8_lossy_owned(bytes))
 }
 
 /// The name under which a process was started. One binary contains several programs, and this selects one.

@@ -18,7 +18,7 @@ pub fn examine(root: &Path) -> Finding {
     let release = read(root, "proc/sys/kernel/osrelease").unwrap_or_default();
     let release = release.trim();
     let (image, modules) = installed_kernel(root, release);
-    let shown = |path: &Path| format!("/{}", path.strip_prefix(root).unwrap_or(path).display());
+    let shown = |path: &Path| format!("/{}", path.trim_prefix(root).display());
     let fix = "blixard kernel import --kernel FILE --modules DIR";
     match File::open(&image) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {

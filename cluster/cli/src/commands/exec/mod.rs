@@ -3,7 +3,6 @@
 mod signals;
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -156,7 +155,7 @@ pub async fn exec(context: &Context, options: ExecOptions) -> Result<u8, CliErro
 }
 
 /// Says once why the command shows nothing, if the reason is that the VM is paused.
-async fn explain_silence(context: &Context, vm: VmRef<'_>, output: &Cell<Option<Instant>>) -> Infallible {
+async fn explain_silence(context: &Context, vm: VmRef<'_>, output: &Cell<Option<Instant>>) -> ! {
     tokio::time::sleep(SILENCE).await;
     if output.get().is_none()
         && !context.output.quiet

@@ -86,7 +86,7 @@ pub enum BuilderCommand {
 fn parse_host(text: &str) -> Result<String, &'static str> {
     let entry = |(name, address): (&str, &str)| {
         let address: IpAddr = address.trim_matches(['[', ']']).parse().ok()?;
-        Some(format!("{name}:{address}")).filter(|_| !name.is_empty())
+        (!name.is_empty()).then(|| format!("{name}:{address}"))
     };
     text.split_once([':', '=']).and_then(entry).ok_or("expected a name and an IP address, as in db:192.0.2.7")
 }

@@ -345,8 +345,8 @@ fn table(images: &[ImageView], wide: bool, now_ms: u64) -> String {
 /// Name and digest in the registry, shortened as in Docker unless the table is wide.
 fn show_source(source: &ImageSource, wide: bool) -> String {
     let reference = source.reference.split('@').next().unwrap_or_default();
-    let short = reference.strip_prefix("docker.io/").unwrap_or(reference);
-    let short = short.strip_prefix("library/").unwrap_or(short);
+    let short = reference.trim_prefix("docker.io/");
+    let short = short.trim_prefix("library/");
     format!("{}@{}", if wide { reference } else { short }, short_digest(&source.digest, wide))
 }
 

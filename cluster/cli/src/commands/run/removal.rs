@@ -1,7 +1,6 @@
 //! `--rm`. The cluster removes the VM after a delay. An attached command holds the VM until it has shown all
 //! output, and then removes it at once.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use blixard_api::action::Action;
@@ -64,9 +63,9 @@ pub fn unsupported(error: &CliError) -> Option<CliError> {
 }
 
 /// Keeps the cluster from removing the VM until this future is dropped.
-pub async fn hold(context: &Context, created: &VmView) -> Infallible {
+pub async fn hold(context: &Context, created: &VmView) -> ! {
     if created.spec.auto_remove.is_none() {
-        return std::future::pending().await;
+        std::future::pending().await
     }
     loop {
         tokio::time::sleep(HOLD_PAUSE).await;

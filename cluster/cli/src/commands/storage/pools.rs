@@ -57,8 +57,8 @@ pub enum StorageCommand {
 }
 
 /// `ceph auth` names a user with its type, and `rbd --id` without it.
-fn parse_user(text: &str) -> Result<String, std::convert::Infallible> {
-    Ok(text.strip_prefix("client.").unwrap_or(text).to_owned())
+fn parse_user(text: &str) -> Result<String, !> {
+    Ok(text.trim_prefix("client.").to_owned())
 }
 
 /// `storage`.

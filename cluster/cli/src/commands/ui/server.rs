@@ -1,6 +1,5 @@
 //! The HTTP server: the console's files, the login, and the requests that go on to the node.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -62,7 +61,7 @@ impl Server {
         };
         let service = service_fn(|request| {
             let server = Arc::clone(&self);
-            async move { Ok::<_, Infallible>(server.answer(request, || peer::is_own_user(from, to)).await) }
+            async move { Ok::<_, !>(server.answer(request, || peer::is_own_user(from, to)).await) }
         });
         let connection =
             http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service);

@@ -45,7 +45,7 @@ impl Places {
             Some(folder) => folder.join("containers/auth.json"),
             None => format!("/run/containers/{}/auth.json", nix::unistd::getuid()).into(),
         };
-        let podman_usual = Some(podman_usual).filter(|_| podman.is_none());
+        let podman_usual = podman.is_none().then_some(podman_usual);
         let podman_kept = path("XDG_CONFIG_HOME").or_else(|| home(".config"));
         let podman_kept = podman_kept.map(|folder| folder.join("containers/auth.json"));
         Self {

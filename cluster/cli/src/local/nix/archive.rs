@@ -144,7 +144,7 @@ fn header(kind: EntryType, mode: u32, size: u64) -> Header {
 }
 
 fn append(tar: &mut Builder<impl Write>, path: &Path, mode: u32, entry: Entry<'_>) -> io::Result<()> {
-    let path = path.strip_prefix("/").unwrap_or(path);
+    let path = path.trim_prefix("/");
     match entry {
         Entry::Folder => tar.append_data(&mut header(EntryType::Directory, mode, 0), path, io::empty()),
         Entry::Link(target) => {

@@ -1,6 +1,10 @@
 //! The text that Docker Compose makes of a YAML number, truth value or date.
 
-use chrono::{DateTime, NaiveDate, NaiveDateTime};
+use jiff::fmt::strtime;
+use jiff::tz::Offset;
+
+/// The forms of a date in YAML, in upper case. Those without an offset are in UTC.
+const DATES: [&str; 4] = ["%F", "%F %T%.f", "%FT%T%.fZ", "%FT%T%.f%:z"];
 
 /// The text for a value without quotes. `None`: it is no number, truth value or date.
 pub fn canonical(text: &str) -> Option<String> {
@@ -13,7 +17,7 @@ pub fn canonical(text: &str) -> Option<String> {
 
 /// A whole number of 64 bits. A leading zero makes it octal.
 pub fn integer(text: &str) -> Option<i128> {
-    let digits = text.strip_prefix(['+', '-']).unwrap_or(text).replace('_', "").to_ascii_lowercase();
+    let digits = text.trim_prefix(['+', '-']).replace('_', "").to_ascii_lowercase();
     let (radix, digits) = match digits.split_at_checked(2) {
         Some(("0x", rest)) => (16, rest),
         Some(("0o", rest)) => (8, rest),
@@ -38,11 +42,11 @@ fn date(text: &str) -> Option<String> {
     if text.find(|c: char| !c.is_ascii_digit()) != Some(4) || text.contains("- ") {
         return None;
     }
-    let day = NaiveDate::parse_from_str(text, "%F").map(NaiveDateTime::from);
-    let utc = day.or_else(|_| NaiveDateTime::parse_from_str(text, "%F %T%.f"));
-    let zoned = || DateTime::parse_from_rfc3339(text).ok().filter(|_| !text.contains(' '));
-    let time = utc.map(|time| time.and_utc().fixed_offset()).ok().or_else(zoned)?;
-    let (fraction, offset) = (time.format("%.f").to_string(), time.format("%z").to_string());
-    let zone = if offset == "+0000" { "UTC" } else { &offset };
-    Some(format!("{}{} {offset} {zone}", time.format("%F %T"), fraction.trim_end_matches('0')))
+    let text = text.to_ascii_uppercase();
+    let mut time = DATES.into_iter().find_map(|form| strtime::parse(form, &text).ok())?;
+    let offset = time.offset().unwrap_or(Offset::UTC);
+    time.set_offset(Some(offset));
+    let (clock, zone) = (time.to_datetime().ok()?, time.to_string("%z").ok()?);
+    let name = if offset == Offset::UTC { "UTC" } else { &zone };
+    Some(format!("{} {zone} {name}", clock.strftime("%F %T%.f")))
 }

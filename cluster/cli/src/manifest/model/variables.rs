@@ -60,7 +60,7 @@ impl Expansion<'_, '_> {
                 after
             } else {
                 self.result.push('$');
-                after.strip_prefix('$').unwrap_or(after)
+                after.trim_prefix('$')
             };
             if self.result.len() > BYTES_MAX {
                 return Err(Unusable::TooLarge);

@@ -55,7 +55,7 @@ impl Ext4 {
             let (mut next, end) = (0, length.div_ceil(self.block_bytes));
             let (direct, indirect) = map.split_at(map.len().min(48));
             self.add_blocks(spool, direct, 0, (&mut next, end), &mut runs)?;
-            for (level, number) in (1..).zip(indirect.chunks_exact(4)) {
+            for (level, number) in (1..).zip(indirect.as_chunks::<4>().0) {
                 self.add_blocks(spool, number, level, (&mut next, end), &mut runs)?;
             }
         }
@@ -85,7 +85,7 @@ impl Ext4 {
         if head.u16(0) != EXTENT_NODE || depth > depth_max {
             return Err(DiskError::damaged("a file has an invalid list of extents"));
         }
-        for entry in node.get(12..).unwrap_or_default().chunks_exact(12).take(count) {
+        for entry in node.get(12..).unwrap_or_default().as_chunks::<12>().0.iter().take(count) {
             let entry = Fields(entry);
             if depth > 0 {
                 let child = self.block(spool, u64::from(entry.u16(8)) << 32 | u64::from(entry.u32(4)))?;
@@ -112,7 +112,7 @@ impl Ext4 {
         runs: &mut Runs,
     ) -> Result<(), DiskError> {
         let span = (self.block_bytes / 4).saturating_pow(level);
-        for number in numbers.chunks_exact(4) {
+        for number in numbers.as_chunks::<4>().0 {
             if *next >= end {
                 break;
             }

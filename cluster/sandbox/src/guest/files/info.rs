@@ -6,14 +6,14 @@ use axum::BoxError;
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use blixard_api::moment;
 use blixard_files::{Entry, Kind, List};
-use chrono::{DateTime, SecondsFormat};
 use serde::Serialize;
 
 /// The metadata of a file is in the extended attributes with this prefix, as in E2B.
 pub const METADATA_PREFIX: &str = "user.e2b.";
-/// The times that a Protobuf timestamp can have, in milliseconds: the years 1 to 9999.
-const TIMES_MS: (i64, i64) = (-62_135_596_800_000, 253_402_300_799_999);
+/// The first time that a Protobuf timestamp can have, in milliseconds: the year 1.
+const EARLIEST_MS: i64 = -62_135_596_800_000;
 /// The length in bytes from which a part of a list is sent.
 const PIECE_BYTES: usize = 32 << 10;
 
@@ -45,7 +45,6 @@ pub struct Info {
 
 impl From<Entry> for Info {
     fn from(entry: Entry) -> Self {
-        let time = DateTime::from_timestamp_millis(entry.modified_ms.clamp(TIMES_MS.0, TIMES_MS.1));
         Self {
             name: entry.name().into(),
             r#type: match entry.final_kind() {
@@ -58,7 +57,7 @@ impl From<Entry> for Info {
             metadata: metadata(&entry),
             size: entry.bytes,
             mode: entry.mode & 0o777,
-            modified_time: time.unwrap_or_default().to_rfc3339_opts(SecondsFormat::Millis, true),
+            modified_time: format!("{:.3}Z", moment::utc(entry.modified_ms.max(EARLIEST_MS))),
             is_symlink: entry.kind == Kind::Link,
             symlink_target: entry.link.map(|link| link.target),
             path: entry.path,

@@ -57,7 +57,7 @@ pub fn list(views: &[ProcessView]) -> Result<Value, Error> {
 
 fn listed(view: &ProcessView) -> Value {
     let command = &view.command;
-    let mut words = command.args.iter().map(|word| word.strip_prefix(RESTORE_PATH).unwrap_or(word));
+    let mut words = command.args.iter().map(|word| word.trim_prefix(RESTORE_PATH));
     let (program, args) = (words.next(), words.collect::<Vec<_>>());
     let cwd = Some(&command.cwd).filter(|cwd| !cwd.is_empty());
     let config = json!({ "cmd": program, "args": args, "envs": command.env, "cwd": cwd });

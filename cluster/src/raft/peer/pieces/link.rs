@@ -142,7 +142,7 @@ impl<'a> Link<'a> {
         &mut self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
         delivered: &impl Fn(),
-    ) -> Result<std::convert::Infallible, Left> {
+    ) -> Result<!, Left> {
         let blob = self.shared.partial.blob;
         send_request(stream, &Begin { digest: blob.digest, pieces_of_bytes: Some(blob.size_bytes) }).await?;
         let (reader, mut writer) = tokio::io::split(stream);

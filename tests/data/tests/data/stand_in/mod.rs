@@ -8,7 +8,7 @@ mod migration;
 
 use std::fs::File;
 use std::io::{BufReader, Write};
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixListener;
 use std::sync::Mutex;
 use std::{process, thread};
@@ -53,7 +53,7 @@ pub fn run(config: RawFd) -> ! {
             threads.spawn(|| vm.keep_writing());
         }
         loop {
-            let connection = own(accept(control.as_raw_fd()).unwrap());
+            let connection = accept(&control).unwrap();
             threads.spawn(move || control::serve(vm, &connection));
         }
     })

@@ -68,7 +68,7 @@ fn parts(line: &str) -> Option<[&str; 4]> {
     let (time, rest) = line.split_once(' ')?;
     let (level, rest) = rest.trim_start().split_once(' ')?;
     let (target, text) = rest.split_once(": ")?;
-    let is_valid = chrono::DateTime::parse_from_rfc3339(time).is_ok()
+    let is_valid = time.parse::<jiff::Timestamp>().is_ok()
         && ["ERROR", "WARN", "INFO", "DEBUG", "TRACE"].contains(&level)
         && target.chars().all(|c| c.is_ascii_alphanumeric() || "_:".contains(c));
     is_valid.then_some([time, level, target, text])
