@@ -11,9 +11,9 @@ pub const ALL: &[Scenario] = &[
     three_hosts!(vms_behind_nat_reach_each_other_through_wireguard).apart().long().only_in_rig(),
 ];
 
-const ORDINARY: &str = "masquerade";
+pub const ORDINARY: &str = "masquerade";
 const RANDOM_PORTS: &str = "masquerade fully-random";
-const BLOCK_UDP: &str = "ip netns exec gateway nft add rule ip gateway forward meta l4proto udp drop";
+pub const BLOCK_UDP: &str = "ip netns exec gateway nft add rule ip gateway forward meta l4proto udp drop";
 
 /// Only ssh keeps using the host's own address. Everything else passes a gateway with another one.
 fn put_behind_gateway(host: Host, translation: &str) {
@@ -45,7 +45,7 @@ fn link_runs(host: Host) -> bool {
 }
 
 /// Joins the hosts, and starts a VM on each that serves its name and 300 kB.
-fn join_and_run(all: &Cluster, translation: &str, more_rules: &str) {
+pub fn join_and_run(all: &Cluster, translation: &str, more_rules: &str) {
     let [first, second, third] = all.hosts();
     all.init();
     assert!(!link_runs(first), "nothing needs it yet");
@@ -95,7 +95,7 @@ fn until_path(from: Host, to: Host, path: &str) {
     eventually("node ls shows the path", row, |row| row.contains(" NAT ") && row.trim_end().ends_with(path));
 }
 
-fn all_reach_each_other(all: &Cluster, to_first: &str, between: &str) {
+pub fn all_reach_each_other(all: &Cluster, to_first: &str, between: &str) {
     let [first, second, third] = all.hosts();
     until_fetches(first, second, first);
     until_fetches(second, third, second);

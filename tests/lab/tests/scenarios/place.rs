@@ -3,7 +3,7 @@
 use std::env;
 use std::process::{Command, Stdio};
 
-use blixard_lab::{IMAGES, PROGRAMS, SOURCE, SOURCE_TREE};
+use blixard_lab::{Answer, IMAGES, PROGRAMS, SOURCE, SOURCE_TREE};
 use libtest_mimic::{Failed, Trial};
 
 use crate::scenario::Scenario;
@@ -12,7 +12,7 @@ use crate::scenario::Scenario;
 pub const ON_HOST: &str = "--on-this-host";
 /// The exit code after a fault of the rig's emulator (`tests/rig/README.md`).
 pub const HUNG: u8 = 123;
-/// The programs of the last release, on each host of a scenario that needs them.
+/// The programs of a release, on each host of a scenario that needs them.
 pub const RELEASE: &str = "/opt/release";
 
 /// The folder `/usr` of this machine, on each host of a scenario that needs Nix.
@@ -29,9 +29,24 @@ pub fn is_cold() -> bool {
     env::var("COLD").is_ok_and(|value| value == "1")
 }
 
-/// The folder of this machine with the programs of the last release.
-fn release() -> Option<String> {
-    env::var("BLIXARD_RELEASE_PROGRAMS").ok().filter(|folder| !folder.is_empty())
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Release {
+    Last,
+    /// Commit dc91829f.
+    Level17,
+}
+
+impl Release {
+    /// The folder of this machine with its programs.
+    fn programs(self) -> String {
+        let mut build = Command::new("sh");
+        build.arg(format!("{SOURCE_TREE}/tests/release/build.sh"));
+        Answer::of(build.args((self == Self::Level17).then_some("dc91829f"))).good().trim().into()
+    }
+}
+
+fn has_releases() -> bool {
+    env::var("BLIXARD_RELEASE_PROGRAMS").is_ok_and(|folder| !folder.is_empty())
 }
 
 fn can_run_lab() -> bool {
@@ -52,7 +67,7 @@ impl Place {
     /// The test for a scenario, if that runs here. Its name begins with `one_host::` or `hosts::`.
     pub fn trial(self, scenario: &'static Scenario) -> Option<Trial> {
         let is_off = (is_cold() && scenario.name().starts_with("warm::"))
-            || (scenario.needs_release && release().is_none());
+            || (scenario.release.is_some() && !has_releases());
         let name = format!("{}::{}", if scenario.hosts == 1 { "one_host" } else { "hosts" }, scenario.name());
         let is_ignored = if self == Self::Lab { scenario.is_long } else { !scenario.tests_real_host };
         (scenario.only_in.is_none_or(|only| only == self) && !is_off)
@@ -104,9 +119,10 @@ impl Place {
         command.arg(format!("--hosts={}", scenario.hosts));
         command.arg(share(own.parent().unwrap().to_str().unwrap(), "/opt/scenarios"));
         command.args(scenario.needs_nix.then(|| share("/usr", MACHINE_USR)));
-        if let Some(folder) = release().filter(|_| scenario.needs_release) {
-            // The released netd does not work with the nft of Debian 13.
-            command.arg(share(&folder, RELEASE)).env("BLIXARD_RIG_SUITE", "bookworm");
+        command.args(scenario.release.map(|release| share(&release.programs(), RELEASE)));
+        if scenario.release == Some(Release::Level17) {
+            // Its netd does not work with the nft of Debian 13.
+            command.env("BLIXARD_RIG_SUITE", "bookworm");
         }
         let (cold, program) = (u8::from(is_cold()), own.file_name().unwrap().display());
         let play = format!("cd /root; COLD={cold} /opt/scenarios/{program} {ON_HOST} {}", scenario.name());

@@ -1,4 +1,4 @@
-//! The programs of the last release work together with today's. See `tests/release/README.md`.
+//! The programs of releases work together with today's. See `tests/release/README.md`.
 
 use std::cell::Cell;
 use std::process::Command;
@@ -8,20 +8,24 @@ use serde_json::Value;
 
 use crate::compose_data::applications_of_the_release_keep_their_data;
 use crate::place::RELEASE;
+use crate::place::Release::{Last, Level17};
 use crate::scenario::{Scenario, one_host, three_hosts};
 use crate::terminal::Terminal;
 use crate::upgrade::levels;
-use crate::workers;
+use crate::{nat, workers};
 
 pub const ALL: &[Scenario] = &[
-    one_host!(the_released_command_line_manages_all_kinds_of_resources).with_release(),
-    one_host!(the_released_command_line_keeps_a_field_that_it_does_not_know).with_release(),
-    one_host!(folders_of_the_released_command_line_only_cover_volumes).with_release(),
-    one_host!(typed_options_work_on_a_released_node).on_release(),
-    one_host!(compose_down_saves_a_disk_as_a_snapshot_on_a_released_node).on_release(),
-    one_host!(an_interrupted_apply_can_be_repeated_on_a_released_node).on_release(),
-    one_host!(applications_of_the_release_keep_their_data).on_release(),
-    three_hosts!(a_cluster_of_both_versions_works_at_each_step_of_an_upgrade).on_release(),
+    one_host!(the_released_command_line_manages_all_kinds_of_resources).with_release(Last),
+    one_host!(the_released_command_line_keeps_a_field_that_it_does_not_know).with_release(Level17),
+    one_host!(folders_of_the_released_command_line_only_cover_volumes).with_release(Level17),
+    one_host!(typed_options_work_on_a_released_node).on_release(Level17),
+    one_host!(compose_down_saves_a_disk_as_a_snapshot_on_a_released_node).on_release(Level17),
+    one_host!(an_interrupted_apply_can_be_repeated_on_a_released_node).on_release(Level17),
+    one_host!(applications_of_the_release_keep_their_data).on_release(Level17),
+    three_hosts!(a_cluster_of_level_17_is_upgraded_host_by_host_and_its_level_is_raised).on_release(Level17),
+    three_hosts!(a_cluster_of_both_versions_works_at_each_step_of_an_upgrade).on_release(Last),
+    three_hosts!(nodes_of_both_versions_elect_each_other_and_exchange_snapshots).on_release(Last),
+    three_hosts!(hosts_behind_nat_stay_connected_at_each_step_of_an_upgrade).on_release(Last).apart(),
 ];
 
 const RELEASED_LEVEL: u64 = 17;
@@ -83,7 +87,6 @@ const REMOVALS: &[&str] = &[
 
 fn the_released_command_line_manages_all_kinds_of_resources(host: Host) {
     host.enter(&format!("install {RELEASE}/blixard /usr/bin"));
-    assert!(levels(host)[0] > RELEASED_LEVEL);
     host.enter("blixard cluster init --address 10.77.0.1:7440");
     host.enter(&format!("bash {SOURCE}/tests/release/fill.sh"));
 
@@ -138,7 +141,6 @@ fn both_command_lines_change_the_same_resources(host: Host) {
     host.enter("blixard apply --rollback=shop");
     assert_eq!(edition(), "second");
 
-    // The release has neither this kind of kept disk nor this change of a network.
     host.enter(&format!("{PROGRAMS}/blixard scale app=0"));
     host.enter(&format!("{PROGRAMS}/blixard network update front --ipv6-names"));
     host.soon_shows("blixard volume ls --kept", "app-1");
@@ -262,81 +264,178 @@ fn read_through(host: Host, project: &str) -> Vec<Value> {
         .collect()
 }
 
-fn a_cluster_of_both_versions_works_at_each_step_of_an_upgrade(cluster: &Cluster) {
-    let hosts @ [first, second, last] = cluster.hosts();
-    assert_eq!(hosts.map(levels), [[RELEASED_LEVEL; 2]; 3]);
-    first.enter("printf begin | blixard secret set round");
-    let run = |through: Host, on: Host, vm: &str| {
-        let place = format!("--constraint=node={}", on.name());
-        workers::run(through, vm, &[&place, "--on-node-loss=wait", "--secret=round"]);
-    };
-    let install = |host: Host, programs: &str| {
-        host.install(programs).good();
-        cluster.until_up(host);
-        let known = levels(host)[1];
-        assert_eq!(known > RELEASED_LEVEL, programs == PROGRAMS);
-        eventually("the cluster knows its level", || first.node(host), |it| it["feature_level"] == known);
-    };
-    let boots = |host: Host| {
-        ["early", "late"].map(|vm| host.retry(&["exec", vm, "cat", "/proc/sys/kernel/random/boot_id"]))
-    };
+/// Replaces the programs of a host, and waits until its node runs them and is up.
+fn install(cluster: &Cluster, host: Host, programs: &str) {
+    host.install(programs).good();
+    host.until(&format!("cmp {programs}/blixard-node /proc/$(systemctl show -P MainPID blixard-node)/exe"));
+    cluster.until_up(host);
+    let known = levels(host)[1];
+    eventually("the cluster knows its level", || host.node(host), |it| it["feature_level"] == known);
+}
 
-    run(first, second, "early");
-    install(second, PROGRAMS);
-    cluster.make_leader(second);
-    run(second, last, "late");
-    let (before, round) = (boots(first), Cell::new(0));
-    let works_under = |leader: Host| {
-        cluster.make_leader(leader);
-        let round = round.replace(round.get() + 1);
+/// Three hosts with two VMs that must keep running.
+struct Upgrade<'a> {
+    cluster: &'a Cluster,
+    boots: [String; 2],
+    round: Cell<u32>,
+}
+
+fn boots(host: Host) -> [String; 2] {
+    ["early", "late"].map(|vm| host.retry(&["exec", vm, "cat", "/proc/sys/kernel/random/boot_id"]))
+}
+
+impl<'a> Upgrade<'a> {
+    /// Upgrades all hosts one by one. One of them goes back in between.
+    fn host_by_host(cluster: &'a Cluster) -> Self {
+        let [first, second, last] = cluster.hosts();
+        first.enter("printf begin | blixard secret set round");
+        let run = |through: Host, on: Host, vm: &str| {
+            let place = format!("--constraint=node={}", on.name());
+            workers::run(through, vm, &[&place, "--on-node-loss=wait", "--secret=round"]);
+        };
+        run(first, second, "early");
+        install(cluster, second, PROGRAMS);
+        cluster.make_leader(second);
+        run(second, last, "late");
+        let upgrade = Self { cluster, boots: boots(first), round: Cell::new(0) };
+        upgrade.works_under(second);
+        upgrade.works_under(first);
+
+        // The release opens what today's programs have stored.
+        install(cluster, last, PROGRAMS);
+        install(cluster, second, RELEASED_HOST);
+        upgrade.works_under(second);
+        install(cluster, second, PROGRAMS);
+        upgrade.works_under(last);
+        install(cluster, first, PROGRAMS);
+        upgrade
+    }
+
+    fn works_under(&self, leader: Host) {
+        let hosts @ [first, second, _] = self.cluster.hosts();
+        self.cluster.make_leader(leader);
+        let round = self.round.replace(self.round.get() + 1);
         // For most of the story, these two have different versions.
-        for (host, programs) in [(first, PROGRAMS), (second, if round % 2 == 0 { RELEASE } else { PROGRAMS })]
-        {
+        for (host, programs) in [(first, PROGRAMS), (second, [RELEASE, PROGRAMS][round as usize % 2])] {
             let project = format!("{}-{round}", host.name());
             write_through(host, programs, &project);
             let [one, two, three] = hosts.map(|host| read_through(host, &project));
             assert_eq!([&one, &one], [&two, &three]);
-            assert_eq!(boots(host), before);
+            assert_eq!(boots(host), self.boots);
             host.blixard_with_input(&["secret", "set", "round"], project.as_bytes()).good();
             for vm in ["early", "late"] {
                 first.soon_shows(&format!("blixard exec {vm} cat /run/secrets/round"), &project);
             }
         }
         leader.retry(&["audit", "--verify"]);
-    };
-    works_under(second);
-    works_under(first);
-    second.blixard(&["cluster", "raise-level"]).refused(4, &["rig0", "up to feature level 17"]);
+    }
 
-    // The release opens what today's programs have stored.
-    install(last, PROGRAMS);
-    install(second, RELEASED_HOST);
-    works_under(second);
-    install(second, PROGRAMS);
-    works_under(last);
+    /// The VMs, their disks, the image and the kernel with its init are those of the release.
+    fn released_vms_work(&self) {
+        let [first] = self.cluster.hosts();
+        // This kernel may lack WireGuard.
+        first.until("blixard cluster mesh --trusted-network");
+        for version in ["-4", "-6"] {
+            first.until(&format!("blixard exec early ping {version} -c 1 -W 2 late"));
+        }
+        self.works_under(first);
+        first.exec("early", &["sh", "-c", "echo kept >/file"]);
+        first.enter("blixard restart early");
+        assert_eq!(
+            first.retry(&["exec", "early", "cat", "/file"]),
+            "kept
+"
+        );
+        assert_ne!(boots(first)[0], self.boots[0]);
+    }
+}
 
-    install(first, PROGRAMS);
+fn a_cluster_of_both_versions_works_at_each_step_of_an_upgrade(cluster: &Cluster) {
+    Upgrade::host_by_host(cluster).released_vms_work();
+}
+
+fn a_cluster_of_level_17_is_upgraded_host_by_host_and_its_level_is_raised(cluster: &Cluster) {
+    let hosts @ [first, _, last] = cluster.hosts();
+    assert_eq!(hosts.map(levels), [[RELEASED_LEVEL; 2]; 3]);
+    let upgrade = Upgrade::host_by_host(cluster);
+    install(cluster, last, RELEASED_HOST);
+    last.catch_up();
+    first.catch_up();
+    first.blixard(&["cluster", "raise-level"]).refused(4, &["rig2", "up to feature level 17"]);
+    install(cluster, last, PROGRAMS);
+    first.catch_up();
     let [level, newest] = levels(first);
     assert_eq!(level, RELEASED_LEVEL);
     first.enter(&format!("{RELEASE}/blixard cluster raise-level"));
     eventually("the level is raised", || hosts.map(levels), |all| *all == [[newest; 2]; 3]);
-    // VMs that the release has started join the mesh as they are. This kernel may lack WireGuard.
-    first.until("blixard cluster mesh --trusted-network");
-    for version in ["-4", "-6"] {
-        first.until(&format!("blixard exec early ping {version} -c 1 -W 2 late"));
-    }
-    works_under(first);
-
-    // The disk, the image and the kernel with its init are those of the release.
-    first.exec("early", &["sh", "-c", "echo kept >/file"]);
-    first.enter("blixard restart early");
-    assert_eq!(first.retry(&["exec", "early", "cat", "/file"]), "kept\n");
-    assert_ne!(boots(first)[0], before[0]);
+    upgrade.released_vms_work();
 
     assert_ne!(last.install(RELEASED_HOST).code, 0, "the released services must not start");
     // The installation may have ended at the agent, which refuses a plan with a journal.
     assert_ne!(last.sh("systemctl restart blixard-node").code, 0, "the released node must not start");
     assert!(last.log().contains("this program knows up to 1: install a newer one"));
-    install(last, PROGRAMS);
-    assert_eq!(boots(last)[1], before[1]);
+    install(cluster, last, PROGRAMS);
+    assert_eq!(boots(last)[1], upgrade.boots[1]);
+}
+
+fn nodes_of_both_versions_elect_each_other_and_exchange_snapshots(cluster: &Cluster) {
+    let hosts @ [first, second, last] = cluster.hosts();
+    cluster.on_all(|host| host.configure("BLIXARD_NODE_SNAPSHOT_AFTER=10"));
+    for (host, programs) in [(first, RELEASED_HOST), (second, PROGRAMS), (last, RELEASED_HOST)] {
+        install(cluster, host, programs);
+        host.sh("systemctl restart blixard-node").good();
+        cluster.until_up(host);
+    }
+    let agree_on = |count: usize| {
+        for host in hosts {
+            let secrets = || host.blixard(&["secret", "ls", "-q"]).out.lines().count();
+            eventually("the node has all secrets", secrets, |found| *found == count);
+        }
+    };
+    // The leader's log then lacks what the absent node needs.
+    for (round, (leader, absent)) in [(second, last), (first, second)].into_iter().enumerate() {
+        cluster.make_leader(leader);
+        absent.sh("systemctl stop blixard-node").good();
+        leader
+            .sh(&format!("for n in $(seq 50); do echo $n | blixard secret set s{round}-$n || exit; done"))
+            .good();
+        absent.sh("systemctl start blixard-node").good();
+        agree_on(50 * (round + 1));
+        cluster.until_up(absent);
+    }
+    // The two others need each other's vote.
+    cluster.make_leader(last);
+    last.sh("systemctl kill -s STOP blixard-node").good();
+    second.until("echo elected | blixard secret set elected");
+    last.sh("systemctl kill -s CONT blixard-node").good();
+    agree_on(101);
+
+    // Today's leader changes the voters in one entry where the release needs two.
+    cluster.make_leader(second);
+    second.blixard(&["node", "rm", &last.name()]).good();
+    let voters = || first.get("/v1/cluster")["voters"].as_array().map_or(0, Vec::len);
+    eventually("the released node knows the voters", voters, |count| *count == 1);
+    first.enter("echo two | blixard secret set two");
+}
+
+fn hosts_behind_nat_stay_connected_at_each_step_of_an_upgrade(cluster: &Cluster) {
+    let [first, second, third] = cluster.hosts();
+    nat::join_and_run(cluster, nat::ORDINARY, ":");
+    let upgrade = |host: Host| {
+        install(cluster, host, PROGRAMS);
+        host.until(&format!(
+            "cmp {PROGRAMS}/blixard-link /proc/$(systemctl show -P MainPID blixard-link)/exe"
+        ));
+    };
+    // Today's link uses the released relay, and later the released link uses today's.
+    for host in [second, first] {
+        upgrade(host);
+        nat::all_reach_each_other(cluster, "direct", "direct");
+    }
+    for host in [second, third] {
+        host.sh(nat::BLOCK_UDP).good();
+    }
+    nat::all_reach_each_other(cluster, "relayed", "relayed");
+    upgrade(third);
+    nat::all_reach_each_other(cluster, "relayed", "relayed");
 }

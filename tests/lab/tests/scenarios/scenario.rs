@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use blixard_lab::{Cluster, SOURCE, is_lab};
 
-use crate::place::{HUNG, Place, is_cold};
+use crate::place::{HUNG, Place, Release, is_cold};
 use crate::{emulator, warm};
 
 /// A story on new hosts. They form a cluster, and have a default kernel and the image `busybox`.
@@ -22,7 +22,7 @@ pub struct Scenario {
     pub is_long: bool,
     pub tests_real_host: bool,
     pub imports: bool,
-    pub needs_release: bool,
+    pub release: Option<Release>,
 }
 
 /// A scenario from a function that takes a `Host`.
@@ -59,7 +59,7 @@ impl Scenario {
             is_long: false,
             tests_real_host: false,
             imports: false,
-            needs_release: false,
+            release: None,
             runs_release: false,
             are_apart: false,
             needs_nix: false,
@@ -118,14 +118,14 @@ impl Scenario {
         Self { only_in: Some(Place::Lab), ..self }
     }
 
-    /// It uses programs of the last release, and belongs to the suite `release`.
-    pub const fn with_release(self) -> Self {
-        Self { needs_release: true, ..self.long().only_in_lab() }
+    /// It uses programs of a release, and belongs to the suite `release`.
+    pub const fn with_release(self, release: Release) -> Self {
+        Self { release: Some(release), ..self.long().only_in_lab() }
     }
 
-    /// The hosts begin with the programs of the last release.
-    pub const fn on_release(self) -> Self {
-        Self { runs_release: true, ..self.with_release().importing() }
+    /// The hosts begin with the programs of a release.
+    pub const fn on_release(self, release: Release) -> Self {
+        Self { runs_release: true, ..self.with_release(release).importing() }
     }
 
     /// `MODULE::FUNCTION`
