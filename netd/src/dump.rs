@@ -1,10 +1,14 @@
 //! Lists of the kernel that other programs may change while they are read.
 
-use futures::TryStreamExt;
+use std::io;
+
 use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::proto::{BlockingConnection, NetlinkProtoError};
+use rtnetlink::sys::SocketAddr;
 
-use crate::link::{LinkError, Links};
+use crate::link::LinkError;
+use crate::link_list::ROUTE;
 
 /// How often a list that has changed while it was read is asked for again.
 const REPEATS_MAX: u32 = 5;
@@ -21,48 +25,75 @@ pub(crate) fn settled<T, E>(read: impl Fn() -> Result<(T, bool), E>) -> Result<T
     read().map(|(list, _)| list)
 }
 
-impl Links {
-    /// The kernel's list of `what`. rtnetlink's own requests fail at the first sign of a change, and the
-    /// kernel refuses the next one until the rest of the list has been read.
-    pub(crate) fn dump(
-        &self,
-        question: &RouteNetlinkMessage,
-        what: &str,
-    ) -> Result<Vec<RouteNetlinkMessage>, LinkError> {
-        let read = async || {
-            let mut request = NetlinkMessage::from(question.clone());
-            request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-            let mut replies = Box::pin(self.handle.request(request)?);
-            let (mut list, mut is_whole) = (Vec::new(), true);
-            while let Some(reply) = replies.try_next().await? {
-                let (header, payload) = reply.into_parts();
-                is_whole &= header.flags & NLM_F_DUMP_INTR == 0;
-                match payload {
-                    NetlinkPayload::InnerMessage(entry) => list.push(entry),
-                    NetlinkPayload::Done(done) if done.code.unwrap_or(0) == 0 => {}
-                    NetlinkPayload::Error(error) => return Err(rtnetlink::Error::NetlinkError(error)),
-                    _ => return Err(rtnetlink::Error::IncompleteDump),
-                }
-            }
-            Ok((list, is_whole))
-        };
-        settled(|| self.wait(read(), || format!("list the {what}")))
+/// The kernel's list of `what`, in the network namespace of the calling thread. rtnetlink's own requests fail
+/// at the first sign of a change, and at any entry that they cannot decode.
+pub(crate) fn list(
+    question: &RouteNetlinkMessage,
+    what: &str,
+) -> Result<Vec<RouteNetlinkMessage>, LinkError> {
+    settled(|| read(question))
+        .map_err(|source| LinkError::Refused { operation: format!("list the {what}"), source })
+}
+
+fn read(question: &RouteNetlinkMessage) -> io::Result<(Vec<RouteNetlinkMessage>, bool)> {
+    let mut request = NetlinkMessage::from(question.clone());
+    request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
+    let mut connection = BlockingConnection::<_>::new(ROUTE).map_err(io::Error::other)?;
+    let (mut list, mut is_whole) = (Vec::new(), true);
+    for reply in connection.request(request, SocketAddr::new(0, 0)).map_err(io::Error::other)? {
+        // It belongs to another program, which may use names and aliases that are not UTF-8.
+        if matches!(reply, Err(NetlinkProtoError::MalformedMessage { .. })) {
+            continue;
+        }
+        let (header, payload) = reply.map_err(io::Error::other)?.into_parts();
+        is_whole &= header.flags & NLM_F_DUMP_INTR == 0;
+        match payload {
+            NetlinkPayload::InnerMessage(entry) => list.push(entry),
+            NetlinkPayload::Done(done) if done.code.unwrap_or(0) == 0 => {}
+            NetlinkPayload::Error(error) => return Err(error.to_io()),
+            _ => return Err(io::ErrorKind::UnexpectedEof.into()),
+        }
     }
+    Ok((list, is_whole))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsStr;
     use std::net::Ipv4Addr;
+    use std::os::unix::ffi::OsStrExt;
+    use std::process::Command;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use blixard_netd_api::Subnet;
     use nix::sched::{CloneFlags, unshare};
 
     use super::*;
+    use crate::link::Links;
+
+    fn has_namespace() -> bool {
+        blixard_needs::check(unshare(CloneFlags::CLONE_NEWNET).is_ok(), "root with namespaces")
+    }
+
+    #[test]
+    fn a_foreign_alias_that_is_not_utf_8_does_not_fail_the_list() {
+        if !has_namespace() || !blixard_needs::program("ip") {
+            return;
+        }
+        let ip = |words: &[u8]| {
+            let words = words.split(|byte| *byte == b' ').map(OsStr::from_bytes);
+            assert!(Command::new("ip").args(words).status().unwrap().success());
+        };
+        let count = || list(&RouteNetlinkMessage::GetLink(Default::default()), "interfaces").unwrap().len();
+        let before = count();
+        ip(b"link add one type veth peer name two");
+        ip(b"link set one alias B\xfcro");
+        assert!(count() > before);
+    }
 
     #[test]
     fn addresses_are_listed_while_another_program_changes_them() {
-        if !blixard_needs::check(unshare(CloneFlags::CLONE_NEWNET).is_ok(), "root with namespaces") {
+        if !has_namespace() {
             return;
         }
         let subnet =

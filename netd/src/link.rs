@@ -146,7 +146,8 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn addresses(&self) -> Result<Vec<Address>, LinkError> {
-        let messages = self.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()), "addresses")?;
+        let messages =
+            crate::dump::list(&RouteNetlinkMessage::GetAddress(AddressMessage::default()), "addresses")?;
         Ok(messages.into_iter().filter_map(read_address).collect())
     }
 

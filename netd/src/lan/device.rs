@@ -84,7 +84,7 @@ impl Links {
     /// The neighbours that have answered, by interface and address.
     pub(super) fn answers(&self) -> Result<BTreeMap<(u32, IpAddr), MacAddr>, LinkError> {
         let found =
-            self.dump(&RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()), "neighbours")?;
+            crate::dump::list(&RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()), "neighbours")?;
         Ok(found.iter().filter_map(read_neighbour).collect())
     }
 }

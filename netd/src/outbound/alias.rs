@@ -20,7 +20,7 @@ impl Links {
 
     /// The nics with that alias, and the numbers of their TAPs.
     pub(super) fn limited(&self) -> Result<BTreeMap<NicId, u32>, LinkError> {
-        let found = self.dump(&RouteNetlinkMessage::GetLink(LinkMessage::default()), "interfaces")?;
+        let found = crate::dump::list(&RouteNetlinkMessage::GetLink(LinkMessage::default()), "interfaces")?;
         let alias = LinkAttribute::IfAlias(ALIAS.into());
         let id = |attribute: &LinkAttribute| match attribute {
             LinkAttribute::IfName(name) => name.parse::<NicId>().ok(),
