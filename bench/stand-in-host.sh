@@ -33,7 +33,7 @@ blixard-netd --socket /run/blixard/netd.sock 2>"$work/netd.log" &
 blixard-agent --state "$work/agent" --run /run/blixard --vmm "$work/vmm" --cgroup "$cgroup" --no-limits \
     --templates 0 2>"$work/agent.log" &
 # As in the unit of the node.
-export MIMALLOC_PURGE_DELAY=100 MIMALLOC_ALLOW_THP=0
+export MIMALLOC_PURGE_DELAY=100
 blixard-node --state "$work/node" --agent /run/blixard/agent.sock --socket /run/api.sock --init "$work/init" \
     --name n1 --resolver 192.0.2.53 --small-defaults true 2>"$work/node.log" &
 export BLIXARD_HOST=unix:///run/api.sock

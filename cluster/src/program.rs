@@ -24,11 +24,8 @@ pub fn main() -> ExitCode {
 
 fn run(config: Config) -> anyhow::Result<()> {
     log::detach();
-    // Some hosts give huge pages to all processes. Many small records leave parts of them unused, which took
-    // a quarter of the node's memory.
-    if let Err(error) = nix::sys::prctl::set_thp_disable(true) {
-        tracing::debug!("cannot disable huge pages: {error}");
-    }
+    // Otherwise most memory would be returned only after four times MIMALLOC_PURGE_DELAY.
+    mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_mult, 1);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     let result = runtime.block_on(async {

@@ -195,6 +195,8 @@ fn dev_starts_killed_services_again_and_stops_its_vms_at_the_end(host: Host) {
     eventually("the node is up", || host.node(host), |node| node["status"] == "up");
     host.run_idle("alive", &[]);
     let vmm = host.pids("blixard-vmm");
+    let may_use_huge_pages = |pid: &str| host.sh(&format!("grep THP_enabled /proc/{pid}/status")).good();
+    assert_eq!(may_use_huge_pages("$(pgrep -ox blixard-vmm)"), may_use_huge_pages("self"));
     for program in ["blixard-agent", "blixard-node", "blixard-netd"] {
         kill_and_wait(host, program);
         host.retry(&["exec", "alive", "true"]);

@@ -81,6 +81,9 @@ pub async fn dev(output: Output, options: DevOptions) -> Result<u8, CliError> {
             code: code::DENIED,
         });
     }
+    // The allocator has turned huge pages off, and the agent and its VMMs would inherit that.
+    nix::sys::prctl::set_thp_disable(false)
+        .map_err(|e| CliError::local("cannot allow huge pages", e.into()))?;
     let mut signals = Signals::new()?;
     let folders = Folders::make(&options.state, &options.run)?;
     let mut services = Services { output, started: vec![] };
