@@ -1,5 +1,5 @@
 //! Keeps a member from electing itself while it receives the log of a time when it was the only voter. It
-//! lacks that part after its folder was restored from a backup. openraft lets an only voter lead at once, so
+//! lacks that part after its folder was restored from a backup. openraft lets an only voter elect itself, so
 //! the member would replace entries that the later voters have committed.
 //!
 //! The log's database stores how far the log must reach ([`Target`]). A member that starts as the only voter

@@ -1,5 +1,5 @@
 //! An open database whose closing can be awaited, and a check for damaged database files. Awaiting matters
-//! because redb locks its file, and because a clean end saves the next start a repair.
+//! because redb locks its file.
 
 use std::io;
 use std::sync::{Arc, RwLock};

@@ -563,7 +563,7 @@ async fn close(files: Vec<Closed>) {
         }
     };
     if tokio::time::timeout(CLOSE_MAX, closed).await.is_err() {
-        tracing::warn!("log and state were not closed in time; the next start will check them");
+        tracing::warn!("log and state were not closed in time");
     }
 }
 

@@ -370,7 +370,8 @@ impl Shared {
             self.replica.store_events();
             let mut transaction = self.db.begin_write()?;
             transaction.set_durability(Durability::Immediate)?;
-            transaction.set_quick_repair(true);
+            // As for each commit of the log: otherwise redb would hide damage to this one.
+            transaction.set_two_phase_commit(true);
             {
                 let mut table = transaction.open_table(RECORDS)?;
                 for (key, value) in &records {
@@ -407,7 +408,7 @@ impl Shared {
         let writes = &self.writes;
         let mut transaction = self.db.begin_write()?;
         transaction.set_durability(Durability::Immediate).map_err(io_error)?;
-        transaction.set_quick_repair(true);
+        transaction.set_two_phase_commit(true);
         transaction.delete_table(RECORDS).map_err(io_error)?;
         {
             let mut table = transaction.open_table(RECORDS).map_err(io_error)?;

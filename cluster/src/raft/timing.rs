@@ -9,7 +9,7 @@ use openraft::{Config, SnapshotPolicy};
 pub(super) fn settings(snapshot_after: u64, election_ms: u64) -> Config {
     Config {
         cluster_name: "blixard".into(),
-        // openraft ignores an answer that takes longer than this, so it must exceed the round trip.
+        // A heartbeat whose answer takes longer than this counts as failed.
         heartbeat_interval: election_ms / 2,
         election_timeout_min: election_ms,
         election_timeout_max: election_ms.saturating_mul(7) / 5,

@@ -97,7 +97,7 @@ pub(in crate::raft) fn rewrite(
         let new = writes.count(|| Database::builder().set_cache_size(cache_bytes).create_with_backend(file));
         let new = new.map_err(io_error)?;
         let mut copying = Copying { from, to: new.begin_write().map_err(io_error)?, writes };
-        copying.to.set_quick_repair(true);
+        copying.to.set_two_phase_commit(true);
         fill(&copying)?;
         writes.count(|| copying.to.commit()).map_err(io_error)?;
         std::fs::rename(folder.join(&next), folder.join(name))?;
