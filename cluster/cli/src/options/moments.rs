@@ -57,8 +57,10 @@ fn seconds(text: &str) -> Option<u64> {
 fn date(text: &str) -> Option<u64> {
     let local = || {
         let time = LOCAL.into_iter().find_map(|form| DateTime::strptime(form, text).ok())?;
-        // When clocks are set back, the same time comes twice. This is the first one.
-        TimeZone::system().to_timestamp(time).ok()
+        // When clocks are set back, the same time comes twice. This is the first one. A time that they skip
+        // is refused.
+        let zone = TimeZone::system();
+        zone.to_timestamp(time).ok().filter(|moment| zone.to_datetime(*moment) == time)
     };
     text.parse::<Timestamp>().ok().or_else(local)?.as_millisecond().try_into().ok()
 }
