@@ -2,7 +2,7 @@
 # Tests the API against its OpenAPI document: a client that is generated from the document takes a VM through
 # its life, and schemathesis sends requests that it derives from the document. The shell examples of
 # docs/how-to/use-the-api.md run too.
-#   api.sh              starts a node on loopback, with a simulated agent
+#   api.sh              starts a node with a simulated agent, in a network of their own
 #   api.sh --tools      only installs the Python packages
 #   api.sh URL IMAGE    runs only the client, against a running node that has this image. An https:// URL
 #                       needs BLIXARD_TOKEN, and SSL_CERT_FILE with the output of `blixard cluster ca`
@@ -11,10 +11,7 @@
 # already. The script needs curl, jq, and python3 with its module venv.
 set -eu
 cd "$(dirname "$0")/.."
-root=$PWD tools=$PWD/target/api-tools work=$(mktemp -d) started=
-# shellcheck disable=SC2086 # a list of process ids
-trap '[ -z "$started" ] || kill $started 2>/dev/null; wait; rm -rf "$work"' EXIT
-trap 'exit 130' INT TERM
+root=$PWD tools=$PWD/target/api-tools
 
 if ! cmp -s tests/api/requirements.txt "$tools/requirements.txt"; then
     python3 -m venv --clear "$tools"
@@ -22,6 +19,18 @@ if ! cmp -s tests/api/requirements.txt "$tools/requirements.txt"; then
     cp tests/api/requirements.txt "$tools"
 fi
 [ "${1:-}" != --tools ] || exit 0
+if [ $# = 0 ]; then
+    if [ -z "${NODE:-}" ]; then
+        sh tests/build.sh --example agent
+        export NODE=target/programs/blixard-node AGENT=target/programs/agent
+    fi
+    exec sh tests/own-network.sh sh tests/api.sh --inside
+fi
+
+work=$(mktemp -d) started=
+# shellcheck disable=SC2086 # a list of process ids
+trap '[ -z "$started" ] || kill $started 2>/dev/null; wait; rm -rf "$work"' EXIT
+trap 'exit 130' INT TERM
 export PATH="$tools/bin:$PATH" PYTHONPATH="$work:$root/tests/api" PYTHONDONTWRITEBYTECODE=1
 
 openapi-python-client generate --path docs/openapi.json --meta none --config tests/api/generator.yaml \
@@ -31,16 +40,11 @@ if grep -E '^(Unable|Cannot|Unsupported)|will not be generated' "$work/generator
     exit 1
 fi
 
-if [ $# -gt 0 ]; then
+if [ "$1" != --inside ]; then
     python tests/api/lifecycle.py "$1" "${2:?api.sh URL IMAGE}"
     exit
 fi
 
-if [ -z "${NODE:-}" ]; then
-    sh tests/build.sh --example agent
-    NODE=target/programs/blixard-node
-    AGENT=target/programs/agent
-fi
 # Both sockets are open at once, so that the ports differ.
 ports=$(python -c 'import socket
 print(*(server.getsockname()[1] for server in [socket.create_server(("127.0.0.1", 0)) for _ in range(2)]))')
