@@ -35,6 +35,7 @@ $cargo clippy --workspace --all-targets -- -D warnings
 RUSTDOCFLAGS=-Dwarnings $cargo doc --workspace --no-deps
 
 # Compiling cargo-deny takes longer than these checks, so use the build of conda-forge if that is at hand.
+# It has no newer version than this one.
 PATH=$PATH:$PWD/target/cargo-deny/bin
 if ! command -v cargo-deny >/dev/null && command -v micromamba >/dev/null; then
     timeout 120 micromamba create -q -y -p "$PWD/target/cargo-deny" -c conda-forge cargo-deny=0.19 >&2 || :

@@ -6,7 +6,8 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-# tool NAME VERSION: installs a missing program below target. conda-forge saves minutes of compiling.
+# tool NAME VERSION: installs a missing program below target. conda-forge saves minutes of compiling, so
+# each VERSION is the newest that it has.
 tool() {
     PATH=$PWD/target/$1/bin:$PATH
     if ! command -v "$1" >/dev/null && command -v micromamba >/dev/null; then
