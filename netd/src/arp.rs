@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use std::io;
 
 use blixard_netd_api::NicId;
-use nix::libc::MSG_DONTWAIT;
 use rtnetlink::sys::Socket;
 
+use crate::datagram::Buffer;
 use crate::firewall::TABLE;
 use crate::generation::connect;
 use crate::message::{
-    ALL, DATAGRAM_MAX, END, FAMILY_HEADER, Message, NESTED, attribute, attributes, encode, error_of,
-    messages, request, transaction,
+    ALL, END, FAMILY_HEADER, Message, NESTED, attribute, attributes, encode, error_of, messages, request,
+    transaction,
 };
 
 /// The sets of the table.
@@ -91,16 +91,15 @@ impl Entries {
     /// Sends a datagram. Reads all replies even after a refusal, so that none is left for the next request.
     fn ask(&self, datagram: &[u8], mut read: impl FnMut(Message<'_>)) -> io::Result<()> {
         self.socket.send(datagram, 0)?;
-        let mut buffer = Vec::with_capacity(DATAGRAM_MAX);
+        let mut buffer = Buffer::default();
         let mut result = Ok(());
         loop {
-            buffer.clear();
             // The kernel writes its replies during `send` and `recv`, so there is nothing to wait for.
-            match self.socket.recv(&mut buffer, MSG_DONTWAIT) {
+            let datagram = match buffer.receive(&self.socket) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return result,
                 other => other?,
             };
-            for reply in messages(&buffer) {
+            for reply in messages(datagram) {
                 if END.contains(&reply.kind) {
                     result = result.and(error_of(reply));
                 } else {

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use blixard_netd_api::spec::INTERFACE_PREFIX;
 use nix::errno::Errno;
-use nix::libc::{ENOBUFS, MSG_DONTWAIT};
+use nix::libc::ENOBUFS;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 use rtnetlink::sys::Socket;
 
+use crate::datagram::Buffer;
 use crate::generation::{NEW as NEW_GENERATION, PROTOCOL as NETFILTER};
 use crate::link::Link;
 use crate::link_list::{NEW_LINK, ROUTE, read_link};
@@ -42,8 +43,6 @@ const CHAIN_HOOK: u16 = 4;
 /// Names that base chains usually have.
 const BASE_CHAINS: [&[u8]; 2] = [b"forward", b"input"];
 
-/// Largest datagram of notifications in bytes; the kernel's are smaller (NLMSG_GOODSIZE).
-const DATAGRAM_MAX: usize = 64 << 10;
 /// Room for notifications in a socket, in bytes. The default has room for those of about 10 nics, and each
 /// loss costs a look at all interfaces.
 const ROOM: usize = 8 << 20;
@@ -198,11 +197,10 @@ impl Listener {
         for (socket, read) in
             [(&self.links, Changes::of_links as fn(&[u8]) -> Changes), (&self.filter, Changes::of_filter)]
         {
-            let mut buffer = Vec::with_capacity(DATAGRAM_MAX);
+            let mut buffer = Buffer::default();
             loop {
-                buffer.clear();
-                match socket.recv(&mut buffer, MSG_DONTWAIT) {
-                    Ok(_) => changes |= read(&buffer),
+                match buffer.receive(socket) {
+                    Ok(datagram) => changes |= read(datagram),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     // More notifications than the socket can hold; some are lost.
                     Err(error) if error.raw_os_error() == Some(ENOBUFS) => changes |= Changes::all(),

@@ -12,13 +12,14 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use blixard_netd_api::Protocol;
-use nix::libc::{AF_INET, AF_INET6, MSG_DONTWAIT};
+use nix::libc::{AF_INET, AF_INET6};
 
+use crate::datagram::Buffer;
 use crate::firewall::{HostPort, Ports};
 use crate::generation::connect;
 use crate::mesh::Marks;
 use crate::message::{
-    self, ALL, DATAGRAM_MAX, END, FAMILY_HEADER, Message, NESTED, attribute, error_of, messages, request,
+    self, ALL, END, FAMILY_HEADER, Message, NESTED, attribute, error_of, messages, request,
 };
 
 /// Subsystem ctnetlink in the high byte, the message in the low one.
@@ -204,12 +205,10 @@ pub fn forget_where(selection: Selection, is_old: impl Fn(Flow) -> bool) -> io::
 fn forget_of(family: u8, selection: &[u8], is_old: impl Fn(Flow) -> bool) -> io::Result<()> {
     let (list, delete) = (connect()?, connect()?);
     list.send(&request(GET, ALL, 0, family, selection), 0)?;
-    let mut buffer = Vec::with_capacity(DATAGRAM_MAX);
+    let mut buffer = Buffer::default();
     loop {
-        buffer.clear();
         // The kernel writes the next part while this one is read, so there is nothing to wait for.
-        list.recv(&mut buffer, MSG_DONTWAIT)?;
-        for entry in messages(&buffer) {
+        for entry in messages(buffer.receive(&list)?) {
             if END.contains(&entry.kind) {
                 return error_of(entry);
             }

@@ -7,6 +7,7 @@ use std::io;
 
 use rtnetlink::sys::{Socket, SocketAddr};
 
+use crate::datagram::Buffer;
 use crate::message::{self, FAMILY_HEADER, Message};
 
 /// NETLINK_NETFILTER.
@@ -43,10 +44,8 @@ impl Generations {
         self.sequence.set(sequence);
         self.socket.send(&message::request(GET, 0, sequence, 0, &[]), 0).ok()?;
         // The kernel replies while it handles the request, so there is nothing to wait for.
-        let replies = std::iter::from_fn(|| {
-            let mut reply = Vec::with_capacity(4096);
-            self.socket.recv(&mut reply, nix::libc::MSG_DONTWAIT).ok().map(|_| reply)
-        });
+        let mut buffer = Buffer::default();
+        let replies = std::iter::from_fn(|| buffer.receive(&self.socket).ok().map(<[u8]>::to_vec));
         read(&reply_to(sequence, replies)?)
     }
 }

@@ -18,7 +18,7 @@
 //! * `connections`: the kernel's table of connections, for changed ports and after a loss of the filter
 //! * `damage`: what such changes have damaged, and the requests that wait for damage
 //! * `link`: interfaces and addresses by rtnetlink; `link_list` lists them; `routes`: what leads to a nic
-//! * `dump`: lists of the kernel that change while they are read
+//! * `datagram`: reads from netlink sockets; `dump`: lists of the kernel that change while they are read
 //! * [`routing`]: the entries about other hosts and services; [`mesh`]: tunnels and routes to other hosts
 //! * `moves`: the connections of VMs that move between hosts
 //! * `outbound`: the outbound rules of nics
@@ -48,6 +48,7 @@ mod arp;
 mod changes;
 mod connections;
 mod damage;
+mod datagram;
 mod dump;
 mod generation;
 mod ingress;

@@ -6,14 +6,12 @@
 use std::io;
 
 use blixard_vmm_api::config::MacAddr;
-use nix::libc::MSG_DONTWAIT;
 use rtnetlink::sys::{Socket, SocketAddr};
 
+use crate::datagram::Buffer;
 use crate::dump::settled;
 use crate::link::{Link, LinkKind};
-use crate::message::{
-    ALL, DATAGRAM_MAX, END, FAMILY_HEADER, attribute, attributes, encode, error_of, messages, request,
-};
+use crate::message::{ALL, END, FAMILY_HEADER, attribute, attributes, encode, error_of, messages, request};
 
 /// NETLINK_ROUTE.
 pub const ROUTE: i32 = 0;
@@ -68,17 +66,13 @@ impl Lister {
     fn dump(&self) -> io::Result<(Vec<Link>, bool)> {
         let mut is_whole = true;
         let rest = [&[0; LINK_HEADER - FAMILY_HEADER][..], &encode(MASK, &SKIP_STATS.to_ne_bytes())].concat();
-        let (mut links, mut buffer) = (Vec::new(), Vec::with_capacity(DATAGRAM_MAX));
+        let (mut links, mut buffer) = (Vec::new(), Buffer::default());
         // A list that failed may have left parts of its reply.
-        while self.socket.recv(&mut buffer, MSG_DONTWAIT).is_ok() {
-            buffer.clear();
-        }
+        while buffer.receive(&self.socket).is_ok() {}
         self.socket.send(&request(GET_LINK, ALL, 0, 0, &rest), 0)?;
         loop {
-            buffer.clear();
             // The kernel writes its replies during `send` and `recv`, so there is nothing to wait for.
-            self.socket.recv(&mut buffer, MSG_DONTWAIT)?;
-            for message in messages(&buffer) {
+            for message in messages(buffer.receive(&self.socket)?) {
                 is_whole &= !message.is_interrupted;
                 if END.contains(&message.kind) {
                     return error_of(message).map(|()| (links, is_whole));

@@ -6,8 +6,6 @@ use std::io;
 pub const HEADER: usize = 16;
 /// Size of `struct nfgenmsg` in bytes. It follows the header in messages of the packet filter.
 pub const FAMILY_HEADER: usize = 4;
-/// Largest datagram of the kernel in bytes.
-pub const DATAGRAM_MAX: usize = 64 << 10;
 /// NLMSG_ERROR and NLMSG_DONE.
 pub const END: [u16; 2] = [2, 3];
 /// NLM_F_DUMP, for all entries.

@@ -4,7 +4,8 @@ use std::io;
 
 use rtnetlink::sys::{Socket, SocketAddr};
 
-use crate::message::{self, DATAGRAM_MAX, END, HEADER, Message};
+use crate::datagram::Buffer;
+use crate::message::{self, END, HEADER, Message};
 
 /// NETLINK_ROUTE.
 pub const ROUTE: i32 = 0;
@@ -20,7 +21,7 @@ const REQUEST: u16 = 1 | 4;
 /// A connection to the kernel.
 pub struct Netlink {
     socket: Socket,
-    buffer: Vec<u8>,
+    buffer: Buffer,
 }
 
 impl Netlink {
@@ -29,7 +30,7 @@ impl Netlink {
         let socket = Socket::new(protocol)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        Ok(Self { socket, buffer: Vec::with_capacity(DATAGRAM_MAX) })
+        Ok(Self { socket, buffer: Buffer::default() })
     }
 
     /// Sends a request, and calls `each` with every message of the reply.
@@ -44,10 +45,8 @@ impl Netlink {
         let flags = (REQUEST | flags).to_ne_bytes();
         self.socket.send(&[&length[..], &kind.to_ne_bytes(), &flags, &[0; 8], content].concat(), 0)?;
         loop {
-            self.buffer.clear();
             // The kernel has written each datagram during the previous call, so there is nothing to wait for.
-            self.socket.recv(&mut self.buffer, nix::libc::MSG_DONTWAIT)?;
-            for message in message::messages(&self.buffer) {
+            for message in message::messages(self.buffer.receive(&self.socket)?) {
                 if END.contains(&message.kind) {
                     return message::error_of(message);
                 }

@@ -5,14 +5,15 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use nix::libc::{MSG_DONTWAIT, RTM_DELADDR, RTM_DELLINK, RTM_NEWLINK};
+use nix::libc::{RTM_DELADDR, RTM_DELLINK, RTM_NEWLINK};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rtnetlink::sys::Socket;
 
 use super::netlink::ROUTE;
 use super::{Mesh, wire};
 use crate::changes::subscribe;
-use crate::message::{DATAGRAM_MAX, messages};
+use crate::datagram::Buffer;
+use crate::message::messages;
 
 /// RTNLGRP_LINK and RTNLGRP_NEIGH, then addresses, routes and rules of IPv4 and of IPv6.
 const GROUPS: [u32; 8] = [1, 3, 5, 7, 8, 9, 11, 19];
@@ -37,17 +38,17 @@ impl Watch {
     pub fn shows_damage(&self, mesh: &Mesh) -> bool {
         let (vxlan, wireguard) = mesh.devices().map_or((0, None), |found| (found.vxlan, found.wireguard));
         let (mut last, mut is_damaged) = (BTreeMap::new(), false);
-        let mut buffer = Vec::with_capacity(DATAGRAM_MAX);
+        let mut buffer = Buffer::default();
         loop {
-            buffer.clear();
-            if let Err(error) = self.0.recv(&mut buffer, MSG_DONTWAIT) {
+            let datagram = buffer.receive(&self.0);
+            if let Err(error) = &datagram {
                 is_damaged |= error.kind() != io::ErrorKind::WouldBlock;
                 // This error means that notifications were lost. Older ones are still waiting.
                 if error.raw_os_error() != Some(nix::libc::ENOBUFS) {
                     break;
                 }
             }
-            for message in messages(&buffer) {
+            for message in messages(datagram.unwrap_or_default()) {
                 // The kernel does not announce the IPv4 routes that vanish with a device or its address.
                 if [RTM_NEWLINK, RTM_DELLINK, RTM_DELADDR].contains(&message.kind) {
                     let is_about = |device: u32| message.content.get(4..8) == Some(&device.to_ne_bytes());

@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use nix::libc::{ENOBUFS, MSG_DONTWAIT};
+use nix::libc::ENOBUFS;
 use rtnetlink::sys::Socket;
 
 use crate::changes::{self, FILTER_GROUP};
+use crate::datagram::Buffer;
 use crate::generation::{self, PROTOCOL};
-use crate::message::{DATAGRAM_MAX, messages};
+use crate::message::messages;
 
 /// The transactions that netd has not looked at yet.
 #[derive(Debug)]
@@ -29,15 +30,15 @@ impl History {
     /// incomplete.
     pub fn read(&mut self) -> Vec<(u32, BTreeSet<String>)> {
         let (mut found, mut has_gap) = (Vec::new(), false);
-        let mut buffer = Vec::with_capacity(DATAGRAM_MAX);
+        let mut buffer = Buffer::default();
         loop {
-            buffer.clear();
-            match self.socket.recv(&mut buffer, MSG_DONTWAIT) {
+            let datagram = buffer.receive(&self.socket);
+            match &datagram {
                 Ok(_) => {}
                 Err(error) if error.raw_os_error() == Some(ENOBUFS) => has_gap = true,
                 Err(_) => break,
             }
-            for message in messages(&buffer) {
+            for message in messages(datagram.unwrap_or_default()) {
                 if let Some(generation) = generation::of(message) {
                     found.extend(self.touched.replace(BTreeSet::new()).map(|tables| (generation, tables)));
                 } else if let Some(touched) = &mut self.touched {
