@@ -5,7 +5,7 @@
 //! for another release.
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, clippy::print_stderr))]
 
-mod dc91829f;
+mod recorded;
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -5,7 +5,11 @@
 //! token. Its keys belong to no real cluster. To create these files for another release, run these tests with
 //! the path of its `blixard-node` in `BLIXARD_RELEASE_NODE`.
 
+#[path = "../../../tests/release/answers.rs"]
+mod answers;
 mod dc91829f;
+mod dfaad5a1;
+mod recorded;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -22,6 +22,7 @@ mod moves;
 mod networks;
 mod projects;
 mod refs;
+mod release;
 mod restore;
 mod schedules;
 mod scripts;
@@ -59,6 +60,7 @@ const ALL: &[&[Case]] = &[
     services::ALL,
     projects::ALL,
     refs::ALL,
+    release::ALL,
     restore::ALL,
     schedules::ALL,
     scripts::ALL,

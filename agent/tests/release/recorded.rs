@@ -1,4 +1,4 @@
-//! An agent opens everything that commit dc91829f has stored. `tests/release/README.md` describes the files.
+//! An agent opens what the later releases have stored. `tests/release/README.md` describes the files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,9 +14,9 @@ use tempfile::TempDir;
 use super::{Agent, data, eventually, start_netd};
 
 /// The files of an archive, and the last report of the agent that wrote them.
-fn unpacked(name: &str) -> (TempDir, HostReport) {
+fn unpacked(release: &str, name: &str) -> (TempDir, HostReport) {
     let (folder, mut tar) = (tempfile::tempdir().unwrap(), Command::new("tar"));
-    tar.args(["--no-same-owner", "-xzf"]).arg(data(&format!("../../tests/release/dc91829f/{name}.tar.gz")));
+    tar.args(["--no-same-owner", "-xzf"]).arg(data(&format!("../../tests/release/{release}/{name}.tar.gz")));
     assert!(tar.arg("-C").arg(folder.path()).status().unwrap().success(), "{tar:?}");
     let report = serde_json::from_slice(&fs::read(folder.path().join("report.json")).unwrap()).unwrap();
     (folder, report)
@@ -27,9 +27,21 @@ fn assert_same_files(old: &Path, new: &Path) {
     assert!(diff.status.success(), "{diff:?}");
 }
 
-/// The agent deletes nothing because of its age during its first hour, so the kept volume does not expire.
 #[test]
-fn vms_volumes_and_snapshots_are_as_the_release_has_reported_them() {
+fn vms_volumes_and_snapshots_are_as_dc91829f_has_reported_them() {
+    assert_as_reported("dc91829f");
+}
+
+/// Only the journal leads to the generation in the report.
+#[test]
+fn vms_volumes_and_snapshots_are_as_dfaad5a1_has_reported_them() {
+    let (folder, _) = unpacked("dfaad5a1", "agent");
+    assert!(fs::read_to_string(folder.path().join("state/plan-changes.jsonl")).unwrap().lines().count() > 1);
+    assert_as_reported("dfaad5a1");
+}
+
+/// The agent deletes nothing because of its age during its first hour, so the kept volume does not expire.
+fn assert_as_reported(release: &str) {
     // The agent deletes the kept volume if space is short.
     let disk = nix::sys::statvfs::statvfs(&std::env::temp_dir()).unwrap();
     let [free, size] = [disk.blocks_available(), disk.blocks()].map(|blocks| blocks * disk.fragment_size());
@@ -37,8 +49,10 @@ fn vms_volumes_and_snapshots_are_as_the_release_has_reported_them() {
     if !blixard_needs::root() || !blixard_needs::check(has_space, "free space in the temporary folder") {
         return;
     }
-    let ((folder, before), (original, _)) = (unpacked("agent"), unpacked("agent"));
+    let ((folder, mut before), (original, _)) = (unpacked(release, "agent"), unpacked(release, "agent"));
     assert_eq!((before.vms.len(), before.volumes.len(), before.kept.len()), (7, 4, 1));
+    // Only the node stores when a volume was copied.
+    before.volumes.iter_mut().for_each(|volume| volume.copied_at_ms = None);
     let requests = start_netd(folder.path());
     let mut agent = Agent::start(folder);
     let has_ended = |vm: &VmReport| matches!(vm.phase, Phase::Stopped | Phase::Failed | Phase::Suspended);
@@ -60,7 +74,7 @@ fn vms_volumes_and_snapshots_are_as_the_release_has_reported_them() {
                 assert_eq!((start(new), new.phase, new.interrupted), (start(old), Phase::Failed, true));
             }
         }
-        // The archive lacks the large files.
+        // An archive lacks the large files.
         let small: Vec<_> = before.blobs.iter().copied().filter(|blob| blob.size_bytes <= 64 << 10).collect();
         assert!(!small.is_empty() && after.blobs == small, "{:?}", after.blobs);
 
@@ -81,7 +95,7 @@ fn vms_volumes_and_snapshots_are_as_the_release_has_reported_them() {
 
 #[test]
 fn the_index_of_a_grown_pool_has_the_same_volumes_and_layout() {
-    let (folder, report) = unpacked("pool");
+    let (folder, report) = unpacked("dc91829f", "pool");
     let disk = File::options().read(true).write(true).open(folder.path().join("disk")).unwrap();
     let size = disk.metadata().unwrap().len();
     let index = Index::read(disk, size).unwrap().unwrap();
