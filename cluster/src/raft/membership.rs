@@ -153,7 +153,7 @@ impl Consensus {
         let deadline = tokio::time::Instant::now() + time;
         let mut reason = no_leader(None);
         loop {
-            let leader = self.leader_id();
+            let (term, leader) = (self.numbers().term, self.leader_id());
             if leader == Some(to) {
                 return Ok(());
             }
@@ -173,7 +173,7 @@ impl Consensus {
                     }
                     None => Ok(()),
                 }?;
-                self.leader_is_other_than(leader, time).await
+                self.next_leader(leader, term, time).await
             };
             match tokio::time::timeout_at(deadline, step).await {
                 Ok(Ok(())) => {
@@ -206,8 +206,11 @@ impl Consensus {
         if heard.is_none_or(|ms| ms > SILENCE_MAX_MS) {
             return Err(format!("{} does not answer", self.name_of(to)));
         }
+        let term = self.numbers().term;
         self.raft.trigger().transfer_leader(to).await.map_err(|error| error.to_string())?;
-        self.leader_is_other_than(Some(self.node), time).await
+        // If `to` does not take over, this member stands for election too.
+        self.next_leader(Some(self.node), term, time).await?;
+        (!self.leads()).ok_or_else(|| format!("{} was elected again", self.name_of(self.node)))
     }
 
     /// Whether a node votes, by the newest membership entry that this member has.
@@ -235,10 +238,12 @@ impl Consensus {
         self.votes(node).ok_or_else(|| format!("{} does not vote", self.name_of(node)))
     }
 
-    /// Waits until a member other than `node` leads.
-    async fn leader_is_other_than(&self, node: Option<NodeId>, time: Duration) -> Result<(), String> {
-        let other =
-            |metrics: &RaftMetrics<Types>| metrics.current_leader.is_some() && metrics.current_leader != node;
+    /// Waits until a member other than `node` leads, or any member in a later term.
+    async fn next_leader(&self, node: Option<NodeId>, term: u64, time: Duration) -> Result<(), String> {
+        let other = |metrics: &RaftMetrics<Types>| {
+            metrics.current_leader.is_some()
+                && (metrics.current_leader != node || metrics.current_term > term)
+        };
         let wait = self.raft.wait(Some(time)).metrics(other, "another leads").await;
         wait.map(drop).map_err(|_| "no other voter has been elected".to_owned())
     }
