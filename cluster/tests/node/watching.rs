@@ -41,7 +41,8 @@ fn any_node_returns_the_usage_of_all_hosts_and_names_those_that_did_not_respond(
         let mut body = create(number, name);
         let here = json!([{"key": "node", "op": "equal", "value": node}]);
         body["spec"]["placement"] = json!({ "constraints": here });
-        assert_eq!(nodes[0].post(VMS, &body).status, 201);
+        // A node has no room until it has found its agent.
+        nodes[0].until("the VM is created", || nodes[0].post(VMS, &body).status == 201);
     }
     let stats = |query: &str| nodes[0].get(&format!("/v1/stats{query}")).json();
     nodes[0].until("both run", || stats("")["vms"].as_array().unwrap().len() == 2);
