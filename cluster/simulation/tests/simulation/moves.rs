@@ -38,8 +38,9 @@ fn the_checks_find_the_flaws_of_hosts() {
         (Flaw::SkipsLastRound, live(Moment::Begun, Fault::None), "flushed writes"),
         (Flaw::LosesMemory, live(Moment::Begun, Fault::None), "has booted 2 times"),
     ] {
-        let wrong = run(Case { flaw: Some(flaw), ..case }).unwrap_err();
-        assert!(wrong.contains(finding), "{flaw:?}: {wrong}");
+        // With most seeds, the source learns of the handover before it is cut off.
+        let wrong = (1..=30).find_map(|seed| run(Case { seed, flaw: Some(flaw), ..case }).err());
+        assert!(wrong.as_ref().is_some_and(|wrong| wrong.contains(finding)), "{flaw:?}: {wrong:?}");
     }
 }
 
