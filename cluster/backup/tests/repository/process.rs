@@ -110,9 +110,14 @@ async fn a_program_that_cannot_work_is_explained() {
     };
     fails(Worker::new(site.path("missing")), &["cannot start", "missing", "install"]).await;
     fails(scripted(&site, "exit 3"), &["without a result", "exit status: 3"]).await;
-    // tokio panics if it cannot start a thread, and no address space has room for this stack.
+    // No address space has room for this stack.
     let script = "RUST_MIN_STACK=1000000000000000000 exec \"$PROGRAM\"";
-    fails(scripted(&site, script), &["has crashed at", "spawn"]).await;
+    fails(scripted(&site, script), &["cannot start a thread"]).await;
+    if blixard_needs::program("strace") {
+        // The first two threads are tokio's. The libraries panic if they cannot start theirs.
+        let script = "exec strace -fo /dev/null -e inject=clone:error=EAGAIN:when=3+ \"$PROGRAM\"";
+        fails(scripted(&site, script), &["has crashed at"]).await;
+    }
     assert!(run(&mut Command::new(PROGRAM)).unwrap_err().contains("blixard backup"));
 }
 
