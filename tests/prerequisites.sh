@@ -83,6 +83,7 @@ for group in "$@"; do
         program mkfs.ext4 e2fsprogs
         program fsck.erofs erofs-utils
         program pzstd zstd
+        program xz xz-utils
         program cpio cpio
         program openssl openssl
         program strace strace
