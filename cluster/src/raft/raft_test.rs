@@ -256,7 +256,9 @@ async fn a_member_stops_with_the_reason_if_it_does_not_know_the_feature_level_of
 
 /// Writes these entries to the database of a new log. Their indexes may have gaps.
 async fn write_log(folder: &Path, entries: &[types::Entry]) {
-    let (log, closed) = LogStore::open(&Folder::new(folder)).unwrap();
+    let (mut log, closed) = LogStore::open(&Folder::new(folder)).unwrap();
+    // A member stores the vote of a leader before it stores its entries.
+    log.save_vote(&types::Vote::new_committed(1, 1)).await.unwrap();
     drop(log);
     closed.wait().await;
     let db = redb::Database::create(folder.join(storage::LOG)).unwrap();

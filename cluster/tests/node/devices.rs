@@ -165,6 +165,8 @@ fn a_refusal_says_why_a_listed_device_of_the_wanted_kind_is_unusable() {
     other.set_unusable_device("gpu", Some(CAUSE));
     offer(&one, ("two", &other), 0);
     let refusal = || one.post(VMS, &wanting(2, "b", gpu()));
+    // Count and cause are two entries of the log.
+    one.until("the cause is known", || refusal().text().contains(CAUSE));
     expect(&refusal(), 507, &format!("not enough free devices for gpu=1 (2); on two, {CAUSE}"));
     assert!(!refusal().text().contains("IOMMU group"));
     expect(&one.post(&format!("{VMS}/a:start"), &json!({})), 507, &format!("for gpu=1; {CAUSE}"));
