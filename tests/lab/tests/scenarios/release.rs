@@ -351,7 +351,9 @@ impl<'a> Upgrade<'a> {
 }
 
 fn a_cluster_of_both_versions_works_at_each_step_of_an_upgrade(cluster: &Cluster) {
-    Upgrade::host_by_host(cluster).released_vms_work();
+    let upgrade = Upgrade::host_by_host(cluster);
+    cluster.hosts::<1>()[0].enter("blixard network update default --ipv6-names");
+    upgrade.released_vms_work();
 }
 
 fn a_cluster_of_level_17_is_upgraded_host_by_host_and_its_level_is_raised(cluster: &Cluster) {
