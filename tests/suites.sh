@@ -145,7 +145,10 @@ suite_small_guests() {
 suite_system_calls() {
     if runs_guests; then
         sh tests/prerequisites.sh unit
-        sh tests/syscalls.sh "$programs"
+        # The optimised VMM can make other calls.
+        # shellcheck disable=SC2016 # the new shell expands these
+        unshare --mount sh -ec 'mount --bind "$1/blixard-vmm" "$2/blixard-vmm"; sh tests/syscalls.sh "$3"' \
+            sh "$installed" "$built" "$programs"
     else
         # This test takes too long under an emulated strace. The suite small-guests runs it with the filters.
         local slow=hostile::a_device_with_a_misbehaving_driver
