@@ -2,7 +2,7 @@
 //! fault.
 
 use std::collections::BTreeMap;
-use std::sync::RwLockReadGuard;
+use std::sync::{Arc, RwLockReadGuard};
 
 use blixard_agent_api::VmPlan;
 use blixard_api::placement::RestartWhen;
@@ -111,7 +111,14 @@ fn deleted_volumes(world: &World) {
 fn over_capacity(world: &World, on: NodeId, state: &State) {
     for node in state.view().nodes() {
         let Some(room) = node.info.room else { continue };
-        let used = node.used;
+        // A suspended fork needs only disk. The scheduler holds the rest for it until its host has saved it.
+        let is_suspended =
+            |vm: &&Arc<VmRecord>| vm.node == node.info.id && vm.fork.is_some() && vm.start == 0;
+        let mut used = node.used;
+        for held in state.vms().filter(is_suspended).filter_map(|vm| scheduling::placed(vm)) {
+            used.cpu_milli -= held.size.cpu_milli;
+            used.memory_mib -= held.size.memory_mib;
+        }
         if used.cpu_milli > room.cpu_milli
             || used.memory_mib > room.memory_mib
             || used.disk_mib > room.disk_mib
