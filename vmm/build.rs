@@ -18,7 +18,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         // Cargo corrects paths below `OUT_DIR` when the folder is moved.
         let script = format!("{}/no-unwind-tables.ld", var("OUT_DIR")?);
         std::fs::write(&script, NO_UNWIND_TABLES)?;
-        for option in ["--icf=all", "-O2", "-zpack-relative-relocs", &format!("-T{script}")] {
+        // Each VM has its own copy of the writable pages. They are fewest if the data begins with a page.
+        let aligned = "-zseparate-loadable-segments";
+        for option in ["--icf=all", "-O2", "-zpack-relative-relocs", aligned, &format!("-T{script}")] {
             writeln!(cargo, "cargo::rustc-link-arg-bins={option}")?;
         }
     }
