@@ -30,7 +30,7 @@ build() (
     git archive $commit | tar -xf - -C "$source"
     # Only today's compiler is installed. The release knows neither its lints nor its options.
     cp rust-toolchain.toml "$source"
-    export RUSTFLAGS=--cap-lints=allow RUSTC_WRAPPER=
+    export RUSTFLAGS=--cap-lints=warn RUSTC_WRAPPER=
     cd "$source"
     set --
     for name in $programs; do
