@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use blixard_node::raft::journal::{Journal, Op};
 use libfuzzer_sys::fuzz_target;
-use redb::{BackendError, StorageBackend};
 use redb::backends::InMemoryBackend;
+use redb::{BackendError, StorageBackend};
 use sha2::{Digest, Sha256};
 
 const CAPACITY: usize = 16 << 10;
