@@ -71,10 +71,13 @@ impl Opened {
     /// Compares a node's responses with those of the release, except for paths with these beginnings.
     #[track_caller]
     fn assert_answers(&self, node: &Node, except: &[&str]) {
-        let found = changed(&self.json("answers.json"), except, |path| {
+        let mut found = changed(&self.json("answers.json"), except, |path| {
             let answer = node.get(path);
             (answer.header("etag"), answer.json())
         });
+        // An application that has no digests yet may get any key of the node that answers.
+        let is_own = std::ptr::eq(node, &self.node);
+        found.retain(|it| is_own || !it.contains(".digest_key "));
         assert!(found.is_empty(), "{}", found.join("\n"));
     }
 
