@@ -85,6 +85,17 @@ impl Attachments {
         self.has_local_data() && self.only_anonymous_volume().is_none()
     }
 
+    /// Whether a VM with this image can write to its own disk, or to anonymous volumes that follow that disk.
+    pub(crate) fn writes_disk(&self, image: Option<&crate::image::ImageConfig>) -> bool {
+        let is_mounted =
+            |path: &String| self.mounts.iter().any(|it| Path::new("/").join(path) == Path::new(&it.path));
+        !self.read_only_root
+            || !self.copies.is_empty()
+            || !self.anonymous.is_empty()
+            || self.only_anonymous_volume().is_some()
+            || !image.is_some_and(|image| image.volumes.iter().all(is_mounted))
+    }
+
     /// Whether a client has to deliver files to the VM.
     pub fn awaits_copies(&self) -> bool {
         self.copies.iter().any(|copy| copy.digest.is_some())

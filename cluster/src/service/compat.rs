@@ -32,11 +32,7 @@ impl Client {
         if self == Self::V0_1 {
             // Its `apply` would remove a label that is not in the file, and thereby start finished VMs again.
             vm.spec.labels.remove(blixard_api::application::COMPOSE_LABEL);
-            let data = vm.spec.labels.remove(blixard_api::application_spec::DATA);
-            // It would also reset a `wait` that a later version has chosen. It expects that only with mounts.
-            if data.is_some() && vm.attachments.mounts.is_empty() {
-                vm.spec.placement.on_node_loss = blixard_api::placement::OnNodeLoss::Restart;
-            }
+            vm.spec.labels.remove(blixard_api::application_spec::DATA);
         }
         vm
     }

@@ -95,7 +95,7 @@ pub fn placed_whole(vm: &VmRecord) -> Placed {
         accelerators: counted_for(placement).into_owned(),
         groups: placement.anti_affinity.iter().cloned().chain(member(&vm.spec).group()).collect(),
         priority: placement.priority,
-        stays: placement.on_node_loss == OnNodeLoss::Wait
+        stays: (placement.on_node_loss == OnNodeLoss::Wait && vm.has_local_data())
             || vm.never_forked()
             || vm.is_rescue()
             || vm.may_be_suspended(),

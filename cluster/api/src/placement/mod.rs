@@ -57,8 +57,9 @@ pub struct Placement {
     pub preemption: Preemption,
     /// Which of the possible nodes is preferred.
     pub strategy: Strategy,
-    /// What happens to the VM when its node is lost. If a request for a new VM leaves this out, it is `wait`
-    /// if the image declares a volume or the VM awaits files, and otherwise `restart`.
+    /// What happens to the VM when its node is lost. If a request for a new VM leaves this out, it is `wait`,
+    /// unless all data of the VM is on storages, or it has a read-only root and no local volume. In a response,
+    /// an absent value means `restart`.
     pub on_node_loss: OnNodeLoss,
 }
 
@@ -171,7 +172,8 @@ open_enum!(Strategy);
 #[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum OnNodeLoss {
-    /// It is started on another node with a new volume. The lost node freezes it when its lease ends.
+    /// It is started on another node, where a local disk begins empty. The lost node freezes it when its lease
+    /// ends.
     #[default]
     Restart,
     /// It stays on its node, even while the cluster cannot reach that node, and is never started elsewhere.
@@ -181,6 +183,19 @@ pub enum OnNodeLoss {
     Unknown(UnknownName),
 }
 open_enum!(OnNodeLoss);
+
+/// Whether a VM can have no data on its host, so that it may start elsewhere without having been declared
+/// disposable. `are_stored` tells whether each of its volumes is on a storage.
+pub fn loses_nothing(
+    spec: &crate::vm::VmSpec,
+    attachments: &crate::attachments::Attachments,
+    image: Option<&crate::image::ImageConfig>,
+    are_stored: bool,
+) -> bool {
+    let is_root_stored = spec.storage.is_some() || attachments.mounts.iter().any(|mount| mount.path == "/");
+    let writes_disk = || crate::compat::typed(spec).awaits_files || attachments.writes_disk(image);
+    are_stored && attachments.shares.is_empty() && (is_root_stored || !writes_disk())
+}
 
 /// Response to a create request with `?dry_run=true`: where the VM would be placed, and why not elsewhere.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

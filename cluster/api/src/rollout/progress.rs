@@ -218,8 +218,6 @@ pub struct Inherited {
     /// Where it may run.
     #[serde(skip_serializing_if = "Placement::is_default")]
     pub placement: Placement,
-    /// Its `on_node_loss` also holds if it has signs of state.
-    pub chose_node_loss: bool,
     /// It publishes the ports that its image exposes.
     pub publish_exposed: bool,
     /// The scope of those ports.

@@ -266,6 +266,10 @@ fn patch(
     spec.auto_remove = spec.auto_remove.filter(|_| !options.keep);
     compat::upgrade(&mut spec);
     let mut changed = update::spec_difference(&view.spec, &spec);
+    // Without a choice in the patch, the node may change a value that was only its default.
+    if options.settings.placement.on_node_loss.is_some() {
+        update::merge(&mut changed, json!({ "placement": { "on_node_loss": spec.placement.on_node_loss } }));
+    }
     // These are looked up again, even if the names stay the same.
     for (name, value) in [("image", image), ("kernel", options.settings.kernel.as_deref())] {
         if let (Some(value), Some(members)) = (value, changed.as_object_mut()) {

@@ -46,7 +46,8 @@ pub struct PlacementOptions {
     pub priority: Option<u16>,
     /// Which VMs of lower priority may be stopped to make room [new VMs: never]
     ///
-    /// They keep their disks, and start again when their node has room.
+    /// They keep their disks, and start again when their node has room. VMs that wait for a local volume or a
+    /// share are spared.
     #[arg(long, value_enum, value_name = "WHICH")]
     pub preempt: Option<PreemptOption>,
     /// Time that those VMs get to shut down [new VMs: 30s]
@@ -55,12 +56,11 @@ pub struct PlacementOptions {
     /// Which of the possible nodes is preferred [new VMs: spread]
     #[arg(long, value_enum, value_name = "WHICH")]
     pub strategy: Option<StrategyOption>,
-    /// What to do when the VM's node is lost: restart the VM elsewhere with a new, empty disk (the old one
-    /// stays on its node for a while, see `blixard volume`), or wait for the node and its disk [new VMs:
-    /// wait with a copied folder or an image that declares a volume, otherwise restart]
+    /// What to do when the VM's node is lost [new VMs: wait, or restart if no data can be on the node]
     ///
-    /// Disks and volumes on a storage follow the VM with their data, and are no reason to wait. A VM with a
-    /// local volume or a share always waits.
+    /// `restart` declares a local disk disposable: the VM begins with an empty one on another node. A VM has no
+    /// data on its node if its disk is on a storage, or with --read-only. A VM with a local volume or a share
+    /// always waits.
     #[arg(long, value_enum, value_name = "WHAT")]
     pub on_node_loss: Option<NodeLossOption>,
     /// When to start the VM again after it has ended, besides reboots of its guest. on-failure:N gives up

@@ -9,7 +9,7 @@ use super::{Memory, change, move_id};
 use crate::drain::room::Load;
 use crate::scheduler::View;
 use crate::state::moves::{MoveCause, MoveCommand, MoveFailure, MoveRecord, NewMove, Subject};
-use crate::state::{Command, Departure, NodeId, State, VmChange, VmRecord};
+use crate::state::{Command, NodeId, State, VmRecord};
 
 /// Longest time that the important VM waits for the move of a victim. A guest has as long to shut down.
 pub(super) const MOVE_MS_MAX: u64 = 30_000;
@@ -79,7 +79,7 @@ impl Victims {
         }
         let grace_ms = important.spec.placement.preemption.grace_ms_for(victim.spec.stop_grace_ms);
         let moved = self.live_move(state, view, victim, important.spec.placement.priority);
-        Some(moved.unwrap_or_else(|| change(victim, VmChange::Evict { why: Departure::Preempted, grace_ms })))
+        Some(moved.unwrap_or_else(|| change(victim, victim.preemption(grace_ms))))
     }
 
     fn live_move(

@@ -255,7 +255,7 @@ pub(super) fn configuration(
 ) -> RestoredVm {
     let (mut spec, mut attachments, mut addresses) =
         (vm.spec.clone(), vm.attachments.clone(), vm.addresses.clone());
-    storages::configure(&mut spec, item, notes);
+    storages::configure((state, project), (&mut spec, &attachments), item, notes);
     if spec.auto_remove.take().is_some() {
         notes.push("a restored VM is not removed at its end, although it had --rm".to_owned());
     }

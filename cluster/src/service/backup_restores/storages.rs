@@ -1,6 +1,7 @@
 //! Chooses the storages of a restore. Pure.
 
 use blixard_api::VolumeId;
+use blixard_api::attachments::Attachments;
 use blixard_api::backup_restore::RestoreBackup;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::storage::{LOCAL, named};
@@ -58,17 +59,23 @@ pub(super) fn choose(
     Ok(storage.map(str::to_owned))
 }
 
-/// Gives a restored VM the storage of its item.
-pub(super) fn configure(spec: &mut VmSpec, item: &RestoreItem, notes: &mut Vec<String>) {
-    // With `restart` it would now get an empty disk on another node.
-    if spec.storage.is_some() && item.storage.is_none() && spec.placement.on_node_loss != OnNodeLoss::Wait {
-        spec.placement.on_node_loss = OnNodeLoss::Wait;
+/// Gives a restored VM the storage of its item. It waits for a lost node if it would leave data there, because
+/// a backup does not show whether a user has chosen `restart`.
+pub(super) fn configure(
+    (state, project): (&State, &str),
+    (spec, attachments): (&mut VmSpec, &Attachments),
+    item: &RestoreItem,
+    notes: &mut Vec<String>,
+) {
+    spec.storage.clone_from(&item.storage);
+    let default = state.default_node_loss(project, &spec.image, spec, attachments);
+    if default == OnNodeLoss::Wait && spec.placement.on_node_loss != default {
+        spec.placement.on_node_loss = default;
         notes.push(format!(
             "the VM {} waits for its node if that is lost, because its disk is local",
             item.name
         ));
     }
-    spec.storage.clone_from(&item.storage);
 }
 
 /// A job whose VMs use the chosen storage, or the default one in place of those that the cluster lacks.

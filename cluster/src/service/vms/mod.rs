@@ -10,6 +10,7 @@ mod log_lines;
 mod log_sequel;
 mod log_source;
 pub(crate) mod logs;
+mod node_loss;
 mod own_disk;
 mod placement;
 pub(super) mod port_scopes;
@@ -98,13 +99,7 @@ impl Operation for endpoint::CreateVm {
         privileges::confine(caller, &api.consensus.replica().state(), &mut wanted.spec, None)?;
         devices::check_awake(&wanted.spec.placement, &wanted.attachments)?;
         let client = cx.conditions.client;
-        own_disk::default_node_loss(
-            &api.consensus.replica().state(),
-            project,
-            client,
-            body.bytes(),
-            &mut wanted,
-        );
+        node_loss::of_new(&api.consensus.replica().state(), project, body.bytes(), &mut wanted);
         let ports = &wanted.attachments.ports;
         vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, &[])?;
         let name = wanted.name.clone().unwrap_or_else(|| default_name("vm", wanted.id));

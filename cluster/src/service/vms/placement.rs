@@ -14,9 +14,7 @@ use super::vm_network;
 use crate::scheduler::{self, Decision, Explanation, Reason, View};
 use crate::service::authz::Grant;
 use crate::service::{Api, Failure, conditions};
-use crate::state::{
-    Answer, Command, Departure, Expected, Key, MountNeeds, NodeId, Refusal, Resource, VmChange, scheduling,
-};
+use crate::state::{Answer, Command, Expected, Key, MountNeeds, NodeId, Refusal, Resource, scheduling};
 use crate::telemetry::meters::{DECISION_TIME, DECISIONS};
 
 /// Longest wait for nodes that have not reported their capacity.
@@ -215,7 +213,7 @@ impl Api {
             };
             let Some(vm) = stays else { continue };
             let (epoch, grace_ms) = (vm.epoch, preemption.grace_ms_for(vm.spec.stop_grace_ms));
-            let change = VmChange::Evict { why: Departure::Preempted, grace_ms };
+            let change = vm.preemption(grace_ms);
             if let Err(failure) = self.propose(None, Command::Vm { id: *id, epoch, change }).await {
                 tracing::warn!(vm = %id, "cannot preempt a VM: {}", failure.body.message);
             }

@@ -149,7 +149,7 @@ impl State {
             Command::Vm { id, change: VmChange::Remove(_) | VmChange::Expire(_), .. } => {
                 pause(self.is_unconfirmed(*id) || self.is_held(*id))
             }
-            Command::Vm { id, change: VmChange::Evict { .. }, .. } => {
+            Command::Vm { id, change: VmChange::Evict { .. } | VmChange::Preempt { .. }, .. } => {
                 pause(self.is_incomplete(*id) || self.vm(*id).and_then(|vm| self.other_host_of(vm)).is_some())
             }
             // A host may have another subnet with the same host numbers.

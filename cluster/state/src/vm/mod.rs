@@ -17,6 +17,7 @@ pub mod running;
 mod unstarted;
 pub(crate) mod update;
 pub(crate) mod upkeep;
+mod waiting;
 pub mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -28,6 +28,10 @@ impl State {
         match change {
             VmChange::Evict { why: Departure::Unhealthy, grace_ms } => self.evict_unhealthy(vm, *grace_ms),
             VmChange::Evict { why, grace_ms } => self.evict(vm, *why, *grace_ms),
+            VmChange::Preempt { grace_ms } if vm.can_be_stopped() => {
+                self.leave(vm, Departure::Preempted, *grace_ms)
+            }
+            VmChange::Preempt { .. } => Self::unchanged(vm),
             VmChange::Refused { start } => self.refused(vm, *start),
             VmChange::Released => self.release(vm),
             VmChange::Place { node } => self.place(vm, *node, now_ms),
@@ -52,9 +56,13 @@ impl State {
         Ok(Answer::Vm { vm: self.put_vm(vm), created: false })
     }
 
-    fn evict(&mut self, mut vm: VmRecord, why: Departure, grace_ms: u64) -> Outcome {
+    fn evict(&mut self, vm: VmRecord, why: Departure, grace_ms: u64) -> Outcome {
         let is_tied = why == Departure::Drained && self.is_tied(&vm, Cause::Drain);
-        if !vm.can_be_moved() || is_tied || self.moving(vm.id).is_some() {
+        if !vm.can_be_moved() || is_tied { Self::unchanged(vm) } else { self.leave(vm, why, grace_ms) }
+    }
+
+    fn leave(&mut self, mut vm: VmRecord, why: Departure, grace_ms: u64) -> Outcome {
+        if self.moving(vm.id).is_some() {
             return Self::unchanged(vm);
         }
         self.withdraw(&mut vm, grace_ms);
@@ -280,13 +288,25 @@ pub(crate) fn avoid(vm: &mut VmRecord) {
 impl VmRecord {
     /// Whether it may be evicted: it runs, and is not set to wait for its node.
     pub fn can_be_moved(&self) -> bool {
+        self.can_be_stopped() && self.spec.placement.on_node_loss == OnNodeLoss::Restart
+    }
+
+    /// The change that stops it to make room for another VM.
+    pub fn preemption(&self, grace_ms: u64) -> VmChange {
+        match self.spec.placement.on_node_loss {
+            OnNodeLoss::Restart => VmChange::Evict { why: Departure::Preempted, grace_ms },
+            OnNodeLoss::Wait | OnNodeLoss::Unknown(_) => VmChange::Preempt { grace_ms },
+        }
+    }
+
+    /// Whether it runs, and the cluster could start it again as it is.
+    fn can_be_stopped(&self) -> bool {
         self.desired == Desired::Running
             && !self.has_ended()
             && self.upkeep.leaving.is_none()
             && !self.never_forked()
             && !self.is_rescue()
             && !self.may_be_suspended()
-            && self.spec.placement.on_node_loss == OnNodeLoss::Restart
     }
 
     /// How often in a row it was restarted automatically. If its newest start ran for long before it ended,

@@ -135,6 +135,11 @@ pub enum VmChange {
         /// The start that is unhealthy.
         start: u64,
     },
+    /// It shuts down to make room for a VM of higher priority, although it waits for its node.
+    Preempt {
+        /// Time that its guest has, in milliseconds.
+        grace_ms: u64,
+    },
     /// A user has put a kept disk or a snapshot in place of its disk, so it has data even if it never ran.
     GivenDisk,
     /// Its agent is about to give it a disk over this image. `None` withdraws that.

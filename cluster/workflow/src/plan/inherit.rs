@@ -20,8 +20,6 @@ pub(super) fn settings(template: Template<'_>, old: &VmView) -> Inherited {
         disk_mib: has.disk_mib.max(file.disk_mib),
         storage: file.storage.clone().or(has.storage).or_else(|| template.stores_grace.then(|| LOCAL.into())),
         placement: template.placement(old, attachments),
-        // Without local data, `restart` is only the default, and the new image may have a `VOLUME`.
-        chose_node_loss: old.attachments.has_local_data() && !old.volumes_on_storages,
         publish_exposed: old.attachments.publish_exposed || attachments.publish_exposed,
         exposed_scope: attachments.exposed_scope.or(old.attachments.exposed_scope),
     }
@@ -38,13 +36,11 @@ pub(crate) fn complete(request: &mut CreateVm, creation: &Creation, beside: Opti
             disk_mib,
             storage,
             placement,
-            chose_node_loss,
             publish_exposed,
             exposed_scope,
         } = inherited;
         (spec.cmdline, spec.cold, spec.cloud_init) = (cmdline, cold, cloud_init);
         (spec.disk_mib, spec.storage, spec.placement) = (disk_mib, storage, placement);
-        request.chose_node_loss |= chose_node_loss;
         request.attachments.publish_exposed = publish_exposed;
         request.attachments.exposed_scope = exposed_scope;
     }

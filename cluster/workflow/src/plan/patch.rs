@@ -9,7 +9,7 @@ use blixard_api::application_spec::{
 };
 use blixard_api::attachments::{Attachments, Port};
 use blixard_api::image::ImageConfig;
-use blixard_api::placement::{OnNodeLoss, Placement};
+use blixard_api::placement::{OnNodeLoss, Placement, loses_nothing};
 use blixard_api::process::sysctl_parameter;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
@@ -104,11 +104,6 @@ impl<'a> Template<'a> {
         }
         spec.labels.extend(data_label(self.wanted, self.data(images), None));
         let chose_node_loss = self.service.on_node_loss.is_some();
-        // An older node does not see the anonymous volumes of a file. A newer one reads the label, and knows
-        // whether the disk will be on a storage.
-        if !chose_node_loss && !self.stores_grace && self.data(images).is_some() {
-            spec.placement.on_node_loss = OnNodeLoss::Wait;
-        }
         let attachments = self.attachments(name, images.config(&spec.image));
         CreateVm { id, name: Some(name.to_owned()), spec, attachments, chose_node_loss }
     }
@@ -209,10 +204,11 @@ impl<'a> Template<'a> {
             spec.cmdline = self.cmdline(&view.spec.cmdline);
         }
         spec.placement = self.placement(view, &attachments);
-        // It could restart elsewhere because storages had all its data. Now its local disk gets some.
-        let had_none = view.spec.labels.get(DATA).is_some_and(|data| data == "none");
-        let is_local = view.volumes_on_storages && view.spec.storage.is_none();
-        if is_local && had_none && data.is_some() && self.service.on_node_loss.is_none() {
+        // Only the file declares its VMs disposable, so deleting that line protects their disks.
+        let are_stored = view.volumes_on_storages || has.mounts.is_empty();
+        if self.service.on_node_loss.is_none()
+            && !loses_nothing(&view.spec, &has, images.of_vm(view), are_stored)
+        {
             spec.placement.on_node_loss = OnNodeLoss::Wait;
         }
         if spec.storage.is_none() || storage::named(spec.storage.as_deref()) == view.spec.storage.as_deref() {
@@ -225,6 +221,10 @@ impl<'a> Template<'a> {
         }
 
         let mut changed = changes("spec", &view.spec, &spec);
+        // A placement with only defaults is left out of JSON, but the node must see what the file chooses.
+        if let Some(placement) = changed.get_mut("placement") {
+            *placement = difference(&view.spec.placement, &spec.placement);
+        }
         // Older versions did not record the defaults or the time to shut down. That is no change.
         if view.spec.default_sizes.is_empty()
             && let Value::Object(fields) = &mut changed
