@@ -49,8 +49,8 @@ tokens_and_quotas() {
     token=$(create_ci_token)
     try with_token "$token" ps -p web
     exits_with 7 with_token "$token" ps -p default
-    exits_with 7 with_token "$token" token create another
-    try blixard token create unlimited >/dev/null
+    exits_with 7 with_token "$token" token create --role viewer another
+    try blixard token create --role admin --ttl never unlimited >/dev/null
     try holds 'map({(.name): .}) | add
         | ((.ci.expires_at_ms - .ci.created_at_ms) / 3600000 | round) == 720
         and .unlimited.expires_at_ms == null' blixard token ls -o json

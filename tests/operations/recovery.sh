@@ -141,7 +141,7 @@ one_of_three_voters_continues() {
     soon 120 holds '.voters == ["rig0"] and .leader == "rig0"' cluster status
     # rig2 stays listed, because it has a VM.
     try holds '(map(.name) | sort) == ["rig0", "rig2"]' node ls
-    soon 60 blixard token create after-recovery
+    soon 60 blixard token create --role viewer after-recovery
     try holds .restored cluster status
     refused blixard cluster restore finish
     soon 120 documented rig0 how-to/repair.md 'blixard cluster restore finish --without NODE' \

@@ -214,8 +214,8 @@ missing_names() {
 
 # A node names its last leader for a while.
 says_no_leader() {
-    says 'no leader is known' on rig1 'blixard token create never' ||
-        says 'node … leads and cannot be reached' on rig1 'blixard token create never'
+    says 'no leader is known' on rig1 'blixard token create --role viewer never' ||
+        says 'node … leads and cannot be reached' on rig1 'blixard token create --role viewer never'
 }
 
 lost_node() {

@@ -45,10 +45,10 @@ blixard cluster token create >/dev/null
 blixard quota set --vms 20 --vcpus 30 --memory 8G --disk 50G
 blixard quota set -p team --vms 3
 
-blixard token create admin >admin.token
+blixard token create admin --role operator --ttl 876000h >admin.token
 blixard token create viewer --role viewer -p default >viewer.token
-blixard token create expired --ttl 1s >expired.token
-blixard token create revoked >revoked.token
+blixard token create expired --role operator --ttl 1s >expired.token
+blixard token create revoked --role operator --ttl 876000h >revoked.token
 blixard token rm revoked
 echo 'forbid (principal in Role::"viewer", action, resource) when { resource.hasTag("private") };' >private.cedar
 blixard policy put private.cedar

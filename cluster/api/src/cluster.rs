@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::rights::Rights;
+use crate::rights::{Rights, Role};
 use crate::tolerant::{UnknownName, open_enum};
 
 /// Body of a request that lets other nodes join this one.
@@ -125,6 +125,16 @@ pub struct CreateToken {
     /// Rights of an API token. Absent: all rights.
     #[serde(default, skip_serializing_if = "Rights::is_all")]
     pub rights: Rights,
+    /// Permits an API token that has all rights and does not expire. Otherwise such a token is refused.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_unlimited: bool,
+}
+
+impl CreateToken {
+    /// Whether it asks for an API token that has all rights and does not expire.
+    pub fn is_unlimited(&self) -> bool {
+        self.ttl_ms.is_none() && self.rights.allow_everywhere(Role::Operator)
+    }
 }
 
 /// A token. Only the response that creates it contains its text.

@@ -51,7 +51,7 @@ pub fn document() -> Value {
     let responses_of_operations =
         paths.values().flat_map(BTreeMap::values).filter_map(|o| o.get("responses"));
     let schemas = schemas.finish(responses_of_operations.chain([&responses]));
-    let token = "An API token: `blixard token create NAME`.";
+    let token = "An API token: `blixard token create NAME --role ROLE`.";
     let mut document = json!({
         "openapi": "3.1.0",
         "info": {

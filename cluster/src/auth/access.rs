@@ -12,7 +12,7 @@ use crate::state::{ApiTokenRecord, Resource, State};
 pub const UNKNOWN_TOKEN: &str = "this token is unknown or has expired";
 /// What a client without a valid token can do.
 pub const TOKEN_ADVICE: &str =
-    "create one on a node with `blixard token create NAME`, and set BLIXARD_TOKEN to it";
+    "create one on a node with `blixard token create NAME --role ROLE`, and set BLIXARD_TOKEN to it";
 
 /// What a node knew when it permitted a request. The leader compares it with its own state.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -132,11 +132,16 @@ impl Operation for endpoint::CreateToken {
     async fn run(cx: &Call<Self>, (): (), body: Input<CreateToken>) -> Replied<TokenView> {
         let api = &cx.api;
         let (wanted, key) = wanted(cx, &body)?;
-        let name = wanted.name.ok_or_else(|| Failure::field("name", "required", "is required"))?;
+        let name = wanted.name.clone().ok_or_else(|| Failure::field("name", "required", "is required"))?;
         check_name(&name, false).map_err(|form| Failure::field("name", "bad_format", form))?;
         authz::check(&wanted.rights)?;
         if wanted.ttl_ms == Some(0) {
             return Err(Failure::field("ttl_ms", "out_of_range", "must be more than 0"));
+        }
+        if wanted.is_unlimited() && !wanted.allow_unlimited {
+            let text = "is required for a token with all rights, unless allow_unlimited is true";
+            return Err(Failure::field("ttl_ms", "required", text)
+                .suggest("limit its rights, or give it a lifetime: blixard token create --help"));
         }
         let secret = random_hex().map_err(|error| Failure::internal(chain(&error)))?;
         let access = api.access(secret).await?;

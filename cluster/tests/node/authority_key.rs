@@ -96,7 +96,11 @@ fn the_key_of_the_authority_is_in_no_file_and_a_second_node_admits_a_third() {
     forms.extend(forms_of_key(&mut one));
     // After this many entries the third node gets a snapshot.
     for number in 0..60 {
-        assert_eq!(one.post("/v1/tokens", &json!({"name": format!("token-{number}")})).status, 201);
+        assert_eq!(
+            one.post("/v1/tokens", &json!({"name": format!("token-{number}"), "allow_unlimited": true}))
+                .status,
+            201
+        );
     }
     two.until("it has a leader", || two.get("/v1/cluster?linearizable=true").status == 200);
     let three = joined("three", &token_of(&two));

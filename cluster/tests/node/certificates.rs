@@ -24,7 +24,10 @@ fn curl(authorities: &Path, token: &str, host: &str, address: SocketAddr) -> i32
 }
 
 fn whole_token(node: &Node) -> String {
-    node.post("/v1/tokens", &json!({"name": "curl"})).json()["token"].as_str().unwrap().to_owned()
+    node.post("/v1/tokens", &json!({"name": "curl", "allow_unlimited": true})).json()["token"]
+        .as_str()
+        .unwrap()
+        .to_owned()
 }
 
 /// Restarts a node with these settings. Returns whether it starts.

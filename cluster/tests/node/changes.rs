@@ -315,7 +315,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("PUT /v1/policies/p", policy, "/v1/policies/p"),
         ("DELETE /v1/policies/p", none(), "/v1/policies/p"),
         ("POST /v1/images:prune", json!({}), "/v1/images"),
-        ("POST /v1/tokens", json!({"name": "ci"}), "/v1/tokens/ci"),
+        ("POST /v1/tokens", json!({"name": "ci", "allow_unlimited": true}), "/v1/tokens/ci"),
         ("DELETE /v1/tokens/ci", none(), "/v1/tokens/ci"),
     ]);
     let made = changes.bytes("POST /v1/join-tokens", b"{}", "/v1/join-tokens").json();

@@ -58,6 +58,12 @@ fn each_wrong_field_is_named_with_its_reason() {
     assert!(node.get(VMS).json()["items"].as_array().unwrap().is_empty(), "nothing was left behind");
     let token = node.post("/v1/tokens", &json!({"name": "t", "ttl_ms": 0}));
     assert_eq!(token.details(), [("ttl_ms".into(), "out_of_range".into())], "it would have expired already");
+    for rights in [json!({}), json!({"role": "operator"}), json!({"role": "admin"})] {
+        let token = node.post("/v1/tokens", &json!({"name": "t", "rights": rights}));
+        assert_eq!(token.details(), [("ttl_ms".into(), "required".into())], "all rights for ever");
+    }
+    assert_eq!(node.post("/v1/tokens", &json!({"name": "t"})).status, 422);
+    assert_eq!(node.get("/v1/tokens/t").status, 404);
 }
 
 #[test]

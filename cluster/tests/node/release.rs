@@ -136,7 +136,7 @@ fn make_cluster(program: &Path) {
     assert_eq!(node.post("/v1/cluster:init", &json!({"address": address})).status, 200);
     node.until("it has restarted its parts", || node.logged("ready").len() > 1);
     node.until("its address is known", || node.get("/v1/nodes/one").json()["address"] == *address);
-    let made = node.post("/v1/tokens", &json!({"name": "old"}));
+    let made = node.post("/v1/tokens", &json!({"name": "old", "allow_unlimited": true}));
     assert_eq!(made.status, 201, "{}", made.text());
     node.kill();
     std::fs::write(node.folder.path().join("token"), made.json()["token"].as_str().unwrap()).unwrap();

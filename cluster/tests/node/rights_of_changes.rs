@@ -261,7 +261,7 @@ fn access(roles: &mut Roles<'_>) {
         (Action::PolicyTest, "POST P/policies:test", question),
         (Action::PolicyDelete, "DELETE P/policies/p", NONE),
         (Action::AuditRead, "GET P/audit", NONE),
-        (Action::TokenCreate, "POST /v1/tokens", json!({"name": "ci"})),
+        (Action::TokenCreate, "POST /v1/tokens", json!({"name": "ci", "allow_unlimited": true})),
         (Action::TokenList, "GET /v1/tokens", NONE),
         (Action::TokenDelete, "DELETE /v1/tokens/ci", NONE),
         (Action::JoinTokenList, "GET /v1/join-tokens", NONE),

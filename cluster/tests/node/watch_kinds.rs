@@ -66,7 +66,13 @@ fn one_of_each(node: &Node, project: &str, number: u128) -> Vec<String> {
         ("policy", "PUT", at("policies/x"), text(json!({"text": FORBID})), at("policies/x")),
         ("image", "POST", "/v1/images?name=x".into(), image(), "/v1/images/x".into()),
         ("kernel", "POST", "/v1/kernels?name=x".into(), kernel(), "/v1/kernels/x".into()),
-        ("token", "POST", "/v1/tokens".into(), text(json!({"name": "x"})), "/v1/tokens/x".into()),
+        (
+            "token",
+            "POST",
+            "/v1/tokens".into(),
+            text(json!({"name": "x", "allow_unlimited": true})),
+            "/v1/tokens/x".into(),
+        ),
     ] {
         change(node, method, &path, &body);
         events.push(format!("{kind} x"));

@@ -25,8 +25,8 @@ export async function inspect(name: string): Promise<VmView> {
   return JSON.parse(await sh(`blixard inspect ${name}`))[0];
 }
 
-export function token(name: string, options = ""): Promise<string> {
-  return sh(`blixard -q token create ${options} ${name}`);
+export function token(name: string, options = "--role admin"): Promise<string> {
+  return sh(`blixard -q token create --ttl 1d ${options} ${name}`);
 }
 
 /** A running `blixard ui`. */

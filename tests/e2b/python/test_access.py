@@ -76,7 +76,7 @@ def test_a_gateway_with_tls_and_the_same_key_takes_the_same_tokens(sandbox: Sand
     serve = """blixard --host https://10.77.0.1:7440 sandbox serve --listen 127.0.0.1:0
         --tls-cert cert.pem --tls-key key.pem --key-file /var/lib/blixard-sandbox/key"""
     # The gateway must not use a token of its own.
-    own = os.environ | {"BLIXARD_TOKEN": blixard("token", "create", "admin")}
+    own = os.environ | {"BLIXARD_TOKEN": blixard("token", "create", "--role", "admin", "--ttl", "1d", "admin")}
     with subprocess.Popen(serve.split(), cwd=tmp_path, env=own, stdout=subprocess.PIPE, text=True) as gateway:
         try:
             assert gateway.stdout

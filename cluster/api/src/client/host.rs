@@ -159,7 +159,7 @@ impl Host {
                 path.display()
             ),
             (Self::Https(..), io::ErrorKind::PermissionDenied) => {
-                "set BLIXARD_TOKEN to an API token: `blixard token create NAME` on a node creates one"
+                "set BLIXARD_TOKEN to an API token: `blixard token create` on a node creates one"
                     .into()
             }
             (Self::Https(..), io::ErrorKind::InvalidData) => {

@@ -21,12 +21,14 @@ const JOIN_TOKENS: &str = "join-tokens";
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
     /// Create a token for the API over TLS (https://…); it replaces one with the same name
+    ///
+    /// It needs --role or --project. A token with all rights also needs --ttl.
     Create {
         /// Name
         name: String,
-        /// How long it is valid [default: until it is revoked]
-        #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
-        ttl: Option<Duration>,
+        /// How long it is valid, or never if it shall not expire [default, with limited rights: never]
+        #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
+        ttl: Option<Lifetime>,
         /// Limit the token to this project, without rights over the cluster as a whole; can be repeated
         ///
         /// The holder also sees images and kernels, but cannot change them or see anything else of the
@@ -34,9 +36,9 @@ pub enum TokenCommand {
         // Replaces the global option `--project`, because it has the same id.
         #[arg(id = "project", short, long, value_name = "NAME")]
         projects: Vec<String>,
-        /// What the holder may do
-        #[arg(long, value_enum, value_name = "ROLE", default_value = "operator")]
-        role: TokenRole,
+        /// What the holder may do [default, with --project: operator]
+        #[arg(long, value_enum, value_name = "ROLE")]
+        role: Option<TokenRole>,
     },
     /// List tokens
     Ls,
@@ -46,6 +48,17 @@ pub enum TokenCommand {
         #[arg(required = true, value_name = "TOKEN")]
         names: Vec<String>,
     },
+}
+
+/// How long a token is valid. `None`: until it is revoked.
+#[derive(Debug, Clone, Copy)]
+pub struct Lifetime(Option<Duration>);
+
+fn parse_lifetime(text: &str) -> Result<Lifetime, String> {
+    if text == "never" {
+        return Ok(Lifetime(None));
+    }
+    units::parse_duration(text).map(|time| Lifetime(Some(time))).map_err(|why| format!("{why}, or never"))
 }
 
 /// What the holder of a token may do.
@@ -107,13 +120,42 @@ pub async fn join_token(context: &Context, command: JoinTokenCommand) -> Result<
 pub async fn token(context: &Context, command: TokenCommand) -> Result<u8, CliError> {
     match command {
         TokenCommand::Create { name, ttl, projects, role } => {
-            let rights = Rights { role: role.into(), projects };
-            let wanted = CreateToken { name: Some(name), ttl_ms: ttl.map(milliseconds), rights };
+            let wanted = request(&name, ttl, projects, role)?;
             show_new(context, &context.client.create_token(API_TOKENS, &wanted).await?)
         }
         TokenCommand::Ls => list_tokens(context, API_TOKENS).await,
         TokenCommand::Rm { names } => remove_tokens(context, API_TOKENS, &names).await,
     }
+}
+
+/// All rights, and their unlimited time, are given only to those who name them.
+fn request(
+    name: &str,
+    ttl: Option<Lifetime>,
+    projects: Vec<String>,
+    role: Option<TokenRole>,
+) -> Result<CreateToken, CliError> {
+    if role.is_none() && projects.is_empty() {
+        return Err(CliError::Usage {
+            message: "a token needs --role or --project".into(),
+            suggestion: format!(
+                "blixard token create {name} --role user --project PROJECT; for all rights: --role admin --ttl 30d"
+            ),
+        });
+    }
+    let wanted = CreateToken {
+        name: Some(name.to_owned()),
+        ttl_ms: ttl.and_then(|Lifetime(time)| time).map(milliseconds),
+        rights: Rights { role: role.unwrap_or(TokenRole::Operator).into(), projects },
+        allow_unlimited: false,
+    };
+    if wanted.is_unlimited() && ttl.is_none() {
+        return Err(CliError::Usage {
+            message: "this token would have all rights, so it needs --ttl".into(),
+            suggestion: "add --ttl 30d or --ttl never, or limit it with --project".into(),
+        });
+    }
+    Ok(CreateToken { allow_unlimited: wanted.is_unlimited(), ..wanted })
 }
 
 /// Prints only the token to standard output, so that scripts can use it.

@@ -20,7 +20,7 @@ pub struct Global {
     // Clap does not read these variables, because they rank below all options, also below `--context`.
     #[arg(short = 'H', long, global = true, value_name = "URL")]
     pub host: Option<String>,
-    /// API token for https:// (created by: blixard token create NAME) [env: BLIXARD_TOKEN]
+    /// API token for https:// (created by: blixard token create) [env: BLIXARD_TOKEN]
     ///
     /// Prefer the variable or a context: other users of the host can see command lines.
     #[arg(long, global = true, value_name = "TOKEN")]

@@ -101,7 +101,7 @@ impl Choice {
         if let Some(text) = self.saved.token.as_ref().filter(|_| matches!(host, Host::Https(..))) {
             let token: ApiToken = text.parse().map_err(|error: NotAToken| CliError::Usage {
                 message: error.to_string(),
-                suggestion: "blixard token create NAME, on a node".into(),
+                suggestion: "blixard token create NAME --role ROLE, on a node".into(),
             })?;
             host = host.with_access(token.0);
         }

@@ -94,7 +94,7 @@ fn invalid_connections_are_refused_and_logged() {
 fn users_need_a_token_and_verify_the_cluster_with_it() {
     let nodes = three();
     let address = nodes[1].get("/v1/nodes/two").json()["address"].as_str().unwrap().to_owned();
-    let made = nodes[0].post("/v1/tokens", &json!({"name": "ci"}));
+    let made = nodes[0].post("/v1/tokens", &json!({"name": "ci", "allow_unlimited": true}));
     assert_eq!(made.status, 201, "{}", made.text());
     let revision = made.revision();
     assert_eq!(nodes[1].get(&format!("/v1/nodes?min_revision={revision}")).status, 200);

@@ -123,7 +123,7 @@ impl Port {
 
 /// The secret of a new token with these rights.
 pub fn token(node: &Node, name: &str, rights: &Value) -> String {
-    let made = node.post("/v1/tokens", &json!({"name": name, "rights": rights}));
+    let made = node.post("/v1/tokens", &json!({"name": name, "rights": rights, "allow_unlimited": true}));
     assert_eq!(made.status, 201, "{}", made.text());
     made.json()["token"].as_str().unwrap().split('.').nth(3).unwrap().to_owned()
 }

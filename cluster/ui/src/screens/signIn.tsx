@@ -35,7 +35,7 @@ function TokenForm() {
       <p class="faint">
         This browser keeps the token until you sign out. On a node, this command creates one:
       </p>
-      <Copyable text="blixard token create --ttl 30d NAME" />
+      <Copyable text="blixard token create --role admin --ttl 30d NAME" />
     </form>
   );
 }

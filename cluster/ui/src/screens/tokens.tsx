@@ -51,12 +51,13 @@ const CREATE: Action = {
       "create",
       option("--role", values.role),
       option("--project", list(values, "projects")),
-      option("--ttl", values.days && `${values.days}d`),
+      option("--ttl", values.days ? `${values.days}d` : "never"),
       nameOf(values),
     ),
   async submit(values) {
     const rights = { role: values.role as Role, projects: list(values, "projects") };
-    const body = { name: nameOf(values), rights, ttl_ms: Number(values.days) * DAY_MS || undefined };
+    const lifetime = values.days ? { ttl_ms: Number(values.days) * DAY_MS } : { allow_unlimited: true };
+    const body = { name: nameOf(values), rights, ...lifetime };
     // Without the condition, the new token would replace one with its name.
     const made = await got(api.POST("/v1/tokens", { body, headers: { "if-match": "0" } })).catch(
       unless(412, undefined),

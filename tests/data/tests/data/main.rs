@@ -33,6 +33,7 @@ mod spread;
 mod stand_in;
 mod state_backups;
 mod storages;
+mod tokens;
 
 use std::process::ExitCode;
 
@@ -68,6 +69,7 @@ const ALL: &[&[Case]] = &[
     sites::ALL,
     spread::ALL,
     state_backups::ALL,
+    tokens::ALL,
 ];
 
 fn main() -> ExitCode {

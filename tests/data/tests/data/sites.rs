@@ -26,7 +26,7 @@ pub const ALL: &[Case] = &[
 /// Starts the cluster `b`, adds both contexts, and returns the administrator of `b`.
 fn two_sites(c: &Cluster) -> User {
     let b = c.add_cluster(3);
-    c.write("token", b.good("blixard -q token create --role admin all"));
+    c.write("token", b.good("blixard -q token create --role admin --ttl 1d all"));
     c.good("blixard context add a; blixard context add b -H https://127.0.0.1:7443 --token-stdin <token");
     b
 }
@@ -66,7 +66,7 @@ fn contexts_choose_the_cluster_and_keep_their_tokens_apart(c: &Cluster) {
         "blixard context add c -H https://127.0.0.1:7441 --token-stdin <token",
         "does not belong to the cluster",
     );
-    c.good("BLIXARD_TOKEN=$(blixard -q token create other) blixard --context b ps");
+    c.good("BLIXARD_TOKEN=$(blixard -q token create --role viewer other) blixard --context b ps");
     c.good(
         "secret=$(cut -d. -f4 token); (blixard context ls -o json; blixard context inspect b) >shown
         grep -q 7443 shown; if grep -q $secret shown; then exit 1; fi",

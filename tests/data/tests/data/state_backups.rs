@@ -159,7 +159,7 @@ fn a_cluster_returns_onto_an_empty_host_with_one_command(c: &Cluster) {
     c.good("blixard -q backup key | cmp - key");
     assert_secrets(c);
     // A token names the authority of its cluster, and only its secret stays.
-    let new = c.good("blixard -q token create fresh");
+    let new = c.good("blixard -q token create --role viewer fresh");
     let secret = holder.token.as_ref().unwrap().rsplit_once('.').unwrap().1;
     let mut holder = holder.clone();
     holder.token = Some(format!("{}.{secret}", new.rsplit_once('.').unwrap().0));

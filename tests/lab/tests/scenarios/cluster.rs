@@ -48,7 +48,8 @@ fn vms_run_on_all_hosts_with_an_image_that_was_imported_on_one(cluster: &Cluster
 fn write(host: Host, writer: usize, acknowledged: &mpsc::Sender<(String, Instant)>) {
     for number in 0.. {
         let (name, begun) = (format!("w-{writer}-{number}"), Instant::now());
-        let answer = host.request("POST", "/v1/tokens", &json!({"name": name}).to_string());
+        let answer =
+            host.request("POST", "/v1/tokens", &json!({"name": name, "ttl_ms": 86_400_000}).to_string());
         if !matches!(answer, Ok((201, _))) {
             std::thread::sleep(Duration::from_millis(50));
         } else if acknowledged.send((name, begun)).is_err() {

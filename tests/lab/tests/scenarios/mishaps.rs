@@ -127,7 +127,7 @@ fn a_node_that_is_restored_from_a_backup_keeps_newer_vms(cluster: &Cluster) {
     workers::run_pinned(host, "older");
     host.sh(&without_node(&format!("cp -a {NODE}/raft /root/backup"))).good();
     cluster.until_up(host);
-    first.blixard(&["token", "create", "newer-than-the-backup"]).good();
+    first.blixard(&["token", "create", "--role", "viewer", "newer-than-the-backup"]).good();
     workers::run_pinned(host, "newer");
     let lives = vms.map(|vm| cluster.life(vm));
 

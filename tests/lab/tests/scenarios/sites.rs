@@ -25,7 +25,7 @@ fn a_vm_is_copied_to_another_cluster_and_starts_with_its_data(both: &Cluster) {
     });
     let expected = here.exec("db", &["sh", "-c", CHECK]);
     assert!(expected.starts_with("kept\n") && expected.ends_with("removed\n"), "{expected}");
-    let token = there.blixard(&["-q", "token", "create", "sites"]).good();
+    let token = there.blixard(&["-q", "token", "create", "--role", "admin", "--ttl", "24h", "sites"]).good();
     let add = ["context", "add", "far", "-H", &format!("https://{}:7440", there.ip()), "--token-stdin"];
     here.blixard_with_input(&add, token.as_bytes()).good();
 

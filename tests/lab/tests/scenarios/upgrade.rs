@@ -49,7 +49,12 @@ fn a_rolling_upgrade_keeps_vms_running_and_can_be_reverted_until_the_level_is_ra
         cluster.until_up(host);
         assert_eq!(levels(host), expected);
         let round = round.replace(round.get() + 1);
-        cluster.on_all(|at| drop(at.blixard(&["token", "create", &format!("{}-{round}", at.name())]).good()));
+        cluster.on_all(|at| {
+            drop(
+                at.blixard(&["token", "create", "--role", "viewer", &format!("{}-{round}", at.name())])
+                    .good(),
+            )
+        });
         assert_eq!(lives(), before);
     };
 
