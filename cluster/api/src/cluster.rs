@@ -178,6 +178,10 @@ pub struct ClusterStatus {
     /// Name of the leader, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
+    /// The node that answers reaches no majority of the voters. It accepts no changes, and what it says about
+    /// the cluster may be out of date.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_majority: bool,
     /// The present Raft term.
     pub term: u64,
     /// Feature level: what all nodes of the cluster can do.
@@ -275,6 +279,9 @@ pub enum NodeState {
     Suspected,
     /// It does not respond and its lease has ended. Its VMs are started elsewhere.
     Down,
+    /// The node that answers reaches no majority, so it cannot tell.
+    #[serde(rename = "unknown")]
+    OutOfSight,
     /// A value in the response of a later version.
     #[serde(skip)]
     Unknown(UnknownName),
@@ -287,6 +294,7 @@ impl std::fmt::Display for NodeState {
             Self::Up => "up",
             Self::Suspected => "suspected",
             Self::Down => "down",
+            Self::OutOfSight => "unknown",
             Self::Unknown(name) => name.as_str(),
         })
     }

@@ -25,7 +25,7 @@ pub struct Version {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "openapi", schema(as = NodeHealth))]
 pub struct Health {
-    /// The node knows a leader. This can stay true without a majority; `/health/ready` checks that.
+    /// The node reaches a majority of the voters, and knows a leader.
     pub ready: bool,
     /// Name of the leader, if known.
     pub leader: Option<String>,
@@ -34,6 +34,9 @@ pub struct Health {
     /// What is wrong, in one sentence each.
     pub problems: Vec<String>,
 }
+
+/// What a node says when the others do not answer it.
+pub const NO_MAJORITY: &str = "this node reaches no majority of the voters";
 
 /// What the node does for a request that it has not answered yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -366,8 +366,11 @@ pub struct VmView {
     /// It should run, but a user has paused or suspended it. The phase follows when that has happened.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inactive: Option<Inactive>,
-    /// The present phase.
+    /// The present phase. With `unknown`, the last one that its host reported.
     pub phase: Phase,
+    /// Nobody can tell what the VM does now. It is then neither ready nor healthy, whatever `phase` says.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unknown: Option<Box<UnknownState>>,
     /// It sleeps because it was idle (`attachments.idle_suspend_ms`). Its phase stays `running`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub asleep: bool,
@@ -441,7 +444,7 @@ pub struct VmView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(deserialize_with = "crate::tolerant::guest::read")]
     pub workload: Option<WorkloadExit>,
-    /// Result of the health check, if there is one and the VM runs.
+    /// Result of the health check, if there is one and the VM is known to run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(deserialize_with = "crate::tolerant::guest::read")]
     pub health: Option<Health>,
@@ -457,6 +460,11 @@ pub struct VmView {
 }
 
 impl VmView {
+    /// Its phase for people: `unknown` if that is not known.
+    pub fn status(&self) -> String {
+        if self.unknown.is_some() { "unknown".into() } else { self.phase.to_string() }
+    }
+
     /// Whether it was created without a start, and has had none since.
     pub fn is_unstarted(&self) -> bool {
         self.start == 0 && self.forked_from.is_none()
@@ -474,6 +482,26 @@ impl VmView {
     /// Whether the VM is in its phase for this reason. This also works with nodes that send no codes.
     pub fn has_reason(&self, code: ReasonCode) -> bool {
         self.reason_code.or_else(|| crate::compat::reason_code(self.reason.as_deref()?)) == Some(code)
+    }
+}
+
+/// Why the state of a VM is not known.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UnknownState {
+    /// Since when, in milliseconds of Unix time, if the node that answers knows that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since_ms: Option<u64>,
+    /// What does not answer, for people.
+    pub reason: String,
+    /// What the VM waits for, for people.
+    pub waits_for: String,
+}
+
+impl std::fmt::Display for UnknownState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let since = self.since_ms.map(|ms| format!(" since {}", crate::moment::show(ms))).unwrap_or_default();
+        write!(f, "unknown{since}, because {}; waiting for {}", self.reason, self.waits_for)
     }
 }
 

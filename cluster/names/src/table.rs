@@ -48,7 +48,8 @@ pub struct Vm {
 
 impl From<&VmView> for Vm {
     fn from(view: &VmView) -> Self {
-        let healthy = view.health.as_ref().is_none_or(|health| health.state != HealthState::Unhealthy);
+        let healthy = view.unknown.is_none()
+            && view.health.as_ref().is_none_or(|health| health.state != HealthState::Unhealthy);
         let mut nics = view.nics.iter().cloned();
         // Older nodes list no nics.
         let nic = nics.next().unwrap_or_else(|| NicView {

@@ -32,7 +32,7 @@ const REASON_MAX: usize = 300;
 /// What is wrong now, and whether the agent can do nothing at all.
 fn trouble(host: &Host) -> Option<(String, bool)> {
     if let Link::Down { reason } = &host.link {
-        return Some((format!("the agent does not answer: {reason}"), true));
+        return Some((format!("{}: {reason}", AgentTrouble::SILENT), true));
     }
     let plan = host.trouble.as_ref().map(|trouble| (trouble.reason.clone(), trouble.is_stuck));
     let lease = host.no_lease.clone().map(|reason| (reason, true));

@@ -586,7 +586,7 @@ pub(super) fn observed(reported: &VmReport, with_interruption: bool) -> Observed
     }
 }
 
-fn phase(phase: AgentPhase) -> Phase {
+pub(crate) fn phase(phase: AgentPhase) -> Phase {
     match phase {
         AgentPhase::Pending => Phase::Pending,
         AgentPhase::Preparing => Phase::Preparing,

@@ -30,6 +30,18 @@ pub struct Reply {
     pub electorate: EntryId,
 }
 
+/// Whether the heartbeats of a node find a majority.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outreach {
+    /// They do, or their replies may still come.
+    Answered,
+    /// They do not.
+    Unanswered {
+        /// Time since the last one that did, if there was one.
+        for_ms: Option<u64>,
+    },
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Beat {
     sent_ms: u64,
@@ -114,6 +126,16 @@ impl Holder {
     /// Whether a majority of the voters replies to this node, even if they refuse the lease.
     pub fn is_connected(&self, now_ms: u64) -> bool {
         self.reached_ms.is_some_and(|at| now_ms.saturating_sub(at) <= self.settings.suspect_after_ms)
+    }
+
+    /// Judges only heartbeats that were sent, so a node that has just begun to send them is not cut off.
+    pub fn outreach(&self, now_ms: u64) -> Outreach {
+        let oldest = self.beats.values().find(|beat| Some(beat.sent_ms) > self.reached_ms);
+        if oldest.is_some_and(|beat| now_ms.saturating_sub(beat.sent_ms) > self.settings.suspect_after_ms) {
+            Outreach::Unanswered { for_ms: self.reached_ms.map(|at| now_ms.saturating_sub(at)) }
+        } else {
+            Outreach::Answered
+        }
     }
 }
 

@@ -50,7 +50,7 @@ use tokio::sync::Notify;
 
 pub use detector::{Action, Detector};
 pub use downs::Downs;
-pub use holder::{Holder, Renewal, Reply};
+pub use holder::{Holder, Outreach, Renewal, Reply};
 pub use voter::Voter;
 
 use crate::state::{LEASE_MS, NodeId, NodeStatus, State};

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use blixard_api::event::{Event, Subject};
 use blixard_util::locks::ignore_poison;
 
+use super::silences::Silences;
 use crate::state::events::Chronicle;
 use crate::state::{Proposal, RecordKey, State};
 
@@ -29,12 +30,14 @@ struct Kept {
     /// Oldest first.
     events: VecDeque<Arc<Event>>,
     most: usize,
+    silences: Silences,
 }
 
 impl Events {
     /// Continues from this state.
     pub fn new(state: &State) -> Self {
-        let kept = Kept { chronicle: Chronicle::of(state), events: VecDeque::new(), most: EVENTS_MAX };
+        let (chronicle, silences) = (Chronicle::of(state), Silences::default());
+        let kept = Kept { chronicle, events: VecDeque::new(), most: EVENTS_MAX, silences };
         Self { begin: state.revision(), kept: Mutex::new(kept) }
     }
 
@@ -58,6 +61,7 @@ impl Events {
     pub(super) fn note(&self, state: &State, proposal: &Proposal, changed: &BTreeSet<RecordKey>) {
         let mut kept = self.kept();
         let new = kept.chronicle.note(state, proposal, changed);
+        new.iter().for_each(|event| kept.silences.note(event));
         kept.events.extend(new.into_iter().map(Arc::new));
         kept.cut();
     }
@@ -65,7 +69,7 @@ impl Events {
     /// The whole state was replaced by a copy from another node.
     pub(super) fn replaced(&self, state: &State, now_ms: u64) {
         let mut kept = self.kept();
-        kept.chronicle = Chronicle::of(state);
+        (kept.chronicle, kept.silences) = (Chronicle::of(state), Silences::default());
         kept.events.push_back(Arc::new(gap(state.revision(), now_ms)));
         kept.cut();
     }
@@ -84,7 +88,15 @@ impl Events {
         for event in older.into_iter().chain(missing).rev() {
             kept.events.push_front(Arc::new(event));
         }
+        let mut silences = Silences::default();
+        kept.events.iter().for_each(|event| silences.note(event));
+        kept.silences = silences;
         kept.cut();
+    }
+
+    /// Since when a node or its agent has not worked, in milliseconds of Unix time, if the events tell.
+    pub fn silent_since_ms(&self, node: &str) -> Option<u64> {
+        self.kept().silences.since_ms(node)
     }
 
     /// The events after a revision, oldest first.

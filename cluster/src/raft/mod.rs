@@ -52,6 +52,7 @@ pub(crate) mod recover;
 pub(crate) mod replica;
 mod reserved;
 pub mod runtime;
+mod silences;
 mod snapshot_data;
 pub(crate) mod state_store;
 pub mod storage;

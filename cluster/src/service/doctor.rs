@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use blixard_agent_api::request::FindingState;
 use blixard_api::endpoint;
-use blixard_api::server::Finding;
+use blixard_api::server::{Finding, NO_MAJORITY};
 use blixard_doctor::{BAD, OK, WARNING, finding, tools};
 use http::{Method, StatusCode};
 use tokio::sync::Semaphore;
@@ -84,6 +84,10 @@ impl Api {
                 findings.extend(problems);
             }
             Err(failure) => findings.push(failed("agent", failure)),
+        }
+        if self.is_cut_off(&self.consensus.replica().state()) {
+            let fix = "start the voters that blixard cluster status lists, or repair the network to them";
+            findings.push(finding("contact with the cluster", BAD, NO_MAJORITY, Some(fix)));
         }
         findings.push(self.space_for_images());
         // A lost sealing key comes second: a rotation repairs it, and a node that is ahead cannot finish one.

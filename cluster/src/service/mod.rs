@@ -66,6 +66,7 @@ mod stats;
 mod storages;
 mod subnets;
 mod tokens;
+mod unknown;
 pub(crate) mod usage;
 pub(crate) mod vms;
 pub(crate) mod volumes;

@@ -2,7 +2,7 @@
 
 use blixard_agent_api::reserve;
 use blixard_api::endpoint;
-use blixard_api::server::{Health, Version};
+use blixard_api::server::{Health, NO_MAJORITY, Version};
 use blixard_policy::Action;
 use http::StatusCode;
 
@@ -53,10 +53,13 @@ impl Operation for endpoint::GetHealth {
 
 impl Api {
     fn health(&self) -> Health {
-        let leader = self.consensus.leader();
+        let has_majority = self.reaches_majority();
+        let leader = self.consensus.leader().filter(|_| has_majority);
         let host = self.local.host();
         let mut problems = Vec::new();
-        if leader.is_none() {
+        if !has_majority {
+            problems.push(NO_MAJORITY.to_owned());
+        } else if leader.is_none() {
             problems.push("no leader is known".to_owned());
         }
         if let Link::Down { reason } = &host.link {
@@ -68,7 +71,7 @@ impl Api {
         if let Some(seen) = &host.seen {
             problems.extend(seen.report.problems.iter().cloned());
         }
-        // A node without its agent is still ready. It then shows older data about VMs, and how old they are.
+        // A node without its agent is still ready. It shows the VMs of its host as unknown.
         Health { ready: leader.is_some(), leader, agent: host.link == Link::Up, problems }
     }
 }

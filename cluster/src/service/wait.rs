@@ -1,5 +1,5 @@
 //! Waits for a revision, or for a VM to reach a condition. Each applied entry wakes the waiting requests, so
-//! there is no polling, except while a guest waits for its secrets.
+//! there is no polling, except while a guest waits for its secrets or the state of a VM is unknown.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -13,6 +13,9 @@ use super::options::Freshness;
 use super::secrets::delivery::QUESTION_TIME;
 use super::{Api, Failure};
 use crate::state::{State, VmRecord};
+
+/// Time between two looks at a VM whose state is unknown. It may become known without an entry in the log.
+const UNKNOWN_PAUSE: Duration = Duration::from_millis(200);
 
 /// What is waited for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,7 +111,8 @@ impl Api {
         }
     }
 
-    /// Waits until a VM meets one of the conditions, or is gone.
+    /// Waits until a VM meets one of the conditions, or is gone. A VM whose state is unknown has no phase
+    /// and no health.
     ///
     /// # Errors
     /// 408 with the present phase of the VM, 503 if the node stops.
@@ -117,9 +121,28 @@ impl Api {
             let vm = state.vm(id).filter(|vm| !conditions.iter().any(|one| meets(state, vm, *one)))?;
             Some(format!("the VM is still {}", vm.observed.phase))
         };
+        let unknown = || {
+            let host = self.local.host();
+            let state = self.consensus.replica().state();
+            self.unknown(&state, &host, state.vm(id)?)
+        };
+        let late = |unknown| Failure::timeout(format!("after {} ms the VM is {unknown}", time.as_millis()));
+        let needs_report = !conditions.contains(&Condition::Active);
         let (deadline, mut left) = (Instant::now() + time, time);
         loop {
-            self.wait_until(left, missing).await?;
+            let waited = self.wait_until(left, missing).await;
+            if let Some(unknown) = unknown().filter(|_| needs_report) {
+                left = deadline.saturating_duration_since(Instant::now());
+                if left.is_zero() {
+                    return Err(late(unknown));
+                }
+                if self.stop.run_until_cancelled(tokio::time::sleep(UNKNOWN_PAUSE.min(left))).await.is_none() {
+                    return Err(Failure::unavailable("this node is stopping"));
+                }
+                left = deadline.saturating_duration_since(Instant::now());
+                continue;
+            }
+            waited?;
             let vm = self.consensus.replica().state().vm(id).cloned();
             let Some(vm) = vm.filter(|vm| !vm.secrets().is_empty()) else { return Ok(()) };
             if conditions

@@ -17,7 +17,8 @@ use super::compat::Client;
 use super::names::without_secrets;
 use super::nodes::view::Roles;
 use super::options::WatchChanges;
-use super::vms::view::view;
+use super::unknown::Sight;
+use super::vms::view::{view, view_for_names};
 use super::{
     Api, Call, Failure, Operation, Replied, Reply, Shared, images, jobs, kernels, moves, networks, secrets,
     services, tokens, volumes,
@@ -29,6 +30,8 @@ use crate::watch::Receiver;
 
 /// Time after which an idle connection gets a heartbeat: less than the 15 s that the API promises.
 const BEAT: Duration = Duration::from_secs(10);
+/// Time between two looks at the [`Sight`] of this node, which changes without an entry in the log.
+const LOOK: Duration = Duration::from_secs(1);
 /// Changes that are taken from the history at once; more if one revision has more.
 const BATCH: usize = 256;
 
@@ -66,12 +69,18 @@ pub(super) async fn follow(
         gone(format!("some changes after revision {after} are no longer kept; those after {forgotten} are"))
     })?;
     let (ready, beat) = (VecDeque::new(), Instant::now() + BEAT);
-    let watcher = Watcher { api: Arc::clone(api), caller, client, kinds, revisions, after, ready, beat };
+    let (api, sight, again) = (Arc::clone(api), sight(api), VecDeque::new());
+    let watcher = Watcher { api, caller, client, kinds, revisions, after, ready, beat, sight, again };
     let lines = stream::unfold(watcher, |mut watcher| async move {
         let line = watcher.next().await?;
         Some((Ok::<Bytes, std::io::Error>(line), watcher))
     });
     Ok(Reply::at(after, ByteStream::new(lines)))
+}
+
+fn sight(api: &Api) -> Sight {
+    let host = api.local.host();
+    api.sight(&api.consensus.replica().state(), &host)
 }
 
 struct Watcher {
@@ -86,6 +95,10 @@ struct Watcher {
     ready: VecDeque<Change>,
     /// When the next heartbeat is due.
     beat: Instant,
+    /// The sight with which the client knows the resources.
+    sight: Sight,
+    /// Resources that look different since the sight has changed. They are sent with the revision `after`.
+    again: VecDeque<Changed>,
 }
 
 impl Watcher {
@@ -99,6 +112,10 @@ impl Watcher {
                 let change = self.shown(&what).await?;
                 return self.line(revision, change);
             }
+            if let Some(what) = self.again.pop_front() {
+                let change = self.shown(&what).await?;
+                return self.line(self.after, change);
+            }
             let known = *self.revisions.borrow_and_update();
             let mut changes = self.api.consensus.replica().changes_after(self.after, BATCH).ok()?;
             if let Some(last) = changes.last() {
@@ -111,15 +128,41 @@ impl Watcher {
                 self.ready.extend(changes);
                 continue;
             }
+            let mut again = self.look();
+            if !again.is_empty() {
+                self.caller.renew();
+                self.caller.retain(&mut again, |what| self.is_wanted(what)).await;
+                self.again.extend(again);
+                continue;
+            }
             tokio::select! {
                 () = self.api.stop.cancelled() => return None,
                 changed = self.revisions.changed() => changed.ok()?,
+                () = tokio::time::sleep(LOOK), if !self.caller.is_names() => {}
                 () = tokio::time::sleep_until(self.beat) => {
                     self.after = self.after.max(known);
                     return self.line(self.after, watch::Change::Beat);
                 }
             }
         }
+    }
+
+    /// The resources that look different because this node has lost or regained its majority or its agent.
+    fn look(&mut self) -> Vec<Changed> {
+        let now = sight(&self.api);
+        let before = std::mem::replace(&mut self.sight, now);
+        if now == before || self.caller.is_names() {
+            return Vec::new();
+        }
+        let (state, here) = (self.api.consensus.replica().state(), self.api.consensus.node());
+        let concerns_all = now.is_cut_off != before.is_cut_off;
+        let vms = state.vms().filter(|vm| vm.depends_on_reports() && (concerns_all || vm.node == here));
+        let mut all: Vec<Changed> = vms.cloned().map(Changed::Vm).collect();
+        if concerns_all {
+            let items = state.nodes().cloned().map(Item::Node).chain(state.cluster_items());
+            all.extend(items.map(Changed::Item));
+        }
+        all
     }
 
     fn line(&mut self, revision: u64, change: watch::Change) -> Option<Bytes> {
@@ -152,9 +195,11 @@ impl Watcher {
             Changed::Vm(vm) => {
                 let host = self.api.local.host();
                 let state = self.api.consensus.replica().state();
-                let view = view(&self.api, &state, &host, vm);
-                let is_names = self.caller.is_names();
-                watch::Change::Vm(Box::new(if is_names { without_secrets(view) } else { view }))
+                watch::Change::Vm(Box::new(if self.caller.is_names() {
+                    without_secrets(view_for_names(&self.api, &state, &host, vm))
+                } else {
+                    view(&self.api, &state, &host, vm)
+                }))
             }
             Changed::VmGone(vm) => {
                 watch::Change::VmGone { project: vm.project.clone(), name: vm.name.clone(), id: vm.id }
@@ -234,7 +279,7 @@ async fn item_view(api: &Api, caller: &Grant, item: &Item) -> Option<watch::Chan
         Item::Image(image) => watch::Change::Image(Box::new(images::view(image))),
         Item::Kernel(kernel) => watch::Change::Kernel(Box::new(kernels::view(kernel))),
         Item::Node(node) => {
-            let roles = Roles::of(&api.consensus);
+            let roles = Roles::of(api);
             watch::Change::Node(Box::new(roles.view(&state(), node)))
         }
         Item::Policy(policy) => watch::Change::Policy(Box::new(policy.as_ref().clone())),

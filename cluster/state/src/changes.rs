@@ -133,6 +133,13 @@ impl Item {
     }
 }
 
+impl State {
+    /// What watchers know of the cluster itself.
+    pub fn cluster_items(&self) -> Vec<Item> {
+        self.items(&RecordKey::Cluster(()))
+    }
+}
+
 /// The items of each record as they were before the next entry.
 #[derive(Debug, Default)]
 pub struct Tracker(BTreeMap<RecordKey, Vec<Item>>);
@@ -163,6 +170,14 @@ impl Tracker {
                 && state.node(*id).is_some_and(|node| node.is_same_but_for_plan(known))
             {
                 continue;
+            }
+            // The VMs of a host become unknown or known again without a change of their records.
+            if let RecordKey::Node(id) = key
+                && let Some([Item::Node(known), ..]) = self.0.get(key).map(Vec::as_slice)
+                && state.node(*id).is_some_and(|node| node.silence() != known.silence())
+            {
+                let others = state.vms_on(*id).filter(|vm| !changed.contains(&RecordKey::Vm(vm.id)));
+                vms.extend(others.filter(|vm| vm.depends_on_reports()).cloned().map(Changed::Vm));
             }
             let key = if *key == RecordKey::Trust(()) { RecordKey::Cluster(()) } else { key.clone() };
             let (before, now) = (self.0.remove(&key).unwrap_or_default(), state.items(&key));

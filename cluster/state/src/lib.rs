@@ -76,6 +76,7 @@ pub use node::NodeRecord;
 pub use node::anomalies::{ANOMALIES_MAX, AnomalyRecord};
 pub use node::apply::LACKS_MAX;
 pub use node::offer::{AgentTrouble, Capacity, NodeChange, NodeOffer, NodeStatus};
+pub use node::silence::Silence;
 pub use outcome::{Answer, KeptResponse, Outcome, Refusal};
 pub use plan::PLAN_BYTES_MAX;
 pub use project::ProjectRecord;

@@ -210,8 +210,7 @@ fn prometheus_fills_the_dashboard_and_fires_alerts_when_a_cluster_breaks() {
     for alert in ["NoLeader", "LeaseLost"] {
         prometheus.wait_for(&firing(alert));
     }
-    // The last node still remembers that others were up.
-    prometheus.wait_for("count(blixard_nodes{status='up'}) == 1 and sum(blixard_raft_has_leader) == 0");
+    prometheus.wait_for("sum(blixard_nodes{status='unknown'}) == 2 and sum(blixard_raft_has_leader) == 0");
     assert!(empty_panels(&prometheus).iter().any(|title| title == "Nodes up"));
 }
 

@@ -22,6 +22,15 @@ pub fn failed(view: &VmView) -> Error {
     }
 }
 
+/// The error for a VM whose state is unknown, if it is.
+pub fn unknown(view: &VmView) -> Option<Error> {
+    Some(Error::State {
+        message: format!("VM {:?} is {}", view.name, view.unknown.as_ref()?),
+        suggestion: format!("blixard node ls; to wait for it: blixard wait --for ready {}", view.name),
+        kind: Kind::Timeout,
+    })
+}
+
 /// The exit code of a VM that has ended: that of its workload, as a shell would report it.
 pub fn exit_code(view: &VmView) -> Result<u8, Error> {
     match (&view.workload, view.phase, &view.exit) {
@@ -49,8 +58,8 @@ pub fn is_held(view: &VmView) -> bool {
     view.desired == Desired::Stopped || view.inactive.is_some()
 }
 
-/// Whether the workload of a VM runs and is not known to be unhealthy.
+/// Whether the workload of a VM is known to run, and is not known to be unhealthy.
 pub fn works(view: &VmView) -> bool {
     let is_unhealthy = view.health.as_ref().is_some_and(|health| health.state == HealthState::Unhealthy);
-    runs(view) && view.phase == Phase::Running && !view.rescue && !is_unhealthy
+    runs(view) && view.phase == Phase::Running && view.unknown.is_none() && !view.rescue && !is_unhealthy
 }

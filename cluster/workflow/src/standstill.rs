@@ -69,6 +69,7 @@ fn progress(view: &VmView, memory_steps: u64) -> Progress {
 /// nodes only the phase is known, and nothing is reported while a queue advances.
 fn patience(view: &VmView) -> Duration {
     Duration::from_secs(match view.phase {
+        _ if view.unknown.is_some() => 60,
         // Its host has said why it cannot continue.
         Phase::Suspended if view.reason.is_some() => 15,
         Phase::Pending | Phase::Paused => 60,
@@ -87,6 +88,7 @@ pub fn is_queued(view: &VmView) -> bool {
 pub fn activity(view: &VmView) -> &'static str {
     let boot = view.timing.as_ref().map(|timing| timing.boot);
     match view.phase {
+        _ if view.unknown.is_some() => "waiting for its node",
         Phase::Pending => "waiting for its node",
         Phase::Preparing if is_queued(view) => "queued behind other VMs",
         Phase::Preparing => "preparing disk and network",

@@ -7,7 +7,7 @@ use blixard_api::vm::{Desired, Phase, VmView};
 use blixard_api::volume::NamedVolume;
 
 use crate::error::{Error, Kind};
-use crate::exit::{ended, exit_code, failed};
+use crate::exit::{ended, exit_code, failed, unknown};
 use crate::standstill::{Standstill, activity, is_queued};
 
 /// Longest wait of one request. A longer wait takes several requests.
@@ -104,6 +104,7 @@ impl VmRef<'_> {
                 shown = Some(reason.clone());
             }
             match view.phase {
+                _ if view.unknown.is_some() => {}
                 Phase::Failed => return Err(failed(&view)),
                 Phase::Paused | Phase::Suspended if view.inactive.is_some() => return Err(held(&view)),
                 // Its host has not resumed it yet.
@@ -118,12 +119,13 @@ impl VmRef<'_> {
                 return Err(self.late(&["ready"], time).await);
             }
             if let Some(stands) = standstill.too_long(&view, Instant::now()).filter(|_| time.is_none()) {
-                return Err(self.stuck(&view, stands));
+                return Err(unknown(&view).unwrap_or_else(|| self.stuck(&view, stands)));
             }
             // A quick start needs a single wait. A slow one shows its phase at the next check.
             let is_on_the_way =
                 |phase| matches!(phase, Phase::Preparing | Phase::Starting) && !is_queued(&view);
-            let awaited = PHASES.iter().filter(|(phase, _)| *phase != view.phase && !is_on_the_way(*phase));
+            let is_news = |phase| view.unknown.is_some() || (phase != view.phase && !is_on_the_way(phase));
+            let awaited = PHASES.iter().filter(|(phase, _)| is_news(*phase));
             let until: Vec<String> = awaited.map(|(_, name)| (*name).to_owned()).collect();
             let interval = match view.phase {
                 Phase::Suspended => POLL_INTERVAL,
@@ -218,6 +220,7 @@ impl VmRef<'_> {
 
     async fn late(&self, until: &[&str], time: Duration) -> Error {
         let now = match self.client.vm(self.project, self.name).await {
+            Ok(VmView { unknown: Some(unknown), .. }) => format!("it is {unknown}"),
             Ok(view) => {
                 let reason = view.reason.map(|r| format!(" ({r})")).unwrap_or_default();
                 format!("it is {}{reason}", view.phase)

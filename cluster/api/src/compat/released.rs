@@ -125,6 +125,10 @@ pub fn hide_newer_fields(response: &mut Value) {
     if response.get("spec").is_some_and(|spec| spec.get("image").is_some()) {
         restrict_parts(response);
     }
+    let is_node = response.get("role").is_some();
+    if let Some(status) = response.get_mut("status").filter(|status| is_node && **status == "unknown") {
+        *status = json!("suspected");
+    }
     match response {
         Value::Array(items) => items.iter_mut().for_each(hide_newer_fields),
         Value::Object(members) => members.values_mut().for_each(hide_newer_fields),

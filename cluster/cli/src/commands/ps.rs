@@ -1,10 +1,13 @@
 //! `ps` and `inspect`.
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
+use std::time::Duration;
 
 use blixard_api::expiry::ExpiryAction;
 use blixard_api::health::HealthState;
 use blixard_api::moves::Inactive;
+use blixard_api::server::NO_MAJORITY;
 use blixard_api::vm::{Phase, ReasonCode, VmView};
 use blixard_api::watch::Change;
 use clap::Args;
@@ -25,6 +28,8 @@ const WIDE: [&str; 13] = [
 /// Characters of an id that a table shows: the timestamp and the first random ones. The API accepts them as
 /// the id.
 const SHORT_ID: usize = 13;
+/// Longest wait for the health of the node, which only adds a warning.
+const HEALTH_TIME: Duration = Duration::from_secs(1);
 
 /// Options of `ps`.
 #[derive(Debug, Args)]
@@ -124,7 +129,7 @@ impl Order {
                 Column::Memory => b.spec.memory_mib.cmp(&a.spec.memory_mib),
                 Column::Vcpus => b.spec.vcpus.cmp(&a.spec.vcpus),
                 Column::Disk => b.spec.disk_mib.cmp(&a.spec.disk_mib),
-                Column::Status => a.phase.cmp(&b.phase),
+                Column::Status => (a.unknown.is_some(), a.phase).cmp(&(b.unknown.is_some(), b.phase)),
                 Column::Node => a.node.cmp(&b.node),
                 Column::Image => a.spec.image.cmp(&b.spec.image),
             };
@@ -162,8 +167,23 @@ pub async fn ps(context: &Context, options: &PsOptions) -> Result<u8, CliError> 
     }
     if options.watch {
         watch(context, revision, options).await?;
+    } else if is_table(context) {
+        warn_without_majority(context).await;
     }
     Ok(0)
+}
+
+fn is_table(context: &Context) -> bool {
+    !context.output.structured() && !context.output.names_only()
+}
+
+/// The list of such a node may lack VMs, even if it knows the state of all that it shows.
+async fn warn_without_majority(context: &Context) {
+    if let Ok(Ok(health)) = tokio::time::timeout(HEALTH_TIME, context.client.health()).await
+        && health.problems.iter().any(|problem| problem == NO_MAJORITY)
+    {
+        context.note(&format!("Warning: {NO_MAJORITY}, so this list may be out of date."));
+    }
 }
 
 /// Prints a list of VMs in the format of the command.
@@ -173,7 +193,13 @@ pub fn show(context: &Context, views: &[VmView], has_projects: bool) -> Result<(
         views,
         |view| name_or_id(context, view),
         |wide| table(views, wide, has_projects, now_ms()),
-    )
+    )?;
+    let unknown = views.iter().filter(|_| is_table(context)).filter_map(|view| view.unknown.as_ref());
+    let causes: BTreeSet<_> = unknown.map(|it| (&it.reason, &it.waits_for)).collect();
+    for (reason, waits_for) in causes {
+        context.note(&format!("VMs are unknown, because {reason}. They wait for {waits_for}."));
+    }
+    Ok(())
 }
 
 /// The VMs with the wanted labels, of the current project or of all, and the revision from which changes
@@ -245,23 +271,23 @@ fn table(views: &[VmView], wide: bool, has_projects: bool, now_ms: u64) -> Strin
     }
     let mut table = Table::new(&head);
     for view in views {
-        let id = view.id.to_string();
+        let (id, spec) = (view.id.to_string(), &view.spec);
         let addresses = view.addresses.iter().map(ToString::to_string);
         let mut row = vec![
             view.name.clone(),
             if wide { id } else { id.chars().take(SHORT_ID).collect() },
-            view.spec.image.clone(),
-            status(view),
+            spec.image.clone(),
+            status(view, now_ms),
             view.node.clone().unwrap_or_default(),
             if wide { addresses.collect::<Vec<_>>().join(",") } else { addresses.take(1).collect() },
-            view.spec.vcpus.to_string(),
-            show_bytes(u64::from(view.spec.memory_mib) << 20),
+            spec.vcpus.to_string(),
+            show_bytes(u64::from(spec.memory_mib) << 20),
             show_age(now_ms.saturating_sub(view.created_at_ms)),
         ];
         if wide {
             row.push(view.memory_bytes.map(show_bytes).unwrap_or_default());
-            row.push(show_bytes(view.spec.disk_mib.saturating_mul(1 << 20)));
-            row.push(view.spec.kernel.clone().unwrap_or_else(|| "default".into()));
+            row.push(show_bytes(spec.disk_mib.saturating_mul(1 << 20)));
+            row.push(spec.kernel.clone().unwrap_or_else(|| "default".into()));
             row.push(view.reason.clone().unwrap_or_default());
         }
         if has_expiries {
@@ -286,7 +312,11 @@ fn expires(view: &VmView, now_ms: u64) -> String {
 }
 
 /// The phase and, if there is a health check, the health, in the style of docker.
-fn status(view: &VmView) -> String {
+fn status(view: &VmView, now_ms: u64) -> String {
+    if let Some(unknown) = &view.unknown {
+        let age = unknown.since_ms.map(|ms| format!(" (for {})", show_age(now_ms.saturating_sub(ms))));
+        return format!("unknown{}", age.unwrap_or_default());
+    }
     if let Some(migration) = &view.migration {
         return format!("{} (moving to {})", view.phase, migration.to);
     }
@@ -355,7 +385,7 @@ mod tests {
             ("starting", "running (health: starting)"),
         ] {
             vm.health = Some(serde_json::from_value(json!({ "state": health })).unwrap());
-            assert_eq!(status(&vm), shown);
+            assert_eq!(status(&vm, 0), shown);
         }
     }
 

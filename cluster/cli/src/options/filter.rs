@@ -183,9 +183,9 @@ impl Key for VmKey {
                 };
                 let is_phase = serde_json::from_value::<Phase>(known.into()).is_ok();
                 let possible = "pending, preparing, starting, running, paused, suspended, stopping, stopped, \
-                    failed, sleeping, moving";
+                    failed, sleeping, moving, unknown";
                 let wrong = || format!("there is no status {value:?}; use one of {possible}");
-                (is_phase || matches!(known, "ended" | "created" | "sleeping" | "moving"))
+                (is_phase || matches!(known, "ended" | "created" | "sleeping" | "moving" | "unknown"))
                     .then(|| known.to_owned())
                     .ok_or_else(wrong)
             }
@@ -203,6 +203,7 @@ pub fn vm_has(view: &VmView, key: VmKey, value: &str) -> bool {
     match key {
         VmKey::Name => fits(&view.name, value),
         VmKey::Id => view.id.to_string().starts_with(&value.to_ascii_uppercase()),
+        VmKey::Status if view.unknown.is_some() => value == "unknown",
         VmKey::Status if value == "ended" => {
             matches!(view.phase, Phase::Stopped | Phase::Failed) && !view.is_unstarted()
         }

@@ -1,6 +1,7 @@
 //! The status of a cluster as text.
 
 use blixard_api::cluster::{ClusterStatus, DownLimit};
+use blixard_api::server::NO_MAJORITY;
 
 use super::Output;
 use crate::error::CliError;
@@ -38,6 +39,9 @@ pub fn show_status(output: Output, status: &ClusterStatus) -> Result<(), CliErro
         ("authority", if status.rotating { "is being changed".into() } else { "settled".into() }),
     ] {
         output.line(&format!("{what:<14} {value}"))?;
+    }
+    if status.no_majority {
+        output.line(&format!("problem        {NO_MAJORITY}, and accepts no changes"))?;
     }
     if status.restored {
         output.line("restored       schedules and failover are paused: blixard cluster restore status")?;

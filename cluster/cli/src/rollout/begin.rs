@@ -1,6 +1,7 @@
 //! Prepares a rollout, and hands it to the cluster.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use blixard_api::client::ClientError;
 use blixard_api::rollout::progress::{Order, Trials};
@@ -12,7 +13,7 @@ use blixard_workflow::{revision, survey};
 
 use super::files::Folders;
 use super::follow::follow;
-use super::{kept, local, one_off, report};
+use super::{kept, known, local, one_off, report};
 use crate::error::CliError;
 use crate::remote::context::Context;
 use crate::remote::pull;
@@ -51,8 +52,14 @@ pub async fn roll_out(
             None => local::run(context, order, present, (steps, trials), folders).await?,
         }
     }
+    if order.goal == Goal::Remove {
+        return Ok(0);
+    }
+    let services = order.application.services.iter().filter(|it| order.options.selects(&it.name));
+    let names: BTreeSet<&String> = services.flat_map(|service| &service.vms).collect();
+    let timeout = order.options.timeout_ms.map(Duration::from_millis);
+    known::check(context, &order.application.name, timeout, |vm| names.contains(&vm.name)).await?;
     match order.goal {
-        Goal::Remove => return Ok(0),
         _ if !plan.is_empty() || !plan.outdated.is_empty() => {}
         Goal::Scale => context.output.note("There is nothing to change."),
         _ => context.note(&format!("{} is up to date.", order.application.name)),

@@ -6,6 +6,7 @@ pub mod files;
 pub mod follow;
 pub mod history;
 mod kept;
+pub mod known;
 pub mod lines;
 mod local;
 mod one_off;

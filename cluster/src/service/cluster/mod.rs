@@ -445,11 +445,14 @@ impl Api {
         let numbers = self.consensus.numbers();
         let (voters, _) = self.consensus.standing();
         let state = self.consensus.replica().state();
+        let no_majority = self.is_cut_off(&state);
         ClusterStatus {
             cluster: state.trust().map(|trust| trust.cluster.clone()),
+            no_majority,
             leader: self
                 .consensus
                 .leader_id()
+                .filter(|_| !no_majority)
                 .map(|id| state.node(id).map_or_else(|| format!("number {id}"), |node| node.name.clone())),
             term: numbers.term,
             feature_level: state.feature_level(),

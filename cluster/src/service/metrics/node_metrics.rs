@@ -7,7 +7,7 @@ use blixard_service::log;
 use blixard_vmm_api::health::HealthState;
 
 use crate::auth::tls::validity;
-use crate::host::local::Link;
+use crate::host::local::{Host, Link};
 use crate::raft::storage::{JOURNAL, LOG, STATE};
 use crate::resilience::BreakerState;
 use crate::service::Api;
@@ -33,11 +33,12 @@ pub(in crate::service) fn write(api: &Api, text: &mut Text) {
     agent(api, text);
     leases(api, text);
     limits(api, text);
+    let host = api.local.host();
     let state = api.consensus.replica().state();
     let help = "1 until an operator finishes the restore of the cluster";
     text.single("blixard_cluster_restored", help, u8::from(state.awaits_operator()));
-    nodes(&state, text);
-    workloads(&state, text);
+    nodes(api, &state, text);
+    workloads(api, &host, &state, text);
     super::job_metrics::write(&state, text);
     room(api, &state, text);
 }
@@ -171,29 +172,38 @@ fn limits(api: &Api, text: &mut Text) {
     }
 }
 
-fn nodes(state: &State, text: &mut Text) {
+fn nodes(api: &Api, state: &State, text: &mut Text) {
     let statuses = [("down", NodeStatus::Down), ("suspected", NodeStatus::Suspected), ("up", NodeStatus::Up)];
-    let count = |(name, status)| (name, state.nodes().filter(|node| node.offer.status == status).count());
-    text.by_label("blixard_nodes", "Nodes of the cluster by status", "status", statuses.map(count));
+    let is_cut_off = api.is_cut_off(state);
+    let known = || state.nodes().filter(|node| !is_cut_off || node.id == api.consensus.node());
+    let count = |(name, status)| (name, known().filter(|node| node.offer.status == status).count());
+    let unknown = ("unknown", state.nodes().count().saturating_sub(known().count()));
+    let counts = statuses.map(count).into_iter().chain([unknown]);
+    text.by_label("blixard_nodes", "Nodes of the cluster by status", "status", counts);
     let cordoned = state.nodes().filter(|node| node.cordoned).count();
     text.single("blixard_nodes_cordoned", "Nodes that get no new VMs because they are cordoned", cordoned);
     let level = state.cluster().map(|cluster| cluster.feature_level);
     text.if_known("blixard_feature_level", "Feature level of the cluster", level);
 }
 
-fn workloads(state: &State, text: &mut Text) {
+fn workloads(api: &Api, host: &Host, state: &State, text: &mut Text) {
     let mut phases = PHASES.map(|phase| (phase, 0_u64));
     let mut health =
         [HealthState::Starting, HealthState::Healthy, HealthState::Unhealthy].map(|one| (one, 0));
-    let mut waiting = 0_u64;
+    let (mut waiting, mut unknown) = (0_u64, 0_u64);
     for vm in state.vms() {
+        waiting += u64::from(state.may_be_placed(vm));
+        if api.doubt(state, host, vm).is_some() {
+            unknown += 1;
+            continue;
+        }
         count(&mut phases, &vm.observed.phase);
         if let Some(found) = &vm.observed.health {
             count(&mut health, &found.state);
         }
-        waiting += u64::from(state.may_be_placed(vm));
     }
     let phases = phases.map(|(phase, count)| (phase.to_string(), count));
+    let phases = phases.into_iter().chain([("unknown".to_owned(), unknown)]);
     text.by_label("blixard_vms", "VMs of the cluster by phase", "phase", phases);
     let health = health.map(|(state, count)| (state.to_string(), count));
     text.by_label("blixard_vms_health", "VMs with a health check by its result", "health", health);

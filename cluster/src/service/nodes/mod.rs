@@ -28,7 +28,7 @@ impl Operation for endpoint::ListNodes {
     async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<Page<NodeView>> {
         let api = &cx.api;
         api.at_least(freshness).await?;
-        let roles = Roles::of(&api.consensus).with_paths(&api.local);
+        let roles = Roles::of(api).with_paths(&api.local);
         let page = roles.page(&api.consensus.replica().state());
         Ok(Reply::at(page.revision, page))
     }
@@ -40,7 +40,7 @@ impl Operation for endpoint::GetNode {
     async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<NodeView> {
         let api = &cx.api;
         api.at_least(freshness).await?;
-        let roles = Roles::of(&api.consensus).with_paths(&api.local);
+        let roles = Roles::of(api).with_paths(&api.local);
         let state = api.consensus.replica().state();
         let node = state.node_named(&cx.name).ok_or_else(|| no_node(&cx.name))?;
         Ok(conditions::read_answer(&state, &Resource::Node(node.id), roles.view(&state, node)))
@@ -88,7 +88,7 @@ impl Api {
         let Answer::Node(node) = done else {
             return Err(Failure::internal("the state returned something other than a node"));
         };
-        let roles = Roles::of(&self.consensus);
+        let roles = Roles::of(self);
         let state = self.consensus.replica().state();
         let view = roles.view(&state, node);
         Ok(conditions::change_answer(&state, &Resource::Node(node.id), StatusCode::OK, revision, view))
@@ -172,7 +172,7 @@ async fn change(cx: &Context, body: &[u8], change: NodeChange) -> Replied<NodeVi
     let resource = Resource::Node(node);
     let command = cx.guarded(resource.clone(), Command::Node { node, change })?;
     let (revision, _) = api.propose(key, command).await?;
-    let roles = Roles::of(&api.consensus);
+    let roles = Roles::of(api);
     let state = api.consensus.replica().state();
     let node = state.node(node).ok_or_else(|| no_node(&cx.name))?;
     Ok(conditions::change_answer(&state, &resource, StatusCode::OK, revision, roles.view(&state, node)))

@@ -9,8 +9,8 @@ use blixard_link_api::Path;
 
 use crate::drain::Drain;
 use crate::host::local::Local;
-use crate::raft::Consensus;
 use crate::scheduler::Size;
+use crate::service::Api;
 use crate::state::{NodeId, NodeRecord, NodeStatus, State};
 
 /// Most VMs that are named when a node is drained.
@@ -20,6 +20,8 @@ const STAYING_MAX: usize = 10;
 #[derive(Debug)]
 pub(in crate::service) struct Roles {
     leader: Option<NodeId>,
+    /// This node, if it reaches no majority.
+    cut_off: Option<NodeId>,
     voters: BTreeSet<NodeId>,
     /// Milliseconds since each member last answered the leader.
     heard: BTreeMap<NodeId, u64>,
@@ -29,10 +31,13 @@ pub(in crate::service) struct Roles {
 
 impl Roles {
     /// Call this once for a request, before the state is locked. On the leader it visits every member.
-    pub(in crate::service) fn of(consensus: &Consensus) -> Self {
+    pub(in crate::service) fn of(api: &Api) -> Self {
+        let consensus = &api.consensus;
+        let cut_off = api.is_cut_off(&consensus.replica().state()).then(|| consensus.node());
+        let leader = consensus.leader_id().filter(|_| cut_off.is_none());
         let (voters, heard) = consensus.standing();
         let now_ms = consensus.clock().now_ms();
-        Self { leader: consensus.leader_id(), voters, heard, now_ms, paths: BTreeMap::new() }
+        Self { leader, cut_off, voters, heard, now_ms, paths: BTreeMap::new() }
     }
 
     /// Adds the paths of this host's link. A watch has none, because they change without an event.
@@ -72,6 +77,7 @@ impl Roles {
             expected_by_ms: Some(node.offer.expected_by_ms).filter(|until| *until > self.now_ms),
             leased: node.offer.leased,
             status: match node.offer.status {
+                _ if self.cut_off.is_some_and(|here| here != node.id) => NodeState::OutOfSight,
                 NodeStatus::Up => NodeState::Up,
                 NodeStatus::Suspected => NodeState::Suspected,
                 NodeStatus::Down => NodeState::Down,
@@ -118,7 +124,7 @@ mod tests {
         let build = |nodes: u64| {
             let heard = (1..=nodes).map(|node| (node, node)).collect();
             let roles =
-                Roles { leader: Some(1), voters: [1, 2, 3].into(), heard, now_ms: 0, paths: BTreeMap::new() };
+                Roles { leader: Some(1), cut_off: None, voters: [1, 2, 3].into(), heard, now_ms: 0, paths: BTreeMap::new() };
             let state = Cluster::crowded(nodes, 8, capacity, |_| ()).state;
             let items = roles.page(&state).items;
             assert_eq!(items.len() as u64, nodes);

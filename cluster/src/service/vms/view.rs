@@ -4,7 +4,7 @@ use blixard_agent_api::VmReport;
 use blixard_api::application::APP_LABEL;
 use blixard_api::attachments::Mount;
 use blixard_api::compat;
-use blixard_api::vm::{Phase, ReasonCode, Timing, VmView};
+use blixard_api::vm::{Phase, ReasonCode, Timing, UnknownState, VmView};
 use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::shortage::{PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 
@@ -14,17 +14,31 @@ use crate::host::local::{Host, Link};
 use crate::service::Api;
 use crate::service::storages::moves::moving;
 use crate::state::vm::workload;
-use crate::state::{State, VmRecord};
+use crate::state::{NodeStatus, State, VmRecord};
 
 /// The view of a VM from this node. `host` is this node's host, which has no data about VMs of other nodes.
 pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
+    view_with(api, state, host, vm, api.unknown(state, host, vm))
+}
+
+/// The view for the name server, in which only the VMs of a node that is down are unknown. Others mostly
+/// serve on while nodes or agents are away, and their last report is the best guide for guests.
+pub fn view_for_names(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
+    let is_down = state.node(vm.node).is_some_and(|node| node.offer.status == NodeStatus::Down);
+    view_with(api, state, host, vm, is_down.then(|| api.unknown(state, host, vm)).flatten())
+}
+
+fn view_with(api: &Api, state: &State, host: &Host, vm: &VmRecord, unknown: Option<UnknownState>) -> VmView {
     let here = vm.node == api.consensus.node();
     let report = host.seen.as_ref().filter(|_| here).and_then(|seen| seen.vm(vm.id));
     let current = report.filter(|t| t.epoch.0 == vm.epoch && t.start.0 == vm.observed.start);
     let fresh = vm.observed.start == vm.start;
     let observed = &vm.observed;
     let secrets = || Some((api.secrets.problem(vm)?, Some(ReasonCode::SecretsUndelivered)));
-    let (reason, code) = reason(host, here, vm, current).or_else(secrets).unzip();
+    let silence = || Some((unknown.as_ref()?.reason.clone(), None));
+    let delay = delay_by_agent(host, vm).filter(|_| here);
+    let (reason, code) = delay.or_else(silence).or_else(|| reason(vm, current)).or_else(secrets).unzip();
+    let is_current = fresh && unknown.is_none();
     VmView {
         id: vm.id,
         name: vm.name.clone(),
@@ -41,7 +55,8 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
         desired: vm.desired,
         inactive: super::inactive::shown(vm),
         phase: observed.phase,
-        asleep: observed.asleep && fresh,
+        unknown: unknown.map(Box::new),
+        asleep: observed.asleep && is_current,
         migration: crate::service::moves::migration(state, vm.id),
         reason,
         reason_code: code.flatten(),
@@ -68,7 +83,7 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
         ended_at_ms: observed.ended_at_ms.filter(|_| fresh),
         exit: observed.exit.clone().filter(|_| fresh),
         workload: observed.workload.filter(|_| fresh),
-        health: observed.health.clone().filter(|_| fresh),
+        health: observed.health.clone().filter(|_| is_current),
         timing: here.then(|| timing(api, vm, report)),
         memory_bytes: current.and_then(|t| t.memory_bytes),
         observed_age_ms: report.and(host.seen.as_ref()).map(crate::host::local::Seen::age_ms),
@@ -89,15 +104,10 @@ pub(super) fn image_differs(state: &State, vm: &VmRecord) -> bool {
     image.is_some_and(|image| runs(workload::effective(&image.config, &vm.spec)) != runs(vm.workload.clone()))
 }
 
-fn reason(
-    host: &Host,
-    here: bool,
-    vm: &VmRecord,
-    report: Option<&VmReport>,
-) -> Option<(String, Option<ReasonCode>)> {
+fn delay_by_agent(host: &Host, vm: &VmRecord) -> Option<(String, Option<ReasonCode>)> {
     let moving =
         matches!(vm.observed.phase, Phase::Pending | Phase::Preparing | Phase::Starting | Phase::Stopping);
-    if here && moving {
+    if moving {
         if let Link::Down { reason } = &host.link {
             return Some((format!("agent unreachable: {reason}"), Some(ReasonCode::AgentUnreachable)));
         }
@@ -105,6 +115,10 @@ fn reason(
             return Some((trouble.reason.clone(), Some(ReasonCode::AgentTrouble)));
         }
     }
+    None
+}
+
+fn reason(vm: &VmRecord, report: Option<&VmReport>) -> Option<(String, Option<ReasonCode>)> {
     let recorded = vm.observed.reason.as_ref();
     let reported = report.filter(|_| !vm.is_parked()).and_then(|t| t.reason.as_ref());
     let text = reported.filter(|it| !has_progress(it, recorded.map(String::as_str))).or(recorded)?;

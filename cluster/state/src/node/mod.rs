@@ -5,6 +5,7 @@ pub(crate) mod anomalies;
 pub(crate) mod apply;
 mod cpu;
 pub(crate) mod offer;
+pub(crate) mod silence;
 mod zone;
 
 use std::collections::{BTreeMap, BTreeSet};

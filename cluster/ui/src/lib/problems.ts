@@ -19,7 +19,7 @@ export function ofCluster(cluster: ClusterStatus): Problem[] {
   if (cluster.leader) return [];
   const reason = `a majority of its ${count(cluster.voters.length, "voter")} must reach each other`;
   const remedy = "Start the missing nodes, or repair the network between them.";
-  const title = "The cluster has no leader";
+  const title = cluster.no_majority ? "This node reaches no majority" : "The cluster has no leader";
   return [{ tone: "bad", title, reason, remedy, command: "blixard cluster status", place: ["nodes"] }];
 }
 
@@ -71,6 +71,7 @@ export function ofVm(vm: VmView): Problem[] {
       { tone, title, reason: reasonOf(vm), remedy, command: command(vm.project, words, vm.name), place },
     ];
   };
+  if (vm.unknown) return problem("bad", "is unknown", `It waits for ${vm.unknown.waits_for}.`, "inspect");
   if (vm.desired !== "running") return [];
   if (vm.reason_code === "out_of_memory" && vm.phase !== "running") {
     const more = `${(vm.spec.memory_mib ?? 256) * 2}M`;

@@ -8,6 +8,10 @@ export function hasEnded(vm: VmView): boolean {
   return vm.phase === "stopped" || vm.phase === "failed";
 }
 
+export function isRunning(vm: VmView): boolean {
+  return vm.phase === "running" && !vm.unknown;
+}
+
 /** A snapshot with memory is a fork that was never started. */
 export function isSnapshot(vm: VmView): boolean {
   return vm.start === 0 && !!vm.forked_from;
@@ -27,6 +31,7 @@ export function hasCrashed(vm: VmView): boolean {
 }
 
 export function stateOf(vm: VmView): [string, Tone] {
+  if (vm.unknown) return ["unknown", "bad"];
   if (vm.desired === "gone") return ["removing", "busy"];
   if (vm.migration) return ["moving", "busy"];
   if (isSnapshot(vm)) return ["snapshot", "idle"];
@@ -66,6 +71,7 @@ function fits(name: string, wanted: string): boolean {
 const shortImage = (name: string) => name.replace(/^(docker\.io\/)?(library\/)?|:latest$/g, "");
 
 function hasStatus(vm: VmView, value: string): boolean {
+  if (vm.unknown) return value === "unknown";
   const isUnstarted = vm.start === 0 && !vm.forked_from;
   if (["ended", "exited", "dead"].includes(value)) return hasEnded(vm) && !isUnstarted;
   if (value === "created") return vm.phase === "pending" || isUnstarted;

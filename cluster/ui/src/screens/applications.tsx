@@ -7,6 +7,7 @@ import type { Application as Details, RolloutView, StepView, VmView } from "../a
 import { vms } from "../api/vms";
 import { command, sentence } from "../lib/format";
 import { href } from "../lib/router";
+import { isRunning } from "../lib/vmState";
 import { Badge, Copyable, Meter, Note, Page, Section, Time } from "../parts/basics";
 import { Empty, Loaded } from "../parts/states";
 import { projectColumn, QueryTable, Table } from "../parts/table";
@@ -22,7 +23,7 @@ function Completeness({ complete }: { complete: boolean }) {
 
 export function Applications() {
   const read = (project: string) => items(api.GET("/v1/projects/{project}/applications", within(project)));
-  const running = (all: VmView[]) => `${all.filter((vm) => vm.phase === "running").length} of ${all.length}`;
+  const running = (all: VmView[]) => `${all.filter(isRunning).length} of ${all.length}`;
   return (
     <Page title="Applications">
       <QueryTable

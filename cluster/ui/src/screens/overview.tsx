@@ -10,7 +10,7 @@ import { vmsInScope, vmsLoad } from "../api/vms";
 import { count, mib, sentence } from "../lib/format";
 import * as problems from "../lib/problems";
 import { href } from "../lib/router";
-import { stateOf } from "../lib/vmState";
+import { isRunning, stateOf } from "../lib/vmState";
 import { Copyable, Note, Page, Section } from "../parts/basics";
 import { Events } from "../parts/events";
 import { Empty, Loading } from "../parts/states";
@@ -134,7 +134,7 @@ export function Overview() {
   const vms = vmsInScope();
   const hosts = new Map<string, VmView[]>(nodes?.map((node) => [node.name, []]));
   for (const vm of vms) if (vm.node) (hosts.get(vm.node) ?? hosts.set(vm.node, []).get(vm.node))?.push(vm);
-  const running = vms.filter((vm) => vm.phase === "running");
+  const running = vms.filter(isRunning);
   const sum = (part: (vm: VmView) => number | undefined) =>
     running.reduce((all, vm) => all + (part(vm) ?? 0), 0);
   const totals = [

@@ -19,6 +19,8 @@ use crate::wait::{ONE_WAIT, VmRef};
 
 /// A VM without a health check must have run for this long after a change.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// Time after which a wait without a limit checks whether the host of the VM still answers.
+const HOST_CHECK: Duration = Duration::from_secs(30);
 /// Most replicas that are asked whether a new configuration works.
 const WITNESSES_MAX: usize = 3;
 
@@ -57,7 +59,7 @@ impl Runner<'_> {
                 Until::Ready => drop(self.ready(vm).await?),
                 Until::Healthy => drop(self.healthy(vm, false).await?),
                 Until::Completed => {
-                    let view = vm.wait(&["stopped", "failed"], self.timeout()).await?;
+                    let view = self.until(vm, &["stopped", "failed"]).await?;
                     if !matches!(exit_code(&view), Ok(0)) {
                         return Err(failed(&view));
                     }
@@ -129,6 +131,19 @@ impl Runner<'_> {
         Box::pin(vm.wait_started(None, self.timeout(), &())).await
     }
 
+    /// Waits for one of these states, but not without end for a VM whose host is gone.
+    async fn until(&self, vm: VmRef<'_>, states: &[&str]) -> Result<VmView, Error> {
+        loop {
+            match vm.wait(states, Some(self.timeout().unwrap_or(HOST_CHECK))).await {
+                Err(Error::State { kind: Kind::Timeout, .. }) if self.timeout().is_none() => {}
+                other => return other,
+            }
+            if vm.client.vm(vm.project, vm.name).await?.unknown.is_some() {
+                self.ready(vm).await?;
+            }
+        }
+    }
+
     /// Waits until a VM is ready and its health check has succeeded. Without a check, a VM that was changed
     /// has to run for a moment.
     async fn healthy(&self, vm: VmRef<'_>, changed: bool) -> Result<VmView, Error> {
@@ -146,8 +161,11 @@ impl Runner<'_> {
                 None => vm.client.vm(vm.project, vm.name).await?,
             };
         }
+        if view.unknown.is_some() {
+            view = self.ready(vm).await?;
+        }
         if !ended(&view) && view.health.is_some() {
-            view = vm.wait(&until, self.timeout()).await?;
+            view = self.until(vm, &until).await?;
         }
         if ended(&view) && !matches!(exit_code(&view), Ok(0)) {
             return Err(failed(&view));

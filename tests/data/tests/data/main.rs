@@ -34,6 +34,7 @@ mod stand_in;
 mod state_backups;
 mod storages;
 mod tokens;
+mod unknown;
 
 use std::process::ExitCode;
 
@@ -70,6 +71,7 @@ const ALL: &[&[Case]] = &[
     spread::ALL,
     state_backups::ALL,
     tokens::ALL,
+    unknown::ALL,
 ];
 
 fn main() -> ExitCode {

@@ -8,6 +8,7 @@ use clap::Subcommand;
 use crate::error::{CliError, code};
 use crate::remote::context::Context;
 use crate::rollout::follow::follow;
+use crate::rollout::known::check;
 use crate::units;
 
 /// `rollout …`
@@ -16,7 +17,7 @@ pub enum RolloutCommand {
     /// Print the steps of the newest change of an application, and wait for its end
     ///
     /// The exit code is that of the change. The command also fails if the cluster cannot replace a lost
-    /// replica.
+    /// replica, or if the state of a VM is unknown.
     Status {
         /// Longest time to wait [default: 0, which is no limit]
         #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
@@ -30,10 +31,12 @@ pub enum RolloutCommand {
 /// `rollout`.
 pub async fn rollout(context: &Context, command: RolloutCommand) -> Result<u8, CliError> {
     let RolloutCommand::Status { timeout, name } = command;
+    let timeout = timeout.filter(|time| !time.is_zero());
     let known = context.client.application(&context.project, &name).await?;
     let complete = format!("The rollout of {name} is complete.");
     if known.rollout.is_none() && revision::is_complete(&known) {
         // A command line has run it.
+        check(context, &name, timeout, |_| true).await?;
         context.note(&complete);
         return Ok(0);
     }
@@ -48,7 +51,7 @@ pub async fn rollout(context: &Context, command: RolloutCommand) -> Result<u8, C
     let mut rollout = context.client.rollout(&context.project, &name, 0, None).await?;
     let repair_error = rollout.repair_error.take();
     let followed = tokio::time::timeout(
-        timeout.filter(|time| !time.is_zero()).unwrap_or(Duration::MAX),
+        timeout.unwrap_or(Duration::MAX),
         follow(context, &name, rollout, None),
     );
     followed.await.map_err(|_| CliError::Vm {
@@ -60,6 +63,7 @@ pub async fn rollout(context: &Context, command: RolloutCommand) -> Result<u8, C
         error.body.message.insert_str(0, "a lost replica cannot be replaced: ");
         return Err(error.into());
     }
+    check(context, &name, timeout, |_| true).await?;
     context.note(&complete);
     Ok(0)
 }

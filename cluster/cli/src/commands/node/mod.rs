@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use blixard_api::cluster::{NodeRole, NodeRoom, NodeState, NodeView};
 use blixard_api::placement::{NodePolicy, Taint};
+use blixard_api::server::NO_MAJORITY;
 use clap::{Args, Subcommand};
 
 use crate::error::CliError;
@@ -150,6 +151,9 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
             let nodes = client.list_nodes().await?.items;
             list(context.output, &nodes, |node| node.name.clone(), |wide| table(&nodes, wide))?;
             if !output.structured() && !output.names_only() {
+                if nodes.iter().any(|node| node.status == NodeState::OutOfSight) {
+                    output.note(&format!("Warning: {NO_MAJORITY}, so it does not know the other nodes."));
+                }
                 for node in &nodes {
                     if node.expected_by_ms.is_some() && node.status != NodeState::Up {
                         output.note(&format!("{} reboots; its VMs wait for it", node.name));
@@ -268,7 +272,9 @@ fn table(nodes: &[NodeView], wide: bool) -> String {
             },
             node.status.to_string(),
             node.vms.to_string(),
-            if node.draining {
+            if node.status == NodeState::OutOfSight {
+                "?".into()
+            } else if node.draining {
                 "draining".into()
             } else if node.cordoned || node.agent_trouble.is_some() {
                 "no".into()

@@ -19,7 +19,7 @@ use crate::output::{Format, Output, Table, ports};
 use crate::remote::context::Context;
 use crate::units::{now_ms, show_age, show_bytes};
 
-const STATES: [&str; 7] = ["created", "running", "paused", "restarting", "removing", "exited", "dead"];
+const STATES: [&str; 8] = ["created", "running", "paused", "restarting", "removing", "exited", "dead", "unknown"];
 const FIELDS: [(&str, &str); 13] = [
     ("ID", "ID"),
     ("Name", "NAME"),
@@ -97,6 +97,7 @@ fn parse_status(text: &str) -> Result<String, String> {
 
 fn state(vm: &VmView) -> &'static str {
     match vm.phase {
+        _ if vm.unknown.is_some() => "unknown",
         _ if vm.desired == Desired::Gone => "removing",
         _ if vm.is_unstarted() => "created",
         Phase::Stopped | Phase::Failed => "exited",
@@ -141,7 +142,7 @@ fn row(application: &str, vm: &VmView) -> [Value; 13] {
         "running" if health.is_empty() => format!("Up {}", age(vm.started_at_ms)),
         "running" => format!("Up {} ({health})", age(vm.started_at_ms)),
         "exited" => format!("Exited ({code}) {} ago", age(vm.ended_at_ms)),
-        other => other.to_owned(),
+        other => vm.unknown.as_ref().map_or_else(|| other.to_owned(), ToString::to_string),
     };
     let publishers = vm.attachments.ports.iter().flat_map(|port| {
         let address = port.address.map_or_else(|| "0.0.0.0".to_owned(), |address| address.to_string());
@@ -203,7 +204,9 @@ pub async fn images(context: &Context, project: &Project, options: &ImagesOption
     let mut vms = project.with_one_offs(&options.named.services);
     let mut seen = BTreeSet::new();
     vms.retain(|vm| !output.names_only() || seen.insert(vm.image_digest.clone()));
-    for VmView { name, spec, image_digest: digest, .. } in vms {
+    for vm in vms {
+        let (name, spec) = (&vm.name, &vm.spec);
+        let digest = &vm.image_digest;
         let (image, usual) =
             spec.image.split_once('@').map_or((spec.image.as_str(), "latest"), |it| (it.0, ""));
         let (repository, tag) =
