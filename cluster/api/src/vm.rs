@@ -465,6 +465,11 @@ impl VmView {
         if self.unknown.is_some() { "unknown".into() } else { self.phase.to_string() }
     }
 
+    /// The specification that it runs with, which `spec` replaces at the next start.
+    pub fn present_spec(&self) -> &VmSpec {
+        self.running.as_ref().map_or(&self.spec, |running| &running.spec)
+    }
+
     /// Whether it was created without a start, and has had none since.
     pub fn is_unstarted(&self) -> bool {
         self.start == 0 && self.forked_from.is_none()

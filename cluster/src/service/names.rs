@@ -33,7 +33,8 @@ pub async fn projects(api: &Api, freshness: Freshness) -> Replied<Page<QuotaView
 pub fn vms(api: &Api, project: &str, limit: usize, after: Option<&str>) -> Reply<Page<VmView>> {
     let host = api.local.host();
     let state = api.consensus.replica().state();
-    let views = state.vms_of(project, after).map(|vm| without_secrets(view_for_names(api, &state, &host, vm)));
+    let views =
+        state.vms_of(project, after).map(|vm| without_secrets(view_for_names(api, &state, &host, vm)));
     let page = items::page(views, limit, state.revision(), |vm: &VmView| &vm.name);
     Reply::at(page.revision, page)
 }

@@ -93,7 +93,7 @@ impl Api {
 }
 
 fn vm_stats(vm: &VmRecord, node: &str, usage: &VmUsage, reading: &Reading) -> VmStats {
-    let traffic = reading.traffic(vm.id);
+    let (traffic, spec) = (reading.traffic(vm.id), vm.config().spec);
     VmStats {
         id: vm.id,
         name: vm.name.clone(),
@@ -104,13 +104,13 @@ fn vm_stats(vm: &VmRecord, node: &str, usage: &VmUsage, reading: &Reading) -> Vm
             .vms
             .as_ref()
             .map_or(reading.host.at_us, |all| all.at_us.saturating_add(usage.after_us)),
-        vcpus: vm.spec.vcpus,
+        vcpus: spec.vcpus,
         cpu_us: usage.cpu_us,
-        memory_limit_bytes: u64::from(vm.spec.memory_mib) << 20,
+        memory_limit_bytes: u64::from(spec.memory_mib) << 20,
         memory_used_bytes: usage.used_bytes,
         memory_bytes: usage.memory_bytes,
         memory_full_permille: None,
-        disk_bytes: vm.spec.disk_mib.saturating_mul(1 << 20),
+        disk_bytes: spec.disk_mib.saturating_mul(1 << 20),
         disk_used_bytes: usage.disk_bytes,
         read_bytes: usage.read_bytes,
         written_bytes: usage.written_bytes,

@@ -136,7 +136,8 @@ impl Api {
                 if left.is_zero() {
                     return Err(late(unknown));
                 }
-                if self.stop.run_until_cancelled(tokio::time::sleep(UNKNOWN_PAUSE.min(left))).await.is_none() {
+                if self.stop.run_until_cancelled(tokio::time::sleep(UNKNOWN_PAUSE.min(left))).await.is_none()
+                {
                     return Err(Failure::unavailable("this node is stopping"));
                 }
                 left = deadline.saturating_duration_since(Instant::now());

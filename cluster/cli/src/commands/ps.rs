@@ -126,12 +126,12 @@ impl Order {
             let order = match self.column {
                 Column::Name => a.name.cmp(&b.name),
                 Column::Created => b.created_at_ms.cmp(&a.created_at_ms),
-                Column::Memory => b.spec.memory_mib.cmp(&a.spec.memory_mib),
-                Column::Vcpus => b.spec.vcpus.cmp(&a.spec.vcpus),
+                Column::Memory => b.present_spec().memory_mib.cmp(&a.present_spec().memory_mib),
+                Column::Vcpus => b.present_spec().vcpus.cmp(&a.present_spec().vcpus),
                 Column::Disk => b.spec.disk_mib.cmp(&a.spec.disk_mib),
                 Column::Status => (a.unknown.is_some(), a.phase).cmp(&(b.unknown.is_some(), b.phase)),
                 Column::Node => a.node.cmp(&b.node),
-                Column::Image => a.spec.image.cmp(&b.spec.image),
+                Column::Image => a.present_spec().image.cmp(&b.present_spec().image),
             };
             let order = if self.reverse { order.reverse() } else { order };
             order.then_with(|| a.name.cmp(&b.name))
@@ -271,7 +271,7 @@ fn table(views: &[VmView], wide: bool, has_projects: bool, now_ms: u64) -> Strin
     }
     let mut table = Table::new(&head);
     for view in views {
-        let (id, spec) = (view.id.to_string(), &view.spec);
+        let (id, spec) = (view.id.to_string(), view.present_spec());
         let addresses = view.addresses.iter().map(ToString::to_string);
         let mut row = vec![
             view.name.clone(),

@@ -216,7 +216,7 @@ pub fn vm_has(view: &VmView, key: VmKey, value: &str) -> bool {
             None => view.spec.labels.contains_key(value),
         },
         VmKey::Node => view.node.as_deref() == Some(value),
-        VmKey::Image => is_image(&view.spec.image, value),
+        VmKey::Image => is_image(&view.present_spec().image, value),
         VmKey::Health => match view.health.as_ref().map(|health| health.state) {
             None => value == "none",
             Some(HealthState::Starting) => value == "starting",

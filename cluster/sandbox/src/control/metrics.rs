@@ -61,14 +61,14 @@ fn present(before: &VmStats, now: &VmStats) -> UsageSample {
 
 /// The SDKs need every value, so one that the host does not measure is 0. The first sample has no rates.
 fn entry(vm: &VmView, sample: &UsageSample) -> Option<Value> {
-    let percent = sample.cpu_milli? as f64 / 10.0 / f64::from(vm.spec.vcpus);
+    let percent = sample.cpu_milli? as f64 / 10.0 / f64::from(vm.present_spec().vcpus);
     Some(json!({
         "timestamp": blixard_api::moment::show(sample.at_ms),
         "timestampUnix": sample.at_ms / 1000,
-        "cpuCount": vm.spec.vcpus,
+        "cpuCount": vm.present_spec().vcpus,
         "cpuUsedPct": percent.min(100.0),
         "memUsed": sample.memory_used_bytes.unwrap_or(0),
-        "memTotal": u64::from(vm.spec.memory_mib) << 20,
+        "memTotal": u64::from(vm.present_spec().memory_mib) << 20,
         // The host cannot tell the guest's page cache from its other memory.
         "memCache": 0,
         "diskUsed": sample.disk_used_bytes.unwrap_or(0),

@@ -123,8 +123,8 @@ impl Found {
             "alias": self.record.template,
             "clientID": "blixard",
             "envdVersion": DAEMON_VERSION,
-            "cpuCount": self.vm.spec.vcpus,
-            "memoryMB": self.vm.spec.memory_mib,
+            "cpuCount": self.vm.present_spec().vcpus,
+            "memoryMB": self.vm.present_spec().memory_mib,
         })
     }
 }

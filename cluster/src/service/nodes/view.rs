@@ -123,8 +123,14 @@ mod tests {
         let capacity = Capacity { cpus: 8, memory_mib: 8192, disk_mib: 100_000, arch: Default::default() };
         let build = |nodes: u64| {
             let heard = (1..=nodes).map(|node| (node, node)).collect();
-            let roles =
-                Roles { leader: Some(1), cut_off: None, voters: [1, 2, 3].into(), heard, now_ms: 0, paths: BTreeMap::new() };
+            let roles = Roles {
+                leader: Some(1),
+                cut_off: None,
+                voters: [1, 2, 3].into(),
+                heard,
+                now_ms: 0,
+                paths: BTreeMap::new(),
+            };
             let state = Cluster::crowded(nodes, 8, capacity, |_| ()).state;
             let items = roles.page(&state).items;
             assert_eq!(items.len() as u64, nodes);

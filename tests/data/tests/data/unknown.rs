@@ -8,6 +8,7 @@ pub const ALL: &[Case] = &[
     case!(3, the_vm_of_a_dead_host_is_unknown_until_the_host_is_back),
     case!(1, the_vm_of_a_dead_agent_is_unknown),
     case!(3, a_node_without_a_majority_says_so),
+    case!(1, lists_show_the_sizes_that_a_vm_runs_with),
 ];
 
 const SHOP: &str = "{name: shop, vms: {db: {image: img, command: serve, memory: 64M, disk: 64M, \
@@ -105,4 +106,14 @@ fn a_node_without_a_majority_says_so(c: &Cluster) {
     c.boot(&[2, 3]);
     c.until("blixard cluster status | grep 'leader *n[123]'");
     until("all is known", || c.vm("far")["unknown"].is_null());
+}
+
+fn lists_show_the_sizes_that_a_vm_runs_with(c: &Cluster) {
+    c.image("next", "next");
+    c.run("--name db img serve");
+    c.good("blixard update db -m 1G --vcpus 2 --image next");
+    let stats = c.get("/v1/stats")["vms"][0].clone();
+    assert_eq!((&stats["memory_limit_bytes"], &stats["vcpus"]), (&json!(64 << 20), &json!(1)));
+    c.good("blixard ps | grep -E 'img +running .* 1 +64 MiB'");
+    c.good("blixard restart db; blixard ps | grep -E 'next +running .* 2 +1 GiB'");
 }

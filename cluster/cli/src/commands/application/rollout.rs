@@ -50,10 +50,8 @@ pub async fn rollout(context: &Context, command: RolloutCommand) -> Result<u8, C
     }
     let mut rollout = context.client.rollout(&context.project, &name, 0, None).await?;
     let repair_error = rollout.repair_error.take();
-    let followed = tokio::time::timeout(
-        timeout.unwrap_or(Duration::MAX),
-        follow(context, &name, rollout, None),
-    );
+    let followed =
+        tokio::time::timeout(timeout.unwrap_or(Duration::MAX), follow(context, &name, rollout, None));
     followed.await.map_err(|_| CliError::Vm {
         message: format!("the rollout of {name:?} has not ended yet"),
         suggestion: "a longer --timeout".into(),

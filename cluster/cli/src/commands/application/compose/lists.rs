@@ -19,7 +19,8 @@ use crate::output::{Format, Output, Table, ports};
 use crate::remote::context::Context;
 use crate::units::{now_ms, show_age, show_bytes};
 
-const STATES: [&str; 8] = ["created", "running", "paused", "restarting", "removing", "exited", "dead", "unknown"];
+const STATES: [&str; 8] =
+    ["created", "running", "paused", "restarting", "removing", "exited", "dead", "unknown"];
 const FIELDS: [(&str, &str); 13] = [
     ("ID", "ID"),
     ("Name", "NAME"),
@@ -157,7 +158,7 @@ fn row(application: &str, vm: &VmView) -> [Value; 13] {
         json!(vm.name),
         json!(application),
         json!(origin_of(vm)),
-        json!(vm.spec.image),
+        json!(vm.present_spec().image),
         json!(moment::show(vm.created_at_ms)),
         json!(state(vm)),
         json!(status),
@@ -205,8 +206,8 @@ pub async fn images(context: &Context, project: &Project, options: &ImagesOption
     let mut seen = BTreeSet::new();
     vms.retain(|vm| !output.names_only() || seen.insert(vm.image_digest.clone()));
     for vm in vms {
-        let (name, spec) = (&vm.name, &vm.spec);
-        let digest = &vm.image_digest;
+        let (name, spec) = (&vm.name, vm.present_spec());
+        let digest = vm.running.as_ref().map_or(&vm.image_digest, |running| &running.image_digest);
         let (image, usual) =
             spec.image.split_once('@').map_or((spec.image.as_str(), "latest"), |it| (it.0, ""));
         let (repository, tag) =
