@@ -96,7 +96,7 @@ pub struct Settings {
     #[arg(long)]
     pub swap: bool,
     /// Most templates, from which VMs start without booting; with 0 every VM boots its own kernel
-    /// [default: 8]
+    /// [default: 32]
     #[arg(long, value_name = "N")]
     pub templates: Option<u16>,
     /// Most disk space of all templates together [default: 4096]
@@ -234,7 +234,7 @@ impl Config {
             no_limits: settings.no_limits || from_file.no_limits,
             no_vhost_net: settings.no_vhost_net || from_file.no_vhost_net,
             swap: settings.swap || from_file.swap,
-            templates: settings.templates.or(from_file.templates).unwrap_or(8),
+            templates: settings.templates.or(from_file.templates).unwrap_or(32),
             templates_mib: settings.templates_mib.or(from_file.templates_mib).unwrap_or(4096),
             spare_vmms: settings.spare_vmms.or(from_file.spare_vmms).unwrap_or(4),
             parallel_starts: settings.parallel_starts.or(from_file.parallel_starts),

@@ -7,10 +7,12 @@ use blixard_vmm_api::template::allows_warm_start;
 
 use crate::disks;
 
-/// All that a guest's kernel has noticed of its machine when init is ready. The host and the VMM are not part
-/// of it, because a template ends with the agent that has made it.
+/// The project, and all that a guest's kernel has noticed of its machine when init is ready. The host and the
+/// VMM are not part of it, because a template ends with the agent that has made it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shape {
+    /// VMs of one template share memory pages and secrets of their kernel, so projects share no template.
+    pub project: String,
     /// Guest kernel.
     pub kernel: BlobRef,
     /// Its initramfs, with init.
@@ -41,6 +43,7 @@ impl Shape {
         let kernel =
             KernelPlan { kernel: plan.kernel, initramfs: plan.initramfs, modules: plan.module_image };
         Self::new(
+            &plan.project,
             kernel,
             (plan.vcpus, plan.memory_mib),
             image.chain(volumes).collect(),
@@ -51,6 +54,7 @@ impl Shape {
 
     /// A shape. `disks` lacks the disk of the modules.
     pub fn new(
+        project: &str,
         KernelPlan { kernel, initramfs, modules }: KernelPlan,
         (vcpus, memory_mib): (u8, u32),
         mut disks: Vec<bool>,
@@ -59,7 +63,7 @@ impl Shape {
     ) -> Option<Self> {
         disks.extend(modules.map(|_| true));
         let cpu = cpu.map(serde_json::to_string).transpose().ok()?;
-        Some(Self { kernel, initramfs, modules, vcpus, memory_mib, disks, nics, cpu })
+        Some(Self { project: project.to_owned(), kernel, initramfs, modules, vcpus, memory_mib, disks, nics, cpu })
     }
 
     /// The content of its kernel.

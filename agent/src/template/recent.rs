@@ -16,6 +16,8 @@ const COUNT_MAX: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Machine {
+    /// Entries of version 0.2.0 lack it, so that list is dropped.
+    project: String,
     kernel: String,
     vcpus: u8,
     memory_mib: u32,
@@ -38,7 +40,7 @@ impl Recent {
         let Shape { vcpus, memory_mib, nics, .. } = *shape;
         let mut disks = shape.disks.clone();
         disks.pop_if(|_| shape.modules.is_some());
-        let machine = Machine { kernel: name.clone(), vcpus, memory_mib, disks, nics };
+        let machine = Machine { project: shape.project.clone(), kernel: name.clone(), vcpus, memory_mib, disks, nics };
         if self.0.iter().any(|(known, at_ms)| *known == machine && now_ms.abs_diff(*at_ms) < PRECISION_MS) {
             return false;
         }
@@ -53,7 +55,7 @@ impl Recent {
         let fresh = self.0.iter().filter(|(_, at_ms)| now_ms < at_ms.saturating_add(KEEP_MS));
         let shape = |(it, _): &(Machine, u64)| {
             let kernel = *plan.kernels.get(&it.kernel)?;
-            Shape::new(kernel, (it.vcpus, it.memory_mib), it.disks.clone(), it.nics, plan.cpu.as_ref())
+            Shape::new(&it.project, kernel, (it.vcpus, it.memory_mib), it.disks.clone(), it.nics, plan.cpu.as_ref())
         };
         fresh.filter_map(shape).collect()
     }
@@ -86,11 +88,11 @@ mod tests {
     #[test]
     fn a_shape_follows_its_kernel_to_a_new_import_with_modules() {
         let (mut recent, old) = (Recent::default(), KernelPlan { modules: None, ..shape(64).kernel_plan() });
-        let used = Shape::new(old, (1, 64), vec![true, false], 1, None).unwrap();
+        let used = Shape::new("shop", old, (1, 64), vec![true, false], 1, None).unwrap();
         let new = KernelPlan { modules: Some(BlobRef { size_bytes: 7, ..old.kernel }), ..old };
         assert!(!recent.note(&used, &plan_with(new), 0));
         assert!(recent.note(&used, &plan_with(old), 0));
-        let next = Shape::new(new, (1, 64), vec![true, false], 1, None).unwrap();
+        let next = Shape::new("shop", new, (1, 64), vec![true, false], 1, None).unwrap();
         assert_eq!(recent.shapes(&plan_with(new), 0), std::slice::from_ref(&next));
         assert!(!recent.note(&next, &plan_with(new), 1), "it is the same entry");
     }

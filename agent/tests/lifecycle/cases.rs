@@ -78,6 +78,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("a_vm_takes_over_a_spare_vmm_with_its_user_id_and_outlives_the_agent", spares::taken_over),
     ("a_vm_whose_spare_vmm_fails_starts_warm_in_a_new_one_and_runs_once", spares::failing),
     ("a_spare_vmm_ends_with_its_template_or_when_spares_are_turned_off", spares::ended),
+    ("projects_share_no_template_and_no_spare_vmm", spares::of_one_project),
     ("a_spare_vmm_gives_the_last_user_id_to_a_vm", spares::last_user_id),
     ("a_growing_volume_never_lowers_the_file_size_limit_of_its_vmm", volumes::grown_beside_a_larger_disk),
     ("spare_disks_are_made_only_when_starts_leave_a_processor_free", spares::disks),

@@ -51,6 +51,20 @@ fn took_spare(report: &VmReport) -> bool {
     report.steps.iter().any(|time| time.step == "spare")
 }
 
+pub fn of_one_project() {
+    let (agent, _) = with_spare("");
+    let foreign = |number, name| VmPlan { project: "other".into(), ..vm(number, name) };
+    let mut vms = vec![vm(1, "a"), foreign(2, "b")];
+    assert!(!took_spare(&run(&agent, 3, &vms)));
+    assert_eq!(console(&agent, &vms[1]), "b runs\n");
+    until("its own template", || whole_log(&agent).matches("template made").count() == 2);
+    vms.push(foreign(3, "c"));
+    assert!(!took_spare(&run(&agent, 4, &vms)));
+    assert_eq!(console(&agent, &vms[2]), "c runs as template\n");
+    vms.push(vm(4, "d"));
+    assert!(took_spare(&run(&agent, 5, &vms)));
+}
+
 /// A line of a file about a process; empty if the process is gone.
 pub fn line(pid: i32, file: &str, start: &str) -> String {
     let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();

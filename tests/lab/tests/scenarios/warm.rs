@@ -10,7 +10,7 @@ use crate::scenario::{Scenario, one_host};
 
 pub const ALL: &[Scenario] = &[
     one_host!(the_first_vm_boots_and_the_next_one_starts_from_a_template).also_in_rig(),
-    one_host!(warm_vms_of_different_projects_share_no_identity_and_no_random_numbers).also_in_rig().warm(),
+    one_host!(warm_vms_share_no_identity_and_no_random_numbers).also_in_rig().warm(),
     one_host!(a_spare_vmm_saves_most_page_faults_and_runs_its_vm_in_the_cgroup_of_that_vm)
         .warm()
         .only_in_rig(),
@@ -74,32 +74,30 @@ fn the_first_vm_boots_and_the_next_one_starts_from_a_template(host: Host) {
     assert_no_traces();
 }
 
-fn warm_vms_of_different_projects_share_no_identity_and_no_random_numbers(host: Host) {
+fn warm_vms_share_no_identity_and_no_random_numbers(host: Host) {
     import_tools(host);
     assert!(!host.log().contains("the trial start failed"), "{}", host.log());
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let [one, two] = ["one", "two"].map(|name| {
-        let in_project = |args: &[&str]| host.blixard(&[&["--project", name], args].concat());
         let before = now();
-        in_project(&["run", "-d", "--wait", "ready", "--name", name, "tools", "sh", "-c", IDENTITY]).good();
-        assert!(is_warm(&in_project(&["inspect", name]).json()[0]));
-        let log = || in_project(&["logs", name]).good();
+        host.blixard(&["run", "-d", "--wait", "ready", "--name", name, "tools", "sh", "-c", IDENTITY]).good();
+        assert!(is_warm(&host.blixard(&["inspect", name]).json()[0]));
+        let log = || host.blixard(&["logs", name]).good();
         let output = eventually("the workload is done", log, |log| log.ends_with("done\n"));
-        in_project(&["rm", "-f", name]).good();
         let pairs = output.lines().filter_map(|line| line.split_once('='));
         let mut seen: BTreeMap<String, String> =
             pairs.map(|(name, value)| (name.into(), value.into())).collect();
-        // Hardware addresses are unique only within a network.
-        let mac = seen.remove("hardware address").unwrap();
+        let mac = &seen["hardware address"];
         assert!(mac.starts_with("02:62:"), "{mac} is not from the cluster");
         let clock: u64 = seen.remove("clock").unwrap().parse().unwrap();
         assert!((before..=now()).contains(&clock), "{clock} is not the time after {before}");
         seen
     });
-    assert_eq!(one.len(), 9, "{one:?}");
+    assert_eq!(one.len(), 10, "{one:?}");
     for (name, value) in &one {
         assert!(!value.is_empty() && *value != two[name], "both have the {name} {value:?}");
     }
+    host.blixard(&["rm", "-f", "one", "two"]).good();
     assert!(!is_warm(&started(host, "cold", &["--cold"])));
     host.remove("cold");
     host.blixard(&["image", "rm", "tools"]).good();
