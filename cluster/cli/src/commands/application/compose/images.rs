@@ -161,16 +161,22 @@ pub async fn provide(
                     code: code::NOT_FOUND,
                 });
             }
-            Policy::Refresh(age) if pulled.insert(image) => match stored().await? {
+            Policy::Refresh(age) if !pulled.contains(image) => match stored().await? {
                 None if service.builds => {}
-                None => drop(missing(context, image, None).await?),
+                None => {
+                    missing(context, image, None).await?;
+                    pulled.insert(image);
+                }
                 Some(it) if now_ms().saturating_sub(it.created_at_ms) < milliseconds(age) => {}
                 Some(_) => match download(context, request(image, true)).await {
-                    // Earlier versions ran such a file without the registry.
-                    Err(error) if options.pull.is_none() || service.builds => {
-                        context.note(&format!("Warning: {image} was not updated: {error}"));
+                    Err(error) if service.builds => {
+                        context.note(&format!("{image} is built, because it cannot be pulled: {error}"));
+                        builds.push(service);
                     }
-                    other => drop(other?),
+                    other => {
+                        other?;
+                        pulled.insert(image);
+                    }
                 },
             },
             _ => {}
