@@ -9,7 +9,7 @@ folder=$(mktemp -d)
 . /opt/source/tests/commands.sh
 cd "$folder"
 
-try blixard image import /opt/images/buildah.tar --name buildah
+try blixard image import /opt/images/buildah.tar --name buildah --common
 ss -Hltn 'sport = 7440' | grep -q . || blixard cluster init --address=10.77.0.1:7440 --trusted-network >/dev/null
 BLIXARD_TOKEN=$(blixard token create --role user --project shop builds)
 echo 'permit (principal == Token::"builds", action == Action::"image:save", resource);' >builds.cedar

@@ -306,7 +306,7 @@ run() {
         [ -e "$archive" ] || archive=$archive.tar
         [ "$image" != ext4 ] || archive=$images/web.tar
         if [ "$image" = cloud ]; then
-            try blixard image import --with-kernel "$images/cloud.qcow2" --name cloud
+            try blixard image import --common --with-kernel "$images/cloud.qcow2" --name cloud
         elif [ "$image" != registry ]; then
             try blixard image import "$archive" --name "$image"
         fi

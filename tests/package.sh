@@ -135,7 +135,7 @@ try systemctl add-wants multi-user.target blixard-sandbox
 try systemctl start blixard-sandbox
 gateway() { path=$1 && shift && curl -sS --fail-with-body --cacert /tmp/cert "$@" "https://127.0.0.1:7450$path"; }
 soon 120 gateway /health
-token=$(blixard token create --role user --project agents sdk)
+token=$(blixard token create --role user --project default sdk)
 sandbox=$(gateway /sandboxes -H "X-API-Key: $token" --json '{"templateID": "busybox"}') || fail "$sandbox"
 field() { echo "$sandbox" | sed "s/.*\"$1\":\"\([^\"]*\).*/\1/"; }
 is "sandbox-$(field sandboxID)" gateway '/files?path=/etc/hostname' -H "E2b-Sandbox-Id: $(field sandboxID)" \

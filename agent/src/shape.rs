@@ -63,7 +63,17 @@ impl Shape {
     ) -> Option<Self> {
         disks.extend(modules.map(|_| true));
         let cpu = cpu.map(serde_json::to_string).transpose().ok()?;
-        Some(Self { project: project.to_owned(), kernel, initramfs, modules, vcpus, memory_mib, disks, nics, cpu })
+        Some(Self {
+            project: project.to_owned(),
+            kernel,
+            initramfs,
+            modules,
+            vcpus,
+            memory_mib,
+            disks,
+            nics,
+            cpu,
+        })
     }
 
     /// The content of its kernel.

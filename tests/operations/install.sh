@@ -44,7 +44,7 @@ the_first_host_is_checked() {
 }
 
 a_user_imports_an_image() {
-    try sudo -u anna blixard image import - --name busybox </opt/images/busybox.tar
+    try sudo -u anna blixard image import - --common --name busybox </opt/images/busybox.tar
 }
 
 a_user_runs_a_first_vm() {

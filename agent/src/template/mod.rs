@@ -68,7 +68,14 @@ fn provide(host: &Host, shape: Shape, is_used: bool) {
 /// Stops using the template of a shape. It is made again after a pause.
 pub(crate) fn give_up(host: &Host, shape: &Shape, reason: &str) {
     let (kernel, vcpus, memory_mib) = (shape.kernel.digest.short(), shape.vcpus, shape.memory_mib);
-    tracing::warn!(project = shape.project, kernel, vcpus, memory_mib, reason, "no template: VMs of this shape boot");
+    tracing::warn!(
+        project = shape.project,
+        kernel,
+        vcpus,
+        memory_mib,
+        reason,
+        "no template: VMs of this shape boot"
+    );
     host.templates.fail(shape, reason, Instant::now());
 }
 

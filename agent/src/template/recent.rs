@@ -40,7 +40,8 @@ impl Recent {
         let Shape { vcpus, memory_mib, nics, .. } = *shape;
         let mut disks = shape.disks.clone();
         disks.pop_if(|_| shape.modules.is_some());
-        let machine = Machine { project: shape.project.clone(), kernel: name.clone(), vcpus, memory_mib, disks, nics };
+        let machine =
+            Machine { project: shape.project.clone(), kernel: name.clone(), vcpus, memory_mib, disks, nics };
         if self.0.iter().any(|(known, at_ms)| *known == machine && now_ms.abs_diff(*at_ms) < PRECISION_MS) {
             return false;
         }
@@ -55,7 +56,14 @@ impl Recent {
         let fresh = self.0.iter().filter(|(_, at_ms)| now_ms < at_ms.saturating_add(KEEP_MS));
         let shape = |(it, _): &(Machine, u64)| {
             let kernel = *plan.kernels.get(&it.kernel)?;
-            Shape::new(&it.project, kernel, (it.vcpus, it.memory_mib), it.disks.clone(), it.nics, plan.cpu.as_ref())
+            Shape::new(
+                &it.project,
+                kernel,
+                (it.vcpus, it.memory_mib),
+                it.disks.clone(),
+                it.nics,
+                plan.cpu.as_ref(),
+            )
         };
         fresh.filter_map(shape).collect()
     }

@@ -43,6 +43,13 @@ pub struct ImageView {
     pub kernel: Option<String>,
 }
 
+impl ImageView {
+    /// Whether it has a name. Otherwise it is listed under its digest.
+    pub fn has_name(&self) -> bool {
+        self.name != self.digest
+    }
+}
+
 /// The registry image that an image was made from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -137,11 +144,14 @@ pub struct TagImage {
     pub name: String,
 }
 
-/// Removes the images that nothing needs.
+/// Removes the images that have no name and that nothing needs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PruneImages {
+    /// Also remove those with a name. Absent means `false`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub all: Option<bool>,
     /// Only list them.
     #[serde(default)]
     pub dry_run: bool,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 /// What the user can do about a full disk.
-pub(crate) const MAKE_ROOM: &str = "remove images that nothing uses: blixard image prune";
+pub(crate) const MAKE_ROOM: &str = "remove images that nothing uses: blixard image prune --all";
 
 /// Why an image could not be downloaded, and what to do about it.
 #[derive(Debug, Clone, Error)]

@@ -10,8 +10,7 @@ use crate::raft::ProposeError;
 use crate::state::{NetworkRefusal, Refusal, UpdateRefusal};
 
 /// What a user can do about an image that exceeds a quota.
-pub(super) const OVER_IMAGE_QUOTA: &str =
-    "blixard image prune --private removes unused images, blixard quota set --images SIZE raises the quota";
+pub(super) const OVER_IMAGE_QUOTA: &str = "blixard image prune -a --private removes unused images, blixard quota set --images SIZE raises the quota";
 
 /// The error code of [`Failure::unknown`].
 const OUTCOME_UNKNOWN: &str = "outcome_unknown";
@@ -260,7 +259,7 @@ impl From<Refusal> for Failure {
             Refusal::OverImageQuota { .. } => Self::no_capacity(text).suggest(OVER_IMAGE_QUOTA),
             Refusal::DigestAsName(_) => Self::conflict(text).suggest("choose another name"),
             Refusal::TooManyImages { .. } => {
-                Self::no_capacity(text).suggest("remove unused images: blixard image prune --private")
+                Self::no_capacity(text).suggest("remove unused images: blixard image prune -a --private")
             }
             Refusal::QuotaBelowUse { .. } => {
                 Self::conflict(text).suggest("set a limit that covers the current use, or reduce the use first")

@@ -166,7 +166,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
     changes.all(&[
         ("POST P/images/own:tag", json!({"name": "mine"}), "P/images/own"),
         ("DELETE P/images/own", none(), "P/images/own"),
-        ("POST P/images:prune", json!({}), "P/images"),
+        ("POST P/images:prune", json!({"all": true}), "P/images"),
         ("PUT P/quota/images", json!({"limit_mib": 9}), "P/quota"),
         ("PUT P/quota/images", json!({}), "P/quota"),
     ]);
@@ -314,7 +314,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("DELETE P/policies/p", none(), "P/policies/p"),
         ("PUT /v1/policies/p", policy, "/v1/policies/p"),
         ("DELETE /v1/policies/p", none(), "/v1/policies/p"),
-        ("POST /v1/images:prune", json!({}), "/v1/images"),
+        ("POST /v1/images:prune", json!({"all": true}), "/v1/images"),
         ("POST /v1/tokens", json!({"name": "ci", "allow_unlimited": true}), "/v1/tokens/ci"),
         ("DELETE /v1/tokens/ci", none(), "/v1/tokens/ci"),
     ]);

@@ -68,7 +68,7 @@ fn a_prune_removes_nothing_from_a_list_that_has_changed_and_all_from_one_that_ha
     let earlier = tag(&node, IMAGES);
     assert_eq!(node.post("/v1/images/img:tag", &json!({"name": "new"})).status, 200);
     for (tag, status, left) in [(earlier, 412, 2), (tag(&node, IMAGES), 200, 0)] {
-        let pruned = post_if(&node, "/v1/images:prune", &tag, &json!({}));
+        let pruned = post_if(&node, "/v1/images:prune", &tag, &json!({"all": true}));
         assert_eq!((pruned.status, count(&node, IMAGES)), (status, left), "{}", pruned.text());
     }
 }

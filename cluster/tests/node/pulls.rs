@@ -155,7 +155,7 @@ fn an_image_has_all_of_its_names_and_is_downloaded_again_only_if_it_changed() {
         answer.json()["items"].as_array().unwrap().iter().map(|image| image["name"].clone()).collect()
     };
     for dry_run in [true, false] {
-        let unused = node.post("/v1/images:prune", &json!({"dry_run": dry_run}));
+        let unused = node.post("/v1/images:prune", &json!({"all": true, "dry_run": dry_run}));
         assert_eq!(names(&unused), ["img"], "the VM uses the others");
     }
     assert_eq!(names(&node.get("/v1/images")), [format!("{name}:Next_1"), "mine".into()]);
@@ -348,9 +348,10 @@ fn a_prune_at_any_node_empties_the_cache_of_the_leader() {
     assert_eq!(nodes[leader].delete("/v1/images/img").status, 200);
     for node in [&nodes[leader], &nodes[(leader + 1) % 3]] {
         for (prune, images, stays) in [
-            (json!({"dry_run": true}), 1, true),
+            (json!({"all": true, "dry_run": true}), 1, true),
             (json!({"cache_only": true}), 0, false),
-            (json!({}), 1, false),
+            (json!({}), 0, false),
+            (json!({"all": true}), 1, false),
         ] {
             pulled(&node.post(PULL, &json!({"reference": "registry.test/app", "always": true})));
             let listed = node.post("/v1/images:prune", &prune).json()["items"].as_array().unwrap().len();

@@ -96,14 +96,15 @@ fn a_prune_whose_node_has_failed_lists_all_its_images_and_spares_newer_ones_when
     for number in 1..NAMES {
         succeeded(&node.post("/v1/images/img:tag", &json!({"name": format!("old-{number}")})));
     }
-    let mut first = node.open("POST", "/v1/images:prune", &[("Idempotency-Key", "k")], 2);
-    first.write_all(b"{}").unwrap();
+    let all = json!({"all": true});
+    let mut first = node.open("POST", "/v1/images:prune", &[("Idempotency-Key", "k")], all.to_string().len());
+    first.write_all(all.to_string().as_bytes()).unwrap();
     node.until("the first image is gone", || node.get("/v1/images/img").status == 404);
     node.kill();
     node.start();
     assert_eq!(node.ask("POST", "/v1/images?name=new", &[], &image()).status, 201);
 
-    let again = succeeded(&keyed(&node, "/v1/images:prune", "k", &json!({})));
+    let again = succeeded(&keyed(&node, "/v1/images:prune", "k", &all));
     assert_eq!(again["items"].as_array().unwrap().len(), NAMES, "{again}");
     let left = node.get("/v1/images").json();
     assert_eq!((&left["items"][0]["name"], &left["items"][1]), (&json!("new"), &Value::Null));

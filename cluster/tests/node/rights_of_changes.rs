@@ -332,11 +332,11 @@ fn images(roles: &mut Roles<'_>) {
     roles.all(&[
         (Action::ProjectImageTag, "POST P/images/own:tag", json!({"name": "mine"})),
         (Action::ProjectImageDelete, "DELETE P/images/own", NONE),
-        (Action::ProjectImagePrune, "POST P/images:prune", json!({})),
+        (Action::ProjectImagePrune, "POST P/images:prune", json!({"all": true})),
         (Action::KernelImport, "POST /v1/images/debian:kernel", NONE),
         (Action::ImageTag, "POST /v1/images/debian:tag", json!({"name": "linux"})),
         (Action::ImageDelete, "DELETE /v1/images/debian", NONE),
-        (Action::ImagePrune, "POST /v1/images:prune", json!({})),
+        (Action::ImagePrune, "POST /v1/images:prune", json!({"all": true})),
     ]);
 }
 

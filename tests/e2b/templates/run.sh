@@ -4,9 +4,9 @@
 set -eu
 sdk=$1
 shift
-blixard image import /opt/images/buildah.tar --name buildah
+blixard image import /opt/images/buildah.tar --name buildah --common
 # A project's token cannot build on a common image that has no registry.
-blixard image import /opt/images/busybox.tar --name own --private
+blixard image import /opt/images/busybox.tar --name own
 BUILDER='--builder-image buildah --builder-cpus 1 --builder-memory 512M'
 # shellcheck source=tests/e2b/gateway.sh
 . /opt/source/tests/e2b/gateway.sh

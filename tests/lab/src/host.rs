@@ -90,10 +90,12 @@ impl Host {
         })
     }
 
-    /// Imports the image `busybox` or `debian`.
+    /// Imports the image `busybox` or `debian` for all projects.
     #[track_caller]
     pub fn import(self, image: &str) {
-        self.blixard(&["image", "import", &format!("{IMAGES}/{image}.tar"), "--name", image]).good();
+        // The command line of a release does that without an option.
+        let common = "$(blixard image import --help | grep -om1 -e --common)";
+        self.sh(&format!("blixard image import {common} {IMAGES}/{image}.tar --name {image}")).good();
     }
 
     /// Starts a VM, and waits until its guest is ready.

@@ -121,7 +121,7 @@ restore_nodes_and_images() {
         rm "$folder/alerts-policy.json"
     fi
     try blixard node uncordon rig1 rig2
-    blixard image inspect busybox >/dev/null 2>&1 || try blixard image import /opt/images/busybox.tar
+    blixard image inspect busybox >/dev/null 2>&1 || try blixard image import --common /opt/images/busybox.tar
     ! blixard image inspect alerts-new >/dev/null 2>&1 || try blixard image rm alerts-new
 }
 
@@ -149,7 +149,7 @@ full_disk_and_memory() {
     runbook rig0 'blixard volume ls --kept'
     runbook rig0 'blixard snapshot ls'
     fires NodeDiskFull rig1
-    shows busybox rig1 'blixard image prune' 'prune=prune --force'
+    shows busybox rig1 'blixard image prune --all' 'prune=prune --force'
 
     # No host has the content of this image from an earlier run.
     date +%s%N >"$folder/alerts-time"

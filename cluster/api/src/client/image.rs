@@ -77,6 +77,14 @@ impl Client {
         }
     }
 
+    /// Returns the common image with this name.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404.
+    pub async fn common_image(&self, name: &str) -> Result<ImageView, ClientError> {
+        self.ask(to(endpoint::GetImage, [name])).await
+    }
+
     /// Removes an image.
     ///
     /// # Errors
@@ -143,12 +151,32 @@ impl Client {
         self.mutate(to(endpoint::ImportImageKernel, [image]).within(KERNEL_TIME).slow()?).await
     }
 
-    /// Removes the images that nothing needs, and returns them. With `dry_run` they stay.
+    /// Removes the images that nothing needs, and returns them: those without a name, or `all`. With
+    /// `dry_run` they stay.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn prune_images(&self, owner: &str, dry_run: bool) -> Result<Page<ImageView>, ClientError> {
-        self.prune(owner, PruneImages { dry_run, cache_only: false }).await
+    pub async fn prune_images(
+        &self,
+        owner: &str,
+        all: bool,
+        dry_run: bool,
+    ) -> Result<Page<ImageView>, ClientError> {
+        let wanted = PruneImages { all: Some(all), dry_run, cache_only: false };
+        match self.prune(owner, wanted).await {
+            Err(error) if error.status() == Some(422) => {}
+            pruned => return pruned,
+        }
+        // An older node refuses the field, and its prune includes the images with a name.
+        let mut page =
+            self.prune(owner, PruneImages { all: None, dry_run: dry_run || !all, ..wanted }).await?;
+        if !all {
+            page.items.retain(|image| !image.has_name());
+            for image in page.items.iter().filter(|_| !dry_run) {
+                self.delete_image(owner, &image.name).await?;
+            }
+        }
+        Ok(page)
     }
 
     /// Empties the nodes' caches of downloaded layers.
@@ -156,7 +184,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn prune_layers(&self) -> Result<(), ClientError> {
-        match self.prune(COMMON, PruneImages { dry_run: false, cache_only: true }).await {
+        match self.prune(COMMON, PruneImages { cache_only: true, ..PruneImages::default() }).await {
             // An older node has no cache, and refuses the field.
             Err(error) if error.status() == Some(422) => Ok(()),
             result => result.map(drop),

@@ -60,7 +60,7 @@ endpoints! {
             Fails(&[404, 507]),
         ];
 
-    /// Remove the images that nothing uses, and list them
+    /// Remove unused images, by default those without a name, and list them
     PruneImages: POST "/v1/images:prune", ImagePrune,
         Json<image::PruneImages> => PageOf<image::ImageView>, [Keyed, Conditional];
 
@@ -105,7 +105,7 @@ endpoints! {
             Fails(&[404, 507]),
         ];
 
-    /// Remove the images of a project that nothing uses, and list them
+    /// Remove unused images of a project, by default those without a name, and list them
     PruneProjectImages: POST "/v1/projects/{project}/images:prune", ProjectImagePrune,
         Json<image::PruneImages> => PageOf<image::ImageView>, [Keyed, Conditional];
 }

@@ -130,7 +130,7 @@ impl Host {
         let host = Self::start("n1", options);
         host.write("kernel", fake_kernel());
         host.good("echo 6.1.0-test >release; tar -cf all.tar kernel release");
-        host.good("blixard image import all.tar --name img");
+        host.good("blixard image import all.tar --name img --common");
         let tar = fs::read(host.folder.path().join("all.tar")).unwrap();
         assert_eq!(host.request("POST", "/v1/kernels?name=default", &tar)["name"], "default");
         host.write("compose.yaml", SHOP);

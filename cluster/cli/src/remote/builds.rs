@@ -123,7 +123,7 @@ async fn in_builder(
         };
         for image in dockerfile.images() {
             // Other users of the project can enter the builder, so it gets only what it needs.
-            if recipe.pull || !images::is_own(context, &image.name()).await {
+            if recipe.pull || !images::is_own(context, &context.project, &image.name()).await {
                 let found = pull::credentials(context, image).await;
                 recipe.credentials.extend(found.map(|found| (image.registry.clone(), found)));
             }

@@ -21,12 +21,19 @@ pub enum Owners {
     Both,
 }
 
+impl Owners {
+    /// The owner of a new image.
+    pub fn choose(self, context: &Context, common: bool) -> &str {
+        if common || self == Self::Common { COMMON } else { &context.project }
+    }
+}
+
 /// Asks the node whether projects have images, and whether the user may take this action on common ones. A
 /// try instead would use up an upload, and leave a refusal in the audit log.
 pub async fn owners(context: &Context, action: Action) -> Result<Owners, CliError> {
-    let version = unless(403, context.client.version().await)?;
-    Ok(match version.filter(|version| version.feature_level >= PROJECT_IMAGE_LEVEL) {
-        None => Owners::Common,
+    Ok(match unless(403, context.client.version().await)? {
+        None => Owners::Project,
+        Some(version) if version.feature_level < PROJECT_IMAGE_LEVEL => Owners::Common,
         Some(version) if version.denied.iter().any(|denied| denied == action.name()) => Owners::Project,
         Some(_) => Owners::Both,
     })
@@ -43,17 +50,27 @@ pub async fn owner_of(context: &Context, name: &str, newest: bool) -> Result<Str
     Ok(unless(403, found)?.map(|image| image.project).unwrap_or_default())
 }
 
-/// Whether the project has its own image with this name.
-pub async fn is_own(context: &Context, name: &str) -> bool {
-    context.client.image(&context.project, name, false).await.is_ok_and(|image| image.project != COMMON)
+/// Whether a project has its own image with this name.
+pub async fn is_own(context: &Context, project: &str, name: &str) -> bool {
+    context.client.image(project, name, false).await.is_ok_and(|image| image.project != COMMON)
 }
 
 /// Warns if the VMs of the project will not get this new image.
 pub async fn warn_if_hidden(context: &Context, image: &ImageView) {
-    if image.project == COMMON && is_own(context, &image.name).await {
+    if image.project == COMMON && is_own(context, &context.project, &image.name).await {
         context.output.note(&format!(
             "Warning: project {} continues to use its own image {}; replace or remove that one",
             context.project, image.name
+        ));
+    }
+}
+
+/// Says so if other projects keep a common image with the name of this new one.
+pub async fn note_if_hiding(context: &Context, image: &ImageView) {
+    if image.project != COMMON && context.client.common_image(&image.name).await.is_ok() {
+        context.note(&format!(
+            "Other projects continue to use the common image {}. --common replaces that one.",
+            image.name
         ));
     }
 }

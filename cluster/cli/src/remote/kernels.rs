@@ -11,7 +11,8 @@ use blixard_images::kernel::{
 };
 
 use super::context::Context;
-use crate::error::CliError;
+use super::images::is_own;
+use crate::error::{CliError, code};
 use crate::local::upload::{self, check_name};
 use crate::output::Output;
 use crate::output::progress::Progress;
@@ -55,7 +56,21 @@ pub async fn import(
 /// Imports the kernel in an image of the cluster, under the name of the image.
 pub async fn import_from(context: &Context, image: &str) -> Result<KernelView, CliError> {
     let progress = Progress::start(context.output, &format!("importing the kernel of {image}"));
-    let view = context.client.import_kernel_of(image).await?;
+    let view = match context.client.import_kernel_of(image).await {
+        Err(error) if error.status() == Some(404) && is_own(context, &context.project, image).await => {
+            return Err(CliError::Vm {
+                message: format!(
+                    "all projects can use a kernel, but the image {image:?} belongs to project {}",
+                    context.project
+                ),
+                suggestion: format!(
+                    "blixard image save {image} | blixard image import - --name {image} --common"
+                ),
+                code: code::NOT_FOUND,
+            });
+        }
+        imported => imported?,
+    };
     progress.finish(&format!("imported kernel {} ({})", view.release, show_bytes(view.size_bytes)));
     Ok(view)
 }

@@ -24,42 +24,39 @@ use crate::units::show_bytes;
 /// How long a pull may stand still before the user is told.
 const STALL: Duration = Duration::from_secs(4);
 
-/// Why an image is pulled.
+/// Who gets an image that is pulled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
-    /// The user asks for the image itself.
-    Plain,
-    /// The user asks for an image of the project.
+pub enum Audience {
+    /// All projects if it needs no credentials and the user may decide that, or else the project.
+    Usual,
+    /// The project.
     Private,
-    /// VMs of the project must get it.
-    Vms,
+    /// All projects.
+    Common,
 }
 
 /// Downloads an image for VMs of the project.
 pub async fn download(context: &Context, pull: PullImage) -> Result<ImageView, CliError> {
-    download_for(context, Purpose::Vms, pull).await
+    download_for(context, Audience::Usual, pull).await
 }
 
 /// Lets the cluster download an image, with the user's credentials for its registry.
 pub async fn download_for(
     context: &Context,
-    purpose: Purpose,
+    audience: Audience,
     mut pull: PullImage,
 ) -> Result<ImageView, CliError> {
     let image: Reference =
         pull.reference.parse().map_err(|error| not_a_reference(&pull.reference, &error))?;
     pull.credentials = credentials(context, &image).await;
     let owners = images::owners(context, Action::ImagePull).await?;
-    let is_private = match owners {
-        _ if purpose == Purpose::Private => true,
-        Owners::Common => false,
-        Owners::Project => true,
-        Owners::Both if pull.credentials.is_some() && context.project != DEFAULT_PROJECT => true,
-        Owners::Both => {
-            purpose == Purpose::Vms && pull.always && images::is_own(context, &pull.reference).await
+    let owner = match audience {
+        Audience::Private => context.project.as_str(),
+        Audience::Common => COMMON,
+        Audience::Usual => {
+            owners.choose(context, owners == Owners::Both && may_be_common(context, &pull).await)
         }
     };
-    let owner = if is_private { context.project.as_str() } else { COMMON };
     let progress = Progress::start(context.output, &format!("pulling {}", pull.reference));
     let latest = watch::Sender::new(PullProgress::default());
     let shown = |now: PullProgress| {
@@ -84,10 +81,19 @@ pub async fn download_for(
     drop(pulling);
     let view = pulled.map_err(|error| or_import(error, &image))?;
     progress.finish(&format!("pulled {} ({})", view.name, show_bytes(view.size_bytes)));
-    if owners == Owners::Both && purpose == Purpose::Plain {
+    if owners == Owners::Both && audience == Audience::Common {
         images::warn_if_hidden(context, &view).await;
     }
     Ok(view)
+}
+
+/// Whether an image can become a common one without being asked for. It must not be hidden by an image of the
+/// project, and must not take the name from one of the default project.
+async fn may_be_common(context: &Context, pull: &PullImage) -> bool {
+    let is_own = async |project: &str| images::is_own(context, project, &pull.reference).await;
+    pull.credentials.is_none()
+        && !is_own(&context.project).await
+        && (context.project == DEFAULT_PROJECT || !is_own(DEFAULT_PROJECT).await)
 }
 
 /// Returns when the download has stood still for `time`. It needs no line from the node for that, because the

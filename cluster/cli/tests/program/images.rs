@@ -135,7 +135,7 @@ fn an_import_with_the_kernel_prints_the_image_even_if_that_has_none() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("debian.qcow2");
     std::fs::write(&file, "disk").unwrap();
-    let import = ["image", "import", "--with-kernel", file.to_str().unwrap()];
+    let import = ["image", "import", "--common", "--with-kernel", file.to_str().unwrap()];
     let imported = || answer("201 Created", &view("debian").to_string());
     let kernel = json!({
         "name": "debian", "release": "6.1.0", "digest": "sha256:0", "initramfs_digest": "sha256:0", "size_bytes": 1,
@@ -187,6 +187,22 @@ fn images_are_pruned_only_after_a_confirmation() {
     assert!(err.contains("blixard image prune --force"), "{err}");
     let ((code, out, _), _) = with(vec![older(), page()], &["image", "prune", "-f"]);
     assert_eq!((code, out.as_str()), (0, "a\nb\n"));
+}
+
+#[test]
+fn a_prune_on_an_older_node_leaves_the_images_with_a_name() {
+    let page =
+        || answer("200 OK", &json!({ "items": [view("a"), view("sha256:0")], "revision": 1 }).to_string());
+    let unknown = || refusal("422 Invalid", "validation_error");
+    let folder = tempfile::tempdir().unwrap();
+    let asked = node(folder.path(), vec![older(), unknown(), page(), found()]);
+    let (code, out, err) = code_out_err(&blixard(folder.path(), &["image", "prune", "-f"]));
+    assert_eq!((code, out.as_str()), (0, "sha256:0\n"), "{err}");
+    let requests: Vec<String> = asked.try_iter().collect();
+    assert_eq!(body(&requests[2]), json!({ "dry_run": true }));
+    assert!(requests[3].starts_with("DELETE /v1/images/sha256"), "{requests:?}");
+    let ((code, out, _), _) = with(vec![older(), unknown(), page()], &["image", "prune", "-af"]);
+    assert_eq!((code, out.as_str()), (0, "a\nsha256:0\n"));
 }
 
 #[test]

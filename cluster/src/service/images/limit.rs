@@ -125,5 +125,5 @@ fn refusal(limit: u64, used: u64, reason: &str) -> Failure {
     Failure::no_capacity(format!(
         "images and kernels may use {limit} MiB (limits.images-mib); they use {used} MiB, and {reason}"
     ))
-    .suggest("remove the images that nothing needs: blixard image prune")
+    .suggest("remove the images that nothing needs: blixard image prune --all")
 }

@@ -141,8 +141,8 @@ async fn remove_unused(
         let chosen: Vec<ImageView> = state
             .unneeded_images(owner)
             .iter()
-            .filter(|_| !wanted.cache_only)
             .map(|image| view(image))
+            .filter(|image| !wanted.cache_only && (wanted.all == Some(true) || !image.has_name()))
             .collect();
         let version = |name: &str| Expected::Version(state.version(&Resource::Image(image_key(owner, name))));
         let versions: BTreeMap<String, Expected> =

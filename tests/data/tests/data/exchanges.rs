@@ -81,7 +81,7 @@ fn a_vm_that_got_a_kept_disk_during_a_crash_starts_once_it_has_the_image(c: &Clu
     let attach = format!("blixard volume attach {} web", roll_back(c));
     exchange_without_node(c, &attach, "new");
     c.fails(&attach, "there is no");
-    c.good("blixard image prune -f");
+    c.good("blixard image prune -af");
     c.fails("blixard start web", "blixard update --image app:2 web");
     c.good("blixard update --pull never --image app:2 web; blixard start web");
     c.has("web", "/version /file", "two\nnew");

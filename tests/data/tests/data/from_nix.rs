@@ -19,7 +19,7 @@ fn an_image_has_exactly_the_closure_of_a_package(c: &Cluster) {
     c.good("mount -t devpts -o newinstance,ptmxmode=666 none /dev/pts; mkdir proc; mount -t proc none proc");
     c.good(format!("mkdir tmp; sh {TESTS}/nix-guest/prepare.sh /bin/busybox $PWD/root"));
     assert_eq!(c.good(with_nix("blixard image import --nix ./flake")), "greeter");
-    let image = c.get("/v1/images/greeter");
+    let image = c.get("images/greeter");
     assert_eq!(image["config"]["command"], json!(["/bin/greet"]));
     let path = image["config"]["labels"]["blixard.nix-path"].as_str().unwrap();
 
@@ -37,7 +37,7 @@ fn an_image_has_exactly_the_closure_of_a_package(c: &Cluster) {
     c.good(format!("ln -s {path} result"));
     for source in [path, "result", "flake/app.nix", "./flake#default"] {
         c.good(with_nix(&format!("blixard image import --name again --nix {source}")));
-        assert_eq!(c.get("/v1/images/again")["digest"], image["digest"], "{source}");
+        assert_eq!(c.get("images/again")["digest"], image["digest"], "{source}");
     }
     c.good(with_nix("blixard image import --nix ./flake#nixosConfigurations.box"));
     c.good(with_nix(

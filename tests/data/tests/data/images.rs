@@ -30,7 +30,7 @@ fn a_project_cannot_use_the_image_of_another(c: &Cluster) {
     }
     // The same content in another project neither needs nor names the VM.
     tester.image(name, "secret");
-    assert_eq!(tester.good("blixard image prune -f"), name);
+    assert_eq!(tester.good("blixard image prune -af"), name);
     shop.fails(format!("blixard image rm {name}"), "web");
     c.restart("node", 1);
     shop.good(format!("blixard tag {name} next; blixard rmi {name}; blixard save next -o saved.tar"));
@@ -39,14 +39,14 @@ fn a_project_cannot_use_the_image_of_another(c: &Cluster) {
 fn a_project_hides_a_common_image_and_cannot_change_it(c: &Cluster) {
     let shop = c.member("shop", "user");
     shop.fails("blixard image rm img", "image:delete");
-    assert_eq!(shop.good("blixard image prune -f"), "");
+    assert_eq!(shop.good("blixard image prune -af"), "");
     shop.image("img", "own");
-    c.in_project("shop").image("img", "common");
+    c.in_project("shop").image("img --common", "common");
     for (user, version) in [(&shop, "own"), (&c.in_project("test"), "common")] {
         user.run("--name web img:latest serve");
         user.has("web", "/version", version);
     }
-    c.good("tar -c version | blixard image import - --private --name built");
+    c.good("tar -c version | blixard image import - --name built");
     c.image("built", "imported");
     c.run("--name web built serve");
     c.has("web", "/version", "imported");

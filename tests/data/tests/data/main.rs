@@ -14,6 +14,7 @@ mod disks;
 mod exchanges;
 mod from_nix;
 mod harness;
+mod image_defaults;
 mod images;
 mod jobs;
 mod mishaps;
@@ -55,6 +56,7 @@ const ALL: &[&[Case]] = &[
     disks::ALL,
     exchanges::ALL,
     from_nix::ALL,
+    image_defaults::ALL,
     images::ALL,
     jobs::ALL,
     mishaps::ALL,

@@ -48,7 +48,7 @@ fn a_project_sees_and_changes_nothing_of_another(c: &Cluster) {
     c.image("unused", "unused");
     let images = other.good("blixard -o name image ls");
     tester.shell("blixard image tag img new");
-    tester.shell("blixard image prune -f");
+    tester.shell("blixard image prune -af");
     assert_eq!(other.good("blixard -o name image ls"), images);
 }
 

@@ -31,7 +31,7 @@ fn a_snapshot_keeps_its_image_and_a_restore_returns_to_it(c: &Cluster) {
     c.run("--name web app:1 serve");
     c.good("blixard snapshot web before; blixard update --now --pull never --image app:2 web");
     c.has("web", "/version", "two");
-    c.good("blixard image prune -f");
+    c.good("blixard image prune -af");
     c.says("blixard restore --stop web before", "app:1, instead of app:2");
     c.has("web", "/version", "one");
 
@@ -49,11 +49,11 @@ fn disks_keep_the_image_of_their_project_after_its_name_is_gone(c: &Cluster) {
     user.good("blixard exec web put /file old; blixard snapshot web before; blixard rm -f web");
     user.image("app", "two");
     user.run("--name new --constraint node=n2 app serve");
-    user.good("blixard exec new put /file new; blixard image prune -f");
+    user.good("blixard exec new put /file new; blixard image prune -af");
     user.says("blixard restore --stop new web@before", "instead of app");
     user.has("new", "/version /file", "one\nold");
 
-    user.good("blixard image rm app; blixard image prune -f; blixard stop new");
+    user.good("blixard image rm app; blixard image prune -af; blixard stop new");
     user.fails("blixard image rm $(blixard image ls -q | grep sha256)", "the kept disk");
     user.says("blixard volume attach $(blixard volume ls --kept -q) new", "now has the image");
     user.good("blixard start new");
@@ -62,7 +62,7 @@ fn disks_keep_the_image_of_their_project_after_its_name_is_gone(c: &Cluster) {
     user.good(
         "blixard rm -f new; blixard snapshot rm web@before; blixard volume rm $(blixard volume ls --kept -q)",
     );
-    user.until("blixard image prune -f; test $(blixard image ls -q) = img");
+    user.until("blixard image prune -af; test $(blixard image ls -q) = img");
 }
 
 fn a_kept_disk_brings_its_image_into_another_project(c: &Cluster) {
@@ -88,7 +88,7 @@ fn an_application_without_replicas_keeps_what_it_needs_until_it_is_deleted(c: &C
     ] {
         c.image("app", "one");
         c.good("blixard network create back; echo value | blixard secret set key");
-        c.good("blixard apply -f shop.yaml; blixard scale web=0; blixard image prune -f");
+        c.good("blixard apply -f shop.yaml; blixard scale web=0; blixard image prune -af");
         for removal in removals.into_iter().chain(["kernel rm default"]) {
             c.fails(format!("blixard {removal}"), "the application shop");
         }
@@ -131,7 +131,7 @@ fn a_node_with_a_kept_disk_that_does_not_expire_is_removed_only_by_force(c: &Clu
 fn a_root_volume_and_its_copies_keep_their_images(c: &Cluster) {
     c.image("app:1", "one");
     c.run("--name web -v root:/ app:1 serve");
-    c.good("blixard exec web put /file old; blixard rm -f web; blixard image prune -f");
+    c.good("blixard exec web put /file old; blixard rm -f web; blixard image prune -af");
     c.run("--name web -v root:/ app:1 serve");
     c.has("web", "/version /file", "one\nold");
 
@@ -144,11 +144,11 @@ fn a_root_volume_and_its_copies_keep_their_images(c: &Cluster) {
         "blixard volume adopt $(blixard volume ls --kept -q) newer",
     ] {
         c.good(step);
-        assert_eq!(c.good("blixard image prune -f"), "");
+        assert_eq!(c.good("blixard image prune -af"), "");
     }
     c.run("--name web -v newer:/ app:2 serve");
     c.has("web", "/version /file", "two\nnew");
-    assert_eq!(c.good("blixard volume rm root >/dev/null; blixard image prune -f"), "app:1");
+    assert_eq!(c.good("blixard volume rm root >/dev/null; blixard image prune -af"), "app:1");
 }
 
 fn root_volumes_keep_their_images_after_a_backup_is_restored(c: &Cluster) {
@@ -163,7 +163,7 @@ fn root_volumes_keep_their_images_after_a_backup_is_restored(c: &Cluster) {
     c.restore_backup(|| ());
     c.until("blixard volume ls -q | grep newer");
     c.until("blixard cluster restore finish");
-    assert_eq!(c.good("blixard image prune -f"), "img");
+    assert_eq!(c.good("blixard image prune -af"), "img");
 }
 
 fn a_rollback_finds_its_image_after_a_clean_up(c: &Cluster) {
@@ -172,10 +172,10 @@ fn a_rollback_finds_its_image_after_a_clean_up(c: &Cluster) {
         c.write("shop.yaml", format!("name: shop\nvms:\n  web: {{image: {version}, command: [serve]}}\n"));
         c.good("blixard apply -f shop.yaml");
     }
-    assert_eq!(c.good("blixard image prune -f"), "img\none");
-    c.good("blixard image rm two; blixard image prune -f; blixard apply --rollback=shop");
+    assert_eq!(c.good("blixard image prune -af"), "img\none");
+    c.good("blixard image rm two; blixard image prune -af; blixard apply --rollback=shop");
     c.has("web", "/version", "two");
-    c.good("blixard image prune -f; blixard apply --rollback=shop");
+    c.good("blixard image prune -af; blixard apply --rollback=shop");
     c.has("web", "/version", "three");
     c.good("blixard image rm $(blixard image ls -q | grep sha256)");
     assert_eq!(c.good("blixard image ls -q"), "three");
@@ -186,7 +186,7 @@ fn a_finished_job_keeps_its_image_from_a_prune(c: &Cluster) {
     c.until_phase("once-1", "running");
     c.shell("blixard exec once-1 exit 0");
     c.until("! blixard inspect once-1");
-    assert_eq!(c.good("blixard image prune -f"), "");
+    assert_eq!(c.good("blixard image prune -af"), "");
     c.good("blixard job run once");
     c.until_phase("once-2", "running");
 }

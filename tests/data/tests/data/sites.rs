@@ -120,7 +120,7 @@ fn a_vm_goes_to_another_cluster_and_back_with_all_its_data(c: &Cluster) {
     c.good("blixard stop db");
     // The name of the image means something else in both clusters by now.
     c.image("img", "newer");
-    b.image("img", "of-b");
+    b.image("img --common", "of-b");
 
     let before = contents(c);
     c.says("blixard copy db --to b --without constraints", "The image of the copy has the name copy-");
@@ -243,7 +243,7 @@ fn the_copy_of_a_vm_changes_no_name_of_an_image(c: &Cluster) {
     let b = two_sites(c);
     // A common image with this name would take it from the default project.
     b.write("version", "own");
-    b.good("tar -c version | blixard image import - --name img --private");
+    b.good("tar -c version | blixard image import - --name img");
     let own = b.get("images/img");
     c.good("blixard create --name db -m 64M --disk 64M img serve; blixard copy db --to b --to-project shop");
     assert_eq!((names(&b, "image ls"), &b.get("images/img")["digest"]), ("img".into(), &own["digest"]));
@@ -268,7 +268,7 @@ fn the_copy_of_a_vm_runs_what_the_original_runs(c: &Cluster) {
         user.good(format!("tar -c manifest.json config.json layer.tar | blixard image import - {words}"));
     };
     import(c, "--name app", "keep");
-    import(&b, "--name another --private", "wipe");
+    import(&b, "--name another", "wipe");
     c.run("--name db app");
     c.good("blixard stop db; blixard copy db --to b");
     assert_eq!(b.vm("db")["image_digest"], b.get("images/another")["digest"]);
@@ -378,5 +378,5 @@ fn a_broken_copy_is_never_used_and_can_be_repeated(c: &Cluster) {
         assert_eq!(names(&b, "image ls"), image);
     }
     c.good("blixard image copy large --to b");
-    assert_eq!(b.get("/v1/images/large")["digest"], c.get("/v1/images/large")["digest"]);
+    assert_eq!(b.get("images/large")["digest"], c.get("images/large")["digest"]);
 }

@@ -35,7 +35,9 @@ fn a_package_of_nix_runs_with_its_closure(host: Host) {
 fn the_init_of_a_system_is_process_1_and_gets_the_signal_of_systemd(host: Host) {
     let image = import(host, "nixosConfigurations.box");
     host.run("box", &[], &image, &[]);
-    let system = host.get(&format!("/v1/images/{image}"))["config"]["labels"]["blixard.nix-path"].take();
+    let system =
+        host.get(&format!("/v1/projects/default/images/{image}"))["config"]["labels"]["blixard.nix-path"]
+            .take();
     let busybox = format!("{}/busybox", system.as_str().unwrap());
     assert_eq!(host.retry(&["exec", "box", &busybox, "grep", ".", "/tmp/ready"]), "1 blixard\n");
     host.blixard(&["stop", "-t", "60", "box"]).good();

@@ -207,7 +207,7 @@ pub const HINTS: &[Hint] = &[
     Hint {
         words: &["compose down --rmi"],
         reason: "images are removed separately",
-        instead: "blixard compose down; blixard image prune",
+        instead: "blixard compose down; blixard image rm IMAGE",
     },
     Hint {
         words: &["edit", "patch", "set", "config set", "config edit", "config device", "label", "annotate"],

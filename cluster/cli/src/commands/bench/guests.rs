@@ -13,7 +13,7 @@ use super::results::{GuestKind, Guests};
 use super::small_guest;
 use crate::error::CliError;
 use crate::remote::context::Context;
-use crate::remote::pull::{self, Purpose};
+use crate::remote::pull::{self, Audience};
 use crate::remote::support;
 
 /// The agent's check of the guests that the host runs.
@@ -98,7 +98,7 @@ async fn linux_image(context: &Context, run: &str, image: &str) -> Result<String
     }
     let before = client.list_images(project).await?.items;
     let request = PullImage { reference: image.into(), always: false, platform: None, credentials: None };
-    let pulled = pull::download_for(context, Purpose::Private, request).await?;
+    let pulled = pull::download_for(context, Audience::Private, request).await?;
     // The cluster may have had the image under another spelling of its name.
     if before.iter().any(|it| (&it.project, &it.name) == (&pulled.project, &pulled.name)) {
         return Ok(pulled.name);

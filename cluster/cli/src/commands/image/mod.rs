@@ -22,7 +22,7 @@ use crate::output::results::{change_each, created, inspect_each, lines, list, sh
 use crate::output::terminal::confirm;
 use crate::remote::context::Context;
 use crate::remote::copies::{self, sites::Sites};
-use crate::remote::images::{Owners, import_upload, owner_of, owners, warn_if_hidden};
+use crate::remote::images::{Owners, import_upload, note_if_hiding, owner_of, owners, warn_if_hidden};
 use crate::remote::kernels;
 use crate::units::{now_ms, show_age, show_bytes};
 use pull::PullOptions;
@@ -54,11 +54,15 @@ pub enum ImageCommand {
         name: Option<String>,
         /// Import its kernel too, and start VMs of the image with that
         ///
-        /// This does the same as `blixard kernel import --from-image`.
-        #[arg(long)]
+        /// This does the same as `blixard kernel import --from-image`. All projects can use a kernel, so it
+        /// needs `--common`.
+        #[arg(long, requires = "common")]
         with_kernel: bool,
-        /// Store it for the project only, even if you may change the common images
-        #[arg(long, conflicts_with = "with_kernel")]
+        /// Let all projects use the image
+        #[arg(long)]
+        common: bool,
+        /// Store it for the project only, which is the default
+        #[arg(long, hide = true, conflicts_with_all = ["common", "with_kernel"])]
         private: bool,
         /// File, folder or -
         #[arg(required_unless_present = "nix")]
@@ -70,6 +74,9 @@ pub enum ImageCommand {
     Copy {
         /// Name
         image: String,
+        /// Let all projects of that cluster use the image
+        #[arg(long)]
+        common: bool,
         #[command(flatten)]
         to: Destination,
     },
@@ -77,16 +84,23 @@ pub enum ImageCommand {
     Save(SaveOptions),
     /// List the common images and those of the project
     #[command(visible_alias = "list")]
-    Ls,
+    Ls {
+        /// List only the images that all projects can use
+        #[arg(long)]
+        common: bool,
+    },
     /// Give an image a further name
     Tag(TagOptions),
     /// Remove images
     Rm {
+        /// Remove the common image, even if the project has its own with that name
+        #[arg(long)]
+        common: bool,
         /// Names
         #[arg(required = true, value_name = "IMAGE")]
         names: Vec<String>,
     },
-    /// Remove the common images and those of the project that nothing needs
+    /// Remove the images that have no name and that nothing needs
     Prune(PruneOptions),
     /// Show all details of images as a JSON array
     Inspect {
@@ -121,6 +135,9 @@ pub enum DockerCommand {
         /// Name of the image [default: derived from the file name]
         #[arg(long)]
         name: Option<String>,
+        /// Let all projects use the image
+        #[arg(long)]
+        common: bool,
         /// Archive, or - for standard input
         #[arg(short, long, value_name = "FILE", default_value = "-")]
         input: PathBuf,
@@ -130,13 +147,18 @@ pub enum DockerCommand {
 impl From<DockerCommand> for ImageCommand {
     fn from(command: DockerCommand) -> Self {
         match command {
-            DockerCommand::Images => Self::Ls,
-            DockerCommand::Rmi { names } => Self::Rm { names },
+            DockerCommand::Images => Self::Ls { common: false },
+            DockerCommand::Rmi { names } => Self::Rm { common: false, names },
             DockerCommand::Tag(options) => Self::Tag(options),
             DockerCommand::Save(options) => Self::Save(options),
-            DockerCommand::Load { name, input } => {
-                Self::Import { nix: None, name, with_kernel: false, private: false, source: Some(input) }
-            }
+            DockerCommand::Load { name, common, input } => Self::Import {
+                nix: None,
+                name,
+                with_kernel: false,
+                common,
+                private: false,
+                source: Some(input),
+            },
         }
     }
 }
@@ -164,8 +186,10 @@ pub struct PruneOptions {
     /// Remove only images of the project, even if you may change the common ones
     #[arg(long)]
     pub private: bool,
-    /// Docker needs this for images with a name.
-    #[arg(short, long, hide = true)]
+    /// Also remove images that have a name
+    ///
+    /// An imported or built image may exist nowhere else.
+    #[arg(short, long)]
     pub all: bool,
 }
 
@@ -175,27 +199,29 @@ pub async fn image(context: &Context, command: ImageCommand) -> Result<u8, CliEr
         ImageCommand::Pull(options) => pull::pull(context, options).await,
         ImageCommand::Build(options) => build::build(context, *options).await,
         ImageCommand::Save(options) => save::save(context, options).await,
-        ImageCommand::Import { nix: Some(wanted), name, private, .. } => {
+        ImageCommand::Import { nix: Some(wanted), name, common, .. } => {
             // The signal alone would leave the links that protect the closure.
             tokio::select! {
                 biased;
                 () = interrupted() => Ok(code::INTERRUPTED),
-                done = import_from_nix(context, &wanted, name, private) => done,
+                done = import_from_nix(context, &wanted, name, common) => done,
             }
         }
-        ImageCommand::Import { nix: None, name, with_kernel, private, source } => {
+        ImageCommand::Import { nix: None, name, with_kernel, common, source, .. } => {
             let source = source.unwrap_or_default();
             let name = name_or(name, upload::name_from(&source), &source.display().to_string())?;
             let upload = upload::open(&source).await?;
-            import(context, owners(context, Action::ImageImport).await?, &name, with_kernel, private, upload)
+            import(context, owners(context, Action::ImageImport).await?, &name, with_kernel, common, upload)
                 .await
         }
-        ImageCommand::Copy { image, to } => {
-            let copy = copies::image::copy(&Sites::open(context, &to).await?, &image, &to).await?;
+        ImageCommand::Copy { image, common, to } => {
+            let copy = copies::image::copy(&Sites::open(context, &to).await?, &image, common, &to).await?;
             created(context.output, &copy, &copy.name)
         }
-        ImageCommand::Ls => {
-            show(context, &context.client.list_images(&context.project).await?.items)?;
+        ImageCommand::Ls { common } => {
+            let mut images = context.client.list_images(&context.project).await?.items;
+            images.retain(|image| !common || image.project == COMMON);
+            show(context, &images)?;
             Ok(0)
         }
         ImageCommand::Tag(TagOptions { source, new }) => {
@@ -205,9 +231,10 @@ pub async fn image(context: &Context, command: ImageCommand) -> Result<u8, CliEr
             created(context.output, &view, &view.name)
         }
         ImageCommand::Prune(options) => prune(context, &options).await,
-        ImageCommand::Rm { names } => {
+        ImageCommand::Rm { common, names } => {
             change_each(context.output, &names, async |name: String| {
-                context.client.delete_image(&owner_of(context, &name, true).await?, &name).await?;
+                let owner = if common { COMMON.to_owned() } else { owner_of(context, &name, true).await? };
+                context.client.delete_image(&owner, &name).await?;
                 Ok(name)
             })
             .await
@@ -225,7 +252,7 @@ async fn import_from_nix(
     context: &Context,
     wanted: &str,
     name: Option<String>,
-    private: bool,
+    common: bool,
 ) -> Result<u8, CliError> {
     // A build can take long, so the name and the cluster are checked first.
     name.as_deref().map(check_name).transpose()?;
@@ -235,7 +262,7 @@ async fn import_from_nix(
     if !image.has_command() {
         context.note("The package has no main program, so name one: blixard run IMAGE PROGRAM");
     }
-    import(context, owners, &name, false, private, image.upload()).await
+    import(context, owners, &name, false, common, image.upload()).await
 }
 
 /// The checked name of a new image.
@@ -253,15 +280,13 @@ async fn import(
     owners: Owners,
     name: &str,
     with_kernel: bool,
-    private: bool,
+    common: bool,
     upload: Upload,
 ) -> Result<u8, CliError> {
-    // Kernels are common, so they come from common images only.
-    let is_private = private || (owners == Owners::Project && !with_kernel);
-    let owner = if is_private { context.project.as_str() } else { COMMON };
-    let view = import_upload(context, owner, name, upload).await?;
+    let view = import_upload(context, owners.choose(context, common), name, upload).await?;
     if owners == Owners::Both {
         warn_if_hidden(context, &view).await;
+        note_if_hiding(context, &view).await;
     }
     // Before the kernel: the image can be used even if it has none.
     let code = created(context.output, &view, &view.name)?;
@@ -276,10 +301,10 @@ async fn prune(context: &Context, options: &PruneOptions) -> Result<u8, CliError
     let owners = if options.private { Owners::Project } else { owners(context, Action::ImagePrune).await? };
     let remove = async |dry_run: bool| -> Result<Vec<ImageView>, CliError> {
         let first = if owners == Owners::Project { context.project.as_str() } else { COMMON };
-        let mut images = client.prune_images(first, dry_run).await?.items;
+        let mut images = client.prune_images(first, options.all, dry_run).await?.items;
         if owners == Owners::Both {
             // A policy may permit only the first.
-            let own = unless(403, client.prune_images(&context.project, dry_run).await)?;
+            let own = unless(403, client.prune_images(&context.project, options.all, dry_run).await)?;
             images.extend(own.into_iter().flat_map(|page| page.items));
         }
         Ok(images)
@@ -297,7 +322,11 @@ async fn prune(context: &Context, options: &PruneOptions) -> Result<u8, CliError
                     client.prune_layers().await?;
                 }
                 if context.output.progress() {
-                    context.output.note("There are no unused images.");
+                    context.output.note(if options.all {
+                        "There are no unused images."
+                    } else {
+                        "There are no unused images without a name. --all also removes those with one."
+                    });
                 }
                 return lines(context.output, &[]).map(|()| 0);
             }
@@ -307,7 +336,8 @@ async fn prune(context: &Context, options: &PruneOptions) -> Result<u8, CliError
             }
             names => format!("Remove {} images that nothing needs ({})?", names.len(), names.join(", ")),
         };
-        if !confirm(&question, "blixard image prune --force")? {
+        let all = if options.all { " --all" } else { "" };
+        if !confirm(&question, &format!("blixard image prune --force{all}"))? {
             return Ok(0);
         }
     }

@@ -6,7 +6,7 @@ use clap::Args;
 use crate::error::CliError;
 use crate::output::results::created;
 use crate::remote::context::Context;
-use crate::remote::pull::{Purpose, download_for};
+use crate::remote::pull::{Audience, download_for};
 
 /// Options of `pull`.
 #[derive(Debug, Args)]
@@ -16,9 +16,12 @@ pub struct PullOptions {
     /// The default is linux/amd64.
     #[arg(long)]
     pub platform: Option<String>,
-    /// Store it for the project only, even if you may change the common images
+    /// Store it for the project only, even if it needs no credentials and you may change the common images
     #[arg(long)]
     pub private: bool,
+    /// Let all projects use the image, even if it is pulled with credentials
+    #[arg(long, conflicts_with = "private")]
+    pub common: bool,
     /// Image, named as in Docker: nginx, nginx:1.27, ghcr.io/org/app or app@sha256:…
     pub image: String,
 }
@@ -27,7 +30,11 @@ pub struct PullOptions {
 pub async fn pull(context: &Context, options: PullOptions) -> Result<u8, CliError> {
     let pull =
         PullImage { reference: options.image, always: true, platform: options.platform, credentials: None };
-    let purpose = if options.private { Purpose::Private } else { Purpose::Plain };
-    let view = download_for(context, purpose, pull).await?;
+    let audience = match (options.private, options.common) {
+        (true, _) => Audience::Private,
+        (_, true) => Audience::Common,
+        _ => Audience::Usual,
+    };
+    let view = download_for(context, audience, pull).await?;
     created(context.output, &view, &view.name)
 }

@@ -25,12 +25,19 @@ pub struct ImageCopy {
 }
 
 /// `image copy`.
-pub async fn copy(sites: &Sites<'_>, name: &str, to: &Destination) -> Result<ImageView, CliError> {
+pub async fn copy(
+    sites: &Sites<'_>,
+    name: &str,
+    common: bool,
+    to: &Destination,
+) -> Result<ImageView, CliError> {
     let original = sites.source.client.image(&sites.source.project, name, true).await?;
     let name =
         to.name.clone().unwrap_or_else(|| own_name(&original).unwrap_or_else(|| derived_name(&original)));
     check_name(&name)?;
-    let present = find(sites, &name).await?.filter(|found| is_same(found, &original));
+    let present = find(sites, &name)
+        .await?
+        .filter(|found| is_same(found, &original) && (!common || found.project == COMMON));
     // Images have no id. The time of the import tells the original from a copy.
     if present.as_ref().is_some_and(|found| {
         (&found.project, &found.name, found.created_at_ms)
@@ -42,8 +49,7 @@ pub async fn copy(sites: &Sites<'_>, name: &str, to: &Destination) -> Result<Ima
     if present.is_some() {
         sites.source.note(&format!("The context {} has this image already.", sites.name));
     }
-    let wants_common = original.project == COMMON;
-    let planned = ImageCopy::new(sites, original, name, present, wants_common).await?;
+    let planned = ImageCopy::new(sites, original, name, present, common).await?;
     let copy = sites.or_clear(planned.carry_out(sites), async { Ok(()) }).await?;
     warn_if_hidden(&sites.target, &copy).await;
     Ok(copy)
@@ -66,9 +72,7 @@ impl ImageCopy {
                 name.clone_from(&vm.spec.image);
             }
         }
-        // Kernels come from common images only. Nothing else is a reason to show it to other projects.
-        let wants_common = original.project == COMMON && original.kernel.is_some();
-        Self::new(sites, original, name, present, wants_common).await
+        Self::new(sites, original, name, present, false).await
     }
 
     async fn new(
@@ -76,12 +80,14 @@ impl ImageCopy {
         original: ImageView,
         name: String,
         present: Option<ImageView>,
-        wants_common: bool,
+        common: bool,
     ) -> Result<Self, CliError> {
+        // Kernels come from common images only. Nothing else is a reason to show it to other projects.
+        let has_kernel = original.project == COMMON && original.kernel.is_some();
         let is_common = match sites.there(owners(&sites.target, Action::ImageImport).await)? {
             Owners::Common => true,
-            Owners::Project => false,
-            Owners::Both => wants_common,
+            Owners::Project => common,
+            Owners::Both => common || has_kernel,
         };
         let owner = if is_common { COMMON.to_owned() } else { sites.target.project.clone() };
         let copy = Self { original, owner, name, present };

@@ -66,6 +66,12 @@ impl Cluster {
         self.image("img", "img");
     }
 
+    /// Like [`User::image`], for all projects.
+    #[track_caller]
+    pub fn image(&self, name: &str, version: &str) {
+        self.root.image(&format!("{name} --common"), version);
+    }
+
     /// Starts a host as a cluster of its own, with a kernel. Returns its administrator.
     pub fn add_cluster(&self, host: u32) -> User {
         self.prepare_boot(host);

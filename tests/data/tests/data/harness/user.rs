@@ -217,7 +217,7 @@ impl User {
         fs::write(file, content).unwrap();
     }
 
-    /// Imports an image in which a guest finds `version` at `/version`.
+    /// Imports an image of the project, in which a guest finds `version` at `/version`.
     #[track_caller]
     pub fn image(&self, name: &str, version: &str) {
         self.write("version", format!("{}{version}\n", crate::stand_in::VERSION_MARK));

@@ -71,7 +71,7 @@ pub fn replace(w: &mut World) -> Option<()> {
 /// Removes unused images, and tries to remove what VMs and jobs need.
 pub fn prune(w: &mut World) -> Option<()> {
     let project = w.any_project();
-    w.repeatable(project, "image prune -f");
+    w.repeatable(project, "image prune -af");
     w.model.images.remove(project);
     if let Some(vm) = w.any_vm(|vm| vm.volume.is_some()) {
         w.user(vm.project).fails(format!("blixard volume rm {}", vm.volume?.name), &vm.name);
