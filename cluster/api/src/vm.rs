@@ -393,8 +393,8 @@ pub struct VmView {
     /// Digest of its image.
     pub image_digest: String,
     /// The image with this digest now has other settings, so a new VM with this `spec` would get another
-    /// command, environment, folder or user. Only in the response to a request for this VM if it has ended,
-    /// and in lists and such responses if it belongs to an application.
+    /// workload or health check. Only in the response to a request for this VM if it has ended, and in lists
+    /// and such responses if it belongs to an application.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub image_differs: bool,
     /// The parameters that it runs with from the boot loader of its kernel's disk, before `spec.cmdline`.

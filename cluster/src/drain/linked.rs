@@ -41,7 +41,7 @@ pub(crate) fn waiting_for(state: &State, nodes: &BTreeSet<NodeId>) -> BTreeSet<V
 fn is_replaceable(state: &State, vm: &VmRecord) -> bool {
     let labels = &vm.spec.labels;
     let baseline = labels.get(APP_LABEL).and_then(|name| state.rollout(&vm.project, name)?.baseline.as_ref());
-    let image = state.image_in(&vm.project, &vm.pins.image.digest.to_string()).map(|it| &it.config);
+    let image = state.image_of_vm(vm).map(|it| &it.config);
     let disk = Disk { vm: &vm.name, spec: &vm.spec, attachments: &vm.attachments, image };
     baseline.is_some_and(|known| repair::is_replaceable(&known.application, disk))
 }

@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use blixard_api::application::{Application, CONTENT_BYTES_MAX, KeepRevision, Revision};
 use blixard_api::application_spec::{ApplicationSpec, InactiveService, SERVICE};
 use blixard_api::compat;
+use blixard_api::image::ImageView;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::{Order, Trials};
 use blixard_api::sizes::Sizes;
 use blixard_api::vm::VmView;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use crate::error::{Error, Kind};
 use crate::plan::jobs::released_form;
@@ -25,6 +27,9 @@ struct Content {
     /// Digest of the image of each service: its name may refer to another image later.
     #[serde(default)]
     digests: BTreeMap<String, String>,
+    /// A hash of the settings of each of these images, which their digests do not cover.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    settings: BTreeMap<String, String>,
     /// The services have `data_on_disk`. Older versions drop both when they store a revision.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     records_data: bool,
@@ -48,6 +53,7 @@ impl Content {
             together: wanted.together,
             inactive: wanted.inactive.keys().cloned().collect(),
             digests: BTreeMap::new(),
+            settings: BTreeMap::new(),
             records_data: !wanted.data_unknown,
             rollback: false,
             trials: Trials::new(),
@@ -89,13 +95,21 @@ pub fn unfinished(order: &Order, trials: Trials) -> KeepRevision {
 }
 
 /// The revision of a rollout that has led to these VMs.
-pub fn complete(wanted: &ApplicationSpec, vms: &[VmView]) -> KeepRevision {
+pub fn complete(wanted: &ApplicationSpec, vms: &[VmView], images: &Images) -> KeepRevision {
     let mut content = Content::of(wanted);
     for vm in vms {
         let service = vm.spec.labels.get(SERVICE).cloned().unwrap_or_default();
-        content.digests.entry(service).or_insert_with(|| vm.image_digest.clone());
+        if !content.digests.contains_key(&service) {
+            let image = images.with_files_of(vm).filter(|_| !vm.image_differs);
+            content.settings.extend(image.map(|image| (service.clone(), settings_hash(image))));
+            content.digests.insert(service, vm.image_digest.clone());
+        }
     }
     content.revision(true)
+}
+
+fn settings_hash(image: &ImageView) -> String {
+    blixard_util::hex::of(&Sha256::digest(serde_json::to_vec(&image.config).unwrap_or_default()))
 }
 
 /// Whether the cluster knows what was applied last, and that it was completed.
@@ -164,7 +178,7 @@ pub fn restore(revision: &Revision, images: &Images) -> Result<(ApplicationSpec,
     }
     let content = Content::read(revision)
         .ok_or_else(|| unknown("another version of blixard has applied what is kept"))?;
-    let Content { together, inactive, digests, records_data, default_sizes, wanted, .. } = content;
+    let Content { together, inactive, digests, settings, records_data, default_sizes, wanted, .. } = content;
     let inactive = inactive.into_iter().map(|name| (name, InactiveService::default())).collect();
     let mut wanted = ApplicationSpec { inactive, together, data_unknown: !records_data, ..wanted };
     let mut warnings = vec![];
@@ -175,8 +189,23 @@ pub fn restore(revision: &Revision, images: &Images) -> Result<(ApplicationSpec,
     for service in &mut wanted.services {
         let image = &mut service.spec.image;
         let Some(digest) = digests.get(&service.name) else { continue };
+        let has_settings = |name: &str| {
+            let found = images.named(name).or_else(|| images.with_digest(name));
+            let hash = found.filter(|found| found.digest == *digest).map(settings_hash);
+            hash.is_some() && settings.get(&service.name).is_none_or(|wanted| hash.as_ref() == Some(wanted))
+        };
         match images.reference(image, digest) {
-            Some(reference) => *image = reference.to_owned(),
+            Some(reference) => {
+                let others = images.0.iter().map(|other| other.name.as_str());
+                let exact = std::iter::once(reference).chain(others).find(|name| has_settings(name));
+                if exact.is_none() {
+                    warnings.push(format!(
+                        "{} gets the earlier files of {image}, but the cluster no longer has their earlier settings",
+                        service.name
+                    ));
+                }
+                *image = exact.unwrap_or(reference).to_owned();
+            }
             None if images.named(image).is_some() => warnings.push(format!(
                 "{image} refers to a newer image by now, which {} keeps: the cluster no longer has the earlier one",
                 service.name

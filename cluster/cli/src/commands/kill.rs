@@ -12,7 +12,7 @@ use crate::error::{CliError, code};
 use crate::exit::ended;
 use crate::options::vm::VmArgs;
 use crate::remote::context::Context;
-use crate::remote::exec;
+use crate::remote::{exec, images};
 use crate::remote::lifecycle::{AUTO_REMOVE_TIME, await_auto_removal, each};
 use crate::remote::pump::{PumpError, converse};
 
@@ -67,8 +67,8 @@ async fn stop_signal(vm: VmRef<'_>, view: &VmView) -> u8 {
     let name = match &spec.process.stop_signal {
         Some(name) => Some(name.clone()),
         None => {
-            let image = vm.client.image(vm.project, &view.image_digest, false).await;
-            image.ok().map(|image| image.config.stop_signal)
+            let image = images::of_vm(vm.client, vm.project, &spec.image, &view.image_digest).await;
+            image.ok().flatten().map(|image| image.config.stop_signal)
         }
     };
     name.and_then(|name| signal::number(&name)).unwrap_or(SIGTERM)

@@ -1,7 +1,7 @@
 //! Uploads an image, and chooses between the common images and those of the project.
 
 use blixard_api::action::Action;
-use blixard_api::client::Upload;
+use blixard_api::client::{Client, ClientError, Upload};
 use blixard_api::image::{COMMON, ImageView, PROJECT_IMAGE_LEVEL};
 use blixard_workflow::error::unless;
 
@@ -48,6 +48,19 @@ pub async fn owner_of(context: &Context, name: &str, newest: bool) -> Result<Str
         found => found,
     };
     Ok(unless(403, found)?.map(|image| image.project).unwrap_or_default())
+}
+
+/// The image of a VM. Images with the same files may have different settings, so its name counts.
+pub async fn of_vm(
+    client: &Client,
+    project: &str,
+    name: &str,
+    digest: &str,
+) -> Result<Option<ImageView>, ClientError> {
+    match unless(404, client.image(project, name, false).await)? {
+        Some(named) if named.digest == digest => Ok(Some(named)),
+        _ => unless(404, client.image(project, digest, false).await),
+    }
 }
 
 /// Whether a project has its own image with this name.

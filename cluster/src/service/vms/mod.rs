@@ -5,6 +5,7 @@ mod devices;
 pub(super) mod disk_image;
 mod expiry;
 mod hooks;
+mod image_settings;
 mod inactive;
 mod log_lines;
 mod log_sequel;

@@ -11,7 +11,7 @@ use blixard_api::vm::{StopVm, VmSpec, VmView};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{auto_remove, expiry, port_scopes, privileges, vm_network};
+use super::{auto_remove, expiry, image_settings, port_scopes, privileges, vm_network};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::service::compat::Client;
@@ -20,6 +20,8 @@ use crate::service::options::PatchVm;
 use crate::service::storages::defaults::without_disk;
 use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input, shares};
 use crate::state::storage::StorageRefusal;
+use crate::state::vm::running::Config;
+use crate::state::vm::workload;
 use crate::state::{Answer, Command, Refusal, State, UpdateRefusal, VmRecord, VmUpdate};
 
 /// How often a patch is applied again to a VM that others change at the same time.
@@ -98,11 +100,18 @@ impl Operation for endpoint::UpdateVm {
                 api.ensure_readable(project, image, update.spec.kernel.as_deref()).await?;
             }
             api.ensure_network(project, &update.spec, &update.attachments).await?;
-            let command =
+            let kept = (update.renew_image && patch.pointer("/spec/image").is_none())
+                .then(|| image_settings::condition(&api.consensus.replica().state(), &vm, &update.spec.image));
+            let mut command =
                 Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: generation };
+            if let Some((resource, expected)) = kept.transpose()? {
+                command = Command::If { resource, expected, command: Box::new(command) };
+            }
             match api.propose_raw(key.clone(), command).await? {
                 // This node has applied the refused command, so it knows the newer VM by now.
                 (_, Err(Refusal::Generation { .. })) if if_generation.is_none() && tries < TRIES_MAX => {}
+                // The name refers to another image by now.
+                (_, Err(Refusal::Version { .. })) if tries < TRIES_MAX => {}
                 // The disk has grown meanwhile.
                 (_, Err(Refusal::Update(UpdateRefusal::Shrinks { .. })))
                     if patch.pointer("/spec/disk_mib").is_none() && tries < TRIES_MAX => {}
@@ -192,21 +201,30 @@ impl Api {
             return Err(Failure::conflict(text).suggest("give the job other --retries or volumes"));
         }
         super::node_loss::of_patched(&state, vm, patch, &mut wanted);
-        drop(state);
-        Ok(VmUpdate {
+        let mut update = VmUpdate {
             name: wanted.name.unwrap_or_else(|| vm.name.clone()),
             spec: wanted.spec,
             attachments: wanted.attachments,
             renew_image,
             renew_kernel,
             restart_grace_ms: None,
-        })
+        };
+        image_settings::keep(&state, vm, &mut update)?;
+        image_settings::check_exposed(&state, vm, &update)?;
+        Ok(update)
     }
 }
 
 /// A specification with both spellings of its options, but without the list of them.
 fn spelled(spec: &VmSpec) -> VmSpec {
     VmSpec { mirrored: Vec::new(), ..shown(spec) }
+}
+
+/// Whether the images of two configurations differ in their files or their settings.
+fn has_other_image(one: Config<'_>, other: Config<'_>) -> bool {
+    one.pins.image != other.pins.image
+        || ((one.workload, one.health) != (other.workload, other.health)
+            && workload::is_same(one.spec, other.spec))
 }
 
 /// What an update changes.
@@ -216,7 +234,7 @@ fn plan(before: &VmRecord, after: &VmRecord) -> UpdatePlan {
         changed.push("name".to_owned());
     }
     changed.extend(differences("spec", &spelled(&before.spec), &spelled(&after.spec)));
-    if after.pins.image != before.pins.image && after.spec.image == before.spec.image {
+    if has_other_image(before.wanted(), after.wanted()) && after.spec.image == before.spec.image {
         changed.push("spec.image".into());
     }
     changed.extend(differences("attachments", &before.attachments, &after.attachments));
@@ -231,7 +249,7 @@ pub fn next_start(vm: &VmRecord) -> Vec<String> {
     }
     let mut fields = differences("spec", &spelled(running.spec), &spelled(&vm.spec));
     for (differs, field) in [
-        (running.pins.image != vm.pins.image, "spec.image"),
+        (has_other_image(running, vm.wanted()), "spec.image"),
         (running.pins.initramfs != vm.pins.initramfs, "spec.kernel"),
         (running.pins.parameters != vm.pins.parameters, "spec.kernel"),
     ] {

@@ -5,7 +5,6 @@ use blixard_api::application::APP_LABEL;
 use blixard_api::attachments::Mount;
 use blixard_api::compat;
 use blixard_api::vm::{Phase, ReasonCode, Timing, UnknownState, VmView};
-use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::shortage::{PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 
 use super::update;
@@ -13,7 +12,6 @@ use crate::host::arrivals::has_progress;
 use crate::host::local::{Host, Link};
 use crate::service::Api;
 use crate::service::storages::moves::moving;
-use crate::state::vm::workload;
 use crate::state::{NodeStatus, State, VmRecord};
 
 /// The view of a VM from this node. `host` is this node's host, which has no data about VMs of other nodes.
@@ -99,9 +97,7 @@ pub(super) fn image_differs(state: &State, vm: &VmRecord) -> bool {
     let named = state.image_in(&vm.project, &vm.spec.image);
     let named = named.filter(|image| image.blobs().any(|blob| blob == vm.pins.image));
     let image = named.or_else(|| state.image_in(&vm.project, &vm.pins.image.digest.to_string()));
-    // Older versions did not store the other fields.
-    let runs = |it: Option<Workload>| it.map(|it| (it.args, it.env, it.cwd, it.user));
-    image.is_some_and(|image| runs(workload::effective(&image.config, &vm.spec)) != runs(vm.workload.clone()))
+    image.is_some_and(|image| !vm.follows_from(image))
 }
 
 fn delay_by_agent(host: &Host, vm: &VmRecord) -> Option<(String, Option<ReasonCode>)> {

@@ -6,3 +6,4 @@ pub(crate) mod image;
 mod init;
 pub mod keepers;
 pub(crate) mod kernel;
+mod settings;

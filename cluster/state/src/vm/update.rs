@@ -259,11 +259,7 @@ impl State {
             (pins.image, pins.image_fs) = image.for_guest(pins.lacks_erofs);
             image
         } else {
-            let runs = |spec: &VmSpec| {
-                let VmSpec { entrypoint, command, env, cwd, user, process, health, .. } = spec.clone();
-                (entrypoint, command, env, cwd, user, process, health)
-            };
-            if runs(old) == runs(new) {
+            if workload::is_same(old, new) {
                 return Ok(());
             }
             let known = self.image_in(&before.project, &before.pins.image.digest.to_string());

@@ -54,6 +54,15 @@ pub fn health(image: &ImageConfig, spec: &VmSpec) -> Option<HealthCheck> {
     })
 }
 
+/// Whether two specifications get the same workload and health check from each image.
+pub fn is_same(one: &VmSpec, other: &VmSpec) -> bool {
+    let runs = |spec: &VmSpec| {
+        let VmSpec { entrypoint, command, env, cwd, user, process, health, .. } = spec.clone();
+        (entrypoint, command, env, cwd, user, process, health)
+    };
+    runs(one) == runs(other)
+}
+
 fn probe(image: &ImageConfig, health: &HealthSpec) -> Option<Probe> {
     let Some(http) = &health.http else { return health.tcp.map(|port| Probe { port, path: None }) };
     let exposed = image.exposed_ports.iter().filter_map(|text| text.parse::<Port>().ok());

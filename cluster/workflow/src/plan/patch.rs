@@ -156,13 +156,14 @@ impl<'a> Template<'a> {
         let newest = images.named(&spec.image).map(|image| &image.digest);
         let mut moved = false;
         let is_same = short(&spec.image) == short(&view.spec.image) || spec.image == view.image_digest;
-        // A digest covers only the files of an image. As in Docker, compose also follows its settings.
-        let follows = self.wanted.together && !self.is_rollback && !root::is_older(view);
-        let is_alike = !follows || images.config(&spec.image) == images.config(&view.spec.image);
-        if is_same || (newest == Some(&view.image_digest) && is_alike) {
+        // A digest covers only the files of an image.
+        let is_alike = newest == Some(&view.image_digest)
+            && !view.image_differs
+            && images.config(&spec.image) == images.of_vm(view);
+        if is_same || is_alike {
             spec.image.clone_from(&view.spec.image);
-            moved =
-                newest.is_some_and(|digest| *digest != view.image_digest || (follows && view.image_differs));
+            let has_new_settings = view.image_differs && !self.is_rollback;
+            moved = newest.is_some_and(|digest| *digest != view.image_digest || has_new_settings);
         }
         let has = view.attachments.with_secrets(&view.secrets);
         let is_unchanged = root::is_unchanged(self.service, view, images);
@@ -183,7 +184,7 @@ impl<'a> Template<'a> {
         for label in [FILES, DATA_APART] {
             spec.labels.extend(view.spec.labels.get(label).map(|value| (label.to_owned(), value.clone())));
         }
-        let config = images.with_digest(&view.image_digest).filter(|_| !is_renewable).map(|it| &it.config);
+        let config = images.with_files_of(view).filter(|_| !is_renewable).map(|it| &it.config);
         let data = self.data(images).max(image_data(config, &has));
         spec.labels.extend(data_label(self.wanted, data, Some(view)));
         // This label is no reason to change a VM that the application has already.

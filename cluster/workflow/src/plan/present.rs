@@ -67,9 +67,15 @@ impl Images {
         self.named(image).or_else(|| self.with_digest(image)).map(|image| &image.config)
     }
 
+    /// An image with the content of a VM, if possible the one that it names.
+    pub fn with_files_of(&self, vm: &VmView) -> Option<&ImageView> {
+        let named = self.named(&vm.spec.image).filter(|image| image.digest == vm.image_digest);
+        named.or_else(|| self.with_digest(&vm.image_digest))
+    }
+
     /// The configuration of a VM's image.
     pub fn of_vm(&self, vm: &VmView) -> Option<&ImageConfig> {
-        self.with_digest(&vm.image_digest).or_else(|| self.named(&vm.spec.image)).map(|image| &image.config)
+        self.with_files_of(vm).or_else(|| self.named(&vm.spec.image)).map(|image| &image.config)
     }
 
     /// What refers to the content that a name once had, if the cluster still has it.

@@ -105,7 +105,12 @@ impl<'a> Runner<'a> {
                     .await?
                     .as_ref()
                     .is_none_or(revision::is_complete);
-            (!is_known).then(|| HistoryChange::Keep(revision::complete(wanted, &vms)))
+            if is_known {
+                None
+            } else {
+                let images = survey::images(client, project).await?;
+                Some(HistoryChange::Keep(revision::complete(wanted, &vms, &images)))
+            }
         };
         Ok(Advance { history, has_ended: true, ..Advance::default() })
     }

@@ -15,6 +15,7 @@ mod exchanges;
 mod from_nix;
 mod harness;
 mod image_defaults;
+mod image_settings;
 mod images;
 mod jobs;
 mod mishaps;
@@ -57,6 +58,7 @@ const ALL: &[&[Case]] = &[
     exchanges::ALL,
     from_nix::ALL,
     image_defaults::ALL,
+    image_settings::ALL,
     images::ALL,
     jobs::ALL,
     mishaps::ALL,

@@ -11,7 +11,6 @@ use blixard_api::client::Upload;
 use blixard_api::image::{COMMON, ImageConfig, ImageView, PROJECT_IMAGE_LEVEL};
 use blixard_api::vm::{VmSpec, VmView};
 use blixard_copy::program::{NAME, ROOT_WORD};
-use blixard_workflow::error::unless;
 use clap::Args;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 use tokio::sync::oneshot;
@@ -22,7 +21,7 @@ use crate::options::vm::VmArg;
 use crate::output::results::created;
 use crate::remote::context::Context;
 use crate::remote::exec::open;
-use crate::remote::images::{import_upload, warn_if_hidden};
+use crate::remote::images::{self, import_upload, warn_if_hidden};
 use crate::remote::rescue::while_running;
 use crate::remote::transfer;
 use change::Change;
@@ -91,18 +90,15 @@ async fn check_level(context: &Context) -> Result<(), CliError> {
     })
 }
 
-/// The settings of the VM's image. Images with the same files may have different ones, so its name counts.
+/// The settings of the VM's image.
 async fn image_config(
     context: &Context,
     view: &VmView,
     spec: &VmSpec,
     digest: &str,
 ) -> Result<ImageConfig, CliError> {
-    for name in [spec.image.as_str(), digest] {
-        let found = unless(404, context.client.image(&context.project, name, false).await)?;
-        if let Some(image) = found.filter(|image| name == digest || image.digest == digest) {
-            return Ok(image.config);
-        }
+    if let Some(image) = images::of_vm(&context.client, &context.project, &spec.image, digest).await? {
+        return Ok(image.config);
     }
     Err(CliError::Vm {
         message: format!("the settings of the image of the VM {:?} are gone", view.name),

@@ -11,6 +11,7 @@ use blixard_api::vm::{CreateVm, VmView};
 use crate::error::CliError;
 use crate::options::guest_names::split_link;
 use crate::remote::context::Context;
+use crate::remote::images;
 
 /// Adds the variables of these links. Those of the user win.
 ///
@@ -35,11 +36,9 @@ pub async fn add_variables(
             message: format!("--link: the VM {} is not in the network {DEFAULT_NETWORK}", vm.name),
             suggestion: "name its network with --network".into(),
         })?;
-        let image = match context.client.image(&context.project, &vm.image_digest, false).await {
-            // A newer version may have replaced the image.
-            Err(error) if error.status() == Some(404) => ImageConfig::default(),
-            other => other?.config,
-        };
+        let image = images::of_vm(&context.client, &context.project, &vm.spec.image, &vm.image_digest).await?;
+        // A newer version may have replaced the image.
+        let image = image.map(|image| image.config).unwrap_or_default();
         let own = request.name.clone().unwrap_or_else(|| request.id.to_string());
         let prefix = alias.to_ascii_uppercase().replace('-', "_");
         let all = variables(&vm, address, image).into_iter();
