@@ -12,9 +12,9 @@ use crate::error::{CliError, code};
 use crate::exit::ended;
 use crate::options::vm::VmArgs;
 use crate::remote::context::Context;
-use crate::remote::{exec, images};
 use crate::remote::lifecycle::{AUTO_REMOVE_TIME, await_auto_removal, each};
 use crate::remote::pump::{PumpError, converse};
+use crate::remote::{exec, images};
 
 /// The longest time to shut down that a node accepts (a day).
 const LONGEST_GRACE_MS: u64 = 24 * 60 * 60 * 1000;

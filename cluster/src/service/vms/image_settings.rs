@@ -37,7 +37,8 @@ pub(super) fn check_exposed(state: &State, vm: &VmRecord, update: &VmUpdate) -> 
         return Ok(());
     }
     let named = |name: &str| state.image_in(&vm.project, name);
-    let Some(own) = (if update.renew_image { named(&update.spec.image) } else { state.image_of_vm(vm) }) else {
+    let Some(own) = (if update.renew_image { named(&update.spec.image) } else { state.image_of_vm(vm) })
+    else {
         return Ok(());
     };
     let taken = named(&own.blob.digest.to_string()).unwrap_or(own);

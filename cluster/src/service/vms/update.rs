@@ -100,8 +100,9 @@ impl Operation for endpoint::UpdateVm {
                 api.ensure_readable(project, image, update.spec.kernel.as_deref()).await?;
             }
             api.ensure_network(project, &update.spec, &update.attachments).await?;
-            let kept = (update.renew_image && patch.pointer("/spec/image").is_none())
-                .then(|| image_settings::condition(&api.consensus.replica().state(), &vm, &update.spec.image));
+            let kept = (update.renew_image && patch.pointer("/spec/image").is_none()).then(|| {
+                image_settings::condition(&api.consensus.replica().state(), &vm, &update.spec.image)
+            });
             let mut command =
                 Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: generation };
             if let Some((resource, expected)) = kept.transpose()? {

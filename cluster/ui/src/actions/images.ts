@@ -3,13 +3,12 @@
 import { api, at, named, readLines, within } from "../api/client";
 import { Failure, refusal } from "../api/failure";
 import { usualProject } from "../api/projects";
-import { may } from "../api/rights";
 import type { ImageView, PullEvent } from "../api/schema";
 import { bytes, command } from "../lib/format";
 import { text } from "../lib/values";
 import { type Action, done } from "./action";
 
-/** Pulls an image for all projects, or for this one if the caller may not do that. */
+/** Pulls an image for this project. A common one could take the name of an image of the default project. */
 export async function pull(
   project: string,
   reference: string,
@@ -17,9 +16,7 @@ export async function pull(
   setStep: (text: string) => void,
 ) {
   const options = { body: { reference, always }, parseAs: "stream" as const };
-  const answer = may("image:pull")
-    ? api.POST("/v1/images:pull", options)
-    : api.POST("/v1/projects/{project}/images:pull", { ...within(project), ...options });
+  const answer = api.POST("/v1/projects/{project}/images:pull", { ...within(project), ...options });
   let isDone = false;
   setStep(`Pulling ${reference}…`);
   await readLines<PullEvent>(answer, (event) => {
@@ -41,7 +38,7 @@ export function pullImage(): Action {
     right: ["project-image:pull", project],
     about: "For a registry that needs credentials, use the command line.",
     fields: [{ name: "reference", label: "Image", example: "nginx:1.27", isRequired: true }],
-    command: (values) => command(project, "pull", text(values, "reference") ?? "IMAGE"),
+    command: (values) => command(project, "pull", "--private", text(values, "reference") ?? "IMAGE"),
     submit: (values, { setStep }) => done(pull(project, text(values, "reference") ?? "", true, setStep)),
   };
 }

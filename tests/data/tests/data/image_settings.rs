@@ -32,7 +32,10 @@ fn has_mode(c: &Cluster, vm: &str, mode: &str) {
 
 fn apply_and_its_rollback_follow_the_settings_of_an_image(c: &Cluster) {
     let write = |image: &str| {
-        c.write("shop.yaml", format!("{{name: shop, vms: {{web: {{image: '{image}', memory: 64M, disk: 64M}}}}}}"));
+        c.write(
+            "shop.yaml",
+            format!("{{name: shop, vms: {{web: {{image: '{image}', memory: 64M, disk: 64M}}}}}}"),
+        );
     };
     for (name, mode) in [("app:1", "debug"), ("app:2", "production")] {
         import(c, name, mode);

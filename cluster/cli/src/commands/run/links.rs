@@ -36,7 +36,8 @@ pub async fn add_variables(
             message: format!("--link: the VM {} is not in the network {DEFAULT_NETWORK}", vm.name),
             suggestion: "name its network with --network".into(),
         })?;
-        let image = images::of_vm(&context.client, &context.project, &vm.spec.image, &vm.image_digest).await?;
+        let image =
+            images::of_vm(&context.client, &context.project, &vm.spec.image, &vm.image_digest).await?;
         // A newer version may have replaced the image.
         let image = image.map(|image| image.config).unwrap_or_default();
         let own = request.name.clone().unwrap_or_else(|| request.id.to_string());
