@@ -96,8 +96,9 @@ pub async fn run(config: Config, stop: CancellationToken, ready: impl FnOnce()) 
     if config.force_new_cluster {
         let node = Keys::load(&config.state)?.map_or(FIRST_NODE, |keys| keys.identity.node);
         let (raft, discards) = (config.state.join("raft"), config.discard_encrypted_values);
-        let done =
-            recover::force_new_cluster(&raft, node, config.keep_level_and_revert_vms, discards).await?;
+        let newest = restore::tokens::newest_local_backup(&config.state).await;
+        let keeps_level = config.keep_level_and_revert_vms;
+        let done = recover::force_new_cluster(&raft, node, keeps_level, discards, newest.as_ref()).await?;
         tracing::warn!(last_log = done.last_log, removed = ?done.removed, "this node is the only voter now");
         if let Some(from) = done.raised_from {
             tracing::warn!(

@@ -158,6 +158,9 @@ pub struct TokenView {
     /// before the cluster recorded it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_used_ms: Option<u64>,
+    /// It is refused until it is resumed, because a restored cluster does not know whether it was revoked.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub suspended: bool,
 }
 
 /// The certificate authorities of the cluster. There are two while one replaces the other.

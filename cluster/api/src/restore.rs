@@ -20,9 +20,9 @@ pub struct RestoreStatus {
     pub unheard_hosts: Vec<Difference>,
     /// The differences, those that need a decision first.
     pub differences: Vec<Difference>,
-    /// The valid API tokens from before an unfinished restore. Some may have been revoked since the backup.
+    /// The API tokens from before an unfinished restore, and all that are suspended.
     pub tokens: Vec<TokenView>,
-    /// The same for join tokens.
+    /// The join tokens from before an unfinished restore.
     pub join_tokens: Vec<TokenView>,
 }
 

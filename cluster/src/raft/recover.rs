@@ -12,7 +12,7 @@
 //! snapshot first, even if its program does not know incarnations. Removed members that come back with their
 //! old state still form a majority among themselves, but no other node accepts them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
@@ -26,7 +26,7 @@ use super::log_store::LogStore;
 use super::snapshot_data::{SnapshotData, Spool, put_record};
 use super::state_store::StateStore;
 use super::storage::{Folder, Storage};
-use super::types::{LeaderId, SnapshotMeta, Vote};
+use super::types::{LeaderId, LogId, SnapshotMeta, Vote};
 use super::vault::Vault;
 use crate::clock::{self, Clock};
 use crate::schedule::Schedule;
@@ -54,6 +54,7 @@ pub struct Recovered {
 /// Makes the member in this folder the only voter of its cluster. The member must not be running.
 /// Without `keeps_level`, an older state gets [`RESTORE_LEVEL`].
 /// With `discards`, values that cannot be decrypted become lost.
+/// The tokens are suspended, and those that the state `newest` no longer has are removed.
 ///
 /// # Errors
 /// See [`ConsensusError`].
@@ -62,17 +63,55 @@ pub async fn force_new_cluster(
     node: NodeId,
     keeps_level: bool,
     discards: bool,
+    newest: Option<&State>,
 ) -> Result<Recovered, ConsensusError> {
     let vault = if discards { Vault::discarding(folder) } else { Vault::open(folder) };
     let storage = Folder::new(folder).with_vault(vault?);
     let (mut log, log_closed) = LogStore::open(&storage)?;
     let (mut state, state_closed) = StateStore::open(&storage, Clock::default())?;
-    let result = rewrite(&mut log, &mut state, node, keeps_level).await;
+    let end_tokens = |state: &mut State| {
+        if let Some(newest) = newest {
+            state.take_revocations_from(newest);
+        }
+        state.suspend_tokens();
+    };
+    let result = rewrite(&mut log, &mut state, node, keeps_level, end_tokens).await;
     drop((log, state));
     log_closed.wait().await;
     state_closed.wait().await;
     let result = result.and_then(|done| storage.vault().end_discarding(folder).map(|()| done));
     result.map_err(|error| ConsensusError::Raft { what: "rewrite the log", reason: error.to_string() })
+}
+
+/// The state at the end of the log in this folder, and its voters. This may write to the folder.
+///
+/// # Errors
+/// See [`ConsensusError`].
+pub(crate) async fn last_state(folder: &Path) -> Result<(State, BTreeSet<NodeId>), ConsensusError> {
+    let storage = Folder::new(folder).with_vault(Vault::open(folder)?);
+    let (mut log, log_closed) = LogStore::open(&storage)?;
+    let (mut state, state_closed) = StateStore::open(&storage, Clock::default())?;
+    let read = async {
+        apply_log(&mut log, &mut state).await?;
+        let voters = state.applied_state().await?.1.membership().voter_ids().collect();
+        io::Result::Ok((state.replica().state().clone(), voters))
+    };
+    let result = read.await;
+    drop((log, state));
+    log_closed.wait().await;
+    state_closed.wait().await;
+    result.map_err(|error| ConsensusError::Raft { what: "read the log", reason: error.to_string() })
+}
+
+/// Applies the entries that the stored state lacks, and returns the last one.
+async fn apply_log(log: &mut LogStore, state: &mut StateStore) -> io::Result<LogId> {
+    let (applied, _) = state.applied_state().await?;
+    let Some(last) = log.get_log_state().await?.last_log_id.max(applied) else {
+        return Err(io::Error::new(io::ErrorKind::NotFound, "this node has never been a member"));
+    };
+    let behind = applied.map_or(0, |id| id.index.saturating_add(1));
+    state.catch_up(log.try_get_log_entries(behind..=last.index).await?)?;
+    Ok(last)
 }
 
 /// Stores a state from a backup in an empty folder, as [`force_new_cluster`] would leave it.
@@ -92,7 +131,7 @@ pub(crate) async fn create_from(
         let records = spool(&backup, folder)?;
         drop(backup);
         state.install_snapshot(&meta, records).await?;
-        rewrite(&mut log, &mut state, node, false).await
+        rewrite(&mut log, &mut state, node, false, |_| ()).await
     };
     let result = create.await;
     drop((log, state));
@@ -119,16 +158,12 @@ async fn rewrite(
     state: &mut StateStore,
     node: NodeId,
     keeps_level: bool,
+    prepare: impl FnOnce(&mut State),
 ) -> io::Result<Recovered> {
     let known = log.get_log_state().await?;
     let vote = log.read_vote().await?;
-    let (applied, _) = state.applied_state().await?;
-    let Some(last) = known.last_log_id.max(applied) else {
-        return Err(io::Error::new(io::ErrorKind::NotFound, "this node has never been a member"));
-    };
     // The stored state may be older than the log, and nodes that joined since must be removed, too.
-    let behind = applied.map_or(0, |id| id.index.saturating_add(1));
-    state.catch_up(log.try_get_log_entries(behind..=last.index).await?)?;
+    let last = apply_log(log, state).await?;
     let level = state.replica().state().feature_level();
     let raised_from = (level < RESTORE_LEVEL && !keeps_level).then_some(level);
     // An earlier run has moved the plan generations beyond those of the hosts, so none would count as newer.
@@ -149,6 +184,7 @@ async fn rewrite(
     log.save_vote(&Vote::from_leader_id(leader, false)).await?;
     let (mut removed, mut adopts) = (Vec::new(), false);
     state.recreate(at, members.map_err(io::Error::other)?, |state| {
+        prepare(state);
         let now_ms = clock::now_ms();
         if raised_from.is_some() {
             raise(state, now_ms);

@@ -42,7 +42,7 @@ impl Operation for endpoint::FinishRestore {
 fn status(state: &State, now_ms: u64) -> RestoreStatus {
     let is_listed = |token: &TokenView| {
         let is_older = state.is_restored() && token.created_at_ms < state.incarnation();
-        is_older && token.expires_at_ms.is_none_or(|end| end > now_ms)
+        (is_older || token.suspended) && token.expires_at_ms.is_none_or(|end| end > now_ms)
     };
     RestoreStatus {
         restored_at_ms: state.restored_at_ms(),

@@ -10,7 +10,7 @@ use super::options::{Freshness, IgnoredOptions};
 use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, authz, conditions};
 use crate::auth::{random_hex, sha256_hex};
 use crate::errors::chain;
-use crate::state::{ApiTokenRecord, Command, JoinTokenRecord, Key, MemberCommand, Resource};
+use crate::state::{ApiTokenRecord, Command, Expected, JoinTokenRecord, Key, MemberCommand, Resource};
 
 /// Default and maximum lifetime of a join token, in milliseconds.
 const JOIN_TTL_MS: u64 = 60 * 60 * 1000;
@@ -61,6 +61,7 @@ pub(super) fn join_token_view(token: &JoinTokenRecord) -> TokenView {
         expires_at_ms: Some(token.expires_at_ms),
         rights: Default::default(),
         last_used_ms: None,
+        suspended: false,
     }
 }
 
@@ -73,6 +74,7 @@ pub(super) fn api_token_view(token: &ApiTokenRecord) -> TokenView {
         expires_at_ms: token.expires_at_ms,
         rights: token.rights.clone(),
         last_used_ms: token.last_used_ms,
+        suspended: token.is_suspended(),
     }
 }
 
@@ -201,6 +203,27 @@ impl Operation for endpoint::GetToken {
         let token =
             state.api_tokens().find(|token| token.name == cx.name).ok_or_else(|| no_token(&cx.name))?;
         Ok(conditions::read_answer(&state, &Resource::ApiToken(token.name.clone()), api_token_view(token)))
+    }
+}
+
+impl Operation for endpoint::ResumeToken {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Vec<u8>) -> Replied<TokenView> {
+        let (api, key, resource) = (&cx.api, cx.key(&body)?, Resource::ApiToken(cx.name.clone()));
+        api.catch_up().await?;
+        let (record, version) = {
+            let state = api.consensus.replica().state();
+            let token = state.api_tokens().find(|token| token.name == cx.name);
+            (token.ok_or_else(|| no_token(&cx.name))?.resumed(), state.version(&resource))
+        };
+        let view = api_token_view(&record);
+        let put = Command::Member(Box::new(MemberCommand::PutApiToken(record)));
+        // The command would bring back a token that is revoked or replaced meanwhile.
+        let put = conditions::only_if(Some(Expected::Version(version)), resource.clone(), put);
+        let (revision, _) = api.propose(key, cx.guarded(resource.clone(), put)?).await?;
+        let state = api.consensus.replica().state();
+        Ok(conditions::change_answer(&state, &resource, StatusCode::OK, revision, view))
     }
 }
 

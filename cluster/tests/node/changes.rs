@@ -316,6 +316,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("DELETE /v1/policies/p", none(), "/v1/policies/p"),
         ("POST /v1/images:prune", json!({"all": true}), "/v1/images"),
         ("POST /v1/tokens", json!({"name": "ci", "allow_unlimited": true}), "/v1/tokens/ci"),
+        ("POST /v1/tokens/ci:resume", none(), "/v1/tokens/ci"),
         ("DELETE /v1/tokens/ci", none(), "/v1/tokens/ci"),
     ]);
     let made = changes.bytes("POST /v1/join-tokens", b"{}", "/v1/join-tokens").json();

@@ -116,6 +116,7 @@ pub const TABLE: &[(&str, &[&str])] = &[
     ("oa", &["POST /v1/cluster:rotate-authority?none", "POST /v1/cluster:limit-down"]),
     ("oa", &["GET /v1/cluster/mesh", "POST /v1/cluster:update-mesh"]),
     ("oa", &["GET /v1/cluster/restore", "POST /v1/cluster:finish-restore"]),
+    ("oa", &["POST /v1/tokens/none:resume"]),
     ("oa", &["GET /v1/tokens", "POST /v1/tokens", "DELETE /v1/tokens/none", "GET /v1/join-tokens"]),
     ("oa", &["POST /v1/join-tokens", "DELETE /v1/join-tokens/none", "GET /v1/audit", "GET /v1/audit/chains"]),
     ("oa", &["GET /v1/policies", "GET /v1/policies/roles", "PUT /v1/policies/none"]),

@@ -220,6 +220,14 @@ impl Client {
         self.ask(for_kind(kind, to(endpoint::ListTokens, []), to(endpoint::ListJoinTokens, []))?).await
     }
 
+    /// Makes an API token valid again that a restore has suspended.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404.
+    pub async fn resume_token(&self, name: &str) -> Result<TokenView, ClientError> {
+        self.mutate(to(endpoint::ResumeToken, [name])).await
+    }
+
     /// Revokes a token.
     ///
     /// # Errors

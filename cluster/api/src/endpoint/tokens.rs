@@ -22,6 +22,10 @@ endpoints! {
     GetToken: GET "/v1/tokens/{name}", TokenList,
         NoBody => Json<cluster::TokenView>, [Consistent, Tagged];
 
+    /// Make an API token valid again that a restore has suspended
+    ResumeToken: POST "/v1/tokens/{name}:resume", TokenCreate,
+        IgnoredBody => Json<cluster::TokenView>, [Keyed, Conditional, Tagged];
+
     /// Revoke an API token
     DeleteToken: DELETE "/v1/tokens/{name}", TokenDelete,
         NoBody => Empty, [Keyed, Conditional, Tagged];

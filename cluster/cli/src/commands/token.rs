@@ -42,6 +42,12 @@ pub enum TokenCommand {
     },
     /// List tokens
     Ls,
+    /// Make tokens valid again that a restore of the cluster has suspended
+    Resume {
+        /// Names of tokens that were not revoked after the backup
+        #[arg(required = true, value_name = "TOKEN")]
+        names: Vec<String>,
+    },
     /// Revoke tokens
     Rm {
         /// Names
@@ -124,6 +130,13 @@ pub async fn token(context: &Context, command: TokenCommand) -> Result<u8, CliEr
             show_new(context, &context.client.create_token(API_TOKENS, &wanted).await?)
         }
         TokenCommand::Ls => list_tokens(context, API_TOKENS).await,
+        TokenCommand::Resume { names } => {
+            for name in &names {
+                context.client.resume_token(name).await?;
+                context.output.line(name)?;
+            }
+            Ok(0)
+        }
         TokenCommand::Rm { names } => remove_tokens(context, API_TOKENS, &names).await,
     }
 }
@@ -178,6 +191,7 @@ fn table(tokens: &[TokenView], with_rights: bool, now_ms: u64) -> String {
     for token in tokens {
         let left = |end: u64| end.checked_sub(now_ms).filter(|left| *left > 0);
         let ends = token.expires_at_ms.map(|end| left(end).map_or_else(|| "expired".into(), show_age));
+        let ends = if token.suspended { Some("suspended".into()) } else { ends };
         let age = show_age(now_ms.saturating_sub(token.created_at_ms));
         let mut row = vec![token.name.clone(), age, ends.unwrap_or_else(|| "never".into())];
         row.extend(with_rights.then(|| token.rights.to_string()));

@@ -5,6 +5,7 @@
 
 mod backups;
 mod options;
+pub(super) mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
@@ -64,6 +65,7 @@ pub(super) async fn run(config: &Config) -> anyhow::Result<()> {
          restore from` on empty hosts",
         broken.join("; ")
     );
+    let mut backed_up = backup.state.position();
     if options.at.is_some()
         && let Some((state, newest_voters, is_newest)) = backups.latest(folder).await
         && state.trust().is_some_and(|new| backup.state.trust().is_none_or(|old| old.cluster == new.cluster))
@@ -72,6 +74,8 @@ pub(super) async fn run(config: &Config) -> anyhow::Result<()> {
         others.extend(addresses(&state));
         // The nodes' certificates are from the present authority, and a replaced one may have been exposed.
         backup.state.take_trust_from(&state);
+        backup.state.take_revocations_from(&state);
+        backed_up = backed_up.max(state.position());
         if !is_newest {
             tracing::warn!(
                 "the newest backup is damaged, so a replaced authority may return; if you have replaced it \
@@ -83,6 +87,7 @@ pub(super) async fn run(config: &Config) -> anyhow::Result<()> {
     others.extend(member_addresses(config, tls.as_ref()).into_iter().flat_map(|known| known.others));
     others.remove(&node);
     check_voters(config, node, &voters, &others).await?;
+    tokens::follow_log(folder, node, backed_up, &mut backup.state).await;
 
     let (at_ms, next) = (backup.at_ms, folder.join("raft.restoring"));
     remove_folder(&next).with_context(|| format!("cannot remove {}", next.display()))?;

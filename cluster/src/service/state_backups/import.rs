@@ -185,12 +185,28 @@ impl Api {
         rehearsal.await.map_err(|error| Failure::internal(error.to_string()))?
     }
 
-    /// Reads the state that is being imported from its target.
+    /// Reads the state that is being imported from its target. Its tokens are suspended, because a target
+    /// lacks the last changes of its cluster.
     pub(crate) async fn imported_state(&self, source: &ImportSource) -> Result<State, Failure> {
         let target: Target = self.open_backup_target(&source.target).await?;
         let snapshot = same_snapshot(Listing::read(&target).await?, source)?;
         let content = Content::download(&target, &snapshot, &self.folder).await.map_err(refused)?;
         let until = Until::Revision(source.revision);
-        Ok(blocking(move || content.source.replay(until)).await?.state)
+        let mut state = blocking(move || content.source.replay(until)).await?.state;
+        if source.at_ms.is_some()
+            && state.api_tokens().next().is_some()
+            && let Some(newest) = self.newest_state_in(&target, &source.cluster).await
+        {
+            state.take_revocations_from(&newest);
+        }
+        state.suspend_tokens();
+        Ok(state)
+    }
+
+    async fn newest_state_in(&self, target: &Target, cluster: &str) -> Option<State> {
+        let listing = Listing::read(target).await.ok()?;
+        let newest = listing.snapshots.iter().rfind(|it| it.cluster == cluster)?;
+        let content = Content::download(target, newest, &self.folder).await.ok()?;
+        Some(tokio::task::spawn_blocking(move || content.source.replay_intact()).await.ok()??.0)
     }
 }

@@ -243,7 +243,7 @@ fn left_out(old: &State, new: &State) -> Vec<Difference> {
         all.push(difference(("kernel", None, &kernel.name), NO_BACKUP, "import it again", None));
     }
     for token in
-        old.api_tokens().filter(|it| new.api_tokens.get(&it.name).is_some_and(|now| now.sha256 != it.sha256))
+        old.api_tokens().filter(|it| new.api_tokens.get(&it.name).is_some_and(|now| now.digest() != it.digest()))
     {
         let found = "this cluster had a token with its name, which stays";
         all.push(difference(("token", None, &token.name), found, "create another one for its holder", None));

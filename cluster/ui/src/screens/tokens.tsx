@@ -84,9 +84,12 @@ function revoke({ name }: TokenView): Action {
   };
 }
 
+function expiry({ expires_at_ms: ms, suspended }: TokenView) {
+  if (suspended) return <Badge tone="bad">suspended</Badge>;
+  return !ms ? "never" : ms < Date.now() ? <Badge tone="bad">expired</Badge> : <Time ms={ms} />;
+}
+
 export function Tokens() {
-  const expiry = ({ expires_at_ms: ms }: TokenView) =>
-    !ms ? "never" : ms < Date.now() ? <Badge tone="bad">expired</Badge> : <Time ms={ms} />;
   return (
     <Page title="Tokens" actions={<Actions of={[CREATE]} isPrimary />}>
       <QueryTable

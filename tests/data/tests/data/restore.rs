@@ -20,7 +20,7 @@ pub const ALL: &[Case] = &[
     case!(0, a_backup_of_level_17_that_keeps_its_level_deletes_no_disk),
     case!(3, a_service_that_has_moved_keeps_its_newer_anonymous_volume).long(),
     case!(1, paused_work_continues_after_the_end).long(),
-    case!(1, a_restore_repeats_no_job_and_lists_revived_tokens).long(),
+    case!(1, a_restore_repeats_no_job).long(),
     case!(1, a_backup_has_the_images_and_a_restore_deletes_no_newer_ones).long(),
     case!(1, snapshots_of_a_service_keep_their_volumes).long(),
 ];
@@ -58,18 +58,14 @@ fn a_vm_does_not_go_back_to_a_volume_that_was_replaced(c: &Cluster) {
     c.has("db", "/data/file", "newest");
 }
 
-fn a_restore_repeats_no_job_and_lists_revived_tokens(c: &Cluster) {
-    let former = c.member("default", "user");
+fn a_restore_repeats_no_job(c: &Cluster) {
     let monthly = c.good("date -u -d '+75 sec' '+%-M %-H %-d * *'");
     c.good(format!("blixard run --pull never --name invoices --schedule '{monthly}' img exit 0"));
     c.back_up();
-    c.good("blixard token rm default-user");
     within(Duration::from_secs(120), "the job has run", || c.get("jobs/invoices")["succeeded"] == 1);
     c.restore_backup(|| ());
     let starts = || c.good("grep -c 'VMM started' 1/agent.log");
     stays(10, "the job has run once", || starts() == "1");
-    c.good("blixard cluster restore status | grep 'token rm default-user' | sh");
-    former.fails("blixard ps", "token");
     c.good("blixard cluster restore finish");
     until("the run is skipped", || c.get("jobs/invoices")["skipped"] == 1);
     assert_eq!(starts(), "1");

@@ -163,6 +163,8 @@ fn a_cluster_returns_onto_an_empty_host_with_one_command(c: &Cluster) {
     let secret = holder.token.as_ref().unwrap().rsplit_once('.').unwrap().1;
     let mut holder = holder.clone();
     holder.token = Some(format!("{}.{secret}", new.rsplit_once('.').unwrap().0));
+    holder.fails("blixard ps", "token");
+    c.good("blixard token resume shop-operator");
     holder.good("blixard ps");
     holder.fails("blixard rm -f db", "no");
 

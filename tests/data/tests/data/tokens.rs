@@ -2,7 +2,13 @@
 
 use crate::harness::{Case, Cluster, case};
 
-pub const ALL: &[Case] = &[case!(1, all_rights_for_ever_must_be_asked_for)];
+pub const ALL: &[Case] = &[
+    case!(1, all_rights_for_ever_must_be_asked_for),
+    case!(1, a_restore_takes_the_revocations_from_the_log_or_suspends_all_tokens),
+    case!(1, a_forced_new_cluster_revives_no_token),
+];
+
+const RESTORE: &str = "blixard-node --state $PWD/1/node --restore";
 
 fn all_rights_for_ever_must_be_asked_for(c: &Cluster) {
     for (options, lacking) in [
@@ -20,4 +26,50 @@ fn all_rights_for_ever_must_be_asked_for(c: &Cluster) {
     );
     let expires: Vec<_> = c.list("token ls").iter().map(|token| token["expires_at_ms"].is_u64()).collect();
     assert_eq!(expires, [false, true, false, false]);
+}
+
+fn a_restore_takes_the_revocations_from_the_log_or_suspends_all_tokens(c: &Cluster) {
+    let restore = |script: &str| {
+        c.kill("node", 1);
+        c.good(script);
+        c.start("node", 1);
+        c.until_serves(1);
+    };
+    let [kept, early, late, lost] = ["kept", "early", "late", "lost"].map(|it| c.member(it, "user"));
+    c.good("blixard cluster token create; blixard cluster backup create");
+    let before = c.good("date -u +%Y-%m-%dT%H:%M:%S.%3NZ; sleep 0.01");
+    c.good("blixard token rm early-user; blixard cluster backup create; cp -a 1/node/state-backups saved");
+    c.good("blixard token rm late-user; blixard cluster token rm $(blixard -q cluster token ls)");
+    restore(&format!("rm -r 1/node/state-backups; cp -a saved 1/node/state-backups; {RESTORE} --at {before}"));
+    kept.until("blixard ps");
+    for holder in [&early, &late] {
+        holder.fails("blixard ps", "token");
+    }
+    assert!(c.list("cluster token ls").is_empty());
+
+    c.good("blixard token rm lost-user");
+    restore(&format!("rm -r 1/node/raft 1/node/state-backups; mv saved 1/node/state-backups; {RESTORE} --at {before}"));
+    assert_eq!(c.good("blixard -q token ls"), "kept-user\nlate-user\nlost-user");
+    c.says("blixard cluster restore status", "blixard token resume kept-user");
+    c.until("blixard cluster restore finish");
+    for holder in [&kept, &early, &late, &lost] {
+        holder.fails("blixard ps", "token");
+    }
+    c.good("blixard token resume kept-user");
+    kept.good("blixard ps");
+    lost.fails("blixard ps", "token");
+    c.says("blixard token ls", "suspended");
+}
+
+fn a_forced_new_cluster_revives_no_token(c: &Cluster) {
+    let [kept, revoked] = ["kept", "revoked"].map(|project| c.member(project, "user"));
+    c.good("blixard cluster token create");
+    c.back_up();
+    c.good("blixard token rm revoked-user; blixard cluster backup create");
+    c.restore_backup(|| ());
+    kept.fails("blixard ps", "token");
+    c.fails("blixard token resume kept-user revoked-user", "no token \"revoked-user\"");
+    kept.good("blixard ps");
+    revoked.fails("blixard ps", "token");
+    assert!(c.list("cluster token ls").is_empty());
 }

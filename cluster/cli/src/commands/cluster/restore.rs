@@ -74,9 +74,7 @@ fn lines(status: &RestoreStatus) -> Vec<String> {
     let differences = |are_open: bool| -> Vec<String> {
         status.differences.iter().filter(|it| it.needs.is_some() == are_open).flat_map(describe).collect()
     };
-    let tokens = status.tokens.iter().map(|token| format!("  blixard token rm {}", token.name));
-    let join_tokens =
-        status.join_tokens.iter().map(|token| format!("  blixard cluster token rm {}", token.name));
+    let suspended = status.tokens.iter().filter(|token| token.suspended);
     let finish = status.unfinished.then(|| "  blixard cluster restore finish".to_owned());
     let mut lines = vec![summary.to_owned()];
     for (title, part) in [
@@ -84,8 +82,8 @@ fn lines(status: &RestoreStatus) -> Vec<String> {
         ("Hosts not heard from:", status.unheard_hosts.iter().flat_map(describe).collect()),
         ("Open decisions:", differences(true)),
         (
-            "These tokens are valid. Remove those that were revoked since:",
-            tokens.chain(join_tokens).collect(),
+            "These tokens are suspended. Resume those that were not revoked after the backup:",
+            suspended.map(|token| format!("  blixard token resume {}", token.name)).collect(),
         ),
         ("When all is right:", finish.into_iter().collect()),
     ] {

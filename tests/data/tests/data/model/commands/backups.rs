@@ -31,7 +31,7 @@ pub fn restore(w: &mut World) -> Option<()> {
     c.until_formed(3);
     until("all hosts have answered", || c.json("cluster restore status")["unheard_hosts"] == json!([]));
     w.model.restore_backup(&backup);
-    c.good("blixard cluster restore status");
+    c.good("blixard cluster restore status | sed -n '/token resume/p' | sh -e");
     w.expect_unchanged(|_| true);
     c.good("blixard cluster restore finish --forget-missing --delete-images");
     w.catch_up();
