@@ -16,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::rollouts::{Clients, change};
 use crate::service::Shared;
-use crate::service::fence::Fence;
 use crate::state::application::rollout::{RolloutChange, RolloutRecord};
 use crate::state::{NodeStatus, State, VmRecord};
 
@@ -109,7 +108,7 @@ async fn repair(api: Shared, clients: Clients, record: Arc<RolloutRecord>) {
     let options =
         RolloutOptions { timeout_ms: Some(QUIET_TIME.as_secs() * 1000), ..RolloutOptions::default() };
     let order = Order { goal: Goal::Scale, application: baseline.application.clone(), options };
-    let client = clients(baseline.author.clone(), Fence::of(&record));
+    let client = clients(&baseline.author, &record);
     let error = Runner::new(&client, &record.project, &order)
         .repair(&nodes, &record.progress.trials)
         .await

@@ -24,8 +24,8 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(20);
 /// For how long a step is repeated after retryable errors, such as a rate limit.
 const RETRY_TIME: Duration = Duration::from_secs(30);
 
-/// Creates a client whose requests have this author and this fence.
-pub type Clients = Arc<dyn Fn(Author, Fence) -> Client + Send + Sync>;
+/// Creates a client whose requests have this author, and the fence of this rollout.
+pub type Clients = Arc<dyn Fn(&Author, &RolloutRecord) -> Client + Send + Sync>;
 
 /// Has one task for each rollout while this node leads, until `stop`.
 pub async fn run(api: Shared, clients: Clients, stop: CancellationToken) {
@@ -80,11 +80,11 @@ async fn next(api: &Api, clients: &Clients, record: &RolloutRecord) -> Advance {
     let mut pauses = Pauses::default();
     loop {
         let mut author = record.author.clone();
-        if record.progress.error.is_some() && Sender::of(api, &author).is_err() {
+        if record.progress.error.is_some() && Sender::accepted(api, &author, &record.project).is_err() {
             // The node takes the change back itself. The audit log still has the id of the first request.
             (author.token, author.address) = (None, None);
         }
-        let client = clients(author, Fence::of(record));
+        let client = clients(&author, record);
         let advance = Runner::new(&client, &record.project, &record.order).advance(&record.progress).await;
         match pauses.within(RETRY_TIME, None).filter(|_| advance.is_worth_repeating()) {
             Some(pause) => tokio::time::sleep(pause).await,

@@ -19,19 +19,19 @@ use crate::background::rollouts::Clients;
 use crate::service::authz::Sender;
 use crate::service::fence::Fence;
 use crate::service::{Failure, Shared};
+use crate::state::application::rollout::{Author, RolloutRecord};
 
 /// Most bytes on their way in each direction of a connection.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Returns the function that creates a client for an author and a fence.
+/// Returns the function that creates a client for the steps of a rollout.
 pub fn clients(api: Shared) -> Clients {
     let router = std::sync::OnceLock::new();
-    Arc::new(move |author, fence| {
+    Arc::new(move |author: &Author, record: &RolloutRecord| {
         // Most nodes never need it.
         let router: Router = router.get_or_init(|| rest::routes(Arc::clone(&api), None)).clone();
-        let api = Arc::clone(&api);
-        // Each request has its own connection, so a revoked token ends with the next request.
-        let dial = move || connect(router.clone(), Sender::of(&api, &author), fence.clone());
+        let (sender, fence) = (Sender::accepted(&api, author, &record.project), Fence::of(record));
+        let dial = move || connect(router.clone(), sender.clone(), fence.clone());
         Client::new(Host::InProcess(Dialer(Arc::new(dial))))
     })
 }

@@ -251,7 +251,7 @@ fn the_replicas_of_a_lost_host_move_together_unless_one_of_their_group_has_data_
 }
 
 #[test]
-fn steps_have_the_rights_of_their_author_and_a_change_is_taken_back_when_its_token_is_revoked() {
+fn steps_have_the_rights_of_their_author_and_continue_when_its_token_is_revoked() {
     let address = super::host::free_address();
     let host = Host::first(&["--address", &address]);
     host.good("blixard -q token create ci --role user -p default >ci 2>/dev/null");
@@ -268,11 +268,14 @@ fn steps_have_the_rights_of_their_author_and_a_change_is_taken_back_when_its_tok
         "{audit}"
     );
 
-    version(&host, "unsure", "starting", 2);
+    version(&host, "slow", "starting", 2);
     interrupt(&host, &with("ci", APPLY));
     host.good("blixard token rm ci");
-    assert!(!host.shell(STATUS).0);
-    assert_eq!(commands(&host), ["good"; 2]);
+    set_health(&host, "app-1", HealthState::Healthy);
+    until("the other VM is checked", || host.vm("app-2")["health"]["state"] == "starting");
+    set_health(&host, "app-2", HealthState::Healthy);
+    host.good(STATUS);
+    assert_eq!(commands(&host), ["slow"; 2]);
 }
 
 #[test]

@@ -21,6 +21,9 @@ pub(super) struct Claim {
     pub revision: u64,
     /// The digest of the token's secret, as the state has it. A user of a socket has none.
     pub token: Option<String>,
+    /// The caller is a token, also without a digest: accepted work does not end with its token.
+    #[serde(default)]
+    pub is_token: bool,
     /// Name of the token or the user.
     pub caller: String,
     pub rights: Vec<Rights>,
@@ -55,7 +58,7 @@ impl Refused {
 impl Claim {
     pub fn principal(&self) -> Principal {
         let (name, rights) = (self.caller.clone(), self.rights.clone());
-        Principal { is_token: self.token.is_some(), name, rights, address: self.address }
+        Principal { is_token: self.is_token || self.token.is_some(), name, rights, address: self.address }
     }
 
     pub fn action(&self) -> Action {

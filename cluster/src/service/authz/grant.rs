@@ -213,6 +213,7 @@ impl Grant {
         Some(Claim {
             revision: limits.revision,
             token: limits.token.clone(),
+            is_token: limits.principal.is_token,
             caller: limits.principal.name.clone(),
             rights: limits.principal.rights.clone(),
             address: limits.principal.address,

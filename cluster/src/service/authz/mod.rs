@@ -30,6 +30,7 @@ use futures::{StreamExt, stream};
 use http::StatusCode;
 
 pub(crate) use self::asked::Asked;
+use self::author::Mandate;
 use self::claim::Refused;
 use self::delegation::Behalf;
 pub use self::grant::{Grant, Target};
@@ -64,6 +65,8 @@ pub enum Caller {
     Names,
     /// The holder of a token.
     Holder(Arc<ApiTokenRecord>),
+    /// The leader, for an application that it has accepted from the holder of a token.
+    Accepted(Arc<Mandate>),
 }
 
 impl Caller {
@@ -72,6 +75,7 @@ impl Caller {
     pub(crate) fn label(&self, uid: Option<u32>) -> impl fmt::Display {
         fmt::from_fn(move |f| match (self, uid) {
             (Self::Holder(token), _) => write!(f, "token:{}", token.name),
+            (Self::Accepted(mandate), _) => write!(f, "token:{}", mandate.name),
             (Self::Applicant, _) => f.write_str("applicant"),
             (_, Some(uid)) => write!(f, "uid:{uid}"),
             (_, None) => f.write_str("local"),
@@ -168,6 +172,7 @@ impl Sender {
     async fn principal(&self, api: &Api) -> Result<Option<Principal>, Failure> {
         let (is_token, name, rights) = match (&self.caller, self.uid) {
             (Caller::Holder(token), _) => (true, token.name.clone(), vec![token.rights.clone()]),
+            (Caller::Accepted(mandate), _) => (true, mandate.name.clone(), mandate.rights.clone()),
             (Caller::User(rights), Some(uid)) => (false, self.name(api, uid).await?, rights.to_vec()),
             _ => return Ok(None),
         };
@@ -177,7 +182,7 @@ impl Sender {
     /// The request for the audit log.
     async fn activity(&self, api: &Api, asked: &Asked) -> Activity {
         let by = match (&self.caller, self.uid) {
-            (Caller::Holder(token), _) => format!("token:{}", token.name),
+            (Caller::Holder(_) | Caller::Accepted(_), _) => self.caller.label(None).to_string(),
             (Caller::Applicant, _) => "applicant".to_owned(),
             (_, Some(uid)) => {
                 format!("user:{}", self.name(api, uid).await.unwrap_or_else(|_| uid.to_string()))

@@ -34,14 +34,21 @@ const ACTIVE_MAX: usize = 128;
 pub struct Author {
     /// The digest of the secret of its token.
     pub token: Option<String>,
-    /// The number and name of a user on the host that has accepted the rollout.
+    /// The number and name of a user on the host that has accepted the rollout, or [`Self::NO_UID`] and the
+    /// name of the token.
     pub user: Option<(u32, String)>,
-    /// The rights of that user, if the settings of the node limit them.
+    /// The rights of the token, or those of the user if the settings of the node limit them. Releases up to
+    /// 0.2.0 have stored only the digest of a token.
     pub rights: Option<Vec<Rights>>,
     /// Its address, if it has called over the network.
     pub address: Option<IpAddr>,
     /// The id of its request.
     pub request_id: String,
+}
+
+impl Author {
+    /// No user of a host has this number.
+    pub const NO_UID: u32 = u32::MAX;
 }
 
 /// The services whose lost replicas are replaced, as they were last rolled out with success.

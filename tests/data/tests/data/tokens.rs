@@ -1,11 +1,14 @@
 //! What a token may do, and what happens after its end.
 
-use crate::harness::{Case, Cluster, case};
+use serde_json::json;
+
+use crate::harness::{Case, Cluster, case, until};
 
 pub const ALL: &[Case] = &[
     case!(1, all_rights_for_ever_must_be_asked_for),
     case!(1, a_restore_takes_the_revocations_from_the_log_or_suspends_all_tokens),
     case!(1, a_forced_new_cluster_revives_no_token),
+    case!(1, a_replica_is_replaced_with_the_rights_that_a_revoked_token_had),
 ];
 
 const RESTORE: &str = "blixard-node --state $PWD/1/node --restore";
@@ -72,4 +75,24 @@ fn a_forced_new_cluster_revives_no_token(c: &Cluster) {
     kept.good("blixard ps");
     revoked.fails("blixard ps", "token");
     assert!(c.list("cluster token ls").is_empty());
+}
+
+fn a_replica_is_replaced_with_the_rights_that_a_revoked_token_had(c: &Cluster) {
+    let web = "{image: img, command: serve, replicas: 2, memory: 64M, disk: 64M}";
+    c.write("app.yaml", format!("name: app\nvms: {{web: {web}}}"));
+    let projects = ["shop", "limited"];
+    projects.iter().for_each(|project| drop(c.member(project, "user").good("blixard apply -f app.yaml")));
+    let forbid = r#"forbid (principal == Token::"limited-user", action == Action::"vm:create", resource);"#;
+    let policy = json!({ "text": forbid }).to_string();
+    assert!(c.request("PUT", "/v1/projects/limited/policies/own", policy.as_bytes())["error"].is_null());
+    // Another token with its name gives the application nothing, and takes nothing away.
+    c.good("blixard token rm limited-user; blixard token create --role viewer shop-user");
+    let [shop, limited] = projects.map(|project| c.in_project(project));
+    shop.good("blixard rm -f web-2");
+    limited.good("blixard rm -f web-2");
+
+    shop.until("blixard wait --for ready web-2");
+    let error = || limited.get("applications/app:rollout")["repair_error"].to_string();
+    until("the policy refuses the replacement", || error().contains("vm:create"));
+    assert_eq!(limited.good("blixard -o name ps -a"), "web-1");
 }
