@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+/// The annotation that makes a VM a sandbox. Nodes encrypt it in their files if its JSON has `env`.
+pub const SANDBOX: &str = "blixard.sandbox";
 /// Most annotations.
 pub const COUNT_MAX: usize = 1024;
 /// Most bytes of all keys and values together.

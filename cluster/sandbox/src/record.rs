@@ -9,7 +9,7 @@ use blixard_workflow::exit::runs;
 use serde::{Deserialize, Serialize};
 
 /// The key of the annotation.
-pub const KEY: &str = "blixard.sandbox";
+pub const KEY: &str = blixard_api::annotations::SANDBOX;
 /// Annotations whose keys begin with this are not metadata.
 pub const RESERVED: &str = "blixard.";
 
@@ -24,6 +24,7 @@ pub struct Record {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resumes: bool,
     /// Variables for commands. Only a fork needs them here, because its guest has those of its parent.
+    /// Nodes recognise what they must encrypt by the name of this field.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
     /// The network rules, as the caller has written them.

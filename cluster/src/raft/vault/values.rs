@@ -7,11 +7,15 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::LazyLock;
 
+use blixard_api::annotations::SANDBOX;
 use memchr::memmem::{self, Finder};
 
 /// JSON without any of these has no such value. That is true for most entries.
-static SIGNS: LazyLock<[Finder<'static>; 4]> =
-    LazyLock::new(|| [r#""env":{""#, r#""cloud_init":{""#, r#""content":""#, r#""body":""#].map(Finder::new));
+static SIGNS: LazyLock<[Finder<'static>; 5]> = LazyLock::new(|| {
+    [r#""env":{""#, r#""cloud_init":{""#, r#""content":""#, r#""body":""#, QUOTED_ENV].map(Finder::new)
+});
+/// The variables in JSON that is itself a text.
+const QUOTED_ENV: &str = r#"\"env\":{"#;
 
 /// The places of the values, in order and without their quotes.
 pub(super) fn find(json: &[u8]) -> Vec<Range<usize>> {
@@ -74,6 +78,10 @@ impl<'a> Variables<'a> {
                 true
             }
             [.., b"spec", b"cloud_init", _] => true,
+            // A sandbox that continues from a snapshot has variables that its guest was not started with.
+            [.., b"annotations", key] if *key == SANDBOX.as_bytes() => {
+                memmem::find(text, QUOTED_ENV.as_bytes()).is_some()
+            }
             // A revision of an application is a text of the client.
             [.., b"applied" | b"revision" | b"target" | b"keep", b"content"] => true,
             [.., b"keep_response" | b"response", b"body"] => memmem::find(text, br#"\"spec\":"#).is_some(),

@@ -1,11 +1,14 @@
 //! Environment values and cloud-init data are encrypted at rest.
 
+use serde_json::{Value, json};
+
 use crate::harness::{Case, Cluster, case, until};
 
 pub const ALL: &[Case] = &[
     case!(0, raising_the_level_removes_the_plain_text),
     case!(2, values_are_in_no_file_and_survive_rotations_and_a_restore),
     case!(1, a_backup_has_the_values_but_no_secrets_without_other_keys),
+    case!(1, the_variables_of_a_sandbox_from_a_snapshot_are_in_no_file),
     case!(3, a_node_without_keys_recovers_from_the_others),
     case!(2, after_the_loss_of_all_keys_only_the_values_are_lost),
 ];
@@ -126,6 +129,29 @@ fn values_are_in_no_file_and_survive_rotations_and_a_restore(c: &Cluster) {
     c.restart("node", 3);
     [1, 3].into_iter().for_each(|host| assert_values(c, host, "db"));
     assert_hidden(c);
+}
+
+fn the_variables_of_a_sandbox_from_a_snapshot_are_in_no_file(c: &Cluster) {
+    let key = c.member("default", "user").token.unwrap();
+    let _gateway = c.spawn("blixard --host https://127.0.0.1:7441 sandbox serve --memory 64M --disk 64M");
+    let curl = format!("curl -sS --fail-with-body -m 60 -H 'X-API-Key: {key}' http://127.0.0.1:7450");
+    c.until(format!("{curl}/health"));
+    let post = |path: &str, body: Value| -> Value {
+        serde_json::from_str(&c.good(format!("{curl}{path} --json '{body}'"))).unwrap()
+    };
+    let create = |template: &str| {
+        let made = post("/sandboxes", json!({"templateID": template, "envVars": {"KEY": VALUE}}));
+        made["sandboxID"].as_str().unwrap().to_owned()
+    };
+    post(&format!("/sandboxes/{}/snapshots", create("img")), json!({"name": "prepared"}));
+    let second = create("prepared");
+    post(&format!("/sandboxes/{second}/snapshots"), json!({"name": "inherited"}));
+    c.good("blixard cluster backup create");
+    assert_hidden(c);
+    c.restart("node", 1);
+    c.until_serves(1);
+    assert_hidden(c);
+    assert!(c.vm(&format!("sandbox-{second}"))["spec"]["annotations"].to_string().contains(VALUE));
 }
 
 fn a_backup_has_the_values_but_no_secrets_without_other_keys(c: &Cluster) {
