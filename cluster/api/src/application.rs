@@ -55,6 +55,12 @@ pub fn key_name(text: &str) -> Option<&str> {
     text.split_once(':').map(|(name, _)| name)
 }
 
+/// Splits the name `STEM.KEY.DIGEST` of a secret that holds one value of a compose file's secret. Returns the
+/// stem and the name of the [`Application::digest_key`].
+pub fn compose_secret_parts(name: &str) -> Option<(&str, &str)> {
+    name.rsplit_once('.')?.0.rsplit_once('.')
+}
+
 /// A version of an application that was applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -79,8 +79,10 @@ pub struct FileDetails {
     pub line: usize,
     /// Otherwise a missing source is an empty folder.
     pub must_exist: bool,
-    /// It is always a read-only copy, such as a secret.
+    /// It is always a read-only copy, such as a config.
     pub is_copy: bool,
+    /// Its name under `secrets` in a compose file. It becomes a secret of the project instead of a copy.
+    pub secret: Option<String>,
     /// Its volume is shared even if only one VM uses it.
     pub is_shared: bool,
     /// The content of a secret or config without a file.

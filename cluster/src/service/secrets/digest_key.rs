@@ -1,7 +1,7 @@
 //! The key with which clients make the digests of an application's secret files. It is derived from a key in
 //! `secret-keys`, so neither a viewer nor the reader of a backup can check a guess of such a file.
 
-use blixard_api::application::key_name;
+use blixard_api::application::{compose_secret_parts, key_name};
 use blixard_policy::Action;
 
 use crate::auth::secret_keys::SecretKey;
@@ -38,6 +38,10 @@ fn used_key(cx: &Context) -> Option<String> {
     let record = state.rollout(&cx.project, &cx.name)?;
     let baseline = record.baseline.as_ref().map(|known| &known.application);
     let services = std::iter::once(&record.order.application).chain(baseline).flat_map(|it| &it.services);
-    let digests = services.flat_map(|it| &it.attachments.copies).filter_map(|copy| copy.digest.as_deref());
-    digests.filter_map(key_name).find(|name| SecretKey::is_name(name)).map(str::to_owned)
+    let mut names = services.flat_map(|it| {
+        let of_copies = it.attachments.copies.iter().filter_map(|copy| key_name(copy.digest.as_deref()?));
+        let secrets = it.attachments.secrets.iter();
+        of_copies.chain(secrets.filter_map(|used| Some(compose_secret_parts(&used.name)?.1)))
+    });
+    names.find(|name| SecretKey::is_name(name)).map(str::to_owned)
 }

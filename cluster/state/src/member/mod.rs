@@ -1,10 +1,10 @@
 //! Commands and records about the cluster itself: nodes, trusted authorities, tokens, feature level.
 
 mod apply;
-mod revocations;
 pub(crate) mod cluster;
 #[cfg(test)]
 mod join_model_test;
+mod revocations;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -165,7 +165,7 @@ impl Record for JoinTokenRecord {
 pub struct ApiTokenRecord {
     /// Human-readable name.
     pub name: String,
-    /// SHA-256 of the secret, hexadecimal. It has a prefix while the token [is suspended](Self::is_suspended).
+    /// SHA-256 of the secret, hexadecimal. It has a prefix while the token is suspended.
     pub sha256: String,
     /// When it was created, in milliseconds of Unix time.
     pub created_at_ms: u64,

@@ -242,8 +242,9 @@ fn left_out(old: &State, new: &State) -> Vec<Difference> {
     for kernel in old.kernels().filter(|kernel| new.kernel(&kernel.name).is_none()) {
         all.push(difference(("kernel", None, &kernel.name), NO_BACKUP, "import it again", None));
     }
-    for token in
-        old.api_tokens().filter(|it| new.api_tokens.get(&it.name).is_some_and(|now| now.digest() != it.digest()))
+    for token in old
+        .api_tokens()
+        .filter(|it| new.api_tokens.get(&it.name).is_some_and(|now| now.digest() != it.digest()))
     {
         let found = "this cluster had a token with its name, which stays";
         all.push(difference(("token", None, &token.name), found, "create another one for its holder", None));

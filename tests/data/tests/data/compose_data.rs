@@ -168,8 +168,8 @@ volumes:
         ("/attachments/shm_bytes", json!(1 << 20)),
         ("/attachments/tmpfs", json!([{"path": "/run"}, memory])),
         ("/attachments/copies/0/path", json!("/key")),
-        ("/attachments/copies/1/uid", json!(7)),
-        ("/attachments/copies/1/mode", json!(0o400)),
+        ("/secrets/1/uid", json!(7)),
+        ("/secrets/1/mode", json!(0o400)),
         ("/attachments/mounts/0/no_copy", json!(true)),
         ("/attachments/mounts/1/volume", json!("shop.home.rows")),
         ("/attachments/mounts/2/volume", json!("shop.dir.bound")),
@@ -179,7 +179,7 @@ volumes:
     }
     assert_eq!(c.get("volumes/shop-data")["labels"]["kind"], "rows");
     let stored = format!("{vm}{}", c.get("applications/shop"));
-    assert!(stored.contains("secrets.key") && !stored.contains("-value"), "{stored}");
+    assert!(stored.contains("configs.key") && !stored.contains("-value"), "{stored}");
     c.good("blixard compose down");
 }
 

@@ -6,6 +6,7 @@ mod backups;
 mod compose_commands;
 mod compose_data;
 mod compose_guards;
+mod compose_secrets;
 mod copies;
 mod costs;
 mod crowd;
@@ -50,6 +51,7 @@ const ALL: &[&[Case]] = &[
     compose_commands::ALL,
     compose_data::ALL,
     compose_guards::ALL,
+    compose_secrets::ALL,
     copies::ALL,
     costs::ALL,
     crowd::ALL,

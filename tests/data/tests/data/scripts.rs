@@ -6,7 +6,7 @@ use crate::harness::{Case, Cluster, case, until};
 
 pub const ALL: &[Case] = &[
     case!(1, removals_free_the_quota_and_refused_fields_stop_only_up),
-    case!(1, a_new_secret_keeps_the_settings_of_update_and_has_no_plain_digest),
+    case!(1, a_new_config_keeps_the_settings_of_update_and_has_no_plain_digest),
     case!(1, a_service_keeps_its_folders_in_snapshots_and_updates),
     case!(1, forks_of_a_service_get_copies_of_its_folders),
     case!(3, anonymous_volumes_move_in_a_drain_and_stay_on_a_lost_node).long(),
@@ -47,8 +47,8 @@ fn removals_free_the_quota_and_refused_fields_stop_only_up(c: &Cluster) {
     assert!(c.list("ps -a").is_empty());
 }
 
-fn a_new_secret_keeps_the_settings_of_update_and_has_no_plain_digest(c: &Cluster) {
-    write(c, "secrets: [key], volumes: [/rows]", "secrets: {key: {file: ./key}}");
+fn a_new_config_keeps_the_settings_of_update_and_has_no_plain_digest(c: &Cluster) {
+    write(c, "configs: [key], volumes: [/rows]", "configs: {key: {file: ./key}}");
     c.good(format!("echo weak >key; {UP}; blixard compose -p other up -d"));
     let first = c.vm(DB);
     for field in ["/attachments/copies/0/digest", "/spec/labels/blixard.files"] {

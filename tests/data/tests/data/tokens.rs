@@ -43,7 +43,9 @@ fn a_restore_takes_the_revocations_from_the_log_or_suspends_all_tokens(c: &Clust
     let before = c.good("date -u +%Y-%m-%dT%H:%M:%S.%3NZ; sleep 0.01");
     c.good("blixard token rm early-user; blixard cluster backup create; cp -a 1/node/state-backups saved");
     c.good("blixard token rm late-user; blixard cluster token rm $(blixard -q cluster token ls)");
-    restore(&format!("rm -r 1/node/state-backups; cp -a saved 1/node/state-backups; {RESTORE} --at {before}"));
+    let from_saved =
+        format!("rm -r 1/node/state-backups; cp -a saved 1/node/state-backups; {RESTORE} --at {before}");
+    restore(&from_saved);
     kept.until("blixard ps");
     for holder in [&early, &late] {
         holder.fails("blixard ps", "token");
@@ -51,7 +53,7 @@ fn a_restore_takes_the_revocations_from_the_log_or_suspends_all_tokens(c: &Clust
     assert!(c.list("cluster token ls").is_empty());
 
     c.good("blixard token rm lost-user");
-    restore(&format!("rm -r 1/node/raft 1/node/state-backups; mv saved 1/node/state-backups; {RESTORE} --at {before}"));
+    restore(&format!("rm -r 1/node/raft; {from_saved}"));
     assert_eq!(c.good("blixard -q token ls"), "kept-user\nlate-user\nlost-user");
     c.says("blixard cluster restore status", "blixard token resume kept-user");
     c.until("blixard cluster restore finish");

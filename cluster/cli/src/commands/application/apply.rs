@@ -11,6 +11,7 @@ use blixard_workflow::plan::sizes;
 use blixard_workflow::survey;
 use clap::Args;
 
+use super::secrets::Values;
 use super::{build, digests, joined, namesakes, storage};
 use crate::error::CliError;
 use crate::manifest::load::{Choice, Loaded, compose_model, load};
@@ -136,6 +137,8 @@ async fn compare(
     let compared = async {
         let wanted = wanted?;
         warn(context, &wanted);
+        let (secrets, mut wanted) = Values::take(context, &wanted).await?;
+        secrets.assume_unchanged(context, &mut wanted).await?;
         let (mut wanted, first) = Box::pin(storage::preview(context, &wanted, &options)).await?;
         digests::protect(context, &mut wanted, true).await?;
         joined::keep_for_others(context, &mut wanted).await?;
@@ -194,6 +197,23 @@ pub fn with_timeout(timeout: Option<Duration>) -> RolloutOptions {
 /// Builds the missing images of an application, and rolls it out. `prune` is the option that removes VMs that
 /// are not in the file.
 pub async fn deploy(
+    context: &Context,
+    wanted: &Wanted,
+    goal: Goal,
+    options: RolloutOptions,
+    prune: &str,
+) -> Result<u8, CliError> {
+    let (secrets, wanted) = match goal {
+        Goal::Remove => (Values::default(), wanted.clone()),
+        _ => Values::take(context, wanted).await?,
+    };
+    secrets.store(context).await?;
+    let code = Box::pin(deploy_with_stored_secrets(context, &wanted, goal, options, prune)).await?;
+    secrets.tidy(context, &wanted, goal).await?;
+    Ok(code)
+}
+
+async fn deploy_with_stored_secrets(
     context: &Context,
     wanted: &Wanted,
     goal: Goal,

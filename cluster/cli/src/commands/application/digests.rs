@@ -1,4 +1,4 @@
-//! Gets the key for the digests of an application's secrets and configs from the cluster, and applies it.
+//! Gets the key for the digests of an application's configs from the cluster, and applies it.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use crate::manifest::storage::keyed;
 use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
 
-async fn key(context: &Context, application: &str) -> Result<Option<String>, CliError> {
+pub async fn key(context: &Context, application: &str) -> Result<Option<String>, CliError> {
     let known = survey::application(&context.client, &context.project, application).await?;
     Ok(known.and_then(|known| known.digest_key))
 }
@@ -25,7 +25,7 @@ pub async fn protect(context: &Context, wanted: &mut Wanted, is_preview: bool) -
     if key.is_none() {
         let effect = if is_preview { "are not compared" } else { "count as changed" };
         context.note(&format!(
-            "Warning: secrets and configs {effect}, because the cluster gave no key for their digests. That \
+            "Warning: configs {effect}, because the cluster gave no key for their digests. That \
              needs the rights application:read and application:update"
         ));
         if is_preview {

@@ -10,4 +10,5 @@ mod joined;
 mod namesakes;
 pub mod rollout;
 pub mod scale;
+mod secrets;
 mod storage;

@@ -90,7 +90,7 @@ pub fn content_digest(service: &Service) -> Result<String, CliError> {
 }
 
 /// A digest that fits into a label.
-pub(super) fn short_digest(value: &impl Serialize) -> String {
+pub fn short_digest(value: &impl Serialize) -> String {
     shortened(Sha256::new_with_prefix(serde_json::to_vec(value).unwrap_or_default()))
 }
 

@@ -1,4 +1,4 @@
-//! Reads the secrets and configs of a compose file. Their values reach only the guests.
+//! Reads the secrets and configs of a compose file.
 
 use std::collections::BTreeMap;
 
@@ -80,8 +80,17 @@ pub fn read(sources: &BTreeMap<String, Source>, service: &mut Service, entry: &E
         );
         let number = |key: &str| item.get(key).map(|node| parsed(node, key, str::parse::<u32>)).transpose();
         let (uid, gid, mode) = (number("uid")?, number("gid")?, item.get("mode").map(mode).transpose()?);
-        let details =
-            FileDetails { line, must_exist: true, is_copy: true, uid, gid, mode, ..FileDetails::default() };
+        let secret = (kind == "secrets").then(|| name.to_owned());
+        let details = FileDetails {
+            line,
+            must_exist: true,
+            is_copy: true,
+            secret,
+            uid,
+            gid,
+            mode,
+            ..FileDetails::default()
+        };
         match sources.get(&from) {
             None => return Err(problem(line, format!("{name:?} is not in the file; add it under `{kind}`"))),
             Some(Source::Refused(why)) => service.refusals.push((line, format!("{from} {why}"))),
@@ -93,25 +102,20 @@ pub fn read(sources: &BTreeMap<String, Source>, service: &mut Service, entry: &E
                     FileDetails { content: Some(text.clone()), mode: mode.or(Some(MODE)), ..details };
                 service.add_files(CopiedFiles { from, to, read_only: true }, details);
             }
-            Some(Source::Secret(secret)) => {
-                let uses = &mut service.attachments.secrets;
-                let (file, path) =
-                    match to.strip_prefix(FOLDER).filter(|file| check_secret_name(file).is_ok()) {
-                        Some(file) => ((file != secret).then(|| file.to_owned()), None),
-                        // Each use needs a name of its own.
-                        None => (Some(format!("target-{}", uses.len())), Some(to.clone())),
-                    };
-                uses.push(SecretUse {
-                    name: secret.clone(),
-                    file,
-                    path,
-                    uid,
-                    gid,
-                    mode,
-                    ..SecretUse::default()
-                });
-            }
+            Some(Source::Secret(secret)) => add_use(service, secret, &to, &details),
         }
     }
     Ok(())
+}
+
+/// Gives a service a secret of the project as the file `to`.
+pub fn add_use(service: &mut Service, secret: &str, to: &str, details: &FileDetails) {
+    let (uses, FileDetails { uid, gid, mode, .. }) = (&mut service.attachments.secrets, details);
+    let (file, path) = match to.strip_prefix(FOLDER).filter(|file| check_secret_name(file).is_ok()) {
+        Some(file) => ((file != secret).then(|| file.to_owned()), None),
+        // Each use needs a name of its own.
+        None => (Some(format!("target-{}", uses.len())), Some(to.to_owned())),
+    };
+    let name = secret.to_owned();
+    uses.push(SecretUse { name, file, path, uid: *uid, gid: *gid, mode: *mode, ..SecretUse::default() });
 }
