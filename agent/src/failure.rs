@@ -114,7 +114,7 @@ fn of_netd(error: &NetdError) -> Cause {
 
 fn of_volume(error: &VolumeError) -> Option<Cause> {
     match error {
-        // The agent deletes templates and expiring volumes to make room.
+        // The agent deletes templates to make room.
         VolumeError::NoSpace { .. } => Some(Cause::Temporary),
         VolumeError::Mkfs { output_text } if TEMPORARY_MKFS.iter().any(|text| output_text.contains(text)) => {
             Some(Cause::Temporary)

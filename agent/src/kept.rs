@@ -10,12 +10,8 @@
 //! ledger does not list kept volumes, and an agent that does not know them reports them as volumes that
 //! belong to no VM.
 //!
-//! A kept volume that another disk has replaced expires: it is deleted after seven days, and the oldest ones
-//! earlier when space is short or there are too many. Any other may be the only copy of a user's data, and is
-//! deleted only on request. That includes volumes without any record, which keep their identity and have no
-//! description.
-//!
-//! A user who removes a VM can ask to keep its volume, and chooses whether it expires.
+//! A kept volume may be the only copy of a user's data, so it is deleted only on request. That includes
+//! volumes without any record, which keep their identity and have no description.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,16 +22,16 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::{Epoch, KeptVolume, Phase, Problem, ProblemKind, Run};
 use blixard_vmm_api::VmId;
-use serde::Deserialize;
 
 use crate::durable;
 use crate::error::{refused, sentence};
 use crate::failure::Failure;
 use crate::host::Host;
-use crate::host::kept::{State, is_expired};
+use crate::host::age::is_old;
+use crate::host::kept::State;
 use crate::host::named::NAMED_EPOCH;
 use crate::record::{Record, Recorded};
-use crate::system::{boottime_ms, unix_ms};
+use crate::system::unix_ms;
 use crate::vm::Vm;
 use crate::volume::{Saved, VolumeError};
 
@@ -87,15 +83,9 @@ pub fn new_id() -> io::Result<VmId> {
     Ok(VmId::from_parts(unix_ms(), u128::from_le_bytes(random)))
 }
 
-/// Reads a description. Older agents did not note whether a volume was replaced, so theirs stay.
+/// Reads a description. A volume that an older agent had set to expire stays too.
 fn parse(text: &[u8]) -> Option<KeptVolume> {
-    #[derive(Deserialize)]
-    struct Noted {
-        stays: Option<bool>,
-    }
-    let volume: KeptVolume = serde_json::from_slice(text).ok()?;
-    let Noted { stays } = serde_json::from_slice(text).ok()?;
-    Some(KeptVolume { stays: stays.unwrap_or(!volume.went_back), ..volume })
+    Some(KeptVolume { stays: true, ..serde_json::from_slice(text).ok()? })
 }
 
 /// Finds the volumes that earlier agents kept. `sizes` has the sizes of all volumes.
@@ -117,7 +107,7 @@ pub fn load(host: &Host, sizes: &BTreeMap<VmId, u64>) -> io::Result<()> {
         };
         if let Some(size_bytes) = sizes.get(&volume.id) {
             found.insert(volume.id, (KeptVolume { size_bytes: *size_bytes, ..volume }, State::Here));
-        } else if is_expired(volume.since_ms, unix_ms()) {
+        } else if is_old(volume.since_ms, unix_ms()) {
             durable::remove_file(&path)?;
         }
     }
@@ -133,7 +123,7 @@ pub fn load(host: &Host, sizes: &BTreeMap<VmId, u64>) -> io::Result<()> {
 pub fn put(host: &Host, id: VmId, of: VmId, vm: VmId, saved: &Saved) -> Result<(), KeptError> {
     // The copy may be older than the VM's present image. If its own is unknown, the next plan names one.
     let image = host.core().plan.as_ref().and_then(|plan| plan.disk_images.get(&of).copied());
-    let volume = KeptVolume { image, shared: false, ..describe(host, id, vm, false) };
+    let volume = KeptVolume { image, shared: false, ..describe(host, id, vm) };
     put_in_state(host, volume, State::Leaving, || host.volumes.adopt(saved, id).map_err(KeptError::Volume))
 }
 
@@ -142,7 +132,7 @@ pub fn put(host: &Host, id: VmId, of: VmId, vm: VmId, saved: &Saved) -> Result<(
 /// # Errors
 /// See [`KeptError`].
 pub fn put_file(host: &Host, id: VmId, vm: VmId, file: &fs::File, size_bytes: u64) -> Result<(), KeptError> {
-    let volume = KeptVolume { image: None, shared: false, ..describe(host, id, vm, false) };
+    let volume = KeptVolume { image: None, shared: false, ..describe(host, id, vm) };
     let fill = || host.volumes.import(id, size_bytes, file).map(|()| size_bytes).map_err(KeptError::Import);
     put_in_state(host, volume, State::Leaving, fill)
 }
@@ -181,35 +171,19 @@ fn write_description(host: &Host, volume: &KeptVolume) -> Result<(), KeptError> 
     durable::replace(&description(host, volume.id), &text).map_err(failed("write"))
 }
 
-/// Takes the volume from a VM that does not run, and keeps it. `vm` may also be a named volume. Does nothing
-/// if there is no volume. The volume stays unless the plan shows that it was replaced, or lets it expire.
+/// Takes the volume from a VM that does not run, and keeps it. `vm` may also be a named volume. Returns the
+/// identity of the kept volume; `None` if there is no volume.
 ///
 /// # Errors
 /// See [`KeptError`]. The volume then still belongs to the VM or is kept already. Calling this again finishes
 /// the job.
-pub fn keep(host: &Host, vm: VmId) -> Result<(), KeptError> {
-    let (stays, name, project) = {
-        let core = host.core();
-        let stays = core.keep_plan(vm).map_or_else(|| !core.is_replaced(vm), |keep| keep.stays);
-        (stays, core.name_of(vm).unwrap_or_default().to_owned(), core.recorded_project(vm).to_owned())
-    };
-    keep_as(host, vm, stays)?;
-    for id in host.kept.surplus(&name, &project).into_iter().filter(|_| !host.core().keeps_all()) {
-        if let Err(problem) = delete(host, id) {
-            tracing::warn!(%id, %problem, "cannot delete an earlier disk of a removed VM");
-        }
-    }
-    Ok(())
-}
-
-/// Returns the identity of the kept volume; `None` if the VM had no volume.
-fn keep_as(host: &Host, vm: VmId, stays: bool) -> Result<Option<VmId>, KeptError> {
-    let volume = KeptVolume { stays, ..begin(host, vm)? };
+pub fn keep(host: &Host, vm: VmId) -> Result<Option<VmId>, KeptError> {
+    let volume = begin(host, vm)?;
     let id = volume.id;
     write_description(host, &volume)?;
     let renamed = host.volumes.rename(vm, volume.id).map_err(KeptError::Volume)?;
     if let Some(size_bytes) = renamed {
-        if stays && !volume.vm_removed {
+        if !volume.vm_removed && host.core().planned_project(vm).is_none() {
             tracing::warn!(%vm, name = volume.name, id = %volume.id, "{}", advice(&volume));
         } else {
             tracing::info!(%vm, id = %volume.id, "its volume is kept");
@@ -232,10 +206,8 @@ fn advice(volume: &KeptVolume) -> String {
         );
     }
     format!(
-        "the VM has ended, because the cluster no longer runs it on this host. If it is started elsewhere, \
-         its disk is kept for up to 7 days. Otherwise, for example after a backup was restored, the disk is \
-         kept until you remove it: see `blixard volume ls --kept`, and `blixard volume attach {id} VM` to \
-         use it again"
+        "the VM has ended, because the cluster no longer runs it on this host. Its disk is kept: see \
+         `blixard volume ls --kept`, and `blixard volume attach {id} VM` to use it again"
     )
 }
 
@@ -250,13 +222,13 @@ fn begin(host: &Host, vm: VmId) -> Result<KeptVolume, KeptError> {
         return Ok(volume);
     }
     let id = new_id().map_err(failed("find a name for"))?;
-    let volume = describe(host, id, vm, true);
+    let volume = describe(host, id, vm);
     host.kept.volumes().insert(id, (volume.clone(), State::Arriving));
     Ok(volume)
 }
 
 /// The description of a volume that comes from `vm`, a VM or a named volume.
-fn describe(host: &Host, id: VmId, vm: VmId, stays: bool) -> KeptVolume {
+fn describe(host: &Host, id: VmId, vm: VmId) -> KeptVolume {
     let core = host.core();
     let entry = core.vms.get(&vm);
     let recorded = entry.and_then(|entry| entry.recorded.as_ref());
@@ -270,7 +242,7 @@ fn describe(host: &Host, id: VmId, vm: VmId, stays: bool) -> KeptVolume {
         since_ms: unix_ms(),
         went_back: core.planned.get(&vm).and_then(|plan| plan.fork).is_some_and(|fork| fork.of == vm),
         vm_removed: core.keep_plan(vm).is_some(),
-        stays,
+        stays: true,
         image: recorded.and_then(|recorded| recorded.image),
         shared: recorded.is_none() && core.named.is_shared(vm),
     }
@@ -319,7 +291,6 @@ fn change_reserved(
     let changed = change(host.kept.reserve(id)?);
     host.kept.set(id, State::Here);
     changed.map_err(|error| refused(ProblemKind::Host, sentence(&error)))?;
-    // Not after a failure: the node would answer the new report with the same request at once.
     host.kept_changed();
     Ok(())
 }
@@ -361,24 +332,6 @@ pub fn assign(host: &Host, id: VmId, project: String) -> Result<(), Problem> {
     })
 }
 
-/// Lets a kept volume expire. Its seven days begin now, however long it has stayed.
-///
-/// # Errors
-/// There is none, it is in use, or its description cannot be written.
-pub fn expire(host: &Host, id: VmId) -> Result<(), Problem> {
-    let expires = host.kept.volumes().get(&id).is_some_and(|(volume, _)| !volume.stays);
-    if expires {
-        return Ok(());
-    }
-    change_reserved(host, id, |volume| {
-        let replaced = KeptVolume { stays: false, since_ms: unix_ms(), ..volume };
-        write_description(host, &replaced)?;
-        tracing::info!(%id, vm = %replaced.vm, "a kept volume expires, because its VM has another disk");
-        host.kept.volumes().insert(id, (replaced, State::Leaving));
-        Ok(())
-    })
-}
-
 /// Deletes a kept volume.
 ///
 /// # Errors
@@ -401,41 +354,6 @@ fn delete_reserved(host: &Host, volume: &KeptVolume) -> Result<(), Problem> {
     host.kept.volumes().remove(&id);
     host.kept_changed();
     Ok(())
-}
-
-/// Deletes the oldest disks of a VM that was restored several times.
-pub fn drop_outdated(host: &Host, vm: VmId) {
-    if host.core().keeps_all() {
-        return;
-    }
-    let Some(recorded) = host.core().recorded(vm).cloned() else { return };
-    for id in host.kept.outdated(vm, recorded.epoch, &recorded.project) {
-        if let Err(problem) = delete(host, id) {
-            tracing::warn!(%id, %problem, "cannot delete an earlier disk of a restored VM");
-        }
-    }
-}
-
-/// Deletes replaced volumes that were kept for long enough, and more of them if space is short. Returns
-/// true if more may have to go soon.
-pub fn clean(host: &Host) -> bool {
-    if host.core().keeps_all() {
-        return false;
-    }
-    loop {
-        let (over, oldest) = host.kept.oldest(host.kept.age_clock(unix_ms(), boottime_ms()));
-        let crowded =
-            || oldest.filter(|id| !host.kept.may_return(*id, unix_ms()) && host.volumes.is_crowded(*id));
-        let Some(id) = over.or_else(crowded) else { return false };
-        if let Err(problem) = delete(host, id) {
-            tracing::warn!(%id, %problem, "cannot delete a kept volume");
-            return false;
-        }
-        if over.is_none() {
-            // The freed space is visible only a moment later.
-            return true;
-        }
-    }
 }
 
 /// Attaches a kept volume to a VM that does not run. The VM's current volume becomes a kept one instead.
@@ -524,7 +442,7 @@ fn claim(host: &Host, vm: VmId) -> Result<bool, Problem> {
 }
 
 fn exchange(host: &Host, volume: &KeptVolume, vm: VmId) -> Result<(), Failure> {
-    let previous = keep_as(host, vm, false).map_err(|error| Failure::temporary(&error))?;
+    let previous = keep(host, vm).map_err(|error| Failure::temporary(&error))?;
     host.change(vm, Vm::lost_volume);
     let recorded = host.core().vms.get(&vm).and_then(|entry| entry.recorded.clone()).unwrap_or_default();
     let given = give(host, volume, vm, recorded.clone());

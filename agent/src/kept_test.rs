@@ -35,7 +35,7 @@ fn descriptions_that_are_damaged_or_have_no_volume_are_ignored_and_old_ones_are_
     let [damaged, old, recent] = [1, 2, 3].map(VmId::from_u128);
     fs::write(description(&host, damaged), b"{").unwrap();
     for (id, since_ms) in [(old, unix_ms() - 8 * 24 * 3600 * 1000), (recent, unix_ms())] {
-        write_description(&host, &KeptVolume { since_ms, ..describe(&host, id, VM, true) }).unwrap();
+        write_description(&host, &KeptVolume { since_ms, ..describe(&host, id, VM) }).unwrap();
     }
     load(&host, &BTreeMap::from([(id, 4), (damaged, 4)])).unwrap();
     assert_eq!(host.kept.list().iter().map(|volume| volume.id).collect::<Vec<_>>(), [id]);
@@ -62,26 +62,18 @@ fn a_vm_gets_its_volume_back_once_although_the_description_cannot_be_removed() {
 }
 
 #[test]
-fn the_oldest_of_too_many_volumes_stays_listed_until_it_can_be_deleted() {
+fn a_volume_stays_listed_until_it_can_be_deleted() {
     let place = tempfile::tempdir().unwrap();
     let (host, id) = with_kept(place.path());
-    expire(&host, id).unwrap();
-    let oldest = host.kept.list().remove(0);
-    for id in (1..=10_000).map(VmId::from_u128) {
-        let newer = KeptVolume { id, since_ms: oldest.since_ms + 1, ..oldest.clone() };
-        host.kept.volumes().insert(id, (newer, State::Here));
-    }
     replace_with_folder(&file(&host, id));
     let problem = delete(&host, id).unwrap_err();
     assert_eq!(problem.kind, ProblemKind::Host);
     assert!(problem.message.starts_with("cannot remove a volume: "), "{problem}");
-    assert!(!clean(&host));
-    assert_eq!(host.kept.volumes().len(), 10_001);
+    assert!(host.kept.contains(id));
 
     fs::remove_dir(file(&host, id)).unwrap();
-    clean(&host);
+    delete(&host, id).unwrap();
     assert!(!host.kept.contains(id) && !description(&host, id).exists());
-    assert!(host.kept.contains(VmId::from_u128(10_000)));
 }
 
 #[test]

@@ -315,7 +315,6 @@ impl Server {
                 check_project(&project).map_err(|message| refused(ProblemKind::Invalid, message))?;
                 kept::assign(host, id, project).map(|()| (Reply::Done, vec![]))
             }
-            Request::ExpireVolume { id } => kept::expire(host, id).map(|()| (Reply::Done, vec![])),
             Request::ExportVolume { id } => {
                 let _one = self.copy_permit()?;
                 copying::export(host, id).map(|file| (Reply::Stream, vec![file]))
@@ -357,7 +356,7 @@ impl Server {
                 let mut findings = doctor::examine(&host.config);
                 findings.push(doctor::volumes(host.volumes.as_ref()));
                 findings.push(doctor::templates(host.templates.status(Instant::now())));
-                findings.extend(doctor::staying(host.kept.count_staying()));
+                findings.extend(doctor::kept_disks(host.kept.volumes().len()));
                 Ok((Reply::Findings(findings), vec![]))
             }
         }

@@ -293,17 +293,6 @@ impl AgentClient {
         }
     }
 
-    /// See [`Request::ExpireVolume`].
-    ///
-    /// # Errors
-    /// See [`AgentError`].
-    pub fn expire_volume(&self, id: VmId) -> Result<(), AgentError> {
-        match self.call(&Request::ExpireVolume { id }, None, CALL_TIME_MAX)? {
-            (Reply::Done, _) => Ok(()),
-            _ => Err(AgentError::Confused),
-        }
-    }
-
     /// See [`Request::ExportVolume`].
     ///
     /// # Errors

@@ -64,8 +64,8 @@ pub struct HostPlan {
     pub generation: Generation,
     /// Networks that must exist on this host.
     pub networks: Vec<NetworkSpec>,
-    /// VMs that must be on this host. The agent ends a VM that is no longer listed, and keeps its volume for
-    /// a while unless `removed` lists the VM.
+    /// VMs that must be on this host. The agent ends a VM that is no longer listed, and keeps its volume
+    /// unless `removed` lists the VM.
     pub vms: Vec<VmPlan>,
     /// Content to keep or to request, in addition to what the VMs name.
     pub blobs: Vec<BlobRef>,
@@ -75,7 +75,7 @@ pub struct HostPlan {
     pub cluster: u64,
     /// VMs and named volumes that a user removed: their volumes are deleted. Nothing else in a plan deletes a
     /// named volume or the volume of a VM that has run. If such a VM or volume left this host earlier and was
-    /// kept then, this list does not change how long it is kept.
+    /// kept then, this list does not delete the kept volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<VmId>,
     /// The projects of the ids in `removed`. The agent keeps a disk of another project with such an id.
@@ -92,7 +92,7 @@ pub struct HostPlan {
     /// stores it for [`Request::StoredPlan`](crate::Request::StoredPlan).
     #[serde(default, skip_serializing_if = "is_zero")]
     pub restored_at_ms: u64,
-    /// The cluster may not know all that it needs, so no content, snapshot or kept volume expires.
+    /// The cluster may not know all that it needs, so no content or snapshot expires.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_all: bool,
     /// The image below each volume that holds the changes to one. A restored cluster reads it back.
@@ -161,7 +161,7 @@ impl KernelPlan {
 pub struct KeepPlan {
     /// Project of the VM. The entry does not apply to a disk of another project with the same id.
     pub project: String,
-    /// The volume does not expire.
+    /// Always true. Without it, the agent of an older version would let the volume expire.
     pub stays: bool,
 }
 

@@ -151,7 +151,7 @@ pub struct KeptVolume {
     pub epoch: Epoch,
     /// Size in bytes.
     pub size_bytes: u64,
-    /// When it was kept, or when it began to expire if that was later, in milliseconds of Unix time.
+    /// When it was kept, in milliseconds of Unix time.
     pub since_ms: u64,
     /// Its VM continues on this host from a snapshot of its own instead ([`ForkPlan`](crate::ForkPlan)).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -159,8 +159,7 @@ pub struct KeptVolume {
     /// A user removed its VM ([`HostPlan::keep`](crate::plan::HostPlan::keep)).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub vm_removed: bool,
-    /// It does not expire, because nothing is known to have replaced it. Older agents let every kept volume
-    /// expire.
+    /// Always true. Without it, the agent of an older version would let the volume expire.
     #[serde(default)]
     pub stays: bool,
     /// The image to which it holds the changes. Absent for a named volume, and if an older agent kept it.
@@ -172,11 +171,6 @@ pub struct KeptVolume {
 }
 
 impl KeptVolume {
-    /// False if the user who removed its VM has said that it has no data worth keeping.
-    pub fn may_have_data(&self) -> bool {
-        self.stays || !self.vm_removed
-    }
-
     /// Whether the agent found it without any record. It still has the identity of its VM or named volume,
     /// and nothing else is known about that.
     pub fn is_stray(&self) -> bool {

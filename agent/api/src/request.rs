@@ -137,13 +137,6 @@ pub enum Request {
         /// Its new project.
         project: String,
     },
-    /// Let a kept volume expire, because its VM has another disk now. Does nothing if it expires already.
-    /// Returns [`Reply::Done`]. Only agents that report a volume which [`stays`](crate::KeptVolume::stays)
-    /// know this.
-    ExpireVolume {
-        /// Identity of the kept volume.
-        id: VmId,
-    },
     /// Copy a volume and open the copy for reading. Returns [`Reply::Stream`] with a read-only regular file
     /// or block device that contains the whole disk. The copy is removed when the descriptor is closed. It is
     /// consistent as described at [`copy_of`](crate::plan::NamedVolumePlan::copy_of).

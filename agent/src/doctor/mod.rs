@@ -177,10 +177,10 @@ pub(crate) fn templates(status: TemplateStatus) -> Finding {
     finding(CHECK, FindingState::Ok, found, None)
 }
 
-/// Warns if there are kept volumes that do not expire, because nothing else frees their space.
-pub fn staying(count: usize) -> Option<Finding> {
-    let found = format!("kept disks that do not expire: {count}");
-    let fix = "attach, adopt or remove them; `blixard volume ls --kept` lists them";
+/// Warns if there are kept volumes, because only a user frees their space.
+pub fn kept_disks(count: usize) -> Option<Finding> {
+    let found = format!("disks that stay until you remove them: {count}");
+    let fix = "attach, adopt or remove them; `blixard volume ls --kept -A` lists them";
     (count > 0).then(|| finding("kept disks", FindingState::Warning, found, Some(fix)))
 }
 

@@ -116,9 +116,6 @@ fn carry_out(host: &Host, vm: VmId, step: &Step) -> Result<(), Failure> {
             host.record(Record::Discard { vm })?;
             kept::keep(host, vm).map_err(|e| Failure::temporary(&e))?;
             host.change(vm, Vm::lost_volume);
-            if host.core().planned.get(&vm).and_then(|plan| plan.fork).is_some_and(|fork| fork.of == vm) {
-                kept::drop_outdated(host, vm);
-            }
             Ok(())
         }
         Step::ReturnVolume => return_volume(host, vm),

@@ -109,7 +109,6 @@ impl VolumeDriver for TrackedVolumes {
         used_bytes(vm: VmId) -> Option<u64>;
         has_free_copies() -> bool;
         space() -> Space;
-        is_crowded(volume: VmId) -> bool;
         problem() -> Option<String>;
     }
 }

@@ -10,7 +10,7 @@ pub enum HostCheck {
     Networks,
     /// The nics whose ports or outbound rules have changed.
     Nics,
-    /// Snapshots, templates, kept volumes and content that may have to go, and templates to make ahead.
+    /// Snapshots, templates and content that may have to go, and templates to make ahead.
     Storage,
     /// All VMs and their files.
     Vms,

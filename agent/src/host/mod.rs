@@ -28,6 +28,7 @@ use crate::vmm_watch::Watch;
 use crate::volume::stored::{Storages, StoredVolumes};
 use crate::volume::{self, Space, VolumeDriver};
 
+pub(crate) mod age;
 mod checks;
 mod images;
 pub(crate) mod kept;

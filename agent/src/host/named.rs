@@ -58,8 +58,6 @@ pub struct Volume {
     pub failing: Option<Failing>,
     /// It existed and is missing.
     pub lost: bool,
-    /// The plan that gave it up had a new copy with its name, which is how a restore replaces a volume.
-    pub replaced: bool,
     /// See [`VolumeReport::copied_at_ms`].
     pub copied_at_ms: Option<u64>,
     /// Its image, if it is on a storage.
@@ -123,24 +121,8 @@ impl Named {
             let volume = self.volumes.entry(*id).or_default();
             volume.size_bytes = volume.size_bytes.or_else(|| strays.remove(id));
         }
-        // A cluster whose state is from a backup may list an earlier volume with the same name. That one
-        // exists already, and replaces nothing.
-        let is_new_copy = |new: &&NamedVolumePlan| {
-            !new.exists && !new.name.is_empty() && (new.copy_of.is_some() || new.saved.is_some())
-        };
-        let copies: BTreeSet<(&str, &str)> = plan
-            .volumes
-            .iter()
-            .filter(is_new_copy)
-            .map(|new| (new.project.as_str(), new.name.as_str()))
-            .collect();
         for (id, volume) in &mut self.volumes {
             let plan = planned.get(id).copied();
-            volume.replaced = match (plan, &volume.plan) {
-                (Some(_), _) => false,
-                (None, Some(old)) => copies.contains(&(old.project.as_str(), old.name.as_str())),
-                (None, None) => volume.replaced,
-            };
             if volume.plan.as_ref() != plan || plan.is_none() {
                 volume.plan = plan.cloned();
                 (volume.failing, volume.lost) = (None, false);

@@ -52,7 +52,7 @@ impl Core {
     }
 
     /// How to keep the disk of a VM that a user of its project removed. A whole plan is stored without this:
-    /// if the agent restarts during the removal, the disk may stay instead of expiring.
+    /// if the agent restarts during the removal, the kept disk does not show that its VM was removed.
     pub fn keep_plan(&self, vm: VmId) -> Option<&KeepPlan> {
         let keep = self.plan.as_ref()?.keep.get(&vm)?;
         (self.recorded(vm)?.project == keep.project).then_some(keep)

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use blixard_agent_api::{ForkPlan, VmPlan};
 use blixard_vmm_api::VmId;
 
-use super::kept::is_expired;
+use super::age::{AgeClock, is_old};
 use crate::steps::SnapshotState;
 
 /// How long a snapshot is kept that planned forks name but no longer need.
@@ -22,6 +22,8 @@ pub struct Snapshots {
     pub busy: BTreeSet<VmId>,
     /// Copies in a thin pool that the state folder does not know, and that have yet to be kept.
     pub unknown: BTreeSet<VmId>,
+    /// The clock for their ages.
+    pub clock: AgeClock,
 }
 
 /// A complete snapshot.
@@ -68,7 +70,7 @@ impl Complete {
         let is_undecided = all.iter().any(|(_, ran)| *ran == Some(false));
         let may_return = !owners.is_empty()
             && !check.is_crowded
-            && self.suspended.values().any(|since_ms| !is_expired(*since_ms, check.now_ms));
+            && self.suspended.values().any(|since_ms| !is_old(*since_ms, check.now_ms));
         match check.is_needed {
             _ if self.given_up => Some(owners),
             Some(true) => {

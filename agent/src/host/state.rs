@@ -374,19 +374,6 @@ impl Core {
         planned.or_else(|| self.names.get(&vm)).or_else(|| self.named.name_of(vm)).map(String::as_str)
     }
 
-    /// Whether the plan shows that another disk takes the place of that of this VM or named volume.
-    pub fn is_replaced(&self, id: VmId) -> bool {
-        let Some(recorded) = self.recorded(id) else {
-            return self.named.volumes.get(&id).is_some_and(|volume| volume.replaced);
-        };
-        self.planned.get(&id).filter(|_| !self.is_displaced(id)).is_some_and(|plan| {
-            // A fork whose first start was interrupted gets a new copy.
-            let forks_again = plan.epoch == recorded.epoch && plan.fork.is_some() && !recorded.ran;
-            // If the newer placement has a disk already, the ledger is from a backup, and this is that disk.
-            (plan.epoch > recorded.epoch && !plan.has_volume) || forks_again
-        })
-    }
-
     /// See [`HostPlan::keeps_all`].
     pub fn keeps_all(&self) -> bool {
         self.plan.as_ref().is_some_and(|plan| plan.keeps_all)

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use crate::host::templates::Task;
 use crate::host::{Host, HostCheck};
-use crate::{kept, oversized, snapshot, template};
+use crate::{oversized, snapshot, template};
 
 /// Time between two checks of one kind when nothing happens.
 const PAUSE: Duration = Duration::from_secs(60);
-/// Time until the next check when netd has failed or more kept volumes may have to go.
+/// Time until the next check when netd has failed or more templates may have to go.
 const SHORT_PAUSE: Duration = Duration::from_secs(1);
 
 /// Carries out a check that has begun, and schedules the one that follows from it.
@@ -41,14 +41,13 @@ pub fn run(host: &Host, check: HostCheck) {
     host.wake.notify_one();
 }
 
-/// Removes old snapshots, templates and kept volumes, and unnamed content. Returns whether more may have to
-/// go once the freed space is visible.
+/// Removes old snapshots and templates, and unnamed content. Returns whether more may have to go once the
+/// freed space is visible.
 fn clean_storage(host: &Host) -> bool {
     snapshot::clean(host);
     host.templates.add_task(Task::LookAhead);
     host.problem("pool", host.volumes.problem());
-    // Templates go first, because a kept volume may be the only copy of a user's data.
-    let has_freed = template::clean(host) || kept::clean(host);
+    let has_freed = template::clean(host);
     let named = {
         let core = host.core();
         (core.plan.is_some() && !core.keeps_all()).then(|| host.needed_digests(&core))

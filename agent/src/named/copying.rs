@@ -329,9 +329,7 @@ pub fn restore(host: &Host, of: VmId, vm: VmId) -> Result<(), Problem> {
         .map_err(failed)?;
     // The original may be the disk of this VM.
     drop(reserved);
-    kept::attach_copy(host, id, vm)?;
-    kept::drop_outdated(host, vm);
-    Ok(())
+    kept::attach_copy(host, id, vm)
 }
 
 /// Like [`restore`], with a copy of a file. The disk grows to its planned size when the VM starts.
@@ -349,9 +347,7 @@ pub fn import_disk(host: &Host, vm: VmId, file: &File) -> Result<(), Problem> {
     let id = kept::new_id().map_err(|e| failed(e.to_string()))?;
     let size_bytes = data.len().next_multiple_of(1 << 20);
     kept::put_file(host, id, vm, file, size_bytes).map_err(|e| failed(sentence(&e)))?;
-    kept::attach_copy(host, id, vm)?;
-    kept::drop_outdated(host, vm);
-    Ok(())
+    kept::attach_copy(host, id, vm)
 }
 
 /// Refuses a VM that cannot get another disk of its own.

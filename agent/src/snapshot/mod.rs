@@ -14,8 +14,8 @@
 //!
 //! The snapshot of a suspended VM is all that exists of it, so it is treated like a volume. The file
 //! `kept/ID/VMID` says that this VM continues from it, and since when the VM has not been planned. Such a
-//! snapshot stays for as long as a kept volume that expires, unless a user removed the VM. After that its
-//! disks become kept volumes (`orphans`).
+//! snapshot stays for seven days or until room is short, unless a user removed the VM. After that its disks
+//! become kept volumes (`orphans`).
 //!
 //! The VMM writes state and memory to files that it may keep open, and whose pages are charged to its cgroup.
 //! The agent copies them to files of its own. So the VMM cannot change what forks start from, the memory
@@ -436,7 +436,7 @@ pub fn clean(host: &Host) {
                 *named.entry(fork.snapshot).or_default() |= waits;
             }
         }
-        let now_ms = host.kept.age_clock(unix_ms(), boottime_ms());
+        let now_ms = core.snapshots.clock.read(unix_ms(), boottime_ms());
         let (now_ms, is_crowded) = if core.keeps_all() { (0, false) } else { (now_ms, is_crowded) };
         let suspended = core.planned.iter().filter_map(|(vm, plan)| {
             let recorded = core.vms.get(vm)?.recorded.as_ref()?;

@@ -29,9 +29,6 @@ const NAME_MAX: usize = 128;
 struct Label {
     name: String,
     project: String,
-    /// The VM has got another disk, for example by a restore, so these are not the only copies of its data.
-    #[serde(default)]
-    replaced: bool,
     #[serde(default)]
     image: Option<BlobRef>,
 }
@@ -42,17 +39,14 @@ fn label_path(folder: &Path, vm: VmId) -> PathBuf {
 
 /// Stores name and project of a suspended VM in the folder of its snapshot.
 pub(super) fn write_label(host: &Host, folder: &Path, vm: VmId) -> io::Result<()> {
-    let (name, project, replaced) = {
+    let (name, project) = {
         let core = host.core();
         // The plan has the name of another project's VM if this one is displaced.
         let name = core.name_of(vm).filter(|_| !core.is_displaced(vm)).map(str::to_owned);
-        // A later placement only: until its first start, a fork always counts as replaced.
-        let epochs = core.recorded(vm).zip(core.planned.get(&vm)).map(|(old, new)| (old.epoch, new.epoch));
-        let replaced = core.is_replaced(vm) && epochs.is_some_and(|(old, new)| new > old);
-        (name, core.recorded_project(vm).to_owned(), replaced)
+        (name, core.recorded_project(vm).to_owned())
     };
     let image = host.core().recorded(vm).and_then(|recorded| recorded.image);
-    let label = Label { name: name.unwrap_or_else(|| read_label(folder, vm).name), project, replaced, image };
+    let label = Label { name: name.unwrap_or_else(|| read_label(folder, vm).name), project, image };
     durable::replace(&label_path(folder, vm), &serde_json::to_vec(&label)?)
 }
 
@@ -62,12 +56,12 @@ fn read_label(folder: &Path, vm: VmId) -> Label {
     text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
 }
 
-/// Deletes the memory of a snapshot and keeps its disks, if one of these owners has no other disk. Calling
-/// this again after a failure finishes the job.
+/// Deletes the memory of a snapshot and keeps its disks, if it has an owner. Calling this again after
+/// a failure finishes the job.
 pub(super) fn keep_disks(host: &Host, snapshot: VmId, owners: &[VmId]) -> Result<(), SnapshotError> {
     let own = Saved { snapshot, folder: folder_of(host, snapshot) };
-    let label = owners.iter().map(|owner| read_label(&own.folder, *owner)).find(|label| !label.replaced);
-    let Some(Label { name, project, image, .. }) = label else { return Ok(()) };
+    let label = owners.first().map(|owner| read_label(&own.folder, *owner));
+    let Some(Label { name, project, image }) = label else { return Ok(()) };
     let memory = own.folder.join(MEMORY);
     durable::remove_file(&memory)
         .and_then(|()| durable::sync_folder_of(&memory))

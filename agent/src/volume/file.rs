@@ -409,10 +409,6 @@ impl VolumeDriver for FileVolumes {
         Space::of(&self.volumes)
     }
 
-    fn is_crowded(&self, _volume: VmId) -> bool {
-        self.space().is_crowded()
-    }
-
     fn problem(&self) -> Option<String> {
         None
     }

@@ -120,7 +120,7 @@ pub struct Space {
 
 impl Space {
     /// When less than this many bytes of a file system are free, or less than a tenth of a smaller one,
-    /// templates and kept volumes must make room.
+    /// templates must make room.
     const RESERVE: u64 = 5 << 30;
 
     /// The space of the file system with this folder; none if it is unknown.
@@ -284,10 +284,6 @@ pub trait VolumeDriver: Send + Sync + std::fmt::Debug {
 
     /// The total and the free space; zero if unknown. Returns at once.
     fn space(&self) -> Space;
-
-    /// Whether so little space is left where this volume is that kept volumes must be deleted. Returns at
-    /// once.
-    fn is_crowded(&self, volume: VmId) -> bool;
 
     /// A problem that the operator must fix, as one sentence.
     fn problem(&self) -> Option<String>;

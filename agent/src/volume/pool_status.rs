@@ -8,16 +8,14 @@ use super::layout::BLOCK_BYTES;
 struct Bounds {
     /// From here on the operator is warned.
     filling: u64,
-    /// From here on kept volumes are deleted to free space.
-    crowded: u64,
     /// From here on no new volumes and copies are created.
     full: u64,
 }
 
-const DATA: Bounds = Bounds { filling: 80, crowded: 90, full: 95 };
+const DATA: Bounds = Bounds { filling: 80, full: 95 };
 /// Existing volumes need more metadata whenever they write to a block that they share with a copy. The rest
 /// is reserved for this.
-const METADATA: Bounds = Bounds { filling: 50, crowded: 65, full: 70 };
+const METADATA: Bounds = Bounds { filling: 50, full: 70 };
 
 /// The state of a pool as the kernel reports it: used blocks and all blocks, of metadata and data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,11 +50,6 @@ impl Filled {
     /// Whether no new volumes and copies are created.
     pub fn is_full(self) -> bool {
         self.kinds().iter().any(|(_, percent, bounds)| *percent >= bounds.full)
-    }
-
-    /// Whether kept volumes are deleted to free space.
-    pub fn is_crowded(self) -> bool {
-        self.kinds().iter().any(|(_, percent, bounds)| *percent >= bounds.crowded)
     }
 
     /// The space for data, or less if metadata is scarcer: nothing if the metadata is full, and all if half
@@ -145,13 +138,5 @@ mod tests {
             free == 50 && full && !problem.contains("metadata") && problem.contains("95 % full"),
             "{problem}"
         );
-    }
-
-    #[test]
-    fn kept_volumes_make_room_before_the_pool_refuses_new_volumes() {
-        for (metadata, data, crowded) in [(64, 89, false), (65, 0, true), (0, 90, true)] {
-            let filled = Filled::parse(&format!("1 {metadata}/100 {data}/100 - rw")).unwrap();
-            assert_eq!((filled.is_crowded(), filled.is_full()), (crowded, false), "{filled:?}");
-        }
     }
 }

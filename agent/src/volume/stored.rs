@@ -224,10 +224,6 @@ impl VolumeDriver for StoredVolumes {
         self.local.space()
     }
 
-    fn is_crowded(&self, volume: VmId) -> bool {
-        self.local.is_crowded(volume)
-    }
-
     fn problem(&self) -> Option<String> {
         self.local.problem()
     }

@@ -588,13 +588,6 @@ impl VolumeDriver for ThinVolumes {
         self.filled().map_or(Space::default(), Filled::space)
     }
 
-    fn is_crowded(&self, volume: VmId) -> bool {
-        if self.files.has(volume) {
-            return self.files.is_crowded(volume);
-        }
-        self.filled().is_some_and(Filled::is_crowded)
-    }
-
     fn problem(&self) -> Option<String> {
         let disk = self.disk.display();
         let damaged = self.index().damaged();

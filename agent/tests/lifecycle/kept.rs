@@ -3,12 +3,10 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
-use std::os::unix::fs::FileExt;
 
 use blixard_agent_api::{
     AgentError, Epoch, HostReport, NamedVolumePlan, Phase, ProblemKind, Run, Start, VmPlan,
 };
-use blixard_vmm_api::VmId;
 
 use super::agent::{Agent, drop_kept, files, of, plan, read, removed, vm, volume, with_content, write};
 use super::volumes::{named, until_size, with};
@@ -49,7 +47,6 @@ pub fn returned() {
     let report = agent.client.observe(0, 0, 0).unwrap();
     assert_eq!((report.kept.len(), report.kept[0].epoch, agent.vmms().len()), (1, a.epoch, 1));
     assert_eq!(read(&agent, report.kept[0].id), *b"one");
-    assert!(kept.stays && !report.kept[0].stays, "only a disk that was replaced expires");
 
     // When a user removes the VM, its current volume is removed.
     agent.client.apply(removed(5, &[&a])).unwrap();
@@ -85,7 +82,6 @@ pub fn attached() {
     agent.client.attach_volume(of_a, b.vm).unwrap();
     let kept = agent.client.observe(0, 0, 0).unwrap().kept;
     assert_eq!((kept.len(), kept[0].vm, read(&agent, kept[0].id)), (1, b.vm, *b"two"));
-    assert!(!kept[0].stays, "it was replaced");
 
     // An attached volume is the VM's own, even if the VM has never run.
     let c = VmPlan { run: Run::Stopped { grace_ms: 0 }, start: Start(0), ..vm(3, "c") };
@@ -102,76 +98,36 @@ pub fn attached() {
     assert_eq!(agent.client.observe(0, 0, 0).unwrap().kept, []);
 }
 
-pub fn makes_room() {
-    let [a, b] = [1, 2].map(|number| vm(number, "short").vm);
-    assert_eq!(after_shortage(&[a, b]), [b], "the older one made room");
-}
-
-pub fn forgotten() {
-    let [a, b] = [1, 2].map(|number| vm(number, "short").vm);
-    assert_eq!(after_shortage(&[b]), [a], "the older one is the only copy");
-}
-
-/// VMs 1 and 2 leave one after the other, the node says that those in `moved` have other disks, and a new VM
-/// needs room. Returns the VMs whose disks are still kept.
-fn after_shortage(moved: &[VmId]) -> Vec<VmId> {
-    let agent = Agent::new();
+pub fn outlasts() {
+    let mut agent = Agent::new();
     with_content(&agent);
     let place = agent.path("state/volumes");
     let options = Some("size=64m");
     nix::mount::mount(Some("tmpfs"), &place, Some("tmpfs"), nix::mount::MsFlags::empty(), options).unwrap();
     let told = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        let (a, b, c) = (vm(1, "short"), vm(2, "short"), vm(3, "short"));
-        agent.client.apply(plan(1, &[a.clone(), b.clone()])).unwrap();
-        for vm in [&a, &b] {
-            agent.until_phase(vm.vm, Phase::Stopped);
-            let file = File::options().write(true).open(volume(&agent, vm.vm)).unwrap();
-            file.write_all_at(&vec![1; 16 << 20], 8 << 20).unwrap();
-        }
-        agent.client.apply(plan(2, std::slice::from_ref(&b))).unwrap();
-        agent.until("a is gone", |report| report.vms.len() == 1);
-        agent.client.apply(plan(3, &[])).unwrap();
-        let kept = agent.until("b is gone", |report| report.vms.is_empty()).kept;
-        assert_eq!(kept.len(), 2);
-        for kept in kept.iter().filter(|kept| moved.contains(&kept.vm)) {
-            agent.client.expire_volume(kept.id).unwrap();
-        }
+        let (a, b) = (vm(1, "short"), vm(2, "short"));
+        agent.client.apply(plan(1, std::slice::from_ref(&a))).unwrap();
+        agent.until_phase(a.vm, Phase::Stopped);
+        write(&agent, a.vm, b"one");
+        agent.client.apply(plan(2, &[])).unwrap();
+        let id = agent.until("gone", |report| report.vms.is_empty()).kept[0].id;
+
+        // An older agent has set it to expire, and the host is full.
+        agent.kill();
+        let path = agent.path(&format!("state/kept/{id}.json"));
+        let text = std::fs::read_to_string(&path).unwrap();
+        assert!(text.contains(r#""stays":true"#), "{text}");
+        std::fs::write(&path, text.replace(r#""stays":true"#, r#""stays":false"#)).unwrap();
         let mut rest = File::create(place.join("rest")).unwrap();
         while rest.write_all(&[1; 4096]).is_ok() {}
-        agent.client.apply(plan(4, std::slice::from_ref(&c))).unwrap();
-        agent.until_phase(c.vm, Phase::Stopped);
-        let kept = agent.client.observe(0, 0, 0).unwrap().kept;
-        kept.iter().map(|kept| kept.vm).collect::<Vec<_>>()
+        agent.start();
+        agent.client.apply(plan(3, std::slice::from_ref(&b))).unwrap();
+        let lacks_room = |report: &HostReport| of(report, b.vm).is_some_and(|vm| vm.reason.is_some());
+        let kept = agent.until("the new VM has no room", lacks_room).kept;
+        assert_eq!((kept.len(), kept[0].stays, read(&agent, id)), (1, true, *b"one"));
     }));
-    nix::mount::umount(&place).unwrap();
-    told.unwrap()
-}
-
-pub fn expires() {
-    let mut agent = Agent::new();
-    with_content(&agent);
-    let a = vm(1, "short");
-    agent.client.apply(plan(1, std::slice::from_ref(&a))).unwrap();
-    agent.until_phase(a.vm, Phase::Stopped);
-    agent.client.apply(plan(2, &[])).unwrap();
-    let id = agent.until("gone", |report| report.vms.is_empty()).kept[0].id;
-    let kept = |agent: &Agent| agent.client.observe(0, 0, 0).unwrap().kept.remove(0);
-    assert!(kept(&agent).stays);
-
-    agent.client.expire_volume(id).unwrap();
-    let replaced = kept(&agent);
-    agent.restart();
-    agent.client.expire_volume(id).unwrap();
-    assert_eq!(kept(&agent), replaced);
-    assert!(!replaced.stays);
-
-    // The description of an older agent does not say whether the disk was replaced.
-    agent.kill();
-    let path = agent.path(&format!("state/kept/{id}.json"));
-    let text = std::fs::read_to_string(&path).unwrap();
-    std::fs::write(&path, text.replace(r#","stays":false"#, "")).unwrap();
-    agent.start();
-    assert!(kept(&agent).stays);
+    nix::mount::umount2(&place, nix::mount::MntFlags::MNT_DETACH).unwrap();
+    told.unwrap();
 }
 
 pub fn older_placement() {
@@ -183,47 +139,7 @@ pub fn older_placement() {
     // The cluster has seen a later placement run on this host, which the ledger does not know.
     let later = VmPlan { epoch: Epoch(a.epoch.0 + 1), has_volume: true, ..a };
     agent.client.apply(plan(2, &[later])).unwrap();
-    assert!(agent.until("kept", |report| !report.kept.is_empty()).kept[0].stays);
-}
-
-pub fn expiry_fails() {
-    let agent = Agent::new();
-    with_content(&agent);
-    let a = vm(1, "short");
-    agent.client.apply(plan(1, std::slice::from_ref(&a))).unwrap();
-    agent.until_phase(a.vm, Phase::Stopped);
-    agent.client.apply(plan(2, &[])).unwrap();
-    let before = agent.until("gone", |report| report.vms.is_empty());
-    let id = before.kept[0].id;
-    // The new description cannot be written.
-    std::fs::create_dir(agent.path(&format!("state/kept/{id}.new"))).unwrap();
-    for _ in 0..50 {
-        assert!(agent.client.expire_volume(id).is_err());
-    }
-    let after = agent.client.observe(0, 0, 0).unwrap();
-    assert!(after.kept[0].stays && after.revision < before.revision + 50, "{after:?}");
-}
-
-pub fn named_expires() {
-    let agent = Agent::new();
-    let (first, snapshot) = (named(1, "data"), named(2, "data@before"));
-    agent.client.apply(with(&[&first, &snapshot], plan(1, &[]))).unwrap();
-    until_size(&agent, &first, 64);
-    until_size(&agent, &snapshot, 64);
-    let stays = |volume: &NamedVolumePlan| {
-        let find =
-            |report: &HostReport| report.kept.iter().find(|kept| kept.vm == volume.id).map(|kept| kept.stays);
-        find(&agent.until("it is kept", |report| find(report).is_some())).unwrap()
-    };
-    let second = NamedVolumePlan { copy_of: Some(snapshot.id), ..named(3, "data") };
-    agent.client.apply(with(&[&snapshot, &second], plan(2, &[]))).unwrap();
-    until_size(&agent, &second, 64);
-    assert!(!stays(&first), "a user replaced it");
-
-    // The cluster's state is from a backup that has the first volume under this name.
-    let earlier = NamedVolumePlan { exists: true, ..first };
-    agent.client.apply(with(&[&earlier, &snapshot], plan(3, &[]))).unwrap();
-    assert!(stays(&second), "it has the newest data");
+    assert_eq!(agent.until("kept", |report| !report.kept.is_empty()).kept[0].vm, a.vm);
 }
 
 pub fn strays() {

@@ -151,5 +151,5 @@ pub fn replaced() {
     std::fs::remove_file(folder.join("memory")).unwrap();
     agent.start();
     until_deleted(&agent, &folder);
-    assert_eq!(agent.client.observe(0, 0, 0).unwrap().kept, []);
+    assert_disks_stay(&agent);
 }

@@ -67,20 +67,20 @@ pub fn fenced() {
 
 pub fn keeps() {
     let mut agent = running(&plan(1, &[]));
-    for number in 1..=6_u8 {
+    for number in 1..=5_u8 {
         let web = VmPlan { project: "shop".into(), ..vm(number.into(), "web") };
         let generation = u64::from(number) * 2;
         agent.client.apply(plan(generation, std::slice::from_ref(&web))).unwrap();
         agent.until_phase(web.vm, Phase::Running);
         write(&agent, web.vm, &[number; 3]);
-        // Another project cannot let the disk expire.
+        // The removal of another project is none of this VM.
         let project = if number == 2 { "bank" } else { "shop" }.into();
-        let keep = [(web.vm, KeepPlan { project, stays: number == 1 })].into();
+        let keep = [(web.vm, KeepPlan { project, stays: true })].into();
         agent.client.apply(HostPlan { keep, ..plan(generation + 1, &[]) }).unwrap();
         agent.until("removed", |report| report.vms.is_empty());
     }
     agent.restart();
     let kept = agent.client.observe(0, 0, 0).unwrap().kept;
-    let found: Vec<_> = kept.iter().map(|kept| (read(&agent, kept.id)[0], kept.stays)).collect();
-    assert_eq!(found, [(1, true), (2, true), (4, false), (5, false), (6, false)]);
+    let found: Vec<_> = kept.iter().map(|kept| (read(&agent, kept.id)[0], kept.vm_removed)).collect();
+    assert_eq!(found, [(1, true), (2, false), (3, true), (4, true), (5, true)]);
 }

@@ -101,7 +101,7 @@ pub fn findings() {
     agent.client.apply(plan(2, &[])).unwrap();
     agent.until("a kept disk", |report| report.kept.len() == 1);
     let finding = of_kept_disks().unwrap();
-    assert_eq!(finding.found, "kept disks that do not expire: 1");
+    assert_eq!(finding.found, "disks that stay until you remove them: 1");
     assert!(finding.fix.unwrap().contains("blixard volume ls --kept"));
 }
 

@@ -40,17 +40,13 @@ fn vms_volumes_and_snapshots_are_as_dfaad5a1_has_reported_them() {
     assert_as_reported("dfaad5a1");
 }
 
-/// The agent deletes nothing because of its age during its first hour, so the kept volume does not expire.
 fn assert_as_reported(release: &str) {
-    // The agent deletes the kept volume if space is short.
-    let disk = nix::sys::statvfs::statvfs(&std::env::temp_dir()).unwrap();
-    let [free, size] = [disk.blocks_available(), disk.blocks()].map(|blocks| blocks * disk.fragment_size());
-    let has_space = free > (size / 10).min(5 << 30) + (512 << 20);
-    if !blixard_needs::root() || !blixard_needs::check(has_space, "free space in the temporary folder") {
+    if !blixard_needs::root() {
         return;
     }
     let ((folder, mut before), (original, _)) = (unpacked(release, "agent"), unpacked(release, "agent"));
     assert_eq!((before.vms.len(), before.volumes.len(), before.kept.len()), (7, 4, 1));
+    before.kept.iter_mut().for_each(|kept| kept.stays = true);
     // Only the node stores when a volume was copied.
     before.volumes.iter_mut().for_each(|volume| volume.copied_at_ms = None);
     let requests = start_netd(folder.path());

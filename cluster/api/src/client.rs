@@ -193,7 +193,8 @@ impl Client {
         self.ask(request.query("timeout_ms", [ms]).within(Duration::from_millis(ms) + WAIT_SLACK)).await
     }
 
-    /// Removes a VM, also a running one with `force`. Returns before the VM is gone.
+    /// Removes a VM, also a running one with `force`. Returns before the VM is gone. A disk with anonymous
+    /// volumes is kept.
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 409 if it runs and `force` is false.

@@ -4,9 +4,19 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::VmId;
+use crate::placement::OnNodeLoss;
+use crate::vm::VmSpec;
 
 /// First feature level at which a removal can keep the disk, and at which all nodes know [`CheckSteps`].
 pub const KEEP_DISK_LEVEL: u32 = 18;
+
+/// First feature level at which a VM has `on_node_loss: restart` only if its host has nothing that it needs.
+const DISPOSABLE_LEVEL: u32 = 19;
+
+/// Whether the disk of a VM may be lost, in a cluster of this feature level. One on a storage follows its VM.
+pub fn is_disposable(spec: &VmSpec, level: u32) -> bool {
+    level >= DISPOSABLE_LEVEL && spec.placement.on_node_loss == OnNodeLoss::Restart && spec.storage.is_none()
+}
 
 /// When the cluster removes a VM that has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,14 +34,13 @@ impl Default for AutoRemove {
     }
 }
 
-/// For how long the disk of a removed VM is kept.
+/// Why the disk of a removed VM is kept. In both cases it stays until a request deletes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeepDisk {
-    /// Until a user attaches or deletes it.
+    /// For its user.
     Stays,
-    /// For up to seven days. A host keeps three such disks for each name of a VM, and deletes them first when
-    /// space is short.
+    /// For a rollout that may go back to it, and that deletes it afterwards.
     Expires,
 }
 

@@ -24,14 +24,14 @@ pub struct VolumeView {
     pub project: String,
     /// Size in bytes.
     pub size_bytes: u64,
-    /// When it lost its VM, or when it began to expire if that was later, in milliseconds of Unix time.
+    /// When it lost its VM, in milliseconds of Unix time.
     pub kept_at_ms: u64,
     /// Why it was kept.
     pub reason: String,
     /// It was the named volume `vm_name` with the id `vm`, or its host has no record of what it was.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub named: bool,
-    /// It does not expire, because nothing is known to have replaced it.
+    /// It stays until it is removed. False only on a host with version 0.2.0 or older.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays: bool,
     /// It was a shared volume.
@@ -155,8 +155,7 @@ pub struct NamedVolume {
     /// The instant of its newest usable backup, in milliseconds of Unix time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backed_up_at_ms: Option<u64>,
-    /// It was the disk of a removed VM, and is deleted at this time unless a VM mounts it before. In
-    /// milliseconds of Unix time.
+    /// Only version 0.2.0 sets this: when it deletes the disk of a removed VM, in milliseconds of Unix time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
 }

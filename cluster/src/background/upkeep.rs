@@ -285,7 +285,7 @@ pub async fn run(consensus: Consensus, stop: CancellationToken) {
         memory.unix_ms = consensus.clock().now_ms();
         let round = Round::of(&consensus.replica().state(), &mut memory, now_ms);
         let mut commands = round.commands(|| consensus.replica().state());
-        commands.extend(consensus.replica().state().storage_upkeep(consensus.clock().now_ms()));
+        commands.extend(consensus.replica().state().storage_upkeep());
         commands
     };
     lead(&consensus, work, &stop).await;

@@ -9,7 +9,7 @@
 //! * `usage`: what the host and its VMs use
 //! * `content`: images and kernels in the agent's store
 //! * `preparations`: keeps short preparations of VMs out of the log; pure
-//! * `replaced`: tells the agent which kept volumes may expire
+//! * `disposable`: deletes the disks that disposable VMs have left here
 //! * `restore`: compares a restored state with the plan that the agent has stored
 //! * [`routing`]: sends tunnels, routes and services to netd, and announces the host's key
 //! * [`sync`]: the loops that exchange plans, reports and content
@@ -18,11 +18,11 @@ mod agent_trouble;
 pub(crate) mod arrivals;
 pub(crate) mod content;
 pub mod disks;
+mod disposable;
 mod feed;
 pub mod local;
 pub mod names;
 mod preparations;
-mod replaced;
 mod restore;
 pub mod routing;
 mod seen;
@@ -147,10 +147,6 @@ pub trait Agent: Send + Sync + 'static {
     }
     /// Keep a key that the report has asked for.
     fn put_key(&self, _wanted: String, _key: MemoryKey) -> Asked<()> {
-        std::future::ready(Err(AgentError::Confused)).boxed()
-    }
-    /// Let a kept volume expire. Older agents refuse.
-    fn expire_volume(&self, _id: VmId) -> Asked<()> {
         std::future::ready(Err(AgentError::Confused)).boxed()
     }
     /// Open a copy of a volume for reading.
@@ -303,11 +299,6 @@ impl Agent for AgentClient {
     fn put_key(&self, wanted: String, key: MemoryKey) -> Asked<()> {
         let agent = self.clone();
         blocking(move || agent.put_key(wanted, key))
-    }
-
-    fn expire_volume(&self, id: VmId) -> Asked<()> {
-        let agent = self.clone();
-        blocking(move || agent.expire_volume(id))
     }
 
     fn export_volume(&self, id: VolumeId) -> Result<OwnedFd, AgentError> {

@@ -5,8 +5,8 @@
 //!   or the agent has restarted, in a form that this agent supports;
 //! * `watch_reports` asks for the next report and keeps the newest;
 //! * `record` compares the newest report with the replicated state and proposes what is worth replicating:
-//!   phases, ends and confirmed removals. It also sends the content that the agent lacks, and lets replaced
-//!   disks expire.
+//!   phases, ends and confirmed removals. It also sends the content that the agent lacks, and deletes the
+//!   disks of disposable VMs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,12 +34,12 @@ use tokio_util::sync::CancellationToken;
 use super::Agent;
 use super::agent_trouble;
 use super::arrivals::Arrivals;
+use super::disposable::{self, Disposable};
 use super::feed::{PlanFeed, ReplicaFeed};
 use super::local::{Host, Link, Local, Trouble};
 use super::names::{NameService, Names, Readers, RunningGuests};
 use super::plan::Understood;
 use super::preparations::Preparations;
-use super::replaced;
 use super::restore;
 use super::seen::vm_in;
 use crate::errors::chain;
@@ -249,6 +249,7 @@ impl HostSync {
         let mut sending: JoinSet<(BlobRef, bool)> = JoinSet::new();
         let mut copies = Copies::default();
         let (mut preparations, mut arrivals) = (Preparations::default(), Arrivals::default());
+        let mut disposable = Disposable::default();
         let mut again = false;
         // The newest report that was examined, and the VMs for which the state had to be changed.
         let (mut examined, mut unsettled) = (0, BTreeSet::new());
@@ -312,7 +313,12 @@ impl HostSync {
             let missing = seen.report.missing.clone();
             // First, because the record of a removed VM holds its quota and image until its disk has one.
             let kept = self.consensus.replica().state().kept_news(self.consensus.node(), &seen.report);
-            let has_kept = !seen.report.kept.is_empty();
+            // A new placement changes the plan of the node that the VM has left, so a report follows it.
+            let unneeded = disposable.update(
+                &self.consensus.replica().state(),
+                self.consensus.node(),
+                &seen.report.kept,
+            );
             drop(seen);
             if let Some(kept) = kept
                 && !self.propose(Command::Volume(kept), Arc::clone(mask)).await
@@ -327,11 +333,7 @@ impl HostSync {
             for blob in copies.next(&missing, Instant::now()) {
                 sending.spawn(self.clone().send(blob));
             }
-            // A move changes the plan of the node that the VM has left, so a new report follows it.
-            let disks = self.local.host().seen.filter(|_| has_kept).map_or_default(|seen| {
-                replaced::find(&self.consensus.replica().state(), self.consensus.node(), &seen.report)
-            });
-            again |= !replaced::expire(self.agent.as_ref(), disks).await;
+            again |= !disposable::delete(&self.agent, unneeded).await;
         }
     }
 

@@ -115,10 +115,11 @@ impl FromHead for PatchVm {
 
 impl FromHead for RemoveVm {
     fn read(head: &Parts) -> Result<Self, Failure> {
-        let parameters = Parameters::of(&head.uri, &["force", "keep_disk"])?;
+        let parameters = Parameters::of(&head.uri, &["force", "keep_disk", "volumes"])?;
         Ok(Self {
             force: parameters.flag("force")?,
             keep: parameters.value("keep_disk", "stays or expires")?,
+            volumes: parameters.flag("volumes")?,
         })
     }
 }

@@ -90,6 +90,8 @@ pub struct RemoveVm {
     pub force: bool,
     /// Leave a kept disk.
     pub keep: Option<KeepDisk>,
+    /// Delete its anonymous volumes.
+    pub volumes: bool,
 }
 
 /// Whether a node is removed even if content is lost with it.

@@ -60,7 +60,7 @@ pub(super) fn reminder(state: &State) -> Option<Finding> {
     let found = if state.is_restored() {
         "not finished, so schedules and failover are paused"
     } else {
-        "a host that has answered late differs, so kept disks do not expire"
+        "a host that has answered late differs, so nothing is deleted automatically"
     };
     state.awaits_operator().then(|| finding("restore", WARNING, found, Some(NEXT_STEPS)))
 }

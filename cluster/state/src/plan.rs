@@ -11,7 +11,6 @@ use blixard_agent_api::{
 };
 use blixard_api::attachments::{HostAddress, Mount, Port};
 use blixard_api::placement::OnNodeLoss;
-use blixard_api::removal::KeepDisk;
 use blixard_api::vm::{Desired, grace_default};
 use blixard_api::{VmId, VolumeId, attachments};
 use blixard_netd_api::{NetworkSpec, NicId, NicSpec, PortSpec, Protocol};
@@ -95,9 +94,8 @@ pub(crate) fn plan_with(
     // The local disk of a VM with a volume in its place is empty.
     let kept = |vm: &VmRecord| vm.keep_disk.filter(|_| !vm.has_own_volume);
     let removed_vms = all.iter().filter(|vm| vm.desired == Desired::Gone && kept(vm).is_none());
-    let keep = all.iter().filter_map(|vm| {
-        Some((vm.id, KeepPlan { project: vm.project.clone(), stays: kept(vm)? == KeepDisk::Stays }))
-    });
+    let keeping = all.iter().filter(|vm| kept(vm).is_some());
+    let keep = keeping.map(|vm| (vm.id, KeepPlan { project: vm.project.clone(), stays: true }));
     let removed_volumes = state.volumes_on(node).filter(|volume| volume.removed_since > 0);
     let removed: Vec<_> = removed_vms
         .map(|vm| (vm.id, vm.project.clone()))

@@ -168,7 +168,7 @@ fn the_only_node_cannot_be_declared_down() {
 }
 
 #[test]
-fn a_kept_disk_expires_after_its_vm_has_moved_and_not_if_the_state_is_older() {
+fn a_disposable_vm_leaves_no_kept_disk_and_takes_no_other_along() {
     let cluster = Cluster::new();
     cluster.fill("two");
     let agent = cluster.agents[1].as_ref().unwrap();
@@ -184,7 +184,7 @@ fn a_kept_disk_expires_after_its_vm_has_moved_and_not_if_the_state_is_older() {
         // The node goes through the disks in this order, so it has decided about the others before this one.
         ("moved", moves, "default", 1),
     ];
-    for (number, (name, vm, project, epoch)) in (100..).zip(disks) {
+    let keep = |number, (name, vm, project, epoch): (&str, VmId, &str, u64)| {
         agent.keep(KeptVolume {
             id: VmId::from_u128(number),
             vm,
@@ -199,16 +199,20 @@ fn a_kept_disk_expires_after_its_vm_has_moved_and_not_if_the_state_is_older() {
             stays: true,
             shared: false,
         });
-    }
+    };
+    keep(99, ("earlier", moves, "default", 1));
     let staying = || {
         let list = cluster.nodes[1].get("/v1/volumes?node=two").json();
         let items = list["items"].as_array().into_iter().flatten();
-        items.filter(|disk| disk["stays"] == true).map(|disk| disk["vm_name"].clone()).collect::<Vec<_>>()
+        items.map(|disk| disk["vm_name"].clone()).collect::<Vec<_>>()
     };
-    cluster.nodes[1].until("all are listed", || staying().len() == disks.len());
+    cluster.nodes[1].until("it is listed", || staying().len() == 1);
     assert_eq!(cluster.nodes[0].post("/v1/nodes/two:drain", &json!({"grace_ms": 100})).status, 200);
-    cluster.nodes[1].until("the disk of the moved VM expires", || !staying().contains(&json!("moved")));
-    assert_eq!(staying(), ["unknown", "same", "newer", "foreign", "named"]);
+    cluster.nodes[1].until("it is empty", || cluster.node(1, "two")["vms"] == 1);
+    (100..).zip(disks).for_each(|(number, disk)| keep(number, disk));
+    keep(200, ("last", waits, "default", 1));
+    let expected = ["earlier", "unknown", "same", "newer", "foreign", "named", "last"];
+    cluster.nodes[1].until("only the disk of the moved VM is deleted", || staying() == expected);
 }
 
 #[test]

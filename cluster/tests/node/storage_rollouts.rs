@@ -46,12 +46,11 @@ fn a_successor_stays_on_the_storage_and_a_rollback_brings_the_newest_disk_back()
         ok(&node, "POST P/vms/web:start", json!({}));
         let storage = get(&node, "P/vms/web?wait=healthy")["spec"]["storage"].clone();
 
+        let old = get(&node, &format!("P/volumes/disk-{first}"));
         let failed = apply(&node, checked("unhealthy"));
         assert!(failed["error"].to_string().contains("earlier configuration again"), "{failed}");
         let back = get(&node, "P/vms/web?wait=healthy");
         assert!(back["id"] != first && back["spec"]["storage"] == storage, "{back}");
-        let old = get(&node, &format!("P/volumes/disk-{first}"));
-        assert!(old["expires_at_ms"].is_u64(), "{old}");
         assert_eq!(agent.attached(), []);
         if storage.is_null() {
             assert_eq!(json!(agent.restored()), json!([[old["id"], back["id"]]]));

@@ -101,7 +101,7 @@ pub async fn facts(client: &Client, project: &str, order: &Order, plan: &Plan<'_
             let limit = plan.quota.unwrap_or(view.quota).disk_mib;
             facts.kept_disks_count = limit.is_some() && view.kept_mib.is_some();
         }
-        all.retain(|disk| disk.stays && !disk.named && disk.project == project);
+        all.retain(|disk| !disk.named && disk.project == project);
         all.sort_by_key(|disk| disk.kept_at_ms);
         let mut newest: HashMap<_, _> = all.into_iter().map(|disk| (disk.vm_name.clone(), disk)).collect();
         facts.earlier_disks = new.into_iter().filter_map(|name| newest.remove(name)).collect();

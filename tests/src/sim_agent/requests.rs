@@ -162,10 +162,6 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             });
             plain(Reply::Done)
         }
-        Request::ExpireVolume { id } => {
-            shared.change(|world| world.kept.iter_mut().for_each(|kept| kept.stays &= kept.id != id));
-            plain(Reply::Done)
-        }
         Request::ExportVolume { id } => match shared.world().content(id).map(file_of) {
             None => refused(ProblemKind::NotFound, "there is no such volume here"),
             Some(Err(error)) => refused(ProblemKind::Host, &error.to_string()),

@@ -9,6 +9,30 @@ use crate::vm::VmView;
 use crate::{WAIT_MS_MAX, endpoint};
 
 impl Client {
+    /// Like [`Self::delete_vm`], and also deletes a disk with anonymous volumes.
+    ///
+    /// # Errors
+    /// See [`Self::delete_vm`].
+    pub async fn delete_vm_and_disk(
+        &self,
+        project: &str,
+        name: &str,
+        force: bool,
+    ) -> Result<VmView, ClientError> {
+        let request = to(endpoint::DeleteVm, [project, name]).flag("force", force);
+        match self.mutate(request.flag("volumes", true)).await {
+            // Older nodes refuse the parameter, and delete the disk without it.
+            Err(error)
+                if error
+                    .refusal()
+                    .is_some_and(|why| why.error.details.iter().any(|it| it.field == "volumes")) =>
+            {
+                self.delete_vm(project, name, force).await
+            }
+            other => other,
+        }
+    }
+
     /// Removes a VM, also a running one, and leaves a kept disk. Returns before the VM is gone.
     ///
     /// # Errors

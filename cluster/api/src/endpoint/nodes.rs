@@ -59,7 +59,7 @@ endpoints! {
         NoBody => Json<cluster::NodeView>, [
             Note("While a living node has the last copy of an image or a kernel, the request waits for 10 s. \
                   It then gets 409 with details of the code `last_copy`, and can be repeated."),
-            Query("force", Flag, "Give up last copies, and kept disks that do not expire."),
+            Query("force", Flag, "Give up last copies, and kept disks."),
             Keyed, Conditional, Tagged,
         ];
 

@@ -126,7 +126,10 @@ endpoints! {
     DeleteVm: DELETE "/v1/projects/{project}/vms/{name}", VmDelete,
         NoBody => Json<vm::VmView>, [
             Query("force", Flag, "Also remove a VM that runs."),
-            Query("keep_disk", Word(&["stays", "expires"]), "Leave a kept disk. Needs feature level 18."),
+            Query("keep_disk", Word(&["stays", "expires"]), "Leave a kept disk, which stays until it is \
+                removed. Needs feature level 18."),
+            Query("volumes", Flag, "Also delete its anonymous volumes. Otherwise a disk with one is kept, \
+                unless the VM has `spec.auto_remove`."),
             Keyed, Conditional, Tagged,
             Status(202, "The VM is being removed. `wait=gone` waits for the end."),
         ];

@@ -143,7 +143,7 @@ pub struct StepView {
     /// The id of its VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<VmId>,
-    /// For how long a removal keeps the disk: `stays` or `expires`.
+    /// A removal keeps the disk: `stays` for the user, or `expires` while the rollout may go back to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_disk: Option<String>,
     /// How it has ended.

@@ -176,9 +176,9 @@ impl Host {
         serde_json::from_str(&self.good(&format!("blixard -o json {words}"))).unwrap()
     }
 
-    /// The VM of each kept disk, and whether the disk stays.
+    /// The VM of each kept disk.
     pub fn kept(&self) -> Vec<String> {
-        let line = |disk: &Value| format!("{} {}", disk["vm_name"].as_str().unwrap(), disk["stays"] == true);
+        let line = |disk: &Value| disk["vm_name"].as_str().unwrap().to_owned();
         self.list("volume ls --kept").iter().map(line).collect()
     }
 

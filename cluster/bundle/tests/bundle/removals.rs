@@ -19,13 +19,9 @@ fn down_keeps_disks_and_the_printed_commands_attach_and_delete_them_also_with_tw
     let host = Host::first(&["--address", &free_address()]);
     host.write("compose.yaml", OWN);
     let down = host.good("blixard compose up -d; blixard compose down");
-    assert_eq!(host.kept(), ["shop-web-1 false", "shop-db-1 true"]);
-    assert!(
-        down.contains("db-1 is kept until you delete it") && down.contains("web-1 is kept for up to"),
-        "{down}"
-    );
+    assert_eq!(host.kept(), ["shop-web-1", "shop-db-1"]);
     host.good(advice(&down, "shop-web-1", "Delete"));
-    assert_eq!(host.kept(), ["shop-db-1 true"]);
+    assert_eq!(host.kept(), ["shop-db-1"]);
 
     // The scheduler would prefer the new node.
     host.good("blixard run -d -m 1G img serve");
@@ -42,16 +38,18 @@ fn down_keeps_disks_and_the_printed_commands_attach_and_delete_them_also_with_tw
 }
 
 #[test]
-fn force_recreate_replaces_only_the_named_services_and_keeps_their_disks() {
+fn force_recreate_replaces_only_the_named_services_and_leaves_no_root_layers() {
     let host = Host::first(&[]);
-    host.good("blixard compose up -d; blixard compose up -d --force-recreate web");
-    assert_eq!(host.kept(), ["shop-web-1 false"]);
+    let ids = || ["shop-web-1", "shop-db-1"].map(|vm| host.list(&format!("inspect {vm}"))[0]["id"].clone());
+    host.good("blixard compose up -d");
+    let [web, db] = ids();
+    host.good("blixard compose up -d --force-recreate web");
+    assert!(ids()[0] != web && ids()[1] == db);
     // The folder keeps its volume after the file has replaced it with another one.
     host.write("compose.yaml", SHOP.replace("./pgdata", "rows") + "\nvolumes: {rows: }");
     host.good("blixard compose up -d; blixard volume inspect shop.dir.pgdata");
-    assert_eq!(host.kept(), ["shop-web-1 false", "shop-db-1 false"]);
     host.good("blixard compose up -d --scale web=2; blixard scale web=1");
-    assert_eq!(host.kept()[2], "shop-web-2 false");
+    assert_eq!(host.kept(), [""; 0]);
     host.refuses("blixard node cordon n1; blixard compose up -d --force-recreate", "cordoned");
 }
 
@@ -73,8 +71,8 @@ fn no_vm_is_removed_unless_the_rest_of_the_plan_is_possible() {
     host.refuses(apply("store", exclusive, "disk: 1G, secrets: [unknown]"), "unknown");
     // The new VM needs the volume, the port and the quota of the old one.
     host.good(apply("store", exclusive, "disk: 1G, volumes: ['logs:/logs']"));
-    assert_eq!(host.kept(), ["db true"]);
+    assert_eq!(host.kept(), ["db"]);
     // A machine keeps its data when replicas replace it.
     host.good(apply("store", "replicas: 1", "disk: 1G"));
-    assert_eq!(host.kept(), ["db true", "store true"]);
+    assert_eq!(host.kept(), ["db", "store"]);
 }

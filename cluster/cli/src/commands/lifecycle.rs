@@ -79,6 +79,9 @@ pub struct RemoveOptions {
     /// With --force: keep their disks until `blixard volume rm`; they count for the quota
     #[arg(long, requires = "force")]
     pub keep_disk: bool,
+    /// Delete their anonymous volumes too; otherwise a disk that has one is kept
+    #[arg(short, long, conflicts_with = "keep_disk")]
+    pub volumes: bool,
     #[command(flatten)]
     pub waiting: WaitOptions,
     #[command(flatten)]
@@ -194,19 +197,19 @@ pub async fn remove(context: &Context, options: &RemoveOptions) -> Result<u8, Cl
     each(context, "removing", &options.vms.vms, async |vm: VmRef<'_>| {
         let view = if options.keep_disk {
             vm.client.delete_vm_keeping_disk(vm.project, vm.name, KeepDisk::Stays).await?
+        } else if options.volumes {
+            vm.client.delete_vm_and_disk(vm.project, vm.name, options.force).await?
         } else {
             vm.client.delete_vm(vm.project, vm.name, options.force).await?
         };
         let has_copy = view.attachments.has_writable_copy() && view.forked_from.is_none();
         if (options.keep_disk || has_copy) && view.disk_is_volume {
             let (name, volume) = (&view.name, blixard_api::storage::disk_name(view.id));
-            let time = if options.keep_disk { "" } else { " for up to 7 days" };
-            context.note(&format!("{name}: its disk stays as the volume {volume}{time}"));
+            context.note(&format!("{name}: its disk stays as the volume {volume}"));
         } else if !options.keep_disk && has_copy {
-            context.note(&format!(
-                "{}: what it wrote to copied folders is kept for up to 7 days (blixard volume ls --kept)",
-                view.name
-            ));
+            let name = &view.name;
+            context
+                .note(&format!("{name}: what it wrote to copied folders is kept (blixard volume ls --kept)"));
         }
         if !options.waiting.no_wait {
             // Use the id: another VM may already have the name.

@@ -57,7 +57,9 @@ pub async fn provide_then(
 
 /// Removes a new VM that has not got its files.
 pub async fn discard(context: &Context, created: &VmView) {
-    if let Err(error) = context.client.delete_vm(&context.project, &created.id.to_string(), true).await {
+    if let Err(error) =
+        context.client.delete_vm_and_disk(&context.project, &created.id.to_string(), true).await
+    {
         context.output.error(&error.into());
     }
 }

@@ -115,7 +115,7 @@ async fn start_elsewhere(context: &Context, id: &str) -> Result<VmView, CliError
 
 /// Removes a fork that this command has created and that has never run. Returns the error that caused this.
 async fn discard(context: &Context, id: &str, error: CliError) -> CliError {
-    if context.client.delete_vm(&context.project, id, false).await.is_err() {
+    if context.client.delete_vm_and_disk(&context.project, id, false).await.is_err() {
         context.note(&format!("The suspended fork {id} is left: blixard rm -p {} {id}", context.project));
     }
     error

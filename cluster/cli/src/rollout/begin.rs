@@ -44,7 +44,7 @@ pub async fn roll_out(
     }
     pull_images(context, present, &plan).await?;
     for disk in &facts.earlier_disks {
-        kept::note_disk(context, &disk.vm_name, &disk.id.to_string(), true);
+        kept::note_disk(context, &disk.vm_name, &disk.id.to_string());
     }
     if !steps.is_empty() || !is_recorded(order, present) {
         match start(context, order, present).await? {

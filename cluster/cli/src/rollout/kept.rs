@@ -24,9 +24,12 @@ pub async fn report_disks(context: &Context, steps: &[StepView]) {
         if let Some(volume) = step.vm.and_then(|vm| by_name.get(&disk_name(vm))) {
             note_volume(context, &step.name, volume);
         } else if let Some(disk) = own.max_by_key(|disk| disk.kept_at_ms) {
-            note_disk(context, &step.name, &disk.id.to_string(), disk.stays);
-        } else if step.result == Some(StepResult::Done) && !is_complete {
-            note_disk(context, &step.name, "ID", step.keep_disk.as_deref() == Some(KeepDisk::Stays.word()));
+            note_disk(context, &step.name, &disk.id.to_string());
+        } else if step.result == Some(StepResult::Done)
+            && step.keep_disk.as_deref() == Some(KeepDisk::Stays.word())
+            && !is_complete
+        {
+            note_disk(context, &step.name, "ID");
             context.note("  An administrator can look up the ID: blixard volume ls --kept");
         }
     }
@@ -34,18 +37,16 @@ pub async fn report_disks(context: &Context, steps: &[StepView]) {
 
 /// Like [`note_disk`], for a disk that was on a storage.
 fn note_volume(context: &Context, vm: &str, volume: &NamedVolume) {
-    let time = if volume.expires_at_ms.is_none() { "until you delete it" } else { "for up to 7 days" };
     let (project, volume) = (&context.project, &volume.name);
-    context.note(&format!("The old disk of {vm} is kept {time}. It has the files that were on no volume."));
+    context.note(&format!("The old disk of {vm} is kept. It has the files that were on no volume."));
     let restore = format!("blixard restore --stop --disk-only -p {project} {vm} {volume}");
     context.note(&format!("  Get the data back, once the VM exists again: {restore}"));
     context.note(&format!("  Delete it: blixard volume rm {volume} -p {project}"));
 }
 
 /// Prints the commands that attach and delete the kept disk of a VM.
-pub fn note_disk(context: &Context, vm: &str, id: &str, stays: bool) {
-    let time = if stays { "until you delete it" } else { "for up to 7 days" };
-    context.note(&format!("The old disk of {vm} is kept {time}. It has the files that were on no volume."));
+pub fn note_disk(context: &Context, vm: &str, id: &str) {
+    context.note(&format!("The old disk of {vm} is kept. It has the files that were on no volume."));
     let vm = format!("-p {} {vm}", context.project);
     let attach = format!("blixard stop {vm} && blixard volume attach {id} {vm} && blixard start {vm}");
     context.note(&format!("  Get the data back, once the VM exists again: {attach}"));

@@ -83,7 +83,7 @@ fn disks_stay_if_an_older_version_did_not_record_whether_they_have_data() {
     assert_eq!(disks(code_out_err_of(folder.path(), &["apply", "--rollback=shop"])), ["stays"]);
     assert_eq!(disks(run(folder.path(), STATELESS, &["apply"])), [""; 0]);
     // Only the third replica is new.
-    assert_eq!([scale("web=2"), scale("web=1")], [["expires"], ["stays"]]);
+    assert_eq!([scale("web=2"), scale("web=1")], [["deleted"], ["stays"]]);
     let all = run(folder.path(), STATELESS, &["delete", "--volumes", "--prune"]);
     assert_eq!(disks(all), ["stays", "stays", "deleted"]);
 }

@@ -53,7 +53,7 @@ pub async fn info(caller: Caller, Path(id): Path<String>) -> Result<Json<Value>,
 /// Returns when the VM is gone, so that its room in the quota is free for the next sandbox.
 pub async fn kill(caller: Caller, Path(id): Path<String>) -> Result<StatusCode, Error> {
     let found = Found::any(&caller, &id).await?;
-    caller.client.delete_vm(&caller.project, &found.id, true).await?;
+    caller.client.delete_vm_and_disk(&caller.project, &found.id, true).await?;
     // The cluster completes the removal even if the wait fails.
     vm_ref(&caller, &found.id).wait_gone(DONE_TIME / 2).await.ok();
     Ok(StatusCode::NO_CONTENT)

@@ -97,7 +97,7 @@ pub fn first_expiry(ttl_ms: u64, pauses: bool) -> Expiry {
 }
 
 async fn remove(caller: &Caller, id: &str) {
-    match caller.client.delete_vm(&caller.project, id, true).await {
+    match caller.client.delete_vm_and_disk(&caller.project, id, true).await {
         Err(error) if error.status() != Some(404) => {
             let project = &caller.project;
             (caller.gateway.settings.log)(&format!("cannot remove the unused VM {id} of {project}: {error}"));

@@ -40,7 +40,7 @@ impl Built {
         };
         let saved = saved.await;
         // After a failure of this request, the sandbox expires.
-        if caller.client.delete_vm(&caller.project, &sandbox.id, true).await.is_ok() {
+        if caller.client.delete_vm_and_disk(&caller.project, &sandbox.id, true).await.is_ok() {
             vm_ref(caller, &sandbox.id).wait_gone(blixard_workflow::wait::DONE_TIME).await.ok();
         }
         saved

@@ -2,6 +2,7 @@
 
 mod authority_key;
 mod identity_change;
+mod join_losses;
 mod mesh;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -367,10 +368,7 @@ async fn join_other(
                 Failure::conflict("this node is a member of a cluster that others can join").suggest(hint)
             );
         }
-        if state.vm_count() > 0 {
-            return Err(Failure::conflict("this node has VMs, which it would forget")
-                .suggest("remove them first: blixard rm NAME"));
-        }
+        join_losses::check(&state)?;
     }
     let local = wanted.bind.unwrap_or((Ipv4Addr::LOCALHOST, wanted.address.port()).into());
     if wanted.nat.is_some() && !crate::link::reaches(local) {

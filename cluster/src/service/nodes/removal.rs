@@ -89,30 +89,31 @@ async fn await_copies(
         let mut search = Search { api, silent: BTreeSet::new() };
         let last = search.last_copies(&record, copies).await;
         let is_dead = search.silent.contains(&node) && record.offer.status == NodeStatus::Down;
-        let disks = staying_disks(api, &record).await;
+        let disks = kept_disks(api, &record).await;
         if (last.is_empty() && disks.is_empty()) || force || is_dead {
             return Ok([names(&last), disks].concat());
         }
-        // The disk of a VM that has just moved begins to expire within that time.
+        // The disk of a disposable VM that has just left is deleted within that time.
         if Instant::now() >= end {
             let name = &record.name;
             let Some(first) = disks.first() else { return Err(refusal(name, &last)) };
-            let text = format!("the node has {first}, which does not expire, and {} more", disks.len() - 1);
+            let text =
+                format!("the node has {first}, which may be the only copy, and {} more", disks.len() - 1);
             return Err(Failure::conflict(text).suggest(format!(
-                "save or delete them: blixard volume ls --kept --node {name}; or: blixard node rm --force {name}"
+                "save or delete them: blixard volume ls --kept -A --node {name}; or: blixard node rm --force {name}"
             )));
         }
         tokio::time::sleep(LOOK_PAUSE).await;
     }
 }
 
-/// The kept disks of a node that may be the only copies of their data.
-async fn staying_disks(api: &Api, node: &NodeRecord) -> Vec<String> {
+/// The kept disks of a node that can be asked.
+async fn kept_disks(api: &Api, node: &NodeRecord) -> Vec<String> {
     if node.offer.status == NodeStatus::Down {
         return Vec::new();
     }
     let disks = api.kept(None, Some(node.id)).await.items;
-    disks.iter().filter(|disk| disk.stays).map(|disk| format!("the kept disk {}", disk.id)).collect()
+    disks.iter().map(|disk| format!("the kept disk {}", disk.id)).collect()
 }
 
 fn names(content: &[Named]) -> Vec<String> {

@@ -1,5 +1,6 @@
 //! VMs: create, fork, list, read, start, stop, delete.
 
+mod anonymous;
 mod auto_remove;
 mod devices;
 pub(super) mod disk_image;
@@ -354,13 +355,14 @@ impl Operation for endpoint::RestoreVm {
 impl Operation for endpoint::DeleteVm {
     type Options = RemoveVm;
 
-    async fn run(cx: &Call<Self>, RemoveVm { force, keep }: RemoveVm, (): ()) -> Replied<VmView> {
+    async fn run(cx: &Call<Self>, RemoveVm { force, keep, volumes }: RemoveVm, (): ()) -> Replied<VmView> {
         let api = &cx.api;
         let (revision, done) = cx
             .once(async |key, if_generation| {
                 let name =
                     api.before_change(Event::BeforeDelete, key.as_ref(), &cx.project, &cx.name).await?;
-                let command = |vm: &VmRecord| match keep {
+                let anonymous = |vm: &VmRecord| anonymous::keep(&api.consensus.replica().state(), vm);
+                let command = |vm: &VmRecord| match keep.or_else(|| anonymous(vm).filter(|_| !volumes)) {
                     Some(keep) => Command::DeleteVmKeepingDisk { id: vm.id, force, keep, if_generation },
                     None => Command::DeleteVm { id: vm.id, force, if_generation },
                 };

@@ -247,7 +247,7 @@ pub(super) fn view(state: &ClusterState, volume: &VolumeRecord) -> NamedVolume {
             }
         }),
         used_by: uses.collect(),
-        expires_at_ms: Some(volume.expires_at_ms).filter(|ms| *ms > 0),
+        expires_at_ms: None,
         backed_up_at_ms: state.backed_up_at_ms(&volume.project, volume.id.untyped()),
     }
 }

@@ -241,7 +241,7 @@ fn a_part_follows_its_disks_on_a_storage_and_brings_them_together() {
         let [part] = cluster.state.backup(FIRST).unwrap().parts.as_slice() else { panic!() };
         assert_eq!(Vec::from_iter(part.disks.iter().map(PartDisk::name)), ["vm", "volume-data"]);
         assert!(part.is_open() && nodes(&cluster) == [part.node].into() && part.node != 1);
-        assert_eq!(cluster.state.storage_upkeep(cluster.now_ms), [], "the leader leaves them there");
+        assert_eq!(cluster.state.storage_upkeep(), [], "the leader leaves them there");
     }
 }
 

@@ -27,7 +27,7 @@ impl State {
             self.drop_expiries();
             self.withdraw_all_addresses(revision);
         } else {
-            // An unfinished copy would replace a newer volume with its name, which would then expire.
+            // An unfinished copy would replace a newer volume with its name.
             let copies = self.volumes.values().filter(|volume| volume.copy_of.is_some() && !volume.exists);
             for copy in copies.cloned().collect::<Vec<_>>() {
                 self.put_volume(VolumeRecord { exists: true, ..VolumeRecord::clone(&copy) });

@@ -9,15 +9,13 @@ use blixard_api::vm::{Desired, Phase};
 use super::StorageCommand;
 use crate::{Command, NodeId, NodeRecord, NodeStatus, Observed, State, VmRecord, VolumeRecord};
 
-/// Most volumes that one command hands over, or one round lets expire.
+/// Most volumes that one command hands over.
 const BATCH: usize = 256;
 
 impl State {
-    /// What the leader must propose at this time, in milliseconds of Unix time.
-    pub fn storage_upkeep(&self, now_ms: u64) -> Vec<Command> {
-        let expired = self.volume_index.expiring.iter().take_while(|(at_ms, _)| *at_ms <= now_ms);
-        let expired = expired.filter(|(_, id)| self.has_expired(*id, now_ms)).take(BATCH);
-        let mut commands: Vec<_> = expired.map(|(_, id)| StorageCommand::Expire { id: *id }.into()).collect();
+    /// What the leader must propose.
+    pub fn storage_upkeep(&self) -> Vec<Command> {
+        let mut commands = Vec::new();
         if self.storages.is_empty() {
             return commands;
         }
@@ -89,6 +87,7 @@ impl State {
         })
     }
 
+    /// Only leaders of version 0.2.0 propose this.
     pub(super) fn expire_volume(&mut self, id: VolumeId) {
         if self.has_expired(id, self.now_ms) {
             self.delete_volume(id, false, None).ok();

@@ -225,7 +225,7 @@ impl State {
         self.follow_volume(&new.project, &new.name);
     }
 
-    /// With a new placement, the agent turns the local disk into a kept disk, which expires.
+    /// With a new placement, the agent turns the local disk into a kept disk.
     fn take_place_of_disk(&mut self, before: &VmRecord, copy: VolumeRecord) {
         let mut vm = self.with_own_volume(before, copy.storage_name());
         (vm.epoch, vm.has_volume, vm.ran_with) = (vm.epoch.saturating_add(1), false, None);

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::{StorageRefusal, own_volume_name};
 use crate::{Refusal, State, VmRecord, VolumeRecord};
 
-/// How long the disk of a removed VM stays if it expires: as long as a kept disk, in milliseconds.
+/// After how many milliseconds a leader of version 0.2.0 deletes the disk of a removed VM.
 const EXPIRY_MS: u64 = 7 * 24 * 3_600_000;
 
 /// Where the volumes of a VM are. The scheduler sees only the VM's record, so each change derives this again.
@@ -234,7 +234,7 @@ impl State {
         let Some(volume) = self.own_disk(vm).cloned() else { return };
         let expires_at_ms = match vm.keep_disk {
             None if self.delete_volume(volume.id, false, None).is_ok() => return,
-            // A failing copy needs it. The leader deletes it after that.
+            // A failing copy needs it.
             None => self.now_ms.max(1),
             Some(KeepDisk::Expires) => self.now_ms.saturating_add(EXPIRY_MS),
             Some(_) => return,

@@ -39,7 +39,7 @@ pub struct KeptRecord {
     /// The image to which it holds the changes, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<BlobRef>,
-    /// See [`KeptVolume::may_have_data`]. Only such disks count for the quota.
+    /// It counts for the quota. Only a disk that a rollout may go back to does not.
     pub may_have_data: bool,
     /// For an expected disk, the generation of the first plan that gives it up. Otherwise 0.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -95,7 +95,7 @@ impl KeptRecord {
         })
     }
 
-    fn reported(node: NodeId, kept: &KeptVolume) -> Self {
+    fn reported(node: NodeId, kept: &KeptVolume, counts: bool) -> Self {
         Self {
             id: kept.id,
             node,
@@ -105,7 +105,7 @@ impl KeptRecord {
             epoch: kept.epoch.0,
             size_mib: kept.size_bytes.div_ceil(1 << 20),
             image: kept.image,
-            may_have_data: kept.may_have_data(),
+            may_have_data: counts,
             expected_since: 0,
         }
     }
@@ -134,6 +134,21 @@ impl State {
     pub fn kept_disks_on(&self, node: NodeId) -> impl Iterator<Item = &KeptRecord> {
         let all = (node, VmId::from_u128(0))..=(node, VmId::from_u128(u128::MAX));
         self.kept.range(all).map(|(_, kept)| kept.as_ref())
+    }
+
+    /// Whether this kept disk of a node is recorded.
+    pub fn has_kept_disk(&self, node: NodeId, id: VmId) -> bool {
+        self.kept.get(&(node, id)).is_some()
+    }
+
+    /// The projects and ids of the VMs to which a running rollout may go back.
+    fn predecessors(&self) -> BTreeSet<(&str, VmId)> {
+        let mut all = BTreeSet::new();
+        for rollout in self.rollouts().filter(|rollout| rollout.ended_at_ms.is_none()) {
+            let earlier = rollout.progress.trials.values().filter_map(|trial| trial.predecessor.as_ref());
+            all.extend(earlier.map(|old| (rollout.project.as_str(), old.id)));
+        }
+        all
     }
 
     /// The image below the kept disk `id` of the VM or volume `of`. That of a volume may still be expected.
@@ -193,8 +208,13 @@ impl State {
         if !self.records_kept() || !self.nodes.contains_key(&node) {
             return None;
         }
-        let mut new: BTreeMap<VmId, KeptRecord> =
-            report.kept.iter().map(|kept| (kept.id, KeptRecord::reported(node, kept))).collect();
+        let has_removed = report.kept.iter().any(|kept| kept.vm_removed);
+        let spares = if has_removed { self.predecessors() } else { BTreeSet::new() };
+        let record = |kept: &KeptVolume| {
+            let is_spare = kept.vm_removed && spares.contains(&(kept.project.as_str(), kept.vm));
+            (kept.id, KeptRecord::reported(node, kept, !is_spare))
+        };
+        let mut new: BTreeMap<VmId, KeptRecord> = report.kept.iter().map(record).collect();
         // An agent does not know the image below a named volume.
         let volumes = self.kept_disks_on(node).filter(|known| known.epoch == 0);
         let images: BTreeMap<_, _> = volumes.filter_map(|known| Some((known.of, known.image?))).collect();

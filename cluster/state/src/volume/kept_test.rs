@@ -28,7 +28,7 @@ fn disk(number: u128) -> KeptVolume {
 
 /// Reports the kept disk of one volume, and that the disk of another one is gone.
 pub(crate) fn change(node: NodeId, put: u128, gone: u128) -> VolumeCommand {
-    let put = vec![KeptRecord::reported(node, &disk(put))];
+    let put = vec![KeptRecord::reported(node, &disk(put), true)];
     VolumeCommand::ReportKept { node, put, gone: [disk(gone).id].into() }
 }
 
@@ -88,6 +88,8 @@ fn a_project_beyond_its_quota_can_do_all_that_adds_no_disk() {
     }
     assert!(is_over(&cluster.run(create(2, "web"))));
     report(&mut cluster, 0, vec![KeptVolume { vm_removed: true, ..disk(5) }]);
+    assert!(is_over(&cluster.run(create(2, "web"))), "the disk of a removed VM counts too");
+    report(&mut cluster, 0, vec![]);
     cluster.run(create(2, "web")).unwrap();
 }
 

@@ -106,10 +106,18 @@ export function remove(vms: VmView[]) {
   const each: Each = {
     label: "Remove",
     right: "vm:delete",
-    words: (values) => ["rm", (running.length > 0 || !!values.keep) && "-f", !!values.keep && "--keep-disk"],
+    words: (values) => [
+      "rm",
+      (running.length > 0 || !!values.keep) && "-f",
+      values.keep ? "--keep-disk" : !!values.volumes && "-v",
+    ],
     // A VM that has started since the user saw it is refused.
     request: (vm, values) => {
-      const query = { force: running.includes(vm), keep_disk: values.keep ? ("stays" as const) : undefined };
+      const query = {
+        force: running.includes(vm),
+        keep_disk: values.keep ? ("stays" as const) : undefined,
+        volumes: values.volumes ? true : undefined,
+      };
       const params = { ...of(vm).params, query };
       return api.DELETE("/v1/projects/{project}/vms/{name}", { params }).catch(unless(404, undefined));
     },
@@ -126,6 +134,7 @@ export function remove(vms: VmView[]) {
   const loses = (values: Values) =>
     [
       `${values.keep ? "The logs" : `The disk (up to ${size}) and the logs`} of ${names(vms)} will be deleted.`,
+      !values.keep && !values.volumes && "A disk with an anonymous volume is kept.",
       saved.length && `The saved memory of ${names(saved)} will be deleted.`,
       copied.length && `The saved copies of these volumes will be deleted: ${some(copied)}.`,
       ended.length && `${count(ended.length, "VM")} will be ended at once.`,
@@ -137,7 +146,10 @@ export function remove(vms: VmView[]) {
       .join(" ");
   return forEach(vms, each, {
     loses,
-    fields: [{ name: "keep", label: "Keep the disk on its host", kind: "check" }],
+    fields: [
+      { name: "keep", label: "Keep the disk on its host", kind: "check" },
+      { name: "volumes", label: "Delete anonymous volumes", kind: "check" },
+    ],
   });
 }
 

@@ -80,7 +80,7 @@ function KeptDisks() {
         id={(it) => `${it.node} ${it.id}`}
         empty={
           <Empty title="No kept disks">
-            A host keeps the disk of a VM that was restored, or lost its place.
+            A disk that may be the only copy of its data stays here until you remove it.
           </Empty>
         }
         columns={[

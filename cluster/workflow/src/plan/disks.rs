@@ -6,7 +6,7 @@ use blixard_api::VolumeId;
 use blixard_api::application_spec::{ApplicationSpec, DATA, DATA_APART, DiskData, FILES, SERVICE};
 use blixard_api::attachments::Attachments;
 use blixard_api::image::ImageConfig;
-use blixard_api::removal::{KEEP_DISK_LEVEL, KeepDisk};
+use blixard_api::removal::{KEEP_DISK_LEVEL, KeepDisk, is_disposable};
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::{Disposal, Order};
 use blixard_api::vm::{VmSpec, VmView};
@@ -110,14 +110,25 @@ pub fn image_data(image: Option<&ImageConfig>, attachments: &Attachments) -> Opt
 
 /// What the removal of a VM does with its disk, at this feature level. `snapshot` is an unused id.
 pub fn disposal(order: &Order, vm: &VmView, images: &Images, level: u32, snapshot: VolumeId) -> Disposal {
-    let keep = match data_of(&order.application, vm, images) {
-        Some(DiskData::Folder) => KeepDisk::Stays,
-        _ if order.goal == Goal::Remove && order.options.volumes => return Disposal::Delete,
-        None if level < KEEP_DISK_LEVEL => return Disposal::Delete,
-        None if is_in_file(&order.application, &vm.spec) => KeepDisk::Expires,
-        Some(DiskData::Volume) | None => KeepDisk::Stays,
+    let application = &order.application;
+    // Docker discards the root layer of a compose service too.
+    let is_expendable = application.together || is_disposable(&vm.spec, level);
+    let keeps = match data_of(application, vm, images) {
+        Some(DiskData::Folder) => true,
+        _ if order.goal == Goal::Remove && order.options.volumes => false,
+        None => level >= KEEP_DISK_LEVEL && !(is_expendable && is_in_file(application, &vm.spec)),
+        Some(DiskData::Volume) => true,
     };
-    if level < KEEP_DISK_LEVEL { Disposal::Snapshot(snapshot) } else { Disposal::Keep(keep) }
+    match keeps {
+        false => Disposal::Delete,
+        true if level < KEEP_DISK_LEVEL => Disposal::Snapshot(snapshot),
+        true => Disposal::Keep(KeepDisk::Stays),
+    }
+}
+
+/// Whether the disk of a VM is only the root layer of a compose service, which has its data on volumes.
+pub fn is_root_layer(spec: &VmSpec) -> bool {
+    spec.labels.contains_key(DATA_APART) && spec.labels.contains_key(DATA) && labelled(spec).is_none()
 }
 
 /// The error for disks that a cluster below [`SNAPSHOT_LEVEL`] would have to keep.

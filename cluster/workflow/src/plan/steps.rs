@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use blixard_api::application_spec::{SERVICE, ServiceSpec};
 use blixard_api::health::HealthState;
 use blixard_api::removal::KEEP_DISK_LEVEL;
+use blixard_api::removal::KeepDisk;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::{Creation, Disposal, Order, Step, Task, Trials, VmTask};
 use blixard_api::vm::{Desired, VmView};
@@ -346,7 +347,12 @@ impl List<'_> {
     }
 
     fn replacement(&mut self, service: &ServiceSpec, old: &VmView) {
-        let (id, disk, has_files) = (self.new_vm(&old.name), self.disposal(old), !service.files.is_empty());
+        let (id, has_files) = (self.new_vm(&old.name), !service.files.is_empty());
+        let disk = match self.disposal(old) {
+            // A failed trial goes back to it.
+            Disposal::Delete if service.fresh_root => Disposal::Keep(KeepDisk::Expires),
+            other => other,
+        };
         let keeps_address = old.spec.network == service.spec.network && service.attachments.address.is_none();
         let options = &self.order.options;
         let template = Template::of(self.order, service, self.present.runs_rollouts());

@@ -10,6 +10,7 @@ mod remove;
 mod repair;
 mod replace;
 mod resources;
+mod root_layers;
 mod take_back;
 mod volumes;
 
@@ -144,7 +145,10 @@ impl<'a> Runner<'a> {
         let (text, name, before) = (id.to_string(), step.name.as_str(), progress.trials.get(id));
         let (vm, mut trial) = (self.vm(&text), before.cloned());
         let result = match task {
-            VmTask::Remove(disk) => Box::pin(self.remove(vm, *disk)).await.map(|()| trial = None),
+            VmTask::Remove(disk) => {
+                let is_awaited = root_layers::is_awaited(&progress.trials, *id, *id);
+                Box::pin(self.remove(vm, *disk, is_awaited)).await.map(|()| trial = None)
+            }
             VmTask::AwaitRemoval => self.await_removal(vm, name).await,
             VmTask::Create(creation) => Box::pin(self.create(*id, name, creation, neighbours)).await,
             VmTask::PrepareReplacement(old) => {
@@ -162,6 +166,9 @@ impl<'a> Runner<'a> {
             }
             VmTask::VerifyChange | VmTask::Verify => Box::pin(self.verify(vm, &mut trial)).await,
         };
+        if let Some(ended) = before.filter(|_| result.is_ok() && trial.is_none()) {
+            Box::pin(self.discard_predecessor(*id, ended, &progress.trials)).await;
+        }
         (result.map(|()| StepResult::Done), (trial.as_ref() != before).then_some((*id, trial)))
     }
 

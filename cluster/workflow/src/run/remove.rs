@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use blixard_api::VolumeId;
+use blixard_api::removal::KeepDisk;
 use blixard_api::rollout::progress::Disposal;
 use blixard_api::vm::{Desired, StopVm, VmView};
 use blixard_api::volume::{CreateVolume, VolumeSource};
@@ -10,10 +11,12 @@ use blixard_api::volume::{CreateVolume, VolumeSource};
 use super::Runner;
 use crate::error::{Error, Kind, unless};
 use crate::exit::ended;
+use crate::plan::disks::is_root_layer;
 use crate::wait::{DONE_TIME, VmRef, wait_for_volume};
 
 impl Runner<'_> {
-    pub(super) async fn remove(&self, vm: VmRef<'_>, disk: Disposal) -> Result<(), Error> {
+    /// `is_awaited` says whether a trial can go back to this VM.
+    pub(super) async fn remove(&self, vm: VmRef<'_>, disk: Disposal, is_awaited: bool) -> Result<(), Error> {
         let view = unless(404, vm.client.vm(vm.project, vm.name).await)?;
         if let Some(view) = view.filter(|view| view.desired != Desired::Gone) {
             // Let the workload end cleanly, as `docker compose down` does. It must not restart after a
@@ -29,9 +32,12 @@ impl Runner<'_> {
                 self.save_disk(&view, id).await?;
             }
             let removed = match disk {
+                Disposal::Keep(KeepDisk::Expires) if !is_awaited && is_root_layer(&view.spec) => {
+                    vm.client.delete_vm_and_disk(vm.project, vm.name, true).await
+                }
                 Disposal::Keep(keep) => vm.client.delete_vm_keeping_disk(vm.project, vm.name, keep).await,
                 Disposal::Delete | Disposal::Snapshot(_) => {
-                    vm.client.delete_vm(vm.project, vm.name, true).await
+                    vm.client.delete_vm_and_disk(vm.project, vm.name, true).await
                 }
             };
             unless(404, removed)?;

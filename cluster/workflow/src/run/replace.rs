@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use super::Runner;
 use crate::error::{Error, unless};
 use crate::exit::ended;
+use crate::plan::disks::is_root_layer;
 use crate::plan::links::on_node;
 use crate::plan::reverse::{config, reverse};
 
@@ -91,7 +92,7 @@ impl Runner<'_> {
                 || disk.as_ref().is_some_and(|disk| view.disk_is_volume || is_larger(disk))
         };
         if let Some(view) = successor.take_if(is_unfit) {
-            self.remove(self.vm(&view.id.to_string()), Disposal::Keep(KeepDisk::Expires)).await?;
+            self.remove(self.vm(&view.id.to_string()), Disposal::Keep(KeepDisk::Expires), false).await?;
         }
         let view = match successor {
             Some(view) => view,
@@ -101,6 +102,12 @@ impl Runner<'_> {
         if view.desired != Desired::Stopped || !ended(&view) {
             self.stop(self.vm(&id), &view).await?;
         }
+        // The exchange leaves the successor's own root layer, or the volume of which it has got a copy.
+        let leftover = match (&volume, &disk) {
+            (Some(_), _) => is_root_layer(&before.spec).then_some(old.id),
+            (None, Some(_)) => is_root_layer(&view.spec).then_some(view.id),
+            (None, None) => None,
+        };
         let given = match (volume, disk) {
             (Some(volume), _) => {
                 let request = RestoreSnapshot { vm: id.clone(), disk_only: true };
@@ -112,12 +119,15 @@ impl Runner<'_> {
             }
             (None, None) => Ok(()),
         };
-        match given {
-            Err(error) if !needs_disk && matches!(error.status(), Some(403 | 507)) => {}
-            given => given?,
-        }
+        let leftover = match given {
+            Err(error) if !needs_disk && matches!(error.status(), Some(403 | 507)) => None,
+            given => given.map(|()| leftover)?,
+        };
         let patch = back_to(before, &config(&client.vm(project, &id).await?), image);
         client.update_vm(project, &id, &patch, UpdateOptions::default()).await?;
+        if let Some(vm) = leftover {
+            self.discard_disk(vm).await;
+        }
         Ok(id)
     }
 

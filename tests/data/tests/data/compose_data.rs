@@ -60,7 +60,7 @@ fn folders_and_anonymous_volumes_last_as_long_as_in_docker(c: &Cluster) {
     c.good(UP);
     sees(c, DB, "- rows cache");
     c.has(DB, "/version", "second");
-    assert!(c.is_stored("root"));
+    until("the old root layer is deleted", || !c.is_stored("root"));
     assert_eq!(c.get("volumes/shop.dir.rows")["grows"], true);
     for (command, words) in [
         ("up -d --force-recreate", "- rows cache"),
@@ -71,7 +71,7 @@ fn folders_and_anonymous_volumes_last_as_long_as_in_docker(c: &Cluster) {
         c.good(format!("{WRITE}; blixard compose {command}; {UP}"));
         sees(c, DB, words);
     }
-    let kept = || c.list("volume ls --kept").iter().filter(|disk| disk["stays"] == true).count();
+    let kept = || c.list("volume ls --kept").len();
     until("only `down -v` has deleted an anonymous volume", || kept() == 2);
     write(c, "store", VOLUMES);
     c.good(format!("{UP} --remove-orphans"));
@@ -107,6 +107,7 @@ fn a_failed_change_brings_the_old_root_back_and_a_rollback_keeps_the_data(c: &Cl
     user.says("blixard apply --rollback=shop", "keeps its root layer");
     sees(c, DB, "root rows cache");
     assert_eq!(c.vm(DB)["spec"]["command"], json!(["serve"]));
+    assert_eq!(c.good("blixard volume ls --kept -q"), "");
 }
 
 fn nested_and_many_folders_show_the_same_files(c: &Cluster) {
@@ -204,7 +205,7 @@ fn the_data_of_an_older_vm_moves_to_volumes_whenever_that_is_interrupted(c: &Clu
         sees(c, DB, "root rows cache");
         c.good("blixard diff -f compose.yaml; blixard compose down -v; blixard volume rm shop.dir.rows");
     }
-    assert_eq!(c.list("volume ls --kept").iter().filter(|disk| disk["stays"] == true).count(), 4);
+    assert_eq!(c.list("volume ls --kept").len(), 4);
 }
 
 fn the_data_of_an_older_vm_comes_back_after_down_and_only_once(c: &Cluster) {

@@ -19,6 +19,7 @@ mod image_defaults;
 mod image_settings;
 mod images;
 mod jobs;
+mod kept;
 mod mishaps;
 mod model;
 mod moves;
@@ -63,6 +64,7 @@ const ALL: &[&[Case]] = &[
     image_settings::ALL,
     images::ALL,
     jobs::ALL,
+    kept::ALL,
     mishaps::ALL,
     networks::ALL,
     services::ALL,

@@ -10,7 +10,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_kept_disk_brings_its_image_into_another_project),
     case!(1, an_application_without_replicas_keeps_what_it_needs_until_it_is_deleted),
     case!(1, a_forced_removal_of_a_node_names_what_is_lost),
-    case!(2, a_node_with_a_kept_disk_that_does_not_expire_is_removed_only_by_force),
+    case!(2, a_node_with_a_kept_disk_is_removed_only_by_force),
     case!(1, a_root_volume_and_its_copies_keep_their_images),
     case!(1, root_volumes_keep_their_images_after_a_backup_is_restored),
     case!(1, a_rollback_finds_its_image_after_a_clean_up),
@@ -120,11 +120,11 @@ fn a_node_is_removed_only_when_its_images_are_elsewhere(c: &Cluster) {
     c.on(2).run("big serve");
 }
 
-fn a_node_with_a_kept_disk_that_does_not_expire_is_removed_only_by_force(c: &Cluster) {
+fn a_node_with_a_kept_disk_is_removed_only_by_force(c: &Cluster) {
     c.run("--name db --constraint node=n2 img serve");
     c.request("DELETE", "/v1/projects/default/vms/db?force=true&keep_disk=stays", &[]);
     c.until("blixard volume ls --kept | grep db");
-    c.fails("blixard node rm n2", "does not expire");
+    c.fails("blixard node rm n2", "may be the only copy");
     c.says("blixard node rm --force n2", "the kept disk");
 }
 

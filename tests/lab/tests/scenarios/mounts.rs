@@ -126,7 +126,7 @@ fn a_writable_copy_outlives_its_vm_and_moves_to_a_volume(host: Host) {
     assert_eq!(p.sh("copied", "cat /new/data/db /new/conf"), "live changed");
     p.blixard("rm -f --keep-disk copied").good();
     p.blixard("volume rm moved").good();
-    host.until("blixard volume ls --kept | grep copied | grep 'does not expire'");
+    host.until("blixard volume ls --kept | grep copied");
     host.sh("blixard volume rm $(blixard volume ls --kept -q)").good();
     assert_no_traces();
 }

@@ -50,7 +50,8 @@ pub async fn everything(context: &Context, node: u64, progress: &Progress) -> Re
 /// Removes VMs, and waits until nothing of them is left. `on_gone` gets the number of those that are gone.
 pub async fn vms(context: &Context, ids: &[String], on_gone: &dyn Fn(usize)) -> Result<(), CliError> {
     // All requests come first, so that the node completes the removal even if this process is killed.
-    let delete = async |id| gone(context.client.delete_vm(&context.project, id, true).await).map(|()| id);
+    let delete =
+        async |id| gone(context.client.delete_vm_and_disk(&context.project, id, true).await).map(|()| id);
     let requests = futures::stream::iter(ids).map(|id| delete(id.as_str()));
     let requested: Vec<_> = requests.buffer_unordered(REQUESTS_AT_ONCE).collect().await;
     let mut outcome = Ok(());

@@ -76,7 +76,7 @@ pub async fn hold(context: &Context, created: &VmView) -> ! {
 
 /// Removes the VM unless the cluster was faster, and waits until it is gone.
 pub async fn remove(context: &Context, id: &str) -> Result<(), CliError> {
-    match context.client.delete_vm(&context.project, id, true).await {
+    match context.client.delete_vm_and_disk(&context.project, id, true).await {
         Ok(_) => Ok(context.vm(id).wait_gone(REMOVE_TIME).await?),
         Err(error) if error.status() == Some(404) => Ok(()),
         Err(error) => Err(error.into()),

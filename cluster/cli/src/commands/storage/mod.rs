@@ -2,6 +2,7 @@
 
 mod at;
 mod disk;
+mod kept;
 mod memory;
 mod moving;
 mod new_volume;

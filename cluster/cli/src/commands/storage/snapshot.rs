@@ -323,17 +323,15 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
             "the previous disk of {name} stays as a snapshot until you delete it: blixard snapshot ls {name}"
         ));
     } else if found.0.is_some() && view.disk_is_volume {
-        context
-            .output
-            .note(&format!("the previous disk of {name} is kept for up to 7 days: blixard volume ls --kept"));
+        context.output.note(&format!("the previous disk of {name} is kept: blixard volume ls --kept"));
     } else if found != (None, None) {
         context.output.note(&format!(
-        "the previous disk of {name} is kept for up to 7 days: blixard volume ls shows it, and blixard volume attach ID {name} brings it back"
+        "the previous disk of {name} is kept: blixard volume ls shows it, and blixard volume attach ID {name} brings it back"
     ));
     }
     let replaced = || all.iter().filter(|volume| included.iter().any(|(name, _)| *name == volume.name));
     if options.at.is_some() && replaced().any(|volume| volume.storage.is_none()) {
-        context.output.note("its previous volumes are kept for up to 7 days: blixard volume ls --kept");
+        context.output.note("its previous volumes are kept: blixard volume ls --kept");
     }
     if replaced().any(|volume| volume.storage.is_some()) {
         context.output.note("its previous volumes on storages stay as snapshots: blixard snapshot ls");

@@ -8,6 +8,7 @@ use clap::Subcommand;
 
 use super::at;
 use super::disk::{self, ExportOptions, ImportOptions};
+use super::kept::{self, RemoveKept};
 use super::moving::{self, MoveOptions};
 use super::new_volume::NewVolume;
 use super::volume_list::ls;
@@ -46,6 +47,9 @@ pub enum VolumeCommand {
         /// Show only kept disks
         #[arg(long, conflicts_with = "label")]
         kept: bool,
+        /// Include the kept disks of all projects
+        #[arg(short = 'A', long, conflicts_with = "label")]
+        all_projects: bool,
     },
     /// Show all details of volumes as a JSON array
     Inspect {
@@ -53,14 +57,16 @@ pub enum VolumeCommand {
         #[arg(required = true, value_name = "VOLUME")]
         volumes: Vec<String>,
     },
-    /// Delete volumes with all data on them
+    /// Delete volumes or kept disks with all data on them
     #[command(visible_alias = "remove", alias = "delete")]
     Rm {
         /// Delete their snapshots too
-        #[arg(long)]
+        #[arg(long, conflicts_with = "kept")]
         snapshots: bool,
+        #[command(flatten)]
+        kept: RemoveKept,
         /// Names of volumes, or ids of kept disks (an unambiguous prefix is enough)
-        #[arg(required = true, value_name = "VOLUME")]
+        #[arg(required_unless_present = "kept", conflicts_with_all = ["kept", "node", "older_than", "all_projects", "force"], value_name = "VOLUME")]
         volumes: Vec<String>,
     },
     /// Make a volume larger
@@ -164,14 +170,17 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
             let volume = client.create_volume(project, &CreateVolume { shared, ..wanted.request()? }).await?;
             created(context.output, &volume, &volume.name)
         }
-        VolumeCommand::Ls { node, label, kept } => ls(context, node.as_deref(), &label, kept).await,
+        VolumeCommand::Ls { node, label, kept, all_projects } => {
+            ls(context, node.as_deref(), &label, kept, all_projects).await
+        }
         VolumeCommand::Inspect { volumes } => {
             inspect_each(context.output, &volumes, async |name| {
                 Ok(client.named_volume(project, &name).await?)
             })
             .await
         }
-        VolumeCommand::Rm { snapshots, volumes } => {
+        VolumeCommand::Rm { kept, .. } if kept.kept => kept::remove(context, &kept).await,
+        VolumeCommand::Rm { snapshots, volumes, .. } => {
             change_each(context.output, &volumes, async |name| {
                 match client.delete_named_volume(project, &name, snapshots).await {
                     // Kept disks have ids and no names.
@@ -295,7 +304,7 @@ async fn restore(
             "the old volume stays as a snapshot until you delete it: blixard snapshot ls {}",
             new.name
         ),
-        None => "the old volume is kept for up to 7 days: blixard volume ls --kept".to_owned(),
+        None => "the old volume is kept: blixard volume ls --kept".to_owned(),
     };
     let new = until_there(context, &new.id.to_string()).await;
     drop(progress);

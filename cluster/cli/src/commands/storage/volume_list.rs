@@ -4,6 +4,7 @@ use blixard_api::storage::{LOCAL, Moving};
 use blixard_api::volume::{NamedVolume, VolumeSource, VolumeView};
 use serde::Serialize;
 
+use super::kept;
 use crate::error::CliError;
 use crate::output::Table;
 use crate::output::results::list;
@@ -49,6 +50,13 @@ impl Listed {
         }
     }
 
+    fn project(&self) -> &str {
+        match self {
+            Self::Volume(of) | Self::Snapshot(of) | Self::Memory(of) => &of.volume.project,
+            Self::Kept(kept) => &kept.project,
+        }
+    }
+
     fn storage(&self) -> Option<&str> {
         match self {
             Self::Volume(of) | Self::Snapshot(of) | Self::Memory(of) => of.volume.storage.as_deref(),
@@ -67,37 +75,36 @@ pub async fn ls(
     node: Option<&str>,
     labels: &[(String, String)],
     only_kept: bool,
+    all_projects: bool,
 ) -> Result<u8, CliError> {
     let named = if only_kept { Vec::new() } else { named(context, labels).await? };
     let here = named.into_iter().filter(|volume| node.is_none() || volume.node.as_deref() == node);
     let mut all: Vec<Listed> = here.map(Listed::of).collect();
     if labels.is_empty() {
-        match context.client.list_volumes(&context.project, node).await {
-            Ok(kept) => {
-                all.extend(kept.items.into_iter().map(Listed::Kept));
-                if !kept.unanswered.is_empty() {
-                    context.output.note(&format!(
-                        "the list lacks the kept disks of nodes that do not respond: {}",
-                        kept.unanswered.join(", ")
-                    ));
-                }
-            }
+        match kept::list(context, node, all_projects).await {
+            Ok((disks, _)) => all.extend(disks.into_iter().map(Listed::Kept)),
             // Older nodes do not show kept disks to the users of a project.
             Err(error) if error.status() == Some(403) && !only_kept => {}
             Err(error) => return Err(error.into()),
         }
     }
-    list(context.output, &all, Listed::name, |_| table(&all, now_ms()))?;
+    list(context.output, &all, Listed::name, |_| table(&all, all_projects, now_ms()))?;
     Ok(0)
 }
 
-fn table(volumes: &[Listed], now_ms: u64) -> String {
+/// The table of `volume ls --kept`.
+pub fn table_of_kept(disks: &[VolumeView], with_project: bool) -> String {
+    table(&disks.iter().cloned().map(Listed::Kept).collect::<Vec<_>>(), with_project, now_ms())
+}
+
+fn table(volumes: &[Listed], with_project: bool, now_ms: u64) -> String {
     // Scripts read the other columns by their position, and the note up to the end of the line.
     let has_backups = volumes.iter().any(|entry| entry.backed_up_at_ms().is_some());
     let mut head = vec!["NAME", "VM", "NODE", "SIZE", "AGE", "NOTE"];
     head.extend(has_backups.then_some("LAST BACKUP"));
     let has_storages = volumes.iter().any(|entry| entry.storage().is_some());
     head.extend(has_storages.then_some("STORAGE"));
+    head.extend(with_project.then_some("PROJECT"));
     let mut table = Table::new(&head);
     let age = |since_ms| units::show_age(now_ms.saturating_sub(since_ms));
     for entry in volumes {
@@ -118,12 +125,13 @@ fn table(volumes: &[Listed], now_ms: u64) -> String {
                 kept.node.clone(),
                 units::show_bytes(kept.size_bytes),
                 age(kept.kept_at_ms),
-                format!("kept disk: {}{}", kept.reason, if kept.stays { "; does not expire" } else { "" }),
+                format!("kept disk: {}", kept.reason),
             ],
         };
         let backup = entry.backed_up_at_ms().map(|at_ms| format!("{} ago", age(at_ms)));
         row.extend(has_backups.then(|| backup.unwrap_or_default()));
         row.extend(has_storages.then(|| entry.storage().unwrap_or(LOCAL).to_owned()));
+        row.extend(with_project.then(|| entry.project().to_owned()));
         table.row(row);
     }
     table.render()
@@ -152,9 +160,6 @@ fn origin(volume: &NamedVolume) -> String {
     if let Some(problem) = &volume.problem {
         return problem.clone();
     }
-    if let Some(at_ms) = volume.expires_at_ms {
-        return format!("disk of a removed VM; expires {}", blixard_api::moment::show(at_ms));
-    }
     match &volume.copy_of {
         _ if volume.node.is_none() => "not used yet".into(),
         Some(VolumeSource::Unknown(source)) => format!("copy of {source}"),
@@ -178,7 +183,7 @@ pub fn snapshots(
 ) -> Result<(), CliError> {
     let with_memory = with_memory.into_iter().map(|snapshot| Listed::Memory(Sized::of(snapshot)));
     let all: Vec<Listed> = of_disks.into_iter().map(Listed::of).chain(with_memory).collect();
-    list(context.output, &all, Listed::name, |_| table(&all, now_ms()))
+    list(context.output, &all, Listed::name, |_| table(&all, false, now_ms()))
 }
 
 #[cfg(test)]
@@ -212,16 +217,13 @@ mod tests {
             "created_at_ms": 1_000, "exists": true,
             "used_by": [{ "vm": "old", "path": "/a" }, { "vm": "pg", "path": "/a", "active": true }]
         }));
-        let text = table(&[data.clone(), kept.clone()], 61_000);
+        let text = table(&[data.clone(), kept.clone()], false, 61_000);
         assert_eq!(
             text,
             "NAME                         VM       NODE   SIZE    AGE   NOTE\n\
              data                         pg,old   n1     2 GiB   60s   -\n\
              01ARZ3NDEKTSV4RRFFQ69G5FAV   web      n1     1 GiB   60s   kept disk: its VM was started on n2\n"
         );
-        let Listed::Kept(view) = kept.clone() else { panic!() };
-        let stays = table(&[Listed::Kept(VolumeView { stays: true, ..view })], 61_000);
-        assert!(stays.ends_with("kept disk: its VM was started on n2; does not expire\n"), "{stays}");
         let json = serde_json::to_value([&data, &kept]).unwrap();
         assert_eq!(
             (json[0]["size_bytes"].as_u64(), json[0]["kind"].as_str()),

@@ -162,7 +162,7 @@ impl VmCopy<'_> {
         let found = sites.there(unless(404, client.vm(project, &name).await))?;
         if let Some(vm) = found.filter(|vm| vm.spec.labels.contains_key(COPY_LABEL)) {
             // By its name, which it loses if a late request still completes it.
-            if sites.there(unless(404, client.delete_vm(project, &name, true).await))?.is_some() {
+            if sites.there(unless(404, client.delete_vm_and_disk(project, &name, true).await))?.is_some() {
                 sites.there(sites.target.vm(&vm.id.to_string()).wait_gone(REMOVAL_TIME).await)?;
             }
         }

@@ -67,7 +67,7 @@ fn nothing_else_can_mount_grow_delete_or_fork_it() {
 }
 
 #[test]
-fn a_kept_disk_is_an_ordinary_volume_which_expires_only_if_asked_and_unused() {
+fn a_kept_disk_is_an_ordinary_volume_which_stays() {
     let mut world = World::with((1..=3).map(|number| stored_vm(number, 1, &[])));
     world.run(keep(1, KeepDisk::Stays)).unwrap();
     assert_eq!(
@@ -88,7 +88,7 @@ fn a_kept_disk_is_an_ordinary_volume_which_expires_only_if_asked_and_unused() {
         world.settle();
         [1, 2, 3].map(|number| world.state().volume_named("default", &own_volume_name(id(number))).is_some())
     };
-    assert_eq!([left(&mut world, 6), left(&mut world, 1)], [[true; 3], [true, false, true]]);
+    assert_eq!([left(&mut world, 6), left(&mut world, 1)], [[true; 3]; 2]);
 }
 
 #[test]

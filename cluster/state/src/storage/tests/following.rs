@@ -127,7 +127,7 @@ fn idle_volumes_leave_a_lost_or_drained_node_so_that_copies_and_deletions_go_on(
     for is_lost in [true, false] {
         let mut world = World::with([vm(1, 1, &["idle", "gone"]), remove(1), waiting_vm(2, 1, &["used"])]);
         world.settled([copy(11, "idle@a", world.id_of("idle")), vm(3, 1, &["here:local"])]);
-        assert_eq!(world.state().storage_upkeep(0), []);
+        assert_eq!(world.state().storage_upkeep(), []);
         if is_lost {
             world.lose(1)
         } else {
@@ -139,7 +139,7 @@ fn idle_volumes_leave_a_lost_or_drained_node_so_that_copies_and_deletions_go_on(
             ["idle", "idle@a", "clone", "used", "here"].map(|name| world.volume(name).node == Some(1));
         assert_eq!(nodes, [false, false, false, true, true]);
         assert!(world.volume("clone").exists && world.state().volume(gone).is_none());
-        assert_eq!(world.state().storage_upkeep(0), []);
+        assert_eq!(world.state().storage_upkeep(), []);
     }
 }
 

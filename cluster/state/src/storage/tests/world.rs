@@ -243,7 +243,7 @@ impl World {
             };
             change.map(|change| self.run(Command::Vm { id: vm.id, epoch: vm.epoch, change }));
         }
-        for command in self.state().storage_upkeep(self.cluster.now_ms) {
+        for command in self.state().storage_upkeep() {
             self.run(command).unwrap();
         }
     }

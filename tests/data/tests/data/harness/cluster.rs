@@ -81,6 +81,15 @@ impl Cluster {
         self.on(host)
     }
 
+    /// Starts a host as it is after an installation, so that it can `join`. Returns its administrator.
+    pub fn add_host_without_address(&self, host: u32) -> User {
+        self.prepare_boot(host);
+        self.good(format!("touch {host}/no-address"));
+        SERVICES.into_iter().for_each(|service| self.start(service, host));
+        self.until_serves(host);
+        self.on(host)
+    }
+
     /// Waits until a cluster of this size has its voters and leases.
     pub fn until_formed(&self, hosts: u32) {
         (1..=hosts).for_each(|host| self.until_serves(host));
@@ -142,6 +151,8 @@ impl Cluster {
         let at = format!("{FOLDER}/{host}");
         let cgroup = fs::read_link(format!("{at}/cgroup"))
             .map_or("--no-cgroup".into(), |root| format!("--cgroup {} --no-limits", root.display()));
+        let has_address = !Path::new(&format!("{at}/no-address")).exists();
+        let address = if has_address { format!("--address 127.0.0.1:744{host}") } else { String::new() };
         let command = match service {
             "netd" => format!("nsenter --net={at}/net blixard-netd --socket {at}/run/netd.sock"),
             "agent" => format!(
@@ -152,7 +163,7 @@ impl Cluster {
             "node" => format!(
                 "env BLIXARD_NODE_SMALL_DEFAULTS=true \
                 blixard-node --state {at}/node --agent {at}/run/agent.sock --socket {at}/api.sock --init {FOLDER}/init \
-                --name n{host} --address 127.0.0.1:744{host} --resolver 192.0.2.53 {}",
+                --name n{host} {address} --resolver 192.0.2.53 {}",
                 self.node_options
             ),
             "krbd" => format!("sh {CEPH_SCRIPTS}/host.sh boot"),

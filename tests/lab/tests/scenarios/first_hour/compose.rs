@@ -10,7 +10,7 @@ use crate::terminal::Terminal;
 
 pub const ALL: &[Scenario] = &[
     one_host!(services_reach_each_other_and_keep_their_volume_through_a_change).warm().long(),
-    one_host!(the_printed_command_brings_back_the_disk_of_a_recreated_service).warm().long(),
+    one_host!(a_recreated_service_leaves_no_root_layer).warm().long(),
 ];
 
 const SHOP: &str = r#"
@@ -55,16 +55,12 @@ fn services_reach_each_other_and_keep_their_volume_through_a_change(host: Host) 
     assert_eq!(host.enter("blixard ps -a -q && blixard volume ls -q -l blixard.app=shop"), "");
 }
 
-fn the_printed_command_brings_back_the_disk_of_a_recreated_service(host: Host) {
+fn a_recreated_service_leaves_no_root_layer(host: Host) {
     write_in_folder_shop("services: {client: {image: busybox, command: sleep 100000}}");
     host.enter("blixard compose up -d");
     host.enter("blixard compose exec -T client sh -c 'echo mine >/root/notes'");
-    let notes = host.enter("blixard compose up -d --force-recreate client 2>&1");
+    host.enter("blixard compose up -d --force-recreate client");
     host.fails("blixard compose exec -T client cat /root/notes", "No such file");
-
-    let advice = notes.lines().find_map(|line| line.split_once("once the VM exists again: "));
-    host.enter(advice.unwrap_or_else(|| panic!("there is no command in: {notes}")).1);
-    assert_eq!(host.enter("blixard compose exec -T client cat /root/notes"), "mine");
-    host.enter(r#"blixard volume rm "$(blixard volume ls --kept | awk '$2 ~ /^shop-/ { print $1 }')""#);
+    assert!(!host.enter("blixard volume ls --kept").contains("shop-client"), "as in Docker");
     host.enter("blixard compose down -v");
 }

@@ -114,7 +114,7 @@ async fn tidy(context: &Context, volume: &str) -> Result<(), CliError> {
     let (client, project, label) = (&context.client, &context.project, [format!("{COPY_OF}={volume}")]);
     for vm in client.list_vms(project, &label).await?.items {
         let id = vm.id.to_string();
-        unless(404, client.delete_vm(project, &id, true).await)?;
+        unless(404, client.delete_vm_and_disk(project, &id, true).await)?;
         context.vm(&id).wait_gone(DONE_TIME).await?;
     }
     for copy in client.list_named_volumes(project, &label).await?.items {

@@ -62,7 +62,7 @@ pub async fn finish(context: &Context, vm: &VmView, originals: &[Folder]) -> Res
 
 /// The mounts keep `fill_from`. Without it, init would conclude that the client has no files for them.
 async fn record(context: &Context, vm: &VmView) -> Result<(), CliError> {
-    // The disk may also have folders that the file no longer names, so it never expires.
+    // The disk may also have folders that the file no longer names, so it is kept.
     let labels = json!({ DATA_APART: "true", DATA: "folder" });
     guest::update(context, vm, json!({ "spec": { "labels": labels } })).await.map(drop)
 }

@@ -25,7 +25,7 @@ pub async fn remove(context: &Context, select: &dyn Fn(&str, Duration) -> bool) 
     let vms = client.list_vms(project, &[]).await?.items;
     let vms = vms.iter().filter(|vm| goes(&vm.name, &vm.spec.labels, vm.created_at_ms)).map(async |vm| {
         let id = vm.id.to_string();
-        unless_gone(client.delete_vm(project, &id, true).await)?;
+        unless_gone(client.delete_vm_and_disk(project, &id, true).await)?;
         context.vm(&id).wait_gone(REMOVE_TIME).await.map_err(CliError::from)
     });
     let mut results = futures::future::join_all(vms).await;

@@ -1,0 +1,73 @@
+//! Selects kept disks, and removes several at once.
+
+use std::time::Duration;
+
+use blixard_api::client::ClientError;
+use blixard_api::volume::VolumeView;
+use clap::Args;
+
+use super::volume_list::table_of_kept;
+use crate::error::{CliError, code};
+use crate::output::results::change_each;
+use crate::output::terminal::confirm;
+use crate::remote::context::Context;
+use crate::units::{self, now_ms};
+
+/// The options of `volume rm --kept`.
+#[derive(Debug, Args)]
+pub struct RemoveKept {
+    /// Delete all kept disks of the project, after showing them and asking
+    #[arg(long)]
+    pub kept: bool,
+    /// With --kept: only those on this node
+    #[arg(long, value_name = "NAME", requires = "kept")]
+    node: Option<String>,
+    /// With --kept: only those that have been kept for this long, for example 7d
+    #[arg(long, value_name = "TIME", value_parser = units::parse_duration, requires = "kept")]
+    older_than: Option<Duration>,
+    /// With --kept: those of all projects
+    #[arg(short = 'A', long, requires = "kept")]
+    all_projects: bool,
+    /// With --kept: do not ask
+    #[arg(short, long, requires = "kept")]
+    force: bool,
+}
+
+/// The kept disks of the project or of all projects. Says so if a node has not answered, and returns that.
+pub async fn list(
+    context: &Context,
+    node: Option<&str>,
+    all_projects: bool,
+) -> Result<(Vec<VolumeView>, bool), ClientError> {
+    let mut list = context.client.list_volumes(&context.project, node).await?;
+    if !list.unanswered.is_empty() {
+        let nodes = list.unanswered.join(", ");
+        context.output.note(&format!("the list lacks the kept disks of nodes that do not respond: {nodes}"));
+    }
+    // A disk whose host does not know its project may be from this one.
+    list.items.retain(|disk| all_projects || disk.project.is_empty() || disk.project == context.project);
+    Ok((list.items, list.unanswered.is_empty()))
+}
+
+/// `volume rm --kept`.
+pub async fn remove(context: &Context, options: &RemoveKept) -> Result<u8, CliError> {
+    let (mut disks, is_complete) = list(context, options.node.as_deref(), options.all_projects).await?;
+    let age = |disk: &VolumeView| Duration::from_millis(now_ms().saturating_sub(disk.kept_at_ms));
+    // A disk without a project may be from another one.
+    disks.retain(|disk| options.all_projects || !disk.project.is_empty());
+    disks.retain(|disk| options.older_than.is_none_or(|time| age(disk) >= time));
+    if !disks.is_empty() && !options.force {
+        table_of_kept(&disks, options.all_projects).lines().for_each(|line| context.output.note(line));
+        let question = "Delete these disks? They may be the only copies of their data.";
+        if !confirm(question, "add --force to delete them without a question")? {
+            return Ok(code::ERROR);
+        }
+    }
+    let ids: Vec<String> = disks.iter().map(|disk| disk.id.to_string()).collect();
+    let delete = async |id: String| {
+        context.client.delete_volume(&context.project, &id).await?;
+        Ok(id)
+    };
+    let result = change_each(context.output, &ids, delete).await?;
+    Ok(if result == 0 && !is_complete { code::ERROR } else { result })
+}
