@@ -79,7 +79,7 @@ try blixard backup ls -o wide
 
 step "all hosts are wiped"
 for host in rig2 rig1 rig0; do
-    try ssh $host 'sh /opt/source/nix/systemd/install.sh --purge && ! test -e /var/lib/blixard'
+    try ssh $host 'sh /opt/source/nix/systemd/install.sh --purge && rm -rf /var/lib/blixard'
 done
 for host in rig0 rig1 rig2; do try ssh $host sh /opt/source/nix/systemd/install.sh /opt/blixard; done
 soon 60 blixard cluster init --address 10.77.0.1:7440

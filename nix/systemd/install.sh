@@ -4,7 +4,7 @@
 #   install.sh FOLDER-OF-PROGRAMS
 #   install.sh                     in an unpacked release
 #   install.sh --remove            removes Blixard; settings and disks of VMs stay
-#   install.sh --purge             removes Blixard with settings and all disks of VMs
+#   install.sh --purge             removes Blixard with its settings; disks of VMs stay
 set -eu
 umask 022
 units=$(cd "$(dirname "$0")" && pwd)
@@ -27,7 +27,7 @@ case ${1:-} in
         remove_files
         rm -rf /run/blixard /run/blixard-node
     fi
-    [ "$1" = --remove ] || forget_everything
+    [ "$1" = --remove ] || forget_settings
     ! booted || systemctl daemon-reload
     exit
     ;;

@@ -172,15 +172,22 @@ deactivate_pools() {
     done
 }
 
-# Removes what the services and prepare_host have created, with all disks of VMs.
-forget_everything() {
+# Removes what prepare_host has created. Data stays, and so do the users and the reserved ids that own it.
+forget_settings() {
     rm -rf /run/blixard /run/blixard-node /etc/blixard /var/lib/blixard-sandbox /var/lib/private/blixard-sandbox
     rm -f /etc/systemd/system/*.wants/blixard-sandbox.service
     # `blixard doctor --fix` writes these.
     rm -f /etc/sysctl.d/99-zz-blixard.conf /etc/modules-load.d/blixard.conf
     rm -f /etc/NetworkManager/conf.d/99-blixard.conf /etc/systemd/network/00-blixard.network
-    # A mount point cannot be removed. The removal of the package must not fail for that.
-    rm -rf /var/lib/blixard || echo "blixard: unmount and remove what is left in /var/lib/blixard" >&2
+    rmdir /var/lib/blixard 2>/dev/null || :
+    if [ -e /var/lib/blixard ]; then
+        cat >&2 <<'TEXT'
+blixard: the disks of VMs, the volumes and the node's state stay in /var/lib/blixard. To delete them for good:
+    rm -rf /var/lib/blixard
+    for user in blixard blixard-link blixard-names blixard-net blixard-vms; do userdel $user; done
+TEXT
+        return 0
+    fi
     for user in blixard blixard-link blixard-names blixard-net blixard-vms; do
         ! getent passwd $user >/dev/null || userdel $user
         ! getent group $user >/dev/null || groupdel $user

@@ -48,6 +48,8 @@ with_apt() {
         is_removed rig0
         for disk in $disks; do try test -e "/var/lib/blixard/agent/volumes/$disk"; done
         try documented rig0 how-to/install.md 'apt purge blixard'
+        for disk in $disks; do try test -e "/var/lib/blixard/agent/volumes/$disk"; done
+        try as_written rig0 how-to/install.md userdel
     fi
     is_purged rig0
 }
@@ -58,6 +60,7 @@ with_the_script() {
         try documented rig1 how-to/install.md 'install.sh --remove' "$script"
         is_removed rig1
     fi
+    try on rig1 'rm -rf /var/lib/blixard'
     try documented rig1 how-to/install.md 'install.sh --purge' "$script"
     is_purged rig1
 }

@@ -7,14 +7,14 @@ remove_package() { try dpkg -r blixard; }
 # The dpkg of this host leaves out manual pages.
 has_manual_page() { dpkg-deb -c "$1" | grep '/usr/share/man/man1/blixard-run\.1\.gz$'; }
 
-# A mount point cannot be removed, and must not keep the package installed.
 purge_package() {
-    mkdir /var/lib/blixard/mounted
-    mount -t tmpfs none /var/lib/blixard/mounted
+    echo orders >/var/lib/blixard/agent/volumes/data
     step "$ dpkg -P blixard"
     dpkg -P blixard 2>/tmp/purge || fail "purge: $(cat /tmp/purge)"
-    grep -q 'unmount and remove what is left in /var/lib/blixard' /tmp/purge ||
-        fail "the purge is silent about what it left"
-    umount /var/lib/blixard/mounted
-    rmdir /var/lib/blixard/mounted /var/lib/blixard || fail "the purge left more than the mount point"
+    grep -q 'stay in /var/lib/blixard' /tmp/purge || fail "the purge is silent about what it left"
+    is orders cat /var/lib/blixard/agent/volumes/data
+    [ ! -e /etc/blixard ] || fail "the purge left the settings"
+    # The commands that it has printed delete the rest.
+    sed -n 's/^    //p' /tmp/purge >/tmp/rest
+    try sh -e /tmp/rest
 }

@@ -7,7 +7,7 @@ use crate::terminal::Terminal;
 
 pub const ALL: &[Scenario] = &[
     one_host!(a_vm_outlives_reload_restart_and_death_of_each_service).also_in_rig(),
-    one_host!(an_installation_works_with_any_umask_and_only_a_purge_deletes_data).long(),
+    one_host!(an_installation_works_with_any_umask_and_no_removal_deletes_data).long(),
 ];
 
 const SERVICES: [&str; 5] = ["netd", "names", "agent", "guard", "node"];
@@ -52,10 +52,15 @@ fn a_vm_outlives_reload_restart_and_death_of_each_service(host: Host) {
     host.remove("steady");
 }
 
-fn an_installation_works_with_any_umask_and_only_a_purge_deletes_data(host: Host) {
+fn an_installation_works_with_any_umask_and_no_removal_deletes_data(host: Host) {
     let install = |argument| host.enter(&format!("umask 077; sh {SOURCE}/nix/systemd/install.sh {argument}"));
     // The host of a scenario has an installation already.
-    install("--purge");
+    let wipe = || {
+        install("--remove");
+        host.enter("rm -rf /var/lib/blixard");
+        install("--purge");
+    };
+    wipe();
     install(PROGRAMS);
     let files = "/usr/libexec/blixard /usr/bin/blixard /usr/share/blixard /etc/blixard /etc/subuid";
     assert_eq!(host.enter(&format!("find {files} ! -perm -444")), "", "only root can read these");
@@ -65,7 +70,9 @@ fn an_installation_works_with_any_umask_and_only_a_purge_deletes_data(host: Host
 
     install("--remove");
     host.enter("ls /var/lib/blixard/agent/volumes/*.img /etc/blixard/node.toml");
-    install("--purge");
+    assert!(install("--purge 2>&1").contains("stay in /var/lib/blixard"));
+    host.enter("ls /var/lib/blixard/agent/volumes/*.img && id blixard && ! test -e /etc/blixard");
+    wipe();
     assert_eq!(host.enter("find /etc /usr /var/lib -xdev -name '*blixard*'"), "");
     host.enter("! grep blixard /etc/passwd /etc/group /etc/subuid /etc/subgid");
 }
