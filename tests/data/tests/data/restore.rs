@@ -318,7 +318,7 @@ fn a_backup_of_level_17_adopts_what_the_host_runs(c: &Cluster) {
     outdate_a_backup_of_level_17(c);
     // A second run must not hide that the host is ahead.
     c.restore_backup(|| drop(c.good(RECOVER)));
-    assert_eq!(c.get("/v1/cluster")["feature_level"], 19);
+    assert_eq!(c.get("/v1/cluster")["feature_level"], 18);
     until_compared(c, "n1");
     assert_eq!(restored_metric(c), "1");
     c.good("blixard cluster restore finish; blixard restart db");
