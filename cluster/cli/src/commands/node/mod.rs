@@ -69,7 +69,7 @@ pub enum NodeCommand {
     Reboot {
         /// Longest time until a node responds again; 0s withdraws the announcement
         ///
-        /// At most a day is allowed. After this time the VMs of the node are started elsewhere.
+        /// At most a day is allowed. After this time the node counts as lost.
         #[arg(long = "for", value_name = "TIME", default_value = "5m", value_parser = units::parse_duration)]
         duration: Duration,
         #[command(flatten)]

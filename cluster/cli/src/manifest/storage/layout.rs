@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use blixard_api::application_spec::{CopiedFiles, FILES, ONE_OFF};
 use blixard_api::attachments::DiskCopy;
-use blixard_api::placement::OnNodeLoss;
 use blixard_api::share::ShareMount;
 
 use super::files::{content_digest, short_digest};
@@ -120,10 +119,9 @@ pub fn arrange(
         service.attachments.mounts.push(mount);
         service.files.push(CopiedFiles { from, to, read_only });
     }
-    // A VM with volumes cannot be started elsewhere, and that of `compose run` should leave none behind.
-    let may_move = service.on_node_loss == Some(OnNodeLoss::Restart) && entries.is_empty();
-    service.fresh_root = !may_move && !service.spec.labels.contains_key(ONE_OFF);
-    service.data_on_disk = service.data_on_disk.filter(|_| may_move);
+    // The VM of `compose run` should leave no volume behind.
+    service.fresh_root = !service.spec.labels.contains_key(ONE_OFF);
+    service.data_on_disk = None;
     label_deliveries(service);
     Ok(())
 }

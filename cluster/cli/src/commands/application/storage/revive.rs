@@ -6,7 +6,6 @@
 use blixard_api::application::{APP_LABEL, DISK_OF_LABEL};
 use blixard_api::application_spec::{DiskData, FILES, FILES_INCOMPLETE, ONE_OFF, SERVICE, VolumeSpec};
 use blixard_api::attachments::Attachments;
-use blixard_api::placement::OnNodeLoss;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
 use blixard_api::storage::{LOCAL, disk_name};
@@ -99,10 +98,8 @@ fn is_needed_again(order: &Order, present: &Present, vm: &VmView) -> bool {
     let service = wanted.service(name);
     let declared = service.map_or_else(|| wanted.inactive.get(name)?.data_on_disk, |it| it.data_on_disk);
     let has_anonymous = declared.or(image_data(present.images.of_vm(vm), &vm.attachments)).is_some();
-    // Such a service never gets a volume for them.
-    let may_move = service.is_some_and(|service| service.on_node_loss == Some(OnNodeLoss::Restart));
     data_of(wanted, vm, &present.images) == Some(DiskData::Folder)
-        || (has_anonymous && !may_move && !order.options.volumes)
+        || (has_anonymous && !order.options.volumes)
 }
 
 /// Creates such VMs again, stopped and with their disks. Returns whether anything has changed.
