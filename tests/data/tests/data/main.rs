@@ -66,6 +66,7 @@ const ALL: &[&[Case]] = &[
     jobs::ALL,
     kept::ALL,
     mishaps::ALL,
+    model::ALL,
     networks::ALL,
     services::ALL,
     projects::ALL,

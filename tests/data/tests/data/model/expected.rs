@@ -28,10 +28,12 @@ pub struct Vm {
     pub id: Option<String>,
     /// The application whose file describes it.
     pub application: Option<String>,
-    /// The scheduler chooses it. After that, only a move may change it.
+    /// The scheduler chooses it. After that, only a move or a failover may change it.
     pub host: Option<u32>,
     /// A more important VM may preempt it.
     pub may_move: bool,
+    /// It may lose its disk with its host.
+    pub is_disposable: bool,
     pub is_running: bool,
     pub disk: Disk,
     /// The image from an update. Until the next start, copies of the disk have the earlier one.
@@ -113,6 +115,12 @@ impl Vm {
         if let (Some(volume), Some(word)) = (&mut self.volume, snapshot.volume_word) {
             volume.word = word;
         }
+    }
+
+    /// Its disk and its snapshot stay on the lost host.
+    pub fn fail_over_to(&mut self, host: u32) {
+        self.move_to(host);
+        (self.disk.word, self.snapshot) = (EMPTY.into(), None);
     }
 
     /// Only its kept disk stays on the old host.

@@ -13,12 +13,16 @@ use std::{env, panic};
 
 use libtest_mimic::Trial;
 
-use crate::harness::{Cluster, enclosure};
+use crate::harness::{Case, Cluster, case, enclosure};
 use world::World;
 
 /// The name of a test, before its seed.
 pub const PREFIX: &str = "model::seed_";
 const COMMANDS_PER_SEED: usize = 24;
+/// The size of the file system of each agent.
+const HOST_DISK: &str = "16G";
+
+pub const ALL: &[Case] = &[case!(0, no_word_is_lost_with_a_host_or_on_a_full_disk)];
 
 /// A test for each seed of `DATA_SEEDS`.
 pub fn trials() -> impl Iterator<Item = Trial> {
@@ -40,10 +44,7 @@ pub fn play(seed: u64) {
             seed + 1
         );
     }));
-    Cluster::share_reserve(3);
-    // The model loses no host. With a short lease, a busy machine would.
-    let cluster = Cluster::new("--election-timeout 1000 --lease 60000");
-    cluster.form(3);
+    let cluster = form();
     let mut world = World::new(&cluster, seed);
     commands::populate(&mut world);
     for _ in 0..COMMANDS_PER_SEED {
@@ -51,4 +52,23 @@ pub fn play(seed: u64) {
     }
     commands::conclude(&mut world);
     world.check_all();
+}
+
+/// One test for CI that meets each kind of trouble, which takes many seeds otherwise.
+fn no_word_is_lost_with_a_host_or_on_a_full_disk(_: &Cluster) {
+    let cluster = form();
+    let mut world = World::new(&cluster, 0);
+    commands::troubles(&mut world);
+    world.check_all();
+}
+
+fn form() -> Cluster {
+    // The model decides which hosts are lost. With a short lease, a busy machine would.
+    let cluster = Cluster::new("--election-timeout 1000 --lease 60000");
+    cluster.good(format!(
+        "for host in 1 2 3; do mkdir -p $host/agent; mount -t tmpfs -o size={HOST_DISK},mode=700 none $host/agent; done"
+    ));
+    Cluster::share_reserve(3);
+    cluster.form(3);
+    cluster
 }

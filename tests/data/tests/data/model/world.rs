@@ -81,6 +81,7 @@ impl<'a> World<'a> {
         let (word, name) = (self.new_name("word"), vm.name.clone());
         let user = self.user(vm.project);
         user.until_phase(&name, if vm.is_running { "running" } else { "stopped" });
+        until(&format!("{name} is known"), || user.vm(&name)["unknown"].is_null());
         let found = user.vm(&name);
         self.cluster.note_name(&found);
         let (id, host) = (found["id"].as_str().unwrap().to_owned(), host_in(&found));

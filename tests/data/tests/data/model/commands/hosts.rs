@@ -1,7 +1,8 @@
 //! Moves, drains, preemption, reboots and crashes.
 
+use super::outages::sync_guests;
 use crate::harness::{stays, until};
-use crate::model::expected::{PROJECTS, Vm};
+use crate::model::expected::{PROJECTS, Project, Vm};
 use crate::model::world::World;
 
 const URGENT: &str = "run -d --wait ready --pull never --disk 64M --priority 900 --preempt lower-priority";
@@ -122,34 +123,51 @@ pub fn reboot(w: &mut World) -> Option<()> {
     Some(())
 }
 
-/// Only what guests have synced must survive.
 pub fn power_failure(w: &mut World) -> Option<()> {
     let c = w.cluster;
-    for vm in w.model.vms(|vm| vm.is_running) {
-        w.blixard(vm.project, format!("exec {} sync", vm.name));
-    }
+    sync_guests(w, &[1, 2, 3]);
     boot_after(w, &[1, 2, 3], || c.power_off(&[1, 2, 3]));
     Some(())
 }
 
-/// VMs that ran on these hosts must start again by themselves.
-fn boot_after(w: &mut World, hosts: &[u32], switch_off: impl FnOnce()) {
-    let is_there = |vm: &Vm| hosts.contains(&vm.host.unwrap());
-    let start = |vm: &Vm| w.user(vm.project).vm(&vm.name)["start"].as_u64();
-    let before: Vec<_> =
-        w.model.vms(|vm| is_there(vm) && vm.is_running).into_iter().map(|vm| (start(&vm), vm)).collect();
-    let mut attempts = w.running_attempts();
-    attempts.retain(|(project, vm)| hosts.contains(&w.user(project).host_of(vm)));
+pub fn boot_after(w: &mut World, hosts: &[u32], switch_off: impl FnOnce()) {
+    let before = Before::of(w, hosts);
     switch_off();
-    w.cluster.boot(hosts);
-    w.cluster.until_formed(3);
-    for (earlier, vm) in before {
-        until(&format!("{} starts again", vm.name), || start(&vm) > earlier);
+    before.boot(w);
+}
+
+/// What runs on some hosts before they are switched off.
+pub struct Before {
+    hosts: Vec<u32>,
+    /// Each VM with the number of its start.
+    vms: Vec<(Option<u64>, Vm)>,
+    attempts: Vec<(Project, String)>,
+}
+
+impl Before {
+    pub fn of(w: &World, hosts: &[u32]) -> Self {
+        let running = w.model.vms(|vm| hosts.contains(&vm.host.unwrap()) && vm.is_running);
+        let mut attempts = w.running_attempts();
+        attempts.retain(|(project, vm)| hosts.contains(&w.user(project).host_of(vm)));
+        Self { hosts: hosts.into(), vms: running.into_iter().map(|vm| (start(w, &vm), vm)).collect(), attempts }
     }
-    for (project, vm) in attempts {
-        until(&format!("the end of {vm} is known"), || w.user(project).vm(&vm)["phase"] != "running");
+
+    /// VMs that ran on these hosts must start again by themselves.
+    pub fn boot(self, w: &mut World) {
+        w.cluster.boot(&self.hosts);
+        w.cluster.until_formed(3);
+        for (earlier, vm) in self.vms {
+            until(&format!("{} starts again", vm.name), || start(w, &vm) > earlier);
+        }
+        for (project, vm) in self.attempts {
+            until(&format!("the end of {vm} is known"), || w.user(project).vm(&vm)["phase"] != "running");
+        }
+        w.expect_unchanged(|vm| self.hosts.contains(&vm.host.unwrap()));
     }
-    w.expect_unchanged(is_there);
+}
+
+fn start(w: &World, vm: &Vm) -> Option<u64> {
+    w.user(vm.project).vm(&vm.name)["start"].as_u64()
 }
 
 pub fn crash_service(w: &mut World) -> Option<()> {

@@ -5,10 +5,13 @@ mod backups;
 mod copies;
 mod hosts;
 mod jobs;
+mod outages;
+mod schedules;
 mod vms;
 
 use std::iter;
 
+use super::expected::PROJECTS;
 use super::world::World;
 
 /// Returns `None`, and changes nothing, if the model has nothing for it to act on.
@@ -45,11 +48,17 @@ const ALL: &[(Command, usize)] = &[
     (hosts::reboot, 2),
     (hosts::power_failure, 1),
     (hosts::crash_service, 1),
+    (outages::short_absence, 2),
+    (outages::long_absence, 4),
+    (outages::lost_majority, 1),
+    (outages::full_disk, 3),
+    (schedules::become_due, 1),
     (backups::back_up, 2),
     (backups::restore, 3),
 ];
 
 pub fn populate(world: &mut World) {
+    crate::backups::add_target(world.cluster);
     vms::run(world);
     // After a restore of this backup, the two nodes without VMs must join again.
     if world.dice.one_in(6) {
@@ -58,6 +67,18 @@ pub fn populate(world: &mut World) {
     vms::run(world);
     vms::run(world);
     jobs::begin(world);
+}
+
+/// The commands that a short run must not miss, in an order in which each has something to destroy.
+pub fn troubles(world: &mut World) {
+    crate::backups::add_target(world.cluster);
+    let vm = vms::create(world, PROJECTS[0], None, false);
+    copies::snapshot(world).and_then(|()| copies::restore(world)).unwrap();
+    outages::fill_host(world, world.model.vms[&vm].host.unwrap());
+    outages::lose_host_of(world, &vm);
+    let disposable = vms::create(world, PROJECTS[1], None, true);
+    outages::lose_host_of(world, &disposable);
+    outages::lost_majority(world);
 }
 
 pub fn any(world: &mut World) {

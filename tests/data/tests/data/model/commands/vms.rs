@@ -7,12 +7,14 @@ pub fn run(w: &mut World) -> Option<()> {
     let project = w.any_project();
     let volume =
         w.dice.one_in(2).then(|| Volume { name: w.new_name("data"), word: EMPTY.into(), snapshot: None });
-    create(w, project, volume);
+    let is_disposable = volume.is_none() && w.dice.one_in(2);
+    create(w, project, volume, is_disposable);
     Some(())
 }
 
-fn create(w: &mut World, project: Project, volume: Option<Volume>) {
-    let mut vm = Vm { volume, ..Vm::new(project, w.new_name("vm"), w.image(project)) };
+/// Returns the name of the VM.
+pub fn create(w: &mut World, project: Project, volume: Option<Volume>, is_disposable: bool) -> String {
+    let mut vm = Vm { volume, is_disposable, ..Vm::new(project, w.new_name("vm"), w.image(project)) };
     let mut words = format!("--name {}", vm.name);
     if w.dice.one_in(2) {
         let network = w.new_name("net");
@@ -21,11 +23,13 @@ fn create(w: &mut World, project: Project, volume: Option<Volume>) {
     }
     match &vm.volume {
         Some(volume) => words += &format!(" -v {}:/data", volume.name),
-        None if w.dice.one_in(4) => words += " --on-node-loss wait",
-        None => vm.may_move = true,
+        None if is_disposable => words += " --on-node-loss restart",
+        None => {}
     }
+    vm.may_move = vm.volume.is_none();
     w.user(project).run(format!("{words} app serve"));
-    w.expect(vm);
+    w.expect(vm.clone());
+    vm.name
 }
 
 pub fn stop(w: &mut World) -> Option<()> {
@@ -64,7 +68,7 @@ pub fn replace(w: &mut World) -> Option<()> {
     let vm = w.any_vm(Vm::is_single)?;
     w.blixard(vm.project, format!("rm -f {}", vm.name));
     w.model.vms.remove(&vm.name);
-    create(w, vm.project, vm.volume);
+    create(w, vm.project, vm.volume, vm.is_disposable);
     Some(())
 }
 
