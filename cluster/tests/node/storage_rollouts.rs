@@ -61,17 +61,18 @@ fn a_successor_stays_on_the_storage_and_a_rollback_brings_the_newest_disk_back()
 }
 
 #[test]
-fn a_vm_waits_for_its_node_as_soon_as_its_local_disk_has_data() {
-    let stored = json!({"attachments": {"mounts": [{"volume": "data", "path": "/data", "storage": "ceph"}]}});
+fn a_vm_waits_for_its_node_as_soon_as_it_can_write_to_its_local_disk() {
+    let mounts = json!([{"volume": "data", "path": "/data", "storage": "ceph"}]);
     for fresh_root in [true, false] {
         let (node, _agent) = with_storage();
-        let mut service = stored.clone();
-        merge(&mut service, json!({"fresh_root": fresh_root, "spec": checked("healthy")["spec"]}));
+        let mut service = checked("healthy");
+        let attachments = json!({"mounts": mounts, "read_only_root": true});
+        merge(&mut service, json!({"fresh_root": fresh_root, "attachments": attachments}));
         assert_eq!(apply(&node, service.clone())["error"], Value::Null);
         let vm = get(&node, "P/vms/web");
         assert!(!waits(&vm) && vm["spec"]["placement"]["constraints"][0].is_null(), "{vm}");
 
-        merge(&mut service, json!({"data_on_disk": "volume", "spec": {"env": {"A": "1"}}}));
+        merge(&mut service, json!({"attachments": {"read_only_root": null}}));
         assert_eq!(apply(&node, service)["error"], Value::Null);
         assert!(waits(&get(&node, "P/vms/web")), "{fresh_root}");
     }

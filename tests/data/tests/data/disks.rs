@@ -10,7 +10,8 @@ pub const ALL: &[Case] = &[
     case!(3, a_host_that_boots_late_after_a_power_failure_keeps_its_vms),
     case!(1, a_preempted_vm_comes_back_with_its_disk),
     case!(2, a_drain_does_what_it_has_said_and_can_be_interrupted),
-    case!(1, new_vms_with_signs_of_state_wait_for_their_node),
+    case!(1, only_disposable_vms_and_those_without_data_may_start_elsewhere),
+    case!(3, a_vm_has_its_data_after_its_host_was_down),
     case!(3, an_operator_can_end_the_wait_for_a_host_after_a_power_failure),
     case!(1, deleting_volumes_keeps_the_disk_with_a_writable_folder),
 ];
@@ -109,7 +110,21 @@ fn a_drain_does_what_it_has_said_and_can_be_interrupted(c: &Cluster) {
     assert_eq!((c.host_of("second"), c.vm("second")["start"].take()), (1, 1.into()));
 }
 
-fn new_vms_with_signs_of_state_wait_for_their_node(c: &Cluster) {
+fn a_vm_has_its_data_after_its_host_was_down(c: &Cluster) {
+    c.good("blixard node cordon n1 n2");
+    c.run("--name db img serve");
+    c.run("--name cache --on-node-loss restart img serve");
+    c.good("blixard node uncordon n1 n2; for vm in db cache; do blixard exec $vm put /file orders + sync; done");
+    c.power_off(&[3]);
+    until("the disposable VM has moved", || c.vm("cache")["node"] != "n3");
+    c.has("cache", "/file", "-");
+    assert_eq!(c.host_of("db"), 3);
+    c.boot(&[3]);
+    until("db has started again", || c.vm("db")["start"] == 2);
+    c.has("db", "/file", "orders");
+}
+
+fn only_disposable_vms_and_those_without_data_may_start_elsewhere(c: &Cluster) {
     c.write("manifest.json", r#"[{"Config": "config.json", "Layers": ["layer.tar"]}]"#);
     let layer = c.good("mkdir folder; tar -cf layer.tar folder; sha256sum layer.tar | cut -c-64");
     let config = serde_json::json!({
@@ -118,40 +133,44 @@ fn new_vms_with_signs_of_state_wait_for_their_node(c: &Cluster) {
     });
     c.write("config.json", config.to_string());
     c.good("tar -c manifest.json config.json layer.tar | blixard image import - --name rows");
-    c.run("--name plain img serve");
-    c.run("--name image --priority 7 rows serve");
-    c.run("--name folder -v ./folder:/rows img serve");
+    c.run("--name plain --priority 7 img serve");
     c.run("--name chosen --on-node-loss restart rows serve");
-    c.good("blixard create --name created rows serve");
-    let body = br#"{"id": "01KAJXG0RG000000000000001A", "name": "api", "spec": {"image": "rows"}}"#;
+    c.run("--name sealed --read-only img serve");
+    c.run("--name sealed-image --read-only rows serve");
+    c.run("--name sealed-anonymous --read-only -v /rows img serve");
+    c.good("blixard create --name created img serve");
+    let body = br#"{"id": "01KAJXG0RG000000000000001A", "name": "api", "spec": {"image": "img"}}"#;
     for _ in 0..2 {
         assert_eq!(c.request("POST", "/v1/projects/default/vms", body)["name"], "api");
     }
-    c.write(
-        "compose.yaml",
-        "name: a
-services:
-  plain: {image: img, command: serve}
-  image: {image: rows, command: serve}
-  old: {image: rows, command: serve}
-  anonymous: {image: img, command: serve, volumes: [/rows]}
-  chosen: {image: rows, command: serve, x-on_node_loss: restart}",
-    );
-    c.good("blixard compose up -d; blixard update --now --on-node-loss restart a-old-1");
-    let generations = || ["a-image-1", "a-old-1"].map(|vm| c.vm(vm)["generation"].take());
-    let before = generations();
-    c.good("blixard compose up -d");
-    assert_eq!(generations(), before);
-    let mut vms = c.list("ps -a");
-    vms.retain(|vm| vm["spec"]["placement"]["on_node_loss"] == "wait");
-    let mut names: Vec<_> = vms.iter().filter_map(|vm| vm["name"].as_str()).collect();
-    names.sort_unstable();
-    assert_eq!(names, ["a-anonymous-1", "a-image-1", "api", "created", "folder", "image"]);
+    let up = |choice: &str| {
+        let usual = "image: img, command: serve";
+        let services = format!("{{plain: {{{usual}}}, chosen: {{{usual}{choice}}}}}");
+        c.write("compose.yaml", format!("name: a\nservices: {services}"));
+        c.good("blixard compose up -d");
+    };
+    let movable = || {
+        let vms = c.list("ps -a").into_iter().filter(|vm| vm["spec"]["placement"]["on_node_loss"] != "wait");
+        let mut names: Vec<_> = vms.map(|vm| vm["name"].as_str().unwrap().to_owned()).collect();
+        names.sort_unstable();
+        names
+    };
+    up(", x-on_node_loss: restart");
+    assert_eq!(movable(), ["a-chosen-1", "chosen", "sealed"]);
+    c.good("blixard update --priority 8 chosen sealed plain");
+    assert_eq!(movable(), ["a-chosen-1", "chosen", "sealed"]);
+
+    let id = c.vm("a-chosen-1")["id"].take();
+    up("");
+    assert_eq!((c.vm("a-chosen-1")["id"].take(), c.starts("a-chosen-1")), (id, 1));
+    c.good("blixard update --image rows sealed");
+    c.request("PATCH", "/v1/projects/default/vms/chosen", br#"{"spec": {"placement": null}}"#);
+    assert_eq!(movable(), [""; 0]);
 }
 
 fn an_operator_can_end_the_wait_for_a_host_after_a_power_failure(c: &Cluster) {
     c.good("blixard node cordon n1 n2");
-    c.run("--name web img serve");
+    c.run("--name web --on-node-loss restart img serve");
     c.good("blixard node uncordon n1 n2");
     c.power_off(&[2, 3]);
     stays(4, "there is no majority", || c.vm("web")["node"] == "n3");
@@ -166,9 +185,9 @@ fn vms_with_files_or_tied_peers_wait_for_a_lost_node(c: &Cluster) {
     c.without_mesh();
     c.good("blixard node cordon n1 n2; mkdir folder; touch folder/file");
     c.run("--name files --on-node-loss restart -v ./folder:/rows img serve");
-    for (name, more) in [("free", ""), ("tied", ", volumes: [/rows], x-on_node_loss: restart")] {
+    for (name, more) in [("free", ", x-on_node_loss: restart"), ("tied", "")] {
         let usual = "image: img, command: serve, mem_limit: 128m";
-        let services = format!("{{a: {{{usual}}}, b: {{{usual}, depends_on: [a]{more}}}}}");
+        let services = format!("{{a: {{{usual}, x-on_node_loss: restart}}, b: {{{usual}, depends_on: [a]{more}}}}}");
         c.write("compose.yaml", format!("name: {name}\nservices: {services}"));
         c.good("blixard compose up -d");
     }

@@ -58,7 +58,7 @@ fn a_new_config_keeps_the_settings_of_update_and_has_no_plain_digest(c: &Cluster
     c.member("default", "viewer").says("blixard diff -f compose.yaml 2>&1", "not compared");
 
     c.good(format!(
-        "blixard update --cold --priority 7 --constraint node=n1 --on-node-loss restart --disk 2G {DB}"
+        "blixard update --cold --priority 7 --constraint node=n1 --disk 2G {DB}"
     ));
     let settings = || ["cold", "placement", "disk_mib"].map(|field| c.vm(DB)["spec"][field].take());
     let before = settings();
@@ -73,13 +73,10 @@ fn a_new_config_keeps_the_settings_of_update_and_has_no_plain_digest(c: &Cluster
 }
 
 fn anonymous_volumes_move_in_a_drain_and_stay_on_a_lost_node(c: &Cluster) {
-    write(c, "volumes: [/rows]", "");
+    write(c, "volumes: [/rows], x-on_node_loss: restart", "");
     c.good(format!("blixard node cordon n1 n3; {UP}; blixard node uncordon n3"));
     c.says("blixard node drain --dry-run n2", "moves to n3 with its disk");
-    c.good(format!(
-        "blixard exec {DB} put /rows/file orders; blixard update --now --on-node-loss restart {DB}"
-    ));
-    c.has(DB, "/rows/file", "orders");
+    c.good(format!("blixard exec {DB} put /rows/file orders"));
     c.good("blixard node drain --wait n2");
     until("the drain has moved it", || c.vm(DB)["node"] == "n3");
     c.has(DB, "/rows/file", "orders");

@@ -78,11 +78,11 @@ fn vms_of_a_lost_node_do_not_wait_for_linked_ones(c: &Cluster) {
     c.without_mesh();
     let user = c.member("test", "user");
     c.good("blixard node cordon n1 n2");
-    let (db, bound) = (("db", "volumes: ['a:/a']"), ("bound", "depends_on: [db]"));
+    let (db, bound) = (("db", "volumes: ['a:/a']"), ("bound", "depends_on: [db], x-on_node_loss: restart"));
     write(c, &[db, bound]);
     user.good(UP);
     c.with_mesh(3);
-    write(c, &[db, bound, ("free", "depends_on: [db]")]);
+    write(c, &[db, bound, ("free", "depends_on: [db], x-on_node_loss: restart")]);
     user.good(UP);
     c.good("blixard node uncordon n1 n2");
     c.power_off(&[3]);

@@ -43,7 +43,7 @@ pub fn only_on(cluster: &Cluster, host: Host, work: impl FnOnce()) {
 
 /// Starts a worker on this host that the cluster may start elsewhere.
 pub fn run_movable(cluster: &Cluster, host: Host, vm: &str) {
-    only_on(cluster, host, || run(host, vm, &[]));
+    only_on(cluster, host, || run(host, vm, &["--on-node-loss", "restart"]));
     assert_eq!(cluster.place(vm), Some(host));
 }
 

@@ -34,7 +34,7 @@ fn vms_of_a_killed_host_run_elsewhere_with_their_data_and_can_return(c: &Cluster
     let Some(ceph) = Ceph::with_storages(c, 3) else { return };
     on_n3(c, || {
         c.run("--name db --storage fast -v data:/data img serve");
-        c.run("--name mixed -v rows:/rows:storage=slow img serve");
+        c.run("--name mixed --on-node-loss restart -v rows:/rows:storage=slow img serve");
         c.run("--name tied --storage fast -v logs:/logs:storage=local img serve");
     });
     c.good("blixard exec mixed put /a own + put /rows/a rows + sync; blixard exec tied put /a own + sync");
