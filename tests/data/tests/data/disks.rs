@@ -114,7 +114,9 @@ fn a_vm_has_its_data_after_its_host_was_down(c: &Cluster) {
     c.good("blixard node cordon n1 n2");
     c.run("--name db img serve");
     c.run("--name cache --on-node-loss restart img serve");
-    c.good("blixard node uncordon n1 n2; for vm in db cache; do blixard exec $vm put /file orders + sync; done");
+    c.good(
+        "blixard node uncordon n1 n2; for vm in db cache; do blixard exec $vm put /file orders + sync; done",
+    );
     c.power_off(&[3]);
     until("the disposable VM has moved", || c.vm("cache")["node"] != "n3");
     c.has("cache", "/file", "-");
@@ -187,7 +189,8 @@ fn vms_with_files_or_tied_peers_wait_for_a_lost_node(c: &Cluster) {
     c.run("--name files --on-node-loss restart -v ./folder:/rows img serve");
     for (name, more) in [("free", ", x-on_node_loss: restart"), ("tied", "")] {
         let usual = "image: img, command: serve, mem_limit: 128m";
-        let services = format!("{{a: {{{usual}, x-on_node_loss: restart}}, b: {{{usual}, depends_on: [a]{more}}}}}");
+        let services =
+            format!("{{a: {{{usual}, x-on_node_loss: restart}}, b: {{{usual}, depends_on: [a]{more}}}}}");
         c.write("compose.yaml", format!("name: {name}\nservices: {services}"));
         c.good("blixard compose up -d");
     }

@@ -57,9 +57,7 @@ fn a_new_config_keeps_the_settings_of_update_and_has_no_plain_digest(c: &Cluster
     c.good("echo x | blixard secret set x; blixard secret rotate-key; blixard diff -f compose.yaml");
     c.member("default", "viewer").says("blixard diff -f compose.yaml 2>&1", "not compared");
 
-    c.good(format!(
-        "blixard update --cold --priority 7 --constraint node=n1 --disk 2G {DB}"
-    ));
+    c.good(format!("blixard update --cold --priority 7 --constraint node=n1 --disk 2G {DB}"));
     let settings = || ["cold", "placement", "disk_mib"].map(|field| c.vm(DB)["spec"][field].take());
     let before = settings();
     c.good(format!("echo strong >key; {UP}; blixard diff -f compose.yaml"));

@@ -149,7 +149,11 @@ impl Before {
         let running = w.model.vms(|vm| hosts.contains(&vm.host.unwrap()) && vm.is_running);
         let mut attempts = w.running_attempts();
         attempts.retain(|(project, vm)| hosts.contains(&w.user(project).host_of(vm)));
-        Self { hosts: hosts.into(), vms: running.into_iter().map(|vm| (start(w, &vm), vm)).collect(), attempts }
+        Self {
+            hosts: hosts.into(),
+            vms: running.into_iter().map(|vm| (start(w, &vm), vm)).collect(),
+            attempts,
+        }
     }
 
     /// VMs that ran on these hosts must start again by themselves.

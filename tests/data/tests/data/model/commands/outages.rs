@@ -97,7 +97,8 @@ pub fn fill_host(w: &mut World, host: u32) {
     ));
     c.restart("agent", host);
     let kept = w.model.vms(|vm| vm.host == Some(host)).into_iter().filter_map(|vm| vm.replaced);
-    let words: Vec<_> = kept.map(|disk| disk.word).filter(|word| word != crate::model::expected::EMPTY).collect();
+    let words: Vec<_> =
+        kept.map(|disk| disk.word).filter(|word| word != crate::model::expected::EMPTY).collect();
     stays(3, "kept disks stay on a full host", || words.iter().all(|word| c.is_stored(word)));
     c.good(format!("cd {host}/agent; mount -o remount,size={} .; rm other-data", crate::model::HOST_DISK));
     c.restart("agent", host);
@@ -128,7 +129,8 @@ fn expect_unknown(admin: &User, vms: &[Vm], silent: u32) {
         }
     }
     if let Some(vm) = vms.iter().find(|vm| vm.is_running && !vm.is_disposable && vm.host == Some(silent)) {
-        let waited = admin.in_project(vm.project).shell(format!("blixard wait --for ready --timeout 1s {}", vm.name));
+        let waited =
+            admin.in_project(vm.project).shell(format!("blixard wait --for ready --timeout 1s {}", vm.name));
         assert!(!waited.is_good, "{} cannot be ready", vm.name);
     }
 }
