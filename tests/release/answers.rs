@@ -35,12 +35,37 @@ pub fn changed(
     found
 }
 
+/// The answers as they are after `raise-level`, at which VMs with local disks begin to wait for their nodes.
+pub fn raised(mut answers: Value) -> Value {
+    for (_, answer) in answers.as_object_mut().unwrap().iter_mut().filter(|(path, _)| path.contains("/vms")) {
+        answer["etag"].take();
+        match answer["body"].get_mut("items").and_then(Value::as_array_mut) {
+            Some(vms) => vms.iter_mut().for_each(forget_node_loss),
+            None => forget_node_loss(&mut answer["body"]),
+        }
+    }
+    answers
+}
+
+fn forget_node_loss(vm: &mut Value) {
+    if vm["spec"]["placement"]["on_node_loss"] == "wait" {
+        return;
+    }
+    for (place, field) in
+        [("", "generation"), ("/spec/placement", "on_node_loss"), ("/running/spec/placement", "on_node_loss")]
+    {
+        vm.pointer_mut(place).and_then(Value::as_object_mut).map(|fields| fields.remove(field));
+    }
+}
+
 /// The places at which `new` lacks or changes a value of `old`. A later version may add fields.
 pub fn differences(place: &str, old: &Value, new: &Value) -> Vec<String> {
     let is_stored = |key| !NOT_STORED.iter().any(|(of, keys)| place.starts_with(of) && keys.contains(&key));
     match (old, new) {
         (Value::Object(fields), Value::Object(_)) => {
-            let stored = fields.iter().filter(|(key, _)| is_stored(key.as_str()));
+            // A VM whose agent is not there shows no health.
+            let is_shown = |key: &str| key != "health" || new["unknown"].is_null();
+            let stored = fields.iter().filter(|(key, _)| is_stored(key.as_str()) && is_shown(key));
             stored.flat_map(|(key, old)| differences(&format!("{place}.{key}"), old, &new[key])).collect()
         }
         (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {

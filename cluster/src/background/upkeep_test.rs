@@ -217,7 +217,7 @@ fn vms_of_a_node_that_is_down_are_placed_on_others_in_order_of_priority_while_th
 }
 
 #[test]
-fn a_vm_that_waits_for_its_node_or_has_ended_is_not_preempted() {
+fn a_vm_that_waits_for_its_node_is_preempted_too() {
     let mut cluster = cluster(1);
     make(&mut cluster, 1, 1, false, |spec| {
         spec.memory_mib = 1024;
@@ -232,7 +232,7 @@ fn a_vm_that_waits_for_its_node_or_has_ended_is_not_preempted() {
     make(&mut cluster, 2, 1, true, important).unwrap();
     settle(&mut cluster);
     let phases: Vec<Phase> = cluster.state.vms().map(|vm| vm.observed.phase).collect();
-    assert_eq!(phases, [Phase::Running, Phase::Pending]);
+    assert_eq!(phases, [Phase::Pending, Phase::Running]);
 }
 
 #[test]

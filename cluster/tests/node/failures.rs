@@ -53,8 +53,7 @@ impl Cluster {
     fn fill(&self, there: &str) {
         for number in 1..=6 {
             let mut body = create(number, &format!("v{number}"));
-            body["spec"]["placement"] =
-                json!({"anti_affinity": [{"group": "g", "scope": "node", "soft": true}]});
+            body["spec"]["placement"] = json!({"anti_affinity": [{"group": "g", "scope": "node", "soft": true}], "on_node_loss": "restart"});
             let answer = self.nodes[0].post(VMS, &body);
             assert_eq!(answer.status, 201, "{}", answer.text());
         }
@@ -248,7 +247,8 @@ fn a_drain_without_a_time_gives_each_vm_its_own() {
     node.until("its room is known", || node.get("/v1/nodes/one").json()["room"].is_object());
     let mut own = create(1, "own");
     own["spec"]["stop_grace_ms"] = json!(70_000);
-    for vm in [own, create(2, "plain")] {
+    for mut vm in [own, create(2, "plain")] {
+        vm["spec"]["placement"] = json!({"on_node_loss": "restart"});
         assert_eq!(node.post(VMS, &vm).json()["node"], "one");
     }
     assert_eq!(node.ask("POST", "/v1/nodes/one:drain", &[], b"").status, 200);

@@ -202,7 +202,7 @@ fn vms_of_an_isolated_host_run_elsewhere_after_its_lease_and_a_drained_host_beco
     let vm = |number: u128| nodes[leader].get(&format!("{VMS}/vm-{number}")).json();
     for number in 1..=6 {
         let mut body = create(number, &format!("vm-{number}"));
-        body["spec"]["placement"] = json!({"anti_affinity": [{"group": "g", "scope": "node", "soft": true}]});
+        body["spec"]["placement"] = json!({"anti_affinity": [{"group": "g", "scope": "node", "soft": true}], "on_node_loss": "restart"});
         assert_eq!(nodes[leader].post(VMS, &body).status, 201);
     }
     let all_run = |off: &Node| (1..=6).all(|n| vm(n)["phase"] == "running" && vm(n)["node"] != off.name());

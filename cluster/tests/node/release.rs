@@ -228,13 +228,10 @@ fn lists_hide_the_label_for_data_from_a_released_command_line() {
     let (node, _agent) = Node::with_agent(Manner::Prompt);
     let mut request = create(1, "web");
     request["spec"]["labels"] = json!({ "blixard.data": "none", "tier": "front" });
-    request["spec"]["placement"] = json!({ "on_node_loss": "wait" });
     assert_eq!(node.post(VMS, &request).status, 201);
     let labels = |client| {
         node.ask("GET", VMS, &[("user-agent", client)], b"").json()["items"][0]["spec"]["labels"].clone()
     };
-    let waits = |client| node.ask("GET", VMS, &[("user-agent", client)], b"").text().contains(r#""wait""#);
-    assert_eq!(["blixard/0.1.0", "blixard/0.2.0"].map(waits), [false, true]);
     assert_eq!(labels("blixard/0.1.0"), json!({ "tier": "front" }));
     assert_eq!(labels("blixard/0.2.0"), request["spec"]["labels"]);
 }

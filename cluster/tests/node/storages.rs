@@ -188,7 +188,7 @@ fn defaults_apply_to_what_is_new_and_only_data_on_storages_lets_a_vm_restart_els
         (2, "a", json!({}), mount("a"), &ceph, &ceph, false),
         (3, "b", to("local"), mount("b"), &none, &none, true),
         (4, "c", json!({"awaits_files": true}), mount("c"), &ceph, &ceph, false),
-        (5, "d", to("local"), stored, &none, &ceph, false),
+        (5, "d", to("local"), stored, &none, &ceph, true),
         (6, "e", json!({}), local, &ceph, &none, true),
     ] {
         let request = vm(number, name, spec, mounts.clone());
@@ -198,9 +198,9 @@ fn defaults_apply_to_what_is_new_and_only_data_on_storages_lets_a_vm_restart_els
         assert_eq!(get(&node, &format!("P/volumes/{name}"))["storage"], *volume, "{name}");
         assert_eq!(ok(&node, "POST P/vms", request)["id"], made["id"]);
     }
-    let mounts = json!([{"volume": "f", "path": "/data", "storage": "ceph"}]);
-    let with_files = vm(7, "f", json!({"storage": "local", "awaits_files": true}), mounts);
-    assert!(waits(&ok(&node, "POST P/vms", with_files)), "its own disk has data");
+    let mut sealed = vm(7, "f", to("local"), json!([{"volume": "f", "path": "/data", "storage": "ceph"}]));
+    sealed["attachments"]["read_only_root"] = json!(true);
+    assert!(!waits(&ok(&node, "POST P/vms", sealed)), "its own disk can have no data");
 
     let mut job = create(8, "nightly");
     job["settings"] = json!({"schedule": "0 0 1 1 *"});

@@ -235,9 +235,10 @@ fn the_replicas_of_a_lost_host_move_together_unless_one_of_their_group_has_data_
         host.agent.netd(|netd| netd.lacks_wireguard = true);
     }
     until("there is no mesh", || hosts[0].good("blixard -o name cluster mesh").trim().is_empty());
-    let file = "services: {web: {image: img, command: a, scale: 2}, worker: {image: img, command: b}}";
+    let file = "services: {web: {image: img, command: a, scale: 2, x-on_node_loss: restart}, \
+        worker: {image: img, command: b, x-on_node_loss: restart}}";
     hosts[0].write("compose.yaml", file);
-    hosts[0].write("data.yaml", file.replace("command: b", "command: b, volumes: [/rows]"));
+    hosts[0].write("data.yaml", file.replace("command: b, x-on_node_loss: restart", "command: b"));
     hosts[0].good("blixard node cordon n1 n2; blixard compose -f data.yaml -p data up -d");
     hosts[0].good("blixard compose -p shop up -d; blixard node uncordon n1 n2");
     drop(hosts.pop());

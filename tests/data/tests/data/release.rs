@@ -60,6 +60,8 @@ fn start_nodes(c: &Cluster, hosts: &[u32]) {
 #[track_caller]
 fn assert_answers(c: &Cluster, hosts: &[u32], except: &[&str]) {
     let (recorded, shown) = (text("answers.json").parse().unwrap(), RefCell::new(vec![]));
+    let is_raised = c.on(hosts[0]).get("/v1/cluster")["feature_level"].as_u64() > Some(18);
+    let recorded = if is_raised { answers::raised(recorded) } else { recorded };
     for &host in hosts {
         let ask = |path: &str| {
             let (etag, body) = get(host, path);
