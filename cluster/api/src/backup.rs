@@ -11,6 +11,8 @@ use crate::tolerant::{UnknownName, open_enum};
 
 /// First feature level with backups.
 pub const BACKUP_LEVEL: u32 = 18;
+/// Takes the place of a cluster's id if a backup does not say which cluster has made it.
+pub const UNKNOWN_CLUSTER: &str = "unknown";
 
 /// What a backup contains. Its text is `vm:NAME`, `volume:NAME`, `app:NAME` or `project`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -273,6 +275,9 @@ pub struct BackupView {
     /// Name of the schedule that has created it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
+    /// The id of the cluster that has made it, or `unknown`. Absent: this cluster has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
     /// How far it has come.
     pub phase: BackupPhase,
     /// When it was requested, in milliseconds of Unix time.

@@ -21,6 +21,9 @@ pub struct RestoreBackup {
     /// Limits that search to data that is not newer than this, in milliseconds of Unix time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_ms: Option<u64>,
+    /// Searches the backups of this other cluster, as the field `cluster` of a backup names it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
     /// What happens if a VM or a volume exists. Absent: `refuse`.
     #[serde(default)]
     pub existing: OnExisting,
@@ -52,6 +55,7 @@ impl RestoreBackup {
             id,
             backup: backup.into(),
             at_ms: None,
+            cluster: None,
             existing: OnExisting::Refuse,
             only: Vec::new(),
             copy_as: None,

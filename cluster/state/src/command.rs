@@ -565,9 +565,9 @@ impl Command {
             Self::Job(command) => command.level(),
             Self::Rollout(_) => ROLLOUT_LEVEL,
             Self::Restore(_) => RESTORE_LEVEL,
-            Self::Backup(_) | Self::BackupRestore(_) | Self::Schedule(_) | Self::StateBackup(_) => {
-                crate::level::BACKUP_LEVEL
-            }
+            Self::Backup(command) => command.level(),
+            Self::BackupRestore(_) | Self::StateBackup(_) => crate::level::BACKUP_LEVEL,
+            Self::Schedule(_) => crate::level::BACKUP_LEVEL,
             Self::Storage(_) => crate::level::STORAGE_LEVEL,
             Self::Move(_) | Self::SetInactive { .. } => crate::level::MOVE_LEVEL,
             Self::Network(command) => command.level(),

@@ -74,6 +74,7 @@ pub(super) async fn end(api: &Api, id: BackupId) {
 
 async fn save_manifest(api: &Api, backup: &BackupRecord) -> Result<String, Failure> {
     let target = &api.open_backup_target(&backup.target).await?;
+    let cluster = &api.cluster_in_targets().await?;
     let mut ended = backup.clone();
     ended.end(Ok(String::new()), api.consensus.clock().now_ms());
     ended.manifest = None;
@@ -88,7 +89,7 @@ async fn save_manifest(api: &Api, backup: &BackupRecord) -> Result<String, Failu
         let new = NewSnapshot {
             time_ms: backup.created_at_ms,
             subject: format!("{}:{}", manifest::TAG, backup.subject),
-            tags: manifest::tags(backup.id).into_iter().chain([manifest::TAG.to_owned()]).collect(),
+            tags: manifest::tags_of_manifest(backup.id, cluster),
             description: description.clone(),
             disks: files.iter().map(duplicate).collect::<Result<_, _>>()?,
             base: None,

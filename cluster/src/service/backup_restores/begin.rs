@@ -7,9 +7,10 @@ use blixard_api::backup_restore::{OnExisting, RestoreBackup, RestorePhase};
 use blixard_api::vm::VmSpec;
 use blixard_policy::Action;
 
-use super::contents::{self, Contents};
+use super::contents::Contents;
 use super::draft::{Draft, Rehearsal};
 use super::place::place;
+use super::search;
 use super::select::{Selection, configuration, select};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
@@ -30,10 +31,10 @@ fn check(request: &RestoreBackup) -> Result<(), Failure> {
 }
 
 /// The record of a restore of which nothing is expected to be refused.
-pub(super) async fn record(cx: &Context, request: RestoreBackup) -> Result<BackupRestoreRecord, Failure> {
+pub(super) async fn record(cx: &Context, request: RestoreBackup, cluster: Option<&str>) -> Result<BackupRestoreRecord, Failure> {
     let (api, project) = (&cx.api, cx.project.as_str());
     check(&request)?;
-    let backup = contents::find(api, project, &request).await?;
+    let backup = search::find(api, project, &request, cluster).await?;
     if !backup.has_data() {
         return Err(BackupRefusal::NoData(backup.phase.to_string()).into());
     }
@@ -45,7 +46,8 @@ pub(super) async fn record(cx: &Context, request: RestoreBackup) -> Result<Backu
     let (state, now_ms) = (State::clone(&api.consensus.replica().state()), api.consensus.clock().now_ms());
     let selection =
         select(&state, project, &request, &contents, || VmId::from_parts(now_ms, rand::random()))?;
-    let Selection { mut items, problems, notes } = selection;
+    let Selection { mut items, problems, mut notes } = selection;
+    notes.extend(backup.cluster.as_ref().map(|id| format!("the backup is from another cluster ({id})")));
     let mut vms = BTreeMap::new();
     for item in items.iter().filter(|item| item.is_vm()) {
         let described = contents.description.vms.get(&item.subject.name);

@@ -1,19 +1,15 @@
-//! Finds the backup that a request means, and reads the descriptions that it needs.
+//! Reads the descriptions that a restore needs of its backup.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use blixard_api::backup::{BackupSubject, SubjectKind};
 use blixard_api::backup_restore::RestoreBackup;
-use blixard_api::moment;
 use blixard_backup_api::{Described, Error, ErrorKind, Target};
-use http::StatusCode;
 
 use super::format::Description;
 use crate::service::backups::manifest::Manifest;
-use crate::service::backups::{self, worker};
+use crate::service::backups::worker;
 use crate::service::{Api, Failure};
-use crate::state::State;
 use crate::state::backup::{BackupRecord, Part, PartDisk};
 use crate::state::backup_restore::StoredDisk;
 
@@ -29,81 +25,8 @@ fn owner(part: &Part, disk: &PartDisk) -> BackupSubject {
 }
 
 /// The VM and the volumes of a part.
-fn subjects(part: &Part) -> impl Iterator<Item = BackupSubject> {
+pub(super) fn subjects(part: &Part) -> impl Iterator<Item = BackupSubject> {
     part.disks.iter().map(|disk| owner(part, disk)).chain([part.subject.clone()])
-}
-
-/// The backup with the id in a request, or the newest usable one of its subject.
-pub(super) async fn find(
-    api: &Api,
-    project: &str,
-    request: &RestoreBackup,
-) -> Result<Arc<BackupRecord>, Failure> {
-    let Ok(subject) = request.backup.parse::<BackupSubject>() else {
-        if request.at_ms.is_some() {
-            return Err(Failure::field(
-                "at_ms",
-                "bad_format",
-                "needs a subject such as vm:db instead of an id",
-            ));
-        }
-        return backups::find(&api.consensus.replica().state(), project, &request.backup).map_err(
-            |failure| {
-                let name = &request.backup;
-                let next = format!(
-                    "give an id from blixard backup ls, or write vm:{name}, volume:{name} or app:{name}"
-                );
-                if failure.status == StatusCode::NOT_FOUND { failure.suggest(next) } else { failure }
-            },
-        );
-    };
-    let candidates = candidates(&api.consensus.replica().state(), project, &subject, request);
-    for backup in candidates {
-        let is_certain = subject.kind != SubjectKind::Application || backup.subject == subject;
-        if is_certain || has_application(api, &backup, &subject.name).await? {
-            return Ok(backup);
-        }
-    }
-    let limit = request.at_ms.map(|ms| format!(" from {} or earlier", moment::show(ms))).unwrap_or_default();
-    Err(Failure::not_found(format!("there is no usable backup of {subject}{limit}"))
-        .suggest("blixard backup ls lists the backups"))
-}
-
-/// The usable backups that may have a subject, the newest first.
-fn candidates(
-    state: &State,
-    project: &str,
-    subject: &BackupSubject,
-    request: &RestoreBackup,
-) -> Vec<Arc<BackupRecord>> {
-    let usable = state.backups_of(project, None).filter(|it| it.has_data());
-    let usable = usable.filter(|backup| request.salvage || backup.damage.is_none());
-    let dated = usable.filter_map(|backup| Some((instant(backup, subject, request.salvage)?, backup)));
-    let mut all: Vec<_> =
-        dated.filter(|(at_ms, _)| request.at_ms.is_none_or(|limit| *at_ms <= limit)).collect();
-    all.sort_by_key(|(at_ms, _)| *at_ms);
-    all.into_iter().rev().map(|(_, backup)| Arc::clone(backup)).collect()
-}
-
-/// Only the manifest of a project's backup shows which applications it has.
-async fn has_application(api: &Api, backup: &BackupRecord, name: &str) -> Result<bool, Failure> {
-    let (target, ids) = (api.open_backup_target(&backup.target).await?, backup.manifest.as_slice());
-    let described = worker().describe(&target, &backup.repository(), ids).await.map_err(failure)?;
-    let Some(manifest) = described.first() else { return Ok(false) };
-    Ok(Description::read(Ok(Manifest::parse(&manifest.description)?.content))?
-        .applications
-        .contains_key(name))
-}
-
-/// The time of the newest data that a backup may have of a subject.
-fn instant(backup: &BackupRecord, subject: &BackupSubject, salvage: bool) -> Option<u64> {
-    let is_whole = backup.subject == *subject
-        || (backup.subject.kind, subject.kind) == (SubjectKind::Project, SubjectKind::Application);
-    if is_whole && !backup.is_sound() && !salvage {
-        return None;
-    }
-    let parts = backup.parts.iter().filter(|part| is_whole || subjects(part).any(|it| it == *subject));
-    parts.filter_map(|part| Some(part.saved.as_ref()?.at_ms)).max()
 }
 
 /// What a request restores of a backup.

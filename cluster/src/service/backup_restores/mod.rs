@@ -1,6 +1,7 @@
 //! Begins, shows and cancels restores of backups. `background/backup_restores/` carries them out.
 //!
 //! * `format`, `describe`: what a backup stores beside its disks; `contents` reads that again
+//! * `search`: the backup that a request means
 //! * `select`, `storages`, `place`: the VMs and volumes of a restore, their storages and their nodes
 //! * `draft`, `images`, `networks`: its commands, and the rights that they need
 //! * `begin`, `steps`: the request, and what the leader does later
@@ -13,6 +14,7 @@ mod format;
 mod images;
 mod networks;
 mod place;
+mod search;
 mod select;
 pub(crate) mod steps;
 mod storages;
@@ -96,7 +98,9 @@ impl Operation for endpoint::CreateBackupRestore {
 
     async fn run(cx: &Call<Self>, (): (), body: Input<RestoreBackup>) -> Replied<BackupRestoreView> {
         let (expected, list) = (cx.expected()?, Resource::BackupRestores(cx.project.clone()));
-        let (api, request) = (&cx.api, body.value()?);
+        let (api, mut request) = (&cx.api, body.value()?);
+        // The record has the backup that was found, and older members would refuse this field in it.
+        let cluster = request.cluster.take();
         let id = request.id;
         api.catch_up().await?;
         api.check_backup_level()?;
@@ -109,7 +113,7 @@ impl Operation for endpoint::CreateBackupRestore {
             Some(revision) => revision,
             None => {
                 conditions::check(&api.consensus.replica().state(), expected, &list)?;
-                let record = Box::pin(begin::record(cx, request)).await?;
+                let record = Box::pin(begin::record(cx, request, cluster.as_deref())).await?;
                 let command = RestoreChange::Begin(Box::new(record.clone())).of(&record);
                 api.propose(key, conditions::only_if(expected, list, command)).await?.0
             }

@@ -7,7 +7,7 @@ use blixard_api::{BackupId, check_name};
 use blixard_backup_api::{ErrorKind, Snapshot, Target};
 
 use super::manifest::{self, Manifest};
-use super::worker;
+use super::{origin, worker};
 use crate::service::{Api, Failure};
 use crate::state::backup::{BackupChange, BackupCommand, BackupRecord, repository};
 
@@ -59,7 +59,7 @@ impl Api {
             let (problems, is_doubtful) = match listed {
                 Err(failure) if failure.body.retryable => return Err(failure),
                 Err(failure) => (vec![failure.body.message], true),
-                Ok(counts) => (counts.problems(), counts.unreadable + counts.lacking > 0),
+                Ok(counts) => (counts.problems(), counts.unreadable + counts.lacking + counts.foreign > 0),
             };
             findings.problems.extend(problems.iter().map(|text| format!("{}: {text}", repository(&project))));
             findings.doubtful.extend(is_doubtful.then_some(project));
@@ -75,6 +75,8 @@ struct Counts {
     lacking: usize,
     unreadable: usize,
     elsewhere: usize,
+    /// The backups of other clusters that the state cannot record as such.
+    foreign: usize,
 }
 
 impl Counts {
@@ -84,6 +86,7 @@ impl Counts {
             (self.lacking, "backups lack a snapshot; put it back, or remove those backups"),
             (self.unreadable, "snapshots cannot be read"),
             (self.elsewhere, "backups are listed with another target; remove that one, then sync this one"),
+            (self.foreign, "backups of other clusters need `blixard cluster raise-level`, and then a sync"),
         ];
         all.iter().filter(|(count, _)| *count > 0).map(|(count, text)| format!("{count} {text}")).collect()
     }
@@ -101,6 +104,7 @@ impl Listing<'_> {
     async fn run(&self, mut known: Vec<Arc<BackupRecord>>) -> Result<Counts, Failure> {
         let snapshots = worker().list(self.target, &repository(self.project)).await?;
         let ids: BTreeSet<&str> = snapshots.iter().map(|snapshot| snapshot.id.as_str()).collect();
+        let by_id = snapshots.iter().map(|snapshot| (snapshot.id.as_str(), snapshot)).collect();
         let (unlisted, elsewhere) = self.unlisted(&snapshots);
         let unreadable = snapshots.iter().filter(|snapshot| snapshot.time_ms.is_none()).count();
         let mut counts = Counts { unreadable, elsewhere, ..Counts::default() };
@@ -110,8 +114,9 @@ impl Listing<'_> {
         });
         let has_manifest = |it: &Arc<BackupRecord>| it.manifest.as_deref().is_some_and(|id| ids.contains(id));
         let (there, gone): (Vec<_>, Vec<_>) = known.into_iter().partition(has_manifest);
-        counts.gone = gone.len();
+        counts.gone = gone.iter().filter(|backup| backup.is_own()).count();
         self.record(Vec::new(), gone.iter().map(|backup| backup.id).collect()).await?;
+        counts.foreign = self.disown(&there, &by_id).await?;
         for backup in there.iter().filter(|backup| missing_part(backup, &ids).is_some()) {
             counts.lacking += 1;
             if backup.damage.is_none() {
@@ -120,17 +125,19 @@ impl Listing<'_> {
         }
 
         for some in unlisted.chunks(MANIFESTS_AT_ONCE) {
-            let found = match self.read(some).await? {
-                Some(all) => all,
-                None => self.read_each(some).await?,
-            };
+            let found = self.read_intact(some).await?;
             counts.unreadable += some.len().saturating_sub(found.len());
             let (mut batch, mut parts) = (Vec::new(), 0);
             for backup in found {
                 let damage = missing_part(&backup, &ids);
                 counts.lacking += usize::from(damage.is_some());
+                let cluster = self.cluster_of(&backup, &by_id);
+                if cluster.clone().is_some_and(|id| !self.api.can_record(&BackupChange::MadeBy(id).of(backup.id))) {
+                    counts.foreign += 1;
+                    continue;
+                }
                 parts += backup.parts.len();
-                batch.push(BackupRecord { damage, ..backup });
+                batch.push(BackupRecord { damage, cluster, ..backup });
                 if parts >= PARTS_AT_ONCE {
                     parts = 0;
                     self.record(std::mem::take(&mut batch), Vec::new()).await?;
@@ -139,6 +146,39 @@ impl Listing<'_> {
             self.record(batch, Vec::new()).await?;
         }
         Ok(counts)
+    }
+
+    fn cluster_of(&self, backup: &BackupRecord, snapshots: &BTreeMap<&str, &Snapshot>) -> Option<String> {
+        let snapshot = snapshots.get(backup.manifest.as_deref()?)?;
+        origin::cluster(&self.api.consensus.replica().state(), backup, snapshot)
+    }
+
+    /// Marks the backups of other clusters that version 0.2.0 has listed like own ones. Returns how many of
+    /// them cannot be marked yet.
+    async fn disown(
+        &self,
+        known: &[Arc<BackupRecord>],
+        snapshots: &BTreeMap<&str, &Snapshot>,
+    ) -> Result<usize, Failure> {
+        let own = known.iter().filter(|backup| backup.is_own());
+        let suspects: Vec<_> = own.filter_map(|it| Some((it, self.cluster_of(it, snapshots)?))).collect();
+        let mut left = 0;
+        for some in suspects.chunks(MANIFESTS_AT_ONCE) {
+            let ids: Vec<String> = some.iter().filter_map(|(backup, _)| backup.manifest.clone()).collect();
+            let manifests = self.read_intact(&ids).await?;
+            for (backup, cluster) in some {
+                if !manifests.iter().any(|it| it.id == backup.id && origin::is_copied(backup, it)) {
+                    continue;
+                }
+                let command = BackupChange::MadeBy(cluster.clone()).of(backup.id);
+                if self.api.can_record(&command) {
+                    self.api.propose_raw(None, command).await?.1.ok();
+                } else {
+                    left += 1;
+                }
+            }
+        }
+        Ok(left)
     }
 
     /// The manifests of backups that the state lacks, and the number of those that it has in another target.
@@ -174,7 +214,11 @@ impl Listing<'_> {
         Ok(Some(backups.collect()))
     }
 
-    async fn read_each(&self, ids: &[String]) -> Result<Vec<BackupRecord>, Failure> {
+    /// The backups of those of these manifests that can be read.
+    async fn read_intact(&self, ids: &[String]) -> Result<Vec<BackupRecord>, Failure> {
+        if let Some(all) = self.read(ids).await? {
+            return Ok(all);
+        }
         let mut found = Vec::new();
         for id in ids.chunks(1) {
             found.extend(self.read(id).await?.into_iter().flatten());

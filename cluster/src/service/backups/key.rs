@@ -9,6 +9,7 @@ use crate::auth::secret_keys::{FOLDER, SecretKey};
 use crate::errors::chain;
 use crate::raft::ProposeError;
 use crate::service::{Api, Call, Failure, Operation, Replied, Reply};
+use crate::state::Command;
 use crate::state::backup::BackupCommand;
 use crate::state::level::BACKUP_LEVEL;
 
@@ -55,6 +56,11 @@ impl Api {
     pub(crate) fn check_backup_level(&self) -> Result<(), ProposeError> {
         let has = self.feature_level();
         if has < BACKUP_LEVEL { Err(ProposeError::Level { needs: BACKUP_LEVEL, has }) } else { Ok(()) }
+    }
+
+    /// Whether all members know a command.
+    pub(super) fn can_record(&self, command: &Command) -> bool {
+        command.level() <= self.feature_level()
     }
 
     async fn key_named(&self, name: Option<&str>) -> Option<SecretKey> {

@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 use crate::service::Failure;
 use crate::state::backup::BackupRecord;
 
-/// The tag of a manifest. Its other tag is that of its parts.
+/// The tag of a manifest. It also has the tag of its parts, and that of its cluster.
 pub(crate) const TAG: &str = "manifest";
 const ID_TAG: &str = "backup=";
+const CLUSTER_TAG: &str = "cluster=";
 
 /// The description of the snapshot that ends a backup. Later versions may only add fields.
 #[derive(Serialize, Deserialize)]
@@ -35,6 +36,16 @@ impl Manifest {
 /// The tags of the snapshot of a part.
 pub(crate) fn tags(id: BackupId) -> BTreeSet<String> {
     BTreeSet::from([format!("{ID_TAG}{id}")])
+}
+
+/// The tags of the manifest of a backup that this cluster has made.
+pub(crate) fn tags_of_manifest(id: BackupId, cluster: &str) -> BTreeSet<String> {
+    tags(id).into_iter().chain([TAG.to_owned(), format!("{CLUSTER_TAG}{cluster}")]).collect()
+}
+
+/// The cluster that has saved a manifest. Those of version 0.2.0 do not say.
+pub(super) fn cluster_of(snapshot: &Snapshot) -> Option<&str> {
+    snapshot.tags.iter().find_map(|tag| tag.strip_prefix(CLUSTER_TAG))
 }
 
 /// The backup to which a snapshot belongs.

@@ -3,6 +3,7 @@
 pub(crate) mod catalog;
 mod key;
 pub(crate) mod manifest;
+mod origin;
 mod place;
 mod refusals;
 pub(crate) mod targets;
@@ -60,6 +61,7 @@ fn summary(backup: &BackupRecord) -> BackupView {
         subject: backup.subject.clone(),
         target: backup.target.clone(),
         schedule: backup.schedule.as_ref().map(|schedule| schedule.name.clone()),
+        cluster: backup.cluster.clone(),
         phase: backup.phase,
         created_at_ms: backup.created_at_ms,
         ended_at_ms: backup.ended_at_ms,

@@ -78,7 +78,8 @@ fn has_failed_on_request(backup: &BackupRecord) -> bool {
 
 fn failed_subjects(state: &State, project: &str) -> usize {
     let mut newest = BTreeMap::new();
-    for backup in state.backups_of(project, None).filter(|it| it.has_data() || has_failed_on_request(it)) {
+    let own = state.backups_of(project, None).filter(|it| it.is_own());
+    for backup in own.filter(|it| it.has_data() || has_failed_on_request(it)) {
         let known = newest.entry(&backup.subject).or_insert(backup);
         if known.created_at_ms <= backup.created_at_ms {
             *known = backup;

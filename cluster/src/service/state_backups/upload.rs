@@ -95,8 +95,8 @@ impl Api {
     }
 
     /// The id by which targets know this cluster. The first call chooses it.
-    async fn cluster_in_targets(&self) -> Result<String, Failure> {
-        let known = || self.consensus.replica().state().state_backup().and_then(|it| it.cluster.clone());
+    pub(crate) async fn cluster_in_targets(&self) -> Result<String, Failure> {
+        let known = || self.consensus.replica().state().id_in_targets().map(str::to_owned);
         if known().is_none() {
             let id = VmId::from_parts(self.consensus.clock().now_ms(), rand::random()).to_string();
             self.propose(None, StateBackupCommand::Name(id).into()).await?;

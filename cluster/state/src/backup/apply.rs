@@ -88,6 +88,7 @@ impl State {
             target,
             subject: subject.clone(),
             schedule: schedule.clone(),
+            cluster: None,
             phase: BackupPhase::Running,
             created_at_ms: now_ms,
             ended_at_ms: None,
@@ -193,6 +194,9 @@ impl State {
             }),
             BackupChange::NotDeleted(reason) if is_deleting => {
                 self.edit_backup(id, |backup| backup.problem = Some(shortened(reason)));
+            }
+            BackupChange::MadeBy(cluster) => {
+                self.edit_backup(id, |backup| backup.cluster = Some(cluster.clone()));
             }
             BackupChange::Deleted if is_deleting => self.forget_backup(id),
             _ => {}

@@ -5,6 +5,7 @@ use blixard_api::backup::{BackupSubject, BytesDone, TargetPlace};
 use serde::{Deserialize, Serialize};
 
 use super::{BackupRecord, OfSchedule, SavedPart};
+use crate::level::{BACKUP_LEVEL, NEWEST_LEVEL};
 use crate::secret::Sealed;
 use crate::{Refusal, Resource};
 
@@ -119,6 +120,8 @@ pub enum BackupChange {
     NotDeleted(String),
     /// Removes the record, because the target has nothing of it any more.
     Deleted,
+    /// Records that another cluster has made it: see [`BackupRecord::cluster`].
+    MadeBy(String),
 }
 
 /// What has happened to a part.
@@ -161,6 +164,14 @@ impl BackupCommand {
             Self::Change { change: BackupChange::Check, .. } => "verify_backup",
             Self::Change { change: BackupChange::Delete | BackupChange::Purge, .. } => "delete_backup",
             Self::Change { .. } => "report_backup",
+        }
+    }
+
+    pub(crate) fn level(&self) -> u32 {
+        match self {
+            Self::Listed { found, .. } if !found.iter().all(BackupRecord::is_own) => NEWEST_LEVEL,
+            Self::Change { change: BackupChange::MadeBy(_), .. } => NEWEST_LEVEL,
+            _ => BACKUP_LEVEL,
         }
     }
 

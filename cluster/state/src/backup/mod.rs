@@ -49,6 +49,9 @@ pub struct BackupRecord {
     /// The schedule that has created it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<OfSchedule>,
+    /// The id of the cluster that has made it, or `unknown`. Absent: this cluster has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
     /// How far it has come.
     pub phase: BackupPhase,
     /// When it was requested, in milliseconds of Unix time.
@@ -95,6 +98,11 @@ impl BackupRecord {
     /// Whether something of it can be restored.
     pub fn has_data(&self) -> bool {
         matches!(self.phase, BackupPhase::Complete | BackupPhase::Incomplete)
+    }
+
+    /// Whether this cluster has made it.
+    pub fn is_own(&self) -> bool {
+        self.cluster.is_none()
     }
 
     /// Whether it is complete, and no damage is known.

@@ -37,7 +37,8 @@ impl State {
 
     fn backups_of_schedule(&self, schedule: &ScheduleRecord) -> Vec<RunData> {
         let own = self.backups_of(&schedule.project, None).filter(|backup| {
-            let is_own = backup.schedule.as_ref().is_some_and(|of| of.id == schedule.id);
+            // A cluster that was restored from this one has schedules with the same ids.
+            let is_own = backup.is_own() && backup.schedule.as_ref().is_some_and(|of| of.id == schedule.id);
             is_own && backup.has_data() && schedule.spec.target.as_ref() == Some(&backup.target)
         });
         own.map(|backup| {

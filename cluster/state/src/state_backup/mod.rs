@@ -141,6 +141,11 @@ impl State {
         self.state_backup.one()
     }
 
+    /// The id by which targets know this cluster, once it has stored something.
+    pub fn id_in_targets(&self) -> Option<&str> {
+        self.state_backup()?.cluster.as_deref()
+    }
+
     /// The last upload of the state, if it went to the present default target.
     pub fn stored_state(&self) -> Option<&Stored> {
         let target = self.backup_target(None).ok()?;

@@ -79,7 +79,13 @@ fn is_usable(old: &State, backup: &BackupRecord, part: &Part, at_ms: Option<u64>
     !is_damaged && instant(part).is_some_and(|instant| at_ms.is_none_or(|at_ms| instant <= at_ms))
 }
 
-/// By their names, the newest backups of VMs and volumes that the imported state no longer has.
+/// Whether the imported cluster has restored this VM or volume from this backup.
+fn was_restored(old: &State, backup: &BackupRecord, subject: &BackupSubject) -> bool {
+    old.backup_restores_of(&backup.project).any(|it| it.backup == backup.id && it.restored.contains(subject))
+}
+
+/// By their names, the newest backups of VMs and volumes that the imported state no longer has. Further
+/// clusters in the target may use the same names for other data.
 fn namesakes<'a>(
     old: &State,
     new: &'a State,
@@ -87,14 +93,18 @@ fn namesakes<'a>(
     at_ms: Option<u64>,
 ) -> BTreeMap<BackupSubject, Found<'a>> {
     let mut newest = BTreeMap::<_, Found<'a>>::new();
+    let source = new.import().map(|import| &import.source.cluster);
     for backup in new.backups_of(project, None).filter(|it| it.has_data() && it.damage.is_none()) {
+        let is_of_old =
+            backup.cluster.as_ref() == source || old.backup(backup.id).is_some_and(|it| it.is_own());
         for part in backup.parts.iter().filter(|part| !part.removed && is_usable(old, backup, part, at_ms)) {
             let volumes = part.disks.iter().filter_map(|disk| {
                 Some((disk.id, BackupSubject { kind: SubjectKind::Volume, name: disk.volume.clone()? }))
             });
             for (id, subject) in volumes.chain([(part.id, part.subject.clone())]) {
                 let exists = old.vm(id).is_some() || old.volume(VolumeId::from_untyped(id)).is_some();
-                if !exists && newest.get(&subject).is_none_or(|(_, known)| instant(known) < instant(part)) {
+                let is_newer = newest.get(&subject).is_none_or(|(_, known)| instant(known) < instant(part));
+                if !exists && is_newer && (is_of_old || was_restored(old, backup, &subject)) {
                     newest.insert(subject, (backup.as_ref(), part));
                 }
             }
@@ -142,10 +152,8 @@ impl Plan {
             let of_id = self.newest(old, new, (project, id), at_ms).filter(|_| !is_adopted);
             let found = of_id.or_else(|| namesakes.get(&subject).copied().filter(|_| !is_adopted));
             // A restore gives new ids, so a backup that was restored under this name is its own.
-            let was_restored = |backup: &BackupRecord| {
-                old.backup_restores_of(project)
-                    .any(|it| it.backup == backup.id && it.restored.contains(&subject))
-            };
+            let has_earlier_data =
+                of_id.is_none() && found.is_some_and(|(backup, _)| !was_restored(old, backup, &subject));
             let mut wanted = Wanted {
                 project: project.into(),
                 id,
@@ -153,7 +161,7 @@ impl Plan {
                 is_adopted,
                 backup: found.map(|(backup, _)| backup.id),
                 problem: None,
-                has_earlier_data: of_id.is_none() && found.is_some_and(|(backup, _)| !was_restored(backup)),
+                has_earlier_data,
                 needs: Vec::new(),
                 subject,
             };

@@ -71,8 +71,9 @@ function create(targets: string[]): Action {
   };
 }
 
-function actionsOf({ project, id, subject, phase, created_at_ms }: BackupView): Action[] {
-  const [of, what] = [{ params: { path: { project, id } } }, `the backup of ${subjectText(subject)}`];
+function actionsOf({ project, id, subject, phase, created_at_ms, cluster }: BackupView): Action[] {
+  const of = { params: { path: { project, id } } };
+  const what = `${cluster ? "another cluster's" : "the"} backup of ${subjectText(subject)}`;
   const restore: Action = {
     label: "Restore",
     title: `Restore ${what}`,
@@ -205,7 +206,7 @@ export function Backups() {
         id={(it) => it.id}
         empty={empty}
         columns={[
-          { title: "Of", cell: (it) => subjectText(it.subject) },
+          { title: "Of", cell: (it) => subjectText(it.subject) + (it.cluster ? " (another cluster)" : "") },
           projectColumn(),
           {
             title: "State",

@@ -59,6 +59,8 @@ fn status(backup: &BackupView) -> String {
 
 fn table(backups: &[BackupView], wide: bool, now_ms: u64) -> String {
     let mut head = vec!["ID", "SUBJECT", "STATUS", "AGE", "ADDED", "TARGET", "SCHEDULE"];
+    let has_foreign = backups.iter().any(|backup| backup.cluster.is_some());
+    head.extend(has_foreign.then_some("CLUSTER"));
     if wide {
         head.extend(["READ", "TOOK", "VERIFIED", "PROBLEM"]);
     }
@@ -74,6 +76,7 @@ fn table(backups: &[BackupView], wide: bool, now_ms: u64) -> String {
             backup.target.clone(),
             backup.schedule.clone().unwrap_or_default(),
         ];
+        row.extend(has_foreign.then(|| backup.cluster.clone().unwrap_or_else(|| "this".into())));
         if wide {
             let took = backup.ended_at_ms.map(|end| show_age(end.saturating_sub(backup.created_at_ms)));
             let check = backup.check.as_ref().filter(|check| check.problem.is_none());

@@ -49,6 +49,9 @@ pub struct RestoreArgs {
     /// Take the newest backup that is not newer than this: 2h (ago), or 2026-01-31T14:00
     #[arg(long, value_name = "TIME", value_parser = parse_past_moment)]
     at: Option<u64>,
+    /// Take the newest backup of this other cluster, which `backup ls` shows
+    #[arg(long, value_name = "ID")]
+    cluster: Option<String>,
     /// Restore only vm:NAME with its volumes, volume:NAME or app:NAME. Can be repeated
     #[arg(long, value_name = "SUBJECT")]
     only: Vec<BackupSubject>,
@@ -102,11 +105,12 @@ pub async fn run(context: &Context, command: RestoreCommand) -> Result<u8, CliEr
 }
 
 async fn restore(context: &Context, args: RestoreArgs) -> Result<u8, CliError> {
-    let RestoreArgs { backup, at, only, copy_as, no_start, salvage, unshare, storage, .. } = args;
-    if at.is_some() && backup.parse::<BackupSubject>().is_err() {
+    let RestoreArgs { backup, at, cluster, only, copy_as, no_start, salvage, unshare, storage, .. } = args;
+    let of_search = at.map(|_| ("--at", "TIME")).or(cluster.as_ref().map(|_| ("--cluster", "ID")));
+    if let Some((option, value)) = of_search.filter(|_| backup.parse::<BackupSubject>().is_err()) {
         return Err(CliError::Usage {
-            message: "--at chooses a backup, so it needs a subject instead of an id".into(),
-            suggestion: "blixard backup restore vm:NAME --at TIME".into(),
+            message: format!("{option} chooses a backup, so it needs a subject instead of an id"),
+            suggestion: format!("blixard backup restore vm:NAME {option} {value}"),
         });
     }
     let existing = match (args.replace, args.skip_existing) {
@@ -116,7 +120,7 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<u8, CliError> {
     };
     let id = new_id()?.untyped();
     let request =
-        RestoreBackup { id, backup, at_ms: at, existing, only, copy_as, no_start, salvage, unshare, storage };
+        RestoreBackup { id, backup, at_ms: at, cluster, existing, only, copy_as, no_start, salvage, unshare, storage };
     let begun = context.client.restore_backup(&context.project, &request).await?;
     context.note(&format!(
         "Restoring from the backup {} of {}.",
