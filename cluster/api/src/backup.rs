@@ -133,9 +133,12 @@ pub struct PutBackupTarget {
     /// or else that of this cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_key: Option<String>,
-    /// Use it when a request names no target. The first target gets this anyway.
+    /// Use it when a request names no target. The first one that is not read-only gets this anyway.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub default: bool,
+    /// Never write to it. It stays so until it is removed, and cannot be the default.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
 }
 
 impl fmt::Debug for PutBackupTarget {
@@ -152,6 +155,9 @@ pub struct BackupTargetView {
     pub name: String,
     /// It is used when a request names no target.
     pub default: bool,
+    /// The cluster never writes to it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
     /// When it was added, in milliseconds of Unix time.
     pub created_at_ms: u64,
     /// Where it stores backups. Only callers that may change targets see this and the following fields.

@@ -28,6 +28,7 @@ pub struct Store {
     /// The root, if it is a folder.
     folder: Option<Arc<OwnedFd>>,
     prefix: Path,
+    is_read_only: bool,
     /// How many requests are under way, and since when none has ended.
     waiting: Arc<Mutex<(usize, Instant)>>,
 }
@@ -64,6 +65,7 @@ impl Store {
             root,
             folder: None,
             prefix: Path::default(),
+            is_read_only: false,
             waiting: Arc::new(Mutex::new((0, Instant::now()))),
         })
     }
@@ -73,6 +75,12 @@ impl Store {
         let parsed =
             Path::parse(path).map_err(|_| Error::Invalid(format!("{path:?} is not a plain path")))?;
         Ok(Self { prefix: self.prefix.parts().chain(parsed.parts()).collect(), ..self.clone() })
+    }
+
+    /// The same store, which refuses every change.
+    #[must_use]
+    pub fn read_only(self) -> Self {
+        Self { is_read_only: true, ..self }
     }
 
     /// Its address, as restic's option `--repo` takes it.
@@ -124,6 +132,20 @@ impl Store {
         })
     }
 
+    /// Like [`Self::run`], for a request that changes the target.
+    fn change<T>(
+        &self,
+        operation: &'static str,
+        name: &str,
+        request: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T, Error> {
+        if self.is_read_only {
+            let (place, cause) = (format!("{}/{name}", self.address()), "the target is read-only".into());
+            return Err(Error::Target { operation, place, cause });
+        }
+        self.run(operation, name, request)
+    }
+
     /// The names and sizes of the files in a folder and below it.
     pub(crate) fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Error> {
         if self.is_folder() {
@@ -164,7 +186,7 @@ impl Store {
                 .try_for_each(fs::remove_file)
                 .map_err(of_folder)
         };
-        self.run("delete partial files in", folder, request)
+        self.change("delete partial files in", folder, request)
     }
 
     /// The content of a file, if it exists.
@@ -198,18 +220,18 @@ impl Store {
                 other => other,
             }
         };
-        self.run("write", name, request).map(drop)
+        self.change("write", name, request).map(drop)
     }
 
     /// Deletes a file, if it exists.
     pub(crate) fn delete(&self, name: &str) -> Result<(), Error> {
-        self.run("delete", name, async { present(self.objects.delete(&self.path(name)).await) }).map(drop)
+        self.change("delete", name, async { present(self.objects.delete(&self.path(name)).await) }).map(drop)
     }
 
     /// Renames a file, if it exists.
     pub(crate) fn rename(&self, name: &str, new: &str) -> Result<(), Error> {
         let request = async { present(self.objects.rename(&self.path(name), &self.path(new)).await) };
-        self.run("rename", name, request).map(drop)
+        self.change("rename", name, request).map(drop)
     }
 }
 

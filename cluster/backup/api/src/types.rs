@@ -18,6 +18,9 @@ pub struct Target {
     pub place: Place,
     /// The password of all its repositories. It must be random, with at least 128 bits.
     pub key: String,
+    /// Nothing is written or deleted there, not even a lock.
+    #[serde(default)]
+    pub read_only: bool,
 }
 
 /// A folder or a bucket. `Debug` leaves out the secrets.

@@ -37,7 +37,7 @@ impl Worker {
     }
 
     /// Proves within 15 seconds that this host can write, read and delete in the target. Creates the marker
-    /// if there is none. A folder must exist.
+    /// if there is none. A folder must exist. Of a read-only target, it only checks the marker.
     pub async fn prepare(&self, target: &Target) -> Result<(), Error> {
         self.plain::<IgnoredAny>(target, "", Operation::Prepare).await.map(drop)
     }

@@ -20,13 +20,16 @@ pub fn run(job: &Job, files: Vec<OwnedFd>) -> Result<(), Failure> {
     let (target, name) = (&job.request.target, &job.request.repository);
     match job.request.operation {
         Operation::Unknown => return Err(Failure::other_version()),
-        Operation::Prepare => {
-            return Ok(place::open(&target.place, ErrorKind::Target)?.at_first.prepare(&target.key)?);
+        Operation::Prepare if !target.read_only => {
+            return Ok(place::open(target, ErrorKind::Target)?.at_first.prepare(&target.key)?);
         }
         _ => {}
     }
-    let root = place::open(&target.place, ErrorKind::NotPrepared)?;
+    let root = place::open(target, ErrorKind::NotPrepared)?;
     root.at_first.check_marker(&target.key)?;
+    if matches!(job.request.operation, Operation::Prepare) {
+        return Ok(());
+    }
     let root = job.opened.get_or_init(|| root.at_work);
     if matches!(job.request.operation, Operation::Repositories) {
         return job.caller.items(root.repositories()?);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{env, fs, io};
 
 use blixard_backup::{Bucket, Error, Patience, Store};
-use blixard_backup_api::{ErrorKind, Place, protocol};
+use blixard_backup_api::{ErrorKind, Place, Target, protocol};
 use blixard_http_client::proxy::{Proxies, is_proxy};
 use blixard_http_client::trust::{Trust, TrustError};
 use blixard_http_client::{Client, Options, Url};
@@ -33,7 +33,15 @@ pub fn address(place: &Place) -> String {
 }
 
 /// A missing folder is an error of the kind `if_missing`.
-pub fn open(place: &Place, if_missing: ErrorKind) -> Result<Root, Failure> {
+pub fn open(target: &Target, if_missing: ErrorKind) -> Result<Root, Failure> {
+    let root = open_place(&target.place, if_missing)?;
+    if target.read_only {
+        return Ok(Root { at_first: root.at_first.read_only(), at_work: root.at_work.read_only() });
+    }
+    Ok(root)
+}
+
+fn open_place(place: &Place, if_missing: ErrorKind) -> Result<Root, Failure> {
     match place.clone() {
         Place::Folder { path } => {
             check_folder(&path, if_missing)?;

@@ -24,6 +24,7 @@ fn target(bucket: Bucket, ca_pem: Option<String>) -> Target {
     Target {
         place: Place::Bucket { endpoint, name, prefix, region, access_key, secret_key, ca_pem },
         key: KEY.into(),
+        read_only: false,
     }
 }
 

@@ -31,6 +31,9 @@ pub(super) async fn tend(api: &Api, name: &str) {
 
 async fn find_problems(api: &Api, name: &str) -> Result<Vec<String>, Failure> {
     let catalog::Findings { mut problems, doubtful } = api.list_backup_target(name).await?;
+    if api.consensus.replica().state().is_read_only(name) {
+        return Ok(problems);
+    }
     let old = old_failures(&api.consensus.replica().state(), name, &doubtful);
     propose(&api.consensus, old).await;
     let target = api.open_backup_target(name).await?;

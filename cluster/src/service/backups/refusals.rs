@@ -33,6 +33,8 @@ impl From<BackupRefusal> for Failure {
             BackupRefusal::PlaceTaken(name) => {
                 Self::conflict(text).suggest(format!("to change its credentials, use the name {name}"))
             }
+            BackupRefusal::ReadOnly(name) => Self::conflict(text)
+                .suggest(format!("to write to it, add it again after: blixard backup target rm {name}")),
             BackupRefusal::TargetInUse(_) => Self::conflict(text).suggest("remove that first"),
             BackupRefusal::TooMany { .. } => {
                 Self::no_capacity(text).suggest("remove some that are no longer needed")

@@ -43,7 +43,8 @@ struct Secrets {
 
 /// Checks a place that the state need not have, and joins it with this password. The error is 422.
 pub(crate) fn access(wanted: &PutBackupTarget, key: String) -> Result<Target, Failure> {
-    Ok(Target { place: place::with_secret(&wanted.place, wanted.secret_key.as_deref())?, key })
+    let place = place::with_secret(&wanted.place, wanted.secret_key.as_deref())?;
+    Ok(Target { place, key, read_only: wanted.read_only })
 }
 
 /// Encrypts the password and the secret key of the target with this name.
@@ -79,7 +80,7 @@ impl Api {
                     .suggest(format!("add it again: blixard backup target add {name} PLACE"))
             })?;
         let place = place::with_secret(&record.place, secrets.secret_key.as_deref())?;
-        Ok(Target { place, key: secrets.key })
+        Ok(Target { place, key: secrets.key, read_only: record.read_only })
     }
 
     /// The password for a target whose request has none.
@@ -132,6 +133,7 @@ fn view(state: &State, target: &TargetRecord, is_whole: bool) -> BackupTargetVie
     BackupTargetView {
         name: target.name.clone(),
         default: target.default,
+        read_only: target.read_only,
         created_at_ms: target.created_at_ms,
         place: is_whole.then(|| target.place.clone()),
         backups: is_whole.then(backups),
@@ -204,6 +206,11 @@ async fn put(cx: &Context, wanted: PutBackupTarget) -> Replied<BackupTargetView>
     api.check_backup_level()?;
     conditions::check(&api.consensus.replica().state(), cx.expected()?, &resource(cx))?;
     api.consensus.replica().state().check_target(name, &wanted.place)?;
+    // New credentials must not make a target writable.
+    target.read_only |= api.consensus.replica().state().is_read_only(name);
+    if target.read_only && wanted.default {
+        return Err(Failure::field("default", "bad_format", "a read-only target cannot be the default"));
+    }
     target.key = match &given {
         Some(key) => password(key),
         None => api.password_for(name, &wanted).await?,
@@ -220,9 +227,9 @@ async fn put(cx: &Context, wanted: PutBackupTarget) -> Replied<BackupTargetView>
     api.check_other_hosts(&target).await?;
 
     let recovery_key = api.recovery_key_or(given.as_ref()).await?;
+    let (place, default, read_only) = (wanted.place, wanted.default, target.read_only);
     let sealed = seal_secrets(&recovery_key, name, target.key, wanted.secret_key)?;
-    let (place, default) = (wanted.place, wanted.default);
-    let command = BackupCommand::PutTarget { name: name.clone(), place, sealed, default };
+    let command = BackupCommand::PutTarget { name: name.clone(), place, sealed, default, read_only };
     api.propose(None, cx.guarded(resource(cx), command.into())?).await?;
     let findings = api.list_backup_target(name).await.map_err(|failure| {
         failure.suggest(format!("the target was added; list its backups: blixard backup target sync {name}"))

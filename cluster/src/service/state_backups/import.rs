@@ -63,7 +63,7 @@ async fn begin(cx: &Context, wanted: RestoreState) -> Replied<StateRestoreView> 
         return Err(Failure::field("recovery_key", "bad_format", "is not what `blixard backup key` prints"));
     }
     let access = PutBackupTarget { place, secret_key, ..PutBackupTarget::default() };
-    let target = targets::access(&access, recovery_key.trim().to_owned())?;
+    let mut target = targets::access(&access, recovery_key.trim().to_owned())?;
     let _step = api.controls.progress.enter(Step::UseTarget);
     api.catch_up().await?;
     api.check_backup_level()?;
@@ -72,6 +72,8 @@ async fn begin(cx: &Context, wanted: RestoreState) -> Replied<StateRestoreView> 
         if state.import().is_none() {
             state.check_empty(&access.place)?;
         }
+        let place = access.place.to_string();
+        target.read_only = state.backup_targets().any(|it| it.read_only && it.place.to_string() == place);
         (state.import().map(|it| it.source.clone()), state.state_backup().and_then(|it| it.cluster.clone()))
     };
     let mut listing = Listing::read(&target).await?;
@@ -109,7 +111,8 @@ async fn begin(cx: &Context, wanted: RestoreState) -> Replied<StateRestoreView> 
     });
     let target = TargetRecord {
         sealed: targets::seal_secrets(key, &source.target, target.key, access.secret_key)?,
-        default: old.backup_target(None).ok().is_none_or(|it| it.name == source.target),
+        read_only: target.read_only,
+        default: !target.read_only && old.backup_target(None).ok().is_none_or(|it| it.name == source.target),
         name: source.target.clone(),
         place: access.place,
         created_at_ms: 0,

@@ -45,8 +45,8 @@ impl State {
                     self.recovery_key.put(RecoveryKeyRecord { name: name.clone() });
                 }
             }
-            BackupCommand::PutTarget { name, place, sealed, default } => {
-                self.put_target(name, (place, sealed), *default, now_ms)?;
+            BackupCommand::PutTarget { name, place, sealed, default, read_only } => {
+                self.put_target(name, (place, sealed), (*default, *read_only), now_ms)?;
             }
             BackupCommand::DeleteTarget { name } => self.delete_target(name)?,
             BackupCommand::Tend { name } => {
@@ -76,7 +76,7 @@ impl State {
         for part in parts.iter_mut().filter(|part| held.contains(&part.id)) {
             part.problem = Some(held_reason(&part.subject));
         }
-        let target = self.backup_target(target.as_deref())?.name.clone();
+        let target = self.writable_target(target.as_deref())?.name.clone();
         self.check_room_for_parts(project, parts.len())?;
         let running = self.busy_backups().filter(|it| it.project == *project && it.ended_at_ms.is_none());
         if running.count() >= RUNNING_MAX {
@@ -186,6 +186,9 @@ impl State {
             }),
             BackupChange::Delete | BackupChange::Purge if self.is_being_restored(id) => {
                 return Err(BackupRefusal::Restoring);
+            }
+            BackupChange::Delete | BackupChange::Purge if self.is_read_only(&known.target) => {
+                return Err(BackupRefusal::ReadOnly(known.target.clone()));
             }
             BackupChange::Delete | BackupChange::Purge => self.edit_backup(id, |backup| {
                 backup.purges |= *change == BackupChange::Purge;

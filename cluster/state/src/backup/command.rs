@@ -47,6 +47,9 @@ pub enum BackupCommand {
         sealed: Sealed,
         /// It becomes the default target.
         default: bool,
+        /// Nothing is written to it. Legal if no schedule and no running backup needs it.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        read_only: bool,
     },
     /// Forgets a target and its backups. Legal if nothing uses it.
     DeleteTarget {
@@ -170,7 +173,7 @@ impl BackupCommand {
     pub(crate) fn level(&self) -> u32 {
         match self {
             Self::Listed { found, .. } if !found.iter().all(BackupRecord::is_own) => NEWEST_LEVEL,
-            Self::Change { change: BackupChange::MadeBy(_), .. } => NEWEST_LEVEL,
+            Self::PutTarget { read_only: true, .. } | Self::Change { change: BackupChange::MadeBy(_), .. } => NEWEST_LEVEL,
             _ => BACKUP_LEVEL,
         }
     }
@@ -236,6 +239,9 @@ pub enum BackupRefusal {
     /// Another target has the place.
     #[error("the target {0:?} has this place already")]
     PlaceTaken(String),
+    /// The command would write to a target that is only read.
+    #[error("the target {0:?} is read-only")]
+    ReadOnly(String),
     /// Something needs the target.
     #[error("the target is in use by {0}")]
     TargetInUse(String),

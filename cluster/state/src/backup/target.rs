@@ -27,6 +27,9 @@ pub struct TargetRecord {
     /// It is used when a request names no target.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub default: bool,
+    /// Nothing is written to it. It is never the default.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
     /// When it was added, in milliseconds of Unix time.
     pub created_at_ms: u64,
     /// When the leader last checked and pruned it, in milliseconds of Unix time; 0 if a user asks for that.
@@ -92,6 +95,24 @@ impl State {
         }
     }
 
+    /// Whether there is a target with this name to which nothing is written.
+    pub fn is_read_only(&self, target: &str) -> bool {
+        self.backup_targets.get(target).is_some_and(|target| target.read_only)
+    }
+
+    /// Like [`Self::backup_target`], for new backups.
+    pub(crate) fn writable_target(&self, name: Option<&str>) -> Result<&Arc<TargetRecord>, BackupRefusal> {
+        let target = self.backup_target(name)?;
+        if target.read_only { Err(BackupRefusal::ReadOnly(target.name.clone())) } else { Ok(target) }
+    }
+
+    /// Describes something that has yet to write to a target.
+    fn writer_of_target(&self, target: &TargetRecord) -> Option<String> {
+        let backup = self.busy_backups().find(|it| it.target == target.name && !it.has_data());
+        let backup = backup.map(|it| format!("the backup {} of the project {:?}", it.id, it.project));
+        backup.or_else(|| self.schedule_with_target(target))
+    }
+
     /// Checks whether a target with this name can have this place.
     ///
     /// # Errors
@@ -114,16 +135,22 @@ impl State {
         &mut self,
         name: &str,
         (place, sealed): (&TargetPlace, &Sealed),
-        default: bool,
+        (default, read_only): (bool, bool),
         now_ms: u64,
     ) -> Result<(), BackupRefusal> {
         self.check_target(name, place)?;
         let known = self.backup_targets.get(name);
+        let closing = known.filter(|known| read_only && !known.read_only);
+        if let Some(writer) = closing.and_then(|known| self.writer_of_target(known)) {
+            return Err(BackupRefusal::TargetInUse(writer));
+        }
+        let is_first = self.backup_targets().all(|other| other.read_only);
         let target = TargetRecord {
             name: name.to_owned(),
             place: place.clone(),
             sealed: sealed.clone(),
-            default: default || self.backup_targets.is_empty() || known.is_some_and(|known| known.default),
+            default: !read_only && (default || is_first || known.is_some_and(|known| known.default)),
+ read_only,
             created_at_ms: known.map_or(now_ms, |known| known.created_at_ms),
             tended_at_ms: known.map_or(now_ms, |known| known.tended_at_ms),
             problem: known.and_then(|known| known.problem.clone()),

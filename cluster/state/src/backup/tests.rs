@@ -18,7 +18,7 @@ const SECOND: BackupId = BackupId::from_u128(501);
 fn target(name: &str, folder: &str, default: bool) -> Command {
     let place = TargetPlace { folder: Some(folder.into()), bucket: None };
     let sealed = Sealed { key: "k".into(), data: "d".into() };
-    BackupCommand::PutTarget { name: name.into(), place, sealed, default }.into()
+    BackupCommand::PutTarget { name: name.into(), place, sealed, default, read_only: false }.into()
 }
 
 fn begin(id: BackupId, subject: &str) -> Command {

@@ -61,7 +61,7 @@ impl State {
         }
         let target = if new.spec.kind == ScheduleKind::Backup {
             let name = new.spec.target.as_deref().or_else(|| known?.spec.target.as_deref());
-            Some(self.backup_target(name)?.name.clone())
+            Some(self.writable_target(name)?.name.clone())
         } else {
             self.check_frequency(new)?;
             None

@@ -23,6 +23,7 @@ pub use self::records::Imported;
 use crate::access::AccessCommand;
 use crate::backup::{BackupChange, BackupCommand, shortened};
 use crate::changes::Item;
+use crate::level::{BACKUP_LEVEL, NEWEST_LEVEL};
 use crate::table::Record;
 use crate::{Answer, Command, Outcome, Refusal, State};
 
@@ -98,6 +99,15 @@ impl StateBackupCommand {
             Self::Name(_) | Self::Stored(_) | Self::NotStored(_) => "report_state_backup",
             Self::BeginImport(_) => "restore_state",
             Self::Import(..) => "advance_state_restore",
+        }
+    }
+
+    pub(crate) fn level(&self) -> u32 {
+        let is_new = |record: &Imported| matches!(record, Imported::Target(target) if target.read_only);
+        match self {
+            Self::Import(_, ImportChange::Add(records)) if records.iter().any(is_new) => NEWEST_LEVEL,
+            Self::BeginImport(new) if new.target.read_only => NEWEST_LEVEL,
+            _ => BACKUP_LEVEL,
         }
     }
 

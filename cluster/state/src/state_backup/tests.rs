@@ -26,7 +26,7 @@ pub(crate) fn filling() -> Vec<Command> {
 fn target(name: &str) -> Command {
     let place = TargetPlace { folder: Some(format!("/{name}")), bucket: None };
     let sealed = Sealed { key: "k".into(), data: "d".into() };
-    BackupCommand::PutTarget { name: name.into(), place, sealed, default: false }.into()
+    BackupCommand::PutTarget { name: name.into(), place, sealed, default: false, read_only: false }.into()
 }
 
 /// Makes a complete backup, whose id and instant are this time.

@@ -15,7 +15,7 @@ use crate::units::{now_ms, show_age};
 pub enum TargetCommand {
     /// Add a folder or an S3 bucket as a target, or change its credentials
     ///
-    /// The node checks that it can write there, and lists the backups that the place already has.
+    /// The node checks that it can use the place, and lists the backups that are there already.
     #[command(alias = "create", alias = "set")]
     Add {
         /// Name
@@ -25,6 +25,9 @@ pub enum TargetCommand {
         /// Use this target when a command names none; the first target is the default anyway
         #[arg(long)]
         default: bool,
+        /// Only list, verify and restore its backups, and never write to it
+        #[arg(long, conflicts_with = "default")]
+        read_only: bool,
     },
     /// List targets
     #[command(visible_alias = "list")]
@@ -47,14 +50,14 @@ pub enum TargetCommand {
 pub async fn run(context: &Context, command: TargetCommand) -> Result<u8, CliError> {
     let (client, output) = (&context.client, context.output);
     match command {
-        TargetCommand::Add { name, place, default } => {
+        TargetCommand::Add { name, place, default, read_only } => {
             let view =
-                client.put_backup_target(&name, &PutBackupTarget { default, ..place.request()? }).await?;
+                client.put_backup_target(&name, &PutBackupTarget { default, read_only, ..place.request()? }).await?;
             if let Some(count @ 1..) = view.backups {
                 context.note(&format!("Backups in this target: {count}"));
             }
             note_problem(context, &view);
-            if place.key_file.is_none() {
+            if place.key_file.is_none() && !view.read_only {
                 context.note(
                     "Keep the output of `blixard backup key` outside the cluster. If the hosts are lost, only \
                      this key opens the backups.",
@@ -109,7 +112,12 @@ fn table(targets: &[BackupTargetView], now_ms: u64) -> String {
     for target in targets {
         table.row(vec![
             target.name.clone(),
-            if target.default { "yes" } else { "no" }.into(),
+            match (target.default, target.read_only) {
+                (true, _) => "yes",
+                (_, true) => "no (read-only)",
+                _ => "no",
+            }
+            .into(),
             target.place.as_ref().map(ToString::to_string).unwrap_or_default(),
             target.backups.map(|count| count.to_string()).unwrap_or_default(),
             target.checked_at_ms.map(|at_ms| show_age(now_ms.saturating_sub(at_ms))).unwrap_or_default(),
