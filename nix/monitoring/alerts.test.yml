@@ -324,6 +324,17 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{alertname="BlixardBackupTargetProblem"}', value: 1}]
+  - name: BlixardBackupKeyUnfetched
+    interval: 1m
+    input_series:
+      - {series: 'blixard_backup_key_unfetched{job="blixard",instance="a"}', values: 1+0x40}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="BlixardBackupKeyUnfetched"}', value: 1}]
   - name: BlixardStateBackupLate
     interval: 1m
     input_series:

@@ -194,6 +194,13 @@ groups:
         annotations:
           summary: 'The check or cleanup of the backup target {{ $labels.target }} has failed'
           runbook: /usr/share/doc/blixard/runbooks.md#blixardbackuptargetproblem
+      - alert: BlixardBackupKeyUnfetched
+        expr: min by (job) (blixard_backup_key_unfetched) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The recovery key was never fetched, so the backups would be lost with the hosts
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardbackupkeyunfetched
       - alert: BlixardStateBackupLate
         expr: |
           blixard_state_backup_age_seconds{place="local"} > 1800

@@ -211,6 +211,9 @@ pub struct ClusterStatus {
     /// The cluster was restored, and automatic work is paused until an operator finishes the restore.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restored: bool,
+    /// The cluster has a target for backups, and nobody has fetched the key that opens them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub recovery_key_unfetched: bool,
     /// Index of the newest entry that this node has applied.
     pub applied: u64,
     /// Index of the newest entry in its log.

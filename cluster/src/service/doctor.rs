@@ -99,6 +99,7 @@ impl Api {
         findings.extend(self.mesh_findings());
         findings
             .extend(super::zones::majority(&self.consensus.replica().state(), |node| voters.contains(&node)));
+        findings.extend(super::backups::key::reminder(&self.consensus.replica().state()));
         findings.extend(storages::view::findings(&self.consensus.replica().state(), self.consensus.node()));
         findings.extend(super::restore::reminder(&self.consensus.replica().state()));
         findings

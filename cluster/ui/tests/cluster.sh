@@ -6,6 +6,7 @@ for host in rig0 rig1 rig2; do
 done
 for name in shop/storefront:2.4 postgres:17 redis:8; do blixard image tag busybox $name; done
 blixard backup target add nas /mnt/nas
+blixard backup key >/dev/null
 export BLIXARD_PROJECT=shop
 blixard quota set --vms 20 --memory 4G
 printf hunter2 | blixard secret set db-password

@@ -43,6 +43,9 @@ pub fn show_status(output: Output, status: &ClusterStatus) -> Result<(), CliErro
     if status.no_majority {
         output.line(&format!("problem        {NO_MAJORITY}, and accepts no changes"))?;
     }
+    if status.recovery_key_unfetched {
+        output.line("recovery key   never fetched; keep it outside the cluster: blixard backup key")?;
+    }
     if status.restored {
         output.line("restored       schedules and failover are paused: blixard cluster restore status")?;
     }

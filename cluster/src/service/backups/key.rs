@@ -4,18 +4,27 @@ use std::collections::BTreeMap;
 
 use blixard_api::backup::RecoveryKey;
 use blixard_api::endpoint;
+use blixard_api::server::Finding;
+use blixard_doctor::{WARNING, finding};
 
 use crate::auth::secret_keys::{FOLDER, SecretKey};
 use crate::errors::chain;
 use crate::raft::ProposeError;
 use crate::service::{Api, Call, Failure, Operation, Replied, Reply};
-use crate::state::Command;
+use crate::state::{Command, State};
 use crate::state::backup::BackupCommand;
 use crate::state::level::BACKUP_LEVEL;
 
 /// The form in which operators keep a key, and restic takes it.
 pub(super) fn password(key: &SecretKey) -> String {
     key.reveal().trim().to_owned()
+}
+
+/// The finding of `doctor` while nobody has the recovery key.
+pub(crate) fn reminder(state: &State) -> Option<Finding> {
+    let found = "it was never fetched, so nothing opens the backups if the hosts are lost";
+    let fix = "keep the output of `blixard backup key` outside the cluster";
+    state.is_key_unfetched().then(|| finding("recovery key", WARNING, found, Some(fix)))
 }
 
 impl Api {
@@ -52,6 +61,17 @@ impl Api {
         })
     }
 
+    /// Records that an operator has this key, if it is the recovery key. A failure only leaves the reminder.
+    pub(crate) async fn note_fetched(&self, key: &SecretKey) {
+        let news = {
+            let state = self.consensus.replica().state();
+            state.key_fetch_news().filter(|_| state.recovery_key() == Some(key.name()))
+        };
+        if let Some(command) = news {
+            self.propose(None, command).await.ok();
+        }
+    }
+
     /// Refuses work that would leave files behind before its command is refused.
     pub(crate) fn check_backup_level(&self) -> Result<(), ProposeError> {
         let has = self.feature_level();
@@ -72,14 +92,18 @@ impl Operation for endpoint::ReadRecoveryKey {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<RecoveryKey> {
-        cx.api.catch_up().await.ok();
-        let key = password(&cx.api.recovery_key().await?);
+        let has_leader = cx.api.catch_up().await.is_ok();
+        let own = cx.api.recovery_key().await?;
+        let key = password(&own);
         let names: Vec<String> =
             cx.api.consensus.replica().state().backup_targets().map(|target| target.name.clone()).collect();
         let mut other_keys = BTreeMap::new();
         for name in names {
             let other = cx.api.open_backup_target(&name).await?.key;
             other_keys.extend((other != key).then_some((name, other)));
+        }
+        if has_leader {
+            cx.api.note_fetched(&own).await;
         }
         Ok(Reply::new(RecoveryKey { key, other_keys }))
     }

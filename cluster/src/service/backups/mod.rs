@@ -1,7 +1,7 @@
 //! Backups: create, list, read, verify, delete. `background/backups/` does the work.
 
 pub(crate) mod catalog;
-mod key;
+pub(crate) mod key;
 pub(crate) mod manifest;
 mod origin;
 mod place;

@@ -231,6 +231,9 @@ async fn put(cx: &Context, wanted: PutBackupTarget) -> Replied<BackupTargetView>
     let sealed = seal_secrets(&recovery_key, name, target.key, wanted.secret_key)?;
     let command = BackupCommand::PutTarget { name: name.clone(), place, sealed, default, read_only };
     api.propose(None, cx.guarded(resource(cx), command.into())?).await?;
+    if let Some(key) = &given {
+        api.note_fetched(key).await;
+    }
     let findings = api.list_backup_target(name).await.map_err(|failure| {
         failure.suggest(format!("the target was added; list its backups: blixard backup target sync {name}"))
     })?;

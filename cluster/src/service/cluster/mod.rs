@@ -466,6 +466,7 @@ impl Api {
             changing_voters: self.consensus.electorate().sets.len() > 1,
             rotating: state.trust().is_some_and(|trust| trust.authorities.len() > 1),
             restored: state.is_restored(),
+            recovery_key_unfetched: state.is_key_unfetched(),
             applied: numbers.applied,
             last_log: numbers.last_log,
         }

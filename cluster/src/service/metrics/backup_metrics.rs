@@ -69,6 +69,8 @@ fn backups(state: &State, text: &mut Text) {
     let problems = state.backup_targets().map(|it| (it.name.as_str(), u8::from(it.problem.is_some())));
     let help = "1 if the last check or cleanup of a target has failed";
     text.by_label("blixard_backup_target_problem", help, "target", problems);
+    let help = "1 if the cluster has a target for backups, and its recovery key was never fetched";
+    text.single("blixard_backup_key_unfetched", help, u8::from(state.is_key_unfetched()));
 }
 
 /// The failures of a schedule have a series of their own.

@@ -59,9 +59,9 @@ async fn begin(cx: &Context, wanted: RestoreState) -> Replied<StateRestoreView> 
     api.check_now(cx.expected()?, Resource::Cluster).await?;
     let RestoreState { place, secret_key, recovery_key, at_ms, cluster, unshare, storage, adopt_volumes } =
         wanted;
-    if SecretKey::permanent_from_text(&recovery_key).is_none() {
+    let Some(given) = SecretKey::permanent_from_text(&recovery_key) else {
         return Err(Failure::field("recovery_key", "bad_format", "is not what `blixard backup key` prints"));
-    }
+    };
     let access = PutBackupTarget { place, secret_key, ..PutBackupTarget::default() };
     let mut target = targets::access(&access, recovery_key.trim().to_owned())?;
     let _step = api.controls.progress.enter(Step::UseTarget);
@@ -132,6 +132,7 @@ async fn begin(cx: &Context, wanted: RestoreState) -> Replied<StateRestoreView> 
         api.spread_key(key).await?;
     }
     api.propose(None, command).await?;
+    api.note_fetched(&given).await;
     view(&api.consensus.replica().state())
 }
 

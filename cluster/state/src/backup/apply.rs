@@ -42,7 +42,12 @@ impl State {
         match command {
             BackupCommand::NameKey { name, lost } => {
                 if self.recovery_key() == lost.as_deref() && self.backup_targets.is_empty() {
-                    self.recovery_key.put(RecoveryKeyRecord { name: name.clone() });
+                    self.recovery_key.put(RecoveryKeyRecord { name: name.clone(), fetched: false });
+                }
+            }
+            BackupCommand::KeyFetched { name } => {
+                if let Some(key) = self.recovery_key.edit_if(&(), |key| key.name == *name) {
+                    key.fetched = true;
                 }
             }
             BackupCommand::PutTarget { name, place, sealed, default, read_only } => {

@@ -37,6 +37,11 @@ pub enum BackupCommand {
         /// The name of a key that no node has any more.
         lost: Option<String>,
     },
+    /// Records that an operator has the recovery key, if it has this name.
+    KeyFetched {
+        /// Name of its file.
+        name: String,
+    },
     /// Adds a target, or changes one that has the same place.
     PutTarget {
         /// Name.
@@ -159,6 +164,7 @@ impl BackupCommand {
     pub fn kind(&self) -> &'static str {
         match self {
             Self::NameKey { .. } => "name_recovery_key",
+            Self::KeyFetched { .. } => "fetch_recovery_key",
             Self::PutTarget { .. } => "put_backup_target",
             Self::DeleteTarget { .. } => "delete_backup_target",
             Self::Tend { .. } => "sync_backup_target",
@@ -173,7 +179,7 @@ impl BackupCommand {
     pub(crate) fn level(&self) -> u32 {
         match self {
             Self::Listed { found, .. } if !found.iter().all(BackupRecord::is_own) => NEWEST_LEVEL,
-            Self::PutTarget { read_only: true, .. } | Self::Change { change: BackupChange::MadeBy(_), .. } => NEWEST_LEVEL,
+            Self::KeyFetched { .. } | Self::PutTarget { read_only: true, .. } | Self::Change { change: BackupChange::MadeBy(_), .. } => NEWEST_LEVEL,
             _ => BACKUP_LEVEL,
         }
     }

@@ -6,8 +6,8 @@ use blixard_api::backup::TargetPlace;
 use blixard_api::watch::Kind;
 use serde::{Deserialize, Serialize};
 
-use super::BackupRefusal;
-use crate::State;
+use super::{BackupCommand, BackupRefusal};
+use crate::{Command, State};
 use crate::changes::Item;
 use crate::secret::Sealed;
 use crate::table::Record;
@@ -56,6 +56,9 @@ impl Record for TargetRecord {
 pub struct RecoveryKeyRecord {
     /// Name of its file.
     pub name: String,
+    /// An operator has it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fetched: bool,
 }
 
 impl Record for RecoveryKeyRecord {
@@ -77,6 +80,19 @@ impl State {
     /// The name of the recovery key, once the cluster has one.
     pub fn recovery_key(&self) -> Option<&str> {
         self.recovery_key.one().map(|record| record.name.as_str())
+    }
+
+    /// The command that records that an operator has the recovery key, unless that is known or cannot be
+    /// recorded yet.
+    pub fn key_fetch_news(&self) -> Option<Command> {
+        let key = self.recovery_key.one().filter(|key| !key.fetched)?;
+        let command = BackupCommand::KeyFetched { name: key.name.clone() };
+        (command.level() <= self.feature_level()).then(|| command.into())
+    }
+
+    /// Whether the cluster writes backups that nobody could open after the loss of its hosts.
+    pub fn is_key_unfetched(&self) -> bool {
+        self.backup_targets().any(|target| !target.read_only) && self.key_fetch_news().is_some()
     }
 
     /// The targets in order of name.

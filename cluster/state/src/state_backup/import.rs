@@ -161,7 +161,7 @@ impl State {
         };
         // The upkeep of a target locks its repositories, so it waits for a day.
         let target = TargetRecord { created_at_ms: now_ms, tended_at_ms: now_ms, ..new.target.clone() };
-        self.recovery_key.put(RecoveryKeyRecord { name: target.sealed.key.clone() });
+        self.recovery_key.put(RecoveryKeyRecord { name: target.sealed.key.clone(), fetched: false });
         self.backup_targets.put(target);
         self.edit_state_backup(|record| record.import = Some(Arc::new(import)));
         Ok(())

@@ -86,6 +86,13 @@ export function ofVm(vm: VmView): Problem[] {
   return problem("warn", "waits for a node", "Stop other VMs, add a host, or ask for less.", "inspect");
 }
 
+export function ofRecoveryKey(cluster: ClusterStatus): Problem[] {
+  if (!cluster.recovery_key_unfetched) return [];
+  const [title, remedy] = ["The recovery key was never fetched", "Keep it outside the cluster."];
+  const reason = "nothing else opens the backups if the hosts are lost";
+  return [{ tone: "warn", title, reason, remedy, command: "blixard backup key", place: ["backups"] }];
+}
+
 export function ofVolume(volume: NamedVolume): Problem[] {
   if (!volume.problem) return [];
   const [title, remedy] = [`The volume ${volume.name} has a problem`, `Check its host ${volume.node ?? ""}.`];

@@ -25,7 +25,11 @@ const TONES = ["bad", "warn", "busy", "good", "idle"];
 /** `undefined` until all that could have a problem has been read. */
 function useProblems(nodes: NodeView[] | undefined): problems.Problem[] | undefined {
   const seesCluster = may("cluster:read");
-  const readCluster = async () => (seesCluster ? problems.ofCluster(await got(api.GET("/v1/cluster"))) : []);
+  const readCluster = async () => {
+    if (!seesCluster) return [];
+    const status = await got(api.GET("/v1/cluster"));
+    return [...problems.ofCluster(status), ...problems.ofRecoveryKey(status)];
+  };
   const cluster = useQuery(`cluster ${seesCluster}`, readCluster, {
     kinds: ["node", "cluster"],
     everyMs: 5000,
