@@ -53,6 +53,8 @@ fn due(state: &State, memory: &mut Memory, now: Now) -> Vec<Command> {
         if commands.len() >= COMMANDS_MAX {
             break;
         }
+        let follow = schedule.disk_history.is_none().then(|| ScheduleChange::FollowDisks.of(schedule));
+        commands.extend(follow.filter(|command| command.level() <= state.feature_level()));
         let end = state.can_end_run(schedule).then_some(ScheduleChange::End);
         let changes = [expiry(state, schedule, memory, now), due_run(schedule, now.unix_ms)];
         let changes = changes.into_iter().flatten().filter(|_| !state.waits_for_move(schedule));
@@ -94,7 +96,9 @@ fn expiry(state: &State, schedule: &ScheduleRecord, memory: &mut Memory, now: No
     let applies = !schedule.paused && !schedule.spec.keep.keeps_all();
     let expiry = schedule.history.expiry.filter(|_| applies && !memory.waits.contains_key(&schedule.id))?;
     let all = state.run_data(schedule, now.unix_ms);
-    let expired = retention::expired(&all, &schedule.spec.keep, times(schedule)?.zone(), now.unix_ms);
+    let mut expired = retention::expired(&all, &schedule.spec.keep, times(schedule)?.zone(), now.unix_ms);
+    let last_copies = state.last_copies(schedule, &all);
+    expired.retain(|run| !last_copies.contains(&run.id));
     let unused = expired.iter().filter(|run| !run.is_in_use);
     let runs: Vec<VmId> = unused.map(|run| run.id).take(EXPIRED_MAX).collect();
     let more = runs.len() < expired.len();

@@ -80,6 +80,7 @@ impl State {
                 history: History::default(),
                 snapshots: Vec::new(),
                 holds: Vec::new(),
+                disk_history: None,
             });
         if schedule.times() != (spec.cron.clone(), spec.timezone.clone()) && !schedule.paused {
             schedule.next_ms = Some(new.next_ms);
@@ -128,6 +129,7 @@ impl State {
                 self.begin_hold(&mut schedule, (*vm, *snapshot), now_ms)?
             }
             ScheduleChange::Release(vm) => self.end_hold(&mut schedule, *vm, now_ms),
+            ScheduleChange::FollowDisks => self.begin_disk_history(&mut schedule),
             _ if self.awaits_operator() => return Err(RestoreRefusal::Paused.into()),
             ScheduleChange::Run if schedule.active_run().is_some() => {
                 return Err(ScheduleRefusal::Runs(schedule.name).into());
@@ -183,6 +185,7 @@ impl State {
             snapshot: None,
             problem: None,
         };
+        self.extend_disk_history(schedule, id);
         let begun = if schedule.spec.kind == ScheduleKind::Backup {
             let new = NewBackup {
                 id: BackupId::from_untyped(id),

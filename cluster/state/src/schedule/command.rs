@@ -100,6 +100,8 @@ pub enum ScheduleChange {
     },
     /// Ends the hold for this VM, if there is one.
     Release(VmId),
+    /// Begins its [`DiskHistory`](super::DiskHistory), unless it has one.
+    FollowDisks,
 }
 
 impl ScheduleChange {
@@ -128,13 +130,21 @@ impl ScheduleCommand {
             ScheduleChange::End => "end_schedule_run",
             ScheduleChange::Expire { .. } => "expire_schedule_runs",
             ScheduleChange::Hold { .. } | ScheduleChange::Release(_) => "hold_schedule_run",
+            ScheduleChange::FollowDisks => "follow_schedule_disks",
+        }
+    }
+
+    pub(crate) fn level(&self) -> u32 {
+        match self {
+            Self::Change { change: ScheduleChange::FollowDisks, .. } => crate::level::NEWEST_LEVEL,
+            _ => crate::level::BACKUP_LEVEL,
         }
     }
 
     /// See [`Command::may_be_repeated`].
     pub fn may_be_repeated(&self) -> bool {
-        use ScheduleChange::{Due, End, Expire, Move};
-        matches!(self, Self::Change { change: Due { .. } | Move { .. } | End | Expire { .. }, .. })
+        use ScheduleChange::{Due, End, Expire, FollowDisks, Move};
+        matches!(self, Self::Change { change: Due { .. } | Move { .. } | End | Expire { .. } | FollowDisks, .. })
     }
 }
 

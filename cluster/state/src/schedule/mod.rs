@@ -7,6 +7,7 @@ mod apply;
 mod command;
 mod expiry;
 mod hold;
+mod replaced;
 mod snapshots;
 
 use std::ops::Bound;
@@ -21,6 +22,7 @@ pub use self::command::{NewSchedule, ScheduleChange, ScheduleCommand, ScheduleRe
 pub use self::expiry::RunData;
 pub use self::hold::Hold;
 pub(crate) use self::hold::held_reason;
+pub use self::replaced::DiskHistory;
 pub use self::snapshots::Copies;
 use crate::State;
 use crate::backup::TargetRecord;
@@ -59,6 +61,9 @@ pub struct ScheduleRecord {
     /// At most one for each VM. Some may have ended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub holds: Vec<Hold>,
+    /// Present from [`ScheduleChange::FollowDisks`] on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_history: Option<DiskHistory>,
 }
 
 /// What a schedule has done. Times are in milliseconds of Unix time.

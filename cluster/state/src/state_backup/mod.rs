@@ -103,7 +103,11 @@ impl StateBackupCommand {
     }
 
     pub(crate) fn level(&self) -> u32 {
-        let is_new = |record: &Imported| matches!(record, Imported::Target(target) if target.read_only);
+        let is_new = |record: &Imported| match record {
+            Imported::Target(target) => target.read_only,
+            Imported::Schedule(schedule) => schedule.disk_history.is_some(),
+            _ => false,
+        };
         match self {
             Self::Import(_, ImportChange::Add(records)) if records.iter().any(is_new) => NEWEST_LEVEL,
             Self::BeginImport(new) if new.target.read_only => NEWEST_LEVEL,
