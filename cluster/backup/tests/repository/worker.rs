@@ -34,8 +34,11 @@ impl Site {
     }
 
     pub async fn at(place: Place, folder: TempDir) -> Self {
-        let site =
-            Self { worker: Worker::new(PROGRAM.into()), target: Target { place, key: KEY.into(), read_only: false }, folder };
+        let site = Self {
+            worker: Worker::new(PROGRAM.into()),
+            target: Target { place, key: KEY.into(), read_only: false },
+            folder,
+        };
         site.worker.prepare(&site.target).await.unwrap();
         site
     }

@@ -31,7 +31,11 @@ fn check(request: &RestoreBackup) -> Result<(), Failure> {
 }
 
 /// The record of a restore of which nothing is expected to be refused.
-pub(super) async fn record(cx: &Context, request: RestoreBackup, cluster: Option<&str>) -> Result<BackupRestoreRecord, Failure> {
+pub(super) async fn record(
+    cx: &Context,
+    request: RestoreBackup,
+    cluster: Option<&str>,
+) -> Result<BackupRestoreRecord, Failure> {
     let (api, project) = (&cx.api, cx.project.as_str());
     check(&request)?;
     let backup = search::find(api, project, &request, cluster).await?;

@@ -36,7 +36,8 @@ pub(super) async fn find(
     };
     search.newest(cluster.as_deref(), request.at_ms, request.salvage).await?.ok_or_else(|| {
         let by = cluster.map(|id| format!(" by the cluster {id}")).unwrap_or_default();
-        let limit = request.at_ms.map(|ms| format!(" from {} or earlier", moment::show(ms))).unwrap_or_default();
+        let limit =
+            request.at_ms.map(|ms| format!(" from {} or earlier", moment::show(ms))).unwrap_or_default();
         Failure::not_found(format!("there is no usable backup of {subject}{by}{limit}")).suggest(LIST)
     })
 }
@@ -53,7 +54,8 @@ fn by_id(
     }
     let name = &request.backup;
     backups::find(state, project, name).map_err(|failure| {
-        let next = format!("give an id from blixard backup ls, or write vm:{name}, volume:{name} or app:{name}");
+        let next =
+            format!("give an id from blixard backup ls, or write vm:{name}, volume:{name} or app:{name}");
         if failure.status == StatusCode::NOT_FOUND { failure.suggest(next) } else { failure }
     })
 }
@@ -95,7 +97,8 @@ impl Search<'_> {
             [] => Ok(None),
             [(only, _)] if is_meant(only) => Ok(Some(only.clone())),
             _ => {
-                let option = |(id, at_ms): &(String, u64)| format!("--cluster {id} (until {})", moment::show(*at_ms));
+                let option =
+                    |(id, at_ms): &(String, u64)| format!("--cluster {id} (until {})", moment::show(*at_ms));
                 let options: Vec<String> = others.iter().map(option).collect();
                 Err(Failure::conflict(format!("only other clusters have made backups of {}", self.subject))
                     .suggest(format!("to restore their data, add {}", options.join(", or "))))
@@ -121,12 +124,18 @@ impl Search<'_> {
     }
 
     /// The usable backups that may have the subject, the newest first.
-    fn candidates(&self, cluster: Option<&str>, until_ms: Option<u64>, salvage: bool) -> Vec<Arc<BackupRecord>> {
+    fn candidates(
+        &self,
+        cluster: Option<&str>,
+        until_ms: Option<u64>,
+        salvage: bool,
+    ) -> Vec<Arc<BackupRecord>> {
         let state = self.api.consensus.replica().state();
         let made = state.backups_of(self.project, None).filter(|it| it.cluster.as_deref() == cluster);
         let usable = made.filter(|backup| backup.has_data() && (salvage || backup.damage.is_none()));
         let dated = usable.filter_map(|backup| Some((instant(backup, self.subject, salvage)?, backup)));
-        let mut all: Vec<_> = dated.filter(|(at_ms, _)| until_ms.is_none_or(|limit| *at_ms <= limit)).collect();
+        let mut all: Vec<_> =
+            dated.filter(|(at_ms, _)| until_ms.is_none_or(|limit| *at_ms <= limit)).collect();
         all.sort_by_key(|(at_ms, _)| *at_ms);
         all.into_iter().rev().map(|(_, backup)| Arc::clone(backup)).collect()
     }

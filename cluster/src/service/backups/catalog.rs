@@ -132,7 +132,10 @@ impl Listing<'_> {
                 let damage = missing_part(&backup, &ids);
                 counts.lacking += usize::from(damage.is_some());
                 let cluster = self.cluster_of(&backup, &by_id);
-                if cluster.clone().is_some_and(|id| !self.api.can_record(&BackupChange::MadeBy(id).of(backup.id))) {
+                if cluster
+                    .clone()
+                    .is_some_and(|id| !self.api.can_record(&BackupChange::MadeBy(id).of(backup.id)))
+                {
                     counts.foreign += 1;
                     continue;
                 }

@@ -11,9 +11,9 @@ use crate::auth::secret_keys::{FOLDER, SecretKey};
 use crate::errors::chain;
 use crate::raft::ProposeError;
 use crate::service::{Api, Call, Failure, Operation, Replied, Reply};
-use crate::state::{Command, State};
 use crate::state::backup::BackupCommand;
 use crate::state::level::BACKUP_LEVEL;
+use crate::state::{Command, State};
 
 /// The form in which operators keep a key, and restic takes it.
 pub(super) fn password(key: &SecretKey) -> String {

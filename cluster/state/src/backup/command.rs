@@ -179,7 +179,9 @@ impl BackupCommand {
     pub(crate) fn level(&self) -> u32 {
         match self {
             Self::Listed { found, .. } if !found.iter().all(BackupRecord::is_own) => NEWEST_LEVEL,
-            Self::KeyFetched { .. } | Self::PutTarget { read_only: true, .. } | Self::Change { change: BackupChange::MadeBy(_), .. } => NEWEST_LEVEL,
+            Self::KeyFetched { .. }
+            | Self::PutTarget { read_only: true, .. }
+            | Self::Change { change: BackupChange::MadeBy(_), .. } => NEWEST_LEVEL,
             _ => BACKUP_LEVEL,
         }
     }

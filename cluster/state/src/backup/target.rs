@@ -7,10 +7,10 @@ use blixard_api::watch::Kind;
 use serde::{Deserialize, Serialize};
 
 use super::{BackupCommand, BackupRefusal};
-use crate::{Command, State};
 use crate::changes::Item;
 use crate::secret::Sealed;
 use crate::table::Record;
+use crate::{Command, State};
 
 /// Maximum number of targets.
 const TARGETS_MAX: usize = 100;
@@ -166,7 +166,7 @@ impl State {
             place: place.clone(),
             sealed: sealed.clone(),
             default: !read_only && (default || is_first || known.is_some_and(|known| known.default)),
- read_only,
+            read_only,
             created_at_ms: known.map_or(now_ms, |known| known.created_at_ms),
             tended_at_ms: known.map_or(now_ms, |known| known.tended_at_ms),
             problem: known.and_then(|known| known.problem.clone()),

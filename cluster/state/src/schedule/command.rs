@@ -144,7 +144,10 @@ impl ScheduleCommand {
     /// See [`Command::may_be_repeated`].
     pub fn may_be_repeated(&self) -> bool {
         use ScheduleChange::{Due, End, Expire, FollowDisks, Move};
-        matches!(self, Self::Change { change: Due { .. } | Move { .. } | End | Expire { .. } | FollowDisks, .. })
+        matches!(
+            self,
+            Self::Change { change: Due { .. } | Move { .. } | End | Expire { .. } | FollowDisks, .. }
+        )
     }
 }
 

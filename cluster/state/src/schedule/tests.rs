@@ -44,7 +44,16 @@ fn cluster() -> Cluster {
         let place = TargetPlace { folder: Some(format!("/{name}")), bucket: None };
         let sealed = Sealed { key: "k".into(), data: "d".into() };
         cluster
-            .run(BackupCommand::PutTarget { name: name.into(), place, sealed, default: false, read_only: false }.into())
+            .run(
+                BackupCommand::PutTarget {
+                    name: name.into(),
+                    place,
+                    sealed,
+                    default: false,
+                    read_only: false,
+                }
+                .into(),
+            )
             .unwrap();
     }
     cluster

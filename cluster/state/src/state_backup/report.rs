@@ -51,8 +51,8 @@ impl Plan {
         let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
         let newer = new.backups().filter(|it| it.has_data() && old.backup(it.id).is_none());
         let newer = newer.filter(|it| it.created_at_ms >= source.state_at_ms && source.at_ms.is_none());
-        let newer =
-            newer.filter(|it| it.cluster.as_ref().is_none_or(|id| *id == source.cluster || id == UNKNOWN_CLUSTER));
+        let newer = newer
+            .filter(|it| it.cluster.as_ref().is_none_or(|id| *id == source.cluster || id == UNKNOWN_CLUSTER));
         for backup in newer.collect::<Vec<_>>().into_iter().rev() {
             for part in backup.parts.iter().filter(|it| !ids.contains(&it.id) && seen.insert(it.id)) {
                 let named =

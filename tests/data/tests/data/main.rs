@@ -1,6 +1,7 @@
 //! Tests that commands keep the data of VMs, and that projects cannot hurt each other: see the README.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
 
+mod backup_owners;
 mod backup_restores;
 mod backups;
 mod compose_commands;
@@ -47,6 +48,7 @@ use libtest_mimic::Arguments;
 use harness::{Case, enclosure};
 
 const ALL: &[&[Case]] = &[
+    backup_owners::ALL,
     backup_restores::ALL,
     backups::ALL,
     compose_commands::ALL,

@@ -22,6 +22,8 @@ pub const ALL: &[Case] = &[
     case!(0, guests_have_their_disks_and_suspended_ones_their_memory),
     case!(0, unfinished_moves_end_with_one_copy_of_each_vm),
     case!(0, a_new_cluster_lists_verifies_and_restores_the_backups),
+    case!(0, backups_that_were_listed_from_another_cluster_get_their_mark),
+    case!(0, backups_that_the_cluster_has_made_stay_its_own),
     case!(0, the_state_returns_from_the_backups_of_a_node),
     case!(0, the_state_returns_from_the_backups_in_the_target),
 ];
@@ -251,6 +253,30 @@ fn a_new_cluster_lists_verifies_and_restores_the_backups(c: &Cluster) {
         host.has(name, "/file /rows/file", &format!("{word}\nrows-of-db"));
     }
     host.says("blixard secret ls", "password");
+}
+
+/// Raises the level, and lists the target again. Returns the field `cluster` of each backup.
+fn clusters_after_sync(c: &Cluster) -> Vec<Value> {
+    c.until("blixard cluster raise-level");
+    c.good("blixard backup target sync nas");
+    let all = ["default", "team"].into_iter().flat_map(|project| c.in_project(project).list("backup ls"));
+    all.map(|backup| backup["cluster"].clone()).collect()
+}
+
+fn backups_that_were_listed_from_another_cluster_get_their_mark(c: &Cluster) {
+    unpack(c, "imported", "");
+    unpack(c, "level-18", "./nas");
+    start_nodes(c, &[1]);
+    c.says("blixard backup target sync nas", "raise-level");
+    let clusters = clusters_after_sync(c);
+    assert!(clusters.len() > 1 && clusters.iter().all(|id| id == "unknown"), "{clusters:?}");
+}
+
+fn backups_that_the_cluster_has_made_stay_its_own(c: &Cluster) {
+    unpack(c, "level-18", "--exclude=agent");
+    start_nodes(c, &[1, 2, 3]);
+    let clusters = clusters_after_sync(c);
+    assert!(clusters.len() > 1 && clusters.iter().all(Value::is_null), "{clusters:?}");
 }
 
 /// Starts n1 with a restored state, and compares the resources that a restore leaves as they were.

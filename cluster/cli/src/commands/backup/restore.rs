@@ -119,8 +119,19 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<u8, CliError> {
         _ => OnExisting::Refuse,
     };
     let id = new_id()?.untyped();
-    let request =
-        RestoreBackup { id, backup, at_ms: at, cluster, existing, only, copy_as, no_start, salvage, unshare, storage };
+    let request = RestoreBackup {
+        id,
+        backup,
+        at_ms: at,
+        cluster,
+        existing,
+        only,
+        copy_as,
+        no_start,
+        salvage,
+        unshare,
+        storage,
+    };
     let begun = context.client.restore_backup(&context.project, &request).await?;
     context.note(&format!(
         "Restoring from the backup {} of {}.",

@@ -51,8 +51,9 @@ pub async fn run(context: &Context, command: TargetCommand) -> Result<u8, CliErr
     let (client, output) = (&context.client, context.output);
     match command {
         TargetCommand::Add { name, place, default, read_only } => {
-            let view =
-                client.put_backup_target(&name, &PutBackupTarget { default, read_only, ..place.request()? }).await?;
+            let view = client
+                .put_backup_target(&name, &PutBackupTarget { default, read_only, ..place.request()? })
+                .await?;
             if let Some(count @ 1..) = view.backups {
                 context.note(&format!("Backups in this target: {count}"));
             }

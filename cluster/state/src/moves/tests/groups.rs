@@ -165,7 +165,8 @@ fn scheduled_snapshots_and_backups_wait_for_a_move_and_a_move_for_a_backup() {
         NewSchedule { project: project.clone(), name, spec, frequent: false, next_ms: 100, replace: false };
     let place = TargetPlace { folder: Some("/nas".into()), bucket: None };
     let sealed = secret::Sealed { key: "k".into(), data: "d".into() };
-    let target = BackupCommand::PutTarget { name: "nas".into(), place, sealed, default: true, read_only: false };
+    let target =
+        BackupCommand::PutTarget { name: "nas".into(), place, sealed, default: true, read_only: false };
     let key = BackupCommand::NameKey { name: "k".into(), lost: None };
     let mut world =
         World::with([vm(1, 1, &[]), ScheduleCommand::Put(Box::new(new)).into(), key.into(), target.into()]);
