@@ -22,6 +22,7 @@
 //! * [`routing`]: the entries about other hosts and services; [`mesh`]: tunnels and routes to other hosts
 //! * `moves`: the connections of VMs that move between hosts
 //! * `outbound`: the outbound rules of nics
+//! * `forwarding`: keeps the host from routing between its other networks
 //! * `ingress`: filters of tc, which stay when nftables is flushed
 //! * `lan`: pool addresses
 //! * `ports`: published ports, and who has one already
@@ -50,6 +51,7 @@ mod connections;
 mod damage;
 mod datagram;
 mod dump;
+mod forwarding;
 mod generation;
 mod ingress;
 mod lan;

@@ -46,6 +46,7 @@ impl Node {
         }
         let mut firewall = self.firewall()?;
         self.refuse_gateway_in_use(spec, &firewall)?;
+        self.guard_forwarding(true)?;
         allow_forwarding(spec)?;
 
         let before = firewall.clone();
@@ -119,7 +120,8 @@ impl Node {
         if firewall.networks.is_empty() {
             self.links.refuse_names()?;
         }
-        Ok(self.filter.apply(&firewall)?)
+        self.filter.apply(&firewall)?;
+        self.release_forwarding(&firewall)
     }
 
     /// Puts all bridges into the groups by which the packet filter knows them. Those of earlier versions have

@@ -1,6 +1,6 @@
 //! The networks and nics of this node. Only one thread may use it at a time: the server holds a lock.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Mutex;
@@ -42,6 +42,8 @@ pub struct Node {
     pub(crate) transit: RefCell<Transit>,
     pub(crate) moves: RefCell<Moves>,
     pub(crate) marks: Marks,
+    /// Whether netd has looked for forwarding that an earlier version has switched on.
+    pub(crate) knows_forwarding: Cell<bool>,
 }
 
 impl Node {
@@ -61,6 +63,7 @@ impl Node {
             transit: RefCell::default(),
             moves: RefCell::default(),
             marks: Marks::default(),
+            knows_forwarding: Cell::default(),
         })
     }
 
@@ -101,6 +104,9 @@ impl Node {
     pub fn restore(&self, changes: &Changes) -> Result<bool, ChangeError> {
         if changes.own_tables {
             self.filter.restore_tables()?;
+        }
+        if changes.addresses {
+            self.note_subnets()?;
         }
         // Before the first request nothing is known; the agent ensures everything when netd has started.
         let Some(written) = self.filter.written() else { return Ok(false) };

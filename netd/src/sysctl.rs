@@ -22,8 +22,72 @@ pub enum SysctlError {
         source: io::Error,
     },
     /// The interfaces cannot be listed.
-    #[error("cannot list the interfaces in {ROOT}/net/ipv6/conf")]
+    #[error("cannot list the interfaces in {ROOT}/net")]
     List(#[source] io::Error),
+}
+
+/// The value with which netd switches forwarding on. The kernel takes any number but 0 for "on". Operators,
+/// Docker and libvirt write 1, so their wish shows even if it comes later.
+const FOR_GUESTS: &str = "2";
+
+/// A version of IP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Family {
+    V4,
+    V6,
+}
+
+/// For whom the host forwards packets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Forwarding {
+    Off,
+    /// netd has switched it on, and nobody else since.
+    ForGuests,
+    ForAll,
+}
+
+impl Family {
+    pub const ALL: [Self; 2] = [Self::V4, Self::V6];
+
+    /// Its name for nft and in sysctls.
+    pub fn name(self) -> &'static str {
+        if self == Self::V4 { "ipv4" } else { "ipv6" }
+    }
+
+    fn switch(self) -> &'static str {
+        if self == Self::V4 { "net/ipv4/ip_forward" } else { "net/ipv6/conf/all/forwarding" }
+    }
+
+    pub fn forwarding(self) -> Forwarding {
+        match read(self.switch()).as_deref().map(str::trim) {
+            Ok("0") | Err(_) => Forwarding::Off,
+            Ok(FOR_GUESTS) => Forwarding::ForGuests,
+            Ok(_) => Forwarding::ForAll,
+        }
+    }
+
+    pub fn forward_for_guests(self) -> Result<(), SysctlError> {
+        set(self.switch(), FOR_GUESTS)
+    }
+
+    /// Switches forwarding off, unless others want it.
+    pub fn stop_forwarding(self) -> Result<(), SysctlError> {
+        if self.forwarding() != Forwarding::ForGuests {
+            return Ok(());
+        }
+        // The kernel switches this on, although the operator may have switched it off.
+        const REDIRECTS: &str = "net/ipv4/conf/all/accept_redirects";
+        let ignores_redirects = is(REDIRECTS, "0");
+        set(self.switch(), "0")?;
+        if ignores_redirects { set(REDIRECTS, "0") } else { Ok(()) }
+    }
+
+    /// The interfaces that have switches, without `all` and `default`.
+    fn interfaces(self) -> Result<Vec<String>, SysctlError> {
+        let entries = fs::read_dir(path(&format!("net/{}/conf", self.name()))).map_err(SysctlError::List)?;
+        let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+        Ok(names.filter(|name| name != "all" && name != "default").collect())
+    }
 }
 
 /// Lets the host forward packets of IPv4.
@@ -31,7 +95,13 @@ pub enum SysctlError {
 /// # Errors
 /// [`SysctlError::Write`], but not if it is already set.
 pub fn forward_v4() -> Result<(), SysctlError> {
-    set("net/ipv4/ip_forward", "1")
+    if Family::V4.forwarding() != Forwarding::Off {
+        return Ok(());
+    }
+    // A host that forwards from some of its interfaces is a router already.
+    let forwards = |name: &String| is(&format!("net/ipv4/conf/{name}/forwarding"), "1");
+    let is_router = Family::V4.interfaces()?.iter().any(forwards);
+    set(Family::V4.switch(), if is_router { "1" } else { FOR_GUESTS })
 }
 
 /// Lets the host forward packets of IPv6.
@@ -42,25 +112,18 @@ pub fn forward_v4() -> Result<(), SysctlError> {
 /// # Errors
 /// As [`forward_v4`].
 pub fn forward_v6() -> Result<(), SysctlError> {
-    const ALL: &str = "net/ipv6/conf/all/forwarding";
-    if is(ALL, "1") {
+    if Family::V6.forwarding() != Forwarding::Off {
         return Ok(());
     }
-    let interfaces = fs::read_dir(Path::new(ROOT).join("net/ipv6/conf")).map_err(SysctlError::List)?;
-    for interface in interfaces {
-        let interface = interface.map_err(SysctlError::List)?.file_name();
-        let Some(interface) = interface.to_str() else { continue };
+    // Later interfaces keep the kernel's default: advertisements from a bridge or container must not be
+    // accepted.
+    for interface in Family::V6.interfaces()? {
         let accept = format!("net/ipv6/conf/{interface}/accept_ra");
-        // Later interfaces keep the kernel's default: advertisements from a bridge or container must not be
-        // accepted.
-        if !["all", "default"].contains(&interface)
-            && is(&accept, "1")
-            && is(&format!("net/ipv6/conf/{interface}/forwarding"), "0")
-        {
+        if is(&accept, "1") && is(&format!("net/ipv6/conf/{interface}/forwarding"), "0") {
             set(&accept, "2")?;
         }
     }
-    set(ALL, "1")
+    Family::V6.forward_for_guests()
 }
 
 /// Whether the kernel has IPv6. It has not if it was started with `ipv6.disable=1`.

@@ -392,7 +392,7 @@ fn a_host_still_accepts_router_advertisements_when_forwarding_is_enabled() {
     }
     node.ensure_network(&network("a", &["fd77::1/64"], true)).unwrap();
     let after = ["all/forwarding", "uplink/accept_ra", "quiet/accept_ra", "default/accept_ra"].map(read);
-    assert_eq!(after, ["1", "2", "0", "1"]);
+    assert_eq!(after, ["2", "2", "0", "1"]);
 }
 
 #[test]

@@ -391,7 +391,7 @@ fn a_host_keeps_a_default_route_from_router_advertisements() {
     }
     assert!(has_route(), "after the installation");
     node.ensure_network(&default_network()).unwrap();
-    assert_eq!(fs::read_to_string("/proc/sys/net/ipv6/conf/all/forwarding").unwrap().trim(), "1");
+    assert_eq!(fs::read_to_string("/proc/sys/net/ipv6/conf/all/forwarding").unwrap().trim(), "2");
     assert!(has_route(), "with a network");
 }
 

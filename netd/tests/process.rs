@@ -132,8 +132,8 @@ fn netd_needs_only_one_capability() {
     assert_eq!(netd.status("Uid"), "65534");
     let client = netd.client();
     client.ensure_network(&default_network()).unwrap();
-    assert_eq!(std::fs::read_to_string("/proc/sys/net/ipv4/ip_forward").unwrap().trim(), "1");
-    assert_eq!(std::fs::read_to_string("/proc/sys/net/ipv6/conf/all/forwarding").unwrap().trim(), "1");
+    assert_eq!(std::fs::read_to_string("/proc/sys/net/ipv4/ip_forward").unwrap().trim(), "2");
+    assert_eq!(std::fs::read_to_string("/proc/sys/net/ipv6/conf/all/forwarding").unwrap().trim(), "2");
     let (a, b) = (nic(1, "default", &["10.88.0.11"]), nic(2, "default", &["10.88.0.12"]));
     let mut guest = Guest::new(&a, client.open_nic(&a).unwrap());
     let mut other = Guest::new(&b, client.open_nic(&b).unwrap());
@@ -349,7 +349,7 @@ fn a_sysctl_that_cannot_be_set_is_reported_with_the_command() {
     let ask = || netd.client().ensure_network(&network("a", &["10.77.0.1/24"], true));
     let problem = problem(ask());
     assert_eq!(problem.kind, ProblemKind::Invalid);
-    assert!(problem.message.contains("sysctl -w net.ipv4.ip_forward=1"), "{problem}");
+    assert!(problem.message.contains("sysctl -w net.ipv4.ip_forward=2"), "{problem}");
     assert!(!ip("-o link").contains("bx"), "nothing was made");
     run("mount", "-o remount,rw,bind /proc/sys");
     ask().unwrap();

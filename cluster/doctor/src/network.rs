@@ -50,16 +50,16 @@ fn has_network(root: &Path) -> bool {
 
 fn forwarding(root: &Path) -> Finding {
     let check = "forwarding";
-    if number(root, "proc/sys/net/ipv4/ip_forward") == Some(1) {
+    if number(root, "proc/sys/net/ipv4/ip_forward").is_some_and(|value| value != 0) {
         return finding(check, OK, "on", None);
     }
     if !has_network(root) {
         return finding(check, OK, "off; it is switched on for the first network", None);
     }
-    // Not a command alone, because `doctor --fix` would switch it on for each boot, before Docker starts.
-    // Docker drops forwarded packets by default only if it has switched on forwarding itself.
+    // Not a command alone, because `doctor --fix` would switch it on for each boot, before netd filters.
+    // With 2, the host forwards only for VMs.
     let fix = "remove what switches it off from /etc/sysctl.conf and /etc/sysctl.d, then: \
-               sysctl -w net.ipv4.ip_forward=1";
+               sysctl -w net.ipv4.ip_forward=2";
     finding(check, BAD, "off: VMs reach only this host", Some(fix))
 }
 
@@ -231,10 +231,10 @@ mod tests {
         assert_eq!(found.state, BAD);
         let fix = found.fix.as_deref().unwrap();
         assert!(
-            fix.ends_with(": sysctl -w net.ipv4.ip_forward=1"),
+            fix.ends_with(": sysctl -w net.ipv4.ip_forward=2"),
             "--fix must not make it permanent: {fix}"
         );
-        let on = ("proc/sys/net/ipv4/ip_forward", "1\n");
+        let on = ("proc/sys/net/ipv4/ip_forward", "2\n");
         assert_eq!(of(&examine(host(&[on, NETWORK]).path()), "forwarding").state, OK);
     }
 

@@ -65,11 +65,12 @@ impl Node {
     /// Gives the main table the ports of the tunnels. It closes them if the table of the routing is lost.
     fn guard_tunnels(&self, ports: BTreeSet<u16>) -> Result<(), ChangeError> {
         let mut firewall = self.firewall()?;
-        if firewall.tunnels.is_empty() && ports.is_empty() {
-            return Ok(());
+        self.guard_forwarding(!firewall.is_empty() || !ports.is_empty())?;
+        if !firewall.tunnels.is_empty() || !ports.is_empty() {
+            firewall.tunnels = ports;
+            self.filter.apply(&firewall)?;
         }
-        firewall.tunnels = ports;
-        Ok(self.filter.apply(&firewall)?)
+        self.release_forwarding(&firewall)
     }
 
     /// Lets the host call the published ports of services from 127.0.0.1.

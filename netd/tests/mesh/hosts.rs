@@ -77,13 +77,18 @@ impl Computer {
     /// A computer whose interface `uplink` has 192.0.2.N and 2001:db8::N. Its port on the bridge is `lanN`.
     pub fn on_lan(n: u16) -> Self {
         let computer = Self::new();
-        let path = format!("/proc/{}/fd/{}", std::process::id(), computer.0.as_raw_fd());
+        let path = computer.path();
         ip(&format!("link add lan{n} master lan up type veth peer name uplink netns {path}"));
         computer.sh(&format!(
             "echo 0 >/proc/sys/net/ipv6/conf/uplink/accept_dad; ip link set uplink up
              ip address add 192.0.2.{n}/24 dev uplink; ip address add 2001:db8::{n}/64 dev uplink nodad"
         ));
         computer
+    }
+
+    /// What `ip` takes as the name of its namespace.
+    pub fn path(&self) -> String {
+        format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
 
     /// A computer with the addresses of a nic, and the TAP that is its interface.

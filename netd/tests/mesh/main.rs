@@ -9,6 +9,7 @@ mod hosts;
 mod isolation;
 mod moves;
 mod ports;
+mod router;
 mod services;
 mod site;
 mod tunnels;
