@@ -38,6 +38,8 @@ const ARP: &str = "arp";
 /// The priority with which the table of the routing approves a packet. Unlike a mark, it means nothing to
 /// other programs, and no tunnel carries it.
 pub(crate) const APPROVED: &str = "6278:1";
+/// The priority with which the table for outbound rules says that a rule names the destination.
+pub(crate) const OPENED: &str = "6278:2";
 
 /// Addresses where clouds give the credentials of a host to any process on it: link-local addresses (which
 /// must not be routed anyway, RFC 3927 section 7), Alibaba, Azure, Oracle.
@@ -130,6 +132,7 @@ impl Firewall {
         }
         let inet = rules::INET
             .replace("APPROVED", APPROVED)
+            .replace("OPENED", OPENED)
             .replace("NAMES_ADDRESS", &NAMES_ADDRESS.to_string())
             .replace("NAMES_PORT", &NAMES_PORT.to_string());
         for (family, chains) in [(BRIDGE, rules::BRIDGE), (ARP, rules::ARP), (INET, inet.as_str())] {

@@ -100,7 +100,7 @@ pub struct Attachments {
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<String>>))]
     pub outbound: Option<Vec<Rule>>,
     /// It opens no connections to other VMs and to services, except at published ports, and does not resolve
-    /// their names. Others can still connect to it.
+    /// their names. Others can still connect to it. Hosts, the LAN and private ranges need an outbound rule.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub isolated: bool,
     /// Limits for its disk and network traffic.

@@ -102,7 +102,7 @@ pub struct Builder {
 
 impl Builder {
     /// Creates a builder with the first cache that is free, or else without one. Returns before it runs.
-    /// If it is `isolated`, the steps of its builds cannot connect to other VMs.
+    /// If it is `isolated`, the steps of its builds cannot connect to other VMs, hosts or the LAN.
     ///
     /// # Errors
     /// The node refuses the VM.

@@ -155,6 +155,15 @@ pub const INET: &str = r#"
     iifname "bxm" goto approved
     iifname "bx*" ip daddr @gateways4 meta iifgroup . ip daddr != @own4 drop
     iifname "bx*" ip6 daddr @gateways6 meta iifgroup . ip6 daddr != @own6 drop
+    iifname "bxv*" meta iifgroup != @outbound goto from_internal
+    iifname "bx-*" meta iifgroup != @outbound goto from_internal
+  }
+  chain from_internal {
+    ip daddr NAMES_ADDRESS accept
+    icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
+    ct direction reply accept
+    meta priority OPENED accept
+    reject with icmpx type admin-prohibited
   }
 
   chain forward {

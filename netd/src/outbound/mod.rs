@@ -1,15 +1,16 @@
 //! Outbound rules of nics, in a table that exists only while a nic has some.
 //!
-//! The table only refuses packets. So neither a rule nor an answer of a name server opens what netd's other
-//! tables forbid.
+//! Neither a rule nor an answer of a name server opens what netd's other tables forbid, with one exception: a
+//! rule may open the host to an internal network.
 
 mod alias;
 mod backstop;
 mod limits;
 mod read;
 mod rules;
+mod surroundings;
 
-use std::cell::RefMut;
+use std::cell::{Cell, RefMut};
 use std::collections::BTreeMap;
 use std::hash::RandomState;
 use std::net::IpAddr;
@@ -28,6 +29,7 @@ use crate::error::ChangeError;
 use crate::link::Link;
 use crate::mesh::refused;
 use crate::node::Node;
+use crate::table::Item;
 use crate::{ingress, nft};
 
 const TABLE: &str = "blixard_outbound";
@@ -41,6 +43,8 @@ pub struct Limited {
     backstop: Backstop,
     /// Whether those of an earlier netd are among them.
     is_resumed: bool,
+    /// Whether the table has the subnets of the host.
+    has_lan: Cell<bool>,
     hasher: RandomState,
 }
 
@@ -170,14 +174,33 @@ impl Node {
         }
         limited.is_resumed = true;
         if listing.is_some() || !changed.is_empty() {
-            self.write_outbound(&limited, changed)?;
+            self.write_with(&limited, changed, listing.as_ref().map(read::surroundings))?;
         }
         Ok(limited)
     }
 
     fn write_outbound(&self, limited: &Limited, changed: Changed) -> Result<(), ChangeError> {
+        self.write_with(limited, changed, None)
+    }
+
+    /// `earlier` are the surroundings that an earlier netd knew. They hold until the routing arrives.
+    fn write_with(
+        &self,
+        limited: &Limited,
+        changed: Changed,
+        earlier: Option<Vec<Item>>,
+    ) -> Result<(), ChangeError> {
         let is_needed = limited.nics.values().any(|limits| !limits.rules.is_open());
+        // From then on, notifications keep it current.
+        let lan = (is_needed && !limited.has_lan.get()).then(|| self.lan()).transpose()?;
+        limited.has_lan.set(is_needed);
         Ok(self.filter.edit(TABLE, |table| {
+            if let Some(lan) = lan {
+                table.put("lan", [lan]);
+            }
+            if let Some(earlier) = earlier {
+                table.put(surroundings::EARLIER, earlier);
+            }
             table.define(if is_needed { rules::definition(self.marks) } else { String::new() });
             for (id, addresses) in changed {
                 let Some(limits) = limited.nics.get(&id) else { continue };

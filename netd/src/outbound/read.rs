@@ -9,6 +9,8 @@ use serde_json::Value;
 
 use super::limits::Limits;
 use super::rules::{ISOLATED, LISTS};
+use super::surroundings::SETS;
+use crate::table::Item;
 
 /// The nics in the output of `nft -j list table`.
 pub fn nics(listing: &Value) -> BTreeMap<NicId, Limits> {
@@ -44,6 +46,19 @@ pub fn nics(listing: &Value) -> BTreeMap<NicId, Limits> {
         }
     }
     nics
+}
+
+/// The other hosts and the published ports in the same listing.
+pub fn surroundings(listing: &Value) -> Vec<Item> {
+    let mut found = Vec::new();
+    for set in items(listing, "nftables").filter_map(|object| object.get("set")) {
+        let Some(name) = SETS.into_iter().find(|name| *name == text(set, "/name")) else { continue };
+        for element in items(set, "elem") {
+            found.extend(text(element, "").parse::<IpAddr>().ok().map(|host| Item::element(name, host)));
+            found.extend(element.as_u64().map(|port| Item::element(name, port)));
+        }
+    }
+    found
 }
 
 fn items<'a>(object: &'a Value, key: &'static str) -> impl Iterator<Item = &'a Value> {

@@ -3,15 +3,19 @@
 //! Each of the two lists of a nic leads to a chain, which nics with the same list share. Every packet is
 //! checked, not only the first one. So a connection ends when its rule goes, and an entry that an earlier VM
 //! has left in the table of connections opens nothing. Comments hold what `read` needs.
+//!
+//! A rule that names something nearby gives the packet the priority [`OPENED`]. An isolated nic needs that
+//! for hosts, their subnets and private ranges.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 
 use blixard_netd_api::{NAMES_ADDRESS, NAMES_PORT, NicId};
-use blixard_vmm_api::outbound::{Outbound, Ports, Rule, Target};
+use blixard_vmm_api::outbound::{Outbound, PRIVATE, Ports, Rule, Target};
 
 use super::limits::Limits;
+use crate::firewall::OPENED;
 use crate::mesh::{Marks, SEEN};
 use crate::table::Item;
 
@@ -29,6 +33,10 @@ const COMMON: &str = r#"
   set local6 { type ipv6_addr; size 65535; flags dynamic,timeout; timeout 1m; }
   set fresh4 { type ifname . ipv4_addr; }
   set fresh6 { type ifname . ipv6_addr; }
+  set hosts4 { type ipv4_addr; }
+  set hosts6 { type ipv6_addr; }
+  set published_tcp { type inet_service; }
+  set published_udp { type inet_service; }
   chain refuse {
     meta l4proto 6 reject with tcp reset
     reject with icmpx type admin-prohibited
@@ -51,7 +59,29 @@ const COMMON: &str = r#"
     oifname "bxm" ct mark & FLAG == FLAG goto check
     iifname @isolated oifname "bx*" ct status dnat ct direction original jump only_published
     oifname "bx*" accept
-    goto check
+    jump check
+    meta priority OPENED meta priority set none accept
+    iifname != @isolated accept
+    ip daddr @hosts4 goto other_host
+    ip6 daddr @hosts6 goto other_host
+    ip daddr { PRIVATE4 } goto nearby
+    ip6 daddr { PRIVATE6 } goto nearby
+    goto lan
+  }
+  chain other_host {
+    tcp dport @published_tcp accept
+    udp dport @published_udp accept
+    ct state new goto refuse
+    # A netd that has just started may not know all published ports yet.
+    drop
+  }
+  # The addresses of an allowed name may be in the LAN.
+  chain nearby {
+    ct state new iifname . ip daddr != @fresh4 goto refuse
+    ct state new iifname . ip6 daddr != @fresh6 goto refuse
+    jump project_named
+    jump own_named
+    goto refuse
   }
   # A service is translated too, and its address may have a route to the LAN instead of one to the guests.
   chain only_published {
@@ -89,10 +119,14 @@ const COMMON: &str = r#"
   }
   chain input {
     type filter hook input priority -10; policy accept;
-    iifname @limited goto to_host
+    iifname @limited jump to_host
+    # Packets to published ports do not get here.
+    meta priority OPENED accept
+    iifname @isolated goto refuse
   }
   chain forward {
     type filter hook forward priority -10; policy accept;
+    meta priority OPENED meta priority set none
     meta mark SEEN iifname "bx*" meta mark set 0
     iifname @limited goto forwarded
   }
@@ -115,13 +149,24 @@ const OF_LIST: &str = r"
     iifname . ip6 daddr . meta l4proto . th dport @LIST_ports6 return
     goto refuse
   }
+  chain LIST_named {
+    iifname . ip daddr @LIST_all4 accept
+    iifname . ip6 daddr @LIST_all6 accept
+    iifname . ip daddr . meta l4proto . th dport @LIST_ports4 accept
+    iifname . ip6 daddr . meta l4proto . th dport @LIST_ports6 accept
+  }
 ";
 
 /// The sets and chains that do not depend on nics.
 pub fn definition(marks: Marks) -> String {
     let common =
         COMMON.replace("NAMES_ADDRESS", &NAMES_ADDRESS.to_string()).replace("SEEN", &SEEN.to_string());
-    let common = common.replace("FLAG", &marks.flag().to_string());
+    let private = |is_v4: bool| {
+        let ranges = PRIVATE.iter().filter(|range| range.address.is_ipv4() == is_v4);
+        ranges.map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    };
+    let common = common.replace("PRIVATE4", &private(true)).replace("PRIVATE6", &private(false));
+    let common = common.replace("FLAG", &marks.flag().to_string()).replace("OPENED", OPENED);
     LISTS.map(|list| OF_LIST.replace("LIST", list)).concat()
         + &common.replace("NAMES_PORT", &NAMES_PORT.to_string())
 }
@@ -174,7 +219,7 @@ fn lists(outbound: &Outbound) -> impl Iterator<Item = (&'static str, &Vec<Rule>)
 
 fn chain(list: &str, rules: &[Rule]) -> String {
     // No packet reaches the lines for domains.
-    let (mut ranges, mut domains) = (String::new(), String::new());
+    let (mut openings, mut ranges, mut domains) = (String::new(), String::new(), String::new());
     for rule in rules {
         let Target::Range(range) = rule.target else {
             domains.push_str(&format!("continue comment \"{rule}\"\n"));
@@ -182,14 +227,17 @@ fn chain(list: &str, rules: &[Rule]) -> String {
         };
         // Another program, such as Docker, may have translated the destination.
         let family = if range.address.is_ipv4() { "ip" } else { "ip6" };
-        ranges.push_str(&format!("ct original {family} daddr {range} "));
+        let mut matches = format!("ct original {family} daddr {range} ");
         if let Some(ports) = rule.ports {
             let numbers = Ports { is_udp: false, ..ports };
-            ranges.push_str(&format!("meta l4proto {} ct original proto-dst {numbers} ", protocol(ports)));
+            matches.push_str(&format!("meta l4proto {} ct original proto-dst {numbers} ", protocol(ports)));
         }
-        ranges.push_str(&format!("return comment \"{rule}\"\n"));
+        if range.opens_nearby() {
+            openings.push_str(&format!("{matches}meta priority set {OPENED}\n"));
+        }
+        ranges.push_str(&format!("{matches}return comment \"{rule}\"\n"));
     }
-    format!("{ranges}goto {list}_names\n{domains}")
+    format!("{openings}{ranges}goto {list}_names\n{domains}")
 }
 
 fn protocol(ports: Ports) -> u8 {

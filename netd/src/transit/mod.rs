@@ -55,6 +55,8 @@ impl Node {
                 change.tunnels.into_iter().flat_map(|tunnels| crate::mesh::ports(&tunnels.spec)).collect(),
             )?;
         }
+        let ended = outcome.before.keys().filter_map(|frontend| frontend.port());
+        self.note_cluster(change, ended, outcome.now.keys().filter_map(|frontend| frontend.port()))?;
         self.route_loopback_to_backends(&outcome);
         if change.is_whole || outcome.redirects() {
             self.forget_stale(&outcome, change.is_whole)?;

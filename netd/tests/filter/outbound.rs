@@ -141,7 +141,7 @@ fn an_isolated_vm_only_answers_other_vms_also_after_a_restart_and_a_flush() {
             guest.send(&frame(&guest, 80, &format!("{to}:{port}"), b"reply"));
             other.receive_until(b"reply");
         }
-        assert!(reaches(&mut guest, FOUR) && reaches(&mut guest, SIX));
+        assert!(!reaches(&mut guest, FOUR) && !reaches(&mut guest, SIX));
         guest.send(&frame(&guest, unique(), "192.0.2.1:8082", b"published"));
         other.receive_until(b"published");
         let router = "fd88::1".parse().unwrap();

@@ -8,6 +8,7 @@ mod addresses;
 mod hosts;
 mod isolation;
 mod moves;
+mod nearby;
 mod ports;
 mod router;
 mod services;

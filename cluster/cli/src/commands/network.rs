@@ -32,7 +32,7 @@ pub enum NetworkCommand {
         /// Part of the subnet for VMs without --ip, such as 10.20.8.0/24
         #[arg(long, value_name = "SUBNET", requires = "subnet")]
         ip_range: Option<String>,
-        /// Do not let its VMs reach the outside
+        /// Do not let its VMs reach the outside or their host
         #[arg(long)]
         internal: bool,
         /// For scripts that were written for Docker
@@ -62,7 +62,7 @@ pub enum NetworkCommand {
         #[arg(long, alias = "ipv6", value_name = "BOOL", required_unless_present = "internal")]
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         ipv6_names: Option<bool>,
-        /// Do not let their VMs reach the outside
+        /// Do not let their VMs reach the outside or their host
         ///
         /// The option alone means `true`.
         #[arg(long, value_name = "BOOL")]

@@ -45,7 +45,7 @@ pub struct NetworkOptions {
     /// The rules of the project apply too. `update` replaces all rules of the VM, also while it runs.
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     pub outbound: Vec<String>,
-    /// Do not let it connect to other VMs and services, except at published ports
+    /// Do not let it connect to other VMs, hosts and the LAN, except at published ports
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub isolated: Option<bool>,
 }

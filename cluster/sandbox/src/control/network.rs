@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use axum::extract::Path;
 use axum::http::StatusCode;
-use blixard_api::outbound::{RULES_MAX, Range, Rule};
+use blixard_api::outbound::{RULES_MAX, Range, Rule, Target};
 use blixard_api::update::UpdateOptions;
 use serde::Deserialize;
 use serde_json::json;
@@ -66,7 +66,7 @@ pub async fn update(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// The outbound rules. `None` allows everything. As at E2B, an allowed destination wins over a denied one.
+/// The outbound rules. `None` allows the internet. As at E2B, an allowed destination wins over a denied one.
 pub fn rules(egress: &Egress) -> Result<Option<Vec<Rule>>, Error> {
     if egress.allow.len().max(egress.deny.len()) > RULES_MAX {
         return Err(too_many());
@@ -79,7 +79,9 @@ pub fn rules(egress: &Egress) -> Result<Option<Vec<Rule>>, Error> {
     if egress.internet == Some(false) || denied.iter().any(|range| range.covers(ALL_V4)) {
         return Ok(Some(rules));
     }
-    if denied.is_empty() {
+    // Without rules, a sandbox reaches the internet, and neither hosts nor the LAN.
+    let opens = |rule: &Rule| matches!(rule.target, Target::Range(range) if range.opens_nearby());
+    if denied.is_empty() && !rules.iter().any(opens) {
         return Ok(None);
     }
     let mut rest = Vec::new();
@@ -89,6 +91,8 @@ pub fn rules(egress: &Egress) -> Result<Option<Vec<Rule>>, Error> {
     if !rest.iter().any(|range| range.prefix == 0) {
         return Err(Error::unsupported("denyOut with IPv4 and IPv6", "deny 0.0.0.0/0, and use allowOut"));
     }
+    // A rule for a private range would open it.
+    rest.retain(|range| !range.is_private());
     // Ranges that no VM can reach are not rules.
     rules.extend(rest.iter().filter_map(|it| format!("{}/{}", it.address, it.prefix).parse::<Rule>().ok()));
     if rules.len() > RULES_MAX { Err(too_many()) } else { Ok(Some(rules)) }
@@ -129,8 +133,6 @@ fn add_outside(range: Range, denied: &[Range], found: &mut Vec<Range>) {
 
 #[cfg(test)]
 mod tests {
-    use blixard_api::outbound::Target;
-
     use super::*;
 
     fn of(allow: &[&str], deny: &[&str]) -> Result<Option<Vec<Rule>>, Error> {
@@ -157,6 +159,14 @@ mod tests {
     fn denying_all_of_ipv4_also_denies_ipv6() {
         assert_eq!(of(&["pypi.org"], &["0.0.0.0/0"]), Ok(Some(vec!["pypi.org".parse().unwrap()])));
         assert_eq!(of(&["pypi.org"], &[]), Ok(None));
+    }
+
+    #[test]
+    fn only_an_allowed_address_opens_the_lan() {
+        let texts = |rules: Vec<Rule>| rules.iter().map(ToString::to_string).collect::<Vec<_>>();
+        assert_eq!(texts(of(&["10.1.2.3"], &[]).unwrap().unwrap()), ["10.1.2.3", "0.0.0.0/0", "::/0"]);
+        let rest = texts(of(&[], &["10.1.2.3"]).unwrap().unwrap());
+        assert!(!rest.iter().any(|rule| rule.starts_with("10.")), "{rest:?}");
     }
 
     #[test]

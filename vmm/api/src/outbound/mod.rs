@@ -4,7 +4,7 @@
 mod ports;
 mod text;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +15,26 @@ use crate::VmId;
 pub const RULES_MAX: usize = 256;
 /// Most addresses in an [`Admission`].
 pub const ADDRESSES_MAX: usize = 512;
+
+/// Addresses that are not part of the internet: RFC 1918, 6598, 3927, 4193, 4291 and 3879.
+pub const PRIVATE: [Range; 8] = [
+    v4(10, 0, 8),
+    v4(172, 16, 12),
+    v4(192, 168, 16),
+    v4(100, 64, 10),
+    v4(169, 254, 16),
+    v6(0xfc00, 7),
+    v6(0xfe80, 10),
+    v6(0xfec0, 10),
+];
+
+const fn v4(a: u8, b: u8, prefix: u8) -> Range {
+    Range { address: IpAddr::V4(Ipv4Addr::new(a, b, 0, 0)), prefix }
+}
+
+const fn v6(a: u16, prefix: u8) -> Range {
+    Range { address: IpAddr::V6(Ipv6Addr::new(a, 0, 0, 0, 0, 0, 0, 0)), prefix }
+}
 
 /// A destination that is allowed. Its text has at most 128 bytes, without spaces or quotation marks.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -48,6 +68,17 @@ impl Range {
     /// Whether it has all addresses of `other`.
     pub fn covers(self, other: Self) -> bool {
         self.prefix <= other.prefix && self.first() == Self { address: other.address, ..self }.first()
+    }
+
+    /// Whether all its addresses are [`PRIVATE`].
+    pub fn is_private(self) -> bool {
+        PRIVATE.iter().any(|private| private.covers(self))
+    }
+
+    /// Whether a rule with it opens hosts and the LAN to isolated VMs and internal networks. A wider range,
+    /// such as `0.0.0.0/0`, stands for the internet.
+    pub fn opens_nearby(self) -> bool {
+        self.is_private() || self.prefix >= if self.address.is_ipv4() { 16 } else { 32 }
     }
 
     fn first(self) -> IpAddr {
@@ -105,7 +136,8 @@ pub struct Outbound {
     pub project: Option<Vec<Rule>>,
     /// Its own rules.
     pub own: Option<Vec<Rule>>,
-    /// It opens no connections to other VMs and to services, except at published ports.
+    /// It opens no connections to other VMs and to services, except at published ports. Hosts, the LAN and
+    /// private ranges need a rule that [names them](Range::opens_nearby).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub isolated: bool,
 }

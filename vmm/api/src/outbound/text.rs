@@ -1,10 +1,10 @@
 //! Outbound rules as text. Users may write a rule in several ways, and it is stored in one.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
-use super::{Ports, Range, Rule, Target};
+use super::{Ports, Range, Rule, Target, v4, v6};
 
 /// Longest domain. netd stores a rule with its port in a comment of nftables, which has 128 bytes.
 const DOMAIN_MAX: usize = 118;
@@ -23,14 +23,6 @@ const UNREACHABLE: [Range; 8] = [
     v6(0xfe80, 10),
     v6(0xff00, 8),
 ];
-
-const fn v4(a: u8, b: u8, prefix: u8) -> Range {
-    Range { address: IpAddr::V4(Ipv4Addr::new(a, b, 0, 0)), prefix }
-}
-
-const fn v6(a: u16, prefix: u8) -> Range {
-    Range { address: IpAddr::V6(Ipv6Addr::new(a, 0, 0, 0, 0, 0, 0, 0)), prefix }
-}
 
 impl FromStr for Rule {
     type Err = String;
