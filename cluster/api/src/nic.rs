@@ -42,6 +42,9 @@ pub struct Nic {
 pub struct NicView {
     /// Name of the network.
     pub network: String,
+    /// The project of the network, if that is not the VM's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network_project: Option<String>,
     /// The IPv4 and the IPv6 address.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub addresses: Vec<IpAddr>,

@@ -95,8 +95,9 @@ pub fn answer(table: &Table, query: &[u8], from: IpAddr, transport: Transport, t
         .map(|label| String::from_utf8_lossy(label.as_slice()).to_ascii_lowercase())
         .collect();
     let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
-    if let Some(vm) = reverse(&labels).and_then(|address| table.at(address)) {
-        return if asker.sees(vm) { reply.pointer(name, kind, vm) } else { reply.nothing(name, false) };
+    // An address that the asker may not know of is treated like a free one.
+    if let Some(vm) = reverse(&labels).and_then(|address| table.seen_at(asker, address)) {
+        return reply.pointer(name, kind, vm);
     }
     let addresses = |found: Vec<Found<'_>>| {
         let mut addresses: Vec<IpAddr> = Vec::new();

@@ -48,6 +48,9 @@ async fn once(client: &Client, known: &Known, is_listed: &mut bool) -> Result<!,
             Err(error) if error.status() == Some(403) => Vec::new(),
             other => other?.items,
         };
+        for view in client.list_networks(&project.project).await?.items {
+            table.reach.set(&view);
+        }
         for view in &services {
             table.set(Vm::from(view));
         }
@@ -70,6 +73,10 @@ async fn once(client: &Client, known: &Known, is_listed: &mut bool) -> Result<!,
             Change::Service(view) => known.change(|table| table.set(Vm::from(view.as_ref()))),
             Change::Gone { kind: Kind::Service, project, name } => {
                 known.change(|table| table.remove_service(&project, &name))
+            }
+            Change::Network(view) => known.change(|table| table.reach.set(&view)),
+            Change::Gone { kind: Kind::Network, project, name } => {
+                known.change(|table| table.reach.remove((&project, &name)))
             }
             _ => {}
         }

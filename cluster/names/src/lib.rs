@@ -3,6 +3,7 @@
 //!
 //! * [`program`]: settings, start and end
 //! * [`table`]: names and addresses of VMs, and which name a guest means
+//! * [`reach`]: which networks may reach each other
 //! * [`answer`]: the response to a query, or the decision that the host's servers must be asked
 //! * [`serve`]: queries over UDP and TCP, with limits
 //! * [`forward`]: asks the name servers of the host
@@ -20,6 +21,7 @@ pub mod forward;
 pub mod known;
 mod outbound;
 pub mod program;
+pub mod reach;
 pub mod serve;
 pub mod stored;
 pub mod table;

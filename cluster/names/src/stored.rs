@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::known::Known;
+use crate::reach::Reach;
 use crate::table::Vm;
 
 /// Pause after each write, so that changes are written in batches.
@@ -19,6 +20,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[serde(default)]
 struct Stored {
     vms: Vec<Vm>,
+    reach: Reach,
     servers: Vec<SocketAddr>,
 }
 
@@ -31,6 +33,7 @@ pub fn load(file: &Path) -> io::Result<Known> {
     let known = Known::default();
     known.change(|table| {
         *table = stored.vms.into_iter().collect();
+        table.reach = stored.reach;
         true
     });
     known.set_servers(stored.servers);
@@ -42,7 +45,14 @@ pub async fn keep(file: &Path, known: &Known) {
     let mut logged = String::new();
     loop {
         known.changed.notified().await;
-        let stored = Stored { vms: known.table().vms().cloned().collect(), servers: known.servers() };
+        let stored = {
+            let table = known.table();
+            Stored {
+                vms: table.vms().cloned().collect(),
+                reach: table.reach.clone(),
+                servers: known.servers(),
+            }
+        };
         let path = file.to_owned();
         let written = tokio::task::spawn_blocking(move || write(&path, &stored)).await;
         let error = match written {

@@ -11,6 +11,8 @@ use blixard_api::vm::{Desired, Phase, VmView};
 use blixard_api::{NAMES_ADDRESS, NAMES_DOMAIN, VmId, docker_names};
 use serde::{Deserialize, Serialize};
 
+use crate::reach::{Network, Reach};
+
 /// What is known of a VM, or of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vm {
@@ -54,6 +56,7 @@ impl From<&VmView> for Vm {
         // Older nodes list no nics.
         let nic = nics.next().unwrap_or_else(|| NicView {
             network: view.spec.network.clone().unwrap_or_else(|| DEFAULT_NETWORK.into()),
+            network_project: None,
             addresses: view.addresses.clone(),
             aliases: view.attachments.aliases.clone(),
             ipv4_names_only: view.ipv4_names_only,
@@ -84,6 +87,7 @@ impl From<&ServiceView> for Vm {
     fn from(view: &ServiceView) -> Self {
         let nic = NicView {
             network: view.spec.network.clone(),
+            network_project: None,
             addresses: view.addresses.clone(),
             aliases: view.spec.aliases.clone(),
             ipv4_names_only: view.ipv4_names_only,
@@ -117,9 +121,13 @@ impl Vm {
         self.nics().all(|nic| nic.internal)
     }
 
-    /// Whether it may learn the names and addresses of `other`.
-    pub fn sees(&self, other: &Self) -> bool {
-        !self.outbound.isolated || other.id == self.id
+    fn network<'a>(&'a self, nic: &'a NicView) -> Network<'a> {
+        (nic.network_project.as_ref().unwrap_or(&self.project), &nic.network)
+    }
+
+    /// The networks from which it may connect to other VMs.
+    fn origins(&self) -> impl Iterator<Item = Network<'_>> {
+        self.nics().filter(|_| !self.outbound.isolated).map(|nic| self.network(nic))
     }
 
     fn nics(&self) -> impl Iterator<Item = &NicView> {
@@ -171,6 +179,8 @@ pub struct Table {
     /// Project, then name or alias.
     names: HashMap<String, HashMap<String, BTreeSet<VmId>>>,
     addresses: HashMap<IpAddr, VmId>,
+    /// A guest learns only of the networks that it may reach.
+    pub reach: Reach,
 }
 
 impl FromIterator<Vm> for Table {
@@ -242,6 +252,22 @@ impl Table {
         self.vms.get(self.addresses.get(&address.to_canonical())?)
     }
 
+    /// The VM with this address, if `asker` may know of it.
+    pub fn seen_at(&self, asker: &Vm, address: IpAddr) -> Option<&Vm> {
+        let has_it = |nic: &&NicView| nic.addresses.contains(&address.to_canonical());
+        self.at(address).filter(|vm| vm.nics().filter(has_it).any(|nic| self.sees(asker, vm, nic)))
+    }
+
+    fn sees(&self, asker: &Vm, vm: &Vm, nic: &NicView) -> bool {
+        vm.id == asker.id || asker.origins().any(|from| self.reach.allows(from, vm.network(nic)))
+    }
+
+    /// Whether there are VMs in a project, as far as `asker` may know.
+    fn shows_project(&self, asker: &Vm, project: &str) -> bool {
+        let is_open = || asker.origins().any(|from| self.reach.allows_some(from, project));
+        self.names.contains_key(project) && (project == asker.project || is_open())
+    }
+
     /// What a name means when `asker` asks for it. `labels` are its parts in lower case, without the root.
     pub fn meaning(&self, asker: &Vm, labels: &[&str]) -> Meaning<'_> {
         let own = asker.project.as_str();
@@ -254,8 +280,8 @@ impl Table {
         let (name, project, only_ours) = match *labels {
             [name] => (name, own, false),
             [name, NAMES_DOMAIN] => (name, own, false),
-            [name, project, NAMES_DOMAIN] => (name, project, self.names.contains_key(project)),
-            [name, project] if self.names.contains_key(project) => (name, project, false),
+            [name, project, NAMES_DOMAIN] => (name, project, self.shows_project(asker, project)),
+            [name, project] if self.shows_project(asker, project) => (name, project, false),
             _ => return Meaning::Other,
         };
         match self.find(asker, project, name) {
@@ -264,7 +290,7 @@ impl Table {
             None if only_ours => Meaning::Unknown,
             None => {
                 let is_project = labels.len() == 1 || labels.get(1) == Some(&NAMES_DOMAIN);
-                let has_names_below = name == NAMES_DOMAIN || (is_project && self.names.contains_key(name));
+                let has_names_below = name == NAMES_DOMAIN || (is_project && self.shows_project(asker, name));
                 Meaning::Free { has_names_below }
             }
         }
@@ -276,9 +302,8 @@ impl Table {
         let names = self.names.get(project)?;
         let (name, ids) =
             names.get_key_value(name).or_else(|| names.get_key_value(&docker_names::replica(name)?))?;
-        let vms: Vec<&Vm> =
-            ids.iter().filter_map(|id| self.vms.get(id)).filter(|vm| asker.sees(vm)).collect();
-        let mut found = nearest(asker, &vms, name)?;
+        let vms: Vec<&Vm> = ids.iter().filter_map(|id| self.vms.get(id)).collect();
+        let mut found = nearest(asker, &vms, name, |vm, nic| self.sees(asker, vm, nic))?;
         let best = found.iter().map(|(vm, _)| (vm.is_service, vm.serves)).max()?;
         found.retain(|(vm, _)| (vm.is_service, vm.serves) == best);
         Some(found)
@@ -286,10 +311,16 @@ impl Table {
 }
 
 /// Those of `vms` that have the name in the first network of the asker in which any has it. Without such a
-/// network all count, because `network allow` may let the asker reach them.
-fn nearest<'a>(asker: &Vm, vms: &[&'a Vm], name: &str) -> Option<Vec<Found<'a>>> {
+/// network, all nics count that the asker `sees`.
+fn nearest<'a>(
+    asker: &Vm,
+    vms: &[&'a Vm],
+    name: &str,
+    sees: impl Fn(&Vm, &NicView) -> bool,
+) -> Option<Vec<Found<'a>>> {
     let matching = |fits: &dyn Fn(&Vm, &NicView) -> bool| {
-        let found = vms.iter().filter_map(|&vm| Some((vm, vm.nics().find(|nic| fits(vm, nic))?)));
+        let is_it = |vm: &Vm, nic: &NicView| fits(vm, nic) && sees(vm, nic);
+        let found = vms.iter().filter_map(|&vm| Some((vm, vm.nics().find(|nic| is_it(vm, nic))?)));
         Some(found.collect::<Vec<Found<'a>>>()).filter(|found| !found.is_empty())
     };
     let nearby = |fits: &dyn Fn(&Vm, &NicView) -> bool| {
@@ -309,7 +340,19 @@ fn nearest<'a>(asker: &Vm, vms: &[&'a Vm], name: &str) -> Option<Vec<Found<'a>>>
 
 #[cfg(test)]
 mod tests {
+    use blixard_api::network::NetworkView;
+
     use super::*;
+
+    fn allow(table: &mut Table, from: &[&str], project: &str, name: &str) {
+        let allowed = from.iter().map(|name| (*name).to_owned()).collect();
+        table.reach.set(&NetworkView {
+            project: project.into(),
+            name: name.into(),
+            allowed,
+            ..Default::default()
+        });
+    }
 
     fn vm(id: u128, project: &str, name: &str) -> Vm {
         member(id, project, name, DEFAULT_NETWORK, &[])
@@ -338,8 +381,9 @@ mod tests {
 
     #[test]
     fn short_names_work_within_a_project_and_names_of_others_end_with_the_project() {
-        let table: Table =
+        let mut table: Table =
             [vm(1, "shop", "db"), vm(2, "blog", "db"), vm(3, "blog", "web")].into_iter().collect();
+        allow(&mut table, &["blog/default"], "shop", "default");
         for (name, expected) in
             [("db", 2), ("db.internal", 2), ("db.shop", 1), ("db.shop.internal", 1), ("db.blog.internal", 2)]
         {
@@ -373,7 +417,36 @@ mod tests {
         assert_eq!(found(&table, 1, "api"), [1, 2]);
         table.remove(VmId::from_u128(3));
         table.set(member(4, "shop", "asker", "back", &[]));
+        assert_eq!(found(&table, 4, "api"), []);
+        allow(&mut table, &["back"], "shop", "default");
         assert_eq!(found(&table, 4, "api"), [1, 2]);
+    }
+
+    #[test]
+    fn a_vm_learns_nothing_of_networks_that_it_may_not_reach() {
+        let mut payroll = vm(1, "bank", "payroll");
+        payroll.more_nics.push(member(2, "", "", "vault", &[]).nic);
+        let visitor = vm(3, "guest", "visitor");
+        let mut table: Table = [payroll.clone(), visitor.clone()].into_iter().collect();
+        let shown = |table: &Table, asker: &Vm| {
+            [1, 2, 3].map(|last| table.seen_at(asker, [10, 77, 0, last].into()).is_some())
+        };
+        for name in ["payroll.PROJECT.internal", "payroll.PROJECT", "PROJECT.internal", "PROJECT"] {
+            let [closed, absent] = ["bank", "none"].map(|project| {
+                table.meaning(&visitor, &name.replace("PROJECT", project).split('.').collect::<Vec<_>>())
+            });
+            assert_eq!(closed, absent, "{name}");
+        }
+        assert_eq!(shown(&table, &visitor), [false, false, true]);
+
+        allow(&mut table, &["guest/default"], "bank", "vault");
+        let meaning = table.meaning(&visitor, &["payroll", "bank", "internal"]);
+        assert_eq!(meaning, Meaning::Vms(vec![(&payroll, &payroll.more_nics[0])]));
+        assert_eq!(shown(&table, &visitor), [false, true, true]);
+        assert_eq!(shown(&table, &payroll), [true, true, false]);
+        assert_eq!(found(&table, 1, "visitor.guest.internal"), []);
+        allow(&mut table, &[], "bank", "vault");
+        assert_eq!(found(&table, 3, "payroll.bank.internal"), []);
     }
 
     #[test]

@@ -36,6 +36,7 @@ pub fn router(api: Shared) -> Router {
         .route(endpoint::ListQuotas::DECLARATION.path, get(projects))
         .route(endpoint::ListVms::DECLARATION.path, get(list))
         .route(endpoint::ListServices::DECLARATION.path, get(services))
+        .route(endpoint::ListNetworks::DECLARATION.path, get(networks))
         .route(ADMIT_PATH, post(admit))
         .fallback(|| async { Failure::denied("only names of VMs can be read on this socket") })
         .layer(from_fn_with_state(Arc::clone(&api), finish))
@@ -60,6 +61,16 @@ async fn list(State(api): State<Shared>, Path(project): Path<String>, uri: Uri) 
     let parameters = Parameters::of(&uri, &["limit", "cursor"])?;
     let (limit, after) = (options::limit(&parameters)?, options::cursor(&parameters)?);
     Ok(respond::value(names::vms(&api, &project, limit, after)))
+}
+
+async fn networks(
+    State(api): State<Shared>,
+    Path(project): Path<String>,
+    uri: Uri,
+) -> Result<Response, Failure> {
+    let parameters = Parameters::of(&uri, &["limit", "cursor"])?;
+    let (limit, after) = (options::limit(&parameters)?, options::cursor(&parameters)?);
+    Ok(respond::value(names::networks(&api, &project, limit, after)))
 }
 
 async fn services(

@@ -1,8 +1,11 @@
 //! What the name server for guests may ask, on a socket of its own. It reads bytes that guests send, so it
 //! cannot change the cluster here and learns no secret.
 
+use std::collections::BTreeSet;
+
 use blixard_api::Page;
 use blixard_api::attachments::Attachments;
+use blixard_api::network::NetworkView;
 use blixard_api::outbound::{ADDRESSES_MAX, Admission, Range};
 use blixard_api::project::QuotaView;
 use blixard_api::service::ServiceView;
@@ -18,15 +21,26 @@ use super::{Api, Failure, Replied, Reply, Shared, items, quotas, watch};
 use crate::byte_stream::ByteStream;
 use crate::errors::chain;
 
-/// The changes of all VMs and services.
+/// The changes of all VMs, services and networks.
 pub async fn changes(api: &Shared, after: Option<u64>) -> Replied<ByteStream> {
-    let options = WatchChanges { after, kinds: [Kind::Vm, Kind::Service].into() };
+    let options = WatchChanges { after, kinds: [Kind::Vm, Kind::Service, Kind::Network].into() };
     watch::follow(api, Grant::NAMES, Client::Current, options).await
 }
 
-/// The projects.
+/// The projects, also those that have only networks so far.
 pub async fn projects(api: &Api, freshness: Freshness) -> Replied<Page<QuotaView>> {
-    quotas::list(api, &Grant::NAMES, freshness).await
+    api.at_least(freshness).await?;
+    let state = api.consensus.replica().state();
+    let mut names = BTreeSet::from_iter(state.projects());
+    names.extend(state.networks().map(|network| network.project()));
+    let items = names.into_iter().map(|name| quotas::view(&state, name)).collect();
+    Ok(Reply::at(state.revision(), Page { items, cursor: None, revision: state.revision() }))
+}
+
+/// A page of the networks of a project.
+pub fn networks(api: &Api, project: &str, limit: usize, after: Option<&str>) -> Reply<Page<NetworkView>> {
+    let page = super::networks::page(&api.consensus.replica().state(), project, limit, after);
+    Reply::at(page.revision, page)
 }
 
 /// A page of the VMs of a project.

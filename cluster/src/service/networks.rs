@@ -44,16 +44,23 @@ impl Operation for endpoint::ListNetworks {
     type Options = Listing;
 
     async fn run(cx: &Call<Self>, listing: Listing, (): ()) -> Replied<Page<NetworkView>> {
-        let next = |listing: &Listing| page(&cx.api.consensus.replica().state(), &cx.project, listing);
+        let next = |it: &Listing| {
+            page(&cx.api.consensus.replica().state(), &cx.project, it.limit, it.after.as_deref())
+        };
         items::list(cx, listing, Resource::Networks, next).await
     }
 }
 
-fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<NetworkView> {
-    let follows = |name: &str| listing.after.as_deref().is_none_or(|after| name > after);
+pub(super) fn page(
+    state: &ClusterState,
+    project: &str,
+    limit: usize,
+    after: Option<&str>,
+) -> Page<NetworkView> {
+    let follows = |name: &str| after.is_none_or(|after| name > after);
     let networks = state.networks_of(project).filter(|network| follows(network.own_name()));
     let views = networks.map(|network| view(state, network));
-    items::page(views, listing.limit, state.revision(), |network| &network.name)
+    items::page(views, limit, state.revision(), |network| &network.name)
 }
 
 impl Operation for endpoint::GetNetwork {

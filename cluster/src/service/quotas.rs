@@ -34,7 +34,7 @@ impl Operation for endpoint::ListQuotas {
 }
 
 /// All projects with VMs or limits that the caller may see.
-pub(super) async fn list(api: &Api, caller: &Grant, freshness: Freshness) -> Replied<Page<QuotaView>> {
+async fn list(api: &Api, caller: &Grant, freshness: Freshness) -> Replied<Page<QuotaView>> {
     api.at_least(freshness).await?;
     let mut page = {
         let state = api.consensus.replica().state();

@@ -92,6 +92,28 @@ fn names_of_ready_vms_resolve_even_while_the_node_is_down() {
 }
 
 #[test]
+fn a_vm_of_another_project_has_a_name_only_while_its_network_allows_the_asker() {
+    let (node, _agent) = Node::with_agent(Manner::Prompt);
+    node.create(1, "visitor");
+    let payroll = node.post("/v1/projects/bank/vms", &create(2, "payroll")).json();
+    let address: Ipv4Addr = payroll["addresses"][0].as_str().unwrap().parse().unwrap();
+    let (known, runtime) = (Arc::new(Known::default()), tokio::runtime::Runtime::new().unwrap());
+    let client = Client::new(Host::Unix(node.folder.path().join("names/node.sock")));
+    runtime.spawn({
+        let known = Arc::clone(&known);
+        async move { follow::vms(&client, &known).await }
+    });
+    node.until("the VMs are known", || known.table().vms().count() == 2);
+    let resolves = || finds(&known, "10.88.0.2", "payroll.bank.internal", address.octets());
+    assert!(!resolves());
+    let access = json!({"from": "default/default", "ports": ["5432"]});
+    for (verb, expected) in [("allow", true), ("deny", false)] {
+        assert_eq!(node.post(&format!("/v1/projects/bank/networks/default:{verb}"), &access).status, 200);
+        node.until("the name follows", || resolves() == expected);
+    }
+}
+
+#[test]
 fn wrong_names_are_all_refused_at_once() {
     let (node, _agent) = Node::with_agent(Manner::Prompt);
     let mut vm = create(1, "web");

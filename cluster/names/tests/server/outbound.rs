@@ -68,7 +68,8 @@ fn an_isolated_vm_learns_no_names_of_other_vms() {
     let program = Program::start(&vms, &[&upstream]);
     let answer = |name: &str, kind| ask(WEB, program.udp(), &query(name, kind, None)).unwrap();
     assert_eq!(rcode(&answer("db.shop.internal", Rtype::A)), Rcode::NXDOMAIN);
-    assert_eq!(rcode(&answer("9.0.88.10.in-addr.arpa", Rtype::PTR)), Rcode::NXDOMAIN);
+    answer("9.0.88.10.in-addr.arpa", Rtype::PTR);
+    assert_eq!(upstream.queries().len(), 1, "the address of another VM is like any other");
     assert_eq!(addresses(&answer("web", Rtype::A)), [WEB]);
     assert_eq!(addresses(&answer("www.a.test", Rtype::A)), ["192.0.2.1", "192.0.2.2"]);
 }

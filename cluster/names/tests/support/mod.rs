@@ -25,11 +25,13 @@ pub struct Program {
 }
 
 impl Program {
-    /// Starts the program with what it knew last. It listens on all addresses.
+    /// Starts the program with what it knew last. It listens on all addresses. The project `blog` may
+    /// reach `shop`.
     pub fn start(vms: &Value, upstreams: &[&Upstream]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let state = folder.path().join("names.json");
-        std::fs::write(&state, json!({ "vms": vms }).to_string()).unwrap();
+        let reach = json!({"shop": {"default": [["blog", "default"]]}});
+        std::fs::write(&state, json!({ "vms": vms, "reach": reach }).to_string()).unwrap();
         let settings = folder.path().join("names.toml");
         std::fs::write(&settings, "").unwrap();
         let mut process = Command::new(env!("CARGO_BIN_EXE_blixard-names"))

@@ -141,6 +141,7 @@ impl State {
     pub fn nic_views(&self, vm: &VmRecord) -> Vec<NicView> {
         let view = |(nic, network, wanted): (&NicRecord, &NetworkRecord, Nic)| NicView {
             network: wanted.network,
+            network_project: (network.project() != vm.project).then(|| network.project().to_owned()),
             addresses: nic.addresses(),
             aliases: wanted.aliases,
             ipv4_names_only: network.ipv4_names_only,
