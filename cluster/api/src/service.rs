@@ -12,6 +12,8 @@ use crate::tolerant::{UnknownName, open_enum};
 
 /// First feature level with services.
 pub const SERVICE_LEVEL: u32 = 18;
+/// How long guests may keep the address of a VM or a service. A replica is drained for longer than that.
+pub const NAME_TTL_SECONDS: u32 = 1;
 /// Default of [`ServiceConfig::drain_ms`].
 pub const DRAIN_MS_DEFAULT: u64 = 2000;
 /// Highest [`ServiceConfig::drain_ms`]. Clients wait for a VM to stop for a minute beyond its grace time.

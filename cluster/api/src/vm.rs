@@ -374,6 +374,10 @@ pub struct VmView {
     /// It sleeps because it was idle (`attachments.idle_suspend_ms`). Its phase stays `running`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub asleep: bool,
+    /// It is a replica without a service that does not take requests yet, or is about to stop. Its name leads
+    /// to the other replicas meanwhile.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub withheld: bool,
     /// It is being moved to another node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<Migration>,

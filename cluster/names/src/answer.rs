@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use blixard_api::NAMES_DOMAIN;
+use blixard_api::service::NAME_TTL_SECONDS;
 use domain::base::iana::{Class, Opcode, OptRcode, Rcode};
 use domain::base::message_builder::{AdditionalBuilder, AnswerBuilder, PushError};
 use domain::base::name::FromStrError;
@@ -12,8 +13,7 @@ use domain::rdata::{A, Aaaa, Ptr, Soa};
 use crate::outbound;
 use crate::table::{Found, Meaning, Table, Vm};
 
-/// How long guests may keep an address. A name may soon resolve to another VM.
-const TTL: Ttl = Ttl::from_secs(5);
+const TTL: Ttl = Ttl::from_secs(NAME_TTL_SECONDS);
 /// How long guests may remember that there is no such name: not at all, since a VM may get it at any moment.
 const NEGATIVE_TTL: Ttl = Ttl::from_secs(0);
 /// Largest response over UDP without EDNS (RFC 1035 section 4.2.1).

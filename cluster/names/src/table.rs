@@ -40,7 +40,7 @@ pub struct Vm {
     /// Its outbound rules, and those of its project.
     #[serde(default, skip_serializing_if = "Outbound::is_open")]
     pub outbound: Outbound,
-    /// It runs and is not known to be unhealthy.
+    /// It runs, and is neither withheld nor known to be unhealthy.
     #[serde(default)]
     pub serves: bool,
     /// It is a service, which hides the VMs with the same name in its network.
@@ -77,7 +77,10 @@ impl From<&VmView> for Vm {
                 isolated: view.attachments.isolated,
             },
             has_own_servers: matches!(view.attachments.dns.as_slice(), [first, _, ..] if *first == NAMES_ADDRESS),
-            serves: view.phase == Phase::Running && view.desired == Desired::Running && healthy,
+            serves: view.phase == Phase::Running
+                && view.desired == Desired::Running
+                && healthy
+                && !view.withheld,
             is_service: false,
         }
     }

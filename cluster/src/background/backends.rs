@@ -1,5 +1,5 @@
-//! Each node decides when its VMs have left their services, and when those without a health check join them.
-//! After a restart of the node, the waits begin again.
+//! Each node decides when its VMs have left their services or shared names, and when those without a health
+//! check join them. After a restart of the node, the waits begin again.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -95,7 +95,7 @@ async fn until_routed(api: &Shared, revision: u64, routed: &Mutex<u64>) {
     }
 }
 
-/// Waits until a VM accepts a connection on a port that its services publish.
+/// Waits until a VM accepts a connection on a port that it or its services publish.
 async fn warm_up(api: &Shared, vm: &VmRecord) {
     loop {
         let targets = targets(&api.consensus.replica().state(), vm);
@@ -116,7 +116,8 @@ async fn warm_up(api: &Shared, vm: &VmRecord) {
     }
 }
 
-/// Where the published TCP ports of its services lead in a VM, each with the number of the nic.
+/// Where the published TCP ports of its services lead in a VM, each with the number of the nic. A replica
+/// without a service has its own ports.
 fn targets(state: &State, vm: &VmRecord) -> BTreeSet<(u8, SocketAddr)> {
     let mut targets = BTreeSet::new();
     for service in state.services_of(vm) {
@@ -125,6 +126,10 @@ fn targets(state: &State, vm: &VmRecord) -> BTreeSet<(u8, SocketAddr)> {
             let ports = service.spec.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
             targets.extend(ports.map(|port| (index, SocketAddr::from((nic.v4, port.vm)))));
         }
+    }
+    if let Some(nic) = vm.nic.as_ref().filter(|_| vm.upkeep.shares_name && targets.is_empty()) {
+        let ports = vm.attachments.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
+        targets.extend(ports.map(|port| (0, SocketAddr::from((nic.v4, port.vm)))));
     }
     targets
 }

@@ -17,6 +17,7 @@ mod own_disk;
 mod placement;
 pub(super) mod port_scopes;
 pub(super) mod privileges;
+mod replicas;
 pub(super) mod sizes;
 mod steps;
 pub(crate) mod streams;
@@ -127,6 +128,7 @@ impl Operation for endpoint::CreateVm {
             .await?;
         if let Answer::Vm { vm, created: true } = &done {
             api.local.requested(vm.id, vm.start, request_us);
+            api.share_name(project, &vm.name).await;
         }
         Ok(api.vm_answer(revision, done)?.map(OrDryRun::Done))
     }
@@ -240,6 +242,7 @@ impl Operation for endpoint::StopVm {
         if cx.conditions.client == Client::V0_1 && if_generation.is_none() {
             auto_remove::leave_time_to_restore(cx, name).await?;
         }
+        api.share_name(&cx.project, name).await;
         let command = |vm: &VmRecord| Command::StopVm {
             id: vm.id,
             grace_ms: vm.spec.grace_ms(wanted.grace_ms),

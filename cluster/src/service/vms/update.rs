@@ -100,6 +100,9 @@ impl Operation for endpoint::UpdateVm {
                 api.ensure_readable(project, image, update.spec.kernel.as_deref()).await?;
             }
             api.ensure_network(project, &update.spec, &update.attachments).await?;
+            if restart.is_some() {
+                api.share_name(project, &vm.name).await;
+            }
             let kept = (update.renew_image && patch.pointer("/spec/image").is_none()).then(|| {
                 image_settings::condition(&api.consensus.replica().state(), &vm, &update.spec.image)
             });
@@ -139,6 +142,7 @@ impl Operation for endpoint::RestartVm {
         }
         let if_generation = cx.if_generation()?;
         let name = &api.before_change(Event::BeforeStop, key.as_ref(), &cx.project, name).await?;
+        api.share_name(&cx.project, name).await;
         let command = |vm: &VmRecord| Command::RestartVm {
             id: vm.id,
             grace_ms: vm.spec.grace_ms(grace_ms),

@@ -55,6 +55,7 @@ fn view_with(api: &Api, state: &State, host: &Host, vm: &VmRecord, unknown: Opti
         phase: observed.phase,
         unknown: unknown.map(Box::new),
         asleep: observed.asleep && is_current,
+        withheld: vm.is_withheld(),
         migration: crate::service::moves::migration(state, vm.id),
         reason,
         reason_code: code.flatten(),

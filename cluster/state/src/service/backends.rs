@@ -49,9 +49,9 @@ impl State {
         if is_up || own == BackendState::Stopped { own } else { BackendState::Unreachable }
     }
 
-    /// Whether services wait for a VM without a health check to listen.
+    /// Whether services or a shared name wait for a VM without a health check to listen.
     pub fn is_warming(&self, vm: &VmRecord) -> bool {
-        vm.is_cold() && !self.service_index.selecting(vm).is_empty()
+        vm.is_cold() && (vm.upkeep.shares_name || !self.service_index.selecting(vm).is_empty())
     }
 
     /// The VMs with the lowest rank get all new connections. A doubtful VM is better than none: its node may

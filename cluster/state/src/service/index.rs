@@ -123,7 +123,7 @@ impl ServiceIndex {
 
     /// Notes whether the node of a VM has work to do for its services.
     pub(super) fn note_changing(&mut self, vm: &VmRecord, is_member: bool) {
-        if vm.upkeep.withdrawal.is_some() || (is_member && vm.is_cold()) {
+        if vm.upkeep.withdrawal.is_some() || ((is_member || vm.upkeep.shares_name) && vm.is_cold()) {
             self.changing.insert((vm.node, vm.id));
         } else {
             self.changing.remove(&(vm.node, vm.id));

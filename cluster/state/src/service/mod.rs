@@ -3,6 +3,7 @@
 mod apply;
 mod backends;
 pub(crate) mod index;
+mod replicas;
 mod withdrawal;
 
 use std::collections::BTreeMap;

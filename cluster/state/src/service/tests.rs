@@ -126,6 +126,38 @@ fn a_vm_leaves_its_service_before_its_plan_changes_and_returns_when_its_next_sta
 }
 
 #[test]
+fn a_replica_without_a_service_is_drained_while_another_serves_and_warms_up_before_it_returns() {
+    let mut cluster = Cluster::with_nodes(16, 2);
+    for number in [1, 2] {
+        let mut command = create(number, &format!("v{number}"));
+        if let Command::CreateVm { spec, .. } = &mut command {
+            spec.labels = ["blixard.app", "blixard.service"].map(|label| (label.into(), "web".into())).into();
+        }
+        cluster.run(command).unwrap();
+        report(&mut cluster, number, 1, None);
+    }
+    let is_withheld = |cluster: &Cluster| cluster.state.vm(id(1)).unwrap().is_withheld();
+    for number in [1, 2] {
+        assert!(cluster.state.should_share_name(cluster.state.vm(id(number)).unwrap()));
+        cluster.run(change(number, VmChange::ShareName)).unwrap();
+    }
+    cluster.run(Command::RestartVm { id: id(1), grace_ms: 9, if_generation: None }).unwrap();
+    let since = cluster.state.revision();
+    assert_eq!((is_withheld(&cluster), planned(&cluster, 1)), (true, (true, 1)));
+    cluster.run(change(1, VmChange::Withdrawn { since })).unwrap();
+    report(&mut cluster, 1, 2, None);
+    assert_eq!((is_withheld(&cluster), planned(&cluster, 1)), (true, (true, 2)));
+    assert!(cluster.state.changing_backends(1).any(|vm| vm.id == id(1)));
+    cluster.run(change(1, VmChange::Warm { start: 2 })).unwrap();
+    assert!(!is_withheld(&cluster));
+
+    for number in [1, 2] {
+        cluster.run(Command::StopVm { id: id(number), grace_ms: 9, if_generation: None }).unwrap();
+    }
+    assert_eq!([1, 2].map(|number| planned(&cluster, number).0), [true, false], "nobody serves for the last");
+}
+
+#[test]
 fn updates_during_a_withdrawal_change_only_the_next_start() {
     let plan = |cluster: &Cluster| plan_for(&cluster.state, 1).unwrap().vms.remove(0);
     for restarts in [[true, true], [true, false]] {

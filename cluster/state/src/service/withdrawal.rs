@@ -34,13 +34,12 @@ impl VmRecord {
 }
 
 impl State {
-    /// Delays the end of a VM's start if it gets connections of services. A stop without a grace time is not
-    /// delayed. The caller changes the plan.
+    /// Delays the end of a VM's start if it gets connections of services, or shares a name. A stop without a
+    /// grace time is not delayed. The caller changes the plan.
     pub(crate) fn withdraw(&self, vm: &mut VmRecord, grace_ms: u64) {
-        let serves =
-            |it: &VmRecord| matches!(it.backend_state(), BackendState::Serving | BackendState::Warming);
-        let new = self.vm(vm.id).filter(|stored| serves(stored)).and_then(|stored| {
-            let drain_ms = self.services_of(stored).iter().map(|service| service.spec.drain_ms).max()?;
+        let new = self.vm(vm.id).filter(|stored| stored.takes_requests()).and_then(|stored| {
+            let drain_ms = self.services_of(stored).iter().map(|service| service.spec.drain_ms).max();
+            let drain_ms = drain_ms.or_else(|| self.name_drain_ms(stored))?;
             Some(Withdrawal { start: stored.start, since: self.revision, drain_ms })
         });
         vm.upkeep.withdrawal = vm.upkeep.withdrawal.or(new).filter(|_| grace_ms > 0);

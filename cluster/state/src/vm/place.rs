@@ -42,6 +42,7 @@ impl State {
             VmChange::Filling(filling) => self.grow_disk(vm, *filling),
             VmChange::Hold => self.hold(vm),
             VmChange::Withdrawn { since } => self.withdrawn(vm, *since),
+            VmChange::ShareName => self.share_name(vm),
             VmChange::Warm { start } => self.warmed(vm, *start),
             VmChange::Remove(ending) => self.auto_remove(vm, *ending),
             VmChange::Expire(seen) => self.expire(vm, *seen),

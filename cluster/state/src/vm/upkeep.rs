@@ -49,6 +49,9 @@ pub struct Upkeep {
     /// The last start in which it has joined services without a health check.
     #[serde(skip_serializing_if = "is_zero")]
     pub warm_start: u64,
+    /// It is a replica that joins and leaves its name like a service (`service/replicas.rs`).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub shares_name: bool,
     /// The last move with its data: see [`VmRecord::moved`](crate::VmRecord::moved).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moved: Option<Moved>,
@@ -157,6 +160,8 @@ pub enum VmChange {
         /// See [`Withdrawal::since`].
         since: u64,
     },
+    /// It is one of several replicas without a service: see [`Upkeep::shares_name`].
+    ShareName,
     /// It may get connections of services without a health check. No effect if this start is not the newest.
     Warm {
         /// The start.
