@@ -96,7 +96,10 @@ def test_network_rules_apply_to_a_running_sandbox(sandbox: Sandbox) -> None:
         return "fetched" in sandbox.commands.run(f"wget -qO /dev/null {url} && echo fetched; true").stdout
 
     assert inspect(sandbox.sandbox_id)["attachments"] == {"isolated": True}
-    sandbox.update_network({"deny_out": ["10.77.0.0/24"]})
+    assert not reaches_host()
+    sandbox.update_network({"allow_out": ["10.77.0.1"]})
+    until(reaches_host)
+    sandbox.update_network({"deny_out": ["10.77.0.2"]})
     until(lambda: not reaches_host())
     sandbox.update_network({"deny_out": ["0.0.0.0/0"], "allow_out": ["10.77.0.1"]})
     until(reaches_host)
