@@ -30,6 +30,7 @@ mod refs;
 mod release;
 mod restore;
 mod schedules;
+mod scope;
 mod scripts;
 mod sealed;
 mod services;
@@ -76,6 +77,7 @@ const ALL: &[&[Case]] = &[
     release::ALL,
     restore::ALL,
     schedules::ALL,
+    scope::ALL,
     scripts::ALL,
     sealed::ALL,
     sites::ALL,

@@ -7,7 +7,7 @@ use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_api::vm::VmView;
 use clap::Args;
 
-use super::project::{PRUNE, Project, ServiceArgs, no_vms, service_of};
+use super::project::{PRUNE, Project, ServiceArgs, no_vms, origin_of, service_of};
 use crate::commands::application::apply::deploy;
 use crate::error::CliError;
 use crate::exit::{ended, exit_code};
@@ -21,6 +21,8 @@ use crate::units;
 #[derive(Debug, Default, Args)]
 pub struct DownOptions {
     /// Delete the disks and volumes of these services, except for the data of a writable ./folder
+    ///
+    /// Services whose profile is off keep their data.
     #[arg(short, long)]
     volumes: bool,
     /// Remove VMs of services that are no longer in the file too, and running VMs of `compose run`
@@ -73,14 +75,48 @@ pub async fn down(context: &Context, project: Project, options: &DownOptions) ->
         wanted.volumes.retain(|volume| own.contains(&volume.name));
         wanted.quota = None;
     }
+    let stop_grace_ms = options.timeout.map(units::seconds_in_ms);
+    if options.volumes && services.is_empty() {
+        Box::pin(spare_inactive(context, &project, &mut wanted, stop_grace_ms)).await?;
+    }
     let rollout = RolloutOptions {
         volumes: options.volumes,
         prune: options.remove_orphans,
-        stop_grace_ms: options.timeout.map(units::seconds_in_ms),
+        stop_grace_ms,
         services,
         ..RolloutOptions::default()
     };
     Box::pin(deploy(context, &wanted, Goal::Remove, rollout, PRUNE)).await
+}
+
+/// Removes the VMs of services whose profile is off without their data, and takes the volumes that no other
+/// service uses out of `wanted`. Docker's `down -v` does not touch such services.
+async fn spare_inactive(
+    context: &Context,
+    project: &Project,
+    wanted: &mut Wanted,
+    stop_grace_ms: Option<u64>,
+) -> Result<(), CliError> {
+    let off: HashSet<&str> =
+        project.model.iter().flat_map(|model| &model.inactive).map(|entry| entry.key.as_str()).collect();
+    if off.is_empty() {
+        return Ok(());
+    }
+    let (spared, others): (Vec<&VmView>, Vec<&VmView>) =
+        project.vms.iter().partition(|vm| off.contains(origin_of(vm)));
+    let entries = project.wanted.services.iter().chain(&project.wanted.jobs);
+    let attachments = entries.map(|entry| &entry.attachments).chain(others.iter().map(|vm| &vm.attachments));
+    let used: HashSet<&String> = attachments.flat_map(|it| &it.mounts).map(|mount| &mount.volume).collect();
+    wanted.volumes.retain(|volume| used.contains(&volume.name));
+
+    let leaving = spared.into_iter().filter(|vm| ended(vm) || !vm.spec.labels.contains_key(ONE_OFF));
+    let services: Vec<String> = leaving.map(|vm| service_of(vm).to_owned()).collect();
+    if services.is_empty() {
+        return Ok(());
+    }
+    let only_vms = Wanted { networks: vec![], volumes: vec![], quota: None, ..wanted.clone() };
+    let rollout = RolloutOptions { stop_grace_ms, services, ..RolloutOptions::default() };
+    deploy(context, &only_vms, Goal::Remove, rollout, PRUNE).await.map(drop)
 }
 
 /// The file, with an entry for each VM of `compose run` among these. A removal leaves unknown VMs alone.
