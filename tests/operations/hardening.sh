@@ -199,7 +199,7 @@ remove_attacked_node() {
         echo 1 >/sys/fs/cgroup/blixard/cgroup.kill'
     soon 60 checklist rig0 'blixard node down --force NODE' NODE=rig1
     [ -z "$has_vm" ] || soon 120 vm_is untrusted '.node == "rig0"'
-    try checklist rig0 'blixard node rm NODE' NODE=rig1
+    try checklist rig0 'blixard node rm --force NODE' NODE=rig1
     refused is_member rig1
     remove_vms untrusted
 }

@@ -73,8 +73,8 @@ fn removal(api: &Api, node: NodeId, holders: &BTreeSet<NodeId>) -> Command {
     holders.fold(remove, |command, holder| conditions::only_if(exists, Resource::Node(*holder), command))
 }
 
-/// Waits until other nodes have the content of a node. Returns what is lost if the node is dead, or with
-/// `force`. The keepers fetch their content without a request.
+/// Waits until other nodes have the content of a node. Returns what is lost with `force`. The keepers
+/// fetch their content without a request.
 async fn await_copies(
     api: &Api,
     node: NodeId,
@@ -88,14 +88,14 @@ async fn await_copies(
         let Ok(record) = api.consensus.replica().state().removable_node(node) else { return Ok(Vec::new()) };
         let mut search = Search { api, silent: BTreeSet::new() };
         let last = search.last_copies(&record, copies).await;
-        let is_dead = search.silent.contains(&node) && record.offer.status == NodeStatus::Down;
         let disks = kept_disks(api, &record).await;
-        if (last.is_empty() && disks.is_empty()) || force || is_dead {
-            return Ok([names(&last), disks].concat());
+        if force || (last.is_empty() && disks.as_ref().is_some_and(Vec::is_empty)) {
+            return Ok([names(&last), disks.unwrap_or_default()].concat());
         }
         // The disk of a disposable VM that has just left is deleted within that time.
-        if Instant::now() >= end {
+        if Instant::now() >= end || record.offer.status == NodeStatus::Down {
             let name = &record.name;
+            let Some(disks) = disks else { return Err(unknown_disks(name, &last)) };
             let Some(first) = disks.first() else { return Err(refusal(name, &last)) };
             let text =
                 format!("the node has {first}, which may be the only copy, and {} more", disks.len() - 1);
@@ -107,13 +107,25 @@ async fn await_copies(
     }
 }
 
-/// The kept disks of a node that can be asked.
-async fn kept_disks(api: &Api, node: &NodeRecord) -> Vec<String> {
+/// The kept disks of a node. Returns `None` if it does not answer.
+async fn kept_disks(api: &Api, node: &NodeRecord) -> Option<Vec<String>> {
     if node.offer.status == NodeStatus::Down {
-        return Vec::new();
+        return None;
     }
-    let disks = api.kept(None, Some(node.id)).await.items;
-    disks.iter().map(|disk| format!("the kept disk {}", disk.id)).collect()
+    let list = api.kept(None, Some(node.id)).await;
+    let names = list.items.iter().map(|disk| format!("the kept disk {}", disk.id));
+    list.unanswered.is_empty().then(|| names.collect())
+}
+
+/// A host that does not answer may only be switched off.
+fn unknown_disks(node: &str, last: &[Named]) -> Failure {
+    let mut text =
+        format!("the node {node} does not answer, and may have kept disks that are the only copies");
+    if !last.is_empty() {
+        text = format!("{text}; no other node has {}", names(last).join(", "));
+    }
+    Failure::conflict(text)
+        .suggest(format!("start its host; or, if that is lost for good: blixard node rm --force {node}"))
 }
 
 fn names(content: &[Named]) -> Vec<String> {

@@ -3,7 +3,10 @@
 use crate::compose_data::UP;
 use crate::harness::{Case, Cluster, case};
 
-pub const ALL: &[Case] = &[case!(1, down_deletes_no_data_of_a_service_whose_profile_is_off)];
+pub const ALL: &[Case] = &[
+    case!(1, down_deletes_no_data_of_a_service_whose_profile_is_off),
+    case!(2, a_node_that_is_off_is_removed_only_by_force),
+];
 
 fn down_deletes_no_data_of_a_service_whose_profile_is_off(c: &Cluster) {
     let file = "
@@ -24,4 +27,12 @@ volumes: {uploads: , notes: }";
     c.has("shop-tool-1", "/notes/a", "minutes");
     c.good(format!("blixard compose --profile tools down -v; {UP} tool"));
     c.has("shop-tool-1", "/notes/a", "-");
+}
+
+fn a_node_that_is_off_is_removed_only_by_force(c: &Cluster) {
+    c.power_off(&[2]);
+    c.fails("blixard node rm n2", "may have kept disks");
+    assert_eq!(c.list("node ls").len(), 2);
+    c.good("blixard node rm --force n2");
+    assert_eq!(c.list("node ls").len(), 1);
 }

@@ -29,12 +29,14 @@ pub enum NodeCommand {
     Cordon(NodeNames),
     /// Allow new VMs on nodes again
     Uncordon(NodeNames),
-    /// Remove nodes permanently, even dead ones
+    /// Remove nodes permanently
     ///
     /// A living node is drained first, and the command waits until other nodes have its VMs, volumes, images
     /// and kernels. A node is not removed while it has a VM or a volume that cannot move with its data.
     Rm {
         /// Give up the images, kernels and kept disks that no other node has, instead of waiting for them
+        ///
+        /// A node that does not answer is removed only with this option.
         #[arg(long)]
         force: bool,
         /// Longest time to wait for the drain, and then for the images of each node

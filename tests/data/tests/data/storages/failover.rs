@@ -117,7 +117,7 @@ fn stopped_vms_and_idle_volumes_leave_a_dead_node(c: &Cluster) {
         ["spare", "spare@s"].iter().all(|it| host_in(&c.get(format!("volumes/{it}"))) != 3)
     });
     use_idle(c);
-    c.good("blixard node rm n3");
+    c.good("blixard node rm --force n3");
     remove_all(c);
     ceph.until_unused();
 }
