@@ -32,6 +32,8 @@ pub struct Wanted {
     pub inactive: BTreeMap<String, InactiveService>,
     pub together: bool,
     pub data_unknown: bool,
+    /// VMs that keep their disks also keep their copies of local files.
+    pub keeps_files: bool,
     /// The folder that its paths start from, once its files are found. A stored application has none.
     pub base: Option<PathBuf>,
     /// The services of a compose file before any selection. They may share folders with the selected ones.
@@ -214,6 +216,7 @@ impl Wanted {
             data_unknown,
             recipe,
             warnings,
+            keeps_files: false,
             base: None,
             declared: vec![],
             notes: Notes::default(),

@@ -103,7 +103,11 @@ async fn start(context: &Context, order: &Order, present: &Present) -> Result<Op
 }
 
 /// Pulls the images that a plan needs and the cluster lacks. Only the client has credentials for registries.
-async fn pull_images(context: &Context, present: &Present, plan: &Plan<'_>) -> Result<(), CliError> {
+pub(super) async fn pull_images(
+    context: &Context,
+    present: &Present,
+    plan: &Plan<'_>,
+) -> Result<(), CliError> {
     let needs_image = |change: &VmChange<'_>| match &change.action {
         Action::Create | Action::Replace(..) => true,
         Action::Change(_, patch) => patch.pointer("/spec/image").is_some(),

@@ -27,6 +27,7 @@ pub fn lines(plan: &Plan<'_>) -> Vec<String> {
     lines.extend(plan.balancers.removed.iter().map(|(name, _)| format!("- service {name}")));
     lines.extend(plan.balancers.created.iter().map(|name| format!("+ service {name}")));
     lines.extend(plan.balancers.changed.values().flatten().map(|name| format!("~ service {name}")));
+    lines.extend(plan.outdated.iter().map(|vm| format!("~ VM {}: files of this computer", vm.name)));
     for (service, steps) in &plan.services {
         for VmChange { vm, action } in steps {
             lines.push(match action {

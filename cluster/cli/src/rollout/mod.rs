@@ -10,6 +10,7 @@ pub mod known;
 pub mod lines;
 mod local;
 mod one_off;
+pub mod outdated;
 pub mod report;
 
 #[cfg(test)]

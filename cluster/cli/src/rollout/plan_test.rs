@@ -168,6 +168,7 @@ fn changed_files_recreate_a_vm_only_if_the_user_asks_for_it() {
     changed.application.services[1].spec.labels.insert(FILES.into(), "1".into());
     let kept = plan(&changed, &present).unwrap();
     assert!(kept.is_empty() && kept.outdated.len() == 1, "{kept:?}");
+    assert_eq!(lines_of(&changed, &present), ["~ VM db: files of this computer"]);
     changed.options.recreate = true;
     assert_eq!(lines_of(&changed, &present), ["~ VM db: is created again, with a new disk"]);
 }

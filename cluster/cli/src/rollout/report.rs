@@ -41,7 +41,6 @@ const WORDS: [(&str, &str); 19] = [
 
 /// Prints steps that have ended.
 pub async fn finished(context: &Context, steps: &[StepView]) -> Result<(), CliError> {
-    let output = context.output;
     for StepView { action, name, result, .. } in steps {
         match (action.as_str(), result) {
             ("check_steps", Some(StepResult::Failed)) => {
@@ -58,21 +57,22 @@ pub async fn finished(context: &Context, steps: &[StepView]) -> Result<(), CliEr
             // A change without a restart needs no check.
             (_, Some(StepResult::Done)) | ("verify_change", Some(StepResult::Skipped)) => {
                 let Some((_, what)) = WORDS.iter().find(|(known, _)| known == action) else { continue };
-                if output.structured() {
-                    output.event(&json!({ "action": what, "name": name }))?;
-                } else {
-                    output.line(&printable(&if output.names_only() {
-                        name.clone()
-                    } else {
-                        format!("{what} {name}")
-                    }))?;
-                }
+                self::action(context, what, name)?;
             }
             _ => {}
         }
     }
     report_disks(context, steps).await;
     Ok(())
+}
+
+/// Prints what was done with an object.
+pub fn action(context: &Context, what: &str, name: &str) -> Result<(), CliError> {
+    let output = context.output;
+    if output.structured() {
+        return output.event(&json!({ "action": what, "name": name }));
+    }
+    output.line(&printable(&if output.names_only() { name.to_owned() } else { format!("{what} {name}") }))
 }
 
 /// Warns that services start although one that they wait for has failed.
@@ -99,18 +99,9 @@ pub fn what_stays(context: &Context, plan: &Plan<'_>, prune: &str) {
         let remove = format!("blixard volume rm -p {} {name}", context.project);
         context.note(&format!("Kept, because it belongs to {owner}: the volume {name} ({remove})"));
     }
-    for (vms, what, option) in [
-        (&plan.left, "Not in the file, and kept", format!("{prune} removes VMs")),
-        (
-            &plan.outdated,
-            "Not changed, although their copies of local files are outdated or incomplete",
-            "--recreate creates them again, with new disks".to_owned(),
-        ),
-    ] {
-        let names: Vec<&str> = vms.iter().map(|vm| vm.name.as_str()).collect();
-        if !names.is_empty() {
-            context.note(&format!("{what}: {} ({option})", names.join(", ")));
-        }
+    if !plan.left.is_empty() {
+        let names = Vec::from_iter(plan.left.iter().map(|vm| vm.name.as_str())).join(", ");
+        context.note(&format!("Not in the file, and kept: {names} ({prune} removes VMs)"));
     }
 }
 

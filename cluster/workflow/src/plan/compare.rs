@@ -59,7 +59,7 @@ pub struct Plan<'a> {
     pub balancers: BalancerPlan,
     /// VMs that are no longer in the file, and stay.
     pub left: Vec<&'a VmView>,
-    /// VMs that keep older copies of files, because a new copy would cost them their disk.
+    /// VMs that keep their disks and have other local files than their service. Only a client can send them.
     pub outdated: Vec<&'a VmView>,
 }
 

@@ -27,12 +27,19 @@ impl Runner<'_> {
                 // The cluster keeps no earlier settings of an image, so their change cannot be taken back.
                 let is_alike = trial.after.as_ref().is_some_and(|after| {
                     (&after.spec, &after.image_digest) == (&before.spec, &before.image_digest)
+                        && after.attachments.copies == before.attachments.copies
                 });
                 match self.go_back(*id, trial, before).await {
                     Ok(()) => {
                         outcome = "It has its earlier configuration again".into();
                         if is_alike {
                             outcome += ", but with the present settings of its image";
+                        }
+                        let copies = trial.after.as_ref().map(|after| &after.attachments.copies);
+                        if trial.predecessor.is_none()
+                            && copies.is_some_and(|it| *it != before.attachments.copies)
+                        {
+                            outcome += ", except for the files that were sent to it";
                         }
                         advance.trials.push((*id, None));
                     }

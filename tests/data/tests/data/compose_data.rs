@@ -104,7 +104,9 @@ fn a_failed_change_brings_the_old_root_back_and_a_rollback_keeps_the_data(c: &Cl
     user.good(format!("{WRITE}; echo two >conf; {UP}"));
     sees(c, DB, "- rows cache");
     user.good(format!("echo three >conf; RUN=other {UP}; {WRITE}"));
-    user.says("blixard apply --rollback=shop", "keeps its root layer");
+    user.fails("blixard apply --rollback=shop", "this folder lacks them");
+    assert_eq!(c.vm(DB)["spec"]["command"], json!(["other"]));
+    user.good("blixard apply --rollback=shop --keep-files");
     sees(c, DB, "root rows cache");
     assert_eq!(c.vm(DB)["spec"]["command"], json!(["serve"]));
     assert_eq!(c.good("blixard volume ls --kept -q"), "");

@@ -1,11 +1,14 @@
 //! Commands about applications and nodes do all that they say and no more, or refuse before any change.
 
+use serde_json::json;
+
 use crate::compose_data::UP;
 use crate::harness::{Case, Cluster, case};
 
 pub const ALL: &[Case] = &[
     case!(1, down_deletes_no_data_of_a_service_whose_profile_is_off),
     case!(2, a_node_that_is_off_is_removed_only_by_force),
+    case!(1, apply_and_its_rollback_send_changed_files_or_refuse),
 ];
 
 fn down_deletes_no_data_of_a_service_whose_profile_is_off(c: &Cluster) {
@@ -35,4 +38,36 @@ fn a_node_that_is_off_is_removed_only_by_force(c: &Cluster) {
     assert_eq!(c.list("node ls").len(), 2);
     c.good("blixard node rm --force n2");
     assert_eq!(c.list("node ls").len(), 1);
+}
+
+fn apply_and_its_rollback_send_changed_files_or_refuse(c: &Cluster) {
+    let write = |volumes: &str| {
+        let web = "image: img, command: '${RUN:-serve}', health: {command: check}";
+        c.write("app.yaml", format!("name: shop\nvms:\n  web: {{{web}, volumes: [{volumes}]}}"));
+    };
+    let (apply, diff) = ("blixard apply -f app.yaml", "blixard diff -f app.yaml");
+    let (back, copies) = ("blixard apply --rollback=shop", || c.vm("web")["attachments"]["copies"].clone());
+    write("'./conf:/conf:ro', './rows:/rows'");
+    c.good(format!("mkdir rows; echo one >conf; {apply}; blixard exec web put /a own; echo two >conf"));
+    let first = copies();
+    c.says(format!("{diff} || echo result $?"), "result 1");
+    c.says(apply, "sent files to web");
+    assert_ne!(copies(), first);
+    assert_eq!(c.vm("web")["start"], 2);
+    c.has("web", "/a", "own");
+    c.good(diff);
+
+    c.fails(back, "this folder lacks them");
+    c.says(format!("echo one >conf; {back}"), "sent files to web");
+    assert_eq!(copies(), first);
+
+    c.fails(format!("echo three >conf; RUN=sick {apply}"), "except for the files that were sent");
+    assert_ne!(copies(), first);
+    assert_eq!(c.vm("web")["spec"]["command"], json!(["serve"]));
+
+    let last = copies();
+    write("'./conf:/conf:ro'");
+    c.fails(apply, "what it has written");
+    c.good(format!("{apply} --keep-files"));
+    assert_eq!(copies(), last);
 }

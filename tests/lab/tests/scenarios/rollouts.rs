@@ -46,6 +46,8 @@ fn a_repeated_apply_copies_the_files_that_an_interrupted_one_has_left(host: Host
     interrupt_apply(host, "blixard inspect web");
     host.enter("blixard apply -f shop.yaml && blixard diff --recreate -f shop.yaml");
     host.soon_shows("blixard logs web", "welcome");
+    host.enter("echo changed >site/page && blixard apply -f shop.yaml && blixard diff -f shop.yaml");
+    assert_eq!(host.exec("web", &["cat", "/site/page"]).trim(), "changed");
 }
 
 fn a_rollout_loses_no_request_to_the_name_of_replicas(host: Host) {

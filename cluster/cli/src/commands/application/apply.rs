@@ -22,7 +22,7 @@ use crate::remote::context::Context;
 use crate::rollout::begin::roll_out;
 use crate::rollout::files::Folders;
 use crate::rollout::lines::lines;
-use crate::rollout::{history, report};
+use crate::rollout::{history, outdated, report};
 use crate::units;
 
 /// The option that removes VMs that are not in the file.
@@ -48,6 +48,9 @@ pub struct ApplyOptions {
     /// Create VMs again, with new disks, if the local files copied into them have changed
     #[arg(long)]
     pub recreate: bool,
+    /// Send no changed files to VMs that keep their disks, and roll back even without the earlier files
+    #[arg(long, conflicts_with = "recreate")]
+    pub keep_files: bool,
     /// Change VMs with names from the file that belong to another application, and make them part of this one
     #[arg(long)]
     pub take_over: bool,
@@ -65,7 +68,7 @@ pub struct DiffOptions {
     /// Include VMs that are no longer in the file
     #[arg(long)]
     pub prune: bool,
-    /// Include VMs whose copies of local files are out of date
+    /// Show the changes of `apply --recreate`
     #[arg(long)]
     pub recreate: bool,
     /// Include VMs with names from the file that belong to another application
@@ -91,7 +94,7 @@ pub struct DeleteOptions {
 pub async fn apply(context: &Context, options: &ApplyOptions) -> Result<u8, CliError> {
     let ApplyOptions { prune, recreate, take_over, .. } = *options;
     let flags = RolloutOptions { prune, recreate, take_over, ..with_timeout(options.timeout) };
-    let wanted = chosen(context, options).await;
+    let wanted = chosen(context, options).await.map(|it| Wanted { keeps_files: options.keep_files, ..it });
     if options.dry_run {
         return compare(context, wanted, flags).await;
     }
@@ -147,10 +150,11 @@ async fn compare(
         order.application = build::with_builds(&context.project, &wanted, &present.images);
         namesakes::claim(&mut order.application, &wanted, &present)?;
         sizes::resolve(&mut order.application, &present);
-        let plan = plan(&order, &present)?;
+        let mut plan = plan(&order, &present)?;
+        plan.outdated.retain(|_| !wanted.keeps_files);
         report::what_stays(context, &plan, PRUNE);
         results::lines(context.output, &[first.as_slice(), &lines(&plan)].concat())?;
-        Ok::<bool, CliError>(plan.is_empty() && first.is_empty())
+        Ok::<bool, CliError>(plan.is_empty() && plan.outdated.is_empty() && first.is_empty())
     };
     match compared.await {
         Ok(is_empty) => Ok(u8::from(!is_empty)),
@@ -233,7 +237,7 @@ async fn deploy_with_stored_secrets(
         joined::keep_for_others(context, wanted).await?;
     }
     let mut order = Order { goal, application: wanted.spec(), options };
-    let present = survey::present(client, project, &order).await?;
+    let mut present = survey::present(client, project, &order).await?;
     if goal == Goal::Apply {
         order.application = build::with_builds(&context.project, wanted, &present.images);
     }
@@ -246,6 +250,9 @@ async fn deploy_with_stored_secrets(
     for service in wanted.services.iter().filter(|service| !service.folders.is_empty()) {
         let found = (service.folders.clone(), service.spec.labels.get(FILES).cloned().unwrap_or_default());
         folders.0.extend(service.vms.iter().map(|vm| (vm.clone(), found.clone())));
+    }
+    if !wanted.keeps_files && Box::pin(outdated::send(context, &order, &present, &folders)).await? {
+        present = survey::present(client, project, &order).await?;
     }
     roll_out(context, &order, &present, &folders, prune).await
 }

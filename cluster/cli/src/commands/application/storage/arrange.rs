@@ -37,7 +37,7 @@ pub fn arrange<'a>(
     goal: Goal,
     options: &RolloutOptions,
 ) -> Result<Arranged<'a>, CliError> {
-    let Some(base) = &wanted.base else { return stored(context, wanted.clone(), site, goal) };
+    let Some(base) = &wanted.base else { return stored(wanted.clone(), site, goal) };
     if let Some(lack) = &site.lack {
         return older_form(
             context,
@@ -109,24 +109,12 @@ fn without_list(wanted: &mut Wanted, site: &Site, moves: &[Move<'_>]) -> Result<
 }
 
 /// An application that the cluster has stored with its mounts.
-fn stored<'a>(
-    context: &Context,
-    mut wanted: Wanted,
-    site: &'a Site,
-    goal: Goal,
-) -> Result<Arranged<'a>, CliError> {
+fn stored(mut wanted: Wanted, site: &Site, goal: Goal) -> Result<Arranged<'_>, CliError> {
     hidden::check_stored(&wanted, site).map_err(refusal)?;
     for service in
         wanted.services.iter_mut().filter(|it| wanted.together && !it.attachments.copies.is_empty())
     {
         service.fresh_root = goal != Goal::Rollback || service.folders.len() == service.files.len();
-        if !service.fresh_root {
-            context.note(&format!(
-                "Warning: {} keeps its root layer and its copies of files, because this folder lacks the \
-                 earlier files",
-                service.name
-            ));
-        }
     }
     let may_share = site.lack.is_none() && wanted.services.iter().any(|service| service.fresh_root);
     let to_share = if may_share { sharing::plan(&mut wanted, site).map_err(refusal)? } else { vec![] };
