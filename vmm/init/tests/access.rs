@@ -123,6 +123,28 @@ fn a_new_file_is_removed_if_its_input_breaks_off() {
 }
 
 #[test]
+fn an_existing_file_changes_only_when_its_input_is_complete() {
+    let top = tempfile::tempdir().unwrap();
+    let (top, mut old) = (top.path(), b"old content".to_vec());
+    write(top, "a", &old, None).unwrap();
+    fs::hard_link(top.join("a"), top.join("b")).unwrap();
+    for length in [5 << 20, 3] {
+        let new: Vec<u8> = (0..=250).cycle().take(length).collect();
+        let mut program = Program::start(top, &Operation::Write { path: "a".into(), attributes: None });
+        assert_eq!(program.answer(), Answer::Ready);
+        for piece in new.chunks(100_000) {
+            program.send(&[Record::Data.header(piece.len()).as_slice(), piece].concat());
+        }
+        program.child.stdin = None;
+        assert!(program.rest().is_err() && fs::read(top.join("a")).unwrap() == old);
+        write(top, "a", &new, None).unwrap();
+        assert!(fs::read(top.join("b")).unwrap() == new);
+        assert_eq!(fs::read_dir(top).unwrap().count(), 2);
+        old = new;
+    }
+}
+
+#[test]
 fn a_write_replaces_only_the_attributes_with_its_prefix() {
     let top = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     for (prefix, name) in [("user.a.", "old"), ("user.b.", "other"), ("user.a.", "new")] {

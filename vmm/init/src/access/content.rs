@@ -15,6 +15,7 @@ use super::answers::{Answers, PIECE, at, next_record, refused};
 use super::changes::make_parents;
 use super::entries::attribute_names;
 use super::paths::resolve;
+use super::staged::Staged;
 
 /// Opens a regular file. A pipe or a device might never end.
 fn open(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
@@ -51,8 +52,8 @@ pub fn read(path: &Path, answers: &mut Answers) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes standard input to a file. An existing file keeps its owner, mode and other names. A new one is
-/// removed if it does not become complete.
+/// Writes standard input to a file. An existing file keeps its owner, mode and other names, and changes only
+/// when all input has arrived. A new one is removed if it does not become complete.
 pub fn write(text: &str, attributes: Option<&Attributes>, answers: &mut Answers) -> Result<PathBuf, Failure> {
     let path = resolve(text)?;
     if text.ends_with('/') {
@@ -62,15 +63,23 @@ pub fn write(text: &str, attributes: Option<&Attributes>, answers: &mut Answers)
     let _not_blocked = SigSet::from(Signal::SIGHUP).thread_block();
     make_parents(&path).map_err(at("write", &path))?;
     let is_new = path.symlink_metadata().is_err();
-    let file = open(&path, OpenOptions::new().write(true).create(true).truncate(true).mode(0o644));
+    let file = open(&path, OpenOptions::new().write(true).create(true).truncate(false).mode(0o644));
     let mut file = file.map_err(at("write", &path))?;
+    let set_attributes =
+        || attributes.map_or(Ok(()), |new| replace(&path, new)).map_err(at("set the attributes of", &path));
     let mut fill = || {
-        if let Some(attributes) = attributes {
-            replace(&path, attributes).map_err(at("set the attributes of", &path))?;
+        if is_new {
+            set_attributes()?;
         }
         enlarge(io::stdin());
         answers.send(&Answer::Ready)?;
-        receive(&mut file).map_err(at("write", &path))
+        if is_new {
+            return receive(&mut file).map_err(at("write", &path));
+        }
+        let mut staged = Staged::new(&path);
+        receive(&mut staged).map_err(at("write", &path))?;
+        set_attributes()?;
+        staged.overwrite(&mut file).map_err(at("write", &path))
     };
     let result = fill();
     if result.is_err() && is_new {
@@ -79,7 +88,7 @@ pub fn write(text: &str, attributes: Option<&Attributes>, answers: &mut Answers)
     result.map(|()| path)
 }
 
-fn receive(file: &mut File) -> io::Result<()> {
+fn receive(file: &mut impl Write) -> io::Result<()> {
     let mut input = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut buffer = vec![0; PAYLOAD_MAX];
     loop {

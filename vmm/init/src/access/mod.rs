@@ -12,6 +12,7 @@ mod content;
 mod entries;
 mod paths;
 mod port;
+mod staged;
 mod watch;
 mod watcher;
 
