@@ -49,7 +49,9 @@ fn for_each_form<'a>(values: impl IntoIterator<Item = &'a [u8]>, mut visit: impl
     // A console changes line ends, and a shell removes white space around a value.
     for value in values.into_iter().map(<[u8]>::trim_ascii) {
         let lines = value.split(|byte| b"\r\n".contains(byte));
-        for line in lines.map(<[u8]>::trim_ascii).filter(|line| line.len() >= LINE_MIN) {
+        let parts =
+            lines.map(<[u8]>::trim_ascii).flat_map(|line| [line].into_iter().chain(url_password(line)));
+        for line in parts.filter(|line| line.len() >= LINE_MIN) {
             visit(line);
             if line.iter().any(is_escaped) {
                 visit(&escaped(line));
@@ -63,6 +65,14 @@ fn for_each_form<'a>(values: impl IntoIterator<Item = &'a [u8]>, mut visit: impl
             }
         }
     }
+}
+
+/// The password of the first URL in a line. Programs print it without the rest of the URL.
+fn url_password(line: &[u8]) -> Option<&[u8]> {
+    let rest = line.get(line.windows(3).position(|three| three == b"://")? + 3..)?;
+    let authority = rest.split(|byte| *byte == b'/' || byte.is_ascii_whitespace()).next()?;
+    let user = authority.get(..authority.iter().rposition(|byte| *byte == b'@')?)?;
+    user.splitn(2, |byte| *byte == b':').nth(1)
 }
 
 /// The digits of Base64 from a bit of a value on, without a last digit that depends on what follows.
@@ -171,6 +181,13 @@ mod tests {
         assert_eq!(masked("db://u:hunter2@db hunter2\n", &["hunter2\n"]), "db://u:***@db ***\n");
         assert_eq!(masked("> first\r\nsecond\r\n", &["first\n  second\n"]), "> ***\r\n***\r\n");
         assert_eq!(masked("", &["value"]), "");
+    }
+
+    #[test]
+    fn the_password_of_a_url_is_masked_alone() {
+        let values =
+            ["postgres://shop:hunter2@db:5432/rows", "URL=redis://:p@s:s@cache", "https://host:8443/a@b"];
+        assert_eq!(masked("shop hunter2 p@s:s 8443 .", &values), "shop *** *** 8443 .");
     }
 
     #[test]
