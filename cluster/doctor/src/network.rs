@@ -95,7 +95,7 @@ fn name_servers(root: &Path) -> Finding {
         None => finding(
             check,
             WARNING,
-            "this host names none that VMs can reach; they use those of the node's settings, or public ones",
+            "this host names none that VMs can reach; they need blixard-names, or the node's settings",
             Some(
                 "put resolvers = [\"ADDRESS\"] at the beginning of /etc/blixard/node.toml, then: systemctl restart blixard-node",
             ),

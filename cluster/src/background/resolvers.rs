@@ -9,7 +9,7 @@
 //! response. A second server could say that there is no such VM before ours names its address.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -27,8 +27,6 @@ const FILES: [&str; 4] = [
     "run/NetworkManager/no-stub-resolv.conf",
     "run/dnsmasq/resolv.conf",
 ];
-/// Servers for guests if the host has only a local one. Docker uses the same ones in this case.
-const PUBLIC: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::new(8, 8, 8, 8)), IpAddr::V4(Ipv4Addr::new(8, 8, 4, 4))];
 /// Time between two looks at the files.
 const PAUSE: Duration = Duration::from_secs(5);
 /// Guests ask other servers after so many looks without their name server. A restart is shorter.
@@ -43,8 +41,9 @@ const LOOKS_BEFORE_WARNING: u32 = 6;
 pub enum Origin {
     /// From the settings, or from this host.
     Known,
-    /// This host has only servers on its loopback interface, so guests use public ones.
-    Public,
+    /// This host has only servers on its loopback interface, which guests reach only through their name
+    /// server. A public server must not take its place, because it would learn the names of the site.
+    Local,
     /// This host has none.
     Nowhere,
 }
@@ -112,15 +111,15 @@ fn find(root: &Path, chosen: &[IpAddr]) -> Found {
     let good = files.iter().find(|file| !file.servers.is_empty());
     // A local server that knows no others yet will know them when the host has a network.
     let waits = files.iter().any(|file| file.servers.is_empty() && !file.has_local);
+    let local = files.iter().map(|file| &file.local).find(|local| !local.is_empty());
     let (servers, origin) = match good {
         _ if !chosen.is_empty() => (chosen.to_vec(), Origin::Known),
         Some(file) => (file.servers.clone(), Origin::Known),
-        None if files.is_empty() || waits => (Vec::new(), Origin::Nowhere),
-        None => (PUBLIC.to_vec(), Origin::Public),
+        None if local.is_none() || waits => (Vec::new(), Origin::Nowhere),
+        None => (vec![NAMES_ADDRESS.into()], Origin::Local),
     };
     let options = good.or(files.first()).map(|file| file.options.clone()).unwrap_or_default();
-    let local = files.iter().map(|file| &file.local).find(|local| !local.is_empty());
-    let for_server = local.filter(|_| origin == Origin::Public).unwrap_or(&servers).clone();
+    let for_server = local.filter(|_| origin == Origin::Local).unwrap_or(&servers).clone();
     Found { names: Names { servers, options }, origin, servers: for_server }
 }
 
@@ -169,7 +168,7 @@ impl Looks {
             if blixard_doctor::has_name_server(&self.root) { 0 } else { self.without.saturating_add(1) };
         if self.without < LOOKS_WITHOUT_SERVER {
             // It also reaches a server on the loopback interface of this host.
-            let origin = if found.origin == Origin::Public { Origin::Known } else { found.origin };
+            let origin = if found.origin == Origin::Local { Origin::Known } else { found.origin };
             return (with_server(self.host.clone()), origin);
         }
         (self.host.clone(), found.origin)
@@ -220,13 +219,10 @@ fn warn(origin: Origin) {
     let advice = "choose others with `resolvers` in the node's settings or --resolver";
     match origin {
         Origin::Known => {}
-        Origin::Public => {
-            let [first, second] = PUBLIC;
-            tracing::warn!(
-                "VMs cannot reach the name server of this host, which listens on the loopback interface only. \
-                 They use {first} and {second}; {advice}"
-            );
-        }
+        Origin::Local => tracing::warn!(
+            "VMs resolve no names: blixard-names does not run, and they cannot reach the name server of this \
+             host. Start that service, or {advice}"
+        ),
         Origin::Nowhere => tracing::warn!("this host has no name server for VMs; {advice}"),
     }
 }
@@ -271,19 +267,20 @@ mod tests {
     }
 
     #[test]
-    fn guests_use_public_name_servers_if_the_host_has_only_local_ones() {
+    fn guests_get_no_public_name_server_if_the_host_has_only_local_ones() {
         let [own, resolved, ..] = FILES;
         let local = (own, "nameserver 127.0.0.1\nsearch lan\n");
-        let expected = "nameserver 8.8.8.8\nnameserver 8.8.4.4\nsearch lan\n";
-        assert_eq!(found(&[local], &[]), (expected.into(), Origin::Public));
+        let expected = "nameserver 169.254.88.53\nsearch lan\n";
+        assert_eq!(found(&[local], &[]), (expected.into(), Origin::Local));
         // A cache of Kubernetes, at an address that only the host has.
         let cache = (own, "nameserver 169.254.20.10\nsearch lan\n");
-        assert_eq!(found(&[cache], &[]), (expected.into(), Origin::Public));
+        assert_eq!(found(&[cache], &[]), (expected.into(), Origin::Local));
         for cloud in ["169.254.169.253", "169.254.169.254", "168.63.129.16"] {
             let text = format!("nameserver {cloud}\n");
             assert_eq!(found(&[(own, &text)], &[]), (text.clone(), Origin::Known));
         }
         assert_eq!(found(&[], &[]), (String::new(), Origin::Nowhere));
+        assert_eq!(found(&[(own, "nameserver fe80::1%eth0\n")], &[]), (String::new(), Origin::Nowhere));
         let boots = [(own, "nameserver 127.0.0.53\n"), (resolved, "# No DNS servers known.\nsearch .\n")];
         assert_eq!(found(&boots, &[]), (String::new(), Origin::Nowhere));
     }
@@ -300,8 +297,8 @@ mod tests {
             let names = looks.look().0;
             names.options.resolv_conf(&names.servers)
         };
-        let public = "nameserver 8.8.8.8\nnameserver 8.8.4.4\nsearch corp.example\n";
-        assert_eq!(look(), public);
+        let away = "nameserver 169.254.88.53\nsearch corp.example\n";
+        assert_eq!(look(), away);
         let told = std::fs::read_to_string(root.path().join("told/resolv.conf")).unwrap();
         assert_eq!(told, "nameserver 127.0.0.1\n");
         let sockets = root.path().join("proc/net/tcp");
@@ -310,7 +307,7 @@ mod tests {
         assert_eq!(look(), own);
         std::fs::remove_file(&sockets).unwrap();
         assert_eq!(look(), own, "it restarts");
-        assert_eq!(look(), public);
+        assert_eq!(look(), away);
     }
 
     #[test]
