@@ -19,6 +19,9 @@ use crate::state::level::DOCTOR_LEVEL;
 const CHECKS_MAX: Duration = Duration::from_secs(20);
 /// Timeout for each program that a check runs.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
+/// A problem that keeps VMs from starting is bad after this time. Such problems appear for a moment while the
+/// services start.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// Maximum size of another node's findings.
 const BYTES_MAX: usize = 256 << 10;
 
@@ -80,7 +83,11 @@ impl Api {
                     found: f.found,
                     fix: f.fix,
                 }));
-                let problems = problems_of_agent(self.local.host(), &findings);
+                let mut problems = problems_of_agent(self.local.host(), &findings);
+                if problems.iter().any(|problem| problem.state == BAD) {
+                    tokio::time::sleep(SETTLE_TIME).await;
+                    problems = problems_of_agent(self.local.host(), &findings);
+                }
                 findings.extend(problems);
             }
             Err(failure) => findings.push(failed("agent", failure)),
@@ -150,8 +157,7 @@ async fn examine_tools(root: &std::path::Path) -> Vec<Finding> {
     tools::examine(root, PROGRAM_TIMEOUT).await
 }
 
-/// The problems of the agent that `/v1/health` lists, without those that `known` has already. They are
-/// warnings, because some of them appear for a moment while the services start.
+/// The problems of the agent that `/v1/health` lists, without those that `known` has already.
 fn problems_of_agent(host: Host, known: &[Finding]) -> Vec<Finding> {
     let reported = host.seen.map(|seen| seen.report.problems.clone()).unwrap_or_default();
     let (of_netd, others): (Vec<String>, Vec<String>) = reported
@@ -163,15 +169,15 @@ fn problems_of_agent(host: Host, known: &[Finding]) -> Vec<Finding> {
     let read_logs = "follow the advice in the message, or read journalctl -u blixard-agent -u blixard-node";
     // The command line shows one finding for each check, so the problems of a check share one.
     let checks = [
-        ("plan of the agent", of_plan, read_logs),
-        ("lease of the agent", of_lease, read_logs),
-        ("connection to netd", of_netd, "sudo systemctl start blixard-netd.socket"),
-        ("problems of the agent", others, read_logs),
+        ("plan of the agent", BAD, of_plan, read_logs),
+        ("lease of the agent", BAD, of_lease, read_logs),
+        ("connection to netd", BAD, of_netd, "sudo systemctl start blixard-netd.socket"),
+        ("problems of the agent", WARNING, others, read_logs),
     ];
     checks
         .into_iter()
-        .filter(|(_, problems, _)| !problems.is_empty())
-        .map(|(check, problems, fix)| finding(check, WARNING, problems.join("; "), Some(fix)))
+        .filter(|(_, _, problems, _)| !problems.is_empty())
+        .map(|(check, state, problems, fix)| finding(check, state, problems.join("; "), Some(fix)))
         .collect()
 }
 

@@ -29,30 +29,42 @@ pub fn finding(node: &Node, check: &str) -> Option<Value> {
     findings.as_array().unwrap().iter().find(|finding| finding["check"] == check).cloned()
 }
 
-/// Waits for a finding of this check, which must be a warning with these texts.
-fn warns(node: &Node, check: &str, found: &str, fix: &str) {
+/// Waits for a finding of this check, which must have this state and these texts.
+fn shows(node: &Node, check: &str, state: &str, found: &str, fix: &str) {
     node.until(check, || finding(node, check).is_some_and(|f| f["found"].as_str().unwrap().contains(found)));
-    let warning = finding(node, check).unwrap();
-    assert_eq!(warning["state"], "warning", "{warning}");
-    assert!(warning["fix"].as_str().unwrap().contains(fix), "{warning}");
+    let shown = finding(node, check).unwrap();
+    assert_eq!(shown["state"], state, "{shown}");
+    assert!(shown["fix"].as_str().unwrap().contains(fix), "{shown}");
 }
 
 #[test]
-fn the_problems_of_the_agent_are_warnings_with_a_next_step_until_they_end() {
+fn the_problems_of_the_agent_are_shown_with_a_next_step_until_they_end() {
     let (node, agent) = Node::with_agent(Manner::Prompt);
     agent.set_problems(&["damaged content", "netd cannot be reached: connection refused", "no cgroups"]);
-    warns(&node, "connection to netd", "connection refused", "systemctl start blixard-netd.socket");
-    warns(&node, "problems of the agent", "damaged content; no cgroups", "journalctl -u blixard-agent");
+    shows(&node, "connection to netd", "bad", "connection refused", "systemctl start blixard-netd.socket");
+    shows(
+        &node,
+        "problems of the agent",
+        "warning",
+        "damaged content; no cgroups",
+        "journalctl -u blixard-agent",
+    );
     agent.set_problems(&[]);
     for check in ["connection to netd", "problems of the agent"] {
-        node.until("the warning is gone", || finding(&node, check).is_none());
+        node.until("the finding is gone", || finding(&node, check).is_none());
     }
 }
 
 #[test]
-fn an_agent_that_refuses_its_plan_is_a_warning_with_the_reason() {
+fn an_agent_that_refuses_its_plan_is_bad_with_the_reason() {
     let node = Node::alone();
     let newer = HostPlan { generation: Generation(1 << 62), ..HostPlan::default() };
     let _agent = SimAgent::start_with(&node.agent_socket(), Manner::Prompt, 1, newer).unwrap();
-    warns(&node, "plan of the agent", "an older plan than the stored one", "journalctl -u blixard-agent");
+    shows(
+        &node,
+        "plan of the agent",
+        "bad",
+        "an older plan than the stored one",
+        "journalctl -u blixard-agent",
+    );
 }
