@@ -57,7 +57,7 @@ pub fn read(model: &Model) -> Result<Wanted, Problem> {
     let mut services: Vec<Service> = members.into_iter().map(|(service, _)| service).collect();
     wanted.volumes = volumes::attach(&mut services, volumes)?;
     sockets::refuse(&mut services);
-    dependencies::leave_out_inactive(&mut services, model, &mut reader.notes)?;
+    dependencies::leave_out_inactive(&mut services, model)?;
     let services = jobs::take(services, &mut wanted.jobs)?;
     wanted.services = dependencies::sorted(services, model)?;
     wanted.declared.clone_from(&wanted.services);

@@ -7,25 +7,27 @@ use blixard_api::application_spec::{After, Until};
 use super::fields::truth;
 use super::model::project::Model;
 use super::model::short_form::implied;
-use super::notes::Notes;
 use super::order::sort;
 use super::tree::Problem;
 use super::wanted::Service;
 
-/// Lets no service wait for one whose profile is off.
+/// Lets no service wait for one whose profile is off. A service that requires such a one cannot be applied.
 ///
 /// # Errors
 /// `required` is not a truth value.
-pub fn leave_out_inactive(services: &mut [Service], model: &Model, notes: &mut Notes) -> Result<(), Problem> {
+pub fn leave_out_inactive(services: &mut [Service], model: &Model) -> Result<(), Problem> {
     let off: HashSet<&str> = model.inactive.iter().map(|service| service.key.as_str()).collect();
-    for other in model.active.iter().flat_map(|service| service.node.section("depends_on")) {
-        let is_required = other.node.get("required").map_or(Ok(true), |node| truth(node, "required"))?;
-        if is_required && off.contains(other.key.as_str()) {
-            let what = "is needed, but its profile is off; use --profile, or add `required: false`";
-            notes.add(other.line, &format!("the service {}", other.key), what);
-        }
-    }
+    let nodes: HashMap<&str, _> =
+        model.active.iter().map(|entry| (entry.key.as_str(), &entry.node)).collect();
     for service in services {
+        for other in nodes.get(service.name.as_str()).into_iter().flat_map(|node| node.section("depends_on"))
+        {
+            let is_required = other.node.get("required").map_or(Ok(true), |node| truth(node, "required"))?;
+            if is_required && off.contains(other.key.as_str()) {
+                let what = "is needed, but its profile is off; use --profile, or add `required: false`";
+                service.refusals.push((other.line, format!("the service {} {what}", other.key)));
+            }
+        }
         service.after.retain(|after| !off.contains(after.service.as_str()));
     }
     Ok(())

@@ -9,6 +9,7 @@ pub const ALL: &[Case] = &[
     case!(1, down_deletes_no_data_of_a_service_whose_profile_is_off),
     case!(2, a_node_that_is_off_is_removed_only_by_force),
     case!(1, apply_and_its_rollback_send_changed_files_or_refuse),
+    case!(1, a_dependency_that_cannot_be_met_is_refused),
 ];
 
 fn down_deletes_no_data_of_a_service_whose_profile_is_off(c: &Cluster) {
@@ -70,4 +71,25 @@ fn apply_and_its_rollback_send_changed_files_or_refuse(c: &Cluster) {
     c.fails(apply, "what it has written");
     c.good(format!("{apply} --keep-files"));
     assert_eq!(copies(), last);
+}
+
+fn a_dependency_that_cannot_be_met_is_refused(c: &Cluster) {
+    let write = |db: &str| {
+        let app = "app: {image: img, command: serve, depends_on: {db: {condition: service_healthy}}}";
+        c.write(
+            "compose.yaml",
+            format!("name: shop\nservices:\n  {app}\n  db: {{image: img, command: serve, {db}}}"),
+        );
+    };
+    for (db, reason) in [
+        ("healthcheck: {retries: 2}", "no health check"),
+        ("healthcheck: {test: check, disable: true}", "no health check"),
+        ("healthcheck: {test: check}, profiles: [data]", "its profile is off"),
+    ] {
+        write(db);
+        c.fails(UP, reason);
+    }
+    assert!(c.list("ps -a").is_empty());
+    c.good("blixard compose --profile data up -d; blixard compose down");
+    assert!(c.list("ps -a").is_empty());
 }

@@ -12,7 +12,7 @@ use blixard_workflow::survey;
 use clap::Args;
 
 use super::secrets::Values;
-use super::{build, digests, joined, namesakes, storage};
+use super::{build, conditions, digests, joined, namesakes, storage};
 use crate::error::CliError;
 use crate::manifest::load::{Choice, Loaded, compose_model, load};
 use crate::manifest::outline;
@@ -230,6 +230,9 @@ async fn deploy_with_stored_secrets(
         if wanted.services.iter().any(|service| service.builds) {
             build::missing(context, wanted, &survey::images(client, project).await?).await?;
         }
+    }
+    if goal == Goal::Apply {
+        Box::pin(conditions::check(context, wanted)).await?;
     }
     let wanted = &mut Box::pin(storage::prepare(context, wanted, goal, &options)).await?;
     digests::protect(context, wanted, false).await?;

@@ -5,6 +5,7 @@ pub mod apply;
 mod build;
 mod build_in_vm;
 pub mod compose;
+mod conditions;
 mod digests;
 mod joined;
 mod namesakes;
