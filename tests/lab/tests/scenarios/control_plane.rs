@@ -202,6 +202,7 @@ fn dev_starts_killed_services_again_and_stops_its_vms_at_the_end(host: Host) {
         host.retry(&["exec", "alive", "true"]);
     }
     assert_eq!(host.pids("blixard-vmm"), vmm);
+    host.sh("BLIXARD_PROJECT=other blixard run -d --name apart busybox sleep 100000").good();
     host.sh(&format!("kill {}", dev.id())).good();
     assert!(dev.wait().unwrap().success());
     host.until("! pgrep blixard");

@@ -199,15 +199,21 @@ async fn default_kernel(output: Output, client: &Client) -> Result<(), CliError>
 }
 
 async fn stop_vms(output: Output, client: &Client) {
-    let project = blixard_api::DEFAULT_PROJECT;
-    let page = match client.list_vms(project, &[]).await {
-        Ok(page) => page,
+    let projects = match client.list_quotas().await {
+        Ok(page) => page.items,
         Err(error) => return output.error(&error.into()),
     };
+    let mut vms = vec![];
+    for of in projects {
+        match client.list_vms(&of.project, &[]).await {
+            Ok(page) => vms.extend(page.items),
+            Err(error) => output.error(&error.into()),
+        }
+    }
     let running =
-        page.items.iter().filter(|v| !matches!(v.phase, Phase::Stopped | Phase::Suspended | Phase::Failed));
+        vms.iter().filter(|v| !matches!(v.phase, Phase::Stopped | Phase::Suspended | Phase::Failed));
     let stops = running.map(|view| async move {
-        let id = view.id.to_string();
+        let (project, id) = (view.project.as_str(), view.id.to_string());
         let vm = VmRef { client, project, name: &id };
         output.note(&format!("dev   | stopping VM {}", view.name));
         let asked = client.stop_vm(project, &id, StopVm::default()).await.map_err(CliError::from);
