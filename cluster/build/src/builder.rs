@@ -32,8 +32,12 @@ const RENEWAL_PAUSE: Duration = Duration::from_secs(15);
 const SAVE_TIME: Duration = Duration::from_secs(120);
 
 /// The storage settings of Buildah's image are for a container without privileges, and would be slow here. An
-/// interrupted build leaves containers in the cache.
+/// interrupted build leaves containers in the cache. Buildah does not flush its layers, so after a power
+/// failure it would use incomplete ones.
 const WORKLOAD: &str = r#"
+if [ -e /cache/in-use ]; then rm -rf /cache/storage /cache/tmp /cache/uploads; fi
+: >/cache/in-use
+sync
 mkdir -p /cache/tmp /work/context
 for file in /cache/tmp/*; do
     case $file in */buildah-cache*) ;; *) rm -rf "$file" ;; esac
@@ -43,6 +47,8 @@ printf '%s\n' '[storage]' 'driver = "overlay"' 'graphroot = "/cache/storage"' 'r
 mkfifo /work/log
 cat /work/log
 buildah rm --all >/dev/null 2>&1 || :
+sync
+rm /cache/in-use
 sync
 "#;
 const AWAIT: &str = r#"
@@ -217,4 +223,29 @@ fn request(spec: &VmSpec, isolated: bool, cached: Option<(String, String)>) -> R
     };
     let id = VmId::from_parts(now_ms(), random);
     Ok(CreateVm { id, name: Some(name), spec: spec.clone(), attachments, chose_node_loss: false })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::process::Command;
+
+    use super::WORKLOAD;
+
+    #[test]
+    fn only_a_builder_that_has_ended_in_order_leaves_its_layers() {
+        let top = tempfile::tempdir().unwrap();
+        let script = WORKLOAD.replace(" /cache", " cache").replace(">/", ">").replace(" /work", " work");
+        let script = script.replace(">dev/", ">/dev/");
+        // `cat` runs for as long as the build. The other two would act on the whole machine.
+        let build = |work: &str| {
+            let script =
+                format!("rm -rf work; cat() {{ {work}; }}; sync() {{ :; }}; buildah() {{ :; }}\n{script}");
+            Command::new("sh").args(["-euc", &script]).current_dir(top.path()).status().unwrap().success()
+        };
+        fs::create_dir(top.path().join("cache")).unwrap();
+        assert!(build("mkdir cache/storage") && build("test -d cache/storage"));
+        assert!(!build("kill -KILL $$"));
+        assert!(build("test ! -e cache/storage"));
+    }
 }
