@@ -18,6 +18,9 @@ pub const NAME: &str = "blixard-copy";
 /// The only argument with which init's program writes the files of the root, without those of mounts.
 pub const ROOT_WORD: &str = "send-root";
 
+/// Like [`ROOT_WORD`], but the program fails if a file changes meanwhile.
+pub const STILL_ROOT_WORD: &str = "send-still-root";
+
 /// Exit code if the host asks for something that this program does not know. It is that of a shell for a
 /// command that does not exist, as with an init without this program.
 pub const UNKNOWN: u8 = 127;

@@ -205,6 +205,8 @@ fn copy_files() -> ExitCode {
         stack::stores::receive(&delivery).map_err(|error| (console::chain(&error), 1))
     } else if matches!(args.as_slice(), [_, word] if word == blixard_copy::program::ROOT_WORD) {
         root_files::send(io::stdout().lock()).map_err(|error| (console::chain(&error), error.code()))
+    } else if matches!(args.as_slice(), [_, word] if word == blixard_copy::program::STILL_ROOT_WORD) {
+        root_files::send_still(io::stdout().lock()).map_err(|error| (console::chain(&error), error.code()))
     } else if let Some(request) = blixard_copy::program::Request::from_args(std::env::args_os()) {
         let copied = request.run(io::stdin().lock(), io::stdout().lock());
         copied.map_err(|error| (console::chain(&error), error.code()))

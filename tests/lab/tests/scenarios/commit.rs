@@ -30,6 +30,17 @@ fn an_image_from_a_vm_has_its_files_and_settings_but_not_its_mounts(host: Host) 
         null character special file 0:0 644 1\npipe fifo 0:0 644 1\nsame regular file 7:8 4750 2\n\
         text\n1 11\n0\n";
     assert_eq!(host.blixard(&["run", "--rm", "mine"]).good(), wanted);
+    host.exec(
+        "first",
+        &[
+            "sh",
+            "-c",
+            "setsid sh -c 'while sleep 0.1; do echo >>/srv/log; done' >/dev/null 2>&1 &
+        until [ -s /srv/log ]; do sleep 0.1; done",
+        ],
+    );
+    host.blixard(&["commit", "first", "torn"]).refused(1, &["/srv/log has changed", "--no-pause"]);
+    host.sh("! blixard image inspect torn").good();
 }
 
 /// Gives the VM a file with an extended attribute, and one of 600 MiB without data.

@@ -10,12 +10,13 @@ use std::task::{self, Poll, ready};
 use blixard_api::client::Upload;
 use blixard_api::image::{COMMON, ImageConfig, ImageView, PROJECT_IMAGE_LEVEL};
 use blixard_api::vm::{VmSpec, VmView};
-use blixard_copy::program::{NAME, ROOT_WORD};
+use blixard_copy::program::{NAME, ROOT_WORD, STILL_ROOT_WORD};
 use clap::Args;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 use tokio::sync::oneshot;
 
 use crate::error::{CliError, code};
+use crate::exit::ended;
 use crate::local::upload::check_name;
 use crate::options::vm::VmArg;
 use crate::output::results::created;
@@ -48,6 +49,9 @@ pub struct CommitOptions {
     /// Their users can then read its files and its environment variables.
     #[arg(long)]
     pub common: bool,
+    /// Make the image even if the workload changes files meanwhile
+    #[arg(long)]
+    pub no_pause: bool,
     #[command(flatten)]
     pub vm: VmArg,
     /// Name of the image; if another image has it, it refers to the new one from then on
@@ -70,8 +74,9 @@ pub async fn commit(context: &Context, options: &CommitOptions) -> Result<u8, Cl
     }
     let first = blixard_images::config_entry(&settings::for_import(config));
     let id = view.id.to_string();
+    let word = if options.no_pause || ended(&view) { ROOT_WORD } else { STILL_ROOT_WORD };
     let work = async || {
-        let image = import(context, options, &id, first).await?;
+        let image = import(context, options, &id, word, first).await?;
         warn_if_hidden(context, &image).await;
         created(context.output, &image, &image.name)
     };
@@ -112,13 +117,14 @@ async fn import(
     context: &Context,
     options: &CommitOptions,
     id: &str,
+    word: &str,
     first: Vec<u8>,
 ) -> Result<ImageView, CliError> {
     let stream = open(context, context.vm(id)).await?;
     let (mut pipe, end) = tokio::io::duplex(BETWEEN);
     let (confirm, confirmed) = oneshot::channel();
     let read = async move {
-        let args = vec![NAME.to_owned(), ROOT_WORD.to_owned()];
+        let args = vec![NAME.to_owned(), word.to_owned()];
         // If the upload has ended, it has the reason.
         let take = async |bytes: &[u8]| match pipe.write_all(bytes).await {
             Ok(()) => Ok(()),
