@@ -4,30 +4,10 @@ use std::ffi::OsString;
 
 use clap::{Arg, Command};
 
-/// The options that version 0.1.0 also takes between image and command. This list never changes.
-const BEHIND_IMAGE: &str = "detach rm interactive tty raw name env env-file pull platform label wait timeout \
-    workdir user entrypoint secret secret-signal vcpus cpus memory disk kernel cmdline cold disk-bps \
-    disk-iops net-bps publish publish-all network net ip hostname network-alias net-alias dns add-host \
-    volume mount constraint toleration anti-affinity accelerator priority preempt preempt-grace strategy \
-    on-node-loss restart dry-run explain health-cmd health-interval health-timeout health-retries \
-    health-start-period no-healthcheck user-data cloud-init ssh-key cloud-user ciuser schedule timezone \
-    retries deadline overlap keep-runs host token project output quiet";
-/// Their short forms.
-const LETTERS_BEHIND_IMAGE: &str = "ditelwumPvHpoq";
-
 /// Whether this command is `run` or `create`.
 pub fn takes_image(command: &Command) -> bool {
     let has = |id: &str| command.get_arguments().any(|arg| arg.get_id() == id);
     has("hostname") && has("detach")
-}
-
-/// Whether an option behind the image is for its program, as in `run postgres -c fsync=off`.
-pub fn begins_command(word: &str) -> bool {
-    if let Some(long) = word.strip_prefix("--") {
-        return !BEHIND_IMAGE.split(' ').any(|name| long.split('=').next() == Some(name));
-    }
-    word.strip_prefix('-')
-        .is_some_and(|rest| !rest.starts_with(|letter| LETTERS_BEHIND_IMAGE.contains(letter)))
 }
 
 /// The words that replace `-h NAME` and `--flag=BOOL`. A `-h` without a name still asks for help.
@@ -90,12 +70,29 @@ mod tests {
     }
 
     #[test]
-    fn only_released_options_count_behind_the_image() {
-        for command in ["-c fsync=off -p 5433", "-h db", "--init", "--help", "--device /dev/sda", "sh -h x"] {
-            assert_eq!(run(&format!("--privileged img {command}")).unwrap().command.join(" "), command);
+    fn what_follows_the_image_belongs_to_the_program() {
+        for command in
+            ["-c fsync=off", "-p 6380", "-d --name web", "-o json", "-h db", "--help", "sh -h x", "-v -- -x"]
+        {
+            let run = run(&format!("--privileged img {command}")).unwrap();
+            assert_eq!(run.command.join(" "), command);
+            assert!(!run.detach && run.name.is_none() && run.settings.network.publish.is_empty());
         }
-        assert!(run("img -d --name web").unwrap().detach);
+        assert_eq!(run("img -- -p 1").unwrap().command, ["-p", "1"]);
         assert_eq!(run("--privileged -p 80:80 img").unwrap().settings.network.publish.len(), 1);
+    }
+
+    #[test]
+    fn what_follows_the_vm_belongs_to_the_program_except_in_the_form_of_kubectl() {
+        let exec = |words: &str| {
+            let words: Vec<_> = words.split(' ').map(Into::into).collect();
+            let cli = Cli::from_arg_matches(&crate::args::parse(&words).unwrap()).unwrap();
+            let Command::Exec(exec) = cli.command else { panic!() };
+            (exec.tty, exec.command.join(" "))
+        };
+        assert_eq!(exec("blixard exec web -t sh"), (false, "-t sh".into()));
+        assert_eq!(exec("blixard exec web ls -t -- x"), (false, "ls -t -- x".into()));
+        assert_eq!(exec("blixard exec web -it -- sh -l"), (true, "sh -l".into()));
     }
 
     #[test]

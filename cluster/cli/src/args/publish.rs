@@ -18,7 +18,7 @@ const PUBLISH: &str = "publish";
 /// Returns the words of a command line with `--publish` where `-p` has a port. The same pass rewrites the
 /// [other forms of Docker](docker_forms).
 pub fn with_ports(words: impl IntoIterator<Item = OsString>, program: &Command) -> Vec<OsString> {
-    let mut words = words.into_iter().peekable();
+    let mut words = Vec::from_iter(words).into_iter().peekable();
     let mut done: Vec<OsString> = words.next().into_iter().collect();
     let mut command = program;
     let mut arguments = 0;
@@ -31,17 +31,23 @@ pub fn with_ports(words: impl IntoIterator<Item = OsString>, program: &Command) 
             done.push(word);
             break;
         }
-        if docker_forms::takes_image(command) {
-            if arguments > 0 && docker_forms::begins_command(&text) {
+        // The program and its arguments follow this many arguments.
+        let inner = command.get_positionals().position(Arg::is_trailing_var_arg_set);
+        if arguments > 0 && inner == Some(arguments) && text.starts_with('-') {
+            // kubectl ends its options with `--`: `exec web -it -- sh`.
+            let is_kubectl = !docker_forms::takes_image(command) && words.clone().any(|later| later == "--");
+            if !is_kubectl {
                 done.extend(["--".into(), word]);
                 break;
             }
-            if let Some(respelled) = docker_forms::respelled(&text, words.peek(), command) {
-                let has_value = respelled.last().is_some_and(|last| last == "--hostname");
-                done.extend(respelled);
-                done.extend(words.next_if(|_| has_value));
-                continue;
-            }
+        }
+        if docker_forms::takes_image(command)
+            && let Some(respelled) = docker_forms::respelled(&text, words.peek(), command)
+        {
+            let has_value = respelled.last().is_some_and(|last| last == "--hostname");
+            done.extend(respelled);
+            done.extend(words.next_if(|_| has_value));
+            continue;
         }
         let option = |found: &dyn Fn(&Arg) -> bool| {
             command
@@ -91,7 +97,6 @@ pub fn with_ports(words: impl IntoIterator<Item = OsString>, program: &Command) 
                 None => arguments += 1,
             }
             // This is the first word of a command in a VM, whose options are its own.
-            let inner = command.get_positionals().position(Arg::is_trailing_var_arg_set);
             if inner.is_some_and(|before| arguments > before) {
                 break;
             }
@@ -138,7 +143,7 @@ mod tests {
             ("-p shop run -p 8080:80 img", Some("shop"), "8080:80"),
             ("run --project 80 img", Some("80"), ""),
             ("run -p 8080:80 img ssh -p 2222:22 host", None, "8080:80"),
-            ("run -e A=b img -p 2:2", None, "2:2"),
+            ("run -e A=b img -p 2:2", None, ""),
         ] {
             assert_eq!(read(words), (project.map(str::to_owned), ports.to_owned()), "{words}");
         }

@@ -88,7 +88,7 @@ pub struct RunOptions {
     pub timeout: Option<Duration>,
     /// Image, named as in Docker: nginx, nginx:1.27, ghcr.io/org/app or app@sha256:…
     pub image: String,
-    /// Command and arguments, instead of those of the image
+    /// Command and arguments, instead of those of the image: all words after the image, also options
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
     pub command: Vec<String>,
     // The headings of these begin here, and would also apply to what follows them.
