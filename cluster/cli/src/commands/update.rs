@@ -14,11 +14,11 @@ use serde_json::{Value, json};
 
 use crate::error::CliError;
 use crate::local::env_file;
-use crate::options::mount_changes;
 use crate::options::pull::PullWhen;
 use crate::options::settings::Settings;
 use crate::options::vm::VmArgs;
 use crate::options::wait::StartWait;
+use crate::options::{lists, mount_changes};
 use crate::output::results::created;
 use crate::remote::context::Context;
 use crate::remote::folders::deliver_to_any;
@@ -72,8 +72,7 @@ pub struct UpdateOptions {
     /// Label to add or replace; KEY- removes it
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label_change)]
     pub label: Vec<Change>,
-    /// Remove all published ports, volumes, aliases, name servers, extra hosts, process settings or devices;
-    /// can be repeated
+    /// Remove all entries of a list before the given ones are added; can be repeated
     #[arg(long, value_enum, value_name = "WHAT")]
     pub clear: Vec<ListSetting>,
     /// Keep the VM when it ends, although it was created with --rm
@@ -94,8 +93,12 @@ pub struct UpdateOptions {
 pub enum ListSetting {
     /// Published ports
     Ports,
-    /// Mounted volumes; their data is not deleted
+    /// Mounted volumes, shares and tmpfs; the data of volumes is not deleted
     Volumes,
+    /// Secrets from --secret
+    Secrets,
+    /// Rules from --constraint, --toleration and --anti-affinity
+    Placement,
     /// Names from --network-alias
     Aliases,
     /// Settings from --dns, --dns-search and --dns-option
@@ -247,6 +250,10 @@ fn patch(
     if options.clear.contains(&ListSetting::Devices) {
         (spec.placement.devices, spec.placement.accelerators) = Default::default();
     }
+    if options.clear.contains(&ListSetting::Placement) {
+        let placement = &mut spec.placement;
+        (placement.constraints, placement.tolerations, placement.anti_affinity) = Default::default();
+    }
     options.settings.change(&options.command, &mut spec)?;
     // Scripts may change the data for cloud-init by the variables of the stored form.
     compat::store(&mut spec);
@@ -285,7 +292,9 @@ fn patch(
         attachments.publish_exposed |= view.attachments.publish_exposed;
         attachments.scopes_mut().for_each(|each| *each = scope);
     }
-    let mut replaced = cleared(&options.clear, &view.attachments);
+    let mut staying = Attachments { secrets: view.secrets.clone(), ..view.attachments.clone() };
+    let mut replaced = clear(&options.clear, &mut staying);
+    lists::keep_others(&mut attachments, &staying);
     if !options.settings.network.network.is_empty() {
         replaced.more_nics.clone_from(&view.attachments.more_nics);
     }
@@ -311,31 +320,28 @@ fn patch(
     Ok(json!({ "spec": changed, "attachments": attached }))
 }
 
-/// The present values of the settings that are cleared. A patch that starts from them removes them.
-fn cleared(settings: &[ListSetting], present: &Attachments) -> Attachments {
+/// Takes the settings that are cleared out of `present`. A patch that starts from the result removes them.
+fn clear(settings: &[ListSetting], present: &mut Attachments) -> Attachments {
     let mut old = Attachments::default();
     for setting in settings {
         match setting {
             ListSetting::Ports => {
-                old.ports.clone_from(&present.ports);
+                old.ports.append(&mut present.ports);
                 old.publish_exposed = present.publish_exposed;
             }
-            ListSetting::Volumes => {
-                old.mounts.clone_from(&present.mounts);
-                old.shares.clone_from(&present.shares);
-            }
-            ListSetting::Aliases => old.aliases.clone_from(&present.aliases),
+            ListSetting::Secrets => old.secrets.append(&mut present.secrets),
+            ListSetting::Aliases => old.aliases.append(&mut present.aliases),
             ListSetting::Dns => {
-                old.dns.clone_from(&present.dns);
-                old.dns_search.clone_from(&present.dns_search);
-                old.dns_options.clone_from(&present.dns_options);
+                old.dns.append(&mut present.dns);
+                old.dns_search.append(&mut present.dns_search);
+                old.dns_options.append(&mut present.dns_options);
             }
             ListSetting::Links => old.links.clone_from(&present.links),
             ListSetting::Hosts => {
                 old.hosts.clone_from(&present.hosts);
                 old.more_hosts.clone_from(&present.more_hosts);
             }
-            ListSetting::Process | ListSetting::Devices => {}
+            ListSetting::Volumes | ListSetting::Placement | ListSetting::Process | ListSetting::Devices => {}
         }
     }
     old
@@ -448,6 +454,43 @@ mod tests {
         assert_eq!(changed("web --clear aliases --network-alias shop"), json!({ "aliases": ["shop"] }));
         let hosts = changed("web --clear hosts --add-host new:192.0.2.2");
         assert_eq!(hosts, json!({ "hosts": { "new": "192.0.2.2", "old": null } }));
+    }
+
+    #[test]
+    fn an_entry_of_a_list_replaces_only_the_one_in_its_place() {
+        let (web, tls) = (json!({ "host": 8080, "vm": 80 }), json!({ "host": 8443, "vm": 443 }));
+        let (data, site) = (json!({ "volume": "data", "path": "/data" }), json!({ "path": "/site" }));
+        let has = json!({ "ports": [web, tls], "aliases": ["www"], "mounts": [data], "tmpfs": [site] });
+        let mut view = VmView { attachments: serde_json::from_value(has).unwrap(), ..view() };
+        view.attachments.shares.push(crate::options::shares::parse_share("media:/media").unwrap());
+        view.secrets.push(crate::options::secrets::parse_use("key").unwrap());
+        view.spec.placement.constraints = ["zone=a", "node!=n1"].map(|it| it.parse().unwrap()).into();
+        let list = |words: &str, at: &str, field: &str| {
+            let patch = patch_of(&format!("web {words}"), &view);
+            let entries = patch.pointer(at).unwrap().as_array().into_iter().flatten();
+            entries.map(|it| it.pointer(field).unwrap().to_string().replace('"', "")).collect::<Vec<_>>()
+        };
+        for (words, at, field, wanted) in [
+            ("-v logs:/logs", "mounts", "/volume", "data logs"),
+            ("-v other:/data", "mounts", "/volume", "other"),
+            ("--tmpfs /data", "mounts", "/volume", ""),
+            ("--tmpfs /run", "tmpfs", "/path", "/site /run"),
+            ("--clear volumes -v logs:/logs", "mounts", "/volume", "logs"),
+            ("--share docs:/docs", "shares", "/path", "/media /docs"),
+            ("--publish 53:53", "ports", "/host", "8080 8443 53"),
+            ("--publish 127.0.0.1:9090:80", "ports", "/host", "9090 8443"),
+            ("--publish 8080:81", "ports", "/vm", "81 443"),
+            ("--secret db=PW", "secrets", "/name", "key db"),
+            ("--clear secrets --secret db", "secrets", "/name", "db"),
+            ("--clear secrets", "secrets", "/name", ""),
+            ("--network-alias shop", "aliases", "", "www shop"),
+        ] {
+            assert_eq!(list(words, &format!("/attachments/{at}"), field).join(" "), wanted, "{words}");
+        }
+        let keys = |words| list(words, "/spec/placement/constraints", "/key").join(" ");
+        assert_eq!(keys("--constraint zone=b --constraint node!=n2"), "zone node node");
+        assert_eq!(keys("--clear placement --constraint ssd"), "ssd");
+        assert_eq!(patch_of("web -v data:/data", &view)["attachments"], json!({}));
     }
 
     #[test]

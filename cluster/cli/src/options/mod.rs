@@ -14,6 +14,7 @@ pub mod guest_names;
 mod health;
 pub mod job;
 pub mod limits;
+pub mod lists;
 pub mod moments;
 pub mod mount_changes;
 pub mod mounts;

@@ -1,4 +1,4 @@
-//! What `update` does with the mounts that are not named volumes: each replaces the one at its path.
+//! What `update` does with mounts: each replaces the one at its path.
 
 use blixard_api::attachments::Attachments;
 use blixard_api::update::difference;
@@ -6,6 +6,7 @@ use blixard_api::vm::VmView;
 use blixard_workflow::plan::root::is_derived;
 use serde_json::{Value, json};
 
+use super::lists::merged;
 use super::mounts::MountOptions;
 use crate::error::CliError;
 
@@ -27,17 +28,21 @@ pub fn add(
             suggestion: format!("blixard cp ./FOLDER/. {}:{}", view.name, copy.path),
         });
     }
-    let old = Attachments { shares: view.attachments.shares.clone(), ..view.attachments.own_mounts() };
+    let (mounts, shares) = (view.attachments.mounts.clone(), view.attachments.shares.clone());
+    let old = Attachments { mounts, shares, ..view.attachments.own_mounts() };
     let mut new = old.clone();
     if clears {
-        (new.tmpfs, new.anonymous, new.anonymous_options) = Default::default();
+        (new.shares, new.tmpfs, new.anonymous, new.anonymous_options) = Default::default();
+        // The folders and anonymous volumes of a compose service are no volumes that the user has attached.
+        new.mounts.retain(is_derived);
         // A writable copy is data of the VM's disk.
         new.copies.retain(|copy| !copy.read_only);
     }
-    if clears || !given.shares.is_empty() {
-        new.shares.clear();
-    }
-    options.paths().for_each(|path| new.unmount(path));
+    let paths: Vec<&String> = options.paths().chain(given.shares.iter().map(|share| &share.path)).collect();
+    let mut named = merged(&new.mounts, &given.mounts, |new, old| new.path == old.path);
+    named.retain(|mount| given.mounts.contains(mount) || !paths.contains(&&mount.path));
+    paths.iter().for_each(|path| new.unmount(path));
+    new.mounts = named;
     for added in [given, local] {
         new.tmpfs.extend_from_slice(&added.tmpfs);
         new.anonymous.extend_from_slice(&added.anonymous);
@@ -49,14 +54,8 @@ pub fn add(
     if let (Some(members), Value::Object(changes)) =
         (patch.as_object_mut(), difference(&json!(old), &json!(new)))
     {
-        members.retain(|name, _| !["tmpfs", "anonymous", "copies", "shares"].contains(&name.as_str()));
+        members.retain(|name, _| !["mounts", "tmpfs", "anonymous", "copies", "shares"].contains(&name.as_str()));
         members.extend(changes);
-        // The folders and anonymous volumes of a compose service are no volumes that the user has attached.
-        let mut kept = view.attachments.mounts.clone();
-        kept.retain(|mount| is_derived(mount) && options.paths().all(|path| *path != mount.path));
-        if let Some(mounts) = members.get_mut("mounts").filter(|_| !kept.is_empty()) {
-            *mounts = json!([given.mounts.clone(), kept].concat());
-        }
     }
     Ok(())
 }

@@ -10,6 +10,7 @@ use blixard_api::placement::{
 use clap::builder::{PossibleValue, TypedValueParser};
 use clap::{Arg, Args, Command, ValueEnum};
 
+use super::lists::{merged, replaces_constraint};
 use crate::units;
 
 /// Where a VM may run, and when it is started again.
@@ -118,24 +119,19 @@ pub enum RestartOption {
 impl PlacementOptions {
     /// Changes a placement in the API's format.
     pub fn change(&self, placement: &mut Placement) {
-        fn replace<T: Clone>(list: &[T], known: &mut Vec<T>) {
-            if !list.is_empty() {
-                *known = list.to_vec();
-            }
-        }
-        replace(&self.constraints, &mut placement.constraints);
-        replace(&self.tolerations, &mut placement.tolerations);
-        replace(&self.anti_affinity, &mut placement.anti_affinity);
-        if !self.accelerators.is_empty() {
-            placement.accelerators = self.accelerators.iter().cloned().collect();
-            // The list replaces all devices too, except the GPUs of `--gpus`.
-            placement.devices.retain(|kind, _| kind == GPU && !placement.accelerators.contains_key(GPU));
+        placement.constraints = merged(&placement.constraints, &self.constraints, replaces_constraint);
+        placement.tolerations = merged(&placement.tolerations, &self.tolerations, |new, old| new == old);
+        placement.anti_affinity =
+            merged(&placement.anti_affinity, &self.anti_affinity, |new, old| new.group == old.group);
+        for (kind, count) in &self.accelerators {
+            placement.devices.remove(kind);
+            placement.accelerators.insert(kind.clone(), *count);
         }
         match self.gpus {
             Some(0) => drop(placement.devices.remove(GPU)),
             Some(count) => {
                 // They replace the GPUs that were only counted.
-                if self.accelerators.is_empty() {
+                if self.accelerators.iter().all(|(kind, _)| kind != GPU) {
                     placement.accelerators.remove(GPU);
                 }
                 placement.devices.insert(GPU.into(), count);
@@ -219,8 +215,8 @@ mod device_tests {
     use super::*;
 
     #[test]
-    fn accelerators_replace_the_devices_except_gpus_that_they_do_not_name() {
-        for (given, left) in [("b=1", vec!["gpu"]), ("gpu=1", vec![])] {
+    fn an_accelerator_replaces_only_the_devices_of_its_kind() {
+        for (given, left) in [("b=1", vec!["a", "gpu"]), ("gpu=1", vec!["a"])] {
             let command = PlacementOptions::augment_args(Command::new("update"));
             let matches = command.get_matches_from(["update", "--accelerator", given]);
             let devices = ["a", GPU].map(|kind| (kind.to_owned(), 2)).into();
