@@ -106,6 +106,7 @@ impl From<WorkError> for CliError {
             Kind::NotFound => code::NOT_FOUND,
             Kind::Conflict => code::CONFLICT,
             Kind::Timeout => code::TIMEOUT,
+            Kind::NotStarted(code) => code.clamp(126, 127),
             Kind::Other => code::ERROR,
         };
         Self::Vm { message, suggestion, code }

@@ -32,6 +32,8 @@ pub enum Kind {
     Conflict,
     /// A wait has timed out.
     Timeout,
+    /// The program of a VM could not be started. This is the exit code of a shell for that.
+    NotStarted(u8),
     /// Anything else.
     Other,
 }
@@ -54,7 +56,7 @@ impl From<Error> for RolloutError {
             Kind::Conflict => (409, "conflict"),
             Kind::Timeout => (408, "timeout"),
             Kind::Other if retryable => (503, "unavailable"),
-            Kind::Other => (500, "error"),
+            Kind::Other | Kind::NotStarted(_) => (500, "error"),
         };
         let (error, details, request_id) = (code.into(), vec![], String::new());
         Self { status, body: ApiError { error, message, details, request_id, suggestion, retryable } }

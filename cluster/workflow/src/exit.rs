@@ -3,6 +3,7 @@
 use blixard_api::health::HealthState;
 use blixard_api::vm::{Desired, Phase, VmView};
 use blixard_vmm_api::ExitReason;
+use blixard_vmm_api::guest::WorkloadExit;
 
 use crate::error::{Error, Kind};
 
@@ -11,15 +12,33 @@ pub fn ended(view: &VmView) -> bool {
     matches!(view.phase, Phase::Stopped | Phase::Failed)
 }
 
-/// The error for a failed VM.
+/// The error for a VM that has failed, or has ended too early.
 pub fn failed(view: &VmView) -> Error {
-    let exit = view.exit.as_ref().map(ToString::to_string);
-    let reason = view.reason.clone().or(exit).unwrap_or_else(|| "the reason is unknown".into());
+    let kind = match view.workload {
+        Some(WorkloadExit::NotStarted(code)) => Kind::NotStarted(code),
+        _ => Kind::Other,
+    };
     Error::State {
-        message: format!("VM {:?} failed: {reason}", view.name),
+        message: format!("VM {:?} failed: {}", view.name, how_it_ended(view)),
         suggestion: format!("blixard logs {0}; blixard inspect {0}", view.name),
-        kind: Kind::Other,
+        kind,
     }
+}
+
+/// How the workload has ended, and what else is known about the end of its VM.
+pub fn how_it_ended(view: &VmView) -> String {
+    let workload = view.workload.map(|exit| match exit {
+        WorkloadExit::Code(code) => format!("its program ended with exit code {code}"),
+        WorkloadExit::Signal(signal) => {
+            format!("its program ended with exit code {} (signal {signal})", exit.shell_code())
+        }
+        WorkloadExit::NotStarted(code) => format!("its program could not be started, exit code {code}"),
+    });
+    let reason = view.reason.clone().or_else(|| view.exit.as_ref().map(ToString::to_string));
+    // Each guest powers off after its workload.
+    let reason = reason.filter(|it| workload.is_none() || *it != ExitReason::PowerOff.to_string());
+    let all: Vec<String> = workload.into_iter().chain(reason).collect();
+    if all.is_empty() { "the reason is unknown".into() } else { all.join("; ") }
 }
 
 /// The error for a VM whose state is unknown, if it is.

@@ -226,7 +226,8 @@ fn never(view: &VmView, what: &str) -> CliError {
     let mut error = failed(view);
     if let (CliError::Vm { message, .. }, false) = (&mut error, view.phase == blixard_api::vm::Phase::Failed)
     {
-        *message = format!("VM {:?} has stopped, so it will not become {what}", view.name);
+        let how = blixard_workflow::exit::how_it_ended(view);
+        *message = format!("VM {:?} has stopped, so it will not become {what}: {how}", view.name);
     }
     error
 }

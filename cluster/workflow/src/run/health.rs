@@ -13,7 +13,7 @@ use futures::future::try_join_all;
 
 use super::Runner;
 use crate::error::{Error, Kind, unless};
-use crate::exit::{ended, exit_code, failed, works};
+use crate::exit::{ended, exit_code, failed, how_it_ended, works};
 use crate::plan::reverse::config;
 use crate::wait::{ONE_WAIT, VmRef};
 
@@ -106,8 +106,9 @@ impl Runner<'_> {
         for (other, is_verified) in witnesses {
             let (message, kind) = match self.healthy(self.vm(other), !is_verified).await {
                 // Work may end, but not a service that has a health check.
-                Ok(it) if it.desired != Desired::Running || (ended(&it) && view.health.is_some()) => {
-                    (format!("VM {other:?} has ended"), Kind::Other)
+                Ok(it) if it.desired != Desired::Running => (format!("VM {other:?} has ended"), Kind::Other),
+                Ok(it) if ended(&it) && view.health.is_some() => {
+                    (format!("VM {other:?} has ended: {}", how_it_ended(&it)), Kind::Other)
                 }
                 Ok(_) => return Ok(()),
                 Err(Error::State { message, kind, .. }) => (message, kind),
