@@ -7,7 +7,7 @@ end=$((SECONDS + ${1:-600}))
 for host in $RIG_HOSTS; do
     ssh "$host" 'printf "[metrics]\nhistory-interval-ms = 500\n" >>/etc/blixard/node.toml; blixard config reload'
 done
-run() { blixard run -d -q "${@:2}" -m 128M --disk 256M -l load busybox sh -c "$1" >/dev/null; }
+run() { blixard run -d --wait none -q "${@:2}" -m 128M --disk 256M -l load busybox sh -c "$1" >/dev/null; }
 clear_all() { blixard ps -aq -f label=load | xargs -r blixard rm -f --wait >/dev/null; }
 # These two stay for the whole run. The first holds most of its memory, like a database. Both fill the rest with
 # their page cache.

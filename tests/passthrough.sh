@@ -30,7 +30,7 @@ counts() { soon 120 has "[$2,$3]" devices "$1"; }
 start() {
     name=$1
     shift
-    try blixard run -d --name "$name" --memory 256M --vcpus 1 "$@" busybox sleep 100000
+    try blixard run -d --wait none --name "$name" --memory 256M --vcpus 1 "$@" busybox sleep 100000
     try blixard wait --for ready --timeout 1000s "$name"
 }
 inside() { blixard exec "$1" sh -ec "$2"; }

@@ -71,7 +71,7 @@ missing_keys() {
     # Nodes would fetch a removed file from each other before all have lost it.
     try on_all "chmod 000 $keys"
     try says "cannot decrypt the key of the cluster's authority" blixard doctor
-    run_vm web rig1 --secret waited-for -p 8080:80 busybox httpd -f -h /etc
+    run_vm web rig1 --wait none --secret waited-for -p 8080:80 busybox httpd -f -h /etc
     soon 300 vm_is web '.phase == "running"'
     try says 'has not started with its secrets' blixard start --timeout 3s web
     soon 30 has 'has not confirmed' next_step rig1 'blixard inspect VM' VM=web
@@ -248,7 +248,7 @@ pending_vm() {
     try on rig1 'systemctl start blixard-agent'
     remove_vms waiting
     try on rig1 'systemctl stop blixard-agent'
-    run_vm waiting rig1 busybox sleep 100000
+    run_vm waiting rig1 --wait none busybox sleep 100000
     soon 30 holds '.[0] | .phase == "pending" and (.reason // "" | startswith("agent unreachable"))' \
         next_step rig1 'blixard inspect VM' VM=waiting
     soon 60 has 'rig1 gets no new VMs' next_step rig0 'blixard node ls'

@@ -80,7 +80,7 @@ limited_vm() {
 cold_starts() {
     names --cold --cmdline
     for option in --cold --cmdline=loglevel=3; do
-        run_vm cold rig2 "$option" busybox sleep 100000
+        run_vm cold rig2 --wait none "$option" busybox sleep 100000
         soon 300 holds 'any(.[0].timing.steps[]; .[0] == "launch")' on rig2 'blixard inspect cold'
         try holds "$is_warm | not" on rig2 'blixard inspect cold'
     done

@@ -19,6 +19,8 @@ const QUIET_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval for a queued VM. It is longer because hundreds of queued VMs may each have a client. A phase
 /// change still ends the wait at once.
 const QUEUED_POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// After this time the user is told that no node has begun to start the VM.
+const PENDING_TIME: Duration = Duration::from_secs(5);
 /// How long the workload of a ready guest may wait for its secrets, unless the user gives a time.
 const SECRETS_TIME: Duration = Duration::from_secs(60);
 
@@ -95,13 +97,18 @@ impl VmRef<'_> {
         };
         let usual_interval = if progress.is_shown() { POLL_INTERVAL } else { QUIET_POLL_INTERVAL };
         let mut standstill = Standstill::new(&view, begin);
-        let mut shown = None;
+        let (mut shown, mut is_told) = (None, false);
         loop {
             progress.step(activity(&view));
             let is_delayed = view.phase == Phase::Preparing && !is_queued(&view) && progress.is_shown();
             if let Some(reason) = view.reason.as_ref().filter(|_| is_delayed && view.reason != shown) {
                 progress.note(&format!("{}: {reason}", view.name));
                 shown = Some(reason.clone());
+            }
+            let is_untold = !is_told && (view.phase == Phase::Pending || view.unknown.is_some());
+            if is_untold && begin.elapsed() >= PENDING_TIME {
+                progress.note(&unplaced(&view));
+                is_told = true;
             }
             match view.phase {
                 _ if view.unknown.is_some() => {}
@@ -129,6 +136,7 @@ impl VmRef<'_> {
             let until: Vec<String> = awaited.map(|(_, name)| (*name).to_owned()).collect();
             let interval = match view.phase {
                 Phase::Suspended => POLL_INTERVAL,
+                _ if is_untold && !is_told => usual_interval.min(PENDING_TIME),
                 _ if is_queued(&view) => QUEUED_POLL_INTERVAL,
                 _ => usual_interval,
             };
@@ -161,7 +169,9 @@ impl VmRef<'_> {
         progress: &dyn Observer,
     ) -> Result<VmView, Error> {
         let view = self.wait_ready_from(known, time, progress).await?;
-        if view.phase != Phase::Running || view.secrets.is_empty() {
+        // A guest whose program cannot be started may be seen on its way down.
+        let may_fail = view.phase == Phase::Stopping && view.desired == Desired::Running;
+        if !(view.phase == Phase::Running || may_fail) || view.secrets.is_empty() {
             return Ok(view);
         }
         let limit = time.unwrap_or(SECRETS_TIME);
@@ -238,6 +248,13 @@ impl VmRef<'_> {
             kind: Kind::Timeout,
         }
     }
+}
+
+/// Says what a pending VM waits for.
+fn unplaced(view: &VmView) -> String {
+    let node = view.node.as_ref().map_or_else(|| "a node with room".into(), |node| format!("the node {node}"));
+    let reason = view.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
+    format!("{} waits for {node}{reason}", view.name)
 }
 
 /// The error for a VM that does not become ready, because a user has paused or suspended it.

@@ -56,7 +56,7 @@ lost_node() {
     remove_waiting_vm
     try blixard cluster transfer-leader rig0
     quiet NodeUnreachable NodeDown VmsWaiting ReplicationLag
-    run_vm alerts-waiting rig2 busybox sleep 100000
+    run_vm alerts-waiting rig2 --wait none busybox sleep 100000
     try on rig2 'systemctl stop blixard-node'
     try write_log 5100
 

@@ -5,7 +5,7 @@
 failed_starts() {
     remove_vms
     quiet VmStartsFailing
-    for number in 1 2 3; do run_vm "alerts-small-$number" rig1 --cold -m 32M busybox true; done
+    for number in 1 2 3; do run_vm "alerts-small-$number" rig1 --wait none --cold -m 32M busybox true; done
     fires VmStartsFailing rig1
     shows alerts-small-3 rig0 'blixard events'
     shows 'needs guest memory' rig0 'blixard inspect VM' VM=alerts-small-1

@@ -184,6 +184,9 @@ fn main() -> ExitCode {
         if let (Problem::Workload(refusal), Some(link)) = (&problem, &guest.link) {
             link.report(LinkRecord::WorkloadExited(refusal.exit()));
         }
+        if let Some(executor) = &guest.executor {
+            executor.end_start(false);
+        }
     }
     power::off(&guest)
 }
@@ -304,6 +307,7 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     executor.accept_files(stack.stores.clone(), awaits_files);
     let awaits_secrets = secrets::are_awaited();
     if awaits_secrets {
+        executor.expect_start();
         executor.secrets.expect(|list| console_mask::send(|| vsock::connect_to(MASK_PORT), list));
     }
     if awaits_files || awaits_secrets {
@@ -318,7 +322,10 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     }
     stack.show()?;
     if awaits_secrets {
-        executor.confirm_files();
+        // The secrets may take long.
+        if executor.secrets.are_missing() {
+            executor.confirm_files();
+        }
         if !executor.secrets.wait(&mut config, &mut stack, &events, &send)? {
             return Ok(());
         }
@@ -344,7 +351,7 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
         executor.connect(Arc::clone(streams));
     }
     executor.secrets.admit_clients();
-    executor.confirm_files();
+    executor.end_start(true);
     if !awaits_files && !awaits_secrets {
         // After the start of the workload, because commands run in its namespaces.
         serve();

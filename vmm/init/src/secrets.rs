@@ -161,6 +161,11 @@ impl Secrets {
         *self.lock() = State { holds_clients: true, stage: Stage::Awaited, mask_console, ..State::default() };
     }
 
+    /// Whether the host has not sent the secrets yet.
+    pub fn are_missing(&self) -> bool {
+        matches!(self.lock().stage, Stage::Awaited)
+    }
+
     /// Releases the clients that wait for the start of the workload.
     pub fn admit_clients(&self) {
         self.lock().holds_clients = false;

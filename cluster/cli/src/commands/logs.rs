@@ -164,7 +164,7 @@ async fn open(context: &Context, name: &str, query: LogsQuery<'_>) -> Result<Byt
     }
 }
 
-/// Opens the log of one VM. `run -d` returns before the VM has a log, so `-f` waits for the start.
+/// Opens the log of one VM. A new VM has no log yet, so `-f` waits for the start.
 async fn open_one(context: &Context, name: &str, query: &LogsQuery<'_>) -> Result<ByteStream, ClientError> {
     const BEGUN: [&str; 7] = ["starting", "running", "paused", "suspended", "stopping", "stopped", "failed"];
     let first = context.client.logs(&context.project, name, query).await;

@@ -9,7 +9,7 @@ use crate::units;
 /// What to wait for after a start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum StartWait {
-    /// The guest accepts `exec` (or has already ended)
+    /// The program has started, and the guest accepts `exec` (or has already ended)
     Ready,
     /// Nothing: return as soon as the node has accepted the request
     None,

@@ -7,7 +7,7 @@ use blixard_api::vm::VmView;
 use blixard_copy::place::Mode;
 use blixard_copy::program::Request;
 use blixard_vmm_api::guest::frame::Frame;
-use blixard_workflow::wait::VmRef;
+use blixard_workflow::wait::{DONE_TIME, VmRef};
 use tokio::sync::mpsc;
 
 use super::context::Context;
@@ -139,6 +139,8 @@ async fn begin(vm: VmRef<'_>, stream: Stream, read_only: Vec<String>) -> Result<
     let nothing = async |_, _: &[u8]| Ok(());
     let first = Frame::Begin(read_only);
     match converse(stream, &first, None::<tokio::io::Empty>, events, nothing).await {
+        // The caller learns from the ended VM why its program has not started.
+        Ok(exit) if exit.shell_code() != 0 => Ok(vm.wait(&["stopped", "failed"], Some(DONE_TIME)).await.map(drop)?),
         Ok(_) => Ok(()),
         Err(PumpError::Refused(_)) => Err(transfer::older(vm)),
         Err(error) => Err(exec::lost(vm, error).await),

@@ -4,15 +4,15 @@ use std::future::Future;
 use std::time::Duration;
 
 use blixard_api::vm::VmView;
-use blixard_workflow::wait::{VmRef, check_not_cancelled};
+use blixard_workflow::wait::{Observer, VmRef, check_not_cancelled};
 use futures::StreamExt;
 
 use super::context::{Context, REQUESTS_AT_ONCE};
 use crate::error::CliError;
 use crate::options::wait::StartWait;
-use crate::output::Output;
 use crate::output::progress::Progress;
 use crate::output::results::{lines, report_errors};
+use crate::output::{Output, printable};
 
 /// A shutdown that takes longer could be mistaken for a start that makes no progress.
 pub const LONG_GRACE: Duration = Duration::from_secs(30);
@@ -36,10 +36,18 @@ pub async fn started(
     timeout: Option<Duration>,
 ) -> Result<(), CliError> {
     if wait == StartWait::Ready {
-        let silent = Progress::start(Output { quiet: true, ..context.output }, "");
-        check_not_cancelled(&vm.wait_started(None, timeout, &silent).await?)?;
+        check_not_cancelled(&vm.wait_started(None, timeout, &Notes(context.output)).await?)?;
     }
     Ok(())
+}
+
+/// Says why a VM waits, and shows no steps.
+struct Notes(Output);
+
+impl Observer for Notes {
+    fn note(&self, text: &str) {
+        self.0.note(&printable(text));
+    }
 }
 
 /// Runs `work` for each VM and prints its line or its error. Returns the exit code of the first error.

@@ -253,7 +253,7 @@ fn run_copies_folders_before_the_workload_starts() {
     fs::write(root.path().join("guest/app/of-the-image"), "").unwrap();
     fs::set_permissions(root.path().join("here"), fs::Permissions::from_mode(0o750)).unwrap();
     let folder = format!("./here:{there}/app:ro");
-    let (code, out, err) = blixard(root.path(), &["run", "-d", "-v", &folder, "img"], b"");
+    let (code, out, err) = blixard(root.path(), &["run", "-d", "--wait=none", "-v", &folder, "img"], b"");
     assert_eq!((code, out, err), (0, format!("{ID}\n").into_bytes(), String::new()));
     let app = root.path().join("guest/app");
     assert_eq!(fs::read_to_string(app.join("small")).unwrap(), "small");

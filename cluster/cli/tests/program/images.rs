@@ -68,7 +68,7 @@ fn a_run_pulls_a_missing_image_and_prints_only_the_id() {
         .env("BLIXARD_HOST", folder.path().join("node.sock"))
         .env("DOCKER_CONFIG", folder.path())
         .env("PATH", format!("{}:/usr/bin:/bin", folder.path().display()))
-        .args(["run", "-d", "--platform", "linux/amd64/v3", "docker.io/library/nginx"])
+        .args(["run", "-d", "--wait=none", "--platform", "linux/amd64/v3", "docker.io/library/nginx"])
         .stdin(Stdio::null())
         .output()
         .unwrap();

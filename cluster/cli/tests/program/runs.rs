@@ -7,7 +7,7 @@ fn a_detached_run_prints_the_id_it_chose_and_nothing_else() {
     let folder = tempfile::tempdir().unwrap();
     let asked = node(folder.path(), vec![answer("201 Created", &vm("pending", ""))]);
     let (code, out, err) =
-        code_out_err(&blixard(folder.path(), &["run", "-d", "-m", "1G", "img", "sleep", "-x"]));
+        code_out_err(&blixard(folder.path(), &["run", "-d", "--wait=none", "-m", "1G", "img", "sleep", "-x"]));
     assert_eq!((code, out, err), (0, format!("{ID}\n"), String::new()));
     let request = asked.recv().unwrap();
     let body: serde_json::Value = serde_json::from_str(request.split_once("\r\n\r\n").unwrap().1).unwrap();
@@ -22,7 +22,7 @@ fn a_variable_that_is_not_set_here_is_removed_if_the_cluster_can_do_that() {
         let folder = tempfile::tempdir().unwrap();
         let version = answer("200 OK", &format!(r#"{{"version":"1","node":"a","feature_level":{level}}}"#));
         let asked = node(folder.path(), vec![version, answer("201 Created", &vm("pending", ""))]);
-        let run = ["run", "-d", "-e", "BLIXARD_THIS_IS_NOT_SET", "-e", "HOME", "-e", "A=b", "img"];
+        let run = ["run", "-d", "--wait=none", "-e", "BLIXARD_THIS_IS_NOT_SET", "-e", "HOME", "-e", "A=b", "img"];
         let (code, _, err) = code_out_err(&blixard(folder.path(), &run));
         assert_eq!((code, err.contains("may still set")), (0, removed.is_none()), "{err}");
         let request = asked.iter().nth(1).unwrap();
@@ -51,11 +51,11 @@ fn a_waiting_run_prints_the_id_and_then_the_reason_of_a_failure() {
 }
 
 #[test]
-fn a_waiting_run_in_a_script_sends_only_the_creation_and_one_long_wait() {
+fn a_waiting_run_in_a_script_sends_only_the_creation_and_one_wait() {
     let answers = vec![answer("201 Created", &vm("pending", "")), answer("200 OK", &vm("running", ""))];
-    let ((code, _, err), asked) = with(answers, &["run", "-d", "--wait", "ready", "img"]);
+    let ((code, _, err), asked) = with(answers, &["run", "-d", "img"]);
     assert_eq!((code, asked.len()), (0, 2), "{err}");
-    assert!(asked[1].split('&').any(|parameter| parameter == "timeout_ms=30000"), "{asked:?}");
+    assert!(asked[1].split('&').any(|parameter| parameter == "timeout_ms=5000"), "{asked:?}");
 }
 
 #[test]

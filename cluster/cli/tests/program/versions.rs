@@ -66,7 +66,7 @@ fn changes_keep_unknown_fields() {
 fn a_released_node_gets_the_spellings_that_it_knows() {
     let words = "blixard.streams=recorded blixard.cold";
     let old = ok(&view(json!({"spec": {"cmdline": words, "restart": {"when": "on_failure", "limit": 0}}})));
-    let created = sent(vec![old.clone()], "run -d --cold img");
+    let created = sent(vec![old.clone()], "run -d --wait none --cold img");
     assert_eq!(created["spec"]["cmdline"], words);
     assert_eq!(blixard_api::compat::newer_fields(created), [""; 0]);
     for (option, expected) in [

@@ -79,7 +79,7 @@ fn twenty_vms_run_at_once(host: Host) {
     // would be ready for minutes, and a guest that hangs could not be told from a slow one.
     for group in names.chunks(4) {
         for name in group {
-            host.blixard(&["run", "-d", "--name", name, "busybox", "sleep", "100000"]).good();
+            host.blixard(&["run", "-d", "--wait=none", "--name", name, "busybox", "sleep", "100000"]).good();
         }
         for name in group {
             host.wait_for("ready", name).good();
@@ -213,7 +213,7 @@ fn a_start_leads_to_one_running_vm_even_if_the_agent_is_killed(host: Host) {
         let name = format!("moment-{i}");
         // A restarted agent has no templates. Creating one takes a second boot, so only some VMs ask for it.
         let cold: &[&str] = if i % 3 == 0 { &[] } else { &["--cold"] };
-        host.blixard(&[&["run", "-d", "--name", &name], cold, &["busybox", "sleep", "100000"]].concat())
+        host.blixard(&[&["run", "-d", "--wait=none", "--name", &name], cold, &["busybox", "sleep", "100000"]].concat())
             .good();
         // This test varies the moment at which the agent is killed.
         std::thread::sleep(Duration::from_millis(delay_ms));

@@ -183,7 +183,7 @@ fn folders_of_the_released_command_line_only_cover_volumes(host: Host) {
 fn typed_options_work_on_a_released_node(host: Host) {
     let today = |command: &str| host.sh(&format!("{PROGRAMS}/blixard {command}"));
     let spec = || host.sh(&format!("{RELEASE}/blixard inspect web")).json()[0]["spec"].take();
-    today("run -d --name web --cold busybox sleep 9999").good();
+    today("run -d --wait none --name web --cold busybox sleep 9999").good();
     assert_eq!(spec()["restart"]["limit"], 0);
     today("update web --cmdline quiet").good();
     assert_eq!(spec()["cmdline"], "quiet blixard.streams=recorded blixard.cold");

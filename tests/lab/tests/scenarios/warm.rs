@@ -54,7 +54,7 @@ fn started(host: Host, name: &str, options: &[&str]) -> serde_json::Value {
 
 /// Lets the host create the template for VMs of the default size. The first such VM asks for it.
 pub fn warm_up(host: Host) {
-    host.blixard(&["run", "-d", "--name", "first", "busybox", "sleep", "100000"]).good();
+    host.blixard(&["run", "-d", "--wait=none", "--name", "first", "busybox", "sleep", "100000"]).good();
     host.until("pgrep -x blixard-warmup || journalctl -u blixard-agent | grep 'template made'");
     host.remove("first");
     host.until("journalctl -u blixard-agent | grep 'template made'");

@@ -15,6 +15,7 @@ pub const ALL: &[Scenario] = &[
     one_host!(health_is_shown_and_an_unhealthy_vm_restarts),
     one_host!(init_checks_a_server_over_http_and_tcp).long(),
     one_host!(exit_codes_and_signals_of_a_workload_are_reported).warm(),
+    one_host!(a_detached_run_fails_if_its_program_cannot_start).warm(),
     one_host!(a_waiting_run_fails_if_its_vm_is_stopped_during_the_boot),
     one_host!(programs_have_the_same_environment_as_in_docker).long(),
 ];
@@ -134,6 +135,23 @@ fn exit_codes_and_signals_of_a_workload_are_reported(host: Host) {
     let answer = host.blixard(&["run", "--rm", "busybox", "sh", "-c", "kill -TERM $$"]);
     assert_eq!(answer.code, 143, "{answer:?}");
     assert_no_traces();
+}
+
+fn a_detached_run_fails_if_its_program_cannot_start(host: Host) {
+    host.blixard_with_input(&["secret", "set", "word"], b"open-sesame").good();
+    // With secrets or a folder, the guest is ready before its program starts.
+    host.sh("mkdir -p /run/blixard-test-folder && touch /run/blixard-test-folder/file").good();
+    let folder = "-v /run/blixard-test-folder:/folder:ro";
+    for (options, program, code) in
+        [("", "/no/such/program", 127), ("--secret word", "/etc", 126), (folder, "/folder/file", 126)]
+    {
+        let answer = host.sh(&format!("blixard run -d --name typo {options} busybox {program}"));
+        assert!(answer.code == code && answer.err.contains(program), "{answer:?}");
+        host.remove("typo");
+    }
+    host.sh(&format!("blixard run -d --name brief --secret word {folder} busybox false")).good();
+    host.remove("brief");
+    host.sh("blixard secret rm word && rm -r /run/blixard-test-folder").good();
 }
 
 fn a_waiting_run_fails_if_its_vm_is_stopped_during_the_boot(host: Host) {

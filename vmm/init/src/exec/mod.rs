@@ -62,6 +62,10 @@ struct State {
     files: Option<Vec<String>>,
     /// The workload waits for files, or they are not mounted yet.
     awaits_files: bool,
+    /// The workload waits for its secrets, or is being started with them.
+    is_starting: bool,
+    /// The guest ends without having started its workload.
+    has_failed: bool,
     closed: bool,
 }
 
@@ -170,6 +174,26 @@ impl Executor {
     pub fn confirm_files(&self) {
         self.lock().awaits_files = false;
         self.changed.notify_all();
+    }
+
+    /// Lets the host wait for the reply to its secrets until [`Self::end_start`]. It takes a guest that has
+    /// accepted its secrets for one whose workload runs.
+    pub fn expect_start(&self) {
+        self.lock().is_starting = true;
+    }
+
+    /// Releases those who have sent files or secrets, and tells them whether the workload has started.
+    pub fn end_start(&self, has_started: bool) {
+        let mut state = self.lock();
+        (state.is_starting, state.awaits_files, state.has_failed) = (false, false, !has_started);
+        self.changed.notify_all();
+    }
+
+    /// Waits up to `limit` for the start of the workload, and returns whether it has failed. A workload that
+    /// waits for files is not waited for, because their client learns the result.
+    fn start_fails(&self, limit: Duration) -> bool {
+        let is_open = |state: &mut State| state.is_starting && !state.awaits_files && !state.closed;
+        ignore_poison(self.changed.wait_timeout_while(self.lock(), limit, is_open)).0.has_failed
     }
 
     /// See [`Stores::redirect`].

@@ -28,6 +28,8 @@ use crate::{console, mounts, names, sys};
 const START_LIMIT: Duration = Duration::from_secs(10);
 /// How long a command, and a client that follows the workload, wait while the workload waits for its secrets.
 const ADMISSION_LIMITS: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
+/// How long the reply to the secrets waits for the start of the workload. The node waits for 20 s.
+const WORKLOAD_LIMIT: Duration = Duration::from_secs(15);
 /// How long a command may take to end after its connection broke and it received SIGHUP.
 const HANG_UP_LIMIT: Duration = Duration::from_secs(5);
 /// How long the host may take to close a connection after the last frame.
@@ -49,6 +51,7 @@ fn serve(executor: &Arc<Executor>, wire: &mut Wire) -> Result<(), WireError> {
     workload.env.extend(executor.secrets.variables());
     let last = match first {
         Ok(First::Secrets(secrets)) => match executor.secrets.receive(secrets) {
+            Ok(_) if executor.start_fails(WORKLOAD_LIMIT) => Frame::Refused("the workload has not started".into()),
             Ok(outdated) => {
                 wire.send(&Frame::Stdout(outdated));
                 Frame::Exit(WorkloadExit::Code(0))
@@ -70,7 +73,7 @@ fn serve(executor: &Arc<Executor>, wire: &mut Wire) -> Result<(), WireError> {
         },
         Ok(First::Begin(read_only)) => {
             executor.begin(read_only);
-            Frame::Exit(WorkloadExit::Code(0))
+            Frame::Exit(WorkloadExit::Code(executor.start_fails(Duration::ZERO).into()))
         }
         Ok(First::Signal(number)) if executor.signal(number) => Frame::Exit(WorkloadExit::Code(0)),
         Ok(First::Signal(_)) => Frame::Refused("the workload does not run".into()),

@@ -34,13 +34,13 @@ impl CreateOptions {
     /// The options with which `run` creates the VM and returns.
     pub fn for_run(self) -> Result<RunOptions, CliError> {
         let Self { run } = self;
-        let needs_start = run.detach || run.raw || run.wait == StartWait::Ready || run.timeout.is_some();
+        let needs_start = run.detach || run.raw || run.wait == Some(StartWait::Ready) || run.timeout.is_some();
         let (what, instead) = if needs_start {
             ("has no -d, --raw, --wait or --timeout", "leave them out; blixard start VM")
         } else if run.job.settings().is_some() {
             ("cannot create a job", "blixard run with the same options")
         } else {
-            return Ok(RunOptions { detach: true, stopped: true, ..run });
+            return Ok(RunOptions { detach: true, stopped: true, wait: Some(StartWait::None), ..run });
         };
         Err(CliError::Usage {
             message: format!("`create` starts no VM, so it {what}"),

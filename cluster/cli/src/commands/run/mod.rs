@@ -172,7 +172,7 @@ async fn detached(context: &Context, options: &RunOptions, created: &VmView) -> 
     let id = created.id.to_string();
     let vm = context.vm(&id);
     let mut view = created.clone();
-    if options.wait == StartWait::Ready {
+    if options.wait != Some(StartWait::None) {
         let progress = Progress::start(output, &created.name);
         view = vm.wait_started(Some(view), options.timeout, &progress).await?;
         check_not_cancelled(&view)?;

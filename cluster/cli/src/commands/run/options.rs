@@ -20,7 +20,7 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
 /// Options of `run`.
 #[derive(Debug, Args)]
 pub struct RunOptions {
-    /// Print the id and return, instead of showing the output until the VM has ended
+    /// Print the id and return when the program has started, instead of showing its output
     ///
     /// With `-o name` it prints the name.
     #[arg(short, long)]
@@ -74,12 +74,11 @@ pub struct RunOptions {
     /// Label; a bare KEY has an empty value
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label)]
     pub label: Vec<(String, String)>,
-    /// With --detach: what to wait for before returning
+    /// With --detach: what to wait for before returning [default: ready]
     ///
-    /// With `none` the exit code is 0 even if the start fails later. `ready` fails if another command stops
-    /// or removes the VM first.
-    #[arg(long, value_enum, value_name = "MOMENT", default_value = "none")]
-    pub wait: StartWait,
+    /// `ready` fails if the program cannot be started, or if another command stops or removes the VM first.
+    #[arg(long, value_enum, value_name = "MOMENT")]
+    pub wait: Option<StartWait>,
     /// Longest time to wait for that [default: as long as the VM makes progress]
     ///
     /// The time counts from the creation of the VM, and the VM keeps running after it. Without this option,

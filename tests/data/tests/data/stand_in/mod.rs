@@ -41,6 +41,11 @@ pub fn run(config: RawFd) -> ! {
     if let ["exit", code] = vm.workload()[..] {
         vm.shut_down(WorkloadExit::Code(code.parse().unwrap()));
     }
+    match vm.workload()[..] {
+        ["missing"] => vm.refuse(127),
+        ["unexecutable"] => vm.refuse(126),
+        _ => {}
+    }
     let streams = UnixListener::from(OwnedFd::from(vm.file(&vm.config.vsock.as_ref().unwrap().listener)));
     let control = vm.file(vm.config.control.as_ref().unwrap());
     thread::scope(|threads| {
@@ -87,6 +92,10 @@ impl Vm {
         self.end(ExitReason::PowerOff, Some(workload))
     }
 
+    fn refuse(&self, code: u8) -> ! {
+        self.end(ExitReason::PowerOff, Some(WorkloadExit::NotStarted(code)))
+    }
+
     fn end(&self, reason: ExitReason, workload: Option<WorkloadExit>) -> ! {
         // Only one thread may write the record.
         let _cache = self.cache.lock().unwrap();
@@ -95,7 +104,7 @@ impl Vm {
             vm: self.config.vm,
             reason,
             workload,
-            guest_problem: None,
+            guest_problem: matches!(workload, Some(WorkloadExit::NotStarted(_))).then(|| "workload".into()),
             events: vec![],
             unassigned: false,
             out_of_memory: false,
