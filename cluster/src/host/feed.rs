@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use blixard_state::planner::{self, NextPlan, Planner};
 
+use super::local::Local;
 use crate::raft::Consensus;
 use crate::raft::unread::Unread;
 use crate::watch;
@@ -26,6 +27,7 @@ pub trait PlanFeed: Send {
 /// The feed of a node that holds a replica.
 pub struct ReplicaFeed {
     consensus: Consensus,
+    local: Arc<Local>,
     revisions: watch::Receiver<u64>,
     planner: Planner,
     unread: Arc<Unread>,
@@ -33,10 +35,10 @@ pub struct ReplicaFeed {
 
 impl ReplicaFeed {
     /// A feed with the plans of this member's node.
-    pub fn new(consensus: Consensus) -> Self {
+    pub fn new(consensus: Consensus, local: Arc<Local>) -> Self {
         let revisions = consensus.replica().revisions();
         let unread = consensus.replica().follow(planner::concerns);
-        Self { consensus, revisions, planner: Planner::default(), unread }
+        Self { consensus, local, revisions, planner: Planner::default(), unread }
     }
 
     fn newest(&mut self, after: Option<u64>, may_change: bool) -> Option<NextPlan> {
@@ -55,12 +57,15 @@ impl ReplicaFeed {
 
 impl PlanFeed for ReplicaFeed {
     async fn next(&mut self, after: Option<u64>, may_change: bool) -> Option<NextPlan> {
+        let local = Arc::clone(&self.local);
         loop {
+            let planning = local.planning.write().await;
             // Mark before reading the state, so that a change in between wakes this task again.
             self.revisions.mark_unchanged();
             if let Some(plan) = self.newest(after, may_change) {
                 return Some(plan);
             }
+            drop(planning);
             self.revisions.changed().await.ok()?;
         }
     }

@@ -72,6 +72,8 @@ pub struct Local {
     usage: Recent,
     history: Mutex<History>,
     link: Mutex<Option<blixard_link_api::Report>>,
+    /// Locked for writing while a plan is derived.
+    pub(super) planning: tokio::sync::RwLock<()>,
 }
 
 impl Default for Local {
@@ -81,6 +83,7 @@ impl Default for Local {
         Self {
             host: watch::Sender::new(host),
             routed: watch::Sender::new(Routed::default()),
+            planning: tokio::sync::RwLock::default(),
             moments: Mutex::default(),
             usage: Recent::default(),
             history: Mutex::default(),
@@ -101,6 +104,12 @@ impl Local {
         report: Option<blixard_link_api::Report>,
     ) -> Option<blixard_link_api::Report> {
         std::mem::replace(&mut *ignore_poison(self.link.lock()), report)
+    }
+
+    /// Delays the next plan of this host until the result is dropped. The changes in between then reach the
+    /// agent together.
+    pub(crate) async fn hold_plans(&self) -> tokio::sync::RwLockReadGuard<'_, ()> {
+        self.planning.read().await
     }
 
     /// The present knowledge about the host.

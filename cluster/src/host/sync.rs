@@ -105,7 +105,7 @@ impl Backoff {
 impl HostSync {
     /// Runs until `stop`.
     pub async fn run(self, mask: Arc<dyn HealthMask>, stop: CancellationToken) {
-        let feed = ReplicaFeed::new(self.consensus.clone());
+        let feed = ReplicaFeed::new(self.consensus.clone(), Arc::clone(&self.local));
         let tell = agent_trouble::report(&self.consensus, &self.local, self.agent.as_ref());
         let compare = restore::run(&self.consensus, &self.local, self.agent.as_ref());
         let all = async {

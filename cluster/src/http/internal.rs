@@ -32,7 +32,7 @@ use crate::service::authz::{self, Grant};
 use crate::service::images::pull;
 use crate::service::options::ReadLog;
 use crate::service::vms::{logs, streams};
-use crate::service::volumes::{export, transfer};
+use crate::service::volumes::{export, of_vm, transfer};
 use crate::service::{Api, Failure, Input, Reply, Shared, audit, backups, secrets, usage};
 use crate::subnet;
 
@@ -66,6 +66,7 @@ pub fn router(api: Shared) -> Router {
     Router::new()
         .route("/v1/projects/{project}/vms/{name}", get(vm).post(vm))
         .route("/v1/projects/{project}/volumes/{name}", post(volume))
+        .route(of_vm::PATH, post(vm_snapshot))
         .route("/v1/projects/{project}/secrets", get(secrets_in_use))
         .route("/v1/images:{verb}", post(images))
         .route("/v1/projects/{project}/images:pull", post(pull_image))
@@ -176,6 +177,14 @@ async fn volume(
         }
         _ => Err(not_forwarded(verb)),
     }
+}
+
+async fn vm_snapshot(State(api): State<Shared>, request: Request) -> Result<Response, Failure> {
+    let (head, content) = request.into_parts();
+    know(&api, &head.headers).await?;
+    let disk = serde_json::from_slice(&body::read(&head.headers, content).await?);
+    let disk = disk.map_err(|error| Failure::malformed(format!("cannot read the snapshot: {error}")))?;
+    of_vm::take_here(&api, disk).await.map(respond::value)
 }
 
 async fn images(

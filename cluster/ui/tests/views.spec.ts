@@ -137,7 +137,7 @@ test("a compose folder is a part of a snapshot, and is named when a fork is remo
     blixard -p parts compose up -d; blixard -p parts snapshot parts-app-1 whole`);
   await show(ui, "vms/parts/parts-app-1/snapshots");
   await expect(row(ui, "parts-app-1@whole")).toContainText("restore --stop parts-app-1 parts-app-1@whole");
-  await expect(ui.locator("main").getByRole("button", { name: /^(Take|Restore|Delete)/ })).toHaveCount(0);
+  await expect(ui.locator("main").getByRole("button", { name: /^Restore/ })).toHaveCount(0);
   await show(ui, "volumes?project=parts");
   const snapshots = ui.getByRole("row").filter({ hasText: "@" });
   await expect(snapshots).toHaveCount(2);

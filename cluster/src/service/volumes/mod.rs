@@ -1,6 +1,7 @@
 //! Named volumes: create, clone, snapshot, list, read, grow, delete.
 
 pub(crate) mod export;
+pub(crate) mod of_vm;
 mod own_disk;
 mod parts;
 pub(super) mod refusals;
@@ -50,8 +51,13 @@ impl Operation for endpoint::CreateVolume {
         }
         let wanted = parsed.complete()?;
         let (key, kept) = cx.recall(body.bytes())?;
-        if let Some((revision, kept)) = kept {
-            return api.volume_answer(StatusCode::CREATED, revision, kept);
+        match kept {
+            Some((revision, Answer::Response(kept))) => {
+                let version = kept.etag.as_deref().and_then(conditions::version);
+                return Reply::at(revision, kept.body.clone()).with_status(StatusCode::CREATED).tagged(version).decoded();
+            }
+            Some((revision, kept)) => return api.volume_answer(StatusCode::CREATED, revision, kept),
+            None => {}
         }
         let list = Resource::Volumes(project.clone());
         // Only `:restore` may replace the disk of a VM, because it also gives the VM the right image.
@@ -59,11 +65,18 @@ impl Operation for endpoint::CreateVolume {
             check_not_disk(&api.consensus.replica().state(), project, name)?;
         }
         let new = api.new_volume(project.clone(), wanted).await?;
-        parts::check_copy(&api.consensus.replica().state(), &new)?;
+        let with_volumes = of_vm::node_for(&api.consensus.replica().state(), &new);
+        if with_volumes.is_none() {
+            parts::check_copy(&api.consensus.replica().state(), &new)?;
+        }
         let node = node_of(&api.consensus.replica().state(), &new);
         api.check_not_kept(new.id.untyped(), node).await?;
         if new.copy_of.is_some() && is_of_snapshot(&api.consensus.replica().state(), new.id) {
             return Err(VolumeRefusal::IdTaken(new.id).into());
+        }
+        if let Some(node) = with_volumes {
+            api.check_now(expected, list).await?;
+            return api.remembered(key, of_vm::take(api, node, new)).await;
         }
         let command =
             conditions::only_if(expected, list, Command::Volume(VolumeCommand::Create(Box::new(new))));
@@ -191,6 +204,9 @@ impl Operation for endpoint::DeleteVolume {
                 api.propose(key, command).await
             })
             .await?;
+        if let Answer::Volume(deleted) = &done {
+            of_vm::delete_parts(api, deleted).await?;
+        }
         api.volume_answer(StatusCode::OK, revision, done)
     }
 }

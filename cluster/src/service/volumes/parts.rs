@@ -1,11 +1,19 @@
 //! Refuses a copy or restore of a compose service's disk that would silently lack its data. Version 0.1.0 had
-//! folders and anonymous volumes on that disk, so a backup script for it handles nothing else.
+//! folders and anonymous volumes on that disk, so a backup script for it handles nothing else. Also refuses
+//! a restore that would leave a VM with an old disk and new volumes.
+
+use std::collections::BTreeSet;
 
 use blixard_api::VolumeId;
-use blixard_workflow::plan::root::{LEFT_OUT_LABEL, PARTS_LABEL, data_volumes};
+use blixard_workflow::plan::root::{LEFT_OUT_LABEL, data_volumes};
+use blixard_workflow::snapshot::PARTS_LABEL;
 
 use crate::service::Failure;
 use crate::state::{NewVolume, State, VmRecord, VolumeRecord};
+
+/// The label of a part whose volume the user has named, with the name of the VM. Nobody expects its data in a
+/// copy of the disk.
+pub(super) const NAMED_LABEL: &str = "blixard.part-of";
 
 /// With [`PARTS_LABEL`], a client shows that it knows about the other volumes.
 pub(super) fn check_copy(state: &State, new: &NewVolume) -> Result<(), Failure> {
@@ -23,7 +31,12 @@ pub(super) fn check_whole(state: &State, volume: &VolumeRecord) -> Result<(), Fa
 
 /// Checks that replacing the disk is all that a restore needs.
 pub(super) fn check_restore(state: &State, vm: &VmRecord, from: &VolumeRecord) -> Result<(), Failure> {
-    let Some(others) = [data_of(vm), data_beside(state, from)].into_iter().find(|it| !it.is_empty()) else {
+    let mut written = data_of(vm);
+    if from.snapshot {
+        let own = super::of_vm::volumes(state, vm).into_iter().map(|volume| volume.name.as_str());
+        written = BTreeSet::from_iter(own.chain(written)).into_iter().collect();
+    }
+    let Some(others) = [written, data_beside(state, from)].into_iter().find(|it| !it.is_empty()) else {
         return Ok(());
     };
     let text = format!("a restore of the disk alone would leave out the data on {}", others.join(", "));
@@ -38,13 +51,14 @@ fn data_of(vm: &VmRecord) -> Vec<&str> {
     data_volumes(&vm.attachments).into_iter().map(String::as_str).collect()
 }
 
-/// The parts of a snapshot, and the volumes that it lacks. A restored cluster may know parts only by name.
+/// The folders and anonymous volumes of a snapshot's VM. A restored cluster may know parts only by name.
 fn data_beside<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a str> {
     if !volume.snapshot {
         return vec![];
     }
     let suffix = format!("@{}", volume.id);
-    let names = state.volumes_of(&volume.project, None).map(|other| other.name.as_str());
+    let others = state.volumes_of(&volume.project, None).filter(|it| !it.labels.contains_key(NAMED_LABEL));
+    let names = others.map(|other| other.name.as_str());
     let left_out = volume.labels.get(LEFT_OUT_LABEL).into_iter().flat_map(|names| names.split_whitespace());
     names.filter(|name| name.ends_with(&suffix)).chain(left_out).collect()
 }

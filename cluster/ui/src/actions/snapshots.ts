@@ -1,11 +1,11 @@
-// Snapshots of the disk of a VM.
+// Snapshots of VMs and volumes.
 
 import { ulid } from "ulid";
 import { api, at, got, within } from "../api/client";
 import { refusal, unless } from "../api/failure";
 import type { NamedVolume, VmView, VolumeSource } from "../api/schema";
 import { readVm } from "../api/vms";
-import { command, some } from "../lib/format";
+import { command } from "../lib/format";
 import { text } from "../lib/values";
 import { hasEnded } from "../lib/vmState";
 import { type Action, done } from "./action";
@@ -23,28 +23,29 @@ async function until<T>(wait: () => Promise<T>): Promise<T> {
 /** Takes a snapshot, and waits until its data is copied. */
 export async function snapshot(project: string, copy_of: VolumeSource, name?: string): Promise<undefined> {
   const body = { id: ulid(), name, copy_of, snapshot: true };
-  const { id } = await got(api.POST("/v1/projects/{project}/volumes", { ...within(project), body }));
-  const params = { ...at(project, id).params, query: { wait: "exists" as const, timeout_ms: WAIT_MS } };
-  const made = await until(() => got(api.GET("/v1/projects/{project}/volumes/{name}", { params })));
-  if (made.exists) return;
-  // A failed copy would keep its name and its quota.
-  await api.DELETE("/v1/projects/{project}/volumes/{name}", at(project, id));
-  throw refusal(`the snapshot cannot be made now: ${made.problem}`);
+  const { id, labels } = await got(api.POST("/v1/projects/{project}/volumes", { ...within(project), body }));
+  const volumes = labels?.["blixard.parts"]?.split(" ").filter(Boolean) ?? [];
+  for (const copy of [id, ...volumes.map((volume) => `${volume}@${id}`)]) {
+    const params = { ...at(project, copy).params, query: { wait: "exists" as const, timeout_ms: WAIT_MS } };
+    const made = await until(() => got(api.GET("/v1/projects/{project}/volumes/{name}", { params })));
+    if (made.exists) continue;
+    // A failed copy would keep its name and its quota.
+    await api.DELETE("/v1/projects/{project}/volumes/{name}", at(project, id));
+    throw refusal(`the snapshot cannot be made now: ${made.problem}`);
+  }
 }
 
-/** A compose service has some of its folders on volumes. Only the command line handles them together. */
+/** Whether a VM writes to volumes. Only the command line restores them together with its disk. */
 export function hasParts(vm: VmView): boolean {
-  return !!vm.attachments?.mounts?.some((mount) => mount.create_subpath && !mount.read_only);
+  return !!vm.attachments?.mounts?.some((mount) => mount.path !== "/" && !mount.read_only);
 }
 
 export function takeSnapshot(vm: VmView): Action {
-  const volumes =
-    vm.attachments?.mounts?.filter((mount) => mount.path !== "/").map((mount) => mount.volume) ?? [];
   return {
     label: "Take a snapshot",
     title: `Take a snapshot of ${vm.name}`,
     right: ["volume:create", vm.project],
-    about: `It has the VM's disk, without its memory${volumes.length ? ` and its volumes (${some(volumes)})` : ""}.`,
+    about: `It has the VM's disk${hasParts(vm) ? " and its writable volumes" : ""}, without its memory.`,
     fields: [{ name: "name", label: "Name", example: "the present time" }],
     command: (values) => command(vm.project, "snapshot", vm.name, text(values, "name")),
     submit: (values) => snapshot(vm.project, { vm: vm.id }, text(values, "name")),
@@ -92,7 +93,7 @@ export function restoreSnapshot(vm: VmView, from: NamedVolume): Action {
   };
 }
 
-/** Whether a snapshot is complete by itself. That of a compose service has parts with the names VOLUME@ID. */
+/** Whether a snapshot is complete by itself. That of a VM with volumes has parts with the names VOLUME@ID. */
 export function isWhole({ labels, name }: NamedVolume, all: NamedVolume[] = []): boolean {
   const id = name.split("@").at(-1)?.toUpperCase();
   return !labels?.["blixard.parts"] && !all.some((it) => it.id === id);

@@ -42,10 +42,7 @@ pub fn data_volumes(attachments: &Attachments) -> BTreeSet<&String> {
     attachments.mounts.iter().filter(|it| is_derived(it) && !it.read_only).map(|it| &it.volume).collect()
 }
 
-/// The label of a disk's copy with those [`data_volumes`] that were copied with it, separated by spaces.
-pub const PARTS_LABEL: &str = "blixard.parts";
-
-/// Like [`PARTS_LABEL`], with those that were not copied because other VMs use them.
+/// The label of a disk's copy with those [`data_volumes`] that were not copied with it.
 pub const LEFT_OUT_LABEL: &str = blixard_api::schedule::LEFT_OUT_LABEL;
 
 /// Whether a VM has all its data on volumes. A restored cluster may know its mounts, and not its labels.

@@ -12,6 +12,7 @@ use super::Runner;
 use crate::error::{Error, Kind, unless};
 use crate::exit::ended;
 use crate::plan::disks::is_root_layer;
+use crate::snapshot::{PARTS_LABEL, written_volumes};
 use crate::wait::{DONE_TIME, VmRef, wait_for_volume};
 
 impl Runner<'_> {
@@ -71,7 +72,10 @@ impl Runner<'_> {
     async fn save_disk(&self, vm: &VmView, id: VolumeId) -> Result<(), Error> {
         let (client, project, name) = (self.client, self.project, &vm.name);
         let source = VolumeSource::Vm(vm.id.to_string());
-        let request = CreateVolume::snapshot(id, source, Some(format!("removed-{id}")));
+        let mut request = CreateVolume::snapshot(id, source, Some(format!("removed-{id}")));
+        // The volumes outlive the VM.
+        let has_volumes = !written_volumes(&vm.attachments).is_empty();
+        request.labels.extend(has_volumes.then(|| (PARTS_LABEL.to_owned(), String::new())));
         let saved = match client.create_volume(project, &request).await {
             // Released nodes have no error code for a VM that has never had a disk.
             Err(error)
@@ -100,7 +104,8 @@ impl Runner<'_> {
             }
         }
         let snapshot = saved?.name;
-        let restore = format!("blixard restore --stop -p {project} {name} {snapshot}");
+        let only = if has_volumes { " --disk-only" } else { "" };
+        let restore = format!("blixard restore --stop{only} -p {project} {name} {snapshot}");
         (self.note)(&format!("The old disk of {name} is kept as a snapshot. A new VM gets an empty disk."));
         (self.note)(&format!("  Get the data back, once the VM exists again: {restore}"));
         (self.note)(&format!("  Delete it: blixard snapshot rm -p {project} {snapshot}"));

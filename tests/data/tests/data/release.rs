@@ -194,7 +194,7 @@ fn guests_have_their_disks_and_suspended_ones_their_memory(c: &Cluster) {
         c.has(vm, path, word);
     }
 
-    c.good("blixard restore --stop db before; blixard start db");
+    c.good("blixard restore --stop --disk-only db before; blixard start db");
     c.has("db", "/file", "disk-of-db");
     let report: Value = text("1/report.json").parse().unwrap();
     let kept = report["kept"][0]["id"].as_str().unwrap();

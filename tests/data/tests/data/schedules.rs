@@ -185,7 +185,9 @@ fn a_root_volume_and_a_compose_service_return_to_a_time(c: &Cluster) {
     ));
     c.good(format!("blixard exec {DB} put /a new + put /rows/a new + put /cache/a new"));
     c.fails(format!("blixard volume clone vm:{DB} copy --at now"), "would lack its data");
-    c.fails(format!("blixard restore --stop {DB} {run}"), "--at");
+    c.good(format!("blixard restore --stop {DB} {run}"));
+    sees(c, DB, "root rows cache");
+    c.good(format!("blixard exec {DB} put /a new + put /rows/a new + put /cache/a new"));
     c.good(format!("blixard restore --stop {DB} --at now"));
     sees(c, DB, "root rows cache");
 

@@ -106,7 +106,7 @@ fn a_service_keeps_its_folders_in_snapshots_and_updates(c: &Cluster) {
     for copy in ["export shop-db-1@before -o disk", "clone shop-db-1@before old", "clone vm:shop-db-1 now"] {
         c.fails(format!("blixard volume {copy}"), "shop.dir.rows");
     }
-    let plain = json!({"id": "01KAJXG0RG0000000000000001", "snapshot": true, "copy_of": {"vm": DB}});
+    let plain = json!({"id": "01KAJXG0RG0000000000000001", "name": "plain", "copy_of": {"vm": DB}});
     let answer = c.request_with("", "POST", "/v1/projects/default/volumes", plain.to_string().as_bytes());
     assert!(answer.to_string().contains("would lack its data"), "{answer}");
     c.good("blixard volume clone --disk-only shop-db-1@before old; blixard volume clone old older");

@@ -66,7 +66,7 @@ fn a_running_vm_keeps_its_memory_disks_connections_secrets_and_logs(cluster: &Cl
         while :; do wait $!; sleep 1; done";
     let options = [&SMALL[..], &["-v", "data:/data:size=64M", "--secret", "key"]].concat();
     only_on(cluster, source, || first.run("server", &options, "busybox", &["sh", "-c", server]));
-    first.blixard(&["snapshot", "server", "before"]).good();
+    first.blixard(&["snapshot", "--disk-only", "server", "before"]).good();
     let client = "until nc server 7000 -e sh -c 'n=0; while n=$((n+1)); echo $n; read -r back; do
         echo $back >&3; sleep 0.2; done' 3>&1; do sleep 1; done";
     only_on(cluster, first, || first.run("client", &SMALL, "busybox", &["sh", "-c", client]));

@@ -104,7 +104,7 @@ pub fn of_vm<'a>(
 
 /// Checks that no other VM keeps these volumes from being replaced. The node checks that too, but by then the
 /// VM would be partly restored.
-pub fn check_unused(all: &[NamedVolume], vm: &VmView, disks: &Disks<'_>) -> Result<(), CliError> {
+pub fn check_unused(all: &[NamedVolume], vm: &VmView, volumes: &[(String, String)]) -> Result<(), CliError> {
     let refused = |what: String, suggestion| {
         Err(CliError::Vm {
             message: format!("nothing was changed: {what}"),
@@ -112,7 +112,7 @@ pub fn check_unused(all: &[NamedVolume], vm: &VmView, disks: &Disks<'_>) -> Resu
             code: code::CONFLICT,
         })
     };
-    for volume in all.iter().filter(|it| disks.volumes.iter().any(|(name, _)| *name == it.name)) {
+    for volume in all.iter().filter(|it| volumes.iter().any(|(name, _)| *name == it.name)) {
         let name = &volume.name;
         if let Some(other) = volume.used_by.iter().find(|user| user.active && user.vm != vm.name) {
             let what = format!("the VM {:?} uses the volume {name:?}", other.vm);

@@ -1,46 +1,46 @@
-//! The snapshot of a compose service's VM includes its folders and anonymous volumes, which version 0.1.0 had
-//! on the disk. Each such part is the snapshot `VOLUME@ID`, with the id of the disk's snapshot.
+//! The volumes in the snapshot of a VM: see [`blixard_workflow::snapshot`].
 
 use std::collections::BTreeSet;
 
 use blixard_api::application_spec::ONE_OFF;
-use blixard_api::moment;
 use blixard_api::mounts::ANONYMOUS_SUFFIX;
 use blixard_api::schedule::RUN_LABEL;
 use blixard_api::vm::VmView;
 use blixard_api::volume::{CreateVolume, NamedVolume, VolumeSource};
 use blixard_workflow::error::unless;
-use blixard_workflow::plan::root::{LEFT_OUT_LABEL, PARTS_LABEL, data_volumes};
+use blixard_workflow::plan::root::{LEFT_OUT_LABEL, data_volumes};
+use blixard_workflow::snapshot::{PARTS_LABEL, is_blank, is_part, parts_of, written_volumes};
 
 use super::volume::complete_copy;
 use crate::error::{CliError, code};
 use crate::remote::context::{Context, new_id};
 use crate::remote::volumes::until_there;
 
-/// The volumes that a snapshot includes. A restore must not change what other services have written.
-pub async fn volumes(context: &Context, vm: &VmView) -> Result<Vec<String>, CliError> {
-    let mut own = vec![];
-    for name in data_volumes(&vm.attachments) {
-        let volume = context.client.named_volume(&context.project, name).await?;
-        let mut is_own = true;
-        for user in volume.used_by.iter().filter(|user| user.vm != vm.name) {
-            is_own = is_own && !user.active && is_one_off(context, &user.vm).await?;
+/// The volumes that go back with a VM. `all` has the volumes of the project.
+async fn volumes<'a>(
+    context: &Context,
+    vm: &VmView,
+    all: &'a [NamedVolume],
+) -> Result<Vec<&'a NamedVolume>, CliError> {
+    let (written, mut own) = (written_volumes(&vm.attachments), vec![]);
+    for volume in all.iter().filter(|it| written.contains(&it.name)) {
+        let mut one_offs = vec![];
+        for user in volume.used_by.iter().filter(|user| user.vm != vm.name && !user.active) {
+            let view = unless(404, context.client.vm(&context.project, &user.vm).await)?;
+            if view.is_none_or(|view| view.spec.labels.contains_key(ONE_OFF)) {
+                one_offs.push(user.vm.as_str());
+            }
         }
-        own.extend(is_own.then_some(volume.name));
+        if is_part((&vm.name, &vm.attachments), volume, |name| one_offs.contains(&name)) {
+            own.push(volume);
+        }
     }
     Ok(own)
 }
 
-/// Without `--rm`, the VM of `compose run` stays a user of its volumes after its end.
-async fn is_one_off(context: &Context, vm: &str) -> Result<bool, CliError> {
-    let view = unless(404, context.client.vm(&context.project, vm).await)?;
-    Ok(view.is_none_or(|view| view.spec.labels.contains_key(ONE_OFF)))
-}
-
 /// The volume and the name of each part of a snapshot.
 pub fn of(disk: &NamedVolume) -> impl Iterator<Item = (&str, String)> {
-    let volumes = disk.labels.get(PARTS_LABEL).into_iter().flat_map(|names| names.split_whitespace());
-    volumes.map(|volume| (volume, format!("{volume}@{}", disk.id)))
+    parts_of(&disk.labels, disk.id)
 }
 
 /// Like [`of`], but also by their names. A restored cluster lacks the labels of snapshots that are newer than
@@ -56,43 +56,45 @@ pub fn is_partial(disk: &NamedVolume, all: &[NamedVolume]) -> bool {
     disk.labels.contains_key(LEFT_OUT_LABEL) || !find(disk, all).is_empty()
 }
 
-/// Takes a snapshot. The disk comes last, so a snapshot that is listed has all its parts.
+/// Takes a snapshot, and waits until all its parts are copied.
 pub async fn take(
     context: &Context,
     vm: &VmView,
     mut disk: CreateVolume,
-    volumes: &[String],
+    disk_only: bool,
 ) -> Result<NamedVolume, CliError> {
-    let mut data: Vec<String> = data_volumes(&vm.attachments).into_iter().cloned().collect();
-    if !data.is_empty() {
-        disk.labels.insert(PARTS_LABEL.to_owned(), volumes.join(" "));
+    let has_volumes = !written_volumes(&vm.attachments).is_empty();
+    if disk_only && has_volumes {
+        let data: Vec<&str> = data_volumes(&vm.attachments).into_iter().map(String::as_str).collect();
+        disk.labels.insert(PARTS_LABEL.to_owned(), String::new());
+        disk.labels.extend((!data.is_empty()).then(|| (LEFT_OUT_LABEL.to_owned(), data.join(" "))));
     }
-    data.retain(|volume| !volumes.contains(volume));
-    if !data.is_empty() {
-        disk.labels.insert(LEFT_OUT_LABEL.to_owned(), data.join(" "));
-    }
-    let mut parts = vec![];
-    let all = async {
-        for volume in volumes {
-            let of = VolumeSource::Volume(volume.clone());
-            let part = CreateVolume::snapshot(new_id()?, of, Some(disk.id.to_string()));
-            parts.push(complete_copy(context, &part).await?.name);
+    let taken = complete_copy(context, &disk).await?;
+    let whole = async {
+        if has_volumes && !taken.labels.contains_key(PARTS_LABEL) {
+            return Err(CliError::Vm {
+                message: format!("this node is too old to save the volumes of {} with its disk", vm.name),
+                suggestion: "upgrade it, or add --disk-only".into(),
+                code: code::CONFLICT,
+            });
         }
-        complete_copy(context, &disk).await
+        for (_, part) in of(&taken) {
+            until_there(context, &part).await?;
+        }
+        Ok(())
     };
-    let taken = all.await;
-    if taken.is_err() {
-        remove(context, parts).await.ok();
+    if let Err(error) = whole.await {
+        context.client.delete_named_volume(&context.project, &taken.id.to_string(), false).await.ok();
+        return Err(error);
     }
-    taken
+    Ok(taken)
 }
 
-/// Deletes these parts.
-pub async fn remove(context: &Context, parts: Vec<String>) -> Result<(), CliError> {
-    for part in parts {
-        unless(404, context.client.delete_named_volume(&context.project, &part, false).await)?;
-    }
-    Ok(())
+/// The snapshot of a volume that a schedule has taken together with this disk.
+fn of_run<'a>(volume: &'a str, disk: &NamedVolume, all: &[NamedVolume]) -> Option<(&'a str, String)> {
+    let (run, source) = (disk.labels.get(RUN_LABEL)?, Some(VolumeSource::Volume(volume.to_owned())));
+    let found = all.iter().find(|it| it.copy_of == source && it.labels.get(RUN_LABEL) == Some(run))?;
+    Some((volume, found.name.clone()))
 }
 
 /// The volumes of a VM that a snapshot restores, each with its part. `all` has the volumes of the project.
@@ -102,47 +104,44 @@ pub async fn plan(
     disk: &NamedVolume,
     all: &[NamedVolume],
 ) -> Result<Vec<(String, String)>, CliError> {
-    let owned = volumes(context, vm).await?;
+    let (mut owned, data) = (volumes(context, vm, all).await?, data_volumes(&vm.attachments));
+    // The disk of a removed VM is from no other time than the volumes that the VM has left.
+    owned.retain(|volume| disk.snapshot || data.contains(&volume.name));
+    let refused = |what: String, suggestion| CliError::Vm {
+        message: format!("nothing was changed: {what}"),
+        suggestion,
+        code: code::CONFLICT,
+    };
     let target = |(volume, part): (&str, String)| {
         // The snapshot may be that of another replica.
         let fits = |own: &str| own == volume || [own, volume].iter().all(|it| it.ends_with(ANONYMOUS_SUFFIX));
-        let own = owned.iter().find(|own| fits(own));
-        let (why, source) = match own {
-            _ if all.iter().all(|it| it.name != part) => {
-                ("was deleted".to_owned(), format!("--disk-only {}", disk.name))
-            }
-            Some(own) => return Ok((own.clone(), part)),
-            None => (format!("needs a volume that only {} has", vm.name), part.clone()),
+        let own = owned.iter().find(|own| fits(&own.name));
+        let (why, source) = match (all.iter().find(|it| it.name == part), own) {
+            (None, _) => ("was deleted".to_owned(), format!("--disk-only {}", disk.name)),
+            (Some(saved), _) if !saved.exists => ("is not complete".into(), format!("--disk-only {}", disk.name)),
+            (_, Some(own)) => return Ok((own.name.clone(), part)),
+            (_, None) => (format!("needs a volume that only {} has", vm.name), part.clone()),
         };
-        Err(CliError::Vm {
-            message: format!("nothing was changed: {part}, a part of the snapshot {}, {why}", disk.name),
-            suggestion: format!("get its files with: blixard volume clone {source} NAME"),
-            code: code::CONFLICT,
-        })
+        Err(refused(
+            format!("{part}, a part of the snapshot {}, {why}", disk.name),
+            format!("--disk-only restores the disk; get files with: blixard volume clone {source} NAME"),
+        ))
     };
-    let parts = find(disk, all);
-    // It may be from the time when the folders were on the disk. Their volumes would hide that data.
-    if parts.is_empty() && !owned.is_empty() {
-        let (vm, snapshot) = (&vm.name, &disk.name);
-        return Err(CliError::Vm {
-            message: format!(
-                "nothing was changed: {vm} has its data on {}, which the snapshot {snapshot} lacks",
-                owned.join(", ")
-            ),
-            suggestion: if disk.labels.contains_key(RUN_LABEL) {
-                format!(
-                    "for all disks of that run: blixard restore {vm} --at {}",
-                    moment::show(disk.created_at_ms)
-                )
-            } else {
-                format!(
-                    "--disk-only keeps that data; for older files: blixard volume clone --disk-only {snapshot} NAME"
-                )
-            },
-            code: code::CONFLICT,
-        });
+    let mut parts = find(disk, all);
+    parts.extend(owned.iter().filter_map(|volume| of_run(&volume.name, disk, all)));
+    let plan = parts.into_iter().map(target).collect::<Result<Vec<_>, _>>()?;
+    // A snapshot without parts may have the folders on its disk. Their volumes would hide that data.
+    let is_needed = |volume: &NamedVolume| if data.contains(&volume.name) { plan.is_empty() } else { !is_blank(volume) };
+    let lacking = owned.iter().filter(|it| is_needed(it) && plan.iter().all(|(name, _)| *name != it.name));
+    let lacking: Vec<&str> = lacking.map(|volume| volume.name.as_str()).collect();
+    if lacking.is_empty() {
+        return Ok(plan);
     }
-    parts.into_iter().map(target).collect()
+    let (vm, snapshot) = (&vm.name, &disk.name);
+    Err(refused(
+        format!("{vm} has its data on {}, which the snapshot {snapshot} lacks", lacking.join(", ")),
+        format!("--disk-only keeps that data; for older files: blixard volume clone --disk-only {snapshot} NAME"),
+    ))
 }
 
 /// Carries out a [`plan`]. The present volumes become kept disks. All copies begin before the first is

@@ -1,13 +1,14 @@
-//! `snapshot` and `restore`: keep the disk of a VM, with or without its memory, and go back to it.
+//! `snapshot` and `restore`: keep the disk and the volumes of a VM, or its memory too, and go back to them.
 
 use std::collections::HashSet;
 
 use blixard_api::attachments::Mount;
+use blixard_api::client::ClientError;
 use blixard_api::moment;
 use blixard_api::storage::vm_of_disk;
 use blixard_api::vm::{StopVm, VmView};
 use blixard_api::volume::{CreateVolume, NamedVolume, RestoreSnapshot, VolumeSource};
-use blixard_workflow::plan::root::data_volumes;
+use blixard_workflow::snapshot::written_volumes;
 use clap::{Args, Subcommand};
 
 use super::memory::{self, MemorySnapshots};
@@ -34,11 +35,14 @@ pub struct SnapshotOptions {
 /// Options of a new snapshot.
 #[derive(Debug, Args)]
 pub struct TakeOptions {
-    /// Save memory, processes and volumes too: the VM later continues from there instead of booting
+    /// Save memory and processes too: the VM later continues from there instead of booting
     ///
     /// Such a snapshot is called VM-NAME instead of VM@NAME.
     #[arg(long, alias = "stateful")]
     memory: bool,
+    /// Leave out the volumes
+    #[arg(long, conflicts_with = "memory")]
+    disk_only: bool,
     /// Name, id or unambiguous prefix of an id
     #[arg(required = true, value_name = "VM")]
     vm: Option<String>,
@@ -78,12 +82,12 @@ pub struct RestoreOptions {
     /// Stop the VM first, and start it again afterwards
     #[arg(long)]
     stop: bool,
-    /// Leave the folders and anonymous volumes of a compose service as they are; with --at, all volumes
+    /// Leave the volumes as they are
     #[arg(long)]
     disk_only: bool,
     /// Use the newest snapshot that is not after this time: 2026-01-31T14:00:00Z, or 2h
     ///
-    /// This also restores the volumes to which the VM writes. All disks come from one run of a schedule.
+    /// The disk and the volumes come from one run of a schedule.
     #[arg(long, value_name = "TIME", value_parser = parse_past_moment, conflicts_with = "snapshot")]
     at: Option<u64>,
     /// Name, id or unambiguous prefix of an id
@@ -129,7 +133,6 @@ pub async fn snapshot(context: &Context, options: SnapshotOptions) -> Result<u8,
                     });
                 }
                 context.client.delete_named_volume(&context.project, &name, false).await?;
-                parts::remove(context, parts::of(&found).map(|(_, part)| part).collect()).await?;
                 Ok(name)
             })
             .await
@@ -137,24 +140,22 @@ pub async fn snapshot(context: &Context, options: SnapshotOptions) -> Result<u8,
     }
 }
 
-async fn take(context: &Context, TakeOptions { memory, vm, name }: TakeOptions) -> Result<u8, CliError> {
+async fn take(context: &Context, options: TakeOptions) -> Result<u8, CliError> {
+    let TakeOptions { memory, disk_only, vm, name } = options;
     let view = context.client.vm(&context.project, &vm.unwrap_or_default()).await?;
     if memory {
         return memory::take(context, &view, name).await;
     }
-    let included = parts::volumes(context, &view).await?;
-    if let Some(others) = left_out(&view, |volume| included.contains(volume)) {
-        let is_stored = view.volumes_on_storages || view.spec.storage.is_some();
-        let with_memory = if is_stored { "" } else { "--memory includes them, and " };
-        context.output.note(&format!(
-            "this snapshot leaves out the volumes of {} ({others}): {with_memory}blixard volume snapshot VOLUME saves one",
-            view.name
-        ));
-    }
     let progress = Progress::start(context.output, &format!("taking a snapshot of {}", view.name));
     let disk = CreateVolume::snapshot(new_id()?, VolumeSource::Vm(view.id.to_string()), name);
-    let taken = parts::take(context, &view, disk, &included).await?;
+    let taken = parts::take(context, &view, disk, disk_only).await?;
     drop(progress);
+    let is_part = |volume: &String| disk_only || parts::of(&taken).any(|(own, _)| own == volume);
+    if let Some(others) = left_out(&view, is_part) {
+        context.output.note(&format!(
+            "this snapshot leaves out volumes that are unused, or that other VMs use too ({others})"
+        ));
+    }
     created(context.output, &taken, &taken.name)
 }
 
@@ -164,9 +165,10 @@ fn names<'a>(mounts: impl Iterator<Item = &'a Mount>) -> Option<String> {
     (!names.is_empty()).then(|| names.join(", "))
 }
 
-/// The volumes that a snapshot without memory does not contain. One that is mounted at `/` is the VM's disk.
+/// The volumes to which a VM writes, and which are no part of a snapshot.
 fn left_out(vm: &VmView, is_part: impl Fn(&String) -> bool) -> Option<String> {
-    names(vm.attachments.mounts.iter().filter(|mount| mount.path != "/" && !is_part(&mount.volume)))
+    let written = written_volumes(&vm.attachments);
+    names(vm.attachments.mounts.iter().filter(|it| written.contains(&it.volume) && !is_part(&it.volume)))
 }
 
 /// Whether this is a snapshot of the VM or volume with this name.
@@ -200,7 +202,6 @@ fn select_by_time<'a>(
     disk_only: bool,
 ) -> Result<Selected<'a>, CliError> {
     let disks = at::of_vm(all, view, at_ms, disk_only)?;
-    at::check_unused(all, view, &disks)?;
     for snapshot in disks.own.into_iter().chain(disks.volumes.iter().map(|(_, snapshot)| *snapshot)) {
         at::note(context, snapshot);
     }
@@ -257,6 +258,7 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
         Some(at_ms) => select_by_time(context, &view, &all, at_ms, options.disk_only)?,
         None => select_by_name(context, &view, (&all, &memories), snapshot, options.disk_only).await?,
     };
+    at::check_unused(&all, &view, &included)?;
     let progress = Progress::start(context.output, &format!("restoring {name}"));
     let runs = !ended(&view);
     if runs && view.spec.auto_remove.is_some() {
@@ -268,11 +270,10 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     }
     if runs && !options.stop {
         let flag = if options.disk_only { " --disk-only" } else { "" };
-        let which =
-            options.at.map_or_else(|| snapshot.to_owned(), |ms| format!("--at {}{flag}", moment::show(ms)));
+        let which = options.at.map_or_else(|| snapshot.to_owned(), |ms| format!("--at {}", moment::show(ms)));
         return Err(CliError::Vm {
             message: format!("the VM {name:?} is not stopped"),
-            suggestion: format!("blixard restore --stop {name} {which}"),
+            suggestion: format!("blixard restore --stop {name} {which}{flag}"),
             code: code::CONFLICT,
         });
     }
@@ -291,11 +292,19 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     let restored = match found {
         _ if held.is_err() => held,
         (Some(disk), _) => {
-            // Older nodes refuse the field, and their VMs have no such volumes.
+            let send = async |disk_only| {
+                let body = RestoreSnapshot { vm: id.clone(), disk_only };
+                vm.client.restore_snapshot(vm.project, &disk.name, &body).await
+            };
             let disk_only = (options.disk_only && parts::is_partial(disk, &all))
-                || !data_volumes(&view.attachments).is_empty();
-            let body = RestoreSnapshot { vm: id.clone(), disk_only };
-            vm.client.restore_snapshot(vm.project, &disk.name, &body).await
+                || !written_volumes(&view.attachments).is_empty();
+            match send(disk_only).await {
+                // Older nodes refuse the field, and restore only the disk.
+                Err(ClientError::Refused(why)) if why.error.details.iter().any(|it| it.field == "disk_only") => {
+                    send(false).await
+                }
+                other => other,
+            }
         }
         (None, Some(memory)) => vm.client.restore_vm(vm.project, &id, &memory.id.to_string()).await.map(drop),
         (None, None) => Ok(()),
@@ -330,7 +339,7 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     ));
     }
     let replaced = || all.iter().filter(|volume| included.iter().any(|(name, _)| *name == volume.name));
-    if options.at.is_some() && replaced().any(|volume| volume.storage.is_none()) {
+    if replaced().any(|volume| volume.storage.is_none()) {
         context.output.note("its previous volumes are kept: blixard volume ls --kept");
     }
     if replaced().any(|volume| volume.storage.is_some()) {

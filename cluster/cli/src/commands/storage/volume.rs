@@ -2,7 +2,7 @@
 
 use blixard_api::volume::{AdoptVolume, AttachVolume, CreateVolume, NamedVolume, VolumeSource};
 use blixard_workflow::error::Error;
-use blixard_workflow::plan::root::PARTS_LABEL;
+use blixard_workflow::snapshot::PARTS_LABEL;
 use blixard_workflow::wait::wait_for_volume;
 use clap::Subcommand;
 

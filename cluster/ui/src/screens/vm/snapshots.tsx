@@ -7,7 +7,7 @@ import type { NamedVolume, VmView } from "../../api/schema";
 import { vms } from "../../api/vms";
 import { command, mib } from "../../lib/format";
 import { isSnapshot } from "../../lib/vmState";
-import { Copyable, Note, Section, Time } from "../../parts/basics";
+import { Copyable, Section, Time } from "../../parts/basics";
 import { Actions } from "../../parts/dialog";
 import { Empty } from "../../parts/states";
 import { QueryTable, Table } from "../../parts/table";
@@ -44,32 +44,25 @@ export function Snapshots({ vm }: { vm: VmView }) {
     return all.filter(isOwn).sort((a, b) => b.created_at_ms - a.created_at_ms);
   };
   const query = useQuery(`snapshots ${vm.name}`, read, { kinds: ["volume"] });
-  const isPlain = !hasParts(vm);
   const actions = (it: NamedVolume) =>
-    isWhole(it) ? (
-      <Actions about={it.name} of={[isPlain && it.exists && restoreSnapshot(vm, it), removeVolume(it)]} />
+    isWhole(it) && !hasParts(vm) ? (
+      <Actions about={it.name} of={[it.exists && restoreSnapshot(vm, it), removeVolume(it)]} />
     ) : (
-      <Copyable text={command(vm.project, "restore", "--stop", vm.name, it.name)} />
+      <>
+        <Copyable text={command(vm.project, "restore", "--stop", vm.name, it.name)} />
+        <Actions about={it.name} of={[removeVolume(it)]} />
+      </>
     );
   return (
     <>
-      {!isPlain && (
-        <Note tone="idle" title="This VM has folders of its compose file on volumes">
-          <p>The command line takes and restores their snapshots together with that of the disk.</p>
-          <Copyable text={command(vm.project, "snapshot", vm.name)} />
-        </Note>
-      )}
-      <Section
-        title="Snapshots of the disk"
-        actions={<Actions of={[isPlain && takeSnapshot(vm)]} isPrimary />}
-      >
+      <Section title="Snapshots" actions={<Actions of={[takeSnapshot(vm)]} isPrimary />}>
         <QueryTable
           label="Snapshots"
           query={query}
           id={(it) => it.id}
           empty={
             <Empty title="No snapshots">
-              A snapshot keeps the disk as it is now, so that you can go back.
+              A snapshot keeps the disk and the volumes as they are now, so that you can go back.
             </Empty>
           }
           columns={[

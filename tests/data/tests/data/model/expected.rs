@@ -63,7 +63,6 @@ pub struct Snapshot {
     pub name: String,
     pub disk: Disk,
     pub has_memory: bool,
-    /// A snapshot with memory includes the volume.
     pub volume_word: Option<String>,
 }
 
@@ -99,7 +98,7 @@ impl Vm {
     }
 
     pub fn take_snapshot(&mut self, name: String, has_memory: bool) {
-        let volume_word = self.volume.as_ref().filter(|_| has_memory).map(|volume| volume.word.clone());
+        let volume_word = self.volume.as_ref().map(|volume| volume.word.clone());
         self.snapshot = Some(Snapshot { name, disk: self.disk.clone(), has_memory, volume_word });
     }
 

@@ -38,13 +38,13 @@ fn volumes_and_disks_grow_and_are_copied_while_their_vm_runs(c: &Cluster) {
 
     // A restore keeps what it replaces.
     c.fails("blixard volume restore data s", "db");
-    c.good("blixard stop db; blixard volume restore data s; blixard restore db s; blixard start db");
+    c.good("blixard stop db; blixard restore db s; blixard start db");
     c.has("db", "/a /data/a", "one\none");
     assert_eq!(c.good("blixard exec db digest /data 40 4"), digest);
     let before = replaced(c);
     assert_eq!(before.len(), 2, "{before:?}");
     let disk = before.iter().find_map(|name| name.strip_prefix("db@")).unwrap();
-    c.good(format!("blixard restore --stop db {disk}"));
+    c.good(format!("blixard restore --stop --disk-only db {disk}"));
     c.has("db", "/a /data/a", "two\none");
     c.good("blixard update --now --disk 96M db");
     // The stand-in's devices are files, and raising the VMM's limit for files needs CAP_SYS_RESOURCE.
@@ -59,7 +59,7 @@ fn volumes_and_disks_grow_and_are_copied_while_their_vm_runs(c: &Cluster) {
     until("the copy for the export is gone", || ceph.images(POOLS[1]).len() == 1);
     c.good("blixard volume clone data@s late");
     c.run("--name later --storage fast -v late:/late -v copy:/copy img serve");
-    c.good("blixard restore --stop later db@s");
+    c.good("blixard restore --stop --disk-only later db@s");
     c.has("later", "/a /late/a /copy/a", "one\none\none");
     assert_eq!(c.good("blixard exec later digest /late 40 4"), digest);
     remove_all(c);

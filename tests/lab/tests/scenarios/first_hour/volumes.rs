@@ -58,7 +58,7 @@ fn volumes_go_back_with_a_snapshot_of_the_memory(host: Host) {
     // The guest has not flushed the second line when the snapshot is taken.
     in_store("echo a >/rows/file; sync; echo b >>/rows/file; echo c >/dev/shm/mark");
     host.enter("blixard snapshot --memory store before");
-    host.shows("blixard snapshot store disk", "leaves out the volumes of store (rows, seed)");
+    host.enter("blixard snapshot --disk-only store disk");
     host.fails("blixard start store-before", "volumes");
 
     for round in [1, 2] {
