@@ -252,7 +252,8 @@ impl VmRef<'_> {
 
 /// Says what a pending VM waits for.
 fn unplaced(view: &VmView) -> String {
-    let node = view.node.as_ref().map_or_else(|| "a node with room".into(), |node| format!("the node {node}"));
+    let node =
+        view.node.as_ref().map_or_else(|| "a node with room".into(), |node| format!("the node {node}"));
     let reason = view.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
     format!("{} waits for {node}{reason}", view.name)
 }

@@ -54,7 +54,8 @@ pub fn add(
     if let (Some(members), Value::Object(changes)) =
         (patch.as_object_mut(), difference(&json!(old), &json!(new)))
     {
-        members.retain(|name, _| !["mounts", "tmpfs", "anonymous", "copies", "shares"].contains(&name.as_str()));
+        members
+            .retain(|name, _| !["mounts", "tmpfs", "anonymous", "copies", "shares"].contains(&name.as_str()));
         members.extend(changes);
     }
     Ok(())

@@ -140,7 +140,9 @@ async fn begin(vm: VmRef<'_>, stream: Stream, read_only: Vec<String>) -> Result<
     let first = Frame::Begin(read_only);
     match converse(stream, &first, None::<tokio::io::Empty>, events, nothing).await {
         // The caller learns from the ended VM why its program has not started.
-        Ok(exit) if exit.shell_code() != 0 => Ok(vm.wait(&["stopped", "failed"], Some(DONE_TIME)).await.map(drop)?),
+        Ok(exit) if exit.shell_code() != 0 => {
+            Ok(vm.wait(&["stopped", "failed"], Some(DONE_TIME)).await.map(drop)?)
+        }
         Ok(_) => Ok(()),
         Err(PumpError::Refused(_)) => Err(transfer::older(vm)),
         Err(error) => Err(exec::lost(vm, error).await),

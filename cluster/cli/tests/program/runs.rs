@@ -6,8 +6,10 @@ use super::*;
 fn a_detached_run_prints_the_id_it_chose_and_nothing_else() {
     let folder = tempfile::tempdir().unwrap();
     let asked = node(folder.path(), vec![answer("201 Created", &vm("pending", ""))]);
-    let (code, out, err) =
-        code_out_err(&blixard(folder.path(), &["run", "-d", "--wait=none", "-m", "1G", "img", "sleep", "-x"]));
+    let (code, out, err) = code_out_err(&blixard(
+        folder.path(),
+        &["run", "-d", "--wait=none", "-m", "1G", "img", "sleep", "-x"],
+    ));
     assert_eq!((code, out, err), (0, format!("{ID}\n"), String::new()));
     let request = asked.recv().unwrap();
     let body: serde_json::Value = serde_json::from_str(request.split_once("\r\n\r\n").unwrap().1).unwrap();
@@ -22,7 +24,8 @@ fn a_variable_that_is_not_set_here_is_removed_if_the_cluster_can_do_that() {
         let folder = tempfile::tempdir().unwrap();
         let version = answer("200 OK", &format!(r#"{{"version":"1","node":"a","feature_level":{level}}}"#));
         let asked = node(folder.path(), vec![version, answer("201 Created", &vm("pending", ""))]);
-        let run = ["run", "-d", "--wait=none", "-e", "BLIXARD_THIS_IS_NOT_SET", "-e", "HOME", "-e", "A=b", "img"];
+        let run =
+            ["run", "-d", "--wait=none", "-e", "BLIXARD_THIS_IS_NOT_SET", "-e", "HOME", "-e", "A=b", "img"];
         let (code, _, err) = code_out_err(&blixard(folder.path(), &run));
         assert_eq!((code, err.contains("may still set")), (0, removed.is_none()), "{err}");
         let request = asked.iter().nth(1).unwrap();

@@ -54,7 +54,10 @@ impl Operation for endpoint::CreateVolume {
         match kept {
             Some((revision, Answer::Response(kept))) => {
                 let version = kept.etag.as_deref().and_then(conditions::version);
-                return Reply::at(revision, kept.body.clone()).with_status(StatusCode::CREATED).tagged(version).decoded();
+                return Reply::at(revision, kept.body.clone())
+                    .with_status(StatusCode::CREATED)
+                    .tagged(version)
+                    .decoded();
             }
             Some((revision, kept)) => return api.volume_answer(StatusCode::CREATED, revision, kept),
             None => {}

@@ -77,7 +77,8 @@ async fn propose_all(api: &Api, mut disk: NewVolume) -> Replied<NamedVolume> {
     let parts = add_parts(api, &mut disk)?;
     let names: Vec<String> = parts.iter().map(|part| part.name.clone()).collect();
     let (id, project) = (disk.id, disk.project.clone());
-    let create = |new: NewVolume| api.propose_volume(None, Command::Volume(VolumeCommand::Create(Box::new(new))));
+    let create =
+        |new: NewVolume| api.propose_volume(None, Command::Volume(VolumeCommand::Create(Box::new(new))));
     // The disk comes last, so a snapshot that is listed has all its parts.
     let all = async {
         for part in parts {
@@ -104,7 +105,8 @@ fn add_parts(api: &Api, disk: &mut NewVolume) -> Result<Vec<NewVolume>, Failure>
     let state = api.consensus.replica().state();
     state.check_new_volume(disk).map_err(volume_failure)?;
     // A repeated request finds its snapshot.
-    let Some(vm) = disk.copy_of.and_then(|id| state.vm(id)).filter(|_| state.volume(disk.id).is_none()) else {
+    let Some(vm) = disk.copy_of.and_then(|id| state.vm(id)).filter(|_| state.volume(disk.id).is_none())
+    else {
         return Ok(vec![]);
     };
     if api.elsewhere(vm).is_some() {

@@ -41,6 +41,7 @@ mod state_backups;
 mod storages;
 mod tokens;
 mod unknown;
+mod verbs;
 
 use std::process::ExitCode;
 
@@ -83,6 +84,7 @@ const ALL: &[&[Case]] = &[
     sites::ALL,
     spread::ALL,
     state_backups::ALL,
+    verbs::ALL,
     tokens::ALL,
     unknown::ALL,
 ];

@@ -213,8 +213,10 @@ fn a_start_leads_to_one_running_vm_even_if_the_agent_is_killed(host: Host) {
         let name = format!("moment-{i}");
         // A restarted agent has no templates. Creating one takes a second boot, so only some VMs ask for it.
         let cold: &[&str] = if i % 3 == 0 { &[] } else { &["--cold"] };
-        host.blixard(&[&["run", "-d", "--wait=none", "--name", &name], cold, &["busybox", "sleep", "100000"]].concat())
-            .good();
+        host.blixard(
+            &[&["run", "-d", "--wait=none", "--name", &name], cold, &["busybox", "sleep", "100000"]].concat(),
+        )
+        .good();
         // This test varies the moment at which the agent is killed.
         std::thread::sleep(Duration::from_millis(delay_ms));
         kill_and_wait(host, "blixard-agent");

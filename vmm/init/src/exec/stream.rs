@@ -51,7 +51,9 @@ fn serve(executor: &Arc<Executor>, wire: &mut Wire) -> Result<(), WireError> {
     workload.env.extend(executor.secrets.variables());
     let last = match first {
         Ok(First::Secrets(secrets)) => match executor.secrets.receive(secrets) {
-            Ok(_) if executor.start_fails(WORKLOAD_LIMIT) => Frame::Refused("the workload has not started".into()),
+            Ok(_) if executor.start_fails(WORKLOAD_LIMIT) => {
+                Frame::Refused("the workload has not started".into())
+            }
             Ok(outdated) => {
                 wire.send(&Frame::Stdout(outdated));
                 Frame::Exit(WorkloadExit::Code(0))

@@ -34,7 +34,8 @@ impl CreateOptions {
     /// The options with which `run` creates the VM and returns.
     pub fn for_run(self) -> Result<RunOptions, CliError> {
         let Self { run } = self;
-        let needs_start = run.detach || run.raw || run.wait == Some(StartWait::Ready) || run.timeout.is_some();
+        let needs_start =
+            run.detach || run.raw || run.wait == Some(StartWait::Ready) || run.timeout.is_some();
         let (what, instead) = if needs_start {
             ("has no -d, --raw, --wait or --timeout", "leave them out; blixard start VM")
         } else if run.job.settings().is_some() {

@@ -118,7 +118,9 @@ pub async fn plan(
         let own = owned.iter().find(|own| fits(&own.name));
         let (why, source) = match (all.iter().find(|it| it.name == part), own) {
             (None, _) => ("was deleted".to_owned(), format!("--disk-only {}", disk.name)),
-            (Some(saved), _) if !saved.exists => ("is not complete".into(), format!("--disk-only {}", disk.name)),
+            (Some(saved), _) if !saved.exists => {
+                ("is not complete".into(), format!("--disk-only {}", disk.name))
+            }
             (_, Some(own)) => return Ok((own.name.clone(), part)),
             (_, None) => (format!("needs a volume that only {} has", vm.name), part.clone()),
         };
@@ -131,7 +133,8 @@ pub async fn plan(
     parts.extend(owned.iter().filter_map(|volume| of_run(&volume.name, disk, all)));
     let plan = parts.into_iter().map(target).collect::<Result<Vec<_>, _>>()?;
     // A snapshot without parts may have the folders on its disk. Their volumes would hide that data.
-    let is_needed = |volume: &NamedVolume| if data.contains(&volume.name) { plan.is_empty() } else { !is_blank(volume) };
+    let is_needed =
+        |volume: &NamedVolume| if data.contains(&volume.name) { plan.is_empty() } else { !is_blank(volume) };
     let lacking = owned.iter().filter(|it| is_needed(it) && plan.iter().all(|(name, _)| *name != it.name));
     let lacking: Vec<&str> = lacking.map(|volume| volume.name.as_str()).collect();
     if lacking.is_empty() {
@@ -140,7 +143,9 @@ pub async fn plan(
     let (vm, snapshot) = (&vm.name, &disk.name);
     Err(refused(
         format!("{vm} has its data on {}, which the snapshot {snapshot} lacks", lacking.join(", ")),
-        format!("--disk-only keeps that data; for older files: blixard volume clone --disk-only {snapshot} NAME"),
+        format!(
+            "--disk-only keeps that data; for older files: blixard volume clone --disk-only {snapshot} NAME"
+        ),
     ))
 }
 

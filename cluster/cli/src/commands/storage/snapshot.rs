@@ -300,7 +300,9 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
                 || !written_volumes(&view.attachments).is_empty();
             match send(disk_only).await {
                 // Older nodes refuse the field, and restore only the disk.
-                Err(ClientError::Refused(why)) if why.error.details.iter().any(|it| it.field == "disk_only") => {
+                Err(ClientError::Refused(why))
+                    if why.error.details.iter().any(|it| it.field == "disk_only") =>
+                {
                     send(false).await
                 }
                 other => other,
