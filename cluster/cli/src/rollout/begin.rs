@@ -46,7 +46,8 @@ pub async fn roll_out(
     for disk in &facts.earlier_disks {
         kept::note_disk(context, &disk.vm_name, &disk.id.to_string());
     }
-    if !steps.is_empty() || !is_recorded(order, present) {
+    let has_work = !steps.is_empty() || !is_recorded(order, present);
+    if has_work {
         match start(context, order, present).await? {
             Some(rollout) => follow(context, &order.application.name, rollout, Some(folders)).await?,
             None => local::run(context, order, present, (steps, trials), folders).await?,
@@ -58,7 +59,9 @@ pub async fn roll_out(
     let services = order.application.services.iter().filter(|it| order.options.selects(&it.name));
     let names: BTreeSet<&String> = services.flat_map(|service| &service.vms).collect();
     let timeout = order.options.timeout_ms.map(Duration::from_millis);
-    known::check(context, &order.application.name, timeout, |vm| names.contains(&vm.name)).await?;
+    if has_work || present.vms.iter().any(|vm| vm.unknown.is_some()) {
+        known::check(context, &order.application.name, timeout, |vm| names.contains(&vm.name)).await?;
+    }
     match order.goal {
         _ if !plan.is_empty() || !plan.outdated.is_empty() => {}
         Goal::Scale => context.output.note("There is nothing to change."),
