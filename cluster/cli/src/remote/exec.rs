@@ -25,7 +25,8 @@ pub async fn open(context: &Context, vm: VmRef<'_>) -> Result<Stream, CliError> 
     let is_coming =
         matches!(view.phase, Phase::Pending | Phase::Preparing | Phase::Starting | Phase::Running)
             || (view.phase == Phase::Suspended && view.desired == Desired::Running);
-    if !is_coming || view.inactive.is_some() {
+    let is_out_of_reach = view.phase == Phase::Running && view.unknown.is_some();
+    if !is_coming || is_out_of_reach || view.inactive.is_some() {
         return Err(error.into());
     }
     let progress = Progress::start(context.output, &format!("waiting for {}", view.name));

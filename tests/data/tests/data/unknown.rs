@@ -45,6 +45,7 @@ fn the_vm_of_a_dead_host_is_unknown_until_the_host_is_back(c: &Cluster) {
     for state in ["ready", "healthy"] {
         c.fails(format!("blixard wait --for {state} --timeout 300ms db"), "node n3 is down");
     }
+    c.fails("timeout 30 blixard exec db get /version", "is down");
     c.fails("blixard apply --timeout 1s -f shop.yaml", "node n3 is down");
     c.fails("blixard rollout status --timeout 1s shop", "node n3 is down");
     let gauges = c.quietly(metrics(1)).out;
