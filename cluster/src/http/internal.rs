@@ -182,9 +182,9 @@ async fn volume(
 async fn vm_snapshot(State(api): State<Shared>, request: Request) -> Result<Response, Failure> {
     let (head, content) = request.into_parts();
     know(&api, &head.headers).await?;
-    let disk = serde_json::from_slice(&body::read(&head.headers, content).await?);
-    let disk = disk.map_err(|error| Failure::malformed(format!("cannot read the snapshot: {error}")))?;
-    of_vm::take_here(&api, disk).await.map(respond::value)
+    let order = serde_json::from_slice(&body::read(&head.headers, content).await?);
+    let order = order.map_err(|error| Failure::malformed(format!("cannot read the snapshot: {error}")))?;
+    of_vm::take_here(&api, order).await.map(respond::value)
 }
 
 async fn images(

@@ -83,13 +83,26 @@ pub fn about(name: &str) {
     ACTIVITY.try_with(|activity| name.clone_into(&mut ignore_poison(activity.lock()).name)).ok();
 }
 
+/// The request that the present task serves.
+pub fn present() -> Option<Activity> {
+    ACTIVITY.try_with(|activity| ignore_poison(activity.lock()).clone()).ok()
+}
+
+/// Runs work for the request of another task or node. The commands that it proposes name that request.
+pub async fn on_behalf<F: Future>(request: Option<Activity>, work: F) -> F::Output {
+    match request {
+        Some(activity) => ACTIVITY.scope(Arc::new(Mutex::new(activity)), work).await,
+        None => work.await,
+    }
+}
+
 /// Describes a command that the present request proposes. Returns `None` for the node's own commands.
 pub fn describe(api: &Api, command: &Command) -> Option<String> {
     // The request whose response is kept has its own lines.
     if matches!(command, Command::KeepResponse(_)) {
         return None;
     }
-    let mut activity = ACTIVITY.try_with(|activity| ignore_poison(activity.lock()).clone()).ok()?;
+    let mut activity = present()?;
     let state = api.consensus.replica().state();
     // The members of an older cluster would not all keep the description.
     if !state.audits() {

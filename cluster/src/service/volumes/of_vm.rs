@@ -7,21 +7,32 @@ use std::sync::Arc;
 
 use blixard_api::VolumeId;
 use blixard_api::application_spec::ONE_OFF;
+use blixard_api::audit::Activity;
 use blixard_api::volume::NamedVolume;
 use blixard_workflow::plan::root::{LEFT_OUT_LABEL, data_volumes};
 use blixard_workflow::snapshot::{PARTS_LABEL, is_blank, is_part, part_name, parts_of, written_volumes};
 use http::{Method, StatusCode};
+use serde::{Deserialize, Serialize};
 
 use super::parts::NAMED_LABEL;
 use super::refusals::volume_failure;
 use crate::byte_stream::ByteStream;
 use crate::member_client::Question;
+use crate::service::audit::witness;
 use crate::service::authz::delegation::{as_node, carry};
 use crate::service::{Api, Failure, Replied, Shared};
 use crate::state::{Command, NewVolume, NodeId, State, VmRecord, VolumeCommand, VolumeRecord};
 
 /// The route of [`take_here`].
 pub(crate) const PATH: &str = "/v1/vm-snapshots";
+
+/// What the node of the VM is asked for.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Order {
+    disk: NewVolume,
+    /// The request, for the audit log.
+    by: Option<Activity>,
+}
 
 /// The node of the VM, if this is a snapshot that must include volumes.
 pub(super) fn node_for(state: &State, new: &NewVolume) -> Option<NodeId> {
@@ -46,10 +57,11 @@ pub(super) fn volumes<'a>(state: &'a State, vm: &VmRecord) -> Vec<&'a Arc<Volume
 
 /// Creates the snapshot `disk` with its parts. `node` is that of [`node_for`].
 pub(super) async fn take(api: &Shared, node: NodeId, disk: NewVolume) -> Replied<NamedVolume> {
+    let order = Order { disk, by: witness::present() };
     if node == api.consensus.node() {
-        return take_here(api, disk).await;
+        return take_here(api, order).await;
     }
-    let json = serde_json::to_vec(&disk).map_err(|_| Failure::internal("cannot encode the snapshot"))?;
+    let json = serde_json::to_vec(&order).map_err(|_| Failure::internal("cannot encode the snapshot"))?;
     let body = ByteStream::new(futures::stream::iter([io::Result::Ok(json.into())]));
     let question = Question::new(Method::POST, PATH).header("content-type", Some("application/json"));
     let reply = match api.forward_json("the VM is on", node, question.body(body)).await {
@@ -65,10 +77,10 @@ pub(super) async fn take(api: &Shared, node: NodeId, disk: NewVolume) -> Replied
 }
 
 /// The same on the node of the VM.
-pub(crate) async fn take_here(api: &Shared, disk: NewVolume) -> Replied<NamedVolume> {
+pub(crate) async fn take_here(api: &Shared, Order { disk, by }: Order) -> Replied<NamedVolume> {
     let api = Arc::clone(api);
     // A client that goes away must not leave parts without their disk.
-    let work = tokio::spawn(carry(async move { propose_all(&api, disk).await }));
+    let work = tokio::spawn(carry(async move { witness::on_behalf(by, propose_all(&api, disk)).await }));
     work.await.map_err(|error| Failure::internal(error.to_string()))?
 }
 

@@ -30,6 +30,7 @@ fn a_snapshot_has_the_volumes_of_its_vm_from_one_instant(c: &Cluster) {
         let part = c.get(format!("volumes/{volume}@{}", disk["id"].as_str().unwrap()));
         assert_eq!(part["created_at_ms"], disk["created_at_ms"]);
     }
+    c.until("blixard audit | grep db@before");
     put(c, "new");
     c.good("blixard restore --stop db before");
     c.has("db", FILES, "old\nold\nold");
