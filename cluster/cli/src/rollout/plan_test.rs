@@ -60,7 +60,7 @@ fn created(Order { application: wanted, .. }: &Order) -> Present {
             let mut spec = Template { wanted, service, stores_grace: false, is_rollback: false }
                 .request(VmId::from_u128(1), name, &present.images)
                 .spec;
-            if !attachments.mounts.is_empty() {
+            if !attachments.mounts.is_empty() || service.on_node_loss.is_none() {
                 spec.placement.on_node_loss = OnNodeLoss::Wait;
             }
             let view = json!({

@@ -193,7 +193,7 @@ impl Node {
             let next = self.hosts.iter().copied().cycle().nth(self.vms.len());
             let node = body["spec"]["placement"]["constraints"][0]["value"].as_str().or(next);
             let mut spec = body["spec"].clone();
-            if attachments["mounts"].get(0).is_some() {
+            if attachments["mounts"].get(0).is_some() || spec["placement"]["on_node_loss"].is_null() {
                 merge(&mut spec, json!({ "placement": { "on_node_loss": "wait" } }));
             }
             self.vms.push(json!({
