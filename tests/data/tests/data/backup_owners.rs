@@ -8,7 +8,7 @@ use crate::harness::{Case, Cluster, User, case, stays, until};
 pub const ALL: &[Case] = &[
     case!(1, each_cluster_in_a_target_restores_its_own_data_unless_it_names_another),
     case!(1, a_trial_restore_expires_no_backup_of_its_original).long(),
-    case!(1, a_read_only_target_serves_restores_and_gets_no_write),
+    case!(1, a_read_only_target_serves_restores_and_gets_no_write).long(),
     case!(1, a_recovery_key_that_was_never_fetched_is_a_problem),
     case!(1, the_last_run_before_a_vm_or_volume_was_created_again_stays),
     case!(3, the_last_run_before_a_failover_with_an_empty_disk_stays_and_a_move_keeps_none).long(),
@@ -82,7 +82,8 @@ fn a_read_only_target_serves_restores_and_gets_no_write(c: &Cluster) {
     c.good("blixard cluster backup create");
     // The time of a folder also shows a file that was deleted again.
     let files = "find copy -printf '%p %T@ %s\\n' | sort";
-    let before = c.good(format!("blixard backup target rm nas; cp -a nas copy; {files}"));
+    c.good("blixard backup target rm nas; cp -a nas copy");
+    let before = c.good(files);
     let add = "blixard backup target add copy $PWD/copy --key-file key";
     let other = c.add_cluster(2);
     other.good(format!("{add} --read-only; {add}"));
@@ -106,7 +107,8 @@ fn a_read_only_target_serves_restores_and_gets_no_write(c: &Cluster) {
 
 fn a_recovery_key_that_was_never_fetched_is_a_problem(c: &Cluster) {
     let shown = || {
-        let metrics = c.good("curl -fsS --unix-socket 1/api.sock http://localhost/metrics | grep _key_");
+        let metrics =
+            c.good("curl -fsS --unix-socket 1/api.sock http://localhost/metrics | grep ^blixard_backup_key");
         [
             c.good("blixard cluster status").contains("never fetched"),
             c.get("/v1/doctor").to_string().contains("never fetched"),

@@ -255,10 +255,9 @@ fn a_new_cluster_lists_verifies_and_restores_the_backups(c: &Cluster) {
     host.says("blixard secret ls", "password");
 }
 
-/// Raises the level, and lists the target again. Returns the field `cluster` of each backup.
+/// Lists the target again, which must find no backup that it cannot mark. Returns the mark of each backup.
 fn clusters_after_sync(c: &Cluster) -> Vec<Value> {
-    c.until("blixard cluster raise-level");
-    c.good("blixard backup target sync nas");
+    assert!(!c.good("blixard backup target sync nas 2>&1").contains("other clusters"));
     let all = ["default", "team"].into_iter().flat_map(|project| c.in_project(project).list("backup ls"));
     all.map(|backup| backup["cluster"].clone()).collect()
 }
@@ -268,6 +267,7 @@ fn backups_that_were_listed_from_another_cluster_get_their_mark(c: &Cluster) {
     unpack(c, "level-18", "./nas");
     start_nodes(c, &[1]);
     c.says("blixard backup target sync nas", "raise-level");
+    c.until("blixard cluster raise-level");
     let clusters = clusters_after_sync(c);
     assert!(clusters.len() > 1 && clusters.iter().all(|id| id == "unknown"), "{clusters:?}");
 }
