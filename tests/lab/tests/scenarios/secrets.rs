@@ -6,9 +6,11 @@ use blixard_lab::{Cluster, Host, STATE, assert_no_traces, eventually, until};
 use blixard_tests::search::{CONTROL, KNOWN, assert_no_secret};
 
 use crate::scenario::{Scenario, one_host, three_hosts};
+use crate::terminal::Terminal;
 
 pub const ALL: &[Scenario] = &[
     one_host!(secrets_reach_the_guest_and_are_nowhere_on_the_host).also_in_rig().warm(),
+    one_host!(a_compose_secret_is_in_memory_and_in_no_export).long(),
     three_hosts!(a_secret_that_crosses_hosts_is_on_no_disk_and_in_no_log),
 ];
 
@@ -95,6 +97,30 @@ pub fn search_this_host() {
     for file in assert_no_secret(&all.filter(|path| is_own(path)).collect::<Vec<_>>(), Path::new(MARK)) {
         println!("{}", file.display());
     }
+}
+
+fn a_compose_secret_is_in_memory_and_in_no_export(host: Host) {
+    let file = "name: vault
+services:
+  db: {image: busybox, command: sleep 999, mem_limit: 256M, stop_grace_period: 1s,
+       secrets: [password, empty, {source: password, target: /etc/other, mode: 0400}]}
+secrets: {password: {file: ./password}, empty: {file: ./empty}}";
+    std::fs::write("compose.yaml", file).unwrap();
+    host.enter(&format!(
+        "set -e; touch empty; printf {KNOWN} >password; chown 7:8 password; chmod 640 password"
+    ));
+    host.enter("blixard compose up -d");
+    let script = format!(
+        "echo {CONTROL} >/control; cd /run/secrets; cat password empty /etc/other
+        stat -c ' %a:%u:%g' password /etc/other"
+    );
+    let seen = host.exec("vault-db-1", &["sh", "-ec", &script]);
+    assert_eq!(Vec::from_iter(seen.split_whitespace()), [&KNOWN.repeat(2), "640:7:8", "400:7:8"]);
+    host.enter(
+        "set -e; blixard stop vault-db-1; blixard snapshot vault-db-1 copy
+        blixard volume export vault-db-1@copy -o disk.img; tar -Scf disk.tar disk.img",
+    );
+    assert_eq!(host.enter(&format!("grep -aoF -e {CONTROL} -e {KNOWN} disk.tar | sort -u")), CONTROL);
 }
 
 fn a_secret_that_crosses_hosts_is_on_no_disk_and_in_no_log(cluster: &Cluster) {
