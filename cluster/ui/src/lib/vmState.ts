@@ -12,6 +12,11 @@ export function isRunning(vm: VmView): boolean {
   return vm.phase === "running" && !vm.unknown;
 }
 
+/** The specification that it runs with, which `spec` replaces at the next start. */
+export function presentSpec(vm: VmView): VmView["spec"] {
+  return vm.running?.spec ?? vm.spec;
+}
+
 /** A snapshot with memory is a fork that was never started. */
 export function isSnapshot(vm: VmView): boolean {
   return vm.start === 0 && !!vm.forked_from;
@@ -82,7 +87,7 @@ const KEYS = new Map<string, (vm: VmView, value: string) => boolean>([
   ["name", (vm, value) => fits(vm.name, value)],
   ["status", (vm, value) => hasStatus(vm, value.toLowerCase())],
   ["node", (vm, value) => vm.node === value],
-  ["image", (vm, value) => shortImage(vm.spec.image) === shortImage(value)],
+  ["image", (vm, value) => shortImage(presentSpec(vm).image) === shortImage(value)],
   ["health", (vm, value) => (vm.health?.state ?? "none") === value],
   ["id", (vm, value) => vm.id.startsWith(value.toUpperCase())],
   [
@@ -109,7 +114,7 @@ export function parseFilter(text: string): ((vm: VmView) => boolean) | string {
     const lower = word.toLowerCase();
     const has = (it?: string | null) => !!it?.toLowerCase().includes(lower);
     const hasWord = (vm: VmView) =>
-      has(vm.name) || has(vm.spec.image) || has(vm.node) || !!vm.addresses?.some(has);
+      has(vm.name) || has(presentSpec(vm).image) || has(vm.node) || !!vm.addresses?.some(has);
     const group = key && key !== "label" && !not ? key : index;
     groups.set(group, [
       ...(groups.get(group) ?? []),

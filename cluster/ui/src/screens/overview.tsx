@@ -10,7 +10,7 @@ import { vmsInScope, vmsLoad } from "../api/vms";
 import { count, mib, sentence } from "../lib/format";
 import * as problems from "../lib/problems";
 import { href } from "../lib/router";
-import { isRunning, stateOf } from "../lib/vmState";
+import { isRunning, presentSpec, stateOf } from "../lib/vmState";
 import { Copyable, Note, Page, Section } from "../parts/basics";
 import { Events } from "../parts/events";
 import { Empty, Loading } from "../parts/states";
@@ -146,8 +146,8 @@ export function Overview() {
     ...(nodes?.length
       ? [["Nodes up", `${nodes.filter((it) => it.status === "up").length}`, `of ${nodes.length}`]]
       : []),
-    ["vCPUs", sum((vm) => vm.spec.vcpus).toLocaleString("en"), "assigned"],
-    ["Memory", mib(sum((vm) => vm.spec.memory_mib)), "assigned"],
+    ["vCPUs", sum((vm) => presentSpec(vm).vcpus).toLocaleString("en"), "assigned"],
+    ["Memory", mib(sum((vm) => presentSpec(vm).memory_mib)), "assigned"],
   ];
   return (
     <Page title="Overview" actions={<RunLink />}>

@@ -8,7 +8,7 @@ import type { Port, VmView } from "../api/schema";
 import { reloadVms, vmsInScope, vmsLoad } from "../api/vms";
 import { count, mib } from "../lib/format";
 import { href, parameter } from "../lib/router";
-import { parseFilter, reasonOf, stateOf } from "../lib/vmState";
+import { parseFilter, presentSpec, reasonOf, stateOf } from "../lib/vmState";
 import { Badge, Page, Time } from "../parts/basics";
 import { Actions } from "../parts/dialog";
 import { Search } from "../parts/search";
@@ -47,9 +47,13 @@ export function vmColumns(): (Column<VmView> | false)[] {
     { title: "Name", cell: (vm) => <a href={href(["vms", vm.project, vm.name])}>{vm.name}</a> },
     { title: "State", cell: (vm) => <VmState vm={vm} /> },
     projectColumn(),
-    { title: "Image", kind: "minor", cell: (vm) => vm.spec.image },
+    { title: "Image", kind: "minor", cell: (vm) => presentSpec(vm).image },
     { title: "Node", cell: (vm) => vm.node },
-    { title: "Size", kind: "minor", cell: (vm) => `${vm.spec.vcpus} × ${mib(vm.spec.memory_mib ?? 0)}` },
+    {
+      title: "Size",
+      kind: "minor",
+      cell: (vm) => `${presentSpec(vm).vcpus} × ${mib(presentSpec(vm).memory_mib ?? 0)}`,
+    },
     { title: "Address", kind: "minor", cell: (vm) => <code>{vm.addresses?.[0]}</code> },
     { title: "Ports", kind: "minor", cell: (vm) => <code>{portsText(vm.attachments?.ports)}</code> },
     { title: "Created", kind: "minor", cell: (vm) => <Time ms={vm.created_at_ms} /> },

@@ -9,7 +9,7 @@ import { readVm } from "../../api/vms";
 import { duration, mib, sentence } from "../../lib/format";
 import { ofAnomaly, ofVm } from "../../lib/problems";
 import { href } from "../../lib/router";
-import { reasonOf } from "../../lib/vmState";
+import { presentSpec, reasonOf } from "../../lib/vmState";
 import { Facts, Note, Section, Time } from "../../parts/basics";
 import { Graphs } from "../../parts/graphs";
 import { Empty, Loaded } from "../../parts/states";
@@ -63,13 +63,14 @@ function Start({ timing }: { timing?: Timing | null }) {
 
 function Settings({ vm }: { vm: VmView }) {
   const { spec, attachments } = vm;
+  const present = presentSpec(vm);
   const code = (all: string[] | undefined) => all?.length && <code>{all.join("\n")}</code>;
   const restart =
     spec.restart?.when === "never" && spec.restart.after_boot ? "after_boot" : spec.restart?.when;
   const facts: Parameters<typeof Facts>[0]["facts"] = [
-    ["Image", spec.image],
+    ["Image", present.image],
     ["Node", vm.node && may("node:read") ? <a href={href(["nodes", vm.node])}>{vm.node}</a> : vm.node],
-    ["Size", `${spec.vcpus} vCPU, ${mib(spec.memory_mib ?? 0)} of memory`],
+    ["Size", `${present.vcpus} vCPU, ${mib(present.memory_mib ?? 0)} of memory`],
     ["Disk", `${mib(spec.disk_mib ?? 0)}${spec.default_sizes?.disk_mib ? ", grows by itself" : ""}`],
     ["Started", vm.started_at_ms && <Time ms={vm.started_at_ms} />],
     ["Ended", vm.ended_at_ms && <Time ms={vm.ended_at_ms} />],
