@@ -58,7 +58,9 @@ fn haproxy_uses_ipv4_unless_the_network_has_ipv6_names() {
         vm(4, "four", &["10.77.0.4", "fd00::4"]),
         vm(6, "six", &["10.77.0.6", "fd00::6"]),
     ];
-    std::fs::write(folder.path().join("names.json"), json!({ "vms": vms }).to_string()).unwrap();
+    let reach = json!({"shop": {"four": [["shop", "proxy"]], "six": [["shop", "proxy"]]}});
+    let known = json!({ "vms": vms, "reach": reach });
+    std::fs::write(folder.path().join("names.json"), known.to_string()).unwrap();
     std::fs::write(folder.path().join("haproxy.cfg"), CONFIG).unwrap();
     let output = Command::new("unshare")
         .args(["--net", "timeout", "60", "sh", "-c", SCRIPT, "sh", env!("CARGO_BIN_EXE_blixard-names")])

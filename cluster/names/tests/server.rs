@@ -179,7 +179,7 @@ fn negative_answers_for_possible_names_of_vms_are_cached_only_briefly() {
         addresses(&ask(WEB, program.udp(), &query("wiki.internal", Rtype::A, None)).unwrap()).len(),
         1
     );
-    for (name, is_ours) in [("new.internal", true), ("new", true), ("new.blog", true), ("new.example", false)]
+    for (name, is_ours) in [("new.internal", true), ("new", true), ("new.shop", true), ("new.example", false)]
     {
         let response = ask(WEB, program.udp(), &query(name, Rtype::A, None)).unwrap();
         assert_eq!(rcode(&response), Rcode::NXDOMAIN);
