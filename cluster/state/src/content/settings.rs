@@ -37,8 +37,8 @@ impl VmRecord {
 }
 
 impl State {
-    /// An image with the files and settings of a VM, to which its name refers in the VM's project. The one that
-    /// the VM names is preferred.
+    /// An image with the files and settings of a VM, to which its name refers in the VM's project. The one
+    /// that the VM names is preferred.
     pub fn image_of_vm<'a>(&'a self, vm: &'a VmRecord) -> Option<&'a Arc<ImageRecord>> {
         let same = self.images_in(&vm.project).filter(|it| it.blobs().any(|blob| blob == vm.pins.image));
         let names = std::iter::once(&vm.spec.image).chain(same.map(|image| &image.name));
