@@ -211,6 +211,12 @@ pub async fn remove(context: &Context, options: &RemoveOptions) -> Result<u8, Cl
             context
                 .note(&format!("{name}: what it wrote to copied folders is kept (blixard volume ls --kept)"));
         }
+        if let (Some(_), Some(node)) = (&view.unknown, &view.node) {
+            context.note(&format!(
+                "{}: it is removed when node {node} answers, or with that node: blixard node rm --force {node}",
+                view.name
+            ));
+        }
         if !options.waiting.no_wait {
             // Use the id: another VM may already have the name.
             let id = view.id.to_string();

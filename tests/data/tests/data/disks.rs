@@ -12,6 +12,7 @@ pub const ALL: &[Case] = &[
     case!(2, a_drain_does_what_it_has_said_and_can_be_interrupted),
     case!(1, only_disposable_vms_and_those_without_data_may_start_elsewhere),
     case!(3, a_vm_has_its_data_after_its_host_was_down),
+    case!(3, an_application_returns_after_its_dead_host_is_given_up),
     case!(3, an_operator_can_end_the_wait_for_a_host_after_a_power_failure),
     case!(1, deleting_volumes_keeps_the_disk_with_a_writable_folder),
 ];
@@ -124,6 +125,17 @@ fn a_vm_has_its_data_after_its_host_was_down(c: &Cluster) {
     c.boot(&[3]);
     until("db has started again", || c.vm("db")["start"] == 2);
     c.has("db", "/file", "orders");
+}
+
+fn an_application_returns_after_its_dead_host_is_given_up(c: &Cluster) {
+    c.write("a.yaml", "name: a\nvms: {db: {image: img, command: serve, volumes: ['rows:/rows']}}");
+    c.good("blixard node cordon n1 n2; blixard apply -f a.yaml; blixard node uncordon n1 n2");
+    c.power_off(&[3]);
+    c.until("blixard node down --force n3");
+    c.fails("blixard node rm --force n3", "db");
+    c.says("blixard rm -f --no-wait db", "blixard node rm --force n3");
+    c.good("blixard volume rm rows; blixard node rm --force n3; blixard apply -f a.yaml");
+    c.has("db", "/rows/file", "-");
 }
 
 fn only_disposable_vms_and_those_without_data_may_start_elsewhere(c: &Cluster) {
