@@ -27,7 +27,7 @@ pub const ALL: &[Case] = &[
 
 fn a_vm_that_was_restarted_since_the_backup_is_thawed(c: &Cluster) {
     c.run("--name other --constraint node=n2 img serve");
-    c.run("--name web --constraint node=n1 img serve");
+    c.run("--name web --on-node-loss restart --constraint node=n1 img serve");
     c.back_up();
     c.good("blixard restart web; blixard exec web put /file orders");
     // Without cgroups, the agent freezes a VMM with SIGSTOP.
