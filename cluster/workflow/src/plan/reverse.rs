@@ -25,10 +25,6 @@ pub fn reverse(old: &RunningConfig, changed: &RunningConfig, now: &RunningConfig
     if let Some(labels) = patch.pointer_mut("/spec/labels").and_then(Value::as_object_mut) {
         labels.remove(DATA);
     }
-    // The disk has the new files, so the guest would wait for the earlier ones in vain.
-    if let Some(attachments) = patch.pointer_mut("/attachments").and_then(Value::as_object_mut) {
-        attachments.remove("copies");
-    }
     if images(old) != images(changed) && images(now) == images(changed) {
         blixard_api::update::merge(&mut patch, json!({ "spec": { "image": image } }));
     }

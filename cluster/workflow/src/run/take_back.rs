@@ -5,6 +5,7 @@ use blixard_api::rollout::progress::{Advance, Progress, Step, Task, Trial, VmTas
 use blixard_api::rollout::{RolloutError, StepResult};
 use blixard_api::update::RunningConfig;
 use blixard_api::vm::Desired;
+use serde_json::Value;
 
 use super::Runner;
 use crate::error::Error;
@@ -80,7 +81,11 @@ impl Runner<'_> {
             tries += 1;
             let view = vm.client.vm(vm.project, vm.name).await?;
             let now = config(&view);
-            let patch = reverse(before, trial.after.as_ref().unwrap_or(&now), &now, image);
+            let mut patch = reverse(before, trial.after.as_ref().unwrap_or(&now), &now, image);
+            // The disk has the new files, so the guest would wait for the earlier ones in vain.
+            if let Some(attachments) = patch.pointer_mut("/attachments").and_then(Value::as_object_mut) {
+                attachments.remove("copies");
+            }
             // An earlier attempt may have started work that has succeeded by now.
             let stays_stopped = trial.is_stopped && view.desired == Desired::Stopped;
             let starts = !stays_stopped && (view.desired == Desired::Stopped || has_failed(&view));
