@@ -42,13 +42,14 @@ fn a_node_that_is_off_is_removed_only_by_force(c: &Cluster) {
 }
 
 fn apply_and_its_rollback_send_changed_files_or_refuse(c: &Cluster) {
-    let write = |volumes: &str| {
-        let web = "image: img, command: '${RUN:-serve}', health: {command: check}";
+    let write = |command: &str, volumes: &str| {
+        let web = format!("image: img, command: {command}, health: {{command: check}}");
         c.write("app.yaml", format!("name: shop\nvms:\n  web: {{{web}, volumes: [{volumes}]}}"));
     };
     let (apply, diff) = ("blixard apply -f app.yaml", "blixard diff -f app.yaml");
     let (back, copies) = ("blixard apply --rollback=shop", || c.vm("web")["attachments"]["copies"].clone());
-    write("'./conf:/conf:ro', './rows:/rows'");
+    let both = "'./conf:/conf:ro', './rows:/rows'";
+    write("serve", both);
     c.good(format!("mkdir rows; echo one >conf; {apply}; blixard exec web put /a own; echo two >conf"));
     let first = copies();
     c.says(format!("{diff} || echo result $?"), "result 1");
@@ -62,12 +63,13 @@ fn apply_and_its_rollback_send_changed_files_or_refuse(c: &Cluster) {
     c.says(format!("echo one >conf; {back}"), "sent files to web");
     assert_eq!(copies(), first);
 
-    c.fails(format!("echo three >conf; RUN=sick {apply}"), "except for the files that were sent");
+    write("sick", both);
+    c.fails(format!("echo three >conf; {apply}"), "except for the files that were sent");
     assert_ne!(copies(), first);
     assert_eq!(c.vm("web")["spec"]["command"], json!(["serve"]));
 
     let last = copies();
-    write("'./conf:/conf:ro'");
+    write("serve", "'./conf:/conf:ro'");
     c.fails(apply, "what it has written");
     c.good(format!("{apply} --keep-files"));
     assert_eq!(copies(), last);

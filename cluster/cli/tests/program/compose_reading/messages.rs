@@ -84,7 +84,7 @@ fn env_files_of_any_editor_have_the_same_values() {
 fn files_of_earlier_releases_keep_their_meaning_although_docker_refuses_them() {
     let project = Project::new(
         "$\n>>> compose.yaml\ninclude: [more.yaml]\nservices:\n  \
-         a: {image: a, links: [b], env_file: a.env, command: [chmod, 0755], depends_on: [off]}\n\
+         a: {image: a, links: [b], env_file: a.env, command: [chmod, 0755]}\n\
          >>> more.yaml\nname: Old.Name\nservices: {off: {image: b, profiles: [x]}, base: {image: c}}\n\
          >>> compose.override.yaml\nservices: {b: {extends: base, links: [a]}}\n---\n\
          >>> a.env\nA='it's'\nB=pa${ss\nC/D=1",
