@@ -154,7 +154,8 @@ fn a_replica_without_a_service_is_drained_while_another_serves_and_warms_up_befo
     for number in [1, 2] {
         cluster.run(Command::StopVm { id: id(number), grace_ms: 9, if_generation: None }).unwrap();
     }
-    assert_eq!([1, 2].map(|number| planned(&cluster, number).0), [true, false], "nobody serves for the last");
+    let runs = plan_for(&cluster.state, 1).unwrap().vms.into_iter().map(|vm| vm.run == Run::Running);
+    assert_eq!(Vec::from_iter(runs), [true, false], "nobody serves for the last");
 }
 
 #[test]
