@@ -25,6 +25,12 @@ fn set_ipv6_names(node: &Node, network: &str, enabled: bool) -> Answer {
     node.ask("PATCH", &format!("{NETWORKS}/{network}"), &[], body.as_bytes())
 }
 
+/// Lets the first network of the project `default` reach another one.
+fn allow(node: &Node, project: &str, network: &str) {
+    let path = format!("/v1/projects/{project}/networks/{network}:allow");
+    assert_eq!(node.post(&path, &json!({"from": "default/default"})).status, 200);
+}
+
 /// Whether the VM at `from` finds an address under `name`, and this is `address`.
 fn finds<const N: usize>(known: &Known, from: &str, name: &str, address: [u8; N]) -> bool {
     // The header asks one question, which ends with the type A or AAAA and the class IN.
@@ -159,6 +165,8 @@ fn names_resolve_to_ipv6_only_in_networks_that_ask_for_it() {
         let (four, six): (Ipv4Addr, Ipv6Addr) = serde_json::from_value(view["addresses"].clone()).unwrap();
         (format!("v{number}.{project}.internal"), four, six)
     });
+    allow(&node, "default", "six");
+    allow(&node, "shop", "default");
     let expect = |node: &Node, expected: [bool; 4]| {
         node.until("the name server follows the setting", || {
             vms.iter().zip(expected).all(|((name, four, six), has_six)| {
@@ -256,6 +264,7 @@ fn a_service_hides_the_alias_of_a_vm_until_it_is_removed() {
     };
     // This project has no VMs.
     let listed = add("shop");
+    allow(&node, "shop", "default");
     let (known, runtime) = (Arc::new(Known::default()), tokio::runtime::Runtime::new().unwrap());
     let client = Client::new(Host::Unix(node.folder.path().join("names/node.sock")));
     runtime.spawn({
