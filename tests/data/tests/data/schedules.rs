@@ -199,7 +199,7 @@ fn a_root_volume_and_a_compose_service_return_to_a_time(c: &Cluster) {
     c.good("blixard restore --stop box --at now");
     c.has("box", "/a /extra/a", "one\none");
     c.good("blixard stop box; blixard update box -v later:/later");
-    c.fails("blixard restore --stop box --at now", "together with its volumes (later)");
+    c.fails("blixard restore --stop box --at now", "together with its volumes (extra, later)");
 }
 
 fn wrong_schedules_and_missing_rights_are_refused(c: &Cluster) {
