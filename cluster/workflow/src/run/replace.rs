@@ -7,7 +7,7 @@ use blixard_api::application_spec::DATA;
 use blixard_api::removal::KeepDisk;
 use blixard_api::rollout::progress::{Disposal, Predecessor, Progress, Trial};
 use blixard_api::storage::{LOCAL, disk_name};
-use blixard_api::update::{RunningConfig, UpdateOptions};
+use blixard_api::update::{RunningConfig, UpdateOptions, merge};
 use blixard_api::vm::{CreateVm, Desired, VmView};
 use blixard_api::volume::{AttachVolume, RestoreSnapshot, VolumeView};
 use blixard_api::{VmId, client};
@@ -161,6 +161,10 @@ fn back_to(before: &RunningConfig, now: &RunningConfig, image: &str) -> Value {
     // This label describes the disk, so it comes back too.
     if let Some(labels) = patch.pointer_mut("/spec/labels").and_then(Value::as_object_mut) {
         labels.insert(DATA.into(), json!(before.spec.labels.get(DATA)));
+    }
+    // So do the files that were copied to it.
+    if before.attachments.copies != now.attachments.copies {
+        merge(&mut patch, json!({ "attachments": { "copies": before.attachments.copies } }));
     }
     patch
 }
