@@ -197,7 +197,7 @@ postgres() {
     soon 600 blixard exec db pg_isready -h 127.0.0.1 -t 30
     is 42 sql 'SELECT n FROM kept'
     try counts 0 "not properly shut down" db
-    try blixard rm -f db
+    try blixard rm -f -v db
 }
 
 s6() {

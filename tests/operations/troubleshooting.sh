@@ -240,7 +240,7 @@ lost_node() {
     try blixard wait --for ready --timeout 300s web
     try blixard exec web test ! -e /file
     soon 120 cluster_is_whole
-    soon 120 has web next_step rig0 'blixard volume ls --kept'
+    try next_step rig0 'blixard volume ls --kept'
     remove_vms web
 }
 

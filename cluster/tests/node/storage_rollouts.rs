@@ -46,14 +46,14 @@ fn a_successor_stays_on_the_storage_and_a_rollback_brings_the_newest_disk_back()
         ok(&node, "POST P/vms/web:start", json!({}));
         let storage = get(&node, "P/vms/web?wait=healthy")["spec"]["storage"].clone();
 
-        let old = get(&node, &format!("P/volumes/disk-{first}"));
         let failed = apply(&node, checked("unhealthy"));
         assert!(failed["error"].to_string().contains("earlier configuration again"), "{failed}");
         let back = get(&node, "P/vms/web?wait=healthy");
         assert!(back["id"] != first && back["spec"]["storage"] == storage, "{back}");
         assert_eq!(agent.attached(), []);
+        assert!(!names(&node).contains(&format!("disk-{first}")), "the VM has got a copy of it");
         if storage.is_null() {
-            assert_eq!(json!(agent.restored()), json!([[old["id"], back["id"]]]));
+            assert_eq!((agent.restored().len(), &json!(agent.restored())[0][1]), (1, &back["id"]));
         } else {
             assert!(names(&node).iter().any(|name| name.starts_with("web@replaced-")));
         }

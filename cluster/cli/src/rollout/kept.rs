@@ -12,23 +12,22 @@ use crate::remote::volumes;
 
 /// Prints the disks that these steps have left. A VM that has never run leaves none.
 pub async fn report_disks(context: &Context, steps: &[StepView]) {
-    if steps.iter().all(|step| step.keep_disk.is_none()) {
+    // The rollout itself deletes the others.
+    let keeps = |step: &&StepView| step.keep_disk.as_deref() == Some(KeepDisk::Stays.word());
+    if !steps.iter().any(|step| keeps(&step)) {
         return;
     }
     let list = context.client.list_volumes(&context.project, None).await.ok();
     let is_complete = list.as_ref().is_some_and(|list| list.unanswered.is_empty());
     let volumes = volumes::named(context, &[]).await.unwrap_or_default();
     let by_name: HashMap<_, _> = volumes.iter().map(|volume| (&volume.name, volume)).collect();
-    for step in steps.iter().filter(|step| step.keep_disk.is_some()) {
+    for step in steps.iter().filter(keeps) {
         let own = list.iter().flat_map(|list| &list.items).filter(|disk| Some(disk.vm) == step.vm);
         if let Some(volume) = step.vm.and_then(|vm| by_name.get(&disk_name(vm))) {
             note_volume(context, &step.name, volume);
         } else if let Some(disk) = own.max_by_key(|disk| disk.kept_at_ms) {
             note_disk(context, &step.name, &disk.id.to_string());
-        } else if step.result == Some(StepResult::Done)
-            && step.keep_disk.as_deref() == Some(KeepDisk::Stays.word())
-            && !is_complete
-        {
+        } else if step.result == Some(StepResult::Done) && !is_complete {
             note_disk(context, &step.name, "ID");
             context.note("  An administrator can look up the ID: blixard volume ls --kept");
         }

@@ -78,7 +78,7 @@ fn mounts_are_stacked_and_do_not_write_into_each_other(host: Host) {
     assert_eq!(sh("cat /opt/tool/conf /app/key; ls /app/tmp"), "changed changed");
     assert_eq!(sh("stat -c %a:%u:%g /app/key /run/secrets/*"), "400:7:0 444:0:8");
     assert_eq!(sh("for d in /many/0/themes /app/data/themes /app/cache; do ls $d; done"), "mine new mine");
-    host.remove("stacked");
+    p.blixard("rm -f -v stacked").good();
     p.blixard("volume rm stacked seeded emptied").good();
     p.blixard("secret rm stacked").good();
     assert_no_traces();
