@@ -11,11 +11,11 @@ use crate::vm::VmSpec;
 pub const KEEP_DISK_LEVEL: u32 = 18;
 
 /// First feature level at which a VM has `on_node_loss: restart` only if its host has nothing that it needs.
-const DISPOSABLE_LEVEL: u32 = 19;
+pub const DEFAULTS_LEVEL: u32 = 19;
 
 /// Whether the disk of a VM may be lost, in a cluster of this feature level. One on a storage follows its VM.
 pub fn is_disposable(spec: &VmSpec, level: u32) -> bool {
-    level >= DISPOSABLE_LEVEL && spec.placement.on_node_loss == OnNodeLoss::Restart && spec.storage.is_none()
+    level >= DEFAULTS_LEVEL && spec.placement.on_node_loss == OnNodeLoss::Restart && spec.storage.is_none()
 }
 
 /// When the cluster removes a VM that has ended.

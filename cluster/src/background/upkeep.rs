@@ -21,7 +21,6 @@ use super::selection::Selection;
 use crate::drain::linked;
 use crate::raft::Consensus;
 use crate::scheduler::{Data, Request, View, find, refuses};
-use crate::state::level::OWN_DISK_LEVEL;
 use crate::state::vm::disk::Cause;
 use crate::state::{Command, NodeId, NodeStatus, State, VmChange, VmRecord, scheduling};
 
@@ -118,7 +117,7 @@ fn move_id(state: &State, subject: VmId, unix_ms: u64) -> VmId {
 #[derive(Debug)]
 struct Waiting {
     vms: Vec<(Arc<VmRecord>, Destination)>,
-    /// VMs that a preemption would cost their disks.
+    /// VMs that some members cannot preempt with their disks.
     protected: BTreeSet<VmId>,
     view: View,
     up: BTreeSet<NodeId>,
@@ -159,7 +158,7 @@ impl Waiting {
         let held = linked::waiting_for(state, &lost.map(|(vm, _)| vm.node).collect());
         vms.retain(|(vm, _)| !vm.has_node() || !held.contains(&vm.id));
         let mut protected = BTreeSet::new();
-        if !vms.is_empty() && state.feature_level() < OWN_DISK_LEVEL {
+        if !vms.is_empty() && state.feature_level() < crate::state::feature_level() {
             protected.extend(state.vms().filter(|vm| !state.may_preempt(vm)).map(|vm| vm.id));
         }
         let view = if vms.is_empty() { View::default() } else { state.view().clone() };

@@ -1,8 +1,8 @@
 //! Deletes the disks that disposable VMs leave on this host when they start elsewhere. The agent keeps each
 //! disk, because it only sees that a VM has left its plan.
 //!
-//! A VM must be disposable when its disk appears, or a later declaration would delete the data from before
-//! it. Only this process remembers that, so a restart in between leaves a kept disk.
+//! A VM must be disposable when its disk appears, so that no declaration deletes a disk that is listed as
+//! kept. Only this process remembers that, so a restart in between leaves a kept disk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,7 +44,8 @@ fn former_owner<'a>(state: &'a State, disk: &KeptVolume) -> Option<&'a Arc<VmRec
     let has_left = vm.epoch > disk.epoch.0 || (vm.epoch == disk.epoch.0 && vm.unlisted_since > 0);
     // A move takes the disk along, and its source may have the only copy.
     let gives_up = has_left && vm.moved().is_none() && !state.awaits_operator();
-    (gives_up && is_disposable(&vm.spec, state.feature_level())).then_some(vm)
+    // A read-only VM has `restart` without a declaration, but may have been given a disk with data.
+    (gives_up && is_disposable(&vm.spec, state.feature_level()) && state.is_disposable(vm)).then_some(vm)
 }
 
 /// Deletes these kept disks. Returns false if that must be tried again.

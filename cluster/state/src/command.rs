@@ -526,8 +526,8 @@ impl Command {
         match self {
             Self::Member(command) => command.level(),
             Self::Mesh(_) => crate::level::MESH,
-            Self::Vm { change: VmChange::ShareName, .. } => crate::level::NEWEST_LEVEL,
-            Self::Vm { change: VmChange::Preempt { .. }, .. } => crate::level::WAITING_LEVEL,
+            Self::Vm { change: VmChange::ShareName, .. } => crate::level::DEFAULTS_LEVEL,
+            Self::Vm { change: VmChange::Preempt { .. }, .. } => crate::level::DEFAULTS_LEVEL,
             Self::Vm { change: VmChange::Hold | VmChange::Remove(_), .. } => AUTO_REMOVE_LEVEL,
             Self::RenewVm { .. } | Self::Vm { change: VmChange::Expire(_), .. } => EXPIRY_LEVEL,
             Self::ForkVm { own, .. } if !own.is_empty() => EXPIRY_LEVEL,

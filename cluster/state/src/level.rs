@@ -141,11 +141,11 @@ pub const NAT_LEVEL: u32 = 18;
 /// First feature level at which VMs have annotations and a time to live.
 pub const EXPIRY_LEVEL: u32 = 18;
 
-/// First feature level at which `on_node_loss: restart` is never the default of a VM that can have local data.
-pub const WAITING_LEVEL: u32 = 19;
+/// First feature level at which VMs with local disks wait by default, and backups name their cluster.
+pub const DEFAULTS_LEVEL: u32 = blixard_api::removal::DEFAULTS_LEVEL;
 
 /// The highest feature level of this version.
-pub const NEWEST_LEVEL: u32 = 19;
+const NEWEST_LEVEL: u32 = 19;
 
 /// The levels of the fields that VMs and jobs have got since version 0.1.0. A field that is missing here
 /// needs the newest level, so it cannot reach a member that would refuse it.

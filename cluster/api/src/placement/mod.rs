@@ -58,8 +58,8 @@ pub struct Placement {
     /// Which of the possible nodes is preferred.
     pub strategy: Strategy,
     /// What happens to the VM when its node is lost. If a request for a new VM leaves this out, it is `wait`,
-    /// unless all data of the VM is on storages, or it has a read-only root and no local volume. In a response,
-    /// an absent value means `restart`.
+    /// unless all data of the VM is on storages, or it has a read-only root and no local volume. In a
+    /// response, an absent value means `restart`.
     pub on_node_loss: OnNodeLoss,
 }
 
@@ -172,8 +172,8 @@ open_enum!(Strategy);
 #[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum OnNodeLoss {
-    /// It is started on another node, where a local disk begins empty. The lost node freezes it when its lease
-    /// ends.
+    /// It is started on another node, where a local disk begins empty. The lost node freezes it when its
+    /// lease ends.
     #[default]
     Restart,
     /// It stays on its node, even while the cluster cannot reach that node, and is never started elsewhere.

@@ -192,7 +192,8 @@ pub enum Command {
     /// The cluster: let other nodes join, show status, transfer leadership, manage join tokens
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Join another cluster; this node must have no VMs, volumes, secrets or backups, and forgets its images and kernels
+    /// Join another cluster; this node must have no VMs, volumes, secrets or backups, and forgets its images
+    /// and kernels
     Join(JoinOptions),
     /// Nodes: list, show, cordon, drain, configure, remove
     #[command(subcommand)]

@@ -59,9 +59,9 @@ pub struct PlacementOptions {
     pub strategy: Option<StrategyOption>,
     /// What to do when the VM's node is lost [new VMs: wait, or restart if no data can be on the node]
     ///
-    /// `restart` declares a local disk disposable: the VM begins with an empty one on another node. A VM has no
-    /// data on its node if its disk is on a storage, or with --read-only. A VM with a local volume or a share
-    /// always waits.
+    /// `restart` declares a local disk disposable: the VM begins with an empty one on another node. A VM has
+    /// no data on its node if its disk is on a storage, or with --read-only. A VM with a local volume or a
+    /// share always waits.
     #[arg(long, value_enum, value_name = "WHAT")]
     pub on_node_loss: Option<NodeLossOption>,
     /// When to start the VM again after it has ended, besides reboots of its guest. on-failure:N gives up

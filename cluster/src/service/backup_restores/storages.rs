@@ -59,8 +59,8 @@ pub(super) fn choose(
     Ok(storage.map(str::to_owned))
 }
 
-/// Gives a restored VM the storage of its item. It waits for a lost node if it would leave data there, because
-/// a backup does not show whether a user has chosen `restart`.
+/// Gives a restored VM the storage of its item. It waits for a lost node if it would leave data there,
+/// because a backup does not show whether a user has chosen `restart`.
 pub(super) fn configure(
     (state, project): (&State, &str),
     (spec, attachments): (&mut VmSpec, &Attachments),

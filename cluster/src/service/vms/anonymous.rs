@@ -23,6 +23,8 @@ fn has_anonymous(state: &State, vm: &VmRecord) -> bool {
     };
     let is_covered =
         |path: &String| mounts().any(|mount| Path::new("/").join(path).starts_with(mount) && mount != "/");
+    // The name of its image may refer to other settings by now.
     !all.anonymous.is_empty()
+        || vm.workload.as_ref().is_some_and(|workload| !workload.volumes.iter().all(is_covered))
         || state.record_of_image(vm).is_some_and(|image| !image.config.volumes.iter().all(is_covered))
 }

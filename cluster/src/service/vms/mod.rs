@@ -102,7 +102,7 @@ impl Operation for endpoint::CreateVm {
         privileges::confine(caller, &api.consensus.replica().state(), &mut wanted.spec, None)?;
         devices::check_awake(&wanted.spec.placement, &wanted.attachments)?;
         let client = cx.conditions.client;
-        node_loss::of_new(&api.consensus.replica().state(), project, body.bytes(), &mut wanted);
+        node_loss::of_new(&api.consensus.replica().state(), project, (client, body.bytes()), &mut wanted);
         let ports = &wanted.attachments.ports;
         vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, &[])?;
         let name = wanted.name.clone().unwrap_or_else(|| default_name("vm", wanted.id));

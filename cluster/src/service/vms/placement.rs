@@ -68,7 +68,8 @@ fn check_victims(state: &crate::state::State, victims: &[blixard_api::VmId]) -> 
     if victims.iter().filter_map(|id| state.vm(*id)).all(|vm| state.may_preempt(vm)) {
         return Ok(());
     }
-    let text = "no node has room for the VM, and at this feature level preempted VMs would lose their disks";
+    let text =
+        "no node has room for the VM, and at this feature level VMs cannot be preempted with their disks";
     Err(Failure::no_capacity(text)
         .suggest("stop VMs; or upgrade all nodes, then: blixard cluster raise-level"))
 }

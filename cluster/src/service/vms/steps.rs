@@ -159,7 +159,7 @@ impl Trial<'_> {
             storages::defaults::fill(&self.state, self.project, &mut vm.spec, None);
         }
         let mut wanted = self.api.check(self.project, parsed)?;
-        super::node_loss::of_new(&self.state, self.project, text.as_bytes(), &mut wanted);
+        super::node_loss::of_new(&self.state, self.project, (Client::Current, text.as_bytes()), &mut wanted);
         vm_network::refuse_administration(self.caller, &self.state, &wanted.attachments.ports, &[])?;
         privileges::confine(self.caller, &self.state, &mut wanted.spec, None)?;
         super::devices::check_awake(&wanted.spec.placement, &wanted.attachments)?;

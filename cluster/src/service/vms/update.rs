@@ -205,7 +205,7 @@ impl Api {
             let text = format!("the VM {:?} belongs to a job, which sets its restarts and volumes", vm.name);
             return Err(Failure::conflict(text).suggest("give the job other --retries or volumes"));
         }
-        super::node_loss::of_patched(&state, vm, patch, &mut wanted);
+        super::node_loss::of_patched(&state, vm, (client, patch), &mut wanted);
         let mut update = VmUpdate {
             name: wanted.name.unwrap_or_else(|| vm.name.clone()),
             spec: wanted.spec,

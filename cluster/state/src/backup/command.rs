@@ -5,7 +5,7 @@ use blixard_api::backup::{BackupSubject, BytesDone, TargetPlace};
 use serde::{Deserialize, Serialize};
 
 use super::{BackupRecord, OfSchedule, SavedPart};
-use crate::level::{BACKUP_LEVEL, NEWEST_LEVEL};
+use crate::level::{BACKUP_LEVEL, DEFAULTS_LEVEL};
 use crate::secret::Sealed;
 use crate::{Refusal, Resource};
 
@@ -178,10 +178,10 @@ impl BackupCommand {
 
     pub(crate) fn level(&self) -> u32 {
         match self {
-            Self::Listed { found, .. } if !found.iter().all(BackupRecord::is_own) => NEWEST_LEVEL,
+            Self::Listed { found, .. } if !found.iter().all(BackupRecord::is_own) => DEFAULTS_LEVEL,
             Self::KeyFetched { .. }
             | Self::PutTarget { read_only: true, .. }
-            | Self::Change { change: BackupChange::MadeBy(_), .. } => NEWEST_LEVEL,
+            | Self::Change { change: BackupChange::MadeBy(_), .. } => DEFAULTS_LEVEL,
             _ => BACKUP_LEVEL,
         }
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use blixard_api::vm::Desired;
 
-use crate::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTENT_LEVEL, MOVE_LEVEL, SHARE_LEVEL, WAITING_LEVEL};
+use crate::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTENT_LEVEL, DEFAULTS_LEVEL, MOVE_LEVEL, SHARE_LEVEL};
 use crate::member::{NODES_MAX, TOKENS_MAX};
 use crate::needs::{User, in_use};
 use crate::{
@@ -225,7 +225,7 @@ impl State {
             if before < CONTENT_LEVEL {
                 self.change_keepers();
             }
-            if before < WAITING_LEVEL && level >= WAITING_LEVEL {
+            if before < DEFAULTS_LEVEL && level >= DEFAULTS_LEVEL {
                 self.let_undeclared_vms_wait();
             }
         }

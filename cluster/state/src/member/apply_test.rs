@@ -4,7 +4,7 @@ use blixard_api::rights::{Rights, Role};
 
 use super::*;
 use crate::Command;
-use crate::level::NEWEST_LEVEL as LEVEL;
+use crate::level::DEFAULTS_LEVEL as LEVEL;
 use crate::testing::{Cluster, create, id, tell};
 
 /// A feature level that this version does not support.

@@ -136,7 +136,7 @@ impl ScheduleCommand {
 
     pub(crate) fn level(&self) -> u32 {
         match self {
-            Self::Change { change: ScheduleChange::FollowDisks, .. } => crate::level::NEWEST_LEVEL,
+            Self::Change { change: ScheduleChange::FollowDisks, .. } => crate::level::DEFAULTS_LEVEL,
             _ => crate::level::BACKUP_LEVEL,
         }
     }

@@ -23,7 +23,7 @@ pub use self::records::Imported;
 use crate::access::AccessCommand;
 use crate::backup::{BackupChange, BackupCommand, shortened};
 use crate::changes::Item;
-use crate::level::{BACKUP_LEVEL, NEWEST_LEVEL};
+use crate::level::{BACKUP_LEVEL, DEFAULTS_LEVEL};
 use crate::table::Record;
 use crate::{Answer, Command, Outcome, Refusal, State};
 
@@ -109,8 +109,8 @@ impl StateBackupCommand {
             _ => false,
         };
         match self {
-            Self::Import(_, ImportChange::Add(records)) if records.iter().any(is_new) => NEWEST_LEVEL,
-            Self::BeginImport(new) if new.target.read_only => NEWEST_LEVEL,
+            Self::Import(_, ImportChange::Add(records)) if records.iter().any(is_new) => DEFAULTS_LEVEL,
+            Self::BeginImport(new) if new.target.read_only => DEFAULTS_LEVEL,
             _ => BACKUP_LEVEL,
         }
     }

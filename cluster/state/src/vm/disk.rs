@@ -6,7 +6,7 @@ use blixard_api::removal::KeepDisk;
 use blixard_api::vm::Desired;
 
 use crate::level::OWN_DISK_LEVEL;
-use crate::{NodeStatus, Outcome, State, VmRecord};
+use crate::{Command, NodeStatus, Outcome, State, VmRecord};
 
 /// Why a VM would go to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,9 +115,11 @@ impl State {
         }
     }
 
-    /// Whether a preemption of this VM loses no data. Below the level, each one ends with a new disk.
+    /// Whether all members can preempt this VM without a loss of data.
     pub fn may_preempt(&self, vm: &VmRecord) -> bool {
-        self.keeps_own_disks() || self.may_give_up_disk(vm, Cause::Trouble).is_ok()
+        let command = Command::Vm { id: vm.id, epoch: vm.epoch, change: vm.preemption(0) };
+        command.level() <= self.feature_level()
+            && (self.keeps_own_disks() || self.may_give_up_disk(vm, Cause::Trouble).is_ok())
     }
 
     /// Whether its node may have a disk with data of this placement.

@@ -36,8 +36,8 @@ impl State {
             && self.default_node_loss(&vm.project, &image, &vm.spec, &vm.attachments) == OnNodeLoss::Wait
     }
 
-    /// Converts the VMs of a cluster whose default was `restart`. Their records do not show whether a user has
-    /// chosen it, so only the file of an application counts as a choice.
+    /// Converts the VMs of a cluster whose default was `restart`. Their records do not show whether a user
+    /// has chosen it, so only the file of an application counts as a choice.
     pub(crate) fn let_undeclared_vms_wait(&mut self) {
         let is_undeclared = |vm: &&Arc<VmRecord>| {
             vm.desired != Desired::Gone

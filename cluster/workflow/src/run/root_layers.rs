@@ -1,6 +1,7 @@
 //! Deletes the root layer of a replaced compose service when no trial can go back to it.
 
 use blixard_api::VmId;
+use blixard_api::attachments::Attachments;
 use blixard_api::rollout::progress::{Trial, Trials};
 use blixard_api::storage::disk_name;
 
@@ -14,11 +15,17 @@ pub(super) fn is_awaited(trials: &Trials, old: VmId, except: VmId) -> bool {
         .any(|(id, trial)| *id != except && trial.predecessor.as_ref().is_some_and(|it| it.id == old))
 }
 
+/// Such a VM is replaced although its file is unchanged, so its user has not given up its root layer.
+fn has_copied_secrets(attachments: &Attachments) -> bool {
+    attachments.copies.iter().any(|copy| copy.path.starts_with("/run/secrets/"))
+}
+
 impl Runner<'_> {
     /// Cleans up after the trial of the VM `id`, which has ended without going back.
     pub(super) async fn discard_predecessor(&self, id: VmId, trial: &Trial, trials: &Trials) {
         if let (Some(old), Some(before)) = (&trial.predecessor, &trial.before)
             && is_root_layer(&before.spec)
+            && !has_copied_secrets(&before.attachments)
             && !is_awaited(trials, old.id, id)
         {
             self.discard_disk(old.id).await;

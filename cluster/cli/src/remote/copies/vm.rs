@@ -75,6 +75,10 @@ pub async fn copy(
     } else {
         sites.storage(original.spec.storage.as_deref(), options).await?
     };
+    // The original may have `restart` only because its disk is on a storage.
+    if storage == LOCAL {
+        settings.spec.placement.on_node_loss = blixard_api::placement::OnNodeLoss::Wait;
+    }
     let copy = VmCopy { sites, original, name, settings, storage, image, volumes };
     if let Some(present) = present {
         copy.check_same(&present).await?;
