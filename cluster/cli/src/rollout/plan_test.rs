@@ -281,7 +281,7 @@ fn the_label_for_data_remembers_the_volume_of_an_image_that_is_gone() {
     let mut vm = created(&order).vms.remove(0);
     let first = Images(vec![image("db", "sha256:1", Some("/rows"))]);
     assert_eq!(template.patch(&vm, &first)["spec"]["labels"][DATA], "volume");
-    vm.spec = template.request(vm.id, "db-1", &first).spec;
+    vm.spec.labels = template.request(vm.id, "db-1", &first).spec.labels;
     let second = Images(vec![image("db", "sha256:2", None)]);
     assert_eq!(template.patch(&vm, &second), json!({ "spec": { "image": "db" } }));
     assert_eq!(data_of(&order.application, &vm, &second), Some(DiskData::Volume));

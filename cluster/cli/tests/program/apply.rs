@@ -316,7 +316,7 @@ fn linked_vms_on_different_nodes_stay_there_with_a_warning() {
     assert_eq!(node.lock().unwrap().places(), ["a", "b", "b"]);
     // Earlier versions spread such VMs without a constraint.
     for vm in &mut node.lock().unwrap().vms {
-        merge(vm, json!({ "spec": { "placement": null } }));
+        merge(vm, json!({ "spec": { "placement": { "constraints": null } } }));
     }
     assert_eq!(run(folder.path(), FILE, &["diff"]), (0, String::new(), String::new()));
     let (code, out, err) = run(folder.path(), FILE, &["apply"]);

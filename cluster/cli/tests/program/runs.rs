@@ -189,7 +189,7 @@ fn a_run_shows_both_outputs_byte_for_byte_and_ends_with_the_exit_code_of_the_wor
     assert_eq!((code, out.as_str(), err.as_str()), (3, "said\0\r\n", "wrong\n"));
     let all = format!("/v1/projects/default/vms/{ID}");
     assert_eq!(asked[2], format!("POST {all}:exec"));
-    assert_eq!(asked[5], format!("DELETE {all}?force=true"));
+    assert_eq!(asked[5], format!("DELETE {all}?force=true&volumes=true"));
 }
 
 #[test]

@@ -1,12 +1,11 @@
-//! Selects kept disks, and removes several at once.
+//! Removes several kept disks at once.
 
 use std::time::Duration;
 
-use blixard_api::client::ClientError;
 use blixard_api::volume::VolumeView;
 use clap::Args;
 
-use super::volume_list::table_of_kept;
+use super::volume_list::{kept_disks, table_of_kept};
 use crate::error::{CliError, code};
 use crate::output::results::change_each;
 use crate::output::terminal::confirm;
@@ -33,25 +32,9 @@ pub struct RemoveKept {
     force: bool,
 }
 
-/// The kept disks of the project or of all projects. Says so if a node has not answered, and returns that.
-pub async fn list(
-    context: &Context,
-    node: Option<&str>,
-    all_projects: bool,
-) -> Result<(Vec<VolumeView>, bool), ClientError> {
-    let mut list = context.client.list_volumes(&context.project, node).await?;
-    if !list.unanswered.is_empty() {
-        let nodes = list.unanswered.join(", ");
-        context.output.note(&format!("the list lacks the kept disks of nodes that do not respond: {nodes}"));
-    }
-    // A disk whose host does not know its project may be from this one.
-    list.items.retain(|disk| all_projects || disk.project.is_empty() || disk.project == context.project);
-    Ok((list.items, list.unanswered.is_empty()))
-}
-
 /// `volume rm --kept`.
 pub async fn remove(context: &Context, options: &RemoveKept) -> Result<u8, CliError> {
-    let (mut disks, is_complete) = list(context, options.node.as_deref(), options.all_projects).await?;
+    let (mut disks, is_complete) = kept_disks(context, options.node.as_deref(), options.all_projects).await?;
     let age = |disk: &VolumeView| Duration::from_millis(now_ms().saturating_sub(disk.kept_at_ms));
     // A disk without a project may be from another one.
     disks.retain(|disk| options.all_projects || !disk.project.is_empty());

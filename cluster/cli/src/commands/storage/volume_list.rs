@@ -1,16 +1,32 @@
 //! `volume ls` and `snapshot ls`.
 
+use blixard_api::client::ClientError;
 use blixard_api::storage::{LOCAL, Moving};
 use blixard_api::volume::{NamedVolume, VolumeSource, VolumeView};
 use serde::Serialize;
 
-use super::kept;
 use crate::error::CliError;
 use crate::output::Table;
 use crate::output::results::list;
 use crate::remote::context::Context;
 use crate::remote::volumes::named;
 use crate::units::{self, now_ms};
+
+/// The kept disks of the project or of all projects. Says so if a node has not answered, and returns that.
+pub async fn kept_disks(
+    context: &Context,
+    node: Option<&str>,
+    all_projects: bool,
+) -> Result<(Vec<VolumeView>, bool), ClientError> {
+    let mut list = context.client.list_volumes(&context.project, node).await?;
+    if !list.unanswered.is_empty() {
+        let nodes = list.unanswered.join(", ");
+        context.output.note(&format!("the list lacks the kept disks of nodes that do not respond: {nodes}"));
+    }
+    // A disk whose host does not know its project may be from this one.
+    list.items.retain(|disk| all_projects || disk.project.is_empty() || disk.project == context.project);
+    Ok((list.items, list.unanswered.is_empty()))
+}
 
 /// An entry of the list. Kept disks have the fields that they had before there were others.
 #[derive(Debug, Clone, Serialize)]
@@ -81,7 +97,7 @@ pub async fn ls(
     let here = named.into_iter().filter(|volume| node.is_none() || volume.node.as_deref() == node);
     let mut all: Vec<Listed> = here.map(Listed::of).collect();
     if labels.is_empty() {
-        match kept::list(context, node, all_projects).await {
+        match kept_disks(context, node, all_projects).await {
             Ok((disks, _)) => all.extend(disks.into_iter().map(Listed::Kept)),
             // Older nodes do not show kept disks to the users of a project.
             Err(error) if error.status() == Some(403) && !only_kept => {}
