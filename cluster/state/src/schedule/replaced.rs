@@ -1,5 +1,5 @@
-//! Finds the runs of a schedule with the last copy of a disk that was replaced. The newer runs have other
-//! data under the same name, for example an empty disk after a failover.
+//! Finds the runs of a schedule with the last copy of a disk. The newer runs lack it because it was removed,
+//! or have other data under its name, for example an empty disk after a failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -139,11 +139,10 @@ impl State {
         copies.collect()
     }
 
-    /// Those of these runs of a schedule that have the last copy of a disk. A disk does not count if it is
-    /// the only one with its name in the runs, and a user has removed its VM or volume.
+    /// Those of these runs of a schedule that have the last copy of a disk.
     pub fn last_copies(&self, schedule: &ScheduleRecord, runs: &[RunData]) -> BTreeSet<VmId> {
         let project = &schedule.project;
-        let (mut newer, mut last) = (BTreeMap::new(), BTreeMap::<BackupSubject, Vec<VmId>>::new());
+        let (mut newer, mut last) = (BTreeMap::new(), BTreeSet::new());
         for run in runs.iter().rev().map(|run| run.id) {
             let copies = if schedule.spec.kind == ScheduleKind::Backup {
                 self.copies_in_backup(project, run)
@@ -152,18 +151,13 @@ impl State {
             };
             for copy in copies {
                 if newer.get(&copy.id).is_none_or(|later| schedule.is_replaced((run, &copy), *later)) {
-                    last.entry(copy.name).or_default().push(run);
+                    last.insert(run);
                 }
                 if copy.is_intact {
                     newer.insert(copy.id, (run, copy.node));
                 }
             }
         }
-        let exists = |subject: &BackupSubject| match subject.kind {
-            SubjectKind::Vm => self.vm_named(project, &subject.name).is_some(),
-            _ => self.volume_named(project, &subject.name).is_some(),
-        };
-        last.retain(|name, runs| runs.len() > 1 || exists(name));
-        last.into_values().flatten().collect()
+        last
     }
 }

@@ -11,6 +11,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_read_only_target_serves_restores_and_gets_no_write).long(),
     case!(1, a_recovery_key_that_was_never_fetched_is_a_problem),
     case!(1, the_last_run_before_a_vm_or_volume_was_created_again_stays),
+    case!(1, the_last_run_with_a_removed_vm_stays),
     case!(3, the_last_run_before_a_failover_with_an_empty_disk_stays_and_a_move_keeps_none).long(),
 ];
 
@@ -171,6 +172,17 @@ fn the_last_run_before_a_vm_or_volume_was_created_again_stays(c: &Cluster) {
     c.has("check", "/data/file", "orders");
     c.good(format!("blixard backup rm {}", of_old_vm[0]));
     assert_eq!(backups(c), [of_old_volume[0].as_str(), &newest[0]]);
+}
+
+fn the_last_run_with_a_removed_vm_stays(c: &Cluster) {
+    c.run("--name db img serve");
+    c.run("--name web img serve");
+    schedule_both(c, "project");
+    let [_, with_db] = [(); 2].map(|()| run_both(c));
+    c.good("blixard rm -f db");
+    let [_, newest] = [(); 2].map(|()| run_both(c));
+    assert_left(c, "web", &[&with_db, &newest]);
+    c.says("blixard snapshot ls", &format!("db@{}", with_db[1]));
 }
 
 fn the_last_run_before_a_failover_with_an_empty_disk_stays_and_a_move_keeps_none(c: &Cluster) {
