@@ -5,7 +5,8 @@
 //! has left in the table of connections opens nothing. Comments hold what `read` needs.
 //!
 //! A rule that names something nearby gives the packet the priority [`OPENED`]. An isolated nic needs that
-//! for hosts, their subnets and private ranges.
+//! for hosts, their subnets and private ranges. An allowed domain does not give it, because its owner chooses
+//! the addresses.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -64,8 +65,8 @@ const COMMON: &str = r#"
     iifname != @isolated accept
     ip daddr @hosts4 goto other_host
     ip6 daddr @hosts6 goto other_host
-    ip daddr { PRIVATE4 } goto nearby
-    ip6 daddr { PRIVATE6 } goto nearby
+    ip daddr { PRIVATE4 } goto refuse
+    ip6 daddr { PRIVATE6 } goto refuse
     goto lan
   }
   chain other_host {
@@ -74,14 +75,6 @@ const COMMON: &str = r#"
     ct state new goto refuse
     # A netd that has just started may not know all published ports yet.
     drop
-  }
-  # The addresses of an allowed name may be in the LAN.
-  chain nearby {
-    ct state new iifname . ip daddr != @fresh4 goto refuse
-    ct state new iifname . ip6 daddr != @fresh6 goto refuse
-    jump project_named
-    jump own_named
-    goto refuse
   }
   # A service is translated too, and its address may have a route to the LAN instead of one to the guests.
   chain only_published {
@@ -148,12 +141,6 @@ const OF_LIST: &str = r"
     iifname . ip daddr . meta l4proto . th dport @LIST_ports4 return
     iifname . ip6 daddr . meta l4proto . th dport @LIST_ports6 return
     goto refuse
-  }
-  chain LIST_named {
-    iifname . ip daddr @LIST_all4 accept
-    iifname . ip6 daddr @LIST_all6 accept
-    iifname . ip daddr . meta l4proto . th dport @LIST_ports4 accept
-    iifname . ip6 daddr . meta l4proto . th dport @LIST_ports6 accept
   }
 ";
 

@@ -69,7 +69,7 @@ impl Node {
             let (family, longest) = if subnet.gateway.is_ipv4() { ("ip", 32) } else { ("ip6", 64) };
             subnet.prefix = subnet.prefix.clamp(PREFIX_MIN, longest);
             let first = first_address(subnet);
-            rules.insert(format!("{family} daddr {first}/{} goto nearby\n", subnet.prefix));
+            rules.insert(format!("{family} daddr {first}/{} goto refuse\n", subnet.prefix));
         }
         Ok(Item::Chain { name: "lan".into(), rules: rules.into_iter().collect() })
     }

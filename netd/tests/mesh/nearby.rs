@@ -70,17 +70,19 @@ fn an_isolated_vm_reaches_hosts_and_the_lan_only_with_a_rule_that_names_them() {
 }
 
 #[test]
-fn an_allowed_name_opens_the_lan_to_an_isolated_vm_but_not_its_host() {
+fn an_allowed_name_opens_only_the_internet_to_an_isolated_vm() {
     let Some(site) = site() else { return };
     let (host, vm) = (&site.hosts[0], VmId::from_u128(11));
-    let spec =
-        NicSpec { id: blixard_netd_api::NicId::new(vm, 0), ..guest_with("", "0.0.0.0/0 a.test", true) };
+    let spec = NicSpec { id: blixard_netd_api::NicId::new(vm, 0), ..guest_with("", "a.test", true) };
     let guest = host.guest("11", &site.shop, &spec);
-    assert!(guest.cannot_call(LAN[0]));
-    let addresses = ["192.0.2.100", "192.0.2.1"].map(|it| it.parse().unwrap()).into();
+    assert!(guest.cannot_call(INTERNET[0]));
+    let addresses =
+        ["192.0.2.100", "192.0.2.1", "192.168.7.7", "203.0.113.7"].map(|it| it.parse().unwrap()).into();
     host.netd.admit(Admission { vm, domain: "a.test".into(), addresses, seconds: 300 }).unwrap();
-    guest.call(LAN[0]).exchange();
-    assert!(guest.cannot_call(HOST[0]));
+    guest.call(INTERNET[0]).exchange();
+    for to in [HOST[0], LAN[0], PRIVATE[0]] {
+        assert!(guest.cannot_call(to), "{to}");
+    }
 }
 
 #[test]
