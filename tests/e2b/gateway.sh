@@ -9,7 +9,7 @@ export E2B_API_URL=http://127.0.0.1:7450 E2B_SANDBOX_URL=http://127.0.0.1:7450 E
 
 # On a single host, the first token needs the node's port.
 ss -Hltn 'sport = 7440' | grep -q . || blixard cluster init --address=10.77.0.1:7440 --trusted-network >/dev/null
-E2B_API_KEY=$(blixard token create --role user --project default sdk)
+E2B_API_KEY=$(blixard token create --replace --role user --project default sdk)
 export E2B_API_KEY
 
 cat >/etc/blixard/sandbox.env <<END

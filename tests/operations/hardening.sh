@@ -9,7 +9,10 @@ checklist() {
     shift
     documented "$its_host" how-to/harden.md "$@"
 }
-create_ci_token() { checklist rig0 'blixard token create --role user --project web --ttl 720h ci'; }
+create_ci_token() {
+    blixard token rm ci >/dev/null 2>&1 || :
+    checklist rig0 'blixard token create --role user --project web --ttl 720h ci'
+}
 
 healthy_hosts() {
     mentions how-to/harden.md '`sudo blixard doctor` reports nothing `bad` on any host'
@@ -50,7 +53,7 @@ tokens_and_quotas() {
     try with_token "$token" ps -p web
     exits_with 7 with_token "$token" ps -p default
     exits_with 7 with_token "$token" token create --role viewer another
-    try blixard token create --role admin --ttl never unlimited >/dev/null
+    try blixard token create --replace --role admin --ttl never unlimited >/dev/null
     try holds 'map({(.name): .}) | add
         | ((.ci.expires_at_ms - .ci.created_at_ms) / 3600000 | round) == 720
         and .unlimited.expires_at_ms == null' blixard token ls -o json
@@ -95,7 +98,7 @@ untrusted_vm() {
     refused curl -sS -m 5 http://10.77.0.2:8080/os-release
 
     is first-password blixard exec untrusted sh -c 'echo $PASSWORD'
-    viewer=$(blixard token create --role viewer viewer)
+    viewer=$(blixard token create --replace --role viewer viewer)
     try has plain-value with_token "$viewer" inspect untrusted
     try lacks first-password with_token "$viewer" inspect untrusted
     try blixard token rm viewer

@@ -54,6 +54,7 @@ vms_outlive_an_upgrade() {
 }
 
 save_api_token() {
+    blixard token rm "$1" >/dev/null 2>&1 || :
     documented rig0 how-to/grant-access.md 'blixard token create NAME --role user --project web' "NAME=$1" \
         >"$folder/$1"
 }
@@ -141,7 +142,7 @@ one_of_three_voters_continues() {
     soon 120 holds '.voters == ["rig0"] and .leader == "rig0"' cluster status
     # rig2 stays listed, because it has a VM.
     try holds '(map(.name) | sort) == ["rig0", "rig2"]' node ls
-    soon 60 blixard token create --role viewer after-recovery
+    soon 60 blixard token create --replace --role viewer after-recovery
     try holds .restored cluster status
     refused blixard cluster restore finish
     soon 120 documented rig0 how-to/repair.md 'blixard cluster restore finish --without NODE' \

@@ -97,7 +97,7 @@ first_commands() {
 
 refused_tokens() {
     try says 'a token is needed' curl -sSk -m 60 https://10.77.0.1:7440/v1/kernels
-    token=$(blixard token create --role viewer reader)
+    token=$(blixard token create --replace --role viewer reader)
     try says 'no policy permits …' with_token "$token" stop web
     exits_with 7 next_step rig0 'blixard policy test TOKEN ACTION PROJECT/NAME' \
         TOKEN=reader ACTION=vm:stop PROJECT/NAME=default/web
@@ -135,7 +135,7 @@ limits_and_breakers() {
         log.burst = 0
         log.buffer = 4096'
     try next_step rig0 'blixard config reload'
-    token=$(blixard token create --role viewer reader)
+    token=$(blixard token create --replace --role viewer reader)
     try says 'the limit of … requests per second …' ten_requests 10.77.0.1 "$token"
 
     stop_server rig0

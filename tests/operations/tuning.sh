@@ -163,7 +163,7 @@ reloaded_settings() {
         try has "$setting: applied" echo "$reloaded"
     done
 
-    token=$(blixard token create --role viewer hasty)
+    token=$(blixard token create --replace --role viewer hasty)
     earlier_lines=$(logged_requests)
     try has 'status 429' ten_requests 10.77.0.3 "$token"
     try on rig2 'blixard ps'

@@ -26,7 +26,7 @@ export async function inspect(name: string): Promise<VmView> {
 }
 
 export function token(name: string, options = "--role admin"): Promise<string> {
-  return sh(`blixard -q token create --ttl 1d ${options} ${name}`);
+  return sh(`blixard -q token create --replace --ttl 1d ${options} ${name}`);
 }
 
 /** A running `blixard ui`. */

@@ -6,7 +6,7 @@ use blixard_api::cluster::{CreateToken, TokenView};
 use blixard_api::rights::{Rights, Role};
 use clap::{Subcommand, ValueEnum};
 
-use crate::error::CliError;
+use crate::error::{CliError, code};
 use crate::output::Table;
 use crate::output::results::{created, list};
 use crate::remote::context::Context;
@@ -20,7 +20,7 @@ const JOIN_TOKENS: &str = "join-tokens";
 /// `token …`
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Create a token for the API over TLS (https://…); it replaces one with the same name
+    /// Create a token for the API over TLS (https://…)
     ///
     /// It needs --role or --project. A token with all rights also needs --ttl.
     Create {
@@ -39,6 +39,9 @@ pub enum TokenCommand {
         /// What the holder may do [default, with --project: operator]
         #[arg(long, value_enum, value_name = "ROLE")]
         role: Option<TokenRole>,
+        /// Revoke the token with this name, if there is one
+        #[arg(long)]
+        replace: bool,
     },
     /// List tokens
     Ls,
@@ -125,8 +128,11 @@ pub async fn join_token(context: &Context, command: JoinTokenCommand) -> Result<
 /// `token`.
 pub async fn token(context: &Context, command: TokenCommand) -> Result<u8, CliError> {
     match command {
-        TokenCommand::Create { name, ttl, projects, role } => {
+        TokenCommand::Create { name, ttl, projects, role, replace } => {
             let wanted = request(&name, ttl, projects, role)?;
+            if !replace {
+                check_name_is_free(context, &name).await?;
+            }
             show_new(context, &context.client.create_token(API_TOKENS, &wanted).await?)
         }
         TokenCommand::Ls => list_tokens(context, API_TOKENS).await,
@@ -139,6 +145,20 @@ pub async fn token(context: &Context, command: TokenCommand) -> Result<u8, CliEr
         }
         TokenCommand::Rm { names } => remove_tokens(context, API_TOKENS, &names).await,
     }
+}
+
+/// The API replaces a token of the same name, which locks its holder out.
+async fn check_name_is_free(context: &Context, name: &str) -> Result<(), CliError> {
+    let is_taken =
+        |token: &TokenView| token.name == name && token.expires_at_ms.is_none_or(|end| end > now_ms());
+    if context.client.list_tokens(API_TOKENS).await?.items.iter().any(is_taken) {
+        return Err(CliError::Vm {
+            message: format!("the token {name:?} already exists"),
+            suggestion: "choose another name, or add --replace to revoke that token".into(),
+            code: code::CONFLICT,
+        });
+    }
+    Ok(())
 }
 
 /// All rights, and their unlimited time, are given only to those who name them.

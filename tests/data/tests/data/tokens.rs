@@ -6,6 +6,7 @@ use crate::harness::{Case, Cluster, case, until};
 
 pub const ALL: &[Case] = &[
     case!(1, all_rights_for_ever_must_be_asked_for),
+    case!(1, a_token_is_replaced_only_on_request),
     case!(1, a_restore_takes_the_revocations_from_the_log_or_suspends_all_tokens),
     case!(1, a_forced_new_cluster_revives_no_token),
     case!(1, a_replica_is_replaced_with_the_rights_that_a_revoked_token_had),
@@ -29,6 +30,14 @@ fn all_rights_for_ever_must_be_asked_for(c: &Cluster) {
     );
     let expires: Vec<_> = c.list("token ls").iter().map(|token| token["expires_at_ms"].is_u64()).collect();
     assert_eq!(expires, [false, true, false, false]);
+}
+
+fn a_token_is_replaced_only_on_request(c: &Cluster) {
+    let holder = c.member("shop", "user");
+    c.fails("blixard token create --role viewer shop-user", "--replace");
+    holder.good("blixard ps");
+    c.good("blixard token create --replace --role viewer shop-user");
+    holder.fails("blixard ps", "token");
 }
 
 fn a_restore_takes_the_revocations_from_the_log_or_suspends_all_tokens(c: &Cluster) {
@@ -88,7 +97,7 @@ fn a_replica_is_replaced_with_the_rights_that_a_revoked_token_had(c: &Cluster) {
     let policy = json!({ "text": forbid }).to_string();
     assert!(c.request("PUT", "/v1/projects/limited/policies/own", policy.as_bytes())["error"].is_null());
     // Another token with its name gives the application nothing, and takes nothing away.
-    c.good("blixard token rm limited-user; blixard token create --role viewer shop-user");
+    c.good("blixard token rm limited-user; blixard token create --replace --role viewer shop-user");
     let [shop, limited] = projects.map(|project| c.in_project(project));
     shop.good("blixard rm -f web-2");
     limited.good("blixard rm -f web-2");

@@ -53,8 +53,9 @@ impl User {
 
     /// Creates the token `PROJECT-ROLE`, and returns its holder.
     pub fn member(&self, project: &str, role: &str) -> Self {
-        let token =
-            self.good(format!("blixard -q token create --role {role} --project {project} {project}-{role}"));
+        let token = self.good(format!(
+            "blixard -q token create --replace --role {role} --project {project} {project}-{role}"
+        ));
         Self { token: Some(token), ..self.in_project(project) }
     }
 
