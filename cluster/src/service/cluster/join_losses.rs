@@ -10,9 +10,14 @@ const NAMED_MAX: usize = 5;
 pub(super) fn check(state: &State) -> Result<(), Failure> {
     let of = |project: &str, name: &str| format!("{project}/{name}");
     let volumes = state.nodes().flat_map(|node| state.volumes_on(node.id));
-    let kinds: [(&str, Vec<String>); 8] = [
+    // A pulled image is still in its registry, and one that is named by its digest is a leftover.
+    let images = state.images().filter(|it| it.source.is_none() && it.name != it.blob.digest.to_string());
+    let image_name =
+        |project: &str, name: &str| if project.is_empty() { name.to_owned() } else { of(project, name) };
+    let kinds: [(&str, Vec<String>); 9] = [
         ("VMs", state.vms().map(|it| of(&it.project, &it.name)).collect()),
         ("volumes", volumes.map(|it| of(&it.project, &it.name)).collect()),
+        ("images that were not pulled", images.map(|it| image_name(&it.project, &it.name)).collect()),
         ("secrets", state.secrets().map(|it| of(&it.project, &it.name)).collect()),
         ("jobs", state.jobs().map(|it| of(&it.project, &it.name)).collect()),
         ("schedules", state.schedules().map(|it| of(&it.project, &it.name)).collect()),

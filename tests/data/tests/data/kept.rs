@@ -123,6 +123,9 @@ fn join_refuses_to_forget_data(c: &Cluster) {
     other.good("blixard volume create --node n2 --size 64M data; echo hunter2 | blixard secret set password");
     other.fails(&join, "volumes (default/data), secrets (default/password)");
     other.good("blixard volume inspect data; blixard secret rm password; blixard volume rm data");
+    other.image("own", "own");
+    other.fails(&join, "images that were not pulled (default/own)");
+    other.good("blixard image rm own");
     other.until(&join);
     c.until_formed(2);
 
