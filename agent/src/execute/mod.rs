@@ -398,7 +398,7 @@ fn release_snapshot(host: &Host, vm: VmId) -> Result<(), Failure> {
         (recorded.is_some_and(is_only_copy) && !removed, removed && !core.snapshots.complete.is_empty())
     };
     snapshot::release(host, vm, stays).map_err(|e| Failure::temporary(&e))?;
-    if may_free {
+    if may_free || stays {
         host.check_soon(HostCheck::Storage);
     }
     Ok(())

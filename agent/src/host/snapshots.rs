@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::{ForkPlan, VmPlan};
+use blixard_agent_api::{ForkPlan, KeptVolume, VmPlan};
 use blixard_vmm_api::VmId;
+use serde::{Deserialize, Serialize};
 
-use super::age::{AgeClock, is_old};
 use crate::steps::SnapshotState;
 
 /// How long a snapshot is kept that planned forks name but no longer need.
@@ -22,8 +22,6 @@ pub struct Snapshots {
     pub busy: BTreeSet<VmId>,
     /// Copies in a thin pool that the state folder does not know, and that have yet to be kept.
     pub unknown: BTreeSet<VmId>,
-    /// The clock for their ages.
-    pub clock: AgeClock,
 }
 
 /// A complete snapshot.
@@ -38,51 +36,68 @@ pub struct Complete {
     pub suspended: BTreeMap<VmId, u64>,
     /// Its memory is deleted or about to be, and its disks have yet to be kept.
     pub given_up: bool,
+    /// Its disks that are listed as kept volumes, although they are still part of it.
+    pub listed: Vec<ListedDisk>,
 }
 
-/// What a check of the host has found for a snapshot.
-#[derive(Debug, Clone, Copy)]
-pub struct Check {
-    /// Whether a fork still needs it; `None` if no planned VM names it.
-    pub is_needed: Option<bool>,
-    /// The time of the check.
-    pub now: Instant,
-    /// The Unix time in milliseconds with which to compute ages.
-    pub now_ms: u64,
-    /// Room is short.
-    pub is_crowded: bool,
+/// A disk of a snapshot whose VM no plan lists.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ListedDisk {
+    /// The mount of which it is a copy; `None` for the VM's own disk.
+    pub mount: Option<usize>,
+    /// The kept volume that it becomes.
+    pub volume: KeptVolume,
+}
+
+/// What becomes of a snapshot. The VMs are its owners that have no disk of their own.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Fate {
+    /// A planned VM has yet to start from it.
+    Needed,
+    /// It stays as it is.
+    Undecided,
+    /// It stays, and its disks are listed.
+    Forgotten(Vec<VmId>),
+    /// It is removed.
+    Ends(Vec<VmId>),
 }
 
 impl Complete {
     /// A snapshot that no VM owns.
     pub fn new(flushed: bool) -> Self {
-        Self { used: Instant::now(), flushed, suspended: BTreeMap::new(), given_up: false }
+        Self {
+            used: Instant::now(),
+            flushed,
+            suspended: BTreeMap::new(),
+            given_up: false,
+            listed: Vec::new(),
+        }
     }
 
-    /// Returns `None` while the snapshot stays, and then its owners that have no disk of their own. `has_run`
-    /// says whether a VM on this host has run.
-    pub fn check(&mut self, check: Check, has_run: impl Fn(VmId) -> Option<bool>) -> Option<Vec<VmId>> {
+    /// `is_needed` says whether a fork still needs it; `None` if no planned VM names it. `has_run` says
+    /// whether a VM on this host has run.
+    pub fn check(
+        &mut self,
+        is_needed: Option<bool>,
+        now: Instant,
+        has_run: impl Fn(VmId) -> Option<bool>,
+    ) -> Fate {
         // The id of an owner that has left may belong to another VM now.
         let ran = |(vm, since_ms): (&VmId, &u64)| (*vm, has_run(*vm).filter(|_| *since_ms == 0));
         let all: Vec<(VmId, Option<bool>)> = self.suspended.iter().map(ran).collect();
         let owners: Vec<VmId> = all.iter().filter(|(_, ran)| *ran != Some(true)).map(|(vm, _)| *vm).collect();
         // Until an owner has left, it is not known whether a user removed it.
         let is_undecided = all.iter().any(|(_, ran)| *ran == Some(false));
-        let may_return = !owners.is_empty()
-            && !check.is_crowded
-            && self.suspended.values().any(|since_ms| !is_old(*since_ms, check.now_ms));
-        match check.is_needed {
-            _ if self.given_up => Some(owners),
+        match is_needed {
+            _ if self.given_up => Fate::Ends(owners),
             Some(true) => {
-                self.used = check.now;
-                None
+                self.used = now;
+                Fate::Needed
             }
-            Some(false) if check.now.saturating_duration_since(self.used) <= KEPT => None,
-            _ if is_undecided || may_return => None,
-            _ => {
-                self.given_up = !owners.is_empty();
-                Some(owners)
-            }
+            _ if is_undecided => Fate::Undecided,
+            _ if !owners.is_empty() => Fate::Forgotten(owners),
+            Some(false) if now.saturating_duration_since(self.used) <= KEPT => Fate::Undecided,
+            _ => Fate::Ends(owners),
         }
     }
 }
@@ -106,13 +121,16 @@ impl Snapshots {
         self.complete.contains_key(&id) || self.busy.contains(&id)
     }
 
-    /// Whether there is a snapshot that none of these VMs names, and that no suspended VM owns.
+    /// Whether there is a snapshot that none of these VMs names, and that no suspended VM owns, or a named
+    /// one whose disks are listed.
     pub fn has_others(&self, planned: &BTreeMap<VmId, Arc<VmPlan>>) -> bool {
         if self.complete.is_empty() {
             return false;
         }
         let named: BTreeSet<VmId> = planned.values().filter_map(|vm| Some(vm.fork?.snapshot)).collect();
-        self.complete.iter().any(|(id, complete)| !named.contains(id) && complete.suspended.is_empty())
+        self.complete.iter().any(|(id, complete)| {
+            if named.contains(id) { !complete.listed.is_empty() } else { complete.suspended.is_empty() }
+        })
     }
 }
 
@@ -127,11 +145,7 @@ mod tests {
         let mut owned = Complete { suspended: [(forgotten, LEFT_MS)].into(), ..Complete::new(true) };
         let mut ownerless = Complete::new(true);
         let now = Instant::now() + 2 * KEPT;
-        let soon = Check { is_needed: Some(false), now, now_ms: LEFT_MS, is_crowded: false };
-        assert_eq!(ownerless.check(soon, |_| None), Some(vec![]));
-        assert_eq!(owned.check(soon, |_| None), None);
-        for late in [Check { is_crowded: true, ..soon }, Check { now_ms: 2 * LEFT_MS, ..soon }] {
-            assert_eq!(owned.clone().check(late, |_| None), Some(vec![forgotten]), "its disks are kept");
-        }
+        assert_eq!(ownerless.check(Some(false), now, |_| None), Fate::Ends(vec![]));
+        assert_eq!(owned.check(Some(false), now, |_| None), Fate::Forgotten(vec![forgotten]));
     }
 }

@@ -134,6 +134,9 @@ impl<'a> Reserved<'a> {
     /// Reserves the originals of these copies, each given as copy and original. All originals belong to one
     /// VM, or there is only one. Returns `None` if another thread is busy with one of them.
     fn take(host: &'a Host, wanted: &[(VmId, VmId)]) -> Result<Option<Self>, String> {
+        for (_, of) in wanted {
+            snapshot::take_out(host, *of).map_err(|problem| problem.to_string())?;
+        }
         let mut core = host.core();
         let mut copies = vec![];
         let mut writer = None;

@@ -14,8 +14,7 @@
 //!
 //! The snapshot of a suspended VM is all that exists of it, so it is treated like a volume. The file
 //! `kept/ID/VMID` says that this VM continues from it, and since when the VM has not been planned. Such a
-//! snapshot stays for seven days or until room is short, unless a user removed the VM. After that its disks
-//! become kept volumes (`orphans`).
+//! snapshot stays unless a user removed the VM, and its disks are listed as kept volumes (`orphans`).
 //!
 //! The VMM writes state and memory to files that it may keep open, and whose pages are charged to its cgroup.
 //! The agent copies them to files of its own. So the VMM cannot change what forks start from, the memory
@@ -34,13 +33,13 @@ use blixard_vmm_api::VmId;
 
 use crate::cgroup::CgroupError;
 use crate::error::sentence;
-use crate::host::snapshots::{Check, Complete, Snapshots};
+use crate::host::snapshots::{Complete, Fate, Snapshots};
 use crate::host::{Core, Host};
 use crate::kept::KeptError;
 use crate::steps::SnapshotState;
-use crate::system::{boottime_ms, unix_ms};
+use crate::system::unix_ms;
 use crate::vmm_call::CallError;
-use crate::volume::{Saved, Space, VolumeError};
+use crate::volume::{Saved, VolumeError};
 use crate::{disks, durable};
 
 mod capture;
@@ -53,6 +52,7 @@ mod pool_copies;
 mod tests;
 
 pub use capture::{DiskCopy, copy_disks, flush_guest, take_written, while_paused};
+pub use orphans::take_out;
 pub use pool_copies::discard;
 
 /// Largest size in bytes of the file that says since when a VM has not been planned.
@@ -177,7 +177,10 @@ pub fn load(host: &Host) -> io::Result<BTreeSet<VmId>> {
             remove_leftover(host, &entry)?;
         }
     }
+    let ids: Vec<VmId> = complete.keys().copied().collect();
     host.core().snapshots.complete = complete;
+    // The first plan may adopt one of these disks.
+    ids.into_iter().for_each(|id| orphans::list_again(host, id));
     pool_copies::find_unknown(host).map_err(|error| io::Error::other(sentence(&error)))?;
     pool_copies::clean(host);
     Ok(interrupted)
@@ -331,7 +334,7 @@ pub fn set_owner(host: &Host, snapshot: VmId, vm: VmId, since_ms: u64) -> io::Re
 }
 
 /// Ends a VM's ownership of its snapshot, because the VM has started from it or leaves this host. With
-/// `stays` the VM leaves before its first start, and the snapshot is kept for a while.
+/// `stays` the VM leaves before its first start, and the snapshot is kept.
 ///
 /// # Errors
 /// An I/O error.
@@ -414,12 +417,10 @@ pub fn saved_mount(host: &Host, SavedPlan { snapshot, mount }: SavedPlan) -> Opt
 }
 
 /// Removes snapshots that no VM names, and those that no fork has needed for a while. Running forks have the
-/// memory open and keep it. The disks of a suspended VM that no user removed are kept.
+/// memory open and keep it. The disks of a suspended VM that no user removed are listed.
 pub fn clean(host: &Host) {
     let now = Instant::now();
-    // Only the memory makes room, and that is never in a thin pool.
-    let is_crowded = Space::of(&flushed_folder(host)).is_crowded();
-    let (old, unnoted) = {
+    let (due, unnoted) = {
         let mut core = host.core();
         if core.plan.is_none() {
             return;
@@ -436,8 +437,6 @@ pub fn clean(host: &Host) {
                 *named.entry(fork.snapshot).or_default() |= waits;
             }
         }
-        let now_ms = core.snapshots.clock.read(unix_ms(), boottime_ms());
-        let (now_ms, is_crowded) = if core.keeps_all() { (0, false) } else { (now_ms, is_crowded) };
         let suspended = core.planned.iter().filter_map(|(vm, plan)| {
             let recorded = core.vms.get(vm)?.recorded.as_ref()?;
             (recorded.suspended && !recorded.ran).then_some((plan.fork?.snapshot, *vm))
@@ -449,14 +448,20 @@ pub fn clean(host: &Host) {
             complete.get(id).is_some_and(|complete| complete.flushed && !complete.suspended.contains_key(vm))
         };
         let unnoted: Vec<(VmId, VmId)> = suspended.into_iter().filter(unnoted).collect();
-        let mut old: Vec<(VmId, Vec<VmId>)> = vec![];
+        let mut due: Vec<(VmId, Fate)> = vec![];
         // Skip snapshots that a worker is busy with.
         for (id, complete) in complete.iter_mut().filter(|(id, _)| !busy.contains(id)) {
-            let check = Check { is_needed: named.get(id).copied(), now, now_ms, is_crowded };
-            old.extend(complete.check(check, has_run).map(|owners| (*id, owners)));
+            let fate = complete.check(named.get(id).copied(), now, has_run);
+            let is_due = match fate {
+                Fate::Needed => !complete.listed.is_empty(),
+                Fate::Undecided => false,
+                Fate::Forgotten(_) => complete.listed.is_empty(),
+                Fate::Ends(_) => true,
+            };
+            due.extend(is_due.then_some((*id, fate)));
         }
-        busy.extend(old.iter().map(|(id, _)| *id));
-        (old, unnoted)
+        busy.extend(due.iter().map(|(id, _)| *id));
+        (due, unnoted)
     };
     // An older agent kept these snapshots without noting the owner.
     for (id, vm) in unnoted {
@@ -464,10 +469,19 @@ pub fn clean(host: &Host) {
             tracing::warn!(snapshot = %id, %vm, %error, "cannot note the owner of a snapshot");
         }
     }
-    for (id, owners) in &old {
-        remove(host, *id, owners);
+    for (id, fate) in &due {
+        match fate {
+            Fate::Ends(owners) => remove(host, *id, owners),
+            Fate::Forgotten(owners) => {
+                if let Err(error) = orphans::list(host, *id, owners) {
+                    tracing::warn!(snapshot = %id, error = sentence(&error), "cannot list the disks of a snapshot");
+                }
+            }
+            Fate::Needed | Fate::Undecided => orphans::unlist(host, *id),
+        }
+        host.core().snapshots.busy.remove(id);
     }
-    if !old.is_empty() {
+    if !due.is_empty() {
         wake_forks(host, &mut host.core());
     }
     pool_copies::clean(host);
@@ -478,13 +492,10 @@ pub fn clean(host: &Host) {
 fn remove(host: &Host, id: VmId, owners: &[VmId]) {
     if let Err(error) = orphans::keep_disks(host, id, owners) {
         tracing::warn!(snapshot = %id, error = sentence(&error), "cannot give up a snapshot");
-        host.core().snapshots.busy.remove(&id);
         return;
     }
     if let Err(error) = discard(host, id, &folder_of(host, id)) {
         tracing::warn!(snapshot = %id, error = sentence(&error), "cannot remove a snapshot");
     }
-    let mut core = host.core();
-    core.snapshots.busy.remove(&id);
-    core.snapshots.complete.remove(&id);
+    host.core().snapshots.complete.remove(&id);
 }

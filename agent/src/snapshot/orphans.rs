@@ -1,26 +1,32 @@
-//! Gives up the snapshot of a suspended VM that no plan lists. Its disks may be the only copies of their
-//! data, so they become kept volumes that stay, and only the memory is deleted.
+//! The snapshot of a suspended VM that no plan lists. The VM may return, so it stays whole. Its disks may be
+//! the only copies of their data, so they are listed as kept volumes. The first use of one gives it up.
 //!
 //! The memory goes first. That makes room, and it tells the next agent to finish the job. Each disk then
 //! leaves the snapshot in one step, and the folder goes last.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use blixard_agent_api::plan::MOUNTS_MAX;
-use blixard_agent_api::{BlobRef, KeptVolume};
+use blixard_agent_api::{BlobRef, KeptVolume, Problem, ProblemKind};
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
 use super::{MEMORY, SnapshotError, failed, folder_of, mounts};
+use crate::error::refused;
 use crate::host::Host;
+use crate::host::kept::State;
 use crate::host::named::NAMED_EPOCH;
+use crate::host::snapshots::ListedDisk;
 use crate::system::unix_ms;
 use crate::volume::{Saved, VolumeError};
 use crate::{durable, kept};
 
 /// Largest size of a label in bytes.
 const LABEL_BYTES_MAX: usize = 4096;
+/// The file that lets the listed disks keep their identities when the agent restarts.
+const LISTED: &str = "listed.json";
 /// Longest name that a node accepts for a volume.
 const NAME_MAX: usize = 128;
 
@@ -56,52 +62,178 @@ fn read_label(folder: &Path, vm: VmId) -> Label {
     text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
 }
 
-/// Deletes the memory of a snapshot and keeps its disks, if it has an owner. Calling this again after
-/// a failure finishes the job.
-pub(super) fn keep_disks(host: &Host, snapshot: VmId, owners: &[VmId]) -> Result<(), SnapshotError> {
+fn copy_of(host: &Host, snapshot: VmId, mount: Option<usize>) -> Saved {
     let own = Saved { snapshot, folder: folder_of(host, snapshot) };
-    let label = owners.first().map(|owner| read_label(&own.folder, *owner));
-    let Some(Label { name, project, image }) = label else { return Ok(()) };
-    let memory = own.folder.join(MEMORY);
-    durable::remove_file(&memory)
-        .and_then(|()| durable::sync_folder_of(&memory))
-        .map_err(failed("delete the memory of the snapshot"))?;
-    keep_copy(host, &own, &name, &project, image)?;
-    (0..MOUNTS_MAX).try_for_each(|index| {
-        keep_copy(host, &mounts::of_mount(&own, index), &name_of_mount(&name, index), &project, None)
-    })
+    mount.map(|index| mounts::of_mount(&own, index)).unwrap_or(own)
 }
 
-/// Turns a copy into a kept volume, unless it has left its snapshot already.
-pub(super) fn keep_copy(
-    host: &Host,
-    saved: &Saved,
-    name: &str,
-    project: &str,
-    image: Option<BlobRef>,
-) -> Result<(), SnapshotError> {
-    match host.volumes.open_saved(saved).map(drop) {
-        Err(VolumeError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => return Ok(()),
-        opened => opened.map_err(SnapshotError::Volume)?,
+/// The size of a copy in bytes; `None` if it has left its snapshot.
+fn size_of_copy(host: &Host, saved: &Saved) -> Result<Option<u64>, SnapshotError> {
+    match host.volumes.open_saved(saved) {
+        Err(VolumeError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
+        opened => {
+            let size = File::from(opened.map_err(SnapshotError::Volume)?).seek(SeekFrom::End(0));
+            size.map(Some).map_err(failed("measure a disk of the snapshot"))
+        }
     }
+}
+
+/// Describes a copy as a named volume that no plan knows. Under the id of its VM, it would be replaced by a
+/// new copy if that VM came back.
+fn describe(host: &Host, saved: &Saved, label: Label) -> Result<Option<KeptVolume>, SnapshotError> {
+    let Some(size_bytes) = size_of_copy(host, saved)? else { return Ok(None) };
     let new_id = || kept::new_id().map_err(failed("find a name for a disk of the snapshot"));
-    let id = new_id()?;
-    // It is kept as a named volume that no plan knows. Under the id of its VM, it would be replaced by a new
-    // copy if that VM came back.
-    let volume = KeptVolume {
-        id,
+    Ok(Some(KeptVolume {
+        id: new_id()?,
         vm: new_id()?,
-        name: name.to_owned(),
-        project: project.to_owned(),
+        name: label.name,
+        project: label.project,
         epoch: NAMED_EPOCH,
-        size_bytes: 0,
+        size_bytes,
         since_ms: unix_ms(),
         went_back: false,
-        image,
+        image: label.image,
         vm_removed: false,
         stays: true,
         shared: false,
+    }))
+}
+
+/// The disks of a snapshot with this owner, as they are or will be listed.
+fn disks(host: &Host, snapshot: VmId, owner: VmId) -> Result<Vec<ListedDisk>, SnapshotError> {
+    let mut all =
+        host.core().snapshots.complete.get(&snapshot).map(|it| it.listed.clone()).unwrap_or_default();
+    if !all.is_empty() {
+        return Ok(all);
+    }
+    let Label { name, project, image } = read_label(&folder_of(host, snapshot), owner);
+    for mount in [None].into_iter().chain((0..MOUNTS_MAX).map(Some)) {
+        let name = mount.map_or_else(|| name.clone(), |index| name_of_mount(&name, index));
+        let label = Label { name, project: project.clone(), image: image.filter(|_| mount.is_none()) };
+        let volume = describe(host, &copy_of(host, snapshot, mount), label)?;
+        all.extend(volume.map(|volume| ListedDisk { mount, volume }));
+    }
+    Ok(all)
+}
+
+/// Lists the disks of a reserved snapshot as kept volumes.
+pub(super) fn list(host: &Host, snapshot: VmId, owners: &[VmId]) -> Result<(), SnapshotError> {
+    let Some(owner) = owners.first() else { return Ok(()) };
+    let all = disks(host, snapshot, *owner)?;
+    let path = folder_of(host, snapshot).join(LISTED);
+    // A full host must list them too, because removing them makes room.
+    if let Err(error) =
+        serde_json::to_vec(&all).map_err(io::Error::from).and_then(|text| durable::replace(&path, &text))
+    {
+        tracing::warn!(%snapshot, %error, "cannot store the identities of the disks of a snapshot");
+    }
+    show(host, snapshot, all);
+    Ok(())
+}
+
+/// Lists the disks that an earlier agent has listed, and that are still in the snapshot.
+pub(super) fn list_again(host: &Host, snapshot: VmId) {
+    let path = folder_of(host, snapshot).join(LISTED);
+    let Ok(Some(text)) = durable::read_bounded(&path, (MOUNTS_MAX + 1) * LABEL_BYTES_MAX) else { return };
+    let mut all: Vec<ListedDisk> = serde_json::from_slice(&text).unwrap_or_default();
+    all.retain(|disk| !matches!(size_of_copy(host, &copy_of(host, snapshot, disk.mount)), Ok(None)));
+    show(host, snapshot, all);
+}
+
+fn show(host: &Host, snapshot: VmId, all: Vec<ListedDisk>) {
+    if let Some(complete) = host.core().snapshots.complete.get_mut(&snapshot) {
+        host.kept
+            .volumes()
+            .extend(all.iter().map(|disk| (disk.volume.id, (disk.volume.clone(), State::Here))));
+        complete.listed = all;
+    }
+    host.kept_changed();
+}
+
+/// Takes the disks of a reserved snapshot off the list, because its VM has returned.
+pub(super) fn unlist(host: &Host, snapshot: VmId) {
+    {
+        let mut core = host.core();
+        let Some(complete) = core.snapshots.complete.get_mut(&snapshot).filter(|it| !it.listed.is_empty())
+        else {
+            return;
+        };
+        for disk in complete.listed.drain(..) {
+            host.kept.volumes().remove(&disk.volume.id);
+        }
+    }
+    host.kept_changed();
+    if let Err(error) = durable::remove_file(&folder_of(host, snapshot).join(LISTED)) {
+        tracing::warn!(%snapshot, %error, "cannot remove the list of the disks of a snapshot");
+    }
+}
+
+/// If this kept volume is still part of a snapshot, gives that up, so that the volume can be used.
+///
+/// # Errors
+/// The VM of the snapshot has returned, or its disks cannot be kept.
+pub fn take_out(host: &Host, id: VmId) -> Result<(), Problem> {
+    let not_now = |why: &str| Err(refused(ProblemKind::NotNow, format!("the disk {id} {why}")));
+    let (snapshot, owners) = {
+        let mut guard = host.core();
+        let core = &mut *guard;
+        let mut all = core.snapshots.complete.iter_mut();
+        let Some((&snapshot, complete)) =
+            all.find(|(_, it)| it.listed.iter().any(|disk| disk.volume.id == id))
+        else {
+            return Ok(());
+        };
+        let has_run =
+            |vm: &VmId| core.vms.get(vm).and_then(|it| it.recorded.as_ref()).is_some_and(|it| it.ran);
+        let is_needed = core
+            .planned
+            .iter()
+            .any(|(vm, plan)| plan.fork.is_some_and(|it| it.snapshot == snapshot) && !has_run(vm));
+        if !complete.given_up && (is_needed || complete.suspended.is_empty()) {
+            return not_now("belongs to a suspended VM that has returned");
+        }
+        if !core.snapshots.busy.insert(snapshot) {
+            return not_now("is in use; try again later");
+        }
+        complete.given_up = true;
+        (snapshot, Vec::from_iter(complete.suspended.keys().copied()))
     };
+    super::remove(host, snapshot, &owners);
+    let mut core = host.core();
+    core.snapshots.busy.remove(&snapshot);
+    if core.snapshots.complete.contains_key(&snapshot) {
+        return not_now("cannot be taken out of its snapshot; the agent's log has the cause");
+    }
+    Ok(())
+}
+
+/// Deletes the memory of a snapshot and keeps its disks, if it has an owner. Calling this again after
+/// a failure finishes the job.
+pub(super) fn keep_disks(host: &Host, snapshot: VmId, owners: &[VmId]) -> Result<(), SnapshotError> {
+    let Some(owner) = owners.first() else {
+        unlist(host, snapshot);
+        return Ok(());
+    };
+    let memory = folder_of(host, snapshot).join(MEMORY);
+    durable::remove_file(&memory)
+        .and_then(|()| durable::sync_folder_of(&memory))
+        .map_err(failed("delete the memory of the snapshot"))?;
+    for ListedDisk { mount, volume } in disks(host, snapshot, *owner)? {
+        let saved = copy_of(host, snapshot, mount);
+        if size_of_copy(host, &saved)?.is_some() {
+            keep(host, &saved, volume)?;
+        }
+    }
+    Ok(())
+}
+
+/// Turns a copy without name and project into a kept volume, unless it is gone.
+pub(super) fn keep_unknown(host: &Host, saved: &Saved) -> Result<(), SnapshotError> {
+    describe(host, saved, Label::default())?.map_or(Ok(()), |volume| keep(host, saved, volume))
+}
+
+fn keep(host: &Host, saved: &Saved, volume: KeptVolume) -> Result<(), SnapshotError> {
+    let (id, name) = (volume.id, volume.name.clone());
     kept::put_as(host, volume, saved).map_err(SnapshotError::Keep)?;
     tracing::warn!(%id, name, "a disk of a snapshot is kept until you remove it");
     Ok(())

@@ -88,7 +88,7 @@ pub(super) fn clean(host: &Host) {
     let unknown = host.core().snapshots.unknown.clone();
     for copy in unknown {
         let saved = Saved { snapshot: copy, folder: flushed_folder(host) };
-        if let Err(error) = orphans::keep_copy(host, &saved, "", "", None) {
+        if let Err(error) = orphans::keep_unknown(host, &saved) {
             tracing::warn!(%copy, error = sentence(&error), "cannot keep an unknown copy of a volume");
             continue;
         }

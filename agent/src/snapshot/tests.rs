@@ -91,7 +91,7 @@ impl VolumeDriver for Pool {
         list() -> Result<BTreeMap<VmId, u64>, VolumeError>;
         used_bytes(vm: VmId) -> Option<u64>;
         has_free_copies() -> bool;
-        space() -> Space;
+        space() -> crate::volume::Space;
         problem() -> Option<String>;
     }
 }

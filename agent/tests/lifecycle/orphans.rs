@@ -87,12 +87,38 @@ pub fn no_room() {
         let piece = vec![1; 1 << 20];
         while rest.write_all(&piece).is_ok() {}
         agent.start();
-        until_deleted(&agent, &folder);
+        let kept = agent.until("both are listed", |report| report.kept.len() == 2).kept;
+        assert!(folder.join("memory").exists());
+        agent.client.assign_volume(kept[0].id, "shop".into()).unwrap();
+        assert!(!folder.exists());
         agent.restart();
         assert_disks_stay(&agent);
     }));
     umount2(&place, MntFlags::MNT_DETACH).unwrap();
     told.unwrap();
+}
+
+pub fn listed() {
+    let mut agent = Agent::new();
+    let (warm, removed, folder) = suspend(&agent);
+    agent.client.apply(HostPlan { removed, ..plan(3, &[]) }).unwrap();
+    agent.until("both are listed", |report| report.kept.len() == 2);
+    agent.client.apply(plan(4, std::slice::from_ref(&warm))).unwrap();
+    agent.until_phase(warm.vm, Phase::Suspended);
+    agent.until("they are the VM's again", |report| report.kept.is_empty());
+
+    agent.client.apply(plan(5, &[])).unwrap();
+    let kept = agent.until("both are listed", |report| report.kept.len() == 2).kept;
+    agent.restart();
+    assert_eq!(agent.client.observe(0, 0, 0).unwrap().kept, kept);
+    assert!(folder.join("memory").exists());
+    let copy = kept.iter().find(|disk| disk.name == "warm-mount-0").unwrap();
+    let data = NamedVolumePlan { id: copy.vm, project: "shop".into(), exists: true, ..named(1, "data") };
+    agent.client.apply(with(&[&data], plan(6, &[]))).unwrap();
+    until_size(&agent, &data, 64);
+    let left = agent.until("one is left", |report| report.kept.len() == 1).kept;
+    assert_eq!((read(&agent, data.id), read(&agent, left[0].id)), (*b"one", *b"own"));
+    assert!(!folder.exists());
 }
 
 pub fn interrupted() {
@@ -147,7 +173,7 @@ pub fn replaced() {
     agent.client.apply(HostPlan { removed, ..plan(3, &[again]) }).unwrap();
     agent.until_phase(warm.vm, Phase::Running);
     agent.kill();
-    // The next agent gives the snapshot up, as it would after seven days.
+    // The next agent gives the snapshot up, as if a user had asked for one of its disks.
     std::fs::remove_file(folder.join("memory")).unwrap();
     agent.start();
     until_deleted(&agent, &folder);
