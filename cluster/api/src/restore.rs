@@ -61,4 +61,7 @@ pub struct FinishRestore {
     pub old_secrets: bool,
     /// Delete newer images and kernels that no VM or kept disk needs.
     pub delete_images: bool,
+    /// Keep the services that the hosts of their VMs no longer list, with their ports.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keep_services: bool,
 }

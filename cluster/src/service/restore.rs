@@ -30,7 +30,13 @@ impl Operation for endpoint::FinishRestore {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), body: Input<FinishRestore>) -> Replied<RestoreStatus> {
-        let command = Command::Restore(Box::new(RestoreCommand::Finish(body.value()?)));
+        let mut options: FinishRestore = body.value()?;
+        // Nodes of the last release refuse a command with this field.
+        if !std::mem::take(&mut options.keep_services) {
+            cx.api.catch_up().await?;
+            cx.api.consensus.replica().state().check_services_decided()?;
+        }
+        let command = Command::Restore(Box::new(RestoreCommand::Finish(options)));
         let (key, command) = (cx.key(body.bytes())?, cx.guarded(Resource::Cluster, command)?);
         let (revision, _) = cx.api.propose(key, command).await?;
         let state = cx.api.consensus.replica().state();

@@ -17,6 +17,7 @@ pub(crate) const FORGET_MISSING: &str = "forget_missing";
 const ACCEPT_VMS: &str = "accept_vms";
 const OLD_SECRETS: &str = "old_secrets";
 const DELETE_IMAGES: &str = "delete_images";
+const KEEP_SERVICES: &str = "keep_services";
 
 /// Kind, project and name of an object.
 type Named<'a> = (&'a str, Option<&'a str>, &'a str);
@@ -78,6 +79,10 @@ impl State {
             };
             // The other notes of a missing object matter only once it is used again.
             let notes = record.notes.iter().filter(|note| (**note == Note::Missing) == is_missing);
+            let exists = |(_, project, name): Named<'_>| {
+                self.services().any(|it| Some(it.project.as_str()) == project && it.name == name)
+            };
+            let notes = notes.filter(|note| **note != Note::Unlisted || exists(named));
             all.extend(notes.map(|note| describe(named, note)));
         }
         let guests = restore.guests.keys().filter_map(|id| self.vm(*id));
@@ -112,12 +117,22 @@ impl State {
             Some(ACCEPT_VMS) => options.accept_vms,
             Some(OLD_SECRETS) => options.old_secrets,
             Some(DELETE_IMAGES) => options.delete_images,
+            // See `check_services_decided`.
+            Some(KEEP_SERVICES) => true,
             other => other.is_none(),
         };
         let all = self.unheard_hosts().into_iter().chain(self.restore_differences());
-        let mut open = all.filter(|difference| !is_decided(difference));
-        let Some(Difference { kind, name, found, .. }) = open.next() else { return Ok(()) };
-        Err(RestoreRefusal::Undecided { first: format!("{kind} {name}: {found}"), count: open.count() + 1 })
+        refuse_open(all.filter(|difference| !is_decided(difference)))
+    }
+
+    /// For the proposer of a finish without `keep_services`. The log has such commands that have succeeded,
+    /// so `apply` cannot check this.
+    ///
+    /// # Errors
+    /// A service may have been removed since the backup.
+    pub fn check_services_decided(&self) -> Result<(), RestoreRefusal> {
+        let all = self.restore_differences().into_iter();
+        refuse_open(all.filter(|difference| difference.needs.as_deref() == Some(KEEP_SERVICES)))
     }
 
     /// `None` if a user has removed the object.
@@ -149,6 +164,11 @@ impl State {
             }
         })
     }
+}
+
+fn refuse_open(mut open: impl Iterator<Item = Difference>) -> Result<(), RestoreRefusal> {
+    let Some(Difference { kind, name, found, .. }) = open.next() else { return Ok(()) };
+    Err(RestoreRefusal::Undecided { first: format!("{kind} {name}: {found}"), count: open.count() + 1 })
 }
 
 pub(crate) fn difference(
@@ -197,7 +217,7 @@ fn describe(named: Named<'_>, note: &Note) -> Difference {
         Note::Unlisted => with(
             "a host of its VMs no longer lists it, so it was removed or selects other VMs",
             format!("if it was removed: {blixard} service rm {name}"),
-            None,
+            Some(KEEP_SERVICES),
         ),
         Note::PartialMemo => with(
             "its plan had no room for all services and addresses of its VMs, so some are as in the backup",

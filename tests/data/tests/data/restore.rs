@@ -13,6 +13,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_vm_does_not_go_back_to_a_volume_that_was_replaced),
     case!(1, newer_vms_volumes_and_networks_are_adopted_each_time),
     case!(1, a_restore_ends_only_when_each_decision_is_made),
+    case!(1, a_restore_does_not_end_with_a_removed_service_unless_asked_to),
     case!(2, a_host_that_answers_after_the_end_is_adopted_too),
     case!(2, a_vm_that_has_moved_to_a_removed_node_runs_once),
     case!(2, a_job_that_is_newer_than_the_backup_is_not_started_again),
@@ -94,6 +95,21 @@ fn until_compared(c: &Cluster, host: &str) {
         let status = c.json("cluster restore status");
         status["unheard_hosts"].as_array().unwrap().iter().all(|unheard| unheard["name"] != host)
     });
+}
+
+fn a_restore_does_not_end_with_a_removed_service_unless_asked_to(c: &Cluster) {
+    c.run("--name web -l app=web img serve");
+    c.good("for name in one two; do blixard service create $name --selector app=web; done");
+    c.back_up();
+    c.good("blixard service rm one; blixard service rm two; blixard restart web");
+    c.restore_backup(|| ());
+    until_compared(c, "n1");
+    c.fails("blixard cluster restore finish", "service one");
+    c.good("blixard service rm one");
+    c.fails("blixard cluster restore finish", "service two");
+    c.says("blixard cluster restore status", "--keep-services");
+    c.good("blixard cluster restore finish --keep-services");
+    assert_eq!(c.good("blixard -o name service ls"), "two");
 }
 
 fn newer_vms_volumes_and_networks_are_adopted_each_time(c: &Cluster) {

@@ -43,6 +43,9 @@ pub struct FinishOptions {
     /// Delete newer images and kernels that no VM or kept disk needs
     #[arg(long)]
     delete_images: bool,
+    /// Keep the services that may have been removed since the backup, with their ports
+    #[arg(long)]
+    keep_services: bool,
 }
 
 /// `cluster restore`.
@@ -51,8 +54,22 @@ pub async fn restore(context: &Context, command: RestoreCommand) -> Result<u8, C
         RestoreCommand::From(options) => return restore_from(context, *options).await,
         RestoreCommand::Status => context.client.restore_status().await?,
         RestoreCommand::Finish(options) => {
-            let FinishOptions { without, forget_missing, accept_vms, old_secrets, delete_images } = options;
-            let options = FinishRestore { without, forget_missing, accept_vms, old_secrets, delete_images };
+            let FinishOptions {
+                without,
+                forget_missing,
+                accept_vms,
+                old_secrets,
+                delete_images,
+                keep_services,
+            } = options;
+            let options = FinishRestore {
+                without,
+                forget_missing,
+                accept_vms,
+                old_secrets,
+                delete_images,
+                keep_services,
+            };
             context.client.finish_restore(&options).await?
         }
     };
