@@ -1,6 +1,6 @@
 //! What must not pass between hosts.
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read, Write};
 use std::net::UdpSocket;
 
 use blixard_netd::mesh::mac;
@@ -43,6 +43,25 @@ fn another_network_is_reached_only_while_both_hosts_allow_it() {
     let problems = a.try_put([Entry::Network(routed(&network("wide", &["10.88.1.1/16"], true)))]).problems;
     assert!(problems[0].1.contains("10.88.0.0/16 overlaps"), "{problems:?}");
     assert_eq!(neighbour.call("10.88.0.11:80").client, "10.90.0.12");
+}
+
+#[test]
+fn a_connection_ends_with_its_permission() {
+    let Some(site) = Site::new() else { return };
+    let [a, b, _] = &site.hosts;
+    let (_server, clients) = (site.guest(a, 88, 11), [site.guest(a, 89, 12), site.guest(b, 89, 13)]);
+    let shop = allow(&site, &[PortRange { protocol: Protocol::Tcp, first: 80, last: 80 }]);
+    a.netd.ensure_network(&NetworkSpec { allowed_ports: shop.allowed.clone(), ..site.shop.clone() }).unwrap();
+    site.put(&Entry::Network(shop));
+    let mut calls = clients.each_ref().map(|client| client.call("10.88.0.11:80"));
+    calls.iter_mut().for_each(|call| call.exchange());
+    a.netd.ensure_network(&site.shop).unwrap();
+    site.put(&Entry::Network(routed(&site.shop)));
+    for call in &mut calls {
+        call.stream.set_read_timeout(Some(SILENCE)).unwrap();
+        call.stream.write_all(b"?").unwrap();
+        call.stream.read_exact(&mut [0]).unwrap_err();
+    }
 }
 
 #[test]

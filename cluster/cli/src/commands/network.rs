@@ -110,7 +110,7 @@ pub enum NetworkCommand {
     },
     /// Let the VMs of one network reach those of another
     Allow(AccessOptions),
-    /// Withdraw the permission that `allow` gave; existing connections may continue
+    /// Withdraw the permission that `allow` gave; it ends existing connections too
     Deny(AccessOptions),
 }
 
