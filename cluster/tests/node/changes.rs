@@ -331,7 +331,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("POST /v1/nodes/two:reboot", json!({"for_ms": 1000}), two),
         ("PUT /v1/nodes/two/policy", json!({"cost": 7}), "/v1/nodes/two/policy"),
         ("POST /v1/nodes/two:down", none(), two),
-        ("DELETE /v1/nodes/two", none(), two),
+        ("DELETE /v1/nodes/two?force=true", none(), two),
         ("POST /v1/cluster:transfer-leader", json!({"to": "one"}), cluster),
         ("POST /v1/cluster:limit-down", json!({"percent": 50, "within_ms": 1000}), cluster),
         ("POST /v1/cluster:update-mesh", json!({"encrypted": false}), "/v1/cluster/mesh"),

@@ -351,7 +351,7 @@ fn nodes_and_cluster(roles: &mut Roles<'_>) {
         (Action::NodeReboot, "POST /v1/nodes/two:reboot", json!({"for_ms": 1000})),
         (Action::NodeConfigure, "PUT /v1/nodes/two/policy", json!({"cost": 7})),
         (Action::NodeDown, "POST /v1/nodes/two:down", NONE),
-        (Action::NodeDelete, "DELETE /v1/nodes/two", NONE),
+        (Action::NodeDelete, "DELETE /v1/nodes/two?force=true", NONE),
         (Action::ClusterTransferLeader, "POST /v1/cluster:transfer-leader", json!({"to": "one"})),
         (Action::ClusterSetDefaults, "PUT /v1/cluster/defaults", json!({"vcpus": 2})),
         (Action::ClusterLimitDown, "POST /v1/cluster:limit-down", json!({"percent": 50, "within_ms": 1000})),
