@@ -222,7 +222,7 @@ lost_node() {
     remove_table rig1 cut
     soon 120 cluster_is_whole
     # An earlier attempt may have moved it.
-    vm_is web '.node == "rig1"' >/dev/null || run_vm web rig1 --wait ready busybox sleep 100000
+    vm_is web '.node == "rig1"' >/dev/null || run_vm web rig1 --on-node-loss restart busybox sleep 100000
     try blixard update --constraint 'node!=rig2' web
     try blixard exec web sh -c 'touch /file; sync'
     remove_vms peer

@@ -176,11 +176,7 @@ pub fn back() {
         assert_eq!((read(&agent, a.vm), log(&agent, a.vm)), (*b"one", logged.clone()));
         let kept = agent.client.observe(0, 0, 0).unwrap().kept;
         let is_kept = kept.iter().any(|kept| read(&agent, kept.id) == *b"two");
-        assert_eq!(
-            (kept.len() as u64, is_kept),
-            ((number - 1).min(3), number < 5),
-            "the last three are kept"
-        );
+        assert_eq!((kept.len() as u64, is_kept), (number - 1, true), "each replaced disk is kept");
     }
 }
 
