@@ -444,6 +444,31 @@ mod tests {
     }
 
     #[test]
+    fn the_terms_follow_each_change_of_the_plan_and_ignore_an_unfinished_one() {
+        use blixard_agent_api::plan::OnLeaseEnd::{Freeze, RunOn};
+        use blixard_agent_api::{HostPlan, PlanChange, VmPlan};
+
+        let (stage, [a, b, c]) = (Stage::new(), [1, 2, 3].map(VmId::from_u128));
+        let run = stage.at("run");
+        stage.run_on(&[a, b]);
+        let model: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
+        let mut terms = Terms::read(&run).unwrap();
+        // Enough changes to fill the file more than once.
+        for number in 8..10_000 {
+            let on_lease_end = if number % 2 == 0 { Freeze } else { RunOn };
+            let vms = vec![VmPlan { vm: c, on_lease_end, ..model.clone() }];
+            let plan = HostPlan { generation: Generation(number), vms, ..HostPlan::default() };
+            let change = PlanChange { base: terms.generation, plan, dropped: [a].into() };
+            terms = terms.after(&change);
+            terms.publish_change(&run, &change).unwrap();
+            assert!(number % 1000 > 9 || Terms::read(&run).unwrap() == terms);
+        }
+        let text = [std::fs::read(run.join("terms.json")).unwrap(), b"{\"generation\":1".into()].concat();
+        std::fs::write(run.join("terms.json"), text).unwrap();
+        assert_eq!(Terms::read(&run).unwrap(), Terms { generation: Generation(9999), run_on: [b, c].into() });
+    }
+
+    #[test]
     fn without_terms_that_can_be_read_everything_is_frozen() {
         let stage = Stage::new();
         let (_, file) = stage.vm(1);

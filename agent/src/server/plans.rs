@@ -36,6 +36,10 @@ pub(super) struct PlanFiles {
     sent_bytes: usize,
 }
 
+fn not_published(error: std::io::Error) -> Problem {
+    refused(ProblemKind::Host, format!("cannot write the guard's terms: {error}"))
+}
+
 fn not_stored(error: std::io::Error) -> Problem {
     refused(ProblemKind::Host, format!("cannot store the plan: {error}"))
 }
@@ -97,7 +101,7 @@ impl Server {
         } else {
             plan_file::store(state, &plan, &newer, before.as_ref()).map_err(not_stored)?;
         }
-        self.publish(&Terms::of(&plan))?;
+        Terms::of(&plan).publish(&self.host.config.run).map_err(not_published)?;
         (files.newer, files.is_ahead) = (Some(newer), false);
         let (generation, vms) = (plan.generation.0, plan.vms.len());
         let mut core = self.accept_copies(&plan);
@@ -139,7 +143,7 @@ impl Server {
         let journal = files.journal.take().map_or_else(begin, Ok);
         files.journal = Some(journal.and_then(|it| it.append(state, &change, &names)).map_err(not_stored)?);
         let terms = self.host.freezer.terms().after(&change);
-        self.publish(&terms)?;
+        terms.publish_change(&self.host.config.run, &change).map_err(not_published)?;
         let (generation, changed, dropped) =
             (change.plan.generation.0, change.plan.vms.len(), change.dropped.len());
         self.accept_copies(&change.plan).change_plan(change, terms, names);
@@ -170,11 +174,6 @@ impl Server {
             lease::begin(&self.host).map_err(not_stored)?;
         }
         Ok(())
-    }
-
-    fn publish(&self, terms: &Terms) -> Result<(), Problem> {
-        let published = terms.publish(&self.host.config.run);
-        published.map_err(|e| refused(ProblemKind::Host, format!("cannot write the guard's terms: {e}")))
     }
 
     /// Notes which copies of a plan have come in time, and returns the locked state.
