@@ -12,6 +12,7 @@ use blixard_api::storage::{LOCAL, disk_name};
 use blixard_api::vm::{CreateVm, Desired, VmSpec, VmView};
 use blixard_api::volume::{AttachVolume, NamedVolume, RestoreSnapshot, VolumeView};
 use blixard_workflow::error::unless;
+use blixard_workflow::plan::anonymous::volume_of;
 use blixard_workflow::plan::compare::plan;
 use blixard_workflow::plan::disks::{data_of, image_data, is_in_file};
 use blixard_workflow::plan::links::on_node;
@@ -112,6 +113,8 @@ pub async fn removed_vms(context: &Context, wanted: &Wanted, site: &Site) -> Res
         }
         let saved = site.volumes.range(prefix.clone()..).take_while(|(name, _)| name.starts_with(&prefix));
         let snapshot = saved.map(|(_, it)| it).filter(|it| it.exists).max_by_key(|it| it.created_at_ms);
+        // Only a later VM can have had this volume.
+        let snapshot = snapshot.filter(|_| !site.volumes.contains_key(&volume_of(vm)));
         let is_missing = site.vms.get(vm).is_none_or(|vm| vm.is_unstarted() && !has_data_apart(vm));
         // While no data can move, each `down` would be undone. In Docker it ends anonymous volumes.
         let is_wanted = site.lack.is_none() || service.data_on_disk == Some(DiskData::Folder);
@@ -124,14 +127,14 @@ pub async fn removed_vms(context: &Context, wanted: &Wanted, site: &Site) -> Res
                 _ if stored.is_some() => stored.map(Source::Snapshot),
                 // After an interrupted attempt, the newest may be that of an earlier VM. Ids sort by time.
                 (Some(kept), _)
-                    if kept.stays
+                    if !kept.named
                         && marker
                             .and_then(|it| it.labels.get(DISK_OF_LABEL))
                             .is_some_and(|id| *id <= kept.vm.to_string()) =>
                 {
                     Some(Source::Kept(kept))
                 }
-                // A kept disk is newer than any such snapshot.
+                // A kept disk is newer than any such snapshot, also if it has only anonymous volumes.
                 (None, Some(snapshot)) => Some(Source::Snapshot(snapshot)),
                 _ => None,
             };
@@ -174,10 +177,13 @@ async fn check_settled(
     })
 }
 
+/// The newest kept disk of a VM, or else that of its anonymous volumes.
 async fn newest_kept(context: &Context, vm: &str) -> Result<Option<VolumeView>, CliError> {
     let list = context.client.list_volumes(&context.project, None).await?;
-    let is_its = |disk: &VolumeView| disk.project == context.project && disk.vm_name == vm && !disk.named;
-    let newest = list.items.into_iter().filter(is_its).max_by_key(|disk| disk.kept_at_ms);
+    let is_its = |disk: &VolumeView| {
+        disk.project == context.project && disk.vm_name == if disk.named { volume_of(vm) } else { vm.into() }
+    };
+    let newest = list.items.into_iter().filter(is_its).max_by_key(|disk| (!disk.named, disk.kept_at_ms));
     if newest.is_none() && !list.unanswered.is_empty() {
         return Err(CliError::Vm {
             message: format!(
