@@ -49,5 +49,5 @@ fn an_image_has_exactly_the_closure_of_a_package(c: &Cluster) {
     c.fails(with_nix("blixard image import --nix ./flake#broken"), "the builder says no");
     c.fails(with_nix("blixard image import --nix ./flake#missing"), "does not provide attribute");
     c.fails("PATH=$(dirname $(command -v blixard)) blixard image import --nix ./flake", "install Nix");
-    assert_eq!(c.good("blixard -o name image ls; ls tmp"), "again\ngreeter\nimg\nnixos-system-box");
+    assert_eq!(c.good("blixard -o name image ls | sort; ls tmp"), "again\ngreeter\nimg\nnixos-system-box");
 }

@@ -106,13 +106,13 @@ fn a_stopped_vm_moves_with_its_volume_its_snapshots_and_their_holes(c: &Cluster)
     c.good("blixard snapshot db before; blixard volume snapshot data first");
     c.good("blixard exec db put /file new + put /data/file more + fill /data 20 1 c; blixard stop db");
     let before = disks(c, 1);
-    assert_eq!(before.len(), 4);
+    assert_eq!(before.len(), 5);
     let moved = migrate(c, "db --to n2");
     assert_eq!(moved["method"], "idle");
     for (old, new) in before.iter().zip(disks(c, 2)) {
         assert!(old.0 == new.0 && new.1 <= old.1, "{old:?} has become {new:?}");
     }
-    assert_eq!((disks(c, 2).len(), c.host_of("db"), c.starts("db")), (4, 2, 1));
+    assert_eq!((disks(c, 2).len(), c.host_of("db"), c.starts("db")), (5, 2, 1));
     until_empty(c, 1);
     assert!(c.list("volume ls --kept").is_empty());
     c.good("blixard start db");
