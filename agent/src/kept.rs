@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 use blixard_agent_api::{Epoch, KeptVolume, Phase, Problem, ProblemKind, Run};
 use blixard_vmm_api::VmId;
 
+use crate::durable;
 use crate::error::{refused, sentence};
 use crate::failure::Failure;
 use crate::host::Host;
@@ -33,7 +34,6 @@ use crate::record::{Record, Recorded};
 use crate::system::unix_ms;
 use crate::vm::Vm;
 use crate::volume::{Saved, VolumeError};
-use crate::{durable, snapshot};
 
 /// How long to wait for a VM that a worker is handling, and how often to check it.
 const CLAIM_TIME_MAX: Duration = Duration::from_secs(5);
@@ -248,12 +248,6 @@ fn describe(host: &Host, id: VmId, vm: VmId) -> KeptVolume {
     }
 }
 
-/// Reserves a kept volume, and first takes it out of its snapshot if it is part of one.
-fn reserve(host: &Host, id: VmId) -> Result<KeptVolume, Problem> {
-    snapshot::take_out(host, id)?;
-    host.kept.reserve(id)
-}
-
 /// Gives a kept volume another identity, such as that of a VM that has no volume. Returns its size in bytes.
 fn rename(host: &Host, id: VmId, vm: VmId) -> Result<Option<u64>, KeptError> {
     let size_bytes = host.volumes.rename(id, vm).map_err(KeptError::Volume)?;
@@ -279,7 +273,7 @@ pub fn return_to_vm(host: &Host, vm: VmId, epoch: Epoch, project: &str) -> Resul
 /// # Errors
 /// See [`KeptError`].
 pub fn give_back(host: &Host, id: VmId, vm: VmId) -> Result<Option<u64>, KeptError> {
-    if reserve(host, id).is_err() {
+    if host.kept.reserve(id).is_err() {
         return Ok(None);
     }
     tracing::info!(%vm, %id, "the VM is back and gets its kept volume");
@@ -294,7 +288,7 @@ fn change_reserved(
     id: VmId,
     change: impl FnOnce(KeptVolume) -> Result<(), KeptError>,
 ) -> Result<(), Problem> {
-    let changed = change(reserve(host, id)?);
+    let changed = change(host.kept.reserve(id)?);
     host.kept.set(id, State::Here);
     changed.map_err(|error| refused(ProblemKind::Host, sentence(&error)))?;
     host.kept_changed();
@@ -343,7 +337,7 @@ pub fn assign(host: &Host, id: VmId, project: String) -> Result<(), Problem> {
 /// # Errors
 /// There is none, or it cannot be deleted.
 pub fn delete(host: &Host, id: VmId) -> Result<(), Problem> {
-    delete_reserved(host, &reserve(host, id)?)
+    delete_reserved(host, &host.kept.reserve(id)?)
 }
 
 fn delete_reserved(host: &Host, volume: &KeptVolume) -> Result<(), Problem> {
@@ -368,7 +362,7 @@ fn delete_reserved(host: &Host, volume: &KeptVolume) -> Result<(), Problem> {
 /// The volume or the VM is missing or in use. If the agent dies halfway, the VM has no volume and does not
 /// start until this is called again.
 pub fn attach(host: &Host, id: VmId, vm: VmId) -> Result<(), Problem> {
-    let attached = attach_reserved(host, &reserve(host, id)?, vm);
+    let attached = attach_reserved(host, &host.kept.reserve(id)?, vm);
     host.kept.set(id, State::Here);
     attached
 }

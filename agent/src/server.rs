@@ -309,11 +309,17 @@ impl Server {
             Request::Usage => self.usage(Scope::All),
             Request::CpuUsage => self.usage(Scope::Cpu),
             Request::StopAll { within_ms } => self.stop_all(within_ms).map(|()| (Reply::Done, vec![])),
-            Request::DropVolume { id } => kept::delete(host, id).map(|()| (Reply::Done, vec![])),
-            Request::AttachVolume { id, vm } => kept::attach(host, id, vm).map(|()| (Reply::Done, vec![])),
+            Request::DropVolume { id } => crate::snapshot::take_out(host, id)
+                .and_then(|()| kept::delete(host, id))
+                .map(|()| (Reply::Done, vec![])),
+            Request::AttachVolume { id, vm } => crate::snapshot::take_out(host, id)
+                .and_then(|()| kept::attach(host, id, vm))
+                .map(|()| (Reply::Done, vec![])),
             Request::AssignVolume { id, project } => {
                 check_project(&project).map_err(|message| refused(ProblemKind::Invalid, message))?;
-                kept::assign(host, id, project).map(|()| (Reply::Done, vec![]))
+                crate::snapshot::take_out(host, id)
+                    .and_then(|()| kept::assign(host, id, project))
+                    .map(|()| (Reply::Done, vec![]))
             }
             Request::ExportVolume { id } => {
                 let _one = self.copy_permit()?;

@@ -266,6 +266,7 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
             if wants_shared && host.kept.is_shared(from) {
                 write_record(host, id, false, true)?;
             }
+            snapshot::take_out(host, from).map_err(|problem| problem.to_string())?;
             set_size(kept::give_back(host, from, id).map_err(|error| sentence(&error))?);
         }
         Step::Record => {

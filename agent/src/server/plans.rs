@@ -166,6 +166,7 @@ impl Server {
         // No later agent may find a kept volume under a planned id.
         let ids = plan.vms.iter().map(|vm| vm.vm).chain(plan.volumes.iter().map(|volume| volume.id));
         for id in ids.filter(|id| self.host.kept.contains(*id)) {
+            crate::snapshot::take_out(&self.host, id)?;
             kept::free_id(&self.host, id)?;
         }
         self.host.record_projects(plan);
