@@ -90,7 +90,7 @@ untrusted_vm() {
     exits_with 5 blixard run --dry-run --constraint node=rig1 busybox true
     printf %s first-password | try blixard secret set password
     mentions how-to/harden.md '`-p 127.0.0.1:8080:80`'
-    run_vm untrusted rig1 --wait ready --toleration untrusted -p 127.0.0.1:8080:80 \
+    run_vm untrusted rig1 --wait ready --on-node-loss restart --toleration untrusted -p 127.0.0.1:8080:80 \
         --secret password=PASSWORD -e VISIBLE=plain-value --disk-bps 50MB --disk-iops 500 \
         busybox httpd -f -h /etc
     try vm_is untrusted '.attachments.limits | .disk_bps == 52428800 and .disk_iops == 500'
@@ -196,7 +196,7 @@ is_member() { blixard node ls -o name | grep -qx "$1"; }
 remove_attacked_node() {
     is_member rig1 || return 0
     has_vm=$(blixard ps -a -o name | grep -x untrusted || :)
-    [ -z "$has_vm" ] || try blixard update --constraint 'node!=rig2' untrusted
+    [ -z "$has_vm" ] || try blixard update --constraint 'node in (rig0,rig1)' untrusted
     # This has the effect of switching the host off.
     try on rig1 'systemctl stop blixard-node blixard-agent blixard-guard blixard-names
         echo 1 >/sys/fs/cgroup/blixard/cgroup.kill'

@@ -71,7 +71,8 @@ missing_keys() {
     # Nodes would fetch a removed file from each other before all have lost it.
     try on_all "chmod 000 $keys"
     try says "cannot decrypt the key of the cluster's authority" blixard doctor
-    run_vm web rig1 --wait none --secret waited-for -p 8080:80 busybox httpd -f -h /etc
+    run_vm web rig1 --wait none --on-node-loss restart --secret waited-for -p 8080:80 \
+        busybox httpd -f -h /etc
     soon 300 vm_is web '.phase == "running"'
     try says 'has not started with its secrets' blixard start --timeout 3s web
     soon 30 has 'has not confirmed' next_step rig1 'blixard inspect VM' VM=web
@@ -223,7 +224,7 @@ lost_node() {
     soon 120 cluster_is_whole
     # An earlier attempt may have moved it.
     vm_is web '.node == "rig1"' >/dev/null || run_vm web rig1 --on-node-loss restart busybox sleep 100000
-    try blixard update --constraint 'node!=rig2' web
+    try blixard update --constraint 'node in (rig0,rig1)' web
     try blixard exec web sh -c 'touch /file; sync'
     remove_vms peer
     lead_from_rig0
@@ -240,7 +241,6 @@ lost_node() {
     try blixard wait --for ready --timeout 300s web
     try blixard exec web test ! -e /file
     soon 120 cluster_is_whole
-    try next_step rig0 'blixard volume ls --kept'
     remove_vms web
 }
 

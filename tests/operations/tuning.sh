@@ -55,7 +55,7 @@ mirror() {
 }
 
 warm_starts() {
-    run_vm first rig2 --wait ready busybox sleep 100000
+    run_vm first rig2 --wait ready --on-node-loss restart busybox sleep 100000
     soon 180 has 'template made' log_of rig2 blixard-agent
     try blixard restart -t 0 first
     names timing.steps
@@ -172,7 +172,7 @@ reloaded_settings() {
 }
 
 announced_restart() {
-    try blixard update --constraint 'node!=rig1' first
+    try blixard update --constraint 'node in (rig0,rig2)' first
     # Only the leader knows when a node has last answered.
     lead_from_rig0
     soon 30 holds '.[0].heard_ms_ago != null' blixard node show rig2

@@ -48,7 +48,7 @@ def test_tokens_open_only_their_project_and_sandbox_until_they_are_revoked(sandb
 
 
 def test_the_node_decides_what_a_key_may_do(sandbox: Sandbox) -> None:
-    key = blixard("token", "create", "--role", "viewer", "viewer")
+    key = blixard("token", "create", "--replace", "--role", "viewer", "viewer")
     assert Sandbox.get_info(sandbox.sandbox_id, api_key="e2b_" + key.encode().hex()).state == "running"
     with pytest.raises(SandboxException, match="403"):
         Sandbox.create(api_key=key)
@@ -76,7 +76,8 @@ def test_a_gateway_with_tls_and_the_same_key_takes_the_same_tokens(sandbox: Sand
     serve = """blixard --host https://10.77.0.1:7440 sandbox serve --listen 127.0.0.1:0
         --tls-cert cert.pem --tls-key key.pem --key-file /var/lib/blixard-sandbox/key"""
     # The gateway must not use a token of its own.
-    own = os.environ | {"BLIXARD_TOKEN": blixard("token", "create", "--role", "admin", "--ttl", "1d", "admin")}
+    token = blixard("token", "create", "--replace", "--role", "admin", "--ttl", "1d", "admin")
+    own = os.environ | {"BLIXARD_TOKEN": token}
     with subprocess.Popen(serve.split(), cwd=tmp_path, env=own, stdout=subprocess.PIPE, text=True) as gateway:
         try:
             assert gateway.stdout

@@ -14,7 +14,7 @@ use crate::harness::{Case, Cluster, case, stays, until};
 pub const ALL: &[Case] = &[case!(0, restarts_keep_the_lease_and_its_end_freezes_all_vms).long()];
 
 const VMS: usize = 4000;
-const RUN: &str = "blixard run -d --wait ready --pull never -m 32M --disk 16M img serve";
+const RUN: &str = "blixard run -d --pull never --on-node-loss restart -m 32M --disk 16M img serve";
 
 /// The cgroups of host 1. They would outlive the namespaces of the test.
 struct Cgroups<'a>(&'a Cluster, PathBuf);

@@ -35,7 +35,7 @@ fn a_service_that_starts_without_its_folder_costs_no_disk(c: &Cluster) {
 }
 
 fn a_vm_stays_if_its_agent_cannot_store_plans_and_moves_if_the_agent_is_dead(c: &Cluster) {
-    c.run("--name db img serve");
+    c.run("--name db --on-node-loss restart img serve");
     let home = c.host_of("db");
     // The agent has its journal open. The next agent begins with a whole plan, which it cannot store.
     c.good(format!("mount --bind {home}/agent/plan.json {home}/agent/plan.json"));

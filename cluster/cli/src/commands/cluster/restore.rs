@@ -28,7 +28,7 @@ pub enum RestoreCommand {
 /// `cluster restore finish`
 #[derive(Debug, Args)]
 pub struct FinishOptions {
-    /// Do not wait for this host; its VMs may start elsewhere with empty disks
+    /// Do not wait for this host; its disposable VMs may start elsewhere with empty disks
     #[arg(long, value_name = "NODE")]
     without: Vec<String>,
     /// Remove the records of VMs and volumes that their hosts no longer have; kept disks stay

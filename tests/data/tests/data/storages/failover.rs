@@ -98,7 +98,7 @@ fn a_host_that_is_cut_off_can_write_nothing(c: &Cluster) {
 fn create_idle(c: &Cluster) {
     c.run("--name idle --storage fast -v data:/data -v spare:/spare -v junk:/junk img serve");
     c.good("blixard exec idle put /a own + put /data/a data + put /spare/a spare; blixard stop idle");
-    c.good("blixard update idle -v data:/data; blixard volume snapshot spare s");
+    c.good("blixard update idle --clear volumes -v data:/data; blixard volume snapshot spare s");
 }
 
 fn use_idle(c: &Cluster) {

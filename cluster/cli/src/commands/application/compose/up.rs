@@ -36,7 +36,7 @@ pub struct CreateOptions {
     /// On an older cluster: create VMs again if the local files copied into them have changed
     #[arg(long)]
     recreate: bool,
-    /// Create the VMs of the named services, or of all, again with new disks; the old disks are kept
+    /// Create the VMs of the named services, or of all, again with fresh root layers; their volumes stay
     #[arg(long)]
     force_recreate: bool,
     /// Leave the configuration of VMs that exist as it is
