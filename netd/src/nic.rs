@@ -108,7 +108,6 @@ impl Node {
             let before = firewall.published.remove(id).unwrap_or_default();
             firewall.bridged.remove(id);
             self.filter.apply(&firewall)?;
-            self.note_ports(id, std::iter::empty())?;
             self.redirect_datagrams(&before, &Ports::new())?;
         }
         self.filter.forget_arp(id);
@@ -178,9 +177,8 @@ impl Node {
         let is_done = |all: &Firewall| {
             all.published.get(&spec.id) == ports.as_ref() && all.bridged.get(&spec.id) == rules.as_ref()
         };
-        let note = || self.note_ports(&spec.id, ports.iter().flat_map(Ports::keys));
         if self.rules(|all| is_done(all) && refuse_double(spec, all).is_ok())? {
-            return if ports.is_some() { note() } else { Ok(()) };
+            return Ok(());
         }
         let mut firewall = self.firewall()?;
         let none = Ports::new();
@@ -201,7 +199,6 @@ impl Node {
         firewall.published.extend(ports.clone().map(|ports| (spec.id.clone(), ports)));
         firewall.bridged.extend(rules.map(|rules| (spec.id.clone(), rules)));
         self.filter.apply(&firewall)?;
-        note()?;
         self.redirect_datagrams(&before, &ports.unwrap_or_default())
     }
 

@@ -16,7 +16,8 @@ use crate::sysctl::{Family, Forwarding};
 use crate::{firewall, nft, table};
 
 /// Files, and folders with files, that may switch forwarding on at each boot.
-const SETTINGS: [&str; 9] = [
+const SETTINGS: [&str; 10] = [
+    "/etc/ufw/sysctl.conf",
     "/etc/sysctl.conf",
     "/etc/sysctl.d",
     "/run/sysctl.d",

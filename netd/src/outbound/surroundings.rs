@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use blixard_netd_api::NicId;
 use blixard_netd_api::routing::{Entry, Key};
 
 use super::TABLE;
@@ -16,7 +15,7 @@ use crate::routing::Change;
 use crate::table::Item;
 use crate::transit::element;
 
-/// The sets whose elements come from the routing and from other nics.
+/// The sets whose elements come from the routing.
 pub const SETS: [&str; 4] = ["hosts4", "hosts6", "published_tcp", "published_udp"];
 /// The owner of the elements that an earlier netd has left in them.
 pub const EARLIER: &str = "earlier";
@@ -42,15 +41,6 @@ impl Node {
         items.extend(ended.map(|port| (format!("{port:?}"), Vec::new())));
         items.extend(published.map(|port| (format!("{port:?}"), of_port(&port).into_iter().collect())));
         self.note_items(items)
-    }
-
-    /// Notes the published ports of a nic of this host.
-    pub(crate) fn note_ports<'a>(
-        &self,
-        nic: &NicId,
-        ports: impl Iterator<Item = &'a HostPort>,
-    ) -> Result<(), ChangeError> {
-        self.note_items(vec![(format!("ports of {nic}"), ports.filter_map(of_port).collect())])
     }
 
     /// Follows the addresses of the host while a nic has rules.

@@ -70,6 +70,20 @@ fn an_isolated_vm_reaches_hosts_and_the_lan_only_with_a_rule_that_names_them() {
 }
 
 #[test]
+fn a_port_of_its_own_host_opens_no_other_host_to_an_isolated_vm() {
+    let Some(site) = site() else { return };
+    let host = &site.hosts[0];
+    site.hosts[1].serve(5432, "database");
+    let ports = vec![port(Protocol::Tcp, 5432)];
+    let _server = host.guest("12", &site.blog, &NicSpec { ports, ..nic(12, "blog", &["10.89.0.12"]) });
+    let guest = host.guest("11", &site.shop, &guest_with("", "", false));
+    drop(guest.call("192.0.2.2:5432"));
+    host.netd.ensure_nic(&guest_with("", "", true)).unwrap();
+    guest.call("192.0.2.1:5432").exchange();
+    assert!(guest.cannot_call("192.0.2.2:5432"));
+}
+
+#[test]
 fn an_allowed_name_opens_only_the_internet_to_an_isolated_vm() {
     let Some(site) = site() else { return };
     let (host, vm) = (&site.hosts[0], VmId::from_u128(11));
