@@ -131,7 +131,7 @@ fn an_application_returns_after_its_dead_host_is_given_up(c: &Cluster) {
     c.write("a.yaml", "name: a\nvms: {db: {image: img, command: serve, volumes: ['rows:/rows']}}");
     c.good("blixard node cordon n1 n2; blixard apply -f a.yaml; blixard node uncordon n1 n2");
     c.power_off(&[3]);
-    c.until("blixard node down --force n3");
+    c.declare_down(3);
     c.fails("blixard node rm --force n3", "db");
     c.says("blixard rm -f --no-wait db", "blixard node rm --force n3");
     c.good("blixard volume rm rows; blixard node rm --force n3; blixard apply -f a.yaml");
@@ -208,7 +208,7 @@ fn vms_with_files_or_tied_peers_wait_for_a_lost_node(c: &Cluster) {
     }
     c.good("blixard node uncordon n1 n2");
     c.power_off(&[3]);
-    c.until("blixard node down --force n3");
+    c.declare_down(3);
     let has_moved = |vm| matches!(c.vm(vm)["node"].as_str(), Some("n1" | "n2"));
     until("the group without data has moved", || has_moved("free-a-1") && has_moved("free-b-1"));
     assert_eq!(["files", "tied-a-1", "tied-b-1"].map(has_moved), [false; 3]);

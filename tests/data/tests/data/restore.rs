@@ -229,7 +229,7 @@ fn a_service_that_has_moved_keeps_its_newer_anonymous_volume(c: &Cluster) {
     c.good(format!("blixard restart {DB}; blixard node uncordon n2"));
     c.power_off(&[1]);
     let second = c.on(2);
-    second.until("blixard node down --force n1");
+    second.declare_down(1);
     second.until(format!("blixard exec {DB} put /rows/file newest + sync"));
     c.stop("node", 2);
     c.stop("node", 3);

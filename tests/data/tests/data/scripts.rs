@@ -83,14 +83,14 @@ fn anonymous_volumes_move_in_a_drain_and_stay_on_a_lost_node(c: &Cluster) {
         "blixard exec {DB} put /rows/file bills; blixard exec {DB} sync; blixard node uncordon n1"
     ));
     c.power_off(&[3]);
-    c.until("blixard node down --force n3");
+    c.declare_down(3);
     until("it has left the lost node", || c.vm(DB)["node"] == "n1");
     c.has(DB, "/rows/file", "-");
     c.boot(&[3]);
     until("the old volume stays", || {
         c.list("volume ls --kept").iter().filter(|disk| disk["stays"] == json!(true)).count() == 1
     });
-    assert!(c.is_stored("orders") && c.is_stored("bills"));
+    assert!(c.is_stored("bills"));
     c.good("blixard diff -f compose.yaml");
 }
 

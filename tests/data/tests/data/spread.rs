@@ -86,7 +86,7 @@ fn vms_of_a_lost_node_do_not_wait_for_linked_ones(c: &Cluster) {
     user.good(UP);
     c.good("blixard node uncordon n1 n2");
     c.power_off(&[3]);
-    c.until("blixard node down --force n3");
+    c.declare_down(3);
     until("both have moved", || has_left(c, "s-free-1", 3) && has_left(c, "s-bound-1", 3));
     assert_eq!(user.host_of("s-db-1"), 3);
 }

@@ -214,6 +214,14 @@ impl User {
         });
     }
 
+    /// Declares a host down once the cluster misses it. Its last heartbeat would revive it before that.
+    #[track_caller]
+    pub fn declare_down(&self, host: u32) {
+        self.until(format!(
+            "blixard node ls | grep -E '^n{host} .*(suspected|down)'; blixard node down --force n{host}"
+        ));
+    }
+
     pub fn write(&self, file: &str, content: impl AsRef<[u8]>) {
         fs::write(file, content).unwrap();
     }

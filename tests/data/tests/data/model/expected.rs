@@ -32,6 +32,8 @@ pub struct Vm {
     pub host: Option<u32>,
     /// A more important VM may preempt it.
     pub may_move: bool,
+    /// A restored cluster has adopted it, and may refuse to restart it for a move.
+    pub is_adopted: bool,
     /// It may lose its disk with its host.
     pub is_disposable: bool,
     pub is_running: bool,
@@ -149,6 +151,7 @@ impl Model {
         for vm in self.vms.values_mut() {
             let earlier = backup.vms.get(&vm.name).filter(|earlier| earlier.id == vm.id);
             vm.may_move &= earlier.is_some();
+            vm.is_adopted |= earlier.is_none();
             let known = earlier.and_then(|vm| Some(&vm.snapshot.as_ref()?.name));
             vm.snapshot.take_if(|snapshot| snapshot.volume_word.is_some() && known != Some(&snapshot.name));
         }

@@ -38,7 +38,7 @@ pub fn drain(w: &mut World) -> Option<()> {
 /// Moves a VM live, with a restart, or while it is stopped. Sometimes a first move is cancelled.
 pub fn migrate(w: &mut World) -> Option<()> {
     let mut vm = w.any_vm(Vm::is_single)?;
-    let (from, restarts) = (vm.host?, w.dice.one_in(3));
+    let (from, restarts) = (vm.host?, w.dice.one_in(3) && !vm.is_adopted);
     let to = (from + w.dice.below(2)) % 3 + 1;
     let words = format!("migrate {} --to n{to}{}", vm.name, if restarts { " --restart" } else { "" });
     let start = |w: &World| w.user(vm.project).vm(&vm.name)["start"].take();

@@ -42,7 +42,7 @@ pub fn lose_host_of(w: &mut World, name: &str) {
 
     c.power_off(&[host]);
     expect_unknown(&other, &w.model.vms(|_| true), host);
-    other.until(format!("blixard node down --force n{host}"));
+    other.declare_down(host);
     for mut vm in leaving {
         let user = other.in_project(vm.project);
         until(&format!("{} runs elsewhere", vm.name), || {
