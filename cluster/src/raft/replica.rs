@@ -249,23 +249,25 @@ impl Replica {
         Ok(history.changes.range(begin..end).cloned().collect())
     }
 
+    /// Records the time of new starts. Call it while the state is locked, so that no plan can precede it.
+    pub(super) fn note_starts(&self, changes: &[Change]) {
+        let (now, mut applied) = (self.clock.monotonic_us(), ignore_poison(self.applied.lock()));
+        for change in changes {
+            match &change.what {
+                Changed::Vm(vm) if applied.get(&vm.id).is_none_or(|(start, _)| *start != vm.start) => {
+                    applied.insert(vm.id, (vm.start, now));
+                }
+                Changed::Vm(_) | Changed::Item(_) | Changed::ItemGone(_) => {}
+                Changed::VmGone(vm) => {
+                    applied.remove(&vm.id);
+                }
+            }
+        }
+    }
+
     /// Notifies all watchers of changes that are in the state now.
     pub(super) fn publish(&self, revision: u64, changes: Vec<Change>) {
         if !changes.is_empty() {
-            let now = self.clock.monotonic_us();
-            let mut applied = ignore_poison(self.applied.lock());
-            for change in &changes {
-                match &change.what {
-                    Changed::Vm(vm) if applied.get(&vm.id).is_none_or(|(start, _)| *start != vm.start) => {
-                        applied.insert(vm.id, (vm.start, now));
-                    }
-                    Changed::Vm(_) | Changed::Item(_) | Changed::ItemGone(_) => {}
-                    Changed::VmGone(vm) => {
-                        applied.remove(&vm.id);
-                    }
-                }
-            }
-            drop(applied);
             self.history().add(changes);
         }
         self.revision.send_replace(revision);

@@ -305,6 +305,7 @@ impl Shared {
                     ));
                 }
             }
+            self.replica.note_starts(&changes);
         }
         let revision = pending.applied.map_or(0, |id| id.index);
         // Before a write can take this revision: it stores the published changes with the state.

@@ -22,8 +22,7 @@ fn a_vm_goes_through_its_whole_life_cycle() {
         assert!(ready["timing"][moment].is_u64(), "{ready}");
     }
     assert!(ready["timing"]["request_us"].as_u64() <= ready["timing"]["applied_us"].as_u64());
-    // The plan may be derived before the node has noted the time of the entry.
-    assert!(ready["timing"]["request_us"].as_u64() <= ready["timing"]["planned_us"].as_u64());
+    assert!(ready["timing"]["applied_us"].as_u64() <= ready["timing"]["planned_us"].as_u64());
     assert_eq!(ready["memory_bytes"], 64 << 20);
 
     let plan = agent.plan();
