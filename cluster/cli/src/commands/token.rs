@@ -26,7 +26,7 @@ pub enum TokenCommand {
     Create {
         /// Name
         name: String,
-        /// How long it is valid, or never if it shall not expire [default, with limited rights: never]
+        /// How long it is valid, or never for no expiry [default, with limited rights: never]
         #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
         ttl: Option<Lifetime>,
         /// Limit the token to this project, without rights over the cluster as a whole; can be repeated

@@ -20,7 +20,7 @@ pub(super) fn password(key: &SecretKey) -> String {
     key.reveal().trim().to_owned()
 }
 
-/// The finding of `doctor` while nobody has the recovery key.
+/// The finding of `doctor` until the recovery key has been fetched.
 pub(crate) fn reminder(state: &State) -> Option<Finding> {
     let found = "it was never fetched, so nothing opens the backups if the hosts are lost";
     let fix = "keep the output of `blixard backup key` outside the cluster";

@@ -8,7 +8,7 @@ use crate::state::{State, VmRecord};
 
 /// How a removal that does not name the anonymous volumes of a VM keeps its disk.
 pub(super) fn keep(state: &State, vm: &VmRecord) -> Option<KeepDisk> {
-    // A snapshot with memory is such a VM, and whoever removes one names its data.
+    // A snapshot with memory is stored as a VM. Its removal asks for the deletion of its disk.
     let is_snapshot = vm.start == 0 && vm.fork.is_some();
     let has_data = !is_snapshot && (vm.start > 0 || vm.has_volume);
     (has_data && vm.spec.auto_remove.is_none() && has_anonymous(state, vm)).then_some(KeepDisk::Stays)

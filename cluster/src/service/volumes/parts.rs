@@ -11,8 +11,8 @@ use blixard_workflow::snapshot::PARTS_LABEL;
 use crate::service::Failure;
 use crate::state::{NewVolume, State, VmRecord, VolumeRecord};
 
-/// The label of a part whose volume the user has named, with the name of the VM. Nobody expects its data in a
-/// copy of the disk.
+/// Marks the copy of a named volume in the snapshot of a VM, and holds the name of that VM. A copy of the
+/// VM's disk alone is complete without such a volume.
 pub(super) const NAMED_LABEL: &str = "blixard.part-of";
 
 /// With [`PARTS_LABEL`], a client shows that it knows about the other volumes.
