@@ -138,7 +138,6 @@ async fn put(cx: &Context, name: Option<String>, body: Input<CreateJob>) -> Repl
     if let Some((revision, kept)) = api.recall_or_check(key.as_ref(), expected, target.clone()).await? {
         return job_answer(api, status, revision, kept);
     }
-    let body = if name.is_some() { cx.whole_job(body).await? } else { body };
     let mut new = match api.check_job(project, name.as_deref(), &body) {
         // The image may just have been added through another node.
         Err(failure) if failure.body.details.iter().any(|detail| detail.code == "not_found") => {

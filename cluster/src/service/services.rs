@@ -15,7 +15,6 @@ use http::StatusCode;
 use serde_json::json;
 
 use super::authz::Grant;
-use super::compat::Client;
 use super::error::detail;
 use super::options::{Freshness, Labelled, Listing};
 use super::vms::{validate, vm_network};
@@ -294,7 +293,7 @@ async fn check_vm_ports(
         let vm = vms::find(&cx.api.consensus.replica().state(), &cx.project, &name)?;
         cx.caller.need_for(Action::VmUpdate, &vm.name, &vm.spec.labels)?;
         let patch = json!({ "attachments": { "ports": ports } });
-        let update = cx.api.patched(&vm, &patch, Client::Current).map_err(named)?;
+        let update = cx.api.patched(&vm, &patch).map_err(named)?;
         let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
         vm_network::refuse_administration(&cx.caller, &cx.api.consensus.replica().state(), ports, before)
             .map_err(named)?;

@@ -75,8 +75,8 @@ impl Sender {
         let Some(sha256) = &author.token else { return Self::of(api, author) };
         let mandate = Mandate::of(api, author, sha256, project).ok_or_else(|| {
             Failure::unauthenticated(
-                "an earlier version has accepted the application from a token that is gone, so it is not \
-                 known what the policies permit",
+                "the application was accepted from a token that is gone, so it is not known what the \
+                 policies permit",
             )
             .suggest("apply the file again")
         })?;

@@ -104,7 +104,7 @@ pub fn check_not_refused() -> Result<(), Failure> {
 }
 
 /// Checks the caller that another member names in [`CALLER_HEADER`], and runs `work` for it. Requests of
-/// older nodes, of unrestricted users and of the node itself name none.
+/// unrestricted users and of the node itself name none.
 pub async fn serve_member<F: Future>(
     api: &Api,
     caller: Option<&[u8]>,

@@ -283,7 +283,7 @@ impl Draft<'_> {
         let needed: BTreeSet<String> = nics.map(|nic| nic.network).chain(of_services).collect();
         let all = self.contents.description.networks.iter();
         let wanted = all.filter(|(name, _)| needed.contains(*name) || self.includes(None)).map(|(_, it)| it);
-        // A VM from before feature level 12 may be in the network of the default project.
+        // A VM may be in a network of the default project.
         wanted
             .filter(|it| it.project() == self.record.project && self.state.network(&it.name).is_none())
             .collect()

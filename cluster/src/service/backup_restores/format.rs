@@ -17,7 +17,7 @@ use crate::service::Failure;
 use crate::state::content::disk_image::DiskImage;
 use crate::state::{ImageRecord, KernelRecord, NetworkRecord, Pins};
 
-/// A change that older versions would misread needs a higher number.
+/// A change that a reader of this number would misread needs a higher one.
 pub(super) const VERSION: u64 = 1;
 
 /// Objects of one project by their names. It has secrets, so it has no `Debug`.

@@ -99,11 +99,10 @@ impl Operation for endpoint::CreateBackupRestore {
     async fn run(cx: &Call<Self>, (): (), body: Input<RestoreBackup>) -> Replied<BackupRestoreView> {
         let (expected, list) = (cx.expected()?, Resource::BackupRestores(cx.project.clone()));
         let (api, mut request) = (&cx.api, body.value()?);
-        // The record has the backup that was found, and older members would refuse this field in it.
+        // The record has the backup that was found, so it does not store where to search.
         let cluster = request.cluster.take();
         let id = request.id;
         api.catch_up().await?;
-        api.check_backup_level()?;
         let (key, kept) = cx.recall(body.bytes())?;
         let known = api.consensus.replica().state().backup_restore(&cx.project, id).cloned();
         if known.as_ref().is_some_and(|known| known.request != request) {

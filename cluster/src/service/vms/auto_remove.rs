@@ -11,18 +11,12 @@ use blixard_api::placement::RestartWhen;
 use blixard_api::vm::VmSpec;
 use blixard_policy::Action;
 
-use crate::raft::ProposeError;
 use crate::raft::replica::{Changed, HISTORY_MAX};
-use crate::service::compat::Client;
-use crate::service::error::detail;
 use crate::service::{Api, Context, Failure};
-use crate::state::level::AUTO_REMOVE_LEVEL;
 use crate::state::{Command, Proposal, VmChange, VmRecord, VmUpdate};
 
 /// Shortest and longest delay in milliseconds.
 const DELAY_MS: std::ops::RangeInclusive<u64> = 1000..=24 * 60 * 60 * 1000;
-/// Time for a restore between a stop and a start, in milliseconds.
-const RESTORE_MS: u64 = 600_000;
 /// How often a hold is renewed within one delay, so that some renewals may fail.
 const RENEWALS: u64 = 4;
 
@@ -41,21 +35,10 @@ pub(super) fn check(spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
     }
 }
 
-/// Checks that cluster and caller may give a VM this name and specification.
+/// Checks that the caller may give a VM this name and specification.
 pub(super) fn permit(cx: &Context, name: &str, spec: &VmSpec) -> Result<(), Failure> {
     if spec.auto_remove.is_none() {
         return Ok(());
-    }
-    // The proposal would be refused too. But clients need the field, to repeat the request without it.
-    let has = cx.api.feature_level();
-    if has < AUTO_REMOVE_LEVEL {
-        let mut failure = Failure::from(ProposeError::Level { needs: AUTO_REMOVE_LEVEL, has });
-        failure.body.details.push(detail(
-            "spec.auto_remove",
-            "unknown",
-            "the cluster does not support it yet",
-        ));
-        return Err(failure);
     }
     cx.caller.need_for(Action::VmDelete, name, &spec.labels)
 }
@@ -67,21 +50,6 @@ pub(super) fn permit_update(cx: &Context, vm: &VmRecord, update: &VmUpdate) -> R
     }
     cx.caller.need_for(Action::VmDelete, &vm.name, &vm.spec.labels)?;
     permit(cx, &update.name, &update.spec)
-}
-
-/// Lengthens the delay of a VM before the command line of 0.1.0 stops it. That may be the first step of its
-/// `restore --stop`, which does not expect a stop to remove the VM.
-pub(super) async fn leave_time_to_restore(cx: &Context, name: &str) -> Result<(), Failure> {
-    let vm = cx.api.find_newest(&cx.project, name).await?;
-    if vm.spec.auto_remove.is_none_or(|removal| removal.delay_ms >= RESTORE_MS) {
-        return Ok(());
-    }
-    let patch = serde_json::json!({ "spec": { "auto_remove": { "delay_ms": RESTORE_MS } } });
-    let update = Box::new(cx.api.patched(&vm, &patch, Client::Current)?);
-    cx.api
-        .propose(None, Command::UpdateVm { id: vm.id, update, if_generation: Some(vm.generation) })
-        .await
-        .map(drop)
 }
 
 /// Delays the automatic removal of a VM until this future is dropped.

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use blixard_agent_api::{AgentError, BlobRef};
 use blixard_api::VmId;
-use blixard_api::image::COMMON;
 use blixard_api::vm::VmSpec;
 use blixard_ipc::IpcError;
 use http::StatusCode;
@@ -15,11 +14,9 @@ use serde_json::json;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::host::Agent;
-use crate::service::compat::Client;
-use crate::service::kept_disks::{check_stopped, next_step};
+use crate::service::kept_disks::next_step;
 use crate::service::{Api, Failure, Shared};
 use crate::state::content::disk_image::DiskImage;
-use crate::state::level::{ATTACHMENT_LEVEL, OWN_DISK_LEVEL, PROJECT_IMAGE_LEVEL};
 use crate::state::{Command, ImageRecord, Refusal, VmChange, VmRecord, VmUpdate};
 
 /// How often the change of the image is tried once the VM has the disk, and the time between two tries.
@@ -77,39 +74,24 @@ pub(in crate::service) async fn with_image(
     let turn = api.controls.exchanges.turn(vm).await;
     // After that time, the agent's refusal names the cause.
     tokio::time::timeout(PLAN_TIME_MAX, api.local.until_reported(vm)).await.ok();
-    let image = image.filter(|_| api.feature_level() >= ATTACHMENT_LEVEL);
-    let mut command = None;
+    let mut differs = false;
     if let Some(image) = &image {
         api.catch_up().await?;
-        command = prepare(api, vm, image, &project).await?;
+        differs = prepare(api, vm, image, &project).await?.is_some();
     }
-    let before = api.consensus.replica().state().vm(vm).cloned();
-    let earlier = before.as_ref().and_then(|vm| vm.awaited_image().cloned());
-    let image = image.filter(|_| command.is_some() || earlier.is_some());
-    // Lower levels cannot record an exchange. There the image changes first, so that a request that is
-    // repeated after a crash still finds the kept disk.
-    let (first, before) = command.zip(before).filter(|_| api.feature_level() < OWN_DISK_LEVEL).unzip();
-    let image = image.filter(|_| first.is_none());
-    if let Some(before) = &before {
-        check_stopped(before)?;
-    }
+    let earlier = api.consensus.replica().state().vm(vm).and_then(|vm| vm.awaited_image().cloned());
+    let image = image.filter(|_| differs || earlier.is_some());
     let api = Arc::clone(api);
     // The task continues if the client leaves between the changes.
     let all = tokio::spawn(async move {
         let _turn = turn;
-        if let Some(command) = first {
-            api.propose(None, command).await?;
-        } else if image.is_some() {
+        if image.is_some() {
             note_exchange(&api, vm, image.as_ref()).await?;
         }
         if let Err(error) = api.ask_agent(move |agent| Ok(exchange(agent))).await? {
             // An agent that has not replied may have exchanged the disk.
             if matches!(error, AgentError::Refused(_) | AgentError::Unreachable(IpcError::Connect { .. })) {
                 note_exchange(&api, vm, earlier.as_ref()).await?;
-                if let Some(before) = before {
-                    let own = DiskImage { blob: before.pins.image, name: before.spec.image.clone() };
-                    change(&api, vm, &own, &before.project).await?;
-                }
             }
             return Err(next_step(error.into(), advice));
         }
@@ -164,7 +146,7 @@ pub(in crate::service) async fn with_volume(
 async fn note_exchange(api: &Api, id: VmId, image: Option<&DiskImage>) -> Result<(), Failure> {
     let epoch =
         api.consensus.replica().state().vm(id).filter(|vm| vm.awaited_image() != image).map(|vm| vm.epoch);
-    if let Some(epoch) = epoch.filter(|_| api.feature_level() >= OWN_DISK_LEVEL) {
+    if let Some(epoch) = epoch {
         let change = VmChange::Exchange(image.cloned().map(Box::new));
         api.propose(None, Command::Vm { id, epoch, change }).await?;
     }
@@ -204,8 +186,8 @@ async fn prepare(api: &Api, id: VmId, image: &DiskImage, project: &str) -> Resul
     if !is_known {
         register(api, &vm, image.blob, project).await?;
     }
-    let mut update = api.patched(&vm, &json!({ "spec": { "image": name } }), Client::Current)?;
-    // Below the level that records an exchange, another user may start the VM between the two changes.
+    let mut update = api.patched(&vm, &json!({ "spec": { "image": name } }))?;
+    // A guest must not continue with the image of another disk.
     update.restart_grace_ms = (!vm.has_ended()).then(|| vm.spec.grace_ms(None));
     if update.renew_kernel {
         api.ensure_kernel(&vm.project, &update.spec).await?;
@@ -234,9 +216,8 @@ async fn register(api: &Api, vm: &VmRecord, blob: BlobRef, project: &str) -> Res
         let same = state.image_in(project, &digest.to_string());
         let model = same.cloned().or_else(|| state.record_of_image(vm));
         let config = model.map(|image| image.config.clone()).unwrap_or_default();
-        let owner = if state.feature_level() >= PROJECT_IMAGE_LEVEL { vm.project.as_str() } else { COMMON };
         let fs = if blixard_images::ext4_bytes(&head).is_some() { "ext4" } else { "erofs" };
-        ImageRecord::unnamed(owner, blob, fs, config, api.consensus.clock().now_ms())
+        ImageRecord::unnamed(&vm.project, blob, fs, config, api.consensus.clock().now_ms())
     };
     api.propose(None, Command::PutImage(Box::new(record))).await.map(drop)
 }

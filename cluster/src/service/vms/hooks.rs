@@ -1,7 +1,6 @@
 //! Asks the hooks that have to agree to a request.
 
 use blixard_api::VmId;
-use blixard_api::application::OWNER_LABELS;
 use blixard_api::attachments::Attachments;
 use blixard_api::vm::{Desired, VmSpec, grace_default};
 
@@ -52,10 +51,7 @@ impl Api {
         }
         let parent = self.find_newest(project, parent).await?;
         let fork_of = |parent: &VmRecord| {
-            let mut spec = parent.config().spec.clone();
-            if self.consensus.replica().state().has_project_networks() {
-                spec.labels.retain(|label, _| !label.starts_with(OWNER_LABELS));
-            }
+            let spec = super::spec_of_fork(parent.config().spec);
             let more_nics = parent.attachments.more_nics.clone();
             Subject::new_vm(project, name, id, &spec, &Attachments { more_nics, ..Attachments::default() })
         };
@@ -155,7 +151,7 @@ impl Api {
         if !self.hooks.any(event, project) {
             return Ok(name.to_owned());
         }
-        // An older state could show a VM as stopped that runs again.
+        // A stale state could show a VM as stopped that runs again.
         self.catch_up().await?;
         if self.recall(key)?.is_some() {
             return Ok(name.to_owned());

@@ -77,7 +77,7 @@ async fn ask(api: &Api, vm: VmId, options: ReadLog) -> io::Result<ByteStream> {
     }
 }
 
-/// The options for the node of the VM. Defaults are left out, because older nodes do not know all parameters.
+/// The options for the node of the VM.
 pub(super) fn query(ReadLog { follow, tail, stream, since_ms, until_ms, timestamps }: ReadLog) -> String {
     let optional = [
         tail.map(|lines| format!("&tail={lines}")),

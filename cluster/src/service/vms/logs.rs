@@ -33,7 +33,7 @@ use crate::state::NodeId;
 /// How often a followed log is read again.
 const LOOK: Duration = Duration::from_millis(100);
 /// How long after the guest is ready its workload may begin to write to the record. Afterwards it counts as a
-/// guest with an older init, whose workload writes to the console.
+/// guest whose workload writes to the console.
 const BEGIN_TIME: Duration = Duration::from_secs(2);
 
 impl Operation for endpoint::GetVmLogs {
@@ -109,7 +109,7 @@ impl Api {
             let state = self.consensus.replica().state();
             state.vm(vm).is_some_and(|vm| compat::typed(vm.config().spec).stdio != Stdio::Console)
         };
-        // An older agent refuses this request. If the agent cannot be reached, opening the console fails too.
+        // If the agent cannot be reached, opening the console fails too.
         if has_pipes {
             self.ask_agent(move |agent| agent.open_output(vm)).await.ok().map(File::from)
         } else {

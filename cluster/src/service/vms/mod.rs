@@ -40,7 +40,6 @@ use http::StatusCode;
 
 use self::view::view;
 use super::authz::Grant;
-use super::compat::Client;
 use super::input::Parsed;
 use super::options::{Condition, Labelled, Listing, NewVm, ReadVm, RemoveVm};
 use super::{
@@ -48,7 +47,6 @@ use super::{
 };
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
-use crate::state::level::CONTROL_LEVEL;
 use crate::state::vm::fork::OwnSettings;
 use crate::state::{Answer, Command, Key, Refusal, Resource, VmRecord, labels_match};
 
@@ -101,14 +99,12 @@ impl Operation for endpoint::CreateVm {
         shares::permit(caller, &wanted.attachments, None)?;
         privileges::confine(caller, &api.consensus.replica().state(), &mut wanted.spec, None)?;
         devices::check_awake(&wanted.spec.placement, &wanted.attachments)?;
-        let client = cx.conditions.client;
-        node_loss::of_new(&api.consensus.replica().state(), project, (client, body.bytes()), &mut wanted);
+        node_loss::of_new(&api.consensus.replica().state(), project, body.bytes(), &mut wanted);
         let ports = &wanted.attachments.ports;
         vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, &[])?;
         let name = wanted.name.clone().unwrap_or_else(|| default_name("vm", wanted.id));
         auto_remove::permit(cx, &name, &wanted.spec)?;
         expiry::permit(cx, &name, &wanted.spec, wanted.spec.expiry)?;
-        client.check_new(&api.consensus.replica().state(), project, &name, &wanted.spec)?;
         if dry_run {
             let revision = {
                 let state = api.consensus.replica().state();
@@ -154,7 +150,7 @@ impl Operation for endpoint::ListVms {
                 .filter(|vm| labels_match(&vm.spec.labels, labels));
             let views = matching.map(|vm| {
                 let image_differs = vm.spec.labels.contains_key(APP_LABEL) && view::image_differs(&state, vm);
-                cx.conditions.client.listed(VmView { image_differs, ..view(api, &state, &host, vm) })
+                VmView { image_differs, ..view(api, &state, &host, vm) }
             });
             items::page(views, *limit, state.revision(), |vm: &VmView| &vm.name)
         };
@@ -239,9 +235,6 @@ impl Operation for endpoint::StopVm {
         }
         let if_generation = cx.if_generation()?;
         let name = &api.before_change(Event::BeforeStop, key.as_ref(), &cx.project, name).await?;
-        if cx.conditions.client == Client::V0_1 && if_generation.is_none() {
-            auto_remove::leave_time_to_restore(cx, name).await?;
-        }
         api.share_name(&cx.project, name).await;
         let command = |vm: &VmRecord| Command::StopVm {
             id: vm.id,
@@ -289,12 +282,7 @@ impl Operation for endpoint::ForkVm {
             return api.vm_answer(revision, kept);
         }
         let own = own.unwrap_or_else(|| default_name("vm", id));
-        let mut expected = cx.expected()?;
-        if expected.is_some() && api.feature_level() < CONTROL_LEVEL {
-            // The command cannot carry the condition here, and clients of older releases may send it.
-            let parent = api.find_newest(project, name).await?.id;
-            api.check_now(expected.take(), Resource::Vm(parent)).await?;
-        }
+        let expected = cx.expected()?;
         let mut name = api.before_fork(project, name, id, &own).await?;
         if let Some(outbound) = &settings.outbound {
             let parent = api.find_newest(project, &name).await?;
@@ -501,7 +489,7 @@ impl Api {
         blixard_api::compat::store(&mut wanted.spec);
         let known: Vec<String> = details.iter().map(|d| d.field.clone()).collect();
         validate::names(project, wanted.name.as_deref(), &mut details);
-        validate::mounts(&wanted.attachments, self.feature_level(), &mut details);
+        validate::mounts(&wanted.attachments, &mut details);
         shares::check(&wanted.attachments, &mut details);
         validate::limits(wanted.attachments.limits, &mut details);
         inactive::check_idle_time(&wanted.attachments, &mut details);
@@ -520,7 +508,7 @@ impl Api {
         if let Some(vm) = state.vm(wanted.id).filter(|vm| vm.project == project) {
             port_scopes::keep(&mut wanted.attachments, &vm.attachments);
         }
-        port_scopes::store(&state, &mut wanted.attachments);
+        port_scopes::store(&mut wanted.attachments);
         drop(state);
         if !details.is_empty() {
             let no_image = details.iter().any(|d| d.field == "spec.image");

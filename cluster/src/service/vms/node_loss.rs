@@ -5,20 +5,14 @@ use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::CreateVm;
 use serde_json::Value;
 
-use crate::service::compat::Client;
 use crate::state::{State, VmRecord};
 
 const FIELD: &str = "/spec/placement/on_node_loss";
 
-/// The command line of 0.1.0 sends `restart` whenever any other field of the placement is set.
-fn is_choice(value: &Value, client: Client) -> bool {
-    !value.is_null() && (client == Client::Current || value == "wait")
-}
-
 /// For a new VM, whose request has this `body`.
-pub(super) fn of_new(state: &State, project: &str, (client, body): (Client, &[u8]), vm: &mut CreateVm) {
+pub(super) fn of_new(state: &State, project: &str, body: &[u8], vm: &mut CreateVm) {
     if serde_json::from_slice::<Value>(body)
-        .is_ok_and(|body| body.pointer(FIELD).is_some_and(|it| is_choice(it, client)))
+        .is_ok_and(|body| body.pointer(FIELD).is_some_and(|it| !it.is_null()))
     {
         return;
     }
@@ -30,14 +24,9 @@ pub(super) fn of_new(state: &State, project: &str, (client, body): (Client, &[u8
 }
 
 /// For a VM that a merge patch turns into `wanted`. One that had nothing to lose may get something.
-pub(super) fn of_patched(
-    state: &State,
-    vm: &VmRecord,
-    (client, patch): (Client, &Value),
-    wanted: &mut CreateVm,
-) {
+pub(super) fn of_patched(state: &State, vm: &VmRecord, patch: &Value, wanted: &mut CreateVm) {
     let is_chosen = match patch.pointer(FIELD) {
-        Some(value) => is_choice(value, client),
+        Some(value) => !value.is_null(),
         None if patch.pointer("/spec/placement").is_some_and(Value::is_null) => false,
         None => vm.spec.placement.on_node_loss == OnNodeLoss::Wait || state.is_disposable(vm),
     };

@@ -3,7 +3,6 @@
 use blixard_api::VmId;
 
 use crate::service::{Api, Failure};
-use crate::state::level::OWN_DISK_LEVEL;
 use crate::state::{Command, VmChange};
 
 impl Api {
@@ -16,7 +15,7 @@ impl Api {
             .vm(id)
             .filter(|vm| !vm.has_volume || vm.ran_with.is_some())
             .map(|vm| vm.epoch);
-        if let Some(epoch) = epoch.filter(|_| self.feature_level() >= OWN_DISK_LEVEL) {
+        if let Some(epoch) = epoch {
             self.propose(None, Command::Vm { id, epoch, change: VmChange::GivenDisk }).await?;
         }
         Ok(())

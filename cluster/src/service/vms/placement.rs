@@ -64,16 +64,6 @@ pub(in crate::service) fn place_in(
     }
 }
 
-fn check_victims(state: &crate::state::State, victims: &[blixard_api::VmId]) -> Result<(), Failure> {
-    if victims.iter().filter_map(|id| state.vm(*id)).all(|vm| state.may_preempt(vm)) {
-        return Ok(());
-    }
-    let text =
-        "no node has room for the VM, and at this feature level VMs cannot be preempted with their disks";
-    Err(Failure::no_capacity(text)
-        .suggest("stop VMs; or upgrade all nodes, then: blixard cluster raise-level"))
-}
-
 /// Whether the time in an id is so recent that no other VM is likely to have left a disk under it.
 fn is_recent(id: blixard_api::VmId, now_ms: u64) -> bool {
     const RECENT_MS: u128 = 10 * 60 * 1000;
@@ -113,7 +103,6 @@ impl Api {
                 let text = "no node has room for the VM, and one that is not started preempts no others";
                 return Err(Failure::no_capacity(text).suggest("start it at once: blixard run -d"));
             }
-            check_victims(&self.consensus.replica().state(), &victims)?;
             let is_new = self.consensus.replica().state().vm(id).is_none();
             if is_new && node == self.consensus.node() {
                 vm_network::refuse_listening(self, &attachments.ports).await?;

@@ -1,11 +1,8 @@
 //! Converts the scopes of published ports between requests, records and responses. A record has no scope for
-//! `host`, so an upgrade changes no record and exposes no port.
+//! `host`.
 
 use blixard_api::attachments::Attachments;
 use blixard_api::port_scope::PortScope;
-
-use crate::state::State;
-use crate::state::level::MESH;
 
 /// Gives the ports of a request that state no scope the one that they have in a record.
 pub fn keep(wanted: &mut Attachments, stored: &Attachments) {
@@ -16,13 +13,11 @@ pub fn keep(wanted: &mut Attachments, stored: &Attachments) {
 }
 
 /// Gives a request the form of a record. Ports without a scope are new.
-pub fn store(state: &State, wanted: &mut Attachments) {
-    if state.feature_level() >= MESH {
-        for port in wanted.ports.iter_mut().filter(|port| port.is_loopback()) {
-            port.scope.get_or_insert(PortScope::Host);
-        }
-        wanted.fill_scopes(PortScope::Cluster);
+pub fn store(wanted: &mut Attachments) {
+    for port in wanted.ports.iter_mut().filter(|port| port.is_loopback()) {
+        port.scope.get_or_insert(PortScope::Host);
     }
+    wanted.fill_scopes(PortScope::Cluster);
     wanted.exposed_scope = wanted.exposed_scope.filter(|_| wanted.publish_exposed);
     for scope in wanted.scopes_mut() {
         scope.take_if(|scope| *scope == PortScope::Host);
@@ -30,10 +25,8 @@ pub fn store(state: &State, wanted: &mut Attachments) {
 }
 
 /// The attachments for a response. They state all scopes, so a client that copies them keeps those.
-pub fn shown(state: &State, stored: &Attachments) -> Attachments {
+pub fn shown(stored: &Attachments) -> Attachments {
     let mut shown = stored.without_secrets();
-    if state.feature_level() >= MESH {
-        shown.fill_scopes(PortScope::Host);
-    }
+    shown.fill_scopes(PortScope::Host);
     shown
 }

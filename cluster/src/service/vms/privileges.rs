@@ -10,7 +10,6 @@ use blixard_policy::Action;
 use crate::service::Failure;
 use crate::service::authz::Grant;
 use crate::state::State;
-use crate::state::level::PREEMPTION_LEVEL;
 use crate::state::scheduling::size;
 
 /// Checks a new or changed VM or job, and limits its preemptions to its project unless the caller may preempt
@@ -26,19 +25,13 @@ pub fn confine(
 ) -> Result<(), Failure> {
     let old = before.map(|before| &before.placement);
     state.resolve_devices(&mut spec.placement, old);
-    let (new, level) = (&spec.placement, state.feature_level());
+    let new = &spec.placement;
     super::devices::permit(caller, new, old)?;
     permit_tolerations(caller, new, old)?;
     if !preempts_others(new) || before.is_some_and(|before| has_same_victims(before, spec)) {
         return Ok(());
     }
-    let Err(refused) = caller.need(Action::VmPreemptOthers) else { return Ok(()) };
-    if level >= PREEMPTION_LEVEL {
-        spec.placement.preemption.within_project = true;
-    } else if old.is_none_or(|old| old.preemption != new.preemption || old.priority < new.priority) {
-        let next = "leave out --preempt. It works within a project after: blixard cluster raise-level";
-        return Err(preemption_refused(&refused).suggest(next));
-    }
+    spec.placement.preemption.within_project = caller.need(Action::VmPreemptOthers).is_err();
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use crate::state::{Command, Proposal, VmChange};
 
 impl Api {
     /// Marks a VM that is about to start or stop, if other replicas serve. The start or stop does not depend
-    /// on it: a cluster that is being upgraded refuses the mark.
+    /// on it.
     pub(super) async fn share_name(&self, project: &str, name: &str) {
         let Ok(vm) = self.find(project, name) else { return };
         if !self.consensus.replica().state().should_share_name(&vm) {

@@ -15,7 +15,6 @@ use tokio::sync::Semaphore;
 
 use super::{placement, privileges, vm_network};
 use crate::service::authz::Grant;
-use crate::service::compat::Client;
 use crate::service::{
     Api, Call, Context, Failure, Input, Operation, Replied, Reply, input, services, shares, storages, vms,
 };
@@ -159,7 +158,7 @@ impl Trial<'_> {
             storages::defaults::fill(&self.state, self.project, &mut vm.spec, None);
         }
         let mut wanted = self.api.check(self.project, parsed)?;
-        super::node_loss::of_new(&self.state, self.project, (Client::Current, text.as_bytes()), &mut wanted);
+        super::node_loss::of_new(&self.state, self.project, text.as_bytes(), &mut wanted);
         vm_network::refuse_administration(self.caller, &self.state, &wanted.attachments.ports, &[])?;
         privileges::confine(self.caller, &self.state, &mut wanted.spec, None)?;
         super::devices::check_awake(&wanted.spec.placement, &wanted.attachments)?;
@@ -178,7 +177,7 @@ impl Trial<'_> {
 
     fn update(&mut self, vm: &Arc<VmRecord>, patch: Map<String, Value>) -> Result<Command, Failure> {
         self.caller.need_for(Action::VmUpdate, &vm.name, &vm.spec.labels)?;
-        let mut update = self.api.patched(vm, &Value::Object(patch), Client::Current)?;
+        let mut update = self.api.patched(vm, &Value::Object(patch))?;
         self.count(&json!(update).to_string())?;
         update.restart_grace_ms = Some(0);
         privileges::confine(self.caller, &self.state, &mut update.spec, Some(&vm.spec))?;

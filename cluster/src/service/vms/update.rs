@@ -14,7 +14,6 @@ use serde_json::{Value, json};
 use super::{auto_remove, expiry, image_settings, port_scopes, privileges, vm_network};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
-use crate::service::compat::Client;
 use crate::service::error::detail;
 use crate::service::options::PatchVm;
 use crate::service::storages::defaults::without_disk;
@@ -22,7 +21,7 @@ use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input
 use crate::state::storage::StorageRefusal;
 use crate::state::vm::running::Config;
 use crate::state::vm::workload;
-use crate::state::{Answer, Command, Refusal, State, UpdateRefusal, VmRecord, VmUpdate};
+use crate::state::{Answer, Command, Refusal, UpdateRefusal, VmRecord, VmUpdate};
 
 /// How often a patch is applied again to a VM that others change at the same time.
 pub(super) const TRIES_MAX: usize = 8;
@@ -56,7 +55,7 @@ impl Operation for endpoint::UpdateVm {
         loop {
             tries += 1;
             let vm = api.find_newest(project, &cx.name).await?;
-            let mut update = match api.patched(&vm, &patch, cx.conditions.client) {
+            let mut update = match api.patched(&vm, &patch) {
                 Ok(update) => {
                     let restart_grace_ms = restart.map(|stop| update.spec.grace_ms(stop.grace_ms));
                     VmUpdate { restart_grace_ms, ..update }
@@ -158,16 +157,10 @@ impl Operation for endpoint::RestartVm {
 
 impl Api {
     /// The wanted configuration of a VM after a merge patch.
-    pub(in crate::service) fn patched(
-        &self,
-        vm: &Arc<VmRecord>,
-        patch: &Value,
-        client: Client,
-    ) -> Result<VmUpdate, Failure> {
+    pub(in crate::service) fn patched(&self, vm: &Arc<VmRecord>, patch: &Value) -> Result<VmUpdate, Failure> {
         if patch.get("id").is_some() {
             return Err(Failure::field("id", "unknown", "the id of a VM never changes"));
         }
-        client.check_patch(vm, patch)?;
         let names = |pointer: &str| patch.pointer(pointer).is_some();
         let (renew_image, renew_kernel) = (names("/spec/image"), names("/spec/kernel"));
         let mut spec = vm.spec.as_ref().clone();
@@ -175,7 +168,9 @@ impl Api {
         if self.consensus.replica().state().image_in(&vm.project, &spec.image).is_none() {
             spec.image = vm.pins.image.digest.to_string();
         }
-        let mut wanted = client.merged(vm, spec, patch);
+        let spec = compat::patch_base(&spec, patch);
+        let mut wanted = json!({ "name": vm.name, "spec": spec, "attachments": vm.shown_attachments() });
+        blixard_api::update::merge(&mut wanted, patch.clone());
         if let Some(members) = wanted.as_object_mut() {
             members.insert("id".into(), json!(vm.id));
         }
@@ -205,7 +200,7 @@ impl Api {
             let text = format!("the VM {:?} belongs to a job, which sets its restarts and volumes", vm.name);
             return Err(Failure::conflict(text).suggest("give the job other --retries or volumes"));
         }
-        super::node_loss::of_patched(&state, vm, (client, patch), &mut wanted);
+        super::node_loss::of_patched(&state, vm, patch, &mut wanted);
         let mut update = VmUpdate {
             name: wanted.name.unwrap_or_else(|| vm.name.clone()),
             spec: wanted.spec,
@@ -267,12 +262,12 @@ pub fn next_start(vm: &VmRecord) -> Vec<String> {
 }
 
 /// What a VM runs with, if that differs from what is wanted.
-pub fn running(state: &State, vm: &VmRecord) -> Option<Box<RunningConfig>> {
+pub fn running(vm: &VmRecord) -> Option<Box<RunningConfig>> {
     vm.needs_start().then(|| {
         let config = vm.config();
         Box::new(RunningConfig {
             spec: config.spec.clone(),
-            attachments: without_disk(vm, port_scopes::shown(state, config.attachments)),
+            attachments: without_disk(vm, port_scopes::shown(config.attachments)),
             image_digest: config.pins.image.digest.to_string(),
         })
     })

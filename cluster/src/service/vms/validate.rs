@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_agent_api::plan::MOUNTS_MAX;
-use blixard_api::attachments::{Attachments, Mount, STACK_LEVEL};
+use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::image::ImageConfig;
 use blixard_api::limits::{DISK_BPS_MIN, DISK_IOPS_MIN, Limits, NET_BPS_MIN};
 use blixard_api::sizes::Sizes;
@@ -11,11 +11,10 @@ use blixard_api::vm::VmSpec;
 use blixard_api::volume::check_volume_name;
 use blixard_api::{Detail, check_name, compat};
 use blixard_vmm_api::config::{CMDLINE_MAX, MEMORY_MIB_MAX, VCPUS_MAX};
-use blixard_vmm_api::guest::{Command as Workload, RELEASED_WORDS_MAX};
+use blixard_vmm_api::guest::Command as Workload;
 
 use super::{GRACE_MS_MAX, auto_remove, expiry, placement};
 use crate::service::error::detail;
-use crate::state::level::PROCESS_LEVEL;
 use crate::state::secret::lost;
 use crate::state::vm::workload;
 use crate::state::{DEFAULT_KERNEL, State};
@@ -83,9 +82,6 @@ pub fn spec(state: &State, project: &str, spec: &VmSpec, without: &[String], fou
         wrong(&format!("process.{field}"), "bad_format", problem);
     }
     let config = image.map(|image| image.config.clone()).unwrap_or_default();
-    if state.feature_level() < PROCESS_LEVEL {
-        released_limits(&config, spec, &mut wrong);
-    }
     // Without a program the guest runs its own shell. The other settings are checked anyway.
     let check = |spec: &VmSpec| {
         let shell = || Workload { args: vec!["sh".into()], env: spec.env.clone(), ..Workload::default() };
@@ -161,17 +157,14 @@ pub(in crate::service) fn disk_size(
     }
 }
 
-/// Checks the mounts of a new VM. Members below [`STACK_LEVEL`] would attach a volume once for each mount.
-pub(in crate::service) fn mounts(attachments: &Attachments, level: u32, found: &mut Vec<Detail>) {
+/// Checks the mounts of a new VM.
+pub(in crate::service) fn mounts(attachments: &Attachments, found: &mut Vec<Detail>) {
     let problems = attachments.check_mounts().into_iter();
     found.extend(problems.map(|(field, text)| detail(format!("attachments.{field}"), "bad_format", text)));
     let mounts = attachments.disks();
     let mut wrong = |code: &str, text: String| found.push(detail("attachments.mounts", code, text));
     if mounts.len() > MOUNTS_MAX {
         wrong("out_of_range", format!("{} volumes, at most {MOUNTS_MAX} are allowed", mounts.len()));
-    }
-    if level < STACK_LEVEL && mounts.len() < attachments.mounts.len() {
-        wrong("bad_format", format!("a volume is named twice, which needs feature level {STACK_LEVEL}"));
     }
     for Mount { volume, size_mib, .. } in &mounts {
         // The state refuses snapshots with a better reason.
@@ -212,21 +205,6 @@ pub(in crate::service) fn labels(
     }
 }
 
-/// Refuses values that older members would refuse at the next change of the VM, or their agents in a plan.
-fn released_limits(image: &ImageConfig, spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
-    let mut fields = blixard_api::process::above_released_limits(spec);
-    let commands = [workload::effective(image, spec), workload::health(image, spec).map(|it| it.command)];
-    let is_long = |command: &Workload| command.args.len() + command.env.len() > RELEASED_WORDS_MAX;
-    if fields.is_empty() && commands.iter().flatten().any(is_long) {
-        fields.push("env");
-    }
-    let labels = (!blixard_api::labels::fit_release(&spec.labels)).then_some("labels");
-    for field in fields.into_iter().chain(labels) {
-        let step = "upgrade all nodes, then: blixard cluster raise-level";
-        wrong(field, "out_of_range", format!("is too large below feature level {PROCESS_LEVEL}; {step}"));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -234,27 +212,16 @@ mod tests {
     use super::*;
     use crate::state::testing::Cluster;
 
-    fn wrong_fields(level: u32, wanted: Value) -> Vec<String> {
-        let (cluster, mut found) = (Cluster::at_level(24, level), Vec::new());
+    fn wrong_fields(wanted: Value) -> Vec<String> {
+        let (cluster, mut found) = (Cluster::new(24), Vec::new());
         spec(&cluster.state, "default", &serde_json::from_value(wanted).unwrap(), &[], &mut found);
         found.into_iter().map(|detail| detail.field).collect()
     }
 
     #[test]
-    fn the_words_of_the_image_count_for_the_limit_of_released_agents() {
-        let with = |count: usize| {
-            let env: BTreeMap<_, _> = (0..count).map(|number| (format!("V{number}"), "")).collect();
-            json!({"image": "img", "env": env})
-        };
-        assert!(wrong_fields(17, with(RELEASED_WORDS_MAX - 1)).is_empty());
-        assert_eq!(wrong_fields(17, with(RELEASED_WORDS_MAX)), ["spec.env"]);
-        assert!(wrong_fields(PROCESS_LEVEL, with(RELEASED_WORDS_MAX)).is_empty());
-    }
-
-    #[test]
     fn the_shell_that_gets_process_settings_is_checked_like_any_workload() {
         let with = |cwd| json!({"image": "img", "entrypoint": [], "cwd": cwd, "process": {"pids_limit": 9}});
-        assert!(wrong_fields(PROCESS_LEVEL, with("/a")).is_empty());
-        assert_eq!(wrong_fields(PROCESS_LEVEL, with("/a\0")), ["spec.command"]);
+        assert!(wrong_fields(with("/a")).is_empty());
+        assert_eq!(wrong_fields(with("/a\0")), ["spec.command"]);
     }
 }
