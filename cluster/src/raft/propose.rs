@@ -226,11 +226,9 @@ impl Consensus {
 
     /// Checks whether all members support a command, as far as this node knows.
     fn check_level(&self, command: &crate::state::Command) -> Result<(), ProposeError> {
-        // Only a cluster that exists has a level.
-        let has = self.replica.state().cluster().map_or(u32::MAX, |cluster| cluster.feature_level);
-        // Finding the level of a VM's fields is slow, and no command needs more than this version has.
-        let needs = if has < crate::state::feature_level() { command.level() } else { has };
-        if needs > has { Err(ProposeError::Level { needs, has }) } else { Ok(()) }
+        use crate::state::upgrade::{LEVEL, SHARED_LEVEL, check};
+        check(&self.replica.state(), command)
+            .map_err(|_| ProposeError::Level { needs: LEVEL, has: SHARED_LEVEL })
     }
 
     /// Waits until a read of this member's state is linearizable: the state then contains everything that was

@@ -49,6 +49,7 @@ pub mod storage;
 mod table;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod upgrade;
 pub mod version;
 pub mod vm;
 pub mod volume;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use blixard_api::vm::Desired;
 
-use crate::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTENT_LEVEL, DEFAULTS_LEVEL, MOVE_LEVEL, SHARE_LEVEL};
+use crate::level::{ATTACHMENT_LEVEL, MOVE_LEVEL};
 use crate::member::{NODES_MAX, TOKENS_MAX};
 use crate::needs::{User, in_use};
 use crate::{
@@ -207,28 +207,8 @@ impl State {
                 wanted: level,
             });
         }
-        let before = self.cluster.one().ok_or(Refusal::NoNode(node))?.feature_level;
-        if before < level
-            && let Some(cluster) = self.cluster.edit(())
-        {
-            cluster.feature_level = level;
-            if before < AGENT_LEVEL && level >= AGENT_LEVEL {
-                self.begin_to_track_agents();
-            }
-            // Agents answer a new plan with a report, from which the nodes record what their hosts share.
-            if before < SHARE_LEVEL && level >= SHARE_LEVEL {
-                self.touch_all_plans();
-            }
-            if before < MOVE_LEVEL && level >= MOVE_LEVEL {
-                self.nodes.edit_where(|_| true).for_each(|node| node.offer.awaits_mobility = true);
-            }
-            if before < CONTENT_LEVEL {
-                self.change_keepers();
-            }
-            if before < DEFAULTS_LEVEL && level >= DEFAULTS_LEVEL {
-                self.let_undeclared_vms_wait();
-            }
-        }
+        self.cluster.one().ok_or(Refusal::NoNode(node))?;
+        crate::upgrade::raise(self, level);
         Ok(Answer::Done)
     }
 

@@ -19,22 +19,6 @@ impl State {
         self.nodes.len() > 1
     }
 
-    /// Begins these records, now that all members support them. VMs that have run are noted as having a
-    /// volume, and leases keep requiring the plan that was the newest until now.
-    pub(crate) fn begin_to_track_agents(&mut self) {
-        let nodes: Vec<_> = self.nodes.values().map(|node| (node.id, node.plan_generation)).collect();
-        for (node, generation) in nodes {
-            self.give_away(node, generation);
-        }
-        let ran: Vec<_> = self.vms.values().filter(|vm| vm.has_run()).map(|vm| vm.id).collect();
-        for id in ran {
-            if let Some(vm) = self.vms.edit(id) {
-                vm.has_volume = true;
-            }
-        }
-        self.touch_all_plans();
-    }
-
     /// Like [`State::touch_plan`], for changes that plans show only from this feature level on.
     pub(crate) fn touch_plan_of_agent(&mut self, node: NodeId) {
         if self.tracks_agents() {
