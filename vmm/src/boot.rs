@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use blixard_vmm_api::VmConfig;
-use blixard_vmm_api::guest::{CONFIG_PATH, GuestConfig};
+use blixard_vmm_api::guest::GuestConfig;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryError};
 
 use crate::arch::x86_64::boot_params::{self, Initramfs, SETUP_HEADER};
@@ -19,6 +19,7 @@ use crate::arch::x86_64::registers::{self, Entry};
 use crate::arch::x86_64::{acpi, boot_params::write_cmdline};
 use crate::elf::{self, ElfError};
 use crate::image::Images;
+use crate::initramfs::{self, Part};
 use crate::layout::{KERNEL_START, MIB};
 use crate::memory::{self, LoadError};
 use crate::virtio::device::GuestMemory;
@@ -39,13 +40,13 @@ pub enum BootError {
     /// The size of a file cannot be read.
     #[error("{file}: cannot read its size")]
     Size {
-        /// `kernel` or `initramfs`.
+        /// `kernel`, `initramfs` or `init`.
         file: &'static str,
         /// The system's error.
         #[source]
         source: io::Error,
     },
-    /// A kernel or initramfs must be a regular file.
+    /// Kernel, initramfs and init must be regular files.
     #[error("{0}: not a regular file")]
     NotAFile(&'static str),
     /// The kernel's header cannot be read.
@@ -63,7 +64,7 @@ pub enum BootError {
     /// A file is truncated or cannot be read.
     #[error("{file}")]
     Load {
-        /// `kernel` or `initramfs`.
+        /// `kernel`, `initramfs` or `init`.
         file: &'static str,
         /// What went wrong.
         #[source]
@@ -96,6 +97,13 @@ pub enum BootError {
     Structures(#[source] GuestMemoryError),
 }
 
+/// The files from which a guest boots.
+pub struct Files {
+    pub kernel: File,
+    pub initramfs: Option<File>,
+    pub init: Option<File>,
+}
+
 /// A kernel in guest memory.
 struct Kernel {
     entry: Entry,
@@ -107,22 +115,22 @@ struct Kernel {
     initramfs_max: u64,
 }
 
-/// Loads everything. Returns how the first vCPU enters the kernel, and what is mapped from the files.
+/// Loads everything. Returns how the first vCPU enters the kernel, what is mapped from the files, and where
+/// the initramfs lies.
 ///
 /// # Errors
 /// A file is invalid or does not fit.
 pub fn load(
     guest: &GuestMemory,
     config: &VmConfig,
-    kernel: &File,
-    initramfs: Option<&File>,
+    files: &Files,
     host: &acpi::HostDevices,
-) -> Result<(Entry, Images), BootError> {
+) -> Result<(Entry, Images, Initramfs), BootError> {
     let mut images = Images::new(config.memory.merge);
-    let kernel = load_kernel(guest, &mut images, kernel)?;
-    let initramfs = load_initramfs(guest, &mut images, &kernel, initramfs, config.guest.as_ref())?;
+    let kernel = load_kernel(guest, &mut images, &files.kernel)?;
+    let initramfs = load_initramfs(guest, &mut images, &kernel, files, config.guest.as_ref())?;
     write_structures(guest, config, &kernel, initramfs, host).map_err(BootError::Structures)?;
-    Ok((kernel.entry, images))
+    Ok((kernel.entry, images, initramfs))
 }
 
 fn write_structures(
@@ -141,7 +149,7 @@ fn write_structures(
     registers::write_tables(guest, kernel.entry)
 }
 
-fn file_size(file: &File, name: &'static str) -> Result<u64, BootError> {
+pub(crate) fn file_size(file: &File, name: &'static str) -> Result<u64, BootError> {
     let data = file.metadata().map_err(|source| BootError::Size { file: name, source })?;
     if data.is_file() { Ok(data.len()) } else { Err(BootError::NotAFile(name)) }
 }
@@ -267,54 +275,25 @@ fn load_initramfs(
     guest: &GuestMemory,
     images: &mut Images,
     kernel: &Kernel,
-    file: Option<&File>,
+    files: &Files,
     config: Option<&GuestConfig>,
 ) -> Result<Initramfs, BootError> {
-    let Some(file) = file else { return Ok(Initramfs::default()) };
-    let file_size = file_size(file, "initramfs")?;
-    let appended = config.map(archive).transpose()?.unwrap_or_default();
-    // The kernel expects an archive at a multiple of 4 and skips zeros before it.
-    let archive_at = file_size.next_multiple_of(4);
-    let size = if appended.is_empty() {
-        file_size
-    } else {
-        archive_at.saturating_add(u64::try_from(appended.len()).unwrap_or(u64::MAX))
-    };
+    let Some(file) = &files.initramfs else { return Ok(Initramfs::default()) };
+    let parts = initramfs::parts(file, files.init.as_ref(), config)?;
+    let aligned = |at: u64| at.checked_next_multiple_of(4).unwrap_or(u64::MAX);
+    let size = parts.iter().fold(0, |at, part| aligned(at).saturating_add(part.size()));
     let too_big = || BootError::InitramfsTooBig { size, available: memory::sizes(guest).0 / MIB };
     let start = place(guest, kernel, size).ok_or_else(too_big)?;
-    let length = usize::try_from(file_size).map_err(|_| too_big())?;
-    if length > 0 {
-        images
-            .place(guest, start, file, 0, length)
-            .map_err(|source| BootError::Load { file: "initramfs", source })?;
+    let mut at = start;
+    for part in &parts {
+        let length = usize::try_from(part.size()).map_err(|_| too_big())?;
+        match part {
+            Part::File(name, file, range) => images
+                .place(guest, at, file, range.start, length)
+                .map_err(|source| BootError::Load { file: name, source })?,
+            Part::Bytes(bytes) => guest.write_slice(bytes, GuestAddress(at)).map_err(BootError::Structures)?,
+        }
+        at = aligned(at + part.size());
     }
-    guest.write_slice(&appended, GuestAddress(start + archive_at)).map_err(BootError::Structures)?;
     Ok(Initramfs { start, size })
-}
-
-/// A newc cpio archive (Linux Documentation/driver-api/early-userspace/buffer-format.rst) with the guest
-/// configuration.
-pub fn archive(config: &GuestConfig) -> Result<Vec<u8>, BootError> {
-    let content = serde_json::to_vec(config).map_err(BootError::GuestConfig)?;
-    let mut bytes = vec![];
-    append(&mut bytes, CONFIG_PATH.trim_start_matches('/'), 0o100_400, &content);
-    append(&mut bytes, "TRAILER!!!", 0, &[]);
-    Ok(bytes)
-}
-
-fn append(archive: &mut Vec<u8>, name: &str, mode: u32, content: &[u8]) {
-    let length = |n: usize| u32::try_from(n).unwrap_or(0);
-    let inode = u32::from(mode != 0);
-    // inode, mode, uid, gid, links, mtime, size, device (2), node (2), length of the name with its NUL,
-    // checksum
-    let fields = [inode, mode, 0, 0, 1, 0, length(content.len()), 0, 0, 0, 0, length(name.len() + 1), 0];
-    archive.extend_from_slice(b"070701");
-    for field in fields {
-        archive.extend_from_slice(format!("{field:08x}").as_bytes());
-    }
-    archive.extend_from_slice(name.as_bytes());
-    archive.push(0);
-    archive.resize(archive.len().next_multiple_of(4), 0);
-    archive.extend_from_slice(content);
-    archive.resize(archive.len().next_multiple_of(4), 0);
 }

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use blixard_vmm_api::snapshot::{MemoryConfig, SnapshotKind, SnapshotMade};
 use blixard_vmm_api::{ExitReason, VmConfig};
+use vm_memory::{Bytes, GuestAddress};
 
+use crate::boot::BootError;
 pub use crate::bus::Bus;
 use crate::descriptors::Descriptors;
 pub use crate::devices::ioapic::Signal;
@@ -53,10 +55,8 @@ pub enum Begin {
     Kernel {
         /// The kernel.
         kernel: File,
-        /// The initramfs.
-        initramfs: Option<File>,
-        /// The archive with the guest's configuration, which follows the initramfs at a multiple of 4.
-        archive: Vec<u8>,
+        /// The initramfs with all that the VMM adds to it; empty if there is none.
+        initramfs: Vec<u8>,
     },
     /// It continues from this result of [`Emulator::save`]. Memory and devices are restored.
     Restored(Vec<u8>),
@@ -130,17 +130,13 @@ fn start(
     let mut worker = platform.with_devices(config, given, &from, times)?;
     let machine = &mut worker.machine;
     let begin = match from {
-        Source::Kernel { kernel, initramfs } => {
-            // The emulator loads the files itself. This refuses the same files and sizes as with KVM.
-            boot::load(
-                &memory::create(config.memory_mib)?,
-                config,
-                &kernel,
-                initramfs.as_ref(),
-                &Default::default(),
-            )?;
-            let archive = config.guest.as_ref().map(boot::archive).transpose()?.unwrap_or_default();
-            Begin::Kernel { kernel, initramfs, archive }
+        Source::Kernel(files) => {
+            // The emulator loads the kernel itself. This refuses the same files and sizes as with KVM.
+            let scratch = memory::create(config.memory_mib)?;
+            let (_, _, placed) = boot::load(&scratch, config, &files, &Default::default())?;
+            let mut initramfs = vec![0; usize::try_from(placed.size).unwrap_or(0)];
+            scratch.read_slice(&mut initramfs, GuestAddress(placed.start)).map_err(BootError::Structures)?;
+            Begin::Kernel { kernel: files.kernel, initramfs }
         }
         Source::Snapshot(mut restore) => {
             restore.copy_memory(&mapped)?;

@@ -47,6 +47,7 @@ mod elf;
 mod flight;
 mod gate;
 mod image;
+mod initramfs;
 mod interrupt;
 mod ioctl;
 mod kvm;

@@ -72,6 +72,9 @@ pub struct VmConfig {
     /// Initial RAM file system, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub initramfs: Option<DescriptorName>,
+    /// The program that the VMM appends to the initramfs as `/init`. Absent: the initramfs has its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub init: Option<DescriptorName>,
     /// Kernel command line, at most [`CMDLINE_MAX`] bytes of printable ASCII.
     #[serde(default)]
     pub cmdline: String,
@@ -150,6 +153,7 @@ impl VmConfig {
             kvm: kvm.into(),
             kernel: String::new(),
             initramfs: None,
+            init: None,
             cmdline: String::new(),
             guest: None,
             disks: vec![],

@@ -39,6 +39,8 @@ pub struct Source {
     pub top: Arc<File>,
 }
 
+const NO_VIRTIOFS: &str = "the kernel was imported without the module virtiofs; import it with all its modules \
+    (blixard kernel import), and give it to the VM (blixard update --kernel)";
 /// A folder of the initramfs. No path leads there after the switch to the root.
 pub struct Hidden {
     folder: File,
@@ -88,7 +90,7 @@ impl Hidden {
             match error.raw_os_error() {
                 Some(libc::EINVAL) => std::thread::sleep(PAUSE),
                 Some(libc::ENODEV) if modprobe::load(&modprobe::folder()?, "virtiofs").unwrap_or(false) => {}
-                Some(libc::ENODEV) => return Err(io::Error::other("the kernel has no module virtiofs")),
+                Some(libc::ENODEV) => return Err(io::Error::other(NO_VIRTIOFS)),
                 _ => return Err(error),
             }
         }

@@ -100,17 +100,15 @@ pub(super) fn kernel_load(data: &[u8]) {
     };
     let mut kernel = memfd(c"kernel", 0).unwrap();
     kernel.write_all(&content).unwrap();
-    let initramfs = memfd(c"initramfs", 0).unwrap();
+    let mut initramfs = memfd(c"initramfs", 0).unwrap();
     initramfs.set_len(u64::from(mode) << 17).unwrap();
     let config: VmConfig = serde_json::from_str(CONFIG).unwrap();
     let memory = crate::memory::create(32).unwrap();
-    let loaded = crate::boot::load(
-        &memory,
-        &config,
-        &kernel,
-        (mode & 4 != 0).then_some(&initramfs),
-        &Default::default(),
-    );
+    // The VMM searches the initramfs for an init.
+    initramfs.write_all(data.get(1..).unwrap_or_default()).unwrap();
+    let init = (mode & 8 != 0).then(|| kernel.try_clone().unwrap());
+    let files = crate::boot::Files { kernel, initramfs: (mode & 4 != 0).then_some(initramfs), init };
+    let loaded = crate::boot::load(&memory, &config, &files, &Default::default());
     if content == elf() || content == bzimage() {
         assert!(loaded.is_ok() || mode & 4 != 0, "an unchanged kernel must be loaded");
     }

@@ -10,6 +10,7 @@ use blixard_vmm_api::template::{TEMPLATE_WORD, has_word};
 use kvm_ioctls::VcpuFd;
 
 use super::{NamedDevices, StartError};
+use crate::boot;
 use crate::arch::x86_64::capabilities;
 use crate::arch::x86_64::cpuid::Template;
 use crate::descriptors::Descriptors;
@@ -82,7 +83,7 @@ impl Board {
 
 /// Where the guest comes from.
 pub(crate) enum Source {
-    Kernel { kernel: File, initramfs: Option<File> },
+    Kernel(boot::Files),
     Snapshot(Box<Restore>),
     Stream(Box<Receiver>),
 }
@@ -98,13 +99,13 @@ impl Source {
             return Ok(Self::Stream(Box::new(Receiver::open(given.take(stream)?, *id, config)?)));
         }
         let kernel = given.take(&config.kernel)?.into();
-        let initramfs = config.initramfs.as_ref().map(|name| given.take(name)).transpose()?.map(File::from);
-        Ok(Self::Kernel { kernel, initramfs })
+        let mut take = |name: &Option<String>| name.as_ref().map(|it| given.take(it).map(File::from)).transpose();
+        Ok(Self::Kernel(boot::Files { kernel, initramfs: take(&config.initramfs)?, init: take(&config.init)? }))
     }
 
     fn ram(&self, config: &VmConfig) -> Result<(Ram, Option<Userfault>), StartError> {
         match self {
-            Self::Kernel { .. } | Self::Stream(_) => {
+            Self::Kernel(_) | Self::Stream(_) => {
                 let mut options = config.memory;
                 // The daemons map the memory, so it needs a file, as for forks.
                 options.fork_ready |= !config.file_systems.is_empty();
@@ -117,7 +118,7 @@ impl Source {
 
     pub(super) fn in_order<T>(&self, devices: Vec<(DeviceId, T)>) -> Result<Vec<(DeviceId, T)>, StartError> {
         match self {
-            Self::Kernel { .. } => Ok(devices),
+            Self::Kernel(_) => Ok(devices),
             Self::Snapshot(restore) => Ok(restore.in_order(devices)?),
             Self::Stream(receiver) => Ok(receiver.header.in_order(devices)?),
         }
@@ -125,7 +126,7 @@ impl Source {
 
     pub(super) fn boot_timer(&self, config: &VmConfig) -> bool {
         match self {
-            Self::Kernel { .. } => config.boot_timer,
+            Self::Kernel(_) => config.boot_timer,
             Self::Snapshot(restore) => restore.boot_timer(),
             Self::Stream(receiver) => receiver.header.boot_timer(),
         }

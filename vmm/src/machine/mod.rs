@@ -277,11 +277,10 @@ impl<'a> Assembled<'a> {
             userfault.start(machine.bus.mailbox.clone(), log_only).map_err(RestoreError::Userfault)?;
         }
         let begin = match &mut self.from {
-            Source::Kernel { kernel, initramfs } => {
+            Source::Kernel(files) => {
                 generation::renew(machine.ram.memory())?;
                 let memory = machine.ram.memory().clone();
-                let (entry, images) =
-                    boot::load(&memory, self.config, kernel, initramfs.as_ref(), &self.host_devices)?;
+                let (entry, images, _) = boot::load(&memory, self.config, files, &self.host_devices)?;
                 machine.ram.keep(images);
                 Begin::Kernel(machine.processor.template.clone(), entry)
             }
@@ -492,10 +491,6 @@ fn devices(
         devices.push((DeviceId::Nic(nic.id.clone()), Box::new(net)));
     }
     let mut notifier = None;
-    let is_new = Restored::of(config).is_none() || config.is_warm();
-    if is_new && config.guest.as_ref().is_some_and(|guest| !guest.mounts.is_empty()) {
-        guest.expect_mounts();
-    }
     if let Some(vsock) = &config.vsock {
         let (guest, times) = (guest.clone(), times.clone());
         let on_link = Box::new(move |record| guest.on_record(record, &times));

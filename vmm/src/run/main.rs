@@ -31,7 +31,7 @@ enum Command {
 const USAGE: &str = "\
 blixard-vmm --config-fd N        run the VM that the JSON configuration in descriptor N describes
 blixard-vmm run --kernel PATH    run a VM on this terminal; paths are opened before the sandbox is entered
-    [--initramfs PATH] [--cmdline TEXT] [--vcpus N] [--memory MIB]
+    [--initramfs PATH] [--init PATH] [--cmdline TEXT] [--vcpus N] [--memory MIB]
     [--disk PATH[,ro]]... [--pmem PATH[,ro]]... [--tap NAME[,QUEUES][,vhost]]... [--vsock PATH,CID] [--rng]
     [--balloon MIB[,oom][,reporting][,hinting][,statistics=SECONDS]] [--fs TAG,SOCKET]...
     [--guest CONFIG] [--control PATH] [--boot-timer] [--no-stdin] [--log-syscalls]

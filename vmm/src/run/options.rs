@@ -27,6 +27,7 @@ use crate::open::{Opened, host, json, listen, open, tap};
 pub struct Options {
     kernel: Option<String>,
     initramfs: Option<String>,
+    init: Option<String>,
     cmdline: String,
     vcpus: u8,
     memory: u32,
@@ -76,6 +77,7 @@ impl Options {
             match *word {
                 "--kernel" => options.kernel = Some(value()?),
                 "--initramfs" => options.initramfs = Some(value()?),
+                "--init" => options.init = Some(value()?),
                 "--cmdline" => options.cmdline = value()?,
                 "--vcpus" => options.vcpus = number(word, &value()?)?,
                 "--memory" => options.memory = number(word, &value()?)?,
@@ -215,6 +217,9 @@ impl Options {
         self.restore(&mut config, snapshots, &mut opened)?;
         if let Some(path) = &self.initramfs {
             config.initramfs = Some(opened.keep("initramfs", open(path, true)?));
+        }
+        if let Some(path) = &self.init {
+            config.init = Some(opened.keep("init", open(path, true)?));
         }
         for (number, (path, read_only)) in self.disks.iter().enumerate() {
             let backing = opened.keep(&format!("disk{number}"), open(path, *read_only)?);

@@ -184,7 +184,7 @@ pub const SETUP: &[Row] = &[
     unseen(any(libc::SYS_userfaultfd), "a host without /dev/userfaultfd"),
     any(libc::SYS_memfd_create),         // guest memory
     any(libc::SYS_fcntl),                // seals of it; flags of descriptors
-    any(libc::SYS_pread64),              // kernel and initramfs
+    any(libc::SYS_pread64),              // kernel, initramfs and init
     any(libc::SYS_fstat),                // checks that descriptors are what the configuration says
     unseen(any(libc::SYS_lseek), "size of a disk"),
     any(libc::SYS_getsockopt),           // vsock: checks that its listener is one

@@ -26,10 +26,6 @@ pub struct GuestReports {
     pub(super) problem: Option<String>,
     pub(super) health: Option<Health>,
     pub(super) shortage: Shortage,
-    /// The guest has not mounted its volumes yet.
-    must_mount: bool,
-    /// The guest is ready and has not mounted its volumes.
-    pub(super) ignores_mounts: bool,
     /// The guest was restored from a template.
     is_warm: bool,
     /// Until it has asked for its assignment: when it must have done so.
@@ -63,13 +59,6 @@ impl Guest {
                 LinkRecord::Started => times.note(Moment::InitStart),
                 // Stale: until it is refreshed, the guest still uses its parent's name and addresses.
                 LinkRecord::Ready if reports.must_refresh => false,
-                LinkRecord::Ready if reports.must_mount => {
-                    !std::mem::replace(&mut reports.ignores_mounts, true)
-                }
-                LinkRecord::Mounted => {
-                    reports.must_mount = false;
-                    false
-                }
                 LinkRecord::Booted if reports.is_warm => false,
                 LinkRecord::Waiting => {
                     reports.asks_by = None;
@@ -92,6 +81,7 @@ impl Guest {
                     std::mem::replace(&mut reports.shortage, shortage) != reports.shortage
                 }
                 LinkRecord::AskTime
+                | LinkRecord::Mounted
                 | LinkRecord::Stop
                 | LinkRecord::Restored(_)
                 | LinkRecord::Assignment(_)
@@ -99,12 +89,6 @@ impl Guest {
             };
             reports.changed |= is_new;
         });
-    }
-
-    /// Expects the guest to mount volumes before it is ready. An older init does not know them, and its
-    /// workload would write somewhere else.
-    pub fn expect_mounts(&self) {
-        self.with(|reports| reports.must_mount = true);
     }
 
     /// Takes over the state of a snapshot: a guest that was `ready` then is ready again once it has taken on
@@ -122,7 +106,8 @@ impl Guest {
     /// them.
     pub fn save_reports(&self, to: &mut Writer) {
         self.with(|reports| {
-            for flag in [reports.ready, reports.must_refresh, reports.lacks_identity, reports.must_mount] {
+            // The format has a fourth flag, which is unused.
+            for flag in [reports.ready, reports.must_refresh, reports.lacks_identity, false] {
                 to.bool(flag);
             }
             let records = [
@@ -140,14 +125,15 @@ impl Guest {
     /// # Errors
     /// It is cut off or has an invalid record.
     pub fn restore_reports(&self, from: &mut Reader<'_>) -> Result<(), Invalid> {
-        let flags = [from.bool("ready")?, from.bool("ready")?, from.bool("identity")?, from.bool("mounts")?];
+        let flags = [from.bool("ready")?, from.bool("ready")?, from.bool("identity")?];
+        from.bool("unused")?;
         let mut records = from.bytes("reports", 4 * (LinkRecord::HEADER + LinkRecord::PAYLOAD_MAX))?.to_vec();
         while !records.is_empty() {
             let record =
                 LinkRecord::decode(&mut records).map_err(|error| Invalid::Mismatch(error.to_string()))?;
             self.on_record(record.ok_or(Invalid::Short("reports"))?, &Times::default());
         }
-        self.with(|it| [it.ready, it.must_refresh, it.lacks_identity, it.must_mount] = flags);
+        self.with(|it| [it.ready, it.must_refresh, it.lacks_identity] = flags);
         Ok(())
     }
 
@@ -255,20 +241,6 @@ mod tests {
         assert!(is_new(LinkRecord::Problem("a".into())) && !is_new(LinkRecord::Problem("b".into())));
         assert!(!is_new(LinkRecord::Stop) && !is_new(LinkRecord::Refreshed));
         assert_eq!(guest.outcome(), (Some(WorkloadExit::Code(1)), Some("a".into())));
-    }
-
-    #[test]
-    fn a_guest_that_does_not_mount_its_volumes_is_never_ready() {
-        let times = Times::default();
-        for mounts in [false, true] {
-            let guest = Guest::default();
-            guest.expect_mounts();
-            if mounts {
-                guest.on_record(LinkRecord::Mounted, &times);
-            }
-            guest.on_record(LinkRecord::Ready, &times);
-            assert_eq!(guest.with(|reports| (reports.ready, reports.ignores_mounts)), (mounts, !mounts));
-        }
     }
 
     #[test]

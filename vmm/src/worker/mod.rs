@@ -141,14 +141,9 @@ impl<P: Processor> Worker<P> {
         }
     }
 
-    /// Ends a VM whose guest has ignored its volumes. Sends the status to subscribers if it has changed.
+    /// Sends the status to subscribers if it has changed.
     fn send_status(&mut self) {
         let reported = self.machine.guest.take_changed();
-        if reported && self.machine.guest.with(|reports| reports.ignores_mounts) {
-            let detail =
-                "the init of this kernel is too old to mount volumes: import the kernel again".into();
-            self.machine.exit.get_or_insert(ExitReason::BadConfig { detail });
-        }
         let changed = std::mem::take(&mut self.machine.changed);
         if let Some(control) = self.control.as_mut().filter(|_| reported || changed) {
             control.send_status(&self.machine.status(), &mut self.poll);

@@ -165,12 +165,12 @@ fn add_devices(
 }
 
 fn add_kernel(invocation: &mut Invocation, begin: &Begin, config: &VmConfig) -> io::Result<()> {
-    let Begin::Kernel { kernel, initramfs, archive } = begin else { return Ok(()) };
+    let Begin::Kernel { kernel, initramfs } = begin else { return Ok(()) };
     let kernel = invocation.pass_file(kernel)?;
     invocation.add(&format!("-kernel {kernel} -append"));
     invocation.arguments.push(machine::cmdline(config, sys::tsc_khz()));
-    if let Some(initramfs) = initramfs {
-        let bytes = acpi::join(&[&acpi::archive(), &sys::content(initramfs)?, archive]);
+    if !initramfs.is_empty() {
+        let bytes = acpi::join(&[&acpi::archive(), initramfs]);
         let initramfs = invocation.pass_file(&sys::memory_file(&bytes)?)?;
         invocation.add(&format!("-initrd {initramfs}"));
     }

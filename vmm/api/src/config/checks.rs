@@ -72,10 +72,11 @@ impl VmConfig {
                 "0 to 2 and 4294967295 are reserved (virtio 1.3 section 5.10.4)".into()
             })?;
         }
+        check(self.init.is_none() || self.initramfs.is_some(), "init", || "needs an initramfs".into())?;
         if let Some(guest) = &self.guest {
             guest.validate()?;
             let initramfs = self.initramfs.is_some() || self.restore.is_some() || self.incoming.is_some();
-            check(initramfs, "guest", || "needs an initramfs that contains blixard-init".into())?;
+            check(initramfs, "guest", || "needs an initramfs".into())?;
             let fits = guest.identity([0; 32]).encode().len() <= LinkRecord::PAYLOAD_MAX;
             check(self.restore.is_none() || fits, "guest.nics", || {
                 "more addresses than fit into the message to a restored guest".into()
@@ -170,6 +171,7 @@ impl VmConfig {
         }
         let optional = [
             ("initramfs", &self.initramfs),
+            ("init", &self.init),
             ("control", &self.control),
             ("exit_record", &self.exit_record),
             ("handover", &self.handover),
