@@ -31,10 +31,10 @@ trap remove_cgroups EXIT
 echo init >"$work/init"
 blixard-netd --socket /run/blixard/netd.sock 2>"$work/netd.log" &
 blixard-agent --state "$work/agent" --run /run/blixard --vmm "$work/vmm" --cgroup "$cgroup" --no-limits \
-    --templates 0 2>"$work/agent.log" &
+    --init "$work/init" --templates 0 2>"$work/agent.log" &
 # As in the unit of the node.
 export MIMALLOC_PURGE_DELAY=100
-blixard-node --state "$work/node" --agent /run/blixard/agent.sock --socket /run/api.sock --init "$work/init" \
+blixard-node --state "$work/node" --agent /run/blixard/agent.sock --socket /run/api.sock \
     --name n1 --resolver 192.0.2.53 --small-defaults true 2>"$work/node.log" &
 export BLIXARD_HOST=unix:///run/api.sock
 tries=0

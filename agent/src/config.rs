@@ -61,6 +61,9 @@ pub struct Settings {
     /// Program of the VMM [default: blixard-vmm beside this program]
     #[arg(long, value_name = "FILE")]
     pub vmm: Option<PathBuf>,
+    /// Program that becomes PID 1 of guests [default: blixard-init beside this program]
+    #[arg(long, value_name = "FILE")]
+    pub init: Option<PathBuf>,
     /// Program that serves shares and shared volumes [default: virtiofsd in /usr/libexec, /usr/lib, /usr/bin
     /// or /usr/local/bin]
     #[arg(long, value_name = "FILE")]
@@ -131,6 +134,8 @@ pub struct Config {
     pub node_lease: PathBuf,
     /// Program of the VMM.
     pub vmm: PathBuf,
+    /// Program that becomes PID 1 of guests.
+    pub init: PathBuf,
     /// Program that serves shares; `None`: it is in one of the usual places.
     pub virtiofsd: Option<PathBuf>,
     /// Folder with the declarations of shares.
@@ -192,10 +197,7 @@ impl Config {
             reading.overridden("parallel_starts");
         }
         let run = settings.run.or(from_file.run).unwrap_or_else(|| "/run/blixard".into());
-        let beside = || {
-            let own = std::env::current_exe().unwrap_or_default();
-            own.with_file_name("blixard-vmm")
-        };
+        let beside = |name| std::env::current_exe().unwrap_or_default().with_file_name(name);
         let node_uid =
             match (settings.node_uid.or(from_file.node_uid), settings.node_user.or(from_file.node_user)) {
                 (Some(uid), _) => uid,
@@ -220,7 +222,8 @@ impl Config {
                 .node_lease
                 .or(from_file.node_lease)
                 .unwrap_or_else(|| Path::new("/run/blixard-node").join(held::FILE)),
-            vmm: settings.vmm.or(from_file.vmm).unwrap_or_else(beside),
+            vmm: settings.vmm.or(from_file.vmm).unwrap_or_else(|| beside("blixard-vmm")),
+            init: settings.init.or(from_file.init).unwrap_or_else(|| beside("blixard-init")),
             virtiofsd: settings.virtiofsd.or(from_file.virtiofsd),
             shares: settings
                 .shares

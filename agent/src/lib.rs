@@ -42,6 +42,7 @@
 //! * [`template`]: warm starts; `shape`: which VMs share a template; `template_files`: its files
 //! * [`spare_thread`]: prepares disks and VMMs for the next starts
 //! * [`launch`], [`jail`], [`cgroup`], [`process`]: how a VMM is started, confined and ended
+//! * [`guest_init`]: the init with which guests boot
 //! * `oversized`: ends VMMs whose logs or exit records are too large
 //! * `store`, [`volume`], `copy`: images and other content; volumes
 //! * `named`: named volumes, which outlive their VMs; `disks`: which volumes are the disks of a VM
@@ -67,6 +68,7 @@ pub mod failure;
 pub mod file_lock;
 pub mod freezer;
 pub mod guard;
+pub mod guest_init;
 pub mod host;
 pub mod jail;
 pub mod launch;

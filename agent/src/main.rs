@@ -317,6 +317,7 @@ fn report_problems(host: &Host) {
     host.problem("cgroups", cgroups);
     let program = host.program.as_ref().err().map(|reason| format!("VMs cannot start: {reason}"));
     host.problem("program", program);
+    host.problem("init", host.init.as_ref().err().map(|reason| format!("VMs cannot boot: {reason}")));
 }
 
 /// Keeps disk space reserved for the agent's records, until the agent ends.

@@ -1,7 +1,7 @@
 //! What VMs must have in common to start from the same template.
 
 use blixard_agent_api::plan::KernelPlan;
-use blixard_agent_api::{BlobRef, VmPlan};
+use blixard_agent_api::{BlobRef, Digest, VmPlan};
 use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::template::allows_warm_start;
 
@@ -15,8 +15,10 @@ pub struct Shape {
     pub project: String,
     /// Guest kernel.
     pub kernel: BlobRef,
-    /// Its initramfs, with init.
+    /// Its initramfs.
     pub initramfs: BlobRef,
+    /// The init that the guest has booted with.
+    pub init: Digest,
     /// The image with the kernel's modules. It is attached as the last disk.
     pub modules: Option<BlobRef>,
     /// Number of vCPUs.
@@ -33,7 +35,7 @@ pub struct Shape {
 
 impl Shape {
     /// The shape of a VM; `None` if it cannot start from a template.
-    pub fn of(plan: &VmPlan, cpu: Option<&Baseline>) -> Option<Self> {
+    pub fn of(plan: &VmPlan, init: Digest, cpu: Option<&Baseline>) -> Option<Self> {
         let needs_host = plan.needs_virtiofsd() || !plan.devices.is_empty();
         if plan.fork.is_some() || needs_host || !allows_warm_start(&plan.cmdline) {
             return None;
@@ -45,6 +47,7 @@ impl Shape {
         Self::new(
             &plan.project,
             kernel,
+            init,
             (plan.vcpus, plan.memory_mib),
             image.chain(volumes).collect(),
             plan.nics().count(),
@@ -56,6 +59,7 @@ impl Shape {
     pub fn new(
         project: &str,
         KernelPlan { kernel, initramfs, modules }: KernelPlan,
+        init: Digest,
         (vcpus, memory_mib): (u8, u32),
         mut disks: Vec<bool>,
         nics: usize,
@@ -67,6 +71,7 @@ impl Shape {
             project: project.to_owned(),
             kernel,
             initramfs,
+            init,
             modules,
             vcpus,
             memory_mib,
@@ -102,9 +107,13 @@ impl Shape {
 pub(crate) mod tests {
     use super::*;
 
+    pub fn init() -> Digest {
+        Digest::from_bytes([1; 32])
+    }
+
     /// The shape of a VM with this much memory.
     pub fn shape(memory_mib: u32) -> Shape {
         let plan: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
-        Shape::of(&VmPlan { memory_mib, cmdline: String::new(), ..plan }, None).unwrap()
+        Shape::of(&VmPlan { memory_mib, cmdline: String::new(), ..plan }, init(), None).unwrap()
     }
 }

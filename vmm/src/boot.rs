@@ -291,7 +291,9 @@ fn load_initramfs(
             Part::File(name, file, range) => images
                 .place(guest, at, file, range.start, length)
                 .map_err(|source| BootError::Load { file: name, source })?,
-            Part::Bytes(bytes) => guest.write_slice(bytes, GuestAddress(at)).map_err(BootError::Structures)?,
+            Part::Bytes(bytes) => {
+                guest.write_slice(bytes, GuestAddress(at)).map_err(BootError::Structures)?
+            }
         }
         at = aligned(at + part.size());
     }

@@ -45,7 +45,8 @@ pub fn parts<'a>(
     let size = file_size(initramfs, "initramfs")?;
     // A later file replaces an earlier one, but the guest would spend time and memory on unpacking both.
     let left_out = init.and_then(|_| own_init(initramfs)).filter(|it| it.end <= size).unwrap_or(size..size);
-    let mut parts = Vec::from([0..left_out.start, left_out.end..size].map(|it| Part::File("initramfs", initramfs, it)));
+    let mut parts =
+        Vec::from([0..left_out.start, left_out.end..size].map(|it| Part::File("initramfs", initramfs, it)));
     if let Some(init) = init {
         let size = file_size(init, INIT)?;
         parts.extend([header(INIT, 0o100_755, size), Part::File(INIT, init, 0..size)]);

@@ -141,7 +141,7 @@ pub struct HostPlan {
 pub struct KernelPlan {
     /// The kernel.
     pub kernel: BlobRef,
-    /// Its initramfs, with init.
+    /// Its initramfs.
     pub initramfs: BlobRef,
     /// The image with its modules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -194,7 +194,7 @@ pub struct VmPlan {
     pub memory_mib: u32,
     /// Guest kernel.
     pub kernel: BlobRef,
-    /// Initial RAM file system with `blixard-init` and the kernel's modules.
+    /// Initial RAM file system with the kernel's modules.
     pub initramfs: BlobRef,
     /// Words added to the kernel's command line.
     #[serde(default)]

@@ -21,6 +21,7 @@ use nix::sys::resource::{Resource, getrlimit};
 
 use crate::cgroup::{self, CONTROLLERS};
 use crate::config::Config;
+use crate::guest_init::{self, GuestInit};
 use crate::host::templates::TemplateStatus;
 use crate::volume::file::MKFS;
 use crate::volume::{Space, VolumeDriver};
@@ -39,6 +40,7 @@ fn finding(check: &str, state: FindingState, found: impl Into<String>, fix: Opti
 pub fn examine(config: &Config) -> Vec<Finding> {
     let mut findings = vec![
         kvm::kvm(&config.vmm),
+        init(&config.init),
         cgroups(config),
         device_mapper(config),
         tun(),
@@ -55,6 +57,16 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     findings.push(disk(&config.state));
     findings.extend(lease_guard(config));
     findings
+}
+
+fn init(path: &Path) -> Finding {
+    let check = "init of guests";
+    match GuestInit::load(path) {
+        Ok(_) => finding(check, FindingState::Ok, path.display().to_string(), None),
+        Err(error) => {
+            finding(check, FindingState::Bad, crate::error::sentence(&error), Some(guest_init::FIX))
+        }
+    }
 }
 
 /// Checks that the guard runs; `None` where it is not needed.
@@ -170,7 +182,7 @@ pub(crate) fn templates(status: TemplateStatus) -> Finding {
         TemplateStatus::Ready(count) => format!("{count} ready for warm starts"),
         TemplateStatus::Failed(reason) => {
             let found = format!("some VMs have no template: {reason}");
-            let fix = "remove the cause; if an older version has imported the kernel, import it again";
+            let fix = "remove the cause; the agent tries again by itself";
             return finding(CHECK, FindingState::Warning, found, Some(fix));
         }
     };

@@ -38,6 +38,13 @@ pub(super) fn open_content(host: &Host, blob: &BlobRef) -> Result<OwnedFd, Failu
         .map_err(|error| if host.store.has(blob) { Failure::of(&error) } else { Failure::temporary(&error) })
 }
 
+/// Opens the files from which a guest boots.
+fn open_kernel(host: &Host, plan: &VmPlan) -> Result<Vec<OwnedFd>, Failure> {
+    let init = host.init.as_ref().map_err(|reason| Failure::refused_by_host(reason.clone()))?;
+    let init = init.open().map_err(|e| Failure::temporary(&e))?;
+    Ok(vec![open_content(host, &plan.kernel)?, open_content(host, &plan.initramfs)?, init])
+}
+
 /// Opens the template from which a VM starts; `None` if it does not start warm.
 fn open_template(host: &Host, plan: &VmPlan) -> Option<template::Opened> {
     let begin_us = monotonic_us();
@@ -134,10 +141,10 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let is_warm = template.is_some();
     let warm_from = template.as_ref().map(|opened| (opened.shape.clone(), Arc::clone(&opened.template)));
     let (source, working_set) = match (template, &plan.fork) {
-        (Some(template), _) => (template.files, template.working_set),
+        (Some(template), _) => (template.files.into(), template.working_set),
         // A flush for another fork may be moving the snapshot.
-        (None, Some(fork)) => (snapshot::open(host, fork).map_err(|e| Failure::temporary(&e))?, None),
-        (None, None) => ([open_content(host, &plan.kernel)?, open_content(host, &plan.initramfs)?], None),
+        (None, Some(fork)) => (snapshot::open(host, fork).map_err(|e| Failure::temporary(&e))?.into(), None),
+        (None, None) => (open_kernel(host, &plan)?, None),
     };
     let image = open_content(host, &plan.image)?;
     let module_image = plan.module_image.map(|blob| open_content(host, &blob)).transpose()?;
@@ -179,7 +186,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         files: &host.config.files_of(vm),
         slot,
         origin: if is_warm { Origin::Template } else { Origin::Plan },
-        source: source.into(),
+        source,
         image,
         working_set,
         volumes,

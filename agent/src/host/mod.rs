@@ -16,6 +16,7 @@ use crate::cgroup::CgroupTree;
 use crate::config::Config;
 use crate::error::sentence;
 use crate::freezer::Freezer;
+use crate::guest_init::{self, GuestInit};
 use crate::histories::{Histories, TrackedVolumes};
 use crate::jail::Program;
 use crate::ledger::{Ledger, LedgerError, Position};
@@ -87,6 +88,8 @@ pub struct Host {
     pub cgroups: Result<Option<CgroupTree>, String>,
     /// The VMM's program, or why it cannot be started.
     pub program: Result<Program, String>,
+    /// The init of guests, or why none can boot.
+    pub init: Result<GuestInit, String>,
     /// Client of netd, for networks and nics.
     pub netd: NetdClient,
     /// Held while a nic is removed or updated, because netd would create a removed one again.
@@ -134,6 +137,7 @@ impl Host {
         let host = Self {
             ledger,
             program: Program::load(&config.vmm).map_err(|e| sentence(&e)),
+            init: GuestInit::load(&config.init).map_err(|e| format!("{}; {}", sentence(&e), guest_init::FIX)),
             store: Store::open(&config.state.join("blobs")).map_err(|e| sentence(&e))?,
             volumes: Box::new(TrackedVolumes {
                 inner: Box::new(StoredVolumes {

@@ -82,7 +82,7 @@ const IMAGE_DISK: &str = "root";
 pub const MODULES_DISK: &str = "modules";
 
 /// Names of the descriptors from which a guest boots, and of those from which it continues.
-const KERNEL: [&str; 2] = ["kernel", "initramfs"];
+const KERNEL: [&str; 3] = ["kernel", "initramfs", "init"];
 const SNAPSHOT: [&str; 2] = ["state", "memory"];
 /// Name of the descriptor on which a VM arrives from another host.
 const INCOMING: &str = "incoming";
@@ -201,7 +201,7 @@ fn restore(template: bool) -> RestoreConfig {
 /// Where a VMM gets its guest from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// Kernel and initramfs, or the state and memory of the snapshot of a fork.
+    /// Kernel, initramfs and init, or the state and memory of the snapshot of a fork.
     Plan,
     /// The state and memory of a template.
     Template,
@@ -281,10 +281,11 @@ fn config_from(
         read_only: mount.read_only,
         shared: mount.shared,
     };
-    let (boots, [kernel, initramfs]) = (source == KERNEL, KERNEL);
+    let (boots, [kernel, initramfs, init]) = (source == KERNEL, KERNEL);
     let config = VmConfig {
         kernel: if boots { kernel.into() } else { String::new() },
         initramfs: boots.then(|| initramfs.into()),
+        init: boots.then(|| init.into()),
         guest: Some(GuestConfig {
             hostname: if plan.hostname.is_empty() { plan.name.clone() } else { plan.hostname.clone() },
             vm: Some(plan.vm),

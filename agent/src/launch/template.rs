@@ -48,16 +48,17 @@ pub struct Guests<'a> {
 }
 
 impl Guests<'_> {
-    /// Boots the guest that becomes the template, from kernel and initramfs.
+    /// Boots the guest that becomes the template, from kernel, initramfs and init.
     ///
     /// # Errors
     /// See [`LaunchError`]; no process is left then.
-    pub fn boot(&self, kernel: [OwnedFd; 2], disks: Vec<OwnedFd>) -> Result<JailedProcess, LaunchError> {
-        let [name, initramfs] = KERNEL;
-        let machine = self.machine(KERNEL, TEMPLATE_WORD);
+    pub fn boot(&self, kernel: [OwnedFd; 3], disks: Vec<OwnedFd>) -> Result<JailedProcess, LaunchError> {
+        let [name, initramfs, init] = KERNEL;
+        let machine = self.machine(&KERNEL, TEMPLATE_WORD);
         let cpu = self.shape.cpu();
-        let config = VmConfig { kernel: name.into(), initramfs: Some(initramfs.into()), cpu, ..machine };
-        self.start(config, kernel, disks, None)
+        let (initramfs, init) = (Some(initramfs.into()), Some(init.into()));
+        let config = VmConfig { kernel: name.into(), initramfs, init, cpu, ..machine };
+        self.start(config, kernel.into(), disks, None)
     }
 
     /// Starts a guest from the state and memory of the template, and tracks which pages it writes. Its first
@@ -104,18 +105,18 @@ impl Guests<'_> {
         };
         // `TEMPLATE_WORD` gives the VMM the process name of a template. `RESCUE_WORD` makes init run a
         // placeholder workload, because the image has no shell.
-        let machine = self.machine(SNAPSHOT, &format!("{TEMPLATE_WORD} {RESCUE_WORD}"));
+        let machine = self.machine(&SNAPSHOT, &format!("{TEMPLATE_WORD} {RESCUE_WORD}"));
         let mut config =
             VmConfig { kernel: String::new(), guest: Some(guest), restore: Some(restore(true)), ..machine };
         config.memory.track_writes = true;
-        self.start(config, files, disks, working_set)
+        self.start(config, files.into(), disks, working_set)
     }
 
     /// A machine whose devices are in the same order as those of a VM.
-    fn machine(&self, source: [&str; 2], words: &str) -> VmConfig {
+    fn machine(&self, source: &[&str], words: &str) -> VmConfig {
         let shape = self.shape;
         let ids: Vec<String> = (0..shape.disks.len()).map(disk_id).collect();
-        let mut names = first_names(&source);
+        let mut names = first_names(source);
         names.extend(ids.iter().map(String::as_str));
         let disk = |(id, read_only): (&String, &bool)| DiskConfig {
             id: id.clone(),
@@ -144,11 +145,11 @@ impl Guests<'_> {
     fn start(
         &self,
         mut config: VmConfig,
-        source: [OwnedFd; 2],
+        source: Vec<OwnedFd>,
         disks: Vec<OwnedFd>,
         working_set: Option<OwnedFd>,
     ) -> Result<JailedProcess, LaunchError> {
-        let mut descriptors = first_descriptors(self.folder, self.folder, source.into())?;
+        let mut descriptors = first_descriptors(self.folder, self.folder, source)?;
         descriptors.extend(disks);
         add_working_set(&mut config, &mut descriptors, working_set);
         let file_bytes_max = (u64::from(self.shape.memory_mib) << 20).saturating_add(FILE_ROOM_BYTES);

@@ -30,12 +30,13 @@ impl Ahead {
 
     /// Stores the shapes that VMs have used since the last call. Returns the next shape to make, if any.
     pub fn next(&mut self, host: &Host) -> Option<Shape> {
+        let init = host.init.as_ref().ok()?.digest;
         let (used, now_ms) = (host.templates.take_used(), system::unix_ms());
         let (is_changed, shapes) = {
             let core = host.core();
             let plan = core.plan.as_ref().filter(|_| core.closes_at.is_none())?;
             let changes = used.iter().filter(|shape| self.recent.note(shape, plan, now_ms)).count();
-            (changes > 0, self.recent.shapes(plan, now_ms))
+            (changes > 0, self.recent.shapes(plan, init, now_ms))
         };
         if is_changed && let Err(error) = self.store(host) {
             tracing::warn!(%error, "cannot store the shapes of recent VMs");

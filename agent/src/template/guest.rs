@@ -42,9 +42,6 @@ pub enum MakeError {
     /// The guest has ended by itself.
     #[error("the guest ended ({0})")]
     Ended(String),
-    /// The same before the snapshot. The init of an older version cannot become a template.
-    #[error("the guest ended ({0}); if an older version imported its kernel, import it again")]
-    EndedInBoot(String),
 }
 
 pub(super) fn failed(operation: &'static str) -> impl Fn(io::Error) -> MakeError {

@@ -106,7 +106,9 @@ fn boot_and_copy(host: &Host, guests: &Guests<'_>) -> Result<[File; 2], MakeErro
     placeholder.set_len(PLACEHOLDER_BYTES).map_err(failed("create a disk of the template"))?;
     let disks = shape.disks.iter().map(|_| placeholder.try_clone().map(OwnedFd::from));
     let disks = disks.collect::<io::Result<_>>().map_err(failed("create a disk of the template"))?;
-    let kernel = [host.store.open_blob(&shape.kernel)?, host.store.open_blob(&shape.initramfs)?];
+    let init = host.init.as_ref().map_err(|_| MakeError::Lacks("an init"))?;
+    let init = init.open().map_err(failed("open the init"))?;
+    let kernel = [host.store.open_blob(&shape.kernel)?, host.store.open_blob(&shape.initramfs)?, init];
     let vmm = guests.boot(kernel, disks)?;
     when_ready(&vmm, guests.folder, TIME_MAX, "take the snapshot", |call, deadline| {
         let passed = files.each_ref().map(AsFd::as_fd);
@@ -114,10 +116,6 @@ fn boot_and_copy(host: &Host, guests: &Guests<'_>) -> Result<[File; 2], MakeErro
             Reply::Snapshot(_) => Ok(()),
             _ => Err(CallError::Confused),
         }
-    })
-    .map_err(|error| match error {
-        MakeError::Ended(how) => MakeError::EndedInBoot(how),
-        other => other,
     })?;
     Ok(files)
 }

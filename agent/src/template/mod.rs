@@ -92,7 +92,7 @@ pub(crate) struct Opened {
 pub(crate) fn open(host: &Host, plan: &VmPlan) -> Option<Opened> {
     // The host's plan is not held, because its next change would then have to copy all VMs.
     let cpu = host.core().plan.as_ref().and_then(|it| it.cpu.clone());
-    let shape = Shape::of(plan, cpu.as_ref())?;
+    let shape = Shape::of(plan, host.init.as_ref().ok()?.digest, cpu.as_ref())?;
     let template = host.templates.take(&shape, Instant::now())?;
     let files = template.open().inspect_err(|error| give_up(host, &shape, &error.to_string())).ok()?;
     Some(Opened { shape, files, working_set: template.working_set(), template })

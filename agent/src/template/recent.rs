@@ -2,7 +2,7 @@
 //!
 //! An entry names its kernel, so it also holds after that kernel has been imported again.
 
-use blixard_agent_api::HostPlan;
+use blixard_agent_api::{Digest, HostPlan};
 use serde::{Deserialize, Serialize};
 
 use crate::shape::Shape;
@@ -52,13 +52,14 @@ impl Recent {
     }
 
     /// The shapes that such VMs would have now, the newest first.
-    pub fn shapes(&self, plan: &HostPlan, now_ms: u64) -> Vec<Shape> {
+    pub fn shapes(&self, plan: &HostPlan, init: Digest, now_ms: u64) -> Vec<Shape> {
         let fresh = self.0.iter().filter(|(_, at_ms)| now_ms < at_ms.saturating_add(KEEP_MS));
         let shape = |(it, _): &(Machine, u64)| {
             let kernel = *plan.kernels.get(&it.kernel)?;
             Shape::new(
                 &it.project,
                 kernel,
+                init,
                 (it.vcpus, it.memory_mib),
                 it.disks.clone(),
                 it.nics,
@@ -75,7 +76,7 @@ mod tests {
     use blixard_agent_api::plan::KernelPlan;
 
     use super::*;
-    use crate::shape::tests::shape;
+    use crate::shape::tests::{init, shape};
 
     fn plan_with(kernel: KernelPlan) -> HostPlan {
         HostPlan { kernels: [("default".into(), kernel)].into(), ..HostPlan::default() }
@@ -86,22 +87,22 @@ mod tests {
         let (mut recent, plan) = (Recent::default(), plan_with(shape(64).kernel_plan()));
         assert!(recent.note(&shape(64), &plan, 0) && recent.note(&shape(128), &plan, 1));
         assert!(!recent.note(&shape(64), &plan, PRECISION_MS - 1));
-        assert_eq!(recent.shapes(&plan, 2), [shape(128), shape(64)]);
+        assert_eq!(recent.shapes(&plan, init(), 2), [shape(128), shape(64)]);
         assert!(recent.note(&shape(64), &plan, PRECISION_MS));
-        assert_eq!(recent.shapes(&plan, KEEP_MS), [shape(64), shape(128)]);
-        assert_eq!(recent.shapes(&plan, KEEP_MS + 1), [shape(64)]);
-        assert_eq!(recent.shapes(&HostPlan::default(), 2), [], "the kernel was removed");
+        assert_eq!(recent.shapes(&plan, init(), KEEP_MS), [shape(64), shape(128)]);
+        assert_eq!(recent.shapes(&plan, init(), KEEP_MS + 1), [shape(64)]);
+        assert_eq!(recent.shapes(&HostPlan::default(), init(), 2), [], "the kernel was removed");
     }
 
     #[test]
     fn a_shape_follows_its_kernel_to_a_new_import_with_modules() {
         let (mut recent, old) = (Recent::default(), KernelPlan { modules: None, ..shape(64).kernel_plan() });
-        let used = Shape::new("shop", old, (1, 64), vec![true, false], 1, None).unwrap();
+        let used = Shape::new("shop", old, init(), (1, 64), vec![true, false], 1, None).unwrap();
         let new = KernelPlan { modules: Some(BlobRef { size_bytes: 7, ..old.kernel }), ..old };
         assert!(!recent.note(&used, &plan_with(new), 0));
         assert!(recent.note(&used, &plan_with(old), 0));
-        let next = Shape::new("shop", new, (1, 64), vec![true, false], 1, None).unwrap();
-        assert_eq!(recent.shapes(&plan_with(new), 0), std::slice::from_ref(&next));
+        let next = Shape::new("shop", new, init(), (1, 64), vec![true, false], 1, None).unwrap();
+        assert_eq!(recent.shapes(&plan_with(new), init(), 0), std::slice::from_ref(&next));
         assert!(!recent.note(&next, &plan_with(new), 1), "it is the same entry");
     }
 }

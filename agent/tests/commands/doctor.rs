@@ -64,6 +64,16 @@ fn a_host_whose_vmm_is_missing_or_runs_no_linux_guest_is_bad() {
     }
 }
 
+#[test]
+fn a_host_without_an_init_for_guests_is_bad() {
+    let (host, check) = (Host::new(), "init of guests");
+    assert_found(&examine(&host, &PLAIN), check, Bad, "No such file", "install blixard-init");
+    host.write("init", "");
+    assert_found(&examine(&host, &PLAIN), check, Bad, "it is empty", "--init");
+    host.write("init", "a program");
+    assert_found(&examine(&host, &PLAIN), check, Good, &host.path("init"), "");
+}
+
 /// Makes a system call fail as on an old kernel, for this thread and the processes that it starts.
 fn remove_call(number: libc::c_long) {
     let step = |code: u32, jf, k| libc::sock_filter { code: code.try_into().unwrap(), jt: 0, jf, k };

@@ -43,6 +43,7 @@ impl Case {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             let host = Host::new();
             host.write("vmm", "content");
+            host.write("init", "content");
             let (_agent, client) = host.serve(&["--no-cgroup"]);
             let blob =
                 BlobRef { digest: Digest::from_bytes(Sha256::digest("content").into()), size_bytes: 7 };

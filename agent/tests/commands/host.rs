@@ -53,7 +53,7 @@ impl Host {
 
     pub fn command_of(&self, program: &str, words: &[&str]) -> Command {
         let mut command = Command::new(program);
-        for name in ["state", "run", "vmm", "netd", "node-lease"] {
+        for name in ["state", "run", "vmm", "init", "netd", "node-lease"] {
             command.arg(format!("--{name}")).arg(self.path(name));
         }
         command.args(["--templates", "0"]).args(words).env_remove("NOTIFY_SOCKET").env_remove("RUST_LOG");

@@ -96,6 +96,7 @@ fn an_agent_without_cgroups_vmm_and_reserve_serves_and_says_what_it_lacks() {
     for reason in [
         format!("VMs cannot start: {cgroup} is not in a cgroup v2 hierarchy"),
         format!("VMs cannot start: cannot read the program {}", host.path("vmm")),
+        format!("VMs cannot boot: cannot read {}, the init of guests", host.path("init")),
     ] {
         assert!(problems.iter().any(|problem| problem.starts_with(&reason)), "{problems:?}");
     }

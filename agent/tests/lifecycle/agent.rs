@@ -48,6 +48,7 @@ impl Agent {
         let folder = tempfile::Builder::new().prefix("bxa").tempdir_in("/tmp").unwrap();
         let client = AgentClient::new(folder.path().join("run/agent.sock"));
         let mut agent = Self { folder, process: None, client, options: vec![] };
+        std::fs::write(agent.path("init"), "an init").unwrap();
         agent.start();
         agent
     }
@@ -63,6 +64,7 @@ impl Agent {
     pub fn start_without_waiting(&mut self) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_blixard-agent"));
         command.arg("--state").arg(self.path("state")).arg("--run").arg(self.path("run"));
+        command.arg("--init").arg(self.path("init"));
         command.arg("--vmm").arg(std::env::current_exe().unwrap()).arg("--no-cgroup").args(&self.options);
         if !self.options.iter().any(|option| option == "--templates" || option == "--config") {
             // Otherwise it would depend on timing whether a VM starts warm.

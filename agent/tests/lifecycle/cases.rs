@@ -49,6 +49,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("the_declaration_of_a_share_counts_and_not_the_plan", sharing::declarations),
     ("a_planned_vm_waits_for_its_content_then_runs_and_leaves_nothing", runs_and_leaves_nothing),
     ("a_jailed_process_has_what_it_was_handed_and_nothing_else", jail),
+    ("guests_boot_with_the_init_that_the_agent_found_at_its_start", init),
     ("no_two_vmms_share_a_namespace", namespaces),
     ("files_of_a_vmm_are_limited_to_the_size_of_its_volume_or_memory", file_limit),
     ("a_vm_whose_log_or_exit_record_is_too_large_is_ended_and_the_file_is_emptied", oversized),
@@ -295,8 +296,31 @@ fn jail() {
     assert_eq!(seen["own session"], "true");
     assert_eq!(seen["interfaces"], "lo");
     assert_eq!(seen["host name"], "vm");
-    // Standard streams, ten resources, the configuration.
-    assert_eq!(seen["descriptors"], "0,1,2,3,4,5,6,7,8,9,10,11,12,13");
+    // Standard streams, eleven resources, the configuration.
+    assert_eq!(seen["descriptors"], "0,1,2,3,4,5,6,7,8,9,10,11,12,13,14");
+}
+
+fn init() {
+    let mut agent = Agent::new();
+    with_content(&agent);
+    let start = |agent: &Agent, number: u8, phase| {
+        let planned = vm(number.into(), "initiated");
+        agent.client.apply(plan(number.into(), std::slice::from_ref(&planned))).unwrap();
+        (agent.until_phase(planned.vm, phase), planned)
+    };
+    let boots_with = |agent: &Agent, number, init: &str| {
+        let (_, planned) = start(agent, number, Phase::Running);
+        assert_eq!(templates::console(agent, &planned), format!("initiated runs\n{init}"));
+    };
+    std::fs::write(agent.path("init"), "the next init").unwrap();
+    boots_with(&agent, 1, "an init");
+    agent.restart();
+    boots_with(&agent, 2, "the next init");
+
+    std::fs::remove_file(agent.path("init")).unwrap();
+    agent.restart();
+    let (failed, _) = start(&agent, 3, Phase::Failed);
+    assert!(failed.refused && failed.reason.unwrap().contains("install blixard-init beside blixard-agent"));
 }
 
 fn namespaces() {

@@ -268,7 +268,7 @@ pub fn not_made() {
         until(reason, || whole_log(&agent).lines().any(says_why));
         assert!(!folder.is_dir() && files_of_templates(&agent).is_empty(), "{reason}");
     };
-    fails(1, RESETS_MIB, "if an older version imported its kernel, import it again");
+    fails(1, RESETS_MIB, "the guest ended");
     fails(2, CRASHES_MIB, "cannot take the snapshot");
     File::create(&folder).unwrap();
     fails(3, 128, "cannot create the folder of the template");

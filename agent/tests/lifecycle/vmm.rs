@@ -211,6 +211,12 @@ pub fn run(number: RawFd) -> ! {
             let limits: SeenLimits = (disks, nic.receive_limit, nic.send_limit);
             writeln!(log, "{}", serde_json::to_string(&limits).unwrap()).unwrap();
         }
+        "initiated" => {
+            let (init, mut text) = (File::from(own(fd(config.init.as_ref().unwrap()))), [0; 100]);
+            let length = std::os::unix::fs::FileExt::read_at(&init, &mut text, 0).unwrap();
+            assert!(init.set_len(0).is_err(), "other VMMs get the same file");
+            log.write_all(&text[..length]).unwrap();
+        }
         "featured" => log.write_all(config.cpu.as_ref().unwrap().name.as_ref().unwrap().as_bytes()).unwrap(),
         SLEEPY => guest::read_frames(&config, log.try_clone().unwrap()),
         "prefetching" => {

@@ -93,7 +93,7 @@ impl Agent {
         let mut command = Command::new(env!("CARGO_BIN_EXE_blixard-agent"));
         command.arg("--state").arg(folder.join("state")).arg("--run").arg(folder.join("run"));
         command.arg("--vmm").arg(folder.join("none")).arg("--node-lease").arg(folder.join("lease.json"));
-        command.arg("--no-cgroup").env("RUST_LOG", "error").spawn().unwrap()
+        command.args(["--init", "/bin/sh", "--no-cgroup"]).env("RUST_LOG", "error").spawn().unwrap()
     }
 
     fn start(folder: tempfile::TempDir) -> Self {

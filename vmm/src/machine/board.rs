@@ -10,9 +10,9 @@ use blixard_vmm_api::template::{TEMPLATE_WORD, has_word};
 use kvm_ioctls::VcpuFd;
 
 use super::{NamedDevices, StartError};
-use crate::boot;
 use crate::arch::x86_64::capabilities;
 use crate::arch::x86_64::cpuid::Template;
+use crate::boot;
 use crate::descriptors::Descriptors;
 use crate::device_id::DeviceId;
 use crate::extras::Extras;
@@ -99,8 +99,13 @@ impl Source {
             return Ok(Self::Stream(Box::new(Receiver::open(given.take(stream)?, *id, config)?)));
         }
         let kernel = given.take(&config.kernel)?.into();
-        let mut take = |name: &Option<String>| name.as_ref().map(|it| given.take(it).map(File::from)).transpose();
-        Ok(Self::Kernel(boot::Files { kernel, initramfs: take(&config.initramfs)?, init: take(&config.init)? }))
+        let mut take =
+            |name: &Option<String>| name.as_ref().map(|it| given.take(it).map(File::from)).transpose();
+        Ok(Self::Kernel(boot::Files {
+            kernel,
+            initramfs: take(&config.initramfs)?,
+            init: take(&config.init)?,
+        }))
     }
 
     fn ram(&self, config: &VmConfig) -> Result<(Ram, Option<Userfault>), StartError> {

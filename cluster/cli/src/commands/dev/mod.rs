@@ -262,6 +262,8 @@ impl Services {
             folders.netd_socket(),
             "--vmm".into(),
             vmm,
+            "--init".into(),
+            init.clone(),
         ];
         if let Some(disk) = &options.pool {
             arguments.extend(["--pool".into(), disk.clone()]);

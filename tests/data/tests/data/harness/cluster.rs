@@ -157,7 +157,7 @@ impl Cluster {
             "netd" => format!("nsenter --net={at}/net blixard-netd --socket {at}/run/netd.sock"),
             "agent" => format!(
                 "blixard-agent --state {at}/agent --run {at}/run --vmm \"$VMM\" {cgroup} --templates 0 \
-                --uid-base {} --uid-count {UIDS}",
+                --init {FOLDER}/init --uid-base {} --uid-count {UIDS}",
                 first_uid(host)
             ),
             "node" => format!(
