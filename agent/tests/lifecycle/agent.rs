@@ -139,10 +139,26 @@ impl Agent {
     }
 
     pub fn wait_for_log(&self, text: &str) {
+        self.count_in_log(text, 1);
+    }
+
+    /// Checks how often a text is in the log. A thread of its own writes the log, so a line can follow the
+    /// reply or the report that it is about.
+    #[track_caller]
+    pub fn assert_logged(&self, text: &str, count: usize) {
+        assert_eq!(self.count_in_log(text, count), count, "{text:?}\n{}", self.log());
+    }
+
+    /// Waits until the log has a text at least so often, and returns how often it has it.
+    fn count_in_log(&self, text: &str, least: usize) -> usize {
         let mut patience = Patience::new(Duration::from_secs(20));
-        while !self.log().contains(text) {
-            assert!(!patience.is_over(), "{text:?} is not in the log:\n{}", self.log());
-            std::thread::sleep(Duration::from_millis(1));
+        loop {
+            let count = std::fs::read_to_string(self.path("agent.log")).unwrap().matches(text).count();
+            if count >= least {
+                return count;
+            }
+            assert!(!patience.is_over(), "{text:?} is in the log {count} times:\n{}", self.log());
+            std::thread::sleep(Duration::from_millis(5));
         }
     }
 

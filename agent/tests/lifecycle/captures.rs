@@ -67,8 +67,7 @@ pub fn one_instant() {
         host.tell(&format!("fault {fault}"));
         host.tell("scribble");
         assert_eq!(host.capture_both(&mut both).map(|changed| changed.is_some()), [round > 0; 2]);
-        let log = fs::read_to_string(host.agent.path("agent.log")).unwrap();
-        assert_eq!(log.matches("paused a VM to copy it").count(), round + 1);
+        host.agent.assert_logged("paused a VM to copy it", round + 1);
     }
     // The copy does not follow the disk.
     let before = unix_ms();

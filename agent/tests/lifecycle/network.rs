@@ -148,7 +148,7 @@ pub fn removed_during_update() {
         signal(Signal::SIGCONT);
         agent.until("no VM", |report| report.vms.is_empty());
         std::thread::sleep(Duration::from_millis(500));
-        assert!(!run("ip -o link").contains("bxv"), "{}", run("ip -o link"));
+        until("the removal of all TAPs", || !run("ip -o link").contains("bxv"));
     });
 }
 

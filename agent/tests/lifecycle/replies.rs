@@ -80,7 +80,7 @@ pub fn metrics() {
     let [counted, older, ended] = vms.map(|planned| planned.vm);
     agent.until_phase(counted, Phase::Running);
     assert_eq!(agent.client.metrics(counted).unwrap(), samples());
-    assert_eq!(super::templates::whole_log(&agent).matches("a VMM cannot use io_uring").count(), 1);
+    agent.assert_logged("a VMM cannot use io_uring", 1);
     agent.until_phase(older, Phase::Running);
     assert_refused(agent.client.metrics(older), ProblemKind::Host, "the VMM does not understand");
     agent.until_phase(ended, Phase::Stopped);

@@ -119,7 +119,7 @@ pub fn failing() {
         let report = run(&agent, 3, &[vm(2, name)]);
         assert!(!took_spare(&report) && report.start == Start(1), "{report:?}");
         assert_eq!(console(&agent, &vm(2, name)), format!("{name} runs as template\n"));
-        assert!(whole_log(&agent).contains("a spare VMM has failed"));
+        agent.wait_for_log("a spare VMM has failed");
         assert_eq!(line(pid, "status", "State:"), "", "it was not reaped");
     }
 }

@@ -146,7 +146,7 @@ pub fn working_set() {
         agent.client.apply(plan((2 * round + 1).into(), std::slice::from_ref(&second))).unwrap();
         agent.until_phase(second.vm, Phase::Running);
         assert_eq!(console(&agent, &second), format!("prefetching runs as template\n{set}"));
-        assert_eq!(whole_log(&agent).matches("the trial start failed").count(), failures_so_far);
+        agent.assert_logged("the trial start failed", failures_so_far);
         assert!(!agent.path("run/template").exists());
     }
 }
@@ -238,7 +238,7 @@ pub fn full_disk() {
     agent.client.apply(plan(4, std::slice::from_ref(&second))).unwrap();
     agent.until_phase(second.vm, Phase::Stopped);
     assert_eq!(console(&agent, &second), "short runs\n");
-    assert_eq!(whole_log(&agent).matches("template made").count(), 1);
+    agent.assert_logged("template made", 1);
 }
 
 pub fn hangs() {

@@ -173,8 +173,8 @@ pub fn copied() {
         until_size(&agent, copy, 64);
         assert_eq!((read(&agent, copy.id), last(&agent, copy.id).as_slice()), (*text, LAST));
     }
-    agent.wait_for_log("paused a VM to copy it");
-    assert_eq!(agent.log().matches("paused a VM to copy it").count(), 1, "both are from one moment");
+    // Both are from one moment.
+    agent.assert_logged("paused a VM to copy it", 1);
     agent.until_phase(a.vm, Phase::Running);
 
     // An export is a copy too, and leaves nothing.
@@ -345,8 +345,8 @@ pub fn with_memory() {
     let saved = VmPlan { start: Start(0), fork, ..stopped(&vm(3, "saved")) };
     agent.client.apply(with(&[&look, &data], plan(3, &[a.clone(), saved.clone()]))).unwrap();
     agent.until_phase(saved.vm, Phase::Suspended);
-    agent.wait_for_log("paused a VM to copy it");
-    assert_eq!(agent.log().matches("paused a VM to copy it").count(), 1, "all are from one moment");
+    // All are from one moment.
+    agent.assert_logged("paused a VM to copy it", 1);
     agent.client.apply(with(&[&look, &data], plan(4, &[stopped(&a), saved.clone()]))).unwrap();
     agent.until_phase(a.vm, Phase::Stopped);
     for id in [a.vm, look.id, data.id] {

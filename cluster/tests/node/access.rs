@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{IpAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common::port::{Port, connect_from, token};
 use crate::common::telemetry::{Configured, configured};
@@ -19,6 +19,7 @@ use blixard_node::clock::{self, Clock};
 use blixard_node::raft::storage::Folder;
 use blixard_node::raft::{Consensus, Opening};
 use blixard_node::state::TrustRecord;
+use blixard_tests::patience::Patience;
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
@@ -198,12 +199,12 @@ fn silent_connections_from_one_address_do_not_block_other_clients() {
     let said = format!("Bearer {all}");
     // The member's own address, and an unknown one.
     for from in [address(1), address(3)] {
-        let begin = Instant::now();
+        let mut patience = Patience::new(PROMPT);
         let stream = connect_from(from, port.address);
         let headers = [("Connection", "close"), ("Authorization", said.as_str())];
         let answer = Answer::read(port.open_over(stream, "GET", "/v1/version", &headers, ""));
         assert_eq!(answer.status, 200);
-        assert!(begin.elapsed() < PROMPT, "{from}: {:?}", begin.elapsed());
+        assert!(!patience.is_over(), "{from}: {patience:?}");
     }
     drop(silent);
 }
@@ -309,12 +310,12 @@ fn streams_are_closed_when_their_token_is_revoked_also_those_through_another_nod
     let mut go_on = ports.each_ref().map(|port| open(port, &kept));
     let ends = ports.each_ref().map(|port| open(port, &gone));
     assert_eq!(node.delete("/v1/tokens/gone").status, 200);
-    let begin = Instant::now();
+    let mut patience = Patience::new(PROMPT);
     for mut stream in ends.into_iter().flatten() {
         // The stream is cut off, with or without an error.
         stream.read_to_end(&mut Vec::new()).ok();
     }
-    assert!(begin.elapsed() < PROMPT, "{:?}", begin.elapsed());
+    assert!(!patience.is_over(), "{patience:?}");
     File::options().append(true).open(&path).unwrap().write_all(b"two\n").unwrap();
     for [_, logs, _] in &mut go_on {
         assert_eq!(read_chunk(logs).unwrap(), b"two\n");
@@ -350,7 +351,7 @@ fn users_of_the_host_are_limited_to_the_rights_in_the_settings() {
     node.kill();
     node.configure(&arguments);
     node.start();
-    assert_eq!(node.logged("names the user \"deleted\"").len(), 1);
+    assert_eq!(node.until_logged("names the user \"deleted\"").len(), 1);
     for (who, expected) in [(root, "200"), (daemon, "the user \\\"deleted")] {
         let output = ask_as(&node, who, "GET", "/v1/version").output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout);

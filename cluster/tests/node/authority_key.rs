@@ -185,7 +185,7 @@ fn a_node_that_has_only_its_state_left_creates_a_new_authority() {
     lose(&one, "secret-keys");
     lose(&one, "identity");
     one.start();
-    assert_eq!(one.logged("creates a new authority").len(), 1);
+    assert_eq!(one.until_logged("creates a new authority").len(), 1);
     assert_ne!(authorities(&one), before);
     let two = joined("two", &join_token(&one));
     two.until("it has joined", || two.get("/v1/nodes/one").status == 200);

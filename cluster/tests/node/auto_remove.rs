@@ -52,7 +52,7 @@ fn a_vm_is_removed_after_its_end_or_a_stop_but_not_after_a_restart() {
     assert_eq!(node.get(&format!("{VMS}/restarts?wait=ready")).json()["start"], 2);
     assert_eq!(node.get(&format!("{VMS}/plain")).json()["desired"], "stopped");
     assert_eq!(node.get(&format!("{VMS}/restores")).json()["desired"], "stopped");
-    assert!(node.get("/v1/events").text().contains("--rm"));
+    node.until("it is an event", || node.get("/v1/events").text().contains("--rm"));
 }
 
 #[test]

@@ -50,7 +50,7 @@ fn a_vm_is_removed_when_its_time_has_ended_unless_it_was_renewed() {
     );
     assert_goes(&node, "runs");
     assert_goes(&node, "created");
-    expect(&node.get("/v1/events"), 200, "its time to live has ended");
+    node.until("it is an event", || node.get("/v1/events").text().contains("its time to live has ended"));
     assert_eq!(["renewed", "cleared"].map(|name| vm(&node, name)["desired"].clone()), ["running"; 2]);
 
     let extend =

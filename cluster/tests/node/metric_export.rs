@@ -77,7 +77,8 @@ fn failed_exports_are_counted_and_logged_once_and_wrong_settings_are_refused() {
     node.until("it is logged", || !node.logged("the collector takes metrics again").is_empty());
     assert_eq!(node.logged("cannot export metrics: the collector answers with status 401").len(), 1);
     for result in ["failed", "exported"] {
-        assert!(metric(&node, &format!("blixard_metric_points_total{{result=\"{result}\"}}")) > Some(0.0));
+        let series = format!("blixard_metric_points_total{{result=\"{result}\"}}");
+        node.until(&series, || metric(&node, &series) > Some(0.0));
     }
     let wrong =
         "[metrics]\nendpoint = 'grpc://c'\ntimeout-ms = 1\nca-files = ['/none']\nheaders.'a b' = 'secret'";

@@ -93,7 +93,7 @@ fn a_leader_that_is_cut_off_from_the_majority_is_not_ready() {
     let answer = leader.get("/health/ready");
     assert_eq!(answer.status, 503);
     assert_eq!(answer.json()["checks"]["consensus"], json!({"status": "down", "leader": false}));
-    assert_eq!(metric(&leader, "blixard_raft_has_leader"), Some(0.0));
+    leader.until("the metric shows none", || metric(&leader, "blixard_raft_has_leader") == Some(0.0));
 }
 
 #[test]

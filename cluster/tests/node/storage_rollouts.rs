@@ -51,11 +51,15 @@ fn a_successor_stays_on_the_storage_and_a_rollback_brings_the_newest_disk_back()
         let back = get(&node, "P/vms/web?wait=healthy");
         assert!(back["id"] != first && back["spec"]["storage"] == storage, "{back}");
         assert_eq!(agent.attached(), []);
-        assert!(!names(&node).contains(&format!("disk-{first}")), "the VM has got a copy of it");
+        node.until("the VM has a copy instead of the disk", || {
+            !names(&node).contains(&format!("disk-{first}"))
+        });
         if storage.is_null() {
             assert_eq!((agent.restored().len(), &json!(agent.restored())[0][1]), (1, &back["id"]));
         } else {
-            assert!(names(&node).iter().any(|name| name.starts_with("web@replaced-")));
+            node.until("the replaced disk is listed", || {
+                names(&node).iter().any(|name| name.starts_with("web@replaced-"))
+            });
         }
     }
 }

@@ -60,5 +60,7 @@ fn after_a_drain_and_a_change_of_leader_it_is_still_stopped_and_starts_on_anothe
         let vm = first.get(&web).json();
         vm["phase"] == "running" && vm["node"] == second.name()
     });
-    assert_eq!(first.get("/v1/events").text().matches(r#""action":"started""#).count(), 1);
+    let starts = || first.get("/v1/events").text().matches(r#""action":"started""#).count();
+    first.until("its start is an event", || starts() > 0);
+    assert_eq!(starts(), 1);
 }

@@ -79,7 +79,9 @@ fn a_restart_loop_is_an_anomaly_an_event_and_a_metric_until_the_vm_is_stopped() 
     let found = &anomalies(node)[0];
     assert_eq!([&found["kind"], &found["node"], &found["vm"]["name"]], ["restart_loop", "two", "web"]);
     assert_eq!(found["command"], "blixard -p default logs --tail 50 web");
-    assert!(has_event(node, "web", "anomaly", "restart_loop: it was restarted 5 times in a row"));
+    node.until("it is an event", || {
+        has_event(node, "web", "anomaly", "restart_loop: it was restarted 5 times in a row")
+    });
     let gauge = || metric(&nodes[1].node, r#"blixard_anomalies{kind="restart_loop"}"#);
     node.until("its node counts it", || gauge() == Some(1.0));
 
@@ -88,7 +90,7 @@ fn a_restart_loop_is_an_anomaly_an_event_and_a_metric_until_the_vm_is_stopped() 
 
     assert_eq!(node.post(&format!("{VMS}/web:stop"), &json!({})).status, 200);
     node.until("it has ended", || anomalies(node).is_empty() && gauge() == Some(0.0));
-    assert!(has_event(node, "web", "anomaly-ended", "restart_loop"));
+    node.until("its end is an event", || has_event(node, "web", "anomaly-ended", "restart_loop"));
 }
 
 #[test]

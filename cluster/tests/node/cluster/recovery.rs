@@ -74,7 +74,7 @@ fn a_node_with_a_backup_from_when_it_was_alone_does_not_lead_but_gets_the_state_
     std::fs::remove_dir_all(state.join("raft")).unwrap();
     std::fs::rename(state.join("backup"), state.join("raft")).unwrap();
     nodes[0].start();
-    assert_eq!(nodes[0].logged("may be from a backup").len(), 1);
+    assert_eq!(nodes[0].until_logged("may be from a backup").len(), 1);
     nodes[0].until("all three vote again", || three_vote(&nodes[0]));
     assert_eq!(nodes[0].post(VMS, &create(2, "b")).status, 201);
     all_know(&nodes, &[1, 2]);
@@ -183,10 +183,8 @@ fn after_a_recovery_a_node_with_newer_data_takes_over_the_state_of_the_survivor(
     };
     four.until("it knows what the survivor knows", || names(&four) == names(&survivor));
     assert_eq!(names(&four), ["both-know", "new"]);
-    assert!(
-        !four.logged("what this node has stored is damaged").is_empty(),
-        "it got its state from the others"
-    );
+    // It has got its state from the others.
+    four.until_logged("what this node has stored is damaged");
     // Its log continues with unused indexes, so that no old reply is taken for a new one.
     assert_eq!(four.post(VMS, &create_on(&name, 4, "through-four")).status, 201);
     assert_eq!(survivor.get(&format!("{VMS}/through-four")).status, 200);

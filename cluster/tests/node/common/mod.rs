@@ -70,6 +70,12 @@ impl Node {
         self.log.lock().unwrap().iter().filter(|line| line.contains(text)).cloned().collect()
     }
 
+    /// The same, once there is such a line. A line can follow the reply that it is about.
+    pub fn until_logged(&self, text: &str) -> Vec<String> {
+        self.until(&format!("{text:?} is logged"), || !self.logged(text).is_empty());
+        self.logged(text)
+    }
+
     /// A node with an agent, an image `img` and a kernel.
     pub fn with_agent(manner: Manner) -> (Self, SimAgent) {
         let node = Self::alone();
@@ -137,7 +143,7 @@ impl Node {
         let mut lines = BufReader::new(process.stderr.take().unwrap()).lines();
         let mut log = Vec::new();
         let ready = lines.by_ref().map_while(Result::ok).any(|line| {
-            let ready = line.contains("ready");
+            let ready = line.contains(" ready ") || line.contains(r#""message":"ready""#);
             log.push(line);
             ready
         });
@@ -241,6 +247,7 @@ impl Node {
     }
 
     /// Polls until `so` returns true, for conditions that no request can wait for.
+    #[track_caller]
     pub fn until(&self, what: &str, so: impl Fn() -> bool) {
         let mut patience = Patience::new(Duration::from_secs(20));
         while !so() {

@@ -219,5 +219,6 @@ fn the_vms_run_on_the_local_node(c: &Cluster) {
     c.on(2).catch_up();
     c.on(2).good(format!("{BENCH} --count 2 --dir out"));
     assert_eq!(report("out")["node"], "n2");
-    c.good("grep -q 'VMM started' 2/agent.log; ! grep -q 'VMM started' 1/agent.log");
+    c.until("grep -q 'VMM started' 2/agent.log");
+    c.good("! grep -q 'VMM started' 1/agent.log");
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::harness::{Case, Cluster, case, stays, within};
+use crate::harness::{Case, Cluster, case, stays, until, within};
 
 pub const ALL: &[Case] = &[
     case!(1, a_service_that_starts_without_its_folder_costs_no_disk),
@@ -65,6 +65,7 @@ fn an_announced_reboot_keeps_disks_and_keys_and_starts_each_vm_once(c: &Cluster)
     c.has("db", "/file", "orders");
     c.until_phase("store", "running");
     c.on(3).good("blixard secret rotate-key");
+    until("both starts are logged", || c.starts("db") > 1 && c.starts("store") > 1);
     assert_eq!(["db", "store", "idle"].map(|vm| c.starts(vm)), [2, 2, 1]);
 }
 

@@ -31,6 +31,7 @@ fn a_vm_that_was_restarted_since_the_backup_is_thawed(c: &Cluster) {
     c.run("--name web --on-node-loss restart --constraint node=n1 img serve");
     c.back_up();
     c.good("blixard restart web; blixard exec web put /file orders");
+    until("the second start is logged", || c.starts("web") == 2);
     // Without cgroups, the agent freezes a VMM with SIGSTOP.
     let vmm = c.good(r"sed -n 's/.*VMM started.* pid=\([0-9]*\).*/\1/p' 1/agent.log | tail -n 1");
     c.restore_backup(|| c.until(format!("grep 'State:.T' /proc/{vmm}/status")));

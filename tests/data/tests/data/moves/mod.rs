@@ -142,7 +142,7 @@ fn a_guest_that_writes_all_the_time_moves_live_and_loses_nothing(c: &Cluster) {
         until_empty(c, from);
     }
     assert_eq!(c.vm("db")["start"], 1);
-    c.good("grep -q 'checksums are equal' 2/node.log");
+    c.until("grep -q 'checksums are equal' 2/node.log");
 }
 
 fn a_move_is_done_only_when_its_pause_is_recorded(c: &Cluster) {
