@@ -85,11 +85,15 @@ fn packets_in_namespace(program: &Path) {
     socket.send_to(&[1], "10.88.0.2:9").unwrap();
     until("the first packet", || has_got(&agent, 1));
     println!("woken after {} ms", begin.elapsed().as_millis());
+    // A busy machine can delay this thread for so long that the VM is really idle.
+    let mut gaps = 0;
     for _ in 0..50 {
+        let sent = Instant::now();
         socket.send_to(&[2], "10.88.0.2:9").unwrap();
         sleep(IDLE / 10);
+        gaps += usize::from(sent.elapsed() > IDLE / 2);
     }
-    assert!(wakes(&agent, &a) <= 2, "{}", console(&agent, &a));
+    assert!(wakes(&agent, &a) <= 2 + gaps, "{}", console(&agent, &a));
 
     let until_woken = |agent: &Agent, byte| {
         until("a packet", || socket.send_to(&[byte], "10.88.0.2:9").is_ok() && has_got(agent, byte));

@@ -7,6 +7,7 @@ use crate::common::three::{leader_of, without_agents};
 use crate::common::{Node, VMS, create, id};
 use blixard_agent_api::{Epoch, KeptVolume};
 use blixard_api::VmId;
+use blixard_tests::patience::Patience;
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
 
@@ -96,9 +97,10 @@ fn check_moved(cluster: &mut Cluster, lost: usize) {
     let (name, asked) = (cluster.nodes[lost].name().to_owned(), (lost + 1) % 3);
     cluster.fill(&name);
     let before: Vec<Value> = (1..=6).map(|number| cluster.vm(asked, &format!("v{number}"))).collect();
+    let mut patience = Patience::new(Duration::from_secs(10));
     let took = cluster.lose(lost);
     eprintln!("{name} died: its VMs ran elsewhere after {} ms", took.as_millis());
-    assert!(took < Duration::from_secs(10), "{took:?}");
+    assert!(!patience.is_over(), "{took:?}");
     for vm in before {
         let now = cluster.vm(asked, vm["name"].as_str().unwrap());
         let moved = vm["node"] == *name;
