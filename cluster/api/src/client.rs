@@ -55,7 +55,7 @@ pub use upload::Upload;
 pub use watching::{Events, EventsQuery, LogsQuery};
 
 use self::request::to;
-use self::versions::{advise, stored};
+use self::versions::stored;
 use crate::endpoint::{self, escape};
 use crate::image::KernelView;
 use crate::placement::PlacementView;
@@ -146,7 +146,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 409 if the name is taken, 422 if a field is invalid, 507 without capacity.
     pub async fn create_vm(&self, project: &str, vm: &CreateVm) -> Result<VmView, ClientError> {
-        self.mutate(to(endpoint::CreateVm, [project]).for_real().new_vm(vm)?.slow()?).await.map_err(advise)
+        self.mutate(to(endpoint::CreateVm, [project]).for_real().new_vm(vm)?.slow()?).await
     }
 
     /// Returns where a VM would be placed, and why not elsewhere.
@@ -154,7 +154,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 422 if a field is invalid.
     pub async fn explain_vm(&self, project: &str, vm: &CreateVm) -> Result<PlacementView, ClientError> {
-        self.mutate(to(endpoint::CreateVm, [project]).dry_run().new_vm(vm)?).await.map_err(advise)
+        self.mutate(to(endpoint::CreateVm, [project]).dry_run().new_vm(vm)?).await
     }
 
     /// Creates a VM without starting it.
@@ -163,7 +163,7 @@ impl Client {
     /// As [`create_vm`](Self::create_vm). An older node or cluster refuses and creates nothing.
     pub async fn create_stopped_vm(&self, project: &str, vm: &CreateVm) -> Result<VmView, ClientError> {
         let request = to(endpoint::CreateVm, [project]).flag("stopped", true).for_real();
-        self.mutate(request.new_vm(vm)?.slow()?).await.map_err(advise)
+        self.mutate(request.new_vm(vm)?.slow()?).await
     }
 
     /// Lists the VMs of a project that have all of `labels` (`key=value`), sorted by name.

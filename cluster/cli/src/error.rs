@@ -9,6 +9,8 @@ use blixard_images::kernel::CollectError;
 use blixard_util::errors::chain;
 use blixard_workflow::error::{Error as WorkError, Kind};
 
+use crate::upgrade;
+
 /// Exit codes. `exec` and `run` also return those of the command in the VM.
 pub mod code {
     /// Anything without a code of its own.
@@ -147,6 +149,9 @@ impl CliError {
     /// What to try.
     pub fn suggestion(&self) -> Option<String> {
         match self {
+            Self::Client(ClientError::Refused(refusal)) if upgrade::is_unknown(refusal) => {
+                upgrade::explained(refusal).suggestion
+            }
             Self::Client(error) => error.suggestion(),
             Self::Usage { suggestion, .. } | Self::Vm { suggestion, .. } => Some(suggestion.clone()),
             Self::Local { suggestion, .. } => suggestion.clone(),
@@ -175,7 +180,7 @@ impl CliError {
                 let error = source.to_api();
                 return ApiError { message: format!("{self}: {}", error.message), ..error };
             }
-            Self::Client(ClientError::Refused(refusal)) => return refusal.error.clone(),
+            Self::Client(ClientError::Refused(refusal)) => return upgrade::explained(refusal),
             other => other,
         };
         let kind = match inner.code() {
@@ -260,6 +265,7 @@ fn client_code(error: &ClientError) -> u8 {
         _ => return code::ERROR,
     };
     match refusal.status {
+        _ if upgrade::is_unknown(refusal) => code::ERROR,
         404 => code::NOT_FOUND,
         409 | 412 => code::CONFLICT,
         507 => code::NO_CAPACITY,

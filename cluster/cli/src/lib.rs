@@ -14,6 +14,7 @@ mod remote;
 mod rollout;
 mod trace;
 mod units;
+mod upgrade;
 
 use std::process::ExitCode;
 

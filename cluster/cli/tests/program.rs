@@ -27,10 +27,10 @@ mod images;
 mod jobs;
 #[path = "program/memory_node.rs"]
 mod memory_node;
+#[path = "program/memory_rollouts.rs"]
+mod memory_rollouts;
 #[path = "program/moves.rs"]
 mod moves;
-#[path = "program/networks.rs"]
-mod networks;
 #[path = "program/reference.rs"]
 mod reference;
 #[path = "program/removed_disks.rs"]
@@ -342,13 +342,13 @@ fn an_image_is_imported_from_a_file_a_pipe_or_a_folder() {
     std::fs::write(&file, "content of a tar").unwrap();
     let asked = node(
         folder.path(),
-        vec![images::older(), answer("201 Created", view), images::older(), answer("201 Created", view)],
+        vec![images::of_user(), answer("201 Created", view), images::of_user(), answer("201 Created", view)],
     );
     let (code, out, err) =
         code_out_err(&blixard(folder.path(), &["image", "import", file.to_str().unwrap()]));
     assert_eq!((code, out.as_str(), err.as_str()), (0, "busybox\n", ""));
     let request = asked.iter().nth(1).unwrap();
-    assert!(request.starts_with("POST /v1/images?name=busybox HTTP/1.1"), "{request}");
+    assert!(request.starts_with("POST /v1/projects/default/images?name=busybox HTTP/1.1"), "{request}");
     assert!(request.ends_with("\r\n\r\ncontent of a tar"), "{request}");
     let layout = folder.path().join("layout");
     std::fs::create_dir_all(layout.join("blobs/sha256")).unwrap();

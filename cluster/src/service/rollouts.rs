@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use blixard_api::application_spec::{ApplicationSpec, ServiceSpec};
 use blixard_api::endpoint::body::Empty;
-use blixard_api::rollout::progress::{Order, Trials};
+use blixard_api::rollout::progress::Order;
 use blixard_api::rollout::{AcknowledgeRollout, Goal, RolloutError, RolloutView, StartRollout};
 use blixard_api::{ApiError, Detail, compat, docker_names, endpoint};
 use blixard_policy::{Action, Principal};
@@ -37,7 +37,7 @@ impl Operation for endpoint::StartRollout {
             let order = order(cx, body.value()?).await?;
             let (digest, author) = (order.application.digest(), cx.sender.author(&cx.api).await?);
             // The next rollback takes this revision, also if it comes before the leader has planned this one.
-            let target = (order.goal == Goal::Rollback).then(|| revision::unfinished(&order, Trials::new()));
+            let target = (order.goal == Goal::Rollback).then(|| revision::unfinished(&order));
             let begin = RolloutChange::Begin { order: Arc::new(order), digest, author, target }
                 .of(&cx.project, &cx.name);
             let begin = cx.guarded(resource(cx), begin)?;

@@ -11,4 +11,5 @@ pub mod run;
 pub mod snapshot;
 mod standstill;
 pub mod survey;
+pub mod upgrade;
 pub mod wait;

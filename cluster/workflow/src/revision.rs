@@ -1,4 +1,4 @@
-//! What the cluster stores of an applied file. The command line of 0.1.0 reads and writes the same format.
+//! What the cluster stores of an applied file.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +7,15 @@ use blixard_api::application_spec::{ApplicationSpec, InactiveService, SERVICE};
 use blixard_api::compat;
 use blixard_api::image::ImageView;
 use blixard_api::rollout::Goal;
-use blixard_api::rollout::progress::{Order, Trials};
+use blixard_api::rollout::progress::Order;
 use blixard_api::sizes::Sizes;
 use blixard_api::vm::VmView;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::error::{Error, Kind};
-use crate::plan::jobs::released_form;
 use crate::plan::present::Images;
+use crate::upgrade::stored_form;
 
 /// The content of a revision.
 #[derive(Debug, Serialize, Deserialize)]
@@ -30,16 +30,13 @@ struct Content {
     /// A hash of the settings of each of these images, which their digests do not cover.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     settings: BTreeMap<String, String>,
-    /// The services have `data_on_disk`. Older versions drop both when they store a revision.
+    /// The services have `data_on_disk`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     records_data: bool,
     /// It is the goal of a rollback that has not ended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     rollback: bool,
-    /// The trials of a rollout that a command line advances.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    trials: Trials,
-    /// `default_sizes` of each service and job, which older versions would refuse in `wanted`.
+    /// `default_sizes` of each service and job.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     default_sizes: BTreeMap<String, Sizes>,
     wanted: ApplicationSpec,
@@ -56,9 +53,8 @@ impl Content {
             settings: BTreeMap::new(),
             records_data: !wanted.data_unknown,
             rollback: false,
-            trials: Trials::new(),
             default_sizes: sizes.filter(|(_, sizes)| !sizes.is_empty()).collect(),
-            wanted: released(wanted),
+            wanted: stored(wanted),
         }
     }
 
@@ -73,25 +69,19 @@ impl Content {
     }
 }
 
-/// A wanted state with the fields and spellings of version 0.1.0.
-pub fn released(wanted: &ApplicationSpec) -> ApplicationSpec {
+/// A wanted state as a revision has it, without the fields that are stored beside it.
+pub fn stored(wanted: &ApplicationSpec) -> ApplicationSpec {
     let mut wanted =
         ApplicationSpec { inactive: BTreeMap::new(), together: false, data_unknown: false, ..wanted.clone() };
     for service in wanted.services.iter_mut().chain(&mut wanted.jobs) {
-        service.spec = released_form(&service.spec);
+        service.spec = stored_form(&service.spec);
     }
     wanted
 }
 
-/// The revision of a rollout that has failed, and whose user knows that.
-pub fn failed(order: &Order, trials: Trials) -> KeepRevision {
-    Content { trials, ..Content::of(&order.application) }.revision(false)
-}
-
 /// The revision of a rollout that is under way.
-pub fn unfinished(order: &Order, trials: Trials) -> KeepRevision {
-    Content { rollback: order.goal == Goal::Rollback, trials, ..Content::of(&order.application) }
-        .revision(false)
+pub fn unfinished(order: &Order) -> KeepRevision {
+    Content { rollback: order.goal == Goal::Rollback, ..Content::of(&order.application) }.revision(false)
 }
 
 /// The revision of a rollout that has led to these VMs.
@@ -115,12 +105,6 @@ fn settings_hash(image: &ImageView) -> String {
 /// Whether the cluster knows what was applied last, and that it was completed.
 pub fn is_complete(known: &Application) -> bool {
     known.revisions.first().is_some_and(|newest| newest.complete)
-}
-
-/// The trials that a command line has left.
-pub fn trials(known: &Application) -> Trials {
-    let newest = known.revisions.first().filter(|newest| !newest.complete);
-    newest.and_then(Content::read).map(|content| content.trials).unwrap_or_default()
 }
 
 /// Whether no client has seen the end of the last rollback. Another one then repeats it and does not undo it.

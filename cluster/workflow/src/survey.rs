@@ -9,7 +9,6 @@ use blixard_api::client::{self, ClientError};
 use blixard_api::job::JobView;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
-use blixard_api::service::SERVICE_LEVEL;
 use blixard_api::vm::VmView;
 use blixard_api::volume::NamedVolume;
 
@@ -18,6 +17,7 @@ use crate::owner;
 use crate::plan::compare::{Plan, unmounted};
 use crate::plan::present::{Images, Present};
 use crate::plan::steps::Facts;
+use crate::upgrade::NodeLoss;
 
 /// What exists. Each kind takes one request.
 ///
@@ -33,10 +33,8 @@ pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Pr
         jobs(client, project, order)
     )?;
     let mut present = Present { application, vms, images, jobs, ..Present::default() };
-    if present.runs_rollouts() {
-        let listed = client.list_services(project, &[format!("{APP_LABEL}={}", wanted.name)]).await;
-        present.balancers = unless(403, listed)?.map(|page| page.items).unwrap_or_default();
-    }
+    let listed = client.list_services(project, &[format!("{APP_LABEL}={}", wanted.name)]).await;
+    present.balancers = unless(403, listed)?.map(|page| page.items).unwrap_or_default();
     let needs_volumes = if is_removal {
         order.options.volumes && !wanted.volumes.is_empty()
     } else {
@@ -45,10 +43,10 @@ pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Pr
             || wanted.volumes.iter().any(|volume| volume.size_mib.is_some() || volume.storage.is_some())
             || mounts.any(|mount| mount.storage.is_some())
     };
-    // An older cluster has no volumes.
-    if needs_volumes && let Some(page) = unless(404, client.list_named_volumes(project, &[]).await)? {
+    if needs_volumes {
+        let page = client.list_named_volumes(project, &[]).await?;
         present.volumes = page.items.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
-    } else if wanted.together && present.runs_rollouts() {
+    } else if wanted.together {
         // Its VMs may have anonymous volumes.
         present.volumes =
             volumes(client, project).await?.into_iter().map(|it| (it.name.clone(), it)).collect();
@@ -80,16 +78,8 @@ pub async fn facts(client: &Client, project: &str, order: &Order, plan: &Plan<'_
         seed: client::random()?,
         ..Facts::default()
     };
-    if !plan.leaving().is_empty() || !plan.balancers.is_empty() {
-        facts.level = client.version().await?.feature_level;
-    }
-    if let Some(name) = plan.balancers.created.first().filter(|_| facts.level < SERVICE_LEVEL) {
-        return Err(Error::State {
-            message: format!("the service {name:?} needs feature level {SERVICE_LEVEL}"),
-            suggestion: "blixard cluster raise-level; until then, replicas need a range such as 8080-8089:80"
-                .into(),
-            kind: Kind::Conflict,
-        });
+    if !plan.leaving().is_empty() {
+        facts.node_loss = NodeLoss::ask(client).await?;
     }
     let new = plan.new_vms();
     if !new.is_empty() {
@@ -185,21 +175,12 @@ pub async fn application(
     project: &str,
     name: &str,
 ) -> Result<Option<Application>, ClientError> {
-    match client.application(project, name).await {
-        // An older node keeps nothing.
-        Err(error @ ClientError::Refused(_)) if !error.retryable() => Ok(None),
-        known => known.map(Some),
-    }
+    unless(403, client.application(project, name).await)
 }
 
 pub(crate) async fn jobs(client: &Client, project: &str, order: &Order) -> Result<Vec<JobView>, ClientError> {
     if order.goal == Goal::Scale {
         return Ok(vec![]);
     }
-    let are_needed = order.goal != Goal::Remove && !order.application.jobs.is_empty();
-    match client.list_jobs(project).await {
-        // An older node has none.
-        Err(error) if error.status() == Some(404) && !are_needed => Ok(vec![]),
-        other => Ok(other?.items),
-    }
+    Ok(client.list_jobs(project).await?.items)
 }

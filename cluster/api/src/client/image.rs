@@ -162,21 +162,7 @@ impl Client {
         all: bool,
         dry_run: bool,
     ) -> Result<Page<ImageView>, ClientError> {
-        let wanted = PruneImages { all: Some(all), dry_run, cache_only: false };
-        match self.prune(owner, wanted).await {
-            Err(error) if error.status() == Some(422) => {}
-            pruned => return pruned,
-        }
-        // An older node refuses the field, and its prune includes the images with a name.
-        let mut page =
-            self.prune(owner, PruneImages { all: None, dry_run: dry_run || !all, ..wanted }).await?;
-        if !all {
-            page.items.retain(|image| !image.has_name());
-            for image in page.items.iter().filter(|_| !dry_run) {
-                self.delete_image(owner, &image.name).await?;
-            }
-        }
-        Ok(page)
+        self.prune(owner, PruneImages { all: Some(all), dry_run, cache_only: false }).await
     }
 
     /// Empties the nodes' caches of downloaded layers.
@@ -184,11 +170,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn prune_layers(&self) -> Result<(), ClientError> {
-        match self.prune(COMMON, PruneImages { cache_only: true, ..PruneImages::default() }).await {
-            // An older node has no cache, and refuses the field.
-            Err(error) if error.status() == Some(422) => Ok(()),
-            result => result.map(drop),
-        }
+        self.prune(COMMON, PruneImages { cache_only: true, ..PruneImages::default() }).await.map(drop)
     }
 
     async fn prune(&self, owner: &str, wanted: PruneImages) -> Result<Page<ImageView>, ClientError> {

@@ -1,7 +1,6 @@
 //! Calls about jobs.
 
 use super::request::to;
-use super::versions::advise;
 use super::{Client, ClientError};
 use crate::Page;
 use crate::endpoint;
@@ -13,7 +12,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 409 if the name is taken, 422 if a field is invalid.
     pub async fn create_job(&self, project: &str, job: &CreateJob) -> Result<JobView, ClientError> {
-        self.mutate(to(endpoint::CreateJob, [project]).job(job)?.slow()?).await.map_err(advise)
+        self.mutate(to(endpoint::CreateJob, [project]).job(job)?.slow()?).await
     }
 
     /// Gives the job `name` this configuration, and creates it if there is none. Runs that have begun
@@ -22,7 +21,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 422 if a field is invalid.
     pub async fn put_job(&self, project: &str, name: &str, new: &CreateJob) -> Result<JobView, ClientError> {
-        self.mutate(to(endpoint::PutJob, [project, name]).job(new)?.slow()?).await.map_err(advise)
+        self.mutate(to(endpoint::PutJob, [project, name]).job(new)?.slow()?).await
     }
 
     /// Lists the jobs of a project, sorted by name.

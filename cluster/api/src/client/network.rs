@@ -16,17 +16,7 @@ impl Client {
         project: &str,
         network: &CreateNetwork,
     ) -> Result<NetworkView, ClientError> {
-        let call = |network: &CreateNetwork| to(endpoint::CreateNetwork, [project]).json(network);
-        match self.mutate(call(network)?).await {
-            // An older node refuses the field, but all its networks have IPv6 names.
-            Err(ClientError::Refused(refusal))
-                if network.ipv6_names == Some(true)
-                    && refusal.error.details.iter().any(|detail| detail.field == "ipv6_names") =>
-            {
-                self.mutate(call(&CreateNetwork { ipv6_names: None, ..network.clone() })?).await
-            }
-            done => done,
-        }
+        self.mutate(to(endpoint::CreateNetwork, [project]).json(network)?).await
     }
 
     /// Changes the settings of a network.

@@ -28,17 +28,6 @@ pub(super) fn stored<T: Clone>(request: &T, spec: fn(&mut T) -> &mut VmSpec) -> 
     request
 }
 
-/// Adds the next step if a node does not know a field that this client has sent.
-pub(super) fn advise(mut error: ClientError) -> ClientError {
-    if let ClientError::Refused(refusal) = &mut error
-        && refusal.error.details.iter().any(|it| it.code == "unknown" && it.field.starts_with("spec."))
-    {
-        let step = "install the new version on all nodes, then: blixard cluster raise-level";
-        refusal.error.suggestion = Some(step.into());
-    }
-    error
-}
-
 /// A value that is read, changed and written back whole. It keeps the fields that this version does not know.
 pub(super) struct Edited<T> {
     pub value: T,
@@ -105,7 +94,7 @@ impl Client {
             let may_repeat = if_generation.is_none() && generation.is_some() && tries < TRIES_MAX;
             match self.mutate(request).await {
                 Err(error) if error.status() == Some(412) && may_repeat => {}
-                other => return other.map_err(advise),
+                other => return other,
             }
         }
     }

@@ -84,11 +84,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn cpu_stats(&self, project: Option<&str>) -> Result<StatsList, ClientError> {
-        match self.ask(to(endpoint::GetStats, []).flag("cpu_only", true).query("project", project)).await {
-            // Older nodes do not know the parameter.
-            Err(error) if error.status() == Some(422) => self.stats(project, None).await,
-            result => result,
-        }
+        self.ask(to(endpoint::GetStats, []).flag("cpu_only", true).query("project", project)).await
     }
 
     /// Returns events, oldest first.

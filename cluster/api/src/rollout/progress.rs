@@ -175,8 +175,6 @@ pub enum Disposal {
     Delete,
     /// It becomes a kept disk.
     Keep(KeepDisk),
-    /// It is saved as a snapshot with this id, because the cluster cannot keep disks.
-    Snapshot(VolumeId),
 }
 
 /// What a new VM takes over from an earlier one of the same name.

@@ -59,7 +59,7 @@ pub struct DefaultSizes {
     storage: Option<Setting<String>>,
 }
 
-/// The result of both commands. An older node has no default storage.
+/// The result of both commands. The storage is absent if the user may not read it.
 #[derive(Serialize)]
 struct Shown {
     #[serde(flatten)]
@@ -86,10 +86,7 @@ pub async fn defaults(context: &Context, command: DefaultsCommand) -> Result<u8,
     let storage = match wanted.as_ref().and_then(|wanted| wanted.storage.clone()) {
         Some(Setting(name)) => Some(client.set_default_storage(project, name).await?),
         // A policy may permit a change and no read.
-        None => match unless(404, client.default_storage(project).await) {
-            Err(error) if error.status() == Some(403) => None,
-            other => other?,
-        },
+        None => unless(403, client.default_storage(project).await)?,
     };
     let sizes = match wanted.filter(|it| it.vcpus.is_some() || it.memory.is_some() || it.disk.is_some()) {
         None => client.defaults(project).await?,

@@ -133,10 +133,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("vmlinuz");
         std::fs::write(&file, [7; 100_000]).unwrap();
-        let refused = bundle(Source::Files(file, folder.path().into()), 12).await.err().unwrap();
+        let refused = bundle(Source::Files(file, folder.path().into())).await.err().unwrap();
         assert!(refused.to_text().contains("vmlinuz"), "{}", refused.to_text());
         assert_eq!(refused.code(), 1);
-        let missing = bundle(Source::Release("no-such-release".into()), 12).await.err().unwrap();
+        let missing = bundle(Source::Release("no-such-release".into())).await.err().unwrap();
         assert_eq!(missing.code(), 3, "{}", missing.to_text());
     }
 }

@@ -152,16 +152,9 @@ async fn labelled(context: &Context, options: &LogsOptions) -> Result<Vec<String
     Ok(page.items.into_iter().map(|vm| vm.name).collect())
 }
 
-/// Opens a log with the times of its lines, by which logs are merged. An older node does not know times: then
-/// they are left out, unless the user wants them.
+/// Opens a log with the times of its lines, by which logs are merged.
 async fn open(context: &Context, name: &str, query: LogsQuery<'_>) -> Result<ByteStream, ClientError> {
-    let timed = LogsQuery { timestamps: true, ..query };
-    match context.client.logs(&context.project, name, &timed).await {
-        Err(error) if error.status() == Some(422) && !query.timestamps => {
-            context.client.logs(&context.project, name, &query).await
-        }
-        opened => opened,
-    }
+    context.client.logs(&context.project, name, &LogsQuery { timestamps: true, ..query }).await
 }
 
 /// Opens the log of one VM. A new VM has no log yet, so `-f` waits for the start.
@@ -244,7 +237,7 @@ impl Log {
 fn split(mut line: Vec<u8>, before: &str) -> Line {
     let space = line.iter().position(|byte| *byte == b' ');
     let time = space.and_then(|at| std::str::from_utf8(line.get(..at)?).ok());
-    // Older nodes send lines without the place for a time.
+    // The rest of a line that was cut off has no place for a time.
     let time = time.filter(|time| time.is_empty() || time.parse::<jiff::Timestamp>().is_ok());
     let Some(time) = time.map(str::to_owned) else {
         return Line { time: String::new(), order: before.to_owned(), text: line };
@@ -350,6 +343,6 @@ mod tests {
             cut(&format!(" {time} of a program\n")),
             line("", "before", &format!("{time} of a program\n"))
         );
-        assert_eq!(cut("from an older node\n"), line("", "before", "from an older node\n"));
+        assert_eq!(cut("the rest of a line\n"), line("", "before", "the rest of a line\n"));
     }
 }

@@ -40,7 +40,7 @@ pub enum NetworkCommand {
         driver: Option<String>,
         /// Let the names of its VMs also resolve to their IPv6 addresses [default: false]
         ///
-        /// The option alone means `true`. Below feature level 18 the default is `true`.
+        /// The option alone means `true`.
         #[arg(long, alias = "ipv6", value_name = "BOOL")]
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         ipv6_names: Option<bool>,

@@ -21,10 +21,7 @@ pub fn add(
 ) -> Result<(), CliError> {
     if let Some(copy) = local.copies.iter().find(|copy| !copy.read_only && view.spec.awaits_files) {
         return Err(CliError::Usage {
-            message: format!(
-                "an older version has copied files into {:?}, which a new copy may hide",
-                view.name
-            ),
+            message: format!("{:?} has copied files on its disk, which a new copy may hide", view.name),
             suggestion: format!("blixard cp ./FOLDER/. {}:{}", view.name, copy.path),
         });
     }

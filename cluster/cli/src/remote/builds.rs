@@ -4,14 +4,13 @@ use std::io::{self, Write};
 use std::pin::Pin;
 use std::task::{self, Poll};
 
-use blixard_api::action::Action;
-use blixard_api::image::{ImageView, PROJECT_IMAGE_LEVEL};
+use blixard_api::image::ImageView;
 use blixard_build::dockerfile::{BYTES_MAX, Dockerfile};
 use blixard_build::{Builder, CONTEXT, Recipe, Settings};
 use tokio::io::AsyncWrite;
 
 use super::context::Context;
-use super::images::{self, Owners};
+use super::images;
 use super::pull;
 use crate::error::{CliError, code};
 use crate::local::build_files::{self, BuildContext, BuildFiles};
@@ -61,17 +60,6 @@ pub async fn run(
     builds: Vec<Build>,
     quiet: bool,
 ) -> Result<Vec<ImageView>, CliError> {
-    if images::owners(context, Action::ImageImport).await? == Owners::Common {
-        return Err(CliError::Vm {
-            message: format!(
-                "this cluster cannot build images: that needs feature level {PROJECT_IMAGE_LEVEL}"
-            ),
-            suggestion: "upgrade all nodes, then: blixard cluster raise-level; or build elsewhere: \
-                docker save IMAGE | blixard image import - --name IMAGE"
-                .into(),
-            code: code::CONFLICT,
-        });
-    }
     pull::unless_known(context, &settings.image).await?;
     let (builder, _) = Builder::create(&context.client, &context.project, &settings.spec(), false).await?;
     let mut log = Shown { screen: Screen::for_errors(false), hidden: quiet.then(Vec::new) };

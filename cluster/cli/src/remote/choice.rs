@@ -48,8 +48,8 @@ impl Wishes {
         Self { options: Given { host, context, token, project }, variables }
     }
 
-    /// The address that takes the place of all contexts. Scripts that set `BLIXARD_HOST` are older than
-    /// contexts, so only the option `--context` comes before it.
+    /// The address that takes the place of all contexts. A script that sets `BLIXARD_HOST` must not
+    /// depend on the user's current context, so only `--context` comes before it.
     pub fn address(&self) -> Option<&str> {
         let variable = self.variables.host.as_deref().filter(|_| self.options.context.is_none());
         self.options.host.as_deref().or(variable)

@@ -92,7 +92,7 @@ async fn copy(
     let (named, vm) = (context.vm(&view.name), context.vm(&id));
     let progress = Progress::start(context.output, &format!("copying files into {}", named.name));
     let count = Count::new(&progress);
-    // With an older init, a folder would replace those in it.
+    // A folder that is copied in place would replace those in it.
     let mut folders = Vec::from_iter(folders);
     folders.sort_by(|one, other| one.to.cmp(&other.to));
     let whole = async {

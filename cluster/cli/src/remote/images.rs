@@ -2,7 +2,7 @@
 
 use blixard_api::action::Action;
 use blixard_api::client::{Client, ClientError, Upload};
-use blixard_api::image::{COMMON, ImageView, PROJECT_IMAGE_LEVEL};
+use blixard_api::image::{COMMON, ImageView};
 use blixard_workflow::error::unless;
 
 use super::context::Context;
@@ -13,27 +13,22 @@ use crate::units::show_bytes;
 /// Which images the user can change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owners {
-    /// The cluster has only common images.
-    Common,
     /// The user may not change common images.
     Project,
     /// Both kinds.
     Both,
 }
 
-impl Owners {
-    /// The owner of a new image.
-    pub fn choose(self, context: &Context, common: bool) -> &str {
-        if common || self == Self::Common { COMMON } else { &context.project }
-    }
+/// The owner of a new image.
+pub fn owner(context: &Context, common: bool) -> &str {
+    if common { COMMON } else { &context.project }
 }
 
-/// Asks the node whether projects have images, and whether the user may take this action on common ones. A
-/// try instead would use up an upload, and leave a refusal in the audit log.
+/// Asks the node whether the user may take this action on common images. A try instead would use up an
+/// upload, and leave a refusal in the audit log.
 pub async fn owners(context: &Context, action: Action) -> Result<Owners, CliError> {
     Ok(match unless(403, context.client.version().await)? {
         None => Owners::Project,
-        Some(version) if version.feature_level < PROJECT_IMAGE_LEVEL => Owners::Common,
         Some(version) if version.denied.iter().any(|denied| denied == action.name()) => Owners::Project,
         Some(_) => Owners::Both,
     })

@@ -21,11 +21,6 @@ use crate::units::show_bytes;
 /// The kernel of VMs that do not name one.
 pub const DEFAULT: &str = "default";
 
-/// First feature level of a cluster whose nodes accept all modules of a kernel.
-const ALL_MODULES_LEVEL: u32 = 11;
-/// First feature level of a cluster that converts images for kernels without EROFS.
-const CONVERTING_LEVEL: u32 = 12;
-
 /// Which kernel is imported.
 pub enum Source {
     /// The one of the package `blixard-guest-kernel`, or else the one that this host runs.
@@ -45,7 +40,7 @@ pub async fn import(
 ) -> Result<KernelView, CliError> {
     check_name(name)?;
     let progress = Progress::start(output, &format!("importing kernel {name}"));
-    let upload = bundle(source, client.version().await?.feature_level).await?;
+    let upload = bundle(source).await?;
     let counter = progress.counter(upload.length());
     let upload = upload.with_progress(move |bytes| counter.set(bytes));
     let view = client.import_kernel(name, upload).await?;
@@ -86,18 +81,16 @@ fn default_kernel(root: &Path) -> Result<(PathBuf, PathBuf), CliError> {
     Ok(installed_kernel(root, release.trim()))
 }
 
-/// The upload of a kernel for a cluster of this feature level.
-pub async fn bundle(source: Source, feature_level: u32) -> Result<Upload, CliError> {
+/// The upload of a kernel.
+pub async fn bundle(source: Source) -> Result<Upload, CliError> {
     let (kernel, modules) = match source {
         Source::Files(kernel, modules) => (kernel, modules),
         Source::Release(release) => installed_kernel(Path::new("/"), &release),
         Source::Host => default_kernel(Path::new("/"))?,
     };
     let collect = move || {
-        let mut files = collect_kernel(&kernel, &modules, feature_level >= CONVERTING_LEVEL)?;
-        if feature_level >= ALL_MODULES_LEVEL {
-            files.extend(collect_modules(&modules)?);
-        }
+        let mut files = collect_kernel(&kernel, &modules, true)?;
+        files.extend(collect_modules(&modules)?);
         Ok::<_, CollectError>(files)
     };
     let collected = tokio::task::spawn_blocking(collect).await;

@@ -11,7 +11,7 @@ use crate::output::printable;
 /// Longest wait for the reports of nodes.
 const REPORTS_MAX: Duration = Duration::from_secs(10);
 
-/// The mesh, once no node is pending or the time is over. Older nodes do not answer.
+/// The mesh, once no node is pending or the time is over. `None` if the request fails.
 pub async fn settled(context: &Context) -> Option<MeshView> {
     let look = async || match context.client.mesh().await {
         Ok(mesh) if mesh.nodes.iter().any(|node| node.pending) => None,

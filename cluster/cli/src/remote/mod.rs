@@ -25,6 +25,5 @@ pub mod pull;
 pub mod pump;
 pub mod rescue;
 pub mod shares;
-pub mod support;
 pub mod transfer;
 pub mod volumes;

@@ -54,7 +54,7 @@ pub async fn download_for(
         Audience::Private => context.project.as_str(),
         Audience::Common => COMMON,
         Audience::Usual => {
-            owners.choose(context, owners == Owners::Both && may_be_common(context, &pull).await)
+            images::owner(context, owners == Owners::Both && may_be_common(context, &pull).await)
         }
     };
     let progress = Progress::start(context.output, &format!("pulling {}", pull.reference));

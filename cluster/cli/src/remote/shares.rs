@@ -16,10 +16,10 @@ pub struct Sharing {
 }
 
 impl Sharing {
-    /// Asks the node. Nothing is shared if it is older, or if the caller may not see shares.
+    /// Asks the node. Nothing is shared if the caller may not see shares.
     pub async fn ask(context: &Context) -> Result<Self, CliError> {
         let list = match context.client.list_shares(&context.project).await {
-            Err(error) if matches!(error.status(), Some(403 | 404)) => return Ok(Self::default()),
+            Err(error) if error.status() == Some(403) => return Ok(Self::default()),
             list => list?,
         };
         Ok(Self { is_local: is_local(&list), list })

@@ -14,12 +14,9 @@ pub async fn until_there(context: &Context, id: &str) -> Result<NamedVolume, Cli
     Ok(wait_for_volume(&context.client, &context.project, id).await?)
 }
 
-/// The named volumes of the project. Older nodes have none.
+/// The named volumes of the project.
 pub async fn named(context: &Context, labels: &[(String, String)]) -> Result<Vec<NamedVolume>, ClientError> {
-    match context.client.list_named_volumes(&context.project, &units::show_labels(labels)).await {
-        Err(error) if error.status() == Some(404) => Ok(Vec::new()),
-        page => Ok(page?.items),
-    }
+    Ok(context.client.list_named_volumes(&context.project, &units::show_labels(labels)).await?.items)
 }
 
 /// Says so if a VM has got another image with another disk. A view is absent if it could not be read.

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use blixard_api::client::ClientError;
 use blixard_api::rollout::progress::{Order, Trials};
 use blixard_api::rollout::{Goal, RolloutView, StartRollout};
 use blixard_workflow::plan::compare::{Action, Plan, VmChange, plan};
@@ -13,7 +12,7 @@ use blixard_workflow::{revision, survey};
 
 use super::files::Folders;
 use super::follow::follow;
-use super::{kept, known, local, one_off, report};
+use super::{kept, known, one_off, report};
 use crate::error::CliError;
 use crate::remote::context::Context;
 use crate::remote::pull;
@@ -36,8 +35,7 @@ pub async fn roll_out(
     report::what_stays(context, &plan, prune);
     folders.check(&plan)?;
     let facts = survey::facts(&context.client, &context.project, order, &plan).await?;
-    let trials: Trials = present.application.as_ref().map(revision::trials).unwrap_or_default();
-    let steps = steps(order, present, &plan, &trials, &facts)?;
+    let steps = steps(order, present, &plan, &Trials::new(), &facts);
     let kept = with_kept_disks(&steps).join(", ");
     if order.options.volumes && !kept.is_empty() {
         context.note(&format!("Kept, because a writable ./folder is not a volume: the disks of {kept}"));
@@ -48,10 +46,11 @@ pub async fn roll_out(
     }
     let has_work = !steps.is_empty() || !is_recorded(order, present);
     if has_work {
-        match start(context, order, present).await? {
-            Some(rollout) => follow(context, &order.application.name, rollout, Some(folders)).await?,
-            None => local::run(context, order, present, (steps, trials), folders).await?,
-        }
+        let Order { goal, application, options } = order.clone();
+        let request = StartRollout { goal, application: Some(application), options };
+        let name = &order.application.name;
+        let rollout = context.client.start_rollout(&context.project, name, &request).await?;
+        follow(context, name, rollout, Some(folders)).await?;
     }
     if order.goal == Goal::Remove {
         return Ok(0);
@@ -81,28 +80,7 @@ fn is_recorded(order: &Order, present: &Present) -> bool {
         let has_succeeded = last.reported && last.error.is_none() && last.repair_error.is_none();
         has_succeeded && last.goal != Goal::Remove && last.digest == order.application.digest()
     };
-    revision::is_complete(known) && (!known.runs_rollouts || known.rollout.as_ref().is_some_and(is_this))
-}
-
-/// Returns `None` if this process has to run the rollout.
-async fn start(context: &Context, order: &Order, present: &Present) -> Result<Option<RolloutView>, CliError> {
-    let Some(known) = present.application.as_ref().filter(|known| known.runs_rollouts) else {
-        return Ok(None);
-    };
-    let Order { goal, application, options } = order.clone();
-    let request = StartRollout { goal, application: Some(application), options };
-    let error = match context.client.start_rollout(&context.project, &known.name, &request).await {
-        Ok(rollout) => return Ok(Some(rollout)),
-        Err(error) => error,
-    };
-    // Version 0.1.0 needed neither the right nor the room to store an application.
-    let is_not_stored =
-        matches!(error, ClientError::BadRequest(_)) || matches!(error.status(), Some(403 | 413 | 507));
-    if !is_not_stored || known.rollout.as_ref().is_some_and(|other| other.ended_at_ms.is_none()) {
-        return Err(error.into());
-    }
-    context.note(&format!("Warning: the cluster will not continue if this command is interrupted: {error}"));
-    Ok(None)
+    revision::is_complete(known) && known.rollout.as_ref().is_some_and(is_this)
 }
 
 /// Pulls the images that a plan needs and the cluster lacks. Only the client has credentials for registries.

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 
 use blixard_api::application_spec::{FILES, FILES_AWAITED, FILES_INCOMPLETE};
-use blixard_api::client::ClientError;
 use blixard_api::rollout::StepView;
 use blixard_api::update::UpdateOptions;
 use blixard_workflow::plan::compare::{Action, Plan};
@@ -77,10 +76,6 @@ impl Folders {
                 code: code::INTERRUPTED,
             });
         }
-        match label(digest).await {
-            // Below feature level 12, VMs cannot be updated. The next plan then reports changed files.
-            Err(ClientError::Refused(_)) if state != Some(FILES_AWAITED) => Ok(()),
-            other => Ok(other?),
-        }
+        Ok(label(digest).await?)
     }
 }

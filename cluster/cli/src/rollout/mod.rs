@@ -8,7 +8,6 @@ pub mod history;
 mod kept;
 pub mod known;
 pub mod lines;
-mod local;
 mod one_off;
 pub mod outdated;
 pub mod report;

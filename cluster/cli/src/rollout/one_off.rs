@@ -28,9 +28,9 @@ pub async fn create(
 ) -> Result<(), CliError> {
     let (client, project) = (&context.client, context.project.as_str());
     let facts = survey::facts(client, project, order, plan).await?;
-    let mut steps = steps(order, present, plan, &Trials::new(), &facts)?;
+    let mut steps = steps(order, present, plan, &Trials::new(), &facts);
     steps.retain(|step| !matches!(step.task, Task::Vm(_, VmTask::AwaitReady)));
-    let runner = Runner { runs_rollouts: present.runs_rollouts(), ..Runner::new(client, project, order) };
+    let runner = Runner::new(client, project, order);
     let mut progress = Progress::default();
     progress.apply(&runner.planned(steps, present, &Trials::new()));
     while progress.error.is_none() && !progress.remaining().is_empty() {

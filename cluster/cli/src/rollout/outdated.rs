@@ -103,7 +103,7 @@ fn obstacle(order: &Order, service: &ServiceSpec, vm: &VmView) -> Option<&'stati
     let (wanted, has) = (&service.attachments, &vm.attachments);
     let stays_writable = |path: &String| wanted.copies.iter().any(|it| it.path == *path && !it.read_only);
     if service.copies_in_place() || compat::typed(&vm.spec).awaits_files {
-        Some("they are not mounts, because the VM or its cluster is too old")
+        Some("they are on its disk, and are not mounts")
     } else if order.application.together {
         Some("its root layer may have data")
     } else if wanted.shares != has.shares {

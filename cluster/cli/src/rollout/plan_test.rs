@@ -57,7 +57,7 @@ fn created(Order { application: wanted, .. }: &Order) -> Present {
         for (number, name) in (1..).zip(&service.vms) {
             let mut attachments = service.attachments.clone();
             attachments.ports.iter_mut().for_each(|port| port.host = 32_000 + number);
-            let mut spec = Template { wanted, service, stores_grace: false, is_rollback: false }
+            let mut spec = Template { wanted, service, is_rollback: false }
                 .request(VmId::from_u128(1), name, &present.images)
                 .spec;
             if !attachments.mounts.is_empty() || service.on_node_loss.is_none() {
@@ -272,12 +272,8 @@ fn jobs_that_are_not_selected_stay_until_the_application_is_removed() {
 #[test]
 fn the_label_for_data_remembers_the_volume_of_an_image_that_is_gone() {
     let order = wanted("name: shop\nvms: {db: {image: db, replicas: 1}}");
-    let template = Template {
-        wanted: &order.application,
-        service: &order.application.services[0],
-        stores_grace: false,
-        is_rollback: false,
-    };
+    let template =
+        Template { wanted: &order.application, service: &order.application.services[0], is_rollback: false };
     let mut vm = created(&order).vms.remove(0);
     let first = Images(vec![image("db", "sha256:1", Some("/rows"))]);
     assert_eq!(template.patch(&vm, &first)["spec"]["labels"][DATA], "volume");

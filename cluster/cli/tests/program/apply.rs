@@ -229,14 +229,14 @@ fn a_vm_with_a_volume_does_not_differ_from_the_file_that_created_it() {
 }
 
 #[test]
-fn a_hundred_vms_without_a_change_take_four_requests() {
+fn a_hundred_vms_without_a_change_take_five_requests() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path());
     let file = "vms:\n  app: {image: shop, replicas: 100}\n";
     assert_eq!(run(folder.path(), file, &["apply"]).0, 0);
     node.lock().unwrap().requests = 0;
     assert_eq!(run(folder.path(), file, &["apply"]).0, 0);
-    assert_eq!(node.lock().unwrap().requests, 4, "VMs, images, jobs, and what was applied");
+    assert_eq!(node.lock().unwrap().requests, 5, "VMs, images, jobs, services, and what was applied");
 }
 
 #[test]
@@ -314,7 +314,6 @@ fn linked_vms_on_different_nodes_stay_there_with_a_warning() {
     let placed = FILE.replace("replicas: 2", "replicas: 2\n    constraints: [node=b]");
     assert_eq!(run(folder.path(), &placed, &["apply"]).0, 0);
     assert_eq!(node.lock().unwrap().places(), ["a", "b", "b"]);
-    // Earlier versions spread such VMs without a constraint.
     for vm in &mut node.lock().unwrap().vms {
         merge(vm, json!({ "spec": { "placement": { "constraints": null } } }));
     }

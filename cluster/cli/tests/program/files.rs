@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::io::{self, PipeReader, Read, Write};
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -18,10 +17,6 @@ use super::{ID, answer, read_request, refusal, vm};
 const UPGRADED: &str =
     "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: blixard-stream\r\n\r\n";
 
-/// Its init takes whole folders, as in version 0.1.0.
-const OLDER_KERNEL: &str = r#"{"name": "default", "release": "6.1", "digest": "", "initramfs_digest": "",
-    "size_bytes": 1, "modules": [], "created_at_ms": 1}"#;
-
 /// How the guest of a node behaves.
 #[derive(Clone, Copy, PartialEq)]
 enum Guest {
@@ -32,7 +27,7 @@ enum Guest {
     Breaks(usize),
 }
 
-/// The first lines of all requests, and what follows an upgrade.
+/// The first line and the body of each request.
 type Seen = Arc<Mutex<Vec<String>>>;
 
 /// Serves requests until the test ends. The VM is in this phase until it is started or stopped.
@@ -56,7 +51,7 @@ fn serve(mut stream: UnixStream, seen: &Seen, phase: &Mutex<String>, guest: Gues
     seen.lock().unwrap().push(format!("{line} {body}"));
     if line.ends_with(":exec") {
         stream.write_all(UPGRADED.as_bytes()).unwrap();
-        return exec(stream, seen, guest);
+        return exec(stream, guest);
     }
     let become_ = |new: &str| new.clone_into(&mut phase.lock().unwrap());
     if line.ends_with(":start") {
@@ -67,11 +62,10 @@ fn serve(mut stream: UnixStream, seen: &Seen, phase: &Mutex<String>, guest: Gues
     let reply = match line.split(' ').next() {
         Some("DELETE") => answer("202 Accepted", &vm("stopping", "")),
         _ if line.contains("/vms/absent") => refusal("404 Not Found", "not_found"),
-        _ if line.ends_with("/version") => refusal("403 Forbidden", "forbidden"),
-        _ if line.contains("/images/") => refusal("404 Not Found", "not_found"),
-        _ if line.contains("/kernels/") => answer("200 OK", OLDER_KERNEL),
-        Some("POST") if body.contains("blixard.files=awaited") => {
-            answer("200 OK", &vm("starting", "").replace(r#""image":"#, r#""awaits_files":true,"image":"#))
+        _ if line.contains("/shares") => refusal("403 Forbidden", "forbidden"),
+        Some("POST") if line.ends_with("/vms") => {
+            let request: serde_json::Value = serde_json::from_str(body).unwrap();
+            answer("201 Created", &vm("starting", &format!(r#","attachments":{}"#, request["attachments"])))
         }
         _ => answer("200 OK", &vm(&phase.lock().unwrap(), "")),
     };
@@ -112,12 +106,8 @@ fn send(stream: &mut UnixStream, frame: &Frame) -> io::Result<()> {
     stream.write_all(&frame.encode(|request| serde_json::to_vec(request).ok()).unwrap())
 }
 
-fn exec(mut stream: UnixStream, seen: &Seen, guest: Guest) {
+fn exec(mut stream: UnixStream, guest: Guest) {
     let request = match next(&mut stream).unwrap() {
-        Frame::Begin(read_only) => {
-            seen.lock().unwrap().push(format!("begin {read_only:?}"));
-            return send(&mut stream, &Frame::Exit(WorkloadExit::Code(0))).unwrap();
-        }
         Frame::Start(request) => request,
         other => panic!("{other:?}"),
     };
@@ -247,42 +237,10 @@ fn a_stopped_vm_boots_for_the_copy_and_stops_again() {
 }
 
 #[test]
-fn run_copies_folders_before_the_workload_starts() {
-    let (root, seen, there) = scene("starting", Guest::Usual);
-    fs::create_dir(root.path().join("guest/app")).unwrap();
-    fs::write(root.path().join("guest/app/of-the-image"), "").unwrap();
-    fs::set_permissions(root.path().join("here"), fs::Permissions::from_mode(0o750)).unwrap();
-    let folder = format!("./here:{there}/app:ro");
-    let (code, out, err) = blixard(root.path(), &["run", "-d", "--wait=none", "-v", &folder, "img"], b"");
-    assert_eq!((code, out, err), (0, format!("{ID}\n").into_bytes(), String::new()));
-    let app = root.path().join("guest/app");
-    assert_eq!(fs::read_to_string(app.join("small")).unwrap(), "small");
-    assert!(!app.join("of-the-image").exists(), "the folder is that of the user alone");
-    assert_eq!(fs::metadata(app).unwrap().permissions().mode() & 0o777, 0o750);
-    let seen = seen.lock().unwrap();
-    assert!(seen.iter().any(|request| request.contains("blixard.files=awaited")), "{seen:?}");
-    assert_eq!(seen.last(), Some(&format!("begin [{:?}]", format!("{there}/app"))));
-}
-
-#[test]
 fn a_vm_whose_folders_cannot_be_copied_is_removed() {
     let (root, seen, _) = scene("starting", Guest::Old);
     let (code, out, err) = blixard(root.path(), &["run", "-d", "-v", "./here:/srv", "img"], b"");
     assert!(code == 1 && out.is_empty() && err.contains("blixard kernel import"), "{code} {err}");
     let seen = seen.lock().unwrap();
     assert!(seen.last().unwrap().starts_with(&format!("DELETE /v1/projects/default/vms/{ID}")), "{seen:?}");
-}
-
-#[test]
-fn an_older_init_gets_no_folder_that_it_would_write_into_a_volume() {
-    let (root, seen, _) = scene("starting", Guest::Usual);
-    for volume in ["data:/srv", "data:/srv/app/small"] {
-        let (code, _, err) =
-            blixard(root.path(), &["run", "-d", "-v", volume, "-v", "./here:/srv/app", "img"], b"");
-        assert!(
-            code == 4 && err.contains("would change the volume") && err.contains("kernel import"),
-            "{err}"
-        );
-    }
-    assert!(seen.lock().unwrap().iter().all(|request| request.starts_with("GET")));
 }

@@ -9,11 +9,15 @@ use serde_json::{Value, json};
 
 use super::{ID, answer, blixard, code_out_err, node, read_request, refusal, vm, with};
 
-const PULL: &str = "POST /v1/images:pull HTTP/1.1";
+const PULL: &str = "POST /v1/projects/default/images:pull HTTP/1.1";
 
-/// The version of a cluster that has only common images.
-pub fn older() -> String {
-    answer("200 OK", r#"{"version":"1","node":"a","feature_level":17}"#)
+/// The version for a user who may not change common images.
+pub fn of_user() -> String {
+    let denied = ["image:import", "image:pull", "image:prune"];
+    answer(
+        "200 OK",
+        &json!({ "version": "1", "node": "a", "feature_level": 19, "denied": denied }).to_string(),
+    )
 }
 
 fn found() -> String {
@@ -46,7 +50,7 @@ fn body(request: &str) -> Value {
 fn a_run_pulls_a_missing_image_and_prints_only_the_id() {
     let folder = tempfile::tempdir().unwrap();
     let created = answer("201 Created", &vm("pending", ""));
-    let answers = vec![no_image(), older(), pulled(&json!({ "done": view("nginx") })), created];
+    let answers = vec![no_image(), of_user(), pulled(&json!({ "done": view("nginx") })), created];
     let asked = node(folder.path(), answers);
     // The shell writes the helper: a file that this process has open for writing could be inherited by a
     // program that another test starts, and could not be executed then.
@@ -94,7 +98,7 @@ fn an_image_that_neither_the_cluster_nor_the_registry_has_is_reported() {
         "suggestion": "check the name"
     });
     let failed = json!({ "failed": { "status": 404, "error": error } });
-    let ((code, out, err), _) = with(vec![no_image(), older(), pulled(&failed)], &["run", "ngnix"]);
+    let ((code, out, err), _) = with(vec![no_image(), of_user(), pulled(&failed)], &["run", "ngnix"]);
     assert_eq!((code, out.as_str()), (3, ""));
     assert_eq!(
         err,
@@ -112,7 +116,7 @@ fn an_image_that_neither_the_cluster_nor_the_registry_has_is_reported() {
 #[test]
 fn without_a_connection_to_the_registry_an_import_is_suggested() {
     let ((code, _, err), asked) =
-        with(vec![older(), refusal("503 Away", "unavailable")], &["pull", "nginx:1.27"]);
+        with(vec![of_user(), refusal("503 Away", "unavailable")], &["pull", "nginx:1.27"]);
     assert_eq!((code, asked.len()), (1, 2));
     let import = "import the image from a file: blixard image import FILE --name nginx:1.27";
     assert!(err.ends_with(&format!("Try: try that; or {import}\n")), "{err}");
@@ -121,13 +125,13 @@ fn without_a_connection_to_the_registry_an_import_is_suggested() {
 #[test]
 fn a_pull_asks_the_registry_even_if_the_cluster_has_the_image() {
     let ((code, out, err), asked) =
-        with(vec![older(), pulled(&json!({ "done": view("nginx") }))], &["pull", "nginx"]);
+        with(vec![of_user(), pulled(&json!({ "done": view("nginx") }))], &["pull", "nginx"]);
     assert_eq!((code, out.as_str(), err.as_str()), (0, "nginx\n", ""));
-    assert_eq!(asked[1..], ["POST /v1/images:pull"]);
+    assert_eq!(asked[1..], ["POST /v1/projects/default/images:pull"]);
     let answers =
-        vec![older(), pulled(&json!({ "done": view("nginx") })), refusal("507 Full", "no_capacity")];
+        vec![of_user(), pulled(&json!({ "done": view("nginx") })), refusal("507 Full", "no_capacity")];
     let ((code, ..), asked) = with(answers, &["run", "--pull", "always", "nginx"]);
-    assert_eq!((code, asked[1].as_str(), asked.len()), (5, "POST /v1/images:pull", 3));
+    assert_eq!((code, asked[1].as_str(), asked.len()), (5, "POST /v1/projects/default/images:pull", 3));
 }
 
 #[test]
@@ -142,11 +146,11 @@ fn an_import_with_the_kernel_prints_the_image_even_if_that_has_none() {
         "modules": [], "created_at_ms": 1
     });
     let ((code, out, err), asked) =
-        with(vec![older(), imported(), answer("201 Created", &kernel.to_string())], &import);
+        with(vec![of_user(), imported(), answer("201 Created", &kernel.to_string())], &import);
     assert_eq!((code, out.as_str(), err.as_str()), (0, "debian\n", ""));
     assert_eq!(asked[1..], ["POST /v1/images?name=debian", "POST /v1/images/debian:kernel"]);
     let ((code, out, err), _) =
-        with(vec![older(), imported(), refusal("422 None", "unprocessable")], &import);
+        with(vec![of_user(), imported(), refusal("422 None", "unprocessable")], &import);
     assert_eq!((code, out.as_str()), (1, "debian\n"));
     assert!(err.ends_with("Try: try that\n"), "{err}");
 }
@@ -170,7 +174,7 @@ fn an_import_from_a_pipe_asks_the_node_only_when_the_first_bytes_are_there() {
     import.stdin.take().unwrap().write_all(b"an archive").unwrap();
     let (mut stream, _) = listener.accept().unwrap();
     read_request(&mut stream);
-    stream.write_all(older().as_bytes()).unwrap();
+    stream.write_all(of_user().as_bytes()).unwrap();
     let (mut stream, _) = listener.accept().unwrap();
     let request = read_request(&mut stream);
     assert!(request.contains("\r\nan archive\r\n"), "{request}");
@@ -182,37 +186,21 @@ fn an_import_from_a_pipe_asks_the_node_only_when_the_first_bytes_are_there() {
 #[test]
 fn images_are_pruned_only_after_a_confirmation() {
     let page = || answer("200 OK", &json!({ "items": [view("a"), view("b")], "revision": 1 }).to_string());
-    let ((code, out, err), asked) = with(vec![older(), page()], &["image", "prune"]);
+    let ((code, out, err), asked) = with(vec![of_user(), page()], &["image", "prune"]);
     assert_eq!((code, out.as_str(), asked.len()), (2, "", 2));
     assert!(err.contains("blixard image prune --force"), "{err}");
-    let ((code, out, _), _) = with(vec![older(), page()], &["image", "prune", "-f"]);
+    let ((code, out, _), _) = with(vec![of_user(), page()], &["image", "prune", "-f"]);
     assert_eq!((code, out.as_str()), (0, "a\nb\n"));
 }
 
 #[test]
-fn a_prune_on_an_older_node_leaves_the_images_with_a_name() {
-    let page =
-        || answer("200 OK", &json!({ "items": [view("a"), view("sha256:0")], "revision": 1 }).to_string());
-    let unknown = || refusal("422 Invalid", "validation_error");
-    let folder = tempfile::tempdir().unwrap();
-    let asked = node(folder.path(), vec![older(), unknown(), page(), found()]);
-    let (code, out, err) = code_out_err(&blixard(folder.path(), &["image", "prune", "-f"]));
-    assert_eq!((code, out.as_str()), (0, "sha256:0\n"), "{err}");
-    let requests: Vec<String> = asked.try_iter().collect();
-    assert_eq!(body(&requests[2]), json!({ "dry_run": true }));
-    assert!(requests[3].starts_with("DELETE /v1/images/sha256"), "{requests:?}");
-    let ((code, out, _), _) = with(vec![older(), unknown(), page()], &["image", "prune", "-af"]);
-    assert_eq!((code, out.as_str()), (0, "a\nsha256:0\n"));
-}
-
-#[test]
-fn a_prune_without_unused_images_still_empties_the_cache_and_works_with_older_nodes() {
+fn a_prune_without_unused_images_still_empties_the_cache() {
+    let admin = answer("200 OK", r#"{"version":"1","node":"a","feature_level":19}"#);
     let none = || answer("200 OK", &json!({ "items": [], "revision": 1 }).to_string());
-    for second in [none(), refusal("422 Invalid", "validation_error")] {
-        let ((code, out, err), asked) = with(vec![older(), none(), second], &["image", "prune"]);
-        assert_eq!((code, out.as_str()), (0, ""), "{err}");
-        assert_eq!(asked[1..], ["POST /v1/images:prune"; 2]);
-    }
+    let ((code, out, err), asked) = with(vec![admin, none(), none(), none()], &["image", "prune"]);
+    assert_eq!((code, out.as_str()), (0, ""), "{err}");
+    let (common, own) = ("POST /v1/images:prune", "POST /v1/projects/default/images:prune");
+    assert_eq!(asked[1..], [common, own, common]);
 }
 
 #[test]

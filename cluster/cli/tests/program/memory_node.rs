@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use blixard_api::update::merge;
 use serde_json::{Value, json};
 
+use super::memory_rollouts::{self, Rollout};
 use super::*;
 
 /// The VMs, and the first line of each request that changed something.
@@ -18,12 +19,9 @@ pub struct Node {
     pub is_busy: bool,
     /// Another user gives a VM more memory while it does not work.
     pub meddles: bool,
-    /// The feature level of a cluster that cannot keep the disks of removed VMs.
-    pub older_level: Option<u32>,
-    /// The message with which new volumes and snapshots are refused.
-    pub refuses_volumes: Option<&'static str>,
     /// What was applied, the newest first.
     pub revisions: Vec<Value>,
+    pub rollout: Option<Rollout>,
     pub volumes: Vec<Value>,
     pub known_images: Vec<Value>,
     /// VMs of others are in the networks.
@@ -40,12 +38,15 @@ impl Node {
     pub fn start(folder: &Path) -> Arc<Mutex<Self>> {
         let node = Arc::new(Mutex::new(Self::default()));
         let listener = UnixListener::bind(folder.join("node.sock")).unwrap();
-        let state = node.clone();
+        let (state, socket) = (node.clone(), folder.join("node.sock"));
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let mut stream = stream.unwrap();
                 let request = read_request(&mut stream);
-                let (status, body) = state.lock().unwrap().answer(&request);
+                let (status, body) = match memory_rollouts::answer(&state, &socket, &request) {
+                    Some(body) => ("200 OK", body),
+                    None => state.lock().unwrap().answer(&request),
+                };
                 let _ = stream.write_all(answer(status, &body.to_string()).as_bytes());
             }
         });
@@ -60,22 +61,14 @@ impl Node {
         let body: Value = serde_json::from_str(body).unwrap_or_default();
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
         if path.starts_with("/v1/projects/default/applications/") {
-            if method == "PUT" {
-                self.revisions
-                    .retain(|known| known["complete"] == true && known["content"] != body["content"]);
-                let revision =
-                    json!({ "at_ms": 1, "complete": body["complete"], "content": body["content"] });
-                self.revisions.insert(0, revision);
-            }
-            return ("200 OK", json!({ "name": "x", "revisions": self.revisions }));
+            let rollout = self.rollout.as_ref().map(|rollout| rollout.view(usize::MAX));
+            return ("200 OK", json!({ "name": "x", "revisions": self.revisions, "rollout": rollout }));
         }
         if path == "/v1/version" {
-            let level = self.older_level.unwrap_or(18);
-            return ("200 OK", json!({ "version": "1", "node": "a", "feature_level": level }));
+            return ("200 OK", json!({ "version": "1", "node": "a", "feature_level": 19 }));
         }
-        if self.older_level.is_some() && (path.ends_with("vms:check") || query.contains("keep_disk")) {
-            let body = json!({ "error": "invalid", "message": "unknown", "request_id": "r" });
-            return ("400 Bad Request", body);
+        if path.ends_with("/shares") || path.ends_with("storage") {
+            return ("403 Forbidden", json!({ "error": "forbidden", "message": "no", "request_id": "r" }));
         }
         if path == "/v1/projects/default/images" && method == "GET" {
             return ("200 OK", json!({ "items": self.known_images, "revision": 1 }));
@@ -83,19 +76,11 @@ impl Node {
         if path.ends_with("vms:check") {
             return ("200 OK", json!({}));
         }
-        // Its guests stack no mounts, so their data is on their disks.
-        if path.starts_with("/v1/kernels/") {
-            let view = json!({
-                "name": "default", "release": "6", "digest": "sha256:1", "initramfs_digest": "sha256:2",
-                "size_bytes": 1, "modules": [], "created_at_ms": 1,
-            });
-            return ("200 OK", view);
-        }
         if path == "/v1/nodes" {
             let view = |name: &&str| {
                 json!({
                     "name": name, "id": 1, "role": "voter", "labels": {}, "cordoned": false, "version": "1",
-                    "feature_level": 13, "vms": 0,
+                    "feature_level": 19, "vms": 0,
                 })
             };
             let items: Vec<Value> = self.hosts.iter().map(view).collect();
@@ -115,12 +100,6 @@ impl Node {
             return ("201 Created", view);
         }
         if let Some(name) = path.strip_prefix("/v1/projects/default/volumes") {
-            if let ("POST", Some(message)) = (method, self.refuses_volumes) {
-                return (
-                    "409 Conflict",
-                    json!({ "error": "conflict", "message": message, "request_id": "r" }),
-                );
-            }
             if method == "GET"
                 && let Some(volume) =
                     self.volumes.iter().find(|volume| volume["id"] == name.trim_start_matches('/'))
@@ -129,9 +108,6 @@ impl Node {
             }
             if method == "POST" {
                 let mut volume = json!({ "size_mib": 1 });
-                if let Some(vm) = self.vms.iter().find(|vm| vm["id"] == body["copy_of"]["vm"]) {
-                    self.disks.push(format!("saved while {}", vm["phase"].as_str().unwrap()));
-                }
                 merge(&mut volume, body);
                 merge(&mut volume, json!({ "project": "default", "generation": 1 }));
                 merge(&mut volume, json!({ "created_at_ms": 1, "exists": false }));

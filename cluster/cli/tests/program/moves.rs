@@ -86,14 +86,10 @@ fn the_move_of_a_volume_or_disk_is_cancelled_by_its_id() {
 }
 
 #[test]
-fn a_cancellation_ignores_only_that_an_older_node_has_no_list_of_moves() {
-    for (status, kind, code, requests) in
-        [("403 Forbidden", "denied", 7, 1), ("404 Not Found", "not_found", 4, 2)]
-    {
-        let answers = vec![refusal(status, kind), refusal("409 Conflict", "conflict")];
-        let ((found, _, err), asked) = with(answers, &["volume", "move", "data", "--cancel"]);
-        assert_eq!((found, asked.len()), (code, requests), "{err}");
-    }
+fn a_cancellation_fails_without_the_list_of_moves() {
+    let answers = vec![refusal("403 Forbidden", "denied"), refusal("409 Conflict", "conflict")];
+    let ((code, _, err), asked) = with(answers, &["volume", "move", "data", "--cancel"]);
+    assert_eq!((code, asked.len()), (7, 1), "{err}");
 }
 
 #[test]

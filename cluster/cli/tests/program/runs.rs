@@ -19,24 +19,16 @@ fn a_detached_run_prints_the_id_it_chose_and_nothing_else() {
 }
 
 #[test]
-fn a_variable_that_is_not_set_here_is_removed_if_the_cluster_can_do_that() {
-    for (level, removed) in [(17, None), (18, Some("BLIXARD_THIS_IS_NOT_SET"))] {
-        let folder = tempfile::tempdir().unwrap();
-        let version = answer("200 OK", &format!(r#"{{"version":"1","node":"a","feature_level":{level}}}"#));
-        let asked = node(folder.path(), vec![version, answer("201 Created", &vm("pending", ""))]);
-        let run =
-            ["run", "-d", "--wait=none", "-e", "BLIXARD_THIS_IS_NOT_SET", "-e", "HOME", "-e", "A=b", "img"];
-        let (code, _, err) = code_out_err(&blixard(folder.path(), &run));
-        assert_eq!((code, err.contains("may still set")), (0, removed.is_none()), "{err}");
-        let request = asked.iter().nth(1).unwrap();
-        let body: serde_json::Value =
-            serde_json::from_str(request.split_once("\r\n\r\n").unwrap().1).unwrap();
-        assert_eq!(
-            body["spec"]["env"],
-            serde_json::json!({ "A": "b", "HOME": folder.path().to_str().unwrap() })
-        );
-        assert_eq!(body["spec"]["process"]["unset_env"][0].as_str(), removed);
-    }
+fn a_variable_that_is_not_set_here_is_removed() {
+    let folder = tempfile::tempdir().unwrap();
+    let asked = node(folder.path(), vec![answer("201 Created", &vm("pending", ""))]);
+    let run = ["run", "-d", "--wait=none", "-e", "BLIXARD_THIS_IS_NOT_SET", "-e", "HOME", "-e", "A=b", "img"];
+    let (code, _, err) = code_out_err(&blixard(folder.path(), &run));
+    assert_eq!(code, 0, "{err}");
+    let request = asked.recv().unwrap();
+    let body: serde_json::Value = serde_json::from_str(request.split_once("\r\n\r\n").unwrap().1).unwrap();
+    assert_eq!(body["spec"]["env"], serde_json::json!({ "A": "b", "HOME": folder.path().to_str().unwrap() }));
+    assert_eq!(body["spec"]["process"]["unset_env"][0], "BLIXARD_THIS_IS_NOT_SET");
 }
 
 #[test]
@@ -201,8 +193,8 @@ fn a_run_that_ended_before_it_could_be_followed_shows_what_was_recorded() {
     assert_eq!((code, out.as_str(), err.as_str()), (3, "said\n", "wrong\n"));
     assert!(asked[2].ends_with(":logs?follow=false&stream=stdout"), "{asked:?}");
 
-    // An older node knows the console only.
-    let refused = refusal("422 Wrong", "validation_error");
+    // Without a record, the console has the output.
+    let refused = refusal("409 Conflict", "conflict");
     let console = answer("200 OK", "said\r\n");
     let answers = vec![created(), ended(), refused, console, ended(), ended()];
     let ((code, out, _), asked) = with(answers, &["run", "img"]);

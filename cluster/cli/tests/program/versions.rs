@@ -63,12 +63,32 @@ fn changes_keep_unknown_fields() {
 }
 
 #[test]
-fn a_released_node_gets_the_spellings_that_it_knows() {
+fn whatever_an_older_node_does_not_know_leads_to_one_message() {
+    let refused = |status: &str, message: &str, details: Value| {
+        answer(status, &json!({ "error": "e", "message": message, "details": details }).to_string())
+    };
+    let unknown = |field: &str| json!([{ "field": field, "code": "unknown", "message": "no such field" }]);
+    for (refusal, command) in [
+        (refused("404 No", "there is nothing at /v1/projects/default/shares", json!([])), "share ls"),
+        (refused("404 No", "there is no action \"pause\" for VMs", json!([])), "pause web"),
+        (refused("405 No", "PATCH is not allowed", json!([])), "network update db --internal=true"),
+        (refused("422 No", "wrong", unknown("spec.auto_remove")), "run -d --rm img"),
+        (refused("422 No", "wrong", unknown("stopped")), "create img"),
+    ] {
+        let ((code, _, err), _) = with(vec![refusal], &command.split(' ').collect::<Vec<_>>());
+        let is_explained = err.contains("the cluster is too old") && err.contains("Try: upgrade all nodes");
+        assert!(code == 1 && is_explained, "{command}: {code} {err}");
+    }
+    let ((code, _, err), _) = with(vec![refusal("404 No", "not_found")], &["pause", "web"]);
+    assert!(code == 3 && !err.contains("too old"), "{err}");
+}
+
+#[test]
+fn requests_have_the_spellings_that_nodes_store() {
     let words = "blixard.streams=recorded blixard.cold";
     let old = ok(&view(json!({"spec": {"cmdline": words, "restart": {"when": "on_failure", "limit": 0}}})));
     let created = sent(vec![old.clone()], "run -d --wait none --cold img");
     assert_eq!(created["spec"]["cmdline"], words);
-    assert_eq!(blixard_api::compat::newer_fields(created), [""; 0]);
     for (option, expected) in [
         ("--cold=false", json!({"cmdline": "blixard.streams=recorded"})),
         ("--cmdline quiet", json!({"cmdline": format!("quiet {words}")})),

@@ -36,14 +36,6 @@ fn stats_looks_again_if_two_readings_are_too_close_for_rates() {
 }
 
 #[test]
-fn stats_works_with_a_node_that_can_only_read_all_counters() {
-    let replies = vec![refusal("422 Wrong", "validation_error"), stats(1000, 0), stats(101_000, 50_000)];
-    let ((code, out, _), asked) = with(replies, &["stats", "--no-stream"]);
-    assert!(code == 0 && out.contains("50.0%"), "{out}");
-    assert_eq!(asked[1], "GET /v1/stats?project=default");
-}
-
-#[test]
 fn top_needs_a_terminal_and_suggests_an_alternative() {
     let ((code, _, err), _) = with(vec![], &["top"]);
     assert!(code == 2 && err.contains("blixard stats --no-stream"), "{err}");

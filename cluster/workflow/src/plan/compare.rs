@@ -45,7 +45,7 @@ pub struct Plan<'a> {
     pub removed: Vec<&'a VmView>,
     /// VMs that are being removed already, and whose names are needed again.
     pub vanishing: Vec<&'a VmView>,
-    /// VMs that differ only in their time to shut down. As in version 0.1.0, that is not a change.
+    /// VMs that differ only in their time to shut down. That is not a change.
     pub other_grace: Vec<&'a VmView>,
     /// Volumes to delete.
     pub removed_volumes: Vec<&'a NamedVolume>,
@@ -112,7 +112,7 @@ fn of_vms<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
     let known: HashMap<&str, &VmView> = present.vms.iter().map(|vm| (vm.name.as_str(), vm)).collect();
     let mut plan = Plan::default();
     for service in &wanted.services {
-        let template = Template::of(order, service, present.runs_rollouts());
+        let template = Template::of(order, service);
         let is_forced = (options.force_recreate || options.renew_anonymous) && options.selects(&service.name);
         let mut changes = vec![];
         for vm in &service.vms {

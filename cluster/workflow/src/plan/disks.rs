@@ -2,20 +2,16 @@
 
 use std::path::Path;
 
-use blixard_api::VolumeId;
 use blixard_api::application_spec::{ApplicationSpec, DATA, DATA_APART, DiskData, FILES, SERVICE};
 use blixard_api::attachments::Attachments;
 use blixard_api::image::ImageConfig;
-use blixard_api::removal::{KEEP_DISK_LEVEL, KeepDisk, is_disposable};
+use blixard_api::removal::KeepDisk;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::{Disposal, Order};
 use blixard_api::vm::{VmSpec, VmView};
 
 use super::present::Images;
-use crate::error::{Error, Kind};
-
-/// The first feature level with snapshots of disks.
-pub const SNAPSHOT_LEVEL: u32 = 12;
+use crate::upgrade::NodeLoss;
 
 /// The parts of a VM that show which data its disk may have.
 #[derive(Debug, Clone, Copy)]
@@ -85,11 +81,11 @@ pub(super) fn data_on(wanted: &ApplicationSpec, disk: Disk<'_>) -> Option<DiskDa
         return labelled(spec).max(possible_data(wanted, spec));
     }
     let name = spec.labels.get(SERVICE).map_or(vm, String::as_str);
-    // Older versions did not record whether the files that they copied are writable.
+    // This label does not say whether the copied files are writable.
     let unknown_files = spec.labels.contains_key(FILES).then_some(DiskData::Folder);
     let by_file = match wanted.services.iter().find(|service| service.name == name) {
         Some(service) if service.files.is_empty() => service.data_on_disk.max(unknown_files),
-        // Revisions that an older version stored have only `files`.
+        // A stored revision may have only `files`.
         Some(service) if service.files.iter().any(|files| !files.read_only) => Some(DiskData::Folder),
         Some(service) => service.data_on_disk,
         None => wanted.inactive.get(name).map_or(unknown_files, |service| service.data_on_disk),
@@ -108,42 +104,21 @@ pub fn image_data(image: Option<&ImageConfig>, attachments: &Attachments) -> Opt
     (!image?.volumes.iter().all(is_mounted)).then_some(DiskData::Volume)
 }
 
-/// What the removal of a VM does with its disk, at this feature level. `snapshot` is an unused id.
-pub fn disposal(order: &Order, vm: &VmView, images: &Images, level: u32, snapshot: VolumeId) -> Disposal {
+/// What the removal of a VM does with its disk.
+pub fn disposal(order: &Order, vm: &VmView, images: &Images, node_loss: NodeLoss) -> Disposal {
     let application = &order.application;
     // Docker discards the root layer of a compose service too.
-    let is_expendable = application.together || is_disposable(&vm.spec, level);
+    let is_expendable = application.together || node_loss.gives_up_disk(&vm.spec);
     let keeps = match data_of(application, vm, images) {
         Some(DiskData::Folder) => true,
         _ if order.goal == Goal::Remove && order.options.volumes => false,
-        None => level >= KEEP_DISK_LEVEL && !(is_expendable && is_in_file(application, &vm.spec)),
+        None => !(is_expendable && is_in_file(application, &vm.spec)),
         Some(DiskData::Volume) => true,
     };
-    match keeps {
-        false => Disposal::Delete,
-        true if level < KEEP_DISK_LEVEL => Disposal::Snapshot(snapshot),
-        true => Disposal::Keep(KeepDisk::Stays),
-    }
+    if keeps { Disposal::Keep(KeepDisk::Stays) } else { Disposal::Delete }
 }
 
 /// Whether the disk of a VM is only the root layer of a compose service, which has its data on volumes.
 pub fn is_root_layer(spec: &VmSpec) -> bool {
     spec.labels.contains_key(DATA_APART) && spec.labels.contains_key(DATA) && labelled(spec).is_none()
-}
-
-/// The error for disks that a cluster below [`SNAPSHOT_LEVEL`] would have to keep.
-pub fn cannot_keep(project: &str, names: &[&str], level: u32) -> Error {
-    Error::State {
-        message: format!(
-            "nothing was changed: the disks of {} may have data; keeping them needs feature level \
-             {SNAPSHOT_LEVEL}, and the cluster has {level}",
-            names.join(", ")
-        ),
-        suggestion: format!(
-            "upgrade all nodes and run blixard cluster raise-level; or first delete the VMs with their \
-             disks: blixard rm -f -p {project} {}",
-            names.join(" ")
-        ),
-        kind: Kind::Conflict,
-    }
 }

@@ -18,7 +18,7 @@ pub(super) fn settings(template: Template<'_>, old: &VmView) -> Inherited {
         cold: has.cold || file.cold,
         cloud_init: if states_cloud_init { file.cloud_init.clone() } else { has.cloud_init },
         disk_mib: has.disk_mib.max(file.disk_mib),
-        storage: file.storage.clone().or(has.storage).or_else(|| template.stores_grace.then(|| LOCAL.into())),
+        storage: file.storage.clone().or(has.storage).or_else(|| Some(LOCAL.into())),
         placement: template.placement(old, attachments),
         publish_exposed: old.attachments.publish_exposed || attachments.publish_exposed,
         exposed_scope: attachments.exposed_scope.or(old.attachments.exposed_scope),

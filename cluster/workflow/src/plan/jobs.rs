@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use blixard_api::application::JOB_APP_LABEL as JOB_APP;
 use blixard_api::application_spec::{ApplicationSpec, ServiceSpec};
-use blixard_api::compat;
 use blixard_api::job::JobView;
 use blixard_api::rollout::RolloutOptions;
 use blixard_api::vm::VmSpec;
 use sha2::{Digest, Sha256};
 
 use crate::error::{Error, Kind};
+use crate::upgrade::stored_form;
 
 /// Label with the name of the job in the file.
 const JOB_ENTRY: &str = "blixard.job-entry";
@@ -103,21 +103,9 @@ pub fn spec(job: &ServiceSpec) -> VmSpec {
     spec
 }
 
-/// A specification as version 0.1.0 wrote it, unless that would lose a field other than the origin of
-/// its sizes.
-pub fn released_form(spec: &VmSpec) -> VmSpec {
-    let spec = &VmSpec { default_sizes: Default::default(), unstated: Default::default(), ..spec.clone() };
-    let mut released = spec.clone();
-    compat::downgrade(&mut released);
-    let mut read_back = released.clone();
-    compat::upgrade(&mut read_back);
-    if read_back == *spec { released } else { spec.clone() }
-}
-
-/// Identifies the configuration of a job, with the same value as version 0.1.0.
+/// Identifies the configuration of a job. Jobs store it, so another value would change them all.
 fn digest(job: &ServiceSpec) -> String {
-    let text =
-        serde_json::to_vec(&(released_form(&spec(job)), &job.attachments, &job.job)).unwrap_or_default();
+    let text = serde_json::to_vec(&(stored_form(&spec(job)), &job.attachments, &job.job)).unwrap_or_default();
     Sha256::digest(text).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
 }
 

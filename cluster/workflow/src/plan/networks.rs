@@ -1,10 +1,12 @@
 //! Compares the networks of an application, and the nics of its VMs, with those that exist.
 
-use blixard_api::application_spec::{ApplicationSpec, NetworkSpec, ServiceSpec};
+use blixard_api::application_spec::{ApplicationSpec, NetworkSpec};
 use blixard_api::attachments::Attachments;
 use blixard_api::docker_names;
 use blixard_api::network::{Cidr, NetworkView};
 use blixard_api::vm::{VmSpec, VmView};
+
+use crate::upgrade;
 
 /// Whether a network must become internal, or be opened. Other applications may rely on a network that is not
 /// named after this one, so that is never opened.
@@ -20,20 +22,10 @@ pub fn has_other_subnet(network: &NetworkSpec, has: &NetworkView) -> bool {
     bounds(network.subnet.as_ref()).zip(bounds(has.subnets.first())).is_some_and(|(asked, has)| asked != has)
 }
 
-/// The networks to remove with an application. If a service of a compose file has several, all services may
-/// still be in the one that replaces them below feature level 18.
+/// The networks to remove with an application.
 pub fn to_remove(wanted: &ApplicationSpec) -> Vec<&str> {
-    let all = || wanted.services.iter().chain(&wanted.jobs);
-    let uses_it =
-        |it: &ServiceSpec| it.attachments.nics(&it.spec).iter().any(|nic| nic.network == wanted.name);
-    let was_joined = wanted.together && all().any(|service| !service.attachments.more_nics.is_empty());
-    let mut names: Vec<&str> = wanted.networks.iter().map(|network| network.name.as_str()).collect();
-    // The default network gets this name if the usual one is that of an external network.
-    let gave_way = names.contains(&format!("{}-default", wanted.name).as_str());
-    if was_joined && !gave_way && !all().any(uses_it) && !names.contains(&wanted.name.as_str()) {
-        names.push(&wanted.name);
-    }
-    names
+    let common = upgrade::may_have_common_network(wanted).then_some(wanted.name.as_str());
+    wanted.networks.iter().map(|network| network.name.as_str()).chain(common).collect()
 }
 
 /// Adds to the wanted nics what the cluster has chosen for a VM: its addresses, and the networks that

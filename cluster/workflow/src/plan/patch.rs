@@ -10,7 +10,6 @@ use blixard_api::application_spec::{
 use blixard_api::attachments::{Attachments, Port};
 use blixard_api::image::ImageConfig;
 use blixard_api::placement::{OnNodeLoss, Placement, loses_nothing};
-use blixard_api::process::sysctl_parameter;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
 use blixard_api::storage;
@@ -24,6 +23,7 @@ use super::disks::{data_label, image_data};
 use super::present::{Images, short};
 use super::{anonymous, root};
 use crate::exit::runs;
+use crate::upgrade::{SYSCTL, has_sysctls_as_parameters};
 
 /// The fields that return to their defaults when a file leaves them out. Any other field changes only if the
 /// file sets it, so what `blixard update` has set stays.
@@ -72,8 +72,6 @@ const FILE_FIELDS: &[&str] = &[
     "attachments.isolated",
     "attachments.secrets",
 ];
-/// The beginning of the kernel parameters into which released versions turn `sysctls` of a compose file.
-const SYSCTL: &str = "sysctl.";
 
 /// A service as the model for its VMs.
 #[derive(Clone, Copy)]
@@ -82,16 +80,14 @@ pub struct Template<'a> {
     pub wanted: &'a ApplicationSpec,
     /// The service.
     pub service: &'a ServiceSpec,
-    /// The cluster can store the time to shut down with a VM.
-    pub stores_grace: bool,
     /// The rollout goes back to an earlier state, so newer settings of an image are no reason for a change.
     pub is_rollback: bool,
 }
 
 impl<'a> Template<'a> {
     /// A service of an order.
-    pub fn of(order: &'a Order, service: &'a ServiceSpec, stores_grace: bool) -> Self {
-        Self { wanted: &order.application, service, stores_grace, is_rollback: order.goal == Goal::Rollback }
+    pub fn of(order: &'a Order, service: &'a ServiceSpec) -> Self {
+        Self { wanted: &order.application, service, is_rollback: order.goal == Goal::Rollback }
     }
 
     /// The request for a new VM, without the constraint that places it beside others.
@@ -142,7 +138,7 @@ impl<'a> Template<'a> {
         let mut spec = self.service.spec.clone();
         spec.labels.insert(APP_LABEL.into(), self.wanted.name.clone());
         spec.labels.insert(SERVICE.into(), self.service.name.clone());
-        if let Some(seconds) = self.service.stop_grace_seconds.filter(|_| self.stores_grace) {
+        if let Some(seconds) = self.service.stop_grace_seconds {
             spec.stop_grace_ms = Some(u64::from(seconds) * 1000);
         }
         spec.placement.on_node_loss = self.service.on_node_loss.unwrap_or(spec.placement.on_node_loss);
@@ -194,7 +190,7 @@ impl<'a> Template<'a> {
                 view.spec.labels.get(COMPOSE_LABEL).map(|name| (COMPOSE_LABEL.to_owned(), name.clone())),
             );
         }
-        // Released versions did not record removed variables. That is no change if the image lacks them.
+        // A VM may have no record of removed variables. That is no change if the image lacks them.
         if let Some(image) = images.of_vm(view).filter(|_| is_unchanged) {
             spec.process.unset_env.retain(|name| image.env.contains_key(name));
         }
@@ -217,16 +213,13 @@ impl<'a> Template<'a> {
         }
         // The disk may have grown by itself, or with `blixard update`.
         spec.disk_mib = spec.disk_mib.max(view.spec.disk_mib);
-        if !self.stores_grace {
-            spec.stop_grace_ms = view.spec.stop_grace_ms;
-        }
 
         let mut changed = changes("spec", &view.spec, &spec);
         // A placement with only defaults is left out of JSON, but the node must see what the file chooses.
         if let Some(placement) = changed.get_mut("placement") {
             *placement = difference(&view.spec.placement, &spec.placement);
         }
-        // Older versions did not record the defaults or the time to shut down. That is no change.
+        // A VM may have no record of the defaults or of the time to shut down. That is no change.
         if view.spec.default_sizes.is_empty()
             && let Value::Object(fields) = &mut changed
             && fields.keys().all(|field| field == "default_sizes" || field == "stop_grace_ms")
@@ -279,15 +272,6 @@ impl<'a> Template<'a> {
         };
         placement
     }
-}
-
-/// Whether the VM has exactly the wanted sysctls, in the form of released versions. That is no change.
-fn has_sysctls_as_parameters(has: &VmSpec, wanted: &VmSpec) -> bool {
-    let words = has.cmdline.split_whitespace().filter(|word| word.starts_with(SYSCTL));
-    let words: BTreeSet<_> = words.map(|word| Some(word.to_owned())).collect();
-    let sysctls: BTreeSet<_> =
-        wanted.process.sysctls.iter().map(|(name, value)| sysctl_parameter(name, value)).collect();
-    !words.is_empty() && words == sysctls && wanted.cmdline.is_empty() && has.process.sysctls.is_empty()
 }
 
 /// The difference without the removals of fields that files cannot express.

@@ -15,7 +15,7 @@ use blixard_api::volume::NamedVolume;
 /// What exists.
 #[derive(Debug, Default)]
 pub struct Present {
-    /// What the cluster keeps of the application. Absent if it keeps nothing, or does not show it.
+    /// What the cluster keeps of the application. Absent if the caller may not read it.
     pub application: Option<Application>,
     /// The VMs of the application, and those that it takes over.
     pub vms: Vec<VmView>,
@@ -37,11 +37,6 @@ impl Present {
     /// See [`Application::spreads`].
     pub fn spreads(&self) -> bool {
         self.application.as_ref().is_some_and(|application| application.spreads)
-    }
-
-    /// Whether the cluster runs rollouts. It then also stores the time to shut down with each VM.
-    pub fn runs_rollouts(&self) -> bool {
-        self.application.as_ref().is_some_and(|application| application.runs_rollouts)
     }
 }
 

@@ -6,7 +6,6 @@ use std::net::IpAddr;
 
 use blixard_api::application_spec::{SERVICE, ServiceSpec};
 use blixard_api::health::HealthState;
-use blixard_api::removal::KEEP_DISK_LEVEL;
 use blixard_api::removal::KeepDisk;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::{Creation, Disposal, Order, Step, Task, Trials, VmTask};
@@ -16,21 +15,21 @@ use blixard_api::{VmId, VolumeId};
 use sha2::{Digest, Sha256};
 
 use super::compare::{Action, Plan, VmChange};
-use super::disks::{SNAPSHOT_LEVEL, cannot_keep, disposal};
+use super::disks::disposal;
 use super::patch::Template;
 use super::present::Present;
 use super::sharing::has_local_port;
 use super::{anonymous, inherit, jobs};
-use crate::error::Error;
 use crate::exit::{ended, runs, works};
+use crate::upgrade::NodeLoss;
 
 /// What the steps depend on besides the plan.
 #[derive(Debug, Default)]
 pub struct Facts {
     /// The project.
     pub project: String,
-    /// The feature level of the cluster. Only plans that remove VMs need it.
-    pub level: u32,
+    /// Which VMs have given up their disks. Only plans that remove VMs need it.
+    pub node_loss: NodeLoss,
     /// The newest disk with data that each new VM has left earlier.
     pub earlier_disks: Vec<VolumeView>,
     /// Kept disks use a part of the quota, so VMs that have fitted before may no longer fit.
@@ -42,16 +41,7 @@ pub struct Facts {
 }
 
 /// The steps that carry out a plan. `trials` are those that an earlier rollout has left.
-///
-/// # Errors
-/// A disk may have data, and the cluster's feature level is too low to keep it.
-pub fn steps(
-    order: &Order,
-    present: &Present,
-    plan: &Plan<'_>,
-    trials: &Trials,
-    facts: &Facts,
-) -> Result<Vec<Step>, Error> {
+pub fn steps(order: &Order, present: &Present, plan: &Plan<'_>, trials: &Trials, facts: &Facts) -> Vec<Step> {
     let leaving: HashSet<VmId> = plan.leaving().iter().map(|vm| vm.id).collect();
     let stays = |vm: &&VmView| vm.desired != Desired::Gone && !leaving.contains(&vm.id);
     let on_trial = present.vms.iter().filter(|vm| trials.contains_key(&vm.id)).filter(stays).collect();
@@ -66,9 +56,9 @@ pub fn steps(
         let has_changes =
             !plan.services.is_empty() || !plan.jobs.put.is_empty() || !plan.balancers.created.is_empty();
         let removes = !leaving.is_empty() || !plan.balancers.removed.is_empty();
-        let may_lose = removes && has_changes && facts.level >= KEEP_DISK_LEVEL;
+        let may_lose = removes && has_changes;
         // A refusal of a later VM would leave a part of a compose file running.
-        let may_halt = order.application.together && present.runs_rollouts() && plan.services.len() > 1;
+        let may_halt = order.application.together && plan.services.len() > 1;
         // A balancer changes after its VMs, so its refusal would leave it leading to their old ports.
         if may_lose || may_halt || !plan.balancers.changed.is_empty() || facts.kept_disks_count {
             list.add(&order.application.name, Task::CheckSteps);
@@ -89,11 +79,7 @@ pub fn steps(
         }
     }
     list.steps.retain(|step| !(order.options.no_start && needs_start(&step.task)));
-    let kept = with_kept_disks(&list.steps);
-    if facts.level < SNAPSHOT_LEVEL && !kept.is_empty() {
-        return Err(cannot_keep(&facts.project, &kept, facts.level));
-    }
-    Ok(list.steps)
+    list.steps
 }
 
 /// Whether a task starts a VM, or needs one that runs.
@@ -160,8 +146,7 @@ impl List<'_> {
     }
 
     fn disposal(&self, vm: &VmView) -> Disposal {
-        let snapshot = VolumeId::from_parts(self.facts.now_ms, self.bits("snapshot", &vm.name));
-        disposal(self.order, vm, &self.present.images, self.facts.level, snapshot)
+        disposal(self.order, vm, &self.present.images, self.facts.node_loss)
     }
 
     fn create_resources(&mut self, plan: &Plan<'_>) {
@@ -355,7 +340,7 @@ impl List<'_> {
         };
         let keeps_address = old.spec.network == service.spec.network && service.attachments.address.is_none();
         let options = &self.order.options;
-        let template = Template::of(self.order, service, self.present.runs_rollouts());
+        let template = Template::of(self.order, service);
         // `--force-recreate` is the way back to exactly what the file says.
         let inherits = service.fresh_root && !(options.force_recreate && options.selects(&service.name));
         let creation = Creation {

@@ -1,7 +1,7 @@
 //! Creates and starts VMs.
 
 use blixard_api::VmId;
-use blixard_api::application_spec::{FILES, FILES_AWAITED, FILES_INCOMPLETE};
+use blixard_api::application_spec::{FILES, FILES_AWAITED};
 use blixard_api::client::ClientError;
 use blixard_api::placement::Constraint;
 use blixard_api::rollout::progress::Creation;
@@ -27,9 +27,7 @@ impl Runner<'_> {
         let template = self.template(name)?;
         let mut request = template.request(id, name, neighbours.images(self).await?);
         if !template.service.files.is_empty() {
-            // An older cluster may be unable to change the label, and its VM must not look unused forever.
-            let state = if self.runs_rollouts { FILES_AWAITED } else { FILES_INCOMPLETE };
-            request.spec.labels.insert(FILES.into(), state.into());
+            request.spec.labels.insert(FILES.into(), FILES_AWAITED.into());
         }
         let beside = neighbours.constraint(self, template.service).await?;
         inherit::complete(&mut request, creation, beside);

@@ -151,14 +151,12 @@ impl Runner<'_> {
         let mut view = self.ready(vm).await?;
         let until = ["healthy", "unhealthy", "stopped", "failed"];
         if !ended(&view) && view.health.is_none() && changed {
-            if self.runs_rollouts {
-                // The next replica may leave its balancer only when this one is back.
-                vm.wait(&["warm"], Some(self.timeout().unwrap_or(ONE_WAIT))).await?;
-            }
+            // The next replica may leave its balancer only when this one is back.
+            vm.wait(&["warm"], Some(self.timeout().unwrap_or(ONE_WAIT))).await?;
             let wait = Wait { until: until.map(str::to_owned).to_vec(), time: SETTLE_TIME };
             view = match unless(408, vm.client.wait_vm(vm.project, vm.name, &wait).await)? {
                 Some(view) => view,
-                // An agent of 0.1.0 can report the first health of a start a second late.
+                // The view from before the wait may lack the first health of this start.
                 None => vm.client.vm(vm.project, vm.name).await?,
             };
         }

@@ -44,16 +44,12 @@ pub struct Runner<'a> {
     pub project: &'a str,
     /// What was asked for.
     pub order: &'a Order,
-    /// See [`Present::runs_rollouts`].
-    pub runs_rollouts: bool,
-    /// Shows a line about a snapshot. Only clusters that run no rollouts take snapshots of removed VMs.
-    pub note: &'a (dyn Fn(&str) + Sync),
 }
 
 impl<'a> Runner<'a> {
-    /// A runner for a cluster that runs rollouts.
+    /// A runner for an order.
     pub fn new(client: &'a Client, project: &'a str, order: &'a Order) -> Self {
-        Self { client, project, order, runs_rollouts: true, note: &|_| {} }
+        Self { client, project, order }
     }
 
     /// Does what comes next. The caller stores the result before it calls again. If the
@@ -75,7 +71,7 @@ impl<'a> Runner<'a> {
         let present = survey::present(self.client, self.project, self.order).await?;
         let plan = plan(self.order, &present)?;
         let facts = survey::facts(self.client, self.project, self.order, &plan).await?;
-        let steps = steps(self.order, &present, &plan, &progress.trials, &facts)?;
+        let steps = steps(self.order, &present, &plan, &progress.trials, &facts);
         Ok(self.planned(steps, &present, &progress.trials))
     }
 
@@ -86,14 +82,13 @@ impl<'a> Runner<'a> {
         Advance {
             steps: Some(steps),
             trials: gone.map(|id| (*id, None)).collect(),
-            history: has_changes
-                .then(|| HistoryChange::Keep(revision::unfinished(self.order, Trials::new()))),
+            history: has_changes.then(|| HistoryChange::Keep(revision::unfinished(self.order))),
             ..Advance::default()
         }
     }
 
     async fn end(&self, progress: &Progress) -> Result<Advance, Error> {
-        let Self { client, project, order, .. } = *self;
+        let Self { client, project, order } = *self;
         let (wanted, vms) = (&order.application, self.vms().await?);
         let history = if order.goal == Goal::Remove {
             let jobs = survey::jobs(client, project, order).await?;
@@ -182,7 +177,7 @@ impl<'a> Runner<'a> {
 
     /// The service of the VM with this name.
     fn template(&self, vm: &str) -> Result<Template<'a>, Error> {
-        Ok(Template::of(self.order, entry(&self.order.application.services, vm)?, self.runs_rollouts))
+        Ok(Template::of(self.order, entry(&self.order.application.services, vm)?))
     }
 
     fn timeout(&self) -> Option<Duration> {

@@ -65,8 +65,7 @@ impl Neighbours {
 impl Runner<'_> {
     pub(super) async fn spreads(&self) -> Result<bool, Error> {
         let name = &self.order.application.name;
-        Ok(self.runs_rollouts
-            && survey::application(self.client, self.project, name).await?.is_some_and(|it| it.spreads))
+        Ok(survey::application(self.client, self.project, name).await?.is_some_and(|it| it.spreads))
     }
 
     /// The constraint that puts a new VM or a job on the node of those that it must be with, apart from the
@@ -122,7 +121,7 @@ impl Runner<'_> {
 
     async fn default_storage(&self) -> Result<Option<String>, Error> {
         match self.client.default_storage(Some(self.project)).await {
-            Err(error) if matches!(error.status(), Some(403 | 404)) => Ok(None),
+            Err(error) if error.status() == Some(403) => Ok(None),
             defaults => Ok(defaults?.effective),
         }
     }
@@ -130,7 +129,7 @@ impl Runner<'_> {
     /// The node that a new VM of a service would get. The creation of that VM reports any refusal.
     async fn node_for(&self, service: &ServiceSpec) -> Result<Option<String>, Error> {
         let Some(name) = service.vms.first() else { return Ok(None) };
-        let template = Template::of(self.order, service, self.runs_rollouts);
+        let template = Template::of(self.order, service);
         let id = VmId::from_parts(client::now_ms(), client::random()?);
         let request = template.request(id, name, &Images::default());
         Ok(self.client.explain_vm(self.project, &request).await.ok().and_then(|placed| placed.node))

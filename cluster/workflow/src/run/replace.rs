@@ -141,7 +141,7 @@ impl Runner<'_> {
         let RunningConfig { mut spec, mut attachments, .. } = before.clone();
         image.clone_into(&mut spec.image);
         // Without this it would get the default of the project.
-        spec.storage = spec.storage.or_else(|| self.runs_rollouts.then(|| LOCAL.into()));
+        spec.storage = spec.storage.or_else(|| Some(LOCAL.into()));
         spec.placement.constraints.extend(node.map(on_node));
         attachments.address = attachments.address.or(old.address);
         let id = VmId::from_parts(client::now_ms(), client::random()?);

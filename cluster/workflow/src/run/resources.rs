@@ -61,8 +61,7 @@ impl Runner<'_> {
             subnet: network.and_then(|network| network.subnet.clone()),
             internal: network.is_some_and(|network| network.internal),
             ip_range: network.and_then(|network| network.ip_range.clone()),
-            // `false` is the default, and a cluster below feature level 18 would refuse it.
-            ipv6_names: network.and_then(|network| network.ipv6_names).filter(|enabled| *enabled),
+            ipv6_names: network.and_then(|network| network.ipv6_names),
         };
         let Err(error) = self.client.create_network(self.project, &request).await else { return Ok(()) };
         // An earlier attempt of this step may have created it.

@@ -1,23 +1,18 @@
 //! Deletes the root layer of a replaced compose service when no trial can go back to it.
 
 use blixard_api::VmId;
-use blixard_api::attachments::Attachments;
 use blixard_api::rollout::progress::{Trial, Trials};
 use blixard_api::storage::disk_name;
 
 use super::Runner;
 use crate::plan::disks::is_root_layer;
+use crate::upgrade::has_copied_secrets;
 
 /// Whether a trial can go back to the VM `old`, apart from that of the VM `except`.
 pub(super) fn is_awaited(trials: &Trials, old: VmId, except: VmId) -> bool {
     trials
         .iter()
         .any(|(id, trial)| *id != except && trial.predecessor.as_ref().is_some_and(|it| it.id == old))
-}
-
-/// Such a VM is replaced although its file is unchanged, so its user has not given up its root layer.
-fn has_copied_secrets(attachments: &Attachments) -> bool {
-    attachments.copies.iter().any(|copy| copy.path.starts_with("/run/secrets/"))
 }
 
 impl Runner<'_> {

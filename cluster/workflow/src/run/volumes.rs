@@ -18,7 +18,7 @@ impl Runner<'_> {
         let request =
             CreateVolume { storage: storages::of_new(wanted, volume), ..volume.request(id, &wanted.name) };
         let created = match self.client.create_volume(self.project, &request).await {
-            // A folder needed no such right in version 0.1.0. Its first VM creates it without the labels.
+            // A folder needs no such right: its first VM then creates the volume, without the labels.
             Err(error) if error.status() == Some(403) && volume.folder && !volume.shared => {
                 return Ok(StepResult::Skipped);
             }

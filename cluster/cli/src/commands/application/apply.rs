@@ -12,7 +12,9 @@ use blixard_workflow::survey;
 use clap::Args;
 
 use super::secrets::Values;
-use super::{build, conditions, digests, joined, namesakes, storage};
+use super::upgrade::builds::with_builds;
+use super::upgrade::joined;
+use super::{build, conditions, digests, namesakes, storage};
 use crate::error::CliError;
 use crate::manifest::load::{Choice, Loaded, compose_model, load};
 use crate::manifest::outline;
@@ -147,7 +149,7 @@ async fn compare(
         joined::keep_for_others(context, &mut wanted).await?;
         let mut order = Order { goal: Goal::Apply, application: wanted.spec(), options };
         let present = survey::present(&context.client, &context.project, &order).await?;
-        order.application = build::with_builds(&context.project, &wanted, &present.images);
+        order.application = with_builds(&context.project, &wanted, &present.images);
         namesakes::claim(&mut order.application, &wanted, &present)?;
         sizes::resolve(&mut order.application, &present);
         let mut plan = plan(&order, &present)?;
@@ -181,7 +183,7 @@ pub async fn delete(context: &Context, options: &DeleteOptions) -> Result<u8, Cl
     deploy(context, &wanted, Goal::Remove, flags, PRUNE).await
 }
 
-/// What the cluster keeps of a compose file that an earlier version has applied, and that this one refuses.
+/// What the cluster keeps of a compose file that cannot be applied as it is.
 async fn as_applied(context: &Context, file: &[PathBuf]) -> Option<Wanted> {
     let model = compose_model(file, &Choice::default()).ok()?;
     let wanted = Wanted::restored(history::newest(context, &model.application).await.ok()?);
@@ -242,7 +244,7 @@ async fn deploy_with_stored_secrets(
     let mut order = Order { goal, application: wanted.spec(), options };
     let mut present = survey::present(client, project, &order).await?;
     if goal == Goal::Apply {
-        order.application = build::with_builds(&context.project, wanted, &present.images);
+        order.application = with_builds(&context.project, wanted, &present.images);
     }
     namesakes::claim(&mut order.application, wanted, &present)?;
     if goal == Goal::Remove {

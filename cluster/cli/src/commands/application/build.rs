@@ -4,48 +4,22 @@
 use std::io;
 use std::process::{Command, Stdio};
 
-use blixard_api::DEFAULT_PROJECT;
-use blixard_api::action::Action;
-use blixard_api::application_spec::ApplicationSpec;
-use blixard_api::image::COMMON;
 use blixard_workflow::plan::present::{Images, short};
 
 use super::build_in_vm::{self, Flags};
+use super::upgrade::builds::stored_name;
 use crate::error::{CliError, code};
 use crate::local::upload;
 use crate::manifest::names::usual_image;
 use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
-use crate::remote::images::{self, Owners};
-use crate::remote::pull;
+use crate::remote::{images, pull};
 
 /// Programs that build images, the first choice first.
 const PROGRAMS: [&str; 2] = ["docker", "podman"];
 
 /// With this variable, a VM builds the images even if there is such a program.
 const IN_CLUSTER: &str = "BLIXARD_BUILD_IN_CLUSTER";
-
-/// The name of a build in a cluster that has only common images.
-fn common_name(project: &str, image: &str) -> String {
-    let name = short(image);
-    if project == DEFAULT_PROJECT { name } else { format!("build.local/{project}/{}", name.to_lowercase()) }
-}
-
-/// The name under which the cluster has an image, which may be a build with a [`common_name`].
-fn stored_name(project: &str, image: &str, images: &Images) -> String {
-    let is_own = images.named(image).is_some_and(|found| found.project != COMMON);
-    let built = images.named(&common_name(project, image)).filter(|_| !is_own && project != DEFAULT_PROJECT);
-    built.map_or(image, |built| built.name.as_str()).to_owned()
-}
-
-/// The application with the names under which the cluster has its builds.
-pub fn with_builds(project: &str, wanted: &Wanted, images: &Images) -> ApplicationSpec {
-    let mut application = wanted.spec();
-    for entry in application.services.iter_mut().chain(&mut application.jobs) {
-        entry.spec.image = stored_name(project, &entry.spec.image, images);
-    }
-    application
-}
 
 /// Builds the images that the cluster lacks.
 ///
@@ -114,17 +88,13 @@ pub async fn build(
             code: code::ERROR,
         });
     }
-    let owners = images::owners(context, Action::ImageImport).await?;
     let mut built = vec![];
     for service in services {
-        let (owner, name) = match owners {
-            Owners::Common => (COMMON, common_name(&context.project, &service.spec.image)),
-            Owners::Project | Owners::Both => (context.project.as_str(), short(&service.spec.image)),
-        };
+        let name = short(&service.spec.image);
         let archive = saved(program, service.spec.image.clone()).await;
         let archive =
             archive.map_err(|error| CliError::local(format!("cannot read the image {name}"), error))?;
-        images::import_upload(context, owner, &name, archive).await?;
+        images::import_upload(context, &context.project, &name, archive).await?;
         built.push(name);
     }
     Ok(built)
@@ -160,28 +130,4 @@ async fn saved(program: &'static str, image: String) -> io::Result<blixard_api::
         }
     }))
     .await
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn a_project_uses_its_build_among_the_common_images_until_it_has_its_own() {
-        let image = |project: &str, name: &str| {
-            let view = json!({
-                "name": name, "project": project, "digest": "", "size_bytes": 1, "fs": "erofs",
-                "created_at_ms": 1, "config": {},
-            });
-            serde_json::from_value(view).unwrap()
-        };
-        let mut images =
-            Images(vec![image(COMMON, "web"), image(COMMON, &common_name("prod", "web:latest"))]);
-        assert_eq!(stored_name("prod", "web", &images), "build.local/prod/web");
-        assert_eq!(stored_name("staging", "web", &images), "web");
-        images.0.push(image("prod", "web"));
-        assert_eq!(stored_name("prod", "web", &images), "web");
-    }
 }

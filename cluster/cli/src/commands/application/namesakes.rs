@@ -1,19 +1,14 @@
 //! Keeps compose projects such as `my_shop` and `my-shop` apart, whose applications have the same name.
-//! Notices if the same files named another application in version 0.1.0.
 
 use blixard_api::application::{APP_LABEL, COMPOSE_LABEL};
 use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::vm::VmView;
 use blixard_api::volume::NamedVolume;
-use blixard_workflow::error::unless;
 use blixard_workflow::plan::present::Present;
-use blixard_workflow::survey;
 
 use crate::error::{CliError, code};
 use crate::manifest::names::docker_project;
 use crate::manifest::wanted::Wanted;
-use crate::remote::context::Context;
-use crate::remote::shares::shell_word;
 
 /// Checks the application's VMs and volumes, and gives new ones the name of the compose project.
 ///
@@ -21,14 +16,13 @@ use crate::remote::shares::shell_word;
 /// They belong to another compose project.
 pub fn claim(application: &mut ApplicationSpec, wanted: &Wanted, present: &Present) -> Result<(), CliError> {
     check(wanted, &present.vms, present.volumes.values())?;
-    // Older nodes show the label to older clients, which would change each VM to remove it.
-    let name = wanted.compose_name.as_ref().filter(|_| present.runs_rollouts());
+    let name = wanted.compose_name.as_ref();
     if let Some(name) = name.filter(|name| wanted.name.contains('-') || docker_project(name) != wanted.name) {
         // Neither the name in Docker nor that of the application changes by this.
         let name =
             name.replace(' ', ".").replace(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c), "");
         let of_vms = application.services.iter_mut().map(|service| &mut service.spec.labels);
-        // A first label would need the right to list volumes, which a folder did not need in version 0.1.0.
+        // A first label would need the right to list volumes, which a folder does not need otherwise.
         let volumes = application.volumes.iter_mut().filter(|it| !it.folder || it.needs_request());
         for labels in of_vms.chain(volumes.map(|volume| &mut volume.labels)) {
             labels.insert(COMPOSE_LABEL.into(), name.clone());
@@ -61,33 +55,4 @@ pub fn check<'a>(
         suggestion: format!("give this project another `name`; if both are the same, use -p {other:?}"),
         code: code::CONFLICT,
     })
-}
-
-/// Checks that an upgrade does not start an application a second time, with new volumes.
-///
-/// # Errors
-/// It exists only with the name that version 0.1.0 gave it.
-pub async fn check_released(context: &Context, wanted: &Wanted) -> Result<(), CliError> {
-    let (new, Some(old)) = (&wanted.name, &wanted.released_name) else { return Ok(()) };
-    if !exists(context, old).await? || exists(context, new).await? {
-        return Ok(());
-    }
-    Err(CliError::Vm {
-        message: format!(
-            "nothing was changed: these files name the application {new}, and version 0.1.0 called it {old}"
-        ),
-        suggestion: format!(
-            "to keep its data, change the name to {old} or use -p {old}; for a second application, use -p {} \
-             once",
-            wanted.compose_name.as_deref().map_or_else(|| new.clone(), shell_word)
-        ),
-        code: code::CONFLICT,
-    })
-}
-
-async fn exists(context: &Context, application: &str) -> Result<bool, CliError> {
-    let (client, project, label) = (&context.client, &context.project, format!("{APP_LABEL}={application}"));
-    let volumes = unless(404, unless(403, client.list_named_volumes(project, &[label]).await))?.flatten();
-    Ok(volumes.is_some_and(|page| !page.items.is_empty())
-        || !survey::vms(client, project, application).await?.is_empty())
 }

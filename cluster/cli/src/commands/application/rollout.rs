@@ -35,18 +35,10 @@ pub async fn rollout(context: &Context, command: RolloutCommand) -> Result<u8, C
     let known = context.client.application(&context.project, &name).await?;
     let complete = format!("The rollout of {name} is complete.");
     if known.rollout.is_none() && revision::is_complete(&known) {
-        // A command line has run it.
+        // The cluster has only its revision.
         check(context, &name, timeout, |_| true).await?;
         context.note(&complete);
         return Ok(0);
-    }
-    if !known.runs_rollouts {
-        return Err(CliError::Vm {
-            message: "this cluster runs no rollouts, because its feature level is too low".into(),
-            suggestion: "blixard diff -f FILE; or upgrade all nodes and run blixard cluster raise-level"
-                .into(),
-            code: code::CONFLICT,
-        });
     }
     let mut rollout = context.client.rollout(&context.project, &name, 0, None).await?;
     let repair_error = rollout.repair_error.take();

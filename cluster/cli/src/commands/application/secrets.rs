@@ -177,6 +177,6 @@ impl Values {
 /// The names of the project's secrets, as far as the user may list them.
 async fn names(context: &Context) -> Result<BTreeSet<String>, CliError> {
     // The oldest clusters have no secrets.
-    let listed = unless(404, unless(403, context.client.list_secrets(&context.project).await))?.flatten();
+    let listed = unless(403, context.client.list_secrets(&context.project).await)?;
     Ok(listed.into_iter().flat_map(|page| page.items).map(|secret| secret.name).collect())
 }

@@ -14,7 +14,6 @@ use super::small_guest;
 use crate::error::CliError;
 use crate::remote::context::Context;
 use crate::remote::pull::{self, Audience};
-use crate::remote::support;
 
 /// The agent's check of the guests that the host runs.
 const KVM_CHECK: &str = "/dev/kvm";
@@ -77,7 +76,7 @@ pub async fn prepare(
         vcpus: guests.vcpus,
         memory_mib: guests.memory_mib,
         disk_mib: guests.disk_mib,
-        storage: support::local_storage(context).await?,
+        storage: Some(blixard_api::storage::LOCAL.to_owned()),
         network: Some(run.into()),
         labels: [(LABEL.into(), run.into())].into(),
         placement: Placement {

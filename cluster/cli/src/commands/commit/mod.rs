@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::task::{self, Poll, ready};
 
 use blixard_api::client::Upload;
-use blixard_api::image::{COMMON, ImageConfig, ImageView, PROJECT_IMAGE_LEVEL};
+use blixard_api::image::{COMMON, ImageConfig, ImageView};
 use blixard_api::vm::{VmSpec, VmView};
 use blixard_copy::program::{NAME, ROOT_WORD, STILL_ROOT_WORD};
 use clap::Args;
@@ -61,7 +61,6 @@ pub struct CommitOptions {
 /// `commit`.
 pub async fn commit(context: &Context, options: &CommitOptions) -> Result<u8, CliError> {
     check_name(&options.image)?;
-    check_level(context).await?;
     let view = context.client.vm(&context.project, &options.vm.vm).await?;
     let (spec, digest) = match &view.running {
         Some(running) => (&running.spec, &running.image_digest),
@@ -81,18 +80,6 @@ pub async fn commit(context: &Context, options: &CommitOptions) -> Result<u8, Cl
         created(context.output, &image, &image.name)
     };
     while_running(context, &[&id], work).await
-}
-
-/// An older node would store the settings as a file of the image.
-async fn check_level(context: &Context) -> Result<(), CliError> {
-    if context.client.version().await?.feature_level >= PROJECT_IMAGE_LEVEL {
-        return Ok(());
-    }
-    Err(CliError::Vm {
-        message: format!("commit needs feature level {PROJECT_IMAGE_LEVEL}"),
-        suggestion: "upgrade all nodes, then: blixard cluster raise-level".into(),
-        code: code::CONFLICT,
-    })
 }
 
 /// The settings of the VM's image.

@@ -144,8 +144,8 @@ impl fmt::Display for Plan {
 }
 
 impl Plan {
-    /// Asks if there is a terminal, and makes the changes. Older scripts use `--fix` without `--yes`, and
-    /// expect only sysctls and modules to change.
+    /// Asks if there is a terminal, and makes the changes. Without a terminal and `--yes`, only sysctls and
+    /// modules change.
     fn carry_out(mut self, output: Output, root: &Path, yes: bool) -> Result<bool, CliError> {
         let asks = !yes && io::stdin().is_terminal() && io::stderr().is_terminal();
         if asks && !confirm("Change this host?", "blixard doctor --fix --yes")? {

@@ -22,7 +22,7 @@ use crate::output::results::{change_each, created, inspect_each, lines, list, sh
 use crate::output::terminal::confirm;
 use crate::remote::context::Context;
 use crate::remote::copies::{self, sites::Sites};
-use crate::remote::images::{Owners, import_upload, note_if_hiding, owner_of, owners, warn_if_hidden};
+use crate::remote::images::{Owners, import_upload, note_if_hiding, owner, owner_of, owners, warn_if_hidden};
 use crate::remote::kernels;
 use crate::units::{now_ms, show_age, show_bytes};
 use pull::PullOptions;
@@ -283,7 +283,7 @@ async fn import(
     common: bool,
     upload: Upload,
 ) -> Result<u8, CliError> {
-    let view = import_upload(context, owners.choose(context, common), name, upload).await?;
+    let view = import_upload(context, owner(context, common), name, upload).await?;
     if owners == Owners::Both {
         warn_if_hidden(context, &view).await;
         note_if_hiding(context, &view).await;

@@ -74,9 +74,9 @@ pub fn show_plan(context: &Context, vms: &[DrainedVm], volumes: &[DrainedVolume]
     }
 }
 
-/// Whether the node is too old for a request, or a policy allows only the drain itself.
+/// Whether a policy allows only the drain itself, or a node is gone.
 pub fn is_unavailable(error: &ClientError) -> bool {
-    matches!(error.status(), Some(403..=405))
+    matches!(error.status(), Some(403 | 404))
 }
 
 async fn plan(context: &Context, nodes: &[String]) -> Result<Vec<DrainedVm>, ClientError> {

@@ -48,8 +48,8 @@ pub enum NodeCommand {
     /// Move the VMs and volumes of nodes to other nodes, and say what happens to each
     ///
     /// Running VMs move live, two at a time. A VM that cannot is shut down, moved with its data and started.
-    /// Stopped VMs and unused volumes follow. What cannot leave keeps running. Below feature level 18, a VM
-    /// that may move starts on another node with an empty disk. `node uncordon` ends the drain.
+    /// Stopped VMs and unused volumes follow. What cannot leave keeps running.
+    /// `node uncordon` ends the drain.
     Drain {
         /// Only say what would happen to each VM
         #[arg(long)]

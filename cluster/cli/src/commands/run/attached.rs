@@ -134,8 +134,8 @@ impl Output {
             let query = LogsQuery { stream: Some(name), ..LogsQuery::default() };
             let mut record = match vm.client.logs(vm.project, vm.name, &query).await {
                 Ok(record) => record,
-                // Nothing was recorded, or the node is older and does not know of records.
-                Err(error) if matches!(error.status(), Some(400 | 404 | 409 | 422)) => return Ok(false),
+                // Nothing was recorded.
+                Err(error) if matches!(error.status(), Some(404 | 409)) => return Ok(false),
                 Err(error) => return Err(error.into()),
             };
             // A mask may be split between two parts of the answer.

@@ -1,11 +1,10 @@
 //! `create`: like `run -d`, but the VM does not start.
 
-use blixard_api::client::ClientError;
 use blixard_api::vm::{CreateVm, VmView};
 use clap::{Arg, Args};
 
 use super::options::RunOptions;
-use crate::error::{CliError, code};
+use crate::error::CliError;
 use crate::local::folder::Folder;
 use crate::options::wait::StartWait;
 use crate::remote::context::Context;
@@ -58,9 +57,9 @@ pub async fn stopped(
     copied: &[Folder],
 ) -> Result<VmView, CliError> {
     // The stop after the copy would remove a VM with `--rm`.
-    if !copied.is_empty() && (request.spec.awaits_files || options.rm) {
+    if !copied.is_empty() && options.rm {
         return Err(CliError::Usage {
-            message: "`create` cannot copy a folder with --rm, or with an older cluster or kernel".into(),
+            message: "`create` cannot copy a folder with --rm".into(),
             suggestion: "blixard run with the same options".into(),
         });
     }
@@ -79,16 +78,5 @@ async fn submit(context: &Context, options: &RunOptions, request: CreateVm) -> R
         request.spec.image = image;
         context.client.create_stopped_vm(&context.project, &request).await
     };
-    match with_image(context, options.pull, options.platform.clone(), &request.spec.image, submit).await {
-        Err(CliError::Client(ClientError::Refused(refusal)))
-            if refusal.error.details.iter().any(|detail| detail.field == "stopped") =>
-        {
-            Err(CliError::Vm {
-                message: "this node is too old to create a VM without starting it".into(),
-                suggestion: "blixard run -d; or upgrade all nodes, then: blixard cluster raise-level".into(),
-                code: code::CONFLICT,
-            })
-        }
-        other => other,
-    }
+    with_image(context, options.pull, options.platform.clone(), &request.spec.image, submit).await
 }

@@ -27,11 +27,8 @@ pub async fn add_variables(
     }
     for (alias, target) in links.iter().map(|link| split_link(link)) {
         let vm = context.client.vm(&context.project, &target).await?;
-        let address = match vm.nics.iter().find(|nic| nic.network == DEFAULT_NETWORK) {
-            Some(nic) => nic.addresses.first(),
-            // Older nodes list no nics.
-            None => vm.addresses.first().filter(|_| vm.spec.network.is_none()),
-        };
+        let nic = vm.nics.iter().find(|nic| nic.network == DEFAULT_NETWORK);
+        let address = nic.and_then(|nic| nic.addresses.first());
         let address = *address.ok_or_else(|| CliError::Usage {
             message: format!("--link: the VM {} is not in the network {DEFAULT_NETWORK}", vm.name),
             suggestion: "name its network with --network".into(),

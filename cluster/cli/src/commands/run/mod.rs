@@ -45,9 +45,8 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
         attachments: options.settings.attachments()?,
         chose_node_loss: options.settings.placement.on_node_loss.is_some(),
     };
-    variables::fit_level(context, &mut request.spec).await?;
     links::add_variables(context, &options.settings.names.link, &mut request).await?;
-    let folders = local_mounts::attach_to_new(context, folders, &mut request, !options.detach).await?;
+    let folders = local_mounts::attach(context, folders, &mut request.attachments, !options.detach).await?;
     if let Some(settings) =
         options.job.settings().filter(|_| !options.explain.explain && !options.explain.dry_run)
     {
@@ -147,9 +146,8 @@ fn stdio(options: &RunOptions) -> Stdio {
     }
 }
 
-/// Adds a suggestion to a refusal because of an unknown image or kernel, or an older cluster.
+/// Adds a suggestion to a refusal because of an unknown image or kernel.
 fn advise(error: CliError, options: &RunOptions) -> CliError {
-    let error = removal::unsupported(&error).unwrap_or(error);
     let CliError::Client(ClientError::Refused(mut refusal)) = error else { return error };
     let about =
         |field: &str| refusal.error.details.iter().any(|d| d.field.ends_with(field) && d.code == "not_found");
@@ -264,42 +262,14 @@ async fn interrupted(context: &Context, vm: VmRef<'_>) {
 mod tests {
     use blixard_api::placement::Restart;
     use clap::Parser;
-    use serde::Deserialize;
 
     use super::*;
     use crate::args::cli::{Cli, Command};
 
-    /// The restart policy in the last release, which refuses unknown fields and values.
-    #[derive(Debug, PartialEq, Deserialize)]
-    #[serde(deny_unknown_fields)]
-    struct OldRestart {
-        when: OldWhen,
-        backoff_ms: u64,
-        backoff_max_ms: u64,
-        limit: Option<u32>,
-    }
-
-    #[derive(Debug, PartialEq, Deserialize)]
-    #[serde(rename_all = "snake_case")]
-    enum OldWhen {
-        Never,
-        OnFailure,
-        Always,
-    }
-
     #[test]
-    fn programs_of_the_last_release_can_read_every_restart_policy() {
+    fn only_a_detached_vm_starts_again_after_a_boot_unless_the_user_chooses() {
         let restart = |words: &str| spec(&parsed(words)).unwrap().restart;
-        let read = |words: &str| -> OldRestart {
-            let mut spec = spec(&parsed(words)).unwrap();
-            compat::store(&mut spec);
-            serde_json::from_str(&serde_json::to_string(&spec.restart).unwrap()).unwrap()
-        };
-        let old = |when, limit| OldRestart { when, backoff_ms: 1_000, backoff_max_ms: 300_000, limit };
-        assert_eq!(read("-d img"), old(OldWhen::OnFailure, Some(0)), "it starts no VM again by this");
-        assert_eq!(read("-d --restart no img"), old(OldWhen::Never, None));
-        assert_eq!(read("--restart on-failure img"), old(OldWhen::OnFailure, None));
-        assert_eq!(read("--restart always img"), old(OldWhen::Always, None));
+        assert_eq!(restart("-d --restart no img"), Restart::default());
         assert_eq!(restart("img"), Restart::default());
         assert!(restart("-d img").is_only_after_boot());
         assert!(!restart("--restart on-failure img").is_only_after_boot());

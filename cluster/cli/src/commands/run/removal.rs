@@ -9,7 +9,7 @@ use blixard_api::removal::AutoRemove;
 use blixard_api::vm::{CreateVm, VmView};
 
 use super::options::RunOptions;
-use crate::error::{CliError, code};
+use crate::error::CliError;
 use crate::remote::context::Context;
 use crate::remote::pull::with_image;
 
@@ -21,8 +21,8 @@ const HOLD_PAUSE: Duration = Duration::from_secs(1);
 /// Longest time to wait for the removal.
 const REMOVE_TIME: Duration = Duration::from_secs(60);
 
-/// Creates the VM of an attached command. An older cluster refuses the automatic removal, and so does any
-/// cluster for a VM with a restart policy or a user without the right. Then only this command removes the VM.
+/// Creates the VM of an attached command. The cluster refuses the automatic removal for a VM with a restart
+/// policy, and for a user without the right. Then only this command removes the VM.
 pub async fn create_attached(
     context: &Context,
     options: &RunOptions,
@@ -32,7 +32,7 @@ pub async fn create_attached(
         let mut request = request.clone();
         (request.spec.image, request.spec.auto_remove) = (image, Some(ATTACHED));
         match context.client.create_vm(&context.project, &request).await {
-            Err(error) if problem(&error).is_some() || may_not_delete(&error) => {
+            Err(error) if refuses_field(&error) || may_not_delete(&error) => {
                 request.spec.auto_remove = None;
                 context.client.create_vm(&context.project, &request).await
             }
@@ -46,20 +46,8 @@ fn may_not_delete(error: &ClientError) -> bool {
     error.refusal().is_some_and(|it| it.status == 403 && it.error.message.contains(Action::VmDelete.name()))
 }
 
-/// The code with which the node has refused the field.
-fn problem(error: &ClientError) -> Option<&str> {
-    let details = &error.refusal()?.error.details;
-    details.iter().find(|detail| detail.field == FIELD).map(|detail| detail.code.as_str())
-}
-
-/// Explains the refusal of an older node or cluster.
-pub fn unsupported(error: &CliError) -> Option<CliError> {
-    let CliError::Client(error) = error else { return None };
-    (problem(error)? == "unknown").then(|| CliError::Vm {
-        message: "this cluster cannot remove a detached VM by itself: --rm needs feature level 18".into(),
-        suggestion: "leave out --rm; or upgrade all nodes, then: blixard cluster raise-level".into(),
-        code: code::CONFLICT,
-    })
+fn refuses_field(error: &ClientError) -> bool {
+    error.refusal().is_some_and(|it| it.error.details.iter().any(|detail| detail.field == FIELD))
 }
 
 /// Keeps the cluster from removing the VM until this future is dropped.

@@ -142,12 +142,7 @@ async fn unfinished_move(
     subject: MoveSubject,
     given: &str,
 ) -> Result<Option<MoveView>, ClientError> {
-    let mut all = match client.moves(project).await {
-        Ok(page) => page.items,
-        // An older node has no such moves.
-        Err(error) if error.status() == Some(404) => Vec::new(),
-        Err(error) => return Err(error),
-    };
+    let mut all = client.moves(project).await?.items;
     all.retain(|one| !one.phase.has_ended());
     if all.is_empty() {
         return Ok(None);

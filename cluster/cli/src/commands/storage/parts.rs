@@ -71,17 +71,10 @@ pub async fn take(
     }
     let taken = complete_copy(context, &disk).await?;
     let whole = async {
-        if has_volumes && !taken.labels.contains_key(PARTS_LABEL) {
-            return Err(CliError::Vm {
-                message: format!("this node is too old to save the volumes of {} with its disk", vm.name),
-                suggestion: "upgrade it, or add --disk-only".into(),
-                code: code::CONFLICT,
-            });
-        }
         for (_, part) in of(&taken) {
             until_there(context, &part).await?;
         }
-        Ok(())
+        Ok::<_, CliError>(())
     };
     if let Err(error) = whole.await {
         context.client.delete_named_volume(&context.project, &taken.id.to_string(), false).await.ok();

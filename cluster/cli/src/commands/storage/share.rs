@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blixard_api::check_name;
-use blixard_api::share::{INSTALL_VIRTIOFSD, SHARE_LEVEL, ShareList, ShareView};
+use blixard_api::share::{INSTALL_VIRTIOFSD, ShareList, ShareView};
 use blixard_vmm_api::share::{FOLDER, Share};
 use clap::{Args, Subcommand};
 use nix::unistd::{User, geteuid};
@@ -163,10 +163,6 @@ fn own(list: &ShareList, name: &str) -> Option<ShareView> {
 async fn add(context: &Context, folder: &Path, offer: &Offer) -> Result<u8, CliError> {
     let share = offer.share(&context.project)?;
     let name = &share.name;
-    if context.client.version().await?.feature_level < SHARE_LEVEL {
-        let next = "upgrade all nodes, then: blixard cluster raise-level";
-        return Err(refusal(code::CONFLICT, format!("shares need feature level {SHARE_LEVEL}"), next));
-    }
     let known = list_with(context, &share).await?;
     if !is_local(&known) {
         let message = format!("node {} runs on another host", known.node);

@@ -3,7 +3,6 @@
 use std::collections::HashSet;
 
 use blixard_api::attachments::Mount;
-use blixard_api::client::ClientError;
 use blixard_api::moment;
 use blixard_api::storage::vm_of_disk;
 use blixard_api::vm::{StopVm, VmView};
@@ -292,21 +291,10 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     let restored = match found {
         _ if held.is_err() => held,
         (Some(disk), _) => {
-            let send = async |disk_only| {
-                let body = RestoreSnapshot { vm: id.clone(), disk_only };
-                vm.client.restore_snapshot(vm.project, &disk.name, &body).await
-            };
             let disk_only = (options.disk_only && parts::is_partial(disk, &all))
                 || !written_volumes(&view.attachments).is_empty();
-            match send(disk_only).await {
-                // Older nodes refuse the field, and restore only the disk.
-                Err(ClientError::Refused(why))
-                    if why.error.details.iter().any(|it| it.field == "disk_only") =>
-                {
-                    send(false).await
-                }
-                other => other,
-            }
+            let body = RestoreSnapshot { vm: id.clone(), disk_only };
+            vm.client.restore_snapshot(vm.project, &disk.name, &body).await
         }
         (None, Some(memory)) => vm.client.restore_vm(vm.project, &id, &memory.id.to_string()).await.map(drop),
         (None, None) => Ok(()),

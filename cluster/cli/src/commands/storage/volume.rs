@@ -266,7 +266,7 @@ pub async fn complete_copy(context: &Context, wanted: &CreateVolume) -> Result<N
     let copy = context.client.create_volume(&context.project, wanted).await?;
     let id = copy.id.to_string();
     let mut copy = wait_for_volume(&context.client, &context.project, &id).await;
-    // A failed copy would keep its name and its quota, and an older agent would fill it with newer data.
+    // A failed copy would keep its name and its quota.
     if let Err(Error::State { suggestion, .. }) = &mut copy
         && context.client.delete_named_volume(&context.project, &id, false).await.is_ok()
     {

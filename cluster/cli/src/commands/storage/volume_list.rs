@@ -99,7 +99,7 @@ pub async fn ls(
     if labels.is_empty() {
         match kept_disks(context, node, all_projects).await {
             Ok((disks, _)) => all.extend(disks.into_iter().map(Listed::Kept)),
-            // Older nodes do not show kept disks to the users of a project.
+            // A policy may allow only the list of named volumes.
             Err(error) if error.status() == Some(403) && !only_kept => {}
             Err(error) => return Err(error.into()),
         }

@@ -1,4 +1,4 @@
-//! Gives an application the form that version 0.1.0 gave it, for a cluster or a kernel of that version.
+//! Gives an application the form that version 0.1.0 gave it, while its data cannot move to volumes.
 //! Folders and anonymous volumes are then on the disks of the VMs.
 
 use std::collections::BTreeSet;
@@ -61,13 +61,6 @@ pub fn lower(wanted: &mut Wanted) -> Result<BTreeSet<&'static str>, CliError> {
         }
     }
     Ok(left_out)
-}
-
-/// Below feature level 18 all ports answer only on their host. An older kernel is no reason for this.
-pub fn drop_port_scopes(wanted: &mut Wanted) {
-    for service in wanted.services.iter_mut().chain(&mut wanted.jobs) {
-        service.attachments.scopes_mut().for_each(|scope| *scope = None);
-    }
 }
 
 fn drop_options(service: &mut Service) -> impl Iterator<Item = &'static str> + use<> {

@@ -85,7 +85,6 @@ impl ImageCopy {
         // Kernels come from common images only. Nothing else is a reason to show it to other projects.
         let has_kernel = original.project == COMMON && original.kernel.is_some();
         let is_common = match sites.there(owners(&sites.target, Action::ImageImport).await)? {
-            Owners::Common => true,
             Owners::Project => common,
             Owners::Both => common || has_kernel,
         };

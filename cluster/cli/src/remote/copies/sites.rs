@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use blixard_api::storage::LOCAL;
-use blixard_api::volume::DISK_FORMAT_LEVEL;
 
 use crate::error::{CliError, code};
 use crate::local::contexts::Contexts;
@@ -48,25 +47,6 @@ impl<'a> Sites<'a> {
     /// The beginning of a command for the target.
     pub fn command(&self) -> String {
         format!("blixard --context {} -p {}", self.name, self.target.project)
-    }
-
-    /// Checks that both clusters can send and verify disks.
-    pub async fn check_levels(&self) -> Result<(), CliError> {
-        let check = async |context: &Context| {
-            let level = context.client.version().await?.feature_level;
-            if level >= DISK_FORMAT_LEVEL {
-                return Ok(());
-            }
-            Err(CliError::Vm {
-                message: format!(
-                    "the cluster has feature level {level}, and copies need {DISK_FORMAT_LEVEL}"
-                ),
-                suggestion: "install the new version on all nodes, then: blixard cluster raise-level".into(),
-                code: code::CONFLICT,
-            })
-        };
-        check(self.source).await?;
-        self.there(check(&self.target).await)
     }
 
     /// The storage of the target for a disk that is on `own` in the source.

@@ -46,7 +46,6 @@ pub async fn copy(
     options: &DiskOptions,
     without: &[Tie],
 ) -> Result<VmView, CliError> {
-    sites.check_levels().await?;
     let (source, target) = (sites.source, &sites.target);
     let original = source.client.vm(&source.project, name).await?;
     check_original(&original)?;

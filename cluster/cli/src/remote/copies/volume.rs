@@ -37,7 +37,6 @@ pub async fn copy(
     to: &Destination,
     options: &DiskOptions,
 ) -> Result<NamedVolume, CliError> {
-    sites.check_levels().await?;
     let original = sites.source.client.named_volume(&sites.source.project, name).await?;
     let own = original.name.split('@').next().unwrap_or_default();
     let name = to.name.clone().unwrap_or_else(|| own.to_owned());

@@ -14,9 +14,6 @@ use crate::error::{CliError, code};
 use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
 
-/// First feature level at which the cluster creates stopped VMs, and removes VMs by itself.
-const LEVEL: u32 = 18;
-
 /// Checks the names of the VMs, and that no two of them need the same port or address.
 pub fn conflicts(wanted: &Wanted) -> Result<(), CliError> {
     let mut ports = BTreeMap::<_, Vec<(Option<IpAddr>, &String)>>::new();
@@ -79,16 +76,4 @@ pub async fn held_volume(
         }
     }
     Ok(None)
-}
-
-/// Checks that the cluster has [`LEVEL`], which `what` needs.
-pub async fn level(context: &Context, what: &str, instead: &str) -> Result<(), CliError> {
-    if unless(403, context.client.version().await)?.is_none_or(|it| it.feature_level >= LEVEL) {
-        return Ok(());
-    }
-    Err(CliError::Vm {
-        message: format!("{what} needs feature level {LEVEL}"),
-        suggestion: format!("{instead}; or upgrade all nodes, then: blixard cluster raise-level"),
-        code: code::CONFLICT,
-    })
 }

@@ -72,7 +72,7 @@ pub fn config(context: &Context, files: &Files, options: &ConfigOptions) -> Resu
         let wanted = checked(context, project)?.wanted;
         if output.structured() || !output.quiet {
             let format = if output.structured() { output.format } else { Format::Yaml };
-            Output { format, ..output }.value(&revision::released(&wanted.spec()))?;
+            Output { format, ..output }.value(&revision::stored(&wanted.spec()))?;
         }
     }
     Ok(0)

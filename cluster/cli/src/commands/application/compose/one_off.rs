@@ -8,7 +8,6 @@ use std::slice::from_ref;
 use blixard_api::application_spec::ONE_OFF;
 use blixard_api::attachments::Port;
 use blixard_api::placement::Restart;
-use blixard_api::removal::AutoRemove;
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_api::vm::Stdio;
 use blixard_api::{client, docker_names};
@@ -20,7 +19,7 @@ use super::guests::CommandOptions;
 use super::images::{self, ImageOptions};
 use super::power::{await_dependencies, order};
 use super::project::{Files, PRUNE, Project, no_service};
-use super::{check, up};
+use super::up;
 use crate::commands::application::apply::{deploy, warn};
 use crate::commands::run::{Foreground, attend, removal};
 use crate::error::{CliError, code};
@@ -117,7 +116,8 @@ pub async fn run(context: &Context, files: &Files, options: RunOptions) -> Resul
     others.inactive.extend([service.as_inactive()]);
     adapt(&mut service, &name, &options);
     service.spec.env.extend(variables);
-    service.spec.auto_remove = auto_remove(context, &options).await?;
+    // The delay also lets a detached command see that its VM has started.
+    service.spec.auto_remove = options.rm.then_some(removal::ATTACHED);
     if !others.services.is_empty() || options.remove_orphans {
         let rollout = RolloutOptions { prune: options.remove_orphans, ..RolloutOptions::default() };
         Box::pin(up::start(aside, &others, rollout)).await?;
@@ -257,18 +257,5 @@ fn adapt(service: &mut Service, name: &str, options: &RunOptions) {
     }
     if !options.use_aliases {
         attachments.forget_identity();
-    }
-}
-
-/// Lets the cluster remove the VM. On an older cluster, only an attached command can do that.
-async fn auto_remove(context: &Context, options: &RunOptions) -> Result<Option<AutoRemove>, CliError> {
-    if !options.rm {
-        return Ok(None);
-    }
-    match check::level(context, "--rm with --detach", "leave out one of them").await {
-        // The delay also lets a detached command see that its VM has started.
-        Ok(()) => Ok(Some(removal::ATTACHED)),
-        Err(error) if options.how.detach => Err(error),
-        Err(_) => Ok(None),
     }
 }

@@ -145,8 +145,7 @@ impl Project {
     pub async fn with_common_ports(mut self, context: &Context) -> Result<Self, CliError> {
         let own = [format!("{APP_LABEL}={}", self.wanted.name)];
         let services = match context.client.list_services(&context.project, &own).await {
-            // An older node has none.
-            Err(error) if matches!(error.status(), Some(403 | 404)) => vec![],
+            Err(error) if error.status() == Some(403) => vec![],
             other => other?.items,
         };
         for service in services {

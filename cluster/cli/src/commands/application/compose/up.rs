@@ -33,7 +33,7 @@ pub struct CreateOptions {
     /// Remove VMs of services that are no longer in the file, and ended VMs of `compose run`
     #[arg(long)]
     remove_orphans: bool,
-    /// On an older cluster: create VMs again if the local files copied into them have changed
+    /// Create VMs that have their data on their own disks again if their local files have changed
     #[arg(long)]
     recreate: bool,
     /// Create the VMs of the named services, or of all, again with fresh root layers; their volumes stay
@@ -142,7 +142,6 @@ pub async fn up(context: &Context, files: &Files, options: UpOptions) -> Result<
 /// `compose create`.
 pub async fn create(context: &Context, files: &Files, options: CreateOptions) -> Result<u8, CliError> {
     let mut project = options.read(files)?;
-    check::level(context, "creating VMs without starting them", "blixard compose up -d").await?;
     images::provide(context, &mut project, &options.images).await?;
     let rollout = RolloutOptions { no_start: true, ..options.rollout() };
     deploy(context, &project.wanted, Goal::Apply, rollout, PRUNE).await
@@ -164,7 +163,7 @@ pub async fn start(context: &Context, wanted: &Wanted, mut options: RolloutOptio
     for vm in vms.iter().filter(|vm| ended(vm) && !has_failed(vm)) {
         let Some(service) = wanted.services.iter().find(|it| it.vms.contains(&vm.name)) else { continue };
         match check::held_volume(context, &vm.attachments, &vms).await? {
-            // Older versions let a service prepare an unshared volume for another one.
+            // It may have prepared an unshared volume for another service.
             Some((volume, holder)) => {
                 context
                     .note(&format!("{} does not run again while {holder} has the volume {volume}.", vm.name));

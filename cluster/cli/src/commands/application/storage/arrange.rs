@@ -8,18 +8,18 @@ use blixard_api::attachments::Mount;
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_api::volume::NamedVolume;
 use blixard_workflow::plan::anonymous;
-use blixard_workflow::plan::root::{has_data_apart, is_derived};
+use blixard_workflow::plan::root::has_data_apart;
 
-use super::moves::{self, Move};
 use super::origin::Folders;
-use super::site::{Obstacle, Site};
+use super::site::{Obstacle, Site, refusal};
+use super::upgrade::moves::{self, Move};
+use super::upgrade::on_disks;
 use super::{hidden, host_shares, sharing};
-use crate::error::{CliError, code};
+use crate::error::CliError;
 use crate::manifest::storage::folder_volumes::{FolderVolumes, absolute};
-use crate::manifest::storage::{layout, lower};
+use crate::manifest::storage::layout;
 use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
-use crate::remote::support::Lack;
 
 /// An application with its final mounts, and what has to happen before its rollout.
 #[derive(Default)]
@@ -38,16 +38,11 @@ pub fn arrange<'a>(
     options: &RolloutOptions,
 ) -> Result<Arranged<'a>, CliError> {
     let Some(base) = &wanted.base else { return stored(wanted.clone(), site, goal) };
-    if let Some(lack) = &site.lack {
-        return older_form(
-            context,
-            wanted,
-            site,
-            Obstacle { cause: lack.cause().into(), step: lack.step().into() },
-        );
-    }
+    let on_disks = |obstacle| -> Result<Arranged<'a>, CliError> {
+        Ok(Arranged { wanted: on_disks::arrange(context, wanted, site, obstacle)?, ..Arranged::default() })
+    };
     if site.lacks_list && !site.vms.is_empty() && !site.vms.values().any(has_data_apart) {
-        return older_form(context, wanted, site, no_list());
+        return on_disks(no_list());
     }
     let shares = |path: &Path, files: &CopiedFiles| site.sharing.locate(path, &files.to, files.read_only);
     let mut arranged = Arranged { wanted: wanted.clone(), ..Arranged::default() };
@@ -69,16 +64,16 @@ pub fn arrange<'a>(
         let planned = planned.and_then(|planned| without_list(new, site, &planned.0).map(|()| planned));
         (arranged.moves, arranged.to_share) = match planned {
             Ok(planned) => planned,
-            // Version 0.1.0 ran this file with these rights.
+            // This form needs no right for volumes.
             Err(_) if site.lacks_list && site.vms.is_empty() => {
-                return older_form(context, wanted, site, no_list());
+                return on_disks(no_list());
             }
             Err(obstacle)
                 if site.vms.values().all(|vm| has_data_apart(vm) || vm.spec.labels.contains_key(ONE_OFF)) =>
             {
                 return Err(refusal(obstacle));
             }
-            Err(obstacle) => return older_form(context, wanted, site, obstacle),
+            Err(obstacle) => return on_disks(obstacle),
         };
     } else {
         for service in &mut arranged.wanted.services {
@@ -116,7 +111,7 @@ fn stored(mut wanted: Wanted, site: &Site, goal: Goal) -> Result<Arranged<'_>, C
     {
         service.fresh_root = goal != Goal::Rollback || service.folders.len() == service.files.len();
     }
-    let may_share = site.lack.is_none() && wanted.services.iter().any(|service| service.fresh_root);
+    let may_share = wanted.services.iter().any(|service| service.fresh_root);
     let to_share = if may_share { sharing::plan(&mut wanted, site).map_err(refusal)? } else { vec![] };
     Ok(Arranged { wanted, to_share, moves: vec![] })
 }
@@ -128,11 +123,11 @@ fn on_volumes(
     shares: layout::Shares<'_>,
 ) -> Result<(), CliError> {
     for service in wanted.services.iter_mut().chain(&mut wanted.declared) {
-        // Released versions ignored the folder behind a volume, so the data is on the volume.
+        // A volume that was used in the place of its folder has the data.
         service.use_volumes_for_folders(|volume| site.is_used(volume));
     }
     let mut volumes = FolderVolumes::existing(&wanted.name, base, site.volume_names());
-    // A share would hide the data on the disk of an older VM.
+    // A share would hide the data on the disk of a VM.
     let is_shared = |service: &Service, path: &Path, files: &CopiedFiles| {
         let mut vms = site.vms_of(service).into_iter();
         shares(path, files).is_some() && !vms.any(|vm| moves::is_on_disk(site, service, vm, path, &files.to))
@@ -179,42 +174,6 @@ fn inherit_anonymous(wanted: &mut Wanted, site: &Site) {
         shared: true,
         ..VolumeSpec::default()
     }));
-}
-
-/// The application with its data on the disks of its VMs, unless that would hide data on volumes.
-fn older_form<'a>(
-    context: &Context,
-    wanted: &Wanted,
-    site: &Site,
-    obstacle: Obstacle,
-) -> Result<Arranged<'a>, CliError> {
-    let Obstacle { cause, step } = obstacle;
-    if let Some(field) = lower::impossible(wanted) {
-        return Err(refusal(Obstacle { cause: format!("{field} is not possible, because {cause}"), step }));
-    }
-    let folders = FolderVolumes::existing(&wanted.name, Path::new("/"), site.volumes.keys());
-    let mut attachments = site.vms.values().map(|vm| &vm.attachments);
-    if folders.names().any(|name| site.is_used(name))
-        || attachments.any(|it| it.mounts.iter().any(is_derived) || !it.shares.is_empty())
-        || !host_shares::recorded(&wanted.name, site).is_empty()
-        // The older form would join the networks of the services.
-        || (wanted.together && site.vms.values().any(|vm| vm.nics.len() > 1))
-    {
-        return Err(refusal(Obstacle { cause, step }));
-    }
-    let mut wanted = wanted.clone();
-    let left_out = Vec::from_iter(lower::lower(&mut wanted)?).join(", ");
-    if site.lack == Some(Lack::Level) {
-        lower::drop_port_scopes(&mut wanted);
-    }
-    if !left_out.is_empty() {
-        context.note(&format!("Warning: left out, because {cause}: {left_out}. Next step: {step}"));
-    }
-    Ok(Arranged { wanted, ..Arranged::default() })
-}
-
-pub fn refusal(Obstacle { cause, step }: Obstacle) -> CliError {
-    CliError::Vm { message: format!("nothing was changed: {cause}"), suggestion: step, code: code::CONFLICT }
 }
 
 /// Says which writable paths are not shared.

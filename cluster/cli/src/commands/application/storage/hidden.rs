@@ -87,7 +87,7 @@ fn left_behind(
     }
 }
 
-/// Anonymous volumes and the data on older disks belong to the name of a VM, which `container_name` changes.
+/// Anonymous volumes and the data on a disk belong to the name of a VM, which `container_name` changes.
 pub fn check_names(read: &Wanted, site: &Site) -> Result<(), Obstacle> {
     for service in read.services.iter().filter(|service| site.vms_of(service).is_empty()) {
         let Some(new) = service.vms.first().filter(|vm| !site.is_used(&volume_of(vm))) else { continue };

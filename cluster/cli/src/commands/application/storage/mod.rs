@@ -6,23 +6,21 @@ mod convert;
 mod guest;
 mod hidden;
 mod host_shares;
-mod migrate;
-mod moves;
 mod one_off;
 mod origin;
-mod renamed;
-mod revive;
 mod sharing;
 mod site;
+mod upgrade;
 
 use blixard_api::application::APP_LABEL;
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_api::volume::NamedVolume;
 use blixard_workflow::survey;
 
-pub use self::revive::before_removal;
-use self::site::Site;
-use super::namesakes;
+use self::site::{Site, refusal};
+pub use self::upgrade::revive::before_removal;
+use self::upgrade::{migrate, renamed, revive};
+use super::upgrade::name;
 use crate::error::CliError;
 use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
@@ -37,9 +35,9 @@ pub async fn preview(
     wanted: &Wanted,
     options: &RolloutOptions,
 ) -> Result<(Wanted, Vec<String>), CliError> {
-    namesakes::check_released(context, wanted).await?;
+    name::check(context, wanted).await?;
     let site = Site::ask(context, wanted).await?;
-    renamed::check(wanted, &site, options).map_err(arrange::refusal)?;
+    renamed::check(wanted, &site, options).map_err(refusal)?;
     let arranged = arrange::arrange(context, wanted, &site, Goal::Apply, options)?;
     let volumes = arranged.to_share.iter().map(|volume| format!("~ volume {}: becomes shared", volume.name));
     let vms = arranged.moves.iter().map(|it| format!("~ VM {}: its data moves to volumes", it.vm.name));
@@ -60,9 +58,9 @@ pub async fn prepare(
     if goal == Goal::Remove {
         return Ok(wanted.clone());
     }
-    namesakes::check_released(context, wanted).await?;
+    name::check(context, wanted).await?;
     let mut site = Site::ask(context, wanted).await?;
-    renamed::check(wanted, &site, options).map_err(arrange::refusal)?;
+    renamed::check(wanted, &site, options).map_err(refusal)?;
     // Their images say which anonymous volumes they have.
     for (source, _) in wanted.services.iter().flat_map(|service| &service.volumes_from) {
         let source = wanted.all_services().find(|service| service.name == *source);

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use blixard_api::application::FOLDER_LABEL;
 use blixard_api::volume::NamedVolume;
 
+use super::host_shares;
 use super::site::{Obstacle, Site};
-use super::{host_shares, moves};
+use super::upgrade::moves;
 use crate::local::place::{Place, fingerprint};
 use crate::manifest::names::plain;
 use crate::manifest::storage::folder_volumes::FolderVolumes;
@@ -38,7 +39,7 @@ impl Origin {
         Some(Self { place: Place::parse(place)?, writers: writers.into(), is_inside, is_instance, is_parent })
     }
 
-    /// Whether the two belong to instances of one project. Version 0.1.0 gave each of them its own data.
+    /// Whether the two belong to instances of one project. Each of them has its own data.
     fn is_sibling(&self, other: &Self) -> bool {
         (self.is_instance || other.is_instance)
             && ((self.is_inside && other.is_inside) || self.writers == other.writers)
@@ -145,7 +146,7 @@ impl<'a> Folders<'a> {
         Ok(notes)
     }
 
-    /// The folders that this command uses, except for those whose data is on an older disk or in a share.
+    /// The folders that this command uses, except for those whose data is on the disk of a VM or in a share.
     fn needed(&self, arranged: &Wanted) -> Vec<PathBuf> {
         let mounts = arranged.services.iter().flat_map(|service| &service.attachments.mounts);
         let mounted: BTreeSet<&String> = mounts.map(|mount| &mount.volume).collect();

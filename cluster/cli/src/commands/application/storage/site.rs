@@ -1,4 +1,4 @@
-//! What the cluster has and supports, as far as the storage of an application depends on it.
+//! What the cluster has, as far as the storage of an application depends on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,13 +10,11 @@ use blixard_workflow::plan::present::Images;
 use blixard_workflow::{revision, survey};
 
 use crate::commands::application::namesakes;
-use crate::error::CliError;
+use crate::error::{CliError, code};
 use crate::manifest::storage::folder_volumes::FolderVolumes;
-use crate::manifest::storage::lower::{drop_port_scopes, lower};
 use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
 use crate::remote::shares::Sharing;
-use crate::remote::support::{Lack, lacking};
 use crate::remote::volumes;
 
 /// The size of a marker, which is an empty volume that no node stores. No volume can be smaller.
@@ -34,8 +32,6 @@ pub fn shares_marker(application: &str) -> String {
 
 #[derive(Default)]
 pub struct Site {
-    /// Why VMs cannot stack mounts.
-    pub lack: Option<Lack>,
     pub sharing: Sharing,
     /// The VMs of a compose application, by name.
     pub vms: BTreeMap<String, VmView>,
@@ -52,19 +48,7 @@ impl Site {
     pub async fn ask(context: &Context, wanted: &Wanted) -> Result<Self, CliError> {
         let (client, project, mut site) = (&context.client, &context.project, Self::default());
         let has_files = wanted.services.iter().any(|service| !service.files.is_empty());
-        if !wanted.together && !has_files && is_same_everywhere(wanted)? {
-            return Ok(site);
-        }
-        let entries = wanted.services.iter().chain(&wanted.jobs);
-        for (image, kernel) in
-            entries.map(|it| (&it.spec.image, it.spec.kernel.as_deref())).collect::<BTreeSet<_>>()
-        {
-            site.lack = site.lack.or(lacking(context, image, kernel).await?);
-        }
-        if matches!(site.lack, Some(Lack::Level)) {
-            return Ok(site);
-        }
-        if site.lack.is_none() && (wanted.together || has_files) {
+        if wanted.together || has_files {
             site.sharing = Sharing::ask(context).await?;
         }
         if !wanted.together {
@@ -120,19 +104,13 @@ impl Site {
     }
 }
 
-/// Whether an application has the same form in older clusters, so that no request is needed.
-fn is_same_everywhere(wanted: &Wanted) -> Result<bool, CliError> {
-    let mut checks = wanted.services.iter().chain(&wanted.jobs).filter_map(|it| it.spec.health.as_ref());
-    let has_probe = checks.any(|check| check.connects());
-    let mut older = wanted.clone();
-    lower(&mut older)?;
-    drop_port_scopes(&mut older);
-    Ok(older == *wanted && !has_probe)
-}
-
 /// Why an application cannot have its data on volumes.
 pub struct Obstacle {
     pub cause: String,
     /// What removes it.
     pub step: String,
+}
+
+pub fn refusal(Obstacle { cause, step }: Obstacle) -> CliError {
+    CliError::Vm { message: format!("nothing was changed: {cause}"), suggestion: step, code: code::CONFLICT }
 }

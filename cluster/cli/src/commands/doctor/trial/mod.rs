@@ -24,7 +24,6 @@ use crate::error::CliError;
 use crate::local::signals::{ONE_SIGNAL, ending, told_to_end};
 use crate::output::progress::Progress;
 use crate::remote::context::Context;
-use crate::remote::support;
 use state::{Trial, cause};
 
 const TRY_AGAIN: &str = "the next `blixard doctor --try` removes what is left";
@@ -34,7 +33,7 @@ pub async fn run(context: &Context, folder: Option<&Path>) -> Result<(Vec<Findin
     let trial = Trial {
         context,
         // The first step reports a node that does not answer.
-        storage: support::local_storage(context).await.unwrap_or_default(),
+        storage: Some(blixard_api::storage::LOCAL.to_owned()),
         name: name::new()?,
         progress: Progress::start(context.output, "trying VMs"),
         step: Cell::new(("node", Instant::now())),

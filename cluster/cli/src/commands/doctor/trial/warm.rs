@@ -47,7 +47,7 @@ async fn wait_for_agent(trial: &Trial<'_>, boot_time: Duration) -> Result<Option
         let patience = match &found {
             Some(templates) if templates.found == BUSY => TEMPLATE_TIME,
             Some(_) => Duration::ZERO,
-            // The agent is older, or is busy with the checks of other clients.
+            // The agent is busy with the checks of other clients.
             None => TEMPLATE_TIME.min(boot_time * 2),
         };
         if begin.elapsed() >= patience {

@@ -12,7 +12,7 @@ use blixard_api::vm::VmView;
 use blixard_api::volume::NamedVolume;
 use blixard_workflow::plan::root::has_data_apart;
 
-use super::site::{Obstacle, Site};
+use crate::commands::application::storage::site::{Obstacle, Site};
 use crate::manifest::storage::folder_volumes::{FolderVolumes, absolute};
 use crate::manifest::storage::layout;
 use crate::manifest::wanted::{Service, Wanted};
@@ -26,7 +26,7 @@ pub fn is_same_program(one: &str, other: &str) -> bool {
 
 /// Refuses to begin a folder with the local files while a VM that is not in the file may have its data.
 pub fn check(wanted: &Wanted, site: &Site, options: &RolloutOptions) -> Result<(), Obstacle> {
-    let Some(base) = wanted.base.as_ref().filter(|_| site.lack.is_none()) else { return Ok(()) };
+    let Some(base) = wanted.base.as_ref() else { return Ok(()) };
     let volumes = FolderVolumes::existing(&wanted.name, base, site.volumes.keys());
     let has_moved = volumes.names().any(|name| site.is_used(name)) || site.vms.values().any(has_data_apart);
     let removed: BTreeSet<&str> =

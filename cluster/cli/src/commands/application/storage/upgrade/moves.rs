@@ -10,7 +10,7 @@ use blixard_api::vm::VmView;
 use blixard_workflow::plan::anonymous;
 use blixard_workflow::plan::root::{has_data_apart, is_derived, is_older, is_renewable};
 
-use super::site::{Obstacle, Site};
+use crate::commands::application::storage::site::{Obstacle, Site};
 use crate::local::folder::Folder;
 use crate::manifest::storage::files::content_digest;
 use crate::manifest::storage::layout;

@@ -9,8 +9,8 @@ use blixard_workflow::exit::runs;
 use blixard_workflow::plan::root::has_data_apart;
 use serde_json::json;
 
-use super::guest;
 use super::moves::Move;
+use crate::commands::application::storage::guest;
 use crate::error::CliError;
 use crate::local::folder::Folder;
 use crate::manifest::wanted::Wanted;

@@ -1,5 +1,4 @@
-//! Services that got one common network below feature level 18 must leave it together, or they would no
-//! longer reach each other.
+//! Services that 0.1.0 has put into one common network must leave it together, or they would lose each other.
 
 use blixard_api::application_spec::SERVICE;
 use blixard_api::vm::VmView;

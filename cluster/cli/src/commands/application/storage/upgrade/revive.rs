@@ -1,7 +1,7 @@
 //! Brings back a VM that `down` has removed while its data was still on its own disk.
 //!
 //! A kept disk does not show whether its data has moved to volumes. So `down` leaves the empty volume
-//! `VM.old-disk` as a marker, which no node stores. Below feature level 18 it leaves a snapshot instead.
+//! `VM.old-disk` as a marker, which no node stores. Below level 18, version 0.2.0 left a snapshot instead.
 
 use blixard_api::application::{APP_LABEL, DISK_OF_LABEL};
 use blixard_api::application_spec::{DiskData, FILES, FILES_INCOMPLETE, ONE_OFF, SERVICE, VolumeSpec};
@@ -22,12 +22,13 @@ use blixard_workflow::survey;
 use blixard_workflow::wait::DONE_TIME;
 use serde_json::json;
 
-use super::site::{MARKER_MIB, Site, disk_marker};
-use super::{guest, migrate, renamed};
+use super::{migrate, renamed};
+use crate::commands::application::storage::guest;
+use crate::commands::application::storage::site::{MARKER_MIB, Site, disk_marker};
 use crate::error::{CliError, code};
 use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::{Context, new_id};
-use crate::remote::{pull, support};
+use crate::remote::pull;
 
 /// Marks the VMs of a removal whose disks the next `up` needs.
 ///
@@ -35,7 +36,7 @@ use crate::remote::{pull, support};
 /// The removal cannot be planned, or the next `up` would not find the data of a folder.
 pub async fn before_removal(context: &Context, order: &Order, present: &Present) -> Result<(), CliError> {
     let wanted = &order.application;
-    if !wanted.together || !present.runs_rollouts() {
+    if !wanted.together {
         return Ok(());
     }
     for vm in plan(order, present)?.removed.into_iter().filter(|vm| is_needed_again(order, present, vm)) {
@@ -116,9 +117,7 @@ pub async fn removed_vms(context: &Context, wanted: &Wanted, site: &Site) -> Res
         // Only a later VM can have had this volume.
         let snapshot = snapshot.filter(|_| !site.volumes.contains_key(&volume_of(vm)));
         let is_missing = site.vms.get(vm).is_none_or(|vm| vm.is_unstarted() && !has_data_apart(vm));
-        // While no data can move, each `down` would be undone. In Docker it ends anonymous volumes.
-        let is_wanted = site.lack.is_none() || service.data_on_disk == Some(DiskData::Folder);
-        if is_missing && is_wanted && marker.or(snapshot).is_some() {
+        if is_missing && marker.or(snapshot).is_some() {
             let kept = newest_kept(context, vm).await?;
             let id = marker.and_then(|it| it.labels.get(DISK_OF_LABEL)?.parse().ok());
             // A disk on a storage stays as a volume.
@@ -220,7 +219,7 @@ async fn revive(
         Source::Snapshot(disk) if disk.storage.is_some() => (None, disk.size_mib, disk.storage.clone()),
         Source::Snapshot(disk) => (disk.node.as_ref(), disk.size_mib, None),
     };
-    let storage = storage.or(support::local_storage(context).await?);
+    let storage = storage.or_else(|| Some(LOCAL.to_owned()));
     // The rollout gives it the rest of its configuration. The disk brings its own image.
     let mut spec = VmSpec {
         disk_mib,
