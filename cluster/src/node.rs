@@ -7,6 +7,7 @@ mod first_start;
 mod locked;
 pub mod reference;
 mod restore;
+mod upgrade;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -97,22 +98,11 @@ pub async fn run(config: Config, stop: CancellationToken, ready: impl FnOnce()) 
         let node = Keys::load(&config.state)?.map_or(FIRST_NODE, |keys| keys.identity.node);
         let (raft, discards) = (config.state.join("raft"), config.discard_encrypted_values);
         let newest = restore::tokens::newest_local_backup(&config.state).await;
-        let keeps_level = config.keep_level_and_revert_vms;
-        let done = recover::force_new_cluster(&raft, node, keeps_level, discards, newest.as_ref()).await?;
+        let done = recover::force_new_cluster(&raft, node, discards, newest.as_ref()).await?;
         tracing::warn!(last_log = done.last_log, removed = ?done.removed, "this node is the only voter now");
-        if let Some(from) = done.raised_from {
-            tracing::warn!(
-                from,
-                "the feature level was raised to adopt what the hosts run: upgrade hosts with an older version"
-            );
-        }
-        if done.adopts {
-            tracing::warn!(
-                "schedules and failover are paused: start the node, and see blixard cluster restore status"
-            );
-        } else {
-            tracing::warn!("at its feature level, this state replaces what the hosts run");
-        }
+        tracing::warn!(
+            "schedules and failover are paused: start the node, and see blixard cluster restore status"
+        );
         return Ok(());
     }
     let (mut ready, mut incarnation) = (Some(ready), 0);
@@ -197,6 +187,12 @@ async fn start<S: Storage>(
     let alone = tls.is_none() || consensus.is_alone();
     if alone {
         consensus.recovered().await?;
+    }
+    if consensus.must_convert() {
+        drop((tcp, for_names));
+        return upgrade::convert(config, consensus, tls, blobs, unix, stop, ready).await;
+    }
+    if alone {
         begin(&consensus, config).await?;
         trust_network(&consensus, config).await?;
         if let (None, Some((address, bind))) = (&tls, config.address) {
@@ -385,6 +381,7 @@ async fn start<S: Storage>(
     driver.start("host sync", |stop| sync.run(api, stop));
     driver.start("resolvers", |stop| resolvers::follow(looks, names, config.tuning.clone(), stop));
     driver.start("identity", |stop| keeper.run(stop));
+    driver.start("upgrade", |stop| upgrade::finish(consensus.clone(), config.state.join("raft"), stop));
     driver.start("membership", |stop| membership::run(consensus.clone(), stop));
     driver.start("upkeep", |stop| upkeep::run(consensus.clone(), stop));
     driver.start("jobs", |stop| jobs::run(consensus.clone(), stop));
@@ -406,6 +403,7 @@ async fn start<S: Storage>(
         () = stop.cancelled() => Ok(None),
         reason = &mut stopped => Err(NodeError::Stopped(reason.unwrap_or_else(|error| error.to_string()))),
         () = restart.notified() => Ok(Some(RestartReason::Replaced)),
+        () = consensus.meets_old_state() => Ok(Some(RestartReason::Replaced)),
         // Return without waiting for the tasks, which may wait for this disk.
         () = consensus.disk_hangs() => return Err(NodeError::Hangs),
         incarnation = consensus.outdated() => Ok(Some(RestartReason::Outdated(incarnation))),

@@ -34,6 +34,7 @@ pub mod takeover;
 mod trace;
 pub mod transfer;
 mod updates;
+pub mod upgrade;
 mod world;
 
 /// The same allocator as in the node. With musl's own, a run takes 1.5 times as long.

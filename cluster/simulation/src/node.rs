@@ -18,8 +18,8 @@ use blixard_node::host::sync::HostSync;
 use blixard_node::images::Importer;
 use blixard_node::images::blobs::BlobStore;
 use blixard_node::raft::peer::server::PeerServer;
-use blixard_node::raft::rebuild;
 use blixard_node::raft::{Consensus, ConsensusError, ELECTION_TIMEOUT_MS, Opening};
+use blixard_node::raft::{rebuild, upgrade};
 use blixard_node::service::metrics::Metrics;
 use blixard_node::service::{self, Api};
 use blixard_node::state::NodeId;
@@ -59,6 +59,8 @@ pub struct StartInfo {
     pub others: Vec<NodeId>,
     /// Whether it has been a member.
     pub has_been: bool,
+    /// Whether it converts an old state before it does anything else.
+    pub converts: bool,
 }
 
 /// A run of a node.
@@ -174,20 +176,36 @@ impl Node {
             std::future::ready(())
         };
         let (source, reports) = (consensus.clone(), Arc::clone(&local));
-        tokio::spawn(lease_file::pass_on(source, reports, "this boot".into(), hold, stop.clone()));
-        let names = NameService { names: watch::Sender::new(Names::default()), file: None };
-        let sync = HostSync { agent, consensus: consensus.clone(), blobs, local, names };
-        tokio::spawn(sync.run(shared, stop.clone()));
-        tokio::spawn(membership::run(consensus.clone(), stop.clone()));
-        tokio::spawn(upkeep::run(consensus.clone(), stop.clone()));
-        tokio::spawn(moves::watch(consensus.clone(), stop.clone()));
         let (host, fleet, network) =
             (Arc::clone(&machine.host), machine.fleet.clone(), machine.network.clone());
-        tokio::spawn(Mover { consensus: consensus.clone(), host, fleet, network, trace }.run(stop.clone()));
-        tokio::spawn(heartbeats::beat(consensus.clone(), stop.clone()));
-        tokio::spawn(heartbeats::detect(consensus.clone(), stop.clone()));
-        tokio::spawn(renewer.run(stop.clone()));
-        Ok(Self { run, member: Member { consensus, alive: stop, api }, alive })
+        let member = Member { consensus: consensus.clone(), alive: stop.clone(), api };
+        let start_tasks = move || {
+            tokio::spawn(lease_file::pass_on(source, reports, "this boot".into(), hold, stop.clone()));
+            let names = NameService { names: watch::Sender::new(Names::default()), file: None };
+            let sync = HostSync { agent, consensus: consensus.clone(), blobs, local, names };
+            tokio::spawn(sync.run(shared, stop.clone()));
+            tokio::spawn(membership::run(consensus.clone(), stop.clone()));
+            tokio::spawn(upkeep::run(consensus.clone(), stop.clone()));
+            tokio::spawn(moves::watch(consensus.clone(), stop.clone()));
+            tokio::spawn(
+                Mover { consensus: consensus.clone(), host, fleet, network, trace }.run(stop.clone()),
+            );
+            tokio::spawn(heartbeats::beat(consensus.clone(), stop.clone()));
+            tokio::spawn(heartbeats::detect(consensus.clone(), stop.clone()));
+            tokio::spawn(renewer.run(stop.clone()));
+            tokio::spawn(upgrade::run(consensus.clone(), stop.clone()));
+        };
+        if info.converts && member.consensus.must_convert() {
+            let Member { consensus, alive, .. } = member.clone();
+            tokio::spawn(async move {
+                if alive.run_until_cancelled(consensus.convert(drop)).await.is_some() {
+                    start_tasks();
+                }
+            });
+        } else {
+            start_tasks();
+        }
+        Ok(Self { run, member, alive })
     }
 
     /// Ends the node at once. If its host has no power (`dark`), the other ends of its connections are not

@@ -239,9 +239,20 @@ pub fn scene<T>(
     nodes: usize,
     work: impl AsyncFnOnce(&mut World) -> Result<T, String>,
 ) -> Result<T, String> {
+    scene_at_level(seed, nodes, blixard_node::state::feature_level(), work)
+}
+
+/// The same in a cluster that is created at this feature level.
+pub(crate) fn scene_at_level<T>(
+    seed: u64,
+    nodes: usize,
+    level: u32,
+    work: impl AsyncFnOnce(&mut World) -> Result<T, String>,
+) -> Result<T, String> {
     simulated(seed, async move |folder| {
         let (mut dice, trace) = (Dice::new(seed), Trace::new(false));
         let mut world = World::new(dice.fork(), trace.clone(), folder);
+        (world.level, world.has_old_program) = (level, true);
         form_at_once(&mut world, nodes).await?;
         let result = work(&mut world).await;
         report_panic(&trace);

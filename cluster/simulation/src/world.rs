@@ -95,6 +95,10 @@ pub struct World {
     pub fleet: Fleet,
     /// New hosts get agents without moves.
     pub has_old_agents: bool,
+    /// The feature level at which the cluster is created.
+    pub level: u32,
+    /// Nodes work with an old state as it is, as the programs that have written it did.
+    pub has_old_program: bool,
     dice: Dice,
     folder: PathBuf,
     tokens: u64,
@@ -151,6 +155,8 @@ impl World {
             vacant: Vec::new(),
             fleet: Fleet::default(),
             has_old_agents: false,
+            level: feature_level(),
+            has_old_program: false,
             dice,
             folder,
             tokens: 0,
@@ -207,7 +213,7 @@ impl World {
         }
         self.trace.note(format_args!("{node} starts"));
         let run = (node, place.runs);
-        let info = StartInfo { others, has_been: place.rotten };
+        let info = StartInfo { others, has_been: place.rotten, converts: !self.has_old_program };
         let started = Node::start(&place.machine, run, founder, info, &self.folder);
         match tokio::time::timeout(START_MAX, started).await {
             Ok(Ok(started)) => {
@@ -391,7 +397,7 @@ impl World {
             parameters: vec![],
         };
         let init = Command::InitCluster {
-            feature_level: feature_level(),
+            feature_level: self.level,
             network,
             node: 1,
             node_name: "n1".into(),

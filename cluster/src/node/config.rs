@@ -127,11 +127,6 @@ pub struct Options {
     #[arg(long)]
     #[serde(skip)]
     pub force_new_cluster: bool,
-    /// With --force-new-cluster: do not raise a feature level below 18, so that older versions still run; the
-    /// hosts then stop newer VMs, and changed VMs go back to this state
-    #[arg(long, requires = "force_new_cluster")]
-    #[serde(skip)]
-    pub keep_level_and_revert_vms: bool,
     /// With --force-new-cluster, after the loss of all copies of the folder secret-keys: give up the
     /// environment values and cloud-init data that cannot be decrypted
     #[arg(long, requires = "force_new_cluster")]
@@ -282,8 +277,6 @@ pub struct Config {
     pub labels: BTreeMap<String, String>,
     /// Make this node the only voter, and exit.
     pub force_new_cluster: bool,
-    /// Keep a feature level at which the state replaces what the hosts run.
-    pub keep_level_and_revert_vms: bool,
     /// Give up the values that cannot be decrypted when doing that.
     pub discard_encrypted_values: bool,
     /// Restore the state or list its backups, and exit.
@@ -400,7 +393,6 @@ impl Options {
             join: self.join.and_then(|text| checks::token(&text).ok()),
             labels: self.labels.iter().filter_map(|text| checks::label(text).ok()).collect(),
             force_new_cluster: self.force_new_cluster,
-            keep_level_and_revert_vms: self.keep_level_and_revert_vms,
             discard_encrypted_values: self.discard_encrypted_values,
             restore: self.restore,
             name,
@@ -464,7 +456,6 @@ impl Options {
             behind_nat: self.behind_nat.or(file.behind_nat),
             labels: if self.labels.is_empty() { file.labels } else { self.labels },
             force_new_cluster: self.force_new_cluster,
-            keep_level_and_revert_vms: self.keep_level_and_revert_vms,
             discard_encrypted_values: self.discard_encrypted_values,
             restore: self.restore,
             name: self.name.or(file.name),

@@ -14,7 +14,7 @@ use crate::mesh::{HostFacts, first_settings};
 use crate::raft::Consensus;
 use crate::state::mesh::{MeshCommand, MeshRecord};
 use crate::state::network::{FIRST_HOST, MTU};
-use crate::state::{Command, DEFAULT_NETWORK, NetworkRecord, Proposal, feature_level, level};
+use crate::state::{Command, DEFAULT_NETWORK, NetworkRecord, Proposal, feature_level};
 use crate::{clock, subnet};
 
 /// File with the key of a node that asks to join, until it has joined.
@@ -137,8 +137,7 @@ pub(super) async fn trust_network(consensus: &Consensus, config: &Config) -> Res
         if !config.trusted_network || state.mesh().is_some() {
             return Ok(());
         }
-        let is_possible = state.feature_level() >= level::MESH && !state.needs_mesh();
-        first_settings(&state, &[HostFacts::read(&config.name, None)], None).filter(|_| is_possible)
+        first_settings(&state, &[HostFacts::read(&config.name, None)], None).filter(|_| !state.needs_mesh())
     };
     let Some(first) = first else {
         tracing::warn!(

@@ -136,7 +136,7 @@ async fn a_former_only_voter_that_restarts_before_it_has_caught_up_starts_alone_
         assert!(refused.is_damage(), "the node must ask the others for their state: {refused}");
         assert!(refused.to_string().contains("--force-new-cluster"), "{refused}");
     }
-    force_new_cluster(folder.path(), 1, false, false, None).await.unwrap();
+    force_new_cluster(folder.path(), 1, false, None).await.unwrap();
     let consensus = open(&folder).await.unwrap();
     assert!(leads_later(&consensus).await);
     consensus.shutdown().await;

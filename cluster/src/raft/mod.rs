@@ -24,6 +24,7 @@
 //! * [`rebuild`]: rebuilds a member whose files are damaged from what the others have
 //! * `recover`: creates a new cluster from what one member has, when the others are lost
 //! * `archive`: backups of the state with the entries since, in the node's folder
+//! * [`upgrade`]: converts the state of an older release
 //!
 //! [`Consensus`] is the handle: it proposes commands and returns their results once they are applied.
 
@@ -59,6 +60,7 @@ pub mod storage;
 mod timing;
 mod types;
 pub(crate) mod unread;
+pub mod upgrade;
 pub mod vault;
 pub(crate) mod writes;
 
@@ -84,7 +86,7 @@ use self::state_store::{StateError, StateStore};
 use self::storage::Storage;
 use self::timing::settings;
 use self::types::Types;
-use self::vault::migration::Migration;
+use self::vault::upgrade::Migration;
 use self::vault::{Vault, VaultError};
 use self::writes::Writes;
 use crate::clock::Clock;
@@ -113,6 +115,15 @@ pub enum ConsensusError {
     #[error("cannot create the folder {path}")]
     Folder {
         /// The folder.
+        path: std::path::PathBuf,
+        /// The system's error.
+        #[source]
+        source: std::io::Error,
+    },
+    /// The files of an older release cannot be copied.
+    #[error("cannot copy the state of the older version to {path}, so it is left unchanged")]
+    Copy {
+        /// The copy.
         path: std::path::PathBuf,
         /// The system's error.
         #[source]
@@ -191,7 +202,7 @@ impl ConsensusError {
             | Self::Behind
             | Self::Hole(_)
             | Self::Gap { .. } => true,
-            Self::Folder { .. } | Self::Raft { .. } => false,
+            Self::Folder { .. } | Self::Copy { .. } | Self::Raft { .. } => false,
         }
     }
 }

@@ -7,7 +7,6 @@ use openraft::type_config::async_runtime::watch::WatchReceiver;
 
 use super::peer::call::Question;
 use super::{Consensus, ProposeError};
-use crate::state::level::CONTROL_LEVEL;
 use crate::state::{NodeId, Outcome};
 use crate::telemetry::meters::{PROPOSAL_TIME, PROPOSALS};
 use crate::telemetry::trace::{Span, SpanKind, TraceContext};
@@ -57,16 +56,16 @@ pub(super) fn answering(question: Question) -> (Span, Question) {
 
 impl Consensus {
     /// Begins the span of a call to another member. Returns it with the question that carries its trace, if
-    /// that is recorded. Members of older versions would close the connection because of such a question.
+    /// that is recorded.
     pub(super) fn calling(&self, node: NodeId, question: &Question) -> (Span, Option<Question>) {
         let parent = TraceContext::current();
         let mut span = Span::child(parent, SpanKind::Client, format_args!("call {}", question.name()));
         let Some(context) = span.context().filter(TraceContext::is_recorded) else { return (span, None) };
         span.text("blixard.peer", self.name_of(node));
-        let level = self.replica.state().feature_level();
-        let traced =
-            || Question::Traced { traceparent: context.to_string(), question: Box::new(question.clone()) };
-        (span, (level >= CONTROL_LEVEL).then(traced))
+        (
+            span,
+            Some(Question::Traced { traceparent: context.to_string(), question: Box::new(question.clone()) }),
+        )
     }
 
     /// While this member leads: how many entries of its log each member has not confirmed.

@@ -11,8 +11,8 @@ use futures::stream::FuturesUnordered;
 
 use super::peer::Peers;
 use super::peer::call::{Beaten, Question};
+use super::upgrade::levels;
 use crate::liveness::EntryId;
-use crate::state::level::FIRST_LEVEL;
 use crate::state::{NodeId, State};
 
 /// Longest wait for the other members. The only voter must be able to start without them.
@@ -27,9 +27,7 @@ pub(super) async fn is_outdated(
     known: BTreeMap<NodeId, SocketAddr>,
     membership: EntryId,
 ) -> bool {
-    // Programs of the lowest level do not refuse a node that was made the only voter of a new incarnation.
-    let level = state.cluster().map_or(FIRST_LEVEL, |cluster| cluster.feature_level);
-    if state.incarnation() > 0 && level == FIRST_LEVEL {
+    if levels::mixes_incarnations(state) {
         return false;
     }
     let mut others: BTreeMap<NodeId, Option<SocketAddr>> =

@@ -14,7 +14,6 @@ use super::peer::call::{Proposed, Question, ReadIndex};
 use super::types::{Applied, Command};
 use super::{Consensus, Ordering};
 use crate::auth::access::{self, Basis};
-use crate::state::level::BASIS_LEVEL;
 use crate::state::{NodeId, Outcome, Proposal};
 
 /// Pause before the leader is looked for again, after a member replied that it does not lead.
@@ -96,7 +95,6 @@ impl Consensus {
         proposal: &Proposal,
         basis: Option<Basis>,
     ) -> Result<(u64, Outcome), ProposeError> {
-        let basis = basis.filter(|_| self.replica.state().feature_level() >= BASIS_LEVEL);
         let proposing = Proposing::begin(proposal.command.kind());
         let result = proposing.span.around(self.propose_to_leader(proposal, basis)).await;
         proposing.end(&result);

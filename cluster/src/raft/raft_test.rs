@@ -18,7 +18,7 @@ use super::state_store::{SnapshotBuilder, StateStore};
 use super::storage::Folder;
 use super::types::Types;
 use super::*;
-use crate::state::level::{FIRST_LEVEL, feature_level};
+use crate::state::feature_level;
 use crate::state::testing::{create, id, image, init, kernel, tell};
 use crate::state::{Answer, Command, JoinTokenRecord, MemberCommand, NodeFacts, NodeRecord, Proposal};
 
@@ -389,7 +389,7 @@ async fn a_state_from_before_the_first_release_is_refused() {
     let (mut state, _) = StateStore::open(&Folder::new(folder.path()), Clock::default()).unwrap();
     let mut older = init(16);
     if let Command::InitCluster { feature_level, .. } = &mut older {
-        *feature_level = FIRST_LEVEL - 1;
+        *feature_level = 7;
     }
     let refused = state.apply(futures::stream::iter([Ok((command(0, older), None))])).await.unwrap_err();
     assert!(refused.to_string().contains("the cluster has feature level 7"), "{refused}");

@@ -29,9 +29,8 @@ use super::storage::{Folder, Storage};
 use super::types::{LeaderId, LogId, SnapshotMeta, Vote};
 use super::vault::Vault;
 use crate::clock::{self, Clock};
-use crate::schedule::Schedule;
-use crate::state::level::RESTORE_LEVEL;
-use crate::state::{Command, JobCommand, MemberCommand, NodeId, Proposal, State};
+use crate::state::upgrade::{handover, is_old};
+use crate::state::{Command, MemberCommand, NodeId, Proposal, State};
 
 /// No other member is ahead of the remaining one by this many entries or terms.
 pub(super) const AHEAD_MAX: u64 = 1 << 32;
@@ -45,14 +44,9 @@ pub struct Recovered {
     pub last_log: u64,
     /// Names of the removed nodes. Nodes with VMs are not removed.
     pub removed: Vec<String>,
-    /// Whether the feature level lets the cluster adopt what its hosts run.
-    pub adopts: bool,
-    /// The earlier feature level, if it was raised for that.
-    pub raised_from: Option<u32>,
 }
 
 /// Makes the member in this folder the only voter of its cluster. The member must not be running.
-/// Without `keeps_level`, an older state gets [`RESTORE_LEVEL`].
 /// With `discards`, values that cannot be decrypted become lost.
 /// The tokens are suspended, and those that the state `newest` no longer has are removed.
 ///
@@ -61,10 +55,10 @@ pub struct Recovered {
 pub async fn force_new_cluster(
     folder: &Path,
     node: NodeId,
-    keeps_level: bool,
     discards: bool,
     newest: Option<&State>,
 ) -> Result<Recovered, ConsensusError> {
+    super::upgrade::copy::keep(folder)?;
     let vault = if discards { Vault::discarding(folder) } else { Vault::open(folder) };
     let storage = Folder::new(folder).with_vault(vault?);
     let (mut log, log_closed) = LogStore::open(&storage)?;
@@ -75,7 +69,7 @@ pub async fn force_new_cluster(
         }
         state.suspend_tokens();
     };
-    let result = rewrite(&mut log, &mut state, node, keeps_level, end_tokens).await;
+    let result = rewrite(&mut log, &mut state, node, end_tokens).await;
     drop((log, state));
     log_closed.wait().await;
     state_closed.wait().await;
@@ -131,7 +125,7 @@ pub(crate) async fn create_from(
         let records = spool(&backup, folder)?;
         drop(backup);
         state.install_snapshot(&meta, records).await?;
-        rewrite(&mut log, &mut state, node, false, |_| ()).await
+        rewrite(&mut log, &mut state, node, |_| ()).await
     };
     let result = create.await;
     drop((log, state));
@@ -157,22 +151,19 @@ async fn rewrite(
     log: &mut LogStore,
     state: &mut StateStore,
     node: NodeId,
-    keeps_level: bool,
     prepare: impl FnOnce(&mut State),
 ) -> io::Result<Recovered> {
     let known = log.get_log_state().await?;
     let vote = log.read_vote().await?;
     // The stored state may be older than the log, and nodes that joined since must be removed, too.
     let last = apply_log(log, state).await?;
-    let level = state.replica().state().feature_level();
-    let raised_from = (level < RESTORE_LEVEL && !keeps_level).then_some(level);
-    // An earlier run has moved the plan generations beyond those of the hosts, so none would count as newer.
+    // A run of an older program has moved the plan generations beyond those of the hosts, so none would count as newer.
     let own_vote = Vote::from_leader_id(LeaderId { term: last.leader_id.term, node_id: node }, false);
     let is_repeated = known.last_purged_log_id == Some(last) && vote == Some(own_vote);
-    if raised_from.is_some() && is_repeated {
+    if is_repeated && is_old(&state.replica().state()) {
         return Err(io::Error::other(
-            "after a run that kept the feature level, this state cannot adopt what the hosts run: put back \
-             the folder raft from the backup and repeat this command, or add --keep-level-and-revert-vms",
+            "after --force-new-cluster of an older version, this state cannot adopt what the hosts run: put \
+             back the folder raft from the backup, and repeat this command",
         ));
     }
     let term = vote.map_or(0, |vote| vote.leader_id.term).max(last.leader_id.term).saturating_add(AHEAD_MAX);
@@ -182,18 +173,12 @@ async fn rewrite(
     // If the process crashes after this step, only the vote is new, and the next attempt begins where this
     // one did.
     log.save_vote(&Vote::from_leader_id(leader, false)).await?;
-    let (mut removed, mut adopts) = (Vec::new(), false);
+    let mut removed = Vec::new();
     state.recreate(at, members.map_err(io::Error::other)?, |state| {
         prepare(state);
         let now_ms = clock::now_ms();
-        if raised_from.is_some() {
-            raise(state, now_ms);
-        }
+        handover::convert_alone(state);
         state.begin_restore(at.index, now_ms);
-        adopts = state.is_restored();
-        if !adopts {
-            skip_due_runs(state, now_ms);
-        }
         let others: Vec<_> = state.nodes().filter(|other| other.id != node).cloned().collect();
         for other in others {
             let command = Command::Member(Box::new(MemberCommand::Remove { node: other.id }));
@@ -203,40 +188,10 @@ async fn rewrite(
         }
     })?;
     log.purge(at).await?;
-    Ok(Recovered { last_log: last.index, removed, adopts, raised_from })
+    Ok(Recovered { last_log: last.index, removed })
 }
 
 /// Applies a command outside the log. Returns false if it is refused.
 fn apply(state: &mut State, command: Command, now_ms: u64) -> bool {
     state.apply(state.revision(), &Proposal { now_ms, key: None, by: None, command }).is_ok()
-}
-
-/// Each command records that one node supports the level, so the last one succeeds.
-fn raise(state: &mut State, now_ms: u64) {
-    let level = RESTORE_LEVEL;
-    for node in state.nodes().map(|node| node.id).collect::<Vec<_>>() {
-        apply(
-            state,
-            Command::Member(Box::new(MemberCommand::RaiseLevel { level, node, knows: level })),
-            now_ms,
-        );
-    }
-}
-
-/// Moves each schedule past the runs that may have taken place since this state.
-fn skip_due_runs(state: &mut State, now_ms: u64) {
-    let due = state.jobs().filter_map(|job| {
-        let planned_ms = job.next_ms.filter(|next| *next <= now_ms)?;
-        let times =
-            Schedule::new(job.settings.schedule.as_deref()?, job.settings.timezone.as_deref()).ok()?;
-        Some(JobCommand::Move {
-            id: job.id,
-            planned_ms,
-            next_ms: times.next(now_ms)?,
-            schedule: job.schedule(),
-        })
-    });
-    for command in due.collect::<Vec<_>>() {
-        apply(state, Command::Job(command), now_ms);
-    }
 }

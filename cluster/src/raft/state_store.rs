@@ -8,7 +8,7 @@
 //!
 //! A snapshot is not a copy but a read transaction: a view of the records at one instant.
 
-mod migration;
+mod upgrade;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,17 +22,17 @@ use openraft::{BasicNode, EntryPayload, Membership, OptionalSend};
 use redb::{Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::de::DeserializeOwned;
 
-pub(super) use self::migration::WeakStore;
+pub(super) use self::upgrade::WeakStore;
 use super::db::{self, Closed, Db};
 use super::log_store::{io_error, missing_after};
 use super::replica::Replica;
 use super::snapshot_data::{RECORDS, SnapshotData};
 use super::storage::{self, Storage, blocking, blocking_here};
 use super::types::{Applied, Entry, LogId, SnapshotMeta, StoredMembership, Types};
+use super::upgrade::levels::{self, UnknownLevel};
 use super::vault::Vault;
 use super::writes::Writes;
 use crate::clock::Clock;
-use crate::state::level::{FIRST_LEVEL, feature_level};
 use crate::state::{NodeId, RecordError, RecordKey, State};
 
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
@@ -72,24 +72,9 @@ pub enum StateError {
         /// Version in the file.
         found: u32,
     },
-    /// A program from before the first release wrote the state. This one would apply commands differently.
-    #[error(
-        "the cluster has feature level {has}, this program needs {FIRST_LEVEL} or more: create a new cluster"
-    )]
-    Older {
-        /// The feature level of the cluster.
-        has: u32,
-    },
-    /// The cluster may have agreed on commands that this program does not know. If it continued, its state
-    /// could diverge.
-    #[error(
-        "the cluster has feature level {needs}, this program knows up to {}: install a newer version",
-        feature_level()
-    )]
-    Level {
-        /// The feature level of the cluster.
-        needs: u32,
-    },
+    /// See [`UnknownLevel`].
+    #[error(transparent)]
+    Level(#[from] UnknownLevel),
 }
 
 impl StateError {
@@ -98,7 +83,7 @@ impl StateError {
         match self {
             Self::Open(error) => db::is_damage(error),
             Self::Read(error) => db::is_caused_by_damage(error),
-            Self::Audit(_) | Self::Newer { .. } | Self::Older { .. } | Self::Level { .. } => false,
+            Self::Audit(_) | Self::Newer { .. } | Self::Level(_) => false,
         }
     }
 }
@@ -141,15 +126,6 @@ fn record_error(error: RecordError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-/// Checks whether this program supports the feature level of the cluster.
-fn check_level(state: &State) -> Result<(), StateError> {
-    match state.cluster().map(|cluster| cluster.feature_level) {
-        Some(needs) if needs > feature_level() => Err(StateError::Level { needs }),
-        Some(has) if has < FIRST_LEVEL => Err(StateError::Older { has }),
-        _ => Ok(()),
-    }
-}
-
 fn json<T: serde::Serialize>(value: &T) -> io::Result<Vec<u8>> {
     serde_json::to_vec(value).map_err(io::Error::other)
 }
@@ -190,7 +166,7 @@ impl StateStore {
             Ok((state, applied, membership))
         };
         let (state, applied, membership) = read().map_err(StateError::Read)?;
-        check_level(&state)?;
+        levels::check(&state)?;
         let broken = crate::state::invariants::broken(&state);
         if !broken.is_empty() {
             let text = format!("these invariants do not hold for the stored state: {}", broken.join("; "));
@@ -296,7 +272,7 @@ impl Shared {
                 // Only after the entry was applied: if that fails, a later write still stores this value, and
                 // an entry that counts as applied is never applied again.
                 pending.applied = Some(log_id);
-                check_level(&state).map_err(io::Error::other)?;
+                levels::check(&state).map_err(io::Error::other)?;
                 self.vault.note_level(state.feature_level());
                 if let Some(responder) = responder {
                     answers.push((
@@ -400,7 +376,7 @@ impl Shared {
     fn replace(&self, snapshot: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
         // First read all of it, so that damaged data replaces nothing.
         let state = state_of(snapshot.last_log_id.map_or(0, |id| id.index), data)?;
-        check_level(&state).map_err(io::Error::other)?;
+        levels::check(&state).map_err(io::Error::other)?;
         let (applied, membership) = (json(&snapshot.last_log_id)?, json(&snapshot.last_membership)?);
         let _writing = self.writing();
         self.vault.note_level(state.feature_level());

@@ -97,9 +97,11 @@ impl Folder {
     /// Like [`Self::make`], in the folder of a node, whose keys encrypt the stored values.
     ///
     /// # Errors
-    /// [`ConsensusError::Folder`] or [`ConsensusError::Keys`].
+    /// [`ConsensusError::Folder`], [`ConsensusError::Copy`] or [`ConsensusError::Keys`].
     pub fn of_node(path: &Path) -> Result<Self, ConsensusError> {
-        Ok(Self::make(path)?.with_vault(Vault::open(path)?))
+        let folder = Self::make(path)?;
+        super::upgrade::copy::keep(path)?;
+        Ok(folder.with_vault(Vault::open(path)?))
     }
 
     pub(super) fn with_vault(self, vault: Vault) -> Self {

@@ -242,6 +242,8 @@ impl From<Refusal> for Failure {
             }
             Refusal::Changed(_) => Self::conflict(text).suggest("check the current state, then try again"),
             Refusal::Initialised => Self::conflict(text),
+            Refusal::Converting => Self::unavailable(text).retryable().suggest("try again in a moment"),
+            Refusal::NotConverted(_) => Self::internal(text),
             Refusal::NameTaken { name, .. } => {
                 Self::conflict(text).suggest(format!(
                 "choose another name, change that VM: blixard update {name}, or remove it: blixard rm {name}"

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
 use crate::table::Record;
-use crate::{Outcome, Proposal, Refusal, State};
+use crate::upgrade::handover;
+use crate::{Command, Outcome, Proposal, Refusal, State};
 
 /// Maximum number of kept answers; the oldest are dropped first.
 pub const ANSWERS_MAX: usize = 10_000;
@@ -52,6 +53,11 @@ impl State {
     /// Applies the command of the log entry with this index.
     pub fn apply(&mut self, revision: u64, proposal: &Proposal) -> Outcome {
         self.advance(revision);
+        match &proposal.command {
+            Command::Handover(_) => return self.run(&proposal.command, proposal.now_ms),
+            _ if handover::is_under_way(self) => return Err(Refusal::Converting),
+            _ => {}
+        }
         if let Some(key) = &proposal.key {
             self.forget_old_answers();
             if let Some(kept) = self.answers.get(&key.text) {

@@ -400,6 +400,8 @@ pub enum Command {
     },
     /// Changes nothing and returns this response, so that it is kept for the proposal's idempotency key.
     KeepResponse(Arc<KeptResponse>),
+    /// A step in which the leader gives all members its converted state.
+    Handover(Box<crate::upgrade::handover::Handover>),
 }
 
 impl Command {
@@ -460,6 +462,7 @@ impl Command {
             Self::RenewVm { .. } => "renew_vm",
             Self::If { command, .. } => command.kind(),
             Self::KeepResponse(_) => "keep_response",
+            Self::Handover(_) => "handover",
         }
     }
 
@@ -587,6 +590,7 @@ impl Command {
             | Self::DeleteImage { .. }
             | Self::DeleteKernel { .. }
             | Self::SetQuota { .. }
+            | Self::Handover(_)
             | Self::Vm { .. } => FIRST_LEVEL,
         }
     }
@@ -659,6 +663,7 @@ impl Command {
             | Self::Move(_)
             | Self::SetInactive { .. }
             | Self::RenewVm { .. }
+            | Self::Handover(_)
             | Self::KeepResponse(_) => None,
         }
     }

@@ -91,6 +91,7 @@ impl State {
                 self.run(command, now_ms)
             }
             Command::KeepResponse(response) => Ok(Answer::Response(Arc::clone(response))),
+            Command::Handover(entry) => crate::upgrade::handover::apply(self, entry),
         }
     }
 }

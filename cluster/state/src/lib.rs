@@ -170,6 +170,8 @@ table::define_state! {
         Storage(String) = "storage" in storages: storage::StorageRecord,
         /// A move to another node.
         Move(VmId) = "move" in moves: moves::MoveRecord,
+        /// A converted record by its stored key, until it replaces the present one.
+        Handed(String) = "handed" in handed: upgrade::handover::HandedRecord,
     }
     compared {
         /// Index of the newest applied log entry.

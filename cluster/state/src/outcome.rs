@@ -74,6 +74,12 @@ pub enum Refusal {
     /// There is a cluster already.
     #[error("the cluster exists already")]
     Initialised,
+    /// A hand-over of the state is under way.
+    #[error("the cluster is converting its state to the format of the new version")]
+    Converting,
+    /// The records of a hand-over do not make a state.
+    #[error("the converted state is not valid: {0}")]
+    NotConverted(String),
     /// There is no such node.
     #[error("there is no node {0}")]
     NoNode(NodeId),

@@ -253,6 +253,13 @@ macro_rules! define_state {
                 changed
             }
 
+            /// Reports the record with this key as changed or removed.
+            fn mark(&mut self, key: RecordKey) {
+                match key {
+                    $(RecordKey::$variant(key) => self.$table.mark(key),)*
+                }
+            }
+
             /// The record with this key in its stored form; `None` if there is none (any more).
             ///
             /// # Errors

@@ -5,6 +5,7 @@
 mod linear;
 mod moves;
 mod plans;
+mod upgrade;
 
 use std::time::Duration;
 

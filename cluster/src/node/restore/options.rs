@@ -19,8 +19,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 #[group(skip)]
 pub struct RestoreOptions {
     /// Replace the state by a backup, make this node the only voter, and exit; the node must not be running
-    #[arg(long, group = "reads_backups")]
-    #[arg(conflicts_with_all = ["keep_level_and_revert_vms", "discard_encrypted_values"])]
+    #[arg(long, group = "reads_backups", conflicts_with = "discard_encrypted_values")]
     pub restore: bool,
     /// List the times that --restore can restore, and exit
     #[arg(long, group = "reads_backups", conflicts_with = "force_new_cluster")]

@@ -14,8 +14,9 @@ use crate::auth::secret_keys::{self, SecretKey};
 use crate::raft::codec::Reader;
 use crate::raft::snapshot_data::each_record;
 use crate::raft::types::{Entry, LogId};
+use crate::raft::upgrade::levels;
 use crate::raft::vault::{Vault, VaultError};
-use crate::state::{State, feature_level};
+use crate::state::State;
 
 const NEWER: &str = "a newer version has written it; install that version";
 
@@ -91,7 +92,7 @@ impl Source {
             let intact = replayed.at_ms.saturating_sub(1).max(self.head.period.from_ms);
             return Err(anyhow!("{error:#}; try --at {}", moment(intact)).context(refused()));
         }
-        ensure!(replayed.state.feature_level() <= feature_level(), "{}: {NEWER}", refused());
+        ensure!(levels::check(&replayed.state).is_ok(), "{}: {NEWER}", refused());
         Ok(replayed)
     }
 
@@ -114,7 +115,7 @@ impl Source {
             })?;
         }
         state.loaded();
-        ensure!(state.feature_level() <= feature_level(), NEWER);
+        ensure!(levels::check(&state).is_ok(), NEWER);
         Ok(state)
     }
 

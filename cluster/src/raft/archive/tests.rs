@@ -157,7 +157,7 @@ async fn a_cut_log_and_a_new_incarnation_leave_gaps_that_are_refused() {
     node.assert_current();
 
     let recover = async |folder: &Path| {
-        recover::force_new_cluster(&folder.join("raft"), 1, false, false, None).await.unwrap();
+        recover::force_new_cluster(&folder.join("raft"), 1, false, None).await.unwrap();
     };
     let node = node.restart(recover).await;
     assert!(node.save(Bases::IfDue).await);

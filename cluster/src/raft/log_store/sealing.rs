@@ -12,7 +12,7 @@ use crate::raft::codec::{self, Reader};
 use crate::raft::log_queue::WeakQueue;
 use crate::raft::storage;
 use crate::raft::types::{Command, Entry};
-use crate::raft::vault::{Vault, migration};
+use crate::raft::vault::{Vault, upgrade};
 
 /// Turns an encoded entry into its stored form.
 pub(super) fn seal(vault: &Vault, entry: &mut Vec<u8>) -> io::Result<()> {
@@ -44,7 +44,7 @@ impl Writer {
         let emptied = shared.writes.count(|| self.store().and_then(|()| self.journal.erase()));
         self.failed |= emptied.is_err();
         emptied?;
-        migration::rewrite(&shared.db, (folder, storage::LOG), CACHE_BYTES, &shared.writes, |copying| {
+        upgrade::rewrite(&shared.db, (folder, storage::LOG), CACHE_BYTES, &shared.writes, |copying| {
             copying.table(LOG, |mut entry| seal(&shared.vault, &mut entry).map(|()| entry))?;
             copying.table(META, Ok)?;
             Target::copy(&copying.from, &copying.to).map_err(io_error)

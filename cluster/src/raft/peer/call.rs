@@ -39,8 +39,7 @@ pub enum Question {
     TransferLeader(openraft::raft::TransferLeaderRequest<Types>),
     /// Asks the leader to propose a command.
     Propose(Box<Proposal>),
-    /// The same for a caller with limited rights, if the leader's state agrees with the basis. Needs
-    /// `BASIS_LEVEL`.
+    /// The same for a caller with limited rights, if the leader's state agrees with the basis.
     ProposeOn(Box<Proposal>, Basis),
     /// Asks the leader how far the log must be applied for a linearizable read.
     ReadIndex,
@@ -65,10 +64,11 @@ pub enum Question {
         /// Revision of the suspicion that the voter must have applied.
         suspicion: u64,
     },
-    /// Asks for what `blixard-link` must know, with the revision that it is from. Needs `NAT_LEVEL`.
+    /// Asks for what `blixard-link` must know, with the revision that it is from.
     Links,
-    /// Another question, which belongs to a trace. Needs
-    /// `CONTROL_LEVEL`.
+    /// Asks which format the member's program and state have.
+    Format,
+    /// Another question, which belongs to a trace.
     Traced {
         /// The context of the trace.
         traceparent: String,
@@ -92,6 +92,7 @@ impl Question {
             Self::Reach(_) => "reach",
             Self::Unanswered { .. } => "unanswered",
             Self::Links => "links",
+            Self::Format => "format",
             Self::Traced { question, .. } => question.name(),
         }
     }

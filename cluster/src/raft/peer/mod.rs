@@ -43,7 +43,6 @@ use super::replica::Replica;
 use crate::auth::tls::{CONNECT_MAX, GREETED_PEER, Tls};
 use crate::auth::vouch::PeerCertificate;
 use crate::state::NodeId;
-use crate::state::level::ACCESS_LEVEL;
 
 /// An authenticated connection to another member.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + Any {}
@@ -145,7 +144,7 @@ impl Dialer {
         let state = self.replica.state();
         // A removed node still has the authority's key, and can create a certificate for any
         // member with it.
-        let vouches = state.feature_level() >= ACCESS_LEVEL;
+        let vouches = super::upgrade::levels::knows_keys(&state);
         let is_known =
             |(certificate, cluster): &(PeerCertificate, String)| certificate.is_known(&state, cluster, true);
         // A removed voter no longer has a known key, but is needed until others vote in its place.

@@ -25,8 +25,8 @@ use crate::raft::codec::{self, Reader};
 use crate::raft::membership::HAND_OVER_TO_MAX;
 use crate::raft::propose::Objection;
 use crate::raft::rebuild::RebuildReply;
+use crate::raft::upgrade::{Format, levels};
 use crate::raft::{Consensus, ProposeError, observed};
-use crate::state::level::ACCESS_LEVEL;
 use crate::state::{NodeId, Proposal};
 
 /// Longest wait for the first frame.
@@ -141,12 +141,10 @@ impl PeerServer {
         Err(format!("node {node} has not announced the key that it shows"))
     }
 
-    /// See [`PeerCertificate::is_known`]. Any key is accepted while this node has just joined and knows no
-    /// members, and in clusters of older programs, whose members vouch for no keys.
+    /// See [`PeerCertificate::is_known`]. Any key is accepted while the state has none.
     fn knows(&self, certificate: &PeerCertificate, joined: bool) -> bool {
         let state = self.consensus.replica().state();
-        let vouches = state.feature_level() >= ACCESS_LEVEL;
-        !vouches || certificate.is_known(&state, &self.cluster, joined)
+        !levels::knows_keys(&state) || certificate.is_known(&state, &self.cluster, joined)
     }
 
     /// Refuses a node that was removed. Called for each message, because a connection may be older than the
@@ -409,6 +407,7 @@ impl PeerServer {
                 let state = self.consensus.replica().state();
                 serde_json::to_vec(&(state.revision(), crate::link::directory::of(&state)))
             }
+            Question::Format => serde_json::to_vec(&Format::of(&self.consensus.replica().state())),
             Question::Traced { .. } => return Err(failed("a question has two traces".into())),
         };
         Ok(answer?)

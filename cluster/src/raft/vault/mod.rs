@@ -5,12 +5,12 @@
 //! * `format`: their stored form
 //! * `keyring`: the keys
 //! * `copies`: the keys in backups of the state
-//! * `migration`: removes the plain text of a lower feature level from the files
+//! * `upgrade`: removes the plain text of a lower feature level from the files
 
 mod copies;
 mod format;
 mod keyring;
-pub(super) mod migration;
+pub(super) mod upgrade;
 mod values;
 
 use std::borrow::Cow;
@@ -25,8 +25,6 @@ use self::format::Parts;
 use self::keyring::{DataKey, FILE, Keyring, Stored};
 use super::storage;
 use crate::auth::secret_keys;
-use crate::state::level::ENCRYPTION_LEVEL;
-use crate::state::{Command, Proposal};
 
 /// Why the keys of the stored values are not available.
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +54,7 @@ pub enum VaultError {
 #[derive(Debug, Default)]
 pub struct Vault {
     keyring: Option<Mutex<Keyring>>,
-    /// The cluster has [`ENCRYPTION_LEVEL`]. This and `has_plain_text` change only with the keyring locked.
+    /// Values are encrypted. This and `has_plain_text` change only with the keyring locked.
     is_on: AtomicBool,
     has_plain_text: AtomicBool,
     /// Values that cannot be decrypted are read as lost.
@@ -121,43 +119,6 @@ impl Vault {
 
     fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
-    }
-
-    /// Takes the level of the stored state. It is lower than the keyring's after a backup was unpacked over
-    /// newer files.
-    pub(super) fn start_at(&self, level: u32) -> io::Result<()> {
-        if let Some(mut keyring) = self.keyring().filter(|_| (1..ENCRYPTION_LEVEL).contains(&level)) {
-            self.is_on.store(false, Ordering::Relaxed);
-            set_complete(&mut keyring, false)?;
-        }
-        self.note_level(level);
-        Ok(())
-    }
-
-    /// Begins to encrypt if a cluster of this level does.
-    pub(super) fn note_level(&self, level: u32) {
-        if level < ENCRYPTION_LEVEL || self.is_on() {
-            return;
-        }
-        let Some(mut keyring) = self.keyring() else { return };
-        self.is_on.store(true, Ordering::Relaxed);
-        if !self.has_plain_text.load(Ordering::Relaxed) {
-            // A failure only causes a needless migration.
-            set_complete(&mut keyring, true).ok();
-        }
-    }
-
-    /// Takes the level from the first command of a cluster. A new member stores many entries before it
-    /// applies that one.
-    pub(super) fn note_command(&self, json: &[u8]) {
-        if self.keyring.is_some()
-            && !self.is_on()
-            && memchr::memmem::find(json, br#""init_cluster":"#).is_some()
-            && let Ok(proposal) = serde_json::from_slice::<Proposal>(json)
-            && let Command::InitCluster { feature_level, .. } = proposal.command
-        {
-            self.note_level(feature_level);
-        }
     }
 
     /// Protects the data keys with the keys that the state names.

@@ -9,6 +9,7 @@ use super::keyring::PLAIN_FILE;
 use super::*;
 use crate::auth::secret_keys::{FOLDER, SecretKey};
 use crate::state::secret::lost::LOST;
+use crate::state::upgrade::SHARED_LEVEL;
 
 const JSON: &[u8] = br#"{"spec":{"env":{"A":"hidden"}}}"#;
 
@@ -20,7 +21,7 @@ impl Node {
         let node = Self(TempDir::new().unwrap());
         fs::create_dir(node.raft()).unwrap();
         let vault = Vault::open(&node.raft()).unwrap();
-        vault.note_level(ENCRYPTION_LEVEL);
+        vault.note_level(SHARED_LEVEL);
         (node, vault)
     }
 
@@ -130,8 +131,8 @@ fn the_first_value_is_stored_although_the_folder_of_the_keys_is_unusable() {
 fn an_older_state_beside_a_keyring_is_plain_until_it_is_migrated_again() {
     let (node, _) = Node::new();
     let vault = Vault::open(&node.raft()).unwrap();
-    vault.start_at(ENCRYPTION_LEVEL - 1).unwrap();
+    vault.start_at(SHARED_LEVEL - 1).unwrap();
     assert_eq!(vault.seal(JSON).unwrap(), JSON);
-    vault.note_level(ENCRYPTION_LEVEL);
+    vault.note_level(SHARED_LEVEL);
     assert!(vault.unmigrated().is_some());
 }

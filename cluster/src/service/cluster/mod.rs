@@ -1,16 +1,17 @@
-//! Requests about the cluster itself: status, creation and joining, leadership, authority, feature level.
+//! Requests about the cluster itself: status, creation and joining, leadership, authority.
 
 mod authority_key;
 mod identity_change;
 mod join_losses;
 mod mesh;
+mod upgrade;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use blixard_api::cluster::{
     Admission, Applicant, ApplicantLink, Authorities, ClusterStatus, DownLimit, InitCluster, JoinCluster,
-    Nat, RaiseLevel, TransferLeader,
+    Nat, TransferLeader,
 };
 use blixard_api::mesh::UpdateMesh;
 use blixard_api::token::JoinToken;
@@ -29,7 +30,6 @@ use crate::clock;
 use crate::errors::chain;
 use crate::link::key::LinkKey;
 use crate::link::{directory, reach};
-use crate::state::level::NAT_LEVEL;
 use crate::state::{
     Answer, Command, Expected, Key, MemberCommand, NodeFacts, NodeStatus, Refusal, Resource, feature_level,
 };
@@ -157,11 +157,6 @@ async fn link_of(cx: &Context, applicant: &Applicant) -> Result<Option<String>, 
     if !reach::is_behind_nat(applicant, cx.sender.address).await {
         return Ok(None);
     }
-    cx.api.catch_up().await?;
-    if cx.api.feature_level() < NAT_LEVEL {
-        let text = format!("its host is behind NAT, which needs the feature level {NAT_LEVEL}");
-        return Err(Failure::conflict(text).suggest("upgrade all nodes, then: blixard cluster raise-level"));
-    }
     Ok(Some(link.key.clone()))
 }
 
@@ -285,7 +280,7 @@ impl Operation for endpoint::RotateAuthority {
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<ClusterStatus> {
         let api = &cx.api;
         let key = cx.key(&[])?;
-        // With an older feature level this node would not encrypt the new key.
+        // The new authority must follow the newest one.
         api.catch_up().await?;
         let trust = api.consensus.replica().state().trust().cloned();
         if let Some((revision, _)) = api.recall(key.as_ref())? {
@@ -315,26 +310,6 @@ impl Operation for endpoint::LimitDown {
             ));
         }
         change(cx, key, MemberCommand::LimitDown(limit)).await
-    }
-}
-
-impl Operation for endpoint::RaiseLevel {
-    type Options = ();
-
-    async fn run(cx: &Call<Self>, (): (), body: Input<RaiseLevel>) -> Replied<ClusterStatus> {
-        let wanted = body.value()?;
-        let (key, _) = cx.recall(body.bytes())?;
-        let level = wanted.level.unwrap_or(feature_level());
-        if level > feature_level() {
-            let text = format!("this node supports only levels up to {}", feature_level());
-            return Err(Failure::field("level", "out_of_range", text));
-        }
-        let command =
-            MemberCommand::RaiseLevel { level, node: cx.api.consensus.node(), knows: feature_level() };
-        let raised = change(cx, key, command).await?;
-        // A backup may follow. The background task reports a failure, and tries again.
-        cx.api.protect_stored_values().await.ok();
-        Ok(raised)
     }
 }
 

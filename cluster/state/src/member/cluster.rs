@@ -43,6 +43,9 @@ pub struct ClusterRecord {
     /// The default storage. Absent: the hosts' own disks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<String>,
+    /// The revision at which an unfinished [hand-over](crate::upgrade::handover) has begun, or 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub handover: u64,
 }
 
 impl Record for ClusterRecord {
@@ -119,6 +122,7 @@ impl State {
             defaults: Sizes::default(),
             automatic_sizes,
             storage: None,
+            handover: 0,
         };
         self.cluster.put(first);
         self.networks.put(network.clone());

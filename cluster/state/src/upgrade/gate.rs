@@ -33,7 +33,11 @@ pub fn is_finished(state: &State) -> bool {
 /// # Errors
 /// A member may not know the command.
 pub fn check(state: &State, command: &Command) -> Result<(), Unfinished> {
-    let is_known = || serde_json::to_value(command).is_ok_and(|json| fits(&json, "Command"));
+    // The proposer of a hand-over has asked the members for their programs.
+    let is_known = || {
+        matches!(command, Command::Handover(_))
+            || serde_json::to_value(command).is_ok_and(|json| fits(&json, "Command"))
+    };
     if state.feature_level() != SHARED_LEVEL || is_known() { Ok(()) } else { Err(Unfinished) }
 }
 

@@ -2,12 +2,13 @@
 //!
 //! | level of the cluster | its members | here |
 //! |---|---|---|
-//! | 8 to 17: *old* | serve nothing | [`convert`] gives the state today's format |
+//! | 8 to 17: *old* | serve nothing | the leader [converts](convert) its state, and [hands it over](handover) |
 //! | 18 | may still run the last release | [`check`] refuses what that release does not know |
 //! | 19 | all run this program | nothing |
 
 mod convert;
 pub mod gate;
+pub mod handover;
 
 pub use self::convert::convert;
 pub(crate) use self::convert::raise;

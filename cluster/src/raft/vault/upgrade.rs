@@ -6,6 +6,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use redb::{Database, Key, ReadTransaction, ReadableTable, TableDefinition, WriteTransaction};
 
@@ -18,6 +19,8 @@ use crate::raft::reserved::Reserved;
 use crate::raft::state_store::{StateStore, WeakStore};
 use crate::raft::storage;
 use crate::raft::writes::Writes;
+use crate::state::upgrade::SHARED_LEVEL;
+use crate::state::{Command, Proposal};
 
 /// The stores of a member. This does not keep their files open.
 pub(in crate::raft) struct Migration {
@@ -29,6 +32,45 @@ pub(in crate::raft) struct Migration {
 impl Migration {
     pub fn new(log: &LogStore, state: &StateStore) -> Arc<Self> {
         Arc::new(Self { log: log.weak(), state: state.weak(), running: tokio::sync::Mutex::default() })
+    }
+}
+
+impl Vault {
+    /// Takes the level of the stored state. It is lower than the keyring's after a backup was unpacked over
+    /// newer files.
+    pub(in crate::raft) fn start_at(&self, level: u32) -> io::Result<()> {
+        if let Some(mut keyring) = self.keyring().filter(|_| (1..SHARED_LEVEL).contains(&level)) {
+            self.is_on.store(false, Ordering::Relaxed);
+            set_complete(&mut keyring, false)?;
+        }
+        self.note_level(level);
+        Ok(())
+    }
+
+    /// Begins to encrypt if a cluster of this level does.
+    pub(in crate::raft) fn note_level(&self, level: u32) {
+        if level < SHARED_LEVEL || self.is_on() {
+            return;
+        }
+        let Some(mut keyring) = self.keyring() else { return };
+        self.is_on.store(true, Ordering::Relaxed);
+        if !self.has_plain_text.load(Ordering::Relaxed) {
+            // A failure only causes a needless migration.
+            set_complete(&mut keyring, true).ok();
+        }
+    }
+
+    /// Takes the level from the first command of a cluster. A new member stores many entries before it
+    /// applies that one.
+    pub(in crate::raft) fn note_command(&self, json: &[u8]) {
+        if self.keyring.is_some()
+            && !self.is_on()
+            && memchr::memmem::find(json, br#""init_cluster":"#).is_some()
+            && let Ok(proposal) = serde_json::from_slice::<Proposal>(json)
+            && let Command::InitCluster { feature_level, .. } = proposal.command
+        {
+            self.note_level(feature_level);
+        }
     }
 }
 

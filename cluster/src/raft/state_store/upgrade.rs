@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use super::{CACHE_BYTES, META, RECORDS, SCHEMA, SCHEMA_VERSION, Shared, StateStore, io_error};
 use crate::raft::storage::{self, blocking};
-use crate::raft::vault::migration;
+use crate::raft::vault::upgrade;
 
 /// A handle that does not keep the database open.
 pub(in crate::raft) struct WeakStore(pub(super) Weak<Shared>);
@@ -32,7 +32,7 @@ impl Shared {
         self.write(&writing, false)
             .inspect_err(|error| self.pending().failed = Some(io::Error::other(error.to_string())))?;
         self.replica.rewrite_changes()?;
-        migration::rewrite(&self.db, (folder, storage::STATE), CACHE_BYTES, &self.writes, |copying| {
+        upgrade::rewrite(&self.db, (folder, storage::STATE), CACHE_BYTES, &self.writes, |copying| {
             copying.table(RECORDS, |record| self.vault.seal(record).map(Cow::into_owned))?;
             copying.table(META, Ok)?;
             let mut meta = copying.to.open_table(META).map_err(io_error)?;
