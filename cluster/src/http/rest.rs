@@ -118,7 +118,7 @@ async fn dispatch(api: Shared, route: Arc<Route>, mut request: Request) -> Respo
             (Found::Endpoint(handler), None) => handler(context, request).await,
         }
     };
-    match call::admit(api, sender, asked, conditions, work).await {
+    match call::authorized(api, sender, asked, conditions, work).await {
         // Releases have answered this in plain text.
         Err(failure) if is_undecodable && failure.status == StatusCode::BAD_REQUEST => {
             (failure.status, failure.body.message).into_response()

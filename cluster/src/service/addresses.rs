@@ -9,7 +9,7 @@ use blixard_policy::Action;
 
 use super::authz::Grant;
 use super::options::Listing;
-use super::{Call, Context, Failure, Input, Operation, Replied, Reply, exposure, items, vms};
+use super::{Call, Context, Failure, Input, Operation, Replied, Reply, exposure, items, lookup};
 use crate::hooks::notice::Publication;
 use crate::state::address::{AddressCommand, AddressRefusal, Claim, Target};
 use crate::state::service::ServiceRefusal;
@@ -67,7 +67,7 @@ async fn addition(cx: &Context, new: NewAddress) -> Result<Command, Failure> {
     let claim = claim(&state(), &cx.project, new)?;
     claim.from.iter().chain([&claim.target]).try_for_each(|target| permit(cx, target))?;
     let publication = match &claim.target {
-        Target::Vm(name) => Publication::vm(vms::find(&state(), &cx.project, name)?.as_ref()),
+        Target::Vm(name) => Publication::vm(lookup::vm(&state(), &cx.project, name)?.as_ref()),
         Target::Service(name) => {
             let service = state().service(&cx.project, name).cloned();
             let service = service.ok_or_else(|| ServiceRefusal::Unknown(name.clone()))?;
@@ -82,7 +82,7 @@ async fn addition(cx: &Context, new: NewAddress) -> Result<Command, Failure> {
 fn claim(state: &State, project: &str, new: NewAddress) -> Result<Claim, Failure> {
     let NewAddress { vm, service, address, pool, ipv6, reassign } = new;
     let target = match (vm, service) {
-        (Some(vm), None) => Target::Vm(vms::find(state, project, &vm)?.name.clone()),
+        (Some(vm), None) => Target::Vm(lookup::vm(state, project, &vm)?.name.clone()),
         (None, Some(name)) if state.service(project, &name).is_some() => Target::Service(name),
         (None, Some(name)) => {
             return Err(

@@ -1,5 +1,5 @@
-//! How an operation is called. Only `admit` creates a [`Context`], after the check of rights, and each
-//! operation needs the context of its own endpoint. So no front end can leave the check out.
+//! How an operation is called. Only `authorized` creates a [`Context`], after the check of rights, and
+//! each operation needs the context of its own endpoint. So no front end can leave the check out.
 
 use std::fmt::Debug;
 use std::marker::PhantomData;
@@ -116,7 +116,7 @@ impl<E: Operation> Call<E> {
 
 /// Checks access rights and then rate limits, and runs `work` in the name of the sender. A front end that
 /// reads the arguments of a call only after these checks does so within `work`.
-pub(crate) async fn admit<R: Send + 'static, F: Future<Output = Result<R, Failure>> + Send + 'static>(
+pub(crate) async fn authorized<R: Send + 'static, F: Future<Output = Result<R, Failure>> + Send + 'static>(
     api: Shared,
     sender: Sender,
     asked: Asked,
@@ -180,6 +180,6 @@ impl Api {
         let work = |context| -> BoxFuture<'static, Replied<ProductOf<E>>> {
             Box::pin(async move { Call::<E>::begin(context).await?.perform(options, body).await })
         };
-        admit(Arc::clone(self), sender, asked, conditions, work).await
+        authorized(Arc::clone(self), sender, asked, conditions, work).await
     }
 }

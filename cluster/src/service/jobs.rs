@@ -13,8 +13,8 @@ use super::authz::Grant;
 use super::error::detail;
 use super::input::Parsed;
 use super::options::{Freshness, Listing, ReadJobOutput};
-use super::vms::{self, privileges, vm_network};
-use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, conditions, items, shares};
+use super::vm_admission::{admit, default_name};
+use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, conditions, items, vms};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::schedule::{Schedule, ScheduleError};
@@ -138,7 +138,7 @@ async fn put(cx: &Context, name: Option<String>, body: Input<CreateJob>) -> Repl
     if let Some((revision, kept)) = api.recall_or_check(key.as_ref(), expected, target.clone()).await? {
         return job_answer(api, status, revision, kept);
     }
-    let mut new = match api.check_job(project, name.as_deref(), &body) {
+    let new = match api.check_job(project, name.as_deref(), &body) {
         // The image may just have been added through another node.
         Err(failure) if failure.body.details.iter().any(|detail| detail.code == "not_found") => {
             api.catch_up().await?;
@@ -146,34 +146,20 @@ async fn put(cx: &Context, name: Option<String>, body: Input<CreateJob>) -> Repl
         }
         checked => checked?,
     };
-    vm_network::refuse_administration(
-        &cx.caller,
-        &api.consensus.replica().state(),
-        &new.attachments.ports,
-        &[],
-    )?;
-    let before =
-        api.consensus.replica().state().job_named(project, &new.name).filter(|_| new.replace).cloned();
-    // These settings decide how many VMs with the job's privileges run at once.
-    let before = before.filter(|job| {
-        job.settings.overlap == new.settings.overlap && job.settings.schedule == new.settings.schedule
-    });
-    shares::permit(&cx.caller, &new.attachments, None)?;
-    privileges::confine(
-        &cx.caller,
-        &api.consensus.replica().state(),
-        &mut new.spec,
-        before.as_ref().map(|job| &job.spec),
-    )?;
+    let new = {
+        let state = api.consensus.replica().state();
+        admit(&cx.caller, &state, new, &*state)?
+    };
     let subject = || Subject::job(project, &new.name, new.id, &new.spec, &new.attachments);
     api.hooks.before(Event::BeforeCreate, subject, project).await?;
     api.ensure_kernel(project, &new.spec).await?;
     api.ensure_readable(project, &new.spec.image, new.spec.kernel.as_deref()).await?;
     api.ensure_network(project, &new.spec, &new.attachments).await?;
     // Preparing the image may have taken minutes.
-    new.next_ms = next(&new.settings, api.consensus.clock().now_ms())?;
-    let command = conditions::only_if(expected, target, Command::Job(JobCommand::Put(Box::new(new))));
-    let (revision, done) = api.propose(key, command).await?;
+    let next_ms = next(&new.settings, api.consensus.clock().now_ms())?;
+    let (revision, outcome) =
+        api.propose_admitted(key, new.command(next_ms).only_if(expected, target)).await?;
+    let done = outcome?;
     job_answer(api, status, revision, done)
 }
 
@@ -307,8 +293,7 @@ impl Api {
         let Some(CreateJob { id, name, spec, attachments, settings }) = value else {
             return Err(Failure::invalid(details));
         };
-        let name =
-            replaces.map(str::to_owned).or(name).unwrap_or_else(|| vms::default_name("job", id.untyped()));
+        let name = replaces.map(str::to_owned).or(name).unwrap_or_else(|| default_name("job", id.untyped()));
         let mut wrong = |field: &str, code: &str, text: String| details.push(detail(field, code, text));
         if name.len() > JOB_NAME_MAX {
             wrong("name", "out_of_range", format!("at most {JOB_NAME_MAX} characters are allowed for a job"));

@@ -255,7 +255,7 @@ async fn attach_kept(
     check_attach(&api.consensus.replica().state(), &vm, node, &volume)?;
     api.check_exchange(&vm, volume.size_bytes >> 20, Some(volume.id)).await?;
     let image = api.consensus.replica().state().image_below_kept(node, volume.id, volume.vm);
-    disk_image::admit(api, &vm, image.map(Into::into).as_ref()).await?;
+    disk_image::ask_hooks(api, &vm, image.map(Into::into).as_ref()).await?;
     if node == api.consensus.node() {
         return api.attach_here(volume.id, vm.id).await;
     }

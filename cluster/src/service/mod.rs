@@ -4,7 +4,8 @@
 //! * `call`, `bodies`, [`options`], `input`, `reply`, `error`: how operations are called
 //! * [`authz`], `audit`, `rates`: who may do what and how often, and who did what
 //! * `mutate`, `conditions`, `in_flight`, `intent`, `progress`: what changes share
-//! * `items`, `wait`: what reads share
+//! * `vm_admission`: who may give which settings to a VM or job
+//! * `items`, `lookup`, `wait`: what reads share
 //! * `members`, `fan_out`: requests to one other node, and to all
 //! * `names`: what the name server for guests may read
 //! * all other modules: the operations on one kind of resource
@@ -38,6 +39,7 @@ mod items;
 mod jobs;
 mod kept_disks;
 mod kernels;
+mod lookup;
 pub(crate) mod members;
 pub mod metrics;
 pub(crate) mod moves;
@@ -68,6 +70,7 @@ mod subnets;
 mod tokens;
 mod unknown;
 pub(crate) mod usage;
+mod vm_admission;
 pub(crate) mod vms;
 pub(crate) mod volumes;
 pub(crate) mod wait;

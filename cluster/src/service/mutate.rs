@@ -11,6 +11,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::audit::witness;
 use super::authz::delegation;
+use super::vm_admission::Admitted;
 use super::{Api, Conditions, Context, Failure, Replied, Reply, conditions, fence};
 use crate::auth::sha256_hex;
 use crate::state::level::CONTROL_LEVEL;
@@ -190,15 +191,24 @@ impl Api {
         key: Option<Key>,
         command: Command,
     ) -> Result<(u64, Outcome), Failure> {
+        self.propose_admitted(key, Admitted::plain(command)?).await
+    }
+
+    /// Like [`Self::propose_raw`], which refuses commands with settings of a VM or job.
+    pub(super) async fn propose_admitted(
+        &self,
+        key: Option<Key>,
+        command: Admitted<Command>,
+    ) -> Result<(u64, Outcome), Failure> {
         for _ in 0..SUBNETS_V4_MAX {
-            let result = self.propose_once(key.clone(), command.clone()).await?;
+            let result = self.propose_once(key.clone(), Command::clone(&command)).await?;
             let (_, Err(Refusal::NetworkFull(name))) = &result else { return Ok(result) };
             let grows = self.consensus.replica().state().network(name).is_some_and(|network| network.grows);
             if !grows || Box::pin(self.grow_network(name)).await.is_err() {
                 return Ok(result);
             }
         }
-        self.propose_once(key, command).await
+        self.propose_once(key, command.into_inner()).await
     }
 
     async fn propose_once(&self, key: Option<Key>, command: Command) -> Result<(u64, Outcome), Failure> {

@@ -10,7 +10,7 @@ use http::StatusCode;
 use super::error::detail;
 use super::options::Freshness;
 use super::quotas::check_project;
-use super::vms::spec_of_fork;
+use super::vm_admission::spec_of_fork;
 use super::{Call, Context, Failure, Input, Operation, Replied, conditions};
 use crate::state::{Command, Resource, State, VmRecord};
 

@@ -17,8 +17,9 @@ use serde_json::json;
 use super::authz::Grant;
 use super::error::detail;
 use super::options::{Freshness, Labelled, Listing};
+use super::vm_admission::{self, admit};
 use super::vms::{validate, vm_network};
-use super::{Call, Context, Failure, Input, Operation, Replied, Reply, conditions, exposure, items, vms};
+use super::{Call, Context, Failure, Input, Operation, Replied, Reply, conditions, exposure, items, lookup};
 use crate::hooks::notice::Publication;
 use crate::state::address::Target;
 use crate::state::service::{ServiceChange, ServiceCommand, ServiceRecord, ServiceRefusal, VmPorts};
@@ -290,15 +291,13 @@ async fn check_vm_ports(
     };
     let mut checked = BTreeMap::new();
     for (name, ports) in wanted {
-        let vm = vms::find(&cx.api.consensus.replica().state(), &cx.project, &name)?;
+        let vm = lookup::vm(&cx.api.consensus.replica().state(), &cx.project, &name)?;
         cx.caller.need_for(Action::VmUpdate, &vm.name, &vm.spec.labels)?;
         let patch = json!({ "attachments": { "ports": ports } });
         let update = cx.api.patched(&vm, &patch).map_err(named)?;
-        let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
-        vm_network::refuse_administration(&cx.caller, &cx.api.consensus.replica().state(), ports, before)
-            .map_err(named)?;
+        let update = admit(&cx.caller, &cx.api.consensus.replica().state(), update, &*vm).map_err(named)?;
         cx.api.before_update(&vm, &update, Some(vm.generation)).await?;
-        checked.insert(vm.id, VmPorts { generation: vm.generation, ports: update.attachments.ports });
+        checked.insert(vm.id, VmPorts { generation: vm.generation, ports: update.attachments.ports.clone() });
     }
     Ok(checked)
 }
@@ -359,11 +358,12 @@ fn permit_exposure(
     let exposes_more = !new_ports(spec, before).is_empty() || (is_published && has_other_vms);
     if exposes_more {
         let (ports, before) = (&spec.ports, &before.ports);
-        vm_network::refuse_administration(&cx.caller, &cx.api.consensus.replica().state(), ports, before)
-            .map_err(|mut failure| {
+        vm_admission::ports::permit(&cx.caller, &cx.api.consensus.replica().state(), ports, before).map_err(
+            |mut failure| {
                 rename(&mut failure.body.details, prefix);
                 failure
-            })?;
+            },
+        )?;
         exposure::permit_selector(cx, spec)?;
     }
     // A hook may have agreed because of a label.

@@ -6,11 +6,9 @@ use blixard_agent_api::held;
 use blixard_api::attachments::Attachments;
 use blixard_api::share::{INSTALL_VIRTIOFSD, ShareList, ShareView};
 use blixard_api::{Detail, check_name, endpoint};
-use blixard_policy::Action;
 use blixard_vmm_api::config::FILE_SYSTEMS_MAX;
 use blixard_vmm_api::share::is_subpath;
 
-use super::authz::Grant;
 use super::error::detail;
 use super::options::Freshness;
 use super::{Call, Failure, Operation, Replied, Reply};
@@ -66,12 +64,6 @@ pub(super) fn check(attachments: &Attachments, found: &mut Vec<Detail>) {
     if let Some(mount) = attachments.shares.iter().find(|mount| !is_subpath(&mount.subpath)) {
         wrong("bad_format", format!("{:?} is not a relative path without . and ..", mount.subpath));
     }
-}
-
-/// Checks that the caller may give shares to a VM or job. What it had `before` needs no permission.
-pub(super) fn permit(caller: &Grant, new: &Attachments, before: Option<&Attachments>) -> Result<(), Failure> {
-    let adds = new.shares.iter().any(|mount| before.is_none_or(|old| !old.shares.contains(mount)));
-    if adds { caller.need(Action::ShareMount) } else { Ok(()) }
 }
 
 impl From<ShareRefusal> for Failure {

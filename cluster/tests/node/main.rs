@@ -65,6 +65,7 @@ mod unstarted;
 mod updates;
 mod usage;
 mod versions;
+mod vm_admission;
 mod vms;
 mod volumes;
 mod watch_kinds;

@@ -18,6 +18,7 @@ use blixard_agent_api::{BlobRef, HostPlan, KeptVolume, VmReport};
 use blixard_ipc::{Connection, IpcError, Listener};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
+use blixard_vmm_api::share::{Share, Sharing};
 
 pub use self::netd::SimNetd;
 use self::requests::answer;
@@ -113,6 +114,7 @@ impl SimAgent {
             problems: Vec::new(),
             devices: Default::default(),
             unusable_devices: Default::default(),
+            sharing: Sharing::default(),
             logs: BTreeMap::new(),
             outputs: BTreeMap::new(),
             plans: 0,
@@ -216,6 +218,13 @@ impl SimAgent {
     /// Sets how many PCI devices of a kind the host offers.
     pub fn offer_devices(&self, kind: &str, count: u32) {
         self.shared.change(|world| world.devices.insert(kind.to_owned(), count));
+    }
+
+    /// Lets the host offer one share to a project.
+    pub fn offer_share(&self, name: &str, project: &str) {
+        let (name, path, projects) = (name.to_owned(), format!("/srv/{name}"), vec![project.to_owned()]);
+        let shares = vec![Share { name, path, uid: 1000, gid: 1000, projects, read_only: false }];
+        self.shared.change(|world| world.sharing = Sharing { has_virtiofsd: true, shares });
     }
 
     /// Sets why no VM can get a further device of a kind, or that there is no such device.

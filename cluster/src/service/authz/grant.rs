@@ -17,7 +17,7 @@ use super::rules::{Rules, RulesCache};
 use crate::auth::access::{self, Basis};
 use crate::clock;
 use crate::raft::replica::Replica;
-use crate::service::{Api, Failure, vms, volumes};
+use crate::service::{Api, Failure, lookup};
 use crate::state::{ApiTokenRecord, State};
 
 /// How often a stream checks whether it is still permitted.
@@ -43,8 +43,8 @@ impl Target {
             Self { resource, id: Some(id) }
         };
         match action.kind() {
-            Kind::Vm => vms::find(state, project, name).ok().map(|vm| of(vm.id, &vm.name, &vm.spec.labels)),
-            Kind::Volume => volumes::find(state, project, name)
+            Kind::Vm => lookup::vm(state, project, name).ok().map(|vm| of(vm.id, &vm.name, &vm.spec.labels)),
+            Kind::Volume => lookup::volume(state, project, name)
                 .ok()
                 .map(|one| of(one.id.untyped(), &one.name, &one.labels)),
             Kind::Service => state.service(project, name).map(|it| of(it.id, &it.name, &it.spec.labels)),

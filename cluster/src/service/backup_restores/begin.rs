@@ -14,6 +14,7 @@ use super::search;
 use super::select::{Selection, configuration, select};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
+use crate::service::vm_admission::Admitted;
 use crate::service::{Context, Failure};
 use crate::state::backup::BackupRefusal;
 use crate::state::backup_restore::{BackupRestoreRecord, ITEMS_MAX, RestoreChange, Swap};
@@ -92,7 +93,7 @@ pub(super) async fn record(
 }
 
 /// Applies all commands of the restore to a copy of the state.
-async fn rehearse(draft: &Draft<'_>, swap: &mut Swap, now_ms: u64) -> Result<(), Failure> {
+async fn rehearse(draft: &Draft<'_>, swap: &mut Admitted<Swap>, now_ms: u64) -> Result<(), Failure> {
     let (record, mut rehearsal) = (draft.record, Rehearsal::new(draft.state, now_ms));
     rehearsal.add(RestoreChange::Begin(Box::new(record.clone())).of(record))?;
     let preparation = draft.preparation()?;
@@ -108,7 +109,7 @@ async fn rehearse(draft: &Draft<'_>, swap: &mut Swap, now_ms: u64) -> Result<(),
         })?;
     }
     draft.surround(swap, None, &mut rehearsal).await?;
-    rehearsal.add(RestoreChange::Swap(Box::new(swap.clone())).of(record))?;
+    rehearsal.add(swap.clone().command(record).into_inner())?;
     for service in &swap.services {
         rehearsal.add(ServiceChange::Create(service.spec.clone()).of(&record.project, &service.name))?;
     }

@@ -23,13 +23,13 @@ use super::select::{configuration, disown};
 use super::storages;
 use crate::auth::secret_keys::SecretKey;
 use crate::schedule::Schedule;
-use crate::service::vms::{privileges, vm_network};
-use crate::service::{Context, Failure, shares};
+use crate::service::vm_admission::{Admitted, admit};
+use crate::service::{Context, Failure};
 use crate::state::backup_restore::{
     BackupRestoreRecord, RestoreChange, RestoreItem, RestoredJob, RestoredVolume, Swap,
 };
 use crate::state::secret::{Sealed, SecretChange, SecretCommand};
-use crate::state::{Command, NewJob, Proposal, Refusal, State, VmRecord};
+use crate::state::{Command, NewJob, Proposal, Refusal, State};
 
 /// Most bytes of the command that puts everything in place.
 const SWAP_BYTES_MAX: usize = 8 << 20;
@@ -113,11 +113,11 @@ impl Draft<'_> {
     }
 
     /// The command that puts everything in place.
-    pub(super) fn swap(&self) -> Result<Swap, Failure> {
+    pub(super) fn swap(&self) -> Result<Admitted<Swap>, Failure> {
         let (state, caller, project) = (self.state, &self.cx.caller, self.record.project.as_str());
         let (request, mut swap) = (&self.record.request, Swap::default());
         for (item, vm) in self.vms() {
-            let mut restored = configuration(state, project, request, (item, vm), &mut swap.notes);
+            let restored = configuration(state, project, request, (item, vm), &mut swap.notes);
             let old = item.replaces.and_then(|id| state.vm(id));
             caller.need(Action::VmCreate)?;
             if let Some(old) = old {
@@ -128,7 +128,6 @@ impl Draft<'_> {
             if item.starts {
                 caller.need_for(Action::VmStart, &item.name, &restored.spec.labels)?;
             }
-            self.permit(&mut restored.spec, &restored.attachments, old.map(AsRef::as_ref))?;
             swap.vms.insert(item.id, restored);
         }
         for (item, volume) in self.volumes() {
@@ -157,27 +156,12 @@ impl Draft<'_> {
             ))
             .suggest("restore parts of the backup with --only, and then the rest with --skip-existing"));
         }
-        Ok(swap)
-    }
-
-    /// Checks the settings that need actions of their own. What a replaced VM has needs none.
-    fn permit(
-        &self,
-        spec: &mut VmSpec,
-        attachments: &Attachments,
-        old: Option<&VmRecord>,
-    ) -> Result<(), Failure> {
-        let caller = &self.cx.caller;
-        shares::permit(caller, attachments, old.map(|old| &*old.attachments))?;
-        privileges::confine(caller, self.state, spec, old.map(|old| &*old.spec))?;
-        let ports = old.map(|old| old.attachments.ports.as_slice()).unwrap_or_default();
-        vm_network::refuse_administration(caller, self.state, &attachments.ports, ports)
+        admit(caller, state, swap, (state, self.record))
     }
 
     fn job(&self, name: &str, job: &Job, notes: &mut Vec<String>) -> Result<RestoredJob, Failure> {
         self.cx.caller.need(Action::JobCreate)?;
-        let (mut spec, settings) = (job.spec.clone(), job.settings.clone());
-        self.permit(&mut spec, &job.attachments, None)?;
+        let (spec, settings) = (job.spec.clone(), job.settings.clone());
         let now_ms = self.cx.api.consensus.clock().now_ms();
         let schedule =
             settings.schedule.as_ref().map(|text| Schedule::new(text, settings.timezone.as_deref()));
@@ -253,7 +237,7 @@ impl Draft<'_> {
     /// rehearsed.
     pub(super) async fn surround(
         &self,
-        swap: &mut Swap,
+        swap: &mut Admitted<Swap>,
         key: Option<&SecretKey>,
         rehearsal: &mut Rehearsal<'_>,
     ) -> Result<(), Failure> {
@@ -274,7 +258,7 @@ impl Draft<'_> {
             })))?;
         }
         let missing = self.missing_networks(swap);
-        self.create_networks(missing, rehearsal, &mut swap.notes).await
+        self.create_networks(missing, rehearsal, swap.notes()).await
     }
 
     fn missing_networks(&self, swap: &Swap) -> Vec<&crate::state::NetworkRecord> {

@@ -17,7 +17,8 @@ use crate::images::Import;
 use crate::images::blobs::hashed;
 use crate::service::authz::{Asked, Sender};
 use crate::service::backups::worker;
-use crate::service::call::admit;
+use crate::service::call::authorized;
+use crate::service::vm_admission::Admitted;
 use crate::service::{Api, Conditions, Context, Failure, Input, Shared, conditions};
 use crate::state::backup_restore::{BackupRestoreRecord, BackupRestoreRefusal, RestoreChange, RestoreItem};
 use crate::state::{Command, Expected, Refusal, Resource, State, image_key};
@@ -38,7 +39,7 @@ async fn as_author(
     step: impl FnOnce(Context) -> Step + Send + 'static,
 ) -> Result<(), Failure> {
     let asked = Asked::new(endpoint::CreateBackupRestore::DECLARATION, &record.project, "");
-    admit(Arc::clone(api), sender(api, record)?, asked, Conditions::default(), step).await
+    authorized(Arc::clone(api), sender(api, record)?, asked, Conditions::default(), step).await
 }
 
 async fn load(api: &Api, record: &BackupRestoreRecord) -> Result<Contents, Failure> {
@@ -48,7 +49,11 @@ async fn load(api: &Api, record: &BackupRestoreRecord) -> Result<Contents, Failu
 }
 
 async fn propose(api: &Api, command: Command) -> Result<(), Failure> {
-    match api.propose_raw(None, command).await?.1 {
+    propose_admitted(api, Admitted::plain(command)?).await
+}
+
+async fn propose_admitted(api: &Api, command: Admitted<Command>) -> Result<(), Failure> {
+    match api.propose_admitted(None, command).await?.1 {
         Ok(_) => Ok(()),
         // Another request has just taken the name of an image or a kernel.
         Err(refusal @ Refusal::Version { .. }) => Err(Failure::from(refusal).retryable()),
@@ -177,16 +182,15 @@ async fn put_in_place(cx: &Context, record: &BackupRestoreRecord) -> Result<(), 
     let key = if has_secrets { Some(api.key_for_sealing().await?) } else { None };
     let mut rehearsal = Rehearsal::new(&state, api.consensus.clock().now_ms());
     draft.surround(&mut swap, key.as_ref(), &mut rehearsal).await?;
-    let swap = RestoreChange::Swap(Box::new(swap)).of(record);
+    let (swap, before) = (swap.command(record), std::mem::take(&mut rehearsal.commands));
     // Networks and secrets are created only if the swap will succeed.
-    if rehearsal.commands.is_empty() {
-        return propose(api, swap).await;
+    if !before.is_empty() {
+        rehearsal.add(Command::clone(&swap))?;
     }
-    rehearsal.add(swap)?;
-    for command in std::mem::take(&mut rehearsal.commands) {
+    for command in before {
         propose(api, command).await?;
     }
-    Ok(())
+    propose_admitted(api, swap).await
 }
 
 /// Creates the services and starts the VMs. Returns what was refused.

@@ -6,7 +6,7 @@ use blixard_api::volume::NamedVolume;
 use blixard_api::{VmId, VolumeId, endpoint};
 use http::StatusCode;
 
-use crate::service::{Call, Context, Failure, Input, Operation, Replied, volumes};
+use crate::service::{Call, Context, Failure, Input, Operation, Replied, lookup, volumes};
 use crate::state::storage::{NewMove, StorageCommand};
 use crate::state::{Answer, Key, NodeId, Refusal, Resource, State, VolumeRefusal};
 
@@ -76,7 +76,7 @@ async fn change_volume(cx: &Context, body: &[u8], wanted: Option<MoveVolume>) ->
         let state = api.consensus.replica().state();
         // The request may have the id that the volume had before the move.
         let moved = if let Answer::Volume(copy) = done { state.volume(copy.id).cloned() } else { None };
-        volumes::find(&state, project, &cx.name)
+        lookup::volume(&state, project, &cx.name)
             .or_else(|failure| moved.filter(|it| !it.is_move).ok_or(failure))?
     };
     api.volume_answer(StatusCode::OK, revision, Answer::Volume(volume))

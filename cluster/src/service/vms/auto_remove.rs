@@ -9,11 +9,10 @@ use blixard_api::application_spec::ONE_OFF;
 use blixard_api::job::JOB_LABEL;
 use blixard_api::placement::RestartWhen;
 use blixard_api::vm::VmSpec;
-use blixard_policy::Action;
 
 use crate::raft::replica::{Changed, HISTORY_MAX};
-use crate::service::{Api, Context, Failure};
-use crate::state::{Command, Proposal, VmChange, VmRecord, VmUpdate};
+use crate::service::Api;
+use crate::state::{Command, Proposal, VmChange, VmRecord};
 
 /// Shortest and longest delay in milliseconds.
 const DELAY_MS: std::ops::RangeInclusive<u64> = 1000..=24 * 60 * 60 * 1000;
@@ -33,23 +32,6 @@ pub(super) fn check(spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
         let text = "applications and jobs remove their VMs themselves; leave it out";
         wrong("auto_remove", "bad_format", text.into());
     }
-}
-
-/// Checks that the caller may give a VM this name and specification.
-pub(super) fn permit(cx: &Context, name: &str, spec: &VmSpec) -> Result<(), Failure> {
-    if spec.auto_remove.is_none() {
-        return Ok(());
-    }
-    cx.caller.need_for(Action::VmDelete, name, &spec.labels)
-}
-
-/// The same for an update that sets the field. It may also remove a name or a label that protects the VM.
-pub(super) fn permit_update(cx: &Context, vm: &VmRecord, update: &VmUpdate) -> Result<(), Failure> {
-    if update.spec.auto_remove.is_none() || update.spec.auto_remove == vm.spec.auto_remove {
-        return Ok(());
-    }
-    cx.caller.need_for(Action::VmDelete, &vm.name, &vm.spec.labels)?;
-    permit(cx, &update.name, &update.spec)
 }
 
 /// Delays the automatic removal of a VM until this future is dropped.

@@ -14,7 +14,9 @@ use serde_json::json;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::host::Agent;
+use crate::service::authz::Grant;
 use crate::service::kept_disks::next_step;
+use crate::service::vm_admission::{Admitted, admit};
 use crate::service::{Api, Failure, Shared};
 use crate::state::content::disk_image::DiskImage;
 use crate::state::{Command, ImageRecord, Refusal, VmChange, VmRecord, VmUpdate};
@@ -28,7 +30,7 @@ const PLAN_TIME_MAX: Duration = Duration::from_secs(10);
 const HEAD: usize = 2048;
 
 /// Asks the hooks of the node that has received the request, if the VM would get another image.
-pub(in crate::service) async fn admit(
+pub(in crate::service) async fn ask_hooks(
     api: &Api,
     vm: &VmRecord,
     image: Option<&DiskImage>,
@@ -169,13 +171,18 @@ async fn change(api: &Api, vm: VmId, image: &DiskImage, project: &str) -> Result
 
 async fn try_change(api: &Api, vm: VmId, image: &DiskImage, project: &str) -> Result<(), Failure> {
     match prepare(api, vm, image, project).await? {
-        Some(command) => api.propose(None, command).await.map(drop),
+        Some(command) => Ok(api.propose_admitted(None, command).await?.1.map(drop)?),
         None => Ok(()),
     }
 }
 
 /// The checked command that gives a VM this image; `None` if it has it.
-async fn prepare(api: &Api, id: VmId, image: &DiskImage, project: &str) -> Result<Option<Command>, Failure> {
+async fn prepare(
+    api: &Api,
+    id: VmId,
+    image: &DiskImage,
+    project: &str,
+) -> Result<Option<Admitted<Command>>, Failure> {
     let (vm, name, is_known) = {
         let state = api.consensus.replica().state();
         let vm = state.vm(id).cloned().ok_or(Refusal::NoVm)?;
@@ -193,8 +200,10 @@ async fn prepare(api: &Api, id: VmId, image: &DiskImage, project: &str) -> Resul
         api.ensure_kernel(&vm.project, &update.spec).await?;
     }
     api.ensure_readable(&vm.project, &name, update.spec.kernel.as_deref()).await?;
-    api.consensus.replica().state().updated(id, &update, None)?;
-    Ok(Some(Command::UpdateVm { id, update: Box::new(update), if_generation: Some(vm.generation) }))
+    let state = api.consensus.replica().state();
+    state.updated(id, &update, None)?;
+    // The image belongs to the disk, so it needs no right of the caller.
+    Ok(Some(admit(&Grant::ALL, &state, update, &*vm)?.command(id, Some(vm.generation))))
 }
 
 /// Records the image below a kept disk under its digest. The disk may come from another project, or be newer

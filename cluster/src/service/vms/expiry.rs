@@ -6,12 +6,12 @@ use blixard_api::expiry::{Expiry, ExpiryAction, RenewVm, TTL_MS};
 use blixard_api::job::JOB_LABEL;
 use blixard_api::vm::{ForkVm, VmSpec, VmView};
 use blixard_api::{Detail, annotations, endpoint};
-use blixard_policy::Action;
 
 use super::update::TRIES_MAX;
 use crate::service::error::detail;
-use crate::service::{Call, Context, Failure, Input, Operation, Replied};
-use crate::state::{Command, Refusal, VmRecord, VmUpdate};
+use crate::service::vm_admission::{Renewal, admit};
+use crate::service::{Call, Failure, Input, Operation, Replied};
+use crate::state::{Refusal, VmRecord};
 
 impl Operation for endpoint::RenewVm {
     type Options = ();
@@ -30,10 +30,9 @@ impl Operation for endpoint::RenewVm {
         loop {
             tries += 1;
             let vm = api.find(&cx.project, &cx.name)?;
-            check_renewal(cx, &vm, renewal)?;
-            let command =
-                Command::RenewVm { id: vm.id, renewal, if_generation: if_generation.or(Some(vm.generation)) };
-            match api.propose_raw(key.clone(), command).await? {
+            check_renewal(&vm, renewal)?;
+            let wanted = admit(&cx.caller, &api.consensus.replica().state(), Renewal::of(&vm, renewal), ())?;
+            match api.propose_admitted(key.clone(), wanted.command(if_generation)).await? {
                 (_, Err(Refusal::Generation { .. })) if if_generation.is_none() && tries < TRIES_MAX => {}
                 (revision, outcome) => return api.vm_answer(revision, outcome?),
             }
@@ -41,7 +40,7 @@ impl Operation for endpoint::RenewVm {
     }
 }
 
-fn check_renewal(cx: &Context, vm: &VmRecord, renewal: RenewVm) -> Result<(), Failure> {
+fn check_renewal(vm: &VmRecord, renewal: RenewVm) -> Result<(), Failure> {
     if renewal.ttl_ms.is_none() && vm.spec.expiry.is_none() {
         return Err(Failure::field("ttl_ms", "required", "is required, since the VM has no expiry"));
     }
@@ -49,7 +48,7 @@ fn check_renewal(cx: &Context, vm: &VmRecord, renewal: RenewVm) -> Result<(), Fa
     if let Some((field, code, text)) = wanted.and_then(|expiry| problem(expiry, &vm.spec)) {
         return Err(Failure::field(field, code, text));
     }
-    permit(cx, &vm.name, &vm.spec, wanted.filter(|it| is_stricter(*it, vm)))
+    Ok(())
 }
 
 /// Why a VM with this specification cannot have an expiry: the field, the code and the message.
@@ -80,33 +79,4 @@ pub(super) fn check_fork(fork: &ForkVm, found: &mut Vec<Detail>) {
     if let Some((code, text)) = fork.annotations.as_ref().and_then(annotations::problem) {
         found.push(detail("annotations", code, text));
     }
-}
-
-/// Checks that the caller may do to a VM what this expiry does.
-pub(super) fn permit(cx: &Context, name: &str, spec: &VmSpec, expiry: Option<Expiry>) -> Result<(), Failure> {
-    let Some(expiry) = expiry else { return Ok(()) };
-    let action = if expiry.action == ExpiryAction::Suspend { Action::VmStop } else { Action::VmDelete };
-    cx.caller.need_for(action, name, &spec.labels)
-}
-
-/// The same for a fork of `parent`.
-pub(super) fn permit_fork(
-    cx: &Context,
-    name: &str,
-    parent: &VmRecord,
-    expiry: Expiry,
-) -> Result<(), Failure> {
-    permit(cx, name, &super::spec_of_fork(&parent.spec), Some(expiry))
-}
-
-/// The same for an update. It may also remove a name or a label that protects the VM.
-pub(super) fn permit_update(cx: &Context, vm: &VmRecord, update: &VmUpdate) -> Result<(), Failure> {
-    let stricter = update.spec.expiry.filter(|it| is_stricter(*it, vm));
-    permit(cx, &vm.name, &vm.spec, stricter)?;
-    permit(cx, &update.name, &update.spec, stricter)
-}
-
-/// Whether an expiry does something else to a VM than its present one, or does it sooner.
-fn is_stricter(wanted: Expiry, vm: &VmRecord) -> bool {
-    vm.spec.expiry.is_none_or(|present| wanted.action != present.action || wanted.ttl_ms < present.ttl_ms)
 }

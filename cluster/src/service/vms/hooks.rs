@@ -7,6 +7,7 @@ use blixard_api::vm::{Desired, VmSpec, grace_default};
 use crate::hooks::Stopped;
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
+use crate::service::vm_admission::spec_of_fork;
 use crate::service::{Api, Failure};
 use crate::state::{Key, Refusal, VmRecord, VmUpdate};
 
@@ -51,7 +52,7 @@ impl Api {
         }
         let parent = self.find_newest(project, parent).await?;
         let fork_of = |parent: &VmRecord| {
-            let spec = super::spec_of_fork(parent.config().spec);
+            let spec = spec_of_fork(parent.config().spec);
             let more_nics = parent.attachments.more_nics.clone();
             Subject::new_vm(project, name, id, &spec, &Attachments { more_nics, ..Attachments::default() })
         };

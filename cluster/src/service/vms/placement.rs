@@ -13,7 +13,8 @@ use blixard_policy::Action;
 use super::vm_network;
 use crate::scheduler::{self, Decision, Explanation, Reason, View};
 use crate::service::authz::Grant;
-use crate::service::{Api, Failure, conditions};
+use crate::service::vm_admission::{Admitted, Begin};
+use crate::service::{Api, Failure};
 use crate::state::{Answer, Command, Expected, Key, MountNeeds, NodeId, Refusal, Resource, scheduling};
 use crate::telemetry::meters::{DECISION_TIME, DECISIONS};
 
@@ -56,12 +57,16 @@ pub(in crate::service) fn place_in(
     state: &crate::state::State,
     project: &str,
     vm: &CreateVm,
-) -> Result<(NodeId, bool), Failure> {
+) -> Result<(NodeId, Begin), Failure> {
     let plan = Plan::of(state, vm.id, project, (&vm.spec, &vm.attachments))?;
     match scheduler::place(&plan.view, &request(project, &vm.spec, &plan)) {
-        Decision::Place { node, victims } => Ok((node, !victims.is_empty())),
+        Decision::Place { node, victims } => Ok((node, begin(&victims))),
         Decision::Refused(why) => Err(no_room(state, &plan, project, &vm.spec, &why)),
     }
+}
+
+fn begin(victims: &[blixard_api::VmId]) -> Begin {
+    if victims.is_empty() { Begin::Now } else { Begin::AfterVictims }
 }
 
 /// Whether the time in an id is so recent that no other VM is likely to have left a disk under it.
@@ -90,15 +95,15 @@ impl Api {
         &self,
         caller: &Grant,
         (key, expected): (Option<Key>, Option<Expected>),
-        id: blixard_api::VmId,
-        (project, name): (String, String),
-        (spec, attachments): (VmSpec, Attachments),
+        project: &str,
+        vm: &Admitted<CreateVm>,
         stopped: bool,
     ) -> Result<(u64, Answer), Failure> {
+        let (id, spec, attachments) = (vm.id, &vm.spec, &vm.attachments);
         let mut tries = 0;
         loop {
             tries += 1;
-            let (node, victims) = self.choose(id, &project, (&spec, &attachments)).await?;
+            let (node, victims) = self.choose(id, project, (spec, attachments)).await?;
             if stopped && !victims.is_empty() {
                 let text = "no node has room for the VM, and one that is not started preempts no others";
                 return Err(Failure::no_capacity(text).suggest("start it at once: blixard run -d"));
@@ -111,17 +116,10 @@ impl Api {
             if node == self.consensus.node() || !is_recent(id, self.consensus.clock().now_ms()) {
                 self.check_not_kept(id, Some(node)).await?;
             }
-            let command = {
-                let (project, name, waits) = (project.clone(), name.clone(), !victims.is_empty());
-                let (spec, attachments) = (Box::new(spec.clone()), Box::new(attachments.clone()));
-                if stopped {
-                    Command::CreateStoppedVm { id, project, name, spec, node, attachments }
-                } else {
-                    Command::CreateVm { id, project, name, spec, node, waits, attachments }
-                }
-            };
-            let command = conditions::only_if(expected, Resource::Vms(project.clone()), command);
-            let done = self.propose_raw(key.clone(), command).await?;
+            let begin = if stopped { Begin::Stopped } else { begin(&victims) };
+            let command =
+                vm.command(project, node, begin).only_if(expected, Resource::Vms(project.to_owned()));
+            let done = self.propose_admitted(key.clone(), command).await?;
             match done {
                 // The node was filled or removed meanwhile. This node has applied the refused command, so it
                 // knows that by now.

@@ -13,15 +13,15 @@ use blixard_policy::Action;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 
-use super::{placement, privileges, vm_network};
+use super::{placement, sizes, vm_network};
 use crate::service::authz::Grant;
+use crate::service::vm_admission::admit;
 use crate::service::{
-    Api, Call, Context, Failure, Input, Operation, Replied, Reply, input, services, shares, storages, vms,
+    Api, Call, Context, Failure, Input, Operation, Replied, Reply, input, services, storages,
 };
 use crate::state::service::ServiceChange;
 use crate::state::{
-    Command, JobCommand, KeptRecord, Observed, Proposal, Refusal, State as ClusterState, VmRecord,
-    VolumeCommand,
+    Command, KeptRecord, Observed, Proposal, Refusal, State as ClusterState, VmRecord, VolumeCommand,
 };
 
 /// Limits the number of copies of the state.
@@ -131,12 +131,10 @@ impl Trial<'_> {
 
     fn job(&mut self, name: &str, job: &CreateJob) -> Result<(), Failure> {
         let body = Input::from_json(json!(job).to_string().into_bytes());
-        let mut new = self.api.check_job(self.project, Some(name), &body)?;
-        vm_network::refuse_administration(self.caller, &self.state, &new.attachments.ports, &[])?;
-        let before = self.state.job_named(self.project, name).map(|job| &job.spec);
-        privileges::confine(self.caller, &self.state, &mut new.spec, before)?;
-        shares::permit(self.caller, &new.attachments, None)?;
-        self.apply(Command::Job(JobCommand::Put(Box::new(new))))
+        let new = self.api.check_job(self.project, Some(name), &body)?;
+        let new = admit(self.caller, &self.state, new, &self.state)?;
+        let next_ms = new.next_ms;
+        self.apply(new.command(next_ms).into_inner())
     }
 
     /// Returns the ports that are new.
@@ -155,24 +153,14 @@ impl Trial<'_> {
         self.count(&text)?;
         let mut parsed = input::parse::<CreateVm>(text.as_bytes())?;
         if let Some(vm) = &mut parsed.value {
+            sizes::fill(&self.state, self.project, text.as_bytes(), vm, None);
             storages::defaults::fill(&self.state, self.project, &mut vm.spec, None);
         }
         let mut wanted = self.api.check(self.project, parsed)?;
         super::node_loss::of_new(&self.state, self.project, text.as_bytes(), &mut wanted);
-        vm_network::refuse_administration(self.caller, &self.state, &wanted.attachments.ports, &[])?;
-        privileges::confine(self.caller, &self.state, &mut wanted.spec, None)?;
-        super::devices::check_awake(&wanted.spec.placement, &wanted.attachments)?;
-        shares::permit(self.caller, &wanted.attachments, None)?;
-        let (node, waits) = placement::place_in(&self.state, self.project, &wanted)?;
-        Ok(Command::CreateVm {
-            id,
-            project: self.project.to_owned(),
-            name: wanted.name.unwrap_or_else(|| vms::default_name("vm", id)),
-            spec: Box::new(wanted.spec),
-            node,
-            waits,
-            attachments: Box::new(wanted.attachments),
-        })
+        let wanted = admit(self.caller, &self.state, wanted, ())?;
+        let (node, begin) = placement::place_in(&self.state, self.project, &wanted)?;
+        Ok(wanted.command(self.project, node, begin).into_inner())
     }
 
     fn update(&mut self, vm: &Arc<VmRecord>, patch: Map<String, Value>) -> Result<Command, Failure> {
@@ -180,12 +168,8 @@ impl Trial<'_> {
         let mut update = self.api.patched(vm, &Value::Object(patch))?;
         self.count(&json!(update).to_string())?;
         update.restart_grace_ms = Some(0);
-        privileges::confine(self.caller, &self.state, &mut update.spec, Some(&vm.spec))?;
-        super::devices::check_awake(&update.spec.placement, &update.attachments)?;
-        shares::permit(self.caller, &update.attachments, Some(&*vm.attachments))?;
-        let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
-        vm_network::refuse_administration(self.caller, &self.state, ports, before)?;
-        Ok(Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: None })
+        let update = admit(self.caller, &self.state, update, &**vm)?;
+        Ok(update.command(vm.id, None).into_inner())
     }
 
     fn count(&mut self, config: &str) -> Result<(), Failure> {

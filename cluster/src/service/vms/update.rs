@@ -11,13 +11,14 @@ use blixard_api::vm::{StopVm, VmSpec, VmView};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{auto_remove, expiry, image_settings, port_scopes, privileges, vm_network};
+use super::{image_settings, port_scopes, vm_network};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::service::error::detail;
 use crate::service::options::PatchVm;
 use crate::service::storages::defaults::without_disk;
-use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input, shares};
+use crate::service::vm_admission::admit;
+use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input};
 use crate::state::storage::StorageRefusal;
 use crate::state::vm::running::Config;
 use crate::state::vm::workload;
@@ -55,7 +56,7 @@ impl Operation for endpoint::UpdateVm {
         loop {
             tries += 1;
             let vm = api.find_newest(project, &cx.name).await?;
-            let mut update = match api.patched(&vm, &patch) {
+            let update = match api.patched(&vm, &patch) {
                 Ok(update) => {
                     let restart_grace_ms = restart.map(|stop| update.spec.grace_ms(stop.grace_ms));
                     VmUpdate { restart_grace_ms, ..update }
@@ -68,13 +69,7 @@ impl Operation for endpoint::UpdateVm {
                 }
                 Err(failure) => return Err(failure),
             };
-            shares::permit(caller, &update.attachments, Some(&*vm.attachments))?;
-            privileges::confine(caller, &api.consensus.replica().state(), &mut update.spec, Some(&vm.spec))?;
-            super::devices::check_awake(&update.spec.placement, &update.attachments)?;
-            let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
-            vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, before)?;
-            auto_remove::permit_update(cx, &vm, &update)?;
-            expiry::permit_update(cx, &vm, &update)?;
+            let update = admit(caller, &api.consensus.replica().state(), update, &*vm)?;
             let generation = Some(if_generation.unwrap_or(vm.generation));
             if dry_run {
                 let state = api.consensus.replica().state();
@@ -105,12 +100,11 @@ impl Operation for endpoint::UpdateVm {
             let kept = (update.renew_image && patch.pointer("/spec/image").is_none()).then(|| {
                 image_settings::condition(&api.consensus.replica().state(), &vm, &update.spec.image)
             });
-            let mut command =
-                Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: generation };
+            let mut command = update.command(vm.id, generation);
             if let Some((resource, expected)) = kept.transpose()? {
-                command = Command::If { resource, expected, command: Box::new(command) };
+                command = command.only_if(Some(expected), resource);
             }
-            match api.propose_raw(key.clone(), command).await? {
+            match api.propose_admitted(key.clone(), command).await? {
                 // This node has applied the refused command, so it knows the newer VM by now.
                 (_, Err(Refusal::Generation { .. })) if if_generation.is_none() && tries < TRIES_MAX => {}
                 // The name refers to another image by now.

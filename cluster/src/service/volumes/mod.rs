@@ -20,7 +20,7 @@ use super::authz::Grant;
 use super::error::detail;
 use super::options::{Labelled, Listing, ReadVolume, WithSnapshots};
 use super::vms::validate;
-use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, storages};
+use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, lookup, storages};
 use crate::scheduler::{self, Data, Decision, Size};
 use crate::state::level::SIZES_LEVEL;
 use crate::state::storage::StorageRefusal;
@@ -141,7 +141,8 @@ impl Operation for endpoint::ListVolumes {
 
 fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<NamedVolume> {
     let volumes = state.volumes_of(project, listing.after.as_deref());
-    let matching = volumes.filter(|it| labels_match(&it.labels, &listing.labels) && is_shown(state, it));
+    let matching =
+        volumes.filter(|it| labels_match(&it.labels, &listing.labels) && lookup::is_shown(state, it));
     let views = matching.map(|volume| view(state, volume));
     items::page(views, listing.limit, state.revision(), |volume| &volume.name)
 }
@@ -164,7 +165,7 @@ impl Operation for endpoint::GetVolume {
 }
 
 fn find_view(state: &ClusterState, project: &str, name: &str) -> items::Found<NamedVolume> {
-    find(state, project, name).map(|volume| (view(state, &volume), Some(volume.generation)))
+    lookup::volume(state, project, name).map(|volume| (view(state, &volume), Some(volume.generation)))
 }
 
 fn missing(volume: &NamedVolume) -> Option<String> {
@@ -212,21 +213,6 @@ impl Operation for endpoint::DeleteVolume {
         }
         api.volume_answer(StatusCode::OK, revision, done)
     }
-}
-
-/// Users reach the disk of a VM through the VM, and the copy of a move through its original.
-fn is_shown(state: &ClusterState, volume: &VolumeRecord) -> bool {
-    !volume.is_move && state.owner_of_disk(volume).is_none()
-}
-
-/// The volume with this name or id.
-pub(super) fn find(state: &ClusterState, project: &str, name: &str) -> Result<Arc<VolumeRecord>, Failure> {
-    let by_id = || {
-        let volume = state.volume(name.to_ascii_uppercase().parse().ok()?)?;
-        Some(volume).filter(|volume| volume.project == project && volume.removed_since == 0)
-    };
-    let found = state.volume_named(project, name).or_else(by_id).filter(|it| is_shown(state, it)).cloned();
-    Ok(found.ok_or_else(|| VolumeRefusal::Unknown(name.to_owned()))?)
 }
 
 /// What users see of a volume.
@@ -277,7 +263,7 @@ impl Api {
     /// # Errors
     /// 404, or 503 if no leader can be asked.
     pub(super) async fn find_volume(&self, project: &str, name: &str) -> Result<Arc<VolumeRecord>, Failure> {
-        self.find_newest_in(|state| find(state, project, name)).await
+        self.find_newest_in(|state| lookup::volume(state, project, name)).await
     }
 
     pub(super) fn volume_answer(

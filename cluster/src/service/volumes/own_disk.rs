@@ -31,7 +31,7 @@ pub(super) async fn restore(
             format!("{:?} has {size_mib} MiB, and the disk of the VM {:?} only {has}", from.name, vm.name);
         return Err(Failure::conflict(text).suggest(format!("blixard update --disk {size_mib}M {}", vm.name)));
     }
-    disk_image::admit(api, vm, from.base_image()).await?;
+    disk_image::ask_hooks(api, vm, from.base_image()).await?;
     let id = VolumeId::from_parts(api.consensus.clock().now_ms(), rand::random());
     let new = NewVolume {
         id,

@@ -86,7 +86,7 @@ impl Operation for endpoint::RestoreSnapshot {
             }
             check_restore(api, &vm, &volume)?;
             api.check_exchange(&vm, volume.size_mib, None).await?;
-            disk_image::admit(api, &vm, volume.base_image()).await?;
+            disk_image::ask_hooks(api, &vm, volume.base_image()).await?;
             api.keep_intent(key.as_ref(), &(vm.id, vm.start)).await?;
             if node == api.consensus.node() {
                 return restore_here(api, &volume, vm.id).await;
