@@ -212,7 +212,7 @@ pub struct KernelView {
     pub size_bytes: u64,
     /// Modules in the initramfs, which guests need to start.
     pub modules: Vec<String>,
-    /// Its init knows the mounts and process settings of feature level 18.
+    /// Always true: VMs can have all mounts and process settings with any kernel.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stacks_mounts: bool,
     /// Parameters that its VMs get from the boot loader of the disk that it was found in.

@@ -17,16 +17,6 @@ pub fn above_released_limits(spec: &VmSpec) -> Vec<&'static str> {
     words.into_iter().chain((retries > RELEASED_RETRIES_MAX).then_some("health.retries")).collect()
 }
 
-/// The settings that the inits of released versions would ignore or refuse.
-pub fn needs_new_init(spec: &VmSpec) -> Vec<&'static str> {
-    let mut names = [spec.process.for_init(), above_released_limits(spec)].concat();
-    names.extend(spec.health.as_ref().and_then(|health| health.start_interval_ms).map(|_| "start_interval"));
-    names.extend(
-        spec.health.as_ref().is_some_and(HealthSpec::connects).then_some("an HTTP or TCP health check"),
-    );
-    names
-}
-
 /// The kernel parameter that sets a sysctl, if it has one.
 pub fn sysctl_parameter(name: &str, value: &str) -> Option<String> {
     let is_word = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "._-/".contains(c));

@@ -218,8 +218,7 @@ impl From<Refusal> for Failure {
             Refusal::NoVm => Self::not_found(text).suggest("blixard ps --all lists the VMs"),
             Refusal::NoImage(_) => Self::not_found(text)
                 .suggest("blixard image ls lists the images, blixard pull IMAGE gets one from a registry"),
-            Refusal::OldInit(_) => Self::conflict(text)
-                .suggest("sudo blixard kernel import; a VM that exists also needs: update --kernel default"),
+            Refusal::OldInit(_) => Self::conflict(text).suggest(crate::state::upgrade::Unfinished::SUGGESTION),
             Refusal::NoKernel(_) => Self::not_found(text).suggest(
                 "blixard kernel ls lists the kernels, sudo blixard kernel import adds the host's own",
             ),

@@ -31,7 +31,7 @@ pub(super) fn view(kernel: &KernelRecord) -> KernelView {
         initramfs_digest: kernel.initramfs.digest.to_string(),
         size_bytes: kernel.blobs().map(|blob| blob.size_bytes).fold(0, u64::saturating_add),
         modules: kernel.modules.clone(),
-        stacks_mounts: kernel.stacks_mounts,
+        stacks_mounts: true,
         parameters: kernel.parameters.clone(),
         created_at_ms: kernel.created_at_ms,
     }

@@ -203,19 +203,20 @@ pub(crate) fn of_fields(config: serde_json::Value) -> u32 {
 
 /// Returns the highest feature level that this program supports.
 pub fn feature_level() -> u32 {
-    NEWEST_LEVEL + u32::from(knows_next_level())
+    NEWEST_LEVEL.saturating_add_signed(test_offset())
 }
 
-/// Returns true in a development build whose program file contains `+1` here, for tests of upgrades
-/// (a scenario makes such a file). This build supports one more level, which adds nothing. Release builds
-/// cannot do this, because a cluster at that level could never run a real version again.
+/// Tests of upgrades write `+1` or `-1` here into the program file of a development build. It then supports
+/// one more level, which adds nothing, or keeps its cluster at the level of the last release. Release builds
+/// cannot do this, because a cluster at the next level could never run a real version again.
 #[cfg(debug_assertions)]
-fn knows_next_level() -> bool {
+fn test_offset() -> i32 {
     static MARK: &[u8] = b"blixard-node-test-feature-level+0";
-    std::hint::black_box(MARK).ends_with(b"+1")
+    let mark = std::hint::black_box(MARK);
+    i32::from(mark.ends_with(b"+1")) - i32::from(mark.ends_with(b"-1"))
 }
 
 #[cfg(not(debug_assertions))]
-const fn knows_next_level() -> bool {
-    false
+const fn test_offset() -> i32 {
+    0
 }

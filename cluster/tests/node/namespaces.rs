@@ -222,7 +222,7 @@ fn vms_of_an_isolated_host_run_elsewhere_after_its_lease_and_a_drained_host_beco
     assert!(agents[drained].wait_for_plan(|plan| plan.vms.is_empty()).is_some());
 }
 
-/// A build that knows the next feature level: see `knows_next_level` in
+/// A build that knows the next feature level: see `test_offset` in
 /// `state/src/level.rs`. `None` if this is an optimised build, which has no mark.
 fn next_build(folder: &Path) -> Option<PathBuf> {
     const MARK: &[u8] = b"blixard-node-test-feature-level+0";

@@ -164,6 +164,10 @@ fn data_of_the_first_release_can_be_opened() {
     assert_eq!(agent.wait_for_plan(|plan| plan.vms.len() == 59).map(|plan| plan.vms.len()), Some(59));
     node.create(100, "new");
     assert_eq!(node.get(&format!("{VMS}/new?wait=ready")).json()["phase"], "running");
+    // The init in its kernel does not matter.
+    let mut newer = create(101, "newer");
+    newer["attachments"] = json!({"read_only_root": true});
+    assert_eq!(node.post(VMS, &newer).status, 201);
 }
 
 #[test]

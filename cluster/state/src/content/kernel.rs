@@ -24,7 +24,7 @@ pub struct KernelRecord {
     pub release: String,
     /// The kernel.
     pub kernel: BlobRef,
-    /// The initramfs with `blixard-init` and the modules.
+    /// The initramfs with the modules.
     pub initramfs: BlobRef,
     /// Modules in the initramfs.
     pub modules: Vec<String>,
@@ -36,10 +36,10 @@ pub struct KernelRecord {
     /// It has no EROFS, so its guests get images as ext4.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_erofs: bool,
-    /// Its init waits for secrets. Kernels that were imported below feature level 13 do not have it.
+    /// The initramfs has an init that waits for secrets. Only `upgrade` reads this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub takes_secrets: bool,
-    /// Its init knows the mounts and process settings of feature level 18.
+    /// The initramfs has an init that knows all mounts and process settings. Only `upgrade` reads this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stacks_mounts: bool,
     /// The image that it was found in. VMs of that image start with it unless they name another kernel.

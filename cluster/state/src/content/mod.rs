@@ -3,7 +3,6 @@
 mod apply;
 pub mod disk_image;
 pub(crate) mod image;
-mod init;
 pub mod keepers;
 pub(crate) mod kernel;
 mod settings;

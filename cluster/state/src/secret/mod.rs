@@ -120,10 +120,8 @@ pub enum SecretRefusal {
     /// There are too many secrets, or they are too long together.
     #[error("the limit of {0} is reached")]
     Full(String),
-    /// The init of the kernel would start the workload without its secrets.
-    #[error(
-        "the kernel of the VM was imported before the cluster had feature level 13, and cannot get secrets"
-    )]
+    /// During an upgrade: the init in the kernel would start the workload without its secrets.
+    #[error("the cluster is being upgraded, and until then VMs with this kernel cannot get secrets")]
     OldKernel,
     /// A fork would write the secrets to the host's disk.
     #[error("the VM {0:?} has secrets, and a fork or a snapshot of its memory would write them to a disk")]
@@ -254,10 +252,7 @@ impl State {
         }
         self.check_secrets_exist(&job.project, &job.attachments.secrets)?;
         let name = self.kernel_for(&job.project, &job.spec.image, job.spec.kernel.as_deref());
-        let Some(own) = self.kernel(name) else { return Ok(()) };
-        let takes_them =
-            self.kernels().any(|kernel| kernel.initramfs == own.initramfs && kernel.takes_secrets);
-        if takes_them { Ok(()) } else { Err(SecretRefusal::OldKernel) }
+        self.kernel(name).map_or(Ok(()), |kernel| self.check_init_for_secrets(kernel.initramfs))
     }
 
     /// Checks whether a new or changed VM can get its secrets.
@@ -274,8 +269,7 @@ impl State {
         // The record of its kernel may have been replaced since it was checked.
         let is_checked = before
             .is_some_and(|before| !before.attachments.secrets.is_empty() && before.pins.initramfs == init);
-        let takes_them = || self.kernels().any(|kernel| kernel.initramfs == init && kernel.takes_secrets);
-        if is_checked || takes_them() { Ok(()) } else { Err(SecretRefusal::OldKernel) }
+        if is_checked { Ok(()) } else { self.check_init_for_secrets(init) }
     }
 }
 

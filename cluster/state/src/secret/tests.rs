@@ -47,9 +47,9 @@ fn new_kernel() -> KernelRecord {
     KernelRecord { initramfs: blob(9), takes_secrets: true, ..kernel("default") }
 }
 
-/// A cluster with the secret `a` and a kernel of the release.
+/// A cluster during an upgrade, with the secret `a` and a kernel whose init knows no secrets.
 fn cluster() -> Cluster {
-    let mut cluster = Cluster::new(16);
+    let mut cluster = Cluster::at_level(16, crate::upgrade::SHARED_LEVEL);
     cluster.run(change("a", SecretChange::Set(sealed("1", "x")))).unwrap();
     cluster
 }

@@ -9,6 +9,7 @@
 mod convert;
 pub mod gate;
 pub mod handover;
+mod init;
 
 pub use self::convert::convert;
 pub(crate) use self::convert::raise;
