@@ -74,6 +74,7 @@ suite_slow() {
 suite_lab() { long_scenarios 'not test(::release::)'; }
 suite_release() {
     local release
+    sh tests/release/build.sh 4288c88 >/dev/null
     sh tests/release/build.sh dc91829f >/dev/null
     release=$(sh tests/release/build.sh)
     BLIXARD_RELEASE_PROGRAMS=$release long_scenarios 'test(::release::)'

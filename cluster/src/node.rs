@@ -255,6 +255,9 @@ async fn start<S: Storage>(
     let started = controls.probes.starter(&config.state);
     let hooks = Hooks::new(&config.hooks, &config.name, config.tuning.clone(), controls.breakers.clone());
     let hooks = Arc::new(hooks.map_err(NodeError::Hook)?);
+    let replica = Arc::clone(consensus.replica());
+    let is_needed = Box::new(move || !crate::state::upgrade::is_finished(&replica.state()));
+    let stored_init = crate::images::upgrade::StoredInit { path: config.init.clone(), is_needed };
     let api = Arc::new(Api {
         controls,
         consensus: consensus.clone(),
@@ -262,7 +265,7 @@ async fn start<S: Storage>(
         agent,
         hooks: Arc::clone(&hooks),
         secrets: Default::default(),
-        importer: Importer::new(blobs.clone(), config.init.clone()).pulling(pulls),
+        importer: Importer::new(blobs.clone()).storing(stored_init).pulling(pulls),
         default_kernel: tokio::sync::Mutex::default(),
         join_look: tokio::sync::Mutex::default(),
         paths: Default::default(),

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Prints the folder with the programs of a release, by default the last one. It builds them from git once,
 # unless no release is named and BLIXARD_RELEASE_PROGRAMS names such a folder.
-#   build.sh [dfaad5a1|dc91829f]
+#   build.sh [dfaad5a1|dc91829f|4288c88]
 set -eu
 if [ $# = 0 ] && [ -n "${BLIXARD_RELEASE_PROGRAMS:-}" ]; then exec realpath -e "$BLIXARD_RELEASE_PROGRAMS"; fi
 programs="blixard-bundle blixard-agent blixard-init blixard-netd blixard-vmm blixard-vmm-run"
@@ -11,6 +11,11 @@ dfaad5a1)
     programs="$programs blixard blixard-backup blixard-link blixard-rbd"
     ;;
 dc91829f) commit=dc91829f48205a48032942d6d7b43a553c1d3926 ;;
+4288c88)
+    # Only its import of kernels is tested.
+    commit=4288c8883382c09bf079330550fa977c681a70e1
+    programs="blixard blixard-node blixard-init"
+    ;;
 *)
     sed -n 's/^#   /usage: /p' "$0" >&2
     exit 2
@@ -47,7 +52,7 @@ build() (
     for name in $programs; do
         strip -o "$folder.new/$name" "$folder.build/x86_64-unknown-linux-musl/debug/$name"
     done
-    sh nix/link-bundle.sh "$folder.new"
+    [ ! -e "$folder.new/blixard-bundle" ] || sh nix/link-bundle.sh "$folder.new"
     mv "$folder.new" "$folder"
     rm -rf "$folder.build"
 )

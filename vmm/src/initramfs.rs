@@ -142,6 +142,15 @@ mod tests {
     }
 
     #[test]
+    fn the_init_that_a_release_has_stored_is_left_out() {
+        let stored = include_bytes!("../../tests/release/4288c88.initramfs");
+        let text = String::from_utf8(with_init(stored)).unwrap();
+        assert!(
+            !text.contains("an init program") && text.contains("dev/null") && text.contains("modules/order")
+        );
+    }
+
+    #[test]
     fn an_initramfs_that_is_compressed_or_cut_off_stays_whole() {
         let own = archive(&[("init", "yesterday")]);
         for initramfs in [b"\x1f\x8b\x08".repeat(100).as_slice(), &own[..120], &own[..50], b""] {

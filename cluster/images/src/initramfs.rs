@@ -1,9 +1,9 @@
-//! Builds the initramfs, the first root file system of a guest: init and its modules, as a `newc` cpio
-//! archive (Linux `Documentation/driver-api/early-userspace/buffer-format.rst`).
+//! Builds the initramfs, the first root file system of a guest, as a `newc` cpio archive (Linux
+//! `Documentation/driver-api/early-userspace/buffer-format.rst`).
 //!
-//! Contents: `/init`; `/modules/order`, one file name per line in load order; `/modules/*.ko`; empty `/dev`,
-//! `/proc`, `/sys`; and `/dev/console` and `/dev/null`, which a program needs for its standard streams before
-//! anything is mounted. The VMM appends an archive with `/blixard.json`.
+//! Contents: `/modules/order`, one file name per line in load order; `/modules/*.ko`; empty `/dev`, `/proc`,
+//! `/sys`; and `/dev/console` and `/dev/null`, which a program needs for its standard streams before anything
+//! is mounted. The VMM appends an archive with the host's `/init` and `/blixard.json`.
 
 use std::io::{self, Write};
 
@@ -38,12 +38,13 @@ pub(crate) fn is_module_name(name: &str) -> bool {
     plain && !name.starts_with('.') && name.ends_with(".ko") && name.len() <= 255
 }
 
-/// Writes the archive; the same input gives the same bytes. `modules` are in load order, uncompressed.
+/// Writes the archive; the same input gives the same bytes. `modules` are in load order, uncompressed. An `init`
+/// is for a VMM that gets none.
 ///
 /// # Errors
 /// See [`InitramfsError`].
 pub fn build_initramfs(
-    init: &[u8],
+    init: Option<&[u8]>,
     modules: &[(String, Vec<u8>)],
     out: &mut dyn Write,
 ) -> Result<(), InitramfsError> {
@@ -68,7 +69,9 @@ pub fn build_initramfs(
     }
     archive.entry("dev/console", CHARACTER | 0o600, (5, 1), &[])?;
     archive.entry("dev/null", CHARACTER | 0o666, (1, 3), &[])?;
-    archive.entry("init", FILE | 0o755, (0, 0), init)?;
+    if let Some(init) = init {
+        archive.entry("init", FILE | 0o755, (0, 0), init)?;
+    }
     archive.entry("modules/order", FILE | 0o644, (0, 0), order.as_bytes())?;
     for (name, contents) in modules {
         archive.entry(&format!("modules/{name}"), FILE | 0o644, (0, 0), contents)?;
@@ -124,7 +127,7 @@ mod tests {
         let modules: Vec<_> =
             modules.iter().map(|(name, bytes)| ((*name).to_owned(), bytes.to_vec())).collect();
         let mut out = vec![];
-        build_initramfs(b"program", &modules, &mut out).map(|()| out)
+        build_initramfs(None, &modules, &mut out).map(|()| out)
     }
 
     #[test]
@@ -158,13 +161,19 @@ mod tests {
                 ("drwxr-xr-x", "modules"),
                 ("crw-------", "dev/console"),
                 ("crw-rw-rw-", "dev/null"),
-                ("-rwxr-xr-x", "init"),
                 ("-rw-r--r--", "modules/order"),
                 ("-rw-r--r--", "modules/a.ko"),
                 ("-rw-r--r--", "modules/b-c.ko"),
             ]
         );
         assert_eq!(&lines[4][4..6], ["5,", "1"]);
+    }
+
+    #[test]
+    fn with_an_init_the_archive_is_the_one_that_releases_have_written() {
+        let mut archive = vec![];
+        build_initramfs(Some(b"an init program"), &[], &mut archive).unwrap();
+        assert_eq!(archive, include_bytes!("../../../tests/release/4288c88.initramfs"));
     }
 
     #[test]

@@ -150,7 +150,7 @@ impl Node {
             consensus: consensus.clone(),
             local: Arc::clone(&local),
             agent: Arc::clone(&agent),
-            importer: Importer::new(blobs.clone(), folder.join("init")),
+            importer: Importer::new(blobs.clone()),
             hooks: Arc::default(),
             secrets: Default::default(),
             default_kernel: tokio::sync::Mutex::default(),

@@ -22,6 +22,7 @@ use super::blobs::{BlobError, BlobStore};
 use super::pull::Pulls;
 use super::room::Room;
 use super::turns::Turns;
+use super::upgrade::StoredInit;
 use crate::clock;
 use crate::state::ImageRecord;
 use crate::state::content::keepers::Needed;
@@ -158,8 +159,7 @@ fn has_kind(error: &ImportFailure, kind: io::ErrorKind) -> bool {
 #[derive(Clone)]
 pub struct Importer {
     blobs: BlobStore,
-    /// Program that becomes PID 1 of guests.
-    init: Arc<PathBuf>,
+    init: Option<Arc<StoredInit>>,
     /// Stored content that no record may name yet, with the number of imports that hold it. Locked
     /// during a sweep.
     unnamed: Arc<Mutex<BTreeMap<Digest, usize>>>,
@@ -191,17 +191,16 @@ pub struct Import {
 }
 
 impl Importer {
-    /// Creates an importer into this store. Kernels get `init` as PID 1.
-    pub fn new(blobs: BlobStore, init: PathBuf) -> Self {
+    /// Creates an importer into this store.
+    pub fn new(blobs: BlobStore) -> Self {
         let [uploads, saves, fetches, imports, exports] =
             [UPLOADS_MAX, SAVES_MAX, FETCHES_MAX, IMPORTS_MAX, EXPORTS_MAX]
                 .map(|places| Arc::new(Semaphore::new(places)));
         let conversions = Arc::new(Semaphore::new(CONVERSIONS_MAX));
-        let (init, unnamed) = (Arc::new(init), Arc::default());
         Self {
             blobs,
-            init,
-            unnamed,
+            init: None,
+            unnamed: Arc::default(),
             uploads,
             saves,
             fetches,
@@ -217,6 +216,12 @@ impl Importer {
     #[must_use]
     pub fn pulling(self, pulls: Pulls) -> Self {
         Self { pulls: Some(Arc::new(pulls)), ..self }
+    }
+
+    /// Lets the importer store an init in kernels during an upgrade.
+    #[must_use]
+    pub(crate) fn storing(self, init: StoredInit) -> Self {
+        Self { init: Some(Arc::new(init)), ..self }
     }
 
     /// The pulls of this node, if it pulls images.
@@ -339,9 +344,9 @@ impl Import {
         &self.importer.blobs
     }
 
-    /// The program that becomes PID 1 of guests.
-    pub(super) fn init(&self) -> &Path {
-        &self.importer.init
+    /// The init that a new kernel must contain, if any.
+    pub(super) fn stored_init(&self) -> Result<Option<Vec<u8>>, ImportFailure> {
+        self.importer.init.as_deref().map_or(Ok(None), StoredInit::read)
     }
 
     /// Moves a finished temporary file into the store.

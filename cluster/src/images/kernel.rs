@@ -18,29 +18,27 @@ use super::import::{FREE_BYTES_MIN, Import, ImportFailure};
 use crate::clock;
 use crate::state::{ImageRecord, KernelRecord};
 
-/// Largest init program in bytes.
-const INIT_BYTES_MAX: u64 = 64 << 20;
-
 impl Import {
-    /// Reads a kernel bundle. Stores the kernel, an initramfs with our init and the modules that it needs,
-    /// and a file system with all modules, if the bundle has them.
+    /// Reads a kernel bundle. Stores the kernel, an initramfs with the modules that a guest boots with, and a
+    /// file system with all modules, if the bundle has them.
     ///
     /// # Errors
     /// See [`ImportFailure`]. Then nothing is left behind, except content that a later sweep removes.
     pub fn kernel(&mut self, name: String, source: &mut dyn Read) -> Result<KernelRecord, ImportFailure> {
-        let init = self.init_program()?;
+        let init = self.stored_init()?;
         let limits = KernelLimits { free_bytes: FREE_BYTES_MIN, ..KernelLimits::default() };
         let mut bundle = read_kernel_bundle(source, self.blobs().spool(), &limits)
             .map_err(|error| ImportFailure::Kernel(Box::new(error)))?;
         let kernel = self.keep_hashed(|out| io::copy(&mut bundle.kernel, out).map(|_| ()))?;
         let mut refused = None;
-        let initramfs = self.keep_hashed(|out| match build_initramfs(&init, &bundle.modules, out) {
-            Ok(()) => Ok(()),
-            Err(error) => {
-                refused = Some(error);
-                Err(io::Error::other("cannot build the initramfs"))
-            }
-        });
+        let initramfs =
+            self.keep_hashed(|out| match build_initramfs(init.as_deref(), &bundle.modules, out) {
+                Ok(()) => Ok(()),
+                Err(error) => {
+                    refused = Some(error);
+                    Err(io::Error::other("cannot build the initramfs"))
+                }
+            });
         let initramfs = match (initramfs, refused) {
             (_, Some(error)) => return Err(ImportFailure::Initramfs(error)),
             (kept, None) => kept?,
@@ -61,8 +59,8 @@ impl Import {
             created_at_ms: clock::now_ms(),
             module_image,
             lacks_erofs: bundle.lacks_erofs,
-            takes_secrets: true,
-            stacks_mounts: true,
+            takes_secrets: init.is_some(),
+            stacks_mounts: init.is_some(),
             image: None,
             parameters: Vec::new(),
         })
@@ -109,16 +107,6 @@ impl Import {
         write_kernel_bundle(files, &mut bundle).map_err(ImportFailure::Temporary)?;
         bundle.rewind().map_err(ImportFailure::Temporary)?;
         self.kernel(name, &mut bundle)
-    }
-
-    fn init_program(&self) -> Result<Vec<u8>, ImportFailure> {
-        let path = self.init();
-        let read = || -> io::Result<Vec<u8>> {
-            let mut bytes = Vec::new();
-            File::open(path)?.take(INIT_BYTES_MAX).read_to_end(&mut bytes)?;
-            Ok(bytes)
-        };
-        read().map_err(|source| ImportFailure::Init { path: path.to_owned(), source })
     }
 
     /// Stores what `write` writes.

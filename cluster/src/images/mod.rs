@@ -13,6 +13,7 @@ pub(crate) mod room;
 pub(crate) mod save;
 mod tasks;
 mod turns;
+pub(crate) mod upgrade;
 pub(crate) mod upload;
 
 pub use import::{FREE_BYTES_MIN, Import, ImportFailure, Importer, UPLOADS_MAX};

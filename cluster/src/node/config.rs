@@ -140,7 +140,8 @@ pub struct Options {
     #[arg(long, value_name = "NAME")]
     #[garde(inner(custom(is_name)))]
     pub name: Option<String>,
-    /// Program that becomes PID 1 of guests [default: blixard-init beside this program]
+    /// Init for kernels that are imported during an upgrade; guests boot with that of the agent [default:
+    /// blixard-init beside this program]
     #[arg(long, value_name = "PATH")]
     pub init: Option<PathBuf>,
     /// Name server for guests, up to 3 times [default: the name servers of this host, or those that its

@@ -44,7 +44,7 @@ async fn services(folder: &Path) -> Shared {
         consensus,
         local: Arc::default(),
         agent: Arc::new(AgentClient::new(&agent)),
-        importer: Importer::new(BlobStore::open_at(&state).unwrap(), folder.join("init")),
+        importer: Importer::new(BlobStore::open_at(&state).unwrap()),
         hooks: Arc::default(),
         secrets: Default::default(),
         default_kernel: Default::default(),

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use blixard_images::build_initramfs;
 use blixard_images::kernel::{KernelLimits, collect_kernel, read_kernel_bundle, write_kernel_bundle};
 
-use crate::host::{PROGRAMS, run};
+use crate::host::run;
 
 /// The folder of the unpacked kernel from Debian's backports, if there is one.
 const BACKPORTS: &str = "/opt/backports";
@@ -56,7 +56,7 @@ pub struct Kernel {
     pub release: String,
     /// The kernel, unpacked.
     pub kernel: PathBuf,
-    /// Its initramfs: our init, and the modules for all guests.
+    /// Its initramfs: the modules for all guests.
     pub initramfs: PathBuf,
 }
 
@@ -71,8 +71,7 @@ impl Kernel {
         let kernel = folder.join("kernel");
         io::copy(&mut bundle.kernel, &mut File::create(&kernel).unwrap()).unwrap();
         let initramfs = folder.join("initramfs");
-        let init = fs::read(format!("{PROGRAMS}/blixard-init")).unwrap();
-        build_initramfs(&init, &bundle.modules, &mut File::create(&initramfs).unwrap()).unwrap();
+        build_initramfs(None, &bundle.modules, &mut File::create(&initramfs).unwrap()).unwrap();
         Self { release: bundle.release, kernel, initramfs }
     }
 }

@@ -70,7 +70,8 @@ fn loses_nothing(kernel: &str) {
     let cmdline = format!("console=ttyS0 reboot=a panic=-1 quiet {parameters}");
     let mut boot =
         vec!["run", "--kernel", image, "--initramfs", kernel.initramfs.to_str().unwrap(), "--vcpus", "2"];
-    boot.extend(["--memory", &memory, "--track-writes", "--cmdline", &cmdline]);
+    let init = format!("{}/blixard-init", host::PROGRAMS);
+    boot.extend(["--init", &init, "--memory", &memory, "--track-writes", "--cmdline", &cmdline]);
     // KVM can record written pages in two ways. Test one with the cloud kernel and the other with the rest.
     if kernel.release.contains("cloud") {
         boot.push("--write-rings");

@@ -88,7 +88,7 @@ fn a_collected_kernel_is_imported_with_its_modules_in_load_order() {
     );
     assert_eq!(read.modules[1].1, module("virtio_ring,virtio"), "uncompressed");
     let mut out = vec![];
-    crate::build_initramfs(b"init", &read.modules, &mut out).unwrap();
+    crate::build_initramfs(None, &read.modules, &mut out).unwrap();
 }
 
 #[test]

@@ -266,10 +266,13 @@ impl From<SecretRefusal> for Failure {
             SecretRefusal::Unknown(_) => Self::not_found(text).suggest("blixard secret ls lists the secrets"),
             SecretRefusal::Generation(_) => Self::generation(text),
             SecretRefusal::Full(_) => Self::no_capacity(text).suggest("blixard secret rm NAME"),
-            SecretRefusal::OldKernel => Self::conflict(text).suggest(crate::state::upgrade::Unfinished::SUGGESTION),
+            SecretRefusal::OldKernel => {
+                Self::conflict(text).suggest(crate::state::upgrade::Unfinished::SUGGESTION)
+            }
             SecretRefusal::LostValues(_) => Self::conflict(text).suggest(SET_VALUES_AGAIN),
-            SecretRefusal::Fork(_) => Self::conflict(text)
-                .suggest("fork a VM without secrets, or take a snapshot of the disk only"),
+            SecretRefusal::Fork(_) => {
+                Self::conflict(text).suggest("fork a VM without secrets, or take a snapshot of the disk only")
+            }
         }
     }
 }

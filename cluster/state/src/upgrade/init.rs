@@ -51,7 +51,11 @@ impl State {
 
     /// Checks whether the init of a VM waits for secrets. Another one would start the workload without them.
     pub(crate) fn check_init_for_secrets(&self, initramfs: BlobRef) -> Result<(), SecretRefusal> {
-        if self.has_init(initramfs, |kernel| kernel.takes_secrets) { Ok(()) } else { Err(SecretRefusal::OldKernel) }
+        if self.has_init(initramfs, |kernel| kernel.takes_secrets) {
+            Ok(())
+        } else {
+            Err(SecretRefusal::OldKernel)
+        }
     }
 
     fn check_feature(&self, feature: Option<&str>, init: BlobRef) -> Result<(), Refusal> {

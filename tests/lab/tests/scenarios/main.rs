@@ -16,6 +16,7 @@ mod files;
 mod first_hour;
 mod from_nix;
 mod guest;
+mod kernels;
 mod lifecycle;
 mod mesh;
 mod mishaps;
@@ -62,6 +63,7 @@ const ALL: &[&[Scenario]] = &[
     control_plane::ALL,
     disks::ALL,
     files::ALL,
+    kernels::ALL,
     mounts::ALL,
     move_faults::ALL,
     moves::ALL,

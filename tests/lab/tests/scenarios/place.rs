@@ -34,6 +34,8 @@ pub enum Release {
     Last,
     /// Commit dc91829f.
     Level17,
+    /// Commit 4288c88.
+    First,
 }
 
 impl Release {
@@ -41,7 +43,12 @@ impl Release {
     fn programs(self) -> String {
         let mut build = Command::new("sh");
         build.arg(format!("{SOURCE_TREE}/tests/release/build.sh"));
-        Answer::of(build.args((self == Self::Level17).then_some("dc91829f"))).good().trim().into()
+        let commit = match self {
+            Self::Last => None,
+            Self::Level17 => Some("dc91829f"),
+            Self::First => Some("4288c88"),
+        };
+        Answer::of(build.args(commit)).good().trim().into()
     }
 }
 

@@ -263,7 +263,7 @@ impl Services {
             "--vmm".into(),
             vmm,
             "--init".into(),
-            init.clone(),
+            init,
         ];
         if let Some(disk) = &options.pool {
             arguments.extend(["--pool".into(), disk.clone()]);
@@ -295,8 +295,6 @@ impl Services {
             folders.node_socket(),
             "--name".into(),
             name.into(),
-            "--init".into(),
-            init,
         ];
         let identity = Identity::Nothing(folders.node_user);
         self.run("node", &setpriv, identity, &node, arguments, &folders.node_socket()).await?;
