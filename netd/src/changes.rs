@@ -16,11 +16,13 @@ use rtnetlink::sys::Socket;
 
 use crate::datagram::Buffer;
 use crate::generation::{NEW as NEW_GENERATION, PROTOCOL as NETFILTER};
-use crate::link::Link;
-use crate::link_list::{NEW_LINK, ROUTE, read_link};
-use crate::message::{FAMILY_HEADER, Message, attribute, messages};
+use crate::interface::Link;
+use crate::link_list::{NEW_LINK, read_link};
+use crate::message::{FAMILY_HEADER, Message, ROUTE, attribute, messages};
 use crate::table::is_ours;
 
+/// How long netd waits after a change by another program: most make several in a row.
+pub(crate) const SETTLE_PAUSE: Duration = Duration::from_millis(50);
 /// RTNLGRP_LINK, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR.
 const ROUTE_GROUPS: [u32; 3] = [1, 5, 9];
 /// NFNLGRP_NFTABLES.

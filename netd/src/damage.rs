@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use blixard_util::locks::ignore_poison;
 
 use crate::firewall::NetworkRules;
-use crate::link::{Address, Link};
+use crate::interface::{Address, Link};
 
 /// Compares the bridges with the rules for them. Returns the names of those that must be ensured again.
 pub fn networks(

@@ -7,8 +7,8 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::proto::{BlockingConnection, NetlinkProtoError};
 use rtnetlink::sys::SocketAddr;
 
-use crate::link::LinkError;
-use crate::link_list::ROUTE;
+use crate::interface::LinkError;
+use crate::message::ROUTE;
 
 /// How often a list that has changed while it was read is asked for again.
 const REPEATS_MAX: u32 = 5;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use blixard_netd_api::{Problem, ProblemKind};
 
-use crate::link::LinkError;
+use crate::interface::LinkError;
 use crate::nft::NftError;
 use crate::sysctl::SysctlError;
 use crate::tap::TapError;

@@ -17,8 +17,6 @@ use blixard_netd_api::spec::bridge_name;
 use blixard_netd_api::{NAMES_ADDRESS, NAMES_PORT, NicId, Protocol, Subnet};
 use blixard_vmm_api::config::MacAddr;
 
-use crate::network::bridge_mac;
-
 mod access;
 mod read;
 mod rules;
@@ -27,6 +25,8 @@ mod set;
 pub use access::{merged, ports_by_network};
 use set::Set;
 pub use set::TABLE;
+
+use crate::naming::bridge_mac;
 
 /// Family of the table for frames.
 const BRIDGE: &str = "bridge";

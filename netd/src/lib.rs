@@ -18,6 +18,7 @@
 //! * `connections`: the kernel's table of connections, for changed ports and after a loss of the filter
 //! * `damage`: what such changes have damaged, and the requests that wait for damage
 //! * `link`: interfaces and addresses by rtnetlink; `link_list` lists them; `routes`: what leads to a nic
+//! * `interface`: interfaces as values; `naming`: how netd recognises its own; `turn`: one change at a time
 //! * `datagram`: reads from netlink sockets; `dump`: lists of the kernel that change while they are read
 //! * [`routing`]: the entries about other hosts and services; [`mesh`]: tunnels and routes to other hosts
 //! * `moves`: the connections of VMs that move between hosts
@@ -36,7 +37,9 @@ pub mod check;
 pub mod error;
 pub mod example;
 pub mod firewall;
+mod interface;
 pub mod mesh;
+mod naming;
 pub mod nft;
 mod others;
 pub mod privileges;
@@ -44,6 +47,7 @@ pub mod routing;
 pub mod server;
 pub mod table;
 pub mod tap;
+mod turn;
 
 mod arp;
 mod changes;

@@ -22,6 +22,7 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkGetRequest, LinkUnspec, NeighbourMessageBuilder};
 use tokio::runtime::Runtime;
 
+use crate::interface::{Address, Link, LinkError, LinkKind};
 use crate::link_list::Lister;
 
 /// Longest wait for a reply of the kernel. It replies at once, so this only ends the wait for a reply that
@@ -32,71 +33,6 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 /// host's IP past every hook of the packet filter, whatever they contain (br_handle_frame in
 /// net/bridge/br_input.c).
 const LLDP_GROUP: BridgeGroupFwdMask = BridgeGroupFwdMask::from_bits_retain(1 << 0xe);
-
-/// Why an interface could not be read or changed.
-#[derive(Debug, thiserror::Error)]
-pub enum LinkError {
-    /// No connection to the kernel.
-    #[error("cannot open a netlink connection")]
-    Connect(#[source] io::Error),
-    /// The kernel refused.
-    #[error("cannot {operation}")]
-    Refused {
-        /// What was tried, on which interface.
-        operation: String,
-        /// The kernel's error.
-        #[source]
-        source: io::Error,
-    },
-    /// No reply, or an invalid one.
-    #[error("no usable reply from the kernel to: {operation}")]
-    NoAnswer {
-        /// What was tried, on which interface.
-        operation: String,
-    },
-}
-
-/// The kind of an interface.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LinkKind {
-    /// A bridge.
-    Bridge,
-    /// A TUN or TAP.
-    Tun,
-    /// Anything else.
-    Other,
-}
-
-/// An interface.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Link {
-    /// Its number.
-    pub index: u32,
-    /// Its name.
-    pub name: String,
-    /// Its kind.
-    pub kind: LinkKind,
-    /// Number of the bridge (or similar) it is attached to.
-    pub controller: Option<u32>,
-    /// Whether it is switched on.
-    pub is_up: bool,
-    /// Largest packet in bytes.
-    pub mtu: u32,
-    /// Hardware address.
-    pub mac: Option<MacAddr>,
-    /// Its group. Interfaces of one network are in the same one.
-    pub group: u32,
-}
-
-/// An address of an interface.
-#[derive(Debug, Clone)]
-pub struct Address {
-    /// Number of the interface.
-    pub index: u32,
-    /// The address and the length of its prefix.
-    pub subnet: Subnet,
-    message: AddressMessage,
-}
 
 /// A route of the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,11 +10,11 @@ use rtnetlink::sys::{Socket, SocketAddr};
 
 use crate::datagram::Buffer;
 use crate::dump::settled;
-use crate::link::{Link, LinkKind};
-use crate::message::{ALL, END, FAMILY_HEADER, attribute, attributes, encode, error_of, messages, request};
+use crate::interface::{Link, LinkKind};
+use crate::message::{
+    ALL, END, FAMILY_HEADER, ROUTE, attribute, attributes, encode, error_of, messages, request,
+};
 
-/// NETLINK_ROUTE.
-pub const ROUTE: i32 = 0;
 /// RTM_NEWLINK.
 pub const NEW_LINK: u16 = 16;
 /// RTM_GETLINK.

@@ -2,6 +2,8 @@
 
 use std::io;
 
+/// NETLINK_ROUTE.
+pub const ROUTE: i32 = 0;
 /// Size of `struct nlmsghdr` in bytes.
 pub const HEADER: usize = 16;
 /// Size of `struct nfgenmsg` in bytes. It follows the header in messages of the packet filter.

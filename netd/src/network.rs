@@ -7,16 +7,12 @@ use std::time::{Duration, Instant};
 
 use blixard_netd_api::spec::{bridge_name, validate_network_name};
 use blixard_netd_api::{NetworkSpec, Subnet};
-use blixard_vmm_api::config::MacAddr;
 
 use crate::error::ChangeError;
 use crate::firewall::{Firewall, NetworkRules, link_local, network_of, ports_by_network};
-use crate::link::{Address, Link, LinkKind};
-use crate::node::{Node, network_name, nic_id};
-use crate::{check, sysctl};
-
-/// Routes with shorter prefixes are default routes: some VPNs split theirs in two or more.
-pub(crate) const PREFIX_MIN: u8 = 5;
+use crate::interface::{Address, Link, LinkKind};
+use crate::naming::{PREFIX_MIN, bridge_mac, fnv, is_link_local, network_name, nic_id};
+use crate::{Node, check, sysctl};
 
 /// Groups of interfaces for networks. Operators use small numbers.
 const GROUP_MIN: u32 = 1 << 24;
@@ -161,7 +157,7 @@ impl Node {
             if let Some(route) = self.links.route(subnet.gateway)?.filter(|route| route.prefix >= PREFIX_MIN)
             {
                 let interface = links.iter().find(|link| Some(link.index) == route.index);
-                if interface.is_some_and(|link| link.name == crate::mesh::VXLAN) {
+                if interface.is_some_and(|link| link.name == crate::naming::VXLAN) {
                     continue;
                 }
                 tracing::warn!(
@@ -243,13 +239,6 @@ fn possible(spec: &NetworkSpec) -> Result<NetworkSpec, ChangeError> {
     Ok(spec)
 }
 
-pub(crate) fn is_link_local(address: &Address) -> bool {
-    match address.subnet.gateway {
-        IpAddr::V4(_) => false,
-        IpAddr::V6(address) => address.is_unicast_link_local(),
-    }
-}
-
 /// Refuses a network that overlaps with another interface. A further subnet is left out instead, so that the
 /// nics in the other subnets keep working.
 fn without_overlap(
@@ -308,19 +297,6 @@ fn allow_forwarding(spec: &NetworkSpec) -> Result<(), ChangeError> {
         sysctl::forward_v6()?;
     }
     Ok(())
-}
-
-/// The hardware address of a network's bridge. It is locally administered, and the same on every node and
-/// after every repair, so that a guest's neighbour entry for its gateway stays valid. The low bytes are
-/// FNV-1a of the name.
-pub(crate) fn bridge_mac(network: &str) -> MacAddr {
-    let [a, b, c, d, e, ..] = fnv(network).to_le_bytes();
-    MacAddr([0x02, a, b, c, d, e])
-}
-
-pub(crate) fn fnv(text: &str) -> u64 {
-    text.bytes()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
 #[cfg(test)]

@@ -8,19 +8,21 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use blixard_netd_api::{NicId, Obstacle, Subnet};
 use serde_json::Value;
 
+pub use self::error::NftError;
 use crate::arp;
 use crate::example::example;
 use crate::firewall::{Firewall, TABLE};
 use crate::generation::{self, Generations};
 use crate::others::{self, Chain, Opening};
 
+mod error;
 mod history;
 mod tables;
 
@@ -40,39 +42,6 @@ const TEMPORARY: [&str; 8] = [
     "Too many open files",
     "No file descriptors available",
 ];
-
-/// Why the packet filter could not be read or changed.
-#[derive(Debug, thiserror::Error)]
-pub enum NftError {
-    /// No connection to the kernel.
-    #[error("cannot open a netlink connection to the packet filter")]
-    Connect(#[source] io::Error),
-    /// There is no nft on this host.
-    #[error("the program nft is not installed; install the package nftables")]
-    Missing,
-    /// nft cannot be run.
-    #[error("cannot run {program}")]
-    Run {
-        /// Path of nft.
-        program: PathBuf,
-        /// The system's error.
-        #[source]
-        source: io::Error,
-    },
-    /// nft refused.
-    #[error("nft cannot {operation}: {text}")]
-    Refused {
-        /// What was tried.
-        operation: &'static str,
-        /// The error text of nft.
-        text: String,
-        /// Whether nft will refuse again until an operator changes the host.
-        is_permanent: bool,
-    },
-    /// nft printed something else than JSON.
-    #[error("cannot parse the output of nft")]
-    Listing(#[source] serde_json::Error),
-}
 
 /// The packet filter of the kernel.
 #[derive(Debug)]

@@ -11,11 +11,10 @@ use blixard_vmm_api::config::{MacAddr, NICS_MAX};
 
 use crate::error::ChangeError;
 use crate::firewall::{Firewall, NicRules, Ports, link_local};
-use crate::link::{Link, LinkKind};
-use crate::network::{bridge_mac, is_link_local};
-use crate::node::Node;
+use crate::interface::{Link, LinkKind};
+use crate::naming::{bridge_mac, is_link_local};
 use crate::tap::{self, TapError};
-use crate::{check, connections, mesh, ports, sysctl};
+use crate::{Node, check, connections, naming, ports, sysctl};
 
 /// A nic that netd has ensured since it started.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -230,7 +229,7 @@ impl Node {
         let ports: Ports = firewall.published.values().flatten().map(|(port, to)| (*port, *to)).collect();
         let is_own = |address: IpAddr| address.is_loopback() || own.contains(&address);
         // The kernel is asked, because a restarted netd may not have the routing yet.
-        let tunnel = self.links.find(mesh::VXLAN)?.map(|link| link.index);
+        let tunnel = self.links.find(naming::VXLAN)?.map(|link| link.index);
         let is_remote = |address| {
             tunnel.is_some() && self.links.route(address).ok().flatten().and_then(|it| it.index) == tunnel
         };

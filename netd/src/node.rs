@@ -3,22 +3,21 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::Mutex;
 
 use blixard_netd_api::routing::MeshSpec;
-use blixard_netd_api::spec::{INTERFACE_PREFIX, bridge_name};
+use blixard_netd_api::spec::bridge_name;
 use blixard_netd_api::{Inventory, NicId, Subnet};
 use blixard_util::errors::chain;
-use blixard_util::locks::ignore_poison;
 
 use crate::changes::{Changes, Seen};
 use crate::damage;
 use crate::error::ChangeError;
 use crate::firewall::Firewall;
-use crate::link::{Link, LinkKind, Links};
+use crate::interface::{Link, LinkKind};
+use crate::link::Links;
 use crate::mesh::Marks;
 use crate::moves::Moves;
-use crate::network::bridge_mac;
+use crate::naming::{bridge_mac, network_name, nic_id};
 use crate::nft::Filter;
 use crate::nic::Nic;
 use crate::others::Opening;
@@ -271,34 +270,4 @@ impl Node {
         found.bridged.retain(|id, _| nics.contains(id));
         Ok(found)
     }
-}
-
-/// Reads or changes the node while no other thread does.
-pub(crate) fn locked<T>(
-    node: &Mutex<Node>,
-    act: impl FnOnce(&Node) -> Result<T, ChangeError>,
-) -> Result<T, ChangeError> {
-    // A panic of another thread leaves no invalid state, because every request reads the kernel first.
-    let mut node = ignore_poison(node.lock());
-    let result = act(&node);
-    // After a missing reply the old connection may never reply again, or deliver the late reply to a new
-    // request.
-    if result.as_ref().is_err_and(ChangeError::is_lost_connection) {
-        match Links::connect() {
-            Ok(fresh) => node.links = fresh,
-            Err(error) => tracing::warn!(%error, "cannot connect to the kernel again"),
-        }
-    }
-    result
-}
-
-/// The name of the network, if this interface is a network's bridge.
-pub(crate) fn network_name(link: &Link) -> Option<&str> {
-    let rest = link.name.strip_prefix(INTERFACE_PREFIX)?.strip_prefix('-')?;
-    (link.kind == LinkKind::Bridge).then_some(rest)
-}
-
-/// The id of the nic, if this interface is a nic's TAP.
-pub(crate) fn nic_id(link: &Link) -> Option<NicId> {
-    if link.kind == LinkKind::Tun { link.name.parse().ok() } else { None }
 }

@@ -17,7 +17,8 @@ use rtnetlink::{
     packet_route::link::{LinkAttribute, LinkMode, State},
 };
 
-use crate::link::{Link, LinkError, Links};
+use crate::interface::{Link, LinkError};
+use crate::link::Links;
 
 /// Table of the addresses of the host (RT_TABLE_LOCAL).
 const TABLE_LOCAL: u8 = 255;

@@ -12,13 +12,14 @@ use blixard_util::errors::chain;
 use blixard_util::locks::ignore_poison;
 use tracing::{debug, info, warn};
 
-use crate::changes;
+use crate::changes::SETTLE_PAUSE;
 use crate::damage::Damage;
 use crate::error::ChangeError;
 use crate::mesh::Marks;
 use crate::nft;
-use crate::node::{Node, locked};
 use crate::routing::Router;
+use crate::turn::locked;
+use crate::{Node, changes};
 
 /// Most connections at a time; a further one waits until one of them ends.
 const CONNECTIONS_MAX: usize = 8;
@@ -28,9 +29,6 @@ const REQUEST_BYTES_MAX: usize = 12 << 20;
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// How long the agent may take to read a reply.
 const REPLY_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// How long netd waits after a change by another program: most make several in a row.
-pub(crate) const SETTLE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves until the listener fails.
 ///

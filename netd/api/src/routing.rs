@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::spec::{Access, PortRange};
 use crate::spec::{PortSpec, Protocol, Subnet};
 
 /// The number of a host in the mesh, from 1 on. Its tunnel addresses follow from it.
@@ -195,28 +196,6 @@ pub struct RoutedNetwork {
     pub subnets: Vec<Subnet>,
     /// Other networks that may reach it. Those without an entry are ignored.
     pub allowed: Vec<Access>,
-}
-
-/// The permission of one network to reach another.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Access {
-    /// The network that may connect.
-    pub from: String,
-    /// The ports to which it may connect. Empty: all ports and protocols.
-    pub ports: Vec<PortRange>,
-}
-
-/// Consecutive ports of one protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PortRange {
-    /// Protocol.
-    pub protocol: Protocol,
-    /// First port.
-    pub first: u16,
-    /// Last port.
-    pub last: u16,
 }
 
 /// An address of a VM on another host.

@@ -10,8 +10,6 @@ pub use blixard_vmm_api::names::{NAMES_ADDRESS, NAMES_PORT};
 use blixard_vmm_api::outbound::Outbound;
 use serde::{Deserialize, Serialize};
 
-use crate::routing::Access;
-
 /// Longest interface name in bytes (`IFNAMSIZ` - 1).
 pub const INTERFACE_NAME_MAX: usize = 15;
 /// Prefix of every interface that is ours.
@@ -263,6 +261,28 @@ pub enum Protocol {
     Tcp,
     /// UDP.
     Udp,
+}
+
+/// The permission of one network to reach another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Access {
+    /// The network that may connect.
+    pub from: String,
+    /// The ports to which it may connect. Empty: all ports and protocols.
+    pub ports: Vec<PortRange>,
+}
+
+/// Consecutive ports of one protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PortRange {
+    /// Protocol.
+    pub protocol: Protocol,
+    /// First port.
+    pub first: u16,
+    /// Last port.
+    pub last: u16,
 }
 
 #[cfg(test)]

@@ -9,11 +9,10 @@ use blixard_netd_api::spec::INTERFACE_PREFIX;
 use serde_json::Value;
 
 use crate::error::ChangeError;
-use crate::link::{Link, LinkKind};
-use crate::network::is_link_local;
-use crate::node::Node;
+use crate::interface::{Link, LinkKind};
+use crate::naming::is_link_local;
 use crate::sysctl::{Family, Forwarding};
-use crate::{firewall, nft, table};
+use crate::{Node, firewall, nft, table};
 
 /// Files, and folders with files, that may switch forwarding on at each boot.
 const SETTINGS: [&str; 10] = [

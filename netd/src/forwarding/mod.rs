@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use blixard_util::errors::chain;
 
+use crate::Node;
 use crate::error::ChangeError;
 use crate::firewall::Firewall;
-use crate::node::{Node, locked, network_name};
+use crate::naming::network_name;
 use crate::sysctl::{Family, Forwarding};
+use crate::turn::locked;
 
 const TABLE: &str = "blixard_forwarding";
 /// Time between two looks at the switches. The kernel does not notify of a change from one value for "on" to

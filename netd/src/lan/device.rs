@@ -14,8 +14,9 @@ use rtnetlink::packet_route::neighbour::{
 };
 use rtnetlink::{AddressMessageBuilder, LinkMacVlan, NeighbourMessageBuilder};
 
-use crate::link::{Link, LinkError, Links};
-use crate::network::fnv;
+use crate::interface::{Link, LinkError};
+use crate::link::Links;
+use crate::naming::fnv;
 use crate::routes::bits;
 
 /// Names do not begin with `bx`, because packet filters must treat these devices as the outside.

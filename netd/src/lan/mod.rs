@@ -15,7 +15,8 @@ use blixard_netd_api::routing::{AddressLease, HeldAddresses, Key};
 use blixard_util::errors::chain;
 
 use crate::error::ChangeError;
-use crate::link::{Address, Link, LinkError, Links};
+use crate::interface::{Address, Link, LinkError};
+use crate::link::Links;
 use crate::mesh::Marks;
 use crate::{check, sysctl};
 

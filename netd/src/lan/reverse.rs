@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::link::{Link, LinkError, Links};
+use crate::interface::{Link, LinkError};
+use crate::link::Links;
 use crate::mesh::{Marks, Rule, Slot, Tables, Value, refused};
 
 /// The priority of the rules.

@@ -6,8 +6,9 @@ use blixard_netd_api::{Protocol, listening};
 use super::devices::{Wanted, port_taken};
 use super::items::ranges;
 use super::tables::Tables;
-use super::{VXLAN, WIREGUARD, ports, refused};
+use super::{ports, refused};
 use crate::error::ChangeError;
+use crate::naming::{VXLAN, WIREGUARD};
 
 /// Returns the cause and the next step. It checks only what differs from the settings in effect, because a
 /// route that appears later must not end a mesh that works.

@@ -11,10 +11,12 @@ use rtnetlink::{LinkUnspec, LinkVxlan, LinkWireguard};
 use super::items::{Devices, single};
 use super::uplink::{ETHERNET, Uplink};
 use super::wireguard::{Found, Wireguard};
-use super::{ADMITTED, PASSED, VXLAN, WIREGUARD, mac, refused};
+use super::{ADMITTED, PASSED, mac, refused};
 use crate::error::ChangeError;
 use crate::ingress::{self, IPV4, IPV6, MARK, PACKET, PROTOCOL, Test};
-use crate::link::{Address, Link, LinkError, Links};
+use crate::interface::{Address, Link, LinkError};
+use crate::link::Links;
+use crate::naming::{VXLAN, WIREGUARD};
 use crate::sysctl;
 
 /// The identifier of the one VXLAN segment.

@@ -6,9 +6,10 @@ use blixard_netd_api::Subnet;
 use blixard_netd_api::linked::{LOCAL_PORT, is_linked};
 use blixard_netd_api::routing::{Entry, MESH_INDEX_MAX, MESH_PREFIX, MeshIndex, MeshKey, MeshSpec, PeerSpec};
 
+use super::mac;
 use super::marks::{Marks, PASSED};
 use super::uplink::{Uplink, first_address};
-use super::{VXLAN, mac};
+use crate::naming::VXLAN;
 
 /// RT_TABLE_MAIN.
 const MAIN: u32 = 254;

@@ -32,13 +32,10 @@ pub(crate) use self::uplink::first_address;
 pub(crate) use self::watch::Watch;
 use self::wireguard::Wireguard;
 use crate::error::ChangeError;
-use crate::link::{LinkError, Links};
+use crate::interface::LinkError;
+use crate::link::Links;
+use crate::naming::{VXLAN, WIREGUARD};
 use crate::routing::{Before, Entries};
-
-/// The name of the VXLAN device.
-pub const VXLAN: &str = blixard_netd_api::routing::VXLAN_DEVICE;
-/// The name of the WireGuard device.
-pub const WIREGUARD: &str = "bxw";
 
 /// The hardware address of the VXLAN device of a host.
 pub fn mac(index: MeshIndex) -> MacAddr {

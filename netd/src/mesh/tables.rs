@@ -12,7 +12,7 @@ use super::wire;
 use super::wireguard::Wireguard;
 use crate::check;
 use crate::message::ALL;
-use crate::network::PREFIX_MIN;
+use crate::naming::PREFIX_MIN;
 
 /// A connection to the kernel's tables.
 pub struct Tables {

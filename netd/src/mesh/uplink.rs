@@ -7,8 +7,9 @@ use blixard_netd_api::Subnet;
 use blixard_netd_api::routing::MeshSpec;
 use blixard_netd_api::spec::INTERFACE_PREFIX;
 
-use crate::link::{Address, LinkError, Links};
-use crate::network::is_link_local;
+use crate::interface::{Address, LinkError};
+use crate::link::Links;
+use crate::naming::is_link_local;
 use crate::{check, sysctl};
 
 /// The MTU of guests. A larger one of the uplink says nothing about the path to other hosts.

@@ -12,10 +12,10 @@ use netlink_packet_wireguard::{
     WireguardPeerFlags,
 };
 
-use super::WIREGUARD;
 use super::items::Value;
 use super::netlink::{GENERIC, Netlink};
 use crate::message::{ALL, Message, attribute, encode};
+use crate::naming::WIREGUARD;
 
 // From linux/genetlink.h.
 const GENL_ID_CTRL: u16 = 16;

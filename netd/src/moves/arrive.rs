@@ -12,8 +12,7 @@ use super::kernel::Kernel;
 use super::paths::{Host, Verdict, join};
 use super::record::Record;
 use crate::error::ChangeError;
-use crate::node::Node;
-use crate::sysctl;
+use crate::{Node, sysctl};
 
 impl Node {
     /// Takes over connections that another host has exported.

@@ -6,9 +6,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use crate::Node;
 use crate::error::ChangeError;
-use crate::mesh::{Slot, Tables, VXLAN, Value, refused};
-use crate::node::Node;
+use crate::mesh::{Slot, Tables, Value, refused};
+use crate::naming::VXLAN;
 use crate::routes::bits;
 
 /// RT_TABLE_MAIN.

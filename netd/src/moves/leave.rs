@@ -12,8 +12,8 @@ use super::entry::Entry;
 use super::kernel::Kernel;
 use super::paths::{Host, Path};
 use super::record::{self, Record};
+use crate::Node;
 use crate::error::ChangeError;
-use crate::node::Node;
 
 /// Entries, each with the address of its VM.
 type Found = Vec<(IpAddr, Entry)>;

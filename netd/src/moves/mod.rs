@@ -31,12 +31,13 @@ use blixard_util::locks::ignore_poison;
 use self::entry::{Entry, Tuple};
 use self::paths::Host;
 use self::record::Record;
+use crate::Node;
 use crate::error::ChangeError;
-use crate::mesh::VXLAN;
-use crate::node::{Node, locked};
+use crate::naming::VXLAN;
 use crate::routing::Entries;
 use crate::table::Table;
 use crate::transit::{self, Transit};
+use crate::turn::locked;
 
 /// How long a host waits for the second copy of the connections, and keeps the one that it has made.
 const COPY_TIME: Duration = Duration::from_secs(60);

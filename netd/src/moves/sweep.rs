@@ -7,8 +7,8 @@ use blixard_netd_api::routing::Key;
 
 use super::entry::marked;
 use super::kernel::Kernel;
+use crate::Node;
 use crate::error::ChangeError;
-use crate::node::Node;
 use crate::routing::Entries;
 
 /// Time between two sweeps of a table without marked entries. The packet filter can add some.

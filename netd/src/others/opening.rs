@@ -6,7 +6,7 @@ use blixard_netd_api::linked::{DIRECT_PORT, RELAY_PORT};
 use blixard_netd_api::routing::{MeshSpec, PROBE_PORT};
 use serde_json::Value;
 
-use crate::mesh::{VXLAN, WIREGUARD};
+use crate::naming::{VXLAN, WIREGUARD};
 
 /// A comparison with the name of the incoming interface. It identifies a rule as ours, because nft cannot
 /// show a comment that iptables has restored.

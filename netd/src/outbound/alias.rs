@@ -7,7 +7,8 @@ use rtnetlink::LinkUnspec;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 
-use crate::link::{Link, LinkError, Links};
+use crate::interface::{Link, LinkError};
+use crate::link::Links;
 
 const ALIAS: &str = "has outbound rules";
 

@@ -26,11 +26,10 @@ use self::backstop::Backstop;
 pub use self::limits::Learned;
 use self::limits::Limits;
 use crate::error::ChangeError;
-use crate::link::Link;
+use crate::interface::Link;
 use crate::mesh::refused;
-use crate::node::Node;
 use crate::table::Item;
-use crate::{ingress, nft};
+use crate::{Node, ingress, nft};
 
 const TABLE: &str = "blixard_outbound";
 /// Time between two looks for addresses that have expired.

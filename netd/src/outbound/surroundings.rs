@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use blixard_netd_api::routing::{Entry, Key};
 
 use super::TABLE;
+use crate::Node;
 use crate::error::ChangeError;
 use crate::firewall::HostPort;
 use crate::mesh::first_address;
-use crate::network::PREFIX_MIN;
-use crate::node::Node;
+use crate::naming::PREFIX_MIN;
 use crate::ports::protocol_name;
-use crate::routing::Change;
+use crate::routing::change::Change;
 use crate::table::Item;
 use crate::transit::element;
 

@@ -3,6 +3,7 @@
 //! The routing has its own lock, so VMs get their nics while netd writes many routes. A thread that needs
 //! both locks takes this one first.
 
+pub(crate) mod change;
 mod check;
 mod copy;
 
@@ -14,37 +15,20 @@ use blixard_netd_api::routing::{Key, RoutingStatus, RoutingUpdate};
 use blixard_util::errors::chain;
 use blixard_util::locks::ignore_poison;
 
+use self::change::{Change, Problems};
 use self::copy::Routing;
 pub use self::copy::{Before, Entries};
+use crate::changes::SETTLE_PAUSE;
 use crate::error::ChangeError;
 use crate::lan::Lan;
 use crate::mesh::{Marks, Mesh, Tunnels, Watch};
-use crate::node::{Node, locked};
-use crate::server::SETTLE_PAUSE;
-use crate::{moves, transit};
+use crate::turn::locked;
+use crate::{Node, moves, transit};
 
 /// How often netd looks at the host, and tries entries with problems again.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Most problems in a reply.
 const PROBLEMS_MAX: usize = 1000;
-
-/// Entries that are not in effect, each with the cause and the next step.
-pub type Problems = Vec<(Key, String)>;
-
-/// A change of the routing.
-#[derive(Debug, Clone, Copy)]
-pub struct Change<'a> {
-    /// All entries after the change.
-    pub entries: &'a Entries,
-    /// The entries that have changed or are tried again. Empty if `is_whole`.
-    pub before: &'a Before,
-    /// Whether any entry may have changed.
-    pub is_whole: bool,
-    /// The tunnels. They may change although no entry does.
-    pub tunnels: Option<&'a Tunnels>,
-    /// The marks of replies to edge hosts.
-    pub marks: Marks,
-}
 
 /// The routing of this host.
 pub struct Router {

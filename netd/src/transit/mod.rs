@@ -16,10 +16,9 @@ use blixard_util::locks::ignore_poison;
 use crate::connections::{self, Flow, Selection};
 use crate::error::ChangeError;
 use crate::firewall::{HostPort, Ports};
-use crate::node::Node;
-use crate::routing::{Change, Problems};
-use crate::sysctl;
+use crate::routing::change::{Change, Problems};
 use crate::table::Item;
+use crate::{Node, sysctl};
 
 mod frontend;
 mod networks;

@@ -14,7 +14,7 @@ use super::networks::Networks;
 use super::rules::{self, ZONES};
 use crate::firewall::HostPort;
 use crate::mesh::{NOWHERE, Tunnels};
-use crate::routing::{Change, Problems};
+use crate::routing::change::{Change, Problems};
 use crate::table::{Item, Table};
 use crate::{mesh, ports};
 
