@@ -11,7 +11,7 @@ use blixard_vmm_api::snapshot::{MemoryConfig, SnapshotKind, SnapshotMade};
 use blixard_vmm_api::{ExitReason, VmConfig};
 use vm_memory::{Bytes, GuestAddress};
 
-use crate::boot::BootError;
+use crate::boot_error::BootError;
 pub use crate::bus::Bus;
 use crate::descriptors::Descriptors;
 pub use crate::devices::ioapic::Signal;
@@ -24,7 +24,8 @@ pub use crate::pci::Function;
 use crate::process::{self, End};
 use crate::snapshot::Id;
 use crate::snapshot::file::{FILE_MAX, StateWriter};
-use crate::snapshot::restore::{Restore, RestoreError};
+use crate::snapshot::restore::Restore;
+use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::save::{self, AddSection, ProcessorState, SaveError};
 use crate::snapshot::working_set::WorkingSet;
 use crate::times::{Moment, Times};

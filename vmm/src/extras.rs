@@ -9,11 +9,11 @@ use vm_memory::{GuestMemoryBackend, GuestMemoryRegion};
 use crate::descriptors::Descriptors;
 use crate::device_id::DeviceId;
 use crate::kvm::{KvmError, Vm};
-use crate::layout;
-use crate::machine::{NamedDevices, StartError};
 use crate::memory::rings::Rings;
+use crate::slot::NamedDevices;
 use crate::virtio::device::GuestMemory;
 use crate::virtio::pmem::Pmem;
+use crate::{StartError, layout};
 
 /// The functions behind these parts of a configuration.
 pub struct Extras {

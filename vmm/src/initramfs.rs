@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 
 use blixard_vmm_api::guest::{CONFIG_PATH, GuestConfig};
 
-use crate::boot::{BootError, file_size};
+use crate::boot_error::{BootError, file_size};
 
 /// The file that the kernel starts.
 const INIT: &str = "init";

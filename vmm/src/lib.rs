@@ -25,6 +25,7 @@
     )
 )]
 
+mod boot_error;
 pub mod emulated;
 pub mod extras;
 pub mod fd_passing;
@@ -34,6 +35,8 @@ pub mod layout;
 pub mod probe;
 pub mod process;
 pub mod sandbox;
+mod signals;
+mod slot;
 pub mod snapshot;
 
 mod arch;

@@ -10,12 +10,12 @@ use blixard_vmm_api::spare::{DESCRIPTORS_MAX, READY_TO_LIMIT, RUN};
 
 use crate::arch::x86_64::prefault::{self, PrefaultError};
 use crate::descriptors::Descriptors;
-use crate::fd_passing;
-use crate::machine::{self, Board, Source, StartError};
+use crate::machine::{Board, Source};
 use crate::memory::pages;
 use crate::poll::{Owner, Poll};
 use crate::snapshot::Id;
 use crate::vcpu_thread::WaitingThread;
+use crate::{StartError, fd_passing, signals};
 
 /// Why a spare does not run a VM.
 #[derive(Debug, thiserror::Error)]
@@ -63,7 +63,7 @@ impl Spare {
         let pages = pages::overlap(restore.touched(), &board.ram.mapped());
         let memory = board.ram.memory().clone();
         // The thread inherits the signal mask.
-        machine::block_signals().map_err(SpareError::Thread)?;
+        signals::block_signals().map_err(SpareError::Thread)?;
         let work = move || prefault::run(&mut first, &memory, &pages).map(|()| first);
         let (thread, first) = WaitingThread::start(work).map_err(SpareError::Thread)?;
         board.vcpus = std::iter::once(first.map_err(SpareError::from)?).chain(vcpus).collect();
@@ -113,7 +113,7 @@ pub struct Handover {
 pub fn wait_for_vm(socket: OwnedFd) -> io::Result<Option<Handover>> {
     let mut poll = Poll::new()?;
     poll.add(Owner::Control, socket.as_raw_fd(), libc::EPOLLIN.cast_unsigned(), 0)?;
-    let signals = machine::block_signals()?;
+    let signals = signals::block_signals()?;
     poll.add(Owner::Signals, signals.as_raw_fd(), libc::EPOLLIN.cast_unsigned(), 0)?;
     if !fd_passing::send(&socket, READY_TO_LIMIT, &[]) {
         return Ok(None);

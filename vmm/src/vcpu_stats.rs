@@ -92,7 +92,7 @@ impl VcpuStats {
 }
 
 fn now_ns() -> u64 {
-    crate::virtio::rate::now()
+    crate::virtio::clock::now()
 }
 
 #[cfg(test)]

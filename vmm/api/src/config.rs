@@ -10,49 +10,22 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::check::ConfigError;
 use crate::cpu::CpuBaseline;
 use crate::guest::GuestConfig;
 use crate::id::VmId;
+pub use crate::limits::{
+    CMDLINE_MAX, CONFIG_BYTES_MAX, DISKS_MAX, DescriptorName, FILE_SYSTEMS_MAX, HOST_FUNCTIONS_MAX,
+    MEMORY_MIB_MAX, MEMORY_MIB_MIN, NAME_MAX, NICS_MAX, PMEMS_MAX, QUEUE_PAIRS_MAX, TAG_MAX, VCPUS_MAX,
+};
+pub use crate::mac::{MacAddr, NotAMacAddr};
 use crate::migration::Incoming;
 use crate::rate::RateLimit;
 use crate::snapshot::{MemoryConfig, RestoreConfig};
 
-pub use checks::ConfigError;
-pub(crate) use checks::check;
-
-/// Maximum number of vCPUs of one VM.
-pub const VCPUS_MAX: u8 = 32;
-/// Smallest memory of one VM in MiB. A kernel does not fit into less.
-pub const MEMORY_MIB_MIN: u32 = 16;
-/// Largest memory of one VM in MiB (1 TiB).
-pub const MEMORY_MIB_MAX: u32 = 1 << 20;
-/// Longest kernel command line in bytes, without the final NUL (`COMMAND_LINE_SIZE` of Linux x86).
-pub const CMDLINE_MAX: usize = 2047;
-/// Maximum number of disks of one VM.
-pub const DISKS_MAX: usize = 16;
-/// Maximum number of persistent memories of one VM.
-pub const PMEMS_MAX: usize = 8;
-/// Maximum number of virtio-fs devices of one VM.
-pub const FILE_SYSTEMS_MAX: usize = 16;
-/// Longest tag of a virtio-fs device in bytes (virtio 1.3 section 5.11.4).
-pub const TAG_MAX: usize = 36;
-/// Maximum number of PCI functions of the host that one VM gets.
-pub const HOST_FUNCTIONS_MAX: usize = 16;
 /// The last argument of a VMM whose configuration has [`VmConfig::passthrough`]. The VMM applies its seccomp
 /// filter before it reads the configuration, and allows the calls of VFIO only with this argument.
 pub const PASSTHROUGH_ARGUMENT: &str = "--passthrough";
-/// Maximum number of nics of one VM.
-pub const NICS_MAX: usize = 8;
-/// Maximum number of TAP queues of one nic. Each has its own pair of virtio queues.
-pub const QUEUE_PAIRS_MAX: usize = 8;
-/// Largest configuration in bytes that a VMM reads.
-pub const CONFIG_BYTES_MAX: usize = 1 << 20;
-/// Longest descriptor name, id or serial number in bytes (a virtio-blk serial number has 20, virtio 1.3
-/// section 5.2.6).
-pub const NAME_MAX: usize = 20;
-
-/// Name of an inherited descriptor, for example `kernel` or `disk-root`.
-pub type DescriptorName = String;
 
 /// Configuration of one VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -332,57 +305,4 @@ pub struct ConsoleConfig {
     /// Use the process's own standard input and output (developer front end).
     #[serde(default)]
     pub stdio: bool,
-}
-
-/// A hardware address; its text form is `52:54:00:12:34:56`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct MacAddr(pub [u8; 6]);
-
-impl MacAddr {
-    /// True for the address of one device rather than of a group (IEEE 802.3 section 3.2.3).
-    pub fn is_unicast(self) -> bool {
-        let [first, ..] = self.0;
-        first & 1 == 0
-    }
-}
-
-impl std::fmt::Display for MacAddr {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let [a, b, c, d, e, g] = self.0;
-        write!(f, "{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{g:02x}")
-    }
-}
-
-impl From<MacAddr> for String {
-    fn from(mac: MacAddr) -> Self {
-        mac.to_string()
-    }
-}
-
-/// A text that is not a hardware address.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("not a hardware address such as 52:54:00:12:34:56")]
-pub struct NotAMacAddr;
-
-impl TryFrom<String> for MacAddr {
-    type Error = NotAMacAddr;
-
-    fn try_from(text: String) -> Result<Self, NotAMacAddr> {
-        text.parse()
-    }
-}
-
-impl std::str::FromStr for MacAddr {
-    type Err = NotAMacAddr;
-
-    fn from_str(text: &str) -> Result<Self, NotAMacAddr> {
-        let mut mac = [0; 6];
-        let mut parts = text.split(':');
-        for byte in &mut mac {
-            let part = parts.next().filter(|p| p.len() == 2).ok_or(NotAMacAddr)?;
-            *byte = u8::from_str_radix(part, 16).map_err(|_| NotAMacAddr)?;
-        }
-        if parts.next().is_some() { Err(NotAMacAddr) } else { Ok(Self(mac)) }
-    }
 }

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{ConfigError, check};
-use crate::guest::Command;
+use crate::check::{ConfigError, check};
+use crate::guest::command::Command;
 
 /// Shortest interval and timeout in milliseconds.
 pub const TIME_MS_MIN: u64 = 100;

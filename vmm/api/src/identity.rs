@@ -2,8 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::config::{MacAddr, NICS_MAX};
-use crate::guest::NicAddresses;
+use serde::{Deserialize, Serialize};
+
+use crate::limits::NICS_MAX;
+use crate::mac::MacAddr;
 
 /// Longest host name in bytes (RFC 1035 section 2.3.4: of one label).
 const HOSTNAME_MAX: usize = 63;
@@ -107,6 +109,20 @@ fn take_nic(rest: &mut &[u8]) -> Option<NicAddresses> {
         addresses: (0..addresses).map(|_| with_prefix(rest)).collect::<Option<_>>()?,
         gateways: (0..gateways).map(|_| take_address(rest)).collect::<Option<_>>()?,
     })
+}
+
+/// Addresses of one nic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NicAddresses {
+    /// Hardware address, by which init finds the nic.
+    pub mac: MacAddr,
+    /// Addresses with prefix length.
+    pub addresses: Vec<(IpAddr, u8)>,
+    /// Default gateways, at most one per family.
+    #[serde(default)]
+    pub gateways: Vec<IpAddr>,
+    /// Largest packet in bytes.
+    pub mtu: u16,
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@
 #![forbid(unsafe_code)]
 
 pub mod changes;
+mod check;
 pub mod cloud_init;
 pub mod cmdline;
 pub mod config;
@@ -31,6 +32,8 @@ pub mod guest;
 pub mod health;
 pub mod id;
 pub mod identity;
+mod limits;
+mod mac;
 pub mod mask;
 pub mod migration;
 pub mod names;

@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::DescriptorName;
 use crate::id::VmId;
+use crate::limits::DescriptorName;
 
 /// Longest [`Answer`] in bytes, with its newline.
 pub const ANSWER_BYTES_MAX: usize = 8 << 10;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{ConfigError, check};
+use crate::check::{ConfigError, check};
 
 /// Address of the name server that guests ask, at port 53. It is the same on all hosts, so that it stays
 /// right when a VM moves.

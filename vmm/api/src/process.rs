@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{ConfigError, check};
+use crate::check::{ConfigError, check};
 use crate::signal;
 
 /// The names of resource limits, in the order of their numbers in Linux (`RLIMIT_*`).

@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{ConfigError, check};
+use crate::check::{ConfigError, check};
 
 /// Longest time in which an empty bucket becomes full, in milliseconds: one day.
 pub const REFILL_MS_MAX: u64 = 24 * 60 * 60 * 1000;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::guest::LinkRecord;
+use crate::limits::LINK_PAYLOAD_MAX;
 
 /// The reason that an agent reports for a VM whose workload has ended for lack of memory.
 pub const WORKLOAD_KILLED_REASON: &str = "it ran out of memory";
@@ -49,7 +49,7 @@ impl Shortage {
         let mut bytes = vec![self.killed as u8];
         bytes.extend(self.memory_permille.unwrap_or(0).to_le_bytes());
         for line in self.disks.iter().map(|(name, mib)| format!("{name} {mib}\n")) {
-            if bytes.len() + line.len() <= LinkRecord::PAYLOAD_MAX {
+            if bytes.len() + line.len() <= LINK_PAYLOAD_MAX {
                 bytes.extend(line.bytes());
             }
         }
@@ -73,7 +73,8 @@ impl Shortage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::DISKS_MAX;
+    use crate::guest::LinkRecord;
+    use crate::limits::DISKS_MAX;
 
     #[test]
     fn all_disks_of_a_vm_fit_into_a_record() {

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{ConfigError, DescriptorName, check};
+use crate::check::{ConfigError, check};
+use crate::limits::DescriptorName;
 
 /// Maximum number of snapshots that one snapshot is based on.
 pub const BASES_MAX: usize = 8;

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::error::CopyError;
-use crate::program::encode;
+use crate::words::encode;
 
 /// Most entries that are listed. A line with the kind `+` says that there are more.
 const ENTRIES_MAX: usize = 10_000;

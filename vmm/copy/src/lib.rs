@@ -21,6 +21,7 @@ pub mod program;
 pub mod read;
 pub mod tree;
 pub mod unpack;
+mod words;
 mod write;
 
 pub use error::CopyError;

@@ -1,9 +1,8 @@
 //! The program in the guest that reads and writes files for the host. It is init's own program under another
 //! name, so an image needs none.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::io::{Read, Write};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use crate::browse;
@@ -11,6 +10,7 @@ use crate::error::CopyError;
 use crate::pack::{Source, pack};
 use crate::place::Mode;
 use crate::unpack::{Destination, unpack};
+use crate::words::{decode, encode};
 
 /// Name of the program.
 pub const NAME: &str = "blixard-copy";
@@ -109,29 +109,10 @@ impl Request {
     }
 }
 
-/// Commands are text, and paths are bytes. Writes other bytes as `%FF`.
-pub(crate) fn encode(path: &OsStr) -> String {
-    let mut text = String::new();
-    for part in path.as_bytes().utf8_chunks() {
-        text.push_str(&part.valid().replace('%', "%25"));
-        text.extend(part.invalid().iter().map(|byte| format!("%{byte:02X}")));
-    }
-    text
-}
-
-fn decode(text: &str) -> Option<OsString> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        bytes.extend(rest.bytes());
-    }
-    Some(OsString::from_vec(bytes))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::os::unix::ffi::OsStringExt;
+
     use proptest::prelude::*;
 
     use super::*;

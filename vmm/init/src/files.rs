@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use blixard_vmm_api::guest::FILES_WORD;
 
+use crate::copied::RECORD;
 use crate::exec::Executor;
 use crate::root::Volume;
 use crate::stack::Stack;
@@ -19,8 +20,6 @@ use crate::{cmdline, console};
 
 /// How long to wait for a client that has not come yet, or was cut off.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Exists on the disk when such a client has sent its files, and contains the paths that are read-only.
-const RECORD: &str = "copied-files";
 
 /// Why the workload does not start.
 #[derive(Debug, thiserror::Error)]
@@ -88,12 +87,6 @@ fn record(disk: &Path, read_only: &[String]) -> io::Result<()> {
     file.sync_all()?;
     std::fs::rename(unfinished, disk.join(RECORD))?;
     folder.sync_all()
-}
-
-/// The paths that a client of version 0.1.0 has named as read-only.
-pub fn read_only(disk: &Path) -> Vec<PathBuf> {
-    let recorded = std::fs::read_to_string(disk.join(RECORD)).unwrap_or_default();
-    recorded.split('\0').filter(|path| !path.is_empty()).map(PathBuf::from).collect()
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
 use crate::modules;
+use crate::modules::{canonical, name_of};
 
 /// The program that the kernel starts: that of init. This link works although the initramfs is gone.
 const PROGRAM: &str = "/proc/1/exe";
@@ -137,17 +138,6 @@ fn with_needed(lines: impl Iterator<Item = String>, names: &[String]) -> Vec<Str
         }
     }
     paths
-}
-
-/// Returns the [`canonical`] name of the module in this file.
-pub fn name_of(path: &str) -> String {
-    let file = path.rsplit('/').next().unwrap_or(path);
-    canonical(file.split(".ko").next().unwrap_or(file))
-}
-
-/// Returns a module's name in the kernel's form, in which `-` and `_` are the same.
-pub fn canonical(name: &str) -> String {
-    name.replace('-', "_")
 }
 
 /// Whether `text` matches a pattern with `*`, `?` and sets such as `[0-9a]`.

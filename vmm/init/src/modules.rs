@@ -9,8 +9,6 @@ use std::path::Path;
 use nix::errno::Errno;
 use nix::kmod::{ModuleInitFlags, finit_module};
 
-use crate::modprobe::{canonical, name_of};
-
 /// Where the modules are in the initramfs.
 pub const FOLDER: &str = "/modules";
 /// Maximum number of modules.
@@ -85,6 +83,17 @@ pub fn load(directory: &Path, name: &str) -> io::Result<()> {
         Ok(()) | Err(Errno::EEXIST) => Ok(()),
         Err(errno) => Err(errno.into()),
     }
+}
+
+/// Returns the [`canonical`] name of the module in this file.
+pub fn name_of(path: &str) -> String {
+    let file = path.rsplit('/').next().unwrap_or(path);
+    canonical(file.split(".ko").next().unwrap_or(file))
+}
+
+/// Returns a module's name in the kernel's form, in which `-` and `_` are the same.
+pub fn canonical(name: &str) -> String {
+    name.replace('-', "_")
 }
 
 #[cfg(test)]

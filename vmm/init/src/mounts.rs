@@ -13,7 +13,7 @@ use nix::mount::{MsFlags, mount};
 
 use crate::devices::Disks;
 use crate::root::{self, Volume};
-use crate::{console, modprobe, shortage, sys};
+use crate::{console, modprobe, open_folder, shortage, sys};
 
 /// Time between two attempts to mount a virtio-fs device that the kernel has not found yet.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -59,7 +59,7 @@ impl Hidden {
 
     /// A path to the folder for init.
     pub fn path(&self) -> PathBuf {
-        root::path_of(&self.folder)
+        open_folder::path_of(&self.folder)
     }
 
     /// Mounts a file system, and returns its top folder.

@@ -2,7 +2,6 @@
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,6 +12,7 @@ use nix::mount::{MsFlags, mount};
 
 use crate::devices::{self, Disks};
 use crate::grow::Growing;
+use crate::open_folder::path_of;
 use crate::{console, modprobe, volumes};
 
 /// The folder of the initramfs with all mounts that the workload does not see.
@@ -116,11 +116,6 @@ impl Volume {
             None::<&str>,
         )
     }
-}
-
-/// A path to an open folder, which works even if another mount hides the folder.
-pub fn path_of(folder: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", folder.as_raw_fd()).into()
 }
 
 /// Mount options for a disk to which the guest writes. With discard, deleted files make room for other VMs on

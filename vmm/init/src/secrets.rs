@@ -18,7 +18,7 @@ use blixard_vmm_api::guest::stack::SecretFile;
 use blixard_vmm_api::mask::{Pieces, list, mask};
 
 use crate::console;
-use crate::root::path_of;
+use crate::open_folder::path_of;
 use crate::stack::Stack;
 use crate::workload::{self, Event};
 

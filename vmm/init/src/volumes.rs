@@ -17,7 +17,7 @@ use blixard_vmm_api::guest::stack::{Stack, stored_name};
 use nix::mount::{MsFlags, mount};
 
 use crate::command::PATH_DEFAULT;
-use crate::{console, root};
+use crate::{console, open_folder};
 
 /// Folder of the volumes on the disk.
 const VOLUMES: &str = "volumes";
@@ -60,7 +60,7 @@ pub struct VolumeError {
 /// # Errors
 /// A volume of an earlier start cannot be mounted. Without its data, a database would create an empty one.
 pub fn mount_all(disk: &File, declared: &[String], stack: &Stack) -> Result<Vec<String>, VolumeError> {
-    let disk = root::path_of(disk);
+    let disk = open_folder::path_of(disk);
     // The name of the root itself is empty. It cannot be a volume.
     let declared =
         declared.iter().chain(&stack.anonymous).map(|path| stored_name(path)).filter(|name| !name.is_empty());

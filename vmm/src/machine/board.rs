@@ -9,7 +9,7 @@ use blixard_vmm_api::migration::Incoming;
 use blixard_vmm_api::template::{TEMPLATE_WORD, has_word};
 use kvm_ioctls::VcpuFd;
 
-use super::{NamedDevices, StartError};
+use super::StartError;
 use crate::arch::x86_64::capabilities;
 use crate::arch::x86_64::cpuid::Template;
 use crate::boot;
@@ -21,6 +21,7 @@ use crate::memory;
 use crate::memory::ram::Ram;
 use crate::memory::userfault::Userfault;
 use crate::migration::receiver::Receiver;
+use crate::slot::NamedDevices;
 use crate::snapshot::restore::Restore;
 use crate::vcpu_thread::WaitingThread;
 use crate::worker::Restored;

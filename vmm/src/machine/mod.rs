@@ -7,14 +7,14 @@
 //! ```
 
 mod board;
+mod error;
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 
-use blixard_vmm_api::config::{ConfigError, FileSystemConfig, NicConfig};
+use blixard_vmm_api::config::{FileSystemConfig, NicConfig};
 use blixard_vmm_api::control::Phase;
 use blixard_vmm_api::guest::Identity;
 use blixard_vmm_api::stats::FlightEvent;
@@ -22,185 +22,47 @@ use blixard_vmm_api::template::Assignment;
 use blixard_vmm_api::{ExitReason, VmConfig};
 use kvm_ioctls::{VcpuFd, VmFd};
 
+pub use self::error::StartError;
+use self::error::set;
 use crate::arch::x86_64::acpi::HostDevices;
-use crate::boot::{self, BootError};
+use crate::boot;
 use crate::bus::Bus;
 use crate::control::Control;
-use crate::descriptors::{DescriptorError, Descriptors};
+use crate::descriptors::Descriptors;
 use crate::device_id::DeviceId;
 use crate::devices::console::Console;
-use crate::devices::generation::{self, GenerationError};
+use crate::devices::generation;
 use crate::devices::ioapic::{IoApic, Signal};
 use crate::devices::serial::Serial;
 use crate::extras::{self, Extras};
 use crate::interrupt::Routes;
-use crate::kvm::KvmError;
 use crate::mailbox::{Mailbox, Message};
-use crate::memory::MemoryError;
 use crate::memory::ram::Ram;
 use crate::memory::userfault::Userfault;
-use crate::migration::receiver::ReceiveError;
 use crate::pci::{FUNCTIONS_MAX, Function, Root};
 use crate::poll::Poll;
-use crate::sandbox::{self, SandboxError};
-use crate::snapshot::codec::Invalid;
-use crate::snapshot::restore::{Restore, RestoreError};
-use crate::spare::{Spare, SpareError};
+use crate::sandbox;
+use crate::signals::block_signals;
+use crate::slot::NamedDevices;
+use crate::snapshot::restore::Restore;
+use crate::snapshot::restore_error::RestoreError;
+use crate::spare::Spare;
 use crate::times::Times;
-use crate::vcpu::{self, Begin, VcpuError, Vcpus};
+use crate::vcpu::{self, Begin, Vcpus};
 use crate::vcpu_thread::WaitingThread;
-use crate::vfio::{Passthrough, VfioError};
-use crate::virtio::balloon::{Balloon, BalloonError};
-use crate::virtio::block::{Block, BlockError};
+use crate::vfio::Passthrough;
+use crate::virtio::balloon::Balloon;
+use crate::virtio::block::Block;
 use crate::virtio::device::{Device, GuestMemory};
-use crate::virtio::fs::{self, DaemonError, FileSystem};
+use crate::virtio::fs::{self, FileSystem};
 use crate::virtio::net::tap::Tap;
 use crate::virtio::net::vhost::Vhost;
 use crate::virtio::net::{self, Net, NetError};
-use crate::virtio::pmem::PmemError;
-use crate::virtio::rng::{Rng, RngError};
+use crate::virtio::rng::Rng;
 use crate::virtio::transport::{Transport, first_bar};
-use crate::virtio::vsock::{Vsock, VsockError};
+use crate::virtio::vsock::Vsock;
 use crate::worker::{Guest, GuestNotifier, Kvm, Machine, Processor, Restored, Slot, Storage, Worker};
 pub(crate) use board::{Board, Source};
-
-/// Why a VM does not start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The configuration is refused.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// This program lacks what a part of the configuration needs.
-    #[error("{0}: only blixard-vmm-run offers this")]
-    Extra(&'static str),
-    /// A descriptor is not what the configuration says.
-    #[error(transparent)]
-    Descriptor(#[from] DescriptorError),
-    /// The kernel does not create the VM.
-    #[error(transparent)]
-    Kvm(#[from] KvmError),
-    /// Guest memory cannot be created.
-    #[error(transparent)]
-    Memory(#[from] MemoryError),
-    /// Kernel or initramfs is refused.
-    #[error(transparent)]
-    Boot(#[from] BootError),
-    /// A disk is refused.
-    #[error("disks.{id}")]
-    Block {
-        /// Its name.
-        id: String,
-        /// What is wrong with it.
-        #[source]
-        source: BlockError,
-    },
-    /// A nic is refused.
-    #[error("nics.{id}")]
-    Net {
-        /// Its name.
-        id: String,
-        /// What is wrong with it.
-        #[source]
-        source: NetError,
-    },
-    /// A persistent memory is refused.
-    #[error("pmem.{id}")]
-    Pmem {
-        /// Its name.
-        id: String,
-        /// What is wrong with it.
-        #[source]
-        source: PmemError,
-    },
-    /// No guest address is left for a persistent memory.
-    #[error("pmem.{0}: no guest address is left for it")]
-    PmemPlace(String),
-    /// The daemon of a virtio-fs device has failed. This also ends a VM that runs.
-    #[error("shared file system {0}")]
-    FileSystem(String, #[source] DaemonError),
-    /// The guest cannot get a device of the host.
-    #[error("passthrough")]
-    Vfio(#[from] VfioError),
-    /// The balloon cannot be created.
-    #[error("balloon")]
-    Balloon(#[source] BalloonError),
-    /// The vsock device is refused.
-    #[error("vsock")]
-    Vsock(#[source] VsockError),
-    /// The entropy device cannot be created.
-    #[error("rng")]
-    Rng(#[source] RngError),
-    /// There are more devices than the PCI bus has places for.
-    #[error("{0} devices are configured, at most {FUNCTIONS_MAX} are allowed")]
-    TooManyDevices(usize),
-    /// The host's processor lacks something that the CPU baseline promises.
-    #[error(transparent)]
-    Cpu(Invalid),
-    /// The VM cannot get a generation id.
-    #[error(transparent)]
-    Generation(#[from] GenerationError),
-    /// A snapshot is refused.
-    #[error(transparent)]
-    Restore(#[from] RestoreError),
-    /// A VM cannot be received.
-    #[error(transparent)]
-    Receive(#[from] ReceiveError),
-    /// A spare cannot be prepared, or does not fit the VM.
-    #[error("spare VMM")]
-    Spare(#[from] SpareError),
-    /// A vCPU cannot be started.
-    #[error(transparent)]
-    Vcpu(#[from] VcpuError),
-    /// A filter cannot be applied.
-    #[error(transparent)]
-    Sandbox(#[from] SandboxError),
-    /// The console, the control socket or the loop cannot be set up.
-    #[error("cannot set up {what}")]
-    Set {
-        /// The part that failed.
-        what: &'static str,
-        /// The system's error.
-        #[source]
-        source: io::Error,
-    },
-}
-
-impl StartError {
-    /// The reason that the process reports to its parent.
-    pub fn exit_reason(&self) -> ExitReason {
-        let detail = crate::chain(self);
-        match self {
-            Self::Receive(error) => error.exit_reason(),
-            Self::Config(_)
-            | Self::Extra(_)
-            | Self::Descriptor(_)
-            | Self::Boot(_)
-            | Self::Block { .. }
-            | Self::Net { .. }
-            | Self::Pmem { .. }
-            | Self::PmemPlace(_)
-            | Self::Vsock(_)
-            | Self::Restore(_)
-            | Self::Cpu(_)
-            | Self::TooManyDevices(_) => ExitReason::BadConfig { detail },
-            Self::Kvm(_)
-            | Self::Memory(_)
-            | Self::Rng(_)
-            | Self::Generation(_)
-            | Self::Balloon(_)
-            | Self::FileSystem(..)
-            | Self::Vfio(_)
-            | Self::Spare(_)
-            | Self::Vcpu(_)
-            | Self::Sandbox(_)
-            | Self::Set { .. } => ExitReason::HostProblem { detail },
-        }
-    }
-}
-
-fn set(what: &'static str) -> impl FnOnce(io::Error) -> StartError {
-    move |source| StartError::Set { what, source }
-}
 
 /// A machine without a kernel.
 pub struct Assembled<'a> {
@@ -223,9 +85,6 @@ pub struct Loaded {
 
 /// A machine whose vCPU threads exist but are held.
 pub(crate) struct Running<P = Kvm>(pub(crate) Worker<P>);
-
-/// Devices and their ids, in the order in which the guest finds them.
-pub(crate) type NamedDevices = Vec<(DeviceId, Box<dyn Device>)>;
 
 impl<'a> Assembled<'a> {
     /// Creates the VM with its memory, vCPUs and devices. A `spare` already has memory and vCPUs.
@@ -574,28 +433,4 @@ fn slots(
         Slot { name: id.to_string(), id, device, transport: Arc::new(transport), active: false }
     };
     devices.into_iter().enumerate().map(slot).collect()
-}
-
-/// Blocks SIGTERM and SIGINT and returns a descriptor that reports them, so that they end the VM in order.
-pub(crate) fn block_signals() -> io::Result<OwnedFd> {
-    let mut set = std::mem::MaybeUninit::<libc::sigset_t>::uninit();
-    // SAFETY: the pointer is to memory of the right size, which the call fills.
-    unsafe { libc::sigemptyset(set.as_mut_ptr()) };
-    // SAFETY: the call above filled it.
-    let mut set = unsafe { set.assume_init() };
-    for signal in [libc::SIGTERM, libc::SIGINT] {
-        // SAFETY: the set is initialised and the signal exists.
-        unsafe { libc::sigaddset(&raw mut set, signal) };
-    }
-    // SAFETY: the set is initialised; the old mask is not needed. Threads that start later inherit the mask.
-    if unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the set is initialised; -1 asks for a new descriptor.
-    let fd = unsafe { libc::signalfd(-1, &raw const set, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the descriptor was just created and nothing else owns it.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }

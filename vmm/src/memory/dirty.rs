@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use vm_memory::bitmap::{Bitmap, BitmapSlice, NewBitmap, WithBitmapSlice};
+use vm_memory::{GuestMemoryMmap, VolatileSlice};
 
 /// Bytes of a page.
 pub const PAGE: usize = 4096;
@@ -119,6 +120,12 @@ impl Bitmap for DirtySlice<'_> {
         Self { map: self.map, offset: self.offset.saturating_add(offset) }
     }
 }
+
+/// Guest memory, shared by all parts of the VMM. While pages are tracked, writes of the VMM are recorded.
+pub type GuestMemory = GuestMemoryMmap<DirtyMap>;
+
+/// A piece of guest memory.
+pub type Slice<'a> = VolatileSlice<'a, DirtySlice<'a>>;
 
 #[cfg(test)]
 mod tests {

@@ -5,6 +5,7 @@ use blixard_vmm_api::VmId;
 
 use crate::snapshot::codec::{Invalid, Reader, Writer};
 use crate::snapshot::file::{FileError, State, StateWriter};
+use crate::virtio::block::Block;
 use crate::worker::Slot;
 
 /// The section with the identity of the move.
@@ -18,7 +19,7 @@ pub fn write(mut state: StateWriter, id: VmId, slots: &mut [Slot]) -> Vec<u8> {
     identity.bytes(id.to_string().as_bytes());
     for slot in slots {
         slot.transport.save_needs(&mut needs);
-        if let Some(disk) = slot.device.as_disk() {
+        if let Some(disk) = slot.device.as_kind::<Block>() {
             needs.u32(disk.block_size());
             needs.u64(disk.size());
         }
@@ -50,7 +51,7 @@ pub fn check_devices(header: &mut State, slots: &mut [Slot]) -> Result<(), FileE
 
 fn check_device(from: &mut Reader<'_>, slot: &mut Slot) -> Result<(), Invalid> {
     slot.transport.check_needs(from)?;
-    let Some(disk) = slot.device.as_disk() else { return Ok(()) };
+    let Some(disk) = slot.device.as_kind::<Block>() else { return Ok(()) };
     disk.keep_block_size(from.u32("block size")?)?;
     let (size, here) = (from.u64("size")?, disk.size());
     if here < size {

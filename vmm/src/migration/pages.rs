@@ -4,7 +4,7 @@
 
 use vm_memory::{GuestMemoryBackend, GuestMemoryRegion, VolatileMemory};
 
-use super::frame::StreamError;
+use super::StreamError;
 use crate::memory::dirty::PAGE;
 use crate::memory::pages::Pages;
 use crate::memory::sparse;

@@ -8,15 +8,16 @@ use std::time::{Duration, Instant};
 use blixard_vmm_api::migration::Answer;
 use blixard_vmm_api::{ExitReason, VmConfig, VmId};
 
-use super::frame::{FrameReader, Kind, StreamError};
+use super::frame::{FrameReader, Kind};
 use super::pages::Filler;
-use super::{digest, header};
-use crate::machine::{self, StartError};
+use super::{StreamError, digest, header};
 use crate::snapshot::file::State;
-use crate::snapshot::restore::{Restore, RestoreError};
+use crate::snapshot::restore::Restore;
+use crate::snapshot::restore_error::RestoreError;
 use crate::virtio::device::GuestMemory;
 use crate::virtio::socket;
 use crate::worker::Slot;
+use crate::{StartError, signals};
 
 /// Small frames are read together, up to this many bytes.
 const READ_BYTES: usize = 16 << 10;
@@ -102,7 +103,7 @@ impl Receiver {
     /// # Errors
     /// The stream or the VM is refused.
     pub fn open(socket: OwnedFd, id: VmId, config: &VmConfig) -> Result<Self, ReceiveError> {
-        let signals = machine::block_signals().map_err(ReceiveError::Signals)?;
+        let signals = signals::block_signals().map_err(ReceiveError::Signals)?;
         let mut frames =
             FrameReader::open(BufReader::with_capacity(READ_BYTES, Connection { socket, signals }))?;
         let (Kind::Header, content) = frames.next()? else {

@@ -6,11 +6,11 @@ use std::os::unix::net::UnixStream;
 use proptest::prelude::*;
 use vm_memory::{Bytes, GuestAddress};
 
-use super::digest;
-use super::frame::{FrameReader, FrameWriter, Kind, StreamError};
+use super::frame::{FrameReader, FrameWriter, Kind};
 use super::pages::LINE;
 use super::receiver::{ReceiveError, rounds};
 use super::sender::{Last, Sender};
+use super::{StreamError, digest};
 use crate::layout::{HIGH_RAM_START, LOW_RAM};
 use crate::memory::pages::Pages;
 use crate::memory::{self, sparse};

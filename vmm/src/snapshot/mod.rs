@@ -2,6 +2,7 @@
 //! design and format.
 
 pub mod file;
+pub(crate) mod restore_error;
 pub mod sections;
 pub(crate) mod working_set;
 

@@ -7,7 +7,6 @@
 mod same_vm;
 
 use std::fs::File;
-use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
@@ -19,6 +18,7 @@ use vm_memory::bitmap::Bitmap;
 use super::codec::Reader;
 use super::file::{FileError, State};
 use super::plain;
+use super::restore_error::RestoreError;
 use super::save::{device_section, optional_section};
 use super::sections::{Machine, Memory};
 use super::working_set::WorkingSet;
@@ -29,71 +29,18 @@ use crate::bus::Bus;
 use crate::descriptors::{DescriptorError, Descriptors};
 use crate::device_id::DeviceId;
 use crate::image::Images;
-use crate::kvm::{KvmError, Vm};
+use crate::kvm::Vm;
 use crate::layout::MIB;
 use crate::memory::dirty::PAGE;
 use crate::memory::pages::{self, Extent, Pages};
 use crate::memory::ram::{Base, Ram};
-use crate::memory::userfault::{Userfault, UserfaultError};
-use crate::memory::{self, MemoryError, sparse};
+use crate::memory::userfault::Userfault;
+use crate::memory::{self, sparse};
 use crate::virtio::device::GuestMemory;
 use crate::worker::Slot;
 
 /// Deviation of the time stamp frequency that KVM ignores, in parts per million.
 const TSC_TOLERANCE_PPM: u64 = 250;
-
-/// Why a snapshot is refused.
-#[derive(Debug, thiserror::Error)]
-pub enum RestoreError {
-    /// A descriptor is missing.
-    #[error(transparent)]
-    Descriptor(#[from] DescriptorError),
-    /// A state file is refused.
-    #[error(transparent)]
-    File(#[from] FileError),
-    /// A memory file is refused.
-    #[error("snapshot: memory file: {0}")]
-    MemoryFile(String),
-    /// A memory file cannot be read.
-    #[error("snapshot: cannot read the memory file")]
-    ReadMemory(#[source] io::Error),
-    /// Memory cannot be mapped.
-    #[error(transparent)]
-    Memory(#[from] MemoryError),
-    /// The configuration does not fit the snapshot.
-    #[error("snapshot: section machine: {0}")]
-    Machine(String),
-    /// The state of a vCPU cannot be restored.
-    #[error("snapshot: section vcpu.{index}")]
-    Vcpu {
-        /// Which.
-        index: usize,
-        /// Why.
-        #[source]
-        source: VcpuStateError,
-    },
-    /// The time stamp counter has another frequency, to which this host cannot scale.
-    #[error(
-        "snapshot: section vcpu.{index}: time stamp counter of {saved} kHz, this host has {host} kHz and cannot scale it"
-    )]
-    Tsc {
-        /// Which vCPU.
-        index: usize,
-        /// Frequency in the snapshot.
-        saved: u32,
-        /// Frequency of this host.
-        host: u32,
-    },
-    /// Page faults cannot be handled.
-    #[error(transparent)]
-    Userfault(#[from] UserfaultError),
-    /// The VM's clock cannot be restored.
-    #[error("snapshot: section clock")]
-    Clock(#[source] KvmError),
-    /// Another call to KVM fails.
-    #[error(transparent)]
-    Kvm(#[from] KvmError),
-}
 
 /// A snapshot that is being restored.
 pub struct Restore {

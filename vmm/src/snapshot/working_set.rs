@@ -8,7 +8,7 @@ use vm_memory::{Bytes, GuestAddress};
 
 use super::codec::{Invalid, Writer};
 use super::file::{FileError, State, StateWriter};
-use super::restore::RestoreError;
+use super::restore_error::RestoreError;
 use super::sections::{extents, save_extents};
 use crate::layout::address_of_page;
 use crate::memory::dirty::PAGE;

@@ -6,7 +6,7 @@
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError};
 
 use super::device::{GuestMemory, Slice};
-use super::queue::QueueError;
+use super::queue_error::QueueError;
 
 /// A piece of guest memory inside one region, which [`super::queue::Queue`] ensures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

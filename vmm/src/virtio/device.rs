@@ -10,26 +10,18 @@
 //! The PCI transport (registers, MSI-X table) serves the vCPU threads. Only the I/O thread uses the device
 //! itself. The part of the device's configuration that vCPUs read is a [`ConfigSpace`], which both share.
 
+use std::any::Any;
 use std::ops::Range;
 use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use blixard_util::locks::ignore_poison;
-use vm_memory::{GuestMemoryMmap, VolatileSlice};
 
-use super::balloon::Balloon;
-use super::block::Block;
-use super::fs::FileSystem;
 use super::queue::Queue;
-use crate::memory::dirty::{DirtyMap, DirtySlice};
+pub use crate::memory::dirty::{GuestMemory, Slice};
 use crate::snapshot::codec::{Invalid, Reader, Writer};
 use crate::stats::Samples;
-
-/// Guest memory, shared by all parts of the VMM. While pages are tracked, writes of the VMM are recorded.
-pub type GuestMemory = GuestMemoryMmap<DirtyMap>;
-/// A piece of guest memory.
-pub type Slice<'a> = VolatileSlice<'a, DirtySlice<'a>>;
 
 /// Virtio device ids (virtio 1.3 section 5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -203,7 +195,7 @@ pub struct DeviceInfo<'a> {
 }
 
 /// A virtio device. All methods but the first two run on the I/O thread and must not block.
-pub trait Device: Send {
+pub trait Device: Any + Send {
     /// Describes the device.
     fn info(&self) -> DeviceInfo<'_>;
     /// Those of its features that are not shown to drivers, because some hosts lack them. A restored driver
@@ -259,18 +251,6 @@ pub trait Device: Send {
     fn reopen_files(&mut self) {}
     /// Adds what the kernel has written for the device to the dirty maps of memory. Default: does nothing.
     fn collect_writes(&self) {}
-    /// The device as a disk, for requests that only disks support. Default: `None`.
-    fn as_disk(&mut self) -> Option<&mut Block> {
-        None
-    }
-    /// The device as a balloon, for requests that only balloons support. Default: `None`.
-    fn as_balloon(&mut self) -> Option<&mut Balloon> {
-        None
-    }
-    /// The device as a file system, for requests that only those support. Default: `None`.
-    fn as_file_system(&mut self) -> Option<&mut FileSystem> {
-        None
-    }
     /// The problem of its storage, if there is one. Default: none.
     fn storage_problem(&self) -> Option<StorageProblem> {
         None
@@ -288,5 +268,12 @@ pub trait Device: Send {
     /// All counters, also those per queue, and histograms. Default: [`Self::counters`].
     fn samples(&self, samples: &mut Samples) {
         samples.counters(None, &self.counters());
+    }
+}
+
+impl dyn Device {
+    /// The device as one of this kind, for requests that only that kind supports.
+    pub fn as_kind<D: Device>(&mut self) -> Option<&mut D> {
+        (self as &mut dyn Any).downcast_mut()
     }
 }

@@ -4,6 +4,7 @@ pub mod backing;
 pub mod balloon;
 pub mod block;
 pub mod chain;
+pub mod clock;
 pub mod device;
 pub mod failure;
 pub mod fs;
@@ -15,6 +16,7 @@ pub mod pmem;
 #[cfg(test)]
 mod pmem_test;
 pub mod queue;
+pub mod queue_error;
 #[cfg(test)]
 mod queue_test;
 pub mod rate;

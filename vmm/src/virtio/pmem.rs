@@ -23,7 +23,8 @@ use super::device::{
 };
 use super::failure::Failure;
 use super::iovec::IoVecs;
-use super::queue::{Queue, QueueError};
+use super::queue::Queue;
+use super::queue_error::QueueError;
 use super::turn::Turn;
 
 /// Sizes are multiples of this, so that guest and host can use huge pages.

@@ -8,7 +8,8 @@ use vm_memory::GuestAddress;
 use super::chain::Chain;
 use super::device::GuestMemory;
 use super::guest_driver::{Buffer, DriverQueue, INDIRECT, NEXT, WRITE, guest_memory, write_descriptor};
-use super::queue::{Queue, QueueError};
+use super::queue::Queue;
+use super::queue_error::QueueError;
 
 const BASE: u64 = 0x1000;
 const DATA: u64 = 0x1_0000;

@@ -17,6 +17,7 @@ use blixard_vmm_api::rate::{Bucket, RateLimit};
 use vmm_sys_util::epoll::EventSet;
 use vmm_sys_util::timerfd::TimerFd;
 
+use super::clock::now;
 use super::device::Watch;
 use super::socket;
 use crate::snapshot::codec::{Invalid, Reader, Writer};
@@ -259,15 +260,6 @@ impl Limiter {
     pub fn waits(&self) -> u64 {
         self.waits
     }
-}
-
-/// Nanoseconds of `CLOCK_MONOTONIC` now.
-pub fn now() -> u64 {
-    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the pointer is to a timespec; the clock always exists.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut now) };
-    let part = |value: i64| u64::try_from(value).unwrap_or(0);
-    part(now.tv_sec).saturating_mul(1_000_000_000).saturating_add(part(now.tv_nsec))
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use crate::log_mask::LogMask;
 use crate::mailbox::Message;
 use crate::memory::ram::{Ram, Written};
 use crate::poll::{DeviceWatch, Owner, Poll};
+use crate::slot::Slot;
 use crate::snapshot::Id;
 use crate::snapshot::file::StateWriter;
 use crate::snapshot::save::SaveError;
@@ -34,28 +35,14 @@ use crate::times::now_us;
 use crate::vcpu_stats::VcpuStats;
 use crate::virtio::balloon::Balloon;
 use crate::virtio::block::Block;
-use crate::virtio::device::{Activation, Device};
-use crate::virtio::transport::Transport;
+use crate::virtio::device::Activation;
+use crate::virtio::fs::FileSystem;
 
 /// Edge-triggered: a kick wakes the loop once and its count is never read, which saves a system call per
 /// kick. So a device must look at its whole queue, or ask for another turn.
 const KICK: u32 = libc::EPOLLIN.cast_unsigned() | libc::EPOLLET.cast_unsigned();
 /// Longest reason for the failure of a device in an exit record, in characters.
 const FAILURE_CHARS_MAX: usize = 200;
-
-/// A device and its registers.
-pub struct Slot {
-    /// Which device this is.
-    pub id: DeviceId,
-    /// The id as text, for example `blk.root`: the prefix of its counters.
-    pub name: String,
-    /// The device.
-    pub device: Box<dyn Device>,
-    /// Its registers.
-    pub transport: Arc<Transport>,
-    /// Whether the device has been activated and not yet deactivated.
-    pub active: bool,
-}
 
 /// What executes the guest's instructions.
 pub(crate) trait Processor: Sized {
@@ -190,7 +177,7 @@ impl<P: Processor> Machine<P> {
     /// The disk `id` and its number.
     fn disk(&mut self, id: &DeviceId) -> Option<(&mut Block, usize)> {
         let (index, slot) = self.slots.iter_mut().enumerate().find(|(_, slot)| slot.id == *id)?;
-        Some((slot.device.as_disk()?, index))
+        Some((slot.device.as_kind::<Block>()?, index))
     }
 
     /// Executes a request on the disk `id`. The request gets the disk and its number.
@@ -201,7 +188,7 @@ impl<P: Processor> Machine<P> {
     }
 
     fn ask_balloon(&mut self, request: impl FnOnce(&mut Balloon) -> Result<(), String>) -> Reply {
-        let balloon = self.slots.iter_mut().find_map(|slot| slot.device.as_balloon());
+        let balloon = self.slots.iter_mut().find_map(|slot| slot.device.as_kind::<Balloon>());
         reply(&DeviceId::Balloon, balloon.map(request))
     }
 
@@ -211,7 +198,7 @@ impl<P: Processor> Machine<P> {
         };
         let id = DeviceId::FileSystem(tag.to_owned());
         let slot = self.slots.iter_mut().find(|slot| slot.id == id);
-        let device = slot.and_then(|slot| slot.device.as_file_system());
+        let device = slot.and_then(|slot| slot.device.as_kind::<FileSystem>());
         reply(&id, device.map(|device| device.save_daemon(&to).map_err(String::from)))
     }
 
@@ -240,7 +227,7 @@ impl<P: Processor> Machine<P> {
     pub(crate) fn last_changes(&mut self) -> BTreeMap<String, Changes> {
         let mut disks = vec![];
         for Slot { id, device, .. } in &mut self.slots {
-            if let (DeviceId::Disk(id), Some(disk)) = (&*id, device.as_disk())
+            if let (DeviceId::Disk(id), Some(disk)) = (&*id, device.as_kind::<Block>())
                 && disk.knows_changes()
             {
                 disks.push((id, &*disk));

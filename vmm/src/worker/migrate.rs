@@ -19,6 +19,8 @@ use crate::snapshot::Id;
 use crate::snapshot::codec::Writer;
 use crate::snapshot::file::StateWriter;
 use crate::snapshot::save::{MASK_SECTION, SaveError};
+use crate::virtio::block::Block;
+use crate::virtio::fs::FileSystem;
 
 const OUT: u32 = libc::EPOLLOUT.cast_unsigned();
 const NOT_SENDING: &str = "the VM is not being migrated";
@@ -45,7 +47,7 @@ impl<P: Processor> Machine<P> {
 
     /// Nothing logs what a virtiofsd writes to memory, so the daemons must stand still.
     fn check_file_systems(&mut self) -> Result<(), SaveError> {
-        let mut devices = self.slots.iter_mut().filter_map(|slot| slot.device.as_file_system());
+        let mut devices = self.slots.iter_mut().filter_map(|slot| slot.device.as_kind::<FileSystem>());
         if devices.all(|device| device.is_saved()) { Ok(()) } else { Err(SaveError::FileSystem) }
     }
 
@@ -103,7 +105,7 @@ impl<P: Processor> Machine<P> {
         self.watch_stream(poll);
         match (done, &self.outgoing) {
             (Ok(()), Some(outgoing)) => {
-                let mut disks = self.slots.iter_mut().filter_map(|slot| slot.device.as_disk());
+                let mut disks = self.slots.iter_mut().filter_map(|slot| slot.device.as_kind::<Block>());
                 let has_sent_all_writes =
                     outgoing.sealed_in.is_some() && disks.all(|disk| disk.is_unwritten());
                 Reply::Migrating(Progress { has_sent_all_writes, ..outgoing.sender.progress().clone() })
@@ -125,7 +127,7 @@ impl<P: Processor> Machine<P> {
         // The first call starts the recording.
         self.slots
             .iter_mut()
-            .filter_map(|slot| slot.device.as_disk())
+            .filter_map(|slot| slot.device.as_kind::<Block>())
             .for_each(|disk| _ = disk.take_written());
         let has_log = P::on_kvm(self).is_some();
         let sender = Sender::new(socket, &header, self.ram.memory(), has_log);

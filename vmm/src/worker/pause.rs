@@ -155,7 +155,10 @@ impl<P: Processor> Machine<P> {
             machine.ram.forget_pre_copy(&machine.processor.vm);
         }
         self.pre_copy_pause_us = 0;
-        self.slots.iter_mut().filter_map(|slot| slot.device.as_disk()).for_each(Block::forget_written);
+        self.slots
+            .iter_mut()
+            .filter_map(|slot| slot.device.as_kind::<Block>())
+            .for_each(Block::forget_written);
     }
 
     /// Adds the pause at the beginning of copying ahead to that of the snapshot or fork.

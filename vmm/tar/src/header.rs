@@ -114,3 +114,8 @@ pub(crate) fn number(field: &[u8]) -> Option<u64> {
         _ => None,
     })
 }
+
+/// Parses a decimal number.
+pub(crate) fn parse<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}

@@ -1,6 +1,6 @@
 //! Reads extended headers: those of the pax format, and the long names of GNU tar.
 
-use crate::header::{Header, TARGET, until_nul};
+use crate::header::{Header, TARGET, parse, until_nul};
 use crate::sparse;
 
 /// Most bytes of an extended header. That is enough for several attributes of 64 KiB each.
@@ -92,11 +92,6 @@ impl Extended {
         }
         Some(())
     }
-}
-
-/// Parses a decimal number.
-pub(crate) fn parse<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
-    std::str::from_utf8(text).ok()?.parse().ok()
 }
 
 /// Parses seconds with a fraction, such as `1350244992.023960108`, and rounds down as POSIX requires.

@@ -2,8 +2,7 @@
 //! type flag of its own, and three with pax records. All give a map: the position and length of each part.
 //! Errors say what is wrong with the map.
 
-use crate::header::{BLOCK, number};
-use crate::pax::parse;
+use crate::header::{BLOCK, number, parse};
 
 /// Most parts of a map in pax records.
 const RECORDED_PARTS_MAX: usize = 200_000;

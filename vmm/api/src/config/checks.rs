@@ -2,21 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    CMDLINE_MAX, DISKS_MAX, FILE_SYSTEMS_MAX, HOST_FUNCTIONS_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN, NAME_MAX,
-    NICS_MAX, NicConfig, PMEMS_MAX, QUEUE_PAIRS_MAX, TAG_MAX, VCPUS_MAX, VmConfig,
-};
+use super::{NicConfig, VmConfig};
+use crate::check::{ConfigError, check};
 use crate::guest::LinkRecord;
-
-/// Why a configuration is refused: the field, and what is wrong with it.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{field}: {problem}")]
-pub struct ConfigError {
-    /// The field, as a path such as `disks[1].id`.
-    pub field: String,
-    /// What is wrong and what is allowed.
-    pub problem: String,
-}
+use crate::limits::{
+    CMDLINE_MAX, DISKS_MAX, FILE_SYSTEMS_MAX, HOST_FUNCTIONS_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN, NAME_MAX,
+    NICS_MAX, PMEMS_MAX, QUEUE_PAIRS_MAX, TAG_MAX, VCPUS_MAX,
+};
 
 impl VmConfig {
     /// Checks everything that can be checked without using a descriptor.
@@ -242,10 +234,6 @@ impl NicConfig {
     }
 }
 
-pub(crate) fn check(ok: bool, field: &str, problem: impl FnOnce() -> String) -> Result<(), ConfigError> {
-    if ok { Ok(()) } else { Err(ConfigError { field: field.into(), problem: problem() }) }
-}
-
 fn check_name(name: &str, field: &str) -> Result<(), ConfigError> {
     let fits = !name.is_empty() && name.len() <= NAME_MAX;
     let plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');
@@ -255,8 +243,9 @@ fn check_name(name: &str, field: &str) -> Result<(), ConfigError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{BalloonConfig, DiskConfig, MacAddr, PmemConfig};
+    use crate::config::{BalloonConfig, DiskConfig, PmemConfig};
     use crate::id::VmId;
+    use crate::mac::MacAddr;
     use crate::rate::{Bucket, RateLimit};
 
     fn config() -> VmConfig {

@@ -3,8 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::WorkloadExit;
+use super::command::Command;
 use super::secret::Secret;
-use super::{Command, WorkloadExit};
 
 /// Longest payload in bytes.
 pub const PAYLOAD_MAX: usize = 256 << 10;

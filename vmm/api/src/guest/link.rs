@@ -3,6 +3,7 @@
 use super::WorkloadExit;
 use crate::health::Health;
 use crate::identity::Identity;
+use crate::limits::LINK_PAYLOAD_MAX;
 use crate::shortage::Shortage;
 
 /// A message on the guest link: `kind u8, version u8, length u16 LE, payload`, at most
@@ -67,7 +68,7 @@ pub struct NotALinkRecord {
 
 impl LinkRecord {
     /// Longest payload in bytes.
-    pub const PAYLOAD_MAX: usize = 512;
+    pub const PAYLOAD_MAX: usize = LINK_PAYLOAD_MAX;
     /// Length of the header in bytes.
     pub const HEADER: usize = 4;
     /// Version of the link. Older programs send 0 and ignore the byte, but close the link when they get a

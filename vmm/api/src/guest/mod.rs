@@ -20,14 +20,15 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::command::{Command, RELEASED_WORDS_MAX, VOLUMES_MAX, WORDS_BYTES_MAX, WORDS_MAX};
 use crate::VmId;
-use crate::config::{ConfigError, MacAddr, check};
+use crate::check::{ConfigError, check};
 use crate::health::HealthCheck;
-pub use crate::identity::Identity;
+pub use crate::identity::{Identity, NicAddresses};
 use crate::names::{NameOptions, SERVERS_MAX};
-use crate::process::ProcessSettings;
 use crate::streams::StreamMode;
 
+pub(crate) mod command;
 pub mod frame;
 mod link;
 pub mod processes;
@@ -57,18 +58,8 @@ pub const RESCUE_WORD: &str = "blixard.rescue";
 /// Word of the kernel's command line of a VM whose workload needs files of the user's computer. Its first
 /// start waits until a client has copied them and sends [`frame::Frame::Begin`].
 pub const FILES_WORD: &str = "blixard.files=awaited";
-/// Most arguments and environment entries of a command together.
-pub const WORDS_MAX: usize = 8192;
-/// The same for the programs of released versions.
-pub const RELEASED_WORDS_MAX: usize = 1024;
-/// Most bytes of all arguments and environment entries of a command together.
-pub const WORDS_BYTES_MAX: usize = 128 << 10;
 /// Most names in [`GuestConfig::hosts`].
 pub const HOSTS_MAX: usize = 256;
-/// Maximum number of folders in [`Command::volumes`].
-pub const VOLUMES_MAX: usize = 64;
-/// Highest signal number of Linux on x86.
-const SIGNAL_MAX: u8 = 64;
 
 /// Instructions for `blixard-init`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,46 +148,6 @@ pub struct RootConfig {
     pub modules_disk: Option<String>,
 }
 
-/// Addresses of one nic.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NicAddresses {
-    /// Hardware address, by which init finds the nic.
-    pub mac: MacAddr,
-    /// Addresses with prefix length.
-    pub addresses: Vec<(IpAddr, u8)>,
-    /// Default gateways, at most one per family.
-    #[serde(default)]
-    pub gateways: Vec<IpAddr>,
-    /// Largest packet in bytes.
-    pub mtu: u16,
-}
-
-/// A program to run in the guest.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Command {
-    /// Program and arguments; at least one. A program without `/` is searched in `PATH`.
-    pub args: Vec<String>,
-    /// Environment. `PATH`, `HOME`, `HOSTNAME` and `TERM` have defaults.
-    #[serde(default)]
-    pub env: BTreeMap<String, String>,
-    /// Working directory; empty means `/`.
-    #[serde(default)]
-    pub cwd: String,
-    /// `user[:group]` by name or number, as in an OCI image; empty means root.
-    #[serde(default)]
-    pub user: String,
-    /// Number of the signal that asks a workload to end. Absent: SIGTERM.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stop_signal: Option<u8>,
-    /// Absolute paths of folders in which a workload keeps its data. They lie on the writable disk itself,
-    /// not on the overlay over the image.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub volumes: Vec<String>,
-    /// Limits and privileges. Commands of `exec` always get those of the workload.
-    #[serde(default, skip_serializing_if = "ProcessSettings::is_default")]
-    pub process: Box<ProcessSettings>,
-}
-
 /// How a workload or an exec command ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -262,59 +213,17 @@ impl GuestConfig {
         // Each name stays on its line of /etc/hosts.
         let names = self.hosts.len() <= HOSTS_MAX && self.hosts.keys().all(|name| NameOptions::is_word(name));
         check(names, "guest.hosts", || format!("at most {HOSTS_MAX} names are allowed, without spaces"))?;
-        check(self.nics.len() <= crate::config::NICS_MAX, "guest.nics", || "too many".into())?;
+        check(self.nics.len() <= crate::limits::NICS_MAX, "guest.nics", || "too many".into())?;
         if let Some(root) = &self.root {
             let known = ["erofs", "squashfs", "ext4"].contains(&root.image_fs.as_str());
             check(known, "guest.root.image_fs", || "erofs, squashfs and ext4 are allowed".into())?;
         }
-        let fits = self.mounts.len() <= crate::config::DISKS_MAX;
+        let fits = self.mounts.len() <= crate::limits::DISKS_MAX;
         check(fits && self.mounts.iter().all(|mount| mount.path.starts_with('/')), "guest.mounts", || {
-            format!("at most {} absolute paths are allowed", crate::config::DISKS_MAX)
+            format!("at most {} absolute paths are allowed", crate::limits::DISKS_MAX)
         })?;
         self.workload.as_ref().map_or(Ok(()), |w| w.validate("guest.workload"))?;
         self.health.as_ref().map_or(Ok(()), |check| check.validate("guest.health"))
-    }
-}
-
-impl Command {
-    /// Whether the programs of released versions would refuse it, or ignore a part of it.
-    pub fn is_beyond_release(&self) -> bool {
-        self.args.len() + self.env.len() > RELEASED_WORDS_MAX || !self.process.for_init().is_empty()
-    }
-
-    /// Checks number and lengths of the words.
-    ///
-    /// # Errors
-    /// The first field of `field` (the name of this command in its surroundings) that is out of range.
-    pub fn validate(&self, field: &str) -> Result<(), ConfigError> {
-        check(self.args.first().is_some_and(|p| !p.is_empty()), &format!("{field}.args"), || {
-            "the program is missing".into()
-        })?;
-        let env_field = format!("{field}.env");
-        let larger = if self.env.len() > self.args.len() { env_field.as_str() } else { field };
-        check(self.args.len() + self.env.len() <= WORDS_MAX, larger, || {
-            format!("more than {WORDS_MAX} arguments and variables")
-        })?;
-        let signal = self.stop_signal.is_none_or(|number| (1..=SIGNAL_MAX).contains(&number));
-        check(signal, &format!("{field}.stop_signal"), || format!("1 to {SIGNAL_MAX} are allowed"))?;
-        let absolute = self.volumes.len() <= VOLUMES_MAX && self.volumes.iter().all(|v| v.starts_with('/'));
-        check(absolute, &format!("{field}.volumes"), || {
-            format!("at most {VOLUMES_MAX} absolute paths are allowed")
-        })?;
-        let env = self.env.iter().flat_map(|(k, v)| [k, v]);
-        let words = self.args.iter().chain(env).chain([&self.cwd, &self.user]).chain(&self.volumes);
-        let (mut bytes, mut nul) = (0, false);
-        for word in words {
-            bytes += word.len();
-            nul |= word.contains('\0');
-        }
-        check(bytes <= WORDS_BYTES_MAX, field, || {
-            format!("arguments and variables together are longer than {WORDS_BYTES_MAX} bytes")
-        })?;
-        check(!nul, field, || "contains a NUL character".into())?;
-        let names = self.env.keys().all(|k| !k.is_empty() && !k.contains('='));
-        check(names, &env_field, || "a name is empty or contains =".into())?;
-        self.process.validate(&format!("{field}.process"))
     }
 }
 

@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Command, SIGNAL_MAX, WorkloadExit, secret};
+use super::command::{Command, SIGNAL_MAX};
+use super::{WorkloadExit, secret};
 
 /// Maximum number of kept processes that run at once.
 pub const RUNNING_MAX: usize = 256;

@@ -11,7 +11,7 @@ use nix::sys::statvfs::fstatvfs;
 
 use super::writes;
 use crate::grow::Growing;
-use crate::root::path_of;
+use crate::open_folder::path_of;
 use crate::sys;
 
 /// Time between two measurements while programs write.

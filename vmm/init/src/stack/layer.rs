@@ -13,7 +13,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sys::statvfs::{FsFlags, statvfs};
 
 use super::paths::{open_below, refer, resolve};
-use crate::root::path_of;
+use crate::open_folder::path_of;
 
 /// A folder or file, and where the workload sees it.
 pub struct Layer {

@@ -26,8 +26,9 @@ use nix::mount::{MsFlags, mount};
 use stores::Stores;
 
 use crate::mounts::{Hidden, MountError, Source, at};
-use crate::root::{Volume, path_of};
-use crate::{console, files, names, shortage};
+use crate::open_folder::path_of;
+use crate::root::Volume;
+use crate::{console, copied, names, shortage};
 
 /// The file on the VM's disk with a line for each part of a volume that the VM has had, with its digest.
 const KNOWN: &str = "known-volumes";
@@ -73,7 +74,7 @@ impl Stack {
         for tmpfs in &config.stack.tmpfs {
             stack.add_tmpfs(tmpfs).map_err(at(&tmpfs.path))?;
         }
-        config.stack.shm_bytes.map_or(Ok(()), of_memory::resize_shm).map_err(at("/dev/shm"))?;
+        config.stack.shm_bytes.map_or(Ok(()), resize_shm).map_err(at("/dev/shm"))?;
         stack.configured = stack.layers.iter().map(|layer| layer.path.clone()).collect();
         if !awaits_files {
             stack.add_stored_copies();
@@ -156,7 +157,7 @@ impl Stack {
         for layer in self.layers.iter().filter(|layer| layer.read_only) {
             layer.mounted.iter().try_for_each(|it| make_read_only(&path_of(it))).map_err(at(&layer.path))?;
         }
-        for path in files::read_only(&disk).iter().filter(|path| !self.configured.contains(*path)) {
+        for path in copied::read_only(&disk).iter().filter(|path| !self.configured.contains(*path)) {
             let bound =
                 mount(Some(path), path, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>);
             if let Err(error) = bound.map_err(io::Error::from).and_then(|()| make_read_only(path)) {
@@ -169,4 +170,10 @@ impl Stack {
         }
         Ok(())
     }
+}
+
+/// Changes the size of `/dev/shm`, which a template has mounted already.
+fn resize_shm(bytes: u64) -> io::Result<()> {
+    let flags = MsFlags::MS_REMOUNT | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    Ok(mount(None::<&str>, "/dev/shm", None::<&str>, flags, Some(format!("size={bytes}").as_str()))?)
 }

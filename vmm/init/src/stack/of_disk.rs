@@ -15,7 +15,7 @@ use super::layer::Layer;
 use super::of_volumes::recover;
 use super::paths::open_below;
 use crate::mounts::{MountError, at};
-use crate::root::path_of;
+use crate::open_folder::path_of;
 use crate::{files, names, volumes};
 
 impl Stack {

@@ -8,11 +8,11 @@ use std::path::Path;
 use blixard_copy::tree;
 use blixard_vmm_api::guest::secret::FOLDER;
 use blixard_vmm_api::guest::stack::{SecretFile, Tmpfs};
-use nix::mount::{MsFlags, mount};
+use nix::mount::MsFlags;
 
 use super::Stack;
 use super::layer::Layer;
-use crate::root::path_of;
+use crate::open_folder::path_of;
 use crate::secrets::Folders;
 
 const SAFE: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
@@ -36,12 +36,6 @@ fn options(tmpfs: &Tmpfs, below: Option<u32>) -> (MsFlags, String) {
         }
     }
     (flags, data.join(","))
-}
-
-/// Changes the size of `/dev/shm`, which a template has mounted already.
-pub(super) fn resize_shm(bytes: u64) -> io::Result<()> {
-    let flags = MsFlags::MS_REMOUNT | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    Ok(mount(None::<&str>, "/dev/shm", None::<&str>, flags, Some(format!("size={bytes}").as_str()))?)
 }
 
 impl Stack {

@@ -15,7 +15,7 @@ use super::layer::Layer;
 use super::paths::{open_below, refer};
 use super::{Stack, fill, lock};
 use crate::mounts::{MountError, Source, at};
-use crate::root::path_of;
+use crate::open_folder::path_of;
 
 impl Stack {
     /// Adds the layers of all volumes. Nothing is mounted yet, so the root shows the image.

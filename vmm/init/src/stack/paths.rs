@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
-use crate::root::path_of;
+use crate::open_folder::path_of;
 
 /// Maximum length of a chain of links, as in Linux.
 const LINKS_MAX: usize = 40;

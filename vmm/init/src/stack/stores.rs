@@ -16,7 +16,7 @@ use blixard_vmm_api::guest::Command;
 use blixard_vmm_api::guest::stack::stored_name;
 
 use super::lock;
-use crate::root::path_of;
+use crate::open_folder::path_of;
 
 /// The stores of a guest.
 #[derive(Clone)]

@@ -4,15 +4,17 @@ use blixard_vmm_api::VmConfig;
 use blixard_vmm_api::snapshot::Paging;
 use kvm_ioctls::VcpuFd;
 
-use super::{Restore, RestoreError, sections, set_tsc_frequency};
+use super::{Restore, sections, set_tsc_frequency};
 use crate::arch::x86_64::capabilities;
 use crate::arch::x86_64::cpuid::Template;
 use crate::arch::x86_64::vcpu_state::VcpuState;
 use crate::kvm::Vm;
 use crate::layout::MIB;
 use crate::snapshot::file::State;
+use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::save::{MASK_SECTION, REPORTS_SECTION, connections_section};
 use crate::snapshot::working_set::WorkingSet;
+use crate::virtio::block::Block;
 use crate::worker::Machine;
 
 impl Restore {
@@ -68,7 +70,7 @@ impl Restore {
         for slot in &mut machine.slots {
             let section = connections_section(&slot.name);
             self.state.take_optional(&section, |from| slot.device.restore_connections(from))?;
-            if let Some(disk) = slot.device.as_disk() {
+            if let Some(disk) = slot.device.as_kind::<Block>() {
                 let kept = disk.keep_block_size(slot.transport.saved_block_size());
                 kept.map_err(|error| RestoreError::Machine(format!("device {}: {error}", slot.name)))?;
             }

@@ -28,7 +28,8 @@ use vmm_sys_util::timerfd::TimerFd;
 use super::chain::{Chain, ChainError};
 use super::device::{Activation, ConfigSpace, Device, DeviceInfo, DeviceKind, GuestMemory, Interrupt, Watch};
 use super::failure::Failure;
-use super::queue::{Queue, QueueError};
+use super::queue::Queue;
+use super::queue_error::QueueError;
 use super::socket;
 use super::turn::Turn;
 use crate::layout::MIB;
@@ -516,10 +517,6 @@ impl Device for Balloon {
         // If this fails, there are no new statistics.
         let _not_set = self.set_timer();
         self.run();
-    }
-
-    fn as_balloon(&mut self) -> Option<&mut Balloon> {
-        Some(self)
     }
 
     fn save(&self, to: &mut StateWriter) {

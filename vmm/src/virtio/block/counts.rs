@@ -6,7 +6,7 @@
 //! request costs at most one reading, without a system call where the kernel lets processes read its clock.
 
 use crate::stats::{Histogram, Samples};
-use crate::virtio::rate::now;
+use crate::virtio::clock::now;
 
 const NANOSECONDS_PER_MICROSECOND: u64 = 1000;
 

@@ -38,7 +38,8 @@ use super::backing::{Backing, BackingError};
 use super::chain::ChainError;
 use super::device::{Activation, ConfigSpace, Device, DeviceInfo, DeviceKind, StorageProblem, Watch};
 use super::failure::Failure;
-use super::queue::{Queue, QueueError};
+use super::queue::Queue;
+use super::queue_error::QueueError;
 use super::rate::Limiter;
 use super::turn::Turn;
 use crate::memory::pages::Extent;
@@ -442,10 +443,6 @@ impl Device for Block {
             self.act(Active::drain, watch);
         }
         self.run(watch);
-    }
-
-    fn as_disk(&mut self) -> Option<&mut Block> {
-        Some(self)
     }
 
     fn storage_problem(&self) -> Option<StorageProblem> {

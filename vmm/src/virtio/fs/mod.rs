@@ -166,10 +166,6 @@ impl Device for FileSystem {
         }
     }
 
-    fn as_file_system(&mut self) -> Option<&mut Self> {
-        Some(self)
-    }
-
     fn deactivate(&mut self, watch: &mut dyn Watch) {
         if self.interrupt.take().is_some() {
             watch.remove(self.daemon.fd().as_raw_fd());

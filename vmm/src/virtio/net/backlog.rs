@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::queues::{FRAMES_PER_TURN, Host};
+use super::host::{FRAMES_PER_TURN, Host};
 use super::tap::{FRAME_MAX, HEADER, Outcome};
 use crate::virtio::rate::Limiter;
 

@@ -4,8 +4,9 @@ use std::os::fd::RawFd;
 
 use vmm_sys_util::epoll::EventSet;
 
+use super::host::Host;
 use super::pair::Pair;
-use super::queues::{Host, NetFailure};
+use super::queues::NetFailure;
 use super::vhost::{Ring, Vhost, VhostError};
 use super::{Active, KERNEL_FIRST, Net};
 use crate::virtio::device::{Interrupt, Watch};

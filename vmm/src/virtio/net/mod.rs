@@ -22,6 +22,7 @@ mod control;
 #[cfg(test)]
 mod control_test;
 mod feature;
+mod host;
 mod kernel;
 mod pair;
 pub mod parts;
@@ -36,6 +37,7 @@ use std::sync::Arc;
 use blixard_vmm_api::config::MacAddr;
 use vmm_sys_util::epoll::EventSet;
 
+use self::host::Host;
 use super::device::{Activation, ConfigSpace, Device, DeviceInfo, DeviceKind, GuestMemory, Interrupt, Watch};
 use super::failure::Failure;
 use super::queue::Queue;
@@ -45,7 +47,7 @@ use crate::snapshot::codec::{Invalid, Reader, Writer};
 use crate::stats::Samples;
 use pair::{Due, Limits, Pair};
 pub use parts::{NetError, Parts};
-use queues::{Host, NetFailure, Stop};
+use queues::{NetFailure, Stop};
 use vhost::Vhost;
 
 const QUEUE_SIZE: u16 = 256;

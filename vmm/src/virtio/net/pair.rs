@@ -7,7 +7,8 @@ use vmm_sys_util::epoll::EventSet;
 
 use super::backlog;
 use super::feature;
-use super::queues::{FromGuest, Host, NetFailure, Stop, ToGuest};
+use super::host::Host;
+use super::queues::{FromGuest, NetFailure, Stop, ToGuest};
 use crate::virtio::device::{GuestMemory, Interrupt, Watch};
 use crate::virtio::queue::Queue;
 use crate::virtio::rate::Limiter;

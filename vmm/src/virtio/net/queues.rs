@@ -6,16 +6,15 @@ use std::io;
 use std::sync::Arc;
 
 use super::backlog::Backlog;
-use super::tap::{FRAME_MAX, HEADER, Outcome, Tap};
-use crate::stats::Histogram;
+use super::host::{FRAMES_PER_TURN, Host};
+use super::tap::{FRAME_MAX, HEADER, Outcome};
 use crate::virtio::chain::{Chain, ChainError};
 use crate::virtio::device::GuestMemory;
 use crate::virtio::iovec::{self, IoVecs};
-use crate::virtio::queue::{Queue, QueueError};
+use crate::virtio::queue::Queue;
+use crate::virtio::queue_error::QueueError;
 use crate::virtio::rate::Limiter;
 
-/// Frames in one direction before other devices get their turn.
-pub(super) const FRAMES_PER_TURN: usize = 64;
 /// Offset of `num_buffers` in the header.
 const NUM_BUFFERS_AT: usize = 10;
 
@@ -36,43 +35,6 @@ pub(super) enum NetFailure {
     Limit(#[source] io::Error),
     #[error("vhost-net cannot serve a queue")]
     Kernel,
-}
-
-/// The host's side.
-pub(super) struct Host {
-    pub(super) tap: Tap,
-    /// The interface was removed.
-    pub(super) gone: bool,
-    /// For frames that cannot be received directly into guest memory. Allocated for the first of them.
-    frame: Vec<u8>,
-    pub(super) counts: Counts,
-}
-
-/// Frames and bytes without headers.
-#[derive(Default)]
-pub(super) struct Counts {
-    pub(super) received: u64,
-    pub(super) received_bytes: u64,
-    pub(super) received_dropped: u64,
-    pub(super) received_copied: u64,
-    pub(super) sent: u64,
-    pub(super) sent_bytes: u64,
-    pub(super) sent_dropped: u64,
-    /// Interrupts for either direction.
-    pub(super) interrupts: u64,
-    pub(super) turns: u64,
-    /// Frames to the guest in one turn.
-    pub(super) batches: Histogram,
-}
-
-impl Counts {
-    /// Counts a turn that passed `frames` frames to the guest.
-    pub(super) fn batch(&mut self, frames: u64) {
-        self.turns += 1;
-        if frames > 0 {
-            self.batches.record(frames);
-        }
-    }
 }
 
 /// Frames to the guest.
@@ -122,12 +84,6 @@ pub(super) enum Stop {
     Turn,
     /// It has used up its rate limit.
     Limit,
-}
-
-impl Host {
-    pub(super) fn new(tap: Tap) -> Self {
-        Self { tap, gone: false, frame: Vec::new(), counts: Counts::default() }
-    }
 }
 
 impl ToGuest {

@@ -5,7 +5,8 @@ use super::{F_EVENT_IDX, F_VERSION_1, NO_VECTOR, Phase, State, Transport};
 use crate::flight::{self, Subject};
 use crate::mailbox::Message;
 use crate::virtio::device::GuestMemory;
-use crate::virtio::queue::{Queue, QueueError};
+use crate::virtio::queue::Queue;
+use crate::virtio::queue_error::QueueError;
 
 /// Offsets of the registers, with the names of the specification.
 mod register {

@@ -18,7 +18,8 @@ use crate::snapshot::codec::Writer;
 use crate::virtio::chain::{Chain, Reader};
 use crate::virtio::device::{GuestMemory, Interrupt, Watch};
 use crate::virtio::iovec::IoVecs;
-use crate::virtio::queue::{Queue, QueueError};
+use crate::virtio::queue::Queue;
+use crate::virtio::queue_error::QueueError;
 
 /// Most streams and clients that have not sent their first line yet, together.
 const STREAMS_MAX: usize = 1024;
