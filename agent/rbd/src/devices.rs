@@ -1,10 +1,12 @@
 //! The mapped images of this host. A file in the run folder records each, so they outlive this process.
 
+mod sweep;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Condvar, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -14,18 +16,12 @@ use blixard_util::locks::ignore_poison;
 use crate::ceph::Ceph;
 use crate::claims::client_key;
 use crate::fence::{self, Fence};
-use crate::images;
 use crate::mapping::{self, Access, Mapping};
 use crate::strays::Strays;
 
-/// An image is unmapped when it has not been open for this long. The agent often opens it several times in a
-/// row.
-const IDLE_TIME: Duration = Duration::from_secs(3);
 /// How long the kernel may take to close the files of a VMM that has ended, and how often that is checked.
 const CLOSE_TIME: Duration = Duration::from_millis(300);
 const CLOSE_PAUSE: Duration = Duration::from_millis(10);
-/// Time between two attempts to remove a temporary image. Ceph keeps the watch of a dead client for 30 s.
-const TIDY_PAUSE: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 struct Entry {
@@ -273,67 +269,11 @@ impl Devices {
         Ok(())
     }
 
-    /// Begins to unmap the images that have not been open for a while. Each has a thread, because unmapping
-    /// hangs while Ceph is away.
-    pub fn sweep(self: &Arc<Self>) {
-        self.sweep_after(IDLE_TIME);
-        let due: Vec<_> = self.table().untidy.extract_if(.., |(at, _)| at.elapsed() >= TIDY_PAUSE).collect();
-        for (_, volume) in due {
-            let devices = Arc::clone(self);
-            in_background(move || images::tidy(&devices, &volume));
-        }
-    }
-
     /// Has a later sweep remove the temporary images of a volume.
     pub(crate) fn tidy_later(&self, volume: &Image) {
         let mut table = self.table();
         if table.untidy.iter().all(|(_, other)| other != volume) {
             table.untidy.push((Instant::now(), volume.clone()));
-        }
-    }
-
-    fn sweep_after(self: &Arc<Self>, idle_time: Duration) {
-        for mapping in self.find(|_| true) {
-            let is_open = mapping.is_open();
-            let mut table = self.table();
-            let Some(entry) = table.entries.iter_mut().find(|entry| entry.mapping == mapping) else {
-                continue;
-            };
-            let is_idle = !is_open && entry.used_at.elapsed() >= idle_time;
-            if is_open || is_idle {
-                entry.used_at = Instant::now();
-            }
-            drop(table);
-            if is_idle {
-                self.retire(mapping.volume, mapping.name);
-            }
-        }
-        self.strays.list().into_iter().for_each(|(volume, name)| self.retire(volume, name));
-    }
-
-    /// Begins to unmap an image, unless another thread is busy with it.
-    fn retire(self: &Arc<Self>, volume: Image, name: String) {
-        if self.table().busy.contains(&name) {
-            return;
-        }
-        let devices = Arc::clone(self);
-        in_background(move || {
-            let turn = devices.turn(&name);
-            let unmapped = devices.unmap_closed(&volume, &name);
-            drop(turn);
-            match unmapped {
-                Ok(()) if name != volume.name() => images::tidy(&devices, &volume),
-                Ok(()) => {}
-                Err(problem) => tracing::warn!(image = name, %problem, "an image stays mapped"),
-            }
-        });
-    }
-
-    /// Unmaps all images that are not open, and waits for that until `deadline`.
-    pub fn finish(self: &Arc<Self>, deadline: Instant) {
-        self.sweep_after(Duration::ZERO);
-        while self.find(|_| true).iter().any(|it| !it.is_open()) && Instant::now() < deadline {
-            thread::sleep(CLOSE_PAUSE);
         }
     }
 }

@@ -12,7 +12,6 @@ use rustic_core::{
 
 use crate::backend::{self, Backend};
 use crate::lock::Lock;
-use crate::survey::{StoredFile, survey};
 use crate::{BackupId, Error, Repository, Store};
 
 pub type Engine<S = OpenStatus> = rustic_core::Repository<S>;
@@ -56,17 +55,6 @@ impl Session {
     pub fn unopened(&self) -> RusticResult<Engine<()>> {
         let backends = RepositoryBackends::new(Arc::clone(&self.backend) as _, None);
         Engine::new(&RepositoryOptions::default().no_cache(true), &backends)
-    }
-
-    /// Reads the index. It leaves out packs that are missing or cut off, so a backup stores their data again.
-    /// Instead of a damaged file of the index, it reads the headers of the packs.
-    pub fn index(&self, engine: Engine) -> Result<Indexed, Error> {
-        let damaged = survey(self, &engine)?.damaged;
-        if damaged.is_empty() {
-            return self.step("read the index", engine.to_indexed());
-        }
-        self.backend.hide(damaged.iter().filter_map(StoredFile::id).collect());
-        self.step("read the index", engine.to_indexed_checked())
     }
 
     pub fn snapshot<S: rustic_core::Open>(

@@ -7,7 +7,7 @@ use rustic_core::repofile::{IndexFile, IndexId};
 use rustic_core::{FileType, Id};
 
 use crate::error::unless_damaged;
-use crate::session::{Engine, Session};
+use crate::session::{Engine, Indexed, Session};
 use crate::{Error, backend};
 
 /// No pack is smaller, because each blob and the header have a nonce and a tag.
@@ -70,4 +70,17 @@ pub fn survey(session: &Session, engine: &Engine) -> Result<Survey, Error> {
     }
     damaged.extend(sizes.into_keys().map(StoredFile::Pack));
     Ok(Survey { packs, damaged })
+}
+
+impl Session {
+    /// Reads the index. It leaves out packs that are missing or cut off, so a backup stores their data again.
+    /// Instead of a damaged file of the index, it reads the headers of the packs.
+    pub fn index(&self, engine: Engine) -> Result<Indexed, Error> {
+        let damaged = survey(self, &engine)?.damaged;
+        if damaged.is_empty() {
+            return self.step("read the index", engine.to_indexed());
+        }
+        self.backend.hide(damaged.iter().filter_map(StoredFile::id).collect());
+        self.step("read the index", engine.to_indexed_checked())
+    }
 }

@@ -4,8 +4,8 @@
 use blixard_tar::write::file_head;
 use serde_json::json;
 
+use crate::ImportError;
 use crate::config::{ConfigFile, ImageConfig};
-use crate::import::ImportError;
 use crate::layer::{LayerError, apply_archive};
 use crate::limits::length;
 use crate::oci::OciError;

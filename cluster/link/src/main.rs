@@ -5,7 +5,6 @@ mod control;
 mod discovery;
 mod endpoint;
 mod follow;
-mod forward;
 mod names;
 mod packets;
 mod peer;

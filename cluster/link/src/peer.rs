@@ -1,5 +1,7 @@
 //! Another host, and the connections to it. Either side opens one when it has something to send.
 
+mod forward;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::sync::{Arc, RwLock};
@@ -14,7 +16,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::forward::Ports;
+use self::forward::Ports;
 use crate::names;
 
 /// Connections of one kind to one host. Both sides may open one at once, and a restart leaves one behind.

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde_json::Value;
 
-use crate::schemas::{elements, entries, referred};
+use crate::json::{elements, entries, referred};
 use crate::variants::variant;
 
 /// The facts about each place of the API.

@@ -12,6 +12,7 @@ mod bodies;
 pub mod compatibility;
 pub mod contract;
 mod errors;
+mod json;
 mod layout;
 mod operation;
 mod parameters;

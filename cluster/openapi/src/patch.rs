@@ -7,7 +7,8 @@ use blixard_api::attachments::Attachments;
 use blixard_api::vm::VmSpec;
 use serde_json::{Value, json};
 
-use crate::schemas::{Schemas, elements, entries, one, referred};
+use crate::json::{elements, entries, referred};
+use crate::schemas::{Schemas, one};
 
 /// The body of a `PATCH` of a VM.
 pub fn vm(schemas: &mut Schemas) -> Value {

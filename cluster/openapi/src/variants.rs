@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::schemas::{entries, reference};
+use crate::json::{entries, reference};
 
 /// The name of a variant: its tag, its only field, or its only value.
 pub fn variant(schema: &Value) -> Option<&str> {

@@ -8,9 +8,7 @@ use blixard_tar::write::file_head;
 
 use super::elf::{self, ModuleError};
 use super::image::{HEAD, KernelImage, NotAKernel, is_release};
-use super::module_image::{FILES_MAX, ModuleImage};
-use super::payload;
-use super::stored::StoredFile;
+use super::{FILES_MAX, ModuleImage, StoredFile, payload};
 use crate::decompress::Decoder;
 use crate::initramfs::{MODULES_MAX, is_module_name};
 use crate::limits::{Budget, LimitReached};

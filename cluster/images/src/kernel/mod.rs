@@ -39,4 +39,9 @@ pub use image::{KernelImage, NotAKernel};
 pub use installed::{installed_kernel, packaged_kernel};
 pub use module_image::ModuleImage;
 pub use parameters::{PARAMETERS_LABEL, usable_parameters};
-pub use stored::{KERNEL_LABEL, StoredFile, collect_stored_kernel};
+pub use stored::{StoredFile, collect_stored_kernel};
+
+/// The label of an image that names the kernel which the boot loader of its disk starts by default.
+pub const KERNEL_LABEL: &str = "blixard.default-kernel";
+/// Most files. A distribution's kernel has about 6000 modules.
+const FILES_MAX: u64 = 50_000;

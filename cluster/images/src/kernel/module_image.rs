@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use super::FILES_MAX;
 use super::bundle::{BundleError, KernelLimits, uncompressed_name};
 use crate::config::ImageConfig;
 use crate::decompress::Decoder;
@@ -11,9 +12,6 @@ use crate::limits::Limits;
 use crate::spool::{Region, Spool, SpoolError};
 use crate::tar::Meta;
 use crate::tree::{Kind, Tree};
-
-/// Most files. A distribution's kernel has about 6000 modules.
-pub(super) const FILES_MAX: u64 = 50_000;
 
 /// The modules of a bundle with their index.
 #[derive(Debug)]

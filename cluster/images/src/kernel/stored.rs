@@ -6,18 +6,16 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::FILES_MAX;
 use super::bundle::{BundleFile, Contents, KernelLimits, path_in_all_modules};
 use super::collect::{CollectError, DEPTH_MAX, Kernel, MODULE_MAX, choose, module_name};
 use super::folder::is_for_guests;
 use super::image::{HEAD, KernelImage, is_release};
-use super::module_image::FILES_MAX;
 use super::newest::newest;
 use crate::erofs::encode::{BLOCK, DIRECTORY, FILE};
 use crate::erofs::image::{ImageError, ImageFile, Inode};
 use crate::limits::Budget;
 
-/// The label of an image that names the kernel which the boot loader of its disk starts by default.
-pub const KERNEL_LABEL: &str = "blixard.default-kernel";
 /// Folders with the modules of kernels. Links are not followed, and the second is often one to the first.
 const MODULES: [&str; 2] = ["usr/lib/modules", "lib/modules"];
 /// Depmod writes this file. The folder of a removed kernel does not have it.
@@ -65,7 +63,8 @@ impl StoredFile {
 
 /// Finds a kernel in an image, and chooses its modules as [`collect_kernel`](super::collect_kernel) and
 /// [`collect_modules`](super::collect_modules) do. `image` is an EROFS file that this crate has written. The
-/// kernel is the `preferred` one (see [`KERNEL_LABEL`]) if it is there with its modules, else the newest.
+/// kernel is the `preferred` one (see [`KERNEL_LABEL`](super::KERNEL_LABEL)) if it is there with its modules,
+/// else the newest.
 ///
 /// # Errors
 /// See [`CollectError`].

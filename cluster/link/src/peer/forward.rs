@@ -12,8 +12,8 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, socko
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 
+use super::{Peer, Traffic};
 use crate::packets::{self, Assembler};
-use crate::peer::{Peer, Traffic};
 
 /// Pause after a failure to accept, which lasts while the process has no descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
