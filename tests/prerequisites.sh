@@ -16,8 +16,8 @@
 #   tests/prerequisites.sh build rig   both
 #
 # Prints nothing and exits with 0 if nothing is missing. Otherwise, as root on Debian or Ubuntu, it installs
-# what is missing; else it prints the packages and the command that installs them, and exits with 3. Exit code
-# 2: wrong usage.
+# what is missing, but never removes a package. Else it prints the packages and the command that installs them,
+# and exits with 3. Exit code 2: wrong usage.
 set -eu
 
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin # users often lack the folders of system programs
@@ -52,6 +52,45 @@ node_js() {
     echo "the web console's checks and tests need Node.js 26 or newer, with npm" >&2
     echo "found: node $(node -v 2>/dev/null || echo none), npm $(npm -v 2>/dev/null || echo none)" >&2
     echo "install it from https://nodejs.org, or with: micromamba install -c conda-forge nodejs=26" >&2
+    exit 3
+}
+
+# apt_install PACKAGE...
+apt_install() {
+    DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-remove --no-install-recommends \
+        -o DPkg::Lock::Timeout=300 "$@" >&2
+}
+
+# Debian 12's emulator cannot be installed beside the qemu-utils of its backports, because both have one file.
+# So this unpacks the emulator, and installs only what it needs and the other missing packages.
+install_beside_qemu() {
+    case "$missing " in *" qemu-system-x86 "*) ;; *) return 1 ;; esac
+    qemu="qemu-system-x86 qemu-system-common" folder=/var/cache/blixard-tests/qemu
+    # shellcheck disable=SC2086 # a list of words
+    needed=$(apt-cache depends $qemu | sed -n 's/^ *Depends: \([a-z]\)/\1/p')
+    # shellcheck disable=SC2046,SC2086 # lists of words
+    apt_install --no-upgrade $(printf '%s\n' $missing $needed | grep -vxE 'qemu-system-(x86|common)') || return
+    echo "unpacking QEMU in $folder, so that no package has to be removed" >&2
+    (
+        umask 022 && rm -rf $folder && mkdir -p $folder && cd $folder || exit
+        # shellcheck disable=SC2086 # a list of words
+        apt-get -qq -o APT::Sandbox::User=root download $qemu >&2 || exit
+        for package in *.deb; do dpkg-deb -x "$package" . && rm "$package" || exit; done
+        # QEMU looks for its firmware relative to its program.
+        rm -r usr/share && ln -s /usr/share usr/share && ln -s /usr/lib/ipxe usr/lib/ipxe || exit
+        cat >wrapper <<EOF && install -D -m 755 wrapper /usr/local/bin/qemu-system-x86_64
+#!/bin/sh
+# From Blixard's tests/prerequisites.sh. An installed QEMU takes precedence.
+[ ! -x /usr/bin/qemu-system-x86_64 ] || exec /usr/bin/qemu-system-x86_64 "\$@"
+exec $folder/usr/bin/qemu-system-x86_64 "\$@"
+EOF
+    )
+}
+
+# Names the missing packages and the command that installs them, and exits.
+leave_to_user() {
+    echo "missing packages (Debian and Ubuntu names):$missing" >&2
+    echo "install them with: sudo apt-get install --no-install-recommends$missing" >&2
     exit 3
 }
 
@@ -156,13 +195,13 @@ done
 
 if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1; then
     echo "installing:$missing" >&2
+    # A machine that had Ceph before may need its services.
+    [ -e /usr/bin/ceph-crash ] && had_ceph=yes || had_ceph=
     # Update the package lists only after a failure. Old lists are its usual reason, but new ones take longer
     # than most installations.
     # shellcheck disable=SC2086 # a list of words
-    install() { DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends -o DPkg::Lock::Timeout=300 $missing >&2; }
-    # A machine that had Ceph before may need its services.
-    [ -e /usr/bin/ceph-crash ] && had_ceph=yes || had_ceph=
-    install || { apt-get update -qq >&2 && install; }
+    apt_install $missing || { apt-get update -qq >&2 && apt_install $missing; } || install_beside_qemu ||
+        leave_to_user
     # These packages start servers for everybody in the network. Tests start their own.
     case $missing in *docker-registry*) systemctl disable --now docker-registry >/dev/null 2>&1 || : ;; esac
     case $missing in *prometheus*) systemctl disable --now prometheus >/dev/null 2>&1 || : ;; esac
@@ -175,6 +214,4 @@ if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1; then
     esac
     exit 0
 fi
-echo "missing packages (Debian and Ubuntu names):$missing" >&2
-echo "install them with: sudo apt-get install --no-install-recommends$missing" >&2
-exit 3
+leave_to_user
