@@ -2,13 +2,18 @@
 # Builds the programs for tests and the demo, and copies them to target/programs without symbols. Those are
 # half of their size, and emulated disks are slow.
 #   build.sh [OPTION OF CARGO]...      --tests builds the test programs too
+#   build.sh --first-vm                builds only what `blixard dev` and the rig need
 #
-# Always builds the whole workspace: so cargo chooses the features of all packages as for the tests, and
+# Always selects the whole workspace: so cargo chooses the features of all packages as for the tests, and
 # builds nothing twice.
 set -eu
 cd "$(dirname "$0")/.."
-names="blixard blixard-agent blixard-init blixard-names blixard-netd blixard-node blixard-vmm blixard-vmm-run"
-names="$names blixard-backup blixard-link blixard-rbd blixard-lab blixard-lab-vmm blixard-rig"
+names="blixard blixard-agent blixard-init blixard-names blixard-netd blixard-node blixard-vmm blixard-rig"
+if [ "${1:-}" = --first-vm ]; then
+    shift
+else
+    names="$names blixard-backup blixard-link blixard-rbd blixard-lab blixard-lab-vmm blixard-vmm-run"
+fi
 for name in $names; do set -- "$@" --bin "$name"; done
 messages=$(${CARGO:-cargo} build --workspace --message-format=json-render-diagnostics "$@")
 mkdir -p target/programs

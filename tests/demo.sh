@@ -25,7 +25,7 @@ trap 'exit 143' TERM
         if [ -z "$why" ]; then sh tests/prerequisites.sh demo; else "$rig" run --cpus 1 --timeout 7200 -- true; fi
 } >"$log" 2>&1 &
 preparation=$!
-if [ $# = 0 ]; then sh tests/build.sh; fi
+if [ $# = 0 ]; then sh tests/build.sh --first-vm; fi
 programs=$(cd "${1:-target/programs}" && pwd)
 prepared=yes
 wait $preparation || prepared=no
