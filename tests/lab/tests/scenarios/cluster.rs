@@ -12,20 +12,10 @@ use crate::scenario::{Scenario, three_hosts};
 use crate::workers;
 
 pub const ALL: &[Scenario] = &[
-    three_hosts!(three_hosts_form_a_cluster_with_init_token_and_join),
     three_hosts!(vms_run_on_all_hosts_with_an_image_that_was_imported_on_one).importing(),
     three_hosts!(no_acknowledged_write_or_vm_is_lost_when_the_leader_is_killed_under_load),
     three_hosts!(vms_leave_a_drained_node_with_their_data),
 ];
-
-fn three_hosts_form_a_cluster_with_init_token_and_join(cluster: &Cluster) {
-    cluster.on_all(|host| {
-        host.catch_up();
-        assert_eq!(host.get("/v1/cluster")["voters"].as_array().map(Vec::len), Some(3));
-        assert_eq!(host.blixard(&["node", "ls", "-q"]).good(), "rig0\nrig1\nrig2\n");
-        host.blixard(&["cluster", "init", &format!("--address={}:7440", host.ip())]).refused(4, &["cluster"]);
-    });
-}
 
 fn vms_run_on_all_hosts_with_an_image_that_was_imported_on_one(cluster: &Cluster) {
     let ([first], vms) = (cluster.hosts(), ["one", "two", "three"]);
@@ -35,6 +25,9 @@ fn vms_run_on_all_hosts_with_an_image_that_was_imported_on_one(cluster: &Cluster
     assert_eq!(BTreeSet::from(vms.map(|vm| cluster.place(vm).unwrap())).len(), 3, "one on each host");
     cluster.on_all(|host| {
         host.catch_up();
+        assert_eq!(host.get("/v1/cluster")["voters"].as_array().map(Vec::len), Some(3));
+        assert_eq!(host.blixard(&["node", "ls", "-q"]).good(), "rig0\nrig1\nrig2\n");
+        host.blixard(&["cluster", "init", &format!("--address={}:7440", host.ip())]).refused(4, &["cluster"]);
         for vm in vms {
             assert_eq!(host.inspect(vm)["phase"], "running");
             assert_eq!(host.exec(vm, &["uname", "-nr"]), format!("{vm} {}\n", guest_kernel()));
