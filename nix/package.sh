@@ -38,6 +38,8 @@ gzip -9n "$tree"/usr/share/man/man1/*
 mkdir -p "$tree/usr/share/doc/blixard"
 cp -R --no-preserve=mode "$source/LICENSE" "$source"/docs/* "$tree/usr/share/doc/blixard/"
 rm "$tree/usr/share/doc/blixard/book.toml"
+# Here the pages are beside it.
+sed 's,](docs/,](,g' "$source/CHANGELOG.md" >"$tree/usr/share/doc/blixard/CHANGELOG.md"
 size=$(du -sk --apparent-size "$tree" | cut -f1)
 
 deb() {

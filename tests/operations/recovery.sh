@@ -70,7 +70,7 @@ the_level_is_raised_and_the_authority_replaced() {
     soon 60 save_api_token before-rotation
     soon 60 with_token before-rotation -p web ps
     # Emulated hosts may need longer than the command waits, which is exit code 6.
-    documented rig0 reference/releases.md \
+    documented rig0 how-to/manage-keys.md \
         'blixard cluster rotate-authority' || [ $? = 6 ] || fail "rotate-authority"
     soon 300 holds '.rotating == false' cluster status
     soon 60 save_api_token after-rotation
@@ -121,7 +121,7 @@ switch_off_and_on() {
 vms_return_after_a_shutdown_of_the_cluster() {
     try systemctl start blixard-agent blixard-node
     note_boots steady pooled
-    soon 60 documented rig0 reference/releases.md 'blixard update --restart after-boot VM' VM=steady
+    soon 60 documented rig0 how-to/troubleshoot.md 'blixard update --restart after-boot VM' VM=steady
     soon 60 documented rig0 how-to/reboot-hosts.md 'blixard node reboot --for 2h a b c' "a b c=$hosts"
     soon 60 holds 'all(.expected_by_ms)' node ls
     for host in $hosts; do stop_vms_of "$host"; done

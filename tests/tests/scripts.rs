@@ -38,7 +38,8 @@ fn an_advisory_for_a_dependency_makes_the_checks_fail() {
 /// of its own, and only says what it would do. Returns the exit code and the messages.
 fn install_beside(field: &str) -> (Option<i32>, String) {
     let folder = tempfile::tempdir().unwrap();
-    let (root, write) = (folder.path().display(), |name, text: &str| fs::write(folder.path().join(name), text));
+    let (root, write) =
+        (folder.path().display(), |name, text: &str| fs::write(folder.path().join(name), text));
     for name in ["bin", "etc/apt", "var/cache/apt/archives/partial", "var/lib/apt/lists/partial"] {
         fs::create_dir_all(folder.path().join(name)).unwrap();
     }
