@@ -35,11 +35,12 @@ tree=$work/tree units=$source/nix/systemd
 . "$units/files.sh"
 make_tree "$programs" "$tree"
 gzip -9n "$tree"/usr/share/man/man1/*
-mkdir -p "$tree/usr/share/doc/blixard"
-cp -R --no-preserve=mode "$source/LICENSE" "$source"/docs/* "$tree/usr/share/doc/blixard/"
-rm "$tree/usr/share/doc/blixard/book.toml"
+manual=$tree/usr/share/doc/blixard
+mkdir -p "$manual"
+cp -R --no-preserve=mode "$source/LICENSE" "$source"/docs/* "$manual/"
+rm "$manual/book.toml"
 # Here the pages are beside it.
-sed 's,](docs/,](,g' "$source/CHANGELOG.md" >"$tree/usr/share/doc/blixard/CHANGELOG.md"
+sed 's,](docs/,](,g' "$source/CHANGELOG.md" >"$manual/CHANGELOG.md"
 size=$(du -sk --apparent-size "$tree" | cut -f1)
 
 deb() {
