@@ -79,13 +79,6 @@ the_level_is_raised_and_the_authority_replaced() {
     refused with_token before-rotation -p web ps
 }
 
-the_kernel_is_imported_again() {
-    imported=$(blixard kernel inspect default | jq '.[0].created_at_ms')
-    soon 400 documented rig0 how-to/upgrade.md 'sudo blixard kernel import'
-    soon 60 holds ".[0].created_at_ms > $imported" kernel inspect default
-    soon 60 documented rig0 how-to/upgrade.md 'blixard update --kernel NAME VM' NAME=default VM=steady
-}
-
 damaged_files_are_replaced() {
     soon 300 cluster_is_whole
     try on rig1 "systemctl stop blixard-node

@@ -35,9 +35,21 @@ pub fn changed(
     found
 }
 
-/// The answers as they are after `raise-level`, at which VMs with local disks begin to wait for their nodes.
-pub fn raised(mut answers: Value) -> Value {
-    for (_, answer) in answers.as_object_mut().unwrap().iter_mut().filter(|(path, _)| path.contains("/vms")) {
+/// The answers as they are at this feature level. Above 18, VMs with local disks wait for their nodes.
+pub fn at_level(mut answers: Value, level: &Value) -> Value {
+    if level == 18 {
+        return answers;
+    }
+    let before = std::mem::replace(&mut answers["/v1/cluster"]["body"]["feature_level"], level.clone());
+    let all = answers.as_object_mut().unwrap();
+    if before != 18 {
+        // It only said that the level is too low.
+        all.remove("/v1/cluster/mesh");
+    }
+    for (_, answer) in all.iter_mut().filter(|(path, _)| path.starts_with("/v1/cluster")) {
+        answer["etag"].take();
+    }
+    for (_, answer) in all.iter_mut().filter(|(path, _)| path.contains("/vms")) {
         answer["etag"].take();
         match answer["body"].get_mut("items").and_then(Value::as_array_mut) {
             Some(vms) => vms.iter_mut().for_each(forget_node_loss),

@@ -54,7 +54,7 @@ pub enum Victim {
 /// What went wrong.
 pub fn convert(seed: u64, step: Step, victim: Victim) -> Result<(), String> {
     scene_at_level(seed, 3, SHARED_LEVEL - 1, async |world| {
-        let host = occupied(world, seed.is_multiple_of(2)).await?;
+        let host = run_vms(world, seed.is_multiple_of(2)).await?;
         let nodes: Vec<NodeId> = world.places.keys().copied().collect();
         let before = state(world)?;
         // The last node lacks these entries in its log, and the others lack the newest in their stored states.
@@ -95,7 +95,7 @@ pub fn convert(seed: u64, step: Step, victim: Victim) -> Result<(), String> {
 pub fn raise(seed: u64) -> Result<Duration, String> {
     scene_at_level(seed, 3, SHARED_LEVEL, async |world| {
         let begin = Instant::now();
-        occupied(world, false).await?;
+        run_vms(world, false).await?;
         let before = state(world)?;
         while state(world)?.feature_level() == SHARED_LEVEL {
             (begin.elapsed() < RAISE_AFTER + WAIT_MAX).ok_or("the level is not raised")?;
@@ -105,6 +105,14 @@ pub fn raise(seed: u64) -> Result<Duration, String> {
         let after = settle(world).await?;
         check_vms(world, &before, &after).map(|()| raised)
     })
+}
+
+/// Starts VMs that do not end by themselves, and waits until the nodes have stored them. Returns their node.
+async fn run_vms(world: &World, on_leader: bool) -> Result<NodeId, String> {
+    world.places.values().for_each(|place| place.machine.host.calm());
+    let host = occupied(world, on_leader).await?;
+    sleep(Duration::from_secs(2)).await;
+    Ok(host)
 }
 
 fn state(world: &World) -> Result<State, String> {

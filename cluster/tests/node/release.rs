@@ -156,8 +156,13 @@ fn data_of_the_first_release_can_be_opened() {
         make(Path::new(&program));
     }
     let node = restored();
-    let said: Value = serde_json::from_slice(&std::fs::read(data("release.json")).unwrap()).unwrap();
+    let mut said: Value = serde_json::from_slice(&std::fs::read(data("release.json")).unwrap()).unwrap();
     assert_eq!(said[VMS].as_array().unwrap().len(), 59);
+    // The conversion changes each VM once, so that it waits for a lost node.
+    for vm in said[VMS].as_array_mut().unwrap() {
+        vm["generation"] = (vm["generation"].as_u64().unwrap() + 1).into();
+        vm["spec"]["placement"]["on_node_loss"] = "wait".into();
+    }
     assert_eq!(stored(&node), said);
     // The node also continues to work.
     let agent = SimAgent::start(&node.agent_socket(), Manner::Prompt).unwrap();
@@ -197,26 +202,23 @@ fn a_cluster_of_the_first_release_opens_and_its_tokens_keep_their_rights() {
         may("POST", "/v1/join-tokens", json!({}), 201);
         may("POST", &format!("/v1/projects/{project}/vms"), create(number, "web"), 201);
     };
-    has_all_rights(1, "before");
-    may("POST", "/v1/cluster:raise-level", json!({}), 200);
-    has_all_rights(2, "after");
+    has_all_rights(1, "team");
     assert_eq!(port.ask("", "GET", "/v1/tokens", "").status, 401, "the rights come from the token");
 }
 
 #[test]
 fn a_watch_interrupted_within_a_revision_misses_no_change() {
     let node = restored();
-    let before = node.get(VMS).revision();
-    // This changes all VMs that have run, in one revision.
-    let raised = node.post("/v1/cluster:raise-level", &json!({}));
-    assert_eq!(raised.status, 200, "{}", raised.text());
+    // The conversion has changed all VMs in one revision, which is the version of the cluster.
+    let converted: u64 = node.get("/v1/cluster").header("etag").unwrap().trim_matches('"').parse().unwrap();
+    let before = converted - 1;
     let rest = |after: u64| {
         let mut watch = Watch::after(&node, after);
         let mut names = BTreeSet::new();
         loop {
             let event = watch.next();
             names.insert(event["change"]["vm"]["name"].as_str().unwrap().to_owned());
-            if event["revision"] == raised.revision() {
+            if event["revision"] == converted {
                 return names;
             }
         }

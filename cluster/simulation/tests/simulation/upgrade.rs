@@ -34,6 +34,7 @@ fn an_old_state_is_converted_with_further_seeds_and_whichever_node_crashes() {
 }
 
 #[test]
+#[ignore = "takes a minute; the suite `simulation` runs it"]
 fn the_leader_raises_the_level_ten_minutes_after_all_nodes_have_the_new_program() {
     let raised = raise(1).unwrap();
     assert!(raised > Duration::from_mins(9), "{raised:?}");

@@ -84,11 +84,12 @@ impl Consensus {
         is_old(&state) && state.node(self.node).is_some()
     }
 
-    /// Waits until [`Self::must_convert`] is true.
+    /// Waits until [`Self::must_convert`] is true, and stays so after a restart.
     pub async fn meets_old_state(&self) {
         while !self.must_convert() {
             sleep(LOOK * 5).await;
         }
+        self.until_stored().await;
     }
 
     /// Waits until the cluster has converted its state, and this member has stored the result. `waits` gets
@@ -100,6 +101,10 @@ impl Consensus {
             failed.into_iter().for_each(&mut waits);
             sleep(pause).await;
         }
+        self.until_stored().await;
+    }
+
+    async fn until_stored(&self) {
         let revision = self.replica.state().revision();
         while self.replica.stored() < revision {
             sleep(LOOK).await;

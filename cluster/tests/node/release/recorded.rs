@@ -8,7 +8,7 @@ use blixard_tests::sim_guest;
 use blixard_vmm_api::guest::frame::Frame;
 use serde_json::{Value, json};
 
-use super::answers::{changed, changed_events, differences, raised};
+use super::answers::{at_level, changed, changed_events, differences};
 use super::unpacked_as;
 use crate::common::port::Port;
 use crate::common::three::{free_address, join_token, joined};
@@ -70,8 +70,9 @@ impl Opened {
 
     /// Compares a node's responses with those of the release, except for paths with these beginnings.
     #[track_caller]
-    fn assert_answers(&self, node: &Node, answers: &Value, except: &[&str]) {
-        let mut found = changed(answers, except, |path| {
+    fn assert_answers(&self, node: &Node, except: &[&str]) {
+        let answers = at_level(self.json("answers.json"), &node.get("/v1/cluster").json()["feature_level"]);
+        let mut found = changed(&answers, except, |path| {
             let answer = node.get(path);
             (answer.header("etag"), answer.json())
         });
@@ -96,7 +97,7 @@ impl Opened {
 
     #[track_caller]
     fn assert_whole(&self) {
-        self.assert_answers(&self.node, &self.json("answers.json"), &[]);
+        self.assert_answers(&self.node, &[]);
         self.assert_audit_log();
         assert_eq!(changed_events(&self.text("events.jsonl"), &self.node.get("/v1/events").text()), [""; 0]);
 
@@ -110,7 +111,7 @@ impl Opened {
 
     pub fn raise_level(&self) {
         let raised = self.node.post("/v1/cluster:raise-level", &json!({}));
-        assert!(raised.json()["feature_level"].as_u64() > Some(17), "{}", raised.text());
+        assert!(raised.json()["feature_level"].as_u64() > Some(18), "{}", raised.text());
     }
 }
 
@@ -137,8 +138,7 @@ pub fn a_higher_level_and_a_new_member_keep_all_resources(release: &str) {
     let path = format!("/v1/nodes/two?min_revision={}", opened.node.get(VMS).revision());
     second.until("it has the state", || second.get(&path).status == 200);
     for node in [&opened.node, &second] {
-        let answers = raised(opened.json("answers.json"));
-        opened.assert_answers(node, &answers, &["/v1/cluster", "/v1/nodes", "/v1/join-tokens"]);
+        opened.assert_answers(node, &["/v1/cluster", "/v1/nodes", "/v1/join-tokens"]);
         let vms = node.get(VMS).json()["items"].take();
         let is_attempt = |vm: &Value| vm["spec"]["labels"]["blixard.job"].is_string();
         for vm in vms.as_array().unwrap().iter().filter(|vm| !is_attempt(vm)) {

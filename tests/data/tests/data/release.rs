@@ -15,6 +15,8 @@ use crate::harness::{Case, Cluster, case, until};
 pub const ALL: &[Case] = &[
     case!(0, nodes_whose_states_end_at_different_entries_agree_at_level_18),
     case!(0, nodes_whose_states_end_at_different_entries_agree_at_level_17),
+    case!(0, a_node_with_an_old_state_says_what_it_waits_for_and_keeps_a_copy_for_a_week),
+    case!(0, a_node_with_an_old_state_gets_that_of_a_leader_which_has_raised_its_level),
     case!(0, nodes_apply_the_raise_of_the_level_from_their_logs),
     case!(0, a_restored_cluster_knows_what_it_waits_for),
     case!(0, an_imported_cluster_knows_what_has_returned),
@@ -62,8 +64,7 @@ fn start_nodes(c: &Cluster, hosts: &[u32]) {
 #[track_caller]
 fn assert_answers(c: &Cluster, hosts: &[u32], except: &[&str]) {
     let (recorded, shown) = (text("answers.json").parse().unwrap(), RefCell::new(vec![]));
-    let is_raised = c.on(hosts[0]).get("/v1/cluster")["feature_level"].as_u64() > Some(18);
-    let recorded = if is_raised { answers::raised(recorded) } else { recorded };
+    let recorded = answers::at_level(recorded, &c.on(hosts[0]).get("/v1/cluster")["feature_level"]);
     for &host in hosts {
         let ask = |path: &str| {
             let (etag, body) = get(host, path);
@@ -127,7 +128,7 @@ fn nodes_whose_states_end_at_different_entries_agree_at_level_18(c: &Cluster) {
 }
 
 fn assert_no_plain_text(c: &Cluster) {
-    c.until("! grep -rqa text-of- ?/node");
+    c.until("! grep -rqa text-of- --exclude-dir=raft.before-upgrade ?/node");
     assert_eq!(c.vm("early")["spec"]["env"]["PLAIN"], "text-of-early");
 }
 
@@ -136,11 +137,41 @@ fn nodes_whose_states_end_at_different_entries_agree_at_level_17(c: &Cluster) {
     c.good("grep -rqa text-of-late 2/node/raft");
     start_nodes(c, &[1, 2, 3]);
     assert_whole(c, &[1, 2, 3]);
-    c.good("blixard cluster raise-level");
     c.until("blixard audit --verify | grep intact");
     assert_no_plain_text(c);
     restart_nodes(c);
-    assert_answers(c, &[1, 2, 3], &["/v1/cluster", "/v1/nodes"]);
+    assert_whole(c, &[1, 2, 3]);
+}
+
+fn a_node_with_an_old_state_says_what_it_waits_for_and_keeps_a_copy_for_a_week(c: &Cluster) {
+    unpack(c, "level-17", "");
+    c.good("cp -a 1/node/raft old; mkdir -p 1/run");
+    c.start("node", 1);
+    c.until("blixard ps 2>&1 | grep 'has converted the state.*no leader'");
+    c.kill("node", 1);
+    start_nodes(c, &[1, 2, 3]);
+    c.good("diff -r --exclude=audit old 1/node/raft.before-upgrade");
+
+    c.good(
+        "touch -d '8 days ago' 1/node/raft.before-upgrade; touch -d '6 days ago' 2/node/raft.before-upgrade",
+    );
+    restart_nodes(c);
+    c.until("[ ! -e 1/node/raft.before-upgrade ]");
+    assert_whole(c, &[1, 2, 3]);
+    c.good("[ -d 2/node/raft.before-upgrade ]");
+}
+
+fn a_node_with_an_old_state_gets_that_of_a_leader_which_has_raised_its_level(c: &Cluster) {
+    unpack(c, "raised", "");
+    // Only n3 has stored a state of level 18.
+    c.write("node.toml", "retention.audit-days = 36500");
+    c.good("mkdir -p 1/run 3/run");
+    c.start_with("node", 3, "--config node.toml");
+    c.until("[ -S 3/api.sock ]");
+    c.start_with("node", 1, "--config node.toml --election-timeout 2000");
+    c.catch_up();
+    start_nodes(c, &[2]);
+    assert_whole(c, &[1, 2, 3]);
 }
 
 fn nodes_apply_the_raise_of_the_level_from_their_logs(c: &Cluster) {
