@@ -146,7 +146,7 @@ fn back_up(node: &Node, number: u128, subject: &Value) {
 }
 
 fn restore(caller: &mut Caller<'_>, then: Then, number: u128, backup: u128) {
-    let request = json!({"id": id(number), "backup": id(backup), "no_start": true});
+    let request = json!({"id": id(number), "backup": id(backup), "existing": "keep", "no_start": true});
     if caller.expect(then, "POST P/backup-restores", &request) {
         until_complete(caller.node, &format!("P/backup-restores/{}", id(number)));
     }
@@ -178,7 +178,6 @@ fn vms(caller: &mut Caller<'_>, then: Then) {
     let mut config = new.clone();
     config.as_object_mut().unwrap().remove("id");
     let step = |action: &str, number, config: &Value| json!({"steps": [{"action": action, "id": id(number), "config": config}]});
-    as_host(caller.node, "POST P/vms?stopped=true", &create(21, "plain"));
     for (request, body) in [
         ("POST P/vms:check", &step("create", 20, &config)),
         ("POST P/vms:check", &step("update", 21, &patch)),
@@ -245,6 +244,8 @@ fn try_all_ways(setting: &Setting) -> Vec<String> {
 
     let mut caller = Caller { node: &node, port: Port::of(&node), secret, setting, wrong: Vec::new() };
     let [of_vm, of_job, of_application, of_fork, of_restore] = setting.then;
+    // A backup of the project needs a VM, too.
+    as_host(&node, "POST P/vms?stopped=true", &create(21, "plain"));
     jobs(&mut caller, of_job);
     vms(&mut caller, of_vm);
     application(&mut caller, of_application);
@@ -260,7 +261,19 @@ fn try_all_ways(setting: &Setting) -> Vec<String> {
 #[test]
 fn no_way_gives_a_guarded_setting_to_a_caller_without_its_action() {
     if has_backup_program() {
-        let wrong: Vec<String> = settings().iter().flat_map(try_all_ways).collect();
+        let mut wrong = Vec::new();
+        // Most of the time goes into waiting for backups.
+        for some in settings().chunks(4) {
+            std::thread::scope(|scope| {
+                let rows: Vec<_> =
+                    some.iter().map(|it| (it.action, scope.spawn(move || try_all_ways(it)))).collect();
+                for (action, row) in rows {
+                    wrong.extend(
+                        row.join().unwrap_or_else(|_| vec![format!("{action}: see the panic above")]),
+                    );
+                }
+            });
+        }
         assert!(wrong.is_empty(), "{wrong:#?}");
     }
 }
