@@ -241,14 +241,14 @@ impl Client {
         patch: &serde_json::Value,
         options: UpdateOptions,
     ) -> Result<VmView, ClientError> {
-        let request = || {
-            to(endpoint::UpdateVm, [project, name])
-                .flag("restart", options.restart_grace_ms.is_some())
-                .query("grace_ms", options.restart_grace_ms)
-                .for_real()
-                .slow()
-        };
-        self.patch_vm([project, name], patch, options.if_generation, request).await
+        let mut request = to(endpoint::UpdateVm, [project, name])
+            .flag("restart", options.restart_grace_ms.is_some())
+            .query("grace_ms", options.restart_grace_ms)
+            .for_real()
+            .slow()?
+            .json(patch)?;
+        request.call.if_generation = options.if_generation;
+        self.mutate(request).await
     }
 
     /// Returns what [`update_vm`](Self::update_vm) would change.
@@ -261,8 +261,7 @@ impl Client {
         name: &str,
         patch: &serde_json::Value,
     ) -> Result<UpdatePlan, ClientError> {
-        let request = || Ok(to(endpoint::UpdateVm, [project, name]).dry_run());
-        self.patch_vm([project, name], patch, None, request).await
+        self.mutate(to(endpoint::UpdateVm, [project, name]).dry_run().json(patch)?).await
     }
 
     /// Stops a VM. Returns before the VM has ended.

@@ -11,7 +11,6 @@ use futures::future::BoxFuture;
 use super::body;
 use super::options::FromHead;
 use super::respond::Respond;
-use crate::service::compat::Client;
 use crate::service::{Argument, Call, ClientKey, Conditions, Context, Failure, Input, Operation, conditions};
 
 /// Serves one endpoint.
@@ -44,8 +43,7 @@ pub(super) fn conditions(request: &Request) -> Conditions {
     });
     let expected = text(header::IF_MATCH).map(|text| conditions::parse(text.unwrap_or_default()));
     let progress_id = text(const { HeaderName::from_static(PROGRESS_HEADER) }).flatten().map(str::to_owned);
-    let client = Client::of(text(header::USER_AGENT).flatten());
-    Conditions { client, key, expected, progress_id, join_secret: None, fence: None }
+    Conditions { key, expected, progress_id, join_secret: None, fence: None }
 }
 
 /// How a kind of body is read.

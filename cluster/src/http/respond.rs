@@ -80,32 +80,32 @@ pub(super) trait Respond: Product {
 }
 
 impl<T: Serialize + Send + 'static> Respond for body::Json<T> {
-    fn respond(reply: Reply<Self::Value>, _: Parts, cx: &Context) -> Result<Response, Failure> {
-        Ok(value(cx.adapted(reply)))
+    fn respond(reply: Reply<Self::Value>, _: Parts, _: &Context) -> Result<Response, Failure> {
+        Ok(value(reply))
     }
 }
 
 impl<T: Serialize + Send + 'static> Respond for body::PageOf<T> {
-    fn respond(reply: Reply<Self::Value>, _: Parts, cx: &Context) -> Result<Response, Failure> {
-        Ok(value(cx.adapted(reply)))
+    fn respond(reply: Reply<Self::Value>, _: Parts, _: &Context) -> Result<Response, Failure> {
+        Ok(value(reply))
     }
 }
 
 impl<T: Serialize + Send + 'static> Respond for body::ArrayOf<T> {
-    fn respond(reply: Reply<Self::Value>, _: Parts, cx: &Context) -> Result<Response, Failure> {
-        Ok(value(cx.adapted(reply)))
+    fn respond(reply: Reply<Self::Value>, _: Parts, _: &Context) -> Result<Response, Failure> {
+        Ok(value(reply))
     }
 }
 
 impl Respond for body::Empty {
-    fn respond(reply: Reply<Self::Value>, _: Parts, cx: &Context) -> Result<Response, Failure> {
-        Ok(value(cx.adapted(reply)))
+    fn respond(reply: Reply<Self::Value>, _: Parts, _: &Context) -> Result<Response, Failure> {
+        Ok(value(reply))
     }
 }
 
 impl<T: Serialize + Send + 'static, P: Serialize + Send + 'static> Respond for body::OrDryRun<T, P> {
-    fn respond(reply: Reply<Self::Value>, _: Parts, cx: &Context) -> Result<Response, Failure> {
-        Ok(value(cx.adapted(reply)))
+    fn respond(reply: Reply<Self::Value>, _: Parts, _: &Context) -> Result<Response, Failure> {
+        Ok(value(reply))
     }
 }
 

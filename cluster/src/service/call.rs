@@ -39,8 +39,6 @@ pub trait Operation: Endpoint<Request: Argument, Response: Product> {
 /// What a caller can add to any call.
 #[derive(Default)]
 pub struct Conditions {
-    /// The program that makes the call.
-    pub client: super::compat::Client,
     /// The idempotency key, and what it applies to.
     pub key: Option<ClientKey>,
     /// The version that the object must have. An operation that takes none ignores an error here.

@@ -21,7 +21,6 @@ mod bodies;
 pub(crate) mod call;
 mod caller;
 mod cluster;
-pub mod compat;
 pub(crate) mod conditions;
 pub mod controls;
 mod defaults;

@@ -13,7 +13,6 @@ use blixard_api::vm::{VmSpec, VmView};
 use blixard_api::watch::Kind;
 
 use super::authz::Grant;
-use super::compat::Client;
 use super::options::{Freshness, WatchChanges};
 use super::services::names_view;
 use super::vms::view::view_for_names;
@@ -24,7 +23,7 @@ use crate::errors::chain;
 /// The changes of all VMs, services and networks.
 pub async fn changes(api: &Shared, after: Option<u64>) -> Replied<ByteStream> {
     let options = WatchChanges { after, kinds: [Kind::Vm, Kind::Service, Kind::Network].into() };
-    watch::follow(api, Grant::NAMES, Client::Current, options).await
+    watch::follow(api, Grant::NAMES, options).await
 }
 
 /// The projects, also those that have only networks so far.
@@ -78,9 +77,8 @@ pub async fn admit(api: &Api, mut admission: Admission) -> Result<(), Failure> {
 
 /// The view without what users give their workloads.
 pub fn without_secrets(view: VmView) -> VmView {
-    // A new field must not get here: it may be secret, and a name server of 0.1.0 would refuse it.
+    // A new field must not get here: it may be secret.
     let spec = VmSpec { network: view.spec.network, ..VmSpec::of_image(&view.spec.image) };
-    // Links and outbound rules need feature level 18, at which no such server runs.
     let Attachments { aliases, hostname, dns, links, outbound, isolated, .. } = view.attachments;
     let attachments =
         Attachments { aliases, hostname, dns, links, outbound, isolated, ..Attachments::default() };

@@ -13,7 +13,6 @@ use futures::stream;
 use tokio::time::Instant;
 
 use super::authz::Grant;
-use super::compat::Client;
 use super::names::without_secrets;
 use super::nodes::view::Roles;
 use super::options::WatchChanges;
@@ -39,7 +38,7 @@ impl Operation for endpoint::Watch {
     type Options = WatchChanges;
 
     async fn run(cx: &Call<Self>, options: WatchChanges, (): ()) -> Replied<ByteStream> {
-        follow(&cx.api, cx.caller.clone(), cx.conditions.client, options).await
+        follow(&cx.api, cx.caller.clone(), options).await
     }
 }
 
@@ -47,7 +46,6 @@ impl Operation for endpoint::Watch {
 pub(super) async fn follow(
     api: &Shared,
     caller: Grant,
-    client: Client,
     WatchChanges { after, kinds }: WatchChanges,
 ) -> Replied<ByteStream> {
     let revisions = api.consensus.replica().revisions();
@@ -70,7 +68,7 @@ pub(super) async fn follow(
     })?;
     let (ready, beat) = (VecDeque::new(), Instant::now() + BEAT);
     let (api, sight, again) = (Arc::clone(api), sight(api), VecDeque::new());
-    let watcher = Watcher { api, caller, client, kinds, revisions, after, ready, beat, sight, again };
+    let watcher = Watcher { api, caller, kinds, revisions, after, ready, beat, sight, again };
     let lines = stream::unfold(watcher, |mut watcher| async move {
         let line = watcher.next().await?;
         Some((Ok::<Bytes, std::io::Error>(line), watcher))
@@ -87,7 +85,6 @@ struct Watcher {
     api: Shared,
     /// It gets only changes of resources that it may read.
     caller: Grant,
-    client: Client,
     kinds: BTreeSet<Kind>,
     revisions: Receiver<u64>,
     /// The changes up to this revision are sent or in `ready`.
@@ -168,7 +165,7 @@ impl Watcher {
     fn line(&mut self, revision: u64, change: watch::Change) -> Option<Bytes> {
         self.beat = Instant::now() + BEAT;
         let event = Event { revision, change };
-        let mut text = self.client.json(&event).or_else(|| serde_json::to_string(&event).ok())?;
+        let mut text = serde_json::to_string(&event).ok()?;
         text.push('\n');
         Some(text.into())
     }

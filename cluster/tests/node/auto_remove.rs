@@ -37,12 +37,10 @@ pub fn assert_goes(node: &Node, name: &str) {
 #[test]
 fn a_vm_is_removed_after_its_end_or_a_stop_but_not_after_a_restart() {
     let (node, agent) = Node::with_agent(Manner::Prompt);
-    for (number, name) in [(1, "ends"), (2, "stops"), (3, "restarts"), (5, "restores")] {
+    for (number, name) in [(1, "ends"), (2, "stops"), (3, "restarts")] {
         run(&node, number, name, 1000);
     }
     node.create(4, "plain");
-    let release = [("User-Agent", "blixard/0.1.0")];
-    assert_eq!(node.ask("POST", &format!("{VMS}/restores:stop"), &release, b"").status, 200);
     for path in ["plain:stop", "restarts:restart", "stops:stop"] {
         assert_eq!(node.post(&format!("{VMS}/{path}"), &json!({})).status, 200);
     }
@@ -51,7 +49,6 @@ fn a_vm_is_removed_after_its_end_or_a_stop_but_not_after_a_restart() {
     assert_goes(&node, "stops");
     assert_eq!(node.get(&format!("{VMS}/restarts?wait=ready")).json()["start"], 2);
     assert_eq!(node.get(&format!("{VMS}/plain")).json()["desired"], "stopped");
-    assert_eq!(node.get(&format!("{VMS}/restores")).json()["desired"], "stopped");
     node.until("it is an event", || node.get("/v1/events").text().contains("--rm"));
 }
 

@@ -228,16 +228,3 @@ fn a_watch_interrupted_within_a_revision_misses_no_change() {
     let first = Watch::after(&node, before).next();
     assert_eq!(rest(first["revision"].as_u64().unwrap()), whole);
 }
-
-#[test]
-fn lists_hide_the_label_for_data_from_a_released_command_line() {
-    let (node, _agent) = Node::with_agent(Manner::Prompt);
-    let mut request = create(1, "web");
-    request["spec"]["labels"] = json!({ "blixard.data": "none", "tier": "front" });
-    assert_eq!(node.post(VMS, &request).status, 201);
-    let labels = |client| {
-        node.ask("GET", VMS, &[("user-agent", client)], b"").json()["items"][0]["spec"]["labels"].clone()
-    };
-    assert_eq!(labels("blixard/0.1.0"), json!({ "tier": "front" }));
-    assert_eq!(labels("blixard/0.2.0"), request["spec"]["labels"]);
-}

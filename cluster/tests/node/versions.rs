@@ -1,18 +1,11 @@
-//! Typed fields of a VM, with clients of today and of version 0.1.0.
-
-use std::io::BufReader;
+//! Typed fields of a VM, in both spellings.
 
 use blixard_agent_api::{Phase, Run};
 use blixard_tests::sim_agent::Manner;
 use serde_json::{Value, json};
 
-use crate::common::{Answer, Node, VMS, create, read_chunk, read_head};
+use crate::common::{Answer, Node, VMS, create};
 use crate::jobs::JOBS;
-
-type Headers = &'static [(&'static str, &'static str)];
-
-const RELEASE: Headers = &[("User-Agent", "blixard/0.1.0")];
-const OTHER: Headers = &[];
 
 fn body(number: u128, name: &str, spec: Value) -> Value {
     let mut body = create(number, name);
@@ -32,8 +25,8 @@ fn run(node: &Node, number: u128, name: &str, spec: Value) -> Value {
 }
 
 #[track_caller]
-fn patch(node: &Node, client: Headers, path: &str, spec: Value) -> Value {
-    good(node.ask("PATCH", &format!("{VMS}/{path}"), client, json!({"spec": spec}).to_string().as_bytes()))
+fn patch(node: &Node, path: &str, spec: Value) -> Value {
+    good(node.ask("PATCH", &format!("{VMS}/{path}"), &[], json!({"spec": spec}).to_string().as_bytes()))
 }
 
 fn typed() -> Value {
@@ -56,7 +49,7 @@ fn both_spellings_give_the_same_vm_and_a_new_command_line_keeps_the_options() {
     assert_eq!((&spec["env"], &spec["cloud_init"]), (&old["env"], &typed()["cloud_init"]));
     assert!(agent.plan().vms.iter().all(|vm| old["cmdline"] == vm.cmdline));
 
-    let changed = patch(&node, OTHER, "new?restart=true", json!({"cmdline": "quiet", "command": ["init"]}));
+    let changed = patch(&node, "new?restart=true", json!({"cmdline": "quiet", "command": ["init"]}));
     assert_eq!((&changed["spec"]["cold"], &changed["spec"]["stdio"]), (&json!(true), &json!("recorded")));
     let vm = agent.wait_for_plan(|plan| plan.vms[1].start.0 == 2).unwrap().vms[1].clone();
     assert_eq!(vm.cmdline, "quiet blixard.streams=recorded blixard.cold");
@@ -64,7 +57,7 @@ fn both_spellings_give_the_same_vm_and_a_new_command_line_keeps_the_options() {
     assert_eq!(vm.replace_grace_ms, Some(70_000));
 
     let less = json!({"cmdline": "blixard.streams=recorded", "env": {"cloud-init.user-data": null}});
-    let spec = patch(&node, OTHER, "old", less)["spec"].take();
+    let spec = patch(&node, "old", less)["spec"].take();
     assert!(spec["cold"].is_null() && spec["cloud_init"].is_null(), "{spec}");
     for path in ["/v1/audit", "/v1/events"] {
         assert!(!node.get(path).text().contains("hush"), "{path}");
@@ -76,47 +69,12 @@ fn the_order_of_stored_words_is_no_reason_for_a_restart() {
     let (node, _agent) = Node::with_agent(Manner::Prompt);
     let before = run(&node, 1, "web", json!({"cmdline": "blixard.cold quiet blixard.streams=recorded"}));
     for same in [json!({}), json!({"cold": true, "cmdline": "quiet"}), before["spec"].clone()] {
-        assert_eq!(patch(&node, OTHER, "web", same)["generation"], 1);
+        assert_eq!(patch(&node, "web", same)["generation"], 1);
     }
-    let warm = patch(&node, OTHER, "web", json!({"cold": false}));
+    let warm = patch(&node, "web", json!({"cold": false}));
     assert_eq!(warm["next_start"], json!(["spec.cmdline", "spec.cold"]));
-    let back = patch(&node, OTHER, "web", json!({"cold": true, "stop_grace_ms": 5}));
+    let back = patch(&node, "web", json!({"cold": true, "stop_grace_ms": 5}));
     assert_eq!((&back["spec"]["cmdline"], &back["next_start"]), (&before["spec"]["cmdline"], &Value::Null));
-}
-
-#[test]
-fn the_released_command_line_neither_sees_nor_erases_newer_fields() {
-    let (node, _agent) = Node::with_agent(Manner::Prompt);
-    let watch = format!("/v1/watch?kinds=vm,job&after={}", node.get(VMS).revision());
-    run(&node, 1, "web", typed());
-    let mut job = body(2, "nightly", json!({"cold": true, "stop_grace_ms": 70_000}));
-    job["settings"] = json!({"schedule": "0 0 29 2 *"});
-    good(node.post(JOBS, &job));
-
-    let (web, nightly) = (format!("{VMS}/web"), format!("{JOBS}/nightly"));
-    job["spec"] = json!({"image": "img"});
-    let mut seen = vec![
-        patch(&node, RELEASE, "web", json!({"cmdline": null, "restart": {"limit": null}})),
-        good(node.ask("PUT", &nightly, RELEASE, job.to_string().as_bytes())),
-    ];
-    assert_eq!(seen[0]["running"]["spec"]["cmdline"], "blixard.streams=recorded blixard.cold");
-    seen.extend([VMS, JOBS, &web, &nightly].map(|path| good(node.ask("GET", path, RELEASE, b""))));
-    let mut events = BufReader::new(node.open("GET", &watch, RELEASE, 0));
-    assert_eq!(read_head(&mut events).0, 200);
-    let mut text = json!(seen).to_string();
-    while !text.contains(r#""change":{"job""#) {
-        text += &String::from_utf8(read_chunk(&mut events).unwrap()).unwrap();
-    }
-    for field in ["stdio", "cold", "cloud_init", "after_boot", "stop_grace_ms"] {
-        assert!(!text.contains(&format!("\"{field}\"")), "{field}: {text}");
-    }
-    for path in [&web, &nightly] {
-        let spec = node.get(path).json()["spec"].take();
-        assert_eq!(spec["stop_grace_ms"], 70_000);
-        assert!(spec["cold"].is_null() && spec["restart"]["after_boot"].is_null(), "{spec}");
-    }
-    let replaced = good(node.ask("PUT", &nightly, OTHER, job.to_string().as_bytes()));
-    assert!(replaced["spec"]["stop_grace_ms"].is_null());
 }
 
 #[test]
@@ -142,7 +100,7 @@ fn a_vm_has_its_own_time_to_shut_down_unless_the_request_names_one() {
     job["settings"] = json!({"overlap": "replace"});
     good(node.post(JOBS, &job));
     node.until("the run has a VM", || node.get(&format!("{VMS}/late-1")).status == 200);
-    good(node.ask("POST", &format!("{JOBS}/late:run"), OTHER, b""));
+    good(node.ask("POST", &format!("{JOBS}/late:run"), &[], b""));
     stops_within("late-1", 70_000);
 }
 

@@ -18,8 +18,8 @@ mod spelling;
 use blixard_vmm_api::QUEUED_REASON;
 use blixard_vmm_api::shortage::WORKLOAD_KILLED_REASON;
 
-pub use self::patch::{depends_on_spelling, keep_word_order, patch_base, stored_patch};
-pub use self::released::{downgrade, hide_newer_fields, keep_newer_fields, newer_fields};
+pub use self::patch::{keep_word_order, patch_base};
+pub use self::released::{downgrade, newer_fields};
 pub(crate) use self::spelling::in_view;
 pub use self::spelling::{shown, store, typed, upgrade};
 use crate::vm::ReasonCode;

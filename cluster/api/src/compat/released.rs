@@ -80,30 +80,6 @@ impl Fields {
         }
         removed
     }
-
-    /// Copies all other fields of the member `name`. An element of a list keeps them while it is unchanged.
-    fn restore(&self, name: &str, from: &Value, to: &mut Value) {
-        let (Some(from), Some(parent)) = (from.get(name), to.as_object_mut()) else { return };
-        let mut visible = from.clone();
-        if self.restrict(&mut visible).is_empty() {
-            return;
-        }
-        if let (Value::Array(whole), Value::Array(visible)) = (from, &visible) {
-            for item in parent.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten() {
-                if let Some((whole, _)) = whole.iter().zip(visible).find(|(_, visible)| **visible == *item) {
-                    item.clone_from(whole);
-                }
-            }
-        }
-        for (field, value) in from.as_object().into_iter().flatten() {
-            let to = parent.entry(name).or_insert_with(|| json!({}));
-            if let Some(inner) = self.inner(field) {
-                inner.restore(field, from, to);
-            } else if let Some(members) = to.as_object_mut().filter(|_| !self.is_plain(field)) {
-                members.entry(field).or_insert_with(|| value.clone());
-            }
-        }
-    }
 }
 
 fn restrict_parts(config: &mut Value) -> Vec<String> {
@@ -118,29 +94,6 @@ fn restrict_parts(config: &mut Value) -> Vec<String> {
 /// The paths of the fields of a VM or job that 0.1.0 does not know, such as `spec.stop_grace_ms`.
 pub fn newer_fields(mut config: Value) -> Vec<String> {
     restrict_parts(&mut config)
-}
-
-/// Removes those fields from all VMs and jobs in a response.
-pub fn hide_newer_fields(response: &mut Value) {
-    if response.get("spec").is_some_and(|spec| spec.get("image").is_some()) {
-        restrict_parts(response);
-    }
-    let is_node = response.get("role").is_some();
-    if let Some(status) = response.get_mut("status").filter(|status| is_node && **status == "unknown") {
-        *status = json!("suspected");
-    }
-    match response {
-        Value::Array(items) => items.iter_mut().for_each(hide_newer_fields),
-        Value::Object(members) => members.values_mut().for_each(hide_newer_fields),
-        _ => {}
-    }
-}
-
-/// Copies those fields from a stored VM or job to what a program of 0.1.0 wants instead.
-pub fn keep_newer_fields(stored: &Value, wanted: &mut Value) {
-    for (name, fields) in &PARTS {
-        fields.restore(name, stored, wanted);
-    }
 }
 
 /// Gives a specification the form that 0.1.0 has. Fields without an old spelling are dropped.

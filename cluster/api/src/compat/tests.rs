@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::update::merge;
+use crate::update::{merge, spec_difference};
 use crate::vm::VmSpec;
 
 fn spec(mut fields: Value) -> VmSpec {
@@ -64,14 +64,14 @@ fn an_option_is_off_if_either_spelling_is_removed_from_a_copy() {
 }
 
 #[test]
-fn a_patch_for_a_released_node_changes_only_what_it_names() {
+fn a_patch_in_either_spelling_changes_only_what_it_names() {
     let present = VmSpec { cmdline: "blixard.cold blixard.streams=recorded".into(), ..old() };
     let no_keys = json!({"env": {"cloud-init.ssh-keys": null}});
     let restart = |members: Value| json!({"restart": members});
     for (patch, expected) in [
         (json!({"cmdline": "quiet"}), json!({"cmdline": "quiet blixard.streams=recorded blixard.cold"})),
         (json!({"cmdline": "blixard.cold"}), json!({"cmdline": "blixard.cold"})),
-        (json!({"cold": true, "image": "img"}), json!({"image": "img"})),
+        (json!({"cold": true}), json!({})),
         (json!({"cold": null, "stdio": "console"}), json!({"cmdline": null})),
         (json!({"cloud_init": {"ssh_keys": null}}), no_keys.clone()),
         (no_keys.clone(), no_keys),
@@ -86,29 +86,11 @@ fn a_patch_for_a_released_node_changes_only_what_it_names() {
         (restart(json!({"limit": 3})), restart(json!({"limit": 3}))),
     ] {
         let patch = json!({"spec": patch});
-        assert_eq!(stored_patch(&present, &patch), Some(json!({"spec": expected})), "{patch}");
-        assert_eq!(stored_patch(&shown(&present), &patch), None);
+        let mut wanted = json!(patch_base(&present, &patch));
+        merge(&mut wanted, patch["spec"].clone());
+        let mut wanted = spec(wanted);
+        store(&mut wanted);
+        keep_word_order(&mut wanted, &[&present], Some(&patch));
+        assert_eq!(spec_difference(&present, &wanted), expected, "{patch}");
     }
-}
-
-#[test]
-fn future_fields_are_hidden_and_kept_at_each_depth() {
-    let stored = json!({
-        "spec": {"image": "a", "x": 1, "labels": {"x": "1"}, "placement": {"priority": 1, "x": 2}},
-        "attachments": {"ports": [{"vm": 1, "x": 3}, {"vm": 2, "x": 4}]},
-    });
-    let mut page = json!({"items": [{"running": stored}]});
-    hide_newer_fields(&mut page);
-    let visible = json!({
-        "spec": {"image": "a", "labels": {"x": "1"}, "placement": {"priority": 1}},
-        "attachments": {"ports": [{"vm": 1}, {"vm": 2}]},
-    });
-    assert_eq!(page["items"][0]["running"], visible);
-    let mut wanted = json!({"spec": {"image": "b"}, "attachments": {"ports": [{"vm": 2}, {"vm": 3}]}});
-    keep_newer_fields(&stored, &mut wanted);
-    let expected = json!({
-        "spec": {"image": "b", "x": 1, "placement": {"x": 2}},
-        "attachments": {"ports": [{"vm": 2, "x": 4}, {"vm": 3}]},
-    });
-    assert_eq!(wanted, expected);
 }

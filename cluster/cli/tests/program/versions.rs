@@ -84,17 +84,17 @@ fn whatever_an_older_node_does_not_know_leads_to_one_message() {
 }
 
 #[test]
-fn requests_have_the_spellings_that_nodes_store() {
+fn requests_and_responses_may_have_either_spelling() {
     let words = "blixard.streams=recorded blixard.cold";
     let old = ok(&view(json!({"spec": {"cmdline": words, "restart": {"when": "on_failure", "limit": 0}}})));
     let created = sent(vec![old.clone()], "run -d --wait none --cold img");
     assert_eq!(created["spec"]["cmdline"], words);
     for (option, expected) in [
-        ("--cold=false", json!({"cmdline": "blixard.streams=recorded"})),
-        ("--cmdline quiet", json!({"cmdline": format!("quiet {words}")})),
-        ("--restart on-failure", json!({"restart": {"limit": null}})),
+        ("--cold=false", json!({"cold": null})),
+        ("--cmdline quiet", json!({"cmdline": "quiet"})),
+        ("--restart on-failure", json!({"restart": {"when": "on_failure", "after_boot": null}})),
     ] {
-        assert_eq!(sent(vec![old.clone(); 3], &format!("update web {option}"))["spec"], expected);
+        assert_eq!(sent(vec![old.clone(); 2], &format!("update web {option}"))["spec"], expected);
     }
     assert_eq!(sent(vec![old.clone()], "stop --no-wait web"), json!({}));
 

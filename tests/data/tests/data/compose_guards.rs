@@ -12,7 +12,6 @@ pub const ALL: &[Case] = &[
     case!(1, a_renamed_folder_vm_or_application_does_not_begin_empty),
     case!(1, older_data_comes_back_after_an_interrupted_down),
     case!(1, a_user_who_cannot_read_images_replaces_no_vm),
-    case!(1, the_released_command_line_cannot_take_the_volumes_away),
     case!(1, an_old_snapshot_does_not_come_back_after_a_later_down),
     case!(1, a_user_who_cannot_list_volumes_still_applies_a_file_with_folders),
     case!(1, a_moved_folder_is_recognised_and_a_copy_is_not),
@@ -134,28 +133,6 @@ fn a_user_who_cannot_read_images_replaces_no_vm(c: &Cluster) {
     c.request("PUT", "/v1/policies/blind", json!({ "text": text }).to_string().as_bytes());
     user.good(format!("RUN=other {UP}"));
     sees(c, DB, "root rows cache");
-}
-
-fn the_released_command_line_cannot_take_the_volumes_away(c: &Cluster) {
-    write(c, "db", VOLUMES);
-    c.good(format!("{UP}; {WRITE}; blixard stop {DB}"));
-    let patch = json!({"spec": {"labels": {"blixard.data-apart": null}}, "attachments": {"mounts": null}});
-    let path = format!("/v1/projects/default/vms/{DB}");
-    let answer =
-        c.request_with("User-Agent: blixard/0.1.0\r\n", "PATCH", &path, patch.to_string().as_bytes());
-    assert!(answer.to_string().contains("upgrade the command line"), "{answer}");
-    c.good("blixard compose start");
-    sees(c, DB, "root rows cache");
-
-    let spec = json!({"image": "img", "command": ["serve"], "labels": {"blixard.app": "shop"}});
-    let body = json!({"id": "01KAJXG0RG0000000000000001", "name": DB, "spec": spec}).to_string();
-    let create = || {
-        c.request_with("User-Agent: blixard/0.1.0\r\n", "POST", "/v1/projects/default/vms", body.as_bytes())
-    };
-    c.good("blixard rm -f shop-db-1");
-    assert!(create().to_string().contains("ignores the volume shop.dir.rows"));
-    c.good("blixard volume rm shop.dir.rows");
-    assert_eq!(create()["name"], DB);
 }
 
 fn an_old_snapshot_does_not_come_back_after_a_later_down(c: &Cluster) {

@@ -107,7 +107,7 @@ fn a_service_keeps_its_folders_in_snapshots_and_updates(c: &Cluster) {
         c.fails(format!("blixard volume {copy}"), "shop.dir.rows");
     }
     let plain = json!({"id": "01KAJXG0RG0000000000000001", "name": "plain", "copy_of": {"vm": DB}});
-    let answer = c.request_with("", "POST", "/v1/projects/default/volumes", plain.to_string().as_bytes());
+    let answer = c.request("POST", "/v1/projects/default/volumes", plain.to_string().as_bytes());
     assert!(answer.to_string().contains("would lack its data"), "{answer}");
     c.good("blixard volume clone --disk-only shop-db-1@before old; blixard volume clone old older");
     c.good(format!("blixard stop {DB}; blixard compose run -d --name once db"));
@@ -117,7 +117,7 @@ fn a_service_keeps_its_folders_in_snapshots_and_updates(c: &Cluster) {
     c.run("--name plain img serve");
     for (vm, snapshot) in [(DB, "before"), ("plain", "used")] {
         let path = format!("/v1/projects/default/volumes/{DB}@{snapshot}:restore");
-        let answer = c.request_with("", "POST", &path, json!({"vm": vm}).to_string().as_bytes()).to_string();
+        let answer = c.request("POST", &path, json!({"vm": vm}).to_string().as_bytes()).to_string();
         assert!(answer.contains("would leave out the data") && answer.contains("shop.dir.rows"), "{answer}");
     }
     c.good(format!("blixard restore --stop --disk-only plain {DB}@used; blixard snapshot rm {DB}@used"));

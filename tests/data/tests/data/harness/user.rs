@@ -159,15 +159,10 @@ impl User {
 
     /// Sends a request with all rights. Returns the body of the response, or null if there is none.
     pub fn request(&self, method: &str, path: &str, body: &[u8]) -> Value {
-        self.request_with("", method, path, body)
-    }
-
-    /// The same with further lines in its head.
-    pub fn request_with(&self, lines: &str, method: &str, path: &str, body: &[u8]) -> Value {
         let exchange = || {
             let (mut stream, mut answer) = (UnixStream::connect(self.socket()).ok()?, String::new());
             let head = format!(
-                "{method} {path} HTTP/1.0\r\nHost: node\r\n{lines}Content-Length: {}\r\n\r\n",
+                "{method} {path} HTTP/1.0\r\nHost: node\r\nContent-Length: {}\r\n\r\n",
                 body.len()
             );
             stream.write_all(&[head.as_bytes(), body].concat()).ok()?;
