@@ -24,7 +24,7 @@ use super::options::FromHead;
 use super::query::Parameters;
 use super::respond::{self, json};
 use super::serve::Accept;
-use super::{adapter, body, upgrade};
+use super::{adapter, body, raw_stream};
 use crate::auth::secret_keys::SecretKey;
 use crate::raft::peer::Stream;
 use crate::service::authz::delegation::{self, CALLER_HEADER, REFUSAL_HEADER, Rejection};
@@ -150,9 +150,9 @@ async fn vm(
         (&Method::POST, "console") => streams::Kind::Console,
         (method, _) => return Err(Failure::not_found(format!("members do not forward {method} {verb:?}"))),
     };
-    upgrade::check(&head)?;
+    raw_stream::check(&head)?;
     let session = streams::here(&api, &caller, vm, kind).await?;
-    Ok(upgrade::begin(head, session, api.stop.clone()))
+    Ok(raw_stream::begin(head, session, api.stop.clone()))
 }
 
 async fn volume(

@@ -3,7 +3,7 @@
 //! * `serve`, `port`: sockets and the TLS port; `connection_limits`, `write_timeout`: their limits
 //! * `rest`, `routes`, `undeclared`: the router for users, which follows from the declared endpoints
 //! * `adapter`: turns a request into the call of an operation, with `options`, `query`, `body` and `respond`
-//! * `upgrade`, `websocket`: connections that become streams
+//! * `raw_stream`, `websocket`: connections that become streams
 //! * `internal`: the routes for other members; `in_process`: the connections of rollouts to the routes
 //! * `names`, `metrics`, `probes`: the routes for the name server, Prometheus and load balancers
 //! * `finish`, `observed`, `request_log`: the id, metrics, span and log line of each request
@@ -27,7 +27,7 @@ mod rest;
 mod routes;
 pub(crate) mod serve;
 mod undeclared;
-mod upgrade;
+mod raw_stream;
 mod websocket;
 mod write_timeout;
 

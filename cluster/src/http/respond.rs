@@ -8,7 +8,7 @@ use blixard_api::REVISION_HEADER;
 use blixard_api::endpoint::body;
 use serde::Serialize;
 
-use super::{upgrade, websocket};
+use super::{raw_stream, websocket};
 use crate::byte_stream::ByteStream;
 use crate::service::members::REQUEST_ID_HEADER;
 use crate::service::{Context, Failure, Product, Reply, conditions};
@@ -171,10 +171,10 @@ impl Respond for body::WebSocket {
 
 impl Respond for body::RawStream {
     fn accept(head: &Parts) -> Result<(), Failure> {
-        upgrade::check(head)
+        raw_stream::check(head)
     }
 
     fn respond(reply: Reply<Self::Value>, head: Parts, cx: &Context) -> Result<Response, Failure> {
-        Ok(with_headers(reply.map(|session| upgrade::begin(head, session, cx.stop()))))
+        Ok(with_headers(reply.map(|session| raw_stream::begin(head, session, cx.stop()))))
     }
 }

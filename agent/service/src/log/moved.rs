@@ -26,7 +26,7 @@ const MOVED: &[(&str, &str)] = &[
     ("api::secret_delivery", "service::secrets::delivery"),
     ("api::secret_keys", "service::secrets::keys"),
     ("api::serve", "http::serve"),
-    ("api::streams", "http::upgrade"),
+    ("api::streams", "http::raw_stream"),
     ("api::volumes", "service::kept_disks"),
     ("api::websocket", "http::websocket"),
     ("api::websocket::session", "http::websocket::session"),
