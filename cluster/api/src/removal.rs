@@ -41,7 +41,8 @@ pub enum KeepDisk {
     /// For its user.
     Stays,
     /// For a rollout that may go back to it, and that deletes it afterwards.
-    Expires,
+    #[serde(rename = "expires")]
+    Fallback,
 }
 
 impl KeepDisk {
@@ -49,7 +50,7 @@ impl KeepDisk {
     pub fn word(self) -> &'static str {
         match self {
             Self::Stays => "stays",
-            Self::Expires => "expires",
+            Self::Fallback => "expires",
         }
     }
 }
@@ -58,7 +59,7 @@ impl std::str::FromStr for KeepDisk {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        [Self::Stays, Self::Expires]
+        [Self::Stays, Self::Fallback]
             .into_iter()
             .find(|keep| keep.word() == text)
             .ok_or("not stays or expires")

@@ -21,13 +21,13 @@ mod options;
 pub(crate) mod port;
 pub(crate) mod probes;
 mod query;
+mod raw_stream;
 mod request_log;
 mod respond;
 mod rest;
 mod routes;
 pub(crate) mod serve;
 mod undeclared;
-mod raw_stream;
 mod websocket;
 mod write_timeout;
 

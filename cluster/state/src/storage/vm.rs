@@ -236,7 +236,7 @@ impl State {
             None if self.delete_volume(volume.id, false, None).is_ok() => return,
             // A failing copy needs it.
             None => self.now_ms.max(1),
-            Some(KeepDisk::Expires) => self.now_ms.saturating_add(EXPIRY_MS),
+            Some(KeepDisk::Fallback) => self.now_ms.saturating_add(EXPIRY_MS),
             Some(_) => return,
         };
         self.put_volume(VolumeRecord { expires_at_ms, ..VolumeRecord::clone(&volume) });

@@ -64,7 +64,7 @@ impl VmRecord {
     /// How a removal keeps a disk with the writable copy of a client's folder, which Docker would not delete.
     pub(crate) fn keeps_copied_data(&self) -> Option<KeepDisk> {
         let is_fork = self.fork.is_some_and(|fork| fork.of != self.id);
-        (self.attachments.has_writable_copy() && !is_fork).then_some(KeepDisk::Expires)
+        (self.attachments.has_writable_copy() && !is_fork).then_some(KeepDisk::Fallback)
     }
 }
 

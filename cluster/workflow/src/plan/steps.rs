@@ -335,7 +335,7 @@ impl List<'_> {
         let (id, has_files) = (self.new_vm(&old.name), !service.files.is_empty());
         let disk = match self.disposal(old) {
             // A failed trial goes back to it.
-            Disposal::Delete if service.fresh_root => Disposal::Keep(KeepDisk::Expires),
+            Disposal::Delete if service.fresh_root => Disposal::Keep(KeepDisk::Fallback),
             other => other,
         };
         let keeps_address = old.spec.network == service.spec.network && service.attachments.address.is_none();

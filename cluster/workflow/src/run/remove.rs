@@ -26,7 +26,7 @@ impl Runner<'_> {
                 }
             }
             let removed = match disk {
-                Disposal::Keep(KeepDisk::Expires) if !is_awaited && is_root_layer(&view.spec) => {
+                Disposal::Keep(KeepDisk::Fallback) if !is_awaited && is_root_layer(&view.spec) => {
                     vm.client.delete_vm_and_disk(vm.project, vm.name, true).await
                 }
                 Disposal::Keep(keep) => vm.client.delete_vm_keeping_disk(vm.project, vm.name, keep).await,

@@ -92,7 +92,7 @@ impl Runner<'_> {
                 || disk.as_ref().is_some_and(|disk| view.disk_is_volume || is_larger(disk))
         };
         if let Some(view) = successor.take_if(is_unfit) {
-            self.remove(self.vm(&view.id.to_string()), Disposal::Keep(KeepDisk::Expires), false).await?;
+            self.remove(self.vm(&view.id.to_string()), Disposal::Keep(KeepDisk::Fallback), false).await?;
         }
         let view = match successor {
             Some(view) => view,

@@ -75,7 +75,7 @@ fn a_kept_disk_is_an_ordinary_volume_which_stays() {
         (0, vec![id(1)]),
         "its local disk is empty"
     );
-    world.settled([keep(2, KeepDisk::Expires), keep(3, KeepDisk::Expires)]);
+    world.settled([keep(2, KeepDisk::Fallback), keep(3, KeepDisk::Fallback)]);
     assert!(disk(&world, 1).base_image().is_some());
     assert_eq!(
         world.run(stored_vm(1, 1, &[])),

@@ -42,7 +42,7 @@ fn command(world: &World, step: Step) -> Option<Command> {
         12 => Command::DeleteVmKeepingDisk {
             id: id(number),
             force: true,
-            keep: KeepDisk::Expires,
+            keep: KeepDisk::Fallback,
             if_generation: None,
         },
         13 => update(vm?, |it| it.attachments.mounts = mounts(MOUNTS[pick % MOUNTS.len()])),

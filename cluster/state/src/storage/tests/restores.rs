@@ -140,7 +140,7 @@ fn a_vm_waits_for_the_host_of_a_replacement_instead_of_mounting_the_replaced_vol
 
 #[test]
 fn a_disk_that_was_to_expire_stays_because_a_vm_may_have_mounted_it() {
-    let keep = blixard_api::removal::KeepDisk::Expires;
+    let keep = blixard_api::removal::KeepDisk::Fallback;
     let removal = Command::DeleteVmKeepingDisk { id: id(1), force: true, keep, if_generation: None };
     let mut world = World::with([stored_vm(1, 1, &[]), removal]);
     let name = crate::storage::own_volume_name(id(1));

@@ -161,10 +161,8 @@ impl User {
     pub fn request(&self, method: &str, path: &str, body: &[u8]) -> Value {
         let exchange = || {
             let (mut stream, mut answer) = (UnixStream::connect(self.socket()).ok()?, String::new());
-            let head = format!(
-                "{method} {path} HTTP/1.0\r\nHost: node\r\nContent-Length: {}\r\n\r\n",
-                body.len()
-            );
+            let head =
+                format!("{method} {path} HTTP/1.0\r\nHost: node\r\nContent-Length: {}\r\n\r\n", body.len());
             stream.write_all(&[head.as_bytes(), body].concat()).ok()?;
             stream.read_to_string(&mut answer).ok()?;
             serde_json::from_str(answer.split_once("\r\n\r\n")?.1).ok()
