@@ -16,7 +16,7 @@ use crate::cluster::recovery::force_new_cluster;
 use crate::common::Node;
 use crate::common::port::Port;
 use crate::common::three::{founder, free_address, join_token, joined, three_vote, without_agents};
-use crate::release::restored;
+use crate::release::unpacked;
 
 /// The forms in which a file could contain the authority's key. Restarts the node, which is the only voter.
 fn forms_of_key(node: &mut Node) -> Vec<Vec<u8>> {
@@ -117,16 +117,14 @@ fn the_key_of_the_authority_is_in_no_file_and_a_second_node_admits_a_third() {
 }
 
 #[test]
-fn a_cluster_of_an_earlier_release_gets_an_encrypted_key_by_raising_its_level_and_a_rotation() {
-    let mut node = restored();
+fn a_cluster_of_the_first_release_gets_an_encrypted_key_by_a_rotation() {
+    let mut node = unpacked("release-cluster.tar.gz");
     let address = free_address().to_string();
-    assert_eq!(node.post("/v1/cluster:init", &json!({"address": address})).status, 200);
-    node.until("it has started again", || !node.logged("other nodes and users are served").is_empty());
+    node.configure(&["--address", &address]);
+    node.start();
     node.until("its address is known", || node.get("/v1/nodes/one").json()["address"] == *address);
-    rotate(&[&node]);
     let old = forms_of_key(&mut node);
-    assert!(!files_with(&node, &old).is_empty(), "nodes of that release need the key unencrypted");
-    assert_eq!(node.post("/v1/cluster:raise-level", &json!({})).status, 200);
+    assert!(!files_with(&node, &old).is_empty(), "that release has stored the key unencrypted");
     rotate(&[&node]);
     let new = forms_of_key(&mut node);
     assert_eq!(files_with(&node, &new), Vec::<PathBuf>::new());

@@ -16,7 +16,6 @@ use crate::images::image_with_kernel;
 use crate::moves::{second, until_movable};
 use crate::named_volumes::disk;
 use crate::openapi::declared;
-use crate::release::restored;
 use crate::rights::fits;
 
 /// Requests that change nothing, and those of `repetitions.rs`, `pulls.rs`, `conditions.rs` and
@@ -534,32 +533,4 @@ fn a_repeated_change_of_a_secret_does_not_get_the_version_of_a_later_value() {
     let again = set();
     assert_eq!((again.status, again.header("etag")), (200, None));
     assert_eq!(node.get(&path).header("etag").as_deref(), Some("\"2\""));
-}
-
-#[test]
-fn a_cluster_of_an_older_release_accepts_all_keys_and_refuses_conditions_that_it_cannot_check() {
-    let node = restored();
-    let quota = full("P/quota");
-    let set = |header: (&str, &str)| node.ask("PUT", &quota, &[header], br#"{"vms": 99}"#);
-    assert_eq!(node.get(&quota).header("etag"), None);
-    let refused = set(("If-Match", "1"));
-    assert!(refused.status == 409 && refused.text().contains("feature level 13"), "{}", refused.text());
-    assert_eq!(set(("Idempotency-Key", "quota")).status, 200);
-    assert_eq!(node.get(VMS).header("etag"), None);
-    let (vm, network) = (create(100, "new").to_string(), r#"{"name": "new"}"#);
-    for (path, body) in [("P/vms", vm.as_str()), ("P/networks", network), ("/v1/images:prune", "{}")] {
-        let refused = node.ask("POST", &full(path), &[("If-Match", "*")], body.as_bytes());
-        assert!(refused.status == 409 && refused.text().contains("feature level 17"), "{}", refused.text());
-    }
-    assert_eq!(node.ask("POST", "/v1/images:prune", &[("Idempotency-Key", "prune")], b"{}").status, 200);
-
-    let vm = format!("{VMS}/vm-4");
-    let fork = json!({"id": id(100)}).to_string();
-    assert_eq!(node.ask("POST", &format!("{vm}:fork"), &[("If-Match", "9")], fork.as_bytes()).status, 412);
-    let tag = node.get(&vm).header("etag").unwrap();
-    assert_eq!(node.ask("POST", &format!("{vm}:stop"), &[("If-Match", tag.as_str())], b"").status, 200);
-
-    assert_eq!(node.post("/v1/cluster:raise-level", &json!({})).status, 200);
-    assert_eq!(node.get(&quota).header("etag").as_deref(), Some("\"1\""));
-    assert_eq!([set(("If-Match", "1")).status, set(("If-Match", "1")).status], [200, 412]);
 }

@@ -11,7 +11,6 @@ use crate::changes::full;
 use crate::common::port::{Port, token};
 use crate::common::three::{founder_with_agent, join_token, joined};
 use crate::common::{Answer, Node, VMS, create, id, read_chunk, read_head};
-use crate::release::restored;
 use crate::rights::put;
 use crate::watch_kinds::until;
 
@@ -204,20 +203,6 @@ fn the_idle_time_is_checked_and_reaches_the_agent_without_a_restart() {
             (&json!(time), &Value::Null)
         );
         agent.wait_for_plan(|plan| plan.vms[0].idle_suspend_ms == time).unwrap();
-    }
-}
-
-#[test]
-fn a_cluster_of_an_older_release_refuses_all_of_it() {
-    let node = restored();
-    let idle = br#"{"attachments": {"idle_suspend_ms": 5000}}"#;
-    for refused in [
-        post(&node, "P/vms/vm-4:migrate", &json!({"id": id(100)})),
-        post(&node, "P/vms/vm-4:pause", &Value::Null),
-        post(&node, "P/vms/vm-4:suspend", &Value::Null),
-        node.ask("PATCH", &format!("{VMS}/vm-4"), &[], idle),
-    ] {
-        expect(&refused, 409, "feature level 18");
     }
 }
 

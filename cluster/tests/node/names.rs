@@ -189,20 +189,11 @@ fn names_resolve_to_ipv6_only_in_networks_that_ask_for_it() {
 }
 
 #[test]
-fn networks_from_before_feature_level_18_keep_their_ipv6_names() {
+fn networks_of_the_first_release_keep_their_ipv6_names() {
     let node = restored();
     let has_six = |name: &str| node.get(&format!("{NETWORKS}/{name}")).json()["ipv6_names"].clone();
-    assert_eq!(node.post("/v1/cluster:raise-level", &json!({"level": 17})).status, 200);
-    assert_eq!(node.post(NETWORKS, &json!({"name": "old"})).status, 201);
-    let four = json!({"name": "four", "ipv6_names": false});
-    let newer = [four, json!({"name": "a_b"}), json!({"name": "closed", "internal": true})];
-    let answers = newer.map(|network| node.post(NETWORKS, &network));
-    for refused in answers.into_iter().chain([set_ipv6_names(&node, "old", false)]) {
-        assert!(refused.status == 409 && refused.text().contains("feature level 18"), "{}", refused.text());
-    }
-    assert_eq!(node.post("/v1/cluster:raise-level", &json!({})).status, 200);
     assert_eq!(node.post(NETWORKS, &json!({"name": "new"})).status, 201);
-    assert_eq!(["default", "old", "new"].map(has_six), [true, true, false]);
+    assert_eq!(["default", "new"].map(has_six), [true, false]);
     assert_eq!(set_ipv6_names(&node, "default", false).json()["ipv6_names"], false);
 }
 

@@ -87,7 +87,7 @@ fn pack(node: &Node, archive: &str, files: &[&str]) {
 }
 
 /// A node that does not run yet, with the files of an archive.
-fn unpacked(archive: &str) -> Node {
+pub fn unpacked(archive: &str) -> Node {
     unpacked_as("one", archive)
 }
 

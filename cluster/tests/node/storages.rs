@@ -8,7 +8,6 @@ use crate::changes::full;
 use crate::common::port::{Port, token};
 use crate::common::three::{founder_with_agent, join_token, joined};
 use crate::common::{Answer, Node, create, id, tar};
-use crate::release::restored;
 
 const CEPH: &str = "/v1/storages/ceph";
 
@@ -160,15 +159,6 @@ fn wrong_input_is_refused_with_its_cause_and_a_next_step() {
     refused(&node, "POST P/vms/web:move-disk", to_ceph.clone(), 409, &["blixard stop web"]);
     refused(&node, "POST P/volumes/web:move", to_ceph, 404, &["vm:web"]);
     refused(&node, "POST P/volumes/data:cancel-move", Value::Null, 409, &["not being moved"]);
-}
-
-#[test]
-fn a_cluster_below_the_level_refuses_storages_and_accepts_local() {
-    let node = restored();
-    refused(&node, "PUT /v1/storages/ceph", json!({"pool": "vms"}), 409, &["raise-level"]);
-    assert_eq!(get(&node, "P/defaults/storage"), json!({}));
-    assert_eq!(ok(&node, "POST /v1/cluster:raise-level", json!({"level": 17}))["feature_level"], 17);
-    ok(&node, "POST P/volumes", json!({"id": id(100), "name": "data", "storage": "local"}));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::harness::{Case, Cluster, case, until};
-use crate::restore::form_at_level_17;
+use crate::older;
 
 pub const ALL: &[Case] = &[
     case!(1, folders_and_anonymous_volumes_last_as_long_as_in_docker),
@@ -16,7 +16,7 @@ pub const ALL: &[Case] = &[
     case!(1, the_data_of_an_older_vm_moves_to_volumes_whenever_that_is_interrupted),
     case!(1, the_data_of_an_older_vm_comes_back_after_down_and_only_once),
     case!(1, older_vms_with_two_copies_of_a_folder_stay_until_the_user_chooses),
-    case!(0, an_older_vm_keeps_its_root_layer_until_its_service_changes),
+    case!(1, an_older_vm_keeps_its_root_layer_until_its_service_changes),
 ];
 
 pub const UP: &str = "blixard compose up -d";
@@ -248,12 +248,18 @@ fn older_vms_with_two_copies_of_a_folder_stay_until_the_user_chooses(c: &Cluster
 }
 
 fn an_older_vm_keeps_its_root_layer_until_its_service_changes(c: &Cluster) {
-    form_at_level_17(c);
     let (db, web) = (service(VOLUMES), service("volumes: ['./conf:/conf:ro'], tmpfs: /run"));
     c.write("compose.yaml", format!("name: shop\nservices: {{db: {db}, web: {web}}}"));
-    c.good(format!("mkdir rows; touch rows/b conf; {UP}; {WRITE}; blixard exec shop-web-1 put /a root"));
-    c.good(format!("blixard exec {DB} sync; blixard snapshot {DB} older; blixard cluster raise-level"));
-    c.request("POST", "/v1/kernels?name=default", &std::fs::read("kernel.tar").unwrap());
+    let copied = |from: &str, to: &str, read_only: bool, digest: &str| {
+        let files = json!([{"from": from, "to": to, "read_only": read_only}]);
+        json!({"files": files, "spec": {"labels": {"blixard.files": digest}}})
+    };
+    let mut db = older::entry("db", DB, copied("./rows", "/rows", false, "012a1d328bd787da5852edf682c7c192"));
+    db["data_on_disk"] = json!("folder");
+    let conf = copied("./conf", "/conf", true, "42ffab59775a69acffdbe653dfe5ac7e");
+    older::up(c, "shop", vec![db, older::entry("web", "shop-web-1", conf)]);
+    c.good(format!("mkdir rows; touch rows/b conf; {WRITE}; blixard exec shop-web-1 put /a root"));
+    c.good(format!("blixard exec {DB} sync; blixard snapshot {DB} older"));
     c.says(UP, "Moving the data");
     c.says(UP, "up to date");
     sees(c, "shop-web-1", "root - -");

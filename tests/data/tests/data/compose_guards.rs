@@ -4,11 +4,11 @@ use serde_json::{Value, json};
 
 use crate::compose_data::{DB, UP, VOLUMES, WRITE, create_older, sees, write};
 use crate::harness::{Case, Cluster, case, until};
-use crate::restore::form_at_level_17;
+use crate::older;
 
 pub const ALL: &[Case] = &[
     case!(1, a_name_that_the_release_did_not_read_starts_no_second_application),
-    case!(0, older_data_moves_although_its_missing_folder_has_appeared),
+    case!(1, older_data_moves_although_its_missing_folder_has_appeared),
     case!(1, a_renamed_folder_vm_or_application_does_not_begin_empty),
     case!(1, older_data_comes_back_after_an_interrupted_down),
     case!(1, a_user_who_cannot_read_images_replaces_no_vm),
@@ -80,10 +80,9 @@ fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster
 }
 
 fn older_data_moves_although_its_missing_folder_has_appeared(c: &Cluster) {
-    form_at_level_17(c);
     write(c, "db", VOLUMES);
-    c.good(format!("{UP}; {WRITE}; mkdir rows; touch rows/.gitkeep; blixard cluster raise-level"));
-    c.request("POST", "/v1/kernels?name=default", &std::fs::read("kernel.tar").unwrap());
+    older::up(c, "shop", vec![older::entry("db", DB, json!({"data_on_disk": "folder"}))]);
+    c.good(format!("{WRITE}; mkdir rows; touch rows/.gitkeep"));
     c.good(UP);
     sees(c, DB, "- rows cache");
     c.fails("blixard rm -f shop-db-1; blixard apply --rollback=shop", "older than the volume shop.dir.rows");

@@ -3,14 +3,12 @@
 use nix::sys::signal::Signal;
 
 use crate::harness::{Case, Cluster, case, stays, until};
-use crate::restore::form_at_level_17;
 
 pub const ALL: &[Case] = &[
     case!(1, a_vm_does_not_start_until_an_interrupted_restore_is_repeated),
     case!(1, a_vm_that_got_a_kept_disk_during_a_crash_starts_once_it_has_the_image),
     case!(1, an_attach_that_the_agent_never_saw_can_be_repeated),
     case!(1, a_vm_starts_as_before_if_the_agent_refuses_the_disk),
-    case!(0, at_level_17_a_vm_gets_the_image_before_the_kept_disk),
     case!(1, a_clone_and_a_kept_root_volume_bring_their_image),
     case!(1, a_restore_over_the_same_image_does_not_undo_an_update),
     case!(1, a_vm_that_was_just_created_gets_a_disk),
@@ -102,27 +100,6 @@ fn a_vm_starts_as_before_if_the_agent_refuses_the_disk(c: &Cluster) {
     upgrade(c);
     c.good("rmdir 1/agent/kept; touch 1/agent/kept");
     c.fails("blixard restore web s", "cannot write the description");
-    c.good("blixard start web");
-    c.has("web", "/version /file", "two\nnew");
-}
-
-fn at_level_17_a_vm_gets_the_image_before_the_kept_disk(c: &Cluster) {
-    form_at_level_17(c);
-    c.good("blixard rm -f web");
-    let attach = format!("blixard volume attach {} web", roll_back(c));
-    c.good("blixard update --pull never --image app:1 web");
-    c.good("mv 1/agent/kept aside; touch 1/agent/kept");
-    c.fails(&attach, "cannot write the description");
-    assert_eq!(c.vm("web")["spec"]["image"], "app:1");
-    c.good("rm 1/agent/kept; mv aside 1/agent/kept");
-
-    c.signal("agent", 1, Signal::SIGSTOP);
-    let client = c.spawn(&attach);
-    until("the image has changed", || c.vm("web")["spec"]["image"] == "app:2");
-    drop(client);
-    c.power_off(&[1]);
-    c.boot(&[1]);
-    c.until(&attach);
     c.good("blixard start web");
     c.has("web", "/version /file", "two\nnew");
 }

@@ -25,6 +25,7 @@ mod mishaps;
 mod model;
 mod moves;
 mod networks;
+mod older;
 mod projects;
 mod refs;
 mod release;
@@ -41,6 +42,7 @@ mod state_backups;
 mod storages;
 mod tokens;
 mod unknown;
+mod upgrade;
 mod verbs;
 
 use std::process::ExitCode;
@@ -87,6 +89,7 @@ const ALL: &[&[Case]] = &[
     verbs::ALL,
     tokens::ALL,
     unknown::ALL,
+    upgrade::ALL,
 ];
 
 fn main() -> ExitCode {

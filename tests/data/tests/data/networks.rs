@@ -1,12 +1,14 @@
 //! VMs and applications keep their networks and addresses.
 
+use serde_json::json;
+
 use crate::harness::{Case, Cluster, case};
-use crate::restore::form_at_level_17;
+use crate::older;
 
 pub const ALL: &[Case] = &[
     case!(1, a_vm_keeps_its_addresses_through_changes_and_a_restore),
     case!(1, applications_share_networks_by_the_names_of_docker),
-    case!(0, services_that_shared_a_network_at_level_17_get_their_own),
+    case!(1, services_that_shared_a_network_get_their_own),
     case!(1, isolation_follows_the_file_and_the_option_without_a_restart),
 ];
 
@@ -96,15 +98,12 @@ fn applications_share_networks_by_the_names_of_docker(c: &Cluster) {
     assert_eq!(c.list("network ls").len(), 1);
 }
 
-fn services_that_shared_a_network_at_level_17_get_their_own(c: &Cluster) {
-    form_at_level_17(c);
+fn services_that_shared_a_network_get_their_own(c: &Cluster) {
     c.write("compose.yaml", SHOP.replace("{ipv4_address: 172.29.0.2}", ""));
-    c.says("blixard compose up -d", "separate networks");
-    for vm in ["shop-db", "my-shop-web-1"] {
-        assert_eq!(c.vm(vm)["spec"]["network"], "my-shop");
-    }
-    c.good("blixard cluster raise-level");
-    c.request("POST", "/v1/kernels?name=default", &std::fs::read("kernel.tar").unwrap());
+    let spec = json!({"memory_mib": 512, "health": null});
+    let db = older::entry("db", "shop-db", json!({ "spec": spec }));
+    let web = json!({"spec": spec, "after": [{"service": "db", "until": "ready"}]});
+    older::up(c, "my-shop", vec![db, older::entry("web", "my-shop-web-1", web)]);
     c.good("blixard compose run -d --no-deps --name once -p 8081:80 web");
     let once = c.vm("once");
     assert!(once["spec"]["network"] == "my-shop" && once["attachments"]["aliases"][0].is_null(), "{once}");

@@ -32,7 +32,7 @@ pub const ALL: &[Case] = &[
 
 const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../release/dfaad5a1");
 
-fn unpack(c: &Cluster, recording: &str, files: &str) {
+pub fn unpack(c: &Cluster, recording: &str, files: &str) {
     c.good(format!("tar --numeric-owner -xf '{RECORDINGS}/{recording}.tar.xz' {files}"));
 }
 

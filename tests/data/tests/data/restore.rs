@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use nix::sys::signal::Signal;
-
 use crate::compose_data::{DB, UP, write};
 use crate::harness::{Case, Cluster, case, stays, until, within};
 
@@ -17,8 +15,7 @@ pub const ALL: &[Case] = &[
     case!(2, a_host_that_answers_after_the_end_is_adopted_too),
     case!(2, a_vm_that_has_moved_to_a_removed_node_runs_once),
     case!(2, a_job_that_is_newer_than_the_backup_is_not_started_again),
-    case!(0, a_backup_of_level_17_adopts_what_the_host_runs),
-    case!(0, a_backup_of_level_17_that_keeps_its_level_deletes_no_disk),
+    case!(0, a_backup_of_the_first_release_adopts_what_the_host_runs),
     case!(3, a_service_that_has_moved_keeps_its_newer_anonymous_volume).long(),
     case!(1, paused_work_continues_after_the_end).long(),
     case!(1, a_restore_repeats_no_job).long(),
@@ -290,76 +287,23 @@ fn paused_work_continues_after_the_end(c: &Cluster) {
     assert_eq!((c.starts("site-1"), c.starts("pay-1")), (1, 1));
 }
 
-pub fn form_at_level_17(c: &Cluster) {
-    c.write("release.tar.gz", include_bytes!("../../../release/dc91829f/node.tar.gz"));
-    c.good("mkdir 1; tar -xf release.tar.gz ./state; mv state 1/node");
-    c.form(1);
-}
-
-/// Makes a backup at level 17, and then writes to a replaced disk, a replaced volume and a newer VM.
-fn outdate_a_backup_of_level_17(c: &Cluster) {
-    form_at_level_17(c);
-    c.run("--name db -e KEY=Zq7xZq7x -v rows:/data img serve");
-    c.run("--name back img serve");
-    c.good("blixard volume snapshot rows empty; blixard snapshot --memory back warm; blixard stop db");
-    // The backup has a copy that is not finished.
-    let old = c.get("volumes/rows")["id"].clone();
-    c.signal("agent", 1, Signal::SIGSTOP);
-    let client = c.spawn("blixard volume restore rows empty");
-    until("the copy has a record", || c.get("volumes/rows")["id"].as_str().is_some_and(|id| old != id));
-    drop(client);
-    c.kill("node", 1);
-    c.good("tar -C 1 -cf node.tar node/raft");
-    c.signal("agent", 1, Signal::SIGCONT);
-    c.start("node", 1);
-    c.until_serves(1);
-    c.good("blixard start db");
-    c.good("blixard stop db; blixard volume restore rows empty; blixard start db");
-    c.good("blixard restore --stop back warm");
-    c.run("--name newer -v fresh:/data img serve");
-    for (vm, path, word) in WRITTEN {
-        c.until(format!("blixard exec {vm} put {path} {word} + sync"));
-    }
-}
-
 const RECOVER: &str = "blixard-node --state $PWD/1/node --force-new-cluster";
 
-const WRITTEN: [(&str, &str, &str); 4] = [
-    ("db", "/data/file", "one"),
-    ("back", "/file", "two"),
-    ("newer", "/file", "three"),
-    ("newer", "/data/file", "four"),
-];
-
-fn a_backup_of_level_17_adopts_what_the_host_runs(c: &Cluster) {
-    outdate_a_backup_of_level_17(c);
+fn a_backup_of_the_first_release_adopts_what_the_host_runs(c: &Cluster) {
+    c.write("release.tar.gz", include_bytes!("../../../release/dc91829f/node.tar.gz"));
+    c.good("mkdir 1; tar -xf release.tar.gz ./state; mv state 1/node; tar -C 1 -cf node.tar node/raft");
+    c.form(1);
+    c.run("--name newer -e KEY=Zq7xZq7x -v fresh:/data img serve");
+    c.until("blixard exec newer put /file one + put /data/file two + sync");
     // A second run must not hide that the host is ahead.
     c.restore_backup(|| drop(c.good(RECOVER)));
-    assert_eq!(c.get("/v1/cluster")["feature_level"], 18);
     until_compared(c, "n1");
     assert_eq!(restored_metric(c), "1");
-    c.good("blixard cluster restore finish; blixard restart db");
+    c.good("blixard cluster restore finish --forget-missing --accept-vms --old-secrets");
     assert_eq!(restored_metric(c), "0");
-    WRITTEN.into_iter().for_each(|(vm, path, word)| c.has(vm, path, word));
+    c.has("newer", "/file /data/file", "one\ntwo");
     assert_eq!(c.starts("newer"), 1);
     c.until("! grep -rq Zq7xZq7x 1/node/raft");
     c.restart("node", 1);
-    assert_eq!(c.vm("db")["spec"]["env"]["KEY"], "Zq7xZq7x");
-}
-
-fn a_backup_of_level_17_that_keeps_its_level_deletes_no_disk(c: &Cluster) {
-    outdate_a_backup_of_level_17(c);
-    c.stop("node", 1);
-    c.good(format!("rm -r 1/node/raft; tar -C 1 -xf node.tar; {RECOVER} --keep-level-and-revert-vms"));
-    c.fails(RECOVER, "put back the folder raft");
-    c.start("node", 1);
-    c.until_serves(1);
-    assert_eq!(c.get("/v1/cluster")["feature_level"], 17);
-    assert_eq!(restored_metric(c), "0");
-    until("the newer disks are kept without a time limit", || {
-        let kept = c.list("volume ls --kept");
-        let is_kept = |name| kept.iter().any(|disk| disk["vm_name"] == name && disk["stays"] == true);
-        ["newer", "fresh", "rows"].into_iter().all(is_kept)
-    });
-    stays(2, "all data exists", || WRITTEN.iter().all(|(.., word)| c.is_stored(word)));
+    assert_eq!(c.vm("newer")["spec"]["env"]["KEY"], "Zq7xZq7x");
 }

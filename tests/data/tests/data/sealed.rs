@@ -5,7 +5,6 @@ use serde_json::{Value, json};
 use crate::harness::{Case, Cluster, case, until};
 
 pub const ALL: &[Case] = &[
-    case!(0, raising_the_level_removes_the_plain_text),
     case!(2, values_are_in_no_file_and_survive_rotations_and_a_restore),
     case!(1, a_backup_has_the_values_but_no_secrets_without_other_keys),
     case!(1, the_variables_of_a_sandbox_from_a_snapshot_are_in_no_file),
@@ -54,50 +53,6 @@ fn assert_values(c: &Cluster, host: u32, name: &str) {
         });
     }
     assert!(c.on(host).get(format!("applications/{name}")).to_string().contains(VALUE));
-}
-
-fn raising_the_level_removes_the_plain_text(c: &Cluster) {
-    c.write("release.tar.gz", include_bytes!("../../../release/dc91829f/node.tar.gz"));
-    c.good("mkdir 1; tar -xf release.tar.gz ./state; mv state 1/node; ls 1/node/secret-keys >keys");
-    c.form(1);
-    until("join tokens have the new address", || c.get("/v1/nodes/n1")["address"] == "127.0.0.1:7441");
-    [2, 3].into_iter().for_each(|host| c.add_host(host));
-    c.until_formed(3);
-    store_values(c, "early");
-    // This moves the journal's entries to the log's database.
-    c.restart("node", 2);
-    until("level 17 has plain text", || {
-        let found = files_with_value(c, "?/node");
-        let files =
-            ["1/node/raft/log.journal", "2/node/raft/log.redb", "3/node/raft/state.redb", "changes.jsonl"];
-        files.iter().all(|file| found.contains(file))
-    });
-    c.good("test ! -e 1/node/raft/keyring.json");
-
-    // The migration of n2 fails after its first database, and n3 learns of the level later.
-    c.good("mkdir 2/node/raft/log.redb.new");
-    c.kill("node", 3);
-    c.good("blixard cluster raise-level");
-    assert_eq!(files_with_value(c, "1/node"), "");
-    c.run(format!("--name late --constraint node=n1 -e A={VALUE} img serve"));
-    c.start("node", 3);
-    c.until("grep -q 'cannot update the encryption' 2/node.log");
-    assert!(c.on(2).get("/v1/doctor").to_string().contains("in plain text"));
-    c.kill("node", 2);
-    c.good("cd 2/node/raft; rmdir log.redb.new; head -c 9999 log.redb >log.redb.new");
-    c.start("node", 2);
-    c.until("grep -q 'are encrypted now' 2/node.log; grep -q 'are encrypted now' 3/node.log");
-    for host in 1..=3 {
-        c.restart("node", host);
-        assert_values(c, host, "early");
-    }
-    assert_hidden(c);
-    c.good("ls 1/node/secret-keys | cmp - keys; ! ls -d ?/node/raft.damaged");
-
-    c.stop("node", 1);
-    c.good(format!("rm -r 1/node/secret-keys; {RECOVER}"));
-    c.start("node", 1);
-    assert_values(c, 1, "early");
 }
 
 fn values_are_in_no_file_and_survive_rotations_and_a_restore(c: &Cluster) {

@@ -3,12 +3,11 @@
 use serde_json::{Value, json};
 
 use crate::harness::{Case, Cluster, case, until};
-use crate::restore::form_at_level_17;
 
 pub const ALL: &[Case] = &[
     case!(3, an_application_spreads_unless_it_shares_files),
     case!(3, vms_of_a_lost_node_do_not_wait_for_linked_ones).long(),
-    case!(0, ports_keep_their_scope_and_new_health_checks_need_an_upgrade),
+    case!(1, ports_keep_their_scope),
 ];
 
 const USUAL: &str = "image: img, command: '${RUN:-serve}', mem_limit: 128m";
@@ -96,33 +95,27 @@ fn scopes(object: &Value) -> String {
     Vec::from_iter(ports.map(|port| port["scope"].as_str().unwrap_or("-"))).join(" ")
 }
 
-fn ports_keep_their_scope_and_new_health_checks_need_an_upgrade(c: &Cluster) {
-    form_at_level_17(c);
+fn ports_keep_their_scope(c: &Cluster) {
     let of = |vm: &str| scopes(&c.vm(vm));
     let web = |ports: &str, more: &str| write(c, &[("web", &format!("ports: [{ports}], {more}"))]);
     let (old, probe) = (
         "{published: 9080, target: 80, mode: ingress}, '81', {target: 82, mode: host}",
         "x-blixard: {health: {http: 80/up}}",
     );
-    let job = |command: &str| {
-        let job = format!("image: img, command: {command}, schedule: '@yearly', ports: ['9070:70']");
+    let job = |command: &str, port: &str| {
+        let job = format!("image: img, command: {command}, schedule: '@yearly', ports: [{port}]");
         c.write("job.yaml", format!("name: j\nvms: {{yearly: {{{job}}}}}"));
         c.good("blixard apply -f job.yaml");
         scopes(&c.get("jobs/yearly"))
     };
-    c.run("--name one -p 9090:90 img serve");
-    c.fails("blixard update one --publish-scope cluster", "raise-level");
-    c.fails("blixard update one --health-tcp 90", "raise-level");
-    web(old, probe);
-    c.fails(UP, "raise-level");
-    web(old, "");
+    c.run("--name one -p 9090:90 --publish-scope host img serve");
+    web("{published: 9080, target: 80, mode: host}, {target: 81, mode: host}, {target: 82, mode: host}", "");
     c.good(UP);
-    job("serve");
+    job("serve", "{published: 9070, target: 70, mode: host}");
 
-    c.good("blixard cluster raise-level");
-    c.fails("blixard update one --health-tcp 90", "kernel import");
+    web(old, "");
     c.says(UP, "up to date");
-    assert_eq!(job("other"), "-");
+    assert_eq!(job("other", "'9070:70'"), "-");
     c.good("blixard update one -p 9090:90 -p 9091:90 -p 127.0.0.1:9093:90; blixard restart one");
     assert_eq!(of("one"), "host cluster host");
     c.says("blixard port one 2>&1", "Only on the node of the VM: 9090->90/tcp.");
@@ -131,7 +124,6 @@ fn ports_keep_their_scope_and_new_health_checks_need_an_upgrade(c: &Cluster) {
         assert_eq!(of("one"), format!("{scope} {scope} {scope}"));
     }
 
-    c.request("POST", "/v1/kernels?name=default", &std::fs::read("kernel.tar").unwrap());
     web(&format!("{old}, '83'"), probe);
     c.good(format!("{UP} --force-recreate --wait"));
     assert_eq!(of("s-web-1"), "host host host cluster");

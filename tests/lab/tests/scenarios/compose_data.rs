@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use blixard_lab::{Host, PROGRAMS, guest_kernel};
+use blixard_lab::Host;
 
 use crate::scenario::{Scenario, one_host};
 use crate::terminal::Terminal;
@@ -196,34 +196,6 @@ fn the_first_edit_of_a_moved_file_arrives(host: Host) {
     assert_eq!(inside(host, "shop-db-1", "cat /conf /a; pidof sleep >/dev/null"), "one root");
     host.enter(&format!("echo two >conf && {UP}"));
     assert_eq!(inside(host, "shop-db-1", "cat /conf; test ! -e /a"), "two");
-}
-
-pub fn applications_of_the_release_keep_their_data(host: Host) {
-    write_older_project(host);
-    // The second one is removed before the level is raised, and the third one afterwards.
-    let applications = ["running", "early", "late"];
-    for name in applications {
-        host.enter(&format!("blixard compose -p {name} up -d"));
-        write_data(host, name);
-    }
-    host.install(PROGRAMS).good();
-    host.until("blixard exec running-db-1 true");
-    host.enter("blixard compose -p early down");
-    host.until("blixard cluster raise-level");
-    host.shows("blixard compose -p running up -d", "kernel import");
-    host.fails("blixard exec -d running-db-1 true", "kernel import");
-    assert_eq!(host.vm("running-db-1")["start"], 1);
-    host.enter("blixard compose -p late down");
-
-    let release = guest_kernel();
-    host.enter(&format!(
-        "blixard kernel import --kernel /boot/vmlinuz-{release} --modules /lib/modules/{release}"
-    ));
-    import(host, "two");
-    // A snapshot from below level 18 does not record its image.
-    for (name, image) in applications.into_iter().zip(["one", "two", "one"]) {
-        has_data_after_up(host, name, image);
-    }
 }
 
 fn a_fork_of_a_service_continues_with_its_own_data(host: Host) {

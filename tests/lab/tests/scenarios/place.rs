@@ -32,8 +32,6 @@ pub fn is_cold() -> bool {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Release {
     Last,
-    /// Commit dc91829f.
-    Level17,
     /// Commit 4288c88.
     First,
 }
@@ -45,7 +43,6 @@ impl Release {
         build.arg(format!("{SOURCE_TREE}/tests/release/build.sh"));
         let commit = match self {
             Self::Last => None,
-            Self::Level17 => Some("dc91829f"),
             Self::First => Some("4288c88"),
         };
         Answer::of(build.args(commit)).good().trim().into()
@@ -127,10 +124,6 @@ impl Place {
         command.arg(share(own.parent().unwrap().to_str().unwrap(), "/opt/scenarios"));
         command.args(scenario.needs_nix.then(|| share("/usr", MACHINE_USR)));
         command.args(scenario.release.map(|release| share(&release.programs(), RELEASE)));
-        if scenario.release == Some(Release::Level17) {
-            // Its netd does not work with the nft of Debian 13.
-            command.env("BLIXARD_RIG_SUITE", "bookworm");
-        }
         let (cold, program) = (u8::from(is_cold()), own.file_name().unwrap().display());
         let play = format!("cd /root; COLD={cold} /opt/scenarios/{program} {ON_HOST} {}", scenario.name());
         command.args(["--", &play]).stdin(Stdio::null());

@@ -6,9 +6,8 @@ use std::process::Command;
 use blixard_lab::{Answer, Cluster, Host, PROGRAMS, SOURCE, eventually};
 use serde_json::Value;
 
-use crate::compose_data::applications_of_the_release_keep_their_data;
 use crate::place::RELEASE;
-use crate::place::Release::{Last, Level17};
+use crate::place::Release::Last;
 use crate::scenario::{Scenario, one_host, three_hosts};
 use crate::terminal::Terminal;
 use crate::upgrade::levels;
@@ -16,19 +15,11 @@ use crate::{nat, workers};
 
 pub const ALL: &[Scenario] = &[
     one_host!(the_released_command_line_manages_all_kinds_of_resources).with_release(Last),
-    one_host!(the_released_command_line_keeps_a_field_that_it_does_not_know).with_release(Level17),
-    one_host!(folders_of_the_released_command_line_only_cover_volumes).with_release(Level17),
-    one_host!(typed_options_work_on_a_released_node).on_release(Level17),
-    one_host!(compose_down_saves_a_disk_as_a_snapshot_on_a_released_node).on_release(Level17),
-    one_host!(an_interrupted_apply_can_be_repeated_on_a_released_node).on_release(Level17),
-    one_host!(applications_of_the_release_keep_their_data).on_release(Level17),
-    three_hosts!(a_cluster_of_level_17_is_upgraded_host_by_host_and_its_level_is_raised).on_release(Level17),
     three_hosts!(a_cluster_of_both_versions_works_at_each_step_of_an_upgrade).on_release(Last),
     three_hosts!(nodes_of_both_versions_elect_each_other_and_exchange_snapshots).on_release(Last),
     three_hosts!(hosts_behind_nat_stay_connected_at_each_step_of_an_upgrade).on_release(Last).apart(),
 ];
 
-const RELEASED_LEVEL: u64 = 17;
 /// The released programs with the lab's VMM, from `unpack.sh`.
 const RELEASED_HOST: &str = "/root/release";
 
@@ -145,92 +136,6 @@ fn both_command_lines_change_the_same_resources(host: Host) {
     host.enter(&format!("{PROGRAMS}/blixard network update front --ipv6-names"));
     host.soon_shows("blixard volume ls --kept", "app-1");
     host.enter("blixard network inspect front && blixard events && blixard audit --verify");
-}
-
-fn the_released_command_line_keeps_a_field_that_it_does_not_know(host: Host) {
-    let (old, today) = (format!("{RELEASE}/blixard"), format!("{PROGRAMS}/blixard"));
-    // Without the field, the guest would be killed after 10 s.
-    let slow = r#"sh -c 'trap "sleep 13; exit 7" TERM; echo waiting; while :; do sleep 1; done'"#;
-    host.enter(&format!("{today} run -d --wait ready --name web --cold --stop-timeout 70 busybox {slow}"));
-    host.shows(&format!("{old} ps"), "web");
-    host.shows(&format!("{old} inspect web"), "blixard.cold");
-
-    host.enter(&format!("timeout 120 {old} ps --watch -o json >watched 2>&1 </dev/null & echo $! >watcher"));
-    host.soon_shows("cat watched", "blixard.cold");
-    host.enter(&format!("{old} update web --cold=false --restart no -l by=the-release"));
-    host.soon_shows("cat watched", "the-release");
-    host.enter("kill $(cat watcher)");
-
-    let spec = host.sh(&format!("{today} inspect web")).json()[0]["spec"].take();
-    assert_eq!((spec["stop_grace_ms"].as_u64(), spec["stdio"].as_str()), (Some(70_000), Some("recorded")));
-    assert!(spec["cold"].is_null() && spec["restart"].is_null(), "{spec}");
-    host.soon_shows(&format!("{old} logs web"), "waiting");
-    host.enter(&format!("{today} stop web"));
-    assert_eq!(host.enter(&format!("{old} wait web")), "7");
-}
-
-fn folders_of_the_released_command_line_only_cover_volumes(host: Host) {
-    host.enter("mkdir -p app/data themes && echo sample | tee app/data/db app/main themes/new");
-    let mounts = "-v ./app:/app -v site:/app/data -v ./themes:/app/data/themes:ro";
-    host.enter(&format!("{RELEASE}/blixard run -d --name web {mounts} busybox sleep 9999"));
-    host.enter("blixard exec web sh -c 'echo live >/app/main' && blixard restart -t 0 web");
-    assert_eq!(host.enter("blixard exec web cat /app/main /app/data/themes/new"), "live\nsample");
-    host.fails("blixard exec web touch /app/data/themes/more", "Read-only");
-    host.remove("web");
-    assert_eq!(host.enter("blixard run --rm -v site:/site busybox find /site"), "/site\n/site/themes");
-}
-
-fn typed_options_work_on_a_released_node(host: Host) {
-    let today = |command: &str| host.sh(&format!("{PROGRAMS}/blixard {command}"));
-    let spec = || host.sh(&format!("{RELEASE}/blixard inspect web")).json()[0]["spec"].take();
-    today("run -d --wait none --name web --cold busybox sleep 9999").good();
-    assert_eq!(spec()["restart"]["limit"], 0);
-    today("update web --cmdline quiet").good();
-    assert_eq!(spec()["cmdline"], "quiet blixard.streams=recorded blixard.cold");
-    today("update web --cold=false --restart on-failure").good();
-    assert_eq!(spec()["cmdline"], "quiet blixard.streams=recorded");
-    assert!(spec()["restart"]["limit"].is_null());
-    today("update web --stop-timeout 70").refused(1, &["stop_grace_ms", "raise-level"]);
-    today("stop web").good();
-    today("node drain rig0").good();
-}
-
-fn compose_down_saves_a_disk_as_a_snapshot_on_a_released_node(host: Host) {
-    assert_eq!(levels(host), [RELEASED_LEVEL; 2]);
-    let write_file = |more: &str| {
-        let service = format!("image: busybox, command: sleep 9999, stop_grace_period: 1s{more}");
-        std::fs::write("compose.yaml", format!("name: shop\nservices: {{db: {{{service}}}}}")).unwrap();
-    };
-    let today = |command: &str| host.sh(&format!("{PROGRAMS}/blixard {command}"));
-    write_file(", volumes: [/rows]");
-    host.enter("blixard compose up -d --wait");
-    host.exec("shop-db-1", &["sh", "-c", "mkdir -p /rows; echo precious >/rows/a"]);
-    today("diff -f compose.yaml").good();
-
-    // Now neither the file nor the VM shows that the disk has data.
-    write_file("");
-    let down = today("compose down");
-    assert_eq!(down.code, 0, "{down:?}");
-    let printed = |before: &str| {
-        let command = down.err.lines().find_map(|line| line.split_once(before));
-        command.unwrap_or_else(|| panic!("{before:?} is missing: {down:?}")).1
-    };
-    assert_eq!(host.enter("blixard ps -aq"), "");
-    today("compose up -d --wait").good();
-    host.fails("blixard exec shop-db-1 cat /rows/a", "No such file");
-
-    host.enter(printed("exists again: "));
-    host.enter("blixard compose up -d --wait");
-    assert_eq!(host.exec("shop-db-1", &["cat", "/rows/a"]), "precious\n");
-    host.shows("blixard snapshot ls", "removed-");
-    host.enter(printed("Delete it: "));
-    assert_eq!(host.enter("blixard snapshot ls -q"), "");
-}
-
-fn an_interrupted_apply_can_be_repeated_on_a_released_node(host: Host) {
-    crate::rollouts::a_repeated_apply_takes_back_what_an_interrupted_one_has_changed(host);
-    // The released command line reads the revisions that today's has stored.
-    host.enter("blixard apply --rollback=shop");
 }
 
 /// Creates resources in a new project, with the command line in the folder `programs`.
@@ -354,30 +259,6 @@ fn a_cluster_of_both_versions_works_at_each_step_of_an_upgrade(cluster: &Cluster
     let upgrade = Upgrade::host_by_host(cluster);
     cluster.hosts::<1>()[0].enter("blixard network update default --ipv6-names");
     upgrade.released_vms_work();
-}
-
-fn a_cluster_of_level_17_is_upgraded_host_by_host_and_its_level_is_raised(cluster: &Cluster) {
-    let hosts @ [first, _, last] = cluster.hosts();
-    assert_eq!(hosts.map(levels), [[RELEASED_LEVEL; 2]; 3]);
-    let upgrade = Upgrade::host_by_host(cluster);
-    install(cluster, last, RELEASED_HOST);
-    last.catch_up();
-    first.catch_up();
-    first.blixard(&["cluster", "raise-level"]).refused(4, &["rig2", "up to feature level 17"]);
-    install(cluster, last, PROGRAMS);
-    first.catch_up();
-    let [level, newest] = levels(first);
-    assert_eq!(level, RELEASED_LEVEL);
-    first.enter(&format!("{RELEASE}/blixard cluster raise-level"));
-    eventually("the level is raised", || hosts.map(levels), |all| *all == [[newest; 2]; 3]);
-    upgrade.released_vms_work();
-
-    assert_ne!(last.install(RELEASED_HOST).code, 0, "the released services must not start");
-    // The installation may have ended at the agent, which refuses a plan with a journal.
-    assert_ne!(last.sh("systemctl restart blixard-node").code, 0, "the released node must not start");
-    assert!(last.log().contains("this program knows up to 1: install a newer one"));
-    install(cluster, last, PROGRAMS);
-    assert_eq!(boots(last)[1], upgrade.boots[1]);
 }
 
 fn nodes_of_both_versions_elect_each_other_and_exchange_snapshots(cluster: &Cluster) {

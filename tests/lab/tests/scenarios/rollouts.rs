@@ -19,8 +19,7 @@ fn interrupt_apply(host: Host, condition: &str) {
     host.enter(&format!("{apply} & until {condition}; do kill -0 $! || exit; sleep .05; done; kill -9 $!"));
 }
 
-/// The suite `release` also plays this on a node that runs no rollouts.
-pub fn a_repeated_apply_takes_back_what_an_interrupted_one_has_changed(host: Host) {
+fn a_repeated_apply_takes_back_what_an_interrupted_one_has_changed(host: Host) {
     let write = |check: &str| {
         let health = format!("health: {{command: '{check}', interval: 1s, retries: 3}}");
         let app =
