@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use blixard_api::client::{Client, ClientError, Host};
-use blixard_api::cluster::{Admission, Applicant, Nat};
+use blixard_api::cluster::{Admission, Applicant};
 use blixard_api::token::JoinToken;
 
 use crate::auth::authority::{self, NODE_VALID};
@@ -88,12 +88,9 @@ async fn set_authority(
     version: u64,
 ) -> Result<TrustRecord, AuthorityError> {
     let opened = TrustRecord { version, ..authority::begin(cluster, clock::now_ms())? };
-    let level = consensus.replica().state().feature_level();
     let mut trust = opened.clone();
     for authority in &mut trust.authorities {
-        if let Some(key) = sealing::seal(authority, level)? {
-            key.store(folder)?;
-        }
+        sealing::seal(authority)?.store(folder)?;
     }
     let command = Command::Member(Box::new(MemberCommand::SetTrust(Box::new(trust))));
     let proposal = Proposal { now_ms: clock::now_ms(), key: None, by: None, command };
@@ -106,19 +103,6 @@ async fn set_authority(
 /// # Errors
 /// The refusal, or the error of the last address.
 pub async fn join(token: &JoinToken, applicant: &Applicant) -> Result<Admission, ClientError> {
-    let result = apply(token, applicant).await;
-    let refusal = result.as_ref().err().and_then(ClientError::refusal);
-    let is_unknown = refusal.is_some_and(|it| it.error.details.iter().any(|detail| detail.field == "link"));
-    match &applicant.link {
-        // Earlier versions refuse that field, and have no hosts behind NAT.
-        Some(link) if is_unknown && link.nat == Nat::Detect => {
-            apply(token, &Applicant { link: None, ..applicant.clone() }).await
-        }
-        _ => result,
-    }
-}
-
-async fn apply(token: &JoinToken, applicant: &Applicant) -> Result<Admission, ClientError> {
     let mut last = ClientError::BadRequest("the token has no address".into());
     for address in &token.addresses {
         let host = Host::Https(address.to_string(), Some(Box::new(token.access.clone())));

@@ -43,11 +43,7 @@ async fn once(client: &Client, known: &Known, is_listed: &mut bool) -> Result<!,
     let projects = client.list_quotas().await?;
     let mut table = Table::default();
     for project in &projects.items {
-        let services = match client.list_services(&project.project, &[]).await {
-            // An older node has none.
-            Err(error) if error.status() == Some(403) => Vec::new(),
-            other => other?.items,
-        };
+        let services = client.list_services(&project.project, &[]).await?.items;
         for view in client.list_networks(&project.project).await?.items {
             table.reach.set(&view);
         }

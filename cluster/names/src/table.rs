@@ -22,7 +22,7 @@ pub struct Vm {
     pub project: String,
     /// Its name.
     pub name: String,
-    /// Its first nic. Files of older versions have only these fields.
+    /// Its first nic.
     #[serde(flatten)]
     pub nic: NicView,
     /// Its further nics.
@@ -53,7 +53,7 @@ impl From<&VmView> for Vm {
         let healthy = view.unknown.is_none()
             && view.health.as_ref().is_none_or(|health| health.state != HealthState::Unhealthy);
         let mut nics = view.nics.iter().cloned();
-        // Older nodes list no nics.
+        // A VM that has no record of a nic lists none.
         let nic = nics.next().unwrap_or_else(|| NicView {
             network: view.spec.network.clone().unwrap_or_else(|| DEFAULT_NETWORK.into()),
             network_project: None,

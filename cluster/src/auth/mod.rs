@@ -14,7 +14,7 @@
 //! * [`sealing`]: encrypts the authority's key with such a key
 //!
 //! The authority's key is part of the replicated state, so that any node can let another one join, and can
-//! renew its own certificate while others are away. From feature level 16 on, a new one is encrypted.
+//! renew its own certificate while others are away. It is encrypted there.
 
 pub(crate) mod access;
 pub(crate) mod api_certificate;

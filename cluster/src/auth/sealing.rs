@@ -6,23 +6,19 @@ use std::path::Path;
 
 use super::AuthError;
 use super::secret_keys::SecretKey;
-use crate::state::level::AUTHORITY_LEVEL;
 use crate::state::{Authority, TrustRecord};
 
 /// Takes the place of a secret's project in the encryption. No project has this name.
 const NO_PROJECT: &str = "";
 
-/// Encrypts the key of a new authority, if a cluster with this feature level supports that. Returns the
-/// sealing key, which the caller must store before it proposes the authority.
-pub(crate) fn seal(authority: &mut Authority, level: u32) -> Result<Option<SecretKey>, AuthError> {
-    if level < AUTHORITY_LEVEL {
-        return Ok(None);
-    }
+/// Encrypts the key of a new authority. Returns the sealing key, which the caller must store before it
+/// proposes the authority.
+pub(crate) fn seal(authority: &mut Authority) -> Result<SecretKey, AuthError> {
     let key = SecretKey::permanent()?;
     let sealed = key.seal(NO_PROJECT, &authority.sha256, authority.key_pem.reveal().as_bytes());
     authority.sealed = Some(sealed.ok_or(AuthError::Random)?);
     authority.key_pem = String::new().into();
-    Ok(Some(key))
+    Ok(key)
 }
 
 /// Returns a copy of the trust in which the key of the authority that signs is decrypted. The copy is for
@@ -49,19 +45,13 @@ mod tests {
     use crate::auth::identity::{Keys, new_key};
     use crate::auth::renewal::{followed, renewed};
     use crate::auth::vouch::tests::keys;
-    use crate::state::MemberCommand;
-    use crate::state::level::FIRST_LEVEL;
 
     #[test]
-    fn an_authority_is_encrypted_only_at_a_level_at_which_all_nodes_can_decrypt_it() {
-        let level = |trust: &TrustRecord| MemberCommand::SetTrust(Box::new(trust.clone())).level();
+    fn an_authority_is_opened_only_with_its_sealing_key() {
         let mut trust = begin("c", 1).unwrap();
         let plain = trust.clone();
-        assert!(seal(&mut trust.authorities[0], AUTHORITY_LEVEL - 1).unwrap().is_none());
-        assert_eq!((&trust, level(&trust)), (&plain, FIRST_LEVEL));
-        assert!(!serde_json::to_string(&trust).unwrap().contains("sealed"));
-        let key = seal(&mut trust.authorities[0], AUTHORITY_LEVEL).unwrap().unwrap();
-        assert_eq!((trust.authorities[0].key_pem.reveal(), level(&trust)), ("", AUTHORITY_LEVEL));
+        let key = seal(&mut trust.authorities[0]).unwrap();
+        assert_eq!(trust.authorities[0].key_pem.reveal(), "");
         assert_eq!(opened_with(&trust, &key), Some(plain));
         assert_eq!(opened_with(&trust, &SecretKey::permanent().unwrap()), None);
     }
@@ -71,7 +61,7 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let mut trust = begin("c", 1).unwrap();
         let old = keys(&trust, 1, None);
-        let key = seal(&mut trust.authorities[0], AUTHORITY_LEVEL).unwrap().unwrap();
+        let key = seal(&mut trust.authorities[0]).unwrap();
         let now_ms = u64::try_from(NODE_VALID.as_millis()).unwrap();
         let renew = || renewed(&old, &opened(&trust, state.path()), now_ms, new_key);
         assert!(matches!(renew(), Err(AuthError::Sealed(name)) if name == key.name()));
@@ -87,7 +77,7 @@ mod tests {
         trust.authorities.push(make("c", 2).unwrap());
         trust.signer = 1;
         for authority in &mut trust.authorities {
-            seal(authority, AUTHORITY_LEVEL).unwrap();
+            seal(authority).unwrap();
         }
         trust.authorities.push(make("c", 3).unwrap());
         let mut step = Some(trust);

@@ -17,7 +17,6 @@ use crate::clock;
 use crate::errors::chain;
 use crate::raft::Consensus;
 use crate::raft::rebuild::MemberAddresses;
-use crate::state::level::NAT_LEVEL;
 use crate::state::{Command, MemberCommand, NodeFacts, Proposal, TrustRecord, feature_level};
 
 /// Time between two rounds if nothing changes.
@@ -130,15 +129,10 @@ impl Keeper {
     fn facts(&self, trust: Option<&TrustRecord>) -> Result<NodeFacts, AuthError> {
         let keys = self.tls.as_ref().map(Tls::keys);
         let identity = keys.as_ref().map(|keys| &keys.identity);
-        let level = self.consensus.replica().state().feature_level();
         Ok(NodeFacts {
             name: self.name.clone(),
             address: identity.filter(|it| !it.is_behind_nat()).map(|it| it.address),
-            // A node behind NAT has joined at that level, even if its own state is still older.
-            link_key: self
-                .link_key
-                .clone()
-                .filter(|_| level >= NAT_LEVEL || identity.is_some_and(|it| it.is_behind_nat())),
+            link_key: self.link_key.clone(),
             public_key: keys.as_ref().map(|keys| public_key(&keys.key_pem)).transpose()?,
             labels: self.labels.clone(),
             version: env!("CARGO_PKG_VERSION").into(),

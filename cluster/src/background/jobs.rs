@@ -16,7 +16,6 @@ use crate::raft::Consensus;
 use crate::schedule::Schedule;
 use crate::scheduler::find;
 use crate::state::job::{RunRecord, WAIT_MS_MAX};
-use crate::state::level::ZONE_LEVEL;
 use crate::state::{Command, JobCommand, JobRecord, NodeId, State, scheduling};
 
 /// Most commands of one round.
@@ -79,7 +78,7 @@ pub fn due(state: &State, memory: &mut Memory, now: Now) -> Vec<Command> {
 
 /// Checks the next few jobs, and moves the runs that were planned with other rules of their time zone.
 fn moves(state: &State, memory: &mut Memory, now: Now) -> Vec<Command> {
-    if state.feature_level() < ZONE_LEVEL || now.monotonic_ms < memory.zones_due_ms {
+    if now.monotonic_ms < memory.zones_due_ms {
         return Vec::new();
     }
     let with_zone = state.jobs().filter(|job| job.settings.timezone.is_some());

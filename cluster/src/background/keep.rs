@@ -1,10 +1,8 @@
 //! Fetches content that this node keeps and does not have. `host/sync.rs` fetches what the agent reports as
 //! missing. That is not enough for images that have lost their names while VMs on other nodes still use them:
-//! no plan names them, so the agent removes them after a while. Below feature level 12 the agent's copies do
-//! not count.
+//! no plan names them, so the agent removes them after a while.
 //!
-//! Removes this node's own copies of what the agent also has and its plan names, such as those from before
-//! feature level 12.
+//! Removes this node's own copies of what the agent also has and its plan names.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

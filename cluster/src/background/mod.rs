@@ -120,7 +120,10 @@ async fn lead(consensus: &Consensus, mut work: impl FnMut() -> Vec<Command>, sto
 /// flush covers many of them. What fails is due again in the next round.
 async fn propose(consensus: &Consensus, mut commands: Vec<Command>) {
     // These would be refused in each round.
-    commands.retain(|command| consensus.replica().state().check_restore(command).is_ok());
+    commands.retain(|command| {
+        let state = consensus.replica().state();
+        state.check_restore(command).is_ok() && crate::state::upgrade::check(&state, command).is_ok()
+    });
     let proposals = futures::stream::iter(commands).map(async |command| {
         let kind = command.kind();
         let proposal = Proposal { now_ms: consensus.clock().now_ms(), key: None, by: None, command };

@@ -1,4 +1,4 @@
-//! Follows the cluster's keys and feature level with the encryption of this node's files.
+//! Follows the cluster's keys with the encryption of this node's files.
 
 use std::time::Duration;
 

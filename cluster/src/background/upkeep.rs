@@ -117,8 +117,6 @@ fn move_id(state: &State, subject: VmId, unix_ms: u64) -> VmId {
 #[derive(Debug)]
 struct Waiting {
     vms: Vec<(Arc<VmRecord>, Destination)>,
-    /// VMs that some members cannot preempt with their disks.
-    protected: BTreeSet<VmId>,
     view: View,
     up: BTreeSet<NodeId>,
     /// Where few nodes keep images, the others do not report which ones they lack.
@@ -157,19 +155,15 @@ impl Waiting {
         let lost = vms.iter().filter(|(vm, _)| state.cause_to_move(vm) == Cause::NodeLost);
         let held = linked::waiting_for(state, &lost.map(|(vm, _)| vm.node).collect());
         vms.retain(|(vm, _)| !vm.has_node() || !held.contains(&vm.id));
-        let mut protected = BTreeSet::new();
-        if !vms.is_empty() && state.feature_level() < crate::state::feature_level() {
-            protected.extend(state.vms().filter(|vm| !state.may_preempt(vm)).map(|vm| vm.id));
-        }
         let view = if vms.is_empty() { View::default() } else { state.view().clone() };
         let up = state.nodes().filter(|node| node.offer.status == NodeStatus::Up).map(|node| node.id);
-        Self { vms, protected, view, up: up.collect(), knows_images: state.all_keep_images(), victims }
+        Self { vms, view, up: up.collect(), knows_images: state.all_keep_images(), victims }
     }
 
     /// Places the VMs: those of the highest priority first, then the oldest. Each decision takes the previous
     /// ones into account. Each command is checked again when it is applied, by the state of that moment.
     fn place<S: Deref<Target = State>>(self, newest: impl Fn() -> S) -> Vec<Command> {
-        let Self { mut vms, protected, mut view, up, knows_images, victims: mut making_room } = self;
+        let Self { mut vms, mut view, up, knows_images, victims: mut making_room } = self;
         making_room.take_off(&mut view);
         vms.sort_by_key(|(vm, _)| (Reverse(vm.spec.placement.priority), vm.id));
         let mut commands = Vec::new();
@@ -215,7 +209,7 @@ impl Waiting {
                 Some(node) => Some((node, Vec::new())),
                 None => find(&view, &Request { image, ..request }),
             };
-            let found = found.filter(|(_, victims)| !victims.iter().any(|id| protected.contains(id)));
+            let found = found.filter(|(_, victims)| victims.is_empty() || can_preempt(&newest(), victims));
             let Some((node, victims)) = found else {
                 if matches!(destination, Destination::Anywhere) {
                     hopeless.add(vm);
@@ -250,6 +244,12 @@ impl Waiting {
         }
         commands
     }
+}
+
+/// During an upgrade the preemption of a victim may be refused. The others would then leave for nothing.
+fn can_preempt(state: &State, victims: &[VmId]) -> bool {
+    let mut all = victims.iter().filter_map(|id| state.vm(*id));
+    all.all(|vm| crate::state::upgrade::check(state, &change(vm, vm.preemption(0))).is_ok())
 }
 
 /// Restarts VMs that have ended or are unhealthy, if their policy asks for it and the pause is over.

@@ -10,7 +10,6 @@ use tokio_util::sync::CancellationToken;
 use crate::host::disks;
 use crate::service::usage::PACES_PATH;
 use crate::service::{Api, Shared};
-use crate::state::level::ANOMALY_LEVEL;
 use crate::state::{Command, NodeChange, NodeStatus};
 use crate::telemetry::settings::MetricsSettings;
 use crate::usage::anomalies::{Evidence, Misses};
@@ -61,7 +60,7 @@ async fn read(api: &Api, misses: &mut Misses, setting_ms: u64) {
         );
         history.speed.paces().clone()
     };
-    let Some(host) = reading.nodes.first().filter(|_| api.feature_level() >= ANOMALY_LEVEL) else { return };
+    let Some(host) = reading.nodes.first() else { return };
     let compared: Vec<_> = {
         let state = api.consensus.replica().state();
         let up = state.nodes().filter(|other| other.id != node && other.offer.status == NodeStatus::Up);

@@ -23,7 +23,6 @@ use blixard_api::vm::Desired;
 use self::attempts::{FAILURES_MAX, Failures};
 pub use self::moving::Planned;
 use crate::scheduler::{NodeInfo, Request, View, find_free};
-use crate::state::level::OWN_DISK_LEVEL;
 use crate::state::moves::{MoveRecord, MoveRefusal, Subject};
 use crate::state::vm::disk::{Cause, Tie};
 use crate::state::{NodeId, NodeOffer, NodeStatus, State, VmRecord, VolumeRecord, scheduling};
@@ -216,8 +215,7 @@ impl<'a> Drain<'a> {
             return Err(Stay::Linked);
         }
         if vm.desired != Desired::Running || vm.has_ended() {
-            let is_spared = self.state.feature_level() >= OWN_DISK_LEVEL && !vm.restarts_by_itself();
-            return Err(if is_spared { Stay::Ended } else { Stay::UntilStart });
+            return Err(if vm.restarts_by_itself() { Stay::UntilStart } else { Stay::Ended });
         }
         // The operator was told that it stays, and its user has asked only for a start.
         let request = self.state.node(vm.node).map_or(0, |node| node.offer.drain_revision);

@@ -1,7 +1,6 @@
 //! Exec, console and logs over WebSocket: the handshake, and the stream behind it.
 //!
-//! The node that gets the request speaks WebSocket, and asks the VM's node for an ordinary stream. So that
-//! node may be of an older release.
+//! The node that gets the request speaks WebSocket, and asks the VM's node for an ordinary stream.
 //!
 //! * `channels`: messages to and from the streams of a VM
 //! * `session`: moves messages until one side ends

@@ -67,17 +67,17 @@ impl Import {
     }
 
     /// Imports the kernel of the package `blixard-guest-kernel`, or else the one that this host runs, with
-    /// its modules. See [`collect_kernel`] for `converts`.
+    /// its modules.
     ///
     /// # Errors
     /// See [`ImportFailure`]. On many hosts only root can read the kernel.
-    pub fn host_kernel(&mut self, name: String, converts: bool) -> Result<KernelRecord, ImportFailure> {
+    pub fn host_kernel(&mut self, name: String) -> Result<KernelRecord, ImportFailure> {
         let release =
             std::fs::read_to_string("/proc/sys/kernel/osrelease").map_err(ImportFailure::Temporary)?;
         let root = Path::new("/");
         let (kernel, modules) =
             packaged_kernel(root).unwrap_or_else(|| installed_kernel(root, release.trim()));
-        let files = collect_kernel(&kernel, &modules, converts).and_then(|mut files| {
+        let files = collect_kernel(&kernel, &modules, true).and_then(|mut files| {
             files.extend(collect_modules(&modules)?);
             Ok(files)
         });

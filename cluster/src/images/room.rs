@@ -14,8 +14,6 @@ const EXTRA_BYTES: u64 = 16 << 20;
 pub struct Room {
     /// The bytes that a quota leaves, if there is a quota.
     pub bytes: Option<u64>,
-    /// All nodes can read images with holes.
-    pub holes: bool,
 }
 
 impl Room {
@@ -39,7 +37,6 @@ impl Room {
             source_bytes: limits.source_bytes.min(self.bytes_max()),
             expanded_bytes: limits.expanded_bytes.min(self.bytes_max()),
             image_bytes: limits.image_bytes.min(self.bytes_max()),
-            hole_bytes: if self.holes { limits.hole_bytes } else { 0 },
             ..limits
         }
     }

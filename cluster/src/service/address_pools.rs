@@ -48,7 +48,7 @@ impl Operation for endpoint::GetAddressPool {
 fn find(state: &State, _: &str, name: &str) -> items::Found<AddressPoolView> {
     let pool = state.address_pools().find(|pool| pool.name == name);
     let pool = pool.ok_or_else(|| AddressRefusal::NoPool(name.to_owned()))?;
-    Ok((state.address_pool_view(pool), conditions::tag(state, &Resource::AddressPool(name.to_owned()))))
+    Ok((state.address_pool_view(pool), Some(state.version(&Resource::AddressPool(name.to_owned())))))
 }
 
 /// Callers see neither the pools nor the names of other projects.

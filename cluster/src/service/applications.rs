@@ -10,7 +10,6 @@ use http::StatusCode;
 use super::options::Freshness;
 use super::secrets::digest_key;
 use super::{Call, Context, Failure, Input, Operation, Replied, Reply, conditions, rollouts};
-use crate::state::level::ROLLOUT_LEVEL;
 use crate::state::{Command, Key, Resource, State as ClusterState};
 
 impl Operation for endpoint::ListApplications {
@@ -58,7 +57,7 @@ pub(super) fn view(cx: &Context, state: &ClusterState) -> Application {
     Application {
         name: cx.name.clone(),
         revisions: state.applied(&cx.project, &cx.name).cloned().collect(),
-        runs_rollouts: state.feature_level() >= ROLLOUT_LEVEL,
+        runs_rollouts: true,
         spreads: state.spreads(&cx.project, &cx.name),
         defaults: state.defaults(&cx.project),
         digest_key: None,

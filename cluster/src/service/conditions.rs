@@ -4,7 +4,6 @@
 use http::StatusCode;
 
 use super::{Api, Context, Failure, Reply};
-use crate::raft::ProposeError;
 use crate::state::{Answer, Command, Expected, Key, Refusal, Resource, State};
 
 /// Reads a condition: `*`, or a version.
@@ -69,13 +68,9 @@ pub fn only_if(expected: Option<Expected>, resource: Resource, command: Command)
 /// Checks a condition against this state.
 ///
 /// # Errors
-/// 412, or 409 if the resource has no version at the feature level of the cluster.
+/// 412.
 pub fn check(state: &State, expected: Option<Expected>, resource: &Resource) -> Result<(), Failure> {
     let Some(expected) = expected else { return Ok(()) };
-    let (needs, has) = (resource.level(), state.feature_level());
-    if has < needs {
-        return Err(ProposeError::Level { needs, has }.into());
-    }
     Ok(state.check_version(resource, expected)?)
 }
 
@@ -90,21 +85,16 @@ pub(super) fn check_constant(expected: Option<Expected>) -> Result<(), Refusal> 
     }
 }
 
-/// The version of a resource without a generation, if it has one at the feature level of the cluster.
-pub fn tag(state: &State, resource: &Resource) -> Option<u64> {
-    (state.feature_level() >= resource.level()).then(|| state.version(resource))
-}
-
 /// The version of a whole list, for the page that begins `after` a name. Only the first page has it: the
 /// client may have missed changes of earlier pages, and each computation reads all members. Call it before
 /// the page is read, so that the version is never newer than what the client sees.
 pub fn list_tag(state: &State, list: &Resource, after: Option<&str>) -> Option<u64> {
-    if after.is_some() { None } else { tag(state, list) }
+    after.is_none().then(|| state.version(list))
 }
 
 /// The answer to a read of a resource without a generation.
 pub fn read_answer<T>(state: &State, resource: &Resource, view: T) -> Reply<T> {
-    Reply::at(state.revision(), view).tagged(tag(state, resource))
+    Reply::at(state.revision(), view).tagged(Some(state.version(resource)))
 }
 
 /// The answer to a change of a resource without a generation. Its `ETag` is the version that this change has
@@ -116,7 +106,7 @@ pub fn change_answer<T>(
     revision: u64,
     view: T,
 ) -> Reply<T> {
-    let version = tag(state, resource).map(|now| if now == 0 { 0 } else { revision });
+    let version = Some(if state.version(resource) == 0 { 0 } else { revision });
     Reply::at(revision, view).with_status(status).tagged(version)
 }
 

@@ -13,7 +13,6 @@ use super::{Api, Call, Failure, Operation, Replied, Reply, audit, storages};
 use crate::host::local::Host;
 use crate::member_client::Question;
 use crate::state::NodeId;
-use crate::state::level::DOCTOR_LEVEL;
 
 /// Longest wait for the checks of another node.
 const CHECKS_MAX: Duration = Duration::from_secs(20);
@@ -125,11 +124,6 @@ impl Api {
 
     /// The checks of another node's host. If there is no answer, the only finding says why.
     async fn examined(&self, node: NodeId) -> Vec<Finding> {
-        let level = self.consensus.replica().state().node(node).map(|node| node.feature_level);
-        if level.is_some_and(|level| level < DOCTOR_LEVEL) {
-            let found = "its version of Blixard does not answer this";
-            return vec![finding("node", WARNING, found, Some("upgrade Blixard on this node"))];
-        }
         let asked = tokio::time::timeout(CHECKS_MAX, self.ask_member(node)).await;
         let late = || Failure::timeout(format!("no answer within {} s", CHECKS_MAX.as_secs()));
         asked.unwrap_or_else(|_| Err(late())).unwrap_or_else(|failure| vec![failed("node", failure)])

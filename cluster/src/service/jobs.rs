@@ -64,7 +64,7 @@ impl Operation for endpoint::GetJob {
 }
 
 fn find_view(state: &ClusterState, project: &str, name: &str) -> items::Found<JobView> {
-    find(state, project, name).map(|job| (view(&job), conditions::tag(state, &resource(&job))))
+    find(state, project, name).map(|job| (view(&job), Some(state.version(&resource(&job)))))
 }
 
 fn resource(job: &JobRecord) -> Resource {

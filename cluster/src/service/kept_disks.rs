@@ -1,8 +1,8 @@
 //! Kept volumes: list, delete, attach to a VM, make a named volume again.
 //!
 //! Each node knows those of its own host from the newest report of its agent, and forwards requests about
-//! others to their nodes. That works at every feature level, and without a majority. Each operation has an
-//! endpoint for the cluster and one for a project, which finds only the disks of that project.
+//! others to their nodes. That works without a majority. Each operation has an endpoint for the cluster and
+//! one for a project, which finds only the disks of that project.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -16,8 +16,6 @@ use super::{Api, Call, Failure, Operation, Replied, conditions};
 use crate::byte_stream::ByteStream;
 use crate::errors::chain;
 use crate::images::{Import, ImportFailure};
-use crate::raft::ProposeError;
-use crate::state::level::ATTACHMENT_LEVEL;
 use crate::state::{Answer, Command, DEFAULT_KERNEL, ImageRecord, KernelRecord, Refusal, Resource, State};
 
 /// An import of the host's own kernel.
@@ -78,8 +76,8 @@ impl Content for KernelRecord {
         import.kernel(name, source)
     }
 
-    fn put(self, level: u32) -> Command {
-        Command::PutKernel(Box::new(self.at_level(level)))
+    fn put(self) -> Command {
+        Command::PutKernel(Box::new(self))
     }
 
     fn delete(name: String) -> Command {
@@ -144,10 +142,6 @@ impl Operation for endpoint::ImportImageKernel {
                         image.name
                     )));
                 }
-                let has = api.feature_level();
-                if has < ATTACHMENT_LEVEL {
-                    return Err(ProposeError::Level { needs: ATTACHMENT_LEVEL, has }.into());
-                }
                 let resource = Resource::Image(image.name.clone());
                 let _step = api.controls.progress.enter(Step::ImportKernel);
                 save::fetch(api, image.blob).await?;
@@ -168,7 +162,7 @@ impl Operation for endpoint::ImportImageKernel {
             ))
                 })?;
                 tracing::info!(name = kernel.name, release = kernel.release, "kernel of an image imported");
-                let put = kernel.put(has);
+                let put = kernel.put();
                 let _kept = api.check_image_limit(&put, kept).await?;
                 api.propose(key, conditions::only_if(expected, resource, put)).await
             })
@@ -207,8 +201,8 @@ impl Api {
             return Ok(());
         }
         let work = running.get_or_insert_with(|| {
-            let (mut import, converts) = (self.importer.begin(), self.feature_level() >= ATTACHMENT_LEVEL);
-            Work::spawn(move || (import.host_kernel(DEFAULT_KERNEL.into(), converts), import))
+            let mut import = self.importer.begin();
+            Work::spawn(move || (import.host_kernel(DEFAULT_KERNEL.into()), import))
         });
         let made = self.controls.progress.finish(work).await;
         *running = None;
@@ -220,7 +214,7 @@ impl Api {
                 .suggest(failure.suggestion().unwrap_or_else(|| "sudo blixard kernel import".into()))
         })?;
         let release = kernel.release.clone();
-        let put = kernel.put(self.feature_level());
+        let put = kernel.put();
         let _kept = self.check_image_limit(&put, kept).await?;
         tracing::info!(release, "the host's own kernel is the default kernel");
         self.propose(None, put).await?;

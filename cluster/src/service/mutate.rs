@@ -14,7 +14,6 @@ use super::authz::delegation;
 use super::vm_admission::Admitted;
 use super::{Api, Conditions, Context, Failure, Replied, Reply, conditions, fence};
 use crate::auth::sha256_hex;
-use crate::state::level::CONTROL_LEVEL;
 use crate::state::{Answer, Command, KeptResponse, Key, Outcome, Proposal, Refusal};
 use crate::telemetry::meters::COMMANDS;
 
@@ -115,8 +114,7 @@ impl Api {
     }
 
     /// Carries out a change that is not one command, such as the work of an agent, and keeps its response
-    /// afterwards. Returns the kept response instead if the request is a repetition. Below feature level 13
-    /// the key has no effect.
+    /// afterwards. Returns the kept response instead if the request is a repetition.
     ///
     /// # Errors
     /// 409 if the key was used for another request, 503 while an earlier attempt is under way, and those of
@@ -126,7 +124,6 @@ impl Api {
         key: Option<Key>,
         work: impl Future<Output = Replied<T>>,
     ) -> Replied<T> {
-        let key = key.filter(|_| self.feature_level() >= CONTROL_LEVEL);
         let is_new = self.recall(key.as_ref())?.is_none();
         // An earlier attempt stores its response before it releases the key, so the lookup below finds it.
         let _held = match &key {
@@ -156,7 +153,7 @@ impl Api {
 
     /// Keeps a response for a key, and returns its revision. Logs a failure.
     async fn keep_response(&self, key: Option<Key>, kept: KeptResponse) -> Result<Option<u64>, Failure> {
-        let Some(key) = key.filter(|_| self.feature_level() >= CONTROL_LEVEL) else { return Ok(None) };
+        let Some(key) = key else { return Ok(None) };
         let result = self.propose(Some(key), Command::KeepResponse(Arc::new(kept))).await;
         result.map(|(revision, _)| Some(revision)).inspect_err(|failure| {
             tracing::warn!("cannot keep a response for its idempotency key: {}", failure.body.message);

@@ -17,7 +17,6 @@ use super::error::detail;
 use super::options::{Freshness, Listing};
 use super::vms::validate;
 use super::{Api, Call, Context, Failure, Input, Operation, Replied, conditions, items};
-use crate::state::level::{IPV4_NAMES_LEVEL, MESH, NEEDS_LEVEL};
 use crate::state::network::{PORT_RANGES_MAX, overlap, show};
 use crate::state::{
     Answer, Command, DEFAULT_NETWORK, Expected, Key, NO_NETWORK, NetworkCommand, NetworkRecord,
@@ -74,7 +73,7 @@ impl Operation for endpoint::GetNetwork {
 fn find(state: &ClusterState, project: &str, name: &str) -> items::Found<NetworkView> {
     let name = full_name(project, name);
     let network = state.network(&name).ok_or_else(|| no_network(&name))?;
-    Ok((view(state, network), conditions::tag(state, &Resource::Network(name))))
+    Ok((view(state, network), Some(state.version(&Resource::Network(name)))))
 }
 
 impl Operation for endpoint::CreateNetwork {
@@ -139,10 +138,6 @@ impl Operation for endpoint::DeleteNetwork {
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<NetworkView> {
         let key = cx.key(&[])?;
         let name = full_name(&cx.project, &cx.name);
-        if cx.api.feature_level() < NEEDS_LEVEL && cx.api.recall(key.as_ref())?.is_none() {
-            cx.api.catch_up().await?;
-            cx.api.consensus.replica().state().check_before_network_removal(&name)?;
-        }
         let command = Command::Network(NetworkCommand::Delete { name: name.clone() });
         cx.api.change_network(key, cx.guarded(Resource::Network(name), command)?).await
     }
@@ -312,7 +307,7 @@ impl Api {
         settings: &CreateNetwork,
     ) -> Result<(u64, Answer), Failure> {
         let used = self.subnets_of_hosts().await;
-        let ipv4_names_only = !settings.ipv6_names.unwrap_or(self.feature_level() < IPV4_NAMES_LEVEL);
+        let ipv4_names_only = !settings.ipv6_names.unwrap_or(false);
         let mut tries = 0;
         loop {
             tries += 1;
@@ -327,7 +322,7 @@ impl Api {
                 name: name.to_owned(),
                 v4,
                 v6: subnet::random_v6(),
-                grows: matches!(wanted, Wanted::Size(_)) && self.feature_level() >= MESH,
+                grows: matches!(wanted, Wanted::Size(_)),
                 internal: settings.internal,
                 ip_range: settings.ip_range.as_ref().and_then(|range| range.parse().ok()),
                 ipv4_names_only,

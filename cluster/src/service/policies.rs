@@ -93,7 +93,7 @@ async fn read(cx: &Context, freshness: Freshness) -> Replied<PolicyView> {
         let found = views(state, &cx.project).into_iter().find(|policy| policy.name == cx.name);
         let policy = found.ok_or_else(|| AccessRefusal::NoPolicy(cx.name.clone()))?;
         let resource = Versioned::Policy(cx.project.clone(), cx.name.clone());
-        let version = conditions::tag(state, &resource).filter(|_| cx.name != ROLES_NAME);
+        let version = (cx.name != ROLES_NAME).then(|| state.version(&resource));
         Ok((state.revision(), policy, version))
     };
     let (revision, policy, version) = cx.api.find_newest_in(find).await?;

@@ -31,7 +31,7 @@ impl Operation for endpoint::FinishRestore {
 
     async fn run(cx: &Call<Self>, (): (), body: Input<FinishRestore>) -> Replied<RestoreStatus> {
         let mut options: FinishRestore = body.value()?;
-        // Nodes of the last release refuse a command with this field.
+        // The command leaves this field out, so that a restore can also end during an upgrade.
         if !std::mem::take(&mut options.keep_services) {
             cx.api.catch_up().await?;
             cx.api.consensus.replica().state().check_services_decided()?;

@@ -124,7 +124,7 @@ impl Operation for endpoint::GetService {
 
 fn find(state: &State, project: &str, name: &str) -> items::Found<Unfiltered> {
     let service = state.service(project, name).ok_or_else(|| ServiceRefusal::Unknown(name.to_owned()))?;
-    Ok((Unfiltered::of(state, service), conditions::tag(state, &resource(project, name))))
+    Ok((Unfiltered::of(state, service), Some(state.version(&resource(project, name)))))
 }
 
 impl Operation for endpoint::CreateService {

@@ -21,7 +21,6 @@ impl Operation for endpoint::GetStats {
         (): (),
     ) -> Replied<StatsList> {
         let (api, caller) = (&cx.api, &cx.caller);
-        // Older nodes ignore the query of a member.
         let (scope, path) = match cpu_only {
             true => (Scope::Cpu, "/v1/stats?cpu_only=true"),
             false => (Scope::All, "/v1/stats"),

@@ -124,7 +124,7 @@ impl Operation for endpoint::CreateJoinToken {
         }
         Ok(Reply::at(revision, view)
             .with_status(StatusCode::CREATED)
-            .tagged(conditions::tag(&state, &resource)))
+            .tagged(Some(state.version(&resource))))
     }
 }
 
@@ -181,7 +181,7 @@ impl Operation for endpoint::ListJoinTokens {
         let state = cx.api.consensus.replica().state();
         let list =
             tokens(state.revision(), state.join_tokens().map(|token| join_token_view(token)).collect());
-        Ok(list.tagged(conditions::tag(&state, &Resource::JoinTokens)))
+        Ok(list.tagged(Some(state.version(&Resource::JoinTokens))))
     }
 }
 

@@ -53,13 +53,15 @@ fn due(state: &State, memory: &mut Memory, now: Now) -> Vec<Command> {
         if commands.len() >= COMMANDS_MAX {
             break;
         }
-        let follow = schedule.disk_history.is_none().then(|| ScheduleChange::FollowDisks.of(schedule));
-        commands.extend(follow.filter(|command| command.level() <= state.feature_level()));
         let end = state.can_end_run(schedule).then_some(ScheduleChange::End);
         let changes = [expiry(state, schedule, memory, now), due_run(schedule, now.unix_ms)];
         let changes = changes.into_iter().flatten().filter(|_| !state.waits_for_move(schedule));
         commands.extend(end.into_iter().chain(changes).map(|change| change.of(schedule)));
     }
+    // These come last, because they are refused during an upgrade and must not crowd out the others.
+    let unfollowed = state.schedules().filter(|schedule| schedule.disk_history.is_none());
+    let room = COMMANDS_MAX.saturating_sub(commands.len());
+    commands.extend(unfollowed.take(room).map(|schedule| ScheduleChange::FollowDisks.of(schedule)));
     commands
 }
 

@@ -11,7 +11,6 @@ use tokio_util::sync::CancellationToken;
 use crate::raft::archive::Bases;
 use crate::service::{Api, Shared};
 use crate::state::State;
-use crate::state::level::BACKUP_LEVEL;
 
 /// Longest time from a change until it is in the local backups. One flush covers all changes in this time.
 const SAVE_AFTER: Duration = Duration::from_secs(5);
@@ -41,9 +40,9 @@ pub async fn run(api: Shared, stop: CancellationToken) {
 /// Keeps the local backups current. A write is never abandoned, because the node may use the folder again.
 async fn save(api: &Api, stop: &CancellationToken) {
     let (consensus, mut revisions) = (&api.consensus, api.consensus.replica().revisions());
-    // The files of a lower level have values in plain text.
-    let has_level = revisions.wait_for(|_| api.feature_level() >= BACKUP_LEVEL);
-    if stop.run_until_cancelled(async { has_level.await.is_ok() }).await != Some(true) {
+    // A new member has nothing to save until it has received the state.
+    let has_state = revisions.wait_for(|_| consensus.replica().state().cluster().is_some());
+    if stop.run_until_cancelled(async { has_state.await.is_ok() }).await != Some(true) {
         return;
     }
     let (mut next_base, mut known_problem) = (Instant::now(), None);

@@ -195,38 +195,6 @@ fn a_drain_evicts_as_before_only_if_no_other_agent_has_moves() {
 }
 
 #[test]
-fn a_drain_from_before_the_feature_level_moves_nothing_until_it_is_repeated() {
-    let mut scene = Scene::new(1);
-    scene.cluster = Cluster::at_level(16, 17);
-    scene.start(1, 1, |spec| spec.placement.on_node_loss = OnNodeLoss::Wait);
-    scene.drain(1);
-    scene.run(Command::Member(Box::new(MemberCommand::RaiseLevel { level: 18, node: 1, knows: 18 })));
-    scene.run(mobile(1));
-    assert_eq!(scene.plan(), [Err(Stay::Tied(crate::state::vm::disk::Tie::Waits))]);
-    scene.drain(1);
-    assert!(matches!(scene.plan()[..], [Err(Stay::NoRoom(_))]), "{:?}", scene.plan());
-}
-
-#[test]
-fn a_drain_after_raising_the_level_waits_until_the_nodes_have_reported_their_agents() {
-    for has_moves in [true, false] {
-        let mut scene = Scene::new(1);
-        scene.cluster = Cluster::at_level(16, 17);
-        scene.start(1, 1, |_| ());
-        scene.run(Command::Member(Box::new(MemberCommand::RaiseLevel { level: 18, node: 1, knows: 18 })));
-        scene.drain(1);
-        assert_eq!(scene.plan(), [Err(Stay::Unreported("one".into()))]);
-        let report = blixard_agent_api::HostReport { has_moves, ..Default::default() };
-        let news = scene.cluster.state.mobility_news(1, &report).unwrap();
-        scene.run(news);
-        assert_eq!(scene.cluster.state.mobility_news(1, &report), None);
-        let plan = scene.plan();
-        assert_eq!(matches!(plan[..], [Err(Stay::NoRoom(_))]), has_moves, "{plan:?}");
-        assert_eq!(plan == [Err(Stay::NoTarget)], !has_moves, "{plan:?}");
-    }
-}
-
-#[test]
 fn a_failed_move_is_retried_after_growing_pauses_until_the_limit_and_again_by_a_new_drain() {
     let mut scene = Scene::new(3);
     scene.start(1, 1, |_| ());

@@ -23,8 +23,6 @@ use super::options::ReadAudit;
 use super::{Api, Call, Failure, Operation, Replied, Reply, Shared};
 use crate::audit::AuditLog;
 use crate::byte_stream::ByteStream;
-use crate::raft::ProposeError;
-use crate::state::level::CONTROL_LEVEL;
 
 /// Time after which a client that gets no line gets an empty one.
 const BEAT: Duration = Duration::from_secs(10);
@@ -75,11 +73,6 @@ pub fn check_strict(api: &Api, action: Action) -> Result<(), Failure> {
     Err(failure)
 }
 
-fn check_level(api: &Api) -> Result<(), Failure> {
-    let has = api.feature_level();
-    if has < CONTROL_LEVEL { Err(ProposeError::Level { needs: CONTROL_LEVEL, has }.into()) } else { Ok(()) }
-}
-
 pub(crate) fn own_chain(api: &Api) -> NodeChain {
     NodeChain { node: api.node_name.clone(), head: api.consensus.replica().state().audit_head() }
 }
@@ -89,7 +82,6 @@ impl Operation for endpoint::GetAuditChains {
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<Chains> {
         let api = &cx.api;
-        check_level(api)?;
         let (mut nodes, unanswered) = api.ask_others(None, "/v1/audit/chain").await;
         // So that this node has the lines that the others name. Without a majority it says how far it is.
         api.catch_up().await.ok();
@@ -153,7 +145,6 @@ fn read(api: &Shared, project: Option<String>, options: ReadAudit) -> Replied<By
     if filter.outcome.as_deref().is_some_and(|outcome| !OUTCOMES.contains(&outcome)) {
         return Err(Failure::field("outcome", "bad_format", format!("use one of {}", OUTCOMES.join(", "))));
     }
-    check_level(api)?;
     let end = (!follow).then(|| api.consensus.replica().state().audit_head().seq);
     let reader = Reader { api: Arc::clone(api), filter: Arc::new(filter), after, end };
     let parts = stream::try_unfold(reader, |mut reader| async move {

@@ -104,10 +104,6 @@ pub fn describe(api: &Api, command: &Command) -> Option<String> {
     }
     let mut activity = present()?;
     let state = api.consensus.replica().state();
-    // The members of an older cluster would not all keep the description.
-    if !state.audits() {
-        return None;
-    }
     command.kind().clone_into(&mut activity.command);
     add_particulars(&state, command.unconditional(), &mut activity);
     drop(state);

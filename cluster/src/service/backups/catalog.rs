@@ -86,7 +86,7 @@ impl Counts {
             (self.lacking, "backups lack a snapshot; put it back, or remove those backups"),
             (self.unreadable, "snapshots cannot be read"),
             (self.elsewhere, "backups are listed with another target; remove that one, then sync this one"),
-            (self.foreign, "backups of other clusters need `blixard cluster raise-level`, and then a sync"),
+            (self.foreign, "backups of other clusters need the new version on all hosts, and then a sync"),
         ];
         all.iter().filter(|(count, _)| *count > 0).map(|(count, text)| format!("{count} {text}")).collect()
     }
@@ -156,8 +156,8 @@ impl Listing<'_> {
         origin::cluster(&self.api.consensus.replica().state(), backup, snapshot)
     }
 
-    /// Marks the backups of other clusters that version 0.2.0 has listed like own ones. Returns how many of
-    /// them cannot be marked yet.
+    /// Marks the backups of other clusters that the state lists like own ones. Returns how many of them
+    /// cannot be marked yet.
     async fn disown(
         &self,
         known: &[Arc<BackupRecord>],

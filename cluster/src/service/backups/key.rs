@@ -9,10 +9,8 @@ use blixard_doctor::{WARNING, finding};
 
 use crate::auth::secret_keys::{FOLDER, SecretKey};
 use crate::errors::chain;
-use crate::raft::ProposeError;
 use crate::service::{Api, Call, Failure, Operation, Replied, Reply};
 use crate::state::backup::BackupCommand;
-use crate::state::level::BACKUP_LEVEL;
 use crate::state::{Command, State};
 
 /// The form in which operators keep a key, and restic takes it.
@@ -44,7 +42,6 @@ impl Api {
             return Ok(key);
         }
         self.catch_up().await?;
-        self.check_backup_level()?;
         if named() == name && self.consensus.replica().state().backup_targets().next().is_none() {
             let new = offered.cloned().map_or_else(SecretKey::permanent, Ok);
             let new = new.map_err(|error| Failure::internal(chain(&error)))?;
@@ -72,15 +69,9 @@ impl Api {
         }
     }
 
-    /// Refuses work that would leave files behind before its command is refused.
-    pub(crate) fn check_backup_level(&self) -> Result<(), ProposeError> {
-        let has = self.feature_level();
-        if has < BACKUP_LEVEL { Err(ProposeError::Level { needs: BACKUP_LEVEL, has }) } else { Ok(()) }
-    }
-
     /// Whether all members know a command.
     pub(super) fn can_record(&self, command: &Command) -> bool {
-        command.level() <= self.feature_level()
+        crate::state::upgrade::check(&self.consensus.replica().state(), command).is_ok()
     }
 
     async fn key_named(&self, name: Option<&str>) -> Option<SecretKey> {

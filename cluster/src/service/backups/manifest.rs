@@ -43,7 +43,7 @@ pub(crate) fn tags_of_manifest(id: BackupId, cluster: &str) -> BTreeSet<String> 
     tags(id).into_iter().chain([TAG.to_owned(), format!("{CLUSTER_TAG}{cluster}")]).collect()
 }
 
-/// The cluster that has saved a manifest. Those of version 0.2.0 do not say.
+/// The cluster that has saved a manifest. Not every stored manifest says.
 pub(super) fn cluster_of(snapshot: &Snapshot) -> Option<&str> {
     snapshot.tags.iter().find_map(|tag| tag.strip_prefix(CLUSTER_TAG))
 }

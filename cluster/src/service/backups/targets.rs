@@ -203,7 +203,6 @@ async fn put(cx: &Context, wanted: PutBackupTarget) -> Replied<BackupTargetView>
     let mut target = access(&wanted, String::new())?;
     let _step = api.controls.progress.enter(Step::UseTarget);
     api.catch_up().await?;
-    api.check_backup_level()?;
     conditions::check(&api.consensus.replica().state(), cx.expected()?, &resource(cx))?;
     api.consensus.replica().state().check_target(name, &wanted.place)?;
     // New credentials must not make a target writable.

@@ -11,13 +11,12 @@ use blixard_netd_api::routing::{MESH_PREFIX, PROBE_PORT};
 use http::StatusCode;
 
 use crate::mesh::{HostFacts, LAST_PORT, first_settings};
-use crate::raft::ProposeError;
 use crate::service::error::detail;
 use crate::service::options::Freshness;
 use crate::service::{Api, Call, Failure, Input, Operation, Replied, conditions};
 use crate::state::mesh::{MeshCommand, MeshRecord, MeshRefusal};
 use crate::state::network::show;
-use crate::state::{Command, NodeStatus, Resource, State, level};
+use crate::state::{Command, NodeStatus, Resource, State};
 
 /// Guests cannot send to the ports of the tunnels at any address, so those of DNS or NTP are not possible.
 const PORT_MIN: u16 = 1024;
@@ -120,9 +119,6 @@ impl Api {
     /// The command for a change that all hosts can follow.
     pub(super) async fn mesh_change(&self, wanted: &UpdateMesh) -> Result<Command, Failure> {
         self.catch_up().await?;
-        if self.feature_level() < level::MESH {
-            return Err(ProposeError::Level { needs: level::MESH, has: self.feature_level() }.into());
-        }
         let (hosts, silent) = self.facts_of_hosts().await;
         let state = self.consensus.replica().state();
         let (from, range) = (state.mesh().map(|mesh| **mesh), wanted.range.as_deref().and_then(read_range));

@@ -57,7 +57,7 @@ impl Operation for endpoint::GetCluster {
         // Read before the status, so that the version is never newer than what the client sees.
         let (revision, version) = {
             let state = api.consensus.replica().state();
-            (state.revision(), conditions::tag(&state, &Resource::Cluster))
+            (state.revision(), Some(state.version(&Resource::Cluster)))
         };
         Ok(Reply::at(revision, api.status()).tagged(version))
     }

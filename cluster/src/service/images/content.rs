@@ -52,8 +52,8 @@ pub trait Content: Sized + Send + Sync + 'static {
         name: String,
         source: &mut dyn Read,
     ) -> Result<Self, ImportFailure>;
-    /// The command that stores it in a cluster of this feature level.
-    fn put(self, level: u32) -> Command;
+    /// The command that stores it.
+    fn put(self) -> Command;
     /// The command that deletes it.
     fn delete(name: String) -> Command;
 }
@@ -135,7 +135,7 @@ pub async fn upload<C: Content>(cx: &Context, name: String, body: ByteStream) ->
     let (record, kept) = uploads::import(api, body, read).await?;
     tracing::info!(name = record.key(), "upload imported");
     let resource = C::resource(&record.key());
-    let put = record.put(api.feature_level());
+    let put = record.put();
     let kept = api.check_image_limit(&put, kept).await?;
     let proposed = api.propose(key, conditions::only_if(expected, resource, put.clone())).await;
     let (revision, done) = api.discard_if_refused(proposed, &put, kept).await?;

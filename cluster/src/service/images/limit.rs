@@ -9,10 +9,8 @@ use http::StatusCode;
 
 use super::content::Content;
 use crate::images::room::Room;
-use crate::raft::ProposeError;
 use crate::service::{Api, Failure};
 use crate::state::Command;
-use crate::state::level::{HOLE_LEVEL, PROJECT_IMAGE_LEVEL};
 
 const MIB: u64 = 1 << 20;
 /// Largest configuration of the image of a project. All nodes have it in memory.
@@ -22,16 +20,11 @@ impl Api {
     /// What the quota of its owner leaves for an image. Refuses it before its content is read, if the owner
     /// cannot have another one.
     pub(super) async fn room_for_image(&self, owner: &str, name: &str) -> Result<Room, Failure> {
-        let holes = self.feature_level() >= HOLE_LEVEL;
         if owner == COMMON {
-            return Ok(Room { bytes: None, holes });
+            return Ok(Room { bytes: None });
         }
         self.catch_up().await?;
-        let has = self.feature_level();
-        if has < PROJECT_IMAGE_LEVEL {
-            return Err(ProposeError::Level { needs: PROJECT_IMAGE_LEVEL, has }.into());
-        }
-        Ok(Room { bytes: self.consensus.replica().state().room_for_image(owner, name)?, holes })
+        Ok(Room { bytes: self.consensus.replica().state().room_for_image(owner, name)? })
     }
 
     /// The limit in bytes, if there is one. Then this also catches up, because another node may just have

@@ -89,8 +89,8 @@ impl Content for ImageRecord {
         Ok(Self { project: owner, ..import.image(name, source)? })
     }
 
-    fn put(self, level: u32) -> Command {
-        Command::PutImage(Box::new(self.at_level(level)))
+    fn put(self) -> Command {
+        Command::PutImage(Box::new(self))
     }
 
     fn delete(name: String) -> Command {

@@ -26,7 +26,6 @@ use crate::member_client::Question;
 use crate::service::audit::witness;
 use crate::service::authz::{Grant, delegation};
 use crate::service::{Api, Conditions, Context, Failure, Input, Replied, Reply, Shared, conditions, images};
-use crate::state::level::IMAGE_LEVEL;
 use crate::state::{Answer, Command, Expected, ImageRecord, Key, NodeId, Refusal, Resource};
 use crate::watch;
 
@@ -217,11 +216,10 @@ impl Pull {
 
 impl Api {
     /// The other node that pulls this image, if this one does not. A registry on a loopback address is
-    /// another one on each host, and a leader that still runs an older version cannot pull.
+    /// another one on each host.
     fn puller(&self, reference: &Reference) -> Option<NodeId> {
         let leader = self.consensus.leader_id().filter(|leader| *leader != self.consensus.node())?;
-        let can = self.consensus.replica().state().node(leader)?.feature_level >= IMAGE_LEVEL;
-        (can && !is_loopback(&reference.registry)).then_some(leader)
+        (!is_loopback(&reference.registry)).then_some(leader)
     }
 
     /// The result of an earlier pull with this key.
@@ -283,7 +281,6 @@ impl Api {
         let mut content = pulls.fetch(&self.importer, wanted, resolved, &owner, room);
         let pulled = ended(content.end(|now| progress.send_replace(now)).await)?;
         let image = ImageRecord { name, project: owner, source: Some(source), ..pulled.image.clone() };
-        let image = image.at_level(self.feature_level());
         let one = pulls.recording.lock().await;
         let same = |known: &&Arc<ImageRecord>| ImageRecord { ext4: known.ext4, ..image.clone() } == ***known;
         let known =

@@ -35,7 +35,7 @@ const OF_SCHEDULE: [Family; 3] = [
 pub(super) fn write(api: &Api, text: &mut Text) {
     let GoodAt { local, remote } = good_at_ms(api);
     let now_ms = api.consensus.clock().now_ms();
-    let ages = [("local", local), ("target", remote)].into_iter();
+    let ages = [("local", Some(local)), ("target", remote)].into_iter();
     let ages = ages.filter_map(|(place, at_ms)| Some((place, from_ms(now_ms.saturating_sub(at_ms?)))));
     let help = "Time since the backup of the cluster's state last had every change";
     text.by_label("blixard_state_backup_age_seconds", help, "place", ages);

@@ -14,7 +14,6 @@ use self::view::Roles;
 use super::options::{Freshness, IgnoredOptions};
 use super::vms::GRACE_MS_MAX;
 use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, conditions};
-use crate::state::level::STOP_GRACE_LEVEL;
 use crate::state::{Answer, Command, MemberCommand, NodeChange, NodeId, NodePolicy, Resource};
 
 /// The failure for an unknown node.
@@ -133,7 +132,7 @@ impl Operation for endpoint::DrainNode {
             let text = format!("0 to {GRACE_MS_MAX} milliseconds are allowed");
             return Err(Failure::field("grace_ms", "out_of_range", text));
         }
-        let drain = if drain.grace_ms.is_none() && cx.api.feature_level() >= STOP_GRACE_LEVEL {
+        let drain = if drain.grace_ms.is_none() {
             NodeChange::DrainWithDefault { grace_ms }
         } else {
             NodeChange::Drain { grace_ms }

@@ -15,7 +15,7 @@ use crate::state::{Answer, Command, Expected, MemberCommand, NodeId, NodeRecord,
 
 /// Longest wait until a removed node no longer votes.
 const VOTES_MAX: Duration = Duration::from_secs(5);
-/// Longest wait of one request for copies. Older clients do not repeat a removal that is refused.
+/// Longest wait of one request for copies. A client may not repeat a removal that is refused.
 const COPIES_MAX: Duration = Duration::from_secs(10);
 /// Time between two searches for copies.
 const LOOK_PAUSE: Duration = Duration::from_millis(500);

@@ -51,7 +51,7 @@ fn find(state: &State, project: &str, name: &str) -> Result<Arc<ScheduleRecord>,
 
 fn find_view(state: &State, project: &str, name: &str) -> items::Found<ScheduleView> {
     find(state, project, name)
-        .map(|schedule| (view(&schedule), conditions::tag(state, &resource(project, name))))
+        .map(|schedule| (view(&schedule), Some(state.version(&resource(project, name)))))
 }
 
 fn view(schedule: &ScheduleRecord) -> ScheduleView {

@@ -6,14 +6,13 @@ use blixard_policy::Action;
 
 use crate::auth::secret_keys::SecretKey;
 use crate::service::Context;
-use crate::state::level::ENCRYPTION_LEVEL;
 
 /// The key for the application of a request, if its caller may have it.
 pub(in crate::service) async fn for_caller(cx: &Context) -> Option<String> {
     let Context { api, caller, project, name, .. } = cx;
     let may =
         caller.may(Action::ApplicationUpdate, project, name) || caller.may(Action::VmCreate, project, "");
-    if !may || api.feature_level() < ENCRYPTION_LEVEL {
+    if !may {
         return None;
     }
     // Another key would make all files look changed, so an application keeps its key through rotations.

@@ -22,7 +22,6 @@ use serde::{Deserialize, Serialize};
 use super::error::detail;
 use super::options::{Freshness, Listing};
 use super::{Api, Call, Failure, Operation, Replied, Reply, conditions, items};
-use crate::state::level::CONTROL_LEVEL;
 use crate::state::secret::{SecretChange, SecretCommand, SecretRecord, SecretRefusal};
 use crate::state::{Command, Expected, NodeId, Resource, State as ClusterState, VmRecord};
 
@@ -174,10 +173,6 @@ impl Operation for endpoint::PutSecret {
         }
         // With an older state this node could use a key that was replaced, or create one needlessly.
         api.catch_up().await?;
-        if api.feature_level() < CONTROL_LEVEL {
-            return Err(Failure::conflict(format!("secrets need feature level {CONTROL_LEVEL}"))
-                .suggest("install the new version on all nodes, then: blixard cluster raise-level"));
-        }
         let secret_key = api.key_for_sealing().await?;
         // The fingerprint is in the log, where a plain digest would give away a short password.
         let key = cx.key(&secret_key.digest(&value))?;

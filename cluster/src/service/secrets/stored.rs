@@ -1,4 +1,4 @@
-//! Keeps the encryption of this node's files (`raft/vault/`) in step with the cluster's keys and level.
+//! Keeps the encryption of this node's files (`raft/vault/`) in step with the cluster's keys.
 
 use std::io;
 use std::sync::Arc;
@@ -8,7 +8,6 @@ use blixard_doctor::{BAD, WARNING, finding};
 
 use crate::raft::vault::Vault;
 use crate::service::Api;
-use crate::state::level::ENCRYPTION_LEVEL;
 
 /// How many VMs and jobs with lost values a finding names.
 const NAMED: usize = 10;
@@ -35,7 +34,7 @@ impl Api {
     /// authority and no secrets has no other common key, and a copy of any node's keys must open the backups
     /// of all. Returns whether this node has got such a key.
     pub(crate) async fn share_keys_of_first_node(&self) -> bool {
-        if self.feature_level() < ENCRYPTION_LEVEL || self.named_keys().is_none_or(|named| !named.is_empty())
+        if self.named_keys().is_none_or(|named| !named.is_empty())
         {
             return false;
         }
@@ -54,9 +53,6 @@ impl Api {
     /// Reports values that are lost, and folders that may still have values in plain text.
     pub(in crate::service) fn stored_value_findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
-        if self.feature_level() < ENCRYPTION_LEVEL {
-            return findings;
-        }
         let lost = self.consensus.replica().state().with_lost_values();
         if !lost.is_empty() {
             let names = lost.get(..NAMED).unwrap_or(&lost).join(", ");

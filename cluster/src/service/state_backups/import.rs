@@ -66,7 +66,6 @@ async fn begin(cx: &Context, wanted: RestoreState) -> Replied<StateRestoreView> 
     let mut target = targets::access(&access, recovery_key.trim().to_owned())?;
     let _step = api.controls.progress.enter(Step::UseTarget);
     api.catch_up().await?;
-    api.check_backup_level()?;
     let (begun, own) = {
         let state = api.consensus.replica().state();
         if state.import().is_none() {

@@ -19,14 +19,12 @@ use super::{Api, Call, Context, Failure, Operation, Replied, Reply};
 use crate::raft::FIRST_NODE;
 use crate::raft::archive::{self, Bases};
 use crate::state::Resource;
-use crate::state::level::BACKUP_LEVEL;
 use crate::state::state_backup::StateBackupRefusal;
 
 /// The times up to which the backups have every change, in milliseconds of Unix time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct GoodAt {
-    /// Absent below the feature level of backups.
-    pub local: Option<u64>,
+    pub local: u64,
     /// Absent without a default target.
     pub remote: Option<u64>,
 }
@@ -40,7 +38,7 @@ pub(crate) fn good_at_ms(api: &Api) -> GoodAt {
         Some(stored) => stored.at_ms,
         None => target.created_at_ms,
     });
-    GoodAt { local: (state.feature_level() >= BACKUP_LEVEL).then_some(local), remote }
+    GoodAt { local, remote }
 }
 
 /// Runs work on files of backups, which blocks.
@@ -70,8 +68,7 @@ impl Api {
     async fn state_backups(&self) -> Replied<StateBackups> {
         let (series, damage) = self.own_series().await?;
         let heads = || series.iter().filter_map(|series| series.head.as_ref().ok());
-        let too_old = self.check_backup_level().err().map(|error| error.to_string());
-        let problem = too_old.or(self.consensus.local_backup_status().1).or(damage);
+        let problem = self.consensus.local_backup_status().1.or(damage);
         let state = self.consensus.replica().state();
         let is_current = |head: &archive::Head| {
             (head.incarnation, head.revision()) == (state.incarnation(), state.revision())
@@ -116,7 +113,6 @@ async fn back_up(cx: &Context) -> Replied<StateBackups> {
     api.check_now(cx.expected()?, Resource::Cluster).await?;
     let _step = api.controls.progress.enter(Step::UseTarget);
     api.catch_up().await?;
-    api.check_backup_level()?;
     if api.consensus.replica().state().backup_target(None).is_ok() {
         api.upload_state().await?;
         // The report of the upload is a change too.

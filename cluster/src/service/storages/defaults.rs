@@ -1,7 +1,7 @@
 //! The default storage of the cluster and of projects, and the storages that requests name.
 
 use blixard_api::attachments::Attachments;
-use blixard_api::storage::{DefaultStorage, LOCAL, STORAGE_LEVEL, StorageDefaults, named};
+use blixard_api::storage::{DefaultStorage, LOCAL, StorageDefaults, named};
 use blixard_api::vm::{CreateVm, VmSpec};
 use blixard_api::{Detail, endpoint};
 use http::StatusCode;
@@ -86,18 +86,12 @@ pub(in crate::service) fn check(state: &State, project: &str, vm: &mut CreateVm,
         }
     };
     check("spec.storage", vm.spec.storage.as_deref());
-    for mount in &mut vm.attachments.mounts {
-        mount.storage = at_level(state, mount.storage.take());
+    for mount in &vm.attachments.mounts {
         // The state compares the storage of a new mount with that of a volume that exists.
         if state.volume_named(project, &mount.volume).is_none() {
             check("attachments.mounts", mount.storage.as_deref());
         }
     }
-}
-
-/// Leaves out `local` in a cluster that has nothing else, because older members refuse the field.
-pub(in crate::service) fn at_level(state: &State, storage: Option<String>) -> Option<String> {
-    storage.filter(|name| name != LOCAL || state.feature_level() >= STORAGE_LEVEL)
 }
 
 /// Attachments of this VM, without the mount of its own disk.

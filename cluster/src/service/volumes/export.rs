@@ -60,7 +60,6 @@ impl Operation for endpoint::ExportVmDisk {
     }
 }
 
-/// Members of version 0.1.0 ignore the query, so the usual format must be the one without it.
 fn with_format(path: String, format: DiskFormat) -> String {
     if format == DiskFormat::Raw { path } else { format!("{path}?format={}", format.word()) }
 }

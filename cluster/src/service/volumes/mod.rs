@@ -22,7 +22,6 @@ use super::options::{Labelled, Listing, ReadVolume, WithSnapshots};
 use super::vms::validate;
 use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, lookup, storages};
 use crate::scheduler::{self, Data, Decision, Size};
-use crate::state::level::SIZES_LEVEL;
 use crate::state::storage::StorageRefusal;
 use crate::state::{
     Answer, Command, NewVolume, NodeId, NodeStatus, Resource, State as ClusterState, VolumeCommand,
@@ -297,8 +296,6 @@ impl Api {
             }
             _ => wanted.name.unwrap_or_default(),
         };
-        let storage = storages::defaults::at_level(&self.consensus.replica().state(), wanted.storage);
-        let grows = wanted.grows && self.feature_level() >= SIZES_LEVEL;
         let mut new = NewVolume {
             id: wanted.id,
             project,
@@ -311,9 +308,9 @@ impl Api {
             import: wanted.import,
             shared: wanted.shared,
             kept: false,
-            grows,
+            grows: wanted.grows,
             replace: wanted.replace,
-            storage,
+            storage: wanted.storage,
         };
         if new.import && new.node.is_none() {
             // The storage or the default may just have been set through another node.

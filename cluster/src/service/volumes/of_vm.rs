@@ -66,7 +66,7 @@ pub(super) async fn take(api: &Shared, node: NodeId, disk: NewVolume) -> Replied
     let question = Question::new(Method::POST, PATH).header("content-type", Some("application/json"));
     let reply = match api.forward_json("the VM is on", node, question.body(body)).await {
         Err(failure) if failure.status == StatusCode::NOT_FOUND && failure.body.error != "not_found" => {
-            let text = "the node of the VM is too old to save its volumes at the instant of its disk";
+            let text = "the node of the VM has yet to be upgraded, and cannot save its volumes at the instant of its disk";
             return Err(Failure::conflict(text).suggest("upgrade that node, or add --disk-only"));
         }
         other => other?,

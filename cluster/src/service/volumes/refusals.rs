@@ -63,7 +63,7 @@ impl From<VolumeRefusal> for Failure {
                 Self::no_capacity(text).suggest("delete volumes and snapshots that are no longer needed")
             }
             VolumeRefusal::Fork(_) => Self::conflict(text)
-                .suggest("create another VM with copies of them: blixard volume clone VOLUME NEW-NAME; or take a snapshot, which needs feature level 14: blixard snapshot --memory VM"),
+                .suggest("create another VM with copies of them: blixard volume clone VOLUME NEW-NAME; or take a snapshot: blixard snapshot --memory VM"),
             VolumeRefusal::OnlyRestored { snapshot, vm: Some(vm) } => {
                 Self::conflict(text).suggest(format!("blixard restore --stop {vm} {snapshot}"))
             }

@@ -297,7 +297,7 @@ fn backups_that_were_listed_from_another_cluster_get_their_mark(c: &Cluster) {
     unpack(c, "imported", "");
     unpack(c, "level-18", "./nas");
     start_nodes(c, &[1]);
-    c.says("blixard backup target sync nas", "raise-level");
+    c.says("blixard backup target sync nas", "need the new version");
     c.until("blixard cluster raise-level");
     let clusters = clusters_after_sync(c);
     assert!(clusters.len() > 1 && clusters.iter().all(|id| id == "unknown"), "{clusters:?}");
