@@ -32,7 +32,7 @@ pub struct Application {
     pub name: String,
     /// The newest revision first.
     pub revisions: Vec<Revision>,
-    /// The feature level of the cluster allows rollouts.
+    /// Always true: the cluster runs the rollouts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runs_rollouts: bool,
     /// Its VMs reach each other across hosts, so only those that share files have to be on one node.
@@ -41,11 +41,11 @@ pub struct Application {
     /// Its newest rollout, without the steps that have ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutView>,
-    /// The default sizes of its project. Absent below feature level 18.
+    /// The default sizes of its project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub defaults: Option<crate::sizes::Defaults>,
     /// `NAME:SECRET`, the key for the digests of its secret files. Such a digest begins with `NAME:`. Only
-    /// callers that may change the application or create VMs get it. Absent below feature level 18.
+    /// callers that may change the application or create VMs get it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest_key: Option<String>,
 }

@@ -137,7 +137,7 @@ impl Attachments {
         !self.mounts.is_empty() || !self.shares.is_empty()
     }
 
-    /// The attachments for a response. Clients of earlier versions would refuse it with `secrets`.
+    /// The attachments for a response, which lists the secrets beside them.
     #[must_use]
     pub fn without_secrets(&self) -> Self {
         Self { secrets: Vec::new(), ..self.clone() }
@@ -219,8 +219,8 @@ pub struct Port {
     /// Protocol.
     #[serde(default)]
     pub protocol: Protocol,
-    /// The nodes on which it answers. Absent in a request: as before, or `cluster` for a new port from
-    /// feature level 18 on, unless it has a loopback address. Absent in a response: `host`.
+    /// The nodes on which it answers. Absent in a request: as before, or `cluster` for a new port
+    /// unless it has a loopback address. Absent in a response: `host`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<PortScope>,
 }

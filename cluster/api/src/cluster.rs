@@ -102,7 +102,7 @@ pub struct Admission {
     pub certificate_pem: String,
     /// The certificates of the cluster's authorities, PEM.
     pub authorities_pem: String,
-    /// Version of the cluster's trust that both are from. 0 if the other node is too old to send it.
+    /// Version of the cluster's trust that both are from.
     #[serde(default)]
     pub trust_version: u64,
     /// If it is behind NAT: the addresses of some members by their numbers, from which it learns the relays.

@@ -24,7 +24,7 @@
 //! * These changes take several steps: `images:prune`, `cluster:transfer-leader`,
 //!   `cluster:rotate-secret-key`, `config:reload`, `PUT` of a storage, `:import` and `:restore` of a volume,
 //!   and `:attach` and `DELETE` of a kept volume. Their response is kept when they have ended, and a
-//!   repetition before that gets 503 with `outcome_unknown`. Below feature level 13 they ignore the key.
+//!   repetition before that gets 503 with `outcome_unknown`.
 //! * A repetition of `images:pull` gets only the line `done`. Its credentials may differ.
 //! * The key of `config:reload` applies to one node.
 //! * Only the node that has served `cluster:init` or `node:join` keeps that response.
@@ -45,11 +45,9 @@
 //!   it.
 //! * `node:join` and the actions of the cluster compare the version of the cluster. `config:reload` compares
 //!   that of its node. Kept volumes and join tokens have the version 1.
-//! * The condition is checked in one step with the change. Only `:import` and `:restore` of a volume, `:fork`
-//!   below feature level 13, `config:reload`, `node:join`, `cluster:init`, `cluster:transfer-leader` and
+//! * The condition is checked in one step with the change. Only `:import` and `:restore` of a volume,
+//!   `config:reload`, `node:join`, `cluster:init`, `cluster:transfer-leader` and
 //!   `cluster:rotate-secret-key` check it before they begin.
-//! * Below feature level 13 only VMs and volumes have versions, and below level 17 lists have none. Other
-//!   changes with `If-Match` get 409.
 #![forbid(unsafe_code)]
 
 pub mod action;

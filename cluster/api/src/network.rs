@@ -26,8 +26,7 @@ pub struct CreateNetwork {
     /// addresses for VMs. Subnets of networks do not overlap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subnet: Option<String>,
-    /// Whether the names of its VMs also resolve to their IPv6 addresses. Absent: they do so only if the
-    /// cluster is below feature level 18.
+    /// Whether the names of its VMs also resolve to their IPv6 addresses. Absent: they do not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6_names: Option<bool>,
     /// Its VMs do not reach the outside through it.
@@ -90,7 +89,7 @@ pub struct NetworkView {
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Vec<String>>))]
     pub allowed_ports: BTreeMap<String, Vec<Ports>>,
     /// Whether the names of its VMs also resolve to their IPv6 addresses. Absent: they do.
-    #[serde(default = "ipv6_names_of_older_nodes")]
+    #[serde(default = "yes")]
     pub ipv6_names: bool,
     /// Its VMs do not reach the outside through it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -100,7 +99,7 @@ pub struct NetworkView {
     pub ip_range: Option<String>,
 }
 
-fn ipv6_names_of_older_nodes() -> bool {
+fn yes() -> bool {
     true
 }
 

@@ -19,7 +19,7 @@ pub struct VolumeView {
     pub vm: VmId,
     /// Name of that VM.
     pub vm_name: String,
-    /// Project of that VM. Absent if an older version kept the volume.
+    /// Project of that VM. Absent if its host has no record of it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,
     /// Size in bytes.
@@ -31,7 +31,7 @@ pub struct VolumeView {
     /// It was the named volume `vm_name` with the id `vm`, or its host has no record of what it was.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub named: bool,
-    /// It stays until it is removed. False only on a host with version 0.2.0 or older.
+    /// It stays until it is removed. False only on a host that has yet to be upgraded.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays: bool,
     /// It was a shared volume.
@@ -155,7 +155,7 @@ pub struct NamedVolume {
     /// The instant of its newest usable backup, in milliseconds of Unix time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backed_up_at_ms: Option<u64>,
-    /// Only version 0.2.0 sets this: when it deletes the disk of a removed VM, in milliseconds of Unix time.
+    /// When a host that has yet to be upgraded deletes the disk of a removed VM, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
 }
@@ -216,7 +216,7 @@ pub struct CreateVolume {
     /// which the volume grows when it gets full. A copy cannot be smaller than what it was copied from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_mib: Option<u64>,
-    /// It grows when it gets full, also with `size_mib` or `import`. Ignored below feature level 18.
+    /// It grows when it gets full, also with `size_mib` or `import`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub grows: bool,
     /// Name of its storage, or `local`. Absent: that of what is replaced or copied, or else the default of

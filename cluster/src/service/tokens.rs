@@ -122,9 +122,7 @@ impl Operation for endpoint::CreateJoinToken {
         if has_key && state.version(&resource) == 0 {
             return Err(shown_once());
         }
-        Ok(Reply::at(revision, view)
-            .with_status(StatusCode::CREATED)
-            .tagged(Some(state.version(&resource))))
+        Ok(Reply::at(revision, view).with_status(StatusCode::CREATED).tagged(Some(state.version(&resource))))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The endpoints for services. They need feature level 18.
+//! The endpoints for services.
 
 use super::prelude::*;
 use crate::service;

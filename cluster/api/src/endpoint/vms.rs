@@ -28,7 +28,7 @@ endpoints! {
         Json<vm::CreateVm> => OrDryRun<vm::VmView, placement::PlacementView>, [
             Slow,
             Query("dry_run", Flag, "Create nothing, and return where the VM would run."),
-            Query("stopped", Flag, "Do not start the VM. Needs feature level 18."),
+            Query("stopped", Flag, "Do not start the VM."),
             Keyed, Conditional, Tagged,
             Status(200, "The VM exists already, or this is a dry run."),
             Created, Fails(&[404, 507]),
@@ -93,7 +93,7 @@ endpoints! {
         OptionalJson<expiry::RenewVm> => Json<vm::VmView>, [
             Note("After a successful response, the earlier expiry has no effect. A VM that it has suspended \
                 before stays so, and gets the new time when it is resumed. A first expiry, a shorter time and \
-                another action also need `vm:delete` or `vm:stop`. Needs feature level 18."),
+                another action also need `vm:delete` or `vm:stop`."),
             Keyed, Conditional, Tagged,
         ];
 
@@ -127,7 +127,7 @@ endpoints! {
         NoBody => Json<vm::VmView>, [
             Query("force", Flag, "Also remove a VM that runs."),
             Query("keep_disk", Word(&["stays", "expires"]), "Leave a kept disk, which stays until it is \
-                removed. Needs feature level 18."),
+                removed."),
             Query("volumes", Flag, "Also delete its anonymous volumes. Otherwise a disk with one is kept, \
                 unless the VM has `spec.auto_remove`."),
             Keyed, Conditional, Tagged,

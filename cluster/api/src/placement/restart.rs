@@ -60,7 +60,7 @@ impl Restart {
     }
 }
 
-/// When a VM that ended is started again. A VM whose guest has rebooted always is, from feature level 11 on.
+/// When a VM that ended is started again. A VM whose guest has rebooted always is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -69,7 +69,7 @@ pub enum RestartWhen {
     #[default]
     Never,
     /// When it failed, or its workload ended with a code other than 0. Also when its host runs again, if the
-    /// VM ran until the host went down, from feature level 11 on.
+    /// VM ran until the host went down.
     OnFailure,
     /// However it ended.
     Always,

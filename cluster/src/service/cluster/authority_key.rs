@@ -76,8 +76,8 @@ impl Api {
         let internal = |error: AuthError| Failure::internal(chain(&error));
         let mut new = authority::make(&trust.cluster, clock::now_ms()).map_err(internal)?;
         let key = sealing::seal(&mut new).map_err(internal)?;
-            self.spread_key(&key).await?;
-            tracing::info!(key = key.name(), "the next authority has a new key in the folder {FOLDER}");
+        self.spread_key(&key).await?;
+        tracing::info!(key = key.name(), "the next authority has a new key in the folder {FOLDER}");
         let mut next = trust.clone();
         next.version = next.version.saturating_add(1);
         next.authorities.push(new);

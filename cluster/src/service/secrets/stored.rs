@@ -34,8 +34,7 @@ impl Api {
     /// authority and no secrets has no other common key, and a copy of any node's keys must open the backups
     /// of all. Returns whether this node has got such a key.
     pub(crate) async fn share_keys_of_first_node(&self) -> bool {
-        if self.named_keys().is_none_or(|named| !named.is_empty())
-        {
+        if self.named_keys().is_none_or(|named| !named.is_empty()) {
             return false;
         }
         let first = self.consensus.replica().state().nodes().next().map(|node| node.id);

@@ -11,7 +11,8 @@ pub fn entry(service: &str, vm: &str, more: Value) -> Value {
         "cmdline": "blixard.streams=recorded", "labels": {}, "health": {"command": ["/bin/sh", "-c", "check"]},
         "restart": {"when": "on_failure", "backoff_ms": 1000, "backoff_max_ms": 300_000, "limit": 0},
     });
-    let mut entry = json!({"name": service, "vms": [vm], "spec": spec, "attachments": {"aliases": [service]}});
+    let mut entry =
+        json!({"name": service, "vms": [vm], "spec": spec, "attachments": {"aliases": [service]}});
     if let Some(series) = vm.strip_suffix('1') {
         entry["series"] = json!(series);
     }
