@@ -50,6 +50,7 @@ mod pulls;
 mod refusals;
 mod release;
 mod repetitions;
+mod resilience;
 mod rights;
 mod rights_of_changes;
 mod secret_masks;
