@@ -31,7 +31,7 @@ pub enum ProposeError {
         name: Option<String>,
     },
     /// The cluster does not support the command yet.
-    #[error("this needs feature level {needs}, the cluster has {has}")]
+    #[error("{}", crate::state::upgrade::Unfinished)]
     Level {
         /// The feature level that the command needs.
         needs: u32,

@@ -1,5 +1,7 @@
 //! Requests for the checks of this node's host, and for those of other nodes' hosts, which it forwards.
 
+mod upgrade;
+
 use std::time::Duration;
 
 use blixard_agent_api::request::FindingState;
@@ -107,6 +109,7 @@ impl Api {
             .extend(super::zones::majority(&self.consensus.replica().state(), |node| voters.contains(&node)));
         findings.extend(super::backups::key::reminder(&self.consensus.replica().state()));
         findings.extend(storages::view::findings(&self.consensus.replica().state(), self.consensus.node()));
+        findings.extend(upgrade::reminder(&self.consensus.replica().state()));
         findings.extend(super::restore::reminder(&self.consensus.replica().state()));
         findings
     }

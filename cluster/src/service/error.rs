@@ -202,8 +202,9 @@ impl From<ProposeError> for Failure {
             ProposeError::Outdated | ProposeError::Behind => {
                 Self::unavailable(text).suggest("try another node")
             }
-            ProposeError::Level { .. } => Self::conflict(text)
-                .suggest("install the new version on all nodes, then: blixard cluster raise-level"),
+            ProposeError::Level { .. } => {
+                Self::conflict(text).suggest(crate::state::upgrade::Unfinished::SUGGESTION)
+            }
             ProposeError::Stopped(_) => {
                 Self::unknown(text).suggest("look at the log of blixard-node; its disk may be full")
             }

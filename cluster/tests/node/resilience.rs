@@ -3,12 +3,12 @@
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{Signal};
-use serde_json::{json};
-use tempfile::{NamedTempFile};
+use nix::sys::signal::Signal;
+use serde_json::json;
+use tempfile::NamedTempFile;
 
 use crate::common::port::{Port, token};
-use crate::common::registry::{Registry};
+use crate::common::registry::Registry;
 use crate::common::telemetry::{self, metric, three_configured};
 use crate::common::three::{free_address, join_token, leader_of, without_agents, without_agents_with};
 use crate::common::{Node, VMS, tar};

@@ -1,18 +1,18 @@
 //! Settings, their reload, and the log.
 
 use std::io::{ErrorKind, Read, Write};
-use std::os::unix::net::{UnixStream};
+use std::os::unix::net::UnixStream;
 use std::process::{Command, Output};
-use std::time::{Duration};
+use std::time::Duration;
 
 use blixard_tests::sim_agent::{Manner, SimAgent};
-use nix::sys::signal::{Signal};
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use tempfile::{NamedTempFile};
+use tempfile::NamedTempFile;
 
 use crate::common::port::{Port, token};
-use crate::common::telemetry::{metric};
-use crate::common::three::{free_address};
+use crate::common::telemetry::metric;
+use crate::common::three::free_address;
 use crate::common::{Answer, Killed, Node, VMS, create, kernel, tar};
 
 /// A node with a TLS port and this file of settings.

@@ -164,11 +164,6 @@ pub(in crate::service) fn sweep_after(api: &Shared, done: &Answer) {
 }
 
 impl Api {
-    /// The feature level of the cluster.
-    pub fn feature_level(&self) -> u32 {
-        self.consensus.replica().state().feature_level()
-    }
-
     /// The image or kernel of an owner that a user calls by this name. Another node may just have added it.
     pub(in crate::service) async fn find_content<C: Content>(
         &self,

@@ -20,8 +20,10 @@ fn everyday_commands_work_and_a_new_one_waits_for_the_last_member(c: &Cluster) {
     let add = "blixard backup target add copy $PWD/copy --read-only";
     c.fails(add, "only once all hosts have the new version");
     assert_eq!(c.get("/v1/cluster")["feature_level"], 18);
+    let waits = || c.get("/v1/doctor").to_string().contains("1 of the nodes to get the new version: n4");
+    until("the doctor names the last member", waits);
 
-    c.good("blixard node rm --force n4");
-    until("the upgrade has ended", || c.get("/v1/cluster")["feature_level"].as_u64() > Some(18));
+    c.good("blixard node rm --force n4; blixard cluster raise-level");
+    assert!(!waits());
     c.good(add);
 }
