@@ -77,7 +77,7 @@ impl Import {
         let root = Path::new("/");
         let (kernel, modules) =
             packaged_kernel(root).unwrap_or_else(|| installed_kernel(root, release.trim()));
-        let files = collect_kernel(&kernel, &modules, true).and_then(|mut files| {
+        let files = collect_kernel(&kernel, &modules).and_then(|mut files| {
             files.extend(collect_modules(&modules)?);
             Ok(files)
         });
@@ -91,7 +91,7 @@ impl Import {
     pub fn kernel_of(&mut self, image: &ImageRecord) -> Result<KernelRecord, ImportFailure> {
         let file = self.blobs().open(image.blob.digest).map_err(ImportFailure::Keep)?;
         let preferred = image.config.labels.get(KERNEL_LABEL).map(String::as_str);
-        let files = collect_stored_kernel(file, preferred, true)
+        let files = collect_stored_kernel(file, preferred)
             .map_err(|error| ImportFailure::ImageKernel(Box::new(error)))?;
         let kernel = self.collected(image.name.clone(), &files)?;
         // The label is checked again, because an image from a registry or an archive can have any labels.

@@ -63,7 +63,7 @@ pub struct Kernel {
 impl Kernel {
     /// Prepares the kernel in `folder`.
     pub fn prepare(installed: &Installed, folder: &Path) -> Self {
-        let files = collect_kernel(&installed.image, &installed.modules, false).unwrap();
+        let files = collect_kernel(&installed.image, &installed.modules).unwrap();
         let mut bundle = vec![];
         write_kernel_bundle(&files, &mut bundle).unwrap();
         let mut bundle =

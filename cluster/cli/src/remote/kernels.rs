@@ -89,7 +89,7 @@ pub async fn bundle(source: Source) -> Result<Upload, CliError> {
         Source::Host => default_kernel(Path::new("/"))?,
     };
     let collect = move || {
-        let mut files = collect_kernel(&kernel, &modules, true)?;
+        let mut files = collect_kernel(&kernel, &modules)?;
         files.extend(collect_modules(&modules)?);
         Ok::<_, CollectError>(files)
     };

@@ -135,20 +135,16 @@ impl CollectError {
 }
 
 /// Reads the kernel and chooses the modules from `modules` (such as `/lib/modules/6.1.0-9-amd64`). A kernel
-/// without EROFS is refused unless the cluster `converts` images for it.
+/// without EROFS is marked, so that the cluster converts images for it.
 ///
 /// # Errors
 /// See [`CollectError`].
-pub fn collect_kernel(
-    vmlinuz: &Path,
-    modules: &Path,
-    converts: bool,
-) -> Result<Vec<BundleFile>, CollectError> {
+pub fn collect_kernel(vmlinuz: &Path, modules: &Path) -> Result<Vec<BundleFile>, CollectError> {
     let kernel = Kernel::read(&Contents::File(vmlinuz.into(), 0), modules)?;
     let mut files = BTreeMap::new();
     find_modules(modules, 0, false, &mut files)?;
     let built_in = Contents::File(modules.join("modules.builtin"), 0);
-    choose(kernel, modules, files, Some(&built_in), converts)
+    choose(kernel, modules, files, Some(&built_in))
 }
 
 /// A kernel that can be started.
@@ -179,7 +175,6 @@ pub(super) fn choose(
     directory: &Path,
     files: BTreeMap<String, Contents>,
     built_in: Option<&Contents>,
-    converts: bool,
 ) -> Result<Vec<BundleFile>, CollectError> {
     let Kernel { bytes, release } = kernel;
     let built_in = built_in.map(read).transpose()?.unwrap_or_default();
@@ -193,11 +188,11 @@ pub(super) fn choose(
         room: Budget::new("bytes of modules", KernelLimits::default().module_bytes),
         chosen: vec![],
     };
-    let mut lacks_erofs = converts && super::newest::is_older(&release, EROFS_WITH_HOLES);
+    let mut lacks_erofs = super::newest::is_older(&release, EROFS_WITH_HOLES);
     for (name, need) in WANTED {
         match (choice.take(name)?, need) {
             (true, _) | (false, Need::IfThere) => {}
-            (false, _) if name == EROFS && converts => lacks_erofs = true,
+            (false, _) if name == EROFS => lacks_erofs = true,
             (false, Need::For(purpose)) => {
                 return Err(CollectError::Missing { name, purpose, directory: directory.into(), release });
             }

@@ -68,11 +68,7 @@ impl StoredFile {
 ///
 /// # Errors
 /// See [`CollectError`].
-pub fn collect_stored_kernel(
-    image: File,
-    preferred: Option<&str>,
-    converts: bool,
-) -> Result<Vec<BundleFile>, CollectError> {
+pub fn collect_stored_kernel(image: File, preferred: Option<&str>) -> Result<Vec<BundleFile>, CollectError> {
     let mut files = Files { image: ImageFile::open(image)?, entries: Budget::new("files", FILES_MAX) };
     let mut folders = files.module_folders()?;
     let kernels = files.kernels(&folders)?;
@@ -102,7 +98,7 @@ pub fn collect_stored_kernel(
         .collect();
     let by_name = modules.iter().filter_map(|(path, file)| Some((module_name(path)?, file.clone())));
     let built_in = modules.iter().find(|(path, _)| path == "modules.builtin").map(|(_, file)| file);
-    let mut found = choose(kernel, &folder.path, by_name.collect(), built_in, converts)?;
+    let mut found = choose(kernel, &folder.path, by_name.collect(), built_in)?;
     found.extend(
         modules.into_iter().map(|(path, contents)| BundleFile { path: path_in_all_modules(&path), contents }),
     );

@@ -49,7 +49,7 @@ fn host() -> tempfile::TempDir {
 }
 
 fn collect(host: &Path) -> Result<Vec<BundleFile>, CollectError> {
-    collect_kernel(&host.join("vmlinuz"), &host.join("m"), false)
+    collect_kernel(&host.join("vmlinuz"), &host.join("m"))
 }
 
 fn read(bytes: &[u8]) -> Result<KernelBundle, BundleError> {
@@ -95,13 +95,14 @@ fn a_collected_kernel_is_imported_with_its_modules_in_load_order() {
 fn a_missing_module_that_guests_need_is_named_with_its_purpose() {
     let host = host();
     std::fs::remove_file(host.path().join("m/kernel/fs/erofs.ko")).unwrap();
+    let files = collect(host.path()).unwrap();
+    assert!(read(&bundle(&files)).unwrap().lacks_erofs, "images can be converted for it");
+    std::fs::remove_file(host.path().join("m/kernel/drivers/virtio_blk.ko")).unwrap();
     let error = collect(host.path()).unwrap_err();
     let text = error.to_string();
-    assert!(text.contains("erofs") && text.contains("images"), "{text}");
+    assert!(text.contains("virtio_blk") && text.contains("disks"), "{text}");
     let package = format!("apt install linux-modules-extra-{RELEASE}");
     assert!(error.suggestion().unwrap().contains(&package), "{error:?}");
-    let files = collect_kernel(&host.path().join("vmlinuz"), &host.path().join("m"), true).unwrap();
-    assert!(read(&bundle(&files)).unwrap().lacks_erofs, "images can be converted for it");
     let host = super::kernels::host();
     std::fs::remove_file(host.path().join("m/kernel/net/net_failover.ko")).unwrap();
     let text = collect(host.path()).unwrap_err().to_string();
@@ -168,7 +169,7 @@ fn the_newest_kernel_of_a_disk_is_imported_with_its_modules() {
     std::fs::File::create(&disk).unwrap().set_len(16 << 20).unwrap();
     run("mkfs.ext4", &["-q", "-F", "-d", root.to_str().unwrap(), disk.to_str().unwrap()]);
 
-    let files = collect_stored_kernel(image_of(&std::fs::read(disk).unwrap()), None, false).unwrap();
+    let files = collect_stored_kernel(image_of(&std::fs::read(disk).unwrap()), None).unwrap();
     let mut found = read(&bundle(&files)).unwrap();
     assert_eq!((found.release.as_str(), &found.modules), (RELEASE, &expected.modules));
     assert_eq!(whole(&mut found.kernel), image::test_kernel(RELEASE));
@@ -193,14 +194,14 @@ fn the_default_kernel_of_the_boot_loader_is_preferred_if_it_has_modules() {
     let archive = archive.finish();
     let labels = import_with(&Limits::default(), &archive).unwrap().0.config.labels;
     for (preferred, chosen) in [(labels[KERNEL_LABEL].as_str(), "vmlinuz-6.1"), ("6.0", "vmlinuz-6.2")] {
-        let error = collect_stored_kernel(image_of(&archive), Some(preferred), true).unwrap_err();
+        let error = collect_stored_kernel(image_of(&archive), Some(preferred)).unwrap_err();
         assert!(matches!(&error, CollectError::Kernel { path, .. } if path.ends_with(chosen)), "{error}");
     }
 }
 
 #[test]
 fn an_image_without_a_usable_kernel_is_refused_with_the_reason() {
-    let refused = |archive: Tar| collect_stored_kernel(image_of(&archive.finish()), None, true).unwrap_err();
+    let refused = |archive: Tar| collect_stored_kernel(image_of(&archive.finish()), None).unwrap_err();
     let modules = format!("lib/modules/{RELEASE}/modules.dep");
     let only_kernel = Tar::new().file(&format!("boot/vmlinuz-{RELEASE}"), &image::test_kernel(RELEASE));
     for archive in [Tar::new().file("bin/sh", b""), Tar::new().file(&modules, b""), only_kernel] {
@@ -228,7 +229,7 @@ fn the_kernel_and_modules_of_nixos_are_found_though_they_are_links() {
     link("m", &host.path().join("m/kernel/again"));
     let (kernel, found) = installed_kernel(host.path(), RELEASE);
     assert_eq!((&kernel, &found), (&system.join("kernel"), &modules));
-    let mut files = collect_kernel(&kernel, &found, false).unwrap();
+    let mut files = collect_kernel(&kernel, &found).unwrap();
     assert_eq!(files.len(), collect(host.path()).unwrap().len());
     files.extend(collect_modules(&found).unwrap());
     assert!(read(&bundle(&files)).unwrap().module_image.is_some());
