@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
 use crate::table::Record;
-use crate::upgrade::handover;
+use crate::upgrade::{self, handover};
 use crate::{Command, Outcome, Proposal, Refusal, State};
 
 /// Maximum number of kept answers; the oldest are dropped first.
@@ -68,18 +68,11 @@ impl State {
                 };
             }
         }
-        let configured = proposal.command.configures(self);
-        let allowed = self.check_restore(&proposal.command).map_err(Refusal::from);
-        let outcome = allowed.and_then(|()| self.run(&proposal.command, proposal.now_ms));
-        if let Ok(answer) = &outcome {
-            self.follow_restore(&proposal.command, answer);
-            self.follow_for_uploads(&proposal.command);
-            self.follow_moves();
-        }
-        if let (Some(resource), Ok(_)) = (configured, &outcome) {
-            self.note_version(resource);
-        }
-        self.audit(proposal, &outcome);
+        let outcome = if upgrade::is_old(self) {
+            upgrade::execute(self, proposal)
+        } else {
+            self.execute(proposal, Self::run)
+        };
         // Refusals are not kept: repeating a refused request is a new attempt, which may succeed.
         if let (Some(key), Ok(answer)) = (&proposal.key, &outcome) {
             let kept = KeptAnswer {
@@ -93,6 +86,27 @@ impl State {
         }
         #[cfg(debug_assertions)]
         crate::invariants::assert_all(self);
+        outcome
+    }
+
+    /// Runs the command of a proposal, and what follows each command.
+    pub(crate) fn execute(
+        &mut self,
+        proposal: &Proposal,
+        run: fn(&mut Self, &Command, u64) -> Outcome,
+    ) -> Outcome {
+        let configured = proposal.command.configures(self);
+        let allowed = self.check_restore(&proposal.command).map_err(Refusal::from);
+        let outcome = allowed.and_then(|()| run(self, &proposal.command, proposal.now_ms));
+        if let Ok(answer) = &outcome {
+            self.follow_restore(&proposal.command, answer);
+            self.follow_for_uploads(&proposal.command);
+            self.follow_moves();
+        }
+        if let (Some(resource), Ok(_)) = (configured, &outcome) {
+            self.note_version(resource);
+        }
+        self.audit(proposal, &outcome);
         outcome
     }
 

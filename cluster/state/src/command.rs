@@ -1,8 +1,8 @@
 //! All commands that can change the replicated state.
 //!
 //! A command is a request. Whether it is legal is decided when it is applied, by the same rules on every
-//! replica. Commands are stored as JSON in the log, so variants and fields may only be added. A new variant
-//! is proposed only once the cluster's feature level shows that every member supports it.
+//! replica. Commands are stored as JSON in the log, so variants and fields may only be added, and a logged
+//! command never changes its meaning.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,16 +17,11 @@ use blixard_api::removal::KeepDisk;
 use blixard_api::sizes::Sizes;
 use blixard_api::vm::VmSpec;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use crate::access::AccessCommand;
 use crate::address::AddressCommand;
 use crate::application::rollout::RolloutCommand;
 use crate::content::image::{image_key, split_image_key};
-use crate::level::{
-    ATTACHMENT_LEVEL, AUTO_REMOVE_LEVEL, CONTROL_LEVEL, EXPIRY_LEVEL, FIRST_LEVEL, IMAGE_LEVEL,
-    KEEP_DISK_LEVEL, PROJECT_IMAGE_LEVEL, RESTORE_LEVEL, ROLLOUT_LEVEL, SIZES_LEVEL, UNSTARTED_LEVEL,
-};
 use crate::mesh::MeshCommand;
 use crate::restore::RestoreCommand;
 use crate::schedule::{ScheduleChange, ScheduleCommand};
@@ -272,8 +267,7 @@ pub enum Command {
         /// The ext4 file system.
         ext4: BlobRef,
     },
-    /// Removes an image by name or digest. Legal if no VM was created from it, or, from feature level 10 on,
-    /// if its content has another name.
+    /// Removes an image by name or digest. Legal if nothing needs it, or if its content has another name.
     DeleteImage {
         /// The [`image_key`] of its name or digest.
         name: String,
@@ -492,106 +486,6 @@ impl Command {
             Self::StateBackup(command) => command.may_be_repeated(),
             Self::Storage(command) => command.may_be_repeated(),
             _ => false,
-        }
-    }
-
-    /// The lowest feature level of the cluster at which the command may be proposed. Below it, a member could
-    /// receive a command that it does not know.
-    pub fn level(&self) -> u32 {
-        let config = match self {
-            Self::CreateVm { spec, attachments, .. } | Self::CreateStoppedVm { spec, attachments, .. } => {
-                json!({ "spec": spec, "attachments": attachments })
-            }
-            Self::UpdateVm { update, .. } => json!(update),
-            Self::Job(JobCommand::Put(job)) => json!(job),
-            _ => return self.level_of_kind().max(self.level_of_names()),
-        };
-        self.level_of_kind().max(self.level_of_names()).max(crate::level::of_fields(config))
-    }
-
-    /// Older members would put names with upper case, dots or underscores into plans that agents refuse.
-    fn level_of_names(&self) -> u32 {
-        let (name, hostname) = match self {
-            Self::CreateVm { name, attachments, .. } | Self::CreateStoppedVm { name, attachments, .. } => {
-                (name, attachments.hostname.as_ref())
-            }
-            Self::UpdateVm { update, .. } => (&update.name, update.attachments.hostname.as_ref()),
-            Self::Job(JobCommand::Put(job)) => (&job.name, job.attachments.hostname.as_ref()),
-            Self::ForkVm { name, .. } | Self::Network(NetworkCommand::Create { name, .. }) => (name, None),
-            _ => return FIRST_LEVEL,
-        };
-        let is_new = name.split('/').any(|part| blixard_api::check_name(part, false).is_err())
-            || hostname.is_some_and(|name| name.contains('_'));
-        if is_new { crate::level::NICS_LEVEL } else { FIRST_LEVEL }
-    }
-
-    fn level_of_kind(&self) -> u32 {
-        match self {
-            Self::Member(command) => command.level(),
-            Self::Mesh(_) => crate::level::MESH,
-            Self::Vm { change: VmChange::ShareName, .. } => crate::level::DEFAULTS_LEVEL,
-            Self::Vm { change: VmChange::Preempt { .. }, .. } => crate::level::DEFAULTS_LEVEL,
-            Self::Vm { change: VmChange::Hold | VmChange::Remove(_), .. } => AUTO_REMOVE_LEVEL,
-            Self::RenewVm { .. } | Self::Vm { change: VmChange::Expire(_), .. } => EXPIRY_LEVEL,
-            Self::ForkVm { own, .. } if !own.is_empty() => EXPIRY_LEVEL,
-            Self::Service(_)
-            | Self::Vm { change: VmChange::Withdrawn { .. } | VmChange::Warm { .. }, .. } => {
-                crate::level::MESH
-            }
-            Self::Vm { change: VmChange::GivenDisk | VmChange::Exchange(_), .. } => {
-                crate::level::OWN_DISK_LEVEL
-            }
-            Self::If { resource, command, .. } => command.level().max(resource.level()).max(CONTROL_LEVEL),
-            Self::Access(_) | Self::Secret(_) | Self::KeepResponse(_) => CONTROL_LEVEL,
-            Self::Node { change, .. } => change.level(),
-            Self::Address(_) => crate::level::MESH,
-            Self::CreateVm { attachments, .. } if !attachments.secrets.is_empty() => CONTROL_LEVEL,
-            Self::UpdateVm { update, .. } if !update.attachments.secrets.is_empty() => CONTROL_LEVEL,
-            Self::CreateVm { attachments, .. } if !attachments.is_empty() => ATTACHMENT_LEVEL,
-            Self::UpdateVm { .. }
-            | Self::RestartVm { .. }
-            | Self::RescueVm { .. }
-            | Self::RestoreVm { .. }
-            | Self::ConvertImage { .. } => ATTACHMENT_LEVEL,
-            Self::PutImage(image) => image.level(),
-            Self::PutKernel(kernel) => kernel.level(),
-            Self::DeleteVmKeepingDisk { .. } => KEEP_DISK_LEVEL,
-            Self::CreateStoppedVm { .. } => UNSTARTED_LEVEL,
-            Self::TagImage { image, .. } | Self::DeleteImage { name: image }
-                if !split_image_key(image).0.is_empty() =>
-            {
-                PROJECT_IMAGE_LEVEL
-            }
-            Self::SetImageQuota { .. } => PROJECT_IMAGE_LEVEL,
-            Self::SetDefaults { .. } | Self::Vm { change: VmChange::Filling(_), .. } => SIZES_LEVEL,
-            Self::SetOutbound { .. } => crate::level::MESH,
-            Self::TagImage { .. } => IMAGE_LEVEL,
-            Self::Job(command) => command.level(),
-            Self::Rollout(_) => ROLLOUT_LEVEL,
-            Self::Restore(_) => RESTORE_LEVEL,
-            Self::Backup(command) => command.level(),
-            Self::StateBackup(command) => command.level(),
-            Self::Schedule(command) => command.level(),
-            Self::BackupRestore(_) => crate::level::BACKUP_LEVEL,
-            Self::Storage(_) => crate::level::STORAGE_LEVEL,
-            Self::Move(_) | Self::SetInactive { .. } => crate::level::MOVE_LEVEL,
-            Self::Network(command) => command.level(),
-            Self::Volume(command) => command.level(),
-            Self::KeepRevision { .. } => ATTACHMENT_LEVEL,
-            Self::InitCluster { .. }
-            | Self::RenameNode { .. }
-            | Self::CreateVm { .. }
-            | Self::ForkVm { .. }
-            | Self::StartVm { .. }
-            | Self::StopVm { .. }
-            | Self::DeleteVm { .. }
-            | Self::ForgetVm { .. }
-            | Self::RecordReport { .. }
-            | Self::DeleteImage { .. }
-            | Self::DeleteKernel { .. }
-            | Self::SetQuota { .. }
-            | Self::Handover(_)
-            | Self::Vm { .. } => FIRST_LEVEL,
         }
     }
 

@@ -7,7 +7,6 @@ use blixard_api::cluster::NodeDevices;
 use blixard_api::placement::{ALL_DEVICES, Placement};
 use blixard_vmm_api::config::HOST_FUNCTIONS_MAX;
 
-use crate::level::DEVICE_LEVEL;
 use crate::moves::MoveRefusal;
 use crate::scheduler::{Explanation, Reason, device_key};
 use crate::{Command, NodeChange, NodeId, NodeRecord, State, VmRecord};
@@ -44,8 +43,7 @@ impl State {
 
     /// The commands that record the devices of a host, if they have changed.
     pub fn device_news(&self, node: NodeId, report: &HostReport) -> Vec<Command> {
-        let record = self.node(node).filter(|_| self.feature_level() >= DEVICE_LEVEL);
-        let Some(offer) = record.map(|record| &record.offer) else { return Vec::new() };
+        let Some(offer) = self.node(node).map(|record| &record.offer) else { return Vec::new() };
         let causes = (offer.unusable_devices != report.unusable_devices)
             .then(|| NodeChange::UnusableDevices(report.unusable_devices.clone()));
         let counts = (offer.devices != report.devices).then(|| NodeChange::Devices(report.devices.clone()));

@@ -72,12 +72,9 @@ fn a_vm_keeps_its_device_between_restarts_and_loses_it_to_a_higher_priority() {
 }
 
 #[test]
-fn older_members_and_agents_never_run_a_vm_without_its_devices() {
+fn older_agents_never_run_a_vm_without_its_devices() {
     let create = vm_with(1, 1, &[], |spec| sized(spec, 100, true));
-    assert_eq!(create.level(), DEVICE_LEVEL);
     let report = HostReport { devices: [("gpu".to_owned(), 1)].into(), ..HostReport::default() };
-    assert!(Cluster::at_level(24, DEVICE_LEVEL - 1).state.device_news(1, &report).is_empty());
-
     let mut cluster = cluster(1);
     assert!(cluster.state.device_news(1, &report).is_empty());
     cluster.vm(create);

@@ -319,16 +319,14 @@ fn add_report(before: &Observed, now: &Observed, found: &mut Vec<Happening>) {
             found.push(("resumed", String::new()))
         }
         Phase::Suspended => found.push(("suspended", String::new())),
-        Phase::Stopped => found.push(("ended", how_it_ended(now, true))),
-        Phase::Failed => {
-            found.push(("failed", now.reason.clone().unwrap_or_else(|| how_it_ended(now, true))))
-        }
+        Phase::Stopped => found.push(("ended", how_it_ended(now))),
+        Phase::Failed => found.push(("failed", now.reason.clone().unwrap_or_else(|| how_it_ended(now)))),
         _ => {}
     }
 }
 
 /// How a VM ended: the exit code of its workload, or why the VMM ended.
-pub(crate) fn how_it_ended(observed: &Observed, names_memory: bool) -> String {
+pub(crate) fn how_it_ended(observed: &Observed) -> String {
     if observed.interrupted {
         return "its host went down".into();
     }
@@ -338,7 +336,7 @@ pub(crate) fn how_it_ended(observed: &Observed, names_memory: bool) -> String {
         WorkloadExit::NotStarted(code) => format!("its command could not be started, exit code {code}"),
     });
     let exit = observed.exit.as_ref().filter(|exit| workload.is_none() || exit.is_abnormal());
-    let memory = observed.reason.clone().filter(|reason| names_memory && reason == WORKLOAD_KILLED_REASON);
+    let memory = observed.reason.clone().filter(|reason| reason == WORKLOAD_KILLED_REASON);
     let parts = workload.into_iter().chain(memory).chain(exit.map(ToString::to_string));
     let text = parts.collect::<Vec<_>>().join("; ");
     if text.is_empty() { observed.reason.clone().unwrap_or_default() } else { text }

@@ -144,66 +144,9 @@ pub const EXPIRY_LEVEL: u32 = 18;
 /// First feature level at which VMs with local disks wait by default, and backups name their cluster.
 pub const DEFAULTS_LEVEL: u32 = blixard_api::removal::DEFAULTS_LEVEL;
 
-/// The highest feature level of this version.
-const NEWEST_LEVEL: u32 = 19;
-
-/// The levels of the fields that VMs and jobs have got since version 0.1.0. A field that is missing here
-/// needs the newest level, so it cannot reach a member that would refuse it.
-const FIELD_LEVELS: &[(&str, u32)] = &[
-    ("spec.stop_grace_ms", STOP_GRACE_LEVEL),
-    ("attachments.mac", NICS_LEVEL),
-    ("attachments.more_nics", NICS_LEVEL),
-    ("attachments.more_hosts", NICS_LEVEL),
-    ("attachments.links", NICS_LEVEL),
-    ("attachments.domainname", NICS_LEVEL),
-    ("attachments.dns_search", NICS_LEVEL),
-    ("attachments.dns_options", NICS_LEVEL),
-    ("attachments.ports.scope", MESH),
-    ("attachments.exposed_scope", MESH),
-    ("attachments.outbound", MESH),
-    ("attachments.isolated", MESH),
-    ("attachments.shares", SHARE_LEVEL),
-    ("spec.placement.devices", DEVICE_LEVEL),
-    ("attachments.tmpfs", STACK_LEVEL),
-    ("attachments.copies", STACK_LEVEL),
-    ("attachments.anonymous", STACK_LEVEL),
-    ("attachments.anonymous_options", STACK_LEVEL),
-    ("attachments.shm_bytes", STACK_LEVEL),
-    ("attachments.read_only_root", STACK_LEVEL),
-    ("attachments.mounts.subpath", STACK_LEVEL),
-    ("attachments.mounts.create_subpath", STACK_LEVEL),
-    ("attachments.mounts.no_copy", STACK_LEVEL),
-    ("attachments.mounts.digest", STACK_LEVEL),
-    ("attachments.mounts.fill_from", STACK_LEVEL),
-    ("attachments.secrets.path", STACK_LEVEL),
-    ("attachments.secrets.uid", STACK_LEVEL),
-    ("attachments.secrets.gid", STACK_LEVEL),
-    ("attachments.secrets.mode", STACK_LEVEL),
-    ("attachments.mounts.storage", STORAGE_LEVEL),
-    ("spec.storage", STORAGE_LEVEL),
-    ("attachments.idle_suspend_ms", MOVE_LEVEL),
-    ("spec.process", PROCESS_LEVEL),
-    ("spec.health.start_interval_ms", PROCESS_LEVEL),
-    ("spec.health.http", MESH),
-    ("spec.health.tcp", MESH),
-    ("spec.default_sizes", SIZES_LEVEL),
-    ("spec.auto_remove", AUTO_REMOVE_LEVEL),
-    ("spec.annotations", EXPIRY_LEVEL),
-    ("spec.expiry", EXPIRY_LEVEL),
-    ("spec.placement.preemption.within_project", PREEMPTION_LEVEL),
-];
-
-/// The level that those fields need in an object with `spec`, `attachments` or `settings`.
-pub(crate) fn of_fields(config: serde_json::Value) -> u32 {
-    let level = |field: &String| {
-        FIELD_LEVELS.iter().find(|(known, _)| known == field).map_or(NEWEST_LEVEL, |(_, level)| *level)
-    };
-    blixard_api::compat::newer_fields(config).iter().map(level).max().unwrap_or(FIRST_LEVEL)
-}
-
 /// Returns the highest feature level that this program supports.
 pub fn feature_level() -> u32 {
-    NEWEST_LEVEL.saturating_add_signed(test_offset())
+    crate::upgrade::LEVEL.saturating_add_signed(test_offset())
 }
 
 /// Tests of upgrades write `+1` or `-1` here into the program file of a development build. It then supports

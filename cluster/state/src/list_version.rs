@@ -29,7 +29,6 @@ mod tests {
     use blixard_api::vm::Phase;
 
     use super::*;
-    use crate::level::LIST_LEVEL;
     use crate::testing::{Cluster, create, id, network};
     use crate::{Command, Expected, Observed, Refusal, Resource};
 
@@ -60,7 +59,6 @@ mod tests {
         let now = cluster.state.version(&vms());
         assert_eq!(cluster.run(add(2, "b")), Err(Refusal::Version { now }));
         assert_eq!(cluster.state.vm_count(), 1);
-        assert_eq!(add(3, "c").level(), LIST_LEVEL);
     }
 
     #[test]

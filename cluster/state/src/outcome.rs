@@ -146,7 +146,7 @@ pub enum Refusal {
         vms: Vec<String>,
         /// How many more there are.
         more: usize,
-        /// The command that removes the first one. Older members do not send it.
+        /// The command that removes the first one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         step: Option<String>,
     },

@@ -37,8 +37,7 @@ const COPY_DELAY_MS_MAX: u64 = 30_000;
 /// The plan of a node; `None` while the node is unknown, or its host must be compared with a restored state.
 ///
 /// Equal generations mean equal plans: every command that changes what is read here also changes the
-/// generation. Below feature level 9 there is one exception: a removed VM disappears from `removed` once the
-/// agent has confirmed the removal.
+/// generation.
 pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
     let all: Vec<&Arc<VmRecord>> = state.vms_on(node).collect();
     // A list that grows step by step would need twice the memory.
@@ -112,7 +111,7 @@ pub(crate) fn plan_with(
         removed_projects: removed.into_iter().collect(),
         keep: keep.collect(),
         // VMs are started elsewhere without the agent's confirmation only where this is recorded.
-        leased: state.tracks_agents() && record.offer.leased,
+        leased: record.offer.leased,
         restored_at_ms: state.restored_at_ms().unwrap_or(0),
         keeps_all: state.awaits_operator(),
         disk_images: state

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use blixard_agent_api::{HostPlan, PlanChange, VmPlan};
 use blixard_api::VmId;
 
-use crate::level::PLAN_CHANGE_LEVEL;
 use crate::plan::{is_listed, is_ordinary, plan_for, plan_with, vm_plan};
 use crate::{NodeId, RecordKey, State, VmRecord, selection};
 
@@ -80,10 +79,6 @@ impl Planner {
         changed: Option<&BTreeSet<RecordKey>>,
     ) -> Option<PlanChange> {
         let before = self.plan.take();
-        // Older agents do not read the file in which changes are stored, and can return below this level.
-        if state.feature_level() < PLAN_CHANGE_LEVEL {
-            return None;
-        }
         let changed = changed.filter(|changed| before.is_some() && !changed.iter().any(concerns_all));
         let (updated, dropped) = self.examine(state, node, changed);
         let samples = self.groups.values().filter_map(BTreeSet::first);

@@ -6,7 +6,6 @@ use blixard_api::attachments::Attachments;
 use blixard_api::share::ShareMount;
 use serde::{Deserialize, Serialize};
 
-use crate::level::SHARE_LEVEL;
 use crate::{Command, NodeChange, NodeId, NodeRecord, Refusal, State, VolumeRefusal};
 
 /// Why something cannot be shared.
@@ -101,7 +100,7 @@ impl State {
 
     /// The command that records what a host can share, if that has changed.
     pub fn sharing_news(&self, node: NodeId, report: &HostReport) -> Option<Command> {
-        let is_news = self.feature_level() >= SHARE_LEVEL && self.node(node)?.offer.sharing != report.sharing;
+        let is_news = self.node(node)?.offer.sharing != report.sharing;
         is_news.then(|| Command::Node { node, change: NodeChange::Sharing(report.sharing.clone()) })
     }
 }

@@ -229,7 +229,8 @@ impl Cluster {
         let mut cluster = Self::new(prefix);
         for id in 2..=nodes {
             let mut record = crate::NodeRecord::new(id, &format!("n{id}"));
-            record.plan_generation = 1;
+            (record.plan_generation, record.lease_generation) = (1, 1);
+            record.feature_level = crate::feature_level();
             cluster.state.nodes.put(record);
         }
         cluster.state.loaded();

@@ -1,8 +1,8 @@
 //! Versions of resources, on which clients can make a change depend.
 //!
 //! The version of a VM, a volume or a secret is its generation. For other resources it is the revision of the
-//! last command that configured them. The state records that from feature level 13 on, and a resource without
-//! such a record has the version 1. What nodes report about a resource does not change its version.
+//! last command that configured them. A resource without a record of that has the version 1. What nodes
+//! report about a resource does not change its version.
 //! `list_version.rs` computes the versions of lists.
 
 use std::fmt;
@@ -13,7 +13,6 @@ use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::level::{CONTROL_LEVEL, FIRST_LEVEL, LIST_LEVEL, PROJECT_IMAGE_LEVEL, ROLLOUT_LEVEL};
 use crate::list_version::{hash, id_key};
 use crate::table::{KeyPart, Record};
 use crate::{NodeId, Refusal, State};
@@ -93,41 +92,6 @@ impl Resource {
     pub fn images(project: &str) -> Self {
         if project == COMMON { Self::Images } else { Self::ProjectImages(project.to_owned()) }
     }
-
-    /// The lowest feature level at which the resource has a version.
-    pub fn level(&self) -> u32 {
-        match self {
-            Self::Vm(_) | Self::Volume(_) => FIRST_LEVEL,
-            Self::AddressPool(_) | Self::Addresses(_) => crate::level::MESH,
-            Self::Vms(_)
-            | Self::Volumes(_)
-            | Self::Networks(_)
-            | Self::Jobs(_)
-            | Self::Images
-            | Self::JoinTokens => LIST_LEVEL,
-            Self::Rollout(..) => ROLLOUT_LEVEL,
-            Self::Storage(_) => crate::level::STORAGE_LEVEL,
-            Self::BackupTarget(_)
-            | Self::Schedule(..)
-            | Self::Backups(_)
-            | Self::BackupRestores(_)
-            | Self::Schedules(_) => crate::level::BACKUP_LEVEL,
-            Self::Service(..) | Self::Services(_) => crate::level::MESH,
-            Self::ProjectImages(_) => PROJECT_IMAGE_LEVEL,
-            Self::Cluster
-            | Self::Node(_)
-            | Self::Network(_)
-            | Self::Job(..)
-            | Self::Secret(..)
-            | Self::Application(..)
-            | Self::Quota(_)
-            | Self::Policy(..)
-            | Self::Image(_)
-            | Self::Kernel(_)
-            | Self::ApiToken(_)
-            | Self::JoinToken(_) => CONTROL_LEVEL,
-        }
-    }
 }
 
 impl fmt::Display for Resource {
@@ -203,11 +167,6 @@ impl Record for VersionRecord {
 }
 
 impl State {
-    /// Whether the cluster records versions of resources without a generation.
-    pub fn has_versions(&self) -> bool {
-        self.feature_level() >= CONTROL_LEVEL
-    }
-
     /// The version of a resource, or 0 if it does not exist.
     pub fn version(&self, resource: &Resource) -> u64 {
         let exists = match resource {
@@ -285,7 +244,7 @@ impl State {
     pub(crate) fn note_version(&mut self, resource: Resource) {
         if self.version(&resource) == 0 {
             self.forget_version(resource);
-        } else if self.has_versions() {
+        } else {
             self.versions.put(VersionRecord { resource, revision: self.revision });
         }
     }
@@ -328,7 +287,6 @@ mod tests {
         cluster.run(set(4, Expected::Version(now))).unwrap();
         assert!(cluster.run(set(5, Expected::Version(now))).is_err());
         assert_eq!(cluster.state.quota("shop").vms, Some(4));
-        assert_eq!(set(6, Expected::Exists).level(), CONTROL_LEVEL);
     }
 
     #[test]
@@ -366,10 +324,5 @@ mod tests {
             cluster.run(Command::KeepRevision { project, application, revision }).unwrap();
         }
         assert_eq!(versions(&cluster.state), ["version/application/shop/b", "version/kernel/default"]);
-    }
-
-    #[test]
-    fn below_its_feature_level_the_state_has_no_versions() {
-        assert_eq!(versions(&Cluster::at_level(16, CONTROL_LEVEL - 1).state), [""; 0]);
     }
 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use blixard_api::audit::Head;
 
 use crate::changes::Item;
-use crate::level::CONTROL_LEVEL;
 use crate::table::Record;
 use crate::{Outcome, Proposal, State};
 
@@ -34,11 +33,6 @@ impl Record for Head {
 }
 
 impl State {
-    /// Whether the cluster has an audit log.
-    pub fn audits(&self) -> bool {
-        self.feature_level() >= CONTROL_LEVEL
-    }
-
     /// The newest line of the audit log.
     pub fn audit_head(&self) -> Head {
         self.audit.one().map(|head| head.as_ref().clone()).unwrap_or_default()
@@ -57,9 +51,6 @@ impl State {
     }
 
     pub(super) fn add_line(&mut self, at_ms: u64, outcome: &str, activity: &str) {
-        if !self.audits() {
-            return;
-        }
         if self.audit.is_empty() {
             self.audit.put(Head::default());
         }

@@ -224,8 +224,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::level::CONTROL_LEVEL;
-    use crate::testing::{Cluster, create};
+    use crate::testing::Cluster;
     use crate::{Command, Line, Proposal, RecordKey};
 
     fn put(project: &str, name: &str, bytes: usize) -> Command {
@@ -250,13 +249,6 @@ mod tests {
         let lines = by_user(&mut state, refused());
         assert!(lines[0].seq == 2 && lines[0].text.contains(r#""outcome":"failed""#));
         assert_eq!(by_user(&mut loaded, refused()), lines);
-    }
-
-    #[test]
-    fn below_its_feature_level_there_is_no_chain() {
-        let mut state = Cluster::at_level(16, CONTROL_LEVEL - 1).state;
-        assert_eq!(by_user(&mut state, create(1, "a")), []);
-        assert!(!state.keys().contains(&RecordKey::Audit(())));
     }
 
     #[test]

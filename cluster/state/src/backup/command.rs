@@ -5,7 +5,6 @@ use blixard_api::backup::{BackupSubject, BytesDone, TargetPlace};
 use serde::{Deserialize, Serialize};
 
 use super::{BackupRecord, OfSchedule, SavedPart};
-use crate::level::{BACKUP_LEVEL, DEFAULTS_LEVEL};
 use crate::secret::Sealed;
 use crate::{Refusal, Resource};
 
@@ -173,16 +172,6 @@ impl BackupCommand {
             Self::Change { change: BackupChange::Check, .. } => "verify_backup",
             Self::Change { change: BackupChange::Delete | BackupChange::Purge, .. } => "delete_backup",
             Self::Change { .. } => "report_backup",
-        }
-    }
-
-    pub(crate) fn level(&self) -> u32 {
-        match self {
-            Self::Listed { found, .. } if !found.iter().all(BackupRecord::is_own) => DEFAULTS_LEVEL,
-            Self::KeyFetched { .. }
-            | Self::PutTarget { read_only: true, .. }
-            | Self::Change { change: BackupChange::MadeBy(_), .. } => DEFAULTS_LEVEL,
-            _ => BACKUP_LEVEL,
         }
     }
 

@@ -86,8 +86,8 @@ impl State {
     /// recorded yet.
     pub fn key_fetch_news(&self) -> Option<Command> {
         let key = self.recovery_key.one().filter(|key| !key.fetched)?;
-        let command = BackupCommand::KeyFetched { name: key.name.clone() };
-        (command.level() <= self.feature_level()).then(|| command.into())
+        let command = BackupCommand::KeyFetched { name: key.name.clone() }.into();
+        crate::upgrade::check(self, &command).is_ok().then_some(command)
     }
 
     /// Whether the cluster writes backups that nobody could open after the loss of its hosts.

@@ -218,7 +218,7 @@ impl State {
     pub fn image_to_back_up(&self, vm: &VmRecord) -> Option<DiskImage> {
         // A disk gets its first changes when its VM starts.
         let own = self.own_disk(vm).filter(|own| !vm.is_unstarted() || own.copy_of.is_some());
-        own.and_then(|volume| volume.base_image().cloned()).or_else(|| self.image_below(vm))
+        own.and_then(|volume| volume.base_image().cloned()).or_else(|| Some(vm.image_below()))
     }
 
     /// The image that a backup of this volume needs, if a VM had it at `/`.

@@ -7,7 +7,6 @@ use blixard_api::DEFAULT_PROJECT;
 use blixard_api::image::COMMON;
 
 use super::image::split_image_key;
-use crate::level::{ATTACHMENT_LEVEL, IMAGE_LEVEL, NEEDS_LEVEL};
 use crate::table::Record;
 use crate::{Answer, DEFAULT_KERNEL, ImageRecord, KernelRecord, Outcome, Refusal, Resource, State};
 
@@ -35,8 +34,8 @@ impl State {
         Ok(Answer::Image(image))
     }
 
-    /// Takes the name of a new common image from the default project. Scripts and older clients that select
-    /// no project expect an import to replace their earlier build. That build stays under its digest.
+    /// Takes the name of a new common image from the default project. Scripts that select no project
+    /// expect an import to replace their earlier build. That build stays under its digest.
     fn uncover(&mut self, name: &str) {
         let own = self.own_image_called(DEFAULT_PROJECT, name).filter(|_| name.parse::<Digest>().is_err());
         let Some(own) = own.cloned() else { return };
@@ -50,8 +49,7 @@ impl State {
     /// An image that loses its last name stays under its digest while its content is needed. `image prune`
     /// removes it later.
     fn kept_replaced(&self, old: &ImageRecord) -> Option<ImageRecord> {
-        let is_known = self.feature_level() >= ATTACHMENT_LEVEL;
-        (is_known && !self.has_other_name(old) && self.needs_content_of(old))
+        (!self.has_other_name(old) && self.needs_content_of(old))
             .then(|| ImageRecord { name: old.blob.digest.to_string(), ..old.clone() })
     }
 
@@ -81,11 +79,8 @@ impl State {
 
     pub(crate) fn delete_image(&mut self, name: &str) -> Outcome {
         let image = self.image_to_change(name)?;
-        let has_tags = self.feature_level() >= IMAGE_LEVEL;
-        let is_last = !(has_tags && self.has_other_name(&image));
-        self.check_image_unneeded(&image, is_last)?;
-        if self.feature_level() >= NEEDS_LEVEL
-            && image.name != image.blob.digest.to_string()
+        self.check_image_unneeded(&image, !self.has_other_name(&image))?;
+        if image.name != image.blob.digest.to_string()
             && let Some(kept) = self.kept_replaced(&image)
         {
             self.images.put(kept);
@@ -143,7 +138,6 @@ impl State {
 mod tests {
     use blixard_agent_api::BlobRef;
 
-    use crate::level::{ATTACHMENT_LEVEL, CONTENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, PARAMETER_LEVEL};
     use crate::testing::{Cluster, blob, create, image, kernel};
     use crate::{Command, ImageRecord, KernelRecord, Refusal};
 
@@ -164,28 +158,10 @@ mod tests {
     }
 
     #[test]
-    fn at_the_feature_level_of_the_last_release_no_name_of_an_image_in_use_can_be_removed() {
-        let mut cluster = Cluster::at_level(16, IMAGE_LEVEL - 1);
-        cluster.run(Command::PutImage(Box::new(image("other")))).unwrap();
-        cluster.vm(create(1, "a"));
-        assert!(matches!(cluster.run(delete("img")), Err(Refusal::InUse { .. })));
-    }
-
-    #[test]
-    fn records_that_the_last_release_does_not_store_need_the_next_feature_level() {
-        let mut new = image("img");
-        new.config.volumes.push("/data".into());
-        assert_eq!(new.level(), IMAGE_LEVEL);
-        assert_eq!(new.at_level(IMAGE_LEVEL - 1), image("img"));
-        assert_eq!(image("img").level(), FIRST_LEVEL);
-    }
-
-    #[test]
     fn a_vm_gets_all_modules_of_its_kernel_and_keeps_their_content() {
         let mut cluster = Cluster::new(16);
         let put =
             |module_image| Command::PutKernel(Box::new(KernelRecord { module_image, ..kernel("default") }));
-        assert_eq!((put(None).level(), put(Some(blob(9))).level()), (FIRST_LEVEL, CONTENT_LEVEL));
         let counted = |vm| crate::vm::indexes::vm_plan_bytes(&vm);
         let without = counted(cluster.vm(create(1, "a")));
         let large = BlobRef { size_bytes: u64::MAX, ..blob(9) };
@@ -197,16 +173,12 @@ mod tests {
         assert_eq!(cluster.vm(create(3, "c")).pins.module_image, Some(blob(9)));
         cluster.run(put(None)).unwrap();
         assert!(cluster.state.needed_on(1).here.contains(&blob(9).digest));
-        let new = KernelRecord { module_image: Some(blob(9)), ..kernel("default") };
-        assert_eq!(new.at_level(CONTENT_LEVEL - 1), kernel("default"));
     }
 
     #[test]
-    fn parameters_of_a_kernel_need_their_feature_level_and_count_for_the_size_of_plans() {
+    fn parameters_of_a_kernel_count_for_the_size_of_plans() {
         let new = KernelRecord { parameters: vec!["audit=1".into()], ..kernel("default") };
-        assert_eq!(new.clone().at_level(PARAMETER_LEVEL - 1), kernel("default"));
-        let put = Command::PutKernel(Box::new(new.at_level(PARAMETER_LEVEL)));
-        assert_eq!(put.level(), PARAMETER_LEVEL);
+        let put = Command::PutKernel(Box::new(new));
         let mut cluster = Cluster::new(16);
         let without = crate::vm::indexes::vm_plan_bytes(&cluster.vm(create(1, "a")));
         cluster.run(put).unwrap();
@@ -224,7 +196,6 @@ mod tests {
     #[test]
     fn vms_start_with_the_kernel_of_their_image_unless_they_name_another_one() {
         let mut cluster = Cluster::new(16);
-        assert_eq!(own_kernel().level(), ATTACHMENT_LEVEL);
         cluster.run(own_kernel()).unwrap();
         assert_eq!(cluster.vm(create(1, "a")).pins.kernel, blob(8));
         let mut named = create(2, "b");

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use blixard_agent_api::BlobRef;
 use serde::{Deserialize, Serialize};
 
-use crate::level::NEEDS_LEVEL;
 use crate::vm::workload;
 use crate::{ImageRecord, State, VmRecord};
 
@@ -24,17 +23,18 @@ impl From<BlobRef> for DiskImage {
     }
 }
 
-impl State {
-    /// The image below the present disk of a VM, if the feature level allows to record it.
-    pub(crate) fn image_below(&self, vm: &VmRecord) -> Option<DiskImage> {
-        if let Some((_, image)) = vm.ran_with.as_deref().filter(|(start, _)| *start == vm.start) {
-            return Some(image.clone());
+impl VmRecord {
+    /// The image below its present disk.
+    pub(crate) fn image_below(&self) -> DiskImage {
+        if let Some((_, image)) = self.ran_with.as_deref().filter(|(start, _)| *start == self.start) {
+            return image.clone();
         }
-        let config = vm.config();
-        (self.feature_level() >= NEEDS_LEVEL)
-            .then(|| DiskImage { blob: config.pins.image, name: config.spec.image.clone() })
+        let config = self.config();
+        DiskImage { blob: config.pins.image, name: config.spec.image.clone() }
     }
+}
 
+impl State {
     /// The name or digest that a VM must get with a disk over this image; `None` if it has that image.
     pub fn image_to_return_to(&self, vm: &VmRecord, image: &DiskImage) -> Option<String> {
         let has = |record: &ImageRecord, content| record.blobs().any(|blob| blob == content);
@@ -56,8 +56,7 @@ impl State {
     /// Gives a VM that continues from a snapshot with memory the image of that for its later starts too. It
     /// also gets the kernel, which may belong to the image.
     pub(crate) fn return_to_image_of(&self, snapshot: &VmRecord, vm: &mut VmRecord) {
-        let name = self.image_below(snapshot).and_then(|image| self.image_to_return_to(vm, &image));
-        let Some(name) = name else { return };
+        let Some(name) = self.image_to_return_to(vm, &snapshot.image_below()) else { return };
         let then = snapshot.config();
         (vm.workload, vm.health) = match self.image_in(&vm.project, &name) {
             Some(image) => {

@@ -8,7 +8,6 @@ use blixard_api::reference::Reference;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::level::{ATTACHMENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, PROJECT_IMAGE_LEVEL};
 use crate::table::Record;
 use crate::{Resource, State, VmRecord, list_version};
 
@@ -81,19 +80,6 @@ impl ImageRecord {
         }
     }
 
-    /// Removes what members do not store below this feature level.
-    #[must_use]
-    pub fn at_level(mut self, level: u32) -> Self {
-        if level < IMAGE_LEVEL {
-            self.source = None;
-            self.config.stop_signal.clear();
-            self.config.volumes.clear();
-            self.config.exposed_ports.clear();
-        }
-        self.ext4 = self.ext4.filter(|_| level >= ATTACHMENT_LEVEL);
-        self
-    }
-
     /// Its content.
     pub fn blobs(&self) -> impl Iterator<Item = BlobRef> + use<> {
         [self.blob].into_iter().chain(self.ext4)
@@ -105,20 +91,6 @@ impl ImageRecord {
             Some(ext4) if lacks_erofs => (ext4, "ext4".into()),
             _ => (self.blob, self.fs.clone()),
         }
-    }
-
-    /// The lowest feature level at which all members store the whole record.
-    pub fn level(&self) -> u32 {
-        if self.project != COMMON {
-            return PROJECT_IMAGE_LEVEL;
-        }
-        if self.ext4.is_some() {
-            return ATTACHMENT_LEVEL;
-        }
-        let ImageConfig { stop_signal, volumes, exposed_ports, .. } = &self.config;
-        let is_old =
-            self.source.is_none() && stop_signal.is_empty() && volumes.is_empty() && exposed_ports.is_empty();
-        if is_old { FIRST_LEVEL } else { IMAGE_LEVEL }
     }
 }
 

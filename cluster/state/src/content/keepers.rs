@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_agent_api::{BlobRef, Digest};
 
-use crate::level::{ATTACHMENT_LEVEL, CONTENT_LEVEL};
 use crate::{Command, NodeId, State};
 
 /// Number of nodes that keep an image.
@@ -33,15 +32,9 @@ fn rank(digest: Digest, node: NodeId) -> (u64, NodeId) {
 }
 
 impl State {
-    /// Whether only [`KEEPERS`] nodes keep an image. Below [`CONTENT_LEVEL`] all do, because older members
-    /// look for content on any node.
-    pub(crate) fn has_keepers(&self) -> bool {
-        self.feature_level() >= CONTENT_LEVEL
-    }
-
     /// Whether all nodes keep all images.
     pub fn all_keep_images(&self) -> bool {
-        !self.has_keepers() || self.nodes.len() <= KEEPERS
+        self.nodes.len() <= KEEPERS
     }
 
     /// Whether this node keeps the image with this content.
@@ -76,12 +69,6 @@ impl State {
         let mut planned: BTreeSet<BlobRef> = images.filter(|blob| self.keeps(node, blob.digest)).collect();
         planned.extend(self.kernels.values().flat_map(|kernel| kernel.blobs()));
         planned
-    }
-
-    /// Whether nodes remove their own copies of what their agents have. Below `ATTACHMENT_LEVEL` a node may
-    /// get an older version, which reads only its own copies.
-    pub fn agents_keep_content(&self) -> bool {
-        self.feature_level() >= ATTACHMENT_LEVEL
     }
 
     /// The content that this node keeps, whether it has it already or not.
@@ -147,14 +134,6 @@ impl State {
     pub(crate) fn touch_keepers(&mut self, digest: Digest) {
         for node in self.keepers(digest) {
             self.touch_plan(node);
-        }
-    }
-
-    /// Gives new generations to all plans, because other nodes keep images now: a node has joined or left, or
-    /// the feature level has risen.
-    pub(crate) fn change_keepers(&mut self) {
-        if self.has_keepers() {
-            self.touch_all_plans();
         }
     }
 }
@@ -224,15 +203,5 @@ mod tests {
             let there = (1..=10).filter(|node| cluster.state.needed_on(*node).elsewhere.contains(&digest));
             assert_eq!((here, there.count()), (3, 7));
         }
-    }
-
-    #[test]
-    fn at_the_feature_level_of_the_last_release_all_nodes_keep_all_images() {
-        let mut cluster = Cluster::with_nodes(16, 10);
-        let mut record = cluster.state.cluster.one().unwrap().as_ref().clone();
-        record.feature_level = CONTENT_LEVEL - 1;
-        cluster.state.cluster.put(record);
-        assert_eq!(cluster.state.keepers(blob(1).digest).len(), 10);
-        assert!((1..=10).all(|node| cluster.state.needed_on(node).elsewhere.is_empty()));
     }
 }

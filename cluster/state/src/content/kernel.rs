@@ -6,9 +6,6 @@ use blixard_agent_api::{BlobRef, Digest};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::level::{
-    ATTACHMENT_LEVEL, CONTENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, PARAMETER_LEVEL, STACK_LEVEL,
-};
 use crate::table::Record;
 use crate::{ImageRecord, State};
 
@@ -30,7 +27,7 @@ pub struct KernelRecord {
     pub modules: Vec<String>,
     /// When it was imported, in milliseconds of Unix time.
     pub created_at_ms: u64,
-    /// All its modules. Kernels that were imported below feature level 11 do not have it.
+    /// All its modules. Absent if it has only those in its initramfs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub module_image: Option<BlobRef>,
     /// It has no EROFS, so its guests get images as ext4.
@@ -45,7 +42,7 @@ pub struct KernelRecord {
     /// The image that it was found in. VMs of that image start with it unless they name another kernel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<Digest>,
-    /// Its parameters from the boot loader of that image. Recorded from feature level 15 on.
+    /// Its parameters from the boot loader of that image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parameters: Vec<String>,
 }
@@ -63,28 +60,6 @@ impl Record for KernelRecord {
 }
 
 impl KernelRecord {
-    /// Removes what members do not store below this feature level.
-    #[must_use]
-    pub fn at_level(self, level: u32) -> Self {
-        let takes_secrets = self.takes_secrets && level >= CONTROL_LEVEL;
-        let module_image = self.module_image.filter(|_| level >= CONTENT_LEVEL);
-        let parameters = if level >= PARAMETER_LEVEL { self.parameters } else { Vec::new() };
-        let stacks_mounts = self.stacks_mounts && level >= STACK_LEVEL;
-        Self { module_image, takes_secrets, stacks_mounts, parameters, ..self }
-    }
-
-    /// The lowest feature level at which all members store the whole record.
-    pub fn level(&self) -> u32 {
-        match self.module_image {
-            _ if self.stacks_mounts => STACK_LEVEL,
-            _ if !self.parameters.is_empty() => PARAMETER_LEVEL,
-            _ if self.takes_secrets => CONTROL_LEVEL,
-            _ if self.lacks_erofs || self.image.is_some() => ATTACHMENT_LEVEL,
-            None => FIRST_LEVEL,
-            Some(_) => CONTENT_LEVEL,
-        }
-    }
-
     /// Its content.
     pub fn blobs(&self) -> impl Iterator<Item = BlobRef> {
         [self.kernel, self.initramfs].into_iter().chain(self.module_image)

@@ -21,7 +21,7 @@ impl VmRecord {
             && (is_nameless || self.has_details_of(image, new.as_ref()))
     }
 
-    /// Compares only what the image decides, because older versions stored less of the specification.
+    /// Compares only what the image decides, because a stored workload may lack parts of the specification.
     fn has_details_of(&self, image: &ImageRecord, new: Option<&Workload>) -> bool {
         let has_own_signal = self.spec.process.stop_signal.is_some();
         let details = |it: &Workload| (it.stop_signal.filter(|_| !has_own_signal), it.volumes.clone());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use blixard_api::job::{JOB_LABEL, JobRun, Overlap, RUN_LABEL, RunPhase};
-use blixard_api::vm::Desired;
+use blixard_api::vm::{Desired, VmSpec};
 use blixard_api::{JobId, VmId};
 
 use crate::job::attempt::End;
@@ -58,7 +58,10 @@ impl State {
             }
             JobCommand::Begin { id, run, attempt, node, waits } => {
                 let place = Place::to_run(*node, *waits);
-                Ok(self.begin_run(*id, (*run, *attempt), place, now_ms))
+                Ok(self.begin_run(*id, (*run, *attempt), now_ms, |state, job, vm, spec| {
+                    let created = state.create_attempt(job, vm, spec, place, now_ms);
+                    created.map_err(|refusal| state.reason_to_wait(job, refusal))
+                }))
             }
             JobCommand::Stop { id, run, reason } => {
                 let mut job = self.known_job(*id)?;
@@ -262,7 +265,14 @@ impl State {
         }
     }
 
-    fn begin_run(&mut self, id: JobId, (number, attempt): (u64, u32), place: Place, now_ms: u64) -> Answer {
+    /// Begins an attempt. `create` makes its VM with this id and name, or tells why the run must wait.
+    pub(crate) fn begin_run(
+        &mut self,
+        id: JobId,
+        (number, attempt): (u64, u32),
+        now_ms: u64,
+        create: impl FnOnce(&mut Self, &JobRecord, (VmId, &str), &VmSpec) -> Result<Answer, String>,
+    ) -> Answer {
         let Some(mut job) = self.jobs.get(&id).map(|job| job.as_ref().clone()) else {
             return Answer::Done;
         };
@@ -272,8 +282,7 @@ impl State {
         let mut spec = job.spec.clone();
         spec.labels.insert(JOB_LABEL.into(), job.name.clone());
         spec.labels.insert(RUN_LABEL.into(), number.to_string());
-        let created = self.create_attempt(&job, (vm, &name), &spec, place, now_ms);
-        let created = created.map_err(|refusal| self.reason_to_wait(&job, refusal));
+        let created = create(self, &job, (vm, &name), &spec);
         let Some(run) = job.run_mut(number) else { return Answer::Done };
         match created {
             Ok(_) => {
@@ -415,7 +424,7 @@ impl VmRecord {
 }
 
 /// The refusal as all users of the project may see it: without the name of another project's VM.
-fn for_project(mut refusal: Refusal) -> Refusal {
+pub(crate) fn for_project(mut refusal: Refusal) -> Refusal {
     if let Refusal::Network(network) = &mut refusal
         && let Some(owner) = network.owner_mut().filter(|owner| owner.project.is_some())
     {

@@ -9,7 +9,6 @@ use blixard_api::vm::{Desired, Phase};
 use blixard_vmm_api::ExitReason;
 
 use crate::events::{departure, how_it_ended};
-use crate::level::{ATTEMPT_LEVEL, SIZES_LEVEL};
 use crate::vm::disk::Cause;
 use crate::{Departure, State, VmRecord};
 
@@ -33,12 +32,11 @@ impl State {
     pub fn runs_once(&self, vm: &VmRecord) -> bool {
         let why = vm.upkeep.leaving.map(|leaving| leaving.why);
         let has_not_begun = matches!(why, Some(Departure::Waiting | Departure::Refused));
-        self.feature_level() >= ATTEMPT_LEVEL && self.is_attempt(vm.id) && !has_not_begun
+        self.is_attempt(vm.id) && !has_not_begun
     }
 
     /// Whether the VM of an attempt has ended for good, so that its node can read its last output.
     pub fn attempt_has_ended(&self, vm: &VmRecord) -> bool {
-        // A VM is off the plan if it was leaving its node when the feature level was raised.
         vm.is_over() || (self.runs_once(vm) && (vm.has_ended() || vm.unlisted_since > 0))
     }
 
@@ -74,9 +72,7 @@ impl State {
         } else if code == Some(0) && observed.phase == Phase::Stopped && !observed.interrupted {
             None
         } else {
-            // The text is stored, and older members do not mention a lack of memory.
-            let ending = || how_it_ended(observed, self.feature_level() >= SIZES_LEVEL);
-            Some(eviction.map_or_else(ending, |why| format!("its VM was stopped: {why}")))
+            Some(eviction.map_or_else(|| how_it_ended(observed), |why| format!("its VM was stopped: {why}")))
         };
         Some(End { code, failure, may_retry })
     }

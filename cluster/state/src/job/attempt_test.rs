@@ -38,19 +38,17 @@ fn report_end(cluster: &mut Cluster, id: VmId, exit: ExitReason) {
 }
 
 #[test]
-fn a_run_records_a_lack_of_memory_only_from_its_level_on() {
-    for (level, expected) in [(SIZES_LEVEL, "signal 9; it ran out of memory"), (17, "signal 9")] {
-        let (mut cluster, id) = begun(Cluster::at_level(16, level), once(0));
-        let observed = Box::new(Observed {
-            phase: Phase::Stopped,
-            exit: Some(ExitReason::PowerOff),
-            workload: Some(WorkloadExit::Signal(9)),
-            reason: Some(WORKLOAD_KILLED_REASON.into()),
-            ..Observed::nothing(1)
-        });
-        cluster.run(Command::RecordReport { id, node: 1, epoch: 1, observed }).unwrap();
-        assert_eq!(result(&mut cluster).reason.as_deref(), Some(expected));
-    }
+fn a_run_records_a_lack_of_memory() {
+    let (mut cluster, id) = begun(Cluster::new(16), once(0));
+    let observed = Box::new(Observed {
+        phase: Phase::Stopped,
+        exit: Some(ExitReason::PowerOff),
+        workload: Some(WorkloadExit::Signal(9)),
+        reason: Some(WORKLOAD_KILLED_REASON.into()),
+        ..Observed::nothing(1)
+    });
+    cluster.run(Command::RecordReport { id, node: 1, epoch: 1, observed }).unwrap();
+    assert_eq!(result(&mut cluster).reason.as_deref(), Some("signal 9; it ran out of memory"));
 }
 
 #[test]
@@ -77,13 +75,11 @@ fn a_preempted_attempt_keeps_its_result_and_only_retries_repeat_it() {
 }
 
 #[test]
-fn a_reboot_of_the_guest_ends_the_attempt_from_its_level_on() {
-    for (level, expected) in [(ATTEMPT_LEVEL, (1, RunPhase::Failed)), (17, (2, RunPhase::Running))] {
-        let (mut cluster, id) = begun(Cluster::at_level(16, level), once(0));
-        assert!(cluster.state.may_give_up_disk(&attempt(&cluster), Cause::Drain).is_err(), "a drain waits");
-        report_end(&mut cluster, id, ExitReason::Reset);
-        assert_eq!((attempt(&cluster).start, result(&mut cluster).phase), expected);
-    }
+fn a_reboot_of_the_guest_ends_the_attempt() {
+    let (mut cluster, id) = begun(Cluster::new(16), once(0));
+    assert!(cluster.state.may_give_up_disk(&attempt(&cluster), Cause::Drain).is_err(), "a drain waits");
+    report_end(&mut cluster, id, ExitReason::Reset);
+    assert_eq!((attempt(&cluster).start, result(&mut cluster).phase), (1, RunPhase::Failed));
 }
 
 #[test]
@@ -106,8 +102,8 @@ fn the_loss_of_a_node_ends_only_an_attempt_that_cannot_run_any_more() {
 }
 
 /// A cluster in which a VM writes to the volume `data`, and a job that reads it.
-fn with_writer(level: u32) -> (Cluster, NewJob) {
-    let mut cluster = Cluster::at_level(16, level);
+fn with_writer() -> (Cluster, NewJob) {
+    let mut cluster = Cluster::new(16);
     let writer = cluster.vm(create_with_volume(1, "db"));
     report_volume(&mut cluster, "data", None);
     let mut new = once(0);
@@ -135,7 +131,7 @@ fn each_end_of_an_attempt_removes_its_snapshot() {
         |cluster, _| drop(run(cluster, JobCommand::Delete { id: job_id(100) })),
     ];
     for end_it in ends {
-        let (cluster, new) = with_writer(ATTEMPT_LEVEL);
+        let (cluster, new) = with_writer();
         let (mut cluster, id) = begun(cluster, new);
         let plan = plan_for(&cluster.state, 1).unwrap();
         let mount = &plan.vms.iter().find(|vm| vm.vm == id).unwrap().mounts[0];
@@ -150,15 +146,13 @@ fn each_end_of_an_attempt_removes_its_snapshot() {
 
 #[test]
 fn a_run_whose_snapshot_is_refused_waits_and_creates_nothing() {
-    for (level, reason) in [(ATTEMPT_LEVEL, "a snapshot of \"data\""), (17, "only one VM at a time")] {
-        let (mut cluster, new) = with_writer(level);
-        let used = cluster.state.usage("default");
-        // This is enough for the VM or for the snapshot.
-        let quota = Quota { disk_mib: Some(used.disk_mib + new.spec.disk_mib), ..Quota::default() };
-        cluster.run(Command::SetQuota { project: "default".into(), quota }).unwrap();
-        put(&mut cluster, new);
-        let given = run(&mut cluster, begin(1, 1)).runs[0].run.reason.clone().unwrap();
-        assert!(given.contains(reason), "{given}");
-        assert_eq!(cluster.state.usage("default"), used);
-    }
+    let (mut cluster, new) = with_writer();
+    let used = cluster.state.usage("default");
+    // This is enough for the VM or for the snapshot.
+    let quota = Quota { disk_mib: Some(used.disk_mib + new.spec.disk_mib), ..Quota::default() };
+    cluster.run(Command::SetQuota { project: "default".into(), quota }).unwrap();
+    put(&mut cluster, new);
+    let given = run(&mut cluster, begin(1, 1)).runs[0].run.reason.clone().unwrap();
+    assert!(given.contains("a snapshot of \"data\""), "{given}");
+    assert_eq!(cluster.state.usage("default"), used);
 }

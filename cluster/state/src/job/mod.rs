@@ -20,7 +20,6 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::changes::Item;
-use crate::level::{ATTACHMENT_LEVEL, CONTROL_LEVEL, ZONE_LEVEL};
 use crate::table::Record;
 use crate::{NodeId, Refusal, Resource, State, list_version};
 
@@ -327,15 +326,6 @@ impl JobCommand {
     /// See [`Command::may_be_repeated`](crate::Command::may_be_repeated).
     pub fn may_be_repeated(&self) -> bool {
         !matches!(self, Self::Delete { .. } | Self::Run { .. })
-    }
-
-    /// See [`Command::level`](crate::Command::level).
-    pub(crate) fn level(&self) -> u32 {
-        match self {
-            Self::Put(job) if !job.attachments.secrets.is_empty() => CONTROL_LEVEL,
-            Self::Move { .. } => ZONE_LEVEL,
-            _ => ATTACHMENT_LEVEL,
-        }
     }
 
     /// See [`Command::configures`](crate::Command::configures).

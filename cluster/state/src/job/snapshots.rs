@@ -14,7 +14,6 @@ use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::VmSpec;
 use blixard_api::{VmId, VolumeId};
 
-use crate::level::ATTEMPT_LEVEL;
 use crate::project::usage;
 use crate::storage::StorageRefusal;
 use crate::vm::apply::Place;
@@ -24,9 +23,6 @@ use crate::{JobRecord, MountNeeds, NewVolume, Outcome, Refusal, State, VmRecord,
 impl State {
     /// The mounts for which the next attempt of a job gets snapshots, with their volumes.
     pub(super) fn mounts_to_snapshot<'a>(&'a self, job: &'a JobRecord) -> Vec<(Mount, &'a VolumeRecord)> {
-        if self.feature_level() < ATTEMPT_LEVEL {
-            return Vec::new();
-        }
         let read = job.attachments.disks().into_iter().filter(|mount| mount.read_only);
         read.filter_map(|mount| self.volume_named(&job.project, &mount.volume).map(|it| (mount, it.as_ref())))
             .filter(|(_, volume)| volume.node.is_some() && self.has_writer(volume))

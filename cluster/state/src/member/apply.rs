@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use blixard_api::vm::Desired;
 
-use crate::level::{ATTACHMENT_LEVEL, MOVE_LEVEL};
 use crate::member::{NODES_MAX, TOKENS_MAX};
 use crate::needs::{User, in_use};
 use crate::{
     Answer, ApiTokenRecord, JoinTokenRecord, MemberCommand, NodeFacts, NodeId, NodeRecord, Outcome, Refusal,
-    State, TrustRecord,
+    State, TrustRecord, upgrade,
 };
 
 impl State {
@@ -39,7 +38,9 @@ impl State {
                 Ok(Answer::Node(self.put_node(record)))
             }
             MemberCommand::Remove { node } => self.remove_node(*node),
-            MemberCommand::RaiseLevel { level, node, knows } => self.raise_level(*level, *node, *knows),
+            MemberCommand::RaiseLevel { level, node, knows } => {
+                upgrade::raise_level(self, *level, *node, *knows)
+            }
             MemberCommand::LimitDown(limit) => {
                 let cluster = self.cluster.edit(()).ok_or_else(|| Refusal::Changed("the cluster".into()))?;
                 cluster.down_limit = Some(*limit);
@@ -112,9 +113,7 @@ impl State {
             return Err(Refusal::TooManyNodes(NODES_MAX));
         }
         let cluster = self.cluster.one().ok_or(Refusal::NoToken)?;
-        if facts.feature_level < cluster.feature_level {
-            return Err(Refusal::Level { needs: cluster.feature_level, has: facts.feature_level });
-        }
+        upgrade::check_joining(self, facts)?;
         if facts.address.is_none() && facts.link_key.is_some() {
             self.check_nat()?;
         }
@@ -127,10 +126,11 @@ impl State {
         // The clock may be behind the one of an earlier join of the same host.
         node.plan_base = now_ms.saturating_mul(crate::member::cluster::REVISIONS_PER_MS).max(removed_plans);
         node.learn(facts);
-        node.offer.awaits_mobility = self.feature_level() >= MOVE_LEVEL;
+        node.offer.awaits_mobility = true;
         self.put_node(node);
         self.mesh_changed();
-        self.change_keepers();
+        // Other nodes may keep the images.
+        self.touch_all_plans();
         self.node_name_changed(id);
         let first = self.touch_plan(id);
         self.give_away(id, first);
@@ -174,8 +174,7 @@ impl State {
     fn remove_node(&mut self, node: NodeId) -> Outcome {
         let record = self.removable_node(node)?;
         self.pass_on_stored_data(node);
-        if let Some(cluster) = self.cluster.edit_if(&(), |cluster| cluster.feature_level >= ATTACHMENT_LEVEL)
-        {
+        if let Some(cluster) = self.cluster.edit(()) {
             cluster.removed_plans = cluster.removed_plans.max(record.plan_generation);
         }
         self.forget_volumes_on(node);
@@ -189,27 +188,10 @@ impl State {
         self.view.remove_node(node);
         self.mesh_changed();
         self.note_end_of_leases();
-        self.change_keepers();
+        // Other nodes may keep the images.
+        self.touch_all_plans();
         self.node_name_changed(node);
         Ok(Answer::Node(Arc::new(record)))
-    }
-
-    fn raise_level(&mut self, level: u32, node: NodeId, knows: u32) -> Outcome {
-        // What the node supports is recorded even if the command is refused, as in all released versions:
-        // replicas that differ in this would diverge.
-        if let Some(record) = self.nodes.edit_if(&node, |record| record.feature_level != knows) {
-            record.feature_level = knows;
-        }
-        if let Some(behind) = self.nodes.values().find(|node| node.feature_level < level) {
-            return Err(Refusal::NodeBehind {
-                name: behind.name.clone(),
-                knows: behind.feature_level,
-                wanted: level,
-            });
-        }
-        self.cluster.one().ok_or(Refusal::NoNode(node))?;
-        crate::upgrade::raise(self, level);
-        Ok(Answer::Done)
     }
 
     fn put_api_token(&mut self, token: &ApiTokenRecord) -> Outcome {

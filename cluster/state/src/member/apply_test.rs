@@ -4,8 +4,8 @@ use blixard_api::rights::{Rights, Role};
 
 use super::*;
 use crate::Command;
-use crate::level::DEFAULTS_LEVEL as LEVEL;
 use crate::testing::{Cluster, create, id, tell};
+use crate::upgrade::LEVEL;
 
 /// A feature level that this version does not support.
 const HIGHER: u32 = LEVEL + 1;

@@ -13,8 +13,11 @@ use crate::{Answer, NetworkRecord, NodeId, NodeRecord, Outcome, Refusal, State};
 /// The cluster as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterRecord {
-    /// The feature level that every member supports. An operator raises it.
+    /// The feature level that every member supports.
     pub feature_level: u32,
+    /// The level that the log has reached while the state still awaits its conversion; otherwise 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) raised_to: u32,
     /// When the cluster was created, or re-created from the data of one member, in milliseconds of Unix time.
     /// Members belong together if they have the same value.
     pub created_at_ms: u64,
@@ -30,14 +33,14 @@ pub struct ClusterRecord {
     /// How many nodes may be declared down without an operator. If absent, a third within a minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_limit: Option<DownLimit>,
-    /// Generation of the newest plan of all removed nodes; 0 below feature level 12. The host of such a node
-    /// can join again as a new one, whose plans must be newer.
+    /// Generation of the newest plan of all removed nodes. The host of such a node can join again as a new
+    /// one, whose plans must be newer.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub removed_plans: u64,
     /// The default sizes that an operator has set.
     #[serde(default, skip_serializing_if = "Sizes::is_empty")]
     pub defaults: Sizes,
-    /// The other defaults follow hosts and quotas. Clusters of older versions keep their small ones.
+    /// The other defaults follow hosts and quotas. Otherwise they are small and fixed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub automatic_sizes: bool,
     /// The default storage. Absent: the hosts' own disks.
@@ -111,6 +114,7 @@ impl State {
         }
         let first = ClusterRecord {
             feature_level,
+            raised_to: 0,
             created_at_ms: now_ms,
             // A cluster never makes 4096 revisions per millisecond, and the product stays below 2^53
             // until the year 2039.

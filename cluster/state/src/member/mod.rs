@@ -12,11 +12,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use blixard_api::cluster::DownLimit;
-use blixard_api::rights::{Rights, Role};
+use blixard_api::rights::Rights;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::level::{ACCESS_LEVEL, AUTHORITY_LEVEL, CONTROL_LEVEL, FIRST_LEVEL};
 use crate::secret::Sealed;
 use crate::table::Record;
 use crate::{NodeId, Resource, State, list_version};
@@ -61,7 +60,7 @@ pub struct Authority {
     pub created_at_ms: u64,
     /// Its key, PKCS#8 PEM. Empty if the key is encrypted.
     pub key_pem: Secret,
-    /// Its encrypted key (`cluster/src/auth/sealing.rs`). Absent if it was created below feature level 16.
+    /// Its encrypted key (`cluster/src/auth/sealing.rs`). Absent if the key is stored as plain text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sealed: Option<Sealed>,
 }
@@ -204,7 +203,7 @@ pub struct NodeFacts {
     #[serde(default)]
     pub public_key: Option<String>,
     /// The public key of its `blixard-link` (Ed25519), hexadecimal. A node with this key and without an
-    /// address is behind NAT. Absent below [`NAT_LEVEL`](crate::level::NAT_LEVEL).
+    /// address is behind NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link_key: Option<String>,
     /// Labels that describe its location and kind, such as `zone` and `rack`.
@@ -295,17 +294,6 @@ impl MemberCommand {
             Self::LimitDown(_) => "limit_down",
             Self::PutApiToken(_) => "put_api_token",
             Self::DeleteApiToken { .. } => "delete_api_token",
-        }
-    }
-
-    /// The lowest feature level at which the command may be proposed.
-    pub fn level(&self) -> u32 {
-        match self {
-            Self::SetTrust(trust) if trust.sealing_keys().next().is_some() => AUTHORITY_LEVEL,
-            Self::PutApiToken(token) if token.rights.role == Role::Admin => CONTROL_LEVEL,
-            // Older versions would take it for a token with all rights.
-            Self::PutApiToken(token) if !token.rights.is_all() => ACCESS_LEVEL,
-            _ => FIRST_LEVEL,
         }
     }
 

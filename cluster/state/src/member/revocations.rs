@@ -2,7 +2,7 @@
 
 use crate::{ApiTokenRecord, Resource, State};
 
-/// Precedes the digest of a suspended token. No secret has such a digest, so nodes of all versions refuse it.
+/// Precedes the digest of a suspended token. No secret has such a digest, so nodes refuse it.
 const SUSPENDED: &str = "suspended:";
 
 impl ApiTokenRecord {

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
 use crate::table::Record;
-use crate::{NodeId, NodeRecord, Refusal, Resource, State, level};
+use crate::{NodeId, NodeRecord, Refusal, Resource, State};
 
 /// Longest problem that is recorded, in characters.
 const PROBLEM_MAX: usize = 1024;
@@ -205,7 +205,7 @@ impl State {
 
     /// Whether the hosts should have tunnels.
     pub fn needs_mesh(&self) -> bool {
-        self.feature_level() >= level::MESH && self.nodes.len() > 1
+        self.nodes.len() > 1
     }
 
     /// A node's place in the mesh.
@@ -250,8 +250,6 @@ impl State {
     pub fn mesh_problem(&self, node: NodeId) -> Option<String> {
         let text = if self.nodes.len() < 2 {
             return None;
-        } else if self.feature_level() < level::MESH {
-            "the feature level is too low; upgrade all nodes, then: blixard cluster raise-level"
         } else if self.mesh().is_none() {
             "the tunnels have no free addresses yet; name some: blixard cluster mesh --range ADDRESS/18"
         } else if self.awaits_tunnels(node) {

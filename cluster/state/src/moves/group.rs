@@ -12,7 +12,6 @@ use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::{MoveMethod, MoveRefusal, Subject, ids_of};
-use crate::level::MOVE_LEVEL;
 use crate::{NodeId, State, VmRecord, VolumeRecord};
 
 /// What moves together.
@@ -194,11 +193,8 @@ impl State {
         if works { Ok(()) } else { Err(MoveRefusal::NodeAway(self.node_name(node))) }
     }
 
-    /// Checks that the cluster and the agent of a node can move, pause and suspend VMs.
+    /// Checks that the agent of a node can move, pause and suspend VMs.
     pub(crate) fn check_agent_moves(&self, node: NodeId) -> Result<(), MoveRefusal> {
-        if self.feature_level() < MOVE_LEVEL {
-            return Err(MoveRefusal::Level(MOVE_LEVEL));
-        }
         let has_moves = self.node(node).is_some_and(|node| node.offer.has_moves);
         if has_moves { Ok(()) } else { Err(MoveRefusal::OldAgent(self.node_name(node))) }
     }
@@ -344,7 +340,7 @@ impl State {
 
     /// What a VM has on its node beside its volumes, in MiB.
     fn data_mib(&self, vm: &VmRecord, is_suspended: bool) -> u64 {
-        let disk_mib = if self.has_disk(vm) && vm.root_volume().is_none() { vm.spec.disk_mib } else { 0 };
+        let disk_mib = if vm.has_volume && vm.root_volume().is_none() { vm.spec.disk_mib } else { 0 };
         let memory_mib = if is_suspended { vm.config().spec.memory_mib.into() } else { 0 };
         disk_mib.saturating_add(memory_mib).saturating_add(vm.saved_mib())
     }

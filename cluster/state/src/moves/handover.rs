@@ -96,7 +96,7 @@ impl State {
                 Some(_) => fork,
             });
             if stamp.passage == Passage::Restart {
-                (vm.start, vm.observed) = (self.next_start(&vm), Observed::nothing(vm.observed.start));
+                (vm.start, vm.observed) = (vm.next_start(), Observed::nothing(vm.observed.start));
                 (vm.upkeep.leaving, vm.upkeep.parked_since, vm.upkeep.withdrawal) = (None, 0, None);
                 vm.running = None;
             }

@@ -17,8 +17,6 @@ pub enum MoveRefusal {
     NoSubject,
     #[error("the limit of {0} unfinished moves is reached")]
     TooMany(usize),
-    #[error("the cluster needs feature level {0} for this")]
-    Level(u32),
     #[error("the agent of node {0} is too old to move, pause or suspend VMs")]
     OldAgent(String),
     #[error("node {0} does not answer, or its agent does not work")]
@@ -98,9 +96,6 @@ impl MoveRefusal {
             Self::TooMany(_) => "wait; see blixard migrate --list".into(),
             Self::Moving { .. } => {
                 "wait for that move (blixard migrate --list), or end it with --cancel".into()
-            }
-            Self::Level(_) => {
-                "install the new version on all nodes, then: blixard cluster raise-level".into()
             }
             Self::OldAgent(node) => format!("upgrade the host of node {node}, and restart its agent"),
             Self::NodeAway(node) => format!("wait for it; see blixard node inspect {node}"),

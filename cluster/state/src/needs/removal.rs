@@ -7,7 +7,6 @@ use blixard_agent_api::{BlobRef, Digest};
 use blixard_api::image::COMMON;
 
 use super::{Need, User};
-use crate::level::NEEDS_LEVEL;
 use crate::{
     ImageRecord, KernelRecord, NetworkRecord, Refusal, State, VmRecord, VolumeRecord, VolumeRefusal,
 };
@@ -102,7 +101,7 @@ impl State {
         let may_match = |text: &str| digests.iter().any(|digest| text.contains(digest.as_str()));
         let is_spare =
             || self.spare_images(&image.project, &may_match).iter().any(|(_, name)| digests.contains(name));
-        is_needed || (self.feature_level() >= NEEDS_LEVEL && is_spare())
+        is_needed || is_spare()
     }
 
     /// The images of an owner whose content nothing needs.
@@ -145,22 +144,8 @@ impl State {
             .chain(self.services_in(&network.name).map(|service| User::Service(service)))
     }
 
-    /// Whether all members count this user of a network. Older ones count only VMs.
-    fn is_counted_by_all(&self, user: User<'_>) -> bool {
-        self.feature_level() >= NEEDS_LEVEL || matches!(user, User::Vm(_))
-    }
-
     pub(crate) fn check_network_unneeded(&self, network: &NetworkRecord) -> Result<(), Refusal> {
-        in_use(self.users_of_network(network).filter(|user| self.is_counted_by_all(*user)))
-    }
-
-    /// Lets the proposer of a network's removal check what the state may not at its feature level.
-    ///
-    /// # Errors
-    /// [`Refusal::InUse`].
-    pub fn check_before_network_removal(&self, name: &str) -> Result<(), Refusal> {
-        let users = self.network(name).into_iter().flat_map(|network| self.users_of_network(network));
-        in_use(users.filter(|user| !self.is_counted_by_all(*user)))
+        in_use(self.users_of_network(network))
     }
 
     pub(crate) fn check_volume_unneeded(&self, volume: &VolumeRecord) -> Result<(), Refusal> {

@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 
 use crate::application::rollout::RolloutChange;
 use crate::application::rollout::tests::begin;
-use crate::level::NEEDS_LEVEL;
 use crate::testing::{Cluster, blob, create, id, image, job_id, network};
 use crate::{Command, ImageRecord, JobCommand, NetworkCommand};
 
@@ -51,17 +50,14 @@ fn a_rollout_needs_its_new_image_until_it_ends_and_the_old_one_while_a_vm_is_on_
 }
 
 #[test]
-fn below_the_feature_level_only_the_proposer_protects_the_network_of_a_job() {
-    for level in [NEEDS_LEVEL - 1, NEEDS_LEVEL] {
-        let mut cluster = Cluster::at_level(16, level);
-        let job = json!({
-            "id": job_id(1), "project": "team", "name": "nightly", "spec": { "image": "img" },
-            "settings": { "schedule": "@daily" }, "replace": false,
-        });
-        cluster.run(network("team")).unwrap();
-        cluster.run(Command::Job(JobCommand::Put(serde_json::from_value(job).unwrap()))).unwrap();
-        let checked = cluster.state.check_before_network_removal("team/default");
-        let applied = cluster.run(Command::Network(NetworkCommand::Delete { name: "team/default".into() }));
-        assert_eq!((checked.is_err(), applied.is_err()), (level < NEEDS_LEVEL, level == NEEDS_LEVEL));
-    }
+fn the_network_of_a_job_cannot_be_removed() {
+    let mut cluster = Cluster::new(16);
+    let job = json!({
+        "id": job_id(1), "project": "team", "name": "nightly", "spec": { "image": "img" },
+        "settings": { "schedule": "@daily" }, "replace": false,
+    });
+    cluster.run(network("team")).unwrap();
+    cluster.run(Command::Job(JobCommand::Put(serde_json::from_value(job).unwrap()))).unwrap();
+    let applied = cluster.run(Command::Network(NetworkCommand::Delete { name: "team/default".into() }));
+    assert!(matches!(applied, Err(crate::Refusal::InUse { .. })));
 }

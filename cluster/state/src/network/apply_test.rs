@@ -4,7 +4,6 @@ use blixard_api::VmId;
 use blixard_netd_api::Subnet;
 
 use super::*;
-use crate::level::ATTACHMENT_LEVEL;
 use crate::testing::{Cluster, create, id, network};
 use crate::{Answer, Command, VmRecord, invariants};
 
@@ -76,13 +75,11 @@ fn each_project_has_its_own_network_and_the_default_project_the_common_one() {
 }
 
 #[test]
-fn below_the_feature_level_all_projects_share_a_network_and_their_vms_stay_in_it() {
-    let mut cluster = Cluster::at_level(16, ATTACHMENT_LEVEL - 1);
+fn a_vm_from_before_its_project_had_a_network_stays_in_the_common_one() {
+    let mut cluster = Cluster::at_level(16, 8);
     let vm = cluster.vm(create_in(1, "shop", None));
     assert_eq!(nic(&vm).0, "default");
-    let mut level = cluster.state.cluster().unwrap().as_ref().clone();
-    level.feature_level = ATTACHMENT_LEVEL;
-    cluster.state.cluster.put(level);
+    crate::upgrade::convert(&mut cluster.state);
     cluster.run(network("shop")).unwrap();
     assert_eq!(nic(cluster.state.vm(id(1)).unwrap()).0, "default");
     assert_eq!(nic(&cluster.vm(create_in(2, "shop", None))).0, "shop/default");
@@ -174,20 +171,20 @@ fn vm_ids_that_would_give_two_nics_the_same_name_are_refused() {
     let similar = VmId::from_parts(1_795_000_000_001, (1 << 60) | 1);
     let nic = |id| blixard_netd_api::NicId::new(id, 0);
     assert_eq!(nic(similar), nic(id(1)));
-    for (level, is_possible) in [(ATTACHMENT_LEVEL - 1, true), (ATTACHMENT_LEVEL, false)] {
+    for (level, is_possible) in [(8, true), (crate::feature_level(), false)] {
         let mut cluster = Cluster::at_level(16, level);
         cluster.run(create(1, "a")).unwrap();
         let mut other = create(2, "b");
         if let Command::CreateVm { id, .. } = &mut other {
             *id = similar;
         }
-        assert_eq!(cluster.run(other).is_ok(), is_possible, "below the level all versions decide alike");
+        assert_eq!(cluster.run(other).is_ok(), is_possible);
     }
 }
 
 #[test]
 fn the_name_of_a_nic_stays_taken_until_all_vms_that_share_it_are_gone() {
-    let mut cluster = Cluster::at_level(16, ATTACHMENT_LEVEL - 1);
+    let mut cluster = Cluster::at_level(16, 8);
     let similar = |number: u128| id((number << 60) | 1);
     let create = |number, name| {
         let mut command = create(1, name);
@@ -200,9 +197,7 @@ fn the_name_of_a_nic_stays_taken_until_all_vms_that_share_it_are_gone() {
     cluster.run(create(1, "b")).unwrap();
     cluster.run(Command::DeleteVm { id: similar(1), force: true, if_generation: None }).unwrap();
     cluster.run(Command::ForgetVm { id: similar(1), epoch: 1 }).unwrap();
-    let mut level = cluster.state.cluster().unwrap().as_ref().clone();
-    level.feature_level = ATTACHMENT_LEVEL;
-    cluster.state.cluster.put(level);
+    crate::upgrade::convert(&mut cluster.state);
     assert_eq!(cluster.run(create(2, "c")), Err(Refusal::IdTaken(similar(2))));
 }
 
@@ -223,11 +218,9 @@ fn a_vm_gets_the_requested_address_unless_it_is_taken_or_outside_the_subnet() {
 
 #[test]
 fn a_fork_is_in_the_network_of_its_parent_with_its_own_address_and_no_ports() {
-    let mut cluster = Cluster::at_level(16, ATTACHMENT_LEVEL - 1);
+    let mut cluster = Cluster::at_level(16, 8);
     cluster.run(create_in(1, "shop", None)).unwrap();
-    let mut level = cluster.state.cluster().unwrap().as_ref().clone();
-    level.feature_level = ATTACHMENT_LEVEL;
-    cluster.state.cluster.put(level);
+    crate::upgrade::convert(&mut cluster.state);
     let mut fixed = create_at(2, "10.88.0.9");
     if let Command::CreateVm { attachments, .. } = &mut fixed {
         attachments.ports = vec!["8080:80".parse().unwrap()];

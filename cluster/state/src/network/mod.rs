@@ -23,7 +23,6 @@ use blixard_vmm_api::config::MacAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::level::{ATTACHMENT_LEVEL, IPV4_NAMES_LEVEL, NICS_LEVEL};
 use crate::table::Record;
 use crate::{NodeId, Refusal, Resource, State, VmRecord, list_version};
 
@@ -197,17 +196,6 @@ impl NetworkCommand {
             Self::Delete { .. } => "delete_network",
             Self::Allow { .. } => "allow_network",
             Self::AllowPorts { .. } => "allow_ports",
-        }
-    }
-
-    /// See [`Command::level`](crate::Command::level).
-    pub fn level(&self) -> u32 {
-        match self {
-            Self::Create { grows: true, .. } | Self::AddSubnet { .. } => crate::level::MESH,
-            Self::Create { internal: true, .. } | Self::Create { ip_range: Some(_), .. } => NICS_LEVEL,
-            Self::Create { ipv4_names_only: true, .. } | Self::Update { .. } => IPV4_NAMES_LEVEL,
-            Self::AllowPorts { .. } => crate::level::MESH,
-            _ => ATTACHMENT_LEVEL,
         }
     }
 
@@ -420,14 +408,9 @@ pub(crate) fn show_port(wanted: &blixard_api::attachments::Port, first: u16, las
 }
 
 impl State {
-    /// Whether projects have networks of their own. Below feature level 12 all VMs share one.
-    pub fn has_project_networks(&self) -> bool {
-        self.feature_level() >= ATTACHMENT_LEVEL
-    }
-
     /// The full name of the network that a new VM of this project gets when it asks for `name`.
     pub fn network_name(&self, project: &str, name: &str) -> String {
-        if self.has_project_networks() { full_name(project, name) } else { name.to_owned() }
+        full_name(project, name)
     }
 
     /// Networks of a project in order of name.

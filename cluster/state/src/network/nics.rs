@@ -7,7 +7,6 @@ use blixard_api::nic::{MacAddr, Nic, NicView};
 use super::Owner;
 use super::address::{HostRange, nic};
 use super::subnets::check_routes;
-use crate::level::NICS_LEVEL;
 use crate::{NetworkRecord, NetworkRefusal, NicRecord, Refusal, State, VmRecord};
 
 impl VmRecord {
@@ -44,11 +43,9 @@ impl State {
     /// Gives a VM its address in each network: the one that it asks for, the one that it has, or the next
     /// free one. A refusal changes nothing.
     pub(crate) fn attach(&mut self, vm: &mut VmRecord) -> Result<(), Refusal> {
-        // Older members give a new address with each change.
-        let keeps = self.feature_level() >= NICS_LEVEL;
         let (mut nics, mut drawn) = (Vec::new(), Vec::new());
         for (name, address) in self.wanted_addresses(vm) {
-            let present = vm.nics().find(|nic| keeps && address.is_none() && nic.network == name);
+            let present = vm.nics().find(|nic| address.is_none() && nic.network == name);
             let nic = present.cloned().map_or_else(|| self.new_nic(vm, &name, address), Ok)?;
             if present.is_none() && address.is_none() {
                 drawn.push((name, nic.host));
@@ -101,7 +98,7 @@ impl State {
         }
     }
 
-    fn free_address(&self, name: &str) -> Result<NicRecord, Refusal> {
+    pub(crate) fn free_address(&self, name: &str) -> Result<NicRecord, Refusal> {
         let network = self.networks.get(name).ok_or_else(|| Refusal::NoNetwork(name.to_owned()))?;
         let (of_vms, reserved) = (self.hosts.get(name), self.reserved.get(name));
         let is_taken = |host: u32| {

@@ -4,33 +4,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::level::AGENT_LEVEL;
 use crate::{NodeId, NodeRecord, NodeStatus, State, VmRecord, scheduler, scheduling};
 
 impl State {
-    /// Whether every member supports these records. Otherwise members would apply the same entry differently.
-    pub fn tracks_agents(&self) -> bool {
-        self.feature_level() >= AGENT_LEVEL
-    }
-
     /// Whether hosts get leases. The only node of a cluster needs none, because no other one could start its
     /// VMs.
     pub fn has_leases(&self) -> bool {
         self.nodes.len() > 1
     }
 
-    /// Like [`State::touch_plan`], for changes that plans show only from this feature level on.
-    pub(crate) fn touch_plan_of_agent(&mut self, node: NodeId) {
-        if self.tracks_agents() {
-            self.touch_plan(node);
-        }
-    }
-
     /// Raises the plan that a lease of this node requires to `generation`. VMs from older plans may run
     /// elsewhere by now, or their names and addresses may belong to others. See [`NodeRecord::lease_from`].
     pub(crate) fn give_away(&mut self, node: NodeId, generation: u64) {
-        let tracks = self.tracks_agents();
-        if let Some(record) = self.nodes.edit_if(&node, |node| tracks && node.lease_generation < generation) {
+        if let Some(record) = self.nodes.edit_if(&node, |node| node.lease_generation < generation) {
             record.lease_generation = generation;
         }
     }
@@ -38,7 +24,7 @@ impl State {
     /// Records that a VM has a volume, if a report shows that it has run. Once the plan says so, the agent
     /// does not replace a missing volume with an empty one.
     pub(crate) fn note_volume(&mut self, vm: &mut VmRecord) {
-        if self.tracks_agents() && !vm.has_volume && vm.has_run() {
+        if !vm.has_volume && vm.has_run() {
             vm.has_volume = true;
             self.touch_plan(vm.node);
         }

@@ -6,7 +6,7 @@ use blixard_api::vm::Phase;
 use super::*;
 use crate::plan::plan_for;
 use crate::testing::{Cluster, create, id, image};
-use crate::{AgentTrouble, Capacity, Command, Departure, MemberCommand, NodeChange, Observed, VmChange};
+use crate::{AgentTrouble, Capacity, Command, Departure, NodeChange, Observed, VmChange};
 
 fn cluster(nodes: u64) -> Cluster {
     let mut cluster = Cluster::with_nodes(16, nodes);
@@ -74,20 +74,6 @@ fn after_a_confirmed_removal_of_a_vm_a_lease_requires_no_newer_plan() {
     let gone = cluster.vm(Command::DeleteVm { id: id(1), force: true, if_generation: None });
     cluster.run(Command::ForgetVm { id: id(1), epoch: 2 }).unwrap();
     assert_eq!(cluster.state.node(2).unwrap().lease_from(), gone.unlisted_since, "its name is free");
-}
-
-#[test]
-fn below_the_feature_level_a_lease_requires_the_newest_plan() {
-    let mut older = Cluster::at_level(16, AGENT_LEVEL - 1);
-    older.run(create(1, "a")).unwrap();
-    older.run(report(1, 1, 1, Phase::Running)).unwrap();
-    let (asked, newest) = lease(&older);
-    assert_eq!(asked, newest);
-    assert!(!has_volume(&older, 1));
-    let raise = MemberCommand::RaiseLevel { level: AGENT_LEVEL, node: 1, knows: AGENT_LEVEL };
-    older.run(Command::Member(Box::new(raise))).unwrap();
-    assert_eq!(lease(&older).0, newest);
-    assert!(lease(&older).1 > newest && has_volume(&older, 1), "plans contain more at this level");
 }
 
 #[test]

@@ -31,9 +31,7 @@ impl State {
             | NodeChange::DrainWithDefault { grace_ms }
             | NodeChange::DrainSlow { grace_ms } => {
                 node.cordoned = true;
-                if self.keeps_own_disks() {
-                    offer.drain_revision = self.revision;
-                }
+                offer.drain_revision = self.revision;
                 offer.drain_grace_ms = Some(*grace_ms);
                 offer.drain_grace_is_default = !matches!(change, NodeChange::Drain { .. });
                 if matches!(change, NodeChange::DrainSlow { .. }) {
@@ -76,7 +74,7 @@ impl State {
         if self.nodes.get(&id).is_none_or(|before| **before != node) {
             self.put_node(node);
             if matches!(change, NodeChange::Leased(_)) {
-                self.touch_plan_of_agent(id);
+                self.touch_plan(id);
             }
             if has_other_cpu {
                 self.touch_all_plans();
@@ -154,15 +152,14 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::level::SIZES_LEVEL;
     use crate::testing::{Cluster, init};
     use crate::{Capacity, Command};
 
     /// A cluster of one node that has reported no capacity.
-    fn new(level: u32, is_automatic: bool) -> Cluster {
+    fn new(is_automatic: bool) -> Cluster {
         let (mut cluster, mut first) = (Cluster::default(), init(24));
-        let Command::InitCluster { feature_level, automatic_sizes, .. } = &mut first else { panic!() };
-        (*feature_level, *automatic_sizes) = (level, is_automatic);
+        let Command::InitCluster { automatic_sizes, .. } = &mut first else { panic!() };
+        *automatic_sizes = is_automatic;
         cluster.run(first).unwrap();
         cluster
     }
@@ -175,10 +172,9 @@ mod tests {
 
     #[test]
     fn a_new_node_reserves_memory_for_its_host_until_the_operator_decides() {
-        assert_eq!(reserve_after(&mut new(SIZES_LEVEL, true), 1024), 256);
-        assert_eq!(reserve_after(&mut new(SIZES_LEVEL, false), 65_536), 0);
-        assert_eq!(reserve_after(&mut new(SIZES_LEVEL - 1, true), 65_536), 0, "as older versions do");
-        let mut cluster = new(SIZES_LEVEL, true);
+        assert_eq!(reserve_after(&mut new(true), 1024), 256);
+        assert_eq!(reserve_after(&mut new(false), 65_536), 0);
+        let mut cluster = new(true);
         assert_eq!(reserve_after(&mut cluster, 65_536), 2560);
         cluster.run(Command::Node { node: 1, change: NodeChange::Policy(Box::default()) }).unwrap();
         assert_eq!(reserve_after(&mut cluster, 131_072), 0);

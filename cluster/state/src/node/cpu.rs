@@ -3,13 +3,12 @@
 use blixard_agent_api::HostReport;
 use blixard_vmm_api::cpu::CpuBaseline;
 
-use crate::level::MOVE_LEVEL;
 use crate::{Command, NodeChange, NodeId, State};
 
 impl State {
     /// The command that records whether an agent can move VMs, and its processor, if that has changed.
     pub fn mobility_news(&self, node: NodeId, report: &HostReport) -> Option<Command> {
-        let offer = &self.node(node).filter(|_| self.feature_level() >= MOVE_LEVEL)?.offer;
+        let offer = &self.node(node)?.offer;
         // An agent that has just started may not have asked its VMM yet.
         let cpu = report.cpu.as_ref().or(offer.cpu.as_ref().filter(|_| report.has_moves));
         let is_news = (offer.has_moves, offer.cpu.as_ref()) != (report.has_moves, cpu);

@@ -16,7 +16,6 @@ use blixard_api::watch::Kind;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::level::FIRST_LEVEL;
 use crate::table::{Record, is_zero};
 use crate::{AnomalyRecord, NodeFacts, NodeId, NodeOffer, NodeStatus, State, scheduling};
 
@@ -62,8 +61,7 @@ pub struct NodeRecord {
     /// above those that its agent may know from a cluster that the node left.
     #[serde(default)]
     pub plan_base: u64,
-    /// Generation of the oldest plan with which its agent may have a lease ([`NodeRecord::lease_from`]); 0
-    /// below feature level 9.
+    /// Generation of the oldest plan with which its agent may have a lease ([`NodeRecord::lease_from`]).
     #[serde(default, skip_serializing_if = "is_zero")]
     pub lease_generation: u64,
     /// What it offers, and its status.
@@ -103,7 +101,7 @@ impl NodeRecord {
             link_key: None,
             labels: BTreeMap::new(),
             version: String::new(),
-            feature_level: FIRST_LEVEL,
+            feature_level: 0,
             trust_version: 0,
             cordoned: false,
             joined_with: None,
@@ -130,10 +128,8 @@ impl NodeRecord {
     /// A VM that was asked to stop or to be deleted may still run, because the agent does not know yet. Until
     /// the agent confirms, the VM is not placed elsewhere and keeps its name and addresses. For a node that
     /// joins, the first plan counts, since its agent may know VMs from an earlier membership.
-    ///
-    /// Below feature level 9 this is not recorded, and the newest plan counts.
     pub fn lease_from(&self) -> u64 {
-        if self.lease_generation == 0 { self.plan_generation } else { self.lease_generation }
+        self.lease_generation
     }
 
     /// Whether the records differ at most in `plan_generation`, which each change of a VM raises. `Tracker`

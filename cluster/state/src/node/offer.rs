@@ -8,10 +8,6 @@ use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::share::Sharing;
 use serde::{Deserialize, Serialize};
 
-use crate::level::{
-    AGENT_LEVEL, ANOMALY_LEVEL, BACKUP_LEVEL, DEVICE_LEVEL, FIRST_LEVEL, MOVE_LEVEL, REBOOT_LEVEL,
-    SHARE_LEVEL, STOP_GRACE_LEVEL,
-};
 use crate::schedule::Copies;
 use crate::storage::Access;
 use crate::table::is_zero;
@@ -28,28 +24,28 @@ pub struct NodeOffer {
     /// Images of the cluster that it does not have yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lacks: Vec<Digest>,
-    /// What its host can share. Recorded from feature level 18 on.
+    /// What its host can share.
     #[serde(skip_serializing_if = "Sharing::is_empty")]
     pub sharing: Sharing,
-    /// How many PCI devices of each kind its host offers. Recorded from feature level 18 on.
+    /// How many PCI devices of each kind its host offers.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub devices: BTreeMap<String, u32>,
-    /// For each kind, why its first unusable device cannot be used. Recorded from feature level 18 on.
+    /// For each kind, why its first unusable device cannot be used.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unusable_devices: BTreeMap<String, String>,
-    /// What a snapshot costs on its host. Recorded from feature level 18 on.
+    /// What a snapshot costs on its host.
     #[serde(skip_serializing_if = "Copies::is_full")]
     pub copies: Copies,
     /// Whether it can use each storage that it has checked.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub storages: BTreeMap<String, Access>,
-    /// Its agent can move, pause and suspend VMs. Recorded from feature level 18 on.
+    /// Its agent can move, pause and suspend VMs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_moves: bool,
-    /// It has not reported `has_moves` since it joined, or since the feature level was raised.
+    /// It has not reported `has_moves` yet.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub awaits_mobility: bool,
-    /// The features of its processor. Recorded from feature level 18 on.
+    /// The features of its processor.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu: Option<CpuBaseline>,
     /// Set while its VMs are being moved away: the time that each has for a clean shutdown, in milliseconds.
@@ -57,7 +53,7 @@ pub struct NodeOffer {
     /// That time applies only to VMs without `stop_grace_ms`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub drain_grace_is_default: bool,
-    /// Revision of the newest request to drain it. Recorded from feature level 18 on.
+    /// Revision of the newest request to drain it.
     #[serde(skip_serializing_if = "is_zero")]
     pub drain_revision: u64,
     /// Its status.
@@ -83,7 +79,7 @@ pub struct NodeOffer {
     /// another node can take them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<AgentTrouble>,
-    /// The anomalies of its host and its VMs. Recorded from feature level 18 on.
+    /// The anomalies of its host and its VMs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub anomalies: Vec<AnomalyRecord>,
     /// The `since_ms` of the newest anomaly for which it was drained.
@@ -208,22 +204,6 @@ pub enum NodeChange {
 }
 
 impl NodeChange {
-    /// See [`Command::level`](crate::Command::level).
-    pub(crate) fn level(&self) -> u32 {
-        match self {
-            Self::Agent(_) => AGENT_LEVEL,
-            Self::Anomalies(_) | Self::DrainSlow { .. } => ANOMALY_LEVEL,
-            Self::Policy(policy) if policy.drain_when_slow => ANOMALY_LEVEL,
-            Self::Sharing(_) => SHARE_LEVEL,
-            Self::Devices(_) | Self::UnusableDevices(_) => DEVICE_LEVEL,
-            Self::Copies(_) => BACKUP_LEVEL,
-            Self::Mobility { .. } => MOVE_LEVEL,
-            Self::Reboot { .. } => REBOOT_LEVEL,
-            Self::DrainWithDefault { .. } => STOP_GRACE_LEVEL,
-            _ => FIRST_LEVEL,
-        }
-    }
-
     /// See [`Command::configures`](crate::Command::configures).
     pub(crate) fn configures(&self, node: NodeId) -> Option<Resource> {
         let by_operator = matches!(

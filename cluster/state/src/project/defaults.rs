@@ -4,7 +4,6 @@ use blixard_api::project::Quota;
 use blixard_api::sizes::{Defaults, Sizes};
 
 use super::ProjectRecord;
-use crate::level::SIZES_LEVEL;
 use crate::{Answer, Outcome, State};
 
 /// Automatic memory in MiB. PostgreSQL and a Java server run in the first size.
@@ -15,10 +14,9 @@ const VMS_PER_HOST: u64 = 3;
 const DISK_MIB: u64 = 4096;
 
 impl State {
-    /// The default sizes of a project, or with an empty name those of the cluster. `None` below the feature
-    /// level that has them.
+    /// The default sizes of a project, or with an empty name those of the cluster, once that exists.
     pub fn defaults(&self, project: &str) -> Option<Defaults> {
-        let record = self.cluster().filter(|cluster| cluster.feature_level >= SIZES_LEVEL)?;
+        let record = self.cluster()?;
         let (cluster, quota) = (record.defaults, self.quota(project));
         let project = self.projects.get(project).map(|record| record.defaults).unwrap_or_default();
         let host_mib = self.nodes().filter_map(|node| Some(node.offer.capacity?.memory_mib)).max();
@@ -28,10 +26,9 @@ impl State {
         Some(Defaults { cluster, project, effective: project.or(cluster).or(built_in), estimate_mib_max })
     }
 
-    /// Whether the cluster was created to choose sizes that suit its hosts, and its feature level allows
-    /// that.
+    /// Whether the cluster was created to choose sizes that suit its hosts.
     pub(crate) fn has_automatic_sizes(&self) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.automatic_sizes && cluster.feature_level >= SIZES_LEVEL)
+        self.cluster().is_some_and(|cluster| cluster.automatic_sizes)
     }
 
     pub(crate) fn set_defaults(&mut self, project: Option<&str>, defaults: Sizes) -> Outcome {

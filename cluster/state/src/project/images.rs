@@ -94,7 +94,6 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::level::PROJECT_IMAGE_LEVEL;
     use crate::testing::{Cluster, blob, create, image};
     use crate::{Command, image_key};
 
@@ -124,7 +123,6 @@ mod tests {
             cluster.run(put("a", &format!("n{number}"), 7)).unwrap();
         }
         let tag = Command::TagImage { image: image_key("a", "n0"), name: "more".into() };
-        assert_eq!([tag.level(), put("a", "n0", 7).level()], [PROJECT_IMAGE_LEVEL; 2]);
         assert!(matches!(cluster.run(tag), Err(Refusal::TooManyImages { .. })));
         for project in ["a", "a-b", COMMON] {
             cluster.run(put(project, "n0", 8)).unwrap();

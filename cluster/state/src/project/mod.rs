@@ -128,7 +128,7 @@ impl State {
         self.check_beside_kept(project, more.disk_mib)
     }
 
-    /// The part of [`Self::check_usage`] that holds at all feature levels.
+    /// The part of [`Self::check_usage`] that ignores kept disks.
     pub(crate) fn check_without_kept(&self, project: &str, more: Usage) -> Result<(), Refusal> {
         let together = self.usage(project).plus(more);
         match self.quota(project).passed_by(&together) {

@@ -8,31 +8,21 @@ use blixard_api::vm::Desired;
 use blixard_api::{VmId, VolumeId};
 
 use super::{NewerPlan, Note, RestoreCommand, RestoreRecord, RestoreRefusal, Subject, UnheardRecord};
-use crate::level::RESTORE_LEVEL;
 use crate::network::address::HostRange;
 use crate::{Answer, JobCommand, NodeId, Outcome, Resource, State, VmRecord, VolumeCommand, VolumeRecord};
 
 impl State {
-    /// Outside the log: begins a new incarnation in the restored state, at this revision. Below the feature
-    /// level of that state, it only gives up the work that may have been done since.
+    /// Outside the log: begins a new incarnation in the restored state, at this revision.
     pub fn begin_restore(&mut self, revision: u64, now_ms: u64) {
-        if self.feature_level() >= RESTORE_LEVEL {
-            let older_revision = self.revision;
-            self.restore.put(RestoreRecord { revision, older_revision, ..RestoreRecord::default() });
-            self.forget_import();
-            self.await_hosts();
-            self.drop_moves();
-            self.now_ms = now_ms;
-            self.drop_node_moves();
-            self.drop_expiries();
-            self.withdraw_all_addresses(revision);
-        } else {
-            // An unfinished copy would replace a newer volume with its name.
-            let copies = self.volumes.values().filter(|volume| volume.copy_of.is_some() && !volume.exists);
-            for copy in copies.cloned().collect::<Vec<_>>() {
-                self.put_volume(VolumeRecord { exists: true, ..VolumeRecord::clone(&copy) });
-            }
-        }
+        let older_revision = self.revision;
+        self.restore.put(RestoreRecord { revision, older_revision, ..RestoreRecord::default() });
+        self.forget_import();
+        self.await_hosts();
+        self.drop_moves();
+        self.now_ms = now_ms;
+        self.drop_node_moves();
+        self.drop_expiries();
+        self.withdraw_all_addresses(revision);
         self.begin_incarnation(revision, now_ms);
         // A run without a node may have begun on any host.
         self.drop_runs(now_ms, |_, vm| vm.is_none_or(|vm| vm.unlisted_since > 0));

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::address::{AddressPoolRecord, Target};
 use crate::mesh::MeshRecord;
-use crate::{NodeId, State, VmRecord, level};
+use crate::{NodeId, State, VmRecord};
 
 /// Most bytes of labels, services, pools and addresses. Each start of a VM waits until the plan is stored.
 const RECORDS_BYTES_MAX: u64 = 2 << 20;
@@ -87,7 +87,7 @@ pub struct HostAddress {
 }
 
 impl Memo {
-    /// `None` below the feature level of the mesh, and after an older agent has stored the plan.
+    /// `None` if the stored plan has none.
     pub(super) fn of(plan: &HostPlan) -> Option<Self> {
         serde_json::from_str(&plan.memo).ok()
     }
@@ -123,9 +123,6 @@ impl State {
         node: NodeId,
         vms: impl Iterator<Item = &'a Arc<VmRecord>>,
     ) -> String {
-        if self.feature_level() < level::MESH {
-            return String::new();
-        }
         let vms: BTreeMap<VmId, &VmRecord> = vms.map(|vm| (vm.id, vm.as_ref())).collect();
         let far = vms.values().filter(|vm| self.is_far_from_volumes(vm));
         let mut memo = Memo {
@@ -191,11 +188,9 @@ impl State {
 
     /// Changes the plans of all other nodes, because their memos have the name of this one.
     pub(crate) fn node_name_changed(&mut self, node: NodeId) {
-        if self.feature_level() >= level::MESH {
-            let others: Vec<NodeId> = self.nodes.keys().copied().filter(|other| *other != node).collect();
-            for other in others {
-                self.touch_plan(other);
-            }
+        let others: Vec<NodeId> = self.nodes.keys().copied().filter(|other| *other != node).collect();
+        for other in others {
+            self.touch_plan(other);
         }
     }
 

@@ -261,15 +261,6 @@ fn guests_keep_their_secrets_and_a_vm_does_not_start_without_unknown_ones() {
 }
 
 #[test]
-fn an_older_level_gets_no_records_that_its_release_cannot_load() {
-    let mut cluster = Cluster::at_level(16, 17);
-    run(&mut cluster, [Command::Job(JobCommand::Put(Box::new(job(|settings| settings.schedule = None))))]);
-    let lost = lose(&mut cluster, []);
-    assert_eq!(cluster.state.keys(), lost.keys());
-    assert_eq!(cluster.state.jobs().next().unwrap().failed, 1, "the waiting run may have taken place");
-}
-
-#[test]
 fn a_preempted_vm_is_not_removed_as_if_a_user_had_stopped_it() {
     let mut cluster = Cluster::new(16);
     for (number, name) in [(1, "before"), (2, "after")] {

@@ -170,7 +170,7 @@ impl State {
     /// Stops a VM until the operator starts it. With another start, the agent does not thaw it for that.
     pub(super) fn hold_back(&mut self, vm: &mut VmRecord, why: String) {
         if vm.desired == Desired::Running {
-            *vm = halted(VmRecord { start: self.next_start(vm), ..vm.clone() });
+            *vm = halted(VmRecord { start: vm.next_start(), ..vm.clone() });
         }
         self.note(Subject::Vm(vm.id), Note::Stopped(why));
     }

@@ -134,13 +134,6 @@ impl ScheduleCommand {
         }
     }
 
-    pub(crate) fn level(&self) -> u32 {
-        match self {
-            Self::Change { change: ScheduleChange::FollowDisks, .. } => crate::level::DEFAULTS_LEVEL,
-            _ => crate::level::BACKUP_LEVEL,
-        }
-    }
-
     /// See [`Command::may_be_repeated`].
     pub fn may_be_repeated(&self) -> bool {
         use ScheduleChange::{Due, End, Expire, FollowDisks, Move};

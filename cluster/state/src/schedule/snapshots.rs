@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{NewSchedule, ScheduleRecord, ScheduleRefusal, SnapshotRun, derived_id, held_reason};
 use crate::backup::{BackupRefusal, Members};
-use crate::level::BACKUP_LEVEL;
 use crate::volume::VOLUMES_MAX;
 use crate::volume::apply::disk_usage;
 use crate::{
@@ -69,7 +68,7 @@ fn summary(problems: &[String]) -> Option<String> {
 impl State {
     /// The command that records what snapshots cost on a host, if that has changed.
     pub fn copies_news(&self, node: NodeId, report: &HostReport) -> Option<Command> {
-        let known = self.node(node).filter(|_| self.feature_level() >= BACKUP_LEVEL)?.offer.copies;
+        let known = self.node(node)?.offer.copies;
         let percent = if known == Copies::Crowded { FREE_PERCENT_AGAIN } else { FREE_PERCENT_MIN };
         let copies = if report.has_free_copies {
             Copies::Free

@@ -5,7 +5,6 @@ use blixard_api::job::JobSettings;
 use blixard_vmm_api::guest::secret::SECRETS_WORD;
 
 use super::*;
-use crate::level::{ATTACHMENT_LEVEL, CONTROL_LEVEL};
 use crate::plan::plan_for;
 use crate::testing::{Cluster, blob, create, id, job_id, kernel};
 use crate::{Command, JobCommand, KernelRecord, VmUpdate};
@@ -126,16 +125,4 @@ fn secrets_are_stored_and_limited_for_each_project() {
     assert_eq!(&State::from_records(state.revision(), records).unwrap(), state);
     assert_eq!(state.secrets_of("default", Some("a")).count(), 1);
     assert_eq!(state.secrets_of("defaul", None).count(), 0);
-}
-
-#[test]
-fn nothing_about_secrets_reaches_members_of_the_release() {
-    let vm = crate::testing::vm();
-    let kernel = Command::PutKernel(Box::new(new_kernel()));
-    for command in
-        [change("a", SecretChange::Delete), create_with("a"), update(&vm, uses("a"), false), kernel]
-    {
-        assert_eq!(command.level(), CONTROL_LEVEL, "{}", command.kind());
-    }
-    assert!(!new_kernel().at_level(ATTACHMENT_LEVEL).takes_secrets);
 }

@@ -116,7 +116,7 @@ impl ServiceIndex {
         for network in vm.nics().filter_map(|nic| self.networks.get(&nic.network)) {
             network.selectors.find(&Vec::from_iter(vm.spec.labels.clone()), &mut found);
         }
-        // VMs from before feature level 12 are in the network of another project.
+        // A stored VM may be in the network of another project.
         found.retain(|id| self.by_id.get(id).is_some_and(|((project, _), _)| vm.may_serve(project)));
         found
     }

@@ -23,7 +23,6 @@ pub use self::records::Imported;
 use crate::access::AccessCommand;
 use crate::backup::{BackupChange, BackupCommand, shortened};
 use crate::changes::Item;
-use crate::level::{BACKUP_LEVEL, DEFAULTS_LEVEL};
 use crate::table::Record;
 use crate::{Answer, Command, Outcome, Refusal, State};
 
@@ -99,19 +98,6 @@ impl StateBackupCommand {
             Self::Name(_) | Self::Stored(_) | Self::NotStored(_) => "report_state_backup",
             Self::BeginImport(_) => "restore_state",
             Self::Import(..) => "advance_state_restore",
-        }
-    }
-
-    pub(crate) fn level(&self) -> u32 {
-        let is_new = |record: &Imported| match record {
-            Imported::Target(target) => target.read_only,
-            Imported::Schedule(schedule) => schedule.disk_history.is_some(),
-            _ => false,
-        };
-        match self {
-            Self::Import(_, ImportChange::Add(records)) if records.iter().any(is_new) => DEFAULTS_LEVEL,
-            Self::BeginImport(new) if new.target.read_only => DEFAULTS_LEVEL,
-            _ => BACKUP_LEVEL,
         }
     }
 

@@ -157,7 +157,7 @@ impl State {
         let vm = self.with_own_volume(before, &new.storage);
         self.check_named_storages(None, &vm)?;
         self.check_init(Some(before), &vm)?;
-        if self.has_disk(before) {
+        if before.has_volume {
             let (copy, _) = self.hidden_copy(new, before.id, new.node)?;
             return Ok(Answer::Volume(self.add_volume(copy)));
         }

@@ -7,23 +7,22 @@ use blixard_api::application_spec::SERVICE;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::Desired;
 
-use super::{LEVEL, SHARED_LEVEL};
+use super::entries::resume_level;
+use super::{AGENT_LEVEL, LEVEL, REBOOT_LEVEL, SHARED_LEVEL};
 use crate::{State, VmRecord};
-
-/// First level at which the state records which VMs have a disk, and which plan a lease requires.
-pub(super) const AGENT_LEVEL: u32 = 9;
-
-/// First level at which few nodes keep an image.
-pub(super) const CONTENT_LEVEL: u32 = 11;
 
 /// Gives a state of any level today's format. Plans change, and get the generation of the state's revision.
 /// So the caller first advances it beyond the last revision from which a plan can have been sent.
 pub fn convert(state: &mut State) {
-    raise(state, LEVEL);
+    if state.feature_level() < LEVEL {
+        resume_level(state);
+        raise(state, LEVEL);
+        state.touch_all_plans();
+    }
 }
 
 /// Raises the level of the cluster, unless it is that high already.
-pub(crate) fn raise(state: &mut State, level: u32) {
+pub(super) fn raise(state: &mut State, level: u32) {
     let Some(cluster) = state.cluster.edit_if(&(), |cluster| cluster.feature_level < level) else { return };
     let before = std::mem::replace(&mut cluster.feature_level, level);
     let reaches = |step: u32| before < step && step <= level;
@@ -35,8 +34,8 @@ pub(crate) fn raise(state: &mut State, level: u32) {
         state.touch_all_plans();
         state.nodes.edit_where(|_| true).for_each(|node| node.offer.awaits_mobility = true);
     }
-    if before < CONTENT_LEVEL {
-        state.change_keepers();
+    if reaches(REBOOT_LEVEL) {
+        state.touch_all_plans();
     }
     if reaches(LEVEL) {
         let_undeclared_vms_wait(state);

@@ -6,15 +6,35 @@
 //! | 18 | may still run the last release | [`check`] refuses what that release does not know |
 //! | 19 | all run this program | nothing |
 
+mod callers;
 mod convert;
+mod entries;
 pub mod gate;
 pub mod handover;
 mod init;
+mod members;
+mod placement;
 
 pub use self::convert::convert;
-pub(crate) use self::convert::raise;
+pub(crate) use self::entries::execute;
 pub use self::gate::{Unfinished, check, is_finished};
+pub(crate) use self::members::{check_joining, raise_level};
 use crate::State;
+
+/// First level at which the state records which VMs have a disk, and which plan a lease requires.
+const AGENT_LEVEL: u32 = 9;
+
+/// First level at which an image can lose one of several names while it is in use.
+const IMAGE_LEVEL: u32 = 10;
+
+/// First level at which VMs start again after a reboot, and few nodes keep an image.
+const REBOOT_LEVEL: u32 = 11;
+
+/// First level at which networks belong to projects.
+const ATTACHMENT_LEVEL: u32 = 12;
+
+/// First level with versions of resources and an audit chain.
+const CONTROL_LEVEL: u32 = 13;
 
 /// The level of the last release. Its programs and this one can be members of one cluster.
 pub const SHARED_LEVEL: u32 = 18;

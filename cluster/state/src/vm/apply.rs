@@ -9,7 +9,6 @@ use blixard_api::{VmId, VolumeId};
 use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::health::{HealthCheck, HealthState};
 
-use crate::level::MOVE_LEVEL;
 use crate::network::ports;
 use crate::secret::lost;
 use crate::vm::fork::note_begin;
@@ -106,7 +105,7 @@ impl State {
         let nic = crate::vm::indexes::nic_part(vm.id);
         let is_taken =
             self.nics.range((nic, VmId::from_u128(0))..).next().is_some_and(|(other, _)| *other == nic);
-        if is_volume || (is_taken && self.has_project_networks()) {
+        if is_volume || is_taken {
             return Err(Refusal::IdTaken(vm.id));
         }
         self.check_beside_services(&vm)?;
@@ -142,8 +141,7 @@ impl State {
         self.check_saved_volumes(&vm)?;
         if vm.desired == Desired::Stopped || vm.has_ended() {
             // No memory was checked for a fork that is still being suspended.
-            let is_unchecked = vm.start == 0 && self.feature_level() >= MOVE_LEVEL;
-            if (vm.has_ended() || is_unchecked) && vm.unlisted_since == 0 {
+            if (vm.has_ended() || vm.start == 0) && vm.unlisted_since == 0 {
                 self.has_room_again(&vm)?;
             }
             // A VM that waits for a node gets its volumes with that.
@@ -179,7 +177,7 @@ impl State {
         vm.upkeep.started_after_drain = self.node(vm.node).map_or(0, |node| node.offer.drain_revision);
         vm.upkeep.unhealthy_starts = 0;
         vm.desired = Desired::Running;
-        vm.start = self.next_start(vm);
+        vm.start = vm.next_start();
         vm.generation = vm.generation.saturating_add(1);
         vm.observed = Observed::nothing(vm.observed.start);
     }
@@ -195,7 +193,7 @@ impl State {
             vm.desired = Desired::Stopped;
             vm.grace_ms = grace_ms;
             self.withdraw(&mut vm, grace_ms);
-            self.cancel_eviction(&mut vm);
+            vm.cancel_eviction();
             if vm.unlisted_since > 0 {
                 // It has no node on which it could stop.
                 vm.observed = Observed { phase: Phase::Stopped, ..Observed::nothing(vm.start) };
@@ -229,7 +227,7 @@ impl State {
         if vm.desired == Desired::Stopped || vm.observed.phase == Phase::Stopped {
             self.give_up_replica(&vm);
         }
-        self.cancel_eviction(&mut vm);
+        vm.cancel_eviction();
         if vm.unlisted_since > 0 {
             // It was off the plan already, so nothing of it runs.
             vm.observed = Observed { phase: Phase::Stopped, ..Observed::nothing(vm.start) };
@@ -253,19 +251,35 @@ impl State {
             let (node, unlisted_since) = (vm.node, vm.unlisted_since);
             self.remove_vm(vm);
             self.give_away(node, unlisted_since);
-            self.touch_plan_of_agent(node);
+            self.touch_plan(node);
         }
     }
 
     pub(crate) fn record_report(&mut self, id: VmId, node: NodeId, epoch: u64, observed: &Observed) {
-        let Some(vm) = self.vms.get(&id) else { return };
+        let Some(mut vm) = self.reported(id, node, epoch, observed) else { return };
+        if !self.runs_once(&vm) {
+            self.note_departure(&mut vm);
+            self.start_interrupted(&mut vm);
+        }
+        self.put_vm(vm);
+    }
+
+    /// The record of a VM with this report, if that is news. The caller stores it.
+    pub(crate) fn reported(
+        &mut self,
+        id: VmId,
+        node: NodeId,
+        epoch: u64,
+        observed: &Observed,
+    ) -> Option<VmRecord> {
+        let vm = self.vms.get(&id)?;
         let off_plan = vm.unlisted_since > 0 && vm.desired != Desired::Gone;
         // A VM that has ended does not run again in the same start. A report that says otherwise is late, and
         // the VM's room may belong to another one by now.
         let late = vm.has_ended() && !vm.is_end(observed);
         let other = vm.node != node || vm.epoch != epoch || off_plan || late;
         if other || vm.observed == *observed || !vm.is_news(observed) || self.is_pause_of_move(vm, observed) {
-            return;
+            return None;
         }
         let mut vm = vm.as_ref().clone();
         vm.observed = observed.clone();
@@ -274,10 +288,15 @@ impl State {
         }
         note_begin(&mut vm);
         self.note_volume(&mut vm);
-        if !self.runs_once(&vm) {
-            self.note_departure(&mut vm);
-            self.start_interrupted(&mut vm);
-        }
+        Some(vm)
+    }
+
+    /// Changes any fields of a VM, if it exists. The caller changes the plan.
+    pub(crate) fn rewrite_vm(&mut self, id: VmId, edit: impl FnOnce(&mut VmRecord)) {
+        let Some(mut vm) = self.vms.get(&id).map(|vm| VmRecord::clone(vm)) else { return };
+        self.unindex(&vm);
+        edit(&mut vm);
+        self.index(&vm);
         self.put_vm(vm);
     }
 
@@ -303,12 +322,13 @@ impl State {
         self.vms.remove(&vm.id);
         self.removed.push(vm);
     }
+}
 
+impl VmRecord {
     /// The number of the next start. After a restore from a backup the agent may know later starts than this
     /// state, and would take a lower number for a start that is already done.
-    pub(crate) fn next_start(&self, vm: &VmRecord) -> u64 {
-        let known = if self.tracks_agents() { vm.start.max(vm.observed.start) } else { vm.start };
-        known.saturating_add(1)
+    pub(crate) fn next_start(&self) -> u64 {
+        self.start.max(self.observed.start).saturating_add(1)
     }
 }
 

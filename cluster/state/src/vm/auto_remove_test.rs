@@ -5,7 +5,6 @@ use blixard_api::vm::VmSpec;
 use blixard_vmm_api::ExitReason;
 
 use super::*;
-use crate::level::AUTO_REMOVE_LEVEL;
 use crate::plan::plan_for;
 use crate::testing::{Cluster, create, create_with_volume, id};
 use crate::{Command, Departure, Observed, VmChange, VmUpdate, VolumeCommand};
@@ -13,7 +12,6 @@ use crate::{Command, Departure, Observed, VmChange, VmUpdate, VolumeCommand};
 fn running(mut command: Command) -> Cluster {
     let Command::CreateVm { spec, .. } = &mut command else { panic!() };
     spec.auto_remove = Some(AutoRemove::default());
-    assert_eq!(command.level(), AUTO_REMOVE_LEVEL);
     let mut cluster = Cluster::new(16);
     cluster.run(command).unwrap();
     assert_eq!(report(&mut cluster, seen(1, Phase::Running)), None);
@@ -47,7 +45,6 @@ fn an_end_a_failure_and_a_boot_of_the_host_remove_the_vm_but_not_its_named_volum
     for end in [seen(1, Phase::Stopped), seen(1, Phase::Failed), interrupted] {
         let mut cluster = running(create_with_volume(1, "a"));
         let remove = change(VmChange::Remove(report(&mut cluster, end).unwrap()));
-        assert_eq!(remove.level(), AUTO_REMOVE_LEVEL);
         assert_eq!(cluster.vm(remove.clone()), cluster.vm(remove), "a repetition changes nothing");
         let plan = plan_for(&cluster.state, 1).unwrap();
         assert_eq!((plan.removed, plan.volumes.len()), (vec![id(1)], 1));

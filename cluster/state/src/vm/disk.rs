@@ -5,8 +5,7 @@ use blixard_api::placement::OnNodeLoss;
 use blixard_api::removal::KeepDisk;
 use blixard_api::vm::Desired;
 
-use crate::level::OWN_DISK_LEVEL;
-use crate::{Command, NodeStatus, Outcome, State, VmRecord};
+use crate::{NodeStatus, Outcome, State, VmRecord, upgrade};
 
 /// Why a VM would go to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,7 +68,7 @@ impl VmRecord {
 }
 
 impl State {
-    /// Checks whether a VM may go to another node for this cause. Proposers ask this at every feature level.
+    /// Checks whether a VM may go to another node for this cause.
     ///
     /// # Errors
     /// What keeps it on its node.
@@ -88,7 +87,7 @@ impl State {
             _ if vm.never_forked() => Err(Tie::Snapshot),
             _ if vm.may_be_suspended() && vm.desired == Desired::Running => Err(Tie::Suspended),
             _ if vm.is_rescue() => Err(Tie::Rescue),
-            Cause::Trouble if self.has_disk(vm) && !vm.is_portable() => Err(Tie::Disk),
+            Cause::Trouble if vm.has_volume && !vm.is_portable() => Err(Tie::Disk),
             Cause::Trouble => Ok(()),
             _ if vm.spec.placement.on_node_loss != OnNodeLoss::Restart => Err(Tie::Waits),
             _ if vm.is_portable() => Ok(()),
@@ -97,13 +96,9 @@ impl State {
         }
     }
 
-    /// Whether the state itself refuses to move this VM. Below the level it must act as older members do.
+    /// Whether this cause is not enough to move a VM.
     pub(crate) fn is_tied(&self, vm: &VmRecord, cause: Cause) -> bool {
-        self.keeps_own_disks() && self.may_give_up_disk(vm, cause).is_err()
-    }
-
-    pub(crate) fn keeps_own_disks(&self) -> bool {
-        self.feature_level() >= OWN_DISK_LEVEL
+        self.may_give_up_disk(vm, cause).is_err()
     }
 
     /// The strongest cause that the present state of its node gives for moving a VM.
@@ -115,17 +110,9 @@ impl State {
         }
     }
 
-    /// Whether all members can preempt this VM without a loss of data.
+    /// Whether all members know the command that preempts this VM.
     pub fn may_preempt(&self, vm: &VmRecord) -> bool {
-        let command = Command::Vm { id: vm.id, epoch: vm.epoch, change: vm.preemption(0) };
-        command.level() <= self.feature_level()
-            && (self.keeps_own_disks() || self.may_give_up_disk(vm, Cause::Trouble).is_ok())
-    }
-
-    /// Whether its node may have a disk with data of this placement.
-    pub(crate) fn has_disk(&self, vm: &VmRecord) -> bool {
-        // Each placement causes one start, so a further start may have followed a run.
-        vm.has_volume || (!self.tracks_agents() && (vm.has_run() || vm.start > vm.epoch))
+        vm.spec.placement.on_node_loss == OnNodeLoss::Restart || upgrade::is_finished(self)
     }
 
     pub(crate) fn note_given_disk(&mut self, vm: VmRecord) -> Outcome {

@@ -2,7 +2,6 @@
 
 use blixard_api::vm::Phase;
 
-use super::*;
 use crate::plan::plan_for;
 use crate::testing::{Cluster, create, id, stopped, tell};
 use crate::{Command, Departure, MemberCommand, NodeChange, Observed, VmChange};
@@ -21,9 +20,8 @@ fn drain() -> Command {
 }
 
 /// Two nodes, and a VM that runs on the first.
-fn running(level: u32) -> Cluster {
+fn running() -> Cluster {
     let mut cluster = Cluster::with_nodes(16, 2);
-    cluster.state.cluster.edit(()).unwrap().feature_level = level;
     for command in [tell(2), create(1, "a"), report(Phase::Running)] {
         cluster.run(command).unwrap();
     }
@@ -41,7 +39,7 @@ fn after_a_stop_or_an_uncordon_at_any_step_of_a_drain_the_vm_keeps_its_disk() {
     let start = Command::StartVm { id: id(1), if_generation: None };
     for (interruption, next) in [(stop, start), (uncordon, change(VmChange::Place { node: 1 }))] {
         for at in 1..=3 {
-            let mut cluster = running(OWN_DISK_LEVEL);
+            let mut cluster = running();
             cluster.run(drain()).unwrap();
             let mut commands = eviction(Departure::Drained).to_vec();
             commands.insert(at, interruption.clone());
@@ -58,7 +56,7 @@ fn after_a_stop_or_an_uncordon_at_any_step_of_a_drain_the_vm_keeps_its_disk() {
 
 #[test]
 fn a_preempted_vm_moves_only_when_its_node_is_lost() {
-    let mut cluster = running(OWN_DISK_LEVEL);
+    let mut cluster = running();
     for command in eviction(Departure::Preempted) {
         cluster.run(command).unwrap();
     }
@@ -68,22 +66,11 @@ fn a_preempted_vm_moves_only_when_its_node_is_lost() {
 }
 
 #[test]
-fn proposers_protect_a_disk_at_every_level_and_old_logs_apply_as_before() {
-    for level in [8, 17, OWN_DISK_LEVEL] {
-        let (mut cluster, is_new) = (running(level), level == OWN_DISK_LEVEL);
-        let vm = cluster.state.vm(id(1)).unwrap();
-        assert_eq!((cluster.state.goes_elsewhere(vm, 1), cluster.state.may_preempt(vm)), (false, is_new));
-        assert_eq!(cluster.vm(change(VmChange::Refused { start: 1 })).upkeep.leaving.is_none(), is_new);
-
-        // The VM is evicted below the level, and so leaves the plan.
-        let mut cluster = running(level.min(17));
-        for command in eviction(Departure::Drained) {
-            cluster.run(command).unwrap();
-        }
-        assert!(plan_for(&cluster.state, 1).unwrap().vms.is_empty());
-        cluster.state.cluster.edit(()).unwrap().feature_level = level;
-        assert_eq!(cluster.vm(change(VmChange::Place { node: 1 })).epoch == 1, is_new);
-    }
+fn a_vm_with_a_disk_stays_on_a_node_that_refuses_its_start() {
+    let mut cluster = running();
+    let vm = cluster.state.vm(id(1)).unwrap();
+    assert!(!cluster.state.goes_elsewhere(vm, 1) && cluster.state.may_preempt(vm));
+    assert_eq!(cluster.vm(change(VmChange::Refused { start: 1 })).upkeep.leaving, None);
 }
 
 #[test]

@@ -4,7 +4,6 @@ use blixard_api::expiry::Expiry;
 use blixard_api::restore::FinishRestore;
 
 use super::*;
-use crate::level::EXPIRY_LEVEL;
 use crate::restore::RestoreCommand;
 use crate::restore::tests::hear;
 use crate::testing::{Cluster, create, id};
@@ -14,7 +13,6 @@ fn with_vm() -> Cluster {
     let (mut cluster, mut command) = (Cluster::new(16), create(1, "a"));
     let Command::CreateVm { spec, .. } = &mut command else { panic!() };
     spec.expiry = Some(Expiry { ttl_ms: 1000, action: ExpiryAction::Remove });
-    assert_eq!(command.level(), EXPIRY_LEVEL);
     cluster.run(command).unwrap();
     cluster
 }
@@ -33,7 +31,6 @@ fn renew() -> Command {
 fn a_renewal_wins_over_an_expiry_that_was_decided_before_it_or_is_refused() {
     let mut cluster = with_vm();
     let late = expire(&cluster);
-    assert_eq!([late.level(), renew().level()], [EXPIRY_LEVEL; 2]);
     // The clock stands still, so only the revision tells the two deadlines apart.
     cluster.run(renew()).unwrap();
     assert_eq!(cluster.vm(late).desired, Desired::Running);

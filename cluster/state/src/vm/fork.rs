@@ -24,7 +24,6 @@ use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::{Desired, Phase, VmSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::level::MOVE_LEVEL;
 use crate::scheduler::{Request, Size};
 use crate::secret::SecretRefusal;
 use crate::vm::apply::{Content, repeated};
@@ -114,11 +113,8 @@ impl State {
         if own.waits_for_node {
             spec.placement.on_node_loss = OnNodeLoss::Wait;
         }
-        // What looks after the parent would otherwise change or remove its forks too. Members of older
-        // versions keep these labels, and all have to do the same.
-        if self.has_project_networks() {
-            spec.labels.retain(|label, _| !label.starts_with(OWNER_LABELS));
-        }
+        // What looks after the parent would otherwise change or remove its forks too.
+        spec.labels.retain(|label, _| !label.starts_with(OWNER_LABELS));
         self.check_new(project, name, &spec)?;
         let content = Content {
             spec,
@@ -145,8 +141,6 @@ impl State {
         };
         if suspended {
             (vm.start, vm.desired) = (0, Desired::Stopped);
-        }
-        if suspended && self.feature_level() >= MOVE_LEVEL {
             // It may move to another node before its start, which checks the memory.
             let size = Size { disk_mib: vm.local_disk_mib(), ..Size::default() };
             self.has_room_for(&vm, node, &Request { size, ..scheduling::request(&vm) })?;

@@ -5,7 +5,6 @@ use blixard_api::limits::Limits;
 use blixard_api::placement::RestartWhen;
 
 use super::*;
-use crate::level::ATTACHMENT_LEVEL;
 use crate::scheduling::placed_whole;
 use crate::testing::{Cluster, blob, create, id, image};
 use crate::{Answer, Capacity, Command, Departure, NodeChange, Observed, VmChange, VmUpdate};
@@ -67,7 +66,6 @@ fn a_fork_has_the_limits_with_which_its_parent_runs() {
     };
     attachments.limits = limits;
     let command = Command::CreateVm { id, project, name, spec, node, waits, attachments };
-    assert_eq!(command.level(), ATTACHMENT_LEVEL);
     cluster.run(command).unwrap();
     cluster.run(report(2, Phase::Running)).unwrap();
     assert_eq!(*cluster.vm(fork(3, "c", 2)).attachments, Attachments { limits, ..Attachments::default() });

@@ -1,17 +1,12 @@
 //! Restarts VMs whose workload is unhealthy, by their restart policy.
 //!
-//! VMs that have ended are restarted by the same policy and after the same pauses (`vm/place.rs`). Older
-//! leaders move a VM after [`RESTARTS_HERE_MAX`] restarts, and their commands must still be applied.
+//! VMs that have ended are restarted by the same policy and after the same pauses (`vm/place.rs`).
 
 use blixard_api::placement::RestartWhen;
 use blixard_api::vm::{Desired, Phase};
 use blixard_vmm_api::health::HealthState;
 
-use crate::vm::disk::Cause;
-use crate::{Departure, Leaving, Outcome, State, VmRecord};
-
-/// How often a VM is restarted on one node without becoming healthy, before it is moved.
-pub const RESTARTS_HERE_MAX: u64 = 3;
+use crate::{Outcome, State, VmRecord};
 
 impl State {
     /// Restarts an unhealthy VM whose pause is over.
@@ -24,18 +19,6 @@ impl State {
         vm.upkeep.restarts = if steady { 1 } else { vm.upkeep.restarts.saturating_add(1) };
         vm.upkeep.unhealthy_starts = vm.upkeep.unhealthy_starts.saturating_add(1);
         self.restart_vm(vm)
-    }
-
-    /// Begins to move a VM that has not become healthy on its node.
-    pub(crate) fn evict_unhealthy(&mut self, mut vm: VmRecord, grace_ms: u64) -> Outcome {
-        if !vm.leaves_for_health() || self.is_tied(&vm, Cause::Trouble) {
-            return Self::unchanged(vm);
-        }
-        crate::vm::place::avoid(&mut vm);
-        vm.upkeep.unhealthy_starts = 0;
-        vm.upkeep.leaving = Some(Leaving { why: Departure::Unhealthy, grace_ms, released: false });
-        self.touch_plan(vm.node);
-        self.changed_vm(vm)
     }
 }
 
@@ -53,11 +36,6 @@ impl VmRecord {
             && observed.phase == Phase::Running
             && self.spec.restart.when != RestartWhen::Never
             && self.spec.restart.limit.is_none_or(|limit| self.upkeep.restarts < limit)
-    }
-
-    /// Whether it has been restarted often enough on its node without becoming healthy.
-    fn leaves_for_health(&self) -> bool {
-        self.restarts_for_health() && self.can_be_moved() && self.upkeep.unhealthy_starts >= RESTARTS_HERE_MAX
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use blixard_api::health::Health;
-use blixard_api::placement::{OnNodeLoss, Restart};
+use blixard_api::placement::Restart;
 
 use super::*;
 use crate::testing::{Cluster, create, id};
@@ -46,15 +46,6 @@ fn restart(cluster: &mut Cluster) -> bool {
     let start = cluster.state.vm(id(1)).unwrap().start;
     let command = change(cluster, VmChange::Unhealthy { start });
     cluster.vm(command).start > start
-}
-
-/// Returns whether an older cluster moves the VM.
-fn evict(cluster: &mut Cluster) -> bool {
-    let command = change(cluster, VmChange::Evict { why: Departure::Unhealthy, grace_ms: 1 });
-    cluster.state.cluster.edit(()).unwrap().feature_level = crate::level::OWN_DISK_LEVEL;
-    assert_eq!(cluster.vm(command.clone()).upkeep.leaving, None, "bad health costs no disk");
-    cluster.state.cluster.edit(()).unwrap().feature_level -= 1;
-    cluster.vm(command).upkeep.leaving.is_some()
 }
 
 #[test]
@@ -101,38 +92,12 @@ fn the_restart_pause_is_reset_after_a_long_run() {
 }
 
 #[test]
-fn after_three_failed_restarts_only_an_older_cluster_moves_an_unhealthy_vm_and_avoids_the_node() {
+fn bad_health_costs_no_disk() {
     let mut cluster = with_check(RestartWhen::OnFailure, |_| ());
-    for _ in 0..RESTARTS_HERE_MAX {
+    for _ in 0..5 {
         tell(&mut cluster, HealthState::Unhealthy);
-        assert!(!evict(&mut cluster), "not yet");
+        let evict = change(&cluster, VmChange::Evict { why: crate::Departure::Unhealthy, grace_ms: 1 });
+        assert_eq!(cluster.vm(evict).upkeep.leaving, None);
         assert!(restart(&mut cluster));
     }
-    tell(&mut cluster, HealthState::Unhealthy);
-    assert!(evict(&mut cluster));
-    let vm = cluster.state.vm(id(1)).unwrap();
-    assert_eq!((vm.upkeep.avoid.as_slice(), vm.upkeep.unhealthy_starts), ([1].as_slice(), 0));
-    assert!(!restart(&mut cluster), "it is leaving its node");
-}
-
-#[test]
-fn a_success_resets_the_count_of_restarts_and_vms_that_wait_for_their_node_never_move() {
-    let mut cluster = with_check(RestartWhen::OnFailure, |_| ());
-    for _ in 0..2 {
-        for _ in 0..RESTARTS_HERE_MAX {
-            tell(&mut cluster, HealthState::Unhealthy);
-            restart(&mut cluster);
-        }
-        tell(&mut cluster, HealthState::Healthy);
-        tell(&mut cluster, HealthState::Unhealthy);
-        assert!(!evict(&mut cluster));
-    }
-    let wait = |vm: &mut VmRecord| {
-        Arc::make_mut(&mut vm.spec).placement.on_node_loss = OnNodeLoss::Wait;
-        vm.upkeep.unhealthy_starts = RESTARTS_HERE_MAX;
-    };
-    let mut cluster = with_check(RestartWhen::OnFailure, wait);
-    tell(&mut cluster, HealthState::Unhealthy);
-    assert!(!evict(&mut cluster), "it must stay with its disk");
-    assert!(restart(&mut cluster));
 }

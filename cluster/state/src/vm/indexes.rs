@@ -10,8 +10,7 @@ use crate::{NodeId, PLAN_BYTES_MAX, Refusal, State, VmRecord};
 /// Most bytes that a VM adds to a plan, not counting its command lines, environment, health check and
 /// modules.
 const VM_PLAN_BYTES: u64 = 1200;
-/// Bytes that the modules of its kernel add, if it has them. They count separately, because members of
-/// different versions must count alike.
+/// Bytes that the modules of its kernel add, if it has them.
 const MODULE_IMAGE_BYTES: u64 = 140;
 /// Most bytes that each further nic adds.
 const NIC_BYTES: usize = 400;

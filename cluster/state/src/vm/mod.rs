@@ -11,7 +11,7 @@ mod health;
 pub mod inactive;
 pub(crate) mod indexes;
 mod parked;
-mod place;
+pub(crate) mod place;
 mod reboot;
 pub mod running;
 mod unstarted;
@@ -76,13 +76,13 @@ pub struct Observed {
     /// Health of the workload, if it runs and has a health check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Health>,
-    /// It ended because its host went down. Recorded from feature level 11 on.
+    /// It ended because its host went down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub interrupted: bool,
-    /// Its agent has suspended it until it is needed. Recorded from feature level 18 on.
+    /// Its agent has suspended it until it is needed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub asleep: bool,
-    /// Its VMM can move it live. Recorded from feature level 18 on.
+    /// Its VMM can move it live.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_migrate: bool,
 }
@@ -119,7 +119,7 @@ pub struct VmRecord {
     /// What the user asked for, in the stored form of [`blixard_api::compat`]. A running VM may have another
     /// configuration: see [`Self::config`].
     pub spec: Arc<VmSpec>,
-    /// Ports, names and volumes. Recorded from feature level 12 on.
+    /// Ports, names and volumes.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]
     pub attachments: Arc<Attachments>,
     /// The content that it was created from.
@@ -155,7 +155,7 @@ pub struct VmRecord {
     pub unlisted_since: u64,
     /// The newest report of its node that was worth keeping.
     pub observed: Observed,
-    /// Whether it has run in this placement, so its node has its volume. Recorded from feature level 9 on.
+    /// Whether it has run in this placement, so its node has its volume.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_volume: bool,
     /// Set if it is being removed and its node has to keep its disk.
@@ -167,21 +167,19 @@ pub struct VmRecord {
     /// What it was forked from, if it is a fork.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fork: Option<Fork>,
-    /// What its newest start runs with, if it was changed since. Recorded from feature level 12 on.
+    /// What its newest start runs with, if it was changed since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub running: Option<Box<Running>>,
-    /// How its newest start differs from others. Recorded from feature level 12 on.
+    /// How its newest start differs from others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub special: Option<SpecialStart>,
-    /// The named volumes of its parent, if it is a suspended fork. Recorded from feature level 14 on.
+    /// The named volumes of its parent, if it is a suspended fork.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub saved_volumes: Vec<SavedVolume>,
     /// The start after which its image was changed, and the image that its disk has until the next one.
-    /// Recorded from feature level 18 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ran_with: Option<Box<(u64, DiskImage)>>,
     /// The start after which an unfinished exchange of its disk began, and the image below the other disk.
-    /// Recorded from feature level 18 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exchange: Option<Box<(u64, DiskImage)>>,
     /// Its own disk is a named volume: see [`Self::own_volume`].

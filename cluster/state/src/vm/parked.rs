@@ -30,6 +30,16 @@ impl VmRecord {
         if stays { 0 } else { self.unlisted_since.max(self.upkeep.parked_since) }
     }
 
+    /// Ends its eviction, because a user stops or removes it.
+    pub(crate) fn cancel_eviction(&mut self) {
+        if self.is_parked() {
+            self.observed = Observed { phase: Phase::Stopped, ..Observed::nothing(self.start) };
+        }
+        if self.unlisted_since == 0 {
+            self.stay();
+        }
+    }
+
     fn stay(&mut self) {
         self.upkeep.leaving = None;
         self.upkeep.parked_since = 0;
@@ -40,7 +50,6 @@ impl State {
     /// Parks an evicted VM that has just ended.
     pub(crate) fn park(&mut self, vm: &mut VmRecord) {
         let generation = self.touch_plan(vm.node);
-        // It may have been stopped before the feature level was raised.
         if vm.desired != Desired::Running {
             return vm.stay();
         }
@@ -62,15 +71,5 @@ impl State {
         }
         vm.stay();
         self.restart_vm(vm)
-    }
-
-    /// Ends the eviction of a VM that a user stops or removes.
-    pub(crate) fn cancel_eviction(&self, vm: &mut VmRecord) {
-        if vm.is_parked() {
-            vm.observed = Observed { phase: Phase::Stopped, ..Observed::nothing(vm.start) };
-        }
-        if self.keeps_own_disks() && vm.unlisted_since == 0 {
-            vm.stay();
-        }
     }
 }

@@ -20,13 +20,9 @@ const AVOID_MAX: usize = 64;
 
 impl State {
     pub(crate) fn change_vm(&mut self, id: VmId, epoch: u64, change: &VmChange, now_ms: u64) -> Outcome {
-        let vm = self.vms.get(&id).ok_or(Refusal::NoVm)?;
-        if vm.epoch != epoch {
-            return Err(Refusal::Epoch { now: vm.epoch });
-        }
-        let vm = vm.as_ref().clone();
+        let vm = self.placed_vm(id, epoch)?;
         match change {
-            VmChange::Evict { why: Departure::Unhealthy, grace_ms } => self.evict_unhealthy(vm, *grace_ms),
+            VmChange::Evict { why: Departure::Unhealthy, .. } => Self::unchanged(vm),
             VmChange::Evict { why, grace_ms } => self.evict(vm, *why, *grace_ms),
             VmChange::Preempt { grace_ms } if vm.can_be_stopped() => {
                 self.leave(vm, Departure::Preempted, *grace_ms)
@@ -49,6 +45,12 @@ impl State {
         }
     }
 
+    /// The VM, if this is its present placement.
+    pub(crate) fn placed_vm(&self, id: VmId, epoch: u64) -> Result<VmRecord, Refusal> {
+        let vm = self.vms.get(&id).ok_or(Refusal::NoVm)?;
+        if vm.epoch == epoch { Ok(VmRecord::clone(vm)) } else { Err(Refusal::Epoch { now: vm.epoch }) }
+    }
+
     pub(crate) fn unchanged(vm: VmRecord) -> Outcome {
         Ok(Answer::Vm { vm: Arc::new(vm), created: false })
     }
@@ -62,7 +64,7 @@ impl State {
         if !vm.can_be_moved() || is_tied { Self::unchanged(vm) } else { self.leave(vm, why, grace_ms) }
     }
 
-    fn leave(&mut self, mut vm: VmRecord, why: Departure, grace_ms: u64) -> Outcome {
+    pub(crate) fn leave(&mut self, mut vm: VmRecord, why: Departure, grace_ms: u64) -> Outcome {
         if self.moving(vm.id).is_some() {
             return Self::unchanged(vm);
         }
@@ -77,8 +79,8 @@ impl State {
         self.may_give_up_disk(vm, Cause::Trouble).is_ok() && self.may_try_another_node(vm, start)
     }
 
-    /// The conditions for that which hold at every feature level.
-    fn may_try_another_node(&self, vm: &VmRecord, start: u64) -> bool {
+    /// The conditions for that which do not concern its disk.
+    pub(crate) fn may_try_another_node(&self, vm: &VmRecord, start: u64) -> bool {
         // Each placement causes one start, so there was no other one.
         let never_ran = vm.start <= vm.epoch;
         let has_volumes = vm.has_local_data();
@@ -93,10 +95,15 @@ impl State {
             })
     }
 
-    fn refused(&mut self, mut vm: VmRecord, start: u64) -> Outcome {
+    fn refused(&mut self, vm: VmRecord, start: u64) -> Outcome {
         if !self.may_try_another_node(&vm, start) || self.is_tied(&vm, Cause::Trouble) {
             return Self::unchanged(vm);
         }
+        self.leave_at_once(vm)
+    }
+
+    /// Takes a VM off the plan of a node that has refused to start it.
+    pub(crate) fn leave_at_once(&mut self, mut vm: VmRecord) -> Outcome {
         avoid(&mut vm);
         vm.upkeep.leaving = Some(Leaving { why: Departure::Refused, grace_ms: 0, released: false });
         vm.observed = Observed::nothing(vm.observed.start);
@@ -113,7 +120,7 @@ impl State {
         self.changed_vm(vm)
     }
 
-    fn place(&mut self, mut vm: VmRecord, node: NodeId, now_ms: u64) -> Outcome {
+    fn place(&mut self, vm: VmRecord, node: NodeId, now_ms: u64) -> Outcome {
         if vm.desired == Desired::Gone {
             return Err(Refusal::Leaving(vm.name));
         }
@@ -127,6 +134,19 @@ impl State {
             return Err(Refusal::NotReleased(vm.name));
         }
         self.has_room_to_move(&vm, node)?;
+        // With the same epoch, the agent returns the disk that it kept when the VM left its plan.
+        let keeps_disk = node == vm.node && vm.has_volume;
+        self.put_on(vm, node, keeps_disk, now_ms)
+    }
+
+    /// Gives a VM its place on a node that has room for it.
+    pub(crate) fn put_on(
+        &mut self,
+        mut vm: VmRecord,
+        node: NodeId,
+        keeps_disk: bool,
+        now_ms: u64,
+    ) -> Outcome {
         let takes_volumes = !vm.stored.is_empty() && vm.desired == Desired::Running;
         if takes_volumes {
             self.check_volumes_on(&vm, node)?;
@@ -135,8 +155,7 @@ impl State {
         let left = vm.node;
         let confirmed = vm.is_released().then(|| vm.halted_since());
         self.unindex(&vm);
-        // With the same epoch, the agent returns the disk that it kept when the VM left its plan.
-        if !(self.keeps_own_disks() && node == left && self.has_disk(&vm)) {
+        if !keeps_disk {
             vm.epoch = vm.next_epoch();
             vm.has_volume = false;
         }
@@ -180,17 +199,12 @@ impl State {
             return true;
         }
         let runs = vm.desired == Desired::Running && (!vm.has_ended() || vm.restarts_by_itself());
-        // Below the level, older members accept the move of a VM that needs files.
-        let is_ignored = |tie| tie == super::disk::Tie::Files && !self.keeps_own_disks();
-        runs && self.is_lost_with_node(vm)
-            && self.may_give_up_disk(vm, Cause::NodeLost).err().is_none_or(is_ignored)
+        runs && self.is_lost_with_node(vm) && !self.is_tied(vm, Cause::NodeLost)
     }
 
     /// Like [`Self::has_room`], but the VM's old place does not count against its own anti-affinity.
     fn has_room_to_move(&mut self, vm: &VmRecord, node: NodeId) -> Result<(), Refusal> {
-        if self.keeps_own_disks() {
-            self.view.take(vm.node, vm.id);
-        }
+        self.view.take(vm.node, vm.id);
         let checked = self.has_room(vm, node);
         scheduling::put(&mut self.view, vm);
         checked
@@ -254,24 +268,15 @@ impl State {
     }
 
     pub(crate) fn begin_next_start(&mut self, vm: &mut VmRecord) {
-        vm.start = self.next_start(vm);
+        vm.start = vm.next_start();
         vm.observed = Observed::nothing(vm.observed.start);
         self.touch_plan(vm.node);
     }
 
-    /// Parks a VM that leaves its node, once a report shows that it has ended. Below the level for that, it
-    /// is taken off the plan.
+    /// Parks a VM that leaves its node, once a report shows that it has ended.
     pub(crate) fn note_departure(&mut self, vm: &mut VmRecord) {
-        if vm.upkeep.leaving.is_none() || vm.unlisted_since > 0 || !vm.has_ended() {
-            return;
-        }
-        if self.keeps_own_disks() {
-            return self.park(vm);
-        }
-        vm.unlisted_since = self.touch_plan(vm.node);
-        if vm.desired == Desired::Running {
-            let reason = Some("it waits for another node".to_owned());
-            vm.observed = Observed { reason, ..Observed::nothing(vm.observed.start) };
+        if vm.upkeep.leaving.is_some() && vm.unlisted_since == 0 && vm.has_ended() {
+            self.park(vm);
         }
     }
 }

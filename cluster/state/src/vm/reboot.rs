@@ -6,20 +6,14 @@ use blixard_api::placement::RestartWhen;
 use blixard_api::vm::{Desired, Phase};
 use blixard_vmm_api::ExitReason;
 
-use crate::level::REBOOT_LEVEL;
 use crate::{State, VmRecord};
 
 impl State {
-    /// Whether every member starts such VMs again. Otherwise members would apply the same report differently.
-    pub fn starts_interrupted(&self) -> bool {
-        self.feature_level() >= REBOOT_LEVEL
-    }
-
     /// Begins the next start of a VM if a report has just shown that its newest start has ended, but not for
     /// good. A VM whose guest reboots again and again, and one that could not start after a boot, first pause
     /// like VMs that have failed. The leader starts them afterwards.
     pub(crate) fn start_interrupted(&mut self, vm: &mut VmRecord) {
-        if !self.starts_interrupted() || !vm.has_ended_unasked() || self.is_incomplete(vm.id) {
+        if !vm.has_ended_unasked() || self.is_incomplete(vm.id) {
             return;
         }
         let has_rebooted = vm.has_rebooted();

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use blixard_api::placement::{OnNodeLoss, Restart};
 
 use super::*;
-use crate::level::{CONTENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL};
-use crate::testing::{Cluster, blob, create, create_with_volume, id, kernel};
-use crate::{Capacity, Command, KernelRecord, NodeChange, Observed, Refusal, VmChange};
+use crate::testing::{Cluster, create, create_with_volume, id};
+use crate::{Capacity, Command, NodeChange, Observed, Refusal, VmChange};
 
 fn policy(when: RestartWhen) -> Restart {
     Restart { when, ..Restart::default() }
@@ -143,7 +142,6 @@ fn a_vm_that_fails_after_a_manual_start_is_not_retried() {
 fn an_interrupted_vm_without_free_capacity_stays_ended_until_a_user_starts_it() {
     let mut cluster = Cluster::new(16);
     run(&mut cluster, 1, after_boot());
-    // Below the feature level of reboots, nodes do not report that an end was an interruption.
     report(&mut cluster, 1, Observed { interrupted: false, ..interrupted(1) });
     run(&mut cluster, 2, after_boot());
     let room = Capacity { cpus: 1, memory_mib: 256, disk_mib: 1 << 20, arch: Default::default() };
@@ -171,42 +169,6 @@ fn an_interrupted_vm_whose_volume_is_in_use_stays_ended() {
     let vm = report(&mut cluster, 1, interrupted(1));
     assert_eq!((vm.start, vm.holds_volumes()), (1, false));
     assert_eq!(cluster.state.vm(id(2)).map(|vm| vm.holds_volumes()), Some(true));
-}
-
-#[test]
-fn at_the_feature_level_of_the_last_release_reboots_end_a_vm_and_records_are_compatible() {
-    let mut cluster = Cluster::at_level(16, IMAGE_LEVEL);
-    run(&mut cluster, 1, policy(RestartWhen::Never));
-    let vm = report(&mut cluster, 1, rebooted(1, 10));
-    assert_eq!((vm.start, vm.observed.phase, vm.restarts_by_itself()), (1, Phase::Stopped, false));
-    run(&mut cluster, 2, after_boot());
-    let vm = report(&mut cluster, 2, Observed { interrupted: false, ..interrupted(1) });
-    assert_eq!((vm.start, vm.restarts_by_itself()), (1, false));
-
-    let state = &cluster.state;
-    let records: Vec<(String, Vec<u8>)> =
-        state.keys().iter().map(|key| (key.to_string(), state.record(key).unwrap().unwrap())).collect();
-    for (key, value) in &records {
-        let text = String::from_utf8_lossy(value);
-        for new in ["module_image", "interrupted", "unfinished", "expected_by_ms"] {
-            assert!(!text.contains(new), "{key}: {text}");
-        }
-    }
-    assert_eq!(&State::from_records(state.revision(), records).unwrap(), state);
-}
-
-#[test]
-fn commands_that_the_last_release_cannot_read_need_a_higher_feature_level() {
-    let reboot = Command::Node { node: 1, change: NodeChange::Reboot { for_ms: 1 } };
-    let modules = KernelRecord { module_image: Some(blob(9)), ..kernel("default") };
-    let levels = [reboot.level(), Command::PutKernel(Box::new(modules)).level()];
-    assert_eq!(levels, [REBOOT_LEVEL, CONTENT_LEVEL]);
-    assert!(levels.into_iter().all(|level| level > IMAGE_LEVEL));
-    let mut vm = create(1, "a");
-    if let Command::CreateVm { spec, .. } = &mut vm {
-        spec.restart = after_boot();
-    }
-    assert_eq!(vm.level(), FIRST_LEVEL, "it reads this as a VM that is not started again");
 }
 
 #[test]

@@ -50,7 +50,6 @@ mod tests {
     use blixard_agent_api::{Run, Start};
     use blixard_api::vm::Phase;
 
-    use crate::level::UNSTARTED_LEVEL;
     use crate::plan::plan_for;
     use crate::testing::{Cluster, create, create_with_volume, id, stopped, tell};
     use crate::{Capacity, Command, NodeChange, Refusal, VmChange};
@@ -68,7 +67,6 @@ mod tests {
     fn it_counts_for_the_quota_and_runs_only_after_a_start() {
         let mut cluster = Cluster::new(16);
         let command = stopped(create(1, "a"));
-        assert_eq!(command.level(), UNSTARTED_LEVEL);
         assert_eq!(cluster.vm(command.clone()).observed.phase, Phase::Stopped);
         assert_eq!((planned(&cluster), cluster.state.usage("default").vms), ((false, Start(0)), 1));
         cluster.run(start(1)).unwrap();

@@ -198,7 +198,7 @@ impl State {
         if before.awaited_image().is_some() {
             (vm.exchange, vm.ran_with) = (None, None);
         } else if before.has_volume && vm.pins.image != before.pins.image {
-            vm.ran_with = self.image_below(&before).map(|image| Box::new((before.start, image)));
+            vm.ran_with = Some(Box::new((before.start, before.image_below())));
         }
         if vm.attachments.shares != before.attachments.shares {
             self.nodes_to_serve(&vm.project, &vm.attachments, Some(vm.node))?;
@@ -284,7 +284,7 @@ impl State {
         }
         self.check_plan_room(vm.node, vm_plan_bytes(vm).saturating_sub(vm_plan_bytes(before)))?;
         // A VM that leaves its node gets its new room elsewhere. One that is still planned may stay.
-        if vm.upkeep.leaving.is_some() && (vm.unlisted_since > 0 || !self.keeps_own_disks()) {
+        if vm.upkeep.leaving.is_some() && vm.unlisted_since > 0 {
             return Ok(());
         }
         let (Some(node), Some(old), Some(new)) =

@@ -396,16 +396,6 @@ fn changes_of_a_pending_vm_take_effect_at_once() {
     assert!(vm.running.is_none() && vm.unlisted_since > 0);
 }
 
-#[test]
-fn older_members_see_neither_the_commands_nor_the_records() {
-    let cluster = running();
-    for command in [restart(1), rescue(1), update(&cluster, 1, |_| {})] {
-        assert_eq!(command.level(), crate::level::ATTACHMENT_LEVEL);
-    }
-    let record = serde_json::to_string(cluster.state.vm(id(1)).unwrap().as_ref()).unwrap();
-    assert!(!record.contains("\"running\":{") && !record.contains("special"), "{record}");
-}
-
 fn commands() -> impl Strategy<Value = Vec<(u8, u64, u8)>> {
     prop::collection::vec((0u8..10, 0u64..6, 0u8..4), 0..60)
 }

@@ -96,7 +96,7 @@ pub enum Departure {
     Refused,
     /// It waits for its first node.
     Waiting,
-    /// It did not become healthy there. Only older leaders propose this.
+    /// It did not become healthy there. Only stored records have this.
     Unhealthy,
     /// It moves with its data, and cannot do so live. Only its move places it again.
     Moved,

@@ -142,7 +142,6 @@ mod tests {
         let run = |image: &ImageConfig| effective(image, &spec(r#"{"image":"a"}"#)).unwrap();
         (image.stop_signal, image.volumes) = ("SIGINT".into(), vec!["/data".into()]);
         assert_eq!((run(&image).stop_signal, run(&image).volumes), (Some(2), vec!["/data".to_owned()]));
-        // Older agents and guests get what they know.
         for usual in ["", "SIGTERM", "15", "SIGNONSENSE"] {
             image.stop_signal = usual.into();
             assert_eq!(run(&image).stop_signal, None, "{usual:?}");

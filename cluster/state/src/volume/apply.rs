@@ -80,12 +80,12 @@ impl State {
         Ok(Arc::clone(old))
     }
 
-    /// Checks that no copy of a volume is under way. From feature level 14 on that includes failing copies:
-    /// the agent tries them again, and would then copy the volume that has replaced this one.
+    /// Checks that no copy of a volume is under way. That includes failing copies: the agent tries them
+    /// again, and would then copy the volume that has replaced this one.
     pub(crate) fn check_not_copied(&self, old: &VolumeRecord) -> Result<(), VolumeRefusal> {
         let mut copies = self.unfinished_copies(old.id.untyped());
         let is_near = |copy: &VolumeRecord| copy.node == old.node || old.storage.is_some();
-        match copies.find(|copy| is_near(copy) && (copy.problem.is_none() || self.saves_volumes())) {
+        match copies.find(|copy| is_near(copy)) {
             Some(copy) => Err(VolumeRefusal::Copied { volume: old.name.clone(), copy: copy.name.clone() }),
             None => Ok(()),
         }
@@ -260,6 +260,14 @@ impl State {
         self.volumes.put(volume)
     }
 
+    /// Changes any fields of a volume, if it exists. The caller changes the plan.
+    pub(crate) fn rewrite_volume(&mut self, id: VolumeId, edit: impl FnOnce(&mut VolumeRecord)) {
+        if let Some(mut volume) = self.volumes.get(&id).map(|volume| VolumeRecord::clone(volume)) {
+            edit(&mut volume);
+            self.put_volume(volume);
+        }
+    }
+
     pub(crate) fn index_volume(&mut self, volume: &VolumeRecord) {
         self.volume_index.add(volume);
         self.count_use(&volume.project, disk_usage(volume.quota_mib()), Usage::plus);
@@ -282,7 +290,6 @@ impl State {
     }
 
     pub(crate) fn check_count(&self, node: NodeId, more: usize) -> Result<(), Refusal> {
-        // Without volumes a VM is created as by older members, which do not check this.
         if more == 0 {
             return Ok(());
         }

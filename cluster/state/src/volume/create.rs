@@ -6,7 +6,6 @@ use blixard_api::vm::Desired;
 use blixard_api::volume::VOLUME_MIB;
 use blixard_api::{VmId, VolumeId};
 
-use crate::level::RELABEL_LEVEL;
 use crate::volume::apply::disk_usage;
 use crate::volume::{Original, VOLUMES_MAX};
 use crate::{
@@ -93,7 +92,7 @@ impl State {
             self.check_beside_kept(&new.project, size_mib.saturating_sub(self.adopted_mib(new)))?;
         }
         // This lets a client change the labels of an unused volume in one step.
-        let relabels = !new.labels.is_empty() && self.feature_level() >= RELABEL_LEVEL;
+        let relabels = !new.labels.is_empty();
         let labelled = old.as_ref().filter(|old| old.node.is_some() || !relabels);
         let labels = labelled.map_or(&new.labels, |old| &old.labels).clone();
         let volume = VolumeRecord {
@@ -215,7 +214,7 @@ impl State {
                 return Err(VolumeRefusal::Empty(vm.name.clone()).into());
             }
             self.check_no_exchange(vm)?;
-            let original = Original { is_vm: true, ..Original::of(id, &vm.name, self.image_below(vm)) };
+            let original = Original { is_vm: true, ..Original::of(id, &vm.name, Some(vm.image_below())) };
             return Ok(Found {
                 original,
                 size_mib: vm.spec.disk_mib,

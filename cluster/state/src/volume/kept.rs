@@ -12,7 +12,6 @@ use blixard_api::watch::Kind;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::level::KEEP_DISK_LEVEL;
 use crate::table::{Record, is_zero};
 use crate::{NewVolume, NodeId, Refusal, State, VmRecord, VolumeCommand, VolumeRecord, VolumeRefusal};
 
@@ -125,7 +124,7 @@ impl KeptRecord {
 }
 
 impl State {
-    /// The kept disks of all nodes. There are none below feature level 18.
+    /// The kept disks of all nodes.
     pub fn kept_disks(&self) -> impl Iterator<Item = &KeptRecord> {
         self.kept.values().map(Arc::as_ref)
     }
@@ -162,9 +161,9 @@ impl State {
         self.kept_mib.get(project).copied().unwrap_or(0)
     }
 
-    /// The disk quota of a project in MiB, if kept disks count for it.
+    /// The disk quota of a project in MiB.
     pub fn kept_limit(&self, project: &str) -> Option<u64> {
-        self.quota(project).disk_mib.filter(|_| self.records_kept())
+        self.quota(project).disk_mib
     }
 
     /// Checks whether the quota has room for more MiB of disk beside the kept disks. Failovers and removals
@@ -205,7 +204,7 @@ impl State {
 
     /// The command for the differences between the kept disks in a report and those of the state.
     pub fn kept_news(&self, node: NodeId, report: &HostReport) -> Option<VolumeCommand> {
-        if !self.records_kept() || !self.nodes.contains_key(&node) {
+        if !self.nodes.contains_key(&node) {
             return None;
         }
         let has_removed = report.kept.iter().any(|kept| kept.vm_removed);
@@ -255,13 +254,9 @@ impl State {
         self.report_kept(node, &[], &all);
     }
 
-    fn records_kept(&self) -> bool {
-        self.feature_level() >= KEEP_DISK_LEVEL
-    }
-
     fn put_kept(&mut self, kept: KeptRecord) {
         self.remove_kept(kept.key());
-        if self.records_kept() && self.nodes.contains_key(&kept.node) && self.kept.len() < KEPT_MAX {
+        if self.nodes.contains_key(&kept.node) && self.kept.len() < KEPT_MAX {
             self.kept.put(kept).index(self);
         }
     }

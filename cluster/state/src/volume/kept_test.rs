@@ -92,14 +92,3 @@ fn a_project_beyond_its_quota_can_do_all_that_adds_no_disk() {
     report(&mut cluster, 0, vec![]);
     cluster.run(create(2, "web")).unwrap();
 }
-
-#[test]
-fn nothing_is_recorded_or_refused_below_the_feature_level() {
-    let mut cluster = Cluster::at_level(16, KEEP_DISK_LEVEL - 1);
-    limit(&mut cluster, 64);
-    for number in 1..4 {
-        volume(&mut cluster, number, "data", "replace").unwrap();
-    }
-    report(&mut cluster, 0, vec![disk(1)]);
-    assert_eq!(cluster.state.kept_disks().count(), 0);
-}

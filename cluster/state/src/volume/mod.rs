@@ -22,7 +22,6 @@ use serde::{Deserialize, Serialize};
 pub use self::refusal::VolumeRefusal;
 use crate::changes::Item;
 use crate::content::disk_image::DiskImage;
-use crate::level::{ATTACHMENT_LEVEL, COPY_TIME_LEVEL, KEEP_DISK_LEVEL, SHARE_LEVEL};
 use crate::table::{Record, is_zero};
 use crate::{NodeId, State, VmRecord, list_version};
 
@@ -63,7 +62,7 @@ pub struct VolumeRecord {
     /// What it was copied from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_of: Option<Original>,
-    /// The image of the last VM that had it at `/`. Recorded from feature level 18 on.
+    /// The image of the last VM that had it at `/`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root_image: Option<DiskImage>,
     /// It is a snapshot, which no VM can mount.
@@ -157,10 +156,10 @@ pub struct Original {
     /// It is a VM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_vm: bool,
-    /// The VM is a snapshot with memory, and this is the copy in it. Recorded from feature level 14 on.
+    /// The VM is a snapshot with memory, and this is the copy in it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saved: Option<SavedPlan>,
-    /// The image below it at that time. Recorded from feature level 18 on.
+    /// The image below it at that time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<DiskImage>,
     /// The volume that was the own disk of the VM.
@@ -310,16 +309,6 @@ impl VolumeCommand {
             Self::Report { .. } => "report_volume",
             Self::Copied { .. } => "report_copy",
             Self::ReportKept { .. } => "report_kept_disks",
-        }
-    }
-
-    pub(crate) fn level(&self) -> u32 {
-        match self {
-            Self::Create(new) if new.storage.is_some() => crate::level::STORAGE_LEVEL,
-            Self::Create(new) if new.shared => SHARE_LEVEL,
-            Self::Copied { .. } => COPY_TIME_LEVEL,
-            Self::ReportKept { .. } => KEEP_DISK_LEVEL,
-            _ => ATTACHMENT_LEVEL,
         }
     }
 

@@ -9,7 +9,6 @@ use blixard_api::storage::named;
 use blixard_api::vm::VmSpec;
 use blixard_api::{VmId, VolumeId};
 
-use crate::level::SIZES_LEVEL;
 use crate::project::usage;
 use crate::scheduler::{Explanation, Reason};
 use crate::storage::StorageRefusal;
@@ -259,8 +258,7 @@ impl State {
             let id = self.free_volume_id(number, now_ms);
             let is_sized = vm.attachments.mounts.iter().any(|it| it.volume == name && it.size_mib.is_some());
             let is_own = vm.own_volume().is_some_and(|own| own == name);
-            let grows =
-                if is_own { vm.spec.disk_grows() } else { !is_sized && self.feature_level() >= SIZES_LEVEL };
+            let grows = if is_own { vm.spec.disk_grows() } else { !is_sized };
             self.put_volume(VolumeRecord {
                 created_at_ms: now_ms,
                 // What removes the volumes of an application must leave the disks of its VMs alone.

@@ -24,7 +24,7 @@ impl State {
         let Some(volume) = vm.root_volume().and_then(|name| self.volume_named(&vm.project, name)) else {
             return;
         };
-        let (id, known, image) = (volume.id, volume.base_image(), self.image_below(vm));
+        let (id, known, image) = (volume.id, volume.base_image(), Some(vm.image_below()));
         // While this VM is stopped, another one may use the volume, or a user may restore it.
         if (known.is_none() || !vm.has_ended())
             && known != image.as_ref()
@@ -37,12 +37,12 @@ impl State {
         }
     }
 
-    /// The image below a volume. It is not recorded if its VM is unchanged since the level was raised.
+    /// The image below a volume. If its record does not name one, its VM does.
     pub(crate) fn image_below_volume(&self, volume: &VolumeRecord) -> Option<DiskImage> {
         volume.base_image().cloned().or_else(|| {
             let users = self.users_of(&volume.project, &volume.name);
             let users = users.filter(|vm| vm.root_volume() == Some(volume.name.as_str()));
-            self.image_below(users.min_by_key(|vm| vm.has_ended())?)
+            Some(users.min_by_key(|vm| vm.has_ended())?.image_below())
         })
     }
 }

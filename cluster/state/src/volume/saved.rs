@@ -16,7 +16,6 @@ use blixard_api::attachments::Mount;
 use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-use crate::level::SAVED_VOLUME_LEVEL;
 use crate::project::usage;
 use crate::volume::Original;
 use crate::volume::apply::disk_usage;
@@ -31,7 +30,7 @@ pub struct SavedVolume {
     pub id: VolumeId,
     /// Its size at that time, in MiB.
     pub size_mib: u64,
-    /// Its mounts, if forks get a copy of it. Such mounts exist from feature level 18 on.
+    /// Its mounts, if forks get a copy of it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fork_mounts: Vec<Mount>,
 }
@@ -49,10 +48,6 @@ fn as_written(mount: &Mount) -> String {
 }
 
 impl State {
-    pub(crate) fn saves_volumes(&self) -> bool {
-        self.feature_level() >= SAVED_VOLUME_LEVEL
-    }
-
     /// The volumes that a fork of this VM saves, in the order of its mounts.
     pub(crate) fn volumes_to_save(
         &self,
@@ -61,7 +56,7 @@ impl State {
     ) -> Result<Vec<SavedVolume>, Refusal> {
         let mounts = &of.attachments.mounts;
         let is_own = mounts.iter().all(|mount| mount.create_subpath);
-        let may_save = (suspended || is_own) && self.saves_volumes();
+        let may_save = suspended || is_own;
         let mut saved = of.saved_volumes.clone();
         for mount in &of.attachments.disks() {
             let volume = self.volume_named(&of.project, &mount.volume).filter(|_| may_save);
@@ -99,9 +94,6 @@ impl State {
     /// Checks that a guest can tell these volumes apart. A volume that was replaced and is recovered from its
     /// kept disk has the same serial number as the new one.
     pub(crate) fn check_serials(&self, project: &str, mounts: &[Mount]) -> Result<(), Refusal> {
-        if !self.saves_volumes() {
-            return Ok(());
-        }
         let mut seen = BTreeMap::new();
         for volume in mounts.iter().filter_map(|mount| self.volume_named(project, &mount.volume)) {
             let first = seen.entry(volume.id.to_u128() & SERIAL_BITS).or_insert(volume);

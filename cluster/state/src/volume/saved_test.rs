@@ -110,8 +110,8 @@ fn refusal(outcome: Outcome) -> VolumeRefusal {
 }
 
 /// VM 1, `db`, runs. It writes to `data` and reads `look`.
-fn running(level: u32) -> Cluster {
-    let mut cluster = Cluster::at_level(16, level);
+fn running() -> Cluster {
+    let mut cluster = Cluster::new(16);
     cluster.run(vm_with(1, "db", &["data", "look:ro"])).unwrap();
     volumes_exist(&mut cluster);
     tell(&mut cluster, 1, Phase::Running);
@@ -120,7 +120,7 @@ fn running(level: u32) -> Cluster {
 
 /// The same VM is stopped, and VM 2 is a snapshot of it.
 fn saved() -> Cluster {
-    let mut cluster = running(SAVED_VOLUME_LEVEL);
+    let mut cluster = running();
     cluster.run(fork(2, 1, true)).unwrap();
     tell(&mut cluster, 2, Phase::Suspended);
     stop(&mut cluster, 1);
@@ -128,10 +128,9 @@ fn saved() -> Cluster {
 }
 
 #[test]
-fn a_vm_with_volumes_has_only_suspended_forks_and_only_from_their_feature_level_on() {
+fn a_vm_with_volumes_has_only_suspended_forks() {
     let refused = VolumeRefusal::Fork("db".into());
-    assert_eq!(refusal(running(SAVED_VOLUME_LEVEL - 1).run(fork(2, 1, true))), refused);
-    assert_eq!(refusal(running(SAVED_VOLUME_LEVEL).run(fork(2, 1, false))), refused);
+    assert_eq!(refusal(running().run(fork(2, 1, false))), refused);
     let mut cluster = saved();
     let only = VolumeRefusal::OnlyRestored { snapshot: "fork-2".into(), vm: Some("db".into()) };
     for command in [Command::StartVm { id: id(2), if_generation: None }, fork(3, 2, false), fork(3, 2, true)]
@@ -142,7 +141,7 @@ fn a_vm_with_volumes_has_only_suspended_forks_and_only_from_their_feature_level_
 
 #[test]
 fn the_copies_count_for_the_quota_until_the_snapshot_is_removed() {
-    let mut cluster = running(SAVED_VOLUME_LEVEL);
+    let mut cluster = running();
     let used = cluster.state.usage("default").disk_mib;
     limit_disk(&mut cluster, 2 * used - 1);
     assert!(matches!(cluster.run(fork(2, 1, true)), Err(Refusal::OverQuota { .. })));
@@ -302,17 +301,14 @@ fn a_vm_is_not_restored_until_a_failing_copy_of_its_volume_is_deleted() {
 }
 
 #[test]
-fn a_failing_copy_prevents_replacing_its_original_only_from_feature_level_14_on() {
-    let replace = |level| {
-        let mut cluster = running(level);
-        stop(&mut cluster, 1);
-        fail_to_copy(&mut cluster);
-        let of = id_of(&cluster, "look");
-        let new = serde_json::json!({
-            "id": id(12), "project": "default", "name": "data", "copy_of": of, "replace": true
-        });
-        cluster.run(Command::Volume(VolumeCommand::Create(serde_json::from_value(new).unwrap())))
-    };
-    replace(SAVED_VOLUME_LEVEL - 1).unwrap();
-    assert!(matches!(refusal(replace(SAVED_VOLUME_LEVEL)), VolumeRefusal::Copied { .. }));
+fn a_failing_copy_prevents_replacing_its_original() {
+    let mut cluster = running();
+    stop(&mut cluster, 1);
+    fail_to_copy(&mut cluster);
+    let of = id_of(&cluster, "look");
+    let new = serde_json::json!({
+        "id": id(12), "project": "default", "name": "data", "copy_of": of, "replace": true
+    });
+    let replaced = cluster.run(Command::Volume(VolumeCommand::Create(serde_json::from_value(new).unwrap())));
+    assert!(matches!(refusal(replaced), VolumeRefusal::Copied { .. }));
 }

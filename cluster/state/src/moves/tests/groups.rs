@@ -69,13 +69,8 @@ fn what_cannot_move_is_refused_with_a_next_step() {
 }
 
 #[test]
-fn nothing_moves_below_the_feature_level() {
-    let mut cluster = Cluster::at_level(16, 17);
-    cluster.run(create(1, "a")).unwrap();
-    assert_eq!(cluster.state.group_of(Subject::Vm(id(1)), false), Err(MoveRefusal::Level(18)));
-    assert_eq!([begin(1, 2), suspend(1), mobile(1)].map(|command| command.level()), [18; 3]);
+fn a_node_records_that_its_agent_can_move_vms() {
     let report = blixard_agent_api::HostReport { has_moves: true, ..Default::default() };
-    assert_eq!(cluster.state.mobility_news(1, &report), None);
     assert_eq!(Cluster::new(16).state.mobility_news(1, &report), Some(mobile(1)));
 }
 

@@ -110,7 +110,6 @@ fn a_sleeping_vm_keeps_its_room_and_its_idle_time_changes_without_a_restart() {
     let change = update(&world.vm(1), |it| {
         (it.attachments.idle_suspend_ms, it.restart_grace_ms) = (Some(5000), Some(1));
     });
-    assert_eq!(change.level(), 18);
     world.settled([change]);
     assert_eq!((world.plan(1).vms[0].idle_suspend_ms, world.vm(1).start), (Some(5000), 1));
     world.run(report(Observed { asleep: true, can_migrate: false, ..world.vm(1).observed.clone() })).unwrap();
