@@ -12,6 +12,7 @@ use crate::network::address::HostRange;
 use crate::network::apply::overlap;
 use crate::scheduler::Size;
 use crate::service::index::members_are_selected;
+use crate::vm::store::{addresses_are_unique, names_are_unique};
 use crate::volume::apply::disk_usage;
 use crate::volume::kept;
 use crate::{ANSWERS_MAX, State, VMS_MAX, moves, project, scheduling, storage};
@@ -88,23 +89,6 @@ pub(crate) fn assert_all(state: &State) {
     }
     let broken = broken(state);
     debug_assert!(broken.is_empty(), "broken at revision {}: {broken:?}", state.revision);
-}
-
-fn names_are_unique(state: &State) -> bool {
-    let names: BTreeSet<_> = state.vms.values().map(|vm| (&vm.project, &vm.name)).collect();
-    names.len() == state.vms.len()
-        && state.vms.values().all(|vm| state.vm_named(&vm.project, &vm.name).is_some_and(|v| v.id == vm.id))
-        && state.names.values().map(std::collections::BTreeMap::len).sum::<usize>() == state.vms.len()
-}
-
-fn addresses_are_unique(state: &State) -> bool {
-    let mut seen = BTreeSet::new();
-    let nics = || state.vms.values().flat_map(|vm| vm.nics());
-    nics()
-        .chain(state.services().map(|service| &service.nic))
-        .flat_map(crate::NicRecord::addresses)
-        .all(|address| seen.insert(address))
-        && state.hosts.values().map(std::collections::BTreeMap::len).sum::<usize>() == nics().count()
 }
 
 fn quotas_are_kept(state: &State) -> bool {

@@ -94,6 +94,7 @@ pub use volume::{NewVolume, VolumeCommand, VolumeRecord, VolumeRefusal};
 
 table::define_state! {
     // A line has the variant of `RecordKey`, the prefix of the stored keys, the field, and the record.
+    // After `as` comes the struct that keeps the table private, if there is one.
     // Snapshots and the changes of one revision have this order, so a new table goes at the end.
     tables {
         /// The cluster.
@@ -107,7 +108,7 @@ table::define_state! {
         /// A kernel by name.
         Kernel(String) = "kernel" in kernels: KernelRecord,
         /// A VM.
-        Vm(VmId) = "vm" in vms: VmRecord,
+        Vm(VmId) = "vm" in vms: VmRecord as vm::Vms,
         /// A kept answer by idempotency key.
         Answer(String) = "answer" in answers: KeptAnswer,
         /// The authorities that nodes trust.
@@ -123,7 +124,7 @@ table::define_state! {
         /// A project by name.
         Project(String) = "project" in projects: ProjectRecord,
         /// A named volume.
-        Volume(VolumeId) = "volume" in volumes: VolumeRecord,
+        Volume(VolumeId) = "volume" in volumes: VolumeRecord as volume::Volumes,
         /// A secret by project and name.
         Secret((String, String)) = "secret" in secrets: secret::SecretRecord,
         /// A job.
@@ -141,7 +142,7 @@ table::define_state! {
         /// How an object differs between the restored state and the hosts.
         Difference(restore::Subject) = "difference" in differences: restore::DifferenceRecord,
         /// A kept disk by node and id.
-        Kept((NodeId, VmId)) = "kept" in kept: KeptRecord,
+        Kept((NodeId, VmId)) = "kept" in kept: KeptRecord as volume::kept::KeptDisks,
         /// A service by project and name.
         Service((String, String)) = "service" in services: service::ServiceRecord,
         /// An address pool by name.
@@ -176,14 +177,8 @@ table::define_state! {
     compared {
         /// Index of the newest applied log entry.
         revision: u64,
-        /// VMs by project and name.
-        names: BTreeMap<String, BTreeMap<String, VmId>>,
-        /// VMs by network and host number.
-        hosts: BTreeMap<String, BTreeMap<u32, VmId>>,
         /// The host numbers of services, by network.
         reserved: BTreeMap<String, BTreeSet<u32>>,
-        /// The part of each VM's id that is in the name of its nic, and the VM.
-        nics: BTreeSet<(u128, VmId)>,
         /// Published ports.
         ports: network::ports::PortIndex,
         /// What the VMs of each project use together.
@@ -192,20 +187,11 @@ table::define_state! {
         answer_ages: BTreeMap<u64, String>,
         /// Upper bound of the size of each node's plan, in bytes.
         plan_bytes: BTreeMap<NodeId, u64>,
-        /// How many VMs each project has on each node.
-        node_projects: BTreeMap<NodeId, BTreeMap<String, usize>>,
         /// The addresses of pools by project, target, and whether they are IPv6.
         address_targets: BTreeMap<(String, address::Target, bool), IpAddr>,
         /// The holders of addresses by node.
         held: BTreeSet<(NodeId, IpAddr)>,
-        /// VMs by node.
-        node_vms: BTreeMap<NodeId, BTreeSet<VmId>>,
-        /// Each fork after the VM that it was forked from.
-        forks: BTreeSet<(VmId, VmId)>,
-        /// What the kept disks of each project count for its quota, in MiB.
-        kept_mib: BTreeMap<String, u64>,
         edges: mesh::edges::Edges,
-        volume_index: volume::VolumeIndex,
         backup_index: backup::BackupIndex,
         move_index: moves::MoveIndex,
         job_index: job::JobIndex,

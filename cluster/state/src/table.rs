@@ -160,6 +160,12 @@ impl<R: Record> Default for Table<R> {
     }
 }
 
+impl<R: Record> PartialEq for Table<R> {
+    fn eq(&self, other: &Self) -> bool {
+        self.records == other.records
+    }
+}
+
 impl<R: Record> Deref for Table<R> {
     type Target = BTreeMap<R::Key, Arc<R>>;
 
@@ -194,17 +200,62 @@ pub enum RecordError {
     },
 }
 
+/// For a struct that has the `table` of a kind and its indexes as private fields. All code can read that table,
+/// and only the folder of the kind can change it.
+macro_rules! private_table {
+    ($owner:ty, $record:ty) => {
+        impl std::ops::Deref for $owner {
+            type Target = $crate::table::Table<$record>;
+
+            fn deref(&self) -> &Self::Target {
+                &self.table
+            }
+        }
+
+        impl $owner {
+            /// Reports a record as changed.
+            pub(crate) fn mark(&mut self, key: <$record as $crate::table::Record>::Key) {
+                self.table.mark(key);
+            }
+
+            pub(crate) fn take_marks(
+                &mut self,
+                changed: &mut std::collections::BTreeSet<$crate::RecordKey>,
+                wrap: impl Fn(<$record as $crate::table::Record>::Key) -> $crate::RecordKey,
+            ) {
+                self.table.take_marks(changed, wrap);
+            }
+
+            pub(crate) fn load(
+                &mut self,
+                key: &str,
+                value: &[u8],
+            ) -> Result<std::sync::Arc<$record>, $crate::RecordError> {
+                self.table.load(key, value)
+            }
+        }
+    };
+}
+pub(crate) use private_table;
+
+/// The type of a table's field in [`State`].
+macro_rules! field_type {
+    ($record:ty) => { $crate::table::Table<$record> };
+    ($record:ty, $owner:ty) => { $owner };
+}
+pub(crate) use field_type;
+
 /// Defines [`State`], [`RecordKey`] and every function that must cover all tables, from one list.
 macro_rules! define_state {
     (
-        tables { $($(#[$doc:meta])* $variant:ident($key:ty) = $prefix:literal in $table:ident: $record:ty,)* }
+        tables { $($(#[$doc:meta])* $variant:ident($key:ty) = $prefix:literal in $table:ident: $record:ty $(as $owner:ty)?,)* }
         compared { $($(#[$compared_doc:meta])* $compared:ident: $compared_type:ty,)* }
         not_compared { $($(#[$other_doc:meta])* $other:ident: $other_type:ty,)* }
     ) => {
         /// The replicated state.
         #[derive(Debug, Clone, Default)]
         pub struct State {
-            $($table: table::Table<$record>,)*
+            $($table: table::field_type!($record $(, $owner)?),)*
             $($(#[$compared_doc])* $compared: $compared_type,)*
             $($(#[$other_doc])* $other: $other_type,)*
         }
@@ -212,7 +263,7 @@ macro_rules! define_state {
         impl PartialEq for State {
             /// Compares records and indexes. Ignores which changes are stored, and the scheduler's view.
             fn eq(&self, other: &Self) -> bool {
-                $(self.$compared == other.$compared)&&* && $(*self.$table == *other.$table)&&*
+                $(self.$compared == other.$compared)&&* && $(self.$table == other.$table)&&*
             }
         }
 

@@ -250,8 +250,7 @@ impl Cluster {
             let (name, node) = (format!("v{number}"), number % nodes + 1);
             let mut record = VmRecord { id: id(number.into()), name, node, nic: None, ..model.clone() };
             edit(&mut record);
-            state.index(&record);
-            state.vms.put(record);
+            state.insert_vm(record);
         }
         state.loaded();
         cluster

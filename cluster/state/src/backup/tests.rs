@@ -97,9 +97,10 @@ fn a_volume_is_saved_with_the_vm_that_writes_to_it() {
 #[test]
 fn a_volume_that_is_being_restored_fails_the_part_of_its_vm() {
     let (mut cluster, _) = cluster();
-    let vm = cluster.state.vms.edit(id(1)).unwrap();
-    (vm.desired, vm.observed.phase) = (blixard_api::vm::Desired::Stopped, blixard_api::vm::Phase::Stopped);
-    cluster.state.loaded();
+    cluster.state.rewrite_vm(id(1), |vm| {
+        (vm.desired, vm.observed.phase) =
+            (blixard_api::vm::Desired::Stopped, blixard_api::vm::Phase::Stopped);
+    });
     let new = serde_json::json!({
         "id": volume_id(32), "project": "default", "name": "data", "copy_of": volume_id(30), "replace": true,
     });

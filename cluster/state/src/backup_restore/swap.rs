@@ -172,7 +172,7 @@ impl State {
         let free = vm.addresses.iter().filter_map(|(name, address)| {
             let network = self.network(&self.network_name(project, name))?;
             let host = HostRange::of(network)?.number(*address)?;
-            let is_taken = self.hosts.get(&network.name).is_some_and(|hosts| hosts.contains_key(&host))
+            let is_taken = self.hosts_in(&network.name).is_some_and(|hosts| hosts.contains_key(&host))
                 || self.reserved.get(&network.name).is_some_and(|hosts| hosts.contains(&host));
             nic(network, host).filter(|_| !is_taken)
         });
@@ -191,8 +191,7 @@ impl State {
         if staged.generation != 1 || !staged.is_unstarted() {
             return Err(disturbed(item));
         }
-        self.unindex(&staged);
-        self.vms.remove(&staged.id);
+        self.take_vm(&staged);
         let mut vm = VmRecord {
             name: item.name.clone(),
             spec: restored.spec.clone().into(),

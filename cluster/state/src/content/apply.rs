@@ -162,7 +162,7 @@ mod tests {
         let mut cluster = Cluster::new(16);
         let put =
             |module_image| Command::PutKernel(Box::new(KernelRecord { module_image, ..kernel("default") }));
-        let counted = |vm| crate::vm::indexes::vm_plan_bytes(&vm);
+        let counted = |vm| crate::vm::plan_size::vm_plan_bytes(&vm);
         let without = counted(cluster.vm(create(1, "a")));
         let large = BlobRef { size_bytes: u64::MAX, ..blob(9) };
         cluster.run(put(Some(large))).unwrap();
@@ -180,9 +180,9 @@ mod tests {
         let new = KernelRecord { parameters: vec!["audit=1".into()], ..kernel("default") };
         let put = Command::PutKernel(Box::new(new));
         let mut cluster = Cluster::new(16);
-        let without = crate::vm::indexes::vm_plan_bytes(&cluster.vm(create(1, "a")));
+        let without = crate::vm::plan_size::vm_plan_bytes(&cluster.vm(create(1, "a")));
         cluster.run(put).unwrap();
-        assert_eq!(crate::vm::indexes::vm_plan_bytes(&cluster.vm(create(2, "b"))), without + 8);
+        assert_eq!(crate::vm::plan_size::vm_plan_bytes(&cluster.vm(create(2, "b"))), without + 8);
         let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
         assert_eq!([plan.vms[0].cmdline.as_str(), plan.vms[1].cmdline.as_str()], ["", "audit=1"]);
     }

@@ -18,7 +18,7 @@ use crate::project::usage;
 use crate::storage::StorageRefusal;
 use crate::vm::apply::Place;
 use crate::volume::apply::disk_usage;
-use crate::{JobRecord, MountNeeds, NewVolume, Outcome, Refusal, State, VmRecord, VolumeRecord};
+use crate::{Answer, JobRecord, MountNeeds, NewVolume, Outcome, Refusal, State, VmRecord, VolumeRecord};
 
 impl State {
     /// The mounts for which the next attempt of a job gets snapshots, with their volumes.
@@ -119,10 +119,8 @@ impl State {
             self.add_volume(snapshot);
         }
         let mut vm = self.changeable(id, None)?;
-        self.unindex(&vm);
         Arc::make_mut(&mut vm.attachments).mounts.extend(mounts);
-        self.index(&vm);
-        self.changed_vm(vm)
+        Ok(Answer::Vm { vm: self.replace_vm(vm), created: false })
     }
 
     /// The VM that owns this volume, if it is a temporary snapshot.
@@ -148,9 +146,7 @@ impl State {
     pub(crate) fn remove_temporary_snapshots(&mut self, vm: &mut VmRecord) {
         let snapshots: Vec<_> = self.temporary_snapshots(vm).cloned().collect();
         for snapshot in snapshots {
-            self.unindex(vm);
-            Arc::make_mut(&mut vm.attachments).mounts.retain(|mount| mount.volume != snapshot.name);
-            self.index(vm);
+            self.unmount(vm, &snapshot.name);
             self.touch_plan(vm.node);
             let removed_since = self.touch_plan_of(&snapshot).max(1);
             self.put_volume(VolumeRecord { removed_since, ..snapshot.as_ref().clone() });

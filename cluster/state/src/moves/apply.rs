@@ -200,9 +200,7 @@ impl State {
         self.unreserve(record);
         for stamp in &record.stamps {
             self.start_at_source(stamp.id);
-            if let Some(vm) = self.vms.edit(stamp.id) {
-                vm.upkeep.spent_epoch = stamp.next_epoch;
-            }
+            self.spend_epoch(stamp.id, stamp.next_epoch);
         }
         let failure = Some((kind, why.chars().take(REASON_MAX).collect()));
         self.enter(&MoveRecord { failure, ..record.clone() }, MovePhase::Failed)

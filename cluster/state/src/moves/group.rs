@@ -11,7 +11,7 @@ use blixard_api::vm::{Desired, Phase};
 use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-use super::{MoveMethod, MoveRefusal, Subject, ids_of};
+use super::{MoveMethod, MoveRefusal, Subject};
 use crate::{NodeId, State, VmRecord, VolumeRecord};
 
 /// What moves together.
@@ -265,10 +265,6 @@ impl State {
             }
             None => {}
         }
-    }
-
-    fn forks_of(&self, id: VmId) -> impl Iterator<Item = &Arc<VmRecord>> {
-        ids_of(&self.forks, id).filter_map(|fork| self.vm(fork))
     }
 
     /// Checks that a VM uses nothing that only its host has.

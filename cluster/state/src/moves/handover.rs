@@ -139,11 +139,7 @@ impl State {
             self.put_volume(volume);
         }
         for vm in vms {
-            if let Some(before) = self.vm(vm.id).cloned() {
-                self.unindex(&before);
-            }
-            self.index(&vm);
-            self.put_vm(vm);
+            self.replace_vm(vm);
         }
         self.pass_parts_on(record);
         // The agent has had this plan, which starts none of the group's guests. Requiring the newest one
@@ -171,12 +167,9 @@ impl State {
     }
 
     pub(super) fn note_arrival(&mut self, record: &MoveRecord, arrival: Arrival) {
-        let awaits = |vm: &VmRecord| vm.moved().is_some_and(|moved| moved.arrival == Arrival::Awaited);
         let ids: &[VmId] = if record.phase == MovePhase::HandedOver { &record.group.vms } else { &[] };
         for id in ids {
-            if let Some(moved) = self.vms.edit_if(id, awaits).and_then(|vm| vm.upkeep.moved.as_mut()) {
-                moved.arrival = arrival;
-            }
+            self.set_arrival(*id, arrival);
         }
     }
 }

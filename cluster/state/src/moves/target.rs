@@ -11,7 +11,7 @@ use blixard_api::placement::Placement;
 use super::{Group, MoveRecord, MoveRefusal, Passage};
 use crate::project::outbound::rules_plan_bytes;
 use crate::scheduler::{self, Data, Explanation, Member, Placed, Reason, Request, Size, View};
-use crate::vm::indexes::vm_plan_bytes;
+use crate::vm::plan_size::vm_plan_bytes;
 use crate::volume::apply::plan_bytes;
 use crate::{NODE_VMS_MAX, NodeId, Refusal, State, VmRecord, VolumeRecord, scheduling};
 

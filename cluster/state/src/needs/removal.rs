@@ -138,7 +138,7 @@ impl State {
     }
 
     fn users_of_network<'a>(&'a self, network: &'a NetworkRecord) -> impl Iterator<Item = User<'a>> {
-        let ids = self.hosts.get(&network.name).into_iter().flat_map(BTreeMap::values);
+        let ids = self.hosts_in(&network.name).into_iter().flat_map(BTreeMap::values);
         let vms = ids.filter_map(|id| self.vms.get(id));
         self.users_in(network.project(), vms, Need::Network(network.name.as_str().into()))
             .chain(self.services_in(&network.name).map(|service| User::Service(service)))

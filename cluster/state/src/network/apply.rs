@@ -98,8 +98,10 @@ impl State {
         }
         self.check_routes_in(&network)?;
         // The views of its VMs show the settings, and name servers watch only those.
-        let vms = self.hosts.get(name).into_iter().flat_map(std::collections::BTreeMap::values);
-        vms.for_each(|id| self.vms.mark(*id));
+        let vms = self.hosts_in(name).into_iter().flat_map(std::collections::BTreeMap::values);
+        for id in vms.copied().collect::<Vec<_>>() {
+            self.vms.mark(id);
+        }
         self.touch_services_in(name);
         self.touch_plans_with(name);
         Ok(Answer::Network(self.put_network(network)))
@@ -160,7 +162,7 @@ impl State {
     pub(crate) fn touch_plans_with(&mut self, network: &str) {
         let reached = self.networks().filter(|other| other.is_open_to(network));
         let names = reached.map(|other| other.name.as_str()).chain([network]);
-        let ids = names.filter_map(|name| self.hosts.get(name)).flat_map(std::collections::BTreeMap::values);
+        let ids = names.filter_map(|name| self.hosts_in(name)).flat_map(std::collections::BTreeMap::values);
         let nodes: BTreeSet<NodeId> = ids.filter_map(|id| self.vms.get(id)).map(|vm| vm.node).collect();
         for node in nodes {
             self.touch_plan(node);

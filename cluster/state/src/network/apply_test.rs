@@ -171,20 +171,18 @@ fn vm_ids_that_would_give_two_nics_the_same_name_are_refused() {
     let similar = VmId::from_parts(1_795_000_000_001, (1 << 60) | 1);
     let nic = |id| blixard_netd_api::NicId::new(id, 0);
     assert_eq!(nic(similar), nic(id(1)));
-    for (level, is_possible) in [(8, true), (crate::feature_level(), false)] {
-        let mut cluster = Cluster::at_level(16, level);
-        cluster.run(create(1, "a")).unwrap();
-        let mut other = create(2, "b");
-        if let Command::CreateVm { id, .. } = &mut other {
-            *id = similar;
-        }
-        assert_eq!(cluster.run(other).is_ok(), is_possible);
+    let mut cluster = Cluster::new(16);
+    cluster.run(create(1, "a")).unwrap();
+    let mut other = create(2, "b");
+    if let Command::CreateVm { id, .. } = &mut other {
+        *id = similar;
     }
+    assert_eq!(cluster.run(other), Err(Refusal::IdTaken(similar)));
 }
 
 #[test]
 fn the_name_of_a_nic_stays_taken_until_all_vms_that_share_it_are_gone() {
-    let mut cluster = Cluster::at_level(16, 8);
+    let mut cluster = Cluster::new(16);
     let similar = |number: u128| id((number << 60) | 1);
     let create = |number, name| {
         let mut command = create(1, name);
@@ -193,11 +191,10 @@ fn the_name_of_a_nic_stays_taken_until_all_vms_that_share_it_are_gone() {
         }
         command
     };
-    cluster.run(create(0, "a")).unwrap();
-    cluster.run(create(1, "b")).unwrap();
+    let first = cluster.vm(create(0, "a"));
+    cluster.state.replace_vm(crate::VmRecord { id: similar(1), name: "b".into(), nic: None, ..first });
     cluster.run(Command::DeleteVm { id: similar(1), force: true, if_generation: None }).unwrap();
     cluster.run(Command::ForgetVm { id: similar(1), epoch: 1 }).unwrap();
-    crate::upgrade::convert(&mut cluster.state);
     assert_eq!(cluster.run(create(2, "c")), Err(Refusal::IdTaken(similar(2))));
 }
 

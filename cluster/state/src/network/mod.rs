@@ -426,7 +426,7 @@ impl State {
 
     /// Number of VMs in a network.
     pub fn vms_in(&self, network: &str) -> usize {
-        self.hosts.get(network).map_or(0, std::collections::BTreeMap::len)
+        self.hosts_in(network).map_or(0, std::collections::BTreeMap::len)
     }
 
     /// The networks that a node needs, in order of name: those of its VMs, and those whose VMs may reach

@@ -100,7 +100,7 @@ impl State {
 
     pub(crate) fn free_address(&self, name: &str) -> Result<NicRecord, Refusal> {
         let network = self.networks.get(name).ok_or_else(|| Refusal::NoNetwork(name.to_owned()))?;
-        let (of_vms, reserved) = (self.hosts.get(name), self.reserved.get(name));
+        let (of_vms, reserved) = (self.hosts_in(name), self.reserved.get(name));
         let is_taken = |host: u32| {
             of_vms.is_some_and(|all| all.contains_key(&host))
                 || reserved.is_some_and(|all| all.contains(&host))
@@ -114,7 +114,7 @@ impl State {
         let Some(address) = address else { return self.free_address(name) };
         let network = self.networks.get(name).ok_or_else(|| Refusal::NoNetwork(name.to_owned()))?;
         let full = || Refusal::NetworkFull(name.to_owned());
-        let taken = self.hosts.get(name);
+        let taken = self.hosts_in(name);
         let range = HostRange::of(network).ok_or_else(full)?;
         let host = wanted_host(network, &range, address)?;
         if self.reserved.get(name).is_some_and(|reserved| reserved.contains(&host)) {

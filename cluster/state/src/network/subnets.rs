@@ -81,7 +81,7 @@ impl State {
 
     /// Runs [`check_routes`] for the VMs of a network that is about to change.
     pub(super) fn check_routes_in(&self, changed: &NetworkRecord) -> Result<(), NetworkRefusal> {
-        let ids = self.hosts.get(&changed.name).into_iter().flat_map(BTreeMap::values);
+        let ids = self.hosts_in(&changed.name).into_iter().flat_map(BTreeMap::values);
         for vm in ids.filter_map(|id| self.vm(*id)).filter(|vm| !vm.more_nics.is_empty()) {
             let known = vm.nics().filter_map(|nic| self.network(&nic.network));
             check_routes(

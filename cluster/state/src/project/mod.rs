@@ -95,7 +95,7 @@ impl State {
         let names: std::collections::BTreeSet<&str> = limited
             .map(|record| &record.name)
             .chain(self.usage.keys())
-            .chain(self.kept_mib.keys())
+            .chain(self.kept.projects())
             .chain(self.service_index.projects())
             .chain(owners)
             .map(String::as_str)

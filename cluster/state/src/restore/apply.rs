@@ -147,7 +147,7 @@ impl State {
             self.note(Subject::Vm(id), Note::Missing);
             self.drop_rollout_of(&vm);
             // It may have run since, so it must not start with an empty disk.
-            self.replace_vm(super::vms::halted(VmRecord { has_volume: true, ..VmRecord::clone(&vm) }));
+            self.put_adopted_vm(super::vms::halted(VmRecord { has_volume: true, ..VmRecord::clone(&vm) }));
         }
         let id = VolumeId::from_untyped(id);
         if let Some(volume) = self.volume(id).filter(|volume| volume.removed_since == 0).cloned() {

@@ -139,20 +139,20 @@ impl State {
 
     /// Whether no host has confirmed a VM in this network.
     fn is_replaceable(&self, network: &str) -> bool {
-        let mut vms = self.hosts.get(network).into_iter().flat_map(BTreeMap::values);
+        let mut vms = self.hosts_in(network).into_iter().flat_map(BTreeMap::values);
         network != DEFAULT_NETWORK && vms.all(|id| self.is_unconfirmed(*id))
     }
 
     /// Removes a network whose name or subnet a newer one has.
     fn remove_replaced(&mut self, network: &str) {
         self.drop_services_in(network);
-        let ids = self.hosts.get(network).into_iter().flat_map(BTreeMap::values);
+        let ids = self.hosts_in(network).into_iter().flat_map(BTreeMap::values);
         for vm in ids.filter_map(|id| self.vm(*id)).cloned().collect::<Vec<_>>() {
             let others = paired(&vm).into_iter().filter(|(nic, _)| nic.network != network).collect();
             let mut vm = VmRecord::clone(&vm);
             replace_nics(&mut vm, others);
             self.note(Subject::Vm(vm.id), Note::Yielded("a network that has replaced its own".into()));
-            self.replace_vm(vm);
+            self.put_adopted_vm(vm);
         }
         let open = self.networks().filter(|other| other.is_open_to(network));
         for name in open.map(|other| other.name.clone()).collect::<Vec<_>>() {

@@ -100,7 +100,7 @@ impl State {
         self.note(Subject::Vm(id), Note::Adopted("labels".into()));
         self.drop_rollout_of(&known);
         self.drop_rollout_of(&vm);
-        self.replace_vm(vm);
+        self.put_adopted_vm(vm);
     }
 
     /// A host that has not answered may know of encryption. So no host turns it off, and any host turns it

@@ -84,7 +84,7 @@ impl State {
         ours.add_owner(wanted.id, &wanted.project, &wanted.spec.ports);
         let NicRecord { network, host, .. } = &wanted.nic;
         let owner = |state: &Self| {
-            let vm = state.hosts.get(network).and_then(|hosts| hosts.get(host)).copied();
+            let vm = state.hosts_in(network).and_then(|hosts| hosts.get(host)).copied();
             vm.or_else(|| Some(state.service_at(network, *host)?.id))
         };
         let mut rivals: BTreeSet<VmId> =
@@ -125,7 +125,7 @@ impl State {
         if self.yield_addresses(&mut vm, |nic| *nic == to.nic) {
             self.hold_back(&mut vm, "a service has its address; it has a new one now".into());
         }
-        self.replace_vm(vm);
+        self.put_adopted_vm(vm);
     }
 
     /// Takes name, addresses and ports of an adopted VM from the services that have them.

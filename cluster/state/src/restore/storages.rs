@@ -69,8 +69,7 @@ impl State {
 
     /// Keeps the disks of removed VMs. Another VM may have mounted one since.
     pub(super) fn drop_expiries(&mut self) {
-        let expiring = self.volume_index.expiring.iter().filter_map(|(_, id)| self.volume(*id));
-        for volume in expiring.cloned().collect::<Vec<_>>() {
+        for volume in self.expiring_volumes().cloned().collect::<Vec<_>>() {
             self.put_volume(VolumeRecord { expires_at_ms: 0, ..VolumeRecord::clone(&volume) });
         }
     }

@@ -70,7 +70,7 @@ impl State {
         self.displace_services(&vm);
         self.start_interrupted(&mut vm);
         let project = vm.project.clone();
-        self.replace_vm(vm);
+        self.put_adopted_vm(vm);
         self.adopt_outbound(&project, host);
         self.fit_quota(&project);
     }
@@ -185,7 +185,7 @@ impl State {
             if is_unsent || self.is_unconfirmed(id) || rival.desired == Desired::Gone {
                 let mut rival = VmRecord::clone(&rival);
                 self.give_way(&mut rival, vm);
-                self.replace_vm(rival);
+                self.put_adopted_vm(rival);
             } else {
                 self.give_way(vm, &rival);
             }
@@ -195,7 +195,7 @@ impl State {
     fn rivals(&self, vm: &VmRecord) -> BTreeSet<VmId> {
         let mut ids: BTreeSet<VmId> =
             self.vm_named(&vm.project, &vm.name).map(|it| it.id).into_iter().collect();
-        ids.extend(vm.nics().filter_map(|nic| self.hosts.get(&nic.network)?.get(&nic.host)));
+        ids.extend(vm.nics().filter_map(|nic| self.hosts_in(&nic.network)?.get(&nic.host)));
         ids.extend(vm.attachments.ports.iter().flat_map(|port| self.ports.owners(port)));
         let users = vm.attachments.mounts.iter().flat_map(|mount| self.users_of(&vm.project, &mount.volume));
         ids.extend(users.filter(|user| share_a_volume(self, vm, user)).map(|user| user.id));
@@ -237,7 +237,7 @@ impl State {
     }
 
     /// Stores a record of which anything may have changed.
-    pub(super) fn replace_vm(&mut self, mut vm: VmRecord) {
+    pub(super) fn put_adopted_vm(&mut self, mut vm: VmRecord) {
         // Its host may have ended that start long ago.
         vm.upkeep.withdrawal = None;
         if let Some(before) = self.vm(vm.id).cloned() {
@@ -245,15 +245,13 @@ impl State {
                 return;
             }
             vm.generation = before.generation.saturating_add(1);
-            self.unindex(&before);
             if before.node != vm.node {
                 let without = self.touch_plan(before.node);
                 self.give_away(before.node, without);
             }
         }
-        self.index(&vm);
         self.touch_plan(vm.node);
-        self.put_vm(vm);
+        self.replace_vm(vm);
     }
 }
 

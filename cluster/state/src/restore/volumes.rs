@@ -150,7 +150,7 @@ impl State {
                 mounts
                     .filter(|it| it.volume == before.name)
                     .for_each(|it| it.volume.clone_from(&volume.name));
-                self.replace_vm(vm);
+                self.put_adopted_vm(vm);
             }
         }
         self.put_volume(volume);

@@ -47,7 +47,7 @@ impl Host<'_> {
                 linked.map(|network| RecordKey::Network(network.name.clone())).collect()
             }
             Need::Linked(name) => {
-                let vms = self.state.hosts.get(name).into_iter().flat_map(BTreeMap::values);
+                let vms = self.state.hosts_in(name).into_iter().flat_map(BTreeMap::values);
                 let services = self.state.services_in(name).map(|service| RecordKey::Service(service.key()));
                 vms.copied()
                     .map(RecordKey::Vm)

@@ -37,7 +37,7 @@ pub(crate) fn filling() -> Vec<Command> {
 fn cluster() -> Cluster {
     let mut cluster = Cluster::with_nodes(16, 2);
     cluster.run(create_with_volume(1, "a")).unwrap();
-    cluster.state.vms.edit(id(1)).unwrap().has_volume = true;
+    cluster.state.rewrite_vm(id(1), |vm| vm.has_volume = true);
     add_volume(&mut cluster, json!({ "id": id(30), "name": "far", "node": 2 }));
     report(&mut cluster, "", None);
     for name in ["nas", "s3"] {

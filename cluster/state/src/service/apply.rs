@@ -79,12 +79,8 @@ impl State {
         let (project, name, touched) = (project.clone(), name.clone(), self.revision);
         let service = self.put_service(ServiceRecord { id, project, name, spec: spec.into(), nic, touched });
         for vm in vms {
-            if let Some(before) = self.vm(vm.id).cloned() {
-                self.unindex(&before);
-            }
-            self.index(&vm);
             self.touch_plan(vm.node);
-            self.put_vm(vm);
+            self.replace_vm(vm);
         }
         Ok(service)
     }

@@ -181,7 +181,7 @@ impl State {
 
     /// The VMs that a service would select. This looks at all VMs of the network with this full name.
     pub(crate) fn selected_by(&self, project: &str, network: &str, selector: &Labels) -> Vec<Arc<VmRecord>> {
-        let ids = self.hosts.get(network).into_iter().flat_map(BTreeMap::values);
+        let ids = self.hosts_in(network).into_iter().flat_map(BTreeMap::values);
         let vms = ids.filter_map(|id| self.vms.get(id)).filter(|vm| vm.may_serve(project));
         vms.filter(|vm| selector.iter().all(|(key, value)| vm.spec.labels.get(key) == Some(value)))
             .cloned()

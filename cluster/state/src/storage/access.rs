@@ -99,7 +99,7 @@ impl State {
     pub(super) fn best_node(&self, storages: &[&str], except: Option<NodeId>) -> Option<&NodeRecord> {
         let able = self.nodes().filter(|node| node.has_storages(storages));
         let rank = |node: &&NodeRecord| {
-            let count = self.volume_index.by_node.get(&node.id).map_or(0, |ids| ids.len());
+            let count = self.volume_count_on(node.id);
             (!node.works(), !node.maintains_volumes(), node.cordoned, count)
         };
         able.map(AsRef::as_ref).filter(|node| Some(node.id) != except).min_by_key(rank)

@@ -167,7 +167,7 @@ impl State {
         if vm.desired == Desired::Running {
             vm.observed = Observed::nothing(vm.observed.start);
         }
-        self.put_vm(vm);
+        self.replace_vm(vm);
     }
 
     /// Raises the claim of a volume that nothing uses, because its image may have a higher one. The VM

@@ -98,7 +98,7 @@ impl State {
     pub(crate) fn heir_of(&self, volume: &VolumeRecord) -> Option<NodeId> {
         let (storage, from) = (volume.storage.as_deref()?, volume.node?);
         let heir = self.best_node(&[storage], Some(from)).filter(|_| !self.awaits_hosts())?;
-        let count = self.volume_index.by_node.get(&from).map_or(0, |ids| ids.len());
+        let count = self.volume_count_on(from);
         self.check_count(heir.id, count).ok().map(|()| heir.id)
     }
 
@@ -124,8 +124,6 @@ impl State {
             if !vm.has_ended() {
                 vm.observed = Observed { phase: Phase::Stopped, ..Observed::nothing(vm.start) };
             }
-            self.unindex(&before);
-            self.index(&vm);
             self.send_after_volumes(vm);
         }
         for (id, heir) in volumes {

@@ -165,7 +165,7 @@ impl State {
         let empty = self.empty_volume(new.id, &vm.project, name, vm.spec.disk_mib, place);
         self.check_node_for(&empty, vm.node)?;
         let volume = self.add_volume(VolumeRecord { grows: vm.spec.disk_grows(), ..empty });
-        self.replace_disk(before, vm);
+        self.replace_disk(vm);
         Ok(Answer::Volume(volume))
     }
 
@@ -176,11 +176,9 @@ impl State {
         vm
     }
 
-    fn replace_disk(&mut self, before: &VmRecord, vm: VmRecord) {
-        self.unindex(before);
-        self.index(&vm);
+    fn replace_disk(&mut self, vm: VmRecord) {
         self.touch_plan(vm.node);
-        self.put_vm(vm);
+        self.replace_vm(vm);
     }
 
     pub(super) fn cancel_move(&mut self, project: &str, of: VmId) -> Result<(), StorageRefusal> {
@@ -232,7 +230,7 @@ impl State {
         // A new placement would run a start again that has ended.
         vm.desired = Desired::Stopped;
         self.put_volume(VolumeRecord { name: own_volume_name(vm.id), copy_of: None, ..copy });
-        self.replace_disk(before, vm);
+        self.replace_disk(vm);
         self.expect_kept(KeptRecord::of_vm(before));
     }
 }

@@ -180,10 +180,8 @@ impl State {
             }
             if vm != *before {
                 vm.generation = vm.generation.saturating_add(1);
-                self.unindex(&before);
-                self.index(&vm);
                 self.touch_plan(vm.node);
-                self.put_vm(vm);
+                self.replace_vm(vm);
             }
         }
     }

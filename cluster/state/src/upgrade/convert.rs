@@ -48,7 +48,9 @@ fn begin_to_track_agents(state: &mut State) {
     for (node, generation) in nodes {
         state.give_away(node, generation);
     }
-    state.vms.edit_where(VmRecord::has_run).for_each(|vm| vm.has_volume = true);
+    for id in state.vms().filter(|vm| vm.has_run()).map(|vm| vm.id).collect::<Vec<_>>() {
+        state.rewrite_vm(id, |vm| vm.has_volume = true);
+    }
     state.touch_all_plans();
 }
 
@@ -65,10 +67,8 @@ fn let_undeclared_vms_wait(state: &mut State) {
         let mut vm = VmRecord { generation: before.generation.saturating_add(1), ..VmRecord::clone(&before) };
         Arc::make_mut(&mut vm.spec).placement.on_node_loss = OnNodeLoss::Wait;
         vm.keep_running(&before);
-        state.unindex(&before);
-        state.index(&vm);
         state.touch_plan(vm.node);
-        state.put_vm(vm);
+        state.replace_vm(vm);
     }
 }
 

@@ -120,7 +120,7 @@ fn translate(state: &mut State, command: &Command, now_ms: u64) -> Outcome {
     }
 }
 
-/// Projects had no networks of their own, and ids could give two nics the same name.
+/// Projects had no networks of their own.
 fn create_in_common_network(
     state: &mut State,
     (id, project, name): (VmId, &str, &str),
@@ -134,10 +134,7 @@ fn create_in_common_network(
         state.free_address(network)?;
         asked.network = Some(NO_NETWORK.into());
     }
-    let mut nics = std::mem::take(&mut state.nics);
     let created = state.create_vm(id, project, name, (&asked, attachments), place, state.now_ms);
-    nics.extend(std::mem::take(&mut state.nics));
-    state.nics = nics;
     if is_foreign && created.is_ok() {
         let nic = state.take_address(network)?;
         state.rewrite_vm(id, |vm| {
@@ -231,7 +228,7 @@ fn forget_later_records(state: &mut State) {
     for id in state.vms().filter(|vm| vm.ran_with.is_some()).map(|vm| vm.id).collect::<Vec<_>>() {
         state.rewrite_vm(id, |vm| vm.ran_with = None);
     }
-    let newer = state.volumes.values().filter(|volume| volume.grows || volume.base_image().is_some());
+    let newer = state.volumes().filter(|volume| volume.grows || volume.base_image().is_some());
     for id in newer.map(|volume| volume.id).collect::<Vec<_>>() {
         state.rewrite_volume(id, |volume| {
             (volume.grows, volume.root_image) = (false, None);

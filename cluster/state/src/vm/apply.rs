@@ -15,7 +15,6 @@ use crate::vm::fork::note_begin;
 use crate::vm::workload;
 use crate::{
     Answer, Departure, Leaving, NodeId, Observed, Outcome, Pins, Refusal, State, Upkeep, VMS_MAX, VmRecord,
-    scheduling,
 };
 
 impl State {
@@ -102,10 +101,7 @@ impl State {
         let is_volume = self.volumes.contains_key(&VolumeId::from_untyped(vm.id));
         // Clients choose ids, and a part of the id names the nic. With the same part, a VM would take over
         // the nic of another one.
-        let nic = crate::vm::indexes::nic_part(vm.id);
-        let is_taken =
-            self.nics.range((nic, VmId::from_u128(0))..).next().is_some_and(|(other, _)| *other == nic);
-        if is_volume || is_taken {
+        if is_volume || self.has_nic_like(vm.id) {
             return Err(Refusal::IdTaken(vm.id));
         }
         self.check_beside_services(&vm)?;
@@ -289,38 +285,6 @@ impl State {
         note_begin(&mut vm);
         self.note_volume(&mut vm);
         Some(vm)
-    }
-
-    /// Changes any fields of a VM, if it exists. The caller changes the plan.
-    pub(crate) fn rewrite_vm(&mut self, id: VmId, edit: impl FnOnce(&mut VmRecord)) {
-        let Some(mut vm) = self.vms.get(&id).map(|vm| VmRecord::clone(vm)) else { return };
-        self.unindex(&vm);
-        edit(&mut vm);
-        self.index(&vm);
-        self.put_vm(vm);
-    }
-
-    pub(crate) fn put_vm(&mut self, mut vm: VmRecord) -> Arc<VmRecord> {
-        self.forget_ended(&mut vm);
-        self.forget_withdrawal(&mut vm);
-        self.forget_inactive(&mut vm);
-        self.follow_expiry(&mut vm);
-        if vm.moved_in_this_start().is_none() {
-            vm.former_nodes.clear();
-        }
-        self.note_storages(&mut vm);
-        self.follow_member(vm.id, Some(&vm));
-        scheduling::put(&mut self.view, &vm);
-        self.note_root_image(&vm);
-        self.vms.put(vm)
-    }
-
-    /// Removes the record of a VM of which nothing is left.
-    pub(crate) fn remove_vm(&mut self, vm: Arc<VmRecord>) {
-        self.unindex(&vm);
-        self.follow_member(vm.id, None);
-        self.vms.remove(&vm.id);
-        self.removed.push(vm);
     }
 }
 

@@ -388,7 +388,7 @@ fn a_fork_is_no_larger_in_the_plan_than_estimated() {
     plan.vms.iter_mut().for_each(|vm| vm.resolvers.clone_from(&servers));
     let plan = plan.vms.iter().find(|vm| vm.vm == id(2)).unwrap();
     let bytes = u64::try_from(serde_json::to_vec(plan).unwrap().len()).unwrap();
-    assert!(bytes <= crate::vm::indexes::vm_plan_bytes(&forked), "{bytes}");
+    assert!(bytes <= crate::vm::plan_size::vm_plan_bytes(&forked), "{bytes}");
 }
 
 #[test]

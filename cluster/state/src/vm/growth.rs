@@ -157,8 +157,8 @@ impl State {
             vm.running.iter_mut().for_each(|running| running.spec.default_sizes = spec.default_sizes);
         }
         for id in growing.iter().map(|id| VolumeId::from_untyped(*id)) {
-            if let Some(volume) = self.volumes.edit_if(&id, |it| !it.grows && it.project == vm.project) {
-                volume.grows = true;
+            if self.volume(id).is_some_and(|it| !it.grows && it.project == vm.project) {
+                self.rewrite_volume(id, |volume| volume.grows = true);
             }
         }
     }

@@ -19,7 +19,7 @@ fn with_check(when: RestartWhen, edit: impl FnOnce(&mut VmRecord)) -> Cluster {
     let mut probe = cluster.vm(Command::CreateVm { id, project, name, spec, node, waits, attachments });
     assert_eq!(probe.health.as_ref().map(|check| check.retries), Some(3));
     edit(&mut probe);
-    cluster.state.vms.put(probe);
+    cluster.state.replace_vm(probe);
     cluster.state.loaded();
     cluster
 }

@@ -1,4 +1,4 @@
-//! VMs: their records, and how they are found.
+//! VMs: their records.
 
 pub(crate) mod apply;
 pub mod auto_remove;
@@ -9,18 +9,19 @@ pub mod fork;
 pub mod growth;
 mod health;
 pub mod inactive;
-pub(crate) mod indexes;
 mod parked;
 pub(crate) mod place;
+pub(crate) mod plan_size;
 mod reboot;
 pub mod running;
+pub(crate) mod store;
 mod unstarted;
 pub(crate) mod update;
 pub(crate) mod upkeep;
 mod waiting;
 pub mod workload;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_agent_api::Inactive;
@@ -33,6 +34,7 @@ use blixard_vmm_api::guest::{Command as Workload, WorkloadExit};
 use blixard_vmm_api::health::{Health, HealthCheck};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::store::Vms;
 use crate::changes::Item;
 use crate::content::disk_image::DiskImage;
 use crate::storage::Stored;
@@ -40,7 +42,7 @@ use crate::table::Record;
 use crate::vm::expiry::Deadline;
 use crate::vm::running::{Running, SpecialStart};
 use crate::volume::saved::SavedVolume;
-use crate::{NicRecord, NodeId, Pins, State, Upkeep, list_version};
+use crate::{NicRecord, NodeId, Pins, State, Upkeep};
 
 /// Maximum number of VMs in the cluster.
 pub const VMS_MAX: usize = 200_000;
@@ -288,75 +290,4 @@ impl VmRecord {
 /// Whether `labels` has every label of `wanted`, with the same value.
 pub fn labels_match(labels: &BTreeMap<String, String>, wanted: &[(String, String)]) -> bool {
     wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
-}
-
-impl State {
-    /// VMs in order of id.
-    pub fn vms(&self) -> impl Iterator<Item = &Arc<VmRecord>> {
-        self.vms.values()
-    }
-
-    /// Number of VMs.
-    pub fn vm_count(&self) -> usize {
-        self.vms.len()
-    }
-
-    /// A VM.
-    pub fn vm(&self, id: VmId) -> Option<&Arc<VmRecord>> {
-        self.vms.get(&id)
-    }
-
-    /// A VM by its project and name.
-    pub fn vm_named(&self, project: &str, name: &str) -> Option<&Arc<VmRecord>> {
-        self.vms.get(self.names.get(project)?.get(name)?)
-    }
-
-    /// VMs of a project in order of name, beginning after `after`.
-    pub fn vms_of<'a>(
-        &'a self,
-        project: &str,
-        after: Option<&str>,
-    ) -> impl Iterator<Item = &'a Arc<VmRecord>> + use<'a> {
-        use std::ops::Bound;
-        let begin = after.map_or(Bound::Unbounded, |name| Bound::Excluded(name.to_owned()));
-        let names = self.names.get(project);
-        names
-            .into_iter()
-            .flat_map(move |names| names.range((begin.clone(), Bound::Unbounded)))
-            .filter_map(|(_, id)| self.vms.get(id))
-    }
-
-    /// VMs of a node in order of id.
-    pub fn vms_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<VmRecord>> {
-        self.node_vms.get(&node).into_iter().flatten().filter_map(|id| self.vms.get(id))
-    }
-
-    /// How many VMs a node has.
-    pub fn vm_count_on(&self, node: NodeId) -> usize {
-        self.node_vms.get(&node).map_or(0, BTreeSet::len)
-    }
-
-    /// VMs whose ids begin with this text, in order of id.
-    pub fn vms_by_id(&self, beginning: &str) -> impl Iterator<Item = &Arc<VmRecord>> {
-        let wanted = beginning.to_ascii_uppercase();
-        // The lowest and the highest id of 26 characters with this prefix.
-        let ends: (Result<VmId, _>, Result<VmId, _>) =
-            (format!("{wanted:0<26}").parse(), format!("{wanted:Z<26}").parse());
-        let range = match ends {
-            (Ok(first), Ok(last)) if first <= last => Some(self.vms.range::<VmId, _>(first..=last)),
-            _ => None,
-        };
-        let vms = range.into_iter().flatten().map(|(_, vm)| vm);
-        vms.filter(move |vm| vm.id.to_string().starts_with(&wanted))
-    }
-
-    /// The last records of the VMs that were removed since the last call.
-    pub fn take_removed(&mut self) -> Vec<Arc<VmRecord>> {
-        std::mem::take(&mut self.removed)
-    }
-
-    /// The version of the VMs of a project.
-    pub(crate) fn vms_version(&self, project: &str) -> u64 {
-        list_version::hash(self.vms_of(project, None).map(|vm| (list_version::id_key(vm.id), vm.generation)))
-    }
 }

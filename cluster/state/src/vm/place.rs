@@ -9,7 +9,7 @@ use blixard_api::vm::{Desired, Phase};
 
 use crate::project::outbound::rules_plan_bytes;
 use crate::vm::disk::Cause;
-use crate::vm::indexes::vm_plan_bytes;
+use crate::vm::plan_size::vm_plan_bytes;
 use crate::{
     Answer, Departure, Leaving, NODE_VMS_MAX, NodeId, Observed, Outcome, Refusal, State, VmChange, VmRecord,
     scheduler, scheduling,

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::scheduler::{Explanation, Reason, Size};
 use crate::secret::lost;
-use crate::vm::indexes::vm_plan_bytes;
+use crate::vm::plan_size::vm_plan_bytes;
 use crate::vm::running::SpecialStart;
 use crate::vm::workload;
 use crate::volume::apply::disk_usage;

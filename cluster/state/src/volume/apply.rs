@@ -12,9 +12,7 @@ use blixard_api::{VmId, VolumeId};
 use crate::scheduler::{Explanation, Reason, Size};
 use crate::volume::kept::KeptRecord;
 use crate::volume::{NODE_VOLUMES_MAX, VOLUME_PLAN_BYTES};
-use crate::{
-    Answer, NodeId, Outcome, Refusal, State, VmRecord, VolumeCommand, VolumeRecord, VolumeRefusal, scheduling,
-};
+use crate::{Answer, NodeId, Outcome, Refusal, State, VmRecord, VolumeCommand, VolumeRecord, VolumeRefusal};
 
 impl State {
     pub(crate) fn run_volume(&mut self, command: &VolumeCommand, now_ms: u64) -> Outcome {
@@ -34,9 +32,8 @@ impl State {
                 Ok(Answer::Done)
             }
             VolumeCommand::Copied { id, node, at_ms } => {
-                if let Some(copy) = self.volumes.edit_if(id, |copy| copy.node == Some(*node) && !copy.exists)
-                {
-                    copy.created_at_ms = *at_ms;
+                if self.volume(*id).is_some_and(|copy| copy.node == Some(*node) && !copy.exists) {
+                    self.rewrite_volume(*id, |copy| copy.created_at_ms = *at_ms);
                 }
                 self.run_volume(
                     &VolumeCommand::Report { id: *id, node: *node, exists: true, problem: None },
@@ -200,9 +197,7 @@ impl State {
         let users: Vec<_> = self.users_of(&volume.project, &volume.name).cloned().collect();
         for user in users {
             let mut vm = user.as_ref().clone();
-            self.unindex(&vm);
-            Arc::make_mut(&mut vm.attachments).mounts.retain(|mount| mount.volume != volume.name);
-            self.index(&vm);
+            self.unmount(&mut vm, &volume.name);
             self.put_vm(vm);
         }
         for mut volume in gone {
@@ -215,12 +210,6 @@ impl State {
             }
         }
         Ok(Answer::Volume(Arc::new(volume)))
-    }
-
-    pub(crate) fn forget_volume(&mut self, volume: &VolumeRecord) {
-        self.unindex_volume(volume);
-        self.volumes.remove(&volume.id);
-        self.touch_plan_of(volume);
     }
 
     /// [`Self::touch_plan`] for the node of a volume. Returns 0 if it has none.
@@ -249,51 +238,11 @@ impl State {
         }
     }
 
-    pub(crate) fn put_volume(&mut self, volume: VolumeRecord) -> Arc<VolumeRecord> {
-        if let Some(before) = self.volumes.get(&volume.id).cloned() {
-            self.unindex_volume(&before);
-        }
-        self.index_volume(&volume);
-        if let Some((node, placed)) = scheduling::placed_volume(&volume) {
-            self.view.put(node, placed);
-        }
-        self.volumes.put(volume)
-    }
-
-    /// Changes any fields of a volume, if it exists. The caller changes the plan.
-    pub(crate) fn rewrite_volume(&mut self, id: VolumeId, edit: impl FnOnce(&mut VolumeRecord)) {
-        if let Some(mut volume) = self.volumes.get(&id).map(|volume| VolumeRecord::clone(volume)) {
-            edit(&mut volume);
-            self.put_volume(volume);
-        }
-    }
-
-    pub(crate) fn index_volume(&mut self, volume: &VolumeRecord) {
-        self.volume_index.add(volume);
-        self.count_use(&volume.project, disk_usage(volume.quota_mib()), Usage::plus);
-        if let Some(node) = volume.node {
-            let bytes = self.plan_bytes.entry(node).or_default();
-            *bytes = bytes.saturating_add(plan_bytes(volume));
-        }
-    }
-
-    fn unindex_volume(&mut self, volume: &VolumeRecord) {
-        self.volume_index.remove(volume);
-        self.count_use(&volume.project, disk_usage(volume.quota_mib()), Usage::minus);
-        let Some(node) = volume.node else { return };
-        self.view.take(node, volume.id.untyped());
-        let bytes = self.plan_bytes.entry(node).or_default();
-        *bytes = bytes.saturating_sub(plan_bytes(volume));
-        if *bytes == 0 {
-            self.plan_bytes.remove(&node);
-        }
-    }
-
     pub(crate) fn check_count(&self, node: NodeId, more: usize) -> Result<(), Refusal> {
         if more == 0 {
             return Ok(());
         }
-        let there = self.volume_index.by_node.get(&node).map_or(0, std::collections::BTreeSet::len);
+        let there = self.volume_count_on(node);
         if there.saturating_add(self.incoming_on(node).volumes).saturating_add(more) > NODE_VOLUMES_MAX {
             return Err(VolumeRefusal::TooMany(NODE_VOLUMES_MAX).into());
         }

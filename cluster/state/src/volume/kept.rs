@@ -12,11 +12,28 @@ use blixard_api::watch::Kind;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::table::{Record, is_zero};
+use crate::table::{Record, Table, is_zero, private_table};
 use crate::{NewVolume, NodeId, Refusal, State, VmRecord, VolumeCommand, VolumeRecord, VolumeRefusal};
 
 /// Maximum number of records in the cluster. Further disks are recorded when there is room.
 pub(crate) const KEPT_MAX: usize = 200_000;
+
+/// All kept disks.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct KeptDisks {
+    table: Table<KeptRecord>,
+    /// What those of each project count for its quota, in MiB.
+    mib: BTreeMap<String, u64>,
+}
+
+private_table!(KeptDisks, KeptRecord);
+
+impl KeptDisks {
+    /// The projects with disks that count for their quotas.
+    pub(crate) fn projects(&self) -> impl Iterator<Item = &String> {
+        self.mib.keys()
+    }
+}
 
 /// A disk that has lost its VM or volume, and is still on its host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -158,7 +175,7 @@ impl State {
 
     /// Size in MiB of the kept disks that count for the quota of a project.
     pub fn kept_mib(&self, project: &str) -> u64 {
-        self.kept_mib.get(project).copied().unwrap_or(0)
+        self.kept.mib.get(project).copied().unwrap_or(0)
     }
 
     /// The disk quota of a project in MiB.
@@ -257,20 +274,20 @@ impl State {
     fn put_kept(&mut self, kept: KeptRecord) {
         self.remove_kept(kept.key());
         if self.nodes.contains_key(&kept.node) && self.kept.len() < KEPT_MAX {
-            self.kept.put(kept).index(self);
+            self.kept.table.put(kept).index(self);
         }
     }
 
     fn remove_kept(&mut self, key: (NodeId, VmId)) {
-        if let Some(kept) = self.kept.remove(&key) {
+        if let Some(kept) = self.kept.table.remove(&key) {
             self.count_kept(&kept, u64::saturating_sub);
         }
     }
 
     fn count_kept(&mut self, kept: &KeptRecord, count: fn(u64, u64) -> u64) {
         match count(self.kept_mib(&kept.project), kept.counted_mib()) {
-            0 => self.kept_mib.remove(&kept.project),
-            total => self.kept_mib.insert(kept.project.clone(), total),
+            0 => self.kept.mib.remove(&kept.project),
+            total => self.kept.mib.insert(kept.project.clone(), total),
         };
     }
 }
@@ -281,7 +298,7 @@ pub(crate) fn are_counted(state: &State) -> bool {
     for kept in state.kept_disks().filter(|kept| kept.counted_mib() > 0) {
         *totals.entry(kept.project.clone()).or_default() += kept.size_mib;
     }
-    totals == state.kept_mib && state.kept_disks().all(|kept| state.nodes.contains_key(&kept.node))
+    totals == state.kept.mib && state.kept_disks().all(|kept| state.nodes.contains_key(&kept.node))
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ mod refusal;
 mod root;
 pub mod saved;
 pub(crate) mod stack;
+mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,10 +21,11 @@ use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 pub use self::refusal::VolumeRefusal;
+pub(crate) use self::store::Volumes;
 use crate::changes::Item;
 use crate::content::disk_image::DiskImage;
 use crate::table::{Record, is_zero};
-use crate::{NodeId, State, VmRecord, list_version};
+use crate::{NodeId, State, VmRecord};
 
 /// Maximum number of volumes in the cluster.
 pub const VOLUMES_MAX: usize = 200_000;
@@ -318,81 +320,6 @@ impl VolumeCommand {
     }
 }
 
-/// Indexes of volumes, derived from the records of volumes and VMs.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct VolumeIndex {
-    /// Volumes that are not deleted, by project and name.
-    pub(crate) names: BTreeMap<String, BTreeMap<String, VolumeId>>,
-    /// VMs that mount a volume, by its project and name.
-    pub(crate) users: BTreeMap<(String, String), BTreeSet<VmId>>,
-    /// Volumes by node, also deleted ones.
-    pub(crate) by_node: BTreeMap<NodeId, BTreeSet<VolumeId>>,
-    /// Unfinished copies by [`VolumeRecord::awaited_source`].
-    copies: BTreeSet<(VmId, VolumeId)>,
-    /// Snapshots by the id of their original.
-    snapshots: BTreeSet<(VmId, VolumeId)>,
-    /// Volumes that are not deleted, by [`VolumeRecord::expires_at_ms`].
-    pub(crate) expiring: BTreeSet<(u64, VolumeId)>,
-}
-
-impl VolumeIndex {
-    pub(crate) fn add(&mut self, volume: &VolumeRecord) {
-        self.copies.extend(volume.awaited_source().map(|source| (source, volume.id)));
-        self.snapshots.extend(volume.snapshot_of().map(|original| (original, volume.id)));
-        if volume.is_listed() {
-            self.expiring.extend((volume.expires_at_ms > 0).then_some((volume.expires_at_ms, volume.id)));
-            self.names.entry(volume.project.clone()).or_default().insert(volume.name.clone(), volume.id);
-        }
-        if let Some(node) = volume.node {
-            self.by_node.entry(node).or_default().insert(volume.id);
-        }
-    }
-
-    pub(crate) fn remove(&mut self, volume: &VolumeRecord) {
-        if let Some(source) = volume.awaited_source() {
-            self.copies.remove(&(source, volume.id));
-        }
-        if let Some(original) = volume.snapshot_of() {
-            self.snapshots.remove(&(original, volume.id));
-        }
-        self.expiring.remove(&(volume.expires_at_ms, volume.id));
-        if volume.is_listed()
-            && let Some(names) = self.names.get_mut(&volume.project)
-        {
-            names.remove(&volume.name);
-            if names.is_empty() {
-                self.names.remove(&volume.project);
-            }
-        }
-        if let Some(node) = volume.node
-            && let Some(ids) = self.by_node.get_mut(&node)
-        {
-            ids.remove(&volume.id);
-            if ids.is_empty() {
-                self.by_node.remove(&node);
-            }
-        }
-    }
-
-    pub(crate) fn add_user(&mut self, vm: &VmRecord) {
-        for mount in &vm.attachments.mounts {
-            self.users.entry((vm.project.clone(), mount.volume.clone())).or_default().insert(vm.id);
-        }
-    }
-
-    pub(crate) fn remove_user(&mut self, vm: &VmRecord) {
-        for mount in &vm.attachments.mounts {
-            let key = (vm.project.clone(), mount.volume.clone());
-            if let Some(users) = self.users.get_mut(&key) {
-                users.remove(&vm.id);
-                if users.is_empty() {
-                    self.users.remove(&key);
-                }
-            }
-        }
-    }
-}
-
 impl VmRecord {
     /// Whether it can write to its volumes now, or will without another request of a user.
     pub fn holds_volumes(&self) -> bool {
@@ -401,79 +328,5 @@ impl VmRecord {
         // A restored guest that has not run yet also has them mounted.
         let continues = self.never_forked() && self.fork.is_some_and(|fork| fork.with_volumes);
         !ended || self.restarts_by_itself() || (continues && self.desired != Desired::Gone)
-    }
-}
-
-impl State {
-    /// A named volume. It may be deleted already and wait for its node.
-    pub fn volume(&self, id: VolumeId) -> Option<&Arc<VolumeRecord>> {
-        self.volumes.get(&id)
-    }
-
-    /// Whether a volume or a VM has this id. An agent keeps the disks of both under their ids.
-    pub fn has_disk_id(&self, id: VmId) -> bool {
-        self.vms.contains_key(&id) || self.volumes.contains_key(&VolumeId::from_untyped(id))
-    }
-
-    /// A volume by project and name.
-    pub fn volume_named(&self, project: &str, name: &str) -> Option<&Arc<VolumeRecord>> {
-        self.volumes.get(self.volume_index.names.get(project)?.get(name)?)
-    }
-
-    /// Volumes of a project in order of name, beginning after `after`.
-    pub fn volumes_of<'a>(
-        &'a self,
-        project: &str,
-        after: Option<&str>,
-    ) -> impl Iterator<Item = &'a Arc<VolumeRecord>> + use<'a> {
-        use std::ops::Bound;
-        let begin = after.map_or(Bound::Unbounded, |name| Bound::Excluded(name.to_owned()));
-        let names = self.volume_index.names.get(project);
-        names
-            .into_iter()
-            .flat_map(move |names| names.range((begin.clone(), Bound::Unbounded)))
-            .filter_map(|(_, id)| self.volumes.get(id))
-    }
-
-    /// Volumes of a node, also deleted ones, in order of id.
-    pub fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<VolumeRecord>> {
-        let ids = self.volume_index.by_node.get(&node);
-        ids.into_iter().flatten().filter_map(|id| self.volumes.get(id))
-    }
-
-    /// The copies of a volume, or of the disk of a VM, that do not exist yet.
-    pub(crate) fn unfinished_copies(&self, of: VmId) -> impl Iterator<Item = &Arc<VolumeRecord>> {
-        let all = (of, VolumeId::from_u128(0))..=(of, VolumeId::from_u128(u128::MAX));
-        self.volume_index.copies.range(all).filter_map(|(_, id)| self.volumes.get(id))
-    }
-
-    /// The snapshots of a volume or of the disk of a VM, also deleted ones.
-    pub(crate) fn snapshots_of(&self, of: VmId) -> impl Iterator<Item = &Arc<VolumeRecord>> {
-        let all = (of, VolumeId::from_u128(0))..=(of, VolumeId::from_u128(u128::MAX));
-        self.volume_index.snapshots.range(all).filter_map(|(_, id)| self.volumes.get(id))
-    }
-
-    /// VMs that mount the volume with this name, in order of id.
-    pub fn users_of<'a>(
-        &'a self,
-        project: &str,
-        volume: &str,
-    ) -> impl Iterator<Item = &'a Arc<VmRecord>> + use<'a> {
-        let ids = self.volume_index.users.get(&(project.to_owned(), volume.to_owned()));
-        ids.into_iter().flatten().filter_map(|id| self.vms.get(id))
-    }
-
-    /// The version of the named volumes of a project.
-    pub(crate) fn volumes_version(&self, project: &str) -> u64 {
-        list_version::hash(
-            self.volumes_of(project, None)
-                .map(|volume| (list_version::id_key(volume.id.untyped()), volume.generation)),
-        )
-    }
-
-    /// The version of a volume; 0 once it is deleted.
-    pub(crate) fn volume_version(&self, id: VolumeId) -> u64 {
-        let volume = self.volumes.get(&id).filter(|volume| volume.removed_since == 0);
-        volume.map_or(0, |volume| volume.generation)
     }
 }

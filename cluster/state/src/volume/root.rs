@@ -24,14 +24,11 @@ impl State {
         let Some(volume) = vm.root_volume().and_then(|name| self.volume_named(&vm.project, name)) else {
             return;
         };
-        let (id, known, image) = (volume.id, volume.base_image(), Some(vm.image_below()));
+        let (id, node, known, image) = (volume.id, volume.node, volume.base_image(), vm.image_below());
         // While this VM is stopped, another one may use the volume, or a user may restore it.
-        if (known.is_none() || !vm.has_ended())
-            && known != image.as_ref()
-            && let Some(volume) = self.volumes.edit(id)
-        {
-            volume.root_image = image;
-            if let Some(node) = volume.node {
+        if (known.is_none() || !vm.has_ended()) && known != Some(&image) {
+            self.rewrite_volume(id, |volume| volume.root_image = Some(image));
+            if let Some(node) = node {
                 self.touch_plan(node);
             }
         }
