@@ -200,8 +200,8 @@ pub enum RecordError {
     },
 }
 
-/// For a struct that has the `table` of a kind and its indexes as private fields. All code can read that table,
-/// and only the folder of the kind can change it.
+/// For a struct that has the `table` of a kind and its indexes as private fields. All code can read that
+/// table, and only the file of the struct can change it.
 macro_rules! private_table {
     ($owner:ty, $record:ty) => {
         impl std::ops::Deref for $owner {

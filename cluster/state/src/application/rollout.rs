@@ -37,8 +37,8 @@ pub struct Author {
     /// The number and name of a user on the host that has accepted the rollout, or [`Self::NO_UID`] and the
     /// name of the token.
     pub user: Option<(u32, String)>,
-    /// The rights of the token, or those of the user if the settings of the node limit them. Releases up to
-    /// 0.2.0 have stored only the digest of a token.
+    /// The rights of the token, or those of the user if the settings of the node limit them. A stored token
+    /// may have none.
     pub rights: Option<Vec<Rights>>,
     /// Its address, if it has called over the network.
     pub address: Option<IpAddr>,

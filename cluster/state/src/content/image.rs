@@ -140,7 +140,7 @@ impl State {
     }
 
     /// Like [`Self::image_in`], by any name that Docker has for it: `nginx:latest` is also `nginx`. Only for
-    /// requests: members of different versions must apply a command alike, so commands contain the name of
+    /// requests: all members must apply a command alike, so commands contain the name of
     /// the record.
     pub fn image_called(&self, project: &str, name: &str) -> Option<&Arc<ImageRecord>> {
         owners(project).find_map(|owner| self.own_image_called(owner, name))

@@ -21,7 +21,7 @@ impl State {
                 self.record_access((name, *revision), *node, access, *space);
             }
             StorageCommand::HandOver { node } => self.hand_over_idle(*node),
-            StorageCommand::Expire { id } => self.expire_volume(*id),
+            StorageCommand::Expire { id } => crate::upgrade::expiry::expire_volume(self, *id),
         }
         Ok(Answer::Done)
     }

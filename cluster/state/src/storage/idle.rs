@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use blixard_api::VolumeId;
 use blixard_api::vm::{Desired, Phase};
 
 use super::StorageCommand;
@@ -75,22 +74,6 @@ impl State {
             if let Some(to) = self.better_node(&volume) {
                 self.hand_over(&volume, to, None);
             }
-        }
-    }
-
-    fn has_expired(&self, id: VolumeId, now_ms: u64) -> bool {
-        self.volume(id).is_some_and(|volume| {
-            (1..=now_ms).contains(&volume.expires_at_ms)
-                && !self.awaits_operator()
-                && self.check_volume_unneeded(volume).is_ok()
-                && self.unfinished_copies(id.untyped()).next().is_none()
-        })
-    }
-
-    /// Only leaders of version 0.2.0 propose this.
-    pub(super) fn expire_volume(&mut self, id: VolumeId) {
-        if self.has_expired(id, self.now_ms) {
-            self.delete_volume(id, false, None).ok();
         }
     }
 

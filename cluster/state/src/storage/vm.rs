@@ -16,10 +16,8 @@ use blixard_api::vm::{Desired, VmSpec};
 use serde::{Deserialize, Serialize};
 
 use super::{StorageRefusal, own_volume_name};
+use crate::upgrade::expiry::EXPIRY_MS;
 use crate::{Refusal, State, VmRecord, VolumeRecord};
-
-/// After how many milliseconds a leader of version 0.2.0 deletes the disk of a removed VM.
-const EXPIRY_MS: u64 = 7 * 24 * 3_600_000;
 
 /// Where the volumes of a VM are. The scheduler sees only the VM's record, so each change derives this again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

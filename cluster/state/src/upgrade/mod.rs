@@ -9,6 +9,7 @@
 mod callers;
 mod convert;
 mod entries;
+pub(crate) mod expiry;
 pub mod gate;
 pub mod handover;
 mod init;

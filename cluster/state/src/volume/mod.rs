@@ -95,8 +95,7 @@ pub struct VolumeRecord {
     /// The ids that it had before it was moved, the newest first. Its backups have those.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_ids: Vec<VmId>,
-    /// When a leader of version 0.2.0 deletes it, in milliseconds of Unix time; 0 if never. It was the disk
-    /// of a removed VM.
+    /// It was the disk of a removed VM, and has this time for `upgrade/expiry.rs`; otherwise 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub expires_at_ms: u64,
 }
