@@ -6,6 +6,7 @@ use blixard_api::client::{ClientError, Refusal};
 use blixard_api::rollout::RolloutError;
 use blixard_api::{ApiError, Detail};
 use blixard_images::kernel::CollectError;
+use blixard_manifest::error::ManifestError;
 use blixard_util::errors::chain;
 use blixard_workflow::error::{Error as WorkError, Kind};
 
@@ -112,6 +113,15 @@ impl From<WorkError> for CliError {
             Kind::Other => code::ERROR,
         };
         Self::Vm { message, suggestion, code }
+    }
+}
+
+impl From<ManifestError> for CliError {
+    fn from(error: ManifestError) -> Self {
+        match error {
+            ManifestError::Usage { message, suggestion } => Self::Usage { message, suggestion },
+            ManifestError::Local { what, source, suggestion } => Self::Local { what, source, suggestion },
+        }
     }
 }
 

@@ -7,7 +7,6 @@ mod commands;
 mod error;
 mod exit;
 mod local;
-mod manifest;
 mod options;
 mod output;
 mod remote;

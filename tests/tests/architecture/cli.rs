@@ -19,12 +19,6 @@ fn every_module_has_a_layer_and_uses_only_lower_ones() {
 }
 
 #[test]
-fn manifests_are_read_without_requests_and_output() {
-    let used = &uses(FOLDER)["manifest"];
-    assert!(!used.contains("remote") && !used.contains("output"), "`manifest` uses {used:?}");
-}
-
-#[test]
 fn a_command_uses_another_only_as_its_subcommand() {
     let uses = uses_within(&root().join(FOLDER).join("src/commands"), "crate::commands::");
     let pairs = uses.iter().flat_map(|(user, used)| used.iter().map(move |used| format!("{user}: {used}")));
@@ -71,5 +65,7 @@ fn check_folders_below(folder: &Path, parent: &str) {
 
 #[test]
 fn no_files_use_each_other_in_a_circle() {
-    check_folders_below(&root().join(FOLDER).join("src"), "crate::");
+    for folder in [FOLDER, "cluster/manifest"] {
+        check_folders_below(&root().join(folder).join("src"), "crate::");
+    }
 }

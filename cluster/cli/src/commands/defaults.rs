@@ -3,12 +3,12 @@
 use blixard_api::sizes::{Defaults, Sizes};
 use blixard_api::storage::{LOCAL, StorageDefaults};
 use blixard_api::vm::VmSpec;
+use blixard_manifest::sizes::COMPOSE_MEMORY_MIB;
 use blixard_workflow::error::unless;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use crate::error::CliError;
-use crate::manifest::sizes::COMPOSE_MEMORY_MIB;
 use crate::output::Table;
 use crate::remote::context::Context;
 use crate::units;

@@ -8,12 +8,12 @@ use blixard_api::compat;
 use blixard_api::image::PullImage;
 use blixard_api::update::{self, UpdatePlan};
 use blixard_api::vm::{Desired, VmView};
+use blixard_manifest::local::env_file;
 use blixard_workflow::wait::VmRef;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
 use crate::error::CliError;
-use crate::local::env_file;
 use crate::options::pull::PullWhen;
 use crate::options::settings::Settings;
 use crate::options::vm::VmArgs;
@@ -463,7 +463,7 @@ mod tests {
         let has = json!({ "ports": [web, tls], "aliases": ["www"], "mounts": [data], "tmpfs": [site] });
         let mut view = VmView { attachments: serde_json::from_value(has).unwrap(), ..view() };
         view.attachments.shares.push(crate::options::shares::parse_share("media:/media").unwrap());
-        view.secrets.push(crate::options::secrets::parse_use("key").unwrap());
+        view.secrets.push(blixard_manifest::syntax::secrets::parse_use("key").unwrap());
         view.spec.placement.constraints = ["zone=a", "node!=n1"].map(|it| it.parse().unwrap()).into();
         let list = |words: &str, at: &str, field: &str| {
             let patch = patch_of(&format!("web {words}"), &view);

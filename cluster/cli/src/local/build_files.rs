@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use blixard_build::dockerfile::BYTES_MAX;
 use blixard_build::ignore::Rules;
 use blixard_copy::pack::{Source, pack_selected};
+use blixard_manifest::build::Place;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::upload;
@@ -18,17 +19,6 @@ const USUAL: [&str; 3] = ["Dockerfile", "dockerfile", "Containerfile"];
 const SECRET_MAX: usize = 500 << 10;
 /// The first bytes of gzip, bzip2, xz and zstd.
 const COMPRESSED: [&[u8]; 4] = [b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd"];
-
-/// Where the Dockerfile is.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
-    /// In the context, with its usual name.
-    Usual,
-    /// In this file, or in standard input for `-`.
-    File(PathBuf),
-    /// This is its text.
-    Inline(String),
-}
 
 /// The files that `COPY` can read.
 pub enum BuildContext {

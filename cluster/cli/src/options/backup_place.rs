@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use blixard_api::backup::PutBackupTarget;
 use blixard_api::backup_place::{GivenPlace, key_text};
+use blixard_manifest::local::text_file;
 use clap::Args;
 
 use crate::error::CliError;
-use crate::local::text_file;
 
 /// A folder or a bucket.
 #[derive(Debug, Clone, Args)]

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use blixard_api::expiry::{Expiry, ExpiryAction, RenewVm};
+use blixard_manifest::syntax::limits::Limit;
 use clap::{Args, ValueEnum};
 
-use super::limits::Limit;
 use crate::error::CliError;
 use crate::units;
 

@@ -26,6 +26,5 @@ pub mod pull;
 pub mod secrets;
 pub mod settings;
 pub mod shares;
-mod tmpfs;
 pub mod vm;
 pub mod wait;

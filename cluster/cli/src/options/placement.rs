@@ -4,9 +4,10 @@ use std::ffi::OsStr;
 use std::time::Duration;
 
 use blixard_api::placement::{
-    AntiAffinity, Constraint, GPU, OnNodeLoss, Placement, Preemption, PreemptionPolicy, Restart, RestartWhen,
-    Strategy, Toleration,
+    AntiAffinity, Constraint, GPU, OnNodeLoss, Placement, Preemption, PreemptionPolicy, Restart, Strategy,
+    Toleration,
 };
+use blixard_manifest::syntax::restart::parse_restart;
 use clap::builder::{PossibleValue, TypedValueParser};
 use clap::{Arg, Args, Command, ValueEnum};
 
@@ -101,9 +102,9 @@ pub enum NodeLossOption {
     Wait,
 }
 
-/// See [`Restart`].
+/// The values of [`Restart`] in the help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum RestartOption {
+enum RestartOption {
     /// Only by `blixard start`
     #[value(alias = "never")]
     No,
@@ -159,37 +160,6 @@ impl PlacementOptions {
             NodeLossOption::Wait => OnNodeLoss::Wait,
         });
     }
-}
-
-impl RestartOption {
-    /// The restart policy in the API's format.
-    pub fn policy(self) -> Restart {
-        let when = match self {
-            Self::AfterBoot => return Restart::after_boot(),
-            Self::No => RestartWhen::Never,
-            Self::OnFailure => RestartWhen::OnFailure,
-            Self::Always => RestartWhen::Always,
-        };
-        Restart { when, ..Restart::default() }
-    }
-}
-
-/// Reads a restart policy as Docker writes it, such as `on-failure:3`.
-///
-/// # Errors
-/// There is no such policy, or it has no number of restarts.
-pub fn parse_restart(text: &str) -> Result<Restart, String> {
-    let (when, limit) = text.split_once(':').map_or((text, None), |(when, limit)| (when, Some(limit)));
-    let option = RestartOption::from_str(when, true)
-        .map_err(|_| "no, after-boot, on-failure, on-failure:N, always and unless-stopped are allowed")?;
-    let policy = option.policy();
-    let Some(limit) = limit else { return Ok(policy) };
-    if option != RestartOption::OnFailure {
-        return Err(format!("only on-failure has a number of restarts; {when} has no limit"));
-    }
-    let limit: u32 = limit.parse().map_err(|_| "a number of restarts is needed, such as on-failure:3")?;
-    // As in Docker, 0 is no limit.
-    Ok(Restart { limit: (limit > 0).then_some(limit), ..policy })
 }
 
 /// [`parse_restart`] for clap, which shows the possible values in the help.

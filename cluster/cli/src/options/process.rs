@@ -1,8 +1,9 @@
 //! Options of `run` and `update` for the limits and privileges of the workload, with Docker's names.
 
 use blixard_api::process::{ProcessSettings, Ulimit};
-use blixard_vmm_api::process::{capability_bits, sysctl_path};
-use blixard_vmm_api::signal;
+use blixard_manifest::syntax::process::{
+    Security, parse_capability, parse_security, parse_signal, parse_sysctl, parse_ulimit, pids_limit,
+};
 use clap::Args;
 
 /// Settings for the workload, its health check and `exec`.
@@ -48,22 +49,13 @@ pub struct ProcessOptions {
     pub oom_score_adj: Option<i32>,
 }
 
-/// A value of `--security-opt`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Security {
-    /// `no-new-privileges`.
-    NoNewPrivileges(bool),
-    /// An option that protects the kernel of the host.
-    OfHost,
-}
-
 impl ProcessOptions {
     /// Adds what was asked for. Other settings keep their values.
     pub fn change(&self, process: &mut ProcessSettings) {
         for limit in &self.ulimit {
             process.ulimits.retain(|known| known.name != limit.name);
             process.ulimits.push(limit.clone());
-            // Another order in a file is no change.
+            // A file gives them this order too, so that they are no change.
             process.ulimits.sort_by(|one, other| one.name.cmp(&other.name));
         }
         // An earlier addition would win.
@@ -88,47 +80,8 @@ impl ProcessOptions {
         process.sysctls.extend(self.sysctl.iter().cloned());
         process.stop_signal = self.stop_signal.clone().or(process.stop_signal.take());
         if let Some(most) = self.pids_limit {
-            process.pids_limit = u32::try_from(most).ok().filter(|most| *most > 0);
+            process.pids_limit = pids_limit(most);
         }
         process.oom_score_adj = self.oom_score_adj.or(process.oom_score_adj).filter(|score| *score != 0);
     }
-}
-
-/// Parses `NAME=LIMIT` or `NAME=SOFT:HARD`.
-pub fn parse_ulimit(text: &str) -> Result<Ulimit, String> {
-    const FORM: &str = "expected NAME=LIMIT or NAME=SOFT:HARD with numbers, or -1 for no limit";
-    let (name, values) = text.split_once('=').ok_or(FORM)?;
-    let (soft, hard) = values.split_once(':').unwrap_or((values, values));
-    let number = |text: &str| text.parse::<i64>().map_err(|_| FORM);
-    let limit = Ulimit { name: name.to_owned(), soft: number(soft)?, hard: number(hard)? };
-    limit.check().map(|()| limit)
-}
-
-/// Returns the name of a capability in upper case and without `CAP_`.
-pub fn parse_capability(text: &str) -> Result<String, String> {
-    capability_bits(text).map(|_| text.to_ascii_uppercase().trim_start_matches("CAP_").to_owned())
-}
-
-/// Parses a security option. Its value follows `=` or `:`.
-pub fn parse_security(text: &str) -> Result<Security, String> {
-    let (name, value) = text.split_once(['=', ':']).unwrap_or((text, "true"));
-    match (name, value.to_ascii_lowercase().as_str()) {
-        ("no-new-privileges", "true" | "t" | "1") => Ok(Security::NoNewPrivileges(true)),
-        ("no-new-privileges", "false" | "f" | "0") => Ok(Security::NoNewPrivileges(false)),
-        ("seccomp" | "apparmor" | "label" | "disable" | "systempaths" | "writable-cgroups", _) => {
-            Ok(Security::OfHost)
-        }
-        _ => Err("expected no-new-privileges[=BOOL], seccomp=…, apparmor=…, label=… or systempaths=…".into()),
-    }
-}
-
-/// Parses `NAME=VALUE`.
-pub fn parse_sysctl(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
-    sysctl_path(name.trim()).map(|_| (name.trim().to_owned(), value.trim().to_owned()))
-}
-
-/// Checks the name or number of a signal.
-pub fn parse_signal(text: &str) -> Result<String, String> {
-    signal::parse(text).map(|_| text.to_owned())
 }

@@ -1,6 +1,7 @@
 //! Options of `run` and `update` that give secrets to a VM.
 
-use blixard_api::secret::{SecretUse, check_secret_name};
+use blixard_api::secret::SecretUse;
+use blixard_manifest::syntax::secrets::parse_use;
 use clap::Args;
 
 use crate::error::CliError;
@@ -19,16 +20,6 @@ pub struct SecretOptions {
     /// It needs a secret that is a file.
     #[arg(long, value_name = "SIGNAL", requires = "secret")]
     pub secret_signal: Option<String>,
-}
-
-/// Reads `NAME` or `NAME=VARIABLE`.
-///
-/// # Errors
-/// The name has another form.
-pub fn parse_use(text: &str) -> Result<SecretUse, String> {
-    let (name, env) = text.split_once('=').map_or((text, None), |(name, env)| (name, Some(env.to_owned())));
-    check_secret_name(name).map_err(|form| format!("the name of a secret {form}"))?;
-    Ok(SecretUse { name: name.to_owned(), env, ..SecretUse::default() })
 }
 
 impl SecretOptions {

@@ -5,13 +5,14 @@ use blixard_api::compat;
 use blixard_api::share::ShareMount;
 use blixard_api::sizes::Unstated;
 use blixard_api::vm::VmSpec;
+use blixard_manifest::syntax::limits::{Limit, parse_idle_time};
 use clap::Args;
 
 use super::container::ContainerOptions;
 use super::expiry::{AnnotationOptions, ExpiryOptions};
 use super::guest_names::NameOptions;
 use super::health::HealthOptions;
-use super::limits::{Limit, LimitOptions, parse_idle_time};
+use super::limits::LimitOptions;
 use super::mounts::MountOptions;
 use super::network::NetworkOptions;
 use super::placement::PlacementOptions;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use blixard_api::attachments::Attachments;
 use blixard_copy::delivery::{Delivery, Original, READ_ONLY, Step, WRITABLE, below};
+use blixard_manifest::local::folder::Folder;
 use blixard_vmm_api::guest::stack::stored_name;
 use blixard_workflow::wait::VmRef;
 
@@ -12,7 +13,6 @@ use super::exec::open;
 use super::shares::shell_word;
 use super::transfer::{self, Count};
 use crate::error::CliError;
-use crate::local::folder::Folder;
 
 /// The first request for the copy at a path, if a VM with these attachments takes files there.
 pub fn offer(attachments: &Attachments, path: &str) -> Option<Delivery> {

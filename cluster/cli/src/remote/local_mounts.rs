@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use blixard_api::attachments::Attachments;
+use blixard_manifest::local::folder::Folder;
+use blixard_manifest::local::host_paths::{LOGS, refusal};
 
 use super::context::Context;
 use super::shares::Sharing;
 use crate::error::CliError;
-use crate::local::folder::Folder;
-use crate::local::host_paths::{LOGS, refusal};
 
 /// Adds a share or a copy for each folder. Returns those whose files have to be sent. With `is_brief`,
 /// the user waits for the end of the VM, so a copy of the system's logs serves it.

@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use blixard_api::application_spec::{FILES, FILES_AWAITED, FILES_INCOMPLETE};
 use blixard_api::rollout::StepView;
 use blixard_api::update::UpdateOptions;
+use blixard_manifest::local::folder::Folder;
 use blixard_workflow::plan::compare::{Action, Plan};
 use futures::future::join_all;
 use serde_json::json;
 
 use crate::error::{CliError, code};
-use crate::local::folder::Folder;
 use crate::remote::context::Context;
 use crate::remote::folders::provide_then;
 

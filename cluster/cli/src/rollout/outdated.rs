@@ -9,6 +9,7 @@ use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
 use blixard_api::update::UpdateOptions;
 use blixard_api::vm::VmView;
+use blixard_manifest::local::folder::Folder;
 use blixard_workflow::plan::compare::{Action, Plan, plan};
 use blixard_workflow::plan::present::Present;
 use blixard_workflow::plan::root::changes_program;
@@ -18,7 +19,6 @@ use super::begin::pull_images;
 use super::files::Folders;
 use super::report;
 use crate::error::{CliError, code};
-use crate::local::folder::Folder;
 use crate::remote::context::Context;
 use crate::remote::folders::deliver_to_any;
 

@@ -8,6 +8,8 @@ use blixard_api::placement::OnNodeLoss;
 use blixard_api::rollout::progress::{Order, Trial, Trials};
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_api::vm::{Desired, Phase};
+use blixard_manifest::own;
+use blixard_manifest::tree::yaml;
 use blixard_workflow::plan::compare::plan;
 use blixard_workflow::plan::disks::data_of;
 use blixard_workflow::plan::jobs::{labels, name};
@@ -17,8 +19,6 @@ use blixard_workflow::plan::repair::repairs;
 use serde_json::json;
 
 use crate::error::CliError;
-use crate::manifest::own;
-use crate::manifest::tree::yaml;
 
 const FILE: &str = "name: shop\nvms:\n  app:\n    image: shop:1\n    replicas: 2\n    ports: ['80']\n    env: {KEY: a}\n  \
                     db: {image: postgres, volumes: ['data:/data']}\nvolumes: {data: 2G}\nnetworks: [back]";

@@ -6,6 +6,9 @@ use std::time::Duration;
 use blixard_api::application_spec::FILES;
 use blixard_api::rollout::progress::Order;
 use blixard_api::rollout::{Goal, RolloutOptions};
+use blixard_manifest::load::{Choice, Loaded, compose_model, load};
+use blixard_manifest::outline;
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::plan::compare::plan;
 use blixard_workflow::plan::sizes;
 use blixard_workflow::survey;
@@ -16,9 +19,6 @@ use super::upgrade::builds::with_builds;
 use super::upgrade::joined;
 use super::{build, conditions, digests, namesakes, storage};
 use crate::error::CliError;
-use crate::manifest::load::{Choice, Loaded, compose_model, load};
-use crate::manifest::outline;
-use crate::manifest::wanted::Wanted;
 use crate::output::results;
 use crate::remote::context::Context;
 use crate::rollout::begin::roll_out;
@@ -111,7 +111,7 @@ async fn chosen(context: &Context, options: &ApplyOptions) -> Result<Wanted, Cli
     let loaded = file.map(|file| read(file, &Choice::default())).transpose()?;
     let Some(name) = &options.rollback else {
         // Clap requires the file then.
-        return loaded.map_or_else(|| Ok(Wanted::default()), Loaded::complete);
+        return Ok(loaded.map(Loaded::complete).transpose()?.unwrap_or_default());
     };
     let named = Some(name.as_str()).filter(|name| !name.is_empty());
     let name = named.or(loaded.as_ref().map(|loaded| loaded.wanted.name.as_str()));
@@ -129,7 +129,7 @@ async fn chosen(context: &Context, options: &ApplyOptions) -> Result<Wanted, Cli
 pub async fn diff(context: &Context, options: &DiffOptions) -> Result<u8, CliError> {
     let DiffOptions { prune, recreate, take_over, .. } = *options;
     let file = std::slice::from_ref(&options.file);
-    let wanted = load(file, &Choice::default()).and_then(Loaded::complete);
+    let wanted = load(file, &Choice::default()).and_then(Loaded::complete).map_err(CliError::from);
     compare(context, wanted, RolloutOptions { prune, recreate, take_over, ..RolloutOptions::default() }).await
 }
 

@@ -4,14 +4,14 @@
 use std::io;
 use std::process::{Command, Stdio};
 
+use blixard_manifest::names::usual_image;
+use blixard_manifest::wanted::{ComposeService, Wanted};
 use blixard_workflow::plan::present::{Images, short};
 
 use super::build_in_vm::{self, Flags};
 use super::upgrade::builds::stored_name;
 use crate::error::{CliError, code};
 use crate::local::upload;
-use crate::manifest::names::usual_image;
-use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
 use crate::remote::{images, pull};
 
@@ -26,10 +26,10 @@ const IN_CLUSTER: &str = "BLIXARD_BUILD_IN_CLUSTER";
 /// # Errors
 /// An image cannot be built or imported.
 pub async fn missing(context: &Context, wanted: &Wanted, images: &Images) -> Result<(), CliError> {
-    let lacks = |service: &&Service| {
+    let lacks = |service: &&ComposeService| {
         images.named(&stored_name(&context.project, &service.spec.image, images)).is_none()
     };
-    let mut services: Vec<&Service> =
+    let mut services: Vec<&ComposeService> =
         wanted.services.iter().filter(|service| service.builds).filter(lacks).collect();
     if !services.is_empty() && program().is_none() {
         for service in std::mem::take(&mut services) {
@@ -53,7 +53,7 @@ pub async fn missing(context: &Context, wanted: &Wanted, images: &Images) -> Res
 pub async fn build(
     context: &Context,
     wanted: &Wanted,
-    services: &[&Service],
+    services: &[&ComposeService],
     flags: &Flags,
 ) -> Result<Vec<String>, CliError> {
     if services.is_empty() {

@@ -1,11 +1,12 @@
 //! Builds the images of compose services in a VM of the project.
 
+use blixard_build::Recipe;
+use blixard_manifest::build::{Secret, Section};
+use blixard_manifest::wanted::{ComposeService, Wanted};
 use blixard_workflow::plan::present::short;
 
 use crate::error::CliError;
 use crate::local::build_files::{self, BuildFiles};
-use crate::manifest::build::{Secret, Section};
-use crate::manifest::wanted::{Service, Wanted};
 use crate::options::builder::BuilderOptions;
 use crate::remote::builds::{self, Build};
 use crate::remote::context::Context;
@@ -43,7 +44,7 @@ fn needs_docker(message: String) -> CliError {
 pub async fn build(
     context: &Context,
     wanted: &Wanted,
-    services: &[&Service],
+    services: &[&ComposeService],
     flags: &Flags,
 ) -> Result<Vec<String>, CliError> {
     if flags.ssh.is_some() {
@@ -55,10 +56,13 @@ pub async fn build(
     Ok(services.iter().map(|service| short(&service.spec.image)).collect())
 }
 
-fn one(wanted: &Wanted, service: &Service, flags: &Flags) -> Result<Build, CliError> {
+fn one(wanted: &Wanted, service: &ComposeService, flags: &Flags) -> Result<Build, CliError> {
     let missing = || Err(format!("{} has no section `build`", service.name));
     let section = wanted.recipe.builds.get(&service.name).cloned().unwrap_or_else(missing);
-    let Section { context, dockerfile, mut recipe, secrets } = section.map_err(needs_docker)?;
+    let Section { context, dockerfile, tags, args, labels, target, no_cache, pull, offline, secrets } =
+        section.map_err(needs_docker)?;
+    let mut recipe =
+        Recipe { names: tags, args, labels, target, no_cache, pull, offline, ..Recipe::default() };
     for text in &flags.args {
         let (name, value) = parse_optional_env(text).map_err(|why| CliError::Usage {
             message: format!("--build-arg: {why}"),

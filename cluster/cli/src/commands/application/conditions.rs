@@ -2,9 +2,9 @@
 
 use blixard_api::application_spec::Until;
 use blixard_api::health::HealthSpec;
+use blixard_manifest::wanted::{ComposeService, Wanted};
 
 use crate::error::CliError;
-use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
 use crate::remote::pull;
 
@@ -27,7 +27,7 @@ pub async fn check(context: &Context, wanted: &Wanted) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn has_check(context: &Context, service: &Service) -> Result<bool, CliError> {
+async fn has_check(context: &Context, service: &ComposeService) -> Result<bool, CliError> {
     let runs = |it: &HealthSpec| it.connects() || it.command.as_ref().is_some_and(|words| !words.is_empty());
     if let Some(own) = service.spec.health.as_ref().filter(|own| own.kinds() > 0) {
         return Ok(runs(own));

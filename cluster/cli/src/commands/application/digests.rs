@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use blixard_api::client::random;
+use blixard_manifest::storage::again::find_again;
+use blixard_manifest::storage::keyed;
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::survey;
 
 use crate::error::CliError;
-use crate::manifest::storage::again::find_again;
-use crate::manifest::storage::keyed;
-use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
 
 pub async fn key(context: &Context, application: &str) -> Result<Option<String>, CliError> {

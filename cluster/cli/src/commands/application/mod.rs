@@ -1,5 +1,5 @@
-//! `apply`, `diff`, `delete`, `compose` and `scale`: they read files with `manifest`, and pass the result to
-//! `rollout`.
+//! `apply`, `diff`, `delete`, `compose` and `scale`: they read files with `blixard-manifest`, and pass the
+//! result to `rollout`.
 
 pub mod apply;
 mod build;

@@ -4,11 +4,11 @@ use blixard_api::application::{APP_LABEL, COMPOSE_LABEL};
 use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::vm::VmView;
 use blixard_api::volume::NamedVolume;
+use blixard_manifest::names::docker_project;
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::plan::present::Present;
 
 use crate::error::{CliError, code};
-use crate::manifest::names::docker_project;
-use crate::manifest::wanted::Wanted;
 
 /// Checks the application's VMs and volumes, and gives new ones the name of the compose project.
 ///

@@ -7,14 +7,14 @@ use std::time::Duration;
 use blixard_api::application::APP_LABEL as APP;
 use blixard_api::application_spec::SERVICE;
 use blixard_api::rollout::{Goal, RolloutOptions};
+use blixard_manifest::values;
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::plan::balancers;
 use clap::Args;
 
 use super::apply::{deploy, with_timeout};
 use super::digests;
 use crate::error::{CliError, code};
-use crate::manifest::values;
-use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
 use crate::rollout::history;
 use crate::units;

@@ -11,15 +11,15 @@ use std::os::unix::fs::MetadataExt;
 use blixard_api::application::{compose_secret_parts, key_name};
 use blixard_api::rollout::Goal;
 use blixard_api::secret::VALUE_BYTES_MAX;
+use blixard_manifest::local::folder::Folder;
+use blixard_manifest::storage::files::short_digest;
+use blixard_manifest::storage::secrets::add_use;
+use blixard_manifest::wanted::{ComposeService, FileDetails, Wanted};
 use blixard_workflow::error::unless;
 use blixard_workflow::survey;
 
 use super::digests;
 use crate::error::CliError;
-use crate::local::folder::Folder;
-use crate::manifest::storage::files::short_digest;
-use crate::manifest::storage::secrets::add_use;
-use crate::manifest::wanted::{FileDetails, Service, Wanted};
 use crate::remote::context::Context;
 
 /// Characters of a name before its key, and of its digest. The whole name has at most 128.
@@ -79,7 +79,7 @@ impl Values {
     /// Takes the secrets out of the files that services get copies of. It changes nothing in the cluster.
     pub async fn take(context: &Context, wanted: &Wanted) -> Result<(Self, Wanted), CliError> {
         let (mut values, mut wanted) = (Self::default(), wanted.clone());
-        if wanted.services.iter().flat_map(Service::each_file).all(|(_, it)| it.secret.is_none()) {
+        if wanted.services.iter().flat_map(ComposeService::each_file).all(|(_, it)| it.secret.is_none()) {
             return Ok((values, wanted));
         }
         let key = digests::key(context, &wanted.name).await?;

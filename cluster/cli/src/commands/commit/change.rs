@@ -4,10 +4,10 @@ use std::path::Path;
 use std::str::FromStr;
 
 use blixard_api::image::ImageConfig;
+use blixard_manifest::model::variables::expand;
 use blixard_vmm_api::signal;
 
 use crate::error::CliError;
-use crate::manifest::model::variables::expand;
 
 /// One instruction. Except in commands, its texts may have variables.
 #[derive(Debug, Clone, PartialEq, Eq)]

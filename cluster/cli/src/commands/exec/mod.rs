@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use blixard_api::client::Processes;
 use blixard_api::vm::Phase;
+use blixard_manifest::local::env_file;
 use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
 use blixard_vmm_api::guest::processes::{Start, check_tag};
 use blixard_vmm_api::guest::{Command, WorkloadExit};
@@ -19,7 +20,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use crate::error::CliError;
-use crate::local::env_file;
 use crate::local::signals::{ending, told_to_end};
 use crate::options::vm::VmArg;
 use crate::output::results::created;

@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 
 use blixard_api::platform::amd64_level;
 use blixard_build::{Recipe, cache};
+use blixard_manifest::build::Place;
 use clap::{Args, Subcommand};
 
 use crate::error::CliError;
-use crate::local::build_files::{self, BuildFiles, Place};
+use crate::local::build_files::{self, BuildFiles};
 use crate::options::builder::BuilderOptions;
 use crate::output::results::{change_each, lines};
 use crate::output::terminal::confirm;

@@ -1,11 +1,11 @@
 //! `create`: like `run -d`, but the VM does not start.
 
 use blixard_api::vm::{CreateVm, VmView};
+use blixard_manifest::local::folder::Folder;
 use clap::{Arg, Args};
 
 use super::options::RunOptions;
 use crate::error::CliError;
-use crate::local::folder::Folder;
 use crate::options::wait::StartWait;
 use crate::remote::context::Context;
 use crate::remote::folders;

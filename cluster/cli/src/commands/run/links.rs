@@ -7,9 +7,9 @@ use blixard_api::attachments::{Port, Protocol};
 use blixard_api::image::ImageConfig;
 use blixard_api::nic::DEFAULT_NETWORK;
 use blixard_api::vm::{CreateVm, VmView};
+use blixard_manifest::syntax::network::split_link;
 
 use crate::error::CliError;
-use crate::options::guest_names::split_link;
 use crate::remote::context::Context;
 use crate::remote::images;
 

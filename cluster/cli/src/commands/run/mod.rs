@@ -15,6 +15,7 @@ use std::time::Instant;
 use blixard_api::VmId;
 use blixard_api::client::{self, ClientError};
 use blixard_api::compat;
+use blixard_api::placement::Restart;
 use blixard_api::vm::{CreateVm, Stdio, StopVm, VmSpec, VmView};
 use blixard_workflow::wait::{VmRef, check_not_cancelled};
 use tokio::signal::unix::{SignalKind, signal};
@@ -22,7 +23,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::error::{CliError, code};
 use crate::exit::{ended, exit_code};
 use crate::local::signals::{ONE_SIGNAL, told_to_end};
-use crate::options::placement::RestartOption;
 use crate::options::wait::StartWait;
 use crate::output::Format;
 use crate::output::progress::Progress;
@@ -110,7 +110,7 @@ pub async fn attend(context: &Context, options: Foreground, created: &VmView) ->
 }
 
 fn spec(options: &RunOptions) -> Result<VmSpec, CliError> {
-    let restart = usual_restart(options.detach && !options.rm).policy();
+    let restart = usual_restart(options.detach && !options.rm);
     let mut spec = VmSpec {
         restart,
         stdio: stdio(options),
@@ -130,8 +130,8 @@ fn spec(options: &RunOptions) -> Result<VmSpec, CliError> {
 
 /// A detached VM starts again after a boot of its host. One in the foreground does not, because its client
 /// has ended by then.
-fn usual_restart(detached: bool) -> RestartOption {
-    if detached { RestartOption::AfterBoot } else { RestartOption::No }
+fn usual_restart(detached: bool) -> Restart {
+    if detached { Restart::after_boot() } else { Restart::default() }
 }
 
 fn stdio(options: &RunOptions) -> Stdio {
@@ -260,7 +260,6 @@ async fn interrupted(context: &Context, vm: VmRef<'_>) {
 
 #[cfg(test)]
 mod tests {
-    use blixard_api::placement::Restart;
     use clap::Parser;
 
     use super::*;

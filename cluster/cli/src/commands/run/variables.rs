@@ -1,10 +1,10 @@
 //! The variables that `-e` and `--env-file` give a new VM, or remove from its image.
 
 use blixard_api::vm::VmSpec;
+use blixard_manifest::local::env_file;
 
 use super::options::RunOptions;
 use crate::error::CliError;
-use crate::local::env_file;
 
 /// The last option with a name counts.
 pub fn set(options: &RunOptions, spec: &mut VmSpec) -> Result<(), CliError> {

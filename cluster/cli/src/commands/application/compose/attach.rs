@@ -9,6 +9,7 @@ use blixard_api::VmId;
 use blixard_api::application_spec::Until;
 use blixard_api::client::LogsQuery;
 use blixard_api::vm::{Desired, Phase, VmView};
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::exit::{ended, runs};
 use blixard_workflow::survey;
 use clap::Args;
@@ -22,7 +23,6 @@ use crate::commands::logs::follow_one;
 use crate::error::{CliError, code};
 use crate::exit::exit_code;
 use crate::local::signals::{ONE_SIGNAL, interrupted};
-use crate::manifest::wanted::Wanted;
 use crate::output::hide_progress;
 use crate::remote::context::Context;
 

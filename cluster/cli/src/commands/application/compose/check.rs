@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use blixard_api::attachments::Attachments;
 use blixard_api::docker_names;
 use blixard_api::vm::VmView;
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::error::unless;
 use blixard_workflow::exit::runs;
 use blixard_workflow::plan::balancers::split_ports;
 
 use crate::error::{CliError, code};
-use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
 
 /// Checks the names of the VMs, and that no two of them need the same port or address.

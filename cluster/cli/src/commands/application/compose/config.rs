@@ -1,5 +1,7 @@
 //! `compose config`: checks the files without a cluster, and prints what they mean.
 
+use blixard_manifest::load::{Loaded, compose_model};
+use blixard_manifest::model::project::Model;
 use blixard_workflow::revision;
 use clap::Args;
 
@@ -7,8 +9,6 @@ use super::project::{Files, Project, ServiceArgs};
 use super::{check, images};
 use crate::commands::application::apply::warn;
 use crate::error::CliError;
-use crate::manifest::load::{Loaded, compose_model};
-use crate::manifest::model::project::Model;
 use crate::output::results::lines;
 use crate::output::{Format, Output};
 use crate::remote::context::Context;

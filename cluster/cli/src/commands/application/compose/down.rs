@@ -5,13 +5,13 @@ use std::collections::HashSet;
 use blixard_api::application_spec::{InactiveService, ONE_OFF};
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_api::vm::VmView;
+use blixard_manifest::wanted::Wanted;
 use clap::Args;
 
 use super::project::{PRUNE, Project, ServiceArgs, no_vms, origin_of, service_of};
 use crate::commands::application::apply::deploy;
 use crate::error::CliError;
 use crate::exit::{ended, exit_code};
-use crate::manifest::wanted::Wanted;
 use crate::output::results::lines;
 use crate::output::terminal::confirm;
 use crate::remote::context::Context;

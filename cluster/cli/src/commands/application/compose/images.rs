@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use blixard_api::image::PullImage;
+use blixard_manifest::names::usual_image;
 use blixard_workflow::error::unless;
 use clap::Args;
 
@@ -11,7 +12,6 @@ use super::project::{Project, ServiceArgs};
 use crate::commands::application::build as builder;
 use crate::commands::application::build_in_vm::Flags;
 use crate::error::{CliError, code};
-use crate::manifest::names::usual_image;
 use crate::output::hide_progress;
 use crate::output::results::change_each;
 use crate::remote::context::Context;

@@ -11,6 +11,10 @@ use blixard_api::placement::Restart;
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_api::vm::Stdio;
 use blixard_api::{client, docker_names};
+use blixard_manifest::load::load;
+use blixard_manifest::local::env_file;
+use blixard_manifest::names::plain;
+use blixard_manifest::wanted::{ComposeService, Wanted};
 use blixard_workflow::error::unless;
 use clap::Args;
 use serde_json::{Map, json};
@@ -23,10 +27,6 @@ use super::up;
 use crate::commands::application::apply::{deploy, warn};
 use crate::commands::run::{Foreground, attend, removal};
 use crate::error::{CliError, code};
-use crate::local::env_file;
-use crate::manifest::load::load;
-use crate::manifest::names::plain;
-use crate::manifest::wanted::{Service, Wanted};
 use crate::options::wait::StartWait;
 use crate::output::results::created;
 use crate::output::{Format, Output};
@@ -220,7 +220,7 @@ async fn free_name(
 }
 
 /// Turns a service of the file into that of the one VM.
-fn adapt(service: &mut Service, name: &str, options: &RunOptions) {
+fn adapt(service: &mut ComposeService, name: &str, options: &RunOptions) {
     if let Some(single) = &mut service.single_network {
         if !options.service_ports {
             single.ports.clone_from(&options.publish);

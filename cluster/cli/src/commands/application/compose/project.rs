@@ -6,19 +6,20 @@ use std::path::PathBuf;
 use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::{ONE_OFF, SERVICE};
 use blixard_api::vm::VmView;
+use blixard_manifest::error::ManifestError;
+use blixard_manifest::fields::truth;
+use blixard_manifest::load::{Choice, Loaded, compose_model, load};
+use blixard_manifest::model::project::Model;
+use blixard_manifest::names::plain;
+use blixard_manifest::outline;
+use blixard_manifest::tree::Node;
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::exit::runs;
 use blixard_workflow::survey;
 use clap::Args;
 
 use crate::commands::application::namesakes;
 use crate::error::{CliError, code};
-use crate::manifest::fields::truth;
-use crate::manifest::load::{Choice, Loaded, compose_model, load};
-use crate::manifest::model::project::Model;
-use crate::manifest::names::plain;
-use crate::manifest::outline;
-use crate::manifest::tree::Node;
-use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
 use crate::rollout::history;
 
@@ -76,18 +77,18 @@ impl Files {
 
     /// Reads the files.
     pub fn read(&self, services: &[String]) -> Result<Project, CliError> {
-        load(&self.file, &self.choice(services)).map(Project::from)
+        Ok(load(&self.file, &self.choice(services))?.into())
     }
 
     /// Reads the files, for a command that needs only their images.
     pub fn images(&self, services: &[String]) -> Result<Project, CliError> {
-        outline::with_images(&self.file, &self.choice(services)).map(Project::from)
+        Ok(outline::with_images(&self.file, &self.choice(services))?.into())
     }
 
     /// Reads the files and lists the VMs, for a command that creates nothing.
     pub async fn existing(&self, context: &Context, services: &[String]) -> Result<Project, CliError> {
-        let mut project = match self.read(services) {
-            Ok(project) => project,
+        let mut project = match load(&self.file, &self.choice(services)) {
+            Ok(loaded) => Project::from(loaded),
             Err(error) => self.despite(context, services, error).await?.into(),
         };
         project.wanted.check_names(services).map_err(no_service)?;
@@ -101,14 +102,15 @@ impl Files {
         &self,
         context: &Context,
         services: &[String],
-        error: CliError,
+        error: ManifestError,
     ) -> Result<Loaded, CliError> {
         if let Some(wanted) = self.applied(context).await {
             context.note(&format!("Using {} as it was applied, because: {error}", wanted.name));
             return Ok(Loaded { wanted, base: ".".into(), model: None });
         }
         let note = format!("Using only the services and volumes of the file, because: {error}");
-        outline::for_existing(&self.file, &self.choice(services), error).inspect(|_| context.note(&note))
+        Ok(outline::for_existing(&self.file, &self.choice(services), error)
+            .inspect(|_| context.note(&note))?)
     }
 
     /// What the cluster keeps. Users must be able to stop an application whose file is gone or refused.

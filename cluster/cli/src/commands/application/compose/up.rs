@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use blixard_api::rollout::{Goal, RolloutOptions};
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::exit::{ended, has_failed};
 use blixard_workflow::survey;
 use clap::Args;
@@ -15,7 +16,6 @@ use super::project::{Files, PRUNE, Project, no_service};
 use crate::commands::application::apply::{deploy, with_timeout};
 use crate::commands::application::scale::parse_scale;
 use crate::error::CliError;
-use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
 use crate::units;
 

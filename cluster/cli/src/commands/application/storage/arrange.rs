@@ -7,6 +7,9 @@ use blixard_api::application_spec::{CopiedFiles, ONE_OFF, VolumeSpec};
 use blixard_api::attachments::Mount;
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_api::volume::NamedVolume;
+use blixard_manifest::storage::folder_volumes::{FolderVolumes, absolute};
+use blixard_manifest::storage::layout;
+use blixard_manifest::wanted::{ComposeService, Wanted};
 use blixard_workflow::plan::anonymous;
 use blixard_workflow::plan::root::has_data_apart;
 
@@ -16,9 +19,6 @@ use super::upgrade::moves::{self, Move};
 use super::upgrade::on_disks;
 use super::{hidden, host_shares, sharing};
 use crate::error::CliError;
-use crate::manifest::storage::folder_volumes::{FolderVolumes, absolute};
-use crate::manifest::storage::layout;
-use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
 
 /// An application with its final mounts, and what has to happen before its rollout.
@@ -128,12 +128,13 @@ fn on_volumes(
     }
     let mut volumes = FolderVolumes::existing(&wanted.name, base, site.volume_names());
     // A share would hide the data on the disk of a VM.
-    let is_shared = |service: &Service, path: &Path, files: &CopiedFiles| {
+    let is_shared = |service: &ComposeService, path: &Path, files: &CopiedFiles| {
         let mut vms = site.vms_of(service).into_iter();
         shares(path, files).is_some() && !vms.any(|vm| moves::is_on_disk(site, service, vm, path, &files.to))
     };
     layout::add_volumes(&mut volumes, &Vec::from_iter(wanted.all_services()), base, &is_shared);
-    let asked = wanted.all_services().flat_map(Service::each_file).filter(|(_, details)| details.is_shared);
+    let asked =
+        wanted.all_services().flat_map(ComposeService::each_file).filter(|(_, details)| details.is_shared);
     let asked = asked.filter_map(|(files, _)| volumes.around(&absolute(&files.from, base)));
     let asked: BTreeSet<&String> = asked.map(|(_, name)| name).collect();
     for service in wanted.services.iter_mut().chain(&mut wanted.declared) {
@@ -152,7 +153,7 @@ fn on_volumes(
 
 /// Gives services the anonymous volumes of the first VM of those in their `volumes_from`.
 fn inherit_anonymous(wanted: &mut Wanted, site: &Site) {
-    let of_first = |source: &Service| {
+    let of_first = |source: &ComposeService| {
         let image = site.images.config(&source.spec.image);
         Some((source.name.clone(), anonymous::mounts(source.vms.first()?, &source.attachments, image)))
     };

@@ -3,11 +3,11 @@
 use blixard_api::update::UpdateOptions;
 use blixard_api::vm::VmView;
 use blixard_api::volume::CreateVolume;
+use blixard_manifest::local::folder::Folder;
 use blixard_workflow::error::unless;
 use serde_json::Value;
 
 use crate::error::CliError;
-use crate::local::folder::Folder;
 use crate::output::progress::Progress;
 use crate::remote::context::Context;
 use crate::remote::delivery;

@@ -6,14 +6,14 @@ use blixard_api::application_spec::{DiskData, SERVICE};
 use blixard_api::attachments::Mount;
 use blixard_api::rollout::RolloutOptions;
 use blixard_api::vm::VmView;
+use blixard_manifest::storage::folder_volumes::{FolderVolumes, inner_path};
+use blixard_manifest::storage::layout;
+use blixard_manifest::wanted::{ComposeService, Wanted};
 use blixard_workflow::plan::anonymous::volume_of;
 use blixard_workflow::plan::disks::image_data;
 use blixard_workflow::plan::root::{has_data_apart, is_derived};
 
 use super::site::{Obstacle, Site};
-use crate::manifest::storage::folder_volumes::{FolderVolumes, inner_path};
-use crate::manifest::storage::layout;
-use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::shares::shell_word;
 
 /// The data of a folder is on its volume, so it does not follow when the folder or application is renamed.
@@ -59,7 +59,7 @@ fn is_renamed(volumes: &FolderVolumes, old: &Mount, path: &Path) -> bool {
 }
 
 fn left_behind(
-    service: &Service,
+    service: &ComposeService,
     vm: &VmView,
     old: &Mount,
     new: Option<&Mount>,

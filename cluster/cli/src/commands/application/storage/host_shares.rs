@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use blixard_api::application::SHARES_LABEL;
 use blixard_api::application_spec::ONE_OFF;
 use blixard_api::volume::CreateVolume;
+use blixard_manifest::wanted::{ComposeService, Wanted};
 
 use super::site::{MARKER_MIB, Obstacle, Site, shares_marker};
 use crate::error::CliError;
-use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::{Context, new_id};
 
 /// Names a path of a service. A VM of `compose run` counts as its service.
-pub fn key(service: &Service, path: &str) -> String {
+pub fn key(service: &ComposeService, path: &str) -> String {
     format!("{}:{path}", service.spec.labels.get(ONE_OFF).unwrap_or(&service.name))
 }
 

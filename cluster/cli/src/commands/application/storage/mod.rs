@@ -15,6 +15,7 @@ mod upgrade;
 use blixard_api::application::APP_LABEL;
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_api::volume::NamedVolume;
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::survey;
 
 use self::site::{Site, refusal};
@@ -22,7 +23,6 @@ pub use self::upgrade::revive::before_removal;
 use self::upgrade::{migrate, renamed, revive};
 use super::upgrade::name;
 use crate::error::CliError;
-use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
 use crate::remote::pull;
 

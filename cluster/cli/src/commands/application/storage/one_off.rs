@@ -3,16 +3,16 @@
 use blixard_api::application_spec::{ONE_OFF, SERVICE};
 use blixard_api::vm::{VmSpec, VmView};
 use blixard_api::volume::NamedVolume;
+use blixard_manifest::wanted::{ComposeService, ONE_TMPFS_USER, Wanted};
 use blixard_workflow::exit::runs;
 
 use super::site::{Obstacle, Site};
 use crate::error::CliError;
-use crate::manifest::wanted::{ONE_TMPFS_USER, Service, Wanted};
 use crate::output::progress::Progress;
 use crate::remote::context::Context;
 
 /// The service of `compose run`, and a running VM of the service that it is derived from.
-fn beside<'w, 's>(wanted: &'w Wanted, site: &'s Site) -> Option<(&'w Service, &'s VmView)> {
+fn beside<'w, 's>(wanted: &'w Wanted, site: &'s Site) -> Option<(&'w ComposeService, &'s VmView)> {
     let service = wanted.services.first()?;
     let origin = service.spec.labels.get(ONE_OFF)?;
     Some((service, site.vms.values().find(|vm| runs(vm) && vm.spec.labels.get(SERVICE) == Some(origin))?))
@@ -20,7 +20,9 @@ fn beside<'w, 's>(wanted: &'w Wanted, site: &'s Site) -> Option<(&'w Service, &'
 
 /// Refuses a tmpfs volume whose files are in the memory of another VM.
 pub fn check_memory(wanted: &Wanted, site: &Site) -> Result<(), Obstacle> {
-    let Some((Service { tmpfs_volume: Some(path), .. }, vm)) = beside(wanted, site) else { return Ok(()) };
+    let Some((ComposeService { tmpfs_volume: Some(path), .. }, vm)) = beside(wanted, site) else {
+        return Ok(());
+    };
     Err(Obstacle {
         cause: format!("{} runs with {path}, and {ONE_TMPFS_USER}", vm.name),
         step: format!("blixard compose exec; or for an empty folder there: blixard compose run -v {path}"),
@@ -48,7 +50,7 @@ pub fn second_server(vm: &VmView, volume: &str) -> Obstacle {
 /// Waits for the VMs that were stopped for the copies of these volumes. The command may be their client.
 pub async fn await_restarted(
     context: &Context,
-    service: &Service,
+    service: &ComposeService,
     copied: &[&NamedVolume],
 ) -> Result<(), CliError> {
     let users = copied.iter().flat_map(|volume| &volume.used_by);

@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 
 use blixard_api::application::FOLDER_LABEL;
 use blixard_api::volume::NamedVolume;
+use blixard_manifest::names::plain;
+use blixard_manifest::storage::folder_volumes::FolderVolumes;
+use blixard_manifest::storage::layout;
+use blixard_manifest::wanted::Wanted;
 
 use super::host_shares;
 use super::site::{Obstacle, Site};
 use super::upgrade::moves;
 use crate::local::place::{Place, fingerprint};
-use crate::manifest::names::plain;
-use crate::manifest::storage::folder_volumes::FolderVolumes;
-use crate::manifest::storage::layout;
-use crate::manifest::wanted::Wanted;
 use crate::remote::shares::shell_word;
 
 /// The content of [`FOLDER_LABEL`].

@@ -6,12 +6,12 @@ use blixard_api::application_spec::{ONE_OFF, Until, VolumeSpec};
 use blixard_api::share::INSTALL_VIRTIOFSD;
 use blixard_api::storage::named;
 use blixard_api::volume::NamedVolume;
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::exit::runs;
 use blixard_workflow::plan::root::is_derived;
 
 use super::one_off;
 use super::site::{Obstacle, Site};
-use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
 
 #[derive(Default)]
@@ -148,8 +148,8 @@ pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::manifest::own;
-    use crate::manifest::tree::yaml;
+    use blixard_manifest::own;
+    use blixard_manifest::tree::yaml;
 
     #[test]
     fn a_volume_that_the_file_puts_on_a_storage_never_becomes_local_to_be_shared() {

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::vm::{Desired, VmView};
 use blixard_api::volume::NamedVolume;
+use blixard_manifest::storage::folder_volumes::FolderVolumes;
+use blixard_manifest::wanted::{ComposeService, Wanted};
 use blixard_workflow::error::unless;
 use blixard_workflow::plan::present::Images;
 use blixard_workflow::{revision, survey};
 
 use crate::commands::application::namesakes;
 use crate::error::{CliError, code};
-use crate::manifest::storage::folder_volumes::FolderVolumes;
-use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
 use crate::remote::shares::Sharing;
 use crate::remote::volumes;
@@ -94,7 +94,7 @@ impl Site {
     }
 
     /// The VMs of a service that exist.
-    pub fn vms_of<'a>(&'a self, service: &Service) -> Vec<&'a VmView> {
+    pub fn vms_of<'a>(&'a self, service: &ComposeService) -> Vec<&'a VmView> {
         service.vms.iter().filter_map(|name| self.vms.get(name)).collect()
     }
 

@@ -3,9 +3,8 @@
 use blixard_api::DEFAULT_PROJECT;
 use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::image::COMMON;
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::plan::present::{Images, short};
-
-use crate::manifest::wanted::Wanted;
 
 /// The name that such a build has.
 fn common_name(project: &str, image: &str) -> String {

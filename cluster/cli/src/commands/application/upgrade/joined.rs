@@ -2,18 +2,18 @@
 
 use blixard_api::application_spec::SERVICE;
 use blixard_api::vm::VmView;
+use blixard_manifest::networks;
+use blixard_manifest::wanted::{ComposeService, Wanted};
 use blixard_workflow::exit::runs;
 use blixard_workflow::survey;
 
 use crate::error::CliError;
-use crate::manifest::networks;
-use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
 
 /// Keeps the common network if a service that does not take part has a VM in it.
 pub async fn keep_for_others(context: &Context, wanted: &mut Wanted) -> Result<(), CliError> {
     let common = &wanted.name;
-    let leaves = |service: &Service| {
+    let leaves = |service: &ComposeService| {
         service.single_network.as_ref().is_some_and(|single| single.nic.network == *common)
             && service.attachments.nics(&service.spec).iter().all(|nic| nic.network != *common)
     };
@@ -26,8 +26,9 @@ pub async fn keep_for_others(context: &Context, wanted: &mut Wanted) -> Result<(
     let is_in =
         |name: &String| vms.iter().any(|vm| vm.name == *name && vm.spec.network.as_ref() == Some(common));
     // In a new application, the first services may just be those of the default network.
-    let is_misplaced =
-        |it: &Service| (leaves(it) || !it.attachments.more_nics.is_empty()) && it.vms.iter().any(is_in);
+    let is_misplaced = |it: &ComposeService| {
+        (leaves(it) || !it.attachments.more_nics.is_empty()) && it.vms.iter().any(is_in)
+    };
     let is_joined = vms.iter().all(has_no_other) && wanted.all_services().any(is_misplaced);
     // An ended VM whose profile is off may never run again.
     let stays = |vm: &&VmView| {

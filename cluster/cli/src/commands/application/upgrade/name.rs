@@ -1,11 +1,11 @@
 //! Notices if the same files named another application in version 0.1.0.
 
 use blixard_api::application::APP_LABEL;
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::error::unless;
 use blixard_workflow::survey;
 
 use crate::error::{CliError, code};
-use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
 use crate::remote::shares::shell_word;
 

@@ -5,6 +5,8 @@
 use blixard_api::application_spec::{DATA, DATA_APART, VolumeSpec};
 use blixard_api::attachments::Mount;
 use blixard_api::vm::VmView;
+use blixard_manifest::local::folder::Folder;
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::exit::runs;
 use blixard_workflow::plan::root::has_data_apart;
 use serde_json::json;
@@ -12,8 +14,6 @@ use serde_json::json;
 use super::moves::Move;
 use crate::commands::application::storage::guest;
 use crate::error::CliError;
-use crate::local::folder::Folder;
-use crate::manifest::wanted::Wanted;
 use crate::remote::context::{Context, new_id};
 
 /// Whether the move of a VM's data has begun, and is not known to be complete.

@@ -7,14 +7,14 @@ use blixard_api::application_spec::{FILES, FILES_AWAITED};
 use blixard_api::attachments::Mount;
 use blixard_api::rollout::RolloutOptions;
 use blixard_api::vm::VmView;
+use blixard_manifest::local::folder::Folder;
+use blixard_manifest::storage::files::content_digest;
+use blixard_manifest::storage::layout;
+use blixard_manifest::wanted::{ComposeService, Wanted};
 use blixard_workflow::plan::anonymous;
 use blixard_workflow::plan::root::{has_data_apart, is_derived, is_older, is_renewable};
 
 use crate::commands::application::storage::site::{Obstacle, Site};
-use crate::local::folder::Folder;
-use crate::manifest::storage::files::content_digest;
-use crate::manifest::storage::layout;
-use crate::manifest::wanted::{Service, Wanted};
 
 /// The move of one VM's data.
 pub struct Move<'a> {
@@ -29,7 +29,7 @@ pub struct Move<'a> {
 }
 
 /// Gives a service the label of its older VMs if their files have not changed. They have another digest.
-pub fn recognise_files(service: &mut Service, site: &Site) {
+pub fn recognise_files(service: &mut ComposeService, site: &Site) {
     let older = site.vms_of(service).into_iter().filter(|vm| is_older(vm));
     let known: Vec<&String> = older.filter_map(|vm| vm.spec.labels.get(FILES)).collect();
     if !known.is_empty()
@@ -41,7 +41,7 @@ pub fn recognise_files(service: &mut Service, site: &Site) {
 }
 
 /// Whether a VM has on its disk what it has written to the folder `path`, which it sees at `to`.
-pub fn is_on_disk(site: &Site, service: &Service, vm: &VmView, path: &Path, to: &str) -> bool {
+pub fn is_on_disk(site: &Site, service: &ComposeService, vm: &VmView, path: &Path, to: &str) -> bool {
     let applied = site.applied.as_ref().and_then(|applied| applied.service(&service.name));
     // A folder that did not exist was not recorded, so only a file is known to be new.
     let is_new = applied.is_some_and(|it| !it.fresh_root && it.files.iter().all(|files| files.to != to))

@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
+use blixard_manifest::storage::folder_volumes::FolderVolumes;
+use blixard_manifest::storage::upgrade::{impossible, lower};
+use blixard_manifest::wanted::Wanted;
 use blixard_workflow::plan::root::is_derived;
 
 use crate::commands::application::storage::host_shares;
 use crate::commands::application::storage::site::{Obstacle, Site, refusal};
 use crate::error::CliError;
-use crate::manifest::storage::folder_volumes::FolderVolumes;
-use crate::manifest::storage::lower;
-use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
 
 /// The application with its data on the disks of its VMs, unless that would hide data on volumes.
@@ -20,7 +20,7 @@ pub fn arrange(
     obstacle: Obstacle,
 ) -> Result<Wanted, CliError> {
     let Obstacle { cause, step } = obstacle;
-    if let Some(field) = lower::impossible(wanted) {
+    if let Some(field) = impossible(wanted) {
         return Err(refusal(Obstacle { cause: format!("{field} is not possible, because {cause}"), step }));
     }
     let folders = FolderVolumes::existing(&wanted.name, Path::new("/"), site.volumes.keys());
@@ -34,7 +34,7 @@ pub fn arrange(
         return Err(refusal(Obstacle { cause, step }));
     }
     let mut wanted = wanted.clone();
-    let left_out = Vec::from_iter(lower::lower(&mut wanted)?).join(", ");
+    let left_out = Vec::from_iter(lower(&mut wanted)?).join(", ");
     if !left_out.is_empty() {
         context.note(&format!("Warning: left out, because {cause}: {left_out}. Next step: {step}"));
     }

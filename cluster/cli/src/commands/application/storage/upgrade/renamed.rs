@@ -10,12 +10,12 @@ use blixard_api::reference::Reference;
 use blixard_api::rollout::RolloutOptions;
 use blixard_api::vm::VmView;
 use blixard_api::volume::NamedVolume;
+use blixard_manifest::storage::folder_volumes::{FolderVolumes, absolute};
+use blixard_manifest::storage::layout;
+use blixard_manifest::wanted::{ComposeService, Wanted};
 use blixard_workflow::plan::root::has_data_apart;
 
 use crate::commands::application::storage::site::{Obstacle, Site};
-use crate::manifest::storage::folder_volumes::{FolderVolumes, absolute};
-use crate::manifest::storage::layout;
-use crate::manifest::wanted::{Service, Wanted};
 
 /// Whether two images differ at most in their version.
 pub fn is_same_program(one: &str, other: &str) -> bool {
@@ -31,7 +31,7 @@ pub fn check(wanted: &Wanted, site: &Site, options: &RolloutOptions) -> Result<(
     let has_moved = volumes.names().any(|name| site.is_used(name)) || site.vms.values().any(has_data_apart);
     let removed: BTreeSet<&str> =
         site.volumes.values().filter_map(|volume| removed_vm(volume, &wanted.name, has_moved)).collect();
-    let has_vm = |service: &&Service| {
+    let has_vm = |service: &&ComposeService| {
         service.vms.iter().any(|vm| site.vms.contains_key(vm) || removed.contains(vm.as_str()))
     };
     let found = wanted.all_services().filter(has_vm).flat_map(|service| layout::written(service, base));
@@ -44,7 +44,8 @@ pub fn check(wanted: &Wanted, site: &Site, options: &RolloutOptions) -> Result<(
     let orphans: Vec<&VmView> = older.filter(|vm| is_orphan(&vm.name)).collect();
     let removed = removed.iter().copied().find(|vm| is_orphan(vm));
 
-    let is_forced = |service: &Service| options.force_recreate && options.services.contains(&service.name);
+    let is_forced =
+        |service: &ComposeService| options.force_recreate && options.services.contains(&service.name);
     for service in wanted.services.iter().filter(|service| !is_forced(service)) {
         for (path, files) in layout::written(service, base) {
             if found.contains(&path) || volumes.around(&path).is_some_and(|(_, name)| site.is_used(name)) {

@@ -11,6 +11,7 @@ use blixard_api::rollout::progress::Order;
 use blixard_api::storage::{LOCAL, disk_name};
 use blixard_api::vm::{CreateVm, Desired, VmSpec, VmView};
 use blixard_api::volume::{AttachVolume, NamedVolume, RestoreSnapshot, VolumeView};
+use blixard_manifest::wanted::{ComposeService, Wanted};
 use blixard_workflow::error::unless;
 use blixard_workflow::plan::anonymous::volume_of;
 use blixard_workflow::plan::compare::plan;
@@ -26,7 +27,6 @@ use super::{migrate, renamed};
 use crate::commands::application::storage::guest;
 use crate::commands::application::storage::site::{MARKER_MIB, Site, disk_marker};
 use crate::error::{CliError, code};
-use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::{Context, new_id};
 use crate::remote::pull;
 
@@ -208,7 +208,7 @@ enum Source<'a> {
 async fn revive(
     context: &Context,
     app: &str,
-    service: &Service,
+    service: &ComposeService,
     name: &str,
     source: Source<'_>,
 ) -> Result<(), CliError> {

@@ -1,0 +1,67 @@
+//! Reads the documents of a file.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use super::tree::{self, Node, Problem, problem};
+use crate::error::ManifestError;
+use crate::local::text_file;
+
+/// Largest file in MiB.
+const FILE_MIB_MAX: u64 = 4;
+
+/// The documents of a file in YAML, JSON or TOML. `-` is standard input.
+///
+/// # Errors
+/// It cannot be read, or is not valid.
+pub fn read(path: &Path) -> Result<Vec<Node>, ManifestError> {
+    let is_stdin = path == Path::new("-");
+    if path.is_dir() {
+        return Err(ManifestError::Usage {
+            message: format!("{} is a folder", path.display()),
+            suggestion: "name one of its files: -f FILE".into(),
+        });
+    }
+    let bytes = if is_stdin {
+        text_file::read(io::stdin().lock(), FILE_MIB_MAX)
+    } else {
+        File::open(path).and_then(|file| text_file::read(file, FILE_MIB_MAX))
+    };
+    let not_text = |_| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8 text");
+    let text = bytes.and_then(|bytes| String::from_utf8(bytes).map_err(not_text));
+    let text =
+        text.map_err(|error| ManifestError::local(format!("cannot read {}", path.display()), error))?;
+    let is_toml = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("toml"));
+    let documents = if is_toml { tree::toml(&text).map(|one| vec![one]) } else { tree::yaml(&text) };
+    let documents = documents.map_err(|error| wrong(path, &error));
+    match (documents, no_break_space(&text)) {
+        (Ok(documents), Some(cause)) if documents.iter().any(has_no_break_space) => Err(wrong(path, &cause)),
+        (Err(_), Some(cause)) => Err(wrong(path, &cause)),
+        (documents, _) => documents,
+    }
+}
+
+/// Finds a no-break space in place of a space of the syntax. Text from a web page often has them.
+fn no_break_space(text: &str) -> Option<Problem> {
+    let has_one = |line: &str| {
+        let line = line.trim_start_matches([' ', '-']);
+        line.starts_with('\u{a0}') || (!line.starts_with('#') && line.contains(":\u{a0}"))
+    };
+    let at = text.lines().position(has_one)?;
+    Some(problem(at + 1, "the line has a no-break space (U+00A0); use ordinary spaces"))
+}
+
+/// YAML reads indentation with them as the beginning of a name.
+fn has_no_break_space(node: &Node) -> bool {
+    node.entries().iter().any(|entry| entry.key.starts_with('\u{a0}') || has_no_break_space(&entry.node))
+}
+
+/// The error for a problem in a file.
+pub fn wrong(path: &Path, error: &Problem) -> ManifestError {
+    ManifestError::Usage {
+        message: format!("{}, {error}", path.display()),
+        suggestion: "docs/reference/compose-fields.md and docs/reference/application-file.md list the fields"
+            .into(),
+    }
+}

@@ -1,0 +1,50 @@
+//! Gives a service the volumes and folders of those in its `volumes_from`. Their anonymous volumes depend on
+//! images, so they are added when the cluster is known.
+
+use std::collections::{HashMap, HashSet};
+
+use blixard_api::application_spec::CopiedFiles;
+use blixard_api::attachments::Mount;
+
+use crate::tree::{Problem, problem};
+use crate::wanted::ComposeService;
+
+/// Afterwards `volumes_from` also lists the indirect sources, and the one that takes precedence first.
+pub(super) fn inherit(services: &mut [ComposeService]) -> Result<(), Problem> {
+    let named: HashSet<&String> =
+        services.iter().flat_map(|it| &it.volumes_from).map(|(name, _)| name).collect();
+    let sources = services.iter().filter(|service| named.contains(&service.name));
+    let sources: HashMap<String, ComposeService> = sources.map(|it| (it.name.clone(), it.clone())).collect();
+    for service in services {
+        let (mut waiting, mut seen) = (std::mem::take(&mut service.volumes_from), HashSet::new());
+        while let Some((name, read_only)) = waiting.pop() {
+            let missing = || problem(service.line, format!("volumes_from: there is no service {name:?}"));
+            let source = sources.get(&name).ok_or_else(missing)?;
+            if seen.insert(name.clone()) {
+                waiting.extend(
+                    source.volumes_from.iter().map(|(name, only)| (name.clone(), read_only || *only)),
+                );
+                add(service, source, read_only);
+                service.volumes_from.push((name, read_only));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn add(service: &mut ComposeService, source: &ComposeService, read_only: bool) {
+    for mount in &source.attachments.mounts {
+        if !service.mounts_at(&mount.path) {
+            service
+                .attachments
+                .mounts
+                .push(Mount { read_only: read_only || mount.read_only, ..mount.clone() });
+        }
+    }
+    for (files, details) in source.each_file() {
+        if !service.mounts_at(&files.to) && details.content.is_none() {
+            let files = CopiedFiles { read_only: read_only || files.read_only, ..files.clone() };
+            service.add_files(files, details.clone());
+        }
+    }
+}
