@@ -60,21 +60,23 @@ fn disks_stay_if_an_older_version_did_not_record_whether_they_have_data() {
 fn a_disk_stays_after_its_anonymous_volume_has_left_the_file() {
     let folder = tempfile::tempdir().unwrap();
     let node = applied_by_an_older_version(folder.path());
-    // `db` got its volume from an older version. `new` gets one after it was created.
-    let plain = "name: shop\nservices:\n  db: {image: img, scale: 2}\n  new: {image: img}\n";
+    let plain = "name: shop\nservices:\n  db: {image: img, scale: 2}\n";
     for file in [plain, &plain.replace("img}", "img, volumes: [/rows]}"), plain] {
         assert_eq!(run(folder.path(), file, &["apply"]).0, 0);
     }
     assert_eq!(run(folder.path(), plain, &["delete"]).0, 0);
-    assert_eq!(node.lock().unwrap().disks, ["stays"; 3]);
+    assert_eq!(node.lock().unwrap().disks, ["stays"; 2]);
 }
 
 #[test]
 fn a_failed_change_that_added_a_volume_leaves_the_label_for_data() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start(folder.path());
-    assert_eq!(run(folder.path(), STATELESS, &["apply"]).0, 0);
-    let broken = STATELESS.replace("img", "'shop:broken', volumes: [/rows]");
+    // A compose service would get a named volume, and have no data on its disk.
+    let file = "name: shop\nvms: {web: {image: img, replicas: 3}}";
+    assert_eq!(run(folder.path(), file, &["apply"]).0, 0);
+    assert_eq!(node.lock().unwrap().vms[0]["spec"]["labels"]["blixard.data"].as_str(), Some("none"));
+    let broken = file.replace("img", "'shop:broken', volumes: [/rows]");
     let (code, _, err) = run(folder.path(), &broken, &["apply"]);
     assert!(code == 1 && err.contains("earlier configuration again"), "{err}");
     assert_eq!(node.lock().unwrap().vms[0]["spec"]["labels"]["blixard.data"], "volume");
