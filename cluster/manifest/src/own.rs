@@ -171,7 +171,7 @@ fn quota(node: &Node) -> Result<Quota, Problem> {
         let (key, node) = (entry.key.as_str(), &entry.node);
         match key {
             "vms" => quota.vms = Some(parsed(node, key, str::parse)?),
-            "vcpus" | "cpus" => quota.vcpus = Some(parsed(node, key, str::parse)?),
+            "vcpus" => quota.vcpus = Some(parsed(node, key, str::parse)?),
             "memory" => quota.memory_mib = Some(mib(node, key)?),
             "disk" => quota.disk_mib = Some(mib(node, key)?),
             _ => return Err(problem(entry.line, unknown(key, "quota", &["vms", "vcpus", "memory", "disk"]))),

@@ -35,15 +35,13 @@ pub enum Format {
 }
 
 /// Fields of a VM in our own files, besides those of [`extension`] and [`process`].
-const OWN: [&str; 23] = [
+const OWN: [&str; 21] = [
     "image",
     "replicas",
     "command",
     "entrypoint",
     "env",
-    "environment",
     "env_file",
-    "cpus",
     "user",
     "workdir",
     "ports",

@@ -61,7 +61,7 @@ const FIELDS: &[(&str, Support)] = &[
     (
         "blkio_config",
         Support::Noted(
-            "limits of a VM are for reads and writes together: use `x-disk_bps: 50MB` and `x-disk_iops: 500`",
+            "limits of a VM are for reads and writes together: use `x-blixard: {disk_bps: 50MB, disk_iops: 500}`",
         ),
     ),
     ("cpuset", Support::Noted("the host chooses the processors of a VM, and `cpus` sets their number")),

@@ -21,7 +21,6 @@ const PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug, Subcommand)]
 pub enum AddressCommand {
     /// Give a VM or a service an address of a pool, and wait until it works
-    #[command(alias = "allocate")]
     Add {
         /// Where it leads.
         #[command(flatten)]

@@ -40,7 +40,7 @@ pub enum AddressPoolCommand {
     #[command(visible_alias = "list")]
     Ls,
     /// Remove pools whose addresses are free
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm {
         /// Names
         #[arg(required = true, value_name = "POOL")]

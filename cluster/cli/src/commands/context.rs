@@ -23,10 +23,8 @@ pub enum ContextCommand {
     /// Save the address, the token and the project of a cluster under a name
     ///
     /// They are those of `--host`, `--token` and `--project`, or of their variables.
-    #[command(alias = "create")]
     Add(AddOptions),
     /// Send later commands to this cluster; `default` is the node of this host
-    #[command(alias = "switch")]
     Use {
         /// Name
         name: String,
@@ -35,7 +33,6 @@ pub enum ContextCommand {
     #[command(visible_alias = "list")]
     Ls,
     /// Print the name of the context that commands use
-    #[command(alias = "current")]
     Show,
     /// Show all details of contexts as a JSON array, without their tokens
     Inspect {
@@ -44,7 +41,7 @@ pub enum ContextCommand {
         names: Vec<String>,
     },
     /// Forget contexts; their clusters and tokens stay as they are
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm {
         /// Also the current one; commands then go to the node of this host
         #[arg(short, long)]

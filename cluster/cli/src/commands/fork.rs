@@ -27,7 +27,7 @@ pub struct ForkOptions {
     /// The node that gets the new VMs [default: that of the VM, and others when it is full]
     ///
     /// Memory and disk are copied there once.
-    #[arg(long, alias = "on", value_name = "NAME")]
+    #[arg(long, value_name = "NAME")]
     pub node: Option<String>,
     /// Number of VMs to create [default: one per name, or one]
     #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]

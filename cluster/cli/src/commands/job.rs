@@ -41,7 +41,7 @@ pub enum JobCommand {
     /// Let the schedule of jobs continue
     Resume(JobArgs),
     /// Remove jobs with their results, and the VMs of their runs
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm(JobArgs),
 }
 

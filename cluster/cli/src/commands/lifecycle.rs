@@ -116,7 +116,6 @@ pub enum WaitTarget {
     /// Its memory is on disk after `suspend`
     Suspended,
     /// It sleeps because it was idle
-    #[value(alias = "sleeping")]
     Asleep,
     /// It has ended
     Stopped,

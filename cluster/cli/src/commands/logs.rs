@@ -53,7 +53,7 @@ pub struct LogsOptions {
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = units::parse_label, conflicts_with = "vms")]
     pub label: Vec<(String, String)>,
     /// Do not print the names of VMs in front of lines
-    #[arg(long, alias = "no-log-prefix")]
+    #[arg(long)]
     pub no_prefix: bool,
     /// Do not remove terminal control sequences from the output
     ///

@@ -21,7 +21,7 @@ pub struct MigrateOptions {
     #[arg(value_parser = parse_vm, required_unless_present = "list")]
     vm: Option<String>,
     /// The node that gets the VM [default: the best one that has room]
-    #[arg(long, aliases = ["node", "target"], value_name = "NODE")]
+    #[arg(long, value_name = "NODE")]
     to: Option<String>,
     /// Stop running VMs, move them with their data, and start them again
     ///
@@ -38,7 +38,7 @@ pub struct MigrateOptions {
     #[arg(long, conflicts_with = "detach")]
     dry_run: bool,
     /// Return as soon as the cluster has accepted the request
-    #[arg(short, long, alias = "no-wait")]
+    #[arg(short, long)]
     detach: bool,
     /// End the move of the VM; it stays where it was
     #[arg(long, conflicts_with_all = ["to", "restart", "verify", "dry_run", "detach"])]

@@ -59,7 +59,7 @@ pub enum NetworkCommand {
         /// Let the names of their VMs also resolve to their IPv6 addresses
         ///
         /// The option alone means `true`.
-        #[arg(long, alias = "ipv6", value_name = "BOOL", required_unless_present = "internal")]
+        #[arg(long, value_name = "BOOL", required_unless_present = "internal")]
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         ipv6_names: Option<bool>,
         /// Do not let their VMs reach the outside or their host
@@ -76,7 +76,7 @@ pub enum NetworkCommand {
     #[command(visible_alias = "list")]
     Ls,
     /// Remove networks without VMs
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm {
         /// Names
         #[arg(required = true, value_name = "NETWORK")]

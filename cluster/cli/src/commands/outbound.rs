@@ -11,7 +11,6 @@ use crate::remote::context::Context;
 #[derive(Debug, Subcommand)]
 pub enum OutboundCommand {
     /// Show the rules of the project (--project), one in each line
-    #[command(alias = "ls")]
     Show,
     /// Replace the rules of the project (--project), also for VMs that run
     ///

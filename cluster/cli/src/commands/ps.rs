@@ -52,7 +52,6 @@ pub struct PsOptions {
     /// is from A to Z, or begins with the newest or largest.
     #[arg(
         long,
-        alias = "sort-by",
         value_name = "COLUMN",
         default_value = "name",
         allow_hyphen_values = true
@@ -89,7 +88,7 @@ enum Column {
 }
 
 /// The columns with their names. The first name of each is the usual one.
-const COLUMNS: [(&str, Column); 14] = [
+const COLUMNS: [(&str, Column); 11] = [
     ("name", Column::Name),
     ("created", Column::Created),
     ("memory", Column::Memory),
@@ -101,10 +100,6 @@ const COLUMNS: [(&str, Column); 14] = [
     ("age", Column::Created),
     ("cpus", Column::Vcpus),
     ("phase", Column::Status),
-    // As users of kubectl write them.
-    (".metadata.name", Column::Name),
-    (".metadata.creationTimestamp", Column::Created),
-    (".status.phase", Column::Status),
 ];
 
 impl FromStr for Order {
@@ -407,7 +402,6 @@ mod tests {
             ("created", "cab"),
             ("memory", "bac"),
             ("-memory", "acb"),
-            (".metadata.creationTimestamp", "cab"),
         ] {
             order.parse::<Order>().unwrap().sort(&mut views);
             assert_eq!(views.iter().map(|view| view.name.as_str()).collect::<String>(), names, "{order}");

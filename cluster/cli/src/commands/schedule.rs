@@ -54,7 +54,7 @@ pub enum ScheduleCommand {
     /// Let paused schedules continue
     Resume(Names),
     /// Remove schedules; their backups and snapshots stay
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm(Names),
 }
 

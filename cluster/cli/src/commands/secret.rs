@@ -17,7 +17,6 @@ use crate::units::{now_ms, show_age};
 #[derive(Debug, Subcommand)]
 pub enum SecretCommand {
     /// Create a secret or change its value, from a file or from standard input
-    #[command(alias = "create")]
     Set {
         /// Name
         name: String,
@@ -28,7 +27,7 @@ pub enum SecretCommand {
     #[command(visible_alias = "list")]
     Ls,
     /// Remove secrets that no VM and no job uses
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm {
         /// Names
         #[arg(required = true, value_name = "SECRET")]

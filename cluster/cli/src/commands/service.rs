@@ -49,7 +49,7 @@ pub enum ServiceCommand {
         names: Vec<String>,
     },
     /// Remove services; their VMs stay
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm {
         /// Names
         #[arg(required = true, value_name = "SERVICE")]

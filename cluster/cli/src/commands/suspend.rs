@@ -33,7 +33,7 @@ pub struct PauseOptions {
 #[derive(Debug, Args)]
 pub struct ResumeOptions {
     /// Move the VMs to this node first [default: their own, or another one if that has no room]
-    #[arg(long, aliases = ["node", "to"], value_name = "NODE")]
+    #[arg(long, value_name = "NODE")]
     on: Option<String>,
     #[command(flatten)]
     common: PauseOptions,

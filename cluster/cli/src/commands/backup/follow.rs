@@ -24,7 +24,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 pub struct Detach {
     /// Return as soon as the cluster has accepted the request
-    #[arg(short, long, alias = "no-wait")]
+    #[arg(short, long)]
     pub detach: bool,
 }
 

@@ -23,14 +23,12 @@ pub enum BackupCommand {
     #[command(visible_alias = "list")]
     Ls(list::ListOptions),
     /// Show all details of backups as a JSON array
-    #[command(alias = "describe")]
     Inspect {
         /// Ids, or their last 4 or more characters
         #[arg(required = true, value_name = "BACKUP", value_parser = parse_id)]
         ids: Vec<String>,
     },
     /// Read all data of a backup from its target, and check it
-    #[command(alias = "check")]
     Verify {
         /// Id, or its last 4 or more characters
         #[arg(value_name = "BACKUP", value_parser = parse_id)]
@@ -41,7 +39,7 @@ pub enum BackupCommand {
     #[command(flatten)]
     Restore(restore::RestoreCommand),
     /// Delete backups from their targets, also those that are running
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm {
         /// Ids, or their last 4 or more characters
         #[arg(required = true, value_name = "BACKUP", value_parser = parse_id)]

@@ -16,7 +16,6 @@ pub enum TargetCommand {
     /// Add a folder or an S3 bucket as a target, or change its credentials
     ///
     /// The node checks that it can use the place, and lists the backups that are there already.
-    #[command(alias = "create", alias = "set")]
     Add {
         /// Name
         name: String,
@@ -39,7 +38,7 @@ pub enum TargetCommand {
         names: Vec<String>,
     },
     /// Forget targets and their backups; the data stays in the folder or the bucket
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm {
         /// Names
         #[arg(required = true, value_name = "TARGET")]

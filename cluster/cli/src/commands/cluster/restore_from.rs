@@ -45,7 +45,7 @@ pub struct FromOptions {
     #[arg(long, value_name = "NAME")]
     storage: Option<String>,
     /// Return as soon as the cluster has accepted the request
-    #[arg(short, long, alias = "no-wait")]
+    #[arg(short, long)]
     detach: bool,
 }
 

@@ -61,9 +61,6 @@ pub enum ImageCommand {
         /// Let all projects use the image
         #[arg(long)]
         common: bool,
-        /// Store it for the project only, which is the default
-        #[arg(long, hide = true, conflicts_with_all = ["common", "with_kernel"])]
-        private: bool,
         /// File, folder or -
         #[arg(required_unless_present = "nix")]
         source: Option<PathBuf>,
@@ -156,7 +153,6 @@ impl From<DockerCommand> for ImageCommand {
                 name,
                 with_kernel: false,
                 common,
-                private: false,
                 source: Some(input),
             },
         }
@@ -207,7 +203,7 @@ pub async fn image(context: &Context, command: ImageCommand) -> Result<u8, CliEr
                 done = import_from_nix(context, &wanted, name, common) => done,
             }
         }
-        ImageCommand::Import { nix: None, name, with_kernel, common, source, .. } => {
+        ImageCommand::Import { nix: None, name, with_kernel, common, source } => {
             let source = source.unwrap_or_default();
             let name = name_or(name, upload::name_from(&source), &source.display().to_string())?;
             let upload = upload::open(&source).await?;

@@ -30,13 +30,13 @@ pub struct MoveOptions {
     /// Name or id of a volume, or vm:NAME for the disk of a VM
     volume: String,
     /// Storage that gets the data, or `local` for the disk of a host
-    #[arg(long, alias = "to", value_name = "NAME", required_unless_present_any = ["cancel", "node"])]
+    #[arg(long, value_name = "NAME", required_unless_present_any = ["cancel", "node"])]
     storage: Option<String>,
     /// The node that gets the data [default: that of its VMs, or its present one]
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
     /// Return as soon as the cluster has accepted the request
-    #[arg(short, long, alias = "no-wait")]
+    #[arg(short, long)]
     detach: bool,
     /// End a move that is not complete; the data stays where it was
     #[arg(long, conflicts_with_all = ["storage", "node", "detach"])]

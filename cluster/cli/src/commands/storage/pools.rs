@@ -17,7 +17,6 @@ pub enum StorageCommand {
     ///
     /// Each host needs ceph-common, /etc/ceph/CLUSTER.conf and /etc/ceph/CLUSTER.client.USER.keyring. If no
     /// node can use the pool, nothing is added.
-    #[command(alias = "create")]
     Add {
         /// Name; `local` stands for the hosts' own disks
         name: String,
@@ -25,7 +24,7 @@ pub enum StorageCommand {
         #[arg(long)]
         pool: String,
         /// Ceph user, with or without `client.` [default: blixard]
-        #[arg(long, alias = "id", value_parser = parse_user)]
+        #[arg(long, value_parser = parse_user)]
         user: Option<String>,
         /// Name of the Ceph cluster [default: ceph]
         #[arg(long, value_name = "NAME")]
@@ -38,14 +37,13 @@ pub enum StorageCommand {
     #[command(visible_alias = "list")]
     Ls,
     /// Show all details of storages as a JSON array
-    #[command(alias = "show", alias = "info")]
     Inspect {
         /// Names
         #[arg(required = true, value_name = "STORAGE")]
         names: Vec<String>,
     },
     /// Forget storages that have no volumes; the pools stay in Ceph
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm {
         /// Leave the images of removed volumes in the pool if no node can delete them
         #[arg(short, long)]

@@ -44,7 +44,7 @@ enum ShareCommand {
     /// Withdraw shares of this host; their files stay; needs root
     ///
     /// Running VMs keep a share until they stop, and cannot start again with it.
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm {
         /// Names
         #[arg(required = true, value_name = "SHARE", value_parser = parse_name)]

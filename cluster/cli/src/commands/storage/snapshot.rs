@@ -37,7 +37,7 @@ pub struct TakeOptions {
     /// Save memory and processes too: the VM later continues from there instead of booting
     ///
     /// Such a snapshot is called VM-NAME instead of VM@NAME.
-    #[arg(long, alias = "stateful")]
+    #[arg(long)]
     memory: bool,
     /// Leave out the volumes
     #[arg(long, conflicts_with = "memory")]
@@ -53,9 +53,6 @@ pub struct TakeOptions {
 /// `snapshot …`
 #[derive(Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// The same as `snapshot VM [NAME]`
-    #[command(hide = true)]
-    Create(TakeOptions),
     /// List snapshots of VMs and volumes
     #[command(visible_alias = "list")]
     Ls {
@@ -63,11 +60,8 @@ pub enum SnapshotCommand {
         #[arg(value_name = "VM")]
         of: Option<String>,
     },
-    /// The same as `restore VM NAME`
-    #[command(hide = true)]
-    Restore(RestoreOptions),
     /// Delete snapshots
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm {
         /// Names as `snapshot ls` shows them: VM@NAME
         #[arg(required = true, value_name = "SNAPSHOT")]
@@ -100,8 +94,6 @@ pub struct RestoreOptions {
 pub async fn snapshot(context: &Context, options: SnapshotOptions) -> Result<u8, CliError> {
     match options.command {
         None => take(context, options.take).await,
-        Some(SnapshotCommand::Create(options)) => take(context, options).await,
-        Some(SnapshotCommand::Restore(options)) => restore(context, &options).await,
         Some(SnapshotCommand::Ls { of }) => {
             let mut all = named(context, &[]).await?;
             let is_wanted = |volume: &NamedVolume| {

@@ -58,7 +58,7 @@ pub enum VolumeCommand {
         volumes: Vec<String>,
     },
     /// Delete volumes or kept disks with all data on them
-    #[command(visible_alias = "remove", alias = "delete")]
+    #[command(visible_alias = "remove")]
     Rm {
         /// Delete their snapshots too
         #[arg(long, conflicts_with = "kept")]
@@ -124,7 +124,6 @@ pub enum VolumeCommand {
     ///
     /// With only --node, a local volume moves together with its snapshots and the VMs that mount it, as with
     /// `blixard migrate`.
-    #[command(alias = "mv", alias = "migrate")]
     Move(MoveOptions),
     /// Replace a volume with a copy of a snapshot; the old volume becomes a kept disk
     ///

@@ -52,7 +52,7 @@ impl<'a> World<'a> {
 
     pub fn new_image(&mut self, project: Project) -> String {
         let version = self.new_name("version");
-        self.user(project).image("app --private", &version);
+        self.user(project).image("app", &version);
         self.model.images.insert(project, version.clone());
         version
     }
