@@ -50,12 +50,7 @@ pub struct PsOptions {
     ///
     /// The columns are `name`, `created`, `memory`, `vcpus`, `disk`, `status`, `node` and `image`. The order
     /// is from A to Z, or begins with the newest or largest.
-    #[arg(
-        long,
-        value_name = "COLUMN",
-        default_value = "name",
-        allow_hyphen_values = true
-    )]
+    #[arg(long, value_name = "COLUMN", default_value = "name", allow_hyphen_values = true)]
     pub sort: Order,
     /// Include the VMs of all projects
     #[arg(short = 'A', long)]
@@ -396,13 +391,9 @@ mod tests {
     fn lists_begin_with_the_newest_or_largest_and_a_minus_reverses_them() {
         let mut views = ["a", "b", "c"].map(view);
         (views[1].spec.memory_mib, views[2].created_at_ms) = (512, 2_000_000);
-        for (order, names) in [
-            ("name", "abc"),
-            ("-name", "cba"),
-            ("created", "cab"),
-            ("memory", "bac"),
-            ("-memory", "acb"),
-        ] {
+        for (order, names) in
+            [("name", "abc"), ("-name", "cba"), ("created", "cab"), ("memory", "bac"), ("-memory", "acb")]
+        {
             order.parse::<Order>().unwrap().sort(&mut views);
             assert_eq!(views.iter().map(|view| view.name.as_str()).collect::<String>(), names, "{order}");
         }

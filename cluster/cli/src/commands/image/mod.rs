@@ -148,13 +148,9 @@ impl From<DockerCommand> for ImageCommand {
             DockerCommand::Rmi { names } => Self::Rm { common: false, names },
             DockerCommand::Tag(options) => Self::Tag(options),
             DockerCommand::Save(options) => Self::Save(options),
-            DockerCommand::Load { name, common, input } => Self::Import {
-                nix: None,
-                name,
-                with_kernel: false,
-                common,
-                source: Some(input),
-            },
+            DockerCommand::Load { name, common, input } => {
+                Self::Import { nix: None, name, with_kernel: false, common, source: Some(input) }
+            }
         }
     }
 }

@@ -1,243 +1,17 @@
-//! `update` and `rename`: change VMs that exist.
-
-use std::path::PathBuf;
-use std::time::Duration;
+//! Turns the options of `update` into a merge patch.
 
 use blixard_api::attachments::Attachments;
-use blixard_api::compat;
-use blixard_api::image::PullImage;
-use blixard_api::update::{self, UpdatePlan};
-use blixard_api::vm::{Desired, VmView};
+use blixard_api::vm::VmView;
+use blixard_api::{compat, update};
 use blixard_manifest::local::env_file;
-use blixard_workflow::wait::VmRef;
-use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
+use super::options::{Change, ListSetting, UpdateOptions};
 use crate::error::CliError;
-use crate::options::pull::PullWhen;
-use crate::options::settings::Settings;
-use crate::options::vm::VmArgs;
-use crate::options::wait::StartWait;
 use crate::options::{lists, mount_changes};
-use crate::output::results::created;
-use crate::remote::context::Context;
-use crate::remote::folders::deliver_to_any;
-use crate::remote::lifecycle::{LONG_GRACE, each, started};
-use crate::remote::local_mounts;
-use crate::remote::pull::{self, lacks_only_the_image};
-use crate::units;
-
-/// How often a change is made again to a VM that others change at the same time.
-const TRIES_MAX: usize = 8;
-
-/// A value to set, or a name to remove.
-type Change = (String, Option<String>);
-
-/// Options of `update`.
-#[derive(Debug, Args)]
-pub struct UpdateOptions {
-    /// Restart the VMs if a change takes effect only then
-    #[arg(long)]
-    pub now: bool,
-    /// With --now: seconds that the guests get to shut down [default: their --stop-timeout, or 10]
-    #[arg(short, long, value_name = "SECONDS", value_parser = units::parse_seconds)]
-    pub time: Option<u32>,
-    /// Only print what would change
-    ///
-    /// It also prints when each change would take effect.
-    #[arg(long, conflicts_with = "now")]
-    pub dry_run: bool,
-    /// Run another image, or a newer version of the same one; the VM keeps its disk
-    #[arg(long, value_name = "IMAGE")]
-    pub image: Option<String>,
-    /// When to pull that image from its registry
-    #[arg(long, value_enum, value_name = "WHEN", default_value = "missing")]
-    pub pull: PullWhen,
-    /// Platform of an image that is pulled
-    ///
-    /// The default is linux/amd64.
-    #[arg(long)]
-    pub platform: Option<String>,
-    /// Environment variable to add or replace; NAME- removes it
-    #[arg(short, long, value_name = "NAME=VALUE", value_parser = parse_env_change)]
-    pub env: Vec<Change>,
-    /// File with environment variables to add or replace, one NAME=VALUE in each line; -e wins
-    ///
-    /// The file has the same form as for `blixard run --env-file`.
-    #[arg(long, value_name = "FILE")]
-    pub env_file: Vec<PathBuf>,
-    /// Environment variable to remove
-    #[arg(long, value_name = "NAME")]
-    pub unset_env: Vec<String>,
-    /// Label to add or replace; KEY- removes it
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label_change)]
-    pub label: Vec<Change>,
-    /// Remove all entries of a list before the given ones are added; can be repeated
-    #[arg(long, value_enum, value_name = "WHAT")]
-    pub clear: Vec<ListSetting>,
-    /// Keep the VM when it ends, although it was created with --rm
-    #[arg(long)]
-    pub keep: bool,
-    #[command(flatten)]
-    pub vms: VmArgs,
-    /// Command and arguments, instead of the present ones
-    #[arg(last = true, value_name = "COMMAND")]
-    pub command: Vec<String>,
-    // Its headings would also apply to what follows it.
-    #[command(flatten)]
-    pub settings: Settings,
-}
-
-/// A setting with several values, which `--clear` removes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum ListSetting {
-    /// Published ports
-    Ports,
-    /// Mounted volumes, shares and tmpfs; the data of volumes is not deleted
-    Volumes,
-    /// Secrets from --secret
-    Secrets,
-    /// Rules from --constraint, --toleration and --anti-affinity
-    Placement,
-    /// Names from --network-alias
-    Aliases,
-    /// Settings from --dns, --dns-search and --dns-option
-    Dns,
-    /// Names from --add-host
-    Hosts,
-    /// Names from --link
-    Links,
-    /// Limits, capabilities, groups, sysctls and the stop signal
-    Process,
-    /// Devices and accelerators from --gpus and --accelerator
-    Devices,
-}
-
-/// Options of `rename`.
-#[derive(Debug, Args)]
-pub struct RenameOptions {
-    /// Name, id or unambiguous prefix of an id
-    pub vm: String,
-    /// New name, unique in the project
-    pub name: String,
-}
-
-fn parse_env_change(text: &str) -> Result<Change, String> {
-    removed(text).map_or_else(|| units::parse_env(text).map(|(name, value)| (name, Some(value))), Ok)
-}
-
-fn parse_label_change(text: &str) -> Result<Change, String> {
-    removed(text).map_or_else(|| units::parse_label(text).map(|(key, value)| (key, Some(value))), Ok)
-}
-
-/// Reads `NAME-` as in kubectl.
-fn removed(text: &str) -> Option<Change> {
-    let name = text.strip_suffix('-').filter(|name| !name.is_empty() && !name.contains('='))?;
-    Some((name.to_owned(), None))
-}
-
-/// `update`.
-pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, CliError> {
-    let image = match &options.image {
-        Some(image) if options.pull == PullWhen::Always => {
-            let (reference, platform) = (image.clone(), options.platform.clone());
-            let pull = PullImage { reference, always: true, platform, credentials: None };
-            Some(pull::download(context, pull).await?.name)
-        }
-        other => other.clone(),
-    };
-    let image = image.as_deref();
-    let mut local = Attachments::default();
-    let copied = local_mounts::attach(context, options.settings.mounts.folders()?, &mut local, false).await?;
-    each(context, "changing", &options.vms.vms, async |vm: VmRef<'_>| {
-        if options.dry_run {
-            let patch = patch(options, image, &local, &vm.client.vm(vm.project, vm.name).await?)?;
-            let plan = vm.client.plan_update(vm.project, vm.name, &patch).await?;
-            return Ok(Some(format!("{}: {}", vm.name, show(&plan))));
-        }
-        if !copied.is_empty() {
-            // The files come first, so that the next start needs no client. The image may not be pulled yet.
-            let view = vm.client.vm(vm.project, vm.name).await?;
-            vm.client.plan_update(vm.project, vm.name, &patch(options, None, &local, &view)?).await?;
-            deliver_to_any(context, &VmView { attachments: local.clone(), ..view }, &copied).await?;
-        }
-        let view = match change(options, image, &local, vm).await {
-            Err(CliError::Client(error))
-                if lacks_only_the_image(&error) && options.pull != PullWhen::Never =>
-            {
-                let name = image.unwrap_or_default();
-                let pulled = pull::missing(context, name, options.platform.clone()).await?;
-                change(options, Some(&pulled.name), &local, vm).await?
-            }
-            other => other?,
-        };
-        let output = context.output;
-        if !view.next_start.is_empty() {
-            let fields = words(&view.next_start);
-            output.note(&format!("{0}: at the next start: {fields} (blixard restart {0})", view.name));
-        }
-        if options.settings.placement.on_node_loss.is_some() && view.must_wait_with(&view.attachments) {
-            output.note(&format!(
-                "{}: it always waits for its node, which has its volumes or shares",
-                view.name
-            ));
-        }
-        if image.is_some() {
-            output.note(&format!(
-                "{}: files that were changed in the VM stay and hide those of the new image",
-                view.name
-            ));
-        }
-        if options.now && view.desired == Desired::Running && view.inactive.is_none() {
-            let grace = Duration::from_millis(grace_ms(options, &view));
-            if grace > LONG_GRACE {
-                vm.wait_for_shutdown(grace).await?;
-            }
-            started(context, vm, StartWait::Ready, None).await?;
-        }
-        Ok(Some(view.name))
-    })
-    .await
-}
-
-/// Changes a VM. If another user changes it at the same time, both changes are made.
-async fn change(
-    options: &UpdateOptions,
-    image: Option<&str>,
-    local: &Attachments,
-    vm: VmRef<'_>,
-) -> Result<VmView, CliError> {
-    let mut tries = 0;
-    loop {
-        tries += 1;
-        let view = vm.client.vm(vm.project, vm.name).await?;
-        let patch = patch(options, image, local, &view)?;
-        let restart_grace_ms = options.now.then(|| grace_ms(options, &view));
-        let how = update::UpdateOptions { restart_grace_ms, if_generation: Some(view.generation) };
-        match vm.client.update_vm(vm.project, &view.id.to_string(), &patch, how).await {
-            Err(error) if error.status() == Some(412) && tries < TRIES_MAX => {}
-            Err(error) => return Err(error.into()),
-            // A patch begins the time to live again only if it changes the expiry.
-            Ok(changed) => {
-                let is_same = changed.spec.expiry.is_some() && changed.spec.expiry == view.spec.expiry;
-                return match options.settings.expiry.renewal().filter(|_| is_same) {
-                    Some(renewal) => {
-                        Ok(vm.client.renew_vm(vm.project, &view.id.to_string(), renewal).await?)
-                    }
-                    None => Ok(changed),
-                };
-            }
-        }
-    }
-}
-
-/// The time to shut down for `--now`, in milliseconds.
-fn grace_ms(options: &UpdateOptions, view: &VmView) -> u64 {
-    view.spec.grace_ms(options.time.or(options.settings.stop_timeout).map(units::seconds_in_ms))
-}
 
 /// The merge patch for a VM.
-fn patch(
+pub fn patch(
     options: &UpdateOptions,
     image: Option<&str>,
     local: &Attachments,
@@ -354,36 +128,6 @@ fn difference<T: serde::Serialize>(from: &T, to: &T) -> Result<Value, CliError> 
     Ok(update::difference(&value(from)?, &value(to)?))
 }
 
-fn show(plan: &UpdatePlan) -> String {
-    match (plan.changed.as_slice(), plan.next_start.as_slice()) {
-        ([], []) => "nothing changes".into(),
-        (changed, []) => format!("{} at once", words(changed)),
-        (_, later) => {
-            let now: Vec<String> =
-                plan.changed.iter().filter(|field| !later.contains(field)).cloned().collect();
-            let now = if now.is_empty() { String::new() } else { format!("{} at once, ", words(&now)) };
-            format!("{now}{} at the next start", words(later))
-        }
-    }
-}
-
-/// Names of fields for people: `spec.memory_mib` is the memory.
-fn words(fields: &[String]) -> String {
-    let word = |field: &String| {
-        let name = field.rsplit('.').next().unwrap_or(field);
-        name.trim_end_matches("_mib").replace('_', " ")
-    };
-    fields.iter().map(word).collect::<Vec<_>>().join(", ")
-}
-
-/// `rename`.
-pub async fn rename(context: &Context, options: &RenameOptions) -> Result<u8, CliError> {
-    let how = update::UpdateOptions::default();
-    let patch = json!({ "name": options.name });
-    let view = context.client.update_vm(&context.project, &options.vm, &patch, how).await?;
-    created(context.output, &view, &view.name)
-}
-
 #[cfg(test)]
 mod tests {
     use blixard_api::vm::VmSpec;
@@ -496,15 +240,5 @@ mod tests {
     #[test]
     fn an_update_with_the_same_image_name_resolves_it_again() {
         assert_eq!(patch_of("--image nginx web", &view())["spec"], json!({ "image": "nginx" }));
-    }
-
-    #[test]
-    fn the_summary_says_what_changes_and_when() {
-        let fields = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-        let plan = |changed, later| show(&UpdatePlan { changed: fields(changed), next_start: fields(later) });
-        assert_eq!(plan(&[], &[]), "nothing changes");
-        assert_eq!(plan(&["spec.labels"], &[]), "labels at once");
-        let both = plan(&["spec.labels", "spec.memory_mib"], &["spec.memory_mib"]);
-        assert_eq!(both, "labels at once, memory at the next start");
     }
 }
