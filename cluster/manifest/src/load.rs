@@ -70,9 +70,9 @@ fn content(paths: &[PathBuf], choice: &Choice) -> Result<Content, ManifestError>
         }),
         _ => {
             let inputs = searched.map_or_else(|| Inputs::find(paths, choice), Ok)?;
-            let released = upgrade::name(paths, choice, &files).map(|name| names::plain(&name));
+            let former = upgrade::name(paths, choice, &files).map(|name| names::plain(&name));
             let mut model = Model::resolve(files, inputs)?;
-            model.released_name = released.filter(|name| *name != names::plain(&model.name));
+            model.former_name = former.filter(|name| *name != names::plain(&model.name));
             Ok(Content::Compose(Box::new(model)))
         }
     }
@@ -115,7 +115,7 @@ impl Loaded {
             has_chosen_name: name.is_some(),
             builds: build::sections(&model),
         };
-        wanted.released_name.clone_from(&model.released_name);
+        wanted.former_name.clone_from(&model.former_name);
         Ok(Self { wanted, base: model.inputs.folder.clone(), model: Some(model) })
     }
 

@@ -91,7 +91,7 @@ fn support(path: &str) -> Option<Support> {
 }
 
 /// The name of a field with an effect that differs from this one by one letter. Other unknown fields are only
-/// noted, because released versions ran files with them correctly.
+/// noted, because a file with them still runs correctly.
 fn misspelt(path: &str) -> Option<&'static str> {
     let rows =
         FIELDS.iter().filter(|(_, it)| matches!(it, Support::Read | Support::Parts | Support::Elsewhere));

@@ -55,8 +55,8 @@ pub struct Wanted {
     pub notes: Notes,
     /// The name of the compose project as the user wrote it.
     pub compose_name: Option<String>,
-    /// The other name that version 0.1.0 gave the application.
-    pub released_name: Option<String>,
+    /// Another name under which the application may exist, see `model::upgrade`.
+    pub former_name: Option<String>,
 }
 
 /// An entry of `services` or `vms` in a file, with what it needs from this computer.
@@ -238,7 +238,7 @@ impl Wanted {
             declared: vec![],
             notes: Notes::default(),
             compose_name: None,
-            released_name: None,
+            former_name: None,
         }
     }
 

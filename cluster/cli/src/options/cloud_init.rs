@@ -89,7 +89,7 @@ fn parse_user(name: &str) -> Result<String, String> {
 }
 
 /// Returns user data that do what `given` does, and rename the default user. They are not vendor data,
-/// because the init of older versions writes none.
+/// because init writes none.
 fn with_user(given: Option<&str>, name: &str) -> String {
     // cloud-init merges `user` over the image's default user, which has the sudo rule. It has deprecated a
     // plain string there. Without quotes, YAML would not read names such as `no` as text.

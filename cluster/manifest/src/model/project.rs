@@ -23,8 +23,8 @@ pub struct Model {
     pub name: String,
     /// The name of its application.
     pub application: String,
-    /// The other name that version 0.1.0 gave its application.
-    pub released_name: Option<String>,
+    /// Another name under which its application may exist, see `upgrade`.
+    pub former_name: Option<String>,
     /// All but the services. Paths start from the project's folder, or are absolute.
     pub document: Node,
     /// The services that take part.
@@ -69,7 +69,7 @@ impl Model {
         for service in &mut active {
             finish(service, &inputs.folder, &mut inputs.reading)?;
         }
-        Ok(Self { name, application, released_name: None, document, active, inactive, inputs })
+        Ok(Self { name, application, former_name: None, document, active, inactive, inputs })
     }
 
     /// Leaves only these services active, and those that they depend on. No names stand for all.

@@ -72,7 +72,7 @@ pub(super) fn folder_of(files: &CopiedFiles, base: &Path, must_exist: bool) -> R
     if must_exist { Folder::new(&from, to, *read_only) } else { Folder::optional(&from, to, *read_only) }
 }
 
-/// Identifies the folders and shares of a service. Without shares it has the value of version 0.1.0.
+/// Identifies the folders and shares of a service. VMs store it, so its value must not change.
 ///
 /// # Errors
 /// A file cannot be read.

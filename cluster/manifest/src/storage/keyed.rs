@@ -27,7 +27,7 @@ pub fn replace(service: &mut ComposeService, new: impl Fn(&str, &str) -> String)
     if copies == service.attachments.copies {
         return;
     }
-    // Unchanged VMs of version 0.1.0 are recognised by another label, which they have already.
+    // Unchanged VMs with their files on their disks are recognised by a label that they have already.
     let label = service.spec.labels.get(FILES).cloned();
     label_deliveries(service);
     let older = label.filter(|label| service.spec.labels.get(FILES) != Some(label));

@@ -145,7 +145,7 @@ pub fn arrange_on_disk(
         }
     }
     label_deliveries(service);
-    // VMs of released versions have this digest, and are up to date with it.
+    // VMs with their files on their disks have this digest, and are up to date with it.
     let digest = content_digest(service)?;
     service.spec.labels.insert(FILES.into(), digest);
     Ok(())

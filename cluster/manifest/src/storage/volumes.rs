@@ -68,7 +68,7 @@ fn volume(entry: &Entry, usual: &str, notes: &mut Notes) -> Result<Volume, Probl
         let (key, node) = (setting.key.as_str(), &setting.node);
         match key {
             "name" => spec.name = text(node, key)?.to_owned(),
-            // Released versions gave such a volume this name, so its data is there.
+            // A volume with this name may exist, and have the data.
             "external" if entry.node.get("name").is_none() => spec.name.clone_from(&entry.key),
             "labels" => {
                 for (name, value) in pairs(node, key)? {

@@ -124,7 +124,7 @@ fn of_vms<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
             };
             let files = view.spec.labels.get(FILES);
             let is_renewable = root::is_renewable(wanted, service, view, &present.images)
-                && !root::is_unchanged(service, view, &present.images);
+                && !super::upgrade::is_unchanged(service, view, &present.images);
             // The patch of a renewable VM shows whether its files have changed.
             let is_outdated = !is_renewable && files != service.spec.labels.get(FILES);
             if is_forced

@@ -17,3 +17,4 @@ pub(crate) mod sharing;
 pub mod sizes;
 pub mod steps;
 pub(crate) mod storages;
+pub mod upgrade;

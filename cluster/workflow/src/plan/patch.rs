@@ -162,7 +162,7 @@ impl<'a> Template<'a> {
             moved = newest.is_some_and(|digest| *digest != view.image_digest || has_new_settings);
         }
         let has = view.attachments.with_secrets(&view.secrets);
-        let is_unchanged = root::is_unchanged(self.service, view, images);
+        let is_unchanged = super::upgrade::is_unchanged(self.service, view, images);
         let is_renewable = !is_unchanged && root::is_renewable(self.wanted, self.service, view, images);
         let attachments = if is_renewable {
             self.attachments(&view.name, images.config(&self.service.spec.image).or(images.of_vm(view)))

@@ -14,7 +14,7 @@ use crate::remote::shares::shell_word;
 /// # Errors
 /// It exists only with the name that version 0.1.0 gave it.
 pub async fn check(context: &Context, wanted: &Wanted) -> Result<(), CliError> {
-    let (new, Some(old)) = (&wanted.name, &wanted.released_name) else { return Ok(()) };
+    let (new, Some(old)) = (&wanted.name, &wanted.former_name) else { return Ok(()) };
     if !exists(context, old).await? || exists(context, new).await? {
         return Ok(());
     }

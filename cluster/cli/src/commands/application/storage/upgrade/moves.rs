@@ -12,7 +12,8 @@ use blixard_manifest::storage::files::content_digest;
 use blixard_manifest::storage::layout;
 use blixard_manifest::wanted::{ComposeService, Wanted};
 use blixard_workflow::plan::anonymous;
-use blixard_workflow::plan::root::{has_data_apart, is_derived, is_older, is_renewable};
+use blixard_workflow::plan::root::{has_data_apart, is_derived, is_renewable};
+use blixard_workflow::plan::upgrade::is_older;
 
 use crate::commands::application::storage::site::{Obstacle, Site};
 
