@@ -1,11 +1,13 @@
 //! Small files that have either their old or their new content, even after a power loss.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use blixard_agent_api::reserve;
+use blixard_util::file;
+pub use blixard_util::file::sync_folder_of;
 
 /// Creates a folder that only root can enter, and its parents. An existing folder stays unchanged.
 ///
@@ -20,10 +22,7 @@ pub fn folder(path: &Path) -> io::Result<()> {
 /// # Errors
 /// An I/O error. The file is then unchanged, unless only the last flush failed.
 pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let beside = path.with_extension("new");
-    write_beside(&beside, content)?.sync_data()?;
-    fs::rename(&beside, path)?;
-    sync_folder_of(path)
+    reserve::write(path.parent().unwrap_or(path), || file::replace(path, 0o600, content))
 }
 
 /// Replaces the content of the file at `path`. The file has either the old or the new content, but a power
@@ -32,28 +31,7 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 /// # Errors
 /// An I/O error; the file is then unchanged.
 pub fn put(path: &Path, content: &[u8]) -> io::Result<()> {
-    let beside = path.with_extension("new");
-    write_beside(&beside, content)?;
-    fs::rename(&beside, path)
-}
-
-fn write_beside(path: &Path, content: &[u8]) -> io::Result<File> {
-    reserve::write(path.parent().unwrap_or(path), || {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
-        file.write_all(content)?;
-        Ok(file)
-    })
-}
-
-/// Flushes the folder that contains `path`, so that the names in it survive a power loss.
-///
-/// # Errors
-/// An I/O error.
-pub fn sync_folder_of(path: &Path) -> io::Result<()> {
-    match path.parent() {
-        Some(folder) => File::open(folder)?.sync_all(),
-        None => Ok(()),
-    }
+    reserve::write(path.parent().unwrap_or(path), || file::put(path, 0o600, content))
 }
 
 /// Reads at most `limit` bytes of a file; `None` when there is no such file.
@@ -100,6 +78,8 @@ fn absent_is_fine(result: io::Result<()>) -> io::Result<()> {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::io::Write;
+
     use nix::mount::{MntFlags, MsFlags, mount, umount2};
     use nix::sched::{CloneFlags, unshare};
 

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, Read};
+use std::io;
 use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -79,7 +79,7 @@ fn description(host: &Host, id: VmId) -> PathBuf {
 /// There are no random numbers.
 pub fn new_id() -> io::Result<VmId> {
     let mut random = [0; 16];
-    fs::File::open("/dev/urandom")?.read_exact(&mut random)?;
+    getrandom::fill(&mut random)?;
     Ok(VmId::from_parts(unix_ms(), u128::from_le_bytes(random)))
 }
 

@@ -120,7 +120,7 @@ fn line(record: &Record, flushed: Option<u64>) -> Result<Vec<u8>, LedgerError> {
 }
 
 fn checksum(json: &[u8]) -> String {
-    Sha256::digest(json).iter().take(8).map(|b| format!("{b:02x}")).collect()
+    blixard_util::hex::of(Sha256::digest(json).get(..8).unwrap_or_default())
 }
 
 /// The JSON of a line, if its checksum is correct.

@@ -1,7 +1,6 @@
 //! The clocks of this host, and facts about it.
 
-use std::fs::{self, File};
-use std::io::Read;
+use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::time::{ClockId, clock_gettime};
@@ -61,8 +60,5 @@ fn meminfo_mib(name: &str) -> Result<u64, String> {
 /// # Errors
 /// It cannot be read, as one sentence.
 pub fn random() -> Result<u64, String> {
-    let mut bytes = [0; 8];
-    let mut file = File::open("/dev/urandom").map_err(|e| format!("cannot open /dev/urandom: {e}"))?;
-    file.read_exact(&mut bytes).map_err(|e| format!("cannot read /dev/urandom: {e}"))?;
-    Ok(u64::from_le_bytes(bytes).max(1))
+    getrandom::u64().map(|number| number.max(1)).map_err(|e| format!("cannot get random bytes: {e}"))
 }

@@ -7,12 +7,11 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Instant;
 
+use blixard_util::descriptors::{self, IfFull};
 use blixard_vmm_api::control::{Event, FromVmm, MESSAGE_BYTES_MAX, Reply, Request};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::socket::{
-    AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, UnixAddr, connect, recv, sendmsg, socket,
-};
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, UnixAddr, connect, recv, socket};
 
 use crate::guest_text::printable;
 use crate::launch::CONTROL_SOCKET;
@@ -93,11 +92,7 @@ impl VmmCall {
         deadline: Instant,
     ) -> Result<Reply, CallError> {
         let bytes = serde_json::to_vec(request).map_err(failed("encode a request"))?;
-        let numbers: Vec<i32> = passed.iter().map(AsRawFd::as_raw_fd).collect();
-        let rights = [ControlMessage::ScmRights(&numbers)];
-        let control = if numbers.is_empty() { &[] } else { rights.as_slice() };
-        let slices = [IoSlice::new(&bytes)];
-        sendmsg::<()>(self.fd.as_raw_fd(), &slices, control, MsgFlags::MSG_NOSIGNAL, None)
+        descriptors::send(self.fd.as_fd(), &[IoSlice::new(&bytes)], passed, IfFull::Wait)
             .map_err(failed("send a request to the VMM"))?;
         match self.receive(deadline)? {
             FromVmm::Reply(Reply::Refused { reason }) => Err(CallError::Refused(printable(&reason))),

@@ -1,38 +1,19 @@
 //! The rules of time zones: from the host's files, or else the built-in ones.
 
-use std::fs::File;
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
-
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
-/// Where hosts have their zone files, unless `TZDIR` names a folder. NixOS uses the second one.
-const FOLDERS: [&str; 2] = ["/usr/share/zoneinfo", "/etc/zoneinfo"];
-/// Most bytes of a zone file that are read. Real ones have less than 4 KiB.
-const FILE_BYTES_MAX: u64 = 64 << 10;
-
-/// The zone with this name, in upper or lower case. Each call reads the host's file again.
+/// The zone with this name, in upper or lower case. Its rules may be five minutes older than the host's file.
 ///
 /// Only built-in names are accepted, because every node may have to evaluate the name. The folder of one host
 /// also has names such as `localtime`.
 pub fn find(name: &str) -> Option<TimeZone> {
     let built_in = TimeZoneDatabase::bundled().get(name).ok()?;
-    let name = built_in.iana_name()?;
-    let chosen = std::env::var_os("TZDIR").filter(|folder| !folder.is_empty());
-    let folders = chosen.map_or_else(|| FOLDERS.map(PathBuf::from).into(), |folder| vec![folder.into()]);
-    for file in folders.iter().map(|folder| folder.join(name)) {
-        match read(name, &file) {
-            Ok(zone) => return Some(zone),
-            Err(error) => tracing::debug!(file = %file.display(), "cannot read the time zone: {error}"),
-        }
-    }
-    Some(built_in)
+    Some(jiff::tz::db().get(built_in.iana_name()?).unwrap_or(built_in))
 }
 
-fn read(name: &str, file: &Path) -> io::Result<TimeZone> {
-    let mut bytes = Vec::new();
-    File::open(file)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-    TimeZone::tzif(name, &bytes).map_err(io::Error::other)
+/// Makes [`find`] read the host's files again.
+pub fn refresh() {
+    jiff::tz::db().reset();
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The names and addresses by which netd recognises its own interfaces.
 
+use std::hash::Hasher;
 use std::net::IpAddr;
 
 use blixard_netd_api::NicId;
@@ -31,8 +32,9 @@ pub(crate) fn bridge_mac(network: &str) -> MacAddr {
 }
 
 pub(crate) fn fnv(text: &str) -> u64 {
-    text.bytes()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+    let mut hasher = fnv::FnvHasher::default();
+    hasher.write(text.as_bytes());
+    hasher.finish()
 }
 
 /// The name of the network, if this interface is a network's bridge.

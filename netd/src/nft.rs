@@ -9,7 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
 use blixard_netd_api::{NicId, Obstacle, Subnet};
@@ -27,8 +27,7 @@ mod history;
 mod tables;
 
 /// Where distributions put nft, after the folders of `PATH`.
-const FOLDERS: [&str; 5] =
-    ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin", "/run/current-system/sw/bin"];
+const FOLDERS: &str = "/usr/sbin:/sbin:/usr/bin:/usr/local/sbin:/run/current-system/sw/bin";
 /// Longest part of an error text of nft that is passed on, in characters.
 const ERROR_TEXT_MAX: usize = 400;
 /// Parts of the messages of glibc and musl for temporary faults.
@@ -296,7 +295,7 @@ fn refused(operation: &'static str, output: &Output) -> NftError {
 }
 
 fn run(arguments: &[&str], input: &[u8]) -> Result<Output, NftError> {
-    let program = find(std::env::var_os("PATH").as_deref()).ok_or(NftError::Missing)?;
+    let program = find().ok_or(NftError::Missing)?;
     let wrong = |source| NftError::Run { program: program.clone(), source };
     let mut child = Command::new(&program)
         .args(arguments)
@@ -317,16 +316,7 @@ fn run(arguments: &[&str], input: &[u8]) -> Result<Output, NftError> {
     .map_err(wrong)
 }
 
-fn find(path: Option<&OsStr>) -> Option<PathBuf> {
-    let searched = path.into_iter().flat_map(std::env::split_paths);
-    let known = FOLDERS.iter().map(PathBuf::from);
-    searched
-        .chain(known)
-        .filter(|folder| folder.is_absolute())
-        .map(|folder| folder.join("nft"))
-        .find(|p| is_file(p))
-}
-
-fn is_file(path: &Path) -> bool {
-    path.metadata().is_ok_and(|found| found.is_file())
+fn find() -> Option<PathBuf> {
+    let folders = [std::env::var_os("PATH").unwrap_or_default(), FOLDERS.into()].join(OsStr::new(":"));
+    which::which_in_global("nft", Some(folders)).ok()?.find(|program| program.is_absolute())
 }

@@ -124,7 +124,7 @@ impl Control {
         let Some(client) = self.clients.get(&token) else { return };
         let descriptors: Vec<RawFd> = files.iter().map(AsRawFd::as_raw_fd).collect();
         let sent = serde_json::to_vec(message)
-            .is_ok_and(|bytes| fd_passing::send(&client.socket, &bytes, &descriptors));
+            .is_ok_and(|bytes| fd_passing::send(&client.socket, &bytes, &descriptors).is_ok());
         if !sent {
             self.drop_client(token, poll);
         }

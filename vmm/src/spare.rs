@@ -115,7 +115,7 @@ pub fn wait_for_vm(socket: OwnedFd) -> io::Result<Option<Handover>> {
     poll.add(Owner::Control, socket.as_raw_fd(), libc::EPOLLIN.cast_unsigned(), 0)?;
     let signals = signals::block_signals()?;
     poll.add(Owner::Signals, signals.as_raw_fd(), libc::EPOLLIN.cast_unsigned(), 0)?;
-    if !fd_passing::send(&socket, READY_TO_LIMIT, &[]) {
+    if fd_passing::send(&socket, READY_TO_LIMIT, &[]).is_err() {
         return Ok(None);
     }
     let mut text = [0; RUN.len() + size_of::<u64>()];

@@ -2,7 +2,7 @@
 //! agent misses renewals.
 
 use std::fs::{self, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -40,11 +40,7 @@ impl HeldLease {
     /// # Errors
     /// An I/O error; the file is then unchanged.
     pub fn put(&self, path: &Path) -> io::Result<()> {
-        let beside = path.with_extension("new");
-        let mut file =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(0o644).open(&beside)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        fs::rename(&beside, path)
+        blixard_util::file::put(path, 0o644, &serde_json::to_vec(self)?)
     }
 
     /// Reads the file; `None` if there is none. The node owns the file, and its readers have more privileges.

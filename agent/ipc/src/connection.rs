@@ -1,15 +1,15 @@
 //! Connections, listeners and typed calls. They block, with deadlines: async callers use a separate thread.
 
-use std::io::{self, IoSlice, IoSliceMut};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::io::{self, ErrorKind, IoSlice};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use blixard_util::descriptors::{self, IfFull};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
-    AddressFamily, Backlog, ControlMessage, ControlMessageOwned, MsgFlags, SockFlag, SockType, UnixAddr,
-    accept4, bind, connect, listen, recvmsg, sendmsg, socket, socketpair,
+    AddressFamily, Backlog, SockFlag, SockType, UnixAddr, accept4, bind, connect, listen, socket, socketpair,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -163,22 +163,18 @@ impl Connection {
         if descriptors.len() > DESCRIPTORS_MAX {
             return Err(IpcError::Descriptors);
         }
-        let raw: Vec<i32> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
-        let mut control: &[ControlMessage] =
-            if raw.is_empty() { &[] } else { &[ControlMessage::ScmRights(&raw)] };
+        let mut passed = descriptors;
         for (header, part) in text.datagrams() {
-            let slices = [IoSlice::new(&header), IoSlice::new(part)];
-            loop {
-                let flags = MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT;
-                match sendmsg::<()>(self.fd.as_raw_fd(), &slices, control, flags, None) {
-                    Ok(_) => break,
-                    Err(Errno::EAGAIN) => self.wait(PollFlags::POLLOUT, Some(deadline))?,
-                    Err(Errno::EINTR) => {}
-                    Err(Errno::EPIPE | Errno::ECONNRESET) => return Err(IpcError::Closed),
-                    Err(errno) => return Err(failed("send")(errno)),
+            let parts = [IoSlice::new(&header), IoSlice::new(part)];
+            while let Err(source) = descriptors::send(self.fd.as_fd(), &parts, passed, IfFull::Fail) {
+                match source.kind() {
+                    ErrorKind::WouldBlock => self.wait(PollFlags::POLLOUT, Some(deadline))?,
+                    ErrorKind::Interrupted => {}
+                    ErrorKind::BrokenPipe | ErrorKind::ConnectionReset => return Err(IpcError::Closed),
+                    _ => return Err(IpcError::Socket { operation: "send", source }),
                 }
             }
-            control = &[];
+            passed = &[];
         }
         Ok(())
     }
@@ -226,49 +222,26 @@ impl Connection {
 
     fn datagram(&self, deadline: Option<Instant>) -> Result<Option<Datagram>, IpcError> {
         let mut buffer = vec![0; DATAGRAM_MAX + 1];
-        // Room for all descriptors that a sender can pass (SCM_MAX_FD). If the list were cut off, `cmsgs`
-        // would return none of them, and they would stay open.
-        let mut control = nix::cmsg_space!([i32; 253]);
-        loop {
-            let mut slices = [IoSliceMut::new(&mut buffer)];
-            let flags = MsgFlags::MSG_CMSG_CLOEXEC | MsgFlags::MSG_DONTWAIT;
-            let result = recvmsg::<()>(self.fd.as_raw_fd(), &mut slices, Some(&mut control), flags);
-            let (length, passed, cut) = match result {
-                Ok(received) => {
-                    let mut passed = Vec::new();
-                    for message in received.cmsgs().map_err(|_| IpcError::Descriptors)? {
-                        if let ControlMessageOwned::ScmRights(numbers) = message {
-                            passed.extend(numbers.into_iter().map(|n| {
-                                // SAFETY: the kernel has just created this descriptor for us, and nothing
-                                // else uses it.
-                                unsafe { OwnedFd::from_raw_fd(n) }
-                            }));
-                        }
-                    }
-                    let cut = received.flags.intersects(MsgFlags::MSG_TRUNC | MsgFlags::MSG_CTRUNC);
-                    (received.bytes, passed, cut)
-                }
-                Err(Errno::EAGAIN) => {
-                    self.wait(PollFlags::POLLIN, deadline)?;
-                    continue;
-                }
-                Err(Errno::EINTR) => continue,
-                Err(Errno::ECONNRESET) => return Ok(None),
-                Err(errno) => return Err(failed("receive")(errno)),
-            };
-            if passed.len() > DESCRIPTORS_MAX {
-                return Err(IpcError::Descriptors);
+        let received = loop {
+            match descriptors::receive(self.fd.as_fd(), &mut buffer, DESCRIPTORS_MAX) {
+                Ok(received) => break received,
+                Err(source) => match source.kind() {
+                    ErrorKind::WouldBlock => self.wait(PollFlags::POLLIN, deadline)?,
+                    ErrorKind::Interrupted => {}
+                    ErrorKind::ConnectionReset => return Ok(None),
+                    _ => return Err(IpcError::Socket { operation: "receive", source }),
+                },
             }
-            if cut {
-                return Err(FrameError::NotAFrame.into());
-            }
-            // Our datagrams are never empty, so 0 bytes mean the end of the connection.
-            if length == 0 {
-                return Ok(None);
-            }
-            buffer.truncate(length);
-            return Ok(Some((buffer, passed)));
+        };
+        if received.too_many {
+            return Err(IpcError::Descriptors);
         }
+        if received.length > buffer.len() {
+            return Err(FrameError::NotAFrame.into());
+        }
+        buffer.truncate(received.length);
+        // Our datagrams are never empty, so 0 bytes mean the end of the connection.
+        Ok((received.length > 0).then_some((buffer, received.descriptors)))
     }
 
     fn wait(&self, what: PollFlags, deadline: Option<Instant>) -> Result<(), IpcError> {
@@ -321,8 +294,8 @@ impl Listener {
     pub fn bind(path: &Path, mode: u32) -> Result<Self, IpcError> {
         let wrong = |source: io::Error| IpcError::Listen { path: path.into(), source };
         match Connection::connect(path) {
-            Ok(_) => return Err(wrong(io::ErrorKind::AddrInUse.into())),
-            Err(IpcError::Connect { source, .. }) if source.kind() == io::ErrorKind::ConnectionRefused => {
+            Ok(_) => return Err(wrong(ErrorKind::AddrInUse.into())),
+            Err(IpcError::Connect { source, .. }) if source.kind() == ErrorKind::ConnectionRefused => {
                 std::fs::remove_file(path).map_err(wrong)?;
             }
             Err(_) => {}

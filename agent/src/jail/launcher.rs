@@ -8,18 +8,16 @@
 //! it. The launcher then enters another one, so that no two jailed processes share a namespace.
 
 use std::cell::RefCell;
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
+use blixard_util::descriptors::{self, IfFull, PASSED_MAX};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
-use nix::sys::socket::{
-    AddressFamily, ControlMessage, ControlMessageOwned, MsgFlags, SockFlag, SockType, recvmsg, sendmsg,
-    socketpair,
-};
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use nix::unistd::{chdir, pivot_root};
 
 use super::spawn::{self, Settings};
@@ -142,28 +140,13 @@ fn enter_empty_root(root: &Path) -> Result<(), JailError> {
 }
 
 fn send(socket: &OwnedFd, descriptors: &[BorrowedFd]) -> Result<(), JailError> {
-    let numbers: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
-    let (rights, flags) =
-        ([ControlMessage::ScmRights(&numbers)], MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT);
-    let sent = sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&[0])], &rights, flags, None);
-    sent.map(drop).map_err(prepare("pass descriptors to a thread"))
+    descriptors::send(socket.as_fd(), &[IoSlice::new(&[0])], descriptors, IfFull::Fail)
+        .map_err(prepare("pass descriptors to a thread"))
 }
 
 /// The descriptors that have been sent already.
 fn receive(socket: &OwnedFd) -> Result<Vec<OwnedFd>, JailError> {
-    let failed = prepare::<Errno>("take descriptors from a thread");
-    // As many as one message can have (SCM_MAX_FD).
-    let (mut byte, mut control) = ([0], nix::cmsg_space!([RawFd; 253]));
-    let (mut slices, flags) =
-        ([IoSliceMut::new(&mut byte)], MsgFlags::MSG_CMSG_CLOEXEC | MsgFlags::MSG_DONTWAIT);
-    let received =
-        recvmsg::<()>(socket.as_raw_fd(), &mut slices, Some(&mut control), flags).map_err(&failed)?;
-    let mut passed = Vec::new();
-    for message in received.cmsgs().map_err(&failed)? {
-        if let ControlMessageOwned::ScmRights(numbers) = message {
-            // SAFETY: the kernel has just created this descriptor for us, and nothing else uses it.
-            passed.extend(numbers.into_iter().map(|number| unsafe { OwnedFd::from_raw_fd(number) }));
-        }
-    }
-    Ok(passed)
+    let failed = prepare::<io::Error>("take descriptors from a thread");
+    let received = descriptors::receive(socket.as_fd(), &mut [0], PASSED_MAX).map_err(&failed)?;
+    if received.too_many { Err(failed(Errno::EMFILE.into())) } else { Ok(received.descriptors) }
 }

@@ -1,15 +1,16 @@
 //! Launches a [spare VMM](blixard_vmm_api::spare), and hands a VM over to it.
 
 use std::io::{self, IoSlice};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
 
+use blixard_util::descriptors::{self, IfFull};
 use blixard_vmm_api::snapshot::RestoreConfig;
 use blixard_vmm_api::spare::{FIRST_NUMBER, READY, READY_TO_LIMIT, RUN};
 use blixard_vmm_api::{VmConfig, VmId};
 use nix::sys::resource::{Resource, getrlimit};
-use nix::sys::socket::{AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, sendmsg, socketpair};
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 
 use super::{
     Invocation, Jail, LaunchError, Lifetime, SNAPSHOT, WORKING_SET, failed, memory, numbered, open_kvm,
@@ -64,11 +65,9 @@ impl SpareOrigin {
         } else {
             process::limit_file_bytes(pid, most).map_err(failed("limit the size of the VMM's files"))?;
         }
-        let numbers: Vec<RawFd> = vm.descriptors.iter().map(OwnedFd::as_raw_fd).collect();
-        let (text, rights) = ([IoSlice::new(&message)], [ControlMessage::ScmRights(&numbers)]);
-        let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
-        let sent = sendmsg::<()>(self.socket.as_raw_fd(), &text, &rights, flags, None);
-        sent.map(drop).map_err(failed("send the VM to the VMM"))
+        let passed: Vec<_> = vm.descriptors.iter().map(OwnedFd::as_fd).collect();
+        descriptors::send(self.socket.as_fd(), &[IoSlice::new(&message)], &passed, IfFull::Fail)
+            .map_err(failed("send the VM to the VMM"))
     }
 }
 

@@ -2,13 +2,12 @@
 //! docs/interop/vhost-user.rst, "Migrating back-end state").
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, MsgFlags, UnixCredentials, recvmsg, sendmsg, setsockopt, sockopt,
-};
+use blixard_util::descriptors::{self, IfFull};
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, UnixCredentials, recvmsg, setsockopt, sockopt};
 
 const GET_PROTOCOL_FEATURES: u32 = 15;
 const SET_PROTOCOL_FEATURES: u32 = 16;
@@ -73,7 +72,7 @@ pub fn load(
     note_senders(connection, false)?;
     let features = receive(connection)? & PROTOCOL_F_DEVICE_STATE;
     send(connection, SET_PROTOCOL_FEATURES, Some(features), &[])?;
-    send(connection, SET_DEVICE_STATE_FD, Some(LOAD_STOPPED), &[theirs.as_raw_fd()])?;
+    send(connection, SET_DEVICE_STATE_FD, Some(LOAD_STOPPED), &[theirs.as_fd()])?;
     drop(theirs);
     let refused = || io::Error::other("virtiofsd cannot load the saved state; it may be an older version");
     if receive(connection)? != TAKES_DESCRIPTOR {
@@ -106,13 +105,10 @@ pub fn sender(socket: &UnixStream) -> io::Result<i32> {
     }
 }
 
-fn send(connection: &UnixStream, request: u32, body: Option<u64>, passed: &[RawFd]) -> io::Result<()> {
+fn send(connection: &UnixStream, request: u32, body: Option<u64>, passed: &[BorrowedFd]) -> io::Result<()> {
     let mut message = [request, VERSION, if body.is_some() { 8 } else { 0 }].map(u32::to_le_bytes).concat();
     message.extend(body.into_iter().flat_map(u64::to_le_bytes));
-    let rights = [ControlMessage::ScmRights(passed)];
-    let control = if passed.is_empty() { &[] } else { rights.as_slice() };
-    sendmsg::<()>(connection.as_raw_fd(), &[IoSlice::new(&message)], control, MsgFlags::MSG_NOSIGNAL, None)?;
-    Ok(())
+    descriptors::send(connection.as_fd(), &[IoSlice::new(&message)], passed, IfFull::Wait)
 }
 
 /// All these replies have a header of 12 bytes and one number.

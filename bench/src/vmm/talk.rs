@@ -2,15 +2,14 @@
 //! HTTP on a Unix socket.
 
 use std::io::{self, IoSlice, Read, Write};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::sys::socket::{
-    AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, UnixAddr, connect, recv, sendmsg, socket,
-};
+use blixard_util::descriptors::{self, IfFull};
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, UnixAddr, connect, recv, socket};
 use serde_json::Value;
 
 use super::VmmError;
@@ -35,11 +34,8 @@ pub fn ask(path: &Path, request: &Value, beside: &[OwnedFd]) -> Result<Value, Vm
     let fd = made.map_err(io::Error::from).map_err(&failed)?;
     connect(fd.as_raw_fd(), &address).map_err(io::Error::from).map_err(&failed)?;
     let text = request.to_string();
-    let numbers: Vec<_> = beside.iter().map(AsRawFd::as_raw_fd).collect();
-    let rights = [ControlMessage::ScmRights(&numbers)];
-    let rights = if numbers.is_empty() { &[][..] } else { &rights[..] };
-    sendmsg::<()>(fd.as_raw_fd(), &[IoSlice::new(text.as_bytes())], rights, MsgFlags::empty(), None)
-        .map_err(io::Error::from)
+    let passed: Vec<_> = beside.iter().map(AsFd::as_fd).collect();
+    descriptors::send(fd.as_fd(), &[IoSlice::new(text.as_bytes())], &passed, IfFull::Wait)
         .map_err(&failed)?;
     let mut answer = vec![0; ANSWER_BYTES];
     let length =

@@ -41,7 +41,6 @@ mod versions;
 mod volume;
 mod watching;
 
-use std::io::Read;
 use std::time::Duration;
 
 pub use access::{AuditLines, AuditQuery};
@@ -369,12 +368,10 @@ impl Client {
 /// Returns 128 random bits from the operating system.
 ///
 /// # Errors
-/// `/dev/urandom` cannot be read.
+/// It gives none.
 pub fn random() -> Result<u128, ClientError> {
     let mut bytes = [0; 16];
-    std::fs::File::open("/dev/urandom")
-        .and_then(|mut file| file.read_exact(&mut bytes))
-        .map_err(ClientError::Random)?;
+    getrandom::fill(&mut bytes).map_err(|error| ClientError::Random(error.into()))?;
     Ok(u128::from_ne_bytes(bytes))
 }
 

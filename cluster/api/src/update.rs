@@ -42,21 +42,7 @@ pub struct RunningConfig {
 
 /// Applies a merge patch: `null` removes a member, an object is merged, everything else replaces.
 pub fn merge(target: &mut Value, patch: Value) {
-    let Value::Object(patch) = patch else {
-        *target = patch;
-        return;
-    };
-    if !target.is_object() {
-        *target = Value::Object(Map::new());
-    }
-    let Some(members) = target.as_object_mut() else { return };
-    for (name, value) in patch {
-        if value.is_null() {
-            members.remove(&name);
-        } else {
-            merge(members.entry(name).or_insert(Value::Null), value);
-        }
-    }
+    json_patch::merge(target, &patch);
 }
 
 /// The merge patch that turns `from` into `to`; an empty object if they are equal.

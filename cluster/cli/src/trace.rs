@@ -8,6 +8,7 @@ use blixard_api::client::random;
 use blixard_api::trace;
 use blixard_http_client::collector::Collector;
 use clap::ArgMatches;
+use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use crate::output::{Output, printable};
@@ -109,7 +110,9 @@ fn collector() -> io::Result<Collector> {
     };
     let list = for_traces("HEADERS").or_else(|| for_all("HEADERS")).unwrap_or_default();
     let pairs = list.split(',').filter_map(|pair| pair.split_once('='));
-    let headers = pairs.map(|(name, value)| (name.trim().to_owned(), unescape(value.trim()))).collect();
+    let headers = pairs
+        .map(|(name, value)| (name.trim().to_owned(), percent_decode_str(value.trim()).collect()))
+        .collect();
     let ca_file = for_traces("CERTIFICATE").or_else(|| for_all("CERTIFICATE")).map(PathBuf::from);
     Ok(Collector { url, headers, ca_file })
 }
@@ -121,18 +124,4 @@ fn variable(name: &str) -> Option<String> {
 
 fn is_on(name: &str) -> bool {
     variable(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
-}
-
-/// Decodes `%XX`. Any other `%` stays.
-fn unescape(text: &str) -> Vec<u8> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let decoded =
-            part.split_at_checked(2).and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
-        let (byte, rest) = decoded.unwrap_or((b'%', part));
-        bytes.push(byte);
-        bytes.extend_from_slice(rest.as_bytes());
-    }
-    bytes
 }

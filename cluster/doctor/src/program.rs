@@ -1,5 +1,6 @@
 //! Finds and runs other programs, with limits on their time and output.
 
+use std::ffi::OsStr;
 use std::io;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
@@ -11,7 +12,7 @@ use tokio::process::Command;
 /// Most bytes of a program's output.
 const OUTPUT_MAX: u64 = 1 << 20;
 /// Searched after PATH, which omits sbin for non-root users on Debian.
-const SYSTEM_FOLDERS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/local/sbin", "/run/current-system/sw/bin"];
+const SYSTEM_FOLDERS: &str = "/usr/sbin:/sbin:/usr/local/sbin:/run/current-system/sw/bin";
 
 /// What a program printed.
 #[derive(Debug)]
@@ -61,8 +62,6 @@ async fn read_capped(stream: Option<impl AsyncRead + Unpin>) -> String {
 
 /// Finds a program in PATH or among the programs for root. An absolute path is only checked.
 pub fn find_system_program(name: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = std::env::split_paths(&path).filter(|folder| folder.is_absolute());
-    let programs = folders.chain(SYSTEM_FOLDERS.map(PathBuf::from));
-    programs.map(|folder| folder.join(name)).find(|program| program.is_file())
+    let folders = [std::env::var_os("PATH").unwrap_or_default(), SYSTEM_FOLDERS.into()].join(OsStr::new(":"));
+    which::which_in_global(name, Some(folders)).ok()?.find(|program| program.is_absolute())
 }

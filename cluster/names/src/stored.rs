@@ -1,8 +1,7 @@
 //! The file with the VMs and name servers that were known last. The server uses it after a restart, until the
 //! node responds.
 
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -70,9 +69,5 @@ pub async fn keep(file: &Path, known: &Known) {
 
 /// Replaces the file as a whole.
 fn write(file: &Path, stored: &Stored) -> io::Result<()> {
-    let new = file.with_extension("new");
-    let mut written = File::create(&new)?;
-    written.write_all(&serde_json::to_vec(stored)?)?;
-    written.sync_all()?;
-    std::fs::rename(new, file)
+    blixard_util::file::replace(file, 0o666, &serde_json::to_vec(stored)?)
 }

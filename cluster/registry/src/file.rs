@@ -102,6 +102,5 @@ pub(crate) fn digest_of(bytes: &[u8]) -> String {
 }
 
 fn digest(hasher: Context) -> String {
-    let hex: String = hasher.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("sha256:{hex}")
+    format!("sha256:{}", blixard_util::hex::of(hasher.finish().as_ref()))
 }

@@ -44,8 +44,8 @@ impl FromRequestParts<Shared> for Caller {
 /// Reads a token, or `e2b_` followed by the text of a token in hexadecimal.
 pub fn token_in(key: &str) -> Option<ApiToken> {
     let Some(digits) = key.strip_prefix(KEY_PREFIX) else { return key.parse().ok() };
-    let byte = |pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
-    String::from_utf8(digits.as_bytes().chunks(2).map(byte).collect::<Option<_>>()?).ok()?.parse().ok()
+    let mut text = vec![0; digits.len() / 2];
+    str::from_utf8(base16ct::mixed::decode(digits, &mut text).ok()?).ok()?.parse().ok()
 }
 
 fn project_of(rights: &[Rights], default: &str) -> Result<String, Error> {

@@ -2,6 +2,7 @@
 //! The first error ends the run.
 
 use std::fmt::Display;
+use std::hash::Hasher;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use blixard_util::locks::ignore_poison;
@@ -28,7 +29,7 @@ impl Trace {
         Self(Arc::new(Mutex::new(Events {
             begin,
             count: 0,
-            hash: 0xcbf2_9ce4_8422_2325,
+            hash: fnv::FnvHasher::default().finish(),
             print,
             wrong: None,
         })))
@@ -44,9 +45,9 @@ impl Trace {
         let mut events = self.events();
         let at_us = events.begin.elapsed().as_micros();
         let line = format!("{:>8}.{:03} {what}", at_us / 1000, at_us % 1000);
-        for byte in line.bytes() {
-            events.hash = (events.hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-        }
+        let mut hasher = fnv::FnvHasher::with_key(events.hash);
+        hasher.write(line.as_bytes());
+        events.hash = hasher.finish();
         events.count += 1;
         if events.print {
             eprintln!("{line}");

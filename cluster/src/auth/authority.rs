@@ -161,15 +161,7 @@ pub fn certify_api(
 
 /// Parses a public key in hexadecimal.
 pub fn public_key_bytes(text: &str) -> Option<[u8; 32]> {
-    let digits = text.as_bytes();
-    if digits.len() != 64 || !digits.iter().all(u8::is_ascii_hexdigit) {
-        return None;
-    }
-    let mut bytes = [0; 32];
-    for (byte, pair) in bytes.iter_mut().zip(digits.as_chunks::<2>().0) {
-        *byte = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
-    }
-    Some(bytes)
+    blixard_util::hex::parse(&text.to_ascii_lowercase())
 }
 
 /// Parses the certificates (PEM) of all trusted authorities.

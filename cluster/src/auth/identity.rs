@@ -9,12 +9,12 @@
 //! | `authorities.crt` | the trusted authorities |
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
-use std::io::{Read, Write};
+use std::fs::File;
+use std::io::Read;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use blixard_util::file;
 use rcgen::{KeyPair, PKCS_ED25519, PublicKeyData};
 use serde::{Deserialize, Serialize};
 
@@ -166,7 +166,7 @@ impl Keys {
 
     fn store_in(&self, folder: PathBuf) -> Result<(), AuthError> {
         std::fs::create_dir_all(&folder)
-            .and_then(|()| flush_parent(&folder))
+            .and_then(|()| file::sync_folder_of(&folder))
             .map_err(|source| AuthError::File { path: folder.clone(), source })?;
         let path = folder.join("node.json");
         let identity = serde_json::to_string_pretty(&self.identity)
@@ -210,25 +210,13 @@ pub fn read(path: &Path) -> Result<String, AuthError> {
     Ok(text)
 }
 
-/// Makes the name of a file durable, by flushing its folder.
-fn flush_parent(path: &Path) -> std::io::Result<()> {
-    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
-}
-
 /// Replaces a file atomically and durably. Only its owner can read it.
 ///
 /// # Errors
 /// [`AuthError::File`].
 pub fn replace(path: &Path, text: &str) -> Result<(), AuthError> {
-    let next = path.with_extension("new");
-    let write = || {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&next)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&next, path)?;
-        flush_parent(path)
-    };
-    write().map_err(|source| AuthError::File { path: path.to_owned(), source })
+    file::replace(path, 0o600, text.as_bytes())
+        .map_err(|source| AuthError::File { path: path.to_owned(), source })
 }
 
 #[cfg(test)]

@@ -85,6 +85,9 @@ fn moves(state: &State, memory: &mut Memory, now: Now) -> Vec<Command> {
     let jobs: Vec<_> = with_zone.skip(memory.zones_checked).take(ZONE_CHECKS_MAX).collect();
     memory.zones_checked = if jobs.len() < ZONE_CHECKS_MAX { 0 } else { memory.zones_checked + jobs.len() };
     memory.zones_due_ms = now.monotonic_ms.saturating_add(ZONE_PAUSE_MS);
+    if !jobs.is_empty() {
+        crate::time_zone::refresh();
+    }
     let moves = jobs.into_iter().filter_map(|job| {
         let planned_ms = job.next_ms?;
         let next_ms = schedule(job)?.corrected(planned_ms)?;

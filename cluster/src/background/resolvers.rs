@@ -175,9 +175,8 @@ impl Looks {
     }
 
     fn tell_server(&self, servers: &[IpAddr]) -> io::Result<()> {
-        let new = self.folder.join("resolv.conf.new");
-        std::fs::write(&new, NameOptions::default().resolv_conf(servers))?;
-        std::fs::rename(new, self.folder.join(FILE_FOR_SERVER))
+        let text = NameOptions::default().resolv_conf(servers);
+        blixard_util::file::put(&self.folder.join(FILE_FOR_SERVER), 0o666, text.as_bytes())
     }
 }
 

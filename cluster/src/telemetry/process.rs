@@ -40,10 +40,8 @@ fn change(change: impl FnOnce(&mut Runs)) {
     let Some(run) = RUN.get() else { return };
     let mut runs = ignore_poison(run.runs.lock());
     change(&mut runs);
-    let new = run.file.with_extension("new");
-    let written = serde_json::to_vec(&*runs).ok().and_then(|bytes| fs::write(&new, bytes).ok());
-    if written.is_some() {
-        fs::rename(&new, &run.file).ok();
+    if let Ok(bytes) = serde_json::to_vec(&*runs) {
+        blixard_util::file::put(&run.file, 0o666, &bytes).ok();
     }
 }
 

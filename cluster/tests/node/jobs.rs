@@ -90,6 +90,13 @@ fn schedules_follow_the_zone_files_of_the_host_without_a_restart() {
         return;
     }
     let zones = tempfile::tempdir().unwrap();
+    let compile = |rules: &str| {
+        let source = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&source, rules).unwrap();
+        let mut zic = std::process::Command::new("/usr/sbin/zic");
+        assert!(zic.arg("-d").arg(zones.path()).arg(source.path()).status().unwrap().success());
+    };
+    compile("Zone Asia/Tokyo 9 - JST\n");
     let node = Node::named("one", &["env", &format!("TZDIR={}", zones.path().display())], &[]);
     let _agent = SimAgent::start(&node.agent_socket(), Manner::Prompt).unwrap();
     node.add_content();
@@ -100,7 +107,7 @@ fn schedules_follow_the_zone_files_of_the_host_without_a_restart() {
     let hour = |number: u128| {
         node.get(&format!("{JOBS}/j{number}")).json()["next_ms"].as_u64().unwrap() / 3_600_000 % 24
     };
-    // The folder is empty, so the built-in rules apply.
+    // The folder lacks these zones, so the built-in rules apply.
     for (number, zone) in
         (1..).zip(["America/Vancouver", "America/Edmonton", "Africa/Casablanca", "europe/berlin"])
     {
@@ -108,15 +115,13 @@ fn schedules_follow_the_zone_files_of_the_host_without_a_restart() {
     }
     assert_eq!([1, 2, 3, 4].map(hour), [10, 9, 3, 2]);
 
-    let source = zones.path().join("source");
-    std::fs::write(&source, "Zone America/Vancouver -8 - PST\nZone Europe/Berlin 2 - EET\n").unwrap();
-    let zic = std::process::Command::new("/usr/sbin/zic").arg("-d").arg(zones.path()).arg(source).status();
-    assert!(zic.unwrap().success());
+    std::fs::create_dir(zones.path().join("America")).unwrap();
     std::fs::write(zones.path().join("America/Edmonton"), "damaged").unwrap();
+    compile("Zone America/Vancouver -8 - PST\nZone Europe/Berlin 2 - EET\n");
+    node.until("the planned runs have moved", || [1, 2, 3, 4].map(hour) == [11, 9, 3, 1]);
     create(5, "Europe/Berlin");
     create(6, "America/Edmonton");
     assert_eq!([5, 6].map(hour), [1, 9]);
-    node.until("the planned runs have moved", || [1, 2, 3, 4].map(hour) == [11, 9, 3, 1]);
 }
 
 #[test]

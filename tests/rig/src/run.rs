@@ -179,7 +179,7 @@ fn prepare(
 }
 
 fn setup_script(index: u8, shares: &[Share], random: &[u8; 32], now: Duration) -> String {
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let hex = blixard_util::hex::of;
     let (machine, seed) = random.split_at(16);
     let number = index.saturating_add(1);
     let mut script = format!(

@@ -137,7 +137,7 @@ pub(super) fn control(data: &[u8]) {
                         message
                     }
                 };
-                fd_passing::send(client, &message, &beside);
+                fd_passing::send(client, &message, &beside).ok();
                 clients.rotate_left(1);
             }
         }

@@ -1,16 +1,17 @@
 //! Digests of guest memory. They find mistakes, not attacks.
 
+use crc32c::crc32c;
+
 use super::pages::{GROUP, Group, Page, indices, is_zero};
 use crate::memory::dirty::PAGE;
 use crate::memory::pages::Pages;
 use crate::memory::sparse;
-use crate::snapshot::file::crc32c;
 use crate::virtio::device::GuestMemory;
 
 /// The digest of a page. It is 0 only for `None`, which stands for a zero page.
 fn of_page(page: Option<&Page>) -> u64 {
     let Some((first, second)) = page.map(|page| page.split_at(PAGE / 2)) else { return 0 };
-    (u64::from(crc32c(0, first)) << 32 | u64::from(crc32c(0, second))).max(1)
+    (u64::from(crc32c(first)) << 32 | u64::from(crc32c(second))).max(1)
 }
 
 /// Calls `each` with the number and the digest of each of these pages.

@@ -3,8 +3,10 @@
 
 use std::io::{self, Read};
 
+use crc32c::{crc32c, crc32c_append};
+
 use super::{StreamError, VERSION, pages};
-use crate::snapshot::file::{FILE_MAX, crc32c};
+use crate::snapshot::file::FILE_MAX;
 
 /// First bytes of a stream.
 pub const MAGIC: [u8; 8] = *b"BLXMOVE\x1A";
@@ -51,7 +53,7 @@ impl FrameWriter {
     /// Begins a stream.
     pub fn new() -> Self {
         let buffer = [MAGIC.as_slice(), &VERSION.to_le_bytes()].concat();
-        Self { sent: 0, filled: buffer.len(), chain: crc32c(0, &buffer), buffer }
+        Self { sent: 0, filled: buffer.len(), chain: crc32c(&buffer), buffer }
     }
 
     /// Adds a frame with this content.
@@ -71,9 +73,9 @@ impl FrameWriter {
         let frame = self.buffer.get_mut(self.filled..end).and_then(<[u8]>::split_first_chunk_mut::<HEADER>);
         let Some((header, room)) = frame else { return };
         let length = fill(room).min(most);
-        let checksum = crc32c(0, room.get(..length).unwrap_or_default());
+        let checksum = crc32c(room.get(..length).unwrap_or_default());
         let fields = [kind as u32, u32::try_from(length).unwrap_or(u32::MAX), checksum].map(u32::to_le_bytes);
-        self.chain = crc32c(self.chain, fields.as_flattened());
+        self.chain = crc32c_append(self.chain, fields.as_flattened());
         let [kind, length_field, checksum] = fields;
         header.copy_from_slice([kind, length_field, checksum, self.chain.to_le_bytes()].as_flattened());
         self.filled += HEADER + length;
@@ -114,7 +116,7 @@ impl<R: Read> FrameReader<R> {
         }
         read(&mut from, &mut version)?;
         match u32::from_le_bytes(version) {
-            VERSION => Ok(Self { from, buffer: vec![], chain: crc32c(crc32c(0, &magic), &version) }),
+            VERSION => Ok(Self { from, buffer: vec![], chain: crc32c_append(crc32c(&magic), &version) }),
             other => Err(StreamError::Version(other)),
         }
     }
@@ -127,7 +129,7 @@ impl<R: Read> FrameReader<R> {
         let mut header = [[0; 4]; HEADER / 4];
         read(&mut self.from, header.as_flattened_mut())?;
         let [fields @ .., _] = &header;
-        self.chain = crc32c(self.chain, fields.as_flattened());
+        self.chain = crc32c_append(self.chain, fields.as_flattened());
         let [kind, length, checksum, chain] = header.map(u32::from_le_bytes);
         if chain != self.chain {
             return Err(StreamError::Damaged("the checksum of a frame's header does not match"));
@@ -141,7 +143,7 @@ impl<R: Read> FrameReader<R> {
         }
         let content = self.buffer.get_mut(..length).unwrap_or_default();
         read(&mut self.from, content)?;
-        if checksum != crc32c(0, content) {
+        if checksum != crc32c(content) {
             return Err(StreamError::Damaged("the checksum of a frame does not match"));
         }
         Ok((kind, content))

@@ -42,7 +42,7 @@ impl Client {
     /// The VM is gone.
     pub fn send(&self, request: &Request, beside: &[RawFd]) -> io::Result<()> {
         let bytes = serde_json::to_vec(request).map_err(io::Error::other)?;
-        if fd_passing::send(&self.0, &bytes, beside) { Ok(()) } else { Err(io::Error::last_os_error()) }
+        fd_passing::send(&self.0, &bytes, beside)
     }
 
     /// Sends a request together with descriptors, and waits for the reply.

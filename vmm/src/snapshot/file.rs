@@ -5,6 +5,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use crc32c::{crc32c, crc32c_append};
+
 use super::codec::{Invalid, Reader, Writer};
 
 /// First bytes of a state file.
@@ -67,51 +69,6 @@ pub enum FileError {
     },
 }
 
-/// CRC-32C (Castagnoli) of `bytes`, continuing from `crc` (0 at the beginning).
-pub fn crc32c(crc: u32, bytes: &[u8]) -> u32 {
-    if std::arch::is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the processor has the instruction.
-        return unsafe { crc32c_by_instruction(crc, bytes) };
-    }
-    crc32c_by_table(crc, bytes)
-}
-
-/// A migration checks all memory, for which the table would be slower than the network.
-#[target_feature(enable = "sse4.2")]
-fn crc32c_by_instruction(crc: u32, bytes: &[u8]) -> u32 {
-    let (words, rest) = bytes.as_chunks();
-    let mut state = u64::from(!crc);
-    for word in words {
-        state = std::arch::x86_64::_mm_crc32_u64(state, u64::from_le_bytes(*word));
-    }
-    // The upper half of the result is zero.
-    crc32c_by_table(!u32::try_from(state).unwrap_or(0), rest)
-}
-
-fn crc32c_by_table(crc: u32, bytes: &[u8]) -> u32 {
-    const TABLE: [u32; 256] = {
-        let mut table = [0; 256];
-        let mut byte = 0u32;
-        let mut rest: &mut [u32] = &mut table;
-        while let Some((entry, tail)) = rest.split_first_mut() {
-            let mut crc = byte;
-            let mut bit = 0;
-            while bit < 8 {
-                crc = crc >> 1 ^ if crc & 1 == 1 { 0x82F6_3B78 } else { 0 };
-                bit += 1;
-            }
-            *entry = crc;
-            byte += 1;
-            rest = tail;
-        }
-        table
-    };
-    !bytes.iter().fold(!crc, |crc, byte| {
-        let [low, ..] = crc.to_le_bytes();
-        crc >> 8 ^ TABLE.get(usize::from(low ^ byte)).copied().unwrap_or(0)
-    })
-}
-
 /// Builds a state file from sections.
 #[derive(Debug, Default)]
 pub struct StateWriter {
@@ -138,7 +95,7 @@ impl StateWriter {
         head.u32(u32::try_from(payload.len()).unwrap_or(u32::MAX));
         head.raw(name.as_bytes());
         let head = head.into_bytes();
-        let crc = crc32c(crc32c(0, &head), payload);
+        let crc = crc32c_append(crc32c(&head), payload);
         for part in [head.as_slice(), payload, &crc.to_le_bytes()] {
             self.sections.extend_from_slice(part);
         }
@@ -154,7 +111,7 @@ impl StateWriter {
         header.u32(self.count);
         header.u32(u32::try_from(total).unwrap_or(u32::MAX));
         let mut file = header.into_bytes();
-        file.extend(crc32c(0, &file).to_le_bytes());
+        file.extend(crc32c(&file).to_le_bytes());
         file.extend(self.sections);
         file
     }
@@ -227,7 +184,7 @@ impl State {
         let count = reader.count("sections", SECTIONS_MAX).map_err(|_| header("too many sections"))?;
         let total = reader.u32("length").map_err(short)?;
         let crc = reader.u32("checksum").map_err(short)?;
-        if crc != crc32c(0, file.get(..HEADER - 4).unwrap_or_default()) {
+        if crc != crc32c(file.get(..HEADER - 4).unwrap_or_default()) {
             return Err(header("checksum does not match"));
         }
         if usize::try_from(total) != Ok(file.len()) {
@@ -264,7 +221,7 @@ impl State {
         let payload = reader.raw("content", length).map_err(|_| damaged(name.clone(), "is cut off"))?;
         let covered = 8 + usize::from(name_length) + payload.len();
         let crc = reader.u32("checksum").map_err(|_| damaged(name.clone(), "is cut off"))?;
-        if crc != crc32c(0, whole.clone().raw("section", covered).unwrap_or_default()) {
+        if crc != crc32c(whole.clone().raw("section", covered).unwrap_or_default()) {
             return Err(damaged(name, "checksum does not match"));
         }
         if flags & !OPTIONAL != 0 {
@@ -343,12 +300,6 @@ mod tests {
         state.add_optional("extra", fields.clone());
         state.add("vcpu.0", fields);
         state.into_bytes()
-    }
-
-    #[test]
-    fn the_checksum_matches_the_standard() {
-        assert_eq!(crc32c(0, b"123456789"), 0xE306_9283);
-        assert_eq!(crc32c(crc32c(0, b"1234"), b"56789"), 0xE306_9283);
     }
 
     #[test]

@@ -163,21 +163,7 @@ impl Active {
 /// # Errors
 /// The system call failed.
 pub fn random(data: &mut [u8]) -> io::Result<()> {
-    let mut done = 0;
-    while done < data.len() {
-        let rest = data.get_mut(done..).unwrap_or_default();
-        // SAFETY: `rest` is memory of this process that nothing else refers to, writable for its whole
-        // length.
-        let got = unsafe { libc::getrandom(rest.as_mut_ptr().cast(), rest.len(), 0) };
-        match usize::try_from(got) {
-            Ok(count) => done += count,
-            Err(_) => match io::Error::last_os_error() {
-                error if error.kind() == io::ErrorKind::Interrupted => {}
-                error => return Err(error),
-            },
-        }
-    }
-    Ok(())
+    Ok(getrandom::fill(data)?)
 }
 
 impl Device for Rng {

@@ -4,7 +4,6 @@
 use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-use blixard_vmm::snapshot::file::crc32c;
 use blixard_vmm_api::control::{Phase, Reply, Request};
 use blixard_vmm_api::snapshot::{SnapshotKind, SnapshotMade};
 use tempfile::TempDir;
@@ -421,7 +420,7 @@ pub fn sections(state: &[u8]) -> Vec<(String, usize, usize)> {
 
 /// Corrects the checksum of the section whose content is at `content`.
 pub fn seal(state: &mut [u8], name: &str, content: usize, length: usize) {
-    let crc = crc32c(0, &state[content - name.len() - 8..content + length]);
+    let crc = crc32c::crc32c(&state[content - name.len() - 8..content + length]);
     state[content + length..content + length + 4].copy_from_slice(&crc.to_le_bytes());
 }
 

@@ -53,7 +53,7 @@ impl Spare {
         file.write_all(&serde_json::to_vec(&parts.config).unwrap()).and_then(|()| file.rewind()).unwrap();
         let all: Vec<_> =
             parts.given.iter().map(|(_, fd)| fd.as_raw_fd()).chain([file.as_raw_fd()]).collect();
-        assert!(fd_passing::send(&self.socket, &[RUN, limit].concat(), &all));
+        fd_passing::send(&self.socket, &[RUN, limit].concat(), &all).unwrap();
         self.vmm
     }
 }
@@ -101,7 +101,7 @@ fn a_spare_exits_on_sigterm_or_when_its_socket_closes_and_refuses_a_message_with
         assert_eq!(signalled.vmm.0.end().code, Some(0));
         drop(closed.socket);
         assert_eq!(closed.vmm.0.end().code, Some(0));
-        assert!(fd_passing::send(&confused.socket, RUN, &[]));
+        fd_passing::send(&confused.socket, RUN, &[]).unwrap();
         let end = confused.vmm.0.end();
         assert!(end.problems.contains("cannot receive the VM"), "{end:?}");
     }

@@ -303,7 +303,7 @@ impl Control {
 
     /// Sends a request with descriptors. Returns the reply and the descriptors that came with it.
     pub fn ask_with(&self, request: &Request, beside: &[RawFd]) -> (Reply, Vec<OwnedFd>) {
-        assert!(fd_passing::send(&self.0, &serde_json::to_vec(request).unwrap(), beside));
+        fd_passing::send(&self.0, &serde_json::to_vec(request).unwrap(), beside).unwrap();
         let mut bytes = vec![0; MESSAGE_BYTES_MAX];
         let mut ready = libc::pollfd { fd: self.0.as_raw_fd(), events: libc::POLLIN, revents: 0 };
         // SAFETY: the pointer is to one entry.

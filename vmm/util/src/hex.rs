@@ -2,16 +2,24 @@
 
 /// Two lower-case digits for each byte.
 pub fn of(bytes: &[u8]) -> String {
-    // A table needs no branch, which a processor could not predict for the bytes of a hash.
-    let digit = |four: u8| b"0123456789abcdef".get(usize::from(four)).copied().unwrap_or_default();
-    let pairs: Vec<[u8; 2]> = bytes.iter().map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect();
-    String::from_utf8(pairs.into_flattened()).unwrap_or_default()
+    format!("{:x}", base16ct::HexDisplay(bytes))
+}
+
+/// Reads exactly `N` bytes in the form that [`of`] writes.
+pub fn parse<const N: usize>(text: &str) -> Option<[u8; N]> {
+    base16ct::lower::decode(text, &mut [0; N]).ok()?.try_into().ok()
 }
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
     #[test]
-    fn each_byte_has_two_digits() {
-        assert_eq!(super::of(&[0x00, 0x09, 0xa0, 0x1f, 0xff]), "0009a01fff");
+    fn each_byte_has_two_lower_case_digits() {
+        assert_eq!(of(&[0x00, 0x09, 0xa0, 0x1f, 0xff]), "0009a01fff");
+        assert_eq!(parse("09a0"), Some([0x09, 0xa0]));
+        for wrong in ["", "09", "09a", "09A0", "+9a0", "09a0ff", "09é"] {
+            assert_eq!(parse::<2>(wrong), None, "{wrong}");
+        }
     }
 }

@@ -1,6 +1,8 @@
-//! Small helpers for all programs. This crate has no dependencies, so that it rarely causes a rebuild.
+//! Small helpers for all programs. A change here rebuilds nearly everything.
 #![forbid(unsafe_code)]
 
+pub mod descriptors;
 pub mod errors;
+pub mod file;
 pub mod hex;
 pub mod locks;

@@ -77,7 +77,7 @@ pub enum ClientError {
     #[error("cannot create the request: {0}")]
     BadRequest(String),
     /// The operating system gave no random bytes.
-    #[error("cannot read random bytes from /dev/urandom")]
+    #[error("cannot get random bytes")]
     Random(#[source] io::Error),
 }
 

@@ -16,11 +16,12 @@ pub fn find(folder: Option<&Path>, name: &str) -> Result<PathBuf, CliError> {
         None => {
             let own = std::env::current_exe().and_then(std::fs::canonicalize).unwrap_or_default();
             let beside = own.parent().unwrap_or(Path::new("/"));
-            let path = std::env::var_os("PATH").unwrap_or_default();
             [beside.join(name), beside.join("../libexec/blixard").join(name)]
                 .into_iter()
                 .chain(LIBEXEC.iter().map(|l| Path::new(l).join(name)))
-                .chain(std::env::split_paths(&path).filter(|p| p.is_absolute()).map(|p| p.join(name)))
+                .chain(
+                    which::which_all_global(name).into_iter().flatten().filter(|found| found.is_absolute()),
+                )
                 .collect()
         }
     };

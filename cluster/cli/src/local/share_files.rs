@@ -1,8 +1,8 @@
 //! The files that declare the shares of this host. Only root writes them, and the agent reads them.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use blixard_vmm_api::share::Share;
@@ -23,12 +23,7 @@ pub fn write(folder: &Path, share: &Share) -> Result<(), CliError> {
     let path = file(folder, &share.name);
     let write = || -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
-        let beside = path.with_extension("new");
-        let mut new = File::options().write(true).create(true).truncate(true).mode(0o644).open(&beside)?;
-        writeln!(new, "{}", serde_json::to_string_pretty(share)?)?;
-        new.sync_all()?;
-        fs::rename(beside, &path)?;
-        File::open(folder)?.sync_all()
+        blixard_util::file::replace(&path, 0o644, (serde_json::to_string_pretty(share)? + "\n").as_bytes())
     };
     write().map_err(|error| CliError::local(format!("cannot write {}", path.display()), error))
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::task::{self, Poll};
@@ -78,17 +79,6 @@ impl AsyncWrite for Sparse {
     }
 }
 
-/// A file that is removed unless it was completed.
-struct Unfinished(Option<PathBuf>);
-
-impl Drop for Unfinished {
-    fn drop(&mut self) {
-        if let Some(path) = self.0.take() {
-            let _ = fs::remove_file(path);
-        }
-    }
-}
-
 /// Writes the archive beside `path`, and gives it this name when it is on disk. Devices and pipes are
 /// written directly.
 async fn write_file(archive: ByteStream, path: &Path, progress: &Progress) -> Result<u64, CliError> {
@@ -101,20 +91,19 @@ async fn write_file(archive: ByteStream, path: &Path, progress: &Progress) -> Re
         let bytes = copy(archive, &mut file, &shown, progress).await?;
         return sync(file).map(|()| bytes).map_err(cannot);
     }
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(format!(".{}.part", std::process::id()));
-    let part = path.with_file_name(name);
-    let mut file = Sparse(SparseWriter::new(fs::File::create_new(&part).map_err(cannot)?));
-    let mut unfinished = Unfinished(Some(part.clone()));
+    let (name, folder) = (path.file_name().unwrap_or_default(), path.with_file_name("."));
+    let mut part = tempfile::Builder::new();
+    part.prefix(name).suffix(".part").permissions(fs::Permissions::from_mode(0o666));
+    let (file, part) = part.tempfile_in(&folder).map_err(cannot)?.into_parts();
+    let mut file = Sparse(SparseWriter::new(file));
     let bytes = tokio::select! {
         copied = copy(archive, &mut file, &shown, progress) => copied?,
         _ = tokio::signal::ctrl_c() => return Err(cannot(std::io::ErrorKind::Interrupted.into())),
     };
     file.0.finish().and_then(sync).map_err(cannot)?;
-    fs::rename(&part, &path).map_err(cannot)?;
-    unfinished.0 = None;
+    part.persist(&path).map_err(|failed| cannot(failed.error))?;
     // A user may be allowed to write into a folder, and not to open it.
-    if let Ok(folder) = fs::File::open(path.with_file_name(".")) {
+    if let Ok(folder) = fs::File::open(folder) {
         sync(folder).map_err(cannot)?;
     }
     Ok(bytes)

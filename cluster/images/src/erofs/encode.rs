@@ -67,24 +67,11 @@ pub fn superblock(root_nid: u64, inodes: u64, blocks: u64, has_chunks: bool) -> 
 /// Sets the checksum in the first block of an image.
 pub fn seal(block: &mut [u8]) {
     let start = usize::try_from(SUPERBLOCK_AT).unwrap_or(0);
-    let checksum = crc32c(block.get(start..).unwrap_or(&[])).to_le_bytes();
+    // The kernel leaves out the final inversion of CRC-32C.
+    let checksum = (!crc32c::crc32c(block.get(start..).unwrap_or(&[]))).to_le_bytes();
     if let Some(field) = block.get_mut(start + 4..start + 8) {
         field.copy_from_slice(&checksum);
     }
-}
-
-/// CRC-32C (RFC 3720, appendix B.4) without the final inversion, like the kernel's `crc32c(~0, …)`. Bitwise,
-/// since it is used for 3 KiB per image only.
-fn crc32c(bytes: &[u8]) -> u32 {
-    const POLYNOMIAL: u32 = 0x82F6_3B78;
-    bytes.iter().fold(u32::MAX, |crc, byte| {
-        (0..8).fold(
-            crc ^ u32::from(*byte),
-            |crc, _| {
-                if crc & 1 == 1 { crc >> 1 ^ POLYNOMIAL } else { crc >> 1 }
-            },
-        )
-    })
 }
 
 /// Fields of an inode.
@@ -246,12 +233,6 @@ pub fn directory(mut entries: &[DirEntry<'_>]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_checksum_is_crc32c() {
-        // The check value of CRC-32C, before its final inversion.
-        assert_eq!(!crc32c(b"123456789"), 0xE306_9283);
-    }
 
     #[test]
     fn device_numbers_are_those_of_the_kernel() {

@@ -108,13 +108,6 @@ impl std::fmt::Display for Platform {
 
 /// Reads a digest of the form `sha256:` and 64 lower-case hexadecimal digits.
 pub fn parse_digest(text: &str) -> Result<[u8; 32], OciError> {
-    let wrong = || OciError::Digest(shown(text.as_bytes()));
-    let digits = text.strip_prefix("sha256:").filter(|digits| digits.len() == 64).ok_or_else(wrong)?;
-    let mut digest = [0; 32];
-    for (byte, pair) in digest.iter_mut().zip(digits.as_bytes().chunks(2)) {
-        let pair = std::str::from_utf8(pair).map_err(|_| wrong())?;
-        let lower = pair.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
-        *byte = u8::from_str_radix(pair, 16).ok().filter(|_| lower).ok_or_else(wrong)?;
-    }
-    Ok(digest)
+    let digest = text.strip_prefix("sha256:").and_then(blixard_util::hex::parse);
+    digest.ok_or_else(|| OciError::Digest(shown(text.as_bytes())))
 }

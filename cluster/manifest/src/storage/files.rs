@@ -95,7 +95,7 @@ pub fn short_digest(value: &impl Serialize) -> String {
 }
 
 fn shortened(hasher: Sha256) -> String {
-    hasher.finalize().iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+    blixard_util::hex::of(hasher.finalize().get(..16).unwrap_or_default())
 }
 
 /// Adds names and content of a file or folder to a digest.

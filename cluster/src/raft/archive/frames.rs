@@ -13,7 +13,7 @@ const HEAD: u64 = 36;
 const CONTENT_BYTES_MAX: u32 = 128 << 20;
 
 /// Writes a frame, and returns its size in bytes.
-pub(super) fn write(file: &mut File, content: &[u8]) -> io::Result<u64> {
+pub(super) fn write(file: &mut impl Write, content: &[u8]) -> io::Result<u64> {
     let length = u32::try_from(content.len()).ok().filter(|length| *length <= CONTENT_BYTES_MAX);
     let length = length.ok_or_else(|| io::Error::other("an entry is too long"))?;
     file.write_all(&[length.to_le_bytes().as_slice(), Sha256::digest(content).as_slice()].concat())?;

@@ -78,12 +78,9 @@ impl Head {
     }
 
     pub(super) fn store(&self, folder: &Path) -> io::Result<()> {
-        let next = folder.join("head.new");
-        let mut file = create(&next)?;
-        frames::write(&mut file, &serde_json::to_vec(self)?)?;
-        file.sync_data()?;
-        fs::rename(next, folder.join(HEAD))?;
-        File::open(folder)?.sync_all()
+        let mut frame = Vec::new();
+        frames::write(&mut frame, &serde_json::to_vec(self)?)?;
+        blixard_util::file::replace(&folder.join(HEAD), 0o600, &frame)
     }
 }
 

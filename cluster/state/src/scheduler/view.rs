@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::Hasher;
 use std::sync::Arc;
 
 use blixard_api::VmId;
@@ -199,11 +200,11 @@ fn tally<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K, come: bool) {
 }
 
 fn shard(project: &str, group: &str) -> usize {
-    let bytes = project.bytes().chain([0]).chain(group.bytes());
-    let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-    });
-    usize::try_from(hash % (SHARDS as u64)).unwrap_or(0)
+    let mut hasher = fnv::FnvHasher::default();
+    for part in [project, "\0", group] {
+        hasher.write(part.as_bytes());
+    }
+    usize::try_from(hasher.finish() % (SHARDS as u64)).unwrap_or(0)
 }
 
 impl View {

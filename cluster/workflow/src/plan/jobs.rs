@@ -106,7 +106,7 @@ pub fn spec(job: &ServiceSpec) -> VmSpec {
 /// Identifies the configuration of a job. Jobs store it, so another value would change them all.
 fn digest(job: &ServiceSpec) -> String {
     let text = serde_json::to_vec(&(stored_form(&spec(job)), &job.attachments, &job.job)).unwrap_or_default();
-    Sha256::digest(text).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+    blixard_util::hex::of(Sha256::digest(text).get(..16).unwrap_or_default())
 }
 
 impl JobPlan<'_> {

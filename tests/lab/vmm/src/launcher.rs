@@ -59,7 +59,10 @@ impl Invocation {
         ours.send(&serde_json::to_vec(&self.arguments)?)?;
         let ours = ours.into();
         for descriptor in self.descriptors {
-            ensure!(fd_passing::send(&ours, &[0], &[descriptor.as_raw_fd()]), "cannot queue a descriptor");
+            ensure!(
+                fd_passing::send(&ours, &[0], &[descriptor.as_raw_fd()]).is_ok(),
+                "cannot queue a descriptor"
+            );
         }
         let offset = i64::try_from(u128::from_le_bytes(Id::random()?.0) >> 66)?;
         fcntl(&fifo, FcntlArg::F_SETLK(&lock(offset)?)).context("cannot lock the FIFO")?;

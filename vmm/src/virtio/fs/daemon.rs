@@ -173,7 +173,7 @@ impl Daemon {
         let length = u32::try_from(size_of_val(body)).unwrap_or(u32::MAX);
         let mut message = [request, VERSION, length].map(u32::to_le_bytes).concat();
         message.extend(body.iter().flat_map(|word| word.to_le_bytes()));
-        fd_passing::send(&self.socket, &message, descriptors).ok_or(DaemonError::Ended)
+        fd_passing::send(&self.socket, &message, descriptors).map_err(|_| DaemonError::Ended)
     }
 
     fn receive(&self, request: u32) -> Result<u64, DaemonError> {

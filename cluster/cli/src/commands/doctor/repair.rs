@@ -2,8 +2,8 @@
 //! need no decision of the operator. The user sees all changes first.
 
 use std::fmt::{self, Write as _};
-use std::fs::{self, File, Permissions};
-use std::io::{self, IsTerminal, Write as _};
+use std::fs::{self, Permissions};
+use std::io::{self, IsTerminal};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -202,12 +202,8 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
     if let Some(folder) = path.parent() {
         fs::create_dir_all(folder)?;
     }
-    let new = path.with_extension("new");
-    let mut file = File::create(&new)?;
-    file.set_permissions(Permissions::from_mode(0o644))?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(new, path)
+    blixard_util::file::replace(path, 0o644, text.as_bytes())?;
+    fs::set_permissions(path, Permissions::from_mode(0o644))
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ fn scope() -> String {
     let boot = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let namespace = std::fs::read_link("/proc/self/ns/pid").unwrap_or_default();
     let digest = Sha256::digest([&boot, namespace.as_os_str().as_encoded_bytes()].concat());
-    digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+    blixard_util::hex::of(digest.get(..4).unwrap_or_default())
 }
 
 /// Whether this is the name of a trial that has ended. `age` is that of one of its objects.
