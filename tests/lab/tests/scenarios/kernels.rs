@@ -38,14 +38,14 @@ fn import_with(host: Host, node: &str, import: &str) {
         "rm -r {STATE}/node {STATE}/agent; mv earlier {STATE}/node; chown -R blixard: {STATE}/node
         systemctl start blixard-agent blixard-node"
     ));
-    host.until("blixard cluster status -o json | jq -e '.feature_level == .feature_level_known'");
+    host.until("blixard cluster raise-level");
     host.import("busybox");
 }
 
 /// A node that acts as the last release stores an init, in the layout of all releases. This init would end at
 /// once, and so would its guest.
 fn a_kernel_with_another_init_runs_vms_with_all_features(host: Host) {
-    host.enter(&format!("blobs={STATE}/node/blobs release={} {MAKE_BUNDLE}", guest_kernel()));
+    host.enter(&format!("blobs={STATE}/agent/blobs release={} {MAKE_BUNDLE}", guest_kernel()));
     host.enter(&format!(
         r"LC_ALL=C sed 's/\(blixard-node-test-feature-level\)+0/\1-1/' {PROGRAMS}/blixard-node >blixard-node
         chmod +x blixard-node; echo another init >init"
@@ -76,7 +76,8 @@ mod release {
 /// Passes the init in the initramfs of the default kernel to a command.
 fn stored_init(host: Host, command: &str) -> String {
     let digest = host.get("/v1/kernels/default")["initramfs_digest"].as_str().unwrap().replace("sha256:", "");
-    host.enter(&format!("busybox cpio -i --to-stdout init <{STATE}/node/blobs/{digest} | {command}"))
+    host.until(&format!("test -e {STATE}/agent/blobs/{digest}"));
+    host.enter(&format!("busybox cpio -i --to-stdout init <{STATE}/agent/blobs/{digest} | {command}"))
 }
 
 fn runs_vms_with_all_features(host: Host) {
@@ -89,8 +90,9 @@ fn runs_vms_with_all_features(host: Host) {
     let seen = host.exec("web", &["sh", "-c", script]);
     assert_eq!(seen, "touch: /a: Read-only file system\nhush\n777\nexample.org\n");
 
-    // The host cannot supply modules.
+    // The host cannot supply modules. Some kernels have this driver built in, so the test disables it.
     host.enter("blixard volume create --shared --size 16M files");
-    let shares = host.sh("blixard run -d --wait ready -v files:/files busybox sleep 1000");
+    let options = "-v files:/files --cmdline initcall_blacklist=virtio_fs_init";
+    let shares = host.sh(&format!("blixard run -d --wait ready {options} busybox sleep 1000"));
     shares.refused(1, &["without the module virtiofs", "blixard kernel import"]);
 }
