@@ -7,8 +7,7 @@
 //!
 //! The description is written first and removed last, so a renamed volume always has one. A description
 //! without a volume is left from an interrupted step. It has no meaning and is removed when it is old. The
-//! ledger does not list kept volumes, and an agent that does not know them reports them as volumes that
-//! belong to no VM.
+//! ledger does not list kept volumes.
 //!
 //! A kept volume may be the only copy of a user's data, so it is deleted only on request. That includes
 //! volumes without any record, which keep their identity and have no description.
@@ -32,6 +31,7 @@ use crate::host::kept::State;
 use crate::host::named::NAMED_EPOCH;
 use crate::record::{Record, Recorded};
 use crate::system::unix_ms;
+use crate::upgrade;
 use crate::vm::Vm;
 use crate::volume::{Saved, VolumeError};
 
@@ -83,11 +83,6 @@ pub fn new_id() -> io::Result<VmId> {
     Ok(VmId::from_parts(unix_ms(), u128::from_le_bytes(random)))
 }
 
-/// Reads a description. A volume that an older agent had set to expire stays too.
-fn parse(text: &[u8]) -> Option<KeptVolume> {
-    Some(KeptVolume { stays: true, ..serde_json::from_slice(text).ok()? })
-}
-
 /// Finds the volumes that earlier agents kept. `sizes` has the sizes of all volumes.
 ///
 /// # Errors
@@ -99,7 +94,7 @@ pub fn load(host: &Host, sizes: &BTreeMap<VmId, u64>) -> io::Result<()> {
         let path = entry?.path();
         let text = durable::read_bounded(&path, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
         let named = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".json")?.parse().ok());
-        let volume = parse(&text).filter(|v| Some(v.id) == named);
+        let volume = serde_json::from_slice::<KeptVolume>(&text).ok().filter(|v| Some(v.id) == named);
         let Some(volume) = volume else {
             // Its volume is then reported as one that belongs to no VM.
             tracing::warn!(path = %path.display(), "not a valid description of a kept volume");
@@ -167,7 +162,7 @@ fn put_in_state(
 }
 
 fn write_description(host: &Host, volume: &KeptVolume) -> Result<(), KeptError> {
-    let text = serde_json::to_vec(volume).map_err(|e| failed("write")(e.into()))?;
+    let text = upgrade::kept::description(volume).map_err(|e| failed("write")(e.into()))?;
     durable::replace(&description(host, volume.id), &text).map_err(failed("write"))
 }
 
@@ -242,7 +237,6 @@ fn describe(host: &Host, id: VmId, vm: VmId) -> KeptVolume {
         since_ms: unix_ms(),
         went_back: core.planned.get(&vm).and_then(|plan| plan.fork).is_some_and(|fork| fork.of == vm),
         vm_removed: core.keep_plan(vm).is_some(),
-        stays: true,
         image: recorded.and_then(|recorded| recorded.image),
         shared: recorded.is_none() && core.named.is_shared(vm),
     }

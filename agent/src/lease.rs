@@ -124,20 +124,30 @@ pub fn renew(host: &Host, until_ms: Option<u64>, generation: Generation) -> Resu
 /// Extends the lease as the node's own file allows, until the node renews it or it ends. An agent that adopts
 /// thousands of VMs takes no renewals for longer than a lease lasts.
 pub fn follow_node(host: &Host) {
-    loop {
-        let one_at_a_time = ignore_poison(RENEWING.lock());
-        let Some(before) = host.freezer.lease_without_node() else { return };
-        let lease = extended(before.clone(), &host.config.node_lease, host.freezer.planned());
-        let replaced = if lease == before { Ok(false) } else { replace_lease(host, Some(lease)) };
-        drop(one_at_a_time);
-        match replaced {
-            // VMs that are not adopted yet would be mistaken for starting ones. `run` reads the states later.
-            Ok(true) => announce_change(host, false),
-            Ok(false) => {}
-            Err(error) => tracing::warn!(%error, "cannot store the lease"),
-        }
+    // VMs that are not adopted yet would be mistaken for starting ones. `run` reads the states later.
+    while extend(host, || host.freezer.lease_without_node(), false) {
         std::thread::sleep(CHECK_PAUSE);
     }
+}
+
+/// Extends the lease once as the node's own file allows, also after its end.
+pub fn take_from_file(host: &Host) {
+    extend(host, || host.freezer.lease(), true);
+}
+
+/// Extends the `current` lease to that in the node's file. Returns whether there is one.
+fn extend(host: &Host, current: impl FnOnce() -> Option<Lease>, has_adopted: bool) -> bool {
+    let one_at_a_time = ignore_poison(RENEWING.lock());
+    let Some(before) = current() else { return false };
+    let lease = extended(before.clone(), &host.config.node_lease, host.freezer.planned());
+    let replaced = if lease == before { Ok(false) } else { replace_lease(host, Some(lease)) };
+    drop(one_at_a_time);
+    match replaced {
+        Ok(true) => announce_change(host, has_adopted),
+        Ok(false) => {}
+        Err(error) => tracing::warn!(%error, "cannot store the lease"),
+    }
+    true
 }
 
 /// Has all VMs checked because leases have begun or ended, or because one was renewed when it was `over`.

@@ -52,6 +52,7 @@
 //! * [`content_check`]: finds content that the disk has damaged
 //! * `kept`: kept volumes, whose VMs have left this host
 //! * [`doctor`]: checks whether the host can run VMs
+//! * [`upgrade`]: reads what earlier releases have stored
 //! * [`privileges`]: the capabilities that this process keeps
 //! * [`system`], [`error`]: clocks and facts about the host; errors as text
 
@@ -90,6 +91,7 @@ pub mod spare_thread;
 pub mod steps;
 pub mod system;
 pub mod template;
+pub mod upgrade;
 pub mod usage;
 pub mod vm;
 pub mod vmm_link;

@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use blixard_agent_api::protocol::{self, Numbered};
 use blixard_agent_api::request::OBSERVE_WAIT_MS_MAX;
 use blixard_agent_api::usage::Scope;
-use blixard_agent_api::{BlobRef, Problem, ProblemKind, Reply, Request};
+use blixard_agent_api::{AgentError, BlobRef, Problem, ProblemKind, Reply, Request};
 use blixard_ipc::{Connection, IpcError, Listener, MESSAGE_BYTES_MAX, Message, Threads};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
@@ -122,7 +123,8 @@ impl Server {
             let spawned = threads.run(move || {
                 let Some(_one) = Counted::take(&server.connections, CONNECTIONS_MAX) else {
                     let problem = refused(ProblemKind::Host, "too many requests at a time");
-                    let _ = connection.send(&Reply::Refused(problem), &[], Instant::now() + REPLY_TIME_MAX);
+                    let reply = Numbered::new(Reply::Refused(problem));
+                    let _ = connection.send(&reply, &[], Instant::now() + REPLY_TIME_MAX);
                     return;
                 };
                 let served = if is_node {
@@ -181,19 +183,37 @@ impl Server {
     fn serve_connection(&self, connection: &Connection) -> Result<(), IpcError> {
         while let Some(message) = connection.receive(MESSAGE_BYTES_MAX, None)? {
             let node = connection.peer()?.pid;
-            let (reply, passed) = match self.handle(message, node) {
-                Ok(answer) => answer,
-                Err(problem) => (Reply::Refused(problem), vec![]),
+            let answer = match protocol::open(&message) {
+                Ok(Some(request)) => self.handle(request, message, node),
+                Ok(None) => {
+                    connection.send(
+                        &self.handle_unnumbered(&message),
+                        &[],
+                        Instant::now() + REPLY_TIME_MAX,
+                    )?;
+                    continue;
+                }
+                Err(error) => Err(refused(ProblemKind::Invalid, sentence(&error))),
             };
+            let (reply, passed) = answer.unwrap_or_else(|problem| (Reply::Refused(problem), vec![]));
             let passed: Vec<BorrowedFd> = passed.iter().map(AsFd::as_fd).collect();
-            connection.send(&reply, &passed, Instant::now() + REPLY_TIME_MAX)?;
+            connection.send(&Numbered::new(reply), &passed, Instant::now() + REPLY_TIME_MAX)?;
         }
         Ok(())
     }
 
+    /// Handles a message without this agent's protocol number.
+    fn handle_unnumbered(&self, message: &Message) -> Reply {
+        if let Ok(Request::StopAll { within_ms }) = message.decode() {
+            return self.stop_all(within_ms).map_or_else(Reply::Refused, |()| Reply::Done);
+        }
+        // Such a node cannot renew the lease, but it repeats its request every second.
+        lease::take_from_file(&self.host);
+        Reply::Refused(refused(ProblemKind::NotNow, AgentError::OtherProtocol.to_string()))
+    }
+
     /// Handles a request from this process of the node.
-    fn handle(&self, message: Message, node: i32) -> Answer {
-        let request: Request = message.decode().map_err(|e| refused(ProblemKind::Invalid, sentence(&e)))?;
+    fn handle(&self, request: Request, message: Message, node: i32) -> Answer {
         let (host, bytes) = (&self.host, message.bytes.len());
         let mut passed = message.descriptors.into_iter();
         match request {
@@ -423,7 +443,7 @@ fn stream(opened: Result<OwnedFd, guest_stream::StreamError>) -> Answer {
 mod tests {
     use std::path::Path;
 
-    use blixard_agent_api::{AgentClient, AgentError, Generation, HostPlan, MovePlan, MovesPlan, VmPlan};
+    use blixard_agent_api::{AgentClient, Generation, HostPlan, MovePlan, MovesPlan, VmPlan};
 
     use super::*;
     use crate::plan_file;
@@ -448,10 +468,35 @@ mod tests {
         let others: Vec<Counted> = (0..CONNECTIONS_MAX).map(take).collect();
         let connection = Connection::connect(&folder.path().join("agent.sock")).unwrap();
         let message = connection.receive(MESSAGE_BYTES_MAX, Some(Instant::now() + REPLY_TIME_MAX)).unwrap();
-        let reply: Reply = message.unwrap().decode().unwrap();
+        let reply: Reply = protocol::open(&message.unwrap()).unwrap().unwrap();
         assert_eq!(reply, Reply::Refused(refused(ProblemKind::Host, "too many requests at a time")));
         drop(others);
         node.observe(0, 0, 0).unwrap();
+    }
+
+    #[test]
+    fn a_node_with_another_protocol_changes_nothing_and_its_lease_file_counts() {
+        use blixard_agent_api::HeldLease;
+        use serde_json::json;
+
+        let folder = tempfile::tempdir().unwrap();
+        let (server, node) = serve(folder.path());
+        node.apply(HostPlan { generation: Generation(4), ..HostPlan::default() }).unwrap();
+        node.renew(Some(1), Generation(4)).unwrap();
+        let apply = Request::Apply(HostPlan { generation: Generation(5), ..HostPlan::default() });
+        let unknown = json!({"protocol": protocol::PROTOCOL + 1, "body": "unknown"});
+        let known = json!({"protocol": protocol::PROTOCOL + 1, "body": apply});
+        for (request, minutes) in [json!(apply), unknown, known].iter().zip(5..) {
+            let (boot, until_ms) = (server.host.boot_id.clone(), boottime_ms() + minutes * 60_000);
+            HeldLease { boot, until_ms, generation: Generation(4) }
+                .put(&server.host.config.node_lease)
+                .unwrap();
+            let connection = Connection::connect(&folder.path().join("agent.sock")).unwrap();
+            let (reply, _) = connection.call::<Reply>(request, &[], Instant::now() + REPLY_TIME_MAX).unwrap();
+            assert!(matches!(reply, Reply::Refused(it) if it.message.contains("different versions")));
+            assert_eq!(server.host.freezer.lease().unwrap().until_ms, until_ms);
+        }
+        assert_eq!(node.observe(0, 0, 0).unwrap().generation, Generation(4));
     }
 
     #[test]

@@ -240,6 +240,7 @@ async fn start<S: Storage>(
         names: NameService { names: names.clone(), file: Some(config.state.join("resolv.conf")) },
     };
     let lease_file = LeaseFile {
+        agent: AgentClient::new(&config.agent),
         consensus: consensus.clone(),
         local: Arc::clone(&local),
         path: config.socket.with_file_name(held::FILE),

@@ -124,9 +124,10 @@ restart_services() {
     # These restart their services too, if those run.
     [ ! -e $libexec/blixard-link ] || $invoke restart blixard-link.socket
     [ ! -e $libexec/blixard-rbd ] || $invoke restart blixard-rbd.socket
-    $invoke restart blixard-netd.service blixard-agent.service
     # The node looks at its start whether the name server runs.
     $invoke restart blixard-names.service
+    $invoke restart blixard-netd.service blixard-agent.service
+    # At once, because the agent takes no plan from a node of another version.
     $invoke restart blixard-node.service
     ! systemctl -q is-active blixard-sandbox.service || $invoke restart blixard-sandbox.service
     # Only a node that works can shorten the time. The leader may not have its heartbeats yet.

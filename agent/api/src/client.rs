@@ -1,22 +1,24 @@
 //! Typed calls for the node. Each call opens its own connection, because the agent may have restarted since
 //! the last one.
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use blixard_ipc::{Connection, IpcError};
+use blixard_ipc::{Connection, IpcError, MESSAGE_BYTES_MAX, Message};
 use blixard_netd_api::request::ROUTE_TIME_MAX;
 use blixard_netd_api::routing::{RoutingStatus, RoutingUpdate};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::outbound::Admission;
 use blixard_vmm_api::stats::Sample;
+use serde::Serialize;
 
 use crate::blob::{BlobRef, Digest};
 use crate::capture::{Capture, WantedDisk};
 use crate::changes::{PlanChange, ReportChange, ReportVersion};
 use crate::moves::{MoveReply, MoveRequest};
 use crate::plan::{Generation, HostPlan};
+use crate::protocol::{self, Numbered};
 use crate::report::HostReport;
 use crate::request::{Finding, OBSERVE_WAIT_MS_MAX, Problem, Reply, Request};
 use crate::usage::{HostUsage, Scope};
@@ -39,6 +41,9 @@ pub enum AgentError {
     /// The agent refused.
     #[error("the agent refused")]
     Refused(#[source] Problem),
+    /// The agent has another [protocol number](protocol), and has done nothing.
+    #[error("agent and node are of different versions: restart blixard-agent, then blixard-node")]
+    OtherProtocol,
     /// The reply does not fit the request.
     #[error("the agent sent an unexpected reply")]
     Confused,
@@ -254,10 +259,7 @@ impl AgentClient {
     /// See [`AgentError`].
     pub fn stop_all(&self, within: Duration) -> Result<(), AgentError> {
         let within_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
-        match self.call(&Request::StopAll { within_ms }, None, within.saturating_add(CALL_TIME_MAX))? {
-            (Reply::Done, _) => Ok(()),
-            _ => Err(AgentError::Confused),
-        }
+        self.call_unnumbered(&Request::StopAll { within_ms }, within.saturating_add(CALL_TIME_MAX))
     }
 
     /// See [`Request::DropVolume`].
@@ -384,15 +386,37 @@ impl AgentClient {
     fn call(
         &self,
         request: &Request,
-        descriptor: Option<std::os::fd::BorrowedFd<'_>>,
+        descriptor: Option<BorrowedFd<'_>>,
         time: Duration,
     ) -> Result<(Reply, Vec<OwnedFd>), AgentError> {
-        let connection = Connection::connect(&self.socket).map_err(AgentError::Unreachable)?;
-        let deadline = Instant::now() + time;
-        match connection.call(request, descriptor.as_slice(), deadline).map_err(AgentError::Unreachable)? {
-            (Reply::Refused(problem), _) => Err(AgentError::Refused(problem)),
-            answer => Ok(answer),
+        let message =
+            self.exchange(&Numbered::new(request), descriptor, time).map_err(AgentError::Unreachable)?;
+        match protocol::open(&message).map_err(AgentError::Unreachable)? {
+            None => Err(AgentError::OtherProtocol),
+            Some(Reply::Refused(problem)) => Err(AgentError::Refused(problem)),
+            Some(reply) => Ok((reply, message.descriptors)),
         }
+    }
+
+    /// Sends a request without a protocol number, whose reply is [`Reply::Done`].
+    pub(crate) fn call_unnumbered(&self, request: &impl Serialize, time: Duration) -> Result<(), AgentError> {
+        let reply = self.exchange(request, None, time).and_then(|message| message.decode());
+        match reply.map_err(AgentError::Unreachable)? {
+            Reply::Done => Ok(()),
+            Reply::Refused(problem) => Err(AgentError::Refused(problem)),
+            _ => Err(AgentError::Confused),
+        }
+    }
+
+    fn exchange(
+        &self,
+        request: &impl Serialize,
+        descriptor: Option<BorrowedFd<'_>>,
+        time: Duration,
+    ) -> Result<Message, IpcError> {
+        let (connection, deadline) = (Connection::connect(&self.socket)?, Instant::now() + time);
+        connection.send(request, descriptor.as_slice(), deadline)?;
+        connection.receive(MESSAGE_BYTES_MAX, Some(deadline))?.ok_or(IpcError::Closed)
     }
 }
 

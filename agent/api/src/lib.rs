@@ -9,7 +9,7 @@
 //! * `blob`: content by digest (images, kernels, initramfs)
 //! * [`plan`]: the desired state of a host
 //! * [`report`]: the observed state of a host
-//! * [`request`]: requests and replies
+//! * [`request`]: requests and replies; [`protocol`]: the number that they carry
 //! * [`capture`]: copies of disks for backups
 //! * [`storage`]: volumes on Ceph
 //! * [`moves`]: moves of VMs and volumes between hosts
@@ -27,10 +27,12 @@ pub mod held;
 pub mod memory_key;
 pub mod moves;
 pub mod plan;
+pub mod protocol;
 pub mod report;
 pub mod request;
 pub mod reserve;
 pub mod storage;
+mod upgrade;
 pub mod usage;
 
 pub use blixard_netd_api::routing;

@@ -69,8 +69,8 @@ pub struct HostPlan {
     pub vms: Vec<VmPlan>,
     /// Content to keep or to request, in addition to what the VMs name.
     pub blobs: Vec<BlobRef>,
-    /// The cluster that this plan comes from: a random or otherwise unique number that never changes. 0 if
-    /// the node does not send it. An agent that has VMs of another cluster refuses the plan.
+    /// The cluster that this plan comes from: a random or otherwise unique number that never changes. An agent
+    /// that has VMs of another cluster refuses the plan.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub cluster: u64,
     /// VMs and named volumes that a user removed: their volumes are deleted. Nothing else in a plan deletes a
@@ -112,25 +112,24 @@ pub struct HostPlan {
     /// the agent restarts before it is complete. A volume also does if its first attempt fails.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub copy_by: BTreeMap<VmId, u64>,
-    /// The outbound rules of projects. Only for agents with `has_keep`.
+    /// The outbound rules of projects.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub outbound: BTreeMap<String, Vec<Rule>>,
     /// Records of the cluster that concern this host, such as the services of its VMs. The agent only stores
-    /// the text for [`Request::StoredPlan`](crate::Request::StoredPlan). Only for agents with `has_keep`.
+    /// the text for [`Request::StoredPlan`](crate::Request::StoredPlan).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub memo: String,
-    /// Storages, and the volumes on them. Only for agents with `has_keep`.
+    /// Storages, and the volumes on them.
     #[serde(default, skip_serializing_if = "StoragePlan::is_empty")]
     pub storage: StoragePlan,
-    /// Moves from and to this host. Only for agents with `has_moves`.
+    /// Moves from and to this host.
     #[serde(default, skip_serializing_if = "MovesPlan::is_empty")]
     pub moves: MovesPlan,
-    /// The processor that guests get with each new start. Absent: all that this host has. Only for agents
-    /// with `has_moves`.
+    /// The processor that guests get with each new start. Absent: all that this host has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<CpuBaseline>,
     /// The kernels that new VMs get, by name, so that the agent can make templates ahead. `blobs` lists their
-    /// content. Only for agents with `has_moves`.
+    /// content.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kernels: BTreeMap<String, KernelPlan>,
 }
@@ -161,8 +160,6 @@ impl KernelPlan {
 pub struct KeepPlan {
     /// Project of the VM. The entry does not apply to a disk of another project with the same id.
     pub project: String,
-    /// Always true. Without it, the agent of an older version would let the volume expire.
-    pub stays: bool,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -178,8 +175,8 @@ pub struct VmPlan {
     pub vm: VmId,
     /// Name for people and host name of the guest.
     pub name: String,
-    /// Its project; empty if the node does not send it. The agent stores it with the VM's disk, and a VM of
-    /// another project with the same identity does not get that disk.
+    /// Its project. The agent stores it with the VM's disk, and a VM of another project with the same
+    /// identity does not get that disk.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,
     /// The placement that this plan belongs to.
@@ -256,34 +253,32 @@ pub struct VmPlan {
     /// from the copy in its snapshot.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<MountPlan>,
-    /// Parts of these volumes and all other mounts, for the guest. Only for agents with `has_keep`.
+    /// Parts of these volumes and all other mounts, for the guest.
     #[serde(default, skip_serializing_if = "Stack::is_empty")]
     pub stack: Stack,
-    /// Folders of the host that the guest mounts. Only for agents with `has_keep`.
+    /// Folders of the host that the guest mounts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shares: Vec<SharePlan>,
-    /// How many of the host's PCI devices of each kind it gets. Only for agents with `has_keep`.
+    /// How many of the host's PCI devices of each kind it gets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub devices: BTreeMap<String, u32>,
     /// Limits for its disk and network traffic. A running VM keeps those with which it was started.
     #[serde(default, skip_serializing_if = "LimitsPlan::is_default")]
     pub limits: LimitsPlan,
-    /// The volumes that the cluster enlarges when they get full. The VM's own has the id of the VM. Only for
-    /// agents with `has_keep`.
+    /// The volumes that the cluster enlarges when they get full. The VM's own has the id of the VM.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub growing: Vec<VmId>,
-    /// Its own outbound rules. Only for agents with `has_keep`.
+    /// Its own outbound rules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outbound: Option<Vec<Rule>>,
-    /// See [`Outbound::isolated`]. Only for agents with `has_keep`.
+    /// See [`Outbound::isolated`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub isolated: bool,
-    /// With [`Run::Running`]: the guest must not run for now, and its start does not end. Only for agents
-    /// with `has_moves`.
+    /// With [`Run::Running`]: the guest must not run for now, and its start does not end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inactive: Option<Inactive>,
     /// The agent suspends the VM when it has been idle for this many milliseconds, and wakes it when a packet
-    /// or a request needs the guest. Only for agents with `has_moves`.
+    /// or a request needs the guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_suspend_ms: Option<u64>,
 }
@@ -459,7 +454,7 @@ pub struct NamedVolumePlan {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saved: Option<SavedPlan>,
     /// The host mounts it for several VMs. This has an effect only on a new volume that is empty, or a copy
-    /// of a shared one. Only for agents with `has_keep`.
+    /// of a shared one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
 }
@@ -499,7 +494,7 @@ pub struct MountPlan {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
     /// The volume is a copy for this VM alone. Its disk is writable even if the mount is read-only, so that
-    /// the guest can replay the journal. Only for agents with `has_keep`.
+    /// the guest can replay the journal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
     /// The volume is shared, so the guest gets a file system instead of a disk.

@@ -37,43 +37,6 @@ pub struct HostReport {
     /// The host has a lease and the agent enforces it. This is also true after the lease has ended.
     #[serde(default)]
     pub leased: bool,
-    /// This agent understands [`HostPlan::cluster`], [`HostPlan::removed`], [`HostPlan::leased`] and
-    /// [`VmPlan::has_volume`]. Older agents refuse plans with fields that they do not know.
-    ///
-    /// [`HostPlan::cluster`]: crate::plan::HostPlan::cluster
-    /// [`HostPlan::removed`]: crate::plan::HostPlan::removed
-    /// [`HostPlan::leased`]: crate::plan::HostPlan::leased
-    /// [`VmPlan::has_volume`]: crate::plan::VmPlan::has_volume
-    #[serde(default)]
-    pub keeps_volumes: bool,
-    /// This agent understands [`VmPlan::module_image`](crate::plan::VmPlan::module_image).
-    #[serde(default)]
-    pub has_module_images: bool,
-    /// This agent understands [`HostPlan::name_options`](crate::plan::HostPlan::name_options).
-    #[serde(default)]
-    pub has_name_options: bool,
-    /// This agent understands [`HostPlan::volumes`](crate::plan::HostPlan::volumes), the fields of
-    /// [`VmPlan`](crate::plan::VmPlan) for host names and mounts, and those of netd for published ports and
-    /// allowed networks.
-    #[serde(default)]
-    pub has_attachments: bool,
-    /// This agent understands [`NamedVolumePlan::saved`](crate::plan::NamedVolumePlan::saved), and forks with
-    /// mounts.
-    #[serde(default)]
-    pub has_saved_volumes: bool,
-    /// This agent understands [`VmPlan::project`](crate::plan::VmPlan::project) and
-    /// [`NamedVolumePlan::project`](crate::plan::NamedVolumePlan::project).
-    #[serde(default)]
-    pub has_projects: bool,
-    /// This agent understands [`HostPlan::removed_projects`](crate::plan::HostPlan::removed_projects).
-    #[serde(default)]
-    pub has_removed_projects: bool,
-    /// This agent understands [`HostPlan::keep`](crate::plan::HostPlan::keep).
-    #[serde(default)]
-    pub has_keep: bool,
-    /// The agent understands [`VmPlan::ipv4_names_only`](crate::VmPlan::ipv4_names_only).
-    #[serde(default)]
-    pub has_ipv4_names: bool,
     /// A copy of a disk takes neither time nor space, because the host has a thin pool or reflinks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_free_copies: bool,
@@ -97,13 +60,6 @@ pub struct HostReport {
     /// The newest result for each planned storage. One is absent until this agent has checked its pool.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub storages: BTreeMap<String, StorageState>,
-    /// This agent understands [`HostPlan::moves`](crate::HostPlan::moves) and
-    /// [`VmPlan::inactive`](crate::VmPlan::inactive), and the fields and requests that belong to them.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_moves: bool,
-    /// The agent knows [`Request::Change`](crate::Request::Change).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_changes: bool,
     /// The processor that this host can give to guests, if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<CpuBaseline>,
@@ -159,10 +115,7 @@ pub struct KeptVolume {
     /// A user removed its VM ([`HostPlan::keep`](crate::plan::HostPlan::keep)).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub vm_removed: bool,
-    /// Always true. Without it, the agent of an older version would let the volume expire.
-    #[serde(default)]
-    pub stays: bool,
-    /// The image to which it holds the changes. Absent for a named volume, and if an older agent kept it.
+    /// The image to which it holds the changes. Absent for a named volume, and if it is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<BlobRef>,
     /// It was a shared volume, and can become one again.

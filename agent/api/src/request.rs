@@ -25,8 +25,7 @@ pub enum Request {
     /// Store this plan and make the host match it. Returns [`Reply::Report`] at once.
     Apply(HostPlan),
     /// Like [`Self::Apply`], for the difference from the stored plan. Returns [`Reply::Changes`]. Refused
-    /// with [`ProblemKind::NotNow`] if the agent needs the whole plan. Only agents that report
-    /// [`has_changes`](crate::HostReport::has_changes) know this and the next request.
+    /// with [`ProblemKind::NotNow`] if the agent needs the whole plan.
     Change {
         /// The difference.
         change: PlanChange,
@@ -40,7 +39,7 @@ pub enum Request {
         /// Longest wait, at most [`OBSERVE_WAIT_MS_MAX`].
         wait_ms: u64,
     },
-    /// Returns [`Reply::Plan`]. Only agents that report [`has_keep`](crate::HostReport::has_keep) know this.
+    /// Returns [`Reply::Plan`].
     StoredPlan,
     /// Returns [`Reply::Report`] as soon as the report is newer than (`agent_instance`, `revision`), or after
     /// `wait_ms`. The progress of a start within its phase may be reported up to a second late.
@@ -63,14 +62,12 @@ pub enum Request {
         generation: Generation,
     },
     /// Pass a change of the routing on to netd. Refused with [`ProblemKind::NotNow`] until the agent has a
-    /// plan from this process of the node. Returns [`Reply::Routing`]. Only agents that report
-    /// [`has_keep`](crate::HostReport::has_keep) know this.
+    /// plan from this process of the node. Returns [`Reply::Routing`].
     Route(RoutingUpdate),
     /// Store the content of the passed descriptor, a readable regular file. The agent copies and hashes it,
     /// and refuses it if size or digest differ. Returns [`Reply::Done`].
     PutBlob(BlobRef),
     /// Open content that the agent has for reading. Returns [`Reply::Stream`] with a read-only regular file.
-    /// Only agents that report [`has_attachments`](crate::HostReport::has_attachments) know this request.
     OpenBlob {
         /// Digest of the content.
         digest: Digest,
@@ -101,17 +98,17 @@ pub enum Request {
         /// The VM. Its VMM must run.
         vm: VmId,
     },
-    /// Read what the kernel counts for all VMs of the host. Returns [`Reply::Usage`]. Older agents refuse it,
-    /// and so do agents without cgroups.
+    /// Read what the kernel counts for all VMs of the host. Returns [`Reply::Usage`]. Agents without cgroups
+    /// refuse it.
     Usage,
-    /// Like [`Request::Usage`], but read only processor time. Older agents refuse it.
+    /// Like [`Request::Usage`], but read only processor time.
     CpuUsage,
-    /// Pass the addresses of an allowed name on to netd. Returns [`Reply::Done`]. Older agents refuse it.
+    /// Pass the addresses of an allowed name on to netd. Returns [`Reply::Done`].
     Admit(Admission),
     /// Check the host. Returns [`Reply::Findings`].
     Doctor,
     /// The host shuts down: stop all VMs, and begin no start any more. Returns [`Reply::Done`] when all have
-    /// ended. The only request that root may send too.
+    /// ended. The only request that root may send too. It needs no [protocol number](crate::protocol).
     StopAll {
         /// Time that the VMs have before they are killed, in milliseconds.
         within_ms: u64,
@@ -130,7 +127,7 @@ pub enum Request {
         vm: VmId,
     },
     /// Move a kept volume to another project, so that a named volume of that project can get it. Returns
-    /// [`Reply::Done`]. Only agents that report [`has_projects`](crate::HostReport::has_projects) know this.
+    /// [`Reply::Done`].
     AssignVolume {
         /// Identity of the kept volume.
         id: VmId,
@@ -141,9 +138,7 @@ pub enum Request {
     /// or block device that contains the whole disk. The copy is removed when the descriptor is closed. It is
     /// consistent as described at [`copy_of`](crate::plan::NamedVolumePlan::copy_of).
     ///
-    /// Without a thin pool and without reflinks this takes as long as copying the used blocks. Only agents
-    /// that report [`has_attachments`](crate::HostReport::has_attachments) know this request and the next
-    /// two.
+    /// Without a thin pool and without reflinks this takes as long as copying the used blocks.
     ExportVolume {
         /// The named or kept volume, or the VM with the disk.
         id: VmId,
@@ -167,15 +162,14 @@ pub enum Request {
     },
     /// Copy disks for a backup, and open the copies. Returns [`Reply::Captured`]. The disks to which a
     /// running VM writes are from one instant; disks of two running VMs are refused. Without a thin pool and
-    /// without reflinks this takes as long as copying the changed segments. Older agents refuse this request
-    /// and the next one.
+    /// without reflinks this takes as long as copying the changed segments.
     Capture {
         /// At most [`CAPTURED_DISKS_MAX`](crate::capture::CAPTURED_DISKS_MAX) different disks.
         disks: Vec<WantedDisk>,
     },
     /// Create an empty file without a name beside the volumes. Returns [`Reply::Stream`] with one descriptor
     /// to write it and one to read it. If the first one is closed by then, an import of the second one takes
-    /// the file instead of copying it. Refused on a host with a thin pool, and by older agents.
+    /// the file instead of copying it. Refused on a host with a thin pool.
     OpenImport,
     /// Like [`Request::RestoreVolume`], with a copy of the passed descriptor: a readable regular file with an
     /// ext4 file system, which the agent does not look at. Returns [`Reply::Done`].
@@ -190,8 +184,7 @@ pub enum Request {
         /// The key.
         key: MemoryKey,
     },
-    /// Carry out a step of a move. Returns [`Reply::Move`]. Only agents that report
-    /// [`has_moves`](crate::HostReport::has_moves) know this.
+    /// Carry out a step of a move. Returns [`Reply::Move`].
     Move {
         /// The move, which the plan lists.
         id: VmId,

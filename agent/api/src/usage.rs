@@ -27,7 +27,7 @@ pub struct HostUsage {
 pub struct VmUsage {
     /// The VM.
     pub vm: VmId,
-    /// Microseconds from [`HostUsage::at_us`] until its counters were read. Older agents do not send it.
+    /// Microseconds from [`HostUsage::at_us`] until its counters were read.
     #[serde(default)]
     pub after_us: u64,
     /// Processor time of guest and VMM in microseconds.

@@ -77,7 +77,6 @@ impl Kept {
             went_back: false,
             image: None,
             vm_removed: false,
-            stays: true,
             shared: false,
         };
         self.volumes().insert(id, (volume, State::Here));

@@ -94,7 +94,6 @@ fn describe(host: &Host, saved: &Saved, label: Label) -> Result<Option<KeptVolum
         went_back: false,
         image: label.image,
         vm_removed: false,
-        stays: true,
         shared: false,
     }))
 }

@@ -20,7 +20,7 @@ pub fn returned() {
     write(&agent, a.vm, b"one");
     agent.client.apply(plan(2, &[])).unwrap();
     let report = agent.until("gone", |report| report.vms.is_empty());
-    assert!(report.keeps_volumes && agent.vmms().is_empty());
+    assert!(agent.vmms().is_empty());
     let [kept] = report.kept.as_slice() else { panic!("{report:?}") };
     assert_eq!((kept.vm, kept.name.as_str(), kept.epoch), (a.vm, "a", a.epoch));
     assert_eq!((kept.size_bytes, read(&agent, kept.id)), (a.volume.size_bytes, *b"one"));
@@ -124,7 +124,7 @@ pub fn outlasts() {
         agent.client.apply(plan(3, std::slice::from_ref(&b))).unwrap();
         let lacks_room = |report: &HostReport| of(report, b.vm).is_some_and(|vm| vm.reason.is_some());
         let kept = agent.until("the new VM has no room", lacks_room).kept;
-        assert_eq!((kept.len(), kept[0].stays, read(&agent, id)), (1, true, *b"one"));
+        assert_eq!((kept.len(), read(&agent, id)), (1, *b"one"));
     }));
     nix::mount::umount2(&place, nix::mount::MntFlags::MNT_DETACH).unwrap();
     told.unwrap();
@@ -162,8 +162,8 @@ pub fn strays() {
     agent.client.apply(plan(2, std::slice::from_ref(&new))).unwrap();
     agent.until_phase(new.vm, Phase::Stopped);
     let report = agent.until("only the new VM is here", |report| report.vms.len() == 1);
-    let listed: Vec<_> = report.kept.iter().map(|kept| (kept.id, kept.stays)).collect();
-    assert_eq!(listed, [back, attached, adopted, dropped].map(|id| (id, true)));
+    let listed: Vec<_> = report.kept.iter().map(|kept| kept.id).collect();
+    assert_eq!(listed, [back, attached, adopted, dropped]);
     let complains = |report: &HostReport| report.problems.concat().contains("belong to no VM");
     assert!(complains(&report), "{report:?}");
 

@@ -38,7 +38,7 @@ pub fn cluster() {
     assert_eq!(agent.until_phase(a.vm, Phase::Running).vmm_pid, first.vmm_pid, "nothing ends before a plan");
     agent.client.apply(of_cluster(2, plan(1, &[]))).unwrap();
     let report = agent.until("gone", |report| report.vms.is_empty());
-    assert_eq!((report.kept.len(), report.kept[0].vm, report.kept[0].stays), (1, a.vm, true));
+    assert_eq!((report.kept.len(), report.kept[0].vm), (1, a.vm));
 }
 
 /// An agent that was killed after one of its VMs had run and ended.

@@ -67,7 +67,7 @@ fn assert_disks_stay(agent: &Agent) {
     kept.sort_by(|one, other| one.name.cmp(&other.name));
     let found: Vec<_> = kept.iter().map(|disk| (disk.name.as_str(), read(agent, disk.id))).collect();
     assert_eq!(found, [("warm", *b"own"), ("warm-mount-0", *b"one")]);
-    assert!(kept.iter().all(|disk| disk.stays && disk.project == "shop"), "{kept:?}");
+    assert!(kept.iter().all(|disk| disk.project == "shop"), "{kept:?}");
     let data = NamedVolumePlan { id: kept[1].vm, project: "shop".into(), exists: true, ..named(1, "data") };
     agent.client.apply(with(&[&data], plan(4, &[]))).unwrap();
     until_size(agent, &data, 64);
@@ -162,8 +162,8 @@ pub fn older_ledger() {
     agent.start();
     agent.client.apply(plan(5, &[a])).unwrap();
     let kept = agent.until("gone", |report| report.vms.len() == 1).kept;
-    let found: Vec<_> = kept.iter().map(|disk| (disk.stays, read(&agent, disk.id))).collect();
-    assert_eq!(found, [(true, *b"new")]);
+    let found: Vec<_> = kept.iter().map(|disk| read(&agent, disk.id)).collect();
+    assert_eq!(found, [*b"new"]);
 }
 
 pub fn replaced() {

@@ -75,7 +75,7 @@ pub fn keeps() {
         write(&agent, web.vm, &[number; 3]);
         // The removal of another project is none of this VM.
         let project = if number == 2 { "bank" } else { "shop" }.into();
-        let keep = [(web.vm, KeepPlan { project, stays: true })].into();
+        let keep = [(web.vm, KeepPlan { project })].into();
         agent.client.apply(HostPlan { keep, ..plan(generation + 1, &[]) }).unwrap();
         agent.until("removed", |report| report.vms.is_empty());
     }

@@ -8,6 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::plan::{NamedVolumePlan, VOLUMES_MAX};
+use blixard_agent_api::protocol::{self, Numbered};
 use blixard_agent_api::{AgentError, Generation, HostPlan, Phase, ProblemKind, Reply, Request, VmPlan};
 use blixard_ipc::Connection;
 use blixard_netd_api::NicId;
@@ -116,8 +117,9 @@ pub fn wrong_requests() {
         (Request::StopAll { within_ms: 3_600_001 }, "at most 3600000 milliseconds are allowed"),
     ] {
         let deadline = Instant::now() + Duration::from_secs(20);
-        let (reply, _) = connection.call::<Reply>(&request, &[], deadline).unwrap();
-        let Reply::Refused(problem) = reply else { panic!("{request:?} is not refused") };
+        connection.send(&Numbered::new(&request), &[], deadline).unwrap();
+        let reply = protocol::open(&connection.receive(1 << 16, Some(deadline)).unwrap().unwrap()).unwrap();
+        let Some(Reply::Refused(problem)) = reply else { panic!("{request:?} is not refused") };
         assert_eq!((problem.kind, problem.message.as_str()), (ProblemKind::Invalid, text));
     }
     // After an accepted shutdown no VM would start.

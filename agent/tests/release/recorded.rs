@@ -46,7 +46,6 @@ fn assert_as_reported(release: &str) {
     }
     let ((folder, mut before), (original, _)) = (unpacked(release, "agent"), unpacked(release, "agent"));
     assert_eq!((before.vms.len(), before.volumes.len(), before.kept.len()), (7, 4, 1));
-    before.kept.iter_mut().for_each(|kept| kept.stays = true);
     // Only the node stores when a volume was copied.
     before.volumes.iter_mut().for_each(|volume| volume.copied_at_ms = None);
     let requests = start_netd(folder.path());

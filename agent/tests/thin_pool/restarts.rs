@@ -45,11 +45,9 @@ fn save(host: &Host, number: u64, folder: &str) -> Saved {
     saved
 }
 
-/// The sizes of the kept volumes in MiB. Checks that all of them stay.
+/// The sizes of the kept volumes in MiB.
 fn kept(host: &Host) -> Vec<u64> {
-    let kept = host.kept.list();
-    assert!(kept.iter().all(|volume| volume.stays), "{kept:?}");
-    kept.iter().map(|volume| volume.size_bytes / MIB).collect()
+    host.kept.list().iter().map(|volume| volume.size_bytes / MIB).collect()
 }
 
 pub(super) fn missing(_: &Path, _: &Path) {

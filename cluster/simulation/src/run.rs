@@ -106,7 +106,6 @@ async fn simulate(settings: Settings, folder: PathBuf) -> Outcome {
     let mut dice = Dice::new(settings.seed);
     let trace = Trace::new(settings.print);
     let mut world = World::new(dice.fork(), trace.clone(), folder);
-    world.has_old_agents = Dice::new(settings.seed ^ 0x006f_6c64_5f5f_5f5f).chance(200);
     let mut checks = Checks::default();
     let history = History::default();
     let usual = dice.pick(&[3, 3, 3, 3, 4, 5]).unwrap_or(3);

@@ -93,8 +93,6 @@ pub struct World {
     pub vacant: Vec<Arc<Host>>,
     /// The hosts of all nodes.
     pub fleet: Fleet,
-    /// New hosts get agents without moves.
-    pub has_old_agents: bool,
     /// The feature level at which the cluster is created.
     pub level: u32,
     /// Nodes work with an old state as it is, as the programs that have written it did.
@@ -154,7 +152,6 @@ impl World {
             running: Running::default(),
             vacant: Vec::new(),
             fleet: Fleet::default(),
-            has_old_agents: false,
             level: feature_level(),
             has_old_program: false,
             dice,
@@ -175,9 +172,6 @@ impl World {
             Host::new(node, clock, dice, self.census.clone(), self.trace.clone())
         });
         let disk = Disk::new(self.dice.fork());
-        if self.has_old_agents {
-            host.make_old();
-        }
         self.fleet.add(node, Arc::clone(&host));
         let machine = Machine {
             host,

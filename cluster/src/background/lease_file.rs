@@ -8,11 +8,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_agent_api::{Generation, HeldLease};
+use blixard_agent_api::{AgentClient, Generation, HeldLease};
 use tokio_util::sync::CancellationToken;
 
 use super::lease::LeaseForwarder;
 use crate::host::local::Local;
+use crate::host::upgrade;
 use crate::raft::Consensus;
 
 /// Time between two checks, a small part of a lease. The file is behind the lease that the node holds by at
@@ -21,6 +22,8 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// The loop that writes the lease file.
 pub struct LeaseFile {
+    /// The agent, for the time in which it has another protocol.
+    pub agent: AgentClient,
     /// Where leases come from.
     pub consensus: Consensus,
     /// The agent's reports, which say by which plan it works.
@@ -34,8 +37,12 @@ pub struct LeaseFile {
 impl LeaseFile {
     /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) {
-        let Self { consensus, local, path, boot } = self;
-        pass_on(consensus, local, boot, |held| write(path.clone(), held), stop).await;
+        let Self { agent, consensus, local, path, boot } = self;
+        let write = |held: HeldLease| {
+            upgrade::pass_lease(&agent, &consensus, &local, &held);
+            write(path.clone(), held)
+        };
+        pass_on(consensus.clone(), Arc::clone(&local), boot, write, stop).await;
     }
 }
 

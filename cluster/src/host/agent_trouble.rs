@@ -32,7 +32,7 @@ const REASON_MAX: usize = 300;
 /// What is wrong now, and whether the agent can do nothing at all.
 fn trouble(host: &Host) -> Option<(String, bool)> {
     if let Link::Down { reason } = &host.link {
-        return Some((format!("{}: {reason}", AgentTrouble::SILENT), true));
+        return Some((format!("{}: {reason}", AgentTrouble::SILENT), !host.has_other_protocol));
     }
     let plan = host.trouble.as_ref().map(|trouble| (trouble.reason.clone(), trouble.is_stuck));
     let lease = host.no_lease.clone().map(|reason| (reason, true));
@@ -128,7 +128,7 @@ pub(super) async fn report(consensus: &Consensus, local: &Local, agent: &dyn Age
         hosts.mark_unchanged();
         let due = {
             let state = consensus.replica().state();
-            let known = state.node(consensus.node()).filter(|_| state.tracks_agents());
+            let known = state.node(consensus.node());
             let (lease_ms, now_ms, host) = (Settings::of(&state).lease_ms, clock.boottime_ms(), local.host());
             if state.has_leases() && trouble(&host).is_some() {
                 let lease = consensus.pulse().holder().lease(state.revision());
@@ -171,7 +171,14 @@ mod tests {
 
     fn host(link: Link, trouble: Option<(&str, bool)>) -> Host {
         let trouble = trouble.map(|(reason, is_stuck)| Trouble { reason: reason.into(), is_stuck });
-        Host { link, seen: None, trouble, no_lease: None, sending: Default::default() }
+        Host {
+            link,
+            has_other_protocol: false,
+            seen: None,
+            trouble,
+            no_lease: None,
+            sending: Default::default(),
+        }
     }
 
     fn down() -> Host {
@@ -239,6 +246,11 @@ mod tests {
         let refuses = |is_stuck| host(Link::Up, Some(("no", is_stuck)));
         assert_eq!(reported(&[(200, refuses(false))]), [(10, Some(false))]);
         assert_eq!(reported(&[(200, refuses(true))]), [(10, Some(false)), (60, Some(true))]);
+    }
+
+    #[test]
+    fn an_agent_with_another_protocol_keeps_its_vms() {
+        assert_eq!(reported(&[(200, Host { has_other_protocol: true, ..down() })]), [(10, Some(false))]);
     }
 
     #[test]

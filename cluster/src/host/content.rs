@@ -23,9 +23,7 @@ pub struct AgentStore {
 
 impl OtherStore for AgentStore {
     fn list(&self) -> Vec<BlobRef> {
-        // Older agents do not give content back.
-        let report = self.local.host().seen.map(|seen| seen.report).filter(|report| report.has_attachments);
-        report.map(|report| report.blobs.clone()).unwrap_or_default()
+        self.local.host().seen.map(|seen| seen.report.blobs.clone()).unwrap_or_default()
     }
 
     fn open(&self, digest: Digest) -> io::Result<File> {
@@ -79,13 +77,13 @@ impl HostSync {
     async fn release(&self, digest: Digest, is_fetched: bool) {
         // Otherwise this node would miss the content until the next report.
         let Ok(report) = self.agent.observe(0, 0, 0).await else { return };
-        let gives_back = report.has_attachments && report.blobs.iter().any(|blob| blob.digest == digest);
+        let gives_back = report.blobs.iter().any(|blob| blob.digest == digest);
         self.local.see(report);
         let is_spare = {
             let state = self.consensus.replica().state();
             let is_planned =
                 || state.planned_on(self.consensus.node()).iter().any(|blob| blob.digest == digest);
-            gives_back && state.agents_keep_content() && (is_fetched || is_planned())
+            gives_back && (is_fetched || is_planned())
         };
         if !is_spare {
             return;

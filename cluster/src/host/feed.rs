@@ -18,10 +18,9 @@ use crate::watch;
 /// The stream of one node's plan.
 pub trait PlanFeed: Send {
     /// Waits until the generation of the newest plan differs from `after`, and returns the plan. `None` when
-    /// there will be no more plans. With `may_change`, the caller has the plan that was returned last, and
-    /// may get the difference from it.
-    fn next(&mut self, after: Option<u64>, may_change: bool)
-    -> impl Future<Output = Option<NextPlan>> + Send;
+    /// there will be no more plans. With `after`, the caller has the plan that was returned last, and may get
+    /// the difference from it.
+    fn next(&mut self, after: Option<u64>) -> impl Future<Output = Option<NextPlan>> + Send;
 }
 
 /// The feed of a node that holds a replica.
@@ -41,14 +40,14 @@ impl ReplicaFeed {
         Self { consensus, local, revisions, planner: Planner::default(), unread }
     }
 
-    fn newest(&mut self, after: Option<u64>, may_change: bool) -> Option<NextPlan> {
+    fn newest(&mut self, after: Option<u64>) -> Option<NextPlan> {
         let node = self.consensus.node();
         let state = self.consensus.replica().state();
         let generation = state.node(node)?.plan_generation;
         if Some(generation) == after {
             return None;
         }
-        if !may_change {
+        if after.is_none() {
             self.planner = Planner::default();
         }
         self.planner.next(&state, node, self.unread.take().as_ref())
@@ -56,13 +55,13 @@ impl ReplicaFeed {
 }
 
 impl PlanFeed for ReplicaFeed {
-    async fn next(&mut self, after: Option<u64>, may_change: bool) -> Option<NextPlan> {
+    async fn next(&mut self, after: Option<u64>) -> Option<NextPlan> {
         let local = Arc::clone(&self.local);
         loop {
             let planning = local.planning.write().await;
             // Mark before reading the state, so that a change in between wakes this task again.
             self.revisions.mark_unchanged();
-            if let Some(plan) = self.newest(after, may_change) {
+            if let Some(plan) = self.newest(after) {
                 return Some(plan);
             }
             drop(planning);

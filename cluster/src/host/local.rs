@@ -10,9 +10,10 @@ use blixard_util::locks::ignore_poison;
 use super::routing::Routed;
 pub use super::seen::Seen;
 use super::usage::Recent;
+use crate::errors::chain;
 use crate::usage::history::History;
 use crate::watch;
-use blixard_agent_api::{HostPlan, ReportChange};
+use blixard_agent_api::{AgentError, HostPlan, ReportChange};
 use blixard_api::VmId;
 
 /// Whether the agent answers.
@@ -34,6 +35,8 @@ pub enum Link {
 pub struct Host {
     /// Whether the agent answers.
     pub link: Link,
+    /// The link is down because the agent has another protocol number. It still runs its VMs.
+    pub has_other_protocol: bool,
     /// Its newest report.
     pub seen: Option<Seen>,
     /// Why the agent does not accept the newest plan.
@@ -78,8 +81,14 @@ pub struct Local {
 
 impl Default for Local {
     fn default() -> Self {
-        let host =
-            Host { link: Link::Unknown, seen: None, trouble: None, no_lease: None, sending: BTreeSet::new() };
+        let host = Host {
+            link: Link::Unknown,
+            has_other_protocol: false,
+            seen: None,
+            trouble: None,
+            no_lease: None,
+            sending: BTreeSet::new(),
+        };
         Self {
             host: watch::Sender::new(host),
             routed: watch::Sender::new(Routed::default()),
@@ -152,7 +161,7 @@ impl Local {
     pub fn see(&self, report: impl Into<ReportChange>) {
         let at = Instant::now();
         self.host.send_modify(|host| {
-            host.link = Link::Up;
+            (host.link, host.has_other_protocol) = (Link::Up, false);
             // If there is a lease, the agent gets the next one soon, and its answer shows whether
             // it accepts it.
             host.no_lease = None;
@@ -161,11 +170,11 @@ impl Local {
     }
 
     /// Notes that the agent did not answer.
-    pub fn lost(&self, reason: String) {
+    pub fn lost(&self, error: &AgentError) {
         self.host.send_if_modified(|host| {
-            let link = Link::Down { reason };
+            let link = Link::Down { reason: chain(error) };
             let news = host.link != link;
-            host.link = link;
+            (host.link, host.has_other_protocol) = (link, matches!(error, AgentError::OtherProtocol));
             news
         });
     }

@@ -13,20 +13,25 @@
 //! * `restore`: compares a restored state with the plan that the agent has stored
 //! * [`routing`]: sends tunnels, routes and services to netd, and announces the host's key
 //! * [`sync`]: the loops that exchange plans, reports and content
+//! * `news`: what a report says that the state lacks; `copies`: which content is sent next; both pure
+//! * `upgrade`: keeps the lease of an agent that was not restarted with this node
 
 mod agent_trouble;
 pub(crate) mod arrivals;
 pub(crate) mod content;
+mod copies;
 pub mod disks;
 mod disposable;
 mod feed;
 pub mod local;
 pub mod names;
+pub(crate) mod news;
 mod preparations;
 mod restore;
 pub mod routing;
 mod seen;
 pub mod sync;
+pub(crate) mod upgrade;
 pub(crate) mod usage;
 
 pub(crate) use blixard_state::plan;
@@ -52,18 +57,20 @@ pub type Asked<T> = BoxFuture<'static, Result<T, AgentError>>;
 
 /// The requests of a node to its agent. Frequent requests are asynchronous and need no waiting thread, so
 /// that a simulation can answer them in simulated time. The other calls block.
+///
+/// The defaults are for simulated agents, which answer only some requests.
 pub trait Agent: Send + Sync + 'static {
     /// Store this plan and work toward it.
     fn apply(&self, plan: HostPlan) -> Asked<HostReport>;
-    /// Store this change of the plan, and return what has changed since that report. Older agents refuse.
+    /// Store this change of the plan, and return what has changed since that report.
     fn change(&self, _change: PlanChange, _seen: ReportVersion) -> Asked<ReportChange> {
         std::future::ready(Err(AgentError::Confused)).boxed()
     }
-    /// Like [`Self::observe`], with only what has changed. Older agents refuse.
+    /// Like [`Self::observe`], with only what has changed.
     fn observe_changes(&self, seen: ReportVersion, wait_ms: u64) -> Asked<ReportChange> {
         self.observe(seen.agent_instance, seen.revision, wait_ms).map(|report| report.map(Into::into)).boxed()
     }
-    /// Return the stored plan. Older agents refuse.
+    /// Return the stored plan.
     fn stored_plan(&self) -> Asked<HostPlan> {
         std::future::ready(Err(AgentError::Confused)).boxed()
     }
@@ -72,7 +79,7 @@ pub trait Agent: Send + Sync + 'static {
     /// Allow VMs that may be started elsewhere to run until this moment of CLOCK_BOOTTIME, if the agent's
     /// plan is at least this new. `None`: there are no leases any more.
     fn renew(&self, until_ms: Option<u64>, generation: Generation) -> Asked<()>;
-    /// Pass a change of the routing on to netd. Older agents refuse.
+    /// Pass a change of the routing on to netd.
     fn route(&self, _update: RoutingUpdate) -> Asked<RoutingStatus> {
         std::future::ready(Err(AgentError::Confused)).boxed()
     }
@@ -88,7 +95,7 @@ pub trait Agent: Send + Sync + 'static {
     /// Open content that the agent has.
     ///
     /// # Errors
-    /// See [`AgentError`]. Older agents refuse.
+    /// See [`AgentError`].
     fn open_blob(&self, _digest: Digest) -> Result<OwnedFd, AgentError> {
         Err(AgentError::Confused)
     }
@@ -120,7 +127,7 @@ pub trait Agent: Send + Sync + 'static {
     /// Read what the kernel counts for all VMs of the host.
     ///
     /// # Errors
-    /// See [`AgentError`]. Older agents refuse.
+    /// See [`AgentError`].
     fn usage(&self, _scope: Scope) -> Result<HostUsage, AgentError> {
         Err(AgentError::Confused)
     }
@@ -137,11 +144,11 @@ pub trait Agent: Send + Sync + 'static {
     /// Move a kept volume to another project.
     ///
     /// # Errors
-    /// See [`AgentError`]. Older agents refuse.
+    /// See [`AgentError`].
     fn assign_volume(&self, _id: VmId, _project: String) -> Result<(), AgentError> {
         Err(AgentError::Confused)
     }
-    /// Let a VM reach the addresses of a name. Older agents refuse.
+    /// Let a VM reach the addresses of a name.
     fn admit(&self, _admission: Admission) -> Asked<()> {
         std::future::ready(Err(AgentError::Confused)).boxed()
     }
@@ -152,46 +159,46 @@ pub trait Agent: Send + Sync + 'static {
     /// Open a copy of a volume for reading.
     ///
     /// # Errors
-    /// See [`AgentError`]. Older agents refuse.
+    /// See [`AgentError`].
     fn export_volume(&self, _id: VolumeId) -> Result<OwnedFd, AgentError> {
         Err(AgentError::Confused)
     }
     /// Fill a new volume with this content.
     ///
     /// # Errors
-    /// See [`AgentError`]. Older agents refuse.
+    /// See [`AgentError`].
     fn import_volume(&self, _id: VolumeId, _disk: &File) -> Result<(), AgentError> {
         Err(AgentError::Confused)
     }
     /// Put a copy of a volume in the place of the disk of a VM that does not run.
     ///
     /// # Errors
-    /// See [`AgentError`]. Older agents refuse.
+    /// See [`AgentError`].
     fn restore_volume(&self, _id: VolumeId, _vm: VmId) -> Result<(), AgentError> {
         Err(AgentError::Confused)
     }
     /// Copy disks at one instant, or only their changes.
     ///
     /// # Errors
-    /// See [`AgentError`]. Older agents refuse.
+    /// See [`AgentError`].
     fn capture(&self, _disks: &[WantedDisk]) -> Result<Capture, AgentError> {
         Err(AgentError::Confused)
     }
     /// Put this content in the place of the disk of a VM that does not run.
     ///
     /// # Errors
-    /// See [`AgentError`]. Older agents refuse.
+    /// See [`AgentError`].
     fn import_disk(&self, _vm: VmId, _disk: &File) -> Result<(), AgentError> {
         Err(AgentError::Confused)
     }
     /// Create a file that an import can take without a copy. Returns it for writing and for reading.
     ///
     /// # Errors
-    /// See [`AgentError`]. Older agents refuse, and so do those with a thin pool.
+    /// See [`AgentError`]. Agents with a thin pool refuse.
     fn open_import(&self) -> Result<[File; 2], AgentError> {
         Err(AgentError::Confused)
     }
-    /// Do one step of a move. Older agents refuse.
+    /// Do one step of a move.
     fn move_request(&self, _id: VmId, _request: MoveRequest) -> Asked<(MoveReply, Option<OwnedFd>)> {
         std::future::ready(Err(AgentError::Confused)).boxed()
     }

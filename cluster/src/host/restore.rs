@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use blixard_agent_api::{HostPlan, HostReport, VmPlan};
+use blixard_agent_api::VmPlan;
 
 use super::Agent;
 use super::local::{Local, Trouble};
-use super::sync::observed;
+use super::news::observed;
 use crate::errors::chain;
 use crate::raft::Consensus;
 use crate::state::restore::compare;
@@ -41,12 +41,12 @@ pub(super) async fn run(consensus: &Consensus, local: &Local, agent: &dyn Agent)
 
 async fn compare(consensus: &Consensus, agent: &dyn Agent) -> Result<(), String> {
     let report = agent.observe(0, 0, 0).await.map_err(|error| chain(&error))?;
-    let stored = stored_plan(consensus, agent, &report).await?;
+    let stored = agent.stored_plan().await.map_err(|error| chain(&error))?;
     let observed = |plan: &VmPlan| {
         let at = report.vms.binary_search_by_key(&plan.vm, |vm| vm.vm).ok()?;
         let vm = report.vms.get(at).filter(|vm| vm.epoch == plan.epoch)?;
         // The output of a health check is not masked yet. The next report brings it.
-        Some(Observed { health: None, ..observed(vm, true) })
+        Some(Observed { health: None, asleep: false, can_migrate: false, ..observed(vm) })
     };
     let commands = compare::commands(&consensus.replica().state(), consensus.node(), &stored, observed);
     for command in commands {
@@ -56,21 +56,4 @@ async fn compare(consensus: &Consensus, agent: &dyn Agent) -> Result<(), String>
     }
     tracing::info!("this host was compared with the restored state: see blixard cluster restore status");
     Ok(())
-}
-
-/// An older agent does not return its plan. That is harmless only if there is nothing to adopt.
-async fn stored_plan(
-    consensus: &Consensus,
-    agent: &dyn Agent,
-    report: &HostReport,
-) -> Result<HostPlan, String> {
-    if report.has_keep {
-        return agent.stored_plan().await.map_err(|error| chain(&error));
-    }
-    let empty = HostPlan { generation: report.generation, ..HostPlan::default() };
-    let has_any = !report.vms.is_empty() || !report.volumes.is_empty();
-    if has_any && consensus.replica().state().is_behind(consensus.node(), &empty) {
-        return Err("its agent is too old; upgrade and restart blixard-agent".into());
-    }
-    Ok(empty)
 }

@@ -7,7 +7,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_agent_api::AgentError;
 use blixard_agent_api::usage::{HostUsage, Scope};
 use blixard_api::VmId;
 use blixard_api::stats::NodeStats;
@@ -32,7 +31,7 @@ pub struct Reading {
     scope: Scope,
     /// The host, without its name and its space for disks.
     pub host: NodeStats,
-    /// What the agent has read; `None` if it does not answer or is older.
+    /// What the agent has read; `None` if it does not answer.
     pub vms: Option<HostUsage>,
     /// Bytes received and sent by each network interface, as the host sees it.
     interfaces: HashMap<String, (u64, u64)>,
@@ -40,11 +39,7 @@ pub struct Reading {
 
 impl Reading {
     fn now(agent: &dyn Agent, clock: &Clock, scope: Scope) -> Self {
-        let (scope, vms) = match agent.usage(scope) {
-            // Older agents can only read everything.
-            Err(AgentError::Refused(_)) if scope == Scope::Cpu => (Scope::All, agent.usage(Scope::All)),
-            vms => (scope, vms),
-        };
+        let vms = agent.usage(scope);
         if let Err(error) = &vms {
             tracing::debug!("cannot read the use of VMs: {}", chain(error));
         }

@@ -382,6 +382,7 @@ impl From<AgentError> for Failure {
             },
             AgentError::Unreachable(_) => Self::unavailable(chain(&error))
                 .suggest("is blixard-agent running? systemctl status blixard-agent"),
+            AgentError::OtherProtocol => Self::unavailable(chain(&error)),
             AgentError::Confused => Self::internal(chain(&error)),
         }
     }

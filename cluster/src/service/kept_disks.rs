@@ -360,7 +360,7 @@ impl Api {
             kept_at_ms: kept.since_ms,
             reason: reason(&state, here, kept),
             named: was_named(kept),
-            stays: kept.stays,
+            stays: true,
             shared: kept.shared,
         };
         seen.report.kept.iter().map(view).collect()

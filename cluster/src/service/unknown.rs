@@ -6,7 +6,7 @@ use blixard_api::vm::UnknownState;
 
 use super::Api;
 use crate::host::local::{Host, Link};
-use crate::host::sync;
+use crate::host::news;
 use crate::liveness::Outreach;
 use crate::state::{NodeRecord, NodeStatus, Silence, State, VmRecord};
 
@@ -97,7 +97,7 @@ fn is_confirmed(host: &Host, vm: &VmRecord) -> bool {
     !vm.can_be_moved()
         && report.is_some_and(|report| {
             (report.epoch.0, report.start.0) == (vm.epoch, observed.start)
-                && sync::phase(report.phase) == observed.phase
+                && news::phase(report.phase) == observed.phase
                 && report.health.as_ref().map(|it| it.state) == observed.health.as_ref().map(|it| it.state)
         })
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use blixard_agent_api::plan::{DomainsPlan, KeepPlan, KernelPlan, NicPlan, OnLeaseEnd, VOLUME_BYTES_MIN};
+use blixard_agent_api::plan::{DomainsPlan, KeepPlan, KernelPlan, NicPlan, OnLeaseEnd};
 use blixard_agent_api::{
-    Epoch, ForkPlan, Generation, HostPlan, HostReport, LimitsPlan, MountPlan, NamedVolumePlan, Run, Start,
-    VmPlan, VolumePlan,
+    Epoch, ForkPlan, Generation, HostPlan, LimitsPlan, MountPlan, NamedVolumePlan, Run, Start, VmPlan,
+    VolumePlan,
 };
 use blixard_api::attachments::{HostAddress, Mount, Port};
 use blixard_api::placement::OnNodeLoss;
-use blixard_api::vm::{Desired, grace_default};
+use blixard_api::vm::Desired;
 use blixard_api::{VmId, VolumeId, attachments};
 use blixard_netd_api::{NetworkSpec, NicId, NicSpec, PortSpec, Protocol};
 use blixard_vmm_api::guest::RESCUE_WORD;
@@ -94,7 +94,7 @@ pub(crate) fn plan_with(
     let kept = |vm: &VmRecord| vm.keep_disk.filter(|_| !vm.has_own_volume);
     let removed_vms = all.iter().filter(|vm| vm.desired == Desired::Gone && kept(vm).is_none());
     let keeping = all.iter().filter(|vm| kept(vm).is_some());
-    let keep = keeping.map(|vm| (vm.id, KeepPlan { project: vm.project.clone(), stays: true }));
+    let keep = keeping.map(|vm| (vm.id, KeepPlan { project: vm.project.clone() }));
     let removed_volumes = state.volumes_on(node).filter(|volume| volume.removed_since > 0);
     let removed: Vec<_> = removed_vms
         .map(|vm| (vm.id, vm.project.clone()))
@@ -163,183 +163,6 @@ fn networks(state: &State, needed: Vec<&NetworkRecord>) -> Vec<NetworkSpec> {
         ..network_spec(state, network)
     });
     unused.into_iter().chain(needed.into_iter().map(|network| network_spec(state, network))).collect()
-}
-
-/// Which of the newer fields of a plan an agent understands.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Understood {
-    volumes: bool,
-    module_images: bool,
-    name_options: bool,
-    attachments: bool,
-    saved_volumes: bool,
-    projects: bool,
-    removed_projects: bool,
-    ipv4_names: bool,
-    keep: bool,
-    moves: bool,
-    changes: bool,
-}
-
-impl Understood {
-    /// What the agent with this report understands.
-    pub fn by(agent: &HostReport) -> Self {
-        Self {
-            volumes: agent.keeps_volumes,
-            module_images: agent.has_module_images,
-            name_options: agent.has_name_options,
-            attachments: agent.has_attachments,
-            saved_volumes: agent.has_saved_volumes,
-            projects: agent.has_projects,
-            removed_projects: agent.has_removed_projects,
-            ipv4_names: agent.has_ipv4_names,
-            keep: agent.has_keep,
-            moves: agent.has_moves,
-            changes: agent.has_changes,
-        }
-    }
-
-    /// Whether it takes the difference between two plans. It then understands all fields too.
-    pub fn has_changes(self) -> bool {
-        self.changes
-    }
-
-    /// The oldest agents delete the disk of every VM that leaves the plan. For them, a removed VM whose disk
-    /// must be kept stays planned as stopped, until the agent is upgraded.
-    pub fn hold_removals(self, state: &State, plan: &mut HostPlan) {
-        if !self.volumes {
-            let held = plan.keep.keys().filter_map(|id| state.vm(*id));
-            plan.vms.extend(held.map(|vm| VmPlan { nic: None, more_nics: Vec::new(), ..vm_plan(state, vm) }));
-        }
-    }
-
-    /// The plan without the other fields, because an agent refuses those that it does not know.
-    pub fn part_of(self, mut plan: HostPlan) -> HostPlan {
-        if !self.moves {
-            moves::plan::withhold(&mut plan);
-            plan.cpu = None;
-            plan.kernels.clear();
-            plan.vms.iter_mut().for_each(|vm| (vm.inactive, vm.idle_suspend_ms) = (None, None));
-        }
-        if !self.keep {
-            storage::plan::withhold(&mut plan);
-            crate::project::outbound::withhold(&mut plan);
-            plan.networks.iter_mut().for_each(|network| network.allowed_ports.clear());
-        }
-        if !self.volumes {
-            (plan.cluster, plan.leased) = (0, false);
-            plan.removed.clear();
-        }
-        if !self.name_options {
-            plan.name_options = NameOptions::default();
-        }
-        if !self.attachments {
-            plan.volumes.clear();
-            plan.networks.iter_mut().for_each(|network| network.allowed.clear());
-        }
-        if !self.saved_volumes {
-            plan.volumes = plan.volumes.iter().map(NamedVolumePlan::without_saved).collect();
-        }
-        if !self.projects {
-            plan.vms.iter_mut().for_each(|vm| vm.project.clear());
-            plan.volumes.iter_mut().for_each(|volume| volume.project.clear());
-        }
-        if !self.keep {
-            // The agent keeps the disk of a VM that is merely missing in the plan.
-            plan.keep.clear();
-            (plan.restored_at_ms, plan.keeps_all) = (0, false);
-            plan.copy_by.clear();
-            plan.vms.iter_mut().for_each(|vm| vm.growing.clear());
-            plan.disk_images.clear();
-            plan.memo.clear();
-            without_further_subnets(&mut plan);
-            // It would make a disk of a shared volume. It waits for content instead.
-            for volume in &mut plan.volumes {
-                volume.import |= std::mem::take(&mut volume.shared);
-            }
-        }
-        if !self.removed_projects {
-            plan.removed_projects.clear();
-        }
-        let networks = &plan.networks;
-        for vm in &mut plan.vms {
-            vm.has_volume &= self.volumes;
-            vm.ipv4_names_only &= self.ipv4_names;
-            if !self.keep && (!vm.more_nics.is_empty() || vm.domains.is_some() || vm.hostname.contains('_')) {
-                // The VM waits for an agent that gives it all its networks and names.
-                (vm.more_nics, vm.domains, vm.hostname) = (Vec::new(), None, vm.hostname.replace('_', "-"));
-                if vm.run == Run::Running {
-                    vm.run = Run::Stopped { grace_ms: grace_default() };
-                }
-            }
-            vm.mounts.iter_mut().for_each(|mount| mount.private &= self.keep);
-            vm.module_image = vm.module_image.filter(|_| self.module_images);
-            if !self.keep {
-                // Such an agent would drop the process settings, or refuse the whole plan. The VM waits.
-                let workload = vm.workload.take_if(|workload| workload.is_beyond_release());
-                let health = vm.health.take_if(|check| check.is_beyond_release());
-                if (workload.is_some() || health.is_some()) && vm.run == Run::Running {
-                    vm.run = Run::Stopped { grace_ms: grace_default() };
-                }
-            }
-            // Without its mounts a VM would write its data elsewhere. It waits for a newer agent.
-            if !self.keep && !std::mem::take(&mut vm.stack).is_empty() && vm.run == Run::Running {
-                vm.run = Run::Stopped { grace_ms: grace_default() };
-            }
-            if !self.keep && !std::mem::take(&mut vm.devices).is_empty() && vm.run == Run::Running {
-                vm.run = Run::Stopped { grace_ms: grace_default() };
-            }
-            if !self.keep && vm.needs_virtiofsd() {
-                vm.shares.clear();
-                vm.mounts.retain(|mount| !mount.shared);
-                vm.run = Run::Stopped { grace_ms: grace_default() };
-            }
-            let knows = |fork: ForkPlan| self.saved_volumes && (self.keep || fork.of == vm.vm);
-            if !vm.fork.is_none_or(knows) && !vm.mounts.is_empty() {
-                // Such an agent would refuse the whole plan. A VM that has not continued from its snapshot
-                // yet waits for a newer agent.
-                vm.fork = None;
-                if !vm.has_volume && vm.run == Run::Running {
-                    vm.run = Run::Stopped { grace_ms: grace_default() };
-                }
-            }
-            if !self.attachments {
-                vm.hostname.clear();
-                vm.name = vm.name.replace('_', "-");
-                vm.replace_grace_ms = None;
-                vm.hosts.clear();
-                // Without its volumes a VM would write its data elsewhere, and without its limits it could
-                // slow others down. It waits for a newer agent. It stays in the plan, because the agent would
-                // soon delete the disk of a VM that it no longer lists.
-                if vm.needs_attachments() && vm.run == Run::Running {
-                    vm.run = Run::Stopped { grace_ms: grace_default() };
-                }
-                vm.mounts.clear();
-                vm.limits = LimitsPlan::default();
-                // Such an agent cannot enlarge a disk, and starts no VM whose disk is smaller than planned.
-                if vm.has_volume {
-                    vm.volume.size_bytes = VOLUME_BYTES_MIN;
-                }
-                if let Some(nic) = &mut vm.nic {
-                    nic.spec.ports.clear();
-                    connect_neighbours(nic, networks);
-                }
-            }
-        }
-        plan
-    }
-}
-
-/// An older agent refuses a plan with further subnets. Their VMs wait for a newer one.
-fn without_further_subnets(plan: &mut HostPlan) {
-    let further: Vec<_> = plan.networks.iter().flat_map(|network| network.subnets.iter().skip(2)).collect();
-    let is_further = |address: &IpAddr| further.iter().any(|subnet| subnet.contains(*address));
-    for vm in &mut plan.vms {
-        if vm.nic.take_if(|nic| nic.spec.addresses.iter().any(is_further)).is_some() {
-            vm.run = Run::Stopped { grace_ms: grace_default() };
-        }
-    }
-    plan.networks.iter_mut().for_each(|network| network.subnets.truncate(2));
 }
 
 fn network_spec(state: &State, network: &NetworkRecord) -> NetworkSpec {
@@ -550,16 +373,5 @@ pub fn port_spec(port: &Port) -> PortSpec {
         host: port.host,
         nic: port.vm,
         count: port.count,
-    }
-}
-
-/// Tells the guest that its neighbours are on the link. Agents that do not route nics connect them by a
-/// bridge.
-fn connect_neighbours(nic: &mut NicPlan, networks: &[NetworkSpec]) {
-    let Some(network) = networks.iter().find(|network| network.name == nic.spec.network) else { return };
-    for (address, prefix) in &mut nic.addresses {
-        if let Some(subnet) = network.subnets.iter().find(|subnet| subnet.contains(*address)) {
-            *prefix = subnet.prefix;
-        }
     }
 }

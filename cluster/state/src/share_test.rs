@@ -1,11 +1,10 @@
 //! Tests of where VMs with shares and shared volumes run, and of what is refused for them.
 
-use blixard_agent_api::Run;
 use blixard_vmm_api::share::{Share, Sharing};
 use serde_json::json;
 
 use super::*;
-use crate::plan::{Understood, plan_for};
+use crate::plan::plan_for;
 use crate::testing::{Cluster, create, create_with_volume, kernel, tell, volume_id};
 use crate::vm::disk::{Cause, Tie};
 use crate::{KernelRecord, NewVolume, VolumeCommand};
@@ -61,9 +60,6 @@ fn several_vms_write_to_a_shared_volume_on_a_node_with_virtiofsd() {
 
     let plan = plan_for(&cluster.state, 1).unwrap();
     assert!(plan.volumes.iter().all(|volume| volume.shared) && plan.vms.iter().all(|vm| vm.mounts[0].shared));
-    let older = Understood::by(&HostReport { has_attachments: true, ..HostReport::default() }).part_of(plan);
-    assert!(older.vms.iter().all(|vm| vm.run != Run::Running && vm.mounts.is_empty()));
-    assert!(older.volumes.iter().all(|volume| volume.import && !volume.shared));
 }
 
 #[test]

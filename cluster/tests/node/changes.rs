@@ -243,7 +243,6 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
             since_ms: 5,
             went_back: false,
             image: None,
-            stays: false,
             vm_removed: false,
             shared: false,
         });

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::three::three;
+use crate::common::three::{three, without_agents};
 use crate::common::{Answer, Node, VMS, create};
 use blixard_agent_api::{Epoch, KeptVolume};
 use blixard_api::VmId;
@@ -14,17 +14,18 @@ fn id(number: u128) -> VmId {
 }
 
 #[test]
-fn an_upgraded_agent_gets_the_same_plan_with_the_fields_that_it_now_understands() {
-    let (node, agent) = Node::with_agent(Manner::Prompt);
-    agent.know_new_fields(false);
-    node.create(1, "a");
-    assert_eq!(node.get(&format!("{VMS}/a?wait=ready")).json()["phase"], "running");
-    let before = agent.wait_for_plan(|plan| plan.vms.len() == 1).unwrap();
-    assert_eq!((before.cluster, before.vms[0].has_volume), (0, false));
-    assert_eq!(before.vms[0].project, "");
-    agent.know_new_fields(true);
-    agent.wait_for_plan(|plan| plan.vms.iter().any(|vm| vm.project == "default")).unwrap();
-    agent.wait_for_plan(|plan| plan.cluster != 0 && plan.vms.iter().any(|vm| vm.has_volume)).unwrap();
+fn an_agent_with_another_protocol_keeps_its_plan_and_its_lease_and_the_node_says_so() {
+    let nodes = without_agents();
+    let (node, agent) = (&nodes[1], SimAgent::start(&nodes[1].agent_socket(), Manner::Prompt).unwrap());
+    node.until("the agent has a lease", || agent.lease().is_some());
+    agent.set_other_protocol(true);
+    let says_so = || node.get("/v1/health").json()["problems"].to_string().contains("different versions");
+    node.until("the node names the cause", says_so);
+    let (plans, lease) = (agent.plans_received(), agent.lease());
+    node.until("the lease is renewed", || agent.lease() > lease);
+    assert_eq!(agent.plans_received(), plans);
+    agent.set_other_protocol(false);
+    node.until("the restarted agent gets its plan", || agent.plans_received() > plans && !says_so());
 }
 
 #[test]
@@ -42,22 +43,19 @@ fn a_plan_lists_deleted_vms_until_nothing_of_them_is_left() {
 }
 
 #[test]
-fn a_removal_that_keeps_the_disk_waits_for_an_agent_that_can_and_is_not_undone_by_another() {
+fn a_removal_that_keeps_the_disk_is_not_undone_by_another() {
     let (node, agent) = Node::with_agent(Manner::Prompt);
-    agent.know_new_fields(false);
     node.create(1, "a");
     assert_eq!(node.get(&format!("{VMS}/a?wait=ready")).json()["phase"], "running");
+    agent.set_manner(Manner::Manual);
     for (query, status) in
         [("keep_disk=yes", 422), ("keep_disk=stays", 409), ("force=true&keep_disk=stays", 202)]
     {
         assert_eq!(node.delete(&format!("{VMS}/a?{query}")).status, status, "{query}");
     }
-    agent.wait_for_plan(|plan| plan.vms.iter().any(|vm| vm.run != blixard_agent_api::Run::Running)).unwrap();
     assert_eq!(node.delete(&format!("{VMS}/a")).status, 202);
-    agent.set_manner(Manner::Manual);
-    agent.know_new_fields(true);
     let plan = agent.wait_for_plan(|plan| plan.vms.is_empty()).unwrap();
-    assert!(plan.removed.is_empty() && plan.keep[&id(1)].stays, "{plan:?}");
+    assert!(plan.removed.is_empty() && plan.keep.contains_key(&id(1)), "{plan:?}");
 }
 
 /// A kept disk with this number, of the VM `web` with the number `vm`.
@@ -73,7 +71,6 @@ pub fn kept_disk(number: u128, vm: u128) -> KeptVolume {
         went_back: false,
         image: None,
         vm_removed: false,
-        stays: false,
         shared: false,
     }
 }
@@ -139,7 +136,6 @@ fn a_kept_disk_can_become_the_named_volume_that_it_was() {
             went_back: false,
             image: None,
             vm_removed: false,
-            stays: false,
             shared: false,
         });
     }
@@ -174,7 +170,6 @@ fn kept_in_shop(number: u128, name: &str) -> KeptVolume {
         went_back: false,
         image: None,
         vm_removed: false,
-        stays: false,
         shared: false,
     }
 }
@@ -237,7 +232,6 @@ fn no_new_volume_vm_or_fork_gets_a_kept_disk_without_a_project_by_its_id() {
             went_back: false,
             image: None,
             vm_removed: false,
-            stays: false,
             shared: false,
         });
     }

@@ -69,9 +69,9 @@ fn any_node_returns_the_usage_of_all_hosts_and_names_those_that_did_not_respond(
     assert!(all["read_bytes"].is_u64(), "{all}");
     assert_eq!(all["at_us"].as_u64().unwrap() % 1000, 7, "it is the time at which this VM was read");
 
-    // An older agent refuses the request. What it has reported is still there.
-    agents[0].know_new_fields(false);
-    nodes[0].until("the older agent is asked", || stats("?node=two")["vms"][0]["cpu_us"].is_null());
+    // An agent without cgroups refuses the request. What it has reported is still there.
+    agents[0].refuse_usage();
+    nodes[0].until("the agent has refused", || stats("?node=two")["vms"][0]["cpu_us"].is_null());
     assert!(stats("?node=two")["vms"][0]["memory_bytes"].is_u64());
     assert_eq!(names(&stats("?node=two&cpu_only=true")["vms"]), ["a"]);
 

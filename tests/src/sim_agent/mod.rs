@@ -125,7 +125,8 @@ impl SimAgent {
             attached: Vec::new(),
             volumes: BTreeMap::new(),
             restored: Vec::new(),
-            knows_new_fields: true,
+            has_other_protocol: false,
+            refuses_usage: false,
             pools: BTreeMap::new(),
             copy_problem: None,
             moves: None,
@@ -201,13 +202,17 @@ impl SimAgent {
         self.shared.world().restored.clone()
     }
 
-    /// Sets whether the agent knows the newer fields of plans and the newer requests. An older one refuses
-    /// them.
-    pub fn know_new_fields(&self, known: bool) {
+    /// Restarts the agent as one whose messages have no protocol number, or as one of this version.
+    pub fn set_other_protocol(&self, is_other: bool) {
         self.shared.change(|world| {
-            world.knows_new_fields = known;
+            world.has_other_protocol = is_other;
             world.instance += 1;
         });
+    }
+
+    /// Refuses to read what VMs use from now on, like an agent without cgroups.
+    pub fn refuse_usage(&self) {
+        self.shared.change(|world| world.refuses_usage = true);
     }
 
     /// Sets the memory of the host in MiB.

@@ -9,10 +9,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use blixard_agent_api::moves::{Manifest, MoveReply, MoveRequest};
+use blixard_agent_api::protocol::{self, Numbered};
 use blixard_agent_api::request::FindingState;
 use blixard_agent_api::usage::Scope;
 use blixard_agent_api::{
-    Capture, CapturedDisk, Finding, Problem, ProblemKind, Reply, Request, VmPlan, WantedDisk,
+    Capture, CapturedDisk, Finding, Problem, ProblemKind, Reply, ReportVersion, Request, WantedDisk,
 };
 use blixard_ipc::{Connection, IpcError, MESSAGE_BYTES_MAX};
 use blixard_util::locks::ignore_poison;
@@ -22,13 +23,21 @@ use crate::sim_guest;
 
 pub(super) fn answer(shared: &Shared, connection: &Connection) -> Result<(), IpcError> {
     while let Some(message) = connection.receive(MESSAGE_BYTES_MAX, None)? {
-        let request: Request = message.decode()?;
+        let is_other = shared.world().has_other_protocol;
+        let Some(request) = protocol::open(&message)?.filter(|_| !is_other) else {
+            let (reply, _) = match message.decode() {
+                Ok(renewal @ Request::Renew { .. }) => reply(shared, renewal, Vec::new()),
+                _ => refused(ProblemKind::Invalid, "an unknown request"),
+            };
+            connection.send(&reply, &[], Instant::now() + PATIENCE)?;
+            continue;
+        };
         let (reply, passed) = reply(shared, request, message.descriptors);
         if shared.ended.load(Ordering::SeqCst) {
             return Ok(());
         }
         let passed: Vec<_> = passed.iter().map(AsFd::as_fd).collect();
-        connection.send(&reply, &passed, Instant::now() + PATIENCE)?;
+        connection.send(&Numbered::new(reply), &passed, Instant::now() + PATIENCE)?;
     }
     Ok(())
 }
@@ -43,6 +52,13 @@ fn refused(kind: ProblemKind, message: &str) -> (Reply, Vec<OwnedFd>) {
     (Reply::Refused(Problem { kind, message: message.into() }), Vec::new())
 }
 
+fn as_changes(answer: (Reply, Vec<OwnedFd>)) -> (Reply, Vec<OwnedFd>) {
+    match answer {
+        (Reply::Report(report), passed) => (Reply::Changes(Box::new((*report).into())), passed),
+        other => other,
+    }
+}
+
 fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec<OwnedFd>) {
     let plain = |reply| (reply, Vec::new());
     match request {
@@ -53,14 +69,6 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             let stored = shared.world().plan.cluster;
             if ![0, stored].contains(&plan.cluster) && stored != 0 && !shared.world().vms.is_empty() {
                 return refused(ProblemKind::Invalid, "a plan of another cluster");
-            }
-            let says_more =
-                plan.cluster != 0 || plan.leased || !plan.removed.is_empty() || !plan.name_options.is_empty();
-            let has_more = |vm: &VmPlan| {
-                vm.has_volume || vm.module_image.is_some() || !vm.project.is_empty() || vm.ipv4_names_only
-            };
-            if !shared.world().knows_new_fields && (says_more || plan.vms.iter().any(has_more)) {
-                return refused(ProblemKind::Invalid, "an unknown field");
             }
             shared.change(|world| {
                 world.keep_disks(&plan);
@@ -201,18 +209,25 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
         Request::Usage | Request::CpuUsage => {
             let scope = if matches!(request, Request::Usage) { Scope::All } else { Scope::Cpu };
             let mut world = shared.world();
-            if !world.knows_new_fields {
-                return refused(ProblemKind::Invalid, "an unknown request");
+            if world.refuses_usage {
+                return refused(ProblemKind::Host, "VMs run without cgroups");
             }
             world.usages += 1;
             plain(Reply::Usage(world.usage(scope)))
         }
         Request::Route(update) => plain(Reply::Routing(ignore_poison(shared.netd.lock()).route(update))),
-        Request::Change { .. } | Request::ObserveChanges { .. } => {
-            plain(Reply::Refused(blixard_agent_api::Problem {
-                kind: ProblemKind::Invalid,
-                message: "unknown request".into(),
-            }))
+        Request::Change { change, .. } => {
+            let mut plan = shared.world().plan.clone();
+            if plan.generation != change.base {
+                return refused(ProblemKind::NotNow, "the agent needs the whole plan");
+            }
+            change.apply_to(&mut plan);
+            // Tests find VMs by their places in a whole plan.
+            plan.vms.sort_by_key(|vm| vm.vm);
+            as_changes(reply(shared, Request::Apply(plan), passed))
+        }
+        Request::ObserveChanges { seen: ReportVersion { agent_instance, revision }, wait_ms } => {
+            as_changes(reply(shared, Request::Observe { agent_instance, revision, wait_ms }, passed))
         }
         Request::StoredPlan => plain(Reply::Plan(Box::new(shared.world().plan.clone()))),
         Request::Move { request, .. } => match (shared.world().moves, request) {

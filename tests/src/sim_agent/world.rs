@@ -45,8 +45,10 @@ pub(super) struct World {
     pub(super) volumes: BTreeMap<VmId, Vec<u8>>,
     /// Snapshots that became the disks of VMs: volume and VM.
     pub(super) restored: Vec<(VmId, VmId)>,
-    /// See [`super::SimAgent::know_new_fields`].
-    pub(super) knows_new_fields: bool,
+    /// See [`super::SimAgent::set_other_protocol`].
+    pub(super) has_other_protocol: bool,
+    /// See [`super::SimAgent::refuse_usage`].
+    pub(super) refuses_usage: bool,
     /// The states of pools by their names. All others are ready.
     pub(super) pools: BTreeMap<String, StorageState>,
     /// Why no copy of a volume is made.
@@ -86,15 +88,6 @@ impl World {
             capacity: self.capacity,
             problems: self.problems.clone(),
             leased: self.lease.is_some(),
-            keeps_volumes: self.knows_new_fields,
-            has_module_images: self.knows_new_fields,
-            has_name_options: self.knows_new_fields,
-            has_attachments: self.knows_new_fields,
-            has_saved_volumes: self.knows_new_fields,
-            has_projects: self.knows_new_fields,
-            has_removed_projects: self.knows_new_fields,
-            has_keep: self.knows_new_fields,
-            has_ipv4_names: self.knows_new_fields,
             has_free_copies: false,
             volumes: self.plan.volumes.iter().map(|planned| self.volume_report(planned)).collect(),
             kept: self.kept.clone(),
@@ -102,8 +95,6 @@ impl World {
             devices: self.devices.clone(),
             unusable_devices: self.unusable_devices.clone(),
             storages: self.storages(),
-            has_moves: self.moves.is_some(),
-            has_changes: false,
             cpu: None,
             arriving: Vec::new(),
             wanted_keys: Default::default(),
@@ -144,7 +135,6 @@ impl World {
                 went_back: false,
                 image: None,
                 vm_removed: true,
-                stays: keep.stays,
                 shared: false,
             });
         }

@@ -63,8 +63,6 @@ struct Arrival {
 /// What a host knows about moves, besides its plan.
 #[derive(Debug, Default)]
 pub struct Moves {
-    /// The agent is one of a version without moves.
-    pub is_old: bool,
     pub flaw: Option<Flaw>,
     /// Durable.
     arrivals: BTreeMap<VmId, Arrival>,
@@ -105,11 +103,6 @@ impl Host {
     /// Identifies the present run of the agent. `None`: it does not run.
     pub fn agent_run(&self) -> Option<u64> {
         self.agent().ok().map(|table| table.instance)
-    }
-
-    /// Gives the host an agent without moves.
-    pub fn make_old(&self) {
-        self.table().moves.is_old = true;
     }
 
     /// Lets the host make a mistake from now on.

@@ -147,7 +147,7 @@ async fn import(
             AgentError::Refused(it) => {
                 matches!(it.kind, ProblemKind::NotFound | ProblemKind::NotNow | ProblemKind::Busy)
             }
-            AgentError::Unreachable(_) => true,
+            AgentError::Unreachable(_) | AgentError::OtherProtocol => true,
             AgentError::Confused => false,
         };
         if !may_pass || begun.elapsed() > AGENT_WAIT_MAX {

@@ -8,7 +8,7 @@ use blixard_netd_api::routing::RoutingUpdate;
 use tokio::time::Instant;
 
 use super::{RETRY, RoutingSync};
-use crate::state::{NodeId, State, level};
+use crate::state::{NodeId, State};
 
 /// Longest wait for the other hosts of a restored cluster. Some may be lost, and new VMs need routes.
 const OTHERS_MAX: Duration = Duration::from_secs(60);
@@ -35,7 +35,6 @@ impl RoutingSync {
             let seen = hosts.borrow_and_update().seen.clone();
             let (is_removed, is_followed) = {
                 let state = replica.state();
-                let seen = seen.filter(|seen| seen.report.has_keep && state.feature_level() >= level::MESH);
                 seen.map_or((false, false), |seen| {
                     (was_removed(&state, node), follows(&seen.report, &state, node))
                 })

@@ -231,7 +231,7 @@ impl State {
         let news = self.moves_on(node).filter_map(|record| {
             let (id, generation) = (record.id, report.generation.0);
             if record.phase == MovePhase::HandedOver && record.to == node {
-                let has_plan = report.has_moves && generation >= record.to_generation;
+                let has_plan = generation >= record.to_generation;
                 (has_plan && !report.arriving.contains(&id)).then(|| self.arrival_news(record, report))?
             } else {
                 let is_due = record.phase == MovePhase::Cleaning && record.from == node;

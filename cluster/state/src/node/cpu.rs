@@ -6,13 +6,13 @@ use blixard_vmm_api::cpu::CpuBaseline;
 use crate::{Command, NodeChange, NodeId, State};
 
 impl State {
-    /// The command that records whether an agent can move VMs, and its processor, if that has changed.
+    /// The command that records that an agent has reported, and its processor, if that has changed.
     pub fn mobility_news(&self, node: NodeId, report: &HostReport) -> Option<Command> {
         let offer = &self.node(node)?.offer;
         // An agent that has just started may not have asked its VMM yet.
-        let cpu = report.cpu.as_ref().or(offer.cpu.as_ref().filter(|_| report.has_moves));
-        let is_news = (offer.has_moves, offer.cpu.as_ref()) != (report.has_moves, cpu);
-        let change = || NodeChange::Mobility { has_moves: report.has_moves, cpu: cpu.cloned() };
+        let cpu = report.cpu.as_ref().or(offer.cpu.as_ref());
+        let is_news = !offer.has_moves || offer.cpu.as_ref() != cpu;
+        let change = || NodeChange::Mobility { has_moves: true, cpu: cpu.cloned() };
         (is_news || offer.awaits_mobility).then(|| Command::Node { node, change: change() })
     }
 

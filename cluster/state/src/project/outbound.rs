@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use blixard_agent_api::{HostPlan, Run};
 use blixard_api::outbound::Rule;
-use blixard_api::vm::grace_default;
 
 use super::ProjectRecord;
 use crate::{Answer, Outcome, State, VmRecord};
@@ -59,16 +57,4 @@ impl State {
 pub(crate) fn rules_plan_bytes(project: &str, rules: Option<&Vec<Rule>>) -> u64 {
     let bytes = rules.map_or(0, |rules| project.len() + r#""":[],"#.len() + rules.len() * RULE_PLAN_BYTES);
     u64::try_from(bytes).unwrap_or(u64::MAX)
-}
-
-/// Removes all rules from the plan for an agent that cannot enforce them. Their VMs wait for a newer agent.
-pub(crate) fn withhold(plan: &mut HostPlan) {
-    let projects = std::mem::take(&mut plan.outbound);
-    for vm in &mut plan.vms {
-        let has_own = vm.outbound.take().is_some() | std::mem::take(&mut vm.isolated);
-        let has_rules = has_own || projects.contains_key(&vm.project);
-        if has_rules && vm.nic.is_some() && vm.run == Run::Running {
-            vm.run = Run::Stopped { grace_ms: grace_default() };
-        }
-    }
 }

@@ -118,13 +118,11 @@ impl State {
     /// The commands for what a report says about storages, and the state does not have yet.
     pub fn storage_news(&self, node: NodeId, report: &HostReport) -> Vec<Command> {
         let Some(record) = self.node(node) else { return Vec::new() };
-        let old_agent = (!report.has_keep)
-            .then(|| StorageState::Unusable("its agent is of a version without storages".to_owned()));
         let news = |storage: &StorageRecord| {
             let StorageRecord { name, revision, .. } = storage;
             // An older plan may have had another pool with this name.
             let is_current = report.generation.0 >= self.plan_base_of(node).saturating_add(*revision);
-            let state = old_agent.as_ref().or(report.storages.get(name)).filter(|_| is_current)?;
+            let state = report.storages.get(name).filter(|_| is_current)?;
             let known = record.offer.storages.get(name);
             let access = Access::after(state, known);
             let space = match state {

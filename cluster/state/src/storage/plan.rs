@@ -1,7 +1,7 @@
 //! What plans say about storages.
 
 use blixard_agent_api::storage::{Claim, StoragePlan};
-use blixard_agent_api::{HostPlan, Run, VmPlan};
+use blixard_agent_api::{Run, VmPlan};
 use blixard_api::vm::grace_default;
 
 use crate::{NodeId, State};
@@ -30,17 +30,4 @@ pub(crate) fn without_volumes(vm: &mut VmPlan) {
     if vm.run == Run::Running {
         vm.run = Run::Stopped { grace_ms: grace_default() };
     }
-}
-
-/// Removes storages from the plan for an older agent, which would make local volumes of stored ones.
-pub(crate) fn withhold(plan: &mut HostPlan) {
-    let stored = std::mem::take(&mut plan.storage).volumes;
-    plan.volumes.retain(|volume| !stored.contains_key(&volume.id));
-    plan.removed.retain(|id| !stored.contains_key(id));
-    plan.removed_projects.retain(|id, _| !stored.contains_key(id));
-    for volume in &mut plan.volumes {
-        volume.import |= volume.copy_of.take_if(|of| stored.contains_key(of)).is_some();
-    }
-    let has_stored = |vm: &&mut VmPlan| vm.mounts.iter().any(|mount| stored.contains_key(&mount.volume));
-    plan.vms.iter_mut().filter(has_stored).for_each(without_volumes);
 }

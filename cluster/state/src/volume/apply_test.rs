@@ -185,10 +185,6 @@ fn only_a_request_deletes_a_volume_and_its_name_is_free_at_once() {
     cluster.run(remove(11, false)).unwrap();
     let plan = plan_for(&cluster.state, 1).unwrap();
     assert_eq!(plan.removed_projects[&id(11)], "default");
-    let older =
-        blixard_agent_api::HostReport { keeps_volumes: true, has_projects: true, ..Default::default() };
-    let seen = crate::plan::Understood::by(&older).part_of(plan.clone());
-    assert!(seen.removed_projects.is_empty(), "an older agent would refuse the plan");
     assert_eq!((plan.volumes.len(), plan.removed), (0, vec![id(11)]));
     assert_eq!(cluster.state.usage("default").disk_mib, VOLUME_MIB, "until its node has deleted it");
     cluster.run(make(NewVolume { node: Some(1), ..new(12, "data") })).unwrap();

@@ -20,7 +20,6 @@ fn disk(number: u128) -> KeptVolume {
         since_ms: 1,
         went_back: false,
         vm_removed: false,
-        stays: false,
         image: None,
         shared: false,
     }

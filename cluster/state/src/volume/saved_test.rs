@@ -1,12 +1,12 @@
 //! Tests snapshots with memory of VMs that have named volumes.
 
-use blixard_agent_api::{HostPlan, HostReport, Run};
+use blixard_agent_api::HostPlan;
 use blixard_api::attachments::Attachments;
 use blixard_api::project::Quota;
 use blixard_api::vm::Phase;
 
 use super::*;
-use crate::plan::{Understood, plan_for};
+use crate::plan::plan_for;
 use crate::testing::{Cluster, create, id, volume_id};
 use crate::{Command, NewVolume, Observed, Outcome, Proposal, VmUpdate, VolumeCommand};
 
@@ -244,39 +244,6 @@ fn a_replaced_volume_can_be_adopted_but_not_mounted_beside_the_new_one() {
     let same = VolumeRefusal::SameSerial { volume: "data".into(), other: "old".into() };
     assert_eq!(refusal(set_mounts(&mut cluster, &["data", "old"])), same);
     set_mounts(&mut cluster, &["old"]).unwrap();
-}
-
-#[test]
-fn an_older_agent_neither_starts_the_restored_vm_nor_creates_empty_volumes() {
-    let mut cluster = saved();
-    cluster.run(restore()).unwrap();
-    let older = HostReport { has_attachments: true, keeps_volumes: true, ..HostReport::default() };
-    let seen = Understood::by(&older).part_of(plan(&cluster));
-    assert!(seen.vms[0].run != Run::Running && seen.vms[0].fork.is_none());
-    assert!(seen.volumes.iter().all(|volume| volume.import && volume.saved.is_none()));
-    let newer = HostReport {
-        has_saved_volumes: true,
-        has_projects: true,
-        has_removed_projects: true,
-        has_ipv4_names: true,
-        has_keep: true,
-        has_moves: true,
-        ..older
-    };
-    assert_eq!(Understood::by(&newer).part_of(plan(&cluster)), plan(&cluster));
-}
-
-#[test]
-fn an_agent_of_the_last_release_gets_no_fork_of_another_vm_with_volumes() {
-    let mut cluster = saved();
-    cluster.run(restore()).unwrap();
-    let released = HostReport { has_attachments: true, has_saved_volumes: true, ..HostReport::default() };
-    for (of, is_known) in [(1, true), (2, false)] {
-        let mut plan = plan(&cluster);
-        plan.vms[0].fork.as_mut().unwrap().of = id(of);
-        let seen = Understood::by(&released).part_of(plan);
-        assert_eq!((seen.vms[0].fork.is_some(), seen.vms[0].run == Run::Running), (is_known, is_known));
-    }
 }
 
 /// Creates volume 11 as a copy of `data`, which its node fails to make.

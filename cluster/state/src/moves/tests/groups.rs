@@ -70,7 +70,7 @@ fn what_cannot_move_is_refused_with_a_next_step() {
 
 #[test]
 fn a_node_records_that_its_agent_can_move_vms() {
-    let report = blixard_agent_api::HostReport { has_moves: true, ..Default::default() };
+    let report = blixard_agent_api::HostReport::default();
     assert_eq!(Cluster::new(16).state.mobility_news(1, &report), Some(mobile(1)));
 }
 

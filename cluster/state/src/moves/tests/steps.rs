@@ -7,7 +7,6 @@ use blixard_api::service::BackendState;
 use serde_json::json;
 
 use super::*;
-use crate::plan::Understood;
 use crate::testing::{create, network, service};
 
 fn ids(plan: &HostPlan) -> Vec<VmId> {
@@ -217,25 +216,6 @@ fn a_volume_moves_alone_or_with_the_vms_that_mount_it() {
         world.events[..2],
         ["alone moving to n3, with its data: requested", "alone moved from one, with its data: requested"]
     );
-}
-
-#[test]
-fn an_older_agent_sees_nothing_of_moves() {
-    let mut world = World::with([stored_vm(1, 1, &["data:local"]), vm(2, 2, &[])]);
-    let before = world.plan(2);
-    world.settled([suspend(2)]);
-    world.run(begin(1, 2)).unwrap();
-    let knows = |has_moves| {
-        let mut report = serde_json::to_value(HostReport { has_moves, ..HostReport::default() }).unwrap();
-        let flags = "keeps_volumes has_module_images has_name_options has_attachments has_saved_volumes \
-                     has_projects has_removed_projects has_ipv4_names has_keep";
-        flags.split(' ').for_each(|flag| report[flag] = true.into());
-        Understood::by(&serde_json::from_value(report).unwrap()).part_of(world.plan(2))
-    };
-    assert_eq!(knows(true), world.plan(2));
-    assert_eq!(Vec::from_iter(before.kernels.keys()), ["default"]);
-    let (generation, kernels) = (world.plan(2).generation, [].into());
-    assert_eq!(knows(false), HostPlan { generation, kernels, ..before });
 }
 
 #[test]

@@ -63,7 +63,6 @@ impl Host {
         });
         HostReport {
             generation: self.plan.generation,
-            has_moves: true,
             arriving: self.received.keys().copied().collect(),
             vms: vms.collect(),
             volumes: volumes.collect(),

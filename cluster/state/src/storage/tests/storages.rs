@@ -1,10 +1,9 @@
 //! Storages themselves, what nodes report about them, and the storage of new volumes.
 
+use blixard_agent_api::HostReport;
 use blixard_agent_api::storage::StorageState;
-use blixard_agent_api::{HostReport, Run};
 
 use super::*;
-use crate::plan::Understood;
 use crate::storage::Space;
 use crate::testing::pool;
 
@@ -19,7 +18,7 @@ fn remove_storage(name: &str, force: bool) -> Command {
 /// Applies what a report about `ceph` causes, and returns the number of log entries.
 fn tell(world: &mut World, node: NodeId, state: StorageState) -> usize {
     let (generation, storages) = (world.plan(node).generation, [("ceph".to_owned(), state)].into());
-    let report = HostReport { generation, storages, has_keep: true, ..HostReport::default() };
+    let report = HostReport { generation, storages, ..HostReport::default() };
     let news = world.state().storage_news(node, &report);
     news.into_iter().map(|command| world.run(command).unwrap()).count()
 }
@@ -67,8 +66,7 @@ fn reports_cause_a_log_entry_only_for_real_changes() {
     }
     let refused = refusal(world.run(vm(1, 1, &["data"]))).to_string();
     assert_eq!(refused, "node one cannot use the storage \"ceph\": timed out");
-    let stale =
-        HostReport { storages: [("ceph".into(), ready(1))].into(), has_keep: true, ..HostReport::default() };
+    let stale = HostReport { storages: [("ceph".into(), ready(1))].into(), ..HostReport::default() };
     assert_eq!(world.state().storage_news(1, &stale), [], "its plan is older than the storage");
 }
 
@@ -120,26 +118,4 @@ fn a_replaced_volume_becomes_a_snapshot_which_counts_for_the_quota() {
         (id(13), "ceph")
     );
     assert_eq!((world.state().kept_disks().count(), world.plan(1).removed), (0, vec![]));
-}
-
-#[test]
-fn an_older_agent_gets_no_stored_volume_and_does_not_run_its_vms() {
-    let mut world =
-        World::with([vm(1, 1, &["data", "here:local"]), vm(2, 1, &["mine:local"]), vm(3, 1, &["old"])]);
-    world.settled([remove(3)]);
-    world.run(delete(world.volume("old").id)).unwrap();
-    let of = world.id_of("data");
-    world
-        .run(new_volume(11, "clone", |new| (new.copy_of, new.storage) = (Some(of), Some("local".into()))))
-        .unwrap();
-    let (generation, has_attachments, keeps_volumes) = (world.plan(1).generation, true, true);
-    let report = HostReport { generation, has_attachments, keeps_volumes, ..HostReport::default() };
-    let plan = Understood::by(&report).part_of(world.plan(1));
-    assert!(plan.storage.is_empty() && plan.removed.is_empty());
-    let volumes: Vec<_> = plan.volumes.iter().map(|it| (it.name.as_str(), it.import, it.copy_of)).collect();
-    assert_eq!(volumes, [("clone", true, None), ("here", false, None), ("mine", false, None)]);
-    let vms: Vec<_> = plan.vms.iter().map(|vm| (vm.run == Run::Running, vm.mounts.len())).collect();
-    assert_eq!(vms, [(false, 0), (true, 1)]);
-    world.state().storage_news(1, &report).into_iter().for_each(|command| drop(world.run(command)));
-    assert!(refusal(world.run(vm(4, 1, &["new"]))).to_string().contains("a version without storages"));
 }

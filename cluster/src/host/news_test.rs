@@ -1,10 +1,15 @@
-//! Which parts of a report are replicated, and which content is copied next.
+//! Which parts of a report are replicated.
 
-use blixard_agent_api::{Epoch, Generation, Run, Start};
+use std::time::Duration;
 
+use blixard_agent_api::{Epoch, Generation, Start};
 use blixard_api::health::HealthState;
+use blixard_state::selection::Selection;
+use tokio::time::Instant;
 
 use super::*;
+use crate::host::arrivals::Arrivals;
+use crate::host::preparations::Preparations;
 use crate::state::testing::{Cluster, create, id};
 
 fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
@@ -132,76 +137,7 @@ fn changes_of_health_are_replicated_with_the_output_of_the_check() {
 }
 
 #[test]
-fn a_limited_number_of_copies_run_at_once_and_failed_ones_are_retried_last() {
-    use crate::state::testing::blob;
-    let (mut copies, begin) = (Copies::default(), Instant::now());
-    let missing: Vec<_> = (1..=6).map(blob).collect();
-    assert_eq!(copies.next(&missing, begin), missing[..4]);
-    assert_eq!(copies.next(&missing, begin), []);
-    copies.ended(missing[0], begin);
-    assert_eq!(copies.next(&missing, begin), missing[4..5]);
-    copies.ended(missing[1], begin);
-    // The agent has reported that it has the second one.
-    let left = [&missing[..1], &missing[2..]].concat();
-    assert_eq!(copies.next(&left, begin), missing[5..]);
-    copies.ended(missing[2], begin);
-    assert_eq!(copies.next(&left, begin + REFUSED_PAUSE), missing[..1], "again after a pause");
-}
-
-#[test]
-fn missing_content_does_not_block_other_copies() {
-    use crate::state::testing::blob;
-    let (mut copies, mut now) = (Copies::default(), Instant::now());
-    let missing: Vec<_> = (1..=12).map(blob).collect();
-    let mut begun = BTreeSet::new();
-    for _ in 0..3 {
-        let round = copies.next(&missing, now);
-        // An attempt takes as long as the wait for a node that is off.
-        now += REFUSED_PAUSE;
-        round.iter().for_each(|blob| copies.ended(*blob, now));
-        begun.extend(round);
-    }
-    assert_eq!(begun.len(), 12);
-}
-
-#[test]
-fn an_older_agent_keeps_a_vm_with_volumes_or_limits_stopped_until_a_newer_one_continues_it() {
-    for attached in [r#"{"mounts":[{"volume":"data","path":"/data"}]}"#, r#"{"limits":{"disk_bps":5000000}}"#]
-    {
-        stops_with_an_older_agent(serde_json::from_str(attached).unwrap());
-    }
-}
-
-fn stops_with_an_older_agent(attached: blixard_api::attachments::Attachments) {
-    let mut cluster = Cluster::new(16);
-    let Command::CreateVm { id, project, name, mut spec, node, waits, .. } = create(1, "a") else { panic!() };
-    spec.restart = blixard_api::placement::Restart::after_boot();
-    let attachments = Box::new(attached);
-    cluster.run(Command::CreateVm { id, project, name, spec, node, waits, attachments }).unwrap();
-    let newer = HostReport { has_attachments: true, keeps_volumes: true, ..report(1, vec![]) };
-    let older = HostReport { has_attachments: false, ..newer.clone() };
-    let running = HostReport { vms: vec![told(1, 1, AgentPhase::Running)], ..newer.clone() };
-    for command in news(&cluster.state, 1, &running) {
-        cluster.run(command).unwrap();
-    }
-    let plan = |cluster: &Cluster, agent| {
-        let plan = crate::host::plan::plan_for(&cluster.state, 1).unwrap();
-        Understood::by(agent).part_of(plan).vms.remove(0)
-    };
-    let old = plan(&cluster, &older);
-    assert!(old.run != Run::Running && !old.needs_attachments(), "it stays in the plan, so its disk stays");
-    assert!(old.volume.size_bytes < plan(&cluster, &newer).volume.size_bytes, "it cannot grow there");
-    let stopped = HostReport { vms: vec![told(1, 1, AgentPhase::Stopped)], ..older.clone() };
-    for command in news(&cluster.state, 1, &stopped) {
-        cluster.run(command).unwrap();
-    }
-    assert_eq!(news(&cluster.state, 1, &stopped).len(), 0, "once");
-    let next = plan(&cluster, &newer);
-    assert_eq!((next.run, next.start, next.needs_attachments()), (Run::Running, Start(2), true));
-}
-
-#[test]
-fn only_an_agent_that_knows_storages_confirms_the_deletion_of_a_stored_volume() {
+fn a_report_without_it_confirms_the_deletion_of_a_stored_volume() {
     let mut cluster = Cluster::new(16);
     crate::state::testing::storage(&mut cluster, "ceph", &[1]);
     let mut command = create(1, "a");
@@ -210,19 +146,16 @@ fn only_an_agent_that_knows_storages_confirms_the_deletion_of_a_stored_volume() 
     cluster.run(command).unwrap();
     cluster.run(Command::DeleteVm { id: id(1), force: true, if_generation: None }).unwrap();
     let generation = cluster.state.node(1).unwrap().plan_generation;
-    let kinds = |has_keep| {
-        let report = HostReport { has_attachments: true, has_keep, ..report(generation, vec![]) };
-        news(&cluster.state, 1, &report).iter().map(Command::kind).collect::<Vec<_>>()
-    };
-    assert_eq!(kinds(true), ["forget_volume", "forget_vm"]);
-    assert_eq!(kinds(false), ["report_storage", "forget_vm"]);
+    let kinds: Vec<_> =
+        news(&cluster.state, 1, &report(generation, vec![])).iter().map(Command::kind).collect();
+    assert_eq!(kinds, ["forget_volume", "forget_vm"]);
 }
 
 #[test]
 fn reports_about_the_pause_the_receiver_and_the_departed_vmm_are_not_replicated() {
     let (mut cluster, moved) = crate::moves::testing::copying();
     let phases = |state: &State, node, generation, vm| {
-        let report = HostReport { has_moves: true, arriving: vec![moved], ..report(generation, vec![vm]) };
+        let report = HostReport { arriving: vec![moved], ..report(generation, vec![vm]) };
         let all = news(state, node, &report);
         all.iter().filter(|command| matches!(command, Command::RecordReport { .. })).count()
     };
