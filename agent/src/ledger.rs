@@ -29,6 +29,8 @@ use sha2::{Digest as _, Sha256};
 use crate::durable;
 use crate::record::{Record, Recorded, fold};
 
+/// Name of the ledger in the state folder.
+pub const FILE: &str = "ledger";
 /// Largest ledger that is read, in bytes: 10,000 VMs with all their records need about 10 MiB.
 const BYTES_MAX: usize = 256 << 20;
 /// Size in bytes at which a running agent rewrites the ledger.
@@ -100,7 +102,7 @@ struct Log {
     failed: bool,
 }
 
-/// The content of a line. Versions that do not know `flushed` ignore it.
+/// The content of a line.
 #[derive(Serialize)]
 struct Entry<'a> {
     #[serde(flatten)]
@@ -443,18 +445,5 @@ mod tests {
         ledger.sync_to(second).unwrap();
         assert!(!ledger.wants_rewriting());
         assert_eq!(Ledger::open(&path).unwrap().1, fold([admit, begin]));
-    }
-
-    /// The release before `flushed` reads what this one writes, and the other way round.
-    #[test]
-    fn logs_of_older_versions_are_read_and_theirs_reads_ours() {
-        let old = br#"9f0b {"record":"gone","vm":"00000000000000000000000000"}"#;
-        assert_eq!(verified(old), None);
-        let gone = Record::Gone { vm: VmId::from_u128(0) };
-        let json = serde_json::to_vec(&gone).unwrap();
-        let line_of_old = [checksum(&json).as_bytes(), b" ", &json, b"\n"].concat();
-        assert_eq!(line(&gone, None).unwrap(), line_of_old);
-        let new = line(&gone, Some(7)).unwrap();
-        assert_eq!(serde_json::from_slice::<Record>(verified(new.trim_ascii_end()).unwrap()).unwrap(), gone);
     }
 }

@@ -19,7 +19,7 @@ use blixard_agent::server::Server;
 use blixard_agent::share::{archive, helper};
 use blixard_agent::{
     content_check, damage, doctor, durable, file_lock, lease, lease_file, observe, plan_file, privileges,
-    reconcile, system, vmm_link,
+    reconcile, system, upgrade, vmm_link,
 };
 use blixard_agent_api::request::FindingState;
 use blixard_agent_api::{AgentClient, AgentError, Finding, Generation, reserve};
@@ -167,6 +167,7 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
 
     // Publish the terms before the rest is opened, which may fail: the guard needs them, and no earlier agent
     // may have published them.
+    upgrade::convert_plan(&config.state)?;
     let stored = plan_file::load(&config.state)?;
     if let Some(StoredPlan { plan, .. }) = &stored {
         Terms::of(plan).publish(&config.run).map_err(|e| format!("cannot write the guard's terms: {e}"))?;
@@ -175,8 +176,7 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     let host = Arc::clone(opened.get_or_init(|| Arc::new(host)));
     report_problems(&host);
     let mut planned = Generation::default();
-    let is_behind = stored.as_ref().is_some_and(|stored| stored.is_behind);
-    if let Some(StoredPlan { plan, names, .. }) = stored {
+    if let Some(StoredPlan { plan, names }) = stored {
         tracing::info!(generation = plan.generation.0, vms = plan.vms.len(), "stored plan");
         planned = plan.generation;
         let mut core = host.core();
@@ -223,11 +223,7 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     }
     notify_ready();
     tracing::info!(node_uid = host.config.node_uid, "serving");
-    let server = Server::new(host);
-    if is_behind {
-        server.note_outdated_file();
-    }
-    server.serve(&listener).map_err(|e| sentence(&e))
+    Server::new(host).serve(&listener).map_err(|e| sentence(&e))
 }
 
 /// Starts a thread that the agent cannot do without. If it fails, the agent ends with the reason, and systemd
@@ -298,6 +294,7 @@ fn release(config: &Config) -> Result<(), String> {
         return Err(format!("there is no state folder {state}: pass the agent's with --state"));
     }
     let _only_one = lock(&config.state)?;
+    upgrade::convert_plan(&config.state)?;
     let there_is_a_plan = plan_file::release(&config.state)?;
     let message = if there_is_a_plan {
         "released: start the agent again"

@@ -68,7 +68,7 @@ impl Facts {
             if let Some(health) = &mut memory.health {
                 health.output = last_part(&health.output);
             }
-            // With these, an older agent ends the start instead of booting it.
+            // With these, the start ends instead of booting if its memory is lost.
             records.push(Record::Launching {
                 vm,
                 start,

@@ -29,7 +29,7 @@ pub enum Objection {
 /// Why a plan cannot replace the stored one, if so. Generations of different clusters cannot be compared.
 /// Pure.
 pub fn objection(stored: &HostPlan, plan: &HostPlan, has_vms: bool) -> Option<Objection> {
-    if plan.cluster != 0 && stored.cluster != 0 && plan.cluster != stored.cluster {
+    if stored.cluster != 0 && plan.cluster != stored.cluster {
         return has_vms.then_some(Objection::Foreign);
     }
     (plan.generation < stored.generation).then_some(Objection::Stale)

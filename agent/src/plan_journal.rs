@@ -1,7 +1,7 @@
-//! The changes of the plan since it was last written to [its files](crate::plan_file), one line of JSON each.
+//! The changes of the plan since it was last written to its file, one line of JSON each.
 //!
 //! A line counts only if it follows from the plan before it. So the journal does no harm if the agent dies
-//! after it has written those files, and before it has removed the journal.
+//! after it has written that file, and before it has removed the journal.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -15,13 +15,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::durable;
 
-const FILE: &str = "plan-changes.jsonl";
+/// Name of the journal in the state folder.
+pub(crate) const FILE: &str = "plan-journal.jsonl";
 /// The journal may have this many bytes, and this many more for each VM. Writing the whole plan then costs
 /// less than the changes before it.
 const BYTES_MAX: (u64, u64) = (1 << 20, 4 << 10);
 
 #[derive(Serialize, Deserialize)]
-struct Line<C, N> {
+pub(crate) struct Line<C = PlanChange, N = BTreeMap<VmId, String>> {
     change: C,
     /// Names of VMs that are here but no longer in the plan.
     names: N,
@@ -35,7 +36,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Begins a journal. The files of the plan must be current.
+    /// Begins a journal. The file of the plan must be current.
     ///
     /// # Errors
     /// An I/O error.
@@ -63,18 +64,18 @@ impl Journal {
         self.file.sync_data().map(|()| self)
     }
 
-    /// Whether it is time to write a plan with this many VMs to its files.
+    /// Whether it is time to write a plan with this many VMs to its file.
     pub fn is_full(&self, vms: usize) -> bool {
         self.bytes > BYTES_MAX.0 + BYTES_MAX.1 * vms as u64
     }
 }
 
-/// Whether there may be changes that the files of the plan lack.
+/// Whether there may be changes that the file of the plan lacks.
 pub fn exists(state: &Path) -> bool {
     state.join(FILE).try_exists().unwrap_or(true)
 }
 
-/// Removes the journal. The files of the plan must be current.
+/// Removes the journal. The file of the plan must be current.
 ///
 /// # Errors
 /// An I/O error.
@@ -83,24 +84,22 @@ pub fn remove(state: &Path) -> io::Result<()> {
     durable::remove_file(&path).and_then(|()| durable::sync_folder_of(&path))
 }
 
-/// Applies the stored changes to the plan from the files, and to the names of the VMs that are `leaving`.
+/// Applies the journal at `path` to the plan from its file, and to the names of the VMs that are `leaving`.
 pub(crate) fn replay(
-    state: &Path,
+    path: &Path,
     plan: &mut HostPlan,
     leaving: &mut BTreeMap<VmId, String>,
+    parse: impl Fn(&[u8]) -> serde_json::Result<Line>,
 ) -> Result<(), String> {
-    let path = state.join(FILE);
     let wrong = |error: &dyn std::fmt::Display| format!("cannot read {}: {error}", path.display());
     // The previous agent may have died before it flushed the last line, on which this one is going to act.
-    let mut lines = match File::open(&path).and_then(|file| file.sync_data().map(|()| file)) {
+    let mut lines = match File::open(path).and_then(|file| file.sync_data().map(|()| file)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         file => BufReader::new(file.map_err(|error| wrong(&error))?).split(b'\n').peekable(),
     };
     while let Some(line) = lines.next() {
-        match serde_json::from_slice::<Line<PlanChange, _>>(&line.map_err(|error| wrong(&error))?) {
-            Ok(Line { mut change, names }) if change.base == plan.generation => {
-                // After a restart these deadlines count as missed.
-                change.plan.copy_by.values_mut().for_each(|at_ms| *at_ms = 0);
+        match parse(&line.map_err(|error| wrong(&error))?) {
+            Ok(Line { change, names }) if change.base == plan.generation => {
                 change.apply_to(plan);
                 *leaving = names;
             }

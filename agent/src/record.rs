@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// this number.
 pub type Slot = u32;
 
-/// Whether both projects are known and differ. Older nodes name no project, and older agents stored none.
+/// Whether both projects are known and differ. That of a stray or an old disk is not known.
 pub fn projects_differ(one: &str, other: &str) -> bool {
     !one.is_empty() && !other.is_empty() && one != other
 }
@@ -33,16 +33,16 @@ pub enum Record {
         /// The VM has run here before, so its volume holds data.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         ran: bool,
-        /// The project to which its volume belongs. Older agents neither write nor keep this.
+        /// The project to which its volume belongs.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         project: String,
-        /// See [`Recorded::image`]. Older agents neither write nor keep this.
+        /// See [`Recorded::image`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         image: Option<BlobRef>,
-        /// See [`Recorded::arrival`]. Older agents neither write nor keep this.
+        /// See [`Recorded::arrival`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         arrival: Option<Arrival>,
-        /// See [`Recorded::saved`]. Older agents neither write nor keep this.
+        /// See [`Recorded::saved`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         saved: Option<Box<SavedMemory>>,
     },
@@ -89,8 +89,7 @@ pub enum Record {
         start: Start,
         /// Boot id of the host. After a reboot the VMM is certainly gone.
         boot: String,
-        /// The volumes to which the VM writes. Empty: only its own. Older agents, which start no VM with
-        /// named volumes, neither write nor keep this.
+        /// The volumes to which the VM writes. Empty: only its own.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         writes: Vec<VmId>,
     },

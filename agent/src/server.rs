@@ -93,11 +93,6 @@ impl Server {
         })
     }
 
-    /// Makes it write `plan.json` before it stores the next plan.
-    pub fn note_outdated_file(&self) {
-        ignore_poison(self.storing.lock()).is_behind = true;
-    }
-
     /// Accepts connections until the agent ends.
     ///
     /// # Errors
@@ -500,9 +495,9 @@ mod tests {
     }
 
     #[test]
-    fn a_live_handover_takes_effect_before_the_older_file_and_no_other_plan_does() {
+    fn a_live_handover_is_only_appended_to_the_journal_and_no_other_whole_plan_is() {
         let folder = tempfile::tempdir().unwrap();
-        let (server, node) = serve(folder.path());
+        let (_, node) = serve(folder.path());
         let vm: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
         let vm = VmPlan { nic: None, project: "shop".into(), ..vm };
         let (id, project, live) = (VmId::from_u128(99), vm.project.clone(), Some(vm.vm));
@@ -517,22 +512,15 @@ mod tests {
 
         let state = folder.path().join("state");
         std::fs::create_dir(state.join("plan.new")).unwrap();
-        for number in [5, 6] {
-            node.apply(plan(number)).unwrap_err();
-            assert_eq!(node.observe(0, 0, 0).unwrap().generation, Generation(5));
-            // The next agent would find this after a power loss.
-            assert_eq!(plan_file::load(&state).unwrap().unwrap().plan, plan(5));
-        }
-        // A restarted agent knows only what the files say.
-        *server.storing.lock().unwrap() = PlanFiles::default();
-        assert!(plan_file::load(&state).unwrap().unwrap().is_behind);
-        server.note_outdated_file();
+        node.apply(plan(5)).unwrap();
         node.apply(plan(6)).unwrap_err();
+        assert_eq!(node.observe(0, 0, 0).unwrap().generation, Generation(5));
+        // The next agent would find this after a power loss.
         assert_eq!(plan_file::load(&state).unwrap().unwrap().plan, plan(5));
         std::fs::remove_dir(state.join("plan.new")).unwrap();
-        node.apply(plan(5)).unwrap();
-        let older = std::fs::read(state.join("plan.json")).unwrap();
-        assert_eq!(serde_json::from_slice::<HostPlan>(&older).unwrap().vms.len(), 1);
+        node.apply(plan(6)).unwrap();
+        assert_eq!(plan_file::load(&state).unwrap().unwrap().plan, plan(6));
+        assert!(!crate::plan_journal::exists(&state));
     }
 
     #[test]

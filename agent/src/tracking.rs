@@ -3,7 +3,7 @@
 //! ```text
 //! STATE/changes/ID            the history of a volume, and who knows its later changes
 //! STATE/vm/VMID/run           identifies the newest VMM of a VM, if that writes to a tracked volume
-//! STATE/volumes/tracking.new  the witness: older agents remove it when they start
+//! STATE/volumes/tracking.new  the witness: histories are valid only with this very file
 //! ```
 //!
 //! A history continues only if each link to the present can be checked. Otherwise a new period begins, and

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::plan::{Generation, HostPlan};
 use crate::report::HostReport;
 
-/// The difference between two plans that have the same [settings](HostPlan::has_settings_of).
+/// The difference between two plans. The node sends one if both have the same
+/// [settings](HostPlan::has_settings_of).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlanChange {
@@ -22,6 +23,14 @@ pub struct PlanChange {
 }
 
 impl PlanChange {
+    /// The difference between any two plans.
+    pub fn between(old: &HostPlan, new: &HostPlan) -> Self {
+        let mut others: BTreeMap<_, _> = old.vms.iter().map(|vm| (vm.vm, vm)).collect();
+        let mut plan = new.clone();
+        plan.vms.retain(|vm| others.remove(&vm.vm) != Some(vm));
+        Self { base: old.generation, plan, dropped: others.into_keys().collect() }
+    }
+
     /// Makes the newer plan of the older one. New VMs come last.
     pub fn apply_to(self, plan: &mut HostPlan) {
         let mut vms = std::mem::take(&mut plan.vms);

@@ -316,13 +316,6 @@ impl LimitsPlan {
 }
 
 impl VmPlan {
-    /// Whether an agent that does not report [`has_attachments`](crate::HostReport::has_attachments) must not
-    /// run the VM: it would leave out the volumes, the devices or the limits.
-    pub fn needs_attachments(&self) -> bool {
-        let has_mounts = !self.mounts.is_empty() || !self.shares.is_empty();
-        has_mounts || !self.devices.is_empty() || !self.limits.is_default()
-    }
-
     /// A copy whose nics have its outbound rules and those of its project. A plan has each list only once.
     #[must_use]
     pub fn with_outbound(&self, host: &HostPlan) -> Self {
@@ -457,15 +450,6 @@ pub struct NamedVolumePlan {
     /// of a shared one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
-}
-
-impl NamedVolumePlan {
-    /// The plan for an agent that does not know [`Self::saved`]. It waits for content instead of creating an
-    /// empty volume.
-    #[must_use]
-    pub fn without_saved(&self) -> Self {
-        Self { import: self.import || self.saved.is_some(), saved: None, ..self.clone() }
-    }
 }
 
 /// The copy of a named volume in a snapshot with memory.

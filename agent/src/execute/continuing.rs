@@ -77,7 +77,7 @@ fn unreadable(error: io::Error) -> Failure {
 
 fn from_snapshot(host: &Host, mut plan: Arc<VmPlan>) -> Result<(), Failure> {
     let [state, memory] = saved::paths(&host.config, plan.vm);
-    // A fork has the disks of its parent, and older agents started VMs without the disk of modules.
+    // A fork has the disks of its parent, which may have been started without the disk of modules.
     if plan.module_image.is_some() && !saved::has_disk(&state, launch::MODULES_DISK).map_err(unreadable)? {
         plan = Arc::new(VmPlan { module_image: None, ..VmPlan::clone(&plan) });
     }

@@ -128,7 +128,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     if plan.fork.is_some_and(|fork| snapshot::count_mounts(host, &fork) > plan.mounts.len()) {
         return Err(Failure::permanent("its snapshot has volumes that the cluster does not know"));
     }
-    // A fork has the disks of its parent, and older agents started VMs without the disk of modules.
+    // A fork has the disks of its parent, which may have been started without the disk of modules.
     if let Some(fork) = &plan.fork
         && plan.module_image.is_some()
         && !snapshot::has_disk(host, fork, launch::MODULES_DISK).map_err(|e| Failure::temporary(&e))?

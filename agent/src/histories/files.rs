@@ -109,7 +109,7 @@ impl Histories {
         }
     }
 
-    /// Removes unfinished files, and those of volumes that an older agent has removed.
+    /// Removes unfinished files, and those of volumes that are gone.
     pub fn clean(&self, exists: impl Fn(VmId) -> bool) {
         for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
             let volume = entry.file_name().to_str().and_then(|name| name.parse().ok());
@@ -122,7 +122,7 @@ impl Histories {
     }
 
     /// The checksum of a file. It also covers the volume's id and the stamp of the witness, so the file is
-    /// invalid for another volume, after an older agent has run, and in a copy of the state folder.
+    /// invalid for another volume, and in a copy of the state folder.
     fn checksum(&self, volume: VmId, text: &[u8]) -> io::Result<[u8; 32]> {
         let place = serde_json::to_vec(&(volume, Stamp::of(&fs::metadata(&self.witness)?)))?;
         Ok(Sha256::new().chain_update(place).chain_update(text).finalize().into())

@@ -19,7 +19,7 @@ use crate::freezer::Freezer;
 use crate::guest_init::{self, GuestInit};
 use crate::histories::{Histories, TrackedVolumes};
 use crate::jail::Program;
-use crate::ledger::{Ledger, LedgerError, Position};
+use crate::ledger::{self, Ledger, LedgerError, Position};
 use crate::record::{Record, Recorded};
 use crate::share::declared;
 use crate::store::Store;
@@ -130,7 +130,7 @@ impl Host {
         config: Config,
         cgroups: Result<Option<CgroupTree>, String>,
     ) -> Result<(Self, BTreeMap<VmId, Recorded>), String> {
-        let (ledger, recorded) = Ledger::open(&config.state.join("ledger")).map_err(|e| sentence(&e))?;
+        let (ledger, recorded) = Ledger::open(&config.state.join(ledger::FILE)).map_err(|e| sentence(&e))?;
         let freezer = Arc::new(Freezer::new(cgroups.clone().ok().flatten()));
         let histories = Arc::new(Histories::new(&config.state));
         let storages = Arc::new(Storages::new(&config));

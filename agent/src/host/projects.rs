@@ -6,8 +6,7 @@ use blixard_agent_api::plan::KeepPlan;
 use blixard_agent_api::{HostPlan, VmPlan};
 use blixard_vmm_api::VmId;
 
-use super::{Core, Host};
-use crate::error::sentence;
+use super::Core;
 use crate::record::{Recorded, projects_differ};
 use crate::volume_steps::Role;
 
@@ -39,8 +38,7 @@ impl Core {
     }
 
     /// The ids that a new plan lists as removed, without those whose disks must be kept. A user of another
-    /// project may have created and removed something with the id of a disk that is still here. Older nodes
-    /// do not name the projects of removed ids, so only the stored plan can show that.
+    /// project may have created and removed something with the id of a disk that is still here.
     pub fn removed_by_owners(&self, plan: &HostPlan) -> Vec<VmId> {
         let is_foreign = |vm: &&VmPlan| projects_differ(self.recorded_project(vm.vm), &vm.project);
         let foreign: BTreeSet<VmId> = plan.vms.iter().filter(is_foreign).map(|vm| vm.vm).collect();
@@ -86,27 +84,5 @@ impl Core {
     /// Whether a new named volume waits for a VM with the same id to leave.
     pub fn waits_for_vm(&self, id: VmId) -> bool {
         self.named.volumes.get(&id).is_some_and(|volume| volume.plan.is_some()) && self.recorded(id).is_some()
-    }
-}
-
-impl Host {
-    /// Records project and image of VMs whose records lack them. If that fails, the next plan tries again.
-    pub fn record_projects(&self, plan: &HostPlan) {
-        let mut core = self.core();
-        for planned in plan.vms.iter().filter(|planned| !planned.project.is_empty()) {
-            let recorded = core.vms.get_mut(&planned.vm).and_then(|entry| entry.recorded.as_mut());
-            let Some(recorded) = recorded else { continue };
-            let lacks_image = recorded.image.is_none() && recorded.project == planned.project;
-            if !recorded.project.is_empty() && !lacks_image {
-                continue;
-            }
-            let image = recorded.image.or(Some(planned.image));
-            let complete = Recorded { project: planned.project.clone(), image, ..recorded.clone() };
-            if let Err(error) = self.ledger.append(&complete.admission(planned.vm)) {
-                tracing::warn!(vm = %planned.vm, error = sentence(&error), "cannot record the VM's project");
-                return;
-            }
-            *recorded = complete;
-        }
     }
 }

@@ -90,12 +90,6 @@ impl Core {
         }
     }
 
-    /// Whether a VM is no longer incoming in the plan, but still has its mark.
-    pub fn takes_over(&self) -> bool {
-        let incoming = || self.plan.iter().flat_map(|plan| &plan.moves.incoming);
-        self.arriving_vms().any(|id| incoming().all(|moved| moved.id != id))
-    }
-
     /// Whether the memory of another VM may be saved now.
     pub(super) fn may_save(&self) -> bool {
         self.vms.values().filter(|entry| entry.is_saving).count() < SAVES_MAX

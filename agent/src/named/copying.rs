@@ -219,7 +219,7 @@ impl<'a> Reserved<'a> {
             return snapshot::copy_disks(self.host, vm, &copies).map_err(|error| sentence(&error));
         }
         for ((_, disk), to) in copies {
-            // An older agent may have left a VM running without a record of its volumes.
+            // A VM may run without a record of its volumes, if the ledger was lost.
             let unchanged = attach::open_unchanged(self.host, disk.volume);
             let is_shared = self.host.core().named.is_shared(disk.volume);
             let save = || self.host.volumes.save(disk.volume, to).map_err(|error| sentence(&error));

@@ -5,9 +5,6 @@
 //! named/ID.json  its record: it was complete, so from now on it is lost if it is missing
 //! ```
 //!
-//! The records are not in the ledger, because older agents would refuse that. They report these volumes as
-//! volumes that belong to no VM, and do not touch them.
-//!
 //! * [`work`]: carries out the steps that [`volume_steps`](crate::volume_steps) derives, each volume in a
 //!   thread of its own while it has steps
 //! * [`copying`]: copies volumes as they are at one moment, also while a VM writes to them

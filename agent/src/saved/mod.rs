@@ -1,7 +1,6 @@
 //! The files with the state and the memory of a VM that is suspended or asleep.
 //!
-//! They are valid only while the ledger says so ([`SavedMemory`](crate::record::SavedMemory)). An older agent
-//! drops that field when it starts, so no memory outlives a start that such an agent has carried out.
+//! They are valid only while the ledger says so ([`SavedMemory`](crate::record::SavedMemory)).
 
 pub mod chunks;
 

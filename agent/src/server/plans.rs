@@ -1,32 +1,28 @@
 //! Checks and stores the plans of the node, and their changes.
 
+use std::collections::BTreeMap;
+use std::io;
 use std::sync::MutexGuard;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use blixard_agent_api::{HostPlan, PlanChange, Problem, ProblemKind};
 use blixard_ipc::MESSAGE_BYTES_MAX;
 use blixard_util::locks::ignore_poison;
+use blixard_vmm_api::VmId;
 
 use super::Server;
 use crate::error::refused;
 use crate::freezer::Terms;
 use crate::host::Core;
 use crate::plan_check::{Objection, check, check_change, objection};
-use crate::plan_file::{self, NewerFields};
+use crate::plan_file;
 use crate::plan_journal::{self, Journal};
 use crate::system::boottime_ms;
-use crate::{kept, lease, moves};
-
-/// How long `plan.json` waits for a guest that has arrived. Its flushes would delay the guest.
-const ARRIVAL_TIME_MAX: Duration = Duration::from_millis(250);
+use crate::{kept, lease, moves, upgrade};
 
 /// The state of the plan's files.
 #[derive(Debug, Default)]
 pub(super) struct PlanFiles {
-    /// What was last written to `plan-more.json`, if all of that plan was stored.
-    newer: Option<NewerFields>,
-    /// `plan.json` lacks a handover that is in effect.
-    pub is_behind: bool,
     /// The process of the node whose plan is stored. Only it may send changes.
     sender: Option<i32>,
     journal: Option<Journal>,
@@ -36,12 +32,20 @@ pub(super) struct PlanFiles {
     sent_bytes: usize,
 }
 
-fn not_published(error: std::io::Error) -> Problem {
+fn not_published(error: io::Error) -> Problem {
     refused(ProblemKind::Host, format!("cannot write the guard's terms: {error}"))
 }
 
-fn not_stored(error: std::io::Error) -> Problem {
+fn not_stored(error: io::Error) -> Problem {
     refused(ProblemKind::Host, format!("cannot store the plan: {error}"))
+}
+
+/// A plan that hands over a live VM, as a change of the stored one. The guest is paused until it is on disk,
+/// and a change takes less time for that, however many VMs the host has.
+fn handover(stored: &HostPlan, plan: &HostPlan) -> Option<PlanChange> {
+    let mut live = stored.moves.incoming.iter().filter_map(|moved| moved.live);
+    let has_arrived = live.any(|vm| plan.moves.incoming_of(vm).is_none());
+    (has_arrived && stored.generation < plan.generation).then(|| PlanChange::between(stored, plan))
 }
 
 impl Server {
@@ -60,62 +64,42 @@ impl Server {
         check(&plan).map_err(|message| refused(ProblemKind::Invalid, message))?;
         self.trim_removals(&mut plan);
         let state = &self.host.config.state;
-        if let Some(stored) = stored {
-            match objection {
-                Some(Objection::Foreign) => {
-                    return Err(refused(ProblemKind::NotNow, self.of_another_cluster()));
-                }
-                Some(Objection::Stale) => {
-                    let message = format!("plan {} is older than {}", plan.generation, stored.generation);
-                    return Err(refused(ProblemKind::Stale, message));
-                }
-                None => {}
+        match objection {
+            Some(Objection::Foreign) => return Err(refused(ProblemKind::NotNow, self.of_another_cluster())),
+            Some(Objection::Stale) => {
+                let newest = stored.map(|stored| stored.generation).unwrap_or_default();
+                return Err(refused(
+                    ProblemKind::Stale,
+                    format!("plan {} is older than {newest}", plan.generation),
+                ));
             }
-            if plan.cluster == 0 && has_vms {
-                // An older node of the same cluster does not send this number.
-                plan.cluster = stored.cluster;
-            }
-            self.catch_up(&mut files).map_err(not_stored)?;
-            self.end_journal(&mut files).map_err(not_stored)?;
-            if *stored == plan && !files.is_ahead {
-                files.sender = Some(node);
-                return Ok(());
-            }
-        } else if plan_journal::exists(state) {
-            plan_journal::remove(state).map_err(not_stored)?;
+            None => {}
         }
         self.prepare_for(&plan)?;
-        let newer = {
-            let core = self.host.core();
-            let is_here = |vm| {
-                core.named.contains(vm) || core.vms.get(&vm).is_some_and(|entry| entry.recorded.is_some())
-            };
-            NewerFields::of(&plan, core.leaving(&plan), is_here).replacing(core.plan.as_deref(), &plan)
-        };
-        // After a failure the file may have either content, so the next plan writes it again.
-        let before = files.newer.take();
-        files.is_ahead = true;
-        let is_early = before.is_some() && newer.is_handover();
-        if is_early {
-            plan_file::store_newer(state, &newer).map_err(not_stored)?;
-        } else {
-            plan_file::store(state, &plan, &newer, before.as_ref()).map_err(not_stored)?;
+        // The journal of an earlier process, or one whose last write has failed, may end in half a line.
+        let is_settled = !files.is_ahead && (files.journal.is_some() || !plan_journal::exists(state));
+        if is_settled && files.journal.is_none() && stored.as_deref() == Some(&plan) {
+            files.sender = Some(node);
+            return Ok(());
         }
+        let names = self.host.core().leaving(&plan);
+        let handover = stored.as_deref().filter(|_| is_settled).and_then(|stored| handover(stored, &plan));
+        files.is_ahead = true;
+        match &handover {
+            Some(change) => self.append(&mut files, change, &names),
+            None => self.store_whole(&mut files, stored.as_deref(), &plan, &names),
+        }
+        .map_err(not_stored)?;
         Terms::of(&plan).publish(&self.host.config.run).map_err(not_published)?;
-        (files.newer, files.is_ahead) = (Some(newer), false);
+        files.is_ahead = false;
         let (generation, vms) = (plan.generation.0, plan.vms.len());
         let mut core = self.accept_copies(&plan);
         core.set_plan(plan);
         core.moves.plan_times = Some((received_at, Instant::now()));
         drop(core);
         self.host.wake.notify_one();
-        if is_early {
-            files.is_behind = true;
-            self.host.wait_for(Instant::now() + ARRIVAL_TIME_MAX, |core| !core.takes_over());
-            self.catch_up(&mut files).map_err(not_stored)?;
-        }
         files.sender = Some(node);
-        tracing::info!(generation, vms, is_early, "plan stored");
+        tracing::info!(generation, vms, is_handover = handover.is_some(), "plan stored");
         Ok(())
     }
 
@@ -132,18 +116,20 @@ impl Server {
         let stored = stored.ok_or_else(|| refused(ProblemKind::NotNow, "the agent needs the whole plan"))?;
         check_change(&stored, &change).map_err(|message| refused(ProblemKind::Invalid, message))?;
         if files.journal.as_ref().is_some_and(|journal| journal.is_full(stored.vms.len())) {
-            self.end_journal(&mut files).map_err(not_stored)?;
+            let names = self.host.core().names.clone();
+            files.journal = None;
+            plan_file::end_journal(state, &stored, &names).map_err(not_stored)?;
         }
         // The plan is changed in place if nothing else holds it.
         drop(stored);
         self.trim_removals(&mut change.plan);
         self.prepare_for(&change.plan)?;
         let names = self.host.core().leaving_after(&change);
-        let begin = || plan_file::mark_for_journal(state).and_then(|()| Journal::create(state));
-        let journal = files.journal.take().map_or_else(begin, Ok);
-        files.journal = Some(journal.and_then(|it| it.append(state, &change, &names)).map_err(not_stored)?);
+        files.is_ahead = true;
+        self.append(&mut files, &change, &names).map_err(not_stored)?;
         let terms = self.host.freezer.terms().after(&change);
         terms.publish_change(&self.host.config.run, &change).map_err(not_published)?;
+        files.is_ahead = false;
         let (generation, changed, dropped) =
             (change.plan.generation.0, change.plan.vms.len(), change.dropped.len());
         self.accept_copies(&change.plan).change_plan(change, terms, names);
@@ -169,7 +155,7 @@ impl Server {
             crate::snapshot::take_out(&self.host, id)?;
             kept::free_id(&self.host, id)?;
         }
-        self.host.record_projects(plan);
+        upgrade::ledger::record_projects(&self.host, plan);
         moves::before_plan(&self.host).map_err(not_stored)?;
         if plan.leased {
             lease::begin(&self.host).map_err(not_stored)?;
@@ -187,29 +173,44 @@ impl Server {
         core
     }
 
-    /// Writes the stored plan to its files, if there is a journal, and removes the journal.
-    fn end_journal(&self, files: &mut PlanFiles) -> std::io::Result<()> {
+    fn append(
+        &self,
+        files: &mut PlanFiles,
+        change: &PlanChange,
+        names: &BTreeMap<VmId, String>,
+    ) -> io::Result<()> {
         let state = &self.host.config.state;
-        if !plan_journal::exists(state) {
-            return Ok(());
-        }
-        let (plan, names) = {
-            let core = self.host.core();
-            (core.plan.clone().unwrap_or_default(), core.names.clone())
-        };
-        (files.journal, files.newer) = (None, None);
-        plan_file::store_changed(state, &plan, names)?;
-        plan_journal::remove(state)
+        let journal = files.journal.take().map_or_else(|| Journal::create(state), Ok)?;
+        files.journal = Some(journal.append(state, change, names)?);
+        Ok(())
     }
 
-    /// Writes `plan.json` if it lacks a handover. The next `plan-more.json` will not have these VMs either.
-    fn catch_up(&self, files: &mut PlanFiles) -> std::io::Result<()> {
-        let plan = self.host.core().plan.clone();
-        if let Some(plan) = plan.filter(|_| files.is_behind) {
-            plan_file::store_older(&self.host.config.state, &plan)?;
-            files.is_behind = false;
+    /// Writes the file of the plan, and removes the journal.
+    fn store_whole(
+        &self,
+        files: &mut PlanFiles,
+        stored: Option<&HostPlan>,
+        plan: &HostPlan,
+        names: &BTreeMap<VmId, String>,
+    ) -> io::Result<()> {
+        let state = &self.host.config.state;
+        files.journal = None;
+        if !plan_journal::exists(state) {
+            return plan_file::store(state, plan, names);
         }
-        Ok(())
+        // After a crash, no line of the journal may follow from the new plan. That of another cluster may
+        // have any generation.
+        match stored {
+            None => plan_journal::remove(state)?,
+            Some(stored) if stored.cluster == plan.cluster => {
+                return plan_file::end_journal(state, plan, names);
+            }
+            Some(stored) => {
+                let names = self.host.core().names.clone();
+                plan_file::end_journal(state, stored, &names)?;
+            }
+        }
+        plan_file::store(state, plan, names)
     }
 
     /// Why the plan of another cluster is refused, and what to do.

@@ -16,7 +16,7 @@ const COUNT_MAX: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Machine {
-    /// Entries of version 0.2.0 lack it, so that list is dropped.
+    /// A stored list whose entries lack it is dropped.
     project: String,
     kernel: String,
     vcpus: u8,

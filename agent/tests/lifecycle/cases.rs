@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::time::Duration;
 
-use blixard_agent::plan_file::{self, NewerFields};
+use blixard_agent::plan_file;
 use blixard_agent::system::boottime_ms;
 use blixard_agent_api::plan::OnLeaseEnd;
 use blixard_agent_api::{AgentError, Generation, Phase, ProblemKind, Run, Start, VmPlan, VmReport};
@@ -131,10 +131,10 @@ pub const ALL: &[(&str, fn())] = &[
     ("another_project_neither_sees_nor_deletes_what_is_still_leaving", projects::leaving),
     ("another_project_does_not_delete_the_snapshot_of_a_suspended_vm", projects::snapshots),
     ("a_removal_deletes_only_disks_of_its_project_even_if_the_agent_missed_plans", projects::missed_plans),
-    ("a_plan_that_was_half_stored_starts_no_vm_in_another_project", projects::half_stored),
+    ("a_plan_that_was_not_stored_starts_no_vm_in_another_project", projects::not_stored),
     ("a_vm_and_a_volume_with_one_id_get_their_own_disks_after_a_restart", projects::shared_id),
     ("a_volume_that_was_never_created_does_not_delete_the_disk_of_a_vm_with_its_id", projects::never_created),
-    ("the_plan_after_one_that_was_half_stored_is_stored_whole", projects::stored_after_failure),
+    ("the_plan_after_one_that_was_not_stored_is_stored_whole", projects::stored_after_failure),
     ("a_kept_volume_that_was_set_to_expire_outlasts_a_full_host", kept::outlasts),
     ("a_disk_is_kept_if_the_ledger_has_an_older_placement", kept::older_placement),
     ("disks_without_records_are_listed_attached_adopted_removed_and_given_back", kept::strays),
@@ -588,7 +588,7 @@ fn removed_while_dead() {
     agent.until_phase(a.vm, Phase::Running);
     agent.kill();
     let (state, without) = (agent.path("state"), removed(2, &[&a]));
-    plan_file::store(&state, &without, &NewerFields::of(&without, BTreeMap::new(), |_| true), None).unwrap();
+    plan_file::store(&state, &without, &BTreeMap::new()).unwrap();
     agent.start();
     agent.until("gone", |report| report.vms.is_empty());
     assert!(agent.vmms().is_empty());

@@ -11,7 +11,7 @@ use blixard_vmm_api::VmId;
 use super::agent::{Agent, plan, removed, vm, with_content};
 use super::volumes::{mounted, named, with};
 
-const JOURNAL: &str = "state/plan-changes.jsonl";
+const JOURNAL: &str = "state/plan-journal.jsonl";
 
 fn change(plan: HostPlan, dropped: &[&VmPlan]) -> PlanChange {
     PlanChange {
@@ -63,12 +63,7 @@ pub fn reports() {
 pub fn restarts() {
     let [a, b, c] = [vm(1, "a"), vm(2, "b"), vm(3, "c")];
     let mut agent = running(&[a.clone(), b.clone()]);
-    // Agents of all releases read this file with a type that refuses unknown fields.
-    let as_older =
-        |agent: &Agent| serde_json::from_slice::<HostPlan>(&fs::read(agent.path("state/plan.json")).unwrap());
-    as_older(&agent).unwrap();
     send(&agent, change(plan(2, std::slice::from_ref(&c)), &[])).unwrap();
-    assert!(as_older(&agent).unwrap_err().to_string().contains("feature_level_18"));
     let before = fs::read(agent.path("state/plan.json")).unwrap();
     let pid = agent.until_phase(c.vm, Phase::Running).vmm_pid;
     send(&agent, change(plan(3, &[]), &[&b])).unwrap();
@@ -86,7 +81,6 @@ pub fn restarts() {
     // A journal that outlives the next whole plan does not bring its VMs back.
     agent.client.apply(plan(4, std::slice::from_ref(&a))).unwrap();
     assert!(!agent.path(JOURNAL).exists());
-    as_older(&agent).unwrap();
     agent.kill();
     fs::write(agent.path(JOURNAL), journal).unwrap();
     agent.start();

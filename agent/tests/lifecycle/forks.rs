@@ -204,7 +204,7 @@ pub fn interrupted() {
     agent.kill();
     // The next agent resumes the VM.
     let alone = plan(3, std::slice::from_ref(&slow));
-    std::fs::write(agent.path("state/plan.json"), serde_json::to_vec(&alone).unwrap()).unwrap();
+    blixard_agent::plan_file::store(&agent.path("state"), &alone, &Default::default()).unwrap();
     agent.start();
     agent.until_phase(slow.vm, Phase::Running);
     assert_eq!(agent.vmms().len(), 1);

@@ -153,7 +153,7 @@ pub fn strays() {
         write(&agent, vm.vm, text);
     }
     agent.kill();
-    for name in ["ledger", "plan.json", "plan-more.json"] {
+    for name in ["ledger", "plan.json"] {
         let _ = std::fs::remove_file(agent.path("state").join(name));
     }
     agent.start();

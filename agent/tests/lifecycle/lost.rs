@@ -23,11 +23,6 @@ pub fn cluster() {
         assert!(matches!(renewed, Err(AgentError::Refused(_))), "its leases are of another cluster too");
         agent.restart();
     }
-    // An older node of the same cluster does not send the cluster's number, and the agent keeps the known
-    // one.
-    agent.client.apply(plan(6, std::slice::from_ref(&a))).unwrap();
-    agent.restart();
-    assert!(agent.client.apply(of_cluster(2, plan(9, &[]))).is_err());
 
     let (said, done) = agent.release();
     assert!(!done && said.contains("another agent is using"), "{said}");

@@ -177,18 +177,19 @@ fn kept_when_all_is_gone(agent: &Agent) -> Vec<String> {
     report.kept.into_iter().map(|kept| kept.project).collect()
 }
 
-pub fn half_stored() {
+pub fn not_stored() {
     let mut agent = Agent::new();
     with_content(&agent);
     let shop = vm_of("shop");
     agent.client.apply(plan(1, std::slice::from_ref(&shop))).unwrap();
     agent.until_phase(shop.vm, Phase::Running);
     let other = VmPlan { name: "new".into(), ..vm_of("other") };
-    store_half(&agent, plan(2, std::slice::from_ref(&other)));
+    fail_to_store(&agent, plan(2, std::slice::from_ref(&other)));
     agent.restart();
-    assert_eq!(kept_when_all_is_gone(&agent), ["shop"]);
+    assert_eq!(agent.client.stored_plan().unwrap().vms, [shop]);
 
     agent.client.apply(plan(2, std::slice::from_ref(&other))).unwrap();
+    kept_of(&agent, "shop");
     agent.until_phase(other.vm, Phase::Running);
     let log = std::fs::read_to_string(agent.path(&format!("state/vm/{}/console.log", other.vm))).unwrap();
     assert_eq!(log, "new runs\n");
@@ -241,14 +242,14 @@ pub fn stored_after_failure() {
     let shop = vm_of("shop");
     agent.client.apply(plan(1, std::slice::from_ref(&shop))).unwrap();
     let before = agent.until_phase(shop.vm, Phase::Running);
-    store_half(&agent, plan(2, &[vm_of("other")]));
+    fail_to_store(&agent, plan(2, &[vm_of("other")]));
     agent.client.apply(plan(3, std::slice::from_ref(&shop))).unwrap();
     agent.restart();
     assert_eq!(agent.until_phase(shop.vm, Phase::Running).vmm_pid, before.vmm_pid);
 }
 
-/// Has the agent write only the first of the two files of a plan.
-fn store_half(agent: &Agent, plan: HostPlan) {
+/// Sends a plan that the agent cannot write.
+fn fail_to_store(agent: &Agent, plan: HostPlan) {
     let obstacle = agent.path("state/plan.new");
     std::fs::create_dir(&obstacle).unwrap();
     assert!(agent.client.apply(plan).is_err());

@@ -256,7 +256,7 @@ pub fn lost() {
 
     // An agent that has lost its records finds the volume again.
     agent.kill();
-    for name in ["named", "plan.json", "plan-more.json"] {
+    for name in ["named", "plan.json"] {
         let path = agent.path("state").join(name);
         if path.is_dir() {
             std::fs::remove_dir_all(path).unwrap()
@@ -307,15 +307,10 @@ pub fn unfinished() {
 
     agent.kill();
     std::fs::write(&record, text.replace('}', r#","unfinished":true}"#)).unwrap();
-    for name in ["plan.json", "plan-more.json"] {
-        let path = agent.path("state").join(name);
-        let stored = std::fs::read_to_string(&path).unwrap();
-        let mut stored: serde_json::Value = serde_json::from_str(&stored).unwrap();
-        if let Some(volumes) = stored.get_mut("volumes") {
-            *volumes = serde_json::json!([]);
-        }
-        std::fs::write(path, stored.to_string()).unwrap();
-    }
+    let state = agent.path("state");
+    let mut stored = blixard_agent::plan_file::load(&state).unwrap().unwrap();
+    stored.plan.volumes.clear();
+    blixard_agent::plan_file::store(&state, &stored.plan, &stored.names).unwrap();
     agent.start();
     let report = agent.until("kept", |report| report.volumes.is_empty() && report.kept.len() == 1);
     assert_eq!(report.kept[0].vm, data.id);

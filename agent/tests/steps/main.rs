@@ -144,11 +144,9 @@ fn a_plan_of_another_cluster_is_taken_only_where_nothing_can_be_lost() {
     let stored = plan(1, 5);
     assert_eq!(objection(&stored, &plan(2, 9), true), Some(Objection::Foreign));
     assert_eq!(objection(&stored, &plan(2, 1), false), None, "its numbers begin elsewhere");
-    for cluster in [0, 1] {
-        assert_eq!(objection(&stored, &plan(cluster, 4), true), Some(Objection::Stale));
-        assert_eq!(objection(&stored, &plan(cluster, 5), true), None);
-    }
-    assert_eq!(objection(&plan(0, 5), &plan(2, 6), true), None, "an older node did not say which it is");
+    assert_eq!(objection(&stored, &plan(1, 4), true), Some(Objection::Stale));
+    assert_eq!(objection(&stored, &plan(1, 5), true), None);
+    assert_eq!(objection(&plan(0, 5), &plan(2, 6), true), None, "the host was released");
 }
 
 #[test]

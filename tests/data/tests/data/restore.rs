@@ -156,7 +156,7 @@ fn a_restore_ends_only_when_each_decision_is_made(c: &Cluster) {
     c.fails("blixard cluster restore finish", "vm gone");
     c.fails("blixard cluster restore finish --forget-missing", "image sha256:");
     c.fails("blixard cluster restore finish --without n9", "n9");
-    c.good("grep -q '\"keeps_all\":true' 1/agent/plan-more.json");
+    c.good("grep -q '\"keeps_all\":true' 1/agent/plan.json");
     c.good("blixard cluster restore finish --forget-missing --delete-images; blixard cluster restore finish");
     until("only the newer VM is left", || c.list("ps -a").len() == 1 && c.list("volume ls").len() == 1);
     assert_eq!((c.starts("gone"), c.starts("newer")), (1, 2));

@@ -171,6 +171,10 @@ fn read_through(host: Host, project: &str) -> Vec<Value> {
 
 /// Replaces the programs of a host, and waits until its node runs them and is up.
 fn install(cluster: &Cluster, host: Host, programs: &str) {
+    if programs == RELEASED_HOST {
+        // As in the manual: the released agent refuses today's plan, and gets another one from its node.
+        host.sh("systemctl stop blixard-node blixard-agent && rm -f /var/lib/blixard/agent/plan*").good();
+    }
     host.install(programs).good();
     host.until(&format!("cmp {programs}/blixard-node /proc/$(systemctl show -P MainPID blixard-node)/exe"));
     cluster.until_up(host);
