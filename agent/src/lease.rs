@@ -9,11 +9,10 @@
 //!
 //! A VM is frozen through its cgroup, or by SIGSTOP if it has none. Neither needs a reply of the VMM.
 //!
-//! Two threads do this. [`Freezer`](crate::freezer::Freezer) freezes VMs when the lease ends, and waits for
-//! nothing that may depend on a disk. [`run`] updates the shared state to match what is frozen, thaws VMs,
-//! and repeats failed attempts.
+//! Two threads do this. The freezer freezes VMs when the lease ends, and waits for nothing that may depend on
+//! a disk. [`run`] updates the shared state to match what is frozen, thaws VMs, and repeats failed attempts.
 //!
-//! Both need a running agent. In case it does not run, [`guard`] is a separate process that reads the same
+//! Both need a running agent. In case it does not run, the guard is a separate process that reads the same
 //! files.
 
 use std::sync::{Arc, Mutex};
@@ -30,7 +29,7 @@ use crate::lease_file::{LEASE_MS_MAX, Lease, MARKER, allows, ended_lease, extend
 use crate::system::boottime_ms;
 use crate::vm::Vm;
 use crate::vmm_watch::VmmProcess;
-use crate::{durable, guard};
+use crate::{durable, lease_lock};
 
 /// How often VMs are checked while there is a lease. A failed attempt to freeze or thaw is repeated by this.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
@@ -166,9 +165,9 @@ fn announce_change(host: &Host, over: bool) {
 /// Replaces the lease, for the guard and for this process. Returns whether the old one had ended.
 fn replace_lease(host: &Host, lease: Option<Lease>) -> std::io::Result<bool> {
     let path = host.config.run.join(LEASE_FILE);
-    // The guard waits for this lock no longer than [`guard::LOCK_TIME_MAX`], so only files in memory are
+    // The guard waits for this lock no longer than `lease_lock::TIME_MAX`, so only files in memory are
     // written meanwhile.
-    let _held = guard::lock(&host.config.run).map_err(std::io::Error::other)?;
+    let _held = lease_lock::take(&host.config.run).map_err(std::io::Error::other)?;
     match &lease {
         Some(lease) => durable::put(&path, &serde_json::to_vec(lease)?)?,
         None => durable::remove_file(&path)?,

@@ -58,7 +58,7 @@ pub fn current(run: &Path, boot: &str) -> Option<Lease> {
 }
 
 /// Extends a lease to the end that the node itself has recorded. The caller may have missed renewals, because
-/// the agent was dead. The rules are those of [`renew`](crate::lease::renew): the record must be for this
+/// the agent was dead. The rules are those of a renewal: the record must be for this
 /// boot, must not need a newer plan than the one here, and must not end later than a lease can.
 pub fn extended(lease: Lease, node_lease: &Path, planned: Generation) -> Lease {
     let held = HeldLease::read(node_lease).unwrap_or_else(|error| {

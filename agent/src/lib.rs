@@ -26,8 +26,9 @@
 //!   observed state
 //! * `execute`: carries out one step; [`failure`]: why it failed; `exit`: records how a VMM ended
 //! * `ledger`, [`durable`]: files that survive a crash of this process and a power loss
-//! * [`lease`], [`freezer`]: freeze VMs that may run elsewhere when the lease ends; [`lease_file`]: its files
-//! * [`guard`]: does the same in a separate process, in case this one is dead or stopped at that moment
+//! * [`lease`], [`freezer`]: freeze VMs that may run elsewhere when the lease ends
+//! * [`lease_file`], [`lease_lock`], [`terms`]: the files that they share with the guard
+//! * [`guard`]: freezes them too, in a separate process, in case this one is dead or stopped at that moment
 //! * `shutdown`: stops all VMs in good order when the host shuts down
 //! * [`observe`]: what exists on the host when the agent starts
 //! * [`vmm_link`], [`vmm_watch`]: the control connection to each VMM, and its events
@@ -75,6 +76,7 @@ pub mod jail;
 pub mod launch;
 pub mod lease;
 pub mod lease_file;
+pub mod lease_lock;
 pub mod observe;
 pub mod passthrough;
 pub mod plan_check;
@@ -91,6 +93,7 @@ pub mod spare_thread;
 pub mod steps;
 pub mod system;
 pub mod template;
+pub mod terms;
 pub mod upgrade;
 pub mod usage;
 pub mod vm;

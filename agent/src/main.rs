@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use blixard_agent::cgroup::{self, CgroupTree};
 use blixard_agent::config::{Config, PROGRAM, Settings};
 use blixard_agent::error::sentence;
-use blixard_agent::freezer::Terms;
 use blixard_agent::guard::Guard;
 use blixard_agent::host::Host;
 use blixard_agent::plan_file::StoredPlan;
 use blixard_agent::server::Server;
 use blixard_agent::share::{archive, helper};
+use blixard_agent::terms::Terms;
 use blixard_agent::{
     content_check, damage, doctor, durable, file_lock, lease, lease_file, observe, plan_file, privileges,
     reconcile, system, upgrade, vmm_link,

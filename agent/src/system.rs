@@ -3,12 +3,28 @@
 use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use nix::errno::Errno;
+use nix::sys::timerfd::{Expiration, TimerFd, TimerSetTimeFlags};
 use nix::time::{ClockId, clock_gettime};
 
 /// Microseconds of CLOCK_MONOTONIC.
 pub fn monotonic_us() -> u64 {
     let now = clock_gettime(ClockId::CLOCK_MONOTONIC).map(Duration::from).unwrap_or_default();
     u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Sleeps until a moment of CLOCK_BOOTTIME, in milliseconds, or until a signal comes.
+///
+/// # Errors
+/// An I/O error.
+pub fn sleep_until(timer: &TimerFd, until_ms: u64) -> Result<(), Errno> {
+    // 0 would disarm the timer.
+    let until = Expiration::OneShot(Duration::from_millis(until_ms.max(1)).into());
+    timer.set(until, TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
+    match timer.wait() {
+        Ok(()) | Err(Errno::EINTR) => Ok(()),
+        Err(errno) => Err(errno),
+    }
 }
 
 /// Milliseconds of Unix time.

@@ -16,8 +16,9 @@ use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Reply, Request};
 
 use super::launching::{self, open_content};
+use super::planned::{mtu, plan, slot};
 use super::streaming::Waking;
-use super::{mtu, plan, slot, suspending};
+use super::suspending;
 use crate::error::sentence;
 use crate::failure::Failure;
 use crate::host::Host;

@@ -10,7 +10,8 @@ use blixard_agent_api::{BlobRef, VmPlan};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::names::NameOptions;
 
-use super::{mtu, plan, serving, slot};
+use super::planned::{mtu, plan, slot};
+use super::serving;
 use crate::failure::Failure;
 use crate::host::{Host, HostCheck};
 use crate::jail::JailedProcess;

@@ -3,35 +3,31 @@
 mod continuing;
 mod killing;
 mod launching;
+mod nics;
 mod pausing;
+mod planned;
 mod serving;
+mod storing;
 mod streaming;
 mod suspending;
 
-use std::sync::Arc;
 use std::time::Instant;
 
-use blixard_agent_api::plan::NicPlan;
 use blixard_agent_api::report::StepTime;
-use blixard_agent_api::{Inactive, Run, Start, VmPlan};
-use blixard_netd_api::{NetdError, NicId, NicSpec, ProblemKind};
-use blixard_util::locks::ignore_poison;
+use blixard_agent_api::{Run, Start};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Phase, Request};
 
+use self::planned::{mtu, plan, slot};
 use crate::cgroup::Limits;
 use crate::error::sentence;
 use crate::failure::Failure;
-use crate::host::{Host, HostCheck};
-use crate::named::attach;
-use crate::record::{Arrival, Record, Recorded, Slot, StartOutcome, UNSEEN_PROCESS};
-use crate::sleep::Awake;
-use crate::snapshot::SnapshotError;
+use crate::host::Host;
+use crate::record::{Arrival, Record, StartOutcome, UNSEEN_PROCESS};
 use crate::steps::{Role, Step, has_history};
 use crate::system::{monotonic_us, unix_ms};
 use crate::vm::{Receiving, StartProgress, StopRequest, Vm, VmmState, stop_grace};
-use crate::volume::VolumeError;
-use crate::{durable, exit, kept, launch, shutdown, snapshot};
+use crate::{durable, exit, kept, launch, shutdown};
 
 /// The name of a step in the report; `None` if it is not reported.
 fn name(step: &Step) -> Option<&'static str> {
@@ -69,12 +65,12 @@ fn carry_out(host: &Host, vm: VmId, step: &Step) -> Result<(), Failure> {
     match step {
         Step::Admit => admit(host, vm),
         Step::Begin(start) => begin(host, vm, *start),
-        Step::TakeSnapshot => take_snapshot(host, vm),
-        Step::FlushSnapshot => flush_snapshot(host, vm),
-        Step::MakeVolume => make_volume(host, vm),
-        Step::GrowVolume => grow_volume(host, vm),
+        Step::TakeSnapshot => storing::take_snapshot(host, vm),
+        Step::FlushSnapshot => storing::flush_snapshot(host, vm),
+        Step::MakeVolume => storing::make_volume(host, vm),
+        Step::GrowVolume => storing::grow_volume(host, vm),
         Step::MakeFolders => make_folders(host, vm),
-        Step::OpenNic => open_nic(host, vm),
+        Step::OpenNic => nics::open_nic(host, vm),
         Step::MakeCgroup => make_cgroup(host, vm),
         Step::Launch => launching::launch_vmm(host, vm),
         Step::Receive => continuing::receive(host, vm),
@@ -97,7 +93,7 @@ fn carry_out(host: &Host, vm: VmId, step: &Step) -> Result<(), Failure> {
         Step::AskToStop => ask_to_stop(host, vm),
         Step::Kill => killing::kill(host, vm),
         Step::RecordExit => exit::record_exit(host, vm),
-        Step::RemoveNic => remove_nic(host, vm),
+        Step::RemoveNic => nics::remove_nic(host, vm),
         Step::RemoveCgroup => remove_cgroup(host, vm),
         Step::RemoveSockets => {
             durable::remove_folder(&host.config.sockets_of(vm)).map_err(|e| Failure::temporary(&e))?;
@@ -118,37 +114,19 @@ fn carry_out(host: &Host, vm: VmId, step: &Step) -> Result<(), Failure> {
             host.change(vm, Vm::lost_volume);
             Ok(())
         }
-        Step::ReturnVolume => return_volume(host, vm),
+        Step::ReturnVolume => storing::return_volume(host, vm),
         Step::RemoveFiles => {
             durable::remove_folder(&host.config.files_of(vm)).map_err(|e| Failure::temporary(&e))?;
             host.change(vm, |entry| (entry.observed.files, entry.observed.memory) = (false, false));
             Ok(())
         }
         Step::Forget => {
-            release_snapshot(host, vm)?;
+            storing::release_snapshot(host, vm)?;
             host.record(Record::Gone { vm })?;
             tracing::info!(%vm, "gone");
             Ok(())
         }
     }
-}
-
-/// The plan of a VM. After its first run, a fork is planned like any other VM.
-fn plan(host: &Host, vm: VmId) -> Result<Arc<VmPlan>, Failure> {
-    let core = host.core();
-    let planned = core.planned.get(&vm).filter(|_| !core.is_displaced(vm)).cloned();
-    let planned = planned.ok_or_else(|| Failure::new("it is no longer planned", false))?;
-    let ran =
-        core.vms.get(&vm).and_then(|entry| entry.recorded.as_ref()).is_some_and(|recorded| recorded.ran);
-    if ran && planned.fork.is_some() {
-        return Ok(Arc::new(VmPlan { fork: None, ..VmPlan::clone(&planned) }));
-    }
-    Ok(planned)
-}
-
-fn slot(host: &Host, vm: VmId) -> Result<Slot, Failure> {
-    let recorded = host.core().vms.get(&vm).and_then(|v| v.recorded.as_ref().map(|k| k.slot));
-    recorded.ok_or_else(|| Failure::new("it has no slot", false))
 }
 
 fn admit(host: &Host, vm: VmId) -> Result<(), Failure> {
@@ -224,91 +202,6 @@ fn begin(host: &Host, vm: VmId, start: Start) -> Result<(), Failure> {
     Ok(())
 }
 
-fn take_snapshot(host: &Host, vm: VmId) -> Result<(), Failure> {
-    let plan = plan(host, vm)?;
-    let Some(fork) = plan.fork else { return Ok(()) };
-    if let Some(reason) = host.core().named.moments.missed(vm) {
-        return Err(Failure::permanent(reason));
-    }
-    // Waiting here could take all workers, and the parent needs one to wake.
-    let _awake = Awake::request(host, fork.of);
-    if host
-        .core()
-        .vms
-        .get(&fork.of)
-        .is_some_and(|it| it.is_asleep() && it.inactive != Some(Inactive::Suspended))
-    {
-        return Err(Failure::new("it waits for its parent to wake", false));
-    }
-    let with_volumes = plan.start == Start(0) || !plan.mounts.is_empty();
-    snapshot::take(host, &fork, with_volumes).map_err(|error| match error {
-        SnapshotError::NotRunning(_)
-        | SnapshotError::Suspended(_)
-        | SnapshotError::Restarted(_)
-        | SnapshotError::HasVolumes(_)
-        | SnapshotError::TooLarge { .. } => Failure::permanent(sentence(&error)),
-        // The parent may have just ended. The next attempt then reports that instead of a missing socket.
-        SnapshotError::Vmm { .. } | SnapshotError::Room(_) => Failure::temporary(&error),
-        _ => Failure::of(&error),
-    })
-}
-
-fn flush_snapshot(host: &Host, vm: VmId) -> Result<(), Failure> {
-    let Some(fork) = plan(host, vm)?.fork else { return Ok(()) };
-    if snapshot::flush(host, &fork).map_err(|e| Failure::temporary(&e))? {
-        // Note the owner first: once the VM is suspended, the snapshot is all that exists of it.
-        snapshot::set_owner(host, fork.snapshot, vm, 0).map_err(|e| Failure::temporary(&e))?;
-        host.record(Record::Suspended { vm })?;
-    }
-    Ok(())
-}
-
-fn make_volume(host: &Host, vm: VmId) -> Result<(), Failure> {
-    let plan = plan(host, vm)?;
-    host.change(vm, |entry| entry.observed.storage = true);
-    let size = match &plan.fork {
-        Some(fork) => {
-            // A flush for another fork may be moving the snapshot, so a missing file is worth a retry.
-            let copied = host.volumes.create_from(vm, &snapshot::volume(host, fork));
-            copied.map_err(|e| Failure::new(no_volume(host, &e).reason, false))?
-        }
-        None => {
-            let size = plan.volume.size_bytes;
-            host.volumes.create(vm, size).map_err(|e| no_volume(host, &e))?;
-            size
-        }
-    };
-    host.change(vm, |entry| entry.observed.volume_bytes = Some(size));
-    host.record(Record::Volume { vm, size_bytes: size })?;
-    Ok(())
-}
-
-fn grow_volume(host: &Host, vm: VmId) -> Result<(), Failure> {
-    let size_bytes = plan(host, vm)?.volume.size_bytes;
-    attach::grow(host, vm, size_bytes).map_err(|e| no_volume(host, &e))?;
-    host.change(vm, |entry| entry.observed.volume_bytes = Some(size_bytes));
-    host.record(Record::Volume { vm, size_bytes })?;
-    Ok(())
-}
-
-/// If there is no space, the check of kept volumes runs at once, because it may free some.
-fn no_volume(host: &Host, error: &VolumeError) -> Failure {
-    if matches!(error, VolumeError::NoSpace { .. }) {
-        host.check_soon(HostCheck::Storage);
-    }
-    Failure::of(error)
-}
-
-fn return_volume(host: &Host, vm: VmId) -> Result<(), Failure> {
-    let plan = plan(host, vm)?;
-    let returned = kept::return_to_vm(host, vm, plan.epoch, &plan.project);
-    if let Some(size_bytes) = returned.map_err(|e| Failure::temporary(&e))? {
-        host.change(vm, |entry| entry.got_volume(size_bytes));
-        host.record(Record::Volume { vm, size_bytes })?;
-    }
-    Ok(())
-}
-
 fn make_folders(host: &Host, vm: VmId) -> Result<(), Failure> {
     for folder in [host.config.sockets_of(vm), host.config.files_of(vm)] {
         durable::folder(&folder).map_err(|error| Failure {
@@ -323,46 +216,6 @@ fn make_folders(host: &Host, vm: VmId) -> Result<(), Failure> {
     Ok(())
 }
 
-fn open_nic(host: &Host, vm: VmId) -> Result<(), Failure> {
-    let plan = plan(host, vm)?;
-    if plan.nic.is_none() {
-        return Ok(());
-    }
-    // Record the nic before it can exist, so that a later removal looks for it.
-    let noted = host.core().vms.get(&vm).is_some_and(|v| v.recorded.as_ref().is_some_and(|k| k.nic));
-    if !noted {
-        host.record(Record::Nic { vm, exists: true })?;
-    }
-    host.change(vm, |entry| entry.observed.nic = true);
-    host.close_taps(vm);
-    let standby = host.core().recorded(vm).is_some_and(|recorded| recorded.arrival.is_some());
-    let open = |nic: &NicPlan| open_tap(host, &NicSpec { standby, ..nic.spec.clone() });
-    let taps = plan.nics().map(open).collect::<Result<Vec<_>, _>>()?;
-    host.change(vm, |entry| entry.taps = taps);
-    Ok(())
-}
-
-fn open_tap(host: &Host, nic: &NicSpec) -> Result<std::os::fd::OwnedFd, Failure> {
-    host.netd.open_nic(nic).map_err(|error| {
-        if let NetdError::Refused(problem) = &error {
-            if problem.kind == ProblemKind::NoNetwork {
-                lost_network(host, &nic.network);
-            }
-            if matches!(problem.kind, ProblemKind::Full | ProblemKind::PortTaken) {
-                return Failure::refused_by_host(sentence(&error));
-            }
-        }
-        Failure::of(&error)
-    })
-}
-
-fn lost_network(host: &Host, name: &str) {
-    let mut core = host.core();
-    core.networks.remove(name);
-    core.checks.soon(HostCheck::Networks);
-    host.wake.notify_one();
-}
-
 fn make_cgroup(host: &Host, vm: VmId) -> Result<(), Failure> {
     let plan = plan(host, vm)?;
     match &host.cgroups {
@@ -374,33 +227,6 @@ fn make_cgroup(host: &Host, vm: VmId) -> Result<(), Failure> {
         }
     }
     host.change(vm, |entry| entry.observed.cgroup = true);
-    Ok(())
-}
-
-/// The largest packet of a VM: that of its network, or of the host's way to the outside if that is smaller.
-fn mtu(host: &Host, plan: &VmPlan) -> u16 {
-    let core = host.core();
-    let network = plan.nics().filter_map(|nic| core.networks.get(&nic.spec.network)).max_by_key(|it| it.nat);
-    let Some(network) = network else { return 1500 };
-    let path = core.path_mtu.filter(|_| network.nat).and_then(|mtu| u16::try_from(mtu).ok());
-    // IPv6 needs 1280 (RFC 8200 section 5).
-    network.mtu.min(path.unwrap_or(u16::MAX).max(1280))
-}
-
-/// Gives up the VM's snapshot. It stays if the VM is suspended, because it is all that exists of the VM,
-/// unless a user removed the VM.
-fn release_snapshot(host: &Host, vm: VmId) -> Result<(), Failure> {
-    let (stays, may_free) = {
-        let core = host.core();
-        let recorded = core.vms.get(&vm).and_then(|entry| entry.recorded.as_ref());
-        let removed = core.removed.contains(&vm);
-        let is_only_copy = |it: &Recorded| it.suspended && !it.ran && it.arrival.is_none();
-        (recorded.is_some_and(is_only_copy) && !removed, removed && !core.snapshots.complete.is_empty())
-    };
-    snapshot::release(host, vm, stays).map_err(|e| Failure::temporary(&e))?;
-    if may_free || stays {
-        host.check_soon(HostCheck::Storage);
-    }
     Ok(())
 }
 
@@ -463,20 +289,6 @@ fn ask_to_stop(host: &Host, vm: VmId) -> Result<(), Failure> {
     Ok(())
 }
 
-fn remove_nic(host: &Host, vm: VmId) -> Result<(), Failure> {
-    // Close the TAP too: it does not work without its nic.
-    host.close_taps(vm);
-    let alone = ignore_poison(host.nic_change.lock());
-    host.netd.remove_nic(&NicId::new(vm, 0)).map_err(|e| Failure::temporary(&e))?;
-    drop(alone);
-    let recorded = host.core().vms.get(&vm).is_some_and(|v| v.recorded.is_some());
-    if recorded {
-        host.record(Record::Nic { vm, exists: false })?;
-    }
-    host.change(vm, |entry| entry.observed.nic = false);
-    Ok(())
-}
-
 fn remove_cgroup(host: &Host, vm: VmId) -> Result<(), Failure> {
     if let Ok(Some(tree)) = &host.cgroups {
         tree.remove(vm).map_err(|e| Failure::temporary(&e))?;
@@ -490,7 +302,7 @@ mod tests {
     use std::fs;
     use std::path::Path;
 
-    use blixard_agent_api::HostPlan;
+    use blixard_agent_api::{HostPlan, VmPlan};
 
     use super::*;
     use crate::cgroup::CgroupTree;

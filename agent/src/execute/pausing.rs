@@ -6,7 +6,7 @@ use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Phase, Request};
 use blixard_vmm_api::migration::{self, Stage};
 
-use super::plan;
+use super::planned::plan;
 use crate::error::sentence;
 use crate::failure::Failure;
 use crate::host::{Host, HostCheck};

@@ -13,7 +13,7 @@ use blixard_vmm_api::snapshot::{SnapshotKind, pre_copy};
 use blixard_vmm_api::{ExitReason, VmId};
 
 use super::pausing::Exclusive;
-use super::plan;
+use super::planned::plan;
 use super::streaming::{self, Saving};
 use crate::cgroup::Limits;
 use crate::error::sentence;

@@ -8,7 +8,7 @@ use blixard_agent_api::{HostPlan, PlanChange, VmPlan};
 use blixard_vmm_api::VmId;
 
 use super::{Core, HostCheck, roles};
-use crate::freezer::Terms;
+use crate::terms::Terms;
 
 /// Whether new VMs need other templates.
 fn shapes_differ(old: &HostPlan, new: &HostPlan) -> bool {

@@ -12,12 +12,12 @@ use blixard_vmm_api::VmId;
 
 use super::Server;
 use crate::error::refused;
-use crate::freezer::Terms;
 use crate::host::Core;
 use crate::plan_check::{Objection, check, check_change, objection};
 use crate::plan_file;
 use crate::plan_journal::{self, Journal};
 use crate::system::boottime_ms;
+use crate::terms::Terms;
 use crate::{kept, lease, moves, upgrade};
 
 /// The state of the plan's files.

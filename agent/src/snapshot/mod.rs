@@ -20,29 +20,26 @@
 //! The agent copies them to files of its own. So the VMM cannot change what forks start from, the memory
 //! limit of the VM applies again, and pages that its forks use are not charged to it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
 
 use blixard_agent_api::{ForkPlan, Inactive, Phase, SavedPlan, VmPlan};
 use blixard_vmm_api::VmId;
 
-use crate::cgroup::CgroupError;
+use self::error::failed;
 use crate::error::sentence;
-use crate::host::snapshots::{Complete, Fate, Snapshots};
+use crate::host::snapshots::Complete;
 use crate::host::{Core, Host};
-use crate::kept::KeptError;
 use crate::steps::SnapshotState;
 use crate::system::unix_ms;
-use crate::vmm_call::CallError;
-use crate::volume::{Saved, VolumeError};
+use crate::volume::Saved;
 use crate::{disks, durable};
 
 mod capture;
+mod error;
 mod mounts;
 pub mod moved;
 mod of_suspended;
@@ -50,78 +47,16 @@ mod orphans;
 mod pool_copies;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 
 pub use capture::{DiskCopy, copy_disks, flush_guest, take_written, while_paused};
+pub use error::SnapshotError;
 pub use orphans::take_out;
 pub use pool_copies::discard;
-
-/// Largest size in bytes of the file that says since when a VM has not been planned.
-const SINCE_BYTES_MAX: usize = 64;
+pub use upkeep::{clean, load};
 
 const STATE: &str = "state";
 const MEMORY: &str = "memory";
-/// Why a snapshot was not taken or kept.
-#[derive(Debug, thiserror::Error)]
-pub enum SnapshotError {
-    /// The parent does not run here.
-    #[error("it is a fork of {0}, which does not run here")]
-    NotRunning(VmId),
-    /// The parent's memory is saved in a form from which no other VM can continue.
-    #[error("it is a fork of {0}, which is suspended: resume it first")]
-    Suspended(VmId),
-    /// The parent has been started again.
-    #[error("it is a fork of {0}, which has booted again since")]
-    Restarted(VmId),
-    /// The parent is not running yet, or its state is not known yet.
-    #[error("it is a fork of {0}, which is not ready")]
-    NotReady(VmId),
-    /// The parent has named volumes, which belong to one VM at a time.
-    #[error(
-        "it is a fork of {0}, which mounts volumes: copy the volumes and create a VM that mounts the copies"
-    )]
-    HasVolumes(VmId),
-    /// The parent's VMM did not carry out a request.
-    #[error("cannot {operation}")]
-    Vmm {
-        /// The request that failed.
-        operation: &'static str,
-        /// Why it failed.
-        #[source]
-        source: CallError,
-    },
-    /// The parent's VMM wrote more than a VM of this size can have.
-    #[error("its VMM wrote {length} bytes of {what}, the maximum is {most}")]
-    TooLarge {
-        /// Which file.
-        what: &'static str,
-        /// Its length.
-        length: u64,
-        /// Its maximum length.
-        most: u64,
-    },
-    /// The parent's volume cannot be copied.
-    #[error("cannot copy the volume of the VM")]
-    Volume(#[source] VolumeError),
-    /// A disk of a snapshot that is given up cannot be kept.
-    #[error("cannot keep a disk of the snapshot")]
-    Keep(#[source] KeptError),
-    /// The memory limit of the parent's cgroup cannot be changed.
-    #[error("cannot change the VM's memory limit for the snapshot")]
-    Room(#[source] CgroupError),
-    /// A file operation failed.
-    #[error("cannot {operation}")]
-    Io {
-        /// The operation that failed.
-        operation: &'static str,
-        /// The I/O error.
-        #[source]
-        source: io::Error,
-    },
-}
-
-fn failed(operation: &'static str) -> impl Fn(io::Error) -> SnapshotError {
-    move |source| SnapshotError::Io { operation, source }
-}
 
 /// The folder of snapshots that are valid for this boot only.
 fn boot_folder(host: &Host) -> PathBuf {
@@ -138,62 +73,6 @@ fn folder_of(host: &Host, id: VmId) -> PathBuf {
     let is_kept = host.core().snapshots.complete.get(&id).is_some_and(|complete| complete.flushed);
     let folder = if is_kept { flushed_folder(host) } else { boot_folder(host) };
     folder.join(id.to_string())
-}
-
-/// Finds the snapshots that an earlier agent left, and removes unfinished ones. Returns the VMs that it was
-/// copying when it died.
-///
-/// # Errors
-/// The folder cannot be created or read.
-pub fn load(host: &Host) -> io::Result<BTreeSet<VmId>> {
-    let folders = [boot_folder(host), flushed_folder(host)];
-    for own in &folders {
-        durable::folder(own)?;
-    }
-    for boot in fs::read_dir(host.config.state.join("snapshots"))? {
-        let path = boot?.path();
-        if !folders.contains(&path) {
-            for entry in fs::read_dir(&path)? {
-                remove_leftover(host, &entry?)?;
-            }
-            durable::remove_folder(&path)?;
-        }
-    }
-    let (mut complete, mut interrupted) = (BTreeMap::new(), BTreeSet::new());
-    for (own, kept) in folders.iter().zip([false, true]) {
-        for entry in fs::read_dir(own)? {
-            let entry = entry?;
-            let name = entry.file_name().into_string().unwrap_or_default();
-            if let Ok(id) = name.parse() {
-                let suspended = owners(&entry.path())?;
-                let given_up = !suspended.is_empty() && !entry.path().join(MEMORY).try_exists()?;
-                complete.insert(id, Complete { suspended, given_up, ..Complete::new(kept) });
-                continue;
-            }
-            if name.ends_with(pool_copies::MARK) {
-                continue;
-            }
-            interrupted.extend(name.split('.').nth(1).and_then(|of| of.parse::<VmId>().ok()));
-            remove_leftover(host, &entry)?;
-        }
-    }
-    let ids: Vec<VmId> = complete.keys().copied().collect();
-    host.core().snapshots.complete = complete;
-    // The first plan may adopt one of these disks.
-    ids.into_iter().for_each(|id| orphans::list_again(host, id));
-    pool_copies::find_unknown(host).map_err(|error| io::Error::other(sentence(&error)))?;
-    pool_copies::clean(host);
-    Ok(interrupted)
-}
-
-/// Removes a folder that is unfinished or from an earlier boot. Its name begins with its identity.
-fn remove_leftover(host: &Host, entry: &fs::DirEntry) -> io::Result<()> {
-    let name = entry.file_name();
-    match name.to_str().and_then(|name| name.split('.').next()?.parse::<VmId>().ok()) {
-        Some(id) => discard(host, id, &entry.path()),
-        None if entry.file_type()?.is_dir() => durable::remove_folder(&entry.path()),
-        None => durable::remove_file(&entry.path()),
-    }
 }
 
 /// The folder of a copy of this VM that is not complete. If the agent dies, the next one finds there which VM
@@ -305,19 +184,6 @@ pub fn flush(host: &Host, fork: &ForkPlan) -> Result<bool, SnapshotError> {
     moved.map(|()| true)
 }
 
-/// The suspended VMs that continue from the snapshot in this folder.
-fn owners(folder: &Path) -> io::Result<BTreeMap<VmId, u64>> {
-    let mut owners = BTreeMap::new();
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        if let Some(vm) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
-            let text = durable::read_bounded(&entry.path(), SINCE_BYTES_MAX)?.unwrap_or_default();
-            owners.insert(vm, String::from_utf8_lossy(&text).parse().unwrap_or(0));
-        }
-    }
-    Ok(owners)
-}
-
 /// Notes that a suspended VM owns a snapshot, and since when the VM has not been planned; 0 while it is
 /// planned.
 ///
@@ -414,77 +280,6 @@ pub fn count_mounts(host: &Host, fork: &ForkPlan) -> usize {
 pub fn saved_mount(host: &Host, SavedPlan { snapshot, mount }: SavedPlan) -> Option<Saved> {
     let is_here = host.core().snapshots.complete.contains_key(&snapshot);
     is_here.then(|| mounts::of_mount(&Saved { snapshot, folder: folder_of(host, snapshot) }, mount))
-}
-
-/// Removes snapshots that no VM names, and those that no fork has needed for a while. Running forks have the
-/// memory open and keep it. The disks of a suspended VM that no user removed are listed.
-pub fn clean(host: &Host) {
-    let now = Instant::now();
-    let (due, unnoted) = {
-        let mut core = host.core();
-        if core.plan.is_none() {
-            return;
-        }
-        // For each snapshot that is named: whether a fork still needs it.
-        let mut named: BTreeMap<VmId, bool> = BTreeMap::new();
-        for (vm, plan) in &core.planned {
-            let waits = core
-                .vms
-                .get(vm)
-                .and_then(|entry| entry.recorded.as_ref())
-                .is_none_or(|recorded| !recorded.ran);
-            if let Some(fork) = plan.fork {
-                *named.entry(fork.snapshot).or_default() |= waits;
-            }
-        }
-        let suspended = core.planned.iter().filter_map(|(vm, plan)| {
-            let recorded = core.vms.get(vm)?.recorded.as_ref()?;
-            (recorded.suspended && !recorded.ran).then_some((plan.fork?.snapshot, *vm))
-        });
-        let suspended: Vec<(VmId, VmId)> = suspended.collect();
-        let Core { snapshots: Snapshots { complete, busy, .. }, vms, .. } = &mut *core;
-        let has_run = |vm: VmId| vms.get(&vm)?.recorded.as_ref().map(|recorded| recorded.ran);
-        let unnoted = |(id, vm): &(VmId, VmId)| {
-            complete.get(id).is_some_and(|complete| complete.flushed && !complete.suspended.contains_key(vm))
-        };
-        let unnoted: Vec<(VmId, VmId)> = suspended.into_iter().filter(unnoted).collect();
-        let mut due: Vec<(VmId, Fate)> = vec![];
-        // Skip snapshots that a worker is busy with.
-        for (id, complete) in complete.iter_mut().filter(|(id, _)| !busy.contains(id)) {
-            let fate = complete.check(named.get(id).copied(), now, has_run);
-            let is_due = match fate {
-                Fate::Needed => !complete.listed.is_empty(),
-                Fate::Undecided => false,
-                Fate::Forgotten(_) => complete.listed.is_empty(),
-                Fate::Ends(_) => true,
-            };
-            due.extend(is_due.then_some((*id, fate)));
-        }
-        busy.extend(due.iter().map(|(id, _)| *id));
-        (due, unnoted)
-    };
-    // An older agent kept these snapshots without noting the owner.
-    for (id, vm) in unnoted {
-        if let Err(error) = set_owner(host, id, vm, 0) {
-            tracing::warn!(snapshot = %id, %vm, %error, "cannot note the owner of a snapshot");
-        }
-    }
-    for (id, fate) in &due {
-        match fate {
-            Fate::Ends(owners) => remove(host, *id, owners),
-            Fate::Forgotten(owners) => {
-                if let Err(error) = orphans::list(host, *id, owners) {
-                    tracing::warn!(snapshot = %id, error = sentence(&error), "cannot list the disks of a snapshot");
-                }
-            }
-            Fate::Needed | Fate::Undecided => orphans::unlist(host, *id),
-        }
-        host.core().snapshots.busy.remove(id);
-    }
-    if !due.is_empty() {
-        wake_forks(host, &mut host.core());
-    }
-    pool_copies::clean(host);
 }
 
 /// Removes a snapshot that is reserved, after keeping its disks if it has an owner. If they cannot be kept,

@@ -1,14 +1,16 @@
 //! Tests of snapshots whose files are unknown or cannot be changed.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::path::Path;
 
 use blixard_agent_api::HostPlan;
 
 use super::*;
 use crate::host::tests::host;
 use crate::observe::observe_host;
-use crate::volume::VolumeDriver;
 use crate::volume::file::FileVolumes;
+use crate::volume::{VolumeDriver, VolumeError};
 
 fn id(number: u128) -> VmId {
     VmId::from_parts(1_795_000_000_000, number)

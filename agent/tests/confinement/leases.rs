@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::thread;
 
-use blixard_agent::freezer::{Freezer, Terms};
+use blixard_agent::freezer::Freezer;
 use blixard_agent::guard::{self, Guard, WaitFor};
 use blixard_agent::host::Host;
 use blixard_agent::lease_file::{self, Lease, ended_lease};
 use blixard_agent::system::boottime_ms;
+use blixard_agent::terms::Terms;
 use blixard_agent::{lease, vmm_link};
 use blixard_agent_api::client::LEASE_FILE;
 use blixard_agent_api::plan::OnLeaseEnd;
@@ -264,7 +265,7 @@ fn a_lease_that_ends_while_the_agent_extends_it_costs_no_vm_that_is_not_adopted_
     HeldLease { boot: boot.clone(), until_ms: begin + 100_000, generation: Generation(0) }
         .put(&stage.at("node.json"))
         .unwrap();
-    let held = blixard_agent::guard::lock(&stage.at("run")).unwrap();
+    let held = blixard_agent::lease_lock::take(&stage.at("run")).unwrap();
     host.freezer.set_lease(Some(Lease { boot, until_ms: boottime_ms() + 1000 }));
     let following = Arc::clone(&host);
     thread::spawn(move || lease::follow_node(&following));

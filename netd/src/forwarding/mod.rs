@@ -2,7 +2,7 @@
 //!
 //! The kernel's switches say who wants forwarding: see [`Forwarding`]. The table follows them.
 
-mod inherited;
+mod upgrade;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

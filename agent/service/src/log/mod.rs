@@ -1,12 +1,12 @@
 //! The log of a process: text or JSON on standard error, one line for each event.
 //!
-//! * `moved`: the paths that modules had in releases
+//! * `upgrade`: the paths that modules had in releases
 //! * `queue`: a thread of its own writes the lines, so that a slow or full target delays nothing else
 //! * `sample`: drops most lines of a kind that is logged very often
 
-mod moved;
 mod queue;
 mod sample;
+mod upgrade;
 
 use std::io::{self, IsTerminal};
 use std::ops::RangeInclusive;
@@ -116,7 +116,7 @@ fn parse(text: &str) -> Option<Targets> {
         .map(|one| one.trim().trim_end_matches('='))
         .filter(|one| !one.is_empty() && !is_for_span(one))
         .collect();
-    entries.join(",").parse().ok().map(moved::with_present_paths)
+    entries.join(",").parse().ok().map(upgrade::with_present_paths)
 }
 
 /// Whether there is a level for the parts that are not named.
