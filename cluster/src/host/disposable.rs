@@ -9,11 +9,10 @@ use std::sync::Arc;
 
 use blixard_agent_api::{Epoch, KeptVolume};
 use blixard_api::VmId;
-use blixard_api::removal::is_disposable;
 
 use super::Agent;
 use crate::errors::chain;
-use crate::state::{NodeId, State, VmRecord};
+use crate::state::{NodeId, State, VmRecord, upgrade};
 
 /// The kept disks that are deleted once their VMs have another node.
 #[derive(Debug, Default)]
@@ -45,7 +44,9 @@ fn former_owner<'a>(state: &'a State, disk: &KeptVolume) -> Option<&'a Arc<VmRec
     // A move takes the disk along, and its source may have the only copy.
     let gives_up = has_left && vm.moved().is_none() && !state.awaits_operator();
     // A read-only VM has `restart` without a declaration, but may have been given a disk with data.
-    (gives_up && is_disposable(&vm.spec, state.feature_level()) && state.is_disposable(vm)).then_some(vm)
+    let is_disposable = vm.spec.storage.is_none() && state.is_disposable(vm);
+    // Until the upgrade is finished, `restart` may be a default instead of a declaration.
+    (gives_up && is_disposable && upgrade::is_finished(state)).then_some(vm)
 }
 
 /// Deletes these kept disks. Returns false if that must be tried again.

@@ -170,7 +170,7 @@ fn the_only_node_cannot_be_declared_down() {
 
 #[test]
 fn a_disposable_vm_leaves_no_kept_disk_and_takes_no_other_along() {
-    let cluster = Cluster::new();
+    let mut cluster = Cluster::new();
     cluster.fill("two");
     let agent = cluster.agents[1].as_ref().unwrap();
     let plan = agent.wait_for_plan(|plan| plan.vms.len() >= 2).unwrap();
@@ -201,18 +201,21 @@ fn a_disposable_vm_leaves_no_kept_disk_and_takes_no_other_along() {
         });
     };
     keep(99, ("earlier", moves, "default", 1));
-    let staying = || {
-        let list = cluster.nodes[1].get("/v1/volumes?node=two").json();
+    let staying = |node: &Node| {
+        let list = node.get("/v1/volumes?node=two").json();
         let items = list["items"].as_array().into_iter().flatten();
         items.map(|disk| disk["vm_name"].clone()).collect::<Vec<_>>()
     };
-    cluster.nodes[1].until("it is listed", || staying().len() == 1);
-    assert_eq!(cluster.nodes[0].post("/v1/nodes/two:drain", &json!({"grace_ms": 100})).status, 200);
+    cluster.nodes[1].until("it is listed", || staying(&cluster.nodes[1]).len() == 1);
+    cluster.nodes[1].kill();
+    cluster.nodes[0].until("its VMs have left", || cluster.node(0, "two")["vms"] == 1);
+    cluster.nodes[1].start();
     cluster.nodes[1].until("it is empty", || cluster.node(1, "two")["vms"] == 1);
     (100..).zip(disks).for_each(|(number, disk)| keep(number, disk));
     keep(200, ("last", waits, "default", 1));
     let expected = ["earlier", "unknown", "same", "newer", "foreign", "named", "last"];
-    cluster.nodes[1].until("only the disk of the moved VM is deleted", || staying() == expected);
+    cluster.nodes[1]
+        .until("only the disk of the moved VM is deleted", || staying(&cluster.nodes[1]) == expected);
 }
 
 #[test]
@@ -242,8 +245,7 @@ fn a_drained_node_keeps_only_vms_that_wait_for_it_and_accepts_vms_after_uncordon
 #[test]
 fn a_drain_without_a_time_gives_each_vm_its_own() {
     let nodes = without_agents();
-    // These agents stop nothing, so the plan keeps each time.
-    let agent_of = |node: &Node| SimAgent::start(&node.agent_socket(), Manner::Manual).unwrap();
+    let agent_of = |node: &Node| SimAgent::start(&node.agent_socket(), Manner::Prompt).unwrap();
     let (node, agent) = (&nodes[0], agent_of(&nodes[0]));
     node.until("its room is known", || node.get("/v1/nodes/one").json()["room"].is_object());
     let mut own = create(1, "own");
@@ -251,9 +253,13 @@ fn a_drain_without_a_time_gives_each_vm_its_own() {
     for mut vm in [own, create(2, "plain")] {
         vm["spec"]["placement"] = json!({"on_node_loss": "restart"});
         assert_eq!(node.post(VMS, &vm).json()["node"], "one");
+        let name = vm["name"].as_str().unwrap();
+        assert_eq!(node.get(&format!("{VMS}/{name}?wait=ready")).status, 200);
     }
+    // This agent stops nothing, so the plan keeps each time.
+    agent.set_manner(Manner::Manual);
+    let _targets = [agent_of(&nodes[1]), agent_of(&nodes[2])];
     assert_eq!(node.ask("POST", "/v1/nodes/one:drain", &[], b"").status, 200);
-    let _target = agent_of(&nodes[1]);
     let wanted = [70_000, 30_000].map(|grace_ms| blixard_agent_api::Run::Stopped { grace_ms });
     node.until("both have their times", || agent.plan().vms.iter().map(|vm| &vm.run).eq(&wanted));
 }

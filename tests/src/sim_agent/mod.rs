@@ -255,7 +255,7 @@ impl SimAgent {
         self.shared.change(|world| world.copy_problem = problem.map(str::to_owned));
     }
 
-    /// Lets the agent pause, suspend and move VMs from now on. Until then it acts like one that cannot.
+    /// Lets the agent pause and suspend VMs, and offer them for live moves, from now on.
     pub fn offer_moves(&self, moves: Moves) {
         self.shared.change(|world| world.moves = Some(moves));
     }

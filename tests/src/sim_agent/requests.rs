@@ -232,12 +232,8 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
         Request::StoredPlan => plain(Reply::Plan(Box::new(shared.world().plan.clone()))),
         Request::Move { request, .. } => match (shared.world().moves, request) {
             (Some(Moves::Stuck), _) => refused(ProblemKind::NotNow, "this agent is never ready"),
-            (Some(Moves::Empty), MoveRequest::Describe) => {
-                plain(Reply::Move(MoveReply::Manifest(Manifest::default())))
-            }
-            (Some(Moves::Empty), MoveRequest::Prepare(_) | MoveRequest::Complete) => {
-                plain(Reply::Move(MoveReply::Done))
-            }
+            (_, MoveRequest::Describe) => plain(Reply::Move(MoveReply::Manifest(Manifest::default()))),
+            (_, MoveRequest::Prepare(_) | MoveRequest::Complete) => plain(Reply::Move(MoveReply::Done)),
             _ => refused(ProblemKind::Invalid, "this agent has no VMM"),
         },
         Request::StopAll { .. } | Request::Admit(_) | Request::PutKey { .. } => {

@@ -17,7 +17,7 @@ const LEFT_OUT: [&str; 7] = [
     "BOOT_IMAGE root rootflags rootfstype rootwait rootdelay ro rw boot nfsroot initrd initrdmem noinitrd \
      init rdinit rd.* rd_* resume* noresume crashkernel cryptdevice cryptopts luks* ostree overlayroot \
      systemd.verity* roothash usrhash mount.usr*",
-    // The agent sets these (`CMDLINE` in its `launch/mod.rs`), or they would undo what it sets.
+    // The agent sets these (`CMDLINE` in its `launch` module), or they would undo what it sets.
     "console earlyprintk earlycon quiet debug loglevel ignore_loglevel panic oops reboot tsc notsc \
      no_timer_check cryptomgr.notests random.trust_cpu 8250* pci initcall_blacklist sysctl.kernel.panic \
      sysctl.kernel.panic_on_oops sysctl.kernel.printk",
