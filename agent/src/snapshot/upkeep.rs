@@ -9,9 +9,7 @@ use std::time::Instant;
 use blixard_vmm_api::VmId;
 
 use super::pool_copies::discard;
-use super::{
-    MEMORY, boot_folder, flushed_folder, orphans, pool_copies, remove, set_owner, wake_forks,
-};
+use super::{MEMORY, boot_folder, flushed_folder, orphans, pool_copies, remove, set_owner, wake_forks};
 use crate::durable;
 use crate::error::sentence;
 use crate::host::snapshots::{Complete, Fate, Snapshots};

@@ -83,14 +83,6 @@ pub struct HealthCheck {
 }
 
 impl HealthCheck {
-    /// Whether the programs of released versions would refuse it, or ignore a part of it.
-    pub fn is_beyond_release(&self) -> bool {
-        self.start_interval_ms.is_some()
-            || self.probe.is_some()
-            || self.retries > RELEASED_RETRIES_MAX
-            || self.command.is_beyond_release()
-    }
-
     /// Checks the command and the ranges of the times.
     ///
     /// # Errors

@@ -45,11 +45,6 @@ pub struct Command {
 }
 
 impl Command {
-    /// Whether the programs of released versions would refuse it, or ignore a part of it.
-    pub fn is_beyond_release(&self) -> bool {
-        self.args.len() + self.env.len() > RELEASED_WORDS_MAX || !self.process.for_init().is_empty()
-    }
-
     /// Checks number and lengths of the words.
     ///
     /// # Errors
