@@ -24,9 +24,12 @@ pub enum Error {
     #[error(transparent)]
     Failed(#[from] Failure),
     /// Init does not know the operation.
-    #[error("the guest cannot do this: its kernel was imported by an older version of Blixard")]
+    #[error("the VM needs a restart to do this, because it runs with an older init")]
     OlderInit,
-    /// The user or the working directory does not exist.
+    /// The user or its group does not exist.
+    #[error("{0}")]
+    NoUser(String),
+    /// The working directory cannot be used.
     #[error("{0}")]
     NotStarted(String),
     /// Init runs too many commands, or the VM is stopping.

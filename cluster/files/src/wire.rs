@@ -7,8 +7,8 @@ use std::task::Poll;
 
 use blixard_api::client::exec::{self, Received};
 use blixard_copy::operation::{self, Answer, Failure, Record};
-use blixard_copy::program::UNKNOWN;
-use blixard_vmm_api::guest::WorkloadExit;
+use blixard_copy::program::{NO_USER, UNKNOWN};
+use blixard_vmm_api::guest::{WorkloadExit, upgrade};
 use blixard_vmm_api::guest::frame::Frame;
 use bytes::Bytes;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, BufReader};
@@ -132,11 +132,13 @@ impl Output {
                     self.message.extend(bytes.iter().take(room));
                 }
                 Received::Exit(exit) if exit.shell_code() == UNKNOWN => return Err(Error::OlderInit),
-                Received::Exit(WorkloadExit::NotStarted(_)) => {
-                    return Err(Error::NotStarted(printable(&String::from_utf8_lossy(&self.message))));
+                Received::Exit(WorkloadExit::NotStarted(code)) => {
+                    let text = printable(&String::from_utf8_lossy(&self.message));
+                    let lacks_user = code == NO_USER || upgrade::names_no_user(&text);
+                    return Err(if lacks_user { Error::NoUser(text) } else { Error::NotStarted(text) });
                 }
                 Received::Exit(exit) => return Err(Error::Ended(exit.shell_code())),
-                Received::Refused(reason) => return Err(Error::Refused(printable(&reason))),
+                Received::Refused(reason) => return Err(Error::Refused(printable(&reason.text))),
             }
         }
         Ok(self.rest.split_to(most.min(self.rest.len())))

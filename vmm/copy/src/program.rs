@@ -24,6 +24,9 @@ pub const STILL_ROOT_WORD: &str = "send-still-root";
 /// Exit code if the host asks for something that this program does not know. It is that of a shell for a
 /// command that does not exist, as with an init without this program.
 pub const UNKNOWN: u8 = 127;
+/// The code with which init does not start this program for a user or group that does not exist (`EX_NOUSER`
+/// of `sysexits.h`).
+pub const NO_USER: u8 = 67;
 
 /// What the program does.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -30,7 +30,7 @@ const OWN_PROGRAM: &str = "/proc/self/exe";
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct NotStarted {
-    /// The exit code of a shell: 126 or 127.
+    /// The exit code of a shell, 126 or 127, or [`blixard_copy::program::NO_USER`].
     pub code: u8,
     /// For the user.
     pub reason: String,
@@ -100,7 +100,11 @@ pub fn pipe() -> io::Result<(PipeReader, PipeWriter)> {
 pub fn prepare(wanted: &Command, options: SpawnOptions) -> Result<(process::Command, Identity), NotStarted> {
     let identity = users::look_up(Path::new("/"), &wanted.user)
         .and_then(|identity| identity.with_groups(Path::new("/"), &wanted.process.group_add))
-        .map_err(|error| NotStarted::found(error.to_string()))?;
+        .map_err(|error| {
+            let is_copy = wanted.args.first().is_some_and(|name| name == blixard_copy::program::NAME);
+            let code = if is_copy { blixard_copy::program::NO_USER } else { NOT_EXECUTABLE };
+            NotStarted { code, reason: error.to_string() }
+        })?;
     let env = environment(wanted, &identity, options.terminal);
     let cwd = if wanted.cwd.is_empty() { Path::new("/") } else { Path::new(&wanted.cwd) };
     if options.make_directory

@@ -19,7 +19,7 @@ pub enum Received {
     /// It has ended.
     Exit(WorkloadExit),
     /// The guest does not run it, for this reason.
-    Refused(String),
+    Refused(frame::Refusal),
 }
 
 /// Why no frame was received.

@@ -2,7 +2,7 @@
 
 use blixard_api::placement::RestartWhen;
 use blixard_api::vm::{Desired, StopVm, VmView};
-use blixard_vmm_api::guest::frame::Frame;
+use blixard_vmm_api::guest::frame::{Frame, RefusalCode};
 use blixard_vmm_api::signal::{self, SIGKILL, SIGTERM};
 use blixard_workflow::wait::{DONE_TIME, VmRef};
 use clap::Args;
@@ -80,14 +80,9 @@ async fn send(context: &Context, vm: VmRef<'_>, signal: u8) -> Result<(), CliErr
     let nothing = async |_, _: &[u8]| Ok(());
     match converse(stream, &Frame::Signal(signal), None::<tokio::io::Empty>, events, nothing).await {
         Ok(_) => Ok(()),
-        // This is how the inits of released versions refuse it.
-        Err(PumpError::Refused(reason)) if reason.contains("first frame") => Err(CliError::Vm {
-            message: format!("VM {:?} takes no signals: an older version has imported its kernel", vm.name),
-            suggestion: format!(
-                "blixard exec -u 0 {0} kill -{signal} 1; or sudo blixard kernel import, then: blixard update \
-                 --kernel default --now {0}",
-                vm.name
-            ),
+        Err(PumpError::Refused(refusal)) if refusal.code == RefusalCode::UnknownRequest => Err(CliError::Vm {
+            message: format!("VM {:?} needs a restart to take signals: it runs with an older init", vm.name),
+            suggestion: format!("blixard exec -u 0 {0} kill -{signal} 1; or: blixard restart {0}", vm.name),
             code: code::ERROR,
         }),
         Err(error) => Err(exec::lost(vm, error).await),

@@ -63,16 +63,8 @@ pub fn process_error(vm: &str, error: ProcessError) -> CliError {
             // The guest must not be able to turn this error into a success.
             FailureKind::NotStarted(code) => (code.clamp(126, 127), "check the program, -u and -w".into()),
         },
-        ProcessError::OldInit => (code::ERROR, newer_kernel(vm)),
+        ProcessError::OldInit => (code::ERROR, format!("blixard restart {vm}")),
         _ => (code::ERROR, format!("{list}; blixard inspect {vm}")),
     };
     CliError::Vm { message: chain(&error), suggestion, code }
-}
-
-/// How a VM gets the current init.
-pub fn newer_kernel(vm: &str) -> String {
-    format!(
-        "sudo blixard kernel import; new VMs use that kernel, and others after: blixard update --kernel \
-        default --now {vm}"
-    )
 }

@@ -7,7 +7,7 @@ use blixard_api::vm::VmView;
 use blixard_copy::place::Mode;
 use blixard_copy::program::Request;
 use blixard_manifest::local::folder::Folder;
-use blixard_vmm_api::guest::frame::Frame;
+use blixard_vmm_api::guest::frame::{Frame, RefusalCode};
 use blixard_workflow::wait::{DONE_TIME, VmRef};
 use tokio::sync::mpsc;
 
@@ -144,7 +144,7 @@ async fn begin(vm: VmRef<'_>, stream: Stream, read_only: Vec<String>) -> Result<
             Ok(vm.wait(&["stopped", "failed"], Some(DONE_TIME)).await.map(drop)?)
         }
         Ok(_) => Ok(()),
-        Err(PumpError::Refused(_)) => Err(transfer::older(vm)),
+        Err(PumpError::Refused(refusal)) if refusal.code == RefusalCode::UnknownRequest => Err(transfer::older(vm)),
         Err(error) => Err(exec::lost(vm, error).await),
     }
 }

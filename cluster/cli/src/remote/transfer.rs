@@ -119,10 +119,10 @@ pub fn older(vm: VmRef<'_>) -> CliError {
 fn too_old(vm: VmRef<'_>, purpose: &str) -> CliError {
     CliError::Vm {
         message: format!(
-            "the guest of VM {:?} cannot {purpose}: its kernel was imported by an older version of Blixard",
+            "VM {:?} needs a restart to {purpose}: it runs with an older init",
             vm.name
         ),
-        suggestion: super::exec::newer_kernel(vm.name),
+        suggestion: format!("blixard restart {}", vm.name),
         code: code::ERROR,
     }
 }

@@ -218,10 +218,10 @@ fn a_broken_connection_is_never_a_success() {
 }
 
 #[test]
-fn a_guest_with_an_older_init_needs_a_newer_kernel() {
+fn a_guest_with_an_older_init_needs_a_restart() {
     let (root, _, there) = scene("running", Guest::Old);
     let (code, _, err) = blixard(root.path(), &["cp", "here", &format!("web:{there}")], b"");
-    assert!(code == 1 && err.contains("blixard kernel import"), "{code} {err}");
+    assert!(code == 1 && err.contains("blixard restart"), "{code} {err}");
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn a_stopped_vm_boots_for_the_copy_and_stops_again() {
 fn a_vm_whose_folders_cannot_be_copied_is_removed() {
     let (root, seen, _) = scene("starting", Guest::Old);
     let (code, out, err) = blixard(root.path(), &["run", "-d", "-v", "./here:/srv", "img"], b"");
-    assert!(code == 1 && out.is_empty() && err.contains("blixard kernel import"), "{code} {err}");
+    assert!(code == 1 && out.is_empty() && err.contains("blixard restart"), "{code} {err}");
     let seen = seen.lock().unwrap();
     assert!(seen.last().unwrap().starts_with(&format!("DELETE /v1/projects/default/vms/{ID}")), "{seen:?}");
 }

@@ -16,13 +16,13 @@ pub async fn open(sandbox: &Sandbox) -> Result<Guest, connect::Error> {
 
 /// The error for a guest whose init lacks a feature.
 pub fn older_init(cause: &dyn std::fmt::Display) -> connect::Error {
-    let message = format!("{cause}; run `sudo blixard kernel import`, and create a new sandbox");
+    let message = format!("{cause}; create a new sandbox");
     connect::Error::new(Code::FailedPrecondition, message)
 }
 
 impl From<blixard_files::Error> for connect::Error {
     fn from(error: blixard_files::Error) -> Self {
-        use blixard_files::Error::{Ended, Failed, Invalid, Lost, NotStarted, OlderInit, Refused};
+        use blixard_files::Error::{Ended, Failed, Invalid, Lost, NoUser, NotStarted, OlderInit, Refused};
         let code = match &error {
             Failed(failure) => match failure.kind {
                 FailureKind::NotFound => Code::NotFound,
@@ -39,9 +39,7 @@ impl From<blixard_files::Error> for connect::Error {
             },
             OlderInit => return older_init(&error),
             // E2B reports an unknown user in this way.
-            NotStarted(reason) if reason.contains("/etc/") && reason.contains("of the image") => {
-                Code::Unauthenticated
-            }
+            NoUser(_) => Code::Unauthenticated,
             NotStarted(_) => Code::FailedPrecondition,
             Refused(_) => Code::ResourceExhausted,
             Lost(_) => Code::Unavailable,

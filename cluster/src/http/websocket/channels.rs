@@ -90,7 +90,7 @@ async fn next_of_command(guest: Option<Reader>) -> io::Result<Option<(Vec<u8>, O
             ExecStatus { exit_code: Some(exit.shell_code()), signal, error: None }
         }
         Frame::Refused(reason) => {
-            ExecStatus { error: Some(reason.chars().take(REASON_MAX).collect()), ..ExecStatus::default() }
+            ExecStatus { error: Some(reason.text.chars().take(REASON_MAX).collect()), ..ExecStatus::default() }
         }
         _ => return Err(io::Error::other(format!("the guest has sent a frame of the kind {kind}"))),
     };

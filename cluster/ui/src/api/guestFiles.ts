@@ -50,8 +50,8 @@ function run(vm: VmView, verb: string, path: string, input?: Uint8Array): Promis
       end(event, status) {
         if (status?.exit_code === 0) resolve(new Blob(output));
         else if (status?.exit_code === UNKNOWN_VERB) {
-          const advice = "Use blixard cp, or import the kernel again and create a new VM.";
-          reject(refusal("the kernel of this VM was imported by an older version of Blixard", advice));
+          const advice = "Restart the VM, or use blixard cp.";
+          reject(refusal("this VM needs a restart to show its files, because it runs with an older init", advice));
         } else reject(refusal(status?.error || errors.trim() || event.reason || "the guest does not answer"));
       },
     });

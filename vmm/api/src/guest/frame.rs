@@ -1,9 +1,9 @@
-//! Frames of an exec stream: `kind u8, 0 u8, 0 u16, length u32 LE, payload`, at most [`PAYLOAD_MAX`] bytes of
-//! payload.
+//! Frames of an exec stream: `kind u16 LE, 0 u16, length u32 LE, payload`, at most [`PAYLOAD_MAX`] bytes of
+//! payload. The second byte of the kind is 0, except that a refusal has its code there. A reader may ignore it.
 
 use serde::{Deserialize, Serialize};
 
-use super::WorkloadExit;
+use super::{WorkloadExit, upgrade};
 use super::command::Command;
 use super::secret::Secret;
 
@@ -65,15 +65,66 @@ pub enum Frame {
     /// Guest → host, last: how the command ended.
     Exit(WorkloadExit),
     /// Guest → host, last: why the request was refused.
-    Refused(String),
+    Refused(Refusal),
+}
+
+/// The first byte of the kind of a refusal.
+const REFUSED: u8 = 19;
+
+/// Why init has refused a request.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct Refusal {
+    /// For programs.
+    pub code: RefusalCode,
+    /// For people.
+    pub text: String,
+}
+
+/// The refusals that a client tells apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RefusalCode {
+    /// Any other.
+    Other = 1,
+    /// Init does not know the request. The VM gets the init of its host when it is restarted.
+    UnknownRequest = 2,
+}
+
+impl Refusal {
+    /// A refusal with [`RefusalCode::UnknownRequest`].
+    pub fn unknown(text: &str) -> Self {
+        Self { code: RefusalCode::UnknownRequest, text: text.into() }
+    }
+
+    fn decode(code: u8, text: &[u8]) -> Self {
+        let text = String::from_utf8_lossy(text).into_owned();
+        let code = match code {
+            0 => upgrade::refusal_code(&text),
+            2 => RefusalCode::UnknownRequest,
+            _ => RefusalCode::Other,
+        };
+        Self { code, text }
+    }
+}
+
+impl From<String> for Refusal {
+    fn from(text: String) -> Self {
+        Self { code: RefusalCode::Other, text }
+    }
+}
+
+impl From<&str> for Refusal {
+    fn from(text: &str) -> Self {
+        text.to_owned().into()
+    }
 }
 
 /// Bytes that are not a valid frame. The receiver must close the stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("exec stream: kind {kind} with {length} bytes is not a valid frame")]
 pub struct NotAFrame {
-    /// First byte.
-    pub kind: u8,
+    /// Kind field.
+    pub kind: u16,
     /// Length field.
     pub length: u32,
 }
@@ -82,8 +133,9 @@ pub struct NotAFrame {
 ///
 /// # Errors
 /// The length is over [`PAYLOAD_MAX`].
-pub fn decode_header(header: [u8; HEADER]) -> Result<(u8, usize), NotAFrame> {
-    let [kind, _, _, _, a, b, c, d] = header;
+pub fn decode_header(header: [u8; HEADER]) -> Result<(u16, usize), NotAFrame> {
+    let [first, second, _, _, a, b, c, d] = header;
+    let kind = u16::from_le_bytes([first, second]);
     let length = u32::from_le_bytes([a, b, c, d]);
     match usize::try_from(length) {
         Ok(n) if n <= PAYLOAD_MAX => Ok((kind, n)),
@@ -91,9 +143,10 @@ pub fn decode_header(header: [u8; HEADER]) -> Result<(u8, usize), NotAFrame> {
     }
 }
 
-fn header(kind: u8, length: usize) -> [u8; HEADER] {
+fn header(kind: u16, length: usize) -> [u8; HEADER] {
     let [a, b, c, d] = u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes();
-    [kind, 0, 0, 0, a, b, c, d]
+    let [first, second] = kind.to_le_bytes();
+    [first, second, 0, 0, a, b, c, d]
 }
 
 impl Frame {
@@ -102,7 +155,7 @@ impl Frame {
     /// # Errors
     /// `None`: the request cannot be written as JSON, or the payload is too long.
     pub fn encode(&self, json: impl Fn(&ExecRequest) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
-        let (kind, payload): (u8, Vec<u8>) = match self {
+        let (kind, payload): (u16, Vec<u8>) = match self {
             Self::Start(request) => (1, json(request)?),
             Self::Stdin(bytes) => (2, bytes.clone()),
             Self::Resize(columns, rows) => (3, [columns.to_le_bytes(), rows.to_le_bytes()].concat()),
@@ -118,7 +171,7 @@ impl Frame {
             Self::Stdout(bytes) => (16, bytes.clone()),
             Self::Stderr(bytes) => (17, bytes.clone()),
             Self::Exit(exit) => (18, exit.to_bytes().into()),
-            Self::Refused(reason) => (19, reason.clone().into_bytes()),
+            Self::Refused(Refusal { code, text }) => (u16::from_le_bytes([REFUSED, *code as u8]), text.clone().into_bytes()),
         };
         if payload.len() > PAYLOAD_MAX {
             return None;
@@ -131,7 +184,7 @@ impl Frame {
     /// # Errors
     /// There is no such frame.
     pub fn decode(
-        kind: u8,
+        kind: u16,
         payload: Vec<u8>,
         json: impl Fn(&[u8]) -> Option<ExecRequest>,
     ) -> Result<Self, NotAFrame> {
@@ -156,8 +209,10 @@ impl Frame {
             (16, _) => Ok(Self::Stdout(payload)),
             (17, _) => Ok(Self::Stderr(payload)),
             (18, bytes) => WorkloadExit::from_bytes(bytes).map(Self::Exit).ok_or_else(wrong),
-            (19, text) => Ok(Self::Refused(String::from_utf8_lossy(text).into_owned())),
-            _ => Err(wrong()),
+            (_, text) => match kind.to_le_bytes() {
+                [REFUSED, code] => Ok(Self::Refused(Refusal::decode(code, text))),
+                _ => Err(wrong()),
+            },
         }
     }
 }
@@ -192,9 +247,21 @@ mod tests {
             Frame::Stderr(vec![3]),
             Frame::Exit(WorkloadExit::Signal(15)),
             Frame::Refused("no".into()),
+            Frame::Refused("the request is not well-formed".into()),
+            Frame::Refused(Refusal::unknown("what?")),
         ] {
             assert_eq!(round_trip(&frame), frame);
         }
+    }
+
+    #[test]
+    fn a_refusal_of_a_released_init_gets_its_code_and_ours_keeps_its_first_byte() {
+        for text in ["the request is not well-formed", "the first frame must be the request"] {
+            assert_eq!(Frame::decode(19, text.into(), |_| None), Ok(Frame::Refused(Refusal::unknown(text))));
+        }
+        assert_eq!(Frame::decode(19, b"busy".into(), |_| None), Ok(Frame::Refused("busy".into())));
+        let bytes = Frame::Refused(Refusal::unknown("no")).encode(|_| None).unwrap();
+        assert_eq!(bytes, b"\x13\x02\0\0\x02\0\0\0no");
     }
 
     #[test]

@@ -34,6 +34,7 @@ mod link;
 pub mod processes;
 pub mod secret;
 pub mod stack;
+pub mod upgrade;
 
 pub use link::{HostTime, LinkRecord, NotALinkRecord};
 

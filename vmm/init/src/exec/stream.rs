@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
+use blixard_vmm_api::guest::frame::{ExecRequest, Frame, Refusal};
 use blixard_vmm_api::guest::secret::{SECRETS_MAX, Secret};
 use blixard_vmm_api::guest::{Command, WorkloadExit};
 use libc::{POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP};
@@ -61,7 +61,7 @@ fn serve(executor: &Arc<Executor>, wire: &mut Wire) -> Result<(), WireError> {
             Err(error) => {
                 let reason = console::chain(&error);
                 console::line(&reason);
-                Frame::Refused(reason)
+                Frame::Refused(reason.into())
             }
         },
         Ok(First::Follow { from, stdin }) => match executor.streams.get() {
@@ -71,7 +71,7 @@ fn serve(executor: &Arc<Executor>, wire: &mut Wire) -> Result<(), WireError> {
         Ok(First::Process(json)) => return kept::serve(executor, workload, &json, wire),
         Ok(First::ResolvConf(text)) => match names::replace_resolv_conf(&text) {
             Ok(()) => Frame::Exit(WorkloadExit::Code(0)),
-            Err(reason) => Frame::Refused(reason),
+            Err(reason) => Frame::Refused(reason.into()),
         },
         Ok(First::Begin(read_only)) => {
             executor.begin(read_only);
@@ -107,7 +107,7 @@ fn serve(executor: &Arc<Executor>, wire: &mut Wire) -> Result<(), WireError> {
 
 /// Lets a request wait while the workload waits for its secrets. The host already considers the guest ready,
 /// but commands need the variables and the namespaces of the workload.
-fn admit(executor: &Executor, first: First) -> Result<First, String> {
+fn admit(executor: &Executor, first: First) -> Result<First, Refusal> {
     let is_copy =
         |command: &Command| command.args.first().is_some_and(|name| name == blixard_copy::program::NAME);
     let limit = match &first {
@@ -145,7 +145,7 @@ enum First {
 }
 
 /// Waits for the request in the first frame. The inner error is the reason why it is refused.
-fn first_frame(wire: &mut Wire) -> Result<Result<First, String>, WireError> {
+fn first_frame(wire: &mut Wire) -> Result<Result<First, Refusal>, WireError> {
     let end = Instant::now() + START_LIMIT;
     let mut secrets = Vec::new();
     loop {
@@ -160,7 +160,7 @@ fn first_frame(wire: &mut Wire) -> Result<Result<First, String>, WireError> {
             }
             Ok(Some(Frame::Start(request))) => {
                 let checked = request.command.validate("command");
-                return Ok(checked.map(|()| First::Run(request)).map_err(|error| error.to_string()));
+                return Ok(checked.map(|()| First::Run(request)).map_err(|error| error.to_string().into()));
             }
             Ok(Some(Frame::ResolvConf(text))) => return Ok(Ok(First::ResolvConf(text))),
             Ok(Some(Frame::Begin(read_only))) => return Ok(Ok(First::Begin(read_only))),
@@ -168,8 +168,8 @@ fn first_frame(wire: &mut Wire) -> Result<Result<First, String>, WireError> {
             Ok(Some(Frame::Process(json))) => return Ok(Ok(First::Process(json))),
             Ok(Some(Frame::Flush)) => return Ok(Ok(First::Flush)),
             Ok(Some(Frame::Attach { from, stdin })) => return Ok(Ok(First::Follow { from, stdin })),
-            Ok(Some(_)) => return Ok(Err("the first frame must be the request".into())),
-            Err(_) => return Ok(Err("the request is not well-formed".into())),
+            Ok(Some(_)) => return Ok(Err(Refusal::unknown("the first frame must be the request"))),
+            Err(_) => return Ok(Err(Refusal::unknown("the request is not well-formed"))),
             Ok(None) => {}
         }
         let left = end.saturating_duration_since(Instant::now());

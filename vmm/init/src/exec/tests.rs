@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use blixard_vmm_api::guest::frame::{ExecRequest, Frame, HEADER, PAYLOAD_MAX, decode_header};
+use blixard_vmm_api::guest::frame::{ExecRequest, Frame, HEADER, PAYLOAD_MAX, RefusalCode, decode_header};
 use blixard_vmm_api::guest::{Command, WorkloadExit};
 use proptest::prelude::*;
 
@@ -350,14 +350,14 @@ fn environment_and_directory_are_those_of_the_request() {
 fn invalid_exec_requests_are_refused_with_a_reason() {
     let mut host = Host::of(&Executor::new(children(), Command::default()));
     host.send(&Frame::Stdin(vec![1]));
-    assert!(matches!(host.finish().last, Frame::Refused(reason) if reason.contains("first frame")));
+    assert!(matches!(host.finish().last, Frame::Refused(reason) if reason.code == RefusalCode::UnknownRequest));
 
     let mut host = Host::of(&Executor::new(children(), Command::default()));
     host.0.write_all(&[1, 0, 0, 0, 3, 0, 0, 0, b'{', b'x', b'}']).unwrap();
-    assert!(matches!(host.finish().last, Frame::Refused(reason) if reason.contains("well-formed")));
+    assert!(matches!(host.finish().last, Frame::Refused(reason) if reason.code == RefusalCode::UnknownRequest));
 
     let outcome = begin(&[], None, false).finish();
-    assert!(matches!(outcome.last, Frame::Refused(reason) if reason.contains("program")));
+    assert!(matches!(outcome.last, Frame::Refused(reason) if reason.text.contains("program")));
 }
 
 #[test]
@@ -365,7 +365,7 @@ fn commands_over_the_limit_are_refused_until_another_one_ends() {
     let executor = Executor::new(children(), Command::default());
     let waiting: Vec<Host> = (0..STREAMS_MAX).map(|_| Host::of(&executor)).collect();
     let mut more = Host::of(&executor);
-    assert!(matches!(more.next(), Frame::Refused(reason) if reason.contains("256")));
+    assert!(matches!(more.next(), Frame::Refused(reason) if reason.text.contains("256")));
     drop(waiting);
     loop {
         let mut host = Host::of(&executor);
@@ -382,7 +382,7 @@ fn a_closed_executor_refuses_commands() {
     let executor = Executor::new(children(), Command::default());
     executor.close(LIMIT);
     let mut host = Host::of(&executor);
-    assert!(matches!(host.next(), Frame::Refused(reason) if reason.contains("power off")));
+    assert!(matches!(host.next(), Frame::Refused(reason) if reason.text.contains("power off")));
 }
 
 proptest! {

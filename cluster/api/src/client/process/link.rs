@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::pin::Pin;
 use std::task::{Context, Waker};
 
-use blixard_vmm_api::guest::frame::{Frame, HEADER, decode_header};
+use blixard_vmm_api::guest::frame::{Frame, HEADER, RefusalCode, decode_header};
 use blixard_vmm_api::guest::processes::{Attached, Failure, FailureKind, Reply, Request};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -92,11 +92,10 @@ impl Link {
             match self.take()? {
                 None => self.fill().await?,
                 Some(Frame::Process(json)) => break json,
-                // This is how older inits refuse a frame of an unknown kind.
-                Some(Frame::Refused(reason)) if reason.contains("not well-formed") => {
+                Some(Frame::Refused(reason)) if reason.code == RefusalCode::UnknownRequest => {
                     return Err(ProcessError::OldInit);
                 }
-                Some(Frame::Refused(reason)) => return Err(ProcessError::Busy(shortened(&reason))),
+                Some(Frame::Refused(reason)) => return Err(ProcessError::Busy(shortened(&reason.text))),
                 Some(_) => return Err(UNEXPECTED),
             }
         };

@@ -31,7 +31,7 @@ pub enum ProcessError {
     #[error("the VM refused: {0}")]
     Busy(String),
     /// The guest's init is older than this feature.
-    #[error("the VM cannot keep processes, because an older version has imported its kernel")]
+    #[error("the VM needs a restart to keep processes, because it runs with an older init")]
     OldInit,
     /// The connection broke. The request may have been carried out.
     #[error("the connection to the VM broke")]

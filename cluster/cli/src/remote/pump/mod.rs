@@ -5,7 +5,7 @@ use std::io;
 
 use blixard_api::client::exec::{self, INPUT_BYTES, ReceiveError, Received};
 use blixard_vmm_api::guest::WorkloadExit;
-use blixard_vmm_api::guest::frame::Frame;
+use blixard_vmm_api::guest::frame::{Frame, Refusal};
 use blixard_vmm_api::output::OutputStream;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
@@ -21,7 +21,7 @@ pub enum PumpError {
     TooLong,
     /// The guest refused.
     #[error("the VM refused: {0}")]
-    Refused(String),
+    Refused(Refusal),
     /// The output could not be written on this host.
     #[error("cannot write the output")]
     Output(#[source] io::Error),

@@ -117,7 +117,7 @@ fn parse(json: &[u8]) -> Result<Request, Failure> {
         return Err(Failure::new(FailureKind::Invalid, "the command and its environment are too long"));
     }
     let request: Request = serde_json::from_slice(json).map_err(|_| {
-        let message = "the VM's init does not know this request; `blixard kernel import` adds a newer init";
+        let message = "the VM's init does not know this request; the VM needs a restart";
         Failure::new(FailureKind::Invalid, message)
     })?;
     request.validate()?;

@@ -323,5 +323,5 @@ fn a_list_hides_the_variables_of_the_workload_and_shortens_ended_commands() {
 fn an_unknown_option_is_refused() {
     let mut host = Host::of(&Guest::new().0);
     host.send(&Frame::Process(br#"{"start":{"command":{"args":["true"]},"later":true}}"#.to_vec()));
-    assert!(hear(&mut host).unwrap_err().message.contains("kernel import"));
+    assert!(hear(&mut host).unwrap_err().message.contains("needs a restart"));
 }
