@@ -1,6 +1,6 @@
 //! Finds out how a VMM ended, from its exit record, its last status and its exit status, and records it.
 
-use blixard_vmm_api::exit::ExitRecord;
+use blixard_vmm_api::exit::{ExitRecord, FROM_GUEST};
 use blixard_vmm_api::stats::FlightEvent;
 use blixard_vmm_api::{ExitReason, VmId};
 
@@ -203,7 +203,7 @@ fn start_outcome(
         end.out_of_memory = exit_record.out_of_memory;
         end.fault = match &exit_record.reason {
             ExitReason::PowerOff | ExitReason::Reset | ExitReason::Killed => {
-                guest_problem.map(|text| format!("the guest reported: {text}"))
+                guest_problem.map(|text| format!("{FROM_GUEST}: {text}"))
             }
             reason => Some(printable(&reason.to_string())),
         };

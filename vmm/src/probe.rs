@@ -31,6 +31,8 @@ pub enum Answer {
     },
     /// Guests of a few instructions, but no Linux kernel.
     SmallGuestsOnly {
+        /// What fails.
+        lacks: Lack,
         /// Why.
         reason: String,
     },
@@ -38,11 +40,21 @@ pub enum Answer {
     LinuxGuests,
 }
 
+/// What Linux needs beyond a small guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Lack {
+    /// System calls from user mode.
+    SystemCalls,
+    /// The processor features that KVM offers.
+    Features,
+}
+
 impl std::fmt::Display for Answer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::NoKvm { reason } => write!(f, "no kvm ({reason})"),
-            Self::SmallGuestsOnly { reason } => write!(f, "small guests only ({reason})"),
+            Self::SmallGuestsOnly { reason, .. } => write!(f, "small guests only ({reason})"),
             Self::LinuxGuests => f.write_str("linux guests"),
         }
     }
@@ -110,12 +122,12 @@ pub fn probe() -> Answer {
     if let Err(reason) = run(SMALL, false) {
         return Answer::NoKvm { reason };
     }
-    // `doctor` chooses its advice by the word XSETBV at the start of the reason.
-    for (code, user_mode, what) in
-        [(SYSCALL, true, "a system call from user mode"), (XSETBV, false, "XSETBV with the offered features")]
-    {
+    for (code, user_mode, lacks, what) in [
+        (SYSCALL, true, Lack::SystemCalls, "a system call from user mode"),
+        (XSETBV, false, Lack::Features, "XSETBV with the offered features"),
+    ] {
         if let Err(reason) = run(code, user_mode) {
-            return Answer::SmallGuestsOnly { reason: format!("{what}: {reason}") };
+            return Answer::SmallGuestsOnly { lacks, reason: format!("{what}: {reason}") };
         }
     }
     Answer::LinuxGuests

@@ -265,6 +265,23 @@ pub struct Finding {
     /// How to fix it, if something must be fixed.
     #[serde(default)]
     pub fix: Option<String>,
+    /// What was found, if programs act on it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<FindingCode>,
+}
+
+/// The findings that programs tell apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FindingCode {
+    /// The host runs small guests, but no Linux.
+    SmallGuestsOnly,
+    /// The settings switch templates off, so no VM starts warm.
+    TemplatesOff,
+    /// A template is being made or checked, so a later start may be warm.
+    TemplatesBusy,
+    /// The template that was last asked for does not fit.
+    TemplatesFull,
 }
 
 /// How serious a finding is.

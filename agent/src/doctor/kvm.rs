@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use blixard_agent_api::Finding;
-use blixard_agent_api::request::FindingState;
+use blixard_agent_api::request::{FindingCode, FindingState};
 use serde::Deserialize;
 
 use super::finding;
@@ -21,6 +21,8 @@ const FEATURES_FIX: &str =
 struct Probe {
     guests: String,
     #[serde(default)]
+    lacks: String,
+    #[serde(default)]
     reason: String,
 }
 
@@ -36,8 +38,9 @@ pub fn kvm(vmm: &Path) -> Finding {
     match probe.guests.as_str() {
         "linux_guests" => finding(check, FindingState::Ok, "runs Linux guests", None),
         "small_guests_only" => {
-            let fix = if probe.reason.starts_with("XSETBV") { FEATURES_FIX } else { fix };
-            bad(format!("runs no Linux guest: {}", probe.reason), fix)
+            let fix = if probe.lacks == "features" { FEATURES_FIX } else { fix };
+            let found = format!("runs no Linux guest: {}", probe.reason);
+            Finding { code: Some(FindingCode::SmallGuestsOnly), ..bad(found, fix) }
         }
         _ => bad(probe.reason, fix),
     }

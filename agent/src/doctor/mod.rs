@@ -15,8 +15,8 @@ use std::fs;
 use std::path::Path;
 
 use blixard_agent_api::Finding;
-use blixard_agent_api::request::FindingState;
-use blixard_vmm_api::template::finding::{BUSY, CHECK, FULL, OFF};
+use blixard_agent_api::request::{FindingCode, FindingState};
+use blixard_vmm_api::template::finding::CHECK;
 use nix::sys::resource::{Resource, getrlimit};
 
 use crate::cgroup::{self, CONTROLLERS};
@@ -33,7 +33,7 @@ const FILES_MIN: u64 = 16_384;
 const DISK_MIN: u64 = 5 << 30;
 
 fn finding(check: &str, state: FindingState, found: impl Into<String>, fix: Option<&str>) -> Finding {
-    Finding { check: check.into(), state, found: found.into(), fix: fix.map(Into::into) }
+    Finding { check: check.into(), state, found: found.into(), fix: fix.map(Into::into), code: None }
 }
 
 /// Runs all checks.
@@ -175,18 +175,25 @@ pub fn volumes(driver: &dyn VolumeDriver) -> Finding {
 
 /// Says whether VMs of a running agent start warm.
 pub(crate) fn templates(status: TemplateStatus) -> Finding {
-    let found = match status {
-        TemplateStatus::Off => OFF.into(),
-        TemplateStatus::Busy => BUSY.into(),
-        TemplateStatus::Full => FULL.into(),
-        TemplateStatus::Ready(count) => format!("{count} ready for warm starts"),
+    let (code, found) = match status {
+        TemplateStatus::Off => {
+            (FindingCode::TemplatesOff, "the agent's settings switch templates off, so every VM boots")
+        }
+        TemplateStatus::Busy => (FindingCode::TemplatesBusy, "the agent is making or checking a template"),
+        TemplateStatus::Full => (
+            FindingCode::TemplatesFull,
+            "the agent's settings leave no room for another template, so some VMs boot",
+        ),
+        TemplateStatus::Ready(count) => {
+            return finding(CHECK, FindingState::Ok, format!("{count} ready for warm starts"), None);
+        }
         TemplateStatus::Failed(reason) => {
             let found = format!("some VMs have no template: {reason}");
             let fix = "remove the cause; the agent tries again by itself";
             return finding(CHECK, FindingState::Warning, found, Some(fix));
         }
     };
-    finding(CHECK, FindingState::Ok, found, None)
+    Finding { code: Some(code), ..finding(CHECK, FindingState::Ok, found, None) }
 }
 
 /// Warns if there are kept volumes, because only a user frees their space.

@@ -55,7 +55,12 @@ fn a_host_whose_vmm_is_missing_or_runs_no_linux_guest_is_bad() {
     for (output, state, found, fix) in [
         (RUNS_LINUX, Good, "runs Linux guests", ""),
         (r#"{"guests":"small_guests_only","reason":"slow"}"#, Bad, "runs no Linux guest: slow", "nested"),
-        (r#"{"guests":"small_guests_only","reason":"XSETBV: fault"}"#, Bad, "XSETBV", "host's kernel"),
+        (
+            r#"{"guests":"small_guests_only","lacks":"features","reason":"XSETBV: fault"}"#,
+            Bad,
+            "XSETBV",
+            "host's kernel",
+        ),
         (r#"{"guests":"no_kvm","reason":"no such device"}"#, Bad, "no such device", "kvm_intel"),
         ("usage: another program", Bad, "cannot parse its output", "install blixard-vmm"),
     ] {

@@ -50,7 +50,7 @@ pub struct Detail {
     /// Path of the field, for example `spec.vcpus`.
     pub field: String,
     /// What kind of error it is, for programs: `required`, `missing`, `out_of_range`, `unknown`,
-    /// `bad_format`, `not_found`.
+    /// `bad_format`, `not_found`, `denied`.
     pub code: String,
     /// What is wrong, and which values are valid.
     pub message: String,

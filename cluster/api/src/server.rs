@@ -31,6 +31,9 @@ pub struct Health {
     pub leader: Option<String>,
     /// The node's agent responds.
     pub agent: bool,
+    /// The node reaches no majority of the voters.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_majority: bool,
     /// What is wrong, in one sentence each.
     pub problems: Vec<String>,
 }
@@ -62,7 +65,29 @@ pub struct Finding {
     /// How to fix it, if there is something to fix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
+    /// What was found, for programs. Most findings have no code.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<FindingCode>,
 }
+
+/// The findings that programs tell apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self", rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum FindingCode {
+    /// The host runs small guests, but no Linux.
+    SmallGuestsOnly,
+    /// The settings switch templates off, so no VM starts warm.
+    TemplatesOff,
+    /// A template is being made or checked, so a later start may be warm.
+    TemplatesBusy,
+    /// The template that was last asked for does not fit.
+    TemplatesFull,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
+}
+open_enum!(FindingCode);
 
 /// The answer to a health probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

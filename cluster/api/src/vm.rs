@@ -494,6 +494,9 @@ impl VmView {
     }
 }
 
+/// The code of the detail with which the rescue of a VM is refused that has never had a disk.
+pub const NO_DISK: &str = "no_disk";
+
 /// Why the state of a VM is not known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -16,6 +16,11 @@ pub fn is_unknown(refusal: &Refusal) -> bool {
     }
 }
 
+/// Whether a node of the last release has denied the automatic removal of a VM. It names no field.
+pub fn denies_removal(refusal: &Refusal) -> bool {
+    refusal.status == 403 && refusal.error.message.contains("vm:delete")
+}
+
 /// The error of a refusal, with the cause and the next step if the node does not know the request.
 pub fn explained(refusal: &Refusal) -> ApiError {
     let mut error = refusal.error.clone();

@@ -45,7 +45,13 @@ pub fn examine(root: &Path) -> Vec<Finding> {
 
 /// A finding. `fix` is a command or a sentence.
 pub fn finding(check: &str, state: &str, found: impl Into<String>, fix: Option<&str>) -> Finding {
-    Finding { check: check.into(), state: state.into(), found: found.into(), fix: fix.map(Into::into) }
+    Finding {
+        check: check.into(),
+        state: state.into(),
+        found: found.into(),
+        fix: fix.map(Into::into),
+        code: None,
+    }
 }
 
 /// The beginning of a file below `root`; `None` if it cannot be read.

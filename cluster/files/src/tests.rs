@@ -40,7 +40,9 @@ async fn an_older_init_is_recognised_with_and_without_the_program() {
 #[tokio::test]
 async fn a_missing_user_is_recognised_by_its_code_and_by_the_text_of_an_older_init() {
     let older = "user \"ann\" is not in /etc/passwd of the image\n";
-    for (text, code, lacks_user) in [("who?", 67, true), (older, 126, true), ("/home: not a folder", 126, false)] {
+    for (text, code, lacks_user) in
+        [("who?", 67, true), (older, 126, true), ("/home: not a folder", 126, false)]
+    {
         let frames = [Frame::Stderr(text.into()), Frame::Exit(WorkloadExit::NotStarted(code))];
         assert_eq!(matches!(guest(frames).stat("/").await, Err(Error::NoUser(_))), lacks_user, "{text}");
     }

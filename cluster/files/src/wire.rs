@@ -8,8 +8,8 @@ use std::task::Poll;
 use blixard_api::client::exec::{self, Received};
 use blixard_copy::operation::{self, Answer, Failure, Record};
 use blixard_copy::program::{NO_USER, UNKNOWN};
-use blixard_vmm_api::guest::{WorkloadExit, upgrade};
 use blixard_vmm_api::guest::frame::Frame;
+use blixard_vmm_api::guest::{WorkloadExit, upgrade};
 use bytes::Bytes;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, BufReader};
 

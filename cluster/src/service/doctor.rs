@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use blixard_agent_api::request::FindingState;
 use blixard_api::endpoint;
-use blixard_api::server::{Finding, NO_MAJORITY};
+use blixard_api::server::{Finding, FindingCode, NO_MAJORITY};
 use blixard_doctor::{BAD, OK, WARNING, finding, tools};
 use http::{Method, StatusCode};
 use tokio::sync::Semaphore;
@@ -83,6 +83,7 @@ impl Api {
                     state: state_name(f.state).into(),
                     found: f.found,
                     fix: f.fix,
+                    code: f.code.map(code),
                 }));
                 let mut problems = problems_of_agent(self.local.host(), &findings);
                 if problems.iter().any(|problem| problem.state == BAD) {
@@ -180,6 +181,16 @@ fn problems_of_agent(host: Host, known: &[Finding]) -> Vec<Finding> {
 
 fn failed(check: &str, failure: Failure) -> Finding {
     finding(check, BAD, failure.body.message, failure.body.suggestion.as_deref())
+}
+
+fn code(code: blixard_agent_api::request::FindingCode) -> FindingCode {
+    use blixard_agent_api::request::FindingCode as OfAgent;
+    match code {
+        OfAgent::SmallGuestsOnly => FindingCode::SmallGuestsOnly,
+        OfAgent::TemplatesOff => FindingCode::TemplatesOff,
+        OfAgent::TemplatesBusy => FindingCode::TemplatesBusy,
+        OfAgent::TemplatesFull => FindingCode::TemplatesFull,
+    }
 }
 
 fn state_name(state: FindingState) -> &'static str {

@@ -1,6 +1,7 @@
 //! The common form of all errors: operations return a [`Failure`], and REST writes it as an [`ApiError`].
 
 use blixard_agent_api::{AgentError, ProblemKind};
+use blixard_api::vm::NO_DISK;
 use blixard_api::{ApiError, Detail};
 use http::StatusCode;
 
@@ -45,6 +46,13 @@ impl Failure {
     pub(super) fn into_own(mut self) -> Self {
         self.body.request_id.clear();
         Self { retry_after_s: None, revision: None, ..self }
+    }
+
+    /// Adds a detail, by which programs recognise the failure.
+    #[must_use]
+    pub fn about(mut self, field: &str, code: &str, message: impl Into<String>) -> Self {
+        self.body.details.push(detail(field, code, message));
+        self
     }
 
     /// Adds a suggestion for the user.
@@ -333,7 +341,7 @@ impl From<Refusal> for Failure {
                      has it: blixard update --image {image} {name}"
                 )),
                 UpdateRefusal::NothingToRescue(name) => {
-                    Self::conflict(text).suggest(format!("blixard start {name}"))
+                    Self::conflict(text).about("rescue", NO_DISK, "the VM has no disk").suggest(format!("blixard start {name}"))
                 }
                 UpdateRefusal::NoSnapshot { name, .. } => {
                     Self::conflict(text).suggest(format!("blixard snapshot ls {name}"))

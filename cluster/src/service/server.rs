@@ -72,6 +72,12 @@ impl Api {
             problems.extend(seen.report.problems.iter().cloned());
         }
         // A node without its agent is still ready. It shows the VMs of its host as unknown.
-        Health { ready: leader.is_some(), leader, agent: host.link == Link::Up, problems }
+        Health {
+            ready: leader.is_some(),
+            leader,
+            agent: host.link == Link::Up,
+            lacks_majority: !has_majority,
+            problems,
+        }
     }
 }

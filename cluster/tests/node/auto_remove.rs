@@ -101,7 +101,8 @@ fn setting_the_field_and_holding_a_vm_need_the_right_to_delete_that_vm() {
     };
     let mut request = temporary(3, "new", 1000);
     request["spec"]["labels"] = json!({ "env": "prod" });
-    assert_eq!(status("POST", "", &request.to_string()), 403);
+    let denied = port.ask(&ci, "POST", "/v1/projects/a/vms", &request.to_string());
+    assert_eq!((denied.status, denied.details()), (403, vec![("spec.auto_remove".into(), "denied".into())]));
     assert_eq!(status("POST", "", &temporary(3, "new", 1000).to_string()), 201);
     assert_eq!(status("PATCH", "/db", r#"{"spec":{"auto_remove":{},"labels":null}}"#), 403);
     assert_eq!(status("PATCH", "/web", r#"{"spec":{"auto_remove":{}}}"#), 200);

@@ -240,6 +240,7 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             refused(ProblemKind::Invalid, "this agent has no host")
         }
         Request::Doctor => plain(Reply::Findings(vec![Finding {
+            code: None,
             check: "simulation".into(),
             state: FindingState::Ok,
             found: "this agent has no host".into(),

@@ -9,6 +9,9 @@ use crate::guest::WorkloadExit;
 use crate::id::VmId;
 use crate::stats::FlightEvent;
 
+/// What precedes the words of a guest in a log. They may quote its command, so `doctor --report` cuts them off.
+pub const FROM_GUEST: &str = "the guest reported";
+
 /// Why a VM ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]

@@ -24,12 +24,6 @@ pub const PLACEHOLDER_BYTES: u64 = 512;
 pub mod finding {
     /// Name of the check.
     pub const CHECK: &str = "templates";
-    /// No VM starts warm.
-    pub const OFF: &str = "the agent's settings switch templates off, so every VM boots";
-    /// A later start may be warm.
-    pub const BUSY: &str = "the agent is making or checking a template";
-    /// The template that was last asked for does not fit.
-    pub const FULL: &str = "the agent's settings leave no room for another template, so some VMs boot";
 }
 
 /// Which VM a guest becomes that was restored from a template. It is sent as JSON, in pieces

@@ -80,11 +80,19 @@ async fn send(context: &Context, vm: VmRef<'_>, signal: u8) -> Result<(), CliErr
     let nothing = async |_, _: &[u8]| Ok(());
     match converse(stream, &Frame::Signal(signal), None::<tokio::io::Empty>, events, nothing).await {
         Ok(_) => Ok(()),
-        Err(PumpError::Refused(refusal)) if refusal.code == RefusalCode::UnknownRequest => Err(CliError::Vm {
-            message: format!("VM {:?} needs a restart to take signals: it runs with an older init", vm.name),
-            suggestion: format!("blixard exec -u 0 {0} kill -{signal} 1; or: blixard restart {0}", vm.name),
-            code: code::ERROR,
-        }),
+        Err(PumpError::Refused(refusal)) if refusal.code == RefusalCode::UnknownRequest => {
+            Err(CliError::Vm {
+                message: format!(
+                    "VM {:?} needs a restart to take signals: it runs with an older init",
+                    vm.name
+                ),
+                suggestion: format!(
+                    "blixard exec -u 0 {0} kill -{signal} 1; or: blixard restart {0}",
+                    vm.name
+                ),
+                code: code::ERROR,
+            })
+        }
         Err(error) => Err(exec::lost(vm, error).await),
     }
 }

@@ -170,7 +170,7 @@ fn is_table(context: &Context) -> bool {
 /// The list of such a node may lack VMs, even if it knows the state of all that it shows.
 async fn warn_without_majority(context: &Context) {
     if let Ok(Ok(health)) = tokio::time::timeout(HEALTH_TIME, context.client.health()).await
-        && health.problems.iter().any(|problem| problem == NO_MAJORITY)
+        && health.lacks_majority
     {
         context.note(&format!("Warning: {NO_MAJORITY}, so this list may be out of date."));
     }

@@ -144,7 +144,9 @@ async fn begin(vm: VmRef<'_>, stream: Stream, read_only: Vec<String>) -> Result<
             Ok(vm.wait(&["stopped", "failed"], Some(DONE_TIME)).await.map(drop)?)
         }
         Ok(_) => Ok(()),
-        Err(PumpError::Refused(refusal)) if refusal.code == RefusalCode::UnknownRequest => Err(transfer::older(vm)),
+        Err(PumpError::Refused(refusal)) if refusal.code == RefusalCode::UnknownRequest => {
+            Err(transfer::older(vm))
+        }
         Err(error) => Err(exec::lost(vm, error).await),
     }
 }

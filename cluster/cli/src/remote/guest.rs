@@ -17,7 +17,9 @@ pub fn explain(vm: &str, error: &Error) -> CliError {
     let look = || format!("blixard file ls {vm}:FOLDER");
     let (code, suggestion) = match (error, error.kind()) {
         (Error::OlderInit, _) => (code::ERROR, format!("blixard restart {vm}")),
-        (Error::NoUser(_) | Error::NotStarted(_), _) => (code::ERROR, "--user root, and an absolute path".into()),
+        (Error::NoUser(_) | Error::NotStarted(_), _) => {
+            (code::ERROR, "--user root, and an absolute path".into())
+        }
         (_, Some(FailureKind::NotFound)) => (code::NOT_FOUND, look()),
         (_, Some(FailureKind::Exists)) => (code::CONFLICT, look()),
         (_, Some(FailureKind::IsFolder | FailureKind::NotFolder | FailureKind::Invalid)) => {

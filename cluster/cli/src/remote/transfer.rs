@@ -118,10 +118,7 @@ pub fn older(vm: VmRef<'_>) -> CliError {
 
 fn too_old(vm: VmRef<'_>, purpose: &str) -> CliError {
     CliError::Vm {
-        message: format!(
-            "VM {:?} needs a restart to {purpose}: it runs with an older init",
-            vm.name
-        ),
+        message: format!("VM {:?} needs a restart to {purpose}: it runs with an older init", vm.name),
         suggestion: format!("blixard restart {}", vm.name),
         code: code::ERROR,
     }

@@ -96,8 +96,9 @@ fn another_kernel_is_advised_only_if_the_kernel_refuses_the_packet_filter() {
 fn a_user_is_advised_to_update_the_kernel_if_kvm_refuses_its_own_features() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o755)).unwrap();
-    for (reason, advice) in [("XSETBV: fault", "update the host's kernel"), ("slow", "use a machine")] {
-        let probe = format!(r#"echo '{{"guests":"small_guests_only","reason":"{reason}"}}'"#);
+    for (lacks, advice) in [("features", "update the host's kernel"), ("system_calls", "use a machine")] {
+        let probe =
+            format!(r#"echo '{{"guests":"small_guests_only","lacks":"{lacks}","reason":"a fault"}}'"#);
         install(folder.path(), "blixard-vmm", &probe);
         // Root would ask the agent. Another user may be unable to reach the program by its full path.
         let mut command = Command::new("setpriv");

@@ -89,9 +89,10 @@ async fn next_of_command(guest: Option<Reader>) -> io::Result<Option<(Vec<u8>, O
             let signal = if let WorkloadExit::Signal(signal) = exit { Some(signal) } else { None };
             ExecStatus { exit_code: Some(exit.shell_code()), signal, error: None }
         }
-        Frame::Refused(reason) => {
-            ExecStatus { error: Some(reason.text.chars().take(REASON_MAX).collect()), ..ExecStatus::default() }
-        }
+        Frame::Refused(reason) => ExecStatus {
+            error: Some(reason.text.chars().take(REASON_MAX).collect()),
+            ..ExecStatus::default()
+        },
         _ => return Err(io::Error::other(format!("the guest has sent a frame of the kind {kind}"))),
     };
     Ok(Some((message(STATUS, &serde_json::to_vec(&status)?), None)))

@@ -17,10 +17,13 @@ pub(super) fn permit(caller: &Grant, name: &str, spec: &VmSpec, origin: Origin<'
     let expiry = spec.expiry.filter(|it| is_stricter(*it, before.and_then(|(_, old)| old.expiry)));
     let of_expiry = expiry
         .map(|expiry| if expiry.action == ExpiryAction::Suspend { Action::VmStop } else { Action::VmDelete });
-    for action in removal.map(|_| Action::VmDelete).into_iter().chain(of_expiry) {
+    let needs = [("spec.auto_remove", removal.map(|_| Action::VmDelete)), ("spec.expiry", of_expiry)];
+    for (field, action) in needs.into_iter().filter_map(|(field, action)| Some((field, action?))) {
         // A change may also remove a name or a label that protects the VM.
         for (name, spec) in before.into_iter().chain([(name, spec)]) {
-            caller.need_for(action, name, &spec.labels)?;
+            caller
+                .need_for(action, name, &spec.labels)
+                .map_err(|failure| failure.about(field, "denied", format!("it needs {action}")))?;
         }
     }
     Ok(())

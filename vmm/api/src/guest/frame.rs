@@ -3,9 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{WorkloadExit, upgrade};
 use super::command::Command;
 use super::secret::Secret;
+use super::{WorkloadExit, upgrade};
 
 /// Longest payload in bytes.
 pub const PAYLOAD_MAX: usize = 256 << 10;
@@ -171,7 +171,9 @@ impl Frame {
             Self::Stdout(bytes) => (16, bytes.clone()),
             Self::Stderr(bytes) => (17, bytes.clone()),
             Self::Exit(exit) => (18, exit.to_bytes().into()),
-            Self::Refused(Refusal { code, text }) => (u16::from_le_bytes([REFUSED, *code as u8]), text.clone().into_bytes()),
+            Self::Refused(Refusal { code, text }) => {
+                (u16::from_le_bytes([REFUSED, *code as u8]), text.clone().into_bytes())
+            }
         };
         if payload.len() > PAYLOAD_MAX {
             return None;

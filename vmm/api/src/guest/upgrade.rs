@@ -5,7 +5,9 @@ use super::frame::RefusalCode;
 /// The code of a refusal that has none.
 pub(super) fn refusal_code(text: &str) -> RefusalCode {
     match text {
-        "the request is not well-formed" | "the first frame must be the request" => RefusalCode::UnknownRequest,
+        "the request is not well-formed" | "the first frame must be the request" => {
+            RefusalCode::UnknownRequest
+        }
         _ => RefusalCode::Other,
     }
 }

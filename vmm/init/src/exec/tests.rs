@@ -350,11 +350,15 @@ fn environment_and_directory_are_those_of_the_request() {
 fn invalid_exec_requests_are_refused_with_a_reason() {
     let mut host = Host::of(&Executor::new(children(), Command::default()));
     host.send(&Frame::Stdin(vec![1]));
-    assert!(matches!(host.finish().last, Frame::Refused(reason) if reason.code == RefusalCode::UnknownRequest));
+    assert!(
+        matches!(host.finish().last, Frame::Refused(reason) if reason.code == RefusalCode::UnknownRequest)
+    );
 
     let mut host = Host::of(&Executor::new(children(), Command::default()));
     host.0.write_all(&[1, 0, 0, 0, 3, 0, 0, 0, b'{', b'x', b'}']).unwrap();
-    assert!(matches!(host.finish().last, Frame::Refused(reason) if reason.code == RefusalCode::UnknownRequest));
+    assert!(
+        matches!(host.finish().last, Frame::Refused(reason) if reason.code == RefusalCode::UnknownRequest)
+    );
 
     let outcome = begin(&[], None, false).finish();
     assert!(matches!(outcome.last, Frame::Refused(reason) if reason.text.contains("program")));

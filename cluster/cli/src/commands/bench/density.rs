@@ -245,7 +245,7 @@ impl<'a> Run<'a> {
             Early::Halted(Halt::Failed(error)) => {
                 let reason = if error.code() == code::NO_CAPACITY { Reason::Limit } else { Reason::Error };
                 // The VMs of the run are gone when the user reads the advice.
-                let advice = error.suggestion().filter(|it| !it.contains("blixard logs"));
+                let advice = error.suggestion().filter(|_| !matches!(error, CliError::Vm { .. }));
                 let advice = advice.unwrap_or_else(|| "sudo blixard doctor --try".into());
                 (reason, with_details(&error), Some(advice), error.code())
             }

@@ -3,7 +3,7 @@
 use blixard_api::image::PullImage;
 use blixard_api::network::CreateNetwork;
 use blixard_api::placement::{Condition, Constraint, NodePolicy, Placement, Toleration};
-use blixard_api::server::Finding;
+use blixard_api::server::{Finding, FindingCode};
 use blixard_api::vm::VmSpec;
 use blixard_workflow::error::unless;
 
@@ -17,8 +17,6 @@ use crate::remote::pull::{self, Audience};
 
 /// The agent's check of the guests that the host runs.
 const KVM_CHECK: &str = "/dev/kvm";
-/// How its finding begins if only small guests run.
-const ONLY_SMALL: &str = "runs no Linux guest";
 /// The workload of a Linux guest. Some versions of `sleep` do not know `infinity`.
 const WORKLOAD: [&str; 2] = ["sleep", "2147483647"];
 
@@ -43,7 +41,9 @@ pub fn choose(options: &DensityOptions, kvm: Option<&Finding>) -> Guests {
 
 fn kind(choice: GuestChoice, kvm: Option<&Finding>) -> GuestKind {
     match choice {
-        GuestChoice::Auto if kvm.is_some_and(|it| it.found.starts_with(ONLY_SMALL)) => GuestKind::Small,
+        GuestChoice::Auto if kvm.is_some_and(|it| it.code == Some(FindingCode::SmallGuestsOnly)) => {
+            GuestKind::Small
+        }
         GuestChoice::Small => GuestKind::Small,
         GuestChoice::Auto | GuestChoice::Linux => GuestKind::Linux,
     }
@@ -116,7 +116,8 @@ mod tests {
     #[test]
     fn small_guests_are_used_where_only_they_run_unless_the_user_chooses() {
         let linux = finding(KVM_CHECK, OK, "runs Linux guests", None);
-        let small = finding(KVM_CHECK, BAD, "runs no Linux guest: slow", None);
+        let small =
+            Finding { code: Some(FindingCode::SmallGuestsOnly), ..finding(KVM_CHECK, BAD, "slow", None) };
         assert_eq!(kind(GuestChoice::Auto, Some(&linux)), GuestKind::Linux);
         assert_eq!(kind(GuestChoice::Auto, None), GuestKind::Linux);
         assert_eq!(kind(GuestChoice::Auto, Some(&small)), GuestKind::Small);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_vmm_api::template::finding::{BUSY, CHECK};
+use blixard_api::server::FindingCode;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::sleep;
@@ -106,7 +106,7 @@ impl Steps<'_> {
         let begin = Instant::now();
         while self.starter.command.is_some() && begin.elapsed() < TEMPLATE_TIME {
             let findings = self.starter.context.client.doctor().await.map_err(CliError::from)?;
-            if !findings.iter().any(|finding| finding.check == CHECK && finding.found == BUSY) {
+            if !findings.iter().any(|finding| finding.code == Some(FindingCode::TemplatesBusy)) {
                 break;
             }
             sleep(TEMPLATE_PAUSE).await;

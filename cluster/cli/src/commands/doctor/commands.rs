@@ -43,7 +43,7 @@ pub async fn examine(root: &Path, folder: Option<&Path>) -> Vec<Finding> {
 #[serde(rename_all = "snake_case", tag = "guests")]
 enum Probe {
     NoKvm { reason: String },
-    SmallGuestsOnly { reason: String },
+    SmallGuestsOnly { lacks: String, reason: String },
     LinuxGuests,
 }
 
@@ -62,8 +62,8 @@ async fn probe(folder: Option<&Path>) -> Vec<Finding> {
     let fix = "use a machine with VT-x or AMD-V, or one with nested virtualisation";
     vec![match answer(folder, "blixard-vmm", &["probe", "--json"]).await {
         Ok(Probe::LinuxGuests) => finding(check, OK, "Linux guests run (tried)", None),
-        Ok(Probe::SmallGuestsOnly { reason }) => {
-            let fix = if reason.starts_with("XSETBV") { FEATURES_FIX } else { fix };
+        Ok(Probe::SmallGuestsOnly { lacks, reason }) => {
+            let fix = if lacks == "features" { FEATURES_FIX } else { fix };
             finding(check, BAD, format!("/dev/kvm cannot run Linux: {reason}"), Some(fix))
         }
         Ok(Probe::NoKvm { reason }) => {

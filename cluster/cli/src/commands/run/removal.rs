@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use blixard_api::action::Action;
 use blixard_api::client::ClientError;
 use blixard_api::removal::AutoRemove;
 use blixard_api::vm::{CreateVm, VmView};
@@ -12,6 +11,7 @@ use super::options::RunOptions;
 use crate::error::CliError;
 use crate::remote::context::Context;
 use crate::remote::pull::with_image;
+use crate::upgrade;
 
 const FIELD: &str = "spec.auto_remove";
 /// The delay for an attached command. It bridges a restart of the node that holds the VM.
@@ -32,7 +32,7 @@ pub async fn create_attached(
         let mut request = request.clone();
         (request.spec.image, request.spec.auto_remove) = (image, Some(ATTACHED));
         match context.client.create_vm(&context.project, &request).await {
-            Err(error) if refuses_field(&error) || may_not_delete(&error) => {
+            Err(error) if refuses_field(&error) || error.refusal().is_some_and(upgrade::denies_removal) => {
                 request.spec.auto_remove = None;
                 context.client.create_vm(&context.project, &request).await
             }
@@ -40,10 +40,6 @@ pub async fn create_attached(
         }
     };
     with_image(context, options.pull, options.platform.clone(), &request.spec.image, submit).await
-}
-
-fn may_not_delete(error: &ClientError) -> bool {
-    error.refusal().is_some_and(|it| it.status == 403 && it.error.message.contains(Action::VmDelete.name()))
 }
 
 fn refuses_field(error: &ClientError) -> bool {

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use blixard_vmm_api::exit::FROM_GUEST;
 use serde_json::{Map, Value};
 
 use super::mask::HIDDEN;
@@ -23,8 +24,6 @@ const FIELDS: &str = "about address agent_uid bytes cgroup changed digest durati
     generation id instance interfaces kernel leased lines lost memory_mib method mib microseconds ms name \
     network nic node node_uid outcome path permanent pid problem project reason request request_id route \
     snapshot socket start status step stood_still_ms task trace_id user vcpus vm vms volume";
-/// What a guest reports may quote its command.
-const FROM_GUEST: &str = "the guest reported";
 
 /// The lines of each service.
 pub async fn collect() -> Sections {

@@ -4,9 +4,10 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::server::Finding;
+use blixard_api::server::FindingCode::{TemplatesBusy, TemplatesFull, TemplatesOff};
 use blixard_api::vm::{CreateVm, StopVm, VmView};
 use blixard_doctor::{BAD, OK, WARNING};
-use blixard_vmm_api::template::finding::{BUSY, CHECK, FULL, OFF};
+use blixard_vmm_api::template::finding::CHECK;
 use blixard_vmm_api::template::{TEMPLATE_WORD, has_word};
 
 use super::state::{READ_LOGS, Trial};
@@ -45,7 +46,7 @@ async fn wait_for_agent(trial: &Trial<'_>, boot_time: Duration) -> Result<Option
     loop {
         let found = trial.context.client.doctor().await?.into_iter().find(|f| f.check == CHECK);
         let patience = match &found {
-            Some(templates) if templates.found == BUSY => TEMPLATE_TIME,
+            Some(templates) if templates.code == Some(TemplatesBusy) => TEMPLATE_TIME,
             Some(_) => Duration::ZERO,
             // The agent is busy with the checks of other clients.
             None => TEMPLATE_TIME.min(boot_time * 2),
@@ -64,7 +65,7 @@ fn verdict(
     restarts: usize,
 ) -> Option<(&'static str, String, Option<&'static str>)> {
     Some(match templates {
-        Some(f) if f.found == OFF => (OK, format!("not tried: {OFF}"), None),
+        Some(f) if f.code == Some(TemplatesOff) => (OK, format!("not tried: {}", f.found), None),
         _ if !vm.kernel_parameters.is_empty() => (
             OK,
             "not tried: the default kernel has parameters of a boot loader, so its VMs boot".into(),
@@ -72,10 +73,12 @@ fn verdict(
         ),
         // What the agent says may be about the template of another shape.
         _ if restarts == 0 => return None,
-        Some(f) if f.found == FULL => {
-            (WARNING, format!("not tried: {FULL}"), Some("raise templates or templates_mib in agent.toml"))
-        }
-        Some(f) if f.state != OK || f.found == BUSY => {
+        Some(f) if f.code == Some(TemplatesFull) => (
+            WARNING,
+            format!("not tried: {}", f.found),
+            Some("raise templates or templates_mib in agent.toml"),
+        ),
+        Some(f) if f.state != OK || f.code == Some(TemplatesBusy) => {
             (BAD, format!("the VM has booted instead: {}", f.found), Some(READ_LOGS))
         }
         _ if restarts < RESTARTS => return None,

@@ -2,9 +2,10 @@
 //! init fills the new mounts from what they hide. Every start does that until it is complete, so no workload
 //! sees a part of its data. The disk keeps the originals.
 
+use blixard_api::ApiError;
 use blixard_api::application_spec::{DATA, DATA_APART, VolumeSpec};
 use blixard_api::attachments::Mount;
-use blixard_api::vm::VmView;
+use blixard_api::vm::{NO_DISK, VmView};
 use blixard_manifest::local::folder::Folder;
 use blixard_manifest::wanted::Wanted;
 use blixard_workflow::exit::runs;
@@ -50,11 +51,15 @@ pub async fn carry_out(context: &Context, wanted: &Wanted, one: &Move<'_>) -> Re
     moved.and(started)
 }
 
+/// Nodes of the last release send only the sentence.
+fn lacks_disk(error: &ApiError) -> bool {
+    error.details.iter().any(|detail| detail.code == NO_DISK) || error.message.ends_with("nothing to rescue")
+}
+
 /// Completes the move of a stopped VM. Its volumes learn of the `originals`, so that later edits arrive.
 pub async fn finish(context: &Context, vm: &VmView, originals: &[Folder]) -> Result<(), CliError> {
     match guest::fill(context, vm, originals).await {
-        // It has never had a disk.
-        Err(error) if error.to_api().message.ends_with("nothing to rescue") => {}
+        Err(error) if lacks_disk(&error.to_api()) => {}
         filled => filled?,
     }
     record(context, vm).await
