@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 use super::AuthError;
 use super::authority::any_node_name;
-use super::tls::PEER;
+use super::protocols::PEER;
 use crate::errors::chain;
 use crate::setting_rules::{require, wrong_table};
 

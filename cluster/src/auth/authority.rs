@@ -13,6 +13,7 @@ use rcgen::{
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
+use super::certificate::public_key_bytes;
 use super::vouch::{self, Endorsement};
 use super::{AuthError, sha256_hex};
 use crate::state::{Authority, NodeId, TrustRecord};
@@ -157,11 +158,6 @@ pub fn certify_api(
     params.not_before = begin + now.saturating_sub(CLOCK_SLACK);
     params.not_after = begin + now.saturating_add(NODE_VALID);
     Ok((params.signed_by(&key, &issuer)?.pem(), key.serialize_pem()))
-}
-
-/// Parses a public key in hexadecimal.
-pub fn public_key_bytes(text: &str) -> Option<[u8; 32]> {
-    blixard_util::hex::parse(&text.to_ascii_lowercase())
 }
 
 /// Parses the certificates (PEM) of all trusted authorities.

@@ -18,7 +18,7 @@ use blixard_util::file;
 use rcgen::{KeyPair, PKCS_ED25519, PublicKeyData};
 use serde::{Deserialize, Serialize};
 
-use super::tls::certified_key;
+use super::certificate::certified_key;
 use super::{AuthError, hex};
 use crate::state::NodeId;
 

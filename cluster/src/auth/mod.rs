@@ -19,9 +19,11 @@
 pub(crate) mod access;
 pub(crate) mod api_certificate;
 pub mod authority;
+pub(crate) mod certificate;
 pub(crate) mod cipher;
 pub mod identity;
 pub(crate) mod local;
+pub(crate) mod protocols;
 pub(crate) mod renewal;
 pub mod sealing;
 pub(crate) mod secret_keys;

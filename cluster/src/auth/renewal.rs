@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::authority::{NODE_VALID, RENEW_BEFORE, certify_vouched};
+use super::certificate::validity;
 use super::identity::Keys;
-use super::tls::validity;
 use super::{AuthError, vouch};
 use crate::state::{State, TrustRecord};
 

@@ -11,9 +11,10 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection};
 
 use super::authority::{NODE_VALID, begin, certify_vouched, make, node_name};
+use super::certificate::node_of;
 use super::identity::{Identity, Keys, new_key};
 use super::renewal::{followed, next_trust, renewed};
-use super::tls::{Tls, node_of};
+use super::tls::Tls;
 use crate::clock;
 use crate::state::feature_level;
 use crate::state::testing::init;

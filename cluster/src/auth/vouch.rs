@@ -12,9 +12,8 @@ use rcgen::{CustomExtension, KeyPair, SigningKey};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, alg_id};
 
-use super::authority::public_key_bytes;
+use super::certificate::{node_of, public_key_bytes};
 use super::identity::{Keys, public_key};
-use super::tls::node_of;
 use super::{AuthError, hex};
 use crate::state::{NodeId, State};
 

@@ -22,7 +22,7 @@ use crate::service::metrics::starts::{TRACED_MAX, Traced};
 use crate::service::{Api, Shared};
 use crate::state::moves::Passage;
 use crate::telemetry::meters::{AGENT_RESTARTS, START_TIME, STARTS, STEP_TIME, VMM_FAILURES};
-use crate::telemetry::text::from_us;
+use crate::telemetry::sample::from_us;
 use crate::telemetry::trace::{AGENT, NETD, NODE, Span, TraceContext, VMM};
 use crate::usage::speed::Launch;
 

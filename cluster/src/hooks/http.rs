@@ -1,6 +1,6 @@
 //! Sends the notice of a hook to its URL. Errors do not contain the URL, whose path may be a credential.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use blixard_api::IDEMPOTENCY_HEADER;
 use blixard_http_client::trust::{Roots, Trust, read_certificates};
@@ -8,7 +8,6 @@ use blixard_http_client::{Client, Error, Options, Url, UrlError};
 use http_body_util::BodyExt;
 use hyper::{Request, StatusCode, header};
 
-use super::settings::HookSettings;
 use super::{OUTPUT_MAX, Unsuccessful, text_of};
 use crate::errors::chain;
 use crate::telemetry::trace::{TRACEPARENT, TraceContext};
@@ -22,17 +21,17 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     /// Checks the URL and loads the certificate authorities. The error is the reason.
-    pub fn new(url: &str, settings: &HookSettings) -> Result<Self, String> {
+    pub fn new(url: &str, ca_file: Option<&Path>, token_file: Option<&Path>) -> Result<Self, String> {
         let url = Url::configured(url).map_err(|error| match error {
             UrlError::User => "has a user name; credentials belong into token-file",
             UrlError::Invalid(reason) => reason,
         })?;
-        if !url.tls && settings.ca_file.is_some() {
+        if !url.tls && ca_file.is_some() {
             return Err("has no TLS, but there is a ca-file".into());
         }
-        let trust = url.tls.then(|| trust(&url, settings)).transpose()?;
+        let trust = url.tls.then(|| trust(&url, ca_file)).transpose()?;
         let client = Client::new(Options { trust, ..Options::default() });
-        Ok(Self { url, client, token_file: settings.token_file.clone() })
+        Ok(Self { url, client, token_file: token_file.map(Path::to_owned) })
     }
 
     /// Sends a notice once. Redirects are not followed.
@@ -78,9 +77,9 @@ impl Endpoint {
     }
 }
 
-fn trust(url: &Url, settings: &HookSettings) -> Result<Trust, String> {
+fn trust(url: &Url, ca_file: Option<&Path>) -> Result<Trust, String> {
     url.certified_name().map_err(|_| "has no valid host name")?;
-    let own = settings.ca_file.as_deref().map(read_certificates).transpose();
+    let own = ca_file.map(read_certificates).transpose();
     let own = own.map_err(|error| format!("cannot read its ca-file: {error}"))?;
     match Trust::fixed(own.map_or(Roots::HostAnd(vec![]), Roots::Only)) {
         Ok(trust) if trust.is_empty() => {

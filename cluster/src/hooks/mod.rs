@@ -112,7 +112,7 @@ impl Hooks {
         breakers: Breakers,
     ) -> Result<Self, String> {
         let prepare = |settings: &HookSettings| {
-            let endpoint = settings.url.as_deref().map(|url| Endpoint::new(url, settings)).transpose();
+            let endpoint = settings.url.as_deref().map(|url| settings.endpoint(url)).transpose();
             let endpoint = endpoint.map_err(|reason| format!("{}: {reason}", settings.name))?;
             Ok(Hook { settings: settings.clone(), endpoint })
         };

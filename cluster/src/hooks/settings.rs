@@ -98,6 +98,13 @@ pub struct HookSettings {
     pub on_error: OnError,
 }
 
+impl HookSettings {
+    /// The endpoint at `url`, with the files of this hook. The error is the reason.
+    pub(super) fn endpoint(&self, url: &str) -> Result<Endpoint, String> {
+        Endpoint::new(url, self.ca_file.as_deref(), self.token_file.as_deref())
+    }
+}
+
 impl Default for HookSettings {
     fn default() -> Self {
         Self {
@@ -168,5 +175,5 @@ fn has_no_files<C>(hook: &HookSettings) -> impl FnOnce(&[String], &C) -> garde::
 
 fn is_endpoint<C>(hook: &HookSettings) -> impl FnOnce(&str, &C) -> garde::Result {
     let allowed = "http://HOST/PATH or https://HOST/PATH";
-    move |url, _| Endpoint::new(url, hook).map(drop).map_err(|reason| wrong_table(&reason, allowed))
+    move |url, _| hook.endpoint(url).map(drop).map_err(|reason| wrong_table(&reason, allowed))
 }

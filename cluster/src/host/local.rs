@@ -2,12 +2,11 @@
 //! agent answers, and the moments of starts. It changes too often for the log, and only this node needs it.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use blixard_util::locks::ignore_poison;
 
-use super::routing::Routed;
 pub use super::seen::Seen;
 use super::usage::Recent;
 use crate::errors::chain;
@@ -15,6 +14,7 @@ use crate::usage::history::History;
 use crate::watch;
 use blixard_agent_api::{AgentError, HostPlan, ReportChange};
 use blixard_api::VmId;
+use blixard_netd_api::routing::{MeshSpec, RoutingStatus};
 
 /// Whether the agent answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -243,4 +243,15 @@ impl Local {
     pub fn moments(&self, vm: VmId, start: u64) -> Moments {
         self.moments_mut().get(&vm).filter(|m| m.start == start).copied().unwrap_or_default()
     }
+}
+
+/// What netd has confirmed.
+#[derive(Debug, Clone, Default)]
+pub struct Routed {
+    /// The newest revision of the state whose routing it has.
+    pub revision: u64,
+    /// Its newest answer. Absent while it or the agent does not answer.
+    pub status: Option<Arc<RoutingStatus>>,
+    /// The tunnels that this answer is about.
+    pub(super) mesh: Option<MeshSpec>,
 }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_agent_api::{AgentError, ProblemKind};
-use blixard_netd_api::routing::{AddressLease, MeshSpec, RoutingStatus, RoutingUpdate};
+use blixard_netd_api::routing::{AddressLease, RoutingUpdate};
 use tokio_util::sync::CancellationToken;
 
 use super::Agent;
-use super::local::Local;
+use super::local::{Local, Routed};
 use crate::errors::chain;
 use crate::raft::Consensus;
 use crate::raft::unread::Unread;
@@ -26,17 +26,6 @@ const POLL: Duration = Duration::from_secs(1);
 const RENEW: Duration = Duration::from_millis(500);
 /// Longest pause after a failure.
 const RETRY: Duration = Duration::from_millis(500);
-
-/// What netd has confirmed.
-#[derive(Debug, Clone, Default)]
-pub struct Routed {
-    /// The newest revision of the state whose routing it has.
-    pub revision: u64,
-    /// Its newest answer. Absent while it or the agent does not answer.
-    pub status: Option<Arc<RoutingStatus>>,
-    /// The tunnels that this answer is about.
-    mesh: Option<MeshSpec>,
-}
 
 /// The task that keeps netd's routing up to date.
 pub struct RoutingSync {

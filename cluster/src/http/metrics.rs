@@ -16,7 +16,7 @@ use super::options::FromHead;
 use super::serve::ServeError;
 use super::{probes, refused};
 use crate::service::{Failure, Shared, metrics};
-use crate::telemetry::export::ExportError;
+use crate::telemetry::error::ExportError;
 use crate::telemetry::text::Format;
 
 /// Why metrics or traces cannot be offered as the settings say.

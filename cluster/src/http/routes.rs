@@ -3,6 +3,8 @@
 //! axum cannot match a verb after a parameter, so endpoints that differ only in their verb share a route.
 //! One lookup yields both the action that is checked and the handler that runs.
 
+mod verbs;
+
 use std::collections::BTreeMap;
 
 use axum::http::Method;
@@ -11,7 +13,6 @@ use blixard_api::endpoint::{self, Declaration, One};
 use super::adapter::{self, FromBody, Handler};
 use super::options::FromHead;
 use super::respond::Respond;
-use super::undeclared;
 use crate::service::authz::Asked;
 use crate::service::{Failure, Operation};
 
@@ -106,7 +107,7 @@ impl Route {
             _ => None,
         };
         let (name, verb) = parted(word, parts);
-        let verb = verb.or_else(|| parameter("verb")).filter(|verb| !undeclared::is_ignored(self, verb));
+        let verb = verb.or_else(|| parameter("verb")).filter(|verb| !verbs::is_ignored(self, verb));
         if let Some(entry) = self.with(method).find(|entry| entry.verb == verb) {
             return (Asked::new(entry.declaration, project, name), Found::Endpoint(entry.handler));
         }
@@ -118,7 +119,7 @@ impl Route {
         let found = match (self.with(method).count(), read) {
             (0, _) => Found::NoMethod,
             (1, Some(read)) => Found::Endpoint(read.handler),
-            _ => Found::NoVerb(undeclared::verb(self, method, word, verb)),
+            _ => Found::NoVerb(verbs::verb(self, method, word, verb)),
         };
         (asked, found)
     }

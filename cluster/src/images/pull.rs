@@ -15,10 +15,10 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use super::import::{Import, ImportFailure, Importer};
 use super::registries::LiveRegistries;
 use super::room::Room;
 use super::tasks::{Tasks, Waiter};
+use super::{Import, ImportFailure, Importer};
 use crate::resilience::Breakers;
 use crate::state::ImageRecord;
 use crate::telemetry::meters;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use blixard_link_api::{Directory, Member};
 
-use crate::auth::authority::public_key_bytes;
+use crate::auth::certificate::public_key_bytes;
 use crate::auth::identity::Identity;
 use crate::state::{NodeId, NodeStatus, State};
 

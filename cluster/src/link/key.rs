@@ -6,7 +6,7 @@ use std::path::Path;
 use blixard_link_api::Seed;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 
-use crate::auth::authority::public_key_bytes;
+use crate::auth::certificate::public_key_bytes;
 use crate::auth::identity::replace;
 use crate::auth::{AuthError, hex, random_hex};
 

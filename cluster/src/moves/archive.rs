@@ -12,7 +12,8 @@ use ring::digest::{Context, SHA256};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use super::disk::{PIECE, checksum};
+use super::buffer::PIECE;
+use super::disk::checksum;
 use super::link::{Link, send};
 use super::{Failure, MoveAgent};
 

@@ -8,8 +8,10 @@ use blixard_util::locks::ignore_poison;
 use memmap2::{Advice, MmapMut};
 use nix::sys::prctl::{get_thp_disable, set_thp_disable};
 
-use super::disk::{BLOCK, PIECE};
-
+/// The unit of holes, and the alignment that `O_DIRECT` needs.
+pub const BLOCK: usize = 4096;
+/// Most bytes that are read or written at once.
+pub const PIECE: usize = 1 << 20;
 pub(super) const HUGE_PAGE: usize = 2 << 20;
 /// A request of this length repays the time that the kernel needs to clear a huge page.
 const LONG: usize = PIECE / 2;

@@ -14,12 +14,8 @@ use nix::unistd::{Whence, lseek};
 use ring::digest::{Context, SHA256};
 use tokio::task::JoinHandle;
 
-use super::buffer::{Buffer, HUGE_PAGE};
+use super::buffer::{BLOCK, Buffer, HUGE_PAGE, PIECE};
 
-/// The unit of holes, and the alignment that `O_DIRECT` needs.
-pub const BLOCK: usize = 4096;
-/// Most bytes that are read or written at once.
-pub const PIECE: usize = 1 << 20;
 /// A guest that has not written to a file for this long is unlikely to do so during the next read.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 /// `ZFS_SUPER_MAGIC` of OpenZFS.

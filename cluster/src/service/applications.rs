@@ -9,7 +9,7 @@ use http::StatusCode;
 
 use super::options::Freshness;
 use super::secrets::digest_key;
-use super::{Call, Context, Failure, Input, Operation, Replied, Reply, conditions, rollouts};
+use super::{Call, Context, Failure, Input, Operation, Replied, Reply, conditions, rollout_view};
 use crate::state::{Command, Key, Resource, State as ClusterState};
 
 impl Operation for endpoint::ListApplications {
@@ -61,7 +61,9 @@ pub(super) fn view(cx: &Context, state: &ClusterState) -> Application {
         spreads: state.spreads(&cx.project, &cx.name),
         defaults: state.defaults(&cx.project),
         digest_key: None,
-        rollout: state.rollout(&cx.project, &cx.name).map(|record| rollouts::view(cx, record, usize::MAX)),
+        rollout: state
+            .rollout(&cx.project, &cx.name)
+            .map(|record| rollout_view::view(cx, record, usize::MAX)),
     }
 }
 

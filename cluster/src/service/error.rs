@@ -395,3 +395,9 @@ impl From<AgentError> for Failure {
         }
     }
 }
+
+/// Replaces the suggestion when the agent refuses: here it does not help to wait until the VM is ready.
+pub(super) fn next_step(failure: Failure, step: &str) -> Failure {
+    let refused = matches!(failure.status, StatusCode::CONFLICT | StatusCode::NOT_FOUND);
+    if refused { failure.suggest(step) } else { failure }
+}

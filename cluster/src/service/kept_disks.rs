@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::authz::delegation::{as_node, check_not_refused};
 use super::call::Context;
-use super::error::detail;
+use super::error::{detail, next_step};
 use super::input::Parsed;
 use super::options::ListKept;
 use super::vms::{disk_image, validate};
@@ -487,10 +487,4 @@ impl Api {
         self.await_kept().await;
         Ok(Reply::new(Empty {}))
     }
-}
-
-/// Replaces the suggestion when the agent refuses: here it does not help to wait until the VM is ready.
-pub(super) fn next_step(failure: Failure, step: &str) -> Failure {
-    let refused = matches!(failure.status, StatusCode::CONFLICT | StatusCode::NOT_FOUND);
-    if refused { failure.suggest(step) } else { failure }
 }

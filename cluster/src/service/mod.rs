@@ -56,6 +56,7 @@ mod quotas;
 pub(crate) mod rates;
 mod reply;
 mod restore;
+mod rollout_view;
 mod rollouts;
 pub(crate) mod schedules;
 pub(crate) mod secrets;

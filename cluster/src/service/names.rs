@@ -4,18 +4,18 @@
 use std::collections::BTreeSet;
 
 use blixard_api::Page;
-use blixard_api::attachments::Attachments;
 use blixard_api::network::NetworkView;
 use blixard_api::outbound::{ADDRESSES_MAX, Admission, Range};
 use blixard_api::project::QuotaView;
 use blixard_api::service::ServiceView;
-use blixard_api::vm::{VmSpec, VmView};
+use blixard_api::vm::VmView;
 use blixard_api::watch::Kind;
 
 use super::authz::Grant;
 use super::options::{Freshness, WatchChanges};
 use super::services::names_view;
 use super::vms::view::view_for_names;
+use super::watch::without_secrets;
 use super::{Api, Failure, Replied, Reply, Shared, items, quotas, watch};
 use crate::byte_stream::ByteStream;
 use crate::errors::chain;
@@ -73,25 +73,4 @@ pub async fn admit(api: &Api, mut admission: Admission) -> Result<(), Failure> {
         });
     }
     api.agent.admit(admission).await.map_err(|error| Failure::conflict(chain(&error)))
-}
-
-/// The view without what users give their workloads.
-pub fn without_secrets(view: VmView) -> VmView {
-    // A new field must not get here: it may be secret.
-    let spec = VmSpec { network: view.spec.network, ..VmSpec::of_image(&view.spec.image) };
-    let Attachments { aliases, hostname, dns, links, outbound, isolated, .. } = view.attachments;
-    let attachments =
-        Attachments { aliases, hostname, dns, links, outbound, isolated, ..Attachments::default() };
-    let health = view.health.map(|health| blixard_api::health::Health { output: String::new(), ..health });
-    VmView {
-        spec,
-        attachments,
-        secrets: Vec::new(),
-        kernel_parameters: Vec::new(),
-        health,
-        running: None,
-        reason: None,
-        migration: None,
-        ..view
-    }
 }

@@ -1,12 +1,14 @@
 //! The arguments that operations take besides their path and their body.
 
 use std::collections::BTreeSet;
+use std::str::FromStr;
 use std::time::Duration;
 
-pub use super::wait::Condition;
 pub use crate::telemetry::text::Format;
 use blixard_api::PAGE_ITEMS_MAX;
+use blixard_api::health::HealthState;
 use blixard_api::removal::KeepDisk;
+use blixard_api::vm::Phase;
 use blixard_api::watch::Kind;
 use blixard_vmm_api::output::OutputStream;
 
@@ -266,4 +268,49 @@ pub struct ReadAudit {
     pub name: Option<String>,
     /// Only lines with this outcome.
     pub outcome: Option<String>,
+}
+
+/// What is waited for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Condition {
+    /// The VM is in this phase, in its newest start.
+    In(Phase),
+    /// It runs, and its guest has its secrets.
+    Ready,
+    /// Its workload has this health, in its newest start.
+    Health(HealthState),
+    /// No service waits for it to listen.
+    Warm,
+    /// It sleeps because it was idle.
+    Asleep,
+    /// No request to pause or suspend it stands.
+    Active,
+    /// The VM is gone.
+    Gone,
+}
+
+impl FromStr for Condition {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        Ok(match text {
+            "gone" => Self::Gone,
+            "ready" => Self::Ready,
+            "warm" => Self::Warm,
+            "asleep" => Self::Asleep,
+            "active" => Self::Active,
+            "running" => Self::In(Phase::Running),
+            "healthy" => Self::Health(HealthState::Healthy),
+            "unhealthy" => Self::Health(HealthState::Unhealthy),
+            "pending" => Self::In(Phase::Pending),
+            "preparing" => Self::In(Phase::Preparing),
+            "starting" => Self::In(Phase::Starting),
+            "paused" => Self::In(Phase::Paused),
+            "suspended" => Self::In(Phase::Suspended),
+            "stopping" => Self::In(Phase::Stopping),
+            "stopped" => Self::In(Phase::Stopped),
+            "failed" => Self::In(Phase::Failed),
+            _ => return Err(()),
+        })
+    }
 }

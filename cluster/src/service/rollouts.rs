@@ -6,18 +6,19 @@ use std::sync::Arc;
 use blixard_api::application_spec::{ApplicationSpec, ServiceSpec};
 use blixard_api::endpoint::body::Empty;
 use blixard_api::rollout::progress::Order;
-use blixard_api::rollout::{AcknowledgeRollout, Goal, RolloutError, RolloutView, StartRollout};
-use blixard_api::{ApiError, Detail, compat, docker_names, endpoint};
-use blixard_policy::{Action, Principal};
+use blixard_api::rollout::{AcknowledgeRollout, Goal, RolloutView, StartRollout};
+use blixard_api::{Detail, compat, docker_names, endpoint};
+use blixard_policy::Action;
 use blixard_workflow::plan::present::Images;
 use blixard_workflow::revision;
 use http::StatusCode;
 
 use super::error::detail;
 use super::options::ReadRollout;
+use super::rollout_view::view;
 use super::vms::GRACE_MS_MAX;
 use super::{Call, Context, Failure, Input, Operation, Replied, Reply, applications, images};
-use crate::state::application::rollout::{RolloutChange, RolloutRecord};
+use crate::state::application::rollout::RolloutChange;
 use crate::state::{Resource, State};
 
 /// Most VMs and jobs of an application. The steps for them must fit into one record.
@@ -170,35 +171,4 @@ impl Operation for endpoint::AcknowledgeRollout {
 
 fn resource(cx: &Context) -> Resource {
     Resource::Rollout(cx.project.clone(), cx.name.clone())
-}
-
-/// A rollout without its first `from` steps.
-pub(super) fn view(cx: &Context, record: &RolloutRecord, from: usize) -> RolloutView {
-    let progress = &record.progress;
-    let sees_all = cx.caller.is_host() || cx.caller.principal().is_some_and(Principal::is_admin);
-    let repairer = record.baseline.as_ref().map_or(&record.author, |baseline| &baseline.author);
-    let shown = |error: &Option<RolloutError>, author| {
-        error.clone().map(|error| if sees_all || cx.sender.is(author) { error } else { for_others(error) })
-    };
-    RolloutView {
-        id: record.id,
-        version: record.version,
-        goal: record.order.goal,
-        digest: record.digest.clone(),
-        started_at_ms: record.started_at_ms,
-        ended_at_ms: record.ended_at_ms,
-        error: shown(&progress.error, &record.author),
-        step_count: progress.steps.as_ref().map_or(0, Vec::len),
-        finished: progress.finished().skip(from).map(|(step, result)| step.view(Some(result))).collect(),
-        current: progress.current().iter().map(|step| step.view(None)).collect(),
-        awaits_client: record.awaits_client(),
-        reported: record.reported,
-        repair_error: shown(&record.repair_error, repairer),
-    }
-}
-
-/// A message is written for the rights of the author, so it may name objects that others may not see.
-fn for_others(RolloutError { status, body }: RolloutError) -> RolloutError {
-    let message = "a step has failed; only administrators and the user who began the rollout see why".into();
-    RolloutError { status, body: ApiError { message, details: vec![], suggestion: None, ..body } }
 }

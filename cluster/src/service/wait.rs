@@ -1,66 +1,19 @@
 //! Waits for a revision, or for a VM to reach a condition. Each applied entry wakes the waiting requests, so
 //! there is no polling, except while a guest waits for its secrets or the state of a VM is unknown.
 
-use std::str::FromStr;
 use std::time::Duration;
 
 use blixard_api::VmId;
-use blixard_api::health::HealthState;
 use blixard_api::vm::Phase;
 use tokio::time::Instant;
 
-use super::options::Freshness;
+use super::options::{Condition, Freshness};
 use super::secrets::delivery::QUESTION_TIME;
 use super::{Api, Failure};
 use crate::state::{State, VmRecord};
 
 /// Time between two looks at a VM whose state is unknown. It may become known without an entry in the log.
 const UNKNOWN_PAUSE: Duration = Duration::from_millis(200);
-
-/// What is waited for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Condition {
-    /// The VM is in this phase, in its newest start.
-    In(Phase),
-    /// It runs, and its guest has its secrets.
-    Ready,
-    /// Its workload has this health, in its newest start.
-    Health(HealthState),
-    /// No service waits for it to listen.
-    Warm,
-    /// It sleeps because it was idle.
-    Asleep,
-    /// No request to pause or suspend it stands.
-    Active,
-    /// The VM is gone.
-    Gone,
-}
-
-impl FromStr for Condition {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Self, ()> {
-        Ok(match text {
-            "gone" => Self::Gone,
-            "ready" => Self::Ready,
-            "warm" => Self::Warm,
-            "asleep" => Self::Asleep,
-            "active" => Self::Active,
-            "running" => Self::In(Phase::Running),
-            "healthy" => Self::Health(HealthState::Healthy),
-            "unhealthy" => Self::Health(HealthState::Unhealthy),
-            "pending" => Self::In(Phase::Pending),
-            "preparing" => Self::In(Phase::Preparing),
-            "starting" => Self::In(Phase::Starting),
-            "paused" => Self::In(Phase::Paused),
-            "suspended" => Self::In(Phase::Suspended),
-            "stopping" => Self::In(Phase::Stopping),
-            "stopped" => Self::In(Phase::Stopped),
-            "failed" => Self::In(Phase::Failed),
-            _ => return Err(()),
-        })
-    }
-}
 
 /// Whether a VM meets a condition as far as the state shows. It does not show whether a guest has its
 /// secrets.

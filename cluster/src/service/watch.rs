@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use blixard_api::attachments::Attachments;
 use blixard_api::endpoint;
 use blixard_api::project::QuotaView;
+use blixard_api::vm::{VmSpec, VmView};
 use blixard_api::watch::{self, Event, Kind};
 use blixard_policy::Action;
 use bytes::Bytes;
@@ -13,7 +15,6 @@ use futures::stream;
 use tokio::time::Instant;
 
 use super::authz::Grant;
-use super::names::without_secrets;
 use super::nodes::view::Roles;
 use super::options::WatchChanges;
 use super::unknown::Sight;
@@ -287,4 +288,25 @@ async fn item_view(api: &Api, caller: &Grant, item: &Item) -> Option<watch::Chan
             watch::Change::Updated { kind: *kind, project: project.clone(), name: name.clone() }
         }
     })
+}
+
+/// The view without what users give their workloads.
+pub fn without_secrets(view: VmView) -> VmView {
+    // A new field must not get here: it may be secret.
+    let spec = VmSpec { network: view.spec.network, ..VmSpec::of_image(&view.spec.image) };
+    let Attachments { aliases, hostname, dns, links, outbound, isolated, .. } = view.attachments;
+    let attachments =
+        Attachments { aliases, hostname, dns, links, outbound, isolated, ..Attachments::default() };
+    let health = view.health.map(|health| blixard_api::health::Health { output: String::new(), ..health });
+    VmView {
+        spec,
+        attachments,
+        secrets: Vec::new(),
+        kernel_parameters: Vec::new(),
+        health,
+        running: None,
+        reason: None,
+        migration: None,
+        ..view
+    }
 }

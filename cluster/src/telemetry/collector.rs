@@ -16,7 +16,7 @@ use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_sdk::error::OTelSdkError;
 use tokio::time::Instant;
 
-use super::export::ExportError;
+use super::error::ExportError;
 use super::settings::{Destination, authorities};
 use crate::tuning::Live;
 

@@ -1,14 +1,10 @@
 //! Takes ended spans from their queue in batches, gives them to the OTLP exporter, and counts the results.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_http_client::trust::TrustError;
 use bytes::Bytes;
-use opentelemetry_otlp::{
-    ExporterBuildError, Protocol, RetryPolicy, SpanExporter, WithExportConfig, WithHttpConfig,
-};
+use opentelemetry_otlp::{Protocol, RetryPolicy, SpanExporter, WithExportConfig, WithHttpConfig};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SpanData, SpanExporter as _};
@@ -17,6 +13,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::collector::{Collector, Unsent};
+use super::error::ExportError;
 use super::meters::SPANS;
 use super::settings::TraceSettings;
 use super::tracers::{self, Ended};
@@ -30,27 +27,6 @@ const BATCH_MAX: usize = 1024;
 const GATHER: Duration = Duration::from_millis(500);
 /// Longest time for the last spans when the node stops.
 const LAST_MAX: Duration = Duration::from_millis(300);
-
-/// Why traces or metrics cannot be exported.
-#[derive(Debug, thiserror::Error)]
-pub enum ExportError {
-    /// A file of `ca-files` cannot be used.
-    #[error("cannot read certificate authorities from {} ({table}.ca-files): {reason}", file.display())]
-    Authorities {
-        /// The table of the settings.
-        table: &'static str,
-        /// The file.
-        file: PathBuf,
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// See [`TrustError`].
-    #[error("cannot set up TLS for the collector of {0}")]
-    Tls(&'static str, #[source] TrustError),
-    /// See [`ExporterBuildError`].
-    #[error("cannot set up the exporter of traces")]
-    Exporter(#[from] ExporterBuildError),
-}
 
 /// Exports the spans of this process.
 pub struct Exporter {
@@ -80,7 +56,7 @@ impl Exporter {
             // The client retries by the node's policy. The exporter's own pauses would block the thread.
             .with_retry_policy(RetryPolicy::disabled())
             .build()?;
-        let spans = tracers::begin(node, settings.sample_ratio);
+        let spans = tracers::begin(node, settings.sample_ratio, || SPANS.add(&["dropped"], 1));
         Ok(Some(Self { otlp, collector, spans, tuning: tuning.clone(), fails: false }))
     }
 

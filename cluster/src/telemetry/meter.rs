@@ -9,7 +9,8 @@ use prometheus::core::Collector;
 use prometheus::proto::Metric;
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
 
-use super::text::{Bucket, Exemplar, Text};
+use super::sample::{Bucket, Exemplar};
+use super::text::Text;
 use super::trace::TraceContext;
 use crate::clock;
 use crate::comparison::{Part, leaves_out};

@@ -9,12 +9,14 @@
 //! * [`settings`]: the tables `[metrics]` and `[traces]`
 
 mod collector;
+pub(crate) mod error;
 pub mod export;
 pub mod meter;
 pub mod meters;
 pub mod otlp;
 pub mod process;
 pub mod push;
+pub(crate) mod sample;
 pub mod services;
 pub mod settings;
 pub mod text;

@@ -11,7 +11,8 @@ use opentelemetry_proto::tonic::metrics::v1::{
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use prost::Message;
 
-use super::text::{self, Bucket, Labels};
+use super::sample;
+use super::sample::{Bucket, Labels};
 use super::tracers::NODE;
 
 /// Most points of one request. Collectors limit its size, and thousands of VMs have 100,000 points.
@@ -111,7 +112,7 @@ impl Requests {
             point.bucket_counts.push(count.saturating_sub(point.count));
             point.count = point.count.max(count);
             point.explicit_bounds.extend(bound.is_finite().then_some(bound));
-            point.exemplars.extend(exemplar.map(|text::Exemplar { trace, value, at_ms }| Exemplar {
+            point.exemplars.extend(exemplar.map(|sample::Exemplar { trace, value, at_ms }| Exemplar {
                 time_unix_nano: nanoseconds(at_ms),
                 trace_id: trace.to_be_bytes().into(),
                 value: Some(exemplar::Value::AsDouble(value)),

@@ -9,7 +9,8 @@ use blixard_service::runs::after_panic;
 use blixard_util::locks::ignore_poison;
 use serde::{Deserialize, Serialize};
 
-use super::text::{Text, from_ms};
+use super::sample::from_ms;
+use super::text::Text;
 use crate::clock;
 
 /// Name of the file with the [`Runs`].

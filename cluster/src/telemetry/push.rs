@@ -5,7 +5,7 @@ use opentelemetry_proto::tonic::collector::metrics::v1::ExportMetricsServiceResp
 use prost::Message;
 
 use super::collector::Collector;
-use super::export::ExportError;
+use super::error::ExportError;
 use super::meters::POINTS;
 use super::otlp::Request;
 use super::settings::MetricsSettings;

@@ -15,8 +15,6 @@ use opentelemetry_sdk::trace::{
 };
 use tokio::sync::mpsc;
 
-use super::meters::SPANS;
-
 /// The service of this process's own spans.
 pub const NODE: &str = "blixard-node";
 /// The service of the agent's steps.
@@ -40,8 +38,10 @@ struct Recording {
 static RECORDING: RwLock<Option<Recording>> = RwLock::new(None);
 
 /// Begins to record spans for the node with this name. Returns the queue of the spans that have ended.
-pub(super) fn begin(node: &str, sample_ratio: f64) -> mpsc::Receiver<Ended> {
-    let tracers = [NODE, AGENT, NETD, VMM].map(|service| (service, tracer(service, node, sample_ratio)));
+/// `dropped` is called for each span that finds no room there.
+pub(super) fn begin(node: &str, sample_ratio: f64, dropped: fn()) -> mpsc::Receiver<Ended> {
+    let tracers =
+        [NODE, AGENT, NETD, VMM].map(|service| (service, tracer(service, node, sample_ratio, dropped)));
     let (queue, spans) = mpsc::channel(QUEUE_MAX);
     *ignore_poison(RECORDING.write()) = Some(Recording { tracers: tracers.into(), queue });
     spans
@@ -62,7 +62,7 @@ pub(super) fn of(service: &str) -> Option<SdkTracer> {
     ignore_poison(RECORDING.read()).as_ref()?.tracers.get(service).cloned()
 }
 
-fn tracer(service: &'static str, node: &str, sample_ratio: f64) -> SdkTracer {
+fn tracer(service: &'static str, node: &str, sample_ratio: f64, dropped: fn()) -> SdkTracer {
     let resource = Resource::builder_empty()
         .with_service_name(service)
         .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
@@ -72,7 +72,7 @@ fn tracer(service: &'static str, node: &str, sample_ratio: f64) -> SdkTracer {
         .with_resource(resource.build())
         .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(sample_ratio))))
         .with_span_limits(SpanLimits::default())
-        .with_span_processor(Enqueue(Arc::new(Resource::builder_empty().build())))
+        .with_span_processor(Enqueue(Arc::new(Resource::builder_empty().build()), dropped))
         .build()
         .tracer("blixard")
 }
@@ -80,7 +80,7 @@ fn tracer(service: &'static str, node: &str, sample_ratio: f64) -> SdkTracer {
 /// Queues the spans of one provider, and never waits. It does not own the sender of the queue, because a span
 /// may outlive a reload of the settings, and then belongs in the new queue.
 #[derive(Debug)]
-struct Enqueue(Arc<Resource>);
+struct Enqueue(Arc<Resource>, fn());
 
 impl SpanProcessor for Enqueue {
     fn set_resource(&mut self, resource: &Resource) {
@@ -93,7 +93,7 @@ impl SpanProcessor for Enqueue {
         let ended = (Arc::clone(&self.0), Box::new(span));
         let recording = ignore_poison(RECORDING.read());
         if recording.as_ref().is_none_or(|recording| recording.queue.try_send(ended).is_err()) {
-            SPANS.add(&["dropped"], 1);
+            (self.1)();
         }
     }
 

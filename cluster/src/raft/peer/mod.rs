@@ -40,7 +40,8 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use self::call::Caller;
 use super::Consensus;
 use super::replica::Replica;
-use crate::auth::tls::{CONNECT_MAX, GREETED_PEER, Tls};
+use crate::auth::protocols::GREETED_PEER;
+use crate::auth::tls::{CONNECT_MAX, Tls};
 use crate::auth::vouch::PeerCertificate;
 use crate::state::NodeId;
 

@@ -25,7 +25,7 @@ use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, Share
 use crate::admission::{admitted, create_authority, join};
 use crate::auth::authority::{self, NODE_VALID};
 use crate::auth::identity::{new_key, public_key};
-use crate::auth::{AuthError, sha256_hex, vouch};
+use crate::auth::{AuthError, certificate, sha256_hex, vouch};
 use crate::clock;
 use crate::errors::chain;
 use crate::link::key::LinkKey;
@@ -151,7 +151,7 @@ fn join_token(cx: &Context) -> Result<String, Failure> {
 /// The key of an applicant's link, if it is behind NAT.
 async fn link_of(cx: &Context, applicant: &Applicant) -> Result<Option<String>, Failure> {
     let Some(link) = &applicant.link else { return Ok(None) };
-    if authority::public_key_bytes(&link.key).is_none() {
+    if certificate::public_key_bytes(&link.key).is_none() {
         return Err(Failure::field("link.key", "bad_format", "64 hexadecimal digits are needed"));
     }
     if !reach::is_behind_nat(applicant, cx.sender.address).await {
@@ -174,7 +174,7 @@ impl Operation for endpoint::AdmitNode {
         let expected = cx.expected()?;
         let applicant: Applicant = body.value()?;
         check_name(&applicant.name, false).map_err(|form| Failure::field("name", "bad_format", form))?;
-        if authority::public_key_bytes(&applicant.public_key).is_none() {
+        if certificate::public_key_bytes(&applicant.public_key).is_none() {
             return Err(Failure::field("public_key", "bad_format", "64 hexadecimal digits are needed"));
         }
         if applicant.labels.len() > 64 || applicant.labels.iter().any(|(k, v)| k.len() > 63 || v.len() > 63) {

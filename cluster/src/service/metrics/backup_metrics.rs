@@ -10,7 +10,8 @@ use crate::service::state_backups::{GoodAt, good_at_ms};
 use crate::state::State;
 use crate::state::backup::BackupRecord;
 use crate::state::schedule::ScheduleRecord;
-use crate::telemetry::text::{Text, from_ms};
+use crate::telemetry::sample::from_ms;
+use crate::telemetry::text::Text;
 
 /// Name and help of a family, and its value for a schedule at a time.
 type Family = (&'static str, &'static str, fn(&ScheduleRecord, u64) -> Option<f64>);

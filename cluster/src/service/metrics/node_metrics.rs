@@ -6,13 +6,14 @@ use blixard_api::vm::Phase;
 use blixard_service::log;
 use blixard_vmm_api::health::HealthState;
 
-use crate::auth::tls::validity;
+use crate::auth::certificate::validity;
 use crate::host::local::{Host, Link};
 use crate::raft::storage::{JOURNAL, LOG, STATE};
 use crate::resilience::BreakerState;
 use crate::service::Api;
 use crate::state::{NodeStatus, State};
-use crate::telemetry::text::{Text, from_ms};
+use crate::telemetry::sample::from_ms;
+use crate::telemetry::text::Text;
 
 const PHASES: [Phase; 9] = [
     Phase::Pending,

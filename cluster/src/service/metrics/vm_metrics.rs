@@ -11,7 +11,8 @@ use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::stats::{Histogram, Sample, Value};
 
 use crate::service::Api;
-use crate::telemetry::text::{Bucket, Labels, Text, from_us};
+use crate::telemetry::sample::{Bucket, Labels, from_us};
+use crate::telemetry::text::Text;
 use crate::watch;
 
 /// Name and help of a family, and how its value is found.

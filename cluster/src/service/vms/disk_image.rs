@@ -15,7 +15,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::host::Agent;
 use crate::service::authz::Grant;
-use crate::service::kept_disks::next_step;
+use crate::service::error::next_step;
 use crate::service::vm_admission::{Admitted, admit};
 use crate::service::{Api, Failure, Shared};
 use crate::state::content::disk_image::DiskImage;

@@ -7,7 +7,7 @@ use blixard_api::job::JOB_LABEL;
 use blixard_api::vm::{ForkVm, VmSpec, VmView};
 use blixard_api::{Detail, annotations, endpoint};
 
-use super::update::TRIES_MAX;
+use super::TRIES_MAX;
 use crate::service::error::detail;
 use crate::service::vm_admission::{Renewal, admit};
 use crate::service::{Call, Failure, Input, Operation, Replied};

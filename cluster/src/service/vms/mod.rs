@@ -43,6 +43,8 @@ use super::{Api, Call, Failure, Input, Operation, Replied, Reply, items, lookup}
 use crate::hooks::settings::Event;
 use crate::state::{Answer, Command, Key, Refusal, Resource, VmRecord, labels_match};
 
+/// How often a patch is applied again to a VM that others change at the same time.
+const TRIES_MAX: usize = 8;
 /// Longest grace time of a stop in milliseconds (a day).
 pub const GRACE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 

@@ -11,7 +11,7 @@ use blixard_api::vm::{StopVm, VmSpec, VmView};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{image_settings, port_scopes, vm_network};
+use super::{TRIES_MAX, image_settings, port_scopes, vm_network};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::service::error::detail;
@@ -23,9 +23,6 @@ use crate::state::storage::StorageRefusal;
 use crate::state::vm::running::Config;
 use crate::state::vm::workload;
 use crate::state::{Answer, Command, Refusal, UpdateRefusal, VmRecord, VmUpdate};
-
-/// How often a patch is applied again to a VM that others change at the same time.
-pub(super) const TRIES_MAX: usize = 8;
 
 impl Operation for endpoint::UpdateVm {
     type Options = PatchVm;

@@ -28,6 +28,10 @@ use crate::state::{
     VolumeRecord, VolumeRefusal, labels_match,
 };
 
+/// Marks the copy of a named volume in the snapshot of a VM, and holds the name of that VM. A copy of the
+/// VM's disk alone is complete without such a volume.
+const NAMED_LABEL: &str = "blixard.part-of";
+
 impl items::Item for NamedVolume {
     fn name(&self) -> &str {
         &self.name

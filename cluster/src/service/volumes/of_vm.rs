@@ -14,7 +14,7 @@ use blixard_workflow::snapshot::{PARTS_LABEL, is_blank, is_part, part_name, part
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 
-use super::parts::NAMED_LABEL;
+use super::NAMED_LABEL;
 use super::refusals::volume_failure;
 use crate::byte_stream::ByteStream;
 use crate::member_client::Question;

@@ -8,12 +8,9 @@ use blixard_api::VolumeId;
 use blixard_workflow::plan::root::{LEFT_OUT_LABEL, data_volumes};
 use blixard_workflow::snapshot::PARTS_LABEL;
 
+use super::NAMED_LABEL;
 use crate::service::Failure;
 use crate::state::{NewVolume, State, VmRecord, VolumeRecord};
-
-/// Marks the copy of a named volume in the snapshot of a VM, and holds the name of that VM. A copy of the
-/// VM's disk alone is complete without such a volume.
-pub(super) const NAMED_LABEL: &str = "blixard.part-of";
 
 /// With [`PARTS_LABEL`], a client shows that it knows about the other volumes.
 pub(super) fn check_copy(state: &State, new: &NewVolume) -> Result<(), Failure> {
