@@ -3,13 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::labels::{APP_LABEL, JOB_APP_LABEL};
 use crate::rollout::RolloutView;
 
-/// Label with the name of the application that a VM or a volume belongs to.
-pub const APP_LABEL: &str = "blixard.app";
-/// The same for a job. Its VMs have the label too, so it differs from that of the VMs that `apply` looks
-/// after.
-pub const JOB_APP_LABEL: &str = "blixard.job-app";
 /// Label with the compose project that created a VM or volume, if another could have the same application.
 pub const COMPOSE_LABEL: &str = "blixard.compose";
 /// Label of a volume that stands for a folder of a client. The client recognises the folder by its value.

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::VolumeId;
-use crate::application::APP_LABEL;
 use crate::attachments::Attachments;
 use crate::job::JobSettings;
+use crate::labels::APP_LABEL;
 use crate::placement::OnNodeLoss;
 use crate::project::Quota;
 use crate::service::Balancer;

@@ -1,5 +1,8 @@
 //! What a VM is connected to: ports, names and volumes, and how much traffic it may have there.
 
+mod nics;
+mod scopes;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::str::FromStr;

@@ -53,8 +53,7 @@ pub use transport::Stream;
 pub use upload::Upload;
 pub use watching::{Events, EventsQuery, LogsQuery};
 
-use self::request::to;
-use self::versions::stored;
+use self::request::{stored, to};
 use crate::endpoint::{self, escape};
 use crate::image::KernelView;
 use crate::placement::PlacementView;

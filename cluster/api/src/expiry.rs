@@ -65,3 +65,19 @@ impl RenewVm {
         Some(Expiry { ttl_ms, action: self.action.or(present.map(|it| it.action)).unwrap_or_default() })
     }
 }
+
+/// When the cluster removes a VM that has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AutoRemove {
+    /// Time in which clients can still read the exit code and the logs, in milliseconds.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1000, maximum = 86400000))]
+    pub delay_ms: u64,
+}
+
+impl Default for AutoRemove {
+    fn default() -> Self {
+        Self { delay_ms: 1000 }
+    }
+}

@@ -2,6 +2,11 @@
 
 use std::collections::BTreeMap;
 
+/// Label with the name of the application that a VM or a volume belongs to.
+pub const APP_LABEL: &str = "blixard.app";
+/// The same for a job. Its VMs have the label too, so it differs from that of the VMs that `apply` looks
+/// after.
+pub const JOB_APP_LABEL: &str = "blixard.job-app";
 /// Most labels.
 const COUNT_MAX: usize = 1024;
 /// Most bytes of all keys and values together.

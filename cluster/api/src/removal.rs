@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::VmId;
+pub use crate::expiry::AutoRemove;
 use crate::placement::OnNodeLoss;
 use crate::vm::VmSpec;
 
@@ -16,22 +17,6 @@ pub const DEFAULTS_LEVEL: u32 = 19;
 /// Whether the disk of a VM may be lost, in a cluster of this feature level. One on a storage follows its VM.
 pub fn is_disposable(spec: &VmSpec, level: u32) -> bool {
     level >= DEFAULTS_LEVEL && spec.placement.on_node_loss == OnNodeLoss::Restart && spec.storage.is_none()
-}
-
-/// When the cluster removes a VM that has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct AutoRemove {
-    /// Time in which clients can still read the exit code and the logs, in milliseconds.
-    #[cfg_attr(feature = "openapi", schema(minimum = 1000, maximum = 86400000))]
-    pub delay_ms: u64,
-}
-
-impl Default for AutoRemove {
-    fn default() -> Self {
-        Self { delay_ms: 1000 }
-    }
 }
 
 /// Why the disk of a removed VM is kept. In both cases it stays until a request deletes it.
@@ -132,4 +117,17 @@ pub enum VmAction {
     Remove,
     /// Removes it, and keeps its disk until a user deletes that.
     RemoveKeepingDisk,
+}
+
+/// Whether a VM can have no data on its host, so that it may start elsewhere without having been declared
+/// disposable. `are_stored` tells whether each of its volumes is on a storage.
+pub fn loses_nothing(
+    spec: &crate::vm::VmSpec,
+    attachments: &crate::attachments::Attachments,
+    image: Option<&crate::image::ImageConfig>,
+    are_stored: bool,
+) -> bool {
+    let is_root_stored = spec.storage.is_some() || attachments.mounts.iter().any(|mount| mount.path == "/");
+    let writes_disk = || crate::compat::typed(spec).awaits_files || attachments.writes_disk(image);
+    are_stored && attachments.shares.is_empty() && (is_root_stored || !writes_disk())
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::attachments::Attachments;
+pub use crate::vm::RunningConfig;
 use crate::vm::VmSpec;
 
 /// How an update is done.
@@ -24,20 +24,6 @@ pub struct UpdatePlan {
     pub changed: Vec<String>,
     /// Fields that would differ from what runs now until the VM is started again.
     pub next_start: Vec<String>,
-}
-
-/// What the newest start of a VM runs with, if the VM was changed since.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct RunningConfig {
-    /// The specification.
-    #[serde(with = "crate::compat::in_view")]
-    pub spec: VmSpec,
-    /// Ports, names and volumes.
-    #[serde(default, skip_serializing_if = "Attachments::is_empty")]
-    pub attachments: Attachments,
-    /// Digest of its image.
-    pub image_digest: String,
 }
 
 /// Applies a merge patch: `null` removes a member, an object is merged, everything else replaces.

@@ -6,20 +6,19 @@ use std::net::IpAddr;
 use blixard_vmm_api::control::BootTimes;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::process::ProcessSettings;
-use blixard_vmm_api::{ExitReason, VmId};
+use blixard_vmm_api::shortage::WORKLOAD_KILLED_REASON;
+use blixard_vmm_api::{ExitReason, QUEUED_REASON, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::attachments::{Attachments, Mount};
-use crate::expiry::Expiry;
+use crate::expiry::{AutoRemove, Expiry};
 use crate::health::{Health, HealthSpec};
 use crate::moves::{Inactive, Migration};
 use crate::outbound::ForkOutbound;
 use crate::placement::{Placement, Restart};
-use crate::removal::AutoRemove;
 use crate::secret::SecretUse;
 use crate::sizes::{Sizes, Unstated};
 use crate::tolerant::{UnknownName, open_enum};
-use crate::update::RunningConfig;
 
 /// Body of a create request. Repeating it with the same id and spec has no further effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -490,7 +489,7 @@ impl VmView {
 
     /// Whether the VM is in its phase for this reason. This also works with nodes that send no codes.
     pub fn has_reason(&self, code: ReasonCode) -> bool {
-        self.reason_code.or_else(|| crate::compat::reason_code(self.reason.as_deref()?)) == Some(code)
+        self.reason_code.or_else(|| reason_code(self.reason.as_deref()?)) == Some(code)
     }
 }
 
@@ -622,4 +621,27 @@ pub struct Timing {
     /// Steps of the boot that the VMM observed.
     #[serde(default)]
     pub boot: BootTimes,
+}
+
+/// What the newest start of a VM runs with, if the VM was changed since.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RunningConfig {
+    /// The specification.
+    #[serde(with = "crate::compat::in_view")]
+    pub spec: VmSpec,
+    /// Ports, names and volumes.
+    #[serde(default, skip_serializing_if = "Attachments::is_empty")]
+    pub attachments: Attachments,
+    /// Digest of its image.
+    pub image_digest: String,
+}
+
+/// The code of a reason that is only a sentence, as agents and nodes of 0.1.0 report it.
+pub fn reason_code(reason: &str) -> Option<ReasonCode> {
+    match reason {
+        QUEUED_REASON => Some(ReasonCode::Queued),
+        WORKLOAD_KILLED_REASON => Some(ReasonCode::OutOfMemory),
+        _ => reason.starts_with(crate::moves::SUSPENSION_FAILED).then_some(ReasonCode::SuspensionFailed),
+    }
 }

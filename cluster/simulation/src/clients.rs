@@ -2,6 +2,8 @@
 //! names, so that their requests conflict. Content of images is not uploaded: the command that names it is
 //! proposed directly.
 
+mod updates;
+
 use axum::http::{Method, StatusCode};
 use blixard_api::VmId;
 use blixard_api::image::ImageView;
@@ -12,12 +14,12 @@ use blixard_node::state::{Command, Outcome, Proposal, Refusal};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::updates::Updates;
 use crate::census::Census;
 use crate::dice::Dice;
 use crate::history::{History, ImageOp, Reply, Seen, VmOp};
 use crate::member::{Member, Request, RequestResult};
 use crate::trace::Trace;
-use crate::updates::{self, Updates};
 use crate::world::{IMAGE, Running, image};
 
 /// API path of VMs.

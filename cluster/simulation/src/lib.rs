@@ -33,7 +33,6 @@ pub mod stalled;
 pub mod takeover;
 mod trace;
 pub mod transfer;
-mod updates;
 pub mod upgrade;
 mod world;
 

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::checks::{Checks, missing};
+use crate::clients::Updates;
 use crate::clients::{self, Client, Crowd};
 use crate::dice::Dice;
 use crate::faults::Faults;
@@ -20,7 +21,6 @@ use crate::loss::Loss;
 use crate::minority;
 use crate::operator::Operator;
 use crate::trace::Trace;
-use crate::updates::Updates;
 use crate::world::World;
 
 /// Settings of a run.

@@ -9,11 +9,9 @@ use blixard_api::project::Quota;
 use blixard_api::watch::{ApplicationChange, Kind};
 use serde::{Deserialize, Serialize};
 
-use crate::secret::SecretRecord;
-use crate::service::ServiceRecord;
 use crate::{
     ApiTokenRecord, DownLimit, ImageRecord, JobRecord, JoinTokenRecord, KernelRecord, NetworkRecord,
-    NodeRecord, RecordKey, State, VmRecord, VolumeRecord,
+    NodeRecord, RecordKey, SecretRecord, ServiceRecord, State, VmRecord, VolumeRecord,
 };
 
 /// One change of one resource.

@@ -13,15 +13,13 @@ use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::HealthState;
 use blixard_vmm_api::shortage::{PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 
+use crate::moves::events::REASON_MAX;
 use crate::service::ServiceChange;
 use crate::table::Record;
 use crate::{
     AnomalyRecord, Command, Departure, ImageRecord, NodeId, NodeRecord, NodeStatus, Observed, Proposal,
     RecordKey, State, VmChange, VmRecord, split_image_key,
 };
-
-/// Most characters of a reason.
-pub(crate) const REASON_MAX: usize = 400;
 
 /// The records as they were before the next entry.
 #[derive(Debug, Default)]

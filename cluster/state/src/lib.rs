@@ -92,6 +92,9 @@ pub use volume::kept::KeptRecord;
 pub use volume::mounts::MountNeeds;
 pub use volume::{NewVolume, VolumeCommand, VolumeRecord, VolumeRefusal};
 
+pub use crate::secret::SecretRecord;
+pub use crate::service::ServiceRecord;
+
 table::define_state! {
     // A line has the variant of `RecordKey`, the prefix of the stored keys, the field, and the record.
     // After `as` comes the struct that keeps the table private, if there is one.

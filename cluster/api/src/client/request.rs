@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 
 use super::transport::{self, Call};
 use super::{ByteStream, Client, ClientError, Stream, Upload};
-use crate::Page;
 use crate::endpoint::body::{self, Binary, Json, JsonBody, NoBody, OrDryRun, PageOf, RawStream};
 use crate::endpoint::{Endpoint, escape};
 use crate::job::CreateJob;
 use crate::placement::OnNodeLoss;
 use crate::sizes::Unstated;
 use crate::update::merge;
-use crate::vm::CreateVm;
+use crate::vm::{CreateVm, VmSpec};
+use crate::{Page, compat};
 
 /// A call whose request has the body `I`, and whose response has the body `O`.
 pub(super) struct Request<I, O> {
@@ -182,4 +182,11 @@ impl Client {
         }
         Ok(all)
     }
+}
+
+/// A copy of a request whose specification has the form that nodes of all versions accept.
+pub(super) fn stored<T: Clone>(request: &T, spec: fn(&mut T) -> &mut VmSpec) -> T {
+    let mut request = request.clone();
+    compat::store(spec(&mut request));
+    request
 }

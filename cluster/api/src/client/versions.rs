@@ -7,16 +7,8 @@ use serde_json::{Value, json};
 use super::request::Request;
 use super::{Client, ClientError, transport};
 use crate::endpoint::body::{Json, NoBody};
+use crate::tolerant;
 use crate::update::{difference, merge};
-use crate::vm::VmSpec;
-use crate::{compat, tolerant};
-
-/// A copy of a request whose specification has the form that nodes of all versions accept.
-pub(super) fn stored<T: Clone>(request: &T, spec: fn(&mut T) -> &mut VmSpec) -> T {
-    let mut request = request.clone();
-    compat::store(spec(&mut request));
-    request
-}
 
 /// A value that is read, changed and written back whole. It keeps the fields that this version does not know.
 pub(super) struct Edited<T> {

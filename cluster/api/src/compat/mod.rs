@@ -15,23 +15,11 @@ mod patch;
 mod released;
 mod spelling;
 
-use blixard_vmm_api::QUEUED_REASON;
-use blixard_vmm_api::shortage::WORKLOAD_KILLED_REASON;
-
 pub use self::patch::{keep_word_order, patch_base};
 pub use self::released::{downgrade, newer_fields};
 pub(crate) use self::spelling::in_view;
 pub use self::spelling::{shown, store, typed, upgrade};
-use crate::vm::ReasonCode;
-
-/// The code of a reason that is only a sentence, as agents and nodes of 0.1.0 report it.
-pub fn reason_code(reason: &str) -> Option<ReasonCode> {
-    match reason {
-        QUEUED_REASON => Some(ReasonCode::Queued),
-        WORKLOAD_KILLED_REASON => Some(ReasonCode::OutOfMemory),
-        _ => reason.starts_with(crate::moves::SUSPENSION_FAILED).then_some(ReasonCode::SuspensionFailed),
-    }
-}
+pub use crate::vm::reason_code;
 
 #[cfg(test)]
 mod tests;

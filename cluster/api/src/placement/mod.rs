@@ -13,6 +13,7 @@ pub use self::restart::{Restart, RestartWhen};
 pub use self::selectors::{
     AntiAffinity, Condition, Constraint, PlacementFormError, Scope, Taint, TaintEffect, Toleration,
 };
+pub use crate::removal::loses_nothing;
 use crate::tolerant::{UnknownName, open_enum};
 
 /// Default time to shut down for a drain or a preemption, in milliseconds.
@@ -183,19 +184,6 @@ pub enum OnNodeLoss {
     Unknown(UnknownName),
 }
 open_enum!(OnNodeLoss);
-
-/// Whether a VM can have no data on its host, so that it may start elsewhere without having been declared
-/// disposable. `are_stored` tells whether each of its volumes is on a storage.
-pub fn loses_nothing(
-    spec: &crate::vm::VmSpec,
-    attachments: &crate::attachments::Attachments,
-    image: Option<&crate::image::ImageConfig>,
-    are_stored: bool,
-) -> bool {
-    let is_root_stored = spec.storage.is_some() || attachments.mounts.iter().any(|mount| mount.path == "/");
-    let writes_disk = || crate::compat::typed(spec).awaits_files || attachments.writes_disk(image);
-    are_stored && attachments.shares.is_empty() && (is_root_stored || !writes_disk())
-}
 
 /// Response to a create request with `?dry_run=true`: where the VM would be placed, and why not elsewhere.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

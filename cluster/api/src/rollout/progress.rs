@@ -12,8 +12,7 @@ use crate::attachments::Port;
 use crate::placement::Placement;
 use crate::port_scope::PortScope;
 use crate::removal::KeepDisk;
-use crate::update::RunningConfig;
-use crate::vm::CloudInit;
+use crate::vm::{CloudInit, RunningConfig};
 use crate::{VmId, VolumeId};
 
 /// Most steps that are under way at once.

@@ -5,6 +5,9 @@ use blixard_api::event::{Event, Subject as EventSubject};
 use super::{MoveCause, MoveMethod, MovePhase, MoveRecord, Subject};
 use crate::State;
 
+/// Most characters of a reason.
+pub(crate) const REASON_MAX: usize = 400;
+
 /// The events of a move whose phase was `before`. Each VM of its group has them, and a volume that is its
 /// subject.
 pub(crate) fn of(state: &State, before: Option<MovePhase>, record: &MoveRecord, at_ms: u64) -> Vec<Event> {
@@ -27,7 +30,7 @@ pub(crate) fn of(state: &State, before: Option<MovePhase>, record: &MoveRecord, 
         id: None,
         node,
         image: String::new(),
-        reason: reason.chars().take(crate::events::REASON_MAX).collect(),
+        reason: reason.chars().take(REASON_MAX).collect(),
     };
     let of_vms = state.vms_in_group(&record.group).map(|vm| Event {
         subject: EventSubject::Vm,

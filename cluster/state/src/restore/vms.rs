@@ -15,7 +15,7 @@ use blixard_api::{VmId, VolumeId};
 
 use super::{HostVm, Note, Order, Subject, config, other_name};
 use crate::network::ports::PortIndex;
-use crate::vm::fork::note_begin;
+use crate::vm::apply::note_begin;
 use crate::{Fork, NodeId, Observed, State, Upkeep, VmRecord};
 
 impl State {

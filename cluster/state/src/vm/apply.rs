@@ -11,7 +11,6 @@ use blixard_vmm_api::health::{HealthCheck, HealthState};
 
 use crate::network::ports;
 use crate::secret::lost;
-use crate::vm::fork::note_begin;
 use crate::vm::workload;
 use crate::{
     Answer, Departure, Leaving, NodeId, Observed, Outcome, Pins, Refusal, State, Upkeep, VMS_MAX, VmRecord,
@@ -365,5 +364,15 @@ pub(crate) struct Place {
 impl Place {
     pub(crate) fn to_run(node: NodeId, waits: bool) -> Self {
         Self { node, waits, starts: true }
+    }
+}
+
+/// Records the start in which the guest of a fork has continued: it is ready, or has reported how its
+/// workload ended.
+pub(crate) fn note_begin(vm: &mut VmRecord) {
+    let lives = vm.observed.guest_ready || vm.observed.workload.is_some();
+    let start = vm.observed.start;
+    if let Some(fork) = vm.fork.as_mut().filter(|_| lives) {
+        fork.begun.get_or_insert(start);
     }
 }

@@ -235,16 +235,6 @@ impl State {
     }
 }
 
-/// Records the start in which the guest of a fork has continued: it is ready, or has reported how its
-/// workload ended.
-pub(crate) fn note_begin(vm: &mut VmRecord) {
-    let lives = vm.observed.guest_ready || vm.observed.workload.is_some();
-    let start = vm.observed.start;
-    if let Some(fork) = vm.fork.as_mut().filter(|_| lives) {
-        fork.begun.get_or_insert(start);
-    }
-}
-
 impl VmRecord {
     /// Whether its guest is ready or suspended, and it is neither to stop nor to leave its node.
     pub fn can_be_forked(&self) -> bool {

@@ -1,5 +1,7 @@
 //! Compares the wanted state with what exists.
 
+mod storages;
+
 use std::collections::{HashMap, HashSet};
 
 use blixard_api::application::APP_LABEL;
@@ -18,7 +20,7 @@ use super::jobs::{self, JobPlan};
 use super::networks;
 use super::patch::{Template, is_behind, is_only_grace};
 use super::present::Present;
-use super::{anonymous, root, storages};
+use super::{anonymous, root};
 use crate::error::Error;
 use crate::exit::{ended, has_failed, is_held, runs};
 

@@ -9,7 +9,7 @@ use blixard_netd_api::Subnet;
 use blixard_node::state::{Command, NetworkCommand};
 use serde_json::{Value, json};
 
-use crate::clients::{Client, Proposed};
+use super::{Client, Proposed};
 use crate::dice::Dice;
 use crate::history::{Reply, VmOp};
 use crate::member::{Member, Request, RequestResult};
