@@ -7,6 +7,7 @@ use std::path::Path;
 
 use blixard_api::client::{Client, ClientError, Host};
 use blixard_api::cluster::{Admission, Applicant};
+use blixard_api::endpoint;
 use blixard_api::token::JoinToken;
 
 use crate::auth::authority::{self, NODE_VALID};
@@ -106,7 +107,7 @@ pub async fn join(token: &JoinToken, applicant: &Applicant) -> Result<Admission,
     let mut last = ClientError::BadRequest("the token has no address".into());
     for address in &token.addresses {
         let host = Host::Https(address.to_string(), Some(Box::new(token.access.clone())));
-        match Client::new(host).apply_to_join(applicant).await {
+        match Client::new(host).call(endpoint::AdmitNode.at([]).json(applicant)).await {
             Err(error) if error.refusal().is_none_or(|refusal| refusal.error.retryable) => last = error,
             other => return other,
         }

@@ -1,5 +1,8 @@
 //! Typed calls to a node over its Unix socket, TLS with a token, or plain HTTP.
 //!
+//! [`Client::call`] sends a request to any [`endpoint`]. Other methods exist only for streams, for calls of
+//! several steps, and where a request must be chosen or computed.
+//!
 //! Each call opens its own connection, because a local connect is far cheaper than the request itself.
 //!
 //! The client repeats a call that a node refused as retryable. If the node does not know whether it executed
@@ -7,31 +10,23 @@
 //! cluster executes them once.
 
 mod access;
-mod address;
 mod application;
-mod backup;
-mod backup_restore;
 mod cluster;
 mod early_answer;
 mod error;
 pub mod exec;
-mod expiry;
 mod host;
 mod image;
 mod job;
 mod moves;
-mod network;
 mod outbound;
 mod process;
 mod progress;
 mod relay;
 mod removal;
-mod request;
+mod reply;
 mod schedule;
-mod secret;
-mod service;
-mod share;
-mod state_backup;
+mod specs;
 mod storage;
 mod stream;
 mod tls;
@@ -43,25 +38,27 @@ mod watching;
 
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
+
 pub use access::{AuditLines, AuditQuery};
 pub use early_answer::ReadFirst;
 pub use error::{ClientError, Refusal};
 pub use host::{DEFAULT_HOST, Dialer, Host, NotAHost};
 pub use process::{Attachment, ProcessError, ProcessEvent, ProcessInput, Processes};
+pub use reply::{Complete, Reply};
 pub use stream::{ByteStream, RECONNECT_TIME, Watch};
 pub use transport::Stream;
 pub use upload::Upload;
 pub use watching::{Events, EventsQuery, LogsQuery};
 
-use self::request::{stored, to};
-use crate::endpoint::{self, escape};
+use crate::endpoint::body::{self, Json, NoBody, RawStream};
+use crate::endpoint::{self, Parts, Request, escape};
 use crate::image::KernelView;
 use crate::placement::PlacementView;
 use crate::retry::Pauses;
-use crate::server::{Finding, Health, Version};
-use crate::update::{UpdateOptions, UpdatePlan};
-use crate::vm::{CreateVm, ForkVm, RestoreVm, StartVm, StopVm, VmView};
-use crate::{Page, UPLOAD_BYTES_MAX, WAIT_MS_MAX};
+use crate::update::UpdateOptions;
+use crate::vm::{CreateVm, RestoreVm, StartVm, VmView};
+use crate::{UPLOAD_BYTES_MAX, WAIT_MS_MAX};
 use transport::Call;
 
 /// How long a call is repeated after retryable refusals. Three tries would not outlast an election.
@@ -105,38 +102,26 @@ impl Client {
         &self.host
     }
 
-    /// Returns the version of the node.
+    /// Sends a request, such as `endpoint::StopVm.at([project, name]).json(&stop)`. Its declaration decides
+    /// how it is repeated, and what it returns.
+    ///
+    /// All pages of a list are returned as one. Its revision is that of the first page, so a watch from there
+    /// misses nothing.
     ///
     /// # Errors
-    /// See [`ClientError`].
-    pub async fn version(&self) -> Result<Version, ClientError> {
-        self.ask(to(endpoint::GetVersion, [])).await
-    }
-
-    /// Returns the health of the node, even if it does not serve.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn health(&self) -> Result<Health, ClientError> {
-        let mut request = to(endpoint::GetHealth, []);
-        request.call.or_503 = true;
-        self.ask(request).await
-    }
-
-    /// Returns what the node and its agent found on their host.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn doctor(&self) -> Result<Vec<Finding>, ClientError> {
-        self.ask(to(endpoint::CheckHost, [])).await
-    }
-
-    /// Returns what another node and its agent found on their host, or that it does not answer.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404 if there is no such node.
-    pub async fn doctor_of(&self, node: &str) -> Result<Vec<Finding>, ClientError> {
-        self.ask(to(endpoint::CheckNode, [node])).await
+    /// See [`ClientError`], and the statuses in the declaration.
+    pub async fn call<I: Complete, O: Reply>(&self, request: Request<I, O>) -> Result<O::Value, ClientError> {
+        let unreadable = |source| ClientError::Unreadable { host: self.host.clone(), source };
+        let (declaration, path) = (request.parts.declaration, request.parts.path.clone());
+        let mut all = O::decode(&self.read(request.parts).await?).map_err(unreadable)?;
+        let mut cursor = O::take_cursor(&mut all);
+        while let Some(after) = cursor {
+            let next = Parts::new(declaration, path.clone()).with_parameter("cursor", &escape(&after));
+            let mut page = O::decode(&self.read(next).await?).map_err(unreadable)?;
+            cursor = O::take_cursor(&mut page);
+            O::append(&mut all, page);
+        }
+        Ok(all)
     }
 
     /// Creates a VM.
@@ -144,7 +129,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 409 if the name is taken, 422 if a field is invalid, 507 without capacity.
     pub async fn create_vm(&self, project: &str, vm: &CreateVm) -> Result<VmView, ClientError> {
-        self.mutate(to(endpoint::CreateVm, [project]).for_real().new_vm(vm)?.slow()?).await
+        self.call(endpoint::CreateVm.at([project]).for_real().new_vm(vm)?).await
     }
 
     /// Returns where a VM would be placed, and why not elsewhere.
@@ -152,7 +137,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 422 if a field is invalid.
     pub async fn explain_vm(&self, project: &str, vm: &CreateVm) -> Result<PlacementView, ClientError> {
-        self.mutate(to(endpoint::CreateVm, [project]).dry_run().new_vm(vm)?).await
+        self.call(endpoint::CreateVm.at([project]).dry_run().new_vm(vm)?).await
     }
 
     /// Creates a VM without starting it.
@@ -160,24 +145,8 @@ impl Client {
     /// # Errors
     /// As [`create_vm`](Self::create_vm). An older node or cluster refuses and creates nothing.
     pub async fn create_stopped_vm(&self, project: &str, vm: &CreateVm) -> Result<VmView, ClientError> {
-        let request = to(endpoint::CreateVm, [project]).flag("stopped", true).for_real();
-        self.mutate(request.new_vm(vm)?.slow()?).await
-    }
-
-    /// Lists the VMs of a project that have all of `labels` (`key=value`), sorted by name.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn list_vms(&self, project: &str, labels: &[String]) -> Result<Page<VmView>, ClientError> {
-        self.list(to(endpoint::ListVms, [project]).query("label", labels)).await
-    }
-
-    /// Returns one VM.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404.
-    pub async fn vm(&self, project: &str, name: &str) -> Result<VmView, ClientError> {
-        self.ask(to(endpoint::GetVm, [project, name])).await
+        let request = endpoint::CreateVm.at([project]).flag("stopped", true).for_real();
+        self.call(request.new_vm(vm)?).await
     }
 
     /// Returns one VM as soon as it reaches one of the states in `wait`.
@@ -187,25 +156,8 @@ impl Client {
     pub async fn wait_vm(&self, project: &str, name: &str, wait: &Wait) -> Result<VmView, ClientError> {
         let ms = u64::try_from(wait.time.as_millis()).unwrap_or(WAIT_MS_MAX).min(WAIT_MS_MAX);
         let until: Vec<String> = wait.until.iter().map(|u| escape(u)).collect();
-        let request = to(endpoint::GetVm, [project, name]).encoded("wait", &until.join(","));
-        self.ask(request.query("timeout_ms", [ms]).within(Duration::from_millis(ms) + WAIT_SLACK)).await
-    }
-
-    /// Removes a VM, also a running one with `force`. Returns before the VM is gone. A disk with anonymous
-    /// volumes is kept.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404, 409 if it runs and `force` is false.
-    pub async fn delete_vm(&self, project: &str, name: &str, force: bool) -> Result<VmView, ClientError> {
-        self.mutate(to(endpoint::DeleteVm, [project, name]).flag("force", force)).await
-    }
-
-    /// Starts a VM. Returns before the VM runs.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404.
-    pub async fn start_vm(&self, project: &str, name: &str) -> Result<VmView, ClientError> {
-        self.mutate(to(endpoint::StartVm, [project, name])).await
+        let request = endpoint::GetVm.at([project, name]).encoded("wait", &until.join(","));
+        self.call(request.query("timeout_ms", [ms]).within(Duration::from_millis(ms) + WAIT_SLACK)).await
     }
 
     /// Starts a VM without its workload and health check, so that `exec` can repair it or copy files. Returns
@@ -214,15 +166,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM runs or has never continued from its snapshot.
     pub async fn rescue_vm(&self, project: &str, name: &str) -> Result<VmView, ClientError> {
-        self.mutate(to(endpoint::StartVm, [project, name]).json(&StartVm { rescue: true })?).await
-    }
-
-    /// Stops a VM and starts it again, in one request. Returns before the VM runs.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404, 507 if its node has no room.
-    pub async fn restart_vm(&self, project: &str, name: &str, stop: StopVm) -> Result<VmView, ClientError> {
-        self.mutate(to(endpoint::RestartVm, [project, name]).json(&stop)?).await
+        self.call(endpoint::StartVm.at([project, name]).json(&StartVm { rescue: true })).await
     }
 
     /// Changes a VM by a merge patch of its `name`, `spec` and `attachments`
@@ -239,44 +183,14 @@ impl Client {
         patch: &serde_json::Value,
         options: UpdateOptions,
     ) -> Result<VmView, ClientError> {
-        let mut request = to(endpoint::UpdateVm, [project, name])
+        let request = endpoint::UpdateVm
+            .at([project, name])
             .flag("restart", options.restart_grace_ms.is_some())
             .query("grace_ms", options.restart_grace_ms)
             .for_real()
-            .slow()?
-            .json(patch)?;
-        request.call.if_generation = options.if_generation;
-        self.mutate(request).await
-    }
-
-    /// Returns what [`update_vm`](Self::update_vm) would change.
-    ///
-    /// # Errors
-    /// As [`update_vm`](Self::update_vm).
-    pub async fn plan_update(
-        &self,
-        project: &str,
-        name: &str,
-        patch: &serde_json::Value,
-    ) -> Result<UpdatePlan, ClientError> {
-        self.mutate(to(endpoint::UpdateVm, [project, name]).dry_run().json(patch)?).await
-    }
-
-    /// Stops a VM. Returns before the VM has ended.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404.
-    pub async fn stop_vm(&self, project: &str, name: &str, stop: StopVm) -> Result<VmView, ClientError> {
-        self.mutate(to(endpoint::StopVm, [project, name]).json(&stop)?).await
-    }
-
-    /// Forks a VM: creates a new VM that continues from the present state of this one.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404, 409 if the VM is neither running nor suspended or the name is taken, 422 if
-    /// a field is invalid, 507 if its node has no room.
-    pub async fn fork_vm(&self, project: &str, name: &str, fork: &ForkVm) -> Result<VmView, ClientError> {
-        self.mutate(to(endpoint::ForkVm, [project, name]).json(fork)?).await
+            .json(patch)
+            .if_generation(options.if_generation);
+        self.call(request).await
     }
 
     /// Has a stopped VM continue from a snapshot with its memory: a suspended fork of it.
@@ -285,7 +199,7 @@ impl Client {
     /// See [`ClientError`]; 404, 409 if the VM is not stopped or is on another node, 507 if that has no room.
     pub async fn restore_vm(&self, project: &str, name: &str, snapshot: &str) -> Result<VmView, ClientError> {
         let wanted = RestoreVm { snapshot: snapshot.to_owned() };
-        self.mutate(to(endpoint::RestoreVm, [project, name]).json(&wanted)?).await
+        self.call(endpoint::RestoreVm.at([project, name]).json(&wanted)).await
     }
 
     /// Opens a stream of exec frames (`blixard_vmm_api::guest::frame`) to the guest's init.
@@ -293,7 +207,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM does not run.
     pub async fn exec(&self, project: &str, name: &str) -> Result<Stream, ClientError> {
-        self.upgrade(to(endpoint::ExecVmRaw, [project, name])).await
+        self.upgrade(endpoint::ExecVmRaw.at([project, name])).await
     }
 
     /// Opens the serial console as a stream of bytes in both directions.
@@ -301,7 +215,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM does not run.
     pub async fn console(&self, project: &str, name: &str) -> Result<Stream, ClientError> {
-        self.upgrade(to(endpoint::OpenVmConsoleRaw, [project, name])).await
+        self.upgrade(endpoint::OpenVmConsoleRaw.at([project, name])).await
     }
 
     /// Imports a kernel bundle.
@@ -309,36 +223,38 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 409, 413, 422.
     pub async fn import_kernel(&self, name: &str, upload: Upload) -> Result<KernelView, ClientError> {
-        self.ask(to(endpoint::ImportKernel, []).query("name", [name]).upload(within_limit(upload)?)).await
-    }
-
-    /// Lists all kernels, sorted by name.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn list_kernels(&self) -> Result<Page<KernelView>, ClientError> {
-        self.list(to(endpoint::ListKernels, [])).await
-    }
-
-    /// Returns one kernel.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404.
-    pub async fn kernel(&self, name: &str) -> Result<KernelView, ClientError> {
-        self.ask(to(endpoint::GetKernel, [name])).await
-    }
-
-    /// Removes a kernel.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404, 409 if a VM needs it.
-    pub async fn delete_kernel(&self, name: &str) -> Result<(), ClientError> {
-        self.delete(to(endpoint::DeleteKernel, [name])).await
+        self.upload(endpoint::ImportKernel.at([]).query("name", [name]), within_limit(upload)?).await
     }
 
     /// Watches changes of VMs after revision `after`. The first [`Watch::next`] connects.
     pub fn watch(&self, after: u64) -> Watch {
         Watch::new(self.host.clone(), after)
+    }
+
+    async fn read(&self, request: Parts) -> Result<Vec<u8>, ClientError> {
+        transport::body(&self.host, self.send(&mut Call::of(request)?).await?).await
+    }
+
+    /// Returns the body of the response while it arrives.
+    async fn download<I: Complete, O>(&self, request: Request<I, O>) -> Result<ByteStream, ClientError> {
+        let response = self.send(&mut Call::of(request.parts)?).await?;
+        Ok(ByteStream::new(self.host.clone(), response.into_body()))
+    }
+
+    /// Sends the body while it is read. That can happen only once, so the request needs no key.
+    async fn upload<T: DeserializeOwned>(
+        &self,
+        request: Request<body::Upload, Json<T>>,
+        upload: Upload,
+    ) -> Result<T, ClientError> {
+        let call = Call::new(request.parts.declaration.method.clone(), request.parts.path);
+        let response = self.send(&mut Call { upload: Some(Box::new(upload)), time: None, ..call }).await?;
+        transport::json(&self.host, response).await
+    }
+
+    async fn upgrade(&self, request: Request<NoBody, RawStream>) -> Result<Stream, ClientError> {
+        let response = self.send(&mut Call { upgrade: true, ..Call::of(request.parts)? }).await?;
+        transport::upgraded(&self.host, response).await
     }
 
     async fn send(&self, call: &mut Call) -> Result<hyper::Response<hyper::body::Incoming>, ClientError> {

@@ -66,8 +66,8 @@ pub mod client;
 pub mod cluster;
 pub mod compat;
 pub mod docker_names;
-#[cfg(feature = "client")]
 pub mod drain;
+#[cfg(feature = "client")]
 pub mod endpoint;
 mod error;
 pub mod event;

@@ -10,7 +10,7 @@ use blixard_api::client::{now_ms, random};
 use blixard_api::expiry::{Expiry, ExpiryAction, RenewVm};
 use blixard_api::removal::AutoRemove;
 use blixard_api::vm::{CreateVm, Stdio, VmSpec, VmView};
-use blixard_api::{Client, VmId};
+use blixard_api::{Client, VmId, endpoint};
 use blixard_workflow::error::{Error, unless};
 use blixard_workflow::wait::{DONE_TIME, Observer, VmRef};
 
@@ -179,7 +179,10 @@ impl Builder {
             loop {
                 tokio::time::sleep(RENEWAL_PAUSE).await;
                 // The work itself reports a lost node or VM.
-                self.client.renew_vm(&self.project, &self.id, RenewVm::default()).await.ok();
+                self.client
+                    .call(endpoint::RenewVm.at([&self.project, &self.id]).json(&RenewVm::default()))
+                    .await
+                    .ok();
             }
         };
         tokio::select! {
@@ -201,7 +204,10 @@ impl Builder {
     /// # Errors
     /// The node refuses it. The VM then expires.
     pub async fn remove(&self) -> Result<(), Error> {
-        unless(404, self.client.delete_vm(&self.project, &self.id, true).await)?;
+        unless(
+            404,
+            self.client.call(endpoint::DeleteVm.at([&self.project, &self.id]).flag("force", true)).await,
+        )?;
         self.vm().wait_gone(DONE_TIME).await
     }
 }

@@ -3,7 +3,7 @@
 
 use blixard_api::client::{now_ms, random};
 use blixard_api::volume::{CreateVolume, NamedVolume};
-use blixard_api::{Client, VolumeId};
+use blixard_api::{Client, VolumeId, endpoint};
 use blixard_workflow::error::{Error, unless};
 
 /// Marks a volume as a cache. A volume without it is never used or deleted, whatever its name is.
@@ -15,12 +15,12 @@ pub(crate) const COUNT: u32 = 4;
 /// has its name, or if there is no room for it.
 pub(crate) async fn provide(client: &Client, project: &str, number: u32) -> Result<Option<String>, Error> {
     let name = format!("build-cache-{number}");
-    let mut found = unless(404, client.named_volume(project, &name).await)?;
+    let mut found = unless(404, client.call(endpoint::GetVolume.at([project, &name])).await)?;
     if found.is_none() {
         let id = VolumeId::from_parts(now_ms(), random()?);
         let labels = [(LABEL.0.to_owned(), LABEL.1.to_owned())].into();
         let wanted = CreateVolume { labels, ..CreateVolume::new(id, &name) };
-        found = match client.create_volume(project, &wanted).await {
+        found = match client.call(endpoint::CreateVolume.at([project]).json(&wanted)).await {
             // With 409, another build has just created it.
             Err(error) if matches!(error.status(), Some(409 | 507)) => None,
             created => Some(created?),
@@ -35,7 +35,10 @@ pub(crate) async fn provide(client: &Client, project: &str, number: u32) -> Resu
 /// # Errors
 /// The node refuses the request.
 pub async fn list(client: &Client, project: &str) -> Result<Vec<NamedVolume>, Error> {
-    let mut all = client.list_named_volumes(project, &[format!("{}={}", LABEL.0, LABEL.1)]).await?.items;
+    let mut all = client
+        .call(endpoint::ListVolumes.at([project]).labelled(&[format!("{}={}", LABEL.0, LABEL.1)]))
+        .await?
+        .items;
     // A user's copy may have the label too.
     all.retain(|volume| volume.copy_of.is_none() && !volume.snapshot);
     Ok(all)

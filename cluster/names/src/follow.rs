@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use blixard_api::watch::{Change, Kind};
-use blixard_api::{Client, ClientError};
+use blixard_api::{Client, ClientError, endpoint};
 use tokio::sync::watch;
 
 use crate::forward::PORT;
@@ -40,17 +40,17 @@ pub async fn vms(client: &Client, known: &Known) {
 
 /// Lists all VMs, then follows their changes.
 async fn once(client: &Client, known: &Known, is_listed: &mut bool) -> Result<!, ClientError> {
-    let projects = client.list_quotas().await?;
+    let projects = client.call(endpoint::ListQuotas.at([])).await?;
     let mut table = Table::default();
     for project in &projects.items {
-        let services = client.list_services(&project.project, &[]).await?.items;
-        for view in client.list_networks(&project.project).await?.items {
+        let services = client.call(endpoint::ListServices.at([&project.project])).await?.items;
+        for view in client.call(endpoint::ListNetworks.at([&project.project])).await?.items {
             table.reach.set(&view);
         }
         for view in &services {
             table.set(Vm::from(view));
         }
-        for view in client.list_vms(&project.project, &[]).await?.items {
+        for view in client.call(endpoint::ListVms.at([&project.project])).await?.items {
             table.set(Vm::from(&view));
         }
     }

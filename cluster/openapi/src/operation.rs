@@ -99,7 +99,7 @@ impl Facts {
             Property::NeedsHeader(name, form, text) => own("header", true, name, form, text),
             Property::Note(text) => self.description = Some(text),
             Property::Open => self.is_open = true,
-            Property::JoinToken => {}
+            Property::JoinToken | Property::Repeatable | Property::NotRepeated => {}
             Property::Consistent => self.share(&["linearizable", "min_revision", "timeout_ms"]),
             Property::Waits => self.share(&["timeout_ms"]),
             Property::Paged => self.share(&["limit", "cursor"]),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use blixard_api::rights::Rights;
 use blixard_api::token::ApiToken;
-use blixard_api::{Client, ClientError};
+use blixard_api::{Client, ClientError, endpoint};
 use blixard_util::locks::ignore_poison;
 use futures::StreamExt;
 use ring::digest::{SHA256, digest};
@@ -50,7 +50,7 @@ impl Holders {
         if let Some((holder, _)) = known.as_ref().filter(|(_, checked)| checked.elapsed() < TRUSTED) {
             return Ok(Arc::clone(holder));
         }
-        let rights = match (client.caller().await, known) {
+        let rights = match (client.call(endpoint::GetCaller.at([])).await, known) {
             (Ok(caller), _) => caller.rights,
             // The request itself may wait for a node that restarts.
             (Err(error), Some((holder, _))) if error.status() != Some(401) => return Ok(holder),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use blixard_api::Client;
 use blixard_api::application::APP_LABEL as APP;
+use blixard_api::endpoint;
 use blixard_api::rollout::progress::{Order, STEPS_AT_ONCE};
 use blixard_api::vm::VmView;
 use futures::future::join_all;
@@ -27,7 +28,8 @@ pub async fn taken_over(
     let unknown: Vec<&String> = order.application.vms().filter(|name| !own.contains(name)).collect();
     let mut others = vec![];
     for names in unknown.chunks(STEPS_AT_ONCE) {
-        let requests: Vec<_> = names.iter().map(|name| client.vm(project, name)).collect();
+        let requests: Vec<_> =
+            names.iter().map(|name| client.call(endpoint::GetVm.at([project, name]))).collect();
         for (found, name) in join_all(requests).await.into_iter().zip(names) {
             // The name may be the beginning of an id.
             others.extend(unless(404, found)?.filter(|view| view.name == **name));

@@ -6,6 +6,7 @@ use blixard_api::Client;
 use blixard_api::application::{APP_LABEL, Application};
 use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::client::{self, ClientError};
+use blixard_api::endpoint;
 use blixard_api::job::JobView;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
@@ -33,7 +34,9 @@ pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Pr
         jobs(client, project, order)
     )?;
     let mut present = Present { application, vms, images, jobs, ..Present::default() };
-    let listed = client.list_services(project, &[format!("{APP_LABEL}={}", wanted.name)]).await;
+    let listed = client
+        .call(endpoint::ListServices.at([project]).labelled(&[format!("{APP_LABEL}={}", wanted.name)]))
+        .await;
     present.balancers = unless(403, listed)?.map(|page| page.items).unwrap_or_default();
     let needs_volumes = if is_removal {
         order.options.volumes && !wanted.volumes.is_empty()
@@ -44,7 +47,7 @@ pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Pr
             || mounts.any(|mount| mount.storage.is_some())
     };
     if needs_volumes {
-        let page = client.list_named_volumes(project, &[]).await?;
+        let page = client.call(endpoint::ListVolumes.at([project])).await?;
         present.volumes = page.items.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
     } else if wanted.together {
         // Its VMs may have anonymous volumes.
@@ -55,11 +58,11 @@ pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Pr
         return Ok(present);
     }
     if !wanted.networks.is_empty() {
-        let networks = client.list_networks(project).await?.items;
+        let networks = client.call(endpoint::ListNetworks.at([project])).await?.items;
         present.networks = networks.into_iter().map(|network| (network.name.clone(), network)).collect();
     }
     if wanted.quota.is_some() {
-        present.quota = client.quota(project).await?.quota;
+        present.quota = client.call(endpoint::GetQuota.at([project])).await?.quota;
     }
     let others = owner::taken_over(client, project, order, &present.vms).await?;
     present.vms.extend(others);
@@ -86,7 +89,7 @@ pub async fn facts(client: &Client, project: &str, order: &Order, plan: &Plan<'_
         // The caller may lack the right to list them, and the plan does not depend on them.
         let mut all = client.list_volumes(project, None).await.map(|list| list.items).unwrap_or_default();
         if all.iter().any(|disk| disk.project == project)
-            && let Ok(view) = client.quota(project).await
+            && let Ok(view) = client.call(endpoint::GetQuota.at([project])).await
         {
             let limit = plan.quota.unwrap_or(view.quota).disk_mib;
             facts.kept_disks_count = limit.is_some() && view.kept_mib.is_some();
@@ -119,7 +122,7 @@ async fn check_external(
     volumes.retain(|name| wanted.volumes.iter().all(|own| own.name != *name));
     networks.retain(|name| wanted.networks.iter().all(|own| own.name != *name));
     for name in volumes {
-        exists("volume", name, client.named_volume(project, name).await)?;
+        exists("volume", name, client.call(endpoint::GetVolume.at([project, name])).await)?;
     }
     for name in networks {
         let meant = blixard_api::docker_names::network(&name);
@@ -127,8 +130,10 @@ async fn check_external(
         if meant.as_ref().unwrap_or(&name) == blixard_api::nic::DEFAULT_NETWORK {
             continue;
         }
-        let found = match (client.network(project, &name).await, meant) {
-            (Err(error), Some(meant)) if error.status() == Some(404) => client.network(project, &meant).await,
+        let found = match (client.call(endpoint::GetNetwork.at([project, &name])).await, meant) {
+            (Err(error), Some(meant)) if error.status() == Some(404) => {
+                client.call(endpoint::GetNetwork.at([project, &meant])).await
+            }
             (found, _) => found,
         };
         exists("network", &name, found)?;
@@ -150,12 +155,14 @@ fn exists<T>(kind: &str, name: &str, answer: Result<T, ClientError>) -> Result<(
 /// # Errors
 /// The node does not answer, or refuses.
 pub async fn vms(client: &Client, project: &str, name: &str) -> Result<Vec<VmView>, ClientError> {
-    Ok(client.list_vms(project, &[format!("{APP_LABEL}={name}")]).await?.items)
+    Ok(client.call(endpoint::ListVms.at([project]).labelled(&[format!("{APP_LABEL}={name}")])).await?.items)
 }
 
 /// The volumes of a project, if the caller may list them.
 pub(crate) async fn volumes(client: &Client, project: &str) -> Result<Vec<NamedVolume>, ClientError> {
-    Ok(unless(403, client.list_named_volumes(project, &[]).await)?.map(|page| page.items).unwrap_or_default())
+    Ok(unless(403, client.call(endpoint::ListVolumes.at([project])).await)?
+        .map(|page| page.items)
+        .unwrap_or_default())
 }
 
 /// The images that a project can use, if the caller may list them.
@@ -175,12 +182,12 @@ pub async fn application(
     project: &str,
     name: &str,
 ) -> Result<Option<Application>, ClientError> {
-    unless(403, client.application(project, name).await)
+    unless(403, client.call(endpoint::GetApplication.at([project, name])).await)
 }
 
 pub(crate) async fn jobs(client: &Client, project: &str, order: &Order) -> Result<Vec<JobView>, ClientError> {
     if order.goal == Goal::Scale {
         return Ok(vec![]);
     }
-    Ok(client.list_jobs(project).await?.items)
+    Ok(client.call(endpoint::ListJobs.at([project])).await?.items)
 }

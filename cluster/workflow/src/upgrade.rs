@@ -8,7 +8,7 @@ use blixard_api::client::ClientError;
 use blixard_api::process::sysctl_parameter;
 use blixard_api::removal::is_disposable;
 use blixard_api::vm::VmSpec;
-use blixard_api::{Client, compat};
+use blixard_api::{Client, compat, endpoint};
 
 /// The beginning of the kernel parameters into which 0.1.0 turned the `sysctls` of a compose file.
 pub(crate) const SYSCTL: &str = "sysctl.";
@@ -22,7 +22,7 @@ pub struct NodeLoss {
 
 impl NodeLoss {
     pub(crate) async fn ask(client: &Client) -> Result<Self, ClientError> {
-        Ok(Self { level: client.version().await?.feature_level })
+        Ok(Self { level: client.call(endpoint::GetVersion.at([])).await?.feature_level })
     }
 
     pub(crate) fn gives_up_disk(self, spec: &VmSpec) -> bool {

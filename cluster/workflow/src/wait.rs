@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::client::{Client, ClientError, WAIT_SLACK, Wait};
+use blixard_api::endpoint;
 use blixard_api::vm::{Desired, Phase, VmView};
 use blixard_api::volume::NamedVolume;
 
@@ -69,7 +70,7 @@ impl VmRef<'_> {
                 }
                 // The node may just be busy. If time is left, keep waiting as long as it answers a read.
                 Err(ClientError::NoAnswer { .. }) if left.is_none_or(|l| l > ONE_WAIT + WAIT_SLACK) => {
-                    self.client.vm(self.project, self.name).await?;
+                    self.client.call(endpoint::GetVm.at([self.project, self.name])).await?;
                 }
                 other => return Ok(other?),
             }
@@ -93,7 +94,7 @@ impl VmRef<'_> {
         let begin = Instant::now();
         let mut view = match known {
             Some(view) => view,
-            None => self.client.vm(self.project, self.name).await?,
+            None => self.client.call(endpoint::GetVm.at([self.project, self.name])).await?,
         };
         let usual_interval = if progress.is_shown() { POLL_INTERVAL } else { QUIET_POLL_INTERVAL };
         let mut standstill = Standstill::new(&view, begin);
@@ -145,11 +146,13 @@ impl VmRef<'_> {
             let wait = Wait { until, time: longest.map_or(interval, |longest| longest.min(interval)) };
             let sent = Instant::now();
             view = match self.client.wait_vm(self.project, self.name, &wait).await {
-                Err(error) if error.status() == Some(408) => self.client.vm(self.project, self.name).await?,
+                Err(error) if error.status() == Some(408) => {
+                    self.client.call(endpoint::GetVm.at([self.project, self.name])).await?
+                }
                 // A burst of starts can keep a node from replying for a while. A read has a longer timeout.
                 Err(error @ ClientError::NoAnswer { .. }) => {
                     let left = time.map_or(ONE_WAIT, |time| time.saturating_sub(begin.elapsed()));
-                    let read = self.client.vm(self.project, self.name);
+                    let read = self.client.call(endpoint::GetVm.at([self.project, self.name]));
                     tokio::time::timeout(left, read).await.unwrap_or(Err(error))?
                 }
                 other => other?,
@@ -179,7 +182,7 @@ impl VmRef<'_> {
             // `wait_ready` distinguishes a short workload from a failed start.
             Ok(view) if ended(&view) => self.wait_ready(time, progress).await,
             Err(Error::State { kind: Kind::Timeout, .. }) => {
-                let view = self.client.vm(self.project, self.name).await?;
+                let view = self.client.call(endpoint::GetVm.at([self.project, self.name])).await?;
                 let reason = view.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
                 Err(Error::State {
                     message: format!(
@@ -229,7 +232,7 @@ impl VmRef<'_> {
     }
 
     async fn late(&self, until: &[&str], time: Duration) -> Error {
-        let now = match self.client.vm(self.project, self.name).await {
+        let now = match self.client.call(endpoint::GetVm.at([self.project, self.name])).await {
             Ok(VmView { unknown: Some(unknown), .. }) => format!("it is {unknown}"),
             Ok(view) => {
                 let reason = view.reason.map(|r| format!(" ({r})")).unwrap_or_default();

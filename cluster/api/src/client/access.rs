@@ -1,18 +1,13 @@
-//! Calls about policies, the audit log and the cluster's certificate authority. Without a project, they are
-//! about the whole cluster.
+//! Calls about policies and the audit log. Without a project, they are about the whole cluster.
 
 use std::collections::VecDeque;
 
 use super::host::Host;
-use super::request::to;
 use super::stream::{ByteStream, LINE_BYTES_MAX, SILENCE};
 use super::{Client, ClientError};
 use crate::Page;
-use crate::audit::Chains;
-use crate::cluster::Authorities;
 use crate::endpoint;
 use crate::policy::{PolicyView, PutPolicy, TestPolicies, Verdict};
-use crate::rights::CallerView;
 
 /// Which lines of the audit log to read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -38,24 +33,16 @@ pub struct AuditQuery<'a> {
 }
 
 impl Client {
-    /// Returns who the caller is, and what they may do.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn caller(&self) -> Result<CallerView, ClientError> {
-        self.ask(to(endpoint::GetCaller, [])).await
-    }
-
     /// Lists policies in order of name.
     ///
     /// # Errors
     /// See [`ClientError`].
     pub async fn list_policies(&self, project: Option<&str>) -> Result<Page<PolicyView>, ClientError> {
         let request = match project {
-            Some(project) => to(endpoint::ListProjectPolicies, [project]),
-            None => to(endpoint::ListClusterPolicies, []),
+            Some(project) => endpoint::ListProjectPolicies.at([project]),
+            None => endpoint::ListClusterPolicies.at([]),
         };
-        self.ask(request).await
+        self.call(request).await
     }
 
     /// Returns a policy.
@@ -64,10 +51,10 @@ impl Client {
     /// See [`ClientError`]; 404.
     pub async fn policy(&self, project: Option<&str>, name: &str) -> Result<PolicyView, ClientError> {
         let request = match project {
-            Some(project) => to(endpoint::GetProjectPolicy, [project, name]),
-            None => to(endpoint::GetClusterPolicy, [name]),
+            Some(project) => endpoint::GetProjectPolicy.at([project, name]),
+            None => endpoint::GetClusterPolicy.at([name]),
         };
-        self.ask(request).await
+        self.call(request).await
     }
 
     /// Stores a policy, in place of one with the same name.
@@ -81,10 +68,10 @@ impl Client {
         wanted: &PutPolicy,
     ) -> Result<PolicyView, ClientError> {
         let request = match project {
-            Some(project) => to(endpoint::PutProjectPolicy, [project, name]),
-            None => to(endpoint::PutClusterPolicy, [name]),
+            Some(project) => endpoint::PutProjectPolicy.at([project, name]),
+            None => endpoint::PutClusterPolicy.at([name]),
         };
-        self.mutate(request.json(wanted)?).await
+        self.call(request.json(wanted)).await
     }
 
     /// Removes a policy.
@@ -93,10 +80,10 @@ impl Client {
     /// See [`ClientError`]; 404.
     pub async fn delete_policy(&self, project: Option<&str>, name: &str) -> Result<(), ClientError> {
         let request = match project {
-            Some(project) => to(endpoint::DeleteProjectPolicy, [project, name]),
-            None => to(endpoint::DeleteClusterPolicy, [name]),
+            Some(project) => endpoint::DeleteProjectPolicy.at([project, name]),
+            None => endpoint::DeleteClusterPolicy.at([name]),
         };
-        self.delete(request).await
+        self.call(request).await
     }
 
     /// Asks how a request would be decided.
@@ -109,26 +96,10 @@ impl Client {
         test: &TestPolicies,
     ) -> Result<Verdict, ClientError> {
         let request = match project {
-            Some(project) => to(endpoint::TestProjectPolicies, [project]),
-            None => to(endpoint::TestClusterPolicies, []),
+            Some(project) => endpoint::TestProjectPolicies.at([project]),
+            None => endpoint::TestClusterPolicies.at([]),
         };
-        self.ask(request.json(test)?.repeatable()).await
-    }
-
-    /// Returns the certificates of the cluster's authorities.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 409 if there is none yet.
-    pub async fn authorities(&self) -> Result<Authorities, ClientError> {
-        self.ask(to(endpoint::GetAuthorities, [])).await
-    }
-
-    /// Returns the newest line of the audit log of each node.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn audit_chains(&self) -> Result<Chains, ClientError> {
-        self.ask(to(endpoint::GetAuditChains, [])).await
+        self.call(request.json(test)).await
     }
 
     /// Returns lines of the audit log, oldest first.
@@ -138,8 +109,8 @@ impl Client {
     pub async fn audit(&self, query: &AuditQuery<'_>) -> Result<AuditLines, ClientError> {
         let AuditQuery { project, follow, after, since_ms, until_ms, by, action, name, outcome } = *query;
         let request = match project {
-            Some(project) => to(endpoint::ReadProjectAudit, [project]),
-            None => to(endpoint::ReadClusterAudit, []),
+            Some(project) => endpoint::ReadProjectAudit.at([project]),
+            None => endpoint::ReadClusterAudit.at([]),
         };
         let request = request
             .query("follow", [follow])

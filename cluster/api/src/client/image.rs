@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::request::to;
 use super::stream::{ByteStream, Lines};
 use super::{Client, ClientError, Refusal, Upload, within_limit};
 use crate::Page;
@@ -23,9 +22,9 @@ const KERNEL_TIME: Duration = Duration::from_secs(20 * 60);
 macro_rules! of {
     ($owner:expr, $common:ident, $project:ident $(, $name:expr)?) => {
         if $owner == COMMON {
-            to(endpoint::$common, [$($name)?])
+            endpoint::$common.at([$($name)?])
         } else {
-            to(endpoint::$project, [$owner $(, $name)?])
+            endpoint::$project.at([$owner $(, $name)?])
         }
     };
 }
@@ -47,10 +46,8 @@ impl Client {
         name: &str,
         upload: Upload,
     ) -> Result<ImageView, ClientError> {
-        self.ask(
-            of!(owner, ImportImage, ImportProjectImage).query("name", [name]).upload(within_limit(upload)?),
-        )
-        .await
+        self.upload(of!(owner, ImportImage, ImportProjectImage).query("name", [name]), within_limit(upload)?)
+            .await
     }
 
     /// Lists the common images, and then those of the project.
@@ -58,8 +55,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn list_images(&self, project: &str) -> Result<Page<ImageView>, ClientError> {
-        match self.list(to(endpoint::ListProjectImages, [project])).await {
-            Err(error) if leaves_common(&error) => self.list(to(endpoint::ListImages, [])).await,
+        match self.call(endpoint::ListProjectImages.at([project])).await {
+            Err(error) if leaves_common(&error) => self.call(endpoint::ListImages.at([])).await,
             listed => listed,
         }
     }
@@ -69,20 +66,12 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn image(&self, project: &str, name: &str, newest: bool) -> Result<ImageView, ClientError> {
-        match self.ask(to(endpoint::GetProjectImage, [project, name]).flag("linearizable", newest)).await {
+        match self.call(endpoint::GetProjectImage.at([project, name]).flag("linearizable", newest)).await {
             Err(error) if leaves_common(&error) => {
-                self.ask(to(endpoint::GetImage, [name]).flag("linearizable", newest)).await
+                self.call(endpoint::GetImage.at([name]).flag("linearizable", newest)).await
             }
             found => found,
         }
-    }
-
-    /// Returns the common image with this name.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404.
-    pub async fn common_image(&self, name: &str) -> Result<ImageView, ClientError> {
-        self.ask(to(endpoint::GetImage, [name])).await
     }
 
     /// Removes an image.
@@ -90,7 +79,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if a VM needs it.
     pub async fn delete_image(&self, owner: &str, name: &str) -> Result<(), ClientError> {
-        self.delete(of!(owner, DeleteImage, DeleteProjectImage, name)).await
+        self.call(of!(owner, DeleteImage, DeleteProjectImage, name).unread()).await
     }
 
     /// Lets the cluster pull an image from a registry, and returns the image once it is there. Calls
@@ -107,7 +96,7 @@ impl Client {
         pull: &PullImage,
         mut progress: impl FnMut(PullProgress),
     ) -> Result<ImageView, ClientError> {
-        let request = of!(owner, PullImage, PullProjectImage).json(pull)?.repeatable();
+        let request = of!(owner, PullImage, PullProjectImage).json(pull);
         let mut lines = Lines::new(self.download(request).await?);
         loop {
             let line = tokio::time::timeout(SILENCE, lines.next(&self.host)).await;
@@ -127,10 +116,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn save_images(&self, owner: &str, names: &[String]) -> Result<ByteStream, ClientError> {
-        self.download(
-            of!(owner, SaveImages, SaveProjectImages).query("name", names).within(SAVE_TIME).slow()?,
-        )
-        .await
+        self.download(of!(owner, SaveImages, SaveProjectImages).query("name", names).within(SAVE_TIME)).await
     }
 
     /// Gives an image a further name.
@@ -138,7 +124,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 422 if the name has the wrong form.
     pub async fn tag_image(&self, owner: &str, image: &str, name: &str) -> Result<ImageView, ClientError> {
-        self.mutate(of!(owner, TagImage, TagProjectImage, image).json(&TagImage { name: name.to_owned() })?)
+        self.call(of!(owner, TagImage, TagProjectImage, image).json(&TagImage { name: name.to_owned() }))
             .await
     }
 
@@ -148,7 +134,7 @@ impl Client {
     /// See [`ClientError`]; 404, 409 if the image is called `default` or the feature level is too low, 422 if
     /// it has no kernel that can be used.
     pub async fn import_kernel_of(&self, image: &str) -> Result<KernelView, ClientError> {
-        self.mutate(to(endpoint::ImportImageKernel, [image]).within(KERNEL_TIME).slow()?).await
+        self.call(endpoint::ImportImageKernel.at([image]).within(KERNEL_TIME)).await
     }
 
     /// Removes the images that nothing needs, and returns them: those without a name, or `all`. With
@@ -174,6 +160,6 @@ impl Client {
     }
 
     async fn prune(&self, owner: &str, wanted: PruneImages) -> Result<Page<ImageView>, ClientError> {
-        self.mutate(of!(owner, PruneImages, PruneProjectImages).json(&wanted)?).await
+        self.call(of!(owner, PruneImages, PruneProjectImages).json(&wanted)).await
     }
 }

@@ -1,39 +1,19 @@
-//! Calls about outbound rules.
+//! The call that tells a node which addresses an allowed name has.
 
 use hyper::Method;
 
-use super::request::to;
 use super::transport::Call;
 use super::{Client, ClientError};
-use crate::endpoint;
-use crate::outbound::{ADMIT_PATH, Admission, ProjectOutbound};
+use crate::endpoint::Content;
+use crate::outbound::{ADMIT_PATH, Admission};
 
 impl Client {
-    /// Returns the outbound rules of a project.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn outbound(&self, project: &str) -> Result<ProjectOutbound, ClientError> {
-        self.ask(to(endpoint::GetOutbound, [project])).await
-    }
-
-    /// Replaces the outbound rules of a project.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 409 below feature level 18, 422 if a rule could never apply.
-    pub async fn set_outbound(
-        &self,
-        project: &str,
-        outbound: &ProjectOutbound,
-    ) -> Result<ProjectOutbound, ClientError> {
-        self.mutate(to(endpoint::PutOutbound, [project]).json(outbound)?).await
-    }
-
     /// Lets a VM of this host reach the addresses of a name. Only the socket of the name server offers this.
     ///
     /// # Errors
     /// See [`ClientError`]; 409 if agent or netd are down, or do not have the rule yet.
     pub async fn admit(&self, admission: &Admission) -> Result<(), ClientError> {
-        self.send(&mut Call::new(Method::POST, ADMIT_PATH.into()).json(admission)?).await.map(drop)
+        let body = Content::Json(serde_json::to_vec(admission));
+        self.send(&mut Call::new(Method::POST, ADMIT_PATH.into()).with(Some(body))?).await.map(drop)
     }
 }

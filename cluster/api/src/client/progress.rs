@@ -6,7 +6,6 @@ use hyper::Response;
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::request::to;
 use super::transport::{self, Call};
 use super::{Client, ClientError};
 use crate::endpoint;
@@ -46,7 +45,7 @@ impl Client {
                     step = progress.step;
                 }
                 Err(error) if error.retryable() => {}
-                // Older nodes do not have this endpoint.
+                // Without a report of progress, only the time limit is left.
                 Err(_) => sleep_until(deadline).await,
             }
         }
@@ -59,7 +58,7 @@ impl Client {
 
     async fn progress_after(&self, pause: Duration, id: &str) -> Result<RequestProgress, ClientError> {
         sleep(pause).await;
-        let mut call = to(endpoint::GetProgress, [id]).call;
+        let mut call = Call::of(endpoint::GetProgress.at([id]).parts)?;
         transport::json(&self.host, transport::send(&self.host, &mut call).await?).await
     }
 }

@@ -9,8 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::error::ClientError;
 use super::host::Host;
-use super::request::to;
-use super::transport;
+use super::transport::{self, Call};
 use crate::endpoint;
 use crate::retry::Pauses;
 use crate::watch::{Change, Event, Kind};
@@ -118,9 +117,8 @@ impl Watch {
 
     async fn step(&mut self) -> Result<Event, ClientError> {
         if self.lines.is_none() {
-            let mut call =
-                to(endpoint::Watch, []).query("after", [self.after]).query("kinds", &self.kinds).call;
-            let response = transport::send(&self.host, &mut call).await?;
+            let request = endpoint::Watch.at([]).query("after", [self.after]).query("kinds", &self.kinds);
+            let response = transport::send(&self.host, &mut Call::of(request.parts)?).await?;
             let stream = ByteStream::new(self.host.clone(), response.into_body());
             self.lines = Some(Lines::new(stream));
         }

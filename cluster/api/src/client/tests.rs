@@ -82,8 +82,8 @@ const VM: &str = r#"{"id":"01ARZ3NDEKTSV4RRFFQ69G5FAV","name":"web","project":"d
 #[tokio::test]
 async fn names_of_users_are_escaped_in_paths_and_queries() {
     let server = Server::with(vec![answer("200 OK", VM), answer("200 OK", r#"{"items":[],"revision":1}"#)]);
-    server.client.vm("a/b", "web?x=1#y z").await.unwrap();
-    server.client.list_vms("p", &["k=a&b".into()]).await.unwrap();
+    server.client.call(endpoint::GetVm.at(["a/b", "web?x=1#y z"])).await.unwrap();
+    server.client.call(endpoint::ListVms.at(["p"]).labelled(&["k=a&b".into()])).await.unwrap();
     let seen = server.seen();
     assert!(seen[0].starts_with("GET /v1/projects/a%2Fb/vms/web%3Fx%3D1%23y%20z HTTP/1.1"), "{}", seen[0]);
     assert!(seen[1].starts_with("GET /v1/projects/p/vms?label=k%3Da%26b HTTP/1.1"), "{}", seen[1]);
@@ -92,7 +92,7 @@ async fn names_of_users_are_escaped_in_paths_and_queries() {
 #[tokio::test]
 async fn a_refusal_keeps_all_details_from_the_node() {
     let server = Server::with(vec![refused("409 Conflict", false)]);
-    let error = server.client.vm("p", "web").await.unwrap_err();
+    let error = server.client.call(endpoint::GetVm.at(["p", "web"])).await.unwrap_err();
     assert_eq!((error.status(), error.suggestion().as_deref()), (Some(409), Some("another name")));
     let refusal = error.refusal().unwrap();
     assert_eq!((refusal.error.request_id.as_str(), refusal.error.details[0].field.as_str()), ("r7", "name"));
@@ -103,7 +103,7 @@ async fn a_refusal_keeps_all_details_from_the_node() {
 async fn a_retryable_refusal_is_tried_again_with_the_same_idempotency_key() {
     let server =
         Server::with(vec![refused("503 Busy", true), refused("503 Busy", true), answer("200 OK", VM)]);
-    server.client.start_vm("p", "web").await.unwrap();
+    server.client.call(endpoint::StartVm.at(["p", "web"])).await.unwrap();
     let keys: Vec<String> = server
         .seen()
         .iter()
@@ -114,12 +114,32 @@ async fn a_retryable_refusal_is_tried_again_with_the_same_idempotency_key() {
 }
 
 #[tokio::test]
+async fn the_declaration_decides_about_keys_repetitions_and_progress() {
+    /// The number of requests after an unknown outcome, and whether they have a key and a progress id.
+    async fn sent<I: Complete, O>(request: Request<I, O>) -> (usize, bool, bool) {
+        let unknown = r#"{"error":"outcome_unknown","message":"m","request_id":"r","retryable":true}"#;
+        let server = Server::with(vec![answer("503 Busy", unknown), answer("200 OK", "{}")]);
+        let is_ok = server.client.call(request.unread()).await.is_ok();
+        let seen = server.seen();
+        assert_eq!(is_ok, seen.len() == 2);
+        (seen.len(), seen[0].contains(crate::IDEMPOTENCY_HEADER), seen[0].contains(crate::PROGRESS_HEADER))
+    }
+    let (update, patch) = (|| endpoint::UpdateVm.at(["p", "web"]), serde_json::json!({}));
+    assert_eq!(sent(endpoint::GetVm.at(["p", "web"])).await, (2, false, false));
+    assert_eq!(sent(endpoint::DeleteVm.at(["p", "web"])).await, (2, true, false));
+    assert_eq!(sent(endpoint::CordonNode.at(["one"])).await, (2, false, false));
+    assert_eq!(sent(endpoint::DeleteNode.at(["one"])).await, (1, false, false));
+    assert_eq!(sent(update().for_real().json(&patch)).await, (2, true, true));
+    assert_eq!(sent(update().dry_run().json(&patch)).await, (2, true, false));
+}
+
+#[tokio::test]
 async fn a_call_and_a_watch_wait_as_long_as_the_node_asks() {
     let limited = || refused("429 Too Many Requests\r\nretry-after: 1", true);
     let call = async {
         let server = Server::with(vec![limited(), answer("200 OK", VM)]);
         let begin = std::time::Instant::now();
-        server.client.vm("p", "web").await.unwrap();
+        server.client.call(endpoint::GetVm.at(["p", "web"])).await.unwrap();
         begin.elapsed()
     };
     let watch = async {
@@ -137,7 +157,7 @@ async fn a_change_that_may_have_been_made_is_sent_again_only_with_an_idempotency
     let unknown =
         || answer("503 Unknown", r#"{"error":"outcome_unknown","message":"no majority","retryable":true}"#);
     let server = Server::with(vec![unknown(), answer("200 OK", VM)]);
-    server.client.start_vm("p", "web").await.unwrap();
+    server.client.call(endpoint::StartVm.at(["p", "web"])).await.unwrap();
     assert_eq!(server.seen().len(), 2);
     let server = Server::with(vec![unknown(), answer("201 Created", "{}")]);
     let error = server.client.create_token("join-tokens", &CreateToken::default()).await.unwrap_err();
@@ -156,7 +176,7 @@ async fn a_wait_that_timed_out_is_not_retried() {
 async fn a_node_that_is_not_ready_still_reports_its_health() {
     let body = r#"{"ready":false,"leader":null,"agent":false,"problems":["no leader is known"]}"#;
     let server = Server::with(vec![answer("503 Service Unavailable", body)]);
-    let health = server.client.health().await.unwrap();
+    let health = server.client.call(endpoint::GetHealth.at([])).await.unwrap();
     assert_eq!((health.ready, health.problems.len()), (false, 1));
 }
 
@@ -167,10 +187,13 @@ async fn responses_that_are_not_from_this_api_are_reported_as_such() {
         answer("200 OK", "<html>hello</html>"),
         b"SSH-2.0-OpenSSH\r\n".to_vec(),
     ]);
-    let error = server.client.vm("p", "web").await.unwrap_err();
+    let error = server.client.call(endpoint::GetVm.at(["p", "web"])).await.unwrap_err();
     assert!(matches!(&error, ClientError::Foreign { what, .. } if what.contains("proxy")), "{error}");
-    assert!(matches!(server.client.vm("p", "web").await, Err(ClientError::Unreadable { .. })));
-    let error = server.client.vm("p", "web").await.unwrap_err();
+    assert!(matches!(
+        server.client.call(endpoint::GetVm.at(["p", "web"])).await,
+        Err(ClientError::Unreadable { .. })
+    ));
+    let error = server.client.call(endpoint::GetVm.at(["p", "web"])).await.unwrap_err();
     assert!(matches!(error, ClientError::Broken { .. }), "{error}");
     assert!(error.suggestion().is_some());
 }
@@ -179,13 +202,13 @@ async fn responses_that_are_not_from_this_api_are_reported_as_such() {
 async fn errors_about_missing_or_dead_sockets_suggest_the_next_step() {
     let server = Server::with(vec![]);
     let missing = Client::new(Host::Unix(server.path.with_file_name("other.sock")));
-    let advice = missing.version().await.unwrap_err().suggestion().unwrap();
+    let advice = missing.call(endpoint::GetVersion.at([])).await.unwrap_err().suggestion().unwrap();
     assert!(advice.contains("no such socket") && advice.contains("blixard dev"), "{advice}");
     // The listener is closed, but its file remains.
     while UnixStream::connect(&server.path).await.is_ok() {
         tokio::task::yield_now().await;
     }
-    let advice = server.client.version().await.unwrap_err().suggestion().unwrap();
+    let advice = server.client.call(endpoint::GetVersion.at([])).await.unwrap_err().suggestion().unwrap();
     assert!(advice.contains("no process listens"), "{advice}");
 }
 
@@ -195,7 +218,7 @@ async fn all_pages_of_a_list_are_one_list_with_the_revision_of_the_first() {
         answer("200 OK", &format!(r#"{{"items":[{VM}],"cursor":"a b","revision":5}}"#)),
         answer("200 OK", &format!(r#"{{"items":[{VM}],"revision":9}}"#)),
     ]);
-    let page = server.client.list_vms("p", &["a=b".into()]).await.unwrap();
+    let page = server.client.call(endpoint::ListVms.at(["p"]).labelled(&["a=b".into()])).await.unwrap();
     assert_eq!((page.items.len(), page.revision, page.cursor), (2, 5, None));
     assert!(server.seen()[1].starts_with("GET /v1/projects/p/vms?label=a%3Db&cursor=a%20b HTTP"));
 }

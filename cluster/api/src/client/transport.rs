@@ -13,6 +13,7 @@ use super::early_answer::ReadFirst;
 use super::error::{ClientError, Refusal};
 use super::host::Host;
 use super::upload::{RequestBody, Upload};
+use crate::endpoint::{Content, Parts, Property};
 use crate::{ApiError, BODY_BYTES_MAX, IDEMPOTENCY_HEADER, PROGRESS_HEADER, UPGRADE};
 
 /// Longest JSON response in bytes.
@@ -65,37 +66,39 @@ impl Call {
         }
     }
 
-    pub fn json(mut self, body: &impl serde::Serialize) -> Result<Self, ClientError> {
-        let bytes = serde_json::to_vec(body).map_err(|e| ClientError::BadRequest(e.to_string()))?;
-        if bytes.len() > BODY_BYTES_MAX {
-            let why = format!("its body has {} bytes, the limit is {BODY_BYTES_MAX}", bytes.len());
-            return Err(ClientError::BadRequest(why));
+    /// The call for a request, with the repetitions and the time limit that its endpoint declares.
+    pub fn of(parts: Parts) -> Result<Self, ClientError> {
+        let Parts { declaration, path, body, if_generation, time, is_dry_run } = parts;
+        let mut call = Self::new(declaration.method.clone(), path).with(body)?;
+        call.if_generation = if_generation;
+        call.time = time.or(call.time);
+        call.or_503 = declaration.properties.iter().any(|it| matches!(it, Property::Status(503, _)));
+        if declaration.has(Property::Repeatable) {
+            call.repeatable = true;
+        } else if declaration.has(Property::Keyed) && !declaration.has(Property::NotRepeated) {
+            (call.idempotency, call.repeatable) = (Some(format!("{:032x}", super::random()?)), true);
         }
-        self.json = Some(bytes.into());
-        Ok(self)
+        if declaration.has(Property::Slow) && !is_dry_run { call.slow() } else { Ok(call) }
     }
 
-    /// Adds a short body that is not JSON.
-    pub fn bytes(self, body: Vec<u8>) -> Self {
-        Self { json: Some(body.into()), is_binary: true, ..self }
-    }
-
-    /// Adds an idempotency key, with which the cluster executes the call only once.
-    pub fn with_key(mut self) -> Result<Self, ClientError> {
-        self.idempotency = Some(format!("{:032x}", super::random()?));
-        Ok(self.repeatable())
+    /// Adds a short body.
+    pub fn with(self, body: Option<Content>) -> Result<Self, ClientError> {
+        match body {
+            None => Ok(self),
+            Some(Content::Bytes(bytes)) => Ok(Self { json: Some(bytes.into()), is_binary: true, ..self }),
+            Some(Content::Json(Ok(bytes))) if bytes.len() > BODY_BYTES_MAX => {
+                let why = format!("its body has {} bytes, the limit is {BODY_BYTES_MAX}", bytes.len());
+                Err(ClientError::BadRequest(why))
+            }
+            Some(Content::Json(Ok(bytes))) => Ok(Self { json: Some(bytes.into()), ..self }),
+            Some(Content::Json(Err(error))) => Err(ClientError::BadRequest(error.to_string())),
+        }
     }
 
     /// For calls with slow steps: their time limit begins again whenever the node makes progress.
     pub fn slow(mut self) -> Result<Self, ClientError> {
         self.progress = Some(format!("{:032x}", super::random()?)).zip(self.time.take());
         Ok(self)
-    }
-
-    /// For changes that have the same effect when they are made twice.
-    pub fn repeatable(mut self) -> Self {
-        self.repeatable = true;
-        self
     }
 
     fn request(&mut self, host: &Host) -> Result<Request<RequestBody>, ClientError> {
@@ -195,13 +198,18 @@ pub(super) async fn upgraded(host: &Host, response: Response<Incoming>) -> Resul
     stream.map(TokioIo::new).map_err(|source| ClientError::Broken { host: host.clone(), source })
 }
 
+/// Reads the whole body of a successful response.
+pub(super) async fn body(host: &Host, response: Response<Incoming>) -> Result<Vec<u8>, ClientError> {
+    collect(host, response.into_body(), ANSWER_BYTES_MAX).await
+}
+
 /// Reads the whole body of a successful response as JSON.
 pub(super) async fn json<T: DeserializeOwned>(
     host: &Host,
     response: Response<Incoming>,
 ) -> Result<T, ClientError> {
-    let bytes = collect(host, response.into_body(), ANSWER_BYTES_MAX).await?;
-    crate::tolerant::decode(&bytes).map_err(|source| ClientError::Unreadable { host: host.clone(), source })
+    crate::tolerant::decode(&body(host, response).await?)
+        .map_err(|source| ClientError::Unreadable { host: host.clone(), source })
 }
 
 async fn collect(host: &Host, mut body: Incoming, limit: usize) -> Result<Vec<u8>, ClientError> {

@@ -1,11 +1,12 @@
-//! Makes changes work with nodes of earlier and later versions.
+//! Changes a whole value without losing the fields that only a later version knows.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::request::Request;
-use super::{Client, ClientError, transport};
+use super::transport::{self, Call};
+use super::{Client, ClientError};
+use crate::endpoint::Request;
 use crate::endpoint::body::{Json, NoBody};
 use crate::tolerant;
 use crate::update::{difference, merge};
@@ -23,29 +24,22 @@ impl<T: Serialize> Edited<T> {
     }
 
     /// Makes the value the body of a request.
-    pub fn put<O>(&self, mut request: Request<Json<T>, O>) -> Result<Request<Json<T>, O>, ClientError> {
+    pub fn put<O>(&self, request: Request<Json<T>, O>) -> Request<NoBody, O> {
         let mut whole = self.whole.clone();
         merge(&mut whole, difference(&self.before, &json!(self.value)));
-        request.call = request.call.json(&whole)?;
-        Ok(request)
+        request.json_in_place(&whole)
     }
 }
 
 impl Client {
-    async fn read_as<T: DeserializeOwned, O>(
-        &self,
-        mut request: Request<NoBody, O>,
-    ) -> Result<T, ClientError> {
-        transport::json(&self.host, self.send(&mut request.call).await?).await
-    }
-
     /// Reads the part of a response at a JSON pointer, to change it.
     pub(super) async fn edit<T: Serialize + DeserializeOwned, O>(
         &self,
         request: Request<NoBody, O>,
         pointer: &str,
     ) -> Result<Edited<T>, ClientError> {
-        let response: Value = self.read_as(request).await?;
+        let response: Value =
+            transport::json(&self.host, self.send(&mut Call::of(request.parts)?).await?).await?;
         let whole = response.pointer(pointer).cloned().unwrap_or_else(|| json!({}));
         let value: T = tolerant::decode(whole.to_string().as_bytes())
             .map_err(|source| ClientError::Unreadable { host: self.host.clone(), source })?;

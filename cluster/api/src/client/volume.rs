@@ -3,15 +3,14 @@
 
 use std::time::Duration;
 
-use super::request::to;
 use super::stream::ByteStream;
 use super::{Client, ClientError, Upload, WAIT_SLACK};
+use crate::WAIT_MS_MAX;
 use crate::endpoint;
 use crate::volume::{
-    AdoptDisk, AdoptVolume, AttachDisk, AttachVolume, CreateVolume, DiskFormat, GrowVolume, NamedVolume,
-    RestoreSnapshot, VolumeList,
+    AdoptDisk, AdoptVolume, AttachDisk, AttachVolume, DiskFormat, GrowVolume, NamedVolume, RestoreSnapshot,
+    VolumeList,
 };
-use crate::{Page, WAIT_MS_MAX};
 
 /// Longest time until an export begins or a disk is restored: the node may copy the volume first.
 const COPY_TIME: Duration = Duration::from_secs(10 * 60);
@@ -22,9 +21,9 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404 if there is no such node.
     pub async fn list_volumes(&self, project: &str, node: Option<&str>) -> Result<VolumeList, ClientError> {
-        match self.ask(to(endpoint::ListKeptVolumes, []).query("node", node)).await {
+        match self.call(endpoint::ListKeptVolumes.at([]).query("node", node)).await {
             Err(error) if error.status() == Some(403) => {
-                self.ask(to(endpoint::ListKeptDisks, [project]).query("node", node)).await
+                self.call(endpoint::ListKeptDisks.at([project]).query("node", node)).await
             }
             other => other,
         }
@@ -35,9 +34,9 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn delete_volume(&self, project: &str, id: &str) -> Result<(), ClientError> {
-        match self.delete(to(endpoint::DeleteKeptVolume, [id])).await {
+        match self.call(endpoint::DeleteKeptVolume.at([id])).await {
             Err(error) if error.status() == Some(403) => {
-                self.delete(to(endpoint::DeleteKeptDisk, [project, id])).await
+                self.call(endpoint::DeleteKeptDisk.at([project, id])).await
             }
             other => other,
         }
@@ -48,10 +47,10 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM is not stopped or is on another node.
     pub async fn attach_volume(&self, id: &str, wanted: &AttachVolume) -> Result<(), ClientError> {
-        match self.mutate(to(endpoint::AttachKeptVolume, [id]).json(wanted)?).await.map(drop) {
+        match self.call(endpoint::AttachKeptVolume.at([id]).json(wanted)).await {
             Err(error) if error.status() == Some(403) => {
-                let request = to(endpoint::AttachKeptDisk, [wanted.project.as_str(), id]);
-                self.mutate(request.json(&AttachDisk { vm: wanted.vm.clone() })?).await.map(drop)
+                let request = endpoint::AttachKeptDisk.at([wanted.project.as_str(), id]);
+                self.call(request.json(&AttachDisk { vm: wanted.vm.clone() })).await
             }
             other => other,
         }
@@ -62,46 +61,13 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if it was the disk of a VM or the name is taken.
     pub async fn adopt_volume(&self, id: &str, wanted: &AdoptVolume) -> Result<NamedVolume, ClientError> {
-        match self.mutate(to(endpoint::AdoptKeptVolume, [id]).json(wanted)?).await {
+        match self.call(endpoint::AdoptKeptVolume.at([id]).json(wanted)).await {
             Err(error) if error.status() == Some(403) => {
-                let request = to(endpoint::AdoptKeptDisk, [wanted.project.as_str(), id]);
-                self.mutate(request.json(&AdoptDisk { name: wanted.name.clone() })?).await
+                let request = endpoint::AdoptKeptDisk.at([wanted.project.as_str(), id]);
+                self.call(request.json(&AdoptDisk { name: wanted.name.clone() })).await
             }
             other => other,
         }
-    }
-
-    /// Creates a named volume, a clone or a snapshot. Returns before its node has made it.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404 if the source is unknown, 409 if the name is taken, 422 if a field is
-    /// invalid, 507 without capacity.
-    pub async fn create_volume(
-        &self,
-        project: &str,
-        volume: &CreateVolume,
-    ) -> Result<NamedVolume, ClientError> {
-        self.mutate(to(endpoint::CreateVolume, [project]).json(volume)?).await
-    }
-
-    /// Lists the named volumes of a project that have all of `labels` (`key=value`), sorted by name.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404 if the node is older than named volumes.
-    pub async fn list_named_volumes(
-        &self,
-        project: &str,
-        labels: &[String],
-    ) -> Result<Page<NamedVolume>, ClientError> {
-        self.list(to(endpoint::ListVolumes, [project]).query("label", labels)).await
-    }
-
-    /// Returns one named volume.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404.
-    pub async fn named_volume(&self, project: &str, name: &str) -> Result<NamedVolume, ClientError> {
-        self.ask(to(endpoint::GetVolume, [project, name])).await
     }
 
     /// Returns a named volume once its node has created it, or has a problem with that.
@@ -115,21 +81,8 @@ impl Client {
         time: Duration,
     ) -> Result<NamedVolume, ClientError> {
         let ms = u64::try_from(time.as_millis()).unwrap_or(WAIT_MS_MAX).min(WAIT_MS_MAX);
-        let request = to(endpoint::GetVolume, [project, name]).query("wait", ["exists"]);
-        self.ask(request.query("timeout_ms", [ms]).within(Duration::from_millis(ms) + WAIT_SLACK)).await
-    }
-
-    /// Deletes a named volume with all data on it, and with `snapshots` also its snapshots.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404, 409 if a VM uses it.
-    pub async fn delete_named_volume(
-        &self,
-        project: &str,
-        name: &str,
-        snapshots: bool,
-    ) -> Result<(), ClientError> {
-        self.delete(to(endpoint::DeleteVolume, [project, name]).flag("snapshots", snapshots)).await
+        let request = endpoint::GetVolume.at([project, name]).query("wait", ["exists"]);
+        self.call(request.query("timeout_ms", [ms]).within(Duration::from_millis(ms) + WAIT_SLACK)).await
     }
 
     /// Grows a named volume. A VM that mounts it has the room after its next start.
@@ -142,7 +95,7 @@ impl Client {
         name: &str,
         size_mib: u64,
     ) -> Result<NamedVolume, ClientError> {
-        self.mutate(to(endpoint::GrowVolume, [project, name]).json(&GrowVolume { size_mib })?).await
+        self.call(endpoint::GrowVolume.at([project, name]).json(&GrowVolume { size_mib })).await
     }
 
     /// Returns the content of a named volume or snapshot: a raw disk.
@@ -150,8 +103,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if it has no content yet.
     pub async fn export_volume(&self, project: &str, name: &str) -> Result<ByteStream, ClientError> {
-        self.download(to(endpoint::ExportVolume, [project, name]).repeatable().within(COPY_TIME).slow()?)
-            .await
+        self.download(endpoint::ExportVolume.at([project, name]).within(COPY_TIME)).await
     }
 
     /// Like [`Self::export_volume`], in this format.
@@ -164,8 +116,8 @@ impl Client {
         name: &str,
         format: DiskFormat,
     ) -> Result<ByteStream, ClientError> {
-        let request = to(endpoint::ExportVolume, [project, name]).query("format", [format.word()]);
-        self.download(request.repeatable().within(COPY_TIME).slow()?).await
+        let request = endpoint::ExportVolume.at([project, name]).query("format", [format.word()]);
+        self.download(request.within(COPY_TIME)).await
     }
 
     /// Returns the disk of a stopped VM.
@@ -178,8 +130,8 @@ impl Client {
         name: &str,
         format: DiskFormat,
     ) -> Result<ByteStream, ClientError> {
-        let request = to(endpoint::ExportVmDisk, [project, name]).query("format", [format.word()]);
-        self.download(request.repeatable().within(COPY_TIME).slow()?).await
+        let request = endpoint::ExportVmDisk.at([project, name]).query("format", [format.word()]);
+        self.download(request.within(COPY_TIME)).await
     }
 
     /// Fills a named volume that was created for an import. `disk` is a raw or sparse disk with an ext4 file
@@ -193,7 +145,7 @@ impl Client {
         name: &str,
         disk: Upload,
     ) -> Result<NamedVolume, ClientError> {
-        self.ask(to(endpoint::ImportVolume, [project, name]).upload(disk)).await
+        self.upload(endpoint::ImportVolume.at([project, name]), disk).await
     }
 
     /// Puts a copy of a snapshot in the place of the disk of a stopped VM. Its previous disk becomes a
@@ -207,7 +159,7 @@ impl Client {
         name: &str,
         body: &RestoreSnapshot,
     ) -> Result<(), ClientError> {
-        let request = to(endpoint::RestoreSnapshot, [project, name]).json(body)?;
-        self.send(&mut request.within(COPY_TIME).slow()?.call).await.map(drop)
+        let request = endpoint::RestoreSnapshot.at([project, name]).json(body);
+        self.call(request.within(COPY_TIME)).await
     }
 }

@@ -1,12 +1,11 @@
 //! Calls that show what VMs and hosts do: use, events and logs.
 
 use super::host::Host;
-use super::request::to;
 use super::stream::{ByteStream, Lines, SILENCE};
 use super::{Client, ClientError};
 use crate::endpoint;
 use crate::event::Event;
-use crate::stats::{StatsList, UsageHistory};
+use crate::stats::UsageHistory;
 
 /// Which part of a log to read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -53,7 +52,8 @@ impl Client {
         query: &LogsQuery<'_>,
     ) -> Result<ByteStream, ClientError> {
         let LogsQuery { follow, tail, stream, since_ms, until_ms, timestamps } = *query;
-        let request = to(endpoint::GetVmLogs, [project, name])
+        let request = endpoint::GetVmLogs
+            .at([project, name])
             .query("follow", [follow])
             .query("tail", tail)
             .query("stream", stream)
@@ -63,28 +63,12 @@ impl Client {
         self.download(request).await
     }
 
-    /// Returns what hosts and running VMs use: of all nodes and projects, or of one.
-    ///
-    /// # Errors
-    /// See [`ClientError`]; 404 if there is no such node.
-    pub async fn stats(&self, project: Option<&str>, node: Option<&str>) -> Result<StatsList, ClientError> {
-        self.ask(to(endpoint::GetStats, []).query("project", project).query("node", node)).await
-    }
-
     /// Returns what a VM has used recently.
     ///
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn usage_history(&self, project: &str, vm: &str) -> Result<UsageHistory, ClientError> {
-        self.ask(to(endpoint::GetUsageHistory, []).query("project", [project]).query("vm", [vm])).await
-    }
-
-    /// Like [`Client::stats`] for all nodes, but they may return only processor time.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn cpu_stats(&self, project: Option<&str>) -> Result<StatsList, ClientError> {
-        self.ask(to(endpoint::GetStats, []).flag("cpu_only", true).query("project", project)).await
+        self.call(endpoint::GetUsageHistory.at([]).query("project", [project]).query("vm", [vm])).await
     }
 
     /// Returns events, oldest first.
@@ -93,7 +77,8 @@ impl Client {
     /// See [`ClientError`].
     pub async fn events(&self, query: &EventsQuery<'_>) -> Result<Events, ClientError> {
         let EventsQuery { follow, after, since_ms, until_ms, project } = *query;
-        let request = to(endpoint::ListEvents, [])
+        let request = endpoint::ListEvents
+            .at([])
             .query("follow", [follow])
             .query("after", after)
             .query("since_ms", since_ms)

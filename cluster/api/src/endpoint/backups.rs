@@ -20,12 +20,13 @@ endpoints! {
     /// Add or change a target, and list the backups that it has
     PutBackupTarget: PUT "/v1/backup-targets/{name}", BackupTargetPut,
         Json<backup::PutBackupTarget> => Json<backup::BackupTargetView>, [
-            Keyed, Slow, Conditional, Tagged, Fails(&[507]),
+            Keyed, Repeatable, Slow, Conditional, Tagged, Fails(&[507]),
         ];
 
     /// List the backups of a target again, and begin to check and prune it
     SyncBackupTarget: POST "/v1/backup-targets/{name}:sync", BackupTargetSync,
-        NoBody => Json<backup::BackupTargetView>, [Keyed, Slow, Conditional, Tagged, Fails(&[507])];
+        NoBody => Json<backup::BackupTargetView>,
+        [Keyed, Repeatable, Slow, Conditional, Tagged, Fails(&[507])];
 
     /// Forget a target and its backups, without deleting data
     DeleteBackupTarget: DELETE "/v1/backup-targets/{name}", BackupTargetDelete,
@@ -33,7 +34,7 @@ endpoints! {
 
     /// Read the key that opens the cluster's backups
     ReadRecoveryKey: POST "/v1/cluster:recovery-key", ClusterReadRecoveryKey,
-        NoBody => Json<backup::RecoveryKey>, [Fails(&[409])];
+        NoBody => Json<backup::RecoveryKey>, [Repeatable, Fails(&[409])];
 
     /// List the backups of a project, in the order of their ids
     ListBackups: GET "/v1/projects/{project}/backups", BackupRead,

@@ -17,34 +17,36 @@ endpoints! {
 
     /// Let other nodes join this one
     InitCluster: POST "/v1/cluster:init", ClusterInit,
-        Json<cluster::InitCluster> => Json<cluster::ClusterStatus>, [LOCAL, Keyed, Conditional];
+        Json<cluster::InitCluster> => Json<cluster::ClusterStatus>, [LOCAL, Keyed, NotRepeated, Conditional];
 
     /// Let this node join a cluster
     JoinCluster: POST "/v1/node:join", NodeJoin,
-        Json<cluster::JoinCluster> => Json<cluster::Admission>, [LOCAL, Keyed, Conditional, Fails(&[507])];
+        Json<cluster::JoinCluster> => Json<cluster::Admission>,
+        [LOCAL, Keyed, NotRepeated, Conditional, Fails(&[507])];
 
     /// Admit a new node
     AdmitNode: POST "/v1/cluster:join", NodeJoin,
         Json<cluster::Applicant> => Json<cluster::Admission>, [
             Note("A new node sends this request, with the secret of a join token instead of an API token."),
-            JoinToken, Conditional, Fails(&[409, 507]),
+            JoinToken, Repeatable, Conditional, Fails(&[409, 507]),
         ];
 
     /// Make another voter the leader
     TransferLeader: POST "/v1/cluster:transfer-leader", ClusterTransferLeader,
-        Json<cluster::TransferLeader> => Json<cluster::ClusterStatus>, [Keyed, Conditional, Fails(&[404])];
+        Json<cluster::TransferLeader> => Json<cluster::ClusterStatus>,
+        [Keyed, NotRepeated, Conditional, Fails(&[404])];
 
     /// Begin to replace the authority
     RotateAuthority: POST "/v1/cluster:rotate-authority", ClusterRotateAuthority,
-        NoBody => Json<cluster::ClusterStatus>, [Keyed, Conditional, Tagged];
+        NoBody => Json<cluster::ClusterStatus>, [Keyed, NotRepeated, Conditional, Tagged];
 
     /// Raise the feature level
     RaiseLevel: POST "/v1/cluster:raise-level", ClusterRaiseLevel,
-        Json<cluster::RaiseLevel> => Json<cluster::ClusterStatus>, [Keyed, Conditional, Tagged];
+        Json<cluster::RaiseLevel> => Json<cluster::ClusterStatus>, [Keyed, Repeatable, Conditional, Tagged];
 
     /// Limit how many nodes are declared down
     LimitDown: POST "/v1/cluster:limit-down", ClusterLimitDown,
-        Json<cluster::DownLimit> => Json<cluster::ClusterStatus>, [Keyed, Conditional, Tagged];
+        Json<cluster::DownLimit> => Json<cluster::ClusterStatus>, [Keyed, Repeatable, Conditional, Tagged];
 
     /// List moves that would even out the load of the nodes
     GetRebalancePlan: GET "/v1/cluster/rebalance-plan", NodeRead,

@@ -1,8 +1,8 @@
 //! What is declared about an endpoint, apart from its bodies.
 
 use hyper::Method;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::escape;
 use crate::action::Action;
 
 /// The description of an endpoint.
@@ -25,14 +25,9 @@ pub struct Declaration {
 }
 
 impl Declaration {
-    /// The number of parameters in the path.
-    pub(super) const fn parameters(&self) -> usize {
-        let (mut bytes, mut count) = (self.path.as_bytes(), 0);
-        while let [first, rest @ ..] = bytes {
-            count += (*first == b'{') as usize;
-            bytes = rest;
-        }
-        count
+    /// Whether it has this property.
+    pub fn has(&self, property: Property) -> bool {
+        self.properties.contains(&property)
     }
 
     /// The path with these values for its parameters, in their order.
@@ -45,6 +40,22 @@ impl Declaration {
         }
         path
     }
+}
+
+/// The number of parameters in a path.
+pub(super) const fn parameters(path: &str) -> usize {
+    let (mut bytes, mut count) = (path.as_bytes(), 0);
+    while let [first, rest @ ..] = bytes {
+        count += (*first == b'{') as usize;
+        bytes = rest;
+    }
+    count
+}
+
+/// Percent-encodes everything but unreserved characters (RFC 3986 section 2.3).
+pub(crate) fn escape(text: &str) -> String {
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, RESERVED).collect()
 }
 
 /// Endpoints that belong together. Generators make a module or a class of each group.
@@ -75,8 +86,12 @@ pub enum Property {
     Labelled,
     /// It takes `follow`, `since_ms` and `until_ms`.
     Timed,
-    /// It takes an idempotency key.
+    /// It takes an idempotency key. Our client sends one, and so can repeat a request of unknown outcome.
     Keyed,
+    /// Two equal requests have the effect of one, so our client repeats them without a key.
+    Repeatable,
+    /// Our client sends no key, and leaves it to the user to repeat a request of unknown outcome.
+    NotRepeated,
     /// It takes `If-Match`.
     Conditional,
     /// It may have slow steps, whose progress a client can ask for.

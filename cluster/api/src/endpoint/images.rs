@@ -55,7 +55,7 @@ endpoints! {
     /// Download an image from a registry
     PullImage: POST "/v1/images:pull", ImagePull,
         Json<image::PullImage> => Lines<image::PullEvent>, [
-            Keyed, Conditional,
+            Keyed, Repeatable, Conditional,
             Status(200, "One event on each line. The last one is `done` or `failed`."),
             Fails(&[404, 507]),
         ];
@@ -100,7 +100,7 @@ endpoints! {
     /// Download an image from a registry for a project
     PullProjectImage: POST "/v1/projects/{project}/images:pull", ProjectImagePull,
         Json<image::PullImage> => Lines<image::PullEvent>, [
-            Keyed, Conditional,
+            Keyed, Repeatable, Conditional,
             Status(200, "One event on each line. The last one is `done` or `failed`."),
             Fails(&[404, 507]),
         ];

@@ -22,6 +22,16 @@ macro_rules! endpoints {
             #[derive(Debug, Clone, Copy)]
             pub struct $name;
 
+            impl $name {
+                /// Begins a request, with these values for the parameters of the path.
+                pub fn at(
+                    self,
+                    values: [&str; super::declaration::parameters($path)],
+                ) -> super::Request<$request, $response> {
+                    super::Request::new(<Self as super::Endpoint>::DECLARATION, &values)
+                }
+            }
+
             impl super::Endpoint for $name {
                 type Request = $request;
                 type Response = $response;
@@ -42,6 +52,7 @@ macro_rules! endpoints {
 
 pub mod body;
 mod declaration;
+mod request;
 
 mod addresses;
 mod backup_restores;
@@ -82,6 +93,7 @@ pub use self::addresses::*;
 pub use self::backup_restores::*;
 pub use self::backups::*;
 pub use self::cluster::*;
+pub(crate) use self::declaration::escape;
 pub use self::declaration::{Declaration, Form, Group, Property};
 pub use self::history::*;
 pub use self::images::*;
@@ -94,6 +106,8 @@ pub use self::nodes::*;
 pub use self::policies::*;
 pub use self::probes::*;
 pub use self::projects::*;
+pub use self::request::Request;
+pub(crate) use self::request::{Content, Parts};
 pub use self::schedules::*;
 pub use self::secrets::*;
 pub use self::server::*;
@@ -147,14 +161,7 @@ pub trait Endpoint: Copy + Send + Sync + 'static {
 
     /// The path with these values for its parameters.
     fn path<const N: usize>(self, values: [&str; N]) -> String {
-        const { assert!(N == Self::DECLARATION.parameters(), "each parameter of the path needs one value") };
+        const { assert!(N == declaration::parameters(Self::DECLARATION.path), "one value for each parameter") };
         Self::DECLARATION.path_with(&values)
     }
-}
-
-/// Percent-encodes everything but unreserved characters (RFC 3986 section 2.3).
-pub(crate) fn escape(text: &str) -> String {
-    use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-    utf8_percent_encode(text, RESERVED).collect()
 }

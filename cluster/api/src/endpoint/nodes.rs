@@ -16,11 +16,11 @@ endpoints! {
 
     /// Place no more VMs on a node
     CordonNode: POST "/v1/nodes/{name}:cordon", NodeCordon,
-        IgnoredBody => Json<cluster::NodeView>, [Keyed, Conditional, Tagged];
+        IgnoredBody => Json<cluster::NodeView>, [Keyed, Repeatable, Conditional, Tagged];
 
     /// Place VMs on a node again, and end a drain
     UncordonNode: POST "/v1/nodes/{name}:uncordon", NodeUncordon,
-        IgnoredBody => Json<cluster::NodeView>, [Keyed, Conditional, Tagged];
+        IgnoredBody => Json<cluster::NodeView>, [Keyed, Repeatable, Conditional, Tagged];
 
     /// Move the VMs of a node away
     DrainNode: POST "/v1/nodes/{name}:drain", NodeDrain,
@@ -60,7 +60,7 @@ endpoints! {
             Note("While a living node has the last copy of an image or a kernel, the request waits for 10 s. \
                   It then gets 409 with details of the code `last_copy`, and can be repeated."),
             Query("force", Flag, "Give up last copies, and kept disks."),
-            Keyed, Conditional, Tagged,
+            Keyed, NotRepeated, Conditional, Tagged,
         ];
 
     /// Check the host of a node, and its paths to other nodes

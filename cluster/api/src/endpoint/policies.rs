@@ -25,7 +25,7 @@ endpoints! {
 
     /// Ask whether a token may take an action
     TestClusterPolicies: POST "/v1/policies:test", PolicyTest,
-        Json<policy::TestPolicies> => Json<policy::Verdict>, [Fails(&[404])];
+        Json<policy::TestPolicies> => Json<policy::Verdict>, [Repeatable, Fails(&[404])];
 
     /// List the policies
     ListProjectPolicies: GET "/v1/projects/{project}/policies", PolicyRead,
@@ -45,5 +45,5 @@ endpoints! {
 
     /// Ask whether a token may take an action
     TestProjectPolicies: POST "/v1/projects/{project}/policies:test", PolicyTest,
-        Json<policy::TestPolicies> => Json<policy::Verdict>, [Fails(&[404])];
+        Json<policy::TestPolicies> => Json<policy::Verdict>, [Repeatable, Fails(&[404])];
 }

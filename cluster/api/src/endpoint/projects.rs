@@ -85,5 +85,5 @@ endpoints! {
 
     /// Tell a rollout that its client has copied files, is still there, or has seen its end
     AcknowledgeRollout: POST "/v1/projects/{project}/applications/{name}:acknowledge", ApplicationUpdate,
-        Json<rollout::AcknowledgeRollout> => Empty, [Keyed, Conditional];
+        Json<rollout::AcknowledgeRollout> => Empty, [Keyed, Repeatable, Conditional];
 }

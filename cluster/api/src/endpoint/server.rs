@@ -38,7 +38,7 @@ endpoints! {
 
     /// Read the settings of the node again
     ReloadSettings: POST "/v1/config:reload", ConfigReload,
-        NoBody => Json<server::Reloaded>, [Keyed, Conditional];
+        NoBody => Json<server::Reloaded>, [Keyed, NotRepeated, Conditional];
 
     /// Read the metrics of the node
     GetMetrics: GET "/metrics", MetricsRead,

@@ -12,12 +12,12 @@ endpoints! {
 
     /// Back up the cluster's state now, on this node and in the default target
     BackUpState: POST "/v1/cluster:back-up", ClusterBackUp,
-        NoBody => Json<state_backup::StateBackups>, [Keyed, Slow, Conditional];
+        NoBody => Json<state_backup::StateBackups>, [Keyed, Repeatable, Slow, Conditional];
 
     /// Begin to restore a cluster with its VMs and volumes into this empty one
     RestoreState: POST "/v1/cluster:restore", ClusterRestore,
         Json<state_backup::RestoreState> => Json<state_backup::StateRestoreView>,
-        [Keyed, Slow, Conditional];
+        [Keyed, Repeatable, Slow, Conditional];
 
     /// Read how far that restore has come
     GetStateRestore: GET "/v1/cluster/state-restore", ClusterReadRestore,

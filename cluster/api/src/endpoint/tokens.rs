@@ -15,7 +15,7 @@ endpoints! {
     /// Create or replace an API token
     CreateToken: POST "/v1/tokens", TokenCreate,
         Json<cluster::CreateToken> => Json<cluster::TokenView>, [
-            SHOWN_ONCE, Keyed, Conditional, Tagged, Created, Fails(&[507]),
+            SHOWN_ONCE, Keyed, NotRepeated, Conditional, Tagged, Created, Fails(&[507]),
         ];
 
     /// Describe an API token
@@ -28,7 +28,7 @@ endpoints! {
 
     /// Revoke an API token
     DeleteToken: DELETE "/v1/tokens/{name}", TokenDelete,
-        NoBody => Empty, [Keyed, Conditional, Tagged];
+        NoBody => Empty, [Keyed, NotRepeated, Conditional, Tagged];
 
     /// List the join tokens
     ListJoinTokens: GET "/v1/join-tokens", JoinTokenList,
@@ -37,10 +37,10 @@ endpoints! {
     /// Create a token that admits one node
     CreateJoinToken: POST "/v1/join-tokens", JoinTokenCreate,
         Json<cluster::CreateToken> => Json<cluster::TokenView>, [
-            SHOWN_ONCE, Keyed, Conditional, Tagged, Created, Fails(&[507]),
+            SHOWN_ONCE, Keyed, NotRepeated, Conditional, Tagged, Created, Fails(&[507]),
         ];
 
     /// Revoke a join token
     DeleteJoinToken: DELETE "/v1/join-tokens/{name}", JoinTokenDelete,
-        NoBody => Empty, [Keyed, Conditional, Tagged];
+        NoBody => Empty, [Keyed, NotRepeated, Conditional, Tagged];
 }

@@ -38,7 +38,7 @@ endpoints! {
     CheckVmSteps: POST "/v1/projects/{project}/vms:check", VmCreate,
         Json<removal::CheckSteps> => Empty, [
             Note("The error is that of the first step that the cluster would refuse. Hooks are not asked."),
-            Fails(&[404, 409, 507]),
+            Repeatable, Fails(&[404, 409, 507]),
         ];
 
     /// Read a VM, or wait for a state

@@ -42,13 +42,14 @@ endpoints! {
 
     /// Download a volume
     ExportVolume: POST "/v1/projects/{project}/volumes/{name}:export", VolumeExport,
-        NoBody => Disk, [Slow, FORMAT, Status(200, "A disk with an ext4 file system."), Fails(&[409])];
+        NoBody => Disk,
+        [Slow, Repeatable, FORMAT, Status(200, "A disk with an ext4 file system."), Fails(&[409])];
 
     /// Download the disk of a stopped VM
     ExportVmDisk: POST "/v1/projects/{project}/vms/{name}:export", VmExport,
         NoBody => Disk, [
             Note("The disk holds the changes to the VM's image. The caller also needs `volume:export`."),
-            Slow, FORMAT,
+            Slow, Repeatable, FORMAT,
             Status(200, "A disk with an ext4 file system. If the VM has none, a sparse disk has the size 0."),
             Fails(&[409]),
         ];
@@ -63,7 +64,8 @@ endpoints! {
 
     /// Replace the disk of a VM with a snapshot
     RestoreSnapshot: POST "/v1/projects/{project}/volumes/{name}:restore", VolumeRestore,
-        Json<volume::RestoreSnapshot> => Empty, [Keyed, Conditional, Slow, Tagged, Fails(&[507])];
+        Json<volume::RestoreSnapshot> => Empty,
+        [Keyed, NotRepeated, Conditional, Slow, Tagged, Fails(&[507])];
 
     /// Remove a volume
     DeleteVolume: DELETE "/v1/projects/{project}/volumes/{name}", VolumeDelete,

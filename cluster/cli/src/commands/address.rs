@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use blixard_api::address::{AddressState, AddressView, NewAddress};
+use blixard_api::endpoint;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -78,13 +79,13 @@ pub async fn address(context: &Context, command: AddressCommand) -> Result<u8, C
             add(context, &NewAddress { vm, service, address, reassign: true, ..NewAddress::default() }).await
         }
         AddressCommand::Ls => {
-            let addresses = client.list_addresses(project).await?.items;
+            let addresses = client.call(endpoint::ListAddresses.at([project])).await?.items;
             list(context.output, &addresses, |view| view.address.clone(), |_| table(&addresses))?;
             Ok(0)
         }
         AddressCommand::Release { addresses } => {
             let release = async |address: String| {
-                client.release_address(project, &address).await?;
+                client.call(endpoint::ReleaseAddress.at([project, &address]).unread()).await?;
                 Ok(address)
             };
             change_each(context.output, &addresses, release).await
@@ -93,11 +94,11 @@ pub async fn address(context: &Context, command: AddressCommand) -> Result<u8, C
 }
 
 async fn add(context: &Context, new: &NewAddress) -> Result<u8, CliError> {
-    let mut view = context.client.add_address(&context.project, new).await?;
+    let mut view = context.client.call(endpoint::AddAddress.at([&context.project]).json(new)).await?;
     let (address, end) = (view.address.clone(), Instant::now() + WAIT_MAX);
     while view.state == AddressState::Pending && Instant::now() < end {
         tokio::time::sleep(PAUSE).await;
-        let all = context.client.list_addresses(&context.project).await?.items;
+        let all = context.client.call(endpoint::ListAddresses.at([&context.project])).await?.items;
         view = all.into_iter().find(|listed| listed.address == address).unwrap_or(view);
     }
     if view.state == AddressState::Active {

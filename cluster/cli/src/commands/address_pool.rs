@@ -1,6 +1,7 @@
 //! `address-pool`: ranges of the LAN from which VMs and services get addresses.
 
 use blixard_api::address::{AddressPoolSpec, AddressPoolView};
+use blixard_api::endpoint;
 use clap::Subcommand;
 
 use crate::error::{CliError, code};
@@ -53,32 +54,44 @@ pub async fn address_pool(context: &Context, command: AddressPoolCommand) -> Res
     let client = &context.client;
     match command {
         AddressPoolCommand::Create { for_project: projects, name, ranges } => {
-            if client.list_address_pools().await?.items.iter().any(|pool| pool.name == name) {
+            if client
+                .call(endpoint::ListAddressPools.at([]))
+                .await?
+                .items
+                .iter()
+                .any(|pool| pool.name == name)
+            {
                 return Err(CliError::Vm {
                     message: format!("there is an address pool {name:?} already"),
                     suggestion: format!("blixard address-pool update {name} RANGE"),
                     code: code::CONFLICT,
                 });
             }
-            let view = client.put_address_pool(&name, &AddressPoolSpec { ranges, projects }).await?;
+            let view = client
+                .call(endpoint::PutAddressPool.at([&name]).json(&AddressPoolSpec { ranges, projects }))
+                .await?;
             created(context.output, &view, &name)
         }
         AddressPoolCommand::Update { for_project, for_all, name, ranges } => {
-            let known = client.address_pool(&name).await?;
+            let known = client.call(endpoint::GetAddressPool.at([&name])).await?;
             let spec = AddressPoolSpec {
                 ranges: if ranges.is_empty() { known.ranges } else { ranges },
                 projects: if for_project.is_empty() && !for_all { known.projects } else { for_project },
             };
-            created(context.output, &client.put_address_pool(&name, &spec).await?, &name)
+            created(
+                context.output,
+                &client.call(endpoint::PutAddressPool.at([&name]).json(&spec)).await?,
+                &name,
+            )
         }
         AddressPoolCommand::Ls => {
-            let pools = client.list_address_pools().await?.items;
+            let pools = client.call(endpoint::ListAddressPools.at([])).await?.items;
             list(context.output, &pools, |pool| pool.name.clone(), |_| table(&pools))?;
             Ok(0)
         }
         AddressPoolCommand::Rm { names } => {
             let remove = async |name: String| {
-                client.delete_address_pool(&name).await?;
+                client.call(endpoint::DeleteAddressPool.at([&name]).unread()).await?;
                 Ok(name)
             };
             change_each(context.output, &names, remove).await

@@ -2,6 +2,7 @@
 
 use blixard_api::audit::{Chains, Entry, Head, NodeChain};
 use blixard_api::client::AuditQuery;
+use blixard_api::endpoint;
 use blixard_api::moment;
 use clap::Args;
 use serde::Serialize;
@@ -162,7 +163,7 @@ impl Verified {
 }
 
 async fn verify(context: &Context) -> Result<u8, CliError> {
-    let chains = context.client.audit_chains().await?;
+    let chains = context.client.call(endpoint::GetAuditChains.at([])).await?;
     let (mut verified, mut lines) =
         (Verified::default(), context.client.audit(&AuditQuery::default()).await?);
     while let Some(line) = lines.next().await? {

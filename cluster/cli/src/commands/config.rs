@@ -1,5 +1,6 @@
 //! `config`: the settings of the node that gets the request.
 
+use blixard_api::endpoint;
 use clap::Subcommand;
 
 use crate::error::{CliError, code};
@@ -16,7 +17,7 @@ pub enum ConfigCommand {
 /// `config`.
 pub async fn config(context: &Context, command: &ConfigCommand) -> Result<u8, CliError> {
     let ConfigCommand::Reload = command;
-    let (reloaded, output) = (context.client.reload_config().await?, context.output);
+    let (reloaded, output) = (context.client.call(endpoint::ReloadSettings.at([])).await?, context.output);
     if output.structured() {
         output.value(&reloaded)?;
     } else {

@@ -2,6 +2,8 @@
 
 use std::io::IsTerminal;
 
+use blixard_api::endpoint;
+
 use crate::error::CliError;
 use crate::local::signals::{ending, told_to_end};
 use crate::output::terminal::RawMode;
@@ -23,8 +25,13 @@ pub async fn console(context: &Context, name: &str) -> Result<u8, CliError> {
     drop(raw);
     let end = end?;
     if terminal && !context.output.quiet {
-        let is_moving =
-            async || context.client.vm(&context.project, name).await.is_ok_and(|vm| vm.migration.is_some());
+        let is_moving = async || {
+            context
+                .client
+                .call(endpoint::GetVm.at([&context.project, name]))
+                .await
+                .is_ok_and(|vm| vm.migration.is_some())
+        };
         context.output.note(match end {
             ConsoleEnd::Closed if is_moving().await => "\nSessions end when a VM moves to another node.",
             ConsoleEnd::Closed => "\nThe VM closed its console.",

@@ -3,6 +3,7 @@
 use std::io::Read;
 
 use blixard_api::client::Host;
+use blixard_api::endpoint;
 use blixard_api::token::ApiToken;
 use blixard_api::volume::check_volume_name;
 use clap::{Args, Subcommand};
@@ -141,7 +142,7 @@ async fn add(wishes: &Wishes, output: Output, options: AddOptions) -> Result<u8,
     let choice = new_context(wishes, options.token_stdin)?;
     let client = choice.open(output)?.client;
     if !options.no_check {
-        client.version().await.inspect_err(|_| {
+        client.call(endpoint::GetVersion.at([])).await.inspect_err(|_| {
             if !output.structured() {
                 output.note("The context is not saved. --no-check saves it without an answer.");
             }

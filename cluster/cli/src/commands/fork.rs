@@ -1,7 +1,7 @@
 //! `fork`: creates VMs that continue from the current state of another one.
 
 use blixard_api::vm::ForkVm;
-use blixard_api::{VmId, client};
+use blixard_api::{VmId, client, endpoint};
 use clap::Args;
 use futures::StreamExt;
 
@@ -50,7 +50,8 @@ pub async fn fork(context: &Context, options: &ForkOptions) -> Result<u8, CliErr
     let output = context.output;
     let (parent, mut requests) = (&options.vm.vm, requests(options)?);
     if !options.annotations.annotation.is_empty() {
-        let mut annotations = context.client.vm(&context.project, parent).await?.spec.annotations;
+        let mut annotations =
+            context.client.call(endpoint::GetVm.at([&context.project, parent])).await?.spec.annotations;
         options.annotations.change(&mut annotations);
         requests.iter_mut().for_each(|request| request.annotations = Some(annotations.clone()));
     }

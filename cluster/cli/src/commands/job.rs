@@ -1,6 +1,7 @@
 //! `job`: the jobs of a project and their runs.
 
 use blixard_api::client::LogsQuery;
+use blixard_api::endpoint;
 use blixard_api::job::{JobRun, JobView, RunPhase};
 use clap::{Args, Subcommand};
 
@@ -78,21 +79,24 @@ pub async fn job(context: &Context, command: JobCommand) -> Result<u8, CliError>
     let (client, project) = (&context.client, context.project.as_str());
     match command {
         JobCommand::Ls { name: None } => {
-            let jobs = client.list_jobs(project).await?.items;
+            let jobs = client.call(endpoint::ListJobs.at([project])).await?.items;
             list(context.output, &jobs, |job| job.name.clone(), |wide| jobs_table(&jobs, wide, now_ms()))?;
             Ok(0)
         }
         JobCommand::Ls { name: Some(name) } => {
-            let runs = client.job(project, &name).await?.runs;
+            let runs = client.call(endpoint::GetJob.at([project, &name])).await?.runs;
             list(context.output, &runs, |run| run.number.to_string(), |_| runs_table(&runs, now_ms()))?;
             Ok(0)
         }
         JobCommand::Inspect(JobArgs { names }) => {
-            inspect_each(context.output, &names, async |name| Ok(client.job(project, &name).await?)).await
+            inspect_each(context.output, &names, async |name| {
+                Ok(client.call(endpoint::GetJob.at([project, &name])).await?)
+            })
+            .await
         }
         JobCommand::Logs(options) => logs(context, &options).await,
         JobCommand::Run { name, follow } => {
-            let view = client.run_job(project, &name).await?;
+            let view = client.call(endpoint::RunJob.at([project, &name])).await?;
             let run = view.runs.first().map_or(0, |run| run.number);
             if follow {
                 return follow_run(context, &name, run, false).await;
@@ -118,7 +122,7 @@ pub async fn job(context: &Context, command: JobCommand) -> Result<u8, CliError>
         }
         JobCommand::Rm(JobArgs { names }) => {
             change_each(context.output, &names, async |name| {
-                Ok(client.delete_job(project, &name).await?.name)
+                Ok(client.call(endpoint::DeleteJob.at([project, &name])).await?.name)
             })
             .await
         }
@@ -127,7 +131,7 @@ pub async fn job(context: &Context, command: JobCommand) -> Result<u8, CliError>
 
 async fn logs(context: &Context, options: &JobLogsOptions) -> Result<u8, CliError> {
     let (client, project) = (&context.client, context.project.as_str());
-    let view = client.job(project, &options.name).await?;
+    let view = client.call(endpoint::GetJob.at([project, &options.name])).await?;
     let run = match options.run {
         Some(number) => view.runs.iter().find(|run| run.number == number),
         None => view.runs.first(),

@@ -3,6 +3,7 @@
 use std::io::Read;
 
 use blixard_api::cluster::{JoinCluster, Nat};
+use blixard_api::endpoint;
 use blixard_api::token::JoinToken;
 use clap::Args;
 
@@ -46,8 +47,14 @@ pub async fn join(context: &Context, options: JoinOptions) -> Result<u8, CliErro
     let nat =
         if options.behind_nat { Some(Nat::Assume) } else { named.or(bind).is_none().then_some(Nat::Detect) };
     let client = &context.client;
-    let admission =
-        client.join_cluster(&JoinCluster { token: token.to_string(), address, bind, nat }).await?;
+    let admission = client
+        .call(endpoint::JoinCluster.at([]).json(&JoinCluster {
+            token: token.to_string(),
+            address,
+            bind,
+            nat,
+        }))
+        .await?;
     let (address, late) = if admission.contacts.is_empty() {
         (Some(address), "the node has joined, but has not received the state of the cluster yet")
     } else {
@@ -57,11 +64,11 @@ pub async fn join(context: &Context, options: JoinOptions) -> Result<u8, CliErro
         (None, "the node has joined, but the cluster has not reached it yet; blixard doctor shows the cause")
     };
     until(timeout, late, async || {
-        let nodes = client.list_nodes().await.ok()?;
+        let nodes = client.call(endpoint::ListNodes.at([])).await.ok()?;
         nodes.items.into_iter().find(|node| node.id == admission.node && node.address == address)
     })
     .await?;
-    show_status(context.output, &client.cluster().await?)?;
+    show_status(context.output, &client.call(endpoint::GetCluster.at([])).await?)?;
     warn_of_outsiders(context).await;
     Ok(0)
 }

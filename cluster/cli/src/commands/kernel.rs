@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use blixard_api::endpoint;
 use blixard_api::image::KernelView;
 use clap::Subcommand;
 
@@ -69,7 +70,7 @@ pub async fn kernel(context: &Context, command: KernelCommand) -> Result<u8, Cli
             created(context.output, &view, &view.name)
         }
         KernelCommand::Ls => {
-            let kernels = context.client.list_kernels().await?.items;
+            let kernels = context.client.call(endpoint::ListKernels.at([])).await?.items;
             list(
                 context.output,
                 &kernels,
@@ -80,14 +81,14 @@ pub async fn kernel(context: &Context, command: KernelCommand) -> Result<u8, Cli
         }
         KernelCommand::Rm { names } => {
             change_each(context.output, &names, async |name: String| {
-                context.client.delete_kernel(&name).await?;
+                context.client.call(endpoint::DeleteKernel.at([&name]).unread()).await?;
                 Ok(name)
             })
             .await
         }
         KernelCommand::Inspect { names } => {
             inspect_each(context.output, &names, async |name: String| {
-                Ok(context.client.kernel(&name).await?)
+                Ok(context.client.call(endpoint::GetKernel.at([&name])).await?)
             })
             .await
         }

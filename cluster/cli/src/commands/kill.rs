@@ -1,5 +1,6 @@
 //! `kill`: ends VMs at once, or sends a signal to their workloads.
 
+use blixard_api::endpoint;
 use blixard_api::placement::RestartWhen;
 use blixard_api::vm::{Desired, StopVm, VmView};
 use blixard_vmm_api::guest::frame::{Frame, RefusalCode};
@@ -35,7 +36,7 @@ pub struct KillOptions {
 /// Sends a signal to each VM, and prints its name.
 pub async fn kill(context: &Context, vms: &[String], signal: u8) -> Result<u8, CliError> {
     each(context, "signalling", vms, async |vm: VmRef<'_>| {
-        let view = vm.client.vm(vm.project, vm.name).await?;
+        let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
         // A VM with a restart policy may only pause between two starts.
         let restarts = view.desired == Desired::Running && view.spec.restart.when != RestartWhen::Never;
         let stops = signal == SIGKILL || (restarts && signal == stop_signal(vm, &view).await);
@@ -47,12 +48,20 @@ pub async fn kill(context: &Context, vms: &[String], signal: u8) -> Result<u8, C
             });
         }
         if signal == SIGKILL {
-            vm.client.stop_vm(vm.project, vm.name, StopVm { grace_ms: Some(0) }).await?;
+            vm.client
+                .call(endpoint::StopVm.at([vm.project, vm.name]).json(&StopVm { grace_ms: Some(0) }))
+                .await?;
             let stopped = vm.wait(&["stopped", "failed"], Some(DONE_TIME)).await?;
             await_auto_removal(context, &stopped, AUTO_REMOVE_TIME).await;
         } else if stops {
             // Init sends the signal, and the restart policy does not apply.
-            vm.client.stop_vm(vm.project, vm.name, StopVm { grace_ms: Some(LONGEST_GRACE_MS) }).await?;
+            vm.client
+                .call(
+                    endpoint::StopVm
+                        .at([vm.project, vm.name])
+                        .json(&StopVm { grace_ms: Some(LONGEST_GRACE_MS) }),
+                )
+                .await?;
         } else {
             send(context, vm, signal).await?;
         }

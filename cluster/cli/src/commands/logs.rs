@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use blixard_api::client::{ByteStream, ClientError, LogsQuery};
+use blixard_api::endpoint;
 use blixard_api::vm::VmView;
 use clap::builder::PossibleValue;
 use clap::{Args, ValueEnum};
@@ -145,7 +146,7 @@ pub async fn follow_one(
 /// Names of the VMs with the wanted labels.
 async fn labelled(context: &Context, options: &LogsOptions) -> Result<Vec<String>, CliError> {
     let labels = units::show_labels(&options.label);
-    let page = context.client.list_vms(&context.project, &labels).await?;
+    let page = context.client.call(endpoint::ListVms.at([&context.project]).labelled(&labels)).await?;
     if page.items.is_empty() {
         context.output.note(&format!("No VM has the label {}.", labels.join(" and ")));
     }

@@ -7,7 +7,7 @@ use blixard_api::network::{
 };
 use blixard_api::nic::Nic;
 use blixard_api::outbound::Ports;
-use blixard_api::{docker_names, update};
+use blixard_api::{docker_names, endpoint, update};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -140,31 +140,38 @@ pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, C
         NetworkCommand::Create { subnet, gateway, ip_range, internal, driver: _, ipv6_names, name } => {
             let subnet = subnet.map(|subnet| with_gateway(subnet, gateway)).transpose()?;
             let request = CreateNetwork { name, subnet, ipv6_names, internal, ip_range };
-            let view = client.create_network(project, &request).await?;
+            let view = client.call(endpoint::CreateNetwork.at([project]).json(&request)).await?;
             created(context.output, &view, &view.name)
         }
         NetworkCommand::AddSubnet { network, subnet } => {
             let (project, own) = split_name(project, &network);
-            let view = client.add_subnet(project, own, &NewSubnet { subnet }).await?;
+            let view =
+                client.call(endpoint::AddSubnet.at([project, own]).json(&NewSubnet { subnet })).await?;
             created(context.output, &view, &network)
         }
         NetworkCommand::Update { ipv6_names, internal, names } => {
             let update = async |name: String| {
                 let (project, own) = split_name(project, &name);
-                client.update_network(project, own, &UpdateNetwork { ipv6_names, internal }).await?;
+                client
+                    .call(
+                        endpoint::UpdateNetwork
+                            .at([project, own])
+                            .json(&UpdateNetwork { ipv6_names, internal }),
+                    )
+                    .await?;
                 Ok(name)
             };
             change_each(context.output, &names, update).await
         }
         NetworkCommand::Ls => {
-            let networks = client.list_networks(project).await?.items;
+            let networks = client.call(endpoint::ListNetworks.at([project])).await?.items;
             list(context.output, &networks, |network| network.name.clone(), |wide| table(&networks, wide))?;
             Ok(0)
         }
         NetworkCommand::Rm { names } => {
             let remove = async |name: String| {
                 let (project, own) = split_name(project, &name);
-                client.delete_network(project, own).await?;
+                client.call(endpoint::DeleteNetwork.at([project, own]).unread()).await?;
                 Ok(name)
             };
             change_each(context.output, &names, remove).await
@@ -172,18 +179,18 @@ pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, C
         NetworkCommand::Inspect { names } => {
             let get = async |name: String| {
                 let (project, own) = split_name(project, &name);
-                Ok(client.network(project, own).await?)
+                Ok(client.call(endpoint::GetNetwork.at([project, own])).await?)
             };
             inspect_each(context.output, &names, get).await
         }
         NetworkCommand::Allow(options) => {
             let (to, name, access) = access(project, &options);
-            let view = client.allow_network(to, name, &access).await?;
+            let view = client.call(endpoint::AllowNetwork.at([to, name]).json(&access)).await?;
             created(context.output, &view, &options.to)
         }
         NetworkCommand::Deny(options) => {
             let (to, name, access) = access(project, &options);
-            let view = client.deny_network(to, name, &access).await?;
+            let view = client.call(endpoint::DenyNetwork.at([to, name]).json(&access)).await?;
             created(context.output, &view, &options.to)
         }
     }
@@ -201,7 +208,7 @@ fn with_gateway(subnet: String, gateway: Option<Ipv4Addr>) -> Result<String, Cli
 
 /// Gives a VM the nic `new` in a network, or removes the one that it has there.
 async fn change_nic(context: &Context, vm: &str, network: &str, new: Option<Nic>) -> Result<u8, CliError> {
-    let view = context.client.vm(&context.project, vm).await?;
+    let view = context.client.call(endpoint::GetVm.at([&context.project, vm])).await?;
     let (mut spec, mut attachments) = (view.spec.clone(), view.attachments.clone());
     let mut nics = attachments.nics(&spec);
     let place = |name: &str| nics.iter().position(|nic| nic.network == name);

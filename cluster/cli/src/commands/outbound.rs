@@ -1,5 +1,6 @@
 //! `outbound`: where the VMs of a project may connect.
 
+use blixard_api::endpoint;
 use blixard_api::outbound::ProjectOutbound;
 use clap::Subcommand;
 
@@ -28,10 +29,10 @@ pub enum OutboundCommand {
 /// `outbound`.
 pub async fn outbound(context: &Context, command: OutboundCommand) -> Result<u8, CliError> {
     let outbound = match command {
-        OutboundCommand::Show => context.client.outbound(&context.project).await?,
+        OutboundCommand::Show => context.client.call(endpoint::GetOutbound.at([&context.project])).await?,
         OutboundCommand::Set { rules } => {
             let wanted = ProjectOutbound { rules: of_arguments(&rules)? };
-            context.client.set_outbound(&context.project, &wanted).await?
+            context.client.call(endpoint::PutOutbound.at([&context.project]).json(&wanted)).await?
         }
     };
     match outbound.rules.as_deref() {

@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use blixard_api::attachments::{Port, Protocol};
+use blixard_api::endpoint;
 use blixard_api::port_scope::PortScope;
 use clap::Args;
 
@@ -33,7 +34,8 @@ fn vm_port(text: &str) -> Result<(u16, Protocol), String> {
 
 /// `port`.
 pub async fn port(context: &Context, options: &PortOptions) -> Result<u8, CliError> {
-    let mut ports = context.client.vm(&context.project, &options.vm).await?.attachments.ports;
+    let mut ports =
+        context.client.call(endpoint::GetVm.at([&context.project, &options.vm])).await?.attachments.ports;
     ports.retain(|port| !port.is_unreachable());
     let Some((wanted, protocol)) = options.port else {
         if context.output.structured() {

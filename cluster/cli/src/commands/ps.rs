@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 use std::time::Duration;
 
+use blixard_api::endpoint;
 use blixard_api::expiry::ExpiryAction;
 use blixard_api::health::HealthState;
 use blixard_api::moves::Inactive;
@@ -169,7 +170,8 @@ fn is_table(context: &Context) -> bool {
 
 /// The list of such a node may lack VMs, even if it knows the state of all that it shows.
 async fn warn_without_majority(context: &Context) {
-    if let Ok(Ok(health)) = tokio::time::timeout(HEALTH_TIME, context.client.health()).await
+    if let Ok(Ok(health)) =
+        tokio::time::timeout(HEALTH_TIME, context.client.call(endpoint::GetHealth.at([]))).await
         && health.lacks_majority
     {
         context.note(&format!("Warning: {NO_MAJORITY}, so this list may be out of date."));
@@ -197,13 +199,13 @@ pub fn show(context: &Context, views: &[VmView], has_projects: bool) -> Result<(
 async fn read(context: &Context, options: &PsOptions) -> Result<(Vec<VmView>, u64), CliError> {
     let labels = units::show_labels(&options.label);
     if !options.all_projects {
-        let page = context.client.list_vms(&context.project, &labels).await?;
+        let page = context.client.call(endpoint::ListVms.at([&context.project]).labelled(&labels)).await?;
         return Ok((page.items, page.revision));
     }
-    let projects = context.client.list_quotas().await?;
+    let projects = context.client.call(endpoint::ListQuotas.at([])).await?;
     let mut views = vec![];
     for of in projects.items {
-        views.extend(context.client.list_vms(&of.project, &labels).await?.items);
+        views.extend(context.client.call(endpoint::ListVms.at([&of.project]).labelled(&labels)).await?.items);
     }
     Ok((views, projects.revision))
 }
@@ -329,7 +331,8 @@ fn status(view: &VmView, now_ms: u64) -> String {
 
 /// `inspect`: all details of VMs, as an array.
 pub async fn inspect(context: &Context, names: &[String]) -> Result<u8, CliError> {
-    let get = async |name: String| Ok(context.client.vm(&context.project, &name).await?);
+    let get =
+        async |name: String| Ok(context.client.call(endpoint::GetVm.at([&context.project, &name])).await?);
     inspect_each(context.output, names, get).await
 }
 

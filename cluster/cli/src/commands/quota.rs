@@ -1,5 +1,6 @@
 //! `quota`: limits on what all VMs of a project may use together.
 
+use blixard_api::endpoint;
 use blixard_api::project::{Quota, QuotaView};
 use clap::{Args, Subcommand};
 
@@ -78,20 +79,22 @@ pub async fn quota(context: &Context, command: QuotaCommand) -> Result<u8, CliEr
     let (client, project) = (&context.client, context.project.as_str());
     let one = match command {
         QuotaCommand::Ls => {
-            show(context, &client.list_quotas().await?.items)?;
+            show(context, &client.call(endpoint::ListQuotas.at([])).await?.items)?;
             return Ok(0);
         }
-        QuotaCommand::Show => client.quota(project).await?,
+        QuotaCommand::Show => client.call(endpoint::GetQuota.at([project])).await?,
         QuotaCommand::Set(set) => {
             if let Some(Limit(mib)) = set.images {
                 client.set_image_quota(project, mib).await?;
             }
             client.change_quota(project, |quota| set.change(quota)).await?
         }
-        QuotaCommand::Rm => match client.set_quota(project, &Quota::default()).await? {
-            left if left.images_limit_mib.is_some() => client.set_image_quota(project, None).await?,
-            left => left,
-        },
+        QuotaCommand::Rm => {
+            match client.call(endpoint::PutQuota.at([project]).json(&Quota::default())).await? {
+                left if left.images_limit_mib.is_some() => client.set_image_quota(project, None).await?,
+                left => left,
+            }
+        }
     };
     if context.output.structured() {
         context.output.value(&one)?;

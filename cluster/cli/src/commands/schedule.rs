@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use blixard_api::backup::BackupSubject;
+use blixard_api::endpoint;
 use blixard_api::schedule::{CreateSchedule, Retention, ScheduleKind, ScheduleSpec, ScheduleView};
 use clap::{ArgGroup, Args, Subcommand};
 
@@ -155,17 +156,21 @@ pub async fn schedule(context: &Context, command: ScheduleCommand) -> Result<u8,
     match command {
         ScheduleCommand::Create(options) => create(context, options).await,
         ScheduleCommand::Ls => {
-            let all = client.list_schedules(project).await?.items;
+            let all = client.call(endpoint::ListSchedules.at([project])).await?.items;
             list(output, &all, |it| it.name.clone(), |wide| table(&all, wide, now_ms()))?;
             Ok(0)
         }
         ScheduleCommand::Inspect(Names { names }) => {
-            inspect_each(output, &names, async |name| Ok(client.schedule(project, &name).await?)).await
+            inspect_each(output, &names, async |name| {
+                Ok(client.call(endpoint::GetSchedule.at([project, &name])).await?)
+            })
+            .await
         }
         ScheduleCommand::Update { name, cron, settings } => {
-            let spec = settings.applied_to(client.schedule(project, &name).await?.spec);
+            let spec =
+                settings.applied_to(client.call(endpoint::GetSchedule.at([project, &name])).await?.spec);
             let spec = ScheduleSpec { cron: cron.unwrap_or(spec.cron), ..spec };
-            saved(context, &client.put_schedule(project, &name, &spec).await?)
+            saved(context, &client.call(endpoint::PutSchedule.at([project, &name]).json(&spec)).await?)
         }
         ScheduleCommand::Run { name, detach } => run(context, &name, detach).await,
         ScheduleCommand::Pause(Names { names }) => {
@@ -176,7 +181,7 @@ pub async fn schedule(context: &Context, command: ScheduleCommand) -> Result<u8,
         }
         ScheduleCommand::Rm(Names { names }) => {
             change_each(output, &names, async |name| {
-                client.delete_schedule(project, &name).await?;
+                client.call(endpoint::DeleteSchedule.at([project, &name])).await?;
                 Ok(name)
             })
             .await
@@ -193,7 +198,7 @@ async fn create(context: &Context, options: CreateOptions) -> Result<u8, CliErro
     })?;
     let spec = ScheduleSpec { kind, subject, target: None, cron, timezone: None, keep: Retention::default() };
     let new = CreateSchedule { name, spec: settings.applied_to(spec) };
-    saved(context, &context.client.create_schedule(&context.project, &new).await?)
+    saved(context, &context.client.call(endpoint::CreateSchedule.at([&context.project]).json(&new)).await?)
 }
 
 fn saved(context: &Context, schedule: &ScheduleView) -> Result<u8, CliError> {
@@ -209,12 +214,12 @@ fn saved(context: &Context, schedule: &ScheduleView) -> Result<u8, CliError> {
 
 async fn run(context: &Context, name: &str, detach: bool) -> Result<u8, CliError> {
     let (client, project) = (&context.client, &context.project);
-    let mut schedule = client.run_schedule(project, name).await?;
+    let mut schedule = client.call(endpoint::RunSchedule.at([project, name])).await?;
     let mut run = schedule.last_run.clone();
     let progress = Progress::start(context.output, &format!("running {name}"));
     while let Some(own) = run.as_mut().filter(|run| run.ended_at_ms.is_none() && !detach) {
         tokio::time::sleep(LOOK_PAUSE).await;
-        schedule = client.schedule(project, name).await?;
+        schedule = client.call(endpoint::GetSchedule.at([project, name])).await?;
         match &schedule.last_run {
             Some(last) if last.number == own.number => own.clone_from(last),
             // The next run has begun right after the end of this one.
@@ -225,7 +230,7 @@ async fn run(context: &Context, name: &str, detach: bool) -> Result<u8, CliError
             _ => {}
         }
         if let Some(id) = own.backup.filter(|_| progress.is_shown())
-            && let Ok(backup) = client.backup(project, &id.to_string()).await
+            && let Ok(backup) = client.call(endpoint::GetBackup.at([project, &id.to_string()])).await
         {
             progress.bytes(backup.progress.done, backup.progress.total);
         }

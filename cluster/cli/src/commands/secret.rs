@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
+use blixard_api::endpoint;
 use blixard_api::secret::{SecretView, VALUE_BYTES_MAX, check_secret_name};
 use clap::Subcommand;
 
@@ -43,11 +44,13 @@ pub async fn secret(context: &Context, command: SecretCommand) -> Result<u8, Cli
     match command {
         SecretCommand::Set { name, file } => {
             check_new_name(&name)?;
-            let view = client.set_secret(project, &name, read_value(&name, file.as_deref())?).await?;
+            let view = client
+                .call(endpoint::PutSecret.at([project, &name]).bytes(read_value(&name, file.as_deref())?))
+                .await?;
             created(context.output, &view, &view.name)
         }
         SecretCommand::Ls => {
-            let secrets = client.list_secrets(project).await?.items;
+            let secrets = client.call(endpoint::ListSecrets.at([project])).await?.items;
             list(
                 context.output,
                 &secrets,
@@ -63,13 +66,13 @@ pub async fn secret(context: &Context, command: SecretCommand) -> Result<u8, Cli
         }
         SecretCommand::Rm { names } => {
             let remove = async |name: String| {
-                client.delete_secret(project, &name).await?;
+                client.call(endpoint::DeleteSecret.at([project, &name])).await?;
                 Ok(name)
             };
             change_each(context.output, &names, remove).await
         }
         SecretCommand::RotateKey => {
-            let rotated = client.rotate_secret_key().await?;
+            let rotated = client.call(endpoint::RotateSecretKey.at([])).await?;
             context.output.note("Keep a copy of the new key: it is in the folder secret-keys of each node.");
             created(context.output, &rotated, &rotated.key)
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_api::attachments::Port;
+use blixard_api::endpoint;
 use blixard_api::service::{BackendState, CreateService, ServiceConfig, ServiceView, UpdateService};
 use clap::{Args, Subcommand};
 
@@ -110,7 +111,7 @@ pub async fn service(context: &Context, command: ServiceCommand) -> Result<u8, C
         ServiceCommand::Create { selector, settings, name } => {
             let spec = settings.change(selector, &[])?.applied_to(&ServiceConfig::default());
             let request = CreateService { name, spec, vm_ports: BTreeMap::new() };
-            show(context, &client.create_service(project, &request).await?)
+            show(context, &client.call(endpoint::CreateService.at([project]).json(&request)).await?)
         }
         ServiceCommand::Update { selector, settings, clear, name } => {
             let update = settings.change(selector, &clear)?;
@@ -120,20 +121,20 @@ pub async fn service(context: &Context, command: ServiceCommand) -> Result<u8, C
                     suggestion: "blixard service update --help".into(),
                 });
             }
-            show(context, &client.update_service(project, &name, &update).await?)
+            show(context, &client.call(endpoint::UpdateService.at([project, &name]).json(&update)).await?)
         }
         ServiceCommand::Ls => {
-            let all = client.list_services(project, &[]).await?.items;
+            let all = client.call(endpoint::ListServices.at([project])).await?.items;
             list(context.output, &all, |service| service.name.clone(), |wide| table(&all, wide))?;
             Ok(0)
         }
         ServiceCommand::Inspect { names } => {
-            let get = async |name: String| Ok(client.service(project, &name).await?);
+            let get = async |name: String| Ok(client.call(endpoint::GetService.at([project, &name])).await?);
             inspect_each(context.output, &names, get).await
         }
         ServiceCommand::Rm { names } => {
             let remove = async |name: String| {
-                client.delete_service(project, &name).await?;
+                client.call(endpoint::DeleteService.at([project, &name]).unread()).await?;
                 Ok(name)
             };
             change_each(context.output, &names, remove).await

@@ -5,6 +5,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use blixard_api::VmId;
+use blixard_api::endpoint;
 use blixard_api::stats::{StatsList, VmStats};
 use clap::Args;
 use tokio::time::{Instant, sleep_until};
@@ -45,12 +46,19 @@ pub struct StatsOptions {
 /// `stats`.
 pub async fn stats(context: &Context, options: &StatsOptions) -> Result<u8, CliError> {
     let project = (!options.all_projects).then_some(context.project.as_str());
-    let look = async || Ok::<_, CliError>(context.client.stats(project, None).await?);
+    let look = async || {
+        Ok::<_, CliError>(context.client.call(endpoint::GetStats.at([]).query("project", project)).await?)
+    };
     let mut next = Instant::now() + SHORT_LOOK;
     // Processor time is the only rate in a table.
     let mut before = match context.output.structured() {
         true => look().await?,
-        false => context.client.cpu_stats(project).await?,
+        false => {
+            context
+                .client
+                .call(endpoint::GetStats.at([]).flag("cpu_only", true).query("project", project))
+                .await?
+        }
     };
     check(context, &before, &options.vms).await?;
     warn(context, &before);
@@ -84,7 +92,7 @@ pub async fn stats(context: &Context, options: &StatsOptions) -> Result<u8, CliE
 /// Checks that each named VM exists. One that does not run uses nothing and is not shown.
 async fn check(context: &Context, list: &StatsList, names: &[String]) -> Result<(), CliError> {
     for (name, _) in names.iter().zip(named(list.vms.iter(), names)).filter(|(_, vms)| vms.is_empty()) {
-        let view = context.client.vm(&context.project, name).await?;
+        let view = context.client.call(endpoint::GetVm.at([&context.project, name])).await?;
         let state = if view.asleep { "asleep".to_owned() } else { view.phase.to_string() };
         context.output.note(&format!("{} is not running: it is {state}", view.name));
     }

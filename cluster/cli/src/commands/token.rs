@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use blixard_api::cluster::{CreateToken, TokenView};
+use blixard_api::endpoint;
 use blixard_api::rights::{Rights, Role};
 use clap::{Subcommand, ValueEnum};
 
@@ -138,7 +139,7 @@ pub async fn token(context: &Context, command: TokenCommand) -> Result<u8, CliEr
         TokenCommand::Ls => list_tokens(context, API_TOKENS).await,
         TokenCommand::Resume { names } => {
             for name in &names {
-                context.client.resume_token(name).await?;
+                context.client.call(endpoint::ResumeToken.at([name])).await?;
                 context.output.line(name)?;
             }
             Ok(0)

@@ -3,6 +3,7 @@
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+use blixard_api::endpoint;
 use blixard_api::stats::StatsList;
 use clap::{Args, ValueEnum};
 use tokio::io::AsyncReadExt;
@@ -155,7 +156,9 @@ pub async fn top(context: &Context, options: &TopOptions) -> Result<u8, CliError
         });
     }
     let project = (!options.all_projects).then_some(context.project.as_str());
-    let look = async || Ok::<_, CliError>(context.client.stats(project, None).await?);
+    let look = async || {
+        Ok::<_, CliError>(context.client.call(endpoint::GetStats.at([]).query("project", project)).await?)
+    };
     // An error before the first look is shown on the usual screen.
     let mut before = look().await?;
     let failed = |error| CliError::local("cannot wait for signals", error);

@@ -1,5 +1,7 @@
 //! `version`: the versions of this program and of the node.
 
+use blixard_api::endpoint;
+
 use crate::error::CliError;
 use crate::output::printable;
 use crate::remote::context::Context;
@@ -7,7 +9,7 @@ use crate::remote::context::Context;
 /// Prints the version of this program and, if it is reachable, of the node.
 pub async fn version(context: &Context) -> Result<u8, CliError> {
     let client = env!("CARGO_PKG_VERSION");
-    let (node, problem) = match context.client.version().await {
+    let (node, problem) = match context.client.call(endpoint::GetVersion.at([])).await {
         Ok(version) => (Some(version), None),
         Err(error) => (None, Some(error)),
     };

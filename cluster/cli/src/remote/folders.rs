@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use blixard_api::client::Stream;
+use blixard_api::endpoint;
 use blixard_api::vm::VmView;
 use blixard_copy::place::Mode;
 use blixard_copy::program::Request;
@@ -57,8 +58,15 @@ pub async fn provide_then(
 
 /// Removes a new VM that has not got its files.
 pub async fn discard(context: &Context, created: &VmView) {
-    if let Err(error) =
-        context.client.delete_vm_and_disk(&context.project, &created.id.to_string(), true).await
+    if let Err(error) = context
+        .client
+        .call(
+            endpoint::DeleteVm
+                .at([&context.project, &created.id.to_string()])
+                .flag("force", true)
+                .flag("volumes", true),
+        )
+        .await
     {
         context.output.error(&error.into());
     }

@@ -2,6 +2,7 @@
 //!
 //! Such a fork is created suspended, moved, and started.
 
+use blixard_api::endpoint;
 use blixard_api::vm::{ForkVm, VmView};
 use futures::StreamExt;
 
@@ -15,7 +16,9 @@ pub type Made = Vec<Result<VmView, CliError>>;
 /// Creates forks on the node of their parent. Nothing more is requested if the first one is refused, so that
 /// the error is printed only once.
 pub async fn beside(context: &Context, parent: &str, requests: &[ForkVm]) -> Made {
-    let ask = async |request: &ForkVm| Ok(context.client.fork_vm(&context.project, parent, request).await?);
+    let ask = async |request: &ForkVm| {
+        Ok(context.client.call(endpoint::ForkVm.at([&context.project, parent]).json(request)).await?)
+    };
     let Some((first, others)) = requests.split_first() else { return Vec::new() };
     // The others name its VM in `with`, so that VM must exist.
     let mut made = vec![ask(first).await];
@@ -34,7 +37,9 @@ pub async fn on_node(
     requests: &[ForkVm],
     node: &str,
 ) -> Result<Made, CliError> {
-    if context.client.vm(&context.project, parent).await?.node.as_deref() == Some(node) {
+    if context.client.call(endpoint::GetVm.at([&context.project, parent])).await?.node.as_deref()
+        == Some(node)
+    {
         return Ok(beside(context, parent, requests).await);
     }
     let Some((first, others)) = requests.split_first() else { return Ok(Vec::new()) };
@@ -42,9 +47,9 @@ pub async fn on_node(
     arrive(context, &id, Some(node)).await?;
     let others = beside(context, &id, others).await;
     let first = if first.suspended {
-        context.client.vm(&context.project, &id).await
+        context.client.call(endpoint::GetVm.at([&context.project, &id])).await
     } else {
-        context.client.start_vm(&context.project, &id).await
+        context.client.call(endpoint::StartVm.at([&context.project, &id])).await
     };
     Ok(std::iter::once(first.map_err(CliError::from)).chain(others).collect())
 }
@@ -62,7 +67,12 @@ pub async fn spill(context: &Context, parent: &str, requests: &[ForkVm], made: M
     let Some((seed_at, seed)) = left.next().filter(|(_, seed)| !seed.suspended) else { return made };
     // If the parent could move, another node has room for a fork, and the user may move VMs.
     let Ok(probe) = moves::request(None) else { return made };
-    if context.client.plan_migration(&context.project, parent, &probe).await.is_err() {
+    if context
+        .client
+        .call(endpoint::MigrateVm.at([&context.project, parent]).dry_run().json(&probe))
+        .await
+        .is_err()
+    {
         return made;
     }
     // This fork keeps the common snapshot on the node, so it moves last.
@@ -90,7 +100,12 @@ async fn run_elsewhere(context: &Context, parent: &str, request: &ForkVm) -> Res
 /// Creates a suspended fork, and returns its id.
 async fn suspended(context: &Context, parent: &str, request: &ForkVm) -> Result<String, CliError> {
     let request = ForkVm { suspended: true, ..request.clone() };
-    let id = context.client.fork_vm(&context.project, parent, &request).await?.id.to_string();
+    let id = context
+        .client
+        .call(endpoint::ForkVm.at([&context.project, parent]).json(&request))
+        .await?
+        .id
+        .to_string();
     match context.vm(&id).wait_ready(None, &()).await {
         Ok(_) => Ok(id),
         Err(error) => Err(discard(context, &id, error.into()).await),
@@ -106,7 +121,7 @@ async fn arrive(context: &Context, id: &str, node: Option<&str>) -> Result<(), C
 
 async fn start_elsewhere(context: &Context, id: &str) -> Result<VmView, CliError> {
     arrive(context, id, None).await?;
-    match context.client.start_vm(&context.project, id).await {
+    match context.client.call(endpoint::StartVm.at([&context.project, id])).await {
         Ok(view) => Ok(view),
         Err(error) if error.status() == Some(507) => Err(discard(context, id, error.into()).await),
         Err(error) => Err(error.into()),
@@ -115,7 +130,8 @@ async fn start_elsewhere(context: &Context, id: &str) -> Result<VmView, CliError
 
 /// Removes a fork that this command has created and that has never run. Returns the error that caused this.
 async fn discard(context: &Context, id: &str, error: CliError) -> CliError {
-    if context.client.delete_vm_and_disk(&context.project, id, false).await.is_err() {
+    if context.client.call(endpoint::DeleteVm.at([&context.project, id]).flag("volumes", true)).await.is_err()
+    {
         context.note(&format!("The suspended fork {id} is left: blixard rm -p {} {id}", context.project));
     }
     error

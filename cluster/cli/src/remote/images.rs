@@ -2,6 +2,7 @@
 
 use blixard_api::action::Action;
 use blixard_api::client::{Client, ClientError, Upload};
+use blixard_api::endpoint;
 use blixard_api::image::{COMMON, ImageView};
 use blixard_workflow::error::unless;
 
@@ -27,7 +28,7 @@ pub fn owner(context: &Context, common: bool) -> &str {
 /// Asks the node whether the user may take this action on common images. A try instead would use up an
 /// upload, and leave a refusal in the audit log.
 pub async fn owners(context: &Context, action: Action) -> Result<Owners, CliError> {
-    Ok(match unless(403, context.client.version().await)? {
+    Ok(match unless(403, context.client.call(endpoint::GetVersion.at([])).await)? {
         None => Owners::Project,
         Some(version) if version.denied.iter().any(|denied| denied == action.name()) => Owners::Project,
         Some(_) => Owners::Both,
@@ -75,7 +76,7 @@ pub async fn warn_if_hidden(context: &Context, image: &ImageView) {
 
 /// Says so if other projects keep a common image with the name of this new one.
 pub async fn note_if_hiding(context: &Context, image: &ImageView) {
-    if image.project != COMMON && context.client.common_image(&image.name).await.is_ok() {
+    if image.project != COMMON && context.client.call(endpoint::GetImage.at([&image.name])).await.is_ok() {
         context.note(&format!(
             "Other projects continue to use the common image {}. --common replaces that one.",
             image.name

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use blixard_api::client::{ClientError, LogsQuery};
+use blixard_api::endpoint;
 use blixard_api::job::{JobRun, RunPhase};
 use blixard_api::vm::VmView;
 
@@ -18,7 +19,8 @@ const LOOK: Duration = Duration::from_millis(500);
 
 /// Prints the output that the cluster keeps of a run.
 pub async fn stored(context: &Context, name: &str, run: Option<u64>, raw: bool) -> Result<(), CliError> {
-    let output = context.client.job_output(&context.project, name, run).await?;
+    let output =
+        context.client.call(endpoint::GetJobLogs.at([&context.project, name]).query("run", run)).await?;
     if context.output.structured() {
         return context.output.value(&output);
     }
@@ -33,7 +35,7 @@ pub async fn follow_run(context: &Context, name: &str, number: u64, raw: bool) -
     // The VM whose output is shown, how much of it was, and whether that is all.
     let (mut vm, mut shown, mut is_whole) = (String::new(), 0, false);
     loop {
-        let view = client.job(project, name).await?;
+        let view = client.call(endpoint::GetJob.at([project, name])).await?;
         let run = view.runs.into_iter().find(|run| run.number == number);
         let Some(run) = run else {
             return Err(ended_with(name, number, "its result is no longer kept"));
@@ -74,7 +76,7 @@ pub async fn follow_run(context: &Context, name: &str, number: u64, raw: bool) -
             };
             match copied {
                 // A node that is restarted also ends the stream.
-                Ok(()) => is_whole = has_ended(client.vm(project, &vm).await),
+                Ok(()) => is_whole = has_ended(client.call(endpoint::GetVm.at([project, &vm])).await),
                 Err(CliError::Client(error)) if may_continue(&error) => {}
                 Err(error) => return Err(error),
             }

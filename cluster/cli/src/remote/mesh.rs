@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use blixard_api::endpoint;
 use blixard_api::mesh::{MeshNode, MeshView};
 
 use super::context::Context;
@@ -13,13 +14,13 @@ const REPORTS_MAX: Duration = Duration::from_secs(10);
 
 /// The mesh, once no node is pending or the time is over. `None` if the request fails.
 pub async fn settled(context: &Context) -> Option<MeshView> {
-    let look = async || match context.client.mesh().await {
+    let look = async || match context.client.call(endpoint::GetMesh.at([])).await {
         Ok(mesh) if mesh.nodes.iter().any(|node| node.pending) => None,
         answer => Some(answer.ok()),
     };
     match until(REPORTS_MAX, "some nodes are pending", look).await {
         Ok(mesh) => mesh,
-        Err(_) => context.client.mesh().await.ok(),
+        Err(_) => context.client.call(endpoint::GetMesh.at([])).await.ok(),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::moves::{Migrate, MoveFailure, MoveMethod, MovePhase, MoveProgress, MoveSubject, MoveView};
-use blixard_api::{VmId, client};
+use blixard_api::{VmId, client, endpoint};
 
 use super::context::Context;
 use crate::error::{CliError, code};
@@ -67,7 +67,7 @@ pub async fn follow(
         }
         tokio::time::sleep(pause).await;
         pause = pause.saturating_mul(2).min(PAUSES.1);
-        match context.client.get_move(&now.project, &id).await {
+        match context.client.call(endpoint::GetMove.at([&now.project, &id])).await {
             Ok(read) => (now, answered) = (read, Instant::now()),
             Err(error) if error.retryable() && answered.elapsed() < PATIENCE => {}
             Err(error) if error.status() == Some(404) => return Err(error.into()),

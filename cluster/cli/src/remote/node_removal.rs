@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::cluster::{LAST_COPY, NodeView};
+use blixard_api::endpoint;
 
 use super::context::Context;
 use crate::error::CliError;
@@ -18,7 +19,7 @@ pub async fn remove_node(
     let progress = Progress::start(context.output, &format!("removing {name}"));
     let (begin, mut shown) = (Instant::now(), String::new());
     loop {
-        let error = match context.client.remove_node(name, force).await {
+        let error = match context.client.call(endpoint::DeleteNode.at([name]).flag("force", force)).await {
             Ok(removed) => return Ok(removed),
             Err(error) => error,
         };

@@ -2,6 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
+use blixard_api::endpoint;
 use blixard_api::share::{ShareList, ShareMount, ShareView};
 
 use super::context::Context;
@@ -18,7 +19,7 @@ pub struct Sharing {
 impl Sharing {
     /// Asks the node. Nothing is shared if the caller may not see shares.
     pub async fn ask(context: &Context) -> Result<Self, CliError> {
-        let list = match context.client.list_shares(&context.project).await {
+        let list = match context.client.call(endpoint::ListShares.at([&context.project])).await {
             Err(error) if error.status() == Some(403) => return Ok(Self::default()),
             list => list?,
         };

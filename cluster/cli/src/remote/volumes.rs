@@ -1,6 +1,7 @@
 //! Lists named volumes, and waits for new ones.
 
 use blixard_api::client::ClientError;
+use blixard_api::endpoint;
 use blixard_api::vm::VmView;
 use blixard_api::volume::NamedVolume;
 use blixard_workflow::wait::wait_for_volume;
@@ -16,7 +17,11 @@ pub async fn until_there(context: &Context, id: &str) -> Result<NamedVolume, Cli
 
 /// The named volumes of the project.
 pub async fn named(context: &Context, labels: &[(String, String)]) -> Result<Vec<NamedVolume>, ClientError> {
-    Ok(context.client.list_named_volumes(&context.project, &units::show_labels(labels)).await?.items)
+    Ok(context
+        .client
+        .call(endpoint::ListVolumes.at([&context.project]).labelled(&units::show_labels(labels)))
+        .await?
+        .items)
 }
 
 /// Says so if a VM has got another image with another disk. A view is absent if it could not be read.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use blixard_api::endpoint;
 use blixard_api::rollout::progress::{Order, Trials};
 use blixard_api::rollout::{Goal, RolloutView, StartRollout};
 use blixard_workflow::plan::compare::{Action, Plan, VmChange, plan};
@@ -49,7 +50,8 @@ pub async fn roll_out(
         let Order { goal, application, options } = order.clone();
         let request = StartRollout { goal, application: Some(application), options };
         let name = &order.application.name;
-        let rollout = context.client.start_rollout(&context.project, name, &request).await?;
+        let rollout =
+            context.client.call(endpoint::StartRollout.at([&context.project, name]).json(&request)).await?;
         follow(context, name, rollout, Some(folders)).await?;
     }
     if order.goal == Goal::Remove {

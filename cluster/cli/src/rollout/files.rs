@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use blixard_api::application_spec::{FILES, FILES_AWAITED, FILES_INCOMPLETE};
+use blixard_api::endpoint;
 use blixard_api::rollout::StepView;
 use blixard_api::update::UpdateOptions;
 use blixard_manifest::local::folder::Folder;
@@ -56,7 +57,7 @@ impl Folders {
 
     async fn copy_into(&self, context: &Context, id: String, name: &str) -> Result<(), CliError> {
         let (folders, digest) = self.of(name, "a folder")?;
-        let vm = context.client.vm(&context.project, &id).await?;
+        let vm = context.client.call(endpoint::GetVm.at([&context.project, &id])).await?;
         let state = vm.spec.labels.get(FILES).map(String::as_str);
         if state == Some(digest) {
             // An acknowledgement was lost, and the workload may have written to the files by now.

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::client::ClientError;
+use blixard_api::endpoint;
 use blixard_api::retry::Pauses;
 use blixard_api::rollout::{AcknowledgeRollout, CLIENT_WAIT_MS, RolloutView};
 
@@ -35,8 +36,13 @@ pub async fn follow(
             let request = AcknowledgeRollout { id, steps };
             // If the cluster needs it and does not get it, the rollout fails with that reason.
             drop(
-                patiently(async || context.client.acknowledge_rollout(&context.project, name, request).await)
-                    .await,
+                patiently(async || {
+                    context
+                        .client
+                        .call(endpoint::AcknowledgeRollout.at([&context.project, name]).json(&request))
+                        .await
+                })
+                .await,
             );
         };
         if rollout.ended_at_ms.is_some() {

@@ -5,6 +5,7 @@
 
 use blixard_api::application_spec::{FILES, ServiceSpec};
 use blixard_api::compat;
+use blixard_api::endpoint;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
 use blixard_api::update::UpdateOptions;
@@ -60,7 +61,10 @@ pub async fn send(
         let labels = json!({ FILES: service.spec.labels.get(FILES) });
         let copies = &service.attachments.copies;
         let patch = json!({ "spec": { "labels": labels }, "attachments": { "copies": copies } });
-        context.client.plan_update(&context.project, &vm.id.to_string(), &patch).await?;
+        context
+            .client
+            .call(endpoint::UpdateVm.at([&context.project, &vm.id.to_string()]).dry_run().json(&patch))
+            .await?;
         work.push((vm, service, found, patch));
     }
     if work.is_empty() {

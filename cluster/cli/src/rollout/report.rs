@@ -2,6 +2,7 @@
 
 use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::ApplicationSpec;
+use blixard_api::endpoint;
 use blixard_api::rollout::{StepResult, StepView};
 use blixard_api::volume::NamedVolume;
 use blixard_workflow::plan::compare::Plan;
@@ -149,7 +150,8 @@ pub async fn warn_if_apart(
 /// Warns about the VMs of a spread application that run outside the mesh.
 async fn warn_if_outside(context: &Context, wanted: &ApplicationSpec) -> Result<(), CliError> {
     // Some tokens may not see nodes.
-    let mut outside = context.client.mesh().await.map(|mesh| mesh.nodes).unwrap_or_default();
+    let mut outside =
+        context.client.call(endpoint::GetMesh.at([])).await.map(|mesh| mesh.nodes).unwrap_or_default();
     outside.retain(|node| !node.in_mesh);
     if outside.is_empty() {
         return Ok(());

@@ -11,7 +11,7 @@ use blixard_api::outbound::ForkOutbound;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::sizes::Unstated;
 use blixard_api::vm::{CreateVm, ForkVm, VmSpec, VmView};
-use blixard_api::{ClientError, VmId};
+use blixard_api::{ClientError, VmId, endpoint};
 use blixard_vmm_api::guest::REST;
 use serde::Deserialize;
 use serde_json::Value;
@@ -174,7 +174,9 @@ async fn repeated(caller: &Caller, keyed: Option<VmId>, ttl_ms: u64) -> Result<O
     if present_ms != Some(STARTING_TTL_MS) {
         return Ok(Some(found));
     }
-    Ok(Found::of(caller.client.renew_vm(&caller.project, &id, RenewVm::to(ttl_ms)).await?))
+    Ok(Found::of(
+        caller.client.call(endpoint::RenewVm.at([&caller.project, &id]).json(&RenewVm::to(ttl_ms))).await?,
+    ))
 }
 
 /// The sandbox is ready after the commands of `built`.

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use blixard_api::vm::{ForkVm, VmView};
-use blixard_api::{ClientError, VmId};
+use blixard_api::{ClientError, VmId, endpoint};
 use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -77,7 +77,9 @@ pub fn of_sandbox(id: VmId) -> ForkVm {
 
 pub async fn submit(caller: &Caller, of: VmId, request: ForkVm) -> Result<(Pending, VmView), ClientError> {
     let id = request.id;
-    let send = |it: Caller| async move { it.client.fork_vm(&it.project, &of.to_string(), &request).await };
+    let send = |it: Caller| async move {
+        it.client.call(endpoint::ForkVm.at([&it.project, &of.to_string()]).json(&request)).await
+    };
     Pending::submit(caller, id, send).await
 }
 

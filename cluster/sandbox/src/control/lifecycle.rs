@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use blixard_api::endpoint;
 use blixard_api::expiry::RenewVm;
 use blixard_api::vm::Phase;
 use blixard_workflow::exit::runs;
@@ -53,7 +54,10 @@ pub async fn info(caller: Caller, Path(id): Path<String>) -> Result<Json<Value>,
 /// Returns when the VM is gone, so that its room in the quota is free for the next sandbox.
 pub async fn kill(caller: Caller, Path(id): Path<String>) -> Result<StatusCode, Error> {
     let found = Found::any(&caller, &id).await?;
-    caller.client.delete_vm_and_disk(&caller.project, &found.id, true).await?;
+    caller
+        .client
+        .call(endpoint::DeleteVm.at([&caller.project, &found.id]).flag("force", true).flag("volumes", true))
+        .await?;
     // The cluster completes the removal even if the wait fails.
     vm_ref(&caller, &found.id).wait_gone(DONE_TIME / 2).await.ok();
     Ok(StatusCode::NO_CONTENT)
@@ -66,7 +70,7 @@ pub async fn set_timeout(
 ) -> Result<StatusCode, Error> {
     let renewal = RenewVm::to(options::ttl_ms(Some(timeout))?);
     let found = Found::running(&caller, &id).await?;
-    caller.client.renew_vm(&caller.project, &found.id, renewal).await?;
+    caller.client.call(endpoint::RenewVm.at([&caller.project, &found.id]).json(&renewal)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -82,9 +86,11 @@ pub async fn pause(
         return Err(Error::unsupported("the option strict", LEAVE_OUT));
     }
     let found = Found::running(&caller, &id).await?;
-    caller.client.suspend_vm(&caller.project, &found.id).await.map_err(|error| match Error::from(error) {
-        error if error.status == StatusCode::CONFLICT => Error::invalid(error.message),
-        error => error,
+    caller.client.call(endpoint::SuspendVm.at([&caller.project, &found.id])).await.map_err(|error| {
+        match Error::from(error) {
+            error if error.status == StatusCode::CONFLICT => Error::invalid(error.message),
+            error => error,
+        }
     })?;
     let vm = vm_ref(&caller, &found.id).wait(&["suspended", "active"], None).await?;
     if vm.phase != Phase::Suspended {
@@ -115,10 +121,14 @@ pub async fn connect(
     }
     let Caller { client, project, .. } = &caller;
     let is_paused = state == State::Paused;
-    let mut vm = client.renew_vm(project, &found.id, RenewVm { extend_only: !is_paused, ..renewal }).await?;
+    let mut vm = client
+        .call(
+            endpoint::RenewVm.at([project, &found.id]).json(&RenewVm { extend_only: !is_paused, ..renewal }),
+        )
+        .await?;
     // It may have reached its timeout meanwhile.
     if vm.inactive.is_some() {
-        vm = client.resume_vm(project, &found.id).await?;
+        vm = client.call(endpoint::ResumeVm.at([project, &found.id])).await?;
     }
     vm_ref(&caller, &found.id).wait_started(Some(vm), None, &()).await?;
     Ok((if is_paused { StatusCode::CREATED } else { StatusCode::OK }, Json(found.connection(&caller)?)))

@@ -4,6 +4,7 @@ use axum::Json;
 use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use blixard_api::VmId;
+use blixard_api::endpoint;
 use blixard_api::vm::VmView;
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -68,7 +69,7 @@ async fn matching(caller: &Caller, query: &Query) -> Result<Vec<(Position, Value
     let after = after.map_err(|_| Error::invalid("startedAfter must be a time as in RFC 3339"))?;
     let after_ms = after.and_then(|time| u64::try_from(time.as_millisecond()).ok()).unwrap_or(0);
     let metadata = pairs(query.metadata.as_deref().unwrap_or_default());
-    let all = caller.client.list_vms(&caller.project, &[]).await?.items;
+    let all = caller.client.call(endpoint::ListVms.at([&caller.project])).await?.items;
     let entries = all.into_iter().filter_map(Found::of).filter_map(|found| {
         let state = record::state(&found.vm).filter(|state| states.contains(state))?;
         let fits = found.vm.created_at_ms >= after_ms

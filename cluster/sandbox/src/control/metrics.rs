@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::Uri;
+use blixard_api::endpoint;
 use blixard_api::stats::{UsageSample, VmStats};
 use blixard_api::vm::VmView;
 use serde::Deserialize;
@@ -43,7 +44,7 @@ pub async fn metrics(caller: Caller, Path(id): Path<String>, uri: Uri) -> Result
 }
 
 async fn counters(caller: &Caller, vm: &VmView) -> Result<Option<VmStats>, Error> {
-    let all = caller.client.stats(Some(&caller.project), None).await?;
+    let all = caller.client.call(endpoint::GetStats.at([]).query("project", Some(&caller.project))).await?;
     Ok(all.vms.into_iter().find(|stats| stats.id == vm.id))
 }
 

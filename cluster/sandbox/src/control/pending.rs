@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use blixard_api::expiry::{Expiry, ExpiryAction, RenewVm};
 use blixard_api::vm::{Phase, VmView};
-use blixard_api::{ClientError, VmId};
+use blixard_api::{ClientError, VmId, endpoint};
 
 use super::options::TIMEOUT_DEFAULT;
 use super::view::{Found, vm_ref};
@@ -66,7 +66,7 @@ impl Pending {
         let vm = if has_ttl && self.begin.elapsed() < QUICK_START {
             vm
         } else {
-            client.renew_vm(project, &self.id, RenewVm::to(ttl_ms)).await?
+            client.call(endpoint::RenewVm.at([project, &self.id]).json(&RenewVm::to(ttl_ms))).await?
         };
         Found::of(vm).ok_or_else(|| Error::conflict("the sandbox was removed while it started"))
     }
@@ -97,7 +97,11 @@ pub fn first_expiry(ttl_ms: u64, pauses: bool) -> Expiry {
 }
 
 async fn remove(caller: &Caller, id: &str) {
-    match caller.client.delete_vm_and_disk(&caller.project, id, true).await {
+    match caller
+        .client
+        .call(endpoint::DeleteVm.at([&caller.project, id]).flag("force", true).flag("volumes", true))
+        .await
+    {
         Err(error) if error.status() != Some(404) => {
             let project = &caller.project;
             (caller.gateway.settings.log)(&format!("cannot remove the unused VM {id} of {project}: {error}"));

@@ -7,6 +7,7 @@ use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use blixard_api::check_name;
+use blixard_api::endpoint;
 use blixard_api::update::UpdateOptions;
 use blixard_api::vm::{ForkVm, Phase, VmView};
 use blixard_workflow::wait::DONE_TIME;
@@ -98,7 +99,7 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Error> {
             && query.sandbox.as_ref().is_none_or(|id| vm_id(id) == vm.forked_from)
             && query.name.as_deref().is_none_or(|name| template::untagged(name) == vm.name)
     };
-    let all = caller.client.list_vms(&caller.project, &[]).await?.items;
+    let all = caller.client.call(endpoint::ListVms.at([&caller.project])).await?.items;
     let entries = all.iter().filter(fits).map(|vm| (list::position(vm), entry(&vm.name))).collect();
     list::page(entries, Order::Desc, query.next_token.as_deref(), query.limit)
 }
@@ -115,7 +116,7 @@ pub async fn delete(caller: Caller, Path(name): Path<String>) -> Result<StatusCo
 
 async fn remove(caller: &Caller, snapshot: &VmView) -> Result<(), Error> {
     let id = snapshot.id.to_string();
-    caller.client.delete_vm(&caller.project, &id, false).await?;
+    caller.client.call(endpoint::DeleteVm.at([&caller.project, &id])).await?;
     Ok(vm_ref(caller, &id).wait_gone(DONE_TIME).await?)
 }
 

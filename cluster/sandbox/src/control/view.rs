@@ -1,6 +1,7 @@
 //! Finds sandboxes, and describes them as the SDKs expect.
 
 use blixard_api::client::now_ms;
+use blixard_api::endpoint;
 use blixard_api::moment;
 use blixard_api::vm::VmView;
 use blixard_workflow::error::unless;
@@ -35,7 +36,10 @@ impl Found {
     /// Finds a sandbox, even if its guest has ended.
     pub async fn any(caller: &Caller, id: &str) -> Result<Self, Error> {
         let parsed = record::vm_id(id).ok_or_else(|| missing(id))?;
-        let vm = unless(404, caller.client.vm(&caller.project, &parsed.to_string()).await)?;
+        let vm = unless(
+            404,
+            caller.client.call(endpoint::GetVm.at([&caller.project, &parsed.to_string()])).await,
+        )?;
         vm.and_then(Self::of).ok_or_else(|| missing(id))
     }
 

@@ -1,6 +1,7 @@
 //! The state of a build, which an annotation of its builder holds. The builder's output is its log.
 
 use blixard_api::VmId;
+use blixard_api::endpoint;
 use blixard_api::vm::{Desired, VmView};
 use blixard_workflow::error::unless;
 use serde::{Deserialize, Serialize};
@@ -52,7 +53,8 @@ impl Job {
 
     /// The builder with this id, and its job.
     pub async fn find(caller: &Caller, id: VmId) -> Result<Option<(VmView, Self)>, Error> {
-        let vm = unless(404, caller.client.vm(&caller.project, &id.to_string()).await)?;
+        let vm =
+            unless(404, caller.client.call(endpoint::GetVm.at([&caller.project, &id.to_string()])).await)?;
         Ok(vm.and_then(|vm| Self::of(&vm).map(|job| (vm, job))))
     }
 
@@ -60,7 +62,8 @@ impl Job {
     /// no build.
     pub async fn waiting(caller: &Caller, template: &str) -> Result<Vec<VmView>, Error> {
         let label = [format!("{}={KIND}", blixard_build::LABEL)];
-        let mut all = caller.client.list_vms(&caller.project, &label).await?.items;
+        let mut all =
+            caller.client.call(endpoint::ListVms.at([&caller.project]).labelled(&label)).await?.items;
         all.retain(|vm| {
             Self::of(vm).is_some_and(|it| it.template == template && it.status == Status::Waiting)
         });

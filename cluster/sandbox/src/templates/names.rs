@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use blixard_api::endpoint;
 use blixard_api::reference::Reference;
 use blixard_api::vm::{Phase, VmView};
 use blixard_workflow::wait::DONE_TIME;
@@ -102,14 +103,14 @@ async fn remove_snapshot_unless_named(
     if !Built::list(caller).await?.iter().any(keeps) {
         // The image of a sandbox cannot be removed, and the template that stays needs its snapshot.
         if let Some(name) = leaving {
-            let all = caller.client.list_vms(&caller.project, &[]).await?.items;
+            let all = caller.client.call(endpoint::ListVms.at([&caller.project])).await?.items;
             let uses = |vm: &&VmView| vm.id != snapshot.id && vm.image_digest == snapshot.image_digest;
             if let Some(vm) = all.iter().find(uses) {
                 return Err(Error::conflict(format!("{} uses the template {name}; kill it first", vm.name)));
             }
         }
         let id = snapshot.id.to_string();
-        caller.client.delete_vm(&caller.project, &id, false).await?;
+        caller.client.call(endpoint::DeleteVm.at([&caller.project, &id])).await?;
         vm_ref(caller, &id).wait_gone(DONE_TIME).await?;
     }
     Ok(())

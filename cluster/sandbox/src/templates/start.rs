@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_api::client::{Attachment, ProcessError, ProcessEvent, Processes};
+use blixard_api::endpoint;
 use blixard_api::vm::ForkVm;
 use blixard_build::Log;
 use blixard_vmm_api::guest::Command;
@@ -35,12 +36,27 @@ impl Built {
                 annotations: Some(BTreeMap::new()),
                 ..ForkVm::new(options::new_id()?, Some(self.snapshot_name()))
             };
-            let id = caller.client.fork_vm(&caller.project, &sandbox.id, &request).await?.id.to_string();
+            let id = caller
+                .client
+                .call(endpoint::ForkVm.at([&caller.project, &sandbox.id]).json(&request))
+                .await?
+                .id
+                .to_string();
             check_saved(vm_ref(caller, &id).wait_ready(None, &()).await?)
         };
         let saved = saved.await;
         // After a failure of this request, the sandbox expires.
-        if caller.client.delete_vm_and_disk(&caller.project, &sandbox.id, true).await.is_ok() {
+        if caller
+            .client
+            .call(
+                endpoint::DeleteVm
+                    .at([&caller.project, &sandbox.id])
+                    .flag("force", true)
+                    .flag("volumes", true),
+            )
+            .await
+            .is_ok()
+        {
             vm_ref(caller, &sandbox.id).wait_gone(blixard_workflow::wait::DONE_TIME).await.ok();
         }
         saved

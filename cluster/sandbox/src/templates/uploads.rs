@@ -6,6 +6,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
+use blixard_api::endpoint;
 use blixard_api::expiry::RenewVm;
 use blixard_api::token::ApiToken;
 use blixard_api::vm::VmView;
@@ -126,7 +127,10 @@ async fn store(caller: &Caller, vm: &VmView, args: [&str; 2], mut reader: Duplex
         builder.script("store the files", STORE, &args, Some(&mut reader), 0).await
     };
     builder.kept_alive(work).await?;
-    caller.client.renew_vm(&caller.project, &vm.id.to_string(), RenewVm::default()).await?;
+    caller
+        .client
+        .call(endpoint::RenewVm.at([&caller.project, &vm.id.to_string()]).json(&RenewVm::default()))
+        .await?;
     Ok(())
 }
 

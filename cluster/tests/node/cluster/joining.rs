@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
+use blixard_api::endpoint;
 use blixard_tests::sim_agent::Manner;
 use serde_json::json;
 
@@ -102,7 +103,9 @@ fn users_need_a_token_and_verify_the_cluster_with_it() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let host: blixard_api::client::Host = format!("https://{address}").parse().unwrap();
     let ask = |access: blixard_api::token::Access| {
-        runtime.block_on(blixard_api::Client::new(host.clone().with_access(access)).list_nodes())
+        runtime.block_on(
+            blixard_api::Client::new(host.clone().with_access(access)).call(endpoint::ListNodes.at([])),
+        )
     };
     assert_eq!(ask(token.0.clone()).unwrap().items.len(), 3);
     let stranger = blixard_api::token::Access { secret: "00".repeat(32), ..token.0.clone() };

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use blixard_api::VmId;
 use blixard_api::application_spec::Until;
+use blixard_api::endpoint;
 use blixard_api::removal::{CheckSteps, KeepDisk, ServiceStep, VmAction, VmStep};
 use blixard_api::rollout::progress::{Disposal, Step, Task, VmTask};
 use blixard_api::service::ServiceConfig;
@@ -97,11 +98,15 @@ impl Runner<'_> {
         let removals = steps.iter().filter(|step| matches!(step.task, Task::RemoveBalancer(_)));
         let without_services = removals.map(|step| step.name.clone()).collect();
         let request = CheckSteps { steps: all, jobs, without_services, services };
-        match self.client.check_steps(self.project, &request).await {
+        match self.client.call(endpoint::CheckVmSteps.at([self.project]).json(&request)).await {
             // The check needs the right to create VMs, and these steps do not.
             Err(error) if error.status() == Some(403) && last_created.is_none() => {
                 let nothing = CheckSteps::default();
-                let may_check = unless(403, self.client.check_steps(self.project, &nothing).await)?.is_some();
+                let may_check = unless(
+                    403,
+                    self.client.call(endpoint::CheckVmSteps.at([self.project]).json(&nothing)).await,
+                )?
+                .is_some();
                 if may_check { Err(error.into()) } else { Ok(()) }
             }
             other => Ok(other?),

@@ -3,6 +3,7 @@
 use blixard_api::VmId;
 use blixard_api::application_spec::{FILES, FILES_AWAITED};
 use blixard_api::client::ClientError;
+use blixard_api::endpoint;
 use blixard_api::placement::Constraint;
 use blixard_api::rollout::progress::Creation;
 use blixard_api::update::UpdateOptions;
@@ -34,13 +35,14 @@ impl Runner<'_> {
         let own = request.spec.placement.constraints.clone();
         let preferred = creation.disk_node.clone().or(self.home_for(&request).await?);
         let at_disk = preferred.as_deref().map(on_node).filter(|at_disk| !own.contains(at_disk));
-        let view = match unless(404, self.client.vm(self.project, &id.to_string()).await)? {
-            Some(view) => view,
-            None => {
-                let _turn = neighbours.turn(self).await?;
-                self.submit_new(request, creation, at_disk.clone()).await?
-            }
-        };
+        let view =
+            match unless(404, self.client.call(endpoint::GetVm.at([self.project, &id.to_string()])).await)? {
+                Some(view) => view,
+                None => {
+                    let _turn = neighbours.turn(self).await?;
+                    self.submit_new(request, creation, at_disk.clone()).await?
+                }
+            };
         if at_disk.is_some_and(|at_disk| view.spec.placement.constraints.contains(&at_disk)) {
             // The VM must still be able to leave this node later.
             self.set_constraints(id, &own).await?;
@@ -91,7 +93,7 @@ impl Runner<'_> {
 
     /// Checks that the client has copied the files. It removes the VM if that fails.
     pub(super) async fn check_files(&self, vm: VmRef<'_>, name: &str) -> Result<(), Error> {
-        let view = unless(404, vm.client.vm(vm.project, vm.name).await)?;
+        let view = unless(404, vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await)?;
         let view = view.filter(|view| view.desired != Desired::Gone);
         if view.is_some_and(|view| view.spec.labels.get(FILES).is_none_or(|files| files != FILES_AWAITED)) {
             return Ok(());
@@ -105,8 +107,8 @@ impl Runner<'_> {
 
     /// Starts a VM, unless it has had a start after this one. Short work may have ended again by now.
     pub(super) async fn start(&self, vm: VmRef<'_>, after: u64) -> Result<(), Error> {
-        if vm.client.vm(vm.project, vm.name).await?.start <= after {
-            vm.client.start_vm(vm.project, vm.name).await?;
+        if vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?.start <= after {
+            vm.client.call(endpoint::StartVm.at([vm.project, vm.name])).await?;
         }
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use blixard_api::application_spec::Until;
 use blixard_api::client::Wait;
+use blixard_api::endpoint;
 use blixard_api::health::HealthState;
 use blixard_api::rollout::StepResult;
 use blixard_api::rollout::progress::{Progress, STEPS_AT_ONCE, Trial};
@@ -71,12 +72,13 @@ impl Runner<'_> {
 
     /// Checks a VM, and ends its trial if it works.
     pub(super) async fn verify(&self, vm: VmRef<'_>, trial: &mut Option<Trial>) -> Result<(), Error> {
-        let view = vm.client.vm(vm.project, vm.name).await?;
+        let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
         if self.order.application.stop_grace_seconds(&view).is_some() || view.spec.stop_grace_ms.is_some() {
             vm.wait_for_shutdown(Duration::from_millis(self.grace_ms(&view))).await?;
         }
         let checked = self.healthy(vm, true).await;
-        let is_stopped = vm.client.vm(vm.project, vm.name).await?.desired != Desired::Running;
+        let is_stopped =
+            vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?.desired != Desired::Running;
         if let Some(trial) = trial {
             trial.is_stopped = is_stopped;
             trial.after.get_or_insert_with(|| config(&view));
@@ -99,7 +101,9 @@ impl Runner<'_> {
         progress: &Progress,
     ) -> Result<(), Error> {
         let witnesses = witnesses(&self.template(name)?.service.vms, progress);
-        let Some(view) = unless(404, vm.client.vm(vm.project, vm.name).await)?.filter(works) else {
+        let Some(view) =
+            unless(404, vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await)?.filter(works)
+        else {
             return Ok(());
         };
         let mut refusal = Ok(());
@@ -139,7 +143,7 @@ impl Runner<'_> {
                 Err(Error::State { kind: Kind::Timeout, .. }) if self.timeout().is_none() => {}
                 other => return other,
             }
-            if vm.client.vm(vm.project, vm.name).await?.unknown.is_some() {
+            if vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?.unknown.is_some() {
                 self.ready(vm).await?;
             }
         }
@@ -157,7 +161,7 @@ impl Runner<'_> {
             view = match unless(408, vm.client.wait_vm(vm.project, vm.name, &wait).await)? {
                 Some(view) => view,
                 // The view from before the wait may lack the first health of this start.
-                None => vm.client.vm(vm.project, vm.name).await?,
+                None => vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?,
             };
         }
         if view.unknown.is_some() {

@@ -8,7 +8,7 @@ use blixard_api::placement::Constraint;
 use blixard_api::rollout::progress::{Step, Task};
 use blixard_api::vm::{CreateVm, VmView};
 use blixard_api::volume::NamedVolume;
-use blixard_api::{VmId, client};
+use blixard_api::{VmId, client, endpoint};
 use tokio::sync::{Mutex, MutexGuard, OnceCell};
 
 use super::Runner;
@@ -143,7 +143,9 @@ impl Runner<'_> {
         let wanted = &self.order.application;
         let Some(group) = group_of(wanted, service) else { return Ok(None) };
         // Some tokens may not see nodes. The services of their compose files must still reach each other.
-        let nodes = unless(403, self.client.list_nodes().await)?.map(|page| page.items).unwrap_or_default();
+        let nodes = unless(403, self.client.call(endpoint::ListNodes.at([])).await)?
+            .map(|page| page.items)
+            .unwrap_or_default();
         if nodes.len() == 1 || (nodes.is_empty() && !wanted.together) {
             return Ok(None);
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use blixard_api::endpoint;
 use blixard_api::removal::KeepDisk;
 use blixard_api::rollout::progress::Disposal;
 use blixard_api::vm::{Desired, StopVm, VmView};
@@ -15,7 +16,7 @@ use crate::wait::{DONE_TIME, VmRef};
 impl Runner<'_> {
     /// `is_awaited` says whether a trial can go back to this VM.
     pub(super) async fn remove(&self, vm: VmRef<'_>, disk: Disposal, is_awaited: bool) -> Result<(), Error> {
-        let view = unless(404, vm.client.vm(vm.project, vm.name).await)?;
+        let view = unless(404, vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await)?;
         if let Some(view) = view.filter(|view| view.desired != Desired::Gone) {
             // Let the workload end cleanly, as `docker compose down` does.
             if !ended(&view) {
@@ -27,10 +28,26 @@ impl Runner<'_> {
             }
             let removed = match disk {
                 Disposal::Keep(KeepDisk::Fallback) if !is_awaited && is_root_layer(&view.spec) => {
-                    vm.client.delete_vm_and_disk(vm.project, vm.name, true).await
+                    vm.client
+                        .call(
+                            endpoint::DeleteVm
+                                .at([vm.project, vm.name])
+                                .flag("force", true)
+                                .flag("volumes", true),
+                        )
+                        .await
                 }
                 Disposal::Keep(keep) => vm.client.delete_vm_keeping_disk(vm.project, vm.name, keep).await,
-                Disposal::Delete => vm.client.delete_vm_and_disk(vm.project, vm.name, true).await,
+                Disposal::Delete => {
+                    vm.client
+                        .call(
+                            endpoint::DeleteVm
+                                .at([vm.project, vm.name])
+                                .flag("force", true)
+                                .flag("volumes", true),
+                        )
+                        .await
+                }
             };
             unless(404, removed)?;
         }
@@ -52,7 +69,9 @@ impl Runner<'_> {
 
     pub(super) async fn stop(&self, vm: VmRef<'_>, view: &VmView) -> Result<(), Error> {
         let grace_ms = self.grace_ms(view);
-        vm.client.stop_vm(vm.project, vm.name, StopVm { grace_ms: Some(grace_ms) }).await?;
+        vm.client
+            .call(endpoint::StopVm.at([vm.project, vm.name]).json(&StopVm { grace_ms: Some(grace_ms) }))
+            .await?;
         vm.wait(&["stopped", "failed"], Some(DONE_TIME + Duration::from_millis(grace_ms))).await.map(drop)
     }
 }

@@ -10,7 +10,7 @@ use blixard_api::storage::{LOCAL, disk_name};
 use blixard_api::update::{RunningConfig, UpdateOptions, merge};
 use blixard_api::vm::{CreateVm, Desired, VmView};
 use blixard_api::volume::{AttachVolume, RestoreSnapshot, VolumeView};
-use blixard_api::{VmId, client};
+use blixard_api::{VmId, client, endpoint};
 use serde_json::{Value, json};
 
 use super::Runner;
@@ -23,7 +23,9 @@ use crate::plan::reverse::{config, reverse};
 impl Runner<'_> {
     /// The trial for the VM that will replace `old`.
     pub(super) async fn successor_trial(&self, old: VmId, progress: &Progress) -> Result<Trial, Error> {
-        let Some(view) = unless(404, self.client.vm(self.project, &old.to_string()).await)? else {
+        let Some(view) =
+            unless(404, self.client.call(endpoint::GetVm.at([self.project, &old.to_string()])).await)?
+        else {
             return Ok(Trial::default());
         };
         if !self.template(&view.name)?.service.fresh_root {
@@ -50,7 +52,8 @@ impl Runner<'_> {
     ) -> Result<(), Error> {
         let Self { client, project, .. } = *self;
         let is_own = |view: &VmView| view.spec.labels.get(APP_LABEL) == Some(&self.order.application.name);
-        let mut present = unless(404, client.vm(project, &old.name).await)?.filter(is_own);
+        let mut present =
+            unless(404, client.call(endpoint::GetVm.at([project, &old.name])).await)?.filter(is_own);
         if let Some(gone) = present.take_if(|view| view.desired == Desired::Gone) {
             self.await_removal(self.vm(&gone.id.to_string()), &old.name).await?;
         }
@@ -59,7 +62,7 @@ impl Runner<'_> {
             other => self.restore(other, old, before, image).await?,
         };
         if starts {
-            client.start_vm(project, &id).await?;
+            client.call(endpoint::StartVm.at([project, &id])).await?;
         }
         Ok(())
     }
@@ -80,7 +83,7 @@ impl Runner<'_> {
         // An earlier attempt may have attached it.
         let disk = kept.items.into_iter().filter(|disk| disk.vm == old.id).max_by_key(|disk| disk.kept_at_ms);
         // A disk that is or was on a storage stays as a volume. A kept disk is then from before its move.
-        let volume = unless(404, client.named_volume(project, &disk_name(old.id)).await);
+        let volume = unless(404, client.call(endpoint::GetVolume.at([project, &disk_name(old.id)])).await);
         let volume = if needs_disk { volume? } else { unless(403, volume)?.flatten() };
         let disk = disk.filter(|_| volume.is_none() && before.spec.storage.is_none());
         let local = volume.as_ref().filter(|volume| volume.storage.is_none());
@@ -123,7 +126,7 @@ impl Runner<'_> {
             Err(error) if !needs_disk && matches!(error.status(), Some(403 | 507)) => None,
             given => given.map(|()| leftover)?,
         };
-        let patch = back_to(before, &config(&client.vm(project, &id).await?), image);
+        let patch = back_to(before, &config(&client.call(endpoint::GetVm.at([project, &id])).await?), image);
         client.update_vm(project, &id, &patch, UpdateOptions::default()).await?;
         if let Some(vm) = leftover {
             self.discard_disk(vm).await;

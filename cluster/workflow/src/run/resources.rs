@@ -7,7 +7,7 @@ use blixard_api::project::Quota;
 use blixard_api::rollout::StepResult;
 use blixard_api::rollout::progress::{Progress, Step, Task};
 use blixard_api::vm::Desired;
-use blixard_api::{JobId, client};
+use blixard_api::{JobId, client, endpoint};
 
 use super::{Runner, entry};
 use crate::error::{Error, unless};
@@ -23,10 +23,12 @@ impl Runner<'_> {
             Task::CreateNetwork => self.create_network(name).await?,
             Task::SetInternal(internal) => {
                 let change = UpdateNetwork { ipv6_names: None, internal: Some(internal) };
-                client.update_network(project, name, &change).await?;
+                client.call(endpoint::UpdateNetwork.at([project, name]).json(&change)).await?;
             }
             Task::GrowVolume(size) => drop(client.grow_volume(project, name, size).await?),
-            Task::SetQuota => drop(client.set_quota(project, &wanted.quota.unwrap_or_default()).await?),
+            Task::SetQuota => drop(
+                client.call(endpoint::PutQuota.at([project]).json(&wanted.quota.unwrap_or_default())).await?,
+            ),
             Task::CreateVolume(id) => return Ok(self.create_volume(id, name).await?),
             Task::RenewVolume(id) => self.renew_volume(id, name).await?,
             Task::KeepVolume(id) => return Ok(self.keep_volume(id, name).await?),
@@ -40,16 +42,23 @@ impl Runner<'_> {
             Task::CreateBalancer | Task::ChangeBalancer => Box::pin(self.put_balancer(name)).await?,
             Task::FreePorts => self.free_ports(name).await?,
             Task::RemoveBalancer(ref service) => Box::pin(self.remove_balancer(name, service)).await?,
-            Task::RemoveNetwork => match client.delete_network(project, name).await {
-                // Forks and VMs that were kept may be in it.
-                Err(error) if error.status() == Some(409) => return Ok(StepResult::InUse),
-                Err(error) if error.status() == Some(404) => return Ok(StepResult::Skipped),
-                other => other?,
-            },
-            Task::RemoveVolume(id) => {
-                unless(404, client.delete_named_volume(project, &id.to_string(), false).await)?;
+            Task::RemoveNetwork => {
+                match client.call(endpoint::DeleteNetwork.at([project, name]).unread()).await {
+                    // Forks and VMs that were kept may be in it.
+                    Err(error) if error.status() == Some(409) => return Ok(StepResult::InUse),
+                    Err(error) if error.status() == Some(404) => return Ok(StepResult::Skipped),
+                    other => other?,
+                }
             }
-            Task::RemoveQuota => drop(client.set_quota(project, &Quota::default()).await?),
+            Task::RemoveVolume(id) => {
+                unless(
+                    404,
+                    client.call(endpoint::DeleteVolume.at([project, &id.to_string()]).unread()).await,
+                )?;
+            }
+            Task::RemoveQuota => {
+                drop(client.call(endpoint::PutQuota.at([project]).json(&Quota::default())).await?)
+            }
         }
         Ok(StepResult::Done)
     }
@@ -63,9 +72,13 @@ impl Runner<'_> {
             ip_range: network.and_then(|network| network.ip_range.clone()),
             ipv6_names: network.and_then(|network| network.ipv6_names),
         };
-        let Err(error) = self.client.create_network(self.project, &request).await else { return Ok(()) };
+        let Err(error) = self.client.call(endpoint::CreateNetwork.at([self.project]).json(&request)).await
+        else {
+            return Ok(());
+        };
         // An earlier attempt of this step may have created it.
-        let exists = error.status() == Some(409) && self.client.network(self.project, name).await.is_ok();
+        let exists = error.status() == Some(409)
+            && self.client.call(endpoint::GetNetwork.at([self.project, name])).await.is_ok();
         if exists { Ok(()) } else { Err(error.into()) }
     }
 
@@ -85,10 +98,10 @@ impl Runner<'_> {
     }
 
     async fn remove_job(&self, name: &str) -> Result<(), Error> {
-        unless(404, self.client.delete_job(self.project, name).await)?;
+        unless(404, self.client.call(endpoint::DeleteJob.at([self.project, name])).await)?;
         // Until its VMs are gone, networks and volumes cannot be removed.
         let label = [format!("{JOB_APP_LABEL}={}", self.order.application.name)];
-        for vm in self.client.list_vms(self.project, &label).await?.items {
+        for vm in self.client.call(endpoint::ListVms.at([self.project]).labelled(&label)).await?.items {
             if vm.desired == Desired::Gone {
                 self.vm(&vm.id.to_string()).wait_gone(DONE_TIME).await?;
             }

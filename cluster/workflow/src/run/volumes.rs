@@ -2,6 +2,7 @@
 
 use blixard_api::VolumeId;
 use blixard_api::client::ClientError;
+use blixard_api::endpoint;
 use blixard_api::rollout::StepResult;
 use blixard_api::volume::CreateVolume;
 
@@ -17,7 +18,7 @@ impl Runner<'_> {
         };
         let request =
             CreateVolume { storage: storages::of_new(wanted, volume), ..volume.request(id, &wanted.name) };
-        let created = match self.client.create_volume(self.project, &request).await {
+        let created = match self.client.call(endpoint::CreateVolume.at([self.project]).json(&request)).await {
             // A folder needs no such right: its first VM then creates the volume, without the labels.
             Err(error) if error.status() == Some(403) && volume.folder && !volume.shared => {
                 return Ok(StepResult::Skipped);
@@ -37,9 +38,10 @@ impl Runner<'_> {
     /// Puts an empty volume with this id in the place of one that exists. The old one becomes a kept disk,
     /// or a snapshot if it is on a storage.
     pub(super) async fn renew_volume(&self, id: VolumeId, name: &str) -> Result<(), ClientError> {
-        if let Some(old) = unless(404, self.client.named_volume(self.project, name).await)? {
+        if let Some(old) = unless(404, self.client.call(endpoint::GetVolume.at([self.project, name])).await)?
+        {
             let request = CreateVolume { replace: true, shared: old.shared, ..CreateVolume::new(id, name) };
-            self.client.create_volume(self.project, &request).await?;
+            self.client.call(endpoint::CreateVolume.at([self.project]).json(&request)).await?;
         }
         Ok(())
     }
@@ -47,11 +49,11 @@ impl Runner<'_> {
     /// Turns a volume into a kept disk. A refusal leaves it as it is, which loses nothing.
     pub(super) async fn keep_volume(&self, id: VolumeId, name: &str) -> Result<StepResult, ClientError> {
         let kept = async {
-            if !self.client.named_volume(self.project, name).await?.used_by.is_empty() {
+            if !self.client.call(endpoint::GetVolume.at([self.project, name])).await?.used_by.is_empty() {
                 return Ok(StepResult::InUse);
             }
             self.renew_volume(id, name).await?;
-            self.client.delete_named_volume(self.project, &id.to_string(), false).await?;
+            self.client.call(endpoint::DeleteVolume.at([self.project, &id.to_string()]).unread()).await?;
             Ok::<_, ClientError>(StepResult::Done)
         };
         match kept.await {

@@ -10,6 +10,7 @@ use blixard_vmm_api::output::OutputStream;
 
 use super::link::{self, Link};
 use super::{ProcessError, Processes};
+use crate::endpoint;
 use crate::retry::{Pauses, Policy};
 use crate::vm::{Desired, Phase};
 
@@ -127,7 +128,7 @@ impl Processes {
 
     /// Whether a VM that takes no streams will do so by itself, for example after a move.
     async fn may_return(&self) -> bool {
-        match self.client.vm(&self.project, &self.vm).await {
+        match self.client.call(endpoint::GetVm.at([&self.project, &self.vm])).await {
             Ok(vm) => {
                 let runs = vm.desired == Desired::Running && vm.inactive.is_none();
                 vm.migration.is_some() || (runs && !matches!(vm.phase, Phase::Stopped | Phase::Failed))

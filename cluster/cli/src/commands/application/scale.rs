@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use blixard_api::application::APP_LABEL as APP;
 use blixard_api::application_spec::SERVICE;
+use blixard_api::endpoint;
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_manifest::values;
 use blixard_manifest::wanted::Wanted;
@@ -65,7 +66,11 @@ pub async fn scale(context: &Context, options: &ScaleOptions) -> Result<u8, CliE
 
 /// The application that has a service with this name.
 async fn owner_of(context: &Context, service: &str) -> Result<String, CliError> {
-    let vms = context.client.list_vms(&context.project, &[format!("{SERVICE}={service}")]).await?.items;
+    let vms = context
+        .client
+        .call(endpoint::ListVms.at([&context.project]).labelled(&[format!("{SERVICE}={service}")]))
+        .await?
+        .items;
     let apps: BTreeSet<&String> = vms.iter().filter_map(|vm| vm.spec.labels.get(APP)).collect();
     let mut apps = apps.into_iter();
     match (apps.next(), apps.next()) {

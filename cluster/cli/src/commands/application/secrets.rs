@@ -9,6 +9,7 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 
 use blixard_api::application::{compose_secret_parts, key_name};
+use blixard_api::endpoint;
 use blixard_api::rollout::Goal;
 use blixard_api::secret::VALUE_BYTES_MAX;
 use blixard_manifest::local::folder::Folder;
@@ -138,7 +139,10 @@ impl Values {
         let mut stored = names(context).await?;
         stored.retain(|name| self.without_key().all(|unknown| unknown != name));
         for (name, value) in self.0.iter().filter(|(name, _)| !stored.contains(*name)) {
-            context.client.set_secret(&context.project, name, value.clone()).await?;
+            context
+                .client
+                .call(endpoint::PutSecret.at([&context.project, name]).bytes(value.clone()))
+                .await?;
         }
         Ok(())
     }
@@ -164,7 +168,7 @@ impl Values {
         }
         let revisions = || known.iter().flat_map(|known| &known.revisions);
         for name in unused.iter().filter(|name| !revisions().any(|it| it.content.contains(name.as_str()))) {
-            match context.client.delete_secret(&context.project, name).await {
+            match context.client.call(endpoint::DeleteSecret.at([&context.project, name])).await {
                 // The cluster refuses to remove what a VM needs.
                 Err(error) if !matches!(error.status(), Some(403 | 404 | 409)) => return Err(error.into()),
                 _ => {}
@@ -177,6 +181,6 @@ impl Values {
 /// The names of the project's secrets, as far as the user may list them.
 async fn names(context: &Context) -> Result<BTreeSet<String>, CliError> {
     // The oldest clusters have no secrets.
-    let listed = unless(403, context.client.list_secrets(&context.project).await)?;
+    let listed = unless(403, context.client.call(endpoint::ListSecrets.at([&context.project])).await)?;
     Ok(listed.into_iter().flat_map(|page| page.items).map(|secret| secret.name).collect())
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use blixard_api::BackupId;
 use blixard_api::backup::{BackupPhase, BackupView, BytesDone, CreateBackup};
 use blixard_api::client::{self, ClientError};
+use blixard_api::endpoint;
 use clap::Args;
 
 use super::subject::Named;
@@ -44,7 +45,7 @@ pub async fn create(context: &Context, options: CreateOptions) -> Result<u8, Cli
     let (id, subject) =
         (BackupId::from_parts(now_ms(), client::random()?), options.subject.resolve(context).await?);
     let new = CreateBackup { id, subject, target: options.target };
-    let mut backup = context.client.create_backup(&context.project, &new).await?;
+    let mut backup = context.client.call(endpoint::CreateBackup.at([&context.project]).json(&new)).await?;
     if !options.wait.detach {
         let progress = Progress::start(context.output, &format!("backing up {}", backup.subject));
         let is_running =
@@ -71,7 +72,7 @@ pub async fn create(context: &Context, options: CreateOptions) -> Result<u8, Cli
 }
 
 pub async fn verify(context: &Context, id: &str, wait: &Detach) -> Result<u8, CliError> {
-    let mut backup = context.client.verify_backup(&context.project, id).await?;
+    let mut backup = context.client.call(endpoint::VerifyBackup.at([&context.project, id])).await?;
     let id = backup.id;
     if !wait.detach {
         let progress =
@@ -108,8 +109,8 @@ pub async fn remove(context: &Context, ids: &[String], wait: &Detach) -> Result<
     let mut results = Vec::new();
     for id in ids {
         let begin = async {
-            let id = client.backup(project, id).await?.id;
-            client.delete_backup(project, &id.to_string()).await.map(|()| id)
+            let id = client.call(endpoint::GetBackup.at([project, id])).await?.id;
+            client.call(endpoint::DeleteBackup.at([project, &id.to_string()])).await.map(|()| id)
         };
         results.push(begin.await.map_err(CliError::from));
     }
@@ -156,7 +157,7 @@ async fn follow(
 ) -> Result<Option<BackupView>, CliError> {
     let (mut pause, mut answered) = (PAUSES.0, Instant::now());
     loop {
-        match context.client.backup(&context.project, &id.to_string()).await {
+        match context.client.call(endpoint::GetBackup.at([&context.project, &id.to_string()])).await {
             Ok(backup) => {
                 let Some(BytesDone { done, total }) = running(&backup) else { return Ok(Some(backup)) };
                 if total > 0 {

@@ -1,6 +1,7 @@
 //! `backup ls`.
 
 use blixard_api::backup::{BackupPhase, BackupView};
+use blixard_api::endpoint;
 use clap::Args;
 
 use super::subject::Named;
@@ -26,7 +27,7 @@ pub struct ListOptions {
 }
 
 pub async fn run(context: &Context, options: &ListOptions) -> Result<u8, CliError> {
-    let mut backups = context.client.list_backups(&context.project).await?.items;
+    let mut backups = context.client.call(endpoint::ListBackups.at([&context.project])).await?.items;
     backups.retain(|backup| {
         options.subject.as_ref().is_none_or(|named| named.fits(&backup.subject))
             && options.target.as_ref().is_none_or(|target| *target == backup.target)

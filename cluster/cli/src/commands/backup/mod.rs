@@ -6,6 +6,7 @@ mod restore;
 mod subject;
 mod target;
 
+use blixard_api::endpoint;
 use clap::Subcommand;
 
 use crate::error::CliError;
@@ -68,7 +69,9 @@ pub async fn backup(context: &Context, command: BackupCommand) -> Result<u8, Cli
         BackupCommand::Create(options) => follow::create(context, options).await,
         BackupCommand::Ls(options) => list::run(context, &options).await,
         BackupCommand::Inspect { ids } => {
-            let get = async |id: String| Ok(context.client.backup(&context.project, &id).await?);
+            let get = async |id: String| {
+                Ok(context.client.call(endpoint::GetBackup.at([&context.project, &id])).await?)
+            };
             inspect_each(context.output, &ids, get).await
         }
         BackupCommand::Verify { id, wait } => follow::verify(context, &id, &wait).await,

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use blixard_api::backup::BackupSubject;
 use blixard_api::backup_restore::{BackupRestoreView, OnExisting, RestoreBackup, RestorePhase};
+use blixard_api::endpoint;
 use blixard_api::moment;
 use clap::{Args, Subcommand};
 
@@ -92,13 +93,14 @@ pub async fn run(context: &Context, command: RestoreCommand) -> Result<u8, CliEr
     match command {
         RestoreCommand::Restore(args) => restore(context, args).await,
         RestoreCommand::Restores => {
-            let restores = client.list_backup_restores(project).await?.items;
+            let restores = client.call(endpoint::ListBackupRestores.at([project])).await?.items;
             results::list(context.output, &restores, |it| it.id.to_string(), |_| table(&restores))?;
             Ok(0)
         }
         RestoreCommand::CancelRestore { ids } => {
-            let cancel =
-                async |id: String| Ok(client.cancel_backup_restore(project, &id).await?.id.to_string());
+            let cancel = async |id: String| {
+                Ok(client.call(endpoint::CancelBackupRestore.at([project, &id])).await?.id.to_string())
+            };
             results::change_each(context.output, &ids, cancel).await
         }
     }
@@ -132,7 +134,8 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<u8, CliError> {
         unshare,
         storage,
     };
-    let begun = context.client.restore_backup(&context.project, &request).await?;
+    let begun =
+        context.client.call(endpoint::CreateBackupRestore.at([&context.project]).json(&request)).await?;
     context.note(&format!(
         "Restoring from the backup {} of {}.",
         begun.backup,
@@ -180,7 +183,7 @@ pub async fn follow(
             progress.bytes(restore.progress.done, restore.progress.total);
         }
         tokio::time::sleep((begun.elapsed() / 20).clamp(PAUSES.0, PAUSES.1)).await;
-        match context.client.backup_restore(&restore.project, &id).await {
+        match context.client.call(endpoint::GetBackupRestore.at([&restore.project, &id])).await {
             Ok(newer) => (restore, heard) = (newer, Instant::now()),
             // The restore continues while the node restarts.
             Err(error) if error.status().is_none_or(|it| it >= 500) && heard.elapsed() < SILENCE_MAX => {}

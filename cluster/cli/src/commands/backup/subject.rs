@@ -4,6 +4,7 @@ use std::str::FromStr;
 
 use blixard_api::backup::{BackupSubject, SubjectKind};
 use blixard_api::client::ClientError;
+use blixard_api::endpoint;
 
 use crate::error::{CliError, code};
 use crate::remote::context::Context;
@@ -42,9 +43,9 @@ impl Named {
             Self::Name(name) => name,
         };
         let (vm, volume, application) = tokio::join!(
-            client.vm(project, &name),
-            client.named_volume(project, &name),
-            client.application(project, &name)
+            client.call(endpoint::GetVm.at([project, &name])),
+            client.call(endpoint::GetVolume.at([project, &name])),
+            client.call(endpoint::GetApplication.at([project, &name]))
         );
         let application = existing(application)?.filter(|it| !it.revisions.is_empty());
         let found = [

@@ -1,6 +1,7 @@
 //! `backup target` and `backup key`: where backups are stored, and the key that opens them.
 
 use blixard_api::backup::{BackupTargetView, PutBackupTarget};
+use blixard_api::endpoint;
 use clap::Subcommand;
 
 use crate::error::CliError;
@@ -51,7 +52,11 @@ pub async fn run(context: &Context, command: TargetCommand) -> Result<u8, CliErr
     match command {
         TargetCommand::Add { name, place, default, read_only } => {
             let view = client
-                .put_backup_target(&name, &PutBackupTarget { default, read_only, ..place.request()? })
+                .call(endpoint::PutBackupTarget.at([&name]).json(&PutBackupTarget {
+                    default,
+                    read_only,
+                    ..place.request()?
+                }))
                 .await?;
             if let Some(count @ 1..) = view.backups {
                 context.note(&format!("Backups in this target: {count}"));
@@ -66,14 +71,14 @@ pub async fn run(context: &Context, command: TargetCommand) -> Result<u8, CliErr
             created(output, &view, &view.name)
         }
         TargetCommand::Ls => {
-            let targets = client.list_backup_targets().await?.items;
+            let targets = client.call(endpoint::ListBackupTargets.at([])).await?.items;
             list(output, &targets, |target| target.name.clone(), |_| table(&targets, now_ms()))?;
             targets.iter().for_each(|target| note_problem(context, target));
             Ok(0)
         }
         TargetCommand::Sync { names } => {
             let sync = async |name: String| {
-                let view = client.sync_backup_target(&name).await?;
+                let view = client.call(endpoint::SyncBackupTarget.at([&name])).await?;
                 note_problem(context, &view);
                 Ok(view.name)
             };
@@ -81,7 +86,7 @@ pub async fn run(context: &Context, command: TargetCommand) -> Result<u8, CliErr
         }
         TargetCommand::Rm { names } => {
             let remove = async |name: String| {
-                client.delete_backup_target(&name).await?;
+                client.call(endpoint::DeleteBackupTarget.at([&name])).await?;
                 Ok(name)
             };
             change_each(output, &names, remove).await
@@ -91,7 +96,7 @@ pub async fn run(context: &Context, command: TargetCommand) -> Result<u8, CliErr
 
 /// `backup key`. Standard output has only the key, so that it can be the file of `--key-file`.
 pub async fn key(context: &Context) -> Result<u8, CliError> {
-    let keys = context.client.recovery_key().await?;
+    let keys = context.client.call(endpoint::ReadRecoveryKey.at([])).await?;
     if !context.output.structured() {
         for (target, key) in &keys.other_keys {
             // `--quiet` does not hide this, because the other key is needed to restore.

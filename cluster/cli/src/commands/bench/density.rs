@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use blixard_api::client;
 use blixard_api::cluster::NodeView;
+use blixard_api::endpoint;
 use blixard_api::placement::NodePolicy;
 use blixard_api::server::Finding;
 use blixard_doctor::OK;
@@ -60,7 +61,10 @@ pub async fn density(context: &Context, options: &DensityOptions) -> Result<u8, 
     if !options.clean {
         files::check(&folder)?;
     }
-    let node = context.client.node(&context.client.version().await?.node).await?;
+    let node = context
+        .client
+        .call(endpoint::GetNode.at([&context.client.call(endpoint::GetVersion.at([])).await?.node]))
+        .await?;
     let _lock = place::lock(node.id)?;
     match remove(context, node.id).await? {
         0 if !options.clean => {}
@@ -104,8 +108,14 @@ impl<'a> Run<'a> {
         node: &str,
     ) -> Result<(Self, Report), CliError> {
         let Context { client, project, .. } = context;
-        let (findings, policy) = (client.doctor().await?, client.node_policy(node).await?);
-        let (node, quota) = (client.node(node).await?, unless(404, client.quota(project).await)?);
+        let (findings, policy) = (
+            client.call(endpoint::CheckHost.at([])).await?,
+            client.call(endpoint::GetNodePolicy.at([node])).await?,
+        );
+        let (node, quota) = (
+            client.call(endpoint::GetNode.at([node])).await?,
+            unless(404, client.call(endpoint::GetQuota.at([project])).await)?,
+        );
         let kvm = guests::kvm(&findings);
         let guests = guests::choose(options, kvm);
         let (room, used) = (node.room.as_ref(), &node.used);

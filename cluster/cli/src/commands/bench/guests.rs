@@ -1,5 +1,6 @@
 //! Chooses what the VMs of a run are, and gives the cluster their network, image and kernel.
 
+use blixard_api::endpoint;
 use blixard_api::image::PullImage;
 use blixard_api::network::CreateNetwork;
 use blixard_api::placement::{Condition, Constraint, NodePolicy, Placement, Toleration};
@@ -65,7 +66,13 @@ pub async fn prepare(
         }
     };
     // The first VM would otherwise create the project's network `default`, which does not show its owner.
-    client.create_network(project, &CreateNetwork { name: run.into(), ..CreateNetwork::default() }).await?;
+    client
+        .call(
+            endpoint::CreateNetwork
+                .at([project])
+                .json(&CreateNetwork { name: run.into(), ..CreateNetwork::default() }),
+        )
+        .await?;
     let tolerations = policy.taints.iter().map(|taint| Toleration { key: taint.key.clone(), value: None });
     let is_small = guests.kind == GuestKind::Small;
     Ok(VmSpec {

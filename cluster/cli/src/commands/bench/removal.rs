@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use blixard_api::endpoint;
 use blixard_api::vm::VmView;
 use blixard_workflow::error::unless;
 use futures::StreamExt;
@@ -23,14 +24,15 @@ pub async fn everything(context: &Context, node: u64, progress: &Progress) -> Re
         let run = vm.spec.labels.get(LABEL);
         vm.forked_from.is_none() && run.is_some_and(|run| is_ours(run) && name::is_of_vm(&vm.name, run))
     };
-    let listed = client.list_vms(project, &[]).await?.items;
+    let listed = client.call(endpoint::ListVms.at([project])).await?.items;
     let ids: Vec<String> = listed.iter().filter(goes).map(|vm| vm.id.to_string()).collect();
     let mut results =
         vec![vms(context, &ids, &|gone| progress.detail(&format!("{gone} of {} VMs", ids.len()))).await];
     let before = results.len();
-    for network in client.list_networks(project).await?.items {
+    for network in client.call(endpoint::ListNetworks.at([project])).await?.items {
         if network.project == *project && is_ours(&network.name) {
-            results.push(gone(client.delete_network(project, &network.name).await));
+            results
+                .push(gone(client.call(endpoint::DeleteNetwork.at([project, &network.name]).unread()).await));
         }
     }
     for image in client.list_images(project).await?.items {
@@ -38,9 +40,9 @@ pub async fn everything(context: &Context, node: u64, progress: &Progress) -> Re
             results.push(gone(client.delete_image(project, &image.name).await));
         }
     }
-    for kernel in client.list_kernels().await?.items {
+    for kernel in client.call(endpoint::ListKernels.at([])).await?.items {
         if is_ours(&kernel.name) {
-            results.push(gone(client.delete_kernel(&kernel.name).await));
+            results.push(gone(client.call(endpoint::DeleteKernel.at([&kernel.name]).unread()).await));
         }
     }
     let count = ids.len() + results.len() - before;
@@ -50,8 +52,15 @@ pub async fn everything(context: &Context, node: u64, progress: &Progress) -> Re
 /// Removes VMs, and waits until nothing of them is left. `on_gone` gets the number of those that are gone.
 pub async fn vms(context: &Context, ids: &[String], on_gone: &dyn Fn(usize)) -> Result<(), CliError> {
     // All requests come first, so that the node completes the removal even if this process is killed.
-    let delete =
-        async |id| gone(context.client.delete_vm_and_disk(&context.project, id, true).await).map(|()| id);
+    let delete = async |id| {
+        gone(
+            context
+                .client
+                .call(endpoint::DeleteVm.at([&context.project, id]).flag("force", true).flag("volumes", true))
+                .await,
+        )
+        .map(|()| id)
+    };
     let requests = futures::stream::iter(ids).map(|id| delete(id.as_str()));
     let requested: Vec<_> = requests.buffer_unordered(REQUESTS_AT_ONCE).collect().await;
     let mut outcome = Ok(());

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use blixard_api::endpoint;
 use blixard_api::server::FindingCode;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -105,7 +106,8 @@ impl Steps<'_> {
         self.show("waiting for the template");
         let begin = Instant::now();
         while self.starter.command.is_some() && begin.elapsed() < TEMPLATE_TIME {
-            let findings = self.starter.context.client.doctor().await.map_err(CliError::from)?;
+            let findings =
+                self.starter.context.client.call(endpoint::CheckHost.at([])).await.map_err(CliError::from)?;
             if !findings.iter().any(|finding| finding.code == Some(FindingCode::TemplatesBusy)) {
                 break;
             }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use blixard_api::vm::{CreateVm, Phase, ReasonCode, VmSpec, VmView};
-use blixard_api::{VmId, client};
+use blixard_api::{VmId, client, endpoint};
 use blixard_vmm_api::guest::Command;
 use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
 use blixard_workflow::error::{Error as WorkError, Kind};
@@ -101,7 +101,7 @@ impl Starter<'_> {
                 Err(WorkError::State { kind: Kind::Timeout, .. }) if begin.elapsed() < TIME_MAX => {}
                 result => return check_alive(&result?),
             }
-            if vm.client.vm(vm.project, id).await?.has_reason(ReasonCode::Queued) {
+            if vm.client.call(endpoint::GetVm.at([vm.project, id])).await?.has_reason(ReasonCode::Queued) {
                 return Err(CliError::Vm {
                     message:
                         "cannot start more small guests: they never report that they are ready, so each \
@@ -117,7 +117,12 @@ impl Starter<'_> {
     /// Fails unless the run has this many VMs and all run. Otherwise its figures would be wrong.
     pub async fn check_all_run(&self, count: usize) -> Result<(), CliError> {
         let label = format!("{}={}", name::LABEL, self.run);
-        let mut vms = self.context.client.list_vms(&self.context.project, &[label]).await?.items;
+        let mut vms = self
+            .context
+            .client
+            .call(endpoint::ListVms.at([&self.context.project]).labelled(&[label]))
+            .await?
+            .items;
         vms.retain(|vm| name::is_of_vm(&vm.name, self.run));
         vms.iter().try_for_each(check_alive)?;
         let running = vms.iter().filter(|vm| matches!(vm.phase, Phase::Starting | Phase::Running)).count();

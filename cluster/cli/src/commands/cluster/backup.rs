@@ -1,5 +1,6 @@
 //! `cluster backup`: the backups of the cluster's state.
 
+use blixard_api::endpoint;
 use blixard_api::moment::show as moment;
 use blixard_api::state_backup::{StateBackups, StateCopies};
 use clap::Subcommand;
@@ -24,10 +25,10 @@ pub enum StateBackupCommand {
 /// `cluster backup`.
 pub async fn backup(context: &Context, command: StateBackupCommand) -> Result<u8, CliError> {
     let backups = match command {
-        StateBackupCommand::Ls => context.client.list_state_backups().await?,
+        StateBackupCommand::Ls => context.client.call(endpoint::ListStateBackups.at([])).await?,
         StateBackupCommand::Create => {
             let progress = Progress::start(context.output, "backing up the cluster's state");
-            let backups = context.client.back_up_state().await?;
+            let backups = context.client.call(endpoint::BackUpState.at([])).await?;
             progress.finish("backed up the cluster's state");
             backups
         }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use blixard_api::endpoint;
 use blixard_api::mesh::{MeshView, UpdateMesh};
 use clap::Args;
 
@@ -36,9 +37,9 @@ pub async fn mesh(context: &Context, options: MeshOptions) -> Result<u8, CliErro
     let encrypted = (encrypted || trusted_network).then_some(encrypted);
     let change = UpdateMesh { encrypted, range, vxlan_port, wireguard_port };
     let mesh = if change == UpdateMesh::default() {
-        context.client.mesh().await?
+        context.client.call(endpoint::GetMesh.at([])).await?
     } else {
-        let changed = context.client.update_mesh(&change).await?;
+        let changed = context.client.call(endpoint::UpdateMesh.at([]).json(&change)).await?;
         settled(context).await.unwrap_or(changed)
     };
     show(context.output, &mesh).map(|()| 0)

@@ -10,6 +10,7 @@ mod restore_from;
 use std::time::Duration;
 
 use blixard_api::cluster::{Authorities, DownLimit, InitCluster, RaiseLevel, TransferLeader};
+use blixard_api::endpoint;
 use clap::Subcommand;
 
 use self::backup::StateBackupCommand;
@@ -103,42 +104,54 @@ pub async fn cluster(context: &Context, command: ClusterCommand) -> Result<u8, C
     let status = match command {
         ClusterCommand::Init { addresses, trusted_network } => {
             let address = addresses.address(OUTSIDE)?;
-            client.init_cluster(&InitCluster { address, bind: addresses.bind, trusted_network }).await?;
+            client
+                .call(endpoint::InitCluster.at([]).json(&InitCluster {
+                    address,
+                    bind: addresses.bind,
+                    trusted_network,
+                }))
+                .await?;
             until(addresses.timeout, "the node does not serve at its address yet", async || {
-                let nodes = client.list_nodes().await.ok()?;
+                let nodes = client.call(endpoint::ListNodes.at([])).await.ok()?;
                 nodes.items.iter().find(|node| node.address == Some(address))?;
                 // A node that replaces its identity has this address before its restart too.
-                client.cluster().await.ok()
+                client.call(endpoint::GetCluster.at([])).await.ok()
             })
             .await?
         }
-        ClusterCommand::Status => client.cluster().await?,
+        ClusterCommand::Status => client.call(endpoint::GetCluster.at([])).await?,
         ClusterCommand::Mesh(options) => return mesh::mesh(context, options).await,
         ClusterCommand::Ca => {
-            let authorities = client.authorities().await?;
+            let authorities = client.call(endpoint::GetAuthorities.at([])).await?;
             return show_authorities(context, &authorities).map(|()| 0);
         }
-        ClusterCommand::TransferLeader { to } => client.transfer_leader(&TransferLeader { to }).await?,
+        ClusterCommand::TransferLeader { to } => {
+            client.call(endpoint::TransferLeader.at([]).json(&TransferLeader { to })).await?
+        }
         ClusterCommand::RotateAuthority { no_wait, timeout } => {
-            let begun = client.rotate_authority().await?;
+            let begun = client.call(endpoint::RotateAuthority.at([])).await?;
             if no_wait {
                 begun
             } else {
                 until(timeout, "some node still uses the old authority: blixard node ls", async || {
-                    client.cluster().await.ok().filter(|status| !status.rotating)
+                    client.call(endpoint::GetCluster.at([])).await.ok().filter(|status| !status.rotating)
                 })
                 .await?
             }
         }
         ClusterCommand::RaiseLevel { level } => {
-            let raised = client.raise_level(&RaiseLevel { level }).await?;
+            let raised = client.call(endpoint::RaiseLevel.at([]).json(&RaiseLevel { level })).await?;
             if raised.nodes > 1 {
                 warn_of_outsiders(context).await;
             }
             raised
         }
         ClusterCommand::LimitDown { percent, within } => {
-            client.limit_down(&DownLimit { percent, within_ms: milliseconds(within) }).await?
+            client
+                .call(
+                    endpoint::LimitDown.at([]).json(&DownLimit { percent, within_ms: milliseconds(within) }),
+                )
+                .await?
         }
         ClusterCommand::Rebalance { apply } => return rebalance::rebalance(context, apply).await,
         ClusterCommand::Backup(command) => return backup::backup(context, command).await,

@@ -1,5 +1,6 @@
 //! `cluster rebalance`.
 
+use blixard_api::endpoint;
 use blixard_api::moves::{Migrate, MoveSubject};
 use blixard_api::rebalance::ProposedMove;
 use futures::StreamExt;
@@ -16,7 +17,7 @@ const AT_ONCE: usize = 3;
 
 /// Prints the proposed moves, and with `apply` makes them. Returns the exit code of the first that fails.
 pub async fn rebalance(context: &Context, apply: bool) -> Result<u8, CliError> {
-    let plan = context.client.rebalance_plan().await?;
+    let plan = context.client.call(endpoint::GetRebalancePlan.at([])).await?;
     list(context.output, &plan, name, |_| table(&plan))?;
     if plan.is_empty() {
         context.note("No move would make the load more even.");

@@ -1,5 +1,6 @@
 //! `cluster restore`: shows and ends the state of a cluster that was restored.
 
+use blixard_api::endpoint;
 use blixard_api::restore::{FinishRestore, RestoreStatus};
 use clap::{Args, Subcommand};
 
@@ -52,7 +53,7 @@ pub struct FinishOptions {
 pub async fn restore(context: &Context, command: RestoreCommand) -> Result<u8, CliError> {
     let status = match command {
         RestoreCommand::From(options) => return restore_from(context, *options).await,
-        RestoreCommand::Status => context.client.restore_status().await?,
+        RestoreCommand::Status => context.client.call(endpoint::GetRestore.at([])).await?,
         RestoreCommand::Finish(options) => {
             let FinishOptions {
                 without,
@@ -70,7 +71,7 @@ pub async fn restore(context: &Context, command: RestoreCommand) -> Result<u8, C
                 delete_images,
                 keep_services,
             };
-            context.client.finish_restore(&options).await?
+            context.client.call(endpoint::FinishRestore.at([]).json(&options)).await?
         }
     };
     if context.output.structured() {

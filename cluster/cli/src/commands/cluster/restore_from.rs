@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::backup::PutBackupTarget;
+use blixard_api::endpoint;
 use blixard_api::moment::show as moment;
 use blixard_api::state_backup::{RestoreState, StateRestorePhase, StateRestoreView};
 use clap::Args;
@@ -67,7 +68,7 @@ pub async fn restore_from(context: &Context, options: FromOptions) -> Result<u8,
         adopt_volumes: (options.adopt_volumes || options.no_adopt_volumes).then_some(options.adopt_volumes),
     };
     let reading = Progress::start(context.output, "reading the backup of the cluster's state");
-    let mut view = context.client.restore_state(&wanted).await?;
+    let mut view = context.client.call(endpoint::RestoreState.at([]).json(&wanted)).await?;
     drop(reading);
     if !options.detach {
         view = tokio::select! {
@@ -116,13 +117,15 @@ async fn follow(context: &Context, mut view: StateRestoreView) -> Result<StateRe
         }
         if let Some((running, (_, progress))) = view.progress.running.as_ref().zip(shown.as_ref())
             && progress.is_shown()
-            && let Ok(restore) =
-                context.client.backup_restore(&running.project, &running.id.to_string()).await
+            && let Ok(restore) = context
+                .client
+                .call(endpoint::GetBackupRestore.at([&running.project, &running.id.to_string()]))
+                .await
         {
             progress.bytes(restore.progress.done, restore.progress.total);
         }
         tokio::time::sleep(PAUSE).await;
-        match context.client.state_restore().await {
+        match context.client.call(endpoint::GetStateRestore.at([])).await {
             Ok(newer) => (view, answered) = (newer, Instant::now()),
             Err(error) if error.retryable() && answered.elapsed() < PATIENCE => {}
             Err(error) => {

@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::task::{self, Poll, ready};
 
 use blixard_api::client::Upload;
+use blixard_api::endpoint;
 use blixard_api::image::{COMMON, ImageConfig, ImageView};
 use blixard_api::vm::{VmSpec, VmView};
 use blixard_copy::program::{NAME, ROOT_WORD, STILL_ROOT_WORD};
@@ -61,7 +62,7 @@ pub struct CommitOptions {
 /// `commit`.
 pub async fn commit(context: &Context, options: &CommitOptions) -> Result<u8, CliError> {
     check_name(&options.image)?;
-    let view = context.client.vm(&context.project, &options.vm.vm).await?;
+    let view = context.client.call(endpoint::GetVm.at([&context.project, &options.vm.vm])).await?;
     let (spec, digest) = match &view.running {
         Some(running) => (&running.spec, &running.image_digest),
         None => (&view.spec, &view.image_digest),

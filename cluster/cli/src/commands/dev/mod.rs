@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use blixard_api::Client;
 use blixard_api::client::{ClientError, Host};
+use blixard_api::endpoint;
 use blixard_api::vm::{Phase, StopVm};
 use blixard_workflow::wait::VmRef;
 use clap::Args;
@@ -186,7 +187,7 @@ async fn command(words: &[String], host: &str, signals: &mut Signals) -> Result<
 
 /// Imports the packaged kernel, or else this host's, when there is no default one.
 async fn default_kernel(output: Output, client: &Client) -> Result<(), CliError> {
-    match client.kernel(kernels::DEFAULT).await {
+    match client.call(endpoint::GetKernel.at([kernels::DEFAULT])).await {
         Ok(_) => return Ok(()),
         Err(error) if error.status() == Some(404) => {}
         Err(error) => return Err(error.into()),
@@ -199,13 +200,13 @@ async fn default_kernel(output: Output, client: &Client) -> Result<(), CliError>
 }
 
 async fn stop_vms(output: Output, client: &Client) {
-    let projects = match client.list_quotas().await {
+    let projects = match client.call(endpoint::ListQuotas.at([])).await {
         Ok(page) => page.items,
         Err(error) => return output.error(&error.into()),
     };
     let mut vms = vec![];
     for of in projects {
-        match client.list_vms(&of.project, &[]).await {
+        match client.call(endpoint::ListVms.at([&of.project])).await {
             Ok(page) => vms.extend(page.items),
             Err(error) => output.error(&error.into()),
         }
@@ -216,7 +217,10 @@ async fn stop_vms(output: Output, client: &Client) {
         let (project, id) = (view.project.as_str(), view.id.to_string());
         let vm = VmRef { client, project, name: &id };
         output.note(&format!("dev   | stopping VM {}", view.name));
-        let asked = client.stop_vm(project, &id, StopVm::default()).await.map_err(CliError::from);
+        let asked = client
+            .call(endpoint::StopVm.at([project, &id]).json(&StopVm::default()))
+            .await
+            .map_err(CliError::from);
         let time = STOP_TIME + Duration::from_millis(view.spec.stop_grace_ms.unwrap_or(0));
         let done = match asked {
             Ok(_) => vm.wait(&["stopped", "failed"], Some(time)).await.map(drop).map_err(CliError::from),
@@ -369,7 +373,7 @@ impl Services {
 async fn serves(client: &Client) -> Result<(), CliError> {
     let (begin, mut pause) = (Instant::now(), LOOK_MS.0);
     loop {
-        let why = match client.health().await {
+        let why = match client.call(endpoint::GetHealth.at([])).await {
             Ok(health) if health.ready && health.agent => return Ok(()),
             Ok(health) => health.problems.join("; "),
             Err(error) if error.retryable() || matches!(error, ClientError::Foreign { .. }) => {

@@ -23,6 +23,7 @@ mod trial;
 use std::path::{Path, PathBuf};
 
 use blixard_api::client::{ClientError, Host};
+use blixard_api::endpoint;
 use blixard_api::server::Finding;
 use blixard_doctor::{BAD, OK, WARNING, finding};
 use clap::Args;
@@ -122,8 +123,10 @@ async fn node(context: &Context) -> Vec<Finding> {
     let host = context.client.host();
     // A node elsewhere knows nothing about this host.
     let asked = match host {
-        Host::Unix(_) | Host::InProcess(_) => context.client.doctor().await,
-        Host::Http(_) | Host::Https(..) => context.client.version().await.map(|_| Vec::new()),
+        Host::Unix(_) | Host::InProcess(_) => context.client.call(endpoint::CheckHost.at([])).await,
+        Host::Http(_) | Host::Https(..) => {
+            context.client.call(endpoint::GetVersion.at([])).await.map(|_| Vec::new())
+        }
     };
     match asked {
         Ok(mut findings) => {

@@ -1,5 +1,6 @@
 //! `doctor --cluster`: the hosts of all nodes.
 
+use blixard_api::endpoint;
 use blixard_api::server::Finding;
 use blixard_doctor::{BAD, OK, finding};
 use futures::StreamExt;
@@ -24,9 +25,9 @@ struct Located {
 /// Asks each node about its host. A node that does not answer has a finding that says so.
 pub async fn doctor(context: &Context) -> Result<u8, CliError> {
     let client = &context.client;
-    let nodes = client.list_nodes().await?.items;
+    let nodes = client.call(endpoint::ListNodes.at([])).await?.items;
     let asked = futures::stream::iter(nodes).map(|node| async move {
-        let findings = client.doctor_of(&node.name).await;
+        let findings = client.call(endpoint::CheckNode.at([&node.name])).await;
         let findings = findings.unwrap_or_else(|error| {
             vec![finding("node", BAD, error.to_string(), error.suggestion().as_deref())]
         });

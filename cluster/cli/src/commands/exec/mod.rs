@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use blixard_api::client::Processes;
+use blixard_api::endpoint;
 use blixard_api::vm::Phase;
 use blixard_manifest::local::env_file;
 use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
@@ -159,7 +160,7 @@ async fn explain_silence(context: &Context, vm: VmRef<'_>, output: &Cell<Option<
     tokio::time::sleep(SILENCE).await;
     if output.get().is_none()
         && !context.output.quiet
-        && let Ok(view) = vm.client.vm(vm.project, vm.name).await
+        && let Ok(view) = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await
         && view.phase == Phase::Paused
     {
         let why = view.reason.map(|reason| format!(": {reason}")).unwrap_or_default();

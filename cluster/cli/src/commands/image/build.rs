@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use blixard_api::endpoint;
 use blixard_api::platform::amd64_level;
 use blixard_build::{Recipe, cache};
 use blixard_manifest::build::Place;
@@ -181,7 +182,7 @@ pub async fn builder(context: &Context, command: BuilderCommand) -> Result<u8, C
         return Ok(0);
     }
     change_each(context.output, &names, async |name: String| {
-        context.client.delete_named_volume(&context.project, &name, false).await?;
+        context.client.call(endpoint::DeleteVolume.at([&context.project, &name]).unread()).await?;
         Ok(name)
     })
     .await

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use blixard_api::client::ClientError;
 use blixard_api::drain::{DrainStatus, DrainedVm, DrainedVolume};
+use blixard_api::endpoint;
 use blixard_api::moves::{MoveMethod, MoveProgress};
 
 use crate::error::{CliError, code};
@@ -93,7 +94,7 @@ pub fn listed(departures: &[Departure]) -> String {
 /// What is left on these nodes.
 pub async fn status(context: &Context, nodes: &[String]) -> Result<DrainStatus, ClientError> {
     let Some((first, others)) = nodes.split_first() else { return Ok(DrainStatus::default()) };
-    context.client.drain_status(first, others).await
+    context.client.call(endpoint::GetDrainStatus.at([first]).query("with", others)).await
 }
 
 /// Returns when nothing is left on the nodes and their moves have ended. Fails if only such things are left

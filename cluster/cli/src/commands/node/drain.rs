@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use blixard_api::client::ClientError;
 use blixard_api::drain::{DrainedVm, DrainedVolume};
+use blixard_api::endpoint;
 
 use super::departures::{self, Departure, status};
 use crate::error::CliError;
@@ -36,7 +37,10 @@ pub async fn begin(
         Err(error) if is_unavailable(&error) => {
             for node in nodes {
                 // No node must be drained without its plan because another name is misspelt.
-                blixard_workflow::error::unless(403, context.client.node(node).await)?;
+                blixard_workflow::error::unless(
+                    403,
+                    context.client.call(endpoint::GetNode.at([node])).await,
+                )?;
             }
             Vec::new()
         }
@@ -81,7 +85,7 @@ pub fn is_unavailable(error: &ClientError) -> bool {
 
 async fn plan(context: &Context, nodes: &[String]) -> Result<Vec<DrainedVm>, ClientError> {
     let Some((first, others)) = nodes.split_first() else { return Ok(Vec::new()) };
-    context.client.drain_plan(first, others).await
+    context.client.call(endpoint::GetDrainPlan.at([first]).query("with", others)).await
 }
 
 async fn volumes(context: &Context, nodes: &[String]) -> Result<Vec<DrainedVolume>, ClientError> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use blixard_api::cluster::NodeState;
+use blixard_api::endpoint;
 
 use super::departures::{self, Departure, listed, status};
 use super::drain::{is_unavailable, show_plan};
@@ -14,7 +15,7 @@ use crate::remote::context::Context;
 pub async fn empty(context: &Context, names: &[String], timeout: Duration) -> Result<(), CliError> {
     let mut living = Vec::new();
     for name in names {
-        match context.client.node(name).await {
+        match context.client.call(endpoint::GetNode.at([name])).await {
             Ok(node) if node.status == NodeState::Up => living.push(name.clone()),
             Err(error) if !is_unavailable(&error) => return Err(error.into()),
             _ => {}
@@ -40,7 +41,7 @@ pub async fn empty(context: &Context, names: &[String], timeout: Duration) -> Re
     }
     for name in &living {
         // A drain that is under way keeps its grace time.
-        if !context.client.node(name).await?.draining {
+        if !context.client.call(endpoint::GetNode.at([name])).await?.draining {
             context.client.drain(name, None).await?;
         }
     }

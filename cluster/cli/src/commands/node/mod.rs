@@ -7,6 +7,7 @@ mod emptying;
 use std::time::Duration;
 
 use blixard_api::cluster::{NodeRole, NodeRoom, NodeState, NodeView};
+use blixard_api::endpoint;
 use blixard_api::placement::{NodePolicy, Taint};
 use blixard_api::server::NO_MAJORITY;
 use clap::{Args, Subcommand};
@@ -150,7 +151,7 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
     let (client, output) = (&context.client, context.output);
     match command {
         NodeCommand::Ls => {
-            let nodes = client.list_nodes().await?.items;
+            let nodes = client.call(endpoint::ListNodes.at([])).await?.items;
             list(context.output, &nodes, |node| node.name.clone(), |wide| table(&nodes, wide))?;
             if !output.structured() && !output.names_only() {
                 if nodes.iter().any(|node| node.status == NodeState::OutOfSight) {
@@ -172,7 +173,7 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
         NodeCommand::Show(nodes) => {
             let mut views = Vec::new();
             for name in &nodes.names {
-                views.push(client.node(name).await?);
+                views.push(client.call(endpoint::GetNode.at([name])).await?);
             }
             output.value(&views)?;
         }
@@ -203,7 +204,7 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
         }
         NodeCommand::Down { nodes, .. } => {
             for name in &nodes.names {
-                output.line(&client.declare_down(name).await?.name)?;
+                output.line(&client.call(endpoint::DeclareNodeDown.at([name])).await?.name)?;
             }
         }
         NodeCommand::Set(options) => return set(context, *options).await,

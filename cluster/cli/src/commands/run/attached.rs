@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use blixard_api::client::{ClientError, LogsQuery, Stream, Wait};
+use blixard_api::endpoint;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::guest::frame::Frame;
 use blixard_vmm_api::mask::MASK;
@@ -199,7 +200,7 @@ pub async fn has_ended(vm: VmRef<'_>, start: u64) -> Result<bool, CliError> {
             Err(ClientError::NoAnswer { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        if vm.client.vm(vm.project, vm.name).await?.start != start {
+        if vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?.start != start {
             return Ok(false);
         }
     }

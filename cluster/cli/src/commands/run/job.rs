@@ -1,6 +1,7 @@
 //! `run` with a schedule, retries or a deadline.
 
 use blixard_api::JobId;
+use blixard_api::endpoint;
 use blixard_api::job::{CreateJob, JobSettings};
 use blixard_api::placement::Restart;
 use blixard_api::vm::CreateVm;
@@ -39,7 +40,7 @@ pub async fn create(
     let result = follow_run(context, &view.name, 1, options.raw).await;
     // After a lost connection, the run may continue.
     if options.rm && matches!(result, Ok(_) | Err(CliError::Own(_))) {
-        client.delete_job(project, &view.name).await?;
+        client.call(endpoint::DeleteJob.at([project, &view.name])).await?;
     }
     result
 }

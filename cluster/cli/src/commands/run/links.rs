@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use blixard_api::attachments::{Port, Protocol};
+use blixard_api::endpoint;
 use blixard_api::image::ImageConfig;
 use blixard_api::nic::DEFAULT_NETWORK;
 use blixard_api::vm::{CreateVm, VmView};
@@ -26,7 +27,7 @@ pub async fn add_variables(
         return Ok(());
     }
     for (alias, target) in links.iter().map(|link| split_link(link)) {
-        let vm = context.client.vm(&context.project, &target).await?;
+        let vm = context.client.call(endpoint::GetVm.at([&context.project, &target])).await?;
         let nic = vm.nics.iter().find(|nic| nic.network == DEFAULT_NETWORK);
         let address = nic.and_then(|nic| nic.addresses.first());
         let address = *address.ok_or_else(|| CliError::Usage {

@@ -15,6 +15,7 @@ use std::time::Instant;
 use blixard_api::VmId;
 use blixard_api::client::{self, ClientError};
 use blixard_api::compat;
+use blixard_api::endpoint;
 use blixard_api::placement::Restart;
 use blixard_api::vm::{CreateVm, Stdio, StopVm, VmSpec, VmView};
 use blixard_workflow::wait::{VmRef, check_not_cancelled};
@@ -198,7 +199,7 @@ async fn foreground(
         }
         loop {
             let Some(stream) = console::open_early(vm).await? else { return Ok(true) };
-            let start = vm.client.vm(vm.project, vm.name).await?.start;
+            let start = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?.start;
             let raw = RawMode::enter()?;
             let end = tokio::select! {
                 end = console::attach(stream, true) => end,
@@ -247,7 +248,9 @@ async fn interrupted(context: &Context, vm: VmRef<'_>) {
     if std::io::stderr().is_terminal() && !context.output.quiet {
         context.output.note("\nStopping the VM; press Ctrl-C again to return without waiting.");
     }
-    if let Err(error) = vm.client.stop_vm(vm.project, vm.name, StopVm::default()).await {
+    if let Err(error) =
+        vm.client.call(endpoint::StopVm.at([vm.project, vm.name]).json(&StopVm::default())).await
+    {
         context.output.error(&error.into());
     }
     loop {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use blixard_api::client::ClientError;
+use blixard_api::endpoint;
 use blixard_api::removal::AutoRemove;
 use blixard_api::vm::{CreateVm, VmView};
 
@@ -60,7 +61,11 @@ pub async fn hold(context: &Context, created: &VmView) -> ! {
 
 /// Removes the VM unless the cluster was faster, and waits until it is gone.
 pub async fn remove(context: &Context, id: &str) -> Result<(), CliError> {
-    match context.client.delete_vm_and_disk(&context.project, id, true).await {
+    match context
+        .client
+        .call(endpoint::DeleteVm.at([&context.project, id]).flag("force", true).flag("volumes", true))
+        .await
+    {
         Ok(_) => Ok(context.vm(id).wait_gone(REMOVE_TIME).await?),
         Err(error) if error.status() == Some(404) => Ok(()),
         Err(error) => Err(error.into()),

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use blixard_api::schedule::{HoldSnapshot, RUN_LABEL};
 use blixard_api::vm::VmView;
 use blixard_api::volume::{NamedVolume, VolumeSource};
-use blixard_api::{ClientError, moment};
+use blixard_api::{ClientError, endpoint, moment};
 
 use crate::error::{CliError, code};
 use crate::remote::context::Context;
@@ -152,7 +152,10 @@ impl<'a> Hold<'a> {
     async fn send(&self, release: bool) -> Result<(), ClientError> {
         let Some(snapshot) = self.snapshot else { return Ok(()) };
         let body = HoldSnapshot { vm: self.vm.id.to_string(), release };
-        self.context.client.hold_snapshot(&self.context.project, snapshot, &body).await
+        self.context
+            .client
+            .call(endpoint::HoldSnapshot.at([&self.context.project, snapshot]).json(&body))
+            .await
     }
 
     /// Begins it. Call this again after the VM has stopped, because a copy may have begun until then.

@@ -5,6 +5,7 @@ use std::io::{self, Cursor, Read};
 use std::path::{Path, PathBuf};
 
 use blixard_api::client::Upload;
+use blixard_api::endpoint;
 use blixard_api::volume::CreateVolume;
 use blixard_images::{Decoder, ext4_bytes};
 use clap::Args;
@@ -71,7 +72,7 @@ pub async fn import(context: &Context, options: ImportOptions) -> Result<u8, Cli
     let volume = options.volume.request()?;
     let size_mib = Some(volume.size_mib.unwrap_or(0).max(bytes.div_ceil(1 << 20)).max(16));
     let wanted = CreateVolume { size_mib, import: true, ..volume };
-    let volume = context.client.create_volume(&context.project, &wanted).await?;
+    let volume = context.client.call(endpoint::CreateVolume.at([&context.project]).json(&wanted)).await?;
     let progress = Progress::start(context.output, &format!("importing {shown}"));
     let counter = progress.counter(Some(bytes));
     let disk = piped(move |out| {
@@ -93,7 +94,7 @@ pub async fn import(context: &Context, options: ImportOptions) -> Result<u8, Cli
         Ok(volume) => created(context.output, &volume, &volume.name),
         Err(error) => {
             // A volume without content is useless. If this fails too, `volume ls` shows it.
-            let _ = context.client.delete_named_volume(&context.project, &id, false).await;
+            let _ = context.client.call(endpoint::DeleteVolume.at([&context.project, &id]).unread()).await;
             Err(error)
         }
     }

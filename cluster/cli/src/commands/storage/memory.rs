@@ -6,7 +6,7 @@ use blixard_api::attachments::Mount;
 use blixard_api::update::UpdateOptions;
 use blixard_api::vm::{ForkVm, VmView};
 use blixard_api::volume::{NamedVolume, VolumeSource};
-use blixard_api::{VmId, VolumeId, client, moment};
+use blixard_api::{VmId, VolumeId, client, endpoint, moment};
 use serde_json::json;
 
 use crate::error::{CliError, code};
@@ -28,7 +28,7 @@ fn is_snapshot(vm: &VmView) -> bool {
 impl MemorySnapshots {
     /// Asks for the VMs of the project.
     pub async fn load(context: &Context) -> Result<Self, CliError> {
-        Ok(Self { vms: context.client.list_vms(&context.project, &[]).await?.items })
+        Ok(Self { vms: context.client.call(endpoint::ListVms.at([&context.project])).await?.items })
     }
 
     /// The snapshots as the list of all snapshots has them. The size is that of disk, volumes and memory.
@@ -122,7 +122,8 @@ pub async fn take(context: &Context, vm: &VmView, name: Option<String>) -> Resul
     let fork = ForkVm { suspended: true, ..ForkVm::new(id, Some(full_name(vm, &own))) };
     let progress = Progress::start(context.output, &format!("saving memory and disks of {}", vm.name));
     let (client, project) = (&context.client, &context.project);
-    let id = client.fork_vm(project, &vm.id.to_string(), &fork).await?.id.to_string();
+    let id =
+        client.call(endpoint::ForkVm.at([project, &vm.id.to_string()]).json(&fork)).await?.id.to_string();
     if !vm.spec.labels.is_empty() {
         // With them, commands that choose VMs by label would also take the snapshot: `compose down` removes
         // it.

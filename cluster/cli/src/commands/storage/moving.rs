@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::client::ClientError;
+use blixard_api::endpoint;
 use blixard_api::moves::{MoveSubject, MoveView};
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::storage::{LOCAL, MoveVolume, Moving, named};
@@ -83,8 +84,10 @@ impl Moved {
     /// A volume is read by its name, because the move gives it another id.
     async fn read_again(&self, Context { client, project, .. }: &Context) -> Result<Self, ClientError> {
         Ok(match self {
-            Self::Volume(volume) => client.named_volume(project, &volume.name).await?.into(),
-            Self::Disk(vm) => client.vm(project, &vm.id.to_string()).await?.into(),
+            Self::Volume(volume) => {
+                client.call(endpoint::GetVolume.at([project, &volume.name])).await?.into()
+            }
+            Self::Disk(vm) => client.call(endpoint::GetVm.at([project, &vm.id.to_string()])).await?.into(),
         })
     }
 }
@@ -97,10 +100,14 @@ pub async fn run(context: &Context, options: MoveOptions) -> Result<u8, CliError
     }
     let wanted = options.storage.map(|storage| MoveVolume { storage, node: options.node });
     let mut moved: Moved = match (name.strip_prefix("vm:"), &wanted) {
-        (Some(vm), Some(wanted)) => client.move_vm_disk(project, vm, wanted).await?.into(),
-        (Some(vm), None) => client.cancel_vm_disk_move(project, vm).await?.into(),
-        (None, Some(wanted)) => client.move_volume(project, name, wanted).await?.into(),
-        (None, None) => client.cancel_volume_move(project, name).await?.into(),
+        (Some(vm), Some(wanted)) => {
+            client.call(endpoint::MoveVmDisk.at([project, vm]).json(wanted)).await?.into()
+        }
+        (Some(vm), None) => client.call(endpoint::CancelVmDiskMove.at([project, vm])).await?.into(),
+        (None, Some(wanted)) => {
+            client.call(endpoint::MoveVolume.at([project, name]).json(wanted)).await?.into()
+        }
+        (None, None) => client.call(endpoint::CancelVolumeMove.at([project, name])).await?.into(),
     };
     let name = moved.name();
     if let Some(MoveVolume { storage, .. }) = wanted.filter(|_| !options.detach) {
@@ -125,8 +132,12 @@ async fn between_nodes(context: &Context, options: &MoveOptions) -> Result<Optio
         whole.strip_prefix("vm:").map_or((MoveSubject::Volume, whole.as_str()), |vm| (MoveSubject::Vm, vm));
     if options.cancel {
         let Some(one) = unfinished_move(context, subject, name).await? else { return Ok(None) };
-        return created(context.output, &client.cancel_move(project, &one.id.to_string()).await?, whole)
-            .map(Some);
+        return created(
+            context.output,
+            &client.call(endpoint::CancelMove.at([project, &one.id.to_string()])).await?,
+            whole,
+        )
+        .map(Some);
     }
     let Some(node) = options.node.as_deref().filter(|_| options.storage.is_none()) else { return Ok(None) };
     let mut moved = client.migrate(project, (subject, name), &moves::request(Some(node))?).await?;
@@ -142,17 +153,17 @@ async fn unfinished_move(
     subject: MoveSubject,
     given: &str,
 ) -> Result<Option<MoveView>, ClientError> {
-    let mut all = client.moves(project).await?.items;
+    let mut all = client.call(endpoint::ListMoves.at([project])).await?.items;
     all.retain(|one| !one.phase.has_ended());
     if all.is_empty() {
         return Ok(None);
     }
     // A move lists only names.
     Ok(if subject == MoveSubject::Vm {
-        let name = client.vm(project, given).await?.name;
+        let name = client.call(endpoint::GetVm.at([project, given])).await?.name;
         all.into_iter().find(|one| one.vms.contains(&name))
     } else {
-        let name = client.named_volume(project, given).await?.name;
+        let name = client.call(endpoint::GetVolume.at([project, given])).await?.name;
         all.into_iter().find(|one| one.volumes.contains(&name))
     })
 }
@@ -216,7 +227,9 @@ async fn note_waiting_vms(context: &Context, moved: &Moved) {
     names.dedup();
     for name in names.into_iter().filter(|_| moved.facts().0.is_some()) {
         // The move is complete, also for a user who may not read these VMs.
-        let Ok(vm) = context.client.vm(&context.project, name).await else { continue };
+        let Ok(vm) = context.client.call(endpoint::GetVm.at([&context.project, name])).await else {
+            continue;
+        };
         if vm.spec.placement.on_node_loss == OnNodeLoss::Wait && !vm.must_wait_with(&vm.attachments) {
             let loss = if vm.spec.storage.is_some() { "" } else { ", where its own disk begins empty" };
             context.note(&format!(

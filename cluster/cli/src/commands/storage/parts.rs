@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_api::application_spec::ONE_OFF;
+use blixard_api::endpoint;
 use blixard_api::mounts::ANONYMOUS_SUFFIX;
 use blixard_api::schedule::RUN_LABEL;
 use blixard_api::vm::VmView;
@@ -26,7 +27,8 @@ async fn volumes<'a>(
     for volume in all.iter().filter(|it| written.contains(&it.name)) {
         let mut one_offs = vec![];
         for user in volume.used_by.iter().filter(|user| user.vm != vm.name && !user.active) {
-            let view = unless(404, context.client.vm(&context.project, &user.vm).await)?;
+            let view =
+                unless(404, context.client.call(endpoint::GetVm.at([&context.project, &user.vm])).await)?;
             if view.is_none_or(|view| view.spec.labels.contains_key(ONE_OFF)) {
                 one_offs.push(user.vm.as_str());
             }
@@ -77,7 +79,11 @@ pub async fn take(
         Ok::<_, CliError>(())
     };
     if let Err(error) = whole.await {
-        context.client.delete_named_volume(&context.project, &taken.id.to_string(), false).await.ok();
+        context
+            .client
+            .call(endpoint::DeleteVolume.at([&context.project, &taken.id.to_string()]).unread())
+            .await
+            .ok();
         return Err(error);
     }
     Ok(taken)
@@ -149,7 +155,8 @@ pub async fn restore(context: &Context, plan: &[(String, String)]) -> Result<(),
     for (volume, part) in plan {
         let copy_of = Some(VolumeSource::Volume(part.clone()));
         let wanted = CreateVolume { copy_of, replace: true, ..CreateVolume::new(new_id()?, volume.clone()) };
-        copies.push(context.client.create_volume(&context.project, &wanted).await?.id);
+        copies
+            .push(context.client.call(endpoint::CreateVolume.at([&context.project]).json(&wanted)).await?.id);
     }
     for id in copies {
         until_there(context, &id.to_string()).await?;

@@ -1,5 +1,6 @@
 //! `storage`: Ceph pools for volumes and for the disks of VMs.
 
+use blixard_api::endpoint;
 use blixard_api::storage::{PutStorage, StorageState, StorageView};
 use clap::Subcommand;
 
@@ -65,7 +66,9 @@ pub async fn storage(context: &Context, command: StorageCommand) -> Result<u8, C
     match command {
         StorageCommand::Add { name, pool, user, cluster, default } => {
             let progress = Progress::start(output, &format!("checking {name} on all nodes"));
-            let mut view = client.put_storage(&name, &PutStorage { pool, user, cluster }).await?;
+            let mut view = client
+                .call(endpoint::PutStorage.at([&name]).json(&PutStorage { pool, user, cluster }))
+                .await?;
             drop(progress);
             note_problems(context, &view);
             if default {
@@ -78,17 +81,20 @@ pub async fn storage(context: &Context, command: StorageCommand) -> Result<u8, C
             created(output, &view, &view.name)
         }
         StorageCommand::Ls => {
-            let storages = client.list_storages().await?.items;
+            let storages = client.call(endpoint::ListStorages.at([])).await?.items;
             list(output, &storages, |storage| storage.name.clone(), |_| table(&storages))?;
             storages.iter().for_each(|storage| note_problems(context, storage));
             Ok(0)
         }
         StorageCommand::Inspect { names } => {
-            inspect_each(output, &names, async |name| Ok(client.storage(&name).await?)).await
+            inspect_each(output, &names, async |name| {
+                Ok(client.call(endpoint::GetStorage.at([&name])).await?)
+            })
+            .await
         }
         StorageCommand::Rm { force, names } => {
             let remove = async |name: String| {
-                client.delete_storage(&name, force).await?;
+                client.call(endpoint::DeleteStorage.at([&name]).flag("force", force)).await?;
                 Ok(name)
             };
             change_each(output, &names, remove).await

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blixard_api::check_name;
+use blixard_api::endpoint;
 use blixard_api::share::{INSTALL_VIRTIOFSD, ShareList, ShareView};
 use blixard_vmm_api::share::{FOLDER, Share};
 use clap::{Args, Subcommand};
@@ -94,7 +95,7 @@ pub async fn share(context: &Context, options: ShareOptions) -> Result<u8, CliEr
     let folder = options.declarations.as_path();
     match options.command {
         ShareCommand::Ls => {
-            let shares = context.client.list_shares(&context.project).await?.items;
+            let shares = context.client.call(endpoint::ListShares.at([&context.project])).await?.items;
             list(context.output, &shares, |share| share.name.clone(), |_| table(&shares))?;
             Ok(0)
         }
@@ -153,7 +154,7 @@ fn default_name(folder: &Path) -> String {
 /// The list of a project that may use this share.
 async fn list_with(context: &Context, share: &Share) -> Result<ShareList, CliError> {
     let other = share.projects.first().filter(|_| !share.admits(&context.project));
-    Ok(context.client.list_shares(other.unwrap_or(&context.project)).await?)
+    Ok(context.client.call(endpoint::ListShares.at([other.unwrap_or(&context.project)])).await?)
 }
 
 fn own(list: &ShareList, name: &str) -> Option<ShareView> {

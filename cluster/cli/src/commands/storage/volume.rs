@@ -1,5 +1,6 @@
 //! `volume`: named volumes, and disks that stayed on a node when their VM left it.
 
+use blixard_api::endpoint;
 use blixard_api::volume::{AdoptVolume, AttachVolume, CreateVolume, NamedVolume, VolumeSource};
 use blixard_workflow::error::Error;
 use blixard_workflow::snapshot::PARTS_LABEL;
@@ -166,7 +167,11 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
     let (client, output, project) = (&context.client, context.output, &context.project);
     match command {
         VolumeCommand::Create { wanted, shared } => {
-            let volume = client.create_volume(project, &CreateVolume { shared, ..wanted.request()? }).await?;
+            let volume = client
+                .call(
+                    endpoint::CreateVolume.at([project]).json(&CreateVolume { shared, ..wanted.request()? }),
+                )
+                .await?;
             created(context.output, &volume, &volume.name)
         }
         VolumeCommand::Ls { node, label, kept, all_projects } => {
@@ -174,14 +179,17 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
         }
         VolumeCommand::Inspect { volumes } => {
             inspect_each(context.output, &volumes, async |name| {
-                Ok(client.named_volume(project, &name).await?)
+                Ok(client.call(endpoint::GetVolume.at([project, &name])).await?)
             })
             .await
         }
         VolumeCommand::Rm { kept, .. } if kept.kept => kept::remove(context, &kept).await,
         VolumeCommand::Rm { snapshots, volumes, .. } => {
             change_each(context.output, &volumes, async |name| {
-                match client.delete_named_volume(project, &name, snapshots).await {
+                match client
+                    .call(endpoint::DeleteVolume.at([project, &name]).flag("snapshots", snapshots).unread())
+                    .await
+                {
                     // Kept disks have ids and no names.
                     Err(error)
                         if error.status() == Some(404) && name.starts_with(|c: char| c.is_ascii_digit()) =>
@@ -200,7 +208,11 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
             let size_mib = match size.strip_prefix('+') {
                 Some(more) => {
                     let more = parse_mib(more).map_err(wrong)?;
-                    client.named_volume(project, &volume).await?.size_mib.saturating_add(more)
+                    client
+                        .call(endpoint::GetVolume.at([project, &volume]))
+                        .await?
+                        .size_mib
+                        .saturating_add(more)
                 }
                 None => parse_mib(&size).map_err(wrong)?,
             };
@@ -237,9 +249,13 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
         VolumeCommand::Import(options) => disk::import(context, options).await,
         VolumeCommand::Attach { id, vm } => {
             let to = AttachVolume { vm, project: project.clone() };
-            let before = client.vm(project, &to.vm).await.ok();
+            let before = client.call(endpoint::GetVm.at([project, &to.vm])).await.ok();
             client.attach_volume(&id, &to).await?;
-            note_other_image(context, before.as_ref(), client.vm(project, &to.vm).await.ok().as_ref());
+            note_other_image(
+                context,
+                before.as_ref(),
+                client.call(endpoint::GetVm.at([project, &to.vm])).await.ok().as_ref(),
+            );
             output.line(&id)?;
             Ok(0)
         }
@@ -262,12 +278,12 @@ async fn copy(context: &Context, wanted: CreateVolume) -> Result<u8, CliError> {
 
 /// Creates a copy, and returns it when it is complete.
 pub async fn complete_copy(context: &Context, wanted: &CreateVolume) -> Result<NamedVolume, CliError> {
-    let copy = context.client.create_volume(&context.project, wanted).await?;
+    let copy = context.client.call(endpoint::CreateVolume.at([&context.project]).json(wanted)).await?;
     let id = copy.id.to_string();
     let mut copy = wait_for_volume(&context.client, &context.project, &id).await;
     // A failed copy would keep its name and its quota.
     if let Err(Error::State { suggestion, .. }) = &mut copy
-        && context.client.delete_named_volume(&context.project, &id, false).await.is_ok()
+        && context.client.call(endpoint::DeleteVolume.at([&context.project, &id]).unread()).await.is_ok()
     {
         *suggestion = "remove the cause, and repeat the command".into();
     }
@@ -288,7 +304,7 @@ async fn restore(
     snapshot: Option<String>,
     at: Option<u64>,
 ) -> Result<u8, CliError> {
-    let volume = context.client.named_volume(&context.project, name).await?.name;
+    let volume = context.client.call(endpoint::GetVolume.at([&context.project, name])).await?.name;
     let snapshot = match at {
         Some(at_ms) => snapshot_at(context, &VolumeSource::Volume(volume.clone()), at_ms).await?,
         None => snapshot.unwrap_or_default(),
@@ -297,7 +313,7 @@ async fn restore(
     let progress = Progress::start(context.output, &format!("restoring {volume}"));
     let of = Some(VolumeSource::Volume(snapshot));
     let wanted = CreateVolume { copy_of: of, replace: true, ..CreateVolume::new(new_id()?, volume) };
-    let new = context.client.create_volume(&context.project, &wanted).await?;
+    let new = context.client.call(endpoint::CreateVolume.at([&context.project]).json(&wanted)).await?;
     let old = match new.storage {
         Some(_) => format!(
             "the old volume stays as a snapshot until you delete it: blixard snapshot ls {}",

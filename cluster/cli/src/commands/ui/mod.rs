@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
 use blixard_api::client;
+use blixard_api::endpoint;
 use clap::Args;
 use tokio::net::{TcpListener, TcpSocket};
 
@@ -35,7 +36,7 @@ pub struct UiOptions {
 /// `ui`. `project` is the one that the user has named.
 pub async fn ui(context: &Context, project: Option<&str>, options: &UiOptions) -> Result<u8, CliError> {
     // A wrong address or token is easier to correct here than in the browser.
-    context.client.version().await?;
+    context.client.call(endpoint::GetVersion.at([])).await?;
     let port = options.port.unwrap_or(0);
     let failed =
         |error| CliError::local(format!("cannot listen at 127.0.0.1:{port}; choose another --port"), error);

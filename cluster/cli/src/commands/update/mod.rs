@@ -6,6 +6,7 @@ mod patch;
 use std::time::Duration;
 
 use blixard_api::attachments::Attachments;
+use blixard_api::endpoint;
 use blixard_api::image::PullImage;
 use blixard_api::update::{self, UpdatePlan};
 use blixard_api::vm::{Desired, VmView};
@@ -53,14 +54,27 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
     let copied = local_mounts::attach(context, options.settings.mounts.folders()?, &mut local, false).await?;
     each(context, "changing", &options.vms.vms, async |vm: VmRef<'_>| {
         if options.dry_run {
-            let patch = patch(options, image, &local, &vm.client.vm(vm.project, vm.name).await?)?;
-            let plan = vm.client.plan_update(vm.project, vm.name, &patch).await?;
+            let patch = patch(
+                options,
+                image,
+                &local,
+                &vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?,
+            )?;
+            let plan =
+                vm.client.call(endpoint::UpdateVm.at([vm.project, vm.name]).dry_run().json(&patch)).await?;
             return Ok(Some(format!("{}: {}", vm.name, show(&plan))));
         }
         if !copied.is_empty() {
             // The files come first, so that the next start needs no client. The image may not be pulled yet.
-            let view = vm.client.vm(vm.project, vm.name).await?;
-            vm.client.plan_update(vm.project, vm.name, &patch(options, None, &local, &view)?).await?;
+            let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
+            vm.client
+                .call(
+                    endpoint::UpdateVm
+                        .at([vm.project, vm.name])
+                        .dry_run()
+                        .json(&patch(options, None, &local, &view)?),
+                )
+                .await?;
             deliver_to_any(context, &VmView { attachments: local.clone(), ..view }, &copied).await?;
         }
         let view = match change(options, image, &local, vm).await {
@@ -112,7 +126,7 @@ async fn change(
     let mut tries = 0;
     loop {
         tries += 1;
-        let view = vm.client.vm(vm.project, vm.name).await?;
+        let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
         let patch = patch(options, image, local, &view)?;
         let restart_grace_ms = options.now.then(|| grace_ms(options, &view));
         let how = update::UpdateOptions { restart_grace_ms, if_generation: Some(view.generation) };
@@ -123,9 +137,10 @@ async fn change(
             Ok(changed) => {
                 let is_same = changed.spec.expiry.is_some() && changed.spec.expiry == view.spec.expiry;
                 return match options.settings.expiry.renewal().filter(|_| is_same) {
-                    Some(renewal) => {
-                        Ok(vm.client.renew_vm(vm.project, &view.id.to_string(), renewal).await?)
-                    }
+                    Some(renewal) => Ok(vm
+                        .client
+                        .call(endpoint::RenewVm.at([vm.project, &view.id.to_string()]).json(&renewal))
+                        .await?),
                     None => Ok(changed),
                 };
             }

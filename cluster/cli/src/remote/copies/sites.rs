@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use blixard_api::endpoint;
 use blixard_api::storage::LOCAL;
 
 use crate::error::{CliError, code};
@@ -30,7 +31,7 @@ impl<'a> Sites<'a> {
         let target = Wishes::default().applied(Some(&to.to), saved).open(source.output);
         let target = target.map_err(|error| error.in_context(&to.to))?;
         let sites = Self { source, target, name: to.to.clone() };
-        sites.there(sites.target.client.version().await)?;
+        sites.there(sites.target.client.call(endpoint::GetVersion.at([])).await)?;
         Ok(sites)
     }
 
@@ -53,7 +54,7 @@ impl<'a> Sites<'a> {
     pub async fn storage(&self, own: Option<&str>, options: &DiskOptions) -> Result<String, CliError> {
         let name = options.storage.as_deref().or(own).unwrap_or(LOCAL);
         if name != LOCAL {
-            let all = self.there(self.target.client.list_storages().await)?.items;
+            let all = self.there(self.target.client.call(endpoint::ListStorages.at([])).await)?.items;
             if all.iter().all(|storage| storage.name != name) {
                 let suggestion =
                     format!("choose one with --storage, or `local`: {} storage ls", self.command());

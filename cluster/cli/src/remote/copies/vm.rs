@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use blixard_api::endpoint;
 use blixard_api::placement::{Condition, Constraint, Restart};
 use blixard_api::storage::LOCAL;
 use blixard_api::update::{UpdateOptions, difference, merge, spec_difference};
@@ -47,14 +48,15 @@ pub async fn copy(
     without: &[Tie],
 ) -> Result<VmView, CliError> {
     let (source, target) = (sites.source, &sites.target);
-    let original = source.client.vm(&source.project, name).await?;
+    let original = source.client.call(endpoint::GetVm.at([&source.project, name])).await?;
     check_original(&original)?;
     let name = to.name.clone().unwrap_or_else(|| original.name.clone());
     let mut settings = Settings::of(&original);
     without.iter().for_each(|tie| settings.leave_out(*tie));
     let internal = original.nics.iter().filter(|nic| nic.internal && !without.contains(&Tie::Networks));
     check_offer(sites, &settings, &Vec::from_iter(internal.map(|nic| nic.network.as_str()))).await?;
-    let present = sites.there(unless(404, target.client.vm(&target.project, &name).await))?;
+    let present =
+        sites.there(unless(404, target.client.call(endpoint::GetVm.at([&target.project, &name])).await))?;
     if present.as_ref().is_some_and(|vm| !vm.is_unstarted() || vm.id == original.id) {
         return Err(name_taken(sites, &name));
     }
@@ -65,7 +67,7 @@ pub async fn copy(
         |volume: &str| if name == original.name { volume.to_owned() } else { format!("{name}-{volume}") };
     let mut volumes = vec![];
     for mount in original.attachments.disks() {
-        let volume = source.client.named_volume(&source.project, &mount.volume).await?;
+        let volume = source.client.call(endpoint::GetVolume.at([&source.project, &mount.volume])).await?;
         volumes.push(VolumeCopy::plan(sites, volume, renamed(&mount.volume), options).await?);
     }
     settings.attachments.mounts.iter_mut().for_each(|mount| mount.volume = renamed(&mount.volume));
@@ -100,20 +102,29 @@ async fn check_offer(sites: &Sites<'_>, settings: &Settings, internal: &[&str]) 
     let (Context { client, project, .. }, mut offer) = (&sites.target, Offer::default());
     let Settings { spec, attachments } = settings;
     if !attachments.secrets.is_empty() {
-        offer.secrets =
-            sites.there(client.list_secrets(project).await)?.items.into_iter().map(|it| it.name).collect();
+        offer.secrets = sites
+            .there(client.call(endpoint::ListSecrets.at([project])).await)?
+            .items
+            .into_iter()
+            .map(|it| it.name)
+            .collect();
     }
     if !attachments.shares.is_empty() {
-        offer.shares = sites.there(client.list_shares(project).await)?.items;
+        offer.shares = sites.there(client.call(endpoint::ListShares.at([project])).await)?.items;
     }
     if spec.kernel.is_some() {
-        offer.kernels =
-            sites.there(client.list_kernels().await)?.items.into_iter().map(|it| it.name).collect();
+        offer.kernels = sites
+            .there(client.call(endpoint::ListKernels.at([])).await)?
+            .items
+            .into_iter()
+            .map(|it| it.name)
+            .collect();
     }
     if !spec.placement.constraints.is_empty() {
-        offer.nodes = sites.there(unless(403, client.list_nodes().await))?.map(|page| page.items);
+        offer.nodes =
+            sites.there(unless(403, client.call(endpoint::ListNodes.at([])).await))?.map(|page| page.items);
     }
-    offer.networks = sites.there(client.list_networks(project).await)?.items;
+    offer.networks = sites.there(client.call(endpoint::ListNetworks.at([project])).await)?.items;
     let (reasons, words): (Vec<_>, Vec<_>) = settings.missing_in(&offer, internal).into_iter().unzip();
     if reasons.is_empty() {
         return Ok(());
@@ -162,14 +173,24 @@ impl VmCopy<'_> {
     async fn clear(&self) -> Result<(), CliError> {
         let (sites, name) = (self.sites, self.temporary_name());
         let Context { client, project, .. } = &sites.target;
-        let found = sites.there(unless(404, client.vm(project, &name).await))?;
+        let found = sites.there(unless(404, client.call(endpoint::GetVm.at([project, &name])).await))?;
         if let Some(vm) = found.filter(|vm| vm.spec.labels.contains_key(COPY_LABEL)) {
             // By its name, which it loses if a late request still completes it.
-            if sites.there(unless(404, client.delete_vm_and_disk(project, &name, true).await))?.is_some() {
+            if sites
+                .there(unless(
+                    404,
+                    client
+                        .call(
+                            endpoint::DeleteVm.at([project, &name]).flag("force", true).flag("volumes", true),
+                        )
+                        .await,
+                ))?
+                .is_some()
+            {
                 sites.there(sites.target.vm(&vm.id.to_string()).wait_gone(REMOVAL_TIME).await)?;
             }
         }
-        let found = sites.there(unless(404, client.named_volume(project, &name).await))?;
+        let found = sites.there(unless(404, client.call(endpoint::GetVolume.at([project, &name])).await))?;
         if let Some(disk) = found.filter(|volume| volume.labels.contains_key(COPY_LABEL)) {
             volume::remove(sites, &disk).await?;
         }
@@ -203,7 +224,7 @@ impl VmCopy<'_> {
         self.check_unchanged().await?;
         // The cluster would create an empty volume in place of one that was removed meanwhile.
         for volume in &volumes {
-            sites.there(client.named_volume(project, &volume.id.to_string()).await)?;
+            sites.there(client.call(endpoint::GetVolume.at([project, &volume.id.to_string()])).await)?;
         }
         self.image.check_unchanged(sites, &image).await?;
         // Without the name, the cluster would take the settings of any image with the same files.
@@ -286,7 +307,7 @@ impl VmCopy<'_> {
     /// Disk and volumes are read one after the other, so they fit together only if the VM has not run.
     async fn check_unchanged(&self) -> Result<(), CliError> {
         let (source, before) = (self.sites.source, &self.original);
-        let now = source.client.vm(&source.project, &before.id.to_string()).await?;
+        let now = source.client.call(endpoint::GetVm.at([&source.project, &before.id.to_string()])).await?;
         if (now.start, now.generation) == (before.start, before.generation) {
             return Ok(());
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_api::application::OWNER_LABELS;
 use blixard_api::client::{ByteStream, ClientError};
+use blixard_api::endpoint;
 use blixard_api::volume::{CreateVolume, DiskFormat, NamedVolume, check_volume_name};
 use blixard_images::extents;
 use blixard_workflow::error::unless;
@@ -37,7 +38,7 @@ pub async fn copy(
     to: &Destination,
     options: &DiskOptions,
 ) -> Result<NamedVolume, CliError> {
-    let original = sites.source.client.named_volume(&sites.source.project, name).await?;
+    let original = sites.source.client.call(endpoint::GetVolume.at([&sites.source.project, name])).await?;
     let own = original.name.split('@').next().unwrap_or_default();
     let name = to.name.clone().unwrap_or_else(|| own.to_owned());
     let planned = VolumeCopy::plan(sites, original, name, options).await?;
@@ -93,7 +94,10 @@ impl VolumeCopy {
     }
 
     async fn find(&self, sites: &Sites<'_>) -> Result<Option<NamedVolume>, CliError> {
-        sites.there(unless(404, sites.target.client.named_volume(&sites.target.project, self.name()).await))
+        sites.there(unless(
+            404,
+            sites.target.client.call(endpoint::GetVolume.at([&sites.target.project, self.name()])).await,
+        ))
     }
 
     /// Whether an earlier copy has created this volume, and has not filled it.
@@ -156,7 +160,9 @@ impl VolumeCopy {
         }
         let (source, target) = (sites.source, &sites.target);
         if !self.wanted.import {
-            return sites.there(target.client.create_volume(&target.project, &self.wanted).await);
+            return sites.there(
+                target.client.call(endpoint::CreateVolume.at([&target.project]).json(&self.wanted)).await,
+            );
         }
         if let Some(user) = self.original.used_by.iter().find(|user| user.active && !user.read_only) {
             source.note(&format!(
@@ -205,7 +211,10 @@ pub async fn fill(
     let target = &sites.target;
     // The original may have grown since it was read.
     wanted.size_mib = wanted.size_mib.max(Some(size_mib(&mut disk, sites.source).await?));
-    let id = sites.there(target.client.create_volume(&target.project, &wanted).await)?.id.to_string();
+    let id = sites
+        .there(target.client.call(endpoint::CreateVolume.at([&target.project]).json(&wanted)).await)?
+        .id
+        .to_string();
     relay(sites, what, disk, async |upload| target.client.import_volume(&target.project, &id, upload).await)
         .await?;
     sites.there(until_there(target, &id).await)
@@ -213,8 +222,11 @@ pub async fn fill(
 
 /// Removes a volume of the target by its id, so that a newer one of its name stays.
 pub async fn remove(sites: &Sites<'_>, volume: &NamedVolume) -> Result<(), CliError> {
-    let removed =
-        sites.target.client.delete_named_volume(&volume.project, &volume.id.to_string(), false).await;
+    let removed = sites
+        .target
+        .client
+        .call(endpoint::DeleteVolume.at([&volume.project, &volume.id.to_string()]).unread())
+        .await;
     sites.there(unless(404, removed)).map(drop)
 }
 

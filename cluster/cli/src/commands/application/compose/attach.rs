@@ -8,6 +8,7 @@ use std::time::Duration;
 use blixard_api::VmId;
 use blixard_api::application_spec::Until;
 use blixard_api::client::LogsQuery;
+use blixard_api::endpoint;
 use blixard_api::vm::{Desired, Phase, VmView};
 use blixard_manifest::wanted::Wanted;
 use blixard_workflow::exit::{ended, runs};
@@ -181,7 +182,11 @@ impl<'a> Session<'a> {
                     other => other?,
                 }
                 // Another command may have started it again, and that start needs a new request.
-                return Ok(self.context.client.vm(&self.context.project, &id).await?);
+                return Ok(self
+                    .context
+                    .client
+                    .call(endpoint::GetVm.at([&self.context.project, &id]))
+                    .await?);
             }
             Ok::<_, CliError>(self.context.vm(&id).wait(&["stopped", "failed"], None).await?)
         };

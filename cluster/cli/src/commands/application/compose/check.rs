@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use blixard_api::attachments::Attachments;
 use blixard_api::docker_names;
+use blixard_api::endpoint;
 use blixard_api::vm::VmView;
 use blixard_manifest::wanted::Wanted;
 use blixard_workflow::error::unless;
@@ -70,7 +71,10 @@ pub async fn held_volume(
             runs(vm) && others.any(|it| it.volume == mount.volume && !(it.read_only && mount.read_only))
         };
         let Some(holder) = vms.iter().find(holds) else { continue };
-        let volume = unless(403, context.client.named_volume(&context.project, &mount.volume).await)?;
+        let volume = unless(
+            403,
+            context.client.call(endpoint::GetVolume.at([&context.project, &mount.volume])).await,
+        )?;
         if volume.is_some_and(|volume| !volume.shared) {
             return Ok(Some((mount.volume.clone(), holder.name.clone())));
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::ONE_OFF;
+use blixard_api::endpoint;
 use blixard_api::moment;
 use blixard_api::vm::{Desired, Phase, VmView};
 use blixard_workflow::survey;
@@ -179,7 +180,7 @@ fn text(object: &Value, field: &str) -> String {
 
 /// `compose ls`.
 pub async fn applications(context: &Context, options: &ListOptions) -> Result<u8, CliError> {
-    let vms = context.client.list_vms(&context.project, &[]).await?.items;
+    let vms = context.client.call(endpoint::ListVms.at([&context.project])).await?.items;
     let mut counts = BTreeMap::<&String, BTreeMap<&str, usize>>::new();
     for vm in vms.iter().filter(|vm| options.all || !ended(vm)) {
         if let Some(name) = vm.spec.labels.get(APP_LABEL) {

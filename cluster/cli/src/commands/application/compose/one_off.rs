@@ -10,7 +10,7 @@ use blixard_api::attachments::Port;
 use blixard_api::placement::Restart;
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_api::vm::Stdio;
-use blixard_api::{client, docker_names};
+use blixard_api::{client, docker_names, endpoint};
 use blixard_manifest::load::load;
 use blixard_manifest::local::env_file;
 use blixard_manifest::names::plain;
@@ -127,7 +127,7 @@ pub async fn run(context: &Context, files: &Files, options: RunOptions) -> Resul
     others.inactive.extend(others.services.iter().map(|other| other.as_inactive()));
     let alone = Wanted { services: vec![service], ..others };
     Box::pin(deploy(aside, &alone, Goal::Apply, RolloutOptions::default(), PRUNE)).await?;
-    let vm = context.client.vm(&context.project, &name).await?;
+    let vm = context.client.call(endpoint::GetVm.at([&context.project, &name])).await?;
     if options.how.detach {
         started(context, context.vm(&name), StartWait::Ready, None).await?;
         return created(context.output, &vm, &name);
@@ -209,7 +209,9 @@ async fn free_name(
         message: format!("--name {name:?}: {form}"),
         suggestion: format!("--name {}", plain(name)),
     })?;
-    if unless(404, context.client.vm(&context.project, name).await)?.is_some_and(|vm| vm.name == name) {
+    if unless(404, context.client.call(endpoint::GetVm.at([&context.project, name])).await)?
+        .is_some_and(|vm| vm.name == name)
+    {
         return Err(CliError::Vm {
             message: format!("a VM with the name {name:?} exists already"),
             suggestion: format!("another --name; or blixard rm {name}"),

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::{ONE_OFF, SERVICE};
+use blixard_api::endpoint;
 use blixard_api::vm::VmView;
 use blixard_manifest::error::ManifestError;
 use blixard_manifest::fields::truth;
@@ -146,10 +147,11 @@ impl Project {
     /// Lets each replica show the ports of the service in front of it.
     pub async fn with_common_ports(mut self, context: &Context) -> Result<Self, CliError> {
         let own = [format!("{APP_LABEL}={}", self.wanted.name)];
-        let services = match context.client.list_services(&context.project, &own).await {
-            Err(error) if error.status() == Some(403) => vec![],
-            other => other?.items,
-        };
+        let services =
+            match context.client.call(endpoint::ListServices.at([&context.project]).labelled(&own)).await {
+                Err(error) if error.status() == Some(403) => vec![],
+                other => other?.items,
+            };
         for service in services {
             let name = service.spec.labels.get(SERVICE);
             for vm in self.vms.iter_mut().filter(|vm| vm.spec.labels.get(SERVICE) == name) {

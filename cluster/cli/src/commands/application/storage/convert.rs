@@ -3,6 +3,7 @@
 //! complete. The old one becomes a kept disk.
 
 use blixard_api::attachments::{Attachments, Mount};
+use blixard_api::endpoint;
 use blixard_api::storage::LOCAL;
 use blixard_api::vm::{CreateVm, VmSpec, VmView};
 use blixard_api::volume::{CreateVolume, NamedVolume, VolumeSource};
@@ -36,7 +37,7 @@ pub async fn to_shared(
     let successor =
         CreateVolume { size_mib, shared: true, replace: true, ..CreateVolume::new(new_id()?, &volume.name) };
     if volume.node.is_none() {
-        return Ok(client.create_volume(project, &successor).await.map(drop)?);
+        return Ok(client.call(endpoint::CreateVolume.at([project]).json(&successor)).await.map(drop)?);
     }
     pull::unless_known(context, &model.image).await?;
     let name = format!("copy-{}", volume.id).to_lowercase();
@@ -55,7 +56,7 @@ pub async fn to_shared(
         let copier = client.create_stopped_vm(project, &copier(&name, volume, model)?).await?;
         guest::fill(context, &copier, &[]).await?;
         let request = CreateVolume { copy_of: Some(VolumeSource::Volume(name.clone())), ..successor };
-        client.create_volume(project, &request).await?;
+        client.call(endpoint::CreateVolume.at([project]).json(&request)).await?;
         volumes::until_there(context, &request.id.to_string()).await.map(drop)
     };
     let mut result = converted.await.and(tidy(context, &volume.name).await);
@@ -112,13 +113,18 @@ pub async fn tidy_all(
 /// The cluster refuses to delete the temporary volume while it is being cloned.
 async fn tidy(context: &Context, volume: &str) -> Result<(), CliError> {
     let (client, project, label) = (&context.client, &context.project, [format!("{COPY_OF}={volume}")]);
-    for vm in client.list_vms(project, &label).await?.items {
+    for vm in client.call(endpoint::ListVms.at([project]).labelled(&label)).await?.items {
         let id = vm.id.to_string();
-        unless(404, client.delete_vm_and_disk(project, &id, true).await)?;
+        unless(
+            404,
+            client
+                .call(endpoint::DeleteVm.at([project, &id]).flag("force", true).flag("volumes", true))
+                .await,
+        )?;
         context.vm(&id).wait_gone(DONE_TIME).await?;
     }
-    for copy in client.list_named_volumes(project, &label).await?.items {
-        client.delete_named_volume(project, &copy.id.to_string(), false).await?;
+    for copy in client.call(endpoint::ListVolumes.at([project]).labelled(&label)).await?.items {
+        client.call(endpoint::DeleteVolume.at([project, &copy.id.to_string()]).unread()).await?;
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::application::SHARES_LABEL;
 use blixard_api::application_spec::ONE_OFF;
+use blixard_api::endpoint;
 use blixard_api::volume::CreateVolume;
 use blixard_manifest::wanted::{ComposeService, Wanted};
 
@@ -47,7 +48,7 @@ pub async fn record(context: &Context, arranged: &Wanted, site: &Site) -> Result
         replace,
         ..CreateVolume::new(new_id()?, &name)
     };
-    client.create_volume(project, &request).await.inspect_err(|_| {
+    client.call(endpoint::CreateVolume.at([project]).json(&request)).await.inspect_err(|_| {
         context
             .note(&format!("The volume {name} must record the shared folders before a service gets them."));
     })?;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::application_spec::ApplicationSpec;
+use blixard_api::endpoint;
 use blixard_api::vm::{Desired, VmView};
 use blixard_api::volume::NamedVolume;
 use blixard_manifest::storage::folder_volumes::FolderVolumes;
@@ -62,7 +63,9 @@ impl Site {
         site.volumes = listed.into_iter().flatten().map(|volume| (volume.name.clone(), volume)).collect();
         if site.lacks_list {
             for name in site.possible_volumes(wanted) {
-                let found = unless(404, unless(403, client.named_volume(project, &name).await))?.flatten();
+                let found =
+                    unless(404, unless(403, client.call(endpoint::GetVolume.at([project, &name])).await))?
+                        .flatten();
                 site.volumes.extend(found.map(|volume| (name, volume)));
             }
         }

@@ -1,6 +1,7 @@
 //! Notices if the same files named another application in version 0.1.0.
 
 use blixard_api::application::APP_LABEL;
+use blixard_api::endpoint;
 use blixard_manifest::wanted::Wanted;
 use blixard_workflow::error::unless;
 use blixard_workflow::survey;
@@ -33,7 +34,7 @@ pub async fn check(context: &Context, wanted: &Wanted) -> Result<(), CliError> {
 
 async fn exists(context: &Context, application: &str) -> Result<bool, CliError> {
     let (client, project, label) = (&context.client, &context.project, format!("{APP_LABEL}={application}"));
-    let volumes = unless(403, client.list_named_volumes(project, &[label]).await)?;
+    let volumes = unless(403, client.call(endpoint::ListVolumes.at([project]).labelled(&[label])).await)?;
     Ok(volumes.is_some_and(|page| !page.items.is_empty())
         || !survey::vms(client, project, application).await?.is_empty())
 }

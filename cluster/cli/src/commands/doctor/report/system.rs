@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use blixard_api::endpoint;
 use blixard_doctor::read;
 
 use super::sections::output_of;
@@ -49,8 +50,8 @@ pub async fn collect(context: &Context, root: &Path, folder: Option<&Path>) -> B
     }
     let client = &context.client;
     let (node, kernel) = tokio::join!(
-        tokio::time::timeout(TIME_MAX, client.version()),
-        tokio::time::timeout(TIME_MAX, client.kernel("default"))
+        tokio::time::timeout(TIME_MAX, client.call(endpoint::GetVersion.at([]))),
+        tokio::time::timeout(TIME_MAX, client.call(endpoint::GetKernel.at(["default"])))
     );
     let node = node.ok().and_then(Result::ok);
     facts.push(("running node", node.map(|v| format!("{}, feature level {}", v.version, v.feature_level))));

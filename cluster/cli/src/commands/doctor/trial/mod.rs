@@ -16,6 +16,7 @@ use std::cell::{Cell, RefCell};
 use std::path::Path;
 use std::time::Instant;
 
+use blixard_api::endpoint;
 use blixard_api::server::Finding;
 use blixard_doctor::{BAD, WARNING};
 use tokio::sync::Mutex;
@@ -41,7 +42,7 @@ pub async fn run(context: &Context, folder: Option<&Path>) -> Result<(Vec<Findin
         creating: Mutex::default(),
     };
     let signal = Cell::new(None);
-    match context.client.version().await {
+    match context.client.call(endpoint::GetVersion.at([])).await {
         Ok(version) => {
             let second_signal = async {
                 signal.set(Some(told_to_end(ending()).await));

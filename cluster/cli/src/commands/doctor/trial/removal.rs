@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_api::client::ClientError;
+use blixard_api::endpoint;
 
 use super::name::LABEL;
 use crate::error::CliError;
@@ -22,16 +23,22 @@ pub async fn remove(context: &Context, select: &dyn Fn(&str, Duration) -> bool) 
     let goes = |name: &str, labels: &BTreeMap<String, String>, created_at_ms| {
         labels.get(LABEL).is_some_and(|trial| name.starts_with(trial) && select(trial, age(created_at_ms)))
     };
-    let vms = client.list_vms(project, &[]).await?.items;
+    let vms = client.call(endpoint::ListVms.at([project])).await?.items;
     let vms = vms.iter().filter(|vm| goes(&vm.name, &vm.spec.labels, vm.created_at_ms)).map(async |vm| {
         let id = vm.id.to_string();
-        unless_gone(client.delete_vm_and_disk(project, &id, true).await)?;
+        unless_gone(
+            client
+                .call(endpoint::DeleteVm.at([project, &id]).flag("force", true).flag("volumes", true))
+                .await,
+        )?;
         context.vm(&id).wait_gone(REMOVE_TIME).await.map_err(CliError::from)
     });
     let mut results = futures::future::join_all(vms).await;
-    for volume in client.list_named_volumes(project, &[]).await?.items {
+    for volume in client.call(endpoint::ListVolumes.at([project])).await?.items {
         if volume.labels.get(LABEL) == Some(&volume.name) && select(&volume.name, age(volume.created_at_ms)) {
-            results.push(unless_gone(client.delete_named_volume(project, &volume.name, false).await));
+            results.push(unless_gone(
+                client.call(endpoint::DeleteVolume.at([project, &volume.name]).unread()).await,
+            ));
         }
     }
     for image in client.list_images(project).await?.items {

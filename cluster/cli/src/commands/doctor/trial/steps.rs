@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use blixard_api::attachments::Mount;
+use blixard_api::endpoint;
 use blixard_api::placement::{Condition, Constraint, Placement, Toleration};
 use blixard_api::vm::{ForkVm, VmView};
 use blixard_api::volume::CreateVolume;
@@ -22,7 +23,7 @@ const MOUNT_PATH: &str = "/volume";
 /// Runs the steps on a node. `folder` has the programs of Blixard, if the user named one.
 pub async fn all(trial: &Trial<'_>, node: &str, folder: Option<&Path>) -> Result<(), CliError> {
     let client = &trial.context.client;
-    let taints = client.node_policy(node).await?.taints;
+    let taints = client.call(endpoint::GetNodePolicy.at([node])).await?.taints;
     let placement = Placement {
         constraints: vec![Constraint { key: "node".into(), is: Condition::Equal(node.into()) }],
         tolerations: taints.into_iter().map(|taint| Toleration { key: taint.key, value: None }).collect(),
@@ -82,7 +83,7 @@ async fn boot(trial: &Trial<'_>, node: &str, placement: &Placement) -> Result<Vm
         labels: request.spec.labels.clone(),
         ..CreateVolume::new(context::new_id()?, &trial.name)
     };
-    let volume = trial.create(client.create_volume(project, &volume)).await?.name;
+    let volume = trial.create(client.call(endpoint::CreateVolume.at([project]).json(&volume))).await?.name;
     let mount =
         Mount { volume, path: MOUNT_PATH.into(), read_only: false, size_mib: None, ..Mount::default() };
     request.attachments.mounts.push(mount);
@@ -123,7 +124,7 @@ async fn fork(trial: &Trial<'_>, parent: &VmView, workload: &str) -> Result<(), 
     let Context { client, project, .. } = trial.context;
     let name = Some(format!("{}-fork", trial.name));
     let request = ForkVm::new(new_id()?, name);
-    let fork = trial.create(client.fork_vm(project, &parent.name, &request)).await?;
+    let fork = trial.create(client.call(endpoint::ForkVm.at([project, &parent.name]).json(&request))).await?;
     let fork = trial.running(&fork).await?;
     if trial.call(parent, &fork, IpAddr::is_ipv4).await? != workload {
         return Err(failure("the fork does not have the memory of its parent".into()));

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use blixard_api::endpoint;
 use blixard_api::server::Finding;
 use blixard_api::server::FindingCode::{TemplatesBusy, TemplatesFull, TemplatesOff};
 use blixard_api::vm::{CreateVm, StopVm, VmView};
@@ -34,7 +35,11 @@ pub async fn start(trial: &Trial<'_>, request: &CreateVm) -> Result<VmView, CliE
             return Ok(vm);
         }
         restarts += 1;
-        vm = trial.running(&client.restart_vm(project, &vm.name, StopVm::default()).await?).await?;
+        vm = trial
+            .running(
+                &client.call(endpoint::RestartVm.at([project, &vm.name]).json(&StopVm::default())).await?,
+            )
+            .await?;
     }
     trial.pass("the guest's kernel continues from a template");
     Ok(vm)
@@ -44,7 +49,13 @@ pub async fn start(trial: &Trial<'_>, request: &CreateVm) -> Result<VmView, CliE
 async fn wait_for_agent(trial: &Trial<'_>, boot_time: Duration) -> Result<Option<Finding>, CliError> {
     let begin = Instant::now();
     loop {
-        let found = trial.context.client.doctor().await?.into_iter().find(|f| f.check == CHECK);
+        let found = trial
+            .context
+            .client
+            .call(endpoint::CheckHost.at([]))
+            .await?
+            .into_iter()
+            .find(|f| f.check == CHECK);
         let patience = match &found {
             Some(templates) if templates.code == Some(TemplatesBusy) => TEMPLATE_TIME,
             Some(_) => Duration::ZERO,

@@ -6,6 +6,7 @@
 use blixard_api::application::{APP_LABEL, DISK_OF_LABEL};
 use blixard_api::application_spec::{DiskData, FILES, FILES_INCOMPLETE, ONE_OFF, SERVICE, VolumeSpec};
 use blixard_api::attachments::Attachments;
+use blixard_api::endpoint;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
 use blixard_api::storage::{LOCAL, disk_name};
@@ -143,7 +144,10 @@ pub async fn removed_vms(context: &Context, wanted: &Wanted, site: &Site) -> Res
             }
         }
         if let Some(marker) = marker.filter(|marker| marker.node.is_none()) {
-            context.client.delete_named_volume(&context.project, &marker.id.to_string(), false).await?;
+            context
+                .client
+                .call(endpoint::DeleteVolume.at([&context.project, &marker.id.to_string()]).unread())
+                .await?;
         }
     }
     Ok(has_changed)
@@ -159,7 +163,7 @@ async fn check_settled(
 ) -> Result<(), CliError> {
     let (client, project) = (&context.client, &context.project);
     let rollout = survey::application(client, project, app).await?.and_then(|known| known.rollout);
-    let is_leaving = match unless(404, client.vm(project, id).await)? {
+    let is_leaving = match unless(404, client.call(endpoint::GetVm.at([project, id])).await)? {
         Some(view) => {
             view.desired == Desired::Gone
                 || rollout.is_some_and(|it| it.goal == Goal::Remove && it.ended_at_ms.is_none())
@@ -234,7 +238,7 @@ async fn revive(
         spec.labels.insert(FILES.into(), FILES_INCOMPLETE.into());
     }
     spec.placement.constraints.extend(node.map(|node| on_node(node)));
-    let begun = unless(404, client.vm(project, name).await)?;
+    let begun = unless(404, client.call(endpoint::GetVm.at([project, name])).await)?;
     let vm = if let Some(vm) = begun.filter(|vm| vm.spec.labels.get(APP_LABEL).is_some_and(|own| own == app))
     {
         vm
