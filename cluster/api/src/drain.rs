@@ -16,7 +16,7 @@ pub struct DrainedVm {
     /// The node to which it goes. Absent if it stays.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
-    /// Its disk moves with it. Otherwise it gets an empty disk.
+    /// Its disk moves with it, or is on a storage.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_disk: bool,
     /// Why it stays, in words.
@@ -77,7 +77,7 @@ pub struct DrainedVolume {
 pub struct DrainStatus {
     /// All of these nodes are being drained.
     pub draining: bool,
-    /// All of them move VMs with their data. That needs feature level 18, and agents that support moves.
+    /// Always true: VMs move with their data.
     pub moves_data: bool,
     /// The VMs.
     pub vms: Vec<DrainedVm>,

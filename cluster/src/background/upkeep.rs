@@ -15,7 +15,7 @@ use blixard_api::VmId;
 use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 
-use self::drains::{Targets, drains};
+use self::drains::drains;
 use super::lead;
 use super::selection::Selection;
 use crate::drain::linked;
@@ -81,12 +81,12 @@ impl Round {
     pub fn of(state: &State, memory: &mut Memory, now_ms: u64) -> Self {
         memory.unfinished.see(state.unfinished_moves().map(|record| record.id), now_ms);
         memory.failed.see(state.moves().filter(|it| it.failure.is_some()).map(|record| record.id), now_ms);
-        let (mut others, targets) = drains(state, memory, now_ms);
+        let mut others = drains(state, memory, now_ms);
         others.extend(restarts(state, memory, now_ms));
         let victims = victims::Victims::of(state, memory);
         others.extend(victims.too_slow(state));
         let waiting = memory.waiting.of(state, |vm| state.may_be_placed(vm));
-        Self { waiting: Waiting::of(state, &waiting, &targets, victims), others }
+        Self { waiting: Waiting::of(state, &waiting, victims), others }
     }
 
     /// Returns the commands of this round. `newest` returns the present state, for a moment.
@@ -128,8 +128,6 @@ struct Waiting {
 #[derive(Debug, Clone, Copy)]
 enum Destination {
     Anywhere,
-    /// The node that a drain has chosen.
-    Target(NodeId),
     /// The node that one of its stored volumes cannot leave.
     Volumes(NodeId),
     /// The node that has its disk.
@@ -137,11 +135,11 @@ enum Destination {
 }
 
 impl Destination {
-    fn of(state: &State, vm: &VmRecord, targets: &Targets) -> Self {
+    fn of(state: &State, vm: &VmRecord) -> Self {
         let free = || state.node_of_pinned_volumes(vm).map_or(Self::Anywhere, Self::Volumes);
         match state.cause_to_move(vm) {
             _ if !vm.has_node() => free(),
-            Cause::Drain => targets.get(&vm.id).copied().map_or(Self::Home, Self::Target),
+            Cause::Drain => Self::Home,
             cause if state.may_give_up_disk(vm, cause).is_ok() => free(),
             _ => Self::Home,
         }
@@ -149,9 +147,8 @@ impl Destination {
 }
 
 impl Waiting {
-    fn of(state: &State, waiting: &[&Arc<VmRecord>], targets: &Targets, victims: victims::Victims) -> Self {
-        let mut vms: Vec<_> =
-            waiting.iter().map(|vm| (Arc::clone(vm), Destination::of(state, vm, targets))).collect();
+    fn of(state: &State, waiting: &[&Arc<VmRecord>], victims: victims::Victims) -> Self {
+        let mut vms: Vec<_> = waiting.iter().map(|vm| (Arc::clone(vm), Destination::of(state, vm))).collect();
         let lost = vms.iter().filter(|(vm, _)| state.cause_to_move(vm) == Cause::NodeLost);
         let held = linked::waiting_for(state, &lost.map(|(vm, _)| vm.node).collect());
         vms.retain(|(vm, _)| !vm.has_node() || !held.contains(&vm.id));
@@ -174,7 +171,6 @@ impl Waiting {
             }
             let fixed = match *destination {
                 Destination::Anywhere | Destination::Volumes(_) => None,
-                Destination::Target(node) => Some(node),
                 Destination::Home
                     if up.contains(&vm.node) && scheduling::refuses_again(&view, vm).is_none() =>
                 {

@@ -7,8 +7,8 @@ use blixard_api::vm::{Phase, VmSpec};
 
 use super::*;
 use crate::growth::assert_linear;
-use crate::state::testing::{Cluster, create, id, storage, volume_id};
-use crate::state::{Capacity, Departure, Leaving, NewVolume, NodeChange, Observed, Outcome, VolumeCommand};
+use crate::state::testing::{Cluster, create, id, storage};
+use crate::state::{Capacity, Departure, Leaving, NodeChange, Observed, Outcome};
 
 fn capacity() -> Capacity {
     Capacity { cpus: 8, memory_mib: 1024, disk_mib: 100_000, arch: Default::default() }
@@ -88,52 +88,6 @@ fn settle(cluster: &mut Cluster) -> Vec<(u64, Phase)> {
 }
 
 #[test]
-fn a_drained_node_keeps_only_vms_that_wait_for_it() {
-    let mut cluster = cluster(3);
-    for number in 1..=3 {
-        make(&mut cluster, number, 1, false, |_| ()).unwrap();
-    }
-    make(&mut cluster, 4, 1, false, |spec| spec.placement.on_node_loss = OnNodeLoss::Wait).unwrap();
-    settle(&mut cluster);
-    cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 5 } }).unwrap();
-    let after = settle(&mut cluster);
-    assert!(after[..3].iter().all(|(node, phase)| *node != 1 && *phase == Phase::Running), "{after:?}");
-    assert_eq!(after[3], (1, Phase::Running));
-    assert!(cluster.state.vms().take(3).all(|vm| (vm.epoch, vm.start) == (2, 2)));
-}
-
-#[test]
-fn a_drain_stops_only_as_many_vms_as_have_room_and_they_return_if_their_target_vanishes() {
-    for vanishes in [false, true] {
-        let mut cluster = cluster(2);
-        for (number, node) in [(1, 1), (2, 1), (3, 2)] {
-            make(&mut cluster, number, node, false, |spec| spec.memory_mib = 512).unwrap();
-        }
-        settle(&mut cluster);
-        cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 5 } }).unwrap();
-        for command in due(&cluster.state, &mut Memory::default(), 0) {
-            cluster.run(command).unwrap();
-        }
-        if vanishes {
-            cluster.lose(2).unwrap();
-        }
-        settle(&mut cluster);
-        let vms: Vec<_> = cluster.state.vms().map(|vm| (vm.node, vm.epoch, vm.start)).collect();
-        assert_eq!(vms[..2], [if vanishes { (1, 1, 2) } else { (2, 2, 2) }, (1, 1, 1)]);
-    }
-}
-
-#[test]
-fn a_drained_vm_does_not_keep_itself_out_of_its_zone() {
-    let mut cluster = cluster(2);
-    let apart = |spec: &mut VmSpec| spec.placement.anti_affinity = vec!["web:zone".parse().unwrap()];
-    make(&mut cluster, 1, 1, false, apart).unwrap();
-    settle(&mut cluster);
-    cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 5 } }).unwrap();
-    assert_eq!(settle(&mut cluster), [(2, Phase::Running)]);
-}
-
-#[test]
 fn an_evicted_vm_has_its_own_grace_time_unless_another_one_is_named() {
     let grace_after = |cause: &dyn Fn(&mut Cluster) -> Outcome| {
         let mut cluster = cluster(2);
@@ -149,10 +103,6 @@ fn an_evicted_vm_has_its_own_grace_time_unless_another_one_is_named() {
             other => panic!("{other:?}"),
         }
     };
-    let drain =
-        |change: NodeChange| grace_after(&|it| it.run(Command::Node { node: 1, change: change.clone() }));
-    assert_eq!(drain(NodeChange::DrainWithDefault { grace_ms: 5 }), 7);
-    assert_eq!(drain(NodeChange::Drain { grace_ms: 5 }), 5);
     let preempt = |grace_ms| {
         grace_after(&|cluster| {
             let memory_mib = cluster.state.vm(id(1)).unwrap().spec.memory_mib;
@@ -165,35 +115,6 @@ fn an_evicted_vm_has_its_own_grace_time_unless_another_one_is_named() {
         })
     };
     assert_eq!([Preemption::default().grace_ms, 5].map(preempt), [7, 5]);
-}
-
-#[test]
-fn a_drained_node_keeps_a_vm_until_the_copy_of_its_disk_is_complete() {
-    let mut cluster = cluster(2);
-    make(&mut cluster, 1, 1, false, |_| ()).unwrap();
-    settle(&mut cluster);
-    let copy = NewVolume {
-        id: volume_id(11),
-        project: "default".into(),
-        name: "v1@a".into(),
-        size_mib: None,
-        node: None,
-        labels: BTreeMap::new(),
-        copy_of: Some(id(1)),
-        snapshot: true,
-        import: false,
-        kept: false,
-        grows: false,
-        replace: false,
-        storage: None,
-        shared: false,
-    };
-    cluster.run(Command::Volume(VolumeCommand::Create(Box::new(copy)))).unwrap();
-    cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 5 } }).unwrap();
-    assert_eq!(settle(&mut cluster), [(1, Phase::Running)]);
-    let report = VolumeCommand::Report { id: volume_id(11), node: 1, exists: true, problem: None };
-    cluster.run(Command::Volume(report)).unwrap();
-    assert_eq!(settle(&mut cluster), [(2, Phase::Running)]);
 }
 
 #[test]
@@ -381,8 +302,6 @@ fn vms_on_a_storage_go_to_nodes_that_have_it_and_readers_stay_together() {
         make_stored(&mut cluster, number, volume);
     }
     settle(&mut cluster);
-    cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 1 } }).unwrap();
-    assert_eq!(settle(&mut cluster), [3, 1, 1].map(|node| (node, Phase::Running)));
     cluster.lose(1).unwrap();
     assert_eq!(settle(&mut cluster), [3, 4, 4].map(|node| (node, Phase::Running)));
     assert_eq!(cluster.state.volumes_on(1).count(), 0);

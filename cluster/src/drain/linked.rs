@@ -13,10 +13,9 @@ use blixard_workflow::plan::repair;
 use crate::state::vm::disk::Cause;
 use crate::state::{NodeId, State, VmRecord};
 
-/// Those of these VMs that are linked to another VM of their node, or to a job. The VMs of the nodes
-/// `with_moves` take their data along.
-pub(super) fn among(state: &State, vms: &[&VmRecord], with_moves: &BTreeSet<NodeId>) -> BTreeSet<VmId> {
-    groups(state, vms, with_moves).into_iter().flatten().map(|vm| vm.id).collect()
+/// Those of these VMs that are linked to another VM of their node, or to a job.
+pub(super) fn among(state: &State, vms: &[&VmRecord]) -> BTreeSet<VmId> {
+    groups(state, vms, false).into_iter().flatten().map(|vm| vm.id).collect()
 }
 
 /// The VMs of these lost nodes that wait for them, because a linked VM cannot go to another node.
@@ -29,7 +28,7 @@ pub(crate) fn waiting_for(state: &State, nodes: &BTreeSet<NodeId>) -> BTreeSet<V
         let is_pinned = pin.is_some_and(|pin| vm.spec.placement.constraints.contains(&pin));
         state.may_give_up_disk(vm, Cause::NodeLost).is_err() || (is_pinned && !is_replaceable(state, vm))
     };
-    groups(state, &vms, &BTreeSet::new())
+    groups(state, &vms, true)
         .into_iter()
         .filter(|group| group.iter().any(stays))
         .flatten()
@@ -46,13 +45,13 @@ fn is_replaceable(state: &State, vm: &VmRecord) -> bool {
     baseline.is_some_and(|known| repair::is_replaceable(&known.application, disk))
 }
 
-/// Whether a released version has created it, and it could move. Those versions gave databases
-/// `on_node_loss: restart` too, so only their group keeps them with their disks.
+/// Whether it could go without its disk although no label says what is on it. Such a VM may be a database
+/// with `on_node_loss: restart`, so only its group keeps it with its disk.
 fn may_lose_data(state: &State, vm: &VmRecord) -> bool {
     !vm.spec.labels.contains_key(DATA) && state.may_give_up_disk(vm, Cause::Drain).is_ok()
 }
 
-fn groups<'a>(state: &State, vms: &[&'a VmRecord], with_moves: &BTreeSet<NodeId>) -> Vec<Vec<&'a VmRecord>> {
+fn groups<'a>(state: &State, vms: &[&'a VmRecord], leaves_disks: bool) -> Vec<Vec<&'a VmRecord>> {
     let mut applications: BTreeMap<_, Vec<&VmRecord>> = BTreeMap::new();
     for vm in vms {
         if let Some(name) = vm.spec.labels.get(APP_LABEL) {
@@ -60,8 +59,8 @@ fn groups<'a>(state: &State, vms: &[&'a VmRecord], with_moves: &BTreeSet<NodeId>
         }
     }
     // VMs that share files are tied by their volumes and shares.
-    applications.retain(|(node, project, name), vms| {
-        let risks_data = || !with_moves.contains(node) && vms.iter().any(|vm| may_lose_data(state, vm));
+    applications.retain(|(_, project, name), vms| {
+        let risks_data = || leaves_disks && vms.iter().any(|vm| may_lose_data(state, vm));
         !state.spreads(project, name) || risks_data()
     });
     let mut linked = Vec::new();
@@ -70,7 +69,7 @@ fn groups<'a>(state: &State, vms: &[&'a VmRecord], with_moves: &BTreeSet<NodeId>
         // The newest order may name only some services, and the baseline lacks those of a running rollout.
         let baseline = record.and_then(|record| record.baseline.as_ref()).map(|known| &known.application);
         let files = || record.map(|record| &record.order.application).into_iter().chain(baseline);
-        // The cluster does not have the files that older versions have applied, so any VMs may be linked.
+        // Without a file that separates them, any VMs may be linked.
         if vms.len() > 1 && files().all(|file| file.together) {
             linked.push(vms);
         } else {

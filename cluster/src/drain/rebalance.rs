@@ -12,8 +12,8 @@ use blixard_api::placement::Strategy;
 use blixard_api::port_scope::PortScope;
 use blixard_api::vm::Desired;
 
+use super::linked;
 use super::room::Load;
-use super::{linked, with_moves};
 use crate::scheduler::{Size, View};
 use crate::state::moves::{MoveFailure, MoveMethod, Subject};
 use crate::state::{NodeId, State, VmRecord, scheduling};
@@ -45,7 +45,7 @@ pub struct Proposed {
 /// The moves that even out the load, in the order in which to make them. `now_ms` is Unix time.
 pub fn plan(state: &State, now_ms: u64) -> Vec<Proposed> {
     let open = state.nodes().filter(|node| node.takes_vms() && node.offer.capacity.is_some());
-    let nodes = with_moves(state, &open.map(|node| node.id).collect());
+    let nodes = open.filter(|node| node.offer.has_moves).map(|node| node.id).collect();
     let mut view = state.view().clone();
     for record in state.unfinished_moves().filter(|record| record.is_before_handover()) {
         Load::of(state, record.group.clone()).take(&mut view, record.from);
@@ -93,7 +93,7 @@ fn candidates<'a>(state: &'a State, nodes: &BTreeSet<NodeId>, now_ms: u64) -> Ve
     }
     let all = nodes.iter().flat_map(|node| state.vms_on(*node)).map(AsRef::as_ref);
     let vms: Vec<&VmRecord> = all.filter(|vm| vm.desired != Desired::Gone).collect();
-    let linked = linked::among(state, &vms, nodes);
+    let linked = linked::among(state, &vms);
     // A snapshot with memory moves only with its VM.
     let vms = vms.iter().filter(|vm| !vm.is_suspended_fork()).map(|vm| Subject::Vm(vm.id));
     let volumes = nodes.iter().flat_map(|node| state.volumes_on(*node)).filter(|volume| !volume.snapshot);

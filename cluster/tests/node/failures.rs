@@ -172,7 +172,7 @@ fn the_only_node_cannot_be_declared_down() {
 fn a_disposable_vm_leaves_no_kept_disk_and_takes_no_other_along() {
     let mut cluster = Cluster::new();
     cluster.fill("two");
-    let agent = cluster.agents[1].as_ref().unwrap();
+    let agent = cluster.agents[1].take().unwrap();
     let plan = agent.wait_for_plan(|plan| plan.vms.len() >= 2).unwrap();
     let moves = plan.vms.iter().find(|vm| vm.name != "waits").unwrap().vm;
     let waits: VmId = id(9).parse().unwrap();
@@ -200,13 +200,15 @@ fn a_disposable_vm_leaves_no_kept_disk_and_takes_no_other_along() {
             shared: false,
         });
     };
+    let used = || cluster.nodes[0].get("/v1/projects/default/quota").json()["used"]["disk_mib"].as_u64();
+    let before = used();
     keep(99, ("earlier", moves, "default", 1));
     let staying = |node: &Node| {
         let list = node.get("/v1/volumes?node=two").json();
         let items = list["items"].as_array().into_iter().flatten();
         items.map(|disk| disk["vm_name"].clone()).collect::<Vec<_>>()
     };
-    cluster.nodes[1].until("it is listed", || staying(&cluster.nodes[1]).len() == 1);
+    cluster.nodes[0].until("the state has it", || used() > before);
     cluster.nodes[1].kill();
     cluster.nodes[0].until("its VMs have left", || cluster.node(0, "two")["vms"] == 1);
     cluster.nodes[1].start();
@@ -219,7 +221,7 @@ fn a_disposable_vm_leaves_no_kept_disk_and_takes_no_other_along() {
 }
 
 #[test]
-fn a_drained_node_keeps_only_vms_that_wait_for_it_and_accepts_vms_after_uncordon() {
+fn a_drained_node_keeps_only_vms_that_are_bound_to_it_and_accepts_vms_after_uncordon() {
     let cluster = Cluster::new();
     cluster.fill("two");
     let drained = cluster.nodes[0].post("/v1/nodes/two:drain", &json!({"grace_ms": 100}));

@@ -7,49 +7,31 @@ use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::SERVICE;
 use blixard_api::vm::{Desired, Phase};
 
-use super::{Memory, change, move_id};
+use super::{Memory, move_id};
 use crate::drain::{Drain, Planned, Way, drained};
 use crate::state::moves::{Group, MoveCause, MoveCommand, MoveFailure, MoveMethod, MovePhase, NewMove};
-use crate::state::{Command, Departure, NodeId, NodeOffer, NodeStatus, State, VmChange, VmRecord};
+use crate::state::{Command, NodeId, NodeOffer, State, VmRecord};
 
-/// Most VMs that are evicted from a drained node at the same time.
-const LEAVING_MAX: usize = 16;
 /// Most moves from a drained node at the same time. More would only share the same link.
 const MOVING_MAX: usize = 2;
 /// A VM that is starting can move live once it runs. After this time it is restarted instead.
 const STARTING_MS_MAX: u64 = 300_000;
 
-/// The nodes for the VMs that were evicted from drained nodes.
-pub(super) type Targets = BTreeMap<VmId, NodeId>;
-
 /// The commands for drained nodes.
-pub(super) fn drains(state: &State, memory: &mut Memory, now_ms: u64) -> (Vec<Command>, Targets) {
+pub(super) fn drains(state: &State, memory: &mut Memory, now_ms: u64) -> Vec<Command> {
     let nodes: BTreeSet<NodeId> = drained(state).collect();
     let starting = nodes.iter().flat_map(|node| state.vms_on(*node)).filter(|vm| is_starting(vm));
     memory.starting.see(starting.map(|vm| vm.id), now_ms);
-    let (mut commands, mut targets) = (unwanted_moves(state, &nodes), Targets::new());
+    let mut commands = unwanted_moves(state, &nodes);
     if nodes.is_empty() {
-        return (commands, targets);
+        return commands;
     }
     let (mut drain, vms) = Drain::of(state, &nodes, BTreeSet::new());
     drain.overdue = memory.starting.older_than(STARTING_MS_MAX);
-    let (mut moves, mut leaving) = (Moves::of(state, memory), BTreeMap::<NodeId, usize>::new());
+    let mut moves = Moves::of(state, memory);
     for vm in vms {
-        let Some(offer) = state.node(vm.node).map(|node| &node.offer) else { continue };
-        let under_way = leaving.entry(vm.node).or_default();
-        if drain.moves_data(vm.node) {
-            if moves.has_turn(vm.node) {
-                commands.extend(drain.vm(vm).ok().and_then(|way| moves.begin(&way)));
-            }
-        } else if vm.upkeep.leaving.is_some() {
-            *under_way += usize::from(!vm.is_released());
-            if let Ok(Way::Evicted(node)) = drain.vm(vm) {
-                targets.insert(vm.id, node);
-            }
-        } else if offer.status == NodeStatus::Up && *under_way < LEAVING_MAX && drain.vm(vm).is_ok() {
-            *under_way += 1;
-            commands
-                .push(change(vm, VmChange::Evict { why: Departure::Drained, grace_ms: grace_ms(offer, vm) }));
+        if moves.has_turn(vm.node) {
+            commands.extend(drain.vm(vm).ok().and_then(|way| moves.begin(&way)));
         }
     }
     for node in nodes {
@@ -59,7 +41,7 @@ pub(super) fn drains(state: &State, memory: &mut Memory, now_ms: u64) -> (Vec<Co
             }
         }
     }
-    (commands, targets)
+    commands
 }
 
 fn is_starting(vm: &VmRecord) -> bool {

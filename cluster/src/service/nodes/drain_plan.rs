@@ -51,7 +51,7 @@ fn status(cx: &Context, state: &State, asked: &BTreeSet<NodeId>, renewed: BTreeS
     let moves: BTreeSet<_> = asked.iter().flat_map(|node| state.moves_on(*node)).map(|it| it.id).collect();
     let mut status = DrainStatus {
         draining: asked.is_subset(&drained),
-        moves_data: asked.iter().all(|node| drain.moves_data(*node)),
+        moves_data: true,
         unfinished_moves: moves.len(),
         ..DrainStatus::default()
     };
@@ -73,11 +73,8 @@ fn status(cx: &Context, state: &State, asked: &BTreeSet<NodeId>, renewed: BTreeS
         .collect::<Vec<_>>()
     {
         let fate = drain.volume(volume, node);
-        let listed = fate
-            .as_ref()
-            .ok()
-            .and_then(group)
-            .is_none_or(|(subject, _)| subject == Subject::Volume(volume.id));
+        let listed =
+            fate.as_ref().ok().map(group).is_none_or(|(subject, _)| subject == Subject::Volume(volume.id));
         if listed {
             let is_visible =
                 cx.caller.reads(Action::VolumeRead, &volume.project, &volume.name, &volume.labels);
@@ -99,11 +96,10 @@ fn status(cx: &Context, state: &State, asked: &BTreeSet<NodeId>, renewed: BTreeS
     status
 }
 
-fn group(way: &Way) -> Option<(Subject, &Group)> {
+fn group(way: &Way) -> (Subject, &Group) {
     match way {
-        Way::Evicted(_) => None,
-        Way::Moves(planned) => Some((planned.subject, &planned.group)),
-        Way::Begun(record) => Some((record.subject, &record.group)),
+        Way::Moves(planned) => (planned.subject, &planned.group),
+        Way::Begun(record) => (record.subject, &record.group),
     }
 }
 
@@ -112,7 +108,6 @@ fn entry(state: &State, node: NodeId, fate: &Result<Way, Stay>, sees_project: bo
     let name = |node| state.node(node).map(|node| node.name.clone());
     let mut entry = DrainedVm { node: name(node).unwrap_or_default(), ..DrainedVm::default() };
     match fate {
-        Ok(Way::Evicted(to)) => entry.target = name(*to),
         Ok(Way::Moves(planned)) => {
             entry.target = name(planned.to);
             entry.last_failure = planned.retry.as_ref().filter(|_| sees_project).map(|it| it.reason.clone());
@@ -125,7 +120,7 @@ fn entry(state: &State, node: NodeId, fate: &Result<Way, Stay>, sees_project: bo
             entry.waits = stay.passes();
         }
     }
-    if let Some((_, group)) = fate.as_ref().ok().and_then(group) {
+    if let Ok((_, group)) = fate.as_ref().map(group) {
         (entry.method, entry.size_bytes) = (Some(group.method), Some(group.size_bytes));
         entry.method_reason = group.reason.clone().filter(|_| sees_project);
     }

@@ -101,7 +101,7 @@ fn staying(state: &State, node: NodeId) -> Vec<String> {
     let (mut drain, vms) = Drain::of(state, &[node].into(), BTreeSet::new());
     vms.into_iter()
         .filter(|vm| vm.desired == Desired::Running && !vm.has_ended())
-        .filter(|vm| drain.vm(vm).is_err_and(|stay| !(drain.moves_data(node) && stay.passes())))
+        .filter(|vm| drain.vm(vm).is_err_and(|stay| !stay.passes()))
         .take(STAYING_MAX)
         .map(|vm| format!("{}/{}", vm.project, vm.name))
         .collect()
