@@ -2,11 +2,13 @@
 //! in this folder for the problem and its limits.
 //!
 //! * `model`: nodes, VMs, requests and decisions
+//! * `node`: one node with its VMs
 //! * `view`: the cluster with indexes, kept up to date VM by VM; a clone is a snapshot
 //! * [`mod@place`]: filters, scores, the search, and the explanation
 //! * `preempt`: which VMs make room
 
 mod model;
+mod node;
 pub mod place;
 mod preempt;
 mod view;
