@@ -4,7 +4,6 @@
 //!
 //! Removes this node's own copies of what the agent also has and its plan names.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,10 +49,7 @@ pub async fn run(consensus: Consensus, local: Arc<Local>, blobs: BlobStore, stop
 /// Removes this node's own copies of what its agent has. Returns false if some stay, for example because the
 /// agent is still copying them.
 async fn leave_all(consensus: &Consensus, blobs: &BlobStore) -> bool {
-    let planned = {
-        let state = consensus.replica().state();
-        if state.agents_keep_content() { state.planned_on(consensus.node()) } else { BTreeSet::new() }
-    };
+    let planned = consensus.replica().state().planned_on(consensus.node());
     let blobs = blobs.clone();
     let left = tokio::task::spawn_blocking(move || {
         let own = planned.into_iter().map(|blob| blob.digest).filter(|digest| blobs.has_own(*digest));
@@ -73,8 +69,7 @@ async fn leave_all(consensus: &Consensus, blobs: &BlobStore) -> bool {
 async fn fetch_all(consensus: &Consensus, local: &Local, blobs: &BlobStore) -> bool {
     let (kept, planned) = {
         let state = consensus.replica().state();
-        let planned = state.planned_on(consensus.node());
-        (state.kept_on(consensus.node()), if state.agents_keep_content() { planned } else { BTreeSet::new() })
+        (state.kept_on(consensus.node()), state.planned_on(consensus.node()))
     };
     let mut has_all = true;
     for blob in kept {

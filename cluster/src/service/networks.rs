@@ -279,10 +279,7 @@ impl Api {
             return Ok(());
         }
         let name = full_name(project, DEFAULT_NETWORK);
-        let is_missing = || {
-            let state = self.consensus.replica().state();
-            state.has_project_networks() && state.network(&name).is_none()
-        };
+        let is_missing = || self.consensus.replica().state().network(&name).is_none();
         if !is_missing() {
             return Ok(());
         }

@@ -23,7 +23,7 @@ mod dispatch;
 pub mod events;
 pub mod invariants;
 pub mod job;
-pub mod level;
+mod level;
 mod list_version;
 pub mod member;
 pub mod mesh;

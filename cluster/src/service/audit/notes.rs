@@ -88,10 +88,8 @@ impl Notes {
     }
 
     fn add(&self, api: &Api, add: impl FnOnce(&mut Waiting, u64)) {
-        if api.consensus.replica().state().audits() {
-            add(&mut self.waiting(), api.consensus.clock().now_ms());
-            self.added.notify_one();
-        }
+        add(&mut self.waiting(), api.consensus.clock().now_ms());
+        self.added.notify_one();
     }
 
     /// A request was permitted.

@@ -44,7 +44,7 @@ impl Operation for endpoint::DeleteNode {
                     lost_content = await_copies(api, node, force, &mut copies).await?;
                     let holders: BTreeSet<NodeId> = copies.into_values().collect();
                     let command =
-                        conditions::only_if(expected, Resource::Node(node), removal(api, node, &holders));
+                        conditions::only_if(expected, Resource::Node(node), removal(node, &holders));
                     let (revision, outcome) = api.propose_raw(key.clone(), command).await?;
                     let state = api.consensus.replica().state();
                     if outcome.is_ok() || holders.iter().all(|holder| state.node(*holder).is_some()) {
@@ -66,11 +66,12 @@ impl Operation for endpoint::DeleteNode {
 
 /// The command requires that the nodes with the copies are still members. Otherwise two nodes that are
 /// removed at the same time could rely on each other.
-fn removal(api: &Api, node: NodeId, holders: &BTreeSet<NodeId>) -> Command {
-    let exists = api.consensus.replica().state().has_versions().then_some(Expected::Exists);
+fn removal(node: NodeId, holders: &BTreeSet<NodeId>) -> Command {
     let remove = Command::Member(Box::new(MemberCommand::Remove { node }));
     let holders = holders.iter().take(CONDITIONS_MAX);
-    holders.fold(remove, |command, holder| conditions::only_if(exists, Resource::Node(*holder), command))
+    holders.fold(remove, |command, holder| {
+        conditions::only_if(Some(Expected::Exists), Resource::Node(*holder), command)
+    })
 }
 
 /// Waits until other nodes have the content of a node. Returns what is lost with `force`. The keepers

@@ -49,7 +49,7 @@ impl State {
         if let Some(wide) = &host.wide {
             wide.put_into(Arc::make_mut(&mut vm.attachments));
         }
-        // The plan for an older agent lacks the rules.
+        // A stored plan may lack the rules.
         if plan.outbound.is_some() {
             Arc::make_mut(&mut vm.attachments).outbound.clone_from(&plan.outbound);
         }

@@ -8,8 +8,8 @@ use blixard_api::VmId;
 use blixard_api::placement::{Scope, Strategy, TaintEffect};
 
 use super::model::{Data, Decision, Explanation, NodeId, Reason, Request, counted_for};
-use super::preempt;
 use super::node::{FULL, NodeState};
+use super::preempt;
 use super::view::{Neighbours, View};
 
 /// The weights of the scores. Each score is 0 to 1000 before weighting.

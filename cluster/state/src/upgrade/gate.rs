@@ -54,7 +54,7 @@ static SHAPES: LazyLock<BTreeMap<&str, BTreeMap<&str, &str>>> = LazyLock::new(||
     shapes
 });
 
-pub(super) fn fits(value: &Value, shape: &str) -> bool {
+fn fits(value: &Value, shape: &str) -> bool {
     if shape.is_empty() {
         return true;
     }

@@ -6,7 +6,6 @@
 //! | 18 | may still run the last release | [`check`] refuses what that release does not know |
 //! | 19 | all run this program | nothing |
 
-mod callers;
 mod convert;
 mod entries;
 pub(crate) mod expiry;
