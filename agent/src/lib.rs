@@ -18,7 +18,7 @@
 //! * [`plan_check`]: whether a plan can be accepted; [`plan_file`], [`plan_journal`]: the plan on disk
 //! * `storage_check`: whether the host can use the storages of its plan
 //! * [`host`]: the state that all threads share, with the lists of snapshots, named and kept volumes
-//! * [`vm`]: its part for one VM, with the report about it
+//! * [`vm`]: its part for one VM, with the report about it; [`reason`]: why a VM is in its phase
 //! * [`reconcile`]: the loop that hands VMs with work to worker threads, and its timers
 //! * `host_check`: checks networks, nics and stored data that belong to no single VM
 //! * [`damage`]: has networks and nics repaired as soon as another program has damaged them
@@ -84,6 +84,7 @@ pub mod plan_file;
 pub mod plan_journal;
 pub mod privileges;
 pub mod process;
+pub mod reason;
 pub mod reconcile;
 pub mod record;
 pub mod server;

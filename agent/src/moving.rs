@@ -207,6 +207,10 @@ pub fn take_stream(host: &Host, vm: VmId, id: VmId) -> Result<OwnedFd, Problem> 
     if is_launched && !entry.busy {
         return Err(refused(ProblemKind::Host, "the stream to its VMM is in use or lost"));
     }
-    let why = entry.failing.as_ref().map(|failing| &failing.reason).or(entry.start.volume_wait.as_ref());
+    let why = entry.failing.as_ref().map(|failing| &failing.reason).or(entry
+        .start
+        .volume_wait
+        .as_ref()
+        .map(|wait| &wait.text));
     Err(refused(ProblemKind::NotNow, why.map_or("its VMM is being launched", String::as_str)))
 }

@@ -80,7 +80,9 @@ pub fn wake(host: &Host, vm: VmId) -> Result<Awake<'_>, Problem> {
     }
     let core = host.core();
     let entry = core.vms.get(&vm);
-    let why = entry.and_then(|it| it.failing.as_ref().map(|it| &it.reason).or(it.start.volume_wait.as_ref()));
+    let why = entry.and_then(|it| {
+        it.failing.as_ref().map(|it| &it.reason).or(it.start.volume_wait.as_ref().map(|wait| &wait.text))
+    });
     let why = why.map(|why| format!(": {why}")).unwrap_or_default();
     Err(refused(ProblemKind::NotNow, format!("it has not woken yet{why}")))
 }

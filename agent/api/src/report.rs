@@ -34,6 +34,9 @@ pub struct HostReport {
     /// Problems of the host as a whole (netd unreachable, disk full), one sentence each.
     #[serde(default)]
     pub problems: Vec<String>,
+    /// The one of these problems that says that netd cannot be reached.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub netd_unreachable: Option<String>,
     /// The host has a lease and the agent enforces it. This is also true after the lease has ended.
     #[serde(default)]
     pub leased: bool,
@@ -158,6 +161,9 @@ pub struct VmReport {
     /// Why it is in this phase: what it waits for, or what failed. One sentence for people.
     #[serde(default)]
     pub reason: Option<String>,
+    /// What kind of reason it is, if the cluster acts on it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<ReasonKind>,
     /// The guest reported ready in this start.
     #[serde(default)]
     pub guest_ready: bool,
@@ -213,6 +219,26 @@ pub struct VmReport {
     pub can_migrate: bool,
 }
 
+/// The reasons of a VM that programs tell apart. Records of the cluster contain them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReasonKind {
+    /// It waits behind other starts of its host.
+    Queued,
+    /// Its host lacks its image or kernel.
+    AwaitsContent,
+    /// It waits for a volume, which has a problem.
+    VolumeProblem,
+    /// One of its processes was killed for lack of memory.
+    ProcessKilled,
+    /// Its workload has ended for lack of memory.
+    WorkloadKilled,
+    /// It could not write to a shared database that was open elsewhere.
+    DatabaseInUse,
+    /// It keeps running, because its host could not suspend it.
+    SuspensionFailed,
+}
+
 impl VmReport {
     /// The report of a VM in this placement before any start.
     pub fn pending(vm: VmId, epoch: Epoch) -> Self {
@@ -222,6 +248,7 @@ impl VmReport {
             start: Start(0),
             phase: Phase::Pending,
             reason: None,
+            cause: None,
             guest_ready: false,
             vmm_pid: None,
             started_at_ms: None,

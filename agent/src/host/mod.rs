@@ -65,6 +65,9 @@ const PROGRESS_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Default number of concurrent starts per processor. One can run while the other waits for the disk.
 const STARTS_PER_CPU: u32 = 2;
 
+/// What a [problem](Host::problem) is about if netd cannot be reached.
+pub(crate) const NETD_UNREACHABLE: &str = "connection to netd";
+
 /// Everything that the agent's threads share.
 #[derive(Debug)]
 pub struct Host {

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use blixard_agent_api::report::ReasonKind;
 use blixard_agent_api::{Epoch, HostPlan, NamedVolumePlan, VmPlan, VolumeReport};
 use blixard_vmm_api::VmId;
 
@@ -11,6 +12,7 @@ use super::moments::Moments;
 use super::stored::Stored;
 use crate::disks;
 use crate::failure::Cause;
+use crate::reason::Reason;
 use crate::record::projects_differ;
 use crate::system::unix_ms;
 use crate::vm::Failing;
@@ -204,7 +206,7 @@ impl Named {
     }
 
     /// Why a VM with this plan has to wait before it can start.
-    pub fn wait_of(&self, plan: &VmPlan) -> Option<String> {
+    pub fn wait_of(&self, plan: &VmPlan) -> Option<Reason> {
         let shared = plan.mounts.iter().filter(|mount| mount.shared).map(|mount| mount.volume);
         disks::planned(plan).iter().map(|it| it.volume).chain(shared).find_map(|id| {
             // Each attempt to reach a storage locks the volume, and must not hide why the last one failed.
@@ -213,7 +215,7 @@ impl Named {
             if self.is_locked(id) && !is_away {
                 let own = id == plan.vm;
                 let what = if own { "its disk".into() } else { format!("the volume {}", self.label(id)) };
-                return Some(format!("{what} is being copied or changed"));
+                return Some(format!("{what} is being copied or changed").into());
             }
             let volume = self.volumes.get(&id).filter(|_| id != plan.vm)?;
             let name = self.label(id);
@@ -221,9 +223,11 @@ impl Named {
             let is_mapped = !volume.stored.is_used() || volume.stored.device.is_some();
             let is_usable = volume.usable_bytes().is_some() && is_mapped;
             let is_ready = volume.lost || volume.refusal().is_some() || is_usable;
-            (!is_ready).then(|| {
-                let why = volume.report(id).problem.map(|why| format!(": {why}"));
-                format!("it waits for the volume {name}{}", why.unwrap_or_default())
+            (!is_ready).then(|| match volume.report(id).problem {
+                Some(why) => {
+                    Reason::new(ReasonKind::VolumeProblem, format!("it waits for the volume {name}: {why}"))
+                }
+                None => format!("it waits for the volume {name}").into(),
             })
         })
     }

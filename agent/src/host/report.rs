@@ -76,6 +76,7 @@ impl Host {
             blobs: self.store.list(),
             capacity: self.capacity(),
             problems: core.problems.values().cloned().chain(self.kept.problem()).collect(),
+            netd_unreachable: core.problems.get(crate::host::NETD_UNREACHABLE).cloned(),
             leased: self.freezer.lease().is_some(),
             has_free_copies: self.volumes.has_free_copies(),
             volumes: core.named.report(),

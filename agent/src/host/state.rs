@@ -303,9 +303,8 @@ impl Core {
         let goes_on = desired.is_some_and(|desired| desired.run && Some(desired.start) == begun);
         entry.start.volume_wait = match (&first, self.planned.get(&vm)) {
             // A VM that only wakes to shut down does not wait. Its attempts fail, which ends its start.
-            (Some(Step::Wake), _) if lacked_key.is_some() && goes_on => {
-                lacked_key.map(|name| format!("it waits for the node to send the key {name} of its memory"))
-            }
+            (Some(Step::Wake), _) if lacked_key.is_some() && goes_on => lacked_key
+                .map(|name| format!("it waits for the node to send the key {name} of its memory").into()),
             (Some(step), Some(plan)) if step.launches() => {
                 if leased && self.named.want_images(plan) {
                     // The reconcile loop may be the caller, and has looked at the volumes already.

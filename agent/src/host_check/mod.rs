@@ -5,7 +5,10 @@ mod networks;
 use std::time::{Duration, Instant};
 
 use crate::host::templates::Task;
-use crate::host::{Host, HostCheck};
+use blixard_netd_api::NetdError;
+
+use crate::error::sentence;
+use crate::host::{Host, HostCheck, NETD_UNREACHABLE};
 use crate::{oversized, snapshot, template};
 
 /// Time between two checks of one kind when nothing happens.
@@ -19,7 +22,10 @@ pub fn run(host: &Host, check: HostCheck) {
         HostCheck::Networks => {
             let problem = networks::check_all(host).err();
             let pause = if problem.is_some() { SHORT_PAUSE } else { PAUSE };
-            host.problem("netd", problem);
+            let is_away = matches!(problem, Some(NetdError::Unreachable(_)));
+            let text = problem.map(|error| sentence(&error));
+            host.problem(NETD_UNREACHABLE, text.clone().filter(|_| is_away));
+            host.problem("netd", text.filter(|_| !is_away));
             Some((HostCheck::Networks, pause))
         }
         // The check of the networks finds the cause of a failure, and repairs or reports it.

@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::host::{Core, Host};
 
 /// Creates the planned networks and repairs nics. Removes nics and networks that belong to nothing.
-pub fn check_all(host: &Host) -> Result<(), String> {
+pub fn check_all(host: &Host) -> Result<(), NetdError> {
     // The plan itself is not held, because its next change would then have to copy all VMs.
     let Some(networks) = host.core().plan.as_ref().map(|plan| plan.networks.clone()) else { return Ok(()) };
     // Without networks and nics there is no need for netd, and a host may run without it.
@@ -25,14 +25,13 @@ pub fn check_all(host: &Host) -> Result<(), String> {
     if idle && !host.config.netd.exists() {
         return Ok(());
     }
-    let mut first: Result<(), String> = Ok(());
+    let mut first: Result<(), NetdError> = Ok(());
     let mut note = |result: Result<(), NetdError>| {
-        if let Err(error) = &result
-            && first.is_ok()
-        {
-            first = Err(sentence(error));
+        let is_ok = result.is_ok();
+        if first.is_ok() {
+            first = result;
         }
-        result.is_ok()
+        is_ok
     };
     // VMs start as soon as their network exists, and need this then.
     let before = host.netd.list();
@@ -53,7 +52,7 @@ pub fn check_all(host: &Host) -> Result<(), String> {
     }
     let inventory = match host.netd.list() {
         Ok(inventory) => inventory,
-        Err(error) => return first.and(Err(sentence(&error))),
+        Err(error) => return first.and(Err(error)),
     };
     let there: BTreeSet<&NicId> = inventory.nics.iter().map(|(id, _)| id).collect();
     let whole = &there - &inventory.damaged.iter().collect();

@@ -17,6 +17,7 @@ use blixard_vmm_api::shortage::Shortage;
 
 use crate::failure::{Cause, Failure};
 use crate::launch::spare::SpareOrigin;
+use crate::reason::Reason;
 use crate::record::Recorded;
 use crate::shape::Shape;
 use crate::steps::{Guest, Observed, StopProgress};
@@ -94,7 +95,7 @@ pub struct StartProgress {
     /// It is cold: there was no template for it, or that did not work.
     pub must_boot: bool,
     /// Why it waits for one of its volumes.
-    pub volume_wait: Option<String>,
+    pub volume_wait: Option<Reason>,
     /// The name of a shared database that its guest could not open for writing.
     pub refused_database: Option<String>,
     /// Why it could not be suspended, and when to try again.

@@ -1,12 +1,13 @@
 //! The part of the host's report that is about one VM. Does no I/O.
 
+use blixard_agent_api::report::ReasonKind;
 use blixard_agent_api::{Inactive, Phase, Run, Start, VmPlan, VmReport};
-use blixard_vmm_api::share::DATABASE_REASON;
-use blixard_vmm_api::shortage::{Killed, PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
-use blixard_vmm_api::{ExitReason, QUEUED_REASON, VmId};
+use blixard_vmm_api::VmId;
+use blixard_vmm_api::shortage::Killed;
 
 use super::Vm;
 use crate::disks;
+use crate::reason::Reason;
 use crate::record::{Launch, Recorded, SavedMemory};
 use crate::steps::SnapshotState;
 use crate::store::Store;
@@ -71,6 +72,7 @@ impl Vm {
         let end = recorded.and_then(|k| k.end.as_ref());
         let status = self.vmm.status();
         let (phase, reason) = self.phase(plan, store);
+        let cause = reason.as_ref().and_then(|reason| reason.cause);
         let saved = recorded.and_then(|k| k.saved.as_deref());
         let asleep = saved.filter(|memory| memory.asleep && phase == Phase::Running);
         let filling =
@@ -80,7 +82,8 @@ impl Vm {
             epoch: recorded.map(|k| k.epoch).or(plan.map(|p| p.epoch)).unwrap_or_default(),
             start,
             phase,
-            reason,
+            reason: reason.map(|reason| reason.text),
+            cause,
             guest_ready: end
                 .map_or(saved.is_some() || status.is_some_and(|s| s.guest_ready), |end| end.guest_ready),
             vmm_pid: self.vmm.running().map(|vmm| vmm.process.pid),
@@ -102,8 +105,8 @@ impl Vm {
         }
     }
 
-    fn phase_if_saved(&self, plan: &VmPlan, start: Start, memory: &SavedMemory) -> (Phase, Option<String>) {
-        let why = self.failing.as_ref().map(|failing| failing.reason.clone());
+    fn phase_if_saved(&self, plan: &VmPlan, start: Start, memory: &SavedMemory) -> (Phase, Option<Reason>) {
+        let why = self.failing.as_ref().map(|failing| Reason::from(failing.reason.clone()));
         let why = why.or_else(|| self.start.volume_wait.clone());
         if plan.run != Run::Running || plan.start > start {
             return (Phase::Stopping, why);
@@ -115,12 +118,12 @@ impl Vm {
             }
             Some(Inactive::Suspended) => (Phase::Suspended, why),
             _ if memory.asleep => (Phase::Running, why),
-            _ => (Phase::Suspended, why.map(|why| format!("it cannot continue yet: {why}"))),
+            _ => (Phase::Suspended, why.map(|why| format!("it cannot continue yet: {}", why.text).into())),
         }
     }
 
-    fn phase(&self, plan: Option<&VmPlan>, store: &Store) -> (Phase, Option<String>) {
-        let why = self.failing.as_ref().map(|f| f.reason.clone());
+    fn phase(&self, plan: Option<&VmPlan>, store: &Store) -> (Phase, Option<Reason>) {
+        let why = self.failing.as_ref().map(|f| Reason::from(f.reason.clone()));
         let Some(plan) = plan else {
             return (Phase::Stopping, Some(why.unwrap_or_else(|| "it is being removed".into())));
         };
@@ -132,7 +135,7 @@ impl Vm {
         if plan.epoch < recorded.epoch {
             return (
                 Phase::Pending,
-                Some(format!("placement {} is older than {}", plan.epoch.0, recorded.epoch.0)),
+                Some(format!("placement {} is older than {}", plan.epoch.0, recorded.epoch.0).into()),
             );
         }
         if plan.epoch > recorded.epoch {
@@ -144,7 +147,9 @@ impl Vm {
         if recorded.arrival.is_some() {
             let is_lost = recorded.lacks_data(self.observed.volume_bytes, self.observed.memory);
             let lost = "what it has received is missing (is the agent's state folder mounted?)";
-            let why = why.or_else(|| is_lost.then(|| lost.into())).or_else(|| self.receiving.failure.clone());
+            let why = why
+                .or_else(|| is_lost.then(|| lost.into()))
+                .or_else(|| self.receiving.failure.clone().map(Reason::from));
             return (Phase::Preparing, Some(why.unwrap_or_else(|| "it is moving to this host".into())));
         }
         if let Some(memory) = &recorded.saved {
@@ -155,22 +160,29 @@ impl Vm {
             if vmm.stop.is_some() || plan.run != Run::Running || of < Some(plan.start) {
                 return (Phase::Stopping, why);
             }
-            let problem = self.volatile.problem.clone();
+            let problem = self.volatile.problem.clone().map(Reason::from);
             if vmm.frozen == Some(true) {
                 return (Phase::Paused, Some("it is frozen: the lease of its host has ended".into()));
             }
-            let killed =
-                (self.volatile.shortage.killed == Killed::Process).then(|| PROCESS_KILLED_REASON.into());
-            let refused = self.start.refused_database.as_ref().map(|name| {
-                format!(
-                    "{DATABASE_REASON} {name}, which another VM or the host had open; run both programs \
-                     in one VM, or use a database server"
+            let killed = (self.volatile.shortage.killed == Killed::Process).then(|| {
+                Reason::new(
+                    ReasonKind::ProcessKilled,
+                    "one of its processes ran out of memory and was killed",
                 )
             });
-            // The cluster withdraws the request of a user when it sees the first text.
-            let verb = if plan.inactive.is_some() { "be suspended" } else { "sleep" };
-            let not_suspended =
-                self.start.not_suspended.as_ref().map(|(why, _)| format!("it cannot {verb}: {why}"));
+            let refused = self.start.refused_database.as_ref().map(|name| {
+                let text = format!(
+                    "it could not write to the database {name}, which another VM or the host had open; \
+                     run both programs in one VM, or use a database server"
+                );
+                Reason::new(ReasonKind::DatabaseInUse, text)
+            });
+            let not_suspended = self.start.not_suspended.as_ref().map(|(why, _)| match plan.inactive {
+                Some(_) => {
+                    Reason::new(ReasonKind::SuspensionFailed, format!("it cannot be suspended: {why}"))
+                }
+                None => format!("it cannot sleep: {why}").into(),
+            });
             let problem = not_suspended.or(problem);
             return match &vmm.status {
                 Some(_) if self.volatile.paused => (Phase::Paused, problem.or(why)),
@@ -199,8 +211,10 @@ impl Vm {
                 return (Phase::Stopping, Some("its host shuts down".into()));
             }
             let phase = if end.fault.is_some() { Phase::Failed } else { Phase::Stopped };
-            let killed = end.out_of_memory.then(|| WORKLOAD_KILLED_REASON.into());
-            return (phase, end.fault.clone().or(killed).or(end.exit.as_ref().map(ExitReason::to_string)));
+            let killed =
+                end.out_of_memory.then(|| Reason::new(ReasonKind::WorkloadKilled, "it ran out of memory"));
+            let exit = end.exit.as_ref().map(|exit| exit.to_string().into());
+            return (phase, end.fault.clone().map(Reason::from).or(killed).or(exit));
         }
         if plan.fork.is_some() && plan.start == Start(0) {
             return (if self.suspended { Phase::Suspended } else { Phase::Preparing }, why);
@@ -208,8 +222,12 @@ impl Vm {
         if plan.run != Run::Running || plan.start == Start(0) {
             return (Phase::Stopped, why);
         }
-        let waits = (!store.has_content_of(plan)).then(|| "it waits for its image or kernel".to_owned());
-        let queued = self.start.queued_since_us.map(|_| QUEUED_REASON.to_owned());
+        let waits = (!store.has_content_of(plan))
+            .then(|| Reason::new(ReasonKind::AwaitsContent, "it waits for its image or kernel"));
+        let queued = self
+            .start
+            .queued_since_us
+            .map(|_| Reason::new(ReasonKind::Queued, "it is queued behind other VMs that are starting"));
         (Phase::Preparing, queued.or(why).or(waits).or_else(|| self.start.volume_wait.clone()))
     }
 }

@@ -182,6 +182,7 @@ pub fn late_netd() {
         let names_netd = |text: &String| text.starts_with("netd cannot be reached");
         agent.until("waiting for netd", |report| {
             report.problems.iter().any(names_netd)
+                && report.netd_unreachable.as_ref().is_some_and(names_netd)
                 && report.vms.iter().flat_map(|vm| &vm.reason).any(names_netd)
         });
         let _netd = start(program, &agent);

@@ -1,15 +1,15 @@
 //! The limit on simultaneous starts.
 
 use blixard_agent::system::unix_ms;
+use blixard_agent_api::report::ReasonKind;
 use blixard_agent_api::{Phase, Run, VmPlan};
-use blixard_vmm_api::QUEUED_REASON;
 
 use super::agent::{Agent, of, plan, vm, with_content};
 
 fn until_queued(agent: &Agent, planned: &VmPlan) {
     agent.until("a queued start", |report| {
         of(report, planned.vm)
-            .is_some_and(|vm| (vm.phase, vm.reason.as_deref()) == (Phase::Preparing, Some(QUEUED_REASON)))
+            .is_some_and(|vm| (vm.phase, vm.cause) == (Phase::Preparing, Some(ReasonKind::Queued)))
     });
 }
 

@@ -11,8 +11,6 @@ use crate::tolerant::{UnknownName, open_enum};
 pub const MOVE_LEVEL: u32 = 18;
 /// Shortest and longest time after which an idle VM sleeps, in milliseconds.
 pub const IDLE_MS: (u64, u64) = (1000, 365 * 24 * 60 * 60 * 1000);
-/// The beginning of the reason of a VM that keeps running because its suspension has failed.
-pub const SUSPENSION_FAILED: &str = "it cannot be suspended: ";
 
 /// Body of a request that begins a move. Repeating it with the same id returns that move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,8 +6,7 @@ use std::net::IpAddr;
 use blixard_vmm_api::control::BootTimes;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::process::ProcessSettings;
-use blixard_vmm_api::shortage::WORKLOAD_KILLED_REASON;
-use blixard_vmm_api::{ExitReason, QUEUED_REASON, VmId};
+use blixard_vmm_api::{ExitReason, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::attachments::{Attachments, Mount};
@@ -487,9 +486,9 @@ impl VmView {
         self.disk_is_volume || attachments.must_wait_for_node()
     }
 
-    /// Whether the VM is in its phase for this reason. This also works with nodes that send no codes.
+    /// Whether the VM is in its phase for this reason.
     pub fn has_reason(&self, code: ReasonCode) -> bool {
-        self.reason_code.or_else(|| reason_code(self.reason.as_deref()?)) == Some(code)
+        self.reason_code == Some(code)
     }
 }
 
@@ -635,13 +634,4 @@ pub struct RunningConfig {
     pub attachments: Attachments,
     /// Digest of its image.
     pub image_digest: String,
-}
-
-/// The code of a reason that is only a sentence, as agents and nodes of 0.1.0 report it.
-pub fn reason_code(reason: &str) -> Option<ReasonCode> {
-    match reason {
-        QUEUED_REASON => Some(ReasonCode::Queued),
-        WORKLOAD_KILLED_REASON => Some(ReasonCode::OutOfMemory),
-        _ => reason.starts_with(crate::moves::SUSPENSION_FAILED).then_some(ReasonCode::SuspensionFailed),
-    }
 }

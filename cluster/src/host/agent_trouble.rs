@@ -32,7 +32,7 @@ const REASON_MAX: usize = 300;
 /// What is wrong now, and whether the agent can do nothing at all.
 fn trouble(host: &Host) -> Option<(String, bool)> {
     if let Link::Down { reason } = &host.link {
-        return Some((format!("{}: {reason}", AgentTrouble::SILENT), !host.has_other_protocol));
+        return Some((format!("the agent does not answer: {reason}"), !host.has_other_protocol));
     }
     let plan = host.trouble.as_ref().map(|trouble| (trouble.reason.clone(), trouble.is_stuck));
     let lease = host.no_lease.clone().map(|reason| (reason, true));
@@ -68,6 +68,8 @@ struct Memory {
     stuck: Since,
     /// The latest reason.
     reason: String,
+    /// Whether that is a missing answer.
+    silent: bool,
     /// When this process checked first.
     begun_ms: Option<u64>,
     /// A lease has ended since the agent last worked. The guard has frozen VMs, which only the agent thaws.
@@ -103,6 +105,7 @@ impl Memory {
         let (ailing, stuck) = (self.ailing.look(now_ms, is_ailing), self.stuck.look(now_ms, is_stuck));
         if let Some((reason, _)) = trouble {
             self.reason = reason.chars().take(REASON_MAX).collect();
+            self.silent = matches!(host.link, Link::Down { .. });
         }
         let Some(ailing) = ailing else { return recorded.map(|_| None) };
         // During a short recovery nothing becomes worse or better. A node that has just started does not
@@ -115,7 +118,9 @@ impl Memory {
             None => is_ailing && ailing >= lease_ms.saturating_mul(NO_VMS_LEASES),
             Some(recorded) => (recorded.lost, recorded.stands_still) != (lost, stands_still),
         };
-        news.then(|| Some(AgentTrouble { lost, stands_still, reason: self.reason.clone() }))
+        news.then(|| {
+            Some(AgentTrouble { lost, stands_still, silent: self.silent, reason: self.reason.clone() })
+        })
     }
 }
 
@@ -152,6 +157,7 @@ pub(super) async fn report(consensus: &Consensus, local: &Local, agent: &dyn Age
 }
 
 async fn propose(consensus: &Consensus, trouble: Option<AgentTrouble>) {
+    let trouble = trouble.map(|trouble| trouble.for_members(&consensus.replica().state()));
     let command = Command::Node { node: consensus.node(), change: NodeChange::Agent(trouble.clone()) };
     let proposal = Proposal { now_ms: consensus.clock().now_ms(), key: None, by: None, command };
     match (consensus.propose(proposal).await, trouble) {
@@ -255,7 +261,7 @@ mod tests {
 
     #[test]
     fn a_restarted_node_withdraws_no_report_before_its_agent_responds() {
-        let lost = AgentTrouble { lost: true, stands_still: false, reason: "gone".into() };
+        let lost = AgentTrouble { lost: true, stands_still: false, silent: false, reason: "gone".into() };
         let mut memory = Memory::default();
         for (now_ms, host) in [(0, host(Link::Unknown, None)), (1000, down()), (2000, down())] {
             assert_eq!(memory.due(now_ms, 5_000, &host, Some(&lost), true), None);

@@ -4,14 +4,13 @@
 use std::time::Duration;
 
 use blixard_agent_api::HostReport;
+use blixard_agent_api::report::ReasonKind;
 use blixard_api::image::PullProgress;
 use blixard_api::vm::Phase;
 use tokio::time::Instant;
 
 use crate::state::{Command, NodeId, Observed, State};
 
-/// The reason that agents report for a VM whose content their host lacks.
-const WAITS: &str = "it waits for its image or kernel";
 /// The shortest time between two records, each of which is a log entry for every VM that waits.
 const PAUSE: Duration = Duration::from_secs(20);
 
@@ -41,11 +40,13 @@ impl Arrivals {
             return Vec::new();
         }
         self.due = Some(now + PAUSE);
-        let reason = Some(format!("{WAITS}; its host has fetched {received} of {total} MiB"));
-        let waiting = report.vms.iter().filter(|reported| reported.reason.as_deref() == Some(WAITS));
+        let waiting = report.vms.iter().filter(|reported| reported.cause == Some(ReasonKind::AwaitsContent));
         let records = waiting.filter_map(|reported| {
             let vm = state.vm(reported.vm).filter(|vm| (vm.node, vm.epoch) == (node, reported.epoch.0))?;
-            let observed = Observed { reason: reason.clone(), ..vm.observed.clone() };
+            let reason =
+                format!("{}; its host has fetched {received} of {total} MiB", reported.reason.as_ref()?);
+            let observed = Observed { reason: Some(reason), cause: reported.cause, ..vm.observed.clone() }
+                .for_members(state);
             let is_news =
                 observed.phase == Phase::Preparing && observed != vm.observed && vm.is_news(&observed);
             is_news.then(|| Command::RecordReport {
@@ -57,9 +58,4 @@ impl Arrivals {
         });
         records.collect()
     }
-}
-
-/// Whether the recorded reason is the reported one with the progress of the copies.
-pub(crate) fn has_progress(reported: &str, recorded: Option<&str>) -> bool {
-    reported == WAITS && recorded.is_some_and(|recorded| recorded.starts_with(WAITS))
 }

@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use blixard_agent_api::report::ReasonKind;
 use blixard_agent_api::{Digest, HostReport, Phase as AgentPhase, VmReport, VolumeReport};
 use blixard_api::VmId;
 use blixard_api::health::Health;
 use blixard_api::moves::MovePhase;
 use blixard_api::placement::Arch;
 use blixard_api::vm::{Desired, Phase};
-use blixard_vmm_api::share::DATABASE_REASON;
-use blixard_vmm_api::shortage::PROCESS_KILLED_REASON;
 
 use super::seen::vm_in;
 use crate::state::vm::growth::Filling;
@@ -61,7 +60,7 @@ pub(super) fn news(
         if is_incoming(state, report, vm.id) || is_paused_by_move(state, vm, reported) {
             continue;
         }
-        let observed = observed(reported);
+        let observed = observed(reported).for_members(state);
         let current = vm.node == node && vm.epoch == reported.epoch.0 && vm.unlisted_since == 0;
         for &(disk, capacity_mib) in reported.filling.iter().filter(|_| current) {
             let stored_mib = reported.stored_mib.iter().find(|(id, _)| *id == disk).map(|(_, mib)| *mib);
@@ -164,26 +163,26 @@ fn node_news(state: &State, node: u64, report: &HostReport) -> Option<Command> {
 /// of a copy), and this node reads it from the report. It is replicated with other changes, and with a
 /// failure, which it explains.
 fn differs(vm: &VmRecord, observed: &Observed) -> bool {
-    // Users need these reasons on all nodes, and each appears once in a start.
-    let is_lasting = |reason: &str| reason == PROCESS_KILLED_REASON || reason.starts_with(DATABASE_REASON);
-    // A VM waits for a volume without limit. The agent adds the cause after a colon once it knows it.
-    let names_cause = |reason: &str| {
-        observed.phase == Phase::Preparing
-            && reason.starts_with("it waits for the volume ")
-            && reason.contains(": ")
+    let is_lasting = match observed.cause() {
+        // Users need these reasons on all nodes, and each appears once in a start.
+        Some(ReasonKind::ProcessKilled | ReasonKind::DatabaseInUse) => true,
+        // A VM waits for a volume without limit.
+        Some(ReasonKind::VolumeProblem) => observed.phase == Phase::Preparing,
+        _ => false,
     };
     let counts = observed.phase == Phase::Failed
         || (vm.inactive.is_some() && observed.is_failed_suspension())
         // The reason says why it cannot continue.
         || observed.phase == Phase::Suspended
-        || observed.reason.as_deref().is_some_and(|it| is_lasting(it) || names_cause(it));
-    let reason = if counts { &observed.reason } else { &vm.observed.reason };
+        || is_lasting;
+    let Observed { reason, cause, .. } = if counts { observed } else { &vm.observed };
     // Only a change of the health state counts. The recorded output is the one with which that state began,
     // and its secrets are masked.
     let state = |observed: &Observed| observed.health.as_ref().map(|health| health.state);
     let same = state(&vm.observed) == state(observed);
     let health = if same { &vm.observed.health } else { &observed.health };
-    vm.observed != Observed { reason: reason.clone(), health: health.clone(), ..observed.clone() }
+    vm.observed
+        != Observed { reason: reason.clone(), cause: *cause, health: health.clone(), ..observed.clone() }
 }
 
 /// What is replicated of a report.
@@ -192,6 +191,7 @@ pub(super) fn observed(reported: &VmReport) -> Observed {
         start: reported.start.0,
         phase: phase(reported.phase),
         reason: reported.reason.as_ref().map(|text| text.chars().take(REASON_MAX).collect()),
+        cause: reported.cause,
         guest_ready: reported.guest_ready,
         started_at_ms: reported.started_at_ms,
         ended_at_ms: reported.ended_at_ms,

@@ -176,7 +176,8 @@ fn the_progress_of_a_long_copy_is_recorded_for_the_vms_that_wait_for_it() {
     cluster.run(create(1, "a")).unwrap();
     cluster.run(create(2, "b")).unwrap();
     let reason = Some("it waits for its image or kernel".to_owned());
-    let waiting = VmReport { reason, ..told(1, 1, AgentPhase::Preparing) };
+    let cause = Some(blixard_agent_api::report::ReasonKind::AwaitsContent);
+    let waiting = VmReport { reason, cause, ..told(1, 1, AgentPhase::Preparing) };
     let missing = vec![cluster.state.vm(id(1)).unwrap().pins.image];
     let report = HostReport { missing, ..report(1, vec![waiting, told(2, 1, AgentPhase::Preparing)]) };
     for command in news(&cluster.state, 1, &report) {

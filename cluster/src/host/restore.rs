@@ -48,7 +48,12 @@ async fn compare(consensus: &Consensus, agent: &dyn Agent) -> Result<(), String>
         // The output of a health check is not masked yet. The next report brings it.
         Some(Observed { health: None, asleep: false, can_migrate: false, ..observed(vm) })
     };
-    let commands = compare::commands(&consensus.replica().state(), consensus.node(), &stored, observed);
+    let commands = {
+        let state = consensus.replica().state();
+        compare::commands(&state, consensus.node(), &stored, |plan: &VmPlan| {
+            Some(observed(plan)?.for_members(&state))
+        })
+    };
     for command in commands {
         let proposal = Proposal { now_ms: consensus.clock().now_ms(), key: None, by: None, command };
         let (_, outcome) = consensus.propose(proposal).await.map_err(|error| error.to_string())?;

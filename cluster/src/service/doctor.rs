@@ -157,11 +157,12 @@ async fn examine_tools(root: &std::path::Path) -> Vec<Finding> {
 
 /// The problems of the agent that `/v1/health` lists, without those that `known` has already.
 fn problems_of_agent(host: Host, known: &[Finding]) -> Vec<Finding> {
+    let netd = host.seen.as_ref().and_then(|seen| seen.report.netd_unreachable.clone());
     let reported = host.seen.map(|seen| seen.report.problems.clone()).unwrap_or_default();
     let (of_netd, others): (Vec<String>, Vec<String>) = reported
         .into_iter()
         .filter(|problem| !known.iter().any(|f| f.found == *problem))
-        .partition(|problem| problem.contains("netd cannot be reached"));
+        .partition(|problem| Some(problem) == netd.as_ref());
     let of_plan: Vec<String> = host.trouble.map(|trouble| trouble.reason).into_iter().collect();
     let of_lease: Vec<String> = host.no_lease.into_iter().collect();
     let read_logs = "follow the advice in the message, or read journalctl -u blixard-agent -u blixard-node";

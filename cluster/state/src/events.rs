@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use blixard_agent_api::report::ReasonKind;
 use blixard_api::VmId;
 use blixard_api::event::{Event, Subject};
 use blixard_api::moves::MovePhase;
@@ -11,7 +12,6 @@ use blixard_api::vm::{Desired, Phase};
 use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::HealthState;
-use blixard_vmm_api::shortage::{PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 
 use crate::moves::events::REASON_MAX;
 use crate::service::ServiceChange;
@@ -211,7 +211,8 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
     }
     if let Command::RecordReport { observed, .. } = command {
         let is_new = (before.observed.start, &before.observed.reason) != (observed.start, &observed.reason);
-        if let Some(reason @ (PROCESS_KILLED_REASON | WORKLOAD_KILLED_REASON)) = observed.reason.as_deref()
+        if let (Some(ReasonKind::ProcessKilled | ReasonKind::WorkloadKilled), Some(reason)) =
+            (observed.cause(), &observed.reason)
             && is_new
         {
             found.push(("oom", format!("{reason}; {}", before.config().spec.memory_advice(&vm.name))));
@@ -334,7 +335,7 @@ pub(crate) fn how_it_ended(observed: &Observed) -> String {
         WorkloadExit::NotStarted(code) => format!("its command could not be started, exit code {code}"),
     });
     let exit = observed.exit.as_ref().filter(|exit| workload.is_none() || exit.is_abnormal());
-    let memory = observed.reason.clone().filter(|reason| reason == WORKLOAD_KILLED_REASON);
+    let memory = observed.reason.clone().filter(|_| observed.cause() == Some(ReasonKind::WorkloadKilled));
     let parts = workload.into_iter().chain(memory).chain(exit.map(ToString::to_string));
     let text = parts.collect::<Vec<_>>().join("; ");
     if text.is_empty() { observed.reason.clone().unwrap_or_default() } else { text }

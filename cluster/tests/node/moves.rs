@@ -258,7 +258,7 @@ fn the_command_line_pauses_suspends_and_resumes_and_takes_back_a_failed_suspensi
         }
     }
     agent.set_suspension_problem(Some("the disk is full"));
-    cli.says("suspend web", 1, "keeps running: the disk is full");
+    cli.says("suspend web", 1, "keeps running, because it cannot be suspended: the disk is full");
     assert_eq!(vm(&one, "web")["inactive"], Value::Null);
     agent.set_suspension_problem(None);
     cli.run("suspend web db", 0);

@@ -1,10 +1,10 @@
 //! Default sizes, disks that grow, and workloads that run out of memory.
 
 use blixard_agent_api::Phase;
+use blixard_agent_api::report::ReasonKind;
 use blixard_api::VmId;
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use blixard_vmm_api::guest::WorkloadExit;
-use blixard_vmm_api::shortage::{PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 use serde_json::{Value, json};
 
 use crate::common::{Node, VMS, create, id};
@@ -116,11 +116,12 @@ fn a_lack_of_memory_is_shown_with_the_command_that_helps() {
     node.get(&format!("{VMS}/db?wait=ready"));
     agent.set_manner(Manner::Manual);
     let vm: VmId = id(1).parse().unwrap();
-    assert!(agent.happen(vm, |vm| vm.reason = Some(PROCESS_KILLED_REASON.into())));
+    assert!(agent.happen(vm, |vm| (vm.reason, vm.cause) =
+        (Some("one is gone".into()), Some(ReasonKind::ProcessKilled))));
     node.until("the killed process is an event", || reasons(&node, "oom").len() == 1);
     assert!(agent.happen(vm, |vm| {
         (vm.phase, vm.workload) = (Phase::Stopped, Some(WorkloadExit::Signal(9)));
-        vm.reason = Some(WORKLOAD_KILLED_REASON.into());
+        (vm.reason, vm.cause) = (Some("it is out of memory".into()), Some(ReasonKind::WorkloadKilled));
     }));
     let seen = node.get(&format!("{VMS}/db?wait=stopped")).json();
     assert_eq!(seen["reason_code"], "out_of_memory");

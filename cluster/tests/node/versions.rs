@@ -123,7 +123,8 @@ fn a_reason_has_a_code() {
     node.create(1, "web");
     let vm = agent.wait_for_plan(|plan| plan.vms.len() == 1).unwrap().vms[0].vm;
     assert!(agent.happen(vm, |report| {
-        (report.phase, report.reason) = (Phase::Preparing, Some(blixard_vmm_api::QUEUED_REASON.into()));
+        (report.phase, report.reason) = (Phase::Preparing, Some("it waits".into()));
+        report.cause = Some(blixard_agent_api::report::ReasonKind::Queued);
     }));
     let has = |code: &str| node.until(code, || node.get(&format!("{VMS}/web")).json()["reason_code"] == code);
     has("queued");

@@ -110,7 +110,6 @@ pub fn activity(view: &VmView) -> &'static str {
 #[cfg(test)]
 mod tests {
     use blixard_api::vm::Timing;
-    use blixard_vmm_api::QUEUED_REASON;
 
     use super::*;
 
@@ -151,12 +150,13 @@ mod tests {
     #[test]
     fn a_queued_vm_may_wait_longer_than_one_that_is_stuck() {
         let begin = Instant::now();
-        let times_out = |reason: &str| {
+        let times_out = |reason_code| {
             let view = starting(BootTimes::default(), 0);
-            let view = VmView { phase: Phase::Preparing, reason: Some(reason.into()), ..view };
+            let view =
+                VmView { phase: Phase::Preparing, reason: Some("it waits".into()), reason_code, ..view };
             Standstill::new(&view, begin).too_long(&view, begin + Duration::from_secs(1800)).is_some()
         };
-        assert_eq!([QUEUED_REASON, "it waits for its image"].map(times_out), [false, true]);
+        assert_eq!([Some(ReasonCode::Queued), None].map(times_out), [false, true]);
     }
 
     #[test]

@@ -87,6 +87,7 @@ impl World {
             blobs: self.blobs.iter().copied().collect(),
             capacity: self.capacity,
             problems: self.problems.clone(),
+            netd_unreachable: self.problems.iter().find(|text| text.starts_with("netd")).cloned(),
             leased: self.lease.is_some(),
             has_free_copies: false,
             volumes: self.plan.volumes.iter().map(|planned| self.volume_report(planned)).collect(),
@@ -229,6 +230,7 @@ fn hold(plan: &VmPlan, vm: &mut VmReport, problem: Option<&str>) {
             (Phase::Running, Some(format!("it cannot be suspended: {why}")))
         }
     };
+    vm.cause = vm.reason.as_ref().map(|_| blixard_agent_api::report::ReasonKind::SuspensionFailed);
     vm.can_migrate = vm.phase != Phase::Suspended;
 }
 

@@ -54,6 +54,3 @@ pub mod template;
 pub use config::VmConfig;
 pub use exit::ExitReason;
 pub use id::VmId;
-
-/// The reason that an agent reports for a VM in its start queue. The command line waits longer for such a VM.
-pub const QUEUED_REASON: &str = "it is queued behind other VMs that are starting";

@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 pub const FOLDER: &str = "/etc/blixard/shares";
 /// Maximum number of shares of one host.
 pub const SHARES_MAX: usize = 1000;
-/// How the reason of a running VM begins after its host has kept it from corrupting a shared database.
-pub const DATABASE_REASON: &str = "it could not write to the database";
 /// A guest cannot freeze a shared volume. Instead it creates a file whose name is this text and the capacity
 /// in bytes. The host creates nothing, and holds all requests of the guest until the capacity has changed.
 pub const AWAIT_GROWTH: &str = ".blixard-await-growth-";

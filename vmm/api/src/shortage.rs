@@ -7,11 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::LINK_PAYLOAD_MAX;
 
-/// The reason that an agent reports for a VM whose workload has ended for lack of memory.
-pub const WORKLOAD_KILLED_REASON: &str = "it ran out of memory";
-/// The reason for a VM that runs on.
-pub const PROCESS_KILLED_REASON: &str = "one of its processes ran out of memory and was killed";
-
 /// What a guest lacks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -19,7 +19,6 @@ pub use self::patch::{keep_word_order, patch_base};
 pub use self::released::{downgrade, newer_fields};
 pub(crate) use self::spelling::in_view;
 pub use self::spelling::{shown, store, typed, upgrade};
-pub use crate::vm::reason_code;
 
 #[cfg(test)]
 mod tests;

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use blixard_api::moves::{Inactive, SUSPENSION_FAILED};
+use blixard_api::moves::Inactive;
 use blixard_api::vm::Phase;
+use blixard_api::vm::ReasonCode;
 use blixard_workflow::wait::VmRef;
 
 use crate::error::{CliError, code};
@@ -18,10 +19,10 @@ pub async fn reach(vm: VmRef<'_>, wanted: Inactive, time: Option<Duration>) -> R
     }
     let (name, events) = (&view.name, format!("blixard events --filter vm={}", view.name));
     let (what, suggestion, code) =
-        match view.reason.as_ref().and_then(|it| it.strip_prefix(SUSPENSION_FAILED)) {
-            Some(cause) if phase == Phase::Suspended => {
+        match view.reason.as_ref().filter(|_| view.has_reason(ReasonCode::SuspensionFailed)) {
+            Some(reason) if phase == Phase::Suspended => {
                 let next = "remove the cause, and repeat the command".to_owned();
-                (format!("cannot be suspended, and keeps running: {cause}"), next, code::ERROR)
+                (format!("keeps running, because {reason}"), next, code::ERROR)
             }
             _ if ended(&view) => (format!("has ended before it was {wanted}"), events, code::CONFLICT),
             _ => (format!("is not {wanted}: the request was withdrawn"), events, code::CONFLICT),

@@ -19,6 +19,7 @@ impl Host {
             blobs: Vec::new(),
             capacity: CAPACITY,
             problems: Vec::new(),
+            netd_unreachable: None,
             leased: table.lease.is_some(),
             has_free_copies: false,
             volumes: table.volumes.reports(),

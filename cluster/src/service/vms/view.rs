@@ -1,14 +1,12 @@
 //! What users see of a VM: its record, and what this node knows from its own host.
 
 use blixard_agent_api::VmReport;
+use blixard_agent_api::report::ReasonKind;
 use blixard_api::application::APP_LABEL;
 use blixard_api::attachments::Mount;
-use blixard_api::compat;
 use blixard_api::vm::{Phase, ReasonCode, Timing, UnknownState, VmView};
-use blixard_vmm_api::shortage::{PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 
 use super::update;
-use crate::host::arrivals::has_progress;
 use crate::host::local::{Host, Link};
 use crate::service::Api;
 use crate::service::storages::moves::moving;
@@ -116,16 +114,24 @@ fn delay_by_agent(host: &Host, vm: &VmRecord) -> Option<(String, Option<ReasonCo
 }
 
 fn reason(vm: &VmRecord, report: Option<&VmReport>) -> Option<(String, Option<ReasonCode>)> {
-    let recorded = vm.observed.reason.as_ref();
-    let reported = report.filter(|_| !vm.is_parked()).and_then(|t| t.reason.as_ref());
-    let text = reported.filter(|it| !has_progress(it, recorded.map(String::as_str))).or(recorded)?;
-    let shown = match text.as_str() {
-        PROCESS_KILLED_REASON | WORKLOAD_KILLED_REASON => {
+    let recorded = vm.observed.reason.as_ref().map(|text| (text, vm.observed.cause()));
+    let reported = report.filter(|_| !vm.is_parked()).and_then(|it| Some((it.reason.as_ref()?, it.cause)));
+    // The recorded reason for missing content also has the progress of the copies.
+    let has_progress = |cause| cause == Some(ReasonKind::AwaitsContent) && cause == vm.observed.cause();
+    let (text, cause) = reported.filter(|(_, cause)| !has_progress(*cause)).or(recorded)?;
+    let shown = match cause {
+        Some(ReasonKind::ProcessKilled | ReasonKind::WorkloadKilled) => {
             format!("{text}; {}", vm.config().spec.memory_advice(&vm.name))
         }
         _ => text.clone(),
     };
-    Some((shown, compat::reason_code(text)))
+    let code = match cause {
+        Some(ReasonKind::Queued) => Some(ReasonCode::Queued),
+        Some(ReasonKind::WorkloadKilled) => Some(ReasonCode::OutOfMemory),
+        Some(ReasonKind::SuspensionFailed) => Some(ReasonCode::SuspensionFailed),
+        _ => None,
+    };
+    Some((shown, code))
 }
 
 fn timing(api: &Api, vm: &VmRecord, report: Option<&VmReport>) -> Timing {

@@ -1,10 +1,10 @@
 //! Tests of attempts that are interrupted, and of their snapshots.
 
+use blixard_agent_api::report::ReasonKind;
 use blixard_api::attachments::Mount;
 use blixard_api::job::{JobRun, RunPhase};
 use blixard_api::project::Quota;
 use blixard_vmm_api::guest::WorkloadExit;
-use blixard_vmm_api::shortage::WORKLOAD_KILLED_REASON;
 
 use super::*;
 use crate::job::apply::tests::{begin, end, exit, job, put, run};
@@ -44,7 +44,8 @@ fn a_run_records_a_lack_of_memory() {
         phase: Phase::Stopped,
         exit: Some(ExitReason::PowerOff),
         workload: Some(WorkloadExit::Signal(9)),
-        reason: Some(WORKLOAD_KILLED_REASON.into()),
+        reason: Some("it ran out of memory".into()),
+        cause: Some(ReasonKind::WorkloadKilled),
         ..Observed::nothing(1)
     });
     cluster.run(Command::RecordReport { id, node: 1, epoch: 1, observed }).unwrap();

@@ -110,7 +110,7 @@ fn a_plan_names_its_cluster_and_lists_deleted_vms_until_they_are_forgotten() {
 fn nodes_with_failed_agents_are_given_up_only_within_the_limit_and_if_others_take_vms() {
     let mut cluster = cluster(3);
     let tell = |cluster: &mut Cluster, node, lost| {
-        let trouble = Some(AgentTrouble { lost, stands_still: false, reason: "gone".into() });
+        let trouble = Some(AgentTrouble { lost, stands_still: false, silent: false, reason: "gone".into() });
         cluster.run(Command::Node { node, change: NodeChange::Agent(trouble) }).unwrap();
     };
     let given_up = |cluster: &Cluster| cluster.state.given_up(0).into_iter().collect::<Vec<_>>();
@@ -134,7 +134,7 @@ fn a_host_without_an_agent_keeps_its_vms_until_others_have_room_for_all_of_them(
     cluster.run(create(1, "a")).unwrap();
     cluster.run(create(2, "b")).unwrap();
     let lost = |cluster: &mut Cluster, node, stands_still| {
-        let trouble = Some(AgentTrouble { lost: true, stands_still, reason: "gone".into() });
+        let trouble = Some(AgentTrouble { lost: true, stands_still, silent: false, reason: "gone".into() });
         cluster.run(Command::Node { node, change: NodeChange::Agent(trouble) }).unwrap();
     };
     lost(&mut cluster, 1, false);
@@ -173,7 +173,8 @@ fn free_capacity_is_not_counted_for_the_vms_of_two_failed_hosts() {
                 attachments: Box::default(),
             })
             .unwrap();
-        let trouble = Some(AgentTrouble { lost: true, stands_still: false, reason: "gone".into() });
+        let trouble =
+            Some(AgentTrouble { lost: true, stands_still: false, silent: false, reason: "gone".into() });
         cluster.run(Command::Node { node, change: NodeChange::Agent(trouble) }).unwrap();
     }
     let one = u64::from(cluster.state.vm(id(1)).unwrap().spec.memory_mib);

@@ -96,6 +96,9 @@ pub struct AgentTrouble {
     /// Its VMs do not run: no agent has run since the host was booted, or a lease has ended without an agent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stands_still: bool,
+    /// The agent does not answer. Read it with [`Self::is_silent`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub silent: bool,
     /// What is wrong, in words.
     pub reason: String,
 }

@@ -1,6 +1,6 @@
 //! Whether the reports of a host still arrive. Nothing here changes the state.
 
-use crate::{AgentTrouble, NodeRecord, NodeStatus, VmRecord};
+use crate::{NodeRecord, NodeStatus, VmRecord};
 
 /// Why no reports of a host arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,11 +13,6 @@ pub enum Silence {
     Agent,
 }
 
-impl AgentTrouble {
-    /// The beginning of the reason if the agent does not answer. It is stored, so it must not change.
-    pub const SILENT: &str = "the agent does not answer";
-}
-
 impl NodeRecord {
     /// Why no reports of its host arrive. An agent that refuses a plan still reports.
     pub fn silence(&self) -> Option<Silence> {
@@ -26,7 +21,7 @@ impl NodeRecord {
             NodeStatus::Down => Some(Silence::Down),
             NodeStatus::Up => {
                 let trouble = self.offer.agent.as_ref()?;
-                trouble.reason.starts_with(AgentTrouble::SILENT).then_some(Silence::Agent)
+                trouble.is_silent().then_some(Silence::Agent)
             }
         }
     }

@@ -14,6 +14,7 @@ pub mod handover;
 mod init;
 mod members;
 mod placement;
+mod reasons;
 
 pub use self::convert::convert;
 pub(crate) use self::entries::execute;

@@ -2,8 +2,8 @@
 //! addresses, and nothing restarts or removes them.
 
 use blixard_agent_api::Inactive;
+use blixard_agent_api::report::ReasonKind;
 use blixard_api::VmId;
-use blixard_api::moves::SUSPENSION_FAILED;
 use blixard_api::vm::{Desired, Phase};
 
 use crate::moves::MoveRefusal;
@@ -12,7 +12,7 @@ use crate::{Observed, Outcome, Refusal, State, VmRecord};
 impl Observed {
     /// Whether it reports a suspension that has failed.
     pub fn is_failed_suspension(&self) -> bool {
-        self.reason.as_ref().is_some_and(|reason| reason.starts_with(SUSPENSION_FAILED))
+        self.cause() == Some(ReasonKind::SuspensionFailed)
     }
 }
 
@@ -66,7 +66,7 @@ impl State {
         }
         // Clients that wait would take the failure of an earlier attempt for that of this one.
         if vm.observed.is_failed_suspension() {
-            vm.observed.reason = None;
+            (vm.observed.reason, vm.observed.cause) = (None, None);
         }
         vm.inactive = inactive;
         vm.generation = vm.generation.saturating_add(1);

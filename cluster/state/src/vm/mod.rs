@@ -25,6 +25,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_agent_api::Inactive;
+use blixard_agent_api::report::ReasonKind;
 use blixard_api::VmId;
 use blixard_api::attachments::Attachments;
 use blixard_api::removal::KeepDisk;
@@ -60,6 +61,9 @@ pub struct Observed {
     /// Why the VM is in this phase.
     #[serde(default)]
     pub reason: Option<String>,
+    /// What kind of reason it is. Read it with [`Self::cause()`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<ReasonKind>,
     /// The guest reported ready.
     #[serde(default)]
     pub guest_ready: bool,
@@ -96,6 +100,7 @@ impl Observed {
             start,
             phase: Phase::Pending,
             reason: None,
+            cause: None,
             guest_ready: false,
             started_at_ms: None,
             ended_at_ms: None,

@@ -1,6 +1,5 @@
 //! VMs that are paused, suspended or asleep.
 
-use blixard_api::moves::SUSPENSION_FAILED;
 use blixard_api::placement::RestartWhen;
 use blixard_api::removal::AutoRemove;
 use blixard_api::service::BackendState;
@@ -93,8 +92,12 @@ fn a_pause_or_suspension_ends_with_its_start() {
 #[test]
 fn a_suspension_that_fails_is_given_up_and_can_be_tried_again() {
     let mut world = World::with([vm(1, 1, &[])]);
-    let reason = Some(format!("{SUSPENSION_FAILED}the disk is full"));
-    let failed = report(Observed { reason: reason.clone(), ..world.vm(1).observed.clone() });
+    let reason = Some("it cannot be suspended: the disk is full".to_owned());
+    let failed = report(Observed {
+        reason: reason.clone(),
+        cause: Some(blixard_agent_api::report::ReasonKind::SuspensionFailed),
+        ..world.vm(1).observed.clone()
+    });
     for _ in 0..2 {
         world.run(suspend(1)).unwrap();
         assert_eq!((world.vm(1).inactive, &world.vm(1).observed.reason), (Some(Inactive::Suspended), &None));
