@@ -15,11 +15,13 @@ use crate::{nat, workers};
 
 pub const ALL: &[Scenario] = &[
     one_host!(the_released_command_line_manages_all_kinds_of_resources).with_release(Last),
+    one_host!(a_host_goes_back_with_the_copies_of_its_upgrade).on_release(Last),
     three_hosts!(a_cluster_of_both_versions_works_at_each_step_of_an_upgrade).on_release(Last),
     three_hosts!(nodes_of_both_versions_elect_each_other_and_exchange_snapshots).on_release(Last),
     three_hosts!(hosts_behind_nat_stay_connected_at_each_step_of_an_upgrade).on_release(Last).apart(),
 ];
 
+const RELEASED_LEVEL: u64 = 18;
 /// The released programs with the lab's VMM, from `unpack.sh`.
 const RELEASED_HOST: &str = "/root/release";
 
@@ -169,11 +171,18 @@ fn read_through(host: Host, project: &str) -> Vec<Value> {
         .collect()
 }
 
+/// The first commands below this heading of the manual's page about upgrades.
+fn documented(heading: &str) -> String {
+    let page = std::fs::read_to_string(format!("{SOURCE}/docs/how-to/upgrade.md")).unwrap();
+    let (_, section) = page.split_once(&format!("### {heading}\n")).unwrap();
+    let commands = section.split_once("```sh").unwrap().1.split_once("```").unwrap().0;
+    format!("set -e; {}", commands.trim().replace("sudo ", ""))
+}
+
 /// Replaces the programs of a host, and waits until its node runs them and is up.
 fn install(cluster: &Cluster, host: Host, programs: &str) {
-    if programs == RELEASED_HOST {
-        // As in the manual: the released agent refuses today's plan, and gets another one from its node.
-        host.sh("systemctl stop blixard-node blixard-agent && rm -f /var/lib/blixard/agent/plan*").good();
+    if programs == RELEASED_HOST && levels(host)[1] > RELEASED_LEVEL {
+        host.enter(&documented("Before the level is raised"));
     }
     host.install(programs).good();
     host.until(&format!("cmp {programs}/blixard-node /proc/$(systemctl show -P MainPID blixard-node)/exe"));
@@ -182,7 +191,7 @@ fn install(cluster: &Cluster, host: Host, programs: &str) {
     eventually("the cluster knows its level", || host.node(host), |it| it["feature_level"] == known);
 }
 
-/// Three hosts with two VMs that must keep running.
+/// Three hosts with two VMs that must keep running, and keep a TCP connection.
 struct Upgrade<'a> {
     cluster: &'a Cluster,
     boots: [String; 2],
@@ -191,6 +200,23 @@ struct Upgrade<'a> {
 
 fn boots(host: Host) -> [String; 2] {
     ["early", "late"].map(|vm| host.retry(&["exec", vm, "cat", "/proc/sys/kernel/random/boot_id"]))
+}
+
+/// Opens a connection over which `early` sends a line each second. `late` accepts no second one.
+fn connect(host: Host) {
+    // This kernel may lack WireGuard.
+    host.until("blixard cluster mesh --trusted-network");
+    host.until("blixard exec early ping -4 -c 1 -W 2 late");
+    host.enter("blixard exec -d late sh -c 'sleep 9999 | nc -l -p 7000 >/run/lines'");
+    host.until("blixard exec late netstat -ltn | grep :7000");
+    host.enter("blixard exec -d early sh -c 'while echo line; do sleep 1; done | nc late 7000'");
+    assert_connected(host);
+}
+
+fn assert_connected(host: Host) {
+    let lines = || host.retry(&["exec", "late", "cat", "/run/lines"]).lines().count();
+    let before = lines();
+    eventually("the connection carries another line", lines, |count| *count > before);
 }
 
 impl<'a> Upgrade<'a> {
@@ -203,10 +229,10 @@ impl<'a> Upgrade<'a> {
             workers::run(through, vm, &[&place, "--on-node-loss=wait", "--secret=round"]);
         };
         run(first, second, "early");
-        install(cluster, second, PROGRAMS);
-        cluster.make_leader(second);
-        run(second, last, "late");
+        run(first, last, "late");
+        connect(first);
         let upgrade = Self { cluster, boots: boots(first), round: Cell::new(0) };
+        install(cluster, second, PROGRAMS);
         upgrade.works_under(second);
         upgrade.works_under(first);
 
@@ -237,13 +263,12 @@ impl<'a> Upgrade<'a> {
             }
         }
         leader.retry(&["audit", "--verify"]);
+        assert_connected(first);
     }
 
     /// The VMs, their disks, the image and the kernel with its init are those of the release.
     fn released_vms_work(&self) {
         let [first] = self.cluster.hosts();
-        // This kernel may lack WireGuard.
-        first.until("blixard cluster mesh --trusted-network");
         for version in ["-4", "-6"] {
             first.until(&format!("blixard exec early ping {version} -c 1 -W 2 late"));
         }
@@ -261,8 +286,29 @@ impl<'a> Upgrade<'a> {
 
 fn a_cluster_of_both_versions_works_at_each_step_of_an_upgrade(cluster: &Cluster) {
     let upgrade = Upgrade::host_by_host(cluster);
-    cluster.hosts::<1>()[0].enter("blixard network update default --ipv6-names");
+    let hosts @ [first, ..] = cluster.hosts::<3>();
+    first.enter("blixard network update default --ipv6-names");
+    first.until(&format!("{RELEASE}/blixard cluster raise-level"));
+    let is_raised = |all: &[[u64; 2]; 3]| all.iter().flatten().all(|level| *level > RELEASED_LEVEL);
+    eventually("the level is raised", || hosts.map(levels), is_raised);
     upgrade.released_vms_work();
+}
+
+fn a_host_goes_back_with_the_copies_of_its_upgrade(host: Host) {
+    workers::run(host, "old", &[]);
+    let boot = || host.retry(&["exec", "old", "cat", "/proc/sys/kernel/random/boot_id"]);
+    let before = boot();
+    host.install(PROGRAMS).good();
+    host.until("blixard cluster raise-level");
+    // The kernel is of the release, and the init of today.
+    workers::run(host, "new", &[]);
+    host.retry(&["exec", "old", "sh", "-c", "echo later >/file"]);
+
+    host.enter(&documented("After it is raised"));
+    host.install(RELEASED_HOST).good();
+    eventually("the release runs", || levels(host), |levels| *levels == [RELEASED_LEVEL; 2]);
+    assert_eq!((boot(), host.retry(&["exec", "old", "cat", "/file"])), (before, "later\n".into()));
+    host.soon_shows("blixard volume ls --kept", "new");
 }
 
 fn nodes_of_both_versions_elect_each_other_and_exchange_snapshots(cluster: &Cluster) {
