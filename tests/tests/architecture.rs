@@ -3,6 +3,8 @@
 
 #[path = "architecture/cli.rs"]
 mod cli;
+#[path = "architecture/levels.rs"]
+mod levels;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

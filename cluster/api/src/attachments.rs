@@ -18,9 +18,6 @@ use crate::secret::SecretUse;
 use crate::share::ShareMount;
 use crate::tolerant::{UnknownName, open_enum};
 
-/// First feature level at which VMs mount more than whole volumes.
-pub const STACK_LEVEL: u32 = 18;
-
 /// Ports, names, volumes and limits of a VM.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 use crate::BackupId;
 use crate::tolerant::{UnknownName, open_enum};
 
-/// First feature level with backups.
-pub const BACKUP_LEVEL: u32 = 18;
 /// Takes the place of a cluster's id if a backup does not say which cluster has made it.
 pub const UNKNOWN_CLUSTER: &str = "unknown";
 

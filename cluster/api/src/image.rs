@@ -9,9 +9,6 @@ use crate::tolerant::open_enum;
 
 /// Stands in place of a project for the images that all projects can use.
 pub const COMMON: &str = "";
-/// First feature level at which images can belong to a project.
-pub const PROJECT_IMAGE_LEVEL: u32 = 18;
-
 /// An image: a read-only root file system, identified by its digest, and what to run from it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -7,8 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::VmId;
 use crate::tolerant::{UnknownName, open_enum};
 
-/// First feature level with moves, pauses and suspensions.
-pub const MOVE_LEVEL: u32 = 18;
 /// Shortest and longest time after which an idle VM sleeps, in milliseconds.
 pub const IDLE_MS: (u64, u64) = (1000, 365 * 24 * 60 * 60 * 1000);
 

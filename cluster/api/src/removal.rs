@@ -5,19 +5,6 @@ use serde_json::Value;
 
 use crate::VmId;
 pub use crate::expiry::AutoRemove;
-use crate::placement::OnNodeLoss;
-use crate::vm::VmSpec;
-
-/// First feature level at which a removal can keep the disk, and at which all nodes know [`CheckSteps`].
-pub const KEEP_DISK_LEVEL: u32 = 18;
-
-/// First feature level at which a VM has `on_node_loss: restart` only if its host has nothing that it needs.
-pub const DEFAULTS_LEVEL: u32 = 19;
-
-/// Whether the disk of a VM may be lost, in a cluster of this feature level. One on a storage follows its VM.
-pub fn is_disposable(spec: &VmSpec, level: u32) -> bool {
-    level >= DEFAULTS_LEVEL && spec.placement.on_node_loss == OnNodeLoss::Restart && spec.storage.is_none()
-}
 
 /// Why the disk of a removed VM is kept. In both cases it stays until a request deletes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,8 +10,6 @@ use crate::attachments::Port;
 use crate::nic::DEFAULT_NETWORK;
 use crate::tolerant::{UnknownName, open_enum};
 
-/// First feature level with services.
-pub const SERVICE_LEVEL: u32 = 18;
 /// How long guests may keep the address of a VM or a service. A replica is drained for longer than that.
 pub const NAME_TTL_SECONDS: u32 = 1;
 /// Default of [`ServiceConfig::drain_ms`].

@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-/// First feature level with shares and shared volumes.
-pub const SHARE_LEVEL: u32 = 18;
 /// What to do if a host has no virtiofsd.
 pub const INSTALL_VIRTIOFSD: &str =
     "install virtiofsd 1.10 or later on the host: sudo apt install virtiofsd, or sudo dnf install virtiofsd";

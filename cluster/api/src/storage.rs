@@ -5,8 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::VmId;
 use crate::tolerant::{UnknownName, open_enum};
 
-/// First feature level with storages.
-pub const STORAGE_LEVEL: u32 = crate::backup::BACKUP_LEVEL;
 /// Stands for the hosts' own disks wherever a storage can be named. No storage can have this name.
 pub const LOCAL: &str = "local";
 /// The Ceph user of a storage for which none is given.

@@ -272,9 +272,6 @@ impl CreateVolume {
     }
 }
 
-/// First feature level at which all nodes export the disks of VMs, and know each [`DiskFormat`].
-pub const DISK_FORMAT_LEVEL: u32 = 18;
-
 /// The form in which a disk is exported.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DiskFormat {

@@ -223,7 +223,7 @@ fn vms_of_an_isolated_host_run_elsewhere_after_its_lease_and_a_drained_host_beco
 }
 
 /// A build that knows the next feature level: see `test_offset` in
-/// `state/src/level.rs`. `None` if this is an optimised build, which has no mark.
+/// `state/src/upgrade/level.rs`. `None` if this is an optimised build, which has no mark.
 fn next_build(folder: &Path) -> Option<PathBuf> {
     const MARK: &[u8] = b"blixard-node-test-feature-level+0";
     let mut program = std::fs::read(env!("CARGO_BIN_EXE_blixard-node")).unwrap();

@@ -5,13 +5,16 @@ use std::collections::BTreeSet;
 use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::attachments::Attachments;
 use blixard_api::client::ClientError;
+use blixard_api::placement::OnNodeLoss;
 use blixard_api::process::sysctl_parameter;
-use blixard_api::removal::is_disposable;
 use blixard_api::vm::VmSpec;
 use blixard_api::{Client, compat, endpoint};
 
 /// The beginning of the kernel parameters into which 0.1.0 turned the `sysctls` of a compose file.
 pub(crate) const SYSCTL: &str = "sysctl.";
+
+/// The feature level of 0.2.0.
+const UNCONVERTED_LEVEL: u32 = 18;
 
 /// Tells what `on_node_loss: restart` means. In the records of 0.2.0 it may only be the default, so it gives
 /// up no disk until the cluster has converted them. The default value gives up none.
@@ -25,8 +28,11 @@ impl NodeLoss {
         Ok(Self { level: client.call(endpoint::GetVersion.at([])).await?.feature_level })
     }
 
+    /// A disk on a storage follows its VM.
     pub(crate) fn gives_up_disk(self, spec: &VmSpec) -> bool {
-        is_disposable(spec, self.level)
+        self.level > UNCONVERTED_LEVEL
+            && spec.placement.on_node_loss == OnNodeLoss::Restart
+            && spec.storage.is_none()
     }
 }
 

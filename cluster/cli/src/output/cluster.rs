@@ -15,11 +15,7 @@ pub fn show_status(output: Output, status: &ClusterStatus) -> Result<(), CliErro
         return output.line(status.cluster.as_deref().unwrap_or_default());
     }
     let none = || "none".to_owned();
-    let level = if status.feature_level_known > status.feature_level {
-        format!("{} (this node supports {})", status.feature_level, status.feature_level_known)
-    } else {
-        status.feature_level.to_string()
-    };
+    let level = super::upgrade::level(status);
     for (what, value) in [
         (
             "cluster",

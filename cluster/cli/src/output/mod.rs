@@ -10,6 +10,7 @@ pub mod rates;
 pub mod results;
 pub mod screen;
 pub mod terminal;
+mod upgrade;
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -12,6 +12,7 @@ pub(crate) mod expiry;
 pub mod gate;
 pub mod handover;
 mod init;
+pub(crate) mod level;
 mod members;
 mod placement;
 mod reasons;

@@ -14,7 +14,7 @@ pub const ALL: &[Scenario] =
 
 /// Programs that support one more feature level.
 const NEXT: &str = "/root/next";
-/// Creates them. See `test_offset` in `cluster/state/src/level.rs`.
+/// Creates them. See `test_offset` in `cluster/state/src/upgrade/level.rs`.
 const MAKE_NEXT: &str = r"cp -rs /opt/blixard /root/next &&
     LC_ALL=C sed -i 's/\(blixard-node-test-feature-level\)+0/\1+1/' /root/next/blixard-node &&
     ! cmp -s /root/next/blixard-node /opt/blixard/blixard-node";

@@ -1,8 +1,8 @@
-//! The feature level of this program (see `ARCHITECTURE.md`).
+//! The feature level of this program.
 
 /// Returns the highest feature level that this program supports.
 pub fn feature_level() -> u32 {
-    crate::upgrade::LEVEL.saturating_add_signed(test_offset())
+    super::LEVEL.saturating_add_signed(test_offset())
 }
 
 /// Tests of upgrades write `+1` or `-1` here into the program file of a development build. It then supports
