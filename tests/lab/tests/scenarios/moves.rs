@@ -82,7 +82,7 @@ fn a_running_vm_keeps_its_memory_disks_connections_secrets_and_logs(cluster: &Cl
         assert_eq!(first.exec("server", &["cat", "/own", "/dev/shm/memory"]), "own\nmemory\n");
         until_empty(from);
     }
-    assert!(source.log().contains("checksums are equal"));
+    until("the check is logged", || source.log().contains("checksums are equal"));
     let after = first.vm("server");
     for field in ["id", "start", "addresses", "started_at"] {
         assert_eq!(after[field], before[field], "{field}");

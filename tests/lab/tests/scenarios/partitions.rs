@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use blixard_lab::{Answer, Cluster, Host, is_lab};
+use blixard_lab::{Answer, Cluster, Host, is_lab, until};
 
 use crate::scenario::{Scenario, three_hosts};
 use crate::workers::{self, LEASE_IS_OVER};
@@ -38,7 +38,7 @@ fn vms_of_an_isolated_host_freeze_run_elsewhere_and_stop_when_it_returns(cluster
     let db = cluster.life("db");
 
     isolate(cluster, isolated, "web");
-    assert!(isolated.log().contains("lease: VM frozen"));
+    until("the freeze is logged", || isolated.log().contains("lease: VM frozen"));
     assert!(!cluster.stands_still(isolated, "db"), "a VM that waits for its host must keep running");
     assert_eq!(cluster.life("db"), db);
     let (status, _) = isolated.request("GET", "/v1/cluster?linearizable=true", "").unwrap();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use blixard_lab::{Host, assert_no_traces, eventually, guest_kernel};
+use blixard_lab::{Host, assert_no_traces, eventually, guest_kernel, until};
 
 use crate::scenario::{Scenario, one_host};
 
@@ -175,7 +175,7 @@ fn a_vm_boots_if_its_template_is_damaged(host: Host) {
     }
     let vm = started(host, "boots", &[]);
     assert!(!is_warm(&vm), "{vm}");
-    assert!(host.log().contains("no template"), "the start did not try the template");
+    until("the start has tried the template", || host.log().contains("no template"));
     host.remove("boots");
     assert_no_traces();
 }
