@@ -7,7 +7,8 @@ use std::sync::Arc;
 use blixard_agent_api::{HostPlan, PlanChange, VmPlan};
 use blixard_api::VmId;
 
-use crate::plan::{is_listed, is_ordinary, plan_for, plan_with, vm_plan};
+use crate::plan::vm::vm_plan;
+use crate::plan::{is_listed, is_ordinary, plan_for, plan_with};
 use crate::{NodeId, RecordKey, State, VmRecord, selection};
 
 /// A new plan of a node.

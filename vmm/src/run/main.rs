@@ -3,6 +3,7 @@
 #![no_main]
 
 mod client;
+mod connection;
 mod migrate;
 #[cfg(panic = "abort")]
 #[path = "../no_unwinder.rs"]

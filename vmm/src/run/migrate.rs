@@ -10,7 +10,7 @@ use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{self, Reply};
 use blixard_vmm_api::migration::{Answer, Progress, Request, THROTTLE_PERCENT_MAX};
 
-use crate::client::Client;
+use crate::connection::Client;
 use crate::open;
 
 /// The VM is paused when the last round took no longer than this.

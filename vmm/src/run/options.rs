@@ -18,7 +18,7 @@ use blixard_vmm_api::rate::RateLimit;
 use blixard_vmm_api::snapshot::{MemoryConfig, Paging, RestoreConfig, SnapshotFiles};
 use blixard_vmm_api::{ExitReason, VmConfig, VmId};
 
-use crate::client::Client;
+use crate::connection::Client;
 use crate::migrate;
 use crate::open::{Opened, host, json, listen, open, tap};
 

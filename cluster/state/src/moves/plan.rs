@@ -8,7 +8,7 @@ use blixard_api::attachments::Mount;
 use blixard_api::{VmId, VolumeId};
 
 use super::{MovePhase, MoveRecord};
-use crate::plan::{plan_with_volumes, volume_plan};
+use crate::plan::vm::{plan_with_volumes, volume_plan};
 use crate::{NodeId, State, storage};
 
 /// Adds the moves of a node to its plan.

@@ -3,7 +3,7 @@
 use blixard_api::port_scope::PortScope;
 use blixard_netd_api::routing::RemotePort;
 
-use crate::plan::port_spec;
+use crate::plan::vm::port_spec;
 use crate::{State, VmRecord};
 
 impl State {

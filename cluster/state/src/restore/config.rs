@@ -17,7 +17,7 @@ use blixard_vmm_api::health::HealthCheck;
 use blixard_vmm_api::template::has_word;
 
 use super::{HostVm, Note, Subject};
-use crate::plan::{port_spec, vm_plan};
+use crate::plan::vm::{port_spec, vm_plan};
 use crate::secret::lost;
 use crate::vm::apply::Content;
 use crate::vm::running::SpecialStart;

@@ -11,6 +11,7 @@ mod model;
 mod node;
 pub mod place;
 mod preempt;
+mod search;
 mod view;
 
 pub use model::{

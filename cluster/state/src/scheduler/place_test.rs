@@ -10,6 +10,7 @@ use proptest::prelude::*;
 
 use super::super::model::{NodeInfo, Placed, Size};
 use super::*;
+use crate::scheduler::model::Data;
 
 fn size(memory_mib: u64) -> Size {
     Size { cpu_milli: memory_mib, memory_mib, pinned_mib: 0, disk_mib: memory_mib }

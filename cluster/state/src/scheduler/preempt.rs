@@ -8,7 +8,7 @@ use blixard_api::placement::PreemptionPolicy;
 
 use super::model::{NodeId, Placed, Request, Size, counted_for};
 use super::node::NodeState;
-use super::place::Search;
+use super::search::Search;
 use super::view::View;
 
 /// For how many nodes victims are worked out, beginning where the least important VMs are enough.

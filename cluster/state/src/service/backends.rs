@@ -6,7 +6,7 @@ use blixard_netd_api::routing::ServiceSpec;
 use blixard_vmm_api::health::HealthState;
 
 use super::ServiceRecord;
-use crate::plan::port_spec;
+use crate::plan::vm::port_spec;
 use crate::{NodeId, NodeStatus, Outcome, State, VmRecord};
 
 impl VmRecord {

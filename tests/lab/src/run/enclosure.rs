@@ -13,10 +13,8 @@ use nix::sys::stat::{Mode, umask};
 
 use crate::layers::Layers;
 use crate::options::Options;
-use crate::{exit_code, mounts, say};
+use crate::{FOLDER, exit_code, lock, mounts, say};
 
-/// The folder of the lab's own files. It exists only in the lab's mount namespace.
-pub const FOLDER: &str = "/run/lab";
 const CGROUPS: &str = "/sys/fs/cgroup";
 const CGROUP_PREFIX: &str = "blixard-lab-";
 const TIMED_OUT: u8 = 124;
@@ -107,12 +105,6 @@ impl Drop for Cgroup {
     fn drop(&mut self) {
         remove(&self.path);
     }
-}
-
-/// Locks a folder until the result is dropped.
-pub fn lock(path: &Path) -> Result<File> {
-    let locked = File::open(path).and_then(|folder| folder.lock().map(|()| folder));
-    locked.with_context(|| format!("cannot lock {}", path.display()))
 }
 
 /// Removes a cgroup with those below it. Returns false if one of them has a process.

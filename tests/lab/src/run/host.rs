@@ -12,7 +12,7 @@ use nix::mount::{MntFlags, umount2};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod, umask};
 
-use crate::enclosure::FOLDER;
+use crate::FOLDER;
 use crate::mounts::{self, bind, bind_read_only, link, write};
 use crate::options::{Options, Stage};
 

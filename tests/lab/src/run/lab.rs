@@ -13,10 +13,9 @@ use blixard_tests::patience::Patience;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::stat::Mode;
 
-use crate::enclosure::FOLDER;
 use crate::host::{AGENT_SETTINGS, address};
 use crate::options::{Options, Stage};
-use crate::{OWN_FAILURE, exit_code, mounts, output, say};
+use crate::{FOLDER, OWN_FAILURE, exit_code, mounts, output, say};
 
 /// Returns the exit code of the command.
 pub fn run(options: &Options) -> Result<u8> {

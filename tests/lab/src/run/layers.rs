@@ -8,9 +8,8 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use blixard_lab::{PROGRAMS, SOURCE_TREE, STATE};
 
-use crate::enclosure::{FOLDER, lock};
 use crate::options::{Options, Stage};
-use crate::{mounts, output};
+use crate::{FOLDER, lock, mounts, output};
 
 const UNDER_TEST: [&str; 9] = [
     "blixard",

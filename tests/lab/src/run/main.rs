@@ -11,7 +11,9 @@ mod layers;
 mod mounts;
 mod options;
 
+use std::fs::File;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{Command, ExitCode, ExitStatus, Stdio};
 
 use anyhow::{Context, Result, ensure};
@@ -57,4 +59,13 @@ fn output(command: &mut Command) -> Result<String> {
 fn exit_code(status: ExitStatus) -> u8 {
     let code = status.code().or(status.signal().map(|number| 128 + number));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(OWN_FAILURE)
+}
+
+/// The folder of the lab's own files. It exists only in the lab's mount namespace.
+pub const FOLDER: &str = "/run/lab";
+
+/// Locks a folder until the result is dropped.
+pub fn lock(path: &Path) -> Result<File> {
+    let locked = File::open(path).and_then(|folder| folder.lock().map(|()| folder));
+    locked.with_context(|| format!("cannot lock {}", path.display()))
 }

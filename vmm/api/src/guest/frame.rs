@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::command::Command;
+pub use super::refusal::RefusalCode;
 use super::secret::Secret;
 use super::{WorkloadExit, upgrade};
 
@@ -79,15 +80,6 @@ pub struct Refusal {
     pub code: RefusalCode,
     /// For people.
     pub text: String,
-}
-
-/// The refusals that a client tells apart.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RefusalCode {
-    /// Any other.
-    Other = 1,
-    /// Init does not know the request. The VM gets the init of its host when it is restarted.
-    UnknownRequest = 2,
 }
 
 impl Refusal {

@@ -32,6 +32,7 @@ pub(crate) mod command;
 pub mod frame;
 mod link;
 pub mod processes;
+mod refusal;
 pub mod secret;
 pub mod stack;
 pub mod upgrade;

@@ -1,6 +1,6 @@
 //! Understands guests that run with the init of a release. Their texts never change.
 
-use super::frame::RefusalCode;
+use super::refusal::RefusalCode;
 
 /// The code of a refusal that has none.
 pub(super) fn refusal_code(text: &str) -> RefusalCode {
