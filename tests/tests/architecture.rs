@@ -1,6 +1,8 @@
 //! Checks that the crate graph is the one in `ARCHITECTURE.md`, and that the source tree follows its rules.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
+#[path = "architecture/circles.rs"]
+mod circles;
 #[path = "architecture/cli.rs"]
 mod cli;
 #[path = "architecture/levels.rs"]
@@ -28,15 +30,19 @@ fn drawn() -> BTreeMap<String, (String, BTreeSet<String>)> {
         .collect()
 }
 
-/// The same, according to cargo.
-fn found() -> BTreeMap<String, (String, BTreeSet<String>)> {
+fn metadata() -> serde_json::Value {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let output = Command::new(cargo)
         .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
         .current_dir(root())
         .output()
         .unwrap();
-    let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+/// The same as [`drawn`], according to cargo.
+fn found() -> BTreeMap<String, (String, BTreeSet<String>)> {
+    let metadata = metadata();
     let packages = metadata["packages"].as_array().unwrap();
     let text = |v: &serde_json::Value| v.as_str().unwrap().to_owned();
     packages
