@@ -105,7 +105,7 @@ pub struct JobView {
     /// Its project.
     pub project: String,
     /// Configuration of its VMs.
-    #[serde(with = "crate::compat::in_view")]
+    #[serde(with = "crate::upgrade::spelling::in_view")]
     pub spec: VmSpec,
     /// Ports, names and volumes of its VMs.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]

@@ -11,10 +11,6 @@ pub const JOB_APP_LABEL: &str = "blixard.job-app";
 const COUNT_MAX: usize = 1024;
 /// Most bytes of all keys and values together.
 const BYTES_MAX: usize = 64 << 10;
-/// Most labels below feature level 18.
-const RELEASED_COUNT_MAX: usize = 64;
-/// Longest key or value below feature level 18, in characters.
-const RELEASED_CHARS_MAX: usize = 128;
 
 /// What is wrong with these labels: the codes and messages for the details of an error.
 pub fn problems(labels: &BTreeMap<String, String>) -> Vec<(&'static str, String)> {
@@ -36,14 +32,4 @@ pub fn problems(labels: &BTreeMap<String, String>) -> Vec<(&'static str, String)
         found.push(("bad_format", form.into()));
     }
     found
-}
-
-/// Whether nodes below feature level 18 accept this key or value.
-pub fn is_short(text: &str) -> bool {
-    text.chars().count() <= RELEASED_CHARS_MAX && !text.contains(char::is_control)
-}
-
-/// Whether nodes below feature level 18 accept these labels.
-pub fn fit_release(labels: &BTreeMap<String, String>) -> bool {
-    labels.len() <= RELEASED_COUNT_MAX && labels.iter().all(|(key, value)| is_short(key) && is_short(value))
 }

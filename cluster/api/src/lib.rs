@@ -64,7 +64,6 @@ pub mod backup_restore;
 #[cfg(feature = "client")]
 pub mod client;
 pub mod cluster;
-pub mod compat;
 pub mod docker_names;
 pub mod drain;
 #[cfg(feature = "client")]
@@ -114,6 +113,7 @@ pub mod tolerant;
 #[cfg(feature = "client")]
 pub mod trace;
 pub mod update;
+pub mod upgrade;
 pub mod vm;
 pub mod volume;
 pub mod watch;

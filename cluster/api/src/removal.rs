@@ -115,6 +115,6 @@ pub fn loses_nothing(
     are_stored: bool,
 ) -> bool {
     let is_root_stored = spec.storage.is_some() || attachments.mounts.iter().any(|mount| mount.path == "/");
-    let writes_disk = || crate::compat::typed(spec).awaits_files || attachments.writes_disk(image);
+    let writes_disk = || crate::upgrade::spelling::typed(spec).awaits_files || attachments.writes_disk(image);
     are_stored && attachments.shares.is_empty() && (is_root_stored || !writes_disk())
 }

@@ -335,7 +335,7 @@ pub struct VmView {
     /// Its project.
     pub project: String,
     /// The wanted configuration.
-    #[serde(with = "crate::compat::in_view")]
+    #[serde(with = "crate::upgrade::spelling::in_view")]
     pub spec: VmSpec,
     /// Ports, names and volumes. Ports that the cluster chose are filled in.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]
@@ -627,7 +627,7 @@ pub struct Timing {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RunningConfig {
     /// The specification.
-    #[serde(with = "crate::compat::in_view")]
+    #[serde(with = "crate::upgrade::spelling::in_view")]
     pub spec: VmSpec,
     /// Ports, names and volumes.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]

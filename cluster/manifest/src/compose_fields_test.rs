@@ -70,7 +70,7 @@ fn process_settings_are_read_and_lowered_to_what_a_release_made_of_them() {
         "sysctls": {"a.b": "1", "a.c": "1 2"}, "stop_signal": "INT", "pids_limit": 7, "stdin_open": true,
     });
     assert_eq!((json!(spec.process), warnings), (expected, String::new()));
-    assert!(blixard_api::process::lower(&mut spec).contains(&"sysctls"));
+    assert!(blixard_api::upgrade::first_release::lower(&mut spec).contains(&"sysctls"));
     assert!(spec.process.is_default() && spec.cmdline == "sysctl.a.b=1");
 }
 

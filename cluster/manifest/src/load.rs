@@ -139,7 +139,7 @@ impl Loaded {
             for (name, value) in variables.into_iter().rev() {
                 service.spec.env.entry(name).or_insert(value);
             }
-            blixard_api::compat::upgrade(&mut service.spec);
+            blixard_api::upgrade::spelling::make_typed(&mut service.spec);
         }
         self.wanted.warnings.clear();
         files::complete(&mut self.wanted, &self.base, self.model.is_some())?;

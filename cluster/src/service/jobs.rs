@@ -352,7 +352,7 @@ impl Api {
             self.check(project, Parsed { value: Some(vm), details })?;
         if let Some(job) = self.consensus.replica().state().job_named(project, &name) {
             // A job without a schedule runs again after any change.
-            blixard_api::compat::keep_word_order(&mut spec, &[&job.spec], None);
+            blixard_api::upgrade::spelling::keep_word_order(&mut spec, &[&job.spec], None);
         }
         let (project, replace) = (project.to_owned(), replaces.is_some());
         Ok(NewJob { id, project, name, spec, attachments, settings, next_ms, replace })

@@ -7,7 +7,8 @@ use blixard_api::application_spec::{ApplicationSpec, ServiceSpec};
 use blixard_api::endpoint::body::Empty;
 use blixard_api::rollout::progress::Order;
 use blixard_api::rollout::{AcknowledgeRollout, Goal, RolloutView, StartRollout};
-use blixard_api::{Detail, compat, docker_names, endpoint};
+use blixard_api::upgrade::spelling;
+use blixard_api::{Detail, docker_names, endpoint};
 use blixard_policy::Action;
 use blixard_workflow::plan::present::Images;
 use blixard_workflow::revision;
@@ -78,7 +79,7 @@ async fn order(cx: &Context, request: StartRollout) -> Result<Order, Failure> {
         return Err(Failure::invalid(details));
     }
     for service in application.services.iter_mut().chain(&mut application.jobs) {
-        compat::upgrade(&mut service.spec);
+        spelling::make_typed(&mut service.spec);
     }
     Ok(Order { goal, application, options })
 }

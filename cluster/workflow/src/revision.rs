@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use blixard_api::application::{Application, CONTENT_BYTES_MAX, KeepRevision, Revision};
 use blixard_api::application_spec::{ApplicationSpec, InactiveService, SERVICE};
-use blixard_api::compat;
 use blixard_api::image::ImageView;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
 use blixard_api::sizes::Sizes;
+use blixard_api::upgrade::spelling;
 use blixard_api::vm::VmView;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -167,7 +167,7 @@ pub fn restore(revision: &Revision, images: &Images) -> Result<(ApplicationSpec,
     let mut wanted = ApplicationSpec { inactive, together, data_unknown: !records_data, ..wanted };
     let mut warnings = vec![];
     for service in wanted.services.iter_mut().chain(&mut wanted.jobs) {
-        compat::upgrade(&mut service.spec);
+        spelling::make_typed(&mut service.spec);
         service.spec.default_sizes = default_sizes.get(&service.name).copied().unwrap_or_default();
     }
     for service in &mut wanted.services {

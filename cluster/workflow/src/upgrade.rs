@@ -6,9 +6,10 @@ use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::attachments::Attachments;
 use blixard_api::client::ClientError;
 use blixard_api::placement::OnNodeLoss;
-use blixard_api::process::sysctl_parameter;
+use blixard_api::upgrade::first_release::{downgrade, sysctl_parameter};
+use blixard_api::upgrade::spelling;
 use blixard_api::vm::VmSpec;
-use blixard_api::{Client, compat, endpoint};
+use blixard_api::{Client, endpoint};
 
 /// The beginning of the kernel parameters into which 0.1.0 turned the `sysctls` of a compose file.
 pub(crate) const SYSCTL: &str = "sysctl.";
@@ -41,9 +42,9 @@ impl NodeLoss {
 pub(crate) fn stored_form(spec: &VmSpec) -> VmSpec {
     let spec = &VmSpec { default_sizes: Default::default(), unstated: Default::default(), ..spec.clone() };
     let mut stored = spec.clone();
-    compat::downgrade(&mut stored);
+    downgrade(&mut stored);
     let mut read_back = stored.clone();
-    compat::upgrade(&mut read_back);
+    spelling::make_typed(&mut read_back);
     if read_back == *spec { stored } else { spec.clone() }
 }
 

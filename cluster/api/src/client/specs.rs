@@ -4,13 +4,13 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::ClientError;
-use crate::compat;
 use crate::endpoint::Request;
 use crate::endpoint::body::{Json, NoBody};
 use crate::job::CreateJob;
 use crate::placement::OnNodeLoss;
 use crate::sizes::Unstated;
 use crate::update::merge;
+use crate::upgrade::spelling;
 use crate::vm::{CreateVm, VmSpec};
 
 impl<O> Request<Json<CreateVm>, O> {
@@ -49,6 +49,6 @@ fn with_stated_sizes(body: impl Serialize, unstated: Unstated) -> Result<Value, 
 /// A copy of a request whose specification has the form that nodes of all versions accept.
 fn stored<T: Clone>(request: &T, spec: fn(&mut T) -> &mut VmSpec) -> T {
     let mut request = request.clone();
-    compat::store(spec(&mut request));
+    spelling::store(spec(&mut request));
     request
 }

@@ -1,9 +1,9 @@
 //! Settings of a VM that `run` and `update` share. Those that are not given keep their value.
 
 use blixard_api::attachments::Attachments;
-use blixard_api::compat;
 use blixard_api::share::ShareMount;
 use blixard_api::sizes::Unstated;
+use blixard_api::upgrade::spelling;
 use blixard_api::vm::VmSpec;
 use blixard_manifest::syntax::limits::{Limit, parse_idle_time};
 use clap::Args;
@@ -154,7 +154,7 @@ impl Settings {
         }
         if let Some(words) = &self.cmdline {
             spec.cmdline.clone_from(words);
-            compat::upgrade(spec);
+            spelling::make_typed(spec);
         }
         spec.cold = self.cold.unwrap_or(spec.cold);
         spec.stop_grace_ms = self.stop_timeout.map(units::seconds_in_ms).or(spec.stop_grace_ms);

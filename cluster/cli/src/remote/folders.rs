@@ -107,7 +107,7 @@ async fn copy(
         for folder in &folders {
             if let Some(offer) = delivery::offer(&view.attachments, &folder.to) {
                 delivery::send(context, [named, vm], folder, offer, &count).await?;
-            } else if blixard_api::compat::typed(&view.spec).awaits_files {
+            } else if blixard_api::upgrade::spelling::typed(&view.spec).awaits_files {
                 let original = folder.original()?;
                 let request =
                     Request::Receive { path: (&folder.to).into(), mode: Mode::Replace, keeps_owners: true };

@@ -4,11 +4,11 @@
 //! with an earlier configuration, and restarts and checks one after the other.
 
 use blixard_api::application_spec::{FILES, ServiceSpec};
-use blixard_api::compat;
 use blixard_api::endpoint;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
 use blixard_api::update::UpdateOptions;
+use blixard_api::upgrade::spelling;
 use blixard_api::vm::VmView;
 use blixard_manifest::local::folder::Folder;
 use blixard_workflow::plan::compare::{Action, Plan, plan};
@@ -106,7 +106,7 @@ fn check_root_layers(order: &Order, plan: &Plan<'_>, folders: &Folders) -> Resul
 fn obstacle(order: &Order, service: &ServiceSpec, vm: &VmView) -> Option<&'static str> {
     let (wanted, has) = (&service.attachments, &vm.attachments);
     let stays_writable = |path: &String| wanted.copies.iter().any(|it| it.path == *path && !it.read_only);
-    if service.copies_in_place() || compat::typed(&vm.spec).awaits_files {
+    if service.copies_in_place() || spelling::typed(&vm.spec).awaits_files {
         Some("they are on its disk, and are not mounts")
     } else if order.application.together {
         Some("its root layer may have data")

@@ -43,7 +43,7 @@ pub fn lower(wanted: &mut Wanted) -> Result<BTreeSet<&'static str>, ManifestErro
         left_out.extend(take(&mut volume.shared).then_some("shared volumes"));
     }
     for service in wanted.services.iter_mut().chain(&mut wanted.jobs) {
-        left_out.extend(blixard_api::process::lower(&mut service.spec));
+        left_out.extend(blixard_api::upgrade::first_release::lower(&mut service.spec));
         left_out.extend(service.use_volumes_for_folders(|_| true).then_some("driver_opts"));
         left_out.extend(drop_options(service));
         if wanted.together {

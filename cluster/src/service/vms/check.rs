@@ -18,7 +18,7 @@ impl Api {
     pub fn check(&self, project: &str, parsed: Parsed<CreateVm>) -> Result<CreateVm, Failure> {
         let Parsed { value, mut details } = parsed;
         let Some(mut wanted) = value else { return Err(Failure::invalid(details)) };
-        blixard_api::compat::store(&mut wanted.spec);
+        blixard_api::upgrade::spelling::store(&mut wanted.spec);
         let known: Vec<String> = details.iter().map(|d| d.field.clone()).collect();
         validate::names(project, wanted.name.as_deref(), &mut details);
         validate::mounts(&wanted.attachments, &mut details);

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_api::VmId;
-use blixard_api::compat;
 use blixard_api::endpoint::{self, Endpoint};
+use blixard_api::upgrade::spelling;
 use blixard_api::vm::Stdio;
 use blixard_vmm_api::ExitReason;
 use bytes::Bytes;
@@ -107,7 +107,7 @@ impl Api {
     async fn output(&self, vm: VmId) -> Option<File> {
         let has_pipes = {
             let state = self.consensus.replica().state();
-            state.vm(vm).is_some_and(|vm| compat::typed(vm.config().spec).stdio != Stdio::Console)
+            state.vm(vm).is_some_and(|vm| spelling::typed(vm.config().spec).stdio != Stdio::Console)
         };
         // If the agent cannot be reached, opening the console fails too.
         if has_pipes {

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use blixard_api::compat::{self, shown};
 use blixard_api::endpoint;
 use blixard_api::endpoint::body::OrDryRun;
 use blixard_api::storage::LOCAL;
 use blixard_api::update::{RunningConfig, UpdatePlan};
+use blixard_api::upgrade::spelling::{self, shown};
 use blixard_api::vm::{StopVm, VmSpec, VmView};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -159,7 +159,7 @@ impl Api {
         if self.consensus.replica().state().image_in(&vm.project, &spec.image).is_none() {
             spec.image = vm.pins.image.digest.to_string();
         }
-        let spec = compat::patch_base(&spec, patch);
+        let spec = spelling::patch_base(&spec, patch);
         let mut wanted = json!({ "name": vm.name, "spec": spec, "attachments": vm.shown_attachments() });
         blixard_api::update::merge(&mut wanted, patch.clone());
         if let Some(members) = wanted.as_object_mut() {
@@ -175,7 +175,7 @@ impl Api {
                 [&vm.spec, &wanted.spec].map(|it| it.storage.as_deref().unwrap_or(LOCAL).to_owned());
             return Err(StorageRefusal::Elsewhere { subject: format!("vm:{}", vm.name), is, wanted }.into());
         }
-        compat::keep_word_order(&mut wanted.spec, &[&vm.spec, vm.config().spec], Some(patch));
+        spelling::keep_word_order(&mut wanted.spec, &[&vm.spec, vm.config().spec], Some(patch));
         // A kernel that was found in an image starts only VMs of that image.
         let state = self.consensus.replica().state();
         let has_kernel = |image: &str| {

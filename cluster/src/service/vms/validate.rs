@@ -7,9 +7,10 @@ use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::image::ImageConfig;
 use blixard_api::limits::{DISK_BPS_MIN, DISK_IOPS_MIN, Limits, NET_BPS_MIN};
 use blixard_api::sizes::Sizes;
+use blixard_api::upgrade::spelling;
 use blixard_api::vm::VmSpec;
 use blixard_api::volume::check_volume_name;
-use blixard_api::{Detail, check_name, compat};
+use blixard_api::{Detail, check_name};
 use blixard_vmm_api::config::{CMDLINE_MAX, MEMORY_MIB_MAX, VCPUS_MAX};
 use blixard_vmm_api::guest::Command as Workload;
 
@@ -93,7 +94,7 @@ pub fn spec(state: &State, project: &str, spec: &VmSpec, without: &[String], fou
     } else if let Err(error) = check(spec) {
         let field = match error.field.as_str() {
             // The guest gets the data for cloud-init with the workload, so they share its limits.
-            _ if check(&compat::typed(spec)).is_ok() => "cloud_init",
+            _ if check(&spelling::typed(spec)).is_ok() => "cloud_init",
             "command.env" => "env",
             _ if check(&VmSpec { env: Default::default(), ..spec.clone() }).is_ok() => "env",
             _ => "command",

@@ -105,7 +105,7 @@ impl State {
 
     /// Completes a record whose specification or attachments come from a user.
     pub(crate) fn configure_vm(&self, vm: &mut VmRecord) {
-        blixard_api::compat::store(Arc::make_mut(&mut vm.spec));
+        blixard_api::upgrade::spelling::store(Arc::make_mut(&mut vm.spec));
         if vm.spec.storage.as_deref() == Some(LOCAL) {
             Arc::make_mut(&mut vm.spec).storage = None;
         }

@@ -35,7 +35,7 @@ impl State {
             return repeated(vm, project, name, same && vm.fork.is_none());
         }
         let mut spec = spec.clone();
-        blixard_api::compat::store(&mut spec);
+        blixard_api::upgrade::spelling::store(&mut spec);
         let spec = &spec;
         self.check_new(project, name, spec)?;
         if !self.nodes.contains_key(&node) {

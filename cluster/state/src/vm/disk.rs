@@ -1,8 +1,8 @@
 //! Decides whether a VM may give up its disk, which it does when it is placed on another node.
 
-use blixard_api::compat;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::removal::KeepDisk;
+use blixard_api::upgrade::spelling;
 use blixard_api::vm::Desired;
 
 use crate::{NodeStatus, Outcome, State, VmRecord, upgrade};
@@ -91,7 +91,7 @@ impl State {
             Cause::Trouble => Ok(()),
             _ if vm.spec.placement.on_node_loss != OnNodeLoss::Restart => Err(Tie::Waits),
             _ if vm.is_portable() => Ok(()),
-            _ if compat::typed(&vm.spec).awaits_files || vm.attachments.awaits_copies() => Err(Tie::Files),
+            _ if spelling::typed(&vm.spec).awaits_files || vm.attachments.awaits_copies() => Err(Tie::Files),
             Cause::Drain | Cause::NodeLost => Ok(()),
         }
     }

@@ -123,8 +123,8 @@ pub struct VmRecord {
     pub project: String,
     /// Name, unique in the project.
     pub name: String,
-    /// What the user asked for, in the stored form of [`blixard_api::compat`]. A running VM may have another
-    /// configuration: see [`Self::config`].
+    /// What the user asked for, in the [stored form](blixard_api::upgrade::spelling). A running VM may have
+    /// another configuration: see [`Self::config`].
     pub spec: Arc<VmSpec>,
     /// Ports, names and volumes.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]

@@ -1,9 +1,9 @@
 //! Passes the settings that a file leaves alone, such as those of `blixard update`, to a VM's successor.
 
-use blixard_api::compat;
 use blixard_api::placement::Constraint;
 use blixard_api::rollout::progress::{Creation, Inherited};
 use blixard_api::storage::LOCAL;
+use blixard_api::upgrade::spelling;
 use blixard_api::vm::{CreateVm, VmView};
 
 use super::patch::Template;
@@ -11,7 +11,7 @@ use super::patch::Template;
 /// What the successor of `old` gets.
 pub(super) fn settings(template: Template<'_>, old: &VmView) -> Inherited {
     let (has, file, attachments) =
-        (compat::typed(&old.spec), &template.service.spec, &template.service.attachments);
+        (spelling::typed(&old.spec), &template.service.spec, &template.service.attachments);
     let states_cloud_init = file.cloud_init != Default::default();
     Inherited {
         cmdline: template.cmdline(&has.cmdline),

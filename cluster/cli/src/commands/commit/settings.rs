@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use blixard_api::compat;
 use blixard_api::health::HealthSpec;
 use blixard_api::image::ImageConfig;
+use blixard_api::upgrade::spelling;
 use blixard_api::vm::VmSpec;
 use blixard_images::Healthcheck;
 
 /// The settings with which a new VM runs the same workload as one with this image and specification.
 pub fn of_vm(mut image: ImageConfig, spec: &VmSpec) -> ImageConfig {
     // The older spelling has the data for cloud-init among the variables.
-    let spec = compat::typed(spec);
+    let spec = spelling::typed(spec);
     if let Some(entrypoint) = spec.entrypoint {
         (image.entrypoint, image.command) = (entrypoint, Vec::new());
     }

@@ -14,9 +14,9 @@ use std::time::Instant;
 
 use blixard_api::VmId;
 use blixard_api::client::{self, ClientError};
-use blixard_api::compat;
 use blixard_api::endpoint;
 use blixard_api::placement::Restart;
+use blixard_api::upgrade::spelling;
 use blixard_api::vm::{CreateVm, Stdio, StopVm, VmSpec, VmView};
 use blixard_workflow::wait::{VmRef, check_not_cancelled};
 use tokio::signal::unix::{SignalKind, signal};
@@ -121,7 +121,7 @@ fn spec(options: &RunOptions) -> Result<VmSpec, CliError> {
         ..VmSpec::of_image(&options.image)
     };
     variables::set(options, &mut spec)?;
-    compat::upgrade(&mut spec);
+    spelling::make_typed(&mut spec);
     options.settings.change(&options.command, &mut spec)?;
     let given = options.cloud_init.data()?;
     spec.cloud_init.user_data = given.user_data.or(spec.cloud_init.user_data);

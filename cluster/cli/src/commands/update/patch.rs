@@ -1,8 +1,9 @@
 //! Turns the options of `update` into a merge patch.
 
 use blixard_api::attachments::Attachments;
+use blixard_api::update;
+use blixard_api::upgrade::spelling;
 use blixard_api::vm::VmView;
-use blixard_api::{compat, update};
 use blixard_manifest::local::env_file;
 use serde_json::{Value, json};
 
@@ -30,7 +31,7 @@ pub fn patch(
     }
     options.settings.change(&options.command, &mut spec)?;
     // Scripts may change the data for cloud-init by the variables of the stored form.
-    compat::store(&mut spec);
+    spelling::store(&mut spec);
     let read = env_file::read_all(&options.env_file)?.into_iter().map(|(name, value)| (name, Some(value)));
     let unset = options.unset_env.iter().map(|name| (name.clone(), None));
     for (known, changes) in [
@@ -45,7 +46,7 @@ pub fn patch(
         }
     }
     spec.auto_remove = spec.auto_remove.filter(|_| !options.keep);
-    compat::upgrade(&mut spec);
+    spelling::make_typed(&mut spec);
     let mut changed = update::spec_difference(&view.spec, &spec);
     // Without a choice in the patch, the node may change a value that was only its default.
     if options.settings.placement.on_node_loss.is_some() {

@@ -1,4 +1,15 @@
-//! Converts between typed fields and their old spellings.
+//! Converts between typed fields and their old spellings. Stored records have the old ones, and the manual
+//! allows both. So a specification has three forms:
+//!
+//! | form | has | used by |
+//! |---|---|---|
+//! | typed ([`make_typed`]) | only the fields | programs that use the client |
+//! | stored ([`store`]) | only the old spellings | the log, the state, plans, and requests of the client |
+//! | shown ([`shown`]) | both | responses, and JSON that the command line prints |
+//!
+//! A field without an old spelling is the same in all three forms, and needs no code here.
+
+mod patch;
 
 use std::mem::take;
 
@@ -7,6 +18,7 @@ use blixard_vmm_api::guest::FILES_WORD;
 use blixard_vmm_api::streams::StreamMode;
 use blixard_vmm_api::template::{COLD_WORD, has_word};
 
+pub use self::patch::{keep_word_order, patch_base};
 use crate::placement::RestartWhen;
 use crate::vm::{CloudInit, Stdio, VmSpec};
 
@@ -20,15 +32,15 @@ const AFTER_BOOT: (RestartWhen, Option<u32>) = (RestartWhen::OnFailure, Some(0))
 
 /// The options in a kernel's command line, and its other words.
 #[derive(PartialEq, Eq)]
-pub(super) struct Words {
+struct Words {
     stdio: Option<Stdio>,
     cold: bool,
     awaits_files: bool,
-    pub others: String,
+    others: String,
 }
 
 impl Words {
-    pub fn of(cmdline: &str) -> Self {
+    fn of(cmdline: &str) -> Self {
         let mode = StreamMode::in_cmdline(cmdline);
         let is_option = |word: &str| {
             let is_mode = || StreamMode::in_cmdline(word).is_some_and(|found| found.word() == word);
@@ -45,7 +57,7 @@ impl Words {
 }
 
 /// The environment variable of each field.
-pub(super) fn variables(data: &mut CloudInit) -> [(&'static str, &mut Option<String>); 2] {
+fn variables(data: &mut CloudInit) -> [(&'static str, &mut Option<String>); 2] {
     [(USER_DATA, &mut data.user_data), (SSH_KEYS, &mut data.ssh_keys)]
 }
 
@@ -68,10 +80,10 @@ fn honour_removals(spec: &mut VmSpec) {
         return;
     }
     let mut old = VmSpec { cmdline: spec.cmdline.clone(), env: spec.env.clone(), ..VmSpec::of_image("") };
-    upgrade(&mut old);
+    make_typed(&mut old);
     removed.retain(|name| ![&*spec, &old].iter().all(|form| set_options(form).any(|set| set == name)));
     if !removed.is_empty() {
-        upgrade(spec);
+        make_typed(spec);
     }
     for name in removed {
         match name.as_str() {
@@ -85,9 +97,9 @@ fn honour_removals(spec: &mut VmSpec) {
     }
 }
 
-/// Replaces old spellings with typed fields. If an option has both, the old spelling counts: a program for
-/// 0.1.0 that edits a response sends the fields back without knowing them.
-pub fn upgrade(spec: &mut VmSpec) {
+/// Replaces old spellings with typed fields. If an option has both, the old spelling counts: a script that
+/// edits a response sends the fields back without knowing them.
+pub fn make_typed(spec: &mut VmSpec) {
     honour_removals(spec);
     let words = Words::of(&spec.cmdline);
     spec.stdio = words.stdio.unwrap_or(spec.stdio);
@@ -103,10 +115,10 @@ pub fn upgrade(spec: &mut VmSpec) {
     }
 }
 
-/// A copy after [`upgrade`].
+/// A copy after [`make_typed`].
 pub fn typed(spec: &VmSpec) -> VmSpec {
     let mut spec = spec.clone();
-    upgrade(&mut spec);
+    make_typed(&mut spec);
     spec
 }
 
@@ -118,7 +130,7 @@ pub fn store(spec: &mut VmSpec) {
     if mode.is_some() {
         spec.stdio = Stdio::default();
     }
-    // `apply` of 0.1.0 has this order, and takes another one for a change.
+    // Stored digests of jobs depend on this order.
     let missing = [
         mode.as_deref().filter(|_| has.stdio.is_none()),
         (take(&mut spec.cold) && !has.cold).then_some(COLD_WORD),
@@ -167,7 +179,10 @@ pub(crate) mod in_view {
 
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<VmSpec, D::Error> {
         let mut spec = VmSpec::deserialize(deserializer)?;
-        super::upgrade(&mut spec);
+        super::make_typed(&mut spec);
         Ok(spec)
     }
 }
+
+#[cfg(test)]
+mod tests;

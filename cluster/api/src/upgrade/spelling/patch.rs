@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::spelling::{Words, typed, variables};
+use super::{Words, typed, variables};
 use crate::vm::{Stdio, VmSpec};
 
 /// Whether the command line in a patch has the old spelling of an option.

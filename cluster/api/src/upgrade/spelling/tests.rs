@@ -1,10 +1,10 @@
-//! Tests of the conversions between versions.
+//! Tests of the conversions between spellings.
 
 use serde_json::{Value, json};
 
 use super::*;
 use crate::update::{merge, spec_difference};
-use crate::vm::VmSpec;
+use crate::upgrade::first_release::downgrade;
 
 fn spec(mut fields: Value) -> VmSpec {
     fields["image"] = json!("img");
@@ -30,7 +30,6 @@ fn each_form_converts_to_the_others() {
         assert_eq!(shown(&form), shown(&old()));
         form.stop_grace_ms = Some(5);
         store(&mut form);
-        assert_eq!(newer_fields(json!({"spec": form})), ["spec.stop_grace_ms"]);
         downgrade(&mut form);
         assert_eq!(form, old());
     }
