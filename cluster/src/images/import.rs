@@ -479,7 +479,7 @@ fn health(found: blixard_images::Healthcheck) -> HealthSpec {
         timeout_ms: found.timeout.map(clamped),
         retries: found.retries.map(|retries| retries.clamp(1, RELEASED_RETRIES_MAX)),
         start_period_ms: found.start_period.map(|time| ms(time).min(TIME_MS_MAX)),
-        // An image must also run with the inits of released versions, which refuse this field.
+        // A VM takes this one only from its specification.
         start_interval_ms: None,
         ..HealthSpec::default()
     }

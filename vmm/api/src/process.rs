@@ -162,7 +162,7 @@ impl ProcessSettings {
         }
     }
 
-    /// The settings for which init has to do something. The inits of released versions would ignore them.
+    /// The settings for which init has to do something.
     pub fn for_init(&self) -> Vec<&'static str> {
         let all = [
             ("ulimits", !self.ulimits.is_empty()),

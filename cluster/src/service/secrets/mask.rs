@@ -157,7 +157,7 @@ impl Api {
 }
 
 /// Init masks the output of checks with the values that it has received, so values that the node has lost do
-/// not matter. The node masks it too, because the init of an older kernel does not.
+/// not matter. The node masks it too, because a guest may run with an older init, which does not.
 impl HealthMask for Api {
     fn mask_health(&self, vm: VmId, output: String) -> BoxFuture<'_, String> {
         let values = {

@@ -163,7 +163,7 @@ fn host_address(state: &State, vm: &VmRecord, address: HostAddress) -> Option<Ip
     }
 }
 
-/// The host name if it differs from the name of the VM. Older inits and many programs refuse underscores.
+/// The host name if it differs from the name of the VM. Many programs refuse underscores.
 fn usual_hostname(name: &str) -> String {
     if name.contains('_') { name.replace('_', "-") } else { String::new() }
 }

@@ -3,7 +3,7 @@
 use blixard_api::attachments::{Attachments, Mount};
 use blixard_vmm_api::guest::stack::{SecretFile, Stack, VolumePart};
 
-/// What the guest needs besides [`Attachments::disks`]. It is empty if older inits can mount everything.
+/// What the guest needs besides [`Attachments::disks`]. It is empty if those say everything.
 pub(crate) fn planned(attachments: &Attachments) -> Stack {
     let Attachments { tmpfs, copies, anonymous, anonymous_options, shm_bytes, read_only_root, .. } =
         attachments.own_mounts();

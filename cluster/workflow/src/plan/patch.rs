@@ -234,7 +234,7 @@ impl<'a> Template<'a> {
         let parts = parts.into_iter().filter(|(_, part)| *part != json!({}));
         let mut patch = Value::Object(parts.map(|(name, part)| (name.to_owned(), part)).collect());
         if is_unchanged && root::changes_program(&patch) {
-            // Its init may be too old for the change. With the name of its kernel, it gets the newest import.
+            // With the name of its kernel it gets the newest import, as a VM that is replaced does.
             let fields = patch.as_object_mut().map(|parts| parts.entry("spec").or_insert_with(|| json!({})));
             if let Some(Value::Object(fields)) = fields {
                 fields.insert("kernel".into(), json!(spec.kernel));

@@ -50,7 +50,7 @@ pub async fn to_shared(
     let converted = async {
         for vm in &users {
             guest::stop(context, vm).await?;
-            // Its init may be too old for a shared volume.
+            // Its kernel may lack the modules for a shared volume, which the newest import has.
             guest::update(context, vm, json!({ "spec": { "kernel": vm.spec.kernel } })).await?;
         }
         let copier = client.create_stopped_vm(project, &copier(&name, volume, model)?).await?;
