@@ -15,9 +15,9 @@ use openraft::{EntryPayload, Raft};
 use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 
 use super::Consensus;
-use super::db::Db;
+use super::db::{Db, io_error};
 use super::heartbeat::{electorate, entry_id};
-use super::log_store::{LogError, LogStore, io_error};
+use super::log_store::{LogError, LogStore};
 use super::state_store::StateStore;
 use super::storage::blocking;
 use super::types::{LogId, SnapshotMeta, Types, Vote};

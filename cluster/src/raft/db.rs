@@ -8,8 +8,6 @@ use blixard_util::locks::ignore_poison;
 use redb::{Database, DatabaseError, ReadTransaction, ReadableDatabase, StorageBackend, WriteTransaction};
 use tokio::sync::oneshot;
 
-use super::log_store::io_error;
-
 /// An open database. It is closed when its last owner drops it.
 pub(super) struct Db {
     // Dropped before `_open`, so that the file is free when waiting tasks are notified.
@@ -90,4 +88,8 @@ pub(super) fn is_damage(error: &redb::Error) -> bool {
 /// Like [`is_damage`], for an error that was caused by one of redb.
 pub(super) fn is_caused_by_damage(error: &io::Error) -> bool {
     error.get_ref().and_then(|cause| cause.downcast_ref::<redb::Error>()).is_some_and(is_damage)
+}
+
+pub(super) fn io_error(error: impl Into<redb::Error>) -> io::Error {
+    io::Error::other(error.into())
 }

@@ -5,7 +5,7 @@
 //! * [`journal`]: makes the log durable between two commits of its database
 //! * [`log_store`]: log and vote, with one flush for many proposals
 //! * `log_queue`: bounds what waits for that flush
-//! * `log_size`: takes snapshots and cuts the log by its size in bytes
+//! * `log_size`, `log_limit`: takes snapshots and cuts the log by its size in bytes
 //! * `state_store`: applies entries to the state, and stores it in redb
 //! * `snapshot_data`: the records of a snapshot, as they are read and sent
 //! * [`storage`]: where log and state are stored, and how disk work is run
@@ -37,9 +37,11 @@ mod change_file;
 pub mod codec;
 mod db;
 mod event_file;
+pub(crate) mod file_names;
 mod heartbeat;
 pub(crate) mod history;
 pub mod journal;
+mod log_limit;
 mod log_queue;
 mod log_size;
 pub mod log_store;
@@ -96,6 +98,8 @@ use crate::state::NodeId;
 use crate::tuning::Live;
 use crate::watch;
 
+/// No other member is ahead of the remaining one by this many entries or terms.
+const AHEAD_MAX: u64 = 1 << 32;
 /// Number of the node that creates a cluster.
 pub(crate) const FIRST_NODE: NodeId = 1;
 /// Default time after which a voter stands for election when it does not hear the leader, in milliseconds.
@@ -401,7 +405,7 @@ impl Consensus {
             elect.map_err(|e| failed("stand for election")(e.to_string()))?;
         }
         raft.runtime_config().elect(true);
-        tokio::spawn(log_size::limit(raft.clone(), sizes, storage.log_bytes_max(), replica.revisions()));
+        tokio::spawn(log_limit::limit(raft.clone(), sizes, storage.log_bytes_max(), replica.revisions()));
         let closing = Arc::new(Mutex::new(vec![log_closed, state_closed]));
         let pulse = Arc::new(Pulse::new(clock.boottime_ms()));
         let later = watch::Sender::new(0);

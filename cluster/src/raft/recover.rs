@@ -20,7 +20,6 @@ use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
 use openraft::vote::{RaftLeaderId, RaftVote};
 use openraft::{BasicNode, LogId as RaftLogId, Membership};
 
-use super::ConsensusError;
 use super::archive::Replayed;
 use super::log_store::LogStore;
 use super::snapshot_data::{SnapshotData, Spool, put_record};
@@ -28,12 +27,11 @@ use super::state_store::StateStore;
 use super::storage::{Folder, Storage};
 use super::types::{LeaderId, LogId, SnapshotMeta, Vote};
 use super::vault::Vault;
+use super::{AHEAD_MAX, ConsensusError};
 use crate::clock::{self, Clock};
 use crate::state::upgrade::{handover, is_old};
 use crate::state::{Command, MemberCommand, NodeId, Proposal, State};
 
-/// No other member is ahead of the remaining one by this many entries or terms.
-pub(super) const AHEAD_MAX: u64 = 1 << 32;
 /// Records of a backup that are encoded at a time.
 const RECORDS_AT_ONCE: usize = 256;
 

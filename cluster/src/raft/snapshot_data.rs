@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use redb::{ReadTransaction, ReadableTable, TableDefinition};
 
-use super::log_store::io_error;
+use super::db::io_error;
 use super::vault::Vault;
 use crate::auth::cipher::Cipher;
 

@@ -23,11 +23,12 @@ use redb::{Database, Durability, ReadTransaction, ReadableDatabase, ReadableTabl
 use serde::de::DeserializeOwned;
 
 pub(super) use self::upgrade::WeakStore;
-use super::db::{self, Closed, Db};
-use super::log_store::{io_error, missing_after};
+use super::db::{self, Closed, Db, io_error};
+use super::file_names;
+use super::log_store::missing_after;
 use super::replica::Replica;
 use super::snapshot_data::{RECORDS, SnapshotData};
-use super::storage::{self, Storage, blocking, blocking_here};
+use super::storage::{Storage, blocking, blocking_here};
 use super::types::{Applied, Entry, LogId, SnapshotMeta, StoredMembership, Types};
 use super::upgrade::levels::{self, UnknownLevel};
 use super::vault::Vault;
@@ -151,7 +152,7 @@ impl StateStore {
     /// See [`StateError`].
     pub fn open(storage: &dyn Storage, clock: Clock) -> Result<(Self, Closed), StateError> {
         let opened = |error: redb::Error| StateError::Open(Box::new(error));
-        let db = storage.open(storage::STATE, CACHE_BYTES).map_err(|e| opened(e.into()))?;
+        let db = storage.open(file_names::STATE, CACHE_BYTES).map_err(|e| opened(e.into()))?;
         let found = prepare(&db).map_err(opened)?;
         if found > SCHEMA_VERSION {
             return Err(StateError::Newer { found });

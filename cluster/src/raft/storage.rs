@@ -12,6 +12,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::ConsensusError;
 pub use super::db::open as open_database;
+pub use super::file_names::{LOG, STATE};
 use super::log_store::Writer;
 use super::reserved::Reserved;
 use super::vault::Vault;
@@ -27,10 +28,6 @@ const JOURNAL_BYTES: usize = 4 << 20;
 /// about 128 MiB, and not the 2 GiB of 2,000 such entries. Usual entries have a few KiB, and reach the limit
 /// of their number first.
 const LOG_BYTES_MAX: u64 = 64 * BODY_BYTES_MAX as u64;
-/// Name of the log's database.
-pub const LOG: &str = "log.redb";
-/// Name of the state's database.
-pub const STATE: &str = "state.redb";
 
 /// The storage of a member.
 pub trait Storage: Send + Sync {

@@ -11,7 +11,7 @@ use blixard_api::state_backup::Period;
 use serde::{Deserialize, Serialize};
 
 use super::frames::{self, Frames};
-use crate::raft::recover::AHEAD_MAX;
+use crate::raft::AHEAD_MAX;
 use crate::raft::types::LogId;
 use crate::state::NodeId;
 

@@ -14,7 +14,6 @@ use blixard_api::image::PullProgress;
 use blixard_images::Reserve;
 use futures::FutureExt;
 use ring::digest::{Context, SHA256};
-use serde::{Deserialize, Serialize};
 use tempfile::TempPath;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
@@ -23,6 +22,7 @@ use tokio::time::Instant;
 use super::frame::{self, Kind};
 use super::pieces::{self, Fetch, Member, Outcome};
 use super::senders::{first_sender, ranked};
+use super::transfer::{Begin, End, check_room, in_time, send_request, wrong};
 use crate::images::blobs::{BlobStore, digest_of, hashed};
 use crate::images::import::FREE_BYTES_MIN;
 use crate::images::pieces::list::PIECE_BYTES;
@@ -35,22 +35,10 @@ use crate::watch;
 
 /// Size of a part in bytes.
 const PART_BYTES: usize = 256 << 10;
-/// Longest wait for the next part.
-const PART_MAX: Duration = Duration::from_secs(10);
 /// Lowest rate of a member, in bytes per second. Another member may be faster.
 const RATE_MIN: u64 = 64 << 10;
 /// How much longer than at this rate a transfer may take.
 const DELAY_MAX: Duration = Duration::from_secs(60);
-
-/// A request for content.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Begin {
-    /// Digest of the content.
-    pub digest: Digest,
-    /// Asks for pieces of content of this size, instead of the whole. Older members ignore it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pieces_of_bytes: Option<u64>,
-}
 
 /// Limits how many members get content at a time.
 pub(super) struct Places {
@@ -63,26 +51,6 @@ impl Default for Places {
     fn default() -> Self {
         Self { whole: Semaphore::new(8), pieces: pieces::Uplink::default() }
     }
-}
-
-/// The end of a transfer.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum End {
-    /// All of the content was sent.
-    Whole,
-    /// The member does not have the content.
-    Missing,
-    /// It sends pieces to too many others.
-    Busy,
-}
-
-pub(super) fn wrong(text: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, text)
-}
-
-pub(super) async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    tokio::time::timeout(PART_MAX, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 fn next_part(mut file: File) -> io::Result<(File, Vec<u8>)> {
@@ -195,22 +163,6 @@ async fn copy_from_agent(blob: BlobRef, blobs: &BlobStore) -> bool {
             false
         }
     }
-}
-
-pub(super) async fn send_request(stream: &mut (impl AsyncWrite + Unpin), begin: &Begin) -> io::Result<()> {
-    in_time(frame::write(stream, Kind::ContentBegin, 0, &serde_json::to_vec(begin)?)).await
-}
-
-/// Makes room for this many bytes, or fails.
-pub(super) async fn check_room(blobs: &BlobStore, bytes: u64) -> io::Result<()> {
-    blobs.make_room(bytes.saturating_add(FREE_BYTES_MIN)).await;
-    let free = blobs.free_bytes().unwrap_or(u64::MAX);
-    if free < bytes.saturating_add(FREE_BYTES_MIN) {
-        let text =
-            format!("{free} free bytes are too few for {bytes} bytes and the room that must stay free");
-        return Err(io::Error::new(io::ErrorKind::StorageFull, text));
-    }
-    Ok(())
 }
 
 /// Asks whether the other member has the content, without reading more than its beginning.
@@ -354,6 +306,7 @@ mod tests {
     use sha2::{Digest as _, Sha256};
 
     use super::*;
+    use crate::raft::peer::transfer::PART_MAX;
 
     fn store(folder: &Path, contents: &[&[u8]]) -> (BlobStore, Vec<BlobRef>) {
         let store = BlobStore::open_at(folder).unwrap();

@@ -24,6 +24,7 @@ mod priority;
 mod senders;
 pub mod server;
 pub mod snapshot;
+mod transfer;
 
 use std::any::Any;
 use std::collections::BTreeMap;

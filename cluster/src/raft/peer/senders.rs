@@ -5,7 +5,6 @@ use std::io;
 
 use blixard_agent_api::BlobRef;
 
-use super::pieces::Member;
 use crate::resilience::{BreakerSettings, Breakers};
 use crate::state::{NodeId, NodeStatus, State};
 
@@ -76,6 +75,19 @@ pub(super) async fn first_sender<F: Future<Output = io::Result<bool>>>(
         }
     }
     Err(last)
+}
+
+/// Another member.
+#[derive(Debug, Clone)]
+pub(in crate::raft::peer) struct Member {
+    pub node: NodeId,
+    pub name: String,
+    /// It is in the zone of this node.
+    pub is_near: bool,
+    /// It keeps or needs the content.
+    pub is_likely: bool,
+    /// It is suspected or down, so it is asked only when no other member is left.
+    pub is_doubtful: bool,
 }
 
 #[cfg(test)]

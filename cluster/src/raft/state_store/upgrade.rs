@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use super::{CACHE_BYTES, META, RECORDS, SCHEMA, SCHEMA_VERSION, Shared, StateStore, io_error};
-use crate::raft::storage::{self, blocking};
-use crate::raft::vault::upgrade;
+use crate::raft::file_names;
+use crate::raft::storage::blocking;
+use crate::raft::upgrade::rewrite;
 
 /// A handle that does not keep the database open.
 pub(in crate::raft) struct WeakStore(pub(super) Weak<Shared>);
@@ -32,7 +33,7 @@ impl Shared {
         self.write(&writing, false)
             .inspect_err(|error| self.pending().failed = Some(io::Error::other(error.to_string())))?;
         self.replica.rewrite_changes()?;
-        upgrade::rewrite(&self.db, (folder, storage::STATE), CACHE_BYTES, &self.writes, |copying| {
+        rewrite::rewrite(&self.db, (folder, file_names::STATE), CACHE_BYTES, &self.writes, |copying| {
             copying.table(RECORDS, |record| self.vault.seal(record).map(Cow::into_owned))?;
             copying.table(META, Ok)?;
             let mut meta = copying.to.open_table(META).map_err(io_error)?;

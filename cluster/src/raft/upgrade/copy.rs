@@ -6,7 +6,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::raft::{Consensus, ConsensusError, storage};
+use crate::raft::{Consensus, ConsensusError, file_names};
 use crate::state::feature_level;
 
 /// The file with the level of the program that has last opened the folder. Older releases have none.
@@ -29,7 +29,7 @@ pub(crate) fn keep(folder: &Path) -> Result<(), ConsensusError> {
         return Ok(());
     }
     let keep = || {
-        if folder.join(storage::STATE).exists() {
+        if folder.join(file_names::STATE).exists() {
             replace_copy(folder)?;
         }
         crate::auth::identity::replace(&folder.join(MARK), &format!("{}\n", feature_level()))

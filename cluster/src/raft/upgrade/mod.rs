@@ -7,6 +7,7 @@
 mod conversion;
 pub(crate) mod copy;
 pub(super) mod levels;
+pub(crate) mod rewrite;
 
 pub(super) use self::conversion::Format;
 pub use self::conversion::{RAISE_AFTER, run};

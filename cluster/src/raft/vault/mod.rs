@@ -23,7 +23,7 @@ use blixard_util::locks::ignore_poison;
 
 use self::format::Parts;
 use self::keyring::{DataKey, FILE, Keyring, Stored};
-use super::storage;
+use super::file_names;
 use crate::auth::secret_keys;
 
 /// Why the keys of the stored values are not available.
@@ -68,7 +68,7 @@ impl Vault {
         Ok(Self {
             is_on: stored.is_some().into(),
             keyring: Some(Mutex::new(Keyring::open(folder, stored)?)),
-            has_plain_text: folder.join(storage::LOG).exists().into(),
+            has_plain_text: folder.join(file_names::LOG).exists().into(),
             discards: false,
         })
     }
@@ -110,7 +110,7 @@ impl Vault {
     /// Whether this folder has a log and a state that may contain values in plain text.
     pub(crate) fn may_have_plain_text(folder: &Path) -> bool {
         let is_complete = || Stored::read(folder).ok().flatten().is_some_and(|stored| stored.is_complete);
-        folder.join(storage::STATE).exists() && !is_complete()
+        folder.join(file_names::STATE).exists() && !is_complete()
     }
 
     fn keyring(&self) -> Option<MutexGuard<'_, Keyring>> {

@@ -8,7 +8,8 @@ use blixard_vmm_api::health::HealthState;
 
 use crate::auth::certificate::validity;
 use crate::host::local::{Host, Link};
-use crate::raft::storage::{JOURNAL, LOG, STATE};
+use crate::raft::file_names::{LOG, STATE};
+use crate::raft::storage::JOURNAL;
 use crate::resilience::BreakerState;
 use crate::service::Api;
 use crate::state::{NodeStatus, State};

@@ -24,8 +24,8 @@ use super::plan::Plan;
 use crate::images::blobs::BlobStore;
 use crate::images::pieces::{Partial, list};
 use crate::raft::peer::Stream;
-use crate::raft::peer::content::{check_room, in_time};
-use crate::raft::peer::senders::{KIND, nobody_has_it};
+use crate::raft::peer::senders::{KIND, Member, nobody_has_it};
+use crate::raft::peer::transfer::{check_room, in_time};
 use crate::raft::storage::blocking;
 use crate::resilience::{Attempt, BreakerSettings, Breakers};
 use crate::state::NodeId;
@@ -41,19 +41,6 @@ const LOOK: Duration = Duration::from_millis(100);
 const BUSY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a copy that does not advance waits for busy members.
 const BUSY_MAX: Duration = Duration::from_secs(60);
-
-/// Another member.
-#[derive(Debug, Clone)]
-pub(in crate::raft::peer) struct Member {
-    pub node: NodeId,
-    pub name: String,
-    /// It is in the zone of this node.
-    pub is_near: bool,
-    /// It keeps or needs the content.
-    pub is_likely: bool,
-    /// It is suspected or down, so it is asked only when no other member is left.
-    pub is_doubtful: bool,
-}
 
 /// How a copy has ended.
 #[derive(Debug)]

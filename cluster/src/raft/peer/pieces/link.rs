@@ -17,8 +17,8 @@ use super::plan::Plan;
 use super::window::Window;
 use super::{Offer, Pace, frames};
 use crate::images::pieces::{Partial, list};
-use crate::raft::peer::content::{Begin, End, in_time, send_request, wrong};
 use crate::raft::peer::frame::{self, Frame, Kind};
+use crate::raft::peer::transfer::{Begin, End, in_time, send_request, wrong};
 use crate::state::NodeId;
 use crate::watch;
 

@@ -27,11 +27,12 @@ use futures::{Stream, stream};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncRead;
 
-pub(super) use self::fetch::{Fetch, Member, Outcome};
+pub(super) use self::fetch::{Fetch, Outcome};
 pub(super) use self::pace::Pace;
 pub(super) use self::serve::serve;
 pub(super) use self::uplink::Uplink;
 use super::frame::{self, Frame};
+pub(super) use super::senders::Member;
 
 /// Most bytes of one want.
 const WANT_BYTES_MAX: u64 = 256 << 10;

@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use super::{Offer, Uplink, WANT_BYTES_MAX, frames};
 use crate::images::blobs::BlobStore;
 use crate::images::pieces::{Holding, Source};
-use crate::raft::peer::content::{End, in_time, wrong};
 use crate::raft::peer::frame::{self, Frame, Kind};
+use crate::raft::peer::transfer::{End, in_time, wrong};
 use crate::raft::storage::blocking;
 
 /// Most entries, and most pieces, of one offer.
