@@ -2,9 +2,9 @@
 //! of groups by failure domain. The view is updated VM by VM. A clone shares all nodes and groups, and costs
 //! as much as copying a few thousand pointers, so any number of planners can work on snapshots.
 
+use core::hash::Hasher;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::hash::Hasher;
 use std::sync::Arc;
 
 use blixard_api::VmId;

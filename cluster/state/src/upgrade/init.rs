@@ -1,6 +1,6 @@
-//! Hosts with the last release boot a guest with the init that has imported its kernel, and older inits ignore
-//! what they do not know. So until the upgrade is finished, a VM that needs a newer init is refused with such
-//! a kernel, exactly as that release refuses it.
+//! Hosts with the last release boot a guest with the init that has imported its kernel, and older inits
+//! ignore what they do not know. So until the upgrade is finished, a VM that needs a newer init is refused
+//! with such a kernel, exactly as that release refuses it.
 
 use blixard_agent_api::BlobRef;
 use blixard_api::attachments::Attachments;

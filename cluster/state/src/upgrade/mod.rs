@@ -2,7 +2,7 @@
 //!
 //! | level of the cluster | its members | here |
 //! |---|---|---|
-//! | 8 to 17: *old* | serve nothing | the leader [converts](convert) its state, and [hands it over](handover) |
+//! | 8 to 17: *old* | serve nothing | the leader [converts](convert) its state for a [`handover`] |
 //! | 18 | may still run the last release | [`check`] refuses what that release does not know |
 //! | 19 | all run this program | nothing |
 

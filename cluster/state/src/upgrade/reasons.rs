@@ -1,5 +1,5 @@
-//! Releases record reasons only as sentences, and the last one must be able to read the log during an upgrade.
-//! These are their sentences, which never change.
+//! Releases record reasons only as sentences, and the last one must be able to read the log during an
+//! upgrade. These are their sentences, which never change.
 
 use blixard_agent_api::report::ReasonKind;
 
