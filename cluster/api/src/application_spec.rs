@@ -25,7 +25,7 @@ pub const FILES: &str = "blixard.files";
 pub const FILES_AWAITED: &str = "awaited";
 /// The value of [`FILES`] while it is unknown whether the workload has started.
 pub const FILES_INCOMPLETE: &str = "incomplete";
-/// Label with the highest [`DiskData`] that a VM has had. Older versions did not set it, so a VM without it
+/// Label with the highest [`DiskData`] that a VM has had. Not every stored VM has it. One without it
 /// may have any data.
 pub const DATA: &str = "blixard.data";
 /// Label of a VM that has its writable folders and anonymous volumes on named volumes.

@@ -143,7 +143,7 @@ impl Client {
     /// Creates a VM without starting it.
     ///
     /// # Errors
-    /// As [`create_vm`](Self::create_vm). An older node or cluster refuses and creates nothing.
+    /// As [`create_vm`](Self::create_vm).
     pub async fn create_stopped_vm(&self, project: &str, vm: &CreateVm) -> Result<VmView, ClientError> {
         let request = endpoint::CreateVm.at([project]).flag("stopped", true).for_real();
         self.call(request.new_vm(vm)?).await

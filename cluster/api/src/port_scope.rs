@@ -1,7 +1,7 @@
 //! The nodes on which a published port answers.
 //!
 //! An absent scope has two meanings. In a request, the port keeps the scope that it has, and a new port
-//! gets the default. In a stored VM or job it means `host`, as for all ports of released versions.
+//! gets the default. In a stored VM or job it means `host`.
 
 use std::str::FromStr;
 

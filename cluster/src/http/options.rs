@@ -394,7 +394,7 @@ fn volume_wait(parameters: &Parameters) -> Result<Option<Duration>, Failure> {
     Ok(waits.then_some(Duration::from_millis(time)))
 }
 
-/// The kinds that a request asks for. The default is VMs, because older clients cannot read other events.
+/// The kinds that a request asks for. The default is VMs, because not every client can read other events.
 fn kinds(parameters: &Parameters) -> Result<BTreeSet<Kind>, Failure> {
     let text = parameters.text("kinds")?.unwrap_or(Kind::Vm.name());
     if text == "all" {

@@ -214,7 +214,7 @@ fn the_output_of_a_workload_is_separate_from_the_console() {
     console.write_all(b"kernel\n").unwrap();
     agent.set_log(vm, console);
     let logs = |query: &str| node.get(&format!("{VMS}/a:logs{query}"));
-    assert_eq!(logs("").text(), "kernel\n", "an older agent");
+    assert_eq!(logs("").text(), "kernel\n", "the VMM records no output");
     assert_eq!(logs("?stream=stdout").status, 409);
 
     let output = tempfile::tempfile().unwrap();

@@ -116,7 +116,7 @@ impl Client {
     /// announcement.
     ///
     /// # Errors
-    /// See [`ClientError`]; 404, 409 below feature level 11, 422.
+    /// See [`ClientError`]; 404, 422.
     pub async fn announce_reboot(&self, name: &str, for_ms: u64) -> Result<NodeView, ClientError> {
         self.call(endpoint::AnnounceNodeReboot.at([name]).json(&RebootNode { for_ms })).await
     }

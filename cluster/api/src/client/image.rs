@@ -131,7 +131,7 @@ impl Client {
     /// Imports the kernel that is installed in an image, so that its VMs start with it.
     ///
     /// # Errors
-    /// See [`ClientError`]; 404, 409 if the image is called `default` or the feature level is too low, 422 if
+    /// See [`ClientError`]; 404, 409 if the image is called `default`, 422 if
     /// it has no kernel that can be used.
     pub async fn import_kernel_of(&self, image: &str) -> Result<KernelView, ClientError> {
         self.call(endpoint::ImportImageKernel.at([image]).within(KERNEL_TIME)).await

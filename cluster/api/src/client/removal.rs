@@ -11,7 +11,7 @@ impl Client {
     /// Removes a VM, also a running one, and leaves a kept disk. Returns before the VM is gone.
     ///
     /// # Errors
-    /// See [`ClientError`]; 404. An older node or cluster refuses and removes nothing.
+    /// See [`ClientError`]; 404.
     pub async fn delete_vm_keeping_disk(
         &self,
         project: &str,

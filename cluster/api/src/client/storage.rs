@@ -8,7 +8,7 @@ impl Client {
     /// Returns the default storage of a project, or without one that of the cluster.
     ///
     /// # Errors
-    /// See [`ClientError`]; 404 from an older node.
+    /// See [`ClientError`].
     pub async fn default_storage(&self, project: Option<&str>) -> Result<StorageDefaults, ClientError> {
         match project {
             Some(project) => self.call(endpoint::GetDefaultStorage.at([project])).await,

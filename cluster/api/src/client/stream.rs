@@ -75,7 +75,7 @@ impl Watch {
         Self { host, after, kinds: None, lines: None, pauses: Pauses::default() }
     }
 
-    /// Watches these kinds of resources instead of VMs. A node of an older release refuses that with 422.
+    /// Watches these kinds of resources instead of VMs.
     #[must_use]
     pub fn kinds(self, kinds: &[Kind]) -> Self {
         let names: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();

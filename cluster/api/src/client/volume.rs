@@ -109,7 +109,7 @@ impl Client {
     /// Like [`Self::export_volume`], in this format.
     ///
     /// # Errors
-    /// See [`Self::export_volume`]; 422 from an older node.
+    /// See [`Self::export_volume`].
     pub async fn export_volume_as(
         &self,
         project: &str,

@@ -44,7 +44,7 @@ impl Client {
     /// Returns the output of a VM.
     ///
     /// # Errors
-    /// See [`ClientError`]; 404, 409 if there is no such stream. An older node refuses times with 422.
+    /// See [`ClientError`]; 404, 409 if there is no such stream.
     pub async fn logs(
         &self,
         project: &str,

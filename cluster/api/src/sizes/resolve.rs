@@ -43,7 +43,7 @@ impl VmSpec {
         }
     }
 
-    /// Older versions did not record the defaults. They were the values that this specification still has.
+    /// Without a record of the defaults, they are the values that this specification has.
     fn defaults_of(&self, known: &Self) -> Sizes {
         if !known.default_sizes.is_empty() {
             return known.default_sizes;

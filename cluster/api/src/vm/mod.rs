@@ -3,5 +3,7 @@
 mod request;
 mod view;
 
-pub use self::request::{CloudInit, CreateVm, ForkVm, RestoreVm, StartVm, Stdio, StopVm, VmSpec, grace_default};
+pub use self::request::{
+    CloudInit, CreateVm, ForkVm, RestoreVm, StartVm, Stdio, StopVm, VmSpec, grace_default,
+};
 pub use self::view::{Desired, NO_DISK, Phase, ReasonCode, RunningConfig, Timing, UnknownState, VmView};

@@ -1,15 +1,15 @@
 //! What users ask for.
 
-use std::collections::{BTreeMap};
+use std::collections::BTreeMap;
 
-use blixard_vmm_api::process::{ProcessSettings};
-use blixard_vmm_api::{VmId};
+use blixard_vmm_api::VmId;
+use blixard_vmm_api::process::ProcessSettings;
 use serde::{Deserialize, Serialize};
 
-use crate::attachments::{Attachments};
+use crate::attachments::Attachments;
 use crate::expiry::{AutoRemove, Expiry};
-use crate::health::{HealthSpec};
-use crate::outbound::{ForkOutbound};
+use crate::health::HealthSpec;
+use crate::outbound::ForkOutbound;
 use crate::placement::{Placement, Restart};
 use crate::sizes::{Sizes, Unstated};
 use crate::tolerant::{UnknownName, open_enum};

@@ -1,17 +1,17 @@
 //! What the API reports.
 
-use std::net::{IpAddr};
+use std::net::IpAddr;
 
-use blixard_vmm_api::control::{BootTimes};
-use blixard_vmm_api::guest::{WorkloadExit};
+use blixard_vmm_api::control::BootTimes;
+use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::{ExitReason, VmId};
 use serde::{Deserialize, Serialize};
 
 use super::request::VmSpec;
 use crate::attachments::{Attachments, Mount};
-use crate::health::{Health};
+use crate::health::Health;
 use crate::moves::{Inactive, Migration};
-use crate::secret::{SecretUse};
+use crate::secret::SecretUse;
 use crate::tolerant::{UnknownName, open_enum};
 
 /// A VM as the API reports it.

@@ -1,6 +1,6 @@
-//! Refuses a copy or restore of a compose service's disk that would silently lack its data. A backup script may
-//! expect folders and anonymous volumes on that disk, and handle nothing else. Also refuses a
-//! restore that would leave a VM with an old disk and new volumes.
+//! Refuses a copy or restore of a compose service's disk that would silently lack its data. A backup script
+//! may expect folders and anonymous volumes on that disk, and handle nothing else. Also refuses a restore
+//! that would leave a VM with an old disk and new volumes.
 
 use std::collections::BTreeSet;
 

@@ -5,7 +5,7 @@ use blixard_api::removal::KeepDisk;
 use blixard_api::upgrade::spelling;
 use blixard_api::vm::Desired;
 
-use crate::{NodeStatus, Outcome, State, VmRecord, upgrade};
+use crate::{NodeStatus, Outcome, State, VmRecord};
 
 /// Why a VM would go to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,11 +108,6 @@ impl State {
             Some(node) if node.drain_grace_ms.is_some() => Cause::Drain,
             _ => Cause::Trouble,
         }
-    }
-
-    /// Whether all members know the command that preempts this VM.
-    pub fn may_preempt(&self, vm: &VmRecord) -> bool {
-        vm.spec.placement.on_node_loss == OnNodeLoss::Restart || upgrade::is_finished(self)
     }
 
     pub(crate) fn note_given_disk(&mut self, vm: VmRecord) -> Outcome {

@@ -69,7 +69,7 @@ fn a_preempted_vm_moves_only_when_its_node_is_lost() {
 fn a_vm_with_a_disk_stays_on_a_node_that_refuses_its_start() {
     let mut cluster = running();
     let vm = cluster.state.vm(id(1)).unwrap();
-    assert!(!cluster.state.goes_elsewhere(vm, 1) && cluster.state.may_preempt(vm));
+    assert!(!cluster.state.goes_elsewhere(vm, 1));
     assert_eq!(cluster.vm(change(VmChange::Refused { start: 1 })).upkeep.leaving, None);
 }
 
