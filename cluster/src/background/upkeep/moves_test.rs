@@ -176,22 +176,26 @@ fn the_plan_of_a_drain_counts_the_room_and_the_groups_of_all_its_vms() {
 }
 
 #[test]
-fn a_drain_evicts_as_before_only_if_no_other_agent_has_moves() {
-    for others in [0, 1] {
-        let mut scene = Scene::new(3);
-        for node in 2..=3 - others {
-            scene.run(Command::Node { node, change: NodeChange::Mobility { has_moves: false, cpu: None } });
-        }
-        scene.start(1, 3, |spec| spec.memory_mib = 1024);
-        scene.start(2, 1, |_| ());
-        scene.drain(1);
+fn a_drained_vm_does_not_keep_itself_out_of_its_zone() {
+    let mut scene = Scene::new(2);
+    scene.start(1, 1, |spec| spec.placement.anti_affinity = vec!["web:zone".parse().unwrap()]);
+    scene.drain(1);
+    assert_eq!(scene.only_move(0).to, 2);
+}
+
+#[test]
+fn a_drain_waits_until_its_node_and_one_target_have_heard_from_their_agents() {
+    let mut scene = Scene::new(1);
+    scene.cluster = super::tests::cluster(2);
+    scene.start(1, 1, |_| ());
+    scene.drain(1);
+    for node in 1..=2 {
+        let name = scene.cluster.state.node(node).unwrap().name.clone();
+        assert_eq!(scene.plan(), [Err(Stay::Unreported(name))]);
         assert_eq!(scene.round(0), []);
-        assert_eq!(
-            scene.vm(2).upkeep.leaving.is_some(),
-            others == 0,
-            "node 2 has room, but would lose the disk"
-        );
+        scene.run(mobile(node));
     }
+    assert_eq!(scene.only_move(0).to, 2);
 }
 
 #[test]
