@@ -10,11 +10,18 @@ use tokio::time::Instant;
 use super::*;
 use crate::host::arrivals::Arrivals;
 use crate::host::preparations::Preparations;
-use crate::state::testing::{Cluster, create, id};
+use crate::state::testing::{Cluster, create, id, mobile};
 
 fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
     let ending = Selection::new(node, is_ending).update(state, None);
     super::news(state, node, report, report.vms.iter().collect(), &ending)
+}
+
+/// A cluster whose agent has reported before.
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::new(16);
+    cluster.run(mobile(1)).unwrap();
+    cluster
 }
 
 fn told(number: u128, start: u64, phase: AgentPhase) -> VmReport {
@@ -33,7 +40,7 @@ fn report(generation: u64, vms: Vec<VmReport>) -> HostReport {
 
 #[test]
 fn a_change_of_phase_is_replicated_once_and_usage_is_not() {
-    let mut cluster = Cluster::new(16);
+    let mut cluster = cluster();
     cluster.run(create(1, "a")).unwrap();
     let first = report(1, vec![told(1, 1, AgentPhase::Starting)]);
     let commands = news(&cluster.state, 1, &first);
@@ -52,7 +59,7 @@ fn a_change_of_phase_is_replicated_once_and_usage_is_not() {
 
 #[test]
 fn a_preparation_is_replicated_only_if_it_lasts_or_has_a_reason() {
-    let mut cluster = Cluster::new(16);
+    let mut cluster = cluster();
     cluster.run(create(1, "a")).unwrap();
     cluster.run(create(2, "b")).unwrap();
     let (mut preparations, begin) = (Preparations::default(), Instant::now());
@@ -72,7 +79,7 @@ fn a_preparation_is_replicated_only_if_it_lasts_or_has_a_reason() {
 
 #[test]
 fn the_reason_of_a_failure_is_replicated() {
-    let mut cluster = Cluster::new(16);
+    let mut cluster = cluster();
     cluster.run(create(1, "a")).unwrap();
     let mut vm = told(1, 1, AgentPhase::Failed);
     vm.reason = Some("x".repeat(10_000));
@@ -83,7 +90,7 @@ fn the_reason_of_a_failure_is_replicated() {
 
 #[test]
 fn a_deleted_vm_is_forgotten_when_a_report_about_a_newer_plan_does_not_contain_it() {
-    let mut cluster = Cluster::new(16);
+    let mut cluster = cluster();
     cluster.run(create(1, "a")).unwrap();
     let gone = cluster.vm(Command::DeleteVm { id: id(1), force: true, if_generation: None });
     let forget = [Command::ForgetVm { id: id(1), epoch: 1 }];
@@ -96,7 +103,7 @@ fn a_deleted_vm_is_forgotten_when_a_report_about_a_newer_plan_does_not_contain_i
 #[test]
 fn missing_images_are_replicated_once_and_other_missing_content_is_not() {
     use crate::state::testing::blob;
-    let mut cluster = Cluster::new(16);
+    let mut cluster = cluster();
     let lacking = HostReport { missing: vec![blob(2), blob(1)], ..report(1, vec![]) };
     let tells = |images| [Command::Node { node: 1, change: NodeChange::Lacks(images) }];
     assert_eq!(news(&cluster.state, 1, &lacking), tells(vec![blob(1).digest]), "number 2 is a kernel");
@@ -111,7 +118,7 @@ fn a_failure_is_replicated_once_although_the_stored_output_of_its_check_is_maske
         let health = Some(Health { state: HealthState::Unhealthy, output: output.into() });
         report(1, vec![VmReport { health, ..told(1, 1, AgentPhase::Failed) }])
     };
-    let mut cluster = Cluster::new(16);
+    let mut cluster = cluster();
     cluster.run(create(1, "a")).unwrap();
     cluster.run(news(&cluster.state, 1, &failed("***")).remove(0)).unwrap();
     assert_eq!(news(&cluster.state, 1, &failed("hunter2")), []);
@@ -123,7 +130,7 @@ fn changes_of_health_are_replicated_with_the_output_of_the_check() {
         let health = Some(Health { state, output: output.into() });
         report(1, vec![VmReport { health, ..told(1, 1, AgentPhase::Running) }])
     };
-    let mut cluster = Cluster::new(16);
+    let mut cluster = cluster();
     cluster.run(create(1, "a")).unwrap();
     let healthy = ill(HealthState::Healthy, "fine");
     let commands = news(&cluster.state, 1, &healthy);
@@ -138,7 +145,7 @@ fn changes_of_health_are_replicated_with_the_output_of_the_check() {
 
 #[test]
 fn a_report_without_it_confirms_the_deletion_of_a_stored_volume() {
-    let mut cluster = Cluster::new(16);
+    let mut cluster = cluster();
     crate::state::testing::storage(&mut cluster, "ceph", &[1]);
     let mut command = create(1, "a");
     let Command::CreateVm { spec, .. } = &mut command else { panic!() };
@@ -172,7 +179,7 @@ fn reports_about_the_pause_the_receiver_and_the_departed_vmm_are_not_replicated(
 
 #[test]
 fn the_progress_of_a_long_copy_is_recorded_for_the_vms_that_wait_for_it() {
-    let mut cluster = Cluster::new(16);
+    let mut cluster = cluster();
     cluster.run(create(1, "a")).unwrap();
     cluster.run(create(2, "b")).unwrap();
     let reason = Some("it waits for its image or kernel".to_owned());

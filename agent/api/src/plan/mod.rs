@@ -52,8 +52,8 @@ pub struct HostPlan {
     pub vms: Vec<VmPlan>,
     /// Content to keep or to request, in addition to what the VMs name.
     pub blobs: Vec<BlobRef>,
-    /// The cluster that this plan comes from: a random or otherwise unique number that never changes. An agent
-    /// that has VMs of another cluster refuses the plan.
+    /// The cluster that this plan comes from: a random or otherwise unique number that never changes. An
+    /// agent that has VMs of another cluster refuses the plan.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub cluster: u64,
     /// VMs and named volumes that a user removed: their volumes are deleted. Nothing else in a plan deletes a
