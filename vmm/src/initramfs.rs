@@ -1,5 +1,6 @@
 //! Assembles what the kernel unpacks as its first file system: the given initramfs, and then a `newc` cpio
-//! archive with init and its configuration (Linux Documentation/driver-api/early-userspace/buffer-format.rst).
+//! archive with init and its configuration (Linux
+//! Documentation/driver-api/early-userspace/buffer-format.rst).
 
 use std::fs::File;
 use std::ops::Range;

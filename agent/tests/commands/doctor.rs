@@ -226,6 +226,7 @@ fn the_table_has_each_fix_below_its_finding_and_only_a_bad_finding_is_a_failure(
     }
     let host = Host::new();
     install_vmm(&host, RUNS_LINUX);
+    host.write("init", "a program");
     let doctor = || {
         let mut command = host.command(&["--no-cgroup", "doctor"]);
         // SAFETY: the closure makes one system call and allocates nothing.

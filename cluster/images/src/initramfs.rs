@@ -38,8 +38,8 @@ pub(crate) fn is_module_name(name: &str) -> bool {
     plain && !name.starts_with('.') && name.ends_with(".ko") && name.len() <= 255
 }
 
-/// Writes the archive; the same input gives the same bytes. `modules` are in load order, uncompressed. An `init`
-/// is for a VMM that gets none.
+/// Writes the archive; the same input gives the same bytes. `modules` are in load order, uncompressed. An
+/// `init` is for a VMM that gets none.
 ///
 /// # Errors
 /// See [`InitramfsError`].

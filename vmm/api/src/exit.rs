@@ -9,7 +9,8 @@ use crate::guest::WorkloadExit;
 use crate::id::VmId;
 use crate::stats::FlightEvent;
 
-/// What precedes the words of a guest in a log. They may quote its command, so `doctor --report` cuts them off.
+/// What precedes the words of a guest in a log. They may quote its command, so `doctor --report` cuts
+/// them off.
 pub const FROM_GUEST: &str = "the guest reported";
 
 /// Why a VM ended.

@@ -1,5 +1,6 @@
 //! Frames of an exec stream: `kind u16 LE, 0 u16, length u32 LE, payload`, at most [`PAYLOAD_MAX`] bytes of
-//! payload. The second byte of the kind is 0, except that a refusal has its code there. A reader may ignore it.
+//! payload. The second byte of the kind is 0, except that a refusal has its code there. A reader may
+//! ignore it.
 
 use serde::{Deserialize, Serialize};
 
