@@ -57,7 +57,7 @@ pub fn convert(seed: u64, step: Step, victim: Victim) -> Result<(), String> {
         let host = run_vms(world, seed.is_multiple_of(2)).await?;
         let nodes: Vec<NodeId> = world.places.keys().copied().collect();
         let before = state(world)?;
-        // The last node lacks these entries in its log, and the others lack the newest in their stored states.
+        // The last node's log lacks these entries, and the others' stored states lack the newest.
         nodes.last().into_iter().for_each(|last| crash(world, *last));
         for number in 0..IMAGES {
             put_image(world, number).await?;

@@ -155,7 +155,7 @@ async fn rewrite(
     let vote = log.read_vote().await?;
     // The stored state may be older than the log, and nodes that joined since must be removed, too.
     let last = apply_log(log, state).await?;
-    // A run of an older program has moved the plan generations beyond those of the hosts, so none would count as newer.
+    // An older program has moved the plan generations beyond the hosts', so no host would count as newer.
     let own_vote = Vote::from_leader_id(LeaderId { term: last.leader_id.term, node_id: node }, false);
     let is_repeated = known.last_purged_log_id == Some(last) && vote == Some(own_vote);
     if is_repeated && is_old(&state.replica().state()) {

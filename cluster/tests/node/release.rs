@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use blixard_api::placement::{OnNodeLoss, Placement};
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
 
@@ -161,7 +162,9 @@ fn data_of_the_first_release_can_be_opened() {
     // The conversion changes each VM once, so that it waits for a lost node.
     for vm in said[VMS].as_array_mut().unwrap() {
         vm["generation"] = (vm["generation"].as_u64().unwrap() + 1).into();
-        vm["spec"]["placement"]["on_node_loss"] = "wait".into();
+        assert!(vm["spec"]["placement"].is_null());
+        let placement = Placement { on_node_loss: OnNodeLoss::Wait, ..Placement::default() };
+        vm["spec"]["placement"] = json!(placement);
     }
     assert_eq!(stored(&node), said);
     // The node also continues to work.

@@ -152,7 +152,12 @@ pub fn the_agent_gets_the_same_plan_and_guests_get_their_secrets(release: &str) 
     let (node, mut old) = (&opened.node, opened.json("plan.json"));
     let agent = SimAgent::start(&node.agent_socket(), Manner::Prompt).unwrap();
     let plan = agent.wait_for_plan(|plan| !plan.vms.is_empty()).unwrap();
+    let is_converted = node.get("/v1/cluster").json()["feature_level"] != 18;
     for vm in old["vms"].as_array_mut().unwrap() {
+        if is_converted {
+            // A VM that waits for a lost node does not freeze.
+            vm["on_lease_end"].take();
+        }
         // The agent stores `run` in another form, and the name servers depend on the machine.
         vm.as_object_mut().unwrap().retain(|key, _| key != "run" && key != "resolvers");
     }

@@ -49,14 +49,16 @@ fn get(host: u32, path: &str) -> (Option<String>, String) {
     (head.lines().find_map(|line| Some(line.strip_prefix("etag: ")?.to_owned())), body.into())
 }
 
+fn start_node(c: &Cluster, host: u32, options: &str) {
+    // By default, a node would remove the audit log after a year.
+    c.write(&format!("node-{host}.toml"), "retention.audit-days = 36500");
+    c.good(format!("mkdir -p {host}/run; cat /proc/sys/kernel/random/uuid >{host}/run/boot-id"));
+    c.start_with("node", host, &format!("--config node-{host}.toml {options}"));
+}
+
 /// Starts nodes without their agents, whose reports would change the state.
 fn start_nodes(c: &Cluster, hosts: &[u32]) {
-    // By default, a node would remove the audit log after a year.
-    c.write("node.toml", "retention.audit-days = 36500");
-    for &host in hosts {
-        c.good(format!("mkdir -p {host}/run; cat /proc/sys/kernel/random/uuid >{host}/run/boot-id"));
-        c.start_with("node", host, "--config node.toml");
-    }
+    hosts.iter().for_each(|host| start_node(c, *host, ""));
     hosts.iter().for_each(|host| c.on(*host).catch_up());
 }
 
@@ -145,8 +147,8 @@ fn nodes_whose_states_end_at_different_entries_agree_at_level_17(c: &Cluster) {
 
 fn a_node_with_an_old_state_says_what_it_waits_for_and_keeps_a_copy_for_a_week(c: &Cluster) {
     unpack(c, "level-17", "");
-    c.good("cp -a 1/node/raft old; mkdir -p 1/run");
-    c.start("node", 1);
+    c.good("cp -a 1/node/raft old");
+    start_node(c, 1, "");
     c.until("blixard ps 2>&1 | grep 'has converted the state.*no leader'");
     c.kill("node", 1);
     start_nodes(c, &[1, 2, 3]);
@@ -164,11 +166,9 @@ fn a_node_with_an_old_state_says_what_it_waits_for_and_keeps_a_copy_for_a_week(c
 fn a_node_with_an_old_state_gets_that_of_a_leader_which_has_raised_its_level(c: &Cluster) {
     unpack(c, "raised", "");
     // Only n3 has stored a state of level 18.
-    c.write("node.toml", "retention.audit-days = 36500");
-    c.good("mkdir -p 1/run 3/run");
-    c.start_with("node", 3, "--config node.toml");
+    start_node(c, 3, "");
     c.until("[ -S 3/api.sock ]");
-    c.start_with("node", 1, "--config node.toml --election-timeout 2000");
+    start_node(c, 1, "--election-timeout 2000");
     c.catch_up();
     start_nodes(c, &[2]);
     assert_whole(c, &[1, 2, 3]);

@@ -61,6 +61,9 @@ pub enum ImageCommand {
         /// Let all projects use the image
         #[arg(long)]
         common: bool,
+        /// Store it for the project only, which is the default
+        #[arg(long, hide = true, conflicts_with_all = ["common", "with_kernel"])]
+        private: bool,
         /// File, folder or -
         #[arg(required_unless_present = "nix")]
         source: Option<PathBuf>,
@@ -148,9 +151,14 @@ impl From<DockerCommand> for ImageCommand {
             DockerCommand::Rmi { names } => Self::Rm { common: false, names },
             DockerCommand::Tag(options) => Self::Tag(options),
             DockerCommand::Save(options) => Self::Save(options),
-            DockerCommand::Load { name, common, input } => {
-                Self::Import { nix: None, name, with_kernel: false, common, source: Some(input) }
-            }
+            DockerCommand::Load { name, common, input } => Self::Import {
+                nix: None,
+                name,
+                with_kernel: false,
+                common,
+                private: false,
+                source: Some(input),
+            },
         }
     }
 }
@@ -199,7 +207,7 @@ pub async fn image(context: &Context, command: ImageCommand) -> Result<u8, CliEr
                 done = import_from_nix(context, &wanted, name, common) => done,
             }
         }
-        ImageCommand::Import { nix: None, name, with_kernel, common, source } => {
+        ImageCommand::Import { nix: None, name, with_kernel, common, source, private: _ } => {
             let source = source.unwrap_or_default();
             let name = name_or(name, upload::name_from(&source), &source.display().to_string())?;
             let upload = upload::open(&source).await?;
