@@ -52,7 +52,7 @@ fn failed_launch(stage: &Stage, plan: &VmPlan) -> String {
         files: &state,
         slot: 0,
         origin: launch::Origin::Plan,
-        source: vec![file(), file()],
+        source: vec![file(), file(), file()],
         image: file(),
         cpu: None,
         working_set: None,

@@ -51,7 +51,9 @@ function run(vm: VmView, verb: string, path: string, input?: Uint8Array): Promis
         if (status?.exit_code === 0) resolve(new Blob(output));
         else if (status?.exit_code === UNKNOWN_VERB) {
           const advice = "Restart the VM, or use blixard cp.";
-          reject(refusal("this VM needs a restart to show its files, because it runs with an older init", advice));
+          reject(
+            refusal("this VM needs a restart to show its files, because it runs with an older init", advice),
+          );
         } else reject(refusal(status?.error || errors.trim() || event.reason || "the guest does not answer"));
       },
     });
