@@ -1,6 +1,6 @@
 //! TLS 1.3 between nodes and from users, with the present keys of this node.
 //!
-//! One port serves both. The protocol (ALPN) shows what a connection is for: [`PEER`] and [`GREETED_PEER`]
+//! One port serves both. The protocol (ALPN) shows what a connection is for: `PEER` and `GREETED_PEER`
 //! are for nodes and need a node's certificate, `http/1.1` (or none) is for the API. A node with another
 //! version of the protocol offers another name, so the handshake fails.
 
