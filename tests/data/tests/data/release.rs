@@ -49,16 +49,16 @@ fn get(host: u32, path: &str) -> (Option<String>, String) {
     (head.lines().find_map(|line| Some(line.strip_prefix("etag: ")?.to_owned())), body.into())
 }
 
-fn start_node(c: &Cluster, host: u32, options: &str) {
+fn start_node(c: &Cluster, host: u32) {
     // By default, a node would remove the audit log after a year.
     c.write(&format!("node-{host}.toml"), "retention.audit-days = 36500");
     c.good(format!("mkdir -p {host}/run; cat /proc/sys/kernel/random/uuid >{host}/run/boot-id"));
-    c.start_with("node", host, &format!("--config node-{host}.toml {options}"));
+    c.start_with("node", host, &format!("--config node-{host}.toml"));
 }
 
 /// Starts nodes without their agents, whose reports would change the state.
 fn start_nodes(c: &Cluster, hosts: &[u32]) {
-    hosts.iter().for_each(|host| start_node(c, *host, ""));
+    hosts.iter().for_each(|host| start_node(c, *host));
     hosts.iter().for_each(|host| c.on(*host).catch_up());
 }
 
@@ -148,7 +148,7 @@ fn nodes_whose_states_end_at_different_entries_agree_at_level_17(c: &Cluster) {
 fn a_node_with_an_old_state_says_what_it_waits_for_and_keeps_a_copy_for_a_week(c: &Cluster) {
     unpack(c, "level-17", "");
     c.good("cp -a 1/node/raft old");
-    start_node(c, 1, "");
+    start_node(c, 1);
     c.until("blixard ps 2>&1 | grep 'has converted the state.*no leader'");
     c.kill("node", 1);
     start_nodes(c, &[1, 2, 3]);
@@ -166,9 +166,10 @@ fn a_node_with_an_old_state_says_what_it_waits_for_and_keeps_a_copy_for_a_week(c
 fn a_node_with_an_old_state_gets_that_of_a_leader_which_has_raised_its_level(c: &Cluster) {
     unpack(c, "raised", "");
     // Only n3 has stored a state of level 18.
-    start_node(c, 3, "");
+    start_node(c, 3);
     c.until("[ -S 3/api.sock ]");
-    start_node(c, 1, "--election-timeout 2000");
+    // Its first election is due before that of n1, so it usually leads.
+    start_node(c, 1);
     c.catch_up();
     start_nodes(c, &[2]);
     assert_whole(c, &[1, 2, 3]);
