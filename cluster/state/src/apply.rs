@@ -1,14 +1,22 @@
 //! Applies a log entry: its idempotency key, its command, the version that it changes, and its audit line.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_agent_api::Digest;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns, private_index};
 use crate::upgrade::{self, handover};
 use crate::{Command, Outcome, Proposal, Refusal, State};
+
+owns!(KeptAnswer);
+
+private_index! {
+    /// Idempotency keys of the kept answers by revision, oldest first.
+    AnswerAges(BTreeMap<u64, String>);
+}
 
 /// Maximum number of kept answers; the oldest are dropped first.
 pub const ANSWERS_MAX: usize = 10_000;
@@ -40,7 +48,7 @@ impl Record for KeptAnswer {
     }
 
     fn index(self: &Arc<Self>, state: &mut State) {
-        state.answer_ages.insert(self.revision, self.key.clone());
+        state.answer_ages.0.insert(self.revision, self.key.clone());
     }
 }
 
@@ -114,7 +122,7 @@ impl State {
     /// day ahead would make all replicas drop them.
     fn forget_old_answers(&mut self) {
         while self.answers.len() >= ANSWERS_MAX {
-            let Some((_, key)) = self.answer_ages.pop_first() else { return };
+            let Some((_, key)) = self.answer_ages.0.pop_first() else { return };
             self.answers.remove(&key);
         }
     }

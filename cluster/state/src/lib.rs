@@ -53,11 +53,9 @@ pub mod version;
 pub mod vm;
 pub mod volume;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
 
-use blixard_api::project::Usage;
 use blixard_api::{BackupId, JobId, VmId, VolumeId};
 
 pub use access::audit::Line;
@@ -96,7 +94,7 @@ pub use crate::service::ServiceRecord;
 
 table::define_state! {
     // A line has the variant of `RecordKey`, the prefix of the stored keys, the field, and the record.
-    // After `as` comes the struct that keeps the table private, if there is one.
+    // After `as` comes the struct that has the table and its indexes, if there is one.
     // Snapshots and the changes of one revision have this order, so a new table goes at the end.
     tables {
         /// The cluster.
@@ -179,35 +177,26 @@ table::define_state! {
     compared {
         /// Index of the newest applied log entry.
         revision: u64,
-        /// The host numbers of services, by network.
-        reserved: BTreeMap<String, BTreeSet<u32>>,
+        reserved: network::Reserved,
         /// Published ports.
         ports: network::ports::PortIndex,
-        /// What the VMs of each project use together.
-        usage: BTreeMap<String, Usage>,
-        /// Idempotency keys of the kept answers by revision, oldest first.
-        answer_ages: BTreeMap<u64, String>,
-        /// Upper bound of the size of each node's plan, in bytes.
-        plan_bytes: BTreeMap<NodeId, u64>,
-        /// The addresses of pools by project, target, and whether they are IPv6.
-        address_targets: BTreeMap<(String, address::Target, bool), IpAddr>,
-        /// The holders of addresses by node.
-        held: BTreeSet<(NodeId, IpAddr)>,
+        usage: project::Usages,
+        answer_ages: apply::AnswerAges,
+        plan_bytes: vm::plan_size::PlanBytes,
+        address_targets: address::Targets,
+        held: address::Held,
         edges: mesh::edges::Edges,
         backup_index: backup::BackupIndex,
         move_index: moves::MoveIndex,
         job_index: job::JobIndex,
         service_index: service::index::ServiceIndex,
-        /// The records of `policies` in a map that requests can keep after they have unlocked the state.
-        shared_policies: access::AllPolicies,
+        shared_policies: access::SharedPolicies,
     }
     not_compared {
         /// The scheduler's view of the nodes and their free room.
         view: scheduler::View,
-        /// The last records of the VMs that were removed since [`Self::take_removed`] was called.
-        removed: Vec<Arc<VmRecord>>,
-        /// The lines that were added since [`Self::take_audit_lines`] was called.
-        audit_lines: Vec<Line>,
+        removed: vm::store::Removed,
+        audit_lines: access::audit::NewLines,
         /// The time of the command that is being applied, in milliseconds of Unix time.
         now_ms: u64,
     }

@@ -73,15 +73,35 @@ pub(crate) struct Table<R: Record> {
     marks: Vec<R::Key>,
 }
 
-impl<R: Record> Table<R> {
+/// Changes any table. Only `upgrade` and tests import it; other code gets these methods from [`owns`].
+pub(crate) trait Unguarded<R: Record> {
     /// Adds a record, or replaces the one with its key.
-    pub(crate) fn put(&mut self, record: R) -> Arc<R> {
+    fn put(&mut self, record: R) -> Arc<R>;
+
+    /// Removes a record.
+    fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<Arc<R>>
+    where
+        R::Key: Borrow<Q>;
+
+    /// A record to change in place. It is copied only if a reader still holds it.
+    fn edit(&mut self, key: R::Key) -> Option<&mut R>;
+
+    /// Like [`Self::edit`], if the record meets a condition.
+    fn edit_if(&mut self, key: &R::Key, condition: impl FnOnce(&R) -> bool) -> Option<&mut R>;
+
+    /// Like [`Self::edit`], for all records that meet a condition.
+    fn edit_where<'a>(&'a mut self, condition: impl Fn(&R) -> bool) -> impl Iterator<Item = &'a mut R>
+    where
+        R: 'a;
+}
+
+impl<R: Record> Unguarded<R> for Table<R> {
+    fn put(&mut self, record: R) -> Arc<R> {
         self.mark(record.key());
         self.insert(record)
     }
 
-    /// Removes a record.
-    pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<Arc<R>>
+    fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<Arc<R>>
     where
         R::Key: Borrow<Q>,
     {
@@ -90,28 +110,30 @@ impl<R: Record> Table<R> {
         Some(record)
     }
 
-    /// A record to change in place. It is copied only if a reader still holds it.
-    pub(crate) fn edit(&mut self, key: R::Key) -> Option<&mut R> {
+    fn edit(&mut self, key: R::Key) -> Option<&mut R> {
         let record = self.records.get_mut(&key)?;
         self.marks.push(key);
         Some(Arc::make_mut(record))
     }
 
-    /// Like [`Self::edit`], if the record meets a condition.
-    pub(crate) fn edit_if(&mut self, key: &R::Key, condition: impl FnOnce(&R) -> bool) -> Option<&mut R> {
+    fn edit_if(&mut self, key: &R::Key, condition: impl FnOnce(&R) -> bool) -> Option<&mut R> {
         let record = self.records.get_mut(key).filter(|record| condition(record))?;
         self.marks.push(key.clone());
         Some(Arc::make_mut(record))
     }
 
-    /// Like [`Self::edit`], for all records that meet a condition.
-    pub(crate) fn edit_where(&mut self, condition: impl Fn(&R) -> bool) -> impl Iterator<Item = &mut R> {
+    fn edit_where<'a>(&'a mut self, condition: impl Fn(&R) -> bool) -> impl Iterator<Item = &'a mut R>
+    where
+        R: 'a,
+    {
         self.records.iter_mut().filter(move |(_, record)| condition(record)).map(|(key, record)| {
             self.marks.push(key.clone());
             Arc::make_mut(record)
         })
     }
+}
 
+impl<R: Record> Table<R> {
     /// Reports a record as changed.
     pub(crate) fn mark(&mut self, key: R::Key) {
         self.marks.push(key);
@@ -200,10 +222,69 @@ pub enum RecordError {
     },
 }
 
+/// Lets this module and those below it change the tables of these records. The methods are private, and a
+/// second owner of a table does not compile.
+macro_rules! owns {
+    ($($record:ty),+) => {$(const _: () = {
+        use std::sync::Arc;
+
+        use $crate::table::{Record, Table, Unguarded};
+
+        type Key = <$record as Record>::Key;
+
+        #[allow(dead_code, reason = "few kinds need all methods")]
+        impl Table<$record> {
+            fn put(&mut self, record: $record) -> Arc<$record> {
+                Unguarded::put(self, record)
+            }
+
+            fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<Arc<$record>>
+            where
+                Key: std::borrow::Borrow<Q>,
+            {
+                Unguarded::remove(self, key)
+            }
+
+            fn edit(&mut self, key: Key) -> Option<&mut $record> {
+                Unguarded::edit(self, key)
+            }
+
+            fn edit_if(&mut self, key: &Key, test: impl FnOnce(&$record) -> bool) -> Option<&mut $record> {
+                Unguarded::edit_if(self, key, test)
+            }
+
+            fn edit_where(&mut self, test: impl Fn(&$record) -> bool) -> impl Iterator<Item = &mut $record> {
+                Unguarded::edit_where(self, test)
+            }
+        }
+    };)+};
+}
+pub(crate) use owns;
+
+/// Defines indexes that all code can read. Only this module and those below it can change them, through `.0`.
+macro_rules! private_index {
+    ($($(#[$doc:meta])* $name:ident($inner:ty);)+) => {$(
+        $(#[$doc])*
+        #[derive(Debug, Clone, Default, PartialEq)]
+        pub(crate) struct $name($inner);
+
+        impl std::ops::Deref for $name {
+            type Target = $inner;
+
+            fn deref(&self) -> &$inner {
+                &self.0
+            }
+        }
+    )+};
+}
+pub(crate) use private_index;
+
 /// For a struct that has the `table` of a kind and its indexes as private fields. All code can read that
 /// table, and only the file of the struct can change it.
 macro_rules! private_table {
     ($owner:ty, $record:ty) => {
+        $crate::table::owns!($record);
+
         impl std::ops::Deref for $owner {
             type Target = $crate::table::Table<$record>;
 

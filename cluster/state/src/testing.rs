@@ -8,6 +8,7 @@ use blixard_api::{JobId, VmId, VolumeId};
 use blixard_netd_api::Subnet;
 
 use crate::storage::{Access, Pool, StorageCommand};
+use crate::table::Unguarded;
 use crate::{
     Answer, Authority, Capacity, Command, ImageRecord, KernelRecord, NetworkRecord, NodeChange, Outcome,
     Proposal, State, TrustRecord, VmRecord,

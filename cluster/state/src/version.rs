@@ -14,8 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
 use crate::list_version::{hash, id_key};
-use crate::table::{KeyPart, Record};
+use crate::table::{KeyPart, Record, owns};
 use crate::{NodeId, Refusal, State};
+
+owns!(VersionRecord);
 
 /// Something that users read and change as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

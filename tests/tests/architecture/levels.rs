@@ -1,4 +1,4 @@
-//! Only code in a folder or file named `upgrade` decides anything by a feature level.
+//! Only code in a folder or file named `upgrade` decides anything by a feature level, or changes all tables.
 
 use std::path::{Path, PathBuf};
 
@@ -57,4 +57,12 @@ fn a_comparison_is_found_however_it_is_written() {
         assert_eq!(comparisons(code).len(), 1, "{code}");
     }
     assert_eq!(comparisons("View { feature_level: state.feature_level(), is_big: size > 1 }"), [""; 0]);
+}
+
+#[test]
+fn no_code_outside_upgrade_bypasses_the_owner_of_a_table() {
+    let mut files = Vec::new();
+    sources(&root(), &mut files);
+    files.retain(|file| !may_compare(file) && std::fs::read_to_string(file).unwrap().contains("Unguarded"));
+    assert_eq!(files, [root().join("cluster/state/src/table.rs")], "add a method to the table's owner");
 }

@@ -8,8 +8,15 @@ use std::sync::Arc;
 use blixard_api::audit::Head;
 
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns, private_index};
 use crate::{Outcome, Proposal, State};
+
+owns!(Head);
+
+private_index! {
+    /// The lines that were added since [`State::take_audit_lines`] was called.
+    NewLines(Vec<Line>);
+}
 
 /// A line of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,7 +47,7 @@ impl State {
 
     /// The lines of the audit log that were added since the last call.
     pub fn take_audit_lines(&mut self) -> impl Iterator<Item = Line> {
-        self.audit_lines.drain(..)
+        self.audit_lines.0.drain(..)
     }
 
     /// Adds a command that a user has asked for to the audit log.
@@ -56,6 +63,6 @@ impl State {
         }
         let Some(head) = self.audit.edit(()) else { return };
         let text = head.append(self.revision, at_ms, outcome, activity);
-        self.audit_lines.push(Line { seq: head.seq, at_ms, text });
+        self.audit_lines.0.push(Line { seq: head.seq, at_ms, text });
     }
 }

@@ -11,8 +11,15 @@ use blixard_api::policy::{POLICIES_MAX, PROJECT_BYTES_MAX, PolicyView};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::table::Record;
-use crate::{Answer, ApiTokenRecord, Outcome, Refusal, Resource, State};
+use crate::table::{Record, owns, private_index};
+use crate::{Answer, Outcome, Refusal, Resource, State};
+
+owns!(PoliciesRecord);
+
+private_index! {
+    /// The records of policies in a map that requests can keep after they have unlocked the state.
+    SharedPolicies(AllPolicies);
+}
 
 /// Maximum size of the policies of all projects together, in bytes. Those of the cluster do not count, so
 /// that projects cannot take their room.
@@ -54,7 +61,7 @@ impl Record for PoliciesRecord {
     }
 
     fn index(self: &Arc<Self>, state: &mut State) {
-        Arc::make_mut(&mut state.shared_policies).insert(self.key(), Arc::clone(self));
+        Arc::make_mut(&mut state.shared_policies.0).insert(self.key(), Arc::clone(self));
     }
 }
 
@@ -177,13 +184,7 @@ impl State {
                     );
                 }
                 for (name, at_ms) in used {
-                    // A token that was created later has replaced the one that was used.
-                    let is_news = |token: &ApiTokenRecord| {
-                        token.created_at_ms <= *at_ms && token.last_used_ms < Some(*at_ms)
-                    };
-                    if let Some(token) = self.api_tokens.edit_if(name, is_news) {
-                        token.last_used_ms = Some(*at_ms);
-                    }
+                    self.note_token_use(name, *at_ms);
                 }
             }
         }
@@ -214,9 +215,18 @@ impl State {
     fn set_policies(&mut self, record: PoliciesRecord) {
         if record.policies.is_empty() {
             self.policies.remove(&record.project);
-            Arc::make_mut(&mut self.shared_policies).remove(&record.project);
+            Arc::make_mut(&mut self.shared_policies.0).remove(&record.project);
         } else {
             self.policies.put(record).index(self);
+        }
+    }
+
+    /// Adds the policies of a project of another cluster.
+    pub(crate) fn import_policies(&mut self, record: &PoliciesRecord) {
+        self.policies.put(record.clone()).index(self);
+        // Nodes find by these versions whether their policies are outdated.
+        for name in record.policies.keys() {
+            self.note_version(Resource::Policy(record.project.clone(), name.clone()));
         }
     }
 }

@@ -179,7 +179,7 @@ impl State {
 
     pub(crate) fn release_address(&mut self, address: IpAddr) {
         if let Some(given) = self.addresses.remove(&address) {
-            self.address_targets.remove(&given.index_key());
+            self.address_targets.0.remove(&given.index_key());
             self.touch_memos_of(&given.project, &given.target);
         }
         self.withdraw_address(address);
@@ -246,10 +246,30 @@ impl State {
                 && let Some(address) = self.address_to(project, &old, ipv6).map(|record| record.address)
                 && let Some(record) = self.addresses.edit(address)
             {
-                self.address_targets.remove(&record.index_key());
+                self.address_targets.0.remove(&record.index_key());
                 (record.target, record.revision) = (new.clone(), self.revision);
-                self.address_targets.insert(record.index_key(), address);
+                self.address_targets.0.insert(record.index_key(), address);
             }
+        }
+    }
+
+    /// Moves the addresses of other pools that a pool can keep into it.
+    pub(crate) fn pass_addresses_to(&mut self, pool: &AddressPoolRecord) {
+        for given in self.addresses.edit_where(|given| given.pool != pool.name && pool.keeps(given)) {
+            given.pool.clone_from(&pool.name);
+        }
+    }
+
+    /// Takes the ranges of `pool` out of a rival, and removes the rival if it has no others.
+    pub(crate) fn shrink_pool(&mut self, rival: &AddressPoolRecord, pool: &AddressPoolRecord) {
+        let mut rest = rival.clone();
+        for gone in &pool.ranges {
+            rest.ranges = rest.ranges.iter().flat_map(|range| range.without(*gone)).flatten().collect();
+        }
+        if rest.ranges.is_empty() {
+            self.address_pools.remove(&rest.name);
+        } else {
+            self.address_pools.put(rest);
         }
     }
 }

@@ -5,6 +5,7 @@
 //! host cannot have the address any more: the node says so, or its lease has ended. Only then can the address
 //! be granted again.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
@@ -14,8 +15,15 @@ use serde::{Deserialize, Serialize};
 use super::steps::is_leaving;
 use super::{Delay, Target};
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns, private_index};
 use crate::{NicRecord, NodeId, NodeStatus, State};
+
+owns!(HolderRecord);
+
+private_index! {
+    /// The holders of addresses by node.
+    Held(BTreeSet<(NodeId, IpAddr)>);
+}
 
 /// The node whose host may have an address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +52,7 @@ impl Record for HolderRecord {
     }
 
     fn index(self: &Arc<Self>, state: &mut State) {
-        state.held.insert((self.node, self.address));
+        state.held.0.insert((self.node, self.address));
     }
 }
 
@@ -167,7 +175,7 @@ impl State {
             HolderChange::Lost(delay) if self.delay_of_loss(&holder) != Some(*delay) => {}
             HolderChange::GaveUp | HolderChange::Lost(_) if holder.withdrawn.is_some() => {
                 self.holders.remove(&address);
-                self.held.remove(&(holder.node, address));
+                self.held.0.remove(&(holder.node, address));
             }
             _ => {}
         }

@@ -14,19 +14,27 @@ mod steps;
 pub(crate) mod tests;
 mod view;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::holder::Held;
 pub use self::holder::{HolderChange, HolderRecord};
 pub use self::range::AddressRange;
 pub use self::steps::{Delay, Step};
 use crate::changes::Item;
-use crate::table::{KeyPart, Record};
+use crate::table::{KeyPart, Record, owns, private_index};
 use crate::{NodeId, Refusal, Resource, State};
+
+owns!(AddressPoolRecord, AddressRecord);
+
+private_index! {
+    /// The addresses of pools by project, target, and whether they are IPv6.
+    Targets(BTreeMap<(String, Target, bool), IpAddr>);
+}
 
 impl KeyPart for IpAddr {}
 
@@ -88,7 +96,7 @@ impl Record for AddressRecord {
     }
 
     fn index(self: &Arc<Self>, state: &mut State) {
-        state.address_targets.insert(self.index_key(), self.address);
+        state.address_targets.0.insert(self.index_key(), self.address);
     }
 }
 

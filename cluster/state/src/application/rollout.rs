@@ -14,8 +14,10 @@ use blixard_api::watch::Kind;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns};
 use crate::{Answer, Command, Outcome, Refusal, Resource, State, VmRecord};
+
+owns!(RolloutRecord);
 
 /// Most bytes of the rollouts of one project.
 const PROJECT_BYTES_MAX: usize = 32 << 20;
@@ -362,6 +364,33 @@ impl State {
             self.keep_revision(project, name, None, now_ms).ok();
         }
         self.note_version(Resource::Application(project.to_owned(), name.to_owned()));
+    }
+
+    /// Adds a rollout of another cluster. The leader would replace the missing VMs of an application with
+    /// empty ones, so all must be back.
+    pub(crate) fn import_rollout(&mut self, record: &RolloutRecord) {
+        let is_back = |name: &String| {
+            let vm = self.vm_named(&record.project, name);
+            vm.is_some_and(|vm| vm.spec.labels.get(APP_LABEL).is_some_and(|app| app == record.name()))
+        };
+        let is_whole = record.baseline.iter().all(|baseline| {
+            let mut services = baseline.application.services.iter();
+            baseline.application.vms().all(is_back)
+                && services.all(|it| {
+                    it.vms.is_empty() || self.lacks_volume(&record.project, &it.attachments).is_none()
+                })
+        });
+        if is_whole && record.ended_at_ms.is_some() {
+            let mut record = record.clone();
+            (record.id, record.version, record.fence) = (self.revision, self.revision, self.revision);
+            // They name VMs by their ids in the other cluster.
+            record.progress.trials.clear();
+            self.rollouts.put(record);
+        }
+    }
+
+    pub(crate) fn forget_rollout(&mut self, project: &str, name: &str) {
+        self.rollouts.remove(&(project.to_owned(), name.to_owned()));
     }
 }
 

@@ -8,7 +8,7 @@ use super::{
     PartOutcome, RUNNING_MAX, RecoveryKeyRecord,
 };
 use crate::schedule::held_reason;
-use crate::{Answer, Outcome, State};
+use crate::{Answer, NodeId, Outcome, State};
 
 /// Longest stored reason in characters.
 const REASON_MAX: usize = 1_000;
@@ -248,6 +248,13 @@ impl State {
     pub(super) fn forget_backup(&mut self, id: BackupId) {
         if let Some(backup) = self.backups.remove(&id) {
             self.backup_index.remove(&backup);
+        }
+    }
+
+    /// Lets another node save a part of a backup.
+    pub(crate) fn pass_part_to(&mut self, id: BackupId, position: usize, node: NodeId) {
+        if let Some(part) = self.backups.edit(id).and_then(|backup| backup.parts.get_mut(position)) {
+            part.node = node;
         }
     }
 }

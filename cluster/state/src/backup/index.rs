@@ -32,7 +32,7 @@ fn disk_entries(backup: &BackupRecord) -> impl Iterator<Item = (VmId, u64, Backu
 }
 
 impl BackupIndex {
-    pub(crate) fn add(&mut self, backup: &BackupRecord) {
+    pub(super) fn add(&mut self, backup: &BackupRecord) {
         self.by_project.entry(backup.project.clone()).or_default().insert(backup.id);
         *self.parts.entry(backup.project.clone()).or_default() += backup.parts.len().max(1);
         self.by_disk.extend(disk_entries(backup));
@@ -41,7 +41,7 @@ impl BackupIndex {
         }
     }
 
-    pub(crate) fn remove(&mut self, backup: &BackupRecord) {
+    pub(super) fn remove(&mut self, backup: &BackupRecord) {
         if let Some((ids, parts)) =
             self.by_project.get_mut(&backup.project).zip(self.parts.get_mut(&backup.project))
         {

@@ -25,8 +25,10 @@ pub(crate) use self::index::BackupIndex;
 pub use self::parts::Members;
 pub use self::target::{RecoveryKeyRecord, TargetRecord};
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns};
 use crate::{NodeId, State};
+
+owns!(RecoveryKeyRecord, TargetRecord, BackupRecord);
 
 /// Maximum number of parts in the backups of all projects.
 pub const PARTS_MAX: usize = 200_000;

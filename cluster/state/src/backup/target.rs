@@ -196,4 +196,21 @@ impl State {
         self.backup_targets.remove(name);
         Ok(())
     }
+
+    /// Adds a target of another cluster, unless it would be refused.
+    pub(crate) fn import_target(&mut self, target: &TargetRecord, now_ms: u64) {
+        if self.check_target(&target.name, &target.place).is_ok() {
+            let default = target.default && self.backup_target(None).is_err();
+            let times = TargetRecord { created_at_ms: now_ms, tended_at_ms: now_ms, ..target.clone() };
+            self.backup_targets.put(TargetRecord { default, problem: None, ..times });
+        }
+    }
+
+    /// Stores the target from which a backup of the state is imported, and takes over its recovery key.
+    pub(crate) fn import_first_target(&mut self, target: &TargetRecord, now_ms: u64) {
+        // The upkeep of a target locks its repositories, so it waits for a day.
+        let target = TargetRecord { created_at_ms: now_ms, tended_at_ms: now_ms, ..target.clone() };
+        self.recovery_key.put(RecoveryKeyRecord { name: target.sealed.key.clone(), fetched: false });
+        self.backup_targets.put(target);
+    }
 }

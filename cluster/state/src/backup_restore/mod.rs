@@ -25,8 +25,10 @@ pub use self::command::{
 use crate::application::rollout::Author;
 use crate::changes::Item;
 use crate::content::disk_image::DiskImage;
-use crate::table::Record;
+use crate::table::{Record, owns};
 use crate::{NodeId, State, VmRecord, VolumeRecord};
+
+owns!(BackupRestoreRecord);
 
 /// Maximum number of VMs and volumes in one restore.
 pub const ITEMS_MAX: usize = 4000;

@@ -7,8 +7,10 @@ use blixard_api::DEFAULT_PROJECT;
 use blixard_api::image::COMMON;
 
 use super::image::split_image_key;
-use crate::table::Record;
+use crate::table::{Record, owns};
 use crate::{Answer, DEFAULT_KERNEL, ImageRecord, KernelRecord, Outcome, Refusal, Resource, State};
+
+owns!(ImageRecord, KernelRecord);
 
 impl State {
     pub(crate) fn put_image(&mut self, mut image: ImageRecord) -> Outcome {
@@ -131,6 +133,11 @@ impl State {
         self.forget_version(Resource::Kernel(name.to_owned()));
         self.touch_all_plans();
         Ok(Answer::Kernel(kernel))
+    }
+
+    /// Stores an image that a host has already, whatever the quota allows.
+    pub(crate) fn adopt_image_record(&mut self, image: ImageRecord) {
+        self.images.put(image);
     }
 }
 

@@ -5,6 +5,7 @@
 //! planned time or the attempt that it is about. So a leader that repeats the work of another one changes
 //! nothing.
 
+mod adopt;
 pub(crate) mod apply;
 mod attempt;
 mod snapshots;
@@ -20,8 +21,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns};
 use crate::{NodeId, Refusal, Resource, State, list_version};
+
+owns!(JobRecord, OutputRecord);
 
 /// How long a run waits for a VM that cannot be created, in milliseconds. After that it has failed.
 pub const WAIT_MS_MAX: u64 = 3_600_000;

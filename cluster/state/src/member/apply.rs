@@ -182,10 +182,7 @@ impl State {
         for vm in leaving {
             self.remove_vm(vm);
         }
-        self.nodes.remove(&node);
-        self.peers.remove(&node);
-        self.choose_edges();
-        self.view.remove_node(node);
+        self.forget_node(node);
         self.mesh_changed();
         self.note_end_of_leases();
         // Other nodes may keep the images.
@@ -204,6 +201,20 @@ impl State {
 
     fn known_node(&self, node: NodeId) -> Result<NodeRecord, Refusal> {
         self.nodes.get(&node).map(|record| record.as_ref().clone()).ok_or(Refusal::NoNode(node))
+    }
+
+    pub(crate) fn note_token_use(&mut self, name: &String, at_ms: u64) {
+        // A token that was created later has replaced the one that was used.
+        let is_news =
+            |token: &ApiTokenRecord| token.created_at_ms <= at_ms && token.last_used_ms < Some(at_ms);
+        if let Some(token) = self.api_tokens.edit_if(name, is_news) {
+            token.last_used_ms = Some(at_ms);
+        }
+    }
+
+    /// Adds a token of another cluster, whatever their number.
+    pub(crate) fn import_api_token(&mut self, token: &ApiTokenRecord) {
+        self.api_tokens.put(token.clone());
     }
 }
 

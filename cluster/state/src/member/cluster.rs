@@ -129,7 +129,7 @@ impl State {
             handover: 0,
         };
         self.cluster.put(first);
-        self.networks.put(network.clone());
+        self.put_network(network.clone());
         let mut record = NodeRecord::new(node, node_name);
         record.feature_level = feature_level;
         self.put_node(record);
@@ -151,5 +151,38 @@ impl State {
         for (node, generation) in plans {
             self.give_away(node, generation);
         }
+    }
+
+    pub(crate) fn set_cluster_defaults(&mut self, defaults: Sizes) {
+        if let Some(cluster) = self.cluster.edit(()) {
+            cluster.defaults = defaults;
+        }
+    }
+
+    pub(crate) fn set_cluster_storage(&mut self, storage: Option<String>) {
+        if let Some(cluster) = self.cluster.edit(()) {
+            cluster.storage = storage;
+        }
+    }
+
+    /// Takes over the settings of another cluster.
+    pub(crate) fn import_settings(
+        &mut self,
+        defaults: Sizes,
+        automatic_sizes: bool,
+        down_limit: Option<DownLimit>,
+    ) {
+        if let Some(cluster) = self.cluster.edit(()) {
+            (cluster.defaults, cluster.automatic_sizes) = (defaults, automatic_sizes);
+            cluster.down_limit = down_limit;
+        }
+    }
+
+    /// A number that no other node gets.
+    pub(crate) fn draw_node_number(&mut self) -> Option<NodeId> {
+        let cluster = self.cluster.edit(())?;
+        let number = cluster.next_node;
+        cluster.next_node = number.saturating_add(1);
+        Some(number)
     }
 }

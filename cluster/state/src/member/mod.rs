@@ -17,8 +17,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
 use crate::secret::Sealed;
-use crate::table::Record;
+use crate::table::{Record, owns};
 use crate::{NodeId, Resource, State, list_version};
+
+owns!(crate::ClusterRecord, TrustRecord, JoinTokenRecord, ApiTokenRecord);
 
 /// Maximum number of join tokens, and of API tokens.
 pub const TOKENS_MAX: usize = 1000;

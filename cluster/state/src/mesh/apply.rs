@@ -130,4 +130,8 @@ impl State {
             None => Ok(()),
         }
     }
+
+    pub(crate) fn forget_peer(&mut self, node: NodeId) {
+        self.peers.remove(&node);
+    }
 }

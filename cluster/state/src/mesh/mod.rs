@@ -14,8 +14,10 @@ use blixard_netd_api::routing::{Key, MESH_PREFIX, MeshIndex, MeshKey, MeshSpec, 
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns};
 use crate::{NodeId, NodeRecord, Refusal, Resource, State};
+
+owns!(MeshRecord, PeerRecord);
 
 /// Longest problem that is recorded, in characters.
 const PROBLEM_MAX: usize = 1024;

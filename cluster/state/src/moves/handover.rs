@@ -160,9 +160,7 @@ impl State {
     fn pass_parts_on(&mut self, record: &MoveRecord) {
         let waiting = self.open_parts().filter(|(_, _, part)| record.group.has(part.id));
         for (id, position) in waiting.map(|(id, position, _)| (id, position)).collect::<Vec<_>>() {
-            if let Some(part) = self.backups.edit(id).and_then(|backup| backup.parts.get_mut(position)) {
-                part.node = record.to;
-            }
+            self.pass_part_to(id, position, record.to);
         }
     }
 

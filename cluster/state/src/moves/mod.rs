@@ -39,8 +39,10 @@ pub use self::refusal::MoveRefusal;
 use crate::backup::Part;
 use crate::changes::Item;
 use crate::schedule::ScheduleRecord;
-use crate::table::{Record, is_zero};
+use crate::table::{Record, is_zero, owns};
 use crate::{NodeId, State};
+
+owns!(MoveRecord);
 
 /// Maximum number of unfinished moves in the cluster. Each command looks at all of them.
 pub const MOVES_MAX: usize = 256;

@@ -154,8 +154,14 @@ impl State {
         self.networks.get(name).cloned().ok_or_else(|| Refusal::NoNetwork(name.to_owned()))
     }
 
-    fn put_network(&mut self, network: NetworkRecord) -> Arc<NetworkRecord> {
+    /// Stores a network that the caller has checked.
+    pub(crate) fn put_network(&mut self, network: NetworkRecord) -> Arc<NetworkRecord> {
         self.networks.put(network)
+    }
+
+    /// Removes a network that nothing uses, and to which no other one is open.
+    pub(crate) fn forget_network(&mut self, name: &str) {
+        self.networks.remove(name);
     }
 
     /// Changes all plans that list this network: those of nodes with VMs in it, or in one that it may reach.

@@ -23,12 +23,19 @@ use blixard_vmm_api::config::MacAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns, private_index};
 use crate::{NodeId, Refusal, Resource, State, VmRecord, list_version};
 
 pub use access::PORT_RANGES_MAX;
 pub use apply::{FIRST_HOST, MTU, overlap, show};
 pub use blixard_api::nic::{DEFAULT_NETWORK, NO_NETWORK};
+
+owns!(NetworkRecord);
+
+private_index! {
+    /// The host numbers of services, by network.
+    Reserved(BTreeMap<String, BTreeSet<u32>>);
+}
 
 /// Maximum number of networks in the cluster: as many as one plan may list.
 pub const NETWORKS_MAX: usize = 1000;

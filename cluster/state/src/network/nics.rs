@@ -86,15 +86,15 @@ impl State {
 
     /// Adds the address of a service to the index.
     pub(crate) fn reserve_address(&mut self, nic: &NicRecord) {
-        self.reserved.entry(nic.network.clone()).or_default().insert(nic.host);
+        self.reserved.0.entry(nic.network.clone()).or_default().insert(nic.host);
     }
 
     /// Undoes [`Self::reserve_address`].
     pub(crate) fn unreserve_address(&mut self, nic: &NicRecord) {
-        let Some(reserved) = self.reserved.get_mut(&nic.network) else { return };
+        let Some(reserved) = self.reserved.0.get_mut(&nic.network) else { return };
         reserved.remove(&nic.host);
         if reserved.is_empty() {
-            self.reserved.remove(&nic.network);
+            self.reserved.0.remove(&nic.network);
         }
     }
 
@@ -145,6 +145,14 @@ impl State {
             internal: !network.nat,
         };
         self.nics_of(vm).into_iter().map(view).collect()
+    }
+
+    /// Lets each network continue half of its range further on.
+    pub(crate) fn skip_next_addresses(&mut self) {
+        for network in self.networks.edit_where(|_| true) {
+            let last = HostRange::of(network).map_or(1, |range| range.last());
+            network.next_host = network.next_host.saturating_add(last / 2).checked_rem(last).unwrap_or(0);
+        }
     }
 }
 

@@ -16,8 +16,10 @@ use blixard_api::watch::Kind;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::table::{Record, is_zero};
+use crate::table::{Record, is_zero, owns};
 use crate::{AnomalyRecord, NodeFacts, NodeId, NodeOffer, NodeStatus, State, scheduling};
+
+owns!(NodeRecord);
 
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -245,6 +247,20 @@ impl State {
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
         for node in nodes {
             self.touch_plan(node);
+        }
+    }
+
+    /// Removes the record of a node that has no VMs and volumes left.
+    pub(crate) fn forget_node(&mut self, node: NodeId) {
+        self.nodes.remove(&node);
+        self.forget_peer(node);
+        self.choose_edges();
+        self.view.remove_node(node);
+    }
+
+    pub(crate) fn raise_plan_base(&mut self, node: NodeId, base: u64) {
+        if let Some(record) = self.nodes.edit(node) {
+            record.plan_base = record.plan_base.max(base);
         }
     }
 }

@@ -35,9 +35,7 @@ impl State {
         if let Some(project) = project {
             return self.put_project(ProjectRecord { defaults, ..self.project_record(project) });
         }
-        if let Some(cluster) = self.cluster.edit(()) {
-            cluster.defaults = defaults;
-        }
+        self.set_cluster_defaults(defaults);
         Ok(Answer::Done)
     }
 }

@@ -4,6 +4,7 @@ mod defaults;
 mod images;
 pub(crate) mod outbound;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_api::outbound::Rule;
@@ -14,8 +15,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::application::Applied;
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns, private_index};
 use crate::{Answer, Outcome, Refusal, State};
+
+owns!(ProjectRecord);
+
+private_index! {
+    /// What the VMs of each project use together.
+    Usages(BTreeMap<String, Usage>);
+}
 
 /// Maximum number of projects with quotas or applications.
 const PROJECTS_MAX: usize = 10_000;
@@ -187,9 +195,16 @@ impl State {
     pub(crate) fn count_use(&mut self, project: &str, used: Usage, count: impl Fn(Usage, Usage) -> Usage) {
         let together = count(self.usage(project), used);
         if together == Usage::default() {
-            self.usage.remove(project);
+            self.usage.0.remove(project);
         } else {
-            self.usage.insert(project.to_owned(), together);
+            self.usage.0.insert(project.to_owned(), together);
+        }
+    }
+
+    /// Adds a project of another cluster, unless it already uses more here than its quota allows.
+    pub(crate) fn import_project(&mut self, record: &ProjectRecord) {
+        if record.quota.passed_by(&self.usage(&record.name)).is_none() {
+            self.projects.put(record.clone());
         }
     }
 }

@@ -52,19 +52,9 @@ impl State {
         for given in &lost {
             self.drop_address(given);
         }
-        for given in self.addresses.edit_where(|given| given.pool != pool.name && pool.keeps(given)) {
-            given.pool.clone_from(&pool.name);
-        }
+        self.pass_addresses_to(pool);
         for rival in rivals {
-            let mut rest = AddressPoolRecord::clone(&rival);
-            for gone in &pool.ranges {
-                rest.ranges = rest.ranges.iter().flat_map(|range| range.without(*gone)).flatten().collect();
-            }
-            if rest.ranges.is_empty() {
-                self.address_pools.remove(&rest.name);
-            } else {
-                self.address_pools.put(rest);
-            }
+            self.shrink_pool(&rival, pool);
             self.note_version(Resource::AddressPool(rival.name.clone()));
             let text = format!("the newer pool {:?} has taken addresses of its ranges", pool.name);
             self.note(Subject::Pool(rival.name.clone()), Note::Displaced(text));

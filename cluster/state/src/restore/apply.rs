@@ -8,7 +8,6 @@ use blixard_api::vm::Desired;
 use blixard_api::{VmId, VolumeId};
 
 use super::{NewerPlan, Note, RestoreCommand, RestoreRecord, RestoreRefusal, Subject, UnheardRecord};
-use crate::network::address::HostRange;
 use crate::{Answer, JobCommand, NodeId, Outcome, Resource, State, VmRecord, VolumeCommand, VolumeRecord};
 
 impl State {
@@ -35,10 +34,7 @@ impl State {
             self.put_node(node);
         }
         // Newer VMs have got the next addresses, and their hosts may answer late.
-        for network in self.networks.edit_where(|_| true) {
-            let last = HostRange::of(network).map_or(1, |range| range.last());
-            network.next_host = network.next_host.saturating_add(last / 2).checked_rem(last).unwrap_or(0);
-        }
+        self.skip_next_addresses();
     }
 
     /// Begins the restored state in a cluster that imports a backup. Its hosts have nothing to adopt.
@@ -127,9 +123,7 @@ impl State {
             }
             // The agent is ahead of the new generations if the same backup was restored before.
             let base = newer.generation.saturating_add(1).saturating_sub(self.revision);
-            if let Some(record) = self.nodes.edit(node) {
-                record.plan_base = record.plan_base.max(base);
-            }
+            self.raise_plan_base(node, base);
         }
         let guests = self.vms_on(node).filter(|vm| !vm.secrets().is_empty() && vm.observed.guest_ready);
         let guests: Vec<_> = guests.map(|vm| (vm.id, vm.observed.start)).collect();
@@ -231,7 +225,7 @@ impl State {
     /// A rollout of the older state would take back what was deployed since.
     fn drop_rollout(&mut self, project: &str, name: &str) {
         if self.rollout(project, name).is_some_and(|record| self.is_before_restore(record.id)) {
-            self.rollouts.remove(&(project.to_owned(), name.to_owned()));
+            self.forget_rollout(project, name);
             self.note(Subject::Application(project.to_owned(), name.to_owned()), Note::Unmaintained);
         }
     }

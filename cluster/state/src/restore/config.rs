@@ -107,7 +107,8 @@ impl State {
         let earlier = self.record_of_image(vm).map(|image| image.config.clone()).unwrap_or_default();
         let stop_signal = stop_signal.map(|number| number.to_string()).unwrap_or_default();
         let config = ImageConfig { volumes, stop_signal, ..earlier };
-        self.images.put(ImageRecord::unnamed(&vm.project, plan.image, &plan.image_fs, config, now_ms));
+        let image = ImageRecord::unnamed(&vm.project, plan.image, &plan.image_fs, config, now_ms);
+        self.adopt_image_record(image);
         self.touch_keepers(plan.image.digest);
         let used = self.image_usage(&vm.project);
         if self.image_quota(&vm.project).is_some_and(|limit| limit < used) {

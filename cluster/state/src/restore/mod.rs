@@ -50,8 +50,10 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::differences::{FORGET_MISSING, difference, program};
 pub use self::memo::{HostAddress, HostRecord, HostService};
 use crate::changes::Item;
-use crate::table::{KeyPart, Record};
+use crate::table::{KeyPart, Record, owns};
 use crate::{NodeId, Observed, Refusal, Resource, State};
+
+owns!(RestoreRecord, UnheardRecord, DifferenceRecord);
 
 /// The newest restore. The record stays after its end, for hosts that return later.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -90,7 +90,7 @@ impl State {
             self.remove_replaced(rival);
         }
         self.note(Subject::Network(name.clone()), Note::New);
-        let network = self.networks.put(NetworkRecord {
+        let network = self.put_network(NetworkRecord {
             name: name.clone(),
             v4,
             v6,
@@ -158,7 +158,7 @@ impl State {
         for name in open.map(|other| other.name.clone()).collect::<Vec<_>>() {
             self.run_network(&NetworkCommand::Allow { name, from: network.to_owned(), allowed: false }).ok();
         }
-        self.networks.remove(network);
+        self.forget_network(network);
     }
 
     /// Takes over the outbound rules of a project. A plan without rules removes none, because its host may
@@ -221,7 +221,7 @@ impl State {
             }
             if (&planned.allowed, &planned.allowed_ports) != (&known.allowed, &known.allowed_ports) {
                 self.note(subject.clone(), Note::Adopted("who may reach it".into()));
-                self.networks.put(NetworkRecord { nat: known.nat, ..planned.clone() });
+                self.put_network(NetworkRecord { nat: known.nat, ..planned.clone() });
                 self.touch_plans_with(&known.name);
                 self.note_version(Resource::Network(known.name.clone()));
             }

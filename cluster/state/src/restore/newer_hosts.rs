@@ -23,9 +23,7 @@ impl State {
         }
         for name in self.unknown_hosts(names) {
             // Another node may have got its former number since the restore.
-            let Some(cluster) = self.cluster.edit(()) else { return };
-            let number = cluster.next_node;
-            cluster.next_node = number.saturating_add(1);
+            let Some(number) = self.draw_node_number() else { return };
             let host = UnheardRecord { node: number, name, is_newer: true, ..UnheardRecord::default() };
             self.unheard.put(host);
         }

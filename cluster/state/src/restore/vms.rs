@@ -124,9 +124,8 @@ impl State {
         if let Some((job, run)) = plan.name.rsplit_once('-')
             && let (Some(id), Ok(run)) =
                 (self.job_named(&plan.project, job).map(|job| job.id), run.parse::<u32>())
-            && let Some(job) = self.jobs.edit(id)
         {
-            job.last_run = job.last_run.max(run.into());
+            self.skip_run(id, run.into());
         }
         vm
     }

@@ -226,4 +226,13 @@ impl State {
         };
         schedule.history.end_run(problem, now_ms);
     }
+
+    /// Adds a schedule of another cluster.
+    pub(crate) fn import_schedule(&mut self, schedule: &ScheduleRecord) {
+        // An unfinished run was lost with the hosts. Snapshots that are adopted expire as usual.
+        let mut schedule = ScheduleRecord { holds: Vec::new(), ..schedule.clone() };
+        schedule.history.last_run.take_if(|run| run.ended_at_ms.is_none());
+        schedule.history.expiry = None;
+        self.schedules.put(schedule);
+    }
 }

@@ -27,7 +27,9 @@ pub use self::snapshots::Copies;
 use crate::State;
 use crate::backup::TargetRecord;
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns};
+
+owns!(ScheduleRecord);
 
 /// Maximum number of schedules in the cluster.
 const SCHEDULES_MAX: usize = 10_000;

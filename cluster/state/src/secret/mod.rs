@@ -12,8 +12,10 @@ use blixard_api::vm::Desired;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns};
 use crate::{Answer, NewJob, Outcome, Refusal, State, VmRecord};
+
+owns!(SecretRecord);
 
 /// Maximum number of secrets of one project.
 const PROJECT_SECRETS_MAX: usize = 1000;
@@ -270,6 +272,11 @@ impl State {
         let is_checked = before
             .is_some_and(|before| !before.attachments.secrets.is_empty() && before.pins.initramfs == init);
         if is_checked { Ok(()) } else { self.check_init_for_secrets(init) }
+    }
+
+    /// Adds a secret of another cluster.
+    pub(crate) fn import_secret(&mut self, secret: &SecretRecord) {
+        self.secrets.put(SecretRecord { revision: self.revision, ..secret.clone() });
     }
 }
 

@@ -17,8 +17,10 @@ use serde::{Deserialize, Serialize};
 
 pub use self::withdrawal::Withdrawal;
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns};
 use crate::{NicRecord, Refusal, Resource, State, list_version};
+
+owns!(ServiceRecord);
 
 /// A service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use blixard_api::state_backup::{RestoreCounts, StateRestorePhase};
 use serde::{Deserialize, Serialize};
 
 use super::{Imported, StateBackupCommand, StateBackupRefusal, shortened};
-use crate::backup::{BackupCommand, RecoveryKeyRecord, TargetRecord};
+use crate::backup::{BackupCommand, TargetRecord};
 use crate::{Command, DEFAULT_NETWORK, Refusal, Resource, State};
 
 /// Where the imported state is.
@@ -159,10 +159,7 @@ impl State {
             },
             None => self.make_room_for_import(new, now_ms)?,
         };
-        // The upkeep of a target locks its repositories, so it waits for a day.
-        let target = TargetRecord { created_at_ms: now_ms, tended_at_ms: now_ms, ..new.target.clone() };
-        self.recovery_key.put(RecoveryKeyRecord { name: target.sealed.key.clone(), fetched: false });
-        self.backup_targets.put(target);
+        self.import_first_target(&new.target, now_ms);
         self.edit_state_backup(|record| record.import = Some(Arc::new(import)));
         Ok(())
     }
@@ -173,10 +170,7 @@ impl State {
         if let Some(name) = self.backup_targets.keys().next().cloned() {
             self.run_backup(&BackupCommand::DeleteTarget { name }, now_ms)?;
         }
-        if let Some(cluster) = self.cluster.edit(()) {
-            (cluster.defaults, cluster.automatic_sizes) = (new.defaults, new.automatic_sizes);
-            cluster.down_limit = new.down_limit;
-        }
+        self.import_settings(new.defaults, new.automatic_sizes, new.down_limit);
         self.note_version(Resource::Cluster);
         self.begin_restore_on_empty_hosts();
         Ok(Import {

@@ -23,8 +23,10 @@ pub use self::records::Imported;
 use crate::access::AccessCommand;
 use crate::backup::{BackupChange, BackupCommand, shortened};
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns};
 use crate::{Answer, Command, Outcome, Refusal, State};
+
+owns!(StateBackupRecord);
 
 /// What the cluster knows about the backups of its state in targets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

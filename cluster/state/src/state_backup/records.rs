@@ -4,8 +4,6 @@
 
 use std::sync::Arc;
 
-use blixard_api::application::APP_LABEL;
-use blixard_api::job::RunPhase;
 use serde::{Deserialize, Serialize};
 
 use super::StateBackupRefusal;
@@ -148,28 +146,21 @@ impl State {
                 .map_err(Refusal::from)
                 .map_err(conflict(format!("the storage {:?}", it.name)))?,
             Imported::DefaultStorage(name) if self.storage(name).is_some() => {
-                if let Some(cluster) = self.cluster.edit_if(&(), |cluster| cluster.storage.is_none()) {
-                    cluster.storage = Some(name.clone());
+                if self.cluster().is_some_and(|cluster| cluster.storage.is_none()) {
+                    self.set_cluster_storage(Some(name.clone()));
                 }
             }
             Imported::Project(it) if !self.projects.contains_key(&it.name) => {
-                let excess = it.quota.passed_by(&self.usage(&it.name));
-                if excess.is_none() {
-                    self.projects.put(ProjectRecord::clone(it));
-                }
+                self.import_project(it);
             }
             Imported::Secret(it) if !self.secrets.contains_key(&it.key()) => {
-                self.secrets.put(SecretRecord { revision, ..SecretRecord::clone(it) });
+                self.import_secret(it);
             }
             Imported::Token(it) if !self.api_tokens.contains_key(&it.name) => {
-                self.api_tokens.put(ApiTokenRecord::clone(it));
+                self.import_api_token(it);
             }
             Imported::Policies(it) if !self.policies.contains_key(&it.project) => {
-                self.policies.put(PoliciesRecord::clone(it)).index(self);
-                // Nodes find by these versions whether their policies are outdated.
-                it.policies
-                    .keys()
-                    .for_each(|name| self.note_version(Resource::Policy(it.project.clone(), name.clone())));
+                self.import_policies(it);
             }
             Imported::Service(it) if !self.services.contains_key(&it.key()) => {
                 self.put_service(ServiceRecord { touched: revision, ..ServiceRecord::clone(it) });
@@ -183,7 +174,7 @@ impl State {
                 self.give_address(it.address, it.pool.clone(), &it.project, &it.target);
             }
             Imported::Target(it) if !self.backup_targets.contains_key(&it.name) => {
-                self.add_target(it, now_ms)
+                self.import_target(it, now_ms)
             }
             // The report names a volume or an image that was refused.
             Imported::Volume(it) => drop(self.run_volume(&VolumeCommand::Create(it.clone()), now_ms)),
@@ -194,21 +185,17 @@ impl State {
             Imported::Kernel(it) if self.kernel(&it.name).is_none() => {
                 drop(self.put_kernel(KernelRecord::clone(it)))
             }
-            Imported::Job(it) if !self.jobs.contains_key(&it.id) => self.add_job(it, now_ms),
+            Imported::Job(it) if !self.jobs.contains_key(&it.id) => self.import_job(it, now_ms),
             Imported::Output(it)
                 if !self.job_outputs.contains_key(&it.key())
                     && self.jobs.get(&it.job).is_some_and(|job| job.run(it.run).is_some()) =>
             {
-                self.job_outputs.put(OutputRecord { revision, ..OutputRecord::clone(it) }).index(self);
+                self.import_output(it);
             }
             Imported::Schedule(it) if !self.schedules.contains_key(&it.key()) => {
-                // An unfinished run was lost with the hosts. Snapshots that are adopted expire as usual.
-                let mut schedule = ScheduleRecord { holds: Vec::new(), ..ScheduleRecord::clone(it) };
-                schedule.history.last_run.take_if(|run| run.ended_at_ms.is_none());
-                schedule.history.expiry = None;
-                self.schedules.put(schedule).index(self);
+                self.import_schedule(it);
             }
-            Imported::Rollout(it) if !self.rollouts.contains_key(&it.key()) => self.add_rollout(it),
+            Imported::Rollout(it) if !self.rollouts.contains_key(&it.key()) => self.import_rollout(it),
             _ => {}
         }
         Ok(())
@@ -234,61 +221,13 @@ impl State {
         // A later network of this cluster could get the same short name as one of the other cluster.
         let short_name =
             if network.short_name.is_empty() { String::new() } else { short_name(name, self.revision) };
-        self.networks.put(NetworkRecord { short_name, ..network.clone() });
+        self.put_network(NetworkRecord { short_name, ..network.clone() });
         self.note_version(Resource::Network(name.clone()));
         Ok(())
     }
 
-    fn add_target(&mut self, target: &TargetRecord, now_ms: u64) {
-        if self.check_target(&target.name, &target.place).is_ok() {
-            let default = target.default && self.backup_target(None).is_err();
-            let times = TargetRecord { created_at_ms: now_ms, tended_at_ms: now_ms, ..target.clone() };
-            self.backup_targets.put(TargetRecord { default, problem: None, ..times });
-        }
-    }
-
-    fn add_job(&mut self, job: &JobRecord, now_ms: u64) {
-        if self.job_named(&job.project, &job.name).is_some() {
-            return;
-        }
-        let mut job = job.clone();
-        for record in job.runs.iter_mut().filter(|record| !record.run.phase.has_ended()) {
-            let reason = "the cluster was restored, and does not know whether it has run";
-            (record.run.phase, record.run.reason) = (RunPhase::Failed, Some(reason.into()));
-            (record.run.ended_at_ms, record.vm) = (Some(now_ms), None);
-            job.failed = job.failed.saturating_add(1);
-        }
-        // Its next run would create a missing volume without data.
-        if job.settings.schedule.is_some() && self.lacks_volume(&job.project, &job.attachments).is_some() {
-            (job.paused, job.next_ms) = (true, None);
-        }
-        self.jobs.put(job).index(self);
-    }
-
-    /// The leader would replace the missing VMs of an application with empty ones, so all must be back.
-    fn add_rollout(&mut self, record: &RolloutRecord) {
-        let is_back = |name: &String| {
-            let vm = self.vm_named(&record.project, name);
-            vm.is_some_and(|vm| vm.spec.labels.get(APP_LABEL).is_some_and(|app| app == record.name()))
-        };
-        let is_whole = record.baseline.iter().all(|baseline| {
-            let mut services = baseline.application.services.iter();
-            baseline.application.vms().all(is_back)
-                && services.all(|it| {
-                    it.vms.is_empty() || self.lacks_volume(&record.project, &it.attachments).is_none()
-                })
-        });
-        if is_whole && record.ended_at_ms.is_some() {
-            let mut record = record.clone();
-            (record.id, record.version, record.fence) = (self.revision, self.revision, self.revision);
-            // They name VMs by their ids in the other cluster.
-            record.progress.trials.clear();
-            self.rollouts.put(record);
-        }
-    }
-
     /// A volume of these mounts that the cluster does not have.
-    pub(super) fn lacks_volume<'a>(
+    pub(crate) fn lacks_volume<'a>(
         &self,
         project: &str,
         attachments: &'a blixard_api::attachments::Attachments,

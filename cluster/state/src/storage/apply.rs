@@ -104,9 +104,7 @@ impl State {
         if let Some(project) = project {
             return self.put_project(ProjectRecord { storage, ..self.project_record(project) });
         }
-        if let Some(cluster) = self.cluster.edit(()) {
-            cluster.storage = storage.filter(|name| name != LOCAL);
-        }
+        self.set_cluster_storage(storage.filter(|name| name != LOCAL));
         Ok(Answer::Done)
     }
 }

@@ -37,8 +37,10 @@ pub use self::command::{NewMove, StorageCommand};
 pub use self::refusal::{RefusalKind, StorageRefusal};
 pub use self::vm::Stored;
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, owns};
 use crate::{State, VolumeRecord};
+
+owns!(StorageRecord);
 
 /// A storage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

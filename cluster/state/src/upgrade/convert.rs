@@ -9,6 +9,7 @@ use blixard_api::vm::Desired;
 
 use super::entries::resume_level;
 use super::{AGENT_LEVEL, LEVEL, REBOOT_LEVEL, SHARED_LEVEL};
+use crate::table::Unguarded;
 use crate::{State, VmRecord};
 
 /// Gives a state of any level today's format. Plans change, and get the generation of the state's revision.

@@ -13,6 +13,7 @@ use blixard_api::{DEFAULT_PROJECT, VmId};
 
 use super::{ATTACHMENT_LEVEL, CONTROL_LEVEL, IMAGE_LEVEL, SHARED_LEVEL, placement};
 use crate::job::apply::for_project;
+use crate::table::Unguarded;
 use crate::vm::apply::Place;
 use crate::{
     Answer, Command, DEFAULT_NETWORK, JobCommand, NO_NETWORK, NetworkCommand, NewVolume, NodeChange, Outcome,
@@ -242,7 +243,7 @@ fn forget_versions_and_audit(state: &mut State) {
         state.forget_version(resource);
     }
     state.audit.remove(&());
-    state.audit_lines.clear();
+    state.take_audit_lines().for_each(drop);
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::{convert, is_old};
 use crate::changes::Item;
-use crate::table::Record;
+use crate::table::{Record, Unguarded};
 use crate::{Answer, Command, Outcome, RecordError, RecordKey, Refusal, Resource, State, invariants};
 
 /// An entry of a hand-over. Its `attempt` is the revision of its [`Self::Begin`].
@@ -137,7 +137,7 @@ fn replace(state: &mut State, mut next: State) {
     for key in stored.chain(next.keys()) {
         next.mark(key);
     }
-    next.removed = state.vms().filter(|vm| next.vm(vm.id).is_none()).cloned().collect();
+    next.note_removed_since(state);
     next.note_version(Resource::Cluster);
     *state = next;
 }

@@ -1,6 +1,7 @@
 //! The level of a cluster is one that all its members support.
 
 use super::convert::raise;
+use crate::table::Unguarded;
 use crate::{Answer, NodeFacts, NodeId, Outcome, Refusal, State};
 
 /// Checks whether the program of a node that wants to join can read the state.

@@ -1,8 +1,16 @@
 //! How much of the plan of its node a VM takes.
 
+use crate::table::private_index;
+use std::collections::BTreeMap;
+
 use crate::project::outbound::rules_plan_bytes;
 use crate::vm::running;
 use crate::{NodeId, PLAN_BYTES_MAX, Refusal, State, VmRecord};
+
+private_index! {
+    /// Upper bound of the size of each node's plan, in bytes.
+    PlanBytes(BTreeMap<NodeId, u64>);
+}
 
 /// Most bytes that a VM adds to a plan, not counting its command lines, environment, health check and
 /// modules.
@@ -11,6 +19,21 @@ const VM_PLAN_BYTES: u64 = 1200;
 const MODULE_IMAGE_BYTES: u64 = 140;
 /// Most bytes that each further nic adds.
 const NIC_BYTES: usize = 400;
+
+impl PlanBytes {
+    pub(crate) fn add(&mut self, node: NodeId, more: u64) {
+        let bytes = self.0.entry(node).or_default();
+        *bytes = bytes.saturating_add(more);
+    }
+
+    pub(crate) fn subtract(&mut self, node: NodeId, less: u64) {
+        let bytes = self.0.entry(node).or_default();
+        *bytes = bytes.saturating_sub(less);
+        if *bytes == 0 {
+            self.0.remove(&node);
+        }
+    }
+}
 
 impl State {
     /// Checks whether the plan of a node can grow by this many bytes.

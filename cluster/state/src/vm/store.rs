@@ -8,8 +8,13 @@ use blixard_api::project::Usage;
 
 use super::plan_size::vm_plan_bytes;
 use crate::moves::Arrival;
-use crate::table::{Table, private_table};
+use crate::table::{Table, private_index, private_table};
 use crate::{NodeId, State, VmRecord, list_version, scheduling};
+
+private_index! {
+    /// The last records of the VMs that were removed since [`State::take_removed`] was called.
+    Removed(Vec<Arc<VmRecord>>);
+}
 
 /// All VMs.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -93,7 +98,12 @@ impl State {
 
     /// The last records of the VMs that were removed since the last call.
     pub fn take_removed(&mut self) -> Vec<Arc<VmRecord>> {
-        std::mem::take(&mut self.removed)
+        std::mem::take(&mut self.removed.0)
+    }
+
+    /// Reports the VMs that this state lacks as removed, when it replaces another one.
+    pub(crate) fn note_removed_since(&mut self, before: &Self) {
+        self.removed.0 = before.vms().filter(|vm| self.vm(vm.id).is_none()).cloned().collect();
     }
 
     /// The version of the VMs of a project.
@@ -197,7 +207,7 @@ impl State {
         self.unindex(&vm);
         self.follow_member(vm.id, None);
         self.vms.table.remove(&vm.id);
-        self.removed.push(vm);
+        self.removed.0.push(vm);
     }
 
     pub(super) fn index(&mut self, vm: &VmRecord) {
@@ -210,8 +220,7 @@ impl State {
         self.vms.forks.extend(vm.fork.map(|fork| (fork.of, vm.id)));
         self.volumes.add_user(vm);
         self.ports.add(vm);
-        let bytes = self.plan_bytes.entry(vm.node).or_default();
-        *bytes = bytes.saturating_add(vm_plan_bytes(vm));
+        self.plan_bytes.add(vm.node, vm_plan_bytes(vm));
         self.vms.node_vms.entry(vm.node).or_default().insert(vm.id);
         *self.vms.node_projects.entry(vm.node).or_default().entry(vm.project.clone()).or_default() += 1;
     }
@@ -231,11 +240,7 @@ impl State {
                 self.vms.node_vms.remove(&vm.node);
             }
         }
-        let bytes = self.plan_bytes.entry(vm.node).or_default();
-        *bytes = bytes.saturating_sub(vm_plan_bytes(vm));
-        if *bytes == 0 {
-            self.plan_bytes.remove(&vm.node);
-        }
+        self.plan_bytes.subtract(vm.node, vm_plan_bytes(vm));
         if let Some(projects) = self.vms.node_projects.get_mut(&vm.node) {
             match projects.get_mut(&vm.project) {
                 Some(count) if *count > 1 => *count -= 1,

@@ -207,8 +207,7 @@ impl State {
         self.volumes.add(volume);
         self.count_use(&volume.project, disk_usage(volume.quota_mib()), Usage::plus);
         if let Some(node) = volume.node {
-            let bytes = self.plan_bytes.entry(node).or_default();
-            *bytes = bytes.saturating_add(plan_bytes(volume));
+            self.plan_bytes.add(node, plan_bytes(volume));
         }
     }
 
@@ -217,10 +216,6 @@ impl State {
         self.count_use(&volume.project, disk_usage(volume.quota_mib()), Usage::minus);
         let Some(node) = volume.node else { return };
         self.view.take(node, volume.id.untyped());
-        let bytes = self.plan_bytes.entry(node).or_default();
-        *bytes = bytes.saturating_sub(plan_bytes(volume));
-        if *bytes == 0 {
-            self.plan_bytes.remove(&node);
-        }
+        self.plan_bytes.subtract(node, plan_bytes(volume));
     }
 }
