@@ -14,7 +14,7 @@ use blixard_api::health::HealthSpec;
 use blixard_api::image::ImageConfig;
 use blixard_images::{ImageSource, ImportError, ImportedImage, Limits};
 use blixard_util::locks::ignore_poison;
-use blixard_vmm_api::health::{RELEASED_RETRIES_MAX, TIME_MS_MAX, TIME_MS_MIN};
+use blixard_vmm_api::health::{TIME_MS_MAX, TIME_MS_MIN};
 use tempfile::NamedTempFile;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -22,7 +22,7 @@ use super::blobs::{BlobError, BlobStore};
 use super::pull::Pulls;
 use super::room::Room;
 use super::turns::Turns;
-use super::upgrade::StoredInit;
+use super::upgrade::{StoredInit, possible_retries};
 use crate::clock;
 use crate::state::ImageRecord;
 use crate::state::content::keepers::Needed;
@@ -477,7 +477,7 @@ fn health(found: blixard_images::Healthcheck) -> HealthSpec {
         command: Some(found.command),
         interval_ms: found.interval.map(clamped),
         timeout_ms: found.timeout.map(clamped),
-        retries: found.retries.map(|retries| retries.clamp(1, RELEASED_RETRIES_MAX)),
+        retries: found.retries.map(possible_retries),
         start_period_ms: found.start_period.map(|time| ms(time).min(TIME_MS_MAX)),
         // A VM takes this one only from its specification.
         start_interval_ms: None,

@@ -3,6 +3,8 @@
 
 use std::path::PathBuf;
 
+use blixard_vmm_api::health::RELEASED_RETRIES_MAX;
+
 use super::ImportFailure;
 
 /// The init for such kernels.
@@ -18,4 +20,10 @@ impl StoredInit {
         let program = (self.is_needed)().then(|| std::fs::read(&self.path)).transpose();
         program.map_err(|source| ImportFailure::Init { path: self.path.clone(), source })
     }
+}
+
+/// The nearest number of retries of a health check that such hosts accept. The gate checks only what a VM
+/// sets itself, and not what it takes from its image.
+pub(super) fn possible_retries(retries: u32) -> u32 {
+    retries.clamp(1, RELEASED_RETRIES_MAX)
 }

@@ -29,8 +29,8 @@ macro_rules! of {
     };
 }
 
-/// Whether the common images may still be readable after this answer about a project. An older node does not
-/// know the path, and a caller may have no rights in the project.
+/// Whether the common images may still be readable after this answer about a project. The project may lack
+/// the image, and a caller may have no rights in it.
 fn leaves_common(error: &ClientError) -> bool {
     matches!(error.status(), Some(403 | 404))
 }

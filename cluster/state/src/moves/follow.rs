@@ -55,7 +55,7 @@ impl State {
         if node.offer.status == NodeStatus::Down {
             return Some(format!("node {} is down", node.name));
         }
-        (!node.offer.has_moves).then(|| MoveRefusal::OldAgent(node.name.clone()).to_string())
+        (!node.offer.has_moves).then(|| MoveRefusal::NotReported(node.name.clone()).to_string())
     }
 
     fn change_since(&self, stamp: &Stamp, from: NodeId) -> Option<String> {

@@ -196,7 +196,7 @@ impl State {
     /// Checks that the agent of a node can move, pause and suspend VMs.
     pub(crate) fn check_agent_moves(&self, node: NodeId) -> Result<(), MoveRefusal> {
         let has_moves = self.node(node).is_some_and(|node| node.offer.has_moves);
-        if has_moves { Ok(()) } else { Err(MoveRefusal::OldAgent(self.node_name(node))) }
+        if has_moves { Ok(()) } else { Err(MoveRefusal::NotReported(self.node_name(node))) }
     }
 
     pub(super) fn members_with(&self, subject: Subject) -> Result<Members<'_>, MoveRefusal> {

@@ -18,7 +18,8 @@ pub enum MoveRefusal {
     #[error("the limit of {0} unfinished moves is reached")]
     TooMany(usize),
     #[error("the agent of node {0} is too old to move, pause or suspend VMs")]
-    OldAgent(String),
+    #[serde(rename = "OldAgent")]
+    NotReported(String),
     #[error("node {0} does not answer, or its agent does not work")]
     NodeAway(String),
     #[error("the cluster was restored, and nothing moves until that is finished")]
@@ -97,7 +98,7 @@ impl MoveRefusal {
             Self::Moving { .. } => {
                 "wait for that move (blixard migrate --list), or end it with --cancel".into()
             }
-            Self::OldAgent(node) => format!("upgrade the host of node {node}, and restart its agent"),
+            Self::NotReported(node) => format!("upgrade the host of node {node}, and restart its agent"),
             Self::NodeAway(node) => format!("wait for it; see blixard node inspect {node}"),
             Self::Restored => "blixard cluster restore status".into(),
             Self::Unsettled { vm, .. } => format!("wait; see blixard inspect {vm}"),

@@ -39,7 +39,7 @@ pub struct NodeOffer {
     /// Whether it can use each storage that it has checked.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub storages: BTreeMap<String, Access>,
-    /// Its agent can move, pause and suspend VMs.
+    /// Its agent has reported, so it can move, pause and suspend VMs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_moves: bool,
     /// It has not reported `has_moves` yet.

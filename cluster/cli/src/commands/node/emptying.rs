@@ -26,7 +26,7 @@ pub async fn empty(context: &Context, names: &[String], timeout: Duration) -> Re
         status => status?,
     };
     let mut left = Departure::all(&status.vms, &status.volumes);
-    if !status.moves_data || (left.is_empty() && status.unfinished_moves == 0) {
+    if left.is_empty() && status.unfinished_moves == 0 {
         return Ok(());
     }
     left.retain(|it| it.is_stuck);
