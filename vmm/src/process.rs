@@ -173,7 +173,7 @@ fn run_spare(config: &VmConfig, mut given: Descriptors) -> Result<End, StartErro
     let socket = given.take(config.handover.as_deref().unwrap_or_default())?;
     let mut spare = Spare::prepare(config, given)?;
     let Some(vm) = spare::wait_for_vm(socket).map_err(SpareError::Handover)? else { exit(0) };
-    spare.file_bytes_max = vm.file_bytes_max;
+    spare.file_bytes_max = Some(vm.file_bytes_max);
     let times = Arc::new(Times::default());
     times.note(Moment::ProcessStart);
     set_name();

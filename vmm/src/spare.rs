@@ -6,7 +6,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use blixard_vmm_api::VmConfig;
 use blixard_vmm_api::snapshot::MemoryConfig;
-use blixard_vmm_api::spare::{DESCRIPTORS_MAX, READY_TO_LIMIT, RUN};
+use blixard_vmm_api::spare::{DESCRIPTORS_MAX, READY, RUN};
 
 use crate::arch::x86_64::prefault::{self, PrefaultError};
 use crate::descriptors::Descriptors;
@@ -101,8 +101,8 @@ pub struct Handover {
     pub config: File,
     /// The descriptors that the configuration names.
     pub descriptors: Vec<OwnedFd>,
-    /// The limit on file sizes; `None` if an older agent has set it already.
-    pub file_bytes_max: Option<u64>,
+    /// The limit on file sizes.
+    pub file_bytes_max: u64,
 }
 
 /// Tells the agent that the spare is ready, and waits for a VM. Returns `None` if the agent has closed the
@@ -115,7 +115,7 @@ pub fn wait_for_vm(socket: OwnedFd) -> io::Result<Option<Handover>> {
     poll.add(Owner::Control, socket.as_raw_fd(), libc::EPOLLIN.cast_unsigned(), 0)?;
     let signals = signals::block_signals()?;
     poll.add(Owner::Signals, signals.as_raw_fd(), libc::EPOLLIN.cast_unsigned(), 0)?;
-    if fd_passing::send(&socket, READY_TO_LIMIT, &[]).is_err() {
+    if fd_passing::send(&socket, READY, &[]).is_err() {
         return Ok(None);
     }
     let mut text = [0; RUN.len() + size_of::<u64>()];
@@ -131,10 +131,9 @@ pub fn wait_for_vm(socket: OwnedFd) -> io::Result<Option<Handover>> {
     };
     let rest = text.get(..message.length).and_then(|text| text.strip_prefix(RUN));
     let file_bytes_max = rest.and_then(|rest| rest.try_into().ok()).map(u64::from_le_bytes);
-    let is_run = (file_bytes_max.is_some() || matches!(rest, Some([]))) && !message.too_many;
-    match message.descriptors.pop() {
-        None if message.length == 0 => Ok(None),
-        Some(config) if is_run => {
+    match (message.descriptors.pop(), file_bytes_max) {
+        (None, _) if message.length == 0 => Ok(None),
+        (Some(config), Some(file_bytes_max)) if !message.too_many => {
             Ok(Some(Handover { config: config.into(), descriptors: message.descriptors, file_bytes_max }))
         }
         _ => Err(io::ErrorKind::InvalidData.into()),

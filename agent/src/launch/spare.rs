@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use blixard_util::descriptors::{self, IfFull};
 use blixard_vmm_api::snapshot::RestoreConfig;
-use blixard_vmm_api::spare::{FIRST_NUMBER, READY, READY_TO_LIMIT, RUN};
+use blixard_vmm_api::spare::{FIRST_NUMBER, READY, RUN};
 use blixard_vmm_api::{VmConfig, VmId};
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
@@ -44,8 +44,6 @@ pub struct SpareOrigin {
     pub bytes: u64,
     /// A SEQPACKET socket, for which `std` has no type.
     socket: UnixDatagram,
-    /// False for the VMM of an older version, which cannot lower its own limit on file sizes.
-    limits_itself: bool,
 }
 
 impl SpareOrigin {
@@ -55,16 +53,11 @@ impl SpareOrigin {
         matches!(self.socket.take_error(), Ok(Some(error)) if error.kind() == io::ErrorKind::ConnectionReset)
     }
 
-    fn send(&self, pid: i32, vm: &Invocation) -> Result<(), LaunchError> {
+    fn send(&self, vm: &Invocation) -> Result<(), LaunchError> {
         // A new VMM would get no more than the agent's own limit either.
         let own = getrlimit(Resource::RLIMIT_FSIZE).map_or(u64::MAX, |(_, hard)| hard);
         let most = vm.file_bytes_max.min(own);
-        let mut message = RUN.to_vec();
-        if self.limits_itself {
-            message.extend(most.to_le_bytes());
-        } else {
-            process::limit_file_bytes(pid, most).map_err(failed("limit the size of the VMM's files"))?;
-        }
+        let message = [RUN, &most.to_le_bytes()].concat();
         let passed: Vec<_> = vm.descriptors.iter().map(OwnedFd::as_fd).collect();
         descriptors::send(self.socket.as_fd(), &[IoSlice::new(&message)], &passed, IfFull::Fail)
             .map_err(failed("send the VM to the VMM"))
@@ -94,8 +87,7 @@ impl SpareVmm {
         // A spare has no file that can grow, so it needs no limit on file sizes until the handover.
         let process =
             Invocation::new(&config, descriptors, u64::MAX)?.start(jail, Lifetime::OutlivesAgent)?;
-        let mut spare =
-            Self { process, origin: SpareOrigin { bytes: 0, socket: ours.into(), limits_itself: false } };
+        let mut spare = Self { process, origin: SpareOrigin { bytes: 0, socket: ours.into() } };
         match spare.wait_until_ready() {
             Ok(()) => {
                 spare.origin.bytes = process::anonymous_bytes(spare.process.pid).unwrap_or(0);
@@ -110,14 +102,11 @@ impl SpareVmm {
         }
     }
 
-    fn wait_until_ready(&mut self) -> io::Result<()> {
+    fn wait_until_ready(&self) -> io::Result<()> {
         self.origin.socket.set_read_timeout(Some(TIME_MAX))?;
-        let mut text = [0; READY_TO_LIMIT.len()];
+        let mut text = [0; READY.len()];
         match self.origin.socket.recv(&mut text) {
-            Ok(_) if text.starts_with(READY) => {
-                self.origin.limits_itself = text == READY_TO_LIMIT;
-                Ok(())
-            }
+            Ok(_) if text == READY => Ok(()),
             Ok(_) => {
                 // The VMM closes the socket before it prints the reason.
                 process::wait_until(&self.process.pidfd, Instant::now() + Duration::from_secs(1));
@@ -134,7 +123,7 @@ impl SpareVmm {
     /// # Errors
     /// See [`LaunchError::Open`]; the spare has received nothing then.
     pub fn hand_over(&self, vm: &Invocation) -> Result<(), LaunchError> {
-        self.origin.send(self.process.pid, vm)
+        self.origin.send(vm)
     }
 
     /// Kills the process and waits for its end.
@@ -148,26 +137,19 @@ impl SpareVmm {
 
 #[cfg(test)]
 mod tests {
-    use std::process::{Command, Stdio};
-
     use super::*;
 
     #[test]
-    fn the_agent_sets_the_limit_of_an_older_spare_and_sends_it_to_a_newer_one() {
-        for (limits_itself, message) in [(false, b"run".as_slice()), (true, b"run\0\x10\0\0\0\0\0\0")] {
-            let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-            let (pid, (socket, theirs)) = (child.id().cast_signed(), UnixDatagram::pair().unwrap());
-            let vm = Invocation {
-                descriptors: vec![tempfile::tempfile().unwrap().into()],
-                pinned_bytes: 0,
-                file_bytes_max: 4096,
-            };
-            SpareOrigin { bytes: 0, socket, limits_itself }.send(pid, &vm).unwrap();
-            let mut text = [0; 16];
-            let length = theirs.recv(&mut text).unwrap();
-            assert_eq!(&text[..length], message);
-            assert_eq!(process::file_bytes_max(pid).unwrap() == 4096, !limits_itself);
-            child.wait().unwrap();
-        }
+    fn the_agent_sends_a_spare_the_limit_of_its_files() {
+        let (socket, theirs) = UnixDatagram::pair().unwrap();
+        let vm = Invocation {
+            descriptors: vec![tempfile::tempfile().unwrap().into()],
+            pinned_bytes: 0,
+            file_bytes_max: 4096,
+        };
+        SpareOrigin { bytes: 0, socket }.send(&vm).unwrap();
+        let mut text = [0; 16];
+        let length = theirs.recv(&mut text).unwrap();
+        assert_eq!(&text[..length], b"run\0\x10\0\0\0\0\0\0");
     }
 }

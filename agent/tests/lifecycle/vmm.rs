@@ -153,7 +153,7 @@ fn read_config(file: OwnedFd) -> VmConfig {
 
 /// Waits as a spare, and returns the configuration of its VM.
 fn wait_for_vm(socket: &OwnedFd) -> VmConfig {
-    send(socket.as_raw_fd(), spare::READY_TO_LIMIT, MsgFlags::MSG_NOSIGNAL).unwrap();
+    send(socket.as_raw_fd(), spare::READY, MsgFlags::MSG_NOSIGNAL).unwrap();
     let mut text = [0; 16];
     let (length, mut files) = receive(socket, &mut text);
     let mut config = read_config(files.pop().unwrap_or_else(|| exit(0)));

@@ -3,22 +3,18 @@
 //! A VMM is a spare if its configuration has [`handover`](crate::VmConfig::handover). That socket carries one
 //! message in each direction:
 //!
-//! 1. The spare sends [`READY_TO_LIMIT`] when it is prepared.
+//! 1. The spare sends [`READY`] when it is prepared.
 //! 2. The agent sends [`RUN`] with the descriptors of a warm VM of the same template, followed by a file with
 //!    its configuration. The configuration numbers the descriptors in their order, from [`FIRST_NUMBER`].
 //!    After the word come 8 bytes in little-endian order: the `RLIMIT_FSIZE` that the spare must set.
 //!
 //! From then on the process behaves like any other VMM. If the socket is closed before that, it exits.
-//!
-//! An older spare sends only [`READY`], and an older agent reads no more than that. The agent then sends
-//! [`RUN`] without a limit and sets the limit itself, for which it needs `CAP_SYS_RESOURCE`.
+//! Agent and spare have the same version, because the agent copies the VMM when it starts.
 
 use std::ffi::CStr;
 
 /// The spare's message.
-pub const READY_TO_LIMIT: &[u8] = b"ready to limit";
-/// The message of an older spare.
-pub const READY: &[u8] = b"ready";
+pub const READY: &[u8] = b"ready to limit";
 /// The agent's message.
 pub const RUN: &[u8] = b"run";
 /// The number that a configuration gives to the first descriptor of [`RUN`].

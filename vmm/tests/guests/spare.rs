@@ -38,9 +38,8 @@ impl Spare {
         Self { vmm, socket: ours.into() }
     }
 
-    /// Hands over a VM as an older agent does.
     fn run(self, parts: Parts) -> Puppet {
-        self.run_with_limit(parts, &[])
+        self.run_with_limit(parts, &5_000_000_000u64.to_le_bytes())
     }
 
     fn run_with_limit(self, mut parts: Parts, limit: &[u8]) -> Puppet {
