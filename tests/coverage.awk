@@ -11,7 +11,7 @@ function first_test_line(path,    number, line) {
     file = substr($0, length("SF:" root) + 1)
     is_test = file ~ /(_test|\/tests|\/testing|\/bad_disk|\/growth)\.rs$/
     folder = !is_test && match(file, /^(cluster|agent)\/src\//) ? substr(file, 1, RLENGTH - 1) : ""
-    if (!is_test && file ~ /^cluster\/state\/src\//) folder = "cluster/src"
+    if (!is_test && file ~ /^cluster\/(auth|consensus|state|telemetry)\/src\//) folder = "cluster/src"
     if (folder != "") end = first_test_line(root file)
 }
 

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Measures which lines of cluster/src and agent/src the tests execute, without the scenarios. Lines of
 # tests themselves do not count. Fails if one of the two folders is below the goal.
-# cluster/state/src counts as a part of cluster/src.
+# The crates auth, consensus, state and telemetry in cluster/ count as parts of cluster/src.
 set -eu
 cd "$(dirname "$0")/.."
 cargo=${CARGO:-cargo} goal=90 lines=target/coverage.lcov
@@ -19,6 +19,7 @@ export RUSTFLAGS="${RUSTFLAGS:-} -Cllvm-args=-runtime-counter-relocation" LLVM_P
 export CARGO_TARGET_X86_64_UNKNOWN_LINUX_MUSL_RUNNER="$PWD/tests/own-network.sh"
 # Tests of the agent start netd.
 packages="-p blixard-node -p blixard-state -p blixard-agent -p blixard-simulation -p blixard-netd"
+packages="$packages -p blixard-auth -p blixard-consensus -p blixard-telemetry"
 failed=0
 $cargo llvm-cov clean --profraw-only
 # shellcheck disable=SC2086 # a list of words

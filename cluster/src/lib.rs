@@ -19,21 +19,20 @@
 //! | `admission` | creates a cluster's authority, asks to join a cluster | requests, the start |
 //! | `hooks` | calls programs and endpoints of operators | requests, changes of this node's VMs |
 //! | [`images`] | imports images and kernels, stores content by digest | uploads |
-//! | `telemetry` | keeps metrics, exports traces | events of all parts |
+//! | [`transfer`] | copies that content between nodes | plans, requests, connections |
+//! | `telemetry` | exports metrics and traces | events of all parts |
 //! | [`node`] | starts and stops all of these | the start, signals |
 //! | [`program`] | reads the settings, handles signals, runs the node | `main` |
+//!
+//! [`raft`] (with `audit` and `liveness`), [`state`] and [`auth`] are crates of their own.
 //!
 //! This process touches no device, no process of another user and no network configuration. That is the
 //! agent's work. The node sends it requests over a Unix socket, as defined in `blixard_agent_api`.
 #![forbid(unsafe_code)]
 
 mod admission;
-mod audit;
-pub mod auth;
 pub mod background;
 pub mod byte_stream;
-pub mod clock;
-mod comparison;
 mod drain;
 pub mod errors;
 #[cfg(test)]
@@ -43,14 +42,12 @@ pub mod host;
 pub mod http;
 pub mod images;
 mod link;
-mod liveness;
 mod member_client;
 mod mesh;
 pub mod moves;
 pub mod node;
 mod paths;
 pub mod program;
-pub mod raft;
 mod resilience;
 mod schedule;
 pub mod service;
@@ -58,10 +55,14 @@ mod setting_rules;
 mod subnet;
 mod telemetry;
 mod time_zone;
+mod tls_settings;
+pub mod transfer;
 mod tuning;
 pub mod usage;
-pub mod watch;
 
+pub use blixard_auth as auth;
+pub use blixard_consensus::{self as raft, clock, watch};
+use blixard_consensus::{audit, liveness};
 pub use blixard_state::{self as state, scheduler};
 
 /// Unit tests use the node's allocator, because musl's makes the model tests slow.

@@ -63,6 +63,7 @@ use crate::service::authz::Guard;
 use crate::service::controls::{Controls, Reload};
 use crate::service::metrics::Metrics;
 use crate::telemetry::process;
+use crate::transfer::{ContentServer, Transfers};
 use crate::watch;
 
 /// How long a member waits at its start for a leader to confirm its state.
@@ -217,7 +218,8 @@ async fn start<S: Storage>(
     let running = config.clone();
     let reload = config.has_file().then(|| Arc::new(move || running.reload()) as Reload);
     let controls = Controls { tuning: config.tuning.clone(), reload, ..Controls::default() };
-    let consensus = consensus.with_breakers(config.tuning.clone(), controls.breakers.clone());
+    let consensus = consensus.with_waits(config.tuning.waits());
+    let transfers = Transfers::new(consensus.clone(), config.tuning.clone(), controls.breakers.clone());
     let local = Arc::new(Local::default());
     let agent: Arc<dyn Agent> = Arc::new(AgentClient::new(&config.agent));
     let of_agent = AgentStore { agent: Arc::clone(&agent), local: Arc::clone(&local) };
@@ -236,6 +238,7 @@ async fn start<S: Storage>(
         agent: Arc::clone(&agent),
         consensus: consensus.clone(),
         blobs: blobs.clone(),
+        transfers: transfers.clone(),
         local: Arc::clone(&local),
         names: NameService { names: names.clone(), file: Some(config.state.join("resolv.conf")) },
     };
@@ -267,6 +270,7 @@ async fn start<S: Storage>(
         hooks: Arc::clone(&hooks),
         secrets: Default::default(),
         importer: Importer::new(blobs.clone()).storing(stored_init).pulling(pulls),
+        transfers: transfers.clone(),
         default_kernel: tokio::sync::Mutex::default(),
         join_look: tokio::sync::Mutex::default(),
         paths: Default::default(),
@@ -306,7 +310,7 @@ async fn start<S: Storage>(
             consensus.clone(),
             identity.cluster,
             raft,
-            blobs.clone(),
+            ContentServer::new(blobs.clone()),
             requests,
             membership_end.clone(),
         );
@@ -347,7 +351,9 @@ async fn start<S: Storage>(
     driver.start("stored values", |stop| stored_values::run(Arc::clone(&api), stop));
     driver.start("memory keys", |stop| memory_keys::run(Arc::clone(&api), stop));
     driver.start("secret delivery", |stop| secret_delivery::run(Arc::clone(&api), stop));
-    driver.start("kept content", |stop| keep::run(consensus.clone(), Arc::clone(&api.local), blobs, stop));
+    driver.start("kept content", |stop| {
+        keep::run(consensus.clone(), transfers, Arc::clone(&api.local), blobs, stop)
+    });
     if let Some(listener) = tcp {
         tracing::warn!(address = ?config.listen, "the API is open to every user of this host");
         driver.start("TCP port", |stop| serve::tuned(listener, router.clone(), config.tuning.clone(), stop));

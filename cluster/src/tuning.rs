@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use blixard_service::table;
 use serde::Deserialize;
 
+pub use crate::raft::settings::Retention;
+use crate::raft::settings::Waits;
 use crate::resilience::{BreakerSettings, Retry};
 use crate::watch;
 
@@ -104,28 +105,6 @@ impl RateSettings {
     }
 }
 
-table! {
-    /// The table `[retention]`.
-    pub struct Retention {
-        /// Newest events that the node keeps for `blixard events`.
-        events = 16_384, 16..=262_144;
-        /// Days for which the node keeps the lines of the audit log.
-        audit_days = 365, 1..=36_500;
-        /// Size of the files of the audit log; the oldest are removed first.
-        audit_mib = 1024, 16..=1_048_576;
-        /// 1: the node keeps all audit lines for their days, and refuses changes and sessions while their
-        /// files are full or cannot be written.
-        audit_strict = 0, 0..=1;
-    }
-}
-
-impl Retention {
-    /// Whether `audit-strict` is on.
-    pub fn is_strict(self) -> bool {
-        self.audit_strict != 0
-    }
-}
-
 /// The settings that a reload changes.
 #[derive(Debug, Clone, Default)]
 pub struct Tuning {
@@ -155,9 +134,7 @@ pub struct Tuning {
 #[derive(Debug, Clone)]
 pub struct Live {
     all: watch::Sender<Arc<Tuning>>,
-    /// Copies of two timeouts that each write reads, so that it takes no lock for them.
-    leader_ms: Arc<AtomicU32>,
-    answer_ms: Arc<AtomicU32>,
+    waits: Waits,
 }
 
 impl Default for Live {
@@ -169,11 +146,9 @@ impl Default for Live {
 impl Live {
     /// Begins with these settings.
     pub fn new(tuning: Tuning) -> Self {
-        Self {
-            leader_ms: Arc::new(AtomicU32::new(tuning.timeouts.leader_ms)),
-            answer_ms: Arc::new(AtomicU32::new(tuning.timeouts.answer_ms)),
-            all: watch::Sender::new(Arc::new(tuning)),
-        }
+        let waits = Waits::default();
+        waits.set(tuning.timeouts.leader_ms, tuning.timeouts.answer_ms);
+        Self { waits, all: watch::Sender::new(Arc::new(tuning)) }
     }
 
     /// The settings now.
@@ -181,20 +156,14 @@ impl Live {
         Arc::clone(&self.all.borrow())
     }
 
-    /// The setting `timeouts.leader-ms` now.
-    pub fn leader_time(&self) -> Duration {
-        ms(self.leader_ms.load(Ordering::Relaxed))
-    }
-
-    /// The setting `timeouts.answer-ms` now.
-    pub fn answer_time(&self) -> Duration {
-        ms(self.answer_ms.load(Ordering::Relaxed))
+    /// The timeouts of consensus. They follow each reload.
+    pub fn waits(&self) -> Waits {
+        self.waits.clone()
     }
 
     /// Replaces the settings.
     pub fn set(&self, tuning: Arc<Tuning>) {
-        self.leader_ms.store(tuning.timeouts.leader_ms, Ordering::Relaxed);
-        self.answer_ms.store(tuning.timeouts.answer_ms, Ordering::Relaxed);
+        self.waits.set(tuning.timeouts.leader_ms, tuning.timeouts.answer_ms);
         self.all.send_replace(tuning);
     }
 
@@ -212,4 +181,20 @@ pub fn ms(milliseconds: u32) -> Duration {
 /// A setting that counts something in memory.
 pub fn count(number: u32) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn consensus_has_the_default_timeouts_of_the_settings_and_follows_a_reload() {
+        let times = |waits: &Waits| (waits.leader_time(), waits.answer_time());
+        let live = Live::default();
+        let waits = live.waits();
+        assert_eq!(times(&waits), times(&Waits::default()));
+        let timeouts = Timeouts { leader_ms: 1000, answer_ms: 2000, ..Timeouts::default() };
+        live.set(Arc::new(Tuning { timeouts, ..Tuning::default() }));
+        assert_eq!(times(&waits), (ms(1000), ms(2000)));
+    }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use blixard_node::raft::journal::{Journal, Op};
+use blixard_consensus::journal::{Journal, Op};
 use libfuzzer_sys::fuzz_target;
 use redb::backends::InMemoryBackend;
 use redb::{BackendError, StorageBackend};

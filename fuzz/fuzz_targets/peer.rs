@@ -4,10 +4,10 @@
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-use blixard_node::raft::codec::{Reader, put_append, put_appended};
-use blixard_node::raft::peer::call::Question;
-use blixard_node::raft::peer::frame::{self, Kind};
-use blixard_node::raft::peer::snapshot::Begin;
+use blixard_consensus::codec::{Reader, put_append, put_appended};
+use blixard_consensus::peer::call::Question;
+use blixard_consensus::peer::frame::{self, Kind};
+use blixard_consensus::peer::snapshot::Begin;
 use libfuzzer_sys::fuzz_target;
 
 /// Runs a future that never waits, because all of its input is in memory.

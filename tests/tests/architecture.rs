@@ -283,8 +283,19 @@ fn the_state_links_no_runtime_and_programs_do_not_link_its_test_builders() {
         assert!(links(&programs), "no program links {package}: remove it from this list");
         assert!(!links(&state), "blixard-state links {package}");
     }
-    let line = programs.lines().find(|line| line.starts_with("blixard-state ")).unwrap();
-    assert!(line.ends_with("[]"), "programs enable a feature of the state: {line}");
+    for package in ["blixard-auth ", "blixard-consensus ", "blixard-state "] {
+        let line = programs.lines().find(|line| line.starts_with(package)).unwrap();
+        assert!(line.trim_end_matches(" (*)").ends_with("[]"), "programs enable a feature for tests: {line}");
+    }
+}
+
+#[test]
+fn consensus_links_no_http_server_images_or_policies() {
+    let (consensus, node) = (linked_by("blixard-consensus"), linked_by("blixard-node"));
+    for package in ["axum", "blixard-images", "blixard-policy", "blixard-registry"] {
+        let links = |tree: &str| tree.lines().any(|line| line.split(' ').next() == Some(package));
+        assert!(links(&node) && !links(&consensus), "{package}");
+    }
 }
 
 #[test]

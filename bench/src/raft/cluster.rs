@@ -251,7 +251,7 @@ pub fn tar(files: &[(&str, &[u8])]) -> Vec<u8> {
 }
 
 impl Blixard {
-    /// Starts three nodes without this part, see `cluster/src/comparison.rs`.
+    /// Starts three nodes without this part, see `cluster/telemetry/src/comparison.rs`.
     pub fn without(left_out: &'static str, work: &Path, programs: &Path) -> Result<Self, RaftError> {
         let program = programs.join("blixard-node");
         let first = Node::new(work, &program, "n1", None, left_out)?;

@@ -11,7 +11,8 @@ use super::turns::{Sample, TURN, connect, in_turns, mean_and_error};
 use super::{RaftError, load};
 use crate::table::{machine, say, write_json};
 
-/// What the nodes of each cluster leave out (`cluster/src/comparison.rs`). The last one has the old version.
+/// What the nodes of each cluster leave out (`cluster/telemetry/src/comparison.rs`). The last one has the
+/// old version.
 const VARIANTS: [&str; 4] = ["nothing", "audit", "telemetry", "old"];
 /// The rows of the result: a title, the positions of the measured cluster and of its peer, and the goal.
 const RATIOS: [(&str, usize, usize, Option<f64>); 4] = [

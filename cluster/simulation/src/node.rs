@@ -23,6 +23,7 @@ use blixard_node::raft::{rebuild, upgrade};
 use blixard_node::service::metrics::Metrics;
 use blixard_node::service::{self, Api};
 use blixard_node::state::NodeId;
+use blixard_node::transfer::{ContentServer, Transfers};
 use blixard_node::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -128,7 +129,7 @@ impl Node {
             consensus.clone(),
             "simulation".into(),
             folder.to_owned(),
-            blobs.clone(),
+            ContentServer::new(blobs.clone()),
             // Requests of users are not passed on.
             tokio::sync::mpsc::channel(1).0,
             stop.clone(),
@@ -145,12 +146,14 @@ impl Node {
             Renewer { agent: Arc::clone(&agent), consensus: consensus.clone(), local: Arc::clone(&local) };
         let metrics = Metrics::new("simulated", &folder.join("agent.sock"));
         let metrics = metrics.map_err(|error| unusable("count", &error))?;
+        let transfers = Transfers::new(consensus.clone(), Default::default(), Default::default());
         let api = Api {
             controls: service::controls::Controls::default(),
             consensus: consensus.clone(),
             local: Arc::clone(&local),
             agent: Arc::clone(&agent),
             importer: Importer::new(blobs.clone()),
+            transfers: transfers.clone(),
             hooks: Arc::default(),
             secrets: Default::default(),
             default_kernel: tokio::sync::Mutex::default(),
@@ -182,7 +185,7 @@ impl Node {
         let start_tasks = move || {
             tokio::spawn(lease_file::pass_on(source, reports, "this boot".into(), hold, stop.clone()));
             let names = NameService { names: watch::Sender::new(Names::default()), file: None };
-            let sync = HostSync { agent, consensus: consensus.clone(), blobs, local, names };
+            let sync = HostSync { agent, consensus: consensus.clone(), blobs, transfers, local, names };
             tokio::spawn(sync.run(shared, stop.clone()));
             tokio::spawn(membership::run(consensus.clone(), stop.clone()));
             tokio::spawn(upkeep::run(consensus.clone(), stop.clone()));

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::auth::api_certificate::{self, Settings};
+use crate::auth::api_certificate;
 use crate::auth::authority::{NODE_VALID, RENEW_BEFORE, certify_api};
 use crate::auth::sealing;
 use crate::auth::tls::Tls;
 use crate::clock;
 use crate::errors::chain;
 use crate::service::Shared;
+use crate::tls_settings::Settings;
 
 /// Time between two rounds.
 const LOOK: Duration = Duration::from_secs(2);

@@ -13,6 +13,7 @@ use crate::errors::chain;
 use crate::host::local::Local;
 use crate::images::blobs::BlobStore;
 use crate::raft::Consensus;
+use crate::transfer::Transfers;
 
 /// Time between two checks. What the agent needs does not wait for them: see `host/sync.rs`.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -20,7 +21,13 @@ const PAUSE: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Fetches missing content, and removes second copies, until `stop`.
-pub async fn run(consensus: Consensus, local: Arc<Local>, blobs: BlobStore, stop: CancellationToken) {
+pub async fn run(
+    consensus: Consensus,
+    transfers: Transfers,
+    local: Arc<Local>,
+    blobs: BlobStore,
+    stop: CancellationToken,
+) {
     let work = async {
         if consensus.recovered().await.is_err() {
             return;
@@ -34,8 +41,10 @@ pub async fn run(consensus: Consensus, local: Arc<Local>, blobs: BlobStore, stop
             if generation == complete_at {
                 continue;
             }
-            let (is_complete, is_single) =
-                (fetch_all(&consensus, &local, &blobs).await, leave_all(&consensus, &blobs).await);
+            let (is_complete, is_single) = (
+                fetch_all(&consensus, &transfers, &local, &blobs).await,
+                leave_all(&consensus, &blobs).await,
+            );
             if is_complete && is_single {
                 (pause, complete_at) = (PAUSE, generation);
             } else {
@@ -66,7 +75,7 @@ async fn leave_all(consensus: &Consensus, blobs: &BlobStore) -> bool {
 
 /// Fetches what is missing, one after the other: VMs that wait for an image need the network more. Returns
 /// false if something could not be fetched.
-async fn fetch_all(consensus: &Consensus, local: &Local, blobs: &BlobStore) -> bool {
+async fn fetch_all(consensus: &Consensus, transfers: &Transfers, local: &Local, blobs: &BlobStore) -> bool {
     let (kept, planned) = {
         let state = consensus.replica().state();
         (state.kept_on(consensus.node()), state.planned_on(consensus.node()))
@@ -79,7 +88,7 @@ async fn fetch_all(consensus: &Consensus, local: &Local, blobs: &BlobStore) -> b
         if is_here || is_asked_for() {
             continue;
         }
-        match consensus.fetch_content(blob, blobs).await {
+        match transfers.fetch_content(blob, blobs).await {
             Ok(()) => blobs.note_named([blob.digest]),
             Err(error) => {
                 tracing::warn!(digest = %blob.digest, "cannot fetch content that this node keeps: {error}");

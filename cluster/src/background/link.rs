@@ -18,6 +18,7 @@ use crate::errors::chain;
 use crate::host::local::Local;
 use crate::link::directory;
 use crate::raft::Consensus;
+use crate::raft::peer::links;
 
 /// Time between two rounds while the link is needed.
 const LOOK: Duration = Duration::from_secs(1);
@@ -126,7 +127,7 @@ impl Planner {
         }
         let state = replica.state();
         let newer = asked.answer.as_ref().filter(|(revision, _)| state.revision() < *revision);
-        let own = || state.node(self.identity.node).map(|_| directory::of(&state));
+        let own = || state.node(self.identity.node).map(|_| links::directory(&state));
         newer.map(|(_, directory)| directory.clone()).or_else(own)
     }
 

@@ -45,7 +45,7 @@ impl HostSync {
         let (agent, blobs) = (Arc::clone(&self.agent), self.blobs.clone());
         let digest = blob.digest;
         let is_fetched = !blobs.has_own(digest);
-        if is_fetched && let Err(error) = self.consensus.fetch_content(blob, &blobs).await {
+        if is_fetched && let Err(error) = self.transfers.fetch_content(blob, &blobs).await {
             tracing::warn!(%digest, "cannot find content here or on another node: {error}");
             return (blob, false);
         }
@@ -65,7 +65,7 @@ impl HostSync {
             Err(failed) => failed,
         };
         tracing::warn!(%digest, "cannot send content to the agent: {reason}");
-        if damaged && let Err(error) = self.consensus.fetch_content(blob, &blobs).await {
+        if damaged && let Err(error) = self.transfers.fetch_content(blob, &blobs).await {
             tracing::warn!(%digest, "this node's copy is damaged, and no other node could send it: {error}");
         }
         (blob, false)

@@ -38,6 +38,7 @@ use crate::images::blobs::BlobStore;
 use crate::raft::Consensus;
 use crate::state::moves::MoveCommand;
 use crate::state::{Command, Proposal};
+use crate::transfer::Transfers;
 
 /// How long one request for a newer report waits, and the time between two whole reports. Only these have the
 /// memory that each VM uses now.
@@ -58,6 +59,8 @@ pub struct HostSync {
     pub consensus: Consensus,
     /// Content that the agent may lack.
     pub blobs: BlobStore,
+    /// Fetches that content from other members.
+    pub transfers: Transfers,
     /// What this node knows and does not replicate.
     pub local: Arc<Local>,
     /// Name servers for guests.

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::{Extensions, Method, StatusCode};
+use blixard_telemetry::comparison::{Part, leaves_out};
 
 use crate::auth::local::LocalUser;
-use crate::comparison::{Part, leaves_out};
 use crate::service::authz::Caller;
 use crate::telemetry::trace::TraceContext;
 

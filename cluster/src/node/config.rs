@@ -230,7 +230,7 @@ pub struct Options {
     #[arg(skip)]
     #[serde(default)]
     #[garde(dive)]
-    pub tls: crate::auth::api_certificate::Settings,
+    pub tls: crate::tls_settings::Settings,
     /// The table `[metrics]`.
     #[arg(skip)]
     #[serde(default)]
@@ -309,7 +309,7 @@ pub struct Config {
     /// Programs and endpoints that are called when something happens to a VM.
     pub hooks: Vec<HookSettings>,
     /// The certificate for clients such as curl.
-    pub tls: crate::auth::api_certificate::Settings,
+    pub tls: crate::tls_settings::Settings,
     /// Where metrics are served, and how VMs are read for them. A reload changes all but the address.
     pub metrics: watch::Sender<MetricsSettings>,
     /// Where traces are sent. A reload changes it.

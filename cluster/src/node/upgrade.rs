@@ -16,6 +16,7 @@ use crate::images::blobs::BlobStore;
 use crate::raft::peer::server::PeerServer;
 use crate::raft::{Consensus, upgrade};
 use crate::service::Failure;
+use crate::transfer::ContentServer;
 use crate::watch;
 
 /// After this time the node counts as started, so that the installation on the next host can begin.
@@ -40,9 +41,9 @@ pub(super) async fn convert(
     if let Some(tls) = tls {
         let (identity, raft) = (tls.identity(), config.state.join("raft"));
         let listener = port::listen(identity.bind).await?;
-        let requests = mpsc::channel(1).0;
+        let (content, requests) = (ContentServer::new(blobs), mpsc::channel(1).0);
         let peers =
-            PeerServer::new(consensus.clone(), identity.cluster, raft, blobs, requests, serving.clone());
+            PeerServer::new(consensus.clone(), identity.cluster, raft, content, requests, serving.clone());
         drop(port::open(listener, tls, peers, consensus.clone(), config.tuning.clone(), serving.clone()));
     }
     let message = watch::Sender::new(WHAT.to_owned());

@@ -97,6 +97,7 @@ use crate::host::Agent;
 use crate::host::local::Local;
 use crate::images::Importer;
 use crate::raft::Consensus;
+use crate::transfer::Transfers;
 
 /// What operations use.
 pub struct Api {
@@ -110,6 +111,8 @@ pub struct Api {
     pub agent: Arc<dyn Agent>,
     /// Images and kernels.
     pub importer: Importer,
+    /// Fetches them from other members.
+    pub transfers: Transfers,
     /// The hooks of this node.
     pub hooks: Arc<crate::hooks::Hooks>,
     /// Which secrets the guests of this host have.

@@ -62,7 +62,7 @@ pub fn began(folder: &Path) {
 }
 
 /// When this run began, in milliseconds of Unix time.
-pub(super) fn began_ms() -> Option<u64> {
+pub fn began_ms() -> Option<u64> {
     RUN.get().map(|run| run.began_ms)
 }
 

@@ -20,6 +20,7 @@ use blixard_node::service::metrics::Metrics;
 use blixard_node::service::options::{ReadAudit, WatchChanges};
 use blixard_node::service::{Api, ClientKey, Conditions, Input, Shared};
 use blixard_node::state::Expected;
+use blixard_node::transfer::Transfers;
 use futures::{StreamExt, TryStreamExt};
 
 use crate::common::Node;
@@ -41,6 +42,7 @@ async fn services(folder: &Path) -> Shared {
     consensus.recovered().await.unwrap();
     Arc::new(Api {
         controls: Default::default(),
+        transfers: Transfers::new(consensus.clone(), Default::default(), Default::default()),
         consensus,
         local: Arc::default(),
         agent: Arc::new(AgentClient::new(&agent)),

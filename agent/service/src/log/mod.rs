@@ -257,6 +257,22 @@ mod tests {
     }
 
     #[test]
+    fn a_level_for_the_node_or_its_released_modules_applies_to_the_crates_that_have_left_it() {
+        let logs = |level, part, at| filter(level, "openraft=warn").would_enable(part, &at);
+        for part in ["blixard_consensus", "blixard_consensus::audit", "blixard_auth::local"] {
+            assert!(logs("info", part, Level::INFO) && !logs("info", part, Level::DEBUG));
+            assert!(logs("blixard_node=debug", part, Level::DEBUG));
+        }
+        let level = "blixard_node=warn,blixard_node::raft=debug,blixard_node::raft::peer::lane=off";
+        assert!(logs(level, "blixard_consensus::peer::call", Level::DEBUG));
+        assert!(logs(level, "blixard_node::transfer::content", Level::DEBUG));
+        assert!(!logs(level, "blixard_consensus::peer::lane", Level::ERROR));
+        assert!(!logs(level, "blixard_consensus::audit", Level::INFO));
+        let level = "blixard_node=debug,blixard_consensus=warn";
+        assert!(!logs(level, "blixard_consensus::audit", Level::INFO), "a present path wins");
+    }
+
+    #[test]
     fn any_part_may_follow_a_level_and_a_misspelled_level_is_refused() {
         assert!(is_level("info,rtnetlink") && is_level("request=warn"));
         assert!(!is_level("verbose") && !is_level("verbose,request=warn") && !is_level(""));

@@ -252,7 +252,7 @@ pub(super) async fn blob_disk(api: &Api, blob: BlobRef, is_in_base: bool) -> Res
     let blobs = api.importer.blobs().clone();
     let cannot = |cause: String| Failure::unavailable(format!("cannot read {}: {cause}", blob.digest));
     if !blobs.has(blob.digest) {
-        api.consensus.fetch_content(blob, &blobs).await.map_err(|error| cannot(chain(&error)))?;
+        api.transfers.fetch_content(blob, &blobs).await.map_err(|error| cannot(chain(&error)))?;
     }
     let opened = tokio::task::spawn_blocking(move || blobs.open(blob.digest)).await;
     let file = opened.map_err(|error| cannot(error.to_string()))?.map_err(|error| cannot(chain(&error)))?;

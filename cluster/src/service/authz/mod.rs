@@ -25,6 +25,7 @@ use blixard_api::audit::Activity;
 use blixard_api::check_name;
 use blixard_api::rights::{PROJECTS_MAX, Rights};
 use blixard_policy::{Action, Principal};
+use blixard_telemetry::comparison::{Part, leaves_out};
 use blixard_util::locks::ignore_poison;
 use futures::{StreamExt, stream};
 use http::StatusCode;
@@ -41,7 +42,6 @@ use super::{Api, Failure, audit};
 use crate::auth::local::{Entry, LocalRights, LocalUser, name_of, rights_of};
 use crate::byte_stream::ByteStream;
 use crate::clock;
-use crate::comparison::{Part, leaves_out};
 use crate::errors::chain;
 use crate::state::ApiTokenRecord;
 

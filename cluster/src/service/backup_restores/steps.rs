@@ -85,7 +85,7 @@ async fn stage(cx: &Context, record: &BackupRestoreRecord, progress: &Progress) 
         };
         let mut has_all = true;
         for blob in &preparation.blobs {
-            if !api.consensus.has_content(blob.digest, api.importer.blobs()).await {
+            if !api.transfers.has_content(blob.digest, api.importer.blobs()).await {
                 import = download(api, &contents, *blob, import, progress).await?;
                 has_all = false;
             }

@@ -204,7 +204,7 @@ impl Api {
         if !elsewhere.is_empty() {
             let spare = api.importer.spare().await.into_iter().filter(|digest| elsewhere.contains(digest));
             for digest in spare.take(SPARE_MAX) {
-                if api.consensus.is_kept(digest).await {
+                if api.transfers.is_kept(digest).await {
                     have.insert(digest);
                 }
             }

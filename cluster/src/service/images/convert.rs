@@ -114,7 +114,7 @@ impl Api {
             state.image_called(project, image).filter(|image| image.fs == "erofs").cloned()?
         };
         let Some(ext4) = image.ext4 else { return Some(image) };
-        let is_there = self.consensus.has_content(ext4.digest, self.importer.blobs()).await
+        let is_there = self.transfers.has_content(ext4.digest, self.importer.blobs()).await
             || save::fetch(self, ext4).await.is_ok();
         (!is_there).then_some(image)
     }

@@ -325,12 +325,12 @@ impl Api {
         // A node that was lost may have had the only copy of the content.
         let blobs = self.importer.blobs();
         if let Some(named) = named
-            && self.consensus.has_content(named.blob.digest, blobs).await
+            && self.transfers.has_content(named.blob.digest, blobs).await
         {
             return Ok(Some(named));
         }
         let Some(other) = other else { return Ok(None) };
-        if !self.consensus.has_content(other.blob.digest, blobs).await {
+        if !self.transfers.has_content(other.blob.digest, blobs).await {
             return Ok(None);
         }
         // Once the content has this name too, it stays when the other name is removed.

@@ -77,7 +77,7 @@ pub(in crate::service) async fn fetch(api: &Api, blob: BlobRef) -> Result<(), Fa
     if blobs.has(blob.digest) {
         return Ok(());
     }
-    let fetched = api.controls.progress.transfer(api.consensus.fetch_content(blob, blobs)).await;
+    let fetched = api.controls.progress.transfer(api.transfers.fetch_content(blob, blobs)).await;
     fetched.map_err(|error| match error.kind() {
         io::ErrorKind::StorageFull => {
             Failure::no_capacity(format!("this node has no room for the content of the image: {error}"))

@@ -135,7 +135,7 @@ fn write(api: &Api, text: &mut Text) {
     api.metrics.services.write(text);
     let help = "Requests whose response has not begun";
     text.single("blixard_requests_in_flight", help, IN_FLIGHT.load(Ordering::Relaxed));
-    meters::write(text);
+    meters::write(text, process::began_ms());
     node_metrics::write(api, text);
     anomaly_metrics::write(api, text);
     backup_metrics::write(api, text);

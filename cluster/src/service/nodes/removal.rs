@@ -202,7 +202,7 @@ impl Search<'_> {
         if self.silent.contains(&node) {
             return None;
         }
-        let answer = tokio::time::timeout(ANSWER_MAX, self.api.consensus.ask_for_content(node, digest)).await;
+        let answer = tokio::time::timeout(ANSWER_MAX, self.api.transfers.ask_for_content(node, digest)).await;
         let answer = answer.ok().and_then(Result::ok);
         if answer.is_none() {
             self.silent.insert(node);

@@ -97,7 +97,7 @@ impl Api {
             let Some(Location { target, repository, snapshot }) = locations.get(&blob.digest) else {
                 continue;
             };
-            if !self.consensus.has_content(blob.digest, self.importer.blobs()).await {
+            if !self.transfers.has_content(blob.digest, self.importer.blobs()).await {
                 let target = self.open_backup_target(target).await?;
                 import =
                     download_blob(self, (&target, repository, snapshot), *blob, import, &Progress::default())

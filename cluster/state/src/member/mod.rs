@@ -62,7 +62,7 @@ pub struct Authority {
     pub created_at_ms: u64,
     /// Its key, PKCS#8 PEM. Empty if the key is encrypted.
     pub key_pem: Secret,
-    /// Its encrypted key (`cluster/src/auth/sealing.rs`). Absent if the key is stored as plain text.
+    /// Its encrypted key (`cluster/auth/src/sealing.rs`). Absent if the key is stored as plain text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sealed: Option<Sealed>,
 }

@@ -1,5 +1,5 @@
 //! Secrets of projects. The state has only their encrypted values. The keys stay with the nodes
-//! (`cluster/src/auth/secret_keys.rs`).
+//! (`cluster/auth/src/secret_keys.rs`).
 
 pub mod lost;
 
