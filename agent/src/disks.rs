@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use blixard_agent_api::plan::{MOUNT_PATH_MAX, MOUNTS_MAX};
 use blixard_agent_api::{MountPlan, VmPlan};
-use blixard_vmm_api::VmId;
 use blixard_vmm_api::config::NAME_MAX;
+use blixard_vmm_api::{VmId, VolumeId};
 
 /// Disk id and serial number of the volume with the writable layer over the image.
 pub const VOLUME_DISK: &str = "volume";
@@ -39,11 +39,11 @@ pub fn serial(volume: VmId) -> String {
 
 /// The disks of a plan, beginning with the writable layer.
 pub fn planned(plan: &VmPlan) -> Vec<Disk> {
-    let top = plan.mounts.iter().find(|mount| is_root(mount)).map_or(plan.vm, |mount| mount.volume);
+    let top = plan.mounts.iter().find(|mount| is_root(mount)).map_or(plan.vm, |mount| mount.volume.untyped());
     let top = Disk { id: VOLUME_DISK.into(), volume: top, read_only: false };
     let others = mounts(plan)
         .filter(|mount| !mount.shared)
-        .map(|mount| Disk::new(mount.volume, mount.read_only && !mount.private));
+        .map(|mount| Disk::new(mount.volume.untyped(), mount.read_only && !mount.private));
     std::iter::once(top).chain(others).collect()
 }
 
@@ -66,7 +66,7 @@ pub fn to_record(plan: &VmPlan) -> Vec<VmId> {
 
 /// The volumes that grow, each with the serial number or tag by which the guest knows it.
 pub fn growing(plan: &VmPlan) -> impl Iterator<Item = (VmId, String)> {
-    let top = plan.mounts.iter().find(|mount| is_root(mount)).map_or(plan.vm, |mount| mount.volume);
+    let top = plan.mounts.iter().find(|mount| is_root(mount)).map_or(plan.vm, |mount| mount.volume.untyped());
     plan.growing.iter().map(move |id| (*id, if *id == top { VOLUME_DISK.into() } else { serial(*id) }))
 }
 
@@ -83,7 +83,7 @@ pub fn mounts(plan: &VmPlan) -> impl Iterator<Item = &MountPlan> {
 ///
 /// # Errors
 /// What is wrong, with the field.
-pub fn check(plan: &VmPlan, named: &BTreeSet<VmId>) -> Result<(), String> {
+pub fn check(plan: &VmPlan, named: &BTreeSet<VolumeId>) -> Result<(), String> {
     if plan.mounts.len() > MOUNTS_MAX {
         return Err(format!("mounts: more than {MOUNTS_MAX}"));
     }
@@ -121,7 +121,7 @@ mod tests {
     fn plan(mounts: &[(u128, &str, bool)]) -> VmPlan {
         let plan: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
         let mount = |(id, path, read_only): &(u128, &str, bool)| MountPlan {
-            volume: VmId::from_u128(*id),
+            volume: VolumeId::from_u128(*id),
             path: (*path).into(),
             read_only: *read_only,
             private: false,
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn mounts_that_no_guest_could_have_are_refused() {
-        let named: BTreeSet<VmId> = (1..20).map(VmId::from_u128).collect();
+        let named: BTreeSet<VolumeId> = (1..20).map(VolumeId::from_u128).collect();
         let is_fine = |mounts: &[(u128, &str, bool)]| check(&plan(mounts), &named).is_ok();
         assert!(is_fine(&[
             (1, "/", false),

@@ -4,8 +4,8 @@ use std::os::fd::OwnedFd;
 
 use blixard_agent_api::memory_key::{CURRENT, NAME_BYTES_MAX};
 use blixard_agent_api::{Phase, Problem, ProblemKind, Start, VmPlan};
-use blixard_vmm_api::VmId;
 use blixard_vmm_api::migration::Stage;
+use blixard_vmm_api::{MoveId, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{refused, sentence};
@@ -110,7 +110,7 @@ pub fn is_at_rest(host: &Host, core: &mut Core, vm: VmId) -> bool {
 ///
 /// # Errors
 /// [`ProblemKind::NotNow`] if it may be possible soon.
-pub fn check_sendable(host: &Host, core: &mut Core, vm: VmId, id: VmId) -> Result<(), Problem> {
+pub fn check_sendable(host: &Host, core: &mut Core, vm: VmId, id: MoveId) -> Result<(), Problem> {
     let not_now = |text: &str| Err(refused(ProblemKind::NotNow, text));
     if core.role(vm) != (Role::Outgoing { id, live: true }) {
         return not_now("the plan has no such move");
@@ -129,7 +129,7 @@ pub fn check_sendable(host: &Host, core: &mut Core, vm: VmId, id: VmId) -> Resul
     let Some(status) = vmm.and_then(|vmm| vmm.status.as_ref()).filter(|status| status.guest_ready) else {
         return not_now("its guest is not ready");
     };
-    if status.migration.is_some_and(|it| it.id == id && it.stage != Stage::Received) {
+    if status.migration.is_some_and(|it| it.id == id.untyped() && it.stage != Stage::Received) {
         return Ok(());
     }
     if !status.can_migrate {
@@ -142,7 +142,7 @@ pub fn check_sendable(host: &Host, core: &mut Core, vm: VmId, id: VmId) -> Resul
     Ok(())
 }
 
-fn mark(core: &Core, vm: VmId, id: VmId) -> Option<(&Recorded, Arrival)> {
+fn mark(core: &Core, vm: VmId, id: MoveId) -> Option<(&Recorded, Arrival)> {
     let recorded = core.recorded(vm)?;
     let is_planned = matches!(core.role(vm), Role::Incoming { id: planned, .. } if planned == id)
         && core.planned.get(&vm).is_some_and(|plan| plan.epoch == recorded.epoch);
@@ -150,7 +150,7 @@ fn mark(core: &Core, vm: VmId, id: VmId) -> Option<(&Recorded, Arrival)> {
 }
 
 /// Whether a VM is marked as incoming with this move, and has its folder of files.
-pub fn is_admitted(core: &Core, vm: VmId, id: VmId) -> bool {
+pub fn is_admitted(core: &Core, vm: VmId, id: MoveId) -> bool {
     mark(core, vm, id).is_some() && core.vms.get(&vm).is_some_and(|entry| entry.observed.files)
 }
 
@@ -158,7 +158,7 @@ pub fn is_admitted(core: &Core, vm: VmId, id: VmId) -> bool {
 ///
 /// # Errors
 /// The VM is not admitted, the facts do not fit its plan, or the ledger cannot be written.
-pub fn prepare(host: &Host, vm: VmId, id: VmId, facts: &Facts) -> Result<(), Problem> {
+pub fn prepare(host: &Host, vm: VmId, id: MoveId, facts: &Facts) -> Result<(), Problem> {
     let not_recorded = |error| refused(ProblemKind::Host, sentence(&error));
     let mut core = host.core();
     let (Some((recorded, arrival)), Some(plan)) = (mark(&core, vm, id), core.planned.get(&vm)) else {
@@ -192,7 +192,7 @@ pub fn prepare(host: &Host, vm: VmId, id: VmId, facts: &Facts) -> Result<(), Pro
 ///
 /// # Errors
 /// [`ProblemKind::NotNow`] until the VMM is launched.
-pub fn take_stream(host: &Host, vm: VmId, id: VmId) -> Result<OwnedFd, Problem> {
+pub fn take_stream(host: &Host, vm: VmId, id: MoveId) -> Result<OwnedFd, Problem> {
     let mut core = host.core();
     let is_launched = mark(&core, vm, id).map(|(recorded, _)| recorded.launch.is_some());
     let (Some(is_launched), Some(entry)) = (is_launched, core.vms.get_mut(&vm)) else {

@@ -6,7 +6,7 @@ use blixard_agent_api::plan::{VMS_MAX, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUM
 use blixard_agent_api::storage::{STORAGES_MAX, StoragePlan};
 use blixard_agent_api::{HostPlan, MovesPlan, PlanChange, VmPlan};
 use blixard_netd_api::NicId;
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::VolumeId;
 
 use crate::{disks, launch};
 
@@ -96,8 +96,8 @@ pub fn check_change(stored: &HostPlan, PlanChange { plan, dropped, .. }: &PlanCh
     others.try_for_each(|vm| check_volumes_of(vm, &volumes))
 }
 
-fn check_volumes_of(vm: &VmPlan, volumes: &BTreeSet<VmId>) -> Result<(), String> {
-    if volumes.contains(&vm.vm) {
+fn check_volumes_of(vm: &VmPlan, volumes: &BTreeSet<VolumeId>) -> Result<(), String> {
+    if volumes.contains(&VolumeId::from_untyped(vm.vm)) {
         return Err(format!("VM {}: a volume has the same identity", vm.vm));
     }
     disks::check(vm, volumes).map_err(|problem| format!("VM {}: {problem}", vm.vm))

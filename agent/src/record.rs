@@ -6,7 +6,7 @@ use blixard_agent_api::{BlobRef, Digest, Epoch, Start};
 use blixard_vmm_api::control::BootTimes;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::Health;
-use blixard_vmm_api::{ExitReason, VmId};
+use blixard_vmm_api::{ExitReason, MoveId, VmId};
 use serde::{Deserialize, Serialize};
 
 /// Number of a VM on its host. Its uid is the first uid for VMs plus this number, its context id is 3 plus
@@ -120,7 +120,7 @@ pub enum Record {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arrival {
     /// The move.
-    pub id: VmId,
+    pub id: MoveId,
     /// The VM keeps running on the other host meanwhile.
     pub live: bool,
     /// Its blank disks exist, and the ledger has what the other host knows of its starts.

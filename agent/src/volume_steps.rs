@@ -157,6 +157,7 @@ fn usual(known: Known<'_>) -> Next {
 
 #[cfg(test)]
 mod tests {
+    use blixard_vmm_api::VolumeId;
     use proptest::prelude::*;
 
     use super::*;
@@ -223,7 +224,7 @@ mod tests {
     }
 
     fn plan(size_bytes: u64, exists: bool) -> NamedVolumePlan {
-        let (id, name, project) = (VmId::from_u128(1), String::new(), String::new());
+        let (id, name, project) = (VolumeId::from_u128(1), String::new(), String::new());
         NamedVolumePlan {
             id,
             name,

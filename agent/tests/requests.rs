@@ -28,7 +28,7 @@ use blixard_ipc::Listener;
 use blixard_vmm_api::control::{BootTimes, Event, FromVmm, Phase, Status};
 use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::guest::WorkloadExit;
-use blixard_vmm_api::{ExitReason, VmId};
+use blixard_vmm_api::{ExitReason, VmId, VolumeId};
 use nix::sys::socket::{
     AddressFamily, Backlog, MsgFlags, SockFlag, SockType, UnixAddr, accept, bind, listen, send, socket,
 };
@@ -195,7 +195,7 @@ fn an_import_beyond_the_limit_of_copies_is_refused_as_busy() {
     let (done, answers) = std::sync::mpsc::channel();
     for number in 0..5 {
         let (node, done, file) = (AgentClient::new(&socket), done.clone(), tempfile::tempfile().unwrap());
-        thread::spawn(move || done.send(node.import_volume(VmId::from_parts(1, number), &file)).ok());
+        thread::spawn(move || done.send(node.import_volume(VolumeId::from_parts(1, number), &file)).ok());
     }
     let Ok(Err(AgentError::Refused(problem))) = answers.recv_timeout(Duration::from_secs(30)) else {
         panic!("the fifth import is not refused");

@@ -18,7 +18,7 @@ use blixard_node::clock::Clock;
 use blixard_node::raft::storage::Folder;
 use blixard_node::raft::{Consensus, ELECTION_TIMEOUT_MS, Opening};
 use blixard_node::state::{
-    Capacity, Command, ImageRecord, KernelRecord, LEASE_MS, NetworkRecord, NodeChange, Proposal,
+    Capacity, Command, ImageRecord, KernelRecord, LEASE_MS, NetworkRecord, NodeChange, NodeId, Proposal,
     feature_level,
 };
 
@@ -77,12 +77,12 @@ fn setup() -> Result<Vec<Command>> {
         Command::InitCluster {
             feature_level: feature_level(),
             network,
-            node: 1,
+            node: NodeId(1),
             node_name: "n1".into(),
             lease_ms: LEASE_MS,
             automatic_sizes: false,
         },
-        Command::Node { node: 1, change: NodeChange::Capacity(capacity) },
+        Command::Node { node: NodeId(1), change: NodeChange::Capacity(capacity) },
         Command::PutImage(Box::new(image)),
         Command::PutKernel(Box::new(kernel)),
     ])
@@ -109,7 +109,15 @@ async fn client(consensus: Consensus, next: Arc<AtomicU64>, end: u64) -> Result<
         let spec = Box::new(spec.clone());
         timed(
             &consensus,
-            Command::CreateVm { id, project, name, spec, node: 1, waits: false, attachments: Box::default() },
+            Command::CreateVm {
+                id,
+                project,
+                name,
+                spec,
+                node: NodeId(1),
+                waits: false,
+                attachments: Box::default(),
+            },
             &mut times,
         )
         .await?;
@@ -137,7 +145,7 @@ async fn main() -> Result<()> {
     let (storage, clock) = (Folder::make(&folder)?, Clock::default());
     let opening = Opening {
         storage: &storage,
-        node: 1,
+        node: NodeId(1),
         founder: true,
         others: None,
         snapshot_after: SNAPSHOT_AFTER,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use blixard_api::VmId;
 use blixard_api::placement::{AntiAffinity, Placement, PreemptionPolicy, Scope, Strategy};
-use blixard_node::scheduler::{Data, Decision, NodeInfo, Placed, Request, Size, View, place};
+use blixard_node::scheduler::{Data, Decision, NodeId, NodeInfo, Placed, Request, Size, View, place};
 
 /// Numbers that look random and are the same each time (SplitMix64).
 struct Numbers(u64);
@@ -31,7 +31,7 @@ fn node(id: u64) -> NodeInfo {
         BTreeMap::from([label("rack", id / 40), label("zone", id / 400), label("datacenter", id / 1000)]);
     labels.insert("disk".into(), disk.into());
     NodeInfo {
-        id,
+        id: NodeId(id),
         name: format!("n{id}"),
         room: Some(Size { cpu_milli: 64_000 * 4, memory_mib: 256 << 10, pinned_mib: 0, disk_mib: 16 << 20 }),
         labels,

@@ -15,7 +15,7 @@ use crate::auth::identity::{Identity, Keys, new_key};
 use crate::auth::{AuthError, random_hex, sealing, vouch};
 use crate::clock;
 use crate::raft::{Consensus, ProposeError};
-use crate::state::{Command, MemberCommand, Proposal, Refusal, TrustRecord};
+use crate::state::{Command, MemberCommand, NodeId, Proposal, Refusal, TrustRecord};
 
 /// Why other nodes cannot join the cluster of this node.
 #[derive(Debug, thiserror::Error)]
@@ -120,12 +120,12 @@ pub fn admitted(admission: &Admission, key_pem: String, address: SocketAddr, bin
     Keys {
         identity: Identity {
             cluster: admission.cluster.clone(),
-            node: admission.node,
+            node: NodeId(admission.node),
             address,
             bind,
             trust_version: admission.trust_version,
             others: None,
-            contacts: admission.contacts.clone(),
+            contacts: admission.contacts.iter().map(|(node, address)| (NodeId(*node), *address)).collect(),
         },
         key_pem,
         certificate_pem: admission.certificate_pem.clone(),

@@ -15,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::either::Either;
 
 use crate::byte_stream::ByteStream;
+use crate::state::NodeId;
 
 /// The connection after a response with the status 101.
 pub type Upgraded = TokioIo<hyper::upgrade::Upgraded>;
@@ -52,7 +53,7 @@ impl Question {
     /// Sends the request to the node with this number, and returns when the response begins.
     pub async fn send(
         self,
-        node: u64,
+        node: NodeId,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     ) -> io::Result<MemberResponse> {
         let request = self.head.body(self.body).map_err(io::Error::other)?;
@@ -63,7 +64,7 @@ impl Question {
         // The connection ends with the answer, or with the stream that the answer is upgraded to.
         tokio::spawn(async move {
             if let Err(error) = connection.with_upgrades().await {
-                tracing::debug!(node, "the connection of a forwarded request failed: {error}");
+                tracing::debug!(node = node.0, "the connection of a forwarded request failed: {error}");
             }
         });
         sender.send_request(request).await.map(MemberResponse).map_err(io::Error::other)

@@ -324,7 +324,7 @@ async fn start<S: Storage>(
         driver.start("TLS port", |stop| {
             serve::tuned(users, port::router(Arc::clone(&api)), config.tuning.clone(), stop)
         });
-        tracing::info!(address = %identity.address, node = identity.node, "other nodes and users are served");
+        tracing::info!(address = %identity.address, node = identity.node.0, "other nodes and users are served");
     }
     if !alone && tokio::time::timeout(RECOVERY_MAX, consensus.recovered()).await.is_err() {
         tracing::warn!(

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use blixard_ipc::{Connection, IpcError, MESSAGE_BYTES_MAX, Message};
 use blixard_netd_api::request::ROUTE_TIME_MAX;
 use blixard_netd_api::routing::{RoutingStatus, RoutingUpdate};
-use blixard_vmm_api::VmId;
 use blixard_vmm_api::outbound::Admission;
 use blixard_vmm_api::stats::Sample;
+use blixard_vmm_api::{MoveId, VmId, VolumeId};
 use serde::Serialize;
 
 use crate::blob::{BlobRef, Digest};
@@ -318,7 +318,7 @@ impl AgentClient {
     ///
     /// # Errors
     /// See [`AgentError`].
-    pub fn import_volume(&self, id: VmId, file: &impl AsFd) -> Result<(), AgentError> {
+    pub fn import_volume(&self, id: VolumeId, file: &impl AsFd) -> Result<(), AgentError> {
         match self.call(&Request::ImportVolume { id }, Some(file.as_fd()), COPY_TIME_MAX)? {
             (Reply::Done, _) => Ok(()),
             _ => Err(AgentError::Confused),
@@ -368,7 +368,7 @@ impl AgentClient {
     /// See [`AgentError`].
     pub fn move_request(
         &self,
-        id: VmId,
+        id: MoveId,
         request: MoveRequest,
     ) -> Result<(MoveReply, Option<OwnedFd>), AgentError> {
         let time = match request {

@@ -4,8 +4,8 @@
 //! agent describes the group as a list of parts, and opens each part for its node.
 
 pub use blixard_netd_api::Connection;
-use blixard_vmm_api::VmId;
 use blixard_vmm_api::migration;
+use blixard_vmm_api::{MoveId, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of ranges in one reply.
@@ -61,7 +61,7 @@ impl MovesPlan {
 #[serde(deny_unknown_fields)]
 pub struct MovePlan {
     /// Identity of the move.
-    pub id: VmId,
+    pub id: MoveId,
     /// Project of the group.
     pub project: String,
     /// Its VMs, including the live one and suspended forks.
@@ -69,10 +69,10 @@ pub struct MovePlan {
     pub vms: Vec<VmId>,
     /// Its named volumes that are on the host, including snapshots.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub volumes: Vec<VmId>,
+    pub volumes: Vec<VolumeId>,
     /// Its named volumes that are on a storage. They are never copied.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub stored: Vec<VmId>,
+    pub stored: Vec<VolumeId>,
     /// The VM that keeps running during the move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<VmId>,
@@ -81,7 +81,8 @@ pub struct MovePlan {
 impl MovePlan {
     /// The VMs and volumes of the group.
     pub fn ids(&self) -> impl Iterator<Item = VmId> + '_ {
-        self.vms.iter().chain(&self.volumes).chain(&self.stored).copied()
+        let volumes = self.volumes.iter().chain(&self.stored).map(|id| id.untyped());
+        self.vms.iter().copied().chain(volumes)
     }
 
     /// Whether a VM or volume is in the group.
@@ -217,7 +218,7 @@ pub enum PartName {
     /// A named volume, or the disk of a VM.
     Disk(VmId),
     /// The files of a shared volume. Its blocks are not copied, because the target's kernel would mount them.
-    Shared(VmId),
+    Shared(VolumeId),
     /// A file.
     File {
         /// The VM, or the snapshot ([`ForkPlan::snapshot`](crate::ForkPlan::snapshot)).

@@ -7,7 +7,7 @@ use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::Health;
 use blixard_vmm_api::share::Sharing;
-use blixard_vmm_api::{ExitReason, VmId};
+use blixard_vmm_api::{ExitReason, MoveId, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
@@ -68,7 +68,7 @@ pub struct HostReport {
     pub cpu: Option<CpuBaseline>,
     /// Moves of which something on this host is still marked as incoming.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub arriving: Vec<VmId>,
+    pub arriving: Vec<MoveId>,
     /// The names of the [keys](crate::memory_key) that the agent waits for. The node must send them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub wanted_keys: BTreeSet<String>,
@@ -78,7 +78,7 @@ pub struct HostReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeReport {
     /// Identity.
-    pub id: VmId,
+    pub id: VolumeId,
     /// Size in bytes; 0 while it does not exist. Once this is not 0, the volume is on disk, and later plans
     /// must say [`exists`](crate::plan::NamedVolumePlan::exists).
     pub size_bytes: u64,

@@ -1,9 +1,9 @@
 //! Requests and replies. Each is one message on a connection to `agent.sock`.
 
 use blixard_netd_api::routing::{RoutingStatus, RoutingUpdate};
-use blixard_vmm_api::VmId;
 use blixard_vmm_api::outbound::Admission;
 use blixard_vmm_api::stats::Sample;
+use blixard_vmm_api::{MoveId, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::blob::{BlobRef, Digest};
@@ -150,7 +150,7 @@ pub enum Request {
     /// when the volume is on disk.
     ImportVolume {
         /// The volume.
-        id: VmId,
+        id: VolumeId,
     },
     /// Put a copy of a volume in the place of the disk of a VM that does not run. The VM's current disk
     /// becomes a kept volume. The start of the VM that follows boots from the copy. Returns [`Reply::Done`].
@@ -187,7 +187,7 @@ pub enum Request {
     /// Carry out a step of a move. Returns [`Reply::Move`].
     Move {
         /// The move, which the plan lists.
-        id: VmId,
+        id: MoveId,
         /// The step.
         request: MoveRequest,
     },

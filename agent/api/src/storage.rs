@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use blixard_rbd_api::{Pool, Space, check_word};
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of storages.
@@ -22,7 +22,7 @@ pub struct StoragePlan {
     /// as it is. It leaves the image alone when the volume leaves the plan, so there is no kept volume. It
     /// deletes the image of a removed volume even if the volume was never on this host, and reports the
     /// volume until then. Such a volume cannot be shared, or be part of a snapshot with memory.
-    pub volumes: BTreeMap<VmId, Claim>,
+    pub volumes: BTreeMap<VolumeId, Claim>,
     /// VMs that always have a named volume at `/`. The agent creates no disk for them.
     pub diskless: BTreeSet<VmId>,
 }

@@ -20,7 +20,7 @@ pub(super) fn start_daemons(host: &Host, plan: &VmPlan, continues: bool) -> Resu
         let program = declared::program(&host.config).ok_or_else(missing)?;
         let (what, served) = match source {
             Source::Volume(mount) => {
-                (format!("the volume {}", attach::usable(host, mount.volume)?), volume(host, mount))
+                (format!("the volume {}", attach::usable(host, mount.volume.untyped())?), volume(host, mount))
             }
             Source::Share(name, parts) => (format!("the share {name}"), share(host, plan, name, &parts)),
         };
@@ -41,7 +41,7 @@ pub(super) fn start_daemons(host: &Host, plan: &VmPlan, continues: bool) -> Resu
 }
 
 fn volume(host: &Host, mount: &MountPlan) -> io::Result<Served> {
-    let mounted = shared::mount(host, mount.volume)?;
+    let mounted = shared::mount(host, mount.volume.untyped())?;
     // An agent may have died while the volume grew.
     if let Err(error) = mounted.fill_volume() {
         tracing::debug!(volume = %mount.volume, %error, "cannot fit the file system to its volume");

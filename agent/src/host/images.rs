@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use blixard_agent_api::{HostPlan, MovePlan, Run, VmPlan};
 use blixard_rbd_api::Image;
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{VmId, VolumeId};
 
 use super::named::Named;
 
@@ -12,19 +12,21 @@ impl Named {
     /// Takes over the images of a new plan. The volumes that it lists are known by now.
     pub(super) fn set_images(&mut self, plan: &HostPlan) {
         let storage = &plan.storage;
-        let removed = |id: &VmId| plan.removed_projects.get(id).filter(|_| storage.volumes.contains_key(id));
-        for id in storage.volumes.keys().filter(|id| removed(id).is_some()) {
-            self.volumes.entry(*id).or_default();
+        let claim_of = |id: &VmId| storage.volumes.get(&VolumeId::from_untyped(*id));
+        let removed = |id: &VmId| plan.removed_projects.get(id).filter(|_| claim_of(id).is_some());
+        for id in storage.volumes.keys().map(|id| id.untyped()).filter(|id| removed(id).is_some()) {
+            self.volumes.entry(id).or_default();
         }
         if self.volumes.is_empty() {
             return;
         }
         let running = plan.vms.iter().filter(|vm| vm.run == Run::Running);
-        let mounted: BTreeSet<VmId> = running.flat_map(|vm| &vm.mounts).map(|mount| mount.volume).collect();
+        let mounted: BTreeSet<VmId> =
+            running.flat_map(|vm| &vm.mounts).map(|mount| mount.volume.untyped()).collect();
         let incoming: BTreeSet<VmId> = plan.moves.incoming.iter().flat_map(MovePlan::ids).collect();
         for (id, volume) in &mut self.volumes {
             let project = volume.plan.as_ref().map(|plan| &plan.project).or_else(|| removed(id));
-            let image = storage.volumes.get(id).zip(project).and_then(|(claim, project)| {
+            let image = claim_of(id).zip(project).and_then(|(claim, project)| {
                 let pool = storage.pools.get(&claim.storage)?.clone();
                 Some(Image { pool, project: project.clone(), volume: *id, claim: claim.number })
             });
@@ -51,7 +53,7 @@ impl Named {
     /// Has the images of a VM mapped. Returns whether that is a new request.
     pub fn want_images(&mut self, plan: &VmPlan) -> bool {
         let mut is_new = false;
-        for id in plan.mounts.iter().map(|mount| mount.volume) {
+        for id in plan.mounts.iter().map(|mount| mount.volume.untyped()) {
             let Some(volume) = self.volumes.get_mut(&id) else { continue };
             if volume.stored.planned.is_some() && !volume.stored.wanted {
                 (volume.stored.wanted, is_new) = (true, true);
@@ -64,7 +66,7 @@ impl Named {
     /// Lets the images of a VM be unmapped when nothing else has them open.
     pub fn unwant_images(&mut self, plan: &VmPlan) {
         for mount in &plan.mounts {
-            self.volumes.entry(mount.volume).and_modify(|volume| volume.stored.unwant());
+            self.volumes.entry(mount.volume.untyped()).and_modify(|volume| volume.stored.unwant());
         }
     }
 }

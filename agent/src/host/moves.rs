@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::moves::{Manifest, PartName};
 use blixard_agent_api::{HostPlan, MovePlan, Problem, ProblemKind};
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{MoveId, VmId};
 use serde::{Deserialize, Serialize};
 
 use super::Core;
@@ -26,15 +26,15 @@ pub struct Moves {
     /// The roles of VMs and volumes according to the plan.
     roles: BTreeMap<VmId, Role>,
     /// What incoming moves have created, by move.
-    pub marks: BTreeMap<VmId, Marked>,
+    pub marks: BTreeMap<MoveId, Marked>,
     /// The manifests of planned moves that this run of the agent has described or prepared.
-    pub manifests: BTreeMap<VmId, Result<Arc<Manifest>, Problem>>,
+    pub manifests: BTreeMap<MoveId, Result<Arc<Manifest>, Problem>>,
     /// The newest helper of each move with shared volumes.
-    pub helpers: BTreeMap<VmId, Helper>,
+    pub helpers: BTreeMap<MoveId, Helper>,
     /// Moves whose parts or marks a thread is changing.
-    pub busy: BTreeSet<VmId>,
+    pub busy: BTreeSet<MoveId>,
     /// The live VM of each move.
-    guests: BTreeMap<VmId, Guest>,
+    guests: BTreeMap<MoveId, Guest>,
     /// When the newest plan was received, and when it took effect. The log of an arrival shows these times.
     pub plan_times: Option<(Instant, Instant)>,
 }
@@ -95,7 +95,7 @@ impl Moves {
     /// Takes over a new plan.
     pub fn set_plan(&mut self, plan: &HostPlan) {
         let of_vms = plan.vms.iter().map(|vm| vm.vm);
-        let all = || of_vms.chain(plan.volumes.iter().map(|volume| volume.id)).collect();
+        let all = || of_vms.chain(plan.volumes.iter().map(|volume| volume.id.untyped())).collect();
         let planned: BTreeSet<VmId> = if plan.moves.departed.is_empty() { BTreeSet::new() } else { all() };
         let with = |moves: &[MovePlan], role| -> Vec<(VmId, Role)> {
             moves.iter().flat_map(MovePlan::ids).map(|id| (id, role)).collect()
@@ -130,15 +130,17 @@ impl Moves {
             let Mark { project, vms, volumes, .. } = marked.mark.as_ref();
             // With other members it is another move. The node could otherwise open a later disk with the id
             // of one that has left.
-            let are = |listed: &[VmId], marked: &BTreeSet<VmId>| {
-                listed.iter().copied().collect::<BTreeSet<_>>() == *marked
+            let is_listed = |it: &MovePlan| {
+                it.id == *id
+                    && it.vms.iter().copied().collect::<BTreeSet<_>>() == *vms
+                    && it.volumes.iter().map(|id| id.untyped()).collect::<BTreeSet<_>>() == *volumes
             };
-            let is_listed = |it: &MovePlan| it.id == *id && are(&it.vms, vms) && are(&it.volumes, volumes);
             if plan.moves.incoming.iter().any(is_listed) {
                 continue;
             }
             let of_vms = plan.vms.iter().map(|vm| (vm.vm, &vm.project));
-            let mut planned = of_vms.chain(plan.volumes.iter().map(|volume| (volume.id, &volume.project)));
+            let mut planned =
+                of_vms.chain(plan.volumes.iter().map(|volume| (volume.id.untyped(), &volume.project)));
             let is_wanted = planned.any(|(member, its_project)| {
                 (vms.contains(&member) || volumes.contains(&member))
                     && !projects_differ(project, its_project)
@@ -167,12 +169,12 @@ impl Moves {
     }
 
     /// The moves that have a mark.
-    pub fn arriving(&self) -> impl Iterator<Item = VmId> + '_ {
+    pub fn arriving(&self) -> impl Iterator<Item = MoveId> + '_ {
         self.marks.keys().copied()
     }
 
     /// The live VM of a move, and its addresses.
-    pub fn guest(&self, id: VmId) -> Option<(VmId, Vec<IpAddr>)> {
+    pub fn guest(&self, id: MoveId) -> Option<(VmId, Vec<IpAddr>)> {
         self.guests.get(&id).map(|guest| (guest.vm, guest.addresses.clone()))
     }
 

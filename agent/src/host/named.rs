@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use blixard_agent_api::report::ReasonKind;
 use blixard_agent_api::{Epoch, HostPlan, NamedVolumePlan, VmPlan, VolumeReport};
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{VmId, VolumeId};
 
 use super::moments::Moments;
 use super::stored::Stored;
@@ -110,6 +110,7 @@ impl Volume {
         } else {
             self.failing.as_ref().map(|failing| failing.reason.clone())
         };
+        let id = VolumeId::from_untyped(id);
         VolumeReport { id, size_bytes, problem, lost: self.lost, copied_at_ms: self.copied_at_ms }
     }
 }
@@ -118,7 +119,8 @@ impl Named {
     /// Takes over a new plan. `strays` has the volumes without a record.
     pub fn set_plan(&mut self, plan: &HostPlan, strays: &mut BTreeMap<VmId, u64>) {
         self.moments.set_plan(&plan.copy_by, unix_ms());
-        let planned: BTreeMap<VmId, &NamedVolumePlan> = plan.volumes.iter().map(|v| (v.id, v)).collect();
+        let planned: BTreeMap<VmId, &NamedVolumePlan> =
+            plan.volumes.iter().map(|v| (v.id.untyped(), v)).collect();
         for id in planned.keys() {
             let volume = self.volumes.entry(*id).or_default();
             volume.size_bytes = volume.size_bytes.or_else(|| strays.remove(id));
@@ -193,13 +195,13 @@ impl Named {
     /// Forgets why the volumes of a VM could not be created, because the host may have been repaired since.
     pub fn retry_for(&mut self, plan: &VmPlan) {
         for mount in &plan.mounts {
-            if let Some(volume) = self.volumes.get_mut(&mount.volume)
-                && self.moments.missed(mount.volume).is_none()
+            if let Some(volume) = self.volumes.get_mut(&mount.volume.untyped())
+                && self.moments.missed(mount.volume.untyped()).is_none()
             {
                 volume.failing.take_if(|failing| failing.cause == Cause::Permanent);
                 if volume.lost && volume.stored.found.is_some() {
                     (volume.lost, volume.stored.outdated) = (false, true);
-                    self.pending.insert(mount.volume);
+                    self.pending.insert(mount.volume.untyped());
                 }
             }
         }
@@ -207,7 +209,7 @@ impl Named {
 
     /// Why a VM with this plan has to wait before it can start.
     pub fn wait_of(&self, plan: &VmPlan) -> Option<Reason> {
-        let shared = plan.mounts.iter().filter(|mount| mount.shared).map(|mount| mount.volume);
+        let shared = plan.mounts.iter().filter(|mount| mount.shared).map(|mount| mount.volume.untyped());
         disks::planned(plan).iter().map(|it| it.volume).chain(shared).find_map(|id| {
             // Each attempt to reach a storage locks the volume, and must not hide why the last one failed.
             let is_away =

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_agent_api::{Inactive, MovesPlan, Run};
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{MoveId, VmId, VolumeId};
 
 use super::{Core, Host};
 use crate::ledger::{LedgerError, Position};
@@ -42,7 +42,9 @@ impl Core {
 
     /// The planned claims of those of these disks that are on a storage.
     pub fn claims(&self, disks: &[(VmId, bool)]) -> BTreeMap<VmId, u64> {
-        let claim = |(id, _): &(VmId, bool)| Some((*id, self.plan.as_ref()?.storage.volumes.get(id)?.number));
+        let claim = |&(id, _): &(VmId, bool)| {
+            Some((id, self.plan.as_ref()?.storage.volumes.get(&VolumeId::from_untyped(id))?.number))
+        };
         disks.iter().filter_map(claim).collect()
     }
 
@@ -72,11 +74,11 @@ impl Core {
     }
 
     /// The moves of which a VM is marked as incoming, or could be again after a power loss.
-    pub(super) fn arriving_vms(&self) -> impl Iterator<Item = VmId> {
+    pub(super) fn arriving_vms(&self) -> impl Iterator<Item = MoveId> {
         self.marked.iter().filter_map(|vm| self.mark_of(*vm))
     }
 
-    fn mark_of(&self, vm: VmId) -> Option<VmId> {
+    fn mark_of(&self, vm: VmId) -> Option<MoveId> {
         let entry = self.vms.get(&vm)?;
         entry.recorded.as_ref().and_then(|it| Some(it.arrival?.id)).or(entry.receiving.unflushed)
     }

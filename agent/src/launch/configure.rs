@@ -14,7 +14,7 @@ use blixard_vmm_api::names::NameOptions;
 use blixard_vmm_api::rate::{Bucket, RateLimit};
 use blixard_vmm_api::snapshot::{MemoryConfig, Paging, RestoreConfig, SnapshotFiles};
 use blixard_vmm_api::streams::StreamMode;
-use blixard_vmm_api::{VmConfig, VmId};
+use blixard_vmm_api::{MoveId, VmConfig, VmId};
 
 use crate::disks::{self, VOLUME_DISK};
 use crate::jail::FIRST_DESCRIPTOR;
@@ -148,7 +148,7 @@ pub enum Origin {
     /// Like [`Self::Memory`], for a VM that was saved as a stream.
     Stream,
     /// The stream of this move. The guest stays paused.
-    Move(VmId),
+    Move(MoveId),
 }
 
 /// The configuration for a plan. With `vhost` the kernel passes the frames of the nic. With `is_warm` the VM
@@ -182,7 +182,7 @@ pub(super) fn config_from(
             (&SNAPSHOT, Some(RestoreConfig { same_vm: true, paused: true, ..restore(false) }), None)
         }
         Origin::Stream => (&[INCOMING], None, Some(Incoming { id: plan.vm, stream: INCOMING.into() })),
-        Origin::Move(id) => (&[INCOMING], None, Some(Incoming { id, stream: INCOMING.into() })),
+        Origin::Move(id) => (&[INCOMING], None, Some(Incoming { id: id.untyped(), stream: INCOMING.into() })),
     };
     let mut names = first_names(source);
     names.push("disk-root");
@@ -214,7 +214,7 @@ pub(super) fn config_from(
         mtu,
     };
     let mount = |mount: &MountPlan| MountConfig {
-        disk: disks::serial(mount.volume),
+        disk: disks::serial(mount.volume.untyped()),
         path: mount.path.clone(),
         read_only: mount.read_only,
         shared: mount.shared,

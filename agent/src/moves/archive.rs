@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use blixard_agent_api::Problem;
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{MoveId, VmId, VolumeId};
 
 use super::{failed, not_now, restarted};
 use crate::error::sentence;
@@ -26,19 +26,19 @@ pub fn geometry(host: &Host, volume: VmId) -> Result<Geometry, Problem> {
 }
 
 /// The socket from which to read the archive of a volume of the move `id`.
-pub fn pack(host: &Host, id: VmId, volume: VmId) -> Result<OwnedFd, Problem> {
-    let own_inodes = examine(host, volume, geometry::own_inodes)?;
+pub fn pack(host: &Host, id: MoveId, volume: VolumeId) -> Result<OwnedFd, Problem> {
+    let own_inodes = examine(host, volume.untyped(), geometry::own_inodes)?;
     start(host, id, volume, Task::Pack { own_inodes })
 }
 
 /// The socket to which to write the archive of a volume of the move `id`.
-pub fn unpack(host: &Host, id: VmId, volume: VmId) -> Result<OwnedFd, Problem> {
+pub fn unpack(host: &Host, id: MoveId, volume: VolumeId) -> Result<OwnedFd, Problem> {
     start(host, id, volume, Task::Unpack)
 }
 
-fn start(host: &Host, id: VmId, volume: VmId, task: Task) -> Result<OwnedFd, Problem> {
-    let name = host.core().named.label(volume);
-    let mounted = shared::mount(host, volume).map_err(|error| {
+fn start(host: &Host, id: MoveId, volume: VolumeId, task: Task) -> Result<OwnedFd, Problem> {
+    let name = host.core().named.label(volume.untyped());
+    let mounted = shared::mount(host, volume.untyped()).map_err(|error| {
         let text = format!("cannot mount the volume {name}: {error}");
         // The kernel has yet to release the loop device of the previous mount.
         if error.raw_os_error() == Some(libc::EBUSY) { not_now(text) } else { failed(text) }

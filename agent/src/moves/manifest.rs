@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use blixard_agent_api::moves::{Changes, DIRECT_ALIGNMENT, FileKind, Manifest, PARTS_MAX, PartName};
 use blixard_agent_api::plan::{MOUNTS_MAX, VOLUME_BYTES_MAX};
 use blixard_agent_api::{HostPlan, MovePlan, VmPlan};
-use blixard_vmm_api::VmId;
 use blixard_vmm_api::output::HALF_BYTES;
+use blixard_vmm_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::part::{is_disk, label};
@@ -91,9 +91,9 @@ fn allowed(plan: &HostPlan, moved: &MovePlan, facts: &Facts) -> Result<BTreeMap<
     let vms = plan.vms.iter().filter(|vm| is_own(&vm.project));
     let vms: BTreeMap<VmId, &VmPlan> = vms.map(|vm| (vm.vm, vm)).collect();
     let volumes = plan.volumes.iter().filter(|it| is_own(&it.project));
-    let shared: BTreeSet<VmId> = volumes.clone().filter(|it| it.shared).map(|it| it.id).collect();
-    let volumes: BTreeSet<VmId> = volumes.map(|it| it.id).collect();
-    let is_stored = |id: &VmId| plan.storage.volumes.contains_key(id);
+    let shared: BTreeSet<VolumeId> = volumes.clone().filter(|it| it.shared).map(|it| it.id).collect();
+    let volumes: BTreeSet<VolumeId> = volumes.map(|it| it.id).collect();
+    let is_stored = |id: &VolumeId| plan.storage.volumes.contains_key(id);
     let misplaced = moved.volumes.iter().find(|id| !volumes.contains(id) || is_stored(id));
     if let Some(id) =
         misplaced.or_else(|| moved.stored.iter().find(|id| !volumes.contains(id) || !is_stored(id)))
@@ -105,11 +105,11 @@ fn allowed(plan: &HostPlan, moved: &MovePlan, facts: &Facts) -> Result<BTreeMap<
     }
     let changes = if moved.live.is_some() { Changes::Tracked } else { Changes::Never };
     let disk = Allowed { changes, ..Allowed::disk() };
-    let volume = |&id: &VmId| {
+    let volume = |&id: &VolumeId| {
         if shared.contains(&id) {
             (PartName::Shared(id), Allowed::disk())
         } else {
-            (PartName::Disk(id), disk)
+            (PartName::Disk(id.untyped()), disk)
         }
     };
     let mut all: BTreeMap<PartName, Allowed> = moved.volumes.iter().map(volume).collect();

@@ -17,7 +17,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use blixard_ipc::MESSAGE_BYTES_MAX;
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{MoveId, VmId};
 
 use super::part::{Place, label, snapshot_of, volume_of};
 use crate::host::moves::{Fate, Mark, Marked};
@@ -38,7 +38,7 @@ fn root(host: &Host) -> PathBuf {
 }
 
 /// The folder of a move.
-pub fn folder(host: &Host, id: VmId) -> PathBuf {
+pub fn folder(host: &Host, id: MoveId) -> PathBuf {
     root(host).join(id.to_string())
 }
 
@@ -49,7 +49,7 @@ fn is_empty(mark: &Mark) -> bool {
 }
 
 /// Stores the mark of a move.
-pub fn write(host: &Host, id: VmId, mark: &Mark) -> io::Result<()> {
+pub fn write(host: &Host, id: MoveId, mark: &Mark) -> io::Result<()> {
     if is_empty(mark) {
         return Ok(());
     }
@@ -60,7 +60,7 @@ pub fn write(host: &Host, id: VmId, mark: &Mark) -> io::Result<()> {
 }
 
 /// Records that all parts of a move are on disk.
-pub fn complete(host: &Host, id: VmId, mark: &Mark) -> io::Result<()> {
+pub fn complete(host: &Host, id: MoveId, mark: &Mark) -> io::Result<()> {
     if is_empty(mark) {
         return Ok(());
     }
@@ -69,7 +69,7 @@ pub fn complete(host: &Host, id: VmId, mark: &Mark) -> io::Result<()> {
 }
 
 /// Removes the stored mark of a move, if there is one.
-fn erase(host: &Host, id: VmId) -> io::Result<()> {
+fn erase(host: &Host, id: MoveId) -> io::Result<()> {
     let path = folder(host, id).join(MARK);
     match durable::remove_file(&path).and_then(|()| durable::sync_folder_of(&path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -88,7 +88,7 @@ pub fn load(host: &Host) -> io::Result<()> {
     };
     for entry in entries {
         let name = entry?.file_name();
-        let Some(id) = name.to_str().and_then(|name| name.parse::<VmId>().ok()) else { continue };
+        let Some(id) = name.to_str().and_then(|name| name.parse::<MoveId>().ok()) else { continue };
         let folder = folder(host, id);
         let text = durable::read_bounded(&folder.join(MARK), MESSAGE_BYTES_MAX)?;
         // Without a valid mark its parts count as a user's data, which is the safe side.
@@ -118,7 +118,7 @@ pub fn load(host: &Host) -> io::Result<()> {
 /// # Errors
 /// An I/O error; the plan must not be stored.
 pub fn before_plan(host: &Host) -> io::Result<()> {
-    let arrived: Vec<VmId> = {
+    let arrived: Vec<MoveId> = {
         let core = host.core();
         core.moves.marks.iter().filter(|(_, it)| it.fate == Some(Fate::Arrived)).map(|(id, _)| *id).collect()
     };
@@ -152,7 +152,7 @@ pub fn dispatch(host: &Arc<Host>, core: &mut Core) {
     }
 }
 
-fn settle(host: &Host, id: VmId, mark: &Mark, fate: Fate) {
+fn settle(host: &Host, id: MoveId, mark: &Mark, fate: Fate) {
     let ready = if fate == Fate::Dropped { discard(host, mark) } else { check_parts(host, mark) };
     let settled = ready.and_then(|()| {
         let erased = erase(host, id).and_then(|()| durable::remove_folder(&folder(host, id)));
@@ -185,7 +185,8 @@ fn settle(host: &Host, id: VmId, mark: &Mark, fate: Fate) {
 fn check_parts(host: &Host, mark: &Mark) -> Result<(), String> {
     let plan = host.core().plan.clone().unwrap_or_default();
     let snapshots = plan.vms.iter().filter_map(|vm| vm.fork).map(|fork| fork.snapshot);
-    let needed: BTreeSet<VmId> = plan.volumes.iter().map(|volume| volume.id).chain(snapshots).collect();
+    let needed: BTreeSet<VmId> =
+        plan.volumes.iter().map(|volume| volume.id.untyped()).chain(snapshots).collect();
     for &(name, size_bytes) in &mark.sizes {
         if !volume_of(name).or(snapshot_of(name)).is_some_and(|of| needed.contains(&of)) {
             continue;

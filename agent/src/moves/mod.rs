@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use blixard_agent_api::moves::{Connection, Manifest, MoveReply, MoveRequest, Part};
 use blixard_agent_api::{MovePlan, Problem, ProblemKind};
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{MoveId, VmId};
 
 use crate::error::{refused, sentence};
 use crate::host::{Core, Host};
@@ -29,7 +29,7 @@ pub use marks::{before_plan, dispatch, load};
 ///
 /// # Errors
 /// See [`MoveRequest`].
-pub fn handle(host: &Host, id: VmId, request: MoveRequest) -> Result<(MoveReply, Vec<OwnedFd>), Problem> {
+pub fn handle(host: &Host, id: MoveId, request: MoveRequest) -> Result<(MoveReply, Vec<OwnedFd>), Problem> {
     let plain = |reply| (reply, vec![]);
     let done = |()| (MoveReply::Done, vec![]);
     let stream = |file: OwnedFd| (MoveReply::Stream, vec![file]);
@@ -58,7 +58,7 @@ enum End {
 }
 
 /// A move that the plan lists.
-fn planned(core: &Core, end: End, id: VmId) -> Result<MovePlan, Problem> {
+fn planned(core: &Core, end: End, id: MoveId) -> Result<MovePlan, Problem> {
     let mut moves = core.plan.iter().flat_map(|plan| match end {
         End::Source => &plan.moves.outgoing,
         End::Target => &plan.moves.incoming,
@@ -68,7 +68,7 @@ fn planned(core: &Core, end: End, id: VmId) -> Result<MovePlan, Problem> {
 }
 
 /// A planned move, and the manifest that this run of the agent has described or prepared for it.
-fn begun(core: &Core, end: End, id: VmId) -> Result<(MovePlan, Arc<Manifest>), Problem> {
+fn begun(core: &Core, end: End, id: MoveId) -> Result<(MovePlan, Arc<Manifest>), Problem> {
     let moved = planned(core, end, id)?;
     let manifest = core.moves.manifests.get(&id).cloned().ok_or_else(restarted)??;
     Ok((moved, manifest))
@@ -95,11 +95,11 @@ fn restarted() -> Problem {
     failed("the agent has not begun this move, or was restarted during it")
 }
 
-fn unknown_guest(id: VmId) -> Problem {
+fn unknown_guest(id: MoveId) -> Problem {
     refused(ProblemKind::NotFound, format!("this host knows no running VM of the move {id}"))
 }
 
-fn export(host: &Host, id: VmId) -> Result<Vec<Connection>, Problem> {
+fn export(host: &Host, id: MoveId) -> Result<Vec<Connection>, Problem> {
     let (_, addresses) = host.core().moves.guest(id).ok_or_else(|| unknown_guest(id))?;
     if addresses.is_empty() {
         return Ok(vec![]);
@@ -108,7 +108,7 @@ fn export(host: &Host, id: VmId) -> Result<Vec<Connection>, Problem> {
     exported.map_err(|error| failed(format!("cannot read the VM's connections: {}", sentence(&error))))
 }
 
-fn import(host: &Host, id: VmId, connections: Vec<Connection>) -> Result<(), Problem> {
+fn import(host: &Host, id: MoveId, connections: Vec<Connection>) -> Result<(), Problem> {
     let guest = {
         let core = host.core();
         core.moves.guest(id).filter(|(vm, _)| core.planned.contains_key(vm))

@@ -40,7 +40,8 @@ impl Place {
     /// The place of the part with this name.
     pub fn of(host: &Host, name: PartName) -> Self {
         let (of, kind) = match name {
-            PartName::Disk(id) | PartName::Shared(id) => return Self::Volume(id),
+            PartName::Disk(id) => return Self::Volume(id),
+            PartName::Shared(id) => return Self::Volume(id.untyped()),
             PartName::Saved { snapshot, mount } => return Self::Saved(moved::copy(host, snapshot, mount)),
             PartName::File { of, kind } => (of, kind),
         };
@@ -106,7 +107,8 @@ pub fn snapshot_of(name: PartName) -> Option<VmId> {
 /// The named volume or the disk of a VM that a part is.
 pub fn volume_of(name: PartName) -> Option<VmId> {
     match name {
-        PartName::Disk(id) | PartName::Shared(id) => Some(id),
+        PartName::Disk(id) => Some(id),
+        PartName::Shared(id) => Some(id.untyped()),
         PartName::File { .. } | PartName::Saved { .. } => None,
     }
 }

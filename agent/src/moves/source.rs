@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::moves::{Changes, FileKind, Manifest, MoveReply, PARTS_MAX, Part, PartName};
 use blixard_agent_api::{ForkPlan, MovePlan, Problem, ProblemKind};
-use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Reply, Request};
 use blixard_vmm_api::migration::{self, Progress};
 use blixard_vmm_api::snapshot::DISK_PIECE;
+use blixard_vmm_api::{MoveId, VmId, VolumeId};
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::manifest::Facts;
@@ -47,7 +47,7 @@ struct Found {
 }
 
 /// Lists the parts of a group.
-pub fn describe(host: &Host, id: VmId) -> Result<Manifest, Problem> {
+pub fn describe(host: &Host, id: MoveId) -> Result<Manifest, Problem> {
     let (moved, mut found) = {
         let mut core = host.core();
         let moved = planned(&core, End::Source, id)?;
@@ -116,7 +116,7 @@ fn find(host: &Host, core: &mut Core, moved: &MovePlan) -> Result<Found, Problem
             }
         }
     }
-    for id in moved.volumes.iter().chain(&moved.stored).copied() {
+    for id in moved.volumes.iter().chain(&moved.stored).map(|id| id.untyped()) {
         check_volume(core, id)?;
         if core.named.is_shared(id) {
             found.shared.insert(id);
@@ -158,8 +158,12 @@ fn names(host: &Host, group: &MovePlan, found: &Found) -> Vec<(PartName, Changes
         (PartName::Disk(id), if is_written { Changes::Tracked } else { Changes::Never })
     };
     let fixed = |of, kind| (PartName::File { of, kind }, Changes::Never);
-    let volume = |&id: &VmId| {
-        if found.shared.contains(&id) { (PartName::Shared(id), Changes::Never) } else { disk(id) }
+    let volume = |&id: &VolumeId| {
+        if found.shared.contains(&id.untyped()) {
+            (PartName::Shared(id), Changes::Never)
+        } else {
+            disk(id.untyped())
+        }
     };
     let mut names: Vec<_> = group.volumes.iter().map(volume).collect();
     for (&of, facts) in &found.facts.vms {
@@ -201,14 +205,14 @@ fn not_read(name: PartName) -> impl Fn(io::Error) -> Problem {
     move |error| failed(format!("cannot read {}: {error}", label(name)))
 }
 
-fn open(host: &Host, id: VmId, index: u32) -> Result<(Part, File), Problem> {
+fn open(host: &Host, id: MoveId, index: u32) -> Result<(Part, File), Problem> {
     let (_, manifest) = begun(&host.core(), End::Source, id)?;
     let part = part_of(&manifest, index)?;
     Ok((part, Place::of(host, part.name).open(host, false).map_err(not_read(part.name))?))
 }
 
 /// Opens a part for reading.
-pub fn read(host: &Host, id: VmId, index: u32) -> Result<OwnedFd, Problem> {
+pub fn read(host: &Host, id: MoveId, index: u32) -> Result<OwnedFd, Problem> {
     match open(host, id, index)? {
         (Part { name: PartName::Shared(volume), .. }, _) => archive::pack(host, id, volume),
         (_, file) => Ok(file.into()),
@@ -216,13 +220,13 @@ pub fn read(host: &Host, id: VmId, index: u32) -> Result<OwnedFd, Problem> {
 }
 
 /// The ranges of a part that may have data.
-pub fn used(host: &Host, id: VmId, index: u32, from: u64) -> Result<MoveReply, Problem> {
+pub fn used(host: &Host, id: MoveId, index: u32, from: u64) -> Result<MoveReply, Problem> {
     let (part, file) = open(host, id, index)?;
     part::used(&file, from, part.size_bytes).map_err(not_read(part.name))
 }
 
 /// The live VM of a move that has begun. With `must_be_sendable` it is checked again.
-fn sender(host: &Host, id: VmId, must_be_sendable: bool) -> Result<VmId, Problem> {
+fn sender(host: &Host, id: MoveId, must_be_sendable: bool) -> Result<VmId, Problem> {
     let mut core = host.core();
     let vm = live(&begun(&core, End::Source, id)?.0)?;
     if must_be_sendable {
@@ -243,7 +247,7 @@ fn confused() -> Problem {
 }
 
 /// Has the live VM's VMM begin to send. Returns the socket from which to read that.
-pub fn send(host: &Host, id: VmId) -> Result<OwnedFd, Problem> {
+pub fn send(host: &Host, id: MoveId) -> Result<OwnedFd, Problem> {
     let vm = sender(host, id, true)?;
     let pair =
         UnixStream::pair().map_err(|error| failed(format!("cannot create a socket for the move: {error}")));
@@ -251,12 +255,12 @@ pub fn send(host: &Host, id: VmId) -> Result<OwnedFd, Problem> {
     if let Err(errno) = setsockopt(&theirs, sockopt::SndBuf, &SEND_BUFFER_BYTES) {
         tracing::debug!(%vm, %errno, "cannot enlarge the buffer for the VM's memory");
     }
-    call(host, vm, migration::Request::Begin { id }, &[theirs.as_fd()])?;
+    call(host, vm, migration::Request::Begin { id: id.untyped() }, &[theirs.as_fd()])?;
     Ok(ours.into())
 }
 
 /// Takes the ranges of a disk that the guest has written.
-pub fn written(host: &Host, id: VmId, index: u32) -> Result<MoveReply, Problem> {
+pub fn written(host: &Host, id: MoveId, index: u32) -> Result<MoveReply, Problem> {
     let (vm, disk, size_bytes) = {
         let core = host.core();
         let (moved, manifest) = begun(&core, End::Source, id)?;
@@ -281,7 +285,7 @@ pub fn written(host: &Host, id: VmId, index: u32) -> Result<MoveReply, Problem> 
 }
 
 /// Passes a request on to the VMM that sends.
-pub fn ask(host: &Host, id: VmId, request: migration::Request) -> Result<Progress, Problem> {
+pub fn ask(host: &Host, id: MoveId, request: migration::Request) -> Result<Progress, Problem> {
     use migration::Request::{Begin, Cancel, Finish, Round, Status, Throttle, Written};
     let vm = match request {
         Round | Status | Throttle { .. } => sender(host, id, false)?,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use blixard_agent_api::moves::{Changes, Manifest, Part, PartName};
 use blixard_agent_api::{MovePlan, Problem, ProblemKind};
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{MoveId, VmId};
 
 use super::manifest::{self, Facts};
 use super::part::{Place, is_disk, label, snapshot_of, volume_of};
@@ -27,7 +27,7 @@ fn invalid(reason: impl std::fmt::Display) -> Problem {
 }
 
 /// Creates the parts of a manifest, and lets the live VM's VMM start.
-pub fn prepare(host: &Host, id: VmId, manifest: Manifest) -> Result<(), Problem> {
+pub fn prepare(host: &Host, id: MoveId, manifest: Manifest) -> Result<(), Problem> {
     let facts = Facts::of(&manifest).map_err(invalid)?;
     let (moved, plan, earlier) = {
         let core = host.core();
@@ -120,7 +120,7 @@ fn reserve(core: &mut Core, moved: &MovePlan, manifest: &Manifest) -> Result<Arc
             return Err(restarted());
         }
     }
-    for volume in moved.volumes.iter().copied() {
+    for volume in moved.volumes.iter().map(|id| id.untyped()) {
         let is_free =
             core.named.volumes.get(&volume).is_some_and(|it| !it.recorded && it.size_bytes.is_none());
         let is_used = core.named.is_locked(volume) || core.recorded(volume).is_some();
@@ -143,7 +143,7 @@ fn reserve(core: &mut Core, moved: &MovePlan, manifest: &Manifest) -> Result<Arc
     core.snapshots.complete.extend(snapshots.iter().map(|id| (*id, Complete::new(true))));
     core.named.locked.extend(&moved.vms);
     let vms = moved.vms.iter().copied().collect();
-    let volumes: BTreeSet<VmId> = moved.volumes.iter().copied().collect();
+    let volumes: BTreeSet<VmId> = moved.volumes.iter().map(|id| id.untyped()).collect();
     let is_marked = |part: &&Part| {
         volume_of(part.name).is_some_and(|disk| volumes.contains(&disk))
             || snapshot_of(part.name).is_some_and(|snapshot| snapshots.contains(&snapshot))
@@ -169,14 +169,14 @@ fn release(host: &Host, moved: &MovePlan, result: Result<Arc<Manifest>, Problem>
 }
 
 /// Where the node writes a part. Other forks may use a snapshot that is here already, so that stays as it is.
-fn place(host: &Host, id: VmId, mark: &Mark, index: usize, name: PartName) -> Place {
+fn place(host: &Host, id: MoveId, mark: &Mark, index: usize, name: PartName) -> Place {
     if snapshot_of(name).is_some_and(|snapshot| !mark.snapshots.contains(&snapshot)) {
         return Place::File(marks::folder(host, id).join(format!("unused-{index}")));
     }
     Place::of(host, name)
 }
 
-fn create(host: &Host, id: VmId, mark: &Mark, parts: &[Part], facts: &Facts) -> Result<(), Problem> {
+fn create(host: &Host, id: MoveId, mark: &Mark, parts: &[Part], facts: &Facts) -> Result<(), Problem> {
     marks::write(host, id, mark).map_err(|error| not_created("the mark of the move", &error))?;
     let mut folders = BTreeSet::new();
     for (index, &Part { name, size_bytes, .. }) in parts.iter().enumerate() {
@@ -236,14 +236,14 @@ fn no_volume(name: PartName, error: &VolumeError) -> Problem {
 }
 
 /// A move whose parts this run of the agent has created, and whether it is complete.
-fn prepared(core: &Core, id: VmId) -> Result<(MovePlan, Arc<Manifest>, Arc<Mark>, bool), Problem> {
+fn prepared(core: &Core, id: MoveId) -> Result<(MovePlan, Arc<Manifest>, Arc<Mark>, bool), Problem> {
     let (moved, manifest) = begun(core, End::Target, id)?;
     let marked = core.moves.marks.get(&id).filter(|marked| marked.fate.is_none()).ok_or_else(restarted)?;
     Ok((moved, manifest, Arc::clone(&marked.mark), marked.complete))
 }
 
 /// Opens a part for reading and writing.
-pub fn write(host: &Host, id: VmId, index: u32) -> Result<OwnedFd, Problem> {
+pub fn write(host: &Host, id: MoveId, index: u32) -> Result<OwnedFd, Problem> {
     let (_, manifest, mark, is_complete) = prepared(&host.core(), id)?;
     let name = part_of(&manifest, index)?.name;
     if is_complete {
@@ -259,7 +259,7 @@ pub fn write(host: &Host, id: VmId, index: u32) -> Result<OwnedFd, Problem> {
 }
 
 /// The archive of the files that a shared volume has received.
-pub fn read_back(host: &Host, id: VmId, index: u32) -> Result<OwnedFd, Problem> {
+pub fn read_back(host: &Host, id: MoveId, index: u32) -> Result<OwnedFd, Problem> {
     let (_, manifest, ..) = prepared(&host.core(), id)?;
     match part_of(&manifest, index)?.name {
         PartName::Shared(volume) => archive::pack(host, id, volume),
@@ -268,13 +268,13 @@ pub fn read_back(host: &Host, id: VmId, index: u32) -> Result<OwnedFd, Problem> 
 }
 
 /// The socket on which the live VM's VMM receives.
-pub fn receive(host: &Host, id: VmId) -> Result<OwnedFd, Problem> {
+pub fn receive(host: &Host, id: MoveId) -> Result<OwnedFd, Problem> {
     let (moved, ..) = prepared(&host.core(), id)?;
     moving::take_stream(host, live(&moved)?, id)
 }
 
 /// Records that all parts are on disk. Only then a plan can hand them over.
-pub fn complete(host: &Host, id: VmId) -> Result<(), Problem> {
+pub fn complete(host: &Host, id: MoveId) -> Result<(), Problem> {
     let (moved, manifest, mark, is_complete) = prepared(&host.core(), id)?;
     if is_complete {
         return Ok(());

@@ -129,7 +129,7 @@ pub fn open_unchanged(host: &Host, volume: VmId) -> Result<File, String> {
 
 /// The VMs that have this volume, except one, for a message.
 fn users(core: &Core, volume: VmId, except: VmId) -> String {
-    let has = |plan: &VmPlan| plan.mounts.iter().any(|mount| mount.volume == volume);
+    let has = |plan: &VmPlan| plan.mounts.iter().any(|mount| mount.volume.untyped() == volume);
     let found = core.vms.iter().filter(|(vm, entry)| {
         let plan = core.planned.get(vm);
         **vm != except

@@ -107,7 +107,7 @@ fn owner(core: &Core, volume: VmId) -> Option<VmId> {
 
 /// Whether a VM with this plan writes to a named volume.
 fn writes(plan: &VmPlan, volume: VmId) -> bool {
-    plan.mounts.iter().any(|mount| mount.volume == volume && !mount.read_only)
+    plan.mounts.iter().any(|mount| mount.volume.untyped() == volume && !mount.read_only)
 }
 
 /// The new volumes that are copied together with `id`, a copy of `of`: those whose originals are other disks

@@ -51,7 +51,7 @@ impl Core {
 
     /// Has the VMs checked that have one of these volumes.
     fn check_users_of(&mut self, volumes: &[VmId]) {
-        let has = |plan: &VmPlan| plan.mounts.iter().any(|mount| volumes.contains(&mount.volume));
+        let has = |plan: &VmPlan| plan.mounts.iter().any(|mount| volumes.contains(&mount.volume.untyped()));
         let users: Vec<VmId> = self.planned.values().filter(|plan| has(plan)).map(|plan| plan.vm).collect();
         self.dirty.extend(users.into_iter().chain(volumes.iter().copied()));
     }

@@ -109,7 +109,8 @@ pub fn delete(host: &Host, id: VmId) -> Result<(), String> {
 pub fn after_exit(host: &Host, vm: VmId) {
     let images: Vec<Image> = {
         let core = host.core();
-        let planned = core.planned.get(&vm).into_iter().flat_map(|plan| &plan.mounts).map(|it| it.volume);
+        let planned =
+            core.planned.get(&vm).into_iter().flat_map(|plan| &plan.mounts).map(|it| it.volume.untyped());
         let images = planned.filter_map(|volume| host.storages.image(volume));
         // Waiting for such a pool would take a worker from other VMs.
         images.filter(|image| core.storages.problem(&image.pool).is_none()).collect()

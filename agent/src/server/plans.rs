@@ -8,7 +8,7 @@ use std::time::Instant;
 use blixard_agent_api::{HostPlan, PlanChange, Problem, ProblemKind};
 use blixard_ipc::MESSAGE_BYTES_MAX;
 use blixard_util::locks::ignore_poison;
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{VmId, VolumeId};
 
 use super::Server;
 use crate::error::refused;
@@ -143,14 +143,16 @@ impl Server {
     fn trim_removals(&self, plan: &mut HostPlan) {
         plan.removed = self.host.core().removed_by_owners(plan);
         // The stored plan has only the result. The name of an image has its project.
-        plan.removed_projects.retain(|id, _| plan.storage.volumes.contains_key(id));
-        plan.removed.retain(|id| !plan.storage.volumes.contains_key(id));
+        let is_stored = |id: &VmId| plan.storage.volumes.contains_key(&VolumeId::from_untyped(*id));
+        plan.removed_projects.retain(|id, _| is_stored(id));
+        plan.removed.retain(|id| !is_stored(id));
     }
 
     /// Does what must be done before a plan is stored. The plan may lack VMs that have not changed.
     fn prepare_for(&self, plan: &HostPlan) -> Result<(), Problem> {
         // No later agent may find a kept volume under a planned id.
-        let ids = plan.vms.iter().map(|vm| vm.vm).chain(plan.volumes.iter().map(|volume| volume.id));
+        let ids =
+            plan.vms.iter().map(|vm| vm.vm).chain(plan.volumes.iter().map(|volume| volume.id.untyped()));
         for id in ids.filter(|id| self.host.kept.contains(*id)) {
             crate::snapshot::take_out(&self.host, id)?;
             kept::free_id(&self.host, id)?;

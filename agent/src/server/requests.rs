@@ -169,7 +169,7 @@ impl Server {
                     return Err(refused(ProblemKind::Invalid, "exactly one descriptor is needed"));
                 };
                 let _one = self.copy_permit()?;
-                work::import(host, id, file).map(|()| (Reply::Done, vec![]))
+                work::import(host, id.untyped(), file).map(|()| (Reply::Done, vec![]))
             }
             Request::RestoreVolume { id, vm } => {
                 let _one = self.copy_permit()?;

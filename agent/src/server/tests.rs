@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use blixard_agent_api::{AgentClient, Generation, HostPlan, MovePlan, MovesPlan, VmPlan};
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{MoveId, VmId};
 
 use super::*;
 use crate::plan_file;
@@ -64,7 +64,7 @@ fn a_live_handover_is_only_appended_to_the_journal_and_no_other_whole_plan_is() 
     let (_, node) = serve(folder.path());
     let vm: VmPlan = serde_json::from_str(include_str!("../../tests/plan.json")).unwrap();
     let vm = VmPlan { nic: None, project: "shop".into(), ..vm };
-    let (id, project, live) = (VmId::from_u128(99), vm.project.clone(), Some(vm.vm));
+    let (id, project, live) = (MoveId::from_u128(99), vm.project.clone(), Some(vm.vm));
     let moved = MovePlan { id, project, vms: vec![vm.vm], volumes: vec![], stored: vec![], live };
     let plan =
         |number| HostPlan { generation: Generation(number), vms: vec![vm.clone()], ..HostPlan::default() };

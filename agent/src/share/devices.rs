@@ -30,7 +30,7 @@ pub fn planned(plan: &VmPlan) -> Vec<(String, Source<'_>)> {
     let shares = shares.into_iter().enumerate();
     let volumes = disks::mounts(plan).filter(|mount| mount.shared);
     volumes
-        .map(|mount| (disks::serial(mount.volume), Source::Volume(mount)))
+        .map(|mount| (disks::serial(mount.volume.untyped()), Source::Volume(mount)))
         .chain(shares.map(|(number, (name, parts))| (format!("share-{number}"), Source::Share(name, parts))))
         .collect()
 }

@@ -1,7 +1,7 @@
 //! The desired and the observed state of a VM, from which its steps follow.
 
 use blixard_agent_api::{Epoch, Inactive, Run, Start, VmPlan};
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::MoveId;
 
 /// The desired state of a VM: the parts of its plan that determine the steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,14 +39,14 @@ pub enum Role {
     /// It is being copied to another host.
     Outgoing {
         /// The move.
-        id: VmId,
+        id: MoveId,
         /// It keeps running meanwhile.
         live: bool,
     },
     /// It is being copied to this host.
     Incoming {
         /// The move.
-        id: VmId,
+        id: MoveId,
         /// It keeps running meanwhile.
         live: bool,
     },
@@ -143,7 +143,7 @@ pub struct Observed {
     /// Its guest is ready.
     pub ready: bool,
     /// The move for which its VMM sends it.
-    pub sends: Option<VmId>,
+    pub sends: Option<MoveId>,
     /// The last step has failed.
     pub failing: bool,
     /// It has files with saved memory, valid or not.

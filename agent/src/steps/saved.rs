@@ -102,7 +102,7 @@ pub(super) fn without_vmm(
 #[cfg(test)]
 mod tests {
     use blixard_agent_api::{Epoch, Start};
-    use blixard_vmm_api::VmId;
+    use blixard_vmm_api::MoveId;
 
     use super::*;
 
@@ -111,7 +111,7 @@ mod tests {
         let recorded = Recorded { begun: Some((Start(1), 0)), ..Recorded::default() };
         let memory = SavedMemory { asleep: true, ..SavedMemory::default() };
         let observed = Observed { memory: true, content: true, same_machine: true, ..Observed::default() };
-        let outgoing = Role::Outgoing { id: VmId::from_u128(9), live: false };
+        let outgoing = Role::Outgoing { id: MoveId::from_u128(9), live: false };
         for (run, start) in [(false, Start(1)), (true, Start(2))] {
             let wakes = |role| {
                 let desired = Desired {

@@ -170,8 +170,8 @@ fn join(mut plan: HostPlan, mut more: More) -> StoredPlan {
     add_missing(&mut plan.vms, more.incoming_vms);
     plan.copy_by = more.copies.into_iter().map(|id| (id, 0)).collect();
     for volume in &mut plan.volumes {
-        volume.saved = more.saved.remove(&volume.id);
-        volume.project = more.projects.remove(&volume.id).unwrap_or_default();
+        volume.saved = more.saved.remove(&volume.id.untyped());
+        volume.project = more.projects.remove(&volume.id.untyped()).unwrap_or_default();
         volume.import &= volume.saved.is_none();
     }
     for network in &mut plan.networks {

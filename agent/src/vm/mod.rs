@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::report::StepTime;
 use blixard_agent_api::{Inactive, Run, Start, VmPlan, VmReport};
-use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Phase as VmmPhase, Status};
 use blixard_vmm_api::health::Health;
 use blixard_vmm_api::migration::Stage;
 use blixard_vmm_api::shortage::Shortage;
+use blixard_vmm_api::{MoveId, VmId};
 
 use crate::failure::{Cause, Failure};
 use crate::launch::spare::SpareOrigin;
@@ -183,8 +183,12 @@ impl RunningVmm {
     }
 
     /// The move for which it sends its VM.
-    pub fn sends(&self) -> Option<VmId> {
-        self.status.as_ref()?.migration.filter(|it| it.stage != Stage::Received).map(|it| it.id)
+    pub fn sends(&self) -> Option<MoveId> {
+        self.status
+            .as_ref()?
+            .migration
+            .filter(|it| it.stage != Stage::Received)
+            .map(|it| MoveId::from_untyped(it.id))
     }
 }
 

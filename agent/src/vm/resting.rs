@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::time::Instant;
 
 use blixard_netd_api::Traffic;
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::MoveId;
 
 /// A guest's kernel sends about this many frames by itself: router solicitations and multicast reports.
 const CHATTER_FRAMES: u64 = 4;
@@ -73,7 +73,7 @@ pub struct Receiving {
     /// Why there is no receiving VMM, and will be none for this move.
     pub failure: Option<String>,
     /// The move whose mark is cleared, while a power loss could still undo that.
-    pub unflushed: Option<VmId>,
+    pub unflushed: Option<MoveId>,
 }
 
 #[cfg(test)]

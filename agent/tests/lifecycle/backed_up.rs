@@ -109,7 +109,7 @@ impl Host {
     /// A host whose two disks have had their first backup.
     pub fn backed_up() -> (Self, [Target; 2]) {
         let host = Self::new();
-        let mut both = [host.vm.vm, host.data.id].map(Target::new);
+        let mut both = [host.vm.vm, host.data.id.untyped()].map(Target::new);
         host.write_both(1, 1);
         assert_eq!(host.capture_both(&mut both), [None, None]);
         (host, both)

@@ -17,7 +17,7 @@ const MIB: u64 = 1 << 20;
 
 pub fn incremental() {
     let (mut host, mut both) = Host::backed_up();
-    let mut seldom = Target::new(host.data.id);
+    let mut seldom = Target::new(host.data.id.untyped());
     assert_eq!(host.capture(&mut seldom), None);
     assert_eq!(host.capture_both(&mut both), [only(&[]), only(&[])]);
 
@@ -62,7 +62,7 @@ pub fn incremental() {
 
 pub fn one_instant() {
     let host = Host::new();
-    let mut both = [host.vm.vm, host.data.id].map(Target::new);
+    let mut both = [host.vm.vm, host.data.id.untyped()].map(Target::new);
     for (round, fault) in ["none", "none", "no-pieces"].into_iter().enumerate() {
         host.tell(&format!("fault {fault}"));
         host.tell("scribble");
@@ -84,7 +84,12 @@ pub fn large() {
     let host = Host::with(NamedVolumePlan { size_bytes: 10 << 30, ..named(1, "data") });
     let (disk, id) = (host.data_disk(), host.data.id);
     let capture = |since| {
-        host.agent.client.capture(&[WantedDisk { id, since, in_place: false }]).unwrap().disks.remove(0)
+        host.agent
+            .client
+            .capture(&[WantedDisk { id: id.untyped(), since, in_place: false }])
+            .unwrap()
+            .disks
+            .remove(0)
     };
     let read_bytes = || {
         let text = fs::read_to_string(format!("/proc/{}/io", host.agent.pid())).unwrap();

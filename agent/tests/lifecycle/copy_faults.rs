@@ -6,7 +6,7 @@ use std::io::Write;
 use blixard_agent_api::{
     AgentError, ForkPlan, HostPlan, NamedVolumePlan, Phase, ProblemKind, Run, Start, VmPlan,
 };
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{VmId, VolumeId};
 
 use super::agent::{Agent, of, plan, read, vm, volume, with_content, write};
 use super::vmm::LAST;
@@ -20,7 +20,7 @@ pub fn assert_refused<T: std::fmt::Debug>(result: Result<T, AgentError>, kind: P
 
 fn until_problem(agent: &Agent, id: VmId, text: &str) {
     agent.until(text, |report| {
-        let found = report.volumes.iter().find(|volume| volume.id == id);
+        let found = report.volumes.iter().find(|volume| volume.id == VolumeId::from_untyped(id));
         found.and_then(|volume| volume.problem.as_ref()).is_some_and(|problem| problem.contains(text))
     });
 }
@@ -48,11 +48,11 @@ pub fn disks() {
     agent.client.apply(HostPlan { volumes: copies.clone(), ..plan(2, &vms) }).unwrap();
     for (vm, copy) in vms.iter().zip(&copies) {
         until_size(&agent, copy, 64);
-        assert_eq!(read(&agent, copy.id), *b"one", "{}", vm.name);
+        assert_eq!(read(&agent, copy.id.untyped()), *b"one", "{}", vm.name);
         if vm.name == "dying" {
             agent.until_phase(vm.vm, Phase::Stopped);
         } else {
-            assert_eq!(last(&agent, copy.id), LAST, "{}", vm.name);
+            assert_eq!(last(&agent, copy.id.untyped()), LAST, "{}", vm.name);
             agent.until_phase(vm.vm, Phase::Running);
         }
     }
@@ -88,18 +88,26 @@ pub fn requests() {
     let vms = [plain.clone(), rooted.clone(), fork.clone()];
     agent.client.apply(with(&[&data, &new], plan(1, &vms))).unwrap();
     until_size(&agent, &data, 64);
-    write(&agent, data.id, b"one");
+    write(&agent, data.id.untyped(), b"one");
     for vm in &vms {
         agent.until_phase(vm.vm, Phase::Stopped);
     }
 
     let (client, unknown) = (&agent.client, VmId::from_u128(5));
     assert_refused(client.export_volume(plain.vm), ProblemKind::NotFound, "the VM plain has no disk");
-    assert_refused(client.restore_volume(data.id, unknown), ProblemKind::NotFound, "no VM");
-    assert_refused(client.restore_volume(data.id, rooted.vm), ProblemKind::Invalid, "mount a copy instead");
+    assert_refused(client.restore_volume(data.id.untyped(), unknown), ProblemKind::NotFound, "no VM");
+    assert_refused(
+        client.restore_volume(data.id.untyped(), rooted.vm),
+        ProblemKind::Invalid,
+        "mount a copy instead",
+    );
     // The fork has no volume, and must not take the copy for its own in the moment before it is refused.
     for _ in 0..20 {
-        assert_refused(client.restore_volume(data.id, fork.vm), ProblemKind::NotNow, "start it first");
+        assert_refused(
+            client.restore_volume(data.id.untyped(), fork.vm),
+            ProblemKind::NotNow,
+            "start it first",
+        );
     }
     assert!(!volume(&agent, fork.vm).exists());
     assert_eq!(client.observe(0, 0, 0).unwrap().kept, [], "the copy that was not attached is deleted");
@@ -107,25 +115,32 @@ pub fn requests() {
     // An import that fails can be repeated.
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(b"new").unwrap();
-    assert_refused(client.import_volume(unknown, &file), ProblemKind::NotFound, "the plan has no volume");
-    let obstacle = volume(&agent, new.id).with_extension("new");
+    assert_refused(
+        client.import_volume(VolumeId::from_untyped(unknown), &file),
+        ProblemKind::NotFound,
+        "the plan has no volume",
+    );
+    let obstacle = volume(&agent, new.id.untyped()).with_extension("new");
     fs::create_dir(&obstacle).unwrap();
     assert_refused(client.import_volume(new.id, &file), ProblemKind::Host, "cannot create a volume");
     fs::remove_dir(&obstacle).unwrap();
     client.import_volume(new.id, &file).unwrap();
-    assert_eq!(read(&agent, new.id), *b"new");
+    assert_eq!(read(&agent, new.id.untyped()), *b"new");
 
     // Only its own project can copy a volume.
     let copy = |number, project: &str| NamedVolumePlan {
-        copy_of: Some(data.id),
+        copy_of: Some(data.id.untyped()),
         project: project.into(),
         ..named(number, "copy")
     };
     let (own, foreign) = (copy(3, "one"), copy(4, "two"));
     client.apply(with(&[&data, &new, &own, &foreign], plan(2, &vms))).unwrap();
     until_size(&agent, &own, 64);
-    until_problem(&agent, foreign.id, "belongs to another project");
-    assert_eq!((read(&agent, own.id), volume(&agent, foreign.id).exists()), (*b"one", false));
+    until_problem(&agent, foreign.id.untyped(), "belongs to another project");
+    assert_eq!(
+        (read(&agent, own.id.untyped()), volume(&agent, foreign.id.untyped()).exists()),
+        (*b"one", false)
+    );
 }
 
 pub fn removal() {
@@ -135,13 +150,16 @@ pub fn removal() {
     until_size(&agent, &used, 64);
     until_size(&agent, &lost, 64);
     agent.kill();
-    fs::remove_file(volume(&agent, lost.id)).unwrap();
+    fs::remove_file(volume(&agent, lost.id.untyped())).unwrap();
     agent.start();
-    let user = File::open(volume(&agent, used.id)).unwrap();
+    let user = File::open(volume(&agent, used.id.untyped())).unwrap();
     user.lock().unwrap();
-    agent.client.apply(HostPlan { removed: vec![used.id, lost.id], ..plan(2, &[]) }).unwrap();
-    until_problem(&agent, used.id, "it is still in use by another process");
-    assert!(volume(&agent, used.id).exists());
+    agent
+        .client
+        .apply(HostPlan { removed: vec![used.id.untyped(), lost.id.untyped()], ..plan(2, &[]) })
+        .unwrap();
+    until_problem(&agent, used.id.untyped(), "it is still in use by another process");
+    assert!(volume(&agent, used.id.untyped()).exists());
     drop(user);
     assert_eq!(agent.until("gone", |report| report.volumes.is_empty()).kept, []);
     for folder in ["state/named", "state/volumes"] {

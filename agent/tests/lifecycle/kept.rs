@@ -7,6 +7,7 @@ use std::io::Write;
 use blixard_agent_api::{
     AgentError, Epoch, HostReport, NamedVolumePlan, Phase, ProblemKind, Run, Start, VmPlan,
 };
+use blixard_vmm_api::VolumeId;
 
 use super::agent::{Agent, drop_kept, files, of, plan, read, removed, vm, volume, with_content, write};
 use super::volumes::{named, until_size, with};
@@ -171,7 +172,7 @@ pub fn strays() {
     agent.client.drop_volume(dropped).unwrap();
     assert!(!volume(&agent, dropped).exists());
     let again = VmPlan { epoch: Epoch(4), start: Start(2), has_volume: true, ..vm(1, "a") };
-    let data = NamedVolumePlan { id: adopted, exists: true, ..named(1, "data") };
+    let data = NamedVolumePlan { id: VolumeId::from_untyped(adopted), exists: true, ..named(1, "data") };
     agent.client.apply(with(&[&data], plan(3, &[again, new.clone()]))).unwrap();
     agent.until_phase(back, Phase::Running);
     until_size(&agent, &data, 64);

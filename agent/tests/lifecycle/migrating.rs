@@ -8,7 +8,7 @@ use blixard_agent_api::moves::MoveRequest;
 use blixard_agent_api::plan::OnLeaseEnd;
 use blixard_agent_api::{Generation, HostPlan, Inactive, MovePlan, MovesPlan, Phase, Start, VmPlan};
 use blixard_netd_api::{PortSpec, Protocol};
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::MoveId;
 use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::migration::{self, Stage};
 
@@ -38,7 +38,7 @@ fn begin(pair: &mut Pair) -> (File, File) {
 
 /// The same with this group and this rest of the plan for the target.
 fn begin_with(pair: &mut Pair, moved: &Group, rest: HostPlan) -> (File, File) {
-    pair.id = VmId::from_u128(pair.id.to_u128() + 1);
+    pair.id = MoveId::from_u128(pair.id.to_u128() + 1);
     let (id, vm) = (pair.id, pair.group.vms[0].vm);
     let moves = vec![MovePlan {
         id,

@@ -9,7 +9,7 @@ use blixard_agent_api::{
     AgentError, Epoch, ForkPlan, HostReport, NamedVolumePlan, Phase, ProblemKind, Run, SavedPlan, Start,
     VmPlan, WantedDisk,
 };
-use blixard_vmm_api::{VmId, migration};
+use blixard_vmm_api::{VmId, VolumeId, migration};
 
 use super::agent::{Agent, of, read, vm, volume, write};
 use super::moving_pair::{Group, Pair, STEPS, Step};
@@ -38,9 +38,9 @@ fn pair() -> Pair {
     source.run(&group);
     source.agent.until_phase(a.vm, Phase::Running);
     write(&source.agent, a.vm, b"own");
-    write(&source.agent, data.id, b"old");
+    write(&source.agent, data.id.untyped(), b"old");
     group.vms.push(suspended_fork(2, "saved", &a));
-    group.volumes.push(NamedVolumePlan { copy_of: Some(data.id), ..named(2, "snapshot") });
+    group.volumes.push(NamedVolumePlan { copy_of: Some(data.id.untyped()), ..named(2, "snapshot") });
     source.run(&group);
     source.agent.until_phase(group.vms[1].vm, Phase::Suspended);
     until_size(&source.agent, &group.volumes[1], 64);
@@ -48,14 +48,14 @@ fn pair() -> Pair {
     source.run(&group);
     source.agent.until_phase(a.vm, Phase::Stopped);
     write(&source.agent, a.vm, b"two");
-    write(&source.agent, data.id, b"new");
+    write(&source.agent, data.id.untyped(), b"new");
     pair.group = group;
     pair
 }
 
 /// The own disk, the volume and its snapshot in the group of [`pair`].
 fn disks(group: &Group) -> [VmId; 3] {
-    [group.vms[0].vm, group.volumes[0].id, group.volumes[1].id]
+    [group.vms[0].vm, group.volumes[0].id.untyped(), group.volumes[1].id.untyped()]
 }
 
 #[track_caller]
@@ -108,13 +108,14 @@ pub fn whole_group() {
     // The VM goes back to its snapshot with memory, which was taken on the other host.
     let (Group { vms, volumes }, host) = (pair.group.clone(), &mut pair.source);
     let saved = vms[1].fork.map(|fork| SavedPlan { snapshot: fork.snapshot, mount: 0 });
-    let new = NamedVolumePlan { id: VmId::from_u128(data.to_u128() | (1 << 127)), saved, ..named(1, "data") };
+    let new =
+        NamedVolumePlan { id: VolumeId::from_u128(data.to_u128() | (1 << 127)), saved, ..named(1, "data") };
     let back = VmPlan { epoch: Epoch(3), start: Start(2), fork: vms[1].fork, ..vm(1, "back") };
     let vms = vec![mounted(&new, "/data", back), vms[1].clone()];
     host.run(&Group { vms, volumes: [volumes, vec![new.clone()]].concat() });
     host.agent.until("running", |report| of(report, own).is_some_and(|vm| vm.phase == Phase::Running));
     assert_eq!(console(&host.agent, own), "a runs\nback runs as a\n");
-    assert_eq!([own, new.id].map(|id| read(&host.agent, id)), [*b"own", *b"old"]);
+    assert_eq!([own, new.id.untyped()].map(|id| read(&host.agent, id)), [*b"own", *b"old"]);
 }
 
 pub fn killed() {
@@ -196,12 +197,12 @@ pub fn never_deleted() {
     for (side, text) in [(&mut pair.source, b"new"), (&mut pair.target, b"old")] {
         side.run(&pair.group);
         until_size(&side.agent, &data, 64);
-        write(&side.agent, data.id, text);
+        write(&side.agent, data.id.untyped(), text);
     }
     pair.up_to(Step::Complete);
 
     // The source must keep its copy while that of the target is missing.
-    let (path, away) = (volume(&pair.target.agent, data.id), pair.target.agent.path("away"));
+    let (path, away) = (volume(&pair.target.agent, data.id.untyped()), pair.target.agent.path("away"));
     fs::rename(&path, &away).unwrap();
     pair.take(Step::HandOver).unwrap();
     pair.target.agent.wait_for_log("cannot finish an incoming move");
@@ -212,7 +213,7 @@ pub fn never_deleted() {
     pair.after(Step::HandOver).unwrap();
     let target = &pair.target.agent;
     let kept = target.client.observe(0, 0, 0).unwrap().kept;
-    assert_eq!([data.id, kept[0].id].map(|id| read(target, id)), [*b"new", *b"old"]);
+    assert_eq!([data.id.untyped(), kept[0].id].map(|id| read(target, id)), [*b"new", *b"old"]);
 }
 
 pub fn forks() {
@@ -257,7 +258,7 @@ pub fn wrong_manifests() {
     pair.target.others.volumes = vec![other.clone()];
     pair.up_to(Step::Describe);
     until_size(&pair.target.agent, &other, 64);
-    write(&pair.target.agent, other.id, b"own");
+    write(&pair.target.agent, other.id.untyped(), b"own");
     let ([own, data, _], good) = (disks(&pair.group), pair.manifest.clone());
     let snapshot = pair.group.vms[1].fork.unwrap().snapshot;
     let file = |of, kind| PartName::File { of, kind };
@@ -276,10 +277,10 @@ pub fn wrong_manifests() {
     };
     let disk = PartName::Disk;
     for (manifest, why) in [
-        (with(disk(other.id)), "does not belong"),
+        (with(disk(other.id.untyped())), "does not belong"),
         (with(disk(data)), "listed twice"),
-        (with(PartName::Shared(data)), "does not belong"),
-        (with(file(other.id, FileKind::ConsoleLog)), "does not belong"),
+        (with(PartName::Shared(VolumeId::from_untyped(data))), "does not belong"),
+        (with(file(other.id.untyped(), FileKind::ConsoleLog)), "does not belong"),
         (with(file(own, FileKind::Memory)), "does not belong"),
         (with(file(own, FileKind::SnapshotMemory)), "does not belong"),
         (with(PartName::Saved { snapshot, mount: Some(13) }), "does not belong"),
@@ -330,5 +331,5 @@ pub fn wrong_manifests() {
     part.set_len(64 * MIB).unwrap();
     pair.after(Step::Prepare).unwrap();
     assert_whole(&pair.target.agent, &pair.group);
-    assert_eq!(&read(&pair.target.agent, other.id), b"own");
+    assert_eq!(&read(&pair.target.agent, other.id.untyped()), b"own");
 }

@@ -12,7 +12,7 @@ use blixard_agent_api::moves::{MoveRequest, PartName};
 use blixard_agent_api::{
     HostPlan, MovePlan, MovesPlan, NamedVolumePlan, Phase, Problem, ProblemKind, Run, VmPlan,
 };
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{MoveId, VmId, VolumeId};
 use serde_json::{Value, json};
 
 use super::agent::{Agent, vm, volume};
@@ -64,7 +64,7 @@ fn pair(script: &str) -> Option<Pair> {
     pair.group.volumes = vec![files.clone()];
     pair.source.run(&pair.group.clone());
     until_size(&pair.source.agent, &files, 64);
-    inside(&pair.source.agent, files.id, "rw", script);
+    inside(&pair.source.agent, files.id.untyped(), "rw", script);
     Some(pair)
 }
 
@@ -79,8 +79,8 @@ fn are_shared(side: &mut Side, count: usize) -> Vec<bool> {
 pub fn whole() {
     let Some(mut pair) = pair(FILL) else { return };
     let files = pair.group.volumes[0].id;
-    let before = inside(&pair.source.agent, files, "ro", EXAMINE);
-    let snapshot = NamedVolumePlan { copy_of: Some(files), ..shared(2, "snapshot") };
+    let before = inside(&pair.source.agent, files.untyped(), "ro", EXAMINE);
+    let snapshot = NamedVolumePlan { copy_of: Some(files.untyped()), ..shared(2, "snapshot") };
     pair.group.volumes.push(snapshot.clone());
     pair.source.run(&pair.group.clone());
     until_size(&pair.source.agent, &snapshot, 64);
@@ -88,7 +88,7 @@ pub fn whole() {
         pair.up_to(Step::Clean);
         pair.source.until_empty();
         for id in [files, snapshot.id] {
-            assert_eq!(inside(&pair.target.agent, id, "ro", EXAMINE), before);
+            assert_eq!(inside(&pair.target.agent, id.untyped(), "ro", EXAMINE), before);
         }
         pair.turn();
     }
@@ -96,7 +96,7 @@ pub fn whole() {
 }
 
 /// The archive of a part.
-pub fn archive(side: &Side, id: VmId, request: &MoveRequest) -> Result<Vec<u8>, Problem> {
+pub fn archive(side: &Side, id: MoveId, request: &MoveRequest) -> Result<Vec<u8>, Problem> {
     let mut bytes = vec![];
     side.ask(id, request)?.1.unwrap().read_to_end(&mut bytes).unwrap();
     Ok(bytes)
@@ -168,8 +168,8 @@ pub fn unreadable() {
     };
     assert_fails(&mut pair, "name too long");
     let (agent, id) = (&pair.source.agent, pair.group.volumes[0].id);
-    inside(agent, id, "rw", "rm -r 000*; echo text >file");
-    unmounted(agent, id, "debugfs -w -R 'unlink file' \"$0\"");
+    inside(agent, id.untyped(), "rw", "rm -r 000*; echo text >file");
+    unmounted(agent, id.untyped(), "debugfs -w -R 'unlink file' \"$0\"");
     assert_fails(&mut pair, "1 files in no folder");
 }
 
@@ -180,10 +180,10 @@ pub fn grown() {
     let files = NamedVolumePlan { size_bytes: 16 << 30, ..pair.group.volumes[0].clone() };
     // Growth of a mounted volume needs CAP_SYS_RESOURCE, which this test may lack.
     pair.source.agent.kill();
-    unmounted(&pair.source.agent, files.id, "truncate -s 16G \"$0\"; resize2fs -f \"$0\"");
+    unmounted(&pair.source.agent, files.id.untyped(), "truncate -s 16G \"$0\"; resize2fs -f \"$0\"");
     pair.source.agent.start();
     let room = |side: &Side| -> Vec<u64> {
-        let free = inside(&side.agent, files.id, "ro", "stat -f -c '%f %d' .");
+        let free = inside(&side.agent, files.id.untyped(), "ro", "stat -f -c '%f %d' .");
         free.split_whitespace().map(|number| number.parse().unwrap()).collect()
     };
     let before = room(&pair.source);
@@ -229,7 +229,7 @@ pub fn other_members() {
     let plan = HostPlan { moves: MovesPlan { incoming, ..MovesPlan::default() }, ..HostPlan::default() };
     pair.target.plan(&Group::default(), plan.clone());
     pair.target.agent.until("the VM is gone", |report| report.vms.is_empty());
-    let files = NamedVolumePlan { id: stopped.vm, ..shared(1, "files") };
+    let files = NamedVolumePlan { id: VolumeId::from_untyped(stopped.vm), ..shared(1, "files") };
     pair.target.plan(&Group { vms: vec![], volumes: vec![files.clone()] }, plan);
     until_size(&pair.target.agent, &files, 64);
     let problem = pair.target.ask(id, &MoveRequest::Write { part: 0 }).unwrap_err();

@@ -15,7 +15,7 @@ use blixard_agent_api::{HostPlan, MovePlan, MovesPlan, Phase};
 use blixard_ipc::Listener;
 use blixard_rbd_api::{Reply, Request};
 use blixard_vmm_api::snapshot::DISK_PIECE;
-use blixard_vmm_api::{VmId, migration};
+use blixard_vmm_api::{MoveId, migration};
 
 use super::agent::{read, vm, write};
 use super::moving_pair::{Group, Pair, Side, Step};
@@ -86,11 +86,11 @@ pub fn local_and_stored() {
     let none = MovesPlan::default;
     pair.source.plan(&pair.group, with(5, none()));
     pair.source.agent.until_phase(a.vm, Phase::Running);
-    write(&pair.source.agent, local.id, b"one");
+    write(&pair.source.agent, local.id.untyped(), b"one");
     take(&of_source);
 
     for succeeds in [false, true] {
-        pair.id = VmId::from_u128(pair.id.to_u128() + 1);
+        pair.id = MoveId::from_u128(pair.id.to_u128() + 1);
         let (id, live) = (pair.id, Some(a.vm));
         let (vms, volumes) = (vec![a.vm], vec![local.id]);
         let moves =
@@ -99,7 +99,10 @@ pub fn local_and_stored() {
         pair.target.plan(&pair.group.moved(), with(6, MovesPlan { incoming: moves.clone(), ..none() }));
         pair.take(Step::Describe).unwrap();
         let tracked = pair.manifest.parts.iter().filter(|part| part.changes == Changes::Tracked);
-        assert_eq!(tracked.map(|part| part.name).collect::<Vec<_>>(), [local.id, a.vm].map(PartName::Disk));
+        assert_eq!(
+            tracked.map(|part| part.name).collect::<Vec<_>>(),
+            [local.id.untyped(), a.vm].map(PartName::Disk)
+        );
         pair.take(Step::Prepare).unwrap();
         let mut to = pair.target.ask(id, &MoveRequest::Receive).unwrap().1.unwrap();
         let from = pair.source.ask(id, &MoveRequest::Send).unwrap().1.unwrap();
@@ -134,6 +137,9 @@ pub fn local_and_stored() {
         pair.source.plan(&Group::default(), HostPlan { moves, ..HostPlan::default() });
         pair.source.agent.until("released", |report| report.volumes.len() == 1);
         assert_eq!(take(&of_source), [("close", 5)]);
-        assert_eq!([&pair.source, &pair.target].map(|side| read(&side.agent, local.id)), [*b"one"; 2]);
+        assert_eq!(
+            [&pair.source, &pair.target].map(|side| read(&side.agent, local.id.untyped())),
+            [*b"one"; 2]
+        );
     }
 }

@@ -11,7 +11,7 @@ use blixard_agent_api::{
     VmPlan,
 };
 use blixard_tests::patience::Patience;
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::MoveId;
 
 use super::agent::{Agent, files, with_content};
 use super::moved_files::{archive, unpack};
@@ -90,7 +90,7 @@ impl Side {
     }
 
     /// Repeats a request until it is no longer refused for now.
-    pub fn ask(&self, id: VmId, request: &MoveRequest) -> Result<(MoveReply, Option<File>), Problem> {
+    pub fn ask(&self, id: MoveId, request: &MoveRequest) -> Result<(MoveReply, Option<File>), Problem> {
         let mut patience = Patience::new(Duration::from_secs(20));
         loop {
             match self.agent.client.move_request(id, request.clone()) {
@@ -134,13 +134,13 @@ pub struct Pair {
     /// The group that moves, as the source has it.
     pub group: Group,
     /// The newest move.
-    pub id: VmId,
+    pub id: MoveId,
     pub manifest: Manifest,
 }
 
 impl Pair {
     pub fn new() -> Self {
-        let (id, manifest) = (VmId::from_parts(1_795_000_000_000, 5000), Manifest::default());
+        let (id, manifest) = (MoveId::from_parts(1_795_000_000_000, 5000), Manifest::default());
         Self { source: Side::new(), target: Side::new(), group: Group::default(), id, manifest }
     }
 
@@ -165,7 +165,7 @@ impl Pair {
         let none = MovesPlan::default;
         match step {
             Step::Plan => {
-                self.id = VmId::from_u128(self.id.to_u128() + 1);
+                self.id = MoveId::from_u128(self.id.to_u128() + 1);
                 let moves = self.moves();
                 self.source.plan(&self.group, with(MovesPlan { outgoing: moves.clone(), ..none() }));
                 self.target.plan(&self.group.moved(), with(MovesPlan { incoming: moves, ..none() }));

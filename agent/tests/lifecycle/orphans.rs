@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use blixard_agent_api::{Epoch, ForkPlan, HostPlan, MountPlan, NamedVolumePlan, Phase, Run, Start, VmPlan};
 use blixard_tests::patience::Patience;
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{VmId, VolumeId};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::agent::{Agent, plan, read, vm, with_content, write};
@@ -29,7 +29,7 @@ fn suspend(agent: &Agent) -> (VmPlan, Vec<VmId>, PathBuf) {
     agent.client.apply(with(&[&data], plan(1, std::slice::from_ref(&a)))).unwrap();
     agent.until_phase(a.vm, Phase::Running);
     write(agent, a.vm, b"own");
-    write(agent, data.id, b"one");
+    write(agent, data.id.untyped(), b"one");
     let snapshot = vm(1000, "").vm;
     let warm = VmPlan {
         project: "shop".into(),
@@ -40,7 +40,7 @@ fn suspend(agent: &Agent) -> (VmPlan, Vec<VmId>, PathBuf) {
     };
     agent.client.apply(with(&[&data], plan(2, &[a.clone(), warm.clone()]))).unwrap();
     agent.until_phase(warm.vm, Phase::Suspended);
-    (warm, vec![a.vm, data.id], agent.path(&format!("state/snapshots/kept/{snapshot}")))
+    (warm, vec![a.vm, data.id.untyped()], agent.path(&format!("state/snapshots/kept/{snapshot}")))
 }
 
 /// Suspends such a fork. A user removes the VM and the volume, and the fork too if `is_removed`; otherwise
@@ -68,10 +68,15 @@ fn assert_disks_stay(agent: &Agent) {
     let found: Vec<_> = kept.iter().map(|disk| (disk.name.as_str(), read(agent, disk.id))).collect();
     assert_eq!(found, [("warm", *b"own"), ("warm-mount-0", *b"one")]);
     assert!(kept.iter().all(|disk| disk.project == "shop"), "{kept:?}");
-    let data = NamedVolumePlan { id: kept[1].vm, project: "shop".into(), exists: true, ..named(1, "data") };
+    let data = NamedVolumePlan {
+        id: VolumeId::from_untyped(kept[1].vm),
+        project: "shop".into(),
+        exists: true,
+        ..named(1, "data")
+    };
     agent.client.apply(with(&[&data], plan(4, &[]))).unwrap();
     until_size(agent, &data, 64);
-    assert_eq!(read(agent, data.id), *b"one");
+    assert_eq!(read(agent, data.id.untyped()), *b"one");
 }
 
 pub fn no_room() {
@@ -113,11 +118,16 @@ pub fn listed() {
     assert_eq!(agent.client.observe(0, 0, 0).unwrap().kept, kept);
     assert!(folder.join("memory").exists());
     let copy = kept.iter().find(|disk| disk.name == "warm-mount-0").unwrap();
-    let data = NamedVolumePlan { id: copy.vm, project: "shop".into(), exists: true, ..named(1, "data") };
+    let data = NamedVolumePlan {
+        id: VolumeId::from_untyped(copy.vm),
+        project: "shop".into(),
+        exists: true,
+        ..named(1, "data")
+    };
     agent.client.apply(with(&[&data], plan(6, &[]))).unwrap();
     until_size(&agent, &data, 64);
     let left = agent.until("one is left", |report| report.kept.len() == 1).kept;
-    assert_eq!((read(&agent, data.id), read(&agent, left[0].id)), (*b"one", *b"own"));
+    assert_eq!((read(&agent, data.id.untyped()), read(&agent, left[0].id)), (*b"one", *b"own"));
     assert!(!folder.exists());
 }
 

@@ -5,6 +5,7 @@ use std::fs::File;
 use blixard_agent_api::{
     ForkPlan, HostPlan, HostReport, KeptVolume, NamedVolumePlan, Phase, Run, Start, VmPlan,
 };
+use blixard_vmm_api::VolumeId;
 
 use super::agent::{Agent, of, plan, read, removed, vm, with_content, write};
 use super::volumes::{named, until_size, with};
@@ -68,26 +69,26 @@ pub fn volumes() {
     let (old, shop, other) = (volume_of(""), volume_of("shop"), volume_of("other"));
     agent.client.apply(with(&[&old], plan(1, &[]))).unwrap();
     until_size(&agent, &old, 64);
-    write(&agent, old.id, b"one");
+    write(&agent, old.id.untyped(), b"one");
     agent.client.apply(plan(2, &[])).unwrap();
     kept_of(&agent, "");
 
     // A disk without a project returns, and belongs to that project from then on.
     agent.client.apply(with(&[&shop], plan(3, &[]))).unwrap();
     until_size(&agent, &shop, 64);
-    assert_eq!(read(&agent, shop.id), *b"one");
+    assert_eq!(read(&agent, shop.id.untyped()), *b"one");
     agent.restart();
     agent.client.apply(with(&[&other], plan(4, &[]))).unwrap();
     let kept = kept_of(&agent, "shop");
     until_size(&agent, &other, 64);
-    assert_eq!((read(&agent, other.id), read(&agent, kept.id)), ([0; 3], *b"one"));
+    assert_eq!((read(&agent, other.id.untyped()), read(&agent, kept.id)), ([0; 3], *b"one"));
 
     let third = volume_of("third");
     agent.client.assign_volume(kept.id, third.project.clone()).unwrap();
     agent.restart();
     agent.client.apply(with(&[&third], plan(5, &[]))).unwrap();
     until_size(&agent, &third, 64);
-    assert_eq!(read(&agent, third.id), *b"one");
+    assert_eq!(read(&agent, third.id.untyped()), *b"one");
 }
 
 pub fn ids() {
@@ -98,10 +99,10 @@ pub fn ids() {
     agent.until_phase(shop.vm, Phase::Running);
     write(&agent, shop.vm, b"one");
 
-    let volume = NamedVolumePlan { id: shop.vm, ..volume_of("other") };
+    let volume = NamedVolumePlan { id: VolumeId::from_untyped(shop.vm), ..volume_of("other") };
     agent.client.apply(with(&[&volume], plan(2, &[]))).unwrap();
     until_size(&agent, &volume, 64);
-    assert_eq!(read(&agent, volume.id), [0; 3]);
+    assert_eq!(read(&agent, volume.id.untyped()), [0; 3]);
 
     let other = VmPlan { vm: kept_of(&agent, "shop").id, ..vm_of("other") };
     agent.client.apply(plan(3, std::slice::from_ref(&other))).unwrap();
@@ -122,7 +123,7 @@ pub fn leaving() {
     agent.client.apply(second).unwrap();
     assert!(of(&agent.client.observe(0, 0, 0).unwrap(), other.vm).is_none(), "the report of the old VM");
     assert!(agent.client.open_log(other.vm).is_err(), "the log of the old VM");
-    let ids = vec![other.vm, data.id];
+    let ids = vec![other.vm, data.id.untyped()];
     agent.client.apply(HostPlan { removed: ids.clone(), ..plan(3, std::slice::from_ref(&other)) }).unwrap();
     agent.client.apply(HostPlan { removed: ids, ..plan(4, &[]) }).unwrap();
 
@@ -165,7 +166,7 @@ pub fn missed_plans() {
     }
 
     // The agent has seen no plan that lacks the ids of `shop`, or that lists them in the other project.
-    let ids = [shop.vm, data.id, own.vm, own_data.id];
+    let ids = [shop.vm, data.id.untyped(), own.vm, own_data.id.untyped()];
     let removed_projects = ids.map(|id| (id, "other".to_owned())).into();
     agent.client.apply(HostPlan { removed: ids.into(), removed_projects, ..plan(9, &[]) }).unwrap();
     assert_eq!(kept_when_all_is_gone(&agent), ["shop", "shop"]);
@@ -211,7 +212,7 @@ pub fn shared_id() {
     agent.until_phase(id, Phase::Running);
     write(&agent, id, b"one");
 
-    let volume = NamedVolumePlan { id, ..volume_of("other") };
+    let volume = NamedVolumePlan { id: VolumeId::from_untyped(id), ..volume_of("other") };
     replace(&mut agent, with(&[&volume], plan(2, &[])));
     until_size(&agent, &volume, 64);
     assert_eq!((read(&agent, id), read(&agent, kept_of(&agent, "shop").id)), ([0; 3], *b"one"));
@@ -226,7 +227,11 @@ pub fn never_created() {
     let mut agent = Agent::new();
     with_content(&agent);
     let shop = vm_of("shop");
-    let copy = NamedVolumePlan { id: shop.vm, copy_of: Some(vm(9, "").vm), ..volume_of("other") };
+    let copy = NamedVolumePlan {
+        id: VolumeId::from_untyped(shop.vm),
+        copy_of: Some(vm(9, "").vm),
+        ..volume_of("other")
+    };
     agent.client.apply(with(&[&copy], plan(1, &[]))).unwrap();
     agent.until("the copy fails", |report| report.volumes.iter().any(|volume| volume.problem.is_some()));
     agent.client.apply(plan(2, std::slice::from_ref(&shop))).unwrap();

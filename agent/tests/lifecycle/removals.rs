@@ -31,7 +31,7 @@ pub fn flushes() {
     agent.client.apply(with(&[&data], HostPlan { vms: vec![killed(&b)], ..removed(2, &[&a]) })).unwrap();
     agent.until("removed", |report| of(report, a.vm).is_none());
     assert_eq!(agent.until_phase(b.vm, Phase::Stopped).exit, Some(ExitReason::Killed));
-    assert_eq!([read(&agent, data.id), read(&agent, b.vm)], [*FLUSHED; 2]);
+    assert_eq!([read(&agent, data.id.untyped()), read(&agent, b.vm)], [*FLUSHED; 2]);
 }
 
 pub fn stuck() {

@@ -12,8 +12,8 @@ use blixard_agent_api::protocol::{self, Numbered};
 use blixard_agent_api::{AgentError, Generation, HostPlan, Phase, ProblemKind, Reply, Request, VmPlan};
 use blixard_ipc::Connection;
 use blixard_netd_api::NicId;
-use blixard_vmm_api::VmId;
 use blixard_vmm_api::streams::StreamMode;
+use blixard_vmm_api::{VmId, VolumeId};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 use super::agent::{Agent, blob, plan, vm, with_content};
@@ -113,7 +113,7 @@ pub fn wrong_requests() {
     let connection = Connection::connect(&agent.path("run/agent.sock")).unwrap();
     for (request, text) in [
         (Request::PutBlob(a.image), "exactly one descriptor is needed"),
-        (Request::ImportVolume { id: a.vm }, "exactly one descriptor is needed"),
+        (Request::ImportVolume { id: VolumeId::from_untyped(a.vm) }, "exactly one descriptor is needed"),
         (Request::StopAll { within_ms: 3_600_001 }, "at most 3600000 milliseconds are allowed"),
     ] {
         let deadline = Instant::now() + Duration::from_secs(20);
@@ -130,7 +130,7 @@ pub fn wrong_requests() {
 
 fn volume(id: VmId) -> NamedVolumePlan {
     NamedVolumePlan {
-        id,
+        id: VolumeId::from_untyped(id),
         name: String::new(),
         project: String::new(),
         size_bytes: 16 << 20,

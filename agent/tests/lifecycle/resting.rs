@@ -201,10 +201,10 @@ pub fn disks() {
     (a.volume, data.size_bytes) = (VolumePlan { size_bytes: 80 << 20 }, 80 << 20);
     agent.client.apply(with(&[&data], plan(3, &[suspended(&a), b.clone()]))).unwrap();
     until_reason(&agent, &b, Phase::Preparing, "the volume data is in use by the VM a, which is suspended");
-    agent.client.export_volume(data.id).unwrap();
-    refusal(agent.client.restore_volume(data.id, a.vm));
+    agent.client.export_volume(data.id.untyped()).unwrap();
+    refusal(agent.client.restore_volume(data.id.untyped(), a.vm));
     let mib = |id| fs::metadata(volume(&agent, id)).unwrap().len() >> 20;
-    assert_eq!([a.vm, data.id].map(mib), [64, 64]);
+    assert_eq!([a.vm, data.id.untyped()].map(mib), [64, 64]);
 
     agent.client.apply(with(&[&data], plan(4, std::slice::from_ref(&a)))).unwrap();
     until_size(&agent, &data, 80);

@@ -80,7 +80,7 @@ fn assert_fails(agent: &Agent, vm: &VmPlan, why: &str) {
 pub fn one_file_system() {
     let Some(mut agent) = agent() else { return };
     let data = shared(11, "data");
-    let copy = NamedVolumePlan { copy_of: Some(data.id), ..shared(12, "copy") };
+    let copy = NamedVolumePlan { copy_of: Some(data.id.untyped()), ..shared(12, "copy") };
     let vms = [
         sharing(&data, false, vm(1, "a")),
         sharing(&data, true, vm(2, "b")),
@@ -110,9 +110,9 @@ pub fn one_file_system() {
     assert_eq!(fs::read_to_string(of_copy.join("file")).unwrap(), "two");
 
     // The agent keeps or deletes a volume only after the kernel has released its loop device.
-    agent.client.apply(HostPlan { removed: vec![copy.id], ..plan(4, &[]) }).unwrap();
+    agent.client.apply(HostPlan { removed: vec![copy.id.untyped()], ..plan(4, &[]) }).unwrap();
     let report = agent.until("the volumes have left", |report| report.volumes.is_empty());
-    assert!(report.kept.iter().all(|kept| kept.shared == (kept.vm == data.id)));
+    assert!(report.kept.iter().all(|kept| kept.shared == (kept.vm == data.id.untyped())));
     agent.restart();
     let later = [sharing(&data, false, vm(4, "d"))];
     agent.client.apply(with(&[&data], plan(5, &later))).unwrap();
@@ -130,7 +130,7 @@ pub fn captured() {
     let folder = served(&agent, &a);
     for text in ["one", "two"] {
         write_as_guest(&folder, "file", text);
-        let wanted = [data.id, a.vm].map(|id| WantedDisk { id, since: None, in_place: false });
+        let wanted = [data.id.untyped(), a.vm].map(|id| WantedDisk { id, since: None, in_place: false });
         let disk = agent.client.capture(&wanted).unwrap().disks.remove(0);
         assert_eq!((disk.mark, disk.changed), (None, None));
         let mut read = Command::new("debugfs");
@@ -145,10 +145,10 @@ pub fn foreign_blocks() {
     let imported = NamedVolumePlan { import: true, ..shared(23, "imported") };
     agent.client.apply(with(&[&data, &disk, &imported], plan(1, &[]))).unwrap();
     until_size(&agent, &disk, 64);
-    agent.client.import_volume(imported.id, &File::open(volume(&agent, disk.id)).unwrap()).unwrap();
+    agent.client.import_volume(imported.id, &File::open(volume(&agent, disk.id.untyped())).unwrap()).unwrap();
     until_size(&agent, &data, 64);
 
-    let copy = NamedVolumePlan { copy_of: Some(disk.id), ..shared(24, "copy") };
+    let copy = NamedVolumePlan { copy_of: Some(disk.id.untyped()), ..shared(24, "copy") };
     let (data, disk) = (named(21, "data"), shared(22, "disk"));
     let vms = [
         mounted(&data, "/data", vm(1, "a")),

@@ -11,8 +11,8 @@ use blixard_agent_api::{
     SavedPlan, Start, VmPlan, VolumePlan, VolumeReport,
 };
 use blixard_tests::patience::Patience;
-use blixard_vmm_api::VmId;
 use blixard_vmm_api::snapshot::DISK_PIECE;
+use blixard_vmm_api::{VmId, VolumeId};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -23,7 +23,7 @@ const MIB: u64 = 1 << 20;
 
 pub fn named(number: u128, name: &str) -> NamedVolumePlan {
     NamedVolumePlan {
-        id: VmId::from_parts(1_795_000_000_000, 100 + number),
+        id: VolumeId::from_parts(1_795_000_000_000, 100 + number),
         name: name.into(),
         project: String::new(),
         size_bytes: 64 * MIB,
@@ -83,7 +83,7 @@ pub fn outlives() {
     agent.client.apply(with(&[&data], plan(1, std::slice::from_ref(&a)))).unwrap();
     agent.until_phase(a.vm, Phase::Running);
     until_size(&agent, &data, 64);
-    write(&agent, data.id, b"one");
+    write(&agent, data.id.untyped(), b"one");
 
     // One VM writes, whatever the plan says and whether or not the agent remembers it.
     let seen = NamedVolumePlan { exists: true, ..data.clone() };
@@ -98,7 +98,7 @@ pub fn outlives() {
     agent.until("a reader waits too", |report| of(report, reader.vm).is_some_and(|vm| vm.reason.is_some()));
     agent.client.apply(with(&[&seen], plan(4, &[stopped(&a), b.clone()]))).unwrap();
     agent.until_phase(b.vm, Phase::Running);
-    assert_eq!(read(&agent, data.id), *b"one");
+    assert_eq!(read(&agent, data.id.untyped()), *b"one");
 
     // It grows while the VM runs, and never shrinks.
     let larger = NamedVolumePlan { size_bytes: 96 * MIB, ..seen.clone() };
@@ -115,12 +115,12 @@ pub fn outlives() {
     // It is kept when a plan lacks it, comes back with a later one, and goes when a user removes it.
     agent.client.apply(plan(8, &[])).unwrap();
     let report = agent.until("kept", |report| report.volumes.is_empty() && report.vms.is_empty());
-    let kept = report.kept.iter().find(|kept| kept.vm == data.id).unwrap();
+    let kept = report.kept.iter().find(|kept| kept.vm == data.id.untyped()).unwrap();
     assert_eq!((kept.name.as_str(), read(&agent, kept.id)), ("data", *b"one"));
     agent.client.apply(with(&[&seen], plan(9, &[]))).unwrap();
     until_size(&agent, &data, 96);
-    assert_eq!(read(&agent, data.id), *b"one");
-    agent.client.apply(HostPlan { removed: vec![data.id], ..plan(10, &[]) }).unwrap();
+    assert_eq!(read(&agent, data.id.untyped()), *b"one");
+    agent.client.apply(HostPlan { removed: vec![data.id.untyped()], ..plan(10, &[]) }).unwrap();
     agent.until("gone", |report| report.volumes.is_empty());
     drop_kept(&agent);
     assert_eq!(files(&agent), BTreeSet::new());
@@ -162,16 +162,19 @@ pub fn copied() {
     let a = mounted(&data, "/data", vm(1, "a"));
     agent.client.apply(with(&[&data], plan(1, std::slice::from_ref(&a)))).unwrap();
     agent.until_phase(a.vm, Phase::Running);
-    write(&agent, data.id, b"one");
+    write(&agent, data.id.untyped(), b"one");
     write(&agent, a.vm, b"own");
 
     // Copies contain what the guest writes until it is paused. The VM keeps running.
     let copy = |number, of| NamedVolumePlan { copy_of: Some(of), ..named(number, "copy") };
-    let (disk, more) = (copy(2, a.vm), copy(3, data.id));
+    let (disk, more) = (copy(2, a.vm), copy(3, data.id.untyped()));
     agent.client.apply(with(&[&data, &disk, &more], plan(2, std::slice::from_ref(&a)))).unwrap();
     for (copy, text) in [(&disk, b"own"), (&more, b"one")] {
         until_size(&agent, copy, 64);
-        assert_eq!((read(&agent, copy.id), last(&agent, copy.id).as_slice()), (*text, LAST));
+        assert_eq!(
+            (read(&agent, copy.id.untyped()), last(&agent, copy.id.untyped()).as_slice()),
+            (*text, LAST)
+        );
     }
     // Both are from one moment.
     agent.assert_logged("paused a VM to copy it", 1);
@@ -179,7 +182,7 @@ pub fn copied() {
 
     // An export is a copy too, and leaves nothing.
     let mut text = [0; 3];
-    File::from(agent.client.export_volume(data.id).unwrap()).read_exact(&mut text).unwrap();
+    File::from(agent.client.export_volume(data.id.untyped()).unwrap()).read_exact(&mut text).unwrap();
     assert_eq!(text, *b"one");
     let refused = |result: Result<(), AgentError>| match result {
         Err(AgentError::Refused(problem)) => problem.kind,
@@ -198,23 +201,23 @@ pub fn copied() {
     assert_eq!(refused(agent.client.import_volume(data.id, &file)), ProblemKind::NotNow);
     agent.client.import_volume(new.id, &file).unwrap();
     until_size(&agent, &new, 64);
-    assert_eq!(read(&agent, new.id), *b"new");
+    assert_eq!(read(&agent, new.id.untyped()), *b"new");
     assert_eq!(refused(agent.client.import_volume(new.id, &file)), ProblemKind::NotNow);
 
     // What an unknown process writes to is not copied.
-    let writer = File::open(volume(&agent, new.id)).unwrap();
+    let writer = File::open(volume(&agent, new.id.untyped())).unwrap();
     writer.lock().unwrap();
-    assert_eq!(refused(agent.client.export_volume(new.id).map(drop)), ProblemKind::Host);
+    assert_eq!(refused(agent.client.export_volume(new.id.untyped()).map(drop)), ProblemKind::Host);
     drop(writer);
-    agent.client.export_volume(new.id).unwrap();
+    agent.client.export_volume(new.id.untyped()).unwrap();
 
     // A stopped VM goes back to a copy, and its disk is kept.
     write(&agent, a.vm, b"bad");
-    assert_eq!(refused(agent.client.restore_volume(disk.id, a.vm)), ProblemKind::NotNow, "it runs");
+    assert_eq!(refused(agent.client.restore_volume(disk.id.untyped(), a.vm)), ProblemKind::NotNow, "it runs");
     agent.client.apply(with(&volumes, plan(4, &[stopped(&a)]))).unwrap();
     agent.until_phase(a.vm, Phase::Stopped);
-    agent.client.restore_volume(disk.id, a.vm).unwrap();
-    assert_eq!((read(&agent, a.vm), read(&agent, disk.id)), (*b"own", *b"own"));
+    agent.client.restore_volume(disk.id.untyped(), a.vm).unwrap();
+    assert_eq!((read(&agent, a.vm), read(&agent, disk.id.untyped())), (*b"own", *b"own"));
     let kept = agent.client.observe(0, 0, 0).unwrap().kept;
     assert_eq!((kept.len(), kept[0].vm, read(&agent, kept[0].id)), (1, a.vm, *b"bad"));
     // The copy of a stopped VM's disk, and a disk that has grown since.
@@ -222,7 +225,7 @@ pub fn copied() {
     let start = VmPlan { start: Start(2), volume: VolumePlan { size_bytes: 96 * MIB }, ..a.clone() };
     agent.client.apply(with(&[&data, &again], plan(5, &[stopped(&a)]))).unwrap();
     until_size(&agent, &again, 64);
-    assert_eq!(read(&agent, again.id), *b"own");
+    assert_eq!(read(&agent, again.id.untyped()), *b"own");
     agent.client.apply(with(&[&data], plan(6, std::slice::from_ref(&start)))).unwrap();
     agent.until_phase(a.vm, Phase::Running);
     assert_eq!(File::open(volume(&agent, a.vm)).unwrap().metadata().unwrap().len(), 96 * MIB);
@@ -240,7 +243,7 @@ pub fn lost() {
     agent.client.apply(with(&[&data], plan(1, &[]))).unwrap();
     until_size(&agent, &data, 64);
     agent.kill();
-    std::fs::rename(volume(&agent, data.id), agent.path("elsewhere")).unwrap();
+    std::fs::rename(volume(&agent, data.id.untyped()), agent.path("elsewhere")).unwrap();
     agent.start();
     // The plan does not say that the volume exists, but the agent remembers it.
     agent.until("lost", |report| {
@@ -248,9 +251,9 @@ pub fn lost() {
     });
     agent.client.apply(with(&[&data], plan(2, std::slice::from_ref(&a)))).unwrap();
     assert!(agent.until_phase(a.vm, Phase::Failed).reason.unwrap().contains("the volume data is missing"));
-    assert!(!volume(&agent, data.id).exists(), "an empty one would hide the loss");
+    assert!(!volume(&agent, data.id.untyped()).exists(), "an empty one would hide the loss");
     agent.kill();
-    std::fs::rename(agent.path("elsewhere"), volume(&agent, data.id)).unwrap();
+    std::fs::rename(agent.path("elsewhere"), volume(&agent, data.id.untyped())).unwrap();
     agent.start();
     until_size(&agent, &data, 64);
 
@@ -286,7 +289,7 @@ pub fn copied_late() {
     // Another one is made from the kept disk.
     agent.client.apply(with(&[&first, &second], plan(3, &[]))).unwrap();
     until_size(&agent, &second, 64);
-    assert_eq!((read(&agent, first.id), read(&agent, second.id)), (*b"one", *b"one"));
+    assert_eq!((read(&agent, first.id.untyped()), read(&agent, second.id.untyped())), (*b"one", *b"one"));
 }
 
 /// What an agent was creating when it died goes if no plan lists it. A complete volume stays.
@@ -313,9 +316,9 @@ pub fn unfinished() {
     blixard_agent::plan_file::store(&state, &stored.plan, &stored.names).unwrap();
     agent.start();
     let report = agent.until("kept", |report| report.volumes.is_empty() && report.kept.len() == 1);
-    assert_eq!(report.kept[0].vm, data.id);
+    assert_eq!(report.kept[0].vm, data.id.untyped());
     assert!(!report.problems.concat().contains(&other.id.to_string()), "{:?}", report.problems);
-    assert!(!volume(&agent, other.id).exists() && !record.exists());
+    assert!(!volume(&agent, other.id.untyped()).exists() && !record.exists());
 }
 
 /// A VM goes back to a suspended fork of itself, with a volume that it writes to and one that it reads.
@@ -329,7 +332,7 @@ pub fn with_memory() {
     let a = with_both(&look, &data, vm(1, "a"));
     agent.client.apply(with(&[&look, &data], plan(1, std::slice::from_ref(&a)))).unwrap();
     agent.until_phase(a.vm, Phase::Running);
-    for (id, text) in [(a.vm, b"own"), (look.id, b"see"), (data.id, b"one")] {
+    for (id, text) in [(a.vm, b"own"), (look.id.untyped(), b"see"), (data.id.untyped(), b"one")] {
         write(&agent, id, text);
     }
     let snapshot = VmId::from_parts(1_795_000_000_000, 1000);
@@ -344,13 +347,13 @@ pub fn with_memory() {
     agent.assert_logged("paused a VM to copy it", 1);
     agent.client.apply(with(&[&look, &data], plan(4, &[stopped(&a), saved.clone()]))).unwrap();
     agent.until_phase(a.vm, Phase::Stopped);
-    for id in [a.vm, look.id, data.id] {
+    for id in [a.vm, look.id.untyped(), data.id.untyped()] {
         write(&agent, id, b"two");
     }
     agent.restart();
 
     let restored = |old: &NamedVolumePlan, mount| NamedVolumePlan {
-        id: VmId::from_u128(old.id.to_u128() | (1 << 127)),
+        id: VolumeId::from_u128(old.id.to_u128() | (1 << 127)),
         saved: Some(SavedPlan { snapshot, mount }),
         ..old.clone()
     };
@@ -363,8 +366,11 @@ pub fn with_memory() {
         runs && report.volumes.len() == 2 && report.kept.len() == 3
     });
     assert_eq!(console(&agent, a.vm), "a runs\nback runs as a\n");
-    assert_eq!([a.vm, new_look.id, new_data.id].map(|id| read(&agent, id)), [*b"own", *b"see", *b"one"]);
-    assert_eq!(last(&agent, new_data.id), LAST, "it has what the guest wrote until it was paused");
+    assert_eq!(
+        [a.vm, new_look.id.untyped(), new_data.id.untyped()].map(|id| read(&agent, id)),
+        [*b"own", *b"see", *b"one"]
+    );
+    assert_eq!(last(&agent, new_data.id.untyped()), LAST, "it has what the guest wrote until it was paused");
     assert!(report.kept.iter().all(|kept| read(&agent, kept.id) == *b"two"));
 }
 
@@ -376,7 +382,7 @@ fn before_restore(agent: &Agent) -> (VmPlan, VmPlan, NamedVolumePlan) {
     let a = mounted(&data, "/data", vm(1, "a"));
     agent.client.apply(with(&[&data], plan(1, std::slice::from_ref(&a)))).unwrap();
     agent.until_phase(a.vm, Phase::Running);
-    write(agent, data.id, b"one");
+    write(agent, data.id.untyped(), b"one");
     let snapshot = VmId::from_parts(1_795_000_000_000, 1000);
     let fork = Some(ForkPlan { of: a.vm, start: a.start, snapshot });
     let saved = VmPlan { start: Start(0), fork, ..stopped(&vm(2, "saved")) };
@@ -384,9 +390,13 @@ fn before_restore(agent: &Agent) -> (VmPlan, VmPlan, NamedVolumePlan) {
     agent.until_phase(saved.vm, Phase::Suspended);
     agent.client.apply(with(&[&data], plan(3, &[stopped(&a), saved.clone()]))).unwrap();
     agent.until_phase(a.vm, Phase::Stopped);
-    write(agent, data.id, b"two");
+    write(agent, data.id.untyped(), b"two");
     let id = VmId::from_u128(data.id.to_u128() | (1 << 127));
-    let new = NamedVolumePlan { id, saved: Some(SavedPlan { snapshot, mount: 0 }), ..data };
+    let new = NamedVolumePlan {
+        id: VolumeId::from_untyped(id),
+        saved: Some(SavedPlan { snapshot, mount: 0 }),
+        ..data
+    };
     let back = mounted(&new, "/data", VmPlan { epoch: Epoch(2), start: Start(2), fork, ..vm(1, "back") });
     (saved, back, new)
 }
@@ -408,7 +418,7 @@ pub fn restore_fails() {
         reason.contains("the volume data")
             && of_volume(report, &new).is_some_and(|volume| volume.problem.is_some())
     });
-    assert!(agent.vmms().is_empty() && !volume(&agent, new.id).exists());
+    assert!(agent.vmms().is_empty() && !volume(&agent, new.id.untyped()).exists());
 
     // A user can remove the snapshot while the copy fails.
     let without = HostPlan { vms: vec![back.clone()], ..removed(5, &[&saved]) };
@@ -419,7 +429,7 @@ pub fn restore_fails() {
     agent.start();
     agent.until_phase(back.vm, Phase::Running);
     assert_eq!(
-        (read(&agent, new.id), console(&agent, back.vm).as_str()),
+        (read(&agent, new.id.untyped()), console(&agent, back.vm).as_str()),
         (*b"one", "a runs\nback runs as a\n")
     );
 }
@@ -429,7 +439,7 @@ pub fn restore_interrupted() {
     let (saved, back, new) = before_restore(&agent);
     agent.client.apply(with(&[&new], plan(4, &[back.clone(), saved.clone()]))).unwrap();
     agent.until_phase(back.vm, Phase::Running);
-    write(&agent, new.id, b"new");
+    write(&agent, new.id.untyped(), b"new");
 
     // As if the agent had died before it recorded the process, and the VMM had crashed afterwards.
     agent.kill();
@@ -452,5 +462,5 @@ pub fn restore_interrupted() {
     agent.client.apply(with(&[&new], plan(5, &[next.clone(), saved]))).unwrap();
     agent.until_phase(next.vm, Phase::Running);
     assert!(console(&agent, next.vm).ends_with("back runs\n"), "the memory no longer matches, so it boots");
-    assert_eq!(read(&agent, new.id), *b"new");
+    assert_eq!(read(&agent, new.id.untyped()), *b"new");
 }

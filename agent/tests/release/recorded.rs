@@ -101,7 +101,7 @@ fn the_index_of_a_grown_pool_has_the_same_volumes_and_layout() {
         Use::Volume(id) => Some((id, entry.size_bytes)),
         _ => None,
     });
-    let reported: BTreeMap<_, _> = report.volumes.iter().map(|it| (it.id, it.size_bytes)).collect();
+    let reported: BTreeMap<_, _> = report.volumes.iter().map(|it| (it.id.untyped(), it.size_bytes)).collect();
     assert_eq!((reported.len(), volumes.collect()), (3, reported));
 
     // Each line has: NAME: START LENGTH linear DISK OFFSET, in sectors.

@@ -5,7 +5,7 @@
 use blixard_agent::record::{Arrival, ProcessId, Record, Recorded, SavedMemory, StartOutcome};
 use blixard_agent::steps::{Desired, Role, Step, StopProgress};
 use blixard_agent_api::Inactive;
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::MoveId;
 
 use super::host::{Agent, Host, Volume, vm};
 
@@ -15,7 +15,7 @@ pub struct Guest {
     pub paused: bool,
     /// The moment of its memory; `None` while it is being received.
     pub moment: Option<u32>,
-    pub sends: Option<VmId>,
+    pub sends: Option<MoveId>,
     pub sealed: bool,
 }
 

@@ -2,7 +2,7 @@
 
 use blixard_agent::steps::{Desired, Role};
 use blixard_agent_api::{Epoch, Inactive, Start};
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::MoveId;
 use proptest::prelude::*;
 
 use super::host::{Agent, Host, vm};
@@ -20,7 +20,7 @@ enum Stage {
 
 #[derive(Debug, Clone, Copy)]
 struct Move {
-    id: VmId,
+    id: MoveId,
     epoch: Epoch,
     stage: Stage,
 }
@@ -114,7 +114,7 @@ impl Cluster {
     fn drive(&mut self) {
         let Some(Move { id, epoch, stage }) = self.current else {
             self.spent += 1;
-            let (id, epoch) = (VmId::from_u128(self.spent.into()), Epoch(self.spent));
+            let (id, epoch) = (MoveId::from_u128(self.spent.into()), Epoch(self.spent));
             self.current = Some(Move { id, epoch, stage: Stage::Planned });
             return;
         };

@@ -124,7 +124,7 @@ pub use blixard_vmm_api::names::{NAMES_ADDRESS, NAMES_DOMAIN, NAMES_PORT};
 #[cfg(feature = "client")]
 pub use client::{Client, ClientError};
 pub use error::{ApiError, Detail};
-pub use id::{BackupId, JobId, NotAnId, VolumeId};
+pub use id::{BackupId, JobId, MoveId, NotAnId, VolumeId};
 
 use std::net::IpAddr;
 

@@ -20,7 +20,7 @@ pub fn node_of(certificate: &CertificateDer<'_>, cluster: &str) -> Result<NodeId
     let node = names.iter().find_map(|name| match name {
         GeneralName::DNSName(name) => {
             let (node, of) = name.strip_prefix("node-")?.split_once('.')?;
-            (of == cluster).then(|| node.parse().ok())?
+            (of == cluster).then(|| node.parse().ok().map(NodeId))?
         }
         _ => None,
     });

@@ -235,7 +235,7 @@ mod tests {
         let address = "192.0.2.1:7440".parse().unwrap();
         let identity = Identity {
             cluster: "c".into(),
-            node: 3,
+            node: NodeId(3),
             address,
             bind: address,
             trust_version: 1,
@@ -270,14 +270,14 @@ mod tests {
             certificate_pem: String::new(),
             authorities_pem: String::new(),
         };
-        keys(1).store(state.path()).unwrap();
+        keys(NodeId(1)).store(state.path()).unwrap();
         Keys::take_next(state.path(), || panic!("there is none")).unwrap();
-        keys(2).store_next(state.path()).unwrap();
+        keys(NodeId(2)).store_next(state.path()).unwrap();
         let refused = Keys::take_next(state.path(), || Err(std::io::ErrorKind::Other.into()));
         assert!(refused.is_err());
-        assert_eq!(Keys::load(state.path()).unwrap().unwrap().identity.node, 1);
+        assert_eq!(Keys::load(state.path()).unwrap().unwrap().identity.node, NodeId(1));
         Keys::take_next(state.path(), || Ok(())).unwrap();
-        assert_eq!(Keys::load(state.path()).unwrap().unwrap().identity.node, 2);
+        assert_eq!(Keys::load(state.path()).unwrap().unwrap().identity.node, NodeId(2));
         Keys::take_next(state.path(), || panic!("it was taken")).unwrap();
     }
 
@@ -290,7 +290,7 @@ mod tests {
             let (key_pem, public) = new_key().unwrap();
             let identity = Identity {
                 cluster: "c".into(),
-                node: 1,
+                node: NodeId(1),
                 address,
                 bind: address,
                 trust_version,
@@ -298,7 +298,8 @@ mod tests {
                 contacts: Default::default(),
             };
             let certificate_pem =
-                authority::certify_vouched(&trust, 1, &public, 0, authority::NODE_VALID, &[]).unwrap();
+                authority::certify_vouched(&trust, NodeId(1), &public, 0, authority::NODE_VALID, &[])
+                    .unwrap();
             Keys { identity, key_pem, certificate_pem, authorities_pem: trust.authorities_pem() }
         });
         old.store(state.path()).unwrap();

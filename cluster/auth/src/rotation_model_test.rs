@@ -23,11 +23,11 @@ use crate::state::{
 use crate::testing;
 
 /// The leader. It has the whole log, and may apply it late.
-const LEADER: NodeId = 1;
+const LEADER: NodeId = NodeId(1);
 /// A member from the beginning.
-const SECOND: NodeId = 2;
+const SECOND: NodeId = NodeId(2);
 /// A node that joins during the change.
-const THIRD: NodeId = 3;
+const THIRD: NodeId = NodeId(3);
 
 /// What happens besides the change itself, and which rules the nodes follow.
 #[derive(Clone, Copy)]

@@ -44,6 +44,7 @@ mod tests {
     use crate::authority::{NODE_VALID, begin, make};
     use crate::identity::{Keys, new_key};
     use crate::renewal::{followed, renewed};
+    use crate::state::NodeId;
     use crate::testing::keys;
 
     #[test]
@@ -60,7 +61,7 @@ mod tests {
     fn a_certificate_that_expires_is_renewed_only_with_the_sealing_key() {
         let state = tempfile::tempdir().unwrap();
         let mut trust = begin("c", 1).unwrap();
-        let old = keys(&trust, 1, None);
+        let old = keys(&trust, NodeId(1), None);
         let key = seal(&mut trust.authorities[0]).unwrap();
         let now_ms = u64::try_from(NODE_VALID.as_millis()).unwrap();
         let renew = || renewed(&old, &opened(&trust, state.path()), now_ms, new_key);
@@ -72,7 +73,7 @@ mod tests {
     #[test]
     fn a_change_of_the_authority_that_begins_again_needs_no_key_of_the_earlier_authorities() {
         let mut trust = begin("c", 1).unwrap();
-        let mut own: Keys = keys(&trust, 1, None);
+        let mut own: Keys = keys(&trust, NodeId(1), None);
         // The second authority had begun to sign when the sealing keys were lost.
         trust.authorities.push(make("c", 2).unwrap());
         trust.signer = 1;

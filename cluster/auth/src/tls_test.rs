@@ -35,7 +35,8 @@ async fn meet(asked: &Tls, asks: &Tls) -> [Result<(), String>; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let accept = async { asked.accept(listener.accept().await?.0).await.map(drop) };
-    let (accepted, connected) = tokio::join!(accept, async { asks.connect(1, address).await.map(drop) });
+    let (accepted, connected) =
+        tokio::join!(accept, async { asks.connect(NodeId(1), address).await.map(drop) });
     [accepted, connected].map(|result: io::Result<()>| result.map_err(|error| error.to_string()))
 }
 
@@ -43,12 +44,12 @@ async fn meet(asked: &Tls, asks: &Tls) -> [Result<(), String>; 2] {
 async fn expired_and_not_yet_valid_certificates_are_refused_in_both_directions() {
     let now = crate::testing::now_ms();
     let trust = begin("c", now - 10 * DAY_MS).unwrap();
-    let (one, two) = (node(&trust, 1, now), node(&trust, 2, now));
+    let (one, two) = (node(&trust, NodeId(1), now), node(&trust, NodeId(2), now));
     assert_eq!(meet(&one, &two).await, [Ok(()), Ok(())]);
     for (made_ms, why) in [(now - 2 * DAY_MS, "expired"), (now + 2 * DAY_MS, "not valid yet")] {
-        let [asked, _] = meet(&one, &node(&trust, 2, made_ms)).await;
+        let [asked, _] = meet(&one, &node(&trust, NodeId(2), made_ms)).await;
         assert!(asked.as_ref().is_err_and(|error| error.contains(why)), "{asked:?}");
-        let [_, asks] = meet(&node(&trust, 1, made_ms), &two).await;
+        let [_, asks] = meet(&node(&trust, NodeId(1), made_ms), &two).await;
         assert!(asks.as_ref().is_err_and(|error| error.contains(why)), "{asks:?}");
     }
 }

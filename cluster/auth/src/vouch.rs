@@ -48,7 +48,7 @@ pub struct PeerCertificate {
 }
 
 fn statement(cluster: &str, node: NodeId, key: &[u8]) -> Vec<u8> {
-    [CONTEXT, cluster.as_bytes(), b"\0", &node.to_be_bytes(), key].concat()
+    [CONTEXT, cluster.as_bytes(), b"\0", &node.0.to_be_bytes(), key].concat()
 }
 
 /// Returns the endorsements that vouch for a key of a node: a new one signed with `keys`, then those in the
@@ -83,7 +83,7 @@ pub(super) fn extension(endorsements: &[Endorsement]) -> Option<CustomExtension>
     let content: Vec<u8> = endorsements
         .iter()
         .flat_map(|endorsement| {
-            [&endorsement.by.to_be_bytes()[..], &endorsement.key, &endorsement.signature].concat()
+            [&endorsement.by.0.to_be_bytes()[..], &endorsement.key, &endorsement.signature].concat()
         })
         .collect();
     // An octet string with two bytes of length (X.690, section 8.1.3).
@@ -95,7 +95,7 @@ pub(super) fn extension(endorsements: &[Endorsement]) -> Option<CustomExtension>
 fn endorsement(bytes: &[u8]) -> Option<Endorsement> {
     let (by, rest) = bytes.split_first_chunk::<8>()?;
     let (key, rest) = rest.split_first_chunk::<32>()?;
-    Some(Endorsement { by: u64::from_be_bytes(*by), key: *key, signature: rest.try_into().ok()? })
+    Some(Endorsement { by: NodeId(u64::from_be_bytes(*by)), key: *key, signature: rest.try_into().ok()? })
 }
 
 impl Endorsement {
@@ -136,7 +136,7 @@ impl PeerCertificate {
     /// key that it had announced. With `joined`, also accepts a node that the state does not know yet, if a
     /// member vouches for it.
     pub fn is_known(&self, state: &State, cluster: &str, joined: bool) -> bool {
-        let next_node = state.cluster().map_or(0, |cluster| cluster.next_node);
+        let next_node = state.cluster().map_or(NodeId(0), |cluster| cluster.next_node);
         let (mut node, mut key) = (self.node, self.key.clone());
         let mut endorsements = self.endorsements.iter();
         loop {
@@ -174,27 +174,27 @@ mod tests {
     fn a_key_is_accepted_if_a_chain_of_signatures_links_it_to_an_announced_key() {
         let trust = begin("c", 1).unwrap();
         let mut cluster = Cluster::new(16);
-        let first = keys(&trust, 1, None);
+        let first = keys(&trust, NodeId(1), None);
         cluster.run(announce(&first)).unwrap();
         let state = &cluster.state;
         assert!(known(state, &first, false));
         // Two renewals that this replica has not applied.
-        let renewed = keys(&trust, 1, Some(&keys(&trust, 1, Some(&first))));
+        let renewed = keys(&trust, NodeId(1), Some(&keys(&trust, NodeId(1), Some(&first))));
         assert!(known(state, &renewed, false));
         // Certificates that can be created with the authority's key alone.
-        assert!(!known(state, &keys(&trust, 1, None), true), "another key for a member");
-        assert!(!known(state, &keys(&trust, 999_999, None), true), "a made-up member");
+        assert!(!known(state, &keys(&trust, NodeId(1), None), true), "another key for a member");
+        assert!(!known(state, &keys(&trust, NodeId(999_999), None), true), "a made-up member");
         // A node that joined through the first one while this replica was away, and one that only claims
         // to have joined.
-        let joined = keys(&trust, 7, Some(&renewed));
+        let joined = keys(&trust, NodeId(7), Some(&renewed));
         assert!(known(state, &joined, true) && !known(state, &joined, false));
-        let stranger = keys(&trust, 8, None);
-        assert!(!known(state, &keys(&trust, 9, Some(&stranger)), true));
+        let stranger = keys(&trust, NodeId(8), None);
+        assert!(!known(state, &keys(&trust, NodeId(9), Some(&stranger)), true));
         // No member can vouch for another known one.
-        assert!(!known(state, &keys(&trust, 1, Some(&joined)), true));
+        assert!(!known(state, &keys(&trust, NodeId(1), Some(&joined)), true));
         let public = public_key(&joined.key_pem).unwrap();
-        let stolen = endorse(&renewed, 6, &public).unwrap();
-        let certificate_pem = certify_vouched(&trust, 7, &public, 1, VALID, &stolen).unwrap();
+        let stolen = endorse(&renewed, NodeId(6), &public).unwrap();
+        let certificate_pem = certify_vouched(&trust, NodeId(7), &public, 1, VALID, &stolen).unwrap();
         assert!(
             !known(state, &Keys { certificate_pem, ..joined }, true),
             "an endorsement for another number"

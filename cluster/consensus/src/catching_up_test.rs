@@ -64,7 +64,7 @@ async fn open(folder: &TempDir) -> Result<Consensus, ConsensusError> {
 
 fn log_id(term: u64, index: u64) -> LogId {
     let node_id = if term == TERM { 2 } else { 1 };
-    LogId::new(LeaderId { term, node_id }.to_committed(), index)
+    LogId::new(LeaderId { term, node_id: NodeId(node_id) }.to_committed(), index)
 }
 
 fn blank(term: u64, index: u64) -> Entry {
@@ -81,7 +81,7 @@ fn members(term: u64, index: u64, voters: &[NodeId], learners: &[NodeId]) -> Ent
 async fn send(to: &Consensus, after: Option<LogId>, entries: Vec<Entry>, committed: u64) {
     let last = entries.last().unwrap().log_id.index;
     let request = AppendEntriesRequest::<Types> {
-        vote: Vote::from_leader_id(LeaderId { term: TERM, node_id: 2 }, true),
+        vote: Vote::from_leader_id(LeaderId { term: TERM, node_id: NodeId(2) }, true),
         prev_log_id: after,
         entries,
         leader_commit: Some(log_id(TERM, committed)),
@@ -96,7 +96,7 @@ async fn send(to: &Consensus, after: Option<LogId>, entries: Vec<Entry>, committ
         CancellationToken::new(),
     );
     let (mut ours, theirs) = tokio::io::duplex(1 << 16);
-    let serving = tokio::spawn(server.serve_member(theirs, 2, SocketAddr::from(([127, 0, 0, 1], 1))));
+    let serving = tokio::spawn(server.serve_member(theirs, NodeId(2), SocketAddr::from(([127, 0, 0, 1], 1))));
     let mut bytes = Vec::new();
     codec::put_append(&mut bytes, &request).unwrap();
     frame::write(&mut ours, Kind::Append, 0, &bytes).await.unwrap();
@@ -116,7 +116,7 @@ async fn leads_later(consensus: &Consensus) -> bool {
 /// Node 1 with the first two entries of a log that reaches up to index 3.
 async fn behind(folder: &TempDir) -> Consensus {
     let consensus = open(folder).await.unwrap();
-    send(&consensus, None, vec![members(1, 0, &[1], &[]), blank(1, 1)], 3).await;
+    send(&consensus, None, vec![members(1, 0, &[NodeId(1)], &[]), blank(1, 1)], 3).await;
     consensus
 }
 
@@ -125,10 +125,10 @@ async fn a_new_learner_in_the_replayed_log_does_not_let_the_former_only_voter_le
     let folder = TempDir::new().unwrap();
     let consensus = behind(&folder).await;
     assert!(!leads_later(&consensus).await);
-    send(&consensus, Some(log_id(1, 1)), vec![members(1, 2, &[1], &[2])], 3).await;
+    send(&consensus, Some(log_id(1, 1)), vec![members(1, 2, &[NodeId(1)], &[NodeId(2)])], 3).await;
     assert!(!leads_later(&consensus).await);
     // The leader repeats its first request, and has committed more by now.
-    send(&consensus, None, vec![members(1, 0, &[1], &[]), blank(1, 1)], 4).await;
+    send(&consensus, None, vec![members(1, 0, &[NodeId(1)], &[]), blank(1, 1)], 4).await;
     assert!(!leads_later(&consensus).await);
 
     send(&consensus, Some(log_id(1, 2)), vec![blank(TERM, 3), blank(TERM, 4)], 4).await;
@@ -145,7 +145,7 @@ async fn a_former_only_voter_that_restarts_before_it_has_caught_up_starts_alone_
         assert!(refused.is_damage(), "the node must ask the others for their state: {refused}");
         assert!(refused.to_string().contains("--force-new-cluster"), "{refused}");
     }
-    force_new_cluster(folder.path(), 1, false, None).await.unwrap();
+    force_new_cluster(folder.path(), NodeId(1), false, None).await.unwrap();
     let consensus = open(&folder).await.unwrap();
     assert!(leads_later(&consensus).await);
     consensus.shutdown().await;
@@ -166,7 +166,8 @@ async fn an_only_voter_that_has_caught_up_starts_alone() {
 async fn a_member_that_is_behind_starts_as_usual_once_its_log_has_other_voters() {
     let folder = TempDir::new().unwrap();
     let consensus = behind(&folder).await;
-    send(&consensus, Some(log_id(1, 1)), vec![members(1, 2, &[1, 2, 3], &[])], 3).await;
+    send(&consensus, Some(log_id(1, 1)), vec![members(1, 2, &[NodeId(1), NodeId(2), NodeId(3)], &[])], 3)
+        .await;
     consensus.shutdown().await;
     let consensus = open(&folder).await.unwrap();
     assert!(!leads_later(&consensus).await);
@@ -177,7 +178,11 @@ async fn a_member_that_is_behind_starts_as_usual_once_its_log_has_other_voters()
 async fn the_last_voter_of_a_cluster_that_has_shrunk_starts_alone() {
     let folder = TempDir::new().unwrap();
     let consensus = open(&folder).await.unwrap();
-    let entries = vec![members(TERM, 0, &[1, 2], &[]), blank(TERM, 1), members(TERM, 2, &[1], &[])];
+    let entries = vec![
+        members(TERM, 0, &[NodeId(1), NodeId(2)], &[]),
+        blank(TERM, 1),
+        members(TERM, 2, &[NodeId(1)], &[]),
+    ];
     send(&consensus, None, entries, 1).await;
     consensus.shutdown().await;
     let consensus = open(&folder).await.unwrap();

@@ -19,6 +19,7 @@ use openraft::vote::RaftVote;
 use openraft::{EntryPayload, LogId as RaftLogId};
 
 use super::types::{Command, Entry, LeaderId, LogId, Types, Vote};
+use crate::state::NodeId;
 
 /// Most entries of one append request; openraft sends fewer.
 const ENTRIES_MAX: u32 = 65_536;
@@ -87,7 +88,7 @@ impl<'a> Reader<'a> {
     /// There is none.
     pub fn log_id(&mut self) -> io::Result<LogId> {
         let (term, node, index) = (self.u64()?, self.u64()?, self.u64()?);
-        Ok(RaftLogId::new(LeaderId { term, node_id: node }.to_committed(), index))
+        Ok(RaftLogId::new(LeaderId { term, node_id: NodeId(node) }.to_committed(), index))
     }
 
     fn optional_log_id(&mut self) -> io::Result<Option<LogId>> {
@@ -96,7 +97,7 @@ impl<'a> Reader<'a> {
 
     fn vote(&mut self) -> io::Result<Vote> {
         let (term, node) = (self.u64()?, self.u64()?);
-        Ok(Vote::from_leader_id(LeaderId { term, node_id: node }, self.flag()?))
+        Ok(Vote::from_leader_id(LeaderId { term, node_id: NodeId(node) }, self.flag()?))
     }
 
     /// An entry.
@@ -155,7 +156,7 @@ impl<'a> Reader<'a> {
 
 fn put_log_id(out: &mut Vec<u8>, id: &LogId) {
     out.extend_from_slice(&id.leader_id.term.to_le_bytes());
-    out.extend_from_slice(&id.leader_id.node_id.to_le_bytes());
+    out.extend_from_slice(&id.leader_id.node_id.0.to_le_bytes());
     out.extend_from_slice(&id.index.to_le_bytes());
 }
 
@@ -168,7 +169,7 @@ fn put_optional(out: &mut Vec<u8>, id: Option<&LogId>) {
 
 fn put_vote(out: &mut Vec<u8>, vote: &Vote) {
     out.extend_from_slice(&vote.leader_id.term.to_le_bytes());
-    out.extend_from_slice(&vote.leader_id.node_id.to_le_bytes());
+    out.extend_from_slice(&vote.leader_id.node_id.0.to_le_bytes());
     out.push(u8::from(vote.committed));
 }
 
@@ -252,7 +253,7 @@ mod tests {
     fn entries() -> Vec<Entry> {
         let command = crate::state::Command::DeleteImage { name: "x".into() };
         let proposal = Proposal { now_ms: 1, key: None, by: None, command };
-        let id = |index| RaftLogId::new(LeaderId { term: 3, node_id: 2 }.to_committed(), index);
+        let id = |index| RaftLogId::new(LeaderId { term: 3, node_id: NodeId(2) }.to_committed(), index);
         vec![
             Entry { log_id: id(4), payload: EntryPayload::Blank },
             Entry { log_id: id(5), payload: EntryPayload::Normal(Command::new(proposal).unwrap()) },
@@ -262,7 +263,7 @@ mod tests {
     #[test]
     fn an_append_request_survives_encoding_and_truncated_ones_are_refused() {
         let request = AppendEntriesRequest {
-            vote: Vote::from_leader_id(LeaderId { term: 3, node_id: 2 }, true),
+            vote: Vote::from_leader_id(LeaderId { term: 3, node_id: NodeId(2) }, true),
             prev_log_id: None,
             leader_commit: Some(entries()[0].log_id),
             entries: entries(),
@@ -281,7 +282,8 @@ mod tests {
 
     #[test]
     fn responses_survive_encoding() {
-        let (id, vote) = (entries()[0].log_id, Vote::from_leader_id(LeaderId { term: 9, node_id: 1 }, false));
+        let (id, vote) =
+            (entries()[0].log_id, Vote::from_leader_id(LeaderId { term: 9, node_id: NodeId(1) }, false));
         let answers = [
             Ok(None),
             Ok(Some(id)),

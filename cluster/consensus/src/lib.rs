@@ -111,7 +111,7 @@ use self::writes::Writes;
 /// No other member is ahead of the remaining one by this many entries or terms.
 const AHEAD_MAX: u64 = 1 << 32;
 /// Number of the node that creates a cluster.
-pub const FIRST_NODE: NodeId = 1;
+pub const FIRST_NODE: NodeId = NodeId(1);
 /// Default time after which a voter stands for election when it does not hear the leader, in milliseconds.
 pub const ELECTION_TIMEOUT_MS: u64 = 250;
 /// Longest wait for leadership and recovery after a start.

@@ -102,7 +102,7 @@ mod tests {
     use super::super::tests::{begin, proposal};
     use super::super::{Consensus, ELECTION_TIMEOUT_MS, Opening};
     use crate::clock::Clock;
-    use crate::state::Command;
+    use crate::state::{Command, NodeId};
 
     /// A folder whose log is cut after 64 KiB.
     struct SmallLog(Folder);
@@ -131,7 +131,7 @@ mod tests {
         let storage = SmallLog(Folder::new(folder.path()));
         let opening = Opening {
             storage: &storage,
-            node: 1,
+            node: NodeId(1),
             founder: true,
             others: None,
             snapshot_after: 10_000,

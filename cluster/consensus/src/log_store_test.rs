@@ -14,6 +14,7 @@ use tempfile::TempDir;
 
 use super::super::types::{Command, LeaderId};
 use super::*;
+use crate::state::NodeId;
 use crate::storage::Folder;
 
 /// A folder with a journal that is full after some entries.
@@ -94,7 +95,7 @@ async fn check(steps: Vec<Step>) {
             Step::Append(count, bytes) => {
                 let entries: Vec<Entry> = (next..next + count)
                     .map(|index| {
-                        let id = LogId::new(LeaderId { term, node_id: 1 }.to_committed(), index);
+                        let id = LogId::new(LeaderId { term, node_id: NodeId(1) }.to_committed(), index);
                         let command = Command::from_bytes(&vec![u8::try_from(index % 256).unwrap(); bytes]);
                         Entry { log_id: id, payload: EntryPayload::Normal(command) }
                     })
@@ -123,7 +124,7 @@ async fn check(steps: Vec<Step>) {
             }
             Step::Vote => {
                 term += 1;
-                vote = Some(Vote::from_leader_id(LeaderId { term, node_id: 2 }, false));
+                vote = Some(Vote::from_leader_id(LeaderId { term, node_id: NodeId(2) }, false));
                 log.save_vote(&vote.unwrap()).await.unwrap();
             }
             Step::Restart => {
@@ -147,7 +148,7 @@ async fn check(steps: Vec<Step>) {
 async fn an_existing_journal_of_another_length_is_still_used() {
     let folder = TempDir::new().unwrap();
     let entry = |index| {
-        let id = LogId::new(LeaderId { term: 1, node_id: 1 }.to_committed(), index);
+        let id = LogId::new(LeaderId { term: 1, node_id: NodeId(1) }.to_committed(), index);
         Entry { log_id: id, payload: EntryPayload::Blank }
     };
     let append = async |log: &mut LogStore, index| {
@@ -174,7 +175,7 @@ async fn large_entries_are_sent_to_other_members_in_parts() {
     let (mut log, _) = LogStore::open(&Folder::new(folder.path())).unwrap();
     let mebibytes = [1, 1, 3, 6, 1];
     let entries = (0..).zip(mebibytes).map(|(index, mebibytes)| {
-        let id = LogId::new(LeaderId { term: 1, node_id: 1 }.to_committed(), index);
+        let id = LogId::new(LeaderId { term: 1, node_id: NodeId(1) }.to_committed(), index);
         let command = Command::from_bytes(&vec![b'x'; mebibytes << 20]);
         Entry { log_id: id, payload: EntryPayload::Normal(command) }
     });

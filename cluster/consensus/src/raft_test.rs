@@ -88,7 +88,7 @@ async fn a_change_is_flushed_to_disk_even_if_no_other_follows() {
     let folder = TempDir::new().unwrap();
     let storage = Folder::new(folder.path());
     let (mut state, closed) = StateStore::open(&storage, Clock::default()).unwrap();
-    let log_id = types::LogId::new(types::LeaderId { term: 1, node_id: 1 }.to_committed(), 1);
+    let log_id = types::LogId::new(types::LeaderId { term: 1, node_id: NodeId(1) }.to_committed(), 1);
     let command = types::Command::new(proposal(init(16))).unwrap();
     let entry = types::Entry { log_id, payload: EntryPayload::Normal(command) };
     state.apply(futures::stream::iter([Ok((entry, None))])).await.unwrap();
@@ -155,7 +155,7 @@ pub(super) fn opening(storage: &dyn Storage) -> Opening<'_> {
     let (clock, election_timeout_ms) = (Clock::default(), ELECTION_TIMEOUT_MS);
     Opening {
         storage,
-        node: 1,
+        node: NodeId(1),
         founder: true,
         others: None,
         snapshot_after: 50,
@@ -175,7 +175,7 @@ pub(super) async fn open(folder: &Path) -> Consensus {
 pub(super) async fn begin(consensus: &Consensus) {
     for command in [
         init(16),
-        tell(1),
+        tell(NodeId(1)),
         Command::PutImage(Box::new(image("img"))),
         Command::PutKernel(Box::new(kernel("default"))),
     ] {
@@ -239,7 +239,7 @@ async fn a_member_stops_with_the_reason_if_it_does_not_know_the_feature_level_of
     begin(&consensus).await;
     let level = feature_level() + 1;
     // As if a newer program had run on this node before this one was installed.
-    let raise = MemberCommand::RaiseLevel { level, node: 1, knows: level };
+    let raise = MemberCommand::RaiseLevel { level, node: NodeId(1), knows: level };
     let answer = consensus.propose(proposal(Command::Member(Box::new(raise)))).await;
     assert!(answer.is_err(), "{answer:?}");
     let why = format!("the cluster has feature level {level}, this program knows up to {}", level - 1);
@@ -260,7 +260,7 @@ async fn write_log(folder: &Path, entries: &[types::Entry]) {
     use openraft::storage::RaftLogStorage;
     let (mut log, closed) = LogStore::open(&Folder::new(folder)).unwrap();
     // A member stores the vote of a leader before it stores its entries.
-    log.save_vote(&types::Vote::new_committed(1, 1)).await.unwrap();
+    log.save_vote(&types::Vote::new_committed(1, NodeId(1))).await.unwrap();
     drop(log);
     closed.wait().await;
     let db = redb::Database::create(folder.join(storage::LOG)).unwrap();
@@ -279,14 +279,15 @@ async fn write_log(folder: &Path, entries: &[types::Entry]) {
 
 fn entry(index: u64, payload: openraft::alias::EntryPayloadOf<Types>) -> types::Entry {
     use openraft::vote::RaftLeaderId;
-    let leader = types::LeaderId { term: 1, node_id: 1 }.to_committed();
+    let leader = types::LeaderId { term: 1, node_id: NodeId(1) }.to_committed();
     types::Entry { log_id: openraft::LogId::new(leader, index), payload }
 }
 
 /// Opens a member whose log lacks entry 2 but has later ones, and whose state has applied `applied` entries.
-async fn open_with_hole(node: u64, voters: &[u64], applied: usize) -> Result<Consensus, ConsensusError> {
+async fn open_with_hole(node: NodeId, voters: &[u64], applied: usize) -> Result<Consensus, ConsensusError> {
     let folder = TempDir::new().unwrap();
-    let members = openraft::Membership::new_with_defaults(vec![voters.iter().copied().collect()], []);
+    let members =
+        openraft::Membership::new_with_defaults(vec![voters.iter().copied().map(NodeId).collect()], []);
     let first = entry(0, EntryPayload::Membership(members));
     let blank = |index| entry(index, EntryPayload::Blank);
     write_log(folder.path(), &[first.clone(), blank(1), blank(3), blank(4)]).await;
@@ -304,11 +305,11 @@ async fn open_with_hole(node: u64, voters: &[u64], applied: usize) -> Result<Con
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_in_the_log_counts_as_damage_that_other_members_can_repair() {
     for (node, voters) in [(1, &[1, 2, 3][..]), (2, &[1])] {
-        let damage = open_with_hole(node, voters, 4).await.map(drop).unwrap_err();
+        let damage = open_with_hole(NodeId(node), voters, 4).await.map(drop).unwrap_err();
         assert!(damage.is_damage(), "{damage:?}");
     }
     for (applied, purged) in [(4, 3), (1, 0), (2, 0)] {
-        let alone = open_with_hole(1, &[1], applied).await.unwrap();
+        let alone = open_with_hole(NodeId(1), &[1], applied).await.unwrap();
         alone.recovered().await.unwrap();
         assert_eq!(alone.numbers().purged, purged);
         begin(&alone).await;
@@ -340,11 +341,11 @@ async fn watchers_are_notified_of_vms_that_are_removed_with_their_node() {
     let (mut state, _) = StateStore::open(&Folder::new(folder.path()), Clock::default()).unwrap();
     let member = |command| Command::Member(Box::new(command));
     let token = JoinTokenRecord { sha256: "t".into(), created_at_ms: 1, expires_at_ms: u64::MAX };
-    let facts = NodeFacts { feature_level: feature_level(), ..NodeRecord::new(2, "two").facts() };
+    let facts = NodeFacts { feature_level: feature_level(), ..NodeRecord::new(NodeId(2), "two").facts() };
     let gone = |number| Command::DeleteVm { id: id(number), force: true, if_generation: None };
     let commands = [
         init(16),
-        tell(1),
+        tell(NodeId(1)),
         Command::PutImage(Box::new(image("img"))),
         Command::PutKernel(Box::new(kernel("default"))),
         member(MemberCommand::PutJoinToken(token)),
@@ -353,7 +354,7 @@ async fn watchers_are_notified_of_vms_that_are_removed_with_their_node() {
         create(2, "b"),
         gone(1),
         gone(2),
-        member(MemberCommand::Remove { node: 1 }),
+        member(MemberCommand::Remove { node: NodeId(1) }),
     ];
     let last = commands.len() as u64 - 1;
     let entries = (0..).zip(commands).map(|(index, next)| Ok((command(index, next), None)));

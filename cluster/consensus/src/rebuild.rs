@@ -161,7 +161,7 @@ pub async fn fetch(
             Ok(Err(RebuildReply::Failed(why))) => refused = Some(format!("node {other}: {why}")),
             Ok(Err(RebuildReply::Done)) => reason = format!("node {other} sends no snapshot"),
             Err(error) => {
-                tracing::debug!(node = other, "another member does not answer: {error}");
+                tracing::debug!(node = other.0, "another member does not answer: {error}");
                 "no leader answers".clone_into(&mut reason);
             }
         }

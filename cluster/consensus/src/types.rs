@@ -7,7 +7,7 @@ use blixard_util::locks::ignore_poison;
 use openraft::alias;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::state::{Outcome, Proposal};
+use crate::state::{NodeId, Outcome, Proposal};
 
 /// Initial capacity for the JSON of a proposal. Most proposals fit.
 const USUAL_BYTES: usize = 512;
@@ -17,6 +17,7 @@ openraft::declare_raft_types!(
     pub Types:
         D = Command,
         R = Applied,
+        NodeId = NodeId,
         AsyncRuntime = super::runtime::Runtime,
 );
 

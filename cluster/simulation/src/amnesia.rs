@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use blixard_node::state::Command;
+use blixard_node::state::{Command, NodeId};
 use blixard_vmm_api::VmId;
 use tokio::time::Instant;
 
@@ -39,11 +39,11 @@ pub fn empty(seed: u64) -> Result<usize, String> {
 /// What went wrong, for example that a volume is gone.
 pub fn older(seed: u64) -> Result<usize, String> {
     scene(seed, 1, async |world| {
-        let backup = world.places.get(&1).ok_or("there is no node")?.machine.disk.backup();
+        let backup = world.places.get(&NodeId(1)).ok_or("there is no node")?.machine.disk.backup();
         let volumes = fill(world).await?;
         stop(world)?.restore(backup);
-        world.start(1, false).await;
-        let consensus = world.running.get(1).ok_or("the node does not run")?.consensus;
+        world.start(NodeId(1), false).await;
+        let consensus = world.running.get(NodeId(1)).ok_or("the node does not run")?.consensus;
         consensus.recovered().await.map_err(|error| error.to_string())?;
         let last = Instant::now() + WAIT_MAX;
         let mut number = 100;
@@ -108,7 +108,7 @@ pub fn unasked(seed: u64) -> Result<(), String> {
 
 async fn fill(world: &World) -> Result<Vec<VmId>, String> {
     for number in 0..VMS {
-        create(world, number, 1).await?;
+        create(world, number, NodeId(1)).await?;
     }
     running(world, |_| true).await?;
     Ok(host(world)?.volumes().into_iter().collect())
@@ -116,12 +116,16 @@ async fn fill(world: &World) -> Result<Vec<VmId>, String> {
 
 /// Kills the node and returns its disk.
 fn stop(world: &mut World) -> Result<crate::disk::Disk, String> {
-    world.kill(1, false, Duration::from_secs(3600));
-    Ok(world.places.get(&1).ok_or("there is no node")?.machine.disk.clone())
+    world.kill(NodeId(1), false, Duration::from_secs(3600));
+    Ok(world.places.get(&NodeId(1)).ok_or("there is no node")?.machine.disk.clone())
 }
 
 fn host(world: &World) -> Result<&crate::host::Host, String> {
-    world.places.get(&1).map(|place| place.machine.host.as_ref()).ok_or_else(|| "there is no host".into())
+    world
+        .places
+        .get(&NodeId(1))
+        .map(|place| place.machine.host.as_ref())
+        .ok_or_else(|| "there is no host".into())
 }
 
 fn check(world: &World, volumes: &[VmId]) -> Result<(), String> {

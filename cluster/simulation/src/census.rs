@@ -89,7 +89,7 @@ impl Census {
     pub fn opens(&self, vm: VmId, mounts: &[MountPlan]) {
         let mut inner = self.inner();
         for mount in mounts {
-            let users = inner.open.entry(mount.volume).or_default();
+            let users = inner.open.entry(mount.volume.untyped()).or_default();
             users.insert(vm, mount.read_only);
             if users.len() > 1 && users.values().any(|only_reads| !only_reads) {
                 let volume = mount.volume;

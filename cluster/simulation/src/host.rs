@@ -27,7 +27,7 @@ use blixard_node::watch;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::{Health, HealthState};
-use blixard_vmm_api::{ExitReason, VmId};
+use blixard_vmm_api::{ExitReason, MoveId, VmId, VolumeId};
 use tokio::time::Instant;
 
 use crate::census::Census;
@@ -75,7 +75,7 @@ struct Vm {
     mounts: Vec<MountPlan>,
     work: Work,
     /// The move for which its VMM is paused, and since when.
-    sealed: Option<(VmId, Instant)>,
+    sealed: Option<(MoveId, Instant)>,
 }
 
 impl Vm {
@@ -292,7 +292,7 @@ impl Host {
 
     /// Whether a named volume is here and complete.
     pub fn has_volume(&self, id: VmId) -> bool {
-        self.table().volumes.is_complete(id)
+        self.table().volumes.is_complete(VolumeId::from_untyped(id))
     }
 
     /// The plan by which the agent works.
@@ -411,7 +411,8 @@ impl Host {
         for id in kept.extract_if(.., |id| all.removed.contains(id)) {
             self.census.deleted(id, self.node, all.generation.0);
         }
-        let uses = |volume: VmId| vms.values().any(|vm| vm.mounts.iter().any(|mount| mount.volume == volume));
+        let uses =
+            |volume: VolumeId| vms.values().any(|vm| vm.mounts.iter().any(|mount| mount.volume == volume));
         let disk = |id: VmId| kept.contains(&id) || vms.get(&id).is_some_and(|vm| vm.volume.is_some());
         let changes = volumes.look(all, dice, uses, disk);
         changes.wrong.into_iter().for_each(|wrong| self.trace.wrong(format_args!("{}: {wrong}", self.node)));

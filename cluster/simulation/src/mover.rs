@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use blixard_api::VmId;
+use blixard_api::MoveId;
 use blixard_api::moves::{MovePhase, MoveProgress};
 use blixard_node::raft::Consensus;
 use blixard_node::state::moves::{MoveCommand, MoveFailure};
@@ -42,7 +42,7 @@ pub enum Step {
 #[derive(Default)]
 struct Shared {
     hosts: BTreeMap<NodeId, Arc<Host>>,
-    steps: BTreeMap<VmId, Step>,
+    steps: BTreeMap<MoveId, Step>,
 }
 
 /// The hosts of all nodes, and the step of each move. Clones are the same one.
@@ -60,7 +60,7 @@ impl Fleet {
     }
 
     /// The last step that the source of a move has taken.
-    pub fn step(&self, id: VmId) -> Option<Step> {
+    pub fn step(&self, id: MoveId) -> Option<Step> {
         self.shared().steps.get(&id).copied()
     }
 }
@@ -100,17 +100,17 @@ impl Mover {
         }
     }
 
-    fn outgoing(&self) -> Vec<(VmId, NodeId)> {
+    fn outgoing(&self) -> Vec<(MoveId, NodeId)> {
         let (state, node) = (self.consensus.replica().state(), self.consensus.node());
         let own = state.moves().filter(|it| it.from == node && it.phase == MovePhase::Copying);
         own.map(|it| (it.id, it.to)).collect()
     }
 
-    fn copies(&self, id: VmId) -> bool {
+    fn copies(&self, id: MoveId) -> bool {
         self.consensus.replica().state().move_record(id).is_some_and(|it| it.phase == MovePhase::Copying)
     }
 
-    async fn drive(self, id: VmId, to: NodeId) {
+    async fn drive(self, id: MoveId, to: NodeId) {
         let command = match self.copy(id, to).await {
             Ok(()) => MoveCommand::HandOver { id },
             Err((kind, reason)) => MoveCommand::Fail { id, reason: reason.into(), kind },
@@ -129,7 +129,7 @@ impl Mover {
         self.consensus.propose(proposal).await.ok();
     }
 
-    async fn copy(&self, id: VmId, to: NodeId) -> Result<(), Failure> {
+    async fn copy(&self, id: MoveId, to: NodeId) -> Result<(), Failure> {
         let target = self.fleet.shared().hosts.get(&to).cloned().ok_or((MoveFailure::Other, "no target"))?;
         let reach = || self.network.reaches(self.consensus.node(), to).ok_or(Refused::NotNow);
         self.patiently(id, || self.host.describe(id)).await?;
@@ -161,13 +161,13 @@ impl Mover {
     }
 
     /// Records a step, and lets time pass in which faults can strike.
-    async fn pass(&self, id: VmId, step: Step) {
+    async fn pass(&self, id: MoveId, step: Step) {
         self.trace.note(format_args!("move {id}: {step:?}"));
         self.fleet.shared().steps.insert(id, step);
         sleep(self.host.delay(30..=200)).await;
     }
 
-    async fn patiently<T>(&self, id: VmId, request: impl Fn() -> Result<T, Refused>) -> Result<T, Failure> {
+    async fn patiently<T>(&self, id: MoveId, request: impl Fn() -> Result<T, Refused>) -> Result<T, Failure> {
         let until = Instant::now() + PATIENCE;
         loop {
             match request() {

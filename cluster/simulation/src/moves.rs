@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::VmId;
 use blixard_api::moves::{MoveMethod, MovePhase};
 use blixard_api::vm::VmSpec;
+use blixard_api::{MoveId, VmId};
 use blixard_node::state::moves::{MoveCommand, MoveFailure, MoveRecord, NewMove, Subject};
 use blixard_node::state::{Command, NodeChange, NodeId, State};
 use serde_json::json;
@@ -24,7 +24,7 @@ const WAIT_MAX: Duration = Duration::from_secs(120);
 /// Time between two looks for the step. No step is shorter.
 const LOOK: Duration = Duration::from_millis(1);
 const VM: VmId = VmId::from_u128(1 << 100);
-const MOVE: VmId = VmId::from_u128(2 << 100);
+const MOVE: MoveId = MoveId::from_u128(2 << 100);
 
 /// When the fault strikes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -148,7 +148,7 @@ pub struct Case {
 pub fn run(case: Case) -> Result<bool, String> {
     scene(case.seed, 3, async |world| {
         let leader = world.some().and_then(|it| it.consensus.leader_id()).ok_or("there is no leader")?;
-        let nodes = [0, 1, 2].map(|offset| (leader + case.seed + offset) % 3 + 1);
+        let nodes = [0, 1, 2].map(|offset| NodeId((leader.0 + case.seed + offset) % 3 + 1));
         world.places.values().for_each(|place| place.machine.host.calm());
         Scene { world, case, nodes, checks: Checks::default() }.play().await
     })

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::Method;
-use blixard_api::VmId;
+use blixard_api::{MoveId, VmId};
 use blixard_node::state::{NodeId, State};
 use serde_json::json;
 use tokio::time::Instant;
@@ -89,7 +89,7 @@ impl Operator {
     /// Begins to move a VM, or cancels a move.
     async fn migrate(&mut self, world: &World, state: &State) {
         let dice = &mut self.moves;
-        let unfinished: Vec<VmId> = state.unfinished_moves().map(|record| record.id).collect();
+        let unfinished: Vec<MoveId> = state.unfinished_moves().map(|record| record.id).collect();
         let vms: Vec<VmId> = state.vms().map(|vm| vm.id).collect();
         let request = match (dice.pick(&unfinished).filter(|_| dice.chance(200)), dice.pick(&vms)) {
             (Some(id), _) => Request::new(Method::POST, format!("/v1/projects/default/moves/{id}:cancel")),

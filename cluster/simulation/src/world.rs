@@ -346,7 +346,7 @@ impl World {
     /// # Errors
     /// Why the cluster was not created.
     pub async fn found(&mut self) -> Result<(), String> {
-        self.add_place(1, 0);
+        self.add_place(NodeId(1), 0);
         self.begin().await
     }
 
@@ -355,8 +355,8 @@ impl World {
     /// # Errors
     /// Why the cluster was not created.
     pub async fn begin(&mut self) -> Result<(), String> {
-        self.start(1, true).await;
-        let consensus = self.running.get(1).ok_or("the first node does not run")?.consensus;
+        self.start(NodeId(1), true).await;
+        let consensus = self.running.get(NodeId(1)).ok_or("the first node does not run")?.consensus;
         consensus.recovered().await.map_err(|error| error.to_string())?;
         let subnet = |gateway: &str, prefix| {
             Ok::<_, String>(Subnet { gateway: gateway.parse().map_err(|_| "an address")?, prefix })
@@ -393,15 +393,19 @@ impl World {
         let init = Command::InitCluster {
             feature_level: self.level,
             network,
-            node: 1,
+            node: NodeId(1),
             node_name: "n1".into(),
             lease_ms: LEASE_MS,
             automatic_sizes: false,
         };
         self.propose(init).await?;
-        self.propose(Command::Member(Box::new(MemberCommand::Announce { node: 1, facts: facts(1) }))).await?;
+        self.propose(Command::Member(Box::new(MemberCommand::Announce {
+            node: NodeId(1),
+            facts: facts(NodeId(1)),
+        })))
+        .await?;
         let since = consensus.replica().state().revision();
-        self.places.entry(1).and_modify(|place| place.since = since);
+        self.places.entry(NodeId(1)).and_modify(|place| place.since = since);
         self.propose(image(IMAGE, 1)).await?;
         self.propose(Command::PutKernel(Box::new(kernel))).await?;
         Ok(())
@@ -426,8 +430,8 @@ impl World {
         let sha256 = format!("token {}", self.tokens);
         let token = JoinTokenRecord { sha256: sha256.clone(), created_at_ms: 0, expires_at_ms: u64::MAX };
         self.propose(Command::Member(Box::new(MemberCommand::PutJoinToken(token)))).await?;
-        let number = self.places.keys().next_back().map_or(1, |last| last + 1);
-        let mut facts = facts(number);
+        let number = self.places.keys().next_back().map_or(1, |last| last.0 + 1);
+        let mut facts = facts(NodeId(number));
         facts.name = format!("n{number}-{}", self.tokens);
         let join = MemberCommand::Join { token: sha256, facts };
         let Answer::Node(record) = self.propose(Command::Member(Box::new(join))).await? else {

@@ -66,6 +66,7 @@ pub async fn run(consensus: Consensus, local: Arc<Local>, stop: CancellationToke
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::NodeId;
     use crate::state::address::AddressCommand;
 
     #[test]
@@ -75,6 +76,14 @@ mod tests {
             let step = Step { address, command: AddressCommand::Grant(address, node), delay: Delay::Lease };
             waiting.ripe(vec![step], &State::default(), now_ms).len()
         };
-        assert_eq!([ripe(1, 9_000), ripe(1, 14_400), ripe(2, 17_000), ripe(2, 25_000)], [0, 0, 0, 1]);
+        assert_eq!(
+            [
+                ripe(NodeId(1), 9_000),
+                ripe(NodeId(1), 14_400),
+                ripe(NodeId(2), 17_000),
+                ripe(NodeId(2), 25_000)
+            ],
+            [0, 0, 0, 1]
+        );
     }
 }

@@ -103,7 +103,7 @@ mod tests {
         spec.auto_remove = Some(AutoRemove { delay_ms: 2000 });
         cluster.run(command).unwrap();
         let observed = Box::new(Observed { phase: Phase::Stopped, ..Observed::nothing(1) });
-        cluster.run(Command::RecordReport { id: id(1), node: 1, epoch: 1, observed }).unwrap();
+        cluster.run(Command::RecordReport { id: id(1), node: NodeId(1), epoch: 1, observed }).unwrap();
         let mut delays = Delays::default();
         assert_eq!([0, 1000, 1999, 2000].map(|ms| delays.due(&cluster.state, ms).len()), [0, 0, 0, 1]);
         cluster.run(Command::Vm { id: id(1), epoch: 1, change: VmChange::Hold }).unwrap();

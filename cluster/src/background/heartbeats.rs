@@ -217,7 +217,7 @@ impl Watch {
     }
 
     fn probe(&mut self, node: NodeId, via: &[NodeId]) {
-        tracing::info!(node, ?via, "a node is silent: asking other nodes to reach it");
+        tracing::info!(node = node.0, ?via, "a node is silent: asking other nodes to reach it");
         for via in via.iter().copied() {
             let (consensus, detector) = (self.consensus.clone(), Arc::clone(&self.detector));
             self.questions.spawn(async move {
@@ -249,7 +249,7 @@ impl Watch {
         if let Err(refusal @ Refusal::TooManyDown { .. }) = &checked
             && self.logged.insert(node, suspicion).is_none()
         {
-            tracing::error!(node, "a silent node is not declared down: {refusal}");
+            tracing::error!(node = node.0, "a silent node is not declared down: {refusal}");
         }
         if checked.is_ok() && outage.awaits(node) {
             if self.logged.insert(node, suspicion).is_none() {

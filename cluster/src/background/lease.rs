@@ -20,7 +20,7 @@ use crate::host::Agent;
 use crate::host::local::{Link, Local, Seen};
 use crate::liveness::Renewal;
 use crate::raft::Consensus;
-use crate::state::{Command, NodeChange, Proposal, State};
+use crate::state::{Command, NodeChange, NodeId, Proposal, State};
 
 /// Longest time between two checks, a small part of a lease. Some of the things that a lease waits for change
 /// without a signal.
@@ -76,7 +76,7 @@ enum Mode {
     Nothing,
 }
 
-fn mode(state: &State, node: u64, enforced: bool) -> Mode {
+fn mode(state: &State, node: NodeId, enforced: bool) -> Mode {
     let recorded = state.node(node).is_some_and(|record| record.offer.leased);
     if state.has_leases() {
         return Mode::Leases((recorded != enforced).then_some(enforced));
@@ -227,19 +227,23 @@ mod tests {
     #[test]
     fn a_single_node_records_that_it_has_no_leases_before_it_ends_them() {
         let record = |cluster: &mut Cluster, leased| {
-            cluster.run(Command::Node { node: 1, change: NodeChange::Leased(leased) }).unwrap();
+            cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Leased(leased) }).unwrap();
         };
         let mut alone = Cluster::new(16);
-        assert_eq!(mode(&alone.state, 1, false), Mode::Nothing);
+        assert_eq!(mode(&alone.state, NodeId(1), false), Mode::Nothing);
         record(&mut alone, true);
-        assert_eq!(mode(&alone.state, 1, true), Mode::Unrecord);
+        assert_eq!(mode(&alone.state, NodeId(1), true), Mode::Unrecord);
         record(&mut alone, false);
-        assert_eq!(mode(&alone.state, 1, true), Mode::End);
+        assert_eq!(mode(&alone.state, NodeId(1), true), Mode::End);
         let mut two = Cluster::with_nodes(16, 2);
-        assert_eq!(mode(&two.state, 1, false), Mode::Leases(None));
-        assert_eq!(mode(&two.state, 1, true), Mode::Leases(Some(true)));
+        assert_eq!(mode(&two.state, NodeId(1), false), Mode::Leases(None));
+        assert_eq!(mode(&two.state, NodeId(1), true), Mode::Leases(Some(true)));
         record(&mut two, true);
-        assert_eq!(mode(&two.state, 1, true), Mode::Leases(None));
-        assert_eq!(mode(&two.state, 1, false), Mode::Leases(Some(false)), "the agent has forgotten it");
+        assert_eq!(mode(&two.state, NodeId(1), true), Mode::Leases(None));
+        assert_eq!(
+            mode(&two.state, NodeId(1), false),
+            Mode::Leases(Some(false)),
+            "the agent has forgotten it"
+        );
     }
 }

@@ -99,7 +99,7 @@ impl Planner {
         let failed = |problem| Report { problems: vec![problem], ..Report::default() };
         let directory = self.newest_directory(asked).await;
         let Some(directory) = directory else { return failed("no member has named the relays yet".into()) };
-        let (node, listener) = (self.identity.node, self.identity.bind);
+        let (node, listener) = (self.identity.node.0, self.identity.bind);
         let plan = Plan { node, seed: self.seed.clone(), listener, directory };
         let is_known = session.as_ref().is_some_and(|(_, sent)| sent.as_ref() == Some(&plan));
         let request = if is_known { Request::Report } else { Request::Follow(Box::new(plan)) };
@@ -121,7 +121,9 @@ impl Planner {
             if let Some((member, address)) = contacts.get(asked.turn % contacts.len().max(1)).copied() {
                 match self.consensus.ask_for_links(member, address).await {
                     Ok(answer) => (asked.answer, asked.at) = (Some(answer), Some(Instant::now())),
-                    Err(error) => tracing::debug!(member, %address, "cannot ask for the relays: {error}"),
+                    Err(error) => {
+                        tracing::debug!(member = member.0, %address, "cannot ask for the relays: {error}")
+                    }
                 }
             }
         }

@@ -132,7 +132,7 @@ mod tests {
                 trust_version: 1,
             };
             let command = if n == 0 {
-                MemberCommand::Announce { node: 1, facts: Box::new(facts) }
+                MemberCommand::Announce { node: NodeId(1), facts: Box::new(facts) }
             } else {
                 let token =
                     JoinTokenRecord { sha256: format!("t{n}"), created_at_ms: 0, expires_at_ms: u64::MAX };
@@ -144,9 +144,9 @@ mod tests {
         cluster.state
     }
 
-    fn members(voters: &[NodeId], all: &[NodeId], caught_up: &[NodeId]) -> Members {
-        let set = |ids: &[NodeId]| ids.iter().copied().collect();
-        let leader = voters.first().copied().unwrap_or_default();
+    fn members(voters: &[u64], all: &[u64], caught_up: &[u64]) -> Members {
+        let set = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
+        let leader = NodeId(voters.first().copied().unwrap_or_default());
         Members {
             leader,
             sets: vec![set(voters)],
@@ -160,10 +160,10 @@ mod tests {
     fn a_new_node_becomes_a_voter_once_it_has_caught_up_and_the_number_of_voters_stays_odd() {
         let state = state(&["a", "b", "c"]);
         let new = next_step(&state, &members(&[1], &[1], &[1]));
-        assert_eq!(new, Some(Step::Add([2, 3].into())), "all at once");
+        assert_eq!(new, Some(Step::Add([2, 3].map(NodeId).into())), "all at once");
         assert_eq!(next_step(&state, &members(&[1], &[1, 2, 3], &[1])), None);
         assert_eq!(next_step(&state, &members(&[1], &[1, 2, 3], &[1, 2])), None, "two voters are no better");
-        let three = Some(Step::Vote([1, 2, 3].into()));
+        let three = Some(Step::Vote([1, 2, 3].map(NodeId).into()));
         assert_eq!(next_step(&state, &members(&[1], &[1, 2, 3], &[1, 2, 3])), three);
         assert_eq!(
             next_step(&state, &members(&[1, 2, 3], &[1, 2, 3], &[1])),
@@ -175,12 +175,16 @@ mod tests {
     #[test]
     fn the_next_leader_completes_an_interrupted_change_of_voters() {
         let state = state(&["a", "b", "c"]);
-        for leader in [1, 2, 3] {
+        for leader in [1, 2, 3].map(NodeId) {
             let mut present = members(&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]);
             present.leader = leader;
-            present.sets.insert(0, [1].into());
-            assert_eq!(next_step(&state, &present), Some(Step::Vote([1, 2, 3].into())), "{leader}");
-            present.sets = vec![[1, 2, 3].into()];
+            present.sets.insert(0, [NodeId(1)].into());
+            assert_eq!(
+                next_step(&state, &present),
+                Some(Step::Vote([1, 2, 3].map(NodeId).into())),
+                "{leader}"
+            );
+            present.sets = vec![[1, 2, 3].map(NodeId).into()];
             assert_eq!(next_step(&state, &present), None, "{leader}");
         }
     }
@@ -189,69 +193,73 @@ mod tests {
     fn two_voters_of_three_continue_while_the_third_is_rebuilt() {
         let state = state(&["a", "b", "c"]);
         let forgotten = members(&[1, 2], &[1, 2], &[1, 2]);
-        assert_eq!(next_step(&state, &forgotten), Some(Step::Add([3].into())));
+        assert_eq!(next_step(&state, &forgotten), Some(Step::Add([NodeId(3)].into())));
         assert_eq!(next_step(&state, &members(&[1, 2], &[1, 2, 3], &[1, 2])), None);
         let all = next_step(&state, &members(&[1, 2], &[1, 2, 3], &[1, 2, 3]));
-        assert_eq!(all, Some(Step::Vote([1, 2, 3].into())));
+        assert_eq!(all, Some(Step::Vote([1, 2, 3].map(NodeId).into())));
     }
 
     #[test]
     fn no_change_of_voters_begins_without_a_reachable_majority_of_the_new_ones() {
         let mut state = state(&["a", "b", "c", "d"]);
-        let command = Command::Member(Box::new(MemberCommand::Remove { node: 2 }));
+        let command = Command::Member(Box::new(MemberCommand::Remove { node: NodeId(2) }));
         let removed = Proposal { now_ms: 0, key: None, by: None, command };
         state.apply(state.revision() + 1, &removed).unwrap();
         let mut present = members(&[1, 2, 3], &[1, 2, 3, 4], &[1, 3]);
-        present.leader = 3;
-        assert_eq!(next_step(&state, &present), Some(Step::Vote([1, 3].into())));
-        present.silent = [1, 4].into();
+        present.leader = NodeId(3);
+        assert_eq!(next_step(&state, &present), Some(Step::Vote([1, 3].map(NodeId).into())));
+        present.silent = [1, 4].map(NodeId).into();
         assert_eq!(next_step(&state, &present), None, "it votes until others can take its place");
-        present.silent = [1].into();
-        present.caught_up.insert(4);
-        assert_eq!(next_step(&state, &present), Some(Step::Vote([1, 3, 4].into())));
+        present.silent = [NodeId(1)].into();
+        present.caught_up.insert(NodeId(4));
+        assert_eq!(next_step(&state, &present), Some(Step::Vote([1, 3, 4].map(NodeId).into())));
     }
 
     #[test]
     fn of_two_nodes_the_one_that_responds_becomes_the_only_voter() {
         let mut state = state(&["a", "a", "a"]);
-        let command = Command::Member(Box::new(MemberCommand::Remove { node: 3 }));
+        let command = Command::Member(Box::new(MemberCommand::Remove { node: NodeId(3) }));
         let removed = Proposal { now_ms: 0, key: None, by: None, command };
         state.apply(state.revision() + 1, &removed).unwrap();
         let mut present = members(&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]);
-        present.silent = [1].into();
-        present.leader = 2;
-        assert_eq!(next_step(&state, &present), Some(Step::Vote([2].into())));
-        present.silent = [2].into();
-        present.leader = 1;
-        assert_eq!(next_step(&state, &present), Some(Step::Vote([1].into())));
+        present.silent = [NodeId(1)].into();
+        present.leader = NodeId(2);
+        assert_eq!(next_step(&state, &present), Some(Step::Vote([2].map(NodeId).into())));
+        present.silent = [2].map(NodeId).into();
+        present.leader = NodeId(1);
+        assert_eq!(next_step(&state, &present), Some(Step::Vote([NodeId(1)].into())));
     }
 
     #[test]
     fn a_leader_hands_over_before_it_stops_voting_or_if_it_is_not_a_voter() {
         let mut state = state(&["a", "b", "c", "d"]);
-        let command = Command::Member(Box::new(MemberCommand::Remove { node: 1 }));
+        let command = Command::Member(Box::new(MemberCommand::Remove { node: NodeId(1) }));
         let removed = Proposal { now_ms: 0, key: None, by: None, command };
         state.apply(state.revision() + 1, &removed).unwrap();
         let all = [1, 2, 3, 4];
         let mut present = members(&[1, 2, 3], &all, &[1, 3, 4]);
-        assert_eq!(next_step(&state, &present), Some(Step::HandOver(3)), "2 lacks entries");
-        present.leader = 3;
-        assert_eq!(next_step(&state, &present), Some(Step::Vote([2, 3, 4].into())));
+        assert_eq!(next_step(&state, &present), Some(Step::HandOver(NodeId(3))), "2 lacks entries");
+        present.leader = NodeId(3);
+        assert_eq!(next_step(&state, &present), Some(Step::Vote([2, 3, 4].map(NodeId).into())));
         let mut present = members(&[2, 3, 4], &all, &[1, 3, 4]);
-        present.leader = 1;
-        assert_eq!(next_step(&state, &present), Some(Step::HandOver(3)));
-        present.leader = 3;
-        assert_eq!(next_step(&state, &present), Some(Step::Remove([1].into())));
+        present.leader = NodeId(1);
+        assert_eq!(next_step(&state, &present), Some(Step::HandOver(NodeId(3))));
+        present.leader = NodeId(3);
+        assert_eq!(next_step(&state, &present), Some(Step::Remove([NodeId(1)].into())));
         let alone = members(&[1], &all, &[1, 3]);
-        assert_eq!(next_step(&state, &alone), Some(Step::Vote([3].into())), "no other node votes yet");
+        assert_eq!(
+            next_step(&state, &alone),
+            Some(Step::Vote([NodeId(3)].into())),
+            "no other node votes yet"
+        );
     }
 
     #[test]
     fn voters_are_spread_over_all_zones() {
         let state = state(&["a", "a", "a", "b", "c", "b", "c"]);
-        let all: Vec<NodeId> = (1..=7).collect();
+        let all: Vec<u64> = (1..=7).collect();
         let step = next_step(&state, &members(&[1, 2, 3], &all, &all));
-        assert_eq!(step, Some(Step::Vote([1, 2, 4, 5, 6].into())));
+        assert_eq!(step, Some(Step::Vote([1, 2, 4, 5, 6].map(NodeId).into())));
         assert_eq!(next_step(&state, &members(&[1, 2, 4, 5, 6], &all, &all)), None, "and stay there");
     }
 
@@ -260,25 +268,28 @@ mod tests {
         let mut state = state(&["a", "a", "a", "a"]);
         let labels = [("datacenter".to_owned(), "other".to_owned())].into();
         let policy = Box::new(NodePolicy { labels, ..NodePolicy::default() });
-        let command = Command::Node { node: 4, change: NodeChange::Policy(policy) };
+        let command = Command::Node { node: NodeId(4), change: NodeChange::Policy(policy) };
         state.apply(state.revision() + 1, &Proposal { now_ms: 0, key: None, by: None, command }).unwrap();
         let all = [1, 2, 3, 4];
         let step = next_step(&state, &members(&[1, 2, 3], &all, &all));
-        assert_eq!(step, Some(Step::Vote([1, 2, 4].into())));
+        assert_eq!(step, Some(Step::Vote([1, 2, 4].map(NodeId).into())));
     }
 
     #[test]
     fn a_node_is_recorded_in_the_location_that_it_reports() {
         let mut state = state(&["a"]);
-        let mut facts = state.node(1).unwrap().facts();
+        let mut facts = state.node(NodeId(1)).unwrap().facts();
         facts.address = Some("10.0.0.1:7000".parse().unwrap());
-        let command = MemberCommand::Announce { node: 1, facts: Box::new(facts) };
+        let command = MemberCommand::Announce { node: NodeId(1), facts: Box::new(facts) };
         let command = Command::Member(Box::new(command));
         state.apply(99, &crate::state::Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
         let mut present = members(&[1], &[1], &[1]);
-        present.addresses.insert(1, "localhost".into());
-        assert_eq!(next_step(&state, &present), Some(Step::Address(1, "10.0.0.1:7000".parse().unwrap())));
-        present.addresses.insert(1, "10.0.0.1:7000".into());
+        present.addresses.insert(NodeId(1), "localhost".into());
+        assert_eq!(
+            next_step(&state, &present),
+            Some(Step::Address(NodeId(1), "10.0.0.1:7000".parse().unwrap()))
+        );
+        present.addresses.insert(NodeId(1), "10.0.0.1:7000".into());
         assert_eq!(next_step(&state, &present), None);
     }
 
@@ -286,8 +297,8 @@ mod tests {
     fn a_node_stops_voting_before_it_is_removed() {
         let state = state(&["a", "b", "c"]);
         let present = members(&[1, 2, 9], &[1, 2, 3, 9], &[1, 2, 3]);
-        assert_eq!(next_step(&state, &present), Some(Step::Vote([1, 2, 3].into())));
+        assert_eq!(next_step(&state, &present), Some(Step::Vote([1, 2, 3].map(NodeId).into())));
         let present = members(&[1, 2, 3], &[1, 2, 3, 9], &[1, 2, 3]);
-        assert_eq!(next_step(&state, &present), Some(Step::Remove([9].into())));
+        assert_eq!(next_step(&state, &present), Some(Step::Remove([9].map(NodeId).into())));
     }
 }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
 
-use blixard_api::VmId;
+use blixard_api::{MoveId, VmId};
 use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 
@@ -34,11 +34,11 @@ pub struct Memory {
     /// When the end of a start was seen, by VM: start and milliseconds of CLOCK_MONOTONIC.
     ended: BTreeMap<VmId, (u64, u64)>,
     /// The moves that have not ended.
-    unfinished: Ages,
+    unfinished: Ages<MoveId>,
     /// The moves that have failed.
-    failed: Ages,
+    failed: Ages<MoveId>,
     /// The VMs of drained nodes that are starting.
-    starting: Ages,
+    starting: Ages<VmId>,
     /// The Unix time of the round, for the ids of new moves.
     unix_ms: u64,
     /// The VMs that wait for a place.
@@ -48,23 +48,29 @@ pub struct Memory {
 }
 
 /// Since when each of some things has been seen in every round.
-#[derive(Debug, Default)]
-struct Ages {
-    since_ms: BTreeMap<VmId, u64>,
+#[derive(Debug)]
+struct Ages<Id> {
+    since_ms: BTreeMap<Id, u64>,
     now_ms: u64,
 }
 
-impl Ages {
-    fn see(&mut self, ids: impl Iterator<Item = VmId>, now_ms: u64) {
+impl<Id> Default for Ages<Id> {
+    fn default() -> Self {
+        Self { since_ms: BTreeMap::new(), now_ms: 0 }
+    }
+}
+
+impl<Id: Ord + Copy> Ages<Id> {
+    fn see(&mut self, ids: impl Iterator<Item = Id>, now_ms: u64) {
         self.since_ms = ids.map(|id| (id, self.since_ms.get(&id).copied().unwrap_or(now_ms))).collect();
         self.now_ms = now_ms;
     }
 
-    fn age_ms(&self, id: VmId) -> u64 {
+    fn age_ms(&self, id: Id) -> u64 {
         self.since_ms.get(&id).map_or(0, |since_ms| self.now_ms.saturating_sub(*since_ms))
     }
 
-    fn older_than(&self, age_ms: u64) -> BTreeSet<VmId> {
+    fn older_than(&self, age_ms: u64) -> BTreeSet<Id> {
         self.since_ms.keys().copied().filter(|id| self.age_ms(*id) >= age_ms).collect()
     }
 }
@@ -103,13 +109,13 @@ fn change(vm: &VmRecord, change: VmChange) -> Command {
 }
 
 /// The id of a move that the leader begins for a VM or volume. It is the same in each run of a simulation.
-fn move_id(state: &State, subject: VmId, unix_ms: u64) -> VmId {
+fn move_id(state: &State, subject: VmId, unix_ms: u64) -> MoveId {
     let hash = Sha256::new()
         .chain_update(subject.to_u128().to_le_bytes())
         .chain_update(state.revision().to_le_bytes());
     let random = hash.finalize().iter().fold(0_u128, |sum, byte| sum << 8 | u128::from(*byte));
     // Lists of moves are in order of id.
-    VmId::from_parts(unix_ms, random)
+    MoveId::from_parts(unix_ms, random)
 }
 
 /// VMs without a node, and a copy of what is needed to place them. Placing the VMs of a whole rack takes

@@ -16,7 +16,7 @@ fn capacity() -> Capacity {
 
 pub(super) fn cluster(nodes: u64) -> Cluster {
     let mut cluster = Cluster::with_nodes(16, nodes);
-    for node in 1..=nodes {
+    for node in (1..=nodes).map(NodeId) {
         cluster.run(Command::Node { node, change: NodeChange::Capacity(capacity()) }).unwrap();
         cluster.run(Command::Node { node, change: NodeChange::Leased(true) }).unwrap();
     }
@@ -26,7 +26,7 @@ pub(super) fn cluster(nodes: u64) -> Cluster {
 pub(super) fn make(
     cluster: &mut Cluster,
     number: u128,
-    node: u64,
+    node: NodeId,
     waits: bool,
     edit: impl FnOnce(&mut VmSpec),
 ) -> Outcome {
@@ -84,18 +84,18 @@ fn settle(cluster: &mut Cluster) -> Vec<(u64, Phase)> {
             break;
         }
     }
-    cluster.state.vms().map(|vm| (vm.node, vm.observed.phase)).collect()
+    cluster.state.vms().map(|vm| (vm.node.0, vm.observed.phase)).collect()
 }
 
 #[test]
 fn an_evicted_vm_has_its_own_grace_time_unless_another_one_is_named() {
     let grace_after = |cause: &dyn Fn(&mut Cluster) -> Outcome| {
         let mut cluster = cluster(2);
-        let memory_mib = cluster.state.node(1).unwrap().offer.capacity.unwrap().memory_mib * 2 / 3;
+        let memory_mib = cluster.state.node(NodeId(1)).unwrap().offer.capacity.unwrap().memory_mib * 2 / 3;
         let large = |spec: &mut VmSpec| {
             (spec.memory_mib, spec.stop_grace_ms) = (memory_mib.try_into().unwrap(), Some(7))
         };
-        make(&mut cluster, 1, 1, false, large).unwrap();
+        make(&mut cluster, 1, NodeId(1), false, large).unwrap();
         settle(&mut cluster);
         cause(&mut cluster).unwrap();
         match due(&cluster.state, &mut Memory::default(), 0).as_slice() {
@@ -106,7 +106,7 @@ fn an_evicted_vm_has_its_own_grace_time_unless_another_one_is_named() {
     let preempt = |grace_ms| {
         grace_after(&|cluster| {
             let memory_mib = cluster.state.vm(id(1)).unwrap().spec.memory_mib;
-            make(cluster, 2, 1, true, |spec| {
+            make(cluster, 2, NodeId(1), true, |spec| {
                 (spec.memory_mib, spec.placement.priority) = (memory_mib, 900);
                 spec.placement.constraints = vec!["node=one".parse().unwrap()];
                 spec.placement.preemption =
@@ -122,25 +122,25 @@ fn vms_of_a_node_that_is_down_are_placed_on_others_in_order_of_priority_while_th
     let mut cluster = cluster(2);
     for number in 1..=3 {
         let priority = u16::try_from(number * 100).unwrap();
-        make(&mut cluster, number, 1, false, |spec| spec.placement.priority = priority).unwrap();
+        make(&mut cluster, number, NodeId(1), false, |spec| spec.placement.priority = priority).unwrap();
     }
     for number in 4..=5 {
-        make(&mut cluster, number, 2, false, |_| ()).unwrap();
+        make(&mut cluster, number, NodeId(2), false, |_| ()).unwrap();
     }
     settle(&mut cluster);
-    cluster.lose(1).unwrap();
+    cluster.lose(NodeId(1)).unwrap();
     let after = settle(&mut cluster);
     let nodes: Vec<u64> = after.iter().map(|(node, _)| *node).collect();
     assert_eq!(nodes, [1, 2, 2, 2, 2], "room for two more");
     // The node comes back. Its own VM is still placed there.
-    cluster.run(Command::Node { node: 1, change: NodeChange::Clear }).unwrap();
+    cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Clear }).unwrap();
     assert!(settle(&mut cluster).iter().all(|(_, phase)| *phase == Phase::Running));
 }
 
 #[test]
 fn a_vm_that_waits_for_its_node_is_preempted_too() {
     let mut cluster = cluster(1);
-    make(&mut cluster, 1, 1, false, |spec| {
+    make(&mut cluster, 1, NodeId(1), false, |spec| {
         spec.memory_mib = 1024;
         spec.placement.priority = 0;
         spec.placement.on_node_loss = OnNodeLoss::Wait;
@@ -150,7 +150,7 @@ fn a_vm_that_waits_for_its_node_is_preempted_too() {
         spec.placement.priority = 1000;
         spec.placement.preemption.policy = PreemptionPolicy::LowerPriority;
     };
-    make(&mut cluster, 2, 1, true, important).unwrap();
+    make(&mut cluster, 2, NodeId(1), true, important).unwrap();
     settle(&mut cluster);
     let phases: Vec<Phase> = cluster.state.vms().map(|vm| vm.observed.phase).collect();
     assert_eq!(phases, [Phase::Pending, Phase::Running]);
@@ -160,7 +160,7 @@ fn a_vm_that_waits_for_its_node_is_preempted_too() {
 fn a_pending_vm_is_placed_when_the_preempted_vms_have_gone() {
     let mut cluster = cluster(1);
     for number in 1..=4 {
-        make(&mut cluster, number, 1, false, |spec| spec.placement.priority = 100).unwrap();
+        make(&mut cluster, number, NodeId(1), false, |spec| spec.placement.priority = 100).unwrap();
     }
     settle(&mut cluster);
     let important = |spec: &mut VmSpec| {
@@ -168,10 +168,10 @@ fn a_pending_vm_is_placed_when_the_preempted_vms_have_gone() {
         spec.placement.priority = 900;
         spec.placement.preemption.policy = PreemptionPolicy::LowerPriority;
     };
-    make(&mut cluster, 9, 1, true, important).unwrap();
+    make(&mut cluster, 9, NodeId(1), true, important).unwrap();
     settle(&mut cluster);
     let vm = cluster.state.vm(id(9)).unwrap();
-    assert_eq!((vm.node, vm.observed.phase, vm.upkeep.leaving), (1, Phase::Running, None));
+    assert_eq!((vm.node, vm.observed.phase, vm.upkeep.leaving), (NodeId(1), Phase::Running, None));
     let waiting = cluster.state.vms().filter(|vm| vm.upkeep.leaving.is_some()).count();
     assert_eq!(waiting, 2, "its victims wait for room");
 }
@@ -207,13 +207,13 @@ fn the_emptiest_node_is_chosen_if_none_has_the_image() {
     let mut cluster = cluster(4);
     let image = crate::state::testing::blob(1).digest;
     let keepers = cluster.state.keepers(image);
-    let other = (1..=4).find(|node| !keepers.contains(node)).unwrap();
+    let other = (1..=4).find(|node| !keepers.contains(&NodeId(*node))).unwrap();
     for node in &keepers {
         let lacks = NodeChange::Lacks(vec![image]);
         cluster.run(Command::Node { node: *node, change: lacks }).unwrap();
     }
-    make(&mut cluster, 1, other, false, |_| ()).unwrap();
-    make(&mut cluster, 2, 1, true, |_| ()).unwrap();
+    make(&mut cluster, 1, NodeId(other), false, |_| ()).unwrap();
+    make(&mut cluster, 2, NodeId(1), true, |_| ()).unwrap();
     settle(&mut cluster);
     let chosen = cluster.state.vm(id(2)).unwrap().node;
     assert!(keepers.contains(&chosen), "{chosen} has a VM already");
@@ -223,13 +223,13 @@ fn the_emptiest_node_is_chosen_if_none_has_the_image() {
 fn a_failed_vm_restarts_after_growing_pauses() {
     let mut cluster = cluster(1);
     let restart = Restart { when: RestartWhen::OnFailure, ..Restart::default() };
-    make(&mut cluster, 1, 1, false, |spec| spec.restart = restart).unwrap();
+    make(&mut cluster, 1, NodeId(1), false, |spec| spec.restart = restart).unwrap();
     let mut memory = Memory::default();
     let mut now = 0;
     for pause in [1_000, 2_000, 4_000] {
         let vm = cluster.state.vm(id(1)).unwrap();
         let observed = Box::new(Observed { phase: Phase::Failed, ..Observed::nothing(vm.start) });
-        cluster.run(Command::RecordReport { id: id(1), node: 1, epoch: 1, observed }).unwrap();
+        cluster.run(Command::RecordReport { id: id(1), node: NodeId(1), epoch: 1, observed }).unwrap();
         assert!(due(&cluster.state, &mut memory, now).is_empty());
         assert!(due(&cluster.state, &mut memory, now + pause - 1).is_empty());
         now += pause;
@@ -256,7 +256,7 @@ fn with_check(spec: &mut VmSpec) {
 #[test]
 fn an_unhealthy_vm_restarts_after_growing_pauses_and_stays_with_its_disk() {
     let mut cluster = cluster(2);
-    make(&mut cluster, 1, 1, false, with_check).unwrap();
+    make(&mut cluster, 1, NodeId(1), false, with_check).unwrap();
     let mut memory = Memory::default();
     let mut now = 0;
     for pause in [1_000, 2_000, 4_000, 8_000, 16_000] {
@@ -274,7 +274,7 @@ fn an_unhealthy_vm_restarts_after_growing_pauses_and_stays_with_its_disk() {
 #[test]
 fn a_vm_that_becomes_healthy_during_the_pause_is_not_restarted() {
     let mut cluster = cluster(1);
-    make(&mut cluster, 1, 1, false, with_check).unwrap();
+    make(&mut cluster, 1, NodeId(1), false, with_check).unwrap();
     let mut memory = Memory::default();
     health(&mut cluster, HealthState::Unhealthy);
     assert!(due(&cluster.state, &mut memory, 0).is_empty());
@@ -297,21 +297,21 @@ fn make_stored(cluster: &mut Cluster, number: u128, volume: &str) {
 #[test]
 fn vms_on_a_storage_go_to_nodes_that_have_it_and_readers_stay_together() {
     let mut cluster = cluster(4);
-    storage(&mut cluster, "ceph", &[1, 3, 4]);
+    storage(&mut cluster, "ceph", &[NodeId(1), NodeId(3), NodeId(4)]);
     for (number, volume) in [(1, "own"), (2, "common"), (3, "common")] {
         make_stored(&mut cluster, number, volume);
     }
     settle(&mut cluster);
-    cluster.lose(1).unwrap();
+    cluster.lose(NodeId(1)).unwrap();
     assert_eq!(settle(&mut cluster), [3, 4, 4].map(|node| (node, Phase::Running)));
-    assert_eq!(cluster.state.volumes_on(1).count(), 0);
+    assert_eq!(cluster.state.volumes_on(NodeId(1)).count(), 0);
 }
 
 #[test]
 fn a_reader_is_not_sent_to_a_node_that_lacks_another_of_its_storages() {
     let mut cluster = cluster(3);
-    storage(&mut cluster, "ceph", &[1, 2, 3]);
-    storage(&mut cluster, "fast", &[1, 2]);
+    storage(&mut cluster, "ceph", &[NodeId(1), NodeId(2), NodeId(3)]);
+    storage(&mut cluster, "fast", &[NodeId(1), NodeId(2)]);
     make_stored(&mut cluster, 1, "common");
     let mut second = create(2, "v2");
     let Command::CreateVm { spec, attachments, .. } = &mut second else { panic!() };
@@ -319,7 +319,7 @@ fn a_reader_is_not_sent_to_a_node_that_lacks_another_of_its_storages() {
     attachments.mounts.clone_from(&cluster.state.vm(id(1)).unwrap().shown_attachments().mounts);
     cluster.run(second).unwrap();
     settle(&mut cluster);
-    cluster.lose(1).unwrap();
-    cluster.run(Command::Vm { id: id(1), epoch: 1, change: VmChange::Place { node: 3 } }).unwrap();
+    cluster.lose(NodeId(1)).unwrap();
+    cluster.run(Command::Vm { id: id(1), epoch: 1, change: VmChange::Place { node: NodeId(3) } }).unwrap();
     assert_eq!(due(&cluster.state, &mut Memory::default(), 0), []);
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_api::VmId;
+use blixard_api::{MoveId, VmId};
 
 use crate::state::moves::{Group, MoveCause, MoveFailure, MoveRecord};
 use crate::state::{NodeId, State};
@@ -47,7 +47,7 @@ pub(super) struct Attempts<'a>(Vec<&'a MoveRecord>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Retry {
     /// The move that has failed.
-    pub after: VmId,
+    pub after: MoveId,
     /// Why it has.
     pub reason: String,
     /// The time between that failure and the next attempt.

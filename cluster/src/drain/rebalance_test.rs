@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use blixard_api::MoveId;
 use blixard_api::vm::Phase;
 
 use super::*;
@@ -33,7 +34,7 @@ fn resize(vm: &mut VmRecord, memory_mib: u32) {
 fn rebalance(cluster: &mut Cluster) -> usize {
     let moves = plan(&cluster.state, cluster.now_ms);
     for (number, proposed) in (1_000_000..).zip(&moves) {
-        let id = id(number);
+        let id = MoveId::from_untyped(id(number));
         cluster
             .run(MoveCommand::Begin(NewMove::new(id, "default", proposed.subject, proposed.to)).into())
             .unwrap();
@@ -52,7 +53,7 @@ fn used(cluster: &Cluster, of: fn(Size) -> u64) -> Vec<u64> {
 #[test]
 fn a_new_node_gets_vms_from_the_full_ones_and_none_moves_between_those() {
     let mut cluster = cluster(3, 6, |number, vm| {
-        vm.node = number % 2 + 1;
+        vm.node = NodeId(number % 2 + 1);
         resize(vm, 1000);
     });
     assert_eq!(rebalance(&mut cluster), 6);
@@ -62,16 +63,16 @@ fn a_new_node_gets_vms_from_the_full_ones_and_none_moves_between_those() {
 #[test]
 fn one_large_vm_moves_instead_of_many_small_ones() {
     let mut cluster = cluster(2, 10, |number, vm| {
-        vm.node = 1;
+        vm.node = NodeId(1);
         resize(vm, if number == 7 { 3800 } else { 200 });
     });
     assert_eq!(rebalance(&mut cluster), 1);
-    assert_eq!(cluster.state.vm(id(7)).unwrap().node, 2);
+    assert_eq!(cluster.state.vm(id(7)).unwrap().node, NodeId(2));
 }
 
 #[test]
 fn nothing_moves_for_a_small_difference_or_to_swap_the_roles_of_two_nodes() {
-    assert_eq!(rebalance(&mut cluster(2, 5, |_, vm| vm.node = 1)), 0);
+    assert_eq!(rebalance(&mut cluster(2, 5, |_, vm| vm.node = NodeId(1))), 0);
     assert_eq!(
         rebalance(&mut cluster(2, 1, |number, vm| resize(vm, if number == 0 { 9000 } else { 100 }))),
         0
@@ -82,7 +83,7 @@ fn nothing_moves_for_a_small_difference_or_to_swap_the_roles_of_two_nodes() {
 fn no_vm_is_restarted_or_moved_against_its_wishes() {
     let crowded = |edit: &dyn Fn(&mut VmRecord)| {
         cluster(2, 2, |_, vm| {
-            vm.node = 1;
+            vm.node = NodeId(1);
             resize(vm, 2000);
             edit(vm);
         })
@@ -98,14 +99,16 @@ fn no_vm_is_restarted_or_moved_against_its_wishes() {
         assert_eq!(plan(&crowded(edit).state, 0), [], "case {number}");
     }
     let mut cordoned = crowded(&|_| ());
-    cordoned.run(Command::Member(Box::new(MemberCommand::Cordon { node: 2, cordoned: true }))).unwrap();
+    cordoned
+        .run(Command::Member(Box::new(MemberCommand::Cordon { node: NodeId(2), cordoned: true })))
+        .unwrap();
     assert_eq!(plan(&cordoned.state, 0), []);
 }
 
 #[test]
 fn members_of_a_group_are_not_proposed_for_the_same_node() {
     let mut cluster = cluster(3, 3, |number, vm| {
-        vm.node = number % 2 + 1;
+        vm.node = NodeId(number % 2 + 1);
         resize(vm, if number < 2 { 1500 } else { 1400 });
         if number < 2 {
             Arc::make_mut(&mut vm.spec).placement.anti_affinity = vec!["db:node".parse().unwrap()];
@@ -118,7 +121,7 @@ fn members_of_a_group_are_not_proposed_for_the_same_node() {
 #[test]
 fn stopped_vms_even_out_the_disks() {
     let mut cluster = cluster(2, 2, |_, vm| {
-        (vm.node, vm.desired, vm.observed.phase) = (1, Desired::Stopped, Phase::Stopped);
+        (vm.node, vm.desired, vm.observed.phase) = (NodeId(1), Desired::Stopped, Phase::Stopped);
         Arc::make_mut(&mut vm.spec).disk_mib = 2000;
     });
     assert!(plan(&cluster.state, 0).iter().all(|it| it.method == MoveMethod::Idle));
@@ -129,14 +132,31 @@ fn stopped_vms_even_out_the_disks() {
 #[test]
 fn moves_that_are_under_way_count_as_made_and_a_target_that_has_refused_is_left_out() {
     let mut cluster = cluster(2, 1, |_, vm| {
-        vm.node = 1;
+        vm.node = NodeId(1);
         resize(vm, 4000);
     });
     let first = plan(&cluster.state, cluster.now_ms).remove(0);
-    cluster.run(MoveCommand::Begin(NewMove::new(id(9), "default", first.subject, 2)).into()).unwrap();
+    cluster
+        .run(
+            MoveCommand::Begin(NewMove::new(
+                MoveId::from_untyped(id(9)),
+                "default",
+                first.subject,
+                NodeId(2),
+            ))
+            .into(),
+        )
+        .unwrap();
     assert_eq!(plan(&cluster.state, cluster.now_ms), []);
     cluster
-        .run(MoveCommand::Fail { id: id(9), reason: "no".into(), kind: MoveFailure::Incompatible }.into())
+        .run(
+            MoveCommand::Fail {
+                id: MoveId::from_untyped(id(9)),
+                reason: "no".into(),
+                kind: MoveFailure::Incompatible,
+            }
+            .into(),
+        )
         .unwrap();
     assert_ne!(plan(&cluster.state, cluster.now_ms)[0].subject, first.subject);
     assert_eq!(plan(&cluster.state, cluster.now_ms + REFUSAL_MS), [first]);
@@ -156,7 +176,7 @@ fn any_load_gets_more_even_and_a_second_run_proposes_nothing() {
     let mut moved = 0;
     for seed in 0..20 {
         let mut cluster = cluster(5, 4, |number, vm| {
-            vm.node = (mixed(seed, number) % 5).min(mixed(seed, number + 100) % 5) + 1;
+            vm.node = NodeId((mixed(seed, number) % 5).min(mixed(seed, number + 100) % 5) + 1);
             resize(vm, 64 << (mixed(seed, number + 200) % 5));
         });
         let fullest = |cluster: &Cluster| used(cluster, |it| it.memory_mib).into_iter().max();
@@ -172,7 +192,7 @@ fn any_load_gets_more_even_and_a_second_run_proposes_nothing() {
 fn planning_for_sixteen_thousand_vms_takes_time_in_proportion_to_their_number() {
     let build = |nodes| {
         let cluster = cluster(nodes, 8, |number, vm| {
-            vm.node = number % (nodes / 2) + 1;
+            vm.node = NodeId(number % (nodes / 2) + 1);
             resize(vm, 500);
         });
         let begin = std::time::Instant::now();

@@ -270,7 +270,7 @@ mod tests {
     }
 
     fn events(records: Vec<VmRecord>) -> Vec<String> {
-        let mut starts = Starts { node: 1, vms: BTreeMap::new() };
+        let mut starts = Starts { node: NodeId(1), vms: BTreeMap::new() };
         let found = records.into_iter().flat_map(|vm| starts.see(&Arc::new(vm)));
         found.map(|(event, subject)| format!("{event} {}", subject.start.unwrap())).collect()
     }
@@ -299,12 +299,13 @@ mod tests {
             vm
         };
         let (running, ended) = (|| record(1, Phase::Running, None), || record(1, Phase::Stopped, Some(0)));
-        let (away, back) = (moved(2, 2, Passage::Live, running()), moved(1, 3, Passage::Live, running()));
+        let (away, back) =
+            (moved(NodeId(2), 2, Passage::Live, running()), moved(NodeId(1), 3, Passage::Live, running()));
         assert_eq!(events(vec![running(), away.clone()]), ["after-start 1"]);
-        let all = vec![running(), away, back.clone(), back, moved(1, 3, Passage::Live, ended())];
+        let all = vec![running(), away, back.clone(), back, moved(NodeId(1), 3, Passage::Live, ended())];
         assert_eq!(events(all), ["after-start 1", "after-stop 1"]);
-        assert_eq!(events(vec![moved(1, 2, Passage::Ended, ended()); 2]), [""; 0]);
-        assert_eq!(events(vec![moved(1, 2, Passage::Restart, running())]), ["after-start 1"]);
+        assert_eq!(events(vec![moved(NodeId(1), 2, Passage::Ended, ended()); 2]), [""; 0]);
+        assert_eq!(events(vec![moved(NodeId(1), 2, Passage::Restart, running())]), ["after-start 1"]);
     }
 
     #[test]
@@ -314,7 +315,7 @@ mod tests {
         parked.upkeep.leaving = Some(Leaving { why: Departure::Moved, grace_ms: 1, released: false });
         let then = |next| events(vec![record(1, Phase::Running, None), parked.clone(), next]);
         let stopped = ["after-start 1", "after-stop 1"];
-        assert_eq!(then(VmRecord { node: 2, ..record(2, Phase::Pending, None) }), stopped);
+        assert_eq!(then(VmRecord { node: NodeId(2), ..record(2, Phase::Pending, None) }), stopped);
         assert_eq!(then(record(2, Phase::Running, None)), ["after-start 1", "after-stop 1", "after-start 2"]);
         assert_eq!(then(VmRecord { desired: Desired::Stopped, ..ended }), stopped);
     }
@@ -322,7 +323,7 @@ mod tests {
     #[test]
     fn a_vm_that_never_ran_does_not_stop_and_one_of_another_node_has_no_events() {
         assert_eq!(events(vec![record(1, Phase::Failed, None)]), ["on-failure 1"]);
-        let moved = VmRecord { node: 2, ..record(2, Phase::Running, None) };
+        let moved = VmRecord { node: NodeId(2), ..record(2, Phase::Running, None) };
         assert_eq!(events(vec![record(1, Phase::Running, None), moved]), ["after-start 1", "after-stop 1"]);
     }
 }

@@ -13,7 +13,7 @@ use crate::errors::chain;
 use crate::usage::history::History;
 use crate::watch;
 use blixard_agent_api::{AgentError, HostPlan, ReportChange};
-use blixard_api::VmId;
+use blixard_api::{MoveId, VmId};
 use blixard_netd_api::routing::{MeshSpec, RoutingStatus};
 
 /// Whether the agent answers.
@@ -44,7 +44,7 @@ pub struct Host {
     /// Why the agent does not accept a lease that it should have.
     pub no_lease: Option<String>,
     /// The moves for which this node still works as their source.
-    pub sending: BTreeSet<VmId>,
+    pub sending: BTreeSet<MoveId>,
 }
 
 /// Why an agent does not accept a plan.
@@ -198,7 +198,7 @@ impl Local {
     }
 
     /// Notes the moves for which this node works as their source.
-    pub fn sends(&self, moves: BTreeSet<VmId>) {
+    pub fn sends(&self, moves: BTreeSet<MoveId>) {
         self.host.send_if_modified(|host| std::mem::replace(&mut host.sending, moves) != host.sending);
     }
 

@@ -46,7 +46,7 @@ use blixard_agent_api::{
     PlanChange, ReportChange, ReportVersion, WantedDisk,
 };
 use blixard_api::outbound::Admission;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{MoveId, VmId, VolumeId};
 use blixard_netd_api::routing::{RoutingStatus, RoutingUpdate};
 use blixard_vmm_api::stats::Sample;
 use futures::FutureExt;
@@ -199,7 +199,7 @@ pub trait Agent: Send + Sync + 'static {
         Err(AgentError::Confused)
     }
     /// Do one step of a move.
-    fn move_request(&self, _id: VmId, _request: MoveRequest) -> Asked<(MoveReply, Option<OwnedFd>)> {
+    fn move_request(&self, _id: MoveId, _request: MoveRequest) -> Asked<(MoveReply, Option<OwnedFd>)> {
         std::future::ready(Err(AgentError::Confused)).boxed()
     }
     /// Check the host.
@@ -313,7 +313,7 @@ impl Agent for AgentClient {
     }
 
     fn import_volume(&self, id: VolumeId, disk: &File) -> Result<(), AgentError> {
-        self.import_volume(id.untyped(), disk)
+        self.import_volume(id, disk)
     }
 
     fn restore_volume(&self, id: VolumeId, vm: VmId) -> Result<(), AgentError> {
@@ -332,7 +332,7 @@ impl Agent for AgentClient {
         self.open_import().map(|files| files.map(File::from))
     }
 
-    fn move_request(&self, id: VmId, request: MoveRequest) -> Asked<(MoveReply, Option<OwnedFd>)> {
+    fn move_request(&self, id: MoveId, request: MoveRequest) -> Asked<(MoveReply, Option<OwnedFd>)> {
         let agent = self.clone();
         blocking(move || agent.move_request(id, request))
     }

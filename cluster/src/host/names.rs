@@ -292,10 +292,12 @@ fn ask(mut stream: UnixStream, request: &[u8]) -> io::Result<()> {
 mod tests {
     use blixard_agent_api::plan::DomainsPlan;
     use blixard_agent_api::{AgentClient, Epoch, Generation, Inactive, MovePlan};
+    use blixard_api::MoveId;
     use blixard_tests::sim_agent::{Manner, Moves, SimAgent};
 
     use super::*;
     use crate::host::plan::plan_for;
+    use crate::state::NodeId;
     use crate::state::testing::{Cluster, create};
 
     #[tokio::test(flavor = "multi_thread")]
@@ -306,7 +308,7 @@ mod tests {
         let agent: Arc<dyn Agent> = Arc::new(AgentClient::new(&socket));
         let mut cluster = Cluster::new(16);
         let vm = cluster.vm(create(1, "a")).id;
-        let report = agent.apply(plan_for(&cluster.state, 1).unwrap()).await.unwrap();
+        let report = agent.apply(plan_for(&cluster.state, NodeId(1)).unwrap()).await.unwrap();
         let local = Arc::new(Local::default());
         local.see(report);
 
@@ -338,7 +340,7 @@ mod tests {
             let mut cluster = Cluster::new(16);
             let [vm, chosen, other] =
                 [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| cluster.vm(create(id, name)).id);
-            let mut free = plan_for(&cluster.state, 1).unwrap();
+            let mut free = plan_for(&cluster.state, NodeId(1)).unwrap();
             let name_options = NameOptions { search: vec!["own.example".into()], options: vec![] };
             free.vms[0].domains = Some(Box::new(DomainsPlan { name_options, ..DomainsPlan::default() }));
             free.vms[1].resolvers = vec!["192.0.2.9".parse().unwrap()];
@@ -348,7 +350,14 @@ mod tests {
                 if is_incoming {
                     let (id, project) = (VmId::from_u128(vm.vm.to_u128() + 10), vm.project.clone());
                     let (vms, live) = (vec![vm.vm], Some(vm.vm));
-                    let moved = MovePlan { id, project, vms, volumes: vec![], stored: vec![], live };
+                    let moved = MovePlan {
+                        id: MoveId::from_untyped(id),
+                        project,
+                        vms,
+                        volumes: vec![],
+                        stored: vec![],
+                        live,
+                    };
                     held.moves.incoming.push(moved);
                 } else {
                     vm.inactive = Some(Inactive::Suspended);

@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use blixard_agent_api::report::ReasonKind;
 use blixard_agent_api::{Digest, HostReport, Phase as AgentPhase, VmReport, VolumeReport};
-use blixard_api::VmId;
 use blixard_api::health::Health;
 use blixard_api::moves::MovePhase;
 use blixard_api::placement::Arch;
 use blixard_api::vm::{Desired, Phase};
+use blixard_api::{VmId, VolumeId};
 
 use super::seen::vm_in;
 use crate::state::vm::growth::Filling;
 use crate::state::{
-    Capacity, Command, LACKS_MAX, NodeChange, Observed, State, VmChange, VmRecord, VolumeCommand,
+    Capacity, Command, LACKS_MAX, NodeChange, NodeId, Observed, State, VmChange, VmRecord, VolumeCommand,
     VolumeRecord,
 };
 
@@ -38,7 +38,7 @@ pub(super) fn is_ending(vm: &VmRecord) -> bool {
 /// examines only `vms`. `ending` has the node's VMs for which [`is_ending`] holds.
 pub(super) fn news(
     state: &State,
-    node: u64,
+    node: NodeId,
     report: &HostReport,
     mut vms: Vec<&VmReport>,
     ending: &[&Arc<VmRecord>],
@@ -111,11 +111,11 @@ fn is_paused_by_move(state: &State, vm: &VmRecord, reported: &VmReport) -> bool 
 }
 
 /// Returns commands for volumes that exist now, have a new problem, or are deleted.
-fn volume_news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
-    let reported: BTreeMap<VmId, &VolumeReport> =
+fn volume_news(state: &State, node: NodeId, report: &HostReport) -> Vec<Command> {
+    let reported: BTreeMap<VolumeId, &VolumeReport> =
         report.volumes.iter().map(|volume| (volume.id, volume)).collect();
     let news = |volume: &Arc<VolumeRecord>| {
-        let reported = reported.get(&volume.id.untyped());
+        let reported = reported.get(&volume.id);
         if volume.removed_since > 0 {
             let is_gone = reported.is_none() && report.generation.0 >= volume.removed_since;
             return is_gone.then_some(VolumeCommand::Forget { id: volume.id });
@@ -135,7 +135,7 @@ fn volume_news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
 }
 
 /// Returns a command with the images that the host lacks, if the state has recorded others.
-fn lack_news(state: &State, node: u64, report: &HostReport) -> Option<Command> {
+fn lack_news(state: &State, node: NodeId, report: &HostReport) -> Option<Command> {
     let known = &state.node(node)?.offer.lacks;
     let missing: BTreeSet<_> = report.missing.iter().map(|blob| blob.digest).collect();
     let is_image =
@@ -146,7 +146,7 @@ fn lack_news(state: &State, node: u64, report: &HostReport) -> Option<Command> {
 
 /// Returns a command with the capacity of the host, if the state has recorded another one. Free memory is not
 /// part of it, because it changes all the time.
-fn node_news(state: &State, node: u64, report: &HostReport) -> Option<Command> {
+fn node_news(state: &State, node: NodeId, report: &HostReport) -> Option<Command> {
     let has = report.capacity;
     let known = state.node(node)?.offer.capacity;
     let capacity = Capacity {

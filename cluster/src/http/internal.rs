@@ -34,6 +34,7 @@ use crate::service::options::ReadLog;
 use crate::service::vms::{logs, streams};
 use crate::service::volumes::{export, of_vm, transfer};
 use crate::service::{Api, Failure, Input, Reply, Shared, audit, backups, secrets, usage};
+use crate::state::NodeId;
 use crate::subnet;
 
 /// Maximum number of connections from other members that wait to be accepted.
@@ -268,7 +269,7 @@ async fn doctor(State(api): State<Shared>) -> Response {
 }
 
 async fn observe_path(State(api): State<Shared>, Path(node): Path<u64>) -> Result<Response, Failure> {
-    Ok(json(StatusCode::OK, &api.observe_path(node).await?))
+    Ok(json(StatusCode::OK, &api.observe_path(NodeId(node)).await?))
 }
 
 async fn stats(State(api): State<Shared>, uri: Uri) -> Response {

@@ -26,7 +26,8 @@ pub fn to_ask(
     answer: Option<&(u64, Directory)>,
 ) -> Vec<(NodeId, SocketAddr)> {
     let answered = answer.iter().flat_map(|(_, directory)| &directory.members);
-    let relays = answered.filter(|(_, it)| it.relays).filter_map(|(node, it)| Some((*node, it.address?)));
+    let relays =
+        answered.filter(|(_, it)| it.relays).filter_map(|(node, it)| Some((NodeId(*node), it.address?)));
     let up = state.nodes().filter(|node| node.offer.status != NodeStatus::Down);
     let up = up.filter_map(|node| Some((node.id, node.address?))).take(CONTACTS_MAX);
     let mut all: BTreeSet<_> = relays.chain(up).chain(identity.contacts.clone()).collect();

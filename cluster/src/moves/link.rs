@@ -4,7 +4,7 @@
 use std::io;
 
 use blixard_agent_api::moves::MoveRequest;
-use blixard_api::VmId;
+use blixard_api::MoveId;
 use futures::FutureExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,7 @@ pub(super) type Link = Box<dyn Stream>;
 /// The first message of a connection.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Opening {
-    pub id: VmId,
+    pub id: MoveId,
     /// The source's revision of the state. The target may be behind.
     pub revision: u64,
     pub purpose: Purpose,
@@ -55,7 +55,7 @@ pub(super) enum Purpose {
 #[derive(Clone)]
 pub(super) struct Target {
     pub consensus: Consensus,
-    pub id: VmId,
+    pub id: MoveId,
     pub node: NodeId,
     pub name: String,
 }

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use blixard_agent_api::moves::{MoveReply, MoveRequest};
 use blixard_agent_api::{AgentError, ProblemKind};
-use blixard_api::VmId;
+use blixard_api::MoveId;
 use blixard_api::moves::MoveFailure;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
@@ -73,7 +73,7 @@ impl Failure {
 #[derive(Clone)]
 struct MoveAgent {
     agent: Arc<dyn Agent>,
-    id: VmId,
+    id: MoveId,
     /// Name of this node.
     node: String,
 }
@@ -132,12 +132,12 @@ impl MoveAgent {
 }
 
 /// The record of a move as this node knows it.
-fn record_of(consensus: &Consensus, id: VmId) -> Option<Arc<MoveRecord>> {
+fn record_of(consensus: &Consensus, id: MoveId) -> Option<Arc<MoveRecord>> {
     consensus.replica().state().move_record(id).cloned()
 }
 
 /// Waits until the record of a move no longer passes `holds`, or is gone.
-async fn as_long_as(consensus: &Consensus, id: VmId, holds: impl Fn(&MoveRecord) -> bool) {
+async fn as_long_as(consensus: &Consensus, id: MoveId, holds: impl Fn(&MoveRecord) -> bool) {
     let mut revisions = consensus.replica().revisions();
     loop {
         revisions.mark_unchanged();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_agent_api::Phase;
-use blixard_api::VmId;
+use blixard_api::MoveId;
 use blixard_api::moves::{MoveFailure, MovePhase};
 use tokio::time::Instant;
 
@@ -55,7 +55,7 @@ impl Reception {
 
 /// Since when the leader has seen a node of each move silent.
 #[derive(Debug, Default)]
-pub struct Silences(BTreeMap<VmId, Instant>);
+pub struct Silences(BTreeMap<MoveId, Instant>);
 
 impl Silences {
     /// Fails the moves of nodes that have been silent for too long.
@@ -79,14 +79,14 @@ impl Silences {
 mod tests {
     use super::*;
     use crate::moves::testing::copying;
-    use crate::state::{Command, NodeChange};
+    use crate::state::{Command, NodeChange, NodeId};
 
     #[test]
     fn a_move_fails_only_if_one_of_its_nodes_is_silent_without_a_break() {
         for (node, count) in [(1, 1), (2, 1), (3, 0)] {
             let ((mut cluster, _), mut silences, begin) = (copying(), Silences::default(), Instant::now());
             let mut failures = |seconds, change| {
-                cluster.run(Command::Node { node, change }).unwrap();
+                cluster.run(Command::Node { node: NodeId(node), change }).unwrap();
                 silences.failures(&cluster.state, begin + Duration::from_secs(seconds)).len()
             };
             assert_eq!(failures(0, NodeChange::Suspect) + failures(29, NodeChange::Clear), 0);

@@ -40,7 +40,7 @@ impl Receiver {
         let Opening { id, purpose, .. } = match self.admit(node, &opening).await {
             Ok(opening) => opening,
             Err(failure) => {
-                tracing::info!(node, "a connection for a move is refused: {}", failure.reason);
+                tracing::info!(node = node.0, "a connection for a move is refused: {}", failure.reason);
                 send(&mut link, &Err::<(), _>(failure)).await.ok();
                 return;
             }
@@ -201,7 +201,9 @@ mod tests {
         let (mut cluster, id) = copying();
         let record = Arc::clone(cluster.state.move_record(id).unwrap());
         let pairs = [(1, 2), (3, 2), (1, 3), (2, 1)];
-        let expected = |record, purpose| pairs.map(|(from, here)| is_expected(record, from, here, purpose));
+        let expected = |record, purpose| {
+            pairs.map(|(from, here)| is_expected(record, NodeId(from), NodeId(here), purpose))
+        };
         assert_eq!(expected(&record, Purpose::Memory), [true, false, false, false]);
         cluster.run(MoveCommand::HandOver { id }.into()).unwrap();
         let record = cluster.state.move_record(id).unwrap();

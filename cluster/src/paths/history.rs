@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     fn round(history: &mut History, peers: u64, outcome: impl Fn(NodeId) -> Outcome) -> Option<bool> {
-        let due = history.due(0, 1..=peers);
+        let due = history.due(NodeId(0), (1..=peers).map(NodeId));
         assert!(due.len() <= 16);
         history.note(&due.into_iter().map(|peer| (peer, outcome(peer))).collect::<Vec<_>>())
     }
@@ -93,7 +93,7 @@ mod tests {
         assert_eq!(rounds([Fails; 3]), [None, None, Some(true)]);
         assert_eq!(rounds([Works, Works, Fails]), [None; 3]);
         assert_eq!(rounds([OnlyTcp; 3]), [None, None, Some(false)]);
-        assert_eq!(history.with(Health::Broken), [1, 2]);
+        assert_eq!(history.with(Health::Broken), [NodeId(1), NodeId(2)]);
         assert_eq!([(); 3].map(|()| round(&mut history, 0, |_| Fails)), [None; 3]);
         assert!(history.with(Health::Broken).is_empty());
     }
@@ -102,10 +102,13 @@ mod tests {
     fn a_large_cluster_is_probed_in_turns_and_failures_are_followed_up_at_once() {
         let mut history = History::default();
         for _ in 0..50 {
-            let verdict = round(&mut history, 400, |peer| if peer == 333 { Fails } else { Works });
+            let verdict = round(&mut history, 400, |peer| if peer == NodeId(333) { Fails } else { Works });
             assert_ne!(verdict, Some(true));
         }
-        assert_eq!((history.with(Health::Broken), history.with(Health::Working).len()), (vec![333], 399));
+        assert_eq!(
+            (history.with(Health::Broken), history.with(Health::Working).len()),
+            (vec![NodeId(333)], 399)
+        );
         round(&mut history, 400, |_| Works);
         assert!(history.with(Health::Broken).is_empty());
         assert_eq!([(); 3].map(|()| round(&mut history, 400, |_| Fails)), [None, None, Some(true)]);

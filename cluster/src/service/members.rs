@@ -60,7 +60,7 @@ impl Api {
     async fn connect(&self, node: NodeId, name: &str) -> io::Result<Box<dyn Stream>> {
         let tuning = self.controls.tuning.get();
         let attempt = self.controls.breakers.admit("peer", name, tuning.breaker).map_err(io::Error::other)?;
-        let seed = self.consensus.clock().boottime_ms() ^ self.consensus.node().rotate_left(32);
+        let seed = self.consensus.clock().boottime_ms() ^ self.consensus.node().0.rotate_left(32);
         // A node that restarts refuses connections for a moment. After a timeout the user has waited enough.
         let is_transient = |error: &io::Error| error.kind() != io::ErrorKind::TimedOut;
         let tries = tuning.retry.run_seeded(seed, || self.consensus.requests_to(node), is_transient);
@@ -209,7 +209,7 @@ mod tests {
             while lines.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
             lines.get_mut().write_all(response.as_bytes()).await.unwrap();
         });
-        let answer = Question::new(Method::GET, "/v1/newer").send(2, near).await.unwrap();
+        let answer = Question::new(Method::GET, "/v1/newer").send(NodeId(2), near).await.unwrap();
         failure_of(answer, Duration::from_secs(20)).await
     }
 

@@ -240,7 +240,7 @@ impl Transfers {
 
     async fn has(&self, node: NodeId, digest: Digest) -> bool {
         self.ask_for_content(node, digest).await.unwrap_or_else(|error| {
-            tracing::debug!(%digest, node, "cannot ask another node for content: {error}");
+            tracing::debug!(%digest, node = node.0, "cannot ask another node for content: {error}");
             false
         })
     }
@@ -297,7 +297,7 @@ impl Transfers {
         let members = members.into_iter().map(|Member { node, name, .. }| (node, name)).collect();
         let node =
             first_sender(members, breakers, settings, |node| self.fetch_from(node, blob, blobs)).await?;
-        tracing::info!(%digest, node, bytes, "content fetched");
+        tracing::info!(%digest, node = node.0, bytes, "content fetched");
         Ok(())
     }
 

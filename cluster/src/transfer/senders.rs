@@ -104,7 +104,7 @@ mod tests {
             let is_away = Some(node) == away;
             std::future::ready(if is_away { Err(io::Error::other("away")) } else { Ok(node == has) })
         };
-        let members = vec![(1, "one".to_owned()), (2, "two".to_owned())];
+        let members = vec![(NodeId(1), "one".to_owned()), (NodeId(2), "two".to_owned())];
         let settings = BreakerSettings { failures: 1, open_ms: 600_000 };
         assert_eq!(first_sender(members, breakers, settings, fetch).await.unwrap(), has);
         asked.into_inner()
@@ -113,9 +113,9 @@ mod tests {
     #[tokio::test]
     async fn a_member_that_failed_is_asked_only_for_what_no_other_has_until_it_answers() {
         let breakers = Breakers::default();
-        assert_eq!(asked(&breakers, Some(1), 2).await, [1, 2]);
-        assert_eq!(asked(&breakers, Some(1), 2).await, [2]);
-        assert_eq!(asked(&breakers, None, 1).await, [2, 1]);
-        assert_eq!(asked(&breakers, None, 2).await, [1, 2]);
+        assert_eq!(asked(&breakers, Some(NodeId(1)), NodeId(2)).await, [NodeId(1), NodeId(2)]);
+        assert_eq!(asked(&breakers, Some(NodeId(1)), NodeId(2)).await, [NodeId(2)]);
+        assert_eq!(asked(&breakers, None, NodeId(1)).await, [NodeId(2), NodeId(1)]);
+        assert_eq!(asked(&breakers, None, NodeId(2)).await, [NodeId(1), NodeId(2)]);
     }
 }

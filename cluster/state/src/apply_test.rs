@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use crate::testing::{Cluster, blob, create, id, image, init, kernel, network, stopped, volume_id};
 use crate::vm::auto_remove::Ending;
 use crate::{
-    ANSWERS_MAX, Answer, ClusterRecord, Command, Key, LEASE_MS, LEASES_MS, NetworkCommand, NewVolume,
+    ANSWERS_MAX, Answer, ClusterRecord, Command, Key, LEASE_MS, LEASES_MS, NetworkCommand, NewVolume, NodeId,
     Observed, Outcome, Proposal, RecordKey, Refusal, State, VmChange, VolumeCommand, invariants,
 };
 
@@ -18,7 +18,12 @@ fn told(start: u64, phase: Phase) -> Observed {
 }
 
 fn report(number: u128, start: u64, phase: Phase) -> Command {
-    Command::RecordReport { id: id(number), node: 1, epoch: 1, observed: Box::new(told(start, phase)) }
+    Command::RecordReport {
+        id: id(number),
+        node: NodeId(1),
+        epoch: 1,
+        observed: Box::new(told(start, phase)),
+    }
 }
 
 fn start(number: u128) -> Command {
@@ -34,7 +39,7 @@ fn delete(number: u128, force: bool) -> Command {
 }
 
 fn plan_generation(state: &State) -> u64 {
-    state.node(1).unwrap().plan_generation
+    state.node(NodeId(1)).unwrap().plan_generation
 }
 
 #[test]
@@ -216,7 +221,7 @@ fn content_in_use_cannot_be_deleted() {
     cluster.run(Command::ForgetVm { id: id(1), epoch: 1 }).unwrap();
     let name = blob(1).digest.to_string();
     assert!(cluster.run(Command::DeleteImage { name }).is_ok(), "by digest");
-    assert!(!cluster.state.needed_on(1).here.contains(&blob(1).digest));
+    assert!(!cluster.state.needed_on(NodeId(1)).here.contains(&blob(1).digest));
 }
 
 #[test]
@@ -227,7 +232,7 @@ fn only_changes_that_matter_to_the_agent_give_a_new_plan() {
     cluster.run(report(1, 1, Phase::Starting)).unwrap();
     let generation = plan_generation(&cluster.state);
     cluster.run(report(1, 1, Phase::Running)).unwrap();
-    cluster.run(Command::RenameNode { node: 1, name: "other".into() }).unwrap();
+    cluster.run(Command::RenameNode { node: NodeId(1), name: "other".into() }).unwrap();
     assert_eq!(plan_generation(&cluster.state), generation);
     cluster.run(stop(1, 0)).unwrap();
     assert!(plan_generation(&cluster.state) > generation);
@@ -256,7 +261,7 @@ fn a_change_is_refused_if_agents_would_reject_the_plan() {
     };
     assert_eq!(refused, Refusal::PlanFull);
     assert!(made > 100, "{made}");
-    let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
+    let plan = crate::plan::plan_for(&cluster.state, NodeId(1)).unwrap();
     assert!(serde_json::to_vec(&plan).unwrap().len() < 16 << 20);
 }
 
@@ -277,7 +282,7 @@ fn the_outbound_rules_of_projects_count_towards_the_size_of_a_plan() {
     cluster.run(vm(1001)).unwrap();
     let refused = (1..600).find_map(|n| cluster.run(limit(n)).and_then(|_| cluster.run(vm(n))).err());
     assert_eq!(refused, Some(Refusal::PlanFull));
-    let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
+    let plan = crate::plan::plan_for(&cluster.state, NodeId(1)).unwrap();
     assert!(plan.outbound.len() > 400);
     assert!(serde_json::to_vec(&plan).unwrap().len() < 15 << 20);
 
@@ -341,7 +346,7 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
         }),
         2 => (number(), 0u64..3).prop_map(|(n, epoch)| Command::ForgetVm { id: id(n), epoch }),
         4 => (number(), 0u64..4, phase, 0u64..3, 1u64..3).prop_map(|(n, start, phase, epoch, node)| {
-            Command::RecordReport { id: id(n), node, epoch, observed: Box::new(told(start, phase)) }
+            Command::RecordReport { id: id(n), node: NodeId(node), epoch, observed: Box::new(told(start, phase)) }
         }),
         1 => "(img|other)".prop_map(|name| Command::PutImage(Box::new(image(&name)))),
         1 => "(img|other)".prop_map(|name| Command::DeleteImage { name }),
@@ -377,7 +382,7 @@ fn volume_commands() -> impl Strategy<Value = VolumeCommand> {
                     project,
                     name,
                     size_mib: None,
-                    node,
+                    node: node.map(NodeId),
                     labels: BTreeMap::new(),
                     copy_of: original.map(id),
                     snapshot: snapshot && original.is_some(),
@@ -397,11 +402,11 @@ fn volume_commands() -> impl Strategy<Value = VolumeCommand> {
         ),
         1 => number().prop_map(|n| VolumeCommand::Forget { id: volume_id(n) }),
         1 => (1u64..3, number(), number()).prop_map(|(node, put, gone)| {
-            crate::volume::kept::tests::change(node, put, gone)
+            crate::volume::kept::tests::change(NodeId(node), put, gone)
         }),
         2 => (number(), 1u64..3, any::<bool>()).prop_map(|(n, node, exists)| {
             let problem = (!exists).then(|| "full".into());
-            VolumeCommand::Report { id: volume_id(n), node, exists, problem }
+            VolumeCommand::Report { id: volume_id(n), node: NodeId(node), exists, problem }
         }),
     ]
 }
@@ -447,7 +452,7 @@ fn run_all(commands: &[(Command, Option<u8>)]) -> (State, Vec<Outcome>) {
             }
         }
         assert!(plan_generation(after) >= plan_generation(&before));
-        let plan = |state: &State| crate::plan::plan_for(state, 1).unwrap();
+        let plan = |state: &State| crate::plan::plan_for(state, NodeId(1)).unwrap();
         if plan_generation(after) == plan_generation(&before) {
             assert_eq!(plan(after), plan(&before), "equal generations mean equal plans");
         }

@@ -12,7 +12,7 @@ use crate::testing::{Cluster, id};
 use crate::{Capacity, MountNeeds, NodePolicy, Observed, Refusal, scheduling};
 
 fn change(change: NodeChange) -> Command {
-    Command::Node { node: 1, change }
+    Command::Node { node: NodeId(1), change }
 }
 
 /// A node with 1,000 MiB that it overcommits fourfold, and with GPUs.
@@ -40,12 +40,12 @@ fn pinned_memory_is_not_overcommitted_and_leaves_less_to_overcommit() {
         scheduler::refuses(
             cluster.state.view(),
             &scheduling::new_request("default", &spec, None, &volumes),
-            1,
+            NodeId(1),
         )
     };
     let full = Some(Reason::Room(Resource::Memory));
     assert_eq!([1000, 1001].map(|mib| refuses(&cluster, mib, true)), [None, full]);
-    cluster.vm(vm_with(1, 1, &[], |spec| sized(spec, 600, true)));
+    cluster.vm(vm_with(1, NodeId(1), &[], |spec| sized(spec, 600, true)));
     assert_eq!([400, 401].map(|mib| refuses(&cluster, mib, true)), [None, full]);
     assert_eq!([1600, 1601].map(|mib| refuses(&cluster, mib, false)), [None, full]);
 }
@@ -53,7 +53,7 @@ fn pinned_memory_is_not_overcommitted_and_leaves_less_to_overcommit() {
 #[test]
 fn a_vm_keeps_its_device_between_restarts_and_loses_it_to_a_higher_priority() {
     let mut cluster = cluster(1);
-    cluster.vm(vm_with(1, 1, &[], |spec| {
+    cluster.vm(vm_with(1, NodeId(1), &[], |spec| {
         sized(spec, 100, true);
         spec.restart.when = RestartWhen::Always;
     }));
@@ -61,24 +61,24 @@ fn a_vm_keeps_its_device_between_restarts_and_loses_it_to_a_higher_priority() {
     sized(&mut urgent, 100, true);
     (urgent.placement.priority, urgent.placement.preemption.policy) = (900, PreemptionPolicy::LowerPriority);
     let request = scheduling::new_request("default", &urgent, None, &volumes);
-    assert_eq!(scheduler::find(cluster.state.view(), &request), Some((1, vec![id(1)])));
+    assert_eq!(scheduler::find(cluster.state.view(), &request), Some((NodeId(1), vec![id(1)])));
 
     let observed = Observed { phase: Phase::Failed, ..Observed::nothing(1) }.into();
-    cluster.run(Command::RecordReport { id: id(1), node: 1, epoch: 1, observed }).unwrap();
+    cluster.run(Command::RecordReport { id: id(1), node: NodeId(1), epoch: 1, observed }).unwrap();
     assert!(cluster.state.vm(id(1)).unwrap().restarts_by_itself());
-    let second = cluster.run(vm_with(2, 1, &[], |spec| sized(spec, 100, true)));
+    let second = cluster.run(vm_with(2, NodeId(1), &[], |spec| sized(spec, 100, true)));
     assert!(matches!(second, Err(Refusal::NoRoom { .. })), "{second:?}");
     cluster.run(start(1)).unwrap();
 }
 
 #[test]
 fn older_agents_never_run_a_vm_without_its_devices() {
-    let create = vm_with(1, 1, &[], |spec| sized(spec, 100, true));
+    let create = vm_with(1, NodeId(1), &[], |spec| sized(spec, 100, true));
     let report = HostReport { devices: [("gpu".to_owned(), 1)].into(), ..HostReport::default() };
     let mut cluster = cluster(1);
-    assert!(cluster.state.device_news(1, &report).is_empty());
+    assert!(cluster.state.device_news(NodeId(1), &report).is_empty());
     cluster.vm(create);
-    let plan = plan_for(&cluster.state, 1).unwrap();
+    let plan = plan_for(&cluster.state, NodeId(1)).unwrap();
     assert_eq!((plan.vms[0].run, &plan.vms[0].devices), (Run::Running, &report.devices));
 }
 

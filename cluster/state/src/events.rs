@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use blixard_agent_api::report::ReasonKind;
-use blixard_api::VmId;
 use blixard_api::event::{Event, Subject};
 use blixard_api::moves::MovePhase;
 use blixard_api::vm::{Desired, Phase};
+use blixard_api::{MoveId, VmId};
 use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::HealthState;
@@ -28,7 +28,7 @@ pub struct Chronicle {
     nodes: BTreeMap<NodeId, Arc<NodeRecord>>,
     images: BTreeMap<String, Arc<ImageRecord>>,
     /// The phases of unfinished moves.
-    moves: BTreeMap<VmId, MovePhase>,
+    moves: BTreeMap<MoveId, MovePhase>,
 }
 
 /// What happened, and why.

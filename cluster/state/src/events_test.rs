@@ -15,7 +15,7 @@ struct Story {
 impl Story {
     fn new(nodes: u64) -> Self {
         let mut cluster = Cluster::with_nodes(16, nodes);
-        for node in 2..=nodes {
+        for node in (2..=nodes).map(NodeId) {
             cluster.run(tell(node)).unwrap();
         }
         cluster.state.take_changed();
@@ -108,17 +108,20 @@ fn the_event_of_an_unhealthy_vm_has_the_output_of_its_check() {
 #[test]
 fn a_node_is_suspected_down_and_up_and_its_vms_move() {
     let mut story = Story::new(3);
-    story.run(Command::Node { node: 1, change: crate::NodeChange::Leased(true) });
+    story.run(Command::Node { node: NodeId(1), change: crate::NodeChange::Leased(true) });
     story.run(create(1, "a"));
     story.runs();
     use crate::NodeChange::{Clear, Down, Suspect};
-    assert_eq!(story.run(Command::Node { node: 1, change: Suspect }), ["one suspected  it does not answer"]);
-    let suspicion = story.cluster.state.node(1).unwrap().offer.suspicion;
-    let down = Command::Node { node: 1, change: Down { suspicion, settled: 0 } };
+    assert_eq!(
+        story.run(Command::Node { node: NodeId(1), change: Suspect }),
+        ["one suspected  it does not answer"]
+    );
+    let suspicion = story.cluster.state.node(NodeId(1)).unwrap().offer.suspicion;
+    let down = Command::Node { node: NodeId(1), change: Down { suspicion, settled: 0 } };
     assert_eq!(story.run(down), ["one down  it does not answer, and its lease has ended"]);
-    let place = Command::Vm { id: id(1), epoch: 1, change: VmChange::Place { node: 2 } };
+    let place = Command::Vm { id: id(1), epoch: 1, change: VmChange::Place { node: NodeId(2) } };
     assert_eq!(story.run(place), ["a moved n2 from one: one is down"]);
-    assert_eq!(story.run(Command::Node { node: 1, change: Clear }), ["one up  it answers again"]);
+    assert_eq!(story.run(Command::Node { node: NodeId(1), change: Clear }), ["one up  it answers again"]);
 }
 
 #[test]
@@ -127,7 +130,7 @@ fn events_name_the_reason_why_a_vm_leaves_a_drained_node() {
     story.run(create(1, "a"));
     story.runs();
     let drain = crate::NodeChange::Drain { grace_ms: 1 };
-    assert_eq!(story.run(Command::Node { node: 1, change: drain }), ["one draining  requested"]);
+    assert_eq!(story.run(Command::Node { node: NodeId(1), change: drain }), ["one draining  requested"]);
     let evict = VmChange::Evict { why: Departure::Drained, grace_ms: 1 };
     let left = story.run(Command::Vm { id: id(1), epoch: 1, change: evict });
     assert_eq!(left, ["a leaving one its node is drained"]);

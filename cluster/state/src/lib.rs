@@ -56,7 +56,7 @@ pub mod volume;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use blixard_api::{BackupId, JobId, VmId, VolumeId};
+use blixard_api::{BackupId, JobId, MoveId, VmId, VolumeId};
 
 pub use access::audit::Line;
 pub use apply::{ANSWERS_MAX, KeptAnswer};
@@ -170,7 +170,7 @@ table::define_state! {
         /// A storage by name.
         Storage(String) = "storage" in storages: storage::StorageRecord,
         /// A move to another node.
-        Move(VmId) = "move" in moves: moves::MoveRecord,
+        Move(MoveId) = "move" in moves: moves::MoveRecord,
         /// A converted record by its stored key, until it replaces the present one.
         Handed(String) = "handed" in handed: upgrade::handover::HandedRecord,
     }

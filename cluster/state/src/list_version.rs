@@ -30,7 +30,7 @@ mod tests {
 
     use super::*;
     use crate::testing::{Cluster, create, id, network};
-    use crate::{Command, Expected, Observed, Refusal, Resource};
+    use crate::{Command, Expected, NodeId, Observed, Refusal, Resource};
 
     fn vms() -> Resource {
         Resource::Vms("default".into())
@@ -73,7 +73,10 @@ mod tests {
         };
         let observed =
             Box::new(Observed { phase: Phase::Running, guest_ready: true, ..Observed::nothing(1) });
-        assert_eq!(changed_by(Command::RecordReport { id: id(1), node: 1, epoch: 1, observed }), [false; 3]);
+        assert_eq!(
+            changed_by(Command::RecordReport { id: id(1), node: NodeId(1), epoch: 1, observed }),
+            [false; 3]
+        );
         assert_eq!(changed_by(network("shop")), [false; 3]);
         for command in [
             Command::StopVm { id: id(1), grace_ms: 0, if_generation: None },

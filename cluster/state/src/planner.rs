@@ -206,11 +206,11 @@ pub(crate) mod tests {
         let (mut cluster, mut planner) = (Cluster::new(24), Planner::default());
         cluster.run(create(1, "a")).unwrap();
         assert!(
-            matches!(planner.next(&cluster.state, 1, None), Some(NextPlan::Whole(plan)) if plan.vms.len() == 1)
+            matches!(planner.next(&cluster.state, NodeId(1), None), Some(NextPlan::Whole(plan)) if plan.vms.len() == 1)
         );
         cluster.run(create(2, "b")).unwrap();
         let changed = cluster.state.take_changed();
-        let Some(NextPlan::Change(change)) = planner.next(&cluster.state, 1, Some(&changed)) else {
+        let Some(NextPlan::Change(change)) = planner.next(&cluster.state, NodeId(1), Some(&changed)) else {
             panic!("no change")
         };
         assert_eq!(change.plan.vms.iter().map(|vm| vm.vm).collect::<Vec<_>>(), [id(2)]);

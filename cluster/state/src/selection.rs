@@ -61,7 +61,7 @@ mod tests {
     #[test]
     fn a_vm_is_selected_while_it_meets_the_condition() {
         let (mut cluster, mut selection) =
-            (Cluster::new(24), Selection::new(1, |vm| vm.desired == Desired::Running));
+            (Cluster::new(24), Selection::new(NodeId(1), |vm| vm.desired == Desired::Running));
         cluster.vm(create(1, "a"));
         assert_eq!(selection.update(&cluster.state, None).len(), 1);
         let mut after = |command: Command| {

@@ -14,7 +14,7 @@ fn cluster() -> Cluster {
     cluster
         .run(Command::PutKernel(Box::new(KernelRecord { stacks_mounts: true, ..kernel("default") })))
         .unwrap();
-    cluster.run(tell(2)).unwrap();
+    cluster.run(tell(NodeId(2))).unwrap();
     cluster
 }
 
@@ -38,18 +38,18 @@ fn shared(number: u128, name: &str, edit: impl FnOnce(&mut NewVolume)) -> Comman
 fn several_vms_write_to_a_shared_volume_on_a_node_with_virtiofsd() {
     let mut cluster = cluster();
     assert_eq!(cluster.run(shared(11, "data", |_| {})), Err(ShareRefusal::NoVirtiofsd(None).into()));
-    offer(&mut cluster, 2, "*", false);
+    offer(&mut cluster, NodeId(2), "*", false);
     let imported = cluster.run(shared(11, "data", |new| new.import = true));
     assert_eq!(imported, Err(ShareRefusal::Foreign("data".into()).into()));
     cluster.run(shared(11, "data", |_| {})).unwrap();
     assert!(cluster.run(create_with_volume(1, "a")).unwrap_err().to_string().contains("virtiofsd"));
-    offer(&mut cluster, 1, "*", false);
+    offer(&mut cluster, NodeId(1), "*", false);
     cluster.vm(create_with_volume(1, "a"));
     cluster.vm(create_with_volume(2, "b"));
     cluster
         .run(Command::Volume(VolumeCommand::Report {
             id: volume_id(11),
-            node: 1,
+            node: NodeId(1),
             exists: true,
             problem: None,
         }))
@@ -58,16 +58,16 @@ fn several_vms_write_to_a_shared_volume_on_a_node_with_virtiofsd() {
         .run(shared(12, "copy", |new| (new.shared, new.copy_of) = (false, Some(volume_id(11).untyped()))))
         .unwrap();
 
-    let plan = plan_for(&cluster.state, 1).unwrap();
+    let plan = plan_for(&cluster.state, NodeId(1)).unwrap();
     assert!(plan.volumes.iter().all(|volume| volume.shared) && plan.vms.iter().all(|vm| vm.mounts[0].shared));
 }
 
 #[test]
 fn a_vm_goes_to_a_node_that_offers_its_share_and_stays_there() {
     let mut cluster = cluster();
-    offer(&mut cluster, 1, "default", false);
-    offer(&mut cluster, 2, "*", true);
-    offer(&mut cluster, 3, "other", false);
+    offer(&mut cluster, NodeId(1), "default", false);
+    offer(&mut cluster, NodeId(2), "*", true);
+    offer(&mut cluster, NodeId(3), "other", false);
     let with = |read_only, node: Option<&str>| {
         let mount = ShareMount {
             share: "site".into(),
@@ -79,7 +79,10 @@ fn a_vm_goes_to_a_node_that_offers_its_share_and_stays_there() {
         Attachments { shares: vec![mount], ..Attachments::default() }
     };
     let nodes = |read_only, node| cluster.state.nodes_to_serve("default", &with(read_only, node), None);
-    assert_eq!((nodes(true, None), nodes(false, None)), (Ok(vec![1, 2]), Ok(vec![1])));
+    assert_eq!(
+        (nodes(true, None), nodes(false, None)),
+        (Ok(vec![NodeId(1), NodeId(2)]), Ok(vec![NodeId(1)]))
+    );
     assert_eq!(nodes(false, Some("n2")), Err(ShareRefusal::ReadOnly("site".into())));
     assert_eq!(nodes(true, Some("n3")), Err(ShareRefusal::Unknown("site".into())));
 
@@ -92,6 +95,6 @@ fn a_vm_goes_to_a_node_that_offers_its_share_and_stays_there() {
         assert_eq!(cluster.state.may_give_up_disk(&vm, cause), Err(Tie::Shares));
     }
     let mut restored = Attachments::default();
-    adopt(&mut restored, &plan_for(&cluster.state, 1).unwrap().vms[0].shares);
+    adopt(&mut restored, &plan_for(&cluster.state, NodeId(1)).unwrap().vms[0].shares);
     assert_eq!(restored, *vm.attachments);
 }

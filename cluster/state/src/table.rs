@@ -6,12 +6,12 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use blixard_api::{BackupId, JobId, VmId, VolumeId};
+use blixard_api::{BackupId, JobId, MoveId, VmId, VolumeId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::changes::Item;
-use crate::{RecordKey, State};
+use crate::{NodeId, RecordKey, State};
 
 /// For how many marks a table keeps memory between commands, so that usual commands allocate none.
 const MARKS_KEPT: usize = 64;
@@ -42,7 +42,9 @@ pub(crate) trait KeyPart: fmt::Display {}
 
 impl KeyPart for String {}
 impl KeyPart for u64 {}
+impl KeyPart for NodeId {}
 impl KeyPart for VmId {}
+impl KeyPart for MoveId {}
 impl KeyPart for VolumeId {}
 impl KeyPart for JobId {}
 impl KeyPart for BackupId {}

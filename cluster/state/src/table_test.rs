@@ -13,7 +13,7 @@ use crate::job::apply::tests::job;
 use crate::secret::{Sealed, SecretChange, SecretCommand};
 use crate::testing::{Cluster, blob, create_with_volume, id, image, job_id, trust};
 use crate::{
-    ApiTokenRecord, Command, ImageRecord, JobCommand, JoinTokenRecord, Key, MemberCommand, PREFIXES,
+    ApiTokenRecord, Command, ImageRecord, JobCommand, JoinTokenRecord, Key, MemberCommand, NodeId, PREFIXES,
     Proposal, RecordKey, State,
 };
 
@@ -41,10 +41,16 @@ fn filled() -> State {
         Command::SetQuota { project: "shop".into(), quota: Quota { vms: Some(1), ..Quota::default() } },
         Command::Secret(Box::new(secret)),
         crate::testing::service("default", "web", &["8080:80"]),
-        Command::Volume(crate::volume::kept::tests::change(1, 1, 2)),
+        Command::Volume(crate::volume::kept::tests::change(NodeId(1), 1, 2)),
         begin("shop", "web", serde_json::json!({ "services": [] })),
         Command::Job(JobCommand::Put(Box::new(job(|settings| settings.schedule = None)))),
-        Command::Job(JobCommand::Begin { id: job_id(100), run: 1, attempt: 1, node: 1, waits: false }),
+        Command::Job(JobCommand::Begin {
+            id: job_id(100),
+            run: 1,
+            attempt: 1,
+            node: NodeId(1),
+            waits: false,
+        }),
     ] {
         cluster.run(command).unwrap();
     }
@@ -61,7 +67,8 @@ fn filled() -> State {
     cluster.state.apply(100, &Proposal { now_ms: 1, key, by, command: create_with_volume(1, "a") }).unwrap();
     let command = Command::Job(JobCommand::Run { id: job_id(100) });
     cluster.state.apply(101, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
-    let of_address = [AddressCommand::Add(for_vm("a")), AddressCommand::Grant(ADDRESS, 1)].map(Command::from);
+    let of_address =
+        [AddressCommand::Add(for_vm("a")), AddressCommand::Grant(ADDRESS, NodeId(1))].map(Command::from);
     for command in [pool("lan", "192.0.2.50", &[])].into_iter().chain(of_address) {
         cluster.state.apply(101, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
     }
@@ -73,7 +80,8 @@ fn filled() -> State {
     ];
     // A backup needs a volume with data.
     let id = cluster.state.volume_named("default", "data").unwrap().id;
-    let report = Command::Volume(crate::VolumeCommand::Report { id, node: 1, exists: true, problem: None });
+    let report =
+        Command::Volume(crate::VolumeCommand::Report { id, node: NodeId(1), exists: true, problem: None });
     for command in std::iter::once(report).chain(of_backups.concat()) {
         cluster.state.apply(101, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
     }
@@ -138,7 +146,7 @@ fn only_the_records_that_a_command_changes_are_marked() {
     };
     let used = Command::Access(AccessCommand::Note { notes: vec![], used: [("ci".into(), 5)].into() });
     let revoke = Command::Member(Box::new(MemberCommand::DeleteApiToken { name: "ci".into() }));
-    let rename = Command::RenameNode { node: 1, name: "first".into() };
+    let rename = Command::RenameNode { node: NodeId(1), name: "first".into() };
     for (command, keys) in
         [(used, "api-token/ci"), (revoke, "api-token/ci version/api-token/ci"), (rename, "node/1")]
     {

@@ -4,14 +4,14 @@
 use blixard_agent_api::{BlobRef, Digest};
 use blixard_api::attachments::Mount;
 use blixard_api::image::ImageConfig;
-use blixard_api::{JobId, VmId, VolumeId};
+use blixard_api::{JobId, MoveId, VmId, VolumeId};
 use blixard_netd_api::Subnet;
 
 use crate::storage::{Access, Pool, StorageCommand};
 use crate::table::Unguarded;
 use crate::{
-    Answer, Authority, Capacity, Command, ImageRecord, KernelRecord, NetworkRecord, NodeChange, Outcome,
-    Proposal, State, TrustRecord, VmRecord,
+    Answer, Authority, Capacity, Command, ImageRecord, KernelRecord, NetworkRecord, NodeChange, NodeId,
+    Outcome, Proposal, State, TrustRecord, VmRecord,
 };
 
 /// A reference to content that does not exist.
@@ -83,7 +83,7 @@ pub fn init(prefix: u8) -> Command {
     Command::InitCluster {
         feature_level: crate::feature_level(),
         network,
-        node: 1,
+        node: NodeId(1),
         node_name: "one".into(),
         lease_ms: crate::LEASE_MS,
         automatic_sizes: false,
@@ -114,14 +114,14 @@ pub fn service(project: &str, name: &str, ports: &[&str]) -> Command {
 }
 
 /// The command by which a node reports enough capacity for any VM that a test creates.
-pub fn tell(node: crate::NodeId) -> Command {
+pub fn tell(node: NodeId) -> Command {
     let capacity =
         Capacity { cpus: 1 << 24, memory_mib: 1 << 40, disk_mib: 1 << 40, arch: Default::default() };
     Command::Node { node, change: NodeChange::Capacity(capacity) }
 }
 
 /// The command by which a node reports that its agent can move, pause and suspend VMs.
-pub fn mobile(node: crate::NodeId) -> Command {
+pub fn mobile(node: NodeId) -> Command {
     Command::Node { node, change: NodeChange::Mobility { has_moves: true, cpu: None } }
 }
 
@@ -131,7 +131,7 @@ pub fn pool(name: &str) -> Pool {
 }
 
 /// Adds a storage that these nodes can use.
-pub fn storage(cluster: &mut Cluster, name: &str, nodes: &[crate::NodeId]) {
+pub fn storage(cluster: &mut Cluster, name: &str, nodes: &[NodeId]) {
     cluster.run(StorageCommand::Add { name: name.into(), pool: pool(name) }.into()).unwrap();
     let revision = cluster.state.revision();
     for &node in nodes {
@@ -151,7 +151,7 @@ pub fn create(number: u128, name: &str) -> Command {
         project,
         name: name.into(),
         spec: Box::new(spec),
-        node: 1,
+        node: NodeId(1),
         waits: false,
         attachments: Box::default(),
     }
@@ -184,6 +184,11 @@ pub fn id(number: u128) -> VmId {
 /// The same as the id of a volume.
 pub fn volume_id(number: u128) -> VolumeId {
     VolumeId::from_untyped(id(number))
+}
+
+/// The same as the id of a move.
+pub fn move_id(number: u128) -> MoveId {
+    MoveId::from_untyped(id(number))
 }
 
 /// The same as the id of a job.
@@ -221,14 +226,14 @@ impl Cluster {
         cluster.run(command).unwrap();
         cluster.run(Command::PutImage(Box::new(image("img")))).unwrap();
         cluster.run(Command::PutKernel(Box::new(kernel("default")))).unwrap();
-        cluster.run(tell(1)).unwrap();
+        cluster.run(tell(NodeId(1))).unwrap();
         cluster
     }
 
     /// The same with nodes 1 to `nodes`.
     pub fn with_nodes(prefix: u8, nodes: u64) -> Self {
         let mut cluster = Self::new(prefix);
-        for id in 2..=nodes {
+        for id in (2..=nodes).map(NodeId) {
             let mut record = crate::NodeRecord::new(id, &format!("n{id}"));
             (record.plan_generation, record.lease_generation) = (1, 1);
             record.feature_level = crate::feature_level();
@@ -248,7 +253,7 @@ impl Cluster {
         }
         let model = vm();
         for number in 0..nodes * each {
-            let (name, node) = (format!("v{number}"), number % nodes + 1);
+            let (name, node) = (format!("v{number}"), NodeId(number % nodes + 1));
             let mut record = VmRecord { id: id(number.into()), name, node, nic: None, ..model.clone() };
             edit(&mut record);
             state.insert_vm(record);
@@ -258,7 +263,7 @@ impl Cluster {
     }
 
     /// Suspects a node and, if that is possible, declares it down.
-    pub fn lose(&mut self, node: crate::NodeId) -> Outcome {
+    pub fn lose(&mut self, node: NodeId) -> Outcome {
         self.run(Command::Node { node, change: NodeChange::Suspect })?;
         let suspicion = self.state.node(node).unwrap().offer.suspicion;
         let settled = self.settled;

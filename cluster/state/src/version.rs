@@ -295,7 +295,7 @@ mod tests {
     fn a_new_vm_changes_the_version_of_neither_its_node_nor_its_network() {
         let mut cluster = Cluster::new(16);
         cluster.run(create(1, "a")).unwrap();
-        for resource in [Resource::Node(1), Resource::Network("default".into())] {
+        for resource in [Resource::Node(NodeId(1)), Resource::Network("default".into())] {
             assert_eq!(cluster.state.version(&resource), 1, "{resource}");
         }
     }

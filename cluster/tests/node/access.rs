@@ -18,7 +18,7 @@ use blixard_node::auth::tls::Tls;
 use blixard_node::clock::{self, Clock};
 use blixard_node::raft::storage::Folder;
 use blixard_node::raft::{Consensus, Opening};
-use blixard_node::state::TrustRecord;
+use blixard_node::state::{NodeId, TrustRecord};
 use blixard_tests::patience::Patience;
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
@@ -102,7 +102,7 @@ pub async fn trust_of(node: &Node) -> TrustRecord {
     let storage = Folder::of_node(&node.folder.path().join("state/raft")).unwrap();
     let consensus = Consensus::open(Opening {
         storage: &storage,
-        node: 1,
+        node: NodeId(1),
         founder: false,
         others: Some([].into()),
         snapshot_after: 1000,
@@ -138,10 +138,10 @@ fn a_certificate_is_accepted_only_for_a_current_member_and_its_announced_key() {
     {
         let (key_pem, public) = new_key().unwrap();
         let certificate_pem =
-            certify_vouched(&trust, number, &public, clock::now_ms(), NODE_VALID, &[]).unwrap();
+            certify_vouched(&trust, NodeId(number), &public, clock::now_ms(), NODE_VALID, &[]).unwrap();
         let identity = Identity {
             cluster: trust.cluster.clone(),
-            node: number,
+            node: NodeId(number),
             address,
             bind: address,
             trust_version: 1,
@@ -151,7 +151,7 @@ fn a_certificate_is_accepted_only_for_a_current_member_and_its_announced_key() {
         let authorities_pem = trust.authorities_pem();
         let tls = Tls::new(Keys { identity, key_pem, certificate_pem, authorities_pem }).unwrap();
         runtime.block_on(async {
-            let mut stream = tls.connect(1, address).await.unwrap();
+            let mut stream = tls.connect(NodeId(1), address).await.unwrap();
             // If the node accepted the certificate, this read would time out.
             let mut byte = [0];
             let read = tokio::time::timeout(Duration::from_secs(5), stream.read(&mut byte));

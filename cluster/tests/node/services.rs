@@ -19,7 +19,7 @@ use blixard_node::service::authz::{Caller, Sender};
 use blixard_node::service::metrics::Metrics;
 use blixard_node::service::options::{ReadAudit, WatchChanges};
 use blixard_node::service::{Api, ClientKey, Conditions, Input, Shared};
-use blixard_node::state::Expected;
+use blixard_node::state::{Expected, NodeId};
 use blixard_node::transfer::Transfers;
 use futures::{StreamExt, TryStreamExt};
 
@@ -30,7 +30,7 @@ async fn services(folder: &Path) -> Shared {
     let (state, agent) = (folder.join("state"), folder.join("agent.sock"));
     let opening = Opening {
         storage: &Folder::make(&state.join("raft")).unwrap(),
-        node: 1,
+        node: NodeId(1),
         founder: true,
         others: None,
         snapshot_after: 50,

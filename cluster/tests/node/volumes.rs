@@ -153,7 +153,9 @@ fn a_kept_disk_can_become_the_named_volume_that_it_was() {
     );
     // The agent must not create an empty one if it has lost the data meanwhile.
     agent
-        .wait_for_plan(|plan| plan.volumes.iter().any(|volume| volume.id == id(50) && volume.exists))
+        .wait_for_plan(|plan| {
+            plan.volumes.iter().any(|volume| volume.id.untyped() == id(50) && volume.exists)
+        })
         .unwrap();
 }
 

@@ -17,6 +17,7 @@ use blixard_agent_api::{
 };
 use blixard_ipc::{Connection, IpcError, MESSAGE_BYTES_MAX};
 use blixard_util::locks::ignore_poison;
+use blixard_vmm_api::VmId;
 
 use super::{Moves, PATIENCE, Shared};
 use crate::sim_guest;
@@ -57,6 +58,16 @@ fn as_changes(answer: (Reply, Vec<OwnedFd>)) -> (Reply, Vec<OwnedFd>) {
         (Reply::Report(report), passed) => (Reply::Changes(Box::new((*report).into())), passed),
         other => other,
     }
+}
+
+fn import(shared: &Shared, id: VmId, passed: Vec<OwnedFd>) -> (Reply, Vec<OwnedFd>) {
+    let mut content = Vec::new();
+    let read = passed.into_iter().next().map(|disk| File::from(disk).read_to_end(&mut content));
+    if !matches!(read, Some(Ok(_))) {
+        return refused(ProblemKind::Invalid, "the disk cannot be read");
+    }
+    shared.change(|world| world.volumes.insert(id, content));
+    (Reply::Done, vec![])
 }
 
 fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec<OwnedFd>) {
@@ -179,15 +190,8 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             shared.change(|world| world.missed_imports -= 1);
             refused(ProblemKind::NotFound, "the plan has no such volume")
         }
-        Request::ImportVolume { id } | Request::ImportDisk { vm: id } => {
-            let mut content = Vec::new();
-            let read = passed.into_iter().next().map(|disk| File::from(disk).read_to_end(&mut content));
-            if !matches!(read, Some(Ok(_))) {
-                return refused(ProblemKind::Invalid, "the disk cannot be read");
-            }
-            shared.change(|world| world.volumes.insert(id, content));
-            plain(Reply::Done)
-        }
+        Request::ImportVolume { id } => import(shared, id.untyped(), passed),
+        Request::ImportDisk { vm } => import(shared, vm, passed),
         Request::OpenImport => refused(ProblemKind::Invalid, "the volumes of this host are not files"),
         Request::RestoreVolume { id, vm } => {
             shared.change(|world| world.restored.push((id, vm)));

@@ -111,7 +111,7 @@ impl World {
     }
 
     fn volume_report(&self, planned: &NamedVolumePlan) -> VolumeReport {
-        let is_here = self.volumes.contains_key(&planned.id);
+        let is_here = self.volumes.contains_key(&planned.id.untyped());
         VolumeReport {
             id: planned.id,
             copied_at_ms: None,
@@ -145,13 +145,13 @@ impl World {
     fn settle_volumes(&mut self) {
         for planned in self.plan.volumes.iter().filter(|planned| !planned.import) {
             let is_stuck = self.copy_problem.is_some() && planned.copy_of.is_some();
-            if !self.volumes.contains_key(&planned.id) && !is_stuck {
+            if !self.volumes.contains_key(&planned.id.untyped()) && !is_stuck {
                 let original = planned.copy_of.and_then(|of| self.volumes.get(&of));
                 let content = original.cloned().unwrap_or_default();
-                self.volumes.insert(planned.id, content);
+                self.volumes.insert(planned.id.untyped(), content);
             }
         }
-        let planned: BTreeSet<VmId> = self.plan.volumes.iter().map(|planned| planned.id).collect();
+        let planned: BTreeSet<VmId> = self.plan.volumes.iter().map(|planned| planned.id.untyped()).collect();
         self.volumes.retain(|id, _| planned.contains(id));
     }
 

@@ -1,7 +1,7 @@
 //! Types shared by agent, VMM and guest, and their checks. This crate uses no I/O, no clock and no
 //! randomness.
 //!
-//! * [`id`]: the identity of a VM
+//! * [`id`]: the identity of a VM; [`typed_id`]: those of named volumes and moves
 //! * [`config`]: the configuration of one VMM process; [`cmdline`]: the words of a kernel's command line
 //! * [`cpu`]: the CPU features that guests may use; [`snapshot`]: snapshots, forks and restored VMs
 //! * [`control`]: requests to a running VMM, its replies, and the events it sends
@@ -50,7 +50,9 @@ pub mod spare;
 pub mod stats;
 pub mod streams;
 pub mod template;
+pub mod typed_id;
 
 pub use config::VmConfig;
 pub use exit::ExitReason;
 pub use id::VmId;
+pub use typed_id::{MoveId, VolumeId};

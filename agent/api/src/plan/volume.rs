@@ -1,6 +1,6 @@
 //! The volumes of a plan, and how VMs mount them.
 
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// Smallest volume in bytes: below this an ext4 file system with a journal has no room for files.
@@ -31,7 +31,7 @@ pub struct VolumePlan {
 #[serde(deny_unknown_fields)]
 pub struct NamedVolumePlan {
     /// Identity, which no VM and no other volume has.
-    pub id: VmId,
+    pub id: VolumeId,
     /// Name for messages. It may change.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
@@ -82,7 +82,7 @@ pub struct SavedPlan {
 #[serde(deny_unknown_fields)]
 pub struct MountPlan {
     /// The volume. `HostPlan::volumes` lists it. A VM mounts it once.
-    pub volume: VmId,
+    pub volume: VolumeId,
     /// Absolute path in the guest, without `.` and `..`. A folder that does not exist is created. A new,
     /// empty volume gets content, owner and mode of the folder that the image has there.
     ///

@@ -12,7 +12,7 @@ use super::*;
 use crate::auth::secret_keys::{self, SecretKey};
 use crate::clock;
 use crate::state::testing::create;
-use crate::state::{Command, Proposal, State};
+use crate::state::{Command, NodeId, Proposal, State};
 use crate::storage::Folder;
 use crate::tests::{begin, opening};
 use crate::{Consensus, recover};
@@ -140,7 +140,7 @@ async fn a_cut_log_and_a_new_incarnation_leave_gaps_that_are_refused() {
     node.save(Bases::Never).await;
     let (lost, revision) = (node.create(2).await, node.consensus.numbers().applied);
     while node.consensus.numbers().purged <= revision {
-        let command = Command::RenameNode { node: 1, name: "other".into() };
+        let command = Command::RenameNode { node: NodeId(1), name: "other".into() };
         node.consensus
             .propose(Proposal { now_ms: 1, key: None, by: None, command })
             .await
@@ -157,7 +157,7 @@ async fn a_cut_log_and_a_new_incarnation_leave_gaps_that_are_refused() {
     node.assert_current();
 
     let recover = async |folder: &Path| {
-        recover::force_new_cluster(&folder.join("raft"), 1, false, None).await.unwrap();
+        recover::force_new_cluster(&folder.join("raft"), NodeId(1), false, None).await.unwrap();
     };
     let node = node.restart(recover).await;
     assert!(node.save(Bases::IfDue).await);

@@ -202,11 +202,11 @@ mod tests {
     const STEP_MS: u64 = 100;
 
     fn voters() -> Electorate {
-        Electorate { since: (1, 1), sets: vec![BTreeSet::from([1, 2, 3])] }
+        Electorate { since: (1, 1), sets: vec![BTreeSet::from([1, 2, 3].map(NodeId))] }
     }
 
     fn all_up(count: u64) -> BTreeMap<NodeId, Standing> {
-        (1..=count).map(|node| (node, Standing::default())).collect()
+        (1..=count).map(|node| (NodeId(node), Standing::default())).collect()
     }
 
     fn voter() -> Voter {
@@ -237,7 +237,7 @@ mod tests {
                     });
                 }
             }
-            for action in detector.tick(now, &nodes, &voters(), &all[&leader]) {
+            for action in detector.tick(now, &nodes, &voters(), &all[&NodeId(leader)]) {
                 match action {
                     Action::Probe { node, via } => {
                         assert_eq!((node, via.len()), (dead, 3.min(usize::try_from(count).unwrap() - 1)));
@@ -269,17 +269,17 @@ mod tests {
 
     #[test]
     fn a_dead_node_is_detected_as_quickly_among_500_nodes_as_among_3() {
-        let (suspected, down) = run(3, 3, None);
+        let (suspected, down) = run(3, NodeId(3), None);
         assert!(suspected <= 3_000 && down <= 5_500, "{suspected} {down}");
-        assert_eq!(run(500, 3, None), (suspected, down));
-        assert_eq!(run(500, 250, None).1, down);
+        assert_eq!(run(500, NodeId(3), None), (suspected, down));
+        assert_eq!(run(500, NodeId(250), None).1, down);
     }
 
     #[test]
     fn frequent_changes_of_leader_delay_detection_by_less_than_a_lease() {
-        let (_, down) = run(5, 5, None);
+        let (_, down) = run(5, NodeId(5), None);
         // Each new leader asks again, which costs one round of probes and questions at most.
-        let (_, changing) = run(5, 5, Some(1_500));
+        let (_, changing) = run(5, NodeId(5), Some(1_500));
         assert!(changing <= down + 700, "{down} {changing}");
     }
 
@@ -290,19 +290,19 @@ mod tests {
         let mut detector = Detector::new(Settings::default());
         let up = Some(Standing::default());
         for now in (0..20_000).step_by(100) {
-            own.heartbeat(now, 1, true, up);
-            own.heartbeat(now, 2, true, up);
+            own.heartbeat(now, NodeId(1), true, up);
+            own.heartbeat(now, NodeId(2), true, up);
             for action in detector.tick(now, &nodes, &voters(), &own) {
                 match action {
-                    Action::Probe { node: 3, .. } => detector.reached(now, 3),
+                    Action::Probe { node: NodeId(3), .. } => detector.reached(now, NodeId(3)),
                     other => panic!("{other:?}"),
                 }
             }
         }
         let down = Standing { status: NodeStatus::Down, suspicion: 5 };
-        nodes.insert(3, down);
-        own.heartbeat(20_000, 3, true, Some(down));
-        assert!(detector.tick(20_100, &nodes, &voters(), &own).contains(&Action::Clear(3)));
+        nodes.insert(NodeId(3), down);
+        own.heartbeat(20_000, NodeId(3), true, Some(down));
+        assert!(detector.tick(20_100, &nodes, &voters(), &own).contains(&Action::Clear(NodeId(3))));
     }
 
     #[test]
@@ -310,27 +310,29 @@ mod tests {
         let mut nodes = all_up(3);
         let mut own = voter();
         let mut detector = Detector::new(Settings::default());
-        detector.give_up(BTreeSet::from([3]));
-        (1..=3).for_each(|node| assert!(own.heartbeat(0, node, true, nodes.get(&node).copied())));
-        assert_eq!(detector.tick(100, &nodes, &voters(), &own), [Action::Suspect(3)]);
-        nodes.insert(3, Standing { status: NodeStatus::Suspected, suspicion: 5 });
-        own.heartbeat(200, 3, true, nodes.get(&3).copied());
+        detector.give_up(BTreeSet::from([NodeId(3)]));
+        (1..=3).for_each(|node| {
+            assert!(own.heartbeat(0, NodeId(node), true, nodes.get(&NodeId(node)).copied()))
+        });
+        assert_eq!(detector.tick(100, &nodes, &voters(), &own), [Action::Suspect(NodeId(3))]);
+        nodes.insert(NodeId(3), Standing { status: NodeStatus::Suspected, suspicion: 5 });
+        own.heartbeat(200, NodeId(3), true, nodes.get(&NodeId(3)).copied());
         let asked = detector.tick(200, &nodes, &voters(), &own);
-        assert!(matches!(asked.as_slice(), [Action::Ask { node: 3, suspicion: 5, .. }]), "{asked:?}");
-        nodes.insert(3, Standing { status: NodeStatus::Down, suspicion: 5 });
+        assert!(matches!(asked.as_slice(), [Action::Ask { node: NodeId(3), suspicion: 5, .. }]), "{asked:?}");
+        nodes.insert(NodeId(3), Standing { status: NodeStatus::Down, suspicion: 5 });
         assert_eq!(detector.tick(200, &nodes, &voters(), &own), []);
         detector.give_up(BTreeSet::new());
-        assert_eq!(detector.tick(200, &nodes, &voters(), &own), [Action::Clear(3)]);
+        assert_eq!(detector.tick(200, &nodes, &voters(), &own), [Action::Clear(NodeId(3))]);
     }
 
     #[test]
     fn a_new_leader_process_does_not_consider_nodes_alive_before_their_first_heartbeat() {
         let mut nodes = all_up(3);
-        nodes.insert(2, Standing { status: NodeStatus::Suspected, suspicion: 4 });
-        nodes.insert(3, Standing { status: NodeStatus::Down, suspicion: 5 });
+        nodes.insert(NodeId(2), Standing { status: NodeStatus::Suspected, suspicion: 4 });
+        nodes.insert(NodeId(3), Standing { status: NodeStatus::Down, suspicion: 5 });
         let actions = Detector::new(Settings::default()).tick(100, &nodes, &voters(), &voter());
-        let all = BTreeSet::from([1, 2, 3]);
-        assert_eq!(actions, [Action::Ask { node: 2, suspicion: 4, voters: all }]);
+        let all = BTreeSet::from([1, 2, 3].map(NodeId));
+        assert_eq!(actions, [Action::Ask { node: NodeId(2), suspicion: 4, voters: all }]);
     }
 
     #[test]
@@ -340,10 +342,12 @@ mod tests {
         let mut detector = Detector::new(Settings::default());
         let long = Unanswered { for_ms: 60_000, at_ms: 10_000, electorate: (1, 1) };
         let mut at = |detector: &mut Detector, suspicion: u64, answer: Unanswered| {
-            nodes.insert(3, Standing { status: NodeStatus::Suspected, suspicion });
+            nodes.insert(NodeId(3), Standing { status: NodeStatus::Suspected, suspicion });
             detector.tick(10_000, &nodes, &voters(), &own);
-            (1..=2).for_each(|voter| detector.add_answer(3, 7, voter, answer));
-            detector.tick(10_000, &nodes, &voters(), &own).contains(&Action::Down { node: 3, suspicion })
+            (1..=2).for_each(|voter| detector.add_answer(NodeId(3), 7, NodeId(voter), answer));
+            detector
+                .tick(10_000, &nodes, &voters(), &own)
+                .contains(&Action::Down { node: NodeId(3), suspicion })
         };
         assert!(!at(&mut detector, 7, Unanswered { electorate: (1, 2), ..long }), "others voted then");
         assert!(at(&mut detector, 7, long));

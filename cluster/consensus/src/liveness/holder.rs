@@ -153,53 +153,55 @@ mod tests {
 
     #[test]
     fn a_lease_starts_when_the_heartbeat_that_a_majority_answered_was_sent() {
-        let voters = Electorate { since: (1, 1), sets: vec![BTreeSet::from([1, 2, 3])] };
+        let voters = Electorate { since: (1, 1), sets: vec![BTreeSet::from([1, 2, 3].map(NodeId))] };
         let mut holder = Holder::new(settings());
         let first = holder.beat(10, &voters);
-        for reply in [yes(1, 5), yes(1, 5), yes(9, 5)] {
+        for reply in [yes(NodeId(1), 5), yes(NodeId(1), 5), yes(NodeId(9), 5)] {
             holder.reply(first, reply, &voters);
         }
         assert_eq!(holder.lease(9), None, "one voter, and a node that does not vote");
         let second = holder.beat(50, &voters);
-        holder.reply(first, yes(2, 7), &voters);
+        holder.reply(first, yes(NodeId(2), 7), &voters);
         assert_eq!(holder.lease(6), None, "this node has not applied what they had applied");
         assert_eq!(holder.lease(7), Some(Renewal { until_ms: 110, revision: 7 }));
-        holder.reply(second, yes(3, 6), &voters);
-        holder.reply(second, yes(1, 6), &voters);
+        holder.reply(second, yes(NodeId(3), 6), &voters);
+        holder.reply(second, yes(NodeId(1), 6), &voters);
         assert_eq!(holder.lease(7).map(|lease| lease.until_ms), Some(150));
     }
 
     #[test]
     fn replies_count_only_for_the_same_voters_and_a_change_needs_a_majority_of_both_sets() {
-        let old = Electorate { since: (1, 1), sets: vec![BTreeSet::from([1, 2, 3])] };
-        let both =
-            Electorate { since: (1, 4), sets: vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 4, 5])] };
+        let old = Electorate { since: (1, 1), sets: vec![BTreeSet::from([1, 2, 3].map(NodeId))] };
+        let both = Electorate {
+            since: (1, 4),
+            sets: vec![BTreeSet::from([1, 2, 3].map(NodeId)), BTreeSet::from([1, 4, 5].map(NodeId))],
+        };
         let mut holder = Holder::new(settings());
         let first = holder.beat(0, &old);
-        for voter in [2, 3] {
+        for voter in [2, 3].map(NodeId) {
             holder.reply(first, yes(voter, 0), &both);
         }
         assert_eq!(holder.lease(9), None, "they knew other voters than this node does now");
         let second = holder.beat(10, &both);
         let answer = |voter| Reply { electorate: (1, 4), ..yes(voter, 0) };
-        for voter in [2, 3, 4] {
+        for voter in [2, 3, 4].map(NodeId) {
             holder.reply(second, answer(voter), &both);
         }
         assert_eq!(holder.lease(9), None, "no majority of the new voters");
-        holder.reply(second, answer(5), &both);
+        holder.reply(second, answer(NodeId(5)), &both);
         assert_eq!(holder.lease(9).map(|lease| lease.until_ms), Some(110));
         assert!(!Electorate::default().is_majority(|_| true), "there are no voters");
     }
 
     #[test]
     fn a_node_is_connected_while_a_majority_replies_even_if_it_refuses() {
-        let voters = Electorate { since: (1, 1), sets: vec![BTreeSet::from([1, 2, 3])] };
+        let voters = Electorate { since: (1, 1), sets: vec![BTreeSet::from([1, 2, 3].map(NodeId))] };
         let mut holder = Holder::new(settings());
         let beat = holder.beat(0, &voters);
         let no = |voter| Reply { answered: false, ..yes(voter, 0) };
-        holder.reply(beat, no(1), &voters);
+        holder.reply(beat, no(NodeId(1)), &voters);
         assert!(!holder.is_connected(1));
-        holder.reply(beat, no(2), &voters);
+        holder.reply(beat, no(NodeId(2)), &voters);
         assert!(holder.is_connected(40) && !holder.is_connected(41));
         assert_eq!(holder.lease(9), None);
     }

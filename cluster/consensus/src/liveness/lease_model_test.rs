@@ -13,8 +13,8 @@ use super::detector::{Unanswered, lease_is_over};
 use super::{Electorate, Holder, Reply, Settings, Standing, Voter};
 use crate::state::{NodeId, NodeStatus};
 
-const NODE: NodeId = 9;
-const VOTERS: [NodeId; 3] = [1, 2, 3];
+const NODE: NodeId = NodeId(9);
+const VOTERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// Length of the model in ticks.
 const END: u64 = 3;
 

@@ -57,17 +57,17 @@ mod tests {
         let mut pass = |ms: u64, has_majority: bool, heard: &[NodeId]| {
             for _ in 0..ms / 500 {
                 now_ms += 500;
-                outage.look(now_ms, has_majority.then_some(now_ms), || [2, 3].into());
+                outage.look(now_ms, has_majority.then_some(now_ms), || [2, 3].map(NodeId).into());
                 outage.note_returns(now_ms, |node, _| heard.contains(&node));
             }
-            [2, 3].map(|node| outage.awaits(node))
+            [2, 3].map(|node| outage.awaits(NodeId(node)))
         };
-        assert_eq!(pass(1_000, true, &[2]), [false, true], "the process has started");
-        pass(500, true, &[3]);
-        assert_eq!(pass(10_000, true, &[2]), [false, false], "an ordinary death");
+        assert_eq!(pass(1_000, true, &[NodeId(2)]), [false, true], "the process has started");
+        pass(500, true, &[NodeId(3)]);
+        assert_eq!(pass(10_000, true, &[NodeId(2)]), [false, false], "an ordinary death");
         assert_eq!(pass(2_000, false, &[]), [false, false], "a few lost heartbeats");
         pass(2 * RETURN_MS, false, &[]);
-        assert_eq!(pass(RETURN_MS, true, &[2]), [false, true]);
-        assert_eq!(pass(500, true, &[2]), [false, false]);
+        assert_eq!(pass(RETURN_MS, true, &[NodeId(2)]), [false, true]);
+        assert_eq!(pass(500, true, &[NodeId(2)]), [false, false]);
     }
 }

@@ -92,10 +92,10 @@ mod tests {
     fn a_voter_replies_only_about_the_suspicion_that_it_has_applied() {
         let mut voter = Voter::new(0);
         voter.votes_since(0, (1, 1));
-        assert!(voter.heartbeat(10, 9, true, standing(NodeStatus::Up, 0)));
-        assert!(!voter.heartbeat(20, 9, true, standing(NodeStatus::Suspected, 7)));
-        assert!(!voter.heartbeat(20, 9, true, None), "an unknown node");
-        let asked = |status, suspicion| voter.unanswered_ms(100, 9, standing(status, suspicion), 7);
+        assert!(voter.heartbeat(10, NodeId(9), true, standing(NodeStatus::Up, 0)));
+        assert!(!voter.heartbeat(20, NodeId(9), true, standing(NodeStatus::Suspected, 7)));
+        assert!(!voter.heartbeat(20, NodeId(9), true, None), "an unknown node");
+        let asked = |status, suspicion| voter.unanswered_ms(100, NodeId(9), standing(status, suspicion), 7);
         assert_eq!(asked(NodeStatus::Suspected, 7), Some(90));
         assert_eq!(asked(NodeStatus::Up, 0), None, "it may answer at any moment");
         assert_eq!(asked(NodeStatus::Suspected, 5), None, "another suspicion");
@@ -105,20 +105,20 @@ mod tests {
     fn a_voter_restarts_its_measurement_when_the_set_of_voters_changes() {
         let mut voter = Voter::new(0);
         voter.votes_since(0, (1, 1));
-        assert_eq!(voter.unanswered_ms(900, 9, standing(NodeStatus::Down, 7), 7), Some(900));
+        assert_eq!(voter.unanswered_ms(900, NodeId(9), standing(NodeStatus::Down, 7), 7), Some(900));
         voter.votes_since(900, (1, 4));
-        assert_eq!(voter.unanswered_ms(950, 9, standing(NodeStatus::Down, 7), 7), Some(50));
+        assert_eq!(voter.unanswered_ms(950, NodeId(9), standing(NodeStatus::Down, 7), 7), Some(50));
         voter.votes_since(1000, (1, 4));
-        assert_eq!(voter.unanswered_ms(1000, 9, standing(NodeStatus::Down, 7), 7), Some(100));
+        assert_eq!(voter.unanswered_ms(1000, NodeId(9), standing(NodeStatus::Down, 7), 7), Some(100));
     }
 
     #[test]
     fn a_node_without_replies_from_a_majority_counts_as_silent() {
         let mut voter = Voter::new(0);
-        voter.heartbeat(100, 9, true, standing(NodeStatus::Up, 0));
-        voter.heartbeat(500, 9, false, standing(NodeStatus::Up, 0));
-        assert_eq!(voter.silent_ms(500, 9), 400);
-        assert!(voter.has_heard(500, 9, 400) && !voter.has_heard(500, 9, 399));
-        assert!(!voter.has_heard(1, 8, 1_000), "a new voter has received no heartbeats");
+        voter.heartbeat(100, NodeId(9), true, standing(NodeStatus::Up, 0));
+        voter.heartbeat(500, NodeId(9), false, standing(NodeStatus::Up, 0));
+        assert_eq!(voter.silent_ms(500, NodeId(9)), 400);
+        assert!(voter.has_heard(500, NodeId(9), 400) && !voter.has_heard(500, NodeId(9), 399));
+        assert!(!voter.has_heard(1, NodeId(8), 1_000), "a new voter has received no heartbeats");
     }
 }

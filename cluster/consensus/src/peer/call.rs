@@ -267,7 +267,7 @@ impl Caller {
         let same =
             |dial: &Dial| matches!(dial.peek(), Some(Ok(now)) if Arc::ptr_eq(&now.answers, &line.answers));
         if dial.as_ref().is_some_and(same) {
-            tracing::debug!(node = self.node, "another node is silent: dropping the connection to it");
+            tracing::debug!(node = self.node.0, "another node is silent: dropping the connection to it");
             *dial = None;
         }
     }
@@ -330,7 +330,7 @@ impl Line {
         tokio::spawn(async move {
             let result = tokio::select! { biased; result = write => result, result = read => result };
             if let Err(error) = result {
-                tracing::debug!(node, "the connection to another node ended: {error}");
+                tracing::debug!(node = node.0, "the connection to another node ended: {error}");
             }
             // This drops the senders, which ends all waiting questions with an error.
             ignore_poison(ended.lock()).clear();
@@ -387,7 +387,7 @@ mod tests {
         let connector = Arc::new(Slow { handshake, answers, closes, dialled: AtomicUsize::new(0) });
         let replica = Arc::new(Replica::new(State::default(), Clock::default()));
         let dialer = Dialer { replica, connector: Some(Arc::clone(&connector) as Arc<dyn Connect>) };
-        let caller = Caller::new(dialer, 2);
+        let caller = Caller::new(dialer, NodeId(2));
         caller.note_address("127.0.0.1:1");
         (caller, connector)
     }

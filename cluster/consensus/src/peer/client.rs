@@ -95,7 +95,7 @@ fn warn_of_loss(peers: &Peers, node: NodeId) {
     let state = peers.dialer.replica.state();
     let name = state.node(node).map_or("", |record| record.name.as_str());
     tracing::warn!(
-        node,
+        node = node.0,
         name,
         "a node has lost log entries that it had confirmed, and gets them again: its disk may not keep what was flushed, or its folder was \
          restored from a backup"
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn a_member_without_entries_that_it_confirmed_has_lost_data() {
-        let id = |index| LogId::new(LeaderId { term: 1, node_id: 1 }.to_committed(), index);
+        let id = |index| LogId::new(LeaderId { term: 1, node_id: NodeId(1) }.to_committed(), index);
         let has = |index| -> StreamAppendResult<Types> { Ok(Some(id(index))) };
         let lacks = |index| -> StreamAppendResult<Types> { Err(StreamAppendError::Conflict(id(index))) };
         let mut replication = Confirmed::default();

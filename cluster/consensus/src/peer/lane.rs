@@ -99,7 +99,7 @@ impl Lane {
         tokio::spawn(async move {
             let result = tokio::select! { biased; result = write => result, result = read => result };
             if let Err(error) = result {
-                tracing::debug!(node, "the connection for replication ended: {error}");
+                tracing::debug!(node = node.0, "the connection for replication ended: {error}");
             }
         });
         self.line = Some(Line { frames, answers, next: 0, awaited: 0 });
@@ -219,7 +219,7 @@ mod tests {
     async fn a_connection_that_ends_without_an_answer_is_followed_by_a_pause() {
         let replica = Arc::new(Replica::new(Cluster::new(16).state, Clock::default()));
         let dialer = Dialer { replica, connector: Some(Arc::new(Closes)) };
-        let mut lane = Lane::new(dialer, 1, "192.0.2.1:7440".into());
+        let mut lane = Lane::new(dialer, NodeId(1), "192.0.2.1:7440".into());
         for has_pause in [false, true, true] {
             let begun = Instant::now();
             let mut answers = lane.session(stream::pending()).await.unwrap();

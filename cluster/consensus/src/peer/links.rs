@@ -17,7 +17,7 @@ pub fn directory(state: &State) -> Directory {
     let relays: Vec<NodeId> = ranked.into_iter().take(RELAYS_MAX).map(|(_, node)| node).collect();
     let members = state.nodes().filter_map(|node| {
         let key = public_key_bytes(node.link_key.as_deref()?)?;
-        Some((node.id, Member { key, address: node.address, relays: relays.contains(&node.id) }))
+        Some((node.id.0, Member { key, address: node.address, relays: relays.contains(&node.id) }))
     });
     let tunnel_port = state.mesh().map(|it| if it.encrypted { it.wireguard_port } else { it.vxlan_port });
     Directory { members: members.collect(), tunnel_port }

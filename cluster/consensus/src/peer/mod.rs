@@ -251,32 +251,36 @@ mod tests {
     #[tokio::test]
     async fn a_valid_certificate_alone_does_not_authenticate_a_member() {
         let trust = begin("c", 1).unwrap();
-        let first = keys(&trust, 1, None);
+        let first = keys(&trust, NodeId(1), None);
         let mut cluster = Cluster::new(16);
         cluster.run(announce(&first)).unwrap();
         let replica = Arc::new(Replica::new(cluster.state, Clock::default()));
         let connects = async |shows: Keys| {
             let connector = Some(Arc::new(Shows(shows)) as Arc<dyn Connect>);
             let dialer = Dialer { replica: Arc::clone(&replica), connector };
-            dialer.connect(1, Some("192.0.2.1:7440")).await.map(drop).map_err(|error| error.kind())
+            dialer.connect(NodeId(1), Some("192.0.2.1:7440")).await.map(drop).map_err(|error| error.kind())
         };
-        assert_eq!(connects(keys(&trust, 1, None)).await, Err(io::ErrorKind::PermissionDenied));
-        assert_eq!(connects(keys(&trust, 1, Some(&first))).await, Ok(()), "a renewal not applied yet");
+        assert_eq!(connects(keys(&trust, NodeId(1), None)).await, Err(io::ErrorKind::PermissionDenied));
+        assert_eq!(
+            connects(keys(&trust, NodeId(1), Some(&first))).await,
+            Ok(()),
+            "a renewal not applied yet"
+        );
         assert_eq!(connects(first).await, Ok(()));
         // A voter whose record is gone, and one that the membership does not have.
-        let connector = Some(Arc::new(Shows(keys(&trust, 0, None))) as Arc<dyn Connect>);
+        let connector = Some(Arc::new(Shows(keys(&trust, NodeId(0), None))) as Arc<dyn Connect>);
         let dialer = Dialer { replica: Arc::clone(&replica), connector };
-        assert!(dialer.connect(0, Some("192.0.2.1:7440")).await.is_ok());
-        assert!(dialer.connect(0, None).await.is_err());
+        assert!(dialer.connect(NodeId(0), Some("192.0.2.1:7440")).await.is_ok());
+        assert!(dialer.connect(NodeId(0), None).await.is_err());
     }
 
     #[tokio::test]
     async fn a_removed_voter_is_reached_even_if_it_was_first_asked_before_its_address_was_known() {
         let trust = begin("c", 1).unwrap();
         let replica = Arc::new(Replica::new(Cluster::new(16).state, Clock::default()));
-        let peers = Peers::new(1, replica, Some(Arc::new(Shows(keys(&trust, 0, None)))));
+        let peers = Peers::new(NodeId(1), replica, Some(Arc::new(Shows(keys(&trust, NodeId(0), None)))));
         let has_connected = async |known| {
-            let (caller, question) = (peers.caller(0, known), call::Question::GiveUp(1));
+            let (caller, question) = (peers.caller(NodeId(0), known), call::Question::GiveUp(NodeId(1)));
             let answer = caller.ask::<()>(&question, std::time::Duration::from_millis(200)).await;
             // The server of this test answers nothing.
             answer.unwrap_err().kind() != io::ErrorKind::NotConnected

@@ -106,9 +106,11 @@ impl PeerServer {
         let stop = self.stop.clone();
         match stop.run_until_cancelled(self.answer(stream, node)).await {
             Some(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-                tracing::warn!(%from, node, "a connection of another node is closed: {error}");
+                tracing::warn!(%from, node = node.0, "a connection of another node is closed: {error}");
             }
-            Some(Err(error)) => tracing::debug!(%from, node, "a connection of another node ended: {error}"),
+            Some(Err(error)) => {
+                tracing::debug!(%from, node = node.0, "a connection of another node ended: {error}")
+            }
             Some(Ok(())) | None => {}
         }
     }
@@ -338,7 +340,7 @@ impl PeerServer {
                     match put {
                         // The other member may have gone.
                         Ok(()) => drop(answers.send(bytes).await),
-                        Err(error) => tracing::warn!(node, "cannot answer a question: {error}"),
+                        Err(error) => tracing::warn!(node = node.0, "cannot answer a question: {error}"),
                     }
                     drop(permit);
                 });

@@ -11,7 +11,7 @@ use blixard_agent_api::plan::OnLeaseEnd;
 use blixard_agent_api::{Epoch, HostPlan, Phase, VmReport};
 use blixard_node::state::NodeId;
 use blixard_node::state::moves::MoveFailure;
-use blixard_vmm_api::{ExitReason, VmId};
+use blixard_vmm_api::{ExitReason, MoveId, VmId};
 use tokio::time::Instant;
 
 use super::{Host, Table, Vm, Work};
@@ -65,14 +65,14 @@ struct Arrival {
 pub struct Moves {
     pub flaw: Option<Flaw>,
     /// Durable.
-    arrivals: BTreeMap<VmId, Arrival>,
+    arrivals: BTreeMap<MoveId, Arrival>,
     /// The outgoing moves for which a node has begun to copy.
-    described: BTreeSet<VmId>,
+    described: BTreeSet<MoveId>,
 }
 
 impl Moves {
     /// The moves of which something is marked as incoming.
-    pub fn arriving(&self) -> Vec<VmId> {
+    pub fn arriving(&self) -> Vec<MoveId> {
         self.arrivals.keys().copied().collect()
     }
 
@@ -87,11 +87,11 @@ pub fn without_incoming(plan: &HostPlan) -> Option<HostPlan> {
     plan.moves.incoming.first()?;
     let mut own = plan.clone();
     own.vms.retain(|vm| plan.moves.incoming_of(vm.vm).is_none());
-    own.volumes.retain(|volume| plan.moves.incoming_of(volume.id).is_none());
+    own.volumes.retain(|volume| plan.moves.incoming_of(volume.id.untyped()).is_none());
     Some(own)
 }
 
-fn find(moves: &[MovePlan], id: VmId) -> Result<MovePlan, Refused> {
+fn find(moves: &[MovePlan], id: MoveId) -> Result<MovePlan, Refused> {
     moves.iter().find(|group| group.id == id).cloned().ok_or(Refused::NotNow)
 }
 
@@ -116,7 +116,7 @@ impl Host {
     }
 
     /// The moves of which this host has something that is marked as incoming.
-    pub fn arriving(&self) -> Vec<VmId> {
+    pub fn arriving(&self) -> Vec<MoveId> {
         self.table().moves.arriving()
     }
 
@@ -135,7 +135,8 @@ impl Host {
     /// Lets each running guest flush a write to its disk and to its named volumes.
     pub(super) fn write(&self, table: &mut Table) {
         for (id, vm) in table.vms.iter().filter(|(_, vm)| vm.runs()) {
-            let volumes = vm.mounts.iter().filter(|mount| !mount.read_only).map(|mount| mount.volume);
+            let volumes =
+                vm.mounts.iter().filter(|mount| !mount.read_only).map(|mount| mount.volume.untyped());
             for disk in volumes.chain([*id]) {
                 self.census.writes(disk, table.written.entry(disk).or_default(), self.node);
             }
@@ -164,7 +165,7 @@ impl Host {
     ///
     /// # Errors
     /// It is too early, or an earlier run of the node has begun this move.
-    pub fn describe(&self, id: VmId) -> Result<(), Refused> {
+    pub fn describe(&self, id: MoveId) -> Result<(), Refused> {
         let mut table = self.agent()?;
         let group = find(&table.plan.moves.outgoing, id)?;
         let is_ready = |id: &VmId| {
@@ -185,7 +186,7 @@ impl Host {
     ///
     /// # Errors
     /// The plan no longer has the move.
-    pub fn read(&self, id: VmId) -> Result<Cargo, Refused> {
+    pub fn read(&self, id: MoveId) -> Result<Cargo, Refused> {
         let table = self.agent()?;
         let group = find(&table.plan.moves.outgoing, id)?;
         let vms = group.vms.iter().filter_map(|id| Some((*id, table.vms.get(id)?)));
@@ -200,7 +201,7 @@ impl Host {
     ///
     /// # Errors
     /// The plan no longer has the move, or the VM does not run.
-    pub fn seal(&self, id: VmId) -> Result<(), Refused> {
+    pub fn seal(&self, id: MoveId) -> Result<(), Refused> {
         let mut table = self.agent()?;
         let Some(live) = find(&table.plan.moves.outgoing, id)?.live else { return Ok(()) };
         let vm = table.vms.get_mut(&live).filter(|vm| vm.runs());
@@ -214,7 +215,7 @@ impl Host {
     ///
     /// # Errors
     /// The plan does not have the move yet, or something of an earlier one is still here.
-    pub fn prepare(&self, id: VmId) -> Result<(), Refused> {
+    pub fn prepare(&self, id: MoveId) -> Result<(), Refused> {
         let mut table = self.agent()?;
         let group = find(&table.plan.moves.incoming, id)?;
         let mut earlier = table.moves.arrivals.values();
@@ -237,7 +238,7 @@ impl Host {
     ///
     /// # Errors
     /// The move has ended here, or its receiver has.
-    pub fn complete(&self, id: VmId, cargo: Cargo) -> Result<(), Refused> {
+    pub fn complete(&self, id: MoveId, cargo: Cargo) -> Result<(), Refused> {
         let mut table = self.agent()?;
         let arrival = table.moves.arrivals.get_mut(&id).ok_or(Refused::ForGood("the target has nothing"))?;
         if arrival.group.live.is_some() && !arrival.has_receiver {
@@ -307,7 +308,7 @@ impl Host {
             table.kept.retain(|kept| *kept != id);
             table.vms.insert(id, vm);
         }
-        for volume in table.plan.volumes.iter().filter(|volume| group.has(volume.id)) {
+        for volume in table.plan.volumes.iter().filter(|volume| group.has(volume.id.untyped())) {
             table.volumes.receive(volume.id, volume.size_bytes);
         }
         table.written.extend(cargo.written);

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use blixard_agent_api::{HostPlan, VolumeReport};
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{VmId, VolumeId};
 use tokio::time::Instant;
 
 use crate::dice::Dice;
@@ -22,7 +22,7 @@ struct Volume {
 /// The named volumes of one host.
 #[derive(Debug, Default)]
 pub struct Volumes {
-    there: BTreeMap<VmId, Volume>,
+    there: BTreeMap<VolumeId, Volume>,
     reports: Vec<VolumeReport>,
 }
 
@@ -46,7 +46,7 @@ impl Volumes {
         &mut self,
         plan: &HostPlan,
         dice: &mut Dice,
-        uses: impl Fn(VmId) -> bool,
+        uses: impl Fn(VolumeId) -> bool,
         disk: impl Fn(VmId) -> bool,
     ) -> Changes {
         let mut changes = Changes::default();
@@ -61,19 +61,26 @@ impl Volumes {
             if wanted.exists {
                 changes.wrong = Some(format!("the volume {} {} is lost", wanted.name, wanted.id));
             }
-            if let Some(of) = wanted.copy_of.filter(|of| !disk(*of) && !self.is_complete(*of)) {
+            if let Some(of) =
+                wanted.copy_of.filter(|of| !disk(*of) && !self.is_complete(VolumeId::from_untyped(*of)))
+            {
                 changes.wrong = Some(format!("the original {of} of volume {} is not there", wanted.name));
             }
-            changes.created.push(wanted.id);
+            changes.created.push(wanted.id.untyped());
             let ready = Instant::now() + dice.millis(5..=CREATE_MS_MAX);
             self.there.insert(wanted.id, Volume { size_bytes: wanted.size_bytes, ready });
         }
-        let is_planned = |id: &VmId| plan.volumes.iter().any(|wanted| wanted.id == *id);
-        let is_deleted = |id: &VmId| !is_planned(id) && plan.removed.contains(id) && !uses(*id);
-        changes.deleted = self.there.extract_if(.., |id, _| is_deleted(id)).map(|(id, _)| id).collect();
-        let is_listed =
-            |id: &VmId| is_planned(id) || plan.removed.contains(id) || plan.moves.departed_of(*id).is_some();
-        let size = |id: &VmId, volume: &Volume| if self.is_complete(*id) { volume.size_bytes } else { 0 };
+        let is_planned = |id: &VolumeId| plan.volumes.iter().any(|wanted| wanted.id == *id);
+        let is_deleted =
+            |id: &VolumeId| !is_planned(id) && plan.removed.contains(&id.untyped()) && !uses(*id);
+        changes.deleted =
+            self.there.extract_if(.., |id, _| is_deleted(id)).map(|(id, _)| id.untyped()).collect();
+        let is_listed = |id: &VolumeId| {
+            is_planned(id)
+                || plan.removed.contains(&id.untyped())
+                || plan.moves.departed_of(id.untyped()).is_some()
+        };
+        let size = |id: &VolumeId, volume: &Volume| if self.is_complete(*id) { volume.size_bytes } else { 0 };
         let reports = self.there.iter().filter(|(id, _)| is_listed(id));
         let reports: Vec<VolumeReport> = reports
             .map(|(id, volume)| VolumeReport {
@@ -90,12 +97,12 @@ impl Volumes {
     }
 
     /// Adds a volume that a move has brought.
-    pub fn receive(&mut self, id: VmId, size_bytes: u64) {
+    pub fn receive(&mut self, id: VolumeId, size_bytes: u64) {
         self.there.insert(id, Volume { size_bytes, ready: Instant::now() });
     }
 
     /// Whether a volume is there and complete.
-    pub fn is_complete(&self, id: VmId) -> bool {
+    pub fn is_complete(&self, id: VolumeId) -> bool {
         self.there.get(&id).is_some_and(|volume| volume.ready <= Instant::now())
     }
 

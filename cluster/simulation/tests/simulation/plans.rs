@@ -8,9 +8,9 @@ use blixard_agent_api::{
 };
 use blixard_netd_api::{NetworkSpec, NicId, NicSpec, PortSpec, Protocol, Subnet};
 use blixard_simulation::plans::{MEMORY, host_name, wrong};
-use blixard_vmm_api::VmId;
 use blixard_vmm_api::config::MacAddr;
 use blixard_vmm_api::guest::Command;
+use blixard_vmm_api::{VmId, VolumeId};
 
 fn blob() -> BlobRef {
     BlobRef { digest: Digest::from_bytes([1; 32]), size_bytes: 1 }
@@ -122,7 +122,7 @@ fn partial_updates_and_changes_of_a_running_start_are_found() {
 #[test]
 fn a_network_or_a_volume_that_is_not_in_the_plan_is_found() {
     let mount = MountPlan {
-        volume: VmId::from_u128(9),
+        volume: VolumeId::from_u128(9),
         path: "/data".into(),
         read_only: false,
         private: false,

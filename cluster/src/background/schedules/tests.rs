@@ -3,9 +3,9 @@
 use serde_json::json;
 
 use super::*;
-use crate::state::VolumeCommand;
 use crate::state::schedule::{NewSchedule, ScheduleCommand};
 use crate::state::testing::{Cluster, id};
+use crate::state::{NodeId, VolumeCommand};
 
 const HOUR_MS: u64 = 3_600_000;
 /// A midnight in UTC.
@@ -19,7 +19,7 @@ fn add_volume(cluster: &mut Cluster, new: serde_json::Value) {
 fn report(cluster: &mut Cluster, except: &str) {
     let new = cluster.state.volumes_of("default", None).filter(|it| !it.exists && it.name != except);
     for id in new.map(|volume| volume.id).collect::<Vec<_>>() {
-        let report = VolumeCommand::Report { id, node: 1, exists: true, problem: None };
+        let report = VolumeCommand::Report { id, node: NodeId(1), exists: true, problem: None };
         cluster.run(Command::Volume(report)).unwrap();
     }
 }

@@ -22,7 +22,7 @@ struct Scene {
 impl Scene {
     fn new(nodes: u64) -> Self {
         let mut cluster = super::tests::cluster(nodes);
-        (1..=nodes).for_each(|node| drop(cluster.run(mobile(node)).unwrap()));
+        (1..=nodes).for_each(|node| drop(cluster.run(mobile(NodeId(node))).unwrap()));
         Self { cluster, memory: Memory::default(), now_ms: 0, old: BTreeSet::new() }
     }
 
@@ -76,7 +76,7 @@ impl Scene {
         only
     }
 
-    fn finish(&mut self, id: VmId) {
+    fn finish(&mut self, id: MoveId) {
         self.agents();
         self.run(MoveCommand::HandOver { id });
         self.run(MoveCommand::Arrived { id });
@@ -85,7 +85,7 @@ impl Scene {
     }
 
     /// Lets a move fail, and checks that no other follows at once.
-    fn fail(&mut self, id: VmId, kind: MoveFailure) {
+    fn fail(&mut self, id: MoveId, kind: MoveFailure) {
         self.run(MoveCommand::Fail { id, reason: "it broke".into(), kind });
         self.agents();
         assert_eq!(self.round(0), []);
@@ -108,7 +108,7 @@ impl Scene {
 
     /// What a drain of node 1 does with each of its VMs.
     fn plan(&self) -> Vec<Result<Way, Stay>> {
-        let (mut drain, vms) = Drain::of(&self.cluster.state, &[1].into(), BTreeSet::new());
+        let (mut drain, vms) = Drain::of(&self.cluster.state, &[1].map(NodeId).into(), BTreeSet::new());
         drain.explains = true;
         vms.into_iter().map(|vm| drain.vm(vm)).collect()
     }
@@ -123,20 +123,20 @@ fn a_drain_moves_everything_with_its_data_two_at_a_time_and_running_vms_first() 
     use MoveMethod::{Idle, Live, Restart};
     let mut scene = Scene::new(3);
     scene.old.insert(id(3));
-    scene.start(1, 1, |_| ());
-    scene.start(2, 1, |spec| spec.placement.on_node_loss = OnNodeLoss::Wait);
-    scene.start(3, 1, |_| ());
+    scene.start(1, NodeId(1), |_| ());
+    scene.start(2, NodeId(1), |spec| spec.placement.on_node_loss = OnNodeLoss::Wait);
+    scene.start(3, NodeId(1), |_| ());
     scene.run(Command::StopVm { id: id(1), grace_ms: 0, if_generation: None });
     scene.agents();
     scene.run(create_with_volume(4, "v4"));
     scene.agents();
-    scene.drain(1);
+    scene.drain(NodeId(1));
     assert_eq!(
         scene.settle(),
         [named(&[("v2", Live), ("v3", Restart)]), named(&[("v4", Live), ("v1", Idle)])]
     );
     let state = &scene.cluster.state;
-    assert_eq!((state.vm_count_on(1), state.volumes_on(1).count()), (0, 0));
+    assert_eq!((state.vm_count_on(NodeId(1)), state.volumes_on(NodeId(1)).count()), (0, 0));
     assert!(state.vms().all(|vm| vm.has_volume));
     assert_eq!([1, 2, 3, 4].map(|number| scene.vm(number).start), [1, 1, 2, 1]);
 }
@@ -148,29 +148,29 @@ fn a_drain_moves_a_volume_that_no_vm_uses() {
     scene.agents();
     scene.run(Command::DeleteVm { id: id(1), force: true, if_generation: None });
     scene.run(Command::ForgetVm { id: id(1), epoch: 1 });
-    scene.drain(1);
+    scene.drain(NodeId(1));
     assert_eq!(scene.settle(), [named(&[("data", MoveMethod::Idle)])]);
-    assert_eq!(scene.cluster.state.volumes_on(2).count(), 1);
+    assert_eq!(scene.cluster.state.volumes_on(NodeId(2)).count(), 1);
 }
 
 #[test]
 fn the_plan_of_a_drain_counts_the_room_and_the_groups_of_all_its_vms() {
     let mut scene = Scene::new(2);
-    scene.start(1, 1, |spec| {
+    scene.start(1, NodeId(1), |spec| {
         (spec.memory_mib, spec.placement.anti_affinity) = (128, vec!["db:node".parse().unwrap()])
     });
-    scene.start(2, 2, |spec| {
+    scene.start(2, NodeId(2), |spec| {
         (spec.memory_mib, spec.placement.anti_affinity) = (128, vec!["db:node".parse().unwrap()])
     });
-    scene.start(3, 2, |spec| spec.memory_mib = 256);
-    scene.start(4, 1, |spec| spec.memory_mib = 384);
-    scene.start(5, 1, |spec| spec.memory_mib = 384);
+    scene.start(3, NodeId(2), |spec| spec.memory_mib = 256);
+    scene.start(4, NodeId(1), |spec| spec.memory_mib = 384);
+    scene.start(5, NodeId(1), |spec| spec.memory_mib = 384);
     let plan = scene.plan();
     assert!(
         matches!(&plan[..], [Err(Stay::NoRoom(why)), Ok(_), Err(Stay::NoRoom(_))] if why.contains("anti-affinity")),
         "{plan:?}"
     );
-    scene.drain(1);
+    scene.drain(NodeId(1));
     assert_eq!(scene.settle(), [named(&[("v4", MoveMethod::Live)])]);
     assert!(scene.cluster.state.vms().all(|vm| vm.start == 1 && vm.upkeep.leaving.is_none()));
 }
@@ -178,31 +178,31 @@ fn the_plan_of_a_drain_counts_the_room_and_the_groups_of_all_its_vms() {
 #[test]
 fn a_drained_vm_does_not_keep_itself_out_of_its_zone() {
     let mut scene = Scene::new(2);
-    scene.start(1, 1, |spec| spec.placement.anti_affinity = vec!["web:zone".parse().unwrap()]);
-    scene.drain(1);
-    assert_eq!(scene.only_move(0).to, 2);
+    scene.start(1, NodeId(1), |spec| spec.placement.anti_affinity = vec!["web:zone".parse().unwrap()]);
+    scene.drain(NodeId(1));
+    assert_eq!(scene.only_move(0).to, NodeId(2));
 }
 
 #[test]
 fn a_drain_waits_until_its_node_and_one_target_have_heard_from_their_agents() {
     let mut scene = Scene::new(1);
     scene.cluster = super::tests::cluster(2);
-    scene.start(1, 1, |_| ());
-    scene.drain(1);
-    for node in 1..=2 {
+    scene.start(1, NodeId(1), |_| ());
+    scene.drain(NodeId(1));
+    for node in (1..=2).map(NodeId) {
         let name = scene.cluster.state.node(node).unwrap().name.clone();
         assert_eq!(scene.plan(), [Err(Stay::Unreported(name))]);
         assert_eq!(scene.round(0), []);
         scene.run(mobile(node));
     }
-    assert_eq!(scene.only_move(0).to, 2);
+    assert_eq!(scene.only_move(0).to, NodeId(2));
 }
 
 #[test]
 fn a_failed_move_is_retried_after_growing_pauses_until_the_limit_and_again_by_a_new_drain() {
     let mut scene = Scene::new(3);
-    scene.start(1, 1, |_| ());
-    scene.drain(1);
+    scene.start(1, NodeId(1), |_| ());
+    scene.drain(NodeId(1));
     let mut last = scene.only_move(0);
     for pause_ms in [5_000, 10_000, 20_000, 40_000] {
         scene.fail(last.id, MoveFailure::Other);
@@ -215,7 +215,7 @@ fn a_failed_move_is_retried_after_growing_pauses_until_the_limit_and_again_by_a_
     scene.fail(last.id, MoveFailure::Other);
     assert_eq!(scene.round(86_400_000), []);
     assert_eq!(scene.plan(), [Err(Stay::GivenUp("it broke".into()))]);
-    scene.drain(1);
+    scene.drain(NodeId(1));
     scene.only_move(0);
 }
 
@@ -229,15 +229,15 @@ fn a_vm_is_restarted_only_when_no_target_takes_it_live_or_it_does_not_converge()
         (&[NoRoom, NoRoom], None),
     ] {
         let mut scene = Scene::new(3);
-        scene.start(1, 1, |_| ());
-        scene.drain(1);
+        scene.start(1, NodeId(1), |_| ());
+        scene.drain(NodeId(1));
         for (to, kind) in (2..).zip(kinds) {
             let live = scene.only_move(5_000);
-            assert_eq!((live.group.method, live.to), (MoveMethod::Live, to), "{kinds:?}");
+            assert_eq!((live.group.method, live.to), (MoveMethod::Live, NodeId(to)), "{kinds:?}");
             scene.fail(live.id, *kind);
         }
         let last = scene.round(5_000).pop().map(|it| (it.group.method, it.to));
-        assert_eq!(last, restarts_on.map(|to| (MoveMethod::Restart, to)), "{kinds:?}");
+        assert_eq!(last, restarts_on.map(|to| (MoveMethod::Restart, NodeId(to))), "{kinds:?}");
         assert_eq!(scene.vm(1).upkeep.leaving.map(|it| it.grace_ms), restarts_on.map(|_| 7));
     }
 }
@@ -245,21 +245,21 @@ fn a_vm_is_restarted_only_when_no_target_takes_it_live_or_it_does_not_converge()
 #[test]
 fn a_vm_is_not_restarted_while_a_node_that_may_take_it_live_is_silent() {
     let mut scene = Scene::new(3);
-    scene.start(1, 1, |_| ());
-    scene.drain(1);
+    scene.start(1, NodeId(1), |_| ());
+    scene.drain(NodeId(1));
     let first = scene.only_move(0);
     scene.fail(first.id, MoveFailure::Incompatible);
-    scene.run(Command::Node { node: 3, change: NodeChange::Suspect });
+    scene.run(Command::Node { node: NodeId(3), change: NodeChange::Suspect });
     assert_eq!(scene.round(5_000), []);
-    scene.run(Command::Node { node: 3, change: NodeChange::Clear });
+    scene.run(Command::Node { node: NodeId(3), change: NodeChange::Clear });
     assert_eq!(scene.only_move(0).group.method, MoveMethod::Live);
 }
 
 #[test]
 fn a_cancelled_move_is_retried_only_after_minutes() {
     let mut scene = Scene::new(2);
-    scene.start(1, 1, |_| ());
-    scene.drain(1);
+    scene.start(1, NodeId(1), |_| ());
+    scene.drain(NodeId(1));
     let first = scene.only_move(0);
     scene.fail(first.id, MoveFailure::Cancelled);
     assert_eq!(scene.round(299_999), []);
@@ -270,18 +270,26 @@ fn a_cancelled_move_is_retried_only_after_minutes() {
 fn an_uncordon_ends_the_moves_of_the_drain_and_no_move_goes_on_to_a_drained_node() {
     let mut scene = Scene::new(3);
     scene.old.insert(id(2));
-    (1..=2).for_each(|number| scene.start(number, 1, |_| ()));
-    scene.start(3, 2, |_| ());
-    scene.run(MoveCommand::Begin(NewMove::new(id(90), "default", Subject::Vm(id(3)), 1)));
-    scene.drain(1);
+    (1..=2).for_each(|number| scene.start(number, NodeId(1), |_| ()));
+    scene.start(3, NodeId(2), |_| ());
+    scene.run(MoveCommand::Begin(NewMove::new(
+        MoveId::from_untyped(id(90)),
+        "default",
+        Subject::Vm(id(3)),
+        NodeId(1),
+    )));
+    scene.drain(NodeId(1));
     assert_eq!(scene.round(0).len(), 2);
-    assert_eq!(scene.cluster.state.move_record(id(90)).unwrap().phase, MovePhase::Failed);
-    scene.run(Command::Member(Box::new(MemberCommand::Cordon { node: 1, cordoned: false })));
+    assert_eq!(
+        scene.cluster.state.move_record(MoveId::from_untyped(id(90))).unwrap().phase,
+        MovePhase::Failed
+    );
+    scene.run(Command::Member(Box::new(MemberCommand::Cordon { node: NodeId(1), cordoned: false })));
     assert_eq!(scene.round(0), []);
     scene.agents();
     assert_eq!(
         [1, 2].map(|number| scene.vm(number)).map(|vm| (vm.node, vm.observed.phase)),
-        [(1, Phase::Running); 2]
+        [(NodeId(1), Phase::Running); 2]
     );
 }
 
@@ -291,9 +299,9 @@ fn two_replicas_of_a_service_are_not_restarted_together() {
     scene.old.extend([id(1), id(2)]);
     scene.run(crate::state::testing::service("default", "web", &["80"]));
     (1..=2).for_each(|number| {
-        scene.start(number, 1, |spec| spec.labels = [("app".into(), "web".into())].into())
+        scene.start(number, NodeId(1), |spec| spec.labels = [("app".into(), "web".into())].into())
     });
-    scene.drain(1);
+    scene.drain(NodeId(1));
     assert_eq!(scene.only_move(0).group.method, MoveMethod::Restart);
     assert!(scene.vm(1).upkeep.withdrawal.is_some() && scene.vm(2).upkeep.leaving.is_none());
     scene.only_move(100);
@@ -302,8 +310,8 @@ fn two_replicas_of_a_service_are_not_restarted_together() {
 #[test]
 fn a_drain_waits_for_a_vm_that_is_starting_but_not_for_ever() {
     let mut scene = Scene::new(2);
-    make(&mut scene.cluster, 1, 1, false, |_| ()).unwrap();
-    scene.drain(1);
+    make(&mut scene.cluster, 1, NodeId(1), false, |_| ()).unwrap();
+    scene.drain(NodeId(1));
     assert_eq!(scene.round(0), []);
     assert!(scene.plan()[0].as_ref().is_err_and(Stay::passes));
     assert_eq!(scene.only_move(300_000).group.method, MoveMethod::Restart);
@@ -313,14 +321,14 @@ fn a_drain_waits_for_a_vm_that_is_starting_but_not_for_ever() {
 fn preempting(free_mib: u32) -> Scene {
     let mut scene = Scene::new(2);
     (1..=2).for_each(|number| {
-        scene.start(number, 1, |spec| (spec.memory_mib, spec.placement.priority) = (384, 100))
+        scene.start(number, NodeId(1), |spec| (spec.memory_mib, spec.placement.priority) = (384, 100))
     });
-    scene.start(3, 2, |spec| (spec.memory_mib, spec.placement.priority) = (1024 - free_mib, 950));
+    scene.start(3, NodeId(2), |spec| (spec.memory_mib, spec.placement.priority) = (1024 - free_mib, 950));
     let important = |spec: &mut VmSpec| {
         (spec.memory_mib, spec.placement.priority) = (1024, 900);
         spec.placement.preemption.policy = PreemptionPolicy::LowerPriority;
     };
-    make(&mut scene.cluster, 9, 1, true, important).unwrap();
+    make(&mut scene.cluster, 9, NodeId(1), true, important).unwrap();
     scene
 }
 
@@ -331,12 +339,12 @@ fn victims_move_live_and_their_room_is_kept_for_the_important_vm() {
     assert_eq!(moves.len(), 2);
     scene.finish(moves[0].id);
     assert_eq!(scene.round(100).len(), 1);
-    assert!(make(&mut scene.cluster, 5, 1, false, |spec| spec.placement.priority = 899).is_err());
+    assert!(make(&mut scene.cluster, 5, NodeId(1), false, |spec| spec.placement.priority = 899).is_err());
     scene.finish(moves[1].id);
     scene.round(100);
     assert_eq!(
         [1, 2, 9].map(|number| scene.vm(number)).map(|vm| (vm.node, vm.has_node())),
-        [(2, true), (2, true), (1, true)]
+        [(NodeId(2), true), (NodeId(2), true), (NodeId(1), true)]
     );
     assert_eq!([1, 2].map(|number| scene.vm(number).start), [1, 1]);
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use blixard_api::VmId;
+use blixard_api::{MoveId, VmId};
 
 use super::{Memory, change, move_id};
 use crate::drain::room::Load;
@@ -22,7 +22,7 @@ pub(super) struct Victims {
     /// The VMs that are moving to make room, each with its node.
     moving: BTreeSet<(NodeId, VmId)>,
     /// Unfinished moves of any cause that have reached the time limit.
-    late: BTreeSet<VmId>,
+    late: BTreeSet<MoveId>,
     /// The VMs whose live move has failed recently.
     failed: BTreeSet<VmId>,
     unix_ms: u64,

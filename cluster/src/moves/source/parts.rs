@@ -186,7 +186,8 @@ fn failure(source: &Source, part: Part, error: CopyError) -> Failure {
 pub(super) fn name(source: &Source, part: Part) -> String {
     let state = source.target.consensus.replica().state();
     let (what, id) = match part.name {
-        PartName::Disk(id) | PartName::Shared(id) => ("the disk", id),
+        PartName::Disk(id) => ("the disk", id),
+        PartName::Shared(id) => ("the disk", id.untyped()),
         PartName::File { of, .. } => ("a file", of),
         PartName::Saved { .. } => return "a snapshot".into(),
     };

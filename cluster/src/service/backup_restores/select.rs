@@ -13,8 +13,8 @@ use super::contents::{Contents, named};
 use super::format::{Description, Vm};
 use super::storages::{self, has_own_disk};
 use crate::service::Failure;
-use crate::state::State;
 use crate::state::backup_restore::{RestoreItem, RestoredVm};
+use crate::state::{NodeId, State};
 
 /// Most names in a refusal.
 const NAMED_MAX: usize = 5;
@@ -181,7 +181,7 @@ pub(super) fn select(
         let starts = !request.no_start && vm_in(&contents.description, &subject).is_some_and(|vm| vm.ran);
         let (id, storage, own_volume) = (new_id(), None, None);
         let mut item =
-            RestoreItem { subject, name, id, node: 0, disk, storage, own_volume, replaces, starts };
+            RestoreItem { subject, name, id, node: NodeId(0), disk, storage, own_volume, replaces, starts };
         let described = (&item, &contents.description);
         item.storage = storages::choose(state, project, request, described, &mut selection.notes)?;
         if item.storage.is_some() && vm_in(&contents.description, &item.subject).is_some_and(has_own_disk) {

@@ -229,14 +229,20 @@ impl Operation for endpoint::AdmitNode {
             authority::certify_vouched(&trust, node.id, key, clock::now_ms(), NODE_VALID, &endorsements);
         let contacts = || directory::contacts(&api.consensus.replica().state(), api.consensus.node());
         let admission = Admission {
-            contacts: node.is_behind_nat().then(contacts).unwrap_or_default(),
-            node: node.id,
+            contacts: node
+                .is_behind_nat()
+                .then(contacts)
+                .into_iter()
+                .flatten()
+                .map(|(node, address)| (node.0, address))
+                .collect(),
+            node: node.id.0,
             cluster: trust.cluster.clone(),
             certificate_pem: certificate.map_err(|error| auth_failure(&error))?,
             authorities_pem: trust.authorities_pem(),
             trust_version: trust.version,
         };
-        tracing::info!(name = node.name, node = node.id, "a node joins");
+        tracing::info!(name = node.name, node = node.id.0, "a node joins");
         Ok(Reply::at(revision, admission))
     }
 }

@@ -219,14 +219,15 @@ mod tests {
 
     use super::*;
     use crate::state::testing::{Cluster, blob, create, id, image};
-    use crate::state::{Observed, VmUpdate};
+    use crate::state::{NodeId, Observed, VmUpdate};
 
     #[test]
     fn the_image_with_which_a_changed_vm_still_runs_is_in_use() {
         let mut cluster = Cluster::new(16);
         let vm = cluster.vm(create(1, "a"));
         let observed = Observed { phase: Phase::Running, guest_ready: true, ..Observed::nothing(1) };
-        let report = Command::RecordReport { id: id(1), node: 1, epoch: 1, observed: Box::new(observed) };
+        let report =
+            Command::RecordReport { id: id(1), node: NodeId(1), epoch: 1, observed: Box::new(observed) };
         cluster.run(report).unwrap();
         let newer = ImageRecord { blob: blob(7), ..image("newer") };
         cluster.run(Command::PutImage(Box::new(newer))).unwrap();

@@ -12,7 +12,7 @@ use crate::raft::file_names::{LOG, STATE};
 use crate::raft::storage::JOURNAL;
 use crate::resilience::BreakerState;
 use crate::service::Api;
-use crate::state::{NodeStatus, State};
+use crate::state::{NodeId, NodeStatus, State};
 use crate::telemetry::sample::from_ms;
 use crate::telemetry::text::Text;
 
@@ -80,7 +80,8 @@ fn consensus(api: &Api, text: &mut Text) {
     let here = api.consensus.node();
     let others = api.consensus.replica().state().nodes().filter(|node| node.id != here).count();
     text.single("blixard_peers", "Other nodes of the cluster", others);
-    let of_others = |(node, value): (u64, u64)| (node != here).then(|| (api.consensus.name_of(node), value));
+    let of_others =
+        |(node, value): (NodeId, u64)| (node != here).then(|| (api.consensus.name_of(node), value));
     let help = "On the leader: log entries that another node has not confirmed";
     let lags = api.consensus.lags().into_iter().filter_map(of_others);
     text.by_label("blixard_peer_replication_lag_entries", help, "peer", lags);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use blixard_api::MoveId;
 use blixard_api::endpoint;
 use blixard_api::endpoint::body::OrDryRun;
 use blixard_api::moves::{Migrate, MoveCause, MoveMethod, MoveOutline, MoveRestart, MoveView};
@@ -94,7 +95,7 @@ async fn begin(
             grace_ms: wanted.grace_ms,
             verify: wanted.verify,
             cause: if wanted.rebalances { MoveCause::Rebalance } else { MoveCause::User },
-            ..NewMove::new(wanted.id, &cx.project, subject, to)
+            ..NewMove::new(MoveId::from_untyped(wanted.id), &cx.project, subject, to)
         };
         {
             let state = api.consensus.replica().state();
@@ -128,7 +129,8 @@ fn earlier<'a>(
             && (known.verify || !wanted.verify)
             && !(is_live && wanted.restart == MoveRestart::Always)
     };
-    let repeated = state.move_record(wanted.id).filter(|known| known.subject == subject);
+    let repeated =
+        state.move_record(MoveId::from_untyped(wanted.id)).filter(|known| known.subject == subject);
     repeated.or_else(|| state.moving(subject.id())).filter(fits)
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_api::moves::{Migration, MoveCause, MoveFailure, MoveOutline, MoveSubject, MoveView};
-use blixard_api::{Page, VmId, endpoint};
+use blixard_api::{MoveId, Page, VmId, endpoint};
 use blixard_policy::Action;
 
 use super::authz::Grant;
@@ -35,7 +35,7 @@ pub(crate) fn view(state: &State, record: &MoveRecord) -> MoveView {
         outline(state, &record.group, record.to);
     let (failure, reason) = record.failure.clone().unzip();
     MoveView {
-        id: record.id,
+        id: record.id.untyped(),
         project: record.project.clone(),
         subject: match record.subject {
             Subject::Vm(_) => MoveSubject::Vm,
@@ -64,7 +64,7 @@ pub(crate) fn view(state: &State, record: &MoveRecord) -> MoveView {
 pub(super) fn migration(state: &State, vm: VmId) -> Option<Migration> {
     let record = state.moving(vm)?;
     let (method, phase) = (record.group.method, record.phase);
-    Some(Migration { id: record.id, to: state.node_name(record.to), method, phase })
+    Some(Migration { id: record.id.untyped(), to: state.node_name(record.to), method, phase })
 }
 
 /// A VM or volume of a group, with its name, its labels, and the actions that read and move it.
@@ -114,7 +114,9 @@ fn unknown(id: &str) -> Failure {
 fn find(state: &State, project: &str, id: &str) -> Result<Arc<MoveRecord>, Failure> {
     let found = match id.to_ascii_uppercase().parse() {
         Ok(whole) => state.move_record(whole).filter(|record| record.project == project),
-        Err(_) => by_suffix(id, state.moves().filter(|it| it.project == project).map(|it| (it.id, it)))?,
+        Err(_) => {
+            by_suffix(id, state.moves().filter(|it| it.project == project).map(|it| (it.id.untyped(), it)))?
+        }
     };
     found.cloned().ok_or_else(|| unknown(id))
 }
@@ -144,7 +146,7 @@ impl Operation for endpoint::ListMoves {
         cx.api.at_least(listing.freshness).await?;
         let next = |Listing { limit, after, .. }: &Listing| {
             let state = cx.api.consensus.replica().state();
-            let is_later = |id: VmId| after.as_ref().is_none_or(|after| id.to_string() > *after);
+            let is_later = |id: MoveId| after.as_ref().is_none_or(|after| id.to_string() > *after);
             let own = state.moves().filter(|it| it.project == cx.project && is_later(it.id));
             items::page(own.map(|it| Listed::of(&state, it)), *limit, state.revision(), |it: &Listed| &it.id)
         };
@@ -177,7 +179,7 @@ impl Operation for endpoint::CancelMove {
             cx.caller.need(Action::NodeDrain)?;
         }
         let (id, kind, reason) = (before.id, MoveFailure::Cancelled, "a user has cancelled it".to_owned());
-        let command = Command::Move(MoveCommand::Fail { id, reason, kind });
+        let command = Command::Move(MoveCommand::Fail { id: MoveId::from_untyped(id), reason, kind });
         let (revision, _) = cx.api.propose(cx.key(&[])?, command).await?;
         let state = cx.api.consensus.replica().state();
         let now = view(&state, &*find(&state, &cx.project, &id.to_string())?);

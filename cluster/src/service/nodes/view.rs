@@ -44,7 +44,7 @@ impl Roles {
     pub(in crate::service) fn with_paths(self, local: &Local) -> Self {
         let shown = |path| if path == Path::Direct { NodePath::Direct } else { NodePath::Relayed };
         let paths = local.link_report().unwrap_or_default().paths;
-        Self { paths: paths.into_iter().map(|(node, path)| (node, shown(path))).collect(), ..self }
+        Self { paths: paths.into_iter().map(|(node, path)| (NodeId(node), shown(path))).collect(), ..self }
     }
 
     /// The views of all nodes.
@@ -58,7 +58,7 @@ impl Roles {
         let seen = state.view().node(node.id);
         NodeView {
             name: node.name.clone(),
-            id: node.id,
+            id: node.id.0,
             // A node may hear of a leader's removal before it hears of the next leader.
             role: if !self.voters.contains(&node.id) {
                 NodeRole::Learner
@@ -122,11 +122,11 @@ mod tests {
     fn a_list_of_thousands_of_nodes_with_vms_takes_time_in_proportion_to_their_number() {
         let capacity = Capacity { cpus: 8, memory_mib: 8192, disk_mib: 100_000, arch: Default::default() };
         let build = |nodes: u64| {
-            let heard = (1..=nodes).map(|node| (node, node)).collect();
+            let heard = (1..=nodes).map(|node| (NodeId(node), node)).collect();
             let roles = Roles {
-                leader: Some(1),
+                leader: Some(NodeId(1)),
                 cut_off: None,
-                voters: [1, 2, 3].into(),
+                voters: [1, 2, 3].map(NodeId).into(),
                 heard,
                 now_ms: 0,
                 paths: BTreeMap::new(),

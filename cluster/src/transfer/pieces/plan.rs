@@ -169,32 +169,32 @@ mod tests {
     fn the_rarest_piece_comes_first_and_only_a_late_one_is_asked_for_twice() {
         let (mut plan, now) = (Plan::new(4, &[3]), Instant::now());
         for (node, pieces) in [(1, [0, 1, 2, 3].as_slice()), (2, &[0, 2])] {
-            plan.join(node, true, true);
-            plan.offered(node, node == 1, pieces);
+            plan.join(NodeId(node), true, true);
+            plan.offered(NodeId(node), node == 1, pieces);
         }
-        assert_eq!(plan.claim(1, now, 7), Some(1));
-        assert_eq!((all(&mut plan, 2, now), all(&mut plan, 1, now)), (vec![0, 2], vec![]));
+        assert_eq!(plan.claim(NodeId(1), now, 7), Some(1));
+        assert_eq!((all(&mut plan, NodeId(2), now), all(&mut plan, NodeId(1), now)), (vec![0, 2], vec![]));
         plan.discard(3);
-        assert_eq!(all(&mut plan, 1, now), [3]);
+        assert_eq!(all(&mut plan, NodeId(1), now), [3]);
         assert!(plan.verify(0) && !plan.verify(0));
-        assert_eq!(all(&mut plan, 1, now + LATE), [2]);
-        plan.leave(1);
-        plan.offered(2, false, &[1]);
-        assert_eq!(all(&mut plan, 2, now), [1]);
+        assert_eq!(all(&mut plan, NodeId(1), now + LATE), [2]);
+        plan.leave(NodeId(1));
+        plan.offered(NodeId(2), false, &[1]);
+        assert_eq!(all(&mut plan, NodeId(2), now), [1]);
     }
 
     #[test]
     fn another_zone_sends_only_what_this_zone_lacks_or_sends_too_slowly() {
         let (mut plan, now) = (Plan::new(4, &[]), Instant::now());
-        plan.join(1, false, true);
-        plan.join(2, true, true);
-        plan.offered(1, true, &[0, 1, 2, 3]);
-        assert!(all(&mut plan, 1, now).is_empty(), "the near member has not answered yet");
-        plan.offered(2, false, &[0, 1]);
-        assert_eq!(all(&mut plan, 1, now), [2, 3]);
+        plan.join(NodeId(1), false, true);
+        plan.join(NodeId(2), true, true);
+        plan.offered(NodeId(1), true, &[0, 1, 2, 3]);
+        assert!(all(&mut plan, NodeId(1), now).is_empty(), "the near member has not answered yet");
+        plan.offered(NodeId(2), false, &[0, 1]);
+        assert_eq!(all(&mut plan, NodeId(1), now), [2, 3]);
         assert!(plan.verify(2) && plan.verify(3));
-        let slow = plan.claim(2, now, 0).unwrap();
-        assert!(all(&mut plan, 1, now + LATE).is_empty());
-        assert_eq!(plan.claim(1, now + SLOW, 0), Some(1 - slow));
+        let slow = plan.claim(NodeId(2), now, 0).unwrap();
+        assert!(all(&mut plan, NodeId(1), now + LATE).is_empty());
+        assert_eq!(plan.claim(NodeId(1), now + SLOW, 0), Some(1 - slow));
     }
 }

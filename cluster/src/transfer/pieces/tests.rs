@@ -153,7 +153,8 @@ impl Node {
             is_likely: true,
             is_doubtful: false,
         };
-        let connect = |node| std::future::ready(from[usize::try_from(node).unwrap()].connect()).boxed();
+        let connect =
+            |node: NodeId| std::future::ready(from[usize::try_from(node.0).unwrap()].connect()).boxed();
         let (breakers, progress) = (&Breakers::default(), &watch::Sender::new(Default::default()));
         let fetch = Fetch {
             blob,
@@ -164,7 +165,7 @@ impl Node {
             pace: &Default::default(),
             progress,
         };
-        fetch.run((0..).zip(from).map(member).collect()).await
+        fetch.run((0..).map(NodeId).zip(from).map(member).collect()).await
     }
 
     /// Returns how many pieces each member has sent.
@@ -175,7 +176,7 @@ impl Node {
         };
         let kept = crate::images::blobs::hashed(self.blobs.open_own(blob.digest).unwrap(), |_| Ok(()));
         assert_eq!((kept.unwrap(), self.partial_files()), (blob.digest, 0));
-        (0..).zip(from).map(|(node, _)| sent.get(&node).copied().unwrap_or(0)).collect()
+        (0..).zip(from).map(|(node, _)| sent.get(&NodeId(node)).copied().unwrap_or(0)).collect()
     }
 
     async fn failure(&self, blob: BlobRef, from: &[&Self]) -> String {
@@ -293,7 +294,7 @@ async fn older_members_are_named_for_a_whole_copy_and_get_the_request_that_they_
     let (older, node) = (Node { is_older: true, ..Node::with(blob, &bytes) }, Node::empty());
     let lacking = Node { is_older: true, ..Node::empty() };
     let outcome = node.try_fetch(blob, &[&lacking, &older]).await.unwrap();
-    assert!(matches!(&outcome, Outcome::Older(nodes) if *nodes == [1].into()), "{outcome:?}");
+    assert!(matches!(&outcome, Outcome::Older(nodes) if *nodes == [1].map(NodeId).into()), "{outcome:?}");
     assert_eq!(node.failure(blob, &[&lacking, &Node::empty()]).await, "no other node has it");
     assert_eq!(node.partial_files(), 0);
     assert_eq!(node.fetch(blob, &[&older, &Node::with(blob, &bytes)]).await, [0, PIECES]);

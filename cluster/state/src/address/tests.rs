@@ -48,7 +48,7 @@ fn take(cluster: &mut Cluster, mut steps: Vec<Step>, waited: Delay) -> bool {
 }
 
 /// Does the leader's work, and returns the node whose routing has the address, or 0.
-fn lead(cluster: &mut Cluster, waited: Delay) -> NodeId {
+fn lead(cluster: &mut Cluster, waited: Delay) -> u64 {
     let ends = (0..9).any(|_| {
         let steps = cluster.state.address_steps(cluster.now_ms);
         !take(cluster, steps, waited)
@@ -56,9 +56,9 @@ fn lead(cluster: &mut Cluster, waited: Delay) -> NodeId {
     let has = |node: &NodeId| {
         Routing::of(&cluster.state, *node).entries().any(|it| matches!(it, Entry::Address(_)))
     };
-    let nodes: Vec<NodeId> = (1..=3).filter(has).collect();
+    let nodes: Vec<NodeId> = (1..=3).map(NodeId).filter(has).collect();
     assert!(ends && nodes.len() <= 1);
-    nodes.first().copied().unwrap_or(0)
+    nodes.first().map_or(0, |node| node.0)
 }
 
 fn status(present: &[IpAddr]) -> RoutingStatus {
@@ -67,14 +67,14 @@ fn status(present: &[IpAddr]) -> RoutingStatus {
 }
 
 /// Lets a node report this status of the present routing, and then the leader work.
-fn hear(cluster: &mut Cluster, node: NodeId, status: &RoutingStatus) -> NodeId {
+fn hear(cluster: &mut Cluster, node: NodeId, status: &RoutingStatus) -> u64 {
     let steps = cluster.state.address_reports(node, Some((cluster.state.revision(), status)));
     take(cluster, steps, Delay::None);
     lead(cluster, Delay::None)
 }
 
 /// A cluster whose first node holds the address of a service.
-fn serving(nodes: NodeId) -> Cluster {
+fn serving(nodes: u64) -> Cluster {
     let mut cluster = meshed(nodes);
     run(&mut cluster, [pool("lan", "192.0.2.50", &[]), service("default", "web", &[])]);
     add(&mut cluster, for_service());
@@ -83,15 +83,15 @@ fn serving(nodes: NodeId) -> Cluster {
 }
 
 fn on_first(change: NodeChange) -> Command {
-    Command::Node { node: 1, change }
+    Command::Node { node: NodeId(1), change }
 }
 
 #[test]
 fn a_host_behind_nat_takes_no_address_of_a_service() {
     let mut cluster = meshed(2);
-    run(&mut cluster, [member(MemberCommand::Announce { node: 1, facts: behind_nat(1) })]);
-    report(&mut cluster, 1, Ok(1));
-    assert!(cluster.state.is_in_mesh(1));
+    run(&mut cluster, [member(MemberCommand::Announce { node: NodeId(1), facts: behind_nat(NodeId(1)) })]);
+    report(&mut cluster, NodeId(1), Ok(1));
+    assert!(cluster.state.is_in_mesh(NodeId(1)));
     run(&mut cluster, [pool("lan", "192.0.2.50", &[]), service("default", "web", &[])]);
     add(&mut cluster, for_service());
     assert_eq!(lead(&mut cluster, Delay::None), 2);
@@ -169,11 +169,14 @@ fn a_drained_node_must_confirm_the_routing_without_the_address_or_wait_for_its_l
         let mut cluster = serving(3);
         let before = cluster.state.revision();
         run(&mut cluster, [on_first(NodeChange::Drain { grace_ms: 1 })]);
-        assert_eq!([lead(&mut cluster, Delay::Lease), hear(&mut cluster, 1, &status(&[ADDRESS]))], [0, 0]);
-        let outdated = cluster.state.address_reports(1, Some((before, &status(&[]))));
+        assert_eq!(
+            [lead(&mut cluster, Delay::Lease), hear(&mut cluster, NodeId(1), &status(&[ADDRESS]))],
+            [0, 0]
+        );
+        let outdated = cluster.state.address_reports(NodeId(1), Some((before, &status(&[]))));
         assert!(!take(&mut cluster, outdated.clone(), Delay::None));
         if confirms {
-            assert_eq!(hear(&mut cluster, 1, &status(&[])), 2);
+            assert_eq!(hear(&mut cluster, NodeId(1), &status(&[])), 2);
         }
         // After a confirmation this comes late, and must not concern the next holder.
         take(&mut cluster, outdated, Delay::Lease);
@@ -186,10 +189,10 @@ fn the_next_node_waits_until_the_lease_of_a_silent_or_removed_one_has_ended() {
     let mut cluster = serving(3);
     run(&mut cluster, [on_first(NodeChange::Suspect)]);
     assert_eq!(lead(&mut cluster, Delay::Lease), 1);
-    cluster.lose(1).unwrap();
+    cluster.lose(NodeId(1)).unwrap();
     assert_eq!(lead(&mut cluster, Delay::None), 2);
-    assert!(Routing::of(&cluster.state, 2).entries().any(|entry| matches!(entry, Entry::Service(_))));
-    for forced in [on_first(NodeChange::ForceDown), member(MemberCommand::Remove { node: 1 })] {
+    assert!(Routing::of(&cluster.state, NodeId(2)).entries().any(|entry| matches!(entry, Entry::Service(_))));
+    for forced in [on_first(NodeChange::ForceDown), member(MemberCommand::Remove { node: NodeId(1) })] {
         let mut cluster = serving(3);
         run(&mut cluster, [forced]);
         assert_eq!([Delay::None, Delay::Lease].map(|waited| lead(&mut cluster, waited)), [0, 2]);
@@ -200,13 +203,13 @@ fn the_next_node_waits_until_the_lease_of_a_silent_or_removed_one_has_ended() {
 fn the_address_of_a_single_node_moves_only_once_it_has_a_lifetime() {
     for (nodes, expires, next) in [(1, false, 0), (1, true, 2), (2, false, 0), (2, true, 3)] {
         let mut cluster = serving(nodes);
-        run(&mut cluster, (2..=nodes).map(|node| member(MemberCommand::Remove { node })));
+        run(&mut cluster, (2..=nodes).map(|node| member(MemberCommand::Remove { node: NodeId(node) })));
         let joined = join(&mut cluster);
         report(&mut cluster, joined, Ok(1));
         if expires {
-            hear(&mut cluster, 1, &status(&[ADDRESS]));
+            hear(&mut cluster, NodeId(1), &status(&[ADDRESS]));
         }
-        cluster.lose(1).unwrap();
+        cluster.lose(NodeId(1)).unwrap();
         assert_eq!(lead(&mut cluster, Delay::Lease), next);
     }
 }
@@ -216,17 +219,17 @@ fn a_restored_cluster_waits_for_hosts_that_have_got_the_address_since() {
     let mut cluster = serving(3);
     let backup = cluster.state.clone();
     cluster.restore(&backup);
-    assert_eq!([hear(&mut cluster, 1, &status(&[])), lead(&mut cluster, Delay::Lease)], [0, 1]);
+    assert_eq!([hear(&mut cluster, NodeId(1), &status(&[])), lead(&mut cluster, Delay::Lease)], [0, 1]);
 }
 
 #[test]
 fn a_service_tries_each_node_once_and_then_shows_the_problem() {
     let mut cluster = serving(2);
     let failed = RoutingStatus { problems: vec![(Key::Address(ADDRESS), "other LAN".into())], ..status(&[]) };
-    assert_eq!([1, 1, 2, 2].map(|node| hear(&mut cluster, node, &failed)), [0, 2, 2, 2]);
+    assert_eq!([1, 1, 2, 2].map(|node| hear(&mut cluster, NodeId(node), &failed)), [0, 2, 2, 2]);
     let view = cluster.state.address_view(cluster.state.address_in("default", ADDRESS).unwrap());
     assert_eq!(format!("{:?} {}", view.state, view.reason.unwrap()), "Failed other LAN");
-    assert_eq!([lead(&mut cluster, Delay::Retry), hear(&mut cluster, 2, &status(&[]))], [0, 1]);
+    assert_eq!([lead(&mut cluster, Delay::Retry), hear(&mut cluster, NodeId(2), &status(&[]))], [0, 1]);
 }
 
 #[test]
@@ -234,15 +237,15 @@ fn an_address_waits_for_its_holder_after_a_release_and_after_the_replacement_of_
     let mut cluster = serving(2);
     let mut second = create(1, "a");
     if let Command::CreateVm { node, .. } = &mut second {
-        *node = 2;
+        *node = NodeId(2);
     }
     let gone = [AddressCommand::Release("default".into(), ADDRESS), AddressCommand::DeletePool("lan".into())];
     run(&mut cluster, gone.map(Command::from));
     run(&mut cluster, [second, pool("new", "192.0.2.50", &[])]);
     add(&mut cluster, for_vm("a"));
-    run(&mut cluster, [AddressCommand::Grant(ADDRESS, 2).into()]);
-    assert_eq!([lead(&mut cluster, Delay::Lease), hear(&mut cluster, 1, &status(&[]))], [0, 2]);
+    run(&mut cluster, [AddressCommand::Grant(ADDRESS, NodeId(2)).into()]);
+    assert_eq!([lead(&mut cluster, Delay::Lease), hear(&mut cluster, NodeId(1), &status(&[]))], [0, 2]);
     let remove = Command::DeleteVm { id: id(1), force: true, if_generation: None };
     run(&mut cluster, [remove, Command::ForgetVm { id: id(1), epoch: 1 }, create(2, "a")]);
-    assert_eq!([lead(&mut cluster, Delay::Lease), hear(&mut cluster, 2, &status(&[]))], [0, 1]);
+    assert_eq!([lead(&mut cluster, Delay::Lease), hear(&mut cluster, NodeId(2), &status(&[]))], [0, 1]);
 }

@@ -52,13 +52,15 @@ fn cluster() -> (Cluster, VmId) {
         Command::Volume(VolumeCommand::Create(Box::new(new)))
     };
     let commands = [create_with_volume(1, "a"), create(2, "b"), target("nas", "/nas", false)];
-    for command in commands.into_iter().chain([volume(30, "spare", Some(1)), volume(31, "empty", None)]) {
+    for command in
+        commands.into_iter().chain([volume(30, "spare", Some(NodeId(1))), volume(31, "empty", None)])
+    {
         cluster.run(command).unwrap();
     }
     let data = cluster.state.volume_named("default", "data").unwrap().id;
     for id in [data, volume_id(30)] {
         cluster
-            .run(Command::Volume(VolumeCommand::Report { id, node: 1, exists: true, problem: None }))
+            .run(Command::Volume(VolumeCommand::Report { id, node: NodeId(1), exists: true, problem: None }))
             .unwrap();
     }
     (cluster, data.untyped())
@@ -189,7 +191,7 @@ fn a_target_keeps_its_place_and_its_key_and_stays_while_a_backup_runs() {
 /// Three nodes with the storage `ceph`, a target, and the stopped VM `a` with its disk and `data` there.
 pub(crate) fn stored() -> Cluster {
     let mut cluster = Cluster::with_nodes(16, 3);
-    crate::testing::storage(&mut cluster, "ceph", &[1, 2, 3]);
+    crate::testing::storage(&mut cluster, "ceph", &[NodeId(1), NodeId(2), NodeId(3)]);
     let mut vm = create_with_volume(1, "a");
     if let Command::CreateVm { spec, .. } = &mut vm {
         spec.storage = Some("ceph".into());
@@ -200,7 +202,7 @@ pub(crate) fn stored() -> Cluster {
         target("nas", "/nas", false),
         vm,
         stop,
-        Command::RecordReport { id: id(1), node: 1, epoch: 1, observed },
+        Command::RecordReport { id: id(1), node: NodeId(1), epoch: 1, observed },
     ] {
         cluster.run(command).unwrap();
     }
@@ -226,9 +228,11 @@ fn a_part_follows_its_disks_on_a_storage_and_brings_them_together() {
             BTreeSet::from_iter(cluster.state.volumes.values().map(|it| it.node.unwrap()))
         };
         let drain = |cluster: &mut Cluster| {
-            cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 1 } }).unwrap();
-            cluster.run(StorageCommand::HandOver { node: 1 }.into()).unwrap();
-            assert_eq!(nodes(cluster), [2, 3].into());
+            cluster
+                .run(Command::Node { node: NodeId(1), change: NodeChange::Drain { grace_ms: 1 } })
+                .unwrap();
+            cluster.run(StorageCommand::HandOver { node: NodeId(1) }.into()).unwrap();
+            assert_eq!(nodes(cluster), [2, 3].map(NodeId).into());
         };
         if drains_first {
             drain(&mut cluster);
@@ -241,7 +245,7 @@ fn a_part_follows_its_disks_on_a_storage_and_brings_them_together() {
         }
         let [part] = cluster.state.backup(FIRST).unwrap().parts.as_slice() else { panic!() };
         assert_eq!(Vec::from_iter(part.disks.iter().map(PartDisk::name)), ["vm", "volume-data"]);
-        assert!(part.is_open() && nodes(&cluster) == [part.node].into() && part.node != 1);
+        assert!(part.is_open() && nodes(&cluster) == [part.node].into() && part.node != NodeId(1));
         assert_eq!(cluster.state.storage_upkeep(), [], "the leader leaves them there");
     }
 }

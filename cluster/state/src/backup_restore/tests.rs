@@ -18,7 +18,7 @@ fn item(subject: &str, number: u128, replaces: Option<VmId>) -> RestoreItem {
         subject,
         name,
         id: id(number),
-        node: 1,
+        node: NodeId(1),
         disk,
         storage: None,
         own_volume: None,
@@ -59,12 +59,12 @@ pub(crate) fn filling() -> Vec<Command> {
 }
 
 fn exists(id: VolumeId) -> Command {
-    Command::Volume(VolumeCommand::Report { id, node: 1, exists: true, problem: None })
+    Command::Volume(VolumeCommand::Report { id, node: NodeId(1), exists: true, problem: None })
 }
 
 fn report(phase: Phase) -> Command {
     let observed = Box::new(Observed { phase, guest_ready: true, ..Observed::nothing(1) });
-    Command::RecordReport { id: id(1), node: 1, epoch: 1, observed }
+    Command::RecordReport { id: id(1), node: NodeId(1), epoch: 1, observed }
 }
 
 /// The running VM `a` with the volume `data`, and a restore that has staged both to replace them.
@@ -135,7 +135,7 @@ fn the_swap_waits_for_all_data_and_a_stopped_vm_and_keeps_the_old_disks() {
     assert_eq!((vm.id, vm.has_volume, &vm.nic, state.vm_count()), (id(VM), true, &address, 1));
     assert_eq!((data.id.untyped(), data.grows, data.labels.len()), (id(VOLUME), true, 1));
     assert_eq!(BTreeSet::from_iter(state.kept_disks().map(|kept| kept.name.as_str())), ["a", "data"].into());
-    assert!(crate::plan::plan_for(state, 1).unwrap().removed.is_empty());
+    assert!(crate::plan::plan_for(state, NodeId(1)).unwrap().removed.is_empty());
     let records = state.keys().into_iter().map(|key| (key.to_string(), state.record(&key).unwrap().unwrap()));
     assert!(State::from_records(state.revision(), records).unwrap() == *state, "an index is wrong");
 
@@ -201,7 +201,7 @@ fn disks_on_a_storage_get_new_images_and_the_replaced_ones_become_snapshots() {
         let snapshots = state.volumes_of("default", None).filter(|it| it.snapshot);
         let found = snapshots.map(|it| (it.name.split('-').next().unwrap(), it.copy_of.as_ref().unwrap().id));
         assert_eq!(Vec::from_iter(found), [("a@replaced", id(VM)), ("data@replaced", id(VOLUME))]);
-        assert!(crate::plan::plan_for(state, 1).unwrap().removed.is_empty());
+        assert!(crate::plan::plan_for(state, NodeId(1)).unwrap().removed.is_empty());
     }
 }
 
@@ -243,7 +243,7 @@ fn nothing_can_use_what_is_staged_and_a_cancellation_deletes_only_that() {
     for _ in 0..2 {
         cluster.run(RestoreChange::Cancel.of(&record)).unwrap();
     }
-    assert_eq!(crate::plan::plan_for(&cluster.state, 1).unwrap().removed, [id(VM), id(VOLUME)]);
+    assert_eq!(crate::plan::plan_for(&cluster.state, NodeId(1)).unwrap().removed, [id(VM), id(VOLUME)]);
     assert_eq!(cluster.state.vm(id(1)).unwrap().desired, Desired::Running);
 }
 

@@ -146,7 +146,7 @@ mod tests {
     use blixard_agent_api::BlobRef;
 
     use crate::testing::{Cluster, blob, create, image, kernel};
-    use crate::{Command, ImageRecord, KernelRecord, Refusal};
+    use crate::{Command, ImageRecord, KernelRecord, NodeId, Refusal};
 
     fn delete(name: &str) -> Command {
         Command::DeleteImage { name: name.into() }
@@ -179,7 +179,7 @@ mod tests {
         cluster.run(put(Some(blob(9)))).unwrap();
         assert_eq!(cluster.vm(create(3, "c")).pins.module_image, Some(blob(9)));
         cluster.run(put(None)).unwrap();
-        assert!(cluster.state.needed_on(1).here.contains(&blob(9).digest));
+        assert!(cluster.state.needed_on(NodeId(1)).here.contains(&blob(9).digest));
     }
 
     #[test]
@@ -190,7 +190,7 @@ mod tests {
         let without = crate::vm::plan_size::vm_plan_bytes(&cluster.vm(create(1, "a")));
         cluster.run(put).unwrap();
         assert_eq!(crate::vm::plan_size::vm_plan_bytes(&cluster.vm(create(2, "b"))), without + 8);
-        let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
+        let plan = crate::plan::plan_for(&cluster.state, NodeId(1)).unwrap();
         assert_eq!([plan.vms[0].cmdline.as_str(), plan.vms[1].cmdline.as_str()], ["", "audit=1"]);
     }
 

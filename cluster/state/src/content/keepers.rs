@@ -25,7 +25,7 @@ pub struct Needed {
 /// random part.
 fn rank(digest: Digest, node: NodeId) -> (u64, NodeId) {
     let seed = digest.as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
-    let mut mixed = seed ^ node.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    let mut mixed = seed ^ node.0.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     (mixed ^ (mixed >> 31), node)
@@ -160,20 +160,21 @@ mod tests {
         let mut cluster = Cluster::with_nodes(16, 10);
         let before: BTreeMap<Digest, Vec<NodeId>> =
             digests().map(|digest| (digest, cluster.state.keepers(digest))).collect();
-        for node in 1..=10 {
+        for node in (1..=10).map(NodeId) {
             let kept = before.values().filter(|keepers| keepers.contains(&node)).count();
             assert!((200..400).contains(&kept), "node {node} keeps {kept} of 1000");
         }
         for (digest, keepers) in &before {
-            let told: Vec<NodeId> = (1..=10).filter(|node| cluster.state.keeps(*node, *digest)).collect();
+            let told: Vec<NodeId> =
+                (1..=10).map(NodeId).filter(|node| cluster.state.keeps(*node, *digest)).collect();
             assert_eq!(told.len(), KEEPERS);
             assert!(keepers.iter().all(|node| told.contains(node)), "{keepers:?} {told:?}");
         }
-        cluster.run(Command::Member(Box::new(MemberCommand::Remove { node: 7 }))).unwrap();
+        cluster.run(Command::Member(Box::new(MemberCommand::Remove { node: NodeId(7) }))).unwrap();
         for (digest, keepers) in &before {
             let now = cluster.state.keepers(*digest);
             let stayed = keepers.iter().filter(|node| now.contains(node)).count();
-            assert_eq!(stayed, KEEPERS - usize::from(keepers.contains(&7)));
+            assert_eq!(stayed, KEEPERS - usize::from(keepers.contains(&NodeId(7))));
         }
     }
 
@@ -181,7 +182,7 @@ mod tests {
     fn plans_name_only_kept_images_and_a_new_image_changes_only_the_plans_of_its_keepers() {
         let mut cluster = Cluster::with_nodes(16, 10);
         let plans = |state: &State| -> BTreeMap<NodeId, _> {
-            (1..=10).map(|node| (node, plan_for(state, node).unwrap())).collect()
+            (1..=10).map(NodeId).map(|node| (node, plan_for(state, node).unwrap())).collect()
         };
         let before = plans(&cluster.state);
         cluster.run(Command::PutImage(Box::new(ImageRecord { blob: blob(99), ..image("new") }))).unwrap();
@@ -199,8 +200,10 @@ mod tests {
         cluster.vm(create(1, "a"));
         cluster.run(Command::PutImage(Box::new(ImageRecord { blob: blob(99), ..image("img") }))).unwrap();
         for digest in [blob(1).digest, blob(99).digest] {
-            let here = (1..=10).filter(|node| cluster.state.needed_on(*node).here.contains(&digest)).count();
-            let there = (1..=10).filter(|node| cluster.state.needed_on(*node).elsewhere.contains(&digest));
+            let here =
+                (1..=10).filter(|node| cluster.state.needed_on(NodeId(*node)).here.contains(&digest)).count();
+            let there =
+                (1..=10).filter(|node| cluster.state.needed_on(NodeId(*node)).elsewhere.contains(&digest));
             assert_eq!((here, there.count()), (3, 7));
         }
     }

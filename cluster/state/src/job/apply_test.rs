@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::testing::{Cluster, blob, create, create_with_volume, image, job_id, network};
-use crate::{Command, ImageRecord, Observed, VolumeCommand, VolumeRefusal};
+use crate::{Command, ImageRecord, NodeId, Observed, VolumeCommand, VolumeRefusal};
 
 /// Random commands about a few jobs, for the test of the whole state.
 pub fn random() -> impl Strategy<Value = JobCommand> {
@@ -34,7 +34,7 @@ pub fn random() -> impl Strategy<Value = JobCommand> {
         }),
         2 => number().prop_map(|n| JobCommand::Run { id: job_id(n) }),
         4 => (number(), run(), attempt(), 1_u64..3, any::<bool>()).prop_map(|(n, run, attempt, node, waits)| {
-            JobCommand::Begin { id: job_id(n), run, attempt, node, waits }
+            JobCommand::Begin { id: job_id(n), run, attempt, node: NodeId(node), waits }
         }),
         1 => (number(), run()).prop_map(|(n, run)| {
             JobCommand::Stop { id: job_id(n), run, reason: "asked".into() }
@@ -82,7 +82,7 @@ fn plan(planned_ms: u64, next_ms: u64) -> JobCommand {
 }
 
 pub fn begin(run: u64, attempt: u32) -> JobCommand {
-    JobCommand::Begin { id: job_id(100), run, attempt, node: 1, waits: false }
+    JobCommand::Begin { id: job_id(100), run, attempt, node: NodeId(1), waits: false }
 }
 
 pub fn end(run: u64, attempt: u32) -> JobCommand {
@@ -101,7 +101,7 @@ pub fn exit(cluster: &mut Cluster, number: u64, code: u8) {
         ended_at_ms: Some(6),
         ..Observed::nothing(vm.start)
     });
-    cluster.run(Command::RecordReport { id: vm.id, node: 1, epoch: vm.epoch, observed }).unwrap();
+    cluster.run(Command::RecordReport { id: vm.id, node: NodeId(1), epoch: vm.epoch, observed }).unwrap();
 }
 
 fn phases(job: &JobRecord) -> Vec<RunPhase> {

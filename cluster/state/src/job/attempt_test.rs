@@ -10,7 +10,7 @@ use super::*;
 use crate::job::apply::tests::{begin, end, exit, job, put, run};
 use crate::plan::plan_for;
 use crate::testing::{Cluster, create_with_volume, job_id};
-use crate::{Command, JobCommand, NewJob, NodeChange, Observed, VmChange, VolumeCommand};
+use crate::{Command, JobCommand, NewJob, NodeChange, NodeId, Observed, VmChange, VolumeCommand};
 
 fn once(retries: u32) -> NewJob {
     job(|settings| (settings.schedule, settings.retries) = (None, retries))
@@ -34,7 +34,9 @@ fn result(cluster: &mut Cluster) -> JobRun {
 fn report_end(cluster: &mut Cluster, id: VmId, exit: ExitReason) {
     let observed =
         Observed { phase: Phase::Stopped, exit: Some(exit), guest_ready: true, ..Observed::nothing(1) };
-    cluster.run(Command::RecordReport { id, node: 1, epoch: 1, observed: Box::new(observed) }).unwrap();
+    cluster
+        .run(Command::RecordReport { id, node: NodeId(1), epoch: 1, observed: Box::new(observed) })
+        .unwrap();
 }
 
 #[test]
@@ -48,7 +50,7 @@ fn a_run_records_a_lack_of_memory() {
         cause: Some(ReasonKind::WorkloadKilled),
         ..Observed::nothing(1)
     });
-    cluster.run(Command::RecordReport { id, node: 1, epoch: 1, observed }).unwrap();
+    cluster.run(Command::RecordReport { id, node: NodeId(1), epoch: 1, observed }).unwrap();
     assert_eq!(result(&mut cluster).reason.as_deref(), Some("signal 9; it ran out of memory"));
 }
 
@@ -93,12 +95,12 @@ fn the_loss_of_a_node_ends_only_an_attempt_that_cannot_run_any_more() {
         let mut new = once(1);
         new.spec.placement.on_node_loss = on_node_loss;
         let (mut cluster, _) = begun(Cluster::with_nodes(16, 3), new);
-        cluster.run(Command::Node { node: 1, change: NodeChange::Leased(leased) }).unwrap();
-        cluster.lose(1).unwrap();
+        cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Leased(leased) }).unwrap();
+        cluster.lose(NodeId(1)).unwrap();
         assert!(!cluster.state.may_be_placed(&attempt(&cluster)));
-        let with_vm = cluster.state.node(1).unwrap().plan_generation;
+        let with_vm = cluster.state.node(NodeId(1)).unwrap().plan_generation;
         assert_eq!(result(&mut cluster).phase, if ends { RunPhase::Waiting } else { RunPhase::Running });
-        assert_eq!(cluster.state.node(1).unwrap().lease_generation > with_vm, ends);
+        assert_eq!(cluster.state.node(NodeId(1)).unwrap().lease_generation > with_vm, ends);
     }
 }
 
@@ -114,7 +116,7 @@ fn with_writer() -> (Cluster, NewJob) {
 
 fn report_volume(cluster: &mut Cluster, name: &str, problem: Option<String>) {
     let (id, exists) = (cluster.state.volume_named("default", name).unwrap().id, problem.is_none());
-    cluster.run(Command::Volume(VolumeCommand::Report { id, node: 1, exists, problem })).unwrap();
+    cluster.run(Command::Volume(VolumeCommand::Report { id, node: NodeId(1), exists, problem })).unwrap();
 }
 
 #[test]
@@ -134,13 +136,13 @@ fn each_end_of_an_attempt_removes_its_snapshot() {
     for end_it in ends {
         let (cluster, new) = with_writer();
         let (mut cluster, id) = begun(cluster, new);
-        let plan = plan_for(&cluster.state, 1).unwrap();
+        let plan = plan_for(&cluster.state, NodeId(1)).unwrap();
         let mount = &plan.vms.iter().find(|vm| vm.vm == id).unwrap().mounts[0];
         assert!(mount.read_only && mount.private);
         let vm = attempt(&cluster);
         end_it(&mut cluster, vm);
-        let after = plan_for(&cluster.state, 1).unwrap();
-        assert!(after.removed.contains(&mount.volume));
+        let after = plan_for(&cluster.state, NodeId(1)).unwrap();
+        assert!(after.removed.contains(&mount.volume.untyped()));
         assert_eq!(after.volumes.iter().map(|volume| volume.name.as_str()).collect::<Vec<_>>(), ["data"]);
     }
 }

@@ -118,7 +118,7 @@ impl State {
             self.check_nat()?;
         }
         let (id, removed_plans) = (cluster.next_node, cluster.removed_plans);
-        self.cluster.edit(()).ok_or(Refusal::NoToken)?.next_node = id.saturating_add(1);
+        self.cluster.edit(()).ok_or(Refusal::NoToken)?.next_node = id.next();
         self.join_tokens.remove(token);
         let mut node = NodeRecord::new(id, &facts.name);
         node.joined_with = Some(token.to_owned());

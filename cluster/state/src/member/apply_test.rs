@@ -47,7 +47,7 @@ fn node(outcome: Outcome) -> Arc<NodeRecord> {
 fn two() -> Cluster {
     let mut cluster = Cluster::new(16);
     cluster.run(token("t", u64::MAX)).unwrap();
-    assert_eq!(node(cluster.run(join("t", "two", "k"))).id, 2);
+    assert_eq!(node(cluster.run(join("t", "two", "k"))).id, NodeId(2));
     cluster
 }
 
@@ -55,7 +55,7 @@ fn two() -> Cluster {
 fn a_join_token_adds_one_node_even_if_the_request_is_repeated() {
     let mut cluster = two();
     let again = node(cluster.run(join("t", "two", "k")));
-    assert_eq!((again.id, again.labels["zone"].as_str()), (2, "a"));
+    assert_eq!((again.id, again.labels["zone"].as_str()), (NodeId(2), "a"));
     assert_eq!(cluster.run(join("t", "three", "other")), Err(Refusal::NoToken), "a stolen token");
     assert_eq!(cluster.run(join("nope", "three", "k3")), Err(Refusal::NoToken));
     assert_eq!(cluster.state.nodes().count(), 2);
@@ -69,7 +69,7 @@ fn an_expired_join_token_is_refused_and_removed_when_the_next_one_is_created() {
     assert_eq!(cluster.run(join("t", "two", "k")), Err(Refusal::TokenExpired));
     cluster.run(token("u", now + 1)).unwrap();
     assert_eq!(cluster.run(join("t", "two", "k")), Err(Refusal::NoToken));
-    assert_eq!(node(cluster.run(join("u", "two", "k"))).id, 2);
+    assert_eq!(node(cluster.run(join("u", "two", "k"))).id, NodeId(2));
 }
 
 #[test]
@@ -78,25 +78,36 @@ fn node_names_are_unique() {
     cluster.run(token("u", u64::MAX)).unwrap();
     let taken = Err(Refusal::NodeNameTaken("two".into()));
     assert_eq!(cluster.run(join("u", "two", "k3")), taken);
-    let rename = MemberCommand::Announce { node: 1, facts: Box::new(facts("two", "k1")) };
+    let rename = MemberCommand::Announce { node: NodeId(1), facts: Box::new(facts("two", "k1")) };
     assert_eq!(cluster.run(member(rename)), taken);
-    assert_eq!(node(cluster.run(join("u", "three", "k3"))).id, 3, "the token was not used up by the refusal");
+    assert_eq!(
+        node(cluster.run(join("u", "three", "k3"))).id,
+        NodeId(3),
+        "the token was not used up by the refusal"
+    );
 }
 
 #[test]
 fn a_node_with_vms_cannot_be_removed_and_its_number_is_not_reused() {
     let mut cluster = two();
     let Command::CreateVm { id: vm, project, name, spec, .. } = create(1, "a") else { panic!() };
-    let there =
-        Command::CreateVm { id: vm, project, name, spec, node: 2, waits: false, attachments: Box::default() };
+    let there = Command::CreateVm {
+        id: vm,
+        project,
+        name,
+        spec,
+        node: NodeId(2),
+        waits: false,
+        attachments: Box::default(),
+    };
     let untold = cluster.run(there.clone());
     assert!(
         matches!(&untold, Err(Refusal::NoRoom { why, .. }) if why.contains("not reported")),
         "{untold:?}"
     );
-    cluster.run(tell(2)).unwrap();
+    cluster.run(tell(NodeId(2))).unwrap();
     cluster.run(there).unwrap();
-    let remove = || member(MemberCommand::Remove { node: 2 });
+    let remove = || member(MemberCommand::Remove { node: NodeId(2) });
     assert_eq!(
         cluster.run(remove()),
         Err(Refusal::InUse { vms: vec!["a".into()], more: 0, step: Some("blixard -p default rm a".into()) })
@@ -104,17 +115,17 @@ fn a_node_with_vms_cannot_be_removed_and_its_number_is_not_reused() {
     cluster.run(Command::DeleteVm { id: id(1), force: true, if_generation: None }).unwrap();
     node(cluster.run(remove()));
     assert_eq!(cluster.state.vm_count(), 0, "the removed node cannot confirm that the VM is gone");
-    assert_eq!(cluster.run(remove()), Err(Refusal::NoNode(2)));
-    assert_eq!(cluster.run(member(MemberCommand::Remove { node: 1 })), Err(Refusal::LastNode));
+    assert_eq!(cluster.run(remove()), Err(Refusal::NoNode(NodeId(2))));
+    assert_eq!(cluster.run(member(MemberCommand::Remove { node: NodeId(1) })), Err(Refusal::LastNode));
     cluster.run(token("u", u64::MAX)).unwrap();
-    assert_eq!(node(cluster.run(join("u", "two", "k"))).id, 3);
+    assert_eq!(node(cluster.run(join("u", "two", "k"))).id, NodeId(3));
 }
 
 #[test]
 fn a_host_that_joins_again_gets_newer_plans_even_if_the_clock_was_set_back() {
     let mut cluster = two();
-    let before = cluster.state.node(2).unwrap().plan_generation;
-    node(cluster.run(member(MemberCommand::Remove { node: 2 })));
+    let before = cluster.state.node(NodeId(2)).unwrap().plan_generation;
+    node(cluster.run(member(MemberCommand::Remove { node: NodeId(2) })));
     cluster.now_ms -= 3_600_000;
     cluster.run(token("u", u64::MAX)).unwrap();
     let again = node(cluster.run(join("u", "two", "k")));
@@ -124,12 +135,12 @@ fn a_host_that_joins_again_gets_newer_plans_even_if_the_clock_was_set_back() {
 #[test]
 fn the_feature_level_rises_once_every_node_knows_it() {
     let mut cluster = two();
-    let raise = |knows| member(MemberCommand::RaiseLevel { level: HIGHER, node: 1, knows });
+    let raise = |knows| member(MemberCommand::RaiseLevel { level: HIGHER, node: NodeId(1), knows });
     let behind = |name: &str, knows| Err(Refusal::NodeBehind { name: name.into(), knows, wanted: HIGHER });
     assert_eq!(cluster.run(raise(LEVEL)), behind("one", LEVEL));
     assert_eq!(cluster.run(raise(HIGHER)), behind("two", LEVEL));
     let newer = NodeFacts { feature_level: HIGHER, ..facts("two", "k") };
-    cluster.run(member(MemberCommand::Announce { node: 2, facts: Box::new(newer) })).unwrap();
+    cluster.run(member(MemberCommand::Announce { node: NodeId(2), facts: Box::new(newer) })).unwrap();
     cluster.run(raise(HIGHER)).unwrap();
     assert_eq!(cluster.state.cluster().unwrap().feature_level, HIGHER);
     cluster.run(token("u", u64::MAX)).unwrap();
@@ -167,11 +178,11 @@ fn the_cluster_record_survives_storage() {
         rights,
     };
     cluster.run(member(MemberCommand::PutApiToken(api))).unwrap();
-    cluster.run(member(MemberCommand::Cordon { node: 2, cordoned: true })).unwrap();
+    cluster.run(member(MemberCommand::Cordon { node: NodeId(2), cordoned: true })).unwrap();
     let state = &cluster.state;
     let records: Vec<_> =
         state.keys().iter().map(|key| (key.to_string(), state.record(key).unwrap().unwrap())).collect();
     let back = State::from_records(state.revision(), records).unwrap();
     assert_eq!(&back, state);
-    assert!(back.node(2).unwrap().cordoned);
+    assert!(back.node(NodeId(2)).unwrap().cordoned);
 }

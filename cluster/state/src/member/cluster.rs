@@ -119,7 +119,7 @@ impl State {
             // A cluster never makes 4096 revisions per millisecond, and the product stays below 2^53
             // until the year 2039.
             plan_base: now_ms.saturating_mul(REVISIONS_PER_MS),
-            next_node: node.saturating_add(1),
+            next_node: node.next(),
             lease_ms: lease_ms.clamp(*LEASES_MS.start(), *LEASES_MS.end()),
             down_limit: None,
             removed_plans: 0,
@@ -182,7 +182,7 @@ impl State {
     pub(crate) fn draw_node_number(&mut self) -> Option<NodeId> {
         let cluster = self.cluster.edit(())?;
         let number = cluster.next_node;
-        cluster.next_node = number.saturating_add(1);
+        cluster.next_node = number.next();
         Some(number)
     }
 }

@@ -171,7 +171,7 @@ impl Explorer {
             w.spoiled |= self.apply(w, revoke).is_some();
         });
         let nodes: Vec<NodeId> = self.states[world.state].nodes().map(|node| node.id).collect();
-        for node in nodes.into_iter().filter(|node| *node != 1) {
+        for node in nodes.into_iter().filter(|node| *node != NodeId(1)) {
             step(&mut |w| {
                 w.spoiled |= self.apply(w, member(MemberCommand::Remove { node })).is_some();
             });
@@ -197,7 +197,7 @@ impl Explorer {
         let holders: BTreeSet<NodeId> = world.answers.iter().map(|(_, node)| *node).collect();
         if world.given.values().any(|numbers| numbers.len() > 1) {
             Some("a token added two nodes")
-        } else if different.len() != numbers.len() || different.contains(&1) {
+        } else if different.len() != numbers.len() || different.contains(&NodeId(1)) {
             Some("a node number was assigned twice")
         } else if holders.len() != world.answers.len() {
             Some("two keys got the same node number")

@@ -65,7 +65,7 @@ impl State {
         let mut taken: BTreeSet<MeshIndex> = self.peers.values().map(|peer| peer.index).collect();
         let new: Vec<NodeId> = self.nodes.keys().copied().filter(|node| self.peer(*node).is_none()).collect();
         for node in new {
-            let begin = MeshIndex::try_from(node % u64::from(MESH_INDEX_MAX)).unwrap_or(1).max(1);
+            let begin = MeshIndex::try_from(node.0 % u64::from(MESH_INDEX_MAX)).unwrap_or(1).max(1);
             if let Some(index) = (begin..=MESH_INDEX_MAX).chain(1..begin).find(|index| taken.insert(*index)) {
                 self.peers.put(PeerRecord { node, index, ..PeerRecord::default() });
             }

@@ -17,7 +17,7 @@ impl NodeRecord {
 
     /// The address to which another node connects.
     pub fn contact(&self) -> Option<SocketAddr> {
-        self.address.or_else(|| self.is_behind_nat().then(|| (address_of(self.id), LOCAL_PORT).into()))
+        self.address.or_else(|| self.is_behind_nat().then(|| (address_of(self.id.0), LOCAL_PORT).into()))
     }
 }
 
@@ -31,7 +31,7 @@ impl State {
     pub fn peer_spec_from(&self, from: NodeId, node: NodeId) -> Option<PeerSpec> {
         let spec = self.peer_spec(node)?;
         let is_linked = self.node(from)?.is_behind_nat();
-        Some(if is_linked { PeerSpec { endpoint: address_of(node).into(), ..spec } } else { spec })
+        Some(if is_linked { PeerSpec { endpoint: address_of(node.0).into(), ..spec } } else { spec })
     }
 
     /// Refuses a node behind NAT if its tunnels or the links could not work.

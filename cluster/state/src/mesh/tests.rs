@@ -25,7 +25,7 @@ pub(crate) fn join(cluster: &mut Cluster) -> NodeId {
     let node = cluster.state.cluster().unwrap().next_node;
     let token = JoinTokenRecord { sha256: node.to_string(), created_at_ms: 1, expires_at_ms: u64::MAX };
     cluster.run(member(MemberCommand::PutJoinToken(token))).unwrap();
-    let facts = facts(node, node.try_into().unwrap());
+    let facts = facts(node, node.0.try_into().unwrap());
     cluster.run(member(MemberCommand::Join { token: node.to_string(), facts })).unwrap();
     cluster.run(tell(node)).unwrap();
     node
@@ -45,14 +45,14 @@ pub(crate) fn report(cluster: &mut Cluster, node: NodeId, key: Result<u8, &str>)
 }
 
 /// A cluster whose nodes are all in the mesh.
-pub(crate) fn meshed(nodes: NodeId) -> Cluster {
+pub(crate) fn meshed(nodes: u64) -> Cluster {
     let mut cluster = Cluster::new(16);
-    cluster.run(member(MemberCommand::Announce { node: 1, facts: facts(1, 1) })).unwrap();
+    cluster.run(member(MemberCommand::Announce { node: NodeId(1), facts: facts(NodeId(1), 1) })).unwrap();
     cluster.run(Command::Mesh(MeshCommand::Form(settings()))).unwrap();
     for _ in 1..nodes {
         join(&mut cluster);
     }
-    for node in 1..=nodes {
+    for node in (1..=nodes).map(NodeId) {
         report(&mut cluster, node, Ok(1));
     }
     cluster
@@ -61,7 +61,7 @@ pub(crate) fn meshed(nodes: NodeId) -> Cluster {
 #[test]
 fn a_node_is_in_the_mesh_while_its_present_tunnels_work() {
     let mut cluster = meshed(1);
-    assert_eq!((cluster.state.mesh_spec(1), cluster.state.mesh_problem(1)), (None, None));
+    assert_eq!((cluster.state.mesh_spec(NodeId(1)), cluster.state.mesh_problem(NodeId(1))), (None, None));
     let node = join(&mut cluster);
     let place = |cluster: &Cluster| (cluster.state.is_in_mesh(node), cluster.state.peer_spec(node).is_some());
     assert_eq!(place(&cluster), (false, false));
@@ -85,7 +85,7 @@ fn a_node_is_in_the_mesh_while_its_present_tunnels_work() {
 
     let index = cluster.state.peer(node).unwrap().index;
     cluster.run(member(MemberCommand::Remove { node })).unwrap();
-    assert_eq!((cluster.state.peer(node), cluster.state.mesh_spec(1)), (None, None));
+    assert_eq!((cluster.state.peer(node), cluster.state.mesh_spec(NodeId(1))), (None, None));
     let next = join(&mut cluster);
     assert_ne!(cluster.state.peer(next).unwrap().index, index);
 }
@@ -104,8 +104,8 @@ fn the_mesh_shares_no_address_and_no_port_whichever_comes_first() {
     assert_eq!(cluster.vm(publish(2, "4797-4800:53/udp")).attachments.ports[0].host, 4799);
     let from = MeshRecord { range: "10.64.64.0".parse().unwrap(), ..settings() };
     cluster.run(Command::Mesh(MeshCommand::Configure { from: Some(settings()), to: from })).unwrap();
-    let facts = Box::new(NodeFacts { address: "[2001:db8::2]:7440".parse().ok(), ..*facts(2, 2) });
-    cluster.run(member(MemberCommand::Announce { node: 2, facts })).unwrap();
+    let facts = Box::new(NodeFacts { address: "[2001:db8::2]:7440".parse().ok(), ..*facts(NodeId(2), 2) });
+    cluster.run(member(MemberCommand::Announce { node: NodeId(2), facts })).unwrap();
 
     let change = |to| Command::Mesh(MeshCommand::Configure { from: Some(from), to });
     for (command, reason) in [
@@ -128,7 +128,8 @@ fn a_host_behind_nat_is_refused_where_its_link_could_not_work() {
     let join = |cluster: &mut Cluster| {
         let token = JoinTokenRecord { sha256: "nat".into(), created_at_ms: 1, expires_at_ms: u64::MAX };
         cluster.run(member(MemberCommand::PutJoinToken(token))).unwrap();
-        let joined = cluster.run(member(MemberCommand::Join { token: "nat".into(), facts: behind_nat(2) }));
+        let joined =
+            cluster.run(member(MemberCommand::Join { token: "nat".into(), facts: behind_nat(NodeId(2)) }));
         joined.map(drop).map_err(|refusal| refusal.to_string())
     };
     let configure = |to| Command::Mesh(MeshCommand::Configure { from: Some(settings()), to });
@@ -139,8 +140,8 @@ fn a_host_behind_nat_is_refused_where_its_link_could_not_work() {
     assert!(join(&mut cluster).unwrap_err().contains("need the port 18056"));
 
     let mut cluster = meshed(1);
-    let facts = Box::new(NodeFacts { address: "[2001:db8::1]:7440".parse().ok(), ..*facts(1, 1) });
-    cluster.run(member(MemberCommand::Announce { node: 1, facts })).unwrap();
+    let facts = Box::new(NodeFacts { address: "[2001:db8::1]:7440".parse().ok(), ..*facts(NodeId(1), 1) });
+    cluster.run(member(MemberCommand::Announce { node: NodeId(1), facts })).unwrap();
     cluster.run(configure(MeshRecord { encrypted: false, ..settings() })).unwrap();
     assert!(join(&mut cluster).unwrap_err().contains("IPv6 addresses cannot have hosts behind NAT"));
 

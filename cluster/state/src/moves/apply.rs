@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use blixard_agent_api::HostReport;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{MoveId, VmId, VolumeId};
 
 use super::{
     Arrival, Group, MOVES_MAX, MoveCause, MoveCommand, MoveFailure, MoveMethod, MovePhase, MoveProgress,
@@ -30,7 +30,7 @@ impl VmRecord {
 
 impl State {
     pub(crate) fn run_move(&mut self, command: &MoveCommand) -> Outcome {
-        let known = |id: &VmId| self.move_record(*id).cloned().ok_or(MoveRefusal::Unknown(*id));
+        let known = |id: &MoveId| self.move_record(*id).cloned().ok_or(MoveRefusal::Unknown(*id));
         let record = match command {
             MoveCommand::Begin(new) => self.begin_node_move(new)?,
             MoveCommand::Progress { id, progress } => match known(id)? {
@@ -225,7 +225,7 @@ impl State {
     pub fn move_news(&self, node: NodeId, report: &HostReport) -> Vec<Command> {
         let has_copy = |record: &MoveRecord| {
             let left: BTreeSet<VmId> = record.left_behind().collect();
-            let volumes = report.volumes.iter().map(|volume| volume.id);
+            let volumes = report.volumes.iter().map(|volume| volume.id.untyped());
             report.vms.iter().map(|vm| vm.vm).chain(volumes).any(|id| left.contains(&id))
         };
         let news = self.moves_on(node).filter_map(|record| {

@@ -1,6 +1,6 @@
 //! The commands about moves.
 
-use blixard_api::VmId;
+use blixard_api::MoveId;
 use serde::{Deserialize, Serialize};
 
 use super::{MoveCause, MoveFailure, MoveProgress, Subject};
@@ -10,7 +10,7 @@ use crate::{Command, NodeId};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewMove {
     /// Identity.
-    pub id: VmId,
+    pub id: MoveId,
     /// Project of the subject.
     pub project: String,
     /// The VM or volume. Its whole group moves.
@@ -39,7 +39,7 @@ pub struct NewMove {
 
 impl NewMove {
     /// A user's move that restarts no VM.
-    pub fn new(id: VmId, project: &str, subject: Subject, to: NodeId) -> Self {
+    pub fn new(id: MoveId, project: &str, subject: Subject, to: NodeId) -> Self {
         Self {
             id,
             project: project.to_owned(),
@@ -64,41 +64,41 @@ pub enum MoveCommand {
     /// The source reports what it has copied.
     Progress {
         /// The move.
-        id: VmId,
+        id: MoveId,
         /// What it has copied.
         progress: MoveProgress,
     },
     /// Gives the group to the target. Refused if the move has failed, or the target is not up.
     HandOver {
         /// The move.
-        id: VmId,
+        id: MoveId,
     },
     /// The target's agent has the group for good, so the source may delete its copy.
     Arrived {
         /// The move.
-        id: VmId,
+        id: MoveId,
     },
     /// The target's agent cannot show that it has all data. Ends the move, and the source keeps its copy.
     Unconfirmed {
         /// The move.
-        id: VmId,
+        id: MoveId,
     },
     /// The source has deleted its copy.
     Cleaned {
         /// The move.
-        id: VmId,
+        id: MoveId,
     },
     /// The source reports how long the guest was paused.
     Measured {
         /// The move.
-        id: VmId,
+        id: MoveId,
         /// The time in microseconds.
         pause_us: u64,
     },
     /// Ends a move, and leaves its group on the source. Refused after the handover.
     Fail {
         /// The move.
-        id: VmId,
+        id: MoveId,
         /// The reason for people.
         reason: String,
         /// The reason for programs.

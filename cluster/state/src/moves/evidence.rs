@@ -35,7 +35,7 @@ impl State {
         let local = record.group.volumes.iter().filter_map(|id| self.volume(*id));
         let of_volumes = local
             .filter(|volume| volume.exists && volume.removed_since == 0)
-            .map(|volume| of_volume(volume, volumes.get(&volume.id.untyped()).copied()));
+            .map(|volume| of_volume(volume, volumes.get(&volume.id).copied()));
         match of_vms.chain(of_volumes).min() {
             Some(Evidence::Lacking) => Some(MoveCommand::Unconfirmed { id: record.id }),
             Some(Evidence::Open) => None,

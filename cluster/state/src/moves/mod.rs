@@ -29,7 +29,7 @@ use std::sync::Arc;
 pub use blixard_api::moves::{MoveCause, MoveFailure, MoveMethod, MovePhase, MoveProgress};
 use blixard_api::schedule::ScheduleKind;
 use blixard_api::watch::Kind;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{MoveId, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 pub use self::command::{MoveCommand, NewMove};
@@ -85,7 +85,7 @@ struct Stamp {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveRecord {
     /// Identity.
-    pub id: VmId,
+    pub id: MoveId,
     /// Project of its group.
     pub project: String,
     /// What it was requested for.
@@ -143,9 +143,9 @@ pub struct MoveRecord {
 }
 
 impl Record for MoveRecord {
-    type Key = VmId;
+    type Key = MoveId;
 
-    fn key(&self) -> VmId {
+    fn key(&self) -> MoveId {
         self.id
     }
 
@@ -185,15 +185,15 @@ impl MoveRecord {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct MoveIndex {
     /// Unfinished moves.
-    unfinished: BTreeSet<VmId>,
+    unfinished: BTreeSet<MoveId>,
     /// The same under their source and under their target.
-    by_node: BTreeSet<(NodeId, VmId)>,
+    by_node: BTreeSet<(NodeId, MoveId)>,
     /// The VMs and volumes that moves hold, each with its move.
-    members: BTreeSet<(VmId, VmId)>,
+    members: BTreeSet<(VmId, MoveId)>,
     /// Complete moves by the revision of their end.
-    done: BTreeSet<(u64, VmId)>,
+    done: BTreeSet<(u64, MoveId)>,
     /// The same for failed moves.
-    failed: BTreeSet<(u64, VmId)>,
+    failed: BTreeSet<(u64, MoveId)>,
 }
 
 impl MoveIndex {
@@ -222,15 +222,18 @@ impl MoveIndex {
     }
 
     /// The oldest ended move beyond the limit.
-    fn excess(&self) -> Option<VmId> {
+    fn excess(&self) -> Option<MoveId> {
         let full = [&self.done, &self.failed].into_iter().find(|ended| ended.len() > ENDED_MAX)?;
         full.first().map(|(_, id)| *id)
     }
 }
 
 /// The ids that a set of pairs has for one key.
-pub(crate) fn ids_of<K: Ord + Copy>(set: &BTreeSet<(K, VmId)>, key: K) -> impl Iterator<Item = VmId> + '_ {
-    set.range((key, VmId::from_u128(0))..=(key, VmId::from_u128(u128::MAX))).map(|(_, id)| *id)
+pub(crate) fn ids_of<K: Ord + Copy>(
+    set: &BTreeSet<(K, MoveId)>,
+    key: K,
+) -> impl Iterator<Item = MoveId> + '_ {
+    set.range((key, MoveId::from_u128(0))..=(key, MoveId::from_u128(u128::MAX))).map(|(_, id)| *id)
 }
 
 impl State {
@@ -240,7 +243,7 @@ impl State {
     }
 
     /// A move.
-    pub fn move_record(&self, id: VmId) -> Option<&Arc<MoveRecord>> {
+    pub fn move_record(&self, id: MoveId) -> Option<&Arc<MoveRecord>> {
         self.moves.get(&id)
     }
 

@@ -32,7 +32,7 @@ pub(crate) fn add(state: &State, node: NodeId, plan: &mut HostPlan) {
 
 fn move_plan(record: &MoveRecord) -> MovePlan {
     let is_away = |id: &VmId| !record.returned.contains(id);
-    let volumes = |ids: &[VolumeId]| ids.iter().map(|id| id.untyped()).filter(is_away).collect();
+    let volumes = |ids: &[VolumeId]| ids.iter().copied().filter(|id| is_away(&id.untyped())).collect();
     MovePlan {
         id: record.id,
         project: record.project.clone(),
@@ -58,9 +58,9 @@ fn add_incoming(state: &State, record: &MoveRecord, plan: &mut HostPlan) {
         plan.storage.diskless.extend(vm.has_own_volume.then_some(vm.id));
     }
     for volume in state.volumes_on_target(record) {
-        let id = volume.id.untyped();
+        let id = volume.id;
         plan.volumes.push(volume_plan(state, &volume));
-        plan.disk_images.extend(volume.base_image().map(|image| (id, image.blob)));
+        plan.disk_images.extend(volume.base_image().map(|image| (id.untyped(), image.blob)));
         plan.storage
             .volumes
             .extend(volume.storage.map(|storage| (id, Claim { storage, number: volume.claim })));
@@ -75,8 +75,8 @@ pub(crate) fn withhold(plan: &mut HostPlan) {
         return;
     }
     plan.vms.retain(|vm| !incoming.contains(&vm.vm));
-    plan.volumes.retain(|volume| !incoming.contains(&volume.id));
+    plan.volumes.retain(|volume| !incoming.contains(&volume.id.untyped()));
     plan.disk_images.retain(|id, _| !incoming.contains(id));
-    plan.storage.volumes.retain(|id, _| !incoming.contains(id));
+    plan.storage.volumes.retain(|id, _| !incoming.contains(&id.untyped()));
     plan.storage.diskless.retain(|id| !incoming.contains(id));
 }

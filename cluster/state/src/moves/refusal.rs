@@ -1,6 +1,6 @@
 //! Why a move, a pause or a suspension is refused, and what the user can do.
 
-use blixard_api::VmId;
+use blixard_api::MoveId;
 use serde::{Deserialize, Serialize};
 
 use crate::Refusal;
@@ -10,9 +10,9 @@ use crate::Refusal;
 #[expect(missing_docs, reason = "the messages describe the variants and their fields")]
 pub enum MoveRefusal {
     #[error("there is no move {0}")]
-    Unknown(VmId),
+    Unknown(MoveId),
     #[error("the id {0} belongs to another move")]
-    IdTaken(VmId),
+    IdTaken(MoveId),
     #[error("the VM or volume does not exist")]
     NoSubject,
     #[error("the limit of {0} unfinished moves is reached")]
@@ -27,7 +27,7 @@ pub enum MoveRefusal {
     #[error("node {0} is not being drained")]
     NotDrained(String),
     #[error("{name:?} is being moved already")]
-    Moving { name: String, id: VmId },
+    Moving { name: String, id: MoveId },
     #[error("the VM {vm:?} {why}")]
     Unsettled { vm: String, why: String },
     #[error("{name:?} cannot move until {work} is complete")]

@@ -135,20 +135,20 @@ fn a_node_gets_the_networks_of_its_vms_and_those_that_may_reach_them() {
     let needs = |cluster: &Cluster, node| -> Vec<String> {
         cluster.state.networks_on(node).into_iter().map(|network| network.name.clone()).collect()
     };
-    assert!(needs(&cluster, 1).is_empty());
+    assert!(needs(&cluster, NodeId(1)).is_empty());
     cluster.run(create_in(1, "a", None)).unwrap();
-    assert_eq!(needs(&cluster, 1), ["a/default"]);
+    assert_eq!(needs(&cluster, NodeId(1)), ["a/default"]);
     let plan = |cluster: &Cluster, node| cluster.state.node(node).unwrap().plan_generation;
-    let before = (plan(&cluster, 1), plan(&cluster, 2));
+    let before = (plan(&cluster, NodeId(1)), plan(&cluster, NodeId(2)));
     cluster.run(allow("a/default", "b/default", true)).unwrap();
-    assert_eq!(needs(&cluster, 1), ["a/default", "b/default"]);
-    assert!(plan(&cluster, 1) > before.0 && plan(&cluster, 2) == before.1);
-    let after = plan(&cluster, 1);
+    assert_eq!(needs(&cluster, NodeId(1)), ["a/default", "b/default"]);
+    assert!(plan(&cluster, NodeId(1)) > before.0 && plan(&cluster, NodeId(2)) == before.1);
+    let after = plan(&cluster, NodeId(1));
     cluster.run(allow("a/default", "b/default", true)).unwrap();
-    assert_eq!(plan(&cluster, 1), after, "nothing has changed");
+    assert_eq!(plan(&cluster, NodeId(1)), after, "nothing has changed");
     cluster.run(delete("b/default")).unwrap();
-    assert!(plan(&cluster, 1) > after);
-    assert_eq!(needs(&cluster, 1), ["a/default"]);
+    assert!(plan(&cluster, NodeId(1)) > after);
+    assert_eq!(needs(&cluster, NodeId(1)), ["a/default"]);
     assert!(cluster.run(allow("a/default", "nowhere", true)).is_err());
 }
 
@@ -226,7 +226,8 @@ fn a_fork_is_in_the_network_of_its_parent_with_its_own_address_and_no_ports() {
     for (number, project, of) in [(11, "shop", 1), (12, "default", 2)] {
         let mut observed = crate::Observed::nothing(1);
         (observed.phase, observed.guest_ready) = (blixard_api::vm::Phase::Running, true);
-        let report = Command::RecordReport { id: id(of), node: 1, epoch: 1, observed: Box::new(observed) };
+        let report =
+            Command::RecordReport { id: id(of), node: NodeId(1), epoch: 1, observed: Box::new(observed) };
         cluster.run(report).unwrap();
         let fork = fork(id(number), project, id(of));
         let fork = cluster.vm(fork);
@@ -279,7 +280,7 @@ fn a_further_subnet_has_its_own_gateway_and_leaves_other_vms_alone() {
     cluster.run(add_subnet("default", "10.1.0.1/24", true)).unwrap();
     cluster.vm(create(1, "a"));
     assert_eq!(cluster.run(create(2, "b")), Err(Refusal::NetworkFull("default".into())));
-    let plan = |cluster: &Cluster| crate::plan::plan_for(&cluster.state, 1).unwrap();
+    let plan = |cluster: &Cluster| crate::plan::plan_for(&cluster.state, NodeId(1)).unwrap();
     let before = plan(&cluster);
     for _ in 0..2 {
         cluster.run(add_subnet("default", "10.2.0.6/29", false)).unwrap();

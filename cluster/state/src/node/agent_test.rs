@@ -10,7 +10,7 @@ use crate::{AgentTrouble, Capacity, Command, Departure, NodeChange, Observed, Vm
 
 fn cluster(nodes: u64) -> Cluster {
     let mut cluster = Cluster::with_nodes(16, nodes);
-    for node in 1..=nodes {
+    for node in (1..=nodes).map(NodeId) {
         cluster.run(crate::testing::tell(node)).unwrap();
         cluster.run(Command::Node { node, change: NodeChange::Leased(true) }).unwrap();
     }
@@ -32,7 +32,7 @@ fn delete() -> Command {
 
 /// The plan that a lease of node 1 requires, and the newest plan.
 fn lease(cluster: &Cluster) -> (u64, u64) {
-    let node = cluster.state.node(1).unwrap();
+    let node = cluster.state.node(NodeId(1)).unwrap();
     (node.lease_from(), node.plan_generation)
 }
 
@@ -47,11 +47,11 @@ fn a_lease_requires_only_plans_that_remove_vms_that_now_run_elsewhere() {
     cluster.run(create(1, "a")).unwrap();
     cluster.run(Command::PutImage(Box::new(image("other")))).unwrap();
     assert!(lease(&cluster).1 > first && lease(&cluster).0 == first);
-    cluster.lose(1).unwrap();
-    cluster.run(change(1, VmChange::Place { node: 2 })).unwrap();
+    cluster.lose(NodeId(1)).unwrap();
+    cluster.run(change(1, VmChange::Place { node: NodeId(2) })).unwrap();
     let (asks, newest) = lease(&cluster);
     assert_eq!(asks, newest);
-    assert!(plan_for(&cluster.state, 1).unwrap().vms.is_empty());
+    assert!(plan_for(&cluster.state, NodeId(1)).unwrap().vms.is_empty());
     cluster.run(Command::PutImage(Box::new(image("another")))).unwrap();
     assert_eq!(lease(&cluster).0, asks);
 }
@@ -60,33 +60,33 @@ fn a_lease_requires_only_plans_that_remove_vms_that_now_run_elsewhere() {
 fn after_a_confirmed_removal_of_a_vm_a_lease_requires_no_newer_plan() {
     let mut cluster = cluster(2);
     cluster.run(create(1, "a")).unwrap();
-    cluster.run(report(1, 1, 1, Phase::Running)).unwrap();
+    cluster.run(report(NodeId(1), 1, 1, Phase::Running)).unwrap();
     let (first, _) = lease(&cluster);
-    cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 1 } }).unwrap();
+    cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Drain { grace_ms: 1 } }).unwrap();
     cluster.run(change(1, VmChange::Evict { why: Departure::Drained, grace_ms: 1 })).unwrap();
-    cluster.run(report(1, 1, 1, Phase::Stopped)).unwrap();
+    cluster.run(report(NodeId(1), 1, 1, Phase::Stopped)).unwrap();
     let confirmed = cluster.state.vm(id(1)).unwrap().halted_since();
     cluster.run(Command::PutImage(Box::new(image("other")))).unwrap();
     cluster.run(change(1, VmChange::Released)).unwrap();
     assert_eq!(lease(&cluster).0, first, "it is not placed elsewhere yet");
-    cluster.run(change(1, VmChange::Place { node: 2 })).unwrap();
+    cluster.run(change(1, VmChange::Place { node: NodeId(2) })).unwrap();
     assert_eq!(lease(&cluster).0, confirmed);
     let gone = cluster.vm(Command::DeleteVm { id: id(1), force: true, if_generation: None });
     cluster.run(Command::ForgetVm { id: id(1), epoch: 2 }).unwrap();
-    assert_eq!(cluster.state.node(2).unwrap().lease_from(), gone.unlisted_since, "its name is free");
+    assert_eq!(cluster.state.node(NodeId(2)).unwrap().lease_from(), gone.unlisted_since, "its name is free");
 }
 
 #[test]
 fn a_vm_has_a_volume_once_it_has_run_on_its_node() {
     let mut cluster = cluster(2);
     cluster.run(create(1, "a")).unwrap();
-    cluster.run(report(1, 1, 1, Phase::Preparing)).unwrap();
-    assert!(!has_volume(&cluster, 1));
-    cluster.run(report(1, 1, 1, Phase::Starting)).unwrap();
-    assert!(has_volume(&cluster, 1));
-    cluster.lose(1).unwrap();
-    cluster.run(change(1, VmChange::Place { node: 2 })).unwrap();
-    assert!(!has_volume(&cluster, 2), "the new node has not created one yet");
+    cluster.run(report(NodeId(1), 1, 1, Phase::Preparing)).unwrap();
+    assert!(!has_volume(&cluster, NodeId(1)));
+    cluster.run(report(NodeId(1), 1, 1, Phase::Starting)).unwrap();
+    assert!(has_volume(&cluster, NodeId(1)));
+    cluster.lose(NodeId(1)).unwrap();
+    cluster.run(change(1, VmChange::Place { node: NodeId(2) })).unwrap();
+    assert!(!has_volume(&cluster, NodeId(2)), "the new node has not created one yet");
 }
 
 #[test]
@@ -94,14 +94,14 @@ fn a_plan_names_its_cluster_and_lists_deleted_vms_until_they_are_forgotten() {
     let mut cluster = cluster(2);
     let removed = |cluster: &Cluster, node| plan_for(&cluster.state, node).unwrap().removed;
     cluster.run(create(1, "a")).unwrap();
-    cluster.lose(1).unwrap();
-    cluster.run(change(1, VmChange::Place { node: 2 })).unwrap();
-    assert_eq!(removed(&cluster, 1), Vec::<VmId>::new(), "it has left, and its volume stays");
+    cluster.lose(NodeId(1)).unwrap();
+    cluster.run(change(1, VmChange::Place { node: NodeId(2) })).unwrap();
+    assert_eq!(removed(&cluster, NodeId(1)), Vec::<VmId>::new(), "it has left, and its volume stays");
     cluster.run(delete()).unwrap();
-    assert_eq!((removed(&cluster, 1), removed(&cluster, 2)), (vec![], vec![id(1)]));
+    assert_eq!((removed(&cluster, NodeId(1)), removed(&cluster, NodeId(2))), (vec![], vec![id(1)]));
     cluster.run(Command::ForgetVm { id: id(1), epoch: 2 }).unwrap();
-    assert_eq!(removed(&cluster, 2), Vec::<VmId>::new());
-    let plan = plan_for(&cluster.state, 2).unwrap();
+    assert_eq!(removed(&cluster, NodeId(2)), Vec::<VmId>::new());
+    let plan = plan_for(&cluster.state, NodeId(2)).unwrap();
     assert_eq!((plan.cluster, plan.leased), (cluster.state.cluster().unwrap().plan_base, true));
     assert_ne!(plan.cluster, 0);
 }
@@ -114,17 +114,17 @@ fn nodes_with_failed_agents_are_given_up_only_within_the_limit_and_if_others_tak
         cluster.run(Command::Node { node, change: NodeChange::Agent(trouble) }).unwrap();
     };
     let given_up = |cluster: &Cluster| cluster.state.given_up(0).into_iter().collect::<Vec<_>>();
-    tell(&mut cluster, 1, false);
+    tell(&mut cluster, NodeId(1), false);
     assert!(given_up(&cluster).is_empty(), "its agent has not been in trouble for long enough");
     assert!(cluster.run(create(1, "a")).is_err(), "but it gets no new VMs");
-    tell(&mut cluster, 1, true);
-    tell(&mut cluster, 2, true);
-    assert_eq!(given_up(&cluster), [1]);
-    cluster.lose(1).unwrap();
-    assert_eq!(given_up(&cluster), [1], "only one node may be down within a minute");
-    tell(&mut cluster, 3, true);
-    assert_eq!(given_up(&cluster), [1], "no node is left that could run the VMs of the others");
-    cluster.run(Command::Node { node: 1, change: NodeChange::Agent(None) }).unwrap();
+    tell(&mut cluster, NodeId(1), true);
+    tell(&mut cluster, NodeId(2), true);
+    assert_eq!(given_up(&cluster), [NodeId(1)]);
+    cluster.lose(NodeId(1)).unwrap();
+    assert_eq!(given_up(&cluster), [NodeId(1)], "only one node may be down within a minute");
+    tell(&mut cluster, NodeId(3), true);
+    assert_eq!(given_up(&cluster), [NodeId(1)], "no node is left that could run the VMs of the others");
+    cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Agent(None) }).unwrap();
     assert!(given_up(&cluster).is_empty());
 }
 
@@ -137,23 +137,27 @@ fn a_host_without_an_agent_keeps_its_vms_until_others_have_room_for_all_of_them(
         let trouble = Some(AgentTrouble { lost: true, stands_still, silent: false, reason: "gone".into() });
         cluster.run(Command::Node { node, change: NodeChange::Agent(trouble) }).unwrap();
     };
-    lost(&mut cluster, 1, false);
+    lost(&mut cluster, NodeId(1), false);
     let room = |cluster: &mut Cluster, node, memory_mib| {
         let capacity = Capacity { cpus: 64, memory_mib, disk_mib: 1 << 40, arch: Default::default() };
         cluster.run(Command::Node { node, change: NodeChange::Capacity(capacity) }).unwrap();
     };
     let one = u64::from(cluster.state.vm(id(1)).unwrap().spec.memory_mib);
-    room(&mut cluster, 2, one + one / 2);
-    room(&mut cluster, 3, one / 2);
+    room(&mut cluster, NodeId(2), one + one / 2);
+    room(&mut cluster, NodeId(3), one / 2);
     assert!(cluster.state.given_up(0).is_empty(), "one of the two VMs would find no room");
-    lost(&mut cluster, 1, true);
-    assert_eq!(cluster.state.given_up(0), BTreeSet::from([1]), "both stand still already");
-    lost(&mut cluster, 1, false);
-    room(&mut cluster, 3, one);
-    assert_eq!(cluster.state.given_up(0), BTreeSet::from([1]));
-    cluster.run(Command::Node { node: 1, change: NodeChange::Suspect }).unwrap();
-    room(&mut cluster, 3, one / 2);
-    assert_eq!(cluster.state.given_up(0), BTreeSet::from([1]), "a suspected node may have frozen its VMs");
+    lost(&mut cluster, NodeId(1), true);
+    assert_eq!(cluster.state.given_up(0), BTreeSet::from([NodeId(1)]), "both stand still already");
+    lost(&mut cluster, NodeId(1), false);
+    room(&mut cluster, NodeId(3), one);
+    assert_eq!(cluster.state.given_up(0), BTreeSet::from([NodeId(1)]));
+    cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Suspect }).unwrap();
+    room(&mut cluster, NodeId(3), one / 2);
+    assert_eq!(
+        cluster.state.given_up(0),
+        BTreeSet::from([NodeId(1)]),
+        "a suspected node may have frozen its VMs"
+    );
 }
 
 #[test]
@@ -168,22 +172,22 @@ fn free_capacity_is_not_counted_for_the_vms_of_two_failed_hosts() {
                 project,
                 name,
                 spec,
-                node,
+                node: NodeId(node),
                 waits: false,
                 attachments: Box::default(),
             })
             .unwrap();
         let trouble =
             Some(AgentTrouble { lost: true, stands_still: false, silent: false, reason: "gone".into() });
-        cluster.run(Command::Node { node, change: NodeChange::Agent(trouble) }).unwrap();
+        cluster.run(Command::Node { node: NodeId(node), change: NodeChange::Agent(trouble) }).unwrap();
     }
     let one = u64::from(cluster.state.vm(id(1)).unwrap().spec.memory_mib);
     for node in 3..=6 {
         let memory_mib = if node == 3 { one } else { 1 };
         let capacity = Capacity { cpus: 64, memory_mib, disk_mib: 1 << 40, arch: Default::default() };
-        cluster.run(Command::Node { node, change: NodeChange::Capacity(capacity) }).unwrap();
+        cluster.run(Command::Node { node: NodeId(node), change: NodeChange::Capacity(capacity) }).unwrap();
     }
-    assert_eq!(cluster.state.given_up(0), BTreeSet::from([1]));
+    assert_eq!(cluster.state.given_up(0), BTreeSet::from([NodeId(1)]));
 }
 
 #[test]
@@ -199,7 +203,7 @@ fn a_new_start_has_a_higher_number_than_any_that_the_agent_reported() {
     let mut cluster = cluster(1);
     cluster.run(create(1, "a")).unwrap();
     // As after a restore from a backup: the agent knows later starts than the state.
-    cluster.run(report(1, 1, 11, Phase::Stopped)).unwrap();
+    cluster.run(report(NodeId(1), 1, 11, Phase::Stopped)).unwrap();
     let start = Command::StartVm { id: id(1), if_generation: None };
     assert_eq!(cluster.vm(start).start, 12);
 }

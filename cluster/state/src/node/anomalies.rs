@@ -70,7 +70,7 @@ mod tests {
     fn cluster(nodes: u64) -> Cluster {
         let capacity = Capacity { cpus: 8, memory_mib: 8192, disk_mib: 100_000, arch: Default::default() };
         let mut cluster = Cluster::crowded(nodes, 0, capacity, |_| ());
-        for node in 1..=nodes {
+        for node in (1..=nodes).map(NodeId) {
             let policy = NodePolicy { drain_when_slow: true, ..NodePolicy::default() };
             change(&mut cluster, node, NodeChange::Policy(Box::new(policy)));
             change(&mut cluster, node, NodeChange::Mobility { has_moves: true, cpu: None });
@@ -91,36 +91,36 @@ mod tests {
     #[test]
     fn slow_hosts_are_drained_one_at_a_time_and_once_for_each_anomaly() {
         let mut cluster = cluster(4);
-        report(&mut cluster, 1, AnomalyKind::SlowDisk, 10);
-        report(&mut cluster, 2, AnomalyKind::SlowStarts, 10);
-        assert!(is_drained(&mut cluster, 1) && !is_drained(&mut cluster, 2));
+        report(&mut cluster, NodeId(1), AnomalyKind::SlowDisk, 10);
+        report(&mut cluster, NodeId(2), AnomalyKind::SlowStarts, 10);
+        assert!(is_drained(&mut cluster, NodeId(1)) && !is_drained(&mut cluster, NodeId(2)));
         let uncordon = |cluster: &mut Cluster, node| {
             cluster.run(Command::Member(Box::new(MemberCommand::Cordon { node, cordoned: false }))).unwrap();
         };
-        uncordon(&mut cluster, 1);
-        assert!(!is_drained(&mut cluster, 1) && is_drained(&mut cluster, 2));
-        uncordon(&mut cluster, 2);
-        report(&mut cluster, 1, AnomalyKind::SlowDisk, 20);
-        assert!(is_drained(&mut cluster, 1));
+        uncordon(&mut cluster, NodeId(1));
+        assert!(!is_drained(&mut cluster, NodeId(1)) && is_drained(&mut cluster, NodeId(2)));
+        uncordon(&mut cluster, NodeId(2));
+        report(&mut cluster, NodeId(1), AnomalyKind::SlowDisk, 20);
+        assert!(is_drained(&mut cluster, NodeId(1)));
     }
 
     #[test]
     fn a_drain_needs_the_request_a_slow_host_moves_and_enough_healthy_hosts() {
         let is_drained_after = |nodes, prepare: fn(&mut Cluster)| {
             let mut cluster = cluster(nodes);
-            report(&mut cluster, 1, AnomalyKind::SlowDisk, 10);
+            report(&mut cluster, NodeId(1), AnomalyKind::SlowDisk, 10);
             prepare(&mut cluster);
-            is_drained(&mut cluster, 1)
+            is_drained(&mut cluster, NodeId(1))
         };
         assert!(is_drained_after(3, |_| ()));
         assert!(!is_drained_after(1, |_| ()));
-        assert!(!is_drained_after(3, |it| change(it, 1, NodeChange::Policy(Box::default()))));
-        assert!(!is_drained_after(3, |it| report(it, 1, AnomalyKind::DiskFilling, 10)));
-        assert!(!is_drained_after(3, |it| report(it, 2, AnomalyKind::SlowDisk, 10)));
-        assert!(!is_drained_after(3, |it| change(it, 2, NodeChange::Suspect)));
+        assert!(!is_drained_after(3, |it| change(it, NodeId(1), NodeChange::Policy(Box::default()))));
+        assert!(!is_drained_after(3, |it| report(it, NodeId(1), AnomalyKind::DiskFilling, 10)));
+        assert!(!is_drained_after(3, |it| report(it, NodeId(2), AnomalyKind::SlowDisk, 10)));
+        assert!(!is_drained_after(3, |it| change(it, NodeId(2), NodeChange::Suspect)));
         assert!(!is_drained_after(3, |it| change(
             it,
-            2,
+            NodeId(2),
             NodeChange::Mobility { has_moves: false, cpu: None }
         )));
     }

@@ -166,8 +166,8 @@ mod tests {
 
     fn reserve_after(cluster: &mut Cluster, memory_mib: u64) -> u64 {
         let change = NodeChange::Capacity(Capacity { memory_mib, ..Capacity::default() });
-        cluster.run(Command::Node { node: 1, change }).unwrap();
-        cluster.state.node(1).unwrap().offer.policy.reserve_memory_mib
+        cluster.run(Command::Node { node: NodeId(1), change }).unwrap();
+        cluster.state.node(NodeId(1)).unwrap().offer.policy.reserve_memory_mib
     }
 
     #[test]
@@ -176,7 +176,7 @@ mod tests {
         assert_eq!(reserve_after(&mut new(false), 65_536), 0);
         let mut cluster = new(true);
         assert_eq!(reserve_after(&mut cluster, 65_536), 2560);
-        cluster.run(Command::Node { node: 1, change: NodeChange::Policy(Box::default()) }).unwrap();
+        cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Policy(Box::default()) }).unwrap();
         assert_eq!(reserve_after(&mut cluster, 131_072), 0);
     }
 }

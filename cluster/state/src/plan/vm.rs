@@ -125,7 +125,7 @@ pub(crate) fn volume_plan(state: &State, volume: &VolumeRecord) -> NamedVolumePl
     let is_cut_off = volume.is_given_up()
         || source.is_some_and(|source| source.storage.is_some() && source.node != volume.node);
     NamedVolumePlan {
-        id: volume.id.untyped(),
+        id: volume.id,
         name: volume.name.clone(),
         project: volume.project.clone(),
         size_bytes: volume.size_mib.saturating_mul(1 << 20),
@@ -141,7 +141,7 @@ pub(crate) fn volume_plan(state: &State, volume: &VolumeRecord) -> NamedVolumePl
 fn mount_plan(state: &State, vm: &VmRecord, mount: &Mount) -> Option<MountPlan> {
     let volume = state.volume_named(&vm.project, &mount.volume)?;
     Some(MountPlan {
-        volume: volume.id.untyped(),
+        volume: volume.id,
         path: mount.path.clone(),
         read_only: mount.read_only,
         private: volume.snapshot,

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::testing::{Cluster, create, id, network};
-use crate::{Command, DownLimit, Key, MemberCommand, RecordKey, invariants};
+use crate::{Command, DownLimit, Key, MemberCommand, NodeId, RecordKey, invariants};
 
 fn set(project: &str, quota: Quota) -> Command {
     Command::SetQuota { project: project.into(), quota }
@@ -82,7 +82,7 @@ fn idempotent_responses_are_kept_even_if_the_clock_of_a_node_is_wrong() {
     let stop = |grace_ms| Command::StopVm { id: id(1), grace_ms, if_generation: None };
     cluster.propose(stop(1), key("k")).unwrap();
     cluster.now_ms += 2 * day_ms;
-    cluster.propose(Command::RenameNode { node: 1, name: "x".into() }, key("other")).unwrap();
+    cluster.propose(Command::RenameNode { node: NodeId(1), name: "x".into() }, key("other")).unwrap();
     cluster.now_ms -= 2 * day_ms;
     cluster.run(Command::StartVm { id: id(1), if_generation: None }).unwrap();
     cluster.propose(stop(1), key("k")).unwrap();
@@ -99,11 +99,11 @@ fn an_operator_can_limit_how_many_nodes_are_declared_down_automatically() {
     for (percent, possible) in [(0, 0), (1, 1), (50, 3), (100, 6)] {
         let mut cluster = Cluster::with_nodes(16, 6);
         cluster.run(limit(percent)).unwrap();
-        let lost = (1..=6).take_while(|node| cluster.lose(*node).is_ok()).count();
+        let lost = (1..=6).take_while(|node| cluster.lose(NodeId(*node)).is_ok()).count();
         assert_eq!(lost, possible, "{percent} %");
         assert_eq!(cluster.state.down_window_ms(), 1000);
         cluster.settled = cluster.state.revision();
-        assert_eq!(cluster.lose(6).is_ok(), possible > 0, "later");
+        assert_eq!(cluster.lose(NodeId(6)).is_ok(), possible > 0, "later");
     }
 }
 

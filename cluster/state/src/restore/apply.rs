@@ -68,7 +68,7 @@ impl State {
             RestoreCommand::Hold(node, at, groups) => self.hold_moves(*node, *at, groups),
             RestoreCommand::Volumes(node, volumes) => {
                 for volume in volumes {
-                    if self.begin_adoption(*node, volume.plan.id) {
+                    if self.begin_adoption(*node, volume.plan.id.untyped()) {
                         self.adopt_volume(*node, volume);
                     }
                 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_agent_api::{HostPlan, NamedVolumePlan, VmPlan};
-use blixard_api::VmId;
+use blixard_api::{VmId, VolumeId};
 
 use super::memo::{HostRecord, Memo};
 use super::{HostVm, HostVolume, NewerPlan, RestoreCommand};
@@ -59,7 +59,7 @@ pub fn commands(
         far: memo.as_ref().and_then(|memo| memo.far.get(&plan.vm).cloned()),
     };
     // A VM needs the volumes that it mounts, and a snapshot needs its volume or VM.
-    let mut users: BTreeMap<VmId, Vec<(VmId, u64)>> = BTreeMap::new();
+    let mut users: BTreeMap<VolumeId, Vec<(VmId, u64)>> = BTreeMap::new();
     for vm in &stored.vms {
         for mount in &vm.mounts {
             users.entry(mount.volume).or_default().push((vm.vm, vm.epoch.0));
@@ -75,7 +75,7 @@ pub fn commands(
         let claim = stored.storage.volumes.get(&volume.id).cloned();
         HostVolume {
             plan: volume.clone(),
-            image: stored.disk_images.get(&volume.id).copied(),
+            image: stored.disk_images.get(&volume.id.untyped()).copied(),
             stored: claim
                 .and_then(|claim| stored.storage.pools.get(&claim.storage).map(|it| (claim, it.clone()))),
             users: users.get(&volume.id).cloned().unwrap_or_default(),

@@ -9,7 +9,7 @@ use blixard_api::restore::{Difference, FinishRestore};
 use blixard_api::vm::Desired;
 
 use super::{DifferenceRecord, Note, RestoreRefusal, Subject};
-use crate::State;
+use crate::{NodeId, State};
 
 /// The fields of [`FinishRestore`].
 const WITHOUT: &str = "without";
@@ -44,7 +44,7 @@ impl State {
 
     /// The part of this content that no record needs.
     pub(super) fn unknown_content<'a>(&self, blobs: impl Iterator<Item = &'a BlobRef>) -> Vec<BlobRef> {
-        let needed = self.needed_on(0);
+        let needed = self.needed_on(NodeId(0));
         let is_known =
             |blob: &BlobRef| needed.here.contains(&blob.digest) || needed.elsewhere.contains(&blob.digest);
         blobs.filter(|blob| !is_known(blob)).copied().collect()

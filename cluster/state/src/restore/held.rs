@@ -80,7 +80,8 @@ impl State {
     pub(super) fn drop_sent_vms(&mut self, target: NodeId) {
         let mut left = Vec::new();
         for held in self.held_moves().filter(|held| !held.is_released && held.node != target) {
-            if held.group.vms.iter().chain(&held.group.volumes).any(|id| self.is_on(*id, target)) {
+            let volumes = held.group.volumes.iter().map(|id| id.untyped());
+            if held.group.vms.iter().copied().chain(volumes).any(|id| self.is_on(id, target)) {
                 left.extend(held.group.vms.iter().map(|id| (held.node, *id)));
             }
         }
@@ -116,12 +117,13 @@ impl State {
         if held.peek().is_none() {
             return Vec::new();
         }
-        let volumes = plan.volumes.iter().map(|volume| volume.id);
+        let volumes = plan.volumes.iter().map(|volume| volume.id.untyped());
         let listed: BTreeSet<VmId> = plan.vms.iter().map(|vm| vm.vm).chain(volumes).collect();
         let groups = held.map(|held| {
             let mut group = held.group.clone();
-            for ids in [&mut group.vms, &mut group.volumes, &mut group.stored] {
-                ids.retain(|id| listed.contains(id));
+            group.vms.retain(|id| listed.contains(id));
+            for ids in [&mut group.volumes, &mut group.stored] {
+                ids.retain(|id| listed.contains(&id.untyped()));
             }
             group.live = group.live.filter(|id| listed.contains(id));
             group

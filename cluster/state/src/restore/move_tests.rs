@@ -9,7 +9,7 @@ use super::{RestoreRefusal, compare};
 use crate::job::apply::tests::{begin, job, put};
 use crate::moves::{MoveCommand, MoveMethod, MoveRefusal, NewMove, Subject};
 use crate::plan::plan_for;
-use crate::testing::{Cluster, create, id, mobile, tell};
+use crate::testing::{Cluster, create, id, mobile, move_id, tell};
 use crate::{Command, JoinTokenRecord, MemberCommand, NodeFacts, NodeId, Observed, State};
 
 fn join(cluster: &mut Cluster, name: &str) -> NodeId {
@@ -37,14 +37,14 @@ fn running() -> Observed {
 /// states before and after the handover.
 fn moved_to_newer_host() -> (Cluster, [State; 2]) {
     let mut cluster = Cluster::new(16);
-    let report = Command::RecordReport { id: id(1), node: 1, epoch: 1, observed: running().into() };
-    run(&mut cluster, [mobile(1), create(1, "db"), report]);
+    let report = Command::RecordReport { id: id(1), node: NodeId(1), epoch: 1, observed: running().into() };
+    run(&mut cluster, [mobile(NodeId(1)), create(1, "db"), report]);
     let backup = cluster.state.clone();
     let to = join(&mut cluster, "two");
-    let new = NewMove::new(id(900), "default", Subject::Vm(id(1)), to);
+    let new = NewMove::new(move_id(900), "default", Subject::Vm(id(1)), to);
     run(&mut cluster, [tell(to), mobile(to), MoveCommand::Begin(new).into()]);
     let copying = cluster.state.clone();
-    run(&mut cluster, [MoveCommand::HandOver { id: id(900) }.into()]);
+    run(&mut cluster, [MoveCommand::HandOver { id: move_id(900) }.into()]);
     let handed_over = cluster.state.clone();
     cluster.restore(&backup);
     (cluster, [copying, handed_over])
@@ -53,10 +53,10 @@ fn moved_to_newer_host() -> (Cluster, [State; 2]) {
 #[test]
 fn a_node_that_was_renamed_after_the_backup_is_not_awaited_as_a_newer_host() {
     let (mut cluster, [copying, _]) = moved_to_newer_host();
-    hear(&mut cluster, 1, &copying);
+    hear(&mut cluster, NodeId(1), &copying);
     assert_eq!(cluster.state.unheard_hosts().len(), 1);
-    let facts = Box::new(NodeFacts { name: "two".into(), ..cluster.state.node(1).unwrap().facts() });
-    run(&mut cluster, [Command::Member(Box::new(MemberCommand::Announce { node: 1, facts }))]);
+    let facts = Box::new(NodeFacts { name: "two".into(), ..cluster.state.node(NodeId(1)).unwrap().facts() });
+    run(&mut cluster, [Command::Member(Box::new(MemberCommand::Announce { node: NodeId(1), facts }))]);
     assert!(cluster.state.unheard_hosts().is_empty());
 }
 
@@ -79,21 +79,21 @@ fn a_vm_that_has_moved_to_a_newer_host_continues_only_there() {
         let commands = compare::commands(&cluster.state, other, &Default::default(), |_| None);
         run(&mut cluster, commands);
         if has_missed_handover {
-            let source = hear(&mut cluster, 1, &copying);
+            let source = hear(&mut cluster, NodeId(1), &copying);
             assert!(source.moves.outgoing_of(id(1)).is_some(), "the guest stays sealed");
         } else {
-            assert!(hear(&mut cluster, 1, &handed_over).vms.is_empty());
+            assert!(hear(&mut cluster, NodeId(1), &handed_over).vms.is_empty());
             let refusal = RestoreRefusal::MayRunElsewhere { vm: "db".into(), host: "two".into() };
             assert_eq!(cluster.run(Command::StartVm { id: id(1), if_generation: None }), Err(refusal.into()));
         }
         let awaited: Vec<_> = cluster.state.unheard_hosts().into_iter().map(|host| host.name).collect();
         assert_eq!(awaited, ["two"]);
 
-        let (target, stored) = (join(&mut cluster, "two"), plan_for(&handed_over, 2).unwrap());
+        let (target, stored) = (join(&mut cluster, "two"), plan_for(&handed_over, NodeId(2)).unwrap());
         let commands = compare::commands(&cluster.state, target, &stored, |_| Some(running()));
         run(&mut cluster, commands);
         let (source, target) =
-            (plan_for(&cluster.state, 1).unwrap(), plan_for(&cluster.state, target).unwrap());
+            (plan_for(&cluster.state, NodeId(1)).unwrap(), plan_for(&cluster.state, target).unwrap());
         assert_eq!((target.vms[0].run, target.vms[0].epoch.0, target.vms[0].start.0), (Run::Running, 2, 1));
         assert!(source.vms.is_empty() && source.moves.is_empty() && source.removed.is_empty());
         assert_eq!(cluster.state.unheard_hosts(), []);
@@ -103,23 +103,23 @@ fn a_vm_that_has_moved_to_a_newer_host_continues_only_there() {
 #[test]
 fn a_source_continues_without_its_newer_target_only_if_the_operator_names_that() {
     let (mut cluster, [copying, _]) = moved_to_newer_host();
-    hear(&mut cluster, 1, &copying);
+    hear(&mut cluster, NodeId(1), &copying);
     finish(&mut cluster, FinishRestore::default()).unwrap_err();
     finish(&mut cluster, FinishRestore { without: vec!["two".into()], ..FinishRestore::default() }).unwrap();
-    let source = plan_for(&cluster.state, 1).unwrap();
+    let source = plan_for(&cluster.state, NodeId(1)).unwrap();
     assert!(source.moves.is_empty() && source.vms[0].run == Run::Running);
 }
 
 #[test]
 fn no_move_restarts_an_adopted_attempt_of_a_job() {
     let mut cluster = Cluster::new(16);
-    run(&mut cluster, [mobile(1), create(1, "web")]);
+    run(&mut cluster, [mobile(NodeId(1)), create(1, "web")]);
     let backup = cluster.state.clone();
     put(&mut cluster, job(|settings| settings.schedule = None));
     crate::job::apply::tests::run(&mut cluster, begin(1, 1));
     let lost = cluster.state.clone();
     cluster.restore(&backup);
-    hear(&mut cluster, 1, &lost);
+    hear(&mut cluster, NodeId(1), &lost);
     finish(&mut cluster, FinishRestore::default()).unwrap();
     let attempt = cluster.state.vm_named("default", "backup-1").unwrap().id;
     let method = |cluster: &Cluster, vm, restarts| {
@@ -130,6 +130,9 @@ fn no_move_restarts_an_adopted_attempt_of_a_job() {
         assert!(matches!(method(&cluster, attempt, restarts), Err(MoveRefusal::OnlyLive { .. })));
         assert_eq!(method(&cluster, id(1), restarts), Ok(MoveMethod::Restart));
     }
-    run(&mut cluster, [Command::RecordReport { id: attempt, node: 1, epoch: 1, observed: running().into() }]);
+    run(
+        &mut cluster,
+        [Command::RecordReport { id: attempt, node: NodeId(1), epoch: 1, observed: running().into() }],
+    );
     assert_eq!(method(&cluster, attempt, false), Ok(MoveMethod::Live));
 }

@@ -59,7 +59,7 @@ fn records(state: &State) -> String {
 /// Runs commands on the way to a lost state, and returns it. A host gets a plan only with a new generation.
 fn step(cluster: &mut Cluster, commands: impl IntoIterator<Item = Command>) -> State {
     for command in commands {
-        let plans = |state: &State| [1, 2].map(|node| plan_for(state, node).unwrap());
+        let plans = |state: &State| [1, 2].map(|node| plan_for(state, NodeId(node)).unwrap());
         let before = plans(&cluster.state);
         cluster.run(command).unwrap();
         for (old, new) in before.iter().zip(plans(&cluster.state)) {
@@ -81,7 +81,7 @@ fn the_mesh_stays_encrypted_in_whichever_order_the_hosts_answer() {
         let lost = step(&mut cluster, [configure(moved, newest)]);
         cluster.restore(&backup);
         for node in order {
-            hear(&mut cluster, node, if node == 1 { &cut_off } else { &lost });
+            hear(&mut cluster, NodeId(node), if node == 1 { &cut_off } else { &lost });
         }
         assert_eq!(**cluster.state.mesh().unwrap(), newest);
     }
@@ -99,7 +99,7 @@ fn a_late_host_encrypts_the_mesh_unless_the_operator_has_turned_that_off() {
         if turns_off {
             run(&mut cluster, [configure(plain, settings()), configure(settings(), plain)]);
         }
-        hear(&mut cluster, 2, &lost);
+        hear(&mut cluster, NodeId(2), &lost);
         assert_eq!(cluster.state.mesh().unwrap().encrypted, !turns_off);
     }
 }
@@ -107,7 +107,7 @@ fn a_late_host_encrypts_the_mesh_unless_the_operator_has_turned_that_off() {
 #[test]
 fn ports_have_the_scopes_of_their_host_and_other_nodes_wait_for_it() {
     let mut cluster = meshed(2);
-    run(&mut cluster, [web(1, 1, &["8080:80", "8443:443"])]);
+    run(&mut cluster, [web(1, NodeId(1), &["8080:80", "8443:443"])]);
     let vm = cluster.state.vm(id(1)).unwrap();
     let (name, spec, mut attachments) =
         (vm.name.clone(), vm.spec.as_ref().clone(), vm.attachments.as_ref().clone());
@@ -122,9 +122,9 @@ fn ports_have_the_scopes_of_their_host_and_other_nodes_wait_for_it() {
     });
     let lost = lose(
         &mut cluster,
-        [Command::UpdateVm { id: id(1), update, if_generation: None }, web(2, 1, &["9000:80"])],
+        [Command::UpdateVm { id: id(1), update, if_generation: None }, web(2, NodeId(1), &["9000:80"])],
     );
-    let mut routing = Routing::of(&cluster.state, 2);
+    let mut routing = Routing::of(&cluster.state, NodeId(2));
     let open = |routing: &Routing| -> Vec<u16> {
         routing
             .entries()
@@ -133,7 +133,7 @@ fn ports_have_the_scopes_of_their_host_and_other_nodes_wait_for_it() {
     };
     assert_eq!(open(&routing), [0; 0]);
     cluster.state.take_changed();
-    hear(&mut cluster, 1, &lost);
+    hear(&mut cluster, NodeId(1), &lost);
     let changed = cluster.state.take_changed();
     routing.update(&cluster.state, Some(changed));
     assert_eq!(open(&routing), [8443, 9000]);
@@ -148,17 +148,19 @@ fn no_host_widens_a_permission_that_another_host_or_a_user_has_narrowed() {
     let allowed = |state: &State| state.access_to(state.network("default").unwrap());
     for by_user in [false, true] {
         let mut cluster = meshed(2);
-        let backup =
-            step(&mut cluster, [network("shop"), web(1, 1, &[]), web(2, 2, &[]), allow("80-90", true)]);
+        let backup = step(
+            &mut cluster,
+            [network("shop"), web(1, NodeId(1), &[]), web(2, NodeId(2), &[]), allow("80-90", true)],
+        );
         let cut_off = step(&mut cluster, [allow("80", false)]);
         let lost = step(&mut cluster, [allow("90", false)]);
         cluster.restore(&backup);
         if by_user {
             run(&mut cluster, [allow("90", false)]);
         } else {
-            hear(&mut cluster, 2, &lost);
+            hear(&mut cluster, NodeId(2), &lost);
         }
-        hear(&mut cluster, 1, &cut_off);
+        hear(&mut cluster, NodeId(1), &cut_off);
         assert_eq!(allowed(&cluster.state), allowed(&lost));
     }
 }
@@ -167,9 +169,10 @@ fn no_host_widens_a_permission_that_another_host_or_a_user_has_narrowed() {
 fn newer_services_and_addresses_are_adopted_in_whichever_order_the_hosts_answer() {
     for order in [[1, 2], [2, 1]] {
         let mut cluster = meshed(2);
-        let backup = step(&mut cluster, [web(1, 1, &[])]);
+        let backup = step(&mut cluster, [web(1, NodeId(1), &[])]);
         let lan = pool("lan", "192.0.2.50-192.0.2.59", &[]);
-        let cut_off = step(&mut cluster, [web(2, 2, &[]), service("default", "web", &["8080:80"]), lan]);
+        let cut_off =
+            step(&mut cluster, [web(2, NodeId(2), &[]), service("default", "web", &["8080:80"]), lan]);
         let targets = [Target::Service("web".into()), Target::Vm("web2".into())];
         let lost = step(&mut cluster, targets.map(address).into_iter().chain([publish("8443:443")]));
         cluster.restore(&backup);
@@ -181,7 +184,7 @@ fn newer_services_and_addresses_are_adopted_in_whichever_order_the_hosts_answer(
                 .contains("name the address")
         );
         for node in order {
-            hear(&mut cluster, node, if node == 1 { &cut_off } else { &lost });
+            hear(&mut cluster, NodeId(node), if node == 1 { &cut_off } else { &lost });
         }
         assert_eq!(records(&cluster.state), records(&lost));
         assert!(found(&cluster).contains("service web: it is newer"), "{}", found(&cluster));
@@ -192,7 +195,7 @@ fn newer_services_and_addresses_are_adopted_in_whichever_order_the_hosts_answer(
 #[test]
 fn a_newer_service_gets_name_address_and_port_of_a_vm_that_it_has_replaced() {
     let mut cluster = Cluster::new(29);
-    let mut single = web(1, 1, &["8080:80"]);
+    let mut single = web(1, NodeId(1), &["8080:80"]);
     let Command::CreateVm { name, .. } = &mut single else { panic!() };
     *name = "web".into();
     run(&mut cluster, [single, create(3, "c"), create(4, "d"), create(5, "e")]);
@@ -202,10 +205,10 @@ fn a_newer_service_gets_name_address_and_port_of_a_vm_that_it_has_replaced() {
     ];
     let lost = lose(
         &mut cluster,
-        remove.into_iter().chain([web(2, 1, &[]), service("default", "web", &["8080:80"])]),
+        remove.into_iter().chain([web(2, NodeId(1), &[]), service("default", "web", &["8080:80"])]),
     );
     assert_eq!(lost.service("default", "web").unwrap().nic.host, 2);
-    hear(&mut cluster, 1, &lost);
+    hear(&mut cluster, NodeId(1), &lost);
     finish(&mut cluster, FinishRestore { forget_missing: true, ..FinishRestore::default() }).unwrap();
     assert_eq!(records(&cluster.state), records(&lost));
 }
@@ -216,12 +219,12 @@ fn a_released_address_stays_released_and_a_removed_service_is_reported() {
     let lan = pool("lan", "192.0.2.50", &[]);
     let backup = step(
         &mut cluster,
-        [web(1, 1, &[]), service("default", "web", &[]), lan, address(Target::Vm("web1".into()))],
+        [web(1, NodeId(1), &[]), service("default", "web", &[]), lan, address(Target::Vm("web1".into()))],
     );
     let release = AddressCommand::Release("default".into(), ADDRESS).into();
     let lost = step(&mut cluster, [release, ServiceChange::Delete.of("default", "web")]);
     cluster.restore(&backup);
-    hear(&mut cluster, 1, &lost);
+    hear(&mut cluster, NodeId(1), &lost);
     assert_eq!(cluster.state.addresses_in("default").count(), 0);
     assert!(found(&cluster).contains("service web: a host of its VMs no longer"), "{}", found(&cluster));
 }
@@ -231,14 +234,14 @@ fn a_host_does_not_undo_what_users_did_to_a_service_and_the_operator_learns_what
     let mut cluster = Cluster::new(16);
     let lan = pool("lan", "192.0.2.50", &[]);
     let newer = [
-        web(1, 1, &[]),
+        web(1, NodeId(1), &[]),
         service("default", "web", &["8080:80"]),
         lan,
         address(Target::Service("web".into())),
     ];
     let lost = lose(&mut cluster, newer);
     run(&mut cluster, [service("default", "web", &[]), ServiceChange::Delete.of("default", "web")]);
-    hear(&mut cluster, 1, &lost);
+    hear(&mut cluster, NodeId(1), &lost);
     assert_eq!((cluster.state.services().count(), cluster.state.addresses_in("default").count()), (0, 0));
     for text in ["the address 10.88.0.3", "8080", "address 192.0.2.50: it led to the service \"web\""] {
         assert!(found(&cluster).contains(text), "{}", found(&cluster));
@@ -256,8 +259,8 @@ fn a_plan_has_limited_room_for_services_and_the_operator_learns_of_that() {
         spec.labels = [("text".into(), "x".repeat(800 << 10))].into();
         command
     };
-    let lost = lose(&mut cluster, [web(1, 1, &[]), large(1), large(2), large(3)]);
-    hear(&mut cluster, 1, &lost);
+    let lost = lose(&mut cluster, [web(1, NodeId(1), &[]), large(1), large(2), large(3)]);
+    hear(&mut cluster, NodeId(1), &lost);
     assert_eq!(cluster.state.services().count(), 2);
     assert!(found(&cluster).contains("had no room"), "{}", found(&cluster));
 }
@@ -267,12 +270,13 @@ fn an_address_that_has_moved_to_another_host_is_adopted_in_whichever_order_the_h
     for order in [[1, 2], [2, 1]] {
         let mut cluster = meshed(2);
         let (lan, from) = (pool("lan", "192.0.2.50", &[]), Target::Vm("web1".into()));
-        let backup = step(&mut cluster, [web(1, 1, &[]), web(2, 2, &[]), lan, address(from.clone())]);
+        let backup =
+            step(&mut cluster, [web(1, NodeId(1), &[]), web(2, NodeId(2), &[]), lan, address(from.clone())]);
         let moved = Claim { address: Some(ADDRESS), from: Some(from), ..for_vm("web2") };
-        let lost = step(&mut cluster, [AddressCommand::Add(moved).into(), web(3, 1, &[])]);
+        let lost = step(&mut cluster, [AddressCommand::Add(moved).into(), web(3, NodeId(1), &[])]);
         cluster.restore(&backup);
         for node in order {
-            hear(&mut cluster, node, &lost);
+            hear(&mut cluster, NodeId(node), &lost);
         }
         assert_eq!(records(&cluster.state), records(&lost));
     }
@@ -280,7 +284,7 @@ fn an_address_that_has_moved_to_another_host_is_adopted_in_whichever_order_the_h
 
 /// Creates a VM of the project `shop` on the second node.
 fn in_shop(number: u128) -> Command {
-    let mut command = web(number, 2, &[]);
+    let mut command = web(number, NodeId(2), &[]);
     let Command::CreateVm { project, .. } = &mut command else { panic!() };
     *project = "shop".into();
     command
@@ -293,12 +297,13 @@ fn open_to(from: &str) -> Command {
 #[test]
 fn a_host_without_vms_in_a_network_does_not_undo_a_permission_of_a_user() {
     let mut cluster = meshed(2);
-    let backup = step(&mut cluster, [web(1, 1, &[]), network("blog")]);
-    let lost = step(&mut cluster, [network("shop"), in_shop(2), open_to("shop/default"), web(3, 1, &[])]);
+    let backup = step(&mut cluster, [web(1, NodeId(1), &[]), network("blog")]);
+    let lost =
+        step(&mut cluster, [network("shop"), in_shop(2), open_to("shop/default"), web(3, NodeId(1), &[])]);
     cluster.restore(&backup);
-    hear(&mut cluster, 1, &lost);
+    hear(&mut cluster, NodeId(1), &lost);
     run(&mut cluster, [open_to("blog/default")]);
-    hear(&mut cluster, 2, &lost);
+    hear(&mut cluster, NodeId(2), &lost);
     assert!(cluster.state.network("default").unwrap().is_open_to("blog/default"));
     assert!(found(&cluster).contains("check who may reach it"), "{}", found(&cluster));
 }
@@ -311,7 +316,7 @@ fn pools_that_were_divided_or_renamed_are_adopted_in_whichever_order_the_hosts_a
     for (order, rest) in [([1, 2], "lan"), ([2, 1], "lan"), ([1, 2], "renamed"), ([2, 1], "renamed")] {
         let mut cluster = meshed(2);
         let whole = pool("lan", "192.0.2.50-192.0.2.52", &[]);
-        let backup = step(&mut cluster, [web(1, 1, &[]), web(2, 2, &[]), whole]);
+        let backup = step(&mut cluster, [web(1, NodeId(1), &[]), web(2, NodeId(2), &[]), whole]);
         let parts = [
             AddressCommand::DeletePool("lan".into()).into(),
             pool(rest, "192.0.2.50 192.0.2.52", &[]),
@@ -321,7 +326,7 @@ fn pools_that_were_divided_or_renamed_are_adopted_in_whichever_order_the_hosts_a
         let lost = step(&mut cluster, [add("web2", "other"), add("web1", rest)]);
         cluster.restore(&backup);
         for node in order {
-            hear(&mut cluster, node, &lost);
+            hear(&mut cluster, NodeId(node), &lost);
         }
         assert_eq!(records(&cluster.state), records(&lost), "{order:?}");
     }
@@ -331,14 +336,14 @@ fn pools_that_were_divided_or_renamed_are_adopted_in_whichever_order_the_hosts_a
 fn a_host_that_was_cut_off_does_not_bring_back_an_address_whose_pool_excludes_its_project() {
     let mut cluster = meshed(2);
     let lan = |projects| pool("lan", "192.0.2.50-192.0.2.51", projects);
-    let backup = step(&mut cluster, [web(1, 1, &[]), network("shop"), in_shop(2), lan(&[])]);
+    let backup = step(&mut cluster, [web(1, NodeId(1), &[]), network("shop"), in_shop(2), lan(&[])]);
     let cut_off = step(&mut cluster, [address(Target::Vm("web1".into()))]);
     let claim = Claim { project: "shop".into(), address: "192.0.2.51".parse().ok(), ..for_vm("web2") };
     let release = AddressCommand::Release("default".into(), ADDRESS).into();
     let lost = step(&mut cluster, [release, lan(&["shop"]), AddressCommand::Add(claim).into()]);
     cluster.restore(&backup);
-    hear(&mut cluster, 2, &lost);
-    hear(&mut cluster, 1, &cut_off);
+    hear(&mut cluster, NodeId(2), &lost);
+    hear(&mut cluster, NodeId(1), &cut_off);
     assert_eq!(records(&cluster.state), records(&lost));
 }
 
@@ -346,11 +351,14 @@ fn a_host_that_was_cut_off_does_not_bring_back_an_address_whose_pool_excludes_it
 fn a_permission_for_a_newer_network_is_adopted_in_whichever_order_the_hosts_answer() {
     for order in [[1, 2], [2, 1]] {
         let mut cluster = meshed(2);
-        let backup = step(&mut cluster, [web(1, 1, &[])]);
-        let lost = step(&mut cluster, [network("shop"), in_shop(2), open_to("shop/default"), web(3, 1, &[])]);
+        let backup = step(&mut cluster, [web(1, NodeId(1), &[])]);
+        let lost = step(
+            &mut cluster,
+            [network("shop"), in_shop(2), open_to("shop/default"), web(3, NodeId(1), &[])],
+        );
         cluster.restore(&backup);
         for node in order {
-            hear(&mut cluster, node, &lost);
+            hear(&mut cluster, NodeId(node), &lost);
         }
         assert!(cluster.state.network("default").unwrap().is_open_to("shop/default"), "{order:?}");
     }
@@ -360,19 +368,19 @@ fn a_permission_for_a_newer_network_is_adopted_in_whichever_order_the_hosts_answ
 fn a_pool_with_other_ranges_is_adopted_with_its_addresses() {
     let mut cluster = meshed(2);
     let add = || address(Target::Vm("web1".into()));
-    let backup = step(&mut cluster, [web(1, 1, &[]), pool("lan", "192.0.2.50", &[]), add()]);
+    let backup = step(&mut cluster, [web(1, NodeId(1), &[]), pool("lan", "192.0.2.50", &[]), add()]);
     let release = AddressCommand::Release("default".into(), ADDRESS).into();
     let lost = step(&mut cluster, [release, pool("lan", "192.0.2.100", &[]), add()]);
     cluster.restore(&backup);
-    hear(&mut cluster, 1, &lost);
+    hear(&mut cluster, NodeId(1), &lost);
     assert_eq!(records(&cluster.state), records(&lost));
 }
 
 #[test]
 fn a_service_takes_the_port_of_a_vm_only_after_its_host_has_answered() {
     let mut cluster = meshed(2);
-    let backup = step(&mut cluster, [web(1, 1, &["8080:80"])]);
-    let lost = step(&mut cluster, [web(2, 1, &[])]);
+    let backup = step(&mut cluster, [web(1, NodeId(1), &["8080:80"])]);
+    let lost = step(&mut cluster, [web(2, NodeId(1), &[])]);
     cluster.restore(&backup);
     let take = |state: &State| {
         let mut command = service("default", "web", &["8080:80"]);
@@ -381,14 +389,15 @@ fn a_service_takes_the_port_of_a_vm_only_after_its_host_has_answered() {
         command
     };
     assert!(matches!(cluster.run(take(&cluster.state)), Err(crate::Refusal::Restore(_))));
-    hear(&mut cluster, 1, &lost);
+    hear(&mut cluster, NodeId(1), &lost);
     cluster.run(take(&cluster.state)).unwrap();
 }
 
 #[test]
 fn the_operator_learns_of_a_vm_that_is_back_in_a_service() {
     let mut cluster = meshed(2);
-    let backup = step(&mut cluster, [web(1, 1, &[]), web(2, 1, &[]), service("default", "web", &[])]);
+    let backup =
+        step(&mut cluster, [web(1, NodeId(1), &[]), web(2, NodeId(1), &[]), service("default", "web", &[])]);
     let vm = backup.vm(id(2)).unwrap();
     let update = VmUpdate {
         name: vm.name.clone(),
@@ -401,7 +410,7 @@ fn the_operator_learns_of_a_vm_that_is_back_in_a_service() {
     let lost =
         step(&mut cluster, [Command::UpdateVm { id: id(2), update: Box::new(update), if_generation: None }]);
     cluster.restore(&backup);
-    hear(&mut cluster, 1, &lost);
+    hear(&mut cluster, NodeId(1), &lost);
     let found = found(&cluster);
     assert!(found.contains("web2: no service selected it") && !found.contains("web1"), "{found}");
 }

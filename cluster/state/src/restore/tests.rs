@@ -17,7 +17,7 @@ use crate::{
 
 fn two_nodes() -> Cluster {
     let mut cluster = Cluster::with_nodes(16, 2);
-    run(&mut cluster, [tell(2), Command::Node { node: 1, change: NodeChange::Leased(true) }]);
+    run(&mut cluster, [tell(NodeId(2)), Command::Node { node: NodeId(1), change: NodeChange::Leased(true) }]);
     cluster
 }
 
@@ -73,7 +73,10 @@ fn a_service_of_the_backup_leaves_its_name_address_and_port_to_a_newer_vm() {
             ("10.88.0.2".parse().ok(), vec!["8080:1".parse().unwrap()]);
     }
     let lost = lose(&mut cluster, [Delete.of("default", "web"), Delete.of("default", "db"), newer]);
-    assert_eq!(hear(&mut cluster, 1, &lost).vms[0].nic, plan_for(&lost, 1).unwrap().vms[0].nic);
+    assert_eq!(
+        hear(&mut cluster, NodeId(1), &lost).vms[0].nic,
+        plan_for(&lost, NodeId(1)).unwrap().vms[0].nic
+    );
     let left: Vec<_> = cluster
         .state
         .services()
@@ -92,7 +95,7 @@ fn a_host_does_not_widen_outbound_rules_that_were_set_after_the_restore() {
     let lost = lose(&mut cluster, [create(1, "db"), set("a.test b.test")]);
     run(&mut cluster, [set("b.test")]);
     assert_eq!(
-        serde_json::json!(hear(&mut cluster, 1, &lost).outbound["default"]).to_string(),
+        serde_json::json!(hear(&mut cluster, NodeId(1), &lost).outbound["default"]).to_string(),
         r#"["b.test"]"#
     );
 }
@@ -109,20 +112,20 @@ fn newer_rules_are_adopted() {
     let allow = Command::Network(crate::NetworkCommand::AllowPorts { name, from, ports, allowed: true });
     let rules = Some(vec!["a.test".parse().unwrap()]);
     let lost = lose(&mut cluster, [closed, allow, Command::SetOutbound { project: "default".into(), rules }]);
-    let (plan, stored) = (hear(&mut cluster, 1, &lost), plan_for(&lost, 1).unwrap());
+    let (plan, stored) = (hear(&mut cluster, NodeId(1), &lost), plan_for(&lost, NodeId(1)).unwrap());
     assert_eq!((&plan.outbound, &plan.networks), (&stored.outbound, &stored.networks));
     assert_eq!((&plan.vms[1].outbound, plan.vms[0].run), (&Some(vec![]), Run::Running));
     assert!(plan.vms[1].isolated && !plan.vms[0].isolated);
 
-    let mut withheld = plan_for(&lose(&mut cluster, [restart(2)]), 1).unwrap();
+    let mut withheld = plan_for(&lose(&mut cluster, [restart(2)]), NodeId(1)).unwrap();
     // The stored plan of an agent that was upgraded before it got any rules.
     withheld.outbound.clear();
     (withheld.vms[1].outbound, withheld.vms[1].isolated) = (None, false);
     withheld.vms.iter_mut().for_each(|vm| vm.run = Run::Stopped { grace_ms: 0 });
-    assert!(cluster.state.is_behind(1, &withheld));
-    let commands = compare::commands(&cluster.state, 1, &withheld, |_| None);
+    assert!(cluster.state.is_behind(NodeId(1), &withheld));
+    let commands = compare::commands(&cluster.state, NodeId(1), &withheld, |_| None);
     run(&mut cluster, commands);
-    let plan = plan_for(&cluster.state, 1).unwrap();
+    let plan = plan_for(&cluster.state, NodeId(1)).unwrap();
     assert_eq!((&plan.vms[1].outbound, &plan.outbound), (&Some(vec![]), &stored.outbound));
     assert!(plan.vms[1].isolated);
 }
@@ -135,7 +138,7 @@ fn a_vm_keeps_its_addresses_in_a_subnet_that_is_newer_than_the_backup() {
         Command::Network(crate::NetworkCommand::AddSubnet { name: "default".into(), subnet, if_full: false });
     let lost = lose(&mut cluster, [create(1, "a"), add.clone(), create(2, "b")]);
     assert_eq!(cluster.run(add), Err(RestoreRefusal::Paused.into()));
-    let (now, before) = (hear(&mut cluster, 1, &lost), plan_for(&lost, 1).unwrap());
+    let (now, before) = (hear(&mut cluster, NodeId(1), &lost), plan_for(&lost, NodeId(1)).unwrap());
     assert_eq!((&now.networks, &now.vms[1].nic), (&before.networks, &before.vms[1].nic));
 }
 
@@ -148,12 +151,12 @@ fn a_vm_that_was_created_again_gets_the_name_the_volume_and_room_in_the_quota() 
     let remove = Command::DeleteVm { id: id(1), force: true, if_generation: None };
     let lost =
         lose(&mut cluster, [remove, Command::ForgetVm { id: id(1), epoch: 1 }, create_with_volume(2, "db")]);
-    let (plan, stored) = (hear(&mut cluster, 1, &lost), plan_for(&lost, 1).unwrap());
+    let (plan, stored) = (hear(&mut cluster, NodeId(1), &lost), plan_for(&lost, NodeId(1)).unwrap());
     assert_eq!(plan.vms, [VmPlan { has_volume: true, ..stored.vms[0].clone() }]);
     assert_eq!((plan.volumes, plan.keeps_all), (stored.volumes, true));
     finish(&mut cluster, FinishRestore::default()).unwrap_err();
     finish(&mut cluster, FinishRestore { forget_missing: true, ..FinishRestore::default() }).unwrap();
-    let plan = plan_for(&cluster.state, 1).unwrap();
+    let plan = plan_for(&cluster.state, NodeId(1)).unwrap();
     assert!(plan.removed.is_empty() && plan.keep.contains_key(&id(1)) && !plan.keeps_all);
 }
 
@@ -163,17 +166,17 @@ fn a_vm_that_has_failed_over_is_on_one_plan_in_whichever_order_the_hosts_answer(
         let mut cluster = two_nodes();
         run(&mut cluster, [create(1, "web")]);
         let cut_off = cluster.state.clone();
-        let down = Command::Node { node: 1, change: NodeChange::ForceDown };
+        let down = Command::Node { node: NodeId(1), change: NodeChange::ForceDown };
         let lost = lose(
             &mut cluster,
-            [down, Command::Vm { id: id(1), epoch: 1, change: VmChange::Place { node: 2 } }],
+            [down, Command::Vm { id: id(1), epoch: 1, change: VmChange::Place { node: NodeId(2) } }],
         );
         for node in order {
-            hear(&mut cluster, node, if node == 1 { &cut_off } else { &lost });
+            hear(&mut cluster, NodeId(node), if node == 1 { &cut_off } else { &lost });
         }
         let vm = cluster.state.vm(id(1)).unwrap();
-        assert_eq!((vm.node, vm.epoch, vm.desired), (2, 2, desired));
-        assert!(plan_for(&cluster.state, 1).unwrap().vms.is_empty());
+        assert_eq!((vm.node, vm.epoch, vm.desired), (NodeId(2), 2, desired));
+        assert!(plan_for(&cluster.state, NodeId(1)).unwrap().vms.is_empty());
         assert_eq!(finish(&mut cluster, FinishRestore::default()).is_ok(), desired == Desired::Running);
     }
 }
@@ -185,7 +188,8 @@ fn what_users_ask_before_the_comparison_is_not_undone() {
     let lost = lose(&mut cluster, [restart(1), restart(1), restart(2)]);
     let stop = Command::StopVm { id: id(2), grace_ms: 1, if_generation: None };
     run(&mut cluster, [restart(1), stop, Command::DeleteVm { id: id(3), force: true, if_generation: None }]);
-    let planned: Vec<_> = hear(&mut cluster, 1, &lost).vms.iter().map(|vm| (vm.start.0, vm.run)).collect();
+    let planned: Vec<_> =
+        hear(&mut cluster, NodeId(1), &lost).vms.iter().map(|vm| (vm.start.0, vm.run)).collect();
     assert_eq!(planned, [(4, Run::Running), (2, Run::Stopped { grace_ms: 1 })]);
 }
 
@@ -196,8 +200,8 @@ fn after_a_lost_majority_failover_waits_for_the_operator_and_due_runs_are_skippe
     new.next_ms = Some(cluster.now_ms);
     run(&mut cluster, [create(1, "web"), Command::Job(JobCommand::Put(Box::new(new)))]);
     let lost = lose(&mut cluster, []);
-    hear(&mut cluster, 2, &lost);
-    cluster.lose(1).unwrap();
+    hear(&mut cluster, NodeId(2), &lost);
+    cluster.lose(NodeId(1)).unwrap();
     assert_eq!(cluster.state.restore_differences(), []);
     assert!(!cluster.state.may_be_placed(cluster.state.vm(id(1)).unwrap()));
     finish(&mut cluster, FinishRestore { without: vec!["one".into()], ..FinishRestore::default() }).unwrap();
@@ -222,7 +226,7 @@ fn process_settings_are_adopted_and_wait_for_an_agent_that_knows_them() {
     let kernel = Command::PutKernel(Box::new(KernelRecord { stacks_mounts: true, ..kernel("default") }));
     run(&mut cluster, [kernel]);
     let lost = lose(&mut cluster, [command]);
-    let plan = hear(&mut cluster, 1, &lost);
+    let plan = hear(&mut cluster, NodeId(1), &lost);
     let spec = &cluster.state.vm(id(1)).unwrap().spec;
     assert_eq!((&spec.process, spec.health.as_ref().unwrap().start_interval_ms), (&wanted, Some(700)));
     assert_eq!(
@@ -246,7 +250,7 @@ fn guests_keep_their_secrets_and_a_vm_does_not_start_without_unknown_ones() {
     let kernel = Command::PutKernel(Box::new(KernelRecord { takes_secrets: true, ..kernel("default") }));
     run(&mut cluster, [kernel, set.clone(), with_secret(1, "older")]);
     let lost = lose(&mut cluster, [with_secret(2, "newer")]);
-    assert_eq!(hear(&mut cluster, 1, &lost).vms[1].run, Run::Running);
+    assert_eq!(hear(&mut cluster, NodeId(1), &lost).vms[1].run, Run::Running);
     assert_eq!(cluster.run(restart(2)), Err(RestoreRefusal::Incomplete("newer".into()).into()));
     let options = FinishRestore { accept_vms: true, ..FinishRestore::default() };
     assert_eq!(cluster.state.withheld_secrets(cluster.state.vm(id(1)).unwrap()).count(), 1);
@@ -268,7 +272,7 @@ fn a_preempted_vm_is_not_removed_as_if_a_user_had_stopped_it() {
     let evict = |number| Command::Vm { id: id(number), epoch: 1, change: change.clone() };
     run(&mut cluster, [evict(1)]);
     let lost = lose(&mut cluster, [evict(2)]);
-    hear(&mut cluster, 1, &lost);
+    hear(&mut cluster, NodeId(1), &lost);
     let found: Vec<_> = cluster.state.vms().map(|vm| (vm.desired, vm.spec.auto_remove.is_some())).collect();
     assert_eq!(found, [(Desired::Running, true), (Desired::Stopped, false)]);
 }

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use blixard_agent_api::{Run, VmPlan};
+use blixard_api::VmId;
 use blixard_api::application_spec::DATA;
 use blixard_api::attachments::Mount;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::{Desired, Phase};
-use blixard_api::{VmId, VolumeId};
 
 use super::{HostVm, Note, Order, Subject, config, other_name};
 use crate::network::ports::PortIndex;
@@ -90,7 +90,7 @@ impl State {
     /// `None` if one of the volumes was not adopted.
     fn mounts_of(&self, node: NodeId, plan: &VmPlan) -> Option<Vec<Mount>> {
         let mounts = plan.mounts.iter().map(|mount| {
-            let volume = self.volume(VolumeId::from_untyped(mount.volume))?;
+            let volume = self.volume(mount.volume)?;
             let is_ours = plan.project.is_empty() || volume.project == plan.project;
             let is_near = volume.node == Some(node) || volume.storage.is_some();
             (is_ours && is_near && volume.removed_since == 0).then(|| Mount {

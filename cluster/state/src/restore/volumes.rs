@@ -14,26 +14,29 @@ use crate::{NodeId, State, VmRecord, VolumeRecord};
 impl State {
     pub(super) fn adopt_volume(&mut self, node: NodeId, host: &HostVolume) {
         let HostVolume { plan, image, stored, .. } = host;
-        let (id, image) = (VolumeId::from_untyped(plan.id), *image);
+        let (id, image) = (plan.id, *image);
         let known = self.volume(id).cloned();
         let (storage, claim) = stored.as_ref().map_or((None, 0), |(it, _)| (Some(&it.storage), it.number));
         let former = known.as_ref().and_then(|known| known.node);
         let has_moved =
             storage.is_none() && self.is_restored() && former.is_some_and(|it| self.has_left(it, host));
-        let fits = known.as_ref().map_or(!plan.project.is_empty() && !self.has_disk_id(plan.id), |known| {
-            (plan.project.is_empty() || known.project == plan.project)
-                && known.node.is_none_or(|it| {
-                    known.storage.as_ref() == storage && (it == node || claim > 0 || has_moved)
-                })
-        });
-        let fits = fits && !self.was_removed(plan.id);
+        let fits = known.as_ref().map_or(
+            !plan.project.is_empty() && !self.has_disk_id(plan.id.untyped()),
+            |known| {
+                (plan.project.is_empty() || known.project == plan.project)
+                    && known.node.is_none_or(|it| {
+                        known.storage.as_ref() == storage && (it == node || claim > 0 || has_moved)
+                    })
+            },
+        );
+        let fits = fits && !self.was_removed(plan.id.untyped());
         if !fits || !stored.as_ref().is_none_or(|(claim, pool)| self.adopt_storage(&claim.storage, pool)) {
             return self.note(Subject::Node(node), Note::LeftOut(format!("{}/{}", plan.project, plan.name)));
         }
         if known.as_ref().is_some_and(|known| !self.takes_claim(known, node, claim)) {
             return;
         }
-        self.confirm(node, plan.id);
+        self.confirm(node, plan.id.untyped());
         self.settle(&Subject::Volume(id), |note| {
             matches!(note, Note::Missing | Note::Unclaimed | Note::Yielded(_))
         });
@@ -68,14 +71,14 @@ impl State {
     fn has_left(&self, former: NodeId, host: &HostVolume) -> bool {
         let is_later =
             |(id, epoch): &(VmId, u64)| self.vm(*id).is_some_and(|vm| vm.node == former && vm.epoch < *epoch);
-        self.is_unconfirmed(host.plan.id)
+        self.is_unconfirmed(host.plan.id.untyped())
             || host.users.iter().any(is_later)
             // Snapshots and unused volumes have no epoch.
-            || self.was_sent_before(former, host.plan.id, host.at)
+            || self.was_sent_before(former, host.plan.id.untyped(), host.at)
     }
 
     fn newer_volume(&self, node: NodeId, plan: &NamedVolumePlan, image: Option<BlobRef>) -> VolumeRecord {
-        let id = VolumeId::from_untyped(plan.id);
+        let id = plan.id;
         VolumeRecord {
             copy_of: self.original_of(plan, image.filter(|_| is_snapshot(plan))),
             snapshot: is_snapshot(plan),
@@ -97,10 +100,10 @@ impl State {
                 .filter(|vm| vm.has_own_volume || vm.root_volume().is_none())
                 .map(|vm| vm.id);
             // The VM of a snapshot may have been removed.
-            if image.is_some() { vm.or(volume).or(Some(plan.id)) } else { volume.or(vm) }
+            if image.is_some() { vm.or(volume).or(Some(plan.id.untyped())) } else { volume.or(vm) }
         };
         let id = plan.copy_of.or(plan.saved.map(|saved| saved.snapshot)).or_else(by_name)?;
-        let is_volume = id != plan.id && self.volume(VolumeId::from_untyped(id)).is_some();
+        let is_volume = id != plan.id.untyped() && self.volume(VolumeId::from_untyped(id)).is_some();
         let is_vm = !is_volume && (image.is_some() || self.vm(id).is_some());
         let name = source.unwrap_or_default().to_owned();
         Some(Original { is_vm, saved: plan.saved, ..Original::of(id, &name, image.map(Into::into)) })

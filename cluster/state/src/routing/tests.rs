@@ -11,12 +11,12 @@ use crate::mesh::tests::{facts, join, member, meshed, report, settings};
 use crate::mesh::{MeshCommand, MeshRecord};
 use crate::moves::{MoveCommand, MoveFailure, NewMove, Subject};
 use crate::service::ServiceChange;
-use crate::testing::{Cluster, create, id, network};
+use crate::testing::{Cluster, create, id, move_id, network};
 use crate::{Command, MemberCommand, NetworkCommand, NodeChange, NodePolicy, Observed, VmChange};
 
 const PROJECTS: [&str; 3] = ["a", "b", "c"];
 
-fn with_projects(nodes: NodeId) -> Cluster {
+fn with_projects(nodes: u64) -> Cluster {
     let mut cluster = meshed(nodes);
     for project in PROJECTS {
         cluster.run(network(project)).unwrap();
@@ -66,42 +66,53 @@ fn shown(cluster: &Cluster, node: NodeId) -> String {
 #[test]
 fn a_host_has_routes_to_its_own_networks_to_linked_ones_and_to_published_ports() {
     let mut cluster = with_projects(3);
-    for command in [vm(1, "a", 1, None), vm(2, "a", 2, None), vm(3, "b", 3, None), vm(4, "c", 2, None)] {
+    for command in [
+        vm(1, "a", NodeId(1), None),
+        vm(2, "a", NodeId(2), None),
+        vm(3, "b", NodeId(3), None),
+        vm(4, "c", NodeId(2), None),
+    ] {
         cluster.run(command).unwrap();
     }
-    assert_eq!([shown(&cluster, 1), shown(&cluster, 3)], ["a 10.64.97.3@2", "b"]);
+    assert_eq!([shown(&cluster, NodeId(1)), shown(&cluster, NodeId(3))], ["a 10.64.97.3@2", "b"]);
     cluster.run(allow("a", "b", true)).unwrap();
-    assert_eq!(shown(&cluster, 1), "a b 10.64.97.3@2 10.64.98.2@3");
-    assert_eq!(shown(&cluster, 3), "a b 10.64.97.2@1 10.64.97.3@2");
+    assert_eq!(shown(&cluster, NodeId(1)), "a b 10.64.97.3@2 10.64.98.2@3");
+    assert_eq!(shown(&cluster, NodeId(3)), "a b 10.64.97.2@1 10.64.97.3@2");
     cluster.run(allow("a", "b", false)).unwrap();
-    cluster.run(vm(5, "c", 2, Some(8080))).unwrap();
-    assert_eq!(shown(&cluster, 3), "b c 10.64.99.3@2 :8080");
+    cluster.run(vm(5, "c", NodeId(2), Some(8080))).unwrap();
+    assert_eq!(shown(&cluster, NodeId(3)), "b c 10.64.99.3@2 :8080");
 }
 
 #[test]
 fn a_service_is_on_the_hosts_of_its_callers_and_on_all_if_it_is_published() {
     let mut cluster = with_projects(3);
-    for command in
-        [vm(1, "a", 1, None), vm(2, "b", 2, None), allow("b", "a", true), service("a", "web", None)]
-    {
+    for command in [
+        vm(1, "a", NodeId(1), None),
+        vm(2, "b", NodeId(2), None),
+        allow("b", "a", true),
+        service("a", "web", None),
+    ] {
         cluster.run(command).unwrap();
     }
-    assert_eq!([shown(&cluster, 2), shown(&cluster, 3)], ["a b 10.64.97.2@1 service=10.64.97.3", ""]);
+    assert_eq!(
+        [shown(&cluster, NodeId(2)), shown(&cluster, NodeId(3))],
+        ["a b 10.64.97.2@1 service=10.64.97.3", ""]
+    );
     cluster.run(service("a", "open", Some(8080))).unwrap();
-    assert_eq!(shown(&cluster, 3), "a 10.64.97.2@1 service=10.64.97.4");
+    assert_eq!(shown(&cluster, NodeId(3)), "a 10.64.97.2@1 service=10.64.97.4");
 
     let mut single = with_projects(1);
-    for command in [vm(1, "b", 1, None), allow("b", "a", true)] {
+    for command in [vm(1, "b", NodeId(1), None), allow("b", "a", true)] {
         single.run(command).unwrap();
     }
-    assert_eq!(shown(&single, 1), "");
+    assert_eq!(shown(&single, NodeId(1)), "");
     single.run(service("a", "web", None)).unwrap();
-    assert_eq!(shown(&single, 1), "a b service=10.64.97.2");
+    assert_eq!(shown(&single, NodeId(1)), "a b service=10.64.97.2");
 }
 
 #[test]
 fn a_service_that_prefers_zones_uses_other_zones_only_while_its_own_has_no_fit_vm() {
-    let (mut cluster, mut follower) = (with_projects(4), Follower::new(1));
+    let (mut cluster, mut follower) = (with_projects(4), Follower::new(NodeId(1)));
     let zone = |node, zone: &str| {
         let policy = NodePolicy { labels: [("zone".into(), zone.into())].into(), ..NodePolicy::default() };
         Command::Node { node, change: NodeChange::Policy(Box::new(policy)) }
@@ -115,18 +126,18 @@ fn a_service_that_prefers_zones_uses_other_zones_only_while_its_own_has_no_fit_v
         ServiceChange::Update(update).of("a", "web")
     };
     for (node, name) in [(1, "x"), (2, "x"), (3, "y"), (4, "y")] {
-        cluster.run(zone(node, name)).unwrap();
+        cluster.run(zone(NodeId(node), name)).unwrap();
     }
     for (number, node) in [(2, 2), (3, 3), (4, 4)] {
-        cluster.run(vm(number, "a", node, None)).unwrap();
-        cluster.run(runs(number, node)).unwrap();
+        cluster.run(vm(number, "a", NodeId(node), None)).unwrap();
+        cluster.run(runs(number, NodeId(node))).unwrap();
     }
     // The nodes that get new connections from node 1, and those that only keep theirs.
     let mut after = |command: Command| {
         cluster.run(command).unwrap();
         let changed = cluster.state.take_changed();
         follower.follow(&cluster.state, &changed);
-        let spec = cluster.state.service_spec(cluster.state.service("a", "web").unwrap(), 1);
+        let spec = cluster.state.service_spec(cluster.state.service("a", "web").unwrap(), NodeId(1));
         [spec.backends, spec.draining].map(|addresses| {
             let vms =
                 cluster.state.vms().filter(|vm| vm.nics().any(|nic| addresses.contains(&nic.v6.into())));
@@ -136,44 +147,44 @@ fn a_service_that_prefers_zones_uses_other_zones_only_while_its_own_has_no_fit_v
     assert_eq!(after(service("a", "web", Some(8080))), ["2", "34"]);
     assert_eq!(after(prefer(false)), ["234", ""]);
     assert_eq!(after(prefer(true)), ["2", "34"]);
-    assert_eq!(after(Command::Node { node: 2, change: NodeChange::Suspect }), ["34", ""]);
-    assert_eq!(after(Command::Node { node: 2, change: NodeChange::Clear }), ["2", "34"]);
-    assert_eq!(after(zone(3, "x")), ["23", "4"]);
-    assert_eq!(after(zone(1, "y")), ["4", "23"]);
-    assert_eq!(after(zone(1, "z")), ["234", ""]);
-    assert_eq!(after(zone(2, "z")), ["2", "34"]);
+    assert_eq!(after(Command::Node { node: NodeId(2), change: NodeChange::Suspect }), ["34", ""]);
+    assert_eq!(after(Command::Node { node: NodeId(2), change: NodeChange::Clear }), ["2", "34"]);
+    assert_eq!(after(zone(NodeId(3), "x")), ["23", "4"]);
+    assert_eq!(after(zone(NodeId(1), "y")), ["4", "23"]);
+    assert_eq!(after(zone(NodeId(1), "z")), ["234", ""]);
+    assert_eq!(after(zone(NodeId(2), "z")), ["2", "34"]);
     assert_eq!(after(prefer(false)), ["234", ""]);
 }
 
 #[test]
 fn above_64_nodes_those_with_the_label_or_else_the_oldest_take_ports_for_others() {
-    let (mut cluster, mut follower) = (with_projects(3), Follower::new(2));
-    cluster.run(vm(1, "a", 1, Some(8080))).unwrap();
-    while join(&mut cluster) < 65 {}
-    report(&mut cluster, 64, Ok(1));
-    report(&mut cluster, 65, Ok(1));
+    let (mut cluster, mut follower) = (with_projects(3), Follower::new(NodeId(2)));
+    cluster.run(vm(1, "a", NodeId(1), Some(8080))).unwrap();
+    while join(&mut cluster) < NodeId(65) {}
+    report(&mut cluster, NodeId(64), Ok(1));
+    report(&mut cluster, NodeId(65), Ok(1));
     let mut have_port = |cluster: &mut Cluster| {
         let changed = cluster.state.take_changed();
         follower.follow(&cluster.state, &changed);
-        [2, 64, 65].map(|node| shown(cluster, node).contains(":8080"))
+        [2, 64, 65].map(|node| shown(cluster, NodeId(node)).contains(":8080"))
     };
     assert_eq!(have_port(&mut cluster), [true, true, false]);
     let policy = NodePolicy { labels: [("edge".into(), "true".into())].into(), ..NodePolicy::default() };
-    cluster.run(Command::Node { node: 2, change: NodeChange::Policy(Box::new(policy)) }).unwrap();
+    cluster.run(Command::Node { node: NodeId(2), change: NodeChange::Policy(Box::new(policy)) }).unwrap();
     assert_eq!(have_port(&mut cluster), [true, false, false]);
-    cluster.run(member(MemberCommand::Remove { node: 3 })).unwrap();
+    cluster.run(member(MemberCommand::Remove { node: NodeId(3) })).unwrap();
     assert_eq!(have_port(&mut cluster), [true; 3]);
 }
 
 #[test]
 fn the_target_of_a_live_move_has_the_routes_in_advance_and_the_source_keeps_them() {
-    let (mut cluster, mut followers) = (with_projects(3), [1, 2, 3].map(Follower::new));
-    for node in 1..=3 {
+    let (mut cluster, mut followers) = (with_projects(3), [1, 2, 3].map(NodeId).map(Follower::new));
+    for node in (1..=3).map(NodeId) {
         cluster
             .run(Command::Node { node, change: NodeChange::Mobility { has_moves: true, cpu: None } })
             .unwrap();
     }
-    for command in [vm(1, "a", 1, Some(8080)), vm(2, "a", 3, None)] {
+    for command in [vm(1, "a", NodeId(1), Some(8080)), vm(2, "a", NodeId(3), None)] {
         cluster.run(command).unwrap();
     }
     let (start, epoch) = cluster.state.vm(id(1)).map(|vm| (vm.start, vm.epoch)).unwrap();
@@ -183,18 +194,21 @@ fn the_target_of_a_live_move_has_the_routes_in_advance_and_the_source_keeps_them
         cluster.run(command).unwrap();
         let changed = cluster.state.take_changed();
         followers.iter_mut().for_each(|follower| _ = follower.follow(&cluster.state, &changed));
-        [1, 2].map(|node| shown(&cluster, node))
+        [1, 2].map(|node| shown(&cluster, NodeId(node)))
     };
-    let before = after(Command::RecordReport { id: id(1), node: 1, epoch, observed: Box::new(running) });
+    let before =
+        after(Command::RecordReport { id: id(1), node: NodeId(1), epoch, observed: Box::new(running) });
     assert_eq!(before, ["a 10.64.97.3@3", "a 10.64.97.2@1 :8080"]);
-    let begin = |number| MoveCommand::Begin(NewMove::new(id(number), "a", Subject::Vm(id(1)), 2)).into();
+    let begin =
+        |number| MoveCommand::Begin(NewMove::new(move_id(number), "a", Subject::Vm(id(1)), NodeId(2))).into();
     let copying = ["a 10.64.97.3@3 :8080", "a 10.64.97.2@1 10.64.97.3@3 :8080"];
     assert_eq!(after(begin(10)), copying);
-    let fail = MoveCommand::Fail { id: id(10), reason: "cancelled".into(), kind: MoveFailure::Cancelled };
+    let fail =
+        MoveCommand::Fail { id: move_id(10), reason: "cancelled".into(), kind: MoveFailure::Cancelled };
     assert_eq!(after(fail.into()), before);
 
     assert_eq!(after(begin(11)), copying);
-    let (id, source) = (id(11), "a 10.64.97.2@2 10.64.97.3@3 :8080");
+    let (id, source) = (move_id(11), "a 10.64.97.2@2 10.64.97.3@3 :8080");
     assert_eq!(after(MoveCommand::HandOver { id }.into()), [source, "a 10.64.97.3@3 :8080"]);
     after(MoveCommand::Arrived { id }.into());
     assert_eq!(after(MoveCommand::Cleaned { id }.into()), [source, "a 10.64.97.3@3"]);
@@ -227,17 +241,17 @@ impl Follower {
 
 #[test]
 fn the_work_for_a_new_vm_does_not_depend_on_the_number_of_vms() {
-    let (mut cluster, mut follower) = (meshed(2), Follower::new(1));
+    let (mut cluster, mut follower) = (meshed(2), Follower::new(NodeId(1)));
     let mut add = |number, node| {
         cluster.run(vm(number, "default", node, None)).unwrap();
         let changed = cluster.state.take_changed();
         follower.follow(&cluster.state, &changed)
     };
-    add(1, 1);
-    let first = [add(2, 1), add(3, 2)];
+    add(1, NodeId(1));
+    let first = [add(2, NodeId(1)), add(3, NodeId(2))];
     assert_eq!(first.map(|(_, sent)| sent), [0, 2]);
     for number in 2..30 {
-        assert_eq!([add(2 * number, 1), add(2 * number + 1, 2)], first);
+        assert_eq!([add(2 * number, NodeId(1)), add(2 * number + 1, NodeId(2))], first);
     }
 }
 
@@ -307,10 +321,10 @@ proptest! {
     fn differences_lead_to_the_routing_of_the_whole_state(
         batches in prop::collection::vec(prop::collection::vec((0..27_u8, 1..=4_u64, any::<u8>()), 1..4), 40),
     ) {
-        let (mut cluster, mut followers) = (with_projects(3), [1, 2, 4].map(Follower::new));
+        let (mut cluster, mut followers) = (with_projects(3), [1, 2, 4].map(NodeId).map(Follower::new));
         for batch in batches {
             for (kind, node, number) in batch {
-                change(&mut cluster, kind, node, number);
+                change(&mut cluster, kind, NodeId(node), number);
             }
             let changed = cluster.state.take_changed();
             for follower in &mut followers {

@@ -14,7 +14,7 @@ use crate::backup::{BackupChange, BackupCommand, PartOutcome, SavedPart};
 use crate::restore::RestoreRefusal;
 use crate::secret::Sealed;
 use crate::testing::{Cluster, create_with_volume, id, volume_id};
-use crate::{Command, NodeChange, Observed, Outcome, VolumeCommand};
+use crate::{Command, NodeChange, NodeId, Observed, Outcome, VolumeCommand};
 
 /// A daily schedule of the project `default` that keeps one run, and is first due at 100.
 fn new(name: &str, kind: ScheduleKind, subject: &str) -> NewSchedule {
@@ -229,7 +229,7 @@ fn a_run_waits_to_expire_while_one_of_its_snapshots_is_copied() {
 fn stop(cluster: &mut Cluster) {
     let observed = Box::new(Observed { phase: Phase::Stopped, ..Observed::nothing(1) });
     cluster.run(Command::StopVm { id: id(1), grace_ms: 0, if_generation: None }).unwrap();
-    cluster.run(Command::RecordReport { id: id(1), node: 1, epoch: 1, observed }).unwrap();
+    cluster.run(Command::RecordReport { id: id(1), node: NodeId(1), epoch: 1, observed }).unwrap();
 }
 
 #[test]
@@ -286,13 +286,13 @@ fn a_failed_snapshot_or_a_lost_host_makes_a_run_incomplete() {
     report(&mut cluster, "a@", None);
     report(&mut cluster, "data@", Some("the disk is full"));
     assert!(!cluster.state.can_end_run(&get(&cluster, "s")));
-    cluster.run(Command::Node { node: 2, change: NodeChange::ForceDown }).unwrap();
+    cluster.run(Command::Node { node: NodeId(2), change: NodeChange::ForceDown }).unwrap();
     change(&mut cluster, "s", ScheduleChange::End).unwrap();
     let problem = get(&cluster, "s").history.problem.clone().unwrap();
     assert!(problem.ends_with("the disk is full (and 1 more)"), "{problem}");
     assert_eq!(snapshots(&cluster).len(), 1);
     assert_eq!(complete_run(&mut cluster, "s").unwrap(), "volume:far is on node n2, which is down");
-    cluster.run(Command::Node { node: 2, change: NodeChange::Clear }).unwrap();
+    cluster.run(Command::Node { node: NodeId(2), change: NodeChange::Clear }).unwrap();
     assert_eq!(complete_run(&mut cluster, "s"), None);
     let schedule = get(&cluster, "s");
     let all = cluster.state.run_data(&schedule, cluster.now_ms);
@@ -348,7 +348,7 @@ fn full_copies_are_neither_frequent_nor_made_on_a_crowded_host() {
     let tell = |cluster: &mut Cluster, has_free_copies, disk_free_bytes| {
         let mut report = HostReport { has_free_copies, ..HostReport::default() };
         (report.capacity.disk_bytes, report.capacity.disk_free_bytes) = (1000, disk_free_bytes);
-        if let Some(command) = cluster.state.copies_news(1, &report) {
+        if let Some(command) = cluster.state.copies_news(NodeId(1), &report) {
             cluster.run(command).unwrap();
         }
     };
@@ -369,7 +369,7 @@ fn full_copies_are_neither_frequent_nor_made_on_a_crowded_host() {
 #[test]
 fn snapshots_on_a_storage_are_free_and_that_of_an_own_disk_has_the_name_of_its_vm() {
     let mut cluster = crate::backup::tests::stored();
-    cluster.run(Command::Node { node: 1, change: NodeChange::Copies(Copies::Crowded) }).unwrap();
+    cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Copies(Copies::Crowded) }).unwrap();
     cluster.run(put(NewSchedule { frequent: true, ..new("s", Snapshot, "project") })).unwrap();
     assert_eq!(complete_run(&mut cluster, "s"), None);
     let all = cluster.state.volumes_of("default", None).filter(|it| it.snapshot);

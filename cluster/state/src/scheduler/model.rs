@@ -2,14 +2,44 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 
 use blixard_agent_api::Digest;
 use blixard_api::VmId;
 use blixard_api::placement::{AntiAffinity, Arch, Placement, Scope, Taint};
+use serde::{Deserialize, Serialize};
 
 /// Number of a node. It never changes and is never reused.
-pub type NodeId = u64;
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct NodeId(pub u64);
+
+impl NodeId {
+    /// The number that the cluster gives out after this one.
+    pub(crate) fn next(self) -> Self {
+        Self(self.0.saturating_add(1))
+    }
+}
+
+impl From<u64> for NodeId {
+    fn from(number: u64) -> Self {
+        Self(number)
+    }
+}
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+// Messages and log lines show sets of nodes with `{:?}`.
+impl fmt::Debug for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.0, f)
+    }
+}
 
 /// The room that a VM takes on a node, or that a node has for VMs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

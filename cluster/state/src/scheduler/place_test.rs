@@ -58,44 +58,48 @@ fn chosen(view: &View, memory: u64, placement: &Placement) -> Option<NodeId> {
 fn a_node_with_the_image_is_preferred_to_one_with_slightly_more_free_capacity() {
     let image = blixard_agent_api::Digest::from_bytes([1; 32]);
     let (mut view, plain) = (View::default(), Placement::default());
-    view.set_node(node(1, 100));
-    view.set_node(NodeInfo { lacks: std::sync::Arc::new([image].into()), ..node(2, 100) });
-    view.put(1, vm(1, 40, &plain));
+    view.set_node(node(NodeId(1), 100));
+    view.set_node(NodeInfo { lacks: std::sync::Arc::new([image].into()), ..node(NodeId(2), 100) });
+    view.put(NodeId(1), vm(1, 40, &plain));
     let chosen = |view: &View, image| match place(view, &Request { image, ..request(10, &plain) }) {
         Decision::Place { node, .. } => node,
         Decision::Refused(why) => panic!("{why:?}"),
     };
-    assert_eq!(chosen(&view, None), 2, "the emptiest");
-    assert_eq!(chosen(&view, Some(image)), 1);
-    view.put(1, vm(2, 40, &plain));
-    assert_eq!(chosen(&view, Some(image)), 2, "a nearly full node is worse than one without the image");
+    assert_eq!(chosen(&view, None), NodeId(2), "the emptiest");
+    assert_eq!(chosen(&view, Some(image)), NodeId(1));
+    view.put(NodeId(1), vm(2, 40, &plain));
+    assert_eq!(
+        chosen(&view, Some(image)),
+        NodeId(2),
+        "a nearly full node is worse than one without the image"
+    );
 }
 
 #[test]
 fn packing_chooses_the_fullest_node_and_spreading_the_emptiest() {
     let mut view = View::default();
     let plain = Placement::default();
-    for id in 1..=3 {
+    for id in (1..=3).map(NodeId) {
         view.set_node(node(id, 100));
     }
-    view.put(2, vm(1, 30, &plain));
-    view.put(3, vm(2, 60, &plain));
+    view.put(NodeId(2), vm(1, 30, &plain));
+    view.put(NodeId(3), vm(2, 60, &plain));
     let pack = Placement { strategy: Strategy::Pack, ..Placement::default() };
-    assert_eq!(chosen(&view, 40, &pack), Some(3));
-    assert_eq!(chosen(&view, 41, &pack), Some(2), "the fullest node has no room");
-    assert_eq!(chosen(&view, 40, &plain), Some(1));
+    assert_eq!(chosen(&view, 40, &pack), Some(NodeId(3)));
+    assert_eq!(chosen(&view, 41, &pack), Some(NodeId(2)), "the fullest node has no room");
+    assert_eq!(chosen(&view, 40, &plain), Some(NodeId(1)));
     assert_eq!(chosen(&view, 101, &plain), None);
 }
 
 #[test]
 fn a_node_without_reported_capacity_gets_no_vms_and_none_are_preempted_on_it() {
     let mut view = View::default();
-    view.set_node(node(1, 100));
-    view.set_node(NodeInfo { room: None, ..node(2, 0) });
+    view.set_node(node(NodeId(1), 100));
+    view.set_node(NodeInfo { room: None, ..node(NodeId(2), 0) });
     let urgent = Placement { priority: 50, ..Placement::default() };
-    view.put(2, vm(1, 10, &Placement::default()));
-    assert_eq!(chosen(&view, 100, &urgent), Some(1));
-    view.put(1, vm(2, 100, &urgent));
+    view.put(NodeId(2), vm(1, 10, &Placement::default()));
+    assert_eq!(chosen(&view, 100, &urgent), Some(NodeId(1)));
+    view.put(NodeId(1), vm(2, 100, &urgent));
     assert_eq!(chosen(&view, 5, &urgent), None);
 }
 
@@ -104,31 +108,35 @@ fn anti_affinity_applies_if_either_member_of_the_group_asks_for_it() {
     let mut view = View::default();
     for (id, zone) in [(1, "a"), (2, "a"), (3, "b")] {
         let labels = BTreeMap::from([("zone".to_owned(), zone.to_owned())]);
-        view.set_node(NodeInfo { labels, ..node(id, 100) });
+        view.set_node(NodeInfo { labels, ..node(NodeId(id), 100) });
     }
     let member = |scope, soft| Placement {
         anti_affinity: vec![AntiAffinity { group: "g".into(), scope, soft }],
         strategy: Strategy::Pack,
         ..Placement::default()
     };
-    view.put(1, vm(1, 10, &member(Scope::Zone, false)));
+    view.put(NodeId(1), vm(1, 10, &member(Scope::Zone, false)));
     assert_eq!(
         chosen(&view, 10, &member(Scope::Node, true)),
-        Some(3),
+        Some(NodeId(3)),
         "the placed member requires another zone"
     );
-    view.take(1, VmId::from_u128(1));
-    view.put(1, vm(2, 10, &member(Scope::Node, true)));
+    view.take(NodeId(1), VmId::from_u128(1));
+    view.put(NodeId(1), vm(2, 10, &member(Scope::Node, true)));
     assert_eq!(
         chosen(&view, 10, &member(Scope::Zone, false)),
-        Some(3),
+        Some(NodeId(3)),
         "the new member requires another zone"
     );
-    assert_eq!(chosen(&view, 10, &member(Scope::Node, true)), Some(2), "another node is enough for both");
+    assert_eq!(
+        chosen(&view, 10, &member(Scope::Node, true)),
+        Some(NodeId(2)),
+        "another node is enough for both"
+    );
     let mut other = request(10, &Placement::default()).placement.clone();
     other.anti_affinity = member(Scope::Zone, false).anti_affinity;
     let elsewhere = Request { project: "q", ..request(10, &other) };
-    assert!(refuses(&view, &elsewhere, 1).is_none(), "groups are per project");
+    assert!(refuses(&view, &elsewhere, NodeId(1)).is_none(), "groups are per project");
 }
 
 #[test]
@@ -136,13 +144,13 @@ fn nodes_near_the_data_are_preferred_and_immovable_data_determines_the_node() {
     let mut view = View::default();
     for (id, rack) in [(1, "a"), (2, "b"), (3, "b")] {
         let labels = BTreeMap::from([("rack".to_owned(), rack.to_owned())]);
-        view.set_node(NodeInfo { labels, ..node(id, 100) });
+        view.set_node(NodeInfo { labels, ..node(NodeId(id), 100) });
     }
     let plain = Placement::default();
-    view.put(3, vm(1, 95, &plain));
-    let near = Request { data: Data::Near(&[3]), ..request(10, &plain) };
-    assert_eq!(place(&view, &near), Decision::Place { node: 2, victims: vec![] }, "the same rack");
-    let only = Request { data: Data::Only(&[3]), ..request(10, &plain) };
+    view.put(NodeId(3), vm(1, 95, &plain));
+    let near = Request { data: Data::Near(&[NodeId(3)]), ..request(10, &plain) };
+    assert_eq!(place(&view, &near), Decision::Place { node: NodeId(2), victims: vec![] }, "the same rack");
+    let only = Request { data: Data::Only(&[NodeId(3)]), ..request(10, &plain) };
     let Decision::Refused(why) = place(&view, &only) else { panic!() };
     assert_eq!(
         why.refused,
@@ -154,18 +162,18 @@ fn nodes_near_the_data_are_preferred_and_immovable_data_determines_the_node() {
 fn preemption_within_a_project_passes_over_cheaper_vms_of_others() {
     let mut view = View::default();
     for id in 1..=100 {
-        view.set_node(node(id, 200));
+        view.set_node(node(NodeId(id), 200));
         view.put(
-            id,
+            NodeId(id),
             Placed { project: "q".into(), priority: 0, ..vm(id.into(), 150, &Placement::default()) },
         );
     }
-    view.put(100, vm(500, 50, &Placement::default()));
-    view.set_node(node(100, 210));
+    view.put(NodeId(100), vm(500, 50, &Placement::default()));
+    view.set_node(node(NodeId(100), 210));
     let mut placement = Placement { priority: 900, ..Placement::default() };
     placement.preemption.policy = PreemptionPolicy::LowerPriority;
     placement.preemption.within_project = true;
-    assert_eq!(find(&view, &request(60, &placement)), Some((100, vec![VmId::from_u128(500)])));
+    assert_eq!(find(&view, &request(60, &placement)), Some((NodeId(100), vec![VmId::from_u128(500)])));
     assert_eq!(find(&view, &request(61, &placement)), None);
 }
 
@@ -173,10 +181,10 @@ fn preemption_within_a_project_passes_over_cheaper_vms_of_others() {
 fn no_vm_is_preempted_for_its_disk() {
     let (mut view, mut important) = (View::default(), Placement { priority: 900, ..Placement::default() });
     important.preemption.policy = PreemptionPolicy::LowerPriority;
-    view.set_node(node(1, 100));
-    view.put(1, vm(1, 100, &Placement::default()));
+    view.set_node(node(NodeId(1), 100));
+    view.put(NodeId(1), vm(1, 100, &Placement::default()));
     assert!(find(&view, &request(100, &important)).is_some());
-    view.set_node(NodeInfo { room: Some(size(100)), ..node(1, 100) });
+    view.set_node(NodeInfo { room: Some(size(100)), ..node(NodeId(1), 100) });
     assert_eq!(find(&view, &request(100, &important)), None);
 }
 
@@ -188,17 +196,23 @@ fn preemption_chooses_the_lowest_priority_or_cost_and_no_more_vms_than_needed() 
         placement.preemption.policy = policy;
         placement
     };
-    view.set_node(node(1, 6400));
-    view.set_node(node(2, 6400));
-    view.put(1, vm(1, 3200, &with(100, PreemptionPolicy::Never)));
-    view.put(1, vm(2, 3200, &with(900, PreemptionPolicy::Never)));
-    view.put(2, vm(3, 5760, &with(50, PreemptionPolicy::Never)));
-    view.put(2, vm(4, 640, &with(300, PreemptionPolicy::Never)));
+    view.set_node(node(NodeId(1), 6400));
+    view.set_node(node(NodeId(2), 6400));
+    view.put(NodeId(1), vm(1, 3200, &with(100, PreemptionPolicy::Never)));
+    view.put(NodeId(1), vm(2, 3200, &with(900, PreemptionPolicy::Never)));
+    view.put(NodeId(2), vm(3, 5760, &with(50, PreemptionPolicy::Never)));
+    view.put(NodeId(2), vm(4, 640, &with(300, PreemptionPolicy::Never)));
     let decide = |policy| place(&view, &request(640, &with(500, policy)));
     let victims = |numbers: &[u128]| numbers.iter().map(|n| VmId::from_u128(*n)).collect::<Vec<_>>();
     assert!(matches!(decide(PreemptionPolicy::Never), Decision::Refused(_)));
-    assert_eq!(decide(PreemptionPolicy::LowerPriority), Decision::Place { node: 2, victims: victims(&[3]) });
-    assert_eq!(decide(PreemptionPolicy::CostAware), Decision::Place { node: 2, victims: victims(&[4]) });
+    assert_eq!(
+        decide(PreemptionPolicy::LowerPriority),
+        Decision::Place { node: NodeId(2), victims: victims(&[3]) }
+    );
+    assert_eq!(
+        decide(PreemptionPolicy::CostAware),
+        Decision::Place { node: NodeId(2), victims: victims(&[4]) }
+    );
     assert!(matches!(
         place(&view, &request(640, &with(50, PreemptionPolicy::LowerPriority))),
         Decision::Refused(_)
@@ -220,7 +234,7 @@ fn nodes() -> impl Strategy2<Value = Vec<NodeInfo>> {
                     2 => vec!["old:prefer-no-schedule".parse().unwrap()],
                     _ => vec![],
                 };
-                let id = NodeId::try_from(at).unwrap() * 7 % 11 + 1;
+                let id = NodeId(u64::try_from(at).unwrap() * 7 % 11 + 1);
                 let accelerators = BTreeMap::from([("gpu".to_owned(), u32::from(rack))]);
                 NodeInfo { labels, taints, cost, up, cordoned, accelerators, ..node(id, memory) }
             });
@@ -394,36 +408,39 @@ fn neighbours_allow(view: &View, request: &Request<'_>, node: NodeId) -> bool {
 #[test]
 fn a_clone_of_the_view_does_not_see_later_changes() {
     let mut view = View::default();
-    view.set_node(node(1, 100));
+    view.set_node(node(NodeId(1), 100));
     let snapshot = view.clone();
-    view.put(1, vm(1, 100, &Placement::default()));
+    view.put(NodeId(1), vm(1, 100, &Placement::default()));
     assert_eq!(chosen(&view, 10, &Placement::default()), None);
-    assert_eq!(chosen(&snapshot, 10, &Placement::default()), Some(1));
-    view.remove_node(1);
+    assert_eq!(chosen(&snapshot, 10, &Placement::default()), Some(NodeId(1)));
+    view.remove_node(NodeId(1));
     assert_eq!(view.node_count(), 0);
 }
 
 #[test]
 fn replicas_prefer_different_nodes_of_the_mesh() {
     let (mut view, plain) = (View::default(), Placement::default());
-    for id in 1..=3 {
+    for id in (1..=3).map(NodeId) {
         view.set_node(node(id, 100));
     }
-    view.put(3, vm(1, 80, &plain));
+    view.put(NodeId(3), vm(1, 80, &plain));
     let member = crate::scheduler::Member { needs_mesh: true, replica_of: Some(("shop", "web")) };
     let replica = Request { member, ..request(10, &plain) };
-    view.set_in_mesh(2, true);
-    assert_eq!(find_free(&view, &replica), Some(1), "one node is no mesh");
-    view.set_in_mesh(3, true);
+    view.set_in_mesh(NodeId(2), true);
+    assert_eq!(find_free(&view, &replica), Some(NodeId(1)), "one node is no mesh");
+    view.set_in_mesh(NodeId(3), true);
     for (number, expected) in [(2, 2), (3, 3), (4, 2)] {
-        assert_eq!(find_free(&view, &replica), Some(expected));
-        view.put(expected, Placed { groups: member.group().into_iter().collect(), ..vm(number, 10, &plain) });
+        assert_eq!(find_free(&view, &replica), Some(NodeId(expected)));
+        view.put(
+            NodeId(expected),
+            Placed { groups: member.group().into_iter().collect(), ..vm(number, 10, &plain) },
+        );
     }
-    assert_eq!(refuses(&view, &replica, 1), Some(Reason::Mesh));
-    assert_eq!(find_free(&view, &request(10, &plain)), Some(1));
-    assert_eq!(find_free(&view, &Request { data: Data::Only(&[1]), ..replica }), Some(1));
+    assert_eq!(refuses(&view, &replica, NodeId(1)), Some(Reason::Mesh));
+    assert_eq!(find_free(&view, &request(10, &plain)), Some(NodeId(1)));
+    assert_eq!(find_free(&view, &Request { data: Data::Only(&[NodeId(1)]), ..replica }), Some(NodeId(1)));
     for (constraint, expected) in [("node=n1", 1), ("node!=n2", 3)] {
         let placement = Placement { constraints: vec![constraint.parse().unwrap()], ..plain.clone() };
-        assert_eq!(find_free(&view, &Request { placement: &placement, ..replica }), Some(expected));
+        assert_eq!(find_free(&view, &Request { placement: &placement, ..replica }), Some(NodeId(expected)));
     }
 }

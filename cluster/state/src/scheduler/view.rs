@@ -164,7 +164,7 @@ impl View {
 
     /// Nodes that take VMs and are at most this full, emptiest first.
     pub fn by_fullness(&self, most: u16) -> impl DoubleEndedIterator<Item = (u16, &Arc<NodeState>)> {
-        let range = self.order.range(..=(most, NodeId::MAX, usize::MAX));
+        let range = self.order.range(..=(most, NodeId(u64::MAX), usize::MAX));
         range.filter_map(|(fullness, _, at)| Some((*fullness, self.nodes.get(*at)?)))
     }
 

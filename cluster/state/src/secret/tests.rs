@@ -7,7 +7,7 @@ use blixard_vmm_api::guest::secret::SECRETS_WORD;
 use super::*;
 use crate::plan::plan_for;
 use crate::testing::{Cluster, blob, create, id, job_id, kernel};
-use crate::{Command, JobCommand, KernelRecord, VmUpdate};
+use crate::{Command, JobCommand, KernelRecord, NodeId, VmUpdate};
 
 fn sealed(key: &str, data: &str) -> Sealed {
     Sealed { key: key.into(), data: data.into() }
@@ -62,8 +62,9 @@ fn a_vm_with_an_older_init_gets_secrets_only_together_with_a_new_kernel() {
     assert_eq!(cluster.run(update(&vm, uses("a"), false)), Err(SecretRefusal::OldKernel.into()));
     assert_eq!(cluster.run(update(&vm, uses("b"), true)), Err(SecretRefusal::Unknown("b".into()).into()));
     cluster.run(update(&vm, uses("a"), true)).unwrap();
-    let waits =
-        |cluster: &Cluster| plan_for(&cluster.state, 1).unwrap().vms[0].cmdline.contains(SECRETS_WORD);
+    let waits = |cluster: &Cluster| {
+        plan_for(&cluster.state, NodeId(1)).unwrap().vms[0].cmdline.contains(SECRETS_WORD)
+    };
     assert!(!waits(&cluster), "the start that runs keeps its configuration");
     cluster.run(Command::RestartVm { id: vm.id, grace_ms: 0, if_generation: None }).unwrap();
     assert!(waits(&cluster));

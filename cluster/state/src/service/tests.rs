@@ -11,7 +11,9 @@ use serde_json::json;
 use super::{ServiceChange, VmPorts};
 use crate::plan::plan_for;
 use crate::testing::{Cluster, create, id, network, service, tell};
-use crate::{Command, Departure, NetworkCommand, NodeChange, Observed, RecordKey, State, VmChange, VmUpdate};
+use crate::{
+    Command, Departure, NetworkCommand, NodeChange, NodeId, Observed, RecordKey, State, VmChange, VmUpdate,
+};
 
 /// The command that creates the VM `vNUMBER` for the service `web`.
 fn member(number: u128, has_check: bool) -> Command {
@@ -28,7 +30,7 @@ fn report(cluster: &mut Cluster, number: u128, start: u64, health: Option<&str>)
     let health: Option<Health> =
         health.map(|state| serde_json::from_value(json!({"state": state, "output": ""})).unwrap());
     let observed = Box::new(Observed { phase: Phase::Running, health, ..Observed::nothing(start) });
-    cluster.run(Command::RecordReport { id: id(number), node: 1, epoch: 1, observed }).unwrap();
+    cluster.run(Command::RecordReport { id: id(number), node: NodeId(1), epoch: 1, observed }).unwrap();
 }
 
 fn change(number: u128, change: VmChange) -> Command {
@@ -38,7 +40,9 @@ fn change(number: u128, change: VmChange) -> Command {
 /// The service `web` with the healthy VMs 1 and 2.
 fn serving() -> Cluster {
     let mut cluster = Cluster::with_nodes(16, 2);
-    for command in [tell(2), member(1, true), service("default", "web", &["8080:80"]), member(2, true)] {
+    for command in
+        [tell(NodeId(2)), member(1, true), service("default", "web", &["8080:80"]), member(2, true)]
+    {
         cluster.run(command).unwrap();
     }
     report(&mut cluster, 1, 1, Some("healthy"));
@@ -50,7 +54,7 @@ fn serving() -> Cluster {
 fn backends(Cluster { state, .. }: &Cluster) -> String {
     let records = state.keys().into_iter().map(|key| (key.to_string(), state.record(&key).unwrap().unwrap()));
     assert!(State::from_records(state.revision(), records).unwrap() == *state);
-    let spec = state.service_spec(state.service("default", "web").unwrap(), 1);
+    let spec = state.service_spec(state.service("default", "web").unwrap(), NodeId(1));
     let names = |addresses: Vec<IpAddr>| {
         let vms = state.vms().filter(|vm| vm.nics().any(|nic| addresses.contains(&nic.v6.into())));
         vms.map(|vm| vm.name.as_str()).collect::<Vec<_>>().join(" ")
@@ -59,7 +63,7 @@ fn backends(Cluster { state, .. }: &Cluster) -> String {
 }
 
 /// Whether the first VM of a node is planned to run, and its start.
-fn planned(cluster: &Cluster, node: u64) -> (bool, u64) {
+fn planned(cluster: &Cluster, node: NodeId) -> (bool, u64) {
     let plan = plan_for(&cluster.state, node).unwrap();
     (plan.vms[0].run == Run::Running, plan.vms[0].start.0)
 }
@@ -81,13 +85,13 @@ fn only_the_fittest_vms_with_the_labels_get_new_connections() {
     assert_eq!(backends(&cluster), "v3/");
     report(&mut cluster, 1, 1, Some("healthy"));
     cluster.run(change(3, VmChange::Warm { start: 1 })).unwrap();
-    cluster.run(Command::Node { node: 1, change: NodeChange::Suspect }).unwrap();
+    cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Suspect }).unwrap();
     assert_eq!(backends(&cluster), "v1 v3/", "no other node has any");
     cluster.state.take_changed();
-    cluster.lose(1).unwrap();
+    cluster.lose(NodeId(1)).unwrap();
     assert!(cluster.state.take_changed().contains(&web));
     assert_eq!(backends(&cluster), "/");
-    cluster.run(Command::Node { node: 1, change: NodeChange::Clear }).unwrap();
+    cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Clear }).unwrap();
     let selector = Some([("a".into(), "c".into()), ("app".into(), "web".into())].into());
     cluster
         .run(
@@ -109,13 +113,13 @@ fn a_vm_leaves_its_service_before_its_plan_changes_and_returns_when_its_next_sta
         cluster.run(command).unwrap();
         let since = cluster.state.revision();
         cluster.run(change(1, VmChange::Withdrawn { since: since - 1 })).unwrap();
-        assert_eq!((backends(&cluster).as_str(), planned(&cluster, 1)), ("v2/v1", (true, 1)));
-        let generation = cluster.state.node(1).unwrap().plan_generation;
+        assert_eq!((backends(&cluster).as_str(), planned(&cluster, NodeId(1))), ("v2/v1", (true, 1)));
+        let generation = cluster.state.node(NodeId(1)).unwrap().plan_generation;
         cluster.run(change(1, VmChange::Withdrawn { since })).unwrap();
-        assert!(cluster.state.node(1).unwrap().plan_generation > generation);
+        assert!(cluster.state.node(NodeId(1)).unwrap().plan_generation > generation);
         report(&mut cluster, 1, 1, Some("healthy"));
         assert!(backends(&cluster).starts_with("v2/"));
-        assert_eq!(planned(&cluster, 1), afterwards);
+        assert_eq!(planned(&cluster, NodeId(1)), afterwards);
         if afterwards.0 {
             report(&mut cluster, 1, 2, None);
             assert_eq!(backends(&cluster), "v2/");
@@ -143,24 +147,24 @@ fn a_replica_without_a_service_is_drained_while_another_serves_and_warms_up_befo
     }
     cluster.run(Command::RestartVm { id: id(1), grace_ms: 9, if_generation: None }).unwrap();
     let since = cluster.state.revision();
-    assert_eq!((is_withheld(&cluster), planned(&cluster, 1)), (true, (true, 1)));
+    assert_eq!((is_withheld(&cluster), planned(&cluster, NodeId(1))), (true, (true, 1)));
     cluster.run(change(1, VmChange::Withdrawn { since })).unwrap();
     report(&mut cluster, 1, 2, None);
-    assert_eq!((is_withheld(&cluster), planned(&cluster, 1)), (true, (true, 2)));
-    assert!(cluster.state.changing_backends(1).any(|vm| vm.id == id(1)));
+    assert_eq!((is_withheld(&cluster), planned(&cluster, NodeId(1))), (true, (true, 2)));
+    assert!(cluster.state.changing_backends(NodeId(1)).any(|vm| vm.id == id(1)));
     cluster.run(change(1, VmChange::Warm { start: 2 })).unwrap();
     assert!(!is_withheld(&cluster));
 
     for number in [1, 2] {
         cluster.run(Command::StopVm { id: id(number), grace_ms: 9, if_generation: None }).unwrap();
     }
-    let runs = plan_for(&cluster.state, 1).unwrap().vms.into_iter().map(|vm| vm.run == Run::Running);
+    let runs = plan_for(&cluster.state, NodeId(1)).unwrap().vms.into_iter().map(|vm| vm.run == Run::Running);
     assert_eq!(Vec::from_iter(runs), [true, false], "nobody serves for the last");
 }
 
 #[test]
 fn updates_during_a_withdrawal_change_only_the_next_start() {
-    let plan = |cluster: &Cluster| plan_for(&cluster.state, 1).unwrap().vms.remove(0);
+    let plan = |cluster: &Cluster| plan_for(&cluster.state, NodeId(1)).unwrap().vms.remove(0);
     for restarts in [[true, true], [true, false]] {
         let mut cluster = serving();
         let (before, since) = (plan(&cluster), cluster.state.revision() + 1);
@@ -190,11 +194,11 @@ fn a_kill_or_a_move_ends_a_withdrawal() {
     for grace_ms in [9, 0] {
         cluster.run(Command::StopVm { id: id(1), grace_ms, if_generation: None }).unwrap();
     }
-    assert_eq!(planned(&cluster, 1), (false, 1));
+    assert_eq!(planned(&cluster, NodeId(1)), (false, 1));
     cluster.run(Command::RestartVm { id: id(2), grace_ms: 9, if_generation: None }).unwrap();
-    cluster.run(Command::Node { node: 1, change: NodeChange::ForceDown }).unwrap();
-    cluster.run(change(2, VmChange::Place { node: 2 })).unwrap();
-    assert_eq!(planned(&cluster, 2), (true, 3));
+    cluster.run(Command::Node { node: NodeId(1), change: NodeChange::ForceDown }).unwrap();
+    cluster.run(change(2, VmChange::Place { node: NodeId(2) })).unwrap();
+    assert_eq!(planned(&cluster, NodeId(2)), (true, 3));
 }
 
 #[test]

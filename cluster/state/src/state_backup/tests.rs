@@ -16,7 +16,7 @@ use crate::restore::{RestoreCommand, RestoreRefusal};
 use crate::secret::Sealed;
 use crate::storage::{Access, StorageCommand};
 use crate::testing::{Cluster, create, create_with_volume, id, network, service, volume_id};
-use crate::{JobCommand, VolumeCommand};
+use crate::{JobCommand, NodeId, VolumeCommand};
 
 /// Commands that create a record in the state of `table_test.rs`.
 pub(crate) fn filling() -> Vec<Command> {
@@ -53,7 +53,7 @@ fn old() -> Cluster {
     new_job.attachments.mounts.clone_from(&a.attachments.mounts);
     let id = old.state.volume_named("default", "data").unwrap().id;
     for command in [
-        Command::Volume(VolumeCommand::Report { id, node: 1, exists: true, problem: None }),
+        Command::Volume(VolumeCommand::Report { id, node: NodeId(1), exists: true, problem: None }),
         create(2, "b"),
         Command::Job(JobCommand::Put(Box::new(new_job))),
         network("shop"),
@@ -251,7 +251,8 @@ fn volumes_on_a_storage_are_adopted_only_on_request_and_never_in_place_of_restor
         let revision = new.state.storage("ceph").unwrap().revision;
         let access = Access { is_usable: true, ..Access::default() };
         new.run(
-            StorageCommand::Report { name: "ceph".into(), revision, node: 1, access, space: None }.into(),
+            StorageCommand::Report { name: "ceph".into(), revision, node: NodeId(1), access, space: None }
+                .into(),
         )
         .unwrap();
         let report = |new: &Cluster| {

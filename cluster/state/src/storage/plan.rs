@@ -9,7 +9,7 @@ use crate::{NodeId, State};
 /// The part of a node's plan about storages.
 pub(crate) fn planned(state: &State, node: NodeId, vms: &[&std::sync::Arc<crate::VmRecord>]) -> StoragePlan {
     let claims = state.volumes_on(node).filter_map(|volume| {
-        Some((volume.id.untyped(), Claim { storage: volume.storage.clone()?, number: volume.claim }))
+        Some((volume.id, Claim { storage: volume.storage.clone()?, number: volume.claim }))
     });
     StoragePlan {
         pools: state.storages().map(|storage| (storage.name.clone(), storage.pool.clone())).collect(),

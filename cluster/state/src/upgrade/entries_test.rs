@@ -16,14 +16,14 @@ use crate::plan::plan_for;
 use crate::testing::{Cluster, blob, create, create_with_volume, id, image, network, tell, volume_id};
 use crate::upgrade::{LEVEL, convert, is_old};
 use crate::{
-    Capacity, Departure, ImageRecord, MemberCommand, Observed, RecordKey, Refusal, VmChange, VmUpdate,
+    Capacity, Departure, ImageRecord, MemberCommand, NodeId, Observed, RecordKey, Refusal, VmChange, VmUpdate,
 };
 
 /// Two nodes at this level.
 fn old(level: u32) -> Cluster {
     let mut cluster = Cluster::with_nodes(16, 2);
     cluster.state.cluster.edit(()).unwrap().feature_level = level;
-    cluster.run(tell(2)).unwrap();
+    cluster.run(tell(NodeId(2))).unwrap();
     cluster
 }
 
@@ -48,7 +48,7 @@ fn created(edit: impl FnOnce(&mut String, &mut VmSpec, &mut Attachments)) -> Com
 }
 
 fn told(id: VmId, observed: Observed) -> Command {
-    Command::RecordReport { id, node: 1, epoch: 1, observed: Box::new(observed) }
+    Command::RecordReport { id, node: NodeId(1), epoch: 1, observed: Box::new(observed) }
 }
 
 fn report(number: u128, start: u64, phase: Phase) -> Command {
@@ -82,12 +82,12 @@ fn updated(cluster: &Cluster, edit: impl FnOnce(&mut VmUpdate)) -> Command {
 }
 
 fn raise(level: u32) -> Command {
-    Command::Member(Box::new(MemberCommand::RaiseLevel { level, node: 1, knows: LEVEL }))
+    Command::Member(Box::new(MemberCommand::RaiseLevel { level, node: NodeId(1), knows: LEVEL }))
 }
 
 fn room_for_one_vm() -> Command {
     let capacity = Capacity { cpus: 8, memory_mib: 300, disk_mib: 1 << 20, ..Capacity::default() };
-    Command::Node { node: 1, change: NodeChange::Capacity(capacity) }
+    Command::Node { node: NodeId(1), change: NodeChange::Capacity(capacity) }
 }
 
 fn vm(cluster: &Cluster) -> Arc<VmRecord> {
@@ -105,8 +105,8 @@ fn an_evicted_vm_leaves_the_plan_and_gets_a_new_disk_even_after_a_stop() {
         cluster.run(change(VmChange::Evict { why: Departure::Preempted, grace_ms: 1 })).unwrap();
         run_all(&mut cluster, stops);
         run_all(&mut cluster, [report(1, 1, Phase::Stopped), change(VmChange::Released)]);
-        assert!(plan_for(&cluster.state, 1).unwrap().vms.is_empty());
-        assert_eq!(cluster.vm(change(VmChange::Place { node: 1 })).epoch, 2);
+        assert!(plan_for(&cluster.state, NodeId(1)).unwrap().vms.is_empty());
+        assert_eq!(cluster.vm(change(VmChange::Place { node: NodeId(1) })).epoch, 2);
     }
 }
 
@@ -116,7 +116,7 @@ fn a_vm_that_was_evicted_before_the_conversion_keeps_its_disk_after_it() {
     let evict = change(VmChange::Evict { why: Departure::Drained, grace_ms: 1 });
     run_all(&mut cluster, [evict, report(1, 1, Phase::Stopped), change(VmChange::Released)]);
     convert(&mut cluster.state);
-    assert_eq!(cluster.vm(change(VmChange::Place { node: 1 })).epoch, 1);
+    assert_eq!(cluster.vm(change(VmChange::Place { node: NodeId(1) })).epoch, 1);
 }
 
 #[test]
@@ -133,15 +133,15 @@ fn a_refused_start_and_bad_health_move_a_vm_with_a_disk() {
         assert_eq!(vm.upkeep.leaving.is_some(), start == 4);
         cluster.run(change(VmChange::Unhealthy { start })).unwrap();
     }
-    assert_eq!(vm(&cluster).upkeep.avoid, [1]);
+    assert_eq!(vm(&cluster).upkeep.avoid, [NodeId(1)]);
 }
 
 #[test]
 fn a_vm_that_needs_files_fails_over() {
     let mut cluster = running(17, created(|_, spec, _| spec.awaits_files = true));
-    assert!(cluster.run(change(VmChange::Place { node: 2 })).is_err());
-    cluster.run(Command::Node { node: 1, change: NodeChange::ForceDown }).unwrap();
-    assert_eq!(cluster.vm(change(VmChange::Place { node: 2 })).node, 2);
+    assert!(cluster.run(change(VmChange::Place { node: NodeId(2) })).is_err());
+    cluster.run(Command::Node { node: NodeId(1), change: NodeChange::ForceDown }).unwrap();
+    assert_eq!(cluster.vm(change(VmChange::Place { node: NodeId(2) })).node, NodeId(2));
 }
 
 #[test]
@@ -205,7 +205,12 @@ fn images_stay_and_go_as_they_did() {
         json!({ "id": volume_id(5), "project": "default", "name": "s", "copy_of": id(1), "snapshot": true });
     let commands = [
         Command::Volume(VolumeCommand::Create(serde_json::from_value(snapshot).unwrap())),
-        Command::Volume(VolumeCommand::Report { id: volume_id(5), node: 1, exists: true, problem: None }),
+        Command::Volume(VolumeCommand::Report {
+            id: volume_id(5),
+            node: NodeId(1),
+            exists: true,
+            problem: None,
+        }),
         Command::DeleteVm { id: id(1), force: true, if_generation: None },
         Command::ForgetVm { id: id(1), epoch: 1 },
         delete(),
@@ -240,7 +245,7 @@ fn volumes_keep_their_labels_and_sizes_and_replaced_ones_do_not_count() {
         let Ok(Answer::Volume(volume)) = created else { panic!("{created:?}") };
         assert_eq!((volume.labels["number"].as_str(), volume.size_mib, volume.grows), ("1", 1024, false));
         let quota = Quota { disk_mib: Some(volume.size_mib), ..Quota::default() };
-        let exists = VolumeCommand::Report { id: volume.id, node: 1, exists: true, problem: None };
+        let exists = VolumeCommand::Report { id: volume.id, node: NodeId(1), exists: true, problem: None };
         run_all(
             &mut cluster,
             [Command::SetQuota { project: "default".into(), quota }, Command::Volume(exists)],
@@ -305,13 +310,13 @@ fn the_conversion_restarts_no_vm_and_happens_once() {
     for level in [8, 17, SHARED_LEVEL] {
         let mut cluster = running(level, create(1, "a"));
         let state = &mut cluster.state;
-        let before = plan_for(state, 1).unwrap();
+        let before = plan_for(state, NodeId(1)).unwrap();
         state.advance(100);
         convert(state);
-        let after = plan_for(state, 1).unwrap();
+        let after = plan_for(state, NodeId(1)).unwrap();
         assert!(
             after.generation > before.generation
-                && state.node(1).unwrap().lease_from() <= before.generation.0
+                && state.node(NodeId(1)).unwrap().lease_from() <= before.generation.0
         );
         let start = |vm: &blixard_agent_api::VmPlan| (vm.epoch, vm.start, vm.run);
         assert_eq!(start(&after.vms[0]), start(&before.vms[0]));

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::{SHAPES, SHARED_LEVEL, Unfinished, check, fits, is_finished};
 use crate::backup::BackupCommand;
 use crate::testing::{Cluster, create, create_with_volume, id, mobile, network, service, tell};
-use crate::{Command, Expected, Resource, VmChange};
+use crate::{Command, Expected, NodeId, Resource, VmChange};
 
 fn change(change: VmChange) -> Command {
     Command::Vm { id: id(1), epoch: 1, change }
@@ -19,8 +19,8 @@ fn everyday_commands_pass() {
         create_with_volume(2, "b"),
         network("p"),
         service("p", "web", &["80:80"]),
-        tell(1),
-        mobile(1),
+        tell(NodeId(1)),
+        mobile(NodeId(1)),
         change(VmChange::Released),
     ];
     for command in commands {

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
     use crate::testing::{Cluster, id};
     use crate::upgrade::{LEVEL, SHARED_LEVEL, check};
-    use crate::{Command, NodeChange};
+    use crate::{Command, NodeChange, NodeId};
 
     fn killed(reason: &str) -> Observed {
         Observed {
@@ -74,12 +74,12 @@ mod tests {
         let state = Cluster::at_level(16, SHARED_LEVEL).state;
         let observed = Box::new(killed("it ran out of memory").for_members(&state));
         assert_eq!(observed.cause(), Some(ReasonKind::WorkloadKilled));
-        check(&state, &Command::RecordReport { id: id(1), node: 1, epoch: 1, observed }).unwrap();
+        check(&state, &Command::RecordReport { id: id(1), node: NodeId(1), epoch: 1, observed }).unwrap();
 
         let reason = "the agent does not answer: refused".into();
         let trouble =
             AgentTrouble { lost: false, stands_still: false, silent: true, reason }.for_members(&state);
         assert!(trouble.is_silent());
-        check(&state, &Command::Node { node: 1, change: NodeChange::Agent(Some(trouble)) }).unwrap();
+        check(&state, &Command::Node { node: NodeId(1), change: NodeChange::Agent(Some(trouble)) }).unwrap();
     }
 }

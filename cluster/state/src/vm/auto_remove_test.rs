@@ -7,7 +7,7 @@ use blixard_vmm_api::ExitReason;
 use super::*;
 use crate::plan::plan_for;
 use crate::testing::{Cluster, create, create_with_volume, id};
-use crate::{Command, Departure, Observed, VmChange, VmUpdate, VolumeCommand};
+use crate::{Command, Departure, NodeId, Observed, VmChange, VmUpdate, VolumeCommand};
 
 fn running(mut command: Command) -> Cluster {
     let Command::CreateVm { spec, .. } = &mut command else { panic!() };
@@ -23,7 +23,9 @@ fn seen(start: u64, phase: Phase) -> Observed {
 }
 
 fn report(cluster: &mut Cluster, observed: Observed) -> Option<Ending> {
-    cluster.run(Command::RecordReport { id: id(1), node: 1, epoch: 1, observed: observed.into() }).unwrap();
+    cluster
+        .run(Command::RecordReport { id: id(1), node: NodeId(1), epoch: 1, observed: observed.into() })
+        .unwrap();
     cluster.state.vm(id(1)).unwrap().ending()
 }
 
@@ -46,7 +48,7 @@ fn an_end_a_failure_and_a_boot_of_the_host_remove_the_vm_but_not_its_named_volum
         let mut cluster = running(create_with_volume(1, "a"));
         let remove = change(VmChange::Remove(report(&mut cluster, end).unwrap()));
         assert_eq!(cluster.vm(remove.clone()), cluster.vm(remove), "a repetition changes nothing");
-        let plan = plan_for(&cluster.state, 1).unwrap();
+        let plan = plan_for(&cluster.state, NodeId(1)).unwrap();
         assert_eq!((plan.removed, plan.volumes.len()), (vec![id(1)], 1));
         cluster.run(Command::ForgetVm { id: id(1), epoch: 1 }).unwrap();
         assert_eq!(cluster.state.usage("default").vms, 0);
@@ -128,6 +130,8 @@ fn the_removal_waits_for_a_snapshot_of_the_disk() {
     let remove = change(VmChange::Remove(report(&mut cluster, seen(1, Phase::Stopped)).unwrap()));
     assert!(cluster.run(remove.clone()).is_err());
     let id = cluster.state.volume_named("default", "copy").unwrap().id;
-    cluster.run(Command::Volume(VolumeCommand::Report { id, node: 1, exists: true, problem: None })).unwrap();
+    cluster
+        .run(Command::Volume(VolumeCommand::Report { id, node: NodeId(1), exists: true, problem: None }))
+        .unwrap();
     assert_eq!(cluster.vm(remove).desired, Desired::Gone);
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::restore::RestoreCommand;
 use crate::restore::tests::hear;
 use crate::testing::{Cluster, create, id};
-use crate::{Command, VmChange};
+use crate::{Command, NodeId, VmChange};
 
 fn with_vm() -> Cluster {
     let (mut cluster, mut command) = (Cluster::new(16), create(1, "a"));
@@ -43,7 +43,7 @@ fn a_restored_state_removes_a_vm_only_after_another_renewal() {
     let mut cluster = with_vm();
     let backup = cluster.state.clone();
     cluster.restore(&backup);
-    hear(&mut cluster, 1, &backup);
+    hear(&mut cluster, NodeId(1), &backup);
     cluster.run(Command::Restore(Box::new(RestoreCommand::Finish(FinishRestore::default())))).unwrap();
     let vm = cluster.vm(expire(&cluster));
     assert_eq!((vm.desired, cluster.state.expires_at_ms(&vm)), (Desired::Running, None));

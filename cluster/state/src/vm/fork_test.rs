@@ -7,7 +7,7 @@ use blixard_api::placement::RestartWhen;
 use super::*;
 use crate::scheduling::placed_whole;
 use crate::testing::{Cluster, blob, create, id, image};
-use crate::{Answer, Capacity, Command, Departure, NodeChange, Observed, VmChange, VmUpdate};
+use crate::{Answer, Capacity, Command, Departure, NodeChange, NodeId, Observed, VmChange, VmUpdate};
 
 fn fork(number: u128, name: &str, of: u128) -> Command {
     Command::ForkVm {
@@ -23,7 +23,7 @@ fn fork(number: u128, name: &str, of: u128) -> Command {
 
 fn report(number: u128, phase: Phase) -> Command {
     let observed = Observed { phase, guest_ready: phase == Phase::Running, ..Observed::nothing(1) };
-    Command::RecordReport { id: id(number), node: 1, epoch: 1, observed: Box::new(observed) }
+    Command::RecordReport { id: id(number), node: NodeId(1), epoch: 1, observed: Box::new(observed) }
 }
 
 fn start(number: u128) -> Command {
@@ -36,7 +36,7 @@ fn stop(number: u128) -> Command {
 
 /// The fork in the agent's plan.
 fn planned(cluster: &Cluster, number: u128) -> Option<ForkPlan> {
-    let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
+    let plan = crate::plan::plan_for(&cluster.state, NodeId(1)).unwrap();
     plan.vms.iter().find(|vm| vm.vm == id(number)).unwrap().fork
 }
 
@@ -44,7 +44,7 @@ fn planned(cluster: &Cluster, number: u128) -> Option<ForkPlan> {
 fn running() -> Cluster {
     let mut cluster = Cluster::with_nodes(16, 2);
     let capacity = Capacity { cpus: 8, memory_mib: 1024, disk_mib: 100_000, arch: Default::default() };
-    for node in 1..=2 {
+    for node in (1..=2).map(NodeId) {
         cluster.run(Command::Node { node, change: NodeChange::Capacity(capacity) }).unwrap();
         cluster.run(Command::Node { node, change: NodeChange::Leased(true) }).unwrap();
     }
@@ -81,7 +81,7 @@ fn a_fork_has_its_own_name_and_addresses_but_the_image_and_kernel_of_its_parent(
     cluster.run(Command::PutImage(Box::new(other))).unwrap();
     let forked = cluster.vm(fork(2, "b", 1));
     let of = cluster.state.vm(id(1)).unwrap();
-    assert_eq!((forked.name.as_str(), forked.node, forked.start, forked.epoch), ("b", 1, 1, 1));
+    assert_eq!((forked.name.as_str(), forked.node, forked.start, forked.epoch), ("b", NodeId(1), 1, 1));
     assert_eq!((&forked.pins, &forked.spec, &forked.workload), (&of.pins, &of.spec, &of.workload));
     let (one, two) = (of.nic.as_ref().unwrap(), forked.nic.as_ref().unwrap());
     assert!(one.v4 != two.v4 && one.v6 != two.v6 && one.mac() != two.mac());
@@ -184,7 +184,7 @@ fn a_fork_whose_host_went_down_before_it_was_seen_running_keeps_its_disk_and_can
     let down = Observed { phase: Phase::Failed, reason, interrupted: true, ..Observed::nothing(1) };
     let tell = |number, observed: &Observed| Command::RecordReport {
         id: id(number),
-        node: 1,
+        node: NodeId(1),
         epoch: 1,
         observed: Box::new(observed.clone()),
     };
@@ -197,7 +197,7 @@ fn a_fork_whose_host_went_down_before_it_was_seen_running_keeps_its_disk_and_can
 
     // With the same placement the agent keeps the disk, and boots from it if a VMM has used it.
     let in_plan = |cluster: &Cluster| {
-        let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
+        let plan = crate::plan::plan_for(&cluster.state, NodeId(1)).unwrap();
         assert!(plan.removed.is_empty());
         let vm = plan.vms.iter().find(|vm| vm.vm == id(3)).unwrap();
         (vm.epoch.0, vm.start.0)
@@ -229,7 +229,7 @@ fn a_suspended_fork_waits_on_disk_and_is_forked_and_started_once() {
         "its snapshot is not on disk yet"
     );
     let observed = Observed { phase: Phase::Suspended, ..Observed::nothing(0) };
-    let told = Command::RecordReport { id: id(2), node: 1, epoch: 1, observed: Box::new(observed) };
+    let told = Command::RecordReport { id: id(2), node: NodeId(1), epoch: 1, observed: Box::new(observed) };
     cluster.run(told).unwrap();
     assert_eq!(placed_whole(cluster.state.vm(id(2)).unwrap()).size.memory_mib, 256);
     let taken = crate::scheduling::placed(cluster.state.vm(id(2)).unwrap()).unwrap().size;
@@ -245,7 +245,9 @@ fn a_suspended_fork_waits_on_disk_and_is_forked_and_started_once() {
     assert_eq!((begun.start, begun.desired), (1, Desired::Running));
     assert!(planned(&cluster, 2).is_some(), "it continues from the snapshot");
     let failed = Observed { phase: Phase::Failed, ..Observed::nothing(0) };
-    cluster.run(Command::RecordReport { id: id(2), node: 1, epoch: 1, observed: Box::new(failed) }).unwrap();
+    cluster
+        .run(Command::RecordReport { id: id(2), node: NodeId(1), epoch: 1, observed: Box::new(failed) })
+        .unwrap();
     assert!(!cluster.state.vm(id(2)).unwrap().has_ended(), "that report is about suspending it");
     cluster.run(report(2, Phase::Failed)).unwrap();
     assert_eq!(cluster.vm(start(2)).start, 2);
@@ -265,7 +267,9 @@ fn a_stopped_vm_can_be_restored_repeatedly_from_a_suspended_fork() {
         let observed =
             Observed { phase, guest_ready: phase == Phase::Running, ..Observed::nothing(vm.start) };
         let (id, epoch) = (vm.id, vm.epoch);
-        cluster.run(Command::RecordReport { id, node: 1, epoch, observed: Box::new(observed) }).unwrap();
+        cluster
+            .run(Command::RecordReport { id, node: NodeId(1), epoch, observed: Box::new(observed) })
+            .unwrap();
     };
     let snapshot = cluster.state.vm(id(2)).unwrap().as_ref().clone();
     let none = Err(UpdateRefusal::NoSnapshot { name: "a".into(), snapshot: "b".into() }.into());
@@ -290,7 +294,8 @@ fn a_stopped_vm_can_be_restored_repeatedly_from_a_suspended_fork() {
     newer.config.entrypoint = vec!["/newer".into()];
     cluster.run(Command::PutImage(Box::new(newer))).unwrap();
     cluster.run(Command::UpdateVm { id: id(1), update: Box::new(update), if_generation: None }).unwrap();
-    let memory = |cluster: &Cluster| crate::plan::plan_for(&cluster.state, 1).unwrap().vms[0].memory_mib;
+    let memory =
+        |cluster: &Cluster| crate::plan::plan_for(&cluster.state, NodeId(1)).unwrap().vms[0].memory_mib;
     for epoch in 2..4 {
         let back = cluster.vm(restore(2));
         assert_eq!((back.epoch, back.desired, back.has_volume), (epoch, Desired::Running, false));
@@ -339,10 +344,10 @@ fn a_fork_that_has_started_can_be_moved_like_any_vm() {
     let mut cluster = running();
     cluster.run(fork(2, "b", 1)).unwrap();
     cluster.run(report(2, Phase::Running)).unwrap();
-    cluster.lose(1).unwrap();
-    let moved = cluster.vm(Command::Vm { id: id(2), epoch: 1, change: VmChange::Place { node: 2 } });
-    assert_eq!((moved.node, moved.epoch, moved.start), (2, 2, 2));
-    let plan = crate::plan::plan_for(&cluster.state, 2).unwrap();
+    cluster.lose(NodeId(1)).unwrap();
+    let moved = cluster.vm(Command::Vm { id: id(2), epoch: 1, change: VmChange::Place { node: NodeId(2) } });
+    assert_eq!((moved.node, moved.epoch, moved.start), (NodeId(2), 2, 2));
+    let plan = crate::plan::plan_for(&cluster.state, NodeId(2)).unwrap();
     assert_eq!(plan.vms[0].fork, None);
 }
 
@@ -358,8 +363,8 @@ fn a_fork_that_has_not_started_is_never_moved() {
 
     let mut lost = running();
     lost.run(fork(2, "b", 1)).unwrap();
-    lost.lose(1).unwrap();
-    assert_eq!(lost.run(leave(VmChange::Place { node: 2 })), Err(Refusal::NotReleased("b".into())));
+    lost.lose(NodeId(1)).unwrap();
+    assert_eq!(lost.run(leave(VmChange::Place { node: NodeId(2) })), Err(Refusal::NotReleased("b".into())));
 
     let mut stopped = running();
     stopped.run(fork(2, "b", 1)).unwrap();
@@ -373,7 +378,7 @@ fn a_fork_that_has_not_started_is_never_moved() {
     assert_eq!(cluster.vm(leave(VmChange::Restart { start: 1 })).start, 2, "its policy restarts it");
     assert!(planned(&cluster, 2).is_some());
     let observed = Observed { phase: Phase::Failed, ..Observed::nothing(2) };
-    let told = Command::RecordReport { id: id(2), node: 1, epoch: 1, observed: Box::new(observed) };
+    let told = Command::RecordReport { id: id(2), node: NodeId(1), epoch: 1, observed: Box::new(observed) };
     cluster.run(told).unwrap();
     cluster.run(Command::DeleteVm { id: id(2), force: false, if_generation: None }).unwrap();
 }
@@ -383,7 +388,7 @@ fn a_fork_is_no_larger_in_the_plan_than_estimated() {
     let mut cluster = running();
     let forked = cluster.vm(fork(2, &"b".repeat(63), 1));
     let servers = vec!["fd00:1111:2222:3333:4444:5555:6666:7777".parse().unwrap(); 3];
-    let mut plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
+    let mut plan = crate::plan::plan_for(&cluster.state, NodeId(1)).unwrap();
     // The node adds the name servers of its host.
     plan.vms.iter_mut().for_each(|vm| vm.resolvers.clone_from(&servers));
     let plan = plan.vms.iter().find(|vm| vm.vm == id(2)).unwrap();
@@ -396,11 +401,11 @@ fn a_report_about_an_unknown_later_start_does_not_change_the_plan_of_a_fork() {
     let mut cluster = running();
     cluster.run(fork(2, "b", 1)).unwrap();
     let before = planned(&cluster, 2);
-    let generation = cluster.state.node(1).unwrap().plan_generation;
+    let generation = cluster.state.node(NodeId(1)).unwrap().plan_generation;
     let observed = Observed { phase: Phase::Running, guest_ready: true, ..Observed::nothing(2) };
     cluster
-        .run(Command::RecordReport { id: id(2), node: 1, epoch: 1, observed: Box::new(observed) })
+        .run(Command::RecordReport { id: id(2), node: NodeId(1), epoch: 1, observed: Box::new(observed) })
         .unwrap();
-    assert_eq!(cluster.state.node(1).unwrap().plan_generation, generation);
+    assert_eq!(cluster.state.node(NodeId(1)).unwrap().plan_generation, generation);
     assert_eq!(planned(&cluster, 2), before, "equal generations mean equal plans");
 }

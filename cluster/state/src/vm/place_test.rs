@@ -15,7 +15,7 @@ use crate::{Capacity, Command, NodeChange, NodePolicy, invariants};
 fn cluster(nodes: u64) -> Cluster {
     let mut cluster = Cluster::with_nodes(16, nodes);
     let capacity = Capacity { cpus: 8, memory_mib: 1024, disk_mib: 100_000, arch: Default::default() };
-    for node in 1..=nodes {
+    for node in (1..=nodes).map(NodeId) {
         cluster.run(node_change(node, NodeChange::Capacity(capacity))).unwrap();
         cluster.run(node_change(node, NodeChange::Leased(true))).unwrap();
     }
@@ -59,7 +59,7 @@ fn a_vm_that_was_stopped_while_pending_does_not_hold_its_volumes_when_it_is_plac
     cluster.run(waiting).unwrap();
     cluster.run(Command::StopVm { id: id(1), grace_ms: 0, if_generation: None }).unwrap();
     cluster.run(create_with_volume(2, "two")).unwrap();
-    let first = cluster.vm(vm_change(1, 1, VmChange::Place { node: 1 }));
+    let first = cluster.vm(vm_change(1, 1, VmChange::Place { node: NodeId(1) }));
     assert_eq!((first.epoch, first.holds_volumes()), (2, false));
     let start = Command::StartVm { id: id(1), if_generation: None };
     assert!(matches!(cluster.run(start), Err(Refusal::Volume(_))), "the other one uses the volume");
@@ -69,16 +69,16 @@ fn a_vm_that_was_stopped_while_pending_does_not_hold_its_volumes_when_it_is_plac
 fn a_node_is_never_overcommitted_and_a_stopped_vm_frees_its_memory() {
     let mut cluster = cluster(1);
     for number in 1..=4 {
-        cluster.run(create_on(number, 1, |_| ())).unwrap();
+        cluster.run(create_on(number, NodeId(1), |_| ())).unwrap();
     }
-    let refused = cluster.run(create_on(5, 1, |_| ()));
+    let refused = cluster.run(create_on(5, NodeId(1), |_| ()));
     assert!(matches!(refused, Err(Refusal::NoRoom { .. })), "{refused:?}");
-    cluster.run(report(1, 1, 1, 1, Phase::Stopped)).unwrap();
-    cluster.run(create_on(5, 1, |_| ())).unwrap();
+    cluster.run(report(1, NodeId(1), 1, 1, Phase::Stopped)).unwrap();
+    cluster.run(create_on(5, NodeId(1), |_| ())).unwrap();
     let again = cluster.run(Command::StartVm { id: id(1), if_generation: None });
     assert!(matches!(again, Err(Refusal::NoRoom { .. })), "{again:?}");
     let policy = NodePolicy { memory_percent: 200, ..NodePolicy::default() };
-    cluster.run(node_change(1, NodeChange::Policy(Box::new(policy)))).unwrap();
+    cluster.run(node_change(NodeId(1), NodeChange::Policy(Box::new(policy)))).unwrap();
     assert!(cluster.run(Command::StartVm { id: id(1), if_generation: None }).is_ok(), "overcommitted");
 }
 
@@ -93,35 +93,35 @@ fn a_failed_vm_that_will_restart_keeps_its_reservation_and_is_not_preempted() {
     };
     let small = |spec: &mut VmSpec| spec.placement.priority = 900;
     let mut full = cluster(1);
-    full.run(create_on(1, 1, again(None))).unwrap();
-    full.run(report(1, 1, 1, 1, Phase::Failed)).unwrap();
-    let refused = full.run(create_on(2, 1, small));
+    full.run(create_on(1, NodeId(1), again(None))).unwrap();
+    full.run(report(1, NodeId(1), 1, 1, Phase::Failed)).unwrap();
+    let refused = full.run(create_on(2, NodeId(1), small));
     assert!(matches!(refused, Err(Refusal::NoRoom { .. })), "{refused:?}");
-    assert!(full.state.view().node(1).unwrap().by_priority.is_empty(), "it cannot be preempted");
+    assert!(full.state.view().node(NodeId(1)).unwrap().by_priority.is_empty(), "it cannot be preempted");
     full.run(vm_change(1, 1, VmChange::Restart { start: 1 })).unwrap();
     assert_eq!(full.state.vm(id(1)).unwrap().start, 2);
-    full.run(report(1, 1, 1, 2, Phase::Running)).unwrap();
-    assert_eq!(full.state.view().node(1).unwrap().by_priority.len(), 1);
+    full.run(report(1, NodeId(1), 1, 2, Phase::Running)).unwrap();
+    assert_eq!(full.state.view().node(NodeId(1)).unwrap().by_priority.len(), 1);
 
     let mut ended = cluster(1);
-    ended.run(create_on(1, 1, again(Some(0)))).unwrap();
-    ended.run(report(1, 1, 1, 1, Phase::Failed)).unwrap();
-    ended.run(create_on(2, 1, small)).unwrap();
+    ended.run(create_on(1, NodeId(1), again(Some(0)))).unwrap();
+    ended.run(report(1, NodeId(1), 1, 1, Phase::Failed)).unwrap();
+    ended.run(create_on(2, NodeId(1), small)).unwrap();
 }
 
 #[test]
 fn a_vm_moves_only_after_its_old_node_has_confirmed_its_end() {
     let mut cluster = cluster(2);
-    cluster.run(create_on(1, 1, |_| ())).unwrap();
-    cluster.run(report(1, 1, 1, 1, Phase::Running)).unwrap();
-    let place = || vm_change(1, 1, VmChange::Place { node: 2 });
+    cluster.run(create_on(1, NodeId(1), |_| ())).unwrap();
+    cluster.run(report(1, NodeId(1), 1, 1, Phase::Running)).unwrap();
+    let place = || vm_change(1, 1, VmChange::Place { node: NodeId(2) });
     assert!(matches!(cluster.run(place()), Err(Refusal::NotReleased(_))));
-    cluster.run(node_change(1, NodeChange::Drain { grace_ms: 7 })).unwrap();
+    cluster.run(node_change(NodeId(1), NodeChange::Drain { grace_ms: 7 })).unwrap();
     cluster.run(vm_change(1, 1, VmChange::Evict { why: Departure::Drained, grace_ms: 7 })).unwrap();
-    assert_eq!(listed(&cluster, 1), [id(1)], "it still has its grace time");
+    assert_eq!(listed(&cluster, NodeId(1)), [id(1)], "it still has its grace time");
     assert!(matches!(cluster.run(place()), Err(Refusal::NotReleased(_))));
-    cluster.run(report(1, 1, 1, 1, Phase::Stopped)).unwrap();
-    assert_eq!(listed(&cluster, 1), [id(1)], "it keeps its disk until it has another node");
+    cluster.run(report(1, NodeId(1), 1, 1, Phase::Stopped)).unwrap();
+    assert_eq!(listed(&cluster, NodeId(1)), [id(1)], "it keeps its disk until it has another node");
     assert_eq!(
         cluster.state.vm(id(1)).unwrap().observed.phase,
         Phase::Pending,
@@ -130,10 +130,10 @@ fn a_vm_moves_only_after_its_old_node_has_confirmed_its_end() {
     assert!(matches!(cluster.run(place()), Err(Refusal::NotReleased(_))), "its node may still have it");
     cluster.run(vm_change(1, 1, VmChange::Released)).unwrap();
     let vm = cluster.vm(place());
-    assert_eq!((vm.node, vm.epoch, vm.start), (2, 2, 2));
-    assert_eq!((listed(&cluster, 1), listed(&cluster, 2)), (vec![], vec![id(1)]));
+    assert_eq!((vm.node, vm.epoch, vm.start), (NodeId(2), 2, 2));
+    assert_eq!((listed(&cluster, NodeId(1)), listed(&cluster, NodeId(2))), (vec![], vec![id(1)]));
     assert!(matches!(cluster.run(place()), Err(Refusal::Epoch { now: 2 })), "it is placed only once");
-    cluster.run(report(1, 1, 1, 1, Phase::Failed)).unwrap();
+    cluster.run(report(1, NodeId(1), 1, 1, Phase::Failed)).unwrap();
     assert_eq!(
         cluster.state.vm(id(1)).unwrap().observed.phase,
         Phase::Pending,
@@ -144,38 +144,42 @@ fn a_vm_moves_only_after_its_old_node_has_confirmed_its_end() {
 #[test]
 fn vms_of_a_lost_node_move_unless_they_wait_for_it_or_its_agent_enforces_no_lease() {
     let mut cluster = cluster(3);
-    cluster.run(create_on(1, 2, |_| ())).unwrap();
-    cluster.run(create_on(2, 2, |spec| spec.placement.on_node_loss = OnNodeLoss::Wait)).unwrap();
-    let down = |suspicion| node_change(2, NodeChange::Down { suspicion, settled: 0 });
-    assert_eq!(cluster.run(down(0)), Err(Refusal::NotSuspected(2)));
-    cluster.run(node_change(2, NodeChange::Suspect)).unwrap();
-    let before = cluster.state.node(2).unwrap().offer.suspicion;
-    cluster.run(node_change(2, NodeChange::Clear)).unwrap();
-    cluster.run(node_change(2, NodeChange::Suspect)).unwrap();
-    assert_eq!(cluster.run(down(before)), Err(Refusal::NotSuspected(2)), "it has a lease again since then");
+    cluster.run(create_on(1, NodeId(2), |_| ())).unwrap();
+    cluster.run(create_on(2, NodeId(2), |spec| spec.placement.on_node_loss = OnNodeLoss::Wait)).unwrap();
+    let down = |suspicion| node_change(NodeId(2), NodeChange::Down { suspicion, settled: 0 });
+    assert_eq!(cluster.run(down(0)), Err(Refusal::NotSuspected(NodeId(2))));
+    cluster.run(node_change(NodeId(2), NodeChange::Suspect)).unwrap();
+    let before = cluster.state.node(NodeId(2)).unwrap().offer.suspicion;
+    cluster.run(node_change(NodeId(2), NodeChange::Clear)).unwrap();
+    cluster.run(node_change(NodeId(2), NodeChange::Suspect)).unwrap();
+    assert_eq!(
+        cluster.run(down(before)),
+        Err(Refusal::NotSuspected(NodeId(2))),
+        "it has a lease again since then"
+    );
     assert!(matches!(
-        cluster.run(vm_change(1, 1, VmChange::Place { node: 3 })),
+        cluster.run(vm_change(1, 1, VmChange::Place { node: NodeId(3) })),
         Err(Refusal::NotReleased(_))
     ));
-    cluster.run(node_change(2, NodeChange::Leased(false))).unwrap();
-    cluster.lose(2).unwrap();
-    let place = |number| vm_change(number, 1, VmChange::Place { node: 3 });
+    cluster.run(node_change(NodeId(2), NodeChange::Leased(false))).unwrap();
+    cluster.lose(NodeId(2)).unwrap();
+    let place = |number| vm_change(number, 1, VmChange::Place { node: NodeId(3) });
     assert!(matches!(cluster.run(place(1)), Err(Refusal::NotReleased(_))));
-    cluster.run(node_change(2, NodeChange::ForceDown)).unwrap();
-    assert_eq!(cluster.vm(place(1)).node, 3, "an operator vouches for it");
+    cluster.run(node_change(NodeId(2), NodeChange::ForceDown)).unwrap();
+    assert_eq!(cluster.vm(place(1)).node, NodeId(3), "an operator vouches for it");
     assert!(matches!(cluster.run(place(2)), Err(Refusal::NotReleased(_))));
-    assert_eq!(listed(&cluster, 2), [id(2)]);
+    assert_eq!(listed(&cluster, NodeId(2)), [id(2)]);
 }
 
 #[test]
 fn no_more_than_a_third_of_the_nodes_is_declared_down_within_a_minute_without_an_operator() {
     let mut cluster = cluster(6);
-    assert!(cluster.lose(1).is_ok() && cluster.lose(2).is_ok());
-    assert_eq!(cluster.lose(3), Err(Refusal::TooManyDown { recent: 2, most: 2 }));
-    assert!(cluster.run(node_change(3, NodeChange::ForceDown)).is_ok(), "an operator may");
+    assert!(cluster.lose(NodeId(1)).is_ok() && cluster.lose(NodeId(2)).is_ok());
+    assert_eq!(cluster.lose(NodeId(3)), Err(Refusal::TooManyDown { recent: 2, most: 2 }));
+    assert!(cluster.run(node_change(NodeId(3), NodeChange::ForceDown)).is_ok(), "an operator may");
     assert_eq!(cluster.state.down_window_ms(), 60_000);
     cluster.settled = cluster.state.revision();
-    assert!(cluster.lose(4).is_ok(), "a minute later");
+    assert!(cluster.lose(NodeId(4)).is_ok(), "a minute later");
 }
 
 #[test]
@@ -187,31 +191,34 @@ fn a_leader_with_a_fast_clock_does_not_prevent_the_next_one_from_declaring_nodes
         cluster.run(node_change(node, NodeChange::Down { suspicion, settled }))
     };
     cluster.now_ms += 3_600_000;
-    assert!(lose(&mut cluster, 1, 0).is_ok() && lose(&mut cluster, 2, 0).is_ok());
+    assert!(lose(&mut cluster, NodeId(1), 0).is_ok() && lose(&mut cluster, NodeId(2), 0).is_ok());
     cluster.now_ms -= 3_600_000;
     let of = |cluster: &Cluster, node| cluster.state.node(node).unwrap().offer.down_revision;
-    let (first, second) = (of(&cluster, 1), of(&cluster, 2));
-    assert_eq!(lose(&mut cluster, 3, first - 1), Err(Refusal::TooManyDown { recent: 2, most: 2 }));
-    assert!(lose(&mut cluster, 3, first).is_ok(), "a minute after the first by the leader's own clock");
-    assert_eq!(lose(&mut cluster, 4, first), Err(Refusal::TooManyDown { recent: 2, most: 2 }));
-    assert!(lose(&mut cluster, 4, second).is_ok());
+    let (first, second) = (of(&cluster, NodeId(1)), of(&cluster, NodeId(2)));
+    assert_eq!(lose(&mut cluster, NodeId(3), first - 1), Err(Refusal::TooManyDown { recent: 2, most: 2 }));
+    assert!(
+        lose(&mut cluster, NodeId(3), first).is_ok(),
+        "a minute after the first by the leader's own clock"
+    );
+    assert_eq!(lose(&mut cluster, NodeId(4), first), Err(Refusal::TooManyDown { recent: 2, most: 2 }));
+    assert!(lose(&mut cluster, NodeId(4), second).is_ok());
 }
 
 #[test]
 fn a_vm_that_a_node_refused_moves_elsewhere_and_not_back() {
     let mut cluster = cluster(2);
-    cluster.run(create_on(1, 1, |_| ())).unwrap();
+    cluster.run(create_on(1, NodeId(1), |_| ())).unwrap();
     cluster.run(vm_change(1, 1, VmChange::Refused { start: 1 })).unwrap();
     cluster.run(vm_change(1, 1, VmChange::Released)).unwrap();
-    let back = cluster.run(vm_change(1, 1, VmChange::Place { node: 1 }));
+    let back = cluster.run(vm_change(1, 1, VmChange::Place { node: NodeId(1) }));
     assert!(matches!(back, Err(Refusal::NoRoom { .. })), "{back:?}");
-    assert!(cluster.run(vm_change(1, 1, VmChange::Place { node: 2 })).is_ok());
+    assert!(cluster.run(vm_change(1, 1, VmChange::Place { node: NodeId(2) })).is_ok());
 }
 
 #[test]
 fn a_refusal_moves_a_vm_only_for_its_newest_start_and_while_another_node_is_left() {
     let mut cluster = cluster(3);
-    cluster.run(create_on(1, 1, |_| ())).unwrap();
+    cluster.run(create_on(1, NodeId(1), |_| ())).unwrap();
     let refuse = |cluster: &mut Cluster, number, epoch, start| {
         cluster.vm(vm_change(number, epoch, VmChange::Refused { start }))
     };
@@ -219,23 +226,23 @@ fn a_refusal_moves_a_vm_only_for_its_newest_start_and_while_another_node_is_left
     for (epoch, node) in [(1, 2), (2, 3)] {
         refuse(&mut cluster, 1, epoch, epoch);
         cluster.run(vm_change(1, epoch, VmChange::Released)).unwrap();
-        cluster.run(vm_change(1, epoch, VmChange::Place { node })).unwrap();
+        cluster.run(vm_change(1, epoch, VmChange::Place { node: NodeId(node) })).unwrap();
     }
     let last = refuse(&mut cluster, 1, 3, 3);
     assert_eq!(
         (last.upkeep.leaving, last.node),
-        (None, 3),
+        (None, NodeId(3)),
         "no other node is left: it stays, and its user sees that it failed"
     );
-    cluster.run(report(1, 3, 3, 3, Phase::Failed)).unwrap();
+    cluster.run(report(1, NodeId(3), 3, 3, Phase::Failed)).unwrap();
     let again = cluster.vm(Command::StartVm { id: id(1), if_generation: None });
     assert!(again.upkeep.avoid.is_empty(), "a start by a user clears the list");
 
-    cluster.run(create_on(2, 1, |spec| spec.placement.on_node_loss = OnNodeLoss::Wait)).unwrap();
-    cluster.run(report(2, 1, 1, 1, Phase::Stopped)).unwrap();
+    cluster.run(create_on(2, NodeId(1), |spec| spec.placement.on_node_loss = OnNodeLoss::Wait)).unwrap();
+    cluster.run(report(2, NodeId(1), 1, 1, Phase::Stopped)).unwrap();
     cluster.run(Command::StartVm { id: id(2), if_generation: None }).unwrap();
     assert_eq!(refuse(&mut cluster, 2, 1, 2).upkeep.leaving, None, "it waits for its disk");
-    cluster.run(create_on(3, 1, |spec| spec.placement.on_node_loss = OnNodeLoss::Wait)).unwrap();
+    cluster.run(create_on(3, NodeId(1), |spec| spec.placement.on_node_loss = OnNodeLoss::Wait)).unwrap();
     assert!(refuse(&mut cluster, 3, 1, 1).upkeep.leaving.is_some(), "its disk was never used");
 }
 
@@ -243,29 +250,29 @@ fn a_refusal_moves_a_vm_only_for_its_newest_start_and_while_another_node_is_left
 fn ended_and_stopped_vms_do_not_move_when_their_node_is_drained_or_lost() {
     let mut cluster = cluster(3);
     for number in 1..=3 {
-        cluster.run(create_on(number, 2, |_| ())).unwrap();
-        cluster.run(report(number, 2, 1, 1, Phase::Running)).unwrap();
+        cluster.run(create_on(number, NodeId(2), |_| ())).unwrap();
+        cluster.run(report(number, NodeId(2), 1, 1, Phase::Running)).unwrap();
     }
-    cluster.run(report(1, 2, 1, 1, Phase::Stopped)).unwrap();
+    cluster.run(report(1, NodeId(2), 1, 1, Phase::Stopped)).unwrap();
     cluster.run(Command::StopVm { id: id(2), grace_ms: 1, if_generation: None }).unwrap();
     for number in 1..=2 {
         let evict = VmChange::Evict { why: Departure::Drained, grace_ms: 1 };
         assert_eq!(cluster.vm(vm_change(number, 1, evict)).upkeep.leaving, None);
     }
-    cluster.lose(2).unwrap();
-    let mut place = |number| cluster.run(vm_change(number, 1, VmChange::Place { node: 3 }));
+    cluster.lose(NodeId(2)).unwrap();
+    let mut place = |number| cluster.run(vm_change(number, 1, VmChange::Place { node: NodeId(3) }));
     assert!(matches!(place(1), Err(Refusal::NotReleased(_))), "its work is done");
     assert!(matches!(place(2), Err(Refusal::NotReleased(_))), "its disk is there");
     assert!(place(3).is_ok());
     cluster.run(Command::StartVm { id: id(2), if_generation: None }).unwrap();
-    assert!(cluster.run(vm_change(2, 1, VmChange::Place { node: 3 })).is_ok(), "now it should run");
+    assert!(cluster.run(vm_change(2, 1, VmChange::Place { node: NodeId(3) })).is_ok(), "now it should run");
 }
 
 #[test]
 fn restarts_are_counted_and_limited_and_a_long_run_resets_the_count() {
     let mut cluster = cluster(1);
     let restart = Restart { when: RestartWhen::OnFailure, limit: Some(2), ..Restart::default() };
-    cluster.run(create_on(1, 1, |spec| spec.restart = restart)).unwrap();
+    cluster.run(create_on(1, NodeId(1), |spec| spec.restart = restart)).unwrap();
     let fail = |cluster: &mut Cluster, start: u64, ran_ms: u64| {
         let observed = Observed {
             phase: Phase::Failed,
@@ -274,7 +281,7 @@ fn restarts_are_counted_and_limited_and_a_long_run_resets_the_count() {
             ..Observed::nothing(start)
         };
         cluster
-            .run(Command::RecordReport { id: id(1), node: 1, epoch: 1, observed: Box::new(observed) })
+            .run(Command::RecordReport { id: id(1), node: NodeId(1), epoch: 1, observed: Box::new(observed) })
             .unwrap();
         cluster.vm(vm_change(1, 1, VmChange::Restart { start }))
     };
@@ -284,7 +291,7 @@ fn restarts_are_counted_and_limited_and_a_long_run_resets_the_count() {
     cluster.run(Command::StartVm { id: id(1), if_generation: None }).unwrap();
     assert_eq!(fail(&mut cluster, 4, 10).upkeep.restarts, 1, "a start by a user resets the count");
     assert_eq!(fail(&mut cluster, 5, 300_000).upkeep.restarts, 1, "it ran long enough");
-    cluster.run(report(1, 1, 1, 6, Phase::Stopped)).unwrap();
+    cluster.run(report(1, NodeId(1), 1, 6, Phase::Stopped)).unwrap();
     assert_eq!(cluster.vm(vm_change(1, 1, VmChange::Restart { start: 6 })).start, 6, "it did not fail");
 }
 
@@ -297,7 +304,7 @@ fn changes() -> impl Strategy<Value = Vec<Command>> {
         1 => (1u64..4).prop_map(|start| VmChange::Refused { start }),
         2 => Just(VmChange::Evict { why: Departure::Preempted, grace_ms: 1 }),
         3 => Just(VmChange::Released),
-        5 => node().prop_map(|node| VmChange::Place { node }),
+        5 => node().prop_map(|node| VmChange::Place { node: NodeId(node) }),
         1 => (1u64..5).prop_map(|start| VmChange::Restart { start }),
         3 => (1u64..5).prop_map(|start| VmChange::Unhealthy { start }),
         1 => Just(VmChange::Evict { why: Departure::Unhealthy, grace_ms: 1 }),
@@ -313,7 +320,7 @@ fn changes() -> impl Strategy<Value = Vec<Command>> {
     let phase = prop::sample::select(vec![Phase::Running, Phase::Stopped, Phase::Failed, Phase::Preparing]);
     let command = prop_oneof![
         3 => (number(), node(), 1u32..5, groups, any::<bool>()).prop_map(|(n, node, quarter, group, waits)| {
-            create_on(n, node, |spec| {
+            create_on(n, NodeId(node), |spec| {
                 spec.memory_mib = quarter * 256;
                 spec.restart.when = RestartWhen::Always;
                 spec.placement.on_node_loss = if waits { OnNodeLoss::Wait } else { OnNodeLoss::Restart };
@@ -323,8 +330,8 @@ fn changes() -> impl Strategy<Value = Vec<Command>> {
             })
         }),
         8 => (number(), 1u64..4, vm).prop_map(|(n, epoch, change)| vm_change(n, epoch, change)),
-        4 => (node(), on_node).prop_map(|(node, change)| node_change(node, change)),
-        4 => (number(), node(), 1u64..4, 0u64..5, phase).prop_map(|(n, node, epoch, start, phase)| report(n, node, epoch, start, phase)),
+        4 => (node(), on_node).prop_map(|(node, change)| node_change(NodeId(node), change)),
+        4 => (number(), node(), 1u64..4, 0u64..5, phase).prop_map(|(n, node, epoch, start, phase)| report(n, NodeId(node), epoch, start, phase)),
         3 => (number(), number()).prop_map(|(n, of)| {
             let (id, of, name) = (id(n), id(of), format!("v{n}"));
             Command::ForkVm { id, project: "default".into(), name, of, with: id, suspended: false, own: Box::default() }
@@ -333,7 +340,7 @@ fn changes() -> impl Strategy<Value = Vec<Command>> {
             let state = if well { HealthState::Healthy } else { HealthState::Unhealthy };
             let health = Some(Health { state, output: String::new() });
             let observed = Observed { phase: Phase::Running, health, ..Observed::nothing(start) };
-            Command::RecordReport { id: id(n), node, epoch, observed: Box::new(observed) }
+            Command::RecordReport { id: id(n), node: NodeId(node), epoch, observed: Box::new(observed) }
         }),
         1 => number().prop_map(|n| Command::StopVm { id: id(n), grace_ms: 1, if_generation: None }),
         1 => number().prop_map(|n| Command::StartVm { id: id(n), if_generation: None }),
@@ -367,8 +374,8 @@ proptest! {
             prop_assert_eq!(invariants::broken(after), Vec::<&str>::new());
             let mut seen = std::collections::BTreeSet::new();
             for node in 1..=4 {
-                prop_assert!(listed(&cluster, node).into_iter().all(|vm| seen.insert(vm)), "on two plans");
-                let known = after.view().node(node).unwrap();
+                prop_assert!(listed(&cluster, NodeId(node)).into_iter().all(|vm| seen.insert(vm)), "on two plans");
+                let known = after.view().node(NodeId(node)).unwrap();
                 prop_assert!(known.used.memory_mib <= 1024, "more than there is on {}", node);
             }
             for vm in after.vms() {
@@ -385,7 +392,7 @@ proptest! {
                     prop_assert!(before.may_be_placed(old), "its old node had not released it");
                 }
             }
-            for node in 1..=4 {
+            for node in (1..=4).map(NodeId) {
                 if after.node(node).unwrap().plan_generation == before.node(node).unwrap().plan_generation {
                     let plan = |state: &State| crate::plan::plan_for(state, node).unwrap();
                     prop_assert_eq!(plan(after), plan(&before), "equal generations mean equal plans");

@@ -6,7 +6,7 @@ use blixard_api::placement::{OnNodeLoss, Restart};
 
 use super::*;
 use crate::testing::{Cluster, create, create_with_volume, id};
-use crate::{Capacity, Command, NodeChange, Observed, Refusal, VmChange};
+use crate::{Capacity, Command, NodeChange, NodeId, Observed, Refusal, VmChange};
 
 fn policy(when: RestartWhen) -> Restart {
     Restart { when, ..Restart::default() }
@@ -145,7 +145,7 @@ fn an_interrupted_vm_without_free_capacity_stays_ended_until_a_user_starts_it() 
     report(&mut cluster, 1, Observed { interrupted: false, ..interrupted(1) });
     run(&mut cluster, 2, after_boot());
     let room = Capacity { cpus: 1, memory_mib: 256, disk_mib: 1 << 20, arch: Default::default() };
-    cluster.run(Command::Node { node: 1, change: NodeChange::Capacity(room) }).unwrap();
+    cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Capacity(room) }).unwrap();
     let vm = report(&mut cluster, 1, interrupted(1));
     assert_eq!((vm.start, vm.restarts_by_itself()), (1, false));
     let again = || Command::StartVm { id: id(1), if_generation: None };
@@ -174,24 +174,24 @@ fn an_interrupted_vm_whose_volume_is_in_use_stays_ended() {
 #[test]
 fn a_node_keeps_its_vms_during_an_announced_reboot_until_the_time_runs_out() {
     let mut cluster = Cluster::with_nodes(16, 3);
-    let change = |change| Command::Node { node: 1, change };
+    let change = |change| Command::Node { node: NodeId(1), change };
     cluster.run(change(NodeChange::Leased(true))).unwrap();
     run(&mut cluster, 1, after_boot());
     assert_eq!(cluster.state.vm(id(1)).unwrap().spec.placement.on_node_loss, OnNodeLoss::Restart);
     cluster.run(change(NodeChange::Reboot { for_ms: 300_000 })).unwrap();
     cluster.now_ms += 299_999;
-    assert_eq!(cluster.lose(1), Err(Refusal::Reboots(1)));
+    assert_eq!(cluster.lose(NodeId(1)), Err(Refusal::Reboots(NodeId(1))));
     // It was silent for a moment before its host went down.
     cluster.run(change(NodeChange::Clear)).unwrap();
-    assert_eq!(cluster.lose(1), Err(Refusal::Reboots(1)));
+    assert_eq!(cluster.lose(NodeId(1)), Err(Refusal::Reboots(NodeId(1))));
     assert!(!cluster.state.may_be_placed(cluster.state.vm(id(1)).unwrap()));
     cluster.now_ms += 1;
-    cluster.lose(1).unwrap();
+    cluster.lose(NodeId(1)).unwrap();
     assert!(cluster.state.may_be_placed(cluster.state.vm(id(1)).unwrap()));
     // An operator can withdraw the announcement.
     cluster.run(change(NodeChange::Clear)).unwrap();
     cluster.run(change(NodeChange::Reboot { for_ms: 300_000 })).unwrap();
     cluster.run(change(NodeChange::Reboot { for_ms: 0 })).unwrap();
     cluster.settled = cluster.state.revision();
-    cluster.lose(1).unwrap();
+    cluster.lose(NodeId(1)).unwrap();
 }

@@ -52,14 +52,14 @@ mod tests {
 
     use crate::plan::plan_for;
     use crate::testing::{Cluster, create, create_with_volume, id, stopped, tell};
-    use crate::{Capacity, Command, NodeChange, Refusal, VmChange};
+    use crate::{Capacity, Command, NodeChange, NodeId, Refusal, VmChange};
 
     fn start(number: u128) -> Command {
         Command::StartVm { id: id(number), if_generation: None }
     }
 
     fn planned(cluster: &Cluster) -> (bool, Start) {
-        let plan = plan_for(&cluster.state, 1).unwrap();
+        let plan = plan_for(&cluster.state, NodeId(1)).unwrap();
         (plan.vms[0].run == Run::Running, plan.vms[0].start)
     }
 
@@ -88,24 +88,24 @@ mod tests {
         let mut cluster = Cluster::with_nodes(16, 2);
         cluster.run(stopped(create(1, "a"))).unwrap();
         let small = Capacity { cpus: 8, memory_mib: 64, disk_mib: 100_000, arch: Default::default() };
-        cluster.run(Command::Node { node: 1, change: NodeChange::Capacity(small) }).unwrap();
+        cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Capacity(small) }).unwrap();
         assert!(matches!(cluster.run(start(1)), Err(Refusal::NoRoom { .. })));
-        cluster.run(tell(2)).unwrap();
+        cluster.run(tell(NodeId(2))).unwrap();
         let rescue = Command::RescueVm { id: id(1), if_generation: None };
         assert!(matches!(cluster.run(rescue), Err(Refusal::NoRoom { .. })));
         cluster.run(start(1)).unwrap();
-        for change in [VmChange::Released, VmChange::Place { node: 2 }] {
+        for change in [VmChange::Released, VmChange::Place { node: NodeId(2) }] {
             cluster.run(Command::Vm { id: id(1), epoch: 1, change }).unwrap();
         }
-        assert_eq!(plan_for(&cluster.state, 2).unwrap().vms[0].run, Run::Running);
+        assert_eq!(plan_for(&cluster.state, NodeId(2)).unwrap().vms[0].run, Run::Running);
     }
 
     #[test]
     fn it_leaves_a_lost_node_only_when_it_is_started() {
         let mut cluster = Cluster::with_nodes(16, 3);
         let created = cluster.vm(stopped(create(1, "a")));
-        cluster.run(Command::Node { node: 1, change: NodeChange::Leased(true) }).unwrap();
-        cluster.lose(1).unwrap();
+        cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Leased(true) }).unwrap();
+        cluster.lose(NodeId(1)).unwrap();
         assert!(!cluster.state.may_be_placed(&created) && !created.can_be_moved());
         let started = cluster.vm(start(1));
         assert!(cluster.state.may_be_placed(&started) && started.can_be_moved());
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn a_rescue_that_its_node_refuses_does_not_start_the_workload_elsewhere() {
         let mut cluster = Cluster::with_nodes(16, 2);
-        cluster.run(tell(2)).unwrap();
+        cluster.run(tell(NodeId(2))).unwrap();
         cluster.run(stopped(create(1, "a"))).unwrap();
         let rescued = cluster.vm(Command::RescueVm { id: id(1), if_generation: None });
         assert!(rescued.is_rescue() && !cluster.state.goes_elsewhere(&rescued, 1));

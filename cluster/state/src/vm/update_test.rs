@@ -13,14 +13,15 @@ use proptest::prelude::*;
 use super::*;
 use crate::testing::{Cluster, blob, create, id, image, kernel};
 use crate::{
-    Capacity, Command, Departure, ImageRecord, KernelRecord, NodeChange, Observed, VmChange, invariants,
+    Capacity, Command, Departure, ImageRecord, KernelRecord, NodeChange, NodeId, Observed, VmChange,
+    invariants,
 };
 
 /// A cluster whose node has room for 1 GiB, with the VM `a`, which runs with 256 MiB.
 fn running() -> Cluster {
     let mut cluster = Cluster::new(16);
     let capacity = Capacity { cpus: 8, memory_mib: 1024, disk_mib: 100_000, arch: Default::default() };
-    cluster.run(Command::Node { node: 1, change: NodeChange::Capacity(capacity) }).unwrap();
+    cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Capacity(capacity) }).unwrap();
     cluster.run(create(1, "a")).unwrap();
     cluster.run(report(1, 1, Phase::Running)).unwrap();
     cluster
@@ -28,7 +29,7 @@ fn running() -> Cluster {
 
 fn report(number: u128, start: u64, phase: Phase) -> Command {
     let observed = Observed { phase, guest_ready: phase == Phase::Running, ..Observed::nothing(start) };
-    Command::RecordReport { id: id(number), node: 1, epoch: 1, observed: Box::new(observed) }
+    Command::RecordReport { id: id(number), node: NodeId(1), epoch: 1, observed: Box::new(observed) }
 }
 
 fn start(number: u128) -> Command {
@@ -96,12 +97,12 @@ fn update(cluster: &Cluster, number: u128, change: impl FnOnce(&mut VmUpdate)) -
 }
 
 fn planned(cluster: &Cluster, number: u128) -> VmPlan {
-    let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
+    let plan = crate::plan::plan_for(&cluster.state, NodeId(1)).unwrap();
     plan.vms.into_iter().find(|vm| vm.vm == id(number)).unwrap()
 }
 
 fn used_mib(cluster: &Cluster) -> u64 {
-    cluster.state.view().node(1).unwrap().used.memory_mib
+    cluster.state.view().node(NodeId(1)).unwrap().used.memory_mib
 }
 
 #[test]
@@ -178,7 +179,7 @@ fn the_size_of_a_plan_includes_the_old_configuration_of_changed_vms() {
     let with_words = |cluster: &Cluster, length: usize| {
         update(cluster, 1, |update| drop(update.spec.env.insert("A".into(), "x".repeat(length))))
     };
-    let bytes = |cluster: &Cluster| cluster.state.plan_bytes.get(&1).copied().unwrap();
+    let bytes = |cluster: &Cluster| cluster.state.plan_bytes.get(&NodeId(1)).copied().unwrap();
     let least = bytes(&cluster);
     cluster.run(with_words(&cluster, 100_000)).unwrap();
     cluster.run(restart(1)).unwrap();
@@ -367,7 +368,7 @@ fn a_fork_continues_from_its_snapshot_before_it_changes() {
 #[test]
 fn a_new_loss_policy_applies_only_once_the_vm_has_started_with_it() {
     let mut cluster = Cluster::with_nodes(16, 3);
-    for node in 1..=3 {
+    for node in (1..=3).map(NodeId) {
         cluster.run(crate::testing::tell(node)).unwrap();
         cluster.run(Command::Node { node, change: NodeChange::Leased(true) }).unwrap();
     }
@@ -378,7 +379,7 @@ fn a_new_loss_policy_applies_only_once_the_vm_has_started_with_it() {
     assert!(!cluster.vm(policy(&cluster, OnNodeLoss::Wait)).needs_start(), "waiting is always safe");
     assert!(cluster.vm(policy(&cluster, OnNodeLoss::Restart)).needs_start());
     cluster.run(restart(1)).unwrap();
-    cluster.lose(1).unwrap();
+    cluster.lose(NodeId(1)).unwrap();
     let may = |cluster: &Cluster| cluster.state.may_be_placed(cluster.state.vm(id(1)).unwrap());
     assert!(!may(&cluster), "the first start may still run on, without a lease");
     cluster.run(report(1, 2, Phase::Running)).unwrap();

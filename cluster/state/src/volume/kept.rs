@@ -133,7 +133,7 @@ impl KeptRecord {
     /// Whether it is expected, and the agent has not taken it from its VM or volume yet.
     fn is_awaited(&self, report: &HostReport) -> bool {
         let has_owner = || {
-            report.volumes.iter().any(|volume| volume.id == self.of)
+            report.volumes.iter().any(|volume| volume.id.untyped() == self.of)
                 || report.vms.iter().any(|vm| vm.vm == self.of && vm.epoch.0 <= self.epoch)
         };
         self.expected_since > 0 && (report.generation.0 < self.expected_since || has_owner())

@@ -33,10 +33,10 @@ pub(crate) fn change(node: NodeId, put: u128, gone: u128) -> VolumeCommand {
 
 fn report(cluster: &mut Cluster, generation: u64, kept: Vec<KeptVolume>) {
     let report = HostReport { generation: Generation(generation), kept, ..HostReport::default() };
-    if let Some(command) = cluster.state.kept_news(1, &report) {
+    if let Some(command) = cluster.state.kept_news(NodeId(1), &report) {
         cluster.run(Command::Volume(command)).unwrap();
     }
-    assert_eq!(cluster.state.kept_news(1, &report), None);
+    assert_eq!(cluster.state.kept_news(NodeId(1), &report), None);
 }
 
 fn volume(cluster: &mut Cluster, number: u128, name: &str, flag: &str) -> Outcome {

@@ -8,7 +8,7 @@ use blixard_api::vm::Phase;
 use super::*;
 use crate::plan::plan_for;
 use crate::testing::{Cluster, create, id, volume_id};
-use crate::{Command, NewVolume, Observed, Outcome, Proposal, VmUpdate, VolumeCommand};
+use crate::{Command, NewVolume, NodeId, Observed, Outcome, Proposal, VmUpdate, VolumeCommand};
 
 /// Mounts given as in `name:ro`. New volumes have 100 MiB.
 fn mounts(volumes: &[&str]) -> Attachments {
@@ -61,7 +61,8 @@ fn limit_disk(cluster: &mut Cluster, disk_mib: u64) {
 fn tell(cluster: &mut Cluster, number: u128, phase: Phase) {
     let vm = Arc::clone(cluster.state.vm(id(number)).unwrap());
     let observed = Observed { phase, guest_ready: phase == Phase::Running, ..Observed::nothing(vm.start) };
-    let report = Command::RecordReport { id: vm.id, node: 1, epoch: vm.epoch, observed: Box::new(observed) };
+    let report =
+        Command::RecordReport { id: vm.id, node: NodeId(1), epoch: vm.epoch, observed: Box::new(observed) };
     cluster.run(report).unwrap();
 }
 
@@ -72,12 +73,7 @@ fn stop(cluster: &mut Cluster, number: u128) {
 
 fn volumes_exist(cluster: &mut Cluster) {
     for volume in plan(cluster).volumes {
-        let report = VolumeCommand::Report {
-            id: VolumeId::from_untyped(volume.id),
-            node: 1,
-            exists: true,
-            problem: None,
-        };
+        let report = VolumeCommand::Report { id: volume.id, node: NodeId(1), exists: true, problem: None };
         cluster.run(Command::Volume(report)).unwrap();
     }
 }
@@ -95,7 +91,7 @@ fn set_mounts(cluster: &mut Cluster, volumes: &[&str]) -> Outcome {
 }
 
 fn plan(cluster: &Cluster) -> HostPlan {
-    plan_for(&cluster.state, 1).unwrap()
+    plan_for(&cluster.state, NodeId(1)).unwrap()
 }
 
 fn id_of(cluster: &Cluster, name: &str) -> VolumeId {
@@ -169,7 +165,10 @@ fn each_restore_gives_the_vm_new_volumes_with_the_old_serial_numbers_and_deletes
             let new = planned.volumes.iter().find(|volume| volume.name == name).unwrap();
             assert_eq!((new.saved, new.copy_of), (Some(SavedPlan { snapshot, mount }), None));
             assert_eq!(new.id.to_u128() & SERIAL_BITS, first[mount].to_u128() & SERIAL_BITS);
-            assert!(ids.insert(new.id) && planned.vms[0].mounts.iter().any(|mount| mount.volume == new.id));
+            assert!(
+                ids.insert(new.id.untyped())
+                    && planned.vms[0].mounts.iter().any(|mount| mount.volume == new.id)
+            );
         }
         assert!(matches!(refusal(cluster.run(delete(2))), VolumeRefusal::Copied { .. }));
         volumes_exist(&mut cluster);
@@ -251,8 +250,12 @@ fn fail_to_copy(cluster: &mut Cluster) {
     let of = id_of(cluster, "data");
     let copy = serde_json::json!({ "id": id(11), "project": "default", "name": "copy", "copy_of": of });
     cluster.run(Command::Volume(VolumeCommand::Create(serde_json::from_value(copy).unwrap()))).unwrap();
-    let report =
-        VolumeCommand::Report { id: volume_id(11), node: 1, exists: false, problem: Some("full".into()) };
+    let report = VolumeCommand::Report {
+        id: volume_id(11),
+        node: NodeId(1),
+        exists: false,
+        problem: Some("full".into()),
+    };
     cluster.run(Command::Volume(report)).unwrap();
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_node::auth::authority::{node_name, roots};
+use blixard_node::state::NodeId;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::{Value, json};
@@ -38,7 +39,8 @@ impl Port {
         let folder = node.folder.path().join("state/identity");
         let identity: Value =
             serde_json::from_slice(&std::fs::read(folder.join("node.json")).unwrap()).unwrap();
-        let name = node_name(identity["cluster"].as_str().unwrap(), identity["node"].as_u64().unwrap());
+        let name =
+            node_name(identity["cluster"].as_str().unwrap(), NodeId(identity["node"].as_u64().unwrap()));
         let mut store = RootCertStore::empty();
         for authority in roots(&std::fs::read_to_string(folder.join("authorities.crt")).unwrap()).unwrap() {
             store.add(authority).unwrap();

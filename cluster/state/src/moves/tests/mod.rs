@@ -16,7 +16,7 @@ use super::*;
 use crate::storage::tests::{
     copy, drain, new_volume, remove, remove_node, start, stop, stored_vm, update, vm, vm_with,
 };
-use crate::testing::{id, volume_id};
+use crate::testing::{id, move_id, volume_id};
 use crate::{Capacity, Command, NodeChange, Observed, Outcome, Refusal};
 
 /// The first move of a test.
@@ -24,11 +24,11 @@ pub(crate) const MOVE: u128 = 900;
 
 /// Adds a complete move to the state of `table_test.rs`, which has only one node.
 pub(crate) fn fill(state: &mut State) {
-    state.put_move(MoveRecord::clone(&World::with([vm(1, 1, &[]), begin(1, 2)]).record()));
+    state.put_move(MoveRecord::clone(&World::with([vm(1, NodeId(1), &[]), begin(1, NodeId(2))]).record()));
 }
 
 fn new_move(number: u128, of: u128, to: NodeId) -> NewMove {
-    NewMove::new(id(number), "default", Subject::Vm(id(of)), to)
+    NewMove::new(move_id(number), "default", Subject::Vm(id(of)), to)
 }
 
 fn begin(of: u128, to: NodeId) -> Command {
@@ -39,7 +39,7 @@ fn begin_with_restart(of: u128, to: NodeId) -> Command {
     MoveCommand::Begin(NewMove { force_restart: true, ..new_move(MOVE, of, to) }).into()
 }
 
-fn cancel(id: VmId) -> Command {
+fn cancel(id: MoveId) -> Command {
     MoveCommand::Fail { id, reason: "a user has cancelled it".into(), kind: MoveFailure::Cancelled }.into()
 }
 

@@ -33,7 +33,7 @@ fn command(world: &World, step: Step) -> Option<Command> {
         0..10 => MoveCommand::Begin(NewMove {
             may_restart: true,
             force_restart: flags[1] && flags[2],
-            ..NewMove::new(id(fresh), "default", subject, node)
+            ..NewMove::new(move_id(fresh), "default", subject, node)
         })
         .into(),
         10 => cancel(state.moving(id(number))?.id),
@@ -90,7 +90,10 @@ fn take(world: &mut World, step: Step) {
 }
 
 fn steps(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Step>> {
-    prop::collection::vec((0_u8..40, 1_u128..4, 0_usize..60, 1_u64..4, any::<[bool; 3]>()), count)
+    prop::collection::vec(
+        (0_u8..40, 1_u128..4, 0_usize..60, (1_u64..4).prop_map(NodeId), any::<[bool; 3]>()),
+        count,
+    )
 }
 
 fn check(vms: Vec<Step>, steps: Vec<Step>) {

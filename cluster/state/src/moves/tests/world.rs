@@ -14,7 +14,7 @@ use crate::scheduler::find_free;
 use crate::testing::{Cluster, mobile, storage, tell};
 use crate::{NodeStatus, Proposal, VmChange, VmRecord, VolumeCommand, invariants, scheduling};
 
-pub(super) const NODES: [NodeId; 3] = [1, 2, 3];
+pub(super) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 /// The newest start of a VM on a host.
 #[derive(Debug, Clone)]
@@ -37,7 +37,7 @@ struct Received {
 struct Host {
     plan: HostPlan,
     guests: BTreeMap<VmId, Guest>,
-    received: BTreeMap<VmId, Received>,
+    received: BTreeMap<MoveId, Received>,
 }
 
 impl Host {
@@ -94,7 +94,7 @@ impl World {
                 cluster.run(command).unwrap();
             }
         }
-        storage(&mut cluster, "ceph", &[1, 2]);
+        storage(&mut cluster, "ceph", &[NodeId(1), NodeId(2)]);
         let chronicle = Chronicle::of(&cluster.state);
         let (hosts, taken_over, boots) = Default::default();
         Self { cluster, hosts, taken_over, boots, chronicle, events: Vec::new() }
@@ -126,7 +126,7 @@ impl World {
     /// The first move.
     #[track_caller]
     pub(super) fn record(&self) -> Arc<MoveRecord> {
-        Arc::clone(self.state().move_record(id(MOVE)).unwrap())
+        Arc::clone(self.state().move_record(move_id(MOVE)).unwrap())
     }
 
     #[track_caller]
@@ -184,14 +184,19 @@ impl World {
         for (node, plan) in NODES.into_iter().filter_map(|node| Some((node, plan_for(state, node)?))) {
             let earlier = plan_for(before, node).filter(|it| it.generation == plan.generation);
             assert!(earlier.is_none_or(|it| it == plan), "equal generations mean equal plans");
-            let volumes: BTreeSet<VmId> = plan.volumes.iter().map(|volume| volume.id).collect();
+            let volumes: BTreeSet<VmId> = plan.volumes.iter().map(|volume| volume.id.untyped()).collect();
             let listed: BTreeSet<VmId> = plan.vms.iter().map(|vm| vm.vm).chain(volumes.clone()).collect();
             assert_eq!(listed.len(), plan.vms.len() + plan.volumes.len(), "a plan lists each id once");
             for id in listed.iter().filter(|id| plan.moves.incoming_of(**id).is_none()) {
                 assert!(owned.insert(*id), "a VM or volume belongs to one plan");
                 assert!(plan.moves.departed_of(*id).is_none());
             }
-            assert!(plan.vms.iter().flat_map(|vm| &vm.mounts).all(|mount| volumes.contains(&mount.volume)));
+            assert!(
+                plan.vms
+                    .iter()
+                    .flat_map(|vm| &vm.mounts)
+                    .all(|mount| volumes.contains(&mount.volume.untyped()))
+            );
             for id in &plan.removed {
                 let (vm, volume) = (state.vm(*id), state.volume(VolumeId::from_untyped(*id)));
                 let is_deleted = vm.is_some_and(|vm| vm.desired == Desired::Gone && vm.node == node)
@@ -230,10 +235,11 @@ impl World {
         let host = self.hosts.entry(node).or_default();
         let own = || plan.vms.iter().filter(|vm| plan.moves.incoming_of(vm.vm).is_none());
         let mut earlier = std::mem::take(&mut host.guests);
-        let is_incoming = |id: &VmId| plan.moves.incoming.iter().any(|it| it.id == *id);
+        let is_incoming = |id: &MoveId| plan.moves.incoming.iter().any(|it| it.id == *id);
         for (_, received) in host.received.extract_if(.., |id, _| !is_incoming(id)) {
             let has_vm = |it: &Guest| own().any(|vm| (vm.vm, vm.epoch) == (it.plan.vm, it.plan.epoch));
-            let has_volume = |id: &VmId| plan.volumes.iter().any(|volume| volume.id == *id);
+            let has_volume =
+                |id: &VmId| plan.volumes.iter().any(|volume| volume.id == VolumeId::from_untyped(*id));
             let kept: Vec<Guest> = received.guests.iter().filter(|it| has_vm(it)).cloned().collect();
             let ids = received.guests.iter().map(|it| it.plan.vm).chain(received.volumes.iter().copied());
             let is_kept = |id: &VmId| has_volume(id) || kept.iter().any(|it| it.plan.vm == *id);
@@ -294,7 +300,8 @@ impl World {
         for id in moved.ids() {
             self.taken_over.remove(&(from, id));
         }
-        let received = Received { from, volumes: moved.volumes.clone(), guests };
+        let received =
+            Received { from, volumes: moved.volumes.iter().map(|id| id.untyped()).collect(), guests };
         self.hosts.get_mut(&to).unwrap().received.insert(id, received);
         self.run(MoveCommand::HandOver { id }.into()).ok();
     }
@@ -332,7 +339,7 @@ impl World {
             let id = volume.id;
             if (1..=generation.0).contains(&volume.removed_since) {
                 news.push(Command::Volume(VolumeCommand::Forget { id }));
-            } else if !volume.exists && host.plan.volumes.iter().any(|it| it.id == id.untyped()) {
+            } else if !volume.exists && host.plan.volumes.iter().any(|it| it.id == id) {
                 news.push(Command::Volume(VolumeCommand::Report { id, node, exists: true, problem: None }));
             }
         }

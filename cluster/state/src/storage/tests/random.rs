@@ -93,7 +93,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
     #[test]
     fn no_host_loses_a_volume_that_its_guests_can_use(
-        steps in prop::collection::vec((0_u8..44, 1_u128..4, 0_usize..84, 1_u64..4, any::<[bool; 4]>()), 0..70)
+        steps in prop::collection::vec((0_u8..44, 1_u128..4, 0_usize..84, (1_u64..4).prop_map(NodeId), any::<[bool; 4]>()), 0..70)
     ) {
         let mut world = World::new();
         steps.into_iter().for_each(|step| take(&mut world, step));

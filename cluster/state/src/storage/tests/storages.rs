@@ -26,8 +26,11 @@ fn tell(world: &mut World, node: NodeId, state: StorageState) -> usize {
 #[test]
 fn a_storage_is_added_once_and_removed_only_when_nothing_needs_it() {
     let add = |name: &str, of: &str| Command::from(StorageCommand::Add { name: name.into(), pool: pool(of) });
-    let mut world =
-        World::with([add("ceph", "ceph"), vm(1, 1, &["data"]), set_default(Some("shop"), Some("ceph"))]);
+    let mut world = World::with([
+        add("ceph", "ceph"),
+        vm(1, NodeId(1), &["data"]),
+        set_default(Some("shop"), Some("ceph")),
+    ]);
     assert_eq!(refusal(world.run(add("ceph", "other"))), StorageRefusal::NameTaken("ceph".into()));
     assert_eq!(refusal(world.run(add("local", "other"))), StorageRefusal::Reserved);
     let why = |world: &mut World, force| refusal(world.run(remove_storage("ceph", force))).to_string();
@@ -38,10 +41,10 @@ fn a_storage_is_added_once_and_removed_only_when_nothing_needs_it() {
     world.run(set_default(Some("shop"), None)).unwrap();
     assert!(why(&mut world, false).contains("1 removed volumes"));
     world.run(remove_storage("ceph", true)).unwrap();
-    assert_eq!(world.plan(1).storage.pools.into_keys().collect::<Vec<_>>(), ["fast"]);
-    assert_eq!((world.state().usage("default").disk_mib, world.plan(1).removed), (0, vec![]));
+    assert_eq!(world.plan(NodeId(1)).storage.pools.into_keys().collect::<Vec<_>>(), ["fast"]);
+    assert_eq!((world.state().usage("default").disk_mib, world.plan(NodeId(1)).removed), (0, vec![]));
     world.run(add("ceph", "other")).unwrap();
-    assert!(!world.state().has_storage(1, "ceph"), "the checks were about another pool");
+    assert!(!world.state().has_storage(NodeId(1), "ceph"), "the checks were about another pool");
 }
 
 #[test]
@@ -61,13 +64,13 @@ fn reports_cause_a_log_entry_only_for_real_changes() {
         (1, StorageState::Unusable("no pool".into()), 1, false),
         (1, away("timed out"), 1, false),
     ] {
-        let told = tell(&mut world, node, state.clone());
-        assert_eq!((told, world.state().has_storage(node, "ceph")), (entries, has_it), "{state:?}");
+        let told = tell(&mut world, NodeId(node), state.clone());
+        assert_eq!((told, world.state().has_storage(NodeId(node), "ceph")), (entries, has_it), "{state:?}");
     }
-    let refused = refusal(world.run(vm(1, 1, &["data"]))).to_string();
+    let refused = refusal(world.run(vm(1, NodeId(1), &["data"]))).to_string();
     assert_eq!(refused, "node one cannot use the storage \"ceph\": timed out");
     let stale = HostReport { storages: [("ceph".into(), ready(1))].into(), ..HostReport::default() };
-    assert_eq!(world.state().storage_news(1, &stale), [], "its plan is older than the storage");
+    assert_eq!(world.state().storage_news(NodeId(1), &stale), [], "its plan is older than the storage");
 }
 
 #[test]
@@ -79,10 +82,10 @@ fn a_new_volume_is_on_the_named_storage_or_that_of_its_original_or_the_default()
     );
     let on = |storage: &str| {
         let storage = Some(storage.to_owned());
-        |new: &mut NewVolume| (new.storage, new.node) = (storage, Some(1))
+        |new: &mut NewVolume| (new.storage, new.node) = (storage, Some(NodeId(1)))
     };
     world.settled([
-        new_volume(11, "usual", |new| new.node = Some(1)),
+        new_volume(11, "usual", |new| new.node = Some(NodeId(1))),
         new_volume(12, "here", on("local")),
         new_volume(13, "quick", on("fast")),
         copy(14, "here@a", id(12)),
@@ -91,18 +94,18 @@ fn a_new_volume_is_on_the_named_storage_or_that_of_its_original_or_the_default()
     let storages =
         ["usual", "here", "here@a", "quick@a"].map(|name| world.volume(name).storage_name().to_owned());
     assert_eq!(storages, ["ceph", "local", "local", "fast"]);
-    let room = world.state().view().node(1).unwrap().used.disk_mib;
+    let room = world.state().view().node(NodeId(1)).unwrap().used.disk_mib;
     assert_eq!((room * 5, world.state().usage("default").disk_mib * 2), (10_240, 10_240));
     let shared = new_volume(16, "files", |new| (new.shared, new.storage) = (true, Some("ceph".into())));
     assert_eq!(refusal(world.run(shared)), StorageRefusal::Shared("files".into()));
     assert_eq!(refusal(world.run(new_volume(16, "x", on("tape")))), StorageRefusal::Unknown("tape".into()));
-    let wrong = refusal(world.run(vm(1, 1, &["here:ceph"])));
+    let wrong = refusal(world.run(vm(1, NodeId(1), &["here:ceph"])));
     assert_eq!(wrong.next_step().unwrap(), "blixard volume move here --storage ceph");
 }
 
 #[test]
 fn a_replaced_volume_becomes_a_snapshot_which_counts_for_the_quota() {
-    let mut world = World::with([vm(1, 1, &["data"]), stop(1)]);
+    let mut world = World::with([vm(1, NodeId(1), &["data"]), stop(1)]);
     let old = world.volume("data");
     world.settled([copy(11, "data@a", old.id.untyped()), quota(3 * 1024)]);
     let back = |number| new_volume(number, "data", |new| (new.copy_of, new.replace) = (Some(id(11)), true));
@@ -114,8 +117,8 @@ fn a_replaced_volume_becomes_a_snapshot_which_counts_for_the_quota() {
     assert!(snapshots.iter().all(|it| it.name.starts_with("data@replaced-20") && it.snapshot && it.exists));
     assert!(snapshots.iter().all(|it| it.copy_of.as_ref().unwrap().id == id(13)));
     assert_eq!(
-        (world.plan(1).vms[0].mounts[0].volume, world.volume("data").storage_name()),
-        (id(13), "ceph")
+        (world.plan(NodeId(1)).vms[0].mounts[0].volume, world.volume("data").storage_name()),
+        (volume_id(13), "ceph")
     );
-    assert_eq!((world.state().kept_disks().count(), world.plan(1).removed), (0, vec![]));
+    assert_eq!((world.state().kept_disks().count(), world.plan(NodeId(1)).removed), (0, vec![]));
 }

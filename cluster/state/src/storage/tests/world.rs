@@ -17,7 +17,7 @@ use crate::{
     VolumeRecord, invariants, scheduling,
 };
 
-pub(super) const NODES: [NodeId; 3] = [1, 2, 3];
+pub(super) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 /// The newest start of a VM on a host.
 #[derive(Clone)]
@@ -46,7 +46,7 @@ impl World {
             cluster.run(Command::Node { node, change: NodeChange::Leased(true) }).unwrap();
         }
         storage(&mut cluster, "ceph", &NODES);
-        storage(&mut cluster, "fast", &[1, 2]);
+        storage(&mut cluster, "fast", &[NodeId(1), NodeId(2)]);
         Self { cluster, hosts: BTreeMap::new() }
     }
 
@@ -112,10 +112,10 @@ impl World {
         for (node, plan) in NODES.into_iter().filter_map(|node| Some((node, plan_for(self.state(), node)?))) {
             let earlier = plan_for(before, node).filter(|it| it.generation == plan.generation);
             assert!(earlier.is_none_or(|it| it == plan), "equal generations mean equal plans");
-            let listed: BTreeSet<VmId> = plan.volumes.iter().map(|volume| volume.id).collect();
+            let listed: BTreeSet<VolumeId> = plan.volumes.iter().map(|volume| volume.id).collect();
             for (volume, claim) in &plan.storage.volumes {
                 assert!(claimed.insert(*volume), "a stored volume is in one plan");
-                assert!(listed.contains(volume) || plan.removed.contains(volume));
+                assert!(listed.contains(volume) || plan.removed.contains(&volume.untyped()));
                 assert!(plan.storage.pools.contains_key(&claim.storage));
             }
             for vm in &plan.vms {
@@ -127,7 +127,8 @@ impl World {
                 |id| self.state().volume(VolumeId::from_untyped(id)).is_some_and(|it| it.claim > 0);
             let mut originals = plan.volumes.iter().filter_map(|volume| volume.copy_of);
             assert!(
-                originals.all(|of| !is_stored(of) || listed.contains(&of)) || self.state().awaits_operator()
+                originals.all(|of| !is_stored(of) || listed.contains(&VolumeId::from_untyped(of)))
+                    || self.state().awaits_operator()
             );
         }
     }
@@ -141,8 +142,7 @@ impl World {
                 new.claim > old.claim || (new.claim, new.node) == (old.claim, old.node),
                 "{old:?} {new:?}"
             );
-            let has_it =
-                |guest: &&Guest| guest.plan.mounts.iter().any(|mount| mount.volume == new.id.untyped());
+            let has_it = |guest: &&Guest| guest.plan.mounts.iter().any(|mount| mount.volume == new.id);
             let user = self.running_on(node).find(has_it).filter(|_| !self.state().awaits_operator());
             assert!(
                 new.claim == old.claim || new.removed_since > 0 || user.is_none(),
@@ -220,7 +220,7 @@ impl World {
     pub(super) fn report_volumes(&mut self, node: NodeId) {
         let Some(host) = self.hosts.get(&node).filter(|_| !self.is_down(node)) else { return };
         let made = host.plan.volumes.iter().filter(|volume| !volume.exists && !volume.import);
-        let made = made.map(|it| VolumeId::from_untyped(it.id));
+        let made = made.map(|it| it.id);
         let made = made.map(|id| VolumeCommand::Report { id, node, exists: true, problem: None });
         let gone =
             host.plan.removed.iter().map(|id| VolumeCommand::Forget { id: VolumeId::from_untyped(*id) });
