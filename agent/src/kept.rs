@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::{Epoch, KeptVolume, Phase, Problem, ProblemKind, Run};
+use blixard_agent_api::{Epoch, KeptVolume, Phase, Problem, ProblemKind, ProjectName, ProjectStr, Run};
 use blixard_vmm_api::VmId;
 
 use crate::durable;
@@ -258,7 +258,12 @@ fn rename(host: &Host, id: VmId, vm: VmId) -> Result<Option<u64>, KeptError> {
 ///
 /// # Errors
 /// See [`KeptError`].
-pub fn return_to_vm(host: &Host, vm: VmId, epoch: Epoch, project: &str) -> Result<Option<u64>, KeptError> {
+pub fn return_to_vm(
+    host: &Host,
+    vm: VmId,
+    epoch: Epoch,
+    project: &ProjectStr,
+) -> Result<Option<u64>, KeptError> {
     host.kept.newest_of(vm, epoch, project).map_or(Ok(None), |id| give_back(host, id, vm))
 }
 
@@ -316,11 +321,11 @@ pub fn free_id(host: &Host, id: VmId) -> Result<(), Problem> {
 ///
 /// # Errors
 /// There is none, it is in use, or its description cannot be written.
-pub fn assign(host: &Host, id: VmId, project: String) -> Result<(), Problem> {
+pub fn assign(host: &Host, id: VmId, project: ProjectName) -> Result<(), Problem> {
     change_reserved(host, id, |volume| {
         let moved = KeptVolume { project, ..volume };
         write_description(host, &moved)?;
-        tracing::info!(%id, project = moved.project, "moved a kept volume to another project");
+        tracing::info!(%id, project = moved.project.as_str(), "moved a kept volume to another project");
         host.kept.volumes().insert(id, (moved, State::Leaving));
         Ok(())
     })

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use blixard_agent_api::{HostPlan, VmPlan};
+use blixard_agent_api::{HostPlan, ProjectStr, VmPlan};
 
 use super::*;
 use crate::host::tests::host;
@@ -56,7 +56,7 @@ fn a_vm_gets_its_volume_back_once_although_the_description_cannot_be_removed() {
     let place = tempfile::tempdir().unwrap();
     let (host, id) = with_kept(place.path());
     replace_with_folder(&description(&host, id));
-    let give = || return_to_vm(&host, VM, Epoch::default(), "").unwrap();
+    let give = || return_to_vm(&host, VM, Epoch::default(), ProjectStr::NONE).unwrap();
     assert_eq!((give(), give()), (Some(4), None));
     assert_eq!(fs::read(file(&host, VM)).unwrap(), b"data");
 }

@@ -297,7 +297,7 @@ fn write_new(path: &Path, recorded: &BTreeMap<VmId, Recorded>) -> Result<Log, Le
 
 #[cfg(test)]
 mod tests {
-    use blixard_agent_api::{Epoch, Start};
+    use blixard_agent_api::{Epoch, ProjectName, Start};
     use proptest::prelude::*;
 
     use super::*;
@@ -309,7 +309,7 @@ mod tests {
             epoch: Epoch(1),
             slot,
             ran: false,
-            project: String::new(),
+            project: ProjectName::default(),
             image: None,
             arrival: None,
             saved: None,

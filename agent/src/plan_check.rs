@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use blixard_agent_api::plan::{VMS_MAX, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUMES_MAX};
 use blixard_agent_api::storage::{STORAGES_MAX, StoragePlan};
-use blixard_agent_api::{HostPlan, MovesPlan, PlanChange, VmPlan};
+use blixard_agent_api::{HostPlan, MovesPlan, PlanChange, ProjectStr, VmPlan};
 use blixard_netd_api::NicId;
 use blixard_vmm_api::VolumeId;
 
@@ -149,7 +149,7 @@ fn check_size(size: u64) -> Result<(), String> {
 ///
 /// # Errors
 /// It is too long.
-pub fn check_project(project: &str) -> Result<(), String> {
+pub fn check_project(project: &ProjectStr) -> Result<(), String> {
     if project.len() <= PROJECT_BYTES_MAX {
         return Ok(());
     }

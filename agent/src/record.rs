@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_agent_api::{BlobRef, Digest, Epoch, Start};
+use blixard_agent_api::{BlobRef, Digest, Epoch, ProjectName, ProjectStr, Start};
 use blixard_vmm_api::control::BootTimes;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::Health;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub type Slot = u32;
 
 /// Whether both projects are known and differ. That of a stray or an old disk is not known.
-pub fn projects_differ(one: &str, other: &str) -> bool {
+pub fn projects_differ(one: &ProjectStr, other: &ProjectStr) -> bool {
     !one.is_empty() && !other.is_empty() && one != other
 }
 
@@ -34,8 +34,8 @@ pub enum Record {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         ran: bool,
         /// The project to which its volume belongs.
-        #[serde(default, skip_serializing_if = "String::is_empty")]
-        project: String,
+        #[serde(default, skip_serializing_if = "str::is_empty")]
+        project: ProjectName,
         /// See [`Recorded::image`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         image: Option<BlobRef>,
@@ -212,7 +212,7 @@ pub struct Recorded {
     /// Its slot.
     pub slot: Slot,
     /// The project to which its volume belongs; empty if no plan has named it.
-    pub project: String,
+    pub project: ProjectName,
     /// The image with which its volume was last used. The plan may name another one for the next start.
     pub image: Option<BlobRef>,
     /// Size of its volume in bytes, once the volume is complete.

@@ -1,7 +1,7 @@
 //! What VMs must have in common to start from the same template.
 
 use blixard_agent_api::plan::KernelPlan;
-use blixard_agent_api::{BlobRef, Digest, VmPlan};
+use blixard_agent_api::{BlobRef, Digest, ProjectName, ProjectStr, VmPlan};
 use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::template::allows_warm_start;
 
@@ -12,7 +12,7 @@ use crate::disks;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shape {
     /// VMs of one template share memory pages and secrets of their kernel, so projects share no template.
-    pub project: String,
+    pub project: ProjectName,
     /// Guest kernel.
     pub kernel: BlobRef,
     /// Its initramfs.
@@ -57,7 +57,7 @@ impl Shape {
 
     /// A shape. `disks` lacks the disk of the modules.
     pub fn new(
-        project: &str,
+        project: &ProjectStr,
         KernelPlan { kernel, initramfs, modules }: KernelPlan,
         init: Digest,
         (vcpus, memory_mib): (u8, u32),

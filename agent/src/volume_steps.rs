@@ -157,6 +157,7 @@ fn usual(known: Known<'_>) -> Next {
 
 #[cfg(test)]
 mod tests {
+    use blixard_agent_api::ProjectName;
     use blixard_vmm_api::VolumeId;
     use proptest::prelude::*;
 
@@ -224,7 +225,7 @@ mod tests {
     }
 
     fn plan(size_bytes: u64, exists: bool) -> NamedVolumePlan {
-        let (id, name, project) = (VolumeId::from_u128(1), String::new(), String::new());
+        let (id, name, project) = (VolumeId::from_u128(1), String::new(), ProjectName::default());
         NamedVolumePlan {
             id,
             name,

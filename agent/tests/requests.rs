@@ -23,7 +23,7 @@ use blixard_agent::vmm_link;
 use blixard_agent::vmm_watch::VmmProcess;
 use blixard_agent_api::routing::RoutingUpdate;
 use blixard_agent_api::usage::Scope;
-use blixard_agent_api::{AgentClient, AgentError, Generation, HostPlan, VmPlan};
+use blixard_agent_api::{AgentClient, AgentError, Generation, HostPlan, ProjectName, VmPlan};
 use blixard_ipc::Listener;
 use blixard_vmm_api::control::{BootTimes, Event, FromVmm, Phase, Status};
 use blixard_vmm_api::exit::ExitRecord;
@@ -62,7 +62,7 @@ fn record_launching(host: &Host, plan: &VmPlan) {
             epoch: plan.epoch,
             slot: 0,
             ran: false,
-            project: String::new(),
+            project: ProjectName::default(),
             image: None,
             arrival: None,
             saved: None,

@@ -11,8 +11,8 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 use blixard_agent_api::{BlobRef, Digest};
-use blixard_api::VmId;
 use blixard_api::vm::VmSpec;
+use blixard_api::{ProjectName, VmId};
 use blixard_netd_api::Subnet;
 use blixard_node::clock::Clock;
 use blixard_node::raft::storage::Folder;
@@ -49,7 +49,7 @@ fn setup() -> Result<Vec<Command>> {
     };
     let image = ImageRecord {
         name: "img".into(),
-        project: String::new(),
+        project: ProjectName::default(),
         blob: blob(1),
         fs: "erofs".into(),
         created_at_ms: 1,
@@ -105,7 +105,7 @@ async fn client(consensus: Consensus, next: Arc<AtomicU64>, end: u64) -> Result<
             return Ok(times);
         }
         let id = VmId::from_parts(1_795_000_000_000 + number, number.into());
-        let (project, name) = ("default".to_owned(), format!("vm-{number}"));
+        let (project, name) = ("default".into(), format!("vm-{number}"));
         let spec = Box::new(spec.clone());
         timed(
             &consensus,

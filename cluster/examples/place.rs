@@ -84,7 +84,7 @@ fn wanted(numbers: &mut Numbers) -> Result<(Size, Placement)> {
 
 fn request<'a>(size: Size, placement: &'a Placement) -> Request<'a> {
     Request {
-        project: "p",
+        project: "p".into(),
         size,
         placement,
         image: None,

@@ -12,7 +12,7 @@ use libfuzzer_sys::fuzz_target;
 static TABLE: LazyLock<Table> = LazyLock::new(|| {
     let vm = |number: u128| {
         let id = blixard_vmm_api::VmId::from_u128(number);
-        let mut vm = Vm::new(id, "p", &format!("v{number}"), Default::default());
+        let mut vm = Vm::new(id, "p".into(), &format!("v{number}"), Default::default());
         vm.nic.aliases.push("a".into());
         vm.nic.addresses.push(IpAddr::from([10, 0, (number >> 8) as u8, number as u8]));
         vm.nic.addresses.push("fd00::1".parse().unwrap());

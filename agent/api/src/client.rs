@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use blixard_ipc::{Connection, IpcError, MESSAGE_BYTES_MAX, Message};
 use blixard_netd_api::request::ROUTE_TIME_MAX;
 use blixard_netd_api::routing::{RoutingStatus, RoutingUpdate};
+use blixard_project::ProjectName;
 use blixard_vmm_api::outbound::Admission;
 use blixard_vmm_api::stats::Sample;
 use blixard_vmm_api::{MoveId, VmId, VolumeId};
@@ -288,7 +289,7 @@ impl AgentClient {
     ///
     /// # Errors
     /// See [`AgentError`].
-    pub fn assign_volume(&self, id: VmId, project: String) -> Result<(), AgentError> {
+    pub fn assign_volume(&self, id: VmId, project: ProjectName) -> Result<(), AgentError> {
         match self.call(&Request::AssignVolume { id, project }, None, CALL_TIME_MAX)? {
             (Reply::Done, _) => Ok(()),
             _ => Err(AgentError::Confused),

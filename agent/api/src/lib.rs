@@ -36,6 +36,7 @@ mod upgrade;
 pub mod usage;
 
 pub use blixard_netd_api::routing;
+pub use blixard_project::{ProjectName, ProjectStr};
 pub use blob::{BlobRef, Digest};
 pub use capture::{Capture, CapturedDisk, Mark, SEGMENT_BYTES, WantedDisk};
 pub use changes::{PlanChange, ReportChange, ReportVersion};

@@ -4,6 +4,7 @@
 //! agent describes the group as a list of parts, and opens each part for its node.
 
 pub use blixard_netd_api::Connection;
+use blixard_project::ProjectName;
 use blixard_vmm_api::migration;
 use blixard_vmm_api::{MoveId, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -63,7 +64,7 @@ pub struct MovePlan {
     /// Identity of the move.
     pub id: MoveId,
     /// Project of the group.
-    pub project: String,
+    pub project: ProjectName,
     /// Its VMs, including the live one and suspended forks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vms: Vec<VmId>,

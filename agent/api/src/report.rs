@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_project::ProjectName;
 use blixard_vmm_api::control::BootTimes;
 use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::guest::WorkloadExit;
@@ -104,8 +105,8 @@ pub struct KeptVolume {
     /// Name of that VM.
     pub name: String,
     /// Project of that VM; empty if no plan had named it.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub project: String,
+    #[serde(default, skip_serializing_if = "str::is_empty")]
+    pub project: ProjectName,
     /// Placement of that VM.
     pub epoch: Epoch,
     /// Size in bytes.

@@ -1,6 +1,7 @@
 //! Requests and replies. Each is one message on a connection to `agent.sock`.
 
 use blixard_netd_api::routing::{RoutingStatus, RoutingUpdate};
+use blixard_project::ProjectName;
 use blixard_vmm_api::outbound::Admission;
 use blixard_vmm_api::stats::Sample;
 use blixard_vmm_api::{MoveId, VmId, VolumeId};
@@ -132,7 +133,7 @@ pub enum Request {
         /// Identity of the kept volume.
         id: VmId,
         /// Its new project.
-        project: String,
+        project: ProjectName,
     },
     /// Copy a volume and open the copy for reading. Returns [`Reply::Stream`] with a read-only regular file
     /// or block device that contains the whole disk. The copy is removed when the descriptor is closed. It is

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
-use blixard_agent_api::{Epoch, KeptVolume, Problem, ProblemKind};
+use blixard_agent_api::{Epoch, KeptVolume, Problem, ProblemKind, ProjectName, ProjectStr};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
@@ -69,7 +69,7 @@ impl Kept {
             id,
             vm: id,
             name: String::new(),
-            project: String::new(),
+            project: ProjectName::default(),
             // It may have been a named volume, so an operator can adopt it.
             epoch: NAMED_EPOCH,
             size_bytes,
@@ -98,7 +98,7 @@ impl Kept {
     }
 
     /// The kept volumes of a VM, without those that a VM of another project left under the same id.
-    fn of(&self, vm: VmId, project: &str) -> Vec<KeptVolume> {
+    fn of(&self, vm: VmId, project: &ProjectStr) -> Vec<KeptVolume> {
         let volumes = self.volumes();
         let of_it = volumes.values().filter(|(volume, state)| {
             (volume.vm, *state) == (vm, State::Here) && !projects_differ(&volume.project, project)
@@ -107,18 +107,18 @@ impl Kept {
     }
 
     /// Whether a volume of this placement is kept here.
-    pub fn has_volume_of(&self, vm: VmId, epoch: Epoch, project: &str) -> bool {
+    pub fn has_volume_of(&self, vm: VmId, epoch: Epoch, project: &ProjectStr) -> bool {
         self.newest_of(vm, epoch, project).is_some()
     }
 
     /// The newest kept volume of a VM, from whatever placement.
-    pub fn last_of(&self, vm: VmId, project: &str) -> Option<VmId> {
+    pub fn last_of(&self, vm: VmId, project: &ProjectStr) -> Option<VmId> {
         let of_it = self.of(vm, project).into_iter();
         of_it.max_by_key(|volume| (volume.epoch, volume.since_ms)).map(|volume| volume.id)
     }
 
     /// The newest kept volume of a placement.
-    pub fn newest_of(&self, vm: VmId, epoch: Epoch, project: &str) -> Option<VmId> {
+    pub fn newest_of(&self, vm: VmId, epoch: Epoch, project: &ProjectStr) -> Option<VmId> {
         let of_it = self.of(vm, project).into_iter().filter(|volume| volume.epoch == epoch);
         of_it.max_by_key(|volume| volume.since_ms).map(|volume| volume.id)
     }

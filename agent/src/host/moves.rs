@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::moves::{Manifest, PartName};
-use blixard_agent_api::{HostPlan, MovePlan, Problem, ProblemKind};
+use blixard_agent_api::{HostPlan, MovePlan, Problem, ProblemKind, ProjectName};
 use blixard_vmm_api::{MoveId, VmId};
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +43,7 @@ pub struct Moves {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     /// Project of the group.
-    pub project: String,
+    pub project: ProjectName,
     /// Its VMs.
     pub vms: BTreeSet<VmId>,
     /// Its named volumes on this host.

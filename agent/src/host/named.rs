@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use blixard_agent_api::report::ReasonKind;
-use blixard_agent_api::{Epoch, HostPlan, NamedVolumePlan, VmPlan, VolumeReport};
+use blixard_agent_api::{Epoch, HostPlan, NamedVolumePlan, ProjectName, VmPlan, VolumeReport};
 use blixard_vmm_api::{VmId, VolumeId};
 
 use super::moments::Moments;
@@ -49,7 +49,7 @@ pub struct Volume {
     /// Its name; empty if it is not known.
     pub name: String,
     /// The project in its record; empty if it is not known.
-    pub project: String,
+    pub project: ProjectName,
     /// A record says that it was complete.
     pub recorded: bool,
     /// Its record says that only the host's kernel has written its blocks.
@@ -140,7 +140,7 @@ impl Named {
 
     /// Takes over what earlier agents left: recorded volumes with their names and projects, and the sizes of
     /// all volumes.
-    pub fn observe(&mut self, recorded: Vec<(VmId, String, String)>, sizes: &BTreeMap<VmId, u64>) {
+    pub fn observe(&mut self, recorded: Vec<(VmId, String, ProjectName)>, sizes: &BTreeMap<VmId, u64>) {
         for (id, name, project) in recorded {
             let volume = self.volumes.entry(id).or_default();
             (volume.recorded, volume.project) = (true, project);

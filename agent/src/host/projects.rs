@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_agent_api::plan::KeepPlan;
-use blixard_agent_api::{HostPlan, VmPlan};
+use blixard_agent_api::{HostPlan, ProjectStr, VmPlan};
 use blixard_vmm_api::VmId;
 
 use super::Core;
@@ -17,18 +17,18 @@ impl Core {
     }
 
     /// The project in which the plan lists a VM or named volume.
-    pub fn planned_project(&self, id: VmId) -> Option<&str> {
-        let of_volume = || Some(self.named.volumes.get(&id)?.plan.as_ref()?.project.as_str());
-        self.planned.get(&id).map(|plan| plan.project.as_str()).or_else(of_volume)
+    pub fn planned_project(&self, id: VmId) -> Option<&ProjectStr> {
+        let of_volume = || Some(self.named.volumes.get(&id)?.plan.as_ref()?.project.borrowed());
+        self.planned.get(&id).map(|plan| plan.project.borrowed()).or_else(of_volume)
     }
 
     /// The project of the disk of a VM or named volume; empty if it is not known.
-    pub fn recorded_project(&self, id: VmId) -> &str {
+    pub fn recorded_project(&self, id: VmId) -> &ProjectStr {
         let of_volume = || {
             let volume = self.named.volumes.get(&id)?;
-            Some(volume.stored.found.as_ref().map_or(volume.project.as_str(), |image| &image.project))
+            Some(volume.stored.found.as_ref().map_or(volume.project.borrowed(), |image| &image.project))
         };
-        self.recorded(id).map(|recorded| recorded.project.as_str()).or_else(of_volume).unwrap_or_default()
+        self.recorded(id).map(|recorded| recorded.project.borrowed()).or_else(of_volume).unwrap_or_default()
     }
 
     /// Whether a VM of another project is planned under the id of this one, which must leave first.
@@ -57,7 +57,7 @@ impl Core {
     }
 
     /// Whether this id has a disk of another project, or may get one before the stored plan is replaced.
-    fn is_of_other_project(&self, id: VmId, project: &str) -> bool {
+    fn is_of_other_project(&self, id: VmId, project: &ProjectStr) -> bool {
         let planned = self.planned_project(id).unwrap_or_default();
         projects_differ(self.recorded_project(id), project) || projects_differ(planned, project)
     }

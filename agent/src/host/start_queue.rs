@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use blixard_agent_api::{ProjectName, ProjectStr};
 use blixard_vmm_api::VmId;
 
 /// A guest that is not ready after this time no longer counts, so that it cannot block the queue.
@@ -23,7 +24,7 @@ pub enum Stage<'a> {
     /// Only its nic and its VMM are missing.
     ReadyToLaunch {
         /// The VM's project.
-        project: &'a str,
+        project: &'a ProjectStr,
     },
     /// Its VMM runs, and its guest is not ready yet.
     Booting,
@@ -34,7 +35,7 @@ pub enum Stage<'a> {
 /// The time during which a starting VM counts toward the limit.
 #[derive(Debug)]
 struct Turn {
-    project: String,
+    project: ProjectName,
     began_at: Instant,
     ends_at: Instant,
 }
@@ -46,7 +47,7 @@ pub struct StartQueue {
     limit: usize,
     starting: BTreeMap<VmId, Turn>,
     /// VMs with their projects, by ticket. Tickets increase in the order of arrival.
-    waiting: BTreeMap<u64, (VmId, String)>,
+    waiting: BTreeMap<u64, (VmId, ProjectName)>,
     tickets: BTreeMap<VmId, u64>,
 }
 
@@ -124,7 +125,7 @@ impl StartQueue {
         if self.starting.len() >= self.limit.saturating_mul(2) {
             return None;
         }
-        let served: BTreeSet<&String> = self.starting.values().map(|turn| &turn.project).collect();
+        let served: BTreeSet<&ProjectName> = self.starting.values().map(|turn| &turn.project).collect();
         self.waiting.iter().find(|(_, (_, project))| !served.contains(project)).map(|(ticket, _)| *ticket)
     }
 }
@@ -143,7 +144,7 @@ mod tests {
     fn full(now: Instant) -> StartQueue {
         let mut queue = StartQueue::default();
         queue.set_limit(2, now);
-        let launch = |number| queue.update(vm(number), Stage::ReadyToLaunch { project: "a" }, now);
+        let launch = |number| queue.update(vm(number), Stage::ReadyToLaunch { project: "a".into() }, now);
         assert_eq!((1..=9).rev().flat_map(launch).collect::<Vec<_>>(), [vm(9), vm(8)]);
         queue
     }
@@ -153,7 +154,7 @@ mod tests {
         let now = Instant::now();
         let mut queue = full(now);
         assert_eq!(
-            queue.update(vm(7), Stage::ReadyToLaunch { project: "a" }, now),
+            queue.update(vm(7), Stage::ReadyToLaunch { project: "a".into() }, now),
             NONE,
             "it keeps its place"
         );
@@ -201,7 +202,9 @@ mod tests {
     fn other_projects_overtake_the_one_that_fills_the_queue() {
         let now = Instant::now();
         let mut queue = full(now);
-        let launch = |(number, project)| queue.update(vm(number), Stage::ReadyToLaunch { project }, now);
+        let launch = |(number, project)| {
+            queue.update(vm(number), Stage::ReadyToLaunch { project: ProjectStr::new(project) }, now)
+        };
         let begun = [(10, "b"), (11, "b"), (12, "c"), (13, "d")].map(launch).concat();
         assert_eq!(begun, [vm(10), vm(12)]);
         assert_eq!(queue.update(vm(12), Stage::Other, now), [vm(13)]);

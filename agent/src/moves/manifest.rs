@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_agent_api::moves::{Changes, DIRECT_ALIGNMENT, FileKind, Manifest, PARTS_MAX, PartName};
 use blixard_agent_api::plan::{MOUNTS_MAX, VOLUME_BYTES_MAX};
-use blixard_agent_api::{HostPlan, MovePlan, VmPlan};
+use blixard_agent_api::{HostPlan, MovePlan, ProjectStr, VmPlan};
 use blixard_vmm_api::output::HALF_BYTES;
 use blixard_vmm_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -87,7 +87,7 @@ pub fn check(plan: &HostPlan, moved: &MovePlan, manifest: &Manifest, facts: &Fac
 }
 
 fn allowed(plan: &HostPlan, moved: &MovePlan, facts: &Facts) -> Result<BTreeMap<PartName, Allowed>, String> {
-    let is_own = |project: &str| !projects_differ(project, &moved.project);
+    let is_own = |project: &ProjectStr| !projects_differ(project, &moved.project);
     let vms = plan.vms.iter().filter(|vm| is_own(&vm.project));
     let vms: BTreeMap<VmId, &VmPlan> = vms.map(|vm| (vm.vm, vm)).collect();
     let volumes = plan.volumes.iter().filter(|it| is_own(&it.project));

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use blixard_agent_api::ProjectName;
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +15,8 @@ pub struct Record {
     pub id: VmId,
     #[serde(default)]
     pub name: String,
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub project: String,
+    #[serde(default, skip_serializing_if = "str::is_empty")]
+    pub project: ProjectName,
     /// It is being created. No VM has had it, and it contains nothing that a user relies on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,

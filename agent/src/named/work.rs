@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::{NamedVolumePlan, Problem, ProblemKind};
+use blixard_agent_api::{NamedVolumePlan, Problem, ProblemKind, ProjectName, ProjectStr};
 use blixard_vmm_api::VmId;
 
 use super::record::{Record, folder, record, write_record};
@@ -260,7 +260,7 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
         Step::Return => {
             // This one has a user's data. A record that says otherwise must not outlive an interruption.
             forget(host, id)?;
-            let project = plan.map_or("", |plan| plan.project.as_str());
+            let project = plan.map_or(ProjectStr::NONE, |plan| plan.project.borrowed());
             let Some(from) = host.kept.newest_of(id, NAMED_EPOCH, project) else { return Ok(()) };
             // Before the description is removed, so that an interruption does not lose the mark.
             if wants_shared && host.kept.is_shared(from) {
@@ -306,7 +306,7 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
 pub(super) fn forget(host: &Host, id: VmId) -> Result<(), String> {
     durable::remove_file(&record(host, id)).map_err(|e| format!("cannot remove the volume's record: {e}"))?;
     host.core().change_volume(id, |volume| {
-        (volume.recorded, volume.shared, volume.project) = (false, false, String::new());
+        (volume.recorded, volume.shared, volume.project) = (false, false, ProjectName::default());
     });
     Ok(())
 }

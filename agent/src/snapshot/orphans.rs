@@ -9,7 +9,7 @@ use std::io::{self, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use blixard_agent_api::plan::MOUNTS_MAX;
-use blixard_agent_api::{BlobRef, KeptVolume, Problem, ProblemKind};
+use blixard_agent_api::{BlobRef, KeptVolume, Problem, ProblemKind, ProjectName};
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
@@ -34,7 +34,7 @@ const NAME_MAX: usize = 128;
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Label {
     name: String,
-    project: String,
+    project: ProjectName,
     #[serde(default)]
     image: Option<BlobRef>,
 }

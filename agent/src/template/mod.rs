@@ -69,7 +69,7 @@ fn provide(host: &Host, shape: Shape, is_used: bool) {
 pub(crate) fn give_up(host: &Host, shape: &Shape, reason: &str) {
     let (kernel, vcpus, memory_mib) = (shape.kernel.digest.short(), shape.vcpus, shape.memory_mib);
     tracing::warn!(
-        project = shape.project,
+        project = shape.project.as_str(),
         kernel,
         vcpus,
         memory_mib,

@@ -2,7 +2,7 @@
 //!
 //! An entry names its kernel, so it also holds after that kernel has been imported again.
 
-use blixard_agent_api::{Digest, HostPlan};
+use blixard_agent_api::{Digest, HostPlan, ProjectName};
 use serde::{Deserialize, Serialize};
 
 use crate::shape::Shape;
@@ -17,7 +17,7 @@ const COUNT_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Machine {
     /// A stored list whose entries lack it is dropped.
-    project: String,
+    project: ProjectName,
     kernel: String,
     vcpus: u8,
     memory_mib: u32,
@@ -97,11 +97,11 @@ mod tests {
     #[test]
     fn a_shape_follows_its_kernel_to_a_new_import_with_modules() {
         let (mut recent, old) = (Recent::default(), KernelPlan { modules: None, ..shape(64).kernel_plan() });
-        let used = Shape::new("shop", old, init(), (1, 64), vec![true, false], 1, None).unwrap();
+        let used = Shape::new("shop".into(), old, init(), (1, 64), vec![true, false], 1, None).unwrap();
         let new = KernelPlan { modules: Some(BlobRef { size_bytes: 7, ..old.kernel }), ..old };
         assert!(!recent.note(&used, &plan_with(new), 0));
         assert!(recent.note(&used, &plan_with(old), 0));
-        let next = Shape::new("shop", new, init(), (1, 64), vec![true, false], 1, None).unwrap();
+        let next = Shape::new("shop".into(), new, init(), (1, 64), vec![true, false], 1, None).unwrap();
         assert_eq!(recent.shapes(&plan_with(new), init(), 0), std::slice::from_ref(&next));
         assert!(!recent.note(&next, &plan_with(new), 1), "it is the same entry");
     }

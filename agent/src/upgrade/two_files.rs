@@ -11,8 +11,8 @@ use std::path::Path;
 use blixard_agent_api::plan::{DomainsPlan, KernelPlan, NicPlan, SharePlan};
 use blixard_agent_api::storage::StoragePlan;
 use blixard_agent_api::{
-    BlobRef, Epoch, Generation, HostPlan, Inactive, LimitsPlan, MountPlan, MovesPlan, NamedVolumePlan, Run,
-    SavedPlan, VmPlan,
+    BlobRef, Epoch, Generation, HostPlan, Inactive, LimitsPlan, MountPlan, MovesPlan, NamedVolumePlan,
+    ProjectName, Run, SavedPlan, VmPlan,
 };
 use blixard_netd_api::PortSpec;
 use blixard_vmm_api::VmId;
@@ -45,7 +45,7 @@ struct More {
     memo: String,
     storage: StoragePlan,
     /// Volumes on storages that users removed, with their projects.
-    removed_stored: BTreeMap<VmId, String>,
+    removed_stored: BTreeMap<VmId, ProjectName>,
     /// VMs that users removed and that are still here.
     removed: Vec<VmId>,
     /// Placements that have a volume according to the cluster, but no record in the ledger.
@@ -59,7 +59,7 @@ struct More {
     /// The ids in [`HostPlan::copy_by`]. Their times are over for the agent that reads this file.
     copies: Vec<VmId>,
     /// The projects of VMs and named volumes.
-    projects: BTreeMap<VmId, String>,
+    projects: BTreeMap<VmId, ProjectName>,
     /// Further fields of VMs that have any.
     vms: BTreeMap<VmId, MoreOfVm>,
     allowed: BTreeMap<String, Vec<String>>,

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use blixard_agent_api::plan::OnLeaseEnd;
 use blixard_agent_api::{
-    AgentClient, BlobRef, Digest, Epoch, Generation, HostPlan, HostReport, Phase, Run, Start, VmPlan,
-    VmReport, VolumePlan,
+    AgentClient, BlobRef, Digest, Epoch, Generation, HostPlan, HostReport, Phase, ProjectName, Run, Start,
+    VmPlan, VmReport, VolumePlan,
 };
 use blixard_tests::patience::Patience;
 use blixard_vmm_api::VmId;
@@ -228,7 +228,7 @@ pub fn vm(number: u128, name: &str) -> VmPlan {
     VmPlan {
         vm: VmId::from_parts(1_795_000_000_000, number),
         name: name.into(),
-        project: String::new(),
+        project: ProjectName::default(),
         epoch: Epoch(1),
         run: Run::Running,
         start: Start(1),

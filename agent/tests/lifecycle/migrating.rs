@@ -6,7 +6,9 @@ use std::io::{BufRead, BufReader, Write};
 use blixard_agent::system::boottime_ms;
 use blixard_agent_api::moves::MoveRequest;
 use blixard_agent_api::plan::OnLeaseEnd;
-use blixard_agent_api::{Generation, HostPlan, Inactive, MovePlan, MovesPlan, Phase, Start, VmPlan};
+use blixard_agent_api::{
+    Generation, HostPlan, Inactive, MovePlan, MovesPlan, Phase, ProjectName, Start, VmPlan,
+};
 use blixard_netd_api::{PortSpec, Protocol};
 use blixard_vmm_api::MoveId;
 use blixard_vmm_api::cpu::Baseline;
@@ -42,7 +44,7 @@ fn begin_with(pair: &mut Pair, moved: &Group, rest: HostPlan) -> (File, File) {
     let (id, vm) = (pair.id, pair.group.vms[0].vm);
     let moves = vec![MovePlan {
         id,
-        project: String::new(),
+        project: ProjectName::default(),
         vms: vec![vm],
         volumes: vec![],
         stored: vec![],

@@ -10,7 +10,7 @@ use std::process::Command;
 
 use blixard_agent_api::moves::{MoveRequest, PartName};
 use blixard_agent_api::{
-    HostPlan, MovePlan, MovesPlan, NamedVolumePlan, Phase, Problem, ProblemKind, Run, VmPlan,
+    HostPlan, MovePlan, MovesPlan, NamedVolumePlan, Phase, Problem, ProblemKind, ProjectName, Run, VmPlan,
 };
 use blixard_vmm_api::{MoveId, VmId, VolumeId};
 use serde_json::{Value, json};
@@ -224,7 +224,7 @@ pub fn other_members() {
     pair.up_to(Step::Prepare);
     assert_eq!(pair.manifest.parts[0].name, PartName::Disk(stopped.vm));
     // The move stays in the plan without its VM, whose id a shared volume then gets.
-    let (id, project) = (pair.id, String::new());
+    let (id, project) = (pair.id, ProjectName::default());
     let incoming = vec![MovePlan { id, project, vms: vec![], volumes: vec![], stored: vec![], live: None }];
     let plan = HostPlan { moves: MovesPlan { incoming, ..MovesPlan::default() }, ..HostPlan::default() };
     pair.target.plan(&Group::default(), plan.clone());

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::moves::{Changes, MoveReply, MoveRequest, PartName};
 use blixard_agent_api::storage::{Claim, Pool, Space, StoragePlan};
-use blixard_agent_api::{HostPlan, MovePlan, MovesPlan, Phase};
+use blixard_agent_api::{HostPlan, MovePlan, MovesPlan, Phase, ProjectName};
 use blixard_ipc::Listener;
 use blixard_rbd_api::{Reply, Request};
 use blixard_vmm_api::snapshot::DISK_PIECE;
@@ -93,8 +93,14 @@ pub fn local_and_stored() {
         pair.id = MoveId::from_u128(pair.id.to_u128() + 1);
         let (id, live) = (pair.id, Some(a.vm));
         let (vms, volumes) = (vec![a.vm], vec![local.id]);
-        let moves =
-            vec![MovePlan { id, project: String::new(), vms, volumes, stored: vec![stored.id], live }];
+        let moves = vec![MovePlan {
+            id,
+            project: ProjectName::default(),
+            vms,
+            volumes,
+            stored: vec![stored.id],
+            live,
+        }];
         pair.source.plan(&pair.group, with(5, MovesPlan { outgoing: moves.clone(), ..none() }));
         pair.target.plan(&pair.group.moved(), with(6, MovesPlan { incoming: moves.clone(), ..none() }));
         pair.take(Step::Describe).unwrap();

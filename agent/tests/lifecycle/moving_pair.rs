@@ -8,7 +8,7 @@ use std::time::Duration;
 use blixard_agent_api::moves::{Manifest, MoveReply, MoveRequest, PartName};
 use blixard_agent_api::{
     AgentError, Epoch, Generation, HostPlan, MovePlan, MovesPlan, NamedVolumePlan, Problem, ProblemKind,
-    VmPlan,
+    ProjectName, VmPlan,
 };
 use blixard_tests::patience::Patience;
 use blixard_vmm_api::MoveId;
@@ -147,7 +147,14 @@ impl Pair {
     fn moves(&self) -> Vec<MovePlan> {
         let vms = self.group.vms.iter().map(|vm| vm.vm).collect();
         let volumes = self.group.volumes.iter().map(|volume| volume.id).collect();
-        vec![MovePlan { id: self.id, project: String::new(), vms, volumes, stored: vec![], live: None }]
+        vec![MovePlan {
+            id: self.id,
+            project: ProjectName::default(),
+            vms,
+            volumes,
+            stored: vec![],
+            live: None,
+        }]
     }
 
     /// Carries out the steps from the first one to `last`.

@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use blixard_agent_api::{
-    ForkPlan, HostPlan, HostReport, KeptVolume, NamedVolumePlan, Phase, Run, Start, VmPlan,
+    ForkPlan, HostPlan, HostReport, KeptVolume, NamedVolumePlan, Phase, ProjectName, Run, Start, VmPlan,
 };
 use blixard_vmm_api::VolumeId;
 
@@ -167,13 +167,13 @@ pub fn missed_plans() {
 
     // The agent has seen no plan that lacks the ids of `shop`, or that lists them in the other project.
     let ids = [shop.vm, data.id.untyped(), own.vm, own_data.id.untyped()];
-    let removed_projects = ids.map(|id| (id, "other".to_owned())).into();
+    let removed_projects = ids.map(|id| (id, "other".into())).into();
     agent.client.apply(HostPlan { removed: ids.into(), removed_projects, ..plan(9, &[]) }).unwrap();
     assert_eq!(kept_when_all_is_gone(&agent), ["shop", "shop"]);
 }
 
 /// The projects of the kept disks, as soon as all VMs and named volumes have left.
-fn kept_when_all_is_gone(agent: &Agent) -> Vec<String> {
+fn kept_when_all_is_gone(agent: &Agent) -> Vec<ProjectName> {
     let report = agent.until("gone", |report| report.vms.is_empty() && report.volumes.is_empty());
     report.kept.into_iter().map(|kept| kept.project).collect()
 }

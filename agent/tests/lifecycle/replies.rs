@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::plan::{NamedVolumePlan, VOLUMES_MAX};
 use blixard_agent_api::protocol::{self, Numbered};
-use blixard_agent_api::{AgentError, Generation, HostPlan, Phase, ProblemKind, Reply, Request, VmPlan};
+use blixard_agent_api::{
+    AgentError, Generation, HostPlan, Phase, ProblemKind, ProjectName, Reply, Request, VmPlan,
+};
 use blixard_ipc::Connection;
 use blixard_netd_api::NicId;
 use blixard_vmm_api::streams::StreamMode;
@@ -132,7 +134,7 @@ fn volume(id: VmId) -> NamedVolumePlan {
     NamedVolumePlan {
         id: VolumeId::from_untyped(id),
         name: String::new(),
-        project: String::new(),
+        project: ProjectName::default(),
         size_bytes: 16 << 20,
         copy_of: None,
         import: false,
@@ -155,7 +157,7 @@ pub fn wrong_plans() {
     wrong("network \"default\": listed twice", &|plan| plan.networks.push(plan.networks[0].clone()));
     wrong("the plan has no network \"default\"", &|plan| plan.networks.clear());
     wrong("nic.spec.id", &|plan| plan.vms[0].nic.as_mut().unwrap().spec.id = NicId::new(web.vm, 1));
-    wrong("project: at most 255 bytes", &|plan| plan.vms[0].project = "p".repeat(256));
+    wrong("project: at most 255 bytes", &|plan| plan.vms[0].project = "p".repeat(256).into());
     wrong("10000 volumes are allowed", &|plan| plan.volumes = vec![volume(other); VOLUMES_MAX + 1]);
     wrong(&format!("volume {other}: listed twice"), &|plan| plan.volumes = vec![volume(other); 2]);
     wrong("a volume has the same identity", &|plan| plan.volumes = vec![volume(web.vm)]);

@@ -7,8 +7,8 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use blixard_agent_api::{
-    AgentError, Epoch, ForkPlan, HostPlan, HostReport, MountPlan, NamedVolumePlan, Phase, ProblemKind, Run,
-    SavedPlan, Start, VmPlan, VolumePlan, VolumeReport,
+    AgentError, Epoch, ForkPlan, HostPlan, HostReport, MountPlan, NamedVolumePlan, Phase, ProblemKind,
+    ProjectName, Run, SavedPlan, Start, VmPlan, VolumePlan, VolumeReport,
 };
 use blixard_tests::patience::Patience;
 use blixard_vmm_api::snapshot::DISK_PIECE;
@@ -25,7 +25,7 @@ pub fn named(number: u128, name: &str) -> NamedVolumePlan {
     NamedVolumePlan {
         id: VolumeId::from_parts(1_795_000_000_000, 100 + number),
         name: name.into(),
-        project: String::new(),
+        project: ProjectName::default(),
         size_bytes: 64 * MIB,
         copy_of: None,
         import: false,

@@ -6,7 +6,7 @@ use blixard_agent::record::{Arrival, ProcessId, Record, Recorded, StartOutcome, 
 use blixard_agent::steps::{
     self, Desired, Observed, Role, SnapshotState, Step, StopProgress, Stopping, has_history, steps,
 };
-use blixard_agent_api::{Epoch, HostPlan, Start};
+use blixard_agent_api::{Epoch, HostPlan, ProjectName, Start};
 use blixard_vmm_api::VmId;
 
 use super::guest::Guest;
@@ -217,7 +217,7 @@ impl Host {
                     epoch: desired.epoch,
                     slot: 0,
                     ran,
-                    project: String::new(),
+                    project: ProjectName::default(),
                     image: None,
                     arrival,
                     saved: None,

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ProjectName;
 use crate::tolerant::{UnknownName, open_enum};
 
 /// Body of a request that creates or replaces an address pool.
@@ -15,7 +16,8 @@ pub struct AddressPoolSpec {
     pub ranges: Vec<String>,
     /// The projects that may use it. Empty: all.
     #[serde(default)]
-    pub projects: Vec<String>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub projects: Vec<ProjectName>,
 }
 
 /// An address pool.
@@ -27,7 +29,8 @@ pub struct AddressPoolView {
     /// Its addresses, each range as `FIRST-LAST` or as one address.
     pub ranges: Vec<String>,
     /// The projects that may use it. Empty: all.
-    pub projects: Vec<String>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub projects: Vec<ProjectName>,
     /// How many addresses are given.
     pub used: u64,
     /// How many are free, at most 4294967295.
@@ -69,7 +72,8 @@ pub struct AddressView {
     /// Its pool.
     pub pool: String,
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Name of the VM to which it leads, if the caller may read that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<String>,

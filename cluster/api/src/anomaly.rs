@@ -3,6 +3,7 @@
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
+use crate::ProjectName;
 use crate::tolerant::{UnknownName, open_enum};
 
 /// What is wrong.
@@ -77,7 +78,8 @@ pub struct AnomalyVm {
     /// Its id.
     pub id: VmId,
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Its name.
     pub name: String,
 }

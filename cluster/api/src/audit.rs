@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::ProjectName;
+
 /// What stands between the hashed part of a line and its hash.
 const HASH_MARK: &str = ",\"hash\":\"";
 /// The usual length of a line without its activity.
@@ -34,8 +36,9 @@ pub struct Activity {
     /// The action of the request, as policies call it.
     pub action: String,
     /// The project.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub project: String,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Name of the object.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,

@@ -6,8 +6,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::BackupId;
 use crate::tolerant::{UnknownName, open_enum};
+use crate::{BackupId, ProjectName};
 
 /// Takes the place of a cluster's id if a backup does not say which cluster has made it.
 pub const UNKNOWN_CLUSTER: &str = "unknown";
@@ -271,7 +271,8 @@ pub struct BackupView {
     #[cfg_attr(feature = "openapi", schema(value_type = crate::VmId))]
     pub id: BackupId,
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// What it contains.
     pub subject: BackupSubject,
     /// Name of its target.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::{BackupSubject, BytesDone};
 use crate::tolerant::{UnknownName, open_enum};
-use crate::{BackupId, VmId};
+use crate::{BackupId, ProjectName, VmId};
 
 /// Body of a request that begins a restore. Repeating it with the same id returns that restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,7 +132,8 @@ pub struct BackupRestoreView {
     /// Id.
     pub id: VmId,
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// The backup.
     #[cfg_attr(feature = "openapi", schema(value_type = crate::VmId))]
     pub backup: BackupId,

@@ -58,7 +58,7 @@ use crate::placement::PlacementView;
 use crate::retry::Pauses;
 use crate::update::UpdateOptions;
 use crate::vm::{CreateVm, RestoreVm, StartVm, VmView};
-use crate::{UPLOAD_BYTES_MAX, WAIT_MS_MAX};
+use crate::{ProjectStr, UPLOAD_BYTES_MAX, WAIT_MS_MAX};
 use transport::Call;
 
 /// How long a call is repeated after retryable refusals. Three tries would not outlast an election.
@@ -102,7 +102,7 @@ impl Client {
         &self.host
     }
 
-    /// Sends a request, such as `endpoint::StopVm.at([project, name]).json(&stop)`. Its declaration decides
+    /// Sends a request, such as `endpoint::StopVm.at((project, name)).json(&stop)`. Its declaration decides
     /// how it is repeated, and what it returns.
     ///
     /// All pages of a list are returned as one. Its revision is that of the first page, so a watch from there
@@ -128,7 +128,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 409 if the name is taken, 422 if a field is invalid, 507 without capacity.
-    pub async fn create_vm(&self, project: &str, vm: &CreateVm) -> Result<VmView, ClientError> {
+    pub async fn create_vm(&self, project: &ProjectStr, vm: &CreateVm) -> Result<VmView, ClientError> {
         self.call(endpoint::CreateVm.at([project]).for_real().new_vm(vm)?).await
     }
 
@@ -136,7 +136,11 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 422 if a field is invalid.
-    pub async fn explain_vm(&self, project: &str, vm: &CreateVm) -> Result<PlacementView, ClientError> {
+    pub async fn explain_vm(
+        &self,
+        project: &ProjectStr,
+        vm: &CreateVm,
+    ) -> Result<PlacementView, ClientError> {
         self.call(endpoint::CreateVm.at([project]).dry_run().new_vm(vm)?).await
     }
 
@@ -144,7 +148,11 @@ impl Client {
     ///
     /// # Errors
     /// As [`create_vm`](Self::create_vm).
-    pub async fn create_stopped_vm(&self, project: &str, vm: &CreateVm) -> Result<VmView, ClientError> {
+    pub async fn create_stopped_vm(
+        &self,
+        project: &ProjectStr,
+        vm: &CreateVm,
+    ) -> Result<VmView, ClientError> {
         let request = endpoint::CreateVm.at([project]).flag("stopped", true).for_real();
         self.call(request.new_vm(vm)?).await
     }
@@ -153,10 +161,15 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404, also when the VM is gone after a wait for `gone`; 408 after the timeout.
-    pub async fn wait_vm(&self, project: &str, name: &str, wait: &Wait) -> Result<VmView, ClientError> {
+    pub async fn wait_vm(
+        &self,
+        project: &ProjectStr,
+        name: &str,
+        wait: &Wait,
+    ) -> Result<VmView, ClientError> {
         let ms = u64::try_from(wait.time.as_millis()).unwrap_or(WAIT_MS_MAX).min(WAIT_MS_MAX);
         let until: Vec<String> = wait.until.iter().map(|u| escape(u)).collect();
-        let request = endpoint::GetVm.at([project, name]).encoded("wait", &until.join(","));
+        let request = endpoint::GetVm.at((project, name)).encoded("wait", &until.join(","));
         self.call(request.query("timeout_ms", [ms]).within(Duration::from_millis(ms) + WAIT_SLACK)).await
     }
 
@@ -165,8 +178,8 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM runs or has never continued from its snapshot.
-    pub async fn rescue_vm(&self, project: &str, name: &str) -> Result<VmView, ClientError> {
-        self.call(endpoint::StartVm.at([project, name]).json(&StartVm { rescue: true })).await
+    pub async fn rescue_vm(&self, project: &ProjectStr, name: &str) -> Result<VmView, ClientError> {
+        self.call(endpoint::StartVm.at((project, name)).json(&StartVm { rescue: true })).await
     }
 
     /// Changes a VM by a merge patch of its `name`, `spec` and `attachments`
@@ -178,13 +191,13 @@ impl Client {
     /// field is invalid, 507 if its node has no room.
     pub async fn update_vm(
         &self,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         patch: &serde_json::Value,
         options: UpdateOptions,
     ) -> Result<VmView, ClientError> {
         let request = endpoint::UpdateVm
-            .at([project, name])
+            .at((project, name))
             .flag("restart", options.restart_grace_ms.is_some())
             .query("grace_ms", options.restart_grace_ms)
             .for_real()
@@ -197,25 +210,30 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM is not stopped or is on another node, 507 if that has no room.
-    pub async fn restore_vm(&self, project: &str, name: &str, snapshot: &str) -> Result<VmView, ClientError> {
+    pub async fn restore_vm(
+        &self,
+        project: &ProjectStr,
+        name: &str,
+        snapshot: &str,
+    ) -> Result<VmView, ClientError> {
         let wanted = RestoreVm { snapshot: snapshot.to_owned() };
-        self.call(endpoint::RestoreVm.at([project, name]).json(&wanted)).await
+        self.call(endpoint::RestoreVm.at((project, name)).json(&wanted)).await
     }
 
     /// Opens a stream of exec frames (`blixard_vmm_api::guest::frame`) to the guest's init.
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM does not run.
-    pub async fn exec(&self, project: &str, name: &str) -> Result<Stream, ClientError> {
-        self.upgrade(endpoint::ExecVmRaw.at([project, name])).await
+    pub async fn exec(&self, project: &ProjectStr, name: &str) -> Result<Stream, ClientError> {
+        self.upgrade(endpoint::ExecVmRaw.at((project, name))).await
     }
 
     /// Opens the serial console as a stream of bytes in both directions.
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM does not run.
-    pub async fn console(&self, project: &str, name: &str) -> Result<Stream, ClientError> {
-        self.upgrade(endpoint::OpenVmConsoleRaw.at([project, name])).await
+    pub async fn console(&self, project: &ProjectStr, name: &str) -> Result<Stream, ClientError> {
+        self.upgrade(endpoint::OpenVmConsoleRaw.at((project, name))).await
     }
 
     /// Imports a kernel bundle.

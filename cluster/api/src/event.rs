@@ -7,6 +7,8 @@ use std::str::FromStr;
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
+use crate::ProjectName;
+
 /// What happened at one moment. All nodes derive the same events from the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -22,8 +24,9 @@ pub struct Event {
     /// Name of the VM, node, image, service or volume.
     pub name: String,
     /// Project of the VM, image, service or volume.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub project: String,
+    #[serde(default, skip_serializing_if = "str::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Id of the VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<VmId>,

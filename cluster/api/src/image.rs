@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::health::HealthSpec;
 use crate::tolerant::open_enum;
+use crate::{ProjectName, ProjectStr};
 
 /// Stands in place of a project for the images that all projects can use.
-pub const COMMON: &str = "";
+pub const COMMON: &ProjectStr = ProjectStr::NONE;
 /// An image: a read-only root file system, identified by its digest, and what to run from it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -16,8 +17,9 @@ pub struct ImageView {
     /// Name.
     pub name: String,
     /// The project that owns it. Absent if it is common to all projects.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub project: String,
+    #[serde(default, skip_serializing_if = "str::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// `sha256:…` of the file system image.
     pub digest: String,
     /// Size of the file system image in bytes.

@@ -4,11 +4,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::JobId;
 use crate::attachments::Attachments;
 use crate::secret::SecretUse;
 use crate::tolerant::{UnknownName, open_enum};
 use crate::vm::VmSpec;
+use crate::{JobId, ProjectName};
 
 /// Label of a VM with the name of its job.
 pub const JOB_LABEL: &str = "blixard.job";
@@ -103,7 +103,8 @@ pub struct JobView {
     /// Name.
     pub name: String,
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Configuration of its VMs.
     #[serde(with = "crate::upgrade::spelling::in_view")]
     pub spec: VmSpec,

@@ -119,6 +119,7 @@ pub mod volume;
 pub mod watch;
 pub mod websocket;
 
+pub use blixard_project::{ProjectName, ProjectStr};
 pub use blixard_vmm_api::VmId;
 pub use blixard_vmm_api::names::{NAMES_ADDRESS, NAMES_DOMAIN, NAMES_PORT};
 #[cfg(feature = "client")]
@@ -148,7 +149,7 @@ pub const PAGE_ITEMS_MAX: usize = 500;
 /// Longest possible `timeout_ms`, in milliseconds.
 pub const WAIT_MS_MAX: u64 = 600_000;
 /// The project that clients use when the user names none.
-pub const DEFAULT_PROJECT: &str = "default";
+pub const DEFAULT_PROJECT: &ProjectStr = ProjectStr::new("default");
 
 /// One page of a list, sorted by name unless stated otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::VmId;
 use crate::tolerant::{UnknownName, open_enum};
+use crate::{ProjectName, VmId};
 
 /// Shortest and longest time after which an idle VM sleeps, in milliseconds.
 pub const IDLE_MS: (u64, u64) = (1000, 365 * 24 * 60 * 60 * 1000);
@@ -220,7 +220,8 @@ pub struct MoveView {
     /// Id.
     pub id: VmId,
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Whether it was requested for a VM or for a volume.
     pub subject: MoveSubject,
     /// Name of that VM or volume.

@@ -9,8 +9,8 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::DEFAULT_PROJECT;
 use crate::outbound::Ports;
+use crate::{DEFAULT_PROJECT, ProjectName, ProjectStr};
 
 /// Possible lengths of the IPv4 prefix of a network.
 pub const PREFIXES: RangeInclusive<u8> = 8..=30;
@@ -68,7 +68,8 @@ pub struct NetworkView {
     /// Name, unique in the project.
     pub name: String,
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// The IPv4 and the IPv6 subnet, such as `10.64.0.0/20`. Further IPv4 subnets follow.
     pub subnets: Vec<String>,
     /// It takes a further subnet by itself when it is full.
@@ -117,14 +118,14 @@ pub struct NetworkAccess {
 }
 
 /// Splits `PROJECT/NAME`. A name alone belongs to `project`.
-pub fn split_name<'a>(project: &'a str, name: &'a str) -> (&'a str, &'a str) {
-    name.split_once('/').unwrap_or((project, name))
+pub fn split_name<'a>(project: &'a ProjectStr, name: &'a str) -> (&'a ProjectStr, &'a str) {
+    name.split_once('/').map_or((project, name), |(project, name)| (ProjectStr::new(project), name))
 }
 
 /// The full name of a network, unique in the cluster: `NAME` in the project `default`, else `PROJECT/NAME`.
 /// Names have no slash. For a `name` with one, the result belongs to no network, so that users of the project
 /// `default` cannot name networks of other projects.
-pub fn full_name(project: &str, name: &str) -> String {
+pub fn full_name(project: &ProjectStr, name: &str) -> String {
     let is_short = project == DEFAULT_PROJECT && !name.contains('/');
     if is_short { name.to_owned() } else { format!("{project}/{name}") }
 }

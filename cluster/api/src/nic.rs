@@ -8,6 +8,8 @@ use std::net::IpAddr;
 pub use blixard_vmm_api::config::{MacAddr, NICS_MAX};
 use serde::{Deserialize, Serialize};
 
+use crate::ProjectName;
+
 /// Name of the network for VMs whose spec names none.
 pub const DEFAULT_NETWORK: &str = "default";
 /// The network name in the spec of a VM without a nic.
@@ -41,7 +43,8 @@ pub struct NicView {
     pub network: String,
     /// The project of the network, if that is not the VM's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub network_project: Option<String>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub network_project: Option<ProjectName>,
     /// The IPv4 and the IPv6 address.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub addresses: Vec<IpAddr>,

@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ProjectName;
+
 /// Longest text of a policy in bytes.
 pub const TEXT_BYTES_MAX: usize = 16 << 10;
 /// Most `permit` and `forbid` statements of a policy.
@@ -31,7 +33,8 @@ pub struct PolicyView {
     pub name: String,
     /// The project to which it is limited. Absent: it applies to the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub project: Option<String>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub project: Option<ProjectName>,
     /// Its statements.
     pub text: String,
     /// When it was stored, in milliseconds of Unix time. Absent: it is built in.

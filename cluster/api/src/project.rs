@@ -2,12 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ProjectName;
+
 /// A project that has something in it, or that the rights of the caller name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProjectView {
     /// Its name.
-    pub name: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub name: ProjectName,
 }
 
 /// The quota of a project. An absent limit means no limit. Each VM counts with the resources it was created
@@ -49,7 +52,8 @@ pub struct Usage {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct QuotaView {
     /// Name of the project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// The limits.
     pub quota: Quota,
     /// What its VMs use.

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ProjectName;
 use crate::moves::{MoveMethod, MoveSubject};
 
 /// A move that the cluster proposes.
@@ -12,7 +13,8 @@ pub struct ProposedMove {
     pub subject: MoveSubject,
     /// Its project. Absent if the caller may not see it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub project: Option<String>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub project: Option<ProjectName>,
     /// Its name. Absent if the caller may not see it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,

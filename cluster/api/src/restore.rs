@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ProjectName;
 use crate::cluster::TokenView;
 
 /// What an operator must check after a restore.
@@ -34,7 +35,8 @@ pub struct Difference {
     pub kind: String,
     /// Its project, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub project: Option<String>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub project: Option<ProjectName>,
     /// Its name.
     pub name: String,
     /// What differs, for people.

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::tolerant::{UnknownName, open_enum};
+use crate::{ProjectName, ProjectStr};
 
 /// Most projects that the rights of a token can name.
 pub const PROJECTS_MAX: usize = 64;
@@ -52,7 +53,8 @@ pub struct Rights {
     /// The projects in which the role applies. Empty: all projects, and everything that belongs
     /// to no project.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub projects: Vec<String>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub projects: Vec<ProjectName>,
 }
 
 impl Rights {
@@ -62,7 +64,7 @@ impl Rights {
     }
 
     /// Returns true if these rights include `role` in `project`.
-    pub fn allow_in(&self, project: &str, role: Role) -> bool {
+    pub fn allow_in(&self, project: &ProjectStr, role: Role) -> bool {
         self.role >= role && (self.projects.is_empty() || self.projects.iter().any(|known| known == project))
     }
 

@@ -4,9 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::BackupId;
 use crate::backup::BackupSubject;
 use crate::tolerant::{UnknownName, open_enum};
+use crate::{BackupId, ProjectName};
 
 /// The label of a snapshot with the name of its schedule. Retention does not read it.
 pub const SCHEDULE_LABEL: &str = "blixard.schedule";
@@ -147,7 +147,8 @@ pub struct ScheduleView {
     /// Name.
     pub name: String,
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Its settings.
     pub spec: ScheduleSpec,
     /// When it was created, in milliseconds of Unix time.

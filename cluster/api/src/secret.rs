@@ -4,6 +4,8 @@ use blixard_vmm_api::guest::secret::{NAME_BYTES_MAX, is_name};
 pub use blixard_vmm_api::guest::secret::{SECRETS_MAX, VALUE_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
+use crate::ProjectName;
+
 /// How the workload of a VM gets a secret of its project: as a file in `/run/secrets`, or as a variable.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -53,7 +55,8 @@ pub struct SecretView {
     /// Name.
     pub name: String,
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Counts its values, from 1. For `If-Match`.
     pub generation: u64,
     /// When it was created, in milliseconds of Unix time.

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::VmId;
 use crate::attachments::Port;
 use crate::nic::DEFAULT_NETWORK;
 use crate::tolerant::{UnknownName, open_enum};
+use crate::{ProjectName, VmId};
 
 /// How long guests may keep the address of a VM or a service. A replica is drained for longer than that.
 pub const NAME_TTL_SECONDS: u32 = 1;
@@ -139,7 +139,8 @@ pub struct ServiceView {
     /// Name.
     pub name: String,
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Its settings, with the ports that the cluster has chosen.
     pub spec: ServiceConfig,
     /// Its addresses, IPv4 first. Each port of them leads to the same port of a VM.

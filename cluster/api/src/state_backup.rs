@@ -4,10 +4,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::VmId;
 use crate::backup::TargetPlace;
 use crate::restore::Difference;
 use crate::tolerant::{UnknownName, open_enum};
+use crate::{ProjectName, VmId};
 
 /// The times to which the state can be restored, in milliseconds of Unix time. Both ends belong to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,7 +141,8 @@ pub struct RestoreCounts {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RunningRestore {
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Its id.
     pub id: VmId,
 }

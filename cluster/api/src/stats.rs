@@ -3,6 +3,8 @@
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
+use crate::ProjectName;
+
 /// Use of VMs and hosts, as their nodes reported it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -56,7 +58,8 @@ pub struct VmStats {
     /// Name.
     pub name: String,
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Name of its node.
     pub node: String,
     /// Number of the start that the counters belong to.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::tolerant::open_enum;
-use crate::{DEFAULT_PROJECT, VmId, VolumeId};
+use crate::{DEFAULT_PROJECT, ProjectName, VmId, VolumeId};
 
 /// A kept volume. Its node keeps it in case a user needs the data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,8 +20,9 @@ pub struct VolumeView {
     /// Name of that VM.
     pub vm_name: String,
     /// Project of that VM. Absent if its host has no record of it.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub project: String,
+    #[serde(default, skip_serializing_if = "str::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Size in bytes.
     pub size_bytes: u64,
     /// When it lost its VM, in milliseconds of Unix time.
@@ -60,8 +61,8 @@ pub struct AttachVolume {
     pub vm: String,
     /// Its project.
     #[serde(default = "default_project")]
-    #[cfg_attr(feature = "openapi", schema(default = default_project))]
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String, default = default_project))]
+    pub project: ProjectName,
 }
 
 /// Body of a request that makes a kept volume a named volume again, with its data and its former id. It must
@@ -72,8 +73,8 @@ pub struct AttachVolume {
 pub struct AdoptVolume {
     /// The project that gets the volume.
     #[serde(default = "default_project")]
-    #[cfg_attr(feature = "openapi", schema(default = default_project))]
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String, default = default_project))]
+    pub project: ProjectName,
     /// Its name. Absent: the one that it had.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
@@ -98,7 +99,7 @@ pub struct AdoptDisk {
     pub name: Option<String>,
 }
 
-fn default_project() -> String {
+fn default_project() -> ProjectName {
     DEFAULT_PROJECT.to_owned()
 }
 
@@ -111,7 +112,8 @@ pub struct NamedVolume {
     #[cfg_attr(feature = "openapi", schema(value_type = crate::VmId))]
     pub id: VolumeId,
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Name, unique in the project. That of a snapshot is `SOURCE@NAME`.
     pub name: String,
     /// Size in MiB.

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ProjectName;
 use crate::cluster::{ClusterStatus, NodeView, TokenView};
 use crate::image::{ImageView, KernelView};
 use crate::job::JobView;
@@ -39,7 +40,8 @@ pub enum Change {
     /// A VM is gone.
     VmGone {
         /// Its project.
-        project: String,
+        #[cfg_attr(feature = "openapi", schema(value_type = String))]
+        project: ProjectName,
         /// Its name.
         name: String,
         /// Its id.
@@ -80,8 +82,9 @@ pub enum Change {
         /// Its kind.
         kind: Kind,
         /// Its project, if it has one.
-        #[serde(default, skip_serializing_if = "String::is_empty")]
-        project: String,
+        #[serde(default, skip_serializing_if = "str::is_empty")]
+        #[cfg_attr(feature = "openapi", schema(value_type = String))]
+        project: ProjectName,
         /// Its name, or its id if its path has that. A rollout has the name of its application.
         name: String,
     },
@@ -90,8 +93,9 @@ pub enum Change {
         /// Its kind.
         kind: Kind,
         /// Its project, if it has one.
-        #[serde(default, skip_serializing_if = "String::is_empty")]
-        project: String,
+        #[serde(default, skip_serializing_if = "str::is_empty")]
+        #[cfg_attr(feature = "openapi", schema(value_type = String))]
+        project: ProjectName,
         /// Its name. A quota has none.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         name: String,
@@ -109,7 +113,8 @@ open_enum!(Change);
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ApplicationChange {
     /// The project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// Name of the application.
     pub name: String,
     /// See [`Revision::at_ms`](crate::application::Revision::at_ms).

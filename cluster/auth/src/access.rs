@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use blixard_api::{ProjectName, ProjectStr};
 use serde::{Deserialize, Serialize};
 
 use super::sha256_hex;
@@ -22,7 +23,7 @@ pub struct Basis {
     /// The digest of the token's secret. A user of a socket has none.
     pub token: Option<String>,
     /// The project of the request, or empty.
-    pub project: String,
+    pub project: ProjectName,
     /// The number of policies that applied in this project.
     pub policies: usize,
 }
@@ -36,7 +37,7 @@ impl Basis {
         }
         let policies = || policies_in(state.policies(), &self.project);
         let version =
-            |(scope, name): (&str, &str)| state.version(&Resource::Policy(scope.into(), name.into()));
+            |(scope, name): (&ProjectStr, &str)| state.version(&Resource::Policy(scope.into(), name.into()));
         policies().count() != self.policies || policies().map(version).any(|stored| stored > self.revision)
     }
 }
@@ -44,10 +45,10 @@ impl Basis {
 /// The policies that apply in a project: the project of each, which is empty for the cluster, and its name.
 pub fn policies_in<'a>(
     all: &'a AllPolicies,
-    project: &str,
-) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
+    project: &ProjectStr,
+) -> impl Iterator<Item = (&'a ProjectStr, &'a str)> + use<'a> {
     let scopes = [all.get(""), all.get(project).filter(|_| !project.is_empty())].into_iter().flatten();
-    scopes.flat_map(|scope| scope.policies.keys().map(move |name| (scope.project.as_str(), name.as_str())))
+    scopes.flat_map(|scope| scope.policies.keys().map(move |name| (scope.project.borrowed(), name.as_str())))
 }
 
 /// Returns the token with this secret, if it has not expired. The whole text of a token is accepted too.
@@ -122,7 +123,7 @@ mod tests {
             (put("", "first"), true),
             (delete, true),
         ] {
-            let policies = policies_in(cluster.state.policies(), "shop").count();
+            let policies = policies_in(cluster.state.policies(), "shop".into()).count();
             let basis =
                 Basis { revision: cluster.state.revision(), token: None, project: "shop".into(), policies };
             assert!(!basis.is_outdated(&cluster.state));

@@ -7,8 +7,8 @@ use std::fmt;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use blixard_api::check_name;
 use blixard_api::rights::{PROJECTS_MAX, Rights, Role};
+use blixard_api::{ProjectName, check_name};
 use blixard_ipc::peer::{self, Peer};
 use nix::unistd::{Group, User, getgrouplist};
 use serde::de::{Deserializer, Unexpected};
@@ -45,7 +45,7 @@ struct Fields {
     group: Option<Id>,
     role: Role,
     #[serde(default, deserialize_with = "projects")]
-    projects: Vec<String>,
+    projects: Vec<ProjectName>,
 }
 
 impl TryFrom<Fields> for Entry {
@@ -95,8 +95,8 @@ impl fmt::Display for Who {
     }
 }
 
-fn projects<'de, D: Deserializer<'de>>(value: D) -> Result<Vec<String>, D::Error> {
-    let projects = Vec::<String>::deserialize(value)?;
+fn projects<'de, D: Deserializer<'de>>(value: D) -> Result<Vec<ProjectName>, D::Error> {
+    let projects = Vec::<ProjectName>::deserialize(value)?;
     // Without projects a role applies to the whole cluster. An empty list looks like the opposite.
     if projects.is_empty() || projects.len() > PROJECTS_MAX {
         let possible = format!("1 to {PROJECTS_MAX} projects; without this field the role applies to all");

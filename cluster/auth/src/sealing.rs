@@ -4,12 +4,14 @@
 
 use std::path::Path;
 
+use blixard_api::ProjectStr;
+
 use super::AuthError;
 use super::secret_keys::SecretKey;
 use crate::state::{Authority, TrustRecord};
 
 /// Takes the place of a secret's project in the encryption. No project has this name.
-const NO_PROJECT: &str = "";
+const NO_PROJECT: &ProjectStr = ProjectStr::NONE;
 
 /// Encrypts the key of a new authority. Returns the sealing key, which the caller must store before it
 /// proposes the authority.

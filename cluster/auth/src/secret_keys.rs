@@ -11,6 +11,7 @@ use std::sync::Mutex;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use blixard_agent_api::MemoryKey;
+use blixard_api::ProjectStr;
 use blixard_util::locks::ignore_poison;
 use ring::hmac;
 
@@ -47,7 +48,7 @@ fn number(name: &str) -> Option<u32> {
 }
 
 /// Binds an encrypted value to its secret, so that it cannot be decrypted as that of another project.
-fn context(project: &str, name: &str) -> Vec<u8> {
+fn context(project: &ProjectStr, name: &str) -> Vec<u8> {
     format!("{project}/{name}").into_bytes()
 }
 
@@ -123,7 +124,7 @@ impl SecretKey {
     }
 
     /// The key that clients get for the digests of an application. It reveals nothing about this one.
-    pub fn for_application(&self, project: &str, name: &str) -> String {
+    pub fn for_application(&self, project: &ProjectStr, name: &str) -> String {
         format!("{}:{}", self.name, hex(self.derive("application", &context(project, name)).as_ref()))
     }
 
@@ -141,7 +142,7 @@ impl SecretKey {
     }
 
     /// Encrypts the value of a secret. `None` if the operating system returns no random numbers.
-    pub fn seal(&self, project: &str, name: &str, value: &[u8]) -> Option<Sealed> {
+    pub fn seal(&self, project: &ProjectStr, name: &str, value: &[u8]) -> Option<Sealed> {
         let data = self.cipher()?.seal(&context(project, name), value.to_vec()).ok()?;
         Some(Sealed { key: self.name.clone(), data: BASE64.encode(data) })
     }
@@ -152,7 +153,7 @@ impl SecretKey {
     }
 
     /// Reverses [`Self::seal`].
-    pub fn unseal(&self, project: &str, name: &str, sealed: &Sealed) -> Option<Vec<u8>> {
+    pub fn unseal(&self, project: &ProjectStr, name: &str, sealed: &Sealed) -> Option<Vec<u8>> {
         self.cipher()?.open(&context(project, name), BASE64.decode(&sealed.data).ok()?)
     }
 
@@ -196,8 +197,8 @@ mod tests {
     #[test]
     fn a_value_can_be_decrypted_only_with_its_key_and_as_its_own_secret() {
         let key = SecretKey::after(None).unwrap();
-        let sealed = key.seal("shop", "db", b"value").unwrap();
-        assert_ne!(key.seal("shop", "db", b"value").unwrap(), sealed, "each has a nonce of its own");
+        let sealed = key.seal("shop".into(), "db", b"value").unwrap();
+        assert_ne!(key.seal("shop".into(), "db", b"value").unwrap(), sealed, "each has a nonce of its own");
         assert_eq!(key.open(&record("shop", sealed.clone())).unwrap(), b"value");
         assert_eq!(key.open(&record("other", sealed.clone())), None);
         assert_eq!(SecretKey::after(None).unwrap().open(&record("shop", sealed)), None);

@@ -10,7 +10,7 @@ use blixard_api::client::{now_ms, random};
 use blixard_api::expiry::{Expiry, ExpiryAction, RenewVm};
 use blixard_api::removal::AutoRemove;
 use blixard_api::vm::{CreateVm, Stdio, VmSpec, VmView};
-use blixard_api::{Client, VmId, endpoint};
+use blixard_api::{Client, ProjectName, ProjectStr, VmId, endpoint};
 use blixard_workflow::error::{Error, unless};
 use blixard_workflow::wait::{DONE_TIME, Observer, VmRef};
 
@@ -101,7 +101,7 @@ impl Settings {
 #[derive(Debug, Clone)]
 pub struct Builder {
     client: Client,
-    project: String,
+    project: ProjectName,
     id: String,
     has_cache: bool,
 }
@@ -114,7 +114,7 @@ impl Builder {
     /// The node refuses the VM.
     pub async fn create(
         client: &Client,
-        project: &str,
+        project: &ProjectStr,
         spec: &VmSpec,
         isolated: bool,
     ) -> Result<(Self, VmView), Error> {
@@ -180,7 +180,7 @@ impl Builder {
                 tokio::time::sleep(RENEWAL_PAUSE).await;
                 // The work itself reports a lost node or VM.
                 self.client
-                    .call(endpoint::RenewVm.at([&self.project, &self.id]).json(&RenewVm::default()))
+                    .call(endpoint::RenewVm.at((&self.project, &self.id)).json(&RenewVm::default()))
                     .await
                     .ok();
             }
@@ -206,7 +206,7 @@ impl Builder {
     pub async fn remove(&self) -> Result<(), Error> {
         unless(
             404,
-            self.client.call(endpoint::DeleteVm.at([&self.project, &self.id]).flag("force", true)).await,
+            self.client.call(endpoint::DeleteVm.at((&self.project, &self.id)).flag("force", true)).await,
         )?;
         self.vm().wait_gone(DONE_TIME).await
     }

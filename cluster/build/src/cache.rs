@@ -3,7 +3,7 @@
 
 use blixard_api::client::{now_ms, random};
 use blixard_api::volume::{CreateVolume, NamedVolume};
-use blixard_api::{Client, VolumeId, endpoint};
+use blixard_api::{Client, ProjectStr, VolumeId, endpoint};
 use blixard_workflow::error::{Error, unless};
 
 /// Marks a volume as a cache. A volume without it is never used or deleted, whatever its name is.
@@ -13,9 +13,13 @@ pub(crate) const COUNT: u32 = 4;
 
 /// Returns the name of the cache with this number, which is created if necessary. `None` if another volume
 /// has its name, or if there is no room for it.
-pub(crate) async fn provide(client: &Client, project: &str, number: u32) -> Result<Option<String>, Error> {
+pub(crate) async fn provide(
+    client: &Client,
+    project: &ProjectStr,
+    number: u32,
+) -> Result<Option<String>, Error> {
     let name = format!("build-cache-{number}");
-    let mut found = unless(404, client.call(endpoint::GetVolume.at([project, &name])).await)?;
+    let mut found = unless(404, client.call(endpoint::GetVolume.at((project, &name))).await)?;
     if found.is_none() {
         let id = VolumeId::from_parts(now_ms(), random()?);
         let labels = [(LABEL.0.to_owned(), LABEL.1.to_owned())].into();
@@ -34,7 +38,7 @@ pub(crate) async fn provide(client: &Client, project: &str, number: u32) -> Resu
 ///
 /// # Errors
 /// The node refuses the request.
-pub async fn list(client: &Client, project: &str) -> Result<Vec<NamedVolume>, Error> {
+pub async fn list(client: &Client, project: &ProjectStr) -> Result<Vec<NamedVolume>, Error> {
     let mut all = client
         .call(endpoint::ListVolumes.at([project]).labelled(&[format!("{}={}", LABEL.0, LABEL.1)]))
         .await?

@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use blixard_api::ProjectName;
 use blixard_api::event::{Event, Subject};
 use blixard_util::locks::ignore_poison;
 
@@ -122,7 +123,7 @@ fn gap(revision: u64, now_ms: u64) -> Event {
         subject: Subject::History,
         action: "gap".into(),
         name: "events".into(),
-        project: String::new(),
+        project: ProjectName::default(),
         id: None,
         node: String::new(),
         image: String::new(),

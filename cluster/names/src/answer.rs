@@ -300,7 +300,7 @@ mod tests {
         let vm = |number: u8| {
             let (aliases, addresses) = (vec!["all".into()], vec![[10, 0, 0, number].into()]);
             let nic = blixard_api::nic::NicView { aliases, addresses, ..Default::default() };
-            Vm::new(blixard_api::VmId::from_u128(number.into()), "shop", &format!("vm{number}"), nic)
+            Vm::new(blixard_api::VmId::from_u128(number.into()), "shop".into(), &format!("vm{number}"), nic)
         };
         (1..=200).map(vm).collect()
     }

@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::network::{NetworkView, split_name};
+use blixard_api::{ProjectName, ProjectStr};
 use serde::{Deserialize, Serialize};
 
 /// The project and the name of a network.
-pub type Network<'a> = (&'a str, &'a str);
+pub type Network<'a> = (&'a ProjectStr, &'a str);
 
 /// The permissions between networks: by project and name of a network, the others that may reach it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reach(BTreeMap<String, BTreeMap<String, BTreeSet<(String, String)>>>);
+pub struct Reach(BTreeMap<ProjectName, BTreeMap<String, BTreeSet<(ProjectName, String)>>>);
 
 impl Reach {
     /// Notes who may reach a network, at all ports or at some. Returns whether this changed anything.
@@ -42,12 +43,12 @@ impl Reach {
     }
 
     /// Whether they may connect to some network of a project.
-    pub fn allows_some(&self, from: Network<'_>, project: &str) -> bool {
+    pub fn allows_some(&self, from: Network<'_>, project: &ProjectStr) -> bool {
         let mut networks = self.0.get(project).into_iter().flat_map(BTreeMap::values);
         from.0 == project || networks.any(|callers| includes(callers, from))
     }
 }
 
-fn includes(callers: &BTreeSet<(String, String)>, (project, name): Network<'_>) -> bool {
+fn includes(callers: &BTreeSet<(ProjectName, String)>, (project, name): Network<'_>) -> bool {
     callers.contains(&(project.to_owned(), name.to_owned()))
 }

@@ -8,7 +8,7 @@ use blixard_api::nic::{DEFAULT_NETWORK, NicView};
 use blixard_api::outbound::Outbound;
 use blixard_api::service::ServiceView;
 use blixard_api::vm::{Desired, Phase, VmView};
-use blixard_api::{NAMES_ADDRESS, NAMES_DOMAIN, VmId, docker_names};
+use blixard_api::{NAMES_ADDRESS, NAMES_DOMAIN, ProjectName, ProjectStr, VmId, docker_names};
 use serde::{Deserialize, Serialize};
 
 use crate::reach::{Network, Reach};
@@ -19,7 +19,7 @@ pub struct Vm {
     /// Identity.
     pub id: VmId,
     /// Its project.
-    pub project: String,
+    pub project: ProjectName,
     /// Its name.
     pub name: String,
     /// Its first nic.
@@ -103,7 +103,7 @@ impl From<&ServiceView> for Vm {
 
 impl Vm {
     /// A VM that serves, with one nic.
-    pub fn new(id: VmId, project: &str, name: &str, nic: NicView) -> Self {
+    pub fn new(id: VmId, project: &ProjectStr, name: &str, nic: NicView) -> Self {
         Self {
             id,
             project: project.to_owned(),
@@ -180,7 +180,7 @@ pub enum Meaning<'a> {
 pub struct Table {
     vms: HashMap<VmId, Vm>,
     /// Project, then name or alias.
-    names: HashMap<String, HashMap<String, BTreeSet<VmId>>>,
+    names: HashMap<ProjectName, HashMap<String, BTreeSet<VmId>>>,
     addresses: HashMap<IpAddr, VmId>,
     /// A guest learns only of the networks that it may reach.
     pub reach: Reach,
@@ -243,7 +243,7 @@ impl Table {
     }
 
     /// Removes a service. Returns whether it was there.
-    pub fn remove_service(&mut self, project: &str, name: &str) -> bool {
+    pub fn remove_service(&mut self, project: &ProjectStr, name: &str) -> bool {
         let ids = self.names.get(project).and_then(|names| names.get(&name.to_ascii_lowercase()));
         let is_it = |id: &VmId| self.vms.get(id).is_some_and(|it| it.is_service && it.name == name);
         let id = ids.into_iter().flatten().copied().find(is_it);
@@ -266,14 +266,14 @@ impl Table {
     }
 
     /// Whether there are VMs in a project, as far as `asker` may know.
-    fn shows_project(&self, asker: &Vm, project: &str) -> bool {
+    fn shows_project(&self, asker: &Vm, project: &ProjectStr) -> bool {
         let is_open = || asker.origins().any(|from| self.reach.allows_some(from, project));
         self.names.contains_key(project) && (project == asker.project || is_open())
     }
 
     /// What a name means when `asker` asks for it. `labels` are its parts in lower case, without the root.
     pub fn meaning(&self, asker: &Vm, labels: &[&str]) -> Meaning<'_> {
-        let own = asker.project.as_str();
+        let own = asker.project.borrowed();
         // An alias may have several parts.
         if labels.len() > 1
             && let Some(found) = self.find(asker, own, &labels.join("."))
@@ -283,8 +283,13 @@ impl Table {
         let (name, project, only_ours) = match *labels {
             [name] => (name, own, false),
             [name, NAMES_DOMAIN] => (name, own, false),
-            [name, project, NAMES_DOMAIN] => (name, project, self.shows_project(asker, project)),
-            [name, project] if self.shows_project(asker, project) => (name, project, false),
+            [name, project, NAMES_DOMAIN] => {
+                let project = ProjectStr::new(project);
+                (name, project, self.shows_project(asker, project))
+            }
+            [name, project] if self.shows_project(asker, ProjectStr::new(project)) => {
+                (name, ProjectStr::new(project), false)
+            }
             _ => return Meaning::Other,
         };
         match self.find(asker, project, name) {
@@ -293,14 +298,15 @@ impl Table {
             None if only_ours => Meaning::Unknown,
             None => {
                 let is_project = labels.len() == 1 || labels.get(1) == Some(&NAMES_DOMAIN);
-                let has_names_below = name == NAMES_DOMAIN || (is_project && self.shows_project(asker, name));
+                let has_names_below =
+                    name == NAMES_DOMAIN || (is_project && self.shows_project(asker, ProjectStr::new(name)));
                 Meaning::Free { has_names_below }
             }
         }
     }
 
     /// The VMs of a project that `asker` means by a name. Prefers services, and then VMs that serve.
-    fn find(&self, asker: &Vm, project: &str, name: &str) -> Option<Vec<Found<'_>>> {
+    fn find(&self, asker: &Vm, project: &ProjectStr, name: &str) -> Option<Vec<Found<'_>>> {
         let name = asker.links.get(name).filter(|_| project == asker.project).map_or(name, String::as_str);
         let names = self.names.get(project)?;
         let (name, ids) =
@@ -368,7 +374,7 @@ mod tests {
             aliases: aliases.iter().map(|alias| (*alias).to_owned()).collect(),
             ..NicView::default()
         };
-        Vm::new(VmId::from_u128(id), project, name, nic)
+        Vm::new(VmId::from_u128(id), project.into(), name, nic)
     }
 
     fn found(table: &Table, asker: u128, name: &str) -> Vec<u128> {

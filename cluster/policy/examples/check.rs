@@ -51,7 +51,7 @@ fn measure() -> Result<(), TextError> {
             let rights = vec![Rights { role: Role::Operator, projects: vec!["shop".into()] }];
             let address = Some([192, 0, 2, 7].into());
             let principal = Principal { is_token: true, name: "ci".into(), rights, address };
-            let mut web = Resource::of(Action::VmExec, "shop", "web");
+            let mut web = Resource::of(Action::VmExec, "shop".into(), "web");
             web.labels.extend([("env".into(), "prod".into()), ("app".into(), "web".into())]);
             let decision = decide(&policies, None, black_box(&principal), Action::VmExec, &web);
             times.push(start.elapsed());

@@ -2,6 +2,7 @@
 
 use std::sync::OnceLock;
 
+use blixard_api::ProjectStr;
 use cedar_policy::{ActionConstraint, AuthorizationError, Authorizer, Effect, EntityUid, Policy, PolicySet};
 
 use crate::text::{ROLES, ROLES_NAME, parse};
@@ -51,7 +52,10 @@ impl Policies {
     }
 
     /// The policies of a project.
-    pub fn of_project<'a>(project: &str, policies: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+    pub fn of_project<'a>(
+        project: &ProjectStr,
+        policies: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Self {
         Self::new(&format!("{project}/"), policies.into_iter())
     }
 
@@ -116,7 +120,7 @@ pub fn decide(
     if let Some(wider) = action.of_cluster()
         && let Some(forbidding) = cluster.forbidding(wider)
     {
-        let decision = decide(forbidding, None, principal, wider, &Resource::of(wider, "", ""));
+        let decision = decide(forbidding, None, principal, wider, &Resource::of(wider, ProjectStr::NONE, ""));
         if decision != Decision::Unpermitted {
             return decision;
         }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::LazyLock;
 
 use blixard_api::rights::{Rights, Role};
+use blixard_api::{ProjectName, ProjectStr};
 use cedar_policy::{
     Context, Entities, Entity, EntityId, EntityTypeName, EntityUid, Request, RestrictedExpression,
 };
@@ -73,7 +74,7 @@ pub struct Resource {
     /// See [`Self::any`].
     pub(crate) is_any: bool,
     /// Its project. Empty for the cluster.
-    pub project: String,
+    pub project: ProjectName,
     /// Its name. Empty for the cluster.
     pub name: String,
     /// Its labels.
@@ -82,11 +83,11 @@ pub struct Resource {
 
 impl Resource {
     /// The resource of an action. `project` and `name` are ignored if its kind does not use them.
-    pub fn of(action: Action, project: &str, name: &str) -> Self {
+    pub fn of(action: Action, project: &ProjectStr, name: &str) -> Self {
         let (kind, project, name) = match action.kind() {
-            Kind::Cluster => (Kind::Cluster, "", ""),
-            Kind::Scope if project.is_empty() => (Kind::Cluster, "", ""),
-            Kind::Project | Kind::Scope => (Kind::Project, project, project),
+            Kind::Cluster => (Kind::Cluster, ProjectStr::NONE, ""),
+            Kind::Scope if project.is_empty() => (Kind::Cluster, ProjectStr::NONE, ""),
+            Kind::Project | Kind::Scope => (Kind::Project, project, project.as_str()),
             kind => (kind, project, name),
         };
         let (project, name) = (project.to_owned(), name.to_owned());
@@ -95,19 +96,19 @@ impl Resource {
 
     /// All objects that have these labels, now or later. An action is permitted only if no name and no
     /// further label can change that.
-    pub fn any(action: Action, project: &str, labels: &BTreeMap<String, String>) -> Self {
+    pub fn any(action: Action, project: &ProjectStr, labels: &BTreeMap<String, String>) -> Self {
         Self { is_any: true, labels: labels.clone(), ..Self::of(action, project, "*") }
     }
 
     /// Whether this is the entity of an object with the same kind and project.
     pub(crate) fn is_like(&self, kind: &str, id: &str) -> bool {
-        kind == self.kind.types() && id.split_once('/').is_some_and(|(project, _)| project == self.project)
+        kind == self.kind.types() && id.split_once('/').is_some_and(|(project, _)| self.project == project)
     }
 
     fn id(&self) -> String {
         match self.kind {
             Kind::Cluster => "cluster".to_owned(),
-            Kind::Project => self.project.clone(),
+            Kind::Project => self.project.to_string(),
             _ => format!("{}/{}", self.project, self.name),
         }
     }

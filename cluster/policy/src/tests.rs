@@ -6,7 +6,7 @@ use blixard_api::rights::{Rights, Role};
 use super::*;
 
 fn token(name: &str, role: Role, projects: &[&str]) -> Principal {
-    let rights = vec![Rights { role, projects: projects.iter().map(|name| (*name).to_owned()).collect() }];
+    let rights = vec![Rights { role, projects: projects.iter().map(|name| (*name).into()).collect() }];
     Principal { is_token: true, name: name.into(), rights, address: None }
 }
 
@@ -16,7 +16,7 @@ fn cluster(text: &str) -> Policies {
 }
 
 fn about_web(policies: &Policies, who: &Principal, action: Action) -> Decision {
-    decide(policies, None, who, action, &Resource::of(action, "shop", "web"))
+    decide(policies, None, who, action, &Resource::of(action, "shop".into(), "web"))
 }
 
 #[test]
@@ -38,7 +38,8 @@ fn a_forbid_by_label_wins_over_every_role_and_is_named() {
         r#"@id("shell") forbid (principal, action in [Action::"vm:exec", Action::"vm:console"], resource)
            when { resource.hasTag("env") && resource.getTag("env") == "prod" };"#,
     );
-    let (admin, mut web) = (token("root", Role::Admin, &[]), Resource::of(Action::VmExec, "shop", "web"));
+    let (admin, mut web) =
+        (token("root", Role::Admin, &[]), Resource::of(Action::VmExec, "shop".into(), "web"));
     let decision = |action, web: &Resource| decide(&policies, None, &admin, action, web);
     assert_eq!(decision(Action::VmExec, &web), Decision::Permitted("roles#admin".into()));
     web.labels.insert("env".into(), "prod".into());
@@ -70,8 +71,8 @@ fn a_permit_adds_to_a_role_and_can_depend_on_the_address() {
 fn a_project_can_neither_lock_out_admins_of_the_cluster_nor_give_their_rights_away() {
     let roles = Policies::of_cluster([]);
     let with = |text, who: &Principal, action| {
-        let project = Policies::of_project("shop", [("own", text)]);
-        decide(&roles, Some(&project), who, action, &Resource::of(action, "shop", "web"))
+        let project = Policies::of_project("shop".into(), [("own", text)]);
+        decide(&roles, Some(&project), who, action, &Resource::of(action, "shop".into(), "web"))
     };
     let (none, all) = ("forbid (principal, action, resource);", "permit (principal, action, resource);");
     assert!(with(none, &token("root", Role::Operator, &[]), Action::VmStop).permits());
@@ -178,7 +179,7 @@ fn a_right_holds_for_any_vm_with_some_labels_only_if_no_name_and_no_further_labe
         (r#"resource == Vm::"other/db")"#.into(), false, false),
         (r#"resource in Project::"shop")"#.into(), true, true),
     ] {
-        let any = Resource::any(Action::VmUpdate, "shop", &[("env".into(), "dev".into())].into());
+        let any = Resource::any(Action::VmUpdate, "shop".into(), &[("env".into(), "dev".into())].into());
         let decision = |effect: &str, role| {
             let policies =
                 cluster(&format!(r#"{effect} (principal, action == Action::"vm:update", {rest};"#));

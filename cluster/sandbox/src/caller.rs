@@ -3,9 +3,9 @@
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
-use blixard_api::Client;
 use blixard_api::rights::Rights;
 use blixard_api::token::ApiToken;
+use blixard_api::{Client, ProjectName, ProjectStr};
 
 use crate::error::Error;
 use crate::gateway::Shared;
@@ -19,7 +19,7 @@ const KEY_PREFIX: &str = "e2b_";
 pub struct Caller {
     /// A client with the caller's rights.
     pub client: Client,
-    pub project: String,
+    pub project: ProjectName,
     pub token: ApiToken,
     pub gateway: Shared,
 }
@@ -48,8 +48,9 @@ pub fn token_in(key: &str) -> Option<ApiToken> {
     str::from_utf8(base16ct::mixed::decode(digits, &mut text).ok()?).ok()?.parse().ok()
 }
 
-fn project_of(rights: &[Rights], default: &str) -> Result<String, Error> {
-    let named: Vec<&str> = rights.iter().flat_map(|rights| &rights.projects).map(String::as_str).collect();
+fn project_of(rights: &[Rights], default: &ProjectStr) -> Result<ProjectName, Error> {
+    let named: Vec<&ProjectStr> =
+        rights.iter().flat_map(|rights| &rights.projects).map(ProjectName::borrowed).collect();
     match named.as_slice() {
         [only] => Ok((*only).to_owned()),
         several if several.is_empty() || several.contains(&default) => Ok(default.to_owned()),
@@ -67,12 +68,12 @@ mod tests {
     #[test]
     fn the_project_is_the_only_one_of_the_token_or_the_default() {
         let project = |names: &[&str]| {
-            let projects = names.iter().map(ToString::to_string).collect();
-            project_of(&[Rights { projects, ..Rights::default() }], "usual").ok()
+            let projects = names.iter().map(|&name| name.into()).collect();
+            project_of(&[Rights { projects, ..Rights::default() }], "usual".into()).ok()
         };
-        assert_eq!(project(&["web"]).as_deref(), Some("web"));
-        assert_eq!(project(&[]).as_deref(), Some("usual"));
-        assert_eq!(project(&["web", "usual"]).as_deref(), Some("usual"));
+        assert_eq!(project(&["web"]), Some("web".into()));
+        assert_eq!(project(&[]), Some("usual".into()));
+        assert_eq!(project(&["web", "usual"]), Some("usual".into()));
         assert_eq!(project(&["web", "shop"]), None);
     }
 }

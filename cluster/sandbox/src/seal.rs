@@ -8,7 +8,7 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use blixard_api::VmId;
+use blixard_api::{ProjectName, VmId};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,7 @@ pub enum Scope {
 pub struct Grant {
     /// The caller's Blixard token.
     pub token: String,
-    pub project: String,
+    pub project: ProjectName,
     /// Each request must read the sandbox's record, because it has variables or resumes by itself.
     pub has_options: bool,
 }

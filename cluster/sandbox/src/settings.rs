@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use blixard_api::ProjectName;
 use blixard_api::client::Host;
 
 /// Takes the lines of the log. They may contain text of users and guests, but no token.
@@ -23,7 +24,7 @@ pub struct Settings {
     /// Ports of sandboxes have the host name `PORT-ID.DOMAIN`. It may end with the gateway's port.
     pub domain: Option<String>,
     /// The project for tokens that are valid in several.
-    pub project: String,
+    pub project: ProjectName,
     /// What the SDKs' default template, `base`, stands for.
     pub template: Option<String>,
     /// The vCPUs of a new sandbox. Absent: the project's default.

@@ -244,7 +244,7 @@ impl Scene<'_> {
                 change: NodeChange::Drain { grace_ms: 300 },
             };
         }
-        let new = NewMove::new(MOVE, "default", Subject::Vm(VM), self.node(Role::Target));
+        let new = NewMove::new(MOVE, "default".into(), Subject::Vm(VM), self.node(Role::Target));
         MoveCommand::Begin(NewMove { force_restart: self.case.method == MoveMethod::Restart, ..new }).into()
     }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use blixard_agent_api::{BlobRef, Digest};
+use blixard_api::ProjectName;
 use blixard_api::image::ImageConfig;
 use blixard_netd_api::Subnet;
 use blixard_node::state::{
@@ -115,7 +116,7 @@ pub fn blob(number: u64) -> BlobRef {
 pub fn image(name: &str, number: u64) -> Command {
     Command::PutImage(Box::new(ImageRecord {
         name: name.into(),
-        project: String::new(),
+        project: ProjectName::default(),
         blob: blob(number),
         fs: "erofs".into(),
         created_at_ms: 1,

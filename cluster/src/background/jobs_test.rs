@@ -72,7 +72,7 @@ fn the_leader_records_the_end_of_a_run_if_the_node_of_the_vm_does_not() {
     let mut cluster = cluster(JobSettings::default(), None);
     let mut memory = Memory::default();
     work(&mut cluster, &mut memory, 0);
-    let vm = cluster.state.vm_named("default", "work-1").unwrap().clone();
+    let vm = cluster.state.vm_named("default".into(), "work-1").unwrap().clone();
     let observed = Box::new(Observed { phase: Phase::Failed, ..Observed::nothing(vm.start) });
     cluster.run(Command::RecordReport { id: vm.id, node: NodeId(1), epoch: vm.epoch, observed }).unwrap();
     assert!(work(&mut cluster, &mut memory, 10).is_empty());
@@ -84,7 +84,7 @@ fn a_run_that_ended_in_time_has_succeeded_even_if_that_is_recorded_after_its_dea
     let mut cluster = cluster(JobSettings { deadline_ms: Some(1000), ..JobSettings::default() }, None);
     let mut memory = Memory::default();
     work(&mut cluster, &mut memory, 0);
-    let vm = cluster.state.vm_named("default", "work-1").unwrap().clone();
+    let vm = cluster.state.vm_named("default".into(), "work-1").unwrap().clone();
     let exit = Some(blixard_vmm_api::ExitReason::PowerOff);
     let observed = Box::new(Observed { phase: Phase::Stopped, exit, ..Observed::nothing(vm.start) });
     cluster.run(Command::RecordReport { id: vm.id, node: NodeId(1), epoch: vm.epoch, observed }).unwrap();
@@ -99,7 +99,7 @@ fn a_run_without_free_capacity_gets_a_pending_vm() {
     let policy = crate::state::NodeChange::Drain { grace_ms: 0 };
     cluster.run(Command::Node { node: NodeId(1), change: policy }).unwrap();
     assert_eq!(work(&mut cluster, &mut Memory::default(), 0), ["begin_run"]);
-    let vm = cluster.state.vm_named("default", "work-1").unwrap();
+    let vm = cluster.state.vm_named("default".into(), "work-1").unwrap();
     assert!(cluster.state.may_be_placed(vm), "{vm:?}");
 }
 
@@ -166,5 +166,5 @@ fn an_attempt_on_a_lost_node_ends_and_leaves_its_quota_to_the_retry() {
     assert_eq!(work(&mut cluster, &mut memory, 0), ["end_run"]);
     assert_eq!(work(&mut cluster, &mut memory, 10_000), ["begin_run"]);
     assert_eq!(work(&mut cluster, &mut memory, 11_000), ["forget_vm", "begin_run"]);
-    assert!(cluster.state.vm_named("default", "work-1-2").is_some());
+    assert!(cluster.state.vm_named("default".into(), "work-1-2").is_some());
 }

@@ -118,7 +118,7 @@ async fn repair(api: Shared, clients: Clients, record: Arc<RolloutRecord>) {
     if message(&error) != message(&record.repair_error) {
         if let Some(reason) = message(&error) {
             tracing::warn!(
-                project = record.project,
+                project = record.project.as_str(),
                 application = record.name(),
                 reason,
                 "cannot replace a replica"

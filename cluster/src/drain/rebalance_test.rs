@@ -36,7 +36,7 @@ fn rebalance(cluster: &mut Cluster) -> usize {
     for (number, proposed) in (1_000_000..).zip(&moves) {
         let id = MoveId::from_untyped(id(number));
         cluster
-            .run(MoveCommand::Begin(NewMove::new(id, "default", proposed.subject, proposed.to)).into())
+            .run(MoveCommand::Begin(NewMove::new(id, "default".into(), proposed.subject, proposed.to)).into())
             .unwrap();
         for step in [MoveCommand::HandOver { id }, MoveCommand::Arrived { id }, MoveCommand::Cleaned { id }] {
             cluster.run(step.into()).unwrap();
@@ -140,7 +140,7 @@ fn moves_that_are_under_way_count_as_made_and_a_target_that_has_refused_is_left_
         .run(
             MoveCommand::Begin(NewMove::new(
                 MoveId::from_untyped(id(9)),
-                "default",
+                "default".into(),
                 first.subject,
                 NodeId(2),
             ))

@@ -16,6 +16,7 @@ pub mod settings;
 
 use std::time::{Duration, Instant};
 
+use blixard_api::ProjectStr;
 use tokio::sync::Semaphore;
 
 use self::http::Endpoint;
@@ -121,7 +122,7 @@ impl Hooks {
         Ok(Self { hooks, node: node.to_owned(), tuning, breakers, ..Self::default() })
     }
 
-    fn of<'a>(&'a self, event: Event, project: &'a str) -> impl Iterator<Item = &'a Hook> {
+    fn of<'a>(&'a self, event: Event, project: &'a ProjectStr) -> impl Iterator<Item = &'a Hook> {
         self.hooks.iter().filter(move |Hook { settings, .. }| {
             let is_for = settings.projects.is_empty() || settings.projects.iter().any(|own| own == project);
             is_for && settings.on.contains(&event)
@@ -129,7 +130,7 @@ impl Hooks {
     }
 
     /// Whether any hook runs for this event in this project.
-    pub fn any(&self, event: Event, project: &str) -> bool {
+    pub fn any(&self, event: Event, project: &ProjectStr) -> bool {
         self.of(event, project).next().is_some()
     }
 
@@ -141,7 +142,7 @@ impl Hooks {
         &self,
         event: Event,
         subject: impl FnOnce() -> Subject,
-        project: &str,
+        project: &ProjectStr,
     ) -> Result<(), Stopped> {
         if !self.any(event, project) {
             return Ok(());
@@ -167,7 +168,7 @@ impl Hooks {
     ///
     /// # Errors
     /// [`Stopped::Unchecked`].
-    pub fn permit_publishing(&self, project: &str) -> Result<(), Stopped> {
+    pub fn permit_publishing(&self, project: &ProjectStr) -> Result<(), Stopped> {
         let is_checked = self.any(Event::BeforePublish, project);
         let bypassed = self.of(Event::BeforeCreate, project).next().filter(|_| !is_checked);
         bypassed.map_or(Ok(()), |hook| Err(Stopped::Unchecked { hook: hook.settings.name.clone() }))
@@ -207,9 +208,12 @@ impl Hooks {
         let (name, begun) = (hook.settings.name.as_str(), Instant::now());
         let result = self.call(hook, notice).await;
         let (event, (project, vm)) = (notice.event, notice.topic.place());
+        let project = project.as_str();
         let ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         match &result {
-            Ok(()) => tracing::debug!(hook = name, %event, project, vm, ms, "a hook has run"),
+            Ok(()) => {
+                tracing::debug!(hook = name, %event, project, vm, ms, "a hook has run")
+            }
             Err(Unsuccessful::Refuses(text)) => {
                 tracing::warn!(hook = name, %event, project, vm, ms, text, "a hook reports a failure");
             }

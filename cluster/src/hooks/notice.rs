@@ -8,7 +8,7 @@ use blixard_api::attachments::{Attachments, Mount, Port};
 use blixard_api::service::ServiceConfig;
 use blixard_api::share::ShareMount;
 use blixard_api::vm::VmSpec;
-use blixard_api::{JobId, VmId};
+use blixard_api::{JobId, ProjectName, ProjectStr, VmId};
 use serde::Serialize;
 
 use super::settings::Event;
@@ -38,7 +38,7 @@ pub(super) enum Topic<'a> {
 
 impl<'a> Topic<'a> {
     /// Its project and its name.
-    pub fn place(self) -> (&'a str, &'a str) {
+    pub fn place(self) -> (&'a ProjectStr, &'a str) {
         match self {
             Self::Vm(Subject { project, name, .. })
             | Self::Publication(Publication { project, name, .. }) => (project, name),
@@ -50,7 +50,7 @@ impl<'a> Topic<'a> {
 #[derive(Debug, Clone, Serialize)]
 pub struct Publication {
     kind: &'static str,
-    project: String,
+    project: ProjectName,
     name: String,
     labels: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -68,7 +68,7 @@ pub struct Publication {
 
 impl Publication {
     /// A service with these settings.
-    pub fn service(project: &str, name: &str, spec: &ServiceConfig, has_address: bool) -> Self {
+    pub fn service(project: &ProjectStr, name: &str, spec: &ServiceConfig, has_address: bool) -> Self {
         Self {
             kind: "service",
             project: project.to_owned(),
@@ -110,7 +110,7 @@ impl Publication {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Subject {
     kind: &'static str,
-    pub(super) project: String,
+    pub(super) project: ProjectName,
     pub(super) name: String,
     /// Id of the VM or job.
     pub(super) vm_id: VmId,
@@ -141,7 +141,13 @@ pub struct Subject {
 
 impl Subject {
     /// A VM that a user asks for.
-    pub fn new_vm(project: &str, name: &str, id: VmId, spec: &VmSpec, attachments: &Attachments) -> Self {
+    pub fn new_vm(
+        project: &ProjectStr,
+        name: &str,
+        id: VmId,
+        spec: &VmSpec,
+        attachments: &Attachments,
+    ) -> Self {
         Self {
             kind: "vm",
             project: project.to_owned(),
@@ -167,7 +173,13 @@ impl Subject {
     }
 
     /// A job.
-    pub fn job(project: &str, name: &str, id: JobId, spec: &VmSpec, attachments: &Attachments) -> Self {
+    pub fn job(
+        project: &ProjectStr,
+        name: &str,
+        id: JobId,
+        spec: &VmSpec,
+        attachments: &Attachments,
+    ) -> Self {
         Self { kind: "job", ..Self::new_vm(project, name, id.untyped(), spec, attachments) }
     }
 
@@ -208,7 +220,8 @@ mod tests {
     fn a_hook_sees_the_folders_of_the_host_that_a_vm_mounts() {
         let share = json!({"share": "site", "subpath": "pages", "path": "/site", "read_only": true});
         let attachments = serde_json::from_value(json!({"shares": [share]})).unwrap();
-        let subject = Subject::new_vm("p", "web", VmId::from_u128(1), &VmSpec::of_image("i"), &attachments);
+        let subject =
+            Subject::new_vm("p".into(), "web", VmId::from_u128(1), &VmSpec::of_image("i"), &attachments);
         assert_eq!(json!(subject)["shares"][0]["subpath"], "pages");
     }
 }

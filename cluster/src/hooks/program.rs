@@ -54,7 +54,7 @@ async fn run_to_end(
         .env_clear()
         .env("PATH", PATH)
         .env("HOOK_EVENT", notice.event.to_string())
-        .env("HOOK_PROJECT", notice.topic.place().0)
+        .env("HOOK_PROJECT", notice.topic.place().0.as_str())
         .env("HOOK_NAME", notice.topic.place().1)
         .current_dir("/")
         .stdin(Stdio::piped())

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::ptr;
 
+use blixard_api::ProjectName;
 use garde::Validate;
 use serde::{Deserialize, Serialize};
 
@@ -88,7 +89,7 @@ pub struct HookSettings {
     pub ca_file: Option<PathBuf>,
     /// It runs only for these projects. Empty: for all.
     #[garde(inner(custom(is_name)))]
-    pub projects: Vec<String>,
+    pub projects: Vec<ProjectName>,
     /// Hooks with lower numbers run first.
     pub order: i32,
     /// Longest time of one run, with all tries.

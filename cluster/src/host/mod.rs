@@ -46,7 +46,7 @@ use blixard_agent_api::{
     PlanChange, ReportChange, ReportVersion, WantedDisk,
 };
 use blixard_api::outbound::Admission;
-use blixard_api::{MoveId, VmId, VolumeId};
+use blixard_api::{MoveId, ProjectName, VmId, VolumeId};
 use blixard_netd_api::routing::{RoutingStatus, RoutingUpdate};
 use blixard_vmm_api::stats::Sample;
 use futures::FutureExt;
@@ -145,7 +145,7 @@ pub trait Agent: Send + Sync + 'static {
     ///
     /// # Errors
     /// See [`AgentError`].
-    fn assign_volume(&self, _id: VmId, _project: String) -> Result<(), AgentError> {
+    fn assign_volume(&self, _id: VmId, _project: ProjectName) -> Result<(), AgentError> {
         Err(AgentError::Confused)
     }
     /// Let a VM reach the addresses of a name.
@@ -294,7 +294,7 @@ impl Agent for AgentClient {
         self.attach_volume(id, vm)
     }
 
-    fn assign_volume(&self, id: VmId, project: String) -> Result<(), AgentError> {
+    fn assign_volume(&self, id: VmId, project: ProjectName) -> Result<(), AgentError> {
         self.assign_volume(id, project)
     }
 

@@ -16,7 +16,7 @@ use blixard_agent_api::usage::Scope;
 use blixard_api::endpoint::body::Empty;
 use blixard_api::volume::DiskFormat;
 use blixard_api::volume::VolumeList;
-use blixard_api::{REVISION_HEADER, VmId};
+use blixard_api::{ProjectName, REVISION_HEADER, VmId};
 use tokio::sync::{Mutex, mpsc};
 
 use super::finish::finish;
@@ -130,7 +130,7 @@ fn not_forwarded(verb: &str) -> Failure {
 
 async fn vm(
     State(api): State<Shared>,
-    Path((project, name)): Path<(String, String)>,
+    Path((project, name)): Path<(ProjectName, String)>,
     Extension(caller): Extension<Grant>,
     head: Parts,
 ) -> Result<Response, Failure> {
@@ -158,7 +158,7 @@ async fn vm(
 
 async fn volume(
     State(api): State<Shared>,
-    Path((project, name)): Path<(String, String)>,
+    Path((project, name)): Path<(ProjectName, String)>,
     head: Parts,
     content: Body,
 ) -> Result<Response, Failure> {
@@ -200,7 +200,7 @@ async fn images(
             api.clear_layers().await;
             Ok(().into_response())
         }
-        "pull" => pull_image(State(api), caller, Path(String::new()), request).await,
+        "pull" => pull_image(State(api), caller, Path(ProjectName::default()), request).await,
         other => Err(not_forwarded(other)),
     }
 }
@@ -208,7 +208,7 @@ async fn images(
 async fn pull_image(
     State(api): State<Shared>,
     Extension(caller): Extension<Grant>,
-    Path(owner): Path<String>,
+    Path(owner): Path<ProjectName>,
     request: Request,
 ) -> Result<Response, Failure> {
     let conditions = adapter::conditions(&request);
@@ -220,7 +220,7 @@ async fn pull_image(
 
 async fn secrets_in_use(
     State(api): State<Shared>,
-    Path(project): Path<String>,
+    Path(project): Path<ProjectName>,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     know(&api, &headers).await?;
@@ -255,7 +255,7 @@ async fn move_kept_disk(
 ) -> Result<Response, Failure> {
     let parameters = Parameters::of(&uri, &["vm", "project"])?;
     let vm: Option<VmId> = parameters.value("vm", "the id of a VM")?;
-    let project = parameters.text("project")?.map(str::to_owned);
+    let project = parameters.text("project")?.map(ProjectName::from);
     let action = word.split_once(':').and_then(|(id, verb)| Some((id.parse::<VmId>().ok()?, verb)));
     match (action, vm, project) {
         (Some((id, "attach")), Some(vm), None) => api.attach_here(id, vm).await.map(respond::value),

@@ -10,6 +10,7 @@ use axum::middleware::from_fn_with_state;
 use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
+use blixard_api::ProjectName;
 use blixard_api::endpoint::{self, Endpoint};
 use blixard_api::outbound::{ADMIT_PATH, Admission};
 
@@ -57,7 +58,11 @@ async fn projects(State(api): State<Shared>, head: Parts) -> Result<Response, Fa
     names::projects(&api, Freshness::read(&head)?).await.map(respond::value)
 }
 
-async fn list(State(api): State<Shared>, Path(project): Path<String>, uri: Uri) -> Result<Response, Failure> {
+async fn list(
+    State(api): State<Shared>,
+    Path(project): Path<ProjectName>,
+    uri: Uri,
+) -> Result<Response, Failure> {
     let parameters = Parameters::of(&uri, &["limit", "cursor"])?;
     let (limit, after) = (options::limit(&parameters)?, options::cursor(&parameters)?);
     Ok(respond::value(names::vms(&api, &project, limit, after)))
@@ -65,7 +70,7 @@ async fn list(State(api): State<Shared>, Path(project): Path<String>, uri: Uri) 
 
 async fn networks(
     State(api): State<Shared>,
-    Path(project): Path<String>,
+    Path(project): Path<ProjectName>,
     uri: Uri,
 ) -> Result<Response, Failure> {
     let parameters = Parameters::of(&uri, &["limit", "cursor"])?;
@@ -75,7 +80,7 @@ async fn networks(
 
 async fn services(
     State(api): State<Shared>,
-    Path(project): Path<String>,
+    Path(project): Path<ProjectName>,
     uri: Uri,
 ) -> Result<Response, Failure> {
     let parameters = Parameters::of(&uri, &["limit", "cursor"])?;

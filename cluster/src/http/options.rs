@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use blixard_api::vm::StopVm;
 use blixard_api::volume::DiskFormat;
 use blixard_api::watch::Kind;
-use blixard_api::{PAGE_ITEMS_MAX, WAIT_MS_MAX};
+use blixard_api::{PAGE_ITEMS_MAX, ProjectName, WAIT_MS_MAX};
 use blixard_vmm_api::guest::Command;
 use blixard_vmm_api::guest::frame::ExecRequest;
 
@@ -255,7 +255,7 @@ impl FromHead for ReadEvents {
             after: parameters.unsigned("after")?.unwrap_or(0),
             since_ms: parameters.unsigned("since_ms")?,
             until_ms: parameters.unsigned("until_ms")?,
-            project: parameters.string("project")?,
+            project: parameters.string("project")?.map(ProjectName::from),
         })
     }
 }
@@ -265,7 +265,7 @@ impl FromHead for ReadStats {
         let parameters = Parameters::of(&head.uri, &["project", "node", "cpu_only"])?;
         Ok(Self {
             cpu_only: parameters.flag("cpu_only")?,
-            project: parameters.string("project")?,
+            project: parameters.string("project")?.map(ProjectName::from),
             node: parameters.string("node")?,
         })
     }
@@ -275,7 +275,7 @@ impl FromHead for ReadUsage {
     fn read(head: &Parts) -> Result<Self, Failure> {
         let parameters = Parameters::of(&head.uri, &["project", "vm", "node"])?;
         Ok(Self {
-            project: parameters.string("project")?,
+            project: parameters.string("project")?.map(ProjectName::from),
             vm: parameters.string("vm")?,
             node: parameters.string("node")?,
         })
@@ -285,7 +285,10 @@ impl FromHead for ReadUsage {
 impl FromHead for ReadCaller {
     fn read(head: &Parts) -> Result<Self, Failure> {
         let parameters = Parameters::of(&head.uri, &["project", "vm"])?;
-        Ok(Self { project: parameters.string("project")?, vm: parameters.string("vm")? })
+        Ok(Self {
+            project: parameters.string("project")?.map(ProjectName::from),
+            vm: parameters.string("vm")?,
+        })
     }
 }
 

@@ -8,6 +8,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter};
 use axum::{RequestExt, Router};
+use blixard_api::ProjectStr;
 
 use super::finish::{RequestId, finish};
 use super::routes::{self, Found, Route};
@@ -62,7 +63,7 @@ fn mount(router: Router<Shared>, route: Route) -> Router<Shared> {
 }
 
 async fn wrong_path(State(api): State<Shared>, request: Request) -> Failure {
-    rates::limit(&api, &sender(&request), "", blixard_api::action::Action::Other)
+    rates::limit(&api, &sender(&request), ProjectStr::NONE, blixard_api::action::Action::Other)
         .err()
         .unwrap_or_else(|| undeclared::path(&request))
 }

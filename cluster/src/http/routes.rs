@@ -8,6 +8,7 @@ mod verbs;
 use std::collections::BTreeMap;
 
 use axum::http::Method;
+use blixard_api::ProjectStr;
 use blixard_api::endpoint::{self, Declaration, One};
 
 use super::adapter::{self, FromBody, Handler};
@@ -99,7 +100,7 @@ impl Route {
     /// What a request asks for, and what serves it. `parameter` returns the decoded parameters of the path.
     pub fn find<'a>(&self, method: &Method, parameter: impl Fn(&str) -> Option<&'a str>) -> (Asked, Found) {
         let method = if method == Method::HEAD { &Method::GET } else { method };
-        let project = parameter("project").unwrap_or_default();
+        let project = ProjectStr::new(parameter("project").unwrap_or_default());
         let word = parameter("name").or_else(|| parameter("id")).unwrap_or_default();
         let parts = match (matches!(self.pattern.as_str(), IMAGE | PROJECT_IMAGE), method) {
             (true, &Method::POST) => word.rsplit_once(':'),

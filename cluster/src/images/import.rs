@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use blixard_agent_api::{BlobRef, Digest};
-use blixard_api::UPLOAD_BYTES_MAX;
 use blixard_api::health::HealthSpec;
 use blixard_api::image::ImageConfig;
+use blixard_api::{ProjectName, UPLOAD_BYTES_MAX};
 use blixard_images::{ImageSource, ImportError, ImportedImage, Limits};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::health::{TIME_MS_MAX, TIME_MS_MIN};
@@ -425,7 +425,7 @@ impl Import {
         let blob = self.keep(digest, temporary)?;
         Ok(ImageRecord {
             name: String::new(),
-            project: String::new(),
+            project: ProjectName::default(),
             blob,
             fs: "erofs".into(),
             created_at_ms: clock::now_ms(),

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use blixard_api::image::{Credentials, PullProgress};
 use blixard_api::reference::Reference;
 use blixard_api::retry::Policy;
+use blixard_api::{ProjectName, ProjectStr};
 use blixard_registry::{Progress, RegistryError, Report, Resolved, Rules, Wanted};
 use blixard_util::locks::ignore_poison;
 use sha2::{Digest as _, Sha256};
@@ -66,7 +67,7 @@ pub struct Pulls {
     resolved: Shared<Question, Resolved>,
     /// By owner and digest of the manifest. Owners share no download, because any registry can send a
     /// manifest whose layers only another one has.
-    contents: Shared<(String, String), Pulled>,
+    contents: Shared<(ProjectName, String), Pulled>,
     /// Held while a pulled image is recorded, so that only one of several requests does it.
     pub recording: tokio::sync::Mutex<()>,
 }
@@ -150,7 +151,7 @@ impl Pulls {
         importer: &Importer,
         wanted: Wanted,
         image: Arc<Resolved>,
-        owner: &str,
+        owner: &ProjectStr,
         room: Room,
     ) -> Step<Pulled> {
         let (pulls, importer) = (Arc::clone(self), importer.clone());

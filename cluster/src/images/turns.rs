@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use blixard_api::image::COMMON;
+use blixard_api::{ProjectName, ProjectStr};
 use blixard_util::locks::ignore_poison;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -14,11 +15,11 @@ const TURNS_MAX: usize = UPLOADS_MAX - 1;
 
 /// The projects that transfer images now. Clones share them.
 #[derive(Clone, Default)]
-pub struct Turns(Arc<Mutex<BTreeMap<String, Arc<Semaphore>>>>);
+pub struct Turns(Arc<Mutex<BTreeMap<ProjectName, Arc<Semaphore>>>>);
 
 impl Turns {
     /// Waits until an owner may transfer another image. Common images need no turn.
-    pub async fn take(&self, owner: &str) -> Option<OwnedSemaphorePermit> {
+    pub async fn take(&self, owner: &ProjectStr) -> Option<OwnedSemaphorePermit> {
         if owner == COMMON {
             return None;
         }
@@ -40,10 +41,10 @@ mod tests {
     #[tokio::test]
     async fn a_project_waits_only_for_its_own_transfers() {
         let turns = Turns::default();
-        let held = [turns.take("a").await, turns.take("a").await];
-        assert!(turns.take("a").now_or_never().is_none());
-        assert!(turns.take("b").now_or_never().is_some());
+        let held = [turns.take("a".into()).await, turns.take("a".into()).await];
+        assert!(turns.take("a".into()).now_or_never().is_none());
+        assert!(turns.take("b".into()).now_or_never().is_some());
         drop(held);
-        assert!(turns.take("a").now_or_never().is_some());
+        assert!(turns.take("a".into()).now_or_never().is_some());
     }
 }

@@ -15,7 +15,7 @@ pub fn copying() -> (Cluster, MoveId) {
     let report = Command::RecordReport { id: id(1), node: NodeId(1), epoch: 1, observed: Box::new(running) };
     let begin = MoveCommand::Begin(NewMove::new(
         MoveId::from_untyped(id(900)),
-        "default",
+        "default".into(),
         Subject::Vm(id(1)),
         NodeId(2),
     ));

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use blixard_api::address::{AddressPoolSpec, AddressPoolView};
-use blixard_api::{Page, check_name, endpoint};
+use blixard_api::{Page, ProjectStr, check_name, endpoint};
 use blixard_netd_api::Subnet;
 use http::StatusCode;
 
@@ -45,7 +45,7 @@ impl Operation for endpoint::GetAddressPool {
     }
 }
 
-fn find(state: &State, _: &str, name: &str) -> items::Found<AddressPoolView> {
+fn find(state: &State, _: &ProjectStr, name: &str) -> items::Found<AddressPoolView> {
     let pool = state.address_pools().find(|pool| pool.name == name);
     let pool = pool.ok_or_else(|| AddressRefusal::NoPool(name.to_owned()))?;
     Ok((state.address_pool_view(pool), Some(state.version(&Resource::AddressPool(name.to_owned())))))

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use blixard_api::address::{AddressView, NewAddress};
-use blixard_api::{Page, endpoint};
+use blixard_api::{Page, ProjectStr, endpoint};
 use blixard_policy::Action;
 
 use super::authz::Grant;
@@ -39,7 +39,7 @@ impl Operation for endpoint::ListAddresses {
     }
 }
 
-fn page(state: &State, project: &str, listing: &Listing) -> Page<AddressView> {
+fn page(state: &State, project: &ProjectStr, listing: &Listing) -> Page<AddressView> {
     let after = listing.after.as_deref().and_then(|after| after.parse::<IpAddr>().ok());
     let later = state.addresses_in(project).filter(|record| Some(record.address) > after);
     items::page(later.map(|it| state.address_view(it)), listing.limit, state.revision(), |view| &view.address)
@@ -79,7 +79,7 @@ async fn addition(cx: &Context, new: NewAddress) -> Result<Command, Failure> {
     guarded(cx, AddressCommand::Add(claim))
 }
 
-fn claim(state: &State, project: &str, new: NewAddress) -> Result<Claim, Failure> {
+fn claim(state: &State, project: &ProjectStr, new: NewAddress) -> Result<Claim, Failure> {
     let NewAddress { vm, service, address, pool, ipv6, reassign } = new;
     let target = match (vm, service) {
         (Some(vm), None) => Target::Vm(lookup::vm(state, project, &vm)?.name.clone()),

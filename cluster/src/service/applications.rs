@@ -3,7 +3,7 @@
 use blixard_api::application::{Application, CONTENT_BYTES_MAX, KeepRevision};
 use blixard_api::endpoint::body::Empty;
 use blixard_api::watch::ApplicationChange;
-use blixard_api::{Page, check_name, endpoint};
+use blixard_api::{Page, ProjectStr, check_name, endpoint};
 use blixard_policy::Action;
 use http::StatusCode;
 
@@ -102,8 +102,8 @@ async fn change(cx: &Context, key: Option<Key>, revision: Option<KeepRevision>) 
     Ok(conditions::change_answer(&state, &resource, StatusCode::OK, revision, Empty {}))
 }
 
-pub(super) fn check(project: &str, application: &str) -> Result<(), Failure> {
-    for (field, name) in [("project", project), ("name", application)] {
+pub(super) fn check(project: &ProjectStr, application: &str) -> Result<(), Failure> {
+    for (field, name) in [("project", project.as_str()), ("name", application)] {
         check_name(name, false).map_err(|form| Failure::field(field, "bad_format", form))?;
     }
     Ok(())

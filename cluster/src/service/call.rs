@@ -6,7 +6,8 @@ use std::marker::PhantomData;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use blixard_api::endpoint::{Declaration, Endpoint};
+use blixard_api::ProjectName;
+use blixard_api::endpoint::{Declaration, Endpoint, PathValues};
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
@@ -58,7 +59,7 @@ pub struct Context {
     /// With it an operation filters its reply, and checks the actions that only the body shows.
     pub(super) caller: Grant,
     /// The project for which the call is permitted, or empty.
-    pub(super) project: String,
+    pub(super) project: ProjectName,
     /// The name or id of the object for which it is permitted, or empty.
     pub(super) name: String,
     pub(super) conditions: Conditions,
@@ -156,11 +157,11 @@ impl Api {
     ///
     /// # Errors
     /// Those of the endpoint.
-    pub async fn call<E: Operation, const N: usize>(
+    pub async fn call<E: Operation>(
         self: &Arc<Self>,
         sender: Sender,
-        endpoint: E,
-        path: [&str; N],
+        _endpoint: E,
+        path: E::Values<'_>,
         options: E::Options,
         body: ArgumentOf<E>,
         mut conditions: Conditions,
@@ -168,12 +169,11 @@ impl Api {
         if let Some(key) = &mut conditions.key {
             // Without options the key is that of the same request over REST. Members rely on that for pulls.
             let query = if size_of::<E::Options>() == 0 { String::new() } else { format!("{options:?}") };
-            key.apply_to([E::DECLARATION.method.as_str(), &endpoint.path(path), &query]);
+            key.apply_to([E::DECLARATION.method.as_str(), &E::DECLARATION.path_with(&path.texts()), &query]);
         }
-        let mut values = path.into_iter();
-        let project = if E::DECLARATION.path.contains("{project}") { values.next() } else { None };
-        let asked =
-            Asked::new(E::DECLARATION, project.unwrap_or_default(), values.next().unwrap_or_default());
+        let (project, names) = path.split();
+        let name = names.first().copied().unwrap_or_default();
+        let asked = Asked::new(E::DECLARATION, project.unwrap_or_default(), name);
         // Without the box, the nested futures exceed the compiler's limit on the depth of types.
         let work = |context| -> BoxFuture<'static, Replied<ProductOf<E>>> {
             Box::pin(async move { Call::<E>::begin(context).await?.perform(options, body).await })

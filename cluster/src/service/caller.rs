@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use blixard_api::project::ProjectView;
 use blixard_api::rights::CallerView;
-use blixard_api::{DEFAULT_PROJECT, Page, endpoint};
+use blixard_api::{DEFAULT_PROJECT, Page, ProjectName, ProjectStr, endpoint};
 use blixard_policy::Action;
 
 use super::authz::Target;
@@ -46,10 +46,12 @@ impl Operation for endpoint::ListProjects {
     async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<Page<ProjectView>> {
         cx.api.at_least(freshness).await?;
         let rights = cx.caller.principal().into_iter().flat_map(|principal| &principal.rights);
-        let mut names: BTreeSet<String> = rights.flat_map(|rights| rights.projects.clone()).collect();
+        let mut names: BTreeSet<ProjectName> = rights.flat_map(|rights| rights.projects.clone()).collect();
         let revision = {
             let state = cx.api.consensus.replica().state();
-            names.extend(state.projects_in_use().into_iter().chain([DEFAULT_PROJECT]).map(str::to_owned));
+            names.extend(
+                state.projects_in_use().into_iter().chain([DEFAULT_PROJECT]).map(ProjectStr::to_owned),
+            );
             state.revision()
         };
         let mut items = names.into_iter().map(|name| ProjectView { name }).collect();

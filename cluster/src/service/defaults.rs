@@ -1,7 +1,7 @@
 //! Reads and sets the default sizes of the cluster and of projects.
 
-use blixard_api::endpoint;
 use blixard_api::sizes::{Defaults, Sizes};
+use blixard_api::{ProjectStr, endpoint};
 use http::StatusCode;
 
 use super::error::detail;
@@ -44,24 +44,25 @@ impl Operation for endpoint::PutClusterDefaults {
 }
 
 /// The defaults of a project have the version of its quota.
-pub(super) fn resource(project: Option<&str>) -> Result<Resource, Failure> {
+pub(super) fn resource(project: Option<&ProjectStr>) -> Result<Resource, Failure> {
     let Some(project) = project else { return Ok(Resource::Cluster) };
     check_project(project).map(|()| Resource::Quota(project.to_owned()))
 }
 
-async fn read(cx: &Context, project: Option<&str>, freshness: Freshness) -> Replied<Defaults> {
+async fn read(cx: &Context, project: Option<&ProjectStr>, freshness: Freshness) -> Replied<Defaults> {
     cx.api.at_least(freshness).await?;
     let state = cx.api.consensus.replica().state();
     let defaults = state.defaults(project.unwrap_or_default()).unwrap_or_default();
     Ok(conditions::read_answer(&state, &resource(project)?, defaults))
 }
 
-async fn set(cx: &Context, project: Option<&str>, body: Input<Sizes>) -> Replied<Defaults> {
+async fn set(cx: &Context, project: Option<&ProjectStr>, body: Input<Sizes>) -> Replied<Defaults> {
     let resource = resource(project)?;
     let mut parsed = body.parse()?;
     let sizes = parsed.value.unwrap_or_default();
     validate::sizes(sizes, &mut |field, code, text| parsed.details.push(detail(field, code, text)));
-    let command = Command::SetDefaults { project: project.map(str::to_owned), sizes: parsed.complete()? };
+    let command =
+        Command::SetDefaults { project: project.map(ProjectStr::to_owned), sizes: parsed.complete()? };
     let (key, command) = (cx.key(body.bytes())?, cx.guarded(resource.clone(), command)?);
     let (revision, _) = cx.api.propose(key, command).await?;
     let state = cx.api.consensus.replica().state();

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::endpoint;
 use blixard_api::event::{Event, Subject};
+use blixard_api::{ProjectName, endpoint};
 use blixard_policy::Action;
 use bytes::Bytes;
 use futures::stream;
@@ -53,7 +53,7 @@ struct Reader {
     after: u64,
     since_ms: u64,
     until_ms: u64,
-    project: Option<String>,
+    project: Option<ProjectName>,
     ready: VecDeque<Arc<Event>>,
 }
 

@@ -1,6 +1,6 @@
 //! How VMs, jobs, networks and named volumes are listed and read.
 
-use blixard_api::Page;
+use blixard_api::{Page, ProjectName, ProjectStr};
 use http::StatusCode;
 
 use super::authz::Grant;
@@ -12,7 +12,7 @@ use crate::state::{Resource, State as ClusterState};
 pub async fn list<T: Item>(
     cx: &Context,
     listing: Listing,
-    resource: fn(String) -> Resource,
+    resource: fn(ProjectName) -> Resource,
     page: impl Fn(&Listing) -> Page<T>,
 ) -> Replied<Page<T>> {
     cx.api.at_least(listing.freshness).await?;
@@ -77,7 +77,7 @@ pub type Found<T> = Result<(T, Option<u64>), Failure>;
 pub async fn read<T>(
     cx: &Context,
     freshness: Freshness,
-    find: fn(&ClusterState, &str, &str) -> Found<T>,
+    find: fn(&ClusterState, &ProjectStr, &str) -> Found<T>,
 ) -> Replied<T> {
     cx.api.at_least(freshness).await?;
     let reply = |state: &ClusterState| {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use blixard_api::job::{CreateJob, JOB_NAME_MAX, JobOutput, JobSettings, JobView};
 use blixard_api::placement::Restart;
 use blixard_api::vm::CreateVm;
-use blixard_api::{Page, endpoint};
+use blixard_api::{Page, ProjectStr, endpoint};
 use blixard_policy::Action;
 use http::StatusCode;
 
@@ -50,7 +50,7 @@ impl Operation for endpoint::ListJobs {
     }
 }
 
-fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<JobView> {
+fn page(state: &ClusterState, project: &ProjectStr, listing: &Listing) -> Page<JobView> {
     let views = state.jobs_of(project, listing.after.as_deref()).map(|job| view(job));
     items::page(views, listing.limit, state.revision(), |job| &job.name)
 }
@@ -63,7 +63,7 @@ impl Operation for endpoint::GetJob {
     }
 }
 
-fn find_view(state: &ClusterState, project: &str, name: &str) -> items::Found<JobView> {
+fn find_view(state: &ClusterState, project: &ProjectStr, name: &str) -> items::Found<JobView> {
     find(state, project, name).map(|job| (view(&job), Some(state.version(&resource(&job)))))
 }
 
@@ -232,7 +232,7 @@ impl Operation for endpoint::DeleteJob {
     }
 }
 
-fn find(state: &ClusterState, project: &str, name: &str) -> Result<Arc<JobRecord>, Failure> {
+fn find(state: &ClusterState, project: &ProjectStr, name: &str) -> Result<Arc<JobRecord>, Failure> {
     state.job_named(project, name).cloned().ok_or_else(|| {
         Failure::not_found(format!("there is no job {name:?}")).suggest("blixard job ls lists the jobs")
     })
@@ -278,14 +278,14 @@ fn next(settings: &JobSettings, after_ms: u64) -> Result<Option<u64>, Failure> {
 }
 
 impl Api {
-    async fn find_job(&self, project: &str, name: &str) -> Result<Arc<JobRecord>, Failure> {
+    async fn find_job(&self, project: &ProjectStr, name: &str) -> Result<Arc<JobRecord>, Failure> {
         self.find_newest_in(|state| find(state, project, name)).await
     }
 
     /// Checks everything about a job that can be checked before it is proposed.
     pub(super) fn check_job(
         &self,
-        project: &str,
+        project: &ProjectStr,
         replaces: Option<&str>,
         body: &Input<CreateJob>,
     ) -> Result<NewJob, Failure> {

@@ -13,7 +13,7 @@ use blixard_api::endpoint::body::Empty;
 use blixard_api::volume::{
     AdoptDisk, AdoptVolume, AttachDisk, AttachVolume, NamedVolume, VolumeList, VolumeView, check_volume_name,
 };
-use blixard_api::{VmId, VolumeId, endpoint};
+use blixard_api::{ProjectName, ProjectStr, VmId, VolumeId, endpoint};
 use blixard_policy::Action;
 use http::{Method, StatusCode};
 use sha2::{Digest as _, Sha256};
@@ -38,7 +38,7 @@ const LOOK_PAUSE: Duration = Duration::from_secs(1);
 const RECORD_MAX: Duration = Duration::from_secs(2);
 
 /// The only project whose disks a request can find; `None` for all disks.
-type Scope<'a> = Option<&'a str>;
+type Scope<'a> = Option<&'a ProjectStr>;
 
 impl Operation for endpoint::ListKeptVolumes {
     type Options = ListKept;
@@ -201,17 +201,17 @@ async fn adopt_kept(
 }
 
 /// Returns a kept volume to its project, because `new` was refused or has reached no leader.
-async fn move_back(api: &Api, node: NodeId, id: VmId, project: &str, new: &NewVolume) {
+async fn move_back(api: &Api, node: NodeId, id: VmId, project: &ProjectStr, new: &NewVolume) {
     // Another request may have adopted the same disk.
     let is_adopted =
         api.consensus.replica().state().volume(new.id).is_some_and(|volume| volume.project == new.project);
     if !is_adopted && assign(api, node, id, project).await.is_err() {
-        tracing::warn!(%id, project, "cannot move a kept disk back to its project");
+        tracing::warn!(%id, project = project.as_str(), "cannot move a kept disk back to its project");
     }
 }
 
 /// Moves a kept volume to another project, because its agent returns it only to a volume of its own project.
-async fn assign(api: &Api, node: NodeId, id: VmId, project: &str) -> Replied<Empty> {
+async fn assign(api: &Api, node: NodeId, id: VmId, project: &ProjectStr) -> Replied<Empty> {
     if node == api.consensus.node() {
         return api.assign_here(id, project.to_owned()).await;
     }
@@ -321,7 +321,7 @@ fn reason(state: &ClusterState, here: NodeId, kept: &KeptVolume) -> String {
     if kept.vm_removed {
         return "its VM was removed".into();
     }
-    let is_same = |project: &str| kept.project.is_empty() || kept.project == project;
+    let is_same = |project: &ProjectStr| kept.project.is_empty() || kept.project == project;
     let Some(vm) = state.vm(kept.vm).filter(|vm| is_same(&vm.project)) else {
         return "the cluster does not know its VM any more".into();
     };
@@ -467,7 +467,7 @@ impl Api {
         Ok(Reply::new(Empty {}))
     }
 
-    pub(crate) async fn assign_here(&self, id: VmId, project: String) -> Replied<Empty> {
+    pub(crate) async fn assign_here(&self, id: VmId, project: ProjectName) -> Replied<Empty> {
         let assigned = self.ask_agent(move |agent| agent.assign_volume(id, project)).await;
         assigned.map_err(|failure| next_step(failure, "blixard volume ls"))?;
         Ok(Reply::new(Empty {}))

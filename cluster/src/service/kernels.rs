@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use blixard_api::image::{COMMON, KernelView};
 use blixard_api::vm::VmSpec;
-use blixard_api::{Page, endpoint};
+use blixard_api::{Page, ProjectName, ProjectStr, endpoint};
 use http::StatusCode;
 
 use super::images::content::{self, Content, content_answer, sweep_after};
@@ -39,11 +39,11 @@ impl Content for KernelRecord {
     type View = KernelView;
     const IS_IMAGE: bool = false;
 
-    fn all<'a>(state: &'a State, _project: &'a str) -> impl Iterator<Item = &'a Arc<Self>> {
+    fn all<'a>(state: &'a State, _project: &'a ProjectStr) -> impl Iterator<Item = &'a Arc<Self>> {
         state.kernels()
     }
 
-    fn find<'a>(state: &'a State, _owner: &str, name: &str) -> Option<&'a Arc<Self>> {
+    fn find<'a>(state: &'a State, _owner: &ProjectStr, name: &str) -> Option<&'a Arc<Self>> {
         state.kernel(name)
     }
 
@@ -69,7 +69,7 @@ impl Content for KernelRecord {
 
     fn import(
         import: &mut Import,
-        _owner: String,
+        _owner: ProjectName,
         name: String,
         source: &mut dyn Read,
     ) -> Result<Self, ImportFailure> {
@@ -180,7 +180,7 @@ impl Api {
     ///
     /// # Errors
     /// 404 with the reason why the host's kernel cannot be used, 507 if it exceeds `limits.images-mib`.
-    pub(super) async fn ensure_kernel(&self, project: &str, spec: &VmSpec) -> Result<(), Failure> {
+    pub(super) async fn ensure_kernel(&self, project: &ProjectStr, spec: &VmSpec) -> Result<(), Failure> {
         let known = || {
             let state = self.consensus.replica().state();
             let name = state.kernel_for(project, &spec.image, spec.kernel.as_deref());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use blixard_api::application::APP_LABEL;
-use blixard_api::docker_names;
+use blixard_api::{ProjectStr, docker_names};
 
 use super::Failure;
 use crate::state::{State, VmRecord, VolumeRecord, VolumeRefusal};
@@ -12,7 +12,7 @@ use crate::state::{State, VmRecord, VolumeRecord, VolumeRefusal};
 const PREFIX_MIN: usize = 4;
 
 /// The VM with this name, id, or prefix of an id.
-pub(super) fn vm(state: &State, project: &str, name: &str) -> Result<Arc<VmRecord>, Failure> {
+pub(super) fn vm(state: &State, project: &ProjectStr, name: &str) -> Result<Arc<VmRecord>, Failure> {
     if let Some(vm) = state.vm_named(project, name).or_else(|| as_in_compose(state, project, name)) {
         return Ok(Arc::clone(vm));
     }
@@ -34,7 +34,7 @@ pub(super) fn vm(state: &State, project: &str, name: &str) -> Result<Arc<VmRecor
 }
 
 /// The VM of an application that Docker Compose would give this name. An alias shows its `container_name`.
-fn as_in_compose<'a>(state: &'a State, project: &str, name: &str) -> Option<&'a Arc<VmRecord>> {
+fn as_in_compose<'a>(state: &'a State, project: &ProjectStr, name: &str) -> Option<&'a Arc<VmRecord>> {
     docker_names::check(name).ok()?;
     let vm = state.vm_named(project, &docker_names::plain(name))?;
     let is_meant =
@@ -47,7 +47,7 @@ pub(super) fn no_vm(name: &str) -> Failure {
 }
 
 /// The volume with this name or id.
-pub(super) fn volume(state: &State, project: &str, name: &str) -> Result<Arc<VolumeRecord>, Failure> {
+pub(super) fn volume(state: &State, project: &ProjectStr, name: &str) -> Result<Arc<VolumeRecord>, Failure> {
     let by_id = || {
         let volume = state.volume(name.to_ascii_uppercase().parse().ok()?)?;
         Some(volume).filter(|volume| volume.project == project && volume.removed_since == 0)

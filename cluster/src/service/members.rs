@@ -6,7 +6,7 @@
 use std::io;
 use std::time::Duration;
 
-use blixard_api::{BODY_BYTES_MAX, REVISION_HEADER, UPGRADE, VmId};
+use blixard_api::{BODY_BYTES_MAX, ProjectStr, REVISION_HEADER, UPGRADE, VmId};
 use http::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 
@@ -36,7 +36,7 @@ impl Api {
     }
 
     /// The VM about which another member asks this node.
-    pub(crate) fn find_here(&self, project: &str, name: &str) -> Result<VmId, Failure> {
+    pub(crate) fn find_here(&self, project: &ProjectStr, name: &str) -> Result<VmId, Failure> {
         let vm = self.find(project, name)?;
         if vm.node != self.consensus.node() {
             return Err(Failure::conflict(format!("the VM {name:?} has moved to another node"))

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use blixard_api::Page;
 use blixard_api::network::NetworkView;
 use blixard_api::outbound::{ADDRESSES_MAX, Admission, Range};
 use blixard_api::project::QuotaView;
 use blixard_api::service::ServiceView;
 use blixard_api::vm::VmView;
 use blixard_api::watch::Kind;
+use blixard_api::{Page, ProjectStr};
 
 use super::authz::Grant;
 use super::options::{Freshness, WatchChanges};
@@ -37,13 +37,18 @@ pub async fn projects(api: &Api, freshness: Freshness) -> Replied<Page<QuotaView
 }
 
 /// A page of the networks of a project.
-pub fn networks(api: &Api, project: &str, limit: usize, after: Option<&str>) -> Reply<Page<NetworkView>> {
+pub fn networks(
+    api: &Api,
+    project: &ProjectStr,
+    limit: usize,
+    after: Option<&str>,
+) -> Reply<Page<NetworkView>> {
     let page = super::networks::page(&api.consensus.replica().state(), project, limit, after);
     Reply::at(page.revision, page)
 }
 
 /// A page of the VMs of a project.
-pub fn vms(api: &Api, project: &str, limit: usize, after: Option<&str>) -> Reply<Page<VmView>> {
+pub fn vms(api: &Api, project: &ProjectStr, limit: usize, after: Option<&str>) -> Reply<Page<VmView>> {
     let host = api.local.host();
     let state = api.consensus.replica().state();
     let views =
@@ -53,7 +58,12 @@ pub fn vms(api: &Api, project: &str, limit: usize, after: Option<&str>) -> Reply
 }
 
 /// A page of the services of a project.
-pub fn services(api: &Api, project: &str, limit: usize, after: Option<&str>) -> Reply<Page<ServiceView>> {
+pub fn services(
+    api: &Api,
+    project: &ProjectStr,
+    limit: usize,
+    after: Option<&str>,
+) -> Reply<Page<ServiceView>> {
     let state = api.consensus.replica().state();
     let views = state.services_of_project(project, after).map(|service| names_view(&state, service));
     let page = items::page(views, limit, state.revision(), |service: &ServiceView| &service.name);

@@ -7,7 +7,7 @@ use blixard_api::network::{
     Cidr, CreateNetwork, NetworkAccess, NetworkView, PREFIXES, UpdateNetwork, full_name, split_name,
 };
 use blixard_api::vm::VmSpec;
-use blixard_api::{DEFAULT_PROJECT, Page, check_name, docker_names, endpoint};
+use blixard_api::{DEFAULT_PROJECT, Page, ProjectStr, check_name, docker_names, endpoint};
 use blixard_netd_api::Subnet;
 use blixard_policy::Action;
 use http::StatusCode;
@@ -52,7 +52,7 @@ impl Operation for endpoint::ListNetworks {
 
 pub(super) fn page(
     state: &ClusterState,
-    project: &str,
+    project: &ProjectStr,
     limit: usize,
     after: Option<&str>,
 ) -> Page<NetworkView> {
@@ -70,7 +70,7 @@ impl Operation for endpoint::GetNetwork {
     }
 }
 
-fn find(state: &ClusterState, project: &str, name: &str) -> items::Found<NetworkView> {
+fn find(state: &ClusterState, project: &ProjectStr, name: &str) -> items::Found<NetworkView> {
     let name = full_name(project, name);
     let network = state.network(&name).ok_or_else(|| no_network(&name))?;
     Ok((view(state, network), Some(state.version(&Resource::Network(name)))))
@@ -271,7 +271,7 @@ impl Api {
     /// See [`Self::propose`]; 507 if all subnets are taken.
     pub(super) async fn ensure_network(
         &self,
-        project: &str,
+        project: &ProjectStr,
         spec: &VmSpec,
         attachments: &Attachments,
     ) -> Result<(), Failure> {

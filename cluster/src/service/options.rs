@@ -5,11 +5,11 @@ use std::str::FromStr;
 use std::time::Duration;
 
 pub use crate::telemetry::text::Format;
-use blixard_api::PAGE_ITEMS_MAX;
 use blixard_api::health::HealthState;
 use blixard_api::removal::KeepDisk;
 use blixard_api::vm::Phase;
 use blixard_api::watch::Kind;
+use blixard_api::{PAGE_ITEMS_MAX, ProjectName};
 use blixard_vmm_api::output::OutputStream;
 
 /// No options. Releases have accepted any query for these operations, so REST still does.
@@ -215,14 +215,14 @@ pub struct ReadEvents {
     /// Begin after this revision.
     pub after: u64,
     /// Leave out the VMs of other projects.
-    pub project: Option<String>,
+    pub project: Option<ProjectName>,
 }
 
 /// For what VMs and hosts use.
 #[derive(Debug, Clone, Default)]
 pub struct ReadStats {
     /// Only the VMs of this project.
-    pub project: Option<String>,
+    pub project: Option<ProjectName>,
     /// Only this node and its VMs.
     pub node: Option<String>,
     /// The nodes may return only processor time.
@@ -233,7 +233,7 @@ pub struct ReadStats {
 #[derive(Debug, Clone, Default)]
 pub struct ReadUsage {
     /// The project of the VM.
-    pub project: Option<String>,
+    pub project: Option<ProjectName>,
     /// The VM.
     pub vm: Option<String>,
     /// The node, instead of a VM.
@@ -244,7 +244,7 @@ pub struct ReadUsage {
 #[derive(Debug, Clone, Default)]
 pub struct ReadCaller {
     /// The project in which they apply.
-    pub project: Option<String>,
+    pub project: Option<ProjectName>,
     /// The VM to which they apply.
     pub vm: Option<String>,
 }

@@ -3,7 +3,7 @@
 use blixard_api::attachments::Attachments;
 use blixard_api::outbound::{ForkOutbound, ProjectOutbound, RULES_MAX, Range, Rule, Target};
 use blixard_api::vm::CreateVm;
-use blixard_api::{Detail, NAMES_ADDRESS, VmId, endpoint};
+use blixard_api::{Detail, NAMES_ADDRESS, ProjectStr, VmId, endpoint};
 use blixard_policy::Action;
 use http::StatusCode;
 
@@ -47,11 +47,11 @@ impl Operation for endpoint::PutOutbound {
 }
 
 /// Checks the rules of a new or changed VM.
-pub(super) fn check_vm(state: &State, project: &str, vm: &CreateVm, found: &mut Vec<Detail>) {
+pub(super) fn check_vm(state: &State, project: &ProjectStr, vm: &CreateVm, found: &mut Vec<Detail>) {
     check_rules(state, project, vm, "attachments.outbound", found);
 }
 
-fn check_rules(state: &State, project: &str, vm: &CreateVm, field: &str, found: &mut Vec<Detail>) {
+fn check_rules(state: &State, project: &ProjectStr, vm: &CreateVm, field: &str, found: &mut Vec<Detail>) {
     let Some(rules) = &vm.attachments.outbound else { return };
     let before = state.vm(vm.id).filter(|known| known.project == project);
     let before = before.and_then(|known| known.attachments.outbound.as_ref());

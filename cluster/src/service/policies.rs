@@ -3,7 +3,7 @@
 
 use blixard_api::endpoint::body::Empty;
 use blixard_api::policy::{PolicyView, PutPolicy, TestPolicies, Verdict};
-use blixard_api::{Page, check_name, endpoint};
+use blixard_api::{Page, ProjectStr, check_name, endpoint};
 use blixard_policy::{Action, Kind, Principal, ROLES, ROLES_NAME, Resource};
 use http::StatusCode;
 use tokio::sync::Semaphore;
@@ -35,17 +35,17 @@ impl From<AccessRefusal> for Failure {
     }
 }
 
-fn view(project: &str, name: &str, text: &str, changed_at_ms: Option<u64>) -> PolicyView {
+fn view(project: &ProjectStr, name: &str, text: &str, changed_at_ms: Option<u64>) -> PolicyView {
     let project = Some(project.to_owned()).filter(|project| !project.is_empty());
     PolicyView { name: name.to_owned(), project, text: text.to_owned(), changed_at_ms }
 }
 
 /// The built-in roles, and the policies of a project or of the cluster.
-fn views(state: &ClusterState, project: &str) -> Vec<PolicyView> {
+fn views(state: &ClusterState, project: &ProjectStr) -> Vec<PolicyView> {
     let own = state.policies().get(project).into_iter().flat_map(|record| &record.policies);
     let own = own
         .map(|(name, PolicyRecord { text, changed_at_ms })| view(project, name, text, Some(*changed_at_ms)));
-    [view("", ROLES_NAME, ROLES, None)].into_iter().chain(own).collect()
+    [view(ProjectStr::NONE, ROLES_NAME, ROLES, None)].into_iter().chain(own).collect()
 }
 
 impl Operation for endpoint::ListClusterPolicies {
@@ -100,7 +100,7 @@ async fn read(cx: &Context, freshness: Freshness) -> Replied<PolicyView> {
     Ok(Reply::at(revision, policy).tagged(version))
 }
 
-fn check_place(project: &str, name: &str) -> Result<(), Failure> {
+fn check_place(project: &ProjectStr, name: &str) -> Result<(), Failure> {
     if !project.is_empty() {
         check_name(project, false).map_err(|form| Failure::field("project", "bad_format", form))?;
     }
@@ -177,7 +177,7 @@ async fn change<T>(
 fn refuse_lockout(
     api: &Api,
     author: &Principal,
-    project: &str,
+    project: &ProjectStr,
     name: &str,
     text: &str,
 ) -> Result<(), Failure> {
@@ -267,8 +267,13 @@ async fn test(cx: &Context, body: Input<TestPolicies>) -> Replied<Verdict> {
 }
 
 /// Project and name of the resource of a test. `scope` is the project whose policies are tested, or empty.
-fn resource<'a>(action: Action, scope: &str, text: &'a str) -> Result<(&'a str, &'a str), Failure> {
+fn resource<'a>(
+    action: Action,
+    scope: &ProjectStr,
+    text: &'a str,
+) -> Result<(&'a ProjectStr, &'a str), Failure> {
     let (project, name) = text.split_once('/').unwrap_or((text, ""));
+    let project = ProjectStr::new(project);
     let (fits, form) = match action.kind() {
         Kind::Cluster => (text.is_empty(), "is about the cluster and takes no resource"),
         Kind::Scope => (name.is_empty(), "needs PROJECT, or no resource"),

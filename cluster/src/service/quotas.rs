@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_api::project::{ImageQuota, Quota, QuotaView};
-use blixard_api::{Page, check_name, endpoint};
+use blixard_api::{Page, ProjectStr, check_name, endpoint};
 use blixard_policy::Action;
 use http::StatusCode;
 
@@ -12,7 +12,7 @@ use super::options::Freshness;
 use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, conditions};
 use crate::state::{Command, Resource, State as ClusterState};
 
-pub(super) fn view(state: &ClusterState, project: &str) -> QuotaView {
+pub(super) fn view(state: &ClusterState, project: &ProjectStr) -> QuotaView {
     let (quota, mut used, kept_mib) = (state.quota(project), state.usage(project), state.kept_mib(project));
     used.disk_mib = used.disk_mib.saturating_add(kept_mib);
     QuotaView {
@@ -88,6 +88,6 @@ async fn set(cx: &Context, body: &[u8], command: Command) -> Replied<QuotaView> 
     Ok(conditions::change_answer(&state, &resource, StatusCode::OK, revision, view(&state, &cx.project)))
 }
 
-pub(super) fn check_project(project: &str) -> Result<(), Failure> {
+pub(super) fn check_project(project: &ProjectStr) -> Result<(), Failure> {
     check_name(project, false).map_err(|form| Failure::field("project", "bad_format", form))
 }

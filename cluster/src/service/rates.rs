@@ -8,6 +8,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use blixard_api::ProjectStr;
 use blixard_policy::Action;
 use blixard_util::locks::ignore_poison;
 use tokio::time::Instant;
@@ -55,7 +56,7 @@ impl Rates {
         &self,
         limits: RateLimits,
         user: &str,
-        project: Option<&str>,
+        project: Option<&ProjectStr>,
         actions: impl IntoIterator<Item = (&'static str, f64)>,
         now: Instant,
     ) -> Result<(), (Scope, Duration)> {
@@ -66,7 +67,12 @@ impl Rates {
         let mut taken = Vec::new();
         for (scope, name, rate, refused) in of_actions.chain([
             (Scope::Token, Some(user), f64::from(limits.per_token), &self.of_tokens),
-            (Scope::Project, project, f64::from(limits.per_project), &self.of_projects),
+            (
+                Scope::Project,
+                project.map(ProjectStr::as_str),
+                f64::from(limits.per_project),
+                &self.of_projects,
+            ),
         ]) {
             let Some((name, cost)) = name.zip(cost(rate)) else { continue };
             // A rate below one request in the burst still allows one.
@@ -101,7 +107,7 @@ fn cost(rate: f64) -> Option<Duration> {
 }
 
 /// Refuses a request beyond a limit with 429. `project` is the one that the permission check has seen.
-pub(crate) fn limit(api: &Api, sender: &Sender, project: &str, action: Action) -> Result<(), Failure> {
+pub(crate) fn limit(api: &Api, sender: &Sender, project: &ProjectStr, action: Action) -> Result<(), Failure> {
     let tuning = api.controls.tuning.get();
     let limits = tuning.rate_limits;
     // As in a policy that forbids, the action for the cluster also covers that for a project.
@@ -142,11 +148,11 @@ mod tests {
         let allowed = |user, project, at| {
             (0..100).filter(|_| rates.take(limits, user, project, None, at).is_ok()).count()
         };
-        assert_eq!(allowed("a", Some("web"), now), 20);
+        assert_eq!(allowed("a", Some(ProjectStr::new("web")), now), 20);
         assert_eq!(rates.take(limits, "a", None, None, now), Err((Scope::Token, Duration::from_millis(100))));
-        assert_eq!(allowed("b", Some("web"), now), 10, "the project allows 30");
-        assert_eq!(allowed("b", Some("other"), now), 10);
-        assert_eq!(allowed("a", Some("web"), now + Duration::from_secs(1)), 10);
+        assert_eq!(allowed("b", Some(ProjectStr::new("web")), now), 10, "the project allows 30");
+        assert_eq!(allowed("b", Some(ProjectStr::new("other")), now), 10);
+        assert_eq!(allowed("a", Some(ProjectStr::new("web")), now + Duration::from_secs(1)), 10);
         assert_eq!(allowed("a", None, now + Duration::from_secs(3600)), 20);
     }
 

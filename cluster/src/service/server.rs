@@ -1,8 +1,8 @@
 //! Requests about the node that answers them: version, health, and the description of its API.
 
 use blixard_agent_api::reserve;
-use blixard_api::endpoint;
 use blixard_api::server::{Health, NO_MAJORITY, Version};
+use blixard_api::{ProjectStr, endpoint};
 use blixard_policy::Action;
 use http::StatusCode;
 
@@ -18,7 +18,7 @@ impl Operation for endpoint::GetVersion {
             (state.revision(), state.feature_level())
         };
         let actions = [Action::ImageImport, Action::ImagePull, Action::ImagePrune].into_iter();
-        let denied = actions.filter(|action| !cx.caller.may(*action, "", ""));
+        let denied = actions.filter(|action| !cx.caller.may(*action, ProjectStr::NONE, ""));
         let version = Version {
             version: env!("CARGO_PKG_VERSION").into(),
             node: cx.api.node_name.clone(),

@@ -9,7 +9,7 @@ use blixard_api::port_scope::PortScope;
 use blixard_api::removal::ServiceStep;
 use blixard_api::service::{Backend, CreateService, DRAIN_MS_MAX, ServiceConfig, ServiceView, UpdateService};
 use blixard_api::vm::VmSpec;
-use blixard_api::{Detail, Page, VmId, endpoint, labels};
+use blixard_api::{Detail, Page, ProjectStr, VmId, endpoint, labels};
 use blixard_policy::Action;
 use http::StatusCode;
 use serde_json::json;
@@ -107,7 +107,7 @@ impl Operation for endpoint::ListServices {
     }
 }
 
-fn page(state: &State, project: &str, listing: &Listing) -> Page<Unfiltered> {
+fn page(state: &State, project: &ProjectStr, listing: &Listing) -> Page<Unfiltered> {
     let services = state.services_of_project(project, listing.after.as_deref());
     let services = services.filter(|it| labels_match(&it.spec.labels, &listing.labels));
     let services = services.map(|it| Unfiltered::of(state, it));
@@ -122,7 +122,7 @@ impl Operation for endpoint::GetService {
     }
 }
 
-fn find(state: &State, project: &str, name: &str) -> items::Found<Unfiltered> {
+fn find(state: &State, project: &ProjectStr, name: &str) -> items::Found<Unfiltered> {
     let service = state.service(project, name).ok_or_else(|| ServiceRefusal::Unknown(name.to_owned()))?;
     Ok((Unfiltered::of(state, service), Some(state.version(&resource(project, name)))))
 }
@@ -203,7 +203,7 @@ fn basis(cx: &Context, name: &str) -> [Resource; 2] {
     [resource(&cx.project, name), Resource::Addresses(cx.project.clone())]
 }
 
-fn resource(project: &str, name: &str) -> Resource {
+fn resource(project: &ProjectStr, name: &str) -> Resource {
     Resource::Service(project.to_owned(), name.to_owned())
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use blixard_agent_api::held;
 use blixard_api::attachments::Attachments;
 use blixard_api::share::{INSTALL_VIRTIOFSD, ShareList, ShareView};
-use blixard_api::{Detail, check_name, endpoint};
+use blixard_api::{Detail, ProjectStr, check_name, endpoint};
 use blixard_vmm_api::config::FILE_SYSTEMS_MAX;
 use blixard_vmm_api::share::is_subpath;
 
@@ -31,7 +31,7 @@ impl Operation for endpoint::ListShares {
     }
 }
 
-fn views(state: &State, node: &NodeRecord, project: &str) -> Vec<ShareView> {
+fn views(state: &State, node: &NodeRecord, project: &ProjectStr) -> Vec<ShareView> {
     let mut users: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for vm in state.vms_on(node.id).filter(|vm| vm.project == project) {
         for mount in vm.attachments.shares.iter().chain(&vm.config().attachments.shares) {

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use blixard_api::VmId;
 use blixard_api::anomaly::AnomalyKind;
 use blixard_api::stats::{NodeStats, UsageSample};
 use blixard_api::vm::Desired;
+use blixard_api::{ProjectStr, VmId};
 
 use super::history::{History, Series};
 use super::speed::Paces;
@@ -112,9 +112,10 @@ impl Misses {
         });
         all.extend(new.into_values());
         all.sort_by_key(|it| it.vm.is_some());
-        let mut counts = BTreeMap::<&str, usize>::new();
+        let mut counts = BTreeMap::<&ProjectStr, usize>::new();
         all.retain(|it| {
-            let project = it.vm.and_then(|id| state.vm(id)).map_or("", |vm| vm.project.as_str());
+            let project =
+                it.vm.and_then(|id| state.vm(id)).map_or(ProjectStr::NONE, |vm| vm.project.borrowed());
             *counts.entry(project).and_modify(|count| *count += 1).or_insert(1) <= PROJECT_MAX
         });
         all.truncate(ANOMALIES_MAX);

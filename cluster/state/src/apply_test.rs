@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use blixard_api::ProjectStr;
 use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::vm::{Desired, Phase};
 use proptest::prelude::*;
@@ -91,7 +92,7 @@ fn the_same_name_is_free_in_another_project() {
     };
     cluster.run(network("other")).unwrap();
     cluster.run(other).unwrap();
-    assert_eq!(cluster.state.vm_named("other", "a").unwrap().id, id(2));
+    assert_eq!(cluster.state.vm_named("other".into(), "a").unwrap().id, id(2));
 }
 
 #[test]
@@ -270,12 +271,14 @@ fn the_outbound_rules_of_projects_count_towards_the_size_of_a_plan() {
     let mut cluster = Cluster::new(16);
     let label = "x".repeat(53);
     let rules: Vec<_> = (0..256).map(|n| format!("{label}.{label}.n{n}.test").parse().unwrap()).collect();
-    let limit =
-        |number: u128| Command::SetOutbound { project: format!("p{number}"), rules: Some(rules.clone()) };
+    let limit = |number: u128| Command::SetOutbound {
+        project: format!("p{number}").into(),
+        rules: Some(rules.clone()),
+    };
     let vm = |number: u128| {
         let mut command = create(number, &format!("vm{number}"));
         let Command::CreateVm { project, spec, .. } = &mut command else { panic!() };
-        (*project, spec.network) = (format!("p{number}"), Some("none".into()));
+        (*project, spec.network) = (format!("p{number}").into(), Some("none".into()));
         command
     };
     cluster.run(vm(1000)).unwrap();
@@ -313,20 +316,20 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
             let Command::CreateVm { id, mut spec, node, .. } = create(n, &name) else { panic!() };
             spec.network = (!nic).then(|| "none".to_owned());
             spec.auto_remove = (n < 4).then(Default::default);
-            Command::CreateVm { id, project, name, spec, node, waits: false, attachments: Box::default() }
+            Command::CreateVm { id, project: project.into(), name, spec, node, waits: false, attachments: Box::default() }
         }),
         4 => (number(), "[ab]", "[pq]", "[xy]", prop::bool::weighted(0.3)).prop_map(
             |(n, name, project, volume, read_only)| {
                 let Command::CreateVm { id, spec, node, .. } = create(n, &name) else { panic!() };
                 let mounts = vec![Mount { volume, path: "/data".into(), read_only, size_mib: None, ..Mount::default() }];
                 let attachments = Box::new(Attachments { mounts, ..Attachments::default() });
-                Command::CreateVm { id, project, name, spec, node, waits: false, attachments }
+                Command::CreateVm { id, project: project.into(), name, spec, node, waits: false, attachments }
             }
         ),
         4 => volume_commands().prop_map(Command::Volume),
         4 => crate::job::apply::tests::random().prop_map(Command::Job),
         2 => (number(), "[ab]", "[pq]", number(), any::<bool>()).prop_map(|(n, name, project, of, suspended)| {
-            Command::ForkVm { id: id(n), project, name, of: id(of), with: id(n), suspended, own: Box::default() }
+            Command::ForkVm { id: id(n), project: project.into(), name, of: id(of), with: id(n), suspended, own: Box::default() }
         }),
         1 => (number(), number()).prop_map(|(n, snapshot)| {
             Command::RestoreVm { id: id(n), snapshot: id(snapshot), if_generation: None }
@@ -355,7 +358,7 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
         1 => Just(init(16)),
         1 => "[pqr]".prop_map(|project| network(&project)),
         1 => ("[pq]", "[ab]").prop_map(|(project, name)| crate::testing::service(&project, &name, &["80"])),
-        1 => ("[pq]", "[ab]").prop_map(|(of, name)| crate::service::ServiceChange::Delete.of(&of, &name)),
+        1 => ("[pq]", "[ab]").prop_map(|(of, name)| crate::service::ServiceChange::Delete.of(ProjectStr::new(&of), &name)),
         1 => ("[pqr]/default", any::<[Option<bool>; 2]>()).prop_map(|(name, [ipv4_names_only, internal])| {
             Command::Network(NetworkCommand::Update { name, ipv4_names_only, internal })
         }),
@@ -379,7 +382,7 @@ fn volume_commands() -> impl Strategy<Value = VolumeCommand> {
             |(n, project, name, node, original, snapshot)| {
                 VolumeCommand::Create(Box::new(NewVolume {
                     id: volume_id(n),
-                    project,
+                    project: project.into(),
                     name,
                     size_mib: None,
                     node: node.map(NodeId),

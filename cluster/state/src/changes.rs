@@ -7,6 +7,7 @@ use std::sync::Arc;
 use blixard_api::policy::PolicyView;
 use blixard_api::project::Quota;
 use blixard_api::watch::{ApplicationChange, Kind};
+use blixard_api::{ProjectName, ProjectStr};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -54,7 +55,7 @@ pub enum Item {
     /// An application, and its version.
     Application(ApplicationChange, u64),
     /// A project, the limits of its VMs, and that of its images.
-    Quota(String, Quota, #[serde(default, skip_serializing_if = "Option::is_none")] Option<u64>),
+    Quota(ProjectName, Quota, #[serde(default, skip_serializing_if = "Option::is_none")] Option<u64>),
     /// An image.
     Image(Arc<ImageRecord>),
     /// A kernel.
@@ -78,17 +79,17 @@ pub enum Item {
     },
     /// The kind, project and name of a resource whose events have no view. The history does not hold its
     /// record, which can have megabytes and change every second.
-    Named(Kind, String, String),
+    Named(Kind, ProjectName, String),
 }
 
 impl Item {
     /// The items of a record that watchers know only by name.
-    pub(crate) fn named(kind: Kind, project: &str, name: &impl ToString) -> Vec<Self> {
+    pub(crate) fn named(kind: Kind, project: &ProjectStr, name: &impl ToString) -> Vec<Self> {
         vec![Self::Named(kind, project.to_owned(), name.to_string())]
     }
 
     /// Its kind, its project and its name. What it does not have is empty.
-    pub fn place(&self) -> (Kind, &str, &str) {
+    pub fn place(&self) -> (Kind, &ProjectStr, &str) {
         match self {
             Self::Volume(volume) => (Kind::Volume, &volume.project, &volume.name),
             Self::Network(network) => (Kind::Network, network.project(), network.own_name()),
@@ -98,14 +99,14 @@ impl Item {
             Self::Application(application, _) => (Kind::Application, &application.project, &application.name),
             Self::Quota(project, ..) => (Kind::Quota, project, ""),
             Self::Image(image) => (Kind::Image, &image.project, &image.name),
-            Self::Kernel(kernel) => (Kind::Kernel, "", &kernel.name),
-            Self::Node(node) => (Kind::Node, "", &node.name),
+            Self::Kernel(kernel) => (Kind::Kernel, ProjectStr::NONE, &kernel.name),
+            Self::Node(node) => (Kind::Node, ProjectStr::NONE, &node.name),
             Self::Policy(policy) => {
                 (Kind::Policy, policy.project.as_deref().unwrap_or_default(), &policy.name)
             }
-            Self::Token(token) => (Kind::Token, "", &token.name),
-            Self::JoinToken(token) => (Kind::JoinToken, "", &token.sha256),
-            Self::Cluster { .. } => (Kind::Cluster, "", ""),
+            Self::Token(token) => (Kind::Token, ProjectStr::NONE, &token.name),
+            Self::JoinToken(token) => (Kind::JoinToken, ProjectStr::NONE, &token.sha256),
+            Self::Cluster { .. } => (Kind::Cluster, ProjectStr::NONE, ""),
             Self::Named(kind, project, name) => (*kind, project, name),
         }
     }

@@ -39,7 +39,7 @@ fn pinned_memory_is_not_overcommitted_and_leaves_less_to_overcommit() {
         sized(&mut spec, memory_mib, has_gpu);
         scheduler::refuses(
             cluster.state.view(),
-            &scheduling::new_request("default", &spec, None, &volumes),
+            &scheduling::new_request("default".into(), &spec, None, &volumes),
             NodeId(1),
         )
     };
@@ -60,7 +60,7 @@ fn a_vm_keeps_its_device_between_restarts_and_loses_it_to_a_higher_priority() {
     let (mut urgent, volumes) = (VmSpec::of_image("img"), MountNeeds::default());
     sized(&mut urgent, 100, true);
     (urgent.placement.priority, urgent.placement.preemption.policy) = (900, PreemptionPolicy::LowerPriority);
-    let request = scheduling::new_request("default", &urgent, None, &volumes);
+    let request = scheduling::new_request("default".into(), &urgent, None, &volumes);
     assert_eq!(scheduler::find(cluster.state.view(), &request), Some((NodeId(1), vec![id(1)])));
 
     let observed = Observed { phase: Phase::Failed, ..Observed::nothing(1) }.into();

@@ -8,7 +8,7 @@ use blixard_agent_api::report::ReasonKind;
 use blixard_api::event::{Event, Subject};
 use blixard_api::moves::MovePhase;
 use blixard_api::vm::{Desired, Phase};
-use blixard_api::{MoveId, VmId};
+use blixard_api::{MoveId, ProjectStr, VmId};
 use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::HealthState;
@@ -51,8 +51,11 @@ impl Chronicle {
         let mut add = |subject: Subject, name: &str, vm: Option<&VmRecord>, happenings: Vec<Happening>| {
             let (project, name) = match subject {
                 Subject::Image => split_image_key(name),
-                Subject::Service => name.split_once('/').unwrap_or_default(),
-                _ => (vm.map_or("", |vm| vm.project.as_str()), name),
+                Subject::Service => name
+                    .split_once('/')
+                    .map(|(project, name)| (ProjectStr::new(project), name))
+                    .unwrap_or_default(),
+                _ => (vm.map_or(ProjectStr::NONE, |vm| vm.project.borrowed()), name),
             };
             events.extend(happenings.into_iter().map(|(action, reason)| Event {
                 revision: state.revision(),

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_api::ProjectStr;
 use blixard_api::placement::Scope;
 use blixard_api::project::Usage;
 use blixard_api::vm::Desired;
@@ -92,7 +93,7 @@ pub(crate) fn assert_all(state: &State) {
 }
 
 fn quotas_are_kept(state: &State) -> bool {
-    let mut usage: BTreeMap<&str, Usage> = BTreeMap::new();
+    let mut usage: BTreeMap<&ProjectStr, Usage> = BTreeMap::new();
     for vm in state.vms.values() {
         let entry = usage.entry(&vm.project).or_default();
         *entry = entry.plus(project::usage(&vm.largest()));
@@ -200,13 +201,13 @@ fn sums_are_right(state: &State) -> bool {
 }
 
 fn groups_keep_apart(state: &State) -> bool {
-    let mut seen: BTreeMap<(&str, &str, usize, u32), (usize, bool)> = BTreeMap::new();
+    let mut seen: BTreeMap<(&ProjectStr, &str, usize, u32), (usize, bool)> = BTreeMap::new();
     for node in state.view.nodes() {
         for vm in node.vms.values() {
             for wanted in &vm.groups {
                 for (at, (scope, domain)) in Scope::ALL.into_iter().zip(node.domains).enumerate() {
                     let hard = !wanted.soft && wanted.scope == scope;
-                    let key = (vm.project.as_str(), wanted.group.as_str(), at, domain);
+                    let key = (vm.project.borrowed(), wanted.group.as_str(), at, domain);
                     let entry = seen.entry(key).or_default();
                     *entry = (entry.0 + 1, entry.1 | hard);
                 }
@@ -232,7 +233,7 @@ fn volumes_are_with_their_vms(state: &State) -> bool {
 }
 
 fn volumes_have_one_writer(state: &State) -> bool {
-    let mut users: BTreeMap<(&str, String), (usize, usize)> = BTreeMap::new();
+    let mut users: BTreeMap<(&ProjectStr, String), (usize, usize)> = BTreeMap::new();
     for vm in state.vms.values().filter(|vm| vm.holds_volumes()) {
         for mount in vm.attachments.disks() {
             // A lost node may not have confirmed the end of a VM whose volume has left.

@@ -56,7 +56,7 @@ pub mod volume;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use blixard_api::{BackupId, JobId, MoveId, VmId, VolumeId};
+use blixard_api::{BackupId, JobId, MoveId, ProjectName, VmId, VolumeId};
 
 pub use access::audit::Line;
 pub use apply::{ANSWERS_MAX, KeptAnswer};
@@ -118,15 +118,15 @@ table::define_state! {
         /// An API token by name.
         ApiToken(String) = "api-token" in api_tokens: ApiTokenRecord,
         /// The policies of a project, or of the cluster.
-        Policies(String) = "policies" in policies: access::PoliciesRecord,
+        Policies(ProjectName) = "policies" in policies: access::PoliciesRecord,
         /// The newest line of the audit log.
         Audit(()) = "audit" in audit: blixard_api::audit::Head,
         /// A project by name.
-        Project(String) = "project" in projects: ProjectRecord,
+        Project(ProjectName) = "project" in projects: ProjectRecord,
         /// A named volume.
         Volume(VolumeId) = "volume" in volumes: VolumeRecord as volume::Volumes,
         /// A secret by project and name.
-        Secret((String, String)) = "secret" in secrets: secret::SecretRecord,
+        Secret((ProjectName, String)) = "secret" in secrets: secret::SecretRecord,
         /// A job.
         Job(JobId) = "job" in jobs: JobRecord,
         /// The output of a run by job and number.
@@ -134,7 +134,7 @@ table::define_state! {
         /// The version of a resource.
         Version(Resource) = "version" in versions: version::VersionRecord,
         /// The newest rollout of an application by project and name.
-        Rollout((String, String)) = "rollout" in rollouts: application::rollout::RolloutRecord,
+        Rollout((ProjectName, String)) = "rollout" in rollouts: application::rollout::RolloutRecord,
         /// The newest restore.
         Restore(()) = "restore" in restore: restore::RestoreRecord,
         /// A host that was not compared with the restored state.
@@ -144,7 +144,7 @@ table::define_state! {
         /// A kept disk by node and id.
         Kept((NodeId, VmId)) = "kept" in kept: KeptRecord as volume::kept::KeptDisks,
         /// A service by project and name.
-        Service((String, String)) = "service" in services: service::ServiceRecord,
+        Service((ProjectName, String)) = "service" in services: service::ServiceRecord,
         /// An address pool by name.
         AddressPool(String) = "address-pool" in address_pools: address::AddressPoolRecord,
         /// An address of a pool that a project has.
@@ -162,9 +162,9 @@ table::define_state! {
         /// A backup.
         Backup(BackupId) = "backup" in backups: backup::BackupRecord,
         /// A restore of a backup by project and id.
-        BackupRestore((String, String)) = "backup-restore" in backup_restores: backup_restore::BackupRestoreRecord,
+        BackupRestore((ProjectName, String)) = "backup-restore" in backup_restores: backup_restore::BackupRestoreRecord,
         /// A schedule of backups or snapshots by project and name.
-        Schedule((String, String)) = "schedule" in schedules: schedule::ScheduleRecord,
+        Schedule((ProjectName, String)) = "schedule" in schedules: schedule::ScheduleRecord,
         /// How the state itself is backed up.
         StateBackup(()) = "state-backup" in state_backup: state_backup::StateBackupRecord,
         /// A storage by name.

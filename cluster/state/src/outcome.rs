@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use blixard_api::VmId;
+use blixard_api::{ProjectName, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessRefusal;
@@ -190,7 +190,7 @@ pub enum Refusal {
     #[error("project {project:?} may have {limit} {what}, with this one there would be {total}")]
     OverQuota {
         /// Its name.
-        project: String,
+        project: ProjectName,
         /// The limited resource.
         what: String,
         /// The limit.
@@ -202,7 +202,7 @@ pub enum Refusal {
     #[error("project {project:?} may have {limit} MiB of images, with this one there would be {total}")]
     OverImageQuota {
         /// Its name.
-        project: String,
+        project: ProjectName,
         /// The limit.
         limit: u64,
         /// How much the project would use.
@@ -223,7 +223,7 @@ pub enum Refusal {
     #[error("project {project:?} already has {total} {what}, more than the requested limit of {limit}")]
     QuotaBelowUse {
         /// Its name.
-        project: String,
+        project: ProjectName,
         /// The limited resource.
         what: String,
         /// The requested limit.

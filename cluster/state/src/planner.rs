@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_agent_api::{HostPlan, PlanChange, VmPlan};
-use blixard_api::VmId;
+use blixard_api::{ProjectName, VmId};
 
 use crate::plan::vm::vm_plan;
 use crate::plan::{is_listed, is_ordinary, plan_for, plan_with};
@@ -46,7 +46,7 @@ pub struct Planner {
 }
 
 /// A project and the names of networks.
-type Group = (String, Vec<String>);
+type Group = (ProjectName, Vec<String>);
 
 fn group_of(vm: &VmRecord) -> Group {
     (vm.project.clone(), vm.nics().map(|nic| nic.network.clone()).collect())

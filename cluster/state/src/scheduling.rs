@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_agent_api::Digest;
+use blixard_api::ProjectStr;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::VmSpec;
 
@@ -161,7 +162,7 @@ pub fn request(vm: &VmRecord) -> Request<'_> {
 
 /// The request for a node for a new VM with these volumes.
 pub fn new_request<'a>(
-    project: &'a str,
+    project: &'a ProjectStr,
     spec: &'a VmSpec,
     image: Option<Digest>,
     volumes: &'a MountNeeds,

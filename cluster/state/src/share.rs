@@ -2,6 +2,7 @@
 
 use blixard_agent_api::HostReport;
 use blixard_agent_api::plan::SharePlan;
+use blixard_api::ProjectStr;
 use blixard_api::attachments::Attachments;
 use blixard_api::share::ShareMount;
 use serde::{Deserialize, Serialize};
@@ -42,11 +43,11 @@ impl From<ShareRefusal> for Refusal {
 }
 
 impl State {
-    pub(crate) fn is_shared(&self, project: &str, volume: &str) -> bool {
+    pub(crate) fn is_shared(&self, project: &ProjectStr, volume: &str) -> bool {
         self.volume_named(project, volume).is_some_and(|volume| volume.shared)
     }
 
-    pub(crate) fn needs_virtiofsd(&self, project: &str, attachments: &Attachments) -> bool {
+    pub(crate) fn needs_virtiofsd(&self, project: &ProjectStr, attachments: &Attachments) -> bool {
         !attachments.shares.is_empty()
             || attachments.mounts.iter().any(|it| self.is_shared(project, &it.volume))
     }
@@ -54,7 +55,7 @@ impl State {
     /// The nodes that can serve what a VM mounts; none if it needs no virtiofsd. `only` limits the choice.
     pub(crate) fn nodes_to_serve(
         &self,
-        project: &str,
+        project: &ProjectStr,
         attachments: &Attachments,
         only: Option<NodeId>,
     ) -> Result<Vec<NodeId>, ShareRefusal> {
@@ -70,7 +71,7 @@ impl State {
     /// The nodes that have virtiofsd and these shares. There is at least one.
     pub(crate) fn nodes_with(
         &self,
-        project: &str,
+        project: &ProjectStr,
         shares: &[ShareMount],
         only: Option<NodeId>,
     ) -> Result<Vec<NodeId>, ShareRefusal> {

@@ -78,7 +78,8 @@ fn a_vm_goes_to_a_node_that_offers_its_share_and_stays_there() {
         };
         Attachments { shares: vec![mount], ..Attachments::default() }
     };
-    let nodes = |read_only, node| cluster.state.nodes_to_serve("default", &with(read_only, node), None);
+    let nodes =
+        |read_only, node| cluster.state.nodes_to_serve("default".into(), &with(read_only, node), None);
     assert_eq!(
         (nodes(true, None), nodes(false, None)),
         (Ok(vec![NodeId(1), NodeId(2)]), Ok(vec![NodeId(1)]))

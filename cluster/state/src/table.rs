@@ -6,7 +6,7 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use blixard_api::{BackupId, JobId, MoveId, VmId, VolumeId};
+use blixard_api::{BackupId, JobId, MoveId, ProjectName, VmId, VolumeId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -41,6 +41,7 @@ pub(crate) trait StoredKey {
 pub(crate) trait KeyPart: fmt::Display {}
 
 impl KeyPart for String {}
+impl KeyPart for ProjectName {}
 impl KeyPart for u64 {}
 impl KeyPart for NodeId {}
 impl KeyPart for VmId {}

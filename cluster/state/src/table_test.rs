@@ -79,7 +79,7 @@ fn filled() -> State {
         crate::state_backup::tests::filling(),
     ];
     // A backup needs a volume with data.
-    let id = cluster.state.volume_named("default", "data").unwrap().id;
+    let id = cluster.state.volume_named("default".into(), "data").unwrap().id;
     let report =
         Command::Volume(crate::VolumeCommand::Report { id, node: NodeId(1), exists: true, problem: None });
     for command in std::iter::once(report).chain(of_backups.concat()) {
@@ -101,7 +101,7 @@ fn loaded<'a>(state: &State, keys: impl Iterator<Item = &'a RecordKey>) -> State
 #[test]
 fn stored_keys_and_their_order_are_those_of_the_releases() {
     let state = filled();
-    let (vm, job, volume) = (id(1), job_id(100), state.volume_named("default", "data").unwrap().id);
+    let (vm, job, volume) = (id(1), job_id(100), state.volume_named("default".into(), "data").unwrap().id);
     let (kept, backup, restore) = (id(101), crate::backup::tests::FIRST, id(600));
     let moved = id(crate::moves::tests::MOVE);
     let expected = format!(

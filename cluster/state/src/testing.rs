@@ -4,7 +4,7 @@
 use blixard_agent_api::{BlobRef, Digest};
 use blixard_api::attachments::Mount;
 use blixard_api::image::ImageConfig;
-use blixard_api::{JobId, MoveId, VmId, VolumeId};
+use blixard_api::{JobId, MoveId, ProjectName, VmId, VolumeId};
 use blixard_netd_api::Subnet;
 
 use crate::storage::{Access, Pool, StorageCommand};
@@ -23,7 +23,7 @@ pub fn blob(number: u8) -> BlobRef {
 pub fn image(name: &str) -> ImageRecord {
     ImageRecord {
         name: name.into(),
-        project: String::new(),
+        project: ProjectName::default(),
         blob: blob(1),
         fs: "erofs".into(),
         created_at_ms: 1,
@@ -110,7 +110,7 @@ pub fn service(project: &str, name: &str, ports: &[&str]) -> Command {
     let (selector, ports) =
         ([("app".into(), name.into())].into(), ports.iter().map(|port| port.parse().unwrap()).collect());
     let spec = blixard_api::service::ServiceConfig { selector, ports, ..Default::default() };
-    crate::service::ServiceChange::Create(spec).of(project, name)
+    crate::service::ServiceChange::Create(spec).of(project.into(), name)
 }
 
 /// The command by which a node reports enough capacity for any VM that a test creates.

@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use blixard_api::image::COMMON;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectName, ProjectStr, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
@@ -34,15 +34,15 @@ pub enum Resource {
     /// A network by its full name.
     Network(String),
     /// A job by project and name.
-    Job(String, String),
+    Job(ProjectName, String),
     /// A secret by project and name.
-    Secret(String, String),
+    Secret(ProjectName, String),
     /// An application by project and name.
-    Application(String, String),
+    Application(ProjectName, String),
     /// The quota of a project. It exists if it has a limit.
-    Quota(String),
+    Quota(ProjectName),
     /// A policy by project and name. The project is empty for the cluster.
-    Policy(String, String),
+    Policy(ProjectName, String),
     /// An image by its [`crate::image_key`].
     Image(String),
     /// A kernel by name.
@@ -52,13 +52,13 @@ pub enum Resource {
     /// A join token by a prefix of its digest. It never changes.
     JoinToken(String),
     /// The list of the VMs of a project. A list always exists.
-    Vms(String),
+    Vms(ProjectName),
     /// The list of the named volumes of a project.
-    Volumes(String),
+    Volumes(ProjectName),
     /// The list of the networks of a project.
-    Networks(String),
+    Networks(ProjectName),
     /// The list of the jobs of a project.
-    Jobs(String),
+    Jobs(ProjectName),
     /// The list of the common images.
     Images,
     /// The list of the join tokens.
@@ -66,32 +66,32 @@ pub enum Resource {
     /// An address pool by name.
     AddressPool(String),
     /// The list of the addresses of a project.
-    Addresses(String),
+    Addresses(ProjectName),
     /// The rollout of an application by project and name. Its version is its fence.
-    Rollout(String, String),
+    Rollout(ProjectName, String),
     /// The list of the images that a project can use.
-    ProjectImages(String),
+    ProjectImages(ProjectName),
     /// A service by project and name.
-    Service(String, String),
+    Service(ProjectName, String),
     /// The list of the services of a project.
-    Services(String),
+    Services(ProjectName),
     /// A target for backups by name.
     BackupTarget(String),
     /// A schedule by project and name.
-    Schedule(String, String),
+    Schedule(ProjectName, String),
     /// The list of the backups of a project.
-    Backups(String),
+    Backups(ProjectName),
     /// The list of the restores of a project.
-    BackupRestores(String),
+    BackupRestores(ProjectName),
     /// The list of the schedules of a project.
-    Schedules(String),
+    Schedules(ProjectName),
     /// A storage by name.
     Storage(String),
 }
 
 impl Resource {
     /// The list of the images that a project can use, or of the common ones.
-    pub fn images(project: &str) -> Self {
+    pub fn images(project: &ProjectStr) -> Self {
         if project == COMMON { Self::Images } else { Self::ProjectImages(project.to_owned()) }
     }
 }
@@ -288,7 +288,7 @@ mod tests {
         assert_eq!(cluster.run(set(3, Expected::Version(0))), Err(Refusal::Version { now }));
         cluster.run(set(4, Expected::Version(now))).unwrap();
         assert!(cluster.run(set(5, Expected::Version(now))).is_err());
-        assert_eq!(cluster.state.quota("shop").vms, Some(4));
+        assert_eq!(cluster.state.quota("shop".into()).vms, Some(4));
     }
 
     #[test]
@@ -323,7 +323,7 @@ mod tests {
         for application in ["a", "b"] {
             let revision = Some(KeepRevision { complete: true, content: "x".repeat(600 << 10) });
             let (project, application) = ("shop".to_owned(), application.to_owned());
-            cluster.run(Command::KeepRevision { project, application, revision }).unwrap();
+            cluster.run(Command::KeepRevision { project: project.into(), application, revision }).unwrap();
         }
         assert_eq!(versions(&cluster.state), ["version/application/shop/b", "version/kernel/default"]);
     }

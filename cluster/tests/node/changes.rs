@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use blixard_agent_api::{Epoch, KeptVolume, Phase};
-use blixard_api::VmId;
+use blixard_api::{ProjectName, VmId};
 use blixard_tests::sim_agent::{Manner, Moves, SimAgent};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -237,7 +237,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
             id: vm_id(number),
             vm: vm_id(number + 100),
             name: "old".into(),
-            project: String::new(),
+            project: ProjectName::default(),
             epoch: Epoch(epoch),
             size_bytes: 1 << 30,
             since_ms: 5,

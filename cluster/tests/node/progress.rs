@@ -89,7 +89,7 @@ fn the_first_vm_shows_the_import_of_the_default_kernel_and_continues_that_of_a_c
         .reporting_steps(|step| STEPS.lock().unwrap().push(step.into()));
     let vm = serde_json::from_value(create(2, "second")).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let second = runtime.spawn(async move { client.create_vm("default", &vm).await });
+    let second = runtime.spawn(async move { client.create_vm("default".into(), &vm).await });
     node.until("the client knows the step", || *STEPS.lock().unwrap() == [IMPORTING]);
     drop(pipe);
     runtime.block_on(second).unwrap().unwrap();

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use blixard_agent_api::AgentClient;
 use blixard_api::audit::Entry;
-use blixard_api::endpoint;
 use blixard_api::policy::PutPolicy;
 use blixard_api::rights::{Rights, Role};
+use blixard_api::{ProjectStr, endpoint};
 use blixard_node::clock::Clock;
 use blixard_node::images::Importer;
 use blixard_node::images::blobs::BlobStore;
@@ -83,7 +83,8 @@ async fn a_call_has_the_rights_keys_conditions_and_audit_lines_of_a_request() {
     let first = node.ask("PUT", "/v1/projects/a/policies/one", &[("Idempotency-Key", "k")], &body);
     assert!(first.status == 200 && node.terminate());
     let api = services(node.folder.path()).await;
-    let put = async |role, path: [&str; 2], conditions| {
+    let put = async |role, [project, name]: [&str; 2], conditions| {
+        let path = (ProjectStr::new(project), name);
         let body = Input::of(&policy("vm:exec")).unwrap();
         let reply = api.call(user(role), endpoint::PutProjectPolicy, path, (), body, conditions).await;
         reply.map(|reply| reply.revision).map_err(|failure| failure.status.as_u16())
@@ -99,8 +100,14 @@ async fn a_call_has_the_rights_keys_conditions_and_audit_lines_of_a_request() {
 
     let options =
         ReadAudit { name: Some("two".into()), outcome: Some("done".into()), ..ReadAudit::default() };
-    let log =
-        api.call(user(Role::Admin), endpoint::ReadProjectAudit, ["a"], options, (), Conditions::default());
+    let log = api.call(
+        user(Role::Admin),
+        endpoint::ReadProjectAudit,
+        ["a".into()],
+        options,
+        (),
+        Conditions::default(),
+    );
     let lines: Vec<_> = log.await.unwrap().value.try_collect().await.unwrap();
     let Entry { activity, .. } = serde_json::from_slice(&lines.concat()).unwrap();
     assert_eq!((activity.action.as_str(), activity.uid), ("policy:put", Some(0)));

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use crate::common::three::{three, without_agents};
 use crate::common::{Answer, Node, VMS, create};
 use blixard_agent_api::{Epoch, KeptVolume};
-use blixard_api::VmId;
+use blixard_api::{ProjectName, VmId};
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
 
@@ -64,7 +64,7 @@ pub fn kept_disk(number: u128, vm: u128) -> KeptVolume {
         id: id(number),
         vm: id(vm),
         name: "web".into(),
-        project: String::new(),
+        project: ProjectName::default(),
         epoch: Epoch(1),
         size_bytes: 1 << 30,
         since_ms: 5,
@@ -129,7 +129,7 @@ fn a_kept_disk_can_become_the_named_volume_that_it_was() {
             id: id(number),
             vm: id(was),
             name: "data".into(),
-            project: String::new(),
+            project: ProjectName::default(),
             epoch: Epoch(epoch),
             size_bytes: 64 << 20,
             since_ms: 5,
@@ -227,7 +227,7 @@ fn no_new_volume_vm_or_fork_gets_a_kept_disk_without_a_project_by_its_id() {
             id: id(number),
             vm: id(was),
             name: "old".into(),
-            project: String::new(),
+            project: ProjectName::default(),
             epoch: Epoch(epoch),
             size_bytes: 64 << 20,
             since_ms: 5,

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashSet};
 
 use blixard_api::Client;
 use blixard_api::application::APP_LABEL as APP;
-use blixard_api::endpoint;
 use blixard_api::rollout::progress::{Order, STEPS_AT_ONCE};
 use blixard_api::vm::VmView;
+use blixard_api::{ProjectStr, endpoint};
 use futures::future::join_all;
 
 use crate::error::{Error, Kind, unless};
@@ -20,7 +20,7 @@ const NAMED_MAX: usize = 3;
 /// There are such VMs, and they may not be taken over.
 pub async fn taken_over(
     client: &Client,
-    project: &str,
+    project: &ProjectStr,
     order: &Order,
     own: &[VmView],
 ) -> Result<Vec<VmView>, Error> {
@@ -29,7 +29,7 @@ pub async fn taken_over(
     let mut others = vec![];
     for names in unknown.chunks(STEPS_AT_ONCE) {
         let requests: Vec<_> =
-            names.iter().map(|name| client.call(endpoint::GetVm.at([project, name]))).collect();
+            names.iter().map(|name| client.call(endpoint::GetVm.at((project, name)))).collect();
         for (found, name) in join_all(requests).await.into_iter().zip(names) {
             // The name may be the beginning of an id.
             others.extend(unless(404, found)?.filter(|view| view.name == **name));

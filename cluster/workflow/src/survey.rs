@@ -6,12 +6,12 @@ use blixard_api::Client;
 use blixard_api::application::{APP_LABEL, Application};
 use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::client::{self, ClientError};
-use blixard_api::endpoint;
 use blixard_api::job::JobView;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
 use blixard_api::vm::VmView;
 use blixard_api::volume::NamedVolume;
+use blixard_api::{ProjectStr, endpoint};
 
 use crate::error::{Error, Kind, unless};
 use crate::owner;
@@ -24,7 +24,7 @@ use crate::upgrade::NodeLoss;
 ///
 /// # Errors
 /// The node does not answer or refuses, or VMs of others have names from the file.
-pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Present, Error> {
+pub async fn present(client: &Client, project: &ProjectStr, order: &Order) -> Result<Present, Error> {
     let (wanted, is_removal) = (&order.application, order.goal == Goal::Remove);
     // First, because a rollout that has ended by now has made all its changes.
     let application = application(client, project, &wanted.name).await?;
@@ -73,7 +73,12 @@ pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Pr
 ///
 /// # Errors
 /// The node does not answer, or an external volume or network is missing.
-pub async fn facts(client: &Client, project: &str, order: &Order, plan: &Plan<'_>) -> Result<Facts, Error> {
+pub async fn facts(
+    client: &Client,
+    project: &ProjectStr,
+    order: &Order,
+    plan: &Plan<'_>,
+) -> Result<Facts, Error> {
     check_external(client, project, &order.application, plan).await?;
     let mut facts = Facts {
         project: project.to_owned(),
@@ -106,7 +111,7 @@ pub async fn facts(client: &Client, project: &str, order: &Order, plan: &Plan<'_
 /// create an empty volume, and would refuse a network only after other VMs have changed.
 async fn check_external(
     client: &Client,
-    project: &str,
+    project: &ProjectStr,
     wanted: &ApplicationSpec,
     plan: &Plan<'_>,
 ) -> Result<(), Error> {
@@ -122,7 +127,7 @@ async fn check_external(
     volumes.retain(|name| wanted.volumes.iter().all(|own| own.name != *name));
     networks.retain(|name| wanted.networks.iter().all(|own| own.name != *name));
     for name in volumes {
-        exists("volume", name, client.call(endpoint::GetVolume.at([project, name])).await)?;
+        exists("volume", name, client.call(endpoint::GetVolume.at((project, name))).await)?;
     }
     for name in networks {
         let meant = blixard_api::docker_names::network(&name);
@@ -130,9 +135,9 @@ async fn check_external(
         if meant.as_ref().unwrap_or(&name) == blixard_api::nic::DEFAULT_NETWORK {
             continue;
         }
-        let found = match (client.call(endpoint::GetNetwork.at([project, &name])).await, meant) {
+        let found = match (client.call(endpoint::GetNetwork.at((project, &name))).await, meant) {
             (Err(error), Some(meant)) if error.status() == Some(404) => {
-                client.call(endpoint::GetNetwork.at([project, &meant])).await
+                client.call(endpoint::GetNetwork.at((project, &meant))).await
             }
             (found, _) => found,
         };
@@ -154,12 +159,12 @@ fn exists<T>(kind: &str, name: &str, answer: Result<T, ClientError>) -> Result<(
 ///
 /// # Errors
 /// The node does not answer, or refuses.
-pub async fn vms(client: &Client, project: &str, name: &str) -> Result<Vec<VmView>, ClientError> {
+pub async fn vms(client: &Client, project: &ProjectStr, name: &str) -> Result<Vec<VmView>, ClientError> {
     Ok(client.call(endpoint::ListVms.at([project]).labelled(&[format!("{APP_LABEL}={name}")])).await?.items)
 }
 
 /// The volumes of a project, if the caller may list them.
-pub(crate) async fn volumes(client: &Client, project: &str) -> Result<Vec<NamedVolume>, ClientError> {
+pub(crate) async fn volumes(client: &Client, project: &ProjectStr) -> Result<Vec<NamedVolume>, ClientError> {
     Ok(unless(403, client.call(endpoint::ListVolumes.at([project])).await)?
         .map(|page| page.items)
         .unwrap_or_default())
@@ -169,7 +174,7 @@ pub(crate) async fn volumes(client: &Client, project: &str) -> Result<Vec<NamedV
 ///
 /// # Errors
 /// The node does not answer.
-pub async fn images(client: &Client, project: &str) -> Result<Images, ClientError> {
+pub async fn images(client: &Client, project: &ProjectStr) -> Result<Images, ClientError> {
     Ok(Images(unless(403, client.list_images(project).await)?.map(|page| page.items).unwrap_or_default()))
 }
 
@@ -179,13 +184,17 @@ pub async fn images(client: &Client, project: &str) -> Result<Images, ClientErro
 /// The node does not answer.
 pub async fn application(
     client: &Client,
-    project: &str,
+    project: &ProjectStr,
     name: &str,
 ) -> Result<Option<Application>, ClientError> {
-    unless(403, client.call(endpoint::GetApplication.at([project, name])).await)
+    unless(403, client.call(endpoint::GetApplication.at((project, name))).await)
 }
 
-pub(crate) async fn jobs(client: &Client, project: &str, order: &Order) -> Result<Vec<JobView>, ClientError> {
+pub(crate) async fn jobs(
+    client: &Client,
+    project: &ProjectStr,
+    order: &Order,
+) -> Result<Vec<JobView>, ClientError> {
     if order.goal == Goal::Scale {
         return Ok(vec![]);
     }

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::client::{Client, ClientError, WAIT_SLACK, Wait};
-use blixard_api::endpoint;
 use blixard_api::vm::{Desired, Phase, VmView};
 use blixard_api::volume::NamedVolume;
+use blixard_api::{ProjectStr, endpoint};
 
 use crate::error::{Error, Kind};
 use crate::exit::{ended, exit_code, failed, unknown};
@@ -50,7 +50,7 @@ pub struct VmRef<'a> {
     /// The node that gets the requests.
     pub client: &'a Client,
     /// The project.
-    pub project: &'a str,
+    pub project: &'a ProjectStr,
     /// Its name or id.
     pub name: &'a str,
 }
@@ -70,7 +70,7 @@ impl VmRef<'_> {
                 }
                 // The node may just be busy. If time is left, keep waiting as long as it answers a read.
                 Err(ClientError::NoAnswer { .. }) if left.is_none_or(|l| l > ONE_WAIT + WAIT_SLACK) => {
-                    self.client.call(endpoint::GetVm.at([self.project, self.name])).await?;
+                    self.client.call(endpoint::GetVm.at((self.project, self.name))).await?;
                 }
                 other => return Ok(other?),
             }
@@ -94,7 +94,7 @@ impl VmRef<'_> {
         let begin = Instant::now();
         let mut view = match known {
             Some(view) => view,
-            None => self.client.call(endpoint::GetVm.at([self.project, self.name])).await?,
+            None => self.client.call(endpoint::GetVm.at((self.project, self.name))).await?,
         };
         let usual_interval = if progress.is_shown() { POLL_INTERVAL } else { QUIET_POLL_INTERVAL };
         let mut standstill = Standstill::new(&view, begin);
@@ -147,12 +147,12 @@ impl VmRef<'_> {
             let sent = Instant::now();
             view = match self.client.wait_vm(self.project, self.name, &wait).await {
                 Err(error) if error.status() == Some(408) => {
-                    self.client.call(endpoint::GetVm.at([self.project, self.name])).await?
+                    self.client.call(endpoint::GetVm.at((self.project, self.name))).await?
                 }
                 // A burst of starts can keep a node from replying for a while. A read has a longer timeout.
                 Err(error @ ClientError::NoAnswer { .. }) => {
                     let left = time.map_or(ONE_WAIT, |time| time.saturating_sub(begin.elapsed()));
-                    let read = self.client.call(endpoint::GetVm.at([self.project, self.name]));
+                    let read = self.client.call(endpoint::GetVm.at((self.project, self.name)));
                     tokio::time::timeout(left, read).await.unwrap_or(Err(error))?
                 }
                 other => other?,
@@ -182,7 +182,7 @@ impl VmRef<'_> {
             // `wait_ready` distinguishes a short workload from a failed start.
             Ok(view) if ended(&view) => self.wait_ready(time, progress).await,
             Err(Error::State { kind: Kind::Timeout, .. }) => {
-                let view = self.client.call(endpoint::GetVm.at([self.project, self.name])).await?;
+                let view = self.client.call(endpoint::GetVm.at((self.project, self.name))).await?;
                 let reason = view.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
                 Err(Error::State {
                     message: format!(
@@ -232,7 +232,7 @@ impl VmRef<'_> {
     }
 
     async fn late(&self, until: &[&str], time: Duration) -> Error {
-        let now = match self.client.call(endpoint::GetVm.at([self.project, self.name])).await {
+        let now = match self.client.call(endpoint::GetVm.at((self.project, self.name))).await {
             Ok(VmView { unknown: Some(unknown), .. }) => format!("it is {unknown}"),
             Ok(view) => {
                 let reason = view.reason.map(|r| format!(" ({r})")).unwrap_or_default();
@@ -298,7 +298,7 @@ pub fn check_not_cancelled(view: &VmView) -> Result<(), Error> {
 }
 
 /// Waits until the node of a volume has created it.
-pub async fn wait_for_volume(client: &Client, project: &str, id: &str) -> Result<NamedVolume, Error> {
+pub async fn wait_for_volume(client: &Client, project: &ProjectStr, id: &str) -> Result<NamedVolume, Error> {
     let volume = loop {
         match client.wait_volume(project, id, ONE_WAIT).await {
             Err(error) if error.status() == Some(408) => {}

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use blixard_netd_api::NetworkSpec;
+use blixard_project::ProjectName;
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::names::NameOptions;
@@ -63,7 +64,7 @@ pub struct HostPlan {
     pub removed: Vec<VmId>,
     /// The projects of the ids in `removed`. The agent keeps a disk of another project with such an id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub removed_projects: BTreeMap<VmId, String>,
+    pub removed_projects: BTreeMap<VmId, ProjectName>,
     /// VMs that a user removed, and whose volumes are to be kept. `removed` does not list them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keep: BTreeMap<VmId, KeepPlan>,
@@ -97,7 +98,7 @@ pub struct HostPlan {
     pub copy_by: BTreeMap<VmId, u64>,
     /// The outbound rules of projects.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub outbound: BTreeMap<String, Vec<Rule>>,
+    pub outbound: BTreeMap<ProjectName, Vec<Rule>>,
     /// Records of the cluster that concern this host, such as the services of its VMs. The agent only stores
     /// the text for [`Request::StoredPlan`](crate::Request::StoredPlan).
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -142,7 +143,7 @@ impl KernelPlan {
 #[serde(deny_unknown_fields)]
 pub struct KeepPlan {
     /// Project of the VM. The entry does not apply to a disk of another project with the same id.
-    pub project: String,
+    pub project: ProjectName,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

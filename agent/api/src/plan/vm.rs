@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use blixard_netd_api::NicSpec;
+use blixard_project::ProjectName;
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::guest::Command;
 use blixard_vmm_api::guest::stack::Stack;
@@ -37,8 +38,8 @@ pub struct VmPlan {
     pub name: String,
     /// Its project. The agent stores it with the VM's disk, and a VM of another project with the same
     /// identity does not get that disk.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub project: String,
+    #[serde(default, skip_serializing_if = "str::is_empty")]
+    pub project: ProjectName,
     /// The placement that this plan belongs to.
     pub epoch: Epoch,
     /// Whether it must run or be stopped.

@@ -1,5 +1,6 @@
 //! The volumes of a plan, and how VMs mount them.
 
+use blixard_project::ProjectName;
 use blixard_vmm_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -36,8 +37,8 @@ pub struct NamedVolumePlan {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// Its project, as in `VmPlan::project`.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub project: String,
+    #[serde(default, skip_serializing_if = "str::is_empty")]
+    pub project: ProjectName,
     /// Size in bytes, as in [`VolumePlan`]. A volume that is smaller grows, also while a VM has it mounted. A
     /// copy of a larger volume stays larger.
     pub size_bytes: u64,

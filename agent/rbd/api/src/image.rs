@@ -1,5 +1,6 @@
 //! The names of pools and images. They become arguments of programs that run as root.
 
+use blixard_project::ProjectName;
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +26,7 @@ pub struct Image {
     /// Its pool.
     pub pool: Pool,
     /// The project of the volume.
-    pub project: String,
+    pub project: ProjectName,
     /// The volume.
     pub volume: VmId,
     /// A fencing token. Once a host has opened the image with a higher claim, this one can write nothing.

@@ -6,14 +6,14 @@ use super::host::Host;
 use super::stream::{ByteStream, LINE_BYTES_MAX, SILENCE};
 use super::{Client, ClientError};
 use crate::Page;
-use crate::endpoint;
 use crate::policy::{PolicyView, PutPolicy, TestPolicies, Verdict};
+use crate::{ProjectStr, endpoint};
 
 /// Which lines of the audit log to read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AuditQuery<'a> {
     /// Only those of this project.
-    pub project: Option<&'a str>,
+    pub project: Option<&'a ProjectStr>,
     /// Continue with new lines.
     pub follow: bool,
     /// Only those after this number.
@@ -37,7 +37,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn list_policies(&self, project: Option<&str>) -> Result<Page<PolicyView>, ClientError> {
+    pub async fn list_policies(&self, project: Option<&ProjectStr>) -> Result<Page<PolicyView>, ClientError> {
         let request = match project {
             Some(project) => endpoint::ListProjectPolicies.at([project]),
             None => endpoint::ListClusterPolicies.at([]),
@@ -49,9 +49,9 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404.
-    pub async fn policy(&self, project: Option<&str>, name: &str) -> Result<PolicyView, ClientError> {
+    pub async fn policy(&self, project: Option<&ProjectStr>, name: &str) -> Result<PolicyView, ClientError> {
         let request = match project {
-            Some(project) => endpoint::GetProjectPolicy.at([project, name]),
+            Some(project) => endpoint::GetProjectPolicy.at((project, name)),
             None => endpoint::GetClusterPolicy.at([name]),
         };
         self.call(request).await
@@ -63,12 +63,12 @@ impl Client {
     /// See [`ClientError`]; 422 with the problems of the text.
     pub async fn put_policy(
         &self,
-        project: Option<&str>,
+        project: Option<&ProjectStr>,
         name: &str,
         wanted: &PutPolicy,
     ) -> Result<PolicyView, ClientError> {
         let request = match project {
-            Some(project) => endpoint::PutProjectPolicy.at([project, name]),
+            Some(project) => endpoint::PutProjectPolicy.at((project, name)),
             None => endpoint::PutClusterPolicy.at([name]),
         };
         self.call(request.json(wanted)).await
@@ -78,9 +78,9 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404.
-    pub async fn delete_policy(&self, project: Option<&str>, name: &str) -> Result<(), ClientError> {
+    pub async fn delete_policy(&self, project: Option<&ProjectStr>, name: &str) -> Result<(), ClientError> {
         let request = match project {
-            Some(project) => endpoint::DeleteProjectPolicy.at([project, name]),
+            Some(project) => endpoint::DeleteProjectPolicy.at((project, name)),
             None => endpoint::DeleteClusterPolicy.at([name]),
         };
         self.call(request).await
@@ -92,7 +92,7 @@ impl Client {
     /// See [`ClientError`]; 422 for an unknown token or action.
     pub async fn test_policies(
         &self,
-        project: Option<&str>,
+        project: Option<&ProjectStr>,
         test: &TestPolicies,
     ) -> Result<Verdict, ClientError> {
         let request = match project {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::{Client, ClientError};
-use crate::endpoint;
 use crate::rollout::RolloutView;
+use crate::{ProjectStr, endpoint};
 
 impl Client {
     /// Returns the newest rollout of an application as the leader knows it, without its first `from` steps.
@@ -14,14 +14,14 @@ impl Client {
     /// See [`ClientError`]; 404, 408 after the wait.
     pub async fn rollout(
         &self,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         from: usize,
         wait: Option<(u64, Duration)>,
     ) -> Result<RolloutView, ClientError> {
         let (after, time) = wait.unzip();
         let request =
-            endpoint::GetRollout.at([project, name]).flag("linearizable", true).query("from", [from]);
+            endpoint::GetRollout.at((project, name)).flag("linearizable", true).query("from", [from]);
         self.call(request.query("after", after).query("timeout_ms", time.map(|time| time.as_millis()))).await
     }
 }

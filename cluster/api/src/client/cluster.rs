@@ -3,10 +3,10 @@
 use super::{Client, ClientError};
 use crate::Page;
 use crate::cluster::{CreateToken, NodeView, TokenView};
-use crate::endpoint;
 use crate::placement::{DrainNode, NodePolicy, RebootNode};
 use crate::project::{ImageQuota, Quota, QuotaView};
 use crate::sizes::{Defaults, Sizes};
+use crate::{ProjectStr, endpoint};
 
 impl Client {
     /// Sets the limit of a project's images, or removes it.
@@ -15,7 +15,7 @@ impl Client {
     /// See [`ClientError`]; 409 if the project uses more.
     pub async fn set_image_quota(
         &self,
-        project: &str,
+        project: &ProjectStr,
         limit_mib: Option<u64>,
     ) -> Result<QuotaView, ClientError> {
         self.call(endpoint::PutImageQuota.at([project]).json(&ImageQuota { limit_mib })).await
@@ -27,7 +27,7 @@ impl Client {
     /// See [`ClientError`]; 409 if the project uses more.
     pub async fn change_quota(
         &self,
-        project: &str,
+        project: &ProjectStr,
         change: impl FnOnce(Quota) -> Quota,
     ) -> Result<QuotaView, ClientError> {
         let mut quota = self.edit(endpoint::GetQuota.at([project]), "/quota").await?;
@@ -39,7 +39,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn defaults(&self, project: Option<&str>) -> Result<Defaults, ClientError> {
+    pub async fn defaults(&self, project: Option<&ProjectStr>) -> Result<Defaults, ClientError> {
         match project {
             Some(project) => self.call(endpoint::GetDefaults.at([project])).await,
             None => self.call(endpoint::GetClusterDefaults.at([])).await,
@@ -52,7 +52,7 @@ impl Client {
     /// See [`ClientError`]; 422 if a size is out of range.
     pub async fn change_defaults(
         &self,
-        project: Option<&str>,
+        project: Option<&ProjectStr>,
         change: impl FnOnce(Sizes) -> Sizes,
     ) -> Result<Defaults, ClientError> {
         let (get, part, put) = match project {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use super::stream::{ByteStream, Lines};
 use super::{Client, ClientError, Refusal, Upload, within_limit};
 use crate::Page;
-use crate::endpoint;
 use crate::image::{
     COMMON, ImageView, KernelView, PruneImages, PullEvent, PullImage, PullProgress, TagImage,
 };
+use crate::{ProjectStr, endpoint};
 
 /// A pull that sends no line for this long is broken: nodes send one at least every 10 s.
 const SILENCE: Duration = Duration::from_secs(45);
@@ -20,11 +20,13 @@ const KERNEL_TIME: Duration = Duration::from_secs(20 * 60);
 
 /// A request to the endpoint for common images, or to that for the images of a project.
 macro_rules! of {
+    (@values $owner:expr) => { [$owner] };
+    (@values $owner:expr, $name:expr) => { ($owner, $name) };
     ($owner:expr, $common:ident, $project:ident $(, $name:expr)?) => {
         if $owner == COMMON {
             endpoint::$common.at([$($name)?])
         } else {
-            endpoint::$project.at([$owner $(, $name)?])
+            endpoint::$project.at(of!(@values $owner $(, $name)?))
         }
     };
 }
@@ -42,7 +44,7 @@ impl Client {
     /// See [`ClientError`]; 409, 413, 422.
     pub async fn import_image(
         &self,
-        owner: &str,
+        owner: &ProjectStr,
         name: &str,
         upload: Upload,
     ) -> Result<ImageView, ClientError> {
@@ -54,7 +56,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn list_images(&self, project: &str) -> Result<Page<ImageView>, ClientError> {
+    pub async fn list_images(&self, project: &ProjectStr) -> Result<Page<ImageView>, ClientError> {
         match self.call(endpoint::ListProjectImages.at([project])).await {
             Err(error) if leaves_common(&error) => self.call(endpoint::ListImages.at([])).await,
             listed => listed,
@@ -65,8 +67,13 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404.
-    pub async fn image(&self, project: &str, name: &str, newest: bool) -> Result<ImageView, ClientError> {
-        match self.call(endpoint::GetProjectImage.at([project, name]).flag("linearizable", newest)).await {
+    pub async fn image(
+        &self,
+        project: &ProjectStr,
+        name: &str,
+        newest: bool,
+    ) -> Result<ImageView, ClientError> {
+        match self.call(endpoint::GetProjectImage.at((project, name)).flag("linearizable", newest)).await {
             Err(error) if leaves_common(&error) => {
                 self.call(endpoint::GetImage.at([name]).flag("linearizable", newest)).await
             }
@@ -78,7 +85,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 409 if a VM needs it.
-    pub async fn delete_image(&self, owner: &str, name: &str) -> Result<(), ClientError> {
+    pub async fn delete_image(&self, owner: &ProjectStr, name: &str) -> Result<(), ClientError> {
         self.call(of!(owner, DeleteImage, DeleteProjectImage, name).unread()).await
     }
 
@@ -92,7 +99,7 @@ impl Client {
     /// the disk is full.
     pub async fn pull_image(
         &self,
-        owner: &str,
+        owner: &ProjectStr,
         pull: &PullImage,
         mut progress: impl FnMut(PullProgress),
     ) -> Result<ImageView, ClientError> {
@@ -115,7 +122,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404.
-    pub async fn save_images(&self, owner: &str, names: &[String]) -> Result<ByteStream, ClientError> {
+    pub async fn save_images(&self, owner: &ProjectStr, names: &[String]) -> Result<ByteStream, ClientError> {
         self.download(of!(owner, SaveImages, SaveProjectImages).query("name", names).within(SAVE_TIME)).await
     }
 
@@ -123,7 +130,12 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 422 if the name has the wrong form.
-    pub async fn tag_image(&self, owner: &str, image: &str, name: &str) -> Result<ImageView, ClientError> {
+    pub async fn tag_image(
+        &self,
+        owner: &ProjectStr,
+        image: &str,
+        name: &str,
+    ) -> Result<ImageView, ClientError> {
         self.call(of!(owner, TagImage, TagProjectImage, image).json(&TagImage { name: name.to_owned() }))
             .await
     }
@@ -144,7 +156,7 @@ impl Client {
     /// See [`ClientError`].
     pub async fn prune_images(
         &self,
-        owner: &str,
+        owner: &ProjectStr,
         all: bool,
         dry_run: bool,
     ) -> Result<Page<ImageView>, ClientError> {
@@ -159,7 +171,7 @@ impl Client {
         self.prune(COMMON, PruneImages { cache_only: true, ..PruneImages::default() }).await.map(drop)
     }
 
-    async fn prune(&self, owner: &str, wanted: PruneImages) -> Result<Page<ImageView>, ClientError> {
+    async fn prune(&self, owner: &ProjectStr, wanted: PruneImages) -> Result<Page<ImageView>, ClientError> {
         self.call(of!(owner, PruneImages, PruneProjectImages).json(&wanted)).await
     }
 }

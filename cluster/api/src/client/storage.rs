@@ -1,15 +1,18 @@
 //! Calls about default storages.
 
 use super::{Client, ClientError};
-use crate::endpoint;
 use crate::storage::{DefaultStorage, StorageDefaults};
+use crate::{ProjectStr, endpoint};
 
 impl Client {
     /// Returns the default storage of a project, or without one that of the cluster.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn default_storage(&self, project: Option<&str>) -> Result<StorageDefaults, ClientError> {
+    pub async fn default_storage(
+        &self,
+        project: Option<&ProjectStr>,
+    ) -> Result<StorageDefaults, ClientError> {
         match project {
             Some(project) => self.call(endpoint::GetDefaultStorage.at([project])).await,
             None => self.call(endpoint::GetClusterDefaultStorage.at([])).await,
@@ -22,7 +25,7 @@ impl Client {
     /// See [`ClientError`]; 422 if there is no such storage.
     pub async fn set_default_storage(
         &self,
-        project: Option<&str>,
+        project: Option<&ProjectStr>,
         storage: Option<String>,
     ) -> Result<StorageDefaults, ClientError> {
         let body = DefaultStorage { storage };

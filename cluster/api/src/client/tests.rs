@@ -8,6 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
 use super::*;
+use crate::ProjectStr;
 use crate::cluster::CreateToken;
 use crate::watch::{Change, Kind};
 
@@ -82,8 +83,8 @@ const VM: &str = r#"{"id":"01ARZ3NDEKTSV4RRFFQ69G5FAV","name":"web","project":"d
 #[tokio::test]
 async fn names_of_users_are_escaped_in_paths_and_queries() {
     let server = Server::with(vec![answer("200 OK", VM), answer("200 OK", r#"{"items":[],"revision":1}"#)]);
-    server.client.call(endpoint::GetVm.at(["a/b", "web?x=1#y z"])).await.unwrap();
-    server.client.call(endpoint::ListVms.at(["p"]).labelled(&["k=a&b".into()])).await.unwrap();
+    server.client.call(endpoint::GetVm.at(("a/b".into(), "web?x=1#y z"))).await.unwrap();
+    server.client.call(endpoint::ListVms.at(["p".into()]).labelled(&["k=a&b".into()])).await.unwrap();
     let seen = server.seen();
     assert!(seen[0].starts_with("GET /v1/projects/a%2Fb/vms/web%3Fx%3D1%23y%20z HTTP/1.1"), "{}", seen[0]);
     assert!(seen[1].starts_with("GET /v1/projects/p/vms?label=k%3Da%26b HTTP/1.1"), "{}", seen[1]);
@@ -92,7 +93,7 @@ async fn names_of_users_are_escaped_in_paths_and_queries() {
 #[tokio::test]
 async fn a_refusal_keeps_all_details_from_the_node() {
     let server = Server::with(vec![refused("409 Conflict", false)]);
-    let error = server.client.call(endpoint::GetVm.at(["p", "web"])).await.unwrap_err();
+    let error = server.client.call(endpoint::GetVm.at(("p".into(), "web"))).await.unwrap_err();
     assert_eq!((error.status(), error.suggestion().as_deref()), (Some(409), Some("another name")));
     let refusal = error.refusal().unwrap();
     assert_eq!((refusal.error.request_id.as_str(), refusal.error.details[0].field.as_str()), ("r7", "name"));
@@ -103,7 +104,7 @@ async fn a_refusal_keeps_all_details_from_the_node() {
 async fn a_retryable_refusal_is_tried_again_with_the_same_idempotency_key() {
     let server =
         Server::with(vec![refused("503 Busy", true), refused("503 Busy", true), answer("200 OK", VM)]);
-    server.client.call(endpoint::StartVm.at(["p", "web"])).await.unwrap();
+    server.client.call(endpoint::StartVm.at(("p".into(), "web"))).await.unwrap();
     let keys: Vec<String> = server
         .seen()
         .iter()
@@ -124,9 +125,9 @@ async fn the_declaration_decides_about_keys_repetitions_and_progress() {
         assert_eq!(is_ok, seen.len() == 2);
         (seen.len(), seen[0].contains(crate::IDEMPOTENCY_HEADER), seen[0].contains(crate::PROGRESS_HEADER))
     }
-    let (update, patch) = (|| endpoint::UpdateVm.at(["p", "web"]), serde_json::json!({}));
-    assert_eq!(sent(endpoint::GetVm.at(["p", "web"])).await, (2, false, false));
-    assert_eq!(sent(endpoint::DeleteVm.at(["p", "web"])).await, (2, true, false));
+    let (update, patch) = (|| endpoint::UpdateVm.at(("p".into(), "web")), serde_json::json!({}));
+    assert_eq!(sent(endpoint::GetVm.at(("p".into(), "web"))).await, (2, false, false));
+    assert_eq!(sent(endpoint::DeleteVm.at(("p".into(), "web"))).await, (2, true, false));
     assert_eq!(sent(endpoint::CordonNode.at(["one"])).await, (2, false, false));
     assert_eq!(sent(endpoint::DeleteNode.at(["one"])).await, (1, false, false));
     assert_eq!(sent(update().for_real().json(&patch)).await, (2, true, true));
@@ -139,7 +140,7 @@ async fn a_call_and_a_watch_wait_as_long_as_the_node_asks() {
     let call = async {
         let server = Server::with(vec![limited(), answer("200 OK", VM)]);
         let begin = std::time::Instant::now();
-        server.client.call(endpoint::GetVm.at(["p", "web"])).await.unwrap();
+        server.client.call(endpoint::GetVm.at(("p".into(), "web"))).await.unwrap();
         begin.elapsed()
     };
     let watch = async {
@@ -157,7 +158,7 @@ async fn a_change_that_may_have_been_made_is_sent_again_only_with_an_idempotency
     let unknown =
         || answer("503 Unknown", r#"{"error":"outcome_unknown","message":"no majority","retryable":true}"#);
     let server = Server::with(vec![unknown(), answer("200 OK", VM)]);
-    server.client.call(endpoint::StartVm.at(["p", "web"])).await.unwrap();
+    server.client.call(endpoint::StartVm.at(("p".into(), "web"))).await.unwrap();
     assert_eq!(server.seen().len(), 2);
     let server = Server::with(vec![unknown(), answer("201 Created", "{}")]);
     let error = server.client.create_token("join-tokens", &CreateToken::default()).await.unwrap_err();
@@ -168,7 +169,7 @@ async fn a_change_that_may_have_been_made_is_sent_again_only_with_an_idempotency
 async fn a_wait_that_timed_out_is_not_retried() {
     let server = Server::with(vec![refused("408 Timeout", true), answer("200 OK", VM)]);
     let wait = Wait { until: vec!["ready".into()], time: Duration::from_secs(1) };
-    assert_eq!(server.client.wait_vm("p", "web", &wait).await.unwrap_err().status(), Some(408));
+    assert_eq!(server.client.wait_vm("p".into(), "web", &wait).await.unwrap_err().status(), Some(408));
     assert_eq!(server.seen().len(), 1);
 }
 
@@ -187,13 +188,13 @@ async fn responses_that_are_not_from_this_api_are_reported_as_such() {
         answer("200 OK", "<html>hello</html>"),
         b"SSH-2.0-OpenSSH\r\n".to_vec(),
     ]);
-    let error = server.client.call(endpoint::GetVm.at(["p", "web"])).await.unwrap_err();
+    let error = server.client.call(endpoint::GetVm.at(("p".into(), "web"))).await.unwrap_err();
     assert!(matches!(&error, ClientError::Foreign { what, .. } if what.contains("proxy")), "{error}");
     assert!(matches!(
-        server.client.call(endpoint::GetVm.at(["p", "web"])).await,
+        server.client.call(endpoint::GetVm.at(("p".into(), "web"))).await,
         Err(ClientError::Unreadable { .. })
     ));
-    let error = server.client.call(endpoint::GetVm.at(["p", "web"])).await.unwrap_err();
+    let error = server.client.call(endpoint::GetVm.at(("p".into(), "web"))).await.unwrap_err();
     assert!(matches!(error, ClientError::Broken { .. }), "{error}");
     assert!(error.suggestion().is_some());
 }
@@ -218,7 +219,8 @@ async fn all_pages_of_a_list_are_one_list_with_the_revision_of_the_first() {
         answer("200 OK", &format!(r#"{{"items":[{VM}],"cursor":"a b","revision":5}}"#)),
         answer("200 OK", &format!(r#"{{"items":[{VM}],"revision":9}}"#)),
     ]);
-    let page = server.client.call(endpoint::ListVms.at(["p"]).labelled(&["a=b".into()])).await.unwrap();
+    let page =
+        server.client.call(endpoint::ListVms.at(["p".into()]).labelled(&["a=b".into()])).await.unwrap();
     assert_eq!((page.items.len(), page.revision, page.cursor), (2, 5, None));
     assert!(server.seen()[1].starts_with("GET /v1/projects/p/vms?label=a%3Db&cursor=a%20b HTTP"));
 }
@@ -272,8 +274,12 @@ async fn an_upload_arrives_whole_and_reports_its_progress() {
     let upload = Upload::new(std::io::Cursor::new(body.clone().into_bytes()))
         .with_length(600_000)
         .with_progress(move |n| log.lock().unwrap().push(n));
-    server.client.import_image("", "a:b", upload).await.unwrap();
-    server.client.import_image("", "c", Upload::new(std::io::Cursor::new(b"abc".to_vec()))).await.unwrap();
+    server.client.import_image(ProjectStr::NONE, "a:b", upload).await.unwrap();
+    server
+        .client
+        .import_image(ProjectStr::NONE, "c", Upload::new(std::io::Cursor::new(b"abc".to_vec())))
+        .await
+        .unwrap();
     let seen = server.seen();
     assert!(seen[0].starts_with("POST /v1/images?name=a%3Ab HTTP/1.1"));
     assert!(seen[0].ends_with(&format!("\r\n\r\n{body}")));
@@ -296,13 +302,17 @@ async fn an_upload_that_is_refused_early_returns_the_reason_and_a_shrinking_file
         let _open = (stream, listener.accept().await);
     });
     let client = Client::new(Host::Unix(path));
-    let error = client.import_image("", "i", Upload::new(tokio::io::repeat(7))).await.unwrap_err();
+    let error =
+        client.import_image(ProjectStr::NONE, "i", Upload::new(tokio::io::repeat(7))).await.unwrap_err();
     assert_eq!(error.status(), Some(413), "{error}");
     let short = Upload::new(std::io::Cursor::new(vec![0; 10])).with_length(20);
     let server = Server::with(vec![]);
-    assert!(server.client.import_image("", "i", short).await.is_err());
+    assert!(server.client.import_image(ProjectStr::NONE, "i", short).await.is_err());
     let huge = Upload::new(tokio::io::empty()).with_length(UPLOAD_BYTES_MAX + 1);
-    assert!(matches!(server.client.import_image("", "i", huge).await, Err(ClientError::BadRequest(_))));
+    assert!(matches!(
+        server.client.import_image(ProjectStr::NONE, "i", huge).await,
+        Err(ClientError::BadRequest(_))
+    ));
 }
 
 #[tokio::test]
@@ -317,7 +327,8 @@ async fn a_refusal_is_read_although_the_upload_meets_a_closed_connection() {
                 std::io::Write::write_all(&mut listener.accept().unwrap().0, &answer).unwrap();
             }
         });
-        let error = Client::new(Host::Unix(path)).import_image("", "i", upload).await.unwrap_err();
+        let error =
+            Client::new(Host::Unix(path)).import_image(ProjectStr::NONE, "i", upload).await.unwrap_err();
         assert_eq!(error.status(), status, "{error}");
     }
 }
@@ -342,13 +353,13 @@ async fn a_stream_carries_bytes_both_ways_and_a_refusal_has_a_reason() {
         (head.to_lowercase(), said)
     });
     let client = Client::new(Host::Unix(path));
-    let mut stream = client.exec("p", "web").await.unwrap();
+    let mut stream = client.exec("p".into(), "web").await.unwrap();
     let mut heard = vec![0; 5];
     stream.read_exact(&mut heard).await.unwrap();
     stream.write_all(b"again").await.unwrap();
     stream.flush().await.unwrap();
     assert_eq!(heard, b"hello");
-    assert_eq!(client.console("p", "web").await.err().unwrap().status(), Some(409));
+    assert_eq!(client.console("p".into(), "web").await.err().unwrap().status(), Some(409));
     let (head, said) = serving.await.unwrap();
     assert!(head.starts_with("post /v1/projects/p/vms/web:exec http/1.1"), "{head}");
     assert!(head.contains("upgrade: blixard-stream") && head.contains("connection: upgrade"), "{head}");
@@ -359,7 +370,7 @@ async fn a_stream_carries_bytes_both_ways_and_a_refusal_has_a_reason() {
 async fn a_wait_sends_its_conditions_and_at_most_the_longest_allowed_timeout() {
     let server = Server::with(vec![answer("200 OK", VM)]);
     let wait = Wait { until: vec!["ready".into(), "stopped".into()], time: Duration::MAX };
-    server.client.wait_vm("p", "web", &wait).await.unwrap();
+    server.client.wait_vm("p".into(), "web", &wait).await.unwrap();
     assert!(
         server.seen()[0].starts_with("GET /v1/projects/p/vms/web?wait=ready,stopped&timeout_ms=600000 HTTP")
     );

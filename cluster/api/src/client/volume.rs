@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::stream::ByteStream;
 use super::{Client, ClientError, Upload, WAIT_SLACK};
 use crate::WAIT_MS_MAX;
-use crate::endpoint;
 use crate::volume::{
     AdoptDisk, AdoptVolume, AttachDisk, AttachVolume, DiskFormat, GrowVolume, NamedVolume, RestoreSnapshot,
     VolumeList,
 };
+use crate::{ProjectStr, endpoint};
 
 /// Longest time until an export begins or a disk is restored: the node may copy the volume first.
 const COPY_TIME: Duration = Duration::from_secs(10 * 60);
@@ -20,7 +20,11 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404 if there is no such node.
-    pub async fn list_volumes(&self, project: &str, node: Option<&str>) -> Result<VolumeList, ClientError> {
+    pub async fn list_volumes(
+        &self,
+        project: &ProjectStr,
+        node: Option<&str>,
+    ) -> Result<VolumeList, ClientError> {
         match self.call(endpoint::ListKeptVolumes.at([]).query("node", node)).await {
             Err(error) if error.status() == Some(403) => {
                 self.call(endpoint::ListKeptDisks.at([project]).query("node", node)).await
@@ -33,10 +37,10 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404.
-    pub async fn delete_volume(&self, project: &str, id: &str) -> Result<(), ClientError> {
+    pub async fn delete_volume(&self, project: &ProjectStr, id: &str) -> Result<(), ClientError> {
         match self.call(endpoint::DeleteKeptVolume.at([id])).await {
             Err(error) if error.status() == Some(403) => {
-                self.call(endpoint::DeleteKeptDisk.at([project, id])).await
+                self.call(endpoint::DeleteKeptDisk.at((project, id))).await
             }
             other => other,
         }
@@ -49,7 +53,7 @@ impl Client {
     pub async fn attach_volume(&self, id: &str, wanted: &AttachVolume) -> Result<(), ClientError> {
         match self.call(endpoint::AttachKeptVolume.at([id]).json(wanted)).await {
             Err(error) if error.status() == Some(403) => {
-                let request = endpoint::AttachKeptDisk.at([wanted.project.as_str(), id]);
+                let request = endpoint::AttachKeptDisk.at((&wanted.project, id));
                 self.call(request.json(&AttachDisk { vm: wanted.vm.clone() })).await
             }
             other => other,
@@ -63,7 +67,7 @@ impl Client {
     pub async fn adopt_volume(&self, id: &str, wanted: &AdoptVolume) -> Result<NamedVolume, ClientError> {
         match self.call(endpoint::AdoptKeptVolume.at([id]).json(wanted)).await {
             Err(error) if error.status() == Some(403) => {
-                let request = endpoint::AdoptKeptDisk.at([wanted.project.as_str(), id]);
+                let request = endpoint::AdoptKeptDisk.at((&wanted.project, id));
                 self.call(request.json(&AdoptDisk { name: wanted.name.clone() })).await
             }
             other => other,
@@ -76,12 +80,12 @@ impl Client {
     /// See [`ClientError`]; 404, 408 if it takes longer than `time`.
     pub async fn wait_volume(
         &self,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         time: Duration,
     ) -> Result<NamedVolume, ClientError> {
         let ms = u64::try_from(time.as_millis()).unwrap_or(WAIT_MS_MAX).min(WAIT_MS_MAX);
-        let request = endpoint::GetVolume.at([project, name]).query("wait", ["exists"]);
+        let request = endpoint::GetVolume.at((project, name)).query("wait", ["exists"]);
         self.call(request.query("timeout_ms", [ms]).within(Duration::from_millis(ms) + WAIT_SLACK)).await
     }
 
@@ -91,19 +95,19 @@ impl Client {
     /// See [`ClientError`]; 404, 409 if it would shrink, 507 without capacity.
     pub async fn grow_volume(
         &self,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         size_mib: u64,
     ) -> Result<NamedVolume, ClientError> {
-        self.call(endpoint::GrowVolume.at([project, name]).json(&GrowVolume { size_mib })).await
+        self.call(endpoint::GrowVolume.at((project, name)).json(&GrowVolume { size_mib })).await
     }
 
     /// Returns the content of a named volume or snapshot: a raw disk.
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 409 if it has no content yet.
-    pub async fn export_volume(&self, project: &str, name: &str) -> Result<ByteStream, ClientError> {
-        self.download(endpoint::ExportVolume.at([project, name]).within(COPY_TIME)).await
+    pub async fn export_volume(&self, project: &ProjectStr, name: &str) -> Result<ByteStream, ClientError> {
+        self.download(endpoint::ExportVolume.at((project, name)).within(COPY_TIME)).await
     }
 
     /// Like [`Self::export_volume`], in this format.
@@ -112,11 +116,11 @@ impl Client {
     /// See [`Self::export_volume`].
     pub async fn export_volume_as(
         &self,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         format: DiskFormat,
     ) -> Result<ByteStream, ClientError> {
-        let request = endpoint::ExportVolume.at([project, name]).query("format", [format.word()]);
+        let request = endpoint::ExportVolume.at((project, name)).query("format", [format.word()]);
         self.download(request.within(COPY_TIME)).await
     }
 
@@ -126,11 +130,11 @@ impl Client {
     /// See [`ClientError`]; 404, 409 if the VM is not stopped.
     pub async fn export_vm_disk(
         &self,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         format: DiskFormat,
     ) -> Result<ByteStream, ClientError> {
-        let request = endpoint::ExportVmDisk.at([project, name]).query("format", [format.word()]);
+        let request = endpoint::ExportVmDisk.at((project, name)).query("format", [format.word()]);
         self.download(request.within(COPY_TIME)).await
     }
 
@@ -141,11 +145,11 @@ impl Client {
     /// See [`ClientError`]; 404, 409 if the volume has content, 413 if the disk is larger.
     pub async fn import_volume(
         &self,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         disk: Upload,
     ) -> Result<NamedVolume, ClientError> {
-        self.upload(endpoint::ImportVolume.at([project, name]), disk).await
+        self.upload(endpoint::ImportVolume.at((project, name)), disk).await
     }
 
     /// Puts a copy of a snapshot in the place of the disk of a stopped VM. Its previous disk becomes a
@@ -155,11 +159,11 @@ impl Client {
     /// See [`ClientError`]; 404, 409 if the VM is not stopped or is on another node.
     pub async fn restore_snapshot(
         &self,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         body: &RestoreSnapshot,
     ) -> Result<(), ClientError> {
-        let request = endpoint::RestoreSnapshot.at([project, name]).json(body);
+        let request = endpoint::RestoreSnapshot.at((project, name)).json(body);
         self.call(request.within(COPY_TIME)).await
     }
 }

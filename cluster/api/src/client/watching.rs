@@ -3,9 +3,9 @@
 use super::host::Host;
 use super::stream::{ByteStream, Lines, SILENCE};
 use super::{Client, ClientError};
-use crate::endpoint;
 use crate::event::Event;
 use crate::stats::UsageHistory;
+use crate::{ProjectStr, endpoint};
 
 /// Which part of a log to read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub struct EventsQuery<'a> {
     /// Only events before this moment.
     pub until_ms: Option<u64>,
     /// Leave out the VMs of other projects.
-    pub project: Option<&'a str>,
+    pub project: Option<&'a ProjectStr>,
 }
 
 impl Client {
@@ -47,13 +47,13 @@ impl Client {
     /// See [`ClientError`]; 404, 409 if there is no such stream.
     pub async fn logs(
         &self,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         query: &LogsQuery<'_>,
     ) -> Result<ByteStream, ClientError> {
         let LogsQuery { follow, tail, stream, since_ms, until_ms, timestamps } = *query;
         let request = endpoint::GetVmLogs
-            .at([project, name])
+            .at((project, name))
             .query("follow", [follow])
             .query("tail", tail)
             .query("stream", stream)
@@ -67,7 +67,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404.
-    pub async fn usage_history(&self, project: &str, vm: &str) -> Result<UsageHistory, ClientError> {
+    pub async fn usage_history(&self, project: &ProjectStr, vm: &str) -> Result<UsageHistory, ClientError> {
         self.call(endpoint::GetUsageHistory.at([]).query("project", [project]).query("vm", [vm])).await
     }
 

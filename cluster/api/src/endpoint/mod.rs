@@ -26,13 +26,18 @@ macro_rules! endpoints {
                 /// Begins a request, with these values for the parameters of the path.
                 pub fn at(
                     self,
-                    values: [&str; super::declaration::parameters($path)],
+                    values: <Self as super::Endpoint>::Values<'_>,
                 ) -> super::Request<$request, $response> {
-                    super::Request::new(<Self as super::Endpoint>::DECLARATION, &values)
+                    let texts = super::PathValues::texts(&values);
+                    super::Request::new(<Self as super::Endpoint>::DECLARATION, &texts)
                 }
             }
 
             impl super::Endpoint for $name {
+                type Values<'a> = <super::values::Parameters<
+                    { super::declaration::parameters($path) },
+                    { super::values::is_in_project($path) },
+                > as super::values::Takes>::Values<'a>;
                 type Request = $request;
                 type Response = $response;
                 const DECLARATION: &'static super::Declaration = &super::Declaration {
@@ -53,6 +58,7 @@ macro_rules! endpoints {
 pub mod body;
 mod declaration;
 mod request;
+mod values;
 
 mod addresses;
 mod backup_restores;
@@ -117,6 +123,7 @@ pub use self::state_backups::*;
 pub use self::storages::*;
 pub use self::streams::*;
 pub use self::tokens::*;
+pub use self::values::PathValues;
 pub use self::vms::*;
 pub use self::volumes::*;
 
@@ -152,6 +159,8 @@ pub struct One<E>(pub E);
 
 /// A method of a path.
 pub trait Endpoint: Copy + Send + Sync + 'static {
+    /// The values for the parameters of the path.
+    type Values<'a>: PathValues;
     /// The [`body`] of the request.
     type Request;
     /// The [`body`] of a successful response.
@@ -160,8 +169,7 @@ pub trait Endpoint: Copy + Send + Sync + 'static {
     const DECLARATION: &'static Declaration;
 
     /// The path with these values for its parameters.
-    fn path<const N: usize>(self, values: [&str; N]) -> String {
-        const { assert!(N == declaration::parameters(Self::DECLARATION.path), "one value for each parameter") };
-        Self::DECLARATION.path_with(&values)
+    fn path(self, values: Self::Values<'_>) -> String {
+        Self::DECLARATION.path_with(&values.texts())
     }
 }

@@ -8,6 +8,7 @@ use blixard_vmm_api::{ExitReason, VmId};
 use serde::{Deserialize, Serialize};
 
 use super::request::VmSpec;
+use crate::ProjectName;
 use crate::attachments::{Attachments, Mount};
 use crate::health::Health;
 use crate::moves::{Inactive, Migration};
@@ -23,7 +24,8 @@ pub struct VmView {
     /// Name.
     pub name: String,
     /// Its project.
-    pub project: String,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub project: ProjectName,
     /// The wanted configuration.
     #[serde(with = "crate::upgrade::spelling::in_view")]
     pub spec: VmSpec,

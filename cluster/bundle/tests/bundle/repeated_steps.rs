@@ -51,13 +51,13 @@ async fn resume(
     loop {
         let spent = Arc::new(Notify::new());
         let [failing, next] = [requests, usize::MAX].map(|requests| limited(host, requests, &spent));
-        let failing = Runner::new(&failing, "default", order);
+        let failing = Runner::new(&failing, "default".into(), order);
         tokio::select! {
             biased;
             () = spent.notified() => *was_cut = true,
             _ = failing.advance(&progress) => {}
         }
-        let advance = Runner::new(&next, "default", order).advance(&progress).await;
+        let advance = Runner::new(&next, "default".into(), order).advance(&progress).await;
         progress.apply(&advance);
         if advance.has_ended {
             return progress.error.map(|error| error.body.message);
@@ -126,7 +126,7 @@ async fn replaced(host: &Host, order: &Order, trials: Trials, requests: usize) -
     loop {
         let changes = progress.current().iter().any(|step| step.view(None).action == "change_vm");
         let client = limited(host, if changes { requests } else { usize::MAX }, &spent);
-        let advance = Runner::new(&client, "default", order).advance(&progress).await;
+        let advance = Runner::new(&client, "default".into(), order).advance(&progress).await;
         if !changes || requests == usize::MAX {
             progress.apply(&advance);
         }

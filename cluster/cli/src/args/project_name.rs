@@ -49,6 +49,7 @@ fn next_command(words: &[OsString], mut at: usize, commands: &[&Command]) -> Opt
 
 #[cfg(test)]
 mod tests {
+    use blixard_api::ProjectStr;
     use clap::{CommandFactory, Parser};
 
     use super::*;
@@ -69,7 +70,7 @@ mod tests {
             let Verb::Compose(compose) = cli.command else { panic!("{words}") };
             assert_eq!(
                 (cli.global.project.as_deref(), compose.files.project_name.as_deref()),
-                (project, name)
+                (project.map(ProjectStr::new), name)
             );
         }
         let other: Vec<OsString> = ["blixard", "run", "-p", "compose", "img"].map(OsString::from).into();

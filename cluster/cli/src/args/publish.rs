@@ -117,13 +117,14 @@ fn is_port(value: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use blixard_api::ProjectName;
     use clap::{CommandFactory, Parser};
 
     use super::*;
     use crate::args::cli::{Cli, Command as Verb};
 
     /// The project and the published ports of `run`.
-    fn read(words: &str) -> (Option<String>, String) {
+    fn read(words: &str) -> (Option<ProjectName>, String) {
         let words = std::iter::once("blixard").chain(words.split(' ')).map(OsString::from);
         let cli = Cli::try_parse_from(with_ports(words, &Cli::command())).unwrap();
         let Verb::Run(run) = cli.command else { panic!("not run") };
@@ -145,7 +146,7 @@ mod tests {
             ("run -p 8080:80 img ssh -p 2222:22 host", None, "8080:80"),
             ("run -e A=b img -p 2:2", None, ""),
         ] {
-            assert_eq!(read(words), (project.map(str::to_owned), ports.to_owned()), "{words}");
+            assert_eq!(read(words), (project.map(ProjectName::from), ports.to_owned()), "{words}");
         }
     }
 

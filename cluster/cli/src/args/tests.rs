@@ -258,7 +258,7 @@ fn a_token_is_limited_to_the_projects_that_were_named_and_to_none_otherwise() {
     assert_eq!(projects("token create ci"), [""; 0]);
     assert_eq!(projects("token create ci --project a -p b"), ["a", "b"]);
     assert_eq!(projects("-p a token create ci"), ["a"]);
-    assert_eq!(parse("ps -p a").unwrap().global.project.as_deref(), Some("a"));
+    assert_eq!(parse("ps -p a").unwrap().global.project, Some("a".into()));
 }
 
 #[test]

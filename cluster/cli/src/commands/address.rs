@@ -69,7 +69,7 @@ pub struct AddressTarget {
 
 /// `address`.
 pub async fn address(context: &Context, command: AddressCommand) -> Result<u8, CliError> {
-    let (client, project) = (&context.client, context.project.as_str());
+    let (client, project) = (&context.client, context.project.borrowed());
     match command {
         AddressCommand::Add { target: AddressTarget { vm, service }, pool, ipv6, address } => {
             add(context, &NewAddress { vm, service, address, pool, ipv6, reassign: false }).await
@@ -85,7 +85,7 @@ pub async fn address(context: &Context, command: AddressCommand) -> Result<u8, C
         }
         AddressCommand::Release { addresses } => {
             let release = async |address: String| {
-                client.call(endpoint::ReleaseAddress.at([project, &address]).unread()).await?;
+                client.call(endpoint::ReleaseAddress.at((project, &address)).unread()).await?;
                 Ok(address)
             };
             change_each(context.output, &addresses, release).await

@@ -1,7 +1,7 @@
 //! `address-pool`: ranges of the LAN from which VMs and services get addresses.
 
 use blixard_api::address::{AddressPoolSpec, AddressPoolView};
-use blixard_api::endpoint;
+use blixard_api::{ProjectName, endpoint};
 use clap::Subcommand;
 
 use crate::error::{CliError, code};
@@ -16,7 +16,7 @@ pub enum AddressPoolCommand {
     Create {
         /// Project that may use the pool; can be repeated [default: all]
         #[arg(long, value_name = "PROJECT")]
-        for_project: Vec<String>,
+        for_project: Vec<ProjectName>,
         /// Name
         name: String,
         /// Such as 192.0.2.64/28, 192.0.2.10-192.0.2.19 or 2001:db8::5
@@ -27,7 +27,7 @@ pub enum AddressPoolCommand {
     Update {
         /// Project that may use the pool; can be repeated
         #[arg(long, value_name = "PROJECT")]
-        for_project: Vec<String>,
+        for_project: Vec<ProjectName>,
         /// Let all projects use the pool
         #[arg(long, conflicts_with = "for_project")]
         for_all: bool,

@@ -3,7 +3,7 @@
 use blixard_api::audit::{Chains, Entry, Head, NodeChain};
 use blixard_api::client::AuditQuery;
 use blixard_api::endpoint;
-use blixard_api::moment;
+use blixard_api::{ProjectStr, moment};
 use clap::Args;
 use serde::Serialize;
 
@@ -54,7 +54,11 @@ pub struct AuditOptions {
 }
 
 /// `audit`. Without a project it is about the whole cluster.
-pub async fn audit(context: &Context, project: Option<&str>, options: &AuditOptions) -> Result<u8, CliError> {
+pub async fn audit(
+    context: &Context,
+    project: Option<&ProjectStr>,
+    options: &AuditOptions,
+) -> Result<u8, CliError> {
     if options.verify {
         return verify(context).await;
     }

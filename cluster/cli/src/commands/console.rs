@@ -28,7 +28,7 @@ pub async fn console(context: &Context, name: &str) -> Result<u8, CliError> {
         let is_moving = async || {
             context
                 .client
-                .call(endpoint::GetVm.at([&context.project, name]))
+                .call(endpoint::GetVm.at((&context.project, name)))
                 .await
                 .is_ok_and(|vm| vm.migration.is_some())
         };

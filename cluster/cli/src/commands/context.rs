@@ -3,9 +3,9 @@
 use std::io::Read;
 
 use blixard_api::client::Host;
-use blixard_api::endpoint;
 use blixard_api::token::ApiToken;
 use blixard_api::volume::check_volume_name;
+use blixard_api::{ProjectName, ProjectStr, endpoint};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
@@ -82,7 +82,7 @@ struct View {
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    project: Option<String>,
+    project: Option<ProjectName>,
 }
 
 /// `context`.
@@ -178,7 +178,7 @@ fn new_context(wishes: &Wishes, reads_token: bool) -> Result<Choice, CliError> {
         }
         choice.saved.token = None;
     }
-    choice.saved.project = choice.named_project().map(str::to_owned);
+    choice.saved.project = choice.named_project().map(ProjectStr::to_owned);
     if let Some(Err(form)) = choice.named_project().map(|project| blixard_api::check_name(project, false)) {
         return Err(usage(format!("the name of a project {form}"), "correct --project or BLIXARD_PROJECT"));
     }
@@ -248,7 +248,8 @@ fn table(views: &[View]) -> String {
     let mut table = Table::new(&["NAME", "CURRENT", "HOST", "PROJECT", "CLUSTER"]);
     for View { name, current, host, cluster, project } in views {
         let mark = if *current { "*" } else { "" };
-        let [project, cluster] = [project, cluster].map(|text| text.clone().unwrap_or_default());
+        let project = project.as_deref().unwrap_or_default().to_string();
+        let cluster = cluster.clone().unwrap_or_default();
         table.row(vec![name.clone(), mark.into(), host.clone(), project, cluster]);
     }
     table.render()

@@ -82,7 +82,7 @@ pub async fn defaults(context: &Context, command: DefaultsCommand) -> Result<u8,
         DefaultsCommand::Show(scope) => (scope, None),
         DefaultsCommand::Set { sizes, scope } => (scope, Some(sizes)),
     };
-    let (client, project) = (&context.client, (!scope.cluster).then_some(context.project.as_str()));
+    let (client, project) = (&context.client, (!scope.cluster).then_some(context.project.borrowed()));
     let storage = match wanted.as_ref().and_then(|wanted| wanted.storage.clone()) {
         Some(Setting(name)) => Some(client.set_default_storage(project, name).await?),
         // A policy may permit a change and no read.

@@ -112,7 +112,7 @@ pub async fn events(context: &Context, options: &EventsOptions) -> Result<u8, Cl
         after: None,
         since_ms: options.since,
         until_ms: options.until,
-        project: (!options.all_projects).then_some(context.project.as_str()),
+        project: (!options.all_projects).then_some(context.project.borrowed()),
     };
     let is_wanted = |event: &Event| passes(&options.filter, |key, value| has(event, key, value));
     if options.follow {

@@ -51,7 +51,7 @@ pub async fn fork(context: &Context, options: &ForkOptions) -> Result<u8, CliErr
     let (parent, mut requests) = (&options.vm.vm, requests(options)?);
     if !options.annotations.annotation.is_empty() {
         let mut annotations =
-            context.client.call(endpoint::GetVm.at([&context.project, parent])).await?.spec.annotations;
+            context.client.call(endpoint::GetVm.at((&context.project, parent))).await?.spec.annotations;
         options.annotations.change(&mut annotations);
         requests.iter_mut().for_each(|request| request.annotations = Some(annotations.clone()));
     }

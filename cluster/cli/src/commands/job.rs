@@ -76,7 +76,7 @@ pub struct JobLogsOptions {
 
 /// `job`.
 pub async fn job(context: &Context, command: JobCommand) -> Result<u8, CliError> {
-    let (client, project) = (&context.client, context.project.as_str());
+    let (client, project) = (&context.client, context.project.borrowed());
     match command {
         JobCommand::Ls { name: None } => {
             let jobs = client.call(endpoint::ListJobs.at([project])).await?.items;
@@ -84,19 +84,19 @@ pub async fn job(context: &Context, command: JobCommand) -> Result<u8, CliError>
             Ok(0)
         }
         JobCommand::Ls { name: Some(name) } => {
-            let runs = client.call(endpoint::GetJob.at([project, &name])).await?.runs;
+            let runs = client.call(endpoint::GetJob.at((project, &name))).await?.runs;
             list(context.output, &runs, |run| run.number.to_string(), |_| runs_table(&runs, now_ms()))?;
             Ok(0)
         }
         JobCommand::Inspect(JobArgs { names }) => {
             inspect_each(context.output, &names, async |name| {
-                Ok(client.call(endpoint::GetJob.at([project, &name])).await?)
+                Ok(client.call(endpoint::GetJob.at((project, &name))).await?)
             })
             .await
         }
         JobCommand::Logs(options) => logs(context, &options).await,
         JobCommand::Run { name, follow } => {
-            let view = client.call(endpoint::RunJob.at([project, &name])).await?;
+            let view = client.call(endpoint::RunJob.at((project, &name))).await?;
             let run = view.runs.first().map_or(0, |run| run.number);
             if follow {
                 return follow_run(context, &name, run, false).await;
@@ -122,7 +122,7 @@ pub async fn job(context: &Context, command: JobCommand) -> Result<u8, CliError>
         }
         JobCommand::Rm(JobArgs { names }) => {
             change_each(context.output, &names, async |name| {
-                Ok(client.call(endpoint::DeleteJob.at([project, &name])).await?.name)
+                Ok(client.call(endpoint::DeleteJob.at((project, &name))).await?.name)
             })
             .await
         }
@@ -130,8 +130,8 @@ pub async fn job(context: &Context, command: JobCommand) -> Result<u8, CliError>
 }
 
 async fn logs(context: &Context, options: &JobLogsOptions) -> Result<u8, CliError> {
-    let (client, project) = (&context.client, context.project.as_str());
-    let view = client.call(endpoint::GetJob.at([project, &options.name])).await?;
+    let (client, project) = (&context.client, context.project.borrowed());
+    let view = client.call(endpoint::GetJob.at((project, &options.name))).await?;
     let run = match options.run {
         Some(number) => view.runs.iter().find(|run| run.number == number),
         None => view.runs.first(),

@@ -36,7 +36,7 @@ pub struct KillOptions {
 /// Sends a signal to each VM, and prints its name.
 pub async fn kill(context: &Context, vms: &[String], signal: u8) -> Result<u8, CliError> {
     each(context, "signalling", vms, async |vm: VmRef<'_>| {
-        let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
+        let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
         // A VM with a restart policy may only pause between two starts.
         let restarts = view.desired == Desired::Running && view.spec.restart.when != RestartWhen::Never;
         let stops = signal == SIGKILL || (restarts && signal == stop_signal(vm, &view).await);
@@ -49,7 +49,7 @@ pub async fn kill(context: &Context, vms: &[String], signal: u8) -> Result<u8, C
         }
         if signal == SIGKILL {
             vm.client
-                .call(endpoint::StopVm.at([vm.project, vm.name]).json(&StopVm { grace_ms: Some(0) }))
+                .call(endpoint::StopVm.at((vm.project, vm.name)).json(&StopVm { grace_ms: Some(0) }))
                 .await?;
             let stopped = vm.wait(&["stopped", "failed"], Some(DONE_TIME)).await?;
             await_auto_removal(context, &stopped, AUTO_REMOVE_TIME).await;
@@ -58,7 +58,7 @@ pub async fn kill(context: &Context, vms: &[String], signal: u8) -> Result<u8, C
             vm.client
                 .call(
                     endpoint::StopVm
-                        .at([vm.project, vm.name])
+                        .at((vm.project, vm.name))
                         .json(&StopVm { grace_ms: Some(LONGEST_GRACE_MS) }),
                 )
                 .await?;

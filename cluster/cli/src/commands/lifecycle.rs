@@ -141,7 +141,7 @@ pub async fn stop_one(
     seconds: Option<u32>,
 ) -> Result<String, CliError> {
     let request = StopVm { grace_ms: seconds.map(units::seconds_in_ms) };
-    let mut view = vm.client.call(endpoint::StopVm.at([vm.project, vm.name]).json(&request)).await?;
+    let mut view = vm.client.call(endpoint::StopVm.at((vm.project, vm.name)).json(&request)).await?;
     let grace = Duration::from_millis(view.spec.grace_ms(request.grace_ms));
     if !waiting.no_wait && !ended(&view) {
         view = vm.wait(&["stopped", "failed"], Some(waiting.timeout.unwrap_or(DONE_TIME) + grace)).await?;
@@ -158,7 +158,7 @@ pub async fn start(context: &Context, options: &StartOptions) -> Result<u8, CliE
         let view = if options.rescue {
             vm.client.rescue_vm(vm.project, vm.name).await?
         } else {
-            vm.client.call(endpoint::StartVm.at([vm.project, vm.name])).await?
+            vm.client.call(endpoint::StartVm.at((vm.project, vm.name))).await?
         };
         started(context, vm, options.wait, options.timeout).await?;
         Ok(Some(view.name))
@@ -183,7 +183,7 @@ pub async fn restart_one(
     seconds: Option<u32>,
 ) -> Result<String, CliError> {
     let request = StopVm { grace_ms: seconds.map(units::seconds_in_ms) };
-    let view = vm.client.call(endpoint::RestartVm.at([vm.project, vm.name]).json(&request)).await?;
+    let view = vm.client.call(endpoint::RestartVm.at((vm.project, vm.name)).json(&request)).await?;
     let grace = Duration::from_millis(view.spec.grace_ms(request.grace_ms));
     if wait == StartWait::Ready && timeout.is_none() && grace > LONG_GRACE {
         vm.wait_for_shutdown(grace).await?;
@@ -198,9 +198,9 @@ pub async fn remove(context: &Context, options: &RemoveOptions) -> Result<u8, Cl
         let view = if options.keep_disk {
             vm.client.delete_vm_keeping_disk(vm.project, vm.name, KeepDisk::Stays).await?
         } else if options.volumes {
-            vm.client.call(endpoint::DeleteVm.at([vm.project, vm.name]).flag("force", options.force).flag("volumes", true)).await?
+            vm.client.call(endpoint::DeleteVm.at((vm.project, vm.name)).flag("force", options.force).flag("volumes", true)).await?
         } else {
-            vm.client.call(endpoint::DeleteVm.at([vm.project, vm.name]).flag("force", options.force)).await?
+            vm.client.call(endpoint::DeleteVm.at((vm.project, vm.name)).flag("force", options.force)).await?
         };
         let has_copy = view.attachments.has_writable_copy() && view.forked_from.is_none();
         if (options.keep_disk || has_copy) && view.disk_is_volume {

@@ -65,14 +65,14 @@ pub async fn migrate(context: &Context, options: &MigrateOptions) -> Result<u8, 
         ..moves::request(options.to.as_deref())?
     };
     if options.dry_run {
-        let outline = client.call(endpoint::MigrateVm.at([project, name]).dry_run().json(&wanted)).await?;
+        let outline = client.call(endpoint::MigrateVm.at((project, name)).dry_run().json(&wanted)).await?;
         return created(context.output, &outline, &describe(name, &outline));
     }
     let mut moved = client.migrate(project, (MoveSubject::Vm, name), &wanted).await?;
     if !options.detach {
         moved = moves::watch(context, moved).await?;
         for vm in moved.vms.iter().filter(|_| moved.method == MoveMethod::Restart) {
-            let view = client.call(endpoint::GetVm.at([project, vm])).await?;
+            let view = client.call(endpoint::GetVm.at((project, vm))).await?;
             if view.desired == Desired::Running && view.inactive.is_none() {
                 started(context, context.vm(vm), StartWait::Ready, None).await?;
             }
@@ -89,7 +89,7 @@ fn describe(name: &str, outline: &MoveOutline) -> String {
 
 async fn cancel(context: &Context, name: &str) -> Result<u8, CliError> {
     let (client, project) = (&context.client, &context.project);
-    let vm = client.call(endpoint::GetVm.at([project, name])).await?;
+    let vm = client.call(endpoint::GetVm.at((project, name))).await?;
     let Some(migration) = &vm.migration else {
         return Err(CliError::Vm {
             message: format!("VM {:?} is not moving to another node", vm.name),
@@ -99,7 +99,7 @@ async fn cancel(context: &Context, name: &str) -> Result<u8, CliError> {
     };
     created(
         context.output,
-        &client.call(endpoint::CancelMove.at([project, &migration.id.to_string()])).await?,
+        &client.call(endpoint::CancelMove.at((project, &migration.id.to_string()))).await?,
         &vm.name,
     )
 }
@@ -107,7 +107,7 @@ async fn cancel(context: &Context, name: &str) -> Result<u8, CliError> {
 async fn show_all(context: &Context, of: Option<&str>) -> Result<u8, CliError> {
     let mut all = context.client.call(endpoint::ListMoves.at([&context.project])).await?.items;
     if let Some(vm) = of {
-        let name = context.client.call(endpoint::GetVm.at([&context.project, vm])).await?.name;
+        let name = context.client.call(endpoint::GetVm.at((&context.project, vm))).await?.name;
         all.retain(|one| one.vms.contains(&name));
     }
     list(context.output, &all, |one| one.id.to_string(), |_| table(&all, now_ms()))?;

@@ -7,7 +7,7 @@ use blixard_api::network::{
 };
 use blixard_api::nic::Nic;
 use blixard_api::outbound::Ports;
-use blixard_api::{docker_names, endpoint, update};
+use blixard_api::{ProjectStr, docker_names, endpoint, update};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -130,7 +130,7 @@ pub struct AccessOptions {
 
 /// `network`.
 pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, CliError> {
-    let (client, project) = (&context.client, context.project.as_str());
+    let (client, project) = (&context.client, context.project.borrowed());
     match command {
         NetworkCommand::Connect { ip, alias, network, vm } => {
             let nic = Nic { address: ip, aliases: alias, ..Nic::of(&network) };
@@ -146,7 +146,7 @@ pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, C
         NetworkCommand::AddSubnet { network, subnet } => {
             let (project, own) = split_name(project, &network);
             let view =
-                client.call(endpoint::AddSubnet.at([project, own]).json(&NewSubnet { subnet })).await?;
+                client.call(endpoint::AddSubnet.at((project, own)).json(&NewSubnet { subnet })).await?;
             created(context.output, &view, &network)
         }
         NetworkCommand::Update { ipv6_names, internal, names } => {
@@ -155,7 +155,7 @@ pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, C
                 client
                     .call(
                         endpoint::UpdateNetwork
-                            .at([project, own])
+                            .at((project, own))
                             .json(&UpdateNetwork { ipv6_names, internal }),
                     )
                     .await?;
@@ -171,7 +171,7 @@ pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, C
         NetworkCommand::Rm { names } => {
             let remove = async |name: String| {
                 let (project, own) = split_name(project, &name);
-                client.call(endpoint::DeleteNetwork.at([project, own]).unread()).await?;
+                client.call(endpoint::DeleteNetwork.at((project, own)).unread()).await?;
                 Ok(name)
             };
             change_each(context.output, &names, remove).await
@@ -179,18 +179,18 @@ pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, C
         NetworkCommand::Inspect { names } => {
             let get = async |name: String| {
                 let (project, own) = split_name(project, &name);
-                Ok(client.call(endpoint::GetNetwork.at([project, own])).await?)
+                Ok(client.call(endpoint::GetNetwork.at((project, own))).await?)
             };
             inspect_each(context.output, &names, get).await
         }
         NetworkCommand::Allow(options) => {
             let (to, name, access) = access(project, &options);
-            let view = client.call(endpoint::AllowNetwork.at([to, name]).json(&access)).await?;
+            let view = client.call(endpoint::AllowNetwork.at((to, name)).json(&access)).await?;
             created(context.output, &view, &options.to)
         }
         NetworkCommand::Deny(options) => {
             let (to, name, access) = access(project, &options);
-            let view = client.call(endpoint::DenyNetwork.at([to, name]).json(&access)).await?;
+            let view = client.call(endpoint::DenyNetwork.at((to, name)).json(&access)).await?;
             created(context.output, &view, &options.to)
         }
     }
@@ -208,7 +208,7 @@ fn with_gateway(subnet: String, gateway: Option<Ipv4Addr>) -> Result<String, Cli
 
 /// Gives a VM the nic `new` in a network, or removes the one that it has there.
 async fn change_nic(context: &Context, vm: &str, network: &str, new: Option<Nic>) -> Result<u8, CliError> {
-    let view = context.client.call(endpoint::GetVm.at([&context.project, vm])).await?;
+    let view = context.client.call(endpoint::GetVm.at((&context.project, vm))).await?;
     let (mut spec, mut attachments) = (view.spec.clone(), view.attachments.clone());
     let mut nics = attachments.nics(&spec);
     let place = |name: &str| nics.iter().position(|nic| nic.network == name);
@@ -242,7 +242,10 @@ fn not_a_truth_value(name: &str) -> Result<String, String> {
 }
 
 /// The network that is reached, with its project, and the request about it.
-fn access<'a>(project: &'a str, options: &'a AccessOptions) -> (&'a str, &'a str, NetworkAccess) {
+fn access<'a>(
+    project: &'a ProjectStr,
+    options: &'a AccessOptions,
+) -> (&'a ProjectStr, &'a str, NetworkAccess) {
     let (to, name) = split_name(project, &options.to);
     let (from, other) = split_name(project, &options.from);
     (to, name, NetworkAccess { from: format!("{from}/{other}"), ports: options.port.clone() })
@@ -310,7 +313,7 @@ mod tests {
     fn names_with_a_project_are_networks_of_other_projects() {
         let access = |from: &str, to: &str| {
             let options = AccessOptions { from: from.into(), to: to.into(), port: vec![] };
-            let (project, name, access) = access("shop", &options);
+            let (project, name, access) = access("shop".into(), &options);
             format!("{} -> {project}/{name}", access.from)
         };
         assert_eq!(access("web", "db"), "shop/web -> shop/db");

@@ -4,6 +4,7 @@ use std::io::Read;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use blixard_api::ProjectStr;
 use blixard_api::policy::{Draft, PolicyView, PutPolicy, TEXT_BYTES_MAX, TestPolicies};
 use clap::Subcommand;
 
@@ -61,7 +62,7 @@ pub enum PolicyCommand {
 /// `policy`. Without a project it is about the policies of the cluster.
 pub async fn policy(
     context: &Context,
-    project: Option<&str>,
+    project: Option<&ProjectStr>,
     command: PolicyCommand,
 ) -> Result<u8, CliError> {
     let (client, output) = (&context.client, context.output);

@@ -35,7 +35,7 @@ fn vm_port(text: &str) -> Result<(u16, Protocol), String> {
 /// `port`.
 pub async fn port(context: &Context, options: &PortOptions) -> Result<u8, CliError> {
     let mut ports =
-        context.client.call(endpoint::GetVm.at([&context.project, &options.vm])).await?.attachments.ports;
+        context.client.call(endpoint::GetVm.at((&context.project, &options.vm))).await?.attachments.ports;
     ports.retain(|port| !port.is_unreachable());
     let Some((wanted, protocol)) = options.port else {
         if context.output.structured() {

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 use std::time::Duration;
 
-use blixard_api::endpoint;
 use blixard_api::expiry::ExpiryAction;
 use blixard_api::health::HealthState;
 use blixard_api::moves::Inactive;
 use blixard_api::server::NO_MAJORITY;
 use blixard_api::vm::{Phase, ReasonCode, VmView};
 use blixard_api::watch::Change;
+use blixard_api::{ProjectStr, endpoint};
 use clap::Args;
 use serde_json::json;
 
@@ -212,7 +212,7 @@ async fn read(context: &Context, options: &PsOptions) -> Result<(Vec<VmView>, u6
 
 async fn watch(context: &Context, revision: u64, options: &PsOptions) -> Result<(), CliError> {
     let output = context.output;
-    let is_wanted = |project: &str| options.all_projects || project == context.project;
+    let is_wanted = |project: &ProjectStr| options.all_projects || project == context.project;
     let mut changes = context.client.watch(revision);
     loop {
         let event = changes.next().await?;
@@ -289,7 +289,7 @@ fn table(views: &[VmView], wide: bool, has_projects: bool, now_ms: u64) -> Strin
             row.push(ports::show(&view.attachments.ports));
         }
         if has_projects {
-            row.insert(0, view.project.clone());
+            row.insert(0, view.project.to_string());
         }
         table.row(row);
     }
@@ -332,7 +332,7 @@ fn status(view: &VmView, now_ms: u64) -> String {
 /// `inspect`: all details of VMs, as an array.
 pub async fn inspect(context: &Context, names: &[String]) -> Result<u8, CliError> {
     let get =
-        async |name: String| Ok(context.client.call(endpoint::GetVm.at([&context.project, &name])).await?);
+        async |name: String| Ok(context.client.call(endpoint::GetVm.at((&context.project, &name))).await?);
     inspect_each(context.output, names, get).await
 }
 

@@ -76,7 +76,7 @@ impl QuotaSetOptions {
 
 /// `quota`.
 pub async fn quota(context: &Context, command: QuotaCommand) -> Result<u8, CliError> {
-    let (client, project) = (&context.client, context.project.as_str());
+    let (client, project) = (&context.client, context.project.borrowed());
     let one = match command {
         QuotaCommand::Ls => {
             show(context, &client.call(endpoint::ListQuotas.at([])).await?.items)?;
@@ -105,7 +105,7 @@ pub async fn quota(context: &Context, command: QuotaCommand) -> Result<u8, CliEr
 }
 
 fn show(context: &Context, views: &[QuotaView]) -> Result<(), CliError> {
-    list(context.output, views, |view| view.project.clone(), |_| table(views))
+    list(context.output, views, |view| view.project.to_string(), |_| table(views))
 }
 
 fn table(views: &[QuotaView]) -> String {
@@ -117,7 +117,7 @@ fn table(views: &[QuotaView]) -> String {
             None => format!("{used}{unit}"),
         };
         table.row(vec![
-            project.clone(),
+            project.to_string(),
             of(used.vms, quota.vms, ""),
             of(used.vcpus, quota.vcpus, ""),
             of(used.memory_mib, quota.memory_mib, " MiB"),

@@ -151,7 +151,7 @@ impl Settings {
 
 /// `schedule`.
 pub async fn schedule(context: &Context, command: ScheduleCommand) -> Result<u8, CliError> {
-    let (client, output, project) = (&context.client, context.output, context.project.as_str());
+    let (client, output, project) = (&context.client, context.output, context.project.borrowed());
     let pause = async |name: String, paused| Ok(client.pause_schedule(project, &name, paused).await?.name);
     match command {
         ScheduleCommand::Create(options) => create(context, options).await,
@@ -162,15 +162,15 @@ pub async fn schedule(context: &Context, command: ScheduleCommand) -> Result<u8,
         }
         ScheduleCommand::Inspect(Names { names }) => {
             inspect_each(output, &names, async |name| {
-                Ok(client.call(endpoint::GetSchedule.at([project, &name])).await?)
+                Ok(client.call(endpoint::GetSchedule.at((project, &name))).await?)
             })
             .await
         }
         ScheduleCommand::Update { name, cron, settings } => {
             let spec =
-                settings.applied_to(client.call(endpoint::GetSchedule.at([project, &name])).await?.spec);
+                settings.applied_to(client.call(endpoint::GetSchedule.at((project, &name))).await?.spec);
             let spec = ScheduleSpec { cron: cron.unwrap_or(spec.cron), ..spec };
-            saved(context, &client.call(endpoint::PutSchedule.at([project, &name]).json(&spec)).await?)
+            saved(context, &client.call(endpoint::PutSchedule.at((project, &name)).json(&spec)).await?)
         }
         ScheduleCommand::Run { name, detach } => run(context, &name, detach).await,
         ScheduleCommand::Pause(Names { names }) => {
@@ -181,7 +181,7 @@ pub async fn schedule(context: &Context, command: ScheduleCommand) -> Result<u8,
         }
         ScheduleCommand::Rm(Names { names }) => {
             change_each(output, &names, async |name| {
-                client.call(endpoint::DeleteSchedule.at([project, &name])).await?;
+                client.call(endpoint::DeleteSchedule.at((project, &name))).await?;
                 Ok(name)
             })
             .await
@@ -214,12 +214,12 @@ fn saved(context: &Context, schedule: &ScheduleView) -> Result<u8, CliError> {
 
 async fn run(context: &Context, name: &str, detach: bool) -> Result<u8, CliError> {
     let (client, project) = (&context.client, &context.project);
-    let mut schedule = client.call(endpoint::RunSchedule.at([project, name])).await?;
+    let mut schedule = client.call(endpoint::RunSchedule.at((project, name))).await?;
     let mut run = schedule.last_run.clone();
     let progress = Progress::start(context.output, &format!("running {name}"));
     while let Some(own) = run.as_mut().filter(|run| run.ended_at_ms.is_none() && !detach) {
         tokio::time::sleep(LOOK_PAUSE).await;
-        schedule = client.call(endpoint::GetSchedule.at([project, name])).await?;
+        schedule = client.call(endpoint::GetSchedule.at((project, name))).await?;
         match &schedule.last_run {
             Some(last) if last.number == own.number => own.clone_from(last),
             // The next run has begun right after the end of this one.
@@ -230,7 +230,7 @@ async fn run(context: &Context, name: &str, detach: bool) -> Result<u8, CliError
             _ => {}
         }
         if let Some(id) = own.backup.filter(|_| progress.is_shown())
-            && let Ok(backup) = client.call(endpoint::GetBackup.at([project, &id.to_string()])).await
+            && let Ok(backup) = client.call(endpoint::GetBackup.at((project, &id.to_string()))).await
         {
             progress.bytes(backup.progress.done, backup.progress.total);
         }

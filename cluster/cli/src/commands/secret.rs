@@ -40,12 +40,12 @@ pub enum SecretCommand {
 
 /// `secret`.
 pub async fn secret(context: &Context, command: SecretCommand) -> Result<u8, CliError> {
-    let (client, project) = (&context.client, context.project.as_str());
+    let (client, project) = (&context.client, context.project.borrowed());
     match command {
         SecretCommand::Set { name, file } => {
             check_new_name(&name)?;
             let view = client
-                .call(endpoint::PutSecret.at([project, &name]).bytes(read_value(&name, file.as_deref())?))
+                .call(endpoint::PutSecret.at((project, &name)).bytes(read_value(&name, file.as_deref())?))
                 .await?;
             created(context.output, &view, &view.name)
         }
@@ -66,7 +66,7 @@ pub async fn secret(context: &Context, command: SecretCommand) -> Result<u8, Cli
         }
         SecretCommand::Rm { names } => {
             let remove = async |name: String| {
-                client.call(endpoint::DeleteSecret.at([project, &name])).await?;
+                client.call(endpoint::DeleteSecret.at((project, &name))).await?;
                 Ok(name)
             };
             change_each(context.output, &names, remove).await

@@ -106,7 +106,7 @@ impl ServiceSettings {
 
 /// `service`.
 pub async fn service(context: &Context, command: ServiceCommand) -> Result<u8, CliError> {
-    let (client, project) = (&context.client, context.project.as_str());
+    let (client, project) = (&context.client, context.project.borrowed());
     match command {
         ServiceCommand::Create { selector, settings, name } => {
             let spec = settings.change(selector, &[])?.applied_to(&ServiceConfig::default());
@@ -121,7 +121,7 @@ pub async fn service(context: &Context, command: ServiceCommand) -> Result<u8, C
                     suggestion: "blixard service update --help".into(),
                 });
             }
-            show(context, &client.call(endpoint::UpdateService.at([project, &name]).json(&update)).await?)
+            show(context, &client.call(endpoint::UpdateService.at((project, &name)).json(&update)).await?)
         }
         ServiceCommand::Ls => {
             let all = client.call(endpoint::ListServices.at([project])).await?.items;
@@ -129,12 +129,12 @@ pub async fn service(context: &Context, command: ServiceCommand) -> Result<u8, C
             Ok(0)
         }
         ServiceCommand::Inspect { names } => {
-            let get = async |name: String| Ok(client.call(endpoint::GetService.at([project, &name])).await?);
+            let get = async |name: String| Ok(client.call(endpoint::GetService.at((project, &name))).await?);
             inspect_each(context.output, &names, get).await
         }
         ServiceCommand::Rm { names } => {
             let remove = async |name: String| {
-                client.call(endpoint::DeleteService.at([project, &name]).unread()).await?;
+                client.call(endpoint::DeleteService.at((project, &name)).unread()).await?;
                 Ok(name)
             };
             change_each(context.output, &names, remove).await

@@ -45,7 +45,7 @@ pub struct StatsOptions {
 
 /// `stats`.
 pub async fn stats(context: &Context, options: &StatsOptions) -> Result<u8, CliError> {
-    let project = (!options.all_projects).then_some(context.project.as_str());
+    let project = (!options.all_projects).then_some(context.project.borrowed());
     let look = async || {
         Ok::<_, CliError>(context.client.call(endpoint::GetStats.at([]).query("project", project)).await?)
     };
@@ -92,7 +92,7 @@ pub async fn stats(context: &Context, options: &StatsOptions) -> Result<u8, CliE
 /// Checks that each named VM exists. One that does not run uses nothing and is not shown.
 async fn check(context: &Context, list: &StatsList, names: &[String]) -> Result<(), CliError> {
     for (name, _) in names.iter().zip(named(list.vms.iter(), names)).filter(|(_, vms)| vms.is_empty()) {
-        let view = context.client.call(endpoint::GetVm.at([&context.project, name])).await?;
+        let view = context.client.call(endpoint::GetVm.at((&context.project, name))).await?;
         let state = if view.asleep { "asleep".to_owned() } else { view.phase.to_string() };
         context.output.note(&format!("{} is not running: it is {state}", view.name));
     }
@@ -176,7 +176,7 @@ fn table(vms: &[VmUse], wide: bool) -> String {
             row.extend([
                 stats.memory_bytes.map(show_bytes).unwrap_or_default(),
                 show_pair(stats.disk_used_bytes, Some(stats.disk_bytes)),
-                stats.project.clone(),
+                stats.project.to_string(),
                 stats.id.to_string(),
             ]);
         }

@@ -43,7 +43,7 @@ pub struct ResumeOptions {
 /// `pause`.
 pub async fn pause(context: &Context, options: &PauseOptions) -> Result<u8, CliError> {
     each(context, "pausing", &options.vms.vms, async |vm: VmRef<'_>| {
-        let view = vm.client.call(endpoint::PauseVm.at([vm.project, vm.name])).await?;
+        let view = vm.client.call(endpoint::PauseVm.at((vm.project, vm.name))).await?;
         if !options.no_wait {
             reach(vm, Inactive::Paused, options.timeout.or(Some(DONE_TIME))).await?;
         }
@@ -55,7 +55,7 @@ pub async fn pause(context: &Context, options: &PauseOptions) -> Result<u8, CliE
 /// `suspend`.
 pub async fn suspend(context: &Context, options: &PauseOptions) -> Result<u8, CliError> {
     each(context, "suspending", &options.vms.vms, async |vm: VmRef<'_>| {
-        let view = vm.client.call(endpoint::SuspendVm.at([vm.project, vm.name])).await?;
+        let view = vm.client.call(endpoint::SuspendVm.at((vm.project, vm.name))).await?;
         if !options.no_wait {
             reach(vm, Inactive::Suspended, options.timeout).await?;
         }
@@ -67,7 +67,7 @@ pub async fn suspend(context: &Context, options: &PauseOptions) -> Result<u8, Cl
 /// `unpause`.
 pub async fn unpause(context: &Context, options: &PauseOptions) -> Result<u8, CliError> {
     each(context, "unpausing", &options.vms.vms, async |vm: VmRef<'_>| {
-        let view = vm.client.call(endpoint::UnpauseVm.at([vm.project, vm.name])).await?;
+        let view = vm.client.call(endpoint::UnpauseVm.at((vm.project, vm.name))).await?;
         running(context, vm, view, options).await
     })
     .await
@@ -79,7 +79,7 @@ pub async fn resume(context: &Context, ResumeOptions { on, common }: &ResumeOpti
         if let Some(node) = on {
             move_first(context, vm, node).await?;
         }
-        let view = match vm.client.call(endpoint::ResumeVm.at([vm.project, vm.name])).await {
+        let view = match vm.client.call(endpoint::ResumeVm.at((vm.project, vm.name))).await {
             Err(full) if full.status() == Some(507) && on.is_none() => {
                 let moved = match move_vm(context, vm.name, None).await {
                     Err(CliError::Client(refused)) if refused.refusal().is_some() => {
@@ -93,7 +93,7 @@ pub async fn resume(context: &Context, ResumeOptions { on, common }: &ResumeOpti
                     "{} had no room for {}, which is on {} now.",
                     moved.from, vm.name, moved.to
                 ));
-                vm.client.call(endpoint::ResumeVm.at([vm.project, vm.name])).await?
+                vm.client.call(endpoint::ResumeVm.at((vm.project, vm.name))).await?
             }
             other => other?,
         };
@@ -104,7 +104,7 @@ pub async fn resume(context: &Context, ResumeOptions { on, common }: &ResumeOpti
 
 /// Moves a paused or suspended VM to a node, unless it is there.
 async fn move_first(context: &Context, vm: VmRef<'_>, node: &str) -> Result<(), CliError> {
-    let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
+    let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
     if view.node.as_deref() == Some(node) {
         return Ok(());
     }

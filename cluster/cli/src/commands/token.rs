@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use blixard_api::cluster::{CreateToken, TokenView};
-use blixard_api::endpoint;
 use blixard_api::rights::{Rights, Role};
+use blixard_api::{ProjectName, endpoint};
 use clap::{Subcommand, ValueEnum};
 
 use crate::error::{CliError, code};
@@ -36,7 +36,7 @@ pub enum TokenCommand {
         /// cluster, whatever the role. Without this option the token is valid for all projects.
         // Replaces the global option `--project`, because it has the same id.
         #[arg(id = "project", short, long, value_name = "NAME")]
-        projects: Vec<String>,
+        projects: Vec<ProjectName>,
         /// What the holder may do [default, with --project: operator]
         #[arg(long, value_enum, value_name = "ROLE")]
         role: Option<TokenRole>,
@@ -166,7 +166,7 @@ async fn check_name_is_free(context: &Context, name: &str) -> Result<(), CliErro
 fn request(
     name: &str,
     ttl: Option<Lifetime>,
-    projects: Vec<String>,
+    projects: Vec<ProjectName>,
     role: Option<TokenRole>,
 ) -> Result<CreateToken, CliError> {
     if role.is_none() && projects.is_empty() {

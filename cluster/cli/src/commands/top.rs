@@ -155,7 +155,7 @@ pub async fn top(context: &Context, options: &TopOptions) -> Result<u8, CliError
             suggestion: "blixard stats --no-stream, also with -o json".into(),
         });
     }
-    let project = (!options.all_projects).then_some(context.project.as_str());
+    let project = (!options.all_projects).then_some(context.project.borrowed());
     let look = async || {
         Ok::<_, CliError>(context.client.call(endpoint::GetStats.at([]).query("project", project)).await?)
     };

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use blixard_api::ProjectName;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -24,7 +25,7 @@ pub struct Saved {
     pub token: Option<String>,
     /// The project of commands that name none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub project: Option<String>,
+    pub project: Option<ProjectName>,
     /// Fields of later versions, which a change must keep.
     #[serde(flatten)]
     pub others: Map<String, Value>,

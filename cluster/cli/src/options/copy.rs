@@ -1,5 +1,6 @@
 //! Options of copies to another cluster.
 
+use blixard_api::ProjectName;
 use clap::{Args, ValueEnum};
 
 /// Where a copy goes.
@@ -10,7 +11,7 @@ pub struct Destination {
     pub to: String,
     /// Project of the copy [default: that of the context, or else that of the original]
     #[arg(long, value_name = "NAME")]
-    pub to_project: Option<String>,
+    pub to_project: Option<ProjectName>,
     /// Name of the copy [default: that of the original]
     #[arg(long)]
     pub name: Option<String>,

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use blixard_api::ProjectName;
 use clap::Args;
 use clap::builder::{EnumValueParser, TypedValueParser};
 
@@ -40,7 +41,7 @@ pub struct Global {
     // Clap does not fill in the default: `token create` has the same option, and without it the token is
     // valid for all projects.
     #[arg(short, long, global = true, value_name = "NAME")]
-    pub project: Option<String>,
+    pub project: Option<ProjectName>,
     /// Output format
     #[arg(short, long, global = true, value_name = "FORM", default_value = "table",
         value_parser = EnumValueParser::<Format>::new().map(Target::Format))]

@@ -2,7 +2,7 @@
 
 use blixard_api::client::{ClientError, Host};
 use blixard_api::token::{ApiToken, NotAToken};
-use blixard_api::{Client, DEFAULT_PROJECT};
+use blixard_api::{Client, DEFAULT_PROJECT, ProjectName, ProjectStr};
 
 use super::context::Context;
 use crate::error::CliError;
@@ -16,7 +16,7 @@ pub struct Given {
     pub host: Option<String>,
     pub context: Option<String>,
     pub token: Option<String>,
-    pub project: Option<String>,
+    pub project: Option<ProjectName>,
 }
 
 /// The options and the variables of a command.
@@ -43,7 +43,7 @@ impl Wishes {
             host: variable("BLIXARD_HOST"),
             context: variable("BLIXARD_CONTEXT").filter(|name| !name.is_empty()),
             token: variable("BLIXARD_TOKEN"),
-            project: variable("BLIXARD_PROJECT"),
+            project: variable("BLIXARD_PROJECT").map(ProjectName::from),
         };
         Self { options: Given { host, context, token, project }, variables }
     }
@@ -90,7 +90,7 @@ impl Wishes {
 impl Choice {
     /// The project, if the user has named one. Without one, policies and the audit log are those of the whole
     /// cluster.
-    pub fn named_project(&self) -> Option<&str> {
+    pub fn named_project(&self) -> Option<&ProjectStr> {
         self.saved.project.as_deref().filter(|name| !name.is_empty())
     }
 
@@ -136,14 +136,19 @@ mod tests {
                 "host" => &mut given.host,
                 "context" => &mut given.context,
                 "token" => &mut given.token,
-                _ => &mut given.project,
+                _ => {
+                    given.project = Some(value.into());
+                    continue;
+                }
             } = Some(value.into());
         }
         let file = r#"{"current": "a", "contexts": {
             "a": {"host": "at-a", "token": "of-a", "project": "in-a"}, "b": {"host": "at-b"}}}"#;
         match wishes.choose(|| Ok(serde_json::from_str(file).unwrap())) {
             Ok(Choice { saved, .. }) => {
-                [Some(saved.host), saved.token, saved.project].map(|it| it.unwrap_or("-".into())).join(" ")
+                [Some(saved.host), saved.token, saved.project.map(ProjectName::into_string)]
+                    .map(|it| it.unwrap_or("-".into()))
+                    .join(" ")
             }
             Err(error) => format!("exit {}", error.code()),
         }

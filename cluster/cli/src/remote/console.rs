@@ -65,7 +65,7 @@ async fn follow_on(vm: VmRef<'_>, screen: &mut Screen) -> Result<(), CliError> {
             Err(error @ CliError::Output(_)) => return Err(error),
             _ => {}
         }
-        if ended(&vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?) {
+        if ended(&vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?) {
             return Ok(());
         }
         tokio::time::sleep(AGAIN).await;
@@ -154,7 +154,7 @@ pub async fn open_early(vm: VmRef<'_>) -> Result<Option<Stream>, CliError> {
         Ok(stream) => Ok(Some(stream)),
         Err(error @ ClientError::Refused(_)) => {
             // The VM may have ended in between.
-            let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
+            let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
             if ended(&view) { Ok(None) } else { Err(error.into()) }
         }
         Err(error) => Err(error.into()),

@@ -1,7 +1,7 @@
 //! The node and the project of a command, and what all its requests share.
 
 use blixard_api::vm::{ReasonCode, VmView};
-use blixard_api::{Client, VolumeId, client};
+use blixard_api::{Client, ProjectName, VolumeId, client};
 use blixard_workflow::wait::VmRef;
 
 use crate::error::CliError;
@@ -16,7 +16,7 @@ pub struct Context {
     /// The node that gets the requests.
     pub client: Client,
     /// The project in which names are looked up.
-    pub project: String,
+    pub project: ProjectName,
     /// Where results are printed, and in which format.
     pub output: Output,
 }

@@ -21,7 +21,7 @@ pub async fn open(context: &Context, vm: VmRef<'_>) -> Result<Stream, CliError> 
     if !matches!(error.status(), Some(409 | 503)) {
         return Err(error.into());
     }
-    let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
+    let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
     // The guest may have become ready since the refusal.
     let is_coming =
         matches!(view.phase, Phase::Pending | Phase::Preparing | Phase::Starting | Phase::Running)
@@ -39,7 +39,7 @@ pub async fn open(context: &Context, vm: VmRef<'_>) -> Result<Stream, CliError> 
 /// The error for a stream that ended without an exit code, with the VM's phase if it is known.
 pub async fn lost(vm: VmRef<'_>, error: PumpError) -> CliError {
     let cause = chain(&error);
-    let now = match vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await {
+    let now = match vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await {
         Ok(view) if view.migration.is_some() => " (sessions end when a VM moves to another node)".into(),
         Ok(view) => format!(" (the VM is {})", view.phase),
         Err(_) => String::new(),

@@ -62,7 +62,7 @@ pub async fn discard(context: &Context, created: &VmView) {
         .client
         .call(
             endpoint::DeleteVm
-                .at([&context.project, &created.id.to_string()])
+                .at((&context.project, &created.id.to_string()))
                 .flag("force", true)
                 .flag("volumes", true),
         )

@@ -17,7 +17,7 @@ pub type Made = Vec<Result<VmView, CliError>>;
 /// the error is printed only once.
 pub async fn beside(context: &Context, parent: &str, requests: &[ForkVm]) -> Made {
     let ask = async |request: &ForkVm| {
-        Ok(context.client.call(endpoint::ForkVm.at([&context.project, parent]).json(request)).await?)
+        Ok(context.client.call(endpoint::ForkVm.at((&context.project, parent)).json(request)).await?)
     };
     let Some((first, others)) = requests.split_first() else { return Vec::new() };
     // The others name its VM in `with`, so that VM must exist.
@@ -37,7 +37,7 @@ pub async fn on_node(
     requests: &[ForkVm],
     node: &str,
 ) -> Result<Made, CliError> {
-    if context.client.call(endpoint::GetVm.at([&context.project, parent])).await?.node.as_deref()
+    if context.client.call(endpoint::GetVm.at((&context.project, parent))).await?.node.as_deref()
         == Some(node)
     {
         return Ok(beside(context, parent, requests).await);
@@ -47,9 +47,9 @@ pub async fn on_node(
     arrive(context, &id, Some(node)).await?;
     let others = beside(context, &id, others).await;
     let first = if first.suspended {
-        context.client.call(endpoint::GetVm.at([&context.project, &id])).await
+        context.client.call(endpoint::GetVm.at((&context.project, &id))).await
     } else {
-        context.client.call(endpoint::StartVm.at([&context.project, &id])).await
+        context.client.call(endpoint::StartVm.at((&context.project, &id))).await
     };
     Ok(std::iter::once(first.map_err(CliError::from)).chain(others).collect())
 }
@@ -69,7 +69,7 @@ pub async fn spill(context: &Context, parent: &str, requests: &[ForkVm], made: M
     let Ok(probe) = moves::request(None) else { return made };
     if context
         .client
-        .call(endpoint::MigrateVm.at([&context.project, parent]).dry_run().json(&probe))
+        .call(endpoint::MigrateVm.at((&context.project, parent)).dry_run().json(&probe))
         .await
         .is_err()
     {
@@ -102,7 +102,7 @@ async fn suspended(context: &Context, parent: &str, request: &ForkVm) -> Result<
     let request = ForkVm { suspended: true, ..request.clone() };
     let id = context
         .client
-        .call(endpoint::ForkVm.at([&context.project, parent]).json(&request))
+        .call(endpoint::ForkVm.at((&context.project, parent)).json(&request))
         .await?
         .id
         .to_string();
@@ -121,7 +121,7 @@ async fn arrive(context: &Context, id: &str, node: Option<&str>) -> Result<(), C
 
 async fn start_elsewhere(context: &Context, id: &str) -> Result<VmView, CliError> {
     arrive(context, id, None).await?;
-    match context.client.call(endpoint::StartVm.at([&context.project, id])).await {
+    match context.client.call(endpoint::StartVm.at((&context.project, id))).await {
         Ok(view) => Ok(view),
         Err(error) if error.status() == Some(507) => Err(discard(context, id, error.into()).await),
         Err(error) => Err(error.into()),
@@ -130,7 +130,7 @@ async fn start_elsewhere(context: &Context, id: &str) -> Result<VmView, CliError
 
 /// Removes a fork that this command has created and that has never run. Returns the error that caused this.
 async fn discard(context: &Context, id: &str, error: CliError) -> CliError {
-    if context.client.call(endpoint::DeleteVm.at([&context.project, id]).flag("volumes", true)).await.is_err()
+    if context.client.call(endpoint::DeleteVm.at((&context.project, id)).flag("volumes", true)).await.is_err()
     {
         context.note(&format!("The suspended fork {id} is left: blixard rm -p {} {id}", context.project));
     }

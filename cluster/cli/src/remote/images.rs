@@ -2,8 +2,8 @@
 
 use blixard_api::action::Action;
 use blixard_api::client::{Client, ClientError, Upload};
-use blixard_api::endpoint;
 use blixard_api::image::{COMMON, ImageView};
+use blixard_api::{ProjectName, ProjectStr, endpoint};
 use blixard_workflow::error::unless;
 
 use super::context::Context;
@@ -21,7 +21,7 @@ pub enum Owners {
 }
 
 /// The owner of a new image.
-pub fn owner(context: &Context, common: bool) -> &str {
+pub fn owner(context: &Context, common: bool) -> &ProjectStr {
     if common { COMMON } else { &context.project }
 }
 
@@ -37,7 +37,7 @@ pub async fn owners(context: &Context, action: Action) -> Result<Owners, CliErro
 
 /// The owner of the image that a name means in the project. A change needs `newest`, because a node that lags
 /// could name the common image in place of the project's new one.
-pub async fn owner_of(context: &Context, name: &str, newest: bool) -> Result<String, CliError> {
+pub async fn owner_of(context: &Context, name: &str, newest: bool) -> Result<ProjectName, CliError> {
     let read = |newest| context.client.image(&context.project, name, newest);
     let found = match read(newest).await {
         Err(error) if !newest && error.status() == Some(404) => read(true).await,
@@ -49,7 +49,7 @@ pub async fn owner_of(context: &Context, name: &str, newest: bool) -> Result<Str
 /// The image of a VM. Images with the same files may have different settings, so its name counts.
 pub async fn of_vm(
     client: &Client,
-    project: &str,
+    project: &ProjectStr,
     name: &str,
     digest: &str,
 ) -> Result<Option<ImageView>, ClientError> {
@@ -60,7 +60,7 @@ pub async fn of_vm(
 }
 
 /// Whether a project has its own image with this name.
-pub async fn is_own(context: &Context, project: &str, name: &str) -> bool {
+pub async fn is_own(context: &Context, project: &ProjectStr, name: &str) -> bool {
     context.client.image(project, name, false).await.is_ok_and(|image| image.project != COMMON)
 }
 
@@ -90,7 +90,7 @@ pub async fn note_if_hiding(context: &Context, image: &ImageView) {
 /// The source cannot be read, or the node refuses it.
 pub async fn import_upload(
     context: &Context,
-    owner: &str,
+    owner: &ProjectStr,
     name: &str,
     upload: Upload,
 ) -> Result<ImageView, CliError> {

@@ -20,7 +20,7 @@ const LOOK: Duration = Duration::from_millis(500);
 /// Prints the output that the cluster keeps of a run.
 pub async fn stored(context: &Context, name: &str, run: Option<u64>, raw: bool) -> Result<(), CliError> {
     let output =
-        context.client.call(endpoint::GetJobLogs.at([&context.project, name]).query("run", run)).await?;
+        context.client.call(endpoint::GetJobLogs.at((&context.project, name)).query("run", run)).await?;
     if context.output.structured() {
         return context.output.value(&output);
     }
@@ -31,11 +31,11 @@ pub async fn stored(context: &Context, name: &str, run: Option<u64>, raw: bool) 
 
 /// Shows the output of all attempts of a run as it comes. Returns the exit code of the last one.
 pub async fn follow_run(context: &Context, name: &str, number: u64, raw: bool) -> Result<u8, CliError> {
-    let (client, project) = (&context.client, context.project.as_str());
+    let (client, project) = (&context.client, context.project.borrowed());
     // The VM whose output is shown, how much of it was, and whether that is all.
     let (mut vm, mut shown, mut is_whole) = (String::new(), 0, false);
     loop {
-        let view = client.call(endpoint::GetJob.at([project, name])).await?;
+        let view = client.call(endpoint::GetJob.at((project, name))).await?;
         let run = view.runs.into_iter().find(|run| run.number == number);
         let Some(run) = run else {
             return Err(ended_with(name, number, "its result is no longer kept"));
@@ -76,7 +76,7 @@ pub async fn follow_run(context: &Context, name: &str, number: u64, raw: bool) -
             };
             match copied {
                 // A node that is restarted also ends the stream.
-                Ok(()) => is_whole = has_ended(client.call(endpoint::GetVm.at([project, &vm])).await),
+                Ok(()) => is_whole = has_ended(client.call(endpoint::GetVm.at((project, &vm))).await),
                 Err(CliError::Client(error)) if may_continue(&error) => {}
                 Err(error) => return Err(error),
             }

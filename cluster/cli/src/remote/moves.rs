@@ -67,7 +67,7 @@ pub async fn follow(
         }
         tokio::time::sleep(pause).await;
         pause = pause.saturating_mul(2).min(PAUSES.1);
-        match context.client.call(endpoint::GetMove.at([&now.project, &id])).await {
+        match context.client.call(endpoint::GetMove.at((&now.project, &id))).await {
             Ok(read) => (now, answered) = (read, Instant::now()),
             Err(error) if error.retryable() && answered.elapsed() < PATIENCE => {}
             Err(error) if error.status() == Some(404) => return Err(error.into()),

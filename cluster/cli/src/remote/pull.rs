@@ -8,7 +8,7 @@ use blixard_api::client::{ClientError, Host};
 use blixard_api::image::{COMMON, Credentials, ImageView, PullImage, PullProgress};
 use blixard_api::reference::{BadReference, Reference};
 use blixard_api::vm::{CreateVm, VmView};
-use blixard_api::{DEFAULT_PROJECT, is_loopback};
+use blixard_api::{DEFAULT_PROJECT, ProjectStr, is_loopback};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -51,7 +51,7 @@ pub async fn download_for(
     pull.credentials = credentials(context, &image).await;
     let owners = images::owners(context, Action::ImagePull).await?;
     let owner = match audience {
-        Audience::Private => context.project.as_str(),
+        Audience::Private => context.project.borrowed(),
         Audience::Common => COMMON,
         Audience::Usual => {
             images::owner(context, owners == Owners::Both && may_be_common(context, &pull).await)
@@ -90,7 +90,7 @@ pub async fn download_for(
 /// Whether an image can become a common one without being asked for. It must not be hidden by an image of the
 /// project, and must not take the name from one of the default project.
 async fn may_be_common(context: &Context, pull: &PullImage) -> bool {
-    let is_own = async |project: &str| images::is_own(context, project, &pull.reference).await;
+    let is_own = async |project: &ProjectStr| images::is_own(context, project, &pull.reference).await;
     pull.credentials.is_none()
         && !is_own(&context.project).await
         && (context.project == DEFAULT_PROJECT || !is_own(DEFAULT_PROJECT).await)

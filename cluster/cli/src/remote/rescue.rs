@@ -22,7 +22,7 @@ pub async fn while_running<F: Future<Output = Result<u8, CliError>>>(
     let mut stopped = vec![];
     for name in names {
         let vm = context.vm(name);
-        let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
+        let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
         if matches!(view.phase, Phase::Stopped | Phase::Failed) {
             stopped.push(view);
         }
@@ -66,7 +66,7 @@ pub async fn boot(context: &Context, vm: &VmView) -> Result<VmView, CliError> {
 /// Stops a VM, and waits for that.
 pub async fn stop(context: &Context, vm: &VmView) -> Result<(), CliError> {
     let (id, grace_ms) = (vm.id.to_string(), vm.spec.grace_ms(None));
-    context.client.call(endpoint::StopVm.at([&context.project, &id]).json(&StopVm::default())).await?;
+    context.client.call(endpoint::StopVm.at((&context.project, &id)).json(&StopVm::default())).await?;
     context.vm(&id).wait(&["stopped", "failed"], Some(DONE_TIME + Duration::from_millis(grace_ms))).await?;
     Ok(())
 }

@@ -51,7 +51,7 @@ pub async fn roll_out(
         let request = StartRollout { goal, application: Some(application), options };
         let name = &order.application.name;
         let rollout =
-            context.client.call(endpoint::StartRollout.at([&context.project, name]).json(&request)).await?;
+            context.client.call(endpoint::StartRollout.at((&context.project, name)).json(&request)).await?;
         follow(context, name, rollout, Some(folders)).await?;
     }
     if order.goal == Goal::Remove {

@@ -57,7 +57,7 @@ impl Folders {
 
     async fn copy_into(&self, context: &Context, id: String, name: &str) -> Result<(), CliError> {
         let (folders, digest) = self.of(name, "a folder")?;
-        let vm = context.client.call(endpoint::GetVm.at([&context.project, &id])).await?;
+        let vm = context.client.call(endpoint::GetVm.at((&context.project, &id))).await?;
         let state = vm.spec.labels.get(FILES).map(String::as_str);
         if state == Some(digest) {
             // An acknowledgement was lost, and the workload may have written to the files by now.

@@ -39,7 +39,7 @@ pub async fn follow(
                 patiently(async || {
                     context
                         .client
-                        .call(endpoint::AcknowledgeRollout.at([&context.project, name]).json(&request))
+                        .call(endpoint::AcknowledgeRollout.at((&context.project, name)).json(&request))
                         .await
                 })
                 .await,

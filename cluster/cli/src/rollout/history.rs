@@ -12,7 +12,7 @@ type Restored = (ApplicationSpec, Vec<String>);
 
 /// What a rollback goes to.
 pub async fn before(context: &Context, name: &str) -> Result<Restored, CliError> {
-    let known = context.client.call(endpoint::GetApplication.at([&context.project, name])).await?;
+    let known = context.client.call(endpoint::GetApplication.at((&context.project, name))).await?;
     if revision::repeats_rollback(&known) {
         context.note("This repeats an interrupted rollback. Another rollback would undo it.");
     }
@@ -22,7 +22,7 @@ pub async fn before(context: &Context, name: &str) -> Result<Restored, CliError>
 
 /// What was applied last.
 pub async fn newest(context: &Context, name: &str) -> Result<Restored, CliError> {
-    let known = context.client.call(endpoint::GetApplication.at([&context.project, name])).await?;
+    let known = context.client.call(endpoint::GetApplication.at((&context.project, name))).await?;
     Ok(revision::restore(
         revision::newest(&known)?,
         &survey::images(&context.client, &context.project).await?,

@@ -26,7 +26,7 @@ pub async fn create(
     plan: &Plan<'_>,
     folders: &Folders,
 ) -> Result<(), CliError> {
-    let (client, project) = (&context.client, context.project.as_str());
+    let (client, project) = (&context.client, context.project.borrowed());
     let facts = survey::facts(client, project, order, plan).await?;
     let mut steps = steps(order, present, plan, &Trials::new(), &facts);
     steps.retain(|step| !matches!(step.task, Task::Vm(_, VmTask::AwaitReady)));

@@ -63,7 +63,7 @@ pub async fn send(
         let patch = json!({ "spec": { "labels": labels }, "attachments": { "copies": copies } });
         context
             .client
-            .call(endpoint::UpdateVm.at([&context.project, &vm.id.to_string()]).dry_run().json(&patch))
+            .call(endpoint::UpdateVm.at((&context.project, &vm.id.to_string())).dry_run().json(&patch))
             .await?;
         work.push((vm, service, found, patch));
     }

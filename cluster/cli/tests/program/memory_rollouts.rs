@@ -73,7 +73,7 @@ pub fn answer(node: &Arc<Mutex<Node>>, socket: &Path, request: &str) -> Option<V
 async fn carry_out(node: &Mutex<Node>, client: &Client) {
     let stored = || node.lock().unwrap().rollout.as_ref().map(|it| (it.order.clone(), it.progress.clone()));
     while let Some((order, progress)) = stored() {
-        let advance = Runner::new(client, "default", &order).advance(&progress).await;
+        let advance = Runner::new(client, "default".into(), &order).advance(&progress).await;
         let mut state = node.lock().unwrap();
         match &advance.history {
             Some(HistoryChange::Keep(new)) => {

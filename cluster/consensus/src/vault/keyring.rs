@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use blixard_agent_api::reserve;
+use blixard_api::ProjectStr;
 use serde::{Deserialize, Serialize};
 
 use super::VaultError;
@@ -44,7 +45,7 @@ impl Stored {
 
     fn data_keys(&self, wrapping: &SecretKey) -> Option<Vec<Arc<DataKey>>> {
         let copy = self.copies.iter().find(|copy| copy.key == wrapping.name())?;
-        self.parse(&wrapping.unseal("", FILE, copy)?)
+        self.parse(&wrapping.unseal(ProjectStr::NONE, FILE, copy)?)
     }
 
     /// The data keys from [`PLAIN_FILE`]. `None` if it is missing or has other keys.
@@ -196,7 +197,8 @@ impl Keyring {
 
     fn store(&self) -> io::Result<()> {
         let text = self.data_text();
-        let copies: Option<_> = self.wrapping.iter().map(|key| key.seal("", FILE, text.as_bytes())).collect();
+        let copies: Option<_> =
+            self.wrapping.iter().map(|key| key.seal(ProjectStr::NONE, FILE, text.as_bytes())).collect();
         let json = serde_json::to_string(&Stored {
             is_complete: self.is_complete,
             keys: self.data.iter().map(|data| data.key.name().to_owned()).collect(),

@@ -175,7 +175,7 @@ async fn repeated(caller: &Caller, keyed: Option<VmId>, ttl_ms: u64) -> Result<O
         return Ok(Some(found));
     }
     Ok(Found::of(
-        caller.client.call(endpoint::RenewVm.at([&caller.project, &id]).json(&RenewVm::to(ttl_ms))).await?,
+        caller.client.call(endpoint::RenewVm.at((&caller.project, &id)).json(&RenewVm::to(ttl_ms))).await?,
     ))
 }
 

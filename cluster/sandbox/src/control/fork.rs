@@ -78,7 +78,7 @@ pub fn of_sandbox(id: VmId) -> ForkVm {
 pub async fn submit(caller: &Caller, of: VmId, request: ForkVm) -> Result<(Pending, VmView), ClientError> {
     let id = request.id;
     let send = |it: Caller| async move {
-        it.client.call(endpoint::ForkVm.at([&it.project, &of.to_string()]).json(&request)).await
+        it.client.call(endpoint::ForkVm.at((&it.project, &of.to_string())).json(&request)).await
     };
     Pending::submit(caller, id, send).await
 }

@@ -56,7 +56,7 @@ pub async fn kill(caller: Caller, Path(id): Path<String>) -> Result<StatusCode, 
     let found = Found::any(&caller, &id).await?;
     caller
         .client
-        .call(endpoint::DeleteVm.at([&caller.project, &found.id]).flag("force", true).flag("volumes", true))
+        .call(endpoint::DeleteVm.at((&caller.project, &found.id)).flag("force", true).flag("volumes", true))
         .await?;
     // The cluster completes the removal even if the wait fails.
     vm_ref(&caller, &found.id).wait_gone(DONE_TIME / 2).await.ok();
@@ -70,7 +70,7 @@ pub async fn set_timeout(
 ) -> Result<StatusCode, Error> {
     let renewal = RenewVm::to(options::ttl_ms(Some(timeout))?);
     let found = Found::running(&caller, &id).await?;
-    caller.client.call(endpoint::RenewVm.at([&caller.project, &found.id]).json(&renewal)).await?;
+    caller.client.call(endpoint::RenewVm.at((&caller.project, &found.id)).json(&renewal)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -86,7 +86,7 @@ pub async fn pause(
         return Err(Error::unsupported("the option strict", LEAVE_OUT));
     }
     let found = Found::running(&caller, &id).await?;
-    caller.client.call(endpoint::SuspendVm.at([&caller.project, &found.id])).await.map_err(|error| {
+    caller.client.call(endpoint::SuspendVm.at((&caller.project, &found.id))).await.map_err(|error| {
         match Error::from(error) {
             error if error.status == StatusCode::CONFLICT => Error::invalid(error.message),
             error => error,
@@ -123,12 +123,12 @@ pub async fn connect(
     let is_paused = state == State::Paused;
     let mut vm = client
         .call(
-            endpoint::RenewVm.at([project, &found.id]).json(&RenewVm { extend_only: !is_paused, ..renewal }),
+            endpoint::RenewVm.at((project, &found.id)).json(&RenewVm { extend_only: !is_paused, ..renewal }),
         )
         .await?;
     // It may have reached its timeout meanwhile.
     if vm.inactive.is_some() {
-        vm = client.call(endpoint::ResumeVm.at([project, &found.id])).await?;
+        vm = client.call(endpoint::ResumeVm.at((project, &found.id))).await?;
     }
     vm_ref(&caller, &found.id).wait_started(Some(vm), None, &()).await?;
     Ok((if is_paused { StatusCode::CREATED } else { StatusCode::OK }, Json(found.connection(&caller)?)))

@@ -66,7 +66,7 @@ impl Pending {
         let vm = if has_ttl && self.begin.elapsed() < QUICK_START {
             vm
         } else {
-            client.call(endpoint::RenewVm.at([project, &self.id]).json(&RenewVm::to(ttl_ms))).await?
+            client.call(endpoint::RenewVm.at((project, &self.id)).json(&RenewVm::to(ttl_ms))).await?
         };
         Found::of(vm).ok_or_else(|| Error::conflict("the sandbox was removed while it started"))
     }
@@ -99,7 +99,7 @@ pub fn first_expiry(ttl_ms: u64, pauses: bool) -> Expiry {
 async fn remove(caller: &Caller, id: &str) {
     match caller
         .client
-        .call(endpoint::DeleteVm.at([&caller.project, id]).flag("force", true).flag("volumes", true))
+        .call(endpoint::DeleteVm.at((&caller.project, id)).flag("force", true).flag("volumes", true))
         .await
     {
         Err(error) if error.status() != Some(404) => {

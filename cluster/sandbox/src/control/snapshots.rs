@@ -116,7 +116,7 @@ pub async fn delete(caller: Caller, Path(name): Path<String>) -> Result<StatusCo
 
 async fn remove(caller: &Caller, snapshot: &VmView) -> Result<(), Error> {
     let id = snapshot.id.to_string();
-    caller.client.call(endpoint::DeleteVm.at([&caller.project, &id])).await?;
+    caller.client.call(endpoint::DeleteVm.at((&caller.project, &id))).await?;
     Ok(vm_ref(caller, &id).wait_gone(DONE_TIME).await?)
 }
 

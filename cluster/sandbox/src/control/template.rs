@@ -22,7 +22,7 @@ pub async fn vm_named(caller: &Caller, name: &str) -> Result<Option<VmView>, Err
     if check_name(&name.to_lowercase(), false).is_err() {
         return Ok(None);
     }
-    let found = match unless(404, caller.client.call(endpoint::GetVm.at([&caller.project, name])).await) {
+    let found = match unless(404, caller.client.call(endpoint::GetVm.at((&caller.project, name))).await) {
         Err(error) if matches!(error.status(), Some(403 | 409)) => None,
         other => other?,
     };

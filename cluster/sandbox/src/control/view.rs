@@ -38,7 +38,7 @@ impl Found {
         let parsed = record::vm_id(id).ok_or_else(|| missing(id))?;
         let vm = unless(
             404,
-            caller.client.call(endpoint::GetVm.at([&caller.project, &parsed.to_string()])).await,
+            caller.client.call(endpoint::GetVm.at((&caller.project, &parsed.to_string()))).await,
         )?;
         vm.and_then(Self::of).ok_or_else(|| missing(id))
     }

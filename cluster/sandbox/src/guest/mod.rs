@@ -20,7 +20,7 @@ use base64::engine::general_purpose::STANDARD;
 use blixard_api::client::Stream;
 use blixard_api::expiry::RenewVm;
 use blixard_api::vm::Phase;
-use blixard_api::{Client, VmId, endpoint};
+use blixard_api::{Client, ProjectName, VmId, endpoint};
 use blixard_workflow::wait::VmRef;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
@@ -45,7 +45,7 @@ const TRAFFIC_HEADER: &str = "e2b-traffic-access-token";
 pub struct Sandbox {
     /// A client with the caller's rights.
     pub client: Client,
-    pub project: String,
+    pub project: ProjectName,
     /// The id of the VM, as the client's calls take it.
     pub vm: String,
     /// The user that the request names. Absent: the user of the image.
@@ -63,14 +63,14 @@ impl Sandbox {
     }
 
     async fn apply_options(&mut self) -> Result<(), connect::Error> {
-        let (client, project, name) = (&self.client, self.project.as_str(), self.vm.as_str());
-        let mut vm = client.call(endpoint::GetVm.at([project, name])).await?;
+        let (client, project, name) = (&self.client, self.project.borrowed(), self.vm.as_str());
+        let mut vm = client.call(endpoint::GetVm.at((project, name))).await?;
         let record = Record::of(&vm).ok_or_else(connect::Error::not_running)?;
         if record.resumes && vm.inactive.is_some() {
             if vm.spec.expiry.is_some_and(|expiry| expiry.ttl_ms < RESUMED_TTL_MS) {
-                client.call(endpoint::RenewVm.at([project, name]).json(&RenewVm::to(RESUMED_TTL_MS))).await?;
+                client.call(endpoint::RenewVm.at((project, name)).json(&RenewVm::to(RESUMED_TTL_MS))).await?;
             }
-            vm = client.call(endpoint::ResumeVm.at([project, name])).await?;
+            vm = client.call(endpoint::ResumeVm.at((project, name))).await?;
         }
         // Another request may have begun to resume it.
         if record.resumes && vm.phase != Phase::Running {
@@ -167,7 +167,7 @@ fn user_in(headers: &HeaderMap) -> Result<Option<String>, connect::Error> {
 }
 
 async fn health(sandbox: Sandbox) -> Result<StatusCode, connect::Error> {
-    let vm = sandbox.client.call(endpoint::GetVm.at([&sandbox.project, &sandbox.vm])).await?;
+    let vm = sandbox.client.call(endpoint::GetVm.at((&sandbox.project, &sandbox.vm))).await?;
     let runs = vm.phase == Phase::Running && record::state(&vm) == Some(State::Running);
     if runs { Ok(StatusCode::NO_CONTENT) } else { Err(connect::Error::not_running()) }
 }

@@ -54,7 +54,7 @@ impl Job {
     /// The builder with this id, and its job.
     pub async fn find(caller: &Caller, id: VmId) -> Result<Option<(VmView, Self)>, Error> {
         let vm =
-            unless(404, caller.client.call(endpoint::GetVm.at([&caller.project, &id.to_string()])).await)?;
+            unless(404, caller.client.call(endpoint::GetVm.at((&caller.project, &id.to_string()))).await)?;
         Ok(vm.and_then(|vm| Self::of(&vm).map(|job| (vm, job))))
     }
 

@@ -110,7 +110,7 @@ async fn remove_snapshot_unless_named(
             }
         }
         let id = snapshot.id.to_string();
-        caller.client.call(endpoint::DeleteVm.at([&caller.project, &id])).await?;
+        caller.client.call(endpoint::DeleteVm.at((&caller.project, &id))).await?;
         vm_ref(caller, &id).wait_gone(DONE_TIME).await?;
     }
     Ok(())

@@ -38,7 +38,7 @@ impl Built {
             };
             let id = caller
                 .client
-                .call(endpoint::ForkVm.at([&caller.project, &sandbox.id]).json(&request))
+                .call(endpoint::ForkVm.at((&caller.project, &sandbox.id)).json(&request))
                 .await?
                 .id
                 .to_string();
@@ -50,7 +50,7 @@ impl Built {
             .client
             .call(
                 endpoint::DeleteVm
-                    .at([&caller.project, &sandbox.id])
+                    .at((&caller.project, &sandbox.id))
                     .flag("force", true)
                     .flag("volumes", true),
             )

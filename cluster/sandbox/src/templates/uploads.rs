@@ -129,7 +129,7 @@ async fn store(caller: &Caller, vm: &VmView, args: [&str; 2], mut reader: Duplex
     builder.kept_alive(work).await?;
     caller
         .client
-        .call(endpoint::RenewVm.at([&caller.project, &vm.id.to_string()]).json(&RenewVm::default()))
+        .call(endpoint::RenewVm.at((&caller.project, &vm.id.to_string())).json(&RenewVm::default()))
         .await?;
     Ok(())
 }

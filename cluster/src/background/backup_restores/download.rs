@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use blixard_agent_api::{AgentError, ProblemKind};
 use blixard_api::backup::BytesDone;
+use blixard_api::{ProjectName, ProjectStr};
 use blixard_backup_api::{Damage, Progress, Target};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep};
@@ -34,10 +35,10 @@ const RANGES_NAMED: usize = 5;
 
 /// Lets the disks of one project take turns, so that it leaves places for the imports of others.
 #[derive(Default)]
-pub(super) struct Turns(Mutex<BTreeMap<String, Arc<Mutex<()>>>>);
+pub(super) struct Turns(Mutex<BTreeMap<ProjectName, Arc<Mutex<()>>>>);
 
 impl Turns {
-    pub(super) async fn take(&self, project: &str) -> OwnedMutexGuard<()> {
+    pub(super) async fn take(&self, project: &ProjectStr) -> OwnedMutexGuard<()> {
         let mut locks = self.0.lock().await;
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         let lock = Arc::clone(locks.entry(project.to_owned()).or_default());

@@ -6,8 +6,8 @@ mod spool;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::VmId;
 use blixard_api::backup_restore::RestorePhase;
+use blixard_api::{ProjectName, VmId};
 use blixard_backup_api::Progress;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -49,7 +49,8 @@ pub async fn run(api: Shared, stop: CancellationToken) {
         });
         keys.map(|key| (key, ())).collect()
     };
-    let start = |key: &(String, VmId, Work), ()| carry_out(Arc::clone(&api), Arc::clone(&turns), key.clone());
+    let start =
+        |key: &(ProjectName, VmId, Work), ()| carry_out(Arc::clone(&api), Arc::clone(&turns), key.clone());
     keep_running(&api.consensus, Pace { pause: SEARCH_PAUSE, again: Some(LOOK_AGAIN) }, wanted, start, &stop)
         .await;
 }
@@ -102,7 +103,7 @@ impl Failures {
     }
 }
 
-async fn carry_out(api: Shared, turns: Arc<Turns>, (project, id, work): (String, VmId, Work)) {
+async fn carry_out(api: Shared, turns: Arc<Turns>, (project, id, work): (ProjectName, VmId, Work)) {
     let mut failures = Failures::default();
     loop {
         // A node that has just started may not know yet that the work is done.
@@ -121,7 +122,7 @@ async fn carry_out(api: Shared, turns: Arc<Turns>, (project, id, work): (String,
         let Err(failure) = Box::pin(attempt(&api, &turns, &record, &work)).await else { return };
         if !failures.may_pass(&failure, begun) {
             let reason = failure.clone().reason();
-            tracing::warn!(project, restore = %id, reason, "a restore has failed");
+            tracing::warn!(project = project.as_str(), restore = %id, reason, "a restore has failed");
             api.propose(None, ending(&record, reason).of(&record)).await.ok();
         }
         sleep(failure.retry_after_s.map_or(RETRY_PAUSE, |seconds| RETRY_PAUSE * seconds)).await;
@@ -178,9 +179,12 @@ mod tests {
     async fn a_project_downloads_one_disk_at_a_time() {
         use futures::FutureExt;
         let turns = Turns::default();
-        let held = turns.take("a").await;
-        assert!(turns.take("a").now_or_never().is_none() && turns.take("b").now_or_never().is_some());
+        let held = turns.take("a".into()).await;
+        assert!(
+            turns.take("a".into()).now_or_never().is_none()
+                && turns.take("b".into()).now_or_never().is_some()
+        );
         drop(held);
-        assert!(turns.take("a").now_or_never().is_some());
+        assert!(turns.take("a".into()).now_or_never().is_some());
     }
 }

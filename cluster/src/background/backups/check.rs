@@ -1,6 +1,6 @@
 //! Reads and checks all data of a backup.
 
-use blixard_api::BackupId;
+use blixard_api::{BackupId, ProjectStr};
 use blixard_backup_api::{Damage, Progress};
 
 use super::{patiently, report, reporting};
@@ -16,7 +16,7 @@ pub(super) async fn check(api: &Api, id: BackupId) {
     let checking = |progress| BackupChange::Checking(progress).of(id);
     let damage = reporting(&progress, checking, api, find_damage(api, &backup, &progress)).await;
     if let Ok(Some(damage)) = &damage {
-        tracing::warn!(backup = %id, project = backup.project, "a backup is damaged: {damage}");
+        tracing::warn!(backup = %id, project = backup.project.as_str(), "a backup is damaged: {damage}");
         // Backups share data. If others are being checked, all of them have been asked for already.
         let is_alone = {
             let state = api.consensus.replica().state();
@@ -31,7 +31,7 @@ pub(super) async fn check(api: &Api, id: BackupId) {
 }
 
 /// Asks for a check of each backup of a repository that has no known damage.
-pub(super) async fn check_all(api: &Api, target: &str, project: &str) {
+pub(super) async fn check_all(api: &Api, target: &str, project: &ProjectStr) {
     let checks = {
         let state = api.consensus.replica().state();
         let all = state.backups_of(project, None).filter(|it| it.target == target && it.has_data());

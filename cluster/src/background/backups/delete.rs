@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::BackupId;
 use blixard_api::backup::BackupPhase;
+use blixard_api::{BackupId, ProjectStr};
 use tokio::time::sleep;
 
 use crate::background::propose;
@@ -19,7 +19,7 @@ const STOP_TIME: Duration = Duration::from_secs(2);
 /// Time until a failed deletion is repeated. A user who repeats the request ends it.
 const TRY_AGAIN: Duration = Duration::from_secs(60);
 
-fn deleted(api: &Api, target: &str, project: &str) -> Vec<Arc<BackupRecord>> {
+fn deleted(api: &Api, target: &str, project: &ProjectStr) -> Vec<Arc<BackupRecord>> {
     let state = api.consensus.replica().state();
     let waiting = state.busy_backups().filter(|backup| backup.phase == BackupPhase::Deleting);
     let allowed = waiting.filter(|backup| !state.awaits_operator() || backup.purges);
@@ -27,7 +27,7 @@ fn deleted(api: &Api, target: &str, project: &str) -> Vec<Arc<BackupRecord>> {
 }
 
 /// Deletes the backups of a repository that wait for it, and reports the result.
-pub(super) async fn delete(api: &Api, target: &str, project: &str) {
+pub(super) async fn delete(api: &Api, target: &str, project: &ProjectStr) {
     let backups = deleted(api, target, project);
     let result = remove(api, target, project, &backups).await.map_err(Failure::reason);
     let change = result.clone().map_or_else(BackupChange::NotDeleted, |()| BackupChange::Deleted);
@@ -45,7 +45,12 @@ pub(super) async fn delete(api: &Api, target: &str, project: &str) {
     }
 }
 
-async fn remove(api: &Api, name: &str, project: &str, backups: &[Arc<BackupRecord>]) -> Result<(), Failure> {
+async fn remove(
+    api: &Api,
+    name: &str,
+    project: &ProjectStr,
+    backups: &[Arc<BackupRecord>],
+) -> Result<(), Failure> {
     if backups.iter().any(|backup| backup.parts.iter().any(Part::is_open)) {
         sleep(STOP_TIME).await;
     }
@@ -79,7 +84,11 @@ async fn remove(api: &Api, name: &str, project: &str, backups: &[Arc<BackupRecor
         && backups.iter().any(|backup| backup.purges)
         && let Err(error) = worker().upkeep(&target, &repository, true, (0, 0)).await
     {
-        tracing::info!(target = name, project, "the room of a deleted backup is freed later: {error}");
+        tracing::info!(
+            target = name,
+            project = project.as_str(),
+            "the room of a deleted backup is freed later: {error}"
+        );
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use blixard_agent_api::{BlobRef, Capture, WantedDisk};
 use blixard_api::backup::{BackupPhase, SubjectKind};
 use blixard_api::vm::Desired;
-use blixard_api::{BackupId, VmId, VolumeId};
+use blixard_api::{BackupId, ProjectStr, VmId, VolumeId};
 use blixard_backup_api::{Error, ErrorKind, NewDisk, NewSnapshot, Progress, Target};
 use tokio::time::{Instant, sleep};
 
@@ -31,7 +31,7 @@ pub(super) fn running(api: &Api, id: BackupId) -> Option<Arc<BackupRecord>> {
 }
 
 /// The node of the VM or volume with this id, unless it was removed.
-fn node_of(state: &State, project: &str, id: VmId) -> Option<NodeId> {
+fn node_of(state: &State, project: &ProjectStr, id: VmId) -> Option<NodeId> {
     let vm = state.vm(id).filter(|vm| vm.project == project && vm.desired != Desired::Gone);
     let volume = state.volume(VolumeId::from_untyped(id));
     let volume = volume.filter(|volume| volume.project == project && volume.removed_since == 0);
@@ -39,7 +39,7 @@ fn node_of(state: &State, project: &str, id: VmId) -> Option<NodeId> {
 }
 
 /// Why a part can no longer be saved as it was planned.
-fn obstacle(state: &State, project: &str, part: &Part) -> Option<PartOutcome> {
+fn obstacle(state: &State, project: &ProjectStr, part: &Part) -> Option<PartOutcome> {
     let ids = || part.disks.iter().map(|disk| disk.id).chain([part.id]);
     let is_there = |disk: &PartDisk| {
         node_of(state, project, disk.id) == Some(part.node) || state.stored_disk(project, disk).is_some()
@@ -60,7 +60,7 @@ fn obstacle(state: &State, project: &str, part: &Part) -> Option<PartOutcome> {
 }
 
 /// See [`SavedPart::claims`]. Empty if all disks are local.
-fn claims(state: &State, project: &str, part: &Part) -> Vec<u64> {
+fn claims(state: &State, project: &ProjectStr, part: &Part) -> Vec<u64> {
     let all: Vec<u64> =
         part.disks.iter().map(|disk| state.stored_disk(project, disk).map_or(0, |it| it.claim)).collect();
     if all.iter().all(|claim| *claim == 0) { Vec::new() } else { all }
@@ -107,6 +107,7 @@ pub(super) async fn part(api: &Api, id: BackupId, position: usize) {
         }
     };
     if let PartOutcome::Failed(reason) = &outcome {
+        let project = project.as_str();
         tracing::warn!(backup = %id, project, part = %part.subject, "cannot save a backup: {reason}");
     }
     report(api, of(outcome)).await;
@@ -115,7 +116,7 @@ pub(super) async fn part(api: &Api, id: BackupId, position: usize) {
 struct Saver<'a> {
     api: &'a Api,
     id: BackupId,
-    project: &'a str,
+    project: &'a ProjectStr,
     repository: String,
     part: &'a Part,
     claims: &'a [u64],

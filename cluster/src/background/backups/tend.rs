@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::backup::BackupPhase;
+use blixard_api::{ProjectName, ProjectStr};
 use blixard_backup_api::{Error, ErrorKind, Upkeep};
 
 use super::check::check_all;
@@ -49,7 +50,7 @@ async fn find_problems(api: &Api, name: &str) -> Result<Vec<String>, Failure> {
 }
 
 /// The problem in the result of an upkeep. Asks for the checks that show which backups have lost data.
-async fn judge(api: &Api, name: &str, project: &str, result: Result<Upkeep, Error>) -> Option<String> {
+async fn judge(api: &Api, name: &str, project: &ProjectStr, result: Result<Upkeep, Error>) -> Option<String> {
     let is_known = {
         let state = api.consensus.replica().state();
         state.backups_of(project, None).any(|backup| backup.target == name && backup.damage.is_some())
@@ -70,7 +71,7 @@ async fn judge(api: &Api, name: &str, project: &str, result: Result<Upkeep, Erro
 
 /// The commands that remove all failed backups of a target except the newest ones of each subject. A restored
 /// state may list a complete backup as failed, and only a listing without doubts has corrected that.
-fn old_failures(state: &State, target: &str, doubtful: &BTreeSet<String>) -> Vec<Command> {
+fn old_failures(state: &State, target: &str, doubtful: &BTreeSet<ProjectName>) -> Vec<Command> {
     let mut by_subject = BTreeMap::<_, Vec<_>>::new();
     let failed = state.backups().filter(|it| it.target == target && it.phase == BackupPhase::Failed);
     for backup in failed.filter(|it| !doubtful.contains(&it.project)) {

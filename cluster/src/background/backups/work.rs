@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_api::BackupId;
 use blixard_api::backup::BackupPhase;
+use blixard_api::{BackupId, ProjectName};
 
 use crate::state::backup::{BackupRecord, Part, TargetRecord};
 use crate::state::{NodeId, NodeStatus, State};
@@ -51,7 +51,7 @@ impl Work {
 pub(super) struct Task {
     pub work: Work,
     pub target: String,
-    pub project: String,
+    pub project: ProjectName,
 }
 
 /// Whether an open part waits for a node that is down or was removed.
@@ -99,7 +99,7 @@ pub(super) fn wanted(state: &State, node: NodeId, leads: bool, now_ms: u64) -> V
         tasks.extend(due.map(|it| Task {
             work: Work::Tend,
             target: it.name.clone(),
-            project: String::new(),
+            project: ProjectName::default(),
         }));
     }
     tasks
@@ -109,7 +109,7 @@ pub(super) fn wanted(state: &State, node: NodeId, leads: bool, now_ms: u64) -> V
 /// not hold up the others.
 pub(super) fn choose(mut wanted: Vec<Task>, is_running: impl Fn(&Task) -> bool) -> Vec<Task> {
     wanted.sort_by_key(|task| !is_running(task));
-    let mut lanes = BTreeMap::<u8, BTreeSet<(String, String)>>::new();
+    let mut lanes = BTreeMap::<u8, BTreeSet<(String, ProjectName)>>::new();
     wanted.retain(|task| {
         let taken = lanes.entry(task.work.kind()).or_default();
         let of_target = taken.iter().filter(|(target, _)| *target == task.target).count();

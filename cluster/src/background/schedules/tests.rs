@@ -17,7 +17,7 @@ fn add_volume(cluster: &mut Cluster, new: serde_json::Value) {
 
 /// Lets the agent create all new volumes except the one with this name.
 fn report(cluster: &mut Cluster, except: &str) {
-    let new = cluster.state.volumes_of("default", None).filter(|it| !it.exists && it.name != except);
+    let new = cluster.state.volumes_of("default".into(), None).filter(|it| !it.exists && it.name != except);
     for id in new.map(|volume| volume.id).collect::<Vec<_>>() {
         let report = VolumeCommand::Report { id, node: NodeId(1), exists: true, problem: None };
         cluster.run(Command::Volume(report)).unwrap();
@@ -53,7 +53,7 @@ fn work(cluster: &mut Cluster, hour: u64) -> Vec<u64> {
         }
         report(cluster, "clone");
     }
-    let snapshots = cluster.state.volumes_of("default", None).filter(|volume| volume.snapshot);
+    let snapshots = cluster.state.volumes_of("default".into(), None).filter(|volume| volume.snapshot);
     snapshots.map(|snapshot| (snapshot.created_at_ms - START_MS) / HOUR_MS).collect()
 }
 
@@ -75,7 +75,7 @@ fn a_schedule_continues_after_the_clock_was_years_ahead() {
 fn an_expired_snapshot_is_removed_once_its_copy_is_complete() {
     let mut cluster = cluster();
     work(&mut cluster, 0);
-    let of = cluster.state.schedule("default", "s").unwrap().snapshots[0].volumes[0];
+    let of = cluster.state.schedule("default".into(), "s").unwrap().snapshots[0].volumes[0];
     add_volume(&mut cluster, json!({ "id": id(2), "project": "default", "name": "clone", "copy_of": of }));
     assert_eq!([1, 2, 3].map(|hour| work(&mut cluster, hour))[2], [0, 2, 3]);
     report(&mut cluster, "");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use blixard_api::backup::SubjectKind;
 use blixard_api::backup_restore::{OnExisting, RestoreBackup};
 use blixard_api::state_backup::{RestoreCounts, RunningRestore};
-use blixard_api::{BackupId, VmId, VolumeId, endpoint};
+use blixard_api::{BackupId, ProjectStr, VmId, VolumeId, endpoint};
 use http::StatusCode;
 use tokio::time::{Instant, sleep};
 
@@ -143,7 +143,7 @@ impl Work<'_> {
         for it in &report {
             tracing::warn!(
                 kind = it.kind,
-                project = it.project,
+                project = it.project.as_deref().map(ProjectStr::as_str),
                 name = it.name,
                 "after the restore: {}",
                 it.found
@@ -220,7 +220,7 @@ impl Work<'_> {
                 storage: self.import.choices.storage.clone(),
                 ..RestoreBackup::new(id, backup.to_string())
             };
-            let (path, body) = ([running.project.as_str()], Input::of(&request)?);
+            let (path, body) = ([running.project.borrowed()], Input::of(&request)?);
             let begun = self.api.call(
                 self.sender()?,
                 endpoint::CreateBackupRestore,
@@ -249,7 +249,7 @@ impl Work<'_> {
                 wanted.problem.take_if(|_| before.iter().any(|it| it.id == wanted.id));
             } else if wanted.runs && self.read(is_new) {
                 let (path, body) =
-                    ([wanted.project.as_str(), &wanted.subject.name], Input::from_json(Vec::new()));
+                    ((wanted.project.borrowed(), wanted.subject.name.as_str()), Input::from_json(Vec::new()));
                 let started =
                     self.api.call(self.sender()?, endpoint::StartVm, path, (), body, Conditions::default());
                 wanted.problem = own_problem(started.await)?;

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_api::VmId;
 use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::SERVICE;
 use blixard_api::vm::{Desired, Phase};
+use blixard_api::{ProjectStr, VmId};
 
 use super::{Memory, move_id};
 use crate::drain::{Drain, Planned, Way, drained};
@@ -74,7 +74,7 @@ fn unwanted_moves(state: &State, drained: &BTreeSet<NodeId>) -> Vec<Command> {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Peers<'a> {
     Service(VmId),
-    Replicas { project: &'a str, application: &'a str, service: &'a str },
+    Replicas { project: &'a ProjectStr, application: &'a str, service: &'a str },
 }
 
 fn peers<'a>(state: &'a State, group: &Group) -> Vec<Peers<'a>> {

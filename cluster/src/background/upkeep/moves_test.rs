@@ -45,7 +45,7 @@ impl Scene {
 
     /// Lets the agents create volumes, and start and stop VMs.
     fn agents(&mut self) {
-        let volumes: Vec<_> = self.cluster.state.volumes_of("default", None).cloned().collect();
+        let volumes: Vec<_> = self.cluster.state.volumes_of("default".into(), None).cloned().collect();
         for (id, node) in volumes.iter().filter(|it| !it.exists).filter_map(|it| Some((it.id, it.node?))) {
             self.run(Command::Volume(VolumeCommand::Report { id, node, exists: true, problem: None }));
         }
@@ -274,7 +274,7 @@ fn an_uncordon_ends_the_moves_of_the_drain_and_no_move_goes_on_to_a_drained_node
     scene.start(3, NodeId(2), |_| ());
     scene.run(MoveCommand::Begin(NewMove::new(
         MoveId::from_untyped(id(90)),
-        "default",
+        "default".into(),
         Subject::Vm(id(3)),
         NodeId(1),
     )));

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_api::audit::{Chains, Entry, NodeChain};
-use blixard_api::endpoint;
+use blixard_api::{ProjectName, endpoint};
 use blixard_policy::Action;
 use bytes::Bytes;
 use futures::stream;
@@ -93,7 +93,7 @@ impl Operation for endpoint::GetAuditChains {
 /// Which lines a client wants.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Filter {
-    project: Option<String>,
+    project: Option<ProjectName>,
     since_ms: Option<u64>,
     until_ms: Option<u64>,
     by: Option<String>,
@@ -115,7 +115,7 @@ impl Filter {
         let (_, who) = activity.by.split_once(':').unwrap_or(("", &activity.by));
         let (kind, _) = activity.action.split_once(':').unwrap_or((&activity.action, ""));
         (self.since_ms.unwrap_or(0)..self.until_ms.unwrap_or(u64::MAX)).contains(&at_ms)
-            && is(&self.project, &[&activity.project])
+            && self.project.as_ref().is_none_or(|project| *project == activity.project)
             && is(&self.by, &[&activity.by, who])
             && is(&self.action, &[&activity.action, kind])
             && is(&self.name, &[&activity.name])
@@ -139,7 +139,7 @@ impl Operation for endpoint::ReadProjectAudit {
     }
 }
 
-fn read(api: &Shared, project: Option<String>, options: ReadAudit) -> Replied<ByteStream> {
+fn read(api: &Shared, project: Option<ProjectName>, options: ReadAudit) -> Replied<ByteStream> {
     let ReadAudit { follow, after, since_ms, until_ms, by, action, name, outcome } = options;
     let filter = Filter { project, since_ms, until_ms, by, action, name, outcome };
     if filter.outcome.as_deref().is_some_and(|outcome| !OUTCOMES.contains(&outcome)) {

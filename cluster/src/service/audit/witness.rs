@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 
 use blixard_agent_api::plan::Inactive;
 use blixard_api::audit::Activity;
-use blixard_api::check_name;
 use blixard_api::expiry::{Expiry, ExpiryAction};
 use blixard_api::network::split_name;
+use blixard_api::{ProjectStr, check_name};
 use blixard_policy::Action;
 use blixard_util::locks::ignore_poison;
 use http::StatusCode;
@@ -119,7 +119,7 @@ fn expires(expiry: Option<Expiry>) -> String {
 /// Adds what the path of the request does not say. Other commands have only the object of the path.
 fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
     let short = |digest: &str| digest.chars().take(DIGEST_SHOWN).collect::<String>();
-    let own = |name: &str| split_name("", name).1.to_owned();
+    let own = |name: &str| split_name(ProjectStr::NONE, name).1.to_owned();
     let (name, detail) = match command {
         Command::CreateVm { id, name, spec, .. } | Command::CreateStoppedVm { id, name, spec, .. } => {
             let removal = if spec.auto_remove.is_some() { ", auto_remove" } else { "" };

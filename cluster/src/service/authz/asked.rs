@@ -1,6 +1,7 @@
 //! What a request asks for. Its action comes from the declaration of its endpoint.
 
 use blixard_api::endpoint::{Declaration, Property};
+use blixard_api::{ProjectName, ProjectStr};
 use blixard_policy::{Action, Kind};
 
 /// An action on an object.
@@ -9,7 +10,7 @@ pub struct Asked {
     endpoint: Option<&'static Declaration>,
     pub(super) action: Action,
     /// The project in the path, or empty.
-    pub(super) project: String,
+    pub(super) project: ProjectName,
     /// The name in the path, or empty.
     pub(super) name: String,
     /// See [`Self::with_suffix`].
@@ -20,13 +21,13 @@ pub struct Asked {
 
 impl Asked {
     /// A request to an endpoint.
-    pub fn new(endpoint: &'static Declaration, project: &str, name: &str) -> Self {
+    pub fn new(endpoint: &'static Declaration, project: &ProjectStr, name: &str) -> Self {
         let undeclared = Self::undeclared(endpoint.method.is_safe(), project, name);
         Self { endpoint: Some(endpoint), action: endpoint.action, ..undeclared }
     }
 
     /// A request that no endpoint declares. Its action is `other`, which only admins of the cluster may take.
-    pub fn undeclared(is_safe: bool, project: &str, name: &str) -> Self {
+    pub fn undeclared(is_safe: bool, project: &ProjectStr, name: &str) -> Self {
         let (project, name) = (project.to_owned(), name.to_owned());
         Self { endpoint: None, action: Action::Other, project, name, suffix: None, is_safe }
     }
@@ -51,7 +52,7 @@ impl Asked {
     }
 
     /// The project and the whole name.
-    pub fn object(&self) -> (String, String) {
+    pub fn object(&self) -> (ProjectName, String) {
         let whole = self.suffix.as_ref().map(|suffix| format!("{}:{suffix}", self.name));
         (self.project.clone(), whole.unwrap_or_else(|| self.name.clone()))
     }

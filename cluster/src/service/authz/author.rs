@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use blixard_api::ProjectStr;
 use blixard_api::rights::{Rights, Role};
 
 use super::{Caller, Sender};
@@ -17,7 +18,7 @@ pub struct Mandate {
 }
 
 impl Mandate {
-    fn of(api: &Api, author: &Author, sha256: &str, project: &str) -> Option<Self> {
+    fn of(api: &Api, author: &Author, sha256: &str, project: &ProjectStr) -> Option<Self> {
         if let (Some((_, name)), Some(rights)) = (&author.user, &author.rights) {
             return Some(Self { name: name.clone(), rights: rights.clone() });
         }
@@ -71,7 +72,7 @@ impl Sender {
     ///
     /// # Errors
     /// 401 if the rights of that token are not known.
-    pub(crate) fn accepted(api: &Api, author: &Author, project: &str) -> Result<Self, Failure> {
+    pub(crate) fn accepted(api: &Api, author: &Author, project: &ProjectStr) -> Result<Self, Failure> {
         let Some(sha256) = &author.token else { return Self::of(api, author) };
         let mandate = Mandate::of(api, author, sha256, project).ok_or_else(|| {
             Failure::unauthenticated(

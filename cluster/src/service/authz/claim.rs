@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use blixard_api::VmId;
 use blixard_api::rights::Rights;
+use blixard_api::{ProjectName, VmId};
 use blixard_policy::{Action, Principal, Resource};
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +31,7 @@ pub(super) struct Claim {
     pub action: String,
     /// Further actions in the project, which only the body of the request shows.
     pub further: Vec<String>,
-    pub project: String,
+    pub project: ProjectName,
     /// The name of the object as the caller gave it.
     pub name: String,
     /// The object that the first node has found.

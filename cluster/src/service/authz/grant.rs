@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blixard_api::VmId;
 use blixard_api::rights::Role;
+use blixard_api::{ProjectStr, VmId};
 use blixard_policy::{Action, Decision, Kind, Principal, Resource};
 use blixard_util::locks::ignore_poison;
 
@@ -36,7 +36,7 @@ pub struct Target {
 
 impl Target {
     /// Looks up the object like the handlers do. Returns `None` if it is of a kind with labels, and unknown.
-    pub fn find(state: &State, action: Action, project: &str, name: &str) -> Option<Self> {
+    pub fn find(state: &State, action: Action, project: &ProjectStr, name: &str) -> Option<Self> {
         let of = |id, name: &str, labels: &BTreeMap<String, String>| {
             let mut resource = Resource::of(action, project, name);
             resource.labels.clone_from(labels);
@@ -56,7 +56,7 @@ impl Target {
     }
 
     /// An object of which only the name is known.
-    pub fn named(action: Action, project: &str, name: &str) -> Self {
+    pub fn named(action: Action, project: &ProjectStr, name: &str) -> Self {
         Self { resource: Resource::of(action, project, name), id: None }
     }
 }
@@ -283,7 +283,7 @@ impl Grant {
     pub fn reads(
         &self,
         action: Action,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         labels: &BTreeMap<String, String>,
     ) -> bool {
@@ -304,7 +304,7 @@ impl Grant {
     }
 
     /// Whether the caller may take an action of any group on an object without labels.
-    pub fn may(&self, action: Action, project: &str, name: &str) -> bool {
+    pub fn may(&self, action: Action, project: &ProjectStr, name: &str) -> bool {
         self.may_on(action, &Resource::of(action, project, name))
     }
 
@@ -316,7 +316,7 @@ impl Grant {
     }
 
     /// Whether the caller may read a VM, with the labels that it has now. This locks the state.
-    pub fn reads_vm(&self, id: Option<VmId>, project: &str, name: &str) -> bool {
+    pub fn reads_vm(&self, id: Option<VmId>, project: &ProjectStr, name: &str) -> bool {
         let vm = match (&self.0, id) {
             (Rights::Limited(limits, rules), Some(id)) if !rules.are_roles_in(project) => {
                 limits.replica.state().vm(id).cloned()
@@ -330,13 +330,13 @@ impl Grant {
     }
 
     /// Whether the caller may know which VMs a project has.
-    pub fn sees(&self, project: &str) -> bool {
+    pub fn sees(&self, project: &ProjectStr) -> bool {
         self.reads(Action::VmList, project, "", &BTreeMap::new())
     }
 
     /// Whether the caller may see nodes and what they do.
     pub fn sees_nodes(&self) -> bool {
-        !self.is_names() && self.reads(Action::NodeRead, "", "", &BTreeMap::new())
+        !self.is_names() && self.reads(Action::NodeRead, ProjectStr::NONE, "", &BTreeMap::new())
     }
 
     /// Checks a further action in the project of the request, which only its body shows. A second decision
@@ -385,7 +385,11 @@ impl Grant {
         self.need_on(action, |project| Resource::any(action, project, labels))
     }
 
-    fn need_on(&self, action: Action, in_project: impl FnOnce(&str) -> Resource) -> Result<(), Failure> {
+    fn need_on(
+        &self,
+        action: Action,
+        in_project: impl FnOnce(&ProjectStr) -> Resource,
+    ) -> Result<(), Failure> {
         let Rights::Limited(limits, rules) = &self.0 else { return self.need(action) };
         let resource = in_project(&limits.target.resource.project);
         limits.decide(rules, action, &resource).map_err(|refused| refused.failure)?;
@@ -460,12 +464,12 @@ mod tests {
                 action: Action::VmList,
                 further: Mutex::default(),
                 objects: Mutex::default(),
-                target: Target::named(Action::VmList, "shop", ""),
+                target: Target::named(Action::VmList, "shop".into(), ""),
                 replica: store.replica(),
                 cache: Arc::default(),
                 evaluated: AtomicUsize::new(0),
             };
-            let rules = Rules::default().with("shop", "own", &text);
+            let rules = Rules::default().with("shop".into(), "own", &text);
             let grant = Grant(Rights::Limited(Arc::new(limits), Arc::new(rules)));
             let mut names: Vec<String> = (0..10).map(|number| number.to_string()).collect();
             let reads = |name: &String| ask(&grant, name);
@@ -477,8 +481,8 @@ mod tests {
             pauses
         };
         let questions: [fn(&Grant, &str) -> bool; 2] = [
-            |grant, name| grant.reads(Action::VmRead, "shop", name, &BTreeMap::new()),
-            |grant, name| grant.may(Action::VmRead, "shop", name),
+            |grant, name| grant.reads(Action::VmRead, "shop".into(), name, &BTreeMap::new()),
+            |grant, name| grant.may(Action::VmRead, "shop".into(), name),
         ];
         for ask in questions {
             assert_eq!((pauses(0, ask), pauses(8_000, ask), pauses(16_000, ask)), (0, 5, 10));

@@ -198,7 +198,7 @@ impl Sender {
             node: api.node_name.clone(),
             request_id: self.request_id.clone(),
             action: asked.action.name().to_owned(),
-            project: witness::shown(Action::Other, &asked.project),
+            project: witness::shown(Action::Other, &asked.project).into(),
             name: witness::shown(asked.action, real.as_deref().unwrap_or(&asked.name)),
             ..Activity::default()
         }

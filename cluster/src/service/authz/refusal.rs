@@ -1,5 +1,6 @@
 //! What a caller is told about a decision.
 
+use blixard_api::ProjectStr;
 use blixard_api::rights::{Rights, Role};
 use blixard_policy::{Action, Decision, Group, Principal, Resource};
 
@@ -21,8 +22,8 @@ pub(super) fn detail(decision: &Decision) -> String {
 }
 
 /// The lowest role that permits an action, and the project in which it is enough to have it.
-fn needed(action: Action, resource: &Resource) -> (Role, Option<&str>) {
-    let project = Some(resource.project.as_str()).filter(|project| !project.is_empty());
+fn needed(action: Action, resource: &Resource) -> (Role, Option<&ProjectStr>) {
+    let project = Some(resource.project.borrowed()).filter(|project| !project.is_empty());
     match action.group() {
         Group::Public | Group::Read => (Role::Viewer, project),
         Group::Write => (Role::User, project),
@@ -70,7 +71,7 @@ pub fn refusal(principal: &Principal, action: Action, resource: &Resource, decis
     let (role, project) = needed(action, resource);
     // Projects in which the role of the caller would be enough.
     let enough = principal.rights.iter().filter(|rights| rights.role >= role);
-    let possible: Vec<&str> = enough.flat_map(|rights| &rights.projects).map(String::as_str).collect();
+    let possible: Vec<&str> = enough.flat_map(|rights| &rights.projects).map(|it| it.as_str()).collect();
     let is_elsewhere = !possible.is_empty() && (project.is_some() || action.group() == Group::Manage);
     failure.suggest(match project {
         _ if is_elsewhere => {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 
+use blixard_api::{ProjectName, ProjectStr};
 use blixard_policy::{Action, Decision, Policies, Principal, Resource};
 use blixard_util::locks::ignore_poison;
 
@@ -25,9 +26,11 @@ impl Scope {
     fn policies(&self) -> &Policies {
         self.parsed.get_or_init(|| {
             let texts = self.record.policies.iter().map(|(name, one)| (name.as_str(), one.text.as_str()));
-            match self.record.project.as_str() {
-                "" => Policies::of_cluster(texts),
-                project => Policies::of_project(project, texts),
+            let project = &self.record.project;
+            if project.is_empty() {
+                Policies::of_cluster(texts)
+            } else {
+                Policies::of_project(project, texts)
             }
         })
     }
@@ -37,36 +40,42 @@ impl Scope {
 #[derive(Clone, Default)]
 pub struct Rules {
     records: AllPolicies,
-    scopes: BTreeMap<String, Arc<Scope>>,
+    scopes: BTreeMap<ProjectName, Arc<Scope>>,
 }
 
 impl Rules {
     /// Whether only the built-in roles apply in this project.
-    pub fn are_roles_in(&self, project: &str) -> bool {
+    pub fn are_roles_in(&self, project: &ProjectStr) -> bool {
         !self.scopes.contains_key("") && !self.scopes.contains_key(project)
     }
 
     /// The size in bytes of the policies that apply in this project, with the roles. The time of a decision
     /// grows with it.
-    pub fn bytes_in(&self, project: &str) -> usize {
-        let of = |project: &str| self.scopes.get(project).map_or(0, |scope| scope.record.bytes());
-        blixard_policy::ROLES.len() + of("") + if project.is_empty() { 0 } else { of(project) }
+    pub fn bytes_in(&self, project: &ProjectStr) -> usize {
+        let of = |project: &ProjectStr| self.scopes.get(project).map_or(0, |scope| scope.record.bytes());
+        blixard_policy::ROLES.len() + of(ProjectStr::NONE) + if project.is_empty() { 0 } else { of(project) }
     }
 
     /// The number of stored policies that apply in this project.
-    pub fn count_in(&self, project: &str) -> usize {
+    pub fn count_in(&self, project: &ProjectStr) -> usize {
         policies_in(&self.records, project).count()
     }
 
     /// Decides a request.
     pub fn decide(&self, principal: &Principal, action: Action, resource: &Resource) -> Decision {
-        let of = |project: &str| self.scopes.get(project).map(|scope| scope.policies());
+        let of = |project: &ProjectStr| self.scopes.get(project).map(|scope| scope.policies());
         let project = if resource.project.is_empty() { None } else { of(&resource.project) };
-        blixard_policy::decide(of("").unwrap_or_else(|| &ROLES), project, principal, action, resource)
+        blixard_policy::decide(
+            of(ProjectStr::NONE).unwrap_or_else(|| &ROLES),
+            project,
+            principal,
+            action,
+            resource,
+        )
     }
 
     /// The rules as they would be with this policy of a project, or of the cluster if `project` is empty.
-    pub fn with(&self, project: &str, name: &str, text: &str) -> Self {
+    pub fn with(&self, project: &ProjectStr, name: &str, text: &str) -> Self {
         let mut record = self.records.get(project).map(|known| known.as_ref().clone()).unwrap_or_default();
         project.clone_into(&mut record.project);
         record.policies.insert(name.to_owned(), PolicyRecord { text: text.to_owned(), changed_at_ms: 0 });

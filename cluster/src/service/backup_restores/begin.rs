@@ -37,7 +37,7 @@ pub(super) async fn record(
     request: RestoreBackup,
     cluster: Option<&str>,
 ) -> Result<BackupRestoreRecord, Failure> {
-    let (api, project) = (&cx.api, cx.project.as_str());
+    let (api, project) = (&cx.api, cx.project.borrowed());
     check(&request)?;
     let backup = search::find(api, project, &request, cluster).await?;
     if !backup.has_data() {
@@ -120,7 +120,7 @@ async fn rehearse(draft: &Draft<'_>, swap: &mut Admitted<Swap>, now_ms: u64) -> 
 }
 
 pub(super) async fn ask_hooks(draft: &Draft<'_>, swap: &Swap) -> Result<(), Failure> {
-    let (hooks, project) = (&draft.cx.api.hooks, draft.record.project.as_str());
+    let (hooks, project) = (&draft.cx.api.hooks, draft.record.project.borrowed());
     for item in draft.record.items.iter() {
         let Some(vm) = swap.vms.get(&item.id) else { continue };
         if let Some(old) = item.replaces.and_then(|id| draft.state.vm(id)) {

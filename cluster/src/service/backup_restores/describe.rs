@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use blixard_agent_api::BlobRef;
-use blixard_api::VolumeId;
 use blixard_api::application::{APP_LABEL, JOB_APP_LABEL};
 use blixard_api::attachments::Attachments;
 use blixard_api::backup::SubjectKind;
 use blixard_api::vm::{Desired, VmSpec};
+use blixard_api::{ProjectStr, VolumeId};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -36,7 +36,7 @@ pub(crate) fn blob_name(blob: BlobRef) -> String {
 }
 
 /// Describes a part as it is now.
-pub(crate) async fn part(api: &Api, project: &str, part: &Part) -> Result<PartContent, Failure> {
+pub(crate) async fn part(api: &Api, project: &ProjectStr, part: &Part) -> Result<PartContent, Failure> {
     let mut description = of_part(&api.consensus.replica().state(), project, part)?;
     if let Some(reason) = add_values(api, project, &mut description).await {
         return Err(Failure::unavailable(reason));
@@ -75,7 +75,7 @@ fn not_encoded() -> Failure {
 }
 
 /// Decrypts the secrets that a description names. Returns why one of them cannot be decrypted.
-async fn add_values(api: &Api, project: &str, description: &mut Description) -> Option<String> {
+async fn add_values(api: &Api, project: &ProjectStr, description: &mut Description) -> Option<String> {
     let mut problem = None;
     for (name, value) in &mut description.secrets {
         let secret = api.consensus.replica().state().secret(project, name).cloned();
@@ -88,7 +88,7 @@ async fn add_values(api: &Api, project: &str, description: &mut Description) -> 
     problem
 }
 
-fn of_part(state: &State, project: &str, part: &Part) -> Result<Description, Failure> {
+fn of_part(state: &State, project: &ProjectStr, part: &Part) -> Result<Description, Failure> {
     let removed = |what: String| Failure::not_found(format!("{what} was removed during the backup"));
     let mut description = Description { version: VERSION, ..Description::default() };
     if part.subject.kind == SubjectKind::Vm {
@@ -110,7 +110,7 @@ fn of_part(state: &State, project: &str, part: &Part) -> Result<Description, Fai
 }
 
 fn of_rest(state: &State, backup: &BackupRecord) -> Description {
-    let (project, subject) = (backup.project.as_str(), &backup.subject);
+    let (project, subject) = (backup.project.borrowed(), &backup.subject);
     let mut description = Description { version: VERSION, ..Description::default() };
     let members = state.backup_members(project, subject).unwrap_or_default();
     for volume in members.volumes.iter().filter(|volume| !volume.exists) {
@@ -143,13 +143,19 @@ fn of_rest(state: &State, backup: &BackupRecord) -> Description {
     description
 }
 
-fn add_network(state: &State, project: &str, name: &str, description: &mut Description) {
+fn add_network(state: &State, project: &ProjectStr, name: &str, description: &mut Description) {
     if let Some(network) = state.network(&state.network_name(project, name)) {
         description.networks.insert(name.to_owned(), network.as_ref().clone());
     }
 }
 
-fn add_needs(state: &State, project: &str, spec: &VmSpec, attachments: &Attachments, to: &mut Description) {
+fn add_needs(
+    state: &State,
+    project: &ProjectStr,
+    spec: &VmSpec,
+    attachments: &Attachments,
+    to: &mut Description,
+) {
     for nic in attachments.nics(spec) {
         add_network(state, project, &nic.network, to);
     }
@@ -161,7 +167,7 @@ fn node_name(state: &State, node: Option<NodeId>) -> String {
 }
 
 /// The record of the image below a disk. Its copy as ext4 is stored only if the disk lies on that.
-fn record_of(state: &State, project: &str, image: &DiskImage, fs: &str) -> ImageRecord {
+fn record_of(state: &State, project: &ProjectStr, image: &DiskImage, fs: &str) -> ImageRecord {
     let same = state.images_in(project).filter(|record| record.blobs().any(|blob| blob == image.blob));
     match same.min_by_key(|record| (record.name != image.name, record.project != project)) {
         Some(record) => {

@@ -114,7 +114,7 @@ impl Draft<'_> {
 
     /// The command that puts everything in place.
     pub(super) fn swap(&self) -> Result<Admitted<Swap>, Failure> {
-        let (state, caller, project) = (self.state, &self.cx.caller, self.record.project.as_str());
+        let (state, caller, project) = (self.state, &self.cx.caller, self.record.project.borrowed());
         let (request, mut swap) = (&self.record.request, Swap::default());
         for (item, vm) in self.vms() {
             let restored = configuration(state, project, request, (item, vm), &mut swap.notes);

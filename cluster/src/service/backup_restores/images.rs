@@ -71,7 +71,7 @@ impl Draft<'_> {
 
     /// With `is_exact`, a disk needs this content. A job only needs some image with the name.
     fn add_image(&self, image: &ImageRecord, is_exact: bool, all: &mut Preparation) -> Result<(), Failure> {
-        let (state, project, caller) = (self.state, self.record.project.as_str(), &self.cx.caller);
+        let (state, project, caller) = (self.state, self.record.project.borrowed(), &self.cx.caller);
         let known = state.images_in(project).find(|known| known.blob == image.blob);
         let has_record = known.is_some() || all.images.values().any(|new| new.blob == image.blob);
         let has_name = image.name.parse::<Digest>().is_err();

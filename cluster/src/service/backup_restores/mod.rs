@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use blixard_api::backup::BytesDone;
 use blixard_api::backup_restore::{BackupRestoreView, RestoreBackup};
-use blixard_api::{Page, endpoint};
+use blixard_api::{Page, ProjectStr, endpoint};
 use http::StatusCode;
 
 pub(crate) use self::contents::failure;
@@ -52,12 +52,12 @@ fn summary(record: &BackupRestoreRecord) -> BackupRestoreView {
     }
 }
 
-fn find(state: &State, project: &str, id: &str) -> Result<Arc<BackupRestoreRecord>, Failure> {
+fn find(state: &State, project: &ProjectStr, id: &str) -> Result<Arc<BackupRestoreRecord>, Failure> {
     let found = by_suffix(id, state.backup_restores_of(project).map(|it| (it.request.id, it)))?;
     Ok(found.cloned().ok_or_else(|| BackupRestoreRefusal::Unknown(id.to_owned()))?)
 }
 
-fn find_view(state: &State, project: &str, id: &str) -> items::Found<BackupRestoreView> {
+fn find_view(state: &State, project: &ProjectStr, id: &str) -> items::Found<BackupRestoreView> {
     let record = find(state, project, id)?;
     let (restored, notes) = (record.restored.clone(), record.notes.clone());
     Ok((BackupRestoreView { restored, notes, ..summary(&record) }, Some(conditions::CONSTANT)))

@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_api::VmId;
 use blixard_api::application::APP_LABEL;
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::Placement;
+use blixard_api::{ProjectStr, VmId};
 
 use super::format::Description;
 use crate::scheduler::{self, Data, Explanation, Member, Placed, Reason, Request, Size, View};
@@ -31,7 +31,7 @@ struct Unplaced<'a> {
 /// Returns the node for the id of each item.
 pub(super) fn place(
     state: &State,
-    project: &str,
+    project: &ProjectStr,
     items: &[RestoreItem],
     description: &Description,
     vms: &BTreeMap<VmId, RestoredVm>,
@@ -121,7 +121,7 @@ fn groups(items: Vec<Unplaced<'_>>) -> Vec<Vec<Unplaced<'_>>> {
 /// The only possible nodes, if the group has shares, or has to join VMs or volumes that stay.
 fn required(
     state: &State,
-    project: &str,
+    project: &ProjectStr,
     group: &[Unplaced<'_>],
     replaced: &BTreeSet<VmId>,
     restored: &BTreeSet<&str>,
@@ -157,7 +157,7 @@ fn required(
     Ok(limits.into_iter().reduce(|one, other| &one & &other))
 }
 
-fn placed(project: &str, id: VmId, size: Size) -> Placed {
+fn placed(project: &ProjectStr, id: VmId, size: Size) -> Placed {
     let (accelerators, groups) = (BTreeMap::new(), Vec::new());
     Placed { id, project: project.to_owned(), size, accelerators, groups, priority: 0, stays: true }
 }
@@ -169,7 +169,7 @@ fn size_of(unplaced: &Unplaced<'_>) -> Size {
 }
 
 /// The scheduler's choice for all of a group, by the wishes of its first VM.
-fn best(view: &View, project: &str, group: &[Unplaced<'_>]) -> Option<NodeId> {
+fn best(view: &View, project: &ProjectStr, group: &[Unplaced<'_>]) -> Option<NodeId> {
     let (size, usual) = (group.iter().map(size_of).fold(Size::default(), Size::plus), Placement::default());
     let placement = group.iter().find_map(|it| it.vm).map_or(&usual, |vm| &vm.spec.placement);
     let (data, member) = (Data::Anywhere, Member::default());
@@ -179,7 +179,7 @@ fn best(view: &View, project: &str, group: &[Unplaced<'_>]) -> Option<NodeId> {
 /// The view with a group on this node, or why the node refuses it.
 fn with_group(
     view: &View,
-    project: &str,
+    project: &ProjectStr,
     group: &[Unplaced<'_>],
     node: NodeId,
     is_required: bool,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use blixard_api::backup::{BackupSubject, SubjectKind};
 use blixard_api::backup_restore::{OnExisting, RestoreBackup};
-use blixard_api::moment;
+use blixard_api::{ProjectStr, moment};
 use http::StatusCode;
 
 use super::contents::{failure, subjects};
@@ -21,7 +21,7 @@ const LIST: &str = "blixard backup ls lists the backups";
 /// The backup with the id in a request, or the newest usable one of its subject.
 pub(super) async fn find(
     api: &Api,
-    project: &str,
+    project: &ProjectStr,
     request: &RestoreBackup,
     cluster: Option<&str>,
 ) -> Result<Arc<BackupRecord>, Failure> {
@@ -44,7 +44,7 @@ pub(super) async fn find(
 
 fn by_id(
     state: &State,
-    project: &str,
+    project: &ProjectStr,
     request: &RestoreBackup,
     cluster: Option<&str>,
 ) -> Result<Arc<BackupRecord>, Failure> {
@@ -69,7 +69,7 @@ fn was_there_first(state: &State, cluster: &str) -> bool {
 
 struct Search<'a> {
     api: &'a Api,
-    project: &'a str,
+    project: &'a ProjectStr,
     subject: &'a BackupSubject,
 }
 

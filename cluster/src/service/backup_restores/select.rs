@@ -7,7 +7,7 @@ use blixard_api::attachments::Attachments;
 use blixard_api::backup::{BackupSubject, SubjectKind};
 use blixard_api::backup_restore::{OnExisting, RestoreBackup};
 use blixard_api::volume::check_volume_name;
-use blixard_api::{VmId, VolumeId, docker_names};
+use blixard_api::{ProjectStr, VmId, VolumeId, docker_names};
 
 use super::contents::{Contents, named};
 use super::format::{Description, Vm};
@@ -87,7 +87,7 @@ fn add_volumes(
     left.map(|mount| note(&mount.volume)).collect()
 }
 
-fn holder(state: &State, project: &str, kind: SubjectKind, name: &str) -> Option<VmId> {
+fn holder(state: &State, project: &ProjectStr, kind: SubjectKind, name: &str) -> Option<VmId> {
     match kind {
         SubjectKind::Vm => state.vm_named(project, name).map(|vm| vm.id),
         SubjectKind::Volume => state.volume_named(project, name).map(|volume| volume.id.untyped()),
@@ -149,7 +149,7 @@ fn leave_out_lost(
 
 pub(super) fn select(
     state: &State,
-    project: &str,
+    project: &ProjectStr,
     request: &RestoreBackup,
     contents: &Contents,
     mut new_id: impl FnMut() -> VmId,
@@ -248,7 +248,7 @@ pub(super) fn disown(labels: &mut BTreeMap<String, String>) {
 /// The configuration that a VM gets. Adds notes about what it has lost.
 pub(super) fn configuration(
     state: &State,
-    project: &str,
+    project: &ProjectStr,
     request: &RestoreBackup,
     (item, vm): (&RestoreItem, &Vm),
     notes: &mut Vec<String>,

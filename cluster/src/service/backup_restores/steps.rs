@@ -195,7 +195,7 @@ async fn put_in_place(cx: &Context, record: &BackupRestoreRecord) -> Result<(), 
 
 /// Creates the services and starts the VMs. Returns what was refused.
 pub(crate) async fn finish(api: &Shared, record: &BackupRestoreRecord) -> Result<Vec<String>, Failure> {
-    let (project, mut problems) = (record.project.as_str(), Vec::new());
+    let (project, mut problems) = (record.project.borrowed(), Vec::new());
     let mut note = |what: String, result: Result<(), Failure>| match result {
         Err(failure) if failure.body.retryable => Err(failure),
         Err(failure) => {
@@ -220,7 +220,7 @@ pub(crate) async fn finish(api: &Shared, record: &BackupRestoreRecord) -> Result
 }
 
 async fn start(api: &Shared, record: &BackupRestoreRecord, item: &RestoreItem) -> Result<(), Failure> {
-    let project = record.project.as_str();
+    let project = record.project.borrowed();
     let is_damaged = {
         let state = api.consensus.replica().state();
         // A user may have started or removed it meanwhile.
@@ -236,7 +236,7 @@ async fn start(api: &Shared, record: &BackupRestoreRecord, item: &RestoreItem) -
         return Err(Failure::conflict("it has lost data"));
     }
     let (sender, id, body) = (sender(api, record)?, item.id.to_string(), Input::of(&StartVm::default())?);
-    api.call(sender, endpoint::StartVm, [project, id.as_str()], (), body, Conditions::default())
+    api.call(sender, endpoint::StartVm, (project, id.as_str()), (), body, Conditions::default())
         .await
         .map(drop)
 }

@@ -1,11 +1,11 @@
 //! Chooses the storages of a restore. Pure.
 
-use blixard_api::VolumeId;
 use blixard_api::attachments::Attachments;
 use blixard_api::backup_restore::RestoreBackup;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::storage::{LOCAL, named};
 use blixard_api::vm::VmSpec;
+use blixard_api::{ProjectStr, VolumeId};
 
 use super::format::{Description, Job, Vm};
 use crate::service::Failure;
@@ -21,7 +21,7 @@ pub(super) fn has_own_disk(vm: &Vm) -> bool {
 /// The storage of an item; `None` for a local one. Adds a note if that is not the one in the backup.
 pub(super) fn choose(
     state: &State,
-    project: &str,
+    project: &ProjectStr,
     request: &RestoreBackup,
     (item, description): (&RestoreItem, &Description),
     notes: &mut Vec<String>,
@@ -62,7 +62,7 @@ pub(super) fn choose(
 /// Gives a restored VM the storage of its item. It waits for a lost node if it would leave data there,
 /// because a backup does not show whether a user has chosen `restart`.
 pub(super) fn configure(
-    (state, project): (&State, &str),
+    (state, project): (&State, &ProjectStr),
     (spec, attachments): (&mut VmSpec, &Attachments),
     item: &RestoreItem,
     notes: &mut Vec<String>,
@@ -81,7 +81,7 @@ pub(super) fn configure(
 /// A job whose VMs use the chosen storage, or the default one in place of those that the cluster lacks.
 pub(super) fn of_job(
     state: &State,
-    project: &str,
+    project: &ProjectStr,
     request: &RestoreBackup,
     (name, job): (&str, &Job),
     notes: &mut Vec<String>,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use blixard_api::{BackupId, check_name};
+use blixard_api::{BackupId, ProjectName, ProjectStr, check_name};
 use blixard_backup_api::{ErrorKind, Snapshot, Target};
 
 use super::manifest::{self, Manifest};
@@ -22,12 +22,14 @@ pub(crate) struct Findings {
     /// The problems, for users.
     pub problems: Vec<String>,
     /// The projects with a snapshot that is missing or cannot be read. A prune would delete its data.
-    pub doubtful: BTreeSet<String>,
+    pub doubtful: BTreeSet<ProjectName>,
 }
 
 /// The project of a repository, if it has one.
-pub(crate) fn project_of(path: &str) -> Option<&str> {
-    path.strip_prefix(&repository("")).filter(|project| check_name(project, false).is_ok())
+pub(crate) fn project_of(path: &str) -> Option<&ProjectStr> {
+    path.strip_prefix(&repository(ProjectStr::NONE))
+        .filter(|project| check_name(project, false).is_ok())
+        .map(ProjectStr::new)
 }
 
 /// Says which part of a backup has none of these snapshots.
@@ -44,7 +46,7 @@ impl Api {
         self.catch_up().await?;
         let target = self.open_backup_target(name).await?;
         // These are noted first, because a backup that ends during the listing may be missing from it.
-        let mut known = BTreeMap::<String, Vec<Arc<BackupRecord>>>::new();
+        let mut known = BTreeMap::<ProjectName, Vec<Arc<BackupRecord>>>::new();
         for backup in
             self.consensus.replica().state().backups().filter(|it| it.target == name && it.has_data())
         {
@@ -97,7 +99,7 @@ struct Listing<'a> {
     api: &'a Api,
     name: &'a str,
     target: &'a Target,
-    project: &'a str,
+    project: &'a ProjectStr,
 }
 
 impl Listing<'_> {

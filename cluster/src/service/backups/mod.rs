@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use blixard_api::backup::{BackupPartView, BackupView, BytesDone, CreateBackup};
 use blixard_api::endpoint::body::Empty;
-use blixard_api::{BackupId, Page, VmId, endpoint};
+use blixard_api::{BackupId, Page, ProjectStr, VmId, endpoint};
 use blixard_backup_api::Worker;
 use http::StatusCode;
 
@@ -44,7 +44,7 @@ pub(crate) fn by_suffix<T>(text: &str, all: impl Iterator<Item = (VmId, T)>) -> 
 }
 
 /// The backup with this id, or with an id that ends so.
-pub(crate) fn find(state: &State, project: &str, id: &str) -> Result<Arc<BackupRecord>, Failure> {
+pub(crate) fn find(state: &State, project: &ProjectStr, id: &str) -> Result<Arc<BackupRecord>, Failure> {
     let found = match id.to_ascii_uppercase().parse() {
         Ok(whole) => state.backup(whole).filter(|backup| backup.project == project),
         Err(_) => by_suffix(id, state.backups_of(project, None).map(|it| (it.id.untyped(), it)))?,
@@ -74,7 +74,7 @@ fn summary(backup: &BackupRecord) -> BackupView {
     }
 }
 
-fn find_view(state: &State, project: &str, id: &str) -> items::Found<BackupView> {
+fn find_view(state: &State, project: &ProjectStr, id: &str) -> items::Found<BackupView> {
     let backup = find(state, project, id)?;
     let parts = backup.parts.iter().map(|part| BackupPartView {
         subject: part.subject.clone(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use blixard_api::backup::{BackupTargetView, PutBackupTarget};
 use blixard_api::endpoint::body::Empty;
-use blixard_api::{BODY_BYTES_MAX, Page, check_name, endpoint};
+use blixard_api::{BODY_BYTES_MAX, Page, ProjectStr, check_name, endpoint};
 use blixard_backup_api::{ErrorKind, Target};
 use blixard_policy::Action;
 use futures::{StreamExt, stream};
@@ -32,7 +32,7 @@ const CHECK_TIME_MAX: Duration = Duration::from_secs(20);
 /// Nodes that are asked at once.
 const NODES_AT_ONCE: usize = 64;
 /// Takes the place of a secret's project in the encryption. No project has this name.
-const CONTEXT: &str = "/backup-target";
+const CONTEXT: &ProjectStr = ProjectStr::new("/backup-target");
 
 /// What the state stores of a target only in encrypted form.
 #[derive(Serialize, Deserialize)]
@@ -159,7 +159,7 @@ impl Operation for endpoint::GetBackupTarget {
 
     async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<BackupTargetView> {
         cx.api.at_least(freshness).await?;
-        let is_whole = cx.caller.may(Action::BackupTargetPut, "", "");
+        let is_whole = cx.caller.may(Action::BackupTargetPut, ProjectStr::NONE, "");
         let read = |state: &State| {
             let target = view(state, state.backup_target(Some(&cx.name))?, is_whole);
             Ok(conditions::read_answer(state, &resource(cx), target))
@@ -173,7 +173,7 @@ impl Operation for endpoint::ListBackupTargets {
 
     async fn run(cx: &Call<Self>, listing: Listing, (): ()) -> Replied<Page<BackupTargetView>> {
         cx.api.at_least(listing.freshness).await?;
-        let is_whole = cx.caller.may(Action::BackupTargetPut, "", "");
+        let is_whole = cx.caller.may(Action::BackupTargetPut, ProjectStr::NONE, "");
         let state = cx.api.consensus.replica().state();
         let later = state.backup_targets().filter(|it| Some(&it.name) > listing.after.as_ref());
         let views = later.map(|target| view(&state, target, is_whole));

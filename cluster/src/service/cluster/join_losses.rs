@@ -1,5 +1,7 @@
 //! A node that joins another cluster discards its state, so that must have nothing that a user would miss.
 
+use blixard_api::ProjectStr;
+
 use crate::service::Failure;
 use crate::state::State;
 
@@ -8,12 +10,13 @@ const NAMED_MAX: usize = 5;
 
 /// Refuses a join that would lose something, and names that. Kept disks belong to the host, and stay.
 pub(super) fn check(state: &State) -> Result<(), Failure> {
-    let of = |project: &str, name: &str| format!("{project}/{name}");
+    let of = |project: &ProjectStr, name: &str| format!("{project}/{name}");
     let volumes = state.nodes().flat_map(|node| state.volumes_on(node.id));
     // A pulled image is still in its registry, and one that is named by its digest is a leftover.
     let images = state.images().filter(|it| it.source.is_none() && it.name != it.blob.digest.to_string());
-    let image_name =
-        |project: &str, name: &str| if project.is_empty() { name.to_owned() } else { of(project, name) };
+    let image_name = |project: &ProjectStr, name: &str| {
+        if project.is_empty() { name.to_owned() } else { of(project, name) }
+    };
     let kinds: [(&str, Vec<String>); 9] = [
         ("VMs", state.vms().map(|it| of(&it.project, &it.name)).collect()),
         ("volumes", volumes.map(|it| of(&it.project, &it.name)).collect()),

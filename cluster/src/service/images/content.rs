@@ -5,7 +5,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 use blixard_agent_api::BlobRef;
-use blixard_api::Page;
+use blixard_api::{Page, ProjectName, ProjectStr};
 use http::StatusCode;
 
 use super::uploads;
@@ -25,9 +25,9 @@ pub trait Content: Sized + Send + Sync + 'static {
     /// Whether it has the name of an image.
     const IS_IMAGE: bool;
     /// Those that a project can use, in order of key.
-    fn all<'a>(state: &'a ClusterState, project: &'a str) -> impl Iterator<Item = &'a Arc<Self>>;
+    fn all<'a>(state: &'a ClusterState, project: &'a ProjectStr) -> impl Iterator<Item = &'a Arc<Self>>;
     /// The one of this owner that a user calls by this name.
-    fn find<'a>(state: &'a ClusterState, owner: &str, name: &str) -> Option<&'a Arc<Self>>;
+    fn find<'a>(state: &'a ClusterState, owner: &ProjectStr, name: &str) -> Option<&'a Arc<Self>>;
     /// The refusal when there is none of this name.
     fn missing(name: &str) -> Refusal;
     /// The one whose record has this key, for conditions.
@@ -48,7 +48,7 @@ pub trait Content: Sized + Send + Sync + 'static {
     /// See [`ImportFailure`].
     fn import(
         import: &mut Import,
-        owner: String,
+        owner: ProjectName,
         name: String,
         source: &mut dyn Read,
     ) -> Result<Self, ImportFailure>;
@@ -167,7 +167,7 @@ impl Api {
     /// The image or kernel of an owner that a user calls by this name. Another node may just have added it.
     pub(in crate::service) async fn find_content<C: Content>(
         &self,
-        owner: &str,
+        owner: &ProjectStr,
         name: &str,
     ) -> Result<Option<Arc<C>>, Failure> {
         let known = || C::find(&self.consensus.replica().state(), owner, name).cloned();

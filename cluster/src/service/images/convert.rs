@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use blixard_api::vm::VmSpec;
+use blixard_api::{ProjectName, ProjectStr};
 
 use super::content::Content;
 use super::{save, uploads};
@@ -21,7 +22,7 @@ impl Api {
     /// 503 if no node that answers has the content, 507 if there is no room, 422 if ext4 cannot store it.
     pub(crate) async fn ensure_readable(
         &self,
-        project: &str,
+        project: &ProjectStr,
         image: &str,
         kernel: Option<&str>,
     ) -> Result<(), Failure> {
@@ -59,7 +60,7 @@ impl Api {
     pub(in crate::service) async fn prepare_new(&self, image: &ImageRecord) {
         let (kernel, job) = {
             let state = self.consensus.replica().state();
-            let needs_default = |project: &str, spec: &VmSpec| {
+            let needs_default = |project: &ProjectStr, spec: &VmSpec| {
                 state.image_in(project, &spec.image).is_some_and(|found| found.key() == image.key())
                     && state.kernel_for(project, &spec.image, spec.kernel.as_deref()) == DEFAULT_KERNEL
             };
@@ -86,9 +87,9 @@ impl Api {
 
     /// Converts the images of jobs with this new kernel, since jobs create VMs without a request.
     pub(in crate::service) async fn convert_for_jobs(&self, kernel: &str) {
-        let images: BTreeSet<(String, String)> = {
+        let images: BTreeSet<(ProjectName, String)> = {
             let state = self.consensus.replica().state();
-            let has_it = |project: &str, spec: &VmSpec| {
+            let has_it = |project: &ProjectStr, spec: &VmSpec| {
                 state.kernel_for(project, &spec.image, spec.kernel.as_deref()) == kernel
             };
             let jobs = state.jobs().filter(|job| job.creates_vms() && has_it(&job.project, &job.spec));
@@ -99,7 +100,7 @@ impl Api {
         }
     }
 
-    async fn try_to_convert(&self, project: &str, image: &str, kernel: &str) {
+    async fn try_to_convert(&self, project: &ProjectStr, image: &str, kernel: &str) {
         if let Err(failure) = self.ensure_readable(project, image, Some(kernel)).await {
             tracing::warn!(image, kernel, "cannot convert the image: {}", failure.body.message);
         }
@@ -107,7 +108,7 @@ impl Api {
 
     /// The image, if guests with this kernel need it as ext4 and no node has that: it was never converted, or
     /// a disk has lost the result.
-    async fn unreadable(&self, project: &str, image: &str, kernel: &str) -> Option<Arc<ImageRecord>> {
+    async fn unreadable(&self, project: &ProjectStr, image: &str, kernel: &str) -> Option<Arc<ImageRecord>> {
         let image = {
             let state = self.consensus.replica().state();
             state.kernel(kernel).filter(|kernel| kernel.lacks_erofs)?;

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use blixard_api::ProjectStr;
 use blixard_api::image::COMMON;
 use http::StatusCode;
 
@@ -19,7 +20,7 @@ const CONFIG_BYTES_MAX: usize = 256 << 10;
 impl Api {
     /// What the quota of its owner leaves for an image. Refuses it before its content is read, if the owner
     /// cannot have another one.
-    pub(super) async fn room_for_image(&self, owner: &str, name: &str) -> Result<Room, Failure> {
+    pub(super) async fn room_for_image(&self, owner: &ProjectStr, name: &str) -> Result<Room, Failure> {
         if owner == COMMON {
             return Ok(Room { bytes: None });
         }
@@ -42,7 +43,7 @@ impl Api {
     /// its replacement may free space.
     pub(in crate::service) async fn check_below_image_limit<C: Content>(
         &self,
-        owner: &str,
+        owner: &ProjectStr,
         name: &str,
     ) -> Result<(), Failure> {
         let Some(limit) = self.image_limit().await? else { return Ok(()) };

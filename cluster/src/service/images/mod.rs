@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use blixard_api::image::{COMMON, ImageView, PruneImages, TagImage};
 use blixard_api::reference::Reference;
-use blixard_api::{Page, check_name};
+use blixard_api::{Page, ProjectName, ProjectStr, check_name};
 use http::{Method, StatusCode};
 
 use self::content::{Content, content_answer, sweep_after};
@@ -43,11 +43,11 @@ impl Content for ImageRecord {
     type View = ImageView;
     const IS_IMAGE: bool = true;
 
-    fn all<'a>(state: &'a ClusterState, project: &'a str) -> impl Iterator<Item = &'a Arc<Self>> {
+    fn all<'a>(state: &'a ClusterState, project: &'a ProjectStr) -> impl Iterator<Item = &'a Arc<Self>> {
         state.images_in(project)
     }
 
-    fn find<'a>(state: &'a ClusterState, owner: &str, name: &str) -> Option<&'a Arc<Self>> {
+    fn find<'a>(state: &'a ClusterState, owner: &ProjectStr, name: &str) -> Option<&'a Arc<Self>> {
         state.own_image_called(owner, name)
     }
 
@@ -82,7 +82,7 @@ impl Content for ImageRecord {
 
     fn import(
         import: &mut Import,
-        owner: String,
+        owner: ProjectName,
         name: String,
         source: &mut dyn Read,
     ) -> Result<Self, ImportFailure> {
@@ -129,7 +129,7 @@ async fn prune(cx: &Context, body: Input<PruneImages>) -> Replied<Page<ImageView
 /// is still the one that was in that list.
 async fn remove_unused(
     api: &Shared,
-    owner: &str,
+    owner: &ProjectStr,
     key: Option<&Key>,
     expected: Option<Expected>,
     wanted: PruneImages,
@@ -195,7 +195,11 @@ impl Api {
     }
 
     /// The image that a user means by this name in a project. Another node may just have added it.
-    async fn usable_image(&self, project: &str, name: &str) -> Result<Option<Arc<ImageRecord>>, Failure> {
+    async fn usable_image(
+        &self,
+        project: &ProjectStr,
+        name: &str,
+    ) -> Result<Option<Arc<ImageRecord>>, Failure> {
         let known = || self.consensus.replica().state().image_called(project, name).cloned();
         if known().is_none() {
             self.catch_up().await?;
@@ -204,7 +208,7 @@ impl Api {
     }
 
     /// The name under which an image is stored that a user calls by this name.
-    pub(super) fn name_for(&self, owner: &str, name: &str) -> String {
+    pub(super) fn name_for(&self, owner: &ProjectStr, name: &str) -> String {
         let known =
             self.consensus.replica().state().own_image_called(owner, name).map(|image| image.name.clone());
         known.unwrap_or_else(|| {

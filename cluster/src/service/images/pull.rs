@@ -7,7 +7,7 @@ use std::time::Duration;
 use blixard_api::endpoint::{self, Endpoint};
 use blixard_api::image::{COMMON, ImageSource, ImageView, PullEvent, PullImage, PullProgress};
 use blixard_api::reference::Reference;
-use blixard_api::{DEFAULT_PROJECT, IDEMPOTENCY_HEADER, check_name, is_loopback};
+use blixard_api::{DEFAULT_PROJECT, IDEMPOTENCY_HEADER, ProjectName, ProjectStr, check_name, is_loopback};
 use blixard_policy::Action;
 use blixard_registry::{Kind, RegistryError, Wanted};
 use bytes::Bytes;
@@ -36,7 +36,7 @@ const BEAT: Duration = Duration::from_secs(10);
 
 /// For whom an image is pulled.
 struct Target {
-    owner: String,
+    owner: ProjectName,
     /// The condition on the list of images.
     expected: Option<Expected>,
 }
@@ -66,9 +66,10 @@ pub(super) async fn pull(cx: &Context, body: Input<PullImage>) -> Replied<ByteSt
     let reference = reference(&wanted)?;
     match api.puller(&reference) {
         Some(leader) => {
-            let path = match cx.project.as_str() {
-                COMMON => endpoint::PullImage.path([]),
-                project => endpoint::PullProjectImage.path([project]),
+            let path = if cx.project == COMMON {
+                endpoint::PullImage.path([])
+            } else {
+                endpoint::PullProjectImage.path([&cx.project])
             };
             let question = Question::new(Method::POST, path)
                 .header(IDEMPOTENCY_HEADER, key.map(|key| key.text))
@@ -101,7 +102,7 @@ pub(super) async fn pull(cx: &Context, body: Input<PullImage>) -> Replied<ByteSt
 pub(crate) async fn for_member(
     api: Shared,
     caller: &Grant,
-    owner: String,
+    owner: ProjectName,
     conditions: Conditions,
     body: Input<PullImage>,
 ) -> Replied<ByteStream> {
@@ -306,7 +307,7 @@ impl Api {
         self: &Arc<Self>,
         key: Option<Key>,
         expected: Option<Expected>,
-        owner: &str,
+        owner: &ProjectStr,
         name: &str,
         source: &ImageSource,
     ) -> Result<Option<Arc<ImageRecord>>, Failure> {

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_api::ProjectStr;
 use blixard_api::backup::BackupPhase;
 
 use crate::service::Api;
@@ -61,10 +62,10 @@ fn backups(state: &State, text: &mut Text) {
         if backup.has_data() && backup.damage.is_some() {
             *damaged.entry(backup.project.as_str()).or_insert(0_u64) += 1;
         }
-        with_failures.extend(has_failed_on_request(backup).then_some(backup.project.as_str()));
+        with_failures.extend(has_failed_on_request(backup).then_some(backup.project.borrowed()));
     }
     text.by_label("blixard_backups_damaged", "Backups in which a check has found damage", "project", damaged);
-    let failed = with_failures.into_iter().map(|project| (project, failed_subjects(state, project)));
+    let failed = with_failures.into_iter().map(|project| (project.as_str(), failed_subjects(state, project)));
     let help = "Subjects whose newest ended backup was requested by a user, and has failed or is incomplete";
     text.by_label("blixard_backups_failed", help, "project", failed);
     let problems = state.backup_targets().map(|it| (it.name.as_str(), u8::from(it.problem.is_some())));
@@ -79,7 +80,7 @@ fn has_failed_on_request(backup: &BackupRecord) -> bool {
     backup.schedule.is_none() && matches!(backup.phase, BackupPhase::Failed | BackupPhase::Incomplete)
 }
 
-fn failed_subjects(state: &State, project: &str) -> usize {
+fn failed_subjects(state: &State, project: &ProjectStr) -> usize {
     let mut newest = BTreeMap::new();
     let own = state.backups_of(project, None).filter(|it| it.is_own());
     for backup in own.filter(|it| it.has_data() || has_failed_on_request(it)) {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_api::moves::{Migration, MoveCause, MoveFailure, MoveOutline, MoveSubject, MoveView};
-use blixard_api::{MoveId, Page, VmId, endpoint};
+use blixard_api::{MoveId, Page, ProjectStr, VmId, endpoint};
 use blixard_policy::Action;
 
 use super::authz::Grant;
@@ -111,7 +111,7 @@ fn unknown(id: &str) -> Failure {
     Failure::not_found(format!("there is no move {id:?}")).suggest("blixard migrate --list lists the moves")
 }
 
-fn find(state: &State, project: &str, id: &str) -> Result<Arc<MoveRecord>, Failure> {
+fn find(state: &State, project: &ProjectStr, id: &str) -> Result<Arc<MoveRecord>, Failure> {
     let found = match id.to_ascii_uppercase().parse() {
         Ok(whole) => state.move_record(whole).filter(|record| record.project == project),
         Err(_) => {
@@ -122,7 +122,7 @@ fn find(state: &State, project: &str, id: &str) -> Result<Arc<MoveRecord>, Failu
 }
 
 /// Whether a move exists, and the caller may read it.
-pub(super) fn is_readable(api: &Api, caller: &Grant, project: &str, id: &str) -> bool {
+pub(super) fn is_readable(api: &Api, caller: &Grant, project: &ProjectStr, id: &str) -> bool {
     let found = {
         let state = api.consensus.replica().state();
         find(&state, project, id).map(|record| Listed::of(&state, &record))

@@ -9,7 +9,7 @@ use blixard_api::endpoint::body::Empty;
 use blixard_api::schedule::{
     CreateSchedule, HoldSnapshot, SCHEDULE_LABEL, ScheduleKind, ScheduleSpec, ScheduleView,
 };
-use blixard_api::{Detail, Page, check_name, endpoint};
+use blixard_api::{Detail, Page, ProjectStr, check_name, endpoint};
 use blixard_policy::Action;
 use http::StatusCode;
 
@@ -45,11 +45,11 @@ impl From<ScheduleRefusal> for Failure {
     }
 }
 
-fn find(state: &State, project: &str, name: &str) -> Result<Arc<ScheduleRecord>, Failure> {
+fn find(state: &State, project: &ProjectStr, name: &str) -> Result<Arc<ScheduleRecord>, Failure> {
     Ok(state.schedule(project, name).cloned().ok_or_else(|| ScheduleRefusal::Unknown(name.to_owned()))?)
 }
 
-fn find_view(state: &State, project: &str, name: &str) -> items::Found<ScheduleView> {
+fn find_view(state: &State, project: &ProjectStr, name: &str) -> items::Found<ScheduleView> {
     find(state, project, name)
         .map(|schedule| (view(&schedule), Some(state.version(&resource(project, name)))))
 }
@@ -72,7 +72,7 @@ fn view(schedule: &ScheduleRecord) -> ScheduleView {
     }
 }
 
-fn resource(project: &str, name: &str) -> Resource {
+fn resource(project: &ProjectStr, name: &str) -> Resource {
     Resource::Schedule(project.to_owned(), name.to_owned())
 }
 

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use blixard_api::endpoint;
 use blixard_api::secret::RotatedKey;
+use blixard_api::{ProjectStr, endpoint};
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{Method, StatusCode};
 
@@ -101,7 +101,7 @@ fn not_rotated(key: &SecretKey, left: &[SecretRecord]) -> Failure {
 ///
 /// # Errors
 /// 500.
-pub fn seal(key: &SecretKey, project: &str, name: &str, value: &[u8]) -> Result<Sealed, Failure> {
+pub fn seal(key: &SecretKey, project: &ProjectStr, name: &str, value: &[u8]) -> Result<Sealed, Failure> {
     key.seal(project, name, value).ok_or_else(|| Failure::internal("cannot encrypt the secret"))
 }
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use blixard_api::endpoint::body::Empty;
 use blixard_api::secret::{SECRETS_MAX, SecretUse, SecretView, VALUE_BYTES_MAX, check_secret_name};
 use blixard_api::vm::{Phase, VmSpec};
-use blixard_api::{Detail, Page, check_name, endpoint};
+use blixard_api::{Detail, Page, ProjectStr, check_name, endpoint};
 use blixard_vmm_api::guest::secret::is_variable_name;
 use blixard_vmm_api::signal;
 use futures::{StreamExt, stream};
@@ -40,7 +40,7 @@ pub(crate) struct OnNode {
     problem: Option<String>,
 }
 
-pub(crate) fn on_this_node(api: &Api, project: &str) -> BTreeMap<String, OnNode> {
+pub(crate) fn on_this_node(api: &Api, project: &ProjectStr) -> BTreeMap<String, OnNode> {
     let state = api.consensus.replica().state();
     let mut found = BTreeMap::<String, OnNode>::new();
     for vm in state.vms_on(api.consensus.node()).filter(|vm| vm.project == project) {
@@ -64,7 +64,7 @@ fn in_use(vm: &VmRecord) -> BTreeSet<&str> {
 /// The views of secrets of a project as far as the state has them, and the nodes on which VMs use them.
 pub(super) fn views(
     state: &ClusterState,
-    project: &str,
+    project: &ProjectStr,
     secrets: &[Arc<SecretRecord>],
 ) -> (Vec<SecretView>, BTreeSet<NodeId>) {
     let view = |secret: &Arc<SecretRecord>| SecretView {
@@ -97,7 +97,7 @@ pub(super) fn views(
 }
 
 /// The views of secrets of a project, with what the nodes of their VMs know.
-async fn full_views(api: &Api, project: &str, secrets: &[Arc<SecretRecord>]) -> Vec<SecretView> {
+async fn full_views(api: &Api, project: &ProjectStr, secrets: &[Arc<SecretRecord>]) -> Vec<SecretView> {
     let (mut views, nodes) = views(&api.consensus.replica().state(), project, secrets);
     let path = &format!("/v1/projects/{project}/secrets");
     let ask = |node| async move { api.ask_others::<BTreeMap<String, OnNode>>(Some(node), path).await.0 };
@@ -140,7 +140,7 @@ fn only(mut views: Vec<SecretView>) -> Result<SecretView, Failure> {
     views.pop().ok_or_else(|| Failure::internal("cannot describe the secret"))
 }
 
-fn find(state: &ClusterState, project: &str, name: &str) -> Result<Arc<SecretRecord>, Failure> {
+fn find(state: &ClusterState, project: &ProjectStr, name: &str) -> Result<Arc<SecretRecord>, Failure> {
     state.secret(project, name).cloned().ok_or_else(|| SecretRefusal::Unknown(name.to_owned()).into())
 }
 
@@ -208,7 +208,7 @@ impl Operation for endpoint::DeleteSecret {
 /// Checks the secrets that a VM or a job asks for.
 pub fn check(
     state: &ClusterState,
-    project: &str,
+    project: &ProjectStr,
     spec: &VmSpec,
     uses: &[SecretUse],
     found: &mut Vec<Detail>,

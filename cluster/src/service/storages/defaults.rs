@@ -3,7 +3,7 @@
 use blixard_api::attachments::Attachments;
 use blixard_api::storage::{DefaultStorage, LOCAL, StorageDefaults, named};
 use blixard_api::vm::{CreateVm, VmSpec};
-use blixard_api::{Detail, endpoint};
+use blixard_api::{Detail, ProjectStr, endpoint};
 use http::StatusCode;
 
 use crate::service::defaults::resource;
@@ -45,7 +45,7 @@ impl Operation for endpoint::PutClusterDefaultStorage {
     }
 }
 
-fn view(state: &State, project: Option<&str>) -> StorageDefaults {
+fn view(state: &State, project: Option<&ProjectStr>) -> StorageDefaults {
     let (cluster, project) =
         (state.stated_storage(None), project.and_then(|it| state.stated_storage(Some(it))));
     let [cluster, project, effective] =
@@ -53,16 +53,22 @@ fn view(state: &State, project: Option<&str>) -> StorageDefaults {
     StorageDefaults { cluster, project, effective }
 }
 
-async fn read(cx: &Context, project: Option<&str>, freshness: Freshness) -> Replied<StorageDefaults> {
+async fn read(cx: &Context, project: Option<&ProjectStr>, freshness: Freshness) -> Replied<StorageDefaults> {
     cx.api.at_least(freshness).await?;
     let state = cx.api.consensus.replica().state();
     Ok(conditions::read_answer(&state, &resource(project)?, view(&state, project)))
 }
 
-async fn set(cx: &Context, project: Option<&str>, body: Input<DefaultStorage>) -> Replied<StorageDefaults> {
+async fn set(
+    cx: &Context,
+    project: Option<&ProjectStr>,
+    body: Input<DefaultStorage>,
+) -> Replied<StorageDefaults> {
     let resource = resource(project)?;
-    let command =
-        StorageCommand::SetDefault { project: project.map(str::to_owned), storage: body.value()?.storage };
+    let command = StorageCommand::SetDefault {
+        project: project.map(ProjectStr::to_owned),
+        storage: body.value()?.storage,
+    };
     let (key, command) = (cx.key(body.bytes())?, cx.guarded(resource.clone(), command.into())?);
     let (revision, _) = cx.api.propose(key, command).await?;
     let state = cx.api.consensus.replica().state();
@@ -71,13 +77,23 @@ async fn set(cx: &Context, project: Option<&str>, body: Input<DefaultStorage>) -
 
 /// Gives a new VM or job the default storage, unless its request names one. One that exists as `known` keeps
 /// what it has.
-pub(in crate::service) fn fill(state: &State, project: &str, spec: &mut VmSpec, known: Option<&VmSpec>) {
+pub(in crate::service) fn fill(
+    state: &State,
+    project: &ProjectStr,
+    spec: &mut VmSpec,
+    known: Option<&VmSpec>,
+) {
     let usual = known.map_or_else(|| state.default_storage(project), |known| known.storage.as_deref());
     spec.storage = spec.storage.take().or_else(|| usual.map(str::to_owned));
 }
 
 /// Checks that the storages of a VM exist, and gives them their stored form.
-pub(in crate::service) fn check(state: &State, project: &str, vm: &mut CreateVm, found: &mut Vec<Detail>) {
+pub(in crate::service) fn check(
+    state: &State,
+    project: &ProjectStr,
+    vm: &mut CreateVm,
+    found: &mut Vec<Detail>,
+) {
     vm.spec.storage.take_if(|name| name == LOCAL);
     let mut check = |field: &str, storage: Option<&str>| {
         if let Some(name) = named(storage).filter(|name| state.storage(name).is_none()) {

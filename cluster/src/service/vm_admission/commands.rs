@@ -1,7 +1,7 @@
 //! The only place that makes commands with settings of VMs and jobs.
 
-use blixard_api::VmId;
 use blixard_api::vm::CreateVm;
+use blixard_api::{ProjectStr, VmId};
 
 use super::{Admitted, Fork, Renewal};
 use crate::service::{Failure, conditions};
@@ -58,7 +58,12 @@ pub(in crate::service) enum Begin {
 }
 
 impl Admitted<CreateVm> {
-    pub(in crate::service) fn command(&self, project: &str, node: NodeId, begin: Begin) -> Admitted<Command> {
+    pub(in crate::service) fn command(
+        &self,
+        project: &ProjectStr,
+        node: NodeId,
+        begin: Begin,
+    ) -> Admitted<Command> {
         let CreateVm { id, name, spec, attachments, .. } = self.0.clone();
         let (project, name) = (project.to_owned(), name.unwrap_or_default());
         let (spec, attachments) = (Box::new(spec), Box::new(attachments));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use blixard_agent_api::Digest;
+use blixard_api::ProjectStr;
 use blixard_api::vm::CreateVm;
 
 use super::{inactive, port_scopes, validate, vm_network};
@@ -15,7 +16,7 @@ impl Api {
     ///
     /// # Errors
     /// 422 with all wrong fields, or 507.
-    pub fn check(&self, project: &str, parsed: Parsed<CreateVm>) -> Result<CreateVm, Failure> {
+    pub fn check(&self, project: &ProjectStr, parsed: Parsed<CreateVm>) -> Result<CreateVm, Failure> {
         let Parsed { value, mut details } = parsed;
         let Some(mut wanted) = value else { return Err(Failure::invalid(details)) };
         blixard_api::upgrade::spelling::store(&mut wanted.spec);

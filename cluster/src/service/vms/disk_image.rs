@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_agent_api::{AgentError, BlobRef};
-use blixard_api::VmId;
 use blixard_api::vm::VmSpec;
+use blixard_api::{ProjectName, ProjectStr, VmId};
 use blixard_ipc::IpcError;
 use http::StatusCode;
 use serde_json::json;
@@ -69,7 +69,7 @@ pub(in crate::service) async fn with_image(
     api: &Shared,
     vm: VmId,
     image: Option<DiskImage>,
-    project: String,
+    project: ProjectName,
     advice: &'static str,
     exchange: impl FnOnce(&dyn Agent) -> Result<(), AgentError> + Send + 'static,
 ) -> Result<(), Failure> {
@@ -155,7 +155,7 @@ async fn note_exchange(api: &Api, id: VmId, image: Option<&DiskImage>) -> Result
     Ok(())
 }
 
-async fn change(api: &Api, vm: VmId, image: &DiskImage, project: &str) -> Result<(), Failure> {
+async fn change(api: &Api, vm: VmId, image: &DiskImage, project: &ProjectStr) -> Result<(), Failure> {
     for _ in 1..TRIES_MAX {
         if try_change(api, vm, image, project).await.is_ok() {
             return Ok(());
@@ -169,7 +169,7 @@ async fn change(api: &Api, vm: VmId, image: &DiskImage, project: &str) -> Result
     })
 }
 
-async fn try_change(api: &Api, vm: VmId, image: &DiskImage, project: &str) -> Result<(), Failure> {
+async fn try_change(api: &Api, vm: VmId, image: &DiskImage, project: &ProjectStr) -> Result<(), Failure> {
     match prepare(api, vm, image, project).await? {
         Some(command) => Ok(api.propose_admitted(None, command).await?.1.map(drop)?),
         None => Ok(()),
@@ -181,7 +181,7 @@ async fn prepare(
     api: &Api,
     id: VmId,
     image: &DiskImage,
-    project: &str,
+    project: &ProjectStr,
 ) -> Result<Option<Admitted<Command>>, Failure> {
     let (vm, name, is_known) = {
         let state = api.consensus.replica().state();
@@ -208,7 +208,7 @@ async fn prepare(
 
 /// Records the image below a kept disk under its digest. The disk may come from another project, or be newer
 /// than a restored backup. If no record has the image's settings, it gets those of the VM's present image.
-async fn register(api: &Api, vm: &VmRecord, blob: BlobRef, project: &str) -> Result<(), Failure> {
+async fn register(api: &Api, vm: &VmRecord, blob: BlobRef, project: &ProjectStr) -> Result<(), Failure> {
     let (blobs, digest) = (api.importer.blobs().clone(), blob.digest);
     let head = tokio::task::spawn_blocking(move || {
         let mut head = vec![0; HEAD];

@@ -1,8 +1,8 @@
 //! Asks the hooks that have to agree to a request.
 
-use blixard_api::VmId;
 use blixard_api::attachments::Attachments;
 use blixard_api::vm::{Desired, VmSpec, grace_default};
+use blixard_api::{ProjectStr, VmId};
 
 use crate::hooks::Stopped;
 use crate::hooks::notice::Subject;
@@ -18,7 +18,7 @@ impl Api {
     /// 403 or 503.
     pub(in crate::service) async fn before_create(
         &self,
-        project: &str,
+        project: &ProjectStr,
         id: VmId,
         subject: impl FnOnce() -> Subject,
     ) -> Result<(), Failure> {
@@ -42,7 +42,7 @@ impl Api {
     /// 403, 404, 409 or 503.
     pub(in crate::service) async fn before_fork(
         &self,
-        project: &str,
+        project: &ProjectStr,
         parent: &str,
         id: VmId,
         name: &str,
@@ -146,7 +146,7 @@ impl Api {
         &self,
         event: Event,
         key: Option<&Key>,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
     ) -> Result<String, Failure> {
         if !self.hooks.any(event, project) {

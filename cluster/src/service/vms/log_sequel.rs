@@ -64,7 +64,7 @@ async fn ask(api: &Api, vm: VmId, options: ReadLog) -> io::Result<ByteStream> {
     loop {
         let found = api.consensus.replica().state().vm(vm).cloned();
         let Some(vm) = found else { return Ok(ByteStream::Whole(Bytes::new())) };
-        let path = endpoint::GetVmLogs.path([&vm.project, &vm.id.to_string()]) + &query(options);
+        let path = endpoint::GetVmLogs.path((&vm.project, &vm.id.to_string())) + &query(options);
         match api.forward_stream("the VM is on", vm.node, Question::new(Method::GET, path)).await {
             Ok(reply) => return Ok(reply.value),
             Err(_) if Instant::now() < deadline && !api.stop.is_cancelled() => {

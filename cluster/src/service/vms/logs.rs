@@ -56,7 +56,7 @@ impl Operation for endpoint::GetVmLogs {
         let Some(node) = api.elsewhere(&vm) else {
             return here(Arc::clone(api), vm.id, options).await.map(Reply::new);
         };
-        let path = Self.path([&cx.project, &cx.name]) + &query(options);
+        let path = Self.path((&cx.project, &cx.name)) + &query(options);
         api.forward_stream("the VM is on", node, Question::new(Method::GET, path)).await
     }
 }

@@ -31,7 +31,7 @@ use std::sync::Arc;
 
 use blixard_api::application::APP_LABEL;
 use blixard_api::vm::{StartVm, StopVm, VmView};
-use blixard_api::{Page, endpoint};
+use blixard_api::{Page, ProjectStr, endpoint};
 use blixard_policy::Action;
 use http::StatusCode;
 
@@ -201,7 +201,7 @@ impl Api {
     ///
     /// # Errors
     /// 404, or 409 if the prefix fits several VMs.
-    pub fn find(&self, project: &str, name: &str) -> Result<Arc<VmRecord>, Failure> {
+    pub fn find(&self, project: &ProjectStr, name: &str) -> Result<Arc<VmRecord>, Failure> {
         lookup::vm(&self.consensus.replica().state(), project, name)
     }
 
@@ -210,7 +210,7 @@ impl Api {
     ///
     /// # Errors
     /// 404 if there is none, 409 if the prefix fits several VMs, 503 if no leader can be asked.
-    pub async fn find_newest(&self, project: &str, name: &str) -> Result<Arc<VmRecord>, Failure> {
+    pub async fn find_newest(&self, project: &ProjectStr, name: &str) -> Result<Arc<VmRecord>, Failure> {
         match self.find(project, name) {
             Err(failure) if failure.status == StatusCode::NOT_FOUND => {
                 self.catch_up().await?;
@@ -228,7 +228,7 @@ impl Api {
     async fn change_vm(
         &self,
         key: Option<Key>,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         mut command: impl FnMut(&VmRecord) -> Command,
     ) -> Result<(u64, Answer), Failure> {
@@ -239,7 +239,7 @@ impl Api {
     async fn change_vm_admitted(
         &self,
         key: Option<Key>,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         mut command: impl FnMut(&Arc<VmRecord>) -> Result<Admitted<Command>, Failure>,
     ) -> Result<(u64, Answer), Failure> {

@@ -1,6 +1,7 @@
 //! Chooses `on_node_loss` where a request does not. Records store `restart` by leaving the field out, so a
 //! parsed request cannot tell.
 
+use blixard_api::ProjectStr;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::CreateVm;
 use serde_json::Value;
@@ -10,7 +11,7 @@ use crate::state::{State, VmRecord};
 const FIELD: &str = "/spec/placement/on_node_loss";
 
 /// For a new VM, whose request has this `body`.
-pub(super) fn of_new(state: &State, project: &str, body: &[u8], vm: &mut CreateVm) {
+pub(super) fn of_new(state: &State, project: &ProjectStr, body: &[u8], vm: &mut CreateVm) {
     if serde_json::from_slice::<Value>(body)
         .is_ok_and(|body| body.pointer(FIELD).is_some_and(|it| !it.is_null()))
     {

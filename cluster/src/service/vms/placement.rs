@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use blixard_api::ProjectStr;
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::{
     PLACEMENT_CHARS_MAX, PLACEMENT_ITEMS_MAX, PRIORITY_MAX, Placement, PlacementView, Preemption, RankedNode,
@@ -42,7 +43,7 @@ impl Plan {
     fn of(
         state: &crate::state::State,
         id: blixard_api::VmId,
-        project: &str,
+        project: &ProjectStr,
         (spec, attachments): (&VmSpec, &Attachments),
     ) -> Result<Self, Refusal> {
         // Where few nodes keep images, the others do not report which ones they lack.
@@ -55,7 +56,7 @@ impl Plan {
 /// The node that a new VM would get in this state, and whether it would wait for others to be preempted.
 pub(in crate::service) fn place_in(
     state: &crate::state::State,
-    project: &str,
+    project: &ProjectStr,
     vm: &CreateVm,
 ) -> Result<(NodeId, Begin), Failure> {
     let plan = Plan::of(state, vm.id, project, (&vm.spec, &vm.attachments))?;
@@ -80,7 +81,7 @@ impl Api {
     fn planning(
         &self,
         id: blixard_api::VmId,
-        project: &str,
+        project: &ProjectStr,
         (spec, attachments): (&VmSpec, &Attachments),
     ) -> Result<Plan, Refusal> {
         Plan::of(&self.consensus.replica().state(), id, project, (spec, attachments))
@@ -95,7 +96,7 @@ impl Api {
         &self,
         caller: &Grant,
         (key, expected): (Option<Key>, Option<Expected>),
-        project: &str,
+        project: &ProjectStr,
         vm: &Admitted<CreateVm>,
         stopped: bool,
     ) -> Result<(u64, Answer), Failure> {
@@ -139,7 +140,7 @@ impl Api {
     async fn choose(
         &self,
         id: blixard_api::VmId,
-        project: &str,
+        project: &ProjectStr,
         (spec, attachments): (&VmSpec, &Attachments),
     ) -> Result<(NodeId, Vec<blixard_api::VmId>), Failure> {
         let timeout = tokio::time::sleep(REPORT_MAX);
@@ -216,7 +217,7 @@ impl Api {
     pub fn explain(
         &self,
         caller: &Grant,
-        project: &str,
+        project: &ProjectStr,
         CreateVm { id, spec, attachments, .. }: &CreateVm,
     ) -> Result<PlacementView, Failure> {
         let plan = self.planning(*id, project, (spec, attachments))?;
@@ -251,7 +252,7 @@ impl Api {
     }
 }
 
-fn request<'a>(project: &'a str, spec: &'a VmSpec, plan: &'a Plan) -> scheduler::Request<'a> {
+fn request<'a>(project: &'a ProjectStr, spec: &'a VmSpec, plan: &'a Plan) -> scheduler::Request<'a> {
     scheduling::new_request(project, spec, plan.image, &plan.volumes)
 }
 
@@ -266,7 +267,7 @@ fn refused_by(why: &Explanation, placement: &Placement) -> Vec<RefusedBy> {
 fn no_room(
     state: &crate::state::State,
     plan: &Plan,
-    project: &str,
+    project: &ProjectStr,
     spec: &VmSpec,
     why: &Explanation,
 ) -> Failure {

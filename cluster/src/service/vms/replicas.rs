@@ -1,12 +1,14 @@
 //! Marks the replicas whose starts and stops must not cost the clients of their name a request.
 
+use blixard_api::ProjectStr;
+
 use crate::service::Api;
 use crate::state::{Command, Proposal, VmChange};
 
 impl Api {
     /// Marks a VM that is about to start or stop, if other replicas serve. The start or stop does not depend
     /// on it.
-    pub(super) async fn share_name(&self, project: &str, name: &str) {
+    pub(super) async fn share_name(&self, project: &ProjectStr, name: &str) {
         let Ok(vm) = self.find(project, name) else { return };
         if !self.consensus.replica().state().should_share_name(&vm) {
             return;

@@ -1,5 +1,6 @@
 //! Gives new VMs and jobs the default sizes of their project.
 
+use blixard_api::ProjectStr;
 use blixard_api::sizes::{Sizes, Unstated};
 use blixard_api::vm::{CreateVm, VmSpec};
 use serde_json::Value;
@@ -11,7 +12,7 @@ use crate::state::State;
 /// VM or job that it has created.
 pub(in crate::service) fn fill(
     state: &State,
-    project: &str,
+    project: &ProjectStr,
     body: &[u8],
     vm: &mut CreateVm,
     known: Option<&VmSpec>,
@@ -36,7 +37,11 @@ pub(in crate::service) fn fill(
 
 impl Api {
     /// Like [`Api::check`], for a request that may leave out sizes and the storage.
-    pub(super) fn check_new(&self, project: &str, body: &Input<CreateVm>) -> Result<CreateVm, Failure> {
+    pub(super) fn check_new(
+        &self,
+        project: &ProjectStr,
+        body: &Input<CreateVm>,
+    ) -> Result<CreateVm, Failure> {
         let mut parsed = body.parse()?;
         if let Some(vm) = &mut parsed.value {
             let state = self.consensus.replica().state();

@@ -8,7 +8,7 @@ use blixard_api::endpoint::body::Empty;
 use blixard_api::job::CreateJob;
 use blixard_api::removal::{CheckSteps, KeepDisk, ServiceStep, VmAction, VmStep};
 use blixard_api::vm::{CreateVm, Desired, Phase};
-use blixard_api::{VmId, endpoint};
+use blixard_api::{ProjectStr, VmId, endpoint};
 use blixard_policy::Action;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
@@ -84,7 +84,7 @@ fn about(kind: &str, name: &str, mut failure: Failure) -> Failure {
 struct Trial<'a> {
     api: &'a Api,
     caller: &'a Grant,
-    project: &'a str,
+    project: &'a ProjectStr,
     state: ClusterState,
     /// The request for the newest VM.
     created: Map<String, Value>,

@@ -108,8 +108,8 @@ async fn open(cx: &Context, vm: &VmRecord, name: &str, kind: Kind) -> Replied<Se
         return here(&cx.api, &cx.caller, vm.id, kind).await.map(Reply::new);
     };
     let path = match kind {
-        Kind::Exec => endpoint::ExecVmRaw.path([&cx.project, name]),
-        Kind::Console => endpoint::OpenVmConsoleRaw.path([&cx.project, name]),
+        Kind::Exec => endpoint::ExecVmRaw.path((&cx.project, name)),
+        Kind::Console => endpoint::OpenVmConsoleRaw.path((&cx.project, name)),
     };
     Ok(cx.api.forward_upgrade(node, path).await?.map(|stream| Session::new(&cx.caller, kind, stream)))
 }

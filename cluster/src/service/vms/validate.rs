@@ -10,7 +10,7 @@ use blixard_api::sizes::Sizes;
 use blixard_api::upgrade::spelling;
 use blixard_api::vm::VmSpec;
 use blixard_api::volume::check_volume_name;
-use blixard_api::{Detail, check_name};
+use blixard_api::{Detail, ProjectStr, check_name};
 use blixard_vmm_api::config::{CMDLINE_MAX, MEMORY_MIB_MAX, VCPUS_MAX};
 use blixard_vmm_api::guest::Command as Workload;
 
@@ -32,7 +32,7 @@ const PATH_MAX: usize = 4095;
 const USER_MAX: usize = 128;
 
 /// Checks the project in the path, and the name of a new VM or network.
-pub fn names(project: &str, name: Option<&str>, found: &mut Vec<Detail>) {
+pub fn names(project: &ProjectStr, name: Option<&str>, found: &mut Vec<Detail>) {
     let name = name.map_or(Ok(()), blixard_api::docker_names::check);
     for (field, checked) in [("project", check_name(project, false)), ("name", name)] {
         if let Err(form) = checked {
@@ -42,7 +42,7 @@ pub fn names(project: &str, name: Option<&str>, found: &mut Vec<Detail>) {
 }
 
 /// Checks a spec against the limits and the state. `without` lists fields that are already known to be wrong.
-pub fn spec(state: &State, project: &str, spec: &VmSpec, without: &[String], found: &mut Vec<Detail>) {
+pub fn spec(state: &State, project: &ProjectStr, spec: &VmSpec, without: &[String], found: &mut Vec<Detail>) {
     let mut wrong = |field: &str, code: &str, message: String| {
         let field = format!("spec.{field}");
         if !without.contains(&field) {
@@ -215,7 +215,7 @@ mod tests {
 
     fn wrong_fields(wanted: Value) -> Vec<String> {
         let (cluster, mut found) = (Cluster::new(24), Vec::new());
-        spec(&cluster.state, "default", &serde_json::from_value(wanted).unwrap(), &[], &mut found);
+        spec(&cluster.state, "default".into(), &serde_json::from_value(wanted).unwrap(), &[], &mut found);
         found.into_iter().map(|detail| detail.field).collect()
     }
 

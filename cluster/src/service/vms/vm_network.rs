@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use blixard_api::attachments::{Attachments, Port};
 use blixard_api::nic::NICS_MAX;
 use blixard_api::vm::VmSpec;
-use blixard_api::{Detail, docker_names, guest_names};
+use blixard_api::{Detail, ProjectStr, docker_names, guest_names};
 use blixard_netd_api::{PortSpec, listening};
 use nix::unistd::User;
 
@@ -23,7 +23,7 @@ const PORTS_MAX: u32 = 16_384;
 /// Checks the networks, names and published ports of a new VM, and writes networks and ports in one form.
 pub fn check(
     state: &ClusterState,
-    project: &str,
+    project: &ProjectStr,
     spec: &mut VmSpec,
     attachments: &mut Attachments,
     found: &mut Vec<Detail>,
@@ -72,7 +72,7 @@ pub fn check(
 }
 
 /// The name of the network that a user means, who may know it by the name that Docker gives it.
-fn own_name(state: &ClusterState, project: &str, name: &str) -> Result<String, String> {
+fn own_name(state: &ClusterState, project: &ProjectStr, name: &str) -> Result<String, String> {
     let exists =
         |name: &str| name == DEFAULT_NETWORK || state.network(&state.network_name(project, name)).is_some();
     if name == NO_NETWORK || exists(name) {
@@ -148,7 +148,7 @@ mod tests {
         };
         let check = |network: &str, json: &str| {
             let (mut attachments, mut found) = (serde_json::from_str(json).unwrap(), vec![]);
-            super::check(&state, "p", &mut spec(network), &mut attachments, &mut found);
+            super::check(&state, "p".into(), &mut spec(network), &mut attachments, &mut found);
             (attachments.ports, found.into_iter().map(|detail| detail.field).collect::<Vec<_>>())
         };
         let both = r#"{"ports":[{"address":"127.0.0.1","host":80,"vm":80},{"address":"::ffff:127.0.0.1","host":80,"vm":80}]}"#;

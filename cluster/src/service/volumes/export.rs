@@ -4,9 +4,9 @@
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 
-use blixard_api::VolumeId;
 use blixard_api::endpoint::{self, Endpoint};
 use blixard_api::volume::DiskFormat;
+use blixard_api::{ProjectStr, VolumeId};
 use blixard_images::extents;
 use blixard_policy::Action;
 
@@ -30,7 +30,7 @@ impl Operation for endpoint::ExportVolume {
             (volume, _) if !volume.exists => Err(VolumeRefusal::Empty(volume.name.clone()).into()),
             (volume, node) if node == api.consensus.node() => volume_here(api, volume.id, format).await,
             (volume, node) => {
-                let path = with_format(Self.path([&cx.project, &volume.id.to_string()]), format);
+                let path = with_format(Self.path((&cx.project, &volume.id.to_string())), format);
                 api.forward_stream("the volume is on", node, question(path)).await
             }
         }
@@ -53,7 +53,7 @@ impl Operation for endpoint::ExportVmDisk {
             None => Ok(Reply::new(ByteStream::Whole(extents::nothing().into()))),
             Some((id, node)) if node == api.consensus.node() => volume_here(api, id, format).await,
             Some((_, node)) => {
-                let path = with_format(Self.path([&cx.project, &vm.id.to_string()]), format);
+                let path = with_format(Self.path((&cx.project, &vm.id.to_string())), format);
                 api.forward_stream("the disk is on", node, question(path)).await
             }
         }
@@ -83,7 +83,12 @@ fn disk_of(state: &State, vm: &VmRecord) -> Result<Option<(VolumeId, NodeId)>, F
 }
 
 /// Sends the disk of a VM to another member.
-pub(crate) async fn disk_here(api: &Api, project: &str, vm: &str, format: DiskFormat) -> Replied<ByteStream> {
+pub(crate) async fn disk_here(
+    api: &Api,
+    project: &ProjectStr,
+    vm: &str,
+    format: DiskFormat,
+) -> Replied<ByteStream> {
     let vm = api.find_newest(project, vm).await?;
     let disk = disk_of(&api.consensus.replica().state(), &vm)?;
     let Some((id, _)) = disk.filter(|(_, node)| *node == api.consensus.node()) else {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use blixard_api::volume::{
     CreateVolume, GrowVolume, NamedVolume, VOLUME_MIB, VolumeSource, VolumeUser, check_volume_name,
 };
-use blixard_api::{Page, VmId, VolumeId, endpoint, moment};
+use blixard_api::{Page, ProjectName, ProjectStr, VmId, VolumeId, endpoint, moment};
 use blixard_policy::Action;
 use http::StatusCode;
 
@@ -91,7 +91,7 @@ impl Operation for endpoint::CreateVolume {
     }
 }
 
-fn check_not_disk(state: &ClusterState, project: &str, name: &str) -> Result<(), Failure> {
+fn check_not_disk(state: &ClusterState, project: &ProjectStr, name: &str) -> Result<(), Failure> {
     let owner = state.volume_named(project, name).and_then(|volume| state.owner_of_disk(volume));
     owner
         .map_or(Ok(()), |vm| Err(StorageRefusal::OwnDisk { volume: name.into(), vm: vm.name.clone() }.into()))
@@ -112,7 +112,7 @@ fn is_of_snapshot(state: &ClusterState, id: VolumeId) -> bool {
     forks.any(|fork| fork.snapshot.to_u128() == id.to_u128() & !MOUNT_BITS)
 }
 
-fn check(project: &str, wanted: &CreateVolume, found: &mut Vec<blixard_api::Detail>) {
+fn check(project: &ProjectStr, wanted: &CreateVolume, found: &mut Vec<blixard_api::Detail>) {
     validate::names(project, None, found);
     let mut wrong = |field: &str, code: &str, text: String| found.push(detail(field, code, text));
     match wanted.name.as_deref().map(check_volume_name) {
@@ -142,7 +142,7 @@ impl Operation for endpoint::ListVolumes {
     }
 }
 
-fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<NamedVolume> {
+fn page(state: &ClusterState, project: &ProjectStr, listing: &Listing) -> Page<NamedVolume> {
     let volumes = state.volumes_of(project, listing.after.as_deref());
     let matching =
         volumes.filter(|it| labels_match(&it.labels, &listing.labels) && lookup::is_shown(state, it));
@@ -167,7 +167,7 @@ impl Operation for endpoint::GetVolume {
     }
 }
 
-fn find_view(state: &ClusterState, project: &str, name: &str) -> items::Found<NamedVolume> {
+fn find_view(state: &ClusterState, project: &ProjectStr, name: &str) -> items::Found<NamedVolume> {
     lookup::volume(state, project, name).map(|volume| (view(state, &volume), Some(volume.generation)))
 }
 
@@ -265,7 +265,11 @@ impl Api {
     ///
     /// # Errors
     /// 404, or 503 if no leader can be asked.
-    pub(super) async fn find_volume(&self, project: &str, name: &str) -> Result<Arc<VolumeRecord>, Failure> {
+    pub(super) async fn find_volume(
+        &self,
+        project: &ProjectStr,
+        name: &str,
+    ) -> Result<Arc<VolumeRecord>, Failure> {
         self.find_newest_in(|state| lookup::volume(state, project, name)).await
     }
 
@@ -284,7 +288,7 @@ impl Api {
     }
 
     /// Finds what a request names: the node, and the original of a copy.
-    async fn new_volume(&self, project: String, wanted: CreateVolume) -> Result<NewVolume, Failure> {
+    async fn new_volume(&self, project: ProjectName, wanted: CreateVolume) -> Result<NewVolume, Failure> {
         let node = match &wanted.node {
             Some(name) => Some(self.node_id(name).await?),
             None => None,
@@ -331,7 +335,7 @@ impl Api {
     /// Id and name of what is copied.
     async fn original(
         &self,
-        project: &str,
+        project: &ProjectStr,
         source: &VolumeSource,
         snapshot: bool,
     ) -> Result<(VmId, String), Failure> {
@@ -372,7 +376,7 @@ impl Api {
     }
 
     /// The best node for a volume of this size.
-    async fn node_for(&self, size_mib: u64, project: &str) -> Result<NodeId, Failure> {
+    async fn node_for(&self, size_mib: u64, project: &ProjectStr) -> Result<NodeId, Failure> {
         let placement = blixard_api::placement::Placement::default();
         let request = scheduler::Request {
             project,

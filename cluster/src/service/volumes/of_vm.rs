@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use blixard_api::VolumeId;
 use blixard_api::application_spec::ONE_OFF;
 use blixard_api::audit::Activity;
 use blixard_api::volume::NamedVolume;
+use blixard_api::{ProjectStr, VolumeId};
 use blixard_workflow::plan::root::{LEFT_OUT_LABEL, data_volumes};
 use blixard_workflow::snapshot::{PARTS_LABEL, is_blank, is_part, part_name, parts_of, written_volumes};
 use http::{Method, StatusCode};
@@ -153,7 +153,7 @@ pub(super) async fn delete_parts(api: &Api, disk: &VolumeRecord) -> Result<(), F
     delete(api, &disk.project, names).await
 }
 
-async fn delete(api: &Api, project: &str, names: Vec<String>) -> Result<(), Failure> {
+async fn delete(api: &Api, project: &ProjectStr, names: Vec<String>) -> Result<(), Failure> {
     for name in names {
         let found = api.consensus.replica().state().volume_named(project, &name).map(|part| part.id);
         if let Some(id) = found {

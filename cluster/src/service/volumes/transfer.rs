@@ -11,7 +11,7 @@ use blixard_agent_api::{AgentError, ProblemKind};
 use blixard_api::endpoint::body::Empty;
 use blixard_api::endpoint::{self, Endpoint};
 use blixard_api::volume::{NamedVolume, RestoreSnapshot};
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectStr, VmId, VolumeId};
 use blixard_images::sparse::SparseWriter;
 use blixard_images::{Reserve, ext4_bytes, extents};
 use http::Method;
@@ -38,7 +38,11 @@ pub(super) const RETRY_AFTER_S: u32 = 10;
 const STEP: u64 = 1 << 20;
 
 /// The volume about which another member asks this node.
-pub(crate) async fn find_here(api: &Api, project: &str, name: &str) -> Result<Arc<VolumeRecord>, Failure> {
+pub(crate) async fn find_here(
+    api: &Api,
+    project: &ProjectStr,
+    name: &str,
+) -> Result<Arc<VolumeRecord>, Failure> {
     let volume = api.find_volume(project, name).await?;
     if volume.node != Some(api.consensus.node()) {
         return Err(Failure::conflict(format!("the volume {name:?} is not on this node")).retryable());
@@ -58,7 +62,7 @@ impl Operation for endpoint::ImportVolume {
             if node == api.consensus.node() {
                 return import_here(api, &volume, body).await;
             }
-            let path = Self.path([&cx.project, &volume.id.to_string()]);
+            let path = Self.path((&cx.project, &volume.id.to_string()));
             api.forward_json("the volume is on", node, question(path).body(body)).await
         };
         api.remembered(cx.key(&[])?, import).await
@@ -91,7 +95,7 @@ impl Operation for endpoint::RestoreSnapshot {
             if node == api.consensus.node() {
                 return restore_here(api, &volume, vm.id).await;
             }
-            let path = format!("{}?vm={}", Self.path([project, &volume.id.to_string()]), vm.id);
+            let path = format!("{}?vm={}", Self.path((project, &volume.id.to_string())), vm.id);
             let reply = api.forward_json("the volume is on", node, question(path)).await?;
             // The client reads the VM next, which may have another image now.
             api.catch_up().await.ok();
@@ -104,7 +108,7 @@ impl Operation for endpoint::RestoreSnapshot {
 /// A volume and its node. The agent does the work without a command, so a condition is checked before.
 pub(super) async fn located(
     api: &Api,
-    project: &str,
+    project: &ProjectStr,
     name: &str,
     expected: Option<Expected>,
 ) -> Result<(Arc<VolumeRecord>, NodeId), Failure> {

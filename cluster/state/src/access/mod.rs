@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_api::policy::{POLICIES_MAX, PROJECT_BYTES_MAX, PolicyView};
+use blixard_api::{ProjectName, ProjectStr};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
@@ -38,15 +39,15 @@ pub struct PolicyRecord {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoliciesRecord {
     /// The project. Empty for the cluster.
-    pub project: String,
+    pub project: ProjectName,
     /// The policies by name.
     pub policies: BTreeMap<String, PolicyRecord>,
 }
 
 impl Record for PoliciesRecord {
-    type Key = String;
+    type Key = ProjectName;
 
-    fn key(&self) -> String {
+    fn key(&self) -> ProjectName {
         self.project.clone()
     }
 
@@ -73,7 +74,7 @@ impl PoliciesRecord {
 }
 
 /// All policies by project. A change gives a new allocation while somebody holds the old one.
-pub type AllPolicies = Arc<BTreeMap<String, Arc<PoliciesRecord>>>;
+pub type AllPolicies = Arc<BTreeMap<ProjectName, Arc<PoliciesRecord>>>;
 
 /// A request for the audit log that has not changed the state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,7 +94,7 @@ pub enum AccessCommand {
     /// Stores a policy, in place of one with the same name.
     PutPolicy {
         /// The project. Empty for the cluster.
-        project: String,
+        project: ProjectName,
         /// Its name.
         name: String,
         /// Its statements, checked by the proposer.
@@ -102,7 +103,7 @@ pub enum AccessCommand {
     /// Removes a policy.
     DeletePolicy {
         /// The project. Empty for the cluster.
-        project: String,
+        project: ProjectName,
         /// Its name.
         name: String,
     },
@@ -191,7 +192,7 @@ impl State {
         Ok(Answer::Done)
     }
 
-    fn policies_of(&self, project: &str) -> PoliciesRecord {
+    fn policies_of(&self, project: &ProjectStr) -> PoliciesRecord {
         let known = self.policies.get(project).map(|record| record.as_ref().clone());
         known.unwrap_or_else(|| PoliciesRecord { project: project.to_owned(), policies: BTreeMap::new() })
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use blixard_api::ProjectStr;
 use blixard_netd_api::Subnet;
 
 use super::{AddressCommand, AddressPoolRecord, AddressRange, AddressRecord, AddressRefusal, Claim, Target};
@@ -17,7 +18,7 @@ const POOLS_MAX: usize = 256;
 const ADDRESSES_MAX: usize = 10_000;
 
 impl AddressPoolRecord {
-    pub(crate) fn admits(&self, project: &str) -> bool {
+    pub(crate) fn admits(&self, project: &ProjectStr) -> bool {
         self.projects.is_empty() || self.projects.contains(project)
     }
 
@@ -159,7 +160,7 @@ impl State {
         &mut self,
         address: IpAddr,
         pool: String,
-        project: &str,
+        project: &ProjectStr,
         target: &Target,
     ) -> Arc<AddressRecord> {
         self.release_address(address);
@@ -187,7 +188,7 @@ impl State {
 
     pub(crate) fn address_to(
         &self,
-        project: &str,
+        project: &ProjectStr,
         target: &Target,
         ipv6: bool,
     ) -> Option<&Arc<AddressRecord>> {
@@ -239,7 +240,7 @@ impl State {
     }
 
     /// Lets a renamed VM keep its addresses, unless others are reserved for its new name.
-    pub(crate) fn rename_addresses(&mut self, project: &str, old: &str, new: &str) {
+    pub(crate) fn rename_addresses(&mut self, project: &ProjectStr, old: &str, new: &str) {
         let (old, new) = (Target::Vm(old.to_owned()), Target::Vm(new.to_owned()));
         for ipv6 in [false, true] {
             if self.address_to(project, &new, ipv6).is_none()

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use blixard_api::ProjectStr;
 use blixard_netd_api::routing::PoolAddress;
 use serde::{Deserialize, Serialize};
 
@@ -90,7 +91,11 @@ impl State {
 
     /// The nic to which an address leads, and the node if it is that of a VM. A VM's first nic that is not
     /// internal has its default route.
-    pub(super) fn address_end(&self, project: &str, target: &Target) -> Option<(&NicRecord, Option<NodeId>)> {
+    pub(super) fn address_end(
+        &self,
+        project: &ProjectStr,
+        target: &Target,
+    ) -> Option<(&NicRecord, Option<NodeId>)> {
         let is_open = |nic: &&NicRecord| self.network(&nic.network).is_some_and(|network| network.nat);
         match target {
             Target::Vm(name) => {

@@ -19,6 +19,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use blixard_api::ProjectName;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::holder::Held;
@@ -33,7 +34,7 @@ owns!(AddressPoolRecord, AddressRecord);
 
 private_index! {
     /// The addresses of pools by project, target, and whether they are IPv6.
-    Targets(BTreeMap<(String, Target, bool), IpAddr>);
+    Targets(BTreeMap<(ProjectName, Target, bool), IpAddr>);
 }
 
 impl KeyPart for IpAddr {}
@@ -46,7 +47,7 @@ pub struct AddressPoolRecord {
     /// Its addresses.
     pub ranges: Vec<AddressRange>,
     /// The projects that may use it. Empty: all.
-    pub projects: BTreeSet<String>,
+    pub projects: BTreeSet<ProjectName>,
 }
 
 impl Record for AddressPoolRecord {
@@ -69,7 +70,7 @@ pub struct AddressRecord {
     /// Name of its pool.
     pub pool: String,
     /// The project.
-    pub project: String,
+    pub project: ProjectName,
     /// Where it leads.
     pub target: Target,
     /// The revision at which it got its target.
@@ -79,7 +80,7 @@ pub struct AddressRecord {
 }
 
 impl AddressRecord {
-    fn index_key(&self) -> (String, Target, bool) {
+    fn index_key(&self) -> (ProjectName, Target, bool) {
         (self.project.clone(), self.target.clone(), self.address.is_ipv6())
     }
 }
@@ -123,7 +124,7 @@ impl fmt::Display for Target {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     /// The project.
-    pub project: String,
+    pub project: ProjectName,
     /// Where the address leads.
     pub target: Target,
     /// The address. Absent: a free one.
@@ -147,7 +148,7 @@ pub enum AddressCommand {
     /// Gives an address. Repeating it returns the same one.
     Add(Claim),
     /// Returns an address of a project to its pool.
-    Release(String, IpAddr),
+    Release(ProjectName, IpAddr),
     /// Lets a node hold an address. It has no effect while the address has a holder.
     Grant(IpAddr, NodeId),
     /// Changes the holder of an address, if it is still the one that was granted at this revision.
@@ -200,7 +201,7 @@ pub enum AddressRefusal {
     Overlap(AddressRange, String),
     /// An address that the pool would lose, and its project.
     #[error("the project {1:?} has the address {0} of this pool")]
-    InUse(IpAddr, String),
+    InUse(IpAddr, ProjectName),
     /// The address is in none of the possible pools.
     #[error("the address {0} is outside the pools for this request")]
     Outside(IpAddr),

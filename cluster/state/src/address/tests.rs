@@ -13,7 +13,7 @@ pub(crate) const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2,
 
 pub(crate) fn pool(name: &str, ranges: &str, projects: &[&str]) -> Command {
     let ranges = ranges.split(' ').map(|range| range.parse().unwrap()).collect();
-    let projects = projects.iter().map(ToString::to_string).collect();
+    let projects = projects.iter().map(|&name| name.into()).collect();
     AddressCommand::PutPool(AddressPoolRecord { name: name.into(), ranges, projects }).into()
 }
 
@@ -227,7 +227,7 @@ fn a_service_tries_each_node_once_and_then_shows_the_problem() {
     let mut cluster = serving(2);
     let failed = RoutingStatus { problems: vec![(Key::Address(ADDRESS), "other LAN".into())], ..status(&[]) };
     assert_eq!([1, 1, 2, 2].map(|node| hear(&mut cluster, NodeId(node), &failed)), [0, 2, 2, 2]);
-    let view = cluster.state.address_view(cluster.state.address_in("default", ADDRESS).unwrap());
+    let view = cluster.state.address_view(cluster.state.address_in("default".into(), ADDRESS).unwrap());
     assert_eq!(format!("{:?} {}", view.state, view.reason.unwrap()), "Failed other LAN");
     assert_eq!([lead(&mut cluster, Delay::Retry), hear(&mut cluster, NodeId(2), &status(&[]))], [0, 1]);
 }

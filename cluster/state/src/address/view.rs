@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use blixard_api::ProjectStr;
 use blixard_api::address::{AddressPoolView, AddressState, AddressView};
 
 use super::{AddressPoolRecord, AddressRecord, AddressRefusal, Target};
@@ -15,7 +16,10 @@ impl State {
     }
 
     /// The addresses of a project in their order.
-    pub fn addresses_in<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a Arc<AddressRecord>> {
+    pub fn addresses_in<'a>(
+        &'a self,
+        project: &'a ProjectStr,
+    ) -> impl Iterator<Item = &'a Arc<AddressRecord>> {
         self.addresses.values().filter(move |record| record.project == project)
     }
 
@@ -23,7 +27,11 @@ impl State {
     ///
     /// # Errors
     /// [`AddressRefusal::NoAddress`].
-    pub fn address_in(&self, project: &str, address: IpAddr) -> Result<&Arc<AddressRecord>, AddressRefusal> {
+    pub fn address_in(
+        &self,
+        project: &ProjectStr,
+        address: IpAddr,
+    ) -> Result<&Arc<AddressRecord>, AddressRefusal> {
         self.addresses
             .get(&address)
             .filter(|it| it.project == project)
@@ -31,7 +39,7 @@ impl State {
     }
 
     /// The version of the addresses of a project.
-    pub(crate) fn addresses_version(&self, project: &str) -> u64 {
+    pub(crate) fn addresses_version(&self, project: &ProjectStr) -> u64 {
         list_version::hash(self.addresses_in(project).map(|it| (it.address.to_string(), it.revision)))
     }
 

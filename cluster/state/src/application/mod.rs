@@ -5,6 +5,7 @@ pub(crate) mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_api::ProjectStr;
 use blixard_api::application::{KeepRevision, Revision};
 use blixard_api::watch::ApplicationChange;
 use serde::{Deserialize, Serialize};
@@ -39,13 +40,17 @@ impl Applied {
 
 impl State {
     /// The revisions of an application, the newest first.
-    pub fn applied<'a>(&'a self, project: &str, application: &'a str) -> impl Iterator<Item = &'a Revision> {
+    pub fn applied<'a>(
+        &'a self,
+        project: &ProjectStr,
+        application: &'a str,
+    ) -> impl Iterator<Item = &'a Revision> {
         let all = self.projects.get(project).into_iter().flat_map(|record| &record.applied);
         all.filter(move |known| known.application == application).map(|known| &known.revision)
     }
 
     /// The names of the applications of a project that have revisions.
-    pub fn applications_of(&self, project: &str) -> BTreeSet<String> {
+    pub fn applications_of(&self, project: &ProjectStr) -> BTreeSet<String> {
         let all = self.projects.get(project).into_iter().flat_map(|record| &record.applied);
         all.map(|known| known.application.clone()).collect()
     }
@@ -53,7 +58,7 @@ impl State {
     /// Adds a revision to an application, or removes all of them.
     pub(crate) fn keep_revision(
         &mut self,
-        project: &str,
+        project: &ProjectStr,
         application: &str,
         revision: Option<&KeepRevision>,
         now_ms: u64,
@@ -119,7 +124,7 @@ mod tests {
     }
 
     fn contents<'a>(cluster: &'a Cluster, application: &'a str) -> Vec<&'a str> {
-        cluster.state.applied("shop", application).map(|revision| revision.content.as_str()).collect()
+        cluster.state.applied("shop".into(), application).map(|revision| revision.content.as_str()).collect()
     }
 
     #[test]
@@ -160,11 +165,11 @@ mod tests {
         let quota = Quota { vms: Some(3), ..Quota::default() };
         cluster.run(keep("web", "1", true)).unwrap();
         cluster.run(set(quota)).unwrap();
-        assert_eq!((contents(&cluster, "web"), cluster.state.quota("shop")), (vec!["1"], quota));
+        assert_eq!((contents(&cluster, "web"), cluster.state.quota("shop".into())), (vec!["1"], quota));
         let forget =
             Command::KeepRevision { project: "shop".into(), application: "web".into(), revision: None };
         cluster.run(forget).unwrap();
-        assert_eq!((contents(&cluster, "web").len(), cluster.state.quota("shop")), (0, quota));
+        assert_eq!((contents(&cluster, "web").len(), cluster.state.quota("shop".into())), (0, quota));
         cluster.run(set(Quota::default())).unwrap();
         assert_eq!(cluster.state.record(&RecordKey::Project("shop".into())).unwrap(), None);
     }

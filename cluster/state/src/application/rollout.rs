@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use blixard_api::ApiError;
 use blixard_api::application::{APP_LABEL, KeepRevision};
 use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::rights::Rights;
 use blixard_api::rollout::progress::{Advance, HistoryChange, Order, Progress};
 use blixard_api::rollout::{AcknowledgeRollout, Goal, RolloutError};
 use blixard_api::watch::Kind;
+use blixard_api::{ApiError, ProjectName, ProjectStr};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
@@ -69,7 +69,7 @@ pub struct Baseline {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolloutRecord {
     /// The project.
-    pub project: String,
+    pub project: ProjectName,
     /// What was asked for.
     pub order: Arc<Order>,
     /// The digest of the wanted state.
@@ -104,7 +104,7 @@ pub struct RolloutRecord {
 }
 
 impl Record for RolloutRecord {
-    type Key = (String, String);
+    type Key = (ProjectName, String);
 
     fn key(&self) -> Self::Key {
         (self.project.clone(), self.name().to_owned())
@@ -157,7 +157,7 @@ impl RolloutRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolloutCommand {
     /// The project.
-    pub project: String,
+    pub project: ProjectName,
     /// The name of the application.
     pub name: String,
     /// The change.
@@ -191,7 +191,7 @@ pub enum RolloutChange {
 
 impl RolloutChange {
     /// The command that makes this change to the rollout of an application.
-    pub fn of(self, project: &str, name: &str) -> Command {
+    pub fn of(self, project: &ProjectStr, name: &str) -> Command {
         Command::Rollout(Box::new(RolloutCommand {
             project: project.into(),
             name: name.into(),
@@ -219,7 +219,7 @@ impl State {
     }
 
     /// The newest rollout of an application.
-    pub fn rollout(&self, project: &str, name: &str) -> Option<&Arc<RolloutRecord>> {
+    pub fn rollout(&self, project: &ProjectStr, name: &str) -> Option<&Arc<RolloutRecord>> {
         self.rollouts.get(&(project.to_owned(), name.to_owned()))
     }
 
@@ -264,7 +264,7 @@ impl State {
 
     /// Leaves an application to a client that changes it itself. A rollout that is under way fails, so that
     /// the leader takes back what it has not checked.
-    pub(crate) fn yield_to_client(&mut self, project: &str, name: &str) {
+    pub(crate) fn yield_to_client(&mut self, project: &ProjectStr, name: &str) {
         let key = (project.to_owned(), name.to_owned());
         let Some(record) = self.rollouts.edit_if(&key, |record| record.ended_at_ms.is_none()) else {
             self.rollouts.remove(&key);
@@ -299,7 +299,7 @@ impl State {
 
     fn begin_rollout(
         &mut self,
-        project: &str,
+        project: &ProjectStr,
         order: &Arc<Order>,
         digest: &str,
         author: &Author,
@@ -332,7 +332,7 @@ impl State {
         Ok(())
     }
 
-    fn check_room_for_rollout(&self, project: &str, name: &str, bytes: usize) -> Result<(), Refusal> {
+    fn check_room_for_rollout(&self, project: &ProjectStr, name: &str, bytes: usize) -> Result<(), Refusal> {
         let (mut all, mut own, mut active) = (bytes, bytes, 1);
         for other in self.rollouts().filter(|other| other.project != project || other.name() != name) {
             all += other.bytes + other.step_bytes;
@@ -352,7 +352,7 @@ impl State {
         }
     }
 
-    fn change_history(&mut self, project: &str, name: &str, change: &HistoryChange, now_ms: u64) {
+    fn change_history(&mut self, project: &ProjectStr, name: &str, change: &HistoryChange, now_ms: u64) {
         let is_kept = match change {
             HistoryChange::Keep(revision) => {
                 self.keep_revision(project, name, Some(revision), now_ms).is_ok()
@@ -389,7 +389,7 @@ impl State {
         }
     }
 
-    pub(crate) fn forget_rollout(&mut self, project: &str, name: &str) {
+    pub(crate) fn forget_rollout(&mut self, project: &ProjectStr, name: &str) {
         self.rollouts.remove(&(project.to_owned(), name.to_owned()));
     }
 }

@@ -7,7 +7,7 @@ use crate::Expected;
 use crate::testing::{Cluster, create_with_volume};
 
 fn command(project: &str, name: &str, change: RolloutChange) -> Command {
-    change.of(project, name)
+    change.of(project.into(), name)
 }
 
 pub fn begin(project: &str, name: &str, mut application: Value) -> Command {
@@ -55,7 +55,7 @@ fn the_baseline_loses_replicas_when_a_rollout_begins_and_gains_them_when_it_succ
     let mut cluster = Cluster::new(16);
     let mut run = |command| {
         cluster.run(command).unwrap();
-        let baseline = cluster.state.rollout("shop", "web").unwrap().baseline.iter();
+        let baseline = cluster.state.rollout("shop".into(), "web").unwrap().baseline.iter();
         baseline.flat_map(|baseline| baseline.application.vms().cloned()).collect::<Vec<_>>().join(" ")
     };
     let services = [service("a", &["a-1", "a-2"]), service("b", &["b-1"]), service("c", &["c-1"])];

@@ -1,6 +1,7 @@
 //! Whether the VMs of an application may be on different nodes. Nothing about that is stored, so an
 //! application spreads as soon as the mesh works, without a change of its VMs.
 
+use blixard_api::ProjectStr;
 use blixard_api::application::{APP_LABEL, JOB_APP_LABEL};
 use blixard_api::application_spec::SERVICE;
 use blixard_api::placement::Strategy;
@@ -22,7 +23,7 @@ pub(crate) fn member(spec: &VmSpec) -> Member<'_> {
 impl State {
     /// Whether a VM on any node of the mesh would reach this application. It would not if all its VMs and
     /// data are outside the mesh.
-    pub fn spreads(&self, project: &str, application: &str) -> bool {
+    pub fn spreads(&self, project: &ProjectStr, application: &str) -> bool {
         if !self.view.has_mesh() {
             return false;
         }
@@ -34,7 +35,7 @@ impl State {
     }
 
     /// The nodes with its VMs, volumes and shares.
-    fn homes(&self, project: &str, application: &str) -> Vec<NodeId> {
+    fn homes(&self, project: &ProjectStr, application: &str) -> Vec<NodeId> {
         let is_own = |label: Option<&String>| label.is_some_and(|name| name == application);
         let vms =
             self.vms_of(project, None).filter(|vm| vm.has_node() && is_own(vm.spec.labels.get(APP_LABEL)));

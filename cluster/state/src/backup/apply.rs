@@ -1,7 +1,7 @@
 //! Applies commands about backups.
 
-use blixard_api::BackupId;
 use blixard_api::backup::{BackupCheck, BackupPhase, BytesDone};
+use blixard_api::{BackupId, ProjectStr};
 
 use super::{
     BackupChange, BackupCommand, BackupRecord, BackupRefusal, NewBackup, PARTS_MAX, PROJECT_PARTS_MAX,
@@ -108,7 +108,7 @@ impl State {
         Ok(())
     }
 
-    fn check_room_for_parts(&self, project: &str, more: usize) -> Result<(), BackupRefusal> {
+    fn check_room_for_parts(&self, project: &ProjectStr, more: usize) -> Result<(), BackupRefusal> {
         let (own, all) = self.backup_index.count_parts(project);
         for (count, limit, of) in [(own, PROJECT_PARTS_MAX, "a project"), (all, PARTS_MAX, "the cluster")] {
             if count.saturating_add(more) > limit {
@@ -121,7 +121,7 @@ impl State {
 
     /// Whether a manifest says more about its backup than the state. A restored state may be from before the
     /// end of that backup.
-    pub fn is_unlisted(&self, target: &str, project: &str, id: BackupId) -> bool {
+    pub fn is_unlisted(&self, target: &str, project: &ProjectStr, id: BackupId) -> bool {
         self.backup(id).is_none_or(|known| {
             let has_no_manifest = matches!(known.phase, BackupPhase::Running | BackupPhase::Failed);
             has_no_manifest && known.target == target && known.project == project

@@ -1,7 +1,7 @@
 //! The commands that change backups and targets, and why they are refused.
 
-use blixard_api::BackupId;
 use blixard_api::backup::{BackupSubject, BytesDone, TargetPlace};
+use blixard_api::{BackupId, ProjectName};
 use serde::{Deserialize, Serialize};
 
 use super::{BackupRecord, OfSchedule, SavedPart};
@@ -14,7 +14,7 @@ pub struct NewBackup {
     /// Identity.
     pub id: BackupId,
     /// Project.
-    pub project: String,
+    pub project: ProjectName,
     /// What to back up.
     pub subject: BackupSubject,
     /// Name of the target. Absent: the default target.

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use blixard_api::backup::BackupPhase;
-use blixard_api::{BackupId, VmId, VolumeId};
+use blixard_api::{BackupId, ProjectName, ProjectStr, VmId, VolumeId};
 
 use super::{BackupRecord, Part};
 use crate::State;
@@ -13,9 +13,9 @@ use crate::State;
 /// Indexes of backups, derived from their records. They do not depend on parts of a backup that runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct BackupIndex {
-    by_project: BTreeMap<String, BTreeSet<BackupId>>,
+    by_project: BTreeMap<ProjectName, BTreeSet<BackupId>>,
     /// The number of parts of each project. A backup counts as at least one.
-    parts: BTreeMap<String, usize>,
+    parts: BTreeMap<ProjectName, usize>,
     /// For each VM and disk, the parts that have it and no known damage: instant, backup and position.
     by_disk: BTreeSet<(VmId, u64, BackupId, usize)>,
     /// Backups that run, are checked, or are being deleted.
@@ -59,7 +59,7 @@ impl BackupIndex {
     }
 
     /// The number of parts in one project, and in all.
-    pub(super) fn count_parts(&self, project: &str) -> (usize, usize) {
+    pub(super) fn count_parts(&self, project: &ProjectStr) -> (usize, usize) {
         (self.parts.get(project).copied().unwrap_or(0), self.parts.values().sum())
     }
 }
@@ -68,7 +68,7 @@ impl State {
     /// The backups of a project in order of id, beginning after `after`.
     pub fn backups_of<'a>(
         &'a self,
-        project: &str,
+        project: &ProjectStr,
         after: Option<BackupId>,
     ) -> impl Iterator<Item = &'a Arc<BackupRecord>> + use<'a> {
         let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
@@ -82,7 +82,7 @@ impl State {
     }
 
     /// The ids that backups may have for a VM or volume, the newest first. A move gives a volume a new one.
-    pub fn ids_in_backups(&self, project: &str, id: VmId) -> Vec<VmId> {
+    pub fn ids_in_backups(&self, project: &ProjectStr, id: VmId) -> Vec<VmId> {
         let volume = self.volume(VolumeId::from_untyped(id)).filter(|volume| volume.project == project);
         std::iter::once(id).chain(volume.into_iter().flat_map(|it| it.former_ids.iter().copied())).collect()
     }
@@ -90,7 +90,7 @@ impl State {
     /// The saved parts with this VM or volume in backups without known damage, the newest first.
     pub fn saved_parts<'a>(
         &'a self,
-        project: &'a str,
+        project: &'a ProjectStr,
         id: VmId,
     ) -> impl Iterator<Item = (&'a Arc<BackupRecord>, &'a Part)> {
         self.ids_in_backups(project, id).into_iter().flat_map(move |id| self.parts_with_id(project, id))
@@ -99,7 +99,7 @@ impl State {
     /// The same for one id. A client chooses ids, so another project may have had the same one.
     pub(crate) fn parts_with_id<'a>(
         &'a self,
-        project: &'a str,
+        project: &'a ProjectStr,
         id: VmId,
     ) -> impl Iterator<Item = (&'a Arc<BackupRecord>, &'a Part)> {
         let (first, last) = (BackupId::from_u128(0), BackupId::from_u128(u128::MAX));
@@ -111,7 +111,7 @@ impl State {
     }
 
     /// The instant of the newest usable backup of a VM or volume, in milliseconds of Unix time.
-    pub fn backed_up_at_ms(&self, project: &str, id: VmId) -> Option<u64> {
+    pub fn backed_up_at_ms(&self, project: &ProjectStr, id: VmId) -> Option<u64> {
         self.saved_parts(project, id).find_map(|(_, part)| Some(part.saved.as_ref()?.at_ms))
     }
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use blixard_agent_api::{Digest, Mark};
 use blixard_api::backup::{BackupCheck, BackupPhase, BackupSubject, BytesDone};
 use blixard_api::watch::Kind;
-use blixard_api::{BackupId, VmId};
+use blixard_api::{BackupId, ProjectName, ProjectStr, VmId};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::apply::shortened;
@@ -43,7 +43,7 @@ pub struct BackupRecord {
     /// Identity.
     pub id: BackupId,
     /// Its project.
-    pub project: String,
+    pub project: ProjectName,
     /// Name of its target.
     pub target: String,
     /// What it contains.
@@ -124,7 +124,7 @@ impl BackupRecord {
 }
 
 /// The path of a project's repository in a target.
-pub fn repository(project: &str) -> String {
+pub fn repository(project: &ProjectStr) -> String {
     format!("projects/{project}")
 }
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::application::APP_LABEL;
 use blixard_api::backup::{BackupSubject, BytesDone, SubjectKind};
 use blixard_api::job::JOB_LABEL;
 use blixard_api::vm::Desired;
+use blixard_api::{ProjectStr, VmId};
 
 use super::{BackupRefusal, Part, PartDisk};
 use crate::{NodeId, State, VmRecord, VolumeRecord};
@@ -63,7 +63,7 @@ impl State {
     /// The subject does not exist, or is one of those.
     pub fn backup_members(
         &self,
-        project: &str,
+        project: &ProjectStr,
         subject: &BackupSubject,
     ) -> Result<Members<'_>, BackupRefusal> {
         let name = subject.name.as_str();
@@ -110,7 +110,7 @@ impl State {
     /// instant.
     pub(super) fn parts_of(
         &self,
-        project: &str,
+        project: &ProjectStr,
         subject: &BackupSubject,
     ) -> Result<Vec<Part>, BackupRefusal> {
         let Members { vms, volumes } = self.backup_members(project, subject)?;

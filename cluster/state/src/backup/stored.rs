@@ -3,26 +3,26 @@
 
 use std::sync::Arc;
 
-use blixard_api::{BackupId, VolumeId};
+use blixard_api::{BackupId, ProjectStr, VolumeId};
 
 use super::{Part, PartDisk};
 use crate::{NodeId, NodeStatus, State, VolumeRecord};
 
 impl State {
     /// The volume of a disk, if it is on a storage and not deleted.
-    pub fn stored_disk(&self, project: &str, disk: &PartDisk) -> Option<&Arc<VolumeRecord>> {
+    pub fn stored_disk(&self, project: &ProjectStr, disk: &PartDisk) -> Option<&Arc<VolumeRecord>> {
         let volume = self.volume(VolumeId::from_untyped(disk.id))?;
         (volume.storage.is_some() && volume.project == project && volume.removed_since == 0).then_some(volume)
     }
 
     /// Whether a disk of an open part has gone to another node.
-    pub fn is_scattered(&self, project: &str, part: &Part) -> bool {
+    pub fn is_scattered(&self, project: &ProjectStr, part: &Part) -> bool {
         let has_left = |disk| self.stored_disk(project, disk).is_some_and(|it| it.node != Some(part.node));
         !self.storages.is_empty() && part.is_open() && part.disks.iter().any(has_left)
     }
 
     /// The node of a disk. A local one is on `home`.
-    pub(super) fn node_of_disk(&self, project: &str, disk: &PartDisk, home: NodeId) -> NodeId {
+    pub(super) fn node_of_disk(&self, project: &ProjectStr, disk: &PartDisk, home: NodeId) -> NodeId {
         self.stored_disk(project, disk).and_then(|volume| volume.node).unwrap_or(home)
     }
 
@@ -35,7 +35,12 @@ impl State {
     }
 
     /// A node that has one of these disks, and to which all others can come. The local ones are on `home`.
-    pub(super) fn meeting_node(&self, project: &str, disks: &[PartDisk], home: NodeId) -> Option<NodeId> {
+    pub(super) fn meeting_node(
+        &self,
+        project: &ProjectStr,
+        disks: &[PartDisk],
+        home: NodeId,
+    ) -> Option<NodeId> {
         let can_come = |disk: &PartDisk, node: NodeId| {
             self.node_of_disk(project, disk, home) == node
                 || self.stored_disk(project, disk).is_some_and(|volume| {

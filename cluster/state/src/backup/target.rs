@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use blixard_api::ProjectStr;
 use blixard_api::backup::TargetPlace;
 use blixard_api::watch::Kind;
 use serde::{Deserialize, Serialize};
@@ -47,7 +48,7 @@ impl Record for TargetRecord {
     }
 
     fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
-        Item::named(Kind::BackupTarget, "", &self.name)
+        Item::named(Kind::BackupTarget, ProjectStr::NONE, &self.name)
     }
 }
 

@@ -57,7 +57,7 @@ fn cluster() -> (Cluster, VmId) {
     {
         cluster.run(command).unwrap();
     }
-    let data = cluster.state.volume_named("default", "data").unwrap().id;
+    let data = cluster.state.volume_named("default".into(), "data").unwrap().id;
     for id in [data, volume_id(30)] {
         cluster
             .run(Command::Volume(VolumeCommand::Report { id, node: NodeId(1), exists: true, problem: None }))
@@ -126,14 +126,14 @@ fn a_backup_is_complete_only_with_all_parts_and_a_manifest() {
         let (mut cluster, data) = cluster();
         run(&mut cluster, [begin(FIRST, "project"), saved(FIRST, 0, 7), saved(FIRST, 2, 8), end(FIRST)]);
         assert_eq!(cluster.state.backup(FIRST).unwrap().phase, BackupPhase::Running);
-        assert_eq!(cluster.state.backed_up_at_ms("default", data), None);
+        assert_eq!(cluster.state.backed_up_at_ms("default".into(), data), None);
         let late = saved(FIRST, 1, 9);
         let reports = [BackupChange::Part { position: 1, outcome }.of(FIRST), late];
         run(&mut cluster, reports.into_iter().chain([BackupChange::End { manifest }.of(FIRST), end(FIRST)]));
         let backup = cluster.state.backup(FIRST).unwrap();
         assert_eq!(backup.phase, phase);
-        assert_eq!(cluster.state.backed_up_at_ms("default", data), backup.has_data().then_some(7));
-        assert_eq!(cluster.state.backed_up_at_ms("default", id(2)), None);
+        assert_eq!(cluster.state.backed_up_at_ms("default".into(), data), backup.has_data().then_some(7));
+        assert_eq!(cluster.state.backed_up_at_ms("default".into(), id(2)), None);
         if phase == BackupPhase::Failed {
             assert_eq!(backup.problem.as_deref(), Some("the bucket is full"));
         }
@@ -145,7 +145,7 @@ fn the_age_of_a_volume_is_that_of_its_newest_usable_backup() {
     let (mut cluster, data) = cluster();
     run(&mut cluster, [begin(FIRST, "vm:a"), saved(FIRST, 0, 7), end(FIRST)]);
     run(&mut cluster, [begin(SECOND, "volume:data"), saved(SECOND, 0, 9), end(SECOND)]);
-    assert_eq!(cluster.state.backed_up_at_ms("other", data), None);
+    assert_eq!(cluster.state.backed_up_at_ms("other".into(), data), None);
     let checked = |damage| [BackupChange::Check.of(SECOND), BackupChange::Checked { damage }.of(SECOND)];
     for (commands, at_ms) in [
         (checked(Ok(Some("lost".into()))), 7),
@@ -154,7 +154,7 @@ fn the_age_of_a_volume_is_that_of_its_newest_usable_backup() {
         ([BackupChange::Deleted.of(FIRST), BackupChange::Purge.of(SECOND)], 7),
     ] {
         run(&mut cluster, commands);
-        assert_eq!(cluster.state.backed_up_at_ms("default", data), Some(at_ms));
+        assert_eq!(cluster.state.backed_up_at_ms("default".into(), data), Some(at_ms));
     }
 }
 
@@ -240,7 +240,9 @@ fn a_part_follows_its_disks_on_a_storage_and_brings_them_together() {
         cluster.run(begin(FIRST, "project")).unwrap();
         if !drains_first {
             drain(&mut cluster);
-            assert!(cluster.state.is_scattered("default", &cluster.state.backup(FIRST).unwrap().parts[0]));
+            assert!(
+                cluster.state.is_scattered("default".into(), &cluster.state.backup(FIRST).unwrap().parts[0])
+            );
             cluster.run(BackupChange::Gather.of(FIRST)).unwrap();
         }
         let [part] = cluster.state.backup(FIRST).unwrap().parts.as_slice() else { panic!() };
@@ -257,7 +259,7 @@ fn a_moved_volume_keeps_its_backups() {
         cluster.run(command).unwrap();
     }
     for (number, storage) in [(40, "local"), (41, "ceph")] {
-        let of = cluster.state.volume_named("default", "data").unwrap().id.untyped();
+        let of = cluster.state.volume_named("default".into(), "data").unwrap().id.untyped();
         let new = NewMove {
             id: volume_id(number),
             project: "default".into(),
@@ -267,7 +269,7 @@ fn a_moved_volume_keeps_its_backups() {
         };
         cluster.run(StorageCommand::Move(new).into()).unwrap();
         report_all(&mut cluster);
-        assert_eq!(cluster.state.volume_named("default", "data").unwrap().id, volume_id(number));
-        assert_eq!(cluster.state.backed_up_at_ms("default", id(number)), Some(7));
+        assert_eq!(cluster.state.volume_named("default".into(), "data").unwrap().id, volume_id(number));
+        assert_eq!(cluster.state.backed_up_at_ms("default".into(), id(number)), Some(7));
     }
 }

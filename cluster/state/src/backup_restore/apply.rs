@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use blixard_api::VolumeId;
 use blixard_api::backup_restore::RestorePhase;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::storage::{LOCAL, disk_name};
 use blixard_api::vm::{Desired, Phase, VmSpec};
+use blixard_api::{ProjectStr, VolumeId};
 
 use super::{
     BackupRestoreCommand, BackupRestoreRecord, BackupRestoreRefusal, ITEMS_MAX, RestoreChange, RestoreItem,
@@ -43,7 +43,7 @@ pub(super) fn add_texts<'a>(known: &mut Vec<String>, more: impl IntoIterator<Ite
 }
 
 /// The request for the volume of an item.
-pub(super) fn new_volume(project: &str, item: &RestoreItem, size_mib: u64) -> NewVolume {
+pub(super) fn new_volume(project: &ProjectStr, item: &RestoreItem, size_mib: u64) -> NewVolume {
     let has_data = item.disk.is_some();
     NewVolume {
         id: VolumeId::from_untyped(item.id),
@@ -179,7 +179,13 @@ impl State {
         Ok(())
     }
 
-    fn stage_vm(&mut self, project: &str, item: &RestoreItem, staged: &StagedVm, now_ms: u64) -> Outcome {
+    fn stage_vm(
+        &mut self,
+        project: &ProjectStr,
+        item: &RestoreItem,
+        staged: &StagedVm,
+        now_ms: u64,
+    ) -> Outcome {
         let mut spec = VmSpec {
             memory_mib: STAGED_MEMORY_MIB,
             disk_mib: staged.disk_mib,
@@ -238,7 +244,7 @@ impl State {
     }
 
     /// Makes room for another restore that has ended.
-    fn forget_old_restores(&mut self, project: &str) {
+    fn forget_old_restores(&mut self, project: &ProjectStr) {
         let ended = || self.backup_restores.values().filter(|record| !record.is_active());
         let is_full = ended().filter(|record| record.project == project).count() >= ENDED_MAX;
         let candidates = ended().filter(|record| !is_full || record.project == project);

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use blixard_api::VmId;
 use blixard_api::application::Revision;
 use blixard_api::attachments::Attachments;
 use blixard_api::backup::{BackupSubject, BytesDone};
 use blixard_api::backup_restore::RestorePhase;
 use blixard_api::service::CreateService;
 use blixard_api::vm::VmSpec;
+use blixard_api::{ProjectName, VmId};
 use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::health::HealthCheck;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ use crate::{Command, NewJob, NodeId, Pins, Refusal};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupRestoreCommand {
     /// The project.
-    pub project: String,
+    pub project: ProjectName,
     /// The restore.
     pub id: VmId,
     /// The change.

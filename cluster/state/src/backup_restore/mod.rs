@@ -15,7 +15,7 @@ use blixard_api::backup::{BackupSubject, BytesDone, SubjectKind};
 use blixard_api::backup_restore::{RestoreBackup, RestorePhase};
 use blixard_api::service::CreateService;
 use blixard_api::watch::Kind;
-use blixard_api::{BackupId, VmId, VolumeId};
+use blixard_api::{BackupId, ProjectName, ProjectStr, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 pub use self::command::{
@@ -37,7 +37,7 @@ pub const ITEMS_MAX: usize = 4000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupRestoreRecord {
     /// Its project.
-    pub project: String,
+    pub project: ProjectName,
     /// What was asked for, with the id of the restore.
     pub request: RestoreBackup,
     /// In whose name the cluster carries it out.
@@ -73,7 +73,7 @@ pub struct BackupRestoreRecord {
 }
 
 impl Record for BackupRestoreRecord {
-    type Key = (String, String);
+    type Key = (ProjectName, String);
 
     fn key(&self) -> Self::Key {
         (self.project.clone(), self.request.id.to_string())
@@ -150,14 +150,14 @@ pub struct StoredDisk {
 
 impl State {
     /// A restore.
-    pub fn backup_restore(&self, project: &str, id: VmId) -> Option<&Arc<BackupRestoreRecord>> {
+    pub fn backup_restore(&self, project: &ProjectStr, id: VmId) -> Option<&Arc<BackupRestoreRecord>> {
         self.backup_restores.get(&(project.to_owned(), id.to_string()))
     }
 
     /// The restores of a project in order of id.
     pub fn backup_restores_of<'a>(
         &'a self,
-        project: &'a str,
+        project: &'a ProjectStr,
     ) -> impl Iterator<Item = &'a Arc<BackupRestoreRecord>> {
         let from_first = self.backup_restores.range((project.to_owned(), String::new())..);
         from_first.map(|(_, record)| record).take_while(move |record| record.project == project)
@@ -174,7 +174,7 @@ impl State {
     }
 
     /// Whether a restore is filling this VM or volume.
-    pub fn is_staged(&self, project: &str, id: VmId) -> bool {
+    pub fn is_staged(&self, project: &ProjectStr, id: VmId) -> bool {
         let has_it = |record: &Arc<BackupRestoreRecord>| {
             let is_it =
                 |item: &RestoreItem| item.id == id || item.own_volume.is_some_and(|it| it.untyped() == id);
@@ -187,7 +187,7 @@ impl State {
     ///
     /// # Errors
     /// [`BackupRestoreRefusal::Staged`].
-    pub fn check_not_staged(&self, project: &str, id: VmId, name: &str) -> Result<(), crate::Refusal> {
+    pub fn check_not_staged(&self, project: &ProjectStr, id: VmId, name: &str) -> Result<(), crate::Refusal> {
         if self.is_staged(project, id) {
             return Err(BackupRestoreRefusal::Staged(name.to_owned()).into());
         }
@@ -195,7 +195,7 @@ impl State {
     }
 
     /// Whether a staged item has its data. `None` if a user has removed it.
-    pub fn is_filled(&self, project: &str, item: &RestoreItem) -> Option<bool> {
+    pub fn is_filled(&self, project: &ProjectStr, item: &RestoreItem) -> Option<bool> {
         match (item.is_vm(), &item.disk) {
             (true, Some(_)) if item.own_volume.is_some() => {
                 let own = self.own_disk(self.staged_vm(project, item)?);
@@ -207,12 +207,12 @@ impl State {
         }
     }
 
-    fn staged_vm(&self, project: &str, item: &RestoreItem) -> Option<&Arc<VmRecord>> {
+    fn staged_vm(&self, project: &ProjectStr, item: &RestoreItem) -> Option<&Arc<VmRecord>> {
         let vm = self.vm_named(project, &item.staged_name())?;
         (vm.id == item.id && vm.unlisted_since == 0).then_some(vm)
     }
 
-    fn staged_volume(&self, project: &str, item: &RestoreItem) -> Option<&Arc<VolumeRecord>> {
+    fn staged_volume(&self, project: &ProjectStr, item: &RestoreItem) -> Option<&Arc<VolumeRecord>> {
         self.volume_named(project, &item.staged_name()).filter(|it| it.id == VolumeId::from_untyped(item.id))
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use blixard_api::application::{APP_LABEL, KeepRevision};
 use blixard_api::backup_restore::RestorePhase;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectStr, VmId, VolumeId};
 
 use super::apply::{add_texts, new_volume};
 use super::{
@@ -70,7 +70,7 @@ impl State {
 
     /// Forgets the VM whose place an item takes. It is not in the list of removed VMs, so its node keeps its
     /// disk. A disk on a storage becomes a snapshot. Its snapshots belong to the new VM from now on.
-    fn set_vm_aside(&mut self, project: &str, item: &RestoreItem) -> Result<(), Refusal> {
+    fn set_vm_aside(&mut self, project: &ProjectStr, item: &RestoreItem) -> Result<(), Refusal> {
         let Some(old) = self.vm_named(project, &item.name).cloned() else { return Ok(()) };
         if item.replaces != Some(old.id) {
             return Err(BackupRestoreRefusal::Exists(item.restored_as()).into());
@@ -111,7 +111,7 @@ impl State {
         self.check_copied(vm)
     }
 
-    fn pass_snapshots_on(&mut self, project: &str, old: VmId, new: VmId) {
+    fn pass_snapshots_on(&mut self, project: &ProjectStr, old: VmId, new: VmId) {
         let is_of = |it: &&Arc<VolumeRecord>| it.exists && it.copy_of.as_ref().is_some_and(|of| of.id == old);
         let copies: Vec<_> =
             self.volumes_of(project, None).filter(is_of).map(|it| VolumeRecord::clone(it)).collect();
@@ -123,7 +123,7 @@ impl State {
 
     fn put_restored_volume(
         &mut self,
-        project: &str,
+        project: &ProjectStr,
         item: &RestoreItem,
         restored: &RestoredVolume,
         now_ms: u64,
@@ -168,7 +168,7 @@ impl State {
     }
 
     /// The nics with the former addresses of a VM, as far as these are free.
-    fn former_nics(&self, project: &str, vm: &RestoredVm) -> Vec<NicRecord> {
+    fn former_nics(&self, project: &ProjectStr, vm: &RestoredVm) -> Vec<NicRecord> {
         let free = vm.addresses.iter().filter_map(|(name, address)| {
             let network = self.network(&self.network_name(project, name))?;
             let host = HostRange::of(network)?.number(*address)?;
@@ -182,7 +182,7 @@ impl State {
     /// Checks the VM like a new one. Returns notes about addresses that it has not got back.
     fn put_restored_vm(
         &mut self,
-        project: &str,
+        project: &ProjectStr,
         item: &RestoreItem,
         restored: &RestoredVm,
         now_ms: u64,
@@ -248,7 +248,7 @@ impl State {
         Ok(())
     }
 
-    fn put_restored_revision(&mut self, project: &str, applied: &Applied) -> Result<(), Refusal> {
+    fn put_restored_revision(&mut self, project: &ProjectStr, applied: &Applied) -> Result<(), Refusal> {
         let Applied { application, revision } = applied;
         let keep = KeepRevision { complete: revision.complete, content: revision.content.clone() };
         self.keep_revision(project, application, Some(&keep), revision.at_ms)?;

@@ -71,7 +71,7 @@ fn report(phase: Phase) -> Command {
 fn staged() -> (Cluster, BackupRestoreRecord, Swap) {
     let mut cluster = Cluster::new(16);
     let original = cluster.vm(create_with_volume(1, "a"));
-    let data = cluster.state.volume_named("default", "data").unwrap().id;
+    let data = cluster.state.volume_named("default".into(), "data").unwrap().id;
     let items = vec![item("vm:a", VM, Some(id(1))), item("volume:data", VOLUME, Some(data.untyped()))];
     let record = record(70, items);
     let vms = [(id(VM), StagedVm { disk_mib: 1024, pins: vm().pins.as_ref().clone() })].into();
@@ -130,8 +130,10 @@ fn the_swap_waits_for_all_data_and_a_stopped_vm_and_keeps_the_old_disks() {
     cluster.run(swap_of(&record, &swap)).unwrap();
 
     let state = &cluster.state;
-    let (vm, data) =
-        (state.vm_named("default", "a").unwrap(), state.volume_named("default", "data").unwrap());
+    let (vm, data) = (
+        state.vm_named("default".into(), "a").unwrap(),
+        state.volume_named("default".into(), "data").unwrap(),
+    );
     assert_eq!((vm.id, vm.has_volume, &vm.nic, state.vm_count()), (id(VM), true, &address, 1));
     assert_eq!((data.id.untyped(), data.grows, data.labels.len()), (id(VOLUME), true, 1));
     assert_eq!(BTreeSet::from_iter(state.kept_disks().map(|kept| kept.name.as_str())), ["a", "data"].into());
@@ -145,7 +147,7 @@ fn the_swap_waits_for_all_data_and_a_stopped_vm_and_keeps_the_old_disks() {
     cluster.run(RestoreChange::Fail(RestorePhase::Downloading, "late".into()).of(&record)).unwrap();
     assert!(cluster.state.is_being_restored(FIRST));
     cluster.run(RestoreChange::Finish(vec![]).of(&record)).unwrap();
-    assert_eq!(cluster.state.backup_restore("default", id(70)).unwrap().phase, RestorePhase::Complete);
+    assert_eq!(cluster.state.backup_restore("default".into(), id(70)).unwrap().phase, RestorePhase::Complete);
     assert!(!cluster.state.is_being_restored(FIRST));
 }
 
@@ -155,7 +157,7 @@ fn disks_on_a_storage_get_new_images_and_the_replaced_ones_become_snapshots() {
     for (storage, is_cancelled) in [(Some("ceph"), false), (None, false), (Some("ceph"), true)] {
         let mut cluster = crate::backup::tests::stored();
         let (original, storage) = (Arc::clone(cluster.state.vm(id(1)).unwrap()), storage.map(str::to_owned));
-        let data = cluster.state.volume_named("default", "data").unwrap().id.untyped();
+        let data = cluster.state.volume_named("default".into(), "data").unwrap().id.untyped();
         let mut items = vec![item("vm:a", VM, Some(id(1))), item("volume:data", VOLUME, Some(data))];
         items.iter_mut().for_each(|item| item.storage.clone_from(&storage));
         items[0].own_volume = storage.as_ref().map(|_| own);
@@ -166,9 +168,9 @@ fn disks_on_a_storage_get_new_images_and_the_replaced_ones_become_snapshots() {
         {
             cluster.run(command).unwrap();
         }
-        assert_eq!(cluster.state.is_filled("default", &record.items[0]), Some(false));
+        assert_eq!(cluster.state.is_filled("default".into(), &record.items[0]), Some(false));
         if is_cancelled {
-            assert!(cluster.state.is_staged("default", own.untyped()));
+            assert!(cluster.state.is_staged("default".into(), own.untyped()));
             cluster.run(RestoreChange::Cancel.of(&record)).unwrap();
             let removed = cluster.state.volumes.values().filter(|it| it.removed_since > 0);
             assert_eq!(Vec::from_iter(removed.map(|it| it.id.untyped())), [id(VOLUME), own.untyped()]);
@@ -195,10 +197,10 @@ fn disks_on_a_storage_get_new_images_and_the_replaced_ones_become_snapshots() {
         cluster.run(swap_of(&record, &swap)).unwrap();
 
         let state = &cluster.state;
-        let vm = state.vm_named("default", "a").unwrap();
+        let vm = state.vm_named("default".into(), "a").unwrap();
         assert_eq!((vm.id, vm.is_portable()), (id(VM), storage.is_some()));
         assert_eq!(state.own_disk(vm).map(|volume| volume.id), storage.map(|_| own));
-        let snapshots = state.volumes_of("default", None).filter(|it| it.snapshot);
+        let snapshots = state.volumes_of("default".into(), None).filter(|it| it.snapshot);
         let found = snapshots.map(|it| (it.name.split('-').next().unwrap(), it.copy_of.as_ref().unwrap().id));
         assert_eq!(Vec::from_iter(found), [("a@replaced", id(VM)), ("data@replaced", id(VOLUME))]);
         assert!(crate::plan::plan_for(state, NodeId(1)).unwrap().removed.is_empty());
@@ -266,6 +268,7 @@ fn a_project_keeps_only_its_newest_ended_restores() {
         cluster.run(begin(&record)).unwrap();
         cluster.run(RestoreChange::Cancel.of(&record)).unwrap();
     }
-    let ids: Vec<_> = cluster.state.backup_restores_of("default").map(|record| record.request.id).collect();
+    let ids: Vec<_> =
+        cluster.state.backup_restores_of("default".into()).map(|record| record.request.id).collect();
     assert_eq!(ids, Vec::from_iter([70].into_iter().chain(118..150).map(id)));
 }

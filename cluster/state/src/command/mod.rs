@@ -10,7 +10,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use blixard_agent_api::{BlobRef, Digest, Inactive};
-use blixard_api::VmId;
 use blixard_api::application::KeepRevision;
 use blixard_api::attachments::Attachments;
 use blixard_api::expiry::RenewVm;
@@ -18,6 +17,7 @@ use blixard_api::project::Quota;
 use blixard_api::removal::KeepDisk;
 use blixard_api::sizes::Sizes;
 use blixard_api::vm::VmSpec;
+use blixard_api::{ProjectName, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessCommand;
@@ -95,7 +95,7 @@ pub enum Command {
         /// Identity.
         id: VmId,
         /// Project.
-        project: String,
+        project: ProjectName,
         /// Name.
         name: String,
         /// Its specification, checked by the proposer.
@@ -114,7 +114,7 @@ pub enum Command {
         /// Identity.
         id: VmId,
         /// Project.
-        project: String,
+        project: ProjectName,
         /// Name.
         name: String,
         /// Its specification, checked by the proposer.
@@ -132,7 +132,7 @@ pub enum Command {
         /// Identity.
         id: VmId,
         /// Project of both VMs.
-        project: String,
+        project: ProjectName,
         /// Name.
         name: String,
         /// The parent VM.
@@ -281,35 +281,35 @@ pub enum Command {
     /// Sets how much the VMs of a project may use together. Legal if they do not use more already.
     SetQuota {
         /// The project.
-        project: String,
+        project: ProjectName,
         /// The limits. Without any, the project has no quota.
         quota: Quota,
     },
     /// Sets how much the images of a project may have together. Legal if they do not have more already.
     SetImageQuota {
         /// The project.
-        project: String,
+        project: ProjectName,
         /// The limit in MiB, if any.
         mib: Option<u64>,
     },
     /// Sets the default sizes of a project or of the cluster.
     SetDefaults {
         /// The project. Absent: the cluster.
-        project: Option<String>,
+        project: Option<ProjectName>,
         /// The sizes, checked by the proposer.
         sizes: Sizes,
     },
     /// Replaces the outbound rules of a project.
     SetOutbound {
         /// The project.
-        project: String,
+        project: ProjectName,
         /// The rules, checked by the proposer. Absent: everything is allowed.
         rules: Option<Vec<blixard_api::outbound::Rule>>,
     },
     /// Keeps what was applied of an application, so that its users can go back.
     KeepRevision {
         /// The project.
-        project: String,
+        project: ProjectName,
         /// Name of the application.
         application: String,
         /// The revision. Without one, all revisions of the application are removed.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use blixard_agent_api::{BlobRef, Digest};
-use blixard_api::DEFAULT_PROJECT;
 use blixard_api::image::COMMON;
+use blixard_api::{DEFAULT_PROJECT, ProjectStr};
 
 use super::image::split_image_key;
 use crate::table::{Record, owns};
@@ -94,7 +94,7 @@ impl State {
     }
 
     /// The kernel with which a VM of this image starts. `named` is the one that it asks for.
-    pub fn kernel_for<'a>(&'a self, project: &str, image: &str, named: Option<&'a str>) -> &'a str {
+    pub fn kernel_for<'a>(&'a self, project: &ProjectStr, image: &str, named: Option<&'a str>) -> &'a str {
         named.unwrap_or_else(|| {
             let own = self.image_in(project, image).and_then(|image| self.kernel_of(image.blob.digest));
             own.map_or(DEFAULT_KERNEL, |kernel| &kernel.name)
@@ -161,7 +161,7 @@ mod tests {
         cluster.vm(create(1, "a"));
         cluster.run(delete("img")).unwrap();
         assert!(matches!(cluster.run(delete("other")), Err(Refusal::InUse { .. })));
-        assert_eq!(cluster.state.image_in("default", "other").unwrap().blob, image("img").blob);
+        assert_eq!(cluster.state.image_in("default".into(), "other").unwrap().blob, image("img").blob);
     }
 
     #[test]
@@ -233,7 +233,8 @@ mod tests {
         for name in ["nginx", "app:latest", "ghcr.io/a/b:1.2"] {
             cluster.run(Command::PutImage(Box::new(image(name)))).unwrap();
         }
-        let called = |name: &str| cluster.state.image_called("default", name).map(|image| image.name.clone());
+        let called =
+            |name: &str| cluster.state.image_called("default".into(), name).map(|image| image.name.clone());
         for (name, found) in [
             ("nginx:latest", Some("nginx")),
             ("docker.io/library/nginx", Some("nginx")),

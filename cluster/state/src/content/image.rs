@@ -5,6 +5,7 @@ use std::sync::Arc;
 use blixard_agent_api::BlobRef;
 use blixard_api::image::{COMMON, ImageConfig, ImageSource};
 use blixard_api::reference::Reference;
+use blixard_api::{ProjectName, ProjectStr};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
@@ -15,17 +16,18 @@ use crate::{Resource, State, VmRecord, list_version};
 const OWNED: char = '~';
 
 /// How the table, commands and versions refer to an image. For a common image that is its name.
-pub fn image_key(owner: &str, name: &str) -> String {
+pub fn image_key(owner: &ProjectStr, name: &str) -> String {
     if owner == COMMON { name.to_owned() } else { format!("{OWNED}{owner}/{name}") }
 }
 
 /// The owner and the name in an [`image_key`].
-pub fn split_image_key(key: &str) -> (&str, &str) {
-    key.strip_prefix(OWNED).and_then(|rest| rest.split_once('/')).unwrap_or((COMMON, key))
+pub fn split_image_key(key: &str) -> (&ProjectStr, &str) {
+    let owned = key.strip_prefix(OWNED).and_then(|rest| rest.split_once('/'));
+    owned.map_or((COMMON, key), |(owner, name)| (ProjectStr::new(owner), name))
 }
 
 /// The owners of the images that a project can use, in the order in which names are looked up.
-fn owners(project: &str) -> impl DoubleEndedIterator<Item = &str> {
+fn owners(project: &ProjectStr) -> impl DoubleEndedIterator<Item = &ProjectStr> {
     std::iter::once(project).chain((project != COMMON).then_some(COMMON))
 }
 
@@ -35,8 +37,8 @@ pub struct ImageRecord {
     /// Name.
     pub name: String,
     /// The project that owns it, or [`COMMON`].
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub project: String,
+    #[serde(default, skip_serializing_if = "str::is_empty")]
+    pub project: ProjectName,
     /// The file system image.
     pub blob: BlobRef,
     /// File system: `erofs`.
@@ -67,7 +69,7 @@ impl Record for ImageRecord {
 
 impl ImageRecord {
     /// The record for content that a host has and the state does not know. Its name is its digest.
-    pub fn unnamed(owner: &str, blob: BlobRef, fs: &str, config: ImageConfig, now_ms: u64) -> Self {
+    pub fn unnamed(owner: &ProjectStr, blob: BlobRef, fs: &str, config: ImageConfig, now_ms: u64) -> Self {
         Self {
             name: blob.digest.to_string(),
             project: owner.to_owned(),
@@ -101,19 +103,22 @@ impl State {
     }
 
     /// The images of one project, or the common ones, in order of name.
-    pub fn images_of<'a>(&'a self, owner: &str) -> impl Iterator<Item = &'a Arc<ImageRecord>> + use<'a> {
+    pub fn images_of<'a>(
+        &'a self,
+        owner: &ProjectStr,
+    ) -> impl Iterator<Item = &'a Arc<ImageRecord>> + use<'a> {
         let owner = owner.to_owned();
         let from_first = self.images.range(image_key(&owner, "")..).map(|(_, image)| image);
         from_first.take_while(move |image| image.project == owner)
     }
 
     /// The images that a project can use, in order of key.
-    pub fn images_in<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a Arc<ImageRecord>> {
+    pub fn images_in<'a>(&'a self, project: &'a ProjectStr) -> impl Iterator<Item = &'a Arc<ImageRecord>> {
         owners(project).rev().flat_map(|owner| self.images_of(owner))
     }
 
     /// The image that a name or a digest means in a project: its own one, or else a common one.
-    pub fn image_in(&self, project: &str, name: &str) -> Option<&Arc<ImageRecord>> {
+    pub fn image_in(&self, project: &ProjectStr, name: &str) -> Option<&Arc<ImageRecord>> {
         owners(project).find_map(|owner| self.image_of(owner, name))
     }
 
@@ -125,7 +130,7 @@ impl State {
     }
 
     /// An image of this owner by name, or else by digest.
-    pub fn image_of(&self, owner: &str, name: &str) -> Option<&Arc<ImageRecord>> {
+    pub fn image_of(&self, owner: &ProjectStr, name: &str) -> Option<&Arc<ImageRecord>> {
         // A user may give the key of another owner's image as a name.
         self.images.get(&image_key(owner, name)).filter(|image| image.project == owner).or_else(|| {
             let digest = name.parse().ok()?;
@@ -142,12 +147,12 @@ impl State {
     /// Like [`Self::image_in`], by any name that Docker has for it: `nginx:latest` is also `nginx`. Only for
     /// requests: all members must apply a command alike, so commands contain the name of
     /// the record.
-    pub fn image_called(&self, project: &str, name: &str) -> Option<&Arc<ImageRecord>> {
+    pub fn image_called(&self, project: &ProjectStr, name: &str) -> Option<&Arc<ImageRecord>> {
         owners(project).find_map(|owner| self.own_image_called(owner, name))
     }
 
     /// Like [`Self::image_called`], among the images of one owner.
-    pub fn own_image_called(&self, owner: &str, name: &str) -> Option<&Arc<ImageRecord>> {
+    pub fn own_image_called(&self, owner: &ProjectStr, name: &str) -> Option<&Arc<ImageRecord>> {
         self.image_of(owner, name).or_else(|| {
             let wanted: Reference = name.parse().ok()?;
             self.image_of(owner, &wanted.name()).or_else(|| {
@@ -158,7 +163,7 @@ impl State {
     }
 
     /// The version of the list of the images that a project can use.
-    pub(crate) fn images_version(&self, project: &str) -> u64 {
+    pub(crate) fn images_version(&self, project: &ProjectStr) -> u64 {
         let version = |image: &Arc<ImageRecord>| self.configured_at(&Resource::Image(image.key()));
         list_version::hash(self.images_in(project).map(|image| (image.key(), version(image))))
     }

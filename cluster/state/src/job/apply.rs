@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use blixard_api::job::{JOB_LABEL, JobRun, Overlap, RUN_LABEL, RunPhase};
 use blixard_api::vm::{Desired, VmSpec};
-use blixard_api::{JobId, VmId};
+use blixard_api::{JobId, ProjectStr, VmId};
 
 use crate::job::attempt::End;
 use crate::job::{ACTIVE_RUNS_MAX, JOBS_MAX, OutputRecord, PROJECT_JOBS_MAX, RunRecord, WAIT_MS_MAX, waits};
@@ -136,7 +136,7 @@ impl State {
 
     /// Checks whether the project may have another job. If it has too many, the oldest one is removed that
     /// will never run again.
-    fn make_room_for_job(&mut self, project: &str) -> Result<(), Refusal> {
+    fn make_room_for_job(&mut self, project: &ProjectStr) -> Result<(), Refusal> {
         let of_project = self.jobs_of(project, None).count();
         let most = if of_project >= PROJECT_JOBS_MAX {
             PROJECT_JOBS_MAX

@@ -22,7 +22,7 @@ pub fn random() -> impl Strategy<Value = JobCommand> {
                 settings.overlap = if replace { Overlap::Replace } else { Overlap::Allow };
                 settings.schedule.take_if(|_| once);
             });
-            JobCommand::Put(Box::new(NewJob { id: job_id(n), name, project, replace, ..new }))
+            JobCommand::Put(Box::new(NewJob { id: job_id(n), name, project: project.into(), replace, ..new }))
         }),
         1 => number().prop_map(|n| JobCommand::Delete { id: job_id(n) }),
         1 => (number(), any::<bool>()).prop_map(|(n, paused)| {
@@ -117,7 +117,7 @@ fn a_scheduled_time_starts_one_run_whose_result_outlives_its_vm() {
     assert_eq!((planned.runs.len(), planned.next_ms), (1, Some(2000)), "another leader plans it again");
     run(&mut cluster, begin(1, 1));
     run(&mut cluster, begin(1, 1));
-    let vm = cluster.state.vm_named("default", "backup-1").unwrap().clone();
+    let vm = cluster.state.vm_named("default".into(), "backup-1").unwrap().clone();
     assert_eq!(cluster.state.vm_count(), 1);
     assert_eq!((vm.spec.labels[JOB_LABEL].as_str(), vm.spec.labels[RUN_LABEL].as_str()), ("backup", "1"));
 
@@ -171,7 +171,7 @@ fn overlapping_runs_are_skipped_allowed_or_replaced() {
         run(&mut cluster, begin(1, 1));
         let second = run(&mut cluster, plan(2000, 3000));
         assert_eq!((phases(&second), second.skipped), (expected, skipped), "{overlap:?}");
-        let vm = cluster.state.vm_named("default", "backup-1").unwrap();
+        let vm = cluster.state.vm_named("default".into(), "backup-1").unwrap();
         assert_eq!(vm.desired == Desired::Stopped, overlap == Overlap::Replace);
         let asked = cluster.run(Command::Job(JobCommand::Run { id: job_id(100) }));
         assert_eq!(asked.is_err(), overlap == Overlap::Skip, "{overlap:?}");
@@ -200,7 +200,7 @@ fn a_vm_that_a_user_removes_ends_its_run() {
     put(&mut cluster, job(|settings| settings.retries = 5));
     run(&mut cluster, plan(1000, 2000));
     run(&mut cluster, begin(1, 1));
-    let vm = cluster.state.vm_named("default", "backup-1").unwrap().id;
+    let vm = cluster.state.vm_named("default".into(), "backup-1").unwrap().id;
     cluster.run(Command::DeleteVm { id: vm, force: true, if_generation: None }).unwrap();
     assert_eq!(phases(&run(&mut cluster, end(1, 1))), [RunPhase::Failed]);
 }
@@ -255,7 +255,7 @@ fn a_job_keeps_the_newest_results_until_it_is_deleted_with_its_vm() {
     run(&mut cluster, plan(5000, 6000));
     run(&mut cluster, begin(5, 1));
     cluster.run(Command::Job(JobCommand::Delete { id: job_id(100) })).unwrap();
-    assert_eq!(cluster.state.vm_named("default", "backup-5").unwrap().desired, Desired::Gone);
+    assert_eq!(cluster.state.vm_named("default".into(), "backup-5").unwrap().desired, Desired::Gone);
     assert!(cluster.state.jobs.is_empty() && cluster.state.job_outputs.is_empty());
     assert_eq!(cluster.state.job_index, Default::default());
 }
@@ -334,9 +334,9 @@ fn the_volume_of_a_job_is_kept_between_runs() {
     run(&mut cluster, begin(1, 1));
     exit(&mut cluster, 1, 0);
     run(&mut cluster, end(1, 1));
-    let vm = cluster.state.vm_named("default", "backup-1").unwrap().id;
+    let vm = cluster.state.vm_named("default".into(), "backup-1").unwrap().id;
     cluster.run(Command::ForgetVm { id: vm, epoch: 1 }).unwrap();
-    let volume = cluster.state.volume_named("default", "data").unwrap().id;
+    let volume = cluster.state.volume_named("default".into(), "data").unwrap().id;
     let remove = Command::Volume(VolumeCommand::Delete { id: volume, snapshots: false, if_generation: None });
     let mounted = VolumeRefusal::MountedByJob { volume: "data".into(), job: "backup".into() };
     assert_eq!(cluster.run(remove.clone()), Err(mounted.into()));
@@ -365,7 +365,7 @@ fn the_reason_why_a_run_waits_names_no_vm_of_another_project() {
     let with_port = |attachments: &mut Attachments| attachments.ports = vec!["8080:80".parse().unwrap()];
     let mut other = create(1, "secret");
     if let Command::CreateVm { project, attachments, .. } = &mut other {
-        "shop".clone_into(project);
+        *project = "shop".into();
         with_port(attachments);
     }
     cluster.run(other).unwrap();
@@ -395,7 +395,7 @@ fn a_job_without_a_schedule_is_not_paused() {
 #[test]
 fn a_job_keeps_its_kernel_and_its_image_even_by_digest() {
     let mut cluster = Cluster::new(16);
-    let digest = cluster.state.image_in("default", "img").unwrap().blob.digest.to_string();
+    let digest = cluster.state.image_in("default".into(), "img").unwrap().blob.digest.to_string();
     let mut new = job(|_| ());
     new.spec.image.clone_from(&digest);
     put(&mut cluster, new);
@@ -410,5 +410,8 @@ fn a_job_keeps_its_kernel_and_its_image_even_by_digest() {
     assert_eq!(cluster.run(Command::DeleteImage { name: "img".into() }), in_use);
     let newer = ImageRecord { blob: blob(9), ..image("img") };
     cluster.run(Command::PutImage(Box::new(newer))).unwrap();
-    assert!(cluster.state.image_in("default", &digest).is_some(), "its name refers to another image by now");
+    assert!(
+        cluster.state.image_in("default".into(), &digest).is_some(),
+        "its name refers to another image by now"
+    );
 }

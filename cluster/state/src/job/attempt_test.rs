@@ -17,7 +17,7 @@ fn once(retries: u32) -> NewJob {
 }
 
 fn attempt(cluster: &Cluster) -> VmRecord {
-    cluster.state.vm_named("default", "backup-1").unwrap().as_ref().clone()
+    cluster.state.vm_named("default".into(), "backup-1").unwrap().as_ref().clone()
 }
 
 fn begun(mut cluster: Cluster, job: NewJob) -> (Cluster, VmId) {
@@ -115,7 +115,7 @@ fn with_writer() -> (Cluster, NewJob) {
 }
 
 fn report_volume(cluster: &mut Cluster, name: &str, problem: Option<String>) {
-    let (id, exists) = (cluster.state.volume_named("default", name).unwrap().id, problem.is_none());
+    let (id, exists) = (cluster.state.volume_named("default".into(), name).unwrap().id, problem.is_none());
     cluster.run(Command::Volume(VolumeCommand::Report { id, node: NodeId(1), exists, problem })).unwrap();
 }
 
@@ -150,12 +150,12 @@ fn each_end_of_an_attempt_removes_its_snapshot() {
 #[test]
 fn a_run_whose_snapshot_is_refused_waits_and_creates_nothing() {
     let (mut cluster, new) = with_writer();
-    let used = cluster.state.usage("default");
+    let used = cluster.state.usage("default".into());
     // This is enough for the VM or for the snapshot.
     let quota = Quota { disk_mib: Some(used.disk_mib + new.spec.disk_mib), ..Quota::default() };
     cluster.run(Command::SetQuota { project: "default".into(), quota }).unwrap();
     put(&mut cluster, new);
     let given = run(&mut cluster, begin(1, 1)).runs[0].run.reason.clone().unwrap();
     assert!(given.contains("a snapshot of \"data\""), "{given}");
-    assert_eq!(cluster.state.usage("default"), used);
+    assert_eq!(cluster.state.usage("default".into()), used);
 }

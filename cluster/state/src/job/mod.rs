@@ -16,7 +16,7 @@ use std::sync::Arc;
 use blixard_api::attachments::Attachments;
 use blixard_api::job::{JobRun, JobSettings, RunPhase};
 use blixard_api::vm::VmSpec;
-use blixard_api::{JobId, VmId};
+use blixard_api::{JobId, ProjectName, ProjectStr, VmId};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -46,7 +46,7 @@ pub struct JobRecord {
     /// Identity.
     pub id: JobId,
     /// Its project.
-    pub project: String,
+    pub project: ProjectName,
     /// Name, unique among the jobs of the project.
     pub name: String,
     /// Configuration of its VMs.
@@ -204,7 +204,7 @@ pub struct NewJob {
     /// Identity of a new job.
     pub id: JobId,
     /// Project.
-    pub project: String,
+    pub project: ProjectName,
     /// Name.
     pub name: String,
     /// Configuration of its VMs, checked by the proposer.
@@ -386,7 +386,7 @@ impl From<JobRefusal> for Refusal {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct JobIndex {
     /// Jobs by project and name.
-    names: BTreeMap<(String, String), JobId>,
+    names: BTreeMap<(ProjectName, String), JobId>,
     /// See [`State::is_attempt`].
     attempts: BTreeSet<VmId>,
     /// Revision, job and run of each output, the oldest first.
@@ -427,7 +427,7 @@ impl State {
     }
 
     /// A job by its project and name.
-    pub fn job_named(&self, project: &str, name: &str) -> Option<&Arc<JobRecord>> {
+    pub fn job_named(&self, project: &ProjectStr, name: &str) -> Option<&Arc<JobRecord>> {
         let id = self.job_index.names.get(&(project.to_owned(), name.to_owned()))?;
         self.jobs.get(id)
     }
@@ -435,7 +435,7 @@ impl State {
     /// Jobs of a project in order of name, beginning after `after`.
     pub fn jobs_of<'a>(
         &'a self,
-        project: &'a str,
+        project: &'a ProjectStr,
         after: Option<&str>,
     ) -> impl Iterator<Item = &'a Arc<JobRecord>> {
         use std::ops::Bound;
@@ -452,7 +452,7 @@ impl State {
     }
 
     /// The version of the jobs of a project.
-    pub(crate) fn jobs_version(&self, project: &str) -> u64 {
+    pub(crate) fn jobs_version(&self, project: &ProjectStr) -> u64 {
         list_version::hash(self.jobs_of(project, None).map(|job| {
             (
                 list_version::id_key(job.id.untyped()),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use blixard_agent_api::HostReport;
-use blixard_api::{MoveId, VmId, VolumeId};
+use blixard_api::{MoveId, ProjectStr, VmId, VolumeId};
 
 use super::{
     Arrival, Group, MOVES_MAX, MoveCause, MoveCommand, MoveFailure, MoveMethod, MovePhase, MoveProgress,
@@ -100,7 +100,7 @@ impl State {
         Ok(group)
     }
 
-    fn name_in(&self, project: &str, subject: Subject) -> Option<&str> {
+    fn name_in(&self, project: &ProjectStr, subject: Subject) -> Option<&str> {
         let (its_project, name) = match subject {
             Subject::Vm(id) => self.vm(id).map(|vm| (&vm.project, &vm.name))?,
             Subject::Volume(id) => self.volume(id).map(|volume| (&volume.project, &volume.name))?,

@@ -1,6 +1,6 @@
 //! The commands about moves.
 
-use blixard_api::MoveId;
+use blixard_api::{MoveId, ProjectName, ProjectStr};
 use serde::{Deserialize, Serialize};
 
 use super::{MoveCause, MoveFailure, MoveProgress, Subject};
@@ -12,7 +12,7 @@ pub struct NewMove {
     /// Identity.
     pub id: MoveId,
     /// Project of the subject.
-    pub project: String,
+    pub project: ProjectName,
     /// The VM or volume. Its whole group moves.
     pub subject: Subject,
     /// The target.
@@ -39,7 +39,7 @@ pub struct NewMove {
 
 impl NewMove {
     /// A user's move that restarts no VM.
-    pub fn new(id: MoveId, project: &str, subject: Subject, to: NodeId) -> Self {
+    pub fn new(id: MoveId, project: &ProjectStr, subject: Subject, to: NodeId) -> Self {
         Self {
             id,
             project: project.to_owned(),

@@ -29,7 +29,7 @@ use std::sync::Arc;
 pub use blixard_api::moves::{MoveCause, MoveFailure, MoveMethod, MovePhase, MoveProgress};
 use blixard_api::schedule::ScheduleKind;
 use blixard_api::watch::Kind;
-use blixard_api::{MoveId, VmId, VolumeId};
+use blixard_api::{MoveId, ProjectName, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 pub use self::command::{MoveCommand, NewMove};
@@ -87,7 +87,7 @@ pub struct MoveRecord {
     /// Identity.
     pub id: MoveId,
     /// Project of its group.
-    pub project: String,
+    pub project: ProjectName,
     /// What it was requested for.
     pub subject: Subject,
     /// Name of that VM or volume when the move began.

@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use blixard_api::VolumeId;
 use blixard_api::placement::Placement;
+use blixard_api::{ProjectStr, VolumeId};
 
 use super::{Group, MoveRecord, MoveRefusal, Passage};
 use crate::project::outbound::rules_plan_bytes;
@@ -74,7 +74,7 @@ impl Demand<'_> {
         let request = match self.vms.iter().max_by_key(|vm| !vm.has_ended()) {
             Some(vm) => Self::request(vm, self.size),
             None => Request {
-                project: "",
+                project: ProjectStr::NONE,
                 size: self.size,
                 placement: &placement,
                 image: None,

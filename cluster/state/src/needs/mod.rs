@@ -7,6 +7,7 @@ mod spare;
 use std::borrow::Cow;
 
 use blixard_agent_api::{BlobRef, Digest};
+use blixard_api::ProjectStr;
 use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::ServiceSpec;
 use blixard_api::attachments::Attachments;
@@ -49,7 +50,7 @@ pub(crate) enum Need<'a> {
 }
 
 impl<'a> User<'a> {
-    fn project(self) -> &'a str {
+    fn project(self) -> &'a ProjectStr {
         match self {
             Self::Vm(vm) => &vm.project,
             Self::Job(job) => &job.project,
@@ -111,7 +112,7 @@ impl State {
 
     fn needs_of_new_vm<'a>(
         &'a self,
-        project: &str,
+        project: &ProjectStr,
         image: &'a str,
         spec: &'a VmSpec,
         attachments: &'a Attachments,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_agent_api::{BlobRef, Digest};
+use blixard_api::ProjectStr;
 use blixard_api::image::COMMON;
 
 use super::{Need, User};
@@ -17,10 +18,8 @@ const NAMED_MAX: usize = 5;
 impl User<'_> {
     /// Its name in a refusal, and the command that removes it.
     fn describe(self) -> (String, String) {
-        let blixard = match self.project() {
-            "" => "blixard".to_owned(),
-            project => format!("blixard -p {project}"),
-        };
+        let project = self.project();
+        let blixard = if project.is_empty() { "blixard".to_owned() } else { format!("blixard -p {project}") };
         let (kind, name, command) = match self {
             Self::Vm(vm) => ("", vm.name.clone(), "rm"),
             Self::Job(job) => ("the job ", job.name.clone(), "job rm"),
@@ -47,7 +46,7 @@ pub(crate) fn in_use<'a>(mut users: impl Iterator<Item = User<'a>>) -> Result<()
 
 impl State {
     /// The users that can refer to the images of this owner.
-    fn users<'a>(&'a self, owner: &'a str) -> impl Iterator<Item = User<'a>> {
+    fn users<'a>(&'a self, owner: &'a ProjectStr) -> impl Iterator<Item = User<'a>> {
         let everywhere = (owner == COMMON).then(|| self.vms()).into_iter().flatten();
         let vms = everywhere.chain(self.vms_of(owner, None)).map(|vm| User::Vm(vm));
         let jobs = self.jobs().map(|job| User::Job(job));
@@ -61,7 +60,7 @@ impl State {
     /// Who needs a network, a volume or a secret of a project. An index gives the VMs that may.
     fn users_in<'a>(
         &'a self,
-        project: &'a str,
+        project: &'a ProjectStr,
         vms: impl Iterator<Item = &'a Arc<VmRecord>>,
         need: Need<'a>,
     ) -> impl Iterator<Item = User<'a>> {
@@ -105,7 +104,7 @@ impl State {
     }
 
     /// The images of an owner whose content nothing needs.
-    pub fn unneeded_images(&self, owner: &str) -> Vec<Arc<ImageRecord>> {
+    pub fn unneeded_images(&self, owner: &ProjectStr) -> Vec<Arc<ImageRecord>> {
         let mut needed = self.images_needed_by(self.users(owner));
         needed.extend(self.spare_content(owner));
         self.images_of(owner)
@@ -159,7 +158,7 @@ impl State {
         }
     }
 
-    pub(crate) fn check_secret_unneeded(&self, project: &str, name: &str) -> Result<(), Refusal> {
+    pub(crate) fn check_secret_unneeded(&self, project: &ProjectStr, name: &str) -> Result<(), Refusal> {
         in_use(self.users_in(project, self.vms_of(project, None), Need::Secret(name)))
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_agent_api::BlobRef;
+use blixard_api::ProjectStr;
 use blixard_api::image::COMMON;
 use serde::Deserialize;
 
@@ -62,22 +63,22 @@ impl State {
     /// be large, so only those whose text `may_match` are parsed.
     pub(super) fn spare_images(
         &self,
-        owner: &str,
+        owner: &ProjectStr,
         may_match: &dyn Fn(&str) -> bool,
-    ) -> BTreeSet<(&str, String)> {
-        let may_use = |project: &str| owner == COMMON || project == owner;
+    ) -> BTreeSet<(&ProjectStr, String)> {
+        let may_use = |project: &ProjectStr| owner == COMMON || project == owner;
         let jobs = self.jobs().filter(|job| may_use(&job.project) && !job.creates_vms());
-        let mut all: BTreeSet<_> = jobs.map(|job| (job.project.as_str(), job.spec.image.clone())).collect();
+        let mut all: BTreeSet<_> = jobs.map(|job| (job.project.borrowed(), job.spec.image.clone())).collect();
         for project in self.projects.values().filter(|project| may_use(&project.name)) {
             all.extend(
-                rollback_images(project, may_match).into_iter().map(|image| (project.name.as_str(), image)),
+                rollback_images(project, may_match).into_iter().map(|image| (project.name.borrowed(), image)),
             );
         }
         all
     }
 
     /// The content of [`Self::spare_images`].
-    pub(super) fn spare_content(&self, owner: &str) -> BTreeSet<BlobRef> {
+    pub(super) fn spare_content(&self, owner: &ProjectStr) -> BTreeSet<BlobRef> {
         let all = self.spare_images(owner, &|_| true).into_iter();
         all.filter_map(|(project, name)| Some(self.image_called(project, &name)?.blob)).collect()
     }

@@ -14,7 +14,7 @@ fn put(name: &str, content: u8) -> Command {
 }
 
 fn advance(advance: Advance) -> Command {
-    RolloutChange::Advance(Box::new(advance)).of("default", "shop")
+    RolloutChange::Advance(Box::new(advance)).of("default".into(), "shop")
 }
 
 fn unneeded(cluster: &Cluster) -> Vec<String> {

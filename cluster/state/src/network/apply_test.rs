@@ -69,7 +69,7 @@ fn each_project_has_its_own_network_and_the_default_project_the_common_one() {
     assert_eq!(nic(&cluster.vm(create_in(4, "default", None))).0, "default");
     assert!(cluster.run(create_in(5, "default", Some("db"))).is_err(), "the network of another project");
     assert_eq!(
-        cluster.state.networks_of("shop").map(NetworkRecord::own_name).collect::<Vec<_>>(),
+        cluster.state.networks_of("shop".into()).map(NetworkRecord::own_name).collect::<Vec<_>>(),
         ["db", "default"]
     );
 }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use blixard_api::network::{Cidr, full_name, split_name};
 use blixard_api::outbound::Ports;
-use blixard_api::{DEFAULT_PROJECT, port};
+use blixard_api::{DEFAULT_PROJECT, ProjectName, ProjectStr, port};
 use blixard_netd_api::Subnet;
 use blixard_vmm_api::config::MacAddr;
 use serde::{Deserialize, Serialize};
@@ -230,7 +230,7 @@ pub struct Owner {
     /// Name of the VM. Absent: the caller may not know it.
     pub vm: Option<String>,
     /// Its project, if that is another one.
-    pub project: Option<String>,
+    pub project: Option<ProjectName>,
     /// The name is that of a service.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_service: bool,
@@ -238,7 +238,7 @@ pub struct Owner {
 
 impl Owner {
     /// The owner as a VM of `project` sees it.
-    pub(crate) fn seen_from(project: &str, vm: &VmRecord) -> Self {
+    pub(crate) fn seen_from(project: &ProjectStr, vm: &VmRecord) -> Self {
         let other = (vm.project != project).then(|| vm.project.clone());
         Self { vm: Some(vm.name.clone()), project: other, is_service: false }
     }
@@ -369,7 +369,7 @@ impl NetworkRefusal {
 
 impl NetworkRecord {
     /// Its project.
-    pub fn project(&self) -> &str {
+    pub fn project(&self) -> &ProjectStr {
         split_name(DEFAULT_PROJECT, &self.name).0
     }
 
@@ -393,7 +393,7 @@ pub(crate) fn short_name(name: &str, revision: u64) -> String {
         code.insert(0, digit.unwrap_or('0'));
         rest /= 36;
     }
-    let word = if own == DEFAULT_NETWORK { project } else { own };
+    let word = if own == DEFAULT_NETWORK { project.as_str() } else { own };
     let word = word.to_ascii_lowercase().replace(['_', '.'], "-");
     let word = word.trim_start_matches(|letter: char| !letter.is_ascii_lowercase());
     let room = SHORT_NAME_MAX.saturating_sub(code.len() + 1);
@@ -416,12 +416,12 @@ pub(crate) fn show_port(wanted: &blixard_api::attachments::Port, first: u16, las
 
 impl State {
     /// The full name of the network that a new VM of this project gets when it asks for `name`.
-    pub fn network_name(&self, project: &str, name: &str) -> String {
+    pub fn network_name(&self, project: &ProjectStr, name: &str) -> String {
         full_name(project, name)
     }
 
     /// Networks of a project in order of name.
-    pub fn networks_of<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a NetworkRecord> {
+    pub fn networks_of<'a>(&'a self, project: &'a ProjectStr) -> impl Iterator<Item = &'a NetworkRecord> {
         self.networks().map(AsRef::as_ref).filter(move |network| network.project() == project)
     }
 
@@ -467,7 +467,7 @@ impl State {
     }
 
     /// The version of the networks of a project.
-    pub(crate) fn networks_version(&self, project: &str) -> u64 {
+    pub(crate) fn networks_version(&self, project: &ProjectStr) -> u64 {
         let names = self.networks_of(project).map(|network| &network.name);
         list_version::hash(names.map(|name| (name, self.configured_at(&Resource::Network(name.clone())))))
     }

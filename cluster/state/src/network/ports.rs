@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::attachments::{Attachments, Port, Protocol};
+use blixard_api::{ProjectName, ProjectStr, VmId};
 
 use crate::network::{Owner, show_port};
 use crate::{NetworkRefusal, Refusal, State, VmRecord};
@@ -58,7 +58,7 @@ pub struct PortIndex {
     /// overlap.
     ranges: BTreeMap<(Protocol, Option<IpAddr>), Ranges>,
     /// Number of ports by project.
-    used: BTreeMap<String, Count>,
+    used: BTreeMap<ProjectName, Count>,
 }
 
 impl PortIndex {
@@ -66,7 +66,7 @@ impl PortIndex {
         self.add_owner(vm.id, &vm.project, &vm.attachments.ports);
     }
 
-    pub(crate) fn add_owner(&mut self, owner: VmId, project: &str, ports: &[Port]) {
+    pub(crate) fn add_owner(&mut self, owner: VmId, project: &ProjectStr, ports: &[Port]) {
         for port in ports {
             let ranges = self.ranges.entry((port.protocol, port.address)).or_default();
             ranges.insert(port.host, (port.last_host(), owner));
@@ -81,7 +81,7 @@ impl PortIndex {
         self.remove_owner(vm.id, &vm.project, &vm.attachments.ports);
     }
 
-    pub(crate) fn remove_owner(&mut self, owner: VmId, project: &str, ports: &[Port]) {
+    pub(crate) fn remove_owner(&mut self, owner: VmId, project: &ProjectStr, ports: &[Port]) {
         for port in ports {
             let key = (port.protocol, port.address);
             let Some(ranges) = self.ranges.get_mut(&key) else { continue };
@@ -200,7 +200,7 @@ impl State {
     }
 
     /// The VM or service with this id, as a user of `project` sees it.
-    pub(crate) fn port_owner(&self, project: &str, id: VmId) -> Owner {
+    pub(crate) fn port_owner(&self, project: &ProjectStr, id: VmId) -> Owner {
         if let Some(vm) = self.vm(id) {
             return Owner::seen_from(project, vm);
         }
@@ -213,7 +213,7 @@ impl State {
     pub(crate) fn choose_ports(
         &self,
         id: VmId,
-        project: &str,
+        project: &ProjectStr,
         mut wanted: Vec<Port>,
         before: &[Port],
     ) -> Result<Vec<Port>, Refusal> {

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use blixard_api::ProjectName;
 use blixard_api::watch::Kind;
 use serde::{Deserialize, Serialize};
 
@@ -82,7 +83,7 @@ impl Record for NodeRecord {
     fn items(self: &Arc<Self>, state: &State) -> Vec<Item> {
         let place = |anomaly: &AnomalyRecord| match anomaly.vm {
             Some(id) => state.vm(id).map(|vm| (vm.project.clone(), id.to_string())),
-            None => Some((String::new(), self.name.clone())),
+            None => Some((ProjectName::default(), self.name.clone())),
         };
         let shown = self.offer.anomalies.iter().filter(|_| self.offer.status != NodeStatus::Down);
         let places: BTreeSet<_> = shown.filter_map(place).collect();

@@ -1,5 +1,6 @@
 //! The default sizes of the cluster and of its projects.
 
+use blixard_api::ProjectStr;
 use blixard_api::project::Quota;
 use blixard_api::sizes::{Defaults, Sizes};
 
@@ -15,7 +16,7 @@ const DISK_MIB: u64 = 4096;
 
 impl State {
     /// The default sizes of a project, or with an empty name those of the cluster, once that exists.
-    pub fn defaults(&self, project: &str) -> Option<Defaults> {
+    pub fn defaults(&self, project: &ProjectStr) -> Option<Defaults> {
         let record = self.cluster()?;
         let (cluster, quota) = (record.defaults, self.quota(project));
         let project = self.projects.get(project).map(|record| record.defaults).unwrap_or_default();
@@ -31,7 +32,7 @@ impl State {
         self.cluster().is_some_and(|cluster| cluster.automatic_sizes)
     }
 
-    pub(crate) fn set_defaults(&mut self, project: Option<&str>, defaults: Sizes) -> Outcome {
+    pub(crate) fn set_defaults(&mut self, project: Option<&ProjectStr>, defaults: Sizes) -> Outcome {
         if let Some(project) = project {
             return self.put_project(ProjectRecord { defaults, ..self.project_record(project) });
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_agent_api::{BlobRef, Digest};
+use blixard_api::ProjectStr;
 use blixard_api::image::COMMON;
 
 use super::ProjectRecord;
@@ -21,17 +22,17 @@ fn bytes(content: impl Iterator<Item = BlobRef>) -> u64 {
 
 impl State {
     /// How many MiB the images of a project may have together.
-    pub fn image_quota(&self, project: &str) -> Option<u64> {
+    pub fn image_quota(&self, project: &ProjectStr) -> Option<u64> {
         self.projects.get(project)?.images_mib
     }
 
     /// A project whose disks are limited must not fill the hosts with images instead.
-    fn image_limit(&self, project: &str) -> Option<u64> {
+    fn image_limit(&self, project: &ProjectStr) -> Option<u64> {
         self.image_quota(project).or(self.quota(project).disk_mib)
     }
 
     /// How many MiB the images of a project have together.
-    pub fn image_usage(&self, project: &str) -> u64 {
+    pub fn image_usage(&self, project: &ProjectStr) -> u64 {
         bytes(self.images_of(project).map(|image| image.blob)).div_ceil(MIB)
     }
 
@@ -39,7 +40,7 @@ impl State {
     ///
     /// # Errors
     /// The project cannot get another image.
-    pub fn room_for_image(&self, project: &str, name: &str) -> Result<Option<u64>, Refusal> {
+    pub fn room_for_image(&self, project: &ProjectStr, name: &str) -> Result<Option<u64>, Refusal> {
         let replaced = self.image_of(project, name).map(|image| image.blob);
         self.check_image_count(project, usize::from(replaced.is_none()))?;
         let others = self.images_of(project).map(|image| image.blob).filter(|blob| Some(*blob) != replaced);
@@ -68,7 +69,7 @@ impl State {
         Ok(())
     }
 
-    fn check_image_count(&self, project: &str, more: usize) -> Result<(), Refusal> {
+    fn check_image_count(&self, project: &ProjectStr, more: usize) -> Result<(), Refusal> {
         if project == COMMON {
             return Ok(());
         }
@@ -81,7 +82,7 @@ impl State {
         Ok(())
     }
 
-    pub(crate) fn set_image_quota(&mut self, project: &str, images_mib: Option<u64>) -> Outcome {
+    pub(crate) fn set_image_quota(&mut self, project: &ProjectStr, images_mib: Option<u64>) -> Outcome {
         let total = self.image_usage(project);
         if let Some(limit) = images_mib.filter(|limit| total > *limit) {
             let (project, what) = (project.to_owned(), "MiB of images".to_owned());
@@ -113,7 +114,7 @@ mod tests {
         assert!(matches!(refused, Err(Refusal::OverImageQuota { total: 2, .. })), "{refused:?}");
         cluster.run(put("other", "img", 8)).unwrap();
         cluster.run(put("other", "img", 9)).unwrap();
-        assert_eq!(cluster.state.image_usage("other"), 1);
+        assert_eq!(cluster.state.image_usage("other".into()), 1);
     }
 
     #[test]
@@ -122,7 +123,7 @@ mod tests {
         for number in 0..IMAGES_MAX {
             cluster.run(put("a", &format!("n{number}"), 7)).unwrap();
         }
-        let tag = Command::TagImage { image: image_key("a", "n0"), name: "more".into() };
+        let tag = Command::TagImage { image: image_key("a".into(), "n0"), name: "more".into() };
         assert!(matches!(cluster.run(tag), Err(Refusal::TooManyImages { .. })));
         for project in ["a", "a-b", COMMON] {
             cluster.run(put(project, "n0", 8)).unwrap();

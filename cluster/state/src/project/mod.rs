@@ -11,6 +11,7 @@ use blixard_api::outbound::Rule;
 use blixard_api::project::{Quota, Usage};
 use blixard_api::sizes::Sizes;
 use blixard_api::vm::VmSpec;
+use blixard_api::{ProjectName, ProjectStr};
 use serde::{Deserialize, Serialize};
 
 use crate::application::Applied;
@@ -22,7 +23,7 @@ owns!(ProjectRecord);
 
 private_index! {
     /// What the VMs of each project use together.
-    Usages(BTreeMap<String, Usage>);
+    Usages(BTreeMap<ProjectName, Usage>);
 }
 
 /// Maximum number of projects with quotas or applications.
@@ -32,7 +33,7 @@ const PROJECTS_MAX: usize = 10_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProjectRecord {
     /// Name.
-    pub name: String,
+    pub name: ProjectName,
     /// How much its VMs may use together.
     pub quota: Quota,
     /// How many MiB its images may have together.
@@ -63,9 +64,9 @@ impl ProjectRecord {
 }
 
 impl Record for ProjectRecord {
-    type Key = String;
+    type Key = ProjectName;
 
-    fn key(&self) -> String {
+    fn key(&self) -> ProjectName {
         self.name.clone()
     }
 
@@ -87,38 +88,38 @@ pub(crate) fn usage(spec: &VmSpec) -> Usage {
 
 impl State {
     /// How much the VMs of a project may use together.
-    pub fn quota(&self, project: &str) -> Quota {
+    pub fn quota(&self, project: &ProjectStr) -> Quota {
         self.projects.get(project).map(|record| record.quota).unwrap_or_default()
     }
 
     /// How much the VMs of a project use together.
-    pub fn usage(&self, project: &str) -> Usage {
+    pub fn usage(&self, project: &ProjectStr) -> Usage {
         self.usage.get(project).copied().unwrap_or_default()
     }
 
     /// Names of projects that have VMs, disks, images or limits, in order.
-    pub fn projects(&self) -> Vec<&str> {
+    pub fn projects(&self) -> Vec<&ProjectStr> {
         let limited = self.projects.values().filter(|record| record.has_limits());
         let owners = self.images().map(|image| &image.project).filter(|owner| !owner.is_empty());
-        let names: std::collections::BTreeSet<&str> = limited
+        let names: std::collections::BTreeSet<&ProjectStr> = limited
             .map(|record| &record.name)
             .chain(self.usage.keys())
             .chain(self.kept.projects())
             .chain(self.service_index.projects())
             .chain(owners)
-            .map(String::as_str)
+            .map(ProjectName::borrowed)
             .collect();
         names.into_iter().collect()
     }
 
     /// The projects that have anything in them.
-    pub fn projects_in_use(&self) -> std::collections::BTreeSet<&str> {
+    pub fn projects_in_use(&self) -> std::collections::BTreeSet<&ProjectStr> {
         let names = (self.projects.keys().chain(self.policies.keys()))
             .chain(self.volumes.values().map(|volume| &volume.project))
             .chain(self.secrets.keys().chain(self.schedules.keys()).map(|(project, _)| project))
             .chain(self.jobs().map(|job| &job.project))
             .chain(self.backups().map(|backup| &backup.project));
-        let names = names.map(String::as_str).chain(self.networks().map(|network| network.project()));
+        let names = names.map(ProjectName::borrowed).chain(self.networks().map(|network| network.project()));
         names.chain(self.projects()).filter(|name| !name.is_empty()).collect()
     }
 
@@ -126,18 +127,18 @@ impl State {
     ///
     /// # Errors
     /// [`Refusal::OverQuota`].
-    pub fn check_quota(&self, project: &str, spec: &VmSpec) -> Result<(), Refusal> {
+    pub fn check_quota(&self, project: &ProjectStr, spec: &VmSpec) -> Result<(), Refusal> {
         self.check_usage(project, usage(spec))
     }
 
     /// Checks whether the project's quota allows this in addition.
-    pub(crate) fn check_usage(&self, project: &str, more: Usage) -> Result<(), Refusal> {
+    pub(crate) fn check_usage(&self, project: &ProjectStr, more: Usage) -> Result<(), Refusal> {
         self.check_without_kept(project, more)?;
         self.check_beside_kept(project, more.disk_mib)
     }
 
     /// The part of [`Self::check_usage`] that ignores kept disks.
-    pub(crate) fn check_without_kept(&self, project: &str, more: Usage) -> Result<(), Refusal> {
+    pub(crate) fn check_without_kept(&self, project: &ProjectStr, more: Usage) -> Result<(), Refusal> {
         let together = self.usage(project).plus(more);
         match self.quota(project).passed_by(&together) {
             Some(excess) => Err(Refusal::OverQuota {
@@ -151,7 +152,7 @@ impl State {
     }
 
     /// Sets a quota. One below the current use is refused, so that only kept disks can exceed a quota.
-    pub(crate) fn set_quota(&mut self, project: &str, quota: &Quota) -> Outcome {
+    pub(crate) fn set_quota(&mut self, project: &ProjectStr, quota: &Quota) -> Outcome {
         if let Some(excess) = quota.passed_by(&self.usage(project)) {
             return Err(Refusal::QuotaBelowUse {
                 project: project.to_owned(),
@@ -164,7 +165,7 @@ impl State {
     }
 
     /// A copy of the record of a project, or an empty one.
-    pub(crate) fn project_record(&self, project: &str) -> ProjectRecord {
+    pub(crate) fn project_record(&self, project: &ProjectStr) -> ProjectRecord {
         let known = self.projects.get(project).map(|record| record.as_ref().clone());
         known.unwrap_or_else(|| ProjectRecord { name: project.to_owned(), ..ProjectRecord::default() })
     }
@@ -184,7 +185,7 @@ impl State {
     /// Adds what a VM uses to the total of its project, or subtracts it.
     pub(crate) fn count_usage(
         &mut self,
-        project: &str,
+        project: &ProjectStr,
         spec: &VmSpec,
         count: impl Fn(Usage, Usage) -> Usage,
     ) {
@@ -192,7 +193,12 @@ impl State {
     }
 
     /// Adds to the total of a project, or subtracts from it.
-    pub(crate) fn count_use(&mut self, project: &str, used: Usage, count: impl Fn(Usage, Usage) -> Usage) {
+    pub(crate) fn count_use(
+        &mut self,
+        project: &ProjectStr,
+        used: Usage,
+        count: impl Fn(Usage, Usage) -> Usage,
+    ) {
         let together = count(self.usage(project), used);
         if together == Usage::default() {
             self.usage.0.remove(project);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_api::outbound::Rule;
+use blixard_api::{ProjectName, ProjectStr};
 
 use super::ProjectRecord;
 use crate::{Answer, Outcome, State, VmRecord};
@@ -13,12 +14,12 @@ const RULE_PLAN_BYTES: usize = 131;
 
 impl State {
     /// Where the VMs of a project may connect. `None`: anywhere.
-    pub fn outbound(&self, project: &str) -> Option<&Vec<Rule>> {
+    pub fn outbound(&self, project: &ProjectStr) -> Option<&Vec<Rule>> {
         self.projects.get(project)?.outbound.as_ref()
     }
 
     /// Sets the rules of a project, if the plans of its nodes have room for them.
-    pub(crate) fn change_outbound(&mut self, project: &str, rules: Option<&Vec<Rule>>) -> Outcome {
+    pub(crate) fn change_outbound(&mut self, project: &ProjectStr, rules: Option<&Vec<Rule>>) -> Outcome {
         let before = rules_plan_bytes(project, self.outbound(project));
         let more = rules_plan_bytes(project, rules).saturating_sub(before);
         for node in self.nodes.keys().filter(|node| self.has_vms_on(project, **node)) {
@@ -27,7 +28,7 @@ impl State {
         self.set_outbound(project, rules)
     }
 
-    pub(crate) fn set_outbound(&mut self, project: &str, rules: Option<&Vec<Rule>>) -> Outcome {
+    pub(crate) fn set_outbound(&mut self, project: &ProjectStr, rules: Option<&Vec<Rule>>) -> Outcome {
         if self.outbound(project) == rules {
             return Ok(Answer::Done);
         }
@@ -46,7 +47,7 @@ impl State {
     pub(crate) fn planned_outbound<'a>(
         &self,
         vms: impl Iterator<Item = &'a Arc<VmRecord>>,
-    ) -> BTreeMap<String, Vec<Rule>> {
+    ) -> BTreeMap<ProjectName, Vec<Rule>> {
         let found: BTreeMap<_, _> =
             vms.filter_map(|vm| Some((&vm.project, self.outbound(&vm.project)?))).collect();
         found.into_iter().map(|(project, rules)| (project.clone(), rules.clone())).collect()
@@ -54,7 +55,7 @@ impl State {
 }
 
 /// Upper bound of the bytes that the rules of a project add to a plan with its VMs.
-pub(crate) fn rules_plan_bytes(project: &str, rules: Option<&Vec<Rule>>) -> u64 {
+pub(crate) fn rules_plan_bytes(project: &ProjectStr, rules: Option<&Vec<Rule>>) -> u64 {
     let bytes = rules.map_or(0, |rules| project.len() + r#""":[],"#.len() + rules.len() * RULE_PLAN_BYTES);
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }

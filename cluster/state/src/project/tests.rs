@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_agent_api::Digest;
+use blixard_api::ProjectStr;
 use blixard_api::vm::Desired;
 use proptest::prelude::*;
 
@@ -31,7 +32,15 @@ fn a_quota_limits_its_own_project_only() {
     let (id, project, name) = (id(3), "other".to_owned(), "c".to_owned());
     cluster.run(network("other")).unwrap();
     cluster
-        .run(Command::CreateVm { id, project, name, spec, node, waits: false, attachments: Box::default() })
+        .run(Command::CreateVm {
+            id,
+            project: project.into(),
+            name,
+            spec,
+            node,
+            waits: false,
+            attachments: Box::default(),
+        })
         .unwrap();
     assert_eq!(cluster.state.projects(), ["default", "other"]);
 }
@@ -40,7 +49,7 @@ fn a_quota_limits_its_own_project_only() {
 fn a_deleted_vm_counts_towards_the_quota_until_it_is_removed_from_its_host() {
     let mut cluster = Cluster::new(16);
     cluster.run(create(1, "a")).unwrap();
-    let one = cluster.state.usage("default");
+    let one = cluster.state.usage("default".into());
     let exact = Quota {
         vms: Some(1),
         vcpus: Some(one.vcpus),
@@ -141,7 +150,7 @@ proptest! {
                     let (id, name) = (id(number), format!("v{number}"));
                     let project_name = format!("p{project}");
                     let command =
-                        Command::CreateVm { id, project: project_name, name, spec, node, waits: false, attachments: Box::default() };
+                        Command::CreateVm { id, project: project_name.into(), name, spec, node, waits: false, attachments: Box::default() };
                     if cluster.run(command).is_ok() {
                         expected.insert(number, project);
                     }
@@ -163,7 +172,7 @@ proptest! {
             prop_assert_eq!(invariants::broken(&cluster.state), Vec::<&str>::new());
             for project in 0..2 {
                 let count = expected.values().filter(|of| **of == project).count() as u64;
-                let used = cluster.state.usage(&format!("p{project}"));
+                let used = cluster.state.usage(ProjectStr::new(&format!("p{project}")));
                 prop_assert_eq!((used.vms, used.vcpus), (count, count));
             }
         }

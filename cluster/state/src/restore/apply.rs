@@ -5,7 +5,7 @@ use blixard_api::job::RunPhase;
 use blixard_api::removal::KeepDisk;
 use blixard_api::restore::FinishRestore;
 use blixard_api::vm::Desired;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectStr, VmId, VolumeId};
 
 use super::{NewerPlan, Note, RestoreCommand, RestoreRecord, RestoreRefusal, Subject, UnheardRecord};
 use crate::{Answer, JobCommand, NodeId, Outcome, Resource, State, VmRecord, VolumeCommand, VolumeRecord};
@@ -223,7 +223,7 @@ impl State {
     }
 
     /// A rollout of the older state would take back what was deployed since.
-    fn drop_rollout(&mut self, project: &str, name: &str) {
+    fn drop_rollout(&mut self, project: &ProjectStr, name: &str) {
         if self.rollout(project, name).is_some_and(|record| self.is_before_restore(record.id)) {
             self.forget_rollout(project, name);
             self.note(Subject::Application(project.to_owned(), name.to_owned()), Note::Unmaintained);
@@ -231,7 +231,7 @@ impl State {
     }
 
     /// Raises a quota to what the project uses. The newer state had allowed that.
-    pub(super) fn fit_quota(&mut self, project: &str) {
+    pub(super) fn fit_quota(&mut self, project: &ProjectStr) {
         let (mut quota, used) = (self.quota(project), self.usage(project));
         if quota.passed_by(&used).is_none() {
             return;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use blixard_agent_api::BlobRef;
-use blixard_api::DEFAULT_PROJECT;
 use blixard_api::restore::{Difference, FinishRestore};
 use blixard_api::vm::Desired;
+use blixard_api::{DEFAULT_PROJECT, ProjectStr};
 
 use super::{DifferenceRecord, Note, RestoreRefusal, Subject};
 use crate::{NodeId, State};
@@ -20,7 +20,7 @@ const DELETE_IMAGES: &str = "delete_images";
 const KEEP_SERVICES: &str = "keep_services";
 
 /// Kind, project and name of an object.
-type Named<'a> = (&'a str, Option<&'a str>, &'a str);
+type Named<'a> = (&'a str, Option<&'a ProjectStr>, &'a str);
 
 impl State {
     pub(super) fn note(&mut self, subject: Subject, note: Note) {
@@ -80,7 +80,7 @@ impl State {
             // The other notes of a missing object matter only once it is used again.
             let notes = record.notes.iter().filter(|note| (**note == Note::Missing) == is_missing);
             let exists = |(_, project, name): Named<'_>| {
-                self.services().any(|it| Some(it.project.as_str()) == project && it.name == name)
+                self.services().any(|it| Some(it.project.borrowed()) == project && it.name == name)
             };
             let notes = notes.filter(|note| **note != Note::Unlisted || exists(named));
             all.extend(notes.map(|note| describe(named, note)));
@@ -140,27 +140,27 @@ impl State {
         Some(match subject {
             Subject::Vm(id) => {
                 let vm = self.vm(*id).filter(|vm| vm.desired != Desired::Gone)?;
-                ("vm", Some(vm.project.as_str()), vm.name.as_str())
+                ("vm", Some(vm.project.borrowed()), vm.name.as_str())
             }
             Subject::Volume(id) => {
                 let volume = self.volume(*id).filter(|volume| volume.removed_since == 0)?;
-                ("volume", Some(volume.project.as_str()), volume.name.as_str())
+                ("volume", Some(volume.project.borrowed()), volume.name.as_str())
             }
             Subject::Network(name) => {
                 self.network(name).map(|it| ("network", Some(it.project()), it.own_name()))?
             }
             Subject::Job(id) => {
-                self.jobs.get(id).map(|job| ("job", Some(job.project.as_str()), job.name.as_str()))?
+                self.jobs.get(id).map(|job| ("job", Some(job.project.borrowed()), job.name.as_str()))?
             }
-            Subject::Application(project, name) => ("application", Some(project.as_str()), name.as_str()),
-            Subject::Service(project, name) => ("service", Some(project.as_str()), name.as_str()),
-            Subject::Quota(project) => ("quota", Some(project.as_str()), project.as_str()),
+            Subject::Application(project, name) => ("application", Some(project.borrowed()), name.as_str()),
+            Subject::Service(project, name) => ("service", Some(project.borrowed()), name.as_str()),
+            Subject::Quota(project) => ("quota", Some(project.borrowed()), project.as_str()),
             Subject::Node(id) => ("host", None, self.node(*id)?.name.as_str()),
             Subject::Mesh => ("mesh", None, "settings"),
             Subject::Pool(name) => ("address-pool", None, name.as_str()),
             Subject::Address(address) => {
                 let given = address.parse::<IpAddr>().ok().and_then(|address| self.addresses.get(&address));
-                ("address", given.map(|given| given.project.as_str()), address.as_str())
+                ("address", given.map(|given| given.project.borrowed()), address.as_str())
             }
         })
     }
@@ -179,7 +179,7 @@ pub(crate) fn difference(
 ) -> Difference {
     Difference {
         kind: kind.to_owned(),
-        project: project.map(str::to_owned),
+        project: project.map(ProjectStr::to_owned),
         name: name.to_owned(),
         found: found.to_owned(),
         next_step: step.to_owned(),
@@ -188,7 +188,7 @@ pub(crate) fn difference(
 }
 
 /// The beginning of a command in this project.
-pub(crate) fn program(project: Option<&str>) -> String {
+pub(crate) fn program(project: Option<&ProjectStr>) -> String {
     let other = project.filter(|project| *project != DEFAULT_PROJECT);
     other.map_or_else(|| "blixard".to_owned(), |project| format!("blixard -p {project}"))
 }

@@ -5,10 +5,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use blixard_agent_api::HostPlan;
-use blixard_api::VmId;
 use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::port_scope::PortScope;
 use blixard_api::service::ServiceConfig;
+use blixard_api::{ProjectName, ProjectStr, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::address::{AddressPoolRecord, Target};
@@ -70,7 +70,7 @@ pub enum HostRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostService {
     pub(super) id: VmId,
-    pub(super) project: String,
+    pub(super) project: ProjectName,
     pub(super) name: String,
     pub(super) spec: Arc<ServiceConfig>,
     /// The name of its network in plans.
@@ -82,7 +82,7 @@ pub struct HostService {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostAddress {
     pub(super) address: IpAddr,
-    pub(super) project: String,
+    pub(super) project: ProjectName,
     pub(super) target: Target,
 }
 
@@ -156,7 +156,7 @@ impl State {
         for vm in vms.values() {
             let selecting = self.services_of(vm);
             records.extend(selecting.first().map(|_| HostRecord::Labels(vm.id, vm.spec.labels.clone())));
-            services.extend(selecting.into_iter().map(|it| ((it.project.as_str(), it.name.as_str()), it)));
+            services.extend(selecting.into_iter().map(|it| ((it.project.borrowed(), it.name.as_str()), it)));
         }
         records.extend(services.values().filter_map(|service| {
             Some(HostRecord::Service(HostService {
@@ -195,7 +195,7 @@ impl State {
     }
 
     /// Changes the plans whose memos have the addresses of this target.
-    pub(crate) fn touch_memos_of(&mut self, project: &str, target: &Target) {
+    pub(crate) fn touch_memos_of(&mut self, project: &ProjectStr, target: &Target) {
         let nodes: BTreeSet<NodeId> = self.vms_behind(project, target).iter().map(|vm| vm.node).collect();
         for node in nodes {
             self.touch_plan(node);
@@ -203,7 +203,7 @@ impl State {
     }
 
     /// The VMs to which an address with this target leads.
-    pub(super) fn vms_behind(&self, project: &str, target: &Target) -> Vec<&Arc<VmRecord>> {
+    pub(super) fn vms_behind(&self, project: &ProjectStr, target: &Target) -> Vec<&Arc<VmRecord>> {
         match target {
             Target::Vm(name) => self.vm_named(project, name).into_iter().collect(),
             Target::Service(name) => {

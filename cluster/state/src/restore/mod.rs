@@ -43,7 +43,7 @@ use blixard_agent_api::storage::{Claim, Pool};
 use blixard_agent_api::{BlobRef, MovePlan, NamedVolumePlan, VmPlan};
 use blixard_api::attachments::Mount;
 use blixard_api::restore::FinishRestore;
-use blixard_api::{JobId, VmId, VolumeId};
+use blixard_api::{JobId, ProjectName, VmId, VolumeId};
 use blixard_netd_api::NetworkSpec;
 use serde::{Deserialize, Serialize};
 
@@ -164,11 +164,11 @@ pub enum Subject {
     /// A job.
     Job(JobId),
     /// An application by project and name.
-    Application(String, String),
+    Application(ProjectName, String),
     /// A service by project and name.
-    Service(String, String),
+    Service(ProjectName, String),
     /// The quota of a project.
-    Quota(String),
+    Quota(ProjectName),
     /// A node.
     Node(NodeId),
     /// The settings of the mesh.

@@ -41,7 +41,7 @@ fn moved_to_newer_host() -> (Cluster, [State; 2]) {
     run(&mut cluster, [mobile(NodeId(1)), create(1, "db"), report]);
     let backup = cluster.state.clone();
     let to = join(&mut cluster, "two");
-    let new = NewMove::new(move_id(900), "default", Subject::Vm(id(1)), to);
+    let new = NewMove::new(move_id(900), "default".into(), Subject::Vm(id(1)), to);
     run(&mut cluster, [tell(to), mobile(to), MoveCommand::Begin(new).into()]);
     let copying = cluster.state.clone();
     run(&mut cluster, [MoveCommand::HandOver { id: move_id(900) }.into()]);
@@ -121,7 +121,7 @@ fn no_move_restarts_an_adopted_attempt_of_a_job() {
     cluster.restore(&backup);
     hear(&mut cluster, NodeId(1), &lost);
     finish(&mut cluster, FinishRestore::default()).unwrap();
-    let attempt = cluster.state.vm_named("default", "backup-1").unwrap().id;
+    let attempt = cluster.state.vm_named("default".into(), "backup-1").unwrap().id;
     let method = |cluster: &Cluster, vm, restarts| {
         cluster.state.group_of(Subject::Vm(vm), restarts).map(|group| group.method)
     };

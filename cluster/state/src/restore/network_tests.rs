@@ -29,7 +29,7 @@ fn web(number: u128, on: NodeId, ports: &[&str]) -> Command {
 
 fn publish(port: &str) -> Command {
     let ports = Some(vec![port.parse().unwrap()]);
-    ServiceChange::Update(UpdateService { ports, ..UpdateService::default() }).of("default", "web")
+    ServiceChange::Update(UpdateService { ports, ..UpdateService::default() }).of("default".into(), "web")
 }
 
 fn address(target: Target) -> Command {
@@ -52,7 +52,7 @@ fn records(state: &State) -> String {
         format!("{} {} {:?} {:?} {members:?}\n", it.id, it.name, it.spec, it.nic)
     });
     let addresses =
-        state.addresses_in("default").map(|it| format!("{} {} {}\n", it.address, it.pool, it.target));
+        state.addresses_in("default".into()).map(|it| format!("{} {} {}\n", it.address, it.pool, it.target));
     services.chain(addresses).chain(state.address_pools().map(|it| format!("{it:?}\n"))).collect()
 }
 
@@ -207,7 +207,7 @@ fn a_newer_service_gets_name_address_and_port_of_a_vm_that_it_has_replaced() {
         &mut cluster,
         remove.into_iter().chain([web(2, NodeId(1), &[]), service("default", "web", &["8080:80"])]),
     );
-    assert_eq!(lost.service("default", "web").unwrap().nic.host, 2);
+    assert_eq!(lost.service("default".into(), "web").unwrap().nic.host, 2);
     hear(&mut cluster, NodeId(1), &lost);
     finish(&mut cluster, FinishRestore { forget_missing: true, ..FinishRestore::default() }).unwrap();
     assert_eq!(records(&cluster.state), records(&lost));
@@ -222,10 +222,10 @@ fn a_released_address_stays_released_and_a_removed_service_is_reported() {
         [web(1, NodeId(1), &[]), service("default", "web", &[]), lan, address(Target::Vm("web1".into()))],
     );
     let release = AddressCommand::Release("default".into(), ADDRESS).into();
-    let lost = step(&mut cluster, [release, ServiceChange::Delete.of("default", "web")]);
+    let lost = step(&mut cluster, [release, ServiceChange::Delete.of("default".into(), "web")]);
     cluster.restore(&backup);
     hear(&mut cluster, NodeId(1), &lost);
-    assert_eq!(cluster.state.addresses_in("default").count(), 0);
+    assert_eq!(cluster.state.addresses_in("default".into()).count(), 0);
     assert!(found(&cluster).contains("service web: a host of its VMs no longer"), "{}", found(&cluster));
 }
 
@@ -240,9 +240,12 @@ fn a_host_does_not_undo_what_users_did_to_a_service_and_the_operator_learns_what
         address(Target::Service("web".into())),
     ];
     let lost = lose(&mut cluster, newer);
-    run(&mut cluster, [service("default", "web", &[]), ServiceChange::Delete.of("default", "web")]);
+    run(&mut cluster, [service("default", "web", &[]), ServiceChange::Delete.of("default".into(), "web")]);
     hear(&mut cluster, NodeId(1), &lost);
-    assert_eq!((cluster.state.services().count(), cluster.state.addresses_in("default").count()), (0, 0));
+    assert_eq!(
+        (cluster.state.services().count(), cluster.state.addresses_in("default".into()).count()),
+        (0, 0)
+    );
     for text in ["the address 10.88.0.3", "8080", "address 192.0.2.50: it led to the service \"web\""] {
         assert!(found(&cluster).contains(text), "{}", found(&cluster));
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use blixard_api::ProjectStr;
 use blixard_api::network::full_name;
 use blixard_api::nic::Nic;
 use blixard_netd_api::{NetworkSpec, NicSpec};
@@ -35,7 +36,12 @@ impl State {
     }
 
     /// The record of a planned nic, after the name of its network.
-    fn adopt_nic(&mut self, project: &str, planned: &NicSpec, host: &HostVm) -> Option<(String, NicRecord)> {
+    fn adopt_nic(
+        &mut self,
+        project: &ProjectStr,
+        planned: &NicSpec,
+        host: &HostVm,
+    ) -> Option<(String, NicRecord)> {
         let spec = host.networks.iter().find(|spec| spec.name == planned.network)?;
         self.adopt_network(project, spec, host)?;
         self.adopt_subnets(spec);
@@ -70,7 +76,7 @@ impl State {
 
     fn adopt_network(
         &mut self,
-        project: &str,
+        project: &ProjectStr,
         spec: &NetworkSpec,
         host: &HostVm,
     ) -> Option<Arc<NetworkRecord>> {
@@ -126,7 +132,7 @@ impl State {
     }
 
     /// A free or replaceable name for the network with this name in plans, which has only its first letters.
-    fn name_behind(&self, project: &str, planned: &str) -> Option<String> {
+    fn name_behind(&self, project: &ProjectStr, planned: &str) -> Option<String> {
         let (word, code) = planned.rsplit_once('-').unwrap_or((planned, planned.get(1..)?));
         let revision = u64::from_str_radix(code, 36).unwrap_or(0);
         let known = self.networks_of(project).map(|network| network.name.clone());
@@ -163,7 +169,7 @@ impl State {
 
     /// Takes over the outbound rules of a project. A plan without rules removes none, because its host may
     /// have been away when they were set.
-    pub(super) fn adopt_outbound(&mut self, project: &str, host: &HostVm) {
+    pub(super) fn adopt_outbound(&mut self, project: &ProjectStr, host: &HostVm) {
         let Some(mut rules) = host.outbound.clone().filter(|_| self.is_restored()) else { return };
         let resource = Resource::Quota(project.to_owned());
         // Rules from the operator or from another host may be newer than this plan, so it cannot widen them.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use blixard_api::VmId;
+use blixard_api::{ProjectStr, VmId};
 
 use super::memo::HostRecord;
 use super::{Note, Subject};
@@ -75,7 +75,7 @@ impl State {
     }
 
     /// Whether a target has such a VM.
-    pub(super) fn leads_to(&self, node: NodeId, project: &str, target: &Target) -> bool {
+    pub(super) fn leads_to(&self, node: NodeId, project: &ProjectStr, target: &Target) -> bool {
         self.vms_behind(project, target).iter().any(|vm| self.is_adopted_from(node, vm))
     }
 
@@ -83,7 +83,7 @@ impl State {
     pub(super) fn selects_on(
         &self,
         node: NodeId,
-        project: &str,
+        project: &ProjectStr,
         selector: &BTreeMap<String, String>,
     ) -> bool {
         let has_labels = |vm: &VmRecord| selector.iter().all(|(key, it)| vm.spec.labels.get(key) == Some(it));

@@ -72,7 +72,8 @@ fn a_service_of_the_backup_leaves_its_name_address_and_port_to_a_newer_vm() {
         (attachments.address, attachments.ports) =
             ("10.88.0.2".parse().ok(), vec!["8080:1".parse().unwrap()]);
     }
-    let lost = lose(&mut cluster, [Delete.of("default", "web"), Delete.of("default", "db"), newer]);
+    let lost =
+        lose(&mut cluster, [Delete.of("default".into(), "web"), Delete.of("default".into(), "db"), newer]);
     assert_eq!(
         hear(&mut cluster, NodeId(1), &lost).vms[0].nic,
         plan_for(&lost, NodeId(1)).unwrap().vms[0].nic

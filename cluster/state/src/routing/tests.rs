@@ -31,7 +31,7 @@ fn port(host: u16) -> Port {
 fn vm(number: u128, of: &str, on: NodeId, published: Option<u16>) -> Command {
     let mut command = create(number, &format!("v{number}"));
     if let Command::CreateVm { project, node, attachments, spec, .. } = &mut command {
-        (*project, *node) = (of.to_owned(), on);
+        (*project, *node) = (of.into(), on);
         attachments.ports.extend(published.map(port));
         spec.labels.insert("app".into(), "web".into());
     }
@@ -40,7 +40,8 @@ fn vm(number: u128, of: &str, on: NodeId, published: Option<u16>) -> Command {
 
 fn service(project: &str, name: &str, published: Option<u16>) -> Command {
     let (selector, ports) = ([("app".into(), "web".into())].into(), Vec::from_iter(published.map(port)));
-    ServiceChange::Create(ServiceConfig { selector, ports, ..ServiceConfig::default() }).of(project, name)
+    ServiceChange::Create(ServiceConfig { selector, ports, ..ServiceConfig::default() })
+        .of(project.into(), name)
 }
 
 fn allow(from: &str, to: &str, allowed: bool) -> Command {
@@ -123,7 +124,7 @@ fn a_service_that_prefers_zones_uses_other_zones_only_while_its_own_has_no_fit_v
     };
     let prefer = |prefers| {
         let update = UpdateService { prefer_zone: Some(prefers), ..UpdateService::default() };
-        ServiceChange::Update(update).of("a", "web")
+        ServiceChange::Update(update).of("a".into(), "web")
     };
     for (node, name) in [(1, "x"), (2, "x"), (3, "y"), (4, "y")] {
         cluster.run(zone(NodeId(node), name)).unwrap();
@@ -137,7 +138,7 @@ fn a_service_that_prefers_zones_uses_other_zones_only_while_its_own_has_no_fit_v
         cluster.run(command).unwrap();
         let changed = cluster.state.take_changed();
         follower.follow(&cluster.state, &changed);
-        let spec = cluster.state.service_spec(cluster.state.service("a", "web").unwrap(), NodeId(1));
+        let spec = cluster.state.service_spec(cluster.state.service("a".into(), "web").unwrap(), NodeId(1));
         [spec.backends, spec.draining].map(|addresses| {
             let vms =
                 cluster.state.vms().filter(|vm| vm.nics().any(|nic| addresses.contains(&nic.v6.into())));
@@ -199,8 +200,9 @@ fn the_target_of_a_live_move_has_the_routes_in_advance_and_the_source_keeps_them
     let before =
         after(Command::RecordReport { id: id(1), node: NodeId(1), epoch, observed: Box::new(running) });
     assert_eq!(before, ["a 10.64.97.3@3", "a 10.64.97.2@1 :8080"]);
-    let begin =
-        |number| MoveCommand::Begin(NewMove::new(move_id(number), "a", Subject::Vm(id(1)), NodeId(2))).into();
+    let begin = |number| {
+        MoveCommand::Begin(NewMove::new(move_id(number), "a".into(), Subject::Vm(id(1)), NodeId(2))).into()
+    };
     let copying = ["a 10.64.97.3@3 :8080", "a 10.64.97.2@1 10.64.97.3@3 :8080"];
     assert_eq!(after(begin(10)), copying);
     let fail =
@@ -298,7 +300,7 @@ fn change(cluster: &mut Cluster, kind: u8, node: NodeId, number: u8) {
         }
         17 => vec![service(project, other, None)],
         18 => vec![service(project, other, published)],
-        19 => vec![ServiceChange::Delete.of(project, other)],
+        19 => vec![ServiceChange::Delete.of(project.into(), other)],
         20..=23 => {
             let (node, start) = cluster.state.vm(id).map_or((node, 1), |vm| (vm.node, vm.start));
             let observed = Box::new(Observed { phase: Phase::Running, ..Observed::nothing(start) });

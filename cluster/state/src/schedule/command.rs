@@ -2,7 +2,7 @@
 
 use blixard_api::backup::BackupSubject;
 use blixard_api::schedule::{ScheduleKind, ScheduleSpec};
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectName, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::ScheduleRecord;
@@ -15,7 +15,7 @@ pub type Times = (String, Option<String>);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewSchedule {
     /// Project.
-    pub project: String,
+    pub project: ProjectName,
     /// Name, checked by the proposer.
     pub name: String,
     /// Its settings, checked by the proposer.
@@ -37,7 +37,7 @@ pub enum ScheduleCommand {
     /// Changes a schedule. Legal if it still has this id.
     Change {
         /// Its project.
-        project: String,
+        project: ProjectName,
         /// Its name.
         name: String,
         /// Its id.

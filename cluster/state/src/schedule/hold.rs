@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use blixard_api::schedule::RUN_LABEL;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectStr, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::{ScheduleRecord, ScheduleRefusal};
@@ -42,18 +42,22 @@ impl State {
         vm.map(AsRef::as_ref)
     }
 
-    fn holds<'a>(&'a self, project: &'a str, now_ms: u64) -> impl Iterator<Item = (&'a Hold, &'a VmRecord)> {
+    fn holds<'a>(
+        &'a self,
+        project: &'a ProjectStr,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (&'a Hold, &'a VmRecord)> {
         let all = self.schedules_of(project, None).flat_map(|schedule| &schedule.holds);
         all.filter_map(move |hold| Some((hold, self.held_vm(hold, now_ms)?)))
     }
 
     /// The runs that must not expire.
-    pub(super) fn held_runs(&self, project: &str, now_ms: u64) -> BTreeSet<VmId> {
+    pub(super) fn held_runs(&self, project: &ProjectStr, now_ms: u64) -> BTreeSet<VmId> {
         self.holds(project, now_ms).map(|(hold, _)| hold.run).collect()
     }
 
     /// The VMs and volumes that may be partly restored.
-    pub(crate) fn held_disks(&self, project: &str, now_ms: u64) -> BTreeSet<VmId> {
+    pub(crate) fn held_disks(&self, project: &ProjectStr, now_ms: u64) -> BTreeSet<VmId> {
         let stopped = self.holds(project, now_ms).filter(|(hold, _)| hold.was_stopped);
         stopped.flat_map(|(_, vm)| self.restored_disks(vm)).collect()
     }
@@ -68,7 +72,7 @@ impl State {
     /// The schedule in which the hold for a VM is stored: the one that has it already, or else `preferred`.
     pub fn schedule_for_hold<'a>(
         &'a self,
-        project: &'a str,
+        project: &'a ProjectStr,
         vm: VmId,
         preferred: Option<&String>,
     ) -> Option<&'a ScheduleRecord> {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use blixard_api::schedule::{ScheduleRun, ScheduleSpec};
 use blixard_api::watch::Kind;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectName, ProjectStr, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 pub use self::command::{NewSchedule, ScheduleChange, ScheduleCommand, ScheduleRefusal, Times};
@@ -42,7 +42,7 @@ pub struct ScheduleRecord {
     /// Identity. A later schedule with the same name has another one.
     pub id: VmId,
     /// Its project.
-    pub project: String,
+    pub project: ProjectName,
     /// Name, unique in the project.
     pub name: String,
     /// Its settings. A schedule of backups always names its target.
@@ -108,7 +108,7 @@ pub struct SnapshotRun {
 }
 
 impl Record for ScheduleRecord {
-    type Key = (String, String);
+    type Key = (ProjectName, String);
 
     fn key(&self) -> Self::Key {
         (self.project.clone(), self.name.clone())
@@ -145,7 +145,7 @@ fn derived_id(at_ms: u64, seed: u128) -> VmId {
 
 impl State {
     /// A schedule by project and name.
-    pub fn schedule(&self, project: &str, name: &str) -> Option<&Arc<ScheduleRecord>> {
+    pub fn schedule(&self, project: &ProjectStr, name: &str) -> Option<&Arc<ScheduleRecord>> {
         self.schedules.get(&(project.to_owned(), name.to_owned()))
     }
 
@@ -157,7 +157,7 @@ impl State {
     /// The schedules of a project in order of name, beginning after `after`.
     pub fn schedules_of<'a>(
         &'a self,
-        project: &'a str,
+        project: &'a ProjectStr,
         after: Option<&str>,
     ) -> impl Iterator<Item = &'a Arc<ScheduleRecord>> + use<'a> {
         let begin = Bound::Excluded((project.to_owned(), after.unwrap_or_default().to_owned()));

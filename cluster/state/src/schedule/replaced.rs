@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::backup::{BackupSubject, SubjectKind};
 use blixard_api::schedule::ScheduleKind;
-use blixard_api::{BackupId, VmId};
+use blixard_api::{BackupId, ProjectStr, VmId};
 use serde::{Deserialize, Serialize};
 
 use super::{RunData, ScheduleRecord};
@@ -74,7 +74,7 @@ impl State {
 
     /// Whether a disk is the same as before, or has got its data by a move. Only the last move of a VM is
     /// known, so two in a row count as a replacement.
-    fn continues(&self, project: &str, before: &Disk, now: &Disk) -> bool {
+    fn continues(&self, project: &ProjectStr, before: &Disk, now: &Disk) -> bool {
         let was_moved = self.vm(now.id).is_some_and(|vm| vm.moved().is_some());
         self.ids_in_backups(project, now.id).contains(&before.id)
             && (now.epoch == before.epoch || (was_moved && now.epoch == before.epoch.saturating_add(1)))
@@ -106,7 +106,7 @@ impl State {
         schedule.disk_history = Some(DiskHistory { disks, ..history });
     }
 
-    fn copies_in_backup(&self, project: &str, run: VmId) -> Vec<DiskCopy> {
+    fn copies_in_backup(&self, project: &ProjectStr, run: VmId) -> Vec<DiskCopy> {
         let Some(backup) = self.backup(BackupId::from_untyped(run)) else { return Vec::new() };
         let saved = backup.parts.iter().filter(|part| part.saved.is_some());
         let disks = saved.flat_map(|part| part.disks.iter().map(move |disk| (part, disk)));

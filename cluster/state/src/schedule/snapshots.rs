@@ -7,7 +7,7 @@ use std::sync::Arc;
 use blixard_agent_api::HostReport;
 use blixard_api::backup::{BackupSubject, SubjectKind};
 use blixard_api::schedule::{LEFT_OUT_LABEL, RUN_LABEL, SCHEDULE_LABEL, ScheduleRun};
-use blixard_api::{VmId, VolumeId, moment};
+use blixard_api::{ProjectStr, VmId, VolumeId, moment};
 use serde::{Deserialize, Serialize};
 
 use super::{NewSchedule, ScheduleRecord, ScheduleRefusal, SnapshotRun, derived_id, held_reason};
@@ -83,7 +83,11 @@ impl State {
     /// The disks of a subject that have data. Those of a VM are the ones to which it writes. A disk that
     /// cannot be copied now counts too, for example during its restore. A run without it would otherwise be
     /// complete, and displace one that has it.
-    fn disks_to_snapshot(&self, project: &str, subject: &BackupSubject) -> Result<Vec<Disk>, BackupRefusal> {
+    fn disks_to_snapshot(
+        &self,
+        project: &ProjectStr,
+        subject: &BackupSubject,
+    ) -> Result<Vec<Disk>, BackupRefusal> {
         let Members { vms, mut volumes } = self.backup_members(project, subject)?;
         if subject.kind == SubjectKind::Vm {
             let written = || vms.iter().flat_map(|vm| &vm.attachments.mounts).filter(|mount| mount.writes());
@@ -258,7 +262,7 @@ impl State {
     /// a deleted snapshot may have come back.
     pub(super) fn snapshots_of_run<'a>(
         &'a self,
-        project: &'a str,
+        project: &'a ProjectStr,
         run: &'a SnapshotRun,
     ) -> impl Iterator<Item = &'a Arc<VolumeRecord>> {
         let label = run.id.to_string();

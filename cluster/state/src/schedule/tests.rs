@@ -66,8 +66,10 @@ fn add_volume(cluster: &mut Cluster, mut new: Value) {
 
 /// Reports the new volumes whose names begin so as created, or as failed.
 fn report(cluster: &mut Cluster, prefix: &str, problem: Option<&str>) {
-    let new =
-        cluster.state.volumes_of("default", None).filter(|it| !it.exists && it.name.starts_with(prefix));
+    let new = cluster
+        .state
+        .volumes_of("default".into(), None)
+        .filter(|it| !it.exists && it.name.starts_with(prefix));
     for (id, node) in new.map(|volume| (volume.id, volume.node.unwrap())).collect::<Vec<_>>() {
         let (exists, problem) = (problem.is_none(), problem.map(str::to_owned));
         cluster.run(Command::Volume(VolumeCommand::Report { id, node, exists, problem })).unwrap();
@@ -75,7 +77,7 @@ fn report(cluster: &mut Cluster, prefix: &str, problem: Option<&str>) {
 }
 
 fn get(cluster: &Cluster, name: &str) -> Arc<ScheduleRecord> {
-    Arc::clone(cluster.state.schedule("default", name).unwrap())
+    Arc::clone(cluster.state.schedule("default".into(), name).unwrap())
 }
 
 fn change(cluster: &mut Cluster, name: &str, change: ScheduleChange) -> Outcome {
@@ -124,7 +126,12 @@ fn expire(cluster: &mut Cluster, name: &str, runs: &[VmId]) {
 }
 
 fn snapshots(cluster: &Cluster) -> Vec<String> {
-    cluster.state.volumes_of("default", None).filter(|it| it.snapshot).map(|it| it.name.clone()).collect()
+    cluster
+        .state
+        .volumes_of("default".into(), None)
+        .filter(|it| it.snapshot)
+        .map(|it| it.name.clone())
+        .collect()
 }
 
 #[test]
@@ -160,7 +167,7 @@ fn a_schedule_removes_only_its_own_runs_and_never_the_newest_sound_one() {
             assert_eq!([complete_run(&mut cluster, name), complete_run(&mut cluster, name)], [None, None]);
             others.extend(runs(&cluster, name));
         }
-        let labels = cluster.state.volumes_of("default", None).find(|it| it.name.starts_with("a@s-"));
+        let labels = cluster.state.volumes_of("default".into(), None).find(|it| it.name.starts_with("a@s-"));
         let labels = labels.map(|it| it.labels.clone()).unwrap_or_default();
         let copy =
             json!({ "id": id(40), "name": "a@s-1", "copy_of": id(1), "snapshot": true, "labels": labels });
@@ -330,7 +337,8 @@ fn a_run_that_cannot_begin_creates_nothing_and_has_failed() {
         assert!(cluster.run(put(new(name, kind, subject))).is_err());
     }
     let far = VolumeCommand::Delete { id: volume_id(30), snapshots: false, if_generation: None };
-    let quota = Quota { disk_mib: Some(cluster.state.usage("default").disk_mib + 1024), ..Quota::default() };
+    let quota =
+        Quota { disk_mib: Some(cluster.state.usage("default".into()).disk_mib + 1024), ..Quota::default() };
     for command in [Command::Volume(far), Command::SetQuota { project: "default".into(), quota }] {
         cluster.run(command).unwrap();
     }
@@ -372,7 +380,7 @@ fn snapshots_on_a_storage_are_free_and_that_of_an_own_disk_has_the_name_of_its_v
     cluster.run(Command::Node { node: NodeId(1), change: NodeChange::Copies(Copies::Crowded) }).unwrap();
     cluster.run(put(NewSchedule { frequent: true, ..new("s", Snapshot, "project") })).unwrap();
     assert_eq!(complete_run(&mut cluster, "s"), None);
-    let all = cluster.state.volumes_of("default", None).filter(|it| it.snapshot);
+    let all = cluster.state.volumes_of("default".into(), None).filter(|it| it.snapshot);
     let found = all.map(|it| (it.name.split('@').next().unwrap(), it.storage_name()));
     assert_eq!(Vec::from_iter(found), [("a", "ceph"), ("data", "ceph")]);
 }

@@ -6,8 +6,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use blixard_agent_api::Digest;
-use blixard_api::VmId;
 use blixard_api::placement::{AntiAffinity, Arch, Placement, Scope, Taint};
+use blixard_api::{ProjectName, ProjectStr, VmId};
 use serde::{Deserialize, Serialize};
 
 /// Number of a node. It never changes and is never reused.
@@ -161,7 +161,7 @@ pub struct Placed {
     /// The VM.
     pub id: VmId,
     /// Its project: groups are per project.
-    pub project: String,
+    pub project: ProjectName,
     /// What it takes.
     pub size: Size,
     /// Accelerators and devices; see [`counted`].
@@ -208,7 +208,7 @@ impl Member<'_> {
 #[derive(Debug, Clone, Copy)]
 pub struct Request<'a> {
     /// Its project.
-    pub project: &'a str,
+    pub project: &'a ProjectStr,
     /// What it takes.
     pub size: Size,
     /// What it asks for.

@@ -37,7 +37,7 @@ fn vm(number: u128, memory: u64, placement: &Placement) -> Placed {
 fn request(memory: u64, placement: &Placement) -> Request<'_> {
     let size = size(memory);
     Request {
-        project: "p",
+        project: "p".into(),
         size,
         placement,
         image: None,
@@ -135,7 +135,7 @@ fn anti_affinity_applies_if_either_member_of_the_group_asks_for_it() {
     );
     let mut other = request(10, &Placement::default()).placement.clone();
     other.anti_affinity = member(Scope::Zone, false).anti_affinity;
-    let elsewhere = Request { project: "q", ..request(10, &other) };
+    let elsewhere = Request { project: "q".into(), ..request(10, &other) };
     assert!(refuses(&view, &elsewhere, NodeId(1)).is_none(), "groups are per project");
 }
 

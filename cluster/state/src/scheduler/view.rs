@@ -7,8 +7,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::placement::{AntiAffinity, Scope};
+use blixard_api::{ProjectName, ProjectStr, VmId};
 
 use super::model::{NodeId, NodeInfo, Placed, Request, Size};
 use super::node::NodeState;
@@ -32,7 +32,7 @@ struct Group {
     hard: [u32; 4],
 }
 
-type GroupKey = (String, String);
+type GroupKey = (ProjectName, String);
 type Shard = Arc<BTreeMap<GroupKey, Arc<Group>>>;
 
 /// The cluster as the scheduler sees it.
@@ -93,7 +93,7 @@ fn tally<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K, come: bool) {
     }
 }
 
-fn shard(project: &str, group: &str) -> usize {
+fn shard(project: &ProjectStr, group: &str) -> usize {
     let mut hasher = fnv::FnvHasher::default();
     for part in [project, "\0", group] {
         hasher.write(part.as_bytes());

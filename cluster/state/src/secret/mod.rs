@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use blixard_api::secret::SecretUse;
 use blixard_api::vm::Desired;
+use blixard_api::{ProjectName, ProjectStr};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
@@ -39,7 +40,7 @@ pub struct Sealed {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretRecord {
     /// Its project.
-    pub project: String,
+    pub project: ProjectName,
     /// Name, unique in the project.
     pub name: String,
     /// Counts its values, from 1.
@@ -55,9 +56,9 @@ pub struct SecretRecord {
 }
 
 impl Record for SecretRecord {
-    type Key = (String, String);
+    type Key = (ProjectName, String);
 
-    fn key(&self) -> (String, String) {
+    fn key(&self) -> (ProjectName, String) {
         (self.project.clone(), self.name.clone())
     }
 
@@ -72,7 +73,7 @@ impl Record for SecretRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretCommand {
     /// Its project.
-    pub project: String,
+    pub project: ProjectName,
     /// Its name.
     pub name: String,
     /// Refuse the command if the secret has another generation. One that does not exist has 0.
@@ -154,7 +155,7 @@ impl VmRecord {
 
 impl State {
     /// A secret.
-    pub fn secret(&self, project: &str, name: &str) -> Option<&Arc<SecretRecord>> {
+    pub fn secret(&self, project: &ProjectStr, name: &str) -> Option<&Arc<SecretRecord>> {
         self.secrets.get(&(project.to_owned(), name.to_owned()))
     }
 
@@ -166,7 +167,7 @@ impl State {
     /// Secrets of a project in order of name, beginning after `after`.
     pub fn secrets_of<'a>(
         &'a self,
-        project: &'a str,
+        project: &'a ProjectStr,
         after: Option<&str>,
     ) -> impl Iterator<Item = &'a Arc<SecretRecord>> + use<'a> {
         let begin = Bound::Excluded((project.to_owned(), after.unwrap_or_default().to_owned()));
@@ -219,7 +220,12 @@ impl State {
         Ok(Answer::Done)
     }
 
-    fn check_room_for_secret(&self, project: &str, name: &str, sealed: &Sealed) -> Result<(), SecretRefusal> {
+    fn check_room_for_secret(
+        &self,
+        project: &ProjectStr,
+        name: &str,
+        sealed: &Sealed,
+    ) -> Result<(), SecretRefusal> {
         let bytes = |sealed: &Sealed| sealed.data.len() + OVERHEAD;
         let (mut count, mut of_project, mut of_all) = (1, bytes(sealed), bytes(sealed));
         for other in self.secrets().filter(|other| other.project != project || other.name != name) {
@@ -242,7 +248,7 @@ impl State {
     }
 
     /// Checks whether the secrets of a VM or a job exist.
-    fn check_secrets_exist(&self, project: &str, uses: &[SecretUse]) -> Result<(), SecretRefusal> {
+    fn check_secrets_exist(&self, project: &ProjectStr, uses: &[SecretUse]) -> Result<(), SecretRefusal> {
         let missing = uses.iter().find(|used| self.secret(project, &used.name).is_none());
         missing.map_or(Ok(()), |used| Err(SecretRefusal::Unknown(used.name.clone())))
     }

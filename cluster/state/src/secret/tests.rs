@@ -107,10 +107,10 @@ fn a_secret_stays_while_the_running_start_of_a_vm_needs_it() {
 #[test]
 fn a_new_key_does_not_bring_back_a_value_that_was_replaced_meanwhile() {
     let mut cluster = cluster();
-    let revision = cluster.state.secret("default", "a").unwrap().revision;
+    let revision = cluster.state.secret("default".into(), "a").unwrap().revision;
     cluster.run(change("a", SecretChange::Set(sealed("1", "y")))).unwrap();
     cluster.run(change("a", SecretChange::Reseal { revision, sealed: sealed("2", "x") })).unwrap();
-    let secret = cluster.state.secret("default", "a").unwrap();
+    let secret = cluster.state.secret("default".into(), "a").unwrap();
     assert_eq!((secret.generation, &secret.sealed), (2, &sealed("1", "y")));
 }
 
@@ -124,6 +124,6 @@ fn secrets_are_stored_and_limited_for_each_project() {
     let state = &cluster.state;
     let records = state.keys().into_iter().map(|key| (key.to_string(), state.record(&key).unwrap().unwrap()));
     assert_eq!(&State::from_records(state.revision(), records).unwrap(), state);
-    assert_eq!(state.secrets_of("default", Some("a")).count(), 1);
-    assert_eq!(state.secrets_of("defaul", None).count(), 0);
+    assert_eq!(state.secrets_of("default".into(), Some("a")).count(), 1);
+    assert_eq!(state.secrets_of("defaul".into(), None).count(), 0);
 }

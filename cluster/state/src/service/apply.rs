@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::attachments::{Attachments, Port};
 use blixard_api::service::ServiceConfig;
 use blixard_api::vm::VmSpec;
+use blixard_api::{ProjectStr, VmId};
 
 use super::{ServiceChange, ServiceCommand, ServiceRecord, ServiceRefusal, VmPorts};
 use crate::address::Target;
@@ -41,7 +41,7 @@ impl State {
     }
 
     /// The id for a new service, if the project may have one with this name.
-    fn new_service_id(&self, project: &str, name: &str, now_ms: u64) -> Result<VmId, ServiceRefusal> {
+    fn new_service_id(&self, project: &ProjectStr, name: &str, now_ms: u64) -> Result<VmId, ServiceRefusal> {
         if self.vm_named(project, name).is_some() {
             return Err(ServiceRefusal::NameOfVm(name.to_owned()));
         }
@@ -107,7 +107,7 @@ impl State {
     }
 
     /// The record of a VM with other ports. Only the index of ports gets them.
-    fn try_ports(&mut self, project: &str, id: VmId, new: &VmPorts) -> Result<VmRecord, Refusal> {
+    fn try_ports(&mut self, project: &ProjectStr, id: VmId, new: &VmPorts) -> Result<VmRecord, Refusal> {
         let before = self.vm(id).filter(|vm| vm.project == project).cloned().ok_or(Refusal::NoVm)?;
         let update = VmUpdate {
             name: before.name.clone(),
@@ -123,7 +123,7 @@ impl State {
         Ok(VmRecord { generation: vm.generation.saturating_add(1), ..vm })
     }
 
-    fn check_backends(&self, project: &str, more: usize) -> Result<(), ServiceRefusal> {
+    fn check_backends(&self, project: &ProjectStr, more: usize) -> Result<(), ServiceRefusal> {
         let fits = more == 0 || self.service_index.counts(project).backends + more <= PROJECT_BACKENDS_MAX;
         if fits { Ok(()) } else { Err(ServiceRefusal::TooManyBackends(PROJECT_BACKENDS_MAX)) }
     }

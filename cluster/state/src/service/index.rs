@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::vm::Desired;
+use blixard_api::{ProjectName, ProjectStr, VmId};
 
 use super::ServiceRecord;
 use crate::table::Record;
@@ -67,9 +67,9 @@ pub(super) struct Counts {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ServiceIndex {
     /// The key of each service, and its VMs.
-    by_id: BTreeMap<VmId, ((String, String), BTreeSet<VmId>)>,
+    by_id: BTreeMap<VmId, ((ProjectName, String), BTreeSet<VmId>)>,
     networks: BTreeMap<String, OfNetwork>,
-    counts: BTreeMap<String, Counts>,
+    counts: BTreeMap<ProjectName, Counts>,
     /// See [`State::changing_backends`].
     changing: BTreeSet<(NodeId, VmId)>,
 }
@@ -102,7 +102,7 @@ impl ServiceIndex {
 
     pub(super) fn set_member(&mut self, service: VmId, vm: VmId, is_member: bool) {
         let Some(((project, _), members)) = self.by_id.get_mut(&service) else { return };
-        let Some(counts) = self.counts.get_mut(project.as_str()) else { return };
+        let Some(counts) = self.counts.get_mut(project.borrowed()) else { return };
         if is_member {
             counts.backends += usize::from(members.insert(vm));
         } else {
@@ -130,18 +130,18 @@ impl ServiceIndex {
         }
     }
 
-    pub(super) fn counts(&self, project: &str) -> Counts {
+    pub(super) fn counts(&self, project: &ProjectStr) -> Counts {
         self.counts.get(project).copied().unwrap_or_default()
     }
 
     /// The projects that have services.
-    pub(crate) fn projects(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn projects(&self) -> impl Iterator<Item = &ProjectName> {
         self.counts.keys()
     }
 }
 
 impl VmRecord {
-    fn may_serve(&self, project: &str) -> bool {
+    fn may_serve(&self, project: &ProjectStr) -> bool {
         self.project == project && self.desired != Desired::Gone
     }
 }
@@ -180,7 +180,12 @@ impl State {
     }
 
     /// The VMs that a service would select. This looks at all VMs of the network with this full name.
-    pub(crate) fn selected_by(&self, project: &str, network: &str, selector: &Labels) -> Vec<Arc<VmRecord>> {
+    pub(crate) fn selected_by(
+        &self,
+        project: &ProjectStr,
+        network: &str,
+        selector: &Labels,
+    ) -> Vec<Arc<VmRecord>> {
         let ids = self.hosts_in(network).into_iter().flat_map(BTreeMap::values);
         let vms = ids.filter_map(|id| self.vms.get(id)).filter(|vm| vm.may_serve(project));
         vms.filter(|vm| selector.iter().all(|(key, value)| vm.spec.labels.get(key) == Some(value)))

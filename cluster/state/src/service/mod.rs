@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::attachments::Port;
 use blixard_api::service::{ServiceConfig, UpdateService};
+use blixard_api::{ProjectName, ProjectStr, VmId};
 use serde::{Deserialize, Serialize};
 
 pub use self::withdrawal::Withdrawal;
@@ -28,7 +28,7 @@ pub struct ServiceRecord {
     /// Identity. It owns ports like that of a VM, so no VM has the same one.
     pub id: VmId,
     /// Its project.
-    pub project: String,
+    pub project: ProjectName,
     /// Name, unique in the project.
     pub name: String,
     /// Its settings, with the ports that the cluster has chosen.
@@ -41,9 +41,9 @@ pub struct ServiceRecord {
 }
 
 impl Record for ServiceRecord {
-    type Key = (String, String);
+    type Key = (ProjectName, String);
 
-    fn key(&self) -> (String, String) {
+    fn key(&self) -> (ProjectName, String) {
         (self.project.clone(), self.name.clone())
     }
 
@@ -62,7 +62,7 @@ impl Record for ServiceRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceCommand {
     /// The project.
-    pub project: String,
+    pub project: ProjectName,
     /// Name of the service.
     pub name: String,
     /// What happens to it.
@@ -95,12 +95,12 @@ pub enum ServiceChange {
 
 impl ServiceChange {
     /// The command that makes this change.
-    pub fn of(self, project: &str, name: &str) -> crate::Command {
+    pub fn of(self, project: &ProjectStr, name: &str) -> crate::Command {
         self.with_vms(project, name, BTreeMap::new())
     }
 
     /// The command that makes this change, and changes the ports of VMs with it.
-    pub fn with_vms(self, project: &str, name: &str, vms: BTreeMap<VmId, VmPorts>) -> crate::Command {
+    pub fn with_vms(self, project: &ProjectStr, name: &str, vms: BTreeMap<VmId, VmPorts>) -> crate::Command {
         let (project, name) = (project.to_owned(), name.to_owned());
         crate::Command::Service(Box::new(ServiceCommand { project, name, change: self, vms }))
     }
@@ -150,14 +150,14 @@ impl State {
     }
 
     /// A service.
-    pub fn service(&self, project: &str, name: &str) -> Option<&Arc<ServiceRecord>> {
+    pub fn service(&self, project: &ProjectStr, name: &str) -> Option<&Arc<ServiceRecord>> {
         self.services.get(&(project.to_owned(), name.to_owned()))
     }
 
     /// The services of a project in order of name, beginning after `after`.
     pub fn services_of_project<'a>(
         &'a self,
-        project: &'a str,
+        project: &'a ProjectStr,
         after: Option<&str>,
     ) -> impl Iterator<Item = &'a Arc<ServiceRecord>> + use<'a> {
         let begin = Bound::Excluded((project.to_owned(), after.unwrap_or_default().to_owned()));
@@ -166,7 +166,7 @@ impl State {
     }
 
     /// The version of the services of a project.
-    pub(crate) fn services_version(&self, project: &str) -> u64 {
+    pub(crate) fn services_version(&self, project: &ProjectStr) -> u64 {
         list_version::hash(self.services_of_project(project, None).map(|service| {
             (&service.name, self.configured_at(&Resource::Service(project.to_owned(), service.name.clone())))
         }))

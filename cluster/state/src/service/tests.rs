@@ -54,7 +54,7 @@ fn serving() -> Cluster {
 fn backends(Cluster { state, .. }: &Cluster) -> String {
     let records = state.keys().into_iter().map(|key| (key.to_string(), state.record(&key).unwrap().unwrap()));
     assert!(State::from_records(state.revision(), records).unwrap() == *state);
-    let spec = state.service_spec(state.service("default", "web").unwrap(), NodeId(1));
+    let spec = state.service_spec(state.service("default".into(), "web").unwrap(), NodeId(1));
     let names = |addresses: Vec<IpAddr>| {
         let vms = state.vms().filter(|vm| vm.nics().any(|nic| addresses.contains(&nic.v6.into())));
         vms.map(|vm| vm.name.as_str()).collect::<Vec<_>>().join(" ")
@@ -96,7 +96,7 @@ fn only_the_fittest_vms_with_the_labels_get_new_connections() {
     cluster
         .run(
             ServiceChange::Update(UpdateService { selector, ..UpdateService::default() })
-                .of("default", "web"),
+                .of("default".into(), "web"),
         )
         .unwrap();
     assert_eq!(backends(&cluster), "/");
@@ -206,7 +206,7 @@ fn a_service_holds_its_name_address_ports_and_network_until_it_is_removed() {
     let mut cluster = serving();
     cluster.run(network("shop")).unwrap();
     cluster.run(service("shop", "web", &[])).unwrap();
-    assert_eq!(cluster.state.members_of(cluster.state.service("shop", "web").unwrap()).count(), 0);
+    assert_eq!(cluster.state.members_of(cluster.state.service("shop".into(), "web").unwrap()).count(), 0);
     let with = |number, fields| {
         let mut command = member(number, false);
         if let Command::CreateVm { attachments, .. } = &mut command {
@@ -229,7 +229,7 @@ fn a_service_holds_its_name_address_ports_and_network_until_it_is_removed() {
         assert!(text.contains(reason), "{text}");
     }
     for project in ["default", "shop"] {
-        cluster.run(ServiceChange::Delete.of(project, "web")).unwrap();
+        cluster.run(ServiceChange::Delete.of(project.into(), "web")).unwrap();
     }
     for (command, _) in refused {
         cluster.run(command).unwrap();
@@ -243,10 +243,11 @@ fn a_port_passes_between_a_service_and_a_vm_in_one_step_or_not_at_all() {
         let ports = |all: &[&str]| all.iter().map(|it| it.parse().unwrap()).collect();
         let update = UpdateService { ports: Some(ports(of_service)), ..UpdateService::default() };
         let vms = [(id(1), VmPorts { generation, ports: ports(of_vm) })].into();
-        let is_done = cluster.run(ServiceChange::Update(update).with_vms("default", "web", vms)).is_ok();
+        let is_done =
+            cluster.run(ServiceChange::Update(update).with_vms("default".into(), "web", vms)).is_ok();
         assert_eq!(backends(&cluster), "v1 v2/");
         let Cluster { state, .. } = &cluster;
-        let (service, vm) = (state.service("default", "web").unwrap(), state.vm(id(1)).unwrap());
+        let (service, vm) = (state.service("default".into(), "web").unwrap(), state.vm(id(1)).unwrap());
         (is_done, service.spec.ports.len(), vm.attachments.ports.len())
     };
     assert_eq!(divide(&["8080:80"], &["8080:80"], 1), (false, 1, 0));

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use blixard_api::restore::Difference;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectStr, VmId, VolumeId};
 
 use super::Imported;
 use crate::restore::{difference, program};
@@ -45,7 +45,7 @@ impl State {
     }
 
     /// What has the name of a VM or volume of this state in `new`.
-    fn successor(&self, project: &str, id: VmId, new: &State) -> Option<Original> {
+    fn successor(&self, project: &ProjectStr, id: VmId, new: &State) -> Option<Original> {
         if let Some(vm) = self.vm(id) {
             let now = new.vm_named(project, &vm.name)?;
             return Some(Original { is_vm: true, ..Original::of(now.id, &now.name, None) });
@@ -105,7 +105,7 @@ impl State {
     }
 
     fn surviving_difference(&self, volume: &VolumeRecord, new: &State) -> Option<Difference> {
-        let (project, owner) = (Some(volume.project.as_str()), self.owner_of_disk(volume));
+        let (project, owner) = (Some(volume.project.borrowed()), self.owner_of_disk(volume));
         let named = owner.map_or(("volume", project, volume.name.as_str()), |vm| ("vm", project, &vm.name));
         let (blixard, name) = (program(project), named.2);
         let (found, step) = match (new.volume(volume.id), owner) {

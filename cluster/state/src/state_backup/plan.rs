@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use blixard_api::backup::{BackupSubject, SubjectKind};
 use blixard_api::placement::RestartWhen;
 use blixard_api::vm::Desired;
-use blixard_api::{BackupId, VmId, VolumeId};
+use blixard_api::{BackupId, ProjectName, ProjectStr, VmId, VolumeId};
 
 use super::Imported;
 use crate::backup::{BackupRecord, Part};
@@ -16,7 +16,7 @@ use crate::{NewVolume, State, VmRecord};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wanted {
     /// Its project.
-    pub project: String,
+    pub project: ProjectName,
     /// Its id in the imported state.
     pub id: VmId,
     /// Its kind and the name under which it returns, which is that in its backup.
@@ -89,7 +89,7 @@ fn was_restored(old: &State, backup: &BackupRecord, subject: &BackupSubject) -> 
 fn namesakes<'a>(
     old: &State,
     new: &'a State,
-    project: &str,
+    project: &ProjectStr,
     at_ms: Option<u64>,
 ) -> BTreeMap<BackupSubject, Found<'a>> {
     let mut newest = BTreeMap::<_, Found<'a>>::new();
@@ -132,7 +132,7 @@ impl Plan {
         plan
     }
 
-    fn of_project(&self, old: &State, new: &State, project: &str, at_ms: Option<u64>) -> Vec<Wanted> {
+    fn of_project(&self, old: &State, new: &State, project: &ProjectStr, at_ms: Option<u64>) -> Vec<Wanted> {
         let whole = BackupSubject { kind: SubjectKind::Project, name: String::new() };
         let members = old.backup_members(project, &whole).unwrap_or_default();
         let volumes = members.volumes.iter().map(|it| (SubjectKind::Volume, &it.name, it.id.untyped(), None));
@@ -213,7 +213,7 @@ impl Plan {
         &self,
         old: &'a State,
         new: &'a State,
-        (project, id): (&'a str, VmId),
+        (project, id): (&'a ProjectStr, VmId),
         at_ms: Option<u64>,
     ) -> Option<Found<'a>> {
         let mut listed =

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use blixard_api::ProjectStr;
 use serde::{Deserialize, Serialize};
 
 use super::StateBackupRefusal;
@@ -229,7 +230,7 @@ impl State {
     /// A volume of these mounts that the cluster does not have.
     pub(crate) fn lacks_volume<'a>(
         &self,
-        project: &str,
+        project: &ProjectStr,
         attachments: &'a blixard_api::attachments::Attachments,
     ) -> Option<&'a str> {
         let mut names = attachments.mounts.iter().map(|mount| mount.volume.as_str());

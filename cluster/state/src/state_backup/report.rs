@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_api::VolumeId;
 use blixard_api::backup::{SubjectKind, UNKNOWN_CLUSTER};
 use blixard_api::restore::Difference;
 use blixard_api::vm::Desired;
+use blixard_api::{ProjectStr, VolumeId};
 
 use super::{Plan, Wanted, shortened};
 use crate::restore::{FORGET_MISSING, difference, program};
@@ -56,7 +56,7 @@ impl Plan {
         for backup in newer.collect::<Vec<_>>().into_iter().rev() {
             for part in backup.parts.iter().filter(|it| !ids.contains(&it.id) && seen.insert(it.id)) {
                 let named =
-                    (kind(part.subject.kind), Some(backup.project.as_str()), part.subject.name.as_str());
+                    (kind(part.subject.kind), Some(backup.project.borrowed()), part.subject.name.as_str());
                 let text = "a backup has it, but it is newer than the restored state or from another cluster";
                 let step = restore_command(&backup.project, backup.id, &part.subject);
                 found.push(difference(named, text, &step, None));
@@ -70,13 +70,17 @@ fn kind(kind: SubjectKind) -> &'static str {
     if kind == SubjectKind::Vm { "vm" } else { "volume" }
 }
 
-fn restore_command(project: &str, backup: impl std::fmt::Display, subject: impl std::fmt::Display) -> String {
+fn restore_command(
+    project: &ProjectStr,
+    backup: impl std::fmt::Display,
+    subject: impl std::fmt::Display,
+) -> String {
     format!("{} backup restore {backup} --only {subject}", program(Some(project)))
 }
 
 impl Wanted {
     fn difference(&self, old: &State, new: &State) -> Option<Difference> {
-        let (project, name) = (self.project.as_str(), self.subject.name.as_str());
+        let (project, name) = (self.project.borrowed(), self.subject.name.as_str());
         let (named, blixard) = ((kind(self.subject.kind), Some(project), name), program(Some(project)));
         let note = |found: &str, step: String| Some(difference(named, found, &step, None));
         let missing = |found: &str, step: String| Some(difference(named, found, &step, Some(FORGET_MISSING)));
@@ -168,7 +172,7 @@ fn automatic_work(old: &State, new: &State) -> Vec<Difference> {
     let mut all = Vec::new();
     for job in old.jobs() {
         let (named, blixard) =
-            (("job", Some(job.project.as_str()), job.name.as_str()), program(Some(&job.project)));
+            (("job", Some(job.project.borrowed()), job.name.as_str()), program(Some(&job.project)));
         for run in job.active() {
             let found = format!("run {} may have taken place, and counts as failed", run.run.number);
             all.push(difference(
@@ -198,7 +202,7 @@ fn users_of_lost_storages(new: &State) -> Vec<Difference> {
     for storage in
         new.storages().map(|it| it.name.as_str()).filter(|name| new.node_for_storage(name).is_err())
     {
-        let mut add = |named: (&str, Option<&str>, &str), what: &str, step: String| {
+        let mut add = |named: (&str, Option<&ProjectStr>, &str), what: &str, step: String| {
             all.push(difference(
                 named,
                 &format!("{what} the storage {storage}, which no node can use"),
@@ -238,7 +242,7 @@ fn left_out(old: &State, new: &State) -> Vec<Difference> {
             Some(_) => "its name refers to other content now",
             None => NO_BACKUP,
         };
-        let project = Some(image.project.as_str()).filter(|project| !project.is_empty());
+        let project = Some(image.project.borrowed()).filter(|project| !project.is_empty());
         all.push(difference(("image", project, &image.name), found, "pull, import or build it again", None));
     }
     for kernel in old.kernels().filter(|kernel| new.kernel(&kernel.name).is_none()) {

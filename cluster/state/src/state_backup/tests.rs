@@ -51,7 +51,7 @@ fn old() -> Cluster {
     let (mut old, mut new_job) = (Cluster::new(24), job(|_| ()));
     let a = old.vm(create_with_volume(1, "a"));
     new_job.attachments.mounts.clone_from(&a.attachments.mounts);
-    let id = old.state.volume_named("default", "data").unwrap().id;
+    let id = old.state.volume_named("default".into(), "data").unwrap().id;
     for command in [
         Command::Volume(VolumeCommand::Report { id, node: NodeId(1), exists: true, problem: None }),
         create(2, "b"),
@@ -134,8 +134,8 @@ fn an_import_needs_an_empty_cluster_and_keeps_others_from_its_addresses() {
     step(&mut new, ImportChange::Advance(RestoreCounts::default()));
     assert_eq!(new.state.network("default"), old.state.network("default"));
     assert_eq!(
-        new.state.service("default", "web").unwrap().nic,
-        old.state.service("default", "web").unwrap().nic
+        new.state.service("default".into(), "web").unwrap().nic,
+        old.state.service("default".into(), "web").unwrap().nic
     );
     assert_eq!(new.state.addresses[&ADDRESS].target, old.state.addresses[&ADDRESS].target);
     assert_eq!(new.state.backup_target(None).unwrap().name, "nas");
@@ -196,7 +196,7 @@ fn what_has_no_backup_is_listed_and_pauses_its_jobs_and_needs_a_decision() {
     assert_eq!(plan.unused_volumes(&old.state, &new.state, || volume_id(90)), []);
     new.run(create(12, "b")).unwrap();
     add(&mut new, old.state.records_after_vms());
-    assert!(new.state.job_named("default", "backup").unwrap().paused);
+    assert!(new.state.job_named("default".into(), "backup").unwrap().paused);
     let report = plan.report(&old.state, &new.state);
     step(&mut new, ImportChange::End(Ok(report)));
     let listed = |new: &Cluster| {
@@ -245,7 +245,7 @@ fn notes_and_the_report_of_an_upload_cause_no_further_upload() {
 fn volumes_on_a_storage_are_adopted_only_on_request_and_never_in_place_of_restored_ones() {
     let mut old = crate::backup::tests::stored();
     back_up(&mut old, "project", "nas", 10);
-    let (old, data) = (&old.state, old.state.volume_named("default", "data").unwrap());
+    let (old, data) = (&old.state, old.state.volume_named("default".into(), "data").unwrap());
     for is_restored_first in [false, true] {
         let mut new = imported(old, &["nas"]);
         let revision = new.state.storage("ceph").unwrap().revision;
@@ -276,7 +276,7 @@ fn volumes_on_a_storage_are_adopted_only_on_request_and_never_in_place_of_restor
         let adopted = new.state.volume(data.id).unwrap();
         assert!(adopted.exists && adopted.claim > data.claim);
         let snapshots =
-            new.state.volumes_of("default", None).filter(|it| it.snapshot).map(|it| it.name.as_str());
+            new.state.volumes_of("default".into(), None).filter(|it| it.snapshot).map(|it| it.name.as_str());
         let plan = Plan::new(old, &new.state, None, BTreeMap::new());
         if is_restored_first {
             assert_eq!(Vec::from_iter(snapshots), ["a@before-restore", "data@before-restore"]);
@@ -307,7 +307,7 @@ fn an_unused_volume_gets_another_image_and_users_of_a_lost_storage_are_listed() 
     let plan = Plan::new(old, &new.state, None, BTreeMap::new());
     let records = plan.unused_volumes(old, &new.state, || volume_id(90));
     add(&mut new, [records, old.records_after_vms()].concat());
-    let unused = new.state.volume_named("default", "unused").unwrap();
+    let unused = new.state.volume_named("default".into(), "unused").unwrap();
     assert_eq!((unused.id, unused.storage_name()), (volume_id(90), "ceph"));
     let report = plan.report(old, &new.state);
     let lost = report.iter().filter(|it| it.found.contains("no node can use"));

@@ -1,6 +1,7 @@
 //! Adds and removes storages, and sets the default storage.
 
 use blixard_agent_api::storage::STORAGES_MAX;
+use blixard_api::ProjectStr;
 use blixard_api::storage::{LOCAL, named};
 use blixard_api::vm::Desired;
 
@@ -68,8 +69,9 @@ impl State {
     /// Something that needs a storage, in words.
     fn user_of_storage(&self, name: &str) -> Option<String> {
         let is_it = |storage: Option<&String>| storage.is_some_and(|storage| storage == name);
-        let of =
-            |kind: &str, name: &str, project: &str| format!("the {kind} {name:?} of project {project:?}");
+        let of = |kind: &str, name: &str, project: &ProjectStr| {
+            format!("the {kind} {name:?} of project {project:?}")
+        };
         let vm = self.vms().find(|vm| is_it(vm.spec.storage.as_ref()) && vm.desired != Desired::Gone);
         let volume = || {
             let volume = self.volumes_in(name).find(|volume| volume.removed_since == 0)?;
@@ -99,7 +101,7 @@ impl State {
         vm.map(|vm| of("VM", &vm.name, &vm.project)).or_else(volume).or_else(job).or_else(default)
     }
 
-    fn set_default_storage(&mut self, project: Option<&str>, storage: Option<String>) -> Outcome {
+    fn set_default_storage(&mut self, project: Option<&ProjectStr>, storage: Option<String>) -> Outcome {
         self.check_storage(named(storage.as_deref()))?;
         if let Some(project) = project {
             return self.put_project(ProjectRecord { storage, ..self.project_record(project) });

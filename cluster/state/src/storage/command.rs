@@ -1,6 +1,6 @@
 //! The commands about storages.
 
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectName, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::{Access, Pool, Space};
@@ -28,7 +28,7 @@ pub enum StorageCommand {
     /// Sets the default storage of a project or of the cluster.
     SetDefault {
         /// The project. Absent: the cluster.
-        project: Option<String>,
+        project: Option<ProjectName>,
         /// A storage or `local`. Absent: a project follows the cluster.
         storage: Option<String>,
     },
@@ -37,7 +37,7 @@ pub enum StorageCommand {
     /// Deletes the copy of a move that has not ended.
     CancelMove {
         /// The project.
-        project: String,
+        project: ProjectName,
         /// The volume, or the VM with the disk.
         of: VmId,
     },
@@ -73,7 +73,7 @@ pub struct NewMove {
     /// Identity of the copy, and of the volume afterwards.
     pub id: VolumeId,
     /// The project.
-    pub project: String,
+    pub project: ProjectName,
     /// The volume, or the VM with the disk.
     pub of: VmId,
     /// A storage or `local`.

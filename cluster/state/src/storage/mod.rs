@@ -28,6 +28,7 @@ mod vm;
 use std::sync::Arc;
 
 pub use blixard_agent_api::storage::{Pool, Space};
+use blixard_api::ProjectStr;
 pub use blixard_api::storage::disk_name as own_volume_name;
 use blixard_api::storage::{LOCAL, named};
 use serde::{Deserialize, Serialize};
@@ -104,7 +105,7 @@ impl State {
     }
 
     /// The default storage that is set for a project, or with `None` for the cluster. It may be `local`.
-    pub fn stated_storage(&self, project: Option<&str>) -> Option<&str> {
+    pub fn stated_storage(&self, project: Option<&ProjectStr>) -> Option<&str> {
         match project {
             Some(project) => self.projects.get(project)?.storage.as_deref(),
             None => self.cluster.one()?.storage.as_deref(),
@@ -112,7 +113,7 @@ impl State {
     }
 
     /// The storage of a project's new volumes and VMs. `None` stands for the hosts' own disks.
-    pub fn default_storage(&self, project: &str) -> Option<&str> {
+    pub fn default_storage(&self, project: &ProjectStr) -> Option<&str> {
         named(self.stated_storage(Some(project)).or_else(|| self.stated_storage(None)))
     }
 

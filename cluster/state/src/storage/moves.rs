@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use blixard_api::storage::{LOCAL, named};
 use blixard_api::vm::Desired;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectStr, VmId, VolumeId};
 
 use super::{NewMove, StorageRefusal, own_volume_name};
 use crate::volume::VOLUMES_MAX;
@@ -181,7 +181,7 @@ impl State {
         self.replace_vm(vm);
     }
 
-    pub(super) fn cancel_move(&mut self, project: &str, of: VmId) -> Result<(), StorageRefusal> {
+    pub(super) fn cancel_move(&mut self, project: &ProjectStr, of: VmId) -> Result<(), StorageRefusal> {
         let copy = self.move_of(of).filter(|copy| copy.project == project).cloned();
         let copy = copy.ok_or(StorageRefusal::NotMoving)?;
         let removed_since = self.touch_plan_of(&copy).max(1);

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use blixard_agent_api::plan::MOUNTS_MAX;
+use blixard_api::ProjectStr;
 use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::removal::KeepDisk;
@@ -74,7 +75,7 @@ impl State {
     /// The storage of the volume that a VM with this specification gets for a mount.
     pub fn storage_of_mount<'a>(
         &'a self,
-        project: &str,
+        project: &ProjectStr,
         spec: &'a VmSpec,
         mount: &'a Mount,
     ) -> Option<&'a str> {
@@ -84,7 +85,7 @@ impl State {
         }
     }
 
-    fn stored(&self, project: &str, spec: &VmSpec, attachments: &Attachments) -> Stored {
+    fn stored(&self, project: &ProjectStr, spec: &VmSpec, attachments: &Attachments) -> Stored {
         if self.storages.is_empty() {
             return Stored::default();
         }
@@ -95,7 +96,7 @@ impl State {
     }
 
     /// Whether the data of a VM allows no other `on_node_loss` than `wait`.
-    pub fn must_wait(&self, project: &str, spec: &VmSpec, attachments: &Attachments) -> bool {
+    pub fn must_wait(&self, project: &ProjectStr, spec: &VmSpec, attachments: &Attachments) -> bool {
         if self.stored(project, spec, attachments).has_all {
             return !attachments.shares.is_empty();
         }
@@ -160,7 +161,7 @@ impl State {
     }
 
     /// Updates the VMs that mount a name which now belongs to another volume.
-    pub(crate) fn follow_volume(&mut self, project: &str, name: &str) {
+    pub(crate) fn follow_volume(&mut self, project: &ProjectStr, name: &str) {
         for before in self.users_of(project, name).cloned().collect::<Vec<_>>() {
             let mut vm = VmRecord::clone(&before);
             let storage = self.volume_named(project, name).and_then(|volume| volume.storage.clone());

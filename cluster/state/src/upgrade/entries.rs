@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use blixard_api::attachments::Attachments;
 use blixard_api::vm::VmSpec;
-use blixard_api::{DEFAULT_PROJECT, VmId};
+use blixard_api::{DEFAULT_PROJECT, ProjectStr, VmId};
 
 use super::{ATTACHMENT_LEVEL, CONTROL_LEVEL, IMAGE_LEVEL, SHARED_LEVEL, placement};
 use crate::job::apply::for_project;
@@ -124,7 +124,7 @@ fn translate(state: &mut State, command: &Command, now_ms: u64) -> Outcome {
 /// Projects had no networks of their own.
 fn create_in_common_network(
     state: &mut State,
-    (id, project, name): (VmId, &str, &str),
+    (id, project, name): (VmId, &ProjectStr, &str),
     (spec, attachments): (&VmSpec, &Attachments),
     place: Place,
 ) -> Outcome {

@@ -1,5 +1,6 @@
 //! Entries of old clusters have the results that their releases gave.
 
+use blixard_api::ProjectName;
 use blixard_api::attachments::Mount;
 use blixard_api::job::RunPhase;
 use blixard_api::placement::{OnNodeLoss, RestartWhen};
@@ -40,7 +41,7 @@ fn run_all(cluster: &mut Cluster, commands: impl IntoIterator<Item = Command>) {
     }
 }
 
-fn created(edit: impl FnOnce(&mut String, &mut VmSpec, &mut Attachments)) -> Command {
+fn created(edit: impl FnOnce(&mut ProjectName, &mut VmSpec, &mut Attachments)) -> Command {
     let mut command = create(1, "a");
     let Command::CreateVm { project, spec, attachments, .. } = &mut command else { panic!() };
     edit(project, spec, attachments);

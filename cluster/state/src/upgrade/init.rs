@@ -3,6 +3,7 @@
 //! with such a kernel, exactly as that release refuses it.
 
 use blixard_agent_api::BlobRef;
+use blixard_api::ProjectStr;
 use blixard_api::attachments::Attachments;
 use blixard_api::health::HealthSpec;
 use blixard_api::vm::VmSpec;
@@ -31,7 +32,12 @@ fn newer_setting(spec: &VmSpec) -> Option<&'static str> {
 
 impl State {
     /// The first setting that needs [`KernelRecord::stacks_mounts`].
-    fn newer_feature(&self, project: &str, spec: &VmSpec, attachments: &Attachments) -> Option<&'static str> {
+    fn newer_feature(
+        &self,
+        project: &ProjectStr,
+        spec: &VmSpec,
+        attachments: &Attachments,
+    ) -> Option<&'static str> {
         let features = [
             (attachments.read_only_root, "a read-only root"),
             (self.needs_virtiofsd(project, attachments), "shares or shared volumes"),
@@ -76,7 +82,7 @@ impl State {
     /// Checks the same for the VMs of a job, so that it does not fail only when it is due.
     pub(crate) fn check_init_of_job(
         &self,
-        project: &str,
+        project: &ProjectStr,
         spec: &VmSpec,
         attachments: &Attachments,
     ) -> Result<(), Refusal> {

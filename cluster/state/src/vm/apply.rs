@@ -5,7 +5,7 @@ use std::sync::Arc;
 use blixard_api::attachments::Attachments;
 use blixard_api::removal::KeepDisk;
 use blixard_api::vm::{Desired, Phase, VmSpec, grace_default};
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectStr, VmId, VolumeId};
 use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::health::{HealthCheck, HealthState};
 
@@ -20,7 +20,7 @@ impl State {
     pub(crate) fn create_vm(
         &mut self,
         id: VmId,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         (spec, attachments): (&VmSpec, &Attachments),
         place: Place,
@@ -83,7 +83,7 @@ impl State {
     }
 
     /// Checks whether the project may have another VM, with this name and spec.
-    pub(crate) fn check_new(&self, project: &str, name: &str, spec: &VmSpec) -> Result<(), Refusal> {
+    pub(crate) fn check_new(&self, project: &ProjectStr, name: &str, spec: &VmSpec) -> Result<(), Refusal> {
         if let Some(vm) = self.vm_named(project, name) {
             return Err(Refusal::NameTaken { name: name.to_owned(), id: vm.id });
         }
@@ -296,7 +296,7 @@ impl VmRecord {
 }
 
 /// The outcome of creating a VM whose id exists: the existing VM if it is the `same`, otherwise a refusal.
-pub(crate) fn repeated(vm: &Arc<VmRecord>, project: &str, name: &str, same: bool) -> Outcome {
+pub(crate) fn repeated(vm: &Arc<VmRecord>, project: &ProjectStr, name: &str, same: bool) -> Outcome {
     if same && vm.project == project && vm.name == name && vm.desired != Desired::Gone {
         Ok(Answer::Vm { vm: Arc::clone(vm), created: false })
     } else {
@@ -314,7 +314,14 @@ pub(crate) struct Content {
 
 impl Content {
     /// A new VM with this content, which is to start for the first time and has no addresses yet.
-    pub(crate) fn vm(self, id: VmId, project: &str, name: &str, node: NodeId, now_ms: u64) -> VmRecord {
+    pub(crate) fn vm(
+        self,
+        id: VmId,
+        project: &ProjectStr,
+        name: &str,
+        node: NodeId,
+        now_ms: u64,
+    ) -> VmRecord {
         VmRecord {
             id,
             project: project.to_owned(),

@@ -51,7 +51,7 @@ fn an_end_a_failure_and_a_boot_of_the_host_remove_the_vm_but_not_its_named_volum
         let plan = plan_for(&cluster.state, NodeId(1)).unwrap();
         assert_eq!((plan.removed, plan.volumes.len()), (vec![id(1)], 1));
         cluster.run(Command::ForgetVm { id: id(1), epoch: 1 }).unwrap();
-        assert_eq!(cluster.state.usage("default").vms, 0);
+        assert_eq!(cluster.state.usage("default".into()).vms, 0);
     }
 }
 
@@ -129,7 +129,7 @@ fn the_removal_waits_for_a_snapshot_of_the_disk() {
     cluster.run(Command::Volume(VolumeCommand::Create(serde_json::from_value(copy).unwrap()))).unwrap();
     let remove = change(VmChange::Remove(report(&mut cluster, seen(1, Phase::Stopped)).unwrap()));
     assert!(cluster.run(remove.clone()).is_err());
-    let id = cluster.state.volume_named("default", "copy").unwrap().id;
+    let id = cluster.state.volume_named("default".into(), "copy").unwrap().id;
     cluster
         .run(Command::Volume(VolumeCommand::Report { id, node: NodeId(1), exists: true, problem: None }))
         .unwrap();

@@ -14,7 +14,6 @@
 
 use std::collections::BTreeMap;
 
-use blixard_api::VmId;
 use blixard_api::application::OWNER_LABELS;
 use blixard_api::attachments::Attachments;
 use blixard_api::expiry::Expiry;
@@ -22,6 +21,7 @@ use blixard_api::nic::Nic;
 use blixard_api::outbound::ForkOutbound;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::{Desired, Phase, VmSpec};
+use blixard_api::{ProjectStr, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::scheduler::{Request, Size};
@@ -70,7 +70,7 @@ impl State {
     pub(crate) fn fork_vm(
         &mut self,
         id: VmId,
-        project: &str,
+        project: &ProjectStr,
         name: &str,
         Forked { of, with, suspended, own }: Forked<'_>,
         now_ms: u64,

@@ -26,10 +26,10 @@ use std::sync::Arc;
 
 use blixard_agent_api::Inactive;
 use blixard_agent_api::report::ReasonKind;
-use blixard_api::VmId;
 use blixard_api::attachments::Attachments;
 use blixard_api::removal::KeepDisk;
 use blixard_api::vm::{Desired, Phase, VmSpec};
+use blixard_api::{ProjectName, VmId};
 use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::guest::{Command as Workload, WorkloadExit};
 use blixard_vmm_api::health::{Health, HealthCheck};
@@ -120,7 +120,7 @@ pub struct VmRecord {
     /// Identity.
     pub id: VmId,
     /// Its project.
-    pub project: String,
+    pub project: ProjectName,
     /// Name, unique in the project.
     pub name: String,
     /// What the user asked for, in the [stored form](blixard_api::upgrade::spelling). A running VM may have

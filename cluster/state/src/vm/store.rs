@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::project::Usage;
+use blixard_api::{ProjectName, ProjectStr, VmId};
 
 use super::plan_size::vm_plan_bytes;
 use crate::moves::Arrival;
@@ -21,7 +21,7 @@ private_index! {
 pub(crate) struct Vms {
     table: Table<VmRecord>,
     /// By project and name.
-    names: BTreeMap<String, BTreeMap<String, VmId>>,
+    names: BTreeMap<ProjectName, BTreeMap<String, VmId>>,
     /// By network and host number.
     hosts: BTreeMap<String, BTreeMap<u32, VmId>>,
     /// The part of each VM's id that is in the name of its nic, and the VM.
@@ -31,7 +31,7 @@ pub(crate) struct Vms {
     /// By node.
     node_vms: BTreeMap<NodeId, BTreeSet<VmId>>,
     /// How many each project has on each node.
-    node_projects: BTreeMap<NodeId, BTreeMap<String, usize>>,
+    node_projects: BTreeMap<NodeId, BTreeMap<ProjectName, usize>>,
 }
 
 private_table!(Vms, VmRecord);
@@ -53,14 +53,14 @@ impl State {
     }
 
     /// A VM by its project and name.
-    pub fn vm_named(&self, project: &str, name: &str) -> Option<&Arc<VmRecord>> {
+    pub fn vm_named(&self, project: &ProjectStr, name: &str) -> Option<&Arc<VmRecord>> {
         self.vms.get(self.vms.names.get(project)?.get(name)?)
     }
 
     /// VMs of a project in order of name, beginning after `after`.
     pub fn vms_of<'a>(
         &'a self,
-        project: &str,
+        project: &ProjectStr,
         after: Option<&str>,
     ) -> impl Iterator<Item = &'a Arc<VmRecord>> + use<'a> {
         use std::ops::Bound;
@@ -107,7 +107,7 @@ impl State {
     }
 
     /// The version of the VMs of a project.
-    pub(crate) fn vms_version(&self, project: &str) -> u64 {
+    pub(crate) fn vms_version(&self, project: &ProjectStr) -> u64 {
         list_version::hash(self.vms_of(project, None).map(|vm| (list_version::id_key(vm.id), vm.generation)))
     }
 
@@ -123,7 +123,7 @@ impl State {
     }
 
     /// The projects that have VMs on a node.
-    pub(super) fn projects_on(&self, node: NodeId) -> impl Iterator<Item = &String> {
+    pub(super) fn projects_on(&self, node: NodeId) -> impl Iterator<Item = &ProjectName> {
         self.vms.node_projects.get(&node).into_iter().flat_map(BTreeMap::keys)
     }
 
@@ -265,7 +265,7 @@ impl State {
         }
     }
 
-    pub(crate) fn has_vms_on(&self, project: &str, node: NodeId) -> bool {
+    pub(crate) fn has_vms_on(&self, project: &ProjectStr, node: NodeId) -> bool {
         self.vms.node_projects.get(&node).is_some_and(|projects| projects.contains_key(project))
     }
 }

@@ -68,7 +68,7 @@ mod tests {
         let mut cluster = Cluster::new(16);
         let command = stopped(create(1, "a"));
         assert_eq!(cluster.vm(command.clone()).observed.phase, Phase::Stopped);
-        assert_eq!((planned(&cluster), cluster.state.usage("default").vms), ((false, Start(0)), 1));
+        assert_eq!((planned(&cluster), cluster.state.usage("default".into()).vms), ((false, Start(0)), 1));
         cluster.run(start(1)).unwrap();
         cluster.run(command).unwrap();
         assert_eq!(planned(&cluster), (true, Start(1)), "a repetition does not stop it");

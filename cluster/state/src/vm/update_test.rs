@@ -203,7 +203,7 @@ fn the_larger_memory_size_counts_until_the_old_vmm_has_ended() {
     cluster.run(Command::SetQuota { project: "default".into(), quota }).unwrap();
     let resize = |cluster: &Cluster, mib| update(cluster, 1, |update| update.spec.memory_mib = mib);
     cluster.run(resize(&cluster, 512)).unwrap();
-    assert_eq!((used_mib(&cluster), cluster.state.usage("default").memory_mib), (512, 512));
+    assert_eq!((used_mib(&cluster), cluster.state.usage("default".into()).memory_mib), (512, 512));
     assert!(matches!(cluster.run(resize(&cluster, 700)), Err(Refusal::OverQuota { total: 700, .. })));
     cluster.run(restart(1)).unwrap();
     cluster.run(report(1, 2, Phase::Running)).unwrap();
@@ -211,7 +211,7 @@ fn the_larger_memory_size_counts_until_the_old_vmm_has_ended() {
     cluster.run(restart(1)).unwrap();
     assert_eq!(used_mib(&cluster), 512, "the VMM with 512 MiB may still run");
     cluster.run(report(1, 3, Phase::Preparing)).unwrap();
-    assert_eq!((used_mib(&cluster), cluster.state.usage("default").memory_mib), (128, 128));
+    assert_eq!((used_mib(&cluster), cluster.state.usage("default".into()).memory_mib), (128, 128));
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn no_other_vm_can_take_the_new_name_and_the_old_one_is_free() {
     let rename =
         |cluster: &Cluster, number, name: &str| update(cluster, number, |update| update.name = name.into());
     cluster.run(rename(&cluster, 1, "web")).unwrap();
-    assert_eq!(cluster.state.vm_named("default", "web").unwrap().id, id(1));
+    assert_eq!(cluster.state.vm_named("default".into(), "web").unwrap().id, id(1));
     cluster.run(create(2, "a")).unwrap();
     assert!(matches!(cluster.run(rename(&cluster, 2, "web")), Err(Refusal::NameTaken { .. })));
 }

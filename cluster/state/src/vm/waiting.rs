@@ -1,5 +1,6 @@
 //! Which VMs wait for a lost node although their users have not asked for it.
 
+use blixard_api::ProjectStr;
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::{OnNodeLoss, loses_nothing};
 use blixard_api::vm::VmSpec;
@@ -10,7 +11,7 @@ impl State {
     /// The `on_node_loss` of a VM whose user has not chosen one. `image` is a name or a digest.
     pub fn default_node_loss(
         &self,
-        project: &str,
+        project: &ProjectStr,
         image: &str,
         spec: &VmSpec,
         attachments: &Attachments,

@@ -85,7 +85,7 @@ fn three_nodes() -> Cluster {
 fn a_volume_that_a_vm_names_is_created_with_it_and_outlives_it() {
     let mut cluster = Cluster::new(16);
     let vm = cluster.vm(vm_with(1, "pg", NodeId(1), &["data"]));
-    let volume = Arc::clone(cluster.state.volume_named("default", "data").unwrap());
+    let volume = Arc::clone(cluster.state.volume_named("default".into(), "data").unwrap());
     assert_eq!((volume.node, volume.size_mib), (Some(NodeId(1)), vm.spec.disk_mib));
     let plan = plan_for(&cluster.state, NodeId(1)).unwrap();
     assert_eq!(plan.volumes[0].id, volume.id);
@@ -104,7 +104,7 @@ fn a_volume_belongs_to_the_application_whose_vm_or_job_needed_it_first() {
         let Command::CreateVm { spec, .. } = &mut first else { panic!() };
         spec.labels = [(label.to_owned(), "shop".to_owned()), ("tier".to_owned(), "back".to_owned())].into();
         cluster.vm(first);
-        let volume = cluster.state.volume_named("default", "data").unwrap();
+        let volume = cluster.state.volume_named("default".into(), "data").unwrap();
         assert_eq!(volume.labels, [("blixard.app".to_owned(), "shop".to_owned())].into());
     }
 }
@@ -188,7 +188,7 @@ fn only_a_request_deletes_a_volume_and_its_name_is_free_at_once() {
     let plan = plan_for(&cluster.state, NodeId(1)).unwrap();
     assert_eq!(plan.removed_projects[&id(11)], "default");
     assert_eq!((plan.volumes.len(), plan.removed), (0, vec![id(11)]));
-    assert_eq!(cluster.state.usage("default").disk_mib, VOLUME_MIB, "until its node has deleted it");
+    assert_eq!(cluster.state.usage("default".into()).disk_mib, VOLUME_MIB, "until its node has deleted it");
     cluster.run(make(NewVolume { node: Some(NodeId(1)), ..new(12, "data") })).unwrap();
     cluster.run(Command::Volume(VolumeCommand::Forget { id: volume_id(11) })).unwrap();
     assert_eq!(plan_for(&cluster.state, NodeId(1)).unwrap().removed, []);
@@ -222,12 +222,12 @@ fn snapshots_stay_when_their_volume_is_deleted_unless_they_are_asked_for_too() {
     let mut both = cluster.state.clone();
     cluster.run(remove(11, false)).unwrap();
     assert_eq!(
-        cluster.state.volumes_of("default", None).map(|v| v.name.as_str()).collect::<Vec<_>>(),
+        cluster.state.volumes_of("default".into(), None).map(|v| v.name.as_str()).collect::<Vec<_>>(),
         ["data@a"]
     );
     let proposal = crate::Proposal { now_ms: 1, key: None, by: None, command: remove(11, true) };
     both.apply(1000, &proposal).unwrap();
-    assert_eq!(both.volumes_of("default", None).count(), 0);
+    assert_eq!(both.volumes_of("default".into(), None).count(), 0);
 }
 
 #[test]
@@ -296,7 +296,7 @@ fn a_lost_node_keeps_its_volumes_and_their_vms_wait() {
     cluster.lose(NodeId(2)).unwrap();
     let vm = cluster.state.vm(id(1)).unwrap();
     assert!(!cluster.state.may_be_placed(vm));
-    assert_eq!(cluster.state.volume_named("default", "data").unwrap().node, Some(NodeId(2)));
+    assert_eq!(cluster.state.volume_named("default".into(), "data").unwrap().node, Some(NodeId(2)));
 }
 
 /// The command that gives a VM the volume `new`, and a disk of this size.
@@ -344,7 +344,7 @@ fn a_lost_node_can_be_removed_once_its_vms_and_volumes_are_deleted() {
     let vm = cluster.vm(vm_with(1, "pg", NodeId(2), &["data"]));
     cluster.run(told(&vm, Phase::Running)).unwrap();
     cluster.lose(NodeId(2)).unwrap();
-    let volume = cluster.state.volume_named("default", "data").unwrap().id;
+    let volume = cluster.state.volume_named("default".into(), "data").unwrap().id;
     let remove = VolumeCommand::Delete { id: volume, snapshots: false, if_generation: None };
     let remove = Command::Volume(remove);
     assert!(matches!(refusal(cluster.run(remove.clone())), VolumeRefusal::Mounted { .. }));
@@ -445,12 +445,13 @@ fn a_restored_volume_keeps_its_name_and_snapshots_and_the_old_content_becomes_a_
     exists(&mut cluster, 12, NodeId(1));
 
     // The old volume continues to count, as a kept disk.
-    let quota = Quota { disk_mib: Some(cluster.state.usage("default").disk_mib + 2048), ..Quota::default() };
+    let quota =
+        Quota { disk_mib: Some(cluster.state.usage("default".into()).disk_mib + 2048), ..Quota::default() };
     cluster.run(Command::SetQuota { project: "default".into(), quota }).unwrap();
     let before = plan_for(&cluster.state, NodeId(1)).unwrap().generation;
     cluster.run(back()).unwrap();
     cluster.run(back()).unwrap();
-    let data = cluster.state.volume_named("default", "data").unwrap();
+    let data = cluster.state.volume_named("default".into(), "data").unwrap();
     assert_eq!((data.id, data.size_mib, data.exists), (volume_id(13), 2048, false));
     let plan = plan_for(&cluster.state, NodeId(1)).unwrap();
     assert!(
@@ -462,6 +463,6 @@ fn a_restored_volume_keeps_its_name_and_snapshots_and_the_old_content_becomes_a_
     cluster.run(Command::StartVm { id: id(1), if_generation: None }).unwrap();
     cluster.run(Command::SetQuota { project: "default".into(), quota: Quota::default() }).unwrap();
     cluster.run(make(NewVolume { copy_of: Some(id(13)), snapshot: true, ..new(14, "data@b") })).unwrap();
-    let of = |name| cluster.state.volume_named("default", name).unwrap().copy_of.as_ref().unwrap().id;
+    let of = |name| cluster.state.volume_named("default".into(), name).unwrap().copy_of.as_ref().unwrap().id;
     assert_eq!((of("data@a"), of("data@b")), (id(13), id(13)));
 }

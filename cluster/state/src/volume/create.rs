@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use blixard_api::vm::Desired;
 use blixard_api::volume::VOLUME_MIB;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectStr, VmId, VolumeId};
 
 use crate::volume::apply::disk_usage;
 use crate::volume::{Original, VOLUMES_MAX};
@@ -128,7 +128,7 @@ impl State {
     pub(crate) fn empty_volume(
         &self,
         id: VolumeId,
-        project: &str,
+        project: &ProjectStr,
         name: String,
         size_mib: u64,
         (node, storage): (NodeId, Option<&str>),
@@ -202,7 +202,7 @@ impl State {
     }
 
     /// The volume, or the VM with the disk, that a copy is to be made from.
-    pub(crate) fn original(&self, project: &str, id: VmId) -> Result<Found, Refusal> {
+    pub(crate) fn original(&self, project: &ProjectStr, id: VmId) -> Result<Found, Refusal> {
         if let Some(vm) = self.vms.get(&id).filter(|vm| vm.project == project) {
             if vm.desired == Desired::Gone {
                 return Err(Refusal::Leaving(vm.name.clone()));

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_agent_api::{BlobRef, HostReport, KeptVolume};
-use blixard_api::VmId;
 use blixard_api::watch::Kind;
+use blixard_api::{ProjectName, ProjectStr, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
@@ -23,14 +23,14 @@ pub(crate) const KEPT_MAX: usize = 200_000;
 pub(crate) struct KeptDisks {
     table: Table<KeptRecord>,
     /// What those of each project count for its quota, in MiB.
-    mib: BTreeMap<String, u64>,
+    mib: BTreeMap<ProjectName, u64>,
 }
 
 private_table!(KeptDisks, KeptRecord);
 
 impl KeptDisks {
     /// The projects with disks that count for their quotas.
-    pub(crate) fn projects(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn projects(&self) -> impl Iterator<Item = &ProjectName> {
         self.mib.keys()
     }
 }
@@ -43,7 +43,7 @@ pub struct KeptRecord {
     /// Its node.
     pub node: NodeId,
     /// Its project; empty if its host does not know it.
-    pub project: String,
+    pub project: ProjectName,
     /// Name of its former VM or volume.
     pub name: String,
     /// Identity of that VM or volume.
@@ -158,11 +158,11 @@ impl State {
     }
 
     /// The projects and ids of the VMs to which a running rollout may go back.
-    fn predecessors(&self) -> BTreeSet<(&str, VmId)> {
+    fn predecessors(&self) -> BTreeSet<(&ProjectStr, VmId)> {
         let mut all = BTreeSet::new();
         for rollout in self.rollouts().filter(|rollout| rollout.ended_at_ms.is_none()) {
             let earlier = rollout.progress.trials.values().filter_map(|trial| trial.predecessor.as_ref());
-            all.extend(earlier.map(|old| (rollout.project.as_str(), old.id)));
+            all.extend(earlier.map(|old| (rollout.project.borrowed(), old.id)));
         }
         all
     }
@@ -174,12 +174,12 @@ impl State {
     }
 
     /// Size in MiB of the kept disks that count for the quota of a project.
-    pub fn kept_mib(&self, project: &str) -> u64 {
+    pub fn kept_mib(&self, project: &ProjectStr) -> u64 {
         self.kept.mib.get(project).copied().unwrap_or(0)
     }
 
     /// The disk quota of a project in MiB.
-    pub fn kept_limit(&self, project: &str) -> Option<u64> {
+    pub fn kept_limit(&self, project: &ProjectStr) -> Option<u64> {
         self.quota(project).disk_mib
     }
 
@@ -188,7 +188,7 @@ impl State {
     ///
     /// # Errors
     /// [`VolumeRefusal::KeptOverQuota`].
-    pub fn check_beside_kept(&self, project: &str, more_mib: u64) -> Result<(), Refusal> {
+    pub fn check_beside_kept(&self, project: &ProjectStr, more_mib: u64) -> Result<(), Refusal> {
         if more_mib == 0 { Ok(()) } else { self.check_replacement(project, more_mib) }
     }
 
@@ -197,7 +197,7 @@ impl State {
     ///
     /// # Errors
     /// [`VolumeRefusal::KeptOverQuota`].
-    pub fn check_replacement(&self, project: &str, more_mib: u64) -> Result<(), Refusal> {
+    pub fn check_replacement(&self, project: &ProjectStr, more_mib: u64) -> Result<(), Refusal> {
         let Some(limit) = self.kept_limit(project) else { return Ok(()) };
         let kept = self.kept_mib(project);
         let total = self.usage(project).disk_mib.saturating_add(kept).saturating_add(more_mib);
@@ -227,7 +227,7 @@ impl State {
         let has_removed = report.kept.iter().any(|kept| kept.vm_removed);
         let spares = if has_removed { self.predecessors() } else { BTreeSet::new() };
         let record = |kept: &KeptVolume| {
-            let is_spare = kept.vm_removed && spares.contains(&(kept.project.as_str(), kept.vm));
+            let is_spare = kept.vm_removed && spares.contains(&(kept.project.borrowed(), kept.vm));
             (kept.id, KeptRecord::reported(node, kept, !is_spare))
         };
         let mut new: BTreeMap<VmId, KeptRecord> = report.kept.iter().map(record).collect();
@@ -294,7 +294,7 @@ impl State {
 
 /// An invariant of the state.
 pub(crate) fn are_counted(state: &State) -> bool {
-    let mut totals: BTreeMap<String, u64> = BTreeMap::new();
+    let mut totals: BTreeMap<ProjectName, u64> = BTreeMap::new();
     for kept in state.kept_disks().filter(|kept| kept.counted_mib() > 0) {
         *totals.entry(kept.project.clone()).or_default() += kept.size_mib;
     }

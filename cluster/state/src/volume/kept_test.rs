@@ -63,7 +63,7 @@ fn a_replaced_volume_counts_once_before_and_after_its_report() {
     report(&mut cluster, 0, vec![]);
     assert!(is_over(&volume(&mut cluster, 3, "data", "replace")));
     report(&mut cluster, u64::MAX, vec![disk(1)]);
-    assert_eq!(cluster.state.kept_mib("default"), 64);
+    assert_eq!(cluster.state.kept_mib("default".into()), 64);
     limit(&mut cluster, 128);
     assert!(is_over(&volume(&mut cluster, 9, "other", "kept")));
     volume(&mut cluster, 1, "old", "kept").unwrap();

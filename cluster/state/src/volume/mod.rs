@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use blixard_agent_api::SavedPlan;
 use blixard_api::vm::{Desired, Phase};
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectName, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 pub use self::refusal::VolumeRefusal;
@@ -40,7 +40,7 @@ pub struct VolumeRecord {
     /// Identity, which no VM has.
     pub id: VolumeId,
     /// Its project.
-    pub project: String,
+    pub project: ProjectName,
     /// Name, unique in the project. That of a snapshot is `SOURCE@NAME`.
     pub name: String,
     /// Size in MiB.
@@ -194,7 +194,7 @@ pub struct NewVolume {
     /// Identity.
     pub id: VolumeId,
     /// Project.
-    pub project: String,
+    pub project: ProjectName,
     /// Name, checked by the proposer.
     pub name: String,
     /// Size in MiB. Absent: that of the original.

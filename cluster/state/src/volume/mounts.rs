@@ -7,7 +7,7 @@ use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::project::Usage;
 use blixard_api::storage::named;
 use blixard_api::vm::VmSpec;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectStr, VmId, VolumeId};
 
 use crate::project::usage;
 use crate::scheduler::{Explanation, Reason};
@@ -56,7 +56,7 @@ impl State {
     pub fn vm_needs(
         &self,
         vm: VmId,
-        project: &str,
+        project: &ProjectStr,
         spec: &VmSpec,
         attachments: &Attachments,
     ) -> Result<MountNeeds, Refusal> {
@@ -73,7 +73,7 @@ impl State {
     pub fn mount_needs(
         &self,
         vm: VmId,
-        project: &str,
+        project: &ProjectStr,
         attachments: &Attachments,
         default_mib: u64,
     ) -> Result<MountNeeds, Refusal> {
@@ -83,7 +83,7 @@ impl State {
     /// Like [`Self::vm_needs`], whether or not other VMs use the volumes. `of_vm` is the storage of the VM.
     pub(crate) fn locate_mounts(
         &self,
-        project: &str,
+        project: &ProjectStr,
         attachments: &Attachments,
         default_mib: u64,
         of_vm: Option<&str>,
@@ -155,7 +155,7 @@ impl State {
     }
 
     /// Checks whether a VM may start with these volumes: one VM writes to a disk, or several read it.
-    pub(crate) fn check_free(&self, vm: VmId, project: &str, mounts: &[Mount]) -> Result<(), Refusal> {
+    pub(crate) fn check_free(&self, vm: VmId, project: &ProjectStr, mounts: &[Mount]) -> Result<(), Refusal> {
         for mount in mounts.iter().filter(|mount| !self.is_shared(project, &mount.volume)) {
             let volume = self.volume_named(project, &mount.volume);
             if let Some(volume) = volume {

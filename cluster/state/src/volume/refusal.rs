@@ -1,6 +1,6 @@
 //! Why commands about named volumes are refused.
 
-use blixard_api::VolumeId;
+use blixard_api::{ProjectName, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{Refusal, ShareRefusal};
@@ -138,7 +138,7 @@ pub enum VolumeRefusal {
     )]
     KeptOverQuota {
         /// Its name.
-        project: String,
+        project: ProjectName,
         /// The limit in MiB.
         limit: u64,
         /// How much it would use, in MiB.
@@ -155,7 +155,7 @@ pub enum VolumeRefusal {
         /// Name of one volume.
         volume: String,
         /// Its project.
-        project: String,
+        project: ProjectName,
         /// How many more there are.
         more: usize,
     },

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use blixard_agent_api::SavedPlan;
 use blixard_agent_api::plan::SERIAL_BITS;
 use blixard_api::attachments::Mount;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectStr, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::project::usage;
@@ -93,7 +93,7 @@ impl State {
 
     /// Checks that a guest can tell these volumes apart. A volume that was replaced and is recovered from its
     /// kept disk has the same serial number as the new one.
-    pub(crate) fn check_serials(&self, project: &str, mounts: &[Mount]) -> Result<(), Refusal> {
+    pub(crate) fn check_serials(&self, project: &ProjectStr, mounts: &[Mount]) -> Result<(), Refusal> {
         let mut seen = BTreeMap::new();
         for volume in mounts.iter().filter_map(|mount| self.volume_named(project, &mount.volume)) {
             let first = seen.entry(volume.id.to_u128() & SERIAL_BITS).or_insert(volume);

@@ -95,7 +95,7 @@ fn plan(cluster: &Cluster) -> HostPlan {
 }
 
 fn id_of(cluster: &Cluster, name: &str) -> VolumeId {
-    cluster.state.volume_named("default", name).unwrap().id
+    cluster.state.volume_named("default".into(), name).unwrap().id
 }
 
 fn refusal(outcome: Outcome) -> VolumeRefusal {
@@ -138,15 +138,15 @@ fn a_vm_with_volumes_has_only_suspended_forks() {
 #[test]
 fn the_copies_count_for_the_quota_until_the_snapshot_is_removed() {
     let mut cluster = running();
-    let used = cluster.state.usage("default").disk_mib;
+    let used = cluster.state.usage("default".into()).disk_mib;
     limit_disk(&mut cluster, 2 * used - 1);
     assert!(matches!(cluster.run(fork(2, 1, true)), Err(Refusal::OverQuota { .. })));
     limit_disk(&mut cluster, 2 * used);
     cluster.run(fork(2, 1, true)).unwrap();
-    assert_eq!(cluster.state.usage("default").disk_mib, 2 * used);
+    assert_eq!(cluster.state.usage("default".into()).disk_mib, 2 * used);
     cluster.run(delete(2)).unwrap();
     cluster.run(Command::ForgetVm { id: id(2), epoch: 1 }).unwrap();
-    assert_eq!(cluster.state.usage("default").disk_mib, used);
+    assert_eq!(cluster.state.usage("default".into()).disk_mib, used);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_api::project::Usage;
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectName, ProjectStr, VmId, VolumeId};
 
 use super::apply::{disk_usage, plan_bytes};
 use crate::table::{Table, private_table};
@@ -15,9 +15,9 @@ use crate::{NodeId, State, VmRecord, VolumeRecord, list_version, scheduling};
 pub(crate) struct Volumes {
     table: Table<VolumeRecord>,
     /// Volumes that are not deleted, by project and name.
-    names: BTreeMap<String, BTreeMap<String, VolumeId>>,
+    names: BTreeMap<ProjectName, BTreeMap<String, VolumeId>>,
     /// VMs that mount a volume, by its project and name.
-    users: BTreeMap<(String, String), BTreeSet<VmId>>,
+    users: BTreeMap<(ProjectName, String), BTreeSet<VmId>>,
     /// Volumes by node, also deleted ones.
     by_node: BTreeMap<NodeId, BTreeSet<VolumeId>>,
     /// Unfinished copies by [`VolumeRecord::awaited_source`].
@@ -105,14 +105,14 @@ impl State {
     }
 
     /// A volume by project and name.
-    pub fn volume_named(&self, project: &str, name: &str) -> Option<&Arc<VolumeRecord>> {
+    pub fn volume_named(&self, project: &ProjectStr, name: &str) -> Option<&Arc<VolumeRecord>> {
         self.volumes.get(self.volumes.names.get(project)?.get(name)?)
     }
 
     /// Volumes of a project in order of name, beginning after `after`.
     pub fn volumes_of<'a>(
         &'a self,
-        project: &str,
+        project: &ProjectStr,
         after: Option<&str>,
     ) -> impl Iterator<Item = &'a Arc<VolumeRecord>> + use<'a> {
         use std::ops::Bound;
@@ -155,7 +155,7 @@ impl State {
     /// VMs that mount the volume with this name, in order of id.
     pub fn users_of<'a>(
         &'a self,
-        project: &str,
+        project: &ProjectStr,
         volume: &str,
     ) -> impl Iterator<Item = &'a Arc<VmRecord>> + use<'a> {
         let ids = self.volumes.users.get(&(project.to_owned(), volume.to_owned()));
@@ -163,7 +163,7 @@ impl State {
     }
 
     /// The version of the named volumes of a project.
-    pub(crate) fn volumes_version(&self, project: &str) -> u64 {
+    pub(crate) fn volumes_version(&self, project: &ProjectStr) -> u64 {
         list_version::hash(
             self.volumes_of(project, None)
                 .map(|volume| (list_version::id_key(volume.id.untyped()), volume.generation)),

@@ -11,7 +11,7 @@ use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::{Creation, Disposal, Order, Step, Task, Trials, VmTask};
 use blixard_api::vm::{Desired, VmView};
 use blixard_api::volume::{NamedVolume, VolumeView};
-use blixard_api::{VmId, VolumeId};
+use blixard_api::{ProjectName, VmId, VolumeId};
 use sha2::{Digest, Sha256};
 
 use super::compare::{Action, Plan, VmChange};
@@ -27,7 +27,7 @@ use crate::upgrade::NodeLoss;
 #[derive(Debug, Default)]
 pub struct Facts {
     /// The project.
-    pub project: String,
+    pub project: ProjectName,
     /// Which VMs have given up their disks. Only plans that remove VMs need it.
     pub node_loss: NodeLoss,
     /// The newest disk with data that each new VM has left earlier.
@@ -169,11 +169,13 @@ impl List<'_> {
     }
 
     fn remove_resources(&mut self, plan: &Plan<'_>) {
-        let (wanted, project) = (&self.order.application, self.facts.project.as_str());
+        let (wanted, project) = (&self.order.application, self.facts.project.borrowed());
         let networks = super::networks::to_remove(wanted).into_iter().map(|name| (name, Task::RemoveNetwork));
         let volumes =
             plan.removed_volumes.iter().map(|volume| (volume.name.as_str(), Task::RemoveVolume(volume.id)));
-        self.together(networks.chain(volumes).chain(wanted.quota.map(|_| (project, Task::RemoveQuota))));
+        self.together(
+            networks.chain(volumes).chain(wanted.quota.map(|_| (project.as_str(), Task::RemoveQuota))),
+        );
     }
 
     /// A new balancer comes before the changes of its VMs, so that it protects their clients.

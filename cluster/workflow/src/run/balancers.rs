@@ -26,11 +26,11 @@ impl Runner<'_> {
             let kept = self.ports_beside(&vm, &request.spec.ports);
             request.vm_ports.extend(kept.map(|kept| (vm.id.to_string(), kept)));
         }
-        let known = unless(404, client.call(endpoint::GetService.at([project, name])).await)?;
+        let known = unless(404, client.call(endpoint::GetService.at((project, name))).await)?;
         let labels = &request.spec.labels;
         if known.is_some_and(|it| labels.iter().all(|(key, value)| it.spec.labels.get(key) == Some(value))) {
             let update = UpdateService { vm_ports: request.vm_ports, ..request.spec.into() };
-            client.call(endpoint::UpdateService.at([project, name]).json(&update)).await?;
+            client.call(endpoint::UpdateService.at((project, name)).json(&update)).await?;
         } else {
             client.call(endpoint::CreateService.at([project]).json(&request)).await?;
         }
@@ -57,10 +57,10 @@ impl Runner<'_> {
     /// Takes the ports from a balancer that it will no longer have.
     pub(super) async fn free_ports(&self, name: &str) -> Result<(), Error> {
         let Some(request) = self.balancer(name) else { return Ok(()) };
-        let mut ports = self.client.call(endpoint::GetService.at([self.project, name])).await?.spec.ports;
+        let mut ports = self.client.call(endpoint::GetService.at((self.project, name))).await?.spec.ports;
         ports.retain(|port| meets(port, &request.spec.ports));
         let update = UpdateService { ports: Some(ports), ..UpdateService::default() };
-        self.client.call(endpoint::UpdateService.at([self.project, name]).json(&update)).await?;
+        self.client.call(endpoint::UpdateService.at((self.project, name)).json(&update)).await?;
         Ok(())
     }
 
@@ -70,13 +70,13 @@ impl Runner<'_> {
         if let Some(service) = service {
             self.return_ports(name, service).await?;
         }
-        unless(404, self.client.call(endpoint::DeleteService.at([self.project, name]).unread()).await)?;
+        unless(404, self.client.call(endpoint::DeleteService.at((self.project, name)).unread()).await)?;
         Ok(())
     }
 
     async fn return_ports(&self, name: &str, service: &ServiceSpec) -> Result<(), Error> {
         let Self { client, project, .. } = *self;
-        let Some(balancer) = unless(404, client.call(endpoint::GetService.at([project, name])).await)? else {
+        let Some(balancer) = unless(404, client.call(endpoint::GetService.at((project, name))).await)? else {
             return Ok(());
         };
         let vms = self.vms().await?;
@@ -92,7 +92,7 @@ impl Runner<'_> {
         let vm_ports = [(vm.id.to_string(), ports)].into();
         let update = UpdateService { ports: Some(vec![]), vm_ports, ..UpdateService::default() };
         // Another VM may have a part of a range. The change of this VM tries again.
-        unless(409, client.call(endpoint::UpdateService.at([project, name]).json(&update)).await)?;
+        unless(409, client.call(endpoint::UpdateService.at((project, name)).json(&update)).await)?;
         Ok(())
     }
 }

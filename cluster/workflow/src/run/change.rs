@@ -19,7 +19,7 @@ impl Runner<'_> {
     /// A VM as it is now, and the patch that it still needs.
     async fn compared(&self, vm: VmRef<'_>, name: &str) -> Result<(VmView, Value), Error> {
         let images = survey::images(self.client, self.project).await?;
-        let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
+        let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
         let patch = self.template(name)?.patch(&view, &images);
         Ok((view, patch))
     }
@@ -34,7 +34,7 @@ impl Runner<'_> {
     ) -> Result<(), Error> {
         let (view, patch) = self.compared(vm, name).await?;
         let restarts =
-            match vm.client.call(endpoint::UpdateVm.at([vm.project, vm.name]).dry_run().json(&patch)).await {
+            match vm.client.call(endpoint::UpdateVm.at((vm.project, vm.name)).dry_run().json(&patch)).await {
                 Ok(plan) => must_stop(&patch) || is_behind(&view) || !plan.next_start.is_empty(),
                 // It says that the VM must be stopped.
                 Err(error) if error.status() == Some(409) && must_stop(&patch) => true,
@@ -129,7 +129,7 @@ impl Runner<'_> {
         };
         let changed = vm.client.update_vm(vm.project, vm.name, patch, options).await;
         if stops || starts {
-            vm.client.call(endpoint::StartVm.at([vm.project, vm.name])).await?;
+            vm.client.call(endpoint::StartVm.at((vm.project, vm.name))).await?;
         }
         Ok(changed)
     }

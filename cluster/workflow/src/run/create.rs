@@ -36,7 +36,7 @@ impl Runner<'_> {
         let preferred = creation.disk_node.clone().or(self.home_for(&request).await?);
         let at_disk = preferred.as_deref().map(on_node).filter(|at_disk| !own.contains(at_disk));
         let view =
-            match unless(404, self.client.call(endpoint::GetVm.at([self.project, &id.to_string()])).await)? {
+            match unless(404, self.client.call(endpoint::GetVm.at((self.project, &id.to_string()))).await)? {
                 Some(view) => view,
                 None => {
                     let _turn = neighbours.turn(self).await?;
@@ -93,7 +93,7 @@ impl Runner<'_> {
 
     /// Checks that the client has copied the files. It removes the VM if that fails.
     pub(super) async fn check_files(&self, vm: VmRef<'_>, name: &str) -> Result<(), Error> {
-        let view = unless(404, vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await)?;
+        let view = unless(404, vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await)?;
         let view = view.filter(|view| view.desired != Desired::Gone);
         if view.is_some_and(|view| view.spec.labels.get(FILES).is_none_or(|files| files != FILES_AWAITED)) {
             return Ok(());
@@ -107,8 +107,8 @@ impl Runner<'_> {
 
     /// Starts a VM, unless it has had a start after this one. Short work may have ended again by now.
     pub(super) async fn start(&self, vm: VmRef<'_>, after: u64) -> Result<(), Error> {
-        if vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?.start <= after {
-            vm.client.call(endpoint::StartVm.at([vm.project, vm.name])).await?;
+        if vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?.start <= after {
+            vm.client.call(endpoint::StartVm.at((vm.project, vm.name))).await?;
         }
         Ok(())
     }

@@ -72,13 +72,13 @@ impl Runner<'_> {
 
     /// Checks a VM, and ends its trial if it works.
     pub(super) async fn verify(&self, vm: VmRef<'_>, trial: &mut Option<Trial>) -> Result<(), Error> {
-        let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
+        let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
         if self.order.application.stop_grace_seconds(&view).is_some() || view.spec.stop_grace_ms.is_some() {
             vm.wait_for_shutdown(Duration::from_millis(self.grace_ms(&view))).await?;
         }
         let checked = self.healthy(vm, true).await;
         let is_stopped =
-            vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?.desired != Desired::Running;
+            vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?.desired != Desired::Running;
         if let Some(trial) = trial {
             trial.is_stopped = is_stopped;
             trial.after.get_or_insert_with(|| config(&view));
@@ -102,7 +102,7 @@ impl Runner<'_> {
     ) -> Result<(), Error> {
         let witnesses = witnesses(&self.template(name)?.service.vms, progress);
         let Some(view) =
-            unless(404, vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await)?.filter(works)
+            unless(404, vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await)?.filter(works)
         else {
             return Ok(());
         };
@@ -143,7 +143,7 @@ impl Runner<'_> {
                 Err(Error::State { kind: Kind::Timeout, .. }) if self.timeout().is_none() => {}
                 other => return other,
             }
-            if vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?.unknown.is_some() {
+            if vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?.unknown.is_some() {
                 self.ready(vm).await?;
             }
         }
@@ -161,7 +161,7 @@ impl Runner<'_> {
             view = match unless(408, vm.client.wait_vm(vm.project, vm.name, &wait).await)? {
                 Some(view) => view,
                 // The view from before the wait may lack the first health of this start.
-                None => vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?,
+                None => vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?,
             };
         }
         if view.unknown.is_some() {

@@ -23,7 +23,7 @@ use blixard_api::rollout::progress::{
 };
 use blixard_api::rollout::{Goal, StepResult};
 use blixard_api::vm::{VmView, grace_default};
-use blixard_api::{Client, VmId};
+use blixard_api::{Client, ProjectStr, VmId};
 use futures::future::join_all;
 
 use self::placement::Neighbours;
@@ -41,14 +41,14 @@ pub struct Runner<'a> {
     /// The node that gets the requests.
     pub client: &'a Client,
     /// The project.
-    pub project: &'a str,
+    pub project: &'a ProjectStr,
     /// What was asked for.
     pub order: &'a Order,
 }
 
 impl<'a> Runner<'a> {
     /// A runner for an order.
-    pub fn new(client: &'a Client, project: &'a str, order: &'a Order) -> Self {
+    pub fn new(client: &'a Client, project: &'a ProjectStr, order: &'a Order) -> Self {
         Self { client, project, order }
     }
 

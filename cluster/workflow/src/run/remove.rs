@@ -16,7 +16,7 @@ use crate::wait::{DONE_TIME, VmRef};
 impl Runner<'_> {
     /// `is_awaited` says whether a trial can go back to this VM.
     pub(super) async fn remove(&self, vm: VmRef<'_>, disk: Disposal, is_awaited: bool) -> Result<(), Error> {
-        let view = unless(404, vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await)?;
+        let view = unless(404, vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await)?;
         if let Some(view) = view.filter(|view| view.desired != Desired::Gone) {
             // Let the workload end cleanly, as `docker compose down` does.
             if !ended(&view) {
@@ -31,7 +31,7 @@ impl Runner<'_> {
                     vm.client
                         .call(
                             endpoint::DeleteVm
-                                .at([vm.project, vm.name])
+                                .at((vm.project, vm.name))
                                 .flag("force", true)
                                 .flag("volumes", true),
                         )
@@ -42,7 +42,7 @@ impl Runner<'_> {
                     vm.client
                         .call(
                             endpoint::DeleteVm
-                                .at([vm.project, vm.name])
+                                .at((vm.project, vm.name))
                                 .flag("force", true)
                                 .flag("volumes", true),
                         )
@@ -70,7 +70,7 @@ impl Runner<'_> {
     pub(super) async fn stop(&self, vm: VmRef<'_>, view: &VmView) -> Result<(), Error> {
         let grace_ms = self.grace_ms(view);
         vm.client
-            .call(endpoint::StopVm.at([vm.project, vm.name]).json(&StopVm { grace_ms: Some(grace_ms) }))
+            .call(endpoint::StopVm.at((vm.project, vm.name)).json(&StopVm { grace_ms: Some(grace_ms) }))
             .await?;
         vm.wait(&["stopped", "failed"], Some(DONE_TIME + Duration::from_millis(grace_ms))).await.map(drop)
     }

@@ -24,7 +24,7 @@ impl Runner<'_> {
     /// The trial for the VM that will replace `old`.
     pub(super) async fn successor_trial(&self, old: VmId, progress: &Progress) -> Result<Trial, Error> {
         let Some(view) =
-            unless(404, self.client.call(endpoint::GetVm.at([self.project, &old.to_string()])).await)?
+            unless(404, self.client.call(endpoint::GetVm.at((self.project, &old.to_string()))).await)?
         else {
             return Ok(Trial::default());
         };
@@ -53,7 +53,7 @@ impl Runner<'_> {
         let Self { client, project, .. } = *self;
         let is_own = |view: &VmView| view.spec.labels.get(APP_LABEL) == Some(&self.order.application.name);
         let mut present =
-            unless(404, client.call(endpoint::GetVm.at([project, &old.name])).await)?.filter(is_own);
+            unless(404, client.call(endpoint::GetVm.at((project, &old.name))).await)?.filter(is_own);
         if let Some(gone) = present.take_if(|view| view.desired == Desired::Gone) {
             self.await_removal(self.vm(&gone.id.to_string()), &old.name).await?;
         }
@@ -62,7 +62,7 @@ impl Runner<'_> {
             other => self.restore(other, old, before, image).await?,
         };
         if starts {
-            client.call(endpoint::StartVm.at([project, &id])).await?;
+            client.call(endpoint::StartVm.at((project, &id))).await?;
         }
         Ok(())
     }
@@ -83,7 +83,7 @@ impl Runner<'_> {
         // An earlier attempt may have attached it.
         let disk = kept.items.into_iter().filter(|disk| disk.vm == old.id).max_by_key(|disk| disk.kept_at_ms);
         // A disk that is or was on a storage stays as a volume. A kept disk is then from before its move.
-        let volume = unless(404, client.call(endpoint::GetVolume.at([project, &disk_name(old.id)])).await);
+        let volume = unless(404, client.call(endpoint::GetVolume.at((project, &disk_name(old.id)))).await);
         let volume = if needs_disk { volume? } else { unless(403, volume)?.flatten() };
         let disk = disk.filter(|_| volume.is_none() && before.spec.storage.is_none());
         let local = volume.as_ref().filter(|volume| volume.storage.is_none());
@@ -126,7 +126,7 @@ impl Runner<'_> {
             Err(error) if !needs_disk && matches!(error.status(), Some(403 | 507)) => None,
             given => given.map(|()| leftover)?,
         };
-        let patch = back_to(before, &config(&client.call(endpoint::GetVm.at([project, &id])).await?), image);
+        let patch = back_to(before, &config(&client.call(endpoint::GetVm.at((project, &id))).await?), image);
         client.update_vm(project, &id, &patch, UpdateOptions::default()).await?;
         if let Some(vm) = leftover {
             self.discard_disk(vm).await;

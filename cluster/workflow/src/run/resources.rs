@@ -23,7 +23,7 @@ impl Runner<'_> {
             Task::CreateNetwork => self.create_network(name).await?,
             Task::SetInternal(internal) => {
                 let change = UpdateNetwork { ipv6_names: None, internal: Some(internal) };
-                client.call(endpoint::UpdateNetwork.at([project, name]).json(&change)).await?;
+                client.call(endpoint::UpdateNetwork.at((project, name)).json(&change)).await?;
             }
             Task::GrowVolume(size) => drop(client.grow_volume(project, name, size).await?),
             Task::SetQuota => drop(
@@ -43,7 +43,7 @@ impl Runner<'_> {
             Task::FreePorts => self.free_ports(name).await?,
             Task::RemoveBalancer(ref service) => Box::pin(self.remove_balancer(name, service)).await?,
             Task::RemoveNetwork => {
-                match client.call(endpoint::DeleteNetwork.at([project, name]).unread()).await {
+                match client.call(endpoint::DeleteNetwork.at((project, name)).unread()).await {
                     // Forks and VMs that were kept may be in it.
                     Err(error) if error.status() == Some(409) => return Ok(StepResult::InUse),
                     Err(error) if error.status() == Some(404) => return Ok(StepResult::Skipped),
@@ -53,7 +53,7 @@ impl Runner<'_> {
             Task::RemoveVolume(id) => {
                 unless(
                     404,
-                    client.call(endpoint::DeleteVolume.at([project, &id.to_string()]).unread()).await,
+                    client.call(endpoint::DeleteVolume.at((project, &id.to_string())).unread()).await,
                 )?;
             }
             Task::RemoveQuota => {
@@ -78,7 +78,7 @@ impl Runner<'_> {
         };
         // An earlier attempt of this step may have created it.
         let exists = error.status() == Some(409)
-            && self.client.call(endpoint::GetNetwork.at([self.project, name])).await.is_ok();
+            && self.client.call(endpoint::GetNetwork.at((self.project, name))).await.is_ok();
         if exists { Ok(()) } else { Err(error.into()) }
     }
 
@@ -98,7 +98,7 @@ impl Runner<'_> {
     }
 
     async fn remove_job(&self, name: &str) -> Result<(), Error> {
-        unless(404, self.client.call(endpoint::DeleteJob.at([self.project, name])).await)?;
+        unless(404, self.client.call(endpoint::DeleteJob.at((self.project, name))).await)?;
         // Until its VMs are gone, networks and volumes cannot be removed.
         let label = [format!("{JOB_APP_LABEL}={}", self.order.application.name)];
         for vm in self.client.call(endpoint::ListVms.at([self.project]).labelled(&label)).await?.items {

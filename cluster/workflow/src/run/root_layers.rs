@@ -35,7 +35,7 @@ impl Runner<'_> {
         let kept = client.list_volumes(project, None).await.unwrap_or_default().items;
         let own = kept.into_iter().filter(|disk| disk.vm == vm && disk.project == project);
         // A disk that is or was on a storage stays as a volume. A kept disk is then from before its move.
-        let deleted = client.call(endpoint::DeleteVolume.at([project, &disk_name(vm)]).unread()).await;
+        let deleted = client.call(endpoint::DeleteVolume.at((project, &disk_name(vm))).unread()).await;
         if deleted.is_err_and(|error| matches!(error.status(), Some(403 | 404)))
             && let Some(disk) = own.max_by_key(|disk| disk.kept_at_ms)
         {

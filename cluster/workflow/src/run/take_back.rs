@@ -80,7 +80,7 @@ impl Runner<'_> {
         let mut tries = 0;
         loop {
             tries += 1;
-            let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
+            let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
             let now = config(&view);
             let mut patch = reverse(before, trial.after.as_ref().unwrap_or(&now), &now, image);
             // The disk has the new files, so the guest would wait for the earlier ones in vain.

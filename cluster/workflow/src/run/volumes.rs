@@ -38,7 +38,7 @@ impl Runner<'_> {
     /// Puts an empty volume with this id in the place of one that exists. The old one becomes a kept disk,
     /// or a snapshot if it is on a storage.
     pub(super) async fn renew_volume(&self, id: VolumeId, name: &str) -> Result<(), ClientError> {
-        if let Some(old) = unless(404, self.client.call(endpoint::GetVolume.at([self.project, name])).await)?
+        if let Some(old) = unless(404, self.client.call(endpoint::GetVolume.at((self.project, name))).await)?
         {
             let request = CreateVolume { replace: true, shared: old.shared, ..CreateVolume::new(id, name) };
             self.client.call(endpoint::CreateVolume.at([self.project]).json(&request)).await?;
@@ -49,11 +49,11 @@ impl Runner<'_> {
     /// Turns a volume into a kept disk. A refusal leaves it as it is, which loses nothing.
     pub(super) async fn keep_volume(&self, id: VolumeId, name: &str) -> Result<StepResult, ClientError> {
         let kept = async {
-            if !self.client.call(endpoint::GetVolume.at([self.project, name])).await?.used_by.is_empty() {
+            if !self.client.call(endpoint::GetVolume.at((self.project, name))).await?.used_by.is_empty() {
                 return Ok(StepResult::InUse);
             }
             self.renew_volume(id, name).await?;
-            self.client.call(endpoint::DeleteVolume.at([self.project, &id.to_string()]).unread()).await?;
+            self.client.call(endpoint::DeleteVolume.at((self.project, &id.to_string())).unread()).await?;
             Ok::<_, ClientError>(StepResult::Done)
         };
         match kept.await {

@@ -128,7 +128,7 @@ impl Processes {
 
     /// Whether a VM that takes no streams will do so by itself, for example after a move.
     async fn may_return(&self) -> bool {
-        match self.client.call(endpoint::GetVm.at([&self.project, &self.vm])).await {
+        match self.client.call(endpoint::GetVm.at((&self.project, &self.vm))).await {
             Ok(vm) => {
                 let runs = vm.desired == Desired::Running && vm.inactive.is_none();
                 vm.migration.is_some() || (runs && !matches!(vm.phase, Phase::Stopped | Phase::Failed))

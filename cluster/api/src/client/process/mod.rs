@@ -14,6 +14,7 @@ use link::Link;
 
 use super::exec::INPUT_BYTES;
 use super::{Client, ClientError, Stream};
+use crate::{ProjectName, ProjectStr};
 
 /// Most bytes of a list, which the guest controls.
 const LIST_BYTES_MAX: usize = 4 << 20;
@@ -45,13 +46,13 @@ pub enum ProcessError {
 #[derive(Debug, Clone)]
 pub struct Processes {
     client: Client,
-    project: String,
+    project: ProjectName,
     vm: String,
 }
 
 impl Client {
     /// Returns the calls for the processes of a VM. Does not connect yet.
-    pub fn processes(&self, project: &str, vm: &str) -> Processes {
+    pub fn processes(&self, project: &ProjectStr, vm: &str) -> Processes {
         Processes { client: self.clone(), project: project.to_owned(), vm: vm.to_owned() }
     }
 }

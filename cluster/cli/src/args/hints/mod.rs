@@ -2,6 +2,7 @@
 
 mod table;
 
+use blixard_api::ProjectStr;
 use clap::CommandFactory;
 use clap::error::{ContextKind, ErrorKind};
 
@@ -55,7 +56,7 @@ pub fn help_for(error: &clap::Error) -> Option<String> {
 }
 
 /// Explains a project that looks like the ports of `docker run -p 8080:80`. Names of projects have no colon.
-pub fn check_project(project: &str) -> Result<(), CliError> {
+pub fn check_project(project: &ProjectStr) -> Result<(), CliError> {
     if !project.contains(':') {
         return Ok(());
     }
@@ -141,10 +142,10 @@ mod tests {
 
     #[test]
     fn ports_are_not_mistaken_for_a_project() {
-        let error = check_project("127.0.0.1:8080:80/udp").unwrap_err();
+        let error = check_project("127.0.0.1:8080:80/udp".into()).unwrap_err();
         assert_eq!(error.code(), 2);
         let text = error.to_text();
         assert!(text.contains("blixard run -p 127.0.0.1:8080:80/udp IMAGE"), "{text}");
-        assert!(check_project("web").is_ok() && check_project("80").is_ok());
+        assert!(check_project("web".into()).is_ok() && check_project("80".into()).is_ok());
     }
 }

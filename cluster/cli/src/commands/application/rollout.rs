@@ -33,7 +33,7 @@ pub enum RolloutCommand {
 pub async fn rollout(context: &Context, command: RolloutCommand) -> Result<u8, CliError> {
     let RolloutCommand::Status { timeout, name } = command;
     let timeout = timeout.filter(|time| !time.is_zero());
-    let known = context.client.call(endpoint::GetApplication.at([&context.project, &name])).await?;
+    let known = context.client.call(endpoint::GetApplication.at((&context.project, &name))).await?;
     let complete = format!("The rollout of {name} is complete.");
     if known.rollout.is_none() && revision::is_complete(&known) {
         // The cluster has only its revision.

@@ -141,7 +141,7 @@ impl Values {
         for (name, value) in self.0.iter().filter(|(name, _)| !stored.contains(*name)) {
             context
                 .client
-                .call(endpoint::PutSecret.at([&context.project, name]).bytes(value.clone()))
+                .call(endpoint::PutSecret.at((&context.project, name)).bytes(value.clone()))
                 .await?;
         }
         Ok(())
@@ -168,7 +168,7 @@ impl Values {
         }
         let revisions = || known.iter().flat_map(|known| &known.revisions);
         for name in unused.iter().filter(|name| !revisions().any(|it| it.content.contains(name.as_str()))) {
-            match context.client.call(endpoint::DeleteSecret.at([&context.project, name])).await {
+            match context.client.call(endpoint::DeleteSecret.at((&context.project, name))).await {
                 // The cluster refuses to remove what a VM needs.
                 Err(error) if !matches!(error.status(), Some(403 | 404 | 409)) => return Err(error.into()),
                 _ => {}

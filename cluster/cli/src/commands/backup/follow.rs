@@ -72,7 +72,7 @@ pub async fn create(context: &Context, options: CreateOptions) -> Result<u8, Cli
 }
 
 pub async fn verify(context: &Context, id: &str, wait: &Detach) -> Result<u8, CliError> {
-    let mut backup = context.client.call(endpoint::VerifyBackup.at([&context.project, id])).await?;
+    let mut backup = context.client.call(endpoint::VerifyBackup.at((&context.project, id))).await?;
     let id = backup.id;
     if !wait.detach {
         let progress =
@@ -104,13 +104,13 @@ pub async fn verify(context: &Context, id: &str, wait: &Detach) -> Result<u8, Cl
 }
 
 pub async fn remove(context: &Context, ids: &[String], wait: &Detach) -> Result<u8, CliError> {
-    let (client, project) = (&context.client, context.project.as_str());
+    let (client, project) = (&context.client, context.project.borrowed());
     // All removals begin first, so that they can share a prune.
     let mut results = Vec::new();
     for id in ids {
         let begin = async {
-            let id = client.call(endpoint::GetBackup.at([project, id])).await?.id;
-            client.call(endpoint::DeleteBackup.at([project, &id.to_string()])).await.map(|()| id)
+            let id = client.call(endpoint::GetBackup.at((project, id))).await?.id;
+            client.call(endpoint::DeleteBackup.at((project, &id.to_string()))).await.map(|()| id)
         };
         results.push(begin.await.map_err(CliError::from));
     }
@@ -157,7 +157,7 @@ async fn follow(
 ) -> Result<Option<BackupView>, CliError> {
     let (mut pause, mut answered) = (PAUSES.0, Instant::now());
     loop {
-        match context.client.call(endpoint::GetBackup.at([&context.project, &id.to_string()])).await {
+        match context.client.call(endpoint::GetBackup.at((&context.project, &id.to_string()))).await {
             Ok(backup) => {
                 let Some(BytesDone { done, total }) = running(&backup) else { return Ok(Some(backup)) };
                 if total > 0 {

@@ -70,7 +70,7 @@ pub async fn backup(context: &Context, command: BackupCommand) -> Result<u8, Cli
         BackupCommand::Ls(options) => list::run(context, &options).await,
         BackupCommand::Inspect { ids } => {
             let get = async |id: String| {
-                Ok(context.client.call(endpoint::GetBackup.at([&context.project, &id])).await?)
+                Ok(context.client.call(endpoint::GetBackup.at((&context.project, &id))).await?)
             };
             inspect_each(context.output, &ids, get).await
         }

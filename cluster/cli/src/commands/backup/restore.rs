@@ -99,7 +99,7 @@ pub async fn run(context: &Context, command: RestoreCommand) -> Result<u8, CliEr
         }
         RestoreCommand::CancelRestore { ids } => {
             let cancel = async |id: String| {
-                Ok(client.call(endpoint::CancelBackupRestore.at([project, &id])).await?.id.to_string())
+                Ok(client.call(endpoint::CancelBackupRestore.at((project, &id))).await?.id.to_string())
             };
             results::change_each(context.output, &ids, cancel).await
         }
@@ -183,7 +183,7 @@ pub async fn follow(
             progress.bytes(restore.progress.done, restore.progress.total);
         }
         tokio::time::sleep((begun.elapsed() / 20).clamp(PAUSES.0, PAUSES.1)).await;
-        match context.client.call(endpoint::GetBackupRestore.at([&restore.project, &id])).await {
+        match context.client.call(endpoint::GetBackupRestore.at((&restore.project, &id))).await {
             Ok(newer) => (restore, heard) = (newer, Instant::now()),
             // The restore continues while the node restarts.
             Err(error) if error.status().is_none_or(|it| it >= 500) && heard.elapsed() < SILENCE_MAX => {}

@@ -37,15 +37,15 @@ impl Named {
 
     /// Finds the one VM, volume or application that has a bare name.
     pub async fn resolve(self, context: &Context) -> Result<BackupSubject, CliError> {
-        let (client, project) = (&context.client, context.project.as_str());
+        let (client, project) = (&context.client, context.project.borrowed());
         let name = match self {
             Self::Subject(subject) => return Ok(subject),
             Self::Name(name) => name,
         };
         let (vm, volume, application) = tokio::join!(
-            client.call(endpoint::GetVm.at([project, &name])),
-            client.call(endpoint::GetVolume.at([project, &name])),
-            client.call(endpoint::GetApplication.at([project, &name]))
+            client.call(endpoint::GetVm.at((project, &name))),
+            client.call(endpoint::GetVolume.at((project, &name))),
+            client.call(endpoint::GetApplication.at((project, &name)))
         );
         let application = existing(application)?.filter(|it| !it.revisions.is_empty());
         let found = [

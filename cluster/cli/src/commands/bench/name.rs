@@ -1,8 +1,10 @@
 //! The name of a run. Its network, image and kernel have this name, and the names of its VMs begin with it.
 //! It contains the number of the node, so that a run leaves those on other nodes alone.
 
+use blixard_api::ProjectStr;
+
 /// The project of all runs. It is always the same, so that a run finds what a killed one has left.
-pub const PROJECT: &str = "blixard-bench";
+pub const PROJECT: &ProjectStr = ProjectStr::new("blixard-bench");
 /// The label of VMs that holds the name.
 pub const LABEL: &str = "blixard-density";
 const RANDOM_DIGITS: usize = 8;

@@ -32,7 +32,7 @@ pub async fn everything(context: &Context, node: u64, progress: &Progress) -> Re
     for network in client.call(endpoint::ListNetworks.at([project])).await?.items {
         if network.project == *project && is_ours(&network.name) {
             results
-                .push(gone(client.call(endpoint::DeleteNetwork.at([project, &network.name]).unread()).await));
+                .push(gone(client.call(endpoint::DeleteNetwork.at((project, &network.name)).unread()).await));
         }
     }
     for image in client.list_images(project).await?.items {
@@ -56,7 +56,7 @@ pub async fn vms(context: &Context, ids: &[String], on_gone: &dyn Fn(usize)) -> 
         gone(
             context
                 .client
-                .call(endpoint::DeleteVm.at([&context.project, id]).flag("force", true).flag("volumes", true))
+                .call(endpoint::DeleteVm.at((&context.project, id)).flag("force", true).flag("volumes", true))
                 .await,
         )
         .map(|()| id)

@@ -101,7 +101,7 @@ impl Starter<'_> {
                 Err(WorkError::State { kind: Kind::Timeout, .. }) if begin.elapsed() < TIME_MAX => {}
                 result => return check_alive(&result?),
             }
-            if vm.client.call(endpoint::GetVm.at([vm.project, id])).await?.has_reason(ReasonCode::Queued) {
+            if vm.client.call(endpoint::GetVm.at((vm.project, id))).await?.has_reason(ReasonCode::Queued) {
                 return Err(CliError::Vm {
                     message:
                         "cannot start more small guests: they never report that they are ready, so each \

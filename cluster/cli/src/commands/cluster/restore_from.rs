@@ -119,7 +119,7 @@ async fn follow(context: &Context, mut view: StateRestoreView) -> Result<StateRe
             && progress.is_shown()
             && let Ok(restore) = context
                 .client
-                .call(endpoint::GetBackupRestore.at([&running.project, &running.id.to_string()]))
+                .call(endpoint::GetBackupRestore.at((&running.project, &running.id.to_string())))
                 .await
         {
             progress.bytes(restore.progress.done, restore.progress.total);

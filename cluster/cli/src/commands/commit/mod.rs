@@ -62,7 +62,7 @@ pub struct CommitOptions {
 /// `commit`.
 pub async fn commit(context: &Context, options: &CommitOptions) -> Result<u8, CliError> {
     check_name(&options.image)?;
-    let view = context.client.call(endpoint::GetVm.at([&context.project, &options.vm.vm])).await?;
+    let view = context.client.call(endpoint::GetVm.at((&context.project, &options.vm.vm))).await?;
     let (spec, digest) = match &view.running {
         Some(running) => (&running.spec, &running.image_digest),
         None => (&view.spec, &view.image_digest),
@@ -124,7 +124,7 @@ async fn import(
         let _has_ended = confirm.send(());
         std::future::pending().await
     };
-    let owner = if options.common { COMMON } else { context.project.as_str() };
+    let owner = if options.common { COMMON } else { context.project.borrowed() };
     let upload = Upload::new(io::Cursor::new(first).chain(end).chain(Confirmed(Some(confirmed))));
     tokio::select! {
         biased;

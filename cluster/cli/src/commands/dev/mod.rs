@@ -214,11 +214,11 @@ async fn stop_vms(output: Output, client: &Client) {
     let running =
         vms.iter().filter(|v| !matches!(v.phase, Phase::Stopped | Phase::Suspended | Phase::Failed));
     let stops = running.map(|view| async move {
-        let (project, id) = (view.project.as_str(), view.id.to_string());
+        let (project, id) = (view.project.borrowed(), view.id.to_string());
         let vm = VmRef { client, project, name: &id };
         output.note(&format!("dev   | stopping VM {}", view.name));
         let asked = client
-            .call(endpoint::StopVm.at([project, &id]).json(&StopVm::default()))
+            .call(endpoint::StopVm.at((project, &id)).json(&StopVm::default()))
             .await
             .map_err(CliError::from);
         let time = STOP_TIME + Duration::from_millis(view.spec.stop_grace_ms.unwrap_or(0));

@@ -160,7 +160,7 @@ async fn explain_silence(context: &Context, vm: VmRef<'_>, output: &Cell<Option<
     tokio::time::sleep(SILENCE).await;
     if output.get().is_none()
         && !context.output.quiet
-        && let Ok(view) = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await
+        && let Ok(view) = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await
         && view.phase == Phase::Paused
     {
         let why = view.reason.map(|reason| format!(": {reason}")).unwrap_or_default();

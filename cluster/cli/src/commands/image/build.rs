@@ -182,7 +182,7 @@ pub async fn builder(context: &Context, command: BuilderCommand) -> Result<u8, C
         return Ok(0);
     }
     change_each(context.output, &names, async |name: String| {
-        context.client.call(endpoint::DeleteVolume.at([&context.project, &name]).unread()).await?;
+        context.client.call(endpoint::DeleteVolume.at((&context.project, &name)).unread()).await?;
         Ok(name)
     })
     .await

@@ -300,7 +300,7 @@ async fn prune(context: &Context, options: &PruneOptions) -> Result<u8, CliError
     let client = &context.client;
     let owners = if options.private { Owners::Project } else { owners(context, Action::ImagePrune).await? };
     let remove = async |dry_run: bool| -> Result<Vec<ImageView>, CliError> {
-        let first = if owners == Owners::Project { context.project.as_str() } else { COMMON };
+        let first = if owners == Owners::Project { context.project.borrowed() } else { COMMON };
         let mut images = client.prune_images(first, options.all, dry_run).await?.items;
         if owners == Owners::Both {
             // A policy may permit only the first.
@@ -366,7 +366,7 @@ fn table(images: &[ImageView], wide: bool, now_ms: u64) -> String {
             show_age(now_ms.saturating_sub(image.created_at_ms)),
             image.source.as_ref().map(|source| show_source(source, wide)).unwrap_or_default(),
         ];
-        row.extend(has_projects.then(|| image.project.clone()));
+        row.extend(has_projects.then(|| image.project.to_string()));
         table.row(row);
     }
     table.render()

@@ -1,5 +1,6 @@
 //! `image save`.
 
+use blixard_api::ProjectName;
 use clap::Args;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 
@@ -29,7 +30,7 @@ pub async fn save(context: &Context, options: SaveOptions) -> Result<u8, CliErro
     let path = target(options.target, || format!("blixard image save {} -o FILE", options.names.join(" ")))?;
     let what = options.names.join(", ");
     let progress = Progress::start(context.output, &format!("saving {what}"));
-    let mut owner = String::new();
+    let mut owner = ProjectName::default();
     for name in &options.names {
         if owner.is_empty() {
             owner = owner_of(context, name, false).await?;

@@ -200,7 +200,7 @@ pub async fn has_ended(vm: VmRef<'_>, start: u64) -> Result<bool, CliError> {
             Err(ClientError::NoAnswer { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        if vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?.start != start {
+        if vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?.start != start {
             return Ok(false);
         }
     }

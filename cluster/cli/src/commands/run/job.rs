@@ -27,7 +27,7 @@ pub async fn create(
     let CreateVm { id, name, mut spec, attachments, .. } = request;
     spec.restart = Restart::default();
     let job = CreateJob { id: JobId::from_untyped(id), name, spec, attachments, settings };
-    let (client, project) = (&context.client, context.project.as_str());
+    let (client, project) = (&context.client, context.project.borrowed());
     let submit = async |image: String| {
         let mut job = job.clone();
         job.spec.image = image;
@@ -40,7 +40,7 @@ pub async fn create(
     let result = follow_run(context, &view.name, 1, options.raw).await;
     // After a lost connection, the run may continue.
     if options.rm && matches!(result, Ok(_) | Err(CliError::Own(_))) {
-        client.call(endpoint::DeleteJob.at([project, &view.name])).await?;
+        client.call(endpoint::DeleteJob.at((project, &view.name))).await?;
     }
     result
 }

@@ -27,7 +27,7 @@ pub async fn add_variables(
         return Ok(());
     }
     for (alias, target) in links.iter().map(|link| split_link(link)) {
-        let vm = context.client.call(endpoint::GetVm.at([&context.project, &target])).await?;
+        let vm = context.client.call(endpoint::GetVm.at((&context.project, &target))).await?;
         let nic = vm.nics.iter().find(|nic| nic.network == DEFAULT_NETWORK);
         let address = nic.and_then(|nic| nic.addresses.first());
         let address = *address.ok_or_else(|| CliError::Usage {

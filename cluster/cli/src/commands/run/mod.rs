@@ -199,7 +199,7 @@ async fn foreground(
         }
         loop {
             let Some(stream) = console::open_early(vm).await? else { return Ok(true) };
-            let start = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?.start;
+            let start = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?.start;
             let raw = RawMode::enter()?;
             let end = tokio::select! {
                 end = console::attach(stream, true) => end,
@@ -249,7 +249,7 @@ async fn interrupted(context: &Context, vm: VmRef<'_>) {
         context.output.note("\nStopping the VM; press Ctrl-C again to return without waiting.");
     }
     if let Err(error) =
-        vm.client.call(endpoint::StopVm.at([vm.project, vm.name]).json(&StopVm::default())).await
+        vm.client.call(endpoint::StopVm.at((vm.project, vm.name)).json(&StopVm::default())).await
     {
         context.output.error(&error.into());
     }

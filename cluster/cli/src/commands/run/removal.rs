@@ -63,7 +63,7 @@ pub async fn hold(context: &Context, created: &VmView) -> ! {
 pub async fn remove(context: &Context, id: &str) -> Result<(), CliError> {
     match context
         .client
-        .call(endpoint::DeleteVm.at([&context.project, id]).flag("force", true).flag("volumes", true))
+        .call(endpoint::DeleteVm.at((&context.project, id)).flag("force", true).flag("volumes", true))
         .await
     {
         Ok(_) => Ok(context.vm(id).wait_gone(REMOVE_TIME).await?),

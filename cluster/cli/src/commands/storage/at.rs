@@ -154,7 +154,7 @@ impl<'a> Hold<'a> {
         let body = HoldSnapshot { vm: self.vm.id.to_string(), release };
         self.context
             .client
-            .call(endpoint::HoldSnapshot.at([&self.context.project, snapshot]).json(&body))
+            .call(endpoint::HoldSnapshot.at((&self.context.project, snapshot)).json(&body))
             .await
     }
 

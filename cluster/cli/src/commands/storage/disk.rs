@@ -94,7 +94,7 @@ pub async fn import(context: &Context, options: ImportOptions) -> Result<u8, Cli
         Ok(volume) => created(context.output, &volume, &volume.name),
         Err(error) => {
             // A volume without content is useless. If this fails too, `volume ls` shows it.
-            let _ = context.client.call(endpoint::DeleteVolume.at([&context.project, &id]).unread()).await;
+            let _ = context.client.call(endpoint::DeleteVolume.at((&context.project, &id)).unread()).await;
             Err(error)
         }
     }

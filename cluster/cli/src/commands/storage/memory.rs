@@ -123,7 +123,7 @@ pub async fn take(context: &Context, vm: &VmView, name: Option<String>) -> Resul
     let progress = Progress::start(context.output, &format!("saving memory and disks of {}", vm.name));
     let (client, project) = (&context.client, &context.project);
     let id =
-        client.call(endpoint::ForkVm.at([project, &vm.id.to_string()]).json(&fork)).await?.id.to_string();
+        client.call(endpoint::ForkVm.at((project, &vm.id.to_string())).json(&fork)).await?.id.to_string();
     if !vm.spec.labels.is_empty() {
         // With them, commands that choose VMs by label would also take the snapshot: `compose down` removes
         // it.

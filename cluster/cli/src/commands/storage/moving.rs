@@ -85,9 +85,9 @@ impl Moved {
     async fn read_again(&self, Context { client, project, .. }: &Context) -> Result<Self, ClientError> {
         Ok(match self {
             Self::Volume(volume) => {
-                client.call(endpoint::GetVolume.at([project, &volume.name])).await?.into()
+                client.call(endpoint::GetVolume.at((project, &volume.name))).await?.into()
             }
-            Self::Disk(vm) => client.call(endpoint::GetVm.at([project, &vm.id.to_string()])).await?.into(),
+            Self::Disk(vm) => client.call(endpoint::GetVm.at((project, &vm.id.to_string()))).await?.into(),
         })
     }
 }
@@ -101,13 +101,13 @@ pub async fn run(context: &Context, options: MoveOptions) -> Result<u8, CliError
     let wanted = options.storage.map(|storage| MoveVolume { storage, node: options.node });
     let mut moved: Moved = match (name.strip_prefix("vm:"), &wanted) {
         (Some(vm), Some(wanted)) => {
-            client.call(endpoint::MoveVmDisk.at([project, vm]).json(wanted)).await?.into()
+            client.call(endpoint::MoveVmDisk.at((project, vm)).json(wanted)).await?.into()
         }
-        (Some(vm), None) => client.call(endpoint::CancelVmDiskMove.at([project, vm])).await?.into(),
+        (Some(vm), None) => client.call(endpoint::CancelVmDiskMove.at((project, vm))).await?.into(),
         (None, Some(wanted)) => {
-            client.call(endpoint::MoveVolume.at([project, name]).json(wanted)).await?.into()
+            client.call(endpoint::MoveVolume.at((project, name)).json(wanted)).await?.into()
         }
-        (None, None) => client.call(endpoint::CancelVolumeMove.at([project, name])).await?.into(),
+        (None, None) => client.call(endpoint::CancelVolumeMove.at((project, name))).await?.into(),
     };
     let name = moved.name();
     if let Some(MoveVolume { storage, .. }) = wanted.filter(|_| !options.detach) {
@@ -134,7 +134,7 @@ async fn between_nodes(context: &Context, options: &MoveOptions) -> Result<Optio
         let Some(one) = unfinished_move(context, subject, name).await? else { return Ok(None) };
         return created(
             context.output,
-            &client.call(endpoint::CancelMove.at([project, &one.id.to_string()])).await?,
+            &client.call(endpoint::CancelMove.at((project, &one.id.to_string()))).await?,
             whole,
         )
         .map(Some);
@@ -160,10 +160,10 @@ async fn unfinished_move(
     }
     // A move lists only names.
     Ok(if subject == MoveSubject::Vm {
-        let name = client.call(endpoint::GetVm.at([project, given])).await?.name;
+        let name = client.call(endpoint::GetVm.at((project, given))).await?.name;
         all.into_iter().find(|one| one.vms.contains(&name))
     } else {
-        let name = client.call(endpoint::GetVolume.at([project, given])).await?.name;
+        let name = client.call(endpoint::GetVolume.at((project, given))).await?.name;
         all.into_iter().find(|one| one.volumes.contains(&name))
     })
 }
@@ -227,7 +227,7 @@ async fn note_waiting_vms(context: &Context, moved: &Moved) {
     names.dedup();
     for name in names.into_iter().filter(|_| moved.facts().0.is_some()) {
         // The move is complete, also for a user who may not read these VMs.
-        let Ok(vm) = context.client.call(endpoint::GetVm.at([&context.project, name])).await else {
+        let Ok(vm) = context.client.call(endpoint::GetVm.at((&context.project, name))).await else {
             continue;
         };
         if vm.spec.placement.on_node_loss == OnNodeLoss::Wait && !vm.must_wait_with(&vm.attachments) {

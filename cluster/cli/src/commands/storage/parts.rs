@@ -28,7 +28,7 @@ async fn volumes<'a>(
         let mut one_offs = vec![];
         for user in volume.used_by.iter().filter(|user| user.vm != vm.name && !user.active) {
             let view =
-                unless(404, context.client.call(endpoint::GetVm.at([&context.project, &user.vm])).await)?;
+                unless(404, context.client.call(endpoint::GetVm.at((&context.project, &user.vm))).await)?;
             if view.is_none_or(|view| view.spec.labels.contains_key(ONE_OFF)) {
                 one_offs.push(user.vm.as_str());
             }
@@ -81,7 +81,7 @@ pub async fn take(
     if let Err(error) = whole.await {
         context
             .client
-            .call(endpoint::DeleteVolume.at([&context.project, &taken.id.to_string()]).unread())
+            .call(endpoint::DeleteVolume.at((&context.project, &taken.id.to_string())).unread())
             .await
             .ok();
         return Err(error);

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blixard_api::check_name;
-use blixard_api::endpoint;
 use blixard_api::share::{INSTALL_VIRTIOFSD, ShareList, ShareView};
+use blixard_api::{ProjectStr, endpoint};
 use blixard_vmm_api::share::{FOLDER, Share};
 use clap::{Args, Subcommand};
 use nix::unistd::{User, geteuid};
@@ -154,7 +154,8 @@ fn default_name(folder: &Path) -> String {
 /// The list of a project that may use this share.
 async fn list_with(context: &Context, share: &Share) -> Result<ShareList, CliError> {
     let other = share.projects.first().filter(|_| !share.admits(&context.project));
-    Ok(context.client.call(endpoint::ListShares.at([other.unwrap_or(&context.project)])).await?)
+    let project = other.map_or(context.project.borrowed(), |name| ProjectStr::new(name));
+    Ok(context.client.call(endpoint::ListShares.at([project])).await?)
 }
 
 fn own(list: &ShareList, name: &str) -> Option<ShareView> {

@@ -108,13 +108,13 @@ pub async fn snapshot(context: &Context, options: SnapshotOptions) -> Result<u8,
         }
         Some(SnapshotCommand::Rm { snapshots }) => {
             change_each(context.output, &snapshots, async |name| {
-                let found = match context.client.call(endpoint::GetVolume.at([&context.project, &name])).await
+                let found = match context.client.call(endpoint::GetVolume.at((&context.project, &name))).await
                 {
                     Err(error) if error.status() == Some(404) => {
                         // One with memory is a VM.
                         let all = MemorySnapshots::load(context).await?;
                         let id = all.named(&name).ok_or(error)?.id.to_string();
-                        context.client.call(endpoint::DeleteVm.at([&context.project, &id])).await?;
+                        context.client.call(endpoint::DeleteVm.at((&context.project, &id))).await?;
                         return Ok(name);
                     }
                     found => found?,
@@ -125,7 +125,7 @@ pub async fn snapshot(context: &Context, options: SnapshotOptions) -> Result<u8,
                         suggestion: format!("blixard volume rm {name}"),
                     });
                 }
-                context.client.call(endpoint::DeleteVolume.at([&context.project, &name]).unread()).await?;
+                context.client.call(endpoint::DeleteVolume.at((&context.project, &name)).unread()).await?;
                 Ok(name)
             })
             .await
@@ -135,7 +135,7 @@ pub async fn snapshot(context: &Context, options: SnapshotOptions) -> Result<u8,
 
 async fn take(context: &Context, options: TakeOptions) -> Result<u8, CliError> {
     let TakeOptions { memory, disk_only, vm, name } = options;
-    let view = context.client.call(endpoint::GetVm.at([&context.project, &vm.unwrap_or_default()])).await?;
+    let view = context.client.call(endpoint::GetVm.at((&context.project, &vm.unwrap_or_default()))).await?;
     if memory {
         return memory::take(context, &view, name).await;
     }
@@ -243,7 +243,7 @@ async fn select_by_name<'a>(
 /// `restore`.
 pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, CliError> {
     let vm = context.vm(&options.vm);
-    let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
+    let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
     let (name, all) = (&view.name, named(context, &[]).await?);
     let memories = MemorySnapshots::load(context).await?;
     let snapshot = options.snapshot.as_deref().unwrap_or_default();
@@ -277,7 +277,7 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
             memory::check_volumes(&view, snapshot, &all)?;
         }
         let stop = StopVm::default();
-        vm.client.call(endpoint::StopVm.at([vm.project, vm.name]).json(&stop)).await?;
+        vm.client.call(endpoint::StopVm.at((vm.project, vm.name)).json(&stop)).await?;
         vm.wait(&["stopped", "failed"], None).await?;
     }
     let id = view.id.to_string();
@@ -302,7 +302,7 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     // With its memory it already runs again. After an error it continues as it was.
     let continues = found.1.is_some() && restored.is_ok();
     let started = if runs && !continues {
-        vm.client.call(endpoint::StartVm.at([vm.project, vm.name])).await.map(drop)
+        vm.client.call(endpoint::StartVm.at((vm.project, vm.name))).await.map(drop)
     } else {
         Ok(())
     };
@@ -310,7 +310,7 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     let now = if continues {
         Some(vm.wait_ready(None, &progress).await?)
     } else {
-        vm.client.call(endpoint::GetVm.at([vm.project, &id])).await.ok()
+        vm.client.call(endpoint::GetVm.at((vm.project, &id))).await.ok()
     };
     drop(progress);
     note_other_image(context, Some(&view), now.as_ref());

@@ -179,7 +179,7 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
         }
         VolumeCommand::Inspect { volumes } => {
             inspect_each(context.output, &volumes, async |name| {
-                Ok(client.call(endpoint::GetVolume.at([project, &name])).await?)
+                Ok(client.call(endpoint::GetVolume.at((project, &name))).await?)
             })
             .await
         }
@@ -187,7 +187,7 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
         VolumeCommand::Rm { snapshots, volumes, .. } => {
             change_each(context.output, &volumes, async |name| {
                 match client
-                    .call(endpoint::DeleteVolume.at([project, &name]).flag("snapshots", snapshots).unread())
+                    .call(endpoint::DeleteVolume.at((project, &name)).flag("snapshots", snapshots).unread())
                     .await
                 {
                     // Kept disks have ids and no names.
@@ -209,7 +209,7 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
                 Some(more) => {
                     let more = parse_mib(more).map_err(wrong)?;
                     client
-                        .call(endpoint::GetVolume.at([project, &volume]))
+                        .call(endpoint::GetVolume.at((project, &volume)))
                         .await?
                         .size_mib
                         .saturating_add(more)
@@ -249,12 +249,12 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
         VolumeCommand::Import(options) => disk::import(context, options).await,
         VolumeCommand::Attach { id, vm } => {
             let to = AttachVolume { vm, project: project.clone() };
-            let before = client.call(endpoint::GetVm.at([project, &to.vm])).await.ok();
+            let before = client.call(endpoint::GetVm.at((project, &to.vm))).await.ok();
             client.attach_volume(&id, &to).await?;
             note_other_image(
                 context,
                 before.as_ref(),
-                client.call(endpoint::GetVm.at([project, &to.vm])).await.ok().as_ref(),
+                client.call(endpoint::GetVm.at((project, &to.vm))).await.ok().as_ref(),
             );
             output.line(&id)?;
             Ok(0)
@@ -283,7 +283,7 @@ pub async fn complete_copy(context: &Context, wanted: &CreateVolume) -> Result<N
     let mut copy = wait_for_volume(&context.client, &context.project, &id).await;
     // A failed copy would keep its name and its quota.
     if let Err(Error::State { suggestion, .. }) = &mut copy
-        && context.client.call(endpoint::DeleteVolume.at([&context.project, &id]).unread()).await.is_ok()
+        && context.client.call(endpoint::DeleteVolume.at((&context.project, &id)).unread()).await.is_ok()
     {
         *suggestion = "remove the cause, and repeat the command".into();
     }
@@ -304,7 +304,7 @@ async fn restore(
     snapshot: Option<String>,
     at: Option<u64>,
 ) -> Result<u8, CliError> {
-    let volume = context.client.call(endpoint::GetVolume.at([&context.project, name])).await?.name;
+    let volume = context.client.call(endpoint::GetVolume.at((&context.project, name))).await?.name;
     let snapshot = match at {
         Some(at_ms) => snapshot_at(context, &VolumeSource::Volume(volume.clone()), at_ms).await?,
         None => snapshot.unwrap_or_default(),

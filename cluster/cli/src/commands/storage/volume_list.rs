@@ -1,5 +1,6 @@
 //! `volume ls` and `snapshot ls`.
 
+use blixard_api::ProjectStr;
 use blixard_api::client::ClientError;
 use blixard_api::storage::{LOCAL, Moving};
 use blixard_api::volume::{NamedVolume, VolumeSource, VolumeView};
@@ -66,7 +67,7 @@ impl Listed {
         }
     }
 
-    fn project(&self) -> &str {
+    fn project(&self) -> &ProjectStr {
         match self {
             Self::Volume(of) | Self::Snapshot(of) | Self::Memory(of) => &of.volume.project,
             Self::Kept(kept) => &kept.project,
@@ -147,7 +148,7 @@ fn table(volumes: &[Listed], with_project: bool, now_ms: u64) -> String {
         let backup = entry.backed_up_at_ms().map(|at_ms| format!("{} ago", age(at_ms)));
         row.extend(has_backups.then(|| backup.unwrap_or_default()));
         row.extend(has_storages.then(|| entry.storage().unwrap_or(LOCAL).to_owned()));
-        row.extend(with_project.then(|| entry.project().to_owned()));
+        row.extend(with_project.then(|| entry.project().to_string()));
         table.row(row);
     }
     table.render()

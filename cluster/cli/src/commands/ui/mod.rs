@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
 use blixard_api::client;
-use blixard_api::endpoint;
+use blixard_api::{ProjectStr, endpoint};
 use clap::Args;
 use tokio::net::{TcpListener, TcpSocket};
 
@@ -34,7 +34,11 @@ pub struct UiOptions {
 }
 
 /// `ui`. `project` is the one that the user has named.
-pub async fn ui(context: &Context, project: Option<&str>, options: &UiOptions) -> Result<u8, CliError> {
+pub async fn ui(
+    context: &Context,
+    project: Option<&ProjectStr>,
+    options: &UiOptions,
+) -> Result<u8, CliError> {
     // A wrong address or token is easier to correct here than in the browser.
     context.client.call(endpoint::GetVersion.at([])).await?;
     let port = options.port.unwrap_or(0);

@@ -58,19 +58,19 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
                 options,
                 image,
                 &local,
-                &vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?,
+                &vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?,
             )?;
             let plan =
-                vm.client.call(endpoint::UpdateVm.at([vm.project, vm.name]).dry_run().json(&patch)).await?;
+                vm.client.call(endpoint::UpdateVm.at((vm.project, vm.name)).dry_run().json(&patch)).await?;
             return Ok(Some(format!("{}: {}", vm.name, show(&plan))));
         }
         if !copied.is_empty() {
             // The files come first, so that the next start needs no client. The image may not be pulled yet.
-            let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
+            let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
             vm.client
                 .call(
                     endpoint::UpdateVm
-                        .at([vm.project, vm.name])
+                        .at((vm.project, vm.name))
                         .dry_run()
                         .json(&patch(options, None, &local, &view)?),
                 )
@@ -126,7 +126,7 @@ async fn change(
     let mut tries = 0;
     loop {
         tries += 1;
-        let view = vm.client.call(endpoint::GetVm.at([vm.project, vm.name])).await?;
+        let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
         let patch = patch(options, image, local, &view)?;
         let restart_grace_ms = options.now.then(|| grace_ms(options, &view));
         let how = update::UpdateOptions { restart_grace_ms, if_generation: Some(view.generation) };
@@ -139,7 +139,7 @@ async fn change(
                 return match options.settings.expiry.renewal().filter(|_| is_same) {
                     Some(renewal) => Ok(vm
                         .client
-                        .call(endpoint::RenewVm.at([vm.project, &view.id.to_string()]).json(&renewal))
+                        .call(endpoint::RenewVm.at((vm.project, &view.id.to_string())).json(&renewal))
                         .await?),
                     None => Ok(changed),
                 };

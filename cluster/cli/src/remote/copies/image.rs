@@ -1,5 +1,6 @@
 //! Copies an image as an archive. The target checks its layer against the digest that the source computed.
 
+use blixard_api::ProjectName;
 use blixard_api::action::Action;
 use blixard_api::image::{COMMON, ImageView};
 use blixard_api::vm::VmView;
@@ -17,7 +18,7 @@ use crate::remote::kernels;
 /// An image of the source, and its place in the target.
 pub struct ImageCopy {
     original: ImageView,
-    owner: String,
+    owner: ProjectName,
     /// Its name in the target.
     pub name: String,
     /// The target has it under that name.

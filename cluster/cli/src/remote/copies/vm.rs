@@ -48,7 +48,7 @@ pub async fn copy(
     without: &[Tie],
 ) -> Result<VmView, CliError> {
     let (source, target) = (sites.source, &sites.target);
-    let original = source.client.call(endpoint::GetVm.at([&source.project, name])).await?;
+    let original = source.client.call(endpoint::GetVm.at((&source.project, name))).await?;
     check_original(&original)?;
     let name = to.name.clone().unwrap_or_else(|| original.name.clone());
     let mut settings = Settings::of(&original);
@@ -56,7 +56,7 @@ pub async fn copy(
     let internal = original.nics.iter().filter(|nic| nic.internal && !without.contains(&Tie::Networks));
     check_offer(sites, &settings, &Vec::from_iter(internal.map(|nic| nic.network.as_str()))).await?;
     let present =
-        sites.there(unless(404, target.client.call(endpoint::GetVm.at([&target.project, &name])).await))?;
+        sites.there(unless(404, target.client.call(endpoint::GetVm.at((&target.project, &name))).await))?;
     if present.as_ref().is_some_and(|vm| !vm.is_unstarted() || vm.id == original.id) {
         return Err(name_taken(sites, &name));
     }
@@ -67,7 +67,7 @@ pub async fn copy(
         |volume: &str| if name == original.name { volume.to_owned() } else { format!("{name}-{volume}") };
     let mut volumes = vec![];
     for mount in original.attachments.disks() {
-        let volume = source.client.call(endpoint::GetVolume.at([&source.project, &mount.volume])).await?;
+        let volume = source.client.call(endpoint::GetVolume.at((&source.project, &mount.volume))).await?;
         volumes.push(VolumeCopy::plan(sites, volume, renamed(&mount.volume), options).await?);
     }
     settings.attachments.mounts.iter_mut().for_each(|mount| mount.volume = renamed(&mount.volume));
@@ -173,7 +173,7 @@ impl VmCopy<'_> {
     async fn clear(&self) -> Result<(), CliError> {
         let (sites, name) = (self.sites, self.temporary_name());
         let Context { client, project, .. } = &sites.target;
-        let found = sites.there(unless(404, client.call(endpoint::GetVm.at([project, &name])).await))?;
+        let found = sites.there(unless(404, client.call(endpoint::GetVm.at((project, &name))).await))?;
         if let Some(vm) = found.filter(|vm| vm.spec.labels.contains_key(COPY_LABEL)) {
             // By its name, which it loses if a late request still completes it.
             if sites
@@ -181,7 +181,7 @@ impl VmCopy<'_> {
                     404,
                     client
                         .call(
-                            endpoint::DeleteVm.at([project, &name]).flag("force", true).flag("volumes", true),
+                            endpoint::DeleteVm.at((project, &name)).flag("force", true).flag("volumes", true),
                         )
                         .await,
                 ))?
@@ -190,7 +190,7 @@ impl VmCopy<'_> {
                 sites.there(sites.target.vm(&vm.id.to_string()).wait_gone(REMOVAL_TIME).await)?;
             }
         }
-        let found = sites.there(unless(404, client.call(endpoint::GetVolume.at([project, &name])).await))?;
+        let found = sites.there(unless(404, client.call(endpoint::GetVolume.at((project, &name))).await))?;
         if let Some(disk) = found.filter(|volume| volume.labels.contains_key(COPY_LABEL)) {
             volume::remove(sites, &disk).await?;
         }
@@ -224,7 +224,7 @@ impl VmCopy<'_> {
         self.check_unchanged().await?;
         // The cluster would create an empty volume in place of one that was removed meanwhile.
         for volume in &volumes {
-            sites.there(client.call(endpoint::GetVolume.at([project, &volume.id.to_string()])).await)?;
+            sites.there(client.call(endpoint::GetVolume.at((project, &volume.id.to_string()))).await)?;
         }
         self.image.check_unchanged(sites, &image).await?;
         // Without the name, the cluster would take the settings of any image with the same files.
@@ -307,7 +307,7 @@ impl VmCopy<'_> {
     /// Disk and volumes are read one after the other, so they fit together only if the VM has not run.
     async fn check_unchanged(&self) -> Result<(), CliError> {
         let (source, before) = (self.sites.source, &self.original);
-        let now = source.client.call(endpoint::GetVm.at([&source.project, &before.id.to_string()])).await?;
+        let now = source.client.call(endpoint::GetVm.at((&source.project, &before.id.to_string()))).await?;
         if (now.start, now.generation) == (before.start, before.generation) {
             return Ok(());
         }

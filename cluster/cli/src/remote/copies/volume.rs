@@ -38,7 +38,7 @@ pub async fn copy(
     to: &Destination,
     options: &DiskOptions,
 ) -> Result<NamedVolume, CliError> {
-    let original = sites.source.client.call(endpoint::GetVolume.at([&sites.source.project, name])).await?;
+    let original = sites.source.client.call(endpoint::GetVolume.at((&sites.source.project, name))).await?;
     let own = original.name.split('@').next().unwrap_or_default();
     let name = to.name.clone().unwrap_or_else(|| own.to_owned());
     let planned = VolumeCopy::plan(sites, original, name, options).await?;
@@ -96,7 +96,7 @@ impl VolumeCopy {
     async fn find(&self, sites: &Sites<'_>) -> Result<Option<NamedVolume>, CliError> {
         sites.there(unless(
             404,
-            sites.target.client.call(endpoint::GetVolume.at([&sites.target.project, self.name()])).await,
+            sites.target.client.call(endpoint::GetVolume.at((&sites.target.project, self.name()))).await,
         ))
     }
 
@@ -225,7 +225,7 @@ pub async fn remove(sites: &Sites<'_>, volume: &NamedVolume) -> Result<(), CliEr
     let removed = sites
         .target
         .client
-        .call(endpoint::DeleteVolume.at([&volume.project, &volume.id.to_string()]).unread())
+        .call(endpoint::DeleteVolume.at((&volume.project, &volume.id.to_string())).unread())
         .await;
     sites.there(unless(404, removed)).map(drop)
 }

@@ -81,10 +81,10 @@ fn attempts_rescues_and_paused_vms_move_only_live() {
     let paused = set(2, Some(Inactive::Paused));
     let mut world = World::with([vm(1, NodeId(1), &[]), stop(1), rescue, vm(2, NodeId(1), &[]), paused]);
     world.settled([Command::Job(job), Command::Job(jobs::begin(1, 1))]);
-    let attempt = world.state().vm_named("default", "backup-1").unwrap().id;
+    let attempt = world.state().vm_named("default".into(), "backup-1").unwrap().id;
     for (number, vm) in (MOVE..).zip([id(1), id(2), attempt]) {
         let (new, before) = (
-            NewMove::new(move_id(number), "default", Subject::Vm(vm), NodeId(2)),
+            NewMove::new(move_id(number), "default".into(), Subject::Vm(vm), NodeId(2)),
             world.state().vm(vm).cloned(),
         );
         let restart = MoveCommand::Begin(NewMove { force_restart: true, ..new.clone() });
@@ -175,8 +175,14 @@ fn scheduled_snapshots_and_backups_wait_for_a_move_and_a_move_for_a_backup() {
     let (kind, keep) = (ScheduleKind::Snapshot, Retention::default());
     let spec = ScheduleSpec { kind, subject, target: None, cron, timezone: None, keep };
     let (project, name) = ("default".to_owned(), "daily".to_owned());
-    let new =
-        NewSchedule { project: project.clone(), name, spec, frequent: false, next_ms: 100, replace: false };
+    let new = NewSchedule {
+        project: project.clone().into(),
+        name,
+        spec,
+        frequent: false,
+        next_ms: 100,
+        replace: false,
+    };
     let place = TargetPlace { folder: Some("/nas".into()), bucket: None };
     let sealed = secret::Sealed { key: "k".into(), data: "d".into() };
     let target =
@@ -190,12 +196,17 @@ fn scheduled_snapshots_and_backups_wait_for_a_move_and_a_move_for_a_backup() {
     ]);
     world.run(begin(1, NodeId(2))).unwrap();
 
-    let schedule = Arc::clone(world.state().schedule("default", "daily").unwrap());
+    let schedule = Arc::clone(world.state().schedule("default".into(), "daily").unwrap());
     let due =
         ScheduleChange::Due { planned_ms: 100, next_ms: Some(200), times: schedule.times() }.of(&schedule);
     let (backup, subject) = (blixard_api::BackupId::from_u128(500), schedule.spec.subject.clone());
-    let create =
-        BackupCommand::Create(NewBackup { id: backup, project, subject, target: None, schedule: None });
+    let create = BackupCommand::Create(NewBackup {
+        id: backup,
+        project: project.into(),
+        subject,
+        target: None,
+        schedule: None,
+    });
     world.run(due.clone()).unwrap();
     world.run(create.into()).unwrap();
     let part = |world: &World| world.state().backup(backup).unwrap().parts[0].clone();

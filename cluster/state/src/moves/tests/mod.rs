@@ -28,7 +28,7 @@ pub(crate) fn fill(state: &mut State) {
 }
 
 fn new_move(number: u128, of: u128, to: NodeId) -> NewMove {
-    NewMove::new(move_id(number), "default", Subject::Vm(id(of)), to)
+    NewMove::new(move_id(number), "default".into(), Subject::Vm(id(of)), to)
 }
 
 fn begin(of: u128, to: NodeId) -> Command {

@@ -33,7 +33,7 @@ fn command(world: &World, step: Step) -> Option<Command> {
         0..10 => MoveCommand::Begin(NewMove {
             may_restart: true,
             force_restart: flags[1] && flags[2],
-            ..NewMove::new(move_id(fresh), "default", subject, node)
+            ..NewMove::new(move_id(fresh), "default".into(), subject, node)
         })
         .into(),
         10 => cancel(state.moving(id(number))?.id),

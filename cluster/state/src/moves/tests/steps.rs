@@ -18,7 +18,7 @@ fn a_live_vm_takes_its_volumes_and_snapshots_along_and_the_source_deletes_them_l
     let waits = vm_with(1, NodeId(1), &["data:local"], |spec| spec.placement.on_node_loss = OnNodeLoss::Wait);
     let mut world = World::with([waits, vm(2, NodeId(1), &[])]);
     world.settled([copy(10, "data@a", world.id_of("data")), copy(11, "v1@a", id(1)), drain(NodeId(1))]);
-    let (usage, data) = (world.state().usage("default"), world.id_of("data"));
+    let (usage, data) = (world.state().usage("default".into()), world.id_of("data"));
     world
         .run(MoveCommand::Begin(NewMove { cause: MoveCause::Drain, ..new_move(MOVE, 1, NodeId(2)) }).into())
         .unwrap();
@@ -42,7 +42,10 @@ fn a_live_vm_takes_its_volumes_and_snapshots_along_and_the_source_deletes_them_l
         "the target has prepared just this"
     );
     assert_eq!(after.disk_images, target.disk_images);
-    assert_eq!((world.used(NodeId(1)), world.used(NodeId(2)), world.state().usage("default")), (1, 1, usage));
+    assert_eq!(
+        (world.used(NodeId(1)), world.used(NodeId(2)), world.state().usage("default".into())),
+        (1, 1, usage)
+    );
 
     world.deliver(NodeId(2));
     world.report(NodeId(2));
@@ -226,9 +229,13 @@ fn a_volume_moves_alone_or_with_the_vms_that_mount_it() {
     let mut world = World::with([alone, vm(1, NodeId(1), &["data:local"]), stop(1)]);
     for (number, name) in [(MOVE, "alone"), (901, "data")] {
         let subject = Subject::Volume(VolumeId::from_untyped(world.id_of(name)));
-        world.settled([
-            MoveCommand::Begin(NewMove::new(move_id(number), "default", subject, NodeId(3))).into()
-        ]);
+        world.settled([MoveCommand::Begin(NewMove::new(
+            move_id(number),
+            "default".into(),
+            subject,
+            NodeId(3),
+        ))
+        .into()]);
     }
     assert_eq!((ids(&world.plan(NodeId(1))).len(), ids(&world.plan(NodeId(3))).len()), (0, 3));
     assert_eq!(

@@ -120,7 +120,7 @@ impl World {
 
     #[track_caller]
     pub(super) fn id_of(&self, volume: &str) -> VmId {
-        self.state().volume_named("default", volume).unwrap().id.untyped()
+        self.state().volume_named("default".into(), volume).unwrap().id.untyped()
     }
 
     /// The first move.

@@ -33,12 +33,12 @@ fn it_counts_once_for_the_quota_and_takes_no_room_on_the_node() {
         |world: &World| update(&world.vm(1), |it| (it.spec.disk_mib, it.spec.storage) = (3000, None));
     assert!(matches!(world.run(larger(&world)), Err(Refusal::OverQuota { .. })));
     world.settled([quota(4024), larger(&world)]);
-    assert_eq!((disk(&world, 1).size_mib, world.state().usage("default").disk_mib), (3000, 4024));
+    assert_eq!((disk(&world, 1).size_mib, world.state().usage("default".into()).disk_mib), (3000, 4024));
     assert_eq!(world.plan(NodeId(1)).vms[0].mounts[0].path, "/");
     let other = update(&world.vm(1), |it| it.spec.storage = Some("fast".into()));
     assert_eq!(refusal(world.run(other)).next_step().unwrap(), "blixard volume move vm:v1 --storage fast");
     world.settled([remove(1)]);
-    assert_eq!((world.state().volumes.len(), world.state().usage("default").disk_mib), (1, 1024));
+    assert_eq!((world.state().volumes.len(), world.state().usage("default".into()).disk_mib), (1, 1024));
 }
 
 #[test]
@@ -89,7 +89,9 @@ fn a_kept_disk_is_an_ordinary_volume_which_stays() {
     let left = |world: &mut World, days: u64| {
         world.cluster.now_ms += days * 86_400_000;
         world.settle();
-        [1, 2, 3].map(|number| world.state().volume_named("default", &own_volume_name(id(number))).is_some())
+        [1, 2, 3].map(|number| {
+            world.state().volume_named("default".into(), &own_volume_name(id(number))).is_some()
+        })
     };
     assert_eq!([left(&mut world, 6), left(&mut world, 1)], [[true; 3]; 2]);
 }
@@ -172,7 +174,7 @@ fn it_grows_by_the_room_of_its_pool() {
         Command::Vm { id: id(1), epoch: 1, change: VmChange::Filling(filling) },
     ]);
     let sizes =
-        [disk(&world, 1).size_mib, world.vm(1).spec.disk_mib, world.state().usage("default").disk_mib];
+        [disk(&world, 1).size_mib, world.vm(1).spec.disk_mib, world.state().usage("default".into()).disk_mib];
     assert_eq!(sizes, [1524; 3]);
 }
 

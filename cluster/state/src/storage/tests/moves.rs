@@ -22,7 +22,7 @@ fn the_copy_takes_the_place_of_the_original_and_needs_no_quota() {
     world.run(command.clone()).unwrap();
     world.run(command.clone()).unwrap();
     assert_eq!(
-        (world.state().volumes_of("default", None).count(), world.plan(NodeId(1)).copy_by.len()),
+        (world.state().volumes_of("default".into(), None).count(), world.plan(NodeId(1)).copy_by.len()),
         (2, 0)
     );
     let grow =

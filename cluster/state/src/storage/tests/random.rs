@@ -67,7 +67,7 @@ fn command(world: &World, step: Step) -> Option<Command> {
         24 => StorageCommand::CancelMove { project: "default".into(), of: subject? }.into(),
         25 if flags[0] && flags[1] => remove_node(node),
         25 if flags[0] => drain(node),
-        25 => quota(state.usage("default").disk_mib + if flags[1] { 1024 } else { 1 << 20 }),
+        25 => quota(state.usage("default".into()).disk_mib + if flags[1] { 1024 } else { 1 << 20 }),
         _ => return None,
     })
 }

@@ -83,7 +83,7 @@ fn newer_storages_disks_and_replacements_are_adopted_and_a_stopped_vm_keeps_its_
     }
     assert_eq!(world.vm(1).attachments.mounts, mounts(&["data"]));
     assert_eq!((world.vm(2).spec.storage.as_deref(), world.vm(2).has_own_volume), (Some("new"), true));
-    assert_eq!(world.state().usage("default"), lost.usage("default"));
+    assert_eq!(world.state().usage("default".into()), lost.usage("default".into()));
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn a_volume_whose_host_never_answers_is_not_claimed_early_and_not_deleted() {
     let lost = lose(&mut world, |world| world.settled([vm(2, NodeId(2), &["data"]), remove(2)]));
     hear(&mut world, NodeId(1), &lost);
     hear(&mut world, NodeId(3), &lost);
-    let claim = lost.volume_named("default", "data").unwrap().claim;
+    let claim = lost.volume_named("default".into(), "data").unwrap().claim;
     assert!(world.run(vm(3, NodeId(3), &["data"])).is_err() && world.volume("data").claim < claim);
     let host = world.state().node_name(NodeId(2));
     world.settled([finish(serde_json::json!({ "without": [host] })), start(1)]);

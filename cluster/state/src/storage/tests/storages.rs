@@ -42,7 +42,7 @@ fn a_storage_is_added_once_and_removed_only_when_nothing_needs_it() {
     assert!(why(&mut world, false).contains("1 removed volumes"));
     world.run(remove_storage("ceph", true)).unwrap();
     assert_eq!(world.plan(NodeId(1)).storage.pools.into_keys().collect::<Vec<_>>(), ["fast"]);
-    assert_eq!((world.state().usage("default").disk_mib, world.plan(NodeId(1)).removed), (0, vec![]));
+    assert_eq!((world.state().usage("default".into()).disk_mib, world.plan(NodeId(1)).removed), (0, vec![]));
     world.run(add("ceph", "other")).unwrap();
     assert!(!world.state().has_storage(NodeId(1), "ceph"), "the checks were about another pool");
 }
@@ -77,7 +77,7 @@ fn reports_cause_a_log_entry_only_for_real_changes() {
 fn a_new_volume_is_on_the_named_storage_or_that_of_its_original_or_the_default() {
     let mut world = World::with([set_default(None, Some("ceph")), set_default(Some("shop"), Some("local"))]);
     assert_eq!(
-        [world.state().default_storage("default"), world.state().default_storage("shop")],
+        [world.state().default_storage("default".into()), world.state().default_storage("shop".into())],
         [Some("ceph"), None]
     );
     let on = |storage: &str| {
@@ -95,7 +95,7 @@ fn a_new_volume_is_on_the_named_storage_or_that_of_its_original_or_the_default()
         ["usual", "here", "here@a", "quick@a"].map(|name| world.volume(name).storage_name().to_owned());
     assert_eq!(storages, ["ceph", "local", "local", "fast"]);
     let room = world.state().view().node(NodeId(1)).unwrap().used.disk_mib;
-    assert_eq!((room * 5, world.state().usage("default").disk_mib * 2), (10_240, 10_240));
+    assert_eq!((room * 5, world.state().usage("default".into()).disk_mib * 2), (10_240, 10_240));
     let shared = new_volume(16, "files", |new| (new.shared, new.storage) = (true, Some("ceph".into())));
     assert_eq!(refusal(world.run(shared)), StorageRefusal::Shared("files".into()));
     assert_eq!(refusal(world.run(new_volume(16, "x", on("tape")))), StorageRefusal::Unknown("tape".into()));
@@ -111,7 +111,7 @@ fn a_replaced_volume_becomes_a_snapshot_which_counts_for_the_quota() {
     let back = |number| new_volume(number, "data", |new| (new.copy_of, new.replace) = (Some(id(11)), true));
     assert!(matches!(world.run(back(12)), Err(Refusal::OverQuota { .. })));
     world.settled([quota(5 * 1024), back(12), back(12), back(13), start(1)]);
-    let snapshots: Vec<_> = world.state().volumes_of("default", Some("data@a")).cloned().collect();
+    let snapshots: Vec<_> = world.state().volumes_of("default".into(), Some("data@a")).cloned().collect();
     assert_eq!(snapshots.iter().map(|it| it.id).collect::<Vec<_>>(), [old.id, volume_id(12)]);
     assert_eq!(snapshots[1].name, format!("{}-2", snapshots[0].name));
     assert!(snapshots.iter().all(|it| it.name.starts_with("data@replaced-20") && it.snapshot && it.exists));

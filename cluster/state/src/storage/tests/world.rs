@@ -68,7 +68,7 @@ impl World {
 
     #[track_caller]
     pub(super) fn volume(&self, name: &str) -> Arc<VolumeRecord> {
-        Arc::clone(self.state().volume_named("default", name).unwrap())
+        Arc::clone(self.state().volume_named("default".into(), name).unwrap())
     }
 
     pub(super) fn id_of(&self, volume: &str) -> VmId {

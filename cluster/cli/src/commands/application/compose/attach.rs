@@ -185,7 +185,7 @@ impl<'a> Session<'a> {
                 return Ok(self
                     .context
                     .client
-                    .call(endpoint::GetVm.at([&self.context.project, &id]))
+                    .call(endpoint::GetVm.at((&self.context.project, &id)))
                     .await?);
             }
             Ok::<_, CliError>(self.context.vm(&id).wait(&["stopped", "failed"], None).await?)

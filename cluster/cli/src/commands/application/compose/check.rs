@@ -73,7 +73,7 @@ pub async fn held_volume(
         let Some(holder) = vms.iter().find(holds) else { continue };
         let volume = unless(
             403,
-            context.client.call(endpoint::GetVolume.at([&context.project, &mount.volume])).await,
+            context.client.call(endpoint::GetVolume.at((&context.project, &mount.volume))).await,
         )?;
         if volume.is_some_and(|volume| !volume.shared) {
             return Ok(Some((mount.volume.clone(), holder.name.clone())));

@@ -127,7 +127,7 @@ pub async fn run(context: &Context, files: &Files, options: RunOptions) -> Resul
     others.inactive.extend(others.services.iter().map(|other| other.as_inactive()));
     let alone = Wanted { services: vec![service], ..others };
     Box::pin(deploy(aside, &alone, Goal::Apply, RolloutOptions::default(), PRUNE)).await?;
-    let vm = context.client.call(endpoint::GetVm.at([&context.project, &name])).await?;
+    let vm = context.client.call(endpoint::GetVm.at((&context.project, &name))).await?;
     if options.how.detach {
         started(context, context.vm(&name), StartWait::Ready, None).await?;
         return created(context.output, &vm, &name);
@@ -209,7 +209,7 @@ async fn free_name(
         message: format!("--name {name:?}: {form}"),
         suggestion: format!("--name {}", plain(name)),
     })?;
-    if unless(404, context.client.call(endpoint::GetVm.at([&context.project, name])).await)?
+    if unless(404, context.client.call(endpoint::GetVm.at((&context.project, name))).await)?
         .is_some_and(|vm| vm.name == name)
     {
         return Err(CliError::Vm {

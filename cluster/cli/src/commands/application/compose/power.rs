@@ -130,7 +130,7 @@ pub async fn start(context: &Context, mut project: Project, options: &StartOptio
     let order = order(&project.as_created());
     let all = in_groups(context, "starting", groups(&project.wanted, &project.vms_of(&[])), async |vm| {
         await_dependencies(context, &order, service_of(vm), |_| true).await?;
-        context.client.call(endpoint::StartVm.at([&context.project, &vm.name])).await?;
+        context.client.call(endpoint::StartVm.at((&context.project, &vm.name))).await?;
         started(context, context.vm(&vm.name), StartWait::Ready, None).await
     });
     options.health.after(context, order.application.clone(), None, all).await
@@ -179,7 +179,7 @@ pub async fn pause(context: &Context, project: &Project, named: &ServiceArgs) ->
     let mut vms = project.vms_of(&named.services);
     vms.retain(|vm| matches!(vm.phase, Phase::Running | Phase::Paused));
     in_groups(context, "pausing", groups(&project.wanted, &vms).into_iter().rev().collect(), async |vm| {
-        context.client.call(endpoint::PauseVm.at([&context.project, &vm.name])).await?;
+        context.client.call(endpoint::PauseVm.at((&context.project, &vm.name))).await?;
         reach(context.vm(&vm.name), Inactive::Paused, Some(DONE_TIME)).await
     })
     .await
@@ -190,7 +190,7 @@ pub async fn unpause(context: &Context, project: &Project, named: &ServiceArgs) 
     let mut vms = project.vms_of(&named.services);
     vms.retain(|vm| vm.inactive.is_some() || vm.phase == Phase::Running);
     in_groups(context, "unpausing", groups(&project.wanted, &vms), async |vm| {
-        context.client.call(endpoint::UnpauseVm.at([&context.project, &vm.name])).await?;
+        context.client.call(endpoint::UnpauseVm.at((&context.project, &vm.name))).await?;
         started(context, context.vm(&vm.name), StartWait::Ready, None).await
     })
     .await

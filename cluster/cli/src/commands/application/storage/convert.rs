@@ -118,13 +118,13 @@ async fn tidy(context: &Context, volume: &str) -> Result<(), CliError> {
         unless(
             404,
             client
-                .call(endpoint::DeleteVm.at([project, &id]).flag("force", true).flag("volumes", true))
+                .call(endpoint::DeleteVm.at((project, &id)).flag("force", true).flag("volumes", true))
                 .await,
         )?;
         context.vm(&id).wait_gone(DONE_TIME).await?;
     }
     for copy in client.call(endpoint::ListVolumes.at([project]).labelled(&label)).await?.items {
-        client.call(endpoint::DeleteVolume.at([project, &copy.id.to_string()]).unread()).await?;
+        client.call(endpoint::DeleteVolume.at((project, &copy.id.to_string())).unread()).await?;
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ pub use crate::remote::rescue::stop;
 use crate::remote::transfer::Count;
 
 pub async fn start(context: &Context, vm: &VmView) -> Result<(), CliError> {
-    Ok(context.client.call(endpoint::StartVm.at([&context.project, &vm.id.to_string()])).await.map(drop)?)
+    Ok(context.client.call(endpoint::StartVm.at((&context.project, &vm.id.to_string()))).await.map(drop)?)
 }
 
 pub async fn update(context: &Context, vm: &VmView, patch: Value) -> Result<VmView, CliError> {
@@ -46,7 +46,7 @@ pub async fn fill(context: &Context, vm: &VmView, folders: &[Folder]) -> Result<
 pub async fn provide(context: &Context, request: &CreateVolume, size_mib: u64) -> Result<(), CliError> {
     let (client, project, name) =
         (&context.client, &context.project, request.name.as_deref().unwrap_or_default());
-    let volume = match unless(404, client.call(endpoint::GetVolume.at([project, name])).await)? {
+    let volume = match unless(404, client.call(endpoint::GetVolume.at((project, name))).await)? {
         Some(volume) => volume,
         None => client.call(endpoint::CreateVolume.at([project]).json(request)).await?,
     };

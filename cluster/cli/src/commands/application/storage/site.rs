@@ -64,7 +64,7 @@ impl Site {
         if site.lacks_list {
             for name in site.possible_volumes(wanted) {
                 let found =
-                    unless(404, unless(403, client.call(endpoint::GetVolume.at([project, &name])).await))?
+                    unless(404, unless(403, client.call(endpoint::GetVolume.at((project, &name))).await))?
                         .flatten();
                 site.volumes.extend(found.map(|volume| (name, volume)));
             }

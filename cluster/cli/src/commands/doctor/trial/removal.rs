@@ -28,7 +28,7 @@ pub async fn remove(context: &Context, select: &dyn Fn(&str, Duration) -> bool) 
         let id = vm.id.to_string();
         unless_gone(
             client
-                .call(endpoint::DeleteVm.at([project, &id]).flag("force", true).flag("volumes", true))
+                .call(endpoint::DeleteVm.at((project, &id)).flag("force", true).flag("volumes", true))
                 .await,
         )?;
         context.vm(&id).wait_gone(REMOVE_TIME).await.map_err(CliError::from)
@@ -37,7 +37,7 @@ pub async fn remove(context: &Context, select: &dyn Fn(&str, Duration) -> bool) 
     for volume in client.call(endpoint::ListVolumes.at([project])).await?.items {
         if volume.labels.get(LABEL) == Some(&volume.name) && select(&volume.name, age(volume.created_at_ms)) {
             results.push(unless_gone(
-                client.call(endpoint::DeleteVolume.at([project, &volume.name]).unread()).await,
+                client.call(endpoint::DeleteVolume.at((project, &volume.name)).unread()).await,
             ));
         }
     }

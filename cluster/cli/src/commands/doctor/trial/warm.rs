@@ -37,7 +37,7 @@ pub async fn start(trial: &Trial<'_>, request: &CreateVm) -> Result<VmView, CliE
         restarts += 1;
         vm = trial
             .running(
-                &client.call(endpoint::RestartVm.at([project, &vm.name]).json(&StopVm::default())).await?,
+                &client.call(endpoint::RestartVm.at((project, &vm.name)).json(&StopVm::default())).await?,
             )
             .await?;
     }

@@ -76,14 +76,14 @@ async fn record(context: &Context, vm: &VmView) -> Result<(), CliError> {
 /// Takes the new mounts away and deletes their incomplete copies, unless a workload may have used them.
 async fn undo(context: &Context, Move { vm, mounts, .. }: &Move<'_>) -> Result<bool, CliError> {
     guest::stop(context, vm).await?;
-    let now = context.client.call(endpoint::GetVm.at([&context.project, &vm.id.to_string()])).await?;
+    let now = context.client.call(endpoint::GetVm.at((&context.project, &vm.id.to_string()))).await?;
     if !is_under_way(&now) || now.start > vm.start + 1 {
         return Ok(false);
     }
     guest::update(context, vm, json!({ "attachments": { "mounts": vm.attachments.mounts } })).await?;
     for mount in mounts {
         // This is refused if another VM has moved its data there.
-        context.client.call(endpoint::DeleteVolume.at([&context.project, &mount.volume]).unread()).await.ok();
+        context.client.call(endpoint::DeleteVolume.at((&context.project, &mount.volume)).unread()).await.ok();
     }
     Ok(true)
 }

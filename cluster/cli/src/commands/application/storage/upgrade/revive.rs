@@ -146,7 +146,7 @@ pub async fn removed_vms(context: &Context, wanted: &Wanted, site: &Site) -> Res
         if let Some(marker) = marker.filter(|marker| marker.node.is_none()) {
             context
                 .client
-                .call(endpoint::DeleteVolume.at([&context.project, &marker.id.to_string()]).unread())
+                .call(endpoint::DeleteVolume.at((&context.project, &marker.id.to_string())).unread())
                 .await?;
         }
     }
@@ -163,7 +163,7 @@ async fn check_settled(
 ) -> Result<(), CliError> {
     let (client, project) = (&context.client, &context.project);
     let rollout = survey::application(client, project, app).await?.and_then(|known| known.rollout);
-    let is_leaving = match unless(404, client.call(endpoint::GetVm.at([project, id])).await)? {
+    let is_leaving = match unless(404, client.call(endpoint::GetVm.at((project, id))).await)? {
         Some(view) => {
             view.desired == Desired::Gone
                 || rollout.is_some_and(|it| it.goal == Goal::Remove && it.ended_at_ms.is_none())
@@ -238,7 +238,7 @@ async fn revive(
         spec.labels.insert(FILES.into(), FILES_INCOMPLETE.into());
     }
     spec.placement.constraints.extend(node.map(|node| on_node(node)));
-    let begun = unless(404, client.call(endpoint::GetVm.at([project, name])).await)?;
+    let begun = unless(404, client.call(endpoint::GetVm.at((project, name))).await)?;
     let vm = if let Some(vm) = begun.filter(|vm| vm.spec.labels.get(APP_LABEL).is_some_and(|own| own == app))
     {
         vm
