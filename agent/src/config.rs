@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use blixard_agent_api::held;
-use blixard_service::log::LogSettings;
-use blixard_service::{Loaded, Problems, Program, Reading};
+use blixard_daemon::log::LogSettings;
+use blixard_daemon::{Loaded, Problems, Program, Reading};
 use clap::Args;
 use nix::unistd::User;
 use serde::Deserialize;

@@ -23,8 +23,8 @@ use blixard_agent::{
 };
 use blixard_agent_api::request::FindingState;
 use blixard_agent_api::{AgentClient, AgentError, Finding, Generation, reserve};
+use blixard_daemon::{Problems, log, runs};
 use blixard_ipc::{Listener, passed_listener};
-use blixard_service::{Problems, log, runs};
 use clap::{Parser, Subcommand};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
@@ -403,7 +403,7 @@ mod tests {
     #[test]
     fn the_reference_lists_the_settings() {
         let options = <Options as clap::CommandFactory>::command();
-        assert_eq!(blixard_service::reference::compare::<Settings>(&PROGRAM, &options).unwrap(), None);
+        assert_eq!(blixard_daemon::reference::compare::<Settings>(&PROGRAM, &options).unwrap(), None);
     }
 
     #[test]

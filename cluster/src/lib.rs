@@ -2,8 +2,8 @@
 //!
 //! | part | does | woken by |
 //! |---|---|---|
-//! | [`http`] | listens, and turns requests into calls of services | requests |
-//! | [`service`] | checks rights and arguments, proposes commands, waits, streams | calls |
+//! | [`http`] | listens, and turns requests into calls of operations | requests |
+//! | [`operations`] | checks rights and arguments, proposes commands, waits, streams | calls |
 //! | [`raft`] | replicates commands, makes them durable, and applies them | proposals |
 //! | [`state`] | the replicated records, and how commands change them: pure | applied entries |
 //! | `audit` | keeps the lines of the audit log in files | applied entries |
@@ -46,11 +46,11 @@ mod member_client;
 mod mesh;
 pub mod moves;
 pub mod node;
+pub mod operations;
 mod paths;
 pub mod program;
 mod resilience;
 mod schedule;
-pub mod service;
 mod setting_rules;
 mod subnet;
 mod telemetry;

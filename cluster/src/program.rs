@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use blixard_service::{log, notify_ready};
+use blixard_daemon::{log, notify_ready};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn the_reference_lists_the_settings() {
         let (options, described) = (Options::command(), node::reference::described());
-        let outdated = blixard_service::reference::compare_with::<Options>(&PROGRAM, &options, &described);
+        let outdated = blixard_daemon::reference::compare_with::<Options>(&PROGRAM, &options, &described);
         assert_eq!(outdated.unwrap(), None);
     }
 }

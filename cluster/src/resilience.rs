@@ -19,7 +19,7 @@ const BREAKERS_MAX: usize = 8192;
 /// A breaker refuses nothing once it has been half open for so many times `open-ms`.
 const HALF_OPEN_PERIODS: u32 = 10;
 
-blixard_service::table! {
+blixard_daemon::table! {
     /// The table `[retry]`: how calls are repeated.
     pub struct Retry {
         /// Tries of a call that is safe to repeat, including the first one.
@@ -31,7 +31,7 @@ blixard_service::table! {
     }
 }
 
-blixard_service::table! {
+blixard_daemon::table! {
     /// The table `[breaker]`: when calls to a node or a service are refused at once.
     pub struct BreakerSettings {
         /// Failed calls in a row after which the breaker of a node or a service opens; 0 never opens it.

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
-use blixard_service::Reading;
+use blixard_daemon::Reading;
 use garde::{Error, Validate};
 use serde_json::json;
 

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_service::table;
+use blixard_daemon::table;
 use serde::Deserialize;
 
 pub use crate::raft::settings::Retention;

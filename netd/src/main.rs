@@ -7,14 +7,14 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 
 use anyhow::Context;
+use blixard_daemon::log::LogSettings;
+use blixard_daemon::{Loaded, Problems, Program, notify_ready};
 use blixard_ipc::{Listener, passed_listener};
 use blixard_netd::mesh::Marks;
 use blixard_netd::routing::Router;
 use blixard_netd::{Node, check, example, privileges, server};
 use blixard_netd_api::Subnet;
 use blixard_netd_api::routing::RoutingUpdate;
-use blixard_service::log::LogSettings;
-use blixard_service::{Loaded, Problems, Program, notify_ready};
 use clap::Parser;
 use serde::Deserialize;
 
@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn the_reference_lists_the_settings() {
         assert_eq!(
-            blixard_service::reference::compare::<Options>(&PROGRAM, &Options::command()).unwrap(),
+            blixard_daemon::reference::compare::<Options>(&PROGRAM, &Options::command()).unwrap(),
             None
         );
     }

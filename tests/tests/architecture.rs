@@ -200,19 +200,19 @@ fn node_files_with(folder: &str, texts: &[&str]) -> Vec<PathBuf> {
 }
 
 #[test]
-fn services_and_background_tasks_use_no_http_library() {
+fn operations_and_background_tasks_use_no_http_library() {
     let libraries = ["axum", "hyper::", "hyper_util", "http_body", "tungstenite"];
     assert!(!node_files_with("http", &libraries).is_empty());
-    for folder in ["service", "background"] {
+    for folder in ["operations", "background"] {
         let found = node_files_with(folder, &libraries);
         assert!(found.is_empty(), "{found:#?}");
     }
 }
 
 #[test]
-fn the_http_layer_leaves_commands_the_agent_and_policies_to_the_services() {
+fn the_http_layer_leaves_commands_the_agent_and_policies_to_the_operations() {
     let shortcuts = [".propose", ".ask_agent", "api.agent", "blixard_policy", "impl Operation"];
-    assert!(!node_files_with("service", &shortcuts).is_empty());
+    assert!(!node_files_with("operations", &shortcuts).is_empty());
     let found = node_files_with("http", &shortcuts);
     assert!(found.is_empty(), "{found:#?}");
 }

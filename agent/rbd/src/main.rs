@@ -8,11 +8,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use blixard_daemon::log::LogSettings;
+use blixard_daemon::{Loaded, Problems, Program, notify_ready};
 use blixard_ipc::{Listener, passed_listener};
 use blixard_rbd::devices::Devices;
 use blixard_rbd::server::Server;
-use blixard_service::log::LogSettings;
-use blixard_service::{Loaded, Problems, Program, notify_ready};
 use clap::Parser;
 use nix::sys::signal::{SigSet, Signal};
 use serde::Deserialize;
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn the_reference_lists_the_settings() {
         assert_eq!(
-            blixard_service::reference::compare::<Options>(&PROGRAM, &Options::command()).unwrap(),
+            blixard_daemon::reference::compare::<Options>(&PROGRAM, &Options::command()).unwrap(),
             None
         );
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use blixard_service::Reading;
+use blixard_daemon::Reading;
 
 /// Longest kind in bytes.
 const KIND_MAX: usize = 63;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use blixard_service::table;
+use blixard_daemon::table;
 
 table! {
     /// The table `[retention]`.

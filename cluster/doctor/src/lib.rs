@@ -7,17 +7,17 @@
 //! * `network`: what keeps VMs from reaching other hosts or resolving names
 //! * [`route_tables`]: routes of VPNs outside the main table
 //! * `memory`: settings that cost VMs memory or speed
-//! * `services`: programs that configure interfaces, and the unit that stops VMs at a shutdown
+//! * `daemons`: programs that configure interfaces, and the unit that stops VMs at a shutdown
 //! * [`tools`]: nft, SELinux labels and the clock; [`program`] runs the programs for these
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic))]
 
+mod daemons;
 pub mod limits;
 mod memory;
 mod network;
 pub mod program;
 pub mod route_tables;
-mod services;
 pub mod tools;
 
 use std::fs::File;
@@ -40,7 +40,7 @@ const FILE_BYTES_MAX: u64 = 8 << 20;
 /// Runs all checks that need no external program.
 pub fn examine(root: &Path) -> Vec<Finding> {
     let limits = limits::LIMITS.iter().filter_map(|limit| limit.check(root));
-    limits.chain(network::examine(root)).chain(memory::examine(root)).chain(services::examine(root)).collect()
+    limits.chain(network::examine(root)).chain(memory::examine(root)).chain(daemons::examine(root)).collect()
 }
 
 /// A finding. `fix` is a command or a sentence.

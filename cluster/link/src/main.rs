@@ -16,9 +16,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
+use blixard_daemon::log::LogSettings;
+use blixard_daemon::{Loaded, Problems, Program, notify_ready};
 use blixard_ipc::{Listener, passed_listener};
-use blixard_service::log::LogSettings;
-use blixard_service::{Loaded, Problems, Program, notify_ready};
 use clap::Parser;
 use serde::Deserialize;
 use tokio::signal::unix::{SignalKind, signal};
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn the_reference_lists_the_settings() {
-        let difference = blixard_service::reference::compare::<Options>(&PROGRAM, &Options::command());
+        let difference = blixard_daemon::reference::compare::<Options>(&PROGRAM, &Options::command());
         assert_eq!(difference.unwrap(), None);
     }
 }

@@ -6,11 +6,11 @@
 use blixard_api::application_spec::{DiskData, InactiveService};
 use blixard_api::check_name;
 
+use super::compose_service::{Draft, Format, Reader};
 use super::fields::map;
 use super::model::project::Model;
 use super::names::{plain, series, usual_image};
 use super::networks::{self, Membership};
-use super::service::{Draft, Format, Reader};
 use super::storage::{secrets, sockets, volumes};
 use super::tree::{Entry, Problem, problem};
 use super::wanted::{ComposeService, Wanted};

@@ -6,6 +6,7 @@
 mod balancer;
 pub mod build;
 mod compose;
+mod compose_only;
 mod compose_service;
 mod dependencies;
 mod documents;
@@ -25,7 +26,6 @@ mod order;
 pub mod outline;
 pub mod own;
 mod process;
-mod service;
 pub mod sizes;
 pub mod storage;
 mod support;

@@ -5,11 +5,11 @@ use blixard_api::check_name;
 use blixard_api::nic::Nic;
 use blixard_api::project::Quota;
 
+use super::compose_service::{Format, Reader};
 use super::fields::{items, map, mib, parsed, storage, text, truth, unknown};
 use super::jobs;
 use super::notes::Notes;
 use super::order::sort;
-use super::service::{Format, Reader};
 use super::tree::{Node, Problem, Value, problem};
 use super::wanted::{ComposeService, Wanted};
 

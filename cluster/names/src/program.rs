@@ -9,8 +9,8 @@ use std::sync::Arc;
 use anyhow::Context;
 use blixard_api::client::Host;
 use blixard_api::{Client, NAMES_PORT};
-use blixard_service::log::LogSettings;
-use blixard_service::{Loaded, Problems, Program, notify_ready};
+use blixard_daemon::log::LogSettings;
+use blixard_daemon::{Loaded, Problems, Program, notify_ready};
 use clap::Parser;
 use serde::Deserialize;
 use tokio::signal::unix::{SignalKind, signal};
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn the_reference_lists_the_settings() {
         assert_eq!(
-            blixard_service::reference::compare::<Options>(&PROGRAM, &Options::command()).unwrap(),
+            blixard_daemon::reference::compare::<Options>(&PROGRAM, &Options::command()).unwrap(),
             None
         );
     }

@@ -17,11 +17,11 @@ use blixard_node::host::names::{NameService, Names};
 use blixard_node::host::sync::HostSync;
 use blixard_node::images::Importer;
 use blixard_node::images::blobs::BlobStore;
+use blixard_node::operations::metrics::Metrics;
+use blixard_node::operations::{self, Api};
 use blixard_node::raft::peer::server::PeerServer;
 use blixard_node::raft::{Consensus, ConsensusError, ELECTION_TIMEOUT_MS, Opening};
 use blixard_node::raft::{rebuild, upgrade};
-use blixard_node::service::metrics::Metrics;
-use blixard_node::service::{self, Api};
 use blixard_node::state::NodeId;
 use blixard_node::transfer::{ContentServer, Transfers};
 use blixard_node::watch;
@@ -148,7 +148,7 @@ impl Node {
         let metrics = metrics.map_err(|error| unusable("count", &error))?;
         let transfers = Transfers::new(consensus.clone(), Default::default(), Default::default());
         let api = Api {
-            controls: service::controls::Controls::default(),
+            controls: operations::controls::Controls::default(),
             consensus: consensus.clone(),
             local: Arc::clone(&local),
             agent: Arc::clone(&agent),
@@ -160,7 +160,7 @@ impl Node {
             join_look: tokio::sync::Mutex::default(),
             paths: Default::default(),
             metrics,
-            guard: service::authz::Guard::default(),
+            guard: operations::authz::Guard::default(),
             node_name: format!("n{node}"),
             tls: None,
             folder: folder.to_owned(),

@@ -11,7 +11,7 @@ use crate::auth::sealing;
 use crate::auth::tls::Tls;
 use crate::clock;
 use crate::errors::chain;
-use crate::service::Shared;
+use crate::operations::Shared;
 use crate::tls_settings::Settings;
 
 /// Time between two rounds.

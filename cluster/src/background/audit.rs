@@ -7,8 +7,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::audit::Gap;
-use crate::service::audit::with_log;
-use crate::service::{Api, Shared};
+use crate::operations::audit::with_log;
+use crate::operations::{Api, Shared};
 use crate::state::{NodeId, NodeStatus};
 use crate::tuning::Retention;
 

@@ -1,11 +1,11 @@
-//! Proposes the lines of the audit log that requests have left in `service/audit/notes.rs`.
+//! Proposes the lines of the audit log that requests have left in `operations/audit/notes.rs`.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::service::{Api, Shared};
+use crate::operations::{Api, Shared};
 
 /// How long requests are collected.
 const GATHER: Duration = Duration::from_millis(100);

@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::tasks::{Pace, keep_running};
 use super::{LOOK_AGAIN, LOOK_PAUSE, propose};
-use crate::service::Shared;
-use crate::service::options::Condition;
+use crate::operations::Shared;
+use crate::operations::options::Condition;
 use crate::state::{Command, State, VmChange, VmRecord};
 
 /// Time after which a VM joins if no port is known on which it will listen.

@@ -9,7 +9,7 @@ use http::StatusCode;
 use tokio_util::sync::CancellationToken;
 
 use super::jobs::needs_conversion;
-use crate::service::{Api, Shared};
+use crate::operations::{Api, Shared};
 use crate::state::{Command, JobCommand, JobRecord};
 
 /// Time between two rounds.

@@ -12,9 +12,9 @@ use http::StatusCode;
 use tokio_util::sync::CancellationToken;
 
 use crate::byte_stream::ByteStream;
-use crate::service::options::ReadLog;
-use crate::service::vms::logs;
-use crate::service::{Failure, Shared};
+use crate::operations::options::ReadLog;
+use crate::operations::vms::logs;
+use crate::operations::{Failure, Shared};
 use crate::state::job::OUTPUT_MAX;
 use crate::state::{Command, JobCommand, NodeId, State, VmRecord};
 

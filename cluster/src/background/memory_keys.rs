@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::auth::secret_keys::SecretKey;
 use crate::errors::chain;
-use crate::service::{Api, Shared};
+use crate::operations::{Api, Shared};
 
 /// Pause after a key was not found, or the agent did not take it.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);

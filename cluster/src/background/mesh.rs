@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::mesh::first_settings;
-use crate::service::Shared;
+use crate::operations::Shared;
 use crate::state::Command;
 use crate::state::mesh::MeshCommand;
 

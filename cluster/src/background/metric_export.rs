@@ -7,7 +7,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use crate::errors::chain;
-use crate::service::{Shared, metrics};
+use crate::operations::{Shared, metrics};
 use crate::telemetry::push::Pusher;
 use crate::telemetry::settings::MetricsSettings;
 use crate::watch;

@@ -12,9 +12,9 @@ use super::lead;
 use crate::moves::outcome::Silences;
 use crate::moves::source::{AT_ONCE, Sender};
 use crate::moves::target::Receiver;
+use crate::operations::Shared;
 use crate::raft::Consensus;
 use crate::raft::peer::server::MoveConnection;
-use crate::service::Shared;
 use crate::state::Command;
 
 /// Drives the moves from this node until `stop`.

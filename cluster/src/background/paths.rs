@@ -10,10 +10,10 @@ use futures::future::join_all;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::operations::{Api, Shared};
 use crate::paths::echo::Echo;
 use crate::paths::probe::Path;
 use crate::paths::{Listener, path, peers};
-use crate::service::{Api, Shared};
 use crate::state::mesh::MeshCommand;
 use crate::state::{Command, NodeId};
 

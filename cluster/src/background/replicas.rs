@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::rollouts::{Clients, change};
-use crate::service::Shared;
+use crate::operations::Shared;
 use crate::state::application::rollout::{RolloutChange, RolloutRecord};
 use crate::state::{NodeStatus, State, VmRecord};
 

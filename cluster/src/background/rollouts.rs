@@ -13,9 +13,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::LOOK_AGAIN;
 use super::tasks::{Pace, keep_running};
-use crate::service::authz::Sender;
-use crate::service::fence::Fence;
-use crate::service::{Api, Failure, Shared};
+use crate::operations::authz::Sender;
+use crate::operations::fence::Fence;
+use crate::operations::{Api, Failure, Shared};
 use crate::state::State;
 use crate::state::application::rollout::{Author, RolloutChange, RolloutRecord};
 

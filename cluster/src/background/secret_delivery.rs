@@ -19,9 +19,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::local::Seen;
-use crate::service::secrets::delivery::{PAUSE, Version, Wanted, start};
-use crate::service::vms::streams::Kind;
-use crate::service::{Api, Shared};
+use crate::operations::secrets::delivery::{PAUSE, Version, Wanted, start};
+use crate::operations::vms::streams::Kind;
+use crate::operations::{Api, Shared};
 use crate::state::selection::{self, Selection};
 use crate::state::{State, VmRecord};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::service::Shared;
+use crate::operations::Shared;
 
 /// Least time between two looks for missing keys.
 const LOOK_PAUSE: Duration = Duration::from_millis(200);

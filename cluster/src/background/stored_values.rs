@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::errors::chain;
-use crate::service::Shared;
+use crate::operations::Shared;
 
 /// Least time between two rounds.
 const PAUSE_MIN: Duration = Duration::from_millis(500);

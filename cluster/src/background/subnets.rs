@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::service::Shared;
+use crate::operations::Shared;
 
 /// Time between two checks. A run of a job waits meanwhile.
 const LOOK: Duration = Duration::from_secs(30);

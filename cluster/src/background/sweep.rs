@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::images::FREE_BYTES_MIN;
-use crate::service::Api;
+use crate::operations::Api;
 
 /// Time between two sweeps of content that is no longer needed.
 const SWEEP_PAUSE: Duration = Duration::from_secs(10 * 60);

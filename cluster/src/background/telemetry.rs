@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 use super::driver::Driver;
 use super::{metric_export, starts, usage, vm_metrics};
 use crate::errors::chain;
-use crate::service::Shared;
+use crate::operations::Shared;
 use crate::telemetry::error::ExportError;
 use crate::telemetry::export::Exporter;
 use crate::telemetry::process;

@@ -8,8 +8,8 @@ use blixard_api::placement::EVICTION_GRACE_MS;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::disks;
-use crate::service::usage::PACES_PATH;
-use crate::service::{Api, Shared};
+use crate::operations::usage::PACES_PATH;
+use crate::operations::{Api, Shared};
 use crate::state::{Command, NodeChange, NodeStatus};
 use crate::telemetry::settings::MetricsSettings;
 use crate::usage::anomalies::{Evidence, Misses};

@@ -1,4 +1,4 @@
-//! Reads the metrics of this host and its VMs at an interval, for `service/metrics/vm_metrics.rs`.
+//! Reads the metrics of this host and its VMs at an interval, for `operations/metrics/vm_metrics.rs`.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -11,8 +11,8 @@ use blixard_util::locks::ignore_poison;
 use futures::FutureExt;
 use tokio_util::sync::CancellationToken;
 
-use crate::service::metrics::vm_metrics::Devices;
-use crate::service::{Api, Shared};
+use crate::operations::metrics::vm_metrics::Devices;
+use crate::operations::{Api, Shared};
 use crate::telemetry::settings::MetricsSettings;
 use crate::watch;
 

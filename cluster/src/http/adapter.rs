@@ -11,7 +11,9 @@ use futures::future::BoxFuture;
 use super::body;
 use super::options::FromHead;
 use super::respond::Respond;
-use crate::service::{Argument, Call, ClientKey, Conditions, Context, Failure, Input, Operation, conditions};
+use crate::operations::{
+    Argument, Call, ClientKey, Conditions, Context, Failure, Input, Operation, conditions,
+};
 
 /// Serves one endpoint.
 pub(super) type Handler = fn(Context, Request) -> BoxFuture<'static, Result<Response, Failure>>;

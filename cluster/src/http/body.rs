@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 
-use crate::service::Failure;
+use crate::operations::Failure;
 use crate::tuning::{Tuning, count, ms};
 
 tokio::task_local! {

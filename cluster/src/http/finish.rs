@@ -9,9 +9,9 @@ use ulid::Ulid;
 
 use super::respond::{json, with_headers};
 use super::{body, observed, serve, websocket};
-use crate::service::authz::delegation::REFUSAL_HEADER;
-use crate::service::members::REQUEST_ID_HEADER;
-use crate::service::{Failure, Reply, Shared};
+use crate::operations::authz::delegation::REFUSAL_HEADER;
+use crate::operations::members::REQUEST_ID_HEADER;
+use crate::operations::{Failure, Reply, Shared};
 
 const ID: HeaderName = HeaderName::from_static(REQUEST_ID_HEADER);
 

@@ -16,9 +16,9 @@ use tokio::io::DuplexStream;
 
 use super::{refused, rest};
 use crate::background::rollouts::Clients;
-use crate::service::authz::Sender;
-use crate::service::fence::Fence;
-use crate::service::{Failure, Shared};
+use crate::operations::authz::Sender;
+use crate::operations::fence::Fence;
+use crate::operations::{Failure, Shared};
 use crate::state::application::rollout::{Author, RolloutRecord};
 
 /// Most bytes on their way in each direction of a connection.

@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use super::options::FromHead;
 use super::serve::ServeError;
 use super::{probes, refused};
-use crate::service::{Failure, Shared, metrics};
+use crate::operations::{Failure, Shared, metrics};
 use crate::telemetry::error::ExportError;
 use crate::telemetry::text::Format;
 

@@ -1,4 +1,4 @@
-//! HTTP in front of the [services](crate::service).
+//! HTTP in front of the [services](crate::operations).
 //!
 //! * `serve`, `port`: sockets and the TLS port; `connection_limits`, `write_timeout`: their limits
 //! * `rest`, `routes`, `undeclared`: the router for users, which follows from the declared endpoints

@@ -18,9 +18,9 @@ use super::finish::finish;
 use super::options::{self, FromHead};
 use super::query::Parameters;
 use super::respond;
-use crate::service::authz::Caller;
-use crate::service::options::Freshness;
-use crate::service::{Failure, Shared, names};
+use crate::operations::authz::Caller;
+use crate::operations::options::Freshness;
+use crate::operations::{Failure, Shared, names};
 
 /// Mode of the socket. The folder above it decides about the group.
 pub const SOCKET_MODE: u32 = 0o660;

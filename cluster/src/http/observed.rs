@@ -9,7 +9,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 
 use super::request_log::RequestLine;
-use crate::service::metrics::IN_FLIGHT;
+use crate::operations::metrics::IN_FLIGHT;
 use crate::telemetry::meters::{REQUEST_SIZE, REQUEST_TIME, REQUESTS, RESPONSE_SIZE};
 use crate::telemetry::trace::{Span, SpanKind, TRACEPARENT, TraceContext};
 

@@ -13,13 +13,13 @@ use blixard_vmm_api::guest::Command;
 use blixard_vmm_api::guest::frame::ExecRequest;
 
 use super::query::Parameters;
-use crate::service::Failure;
-use crate::service::options::{
+use crate::operations::Failure;
+use crate::operations::options::{
     Condition, DryRun, Forced, Freshness, IgnoredOptions, ImageNames, Labelled, ListKept, Listing, LogStream,
     NewVm, OtherNodes, PatchVm, ReadAudit, ReadCaller, ReadEvents, ReadJobOutput, ReadLog, ReadRollout,
     ReadStats, ReadUsage, ReadVm, ReadVolume, RemoveVm, UploadName, WatchChanges, WithSnapshots,
 };
-use crate::service::vms::GRACE_MS_MAX;
+use crate::operations::vms::GRACE_MS_MAX;
 use crate::telemetry::text::Format;
 
 /// Default time that a read waits for its `min_revision`, in milliseconds.

@@ -28,10 +28,10 @@ use crate::auth::protocols::{GREETED_PEER, PEER};
 use crate::auth::tls::{Inbound, Tls};
 use crate::auth::{access, sha256_hex};
 use crate::clock;
+use crate::operations::authz::Caller;
+use crate::operations::{Failure, Shared};
 use crate::raft::Consensus;
 use crate::raft::peer::server::PeerServer;
-use crate::service::authz::Caller;
-use crate::service::{Failure, Shared};
 use crate::tuning::{Live, ms};
 
 /// Longest wait for the first byte of a connection. TLS clients send it at once.

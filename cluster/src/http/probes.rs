@@ -10,8 +10,8 @@ use blixard_api::server::{Checks, Probe, ProbeStatus};
 
 use super::respond::json;
 use super::undeclared;
-use crate::service::probes::Question;
-use crate::service::{Api, Shared};
+use crate::operations::probes::Question;
+use crate::operations::{Api, Shared};
 
 const PATHS: [(&str, Question); 4] = [
     (endpoint::ProbeHealth::DECLARATION.path, Question::Ready),

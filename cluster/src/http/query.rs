@@ -6,7 +6,7 @@ use std::str::FromStr;
 use axum::extract::Query;
 use axum::http::Uri;
 
-use crate::service::Failure;
+use crate::operations::Failure;
 
 /// The parameters of one request.
 #[derive(Debug)]

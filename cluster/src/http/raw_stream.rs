@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use tokio_util::sync::CancellationToken;
 
 use super::query::Parameters;
-use crate::service::{Failure, Session};
+use crate::operations::{Failure, Session};
 
 /// Bytes that are copied at once, each way.
 const COPY_BYTES: usize = 64 << 10;

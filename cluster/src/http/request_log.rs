@@ -12,7 +12,7 @@ use axum::http::{Extensions, Method, StatusCode};
 use blixard_telemetry::comparison::{Part, leaves_out};
 
 use crate::auth::local::LocalUser;
-use crate::service::authz::Caller;
+use crate::operations::authz::Caller;
 use crate::telemetry::trace::TraceContext;
 
 /// Most bytes of a project's name, and of a method.

@@ -10,8 +10,8 @@ use serde::Serialize;
 
 use super::{raw_stream, websocket};
 use crate::byte_stream::ByteStream;
-use crate::service::members::REQUEST_ID_HEADER;
-use crate::service::{Context, Failure, Product, Reply, conditions};
+use crate::operations::members::REQUEST_ID_HEADER;
+use crate::operations::{Context, Failure, Product, Reply, conditions};
 
 pub(super) const LINES: &str = "application/x-ndjson";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";

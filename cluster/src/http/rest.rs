@@ -16,9 +16,9 @@ use super::serve::Remote;
 use super::{adapter, probes, refused, undeclared};
 use crate::auth::access::bearer;
 use crate::auth::local::{Entry, LocalUser};
-use crate::service::authz::{self, Caller, Sender};
-use crate::service::fence::Fence;
-use crate::service::{Conditions, Failure, Shared, call, rates};
+use crate::operations::authz::{self, Caller, Sender};
+use crate::operations::fence::Fence;
+use crate::operations::{Conditions, Failure, Shared, call, rates};
 
 /// The routes for users of this host. They have all rights unless `access` limits them.
 pub fn router(api: Shared, access: Arc<[Entry]>) -> Router {

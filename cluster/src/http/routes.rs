@@ -14,8 +14,8 @@ use blixard_api::endpoint::{self, Declaration, One};
 use super::adapter::{self, FromBody, Handler};
 use super::options::FromHead;
 use super::respond::Respond;
-use crate::service::authz::Asked;
-use crate::service::{Failure, Operation};
+use crate::operations::authz::Asked;
+use crate::operations::{Failure, Operation};
 
 /// The route of one image. Its name may contain slashes and colons.
 pub(super) const IMAGE: &str = "/v1/images/{*name}";

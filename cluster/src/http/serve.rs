@@ -29,7 +29,7 @@ use super::connection_limits::{self, ByAddress, Handshakes};
 use super::refused;
 use super::write_timeout::Impatient;
 use crate::auth::local::LocalUser;
-use crate::service::Failure;
+use crate::operations::Failure;
 use crate::tuning::{Live, Tuning, count, ms};
 
 /// Most bytes of the head of a request.

@@ -2,7 +2,7 @@
 
 use axum::extract::Request;
 
-use crate::service::Failure;
+use crate::operations::Failure;
 
 pub(super) fn path(request: &Request) -> Failure {
     Failure::not_found(format!("there is nothing at {}", request.uri().path()))

@@ -24,9 +24,9 @@ use tokio_util::sync::CancellationToken;
 use self::session::{Ends, Guest, closing};
 use super::serve::Place;
 use crate::byte_stream::ByteStream;
-use crate::service::authz::Caller;
-use crate::service::vms::streams::Kind;
-use crate::service::{Context, Failure, Session};
+use crate::operations::authz::Caller;
+use crate::operations::vms::streams::Kind;
+use crate::operations::{Context, Failure, Session};
 
 /// Whether a request asks for a WebSocket.
 pub(super) fn is_wanted(headers: &HeaderMap) -> bool {

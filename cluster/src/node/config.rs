@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use blixard_api::token::JoinToken;
+use blixard_daemon::log::LogSettings;
+use blixard_daemon::{Changes, Loaded, Problems, Program, Reading};
 use blixard_netd_api::Subnet;
 use blixard_registry::Settings;
-use blixard_service::log::LogSettings;
-use blixard_service::{Changes, Loaded, Problems, Program, Reading};
 use clap::Parser;
 use garde::Validate;
 use serde::Deserialize;

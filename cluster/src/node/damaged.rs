@@ -12,10 +12,10 @@ use crate::auth::identity::Identity;
 use crate::auth::tls::Tls;
 use crate::errors::chain;
 use crate::http::{self, serve};
+use crate::operations::Failure;
 use crate::raft::ConsensusError;
 use crate::raft::rebuild::{self, MemberAddresses};
 use crate::raft::storage::Folder;
-use crate::service::Failure;
 
 /// Pause before this node asks the other members again for their state.
 const FORGET_PAUSE: Duration = Duration::from_secs(1);

@@ -3,8 +3,8 @@
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
+use blixard_daemon::reference::Described;
 use blixard_registry::{ANSWER_TIMEOUT_MS, CACHE_MIB, LAYER_TIMEOUT_MS};
-use blixard_service::reference::Described;
 
 use super::config::REGISTRY_TIMEOUTS_MS;
 use crate::telemetry::settings::{

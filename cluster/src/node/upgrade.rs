@@ -13,9 +13,9 @@ use super::{NodeError, RestartReason};
 use crate::auth::tls::Tls;
 use crate::http::{self, port, serve};
 use crate::images::blobs::BlobStore;
+use crate::operations::Failure;
 use crate::raft::peer::server::PeerServer;
 use crate::raft::{Consensus, upgrade};
-use crate::service::Failure;
 use crate::transfer::ContentServer;
 use crate::watch;
 

@@ -5,7 +5,7 @@
 //! * [`history`]: which paths are due and which are broken (pure)
 //! * [`diagnosis`]: the cause of a broken path, from what arrives at both ends (pure)
 //!
-//! `background/paths.rs` probes all the time, and `service/paths.rs` for `doctor`.
+//! `background/paths.rs` probes all the time, and `operations/paths.rs` for `doctor`.
 
 pub mod diagnosis;
 pub mod echo;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
-use blixard_service::runs::after_panic;
+use blixard_daemon::runs::after_panic;
 use blixard_util::locks::ignore_poison;
 use serde::{Deserialize, Serialize};
 

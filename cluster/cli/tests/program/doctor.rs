@@ -121,8 +121,8 @@ NOW ERROR blixard_node::api::error: cannot pull: the registry says PLANTED
 NOW  INFO blixard_agent::exit: start ended start=1 fault=Some("the guest reported: cannot run PLANTED")
 NOW  INFO blixard_agent::future: planned vms=1 env={"A": "b reason=PLANTED"}
 NOW DEBUG blixard_agent::server: PLANTED
-NOW ERROR blixard_service::log: cannot join with PLANTEDaGVsbG8_d29ybGQ-aGVsbG8gd29ybGQ
-NOW ERROR blixard_service::log: cannot reach https://hooks.example/PLANTED through me:PLANTED@proxy
+NOW ERROR blixard_daemon::log: cannot join with PLANTEDaGVsbG8_d29ybGQ-aGVsbG8gd29ybGQ
+NOW ERROR blixard_daemon::log: cannot reach https://hooks.example/PLANTED through me:PLANTED@proxy
 {"timestamp":"NOW","level":"WARN","message":"step failed","reason":"no space","target":"blixard_agent"}
 {"timestamp":"NOW","level":"WARN","message":"no answer","reason":"PLANTED","target":"blixard_node::hooks"}
 blixard-node.service: Ignoring invalid environment assignment export A=PLANTED

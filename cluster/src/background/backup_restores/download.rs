@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep};
 
 use super::spool::Spool;
 use crate::background::backups::patiently;
-use crate::service::backup_restores::failure;
-use crate::service::backups::worker;
-use crate::service::{Api, Failure};
+use crate::operations::backup_restores::failure;
+use crate::operations::backups::worker;
+use crate::operations::{Api, Failure};
 use crate::state::backup::repository;
 use crate::state::backup_restore::{
     BackupRestoreRecord, BackupRestoreRefusal, RestoreChange, RestoreItem, StoredDisk,

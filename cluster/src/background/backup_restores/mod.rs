@@ -16,8 +16,8 @@ use self::download::Turns;
 use super::LOOK_AGAIN;
 use super::backups::reporting;
 use super::tasks::{Pace, keep_running};
-use crate::service::backup_restores::steps;
-use crate::service::{Failure, Shared};
+use crate::operations::backup_restores::steps;
+use crate::operations::{Failure, Shared};
 use crate::state::backup_restore::{BackupRestoreRecord, BackupRestoreRefusal, RestoreChange};
 use crate::state::{NodeId, NodeStatus, State};
 

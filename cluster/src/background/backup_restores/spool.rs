@@ -6,7 +6,7 @@ use std::time::Duration;
 use nix::sys::statvfs::fstatvfs;
 
 use crate::images::FREE_BYTES_MIN;
-use crate::service::{Api, Failure};
+use crate::operations::{Api, Failure};
 
 /// Time between two looks at the free space.
 const PAUSE: Duration = Duration::from_millis(100);

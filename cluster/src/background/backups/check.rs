@@ -4,8 +4,8 @@ use blixard_api::{BackupId, ProjectStr};
 use blixard_backup_api::{Damage, Progress};
 
 use super::{patiently, report, reporting};
-use crate::service::backups::worker;
-use crate::service::{Api, Failure};
+use crate::operations::backups::worker;
+use crate::operations::{Api, Failure};
 use crate::state::backup::{BackupChange, BackupRecord};
 
 /// Checks a backup, and reports the result.

@@ -9,9 +9,9 @@ use blixard_api::{BackupId, ProjectStr};
 use tokio::time::sleep;
 
 use crate::background::propose;
-use crate::service::backups::catalog::missing_part;
-use crate::service::backups::{manifest, worker};
-use crate::service::{Api, Failure};
+use crate::operations::backups::catalog::missing_part;
+use crate::operations::backups::{manifest, worker};
+use crate::operations::{Api, Failure};
 use crate::state::backup::{BackupChange, BackupRecord, Part, repository};
 
 /// Time that other nodes have to stop saving the parts of a backup that ran.

@@ -8,10 +8,10 @@ use tokio::time::sleep;
 
 use super::save::{blob_disk, duplicate, running};
 use super::{patiently, report, work};
-use crate::service::backup_restores::describe;
-use crate::service::backups::manifest::{self, Manifest};
-use crate::service::backups::worker;
-use crate::service::{Api, Failure};
+use crate::operations::backup_restores::describe;
+use crate::operations::backups::manifest::{self, Manifest};
+use crate::operations::backups::worker;
+use crate::operations::{Api, Failure};
 use crate::state::backup::{BackupChange, BackupRecord, Part, PartOutcome};
 
 /// How long disks on storages may take to leave a node that is down.

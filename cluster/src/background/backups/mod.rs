@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use self::work::{Task, Work};
 use super::tasks::{Pace, Running, keep_running};
 use super::{LOOK_AGAIN, LOOK_PAUSE};
-use crate::service::{Api, Shared};
+use crate::operations::{Api, Shared};
 use crate::state::Command;
 use crate::state::backup::BackupChange;
 

@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{RETRY_PAUSE, patiently, report, reporting};
 use crate::errors::chain;
-use crate::service::backup_restores::describe::{self, PartContent};
-use crate::service::backups::manifest;
-use crate::service::backups::worker;
-use crate::service::{Api, Failure};
+use crate::operations::backup_restores::describe::{self, PartContent};
+use crate::operations::backups::manifest;
+use crate::operations::backups::worker;
+use crate::operations::{Api, Failure};
 use crate::state::backup::{BackupChange, BackupRecord, Part, PartDisk, PartOutcome, SavedPart};
 use crate::state::{NodeId, State};
 

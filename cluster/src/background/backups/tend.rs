@@ -10,8 +10,8 @@ use super::check::check_all;
 use super::work::TEND_MS;
 use super::{patiently, report};
 use crate::background::propose;
-use crate::service::backups::{catalog, worker};
-use crate::service::{Api, Failure};
+use crate::operations::backups::{catalog, worker};
+use crate::operations::{Api, Failure};
 use crate::state::backup::{BackupChange, BackupCommand};
 use crate::state::{Command, State};
 

@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::jobs::Now;
 use super::lead;
+use crate::operations::Shared;
 use crate::schedule::Schedule;
-use crate::service::Shared;
 use crate::state::schedule::{ScheduleChange, ScheduleRecord};
 use crate::state::{Command, State};
 

@@ -13,8 +13,8 @@ use http::StatusCode;
 use tokio::time::{Instant, sleep};
 
 use super::LOOK_PAUSE;
-use crate::service::authz::Sender;
-use crate::service::{Conditions, Failure, Input, Shared};
+use crate::operations::authz::Sender;
+use crate::operations::{Conditions, Failure, Input, Shared};
 use crate::state::application::rollout::Author;
 use crate::state::state_backup::{Import, ImportChange, Imported, Plan};
 use crate::state::{NodeStatus, State};

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::operations::{Api, Shared};
 use crate::raft::archive::Bases;
-use crate::service::{Api, Shared};
 use crate::state::State;
 
 /// Longest time from a change until it is in the local backups. One flush covers all changes in this time.

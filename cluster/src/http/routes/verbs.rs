@@ -3,7 +3,7 @@
 use axum::http::Method;
 
 use super::{IMAGE, Route};
-use crate::service::Failure;
+use crate::operations::Failure;
 
 const JOB: &str = "/v1/projects/{project}/jobs/{name}";
 const NETWORK: &str = "/v1/projects/{project}/networks/{name}";

@@ -14,8 +14,8 @@ use tokio::io::{AsyncReadExt, ReadHalf};
 use tokio_util::io::{ReaderStream, StreamReader};
 
 use crate::byte_stream::ByteStream;
+use crate::operations::vms::streams::Kind;
 use crate::raft::peer::Stream;
-use crate::service::vms::streams::Kind;
 
 /// Most bytes of a console or a log in one message.
 const PIECE_BYTES: usize = 16 << 10;

@@ -18,8 +18,8 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig
 use tokio_tungstenite::tungstenite::{Bytes, Error, Message};
 
 use super::channels::{self, Input, Output};
+use crate::operations::vms::streams::Kind;
 use crate::raft::peer::Stream;
-use crate::service::vms::streams::Kind;
 
 /// Longest message: its channel and its data.
 const MESSAGE_BYTES_MAX: usize = 1 + DATA_BYTES_MAX;

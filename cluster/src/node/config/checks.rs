@@ -3,10 +3,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use blixard_api::token::JoinToken;
+use blixard_daemon::Reading;
 use blixard_netd_api::Subnet;
 use blixard_policy::Action;
 use blixard_registry::Registries;
-use blixard_service::Reading;
 use blixard_vmm_api::names::SERVERS_MAX;
 
 use super::{Options, REGISTRY_TIMEOUTS_MS, SNAPSHOT_AFTER_MIN};

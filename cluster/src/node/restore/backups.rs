@@ -10,9 +10,9 @@ use blixard_backup_api::Target;
 use super::RestoreOptions;
 use crate::auth::identity::Identity;
 use crate::auth::secret_keys::SecretKey;
+use crate::operations::state_backups::snapshots::{Content, Listing};
 use crate::raft::FIRST_NODE;
 use crate::raft::archive::{self, Head, Series, Source, moment};
-use crate::service::state_backups::snapshots::{Content, Listing};
 use crate::state::{NodeId, State};
 
 pub(super) enum Backups {

@@ -9,7 +9,7 @@ use blixard_backup_api::Target;
 use clap::Args;
 
 use crate::auth::secret_keys::SecretKey;
-use crate::service::backups::targets;
+use crate::operations::backups::targets;
 
 /// Most bytes that are read of a file with a key or with certificates.
 const FILE_BYTES_MAX: u64 = 1 << 20;

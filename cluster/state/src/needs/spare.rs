@@ -23,13 +23,13 @@ struct Content {
 
 #[derive(Deserialize)]
 struct Wanted {
-    services: Vec<Service>,
+    services: Vec<ComposeService>,
     #[serde(default)]
-    jobs: Vec<Service>,
+    jobs: Vec<ComposeService>,
 }
 
 #[derive(Deserialize)]
-struct Service {
+struct ComposeService {
     name: String,
     spec: Spec,
 }

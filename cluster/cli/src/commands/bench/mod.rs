@@ -6,12 +6,13 @@
 //! * `name`: which objects belong to a run; `removal`: removes them
 //! * `guests`, `small_guest`: what the VMs run
 //! * `vms`: starts VMs and takes their times; `steps`: what is measured at a step
-//! * `host`, `services`: read `/proc`
+//! * `host`, `daemons`: read `/proc`
 //! * `budget`, `limits`: how many VMs the memory and the node's settings allow; pure
 //! * `results`, `summary`: the figures, and their table and words; pure
 //! * `plot`, `html`, `files`: the report
 
 mod budget;
+mod daemons;
 mod density;
 mod files;
 mod guests;
@@ -24,7 +25,6 @@ mod place;
 mod plot;
 mod removal;
 mod results;
-mod services;
 mod small_guest;
 mod steps;
 mod summary;

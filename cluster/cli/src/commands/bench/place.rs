@@ -7,8 +7,8 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use blixard_api::client::Host;
 use tokio::net::UnixStream;
 
+use super::daemons;
 use super::name::LABEL;
-use super::services;
 use crate::error::{CliError, code};
 
 /// Refuses a node on another host.
@@ -25,8 +25,8 @@ pub async fn check_local(host: &Host) -> Result<(), CliError> {
     let Ok(stream) = UnixStream::connect(path).await else { return Ok(()) };
     // SSH can forward a socket from another host. A process that `/proc` hides is not refused.
     let peer = stream.peer_cred().ok().and_then(|peer| peer.pid());
-    match peer.and_then(services::program_of) {
-        Some(program) if !program.starts_with(services::NODE) => {
+    match peer.and_then(daemons::program_of) {
+        Some(program) if !program.starts_with(daemons::NODE) => {
             Err(refuse(format!("the socket belongs to {program} instead of a local node")))
         }
         _ => Ok(()),

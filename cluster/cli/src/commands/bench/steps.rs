@@ -12,7 +12,7 @@ use super::budget::Budget;
 use super::options::{DensityOptions, step_counts};
 use super::results::{Idle, Report, ServiceUse, Step, Times};
 use super::vms::{Started, Starter};
-use super::{host, removal, services, summary};
+use super::{daemons, host, removal, summary};
 use crate::error::{CliError, code};
 use crate::output::progress::Progress;
 
@@ -165,11 +165,11 @@ impl Steps<'_> {
     async fn idle(&self) -> Result<Idle, CliError> {
         self.show("measuring the idle host");
         sleep((self.options.idle / 3).min(SETTLE_MAX)).await;
-        let processes = services::find();
+        let processes = daemons::find();
         let (busy, begin) = (host::busy()?, Instant::now());
         sleep(self.options.idle).await;
         let (busy, time) = (host::busy()?.saturating_sub(busy), begin.elapsed());
-        let by_service = services::use_since(&processes, time).unwrap_or_default();
+        let by_service = daemons::use_since(&processes, time).unwrap_or_default();
         Ok(Idle {
             // Guests have returned their free memory by now.
             available_bytes: host::available()?,

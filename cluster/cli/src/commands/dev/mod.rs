@@ -7,8 +7,8 @@
 //! VMs' network.
 
 mod cgroup;
+mod daemon;
 mod folders;
-mod service;
 mod shared;
 
 use std::path::{Path, PathBuf};
@@ -27,8 +27,8 @@ use crate::local::contexts::Contexts;
 use crate::local::programs;
 use crate::output::{Format, Output};
 use crate::remote::kernels;
+use daemon::{Daemon, Identity};
 use folders::Folders;
-use service::{Identity, Service};
 
 /// Longest time for each process to start listening, and for the node to serve. A process that fails ends
 /// earlier; the limit is for one that hangs, and leaves time for slow hosts.
@@ -87,9 +87,9 @@ pub async fn dev(output: Output, options: DevOptions) -> Result<u8, CliError> {
         .map_err(|e| CliError::local("cannot allow huge pages", e.into()))?;
     let mut signals = Signals::new()?;
     let folders = Folders::make(&options.state, &options.run)?;
-    let mut services = Services { output, started: vec![] };
+    let mut daemons = Daemons { output, started: vec![] };
     let result = tokio::select! {
-        result = services.start(&options, &folders) => result.map(Some),
+        result = daemons.start(&options, &folders) => result.map(Some),
         () = signals.next() => Ok(None),
     };
     let result = match result {
@@ -97,7 +97,7 @@ pub async fn dev(output: Output, options: DevOptions) -> Result<u8, CliError> {
         Ok(None) => Ok(code::INTERRUPTED),
         Err(error) => Err(error),
     };
-    services.stop().await;
+    daemons.stop().await;
     result
 }
 
@@ -171,15 +171,15 @@ async fn command(words: &[String], host: &str, signals: &mut Signals) -> Result<
         .map_err(|e| CliError::local(format!("cannot run {program}"), e))?;
     let ended = |status: std::io::Result<std::process::ExitStatus>| {
         let status = status.map_err(|e| CliError::local(format!("cannot wait for {program}"), e))?;
-        Ok(service::exit_code(status))
+        Ok(daemon::exit_code(status))
     };
     tokio::select! {
         status = child.wait() => return ended(status),
         () = signals.next() => {}
     }
     // Ctrl-C reached the command as well; SIGTERM did not.
-    service::terminate(&child);
-    match tokio::time::timeout(service::END_TIME, child.wait()).await {
+    daemon::terminate(&child);
+    match tokio::time::timeout(daemon::END_TIME, child.wait()).await {
         Ok(status) => ended(status),
         Err(_) => Ok(code::INTERRUPTED),
     }
@@ -234,12 +234,12 @@ async fn stop_vms(output: Output, client: &Client) {
 }
 
 /// The processes, in the order they were started.
-struct Services {
+struct Daemons {
     output: Output,
-    started: Vec<Service>,
+    started: Vec<Daemon>,
 }
 
-impl Services {
+impl Daemons {
     /// Starts them all, and waits until the node serves and its agent responds.
     async fn start(&mut self, options: &DevOptions, folders: &Folders) -> Result<Client, CliError> {
         let bin = folders.programs();
@@ -281,10 +281,10 @@ impl Services {
         let arguments =
             ["--node".into(), folders.names(), "--state".into(), folders.names_state().join("names.json")];
         let identity = Identity::Nothing(folders.names_user);
-        let service = Service::start(self.output, "names", &setpriv, identity, &names, arguments.to_vec());
+        let daemon = Daemon::start(self.output, "names", &setpriv, identity, &names, arguments.to_vec());
         let listens = || blixard_doctor::has_name_server(Path::new("/"));
         let at = format!("port {}", blixard_api::NAMES_PORT);
-        if let Err(error) = self.begun("names", service, &at, listens).await {
+        if let Err(error) = self.begun("names", daemon, &at, listens).await {
             // VMs use the name servers of the host then.
             self.output.error(&error);
         }
@@ -325,20 +325,20 @@ impl Services {
             }
             _ => {}
         }
-        let service = Service::start(self.output, name, setpriv, identity, program, arguments);
-        self.begun(name, service, &socket.display().to_string(), || socket.exists()).await
+        let daemon = Daemon::start(self.output, name, setpriv, identity, program, arguments);
+        self.begun(name, daemon, &socket.display().to_string(), || socket.exists()).await
     }
 
     /// Waits until a process listens at `at`.
     async fn begun(
         &mut self,
         name: &str,
-        service: Service,
+        daemon: Daemon,
         at: &str,
         listens: impl Fn() -> bool,
     ) -> Result<(), CliError> {
-        let mut failed = service.first_failure();
-        self.started.push(service);
+        let mut failed = daemon.first_failure();
+        self.started.push(daemon);
         let listening = async {
             let mut pause = LOOK_MS.0;
             while !listens() {
@@ -363,8 +363,8 @@ impl Services {
 
     /// Stops all in reverse order.
     async fn stop(self) {
-        for service in self.started.into_iter().rev() {
-            service.stop().await;
+        for daemon in self.started.into_iter().rev() {
+            daemon.stop().await;
         }
     }
 }

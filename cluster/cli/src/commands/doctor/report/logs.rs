@@ -16,7 +16,7 @@ const LINES_READ: &str = "--lines=2000";
 /// Lines that are shown of each service.
 const LINES_SHOWN: usize = 100;
 /// Beginnings of the targets whose errors are shown. Others may quote hooks, registries or requests.
-const TARGETS: &str = "blixard_agent blixard_link blixard_names blixard_netd blixard_service \
+const TARGETS: &str = "blixard_agent blixard_link blixard_names blixard_netd blixard_daemon \
     blixard_node::host blixard_node::node blixard_node::raft blixard_node::background::driver \
     blixard_node::background::heartbeats blixard_node::background::lease request";
 /// Fields that are shown for these targets.

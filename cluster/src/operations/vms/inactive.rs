@@ -1,0 +1,94 @@
+//! Pauses, suspends and resumes VMs.
+
+use blixard_agent_api::plan::Inactive;
+use blixard_api::attachments::Attachments;
+use blixard_api::moves::{self, IDLE_MS};
+use blixard_api::vm::VmView;
+use blixard_api::{Detail, endpoint};
+
+use crate::operations::error::detail;
+use crate::operations::{Call, Context, Failure, Operation, Replied, conditions};
+use crate::state::{Answer, Command, Resource, VmRecord};
+
+impl Operation for endpoint::PauseVm {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<VmView> {
+        set(cx, Some(Inactive::Paused)).await
+    }
+}
+
+impl Operation for endpoint::SuspendVm {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<VmView> {
+        set(cx, Some(Inactive::Suspended)).await
+    }
+}
+
+impl Operation for endpoint::UnpauseVm {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<VmView> {
+        set(cx, None).await
+    }
+}
+
+impl Operation for endpoint::ResumeVm {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<VmView> {
+        set(cx, None).await
+    }
+}
+
+async fn set(cx: &Context, inactive: Option<Inactive>) -> Replied<VmView> {
+    let (api, expected) = (&cx.api, cx.expected()?);
+    let change = async |key, if_generation| {
+        api.catch_up().await?;
+        let found = api.find(&cx.project, &cx.name)?;
+        if inactive == Some(Inactive::Suspended) && found.is_suspended_fork() {
+            let state = api.consensus.replica().state();
+            conditions::check(&state, expected, &Resource::Vm(found.id))?;
+            return Ok((state.revision(), Answer::Vm { vm: found, created: false }));
+        }
+        let command = |vm: &VmRecord| match inactive {
+            None if vm.is_suspended_fork() => Command::StartVm { id: vm.id, if_generation },
+            _ => conditions::only_if(
+                expected,
+                Resource::Vm(vm.id),
+                Command::SetInactive { id: vm.id, inactive },
+            ),
+        };
+        api.change_vm(key, &cx.project, &cx.name, command).await
+    };
+    let (revision, done) = cx.once(change).await?;
+    api.vm_answer(revision, done)
+}
+
+/// How a user keeps a VM from running.
+pub(super) fn shown(vm: &VmRecord) -> Option<moves::Inactive> {
+    vm.inactive.map(|inactive| match inactive {
+        Inactive::Paused => moves::Inactive::Paused,
+        Inactive::Suspended => moves::Inactive::Suspended,
+    })
+}
+
+/// Refuses what needs a running guest, if a user has paused or suspended the VM. Its agent wakes a VM that
+/// only sleeps.
+pub(super) fn check_active(vm: &VmRecord) -> Result<(), Failure> {
+    let (state, verb) = match vm.inactive {
+        Some(Inactive::Paused) => ("paused", "unpause"),
+        Some(Inactive::Suspended) => ("suspended", "resume"),
+        None => return Ok(()),
+    };
+    Err(Failure::conflict(format!("the VM {:?} is {state}", vm.name))
+        .suggest(format!("blixard {verb} {}", vm.name)))
+}
+
+/// Checks the time after which an idle VM sleeps.
+pub(super) fn check_idle_time(attachments: &Attachments, found: &mut Vec<Detail>) {
+    if attachments.idle_suspend_ms.is_some_and(|ms| !(IDLE_MS.0..=IDLE_MS.1).contains(&ms)) {
+        found.push(detail("attachments.idle_suspend_ms", "out_of_range", "a second to a year is allowed"));
+    }
+}
