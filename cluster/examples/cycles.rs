@@ -154,7 +154,7 @@ async fn main() -> Result<()> {
         clock,
     };
     let consensus = Consensus::open(opening).await?;
-    consensus.recovered().await?;
+    consensus.replayed().await?;
     for command in setup()? {
         timed(&consensus, command, &mut Vec::new()).await?;
     }

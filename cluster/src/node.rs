@@ -67,7 +67,7 @@ use crate::transfer::{ContentServer, Transfers};
 use crate::watch;
 
 /// How long a member waits at its start for a leader to confirm its state.
-const RECOVERY_MAX: Duration = Duration::from_secs(5);
+const REPLAY_MAX: Duration = Duration::from_secs(5);
 /// For how long a node that stops keeps its lease. If it hangs, the cluster must be able to give it up.
 const MEMBER_MAX: Duration = Duration::from_secs(10);
 
@@ -187,7 +187,7 @@ async fn start<S: Storage>(
     };
     let alone = tls.is_none() || consensus.is_alone();
     if alone {
-        consensus.recovered().await?;
+        consensus.replayed().await?;
     }
     if consensus.must_convert() {
         drop((tcp, for_names));
@@ -326,7 +326,7 @@ async fn start<S: Storage>(
         });
         tracing::info!(address = %identity.address, node = identity.node.0, "other nodes and users are served");
     }
-    if !alone && tokio::time::timeout(RECOVERY_MAX, consensus.recovered()).await.is_err() {
+    if !alone && tokio::time::timeout(REPLAY_MAX, consensus.replayed()).await.is_err() {
         tracing::warn!(
             "no leader has confirmed this node's state yet: it serves reads from the state it has"
         );

@@ -115,7 +115,7 @@ pub const FIRST_NODE: NodeId = NodeId(1);
 /// Default time after which a voter stands for election when it does not hear the leader, in milliseconds.
 pub const ELECTION_TIMEOUT_MS: u64 = 250;
 /// Longest wait for leadership and recovery after a start.
-const RECOVERY_MAX: Duration = Duration::from_secs(60);
+const REPLAY_MAX: Duration = Duration::from_secs(60);
 
 /// Longest wait for another leader when this member stops.
 const HAND_OVER_MAX: Duration = Duration::from_secs(1);
@@ -194,13 +194,13 @@ impl Consensus {
     ///
     /// # Errors
     /// [`ConsensusError::Raft`] when that takes too long.
-    pub async fn recovered(&self) -> Result<(), ConsensusError> {
+    pub async fn replayed(&self) -> Result<(), ConsensusError> {
         let failed = |what| move |error: String| ConsensusError::Raft { what, reason: error };
         if self.is_alone() {
-            let wait = self.raft.wait(Some(RECOVERY_MAX)).state(ServerState::Leader, "lead").await;
+            let wait = self.raft.wait(Some(REPLAY_MAX)).state(ServerState::Leader, "lead").await;
             wait.map_err(|e| failed("lead")(e.to_string()))?;
         }
-        let wait = self.raft.wait_for_recovery(Some(RECOVERY_MAX)).await;
+        let wait = self.raft.wait_for_recovery(Some(REPLAY_MAX)).await;
         wait.map_err(|e| failed("recover")(e.to_string()))?;
         Ok(())
     }

@@ -140,7 +140,7 @@ mod tests {
             clock: Clock::default(),
         };
         let consensus = Consensus::open(opening).await.unwrap();
-        consensus.recovered().await.unwrap();
+        consensus.replayed().await.unwrap();
         begin(&consensus).await;
         let until = Instant::now() + Duration::from_secs(120);
         let mut last = 0;

@@ -168,7 +168,7 @@ pub(super) fn opening(storage: &dyn Storage) -> Opening<'_> {
 pub(super) async fn open(folder: &Path) -> Consensus {
     let storage = Folder::new(folder);
     let consensus = Consensus::open(opening(&storage)).await.unwrap();
-    consensus.recovered().await.unwrap();
+    consensus.replayed().await.unwrap();
     consensus
 }
 
@@ -310,7 +310,7 @@ async fn a_gap_in_the_log_counts_as_damage_that_other_members_can_repair() {
     }
     for (applied, purged) in [(4, 3), (1, 0), (2, 0)] {
         let alone = open_with_hole(NodeId(1), &[1], applied).await.unwrap();
-        alone.recovered().await.unwrap();
+        alone.replayed().await.unwrap();
         assert_eq!(alone.numbers().purged, purged);
         begin(&alone).await;
         alone.shutdown().await;
@@ -553,7 +553,7 @@ fn damage_to_a_database_is_always_detected() {
         let storage = Folder::new(folder.path());
         let vms = runtime.block_on(async {
             let consensus = Consensus::open(opening(&storage)).await?;
-            consensus.recovered().await?;
+            consensus.replayed().await?;
             let vms = consensus.replica().state().vm_count();
             consensus.shutdown().await;
             Ok::<_, ConsensusError>(vms)

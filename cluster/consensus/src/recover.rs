@@ -2,7 +2,7 @@
 //!
 //! This happens offline, by an explicit command. Everything in the member's log counts as agreed from then
 //! on, and what only the lost members had is lost. The member becomes the only voter. The other nodes are
-//! removed, except for those with VMs. The hosts may be ahead of this state ([`crate::state::restore`]).
+//! removed, except for those with VMs. The hosts may be ahead of this state ([`crate::state::recovery`]).
 //!
 //! Other members may still be alive and have other entries, with the same indexes as the next ones of the new
 //! cluster. So the cluster gets a new incarnation. Members compare it in each handshake to find out whether
@@ -172,7 +172,7 @@ async fn rewrite(
         prepare(state);
         let now_ms = clock::now_ms();
         handover::convert_alone(state);
-        state.begin_restore(at.index, now_ms);
+        state.begin_recovery(at.index, now_ms);
         let others: Vec<_> = state.nodes().filter(|other| other.id != node).cloned().collect();
         for other in others {
             let command = Command::Member(Box::new(MemberCommand::Remove { node: other.id }));

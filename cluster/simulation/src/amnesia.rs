@@ -44,7 +44,7 @@ pub fn older(seed: u64) -> Result<usize, String> {
         stop(world)?.restore(backup);
         world.start(NodeId(1), false).await;
         let consensus = world.running.get(NodeId(1)).ok_or("the node does not run")?.consensus;
-        consensus.recovered().await.map_err(|error| error.to_string())?;
+        consensus.replayed().await.map_err(|error| error.to_string())?;
         let last = Instant::now() + WAIT_MAX;
         let mut number = 100;
         while !host(world)?.running().is_empty() && Instant::now() < last {

@@ -358,7 +358,7 @@ impl World {
     pub async fn begin(&mut self) -> Result<(), String> {
         self.start(NodeId(1), true).await;
         let consensus = self.running.get(NodeId(1)).ok_or("the first node does not run")?.consensus;
-        consensus.recovered().await.map_err(|error| error.to_string())?;
+        consensus.replayed().await.map_err(|error| error.to_string())?;
         let subnet = |gateway: &str, prefix| {
             Ok::<_, String>(Subnet { gateway: gateway.parse().map_err(|_| "an address")?, prefix })
         };

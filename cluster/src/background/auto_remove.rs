@@ -47,7 +47,7 @@ impl Delays {
             let known = before.get(&vm.id).filter(|(known, _)| *known == ending);
             let left_ms = known.map_or(wanted.delay_ms, |(_, left_ms)| left_ms.saturating_sub(step_ms));
             self.left_ms.insert(vm.id, (ending, left_ms));
-            if left_ms == 0 && !state.is_restored() {
+            if left_ms == 0 && !state.is_recovering() {
                 due.push((Arc::clone(vm), ending));
             }
         }

@@ -107,7 +107,7 @@ async fn work(consensus: &Consensus, hooks: &Arc<Hooks>) {
                 });
             }
         }
-        commands.retain(|command| consensus.replica().state().check_restore(command).is_ok());
+        commands.retain(|command| consensus.replica().state().check_recovery(command).is_ok());
         commands.truncate(COMMANDS_MAX);
         propose(consensus, commands).await;
     }

@@ -59,7 +59,7 @@ pub fn due(state: &State, memory: &mut Memory, now: Now) -> Vec<Command> {
             waits.extend(std::mem::take(&mut memory.waits));
             break;
         }
-        if let Some(planned_ms) = job.next_ms.filter(|next| *next <= now.unix_ms && !state.is_restored()) {
+        if let Some(planned_ms) = job.next_ms.filter(|next| *next <= now.unix_ms && !state.is_recovering()) {
             let (next_ms, schedule) = (next(job, planned_ms, now.unix_ms), job.schedule());
             commands.push(Command::Job(JobCommand::Plan { id: job.id, planned_ms, next_ms, schedule }));
         }

@@ -29,7 +29,7 @@ pub async fn run(
     stop: CancellationToken,
 ) {
     let work = async {
-        if consensus.recovered().await.is_err() {
+        if consensus.replayed().await.is_err() {
             return;
         }
         let (mut pause, mut complete_at) = (PAUSE, None);

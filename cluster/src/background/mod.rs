@@ -122,7 +122,7 @@ async fn propose(consensus: &Consensus, mut commands: Vec<Command>) {
     // These would be refused in each round.
     commands.retain(|command| {
         let state = consensus.replica().state();
-        state.check_restore(command).is_ok() && crate::state::upgrade::check(&state, command).is_ok()
+        state.check_recovery(command).is_ok() && crate::state::upgrade::check(&state, command).is_ok()
     });
     let proposals = futures::stream::iter(commands).map(async |command| {
         let kind = command.kind();

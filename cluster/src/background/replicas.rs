@@ -47,7 +47,7 @@ pub async fn run(api: Shared, clients: Clients, stop: CancellationToken) {
     while stop.run_until_cancelled(api.consensus.clock().beat(ROUND)).await.is_some() {
         while tasks.try_join_next().is_some() {}
         let mut before = std::mem::take(&mut damaged);
-        if !api.consensus.leads() || api.consensus.replica().state().is_restored() {
+        if !api.consensus.leads() || api.consensus.replica().state().is_recovering() {
             tasks.abort_all();
             continue;
         }

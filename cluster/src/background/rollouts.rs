@@ -34,7 +34,7 @@ pub async fn run(api: Shared, clients: Clients, stop: CancellationToken) {
             return Vec::new();
         }
         let state = api.consensus.replica().state();
-        let is_paused = |id| state.is_restored() && state.is_before_restore(id);
+        let is_paused = |id| state.is_recovering() && state.is_before_recovery(id);
         let active = state.rollouts().filter(|record| record.ended_at_ms.is_none() && !is_paused(record.id));
         // A failure may come from outside, while the task waits for a VM.
         active.map(|record| ((record.id, record.progress.error.is_some()), Arc::clone(record))).collect()

@@ -10,7 +10,7 @@
 //! * `content`: images and kernels in the agent's store
 //! * `preparations`: keeps short preparations of VMs out of the log; pure
 //! * `disposable`: deletes the disks that disposable VMs have left here
-//! * `restore`: compares a restored state with the plan that the agent has stored
+//! * `recovery`: compares a recovered state with the plan that the agent has stored
 //! * [`routing`]: sends tunnels, routes and services to netd, and announces the host's key
 //! * [`sync`]: the loops that exchange plans, reports and content
 //! * `news`: what a report says that the state lacks; `copies`: which content is sent next; both pure
@@ -27,7 +27,7 @@ pub mod local;
 pub mod names;
 pub(crate) mod news;
 mod preparations;
-mod restore;
+mod recovery;
 pub mod routing;
 mod seen;
 pub mod sync;

@@ -32,7 +32,7 @@ use super::local::{Host, Link, Local, Trouble};
 use super::names::{NameService, Names, Readers, RunningGuests};
 use super::news::{is_ending, news, subject};
 use super::preparations::Preparations;
-use super::restore;
+use super::recovery;
 use crate::errors::chain;
 use crate::images::blobs::BlobStore;
 use crate::raft::Consensus;
@@ -92,7 +92,7 @@ impl HostSync {
     pub async fn run(self, mask: Arc<dyn HealthMask>, stop: CancellationToken) {
         let feed = ReplicaFeed::new(self.consensus.clone(), Arc::clone(&self.local));
         let tell = agent_trouble::report(&self.consensus, &self.local, self.agent.as_ref());
-        let compare = restore::run(&self.consensus, &self.local, self.agent.as_ref());
+        let compare = recovery::run(&self.consensus, &self.local, self.agent.as_ref());
         let all = async {
             tokio::join!(self.send_plans(feed), self.watch_reports(), self.record(&mask), tell, compare)
         };

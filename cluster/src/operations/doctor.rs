@@ -111,7 +111,7 @@ impl Api {
         findings.extend(super::backups::key::reminder(&self.consensus.replica().state()));
         findings.extend(storages::view::findings(&self.consensus.replica().state(), self.consensus.node()));
         findings.extend(upgrade::reminder(&self.consensus.replica().state()));
-        findings.extend(super::restore::reminder(&self.consensus.replica().state()));
+        findings.extend(super::recovery::reminder(&self.consensus.replica().state()));
         findings
     }
 

@@ -357,7 +357,7 @@ impl From<Refusal> for Failure {
             Refusal::BackupRestore(refusal) => refusal.into(),
             Refusal::Schedule(refusal) => refusal.into(),
             Refusal::StateBackup(refusal) => refusal.into(),
-            Refusal::Restore(refusal) => refusal.into(),
+            Refusal::Recovery(refusal) => refusal.into(),
             Refusal::Storage(refusal) => refusal.into(),
             Refusal::Move(refusal) => refusal.into(),
             Refusal::KeyReused => Self::conflict(text).suggest("use a new key for a new request"),

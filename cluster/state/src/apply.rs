@@ -104,10 +104,10 @@ impl State {
         run: fn(&mut Self, &Command, u64) -> Outcome,
     ) -> Outcome {
         let configured = proposal.command.configures(self);
-        let allowed = self.check_restore(&proposal.command).map_err(Refusal::from);
+        let allowed = self.check_recovery(&proposal.command).map_err(Refusal::from);
         let outcome = allowed.and_then(|()| run(self, &proposal.command, proposal.now_ms));
         if let Ok(answer) = &outcome {
-            self.follow_restore(&proposal.command, answer);
+            self.follow_recovery(&proposal.command, answer);
             self.follow_for_uploads(&proposal.command);
             self.follow_moves();
         }

@@ -66,7 +66,7 @@ impl State {
                 Ok(done)
             }
             Command::Rollout(command) => self.run_rollout(command, now_ms),
-            Command::Restore(command) => self.run_restore(command, now_ms),
+            Command::Recovery(command) => self.run_recovery(command, now_ms),
             Command::Member(command) => self.run_member(command, now_ms),
             Command::Mesh(command) => self.run_mesh(command),
             Command::Access(command) => self.run_access(command, now_ms),

@@ -34,7 +34,7 @@ mod outcome;
 pub mod plan;
 pub mod planner;
 mod project;
-pub mod restore;
+pub mod recovery;
 pub mod routing;
 pub mod schedule;
 pub mod scheduler;
@@ -135,12 +135,12 @@ table::define_state! {
         Version(Resource) = "version" in versions: version::VersionRecord,
         /// The newest rollout of an application by project and name.
         Rollout((ProjectName, String)) = "rollout" in rollouts: application::rollout::RolloutRecord,
-        /// The newest restore.
-        Restore(()) = "restore" in restore: restore::RestoreRecord,
-        /// A host that was not compared with the restored state.
-        Unheard(NodeId) = "unheard" in unheard: restore::UnheardRecord,
-        /// How an object differs between the restored state and the hosts.
-        Difference(restore::Subject) = "difference" in differences: restore::DifferenceRecord,
+        /// The newest recovery.
+        Recovery(()) = "restore" in recovery: recovery::RecoveryRecord,
+        /// A host that was not compared with the recovered state.
+        Unheard(NodeId) = "unheard" in unheard: recovery::UnheardRecord,
+        /// How an object differs between the recovered state and the hosts.
+        Difference(recovery::Subject) = "difference" in differences: recovery::DifferenceRecord,
         /// A kept disk by node and id.
         Kept((NodeId, VmId)) = "kept" in kept: KeptRecord as volume::kept::KeptDisks,
         /// A service by project and name.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::AccessRefusal;
 use crate::address::{AddressPoolRecord, AddressRecord, AddressRefusal};
 use crate::mesh::MeshRefusal;
-use crate::restore::RestoreRefusal;
+use crate::recovery::RecoveryRefusal;
 use crate::secret::SecretRefusal;
 use crate::{
     ImageRecord, JobRecord, JobRefusal, KernelRecord, NetworkRecord, NetworkRefusal, NodeId, NodeRecord,
@@ -322,9 +322,10 @@ pub enum Refusal {
     /// A move, a pause or a suspension is not possible.
     #[error("{0}")]
     Move(crate::moves::MoveRefusal),
-    /// The cluster was restored, and this must wait.
+    /// This must wait for the recovery of the cluster.
     #[error("{0}")]
-    Restore(RestoreRefusal),
+    #[serde(rename = "Restore")]
+    Recovery(RecoveryRefusal),
 }
 
 fn version(now: u64) -> String {

@@ -100,7 +100,7 @@ pub(crate) fn plan_with(
         keep: keep.collect(),
         // VMs are started elsewhere without the agent's confirmation only where this is recorded.
         leased: record.offer.leased,
-        restored_at_ms: state.restored_at_ms().unwrap_or(0),
+        restored_at_ms: state.recovered_at_ms().unwrap_or(0),
         keeps_all: state.awaits_operator(),
         disk_images: state
             .volumes_on(node)

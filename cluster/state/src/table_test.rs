@@ -89,7 +89,7 @@ fn filled() -> State {
         crate::storage::StorageCommand::Add { name: "ceph".into(), pool: crate::testing::pool("p") }.into();
     cluster.state.apply(101, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
     crate::moves::tests::fill(&mut cluster.state);
-    cluster.state.begin_restore(102, 1);
+    cluster.state.begin_recovery(102, 1);
     cluster.state
 }
 

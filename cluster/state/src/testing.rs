@@ -271,10 +271,10 @@ impl Cluster {
     }
 
     /// Continues from an earlier state, as after `--force-new-cluster`.
-    pub fn restore(&mut self, backup: &State) {
+    pub fn recover(&mut self, backup: &State) {
         (self.state, self.revision) = (backup.clone(), backup.revision() + (1 << 32));
         self.now_ms += 1000;
-        self.state.begin_restore(self.revision, self.now_ms);
+        self.state.begin_recovery(self.revision, self.now_ms);
     }
 
     /// Applies a command.

@@ -111,7 +111,7 @@ pub async fn trust_of(node: &Node) -> TrustRecord {
         clock: Clock::default(),
     });
     let consensus = consensus.await.unwrap();
-    consensus.recovered().await.unwrap();
+    consensus.replayed().await.unwrap();
     let trust = consensus.replica().state().trust().unwrap().as_ref().clone();
     consensus.shutdown().await;
     sealing::opened(&trust, &node.folder.path().join("state"))

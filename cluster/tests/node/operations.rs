@@ -39,7 +39,7 @@ async fn services(folder: &Path) -> Shared {
         clock: Clock::default(),
     };
     let consensus = Consensus::open(opening).await.unwrap();
-    consensus.recovered().await.unwrap();
+    consensus.replayed().await.unwrap();
     Arc::new(Api {
         controls: Default::default(),
         transfers: Transfers::new(consensus.clone(), Default::default(), Default::default()),

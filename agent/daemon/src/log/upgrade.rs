@@ -42,6 +42,7 @@ const MOVED_WHOLE: &[(&str, &str)] = &[
     ("blixard_node::raft::peer::pieces", "blixard_node::transfer::pieces"),
     ("blixard_service", "blixard_daemon"),
     ("blixard_node::service", "blixard_node::operations"),
+    ("blixard_node::host::restore", "blixard_node::host::recovery"),
 ];
 
 /// The levels that `given` has for the module `old` and within it, for the path `present`. There are none if

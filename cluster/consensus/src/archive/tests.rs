@@ -27,7 +27,7 @@ struct Node {
 async fn open(folder: &Path) -> Consensus {
     let storage = Folder::of_node(&folder.join("raft")).unwrap();
     let consensus = Consensus::open(opening(&storage)).await.unwrap();
-    consensus.recovered().await.unwrap();
+    consensus.replayed().await.unwrap();
     consensus
 }
 

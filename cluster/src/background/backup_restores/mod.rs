@@ -56,7 +56,7 @@ pub async fn run(api: Shared, stop: CancellationToken) {
 }
 
 fn work_for(state: &State, record: &BackupRestoreRecord, here: NodeId, leads: bool) -> Option<Work> {
-    if state.is_before_restore(record.revision) {
+    if state.is_before_recovery(record.revision) {
         let reason = "the cluster was restored to a time at which this restore ran (check the VMs and \
                       volumes whose names begin with restore- before you remove them)";
         return leads.then(|| Work::GiveUp(reason.to_owned()));

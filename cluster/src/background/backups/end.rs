@@ -19,7 +19,7 @@ const HANDOVER_TIME: Duration = Duration::from_secs(30);
 
 /// Fails the parts whose nodes are down, so that the backup can end with the others.
 pub(super) async fn give_up(api: &Api, id: BackupId) {
-    let older = running(api, id).filter(|it| api.consensus.replica().state().is_from_before_restore(it));
+    let older = running(api, id).filter(|it| api.consensus.replica().state().is_from_before_recovery(it));
     if let Some(backup) = older {
         return settle(api, &backup).await;
     }

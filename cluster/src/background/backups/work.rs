@@ -67,7 +67,7 @@ fn is_due(target: &TargetRecord, now_ms: u64) -> bool {
 
 fn of_leader(state: &State, backup: &BackupRecord) -> Option<Work> {
     match backup.phase {
-        BackupPhase::Running if state.is_from_before_restore(backup) => Some(Work::GiveUp(backup.id)),
+        BackupPhase::Running if state.is_from_before_recovery(backup) => Some(Work::GiveUp(backup.id)),
         BackupPhase::Running if backup.parts.iter().any(|part| state.is_scattered(&backup.project, part)) => {
             Some(Work::Gather(backup.id))
         }
@@ -84,7 +84,7 @@ fn of_leader(state: &State, backup: &BackupRecord) -> Option<Work> {
 pub(super) fn wanted(state: &State, node: NodeId, leads: bool, now_ms: u64) -> Vec<Task> {
     let mut tasks = Vec::new();
     for backup in state.busy_backups() {
-        let continues = backup.phase == BackupPhase::Running && !state.is_from_before_restore(backup);
+        let continues = backup.phase == BackupPhase::Running && !state.is_from_before_recovery(backup);
         let is_own = |part: &Part| {
             let waits = || state.is_scattered(&backup.project, part) || state.is_part_moving(part);
             continues && part.node == node && part.is_open() && !waits()

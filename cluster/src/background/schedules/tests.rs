@@ -85,6 +85,6 @@ fn an_expired_snapshot_is_removed_once_its_copy_is_complete() {
 #[test]
 fn a_restored_cluster_proposes_nothing() {
     let mut cluster = cluster();
-    cluster.restore(&cluster.state.clone());
+    cluster.recover(&cluster.state.clone());
     assert!(work(&mut cluster, 1).is_empty());
 }

@@ -59,7 +59,7 @@ impl RoutingSync {
     async fn has_adopted(&self, since: Instant) -> bool {
         let awaits_others = {
             let state = self.consensus.replica().state();
-            if !state.is_restored() {
+            if !state.is_recovering() {
                 return true;
             }
             state.nodes().any(|node| state.is_unheard(node.id) && !node.offer.vouched)

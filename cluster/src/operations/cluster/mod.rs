@@ -446,7 +446,7 @@ impl Api {
                 .collect(),
             changing_voters: self.consensus.electorate().sets.len() > 1,
             rotating: state.trust().is_some_and(|trust| trust.authorities.len() > 1),
-            restored: state.is_restored(),
+            restored: state.is_recovering(),
             recovery_key_unfetched: state.is_key_unfetched(),
             applied: numbers.applied,
             last_log: numbers.last_log,

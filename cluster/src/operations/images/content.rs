@@ -188,7 +188,7 @@ impl Api {
     /// was acknowledged before its start.
     pub async fn sweep(api: Shared) {
         let consensus = api.consensus.clone();
-        if consensus.recovered().await.is_err() {
+        if consensus.replayed().await.is_err() {
             return;
         }
         let keeps_all = {

@@ -83,7 +83,7 @@ impl State {
         let mut steps: Vec<Step> =
             holders.filter_map(|it| Some(it.step(self.next_for_holder(it, &gates, now_ms)?))).collect();
         // A host may have got the address after the restored state.
-        let delay = if self.is_restored() { Delay::Lease } else { Delay::None };
+        let delay = if self.is_recovering() { Delay::Lease } else { Delay::None };
         let mut load: BTreeMap<NodeId, usize> =
             gates.iter().map(|node| (node.id, self.holders_on(node.id).count())).collect();
         for record in self.addresses.values().filter(|record| !self.has_holder(record.address)) {

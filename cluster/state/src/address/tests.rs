@@ -218,7 +218,7 @@ fn the_address_of_a_single_node_moves_only_once_it_has_a_lifetime() {
 fn a_restored_cluster_waits_for_hosts_that_have_got_the_address_since() {
     let mut cluster = serving(3);
     let backup = cluster.state.clone();
-    cluster.restore(&backup);
+    cluster.recover(&backup);
     assert_eq!([hear(&mut cluster, NodeId(1), &status(&[])), lead(&mut cluster, Delay::Lease)], [0, 1]);
 }
 

@@ -214,8 +214,8 @@ impl State {
     }
 
     /// Whether a backup began before the cluster was restored. Its target may have its end.
-    pub fn is_from_before_restore(&self, backup: &BackupRecord) -> bool {
-        self.restored_at_ms().is_some_and(|at_ms| backup.created_at_ms < at_ms)
+    pub fn is_from_before_recovery(&self, backup: &BackupRecord) -> bool {
+        self.recovered_at_ms().is_some_and(|at_ms| backup.created_at_ms < at_ms)
     }
 
     /// The backups of all projects in order of id.

@@ -168,7 +168,7 @@ fn a_listing_completes_a_backup_that_a_restored_state_has_as_running_but_undoes_
     let listed = Command::from(BackupCommand::Listed { target: "nas".into(), found, gone: vec![] });
     run(&mut cluster, [BackupChange::Purge.of(FIRST), listed.clone()]);
     assert_eq!(cluster.state.backup(FIRST).unwrap().phase, BackupPhase::Deleting);
-    cluster.restore(&older);
+    cluster.recover(&older);
     run(&mut cluster, [listed]);
     assert!(cluster.state.backup(FIRST).unwrap().is_sound());
 }

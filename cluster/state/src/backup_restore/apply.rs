@@ -219,7 +219,7 @@ impl State {
         now_ms: u64,
     ) -> Outcome {
         // If this state is itself from a backup, the hosts may have completed the restore long ago.
-        if record.phase == RestorePhase::Downloading && !self.is_before_restore(record.revision) {
+        if record.phase == RestorePhase::Downloading && !self.is_before_recovery(record.revision) {
             for item in record.items.iter() {
                 // Nothing can use them, so their removal is not refused.
                 if self.staged_vm(&record.project, item).is_some() {

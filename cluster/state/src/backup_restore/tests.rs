@@ -253,7 +253,7 @@ fn nothing_can_use_what_is_staged_and_a_cancellation_deletes_only_that() {
 fn an_older_state_does_not_delete_what_its_hosts_may_have_restored_since() {
     let (mut cluster, record, _) = staged();
     let older = cluster.state.clone();
-    cluster.restore(&older);
+    cluster.recover(&older);
     cluster.run(RestoreChange::Cancel.of(&record)).unwrap();
     assert_eq!(cluster.state.vm(id(VM)).unwrap().desired, Desired::Stopped);
     assert_eq!(cluster.state.volume(VolumeId::from_untyped(id(VOLUME))).unwrap().removed_since, 0);

@@ -24,7 +24,7 @@ use crate::access::AccessCommand;
 use crate::address::AddressCommand;
 use crate::application::rollout::RolloutCommand;
 use crate::mesh::MeshCommand;
-use crate::restore::RestoreCommand;
+use crate::recovery::RecoveryCommand;
 use crate::secret::SecretCommand;
 use crate::vm::fork::OwnSettings;
 use crate::{
@@ -351,8 +351,9 @@ pub enum Command {
     Job(JobCommand),
     /// Changes the rollout of an application.
     Rollout(Box<RolloutCommand>),
-    /// Adopts what a host runs after a restore, or ends the restored state.
-    Restore(Box<RestoreCommand>),
+    /// Adopts what a host runs in a recovery, or ends the recovery.
+    #[serde(rename = "restore")]
+    Recovery(Box<RecoveryCommand>),
     /// Changes backups and their targets.
     Backup(Box<crate::backup::BackupCommand>),
     /// Changes the restore of a backup.

@@ -199,7 +199,7 @@ impl State {
         let active = job.active().count();
         if job.runs.iter().any(|run| run.run.planned_ms == planned_ms) {
             // The schedule was changed by a node that evaluated it before this run was added.
-        } else if self.was_due_in_restore(planned_ms)
+        } else if self.was_due_in_recovery(planned_ms)
             || (active > 0 && job.settings.overlap == Overlap::Skip)
             || active >= ACTIVE_RUNS_MAX
         {

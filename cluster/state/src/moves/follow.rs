@@ -131,7 +131,7 @@ impl State {
     }
 
     /// Ends all moves of a restored state. Each may have come further since, so no copy is deleted.
-    /// `restore/held.rs` keeps their sources from continuing meanwhile.
+    /// `recovery/held.rs` keeps their sources from continuing meanwhile.
     pub(crate) fn drop_node_moves(&mut self) {
         for record in self.unfinished_moves().cloned().collect::<Vec<_>>() {
             if record.is_before_handover() {

@@ -53,7 +53,7 @@ impl State {
             // Without moves, a drain would give VMs empty disks.
             && self.nodes().all(|node| node.takes_vms() && node.offer.has_moves)
             && self.nodes().filter(is_slow).count() <= self.nodes.len() / 2
-            && !self.is_restored()
+            && !self.is_recovering()
     }
 }
 

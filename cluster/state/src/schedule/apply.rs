@@ -9,7 +9,7 @@ use super::{
     ScheduleRecord, ScheduleRefusal, Times, derived_id,
 };
 use crate::backup::{NewBackup, OfSchedule};
-use crate::restore::RestoreRefusal;
+use crate::recovery::RecoveryRefusal;
 use crate::{Answer, Outcome, Refusal, State};
 
 impl ScheduleRecord {
@@ -130,7 +130,7 @@ impl State {
             }
             ScheduleChange::Release(vm) => self.end_hold(&mut schedule, *vm, now_ms),
             ScheduleChange::FollowDisks => self.begin_disk_history(&mut schedule),
-            _ if self.awaits_operator() => return Err(RestoreRefusal::Paused.into()),
+            _ if self.awaits_operator() => return Err(RecoveryRefusal::Paused.into()),
             ScheduleChange::Run if schedule.active_run().is_some() => {
                 return Err(ScheduleRefusal::Runs(schedule.name).into());
             }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::backup::{BackupChange, BackupCommand, PartOutcome, SavedPart};
-use crate::restore::RestoreRefusal;
+use crate::recovery::RecoveryRefusal;
 use crate::secret::Sealed;
 use crate::testing::{Cluster, create_with_volume, id, volume_id};
 use crate::{Command, NodeChange, NodeId, Observed, Outcome, VolumeCommand};
@@ -423,9 +423,9 @@ fn a_restored_cluster_neither_runs_nor_expires() {
     complete_run(&mut cluster, "s");
     complete_run(&mut cluster, "s");
     let runs = runs(&cluster, "s");
-    cluster.restore(&cluster.state.clone());
+    cluster.recover(&cluster.state.clone());
     for step in [due(100), ScheduleChange::Run, ScheduleChange::Expire { expiry: 2, runs, more: false }] {
-        assert_eq!(change(&mut cluster, "s", step), Err(RestoreRefusal::Paused.into()));
+        assert_eq!(change(&mut cluster, "s", step), Err(RecoveryRefusal::Paused.into()));
     }
     change(&mut cluster, "s", ScheduleChange::Pause).unwrap();
 }

@@ -7,7 +7,7 @@ use blixard_api::restore::Difference;
 use blixard_api::{ProjectStr, VmId, VolumeId};
 
 use super::Imported;
-use crate::restore::{difference, program};
+use crate::recovery::{difference, program};
 use crate::volume::apply::disk_usage;
 use crate::volume::{Original, VOLUMES_MAX};
 use crate::{Refusal, State, VolumeRecord, VolumeRefusal};

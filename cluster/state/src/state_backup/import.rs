@@ -172,7 +172,7 @@ impl State {
         }
         self.import_settings(new.defaults, new.automatic_sizes, new.down_limit);
         self.note_version(Resource::Cluster);
-        self.begin_restore_on_empty_hosts();
+        self.begin_recovery_on_empty_hosts();
         Ok(Import {
             source: new.source.clone(),
             attempt: self.revision,

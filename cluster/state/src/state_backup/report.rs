@@ -8,7 +8,7 @@ use blixard_api::vm::Desired;
 use blixard_api::{ProjectStr, VolumeId};
 
 use super::{Plan, Wanted, shortened};
-use crate::restore::{FORGET_MISSING, difference, program};
+use crate::recovery::{FORGET_MISSING, difference, program};
 use crate::{State, VmRecord};
 
 /// Most differences that the state stores.

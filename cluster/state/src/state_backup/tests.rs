@@ -12,7 +12,7 @@ use crate::address::AddressCommand;
 use crate::address::tests::{ADDRESS, for_vm, pool};
 use crate::backup::{NewBackup, PartOutcome};
 use crate::job::apply::tests::job;
-use crate::restore::{RestoreCommand, RestoreRefusal};
+use crate::recovery::{RecoveryCommand, RecoveryRefusal};
 use crate::secret::Sealed;
 use crate::storage::{Access, StorageCommand};
 use crate::testing::{Cluster, create, create_with_volume, id, network, service, volume_id};
@@ -113,7 +113,7 @@ fn imported(old: &State, targets: &[&str]) -> Cluster {
 
 fn finish(forget_missing: bool) -> Command {
     let options = FinishRestore { forget_missing, ..FinishRestore::default() };
-    Command::Restore(Box::new(RestoreCommand::Finish(options)))
+    Command::Recovery(Box::new(RecoveryCommand::Finish(options)))
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn an_import_needs_an_empty_cluster_and_keeps_others_from_its_addresses() {
     new.run(begin(&old.state, 1)).unwrap();
     let first = new.state.import().unwrap().attempt;
     for early in [create(9, "early"), network("early"), finish(true)] {
-        assert_eq!(new.run(early), Err(RestoreRefusal::Importing.into()));
+        assert_eq!(new.run(early), Err(RecoveryRefusal::Importing.into()));
     }
     assert_eq!(new.run(begin(&old.state, 2)), Err(StateBackupRefusal::OtherImport.into()));
     new.run(begin(&old.state, 1)).unwrap();
@@ -200,13 +200,13 @@ fn what_has_no_backup_is_listed_and_pauses_its_jobs_and_needs_a_decision() {
     let report = plan.report(&old.state, &new.state);
     step(&mut new, ImportChange::End(Ok(report)));
     let listed = |new: &Cluster| {
-        let all = new.state.restore_differences().into_iter();
+        let all = new.state.recovery_differences().into_iter();
         Vec::from_iter(all.map(|it| format!("{} {} {}", it.kind, it.name, it.needs.is_some())))
     };
     assert_eq!(listed(&new), ["volume data true", "vm a true", "job backup false"]);
     new.run(create(11, "a")).unwrap();
     assert_eq!(listed(&new), ["volume data true", "job backup false"]);
-    assert!(new.run(finish(false)).is_err() && new.state.is_restored());
+    assert!(new.run(finish(false)).is_err() && new.state.is_recovering());
     new.run(finish(true)).unwrap();
     assert!(!new.state.awaits_operator() && new.state.import().is_none());
     assert!(matches!(

@@ -96,7 +96,7 @@ impl State {
         let fails_over = |vm: &VmRecord| {
             may_follow
                 && self.is_lost_with_node(vm)
-                && !self.stays_for_restore(vm)
+                && !self.stays_for_recovery(vm)
                 && self.check_own_ties(vm, Cause::NodeLost).is_ok()
         };
         match self.holders(volume).find(|vm| Some(vm.id) != mover && !fails_over(vm)) {

@@ -18,7 +18,7 @@ impl State {
 
     /// After a restore, a host may report a local volume that has moved there without its former VM.
     fn may_have_far_volumes(&self) -> bool {
-        !self.storages.is_empty() || self.restore.one().is_some()
+        !self.storages.is_empty() || self.recovery.one().is_some()
     }
 
     /// Whether some volume of a VM is not on its node. After a restore of the cluster it may be unknown.
@@ -44,7 +44,7 @@ impl State {
     pub(crate) fn check_stored_ties(&self, vm: &VmRecord) -> Result<(), Tie> {
         match self.pinned(vm).find(|(node, _)| *node == vm.node) {
             Some((_, StorageRefusal::Held { .. })) => Err(Tie::Readers),
-            Some((_, StorageRefusal::Unconfirmed(_))) => Err(Tie::Restore),
+            Some((_, StorageRefusal::Unconfirmed(_))) => Err(Tie::Recovery),
             Some(_) => Err(Tie::Copy),
             None => Ok(()),
         }

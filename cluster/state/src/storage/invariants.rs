@@ -31,5 +31,5 @@ pub(crate) fn may_be_far(vm: &VmRecord, volume: &VolumeRecord) -> bool {
 /// Whether the volumes of a VM may be anywhere, or unknown. After a restore, hosts report VMs and volumes one
 /// after the other. A move does not wait for a VM that is being removed.
 pub(crate) fn may_lack_volumes(state: &State, vm: &VmRecord) -> bool {
-    state.restore.one().is_some() || (!state.storages.is_empty() && vm.desired == Desired::Gone)
+    state.recovery.one().is_some() || (!state.storages.is_empty() && vm.desired == Desired::Gone)
 }

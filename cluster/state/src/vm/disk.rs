@@ -30,9 +30,9 @@ pub enum Tie {
     /// An unfinished copy and its original are on one node.
     #[error("one of its volumes is being copied; it moves afterwards")]
     Copy,
-    /// A host that has not answered since a restore may use its stored volumes.
+    /// A host that has not answered since a recovery may use its stored volumes.
     #[error("the cluster was restored, and some hosts have not answered since")]
-    Restore,
+    Recovery,
     /// A share with the same name on another node may have other files.
     #[error("it uses a folder of this host")]
     Shares,

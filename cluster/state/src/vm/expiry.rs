@@ -48,7 +48,7 @@ impl State {
     pub fn expires_at_ms(&self, vm: &VmRecord) -> Option<u64> {
         let (expiry, deadline) = (vm.spec.expiry?, vm.deadline?);
         let may_be_outdated =
-            expiry.action == ExpiryAction::Remove && self.is_before_restore(deadline.renewed);
+            expiry.action == ExpiryAction::Remove && self.is_before_recovery(deadline.renewed);
         deadline.at_ms.filter(|_| !may_be_outdated)
     }
 

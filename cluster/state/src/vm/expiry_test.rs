@@ -4,8 +4,8 @@ use blixard_api::expiry::Expiry;
 use blixard_api::restore::FinishRestore;
 
 use super::*;
-use crate::restore::RestoreCommand;
-use crate::restore::tests::hear;
+use crate::recovery::RecoveryCommand;
+use crate::recovery::tests::hear;
 use crate::testing::{Cluster, create, id};
 use crate::{Command, NodeId, VmChange};
 
@@ -42,9 +42,9 @@ fn a_renewal_wins_over_an_expiry_that_was_decided_before_it_or_is_refused() {
 fn a_restored_state_removes_a_vm_only_after_another_renewal() {
     let mut cluster = with_vm();
     let backup = cluster.state.clone();
-    cluster.restore(&backup);
+    cluster.recover(&backup);
     hear(&mut cluster, NodeId(1), &backup);
-    cluster.run(Command::Restore(Box::new(RestoreCommand::Finish(FinishRestore::default())))).unwrap();
+    cluster.run(Command::Recovery(Box::new(RecoveryCommand::Finish(FinishRestore::default())))).unwrap();
     let vm = cluster.vm(expire(&cluster));
     assert_eq!((vm.desired, cluster.state.expires_at_ms(&vm)), (Desired::Running, None));
     cluster.run(renew()).unwrap();

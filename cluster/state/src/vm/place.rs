@@ -188,7 +188,7 @@ impl State {
     /// ended or is not to run stays on a node that is down, with its disk. A fork that has not begun can only
     /// begin where it is.
     pub fn may_be_placed(&self, vm: &VmRecord) -> bool {
-        if self.stays_for_restore(vm)
+        if self.stays_for_recovery(vm)
             || vm.desired == Desired::Gone
             || vm.never_forked()
             || self.runs_once(vm)

@@ -27,9 +27,9 @@ mod moves;
 mod networks;
 mod older;
 mod projects;
+mod recovery;
 mod refs;
 mod release;
-mod restore;
 mod schedules;
 mod scope;
 mod scripts;
@@ -78,7 +78,7 @@ const ALL: &[&[Case]] = &[
     projects::ALL,
     refs::ALL,
     release::ALL,
-    restore::ALL,
+    recovery::ALL,
     schedules::ALL,
     scope::ALL,
     scripts::ALL,

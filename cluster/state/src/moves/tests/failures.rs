@@ -5,7 +5,7 @@ use blixard_api::placement::OnNodeLoss;
 use blixard_api::removal::KeepDisk;
 
 use super::*;
-use crate::restore::tests::hear;
+use crate::recovery::tests::hear;
 use crate::{VmChange, VolumeCommand};
 
 fn with_volume() -> World {
@@ -229,7 +229,7 @@ fn no_move_survives_a_restore_and_none_deletes_data_after_it() {
     for (older, backup) in states.iter().enumerate() {
         for (lost, order) in states[older..].iter().flat_map(|lost| [(lost, [1, 2]), (lost, [2, 1])]) {
             let cluster = &mut world.cluster;
-            cluster.restore(backup);
+            cluster.recover(backup);
             assert!(cluster.state.unfinished_moves().next().is_none());
             assert_eq!(cluster.state.group_of(Subject::Vm(id(1)), false), Err(MoveRefusal::Restored));
             order.into_iter().chain([3]).for_each(|node| drop(hear(cluster, NodeId(node), lost)));
@@ -256,7 +256,7 @@ fn missed_handover() -> (World, [State; 3]) {
 
 /// Restores a state, and hears all hosts but the target.
 fn hear_source_first(world: &mut World, backup: &State, copying: &State) {
-    world.cluster.restore(backup);
+    world.cluster.recover(backup);
     let outgoing = hear(&mut world.cluster, NodeId(1), copying).moves.outgoing;
     assert_eq!((outgoing[0].id, outgoing[0].live), (move_id(MOVE), Some(id(1))));
     hear(&mut world.cluster, NodeId(3), copying);

@@ -4,7 +4,7 @@ mod disks;
 mod following;
 mod moves;
 mod random;
-mod restores;
+mod recovery;
 mod storages;
 mod world;
 

@@ -6,7 +6,7 @@ use blixard_api::removal::AutoRemove;
 use blixard_api::restore::FinishRestore;
 use blixard_api::vm::{Desired, Phase};
 
-use super::{RestoreCommand, RestoreRefusal, compare};
+use super::{RecoveryCommand, RecoveryRefusal, compare};
 use crate::job::apply::tests::job;
 use crate::plan::plan_for;
 use crate::secret::{Sealed, SecretChange, SecretCommand};
@@ -49,12 +49,12 @@ pub(super) fn lose(cluster: &mut Cluster, commands: impl IntoIterator<Item = Com
     let backup = cluster.state.clone();
     run(cluster, commands);
     let lost = cluster.state.clone();
-    cluster.restore(&backup);
+    cluster.recover(&backup);
     lost
 }
 
 pub(super) fn finish(cluster: &mut Cluster, options: FinishRestore) -> Outcome {
-    cluster.run(Command::Restore(Box::new(RestoreCommand::Finish(options))))
+    cluster.run(Command::Recovery(Box::new(RecoveryCommand::Finish(options))))
 }
 
 fn restart(number: u128) -> Command {
@@ -138,7 +138,7 @@ fn a_vm_keeps_its_addresses_in_a_subnet_that_is_newer_than_the_backup() {
     let add =
         Command::Network(crate::NetworkCommand::AddSubnet { name: "default".into(), subnet, if_full: false });
     let lost = lose(&mut cluster, [create(1, "a"), add.clone(), create(2, "b")]);
-    assert_eq!(cluster.run(add), Err(RestoreRefusal::Paused.into()));
+    assert_eq!(cluster.run(add), Err(RecoveryRefusal::Paused.into()));
     let (now, before) = (hear(&mut cluster, NodeId(1), &lost), plan_for(&lost, NodeId(1)).unwrap());
     assert_eq!((&now.networks, &now.vms[1].nic), (&before.networks, &before.vms[1].nic));
 }
@@ -203,7 +203,7 @@ fn after_a_lost_majority_failover_waits_for_the_operator_and_due_runs_are_skippe
     let lost = lose(&mut cluster, []);
     hear(&mut cluster, NodeId(2), &lost);
     cluster.lose(NodeId(1)).unwrap();
-    assert_eq!(cluster.state.restore_differences(), []);
+    assert_eq!(cluster.state.recovery_differences(), []);
     assert!(!cluster.state.may_be_placed(cluster.state.vm(id(1)).unwrap()));
     finish(&mut cluster, FinishRestore { without: vec!["one".into()], ..FinishRestore::default() }).unwrap();
     assert!(cluster.state.may_be_placed(cluster.state.vm(id(1)).unwrap()));
@@ -252,7 +252,7 @@ fn guests_keep_their_secrets_and_a_vm_does_not_start_without_unknown_ones() {
     run(&mut cluster, [kernel, set.clone(), with_secret(1, "older")]);
     let lost = lose(&mut cluster, [with_secret(2, "newer")]);
     assert_eq!(hear(&mut cluster, NodeId(1), &lost).vms[1].run, Run::Running);
-    assert_eq!(cluster.run(restart(2)), Err(RestoreRefusal::Incomplete("newer".into()).into()));
+    assert_eq!(cluster.run(restart(2)), Err(RecoveryRefusal::Incomplete("newer".into()).into()));
     let options = FinishRestore { accept_vms: true, ..FinishRestore::default() };
     assert_eq!(cluster.state.withheld_secrets(cluster.state.vm(id(1)).unwrap()).count(), 1);
     finish(&mut cluster, options.clone()).unwrap_err();

@@ -170,11 +170,11 @@ impl State {
     /// Takes over the outbound rules of a project. A plan without rules removes none, because its host may
     /// have been away when they were set.
     pub(super) fn adopt_outbound(&mut self, project: &ProjectStr, host: &HostVm) {
-        let Some(mut rules) = host.outbound.clone().filter(|_| self.is_restored()) else { return };
+        let Some(mut rules) = host.outbound.clone().filter(|_| self.is_recovering()) else { return };
         let resource = Resource::Quota(project.to_owned());
         // Rules from the operator or from another host may be newer than this plan, so it cannot widen them.
         if let Some(known) = self.outbound(project)
-            && !self.is_before_restore(self.version(&resource))
+            && !self.is_before_recovery(self.version(&resource))
         {
             rules.retain(|rule| known.contains(rule));
         }
@@ -186,12 +186,12 @@ impl State {
     }
 
     /// Takes over who may reach these networks, from a plan of the revision `at`. After the end of the
-    /// restore, users may have changed that.
+    /// recovery, users may have changed that.
     pub(super) fn adopt_access(&mut self, specs: &[NetworkSpec], at: u64) {
-        if !self.is_restored() {
+        if !self.is_recovering() {
             return;
         }
-        let pending = self.restore.edit(()).map(|restore| std::mem::take(&mut restore.pending_access));
+        let pending = self.recovery.edit(()).map(|recovery| std::mem::take(&mut recovery.pending_access));
         let pending = pending.iter().flatten().map(|(_, (at, spec))| (*at, spec, true));
         for (at, spec, is_repeated) in specs.iter().map(|spec| (at, spec, false)).chain(pending) {
             let Some(known) = self.planned_network(&spec.name).cloned() else { continue };
@@ -210,9 +210,9 @@ impl State {
                     self.set_known_at(&subject, at);
                     // A host that answers later may bring a network that this one allows.
                     if planned.callers().count() < spec.allowed.len() + spec.allowed_ports.len()
-                        && let Some(restore) = self.restore.edit(())
+                        && let Some(recovery) = self.recovery.edit(())
                     {
-                        restore.pending_access.insert(spec.name.clone(), (at, spec.clone()));
+                        recovery.pending_access.insert(spec.name.clone(), (at, spec.clone()));
                     }
                 }
                 Age::Outdated => continue,

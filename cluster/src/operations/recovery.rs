@@ -1,4 +1,4 @@
-//! Requests about the state of a cluster that was restored.
+//! Requests about the state of a cluster that was recovered.
 
 use blixard_api::cluster::TokenView;
 use blixard_api::endpoint;
@@ -10,7 +10,7 @@ use http::StatusCode;
 use super::options::Freshness;
 use super::tokens::{api_token_view, join_token_view};
 use super::{Call, Failure, Input, Operation, Replied, conditions};
-use crate::state::restore::{RestoreCommand, RestoreRefusal};
+use crate::state::recovery::{RecoveryCommand, RecoveryRefusal};
 use crate::state::{Command, Resource, State};
 
 const NEXT_STEPS: &str = "blixard cluster restore status lists the next steps";
@@ -31,12 +31,12 @@ impl Operation for endpoint::FinishRestore {
 
     async fn run(cx: &Call<Self>, (): (), body: Input<FinishRestore>) -> Replied<RestoreStatus> {
         let mut options: FinishRestore = body.value()?;
-        // The command leaves this field out, so that a restore can also end during an upgrade.
+        // The command leaves this field out, so that a recovery can also end during an upgrade.
         if !std::mem::take(&mut options.keep_services) {
             cx.api.catch_up().await?;
             cx.api.consensus.replica().state().check_services_decided()?;
         }
-        let command = Command::Restore(Box::new(RestoreCommand::Finish(options)));
+        let command = Command::Recovery(Box::new(RecoveryCommand::Finish(options)));
         let (key, command) = (cx.key(body.bytes())?, cx.guarded(Resource::Cluster, command)?);
         let (revision, _) = cx.api.propose(key, command).await?;
         let state = cx.api.consensus.replica().state();
@@ -47,23 +47,23 @@ impl Operation for endpoint::FinishRestore {
 
 fn status(state: &State, now_ms: u64) -> RestoreStatus {
     let is_listed = |token: &TokenView| {
-        let is_older = state.is_restored() && token.created_at_ms < state.incarnation();
+        let is_older = state.is_recovering() && token.created_at_ms < state.incarnation();
         (is_older || token.suspended) && token.expires_at_ms.is_none_or(|end| end > now_ms)
     };
     RestoreStatus {
-        restored_at_ms: state.restored_at_ms(),
+        restored_at_ms: state.recovered_at_ms(),
         unfinished: state.awaits_operator(),
-        paused: state.is_restored(),
+        paused: state.is_recovering(),
         unheard_hosts: state.unheard_hosts(),
-        differences: state.restore_differences(),
+        differences: state.recovery_differences(),
         tokens: state.api_tokens().map(|token| api_token_view(token)).filter(is_listed).collect(),
         join_tokens: state.join_tokens().map(|token| join_token_view(token)).filter(is_listed).collect(),
     }
 }
 
-/// The warning of `doctor` about an unfinished restore.
+/// The warning of `doctor` about an unfinished recovery.
 pub(super) fn reminder(state: &State) -> Option<Finding> {
-    let found = if state.is_restored() {
+    let found = if state.is_recovering() {
         "not finished, so schedules and failover are paused"
     } else {
         "a host that has answered late differs, so nothing is deleted automatically"
@@ -71,8 +71,8 @@ pub(super) fn reminder(state: &State) -> Option<Finding> {
     state.awaits_operator().then(|| finding("restore", WARNING, found, Some(NEXT_STEPS)))
 }
 
-impl From<RestoreRefusal> for Failure {
-    fn from(refusal: RestoreRefusal) -> Self {
+impl From<RecoveryRefusal> for Failure {
+    fn from(refusal: RecoveryRefusal) -> Self {
         Self::conflict(refusal.to_string()).suggest(NEXT_STEPS)
     }
 }

@@ -1,5 +1,5 @@
-//! After a restore, compares the state with the plan that the agent has stored. Until that is done, the state
-//! has no plan for this host.
+//! After a recovery, compares the state with the plan that the agent has stored. Until that is done, the
+//! state has no plan for this host.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::local::{Local, Trouble};
 use super::news::observed;
 use crate::errors::chain;
 use crate::raft::Consensus;
-use crate::state::restore::compare;
+use crate::state::recovery::compare;
 use crate::state::{Observed, Proposal};
 
 /// Pause after a comparison has failed.

@@ -1,4 +1,4 @@
-//! Begins and ends the restored state, and ends the comparison of a host.
+//! Begins and ends the recovery, and ends the comparison of a host.
 
 use blixard_api::application::APP_LABEL;
 use blixard_api::job::RunPhase;
@@ -7,14 +7,14 @@ use blixard_api::restore::FinishRestore;
 use blixard_api::vm::Desired;
 use blixard_api::{ProjectStr, VmId, VolumeId};
 
-use super::{NewerPlan, Note, RestoreCommand, RestoreRecord, RestoreRefusal, Subject, UnheardRecord};
+use super::{NewerPlan, Note, RecoveryCommand, RecoveryRecord, RecoveryRefusal, Subject, UnheardRecord};
 use crate::{Answer, JobCommand, NodeId, Outcome, Resource, State, VmRecord, VolumeCommand, VolumeRecord};
 
 impl State {
-    /// Outside the log: begins a new incarnation in the restored state, at this revision.
-    pub fn begin_restore(&mut self, revision: u64, now_ms: u64) {
+    /// Outside the log: begins a new incarnation in the recovered state, at this revision.
+    pub fn begin_recovery(&mut self, revision: u64, now_ms: u64) {
         let older_revision = self.revision;
-        self.restore.put(RestoreRecord { revision, older_revision, ..RestoreRecord::default() });
+        self.recovery.put(RecoveryRecord { revision, older_revision, ..RecoveryRecord::default() });
         self.forget_import();
         self.await_hosts();
         self.drop_moves();
@@ -37,17 +37,17 @@ impl State {
         self.skip_next_addresses();
     }
 
-    /// Begins the restored state in a cluster that imports a backup. Its hosts have nothing to adopt.
-    pub(crate) fn begin_restore_on_empty_hosts(&mut self) {
+    /// Begins the recovered state in a cluster that imports a backup. Its hosts have nothing to adopt.
+    pub(crate) fn begin_recovery_on_empty_hosts(&mut self) {
         let (revision, older_revision) = (self.revision, self.revision);
-        self.restore.put(RestoreRecord { revision, older_revision, ..RestoreRecord::default() });
+        self.recovery.put(RecoveryRecord { revision, older_revision, ..RecoveryRecord::default() });
         self.touch_all_plans();
     }
 
     /// Withholds the plans of all nodes until their hosts are compared with the plans that they have now.
     fn await_hosts(&mut self) {
         for node in self.nodes().cloned().collect::<Vec<_>>() {
-            // The host may not have answered since an earlier restore.
+            // The host may not have answered since an earlier recovery.
             let earlier = self.unheard.get(&node.id);
             let volumes = self.volumes_on(node.id).map(|volume| volume.id.untyped());
             let host = UnheardRecord {
@@ -61,32 +61,32 @@ impl State {
         }
     }
 
-    pub(crate) fn run_restore(&mut self, command: &RestoreCommand, now_ms: u64) -> Outcome {
+    pub(crate) fn run_recovery(&mut self, command: &RecoveryCommand, now_ms: u64) -> Outcome {
         let was_open = self.awaits_operator();
         match command {
-            RestoreCommand::Await(node, names) => self.await_newer_hosts(*node, names),
-            RestoreCommand::Hold(node, at, groups) => self.hold_moves(*node, *at, groups),
-            RestoreCommand::Volumes(node, volumes) => {
+            RecoveryCommand::Await(node, names) => self.await_newer_hosts(*node, names),
+            RecoveryCommand::Hold(node, at, groups) => self.hold_moves(*node, *at, groups),
+            RecoveryCommand::Volumes(node, volumes) => {
                 for volume in volumes {
                     if self.begin_adoption(*node, volume.plan.id.untyped()) {
                         self.adopt_volume(*node, volume);
                     }
                 }
             }
-            RestoreCommand::Vms(node, vms) => {
+            RecoveryCommand::Vms(node, vms) => {
                 for vm in vms {
                     if self.begin_adoption(*node, vm.plan.vm) {
                         self.adopt_vm(*node, vm, now_ms);
                     }
                 }
             }
-            RestoreCommand::Records(node, at, records) => {
+            RecoveryCommand::Records(node, at, records) => {
                 if self.nodes.contains_key(node) && self.is_unheard(*node) {
                     records.iter().for_each(|record| self.adopt_record(*node, *at, record));
                 }
             }
-            RestoreCommand::Compared { node, newer } => self.end_comparison(*node, newer.as_ref()),
-            RestoreCommand::Finish(options) => self.finish_restore(options, now_ms)?,
+            RecoveryCommand::Compared { node, newer } => self.end_comparison(*node, newer.as_ref()),
+            RecoveryCommand::Finish(options) => self.finish_recovery(options, now_ms)?,
         }
         if was_open != self.awaits_operator() {
             self.touch_all_plans();
@@ -118,8 +118,8 @@ impl State {
             self.adopt_pools(&newer.pools);
             self.drop_unfinished_rollouts();
             let unknown = self.unknown_content(newer.blobs.iter());
-            if let Some(restore) = self.restore.edit(()) {
-                restore.content.extend(unknown);
+            if let Some(recovery) = self.recovery.edit(()) {
+                recovery.content.extend(unknown);
             }
             // The agent is ahead of the new generations if the same backup was restored before.
             let base = newer.generation.saturating_add(1).saturating_sub(self.revision);
@@ -127,8 +127,8 @@ impl State {
         }
         let guests = self.vms_on(node).filter(|vm| !vm.secrets().is_empty() && vm.observed.guest_ready);
         let guests: Vec<_> = guests.map(|vm| (vm.id, vm.observed.start)).collect();
-        if let Some(restore) = self.restore.edit(()) {
-            restore.guests.extend(guests);
+        if let Some(recovery) = self.recovery.edit(()) {
+            recovery.guests.extend(guests);
         }
         let first = self.touch_plan(node);
         self.give_away(node, first);
@@ -154,12 +154,12 @@ impl State {
         }
     }
 
-    fn finish_restore(&mut self, options: &FinishRestore, now_ms: u64) -> Result<(), RestoreRefusal> {
+    fn finish_recovery(&mut self, options: &FinishRestore, now_ms: u64) -> Result<(), RecoveryRefusal> {
         if !self.awaits_operator() {
             return Ok(());
         }
         self.check_decided(options)?;
-        if self.is_restored() && !self.unheard.is_empty() {
+        if self.is_recovering() && !self.unheard.is_empty() {
             // The host may have made all attempts, or all steps.
             self.drop_runs(now_ms, |state, vm| vm.is_some_and(|vm| state.is_awaited(vm.node, vm.id)));
             self.drop_unfinished_rollouts();
@@ -182,12 +182,12 @@ impl State {
         }
         self.unheard.edit_where(|host| !host.is_given_up).for_each(|host| host.is_given_up = true);
         self.forget_import();
-        if let Some(restore) = self.restore.edit(()) {
-            restore.finished_at_ms.get_or_insert(now_ms);
-            restore.content.clear();
-            restore.guests.clear();
-            restore.known_at.clear();
-            restore.pending_access.clear();
+        if let Some(recovery) = self.recovery.edit(()) {
+            recovery.finished_at_ms.get_or_insert(now_ms);
+            recovery.content.clear();
+            recovery.guests.clear();
+            recovery.known_at.clear();
+            recovery.pending_access.clear();
         }
         unclaimed.into_iter().for_each(|id| self.reclaim(id));
         Ok(())
@@ -224,7 +224,7 @@ impl State {
 
     /// A rollout of the older state would take back what was deployed since.
     fn drop_rollout(&mut self, project: &ProjectStr, name: &str) {
-        if self.rollout(project, name).is_some_and(|record| self.is_before_restore(record.id)) {
+        if self.rollout(project, name).is_some_and(|record| self.is_before_recovery(record.id)) {
             self.forget_rollout(project, name);
             self.note(Subject::Application(project.to_owned(), name.to_owned()), Note::Unmaintained);
         }

@@ -1,5 +1,5 @@
 //! Adopts the records of a memo. Several hosts have copies of the same record, and answer in any order. The
-//! copy with the highest revision counts, unless a user has changed the record since the restore.
+//! copy with the highest revision counts, unless a user has changed the record since the recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::address::{AddressCommand, Target};
 use crate::mesh::{MeshCommand, MeshRecord};
 use crate::{Answer, Command, NetworkCommand, NodeId, Resource, State, VmRecord};
 
-/// The revision of what a user has changed since the restore. No host has a newer copy.
+/// The revision of what a user has changed since the recovery. No host has a newer copy.
 const BY_USER: u64 = u64::MAX;
 
 /// How the copy of a host relates to a record.
@@ -22,7 +22,7 @@ pub(super) enum Age {
     Newest,
     /// Another host has a newer one.
     Outdated,
-    /// A user has changed the record since the restore, or may have after its end.
+    /// A user has changed the record since the recovery, or may have after its end.
     Overruled,
 }
 
@@ -104,11 +104,13 @@ impl State {
     }
 
     /// A host that has not answered may know of encryption. So no host turns it off, and any host turns it
-    /// on, also after the end of the restore.
+    /// on, also after the end of the recovery.
     fn adopt_mesh(&mut self, at: u64, stored: MeshRecord) {
-        let Some(restore) = self.restore.one().filter(|restore| at > restore.older_revision) else { return };
+        let Some(recovery) = self.recovery.one().filter(|recovery| at > recovery.older_revision) else {
+            return;
+        };
         let known = self.mesh().map(|mesh| **mesh);
-        let encrypted = known.is_some_and(|it| it.encrypted) || (stored.encrypted && !restore.chose_trust);
+        let encrypted = known.is_some_and(|it| it.encrypted) || (stored.encrypted && !recovery.chose_trust);
         let wanted = MeshRecord { encrypted, ..stored };
         let is_newest = self.age(&Subject::Mesh, at) == Age::Newest;
         let mesh = if is_newest && self.check_mesh(&wanted).is_ok() {
@@ -129,19 +131,19 @@ impl State {
     }
 
     fn known_at(&self, subject: &Subject) -> Option<u64> {
-        self.restore.one()?.known_at.get(&subject.to_string()).copied()
+        self.recovery.one()?.known_at.get(&subject.to_string()).copied()
     }
 
     pub(super) fn set_known_at(&mut self, subject: &Subject, at: u64) {
-        if let Some(restore) = self.restore.edit(()) {
-            restore.known_at.insert(subject.to_string(), at);
+        if let Some(recovery) = self.recovery.edit(()) {
+            recovery.known_at.insert(subject.to_string(), at);
         }
     }
 
     /// How a copy from the revision `at` relates to a record.
     pub(super) fn age(&self, subject: &Subject, at: u64) -> Age {
         match self.known_at(subject) {
-            _ if !self.is_restored() => Age::Overruled,
+            _ if !self.is_recovering() => Age::Overruled,
             Some(BY_USER) => Age::Overruled,
             Some(known) if known > at => Age::Outdated,
             _ => Age::Newest,
@@ -150,7 +152,7 @@ impl State {
 
     /// Whether a record is older than the memo of the revision `at`, and so gives way to it.
     pub(super) fn is_older(&self, subject: &Subject, at: u64) -> bool {
-        self.is_restored() && self.known_at(subject).is_none_or(|known| known < at)
+        self.is_recovering() && self.known_at(subject).is_none_or(|known| known < at)
     }
 
     /// Keeps the hosts that answer later from undoing the command of a user.
@@ -172,14 +174,14 @@ impl State {
                 _,
             ) => Subject::Network(name.clone()),
             (Command::Mesh(MeshCommand::Configure { from, to }), _) => {
-                if let Some(restore) = self.restore.edit(()) {
-                    restore.chose_trust |= from.is_some_and(|from| from.encrypted) && !to.encrypted;
+                if let Some(recovery) = self.recovery.edit(()) {
+                    recovery.chose_trust |= from.is_some_and(|from| from.encrypted) && !to.encrypted;
                 }
                 Subject::Mesh
             }
             _ => return,
         };
-        if self.is_restored() {
+        if self.is_recovering() {
             self.set_known_at(&subject, BY_USER);
         }
     }

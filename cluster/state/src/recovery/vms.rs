@@ -78,8 +78,8 @@ impl State {
     fn may_adopt(&self, plan: &VmPlan, is_twice: bool) -> bool {
         let fits = match self.vm(plan.vm) {
             Some(vm) if vm.project != plan.project && !plan.project.is_empty() => false,
-            // After the end of the restore, users rely on the copy that the cluster runs.
-            Some(vm) if is_twice => plan.epoch.0 > vm.epoch && self.is_restored(),
+            // After the end of the recovery, users rely on the copy that the cluster runs.
+            Some(vm) if is_twice => plan.epoch.0 > vm.epoch && self.is_recovering(),
             Some(vm) if vm.unlisted_since > 0 => (plan.epoch.0, plan.start.0) > (vm.epoch, vm.start),
             Some(vm) => plan.epoch.0 >= vm.epoch,
             None => !plan.project.is_empty() && !self.has_disk_id(plan.vm),
@@ -178,7 +178,7 @@ impl State {
     fn settle_claims(&mut self, vm: &mut VmRecord) {
         for id in self.rivals(vm) {
             let Some(rival) = self.vm(id).cloned() else { continue };
-            // A VM that was created for this host after the restore has not run yet.
+            // A VM that was created for this host after the recovery has not run yet.
             let is_unsent = rival.node == vm.node
                 && self.unheard.get(&vm.node).is_some_and(|it| !it.adopted.contains(&id));
             if is_unsent || self.is_unconfirmed(id) || rival.desired == Desired::Gone {

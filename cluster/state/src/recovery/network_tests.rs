@@ -1,4 +1,4 @@
-//! Tests that a restore keeps the mesh, the scopes of ports, services and addresses as the hosts have them.
+//! Tests that a recovery keeps the mesh, the scopes of ports, services and addresses as the hosts have them.
 
 use blixard_api::port_scope::PortScope;
 use blixard_api::restore::FinishRestore;
@@ -41,7 +41,7 @@ fn configure(from: MeshRecord, to: MeshRecord) -> Command {
 }
 
 fn found(cluster: &Cluster) -> String {
-    let all = cluster.state.restore_differences().into_iter();
+    let all = cluster.state.recovery_differences().into_iter();
     all.map(|it| format!("{} {}: {}\n", it.kind, it.name, it.found)).collect()
 }
 
@@ -79,7 +79,7 @@ fn the_mesh_stays_encrypted_in_whichever_order_the_hosts_answer() {
         let backup = step(&mut cluster, [configure(settings(), plain)]);
         let cut_off = step(&mut cluster, [configure(plain, moved)]);
         let lost = step(&mut cluster, [configure(moved, newest)]);
-        cluster.restore(&backup);
+        cluster.recover(&backup);
         for node in order {
             hear(&mut cluster, NodeId(node), if node == 1 { &cut_off } else { &lost });
         }
@@ -154,7 +154,7 @@ fn no_host_widens_a_permission_that_another_host_or_a_user_has_narrowed() {
         );
         let cut_off = step(&mut cluster, [allow("80", false)]);
         let lost = step(&mut cluster, [allow("90", false)]);
-        cluster.restore(&backup);
+        cluster.recover(&backup);
         if by_user {
             run(&mut cluster, [allow("90", false)]);
         } else {
@@ -175,7 +175,7 @@ fn newer_services_and_addresses_are_adopted_in_whichever_order_the_hosts_answer(
             step(&mut cluster, [web(2, NodeId(2), &[]), service("default", "web", &["8080:80"]), lan]);
         let targets = [Target::Service("web".into()), Target::Vm("web2".into())];
         let lost = step(&mut cluster, targets.map(address).into_iter().chain([publish("8443:443")]));
-        cluster.restore(&backup);
+        cluster.recover(&backup);
         assert!(
             cluster
                 .run(address(Target::Vm("web1".into())))
@@ -223,7 +223,7 @@ fn a_released_address_stays_released_and_a_removed_service_is_reported() {
     );
     let release = AddressCommand::Release("default".into(), ADDRESS).into();
     let lost = step(&mut cluster, [release, ServiceChange::Delete.of("default".into(), "web")]);
-    cluster.restore(&backup);
+    cluster.recover(&backup);
     hear(&mut cluster, NodeId(1), &lost);
     assert_eq!(cluster.state.addresses_in("default".into()).count(), 0);
     assert!(found(&cluster).contains("service web: a host of its VMs no longer"), "{}", found(&cluster));
@@ -277,7 +277,7 @@ fn an_address_that_has_moved_to_another_host_is_adopted_in_whichever_order_the_h
             step(&mut cluster, [web(1, NodeId(1), &[]), web(2, NodeId(2), &[]), lan, address(from.clone())]);
         let moved = Claim { address: Some(ADDRESS), from: Some(from), ..for_vm("web2") };
         let lost = step(&mut cluster, [AddressCommand::Add(moved).into(), web(3, NodeId(1), &[])]);
-        cluster.restore(&backup);
+        cluster.recover(&backup);
         for node in order {
             hear(&mut cluster, NodeId(node), &lost);
         }
@@ -303,7 +303,7 @@ fn a_host_without_vms_in_a_network_does_not_undo_a_permission_of_a_user() {
     let backup = step(&mut cluster, [web(1, NodeId(1), &[]), network("blog")]);
     let lost =
         step(&mut cluster, [network("shop"), in_shop(2), open_to("shop/default"), web(3, NodeId(1), &[])]);
-    cluster.restore(&backup);
+    cluster.recover(&backup);
     hear(&mut cluster, NodeId(1), &lost);
     run(&mut cluster, [open_to("blog/default")]);
     hear(&mut cluster, NodeId(2), &lost);
@@ -327,7 +327,7 @@ fn pools_that_were_divided_or_renamed_are_adopted_in_whichever_order_the_hosts_a
         ];
         step(&mut cluster, parts);
         let lost = step(&mut cluster, [add("web2", "other"), add("web1", rest)]);
-        cluster.restore(&backup);
+        cluster.recover(&backup);
         for node in order {
             hear(&mut cluster, NodeId(node), &lost);
         }
@@ -344,7 +344,7 @@ fn a_host_that_was_cut_off_does_not_bring_back_an_address_whose_pool_excludes_it
     let claim = Claim { project: "shop".into(), address: "192.0.2.51".parse().ok(), ..for_vm("web2") };
     let release = AddressCommand::Release("default".into(), ADDRESS).into();
     let lost = step(&mut cluster, [release, lan(&["shop"]), AddressCommand::Add(claim).into()]);
-    cluster.restore(&backup);
+    cluster.recover(&backup);
     hear(&mut cluster, NodeId(2), &lost);
     hear(&mut cluster, NodeId(1), &cut_off);
     assert_eq!(records(&cluster.state), records(&lost));
@@ -359,7 +359,7 @@ fn a_permission_for_a_newer_network_is_adopted_in_whichever_order_the_hosts_answ
             &mut cluster,
             [network("shop"), in_shop(2), open_to("shop/default"), web(3, NodeId(1), &[])],
         );
-        cluster.restore(&backup);
+        cluster.recover(&backup);
         for node in order {
             hear(&mut cluster, NodeId(node), &lost);
         }
@@ -374,7 +374,7 @@ fn a_pool_with_other_ranges_is_adopted_with_its_addresses() {
     let backup = step(&mut cluster, [web(1, NodeId(1), &[]), pool("lan", "192.0.2.50", &[]), add()]);
     let release = AddressCommand::Release("default".into(), ADDRESS).into();
     let lost = step(&mut cluster, [release, pool("lan", "192.0.2.100", &[]), add()]);
-    cluster.restore(&backup);
+    cluster.recover(&backup);
     hear(&mut cluster, NodeId(1), &lost);
     assert_eq!(records(&cluster.state), records(&lost));
 }
@@ -384,14 +384,14 @@ fn a_service_takes_the_port_of_a_vm_only_after_its_host_has_answered() {
     let mut cluster = meshed(2);
     let backup = step(&mut cluster, [web(1, NodeId(1), &["8080:80"])]);
     let lost = step(&mut cluster, [web(2, NodeId(1), &[])]);
-    cluster.restore(&backup);
+    cluster.recover(&backup);
     let take = |state: &State| {
         let mut command = service("default", "web", &["8080:80"]);
         let Command::Service(it) = &mut command else { panic!() };
         it.vms.insert(id(1), VmPorts { generation: state.vm(id(1)).unwrap().generation, ports: Vec::new() });
         command
     };
-    assert!(matches!(cluster.run(take(&cluster.state)), Err(crate::Refusal::Restore(_))));
+    assert!(matches!(cluster.run(take(&cluster.state)), Err(crate::Refusal::Recovery(_))));
     hear(&mut cluster, NodeId(1), &lost);
     cluster.run(take(&cluster.state)).unwrap();
 }
@@ -412,7 +412,7 @@ fn the_operator_learns_of_a_vm_that_is_back_in_a_service() {
     };
     let lost =
         step(&mut cluster, [Command::UpdateVm { id: id(2), update: Box::new(update), if_generation: None }]);
-    cluster.restore(&backup);
+    cluster.recover(&backup);
     hear(&mut cluster, NodeId(1), &lost);
     let found = found(&cluster);
     assert!(found.contains("web2: no service selected it") && !found.contains("web1"), "{found}");

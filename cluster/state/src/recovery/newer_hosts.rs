@@ -1,7 +1,7 @@
 //! The hosts that have joined since the older state.
 //!
 //! Such a host may run VMs that the state places elsewhere. The memos of the other hosts name it, and the
-//! cluster awaits it like a host that the restore has removed.
+//! cluster awaits it like a host that the recovery has removed.
 
 use std::collections::BTreeSet;
 
@@ -18,11 +18,11 @@ impl State {
 
     /// Awaits the hosts that the stored plan of `node` names.
     pub(super) fn await_newer_hosts(&mut self, node: NodeId, names: &BTreeSet<String>) {
-        if !self.is_restored() || !self.is_unheard(node) {
+        if !self.is_recovering() || !self.is_unheard(node) {
             return;
         }
         for name in self.unknown_hosts(names) {
-            // Another node may have got its former number since the restore.
+            // Another node may have got its former number since the recovery.
             let Some(number) = self.draw_node_number() else { return };
             let host = UnheardRecord { node: number, name, is_newer: true, ..UnheardRecord::default() };
             self.unheard.put(host);

@@ -19,7 +19,7 @@ impl State {
         let (storage, claim) = stored.as_ref().map_or((None, 0), |(it, _)| (Some(&it.storage), it.number));
         let former = known.as_ref().and_then(|known| known.node);
         let has_moved =
-            storage.is_none() && self.is_restored() && former.is_some_and(|it| self.has_left(it, host));
+            storage.is_none() && self.is_recovering() && former.is_some_and(|it| self.has_left(it, host));
         let fits = known.as_ref().map_or(
             !plan.project.is_empty() && !self.has_disk_id(plan.id.untyped()),
             |known| {
@@ -115,7 +115,7 @@ impl State {
             self.volume_named(&volume.project, &volume.name).filter(|it| it.id != volume.id).cloned()?;
         let is_unconfirmed = self.is_unconfirmed(rival.id.untyped());
         let is_near = rival.node == Some(node) || (rival.storage.is_some() && volume.storage.is_some());
-        // VMs that were created for this host after the restore also mean the volume that it has.
+        // VMs that were created for this host after the recovery also mean the volume that it has.
         if rival.node.is_none() || (is_near && (is_unconfirmed || !rival.exists)) {
             volume.labels.clone_from(&rival.labels);
             self.confirm(rival.node.unwrap_or(node), rival.id.untyped());
@@ -127,7 +127,7 @@ impl State {
             other_name(&rival.name, id.untyped(), |name| self.volume_named(&rival.project, name).is_some())
         };
         // A VM that moves gets a new anonymous volume, and a host that was cut off still lists the old one.
-        let has_moved = self.is_restored()
+        let has_moved = self.is_recovering()
             && rival.node != Some(node)
             && volume.name.ends_with(ANONYMOUS_SUFFIX)
             && volume.id > rival.id;

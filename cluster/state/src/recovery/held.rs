@@ -21,7 +21,7 @@ pub(super) struct HeldMove {
     /// The revision of the lost state from which that plan is.
     at: u64,
     group: MovePlan,
-    /// What users have asked of its VMs since the restore. That also holds on the target.
+    /// What users have asked of its VMs since the recovery. That also holds on the target.
     orders: BTreeMap<VmId, Order>,
     /// The group may continue on the source.
     is_released: bool,
@@ -35,7 +35,7 @@ impl HeldMove {
 
 impl State {
     fn held_moves(&self) -> impl Iterator<Item = &HeldMove> {
-        self.restore.one().into_iter().flat_map(|restore| &restore.held)
+        self.recovery.one().into_iter().flat_map(|recovery| &recovery.held)
     }
 
     pub(super) fn hold_moves(&mut self, node: NodeId, at: u64, groups: &[MovePlan]) {
@@ -45,12 +45,12 @@ impl State {
             let orders = group.vms.iter().filter_map(|id| Some((*id, *host.orders.get(id)?))).collect();
             HeldMove { node, at, group: group.clone(), orders, is_released: false }
         });
-        if let Some(restore) = self.restore.edit(()) {
-            restore.held.extend(held);
+        if let Some(recovery) = self.recovery.edit(()) {
+            recovery.held.extend(held);
         }
     }
 
-    /// Whether this VM has not continued on its node since the restore, and may run on another one.
+    /// Whether this VM has not continued on its node since the recovery, and may run on another one.
     pub(super) fn is_held(&self, id: VmId) -> bool {
         self.vm(id).is_some_and(|vm| self.held_moves().any(|held| held.holds(vm.node, id)))
     }
@@ -67,9 +67,9 @@ impl State {
 
     pub(super) fn order_held(&mut self, node: NodeId, id: VmId, order: Order) {
         if self.is_held(id)
-            && let Some(restore) = self.restore.edit(())
+            && let Some(recovery) = self.recovery.edit(())
         {
-            for held in restore.held.iter_mut().filter(|held| held.holds(node, id)) {
+            for held in recovery.held.iter_mut().filter(|held| held.holds(node, id)) {
                 held.orders.insert(id, order);
             }
         }
@@ -95,16 +95,16 @@ impl State {
 
     /// Lets the groups continue on their sources once no host is awaited.
     pub(super) fn release_moves(&mut self) {
-        let is_restored = self.is_restored();
-        let due = self.held_moves().filter(|held| !held.is_released || !is_restored);
+        let is_recovering = self.is_recovering();
+        let due = self.held_moves().filter(|held| !held.is_released || !is_recovering);
         let sources: BTreeSet<NodeId> = due.map(|held| held.node).collect();
         if sources.is_empty() || self.awaits_hosts() {
             return;
         }
-        if let Some(restore) = self.restore.edit(()) {
-            // A target that was given up may still answer before the end of the restore.
-            restore.held.retain(|_| is_restored);
-            restore.held.iter_mut().for_each(|held| held.is_released = true);
+        if let Some(recovery) = self.recovery.edit(()) {
+            // A target that was given up may still answer before the end of the recovery.
+            recovery.held.retain(|_| is_recovering);
+            recovery.held.iter_mut().for_each(|held| held.is_released = true);
         }
         for source in sources {
             self.touch_plan(source);

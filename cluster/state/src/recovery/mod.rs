@@ -3,10 +3,10 @@
 //! Its hosts may be ahead of that state. A host gets no plan until its node has compared the state with the
 //! plan that the agent has stored, and the state has adopted what is newer. `DESIGN.md` gives the reasons.
 //!
-//! * `apply`: begins and ends the restored state, and ends the comparison of a host
+//! * `apply`: begins and ends the recovery, and ends the comparison of a host
 //! * `compare`: derives the commands for one host
 //! * `vms`, `config`, `volumes`, `storages`, `networks`: turn the parts of a plan into records
-//! * `memo`: the further records that a plan carries for a restore
+//! * `memo`: the further records that a plan carries for a recovery
 //! * `records`, `services`, `addresses`: adopt those
 //! * `held`: the moves that may have been handed over
 //! * `newer_hosts`: the hosts that have joined since that state
@@ -53,12 +53,12 @@ use crate::changes::Item;
 use crate::table::{KeyPart, Record, owns};
 use crate::{NodeId, Observed, Refusal, Resource, State};
 
-owns!(RestoreRecord, UnheardRecord, DifferenceRecord);
+owns!(RecoveryRecord, UnheardRecord, DifferenceRecord);
 
-/// The newest restore. The record stays after its end, for hosts that return later.
+/// The newest recovery. The record stays after its end, for hosts that return later.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct RestoreRecord {
+pub struct RecoveryRecord {
     /// The revision at which it began. What has a lower one is from the older state.
     revision: u64,
     /// When the operator ended it, in milliseconds of Unix time.
@@ -81,7 +81,7 @@ pub struct RestoreRecord {
     held: Vec<held::HeldMove>,
 }
 
-impl Record for RestoreRecord {
+impl Record for RecoveryRecord {
     type Key = ();
 
     fn key(&self) {}
@@ -267,10 +267,10 @@ pub struct HostVolume {
     at: u64,
 }
 
-/// A step after a restore. All but the last have no effect once the host has been compared.
+/// A step after a recovery. All but the last have no effect once the host has been compared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RestoreCommand {
+pub enum RecoveryCommand {
     /// Awaits these hosts, which the stored plan of a node's agent names.
     Await(NodeId, BTreeSet<String>),
     /// Holds the outgoing moves in the stored plan of a node's agent, which is from this revision of the lost
@@ -289,7 +289,7 @@ pub enum RestoreCommand {
         /// The rest of the stored plan, if that is newer than the state.
         newer: Option<NewerPlan>,
     },
-    /// Ends the restored state. Legal if the options cover each difference that needs a decision.
+    /// Ends the recovery. Legal if the options cover each difference that needs a decision.
     Finish(FinishRestore),
 }
 
@@ -313,7 +313,7 @@ pub struct NewerPlan {
     pools: BTreeMap<String, Pool>,
 }
 
-impl RestoreCommand {
+impl RecoveryCommand {
     /// Name of the variant, for logs and metrics.
     pub fn kind(&self) -> &'static str {
         if matches!(self, Self::Finish(_)) { "finish_restore" } else { "compare_host" }
@@ -325,9 +325,9 @@ impl RestoreCommand {
     }
 }
 
-/// Why a restored cluster refuses a command.
+/// Why a recovered cluster refuses a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum RestoreRefusal {
+pub enum RecoveryRefusal {
     /// The record may be outdated.
     #[error("the cluster was restored, and no host has confirmed {0:?} since")]
     Unconfirmed(String),
@@ -366,9 +366,9 @@ pub enum RestoreRefusal {
     },
 }
 
-impl From<RestoreRefusal> for Refusal {
-    fn from(refusal: RestoreRefusal) -> Self {
-        Self::Restore(refusal)
+impl From<RecoveryRefusal> for Refusal {
+    fn from(refusal: RecoveryRefusal) -> Self {
+        Self::Recovery(refusal)
     }
 }
 

@@ -27,7 +27,7 @@ impl State {
     /// Adds the storages that are newer than the state, even if the host has no volume on them.
     pub(super) fn adopt_pools(&mut self, pools: &BTreeMap<String, Pool>) {
         for (name, pool) in pools {
-            if self.storage(name).is_none() && self.is_restored() {
+            if self.storage(name).is_none() && self.is_recovering() {
                 self.adopt_storage(name, pool);
             }
         }

@@ -8,7 +8,7 @@ use blixard_api::restore::{Difference, FinishRestore};
 use blixard_api::vm::Desired;
 use blixard_api::{DEFAULT_PROJECT, ProjectStr};
 
-use super::{DifferenceRecord, Note, RestoreRefusal, Subject};
+use super::{DifferenceRecord, Note, RecoveryRefusal, Subject};
 use crate::{NodeId, State};
 
 /// The fields of [`FinishRestore`].
@@ -26,7 +26,7 @@ impl State {
     pub(super) fn note(&mut self, subject: Subject, note: Note) {
         if let Some(record) = self.differences.edit(subject.clone()) {
             record.notes.insert(note);
-        } else if self.restore.one().is_some() {
+        } else if self.recovery.one().is_some() {
             self.differences.put(DifferenceRecord { subject, notes: [note].into() });
         }
     }
@@ -67,8 +67,8 @@ impl State {
     }
 
     /// All differences, those that need a decision first.
-    pub fn restore_differences(&self) -> Vec<Difference> {
-        let Some(restore) = self.restore.one() else { return Vec::new() };
+    pub fn recovery_differences(&self) -> Vec<Difference> {
+        let Some(recovery) = self.recovery.one() else { return Vec::new() };
         let mut all = self.import_differences();
         for record in self.differences.values() {
             let Some(named) = self.named(&record.subject) else { continue };
@@ -85,7 +85,7 @@ impl State {
             let notes = notes.filter(|note| **note != Note::Unlisted || exists(named));
             all.extend(notes.map(|note| describe(named, note)));
         }
-        let guests = restore.guests.keys().filter_map(|id| self.vm(*id));
+        let guests = recovery.guests.keys().filter_map(|id| self.vm(*id));
         let secrets = guests.flat_map(|vm| self.withheld_secrets(vm));
         for (project, name) in secrets.map(|secret| (&secret.project, &secret.name)).collect::<BTreeSet<_>>()
         {
@@ -93,7 +93,7 @@ impl State {
             let step = format!("set its present value: {} secret set {name}", program(Some(project)));
             all.push(difference(("secret", Some(project), name), found, &step, Some(OLD_SECRETS)));
         }
-        for blob in self.unknown_content(restore.content.iter()) {
+        for blob in self.unknown_content(recovery.content.iter()) {
             let found = format!("a newer image or kernel of {} bytes that no VM uses", blob.size_bytes);
             let (name, step) = (blob.digest.to_string(), "pull, import or build it again");
             all.push(difference(("image", None, &name), &found, step, Some(DELETE_IMAGES)));
@@ -103,13 +103,13 @@ impl State {
     }
 
     /// Checks that the options cover each difference that needs a decision.
-    pub(super) fn check_decided(&self, options: &FinishRestore) -> Result<(), RestoreRefusal> {
+    pub(super) fn check_decided(&self, options: &FinishRestore) -> Result<(), RecoveryRefusal> {
         if self.running_import().is_some() {
-            return Err(RestoreRefusal::Importing);
+            return Err(RecoveryRefusal::Importing);
         }
         let hosts: BTreeSet<&String> = self.unheard.values().map(|host| &host.name).collect();
         if let Some(name) = options.without.iter().find(|name| !hosts.contains(name)) {
-            return Err(RestoreRefusal::NoHost(name.clone()));
+            return Err(RecoveryRefusal::NoHost(name.clone()));
         }
         let is_decided = |difference: &Difference| match difference.needs.as_deref() {
             Some(WITHOUT) => options.without.contains(&difference.name),
@@ -121,7 +121,7 @@ impl State {
             Some(KEEP_SERVICES) => true,
             other => other.is_none(),
         };
-        let all = self.unheard_hosts().into_iter().chain(self.restore_differences());
+        let all = self.unheard_hosts().into_iter().chain(self.recovery_differences());
         refuse_open(all.filter(|difference| !is_decided(difference)))
     }
 
@@ -130,8 +130,8 @@ impl State {
     ///
     /// # Errors
     /// A service may have been removed since the backup.
-    pub fn check_services_decided(&self) -> Result<(), RestoreRefusal> {
-        let all = self.restore_differences().into_iter();
+    pub fn check_services_decided(&self) -> Result<(), RecoveryRefusal> {
+        let all = self.recovery_differences().into_iter();
         refuse_open(all.filter(|difference| difference.needs.as_deref() == Some(KEEP_SERVICES)))
     }
 
@@ -166,9 +166,9 @@ impl State {
     }
 }
 
-fn refuse_open(mut open: impl Iterator<Item = Difference>) -> Result<(), RestoreRefusal> {
+fn refuse_open(mut open: impl Iterator<Item = Difference>) -> Result<(), RecoveryRefusal> {
     let Some(Difference { kind, name, found, .. }) = open.next() else { return Ok(()) };
-    Err(RestoreRefusal::Undecided { first: format!("{kind} {name}: {found}"), count: open.count() + 1 })
+    Err(RecoveryRefusal::Undecided { first: format!("{kind} {name}: {found}"), count: open.count() + 1 })
 }
 
 pub(crate) fn difference(

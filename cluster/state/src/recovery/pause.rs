@@ -1,11 +1,11 @@
-//! What must wait after a restore, and what the commands of users decide meanwhile.
+//! What must wait after a recovery, and what the commands of users decide meanwhile.
 
 use std::sync::Arc;
 
 use blixard_api::vm::Desired;
 use blixard_api::{VmId, VolumeId};
 
-use super::{Note, Order, RestoreRefusal, Subject, UnheardRecord};
+use super::{Note, Order, RecoveryRefusal, Subject, UnheardRecord};
 use crate::address::{AddressCommand, Claim};
 use crate::secret::SecretRecord;
 use crate::storage::StorageCommand;
@@ -15,21 +15,21 @@ use crate::{
 };
 
 impl State {
-    /// Whether the cluster was restored, and the operator has not ended that state. Automatic work is paused.
-    pub fn is_restored(&self) -> bool {
-        self.restore.one().is_some_and(|restore| restore.finished_at_ms.is_none())
+    /// Whether a recovery has begun, and the operator has not ended it. Automatic work is paused.
+    pub fn is_recovering(&self) -> bool {
+        self.recovery.one().is_some_and(|recovery| recovery.finished_at_ms.is_none())
     }
 
-    /// Whether the operator has yet to finish a restore, or to accept the differences of a host that has
+    /// Whether the operator has yet to finish a recovery, or to accept the differences of a host that has
     /// answered after that. Meanwhile nothing is deleted without a request.
     pub fn awaits_operator(&self) -> bool {
-        let has_content = self.restore.one().is_some_and(|restore| !restore.content.is_empty());
-        self.is_restored() || has_content || !self.differences.is_empty()
+        let has_content = self.recovery.one().is_some_and(|recovery| !recovery.content.is_empty());
+        self.is_recovering() || has_content || !self.differences.is_empty()
     }
 
-    /// When the cluster was last restored, in milliseconds of Unix time.
-    pub fn restored_at_ms(&self) -> Option<u64> {
-        self.restore.one().map(|_| self.incarnation())
+    /// When the last recovery began, in milliseconds of Unix time.
+    pub fn recovered_at_ms(&self) -> Option<u64> {
+        self.recovery.one().map(|_| self.incarnation())
     }
 
     /// Whether the host of this node must be compared with the state before it gets a plan.
@@ -37,30 +37,32 @@ impl State {
         self.unheard.contains_key(&node)
     }
 
-    /// Whether this revision belongs to the state that was restored.
-    pub fn is_before_restore(&self, revision: u64) -> bool {
-        self.restore.one().is_some_and(|restore| revision < restore.revision)
+    /// Whether this revision belongs to the older state of a recovery.
+    pub fn is_before_recovery(&self, revision: u64) -> bool {
+        self.recovery.one().is_some_and(|recovery| revision < recovery.revision)
     }
 
-    /// Whether a run of a schedule was due before the end of a restore. It may have taken place.
-    pub(crate) fn was_due_in_restore(&self, planned_ms: u64) -> bool {
-        self.restore.one().is_some_and(|restore| restore.finished_at_ms.is_none_or(|end| planned_ms <= end))
+    /// Whether a run of a schedule was due before the end of a recovery. It may have taken place.
+    pub(crate) fn was_due_in_recovery(&self, planned_ms: u64) -> bool {
+        self.recovery
+            .one()
+            .is_some_and(|recovery| recovery.finished_at_ms.is_none_or(|end| planned_ms <= end))
     }
 
     /// The secrets of which a running guest may have newer values. It gets none while there are any.
     pub fn withheld_secrets<'a>(&'a self, vm: &'a VmRecord) -> impl Iterator<Item = &'a Arc<SecretRecord>> {
         let is_older =
-            self.restore.one().is_some_and(|restore| restore.guests.get(&vm.id) == Some(&vm.start));
+            self.recovery.one().is_some_and(|recovery| recovery.guests.get(&vm.id) == Some(&vm.start));
         let withholds = self.is_unheard(vm.node) || (is_older && self.awaits_operator() && !vm.has_ended());
         let used = vm.secrets().iter().filter(move |_| withholds);
         let secrets = used.filter_map(|used| self.secret(&vm.project, &used.name));
-        secrets.filter(|secret| self.is_before_restore(secret.revision))
+        secrets.filter(|secret| self.is_before_recovery(secret.revision))
     }
 
     /// Whether a VM must not get another node now. A failover needs an operator who vouches for the host.
-    pub(crate) fn stays_for_restore(&self, vm: &VmRecord) -> bool {
+    pub(crate) fn stays_for_recovery(&self, vm: &VmRecord) -> bool {
         let is_vouched = || self.node(vm.node).is_some_and(|node| node.offer.vouched);
-        self.is_restored() && (self.other_host_of(vm).is_some() || !(vm.is_released() || is_vouched()))
+        self.is_recovering() && (self.other_host_of(vm).is_some() || !(vm.is_released() || is_vouched()))
     }
 
     /// The hosts for which the operator still waits.
@@ -70,12 +72,12 @@ impl State {
 
     /// Whether a host that has not answered may have newer claims to stored volumes than the state.
     pub(crate) fn awaits_hosts(&self) -> bool {
-        self.is_restored() && self.awaited_hosts().next().is_some()
+        self.is_recovering() && self.awaited_hosts().next().is_some()
     }
 
     /// A host to which this VM may have moved since the older state.
     fn other_host_of(&self, vm: &VmRecord) -> Option<&Arc<UnheardRecord>> {
-        self.awaited_hosts().next().filter(|_| self.is_restored() && vm.created_at_ms < self.incarnation())
+        self.awaited_hosts().next().filter(|_| self.is_recovering() && vm.created_at_ms < self.incarnation())
     }
 
     /// Whether this VM or volume is from the older state, and its host has not answered.
@@ -115,14 +117,14 @@ impl State {
     ///
     /// # Errors
     /// Why the command must wait.
-    pub fn check_restore(&self, command: &Command) -> Result<(), RestoreRefusal> {
-        if self.restore.one().is_none() {
+    pub fn check_recovery(&self, command: &Command) -> Result<(), RecoveryRefusal> {
+        if self.recovery.one().is_none() {
             return Ok(());
         }
         if self.disturbs_import(command.unconditional()) {
-            return Err(RestoreRefusal::Importing);
+            return Err(RecoveryRefusal::Importing);
         }
-        let pause = |is_paused: bool| if is_paused { Err(RestoreRefusal::Paused) } else { Ok(()) };
+        let pause = |is_paused: bool| if is_paused { Err(RecoveryRefusal::Paused) } else { Ok(()) };
         match command.unconditional() {
             Command::StartVm { id, .. } | Command::RestartVm { id, .. } => self.check_start(*id),
             Command::UpdateVm { id, update, .. } => {
@@ -142,7 +144,7 @@ impl State {
                 new.copy_of.map_or(Ok(()), |id| self.check_confirmed(id))
             }
             // The original is deleted in the end, and a host may have a newer one.
-            Command::Storage(it) if matches!(**it, StorageCommand::Move(_)) => pause(self.is_restored()),
+            Command::Storage(it) if matches!(**it, StorageCommand::Move(_)) => pause(self.is_recovering()),
             Command::Vm { id, change: VmChange::Restart { .. } | VmChange::Unhealthy { .. }, .. } => {
                 pause(self.is_unconfirmed(*id) || self.is_incomplete(*id))
             }
@@ -156,16 +158,16 @@ impl State {
             Command::Network(NetworkCommand::AddSubnet { .. }) => pause(self.awaits_hosts()),
             Command::Address(it) if matches!(**it, AddressCommand::Add(Claim { address: None, .. })) => {
                 if self.awaits_hosts() {
-                    Err(RestoreRefusal::UnsureAddress)
+                    Err(RecoveryRefusal::UnsureAddress)
                 } else {
                     Ok(())
                 }
             }
-            Command::Job(JobCommand::Begin { attempt, .. }) => pause(self.is_restored() && *attempt > 1),
+            Command::Job(JobCommand::Begin { attempt, .. }) => pause(self.is_recovering() && *attempt > 1),
             Command::Job(JobCommand::End { id, run, .. }) => {
                 let vm = self.jobs.get(id).and_then(|job| self.vm(job.run(*run)?.vm?));
                 pause(
-                    self.is_restored()
+                    self.is_recovering()
                         && vm.is_some_and(|vm| self.is_awaited(vm.node, vm.id) || self.is_held(vm.id)),
                 )
             }
@@ -173,26 +175,26 @@ impl State {
         }
     }
 
-    fn check_start(&self, id: VmId) -> Result<(), RestoreRefusal> {
+    fn check_start(&self, id: VmId) -> Result<(), RecoveryRefusal> {
         let Some(vm) = self.vm(id) else { return Ok(()) };
         match self.other_host_of(vm).filter(|_| self.is_missing_vm(id)) {
             Some(host) => {
-                Err(RestoreRefusal::MayRunElsewhere { vm: vm.name.clone(), host: host.name.clone() })
+                Err(RecoveryRefusal::MayRunElsewhere { vm: vm.name.clone(), host: host.name.clone() })
             }
-            None if self.is_incomplete(id) => Err(RestoreRefusal::Incomplete(vm.name.clone())),
+            None if self.is_incomplete(id) => Err(RecoveryRefusal::Incomplete(vm.name.clone())),
             None => Ok(()),
         }
     }
 
-    fn check_confirmed(&self, id: VmId) -> Result<(), RestoreRefusal> {
+    fn check_confirmed(&self, id: VmId) -> Result<(), RecoveryRefusal> {
         let of_volume = || Some(&self.volume(VolumeId::from_untyped(id))?.name);
         let name = self.vm(id).map(|vm| &vm.name).or_else(of_volume).filter(|_| self.is_unconfirmed(id));
-        name.map_or(Ok(()), |name| Err(RestoreRefusal::Unconfirmed(name.clone())))
+        name.map_or(Ok(()), |name| Err(RecoveryRefusal::Unconfirmed(name.clone())))
     }
 
-    /// Records what a command that was applied means for a restore.
-    pub(crate) fn follow_restore(&mut self, command: &Command, answer: &Answer) {
-        if self.restore.one().is_none() {
+    /// Records what a command that was applied means for a recovery.
+    pub(crate) fn follow_recovery(&mut self, command: &Command, answer: &Answer) {
+        if self.recovery.one().is_none() {
             return;
         }
         self.overrule_hosts(command.unconditional(), answer);
@@ -214,8 +216,8 @@ impl State {
                     let name = node.name.clone();
                     self.unheard.put(UnheardRecord { node: node.id, name, ..UnheardRecord::default() });
                 }
-                // The restore itself removes nodes, whose hosts may have newer VMs.
-                MemberCommand::Remove { .. } if !self.is_before_restore(self.revision.saturating_sub(1)) => {
+                // The recovery itself removes nodes, whose hosts may have newer VMs.
+                MemberCommand::Remove { .. } if !self.is_before_recovery(self.revision.saturating_sub(1)) => {
                     self.give_up_host(node.id);
                 }
                 _ => {}

@@ -5,7 +5,7 @@ use blixard_api::restore::FinishRestore;
 use blixard_api::vm::Phase;
 
 use super::tests::{finish, hear, run};
-use super::{RestoreRefusal, compare};
+use super::{RecoveryRefusal, compare};
 use crate::job::apply::tests::{begin, job, put};
 use crate::moves::{MoveCommand, MoveMethod, MoveRefusal, NewMove, Subject};
 use crate::plan::plan_for;
@@ -46,7 +46,7 @@ fn moved_to_newer_host() -> (Cluster, [State; 2]) {
     let copying = cluster.state.clone();
     run(&mut cluster, [MoveCommand::HandOver { id: move_id(900) }.into()]);
     let handed_over = cluster.state.clone();
-    cluster.restore(&backup);
+    cluster.recover(&backup);
     (cluster, [copying, handed_over])
 }
 
@@ -83,7 +83,7 @@ fn a_vm_that_has_moved_to_a_newer_host_continues_only_there() {
             assert!(source.moves.outgoing_of(id(1)).is_some(), "the guest stays sealed");
         } else {
             assert!(hear(&mut cluster, NodeId(1), &handed_over).vms.is_empty());
-            let refusal = RestoreRefusal::MayRunElsewhere { vm: "db".into(), host: "two".into() };
+            let refusal = RecoveryRefusal::MayRunElsewhere { vm: "db".into(), host: "two".into() };
             assert_eq!(cluster.run(Command::StartVm { id: id(1), if_generation: None }), Err(refusal.into()));
         }
         let awaited: Vec<_> = cluster.state.unheard_hosts().into_iter().map(|host| host.name).collect();
@@ -118,7 +118,7 @@ fn no_move_restarts_an_adopted_attempt_of_a_job() {
     put(&mut cluster, job(|settings| settings.schedule = None));
     crate::job::apply::tests::run(&mut cluster, begin(1, 1));
     let lost = cluster.state.clone();
-    cluster.restore(&backup);
+    cluster.recover(&backup);
     hear(&mut cluster, NodeId(1), &lost);
     finish(&mut cluster, FinishRestore::default()).unwrap();
     let attempt = cluster.state.vm_named("default".into(), "backup-1").unwrap().id;

@@ -6,7 +6,7 @@ use blixard_agent_api::{HostPlan, NamedVolumePlan, VmPlan};
 use blixard_api::{VmId, VolumeId};
 
 use super::memo::{HostRecord, Memo};
-use super::{HostVm, HostVolume, NewerPlan, RestoreCommand};
+use super::{HostVm, HostVolume, NewerPlan, RecoveryCommand};
 use crate::{Command, NodeId, Observed, State};
 
 /// Most VMs, volumes or other records in one log entry.
@@ -31,17 +31,17 @@ pub fn commands(
     stored: &HostPlan,
     observed: impl Fn(&VmPlan) -> Option<Observed>,
 ) -> Vec<Command> {
-    let command = |step| Command::Restore(Box::new(step));
+    let command = |step| Command::Recovery(Box::new(step));
     let memo = Memo::of(stored);
     let at =
         memo.as_ref().map_or(stored.generation.0.saturating_sub(stored.cluster), |it| it.revision(stored));
     // A host that has missed a handover may have just the plan that the state expects.
     let outgoing = &stored.moves.outgoing;
-    let hold = (!outgoing.is_empty()).then(|| RestoreCommand::Hold(node, at, outgoing.clone()));
+    let hold = (!outgoing.is_empty()).then(|| RecoveryCommand::Hold(node, at, outgoing.clone()));
     if !state.is_behind(node, stored) {
         return hold
             .into_iter()
-            .chain([RestoreCommand::Compared { node, newer: None }])
+            .chain([RecoveryCommand::Compared { node, newer: None }])
             .map(command)
             .collect();
     }
@@ -83,8 +83,8 @@ pub fn commands(
         }
     };
     let volumes =
-        |part: &[NamedVolumePlan]| RestoreCommand::Volumes(node, part.iter().map(&with_image).collect());
-    let vms = |part: &[VmPlan]| RestoreCommand::Vms(node, part.iter().map(&host_vm).collect());
+        |part: &[NamedVolumePlan]| RecoveryCommand::Volumes(node, part.iter().map(&with_image).collect());
+    let vms = |part: &[VmPlan]| RecoveryCommand::Vms(node, part.iter().map(&host_vm).collect());
     let used: BTreeSet<_> = stored.vms.iter().flat_map(VmPlan::nics).map(|nic| &nic.spec.network).collect();
     let selected = memo.iter().flat_map(|memo| &memo.records).filter_map(|record| match record {
         HostRecord::Labels(id, _) => Some(*id),
@@ -102,14 +102,14 @@ pub fn commands(
     let records = memo.iter().flat_map(|memo| {
         memo.records
             .chunks(BATCH)
-            .map(|part| RestoreCommand::Records(node, memo.revision(stored), part.into()))
+            .map(|part| RecoveryCommand::Records(node, memo.revision(stored), part.into()))
     });
     // These come first, because a held move continues as soon as no host is awaited.
     let hosts = memo.as_ref().map(|memo| state.unknown_hosts(&memo.hosts)).filter(|names| !names.is_empty());
-    let steps = hosts.map(|names| RestoreCommand::Await(node, names)).into_iter().chain(hold);
+    let steps = hosts.map(|names| RecoveryCommand::Await(node, names)).into_iter().chain(hold);
     let steps = steps.chain(first.chunks(BATCH).map(volumes)).chain(stored.vms.chunks(BATCH).map(vms));
     let steps = steps.chain(last.chunks(BATCH).map(volumes)).chain(records);
-    steps.chain([RestoreCommand::Compared { node, newer: Some(newer) }]).map(command).collect()
+    steps.chain([RecoveryCommand::Compared { node, newer: Some(newer) }]).map(command).collect()
 }
 
 pub(super) fn is_snapshot(volume: &NamedVolumePlan) -> bool {

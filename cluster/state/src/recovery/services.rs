@@ -1,4 +1,4 @@
-//! Adopts services from the memo of a host, and lets those of a restored state give way to what hosts run.
+//! Adopts services from the memo of a host, and lets those of a recovered state give way to what hosts run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What a plan tells a restored cluster beyond what the agent needs. See [`HostPlan::memo`].
+//! What a plan tells a recovered cluster beyond what the agent needs. See [`HostPlan::memo`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

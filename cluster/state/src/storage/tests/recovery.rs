@@ -6,7 +6,7 @@ use blixard_api::vm::Phase::{self, Running};
 
 use super::*;
 use crate::plan::plan_for;
-use crate::restore::{RestoreCommand, compare};
+use crate::recovery::{RecoveryCommand, compare};
 use crate::testing::storage;
 use crate::{Observed, State};
 
@@ -27,13 +27,13 @@ fn lose(world: &mut World, change: impl FnOnce(&mut World)) -> State {
     let backup = world.state().clone();
     change(world);
     let lost = world.state().clone();
-    world.cluster.restore(&backup);
+    world.cluster.recover(&backup);
     lost
 }
 
 fn finish(options: serde_json::Value) -> Command {
     let options: FinishRestore = serde_json::from_value(options).unwrap();
-    Command::Restore(Box::new(RestoreCommand::Finish(options)))
+    Command::Recovery(Box::new(RecoveryCommand::Finish(options)))
 }
 
 #[test]
