@@ -1,11 +1,11 @@
 //! Storages: add, list, read, remove.
 //!
 //! * `defaults`: the default storage, and the storages that requests name
-//! * `moves`: moves between storages
+//! * `storage_move`: moves between storages
 //! * `view`: what callers and `doctor` see
 
 pub(super) mod defaults;
-pub(super) mod moves;
+pub(super) mod storage_move;
 pub(super) mod view;
 
 use std::time::Duration;

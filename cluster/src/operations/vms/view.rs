@@ -9,7 +9,7 @@ use blixard_api::vm::{Phase, ReasonCode, Timing, UnknownState, VmView};
 use super::update;
 use crate::host::local::{Host, Link};
 use crate::operations::Api;
-use crate::operations::storages::moves::moving;
+use crate::operations::storages::storage_move::moving;
 use crate::state::{NodeStatus, State, VmRecord};
 
 /// The view of a VM from this node. `host` is this node's host, which has no data about VMs of other nodes.

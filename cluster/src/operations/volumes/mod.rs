@@ -235,7 +235,7 @@ pub(super) fn view(state: &ClusterState, volume: &VolumeRecord) -> NamedVolume {
         name: volume.name.clone(),
         size_mib: volume.size_mib,
         storage: volume.storage.clone(),
-        moving: storages::moves::moving(state, volume.id.untyped()),
+        moving: storages::storage_move::moving(state, volume.id.untyped()),
         grows: volume.grows && !volume.snapshot,
         node: volume.node.and_then(|node| state.node(node)).map(|node| node.name.clone()),
         generation: volume.generation,

@@ -7,7 +7,7 @@ use blixard_api::vm::Phase;
 
 use super::*;
 use crate::secret::Sealed;
-use crate::storage::{NewMove, StorageCommand};
+use crate::storage::{NewStorageMove, StorageCommand};
 use crate::testing::{Cluster, create, create_with_volume, id, volume_id};
 use crate::{Command, NewVolume, NodeChange, Observed, Refusal, VolumeCommand};
 
@@ -260,7 +260,7 @@ fn a_moved_volume_keeps_its_backups() {
     }
     for (number, storage) in [(40, "local"), (41, "ceph")] {
         let of = cluster.state.volume_named("default".into(), "data").unwrap().id.untyped();
-        let new = NewMove {
+        let new = NewStorageMove {
             id: volume_id(number),
             project: "default".into(),
             of,

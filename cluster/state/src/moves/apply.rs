@@ -32,7 +32,7 @@ impl State {
     pub(crate) fn run_move(&mut self, command: &MoveCommand) -> Outcome {
         let known = |id: &MoveId| self.move_record(*id).cloned().ok_or(MoveRefusal::Unknown(*id));
         let record = match command {
-            MoveCommand::Begin(new) => self.begin_node_move(new)?,
+            MoveCommand::Begin(new) => self.begin_move(new)?,
             MoveCommand::Progress { id, progress } => match known(id)? {
                 old if old.phase == MovePhase::Failed || old.progress == *progress => old,
                 old => self.put_move(MoveRecord { progress: *progress, ..MoveRecord::clone(&old) }),
@@ -108,7 +108,7 @@ impl State {
         (its_project == project).then_some(name.as_str())
     }
 
-    fn begin_node_move(&mut self, new: &NewMove) -> Result<Arc<MoveRecord>, Refusal> {
+    fn begin_move(&mut self, new: &NewMove) -> Result<Arc<MoveRecord>, Refusal> {
         if let Some(known) = self.move_record(new.id) {
             let is_same = known.project == new.project && known.subject == new.subject;
             return if is_same { Ok(Arc::clone(known)) } else { Err(MoveRefusal::IdTaken(new.id).into()) };

@@ -294,7 +294,9 @@ impl State {
             }
             self.check_no_copy(vm.id, &vm.name)?;
             // A stored volume that is being moved to this node would stay behind.
-            for volume in self.mounted(vm).filter(|volume| self.move_of(volume.id.untyped()).is_some()) {
+            for volume in
+                self.mounted(vm).filter(|volume| self.storage_move_of(volume.id.untyped()).is_some())
+            {
                 self.check_no_copy(volume.id.untyped(), &volume.name)?;
             }
         }

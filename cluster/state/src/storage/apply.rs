@@ -16,8 +16,8 @@ impl State {
             StorageCommand::SetDefault { project, storage } => {
                 return self.set_default_storage(project.as_deref(), storage.clone());
             }
-            StorageCommand::Move(new) => return self.begin_move(new),
-            StorageCommand::CancelMove { project, of } => self.cancel_move(project, *of)?,
+            StorageCommand::Move(new) => return self.begin_storage_move(new),
+            StorageCommand::CancelMove { project, of } => self.cancel_storage_move(project, *of)?,
             StorageCommand::Report { name, revision, node, access, space } => {
                 self.record_access((name, *revision), *node, access, *space);
             }

@@ -33,7 +33,7 @@ pub enum StorageCommand {
         storage: Option<String>,
     },
     /// Begins to move a volume or the disk of a VM. The report that the copy exists ends the move.
-    Move(NewMove),
+    Move(NewStorageMove),
     /// Deletes the copy of a move that has not ended.
     CancelMove {
         /// The project.
@@ -67,9 +67,9 @@ pub enum StorageCommand {
     },
 }
 
-/// A move to begin.
+/// A storage move to begin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewMove {
+pub struct NewStorageMove {
     /// Identity of the copy, and of the volume afterwards.
     pub id: VolumeId,
     /// The project.

@@ -7,7 +7,7 @@
 //! * `idle`: what the leader does with volumes that no VM uses, and the removal of a node
 //! * `vm`: what storages change in the record of a VM, and the volume that is its own disk
 //! * `create`: storage and node of a new volume, and what becomes of a replaced one
-//! * `moves`: moves between storages
+//! * `storage_move`: moves between storages
 //! * `plan`: what agents get
 
 mod access;
@@ -18,9 +18,9 @@ mod create;
 mod follow;
 mod idle;
 pub(crate) mod invariants;
-mod moves;
 pub(crate) mod plan;
 mod refusal;
+mod storage_move;
 #[cfg(test)]
 pub(crate) mod tests;
 mod vm;
@@ -34,7 +34,7 @@ use blixard_api::storage::{LOCAL, named};
 use serde::{Deserialize, Serialize};
 
 pub use self::access::Access;
-pub use self::command::{NewMove, StorageCommand};
+pub use self::command::{NewStorageMove, StorageCommand};
 pub use self::refusal::{RefusalKind, StorageRefusal};
 pub use self::vm::Stored;
 use crate::changes::Item;

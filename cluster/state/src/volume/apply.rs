@@ -53,7 +53,7 @@ impl State {
                     volume.problem.clone_from(problem);
                 }
                 if volume.is_move && volume.removed_since == 0 && volume.exists {
-                    self.finish_move(volume);
+                    self.finish_storage_move(volume);
                 } else if volume != *known {
                     if volume.exists != known.exists {
                         self.touch_plan(*node);

@@ -2,9 +2,9 @@
 
 mod disks;
 mod following;
-mod moves;
 mod random;
 mod recovery;
+mod storage_move;
 mod storages;
 mod world;
 
@@ -14,7 +14,7 @@ use blixard_api::attachments::Mount;
 use blixard_api::vm::VmSpec;
 
 use self::world::World;
-use super::{NewMove, StorageCommand, StorageRefusal};
+use super::{NewStorageMove, StorageCommand, StorageRefusal};
 use crate::testing::{create, id, volume_id};
 use crate::{Command, NewVolume, NodeChange, NodeId, Outcome, Refusal, VmRecord, VmUpdate, VolumeCommand};
 
@@ -96,7 +96,7 @@ fn delete(id: blixard_api::VolumeId) -> Command {
 
 fn move_to(number: u128, of: blixard_api::VmId, storage: &str, node: Option<NodeId>) -> Command {
     let (id, project, storage) = (volume_id(number), "default".into(), storage.into());
-    StorageCommand::Move(NewMove { id, project, of, storage, node }).into()
+    StorageCommand::Move(NewStorageMove { id, project, of, storage, node }).into()
 }
 
 pub(crate) fn drain(node: NodeId) -> Command {

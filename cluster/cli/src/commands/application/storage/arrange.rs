@@ -15,8 +15,8 @@ use blixard_workflow::plan::root::has_data_apart;
 
 use super::origin::Folders;
 use super::site::{Obstacle, Site, refusal};
-use super::upgrade::moves::{self, Move};
 use super::upgrade::on_disks;
+use super::upgrade::relocation::{self, Relocation};
 use super::{hidden, host_shares, sharing};
 use crate::error::CliError;
 use crate::remote::context::Context;
@@ -27,7 +27,7 @@ pub struct Arranged<'a> {
     pub wanted: Wanted,
     /// Volumes that have to become shared.
     pub to_share: Vec<&'a NamedVolume>,
-    pub moves: Vec<Move<'a>>,
+    pub relocations: Vec<Relocation<'a>>,
 }
 
 pub fn arrange<'a>(
@@ -58,11 +58,11 @@ pub fn arrange<'a>(
         }
         hidden::check_folders(wanted, new, base, site, options).map_err(refusal)?;
         hidden::check_names(wanted, site).map_err(refusal)?;
-        new.services.iter_mut().for_each(|service| moves::recognise_files(service, site));
-        let planned =
-            moves::plan(wanted, new, site, options).and_then(|moves| Ok((moves, sharing::plan(new, site)?)));
+        new.services.iter_mut().for_each(|service| relocation::recognise_files(service, site));
+        let planned = relocation::plan(wanted, new, site, options)
+            .and_then(|relocations| Ok((relocations, sharing::plan(new, site)?)));
         let planned = planned.and_then(|planned| without_list(new, site, &planned.0).map(|()| planned));
-        (arranged.moves, arranged.to_share) = match planned {
+        (arranged.relocations, arranged.to_share) = match planned {
             Ok(planned) => planned,
             // This form needs no right for volumes.
             Err(_) if site.lacks_list && site.vms.is_empty() => {
@@ -89,7 +89,7 @@ fn no_list() -> Obstacle {
 }
 
 /// A user who may not list volumes gets those that exist, and those that a VM creates by mounting them.
-fn without_list(wanted: &mut Wanted, site: &Site, moves: &[Move<'_>]) -> Result<(), Obstacle> {
+fn without_list(wanted: &mut Wanted, site: &Site, relocations: &[Relocation<'_>]) -> Result<(), Obstacle> {
     if !site.lacks_list {
         return Ok(());
     }
@@ -100,7 +100,7 @@ fn without_list(wanted: &mut Wanted, site: &Site, moves: &[Move<'_>]) -> Result<
         }
         volume.shared = false;
     }
-    if moves.iter().all(|one| one.mounts.is_empty()) { Ok(()) } else { Err(no_list()) }
+    if relocations.iter().all(|one| one.mounts.is_empty()) { Ok(()) } else { Err(no_list()) }
 }
 
 /// An application that the cluster has stored with its mounts.
@@ -113,7 +113,7 @@ fn stored(mut wanted: Wanted, site: &Site, goal: Goal) -> Result<Arranged<'_>, C
     }
     let may_share = wanted.services.iter().any(|service| service.fresh_root);
     let to_share = if may_share { sharing::plan(&mut wanted, site).map_err(refusal)? } else { vec![] };
-    Ok(Arranged { wanted, to_share, moves: vec![] })
+    Ok(Arranged { wanted, to_share, relocations: vec![] })
 }
 
 fn on_volumes(
@@ -130,7 +130,8 @@ fn on_volumes(
     // A share would hide the data on the disk of a VM.
     let is_shared = |service: &ComposeService, path: &Path, files: &CopiedFiles| {
         let mut vms = site.vms_of(service).into_iter();
-        shares(path, files).is_some() && !vms.any(|vm| moves::is_on_disk(site, service, vm, path, &files.to))
+        shares(path, files).is_some()
+            && !vms.any(|vm| relocation::is_on_disk(site, service, vm, path, &files.to))
     };
     layout::add_volumes(&mut volumes, &Vec::from_iter(wanted.all_services()), base, &is_shared);
     let asked =

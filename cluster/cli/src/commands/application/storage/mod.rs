@@ -20,7 +20,7 @@ use blixard_workflow::survey;
 
 use self::site::{Site, refusal};
 pub use self::upgrade::revive::before_removal;
-use self::upgrade::{migrate, renamed, revive};
+use self::upgrade::{relocate, renamed, revive};
 use super::upgrade::name;
 use crate::error::CliError;
 use crate::remote::context::Context;
@@ -40,7 +40,7 @@ pub async fn preview(
     renamed::check(wanted, &site, options).map_err(refusal)?;
     let arranged = arrange::arrange(context, wanted, &site, Goal::Apply, options)?;
     let volumes = arranged.to_share.iter().map(|volume| format!("~ volume {}: becomes shared", volume.name));
-    let vms = arranged.moves.iter().map(|it| format!("~ VM {}: its data moves to volumes", it.vm.name));
+    let vms = arranged.relocations.iter().map(|it| format!("~ VM {}: its data moves to volumes", it.vm.name));
     let lines = volumes.chain(vms).collect();
     Ok((arranged.wanted, lines))
 }
@@ -86,8 +86,8 @@ pub async fn prepare(
         }
         one_off::await_restarted(context, model, &arranged.to_share).await?;
     }
-    for one in &arranged.moves {
-        migrate::carry_out(context, &arranged.wanted, one).await?;
+    for one in &arranged.relocations {
+        relocate::carry_out(context, &arranged.wanted, one).await?;
     }
     Ok(arranged.wanted)
 }

@@ -14,7 +14,7 @@ use blixard_manifest::wanted::Wanted;
 
 use super::host_shares;
 use super::site::{Obstacle, Site};
-use super::upgrade::moves;
+use super::upgrade::relocation;
 use crate::local::place::{Place, fingerprint};
 use crate::remote::shares::shell_word;
 
@@ -156,7 +156,7 @@ impl<'a> Folders<'a> {
             for (path, files) in layout::written(service, self.base) {
                 let mut vms = self.site.vms_of(service).into_iter();
                 if shared.contains_key(&host_shares::key(service, &files.to))
-                    || vms.any(|vm| moves::is_on_disk(self.site, service, vm, &path, &files.to))
+                    || vms.any(|vm| relocation::is_on_disk(self.site, service, vm, &path, &files.to))
                 {
                     settled.insert(path);
                 } else if at < self.read.services.len()

@@ -24,7 +24,7 @@ use blixard_workflow::survey;
 use blixard_workflow::wait::DONE_TIME;
 use serde_json::json;
 
-use super::{migrate, renamed};
+use super::{relocate, renamed};
 use crate::commands::application::storage::guest;
 use crate::commands::application::storage::site::{MARKER_MIB, Site, disk_marker};
 use crate::error::{CliError, code};
@@ -41,9 +41,9 @@ pub async fn before_removal(context: &Context, order: &Order, present: &Present)
         return Ok(());
     }
     for vm in plan(order, present)?.removed.into_iter().filter(|vm| is_needed_again(order, present, vm)) {
-        if migrate::is_under_way(vm)
+        if relocate::is_under_way(vm)
             && guest::stop(context, vm).await.is_ok()
-            && migrate::finish(context, vm, &[]).await.is_ok()
+            && relocate::finish(context, vm, &[]).await.is_ok()
         {
             continue;
         }

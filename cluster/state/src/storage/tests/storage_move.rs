@@ -60,7 +60,8 @@ fn a_failed_or_cancelled_move_leaves_the_original_even_if_the_copy_ends_later() 
     world.run(move_to(11, before.id.untyped(), "fast", None)).unwrap();
     world.run(report(false)).unwrap();
     assert!(
-        world.state().move_of(before.id.untyped()).unwrap().problem.is_some() && world.run(start(1)).is_err()
+        world.state().storage_move_of(before.id.untyped()).unwrap().problem.is_some()
+            && world.run(start(1)).is_err()
     );
     assert_eq!(refusal(world.run(cancel("other", before.id.untyped()))), StorageRefusal::NotMoving);
     world.run(cancel("default", before.id.untyped())).unwrap();
@@ -182,6 +183,6 @@ fn the_move_of_a_disk_survives_a_late_report_and_does_not_take_the_name_of_a_vol
     world.run(new_volume(12, &crate::storage::own_volume_name(id(1)), |_| {})).unwrap();
     world.deliver(NodeId(1));
     world.report_volumes(NodeId(1));
-    assert!(!world.vm(1).has_own_volume && world.state().move_of(id(1)).is_none());
+    assert!(!world.vm(1).has_own_volume && world.state().storage_move_of(id(1)).is_none());
     assert_eq!(world.plan(NodeId(1)).removed, [id(11)]);
 }

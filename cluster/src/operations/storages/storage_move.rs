@@ -7,7 +7,7 @@ use blixard_api::{VmId, VolumeId, endpoint};
 use http::StatusCode;
 
 use crate::operations::{Call, Context, Failure, Input, Operation, Replied, lookup, volumes};
-use crate::state::storage::{NewMove, StorageCommand};
+use crate::state::storage::{NewStorageMove, StorageCommand};
 use crate::state::{Answer, Key, NodeId, Refusal, Resource, State, VolumeRefusal};
 
 /// What is moved, and where it is.
@@ -20,7 +20,7 @@ struct Subject {
 
 /// The move of the volume or the VM with this id.
 pub(in crate::operations) fn moving(state: &State, id: VmId) -> Option<Moving> {
-    state.move_of(id).map(|copy| Moving {
+    state.storage_move_of(id).map(|copy| Moving {
         storage: copy.storage_name().to_owned(),
         started_at_ms: copy.created_at_ms,
         problem: copy.problem.clone(),
@@ -128,7 +128,7 @@ async fn change(
                 return Ok((api.consensus.replica().state().revision(), Answer::Done));
             }
             let id = VolumeId::from_parts(api.consensus.clock().now_ms(), rand::random());
-            StorageCommand::Move(NewMove { id, project, of, storage, node })
+            StorageCommand::Move(NewStorageMove { id, project, of, storage, node })
         }
     };
     let (revision, outcome) = api.propose_raw(key, cx.guarded(subject.resource, command.into())?).await?;
@@ -136,8 +136,9 @@ async fn change(
 }
 
 fn is_repeated(state: &State, subject: &Subject, storage: &str, node: Option<NodeId>) -> bool {
-    let (is, on) =
-        state.move_of(subject.id).map_or((&subject.storage, subject.node), |it| (&it.storage, it.node));
+    let (is, on) = state
+        .storage_move_of(subject.id)
+        .map_or((&subject.storage, subject.node), |it| (&it.storage, it.node));
     let has_no_disk = on.is_none() && matches!(subject.resource, Resource::Vm(_));
     !has_no_disk && is.as_deref() == named(Some(storage)) && (node.is_none() || node == on)
 }

@@ -17,8 +17,8 @@ use blixard_workflow::plan::upgrade::is_older;
 
 use crate::commands::application::storage::site::{Obstacle, Site};
 
-/// The move of one VM's data.
-pub struct Move<'a> {
+/// What gets one VM's data from its disk to volumes.
+pub struct Relocation<'a> {
     pub vm: &'a VmView,
     /// The mounts that it gets. Each is filled with what the VM has at its path.
     pub mounts: Vec<Mount>,
@@ -59,18 +59,18 @@ fn is_mounted(vm: &VmView, path: &str) -> bool {
         || vm.attachments.shares.iter().any(|it| it.path == path)
 }
 
-/// The moves that a rollout needs. `read` is the application before it was `arranged`.
+/// The relocations that a rollout needs. `read` is the application before it was `arranged`.
 pub fn plan<'a>(
     read: &Wanted,
     arranged: &Wanted,
     site: &'a Site,
     options: &RolloutOptions,
-) -> Result<Vec<Move<'a>>, Obstacle> {
+) -> Result<Vec<Relocation<'a>>, Obstacle> {
     let (spec, base) = (arranged.spec(), read.base.clone().unwrap_or_default());
     let mounts = arranged.services.iter().flat_map(|service| &service.attachments.mounts);
     let needed: HashSet<&String> =
         mounts.filter(|mount| is_derived(mount)).map(|mount| &mount.volume).collect();
-    let (mut moves, mut later) = (vec![], HashSet::new());
+    let (mut relocations, mut later) = (vec![], HashSet::new());
     for (at, (read, service)) in read.all_services().zip(arranged.all_services()).enumerate() {
         for vm in site.vms_of(service) {
             if !service.fresh_root || !may_have_data(vm) || is_renewable(&spec, service, vm, &site.images) {
@@ -103,24 +103,24 @@ pub fn plan<'a>(
             let yields = options.force_recreate && options.services.contains(&service.name);
             let is_same = vm.spec.labels.get(FILES) == service.spec.labels.get(FILES);
             let originals = if is_same { service.folders.clone() } else { vec![] };
-            moves.push(Move { vm, mounts, originals, yields, service: service.name.clone() });
+            relocations.push(Relocation { vm, mounts, originals, yields, service: service.name.clone() });
         }
     }
     // This includes the services that do not take part, because there is no way back after the first move.
-    settle(&mut moves, site)?;
-    moves.retain(|one| !later.contains(&one.vm.id));
-    if let Some(one) = moves.iter().find(|one| options.no_recreate && !one.mounts.is_empty()) {
+    settle(&mut relocations, site)?;
+    relocations.retain(|one| !later.contains(&one.vm.id));
+    if let Some(one) = relocations.iter().find(|one| options.no_recreate && !one.mounts.is_empty()) {
         let cause = format!("{} still has its data on its own disk", one.vm.name);
         return Err(Obstacle { cause, step: "blixard compose up -d".into() });
     }
-    Ok(moves)
+    Ok(relocations)
 }
 
 /// Makes sure that only one copy of each folder reaches its volume. Copies cannot be merged.
-fn settle(moves: &mut [Move<'_>], site: &Site) -> Result<(), Obstacle> {
-    moves.sort_by_key(|one| one.yields);
+fn settle(relocations: &mut [Relocation<'_>], site: &Site) -> Result<(), Obstacle> {
+    relocations.sort_by_key(|one| one.yields);
     let mut taken: Vec<(PathBuf, &String, PathBuf)> = vec![];
-    for one in moves {
+    for one in relocations {
         let vm = one.vm;
         for mount in std::mem::take(&mut one.mounts) {
             let place = Path::new(&mount.volume).join(mount.subpath.as_deref().unwrap_or_default());

@@ -13,7 +13,7 @@ use blixard_workflow::exit::runs;
 use blixard_workflow::plan::root::has_data_apart;
 use serde_json::json;
 
-use super::moves::Move;
+use super::relocation::Relocation;
 use crate::commands::application::storage::guest;
 use crate::error::CliError;
 use crate::remote::context::{Context, new_id};
@@ -23,7 +23,7 @@ pub fn is_under_way(vm: &VmView) -> bool {
     !has_data_apart(vm) && vm.attachments.mounts.iter().any(|mount| mount.fill_from.is_some())
 }
 
-pub async fn carry_out(context: &Context, wanted: &Wanted, one: &Move<'_>) -> Result<(), CliError> {
+pub async fn carry_out(context: &Context, wanted: &Wanted, one: &Relocation<'_>) -> Result<(), CliError> {
     let vm = one.vm;
     if one.mounts.is_empty() && !is_under_way(vm) {
         return record(context, vm).await;
@@ -74,7 +74,7 @@ async fn record(context: &Context, vm: &VmView) -> Result<(), CliError> {
 }
 
 /// Takes the new mounts away and deletes their incomplete copies, unless a workload may have used them.
-async fn undo(context: &Context, Move { vm, mounts, .. }: &Move<'_>) -> Result<bool, CliError> {
+async fn undo(context: &Context, Relocation { vm, mounts, .. }: &Relocation<'_>) -> Result<bool, CliError> {
     guest::stop(context, vm).await?;
     let now = context.client.call(endpoint::GetVm.at((&context.project, &vm.id.to_string()))).await?;
     if !is_under_way(&now) || now.start > vm.start + 1 {

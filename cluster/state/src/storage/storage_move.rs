@@ -9,7 +9,7 @@ use blixard_api::storage::{LOCAL, named};
 use blixard_api::vm::Desired;
 use blixard_api::{ProjectStr, VmId, VolumeId};
 
-use super::{NewMove, StorageRefusal, own_volume_name};
+use super::{NewStorageMove, StorageRefusal, own_volume_name};
 use crate::volume::VOLUMES_MAX;
 use crate::{
     Answer, KeptRecord, NodeId, Outcome, Refusal, State, UpdateRefusal, VmRecord, VolumeRecord, VolumeRefusal,
@@ -20,7 +20,7 @@ const FORMER_IDS_MAX: usize = 16;
 
 impl State {
     /// The hidden copy of a volume, or of the disk of a VM, that is being moved.
-    pub fn move_of(&self, id: VmId) -> Option<&Arc<VolumeRecord>> {
+    pub fn storage_move_of(&self, id: VmId) -> Option<&Arc<VolumeRecord>> {
         let own = self.vm(id).and_then(|vm| self.own_disk(vm));
         self.unfinished_copies(own.map_or(id, |volume| volume.id.untyped())).find(|copy| copy.is_move)
     }
@@ -31,15 +31,15 @@ impl State {
     }
 
     pub(crate) fn check_not_moving(&self, volume: &VolumeRecord) -> Result<(), StorageRefusal> {
-        let is_moving = volume.is_move || self.move_of(volume.id.untyped()).is_some();
+        let is_moving = volume.is_move || self.storage_move_of(volume.id.untyped()).is_some();
         if is_moving { Err(StorageRefusal::Moving(self.subject(volume))) } else { Ok(()) }
     }
 
     pub(crate) fn check_disk_not_moving(&self, vm: &VmRecord) -> Result<(), StorageRefusal> {
-        self.move_of(vm.id).map_or(Ok(()), |_| Err(StorageRefusal::Moving(format!("vm:{}", vm.name))))
+        self.storage_move_of(vm.id).map_or(Ok(()), |_| Err(StorageRefusal::Moving(format!("vm:{}", vm.name))))
     }
 
-    pub(super) fn begin_move(&mut self, new: &NewMove) -> Outcome {
+    pub(super) fn begin_storage_move(&mut self, new: &NewStorageMove) -> Outcome {
         let storage = named(Some(&new.storage));
         let is_repeated = |it: &&Arc<VolumeRecord>| {
             it.project == new.project && it.storage.as_deref() == storage && it.removed_since == 0
@@ -70,7 +70,7 @@ impl State {
         self.move_volume(&volume, new)
     }
 
-    fn move_volume(&mut self, volume: &Arc<VolumeRecord>, new: &NewMove) -> Outcome {
+    fn move_volume(&mut self, volume: &Arc<VolumeRecord>, new: &NewStorageMove) -> Outcome {
         let (storage, subject) = (named(Some(&new.storage)), self.subject(volume));
         self.check_not_moving(volume)?;
         self.check_not_staged(&volume.project, volume.id.untyped(), &volume.name)?;
@@ -110,7 +110,7 @@ impl State {
 
     fn hidden_copy(
         &self,
-        new: &NewMove,
+        new: &NewStorageMove,
         of: VmId,
         wanted: Option<NodeId>,
     ) -> Result<(VolumeRecord, NodeId), Refusal> {
@@ -137,7 +137,7 @@ impl State {
         Ok((copy, node))
     }
 
-    fn move_local_disk(&mut self, before: &VmRecord, new: &NewMove) -> Outcome {
+    fn move_local_disk(&mut self, before: &VmRecord, new: &NewStorageMove) -> Outcome {
         if let Some(volume) = before.root_volume() {
             return Err(StorageRefusal::Root { vm: before.name.clone(), volume: volume.to_owned() }.into());
         }
@@ -181,8 +181,12 @@ impl State {
         self.replace_vm(vm);
     }
 
-    pub(super) fn cancel_move(&mut self, project: &ProjectStr, of: VmId) -> Result<(), StorageRefusal> {
-        let copy = self.move_of(of).filter(|copy| copy.project == project).cloned();
+    pub(super) fn cancel_storage_move(
+        &mut self,
+        project: &ProjectStr,
+        of: VmId,
+    ) -> Result<(), StorageRefusal> {
+        let copy = self.storage_move_of(of).filter(|copy| copy.project == project).cloned();
         let copy = copy.ok_or(StorageRefusal::NotMoving)?;
         let removed_since = self.touch_plan_of(&copy).max(1);
         self.put_volume(VolumeRecord { removed_since, ..VolumeRecord::clone(&copy) });
@@ -190,11 +194,11 @@ impl State {
     }
 
     /// Puts the complete copy of a move in the place of its original.
-    pub(crate) fn finish_move(&mut self, copy: VolumeRecord) {
+    pub(crate) fn finish_storage_move(&mut self, copy: VolumeRecord) {
         let Some(source) = copy.copy_of.as_ref().map(|of| of.source()) else { return };
         // A user has meanwhile given a volume the name that the disk needs. That cancels the move.
         if self.vm(source).is_some() && self.volume_named(&copy.project, &own_volume_name(source)).is_some() {
-            self.cancel_move(&copy.project, source).ok();
+            self.cancel_storage_move(&copy.project, source).ok();
             return;
         }
         let copy = VolumeRecord { is_move: false, root_image: copy.base_image().cloned(), ..copy };
