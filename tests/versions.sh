@@ -102,7 +102,7 @@ if [ "${1:-}" = --inside ]; then
     [ "$suite" != "${TESTED_SUITE:-}" ] || exit 0
     # That test is slow, and its nics need no call of nft.
     run_tests netd test --skip two_thousand_nics
-    run_tests agent lib volume::file::
+    run_tests agent lib disk::file::
     run_tests cluster/images lib tests::disks:: tests::ext4::
     exit
 fi

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use blixard_agent::cgroup::{self, CgroupTree, Limits};
+use blixard_agent::disk::file::FileDisks;
 use blixard_agent::usage;
-use blixard_agent::volume::file::FileVolumes;
 use blixard_agent_api::usage::Scope;
 use blixard_vmm_api::VmId;
 
@@ -43,7 +43,7 @@ fn main() -> Outcome<()> {
 fn measure(root: &Path, folder: &Path, vms: &[VmId]) -> Outcome<()> {
     let tree = CgroupTree::open(root)?;
     fs::create_dir_all(folder)?;
-    let volumes = FileVolumes::open(folder)?;
+    let volumes = FileDisks::open(folder)?;
     let disks: Vec<PathBuf> = vms.iter().map(|vm| folder.join(format!("volumes/{vm}.img"))).collect();
     let home = cgroup::own()?;
     let used = vms.iter().zip(&disks).try_for_each(|(vm, disk)| work_in(&tree, *vm, disk));

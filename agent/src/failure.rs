@@ -6,12 +6,12 @@ use std::io::{self, ErrorKind};
 use blixard_ipc::IpcError;
 use blixard_netd_api::{NetdError, ProblemKind};
 
+use crate::disk::DiskError;
 use crate::error::sentence;
 use crate::jail::JailError;
 use crate::launch::LaunchError;
 use crate::ledger::LedgerError;
 use crate::passthrough::ClaimError;
-use crate::volume::VolumeError;
 
 /// What mkfs.ext4 prints in the C locale if the disk is full, or if udev still has a new device open.
 const TEMPORARY_MKFS: [&str; 5] =
@@ -112,21 +112,20 @@ fn of_netd(error: &NetdError) -> Cause {
     }
 }
 
-fn of_volume(error: &VolumeError) -> Option<Cause> {
+fn of_volume(error: &DiskError) -> Option<Cause> {
     match error {
         // The agent deletes templates to make room.
-        VolumeError::NoSpace { .. } => Some(Cause::Temporary),
-        VolumeError::Mkfs { output_text } if TEMPORARY_MKFS.iter().any(|text| output_text.contains(text)) => {
+        DiskError::NoSpace { .. } => Some(Cause::Temporary),
+        DiskError::Mkfs { output_text } if TEMPORARY_MKFS.iter().any(|text| output_text.contains(text)) => {
             Some(Cause::Temporary)
         }
         // The cluster gives a VM that has failed a new claim when a user starts it.
-        VolumeError::Stored(it) if it.kind == blixard_rbd_api::ProblemKind::Claimed => Some(Cause::Permanent),
-        VolumeError::Stored(_) => Some(Cause::Temporary),
-        VolumeError::Mkfs { .. }
-        | VolumeError::NoMkfs
-        | VolumeError::NoThinPools { .. }
-        | VolumeError::OnlyLocal => Some(Cause::Permanent),
-        VolumeError::Disk { .. } | VolumeError::Pool { .. } | VolumeError::Io { .. } => None,
+        DiskError::Stored(it) if it.kind == blixard_rbd_api::ProblemKind::Claimed => Some(Cause::Permanent),
+        DiskError::Stored(_) => Some(Cause::Temporary),
+        DiskError::Mkfs { .. } | DiskError::NoMkfs | DiskError::NoThinPools { .. } | DiskError::OnlyLocal => {
+            Some(Cause::Permanent)
+        }
+        DiskError::Drive { .. } | DiskError::Pool { .. } | DiskError::Io { .. } => None,
     }
 }
 
@@ -189,13 +188,13 @@ mod tests {
 
     #[test]
     fn the_outermost_known_error_decides_whether_a_step_is_tried_again() {
-        let volume = |kind: ErrorKind| VolumeError::Io { operation: "open", source: kind.into() };
-        let mkfs = |text: &str| VolumeError::Mkfs { output_text: text.into() };
+        let volume = |kind: ErrorKind| DiskError::Io { operation: "open", source: kind.into() };
+        let mkfs = |text: &str| DiskError::Mkfs { output_text: text.into() };
         let no_socket = IpcError::Connect { path: "netd.sock".into(), source: ErrorKind::NotFound.into() };
         for (failure, cause) in [
             (Failure::of(&volume(ErrorKind::NotFound)), Cause::Permanent),
             (Failure::of(&volume(ErrorKind::OutOfMemory)), Cause::Temporary),
-            (Failure::of(&VolumeError::NoMkfs), Cause::Permanent),
+            (Failure::of(&DiskError::NoMkfs), Cause::Permanent),
             (Failure::of(&mkfs("mkfs.ext4: No space left on device while writing")), Cause::Temporary),
             (Failure::of(&NetdError::Unreachable(no_socket)), Cause::Temporary),
             (Failure::of(&NetdError::Unreachable(IpcError::TimedOut)), Cause::Slow),

@@ -1,4 +1,4 @@
-//! Kept volumes: their VMs have left this host, and no user asked to delete them. Each is kept under an
+//! Kept disks: their VMs have left this host, and no user asked to delete them. Each is kept under an
 //! identity of its own.
 //!
 //! ```text
@@ -6,11 +6,11 @@
 //! ```
 //!
 //! The description is written first and removed last, so a renamed volume always has one. A description
-//! without a volume is left from an interrupted step. It has no meaning and is removed when it is old. The
-//! ledger does not list kept volumes.
+//! without a disk is left from an interrupted step. It has no meaning and is removed when it is old. The
+//! ledger does not list kept disks.
 //!
-//! A kept volume may be the only copy of a user's data, so it is deleted only on request. That includes
-//! volumes without any record, which keep their identity and have no description.
+//! A kept disk may be the only copy of a user's data, so it is deleted only on request. That includes
+//! disks without any record, which keep their identity and have no description.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,9 +19,10 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::{Epoch, KeptVolume, Phase, Problem, ProblemKind, ProjectName, ProjectStr, Run};
+use blixard_agent_api::{Epoch, KeptDisk, Phase, Problem, ProblemKind, ProjectName, ProjectStr, Run};
 use blixard_vmm_api::VmId;
 
+use crate::disk::{DiskError, Saved};
 use crate::durable;
 use crate::error::{refused, sentence};
 use crate::failure::Failure;
@@ -33,7 +34,6 @@ use crate::record::{Record, Recorded};
 use crate::system::unix_ms;
 use crate::upgrade;
 use crate::vm::Vm;
-use crate::volume::{Saved, VolumeError};
 
 /// How long to wait for a VM that a worker is handling, and how often to check it.
 const CLAIM_TIME_MAX: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ const CLAIM_PAUSE: Duration = Duration::from_millis(10);
 /// Largest size of a description in bytes.
 const FILE_BYTES_MAX: usize = 4096;
 
-/// Why a volume was not kept or given back.
+/// Why a disk was not kept or given back.
 #[derive(Debug, thiserror::Error)]
 pub enum KeptError {
     /// Its description cannot be read, written or removed.
@@ -53,12 +53,12 @@ pub enum KeptError {
         #[source]
         source: io::Error,
     },
-    /// The volume itself cannot be renamed or deleted.
+    /// The disk itself cannot be renamed or deleted.
     #[error("cannot rename the volume")]
-    Volume(#[source] VolumeError),
-    /// A file cannot be copied to a new volume.
+    Volume(#[source] DiskError),
+    /// A file cannot be copied to a new disk.
     #[error("cannot import the disk")]
-    Import(#[source] VolumeError),
+    Import(#[source] DiskError),
 }
 
 fn failed(operation: &'static str) -> impl Fn(io::Error) -> KeptError {
@@ -73,7 +73,7 @@ fn description(host: &Host, id: VmId) -> PathBuf {
     folder(host).join(format!("{id}.json"))
 }
 
-/// A new identity for a volume.
+/// A new identity for a disk.
 ///
 /// # Errors
 /// There are no random numbers.
@@ -83,7 +83,7 @@ pub fn new_id() -> io::Result<VmId> {
     Ok(VmId::from_parts(unix_ms(), u128::from_le_bytes(random)))
 }
 
-/// Finds the volumes that earlier agents kept. `sizes` has the sizes of all volumes.
+/// Finds the disks that earlier agents kept. `sizes` has the sizes of all disks.
 ///
 /// # Errors
 /// The folder cannot be created or read.
@@ -94,57 +94,57 @@ pub fn load(host: &Host, sizes: &BTreeMap<VmId, u64>) -> io::Result<()> {
         let path = entry?.path();
         let text = durable::read_bounded(&path, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
         let named = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".json")?.parse().ok());
-        let volume = serde_json::from_slice::<KeptVolume>(&text).ok().filter(|v| Some(v.id) == named);
+        let volume = serde_json::from_slice::<KeptDisk>(&text).ok().filter(|v| Some(v.id) == named);
         let Some(volume) = volume else {
-            // Its volume is then reported as one that belongs to no VM.
+            // Its disk is then reported as one that belongs to no VM.
             tracing::warn!(path = %path.display(), "not a valid description of a kept volume");
             continue;
         };
         if let Some(size_bytes) = sizes.get(&volume.id) {
-            found.insert(volume.id, (KeptVolume { size_bytes: *size_bytes, ..volume }, State::Here));
+            found.insert(volume.id, (KeptDisk { size_bytes: *size_bytes, ..volume }, State::Here));
         } else if is_old(volume.since_ms, unix_ms()) {
             durable::remove_file(&path)?;
         }
     }
-    *host.kept.volumes() = found;
+    *host.kept.disks() = found;
     Ok(())
 }
 
-/// Turns a saved copy of `of` into the kept volume `id`, as if it came from `vm`. It is reserved for
-/// [`attach_copy`], because a VM without a volume would take it for its own.
+/// Turns a saved copy of `of` into the kept disk `id`, as if it came from `vm`. It is reserved for
+/// [`attach_copy`], because a VM without a disk would take it for its own.
 ///
 /// # Errors
 /// See [`KeptError`].
 pub fn put(host: &Host, id: VmId, of: VmId, vm: VmId, saved: &Saved) -> Result<(), KeptError> {
     // The copy may be older than the VM's present image. If its own is unknown, the next plan names one.
     let image = host.core().plan.as_ref().and_then(|plan| plan.disk_images.get(&of).copied());
-    let volume = KeptVolume { image, shared: false, ..describe(host, id, vm) };
-    put_in_state(host, volume, State::Leaving, || host.volumes.adopt(saved, id).map_err(KeptError::Volume))
+    let volume = KeptDisk { image, shared: false, ..describe(host, id, vm) };
+    put_in_state(host, volume, State::Leaving, || host.disks.adopt(saved, id).map_err(KeptError::Volume))
 }
 
-/// Like [`put`], with a volume of this size that begins with the content of a file.
+/// Like [`put`], with a disk of this size that begins with the content of a file.
 ///
 /// # Errors
 /// See [`KeptError`].
 pub fn put_file(host: &Host, id: VmId, vm: VmId, file: &fs::File, size_bytes: u64) -> Result<(), KeptError> {
-    let volume = KeptVolume { image: None, shared: false, ..describe(host, id, vm) };
-    let fill = || host.volumes.import(id, size_bytes, file).map(|()| size_bytes).map_err(KeptError::Import);
+    let volume = KeptDisk { image: None, shared: false, ..describe(host, id, vm) };
+    let fill = || host.disks.import(id, size_bytes, file).map(|()| size_bytes).map_err(KeptError::Import);
     put_in_state(host, volume, State::Leaving, fill)
 }
 
-/// Turns a saved copy into the kept volume with this description.
+/// Turns a saved copy into the kept disk with this description.
 ///
 /// # Errors
 /// See [`KeptError`].
-pub fn put_as(host: &Host, volume: KeptVolume, saved: &Saved) -> Result<(), KeptError> {
+pub fn put_as(host: &Host, volume: KeptDisk, saved: &Saved) -> Result<(), KeptError> {
     let id = volume.id;
-    put_in_state(host, volume, State::Here, || host.volumes.adopt(saved, id).map_err(KeptError::Volume))
+    put_in_state(host, volume, State::Here, || host.disks.adopt(saved, id).map_err(KeptError::Volume))
 }
 
-/// Adds a kept volume. `create` creates its data, and returns the size in bytes.
+/// Adds a kept disk. `create` creates its data, and returns the size in bytes.
 fn put_in_state(
     host: &Host,
-    volume: KeptVolume,
+    volume: KeptDisk,
     state: State,
     create: impl FnOnce() -> Result<u64, KeptError>,
 ) -> Result<(), KeptError> {
@@ -152,47 +152,47 @@ fn put_in_state(
     write_description(host, &volume)?;
     let adopted = create();
     // Each attempt has a new identity, so descriptions would pile up while the failure lasts.
-    if adopted.is_err() && host.volumes.list().is_ok_and(|volumes| !volumes.contains_key(&id)) {
+    if adopted.is_err() && host.disks.list().is_ok_and(|volumes| !volumes.contains_key(&id)) {
         durable::remove_file(&description(host, id)).map_err(failed("remove"))?;
     }
     let size_bytes = adopted?;
-    host.kept.volumes().insert(id, (KeptVolume { size_bytes, ..volume }, state));
+    host.kept.disks().insert(id, (KeptDisk { size_bytes, ..volume }, state));
     host.kept_changed();
     Ok(())
 }
 
-fn write_description(host: &Host, volume: &KeptVolume) -> Result<(), KeptError> {
+fn write_description(host: &Host, volume: &KeptDisk) -> Result<(), KeptError> {
     let text = upgrade::kept::description(volume).map_err(|e| failed("write")(e.into()))?;
     durable::replace(&description(host, volume.id), &text).map_err(failed("write"))
 }
 
-/// Takes the volume from a VM that does not run, and keeps it. `vm` may also be a named volume. Returns the
-/// identity of the kept volume; `None` if there is no volume.
+/// Takes the disk from a VM that does not run, and keeps it. `vm` may also be a named volume. Returns the
+/// identity of the kept disk; `None` if there is no disk.
 ///
 /// # Errors
-/// See [`KeptError`]. The volume then still belongs to the VM or is kept already. Calling this again finishes
+/// See [`KeptError`]. The disk then still belongs to the VM or is kept already. Calling this again finishes
 /// the job.
 pub fn keep(host: &Host, vm: VmId) -> Result<Option<VmId>, KeptError> {
     let volume = begin(host, vm)?;
     let id = volume.id;
     write_description(host, &volume)?;
-    let renamed = host.volumes.rename(vm, volume.id).map_err(KeptError::Volume)?;
+    let renamed = host.disks.rename(vm, volume.id).map_err(KeptError::Volume)?;
     if let Some(size_bytes) = renamed {
         if !volume.vm_removed && host.core().planned_project(vm).is_none() {
             tracing::warn!(%vm, name = volume.name, id = %volume.id, "{}", advice(&volume));
         } else {
             tracing::info!(%vm, id = %volume.id, "its volume is kept");
         }
-        host.kept.volumes().insert(volume.id, (KeptVolume { size_bytes, ..volume }, State::Here));
+        host.kept.disks().insert(volume.id, (KeptDisk { size_bytes, ..volume }, State::Here));
         host.kept_changed();
         return Ok(Some(id));
     }
-    host.kept.volumes().remove(&id);
+    host.kept.disks().remove(&id);
     durable::remove_file(&description(host, id)).map(|()| None).map_err(failed("remove"))
 }
 
 /// Why a VM or named volume has left although no user removed it, and how to get its data back.
-fn advice(volume: &KeptVolume) -> String {
+fn advice(volume: &KeptDisk) -> String {
     let id = volume.id;
     if volume.epoch == NAMED_EPOCH {
         return format!(
@@ -206,11 +206,11 @@ fn advice(volume: &KeptVolume) -> String {
     )
 }
 
-/// The description of a VM's volume. After an interrupted attempt this is the same one again.
-fn begin(host: &Host, vm: VmId) -> Result<KeptVolume, KeptError> {
+/// The description of a VM's disk. After an interrupted attempt this is the same one again.
+fn begin(host: &Host, vm: VmId) -> Result<KeptDisk, KeptError> {
     let again = {
-        let volumes = host.kept.volumes();
-        let arriving = |(volume, state): &&(KeptVolume, State)| volume.vm == vm && *state == State::Arriving;
+        let volumes = host.kept.disks();
+        let arriving = |(volume, state): &&(KeptDisk, State)| volume.vm == vm && *state == State::Arriving;
         volumes.values().find(arriving).map(|(volume, _)| volume.clone())
     };
     if let Some(volume) = again {
@@ -218,16 +218,16 @@ fn begin(host: &Host, vm: VmId) -> Result<KeptVolume, KeptError> {
     }
     let id = new_id().map_err(failed("find a name for"))?;
     let volume = describe(host, id, vm);
-    host.kept.volumes().insert(id, (volume.clone(), State::Arriving));
+    host.kept.disks().insert(id, (volume.clone(), State::Arriving));
     Ok(volume)
 }
 
-/// The description of a volume that comes from `vm`, a VM or a named volume.
-fn describe(host: &Host, id: VmId, vm: VmId) -> KeptVolume {
+/// The description of a disk that comes from `vm`, a VM or a named volume.
+fn describe(host: &Host, id: VmId, vm: VmId) -> KeptDisk {
     let core = host.core();
     let entry = core.vms.get(&vm);
     let recorded = entry.and_then(|entry| entry.recorded.as_ref());
-    KeptVolume {
+    KeptDisk {
         id,
         vm,
         name: core.name_of(vm).unwrap_or_default().to_owned(),
@@ -242,10 +242,10 @@ fn describe(host: &Host, id: VmId, vm: VmId) -> KeptVolume {
     }
 }
 
-/// Gives a kept volume another identity, such as that of a VM that has no volume. Returns its size in bytes.
+/// Gives a kept disk another identity, such as that of a VM that has no disk. Returns its size in bytes.
 fn rename(host: &Host, id: VmId, vm: VmId) -> Result<Option<u64>, KeptError> {
-    let size_bytes = host.volumes.rename(id, vm).map_err(KeptError::Volume)?;
-    host.kept.volumes().remove(&id);
+    let size_bytes = host.disks.rename(id, vm).map_err(KeptError::Volume)?;
+    host.kept.disks().remove(&id);
     host.kept_changed();
     if let Err(error) = durable::remove_file(&description(host, id)) {
         tracing::warn!(%id, %error, "cannot remove the description of a volume that is no longer kept");
@@ -253,7 +253,7 @@ fn rename(host: &Host, id: VmId, vm: VmId) -> Result<Option<u64>, KeptError> {
     Ok(size_bytes)
 }
 
-/// Gives a VM that is back in the same placement and project its kept volume. Returns the size in bytes;
+/// Gives a VM that is back in the same placement and project its kept disk. Returns the size in bytes;
 /// `None` if there is none.
 ///
 /// # Errors
@@ -267,7 +267,7 @@ pub fn return_to_vm(
     host.kept.newest_of(vm, epoch, project).map_or(Ok(None), |id| give_back(host, id, vm))
 }
 
-/// Like [`return_to_vm`], for the kept volume `id`.
+/// Like [`return_to_vm`], for the kept disk `id`.
 ///
 /// # Errors
 /// See [`KeptError`].
@@ -281,11 +281,11 @@ pub fn give_back(host: &Host, id: VmId, vm: VmId) -> Result<Option<u64>, KeptErr
     given
 }
 
-/// Changes a kept volume while no other thread can delete or attach it.
+/// Changes a kept disk while no other thread can delete or attach it.
 fn change_reserved(
     host: &Host,
     id: VmId,
-    change: impl FnOnce(KeptVolume) -> Result<(), KeptError>,
+    change: impl FnOnce(KeptDisk) -> Result<(), KeptError>,
 ) -> Result<(), Problem> {
     let changed = change(host.kept.reserve(id)?);
     host.kept.set(id, State::Here);
@@ -294,44 +294,44 @@ fn change_reserved(
     Ok(())
 }
 
-/// Gives a kept volume a new identity. A client has chosen its old one for a VM or named volume, which would
-/// otherwise have this disk. A volume without a record is handed to the next plan instead, because that plan
+/// Gives a kept disk a new identity. A client has chosen its old one for a VM or named volume, which would
+/// otherwise have this disk. A disk without a record is handed to the next plan instead, because that plan
 /// lists its owner.
 ///
 /// # Errors
-/// The volume is in use, or cannot be renamed.
+/// The disk is in use, or cannot be renamed.
 pub fn free_id(host: &Host, id: VmId) -> Result<(), Problem> {
     change_reserved(host, id, |volume| {
         if volume.is_stray() {
             host.core().strays.insert(id, volume.size_bytes);
-            host.kept.volumes().remove(&id);
+            host.kept.disks().remove(&id);
             return Ok(());
         }
-        let renamed = KeptVolume { id: new_id().map_err(failed("find a name for"))?, ..volume };
+        let renamed = KeptDisk { id: new_id().map_err(failed("find a name for"))?, ..volume };
         write_description(host, &renamed)?;
         if rename(host, id, renamed.id)?.is_some() {
             tracing::warn!(%id, new = %renamed.id, "renamed a kept volume whose id is planned");
-            host.kept.volumes().insert(renamed.id, (renamed, State::Here));
+            host.kept.disks().insert(renamed.id, (renamed, State::Here));
         }
         Ok(())
     })
 }
 
-/// Moves a kept volume to another project.
+/// Moves a kept disk to another project.
 ///
 /// # Errors
 /// There is none, it is in use, or its description cannot be written.
 pub fn assign(host: &Host, id: VmId, project: ProjectName) -> Result<(), Problem> {
     change_reserved(host, id, |volume| {
-        let moved = KeptVolume { project, ..volume };
+        let moved = KeptDisk { project, ..volume };
         write_description(host, &moved)?;
         tracing::info!(%id, project = moved.project.as_str(), "moved a kept volume to another project");
-        host.kept.volumes().insert(id, (moved, State::Leaving));
+        host.kept.disks().insert(id, (moved, State::Leaving));
         Ok(())
     })
 }
 
-/// Deletes a kept volume.
+/// Deletes a kept disk.
 ///
 /// # Errors
 /// There is none, or it cannot be deleted.
@@ -339,9 +339,9 @@ pub fn delete(host: &Host, id: VmId) -> Result<(), Problem> {
     delete_reserved(host, &host.kept.reserve(id)?)
 }
 
-fn delete_reserved(host: &Host, volume: &KeptVolume) -> Result<(), Problem> {
+fn delete_reserved(host: &Host, volume: &KeptDisk) -> Result<(), Problem> {
     let id = volume.id;
-    let deleted = host.volumes.remove(id).map_err(|e| sentence(&e)).and_then(|()| {
+    let deleted = host.disks.remove(id).map_err(|e| sentence(&e)).and_then(|()| {
         let path = description(host, id);
         durable::remove_file(&path).map_err(|e| format!("cannot remove {}: {e}", path.display()))
     });
@@ -350,15 +350,15 @@ fn delete_reserved(host: &Host, volume: &KeptVolume) -> Result<(), Problem> {
         return Err(refused(ProblemKind::Host, error));
     }
     tracing::info!(%id, vm = %volume.vm, name = volume.name, "deleted a kept volume");
-    host.kept.volumes().remove(&id);
+    host.kept.disks().remove(&id);
     host.kept_changed();
     Ok(())
 }
 
-/// Attaches a kept volume to a VM that does not run. The VM's current volume becomes a kept one instead.
+/// Attaches a kept disk to a VM that does not run. The VM's current disk becomes a kept one instead.
 ///
 /// # Errors
-/// The volume or the VM is missing or in use. If the agent dies halfway, the VM has no volume and does not
+/// The disk or the VM is missing or in use. If the agent dies halfway, the VM has no disk and does not
 /// start until this is called again.
 pub fn attach(host: &Host, id: VmId, vm: VmId) -> Result<(), Problem> {
     let attached = attach_reserved(host, &host.kept.reserve(id)?, vm);
@@ -371,7 +371,7 @@ pub fn attach(host: &Host, id: VmId, vm: VmId) -> Result<(), Problem> {
 /// # Errors
 /// See [`attach`].
 pub fn attach_copy(host: &Host, id: VmId, vm: VmId) -> Result<(), Problem> {
-    let find = || host.kept.volumes().get(&id).map(|(volume, _)| volume.clone());
+    let find = || host.kept.disks().get(&id).map(|(volume, _)| volume.clone());
     let copy = find().ok_or_else(|| refused(ProblemKind::Host, format!("the copy {id} is gone")))?;
     attach_reserved(host, &copy, vm).inspect_err(|_| {
         if let Some(Err(problem)) = find().map(|left| delete_reserved(host, &left)) {
@@ -380,7 +380,7 @@ pub fn attach_copy(host: &Host, id: VmId, vm: VmId) -> Result<(), Problem> {
     })
 }
 
-fn attach_reserved(host: &Host, volume: &KeptVolume, vm: VmId) -> Result<(), Problem> {
+fn attach_reserved(host: &Host, volume: &KeptDisk, vm: VmId) -> Result<(), Problem> {
     claim_soon(host, vm).and_then(|()| {
         let swapped = exchange(host, volume, vm);
         let mut core = host.core();
@@ -407,8 +407,8 @@ fn claim_soon(host: &Host, vm: VmId) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Claims a VM like a worker does, if it can get another volume. Returns false while a thread is handling it
-/// or its volume.
+/// Claims a VM like a worker does, if it can get another disk. Returns false while a thread is handling it
+/// or its disk.
 fn claim(host: &Host, vm: VmId) -> Result<bool, Problem> {
     let not_now = |why: &str| Err(refused(ProblemKind::NotNow, format!("VM {vm}: {why}")));
     let mut core = host.core();
@@ -440,7 +440,7 @@ fn claim(host: &Host, vm: VmId) -> Result<bool, Problem> {
     Ok(!std::mem::replace(&mut entry.busy, true))
 }
 
-fn exchange(host: &Host, volume: &KeptVolume, vm: VmId) -> Result<(), Failure> {
+fn exchange(host: &Host, volume: &KeptDisk, vm: VmId) -> Result<(), Failure> {
     let previous = keep(host, vm).map_err(|error| Failure::temporary(&error))?;
     host.change(vm, Vm::lost_volume);
     let recorded = host.core().vms.get(&vm).and_then(|entry| entry.recorded.clone()).unwrap_or_default();
@@ -453,7 +453,7 @@ fn exchange(host: &Host, volume: &KeptVolume, vm: VmId) -> Result<(), Failure> {
     given
 }
 
-/// Returns the kept volume `id` to its VM after a failed exchange.
+/// Returns the kept disk `id` to its VM after a failed exchange.
 fn undo(host: &Host, id: VmId, vm: VmId, before: &Recorded) -> Result<(), Failure> {
     if let Some(size_bytes) = give_back(host, id, vm).map_err(|error| Failure::temporary(&error))? {
         host.change(vm, |entry| entry.got_volume(size_bytes));
@@ -462,15 +462,15 @@ fn undo(host: &Host, id: VmId, vm: VmId, before: &Recorded) -> Result<(), Failur
     Ok(())
 }
 
-/// Gives a kept volume to a VM that has none.
-fn give(host: &Host, volume: &KeptVolume, vm: VmId, recorded: Recorded) -> Result<(), Failure> {
+/// Gives a kept disk to a VM that has none.
+fn give(host: &Host, volume: &KeptDisk, vm: VmId, recorded: Recorded) -> Result<(), Failure> {
     let wrong = |error: KeptError| Failure::temporary(&error);
-    // From now on the volume holds a user's data, even if no VMM of this VM has ever run.
+    // From now on the disk holds a user's data, even if no VMM of this VM has ever run.
     host.record(Recorded { ran: true, image: volume.image, ..recorded }.admission(vm))?;
     let given = rename(host, volume.id, vm).map_err(wrong)?;
     let size_bytes = given.ok_or_else(|| Failure::new(format!("the volume {} is gone", volume.id), false))?;
     host.change(vm, |entry| entry.got_volume(size_bytes));
-    // A refusal would tell the node that the VM has not got the volume.
+    // A refusal would tell the node that the VM has not got the disk.
     if let Err(error) = host.record(Record::Volume { vm, size_bytes }) {
         tracing::warn!(%vm, %error, "cannot record the size of the attached volume");
     }

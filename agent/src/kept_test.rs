@@ -1,4 +1,4 @@
-//! Tests kept volumes whose files are damaged or in use.
+//! Tests kept disks whose files are damaged or in use.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ fn file(host: &Host, id: VmId) -> PathBuf {
     host.config.state.join(format!("volumes/{id}.img"))
 }
 
-/// A host with one kept volume of [`VM`].
+/// A host with one kept disk of [`VM`].
 fn with_kept(place: &Path) -> (Host, VmId) {
     let host = host(place);
     load(&host, &BTreeMap::new()).unwrap();
@@ -35,7 +35,7 @@ fn descriptions_that_are_damaged_or_have_no_volume_are_ignored_and_old_ones_are_
     let [damaged, old, recent] = [1, 2, 3].map(VmId::from_u128);
     fs::write(description(&host, damaged), b"{").unwrap();
     for (id, since_ms) in [(old, unix_ms() - 8 * 24 * 3600 * 1000), (recent, unix_ms())] {
-        write_description(&host, &KeptVolume { since_ms, ..describe(&host, id, VM) }).unwrap();
+        write_description(&host, &KeptDisk { since_ms, ..describe(&host, id, VM) }).unwrap();
     }
     load(&host, &BTreeMap::from([(id, 4), (damaged, 4)])).unwrap();
     assert_eq!(host.kept.list().iter().map(|volume| volume.id).collect::<Vec<_>>(), [id]);

@@ -9,7 +9,7 @@
 //!                                  ▼  │
 //!            steps (pure) ──► execute one step ──► ledger before and after
 //!                                  │
-//!       store  volume  cgroup  jail  netd  vmm_link ◄── VMM exits and events
+//!       store   disk   cgroup  jail  netd  vmm_link ◄── VMM exits and events
 //! ```
 //!
 //! * [`config`]: the settings; `uid_range`: the user ids that the host has reserved for VMs
@@ -17,7 +17,7 @@
 //! * `permits`: limits how many requests may wait for VMs
 //! * [`plan_check`]: whether a plan can be accepted; [`plan_file`], [`plan_journal`]: the plan on disk
 //! * `storage_check`: whether the host can use the storages of its plan
-//! * [`host`]: the state that all threads share, with the lists of snapshots, named and kept volumes
+//! * [`host`]: the state that all threads share, with the lists of snapshots, volumes and kept disks
 //! * [`vm`]: its part for one VM, with the report about it; [`reason`]: why a VM is in its phase
 //! * [`reconcile`]: the loop that hands VMs with work to worker threads, and its timers
 //! * `host_check`: checks networks, nics and stored data that belong to no single VM
@@ -45,13 +45,13 @@
 //! * [`launch`], [`jail`], [`cgroup`], [`process`]: how a VMM is started, confined and ended
 //! * [`guest_init`]: the init with which guests boot
 //! * `oversized`: ends VMMs whose logs or exit records are too large
-//! * `store`, [`volume`], `copy`: images and other content; volumes
-//! * `named`: named volumes, which outlive their VMs; `disks`: which volumes are the disks of a VM
+//! * `store`, [`disk`], `copy`: images and other content; the disks of VMs and volumes
+//! * `named`: named volumes, which outlive their VMs; `vm_disks`: which disks a VM has
 //! * `tracking`: which segments of a volume have changed since a backup; `histories`: stores that
 //! * [`share`]: serves folders of the host and shared volumes with virtiofsd
 //! * [`passthrough`]: PCI devices of the host that VMs get
 //! * [`content_check`]: finds content that the disk has damaged
-//! * `kept`: kept volumes, whose VMs have left this host
+//! * `kept`: kept disks, whose VMs have left this host
 //! * [`doctor`]: checks whether the host can run VMs
 //! * [`upgrade`]: reads what earlier releases have stored
 //! * [`privileges`]: the capabilities that this process keeps
@@ -62,6 +62,7 @@ pub mod config;
 pub mod content_check;
 pub mod cpu;
 pub mod damage;
+pub mod disk;
 pub mod doctor;
 pub mod durable;
 pub mod error;
@@ -100,10 +101,8 @@ pub mod usage;
 pub mod vm;
 pub mod vmm_link;
 pub mod vmm_watch;
-pub mod volume;
 
 mod copy;
-mod disks;
 mod exit;
 mod guest_stream;
 mod guest_text;
@@ -125,6 +124,7 @@ mod store;
 mod template_files;
 mod tracking;
 mod uid_range;
+mod vm_disks;
 mod vmm_call;
 mod vmm_query;
 mod vmm_stats;

@@ -14,7 +14,7 @@ use crate::host::{Core, Host};
 use crate::record::{Arrival, Record, Recorded, SavedMemory, StartOutcome, UNSEEN_PROCESS};
 use crate::steps::{Role, steps};
 use crate::vm::VmmState;
-use crate::{disks, saved};
+use crate::{saved, vm_disks};
 
 /// What the ledger of the source says about a VM, for that of the target.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +73,7 @@ impl Facts {
                 vm,
                 start,
                 boot: String::new(),
-                writes: disks::to_record(plan),
+                writes: vm_disks::to_record(plan),
             });
             records.push(Record::Launched { vm, start, process: UNSEEN_PROCESS });
         }

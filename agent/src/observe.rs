@@ -29,8 +29,8 @@ const SPARE_TIME_MAX: Duration = Duration::from_secs(5);
 /// What cannot be observed, as one sentence.
 pub fn observe_host(host: &Host, recorded: BTreeMap<VmId, Recorded>) -> Result<(), String> {
     moves::load(host).map_err(|e| format!("cannot read the marks of incoming moves: {e}"))?;
-    host.volumes.drop_unfinished().map_err(|e| sentence(&e))?;
-    let mut volumes = host.volumes.list().map_err(|e| sentence(&e))?;
+    host.disks.drop_unfinished().map_err(|e| sentence(&e))?;
+    let mut volumes = host.disks.list().map_err(|e| sentence(&e))?;
     let cgroups: BTreeSet<VmId> = match &host.cgroups {
         Ok(Some(tree)) => tree.list().map_err(|e| sentence(&e))?.into_iter().collect(),
         _ => BTreeSet::new(),

@@ -8,7 +8,7 @@ use blixard_agent_api::{HostPlan, MovesPlan, PlanChange, ProjectStr, VmPlan};
 use blixard_netd_api::NicId;
 use blixard_vmm_api::VolumeId;
 
-use crate::{disks, launch};
+use crate::{launch, vm_disks};
 
 /// Maximum number of networks in a plan.
 const NETWORKS_MAX: usize = 1024;
@@ -100,7 +100,7 @@ fn check_volumes_of(vm: &VmPlan, volumes: &BTreeSet<VolumeId>) -> Result<(), Str
     if volumes.contains(&VolumeId::from_untyped(vm.vm)) {
         return Err(format!("VM {}: a volume has the same identity", vm.vm));
     }
-    disks::check(vm, volumes).map_err(|problem| format!("VM {}: {problem}", vm.vm))
+    vm_disks::check(vm, volumes).map_err(|problem| format!("VM {}: {problem}", vm.vm))
 }
 
 /// A volume with an unknown storage would be created on this host instead.

@@ -5,7 +5,7 @@ use blixard_agent_api::{BlobRef, Digest, ProjectName, ProjectStr, VmPlan};
 use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::template::allows_warm_start;
 
-use crate::disks;
+use crate::vm_disks;
 
 /// The project, and all that a guest's kernel has noticed of its machine when init is ready. The host and the
 /// VMM are not part of it, because a template ends with the agent that has made it.
@@ -40,7 +40,7 @@ impl Shape {
         if plan.fork.is_some() || needs_host || !allows_warm_start(&plan.cmdline) {
             return None;
         }
-        let volumes = disks::planned(plan).into_iter().map(|disk| disk.read_only);
+        let volumes = vm_disks::planned(plan).into_iter().map(|disk| disk.read_only);
         let image = std::iter::once(true);
         let kernel =
             KernelPlan { kernel: plan.kernel, initramfs: plan.initramfs, modules: plan.module_image };

@@ -60,7 +60,7 @@ pub fn run(host: &Host) -> ! {
             spare::provide(host, &shape);
         } else if may_prepare && std::mem::take(&mut core.wants_spare_disks) {
             drop(core);
-            host.volumes.prepare();
+            host.disks.prepare();
             just_prepared_disks = true;
         } else {
             drop(ignore_poison(host.spare_wanted.wait_timeout(core, CHECK_PAUSE)));

@@ -22,11 +22,11 @@ use blixard_vmm_api::VmId;
 use blixard_vmm_api::changes::{Changes, RUNS_MAX};
 use blixard_vmm_api::control::{Reply, Request};
 
-use crate::disks::{self, Disk};
 use crate::error::sentence;
 use crate::histories::{Held, History, Stamp, Writer};
 use crate::host::Host;
 use crate::launch::{EXIT_RECORD, read_exit_record};
+use crate::vm_disks::{self, Disk};
 use crate::vmm_call::{CallError, VmmCall};
 use crate::{durable, system};
 
@@ -68,7 +68,7 @@ struct Opened {
 
 impl Opened {
     fn new(host: &Host, volume: VmId) -> io::Result<Self> {
-        let opened = host.volumes.open_to_read(volume).map_err(|error| io::Error::other(sentence(&error)));
+        let opened = host.disks.open_to_read(volume).map_err(|error| io::Error::other(sentence(&error)));
         let mut file = File::from(opened?);
         Ok(Self { size_bytes: file.seek(SeekFrom::End(0))?, stamp: Stamp::of(&file.metadata()?), file })
     }
@@ -106,7 +106,7 @@ pub fn before_launch(host: &Host, plan: &VmPlan) -> io::Result<()> {
         (disk, resumed)
     };
     let is_tracked = |disk: &Disk| !disk.read_only && host.histories.has(disk.volume);
-    let tracked: Vec<_> = disks::planned(plan).into_iter().filter(is_tracked).map(resume).collect();
+    let tracked: Vec<_> = vm_disks::planned(plan).into_iter().filter(is_tracked).map(resume).collect();
     durable::remove_file(&host.config.files_of(plan.vm).join(RUN))?;
     for (Disk { id: disk, volume, .. }, resumed) in tracked {
         let stored = resumed.is_some_and(|(held, history)| {
@@ -123,7 +123,7 @@ pub fn before_launch(host: &Host, plan: &VmPlan) -> io::Result<()> {
 /// Stores the last changes of a VMM that has ended, so that they outlive its VM and this boot of the host.
 pub fn after_exit(host: &Host, vm: VmId) {
     let writes = host.core().recorded(vm).and_then(|recorded| Some(recorded.launch.as_ref()?.writes.clone()));
-    for Disk { volume, .. } in disks::written(vm, &writes.unwrap_or_default()) {
+    for Disk { volume, .. } in vm_disks::written(vm, &writes.unwrap_or_default()) {
         // A capture or a launch that holds the history reads the exit record itself.
         let Some(held) = host.histories.hold(volume, Duration::ZERO) else { continue };
         // Another VM may write to the volume by now.

@@ -9,8 +9,8 @@ use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::Mode;
 
 use crate::cgroup::{CgroupError, CgroupTree};
+use crate::disk::DiskDriver;
 use crate::system;
-use crate::volume::VolumeDriver;
 
 /// Most bytes of one file of a cgroup. `memory.stat` is the longest one that every VM has, with about 2 KiB.
 const FILE_BYTES_MAX: usize = 16 << 10;
@@ -21,7 +21,7 @@ const STACKED: [&str; 3] = ["device-mapper", "loop", "md"];
 ///
 /// # Errors
 /// The cgroups cannot be listed.
-pub fn read(tree: &CgroupTree, volumes: &dyn VolumeDriver, scope: Scope) -> Result<HostUsage, CgroupError> {
+pub fn read(tree: &CgroupTree, volumes: &dyn DiskDriver, scope: Scope) -> Result<HostUsage, CgroupError> {
     let stacked = stacked(&fs::read_to_string("/proc/devices").unwrap_or_default());
     let mut ids = tree.list()?;
     ids.sort_unstable();
@@ -130,12 +130,12 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::volume::file::FileVolumes;
+    use crate::disk::file::FileDisks;
 
     #[test]
     fn each_vm_has_what_the_kernel_counts_and_nothing_that_it_does_not() {
         let folder = tempfile::tempdir().unwrap();
-        let volumes = FileVolumes::open(folder.path()).unwrap();
+        let volumes = FileDisks::open(folder.path()).unwrap();
         let [whole, bare] = [1, 2].map(VmId::from_u128);
         for (vm, file, text) in [
             (bare, "cpu.stat", "usage_usec 5\n"),
@@ -193,7 +193,7 @@ mod tests {
         let procs = tree.leaf(vm).join("cgroup.procs").display().to_string();
         let script = format!("echo $$ > {procs} && i=0; while [ $i -lt 20000 ]; do i=$((i+1)); done");
         let worked = std::process::Command::new("sh").args(["-c", &script]).status();
-        let usage = read(&tree, &FileVolumes::open(folder.path()).unwrap(), Scope::All);
+        let usage = read(&tree, &FileDisks::open(folder.path()).unwrap(), Scope::All);
         fs::remove_dir(tree.leaf(vm)).unwrap();
         fs::remove_dir(&root).unwrap();
         assert!(worked.unwrap().success());

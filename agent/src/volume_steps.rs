@@ -13,7 +13,7 @@ pub struct Known<'a> {
     pub recorded: bool,
     /// Its size in bytes, if it is there.
     pub size_bytes: Option<u64>,
-    /// It is among the kept volumes.
+    /// It is among the kept disks.
     pub kept: bool,
     /// A user removed it.
     pub removed: bool,
@@ -76,7 +76,7 @@ pub enum Step {
     Copy(VmId),
     /// Create it from this copy in a snapshot.
     Restore(SavedPlan),
-    /// Return the kept volume.
+    /// Return the kept disk.
     Return,
     /// Record that it is complete.
     Record,
@@ -84,7 +84,7 @@ pub enum Step {
     Grow,
     /// Delete it.
     Remove,
-    /// Turn it into a kept volume.
+    /// Turn it into a kept disk.
     Keep,
     /// Remove the record of a volume that is no longer there.
     Forget,

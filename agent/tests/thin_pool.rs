@@ -27,8 +27,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
-use blixard_agent::volume::thin::ThinVolumes;
-use blixard_agent::volume::{Saved, VolumeDriver, VolumeError};
+use blixard_agent::disk::thin::ThinDisks;
+use blixard_agent::disk::{DiskDriver, DiskError, Saved};
 use blixard_tests::patience::Patience;
 use blixard_vmm_api::VmId;
 use libtest_mimic::{Arguments, Trial};
@@ -96,7 +96,7 @@ fn run(program: &str, args: &[&str]) -> String {
 }
 
 /// Opens a volume with the page cache, so that reads and writes need no alignment.
-fn open(volumes: &ThinVolumes, number: u64) -> File {
+fn open(volumes: &ThinDisks, number: u64) -> File {
     let direct = volumes.open(vm(number)).unwrap();
     File::options().read(true).write(true).open(format!("/proc/self/fd/{}", direct.as_raw_fd())).unwrap()
 }
@@ -108,13 +108,13 @@ fn check(volume: &File) {
 }
 
 fn empty(state: &Path, disk: &Path) {
-    let volumes = ThinVolumes::open(state, disk, 1).unwrap();
+    let volumes = ThinDisks::open(state, disk, 1).unwrap();
     let secret = SECRET.repeat(1 << 16);
     volumes.create(vm(1), 64 * MIB).unwrap();
     let volume = open(&volumes, 1);
     (0..64).for_each(|at| volume.write_all_at(&secret, at * MIB).unwrap());
     volume.sync_all().unwrap();
-    assert!(matches!(volumes.remove(vm(1)), Err(VolumeError::Pool { .. })), "it is in use");
+    assert!(matches!(volumes.remove(vm(1)), Err(DiskError::Pool { .. })), "it is in use");
     drop(volume);
     volumes.remove(vm(1)).unwrap();
     volumes.remove(vm(1)).unwrap();
@@ -138,7 +138,7 @@ fn empty(state: &Path, disk: &Path) {
 }
 
 fn named(state: &Path, disk: &Path) {
-    let volumes = ThinVolumes::open(state, disk, 1).unwrap();
+    let volumes = ThinDisks::open(state, disk, 1).unwrap();
     volumes.create(vm(1), 100 << 30).unwrap();
     let volume = open(&volumes, 1);
     // Far from the structures of the file system, which are at the beginning of some block groups.
@@ -167,7 +167,7 @@ fn named(state: &Path, disk: &Path) {
     volumes.grow(vm(2), 1 << 30).unwrap();
     drop(copy);
     drop(volumes);
-    let volumes = ThinVolumes::open(state, disk, 1).unwrap();
+    let volumes = ThinDisks::open(state, disk, 1).unwrap();
     assert_eq!(volumes.list().unwrap().get(&vm(2)), Some(&(101 << 30)));
     assert!(holds(&volumes.open_to_read(vm(2)).unwrap().into(), b"one"));
 
@@ -193,7 +193,7 @@ fn named(state: &Path, disk: &Path) {
 }
 
 fn blank(state: &Path, disk: &Path) {
-    let volumes = ThinVolumes::open(state, disk, 1).unwrap();
+    let volumes = ThinDisks::open(state, disk, 1).unwrap();
     let copy = saved(state, 1);
     volumes.import(vm(1), 64 * MIB, &File::open("/dev/null").unwrap()).unwrap();
     volumes.create_saved(&copy, 64 * MIB).unwrap();
@@ -217,7 +217,7 @@ fn blank(state: &Path, disk: &Path) {
 fn with_memory(state: &Path, disk: &Path) {
     let high = |upper: u128, number: u128| VmId::from_u128((upper << 64) | number);
     let copy = |number: u64| Saved { snapshot: high(number.into(), 1000), folder: state.into() };
-    let volumes = ThinVolumes::open(state, disk, 1).unwrap();
+    let volumes = ThinDisks::open(state, disk, 1).unwrap();
     for number in [1, 2] {
         volumes.create(vm(number), 64 * MIB).unwrap();
         let volume = open(&volumes, number);
@@ -228,7 +228,7 @@ fn with_memory(state: &Path, disk: &Path) {
         volumes.remove(vm(number)).unwrap();
     }
     drop(volumes);
-    let volumes = ThinVolumes::open(state, disk, 1).unwrap();
+    let volumes = ThinDisks::open(state, disk, 1).unwrap();
     let restored = [(1, 1), (2, 2), (3, 1)].map(|(upper, number)| (high((1 << 63) | upper, 1), number));
     for (id, number) in restored {
         assert_eq!(volumes.create_from(id, &copy(number)).unwrap(), 64 * MIB);
@@ -243,7 +243,7 @@ fn with_memory(state: &Path, disk: &Path) {
 }
 
 fn copies(state: &Path, disk: &Path) {
-    let volumes = ThinVolumes::open(state, disk, 1).unwrap();
+    let volumes = ThinDisks::open(state, disk, 1).unwrap();
     volumes.create(vm(1), 1024 * MIB).unwrap();
     let volume = open(&volumes, 1);
     let content = |what: u8| vec![what; 1 << 20];
@@ -292,7 +292,7 @@ fn copies(state: &Path, disk: &Path) {
 
 /// Changes volumes as an agent does, forever.
 fn change_for_ever(state: &Path, disk: &Path, mut seed: u64) -> ! {
-    let volumes = ThinVolumes::open(state, disk, 1).unwrap();
+    let volumes = ThinDisks::open(state, disk, 1).unwrap();
     loop {
         // xorshift64, Marsaglia 2003
         seed ^= seed << 13;
@@ -318,7 +318,7 @@ fn change_for_ever(state: &Path, disk: &Path, mut seed: u64) -> ! {
 }
 
 fn killed(state: &Path, disk: &Path) {
-    let volumes = ThinVolumes::open(state, disk, 1).unwrap();
+    let volumes = ThinDisks::open(state, disk, 1).unwrap();
     // This also creates the template, which stays.
     volumes.create(vm(1), 64 * MIB).unwrap();
     volumes.remove(vm(1)).unwrap();
@@ -336,7 +336,7 @@ fn killed(state: &Path, disk: &Path) {
         std::thread::sleep(Duration::from_millis((200 + seed * 37 % 400) * factor));
         child.kill().unwrap();
         assert_eq!(child.wait().unwrap().signal(), Some(9), "it ended by itself");
-        let volumes = ThinVolumes::open(state, disk, 1).unwrap();
+        let volumes = ThinDisks::open(state, disk, 1).unwrap();
         assert!(
             !run("dmsetup", &["info", "-c", "--noheadings", "-o", "name,suspended"]).contains("Suspended")
         );
@@ -347,7 +347,7 @@ fn killed(state: &Path, disk: &Path) {
             check(&volumes.open(vm).unwrap().into());
         }
     }
-    let volumes = ThinVolumes::open(state, disk, 1).unwrap();
+    let volumes = ThinDisks::open(state, disk, 1).unwrap();
     (1..15).for_each(|number| volumes.remove(vm(number)).unwrap());
     volumes.drop_saved(&|_| false).unwrap();
     assert_eq!(volumes.space().free_bytes, free, "nothing unknown is left");
@@ -374,7 +374,7 @@ impl Loop {
 
 fn fills(state: &Path, _: &Path) {
     let disk = Loop::new(300 * MIB);
-    let volumes = ThinVolumes::open(state, &disk.disk, 2).unwrap();
+    let volumes = ThinDisks::open(state, &disk.disk, 2).unwrap();
     assert_eq!(volumes.problem(), None);
     volumes.create(vm(1), 1024 * MIB).unwrap();
     let volume = open(&volumes, 1);
@@ -382,7 +382,7 @@ fn fills(state: &Path, _: &Path) {
     (300..565).for_each(|at| volume.write_all_at(&content, at * MIB).unwrap());
     volume.sync_all().unwrap();
     let refused = volumes.create(vm(2), 1024 * MIB).unwrap_err();
-    assert!(matches!(refused, VolumeError::NoSpace { .. }), "{refused}");
+    assert!(matches!(refused, DiskError::NoSpace { .. }), "{refused}");
     assert!(refused.to_string().contains(disk.name()), "{refused}");
     let problem = volumes.problem().unwrap();
     assert!(problem.contains(disk.name()) && problem.contains("% full"), "{problem}");
@@ -391,7 +391,7 @@ fn fills(state: &Path, _: &Path) {
     drop(volumes);
     disk.file.as_file().set_len(600 * MIB).unwrap();
     run("losetup", &["--set-capacity", disk.name()]);
-    let volumes = ThinVolumes::open(state, &disk.disk, 3).unwrap();
+    let volumes = ThinDisks::open(state, &disk.disk, 3).unwrap();
     assert_eq!(volumes.space().bytes - before.bytes, 300 * MIB);
     assert_eq!(volumes.problem(), None);
     volumes.create(vm(2), 1024 * MIB).unwrap();
@@ -403,7 +403,7 @@ fn fills(state: &Path, _: &Path) {
 
 fn metadata(state: &Path, _: &Path) {
     let disk = Loop::new(600 * MIB);
-    let volumes = ThinVolumes::open(state, &disk.disk, 5).unwrap();
+    let volumes = ThinDisks::open(state, &disk.disk, 5).unwrap();
     volumes.create(vm(1), 1024 * MIB).unwrap();
     let volume = open(&volumes, 1);
     // Between copies of the superblock, and before the journal.
@@ -424,7 +424,7 @@ fn metadata(state: &Path, _: &Path) {
         fork += 1;
     };
     println!("    {} forks", fork - 2);
-    assert!(matches!(refused, VolumeError::NoSpace { .. }), "{refused}");
+    assert!(matches!(refused, DiskError::NoSpace { .. }), "{refused}");
     let problem = volumes.problem().unwrap();
     assert!(problem.contains("metadata"), "{problem}");
     assert_eq!(volumes.space().free_bytes, 0);
@@ -432,7 +432,7 @@ fn metadata(state: &Path, _: &Path) {
     drop(volumes);
     disk.file.as_file().set_len(4096 * MIB).unwrap();
     run("losetup", &["--set-capacity", disk.name()]);
-    let volumes = ThinVolumes::open(state, &disk.disk, 6).unwrap();
+    let volumes = ThinDisks::open(state, &disk.disk, 6).unwrap();
     assert_eq!(volumes.problem(), None);
     volumes.create_from(vm(2), &copy).unwrap();
     let space = volumes.space();
@@ -449,7 +449,7 @@ fn metadata(state: &Path, _: &Path) {
         .chain(&pool)
         .chain(&parts)
         .for_each(|name| drop(run("dmsetup", &["remove", "--retry", name])));
-    let volumes = ThinVolumes::open(state, &disk.disk, 7).unwrap();
+    let volumes = ThinDisks::open(state, &disk.disk, 7).unwrap();
     assert_eq!(volumes.space().bytes, space.bytes);
     let volume = open(&volumes, 1);
     check(&volume);
@@ -463,7 +463,7 @@ fn metadata(state: &Path, _: &Path) {
 
 fn full_metadata(state: &Path, _: &Path) {
     let disk = Loop::new(600 * MIB);
-    let volumes = ThinVolumes::open(state, &disk.disk, 8).unwrap();
+    let volumes = ThinDisks::open(state, &disk.disk, 8).unwrap();
     volumes.create(vm(1), 1024 * MIB).unwrap();
     let volume = open(&volumes, 1);
     volume.write_all_at(&vec![1; 240 << 20], 134 * MIB).unwrap();
@@ -498,7 +498,7 @@ fn full_metadata(state: &Path, _: &Path) {
     volume.sync_all().unwrap();
     // The next agent leaves the pool what it has.
     drop(volumes);
-    let volumes = ThinVolumes::open(state, &disk.disk, 9).unwrap();
+    let volumes = ThinDisks::open(state, &disk.disk, 9).unwrap();
     drop(volume);
     (1..all).for_each(|number| volumes.remove(vm(number)).unwrap());
     volumes.drop_saved(&|_| false).unwrap();
@@ -508,18 +508,18 @@ fn full_metadata(state: &Path, _: &Path) {
 fn foreign(state: &Path, _: &Path) {
     let disk = Loop::new(300 * MIB);
     run("mkfs.ext4", &["-q", disk.name()]);
-    let refused = ThinVolumes::open(state, &disk.disk, 4).unwrap_err();
+    let refused = ThinDisks::open(state, &disk.disk, 4).unwrap_err();
     let text = std::error::Error::source(&refused).unwrap().to_string();
     assert!(refused.to_string().contains(disk.name()) && text.contains("not empty"), "{refused}: {text}");
     run("e2fsck", &["-fn", disk.name()]);
     run("blkdiscard", &["--force", "--zeroout", "--length", "9MiB", disk.name()]);
     // An empty disk that is part of something else is not used either.
     run("dmsetup", &["create", "somebody", "--table", &format!("0 2048 linear {} 0", disk.name())]);
-    let refused = ThinVolumes::open(state, &disk.disk, 4).unwrap_err();
+    let refused = ThinDisks::open(state, &disk.disk, 4).unwrap_err();
     assert!(std::error::Error::source(&refused).unwrap().to_string().contains("exclusive"), "{refused:?}");
     run("dmsetup", &["remove", "somebody"]);
-    ThinVolumes::open(state, &disk.disk, 4).unwrap();
-    let refused = ThinVolumes::open(state, disk.file.path(), 4).unwrap_err();
+    ThinDisks::open(state, &disk.disk, 4).unwrap();
+    let refused = ThinDisks::open(state, disk.file.path(), 4).unwrap_err();
     assert!(
         std::error::Error::source(&refused).unwrap().to_string().contains("not a block device"),
         "{refused:?}"
@@ -533,10 +533,10 @@ fn missing_module(state: &Path, disk: &Path) {
     let mut rule = rule.unwrap();
     rule.write_all(b"install dm_thin_pool /bin/false\n").unwrap();
     run("rmmod", &["dm_thin_pool"]);
-    let refused = ThinVolumes::open(state, disk, 1).unwrap_err();
+    let refused = ThinDisks::open(state, disk, 1).unwrap_err();
     assert!(refused.to_string().contains("cannot load the module dm_thin_pool"), "{refused:?}");
     run("cmp", &["--bytes", "9MiB", disk.to_str().unwrap(), "/dev/zero"]);
     drop(rule);
     assert!(!Path::new("/sys/module/dm_thin_pool").exists());
-    ThinVolumes::open(state, disk, 1).unwrap();
+    ThinDisks::open(state, disk, 1).unwrap();
 }

@@ -45,8 +45,8 @@ pub use held::HeldLease;
 pub use memory_key::MemoryKey;
 pub use moves::{MovePlan, MovesPlan};
 pub use plan::{
-    Epoch, ForkPlan, Generation, HostPlan, Inactive, LimitsPlan, MountPlan, NamedVolumePlan, Run, SavedPlan,
-    Start, VmPlan, VolumePlan,
+    DiskPlan, Epoch, ForkPlan, Generation, HostPlan, Inactive, LimitsPlan, MountPlan, NamedVolumePlan, Run,
+    SavedPlan, Start, VmPlan,
 };
-pub use report::{HostReport, KeptVolume, Phase, VmReport, VolumeReport};
+pub use report::{HostReport, KeptDisk, Phase, VmReport, VolumeReport};
 pub use request::{Finding, Problem, ProblemKind, Reply, Request};

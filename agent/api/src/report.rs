@@ -48,9 +48,9 @@ pub struct HostReport {
     /// plan no longer lists stays here until it is deleted or kept.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeReport>,
-    /// Kept volumes, which no longer belong to a VM of this host.
+    /// Kept disks, which no longer belong to a VM of this host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub kept: Vec<KeptVolume>,
+    pub kept: Vec<KeptDisk>,
     /// What the host can share.
     #[serde(default, skip_serializing_if = "Sharing::is_empty")]
     pub sharing: Sharing,
@@ -95,10 +95,10 @@ pub struct VolumeReport {
     pub copied_at_ms: Option<u64>,
 }
 
-/// A volume that was kept when its VM left this host.
+/// A disk that was kept when its VM left this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptVolume {
-    /// Identity of the volume, assigned when it was kept. One VM can leave several kept volumes.
+pub struct KeptDisk {
+    /// Identity of the volume, assigned when it was kept. One VM can leave several kept disks.
     pub id: VmId,
     /// The VM that it belonged to.
     pub vm: VmId,
@@ -127,7 +127,7 @@ pub struct KeptVolume {
     pub shared: bool,
 }
 
-impl KeptVolume {
+impl KeptDisk {
     /// Whether the agent found it without any record. It still has the identity of its VM or named volume,
     /// and nothing else is known about that.
     pub fn is_stray(&self) -> bool {

@@ -114,23 +114,23 @@ pub enum Request {
         /// Time that the VMs have before they are killed, in milliseconds.
         within_ms: u64,
     },
-    /// Delete a kept volume. Returns [`Reply::Done`].
+    /// Delete a kept disk. Returns [`Reply::Done`].
     DropVolume {
-        /// Identity of the kept volume.
+        /// Identity of the kept disk.
         id: VmId,
     },
-    /// Attach a kept volume to a VM that does not run. The VM's current volume becomes a kept one instead.
+    /// Attach a kept disk to a VM that does not run. The VM's current disk becomes a kept one instead.
     /// Returns [`Reply::Done`].
     AttachVolume {
-        /// Identity of the kept volume.
+        /// Identity of the kept disk.
         id: VmId,
         /// The VM, which must be planned on this host.
         vm: VmId,
     },
-    /// Move a kept volume to another project, so that a named volume of that project can get it. Returns
+    /// Move a kept disk to another project, so that a named volume of that project can get it. Returns
     /// [`Reply::Done`].
     AssignVolume {
-        /// Identity of the kept volume.
+        /// Identity of the kept disk.
         id: VmId,
         /// Its new project.
         project: ProjectName,
@@ -141,7 +141,7 @@ pub enum Request {
     ///
     /// Without a thin pool and without reflinks this takes as long as copying the used blocks.
     ExportVolume {
-        /// The named or kept volume, or the VM with the disk.
+        /// The volume or kept disk, or the VM with the disk.
         id: VmId,
     },
     /// Fill a planned volume with the content of the passed descriptor: a readable regular file with an ext4
@@ -154,9 +154,9 @@ pub enum Request {
         id: VolumeId,
     },
     /// Put a copy of a volume in the place of the disk of a VM that does not run. The VM's current disk
-    /// becomes a kept volume. The start of the VM that follows boots from the copy. Returns [`Reply::Done`].
+    /// becomes a kept disk. The start of the VM that follows boots from the copy. Returns [`Reply::Done`].
     RestoreVolume {
-        /// The named or kept volume, which stays as it is.
+        /// The volume or kept disk, which stays as it is.
         id: VmId,
         /// The VM, which must be planned on this host.
         vm: VmId,

@@ -19,7 +19,7 @@ pub struct StoragePlan {
     /// [`HostPlan::removed`](crate::HostPlan::removed) that are on a storage.
     ///
     /// The agent treats them like other named volumes, with these differences. It uses an image that exists
-    /// as it is. It leaves the image alone when the volume leaves the plan, so there is no kept volume. It
+    /// as it is. It leaves the image alone when the volume leaves the plan, so there is no kept disk. It
     /// deletes the image of a removed volume even if the volume was never on this host, and reports the
     /// volume until then. Such a volume cannot be shared, or be part of a snapshot with memory.
     pub volumes: BTreeMap<VolumeId, Claim>,

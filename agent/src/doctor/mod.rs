@@ -21,10 +21,10 @@ use nix::sys::resource::{Resource, getrlimit};
 
 use crate::cgroup::{self, CONTROLLERS};
 use crate::config::Config;
+use crate::disk::file::MKFS;
+use crate::disk::{DiskDriver, Space};
 use crate::guest_init::{self, GuestInit};
 use crate::host::templates::TemplateStatus;
-use crate::volume::file::MKFS;
-use crate::volume::{Space, VolumeDriver};
 use crate::{guard, lease_file};
 
 /// Minimum number of descriptors that the agent needs for a thousand VMs.
@@ -157,7 +157,7 @@ fn device_mapper(config: &Config) -> Finding {
 }
 
 /// Checks the volumes of a running agent.
-pub fn volumes(driver: &dyn VolumeDriver) -> Finding {
+pub fn volumes(driver: &dyn DiskDriver) -> Finding {
     let check = "volumes";
     match driver.problem() {
         Some(problem) => finding(check, FindingState::Warning, problem, None),
@@ -196,7 +196,7 @@ pub(crate) fn templates(status: TemplateStatus) -> Finding {
     Finding { code: Some(code), ..finding(CHECK, FindingState::Ok, found, None) }
 }
 
-/// Warns if there are kept volumes, because only a user frees their space.
+/// Warns if there are kept disks, because only a user frees their space.
 pub fn kept_disks(count: usize) -> Option<Finding> {
     let found = format!("disks that stay until you remove them: {count}");
     let fix = "attach, adopt or remove them; `blixard volume ls --kept -A` lists them";

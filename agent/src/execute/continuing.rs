@@ -26,7 +26,7 @@ use crate::launch::{self, Origin, Resources};
 use crate::record::{Record, Recorded, Streamed};
 use crate::vm::VmmState;
 use crate::vmm_call::VmmCall;
-use crate::{disks, exit, process, saved, tracking, vmm_link};
+use crate::{exit, process, saved, tracking, vm_disks, vmm_link};
 
 /// How long a VMM may take to restore a VM. It maps the memory and does not read it.
 const RESTORE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -37,7 +37,7 @@ pub(super) fn receive(host: &Host, vm: VmId) -> Result<(), Failure> {
     let plan = plan(host, vm)?;
     let Some(arrival) = host.core().recorded(vm).and_then(|recorded| recorded.arrival) else { return Ok(()) };
     let (ours, theirs) = UnixStream::pair().map_err(|error| Failure::temporary(&error))?;
-    for disk in disks::planned(&plan) {
+    for disk in vm_disks::planned(&plan) {
         host.histories.forget(disk.volume).map_err(|error| Failure::temporary(&error))?;
     }
     let launched = launch(host, &plan, Origin::Move(arrival.id), vec![theirs.into()], vec![]);
@@ -138,7 +138,7 @@ fn launch(
     let volumes = launching::open_disks(host, plan)?;
     tracking::before_launch(host, plan).map_err(|e| format!("cannot track the changes of its disks: {e}"))?;
     launch::clear_exit_record(&host.config.files_of(vm))?;
-    let (boot, writes) = (host.boot_id.clone(), disks::to_record(plan));
+    let (boot, writes) = (host.boot_id.clone(), vm_disks::to_record(plan));
     let position = host.record(Record::Launching { vm, start, boot, writes })?;
     // If a power loss erased this record, a second receiver would be taken for the one that has the VM. A
     // guest that wakes gets its flush later.

@@ -21,7 +21,7 @@ use crate::record::{ProcessId, Record, Slot};
 use crate::system::{monotonic_us, unix_ms};
 use crate::template::spare;
 use crate::vmm_watch::VmmProcess;
-use crate::{disks, exit, passthrough, process, snapshot, template, tracking, vmm_link};
+use crate::{exit, passthrough, process, snapshot, template, tracking, vm_disks, vmm_link};
 
 /// In the report of a warm start: the part of the launch that opens the template.
 const TEMPLATE_STEP: &str = "template";
@@ -76,7 +76,7 @@ pub(super) fn jail<'a>(host: &'a Host, vm: VmId, slot: Slot, root: &'a Path) -> 
 pub(super) fn open_disks(host: &Host, plan: &VmPlan) -> Result<Vec<OwnedFd>, Failure> {
     let opened = attach::open_disks(host, plan)?;
     let core = host.core();
-    for disk in disks::planned(plan).into_iter().filter(|disk| disk.volume != plan.vm) {
+    for disk in vm_disks::planned(plan).into_iter().filter(|disk| disk.volume != plan.vm) {
         let conflicts = |(vm, only_reads): &(VmId, bool)| *vm != plan.vm && !(*only_reads && disk.read_only);
         if let Some((holder, _)) = core.holders_of(disk.volume).find(conflicts) {
             let (volume, holder) = (core.named.label(disk.volume), core.name_of(holder).unwrap_or_default());
@@ -169,7 +169,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         recorded.image = Some(plan.image);
         host.record(recorded.admission(vm))?;
     }
-    let (boot, writes) = (host.boot_id.clone(), disks::to_record(&plan));
+    let (boot, writes) = (host.boot_id.clone(), vm_disks::to_record(&plan));
     let position = host.record(Record::Launching { vm, start, boot, writes })?;
     // If a power loss erased this record, the start could run twice.
     host.ledger.sync_to(position)?;

@@ -102,7 +102,7 @@ fn carry_out(host: &Host, vm: VmId, step: &Step) -> Result<(), Failure> {
         }
         Step::RemoveVolume => {
             host.record(Record::Discard { vm })?;
-            host.volumes.remove(vm).map_err(|e| Failure::temporary(&e))?;
+            host.disks.remove(vm).map_err(|e| Failure::temporary(&e))?;
             host.change(vm, Vm::lost_volume);
             Ok(())
         }

@@ -4,6 +4,7 @@ use blixard_agent_api::{Inactive, Start};
 use blixard_vmm_api::VmId;
 
 use super::planned::plan;
+use crate::disk::DiskError;
 use crate::error::sentence;
 use crate::failure::Failure;
 use crate::host::{Host, HostCheck};
@@ -11,7 +12,6 @@ use crate::named::attach;
 use crate::record::{Record, Recorded};
 use crate::sleep::Awake;
 use crate::snapshot::SnapshotError;
-use crate::volume::VolumeError;
 use crate::{kept, snapshot};
 
 pub(super) fn take_snapshot(host: &Host, vm: VmId) -> Result<(), Failure> {
@@ -76,12 +76,12 @@ pub(super) fn make_volume(host: &Host, vm: VmId) -> Result<(), Failure> {
     let size = match &plan.fork {
         Some(fork) => {
             // A flush for another fork may be moving the snapshot, so a missing file is worth a retry.
-            let copied = host.volumes.create_from(vm, &snapshot::volume(host, fork));
+            let copied = host.disks.create_from(vm, &snapshot::volume(host, fork));
             copied.map_err(|e| Failure::new(no_volume(host, &e).reason, false))?
         }
         None => {
             let size = plan.volume.size_bytes;
-            host.volumes.create(vm, size).map_err(|e| no_volume(host, &e))?;
+            host.disks.create(vm, size).map_err(|e| no_volume(host, &e))?;
             size
         }
     };
@@ -108,9 +108,9 @@ pub(super) fn return_volume(host: &Host, vm: VmId) -> Result<(), Failure> {
     Ok(())
 }
 
-/// If there is no space, the check of kept volumes runs at once, because it may free some.
-fn no_volume(host: &Host, error: &VolumeError) -> Failure {
-    if matches!(error, VolumeError::NoSpace { .. }) {
+/// If there is no space, the check of kept disks runs at once, because it may free some.
+fn no_volume(host: &Host, error: &DiskError) -> Failure {
+    if matches!(error, DiskError::NoSpace { .. }) {
         host.check_soon(HostCheck::Storage);
     }
     Failure::of(error)

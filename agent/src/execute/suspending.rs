@@ -16,6 +16,7 @@ use super::pausing::Exclusive;
 use super::planned::plan;
 use super::streaming::{self, Saving};
 use crate::cgroup::Limits;
+use crate::disk::Space;
 use crate::error::sentence;
 use crate::failure::Failure;
 use crate::host::Host;
@@ -24,8 +25,7 @@ use crate::system::unix_ms;
 use crate::vm::{StopRequest, VmmState};
 use crate::vmm_call::{CallError, VmmCall};
 use crate::vmm_watch::Watched;
-use crate::volume::Space;
-use crate::{disks, durable, exit, guest_stream, named, process, saved, sleep, tracking, vmm_link};
+use crate::{durable, exit, guest_stream, named, process, saved, sleep, tracking, vm_disks, vmm_link};
 
 /// How long a VMM may take to write the memory of a small VM.
 const WRITE_TIME_BASE: Duration = Duration::from_secs(300);
@@ -88,7 +88,7 @@ fn check(host: &Host, plan: &VmPlan) -> Result<(), String> {
     if !(can_migrate || plan.needs_virtiofsd() && streaming::is_known_to_vmm(host, plan)) {
         return Err("an older version has started it; restart it first".into());
     }
-    if host.core().vms.get(&plan.vm).is_none_or(|entry| entry.named_volumes() != disks::to_record(plan)) {
+    if host.core().vms.get(&plan.vm).is_none_or(|entry| entry.named_volumes() != vm_disks::to_record(plan)) {
         return Err("its volumes have changed since its start; restart it first".into());
     }
     // A full disk would also pause the other VMs.
@@ -227,8 +227,8 @@ fn flush(host: &Host, plan: &VmPlan, files: &[File; 2]) -> Result<(), String> {
         .and_then(|it| it.sync_all())
         .and_then(|()| durable::sync_folder_of(&folder))
         .map_err(&wrong)?;
-    for disk in disks::planned(plan).into_iter().filter(|disk| !disk.read_only) {
-        let file = File::from(host.volumes.open_to_read(disk.volume).map_err(cannot("open its disk"))?);
+    for disk in vm_disks::planned(plan).into_iter().filter(|disk| !disk.read_only) {
+        let file = File::from(host.disks.open_to_read(disk.volume).map_err(cannot("open its disk"))?);
         file.sync_all().map_err(cannot("flush its disk"))?;
     }
     Ok(())

@@ -10,20 +10,20 @@ use std::time::Duration;
 use blixard_vmm_api::VmId;
 
 use super::files::{Histories, Stamp, Writer};
-use crate::volume::{Saved, Space, VolumeDriver, VolumeError};
+use crate::disk::{DiskDriver, DiskError, Saved, Space};
 
 /// A driver whose volumes may be tracked.
 #[derive(Debug)]
-pub struct TrackedVolumes {
+pub struct TrackedDisks {
     /// The storage.
-    pub inner: Box<dyn VolumeDriver>,
+    pub inner: Box<dyn DiskDriver>,
     /// The histories.
     pub histories: Arc<Histories>,
 }
 
-impl TrackedVolumes {
-    fn forget(&self, volume: VmId) -> Result<(), VolumeError> {
-        let failed = |source| VolumeError::Io { operation: "end the change tracking of", source };
+impl TrackedDisks {
+    fn forget(&self, volume: VmId) -> Result<(), DiskError> {
+        let failed = |source| DiskError::Io { operation: "end the change tracking of", source };
         self.histories.forget(volume).map_err(failed)
     }
 
@@ -40,40 +40,40 @@ macro_rules! unchanged {
     };
 }
 
-impl VolumeDriver for TrackedVolumes {
-    fn create(&self, vm: VmId, size_bytes: u64) -> Result<(), VolumeError> {
+impl DiskDriver for TrackedDisks {
+    fn create(&self, vm: VmId, size_bytes: u64) -> Result<(), DiskError> {
         self.forget(vm)?;
         self.inner.create(vm, size_bytes)
     }
 
-    fn create_from(&self, vm: VmId, from: &Saved) -> Result<u64, VolumeError> {
+    fn create_from(&self, vm: VmId, from: &Saved) -> Result<u64, DiskError> {
         self.forget(vm)?;
         self.inner.create_from(vm, from)
     }
 
-    fn adopt(&self, saved: &Saved, volume: VmId) -> Result<u64, VolumeError> {
+    fn adopt(&self, saved: &Saved, volume: VmId) -> Result<u64, DiskError> {
         self.forget(volume)?;
         self.inner.adopt(saved, volume)
     }
 
-    fn import(&self, volume: VmId, size_bytes: u64, from: &File) -> Result<(), VolumeError> {
+    fn import(&self, volume: VmId, size_bytes: u64, from: &File) -> Result<(), DiskError> {
         self.forget(volume)?;
         self.inner.import(volume, size_bytes, from)
     }
 
-    fn remove(&self, vm: VmId) -> Result<(), VolumeError> {
+    fn remove(&self, vm: VmId) -> Result<(), DiskError> {
         self.forget(vm)?;
         self.inner.remove(vm)
     }
 
-    fn rename(&self, from: VmId, to: VmId) -> Result<Option<u64>, VolumeError> {
+    fn rename(&self, from: VmId, to: VmId) -> Result<Option<u64>, DiskError> {
         self.forget(from)?;
         self.forget(to)?;
         self.inner.rename(from, to)
     }
 
     /// Growth changes the stamp of a file. If the new one is not stored, the period ends.
-    fn grow(&self, volume: VmId, size_bytes: u64) -> Result<(), VolumeError> {
+    fn grow(&self, volume: VmId, size_bytes: u64) -> Result<(), DiskError> {
         let held = self.histories.hold(volume, Duration::ZERO);
         let stored = held.as_ref().and_then(|held| held.load());
         let complete = stored.filter(|(writer, _)| self.at_rest(volume).as_ref() == Some(writer));
@@ -86,7 +86,7 @@ impl VolumeDriver for TrackedVolumes {
         Ok(())
     }
 
-    fn drop_unfinished(&self) -> Result<(), VolumeError> {
+    fn drop_unfinished(&self) -> Result<(), DiskError> {
         self.inner.drop_unfinished()?;
         let volumes = self.inner.list()?;
         self.histories.clean(|volume| volumes.contains_key(&volume));
@@ -95,17 +95,17 @@ impl VolumeDriver for TrackedVolumes {
 
     unchanged! {
         prepare() -> ();
-        save_ahead(vm: VmId, to: &Saved) -> Result<Option<u64>, VolumeError>;
-        begin_parts(vm: VmId, to: &Saved) -> Result<bool, VolumeError>;
-        save_part(vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), VolumeError>;
-        save(vm: VmId, to: &Saved) -> Result<(), VolumeError>;
-        create_saved(saved: &Saved, size_bytes: u64) -> Result<(), VolumeError>;
-        keep_saved(saved: &Saved) -> Result<(), VolumeError>;
-        drop_saved(is_needed: &dyn Fn(VmId) -> bool) -> Result<(), VolumeError>;
-        open_saved(saved: &Saved) -> Result<OwnedFd, VolumeError>;
-        open(vm: VmId) -> Result<OwnedFd, VolumeError>;
-        open_to_read(volume: VmId) -> Result<OwnedFd, VolumeError>;
-        list() -> Result<BTreeMap<VmId, u64>, VolumeError>;
+        save_ahead(vm: VmId, to: &Saved) -> Result<Option<u64>, DiskError>;
+        begin_parts(vm: VmId, to: &Saved) -> Result<bool, DiskError>;
+        save_part(vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), DiskError>;
+        save(vm: VmId, to: &Saved) -> Result<(), DiskError>;
+        create_saved(saved: &Saved, size_bytes: u64) -> Result<(), DiskError>;
+        keep_saved(saved: &Saved) -> Result<(), DiskError>;
+        drop_saved(is_needed: &dyn Fn(VmId) -> bool) -> Result<(), DiskError>;
+        open_saved(saved: &Saved) -> Result<OwnedFd, DiskError>;
+        open(vm: VmId) -> Result<OwnedFd, DiskError>;
+        open_to_read(volume: VmId) -> Result<OwnedFd, DiskError>;
+        list() -> Result<BTreeMap<VmId, u64>, DiskError>;
         used_bytes(vm: VmId) -> Option<u64>;
         has_free_copies() -> bool;
         space() -> Space;

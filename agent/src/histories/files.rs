@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::history::History;
+use crate::disk::file::WITNESS;
 use crate::durable;
-use crate::volume::file::WITNESS;
 
 /// Largest file in bytes. It allows for the largest volume, if all its segments changed at different times.
 const FILE_BYTES_MAX: usize = 128 << 20;

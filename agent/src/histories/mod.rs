@@ -7,6 +7,6 @@ mod driver;
 mod files;
 mod history;
 
-pub use driver::TrackedVolumes;
+pub use driver::TrackedDisks;
 pub use files::{Held, Histories, Stamp, Writer};
 pub use history::{History, segments};

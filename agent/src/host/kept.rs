@@ -1,10 +1,10 @@
-//! The list of kept volumes. `kept.rs` keeps and deletes them.
+//! The list of kept disks. `kept.rs` keeps and deletes them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
-use blixard_agent_api::{Epoch, KeptVolume, Problem, ProblemKind, ProjectName, ProjectStr};
+use blixard_agent_api::{Epoch, KeptDisk, Problem, ProblemKind, ProjectName, ProjectStr};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
@@ -12,12 +12,12 @@ use super::named::NAMED_EPOCH;
 use crate::error::refused;
 use crate::record::projects_differ;
 
-/// Maximum number of kept volumes in a report.
+/// Maximum number of kept disks in a report.
 const LISTED_MAX: usize = 1000;
-/// Maximum number of volumes that a problem names.
+/// Maximum number of disks that a problem names.
 const NAMED_MAX: usize = 10;
 
-/// The state of a kept volume.
+/// The state of a kept disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
     /// It is being kept, and may still have the identity of its VM.
@@ -28,44 +28,44 @@ pub enum State {
     Leaving,
 }
 
-/// The kept volumes of this host.
+/// The kept disks of this host.
 #[derive(Debug, Default)]
 pub struct Kept {
     /// Locked only briefly. Never lock the host's state while holding this lock.
-    volumes: Mutex<BTreeMap<VmId, (KeptVolume, State)>>,
+    disks: Mutex<BTreeMap<VmId, (KeptDisk, State)>>,
 }
 
 impl Kept {
     /// Locks the list.
-    pub fn volumes(&self) -> MutexGuard<'_, BTreeMap<VmId, (KeptVolume, State)>> {
-        ignore_poison(self.volumes.lock())
+    pub fn disks(&self) -> MutexGuard<'_, BTreeMap<VmId, (KeptDisk, State)>> {
+        ignore_poison(self.disks.lock())
     }
 
-    /// The kept volumes for the report: the newest ones, oldest first. If there are too many, each project
+    /// The kept disks for the report: the newest ones, oldest first. If there are too many, each project
     /// has an equal share, so that none hides the others.
-    pub fn list(&self) -> Vec<KeptVolume> {
-        let volumes = self.volumes();
-        let here = volumes.values().filter(|(_, state)| *state != State::Arriving);
-        let mut here: Vec<&KeptVolume> = here.map(|(volume, _)| volume).collect();
-        here.sort_by_key(|volume| Reverse((volume.since_ms, volume.id)));
+    pub fn list(&self) -> Vec<KeptDisk> {
+        let disks = self.disks();
+        let here = disks.values().filter(|(_, state)| *state != State::Arriving);
+        let mut here: Vec<&KeptDisk> = here.map(|(disk, _)| disk).collect();
+        here.sort_by_key(|disk| Reverse((disk.since_ms, disk.id)));
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         let mut ranked = Vec::with_capacity(here.len());
-        for volume in here {
-            let rank = counts.entry(&volume.project).or_default();
+        for disk in here {
+            let rank = counts.entry(&disk.project).or_default();
             *rank += 1;
-            ranked.push((*rank, volume));
+            ranked.push((*rank, disk));
         }
         ranked.sort_by_key(|(rank, _)| *rank);
-        let mut listed: Vec<KeptVolume> =
-            ranked.into_iter().take(LISTED_MAX).map(|(_, volume)| volume.clone()).collect();
-        listed.sort_by_key(|volume| (volume.since_ms, volume.id));
+        let mut listed: Vec<KeptDisk> =
+            ranked.into_iter().take(LISTED_MAX).map(|(_, disk)| disk.clone()).collect();
+        listed.sort_by_key(|disk| (disk.since_ms, disk.id));
         listed
     }
 
-    /// Lists a volume that has no record. Nothing is written or renamed, because the records may come back,
+    /// Lists a disk that has no record. Nothing is written or renamed, because the records may come back,
     /// for example when the state folder is mounted again.
     pub fn add_stray(&self, id: VmId, size_bytes: u64, now_ms: u64) {
-        let volume = KeptVolume {
+        let disk = KeptDisk {
             id,
             vm: id,
             name: String::new(),
@@ -79,64 +79,64 @@ impl Kept {
             vm_removed: false,
             shared: false,
         };
-        self.volumes().insert(id, (volume, State::Here));
+        self.disks().insert(id, (disk, State::Here));
     }
 
-    /// The problem to report while there are volumes without a record.
+    /// The problem to report while there are disks without a record.
     pub fn problem(&self) -> Option<String> {
-        let volumes = self.volumes();
-        let strays = volumes.values().filter(|(volume, _)| volume.is_stray());
-        let ids: Vec<String> = strays.take(NAMED_MAX).map(|(volume, _)| volume.id.to_string()).collect();
+        let disks = self.disks();
+        let strays = disks.values().filter(|(disk, _)| disk.is_stray());
+        let ids: Vec<String> = strays.take(NAMED_MAX).map(|(disk, _)| disk.id.to_string()).collect();
         (!ids.is_empty()).then(|| {
             format!("volumes that belong to no VM: {} (`blixard volume ls --kept` lists all)", ids.join(", "))
         })
     }
 
-    /// Whether this is the identity of a kept volume.
+    /// Whether this is the identity of a kept disk.
     pub fn contains(&self, id: VmId) -> bool {
-        self.volumes().contains_key(&id)
+        self.disks().contains_key(&id)
     }
 
-    /// The kept volumes of a VM, without those that a VM of another project left under the same id.
-    fn of(&self, vm: VmId, project: &ProjectStr) -> Vec<KeptVolume> {
-        let volumes = self.volumes();
-        let of_it = volumes.values().filter(|(volume, state)| {
-            (volume.vm, *state) == (vm, State::Here) && !projects_differ(&volume.project, project)
+    /// The kept disks of a VM, without those that a VM of another project left under the same id.
+    fn of(&self, vm: VmId, project: &ProjectStr) -> Vec<KeptDisk> {
+        let disks = self.disks();
+        let of_it = disks.values().filter(|(disk, state)| {
+            (disk.vm, *state) == (vm, State::Here) && !projects_differ(&disk.project, project)
         });
-        of_it.map(|(volume, _)| volume.clone()).collect()
+        of_it.map(|(disk, _)| disk.clone()).collect()
     }
 
-    /// Whether a volume of this placement is kept here.
+    /// Whether a disk of this placement is kept here.
     pub fn has_volume_of(&self, vm: VmId, epoch: Epoch, project: &ProjectStr) -> bool {
         self.newest_of(vm, epoch, project).is_some()
     }
 
-    /// The newest kept volume of a VM, from whatever placement.
+    /// The newest kept disk of a VM, from whatever placement.
     pub fn last_of(&self, vm: VmId, project: &ProjectStr) -> Option<VmId> {
         let of_it = self.of(vm, project).into_iter();
-        of_it.max_by_key(|volume| (volume.epoch, volume.since_ms)).map(|volume| volume.id)
+        of_it.max_by_key(|disk| (disk.epoch, disk.since_ms)).map(|disk| disk.id)
     }
 
-    /// The newest kept volume of a placement.
+    /// The newest kept disk of a placement.
     pub fn newest_of(&self, vm: VmId, epoch: Epoch, project: &ProjectStr) -> Option<VmId> {
-        let of_it = self.of(vm, project).into_iter().filter(|volume| volume.epoch == epoch);
-        of_it.max_by_key(|volume| volume.since_ms).map(|volume| volume.id)
+        let of_it = self.of(vm, project).into_iter().filter(|disk| disk.epoch == epoch);
+        of_it.max_by_key(|disk| disk.since_ms).map(|disk| disk.id)
     }
 
-    /// Whether this kept volume was a shared one.
+    /// Whether this kept disk was a shared one.
     pub fn is_shared(&self, id: VmId) -> bool {
-        self.volumes().get(&id).is_some_and(|(volume, _)| volume.shared)
+        self.disks().get(&id).is_some_and(|(disk, _)| disk.shared)
     }
 
-    /// Reserves a kept volume for deleting or attaching it, so that no other thread does either.
+    /// Reserves a kept disk for deleting or attaching it, so that no other thread does either.
     ///
     /// # Errors
     /// There is none, or another thread has reserved it.
-    pub fn reserve(&self, id: VmId) -> Result<KeptVolume, Problem> {
-        match self.volumes().get_mut(&id) {
-            Some((volume, state @ State::Here)) => {
+    pub fn reserve(&self, id: VmId) -> Result<KeptDisk, Problem> {
+        match self.disks().get_mut(&id) {
+            Some((disk, state @ State::Here)) => {
                 *state = State::Leaving;
-                Ok(volume.clone())
+                Ok(disk.clone())
             }
             Some((_, State::Leaving)) => {
                 Err(refused(ProblemKind::NotNow, format!("the volume {id} is being deleted or attached")))
@@ -145,9 +145,9 @@ impl Kept {
         }
     }
 
-    /// Changes the state of a kept volume, if it is still here.
+    /// Changes the state of a kept disk, if it is still here.
     pub fn set(&self, id: VmId, state: State) {
-        if let Some((_, now)) = self.volumes().get_mut(&id) {
+        if let Some((_, now)) = self.disks().get_mut(&id) {
             *now = state;
         }
     }
@@ -157,7 +157,7 @@ impl Kept {
 mod tests {
     use super::*;
 
-    /// Kept volumes with the numbers from 1 on as ids and times.
+    /// Kept disks with the numbers from 1 on as ids and times.
     fn kept(count: u32) -> Kept {
         let kept = Kept::default();
         (1..=count).for_each(|number| kept.add_stray(VmId::from_u128(number.into()), 1, number.into()));
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn a_report_has_the_newest_volumes_and_no_project_hides_those_of_another() {
         let (kept, id) = (kept(2000), VmId::from_u128);
-        kept.volumes().get_mut(&id(1)).unwrap().0.project = "bank".into();
+        kept.disks().get_mut(&id(1)).unwrap().0.project = "bank".into();
         let listed = kept.list();
         assert_eq!((listed.len(), listed[0].id, listed.last().unwrap().id), (LISTED_MAX, id(1), id(2000)));
     }

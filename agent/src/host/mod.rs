@@ -13,10 +13,12 @@ use blixard_vmm_api::share::Sharing;
 
 use crate::cgroup::CgroupTree;
 use crate::config::Config;
+use crate::disk::stored::{Storages, StoredDisks};
+use crate::disk::{self, DiskDriver};
 use crate::error::sentence;
 use crate::freezer::Freezer;
 use crate::guest_init::{self, GuestInit};
-use crate::histories::{Histories, TrackedVolumes};
+use crate::histories::{Histories, TrackedDisks};
 use crate::jail::Program;
 use crate::ledger::{self, Ledger, LedgerError, Position};
 use crate::record::{Record, Recorded};
@@ -25,8 +27,6 @@ use crate::store::Store;
 use crate::system;
 use crate::vm::{Change, Vm};
 use crate::vmm_watch::Watch;
-use crate::volume::stored::{Storages, StoredVolumes};
-use crate::volume::{self, VolumeDriver};
 
 pub(crate) mod age;
 mod checks;
@@ -78,12 +78,12 @@ pub struct Host {
     /// The content store.
     pub store: Store,
     /// The storage for volumes.
-    pub volumes: Box<dyn VolumeDriver>,
+    pub disks: Box<dyn DiskDriver>,
     /// Which of the volumes are on storages.
     pub storages: Arc<Storages>,
     /// The changes of volumes that are backed up.
     pub(crate) histories: Arc<Histories>,
-    /// Kept volumes, whose VMs have left this host.
+    /// Kept disks, whose VMs have left this host.
     pub kept: Kept,
     /// Templates, from which VMs start warm.
     pub(crate) templates: Templates,
@@ -142,11 +142,8 @@ impl Host {
             program: Program::load(&config.vmm).map_err(|e| sentence(&e)),
             init: GuestInit::load(&config.init).map_err(|e| format!("{}; {}", sentence(&e), guest_init::FIX)),
             store: Store::open(&config.state.join("blobs")).map_err(|e| sentence(&e))?,
-            volumes: Box::new(TrackedVolumes {
-                inner: Box::new(StoredVolumes {
-                    local: volume::open(&config)?,
-                    storages: Arc::clone(&storages),
-                }),
+            disks: Box::new(TrackedDisks {
+                inner: Box::new(StoredDisks { local: disk::open(&config)?, storages: Arc::clone(&storages) }),
                 histories: Arc::clone(&histories),
             }),
             storages,
@@ -346,7 +343,7 @@ impl Host {
         self.wake.notify_one();
     }
 
-    /// Updates the report after the list of kept volumes has changed.
+    /// Updates the report after the list of kept disks has changed.
     pub fn kept_changed(&self) {
         self.core().revision += 1;
         self.report_changed.notify_all();
@@ -398,7 +395,7 @@ impl Host {
     pub fn needed_digests(&self, core: &Core) -> BTreeSet<Digest> {
         let planned = core.content.iter().copied();
         let below_vms = core.vms.values().filter_map(|vm| vm.recorded.as_ref()?.image);
-        let kept = self.kept.volumes();
+        let kept = self.kept.disks();
         let below_kept = kept.values().filter_map(|(volume, _)| volume.image);
         planned.chain(below_vms).chain(below_kept).map(|blob| blob.digest).collect()
     }
@@ -419,7 +416,7 @@ pub(crate) mod tests {
         let (host, id) = (host(folder.path()), VmId::from_u128(1));
         let image = BlobRef { digest: Digest::from_bytes([1; 32]), size_bytes: 1 };
         host.kept.add_stray(id, 1, 1);
-        host.kept.volumes().get_mut(&id).unwrap().0.image = Some(image);
+        host.kept.disks().get_mut(&id).unwrap().0.image = Some(image);
         assert_eq!(host.needed_digests(&host.core()), [image.digest].into());
     }
 

@@ -10,12 +10,12 @@ use blixard_vmm_api::{VmId, VolumeId};
 
 use super::moments::Moments;
 use super::stored::Stored;
-use crate::disks;
 use crate::failure::Cause;
 use crate::reason::Reason;
 use crate::record::projects_differ;
 use crate::system::unix_ms;
 use crate::vm::Failing;
+use crate::vm_disks;
 use crate::volume_steps::{Known, Next, next};
 
 /// The placement under which named volumes are kept. Those of VMs begin at 1.
@@ -210,7 +210,7 @@ impl Named {
     /// Why a VM with this plan has to wait before it can start.
     pub fn wait_of(&self, plan: &VmPlan) -> Option<Reason> {
         let shared = plan.mounts.iter().filter(|mount| mount.shared).map(|mount| mount.volume.untyped());
-        disks::planned(plan).iter().map(|it| it.volume).chain(shared).find_map(|id| {
+        vm_disks::planned(plan).iter().map(|it| it.volume).chain(shared).find_map(|id| {
             // Each attempt to reach a storage locks the volume, and must not hide why the last one failed.
             let is_away =
                 self.volumes.get(&id).is_some_and(|it| it.stored.is_used() && it.stored.device.is_none());

@@ -38,7 +38,7 @@ impl Host {
             core.with_filling_disk = disks.iter().map(|(vm, _)| *vm).collect();
             disks
         };
-        filling.into_iter().map(|(vm, disk)| (vm, self.volumes.used_bytes(disk).map(|it| it >> 28))).collect()
+        filling.into_iter().map(|(vm, disk)| (vm, self.disks.used_bytes(disk).map(|it| it >> 28))).collect()
     }
 
     /// Reports changes until the agent ends.

@@ -9,7 +9,7 @@ use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
 use super::{Core, Host};
-use crate::volume::Space;
+use crate::disk::Space;
 
 impl Host {
     /// Returns the report as soon as it is newer than the one of this `instance` and `revision`, or at
@@ -53,7 +53,7 @@ impl Host {
         let spare_bytes: Vec<u64> = report.vms.iter().map(|vm| core.spare_bytes(vm.vm)).collect();
         drop(core);
         for vm in &mut report.vms {
-            let stored = |(disk, _): &(VmId, u32)| Some((*disk, self.volumes.used_bytes(*disk)? >> 20));
+            let stored = |(disk, _): &(VmId, u32)| Some((*disk, self.disks.used_bytes(*disk)? >> 20));
             vm.stored_mib = vm.filling.iter().filter_map(stored).collect();
         }
         if let Ok(Some(cgroups)) = &self.cgroups {
@@ -78,7 +78,7 @@ impl Host {
             problems: core.problems.values().cloned().chain(self.kept.problem()).collect(),
             netd_unreachable: core.problems.get(crate::host::NETD_UNREACHABLE).cloned(),
             leased: self.freezer.lease().is_some(),
-            has_free_copies: self.volumes.has_free_copies(),
+            has_free_copies: self.disks.has_free_copies(),
             volumes: core.named.report(),
             kept: self.kept.list(),
             sharing: ignore_poison(self.sharing.lock()).clone(),
@@ -97,7 +97,7 @@ impl Host {
     }
 
     fn capacity(&self) -> Capacity {
-        let Space { bytes, free_bytes } = self.volumes.space();
+        let Space { bytes, free_bytes } = self.disks.space();
         Capacity {
             cpus: self.cpus(),
             memory_mib: self.memory_mib,

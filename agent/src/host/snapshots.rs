@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::{ForkPlan, KeptVolume, VmPlan};
+use blixard_agent_api::{ForkPlan, KeptDisk, VmPlan};
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
@@ -36,7 +36,7 @@ pub struct Complete {
     pub suspended: BTreeMap<VmId, u64>,
     /// Its memory is deleted or about to be, and its disks have yet to be kept.
     pub given_up: bool,
-    /// Its disks that are listed as kept volumes, although they are still part of it.
+    /// Its disks that are listed as kept disks, although they are still part of it.
     pub listed: Vec<ListedDisk>,
 }
 
@@ -45,8 +45,8 @@ pub struct Complete {
 pub struct ListedDisk {
     /// The mount of which it is a copy; `None` for the VM's own disk.
     pub mount: Option<usize>,
-    /// The kept volume that it becomes.
-    pub volume: KeptVolume,
+    /// The kept disk that it becomes.
+    pub volume: KeptDisk,
 }
 
 /// What becomes of a snapshot. The VMs are its owners that have no disk of their own.

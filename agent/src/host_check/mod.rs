@@ -52,7 +52,7 @@ pub fn run(host: &Host, check: HostCheck) {
 fn clean_storage(host: &Host) -> bool {
     snapshot::clean(host);
     host.templates.add_task(Task::LookAhead);
-    host.problem("pool", host.volumes.problem());
+    host.problem("pool", host.disks.problem());
     let has_freed = template::clean(host);
     let named = {
         let core = host.core();

@@ -16,10 +16,10 @@ use blixard_vmm_api::snapshot::{MemoryConfig, Paging, RestoreConfig, SnapshotFil
 use blixard_vmm_api::streams::StreamMode;
 use blixard_vmm_api::{MoveId, VmConfig, VmId};
 
-use crate::disks::{self, VOLUME_DISK};
 use crate::jail::FIRST_DESCRIPTOR;
 use crate::record::Slot;
 use crate::share::devices;
+use crate::vm_disks::{self, OWN_DISK};
 
 /// Words of every guest kernel's command line.
 ///
@@ -173,7 +173,7 @@ pub(super) fn config_from(
     vhost: bool,
     origin: Origin,
 ) -> Result<VmConfig, ConfigError> {
-    let volumes = disks::planned(plan);
+    let volumes = vm_disks::planned(plan);
     let served = devices::planned(plan);
     let (source, restore, incoming): (&[&str], _, _) = match origin {
         Origin::Plan if plan.fork.is_none() => (&KERNEL, None, None),
@@ -214,7 +214,7 @@ pub(super) fn config_from(
         mtu,
     };
     let mount = |mount: &MountPlan| MountConfig {
-        disk: disks::serial(mount.volume.untyped()),
+        disk: vm_disks::serial(mount.volume.untyped()),
         path: mount.path.clone(),
         read_only: mount.read_only,
         shared: mount.shared,
@@ -230,7 +230,7 @@ pub(super) fn config_from(
             root: Some(RootConfig {
                 image_disk: IMAGE_DISK.into(),
                 image_fs: plan.image_fs.clone(),
-                volume_disk: Some(VOLUME_DISK.into()),
+                volume_disk: Some(OWN_DISK.into()),
                 modules_disk: plan.module_image.map(|_| MODULES_DISK.into()),
             }),
             nics: plan.nics().map(addresses).collect(),
@@ -244,8 +244,8 @@ pub(super) fn config_from(
             hosts: plan.hosts.clone(),
             more_hosts: plan.domains.as_ref().map(|own| own.more_hosts.clone()).unwrap_or_default(),
             ipv4_names_only: plan.ipv4_names_only,
-            growing: Some(disks::growing(plan).map(|(_, name)| name).collect()),
-            mounts: disks::mounts(plan).map(mount).collect(),
+            growing: Some(vm_disks::growing(plan).map(|(_, name)| name).collect()),
+            mounts: vm_disks::mounts(plan).map(mount).collect(),
             stack: Stack { shares: devices::guest_parts(&served), ..plan.stack.clone() },
         }),
         disks,

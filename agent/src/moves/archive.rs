@@ -9,14 +9,14 @@ use blixard_agent_api::Problem;
 use blixard_vmm_api::{MoveId, VmId, VolumeId};
 
 use super::{failed, not_now, restarted};
+use crate::disk::geometry::{self, Geometry};
 use crate::error::sentence;
 use crate::host::Host;
 use crate::named::shared;
 use crate::share::archive::{self, Task};
-use crate::volume::geometry::{self, Geometry};
 
 fn examine<T>(host: &Host, volume: VmId, read: fn(&File) -> io::Result<T>) -> Result<T, Problem> {
-    let file = host.volumes.open_to_read(volume).map_err(|error| failed(sentence(&error)))?;
+    let file = host.disks.open_to_read(volume).map_err(|error| failed(sentence(&error)))?;
     read(&file.into()).map_err(|error| failed(format!("cannot read the volume {volume}: {error}")))
 }
 

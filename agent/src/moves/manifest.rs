@@ -11,11 +11,11 @@ use blixard_vmm_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::part::{is_disk, label};
+use crate::disk::geometry::Geometry;
 use crate::launch::CONSOLE_LOG_BYTES_MAX;
 use crate::moving;
 use crate::record::projects_differ;
 use crate::saved::{STATE_BYTES_MAX, stream_bytes_max};
-use crate::volume::geometry::Geometry;
 
 /// The content of [`Manifest::facts`].
 #[derive(Debug, Default, Serialize, Deserialize)]

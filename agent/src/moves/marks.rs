@@ -20,11 +20,11 @@ use blixard_ipc::MESSAGE_BYTES_MAX;
 use blixard_vmm_api::{MoveId, VmId};
 
 use super::part::{Place, label, snapshot_of, volume_of};
+use crate::disk::new_file;
 use crate::host::moves::{Fate, Mark, Marked};
 use crate::host::{Core, Host, HostCheck};
 use crate::named::incoming;
 use crate::snapshot::{self, moved};
-use crate::volume::new_file;
 use crate::{copy, durable};
 
 const MARK: &str = "mark.json";

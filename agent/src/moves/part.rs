@@ -13,12 +13,12 @@ use blixard_vmm_api::VmId;
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek64};
 
+use crate::disk::Saved;
 use crate::error::sentence;
 use crate::host::Host;
 use crate::launch::{CONSOLE_LOG, OUTPUT_LOG};
 use crate::snapshot::moved;
-use crate::volume::Saved;
-use crate::{saved, volume};
+use crate::{disk, saved};
 
 /// How often to ask a thin pool how much a volume uses, and by how much the pause grows. It gives no answer
 /// while another thread changes the pool.
@@ -64,11 +64,11 @@ impl Place {
         options.read(true).write(writable);
         let opened = match self {
             Self::File(path) => return options.open(path),
-            Self::Volume(id) => host.volumes.open_to_read(*id),
-            Self::Saved(saved) => host.volumes.open_saved(saved),
+            Self::Volume(id) => host.disks.open_to_read(*id),
+            Self::Saved(saved) => host.disks.open_saved(saved),
         };
         let file = File::from(opened.map_err(|error| match error {
-            volume::VolumeError::Io { source, .. } => source,
+            disk::DiskError::Io { source, .. } => source,
             other => io::Error::other(sentence(&other)),
         })?);
         if !file.metadata()?.is_file() {
@@ -83,7 +83,7 @@ impl Place {
         let in_pool = |id: VmId| {
             (0..POOL_TRIES).find_map(|tries| {
                 thread::sleep(POOL_PAUSE * tries);
-                host.volumes.used_bytes(id)
+                host.disks.used_bytes(id)
             })
         };
         let used = match self {

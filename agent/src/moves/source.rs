@@ -19,13 +19,13 @@ use nix::sys::socket::{setsockopt, sockopt};
 use super::manifest::Facts;
 use super::part::{self, Place, label};
 use super::{End, archive, begun, failed, live, not_now, part_of, planned};
-use crate::disks::{self, Disk};
 use crate::error::{refused, sentence};
 use crate::guest_text::printable;
 use crate::host::{Core, Host};
 use crate::named::attach;
 use crate::snapshot::{self, moved};
 use crate::steps::SnapshotState;
+use crate::vm_disks::{self, Disk};
 use crate::vmm_call::{CallError, VmmCall};
 use crate::{copy, moving};
 
@@ -148,7 +148,7 @@ fn check_volume(core: &Core, id: VmId) -> Result<(), Problem> {
 }
 
 fn written_by(core: &Core, vm: VmId) -> Vec<Disk> {
-    core.vms.get(&vm).map(|entry| disks::written(vm, entry.named_volumes())).unwrap_or_default()
+    core.vms.get(&vm).map(|entry| vm_disks::written(vm, entry.named_volumes())).unwrap_or_default()
 }
 
 /// The names of all parts that the group may have.

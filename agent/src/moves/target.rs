@@ -13,12 +13,12 @@ use blixard_vmm_api::{MoveId, VmId};
 use super::manifest::{self, Facts};
 use super::part::{Place, is_disk, label, snapshot_of, volume_of};
 use super::{End, archive, begun, failed, live, marks, not_now, part_of, planned, restarted};
+use crate::disk::{DiskError, Space, new_file};
 use crate::error::{refused, sentence};
 use crate::host::moves::{Mark, Marked};
 use crate::host::snapshots::Complete;
 use crate::host::{Core, Host};
 use crate::named::incoming;
-use crate::volume::{Space, VolumeError, new_file};
 use crate::volume_steps::Role;
 use crate::{copy, durable, moving, snapshot};
 
@@ -57,14 +57,14 @@ pub fn prepare(host: &Host, id: MoveId, manifest: Manifest) -> Result<(), Proble
     others.into_iter().chain(live).try_for_each(|(vm, facts)| moving::prepare(host, *vm, id, facts))
 }
 
-/// Refuses parts that would take the space that must stay free. Without it the host deletes kept volumes.
+/// Refuses parts that would take the space that must stay free. Without it the host deletes kept disks.
 fn check_room(host: &Host, parts: &[Part]) -> Result<(), Problem> {
     let bytes = |of_disks: bool| {
         let chosen = parts.iter().filter(|part| is_disk(part.name) == of_disks);
         chosen.map(|part| part.used_bytes).fold(0, u64::saturating_add)
     };
     let (disks, files) = (bytes(true), bytes(false));
-    let (for_volumes, for_files) = (host.volumes.space(), Space::of(&host.config.state));
+    let (for_volumes, for_files) = (host.disks.space(), Space::of(&host.config.state));
     // Without a thin pool both are usually on one file system.
     let on_volumes = if host.config.pool.is_some() { disks } else { disks.saturating_add(files) };
     for (what, needed, space) in [("volumes", on_volumes, for_volumes), ("memory and logs", files, for_files)]
@@ -203,7 +203,7 @@ fn create(host: &Host, id: MoveId, mark: &Mark, parts: &[Part], facts: &Facts) -
             }
             Place::Saved(saved) => {
                 durable::folder(&saved.folder).map_err(of_file)?;
-                host.volumes.create_saved(&saved, size_bytes).map_err(of_volume)?;
+                host.disks.create_saved(&saved, size_bytes).map_err(of_volume)?;
                 folders.insert(saved.folder);
             }
             Place::File(path) => {
@@ -229,9 +229,9 @@ fn not_created(what: &str, error: &io::Error) -> Problem {
     )
 }
 
-fn no_volume(name: PartName, error: &VolumeError) -> Problem {
+fn no_volume(name: PartName, error: &DiskError) -> Problem {
     let kind =
-        if matches!(error, VolumeError::NoSpace { .. }) { ProblemKind::NoRoom } else { ProblemKind::Host };
+        if matches!(error, DiskError::NoSpace { .. }) { ProblemKind::NoRoom } else { ProblemKind::Host };
     refused(kind, format!("cannot create {}: {}", label(name), sentence(error)))
 }
 

@@ -14,13 +14,13 @@ use blixard_agent_api::VmPlan;
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::Request;
 
-use crate::disks::{self, Disk};
+use crate::disk::DiskError;
 use crate::error::sentence;
 use crate::failure::Failure;
 use crate::host::{Core, Host};
 use crate::steps::Fault;
+use crate::vm_disks::{self, Disk};
 use crate::vmm_call::VmmCall;
-use crate::volume::VolumeError;
 use crate::{file_lock, launch, process};
 
 /// How long to wait for the lock of a VMM that has just ended: the kernel closes some of its files later.
@@ -28,21 +28,18 @@ const RELEASE_TIME: Duration = Duration::from_millis(100);
 /// How long a VMM may take to read the new size of a disk.
 const RESIZE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Opens the disks of a VM in the order of [`disks::planned`].
+/// Opens the disks of a VM in the order of [`vm_disks::planned`].
 ///
 /// # Errors
 /// A volume is missing, cannot be created or opened, or is in use.
 pub fn open_disks(host: &Host, plan: &VmPlan) -> Result<Vec<OwnedFd>, Failure> {
     let open = |disk: Disk| {
         if disk.volume == plan.vm {
-            return host.volumes.open(plan.vm).map_err(|e| not_opened(&e, Fault::VolumeMissing.to_string()));
+            return host.disks.open(plan.vm).map_err(|e| not_opened(&e, Fault::VolumeMissing.to_string()));
         }
         let name = usable(host, disk.volume)?;
-        let opened = if disk.read_only {
-            host.volumes.open_to_read(disk.volume)
-        } else {
-            host.volumes.open(disk.volume)
-        };
+        let opened =
+            if disk.read_only { host.disks.open_to_read(disk.volume) } else { host.disks.open(disk.volume) };
         let file = File::from(opened.map_err(|e| not_opened(&e, missing(&name)))?);
         // After the opening, because a volume gets this mark before it exists.
         if host.core().named.volumes.get(&disk.volume).is_none_or(|volume| volume.shared) {
@@ -57,7 +54,7 @@ pub fn open_disks(host: &Host, plan: &VmPlan) -> Result<Vec<OwnedFd>, Failure> {
             false,
         ))
     };
-    disks::planned(plan).into_iter().map(open).collect()
+    vm_disks::planned(plan).into_iter().map(open).collect()
 }
 
 /// Returns the name of a named volume that VMs can use.
@@ -89,9 +86,9 @@ fn missing(name: &str) -> String {
     format!("the volume {name} is missing on this host")
 }
 
-fn not_opened(error: &VolumeError, missing: String) -> Failure {
+fn not_opened(error: &DiskError, missing: String) -> Failure {
     match error {
-        VolumeError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
+        DiskError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
             Failure::permanent(missing)
         }
         _ => Failure::of(error),
@@ -107,9 +104,9 @@ fn lock(file: &File, shared: bool) -> io::Result<bool> {
 ///
 /// # Errors
 /// The volume cannot be opened.
-pub fn in_use(host: &Host, volume: VmId) -> Result<Option<String>, VolumeError> {
-    let file = File::from(host.volumes.open_to_read(volume)?);
-    let is_free = lock(&file, false).map_err(|source| VolumeError::Io { operation: "lock", source })?;
+pub fn in_use(host: &Host, volume: VmId) -> Result<Option<String>, DiskError> {
+    let file = File::from(host.disks.open_to_read(volume)?);
+    let is_free = lock(&file, false).map_err(|source| DiskError::Io { operation: "lock", source })?;
     Ok((!is_free).then(|| format!("it is still in use by {}", users(&host.core(), volume, volume))))
 }
 
@@ -119,7 +116,7 @@ pub fn in_use(host: &Host, volume: VmId) -> Result<Option<String>, VolumeError> 
 /// # Errors
 /// Why the volume cannot be opened, or who writes to it, as one sentence.
 pub fn open_unchanged(host: &Host, volume: VmId) -> Result<File, String> {
-    let file = File::from(host.volumes.open_to_read(volume).map_err(|error| sentence(&error))?);
+    let file = File::from(host.disks.open_to_read(volume).map_err(|error| sentence(&error))?);
     match lock(&file, true) {
         Ok(true) => Ok(file),
         Ok(false) => Err(format!("it is in use by {}", users(&host.core(), volume, volume))),
@@ -147,16 +144,17 @@ pub fn writer_of(core: &Core, volume: VmId) -> Option<(VmId, Disk)> {
         let named = entry.named_volumes();
         entry.vmm.is_running() && if named.is_empty() { **vm == volume } else { named.contains(&volume) }
     })?;
-    let disk = disks::written(*vm, entry.named_volumes()).into_iter().find(|disk| disk.volume == volume)?;
+    let disk =
+        vm_disks::written(*vm, entry.named_volumes()).into_iter().find(|disk| disk.volume == volume)?;
     Some((*vm, disk))
 }
 
 /// Makes a volume larger. A running VM that writes to it gets the new size at once.
 ///
 /// # Errors
-/// See [`VolumeError`].
-pub fn grow(host: &Host, volume: VmId, size_bytes: u64) -> Result<(), VolumeError> {
-    host.volumes.grow(volume, size_bytes)?;
+/// See [`DiskError`].
+pub fn grow(host: &Host, volume: VmId, size_bytes: u64) -> Result<(), DiskError> {
+    host.disks.grow(volume, size_bytes)?;
     let user = {
         let core = host.core();
         writer_of(&core, volume).and_then(|(vm, disk)| {
@@ -166,7 +164,7 @@ pub fn grow(host: &Host, volume: VmId, size_bytes: u64) -> Result<(), VolumeErro
     };
     let Some((vm, disk, vmm, plan)) = user else { return Ok(()) };
     // The limit does not apply to disks of a thin pool.
-    let is_file = File::from(host.volumes.open_to_read(volume)?).metadata().is_ok_and(|data| data.is_file());
+    let is_file = File::from(host.disks.open_to_read(volume)?).metadata().is_ok_and(|data| data.is_file());
     let most = launch::file_bytes_max(&plan, size_bytes);
     let limited = if is_file { process::allow_file_bytes(vmm.pid, most) } else { Ok(()) };
     let resized = limited.map_err(|error| format!("cannot let its VMM write more: {error}")).and_then(|()| {

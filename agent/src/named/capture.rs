@@ -9,11 +9,11 @@ use blixard_vmm_api::VmId;
 use super::attach::writer_of;
 use super::copying::{Reserved, has_ended_soon};
 use super::segments::{SegmentCopy, check_room};
+use crate::disk::Saved;
 use crate::error::{refused, sentence};
 use crate::host::Host;
 use crate::system::unix_ms;
 use crate::vmm_call::VmmCall;
-use crate::volume::Saved;
 use crate::{kept, snapshot};
 
 /// If a round of copying has no more bytes than this, the next one is short enough for a pause.

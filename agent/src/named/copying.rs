@@ -16,13 +16,13 @@ use blixard_vmm_api::VmId;
 use super::attach::{self, writer_of};
 use super::record::write_record;
 use super::shared;
-use crate::disks::{self, Disk};
+use crate::disk::Saved;
 use crate::error::{refused, sentence};
 use crate::host::{Core, Host};
 use crate::record::projects_differ;
 use crate::snapshot::{self, DiskCopy};
 use crate::system::unix_ms;
-use crate::volume::Saved;
+use crate::vm_disks::{self, Disk};
 use crate::volume_steps::{Next, Step};
 use crate::{durable, kept};
 
@@ -42,7 +42,7 @@ pub(super) struct Reserved<'a> {
 /// If a VM ends within this time after a copy of its volumes has failed, its end was the reason.
 const END_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The volume that `of` stands for as the original of `copy`: a named or kept volume, or the writable layer
+/// The volume that `of` stands for as the original of `copy`: a volume or kept disk, or the writable layer
 /// of a VM.
 fn original(host: &Host, core: &Core, copy: VmId, of: VmId) -> Result<VmId, String> {
     // The copies for an export and a restore are not in the plan.
@@ -69,9 +69,9 @@ fn original(host: &Host, core: &Core, copy: VmId, of: VmId) -> Result<VmId, Stri
     let Some(entry) = core.vms.get(&of).filter(|_| !core.named.contains(of)) else {
         return left().ok_or_else(|| format!("its original {of} is not on this host"));
     };
-    let of_plan = || core.planned.get(&of).and_then(|plan| disks::planned(plan).into_iter().next());
+    let of_plan = || core.planned.get(&of).and_then(|plan| vm_disks::planned(plan).into_iter().next());
     let top = if entry.vmm.is_running() {
-        disks::written(of, entry.named_volumes()).into_iter().next()
+        vm_disks::written(of, entry.named_volumes()).into_iter().next()
     } else {
         of_plan()
     };
@@ -222,7 +222,7 @@ impl<'a> Reserved<'a> {
             // A VM may run without a record of its volumes, if the ledger was lost.
             let unchanged = attach::open_unchanged(self.host, disk.volume);
             let is_shared = self.host.core().named.is_shared(disk.volume);
-            let save = || self.host.volumes.save(disk.volume, to).map_err(|error| sentence(&error));
+            let save = || self.host.disks.save(disk.volume, to).map_err(|error| sentence(&error));
             match unchanged {
                 Ok(_locked) => save()?,
                 Err(_) if is_shared => {
@@ -268,7 +268,7 @@ pub fn create(host: &Host, wanted: &[(VmId, VmId)]) -> Result<Vec<Created>, Stri
         let mut moment = None;
         reserved.copy(|id, saved| {
             let at_ms = *moment.get_or_insert_with(unix_ms);
-            let size_bytes = host.volumes.adopt(saved, id).map_err(|error| sentence(&error))?;
+            let size_bytes = host.disks.adopt(saved, id).map_err(|error| sentence(&error))?;
             Ok(Created { id, size_bytes, at_ms })
         })
     };
@@ -299,7 +299,7 @@ fn inherit_mark(host: &Host, id: VmId, of: VmId) -> Result<(), String> {
         return Ok(());
     }
     let is_named = host.core().named.is_shared(of);
-    let is_clean = host.volumes.open_to_read(id).is_err();
+    let is_clean = host.disks.open_to_read(id).is_err();
     write_record(host, id, true, is_clean && (is_named || host.kept.is_shared(of)))
 }
 
@@ -312,7 +312,7 @@ pub fn export(host: &Host, of: VmId) -> Result<OwnedFd, Problem> {
     host.core().check_not_moving(of)?;
     let copy = kept::new_id().map_err(|e| failed(e.to_string()))?;
     let reserved = Reserved::wait(host, &[(copy, of)])?;
-    let opened = reserved.copy(|_, saved| host.volumes.open_saved(saved).map_err(|error| sentence(&error)));
+    let opened = reserved.copy(|_, saved| host.disks.open_saved(saved).map_err(|error| sentence(&error)));
     opened.map_err(failed)?.pop().ok_or_else(|| failed("the copy is missing".into()))
 }
 
@@ -320,7 +320,7 @@ pub fn export(host: &Host, of: VmId) -> Result<OwnedFd, Problem> {
 ///
 /// # Errors
 /// There is no such volume or VM, the VM runs, or the volume cannot be copied. If the host fails halfway, the
-/// copy is among the kept volumes.
+/// copy is among the kept disks.
 pub fn restore(host: &Host, of: VmId, vm: VmId) -> Result<(), Problem> {
     let failed = |error: String| refused(ProblemKind::Host, error);
     check_restorable(host, vm)?;
@@ -371,7 +371,7 @@ fn check_restorable(host: &Host, vm: VmId) -> Result<(), Problem> {
         let text = format!("the VM {} runs: stop it first", plan.name);
         return Err(refused(ProblemKind::NotNow, text));
     }
-    if disks::planned(plan).first().is_some_and(|disk| disk.volume != vm) {
+    if vm_disks::planned(plan).first().is_some_and(|disk| disk.volume != vm) {
         let text = format!("the root of the VM {} is on a named volume: mount a copy instead", plan.name);
         return Err(refused(ProblemKind::Invalid, text));
     }

@@ -8,20 +8,19 @@ use blixard_vmm_api::VmId;
 
 use super::record::write_record;
 use super::work::forget;
+use crate::disk::DiskError;
+use crate::disk::file::make_file_system_like;
+use crate::disk::geometry::Geometry;
 use crate::error::sentence;
 use crate::host::Host;
-use crate::volume::VolumeError;
-use crate::volume::file::make_file_system_like;
-use crate::volume::geometry::Geometry;
 
 /// Creates a disk that reads as zeros.
 ///
 /// # Errors
-/// See [`VolumeError`].
-pub fn create_blank(host: &Host, id: VmId, size_bytes: u64) -> Result<(), VolumeError> {
-    let nothing =
-        File::open("/dev/null").map_err(|source| VolumeError::Io { operation: "create", source })?;
-    host.volumes.import(id, size_bytes, &nothing)
+/// See [`DiskError`].
+pub fn create_blank(host: &Host, id: VmId, size_bytes: u64) -> Result<(), DiskError> {
+    let nothing = File::open("/dev/null").map_err(|source| DiskError::Io { operation: "create", source })?;
+    host.disks.import(id, size_bytes, &nothing)
 }
 
 /// Records a blank disk as an ordinary volume, so that the VMM that receives a VM can open it.
@@ -38,7 +37,7 @@ pub fn record(host: &Host, id: VmId, size_bytes: u64) -> Result<(), String> {
 /// Why it cannot be formatted or recorded.
 pub fn make_shared(host: &Host, id: VmId, size_bytes: u64, geometry: Geometry) -> Result<(), String> {
     let not_formatted = |error: io::Error| format!("cannot format the volume: {error}");
-    let disk = File::from(host.volumes.open(id).map_err(|error| sentence(&error))?);
+    let disk = File::from(host.disks.open(id).map_err(|error| sentence(&error))?);
     let path = fs::read_link(format!("/proc/self/fd/{}", disk.as_raw_fd())).map_err(not_formatted)?;
     make_file_system_like(&path, size_bytes, geometry).map_err(|error| sentence(&error))?;
     disk.sync_all().map_err(not_formatted)?;
@@ -57,6 +56,6 @@ fn record_as(host: &Host, id: VmId, size_bytes: u64, shared: bool) -> Result<(),
 /// Why the volume or its record cannot be removed.
 pub fn discard(host: &Host, id: VmId) -> Result<(), String> {
     host.core().change_volume(id, |volume| volume.size_bytes = None);
-    host.volumes.remove(id).map_err(|error| sentence(&error))?;
+    host.disks.remove(id).map_err(|error| sentence(&error))?;
     forget(host, id)
 }

@@ -39,7 +39,7 @@ impl Core {
             return Next::Nothing;
         }
         let known = volume.known();
-        // Searching the kept volumes takes time, so this is done only if the result matters.
+        // Searching the kept disks takes time, so this is done only if the result matters.
         let missing = known.plan.filter(|_| known.size_bytes.is_none());
         let kept = missing.is_some_and(|plan| host.kept.has_volume_of(id, NAMED_EPOCH, &plan.project));
         match next(Known { kept, removed: self.removed.contains(&id), role: self.moves.role(id), ..known }) {

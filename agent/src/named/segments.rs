@@ -11,13 +11,13 @@ use blixard_vmm_api::VmId;
 use blixard_vmm_api::snapshot::DISK_PIECE;
 
 use super::{attach, shared};
-use crate::disks::Disk;
+use crate::disk::{DiskError, Saved, Space};
 use crate::error::sentence;
 use crate::host::Host;
 use crate::snapshot::{self, SnapshotError};
 use crate::tracking::Tracked;
+use crate::vm_disks::Disk;
 use crate::vmm_call::{CallError, VmmCall};
-use crate::volume::{Saved, Space, VolumeError};
 use crate::{copy, histories};
 
 /// Most segments that are copied between two checks of the free space, which guests and other copies use too.
@@ -56,9 +56,9 @@ fn not_tracked(error: io::Error) -> String {
     format!("cannot track the changes of a volume: {error}")
 }
 
-fn not_copied(error: VolumeError) -> String {
+fn not_copied(error: DiskError) -> String {
     match error {
-        VolumeError::NoSpace { place, .. } => {
+        DiskError::NoSpace { place, .. } => {
             format!("no room for the snapshot in {place}; free space there")
         }
         other => sentence(&other),
@@ -93,7 +93,7 @@ impl<'a> SegmentCopy<'a> {
         WantedDisk { since, in_place, .. }: WantedDisk,
     ) -> Result<Self, String> {
         let (volume, is_shared) = (disk.volume, host.core().named.is_shared(disk.volume));
-        let open = || host.volumes.open_to_read(volume).map(File::from).map_err(not_copied);
+        let open = || host.disks.open_to_read(volume).map(File::from).map_err(not_copied);
         let (mut original, must_freeze) = match writer.is_none().then(|| attach::open_unchanged(host, volume))
         {
             None => (open()?, false),
@@ -103,7 +103,7 @@ impl<'a> SegmentCopy<'a> {
         };
         let size = original.seek(SeekFrom::End(0));
         let size_bytes = size.map_err(|error| format!("cannot get the size of a volume: {error}"))?;
-        let needs_parts = host.volumes.begin_parts(volume, to).map_err(not_copied)?;
+        let needs_parts = host.disks.begin_parts(volume, to).map_err(not_copied)?;
         let tracked = match writer {
             Some((vm, vmm)) => Tracked::running(host, vm, vmm, disk).map_err(not_tracked)?,
             // The host's kernel writes to it.
@@ -164,7 +164,7 @@ impl<'a> SegmentCopy<'a> {
     }
 
     fn copy_part(&self, bytes: Range<u64>) -> Result<(), String> {
-        self.host.volumes.save_part(self.disk.volume, self.to, bytes).map_err(not_copied)
+        self.host.disks.save_part(self.disk.volume, self.to, bytes).map_err(not_copied)
     }
 
     /// Copies the missing segments. Returns the number of bytes.
@@ -252,7 +252,7 @@ impl<'a> SegmentCopy<'a> {
         let (host, volume, must_freeze) = (self.host, self.disk.volume, self.must_freeze);
         let mut save = || match self.copied {
             Some(_) => self.copy_missing().map(drop),
-            None => host.volumes.save(volume, self.to).map_err(not_copied),
+            None => host.disks.save(volume, self.to).map_err(not_copied),
         };
         if !must_freeze {
             return save();
@@ -265,8 +265,8 @@ impl<'a> SegmentCopy<'a> {
     pub fn finish(mut self) -> Result<CapturedDisk, String> {
         let file = match self.modified {
             // `original` has a lock, which would keep VMs from starting.
-            Some(_) => self.host.volumes.open_to_read(self.disk.volume),
-            None => self.host.volumes.open_saved(self.to),
+            Some(_) => self.host.disks.open_to_read(self.disk.volume),
+            None => self.host.disks.open_saved(self.to),
         };
         let file = file.map_err(not_copied)?;
         let all = (0..histories::segments(self.size_bytes)).zip(0_u64..);

@@ -23,7 +23,7 @@ fn open(host: &Host, id: VmId) -> io::Result<File> {
         }
     };
     check()?;
-    let volume = host.volumes.open(id).map_err(|error| io::Error::other(sentence(&error)))?;
+    let volume = host.disks.open(id).map_err(|error| io::Error::other(sentence(&error)))?;
     // Another thread may have replaced the volume meanwhile.
     check().map(|()| volume.into())
 }

@@ -13,12 +13,12 @@ use blixard_vmm_api::VmId;
 
 use super::record::{Record, folder, record, write_record};
 use super::{attach, copying, shared, stored};
+use crate::disk::DiskError;
 use crate::error::{refused, sentence};
 use crate::failure::Failure;
 use crate::host::named::{NAMED_EPOCH, Volume};
 use crate::host::{Core, Host, HostCheck};
 use crate::vm::Failing;
-use crate::volume::VolumeError;
 use crate::volume_steps::{Next, Step};
 use crate::{durable, kept, snapshot};
 
@@ -54,7 +54,7 @@ pub fn load(host: &Host, sizes: &mut BTreeMap<VmId, u64>, is_of_vm: impl Fn(VmId
                 } else if is_unplanned(found.id) {
                     // If this fails, it is reported as a volume without a record, and the next start tries
                     // again. VMs need the agent more.
-                    if let Err(error) = host.volumes.remove(found.id) {
+                    if let Err(error) = host.disks.remove(found.id) {
                         let reason = sentence(&error);
                         tracing::warn!(volume = %found.id, reason, "cannot remove an incomplete volume");
                         continue;
@@ -233,8 +233,8 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
     let wants_shared = plan.is_some_and(|plan| plan.shared);
     let is_marked = || host.core().named.volumes.get(&id).is_some_and(|volume| volume.shared);
     let set_size = |size_bytes| host.core().change_volume(id, |volume| volume.size_bytes = size_bytes);
-    let not_created = |error: VolumeError| {
-        if matches!(error, VolumeError::NoSpace { .. }) {
+    let not_created = |error: DiskError| {
+        if matches!(error, DiskError::NoSpace { .. }) {
             host.check_soon(HostCheck::Storage);
         }
         Failure::of(&error)
@@ -243,9 +243,9 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
         Step::Create => {
             stored::check_lease(host, id)?;
             // A failed import or copy may have left its blocks, which `create` would keep.
-            let is_clean = || is_marked() || host.volumes.open_to_read(id).is_err();
+            let is_clean = || is_marked() || host.disks.open_to_read(id).is_err();
             write_record(host, id, true, wants_shared && is_clean())?;
-            host.volumes.create(id, planned).map_err(not_created)?;
+            host.disks.create(id, planned).map_err(not_created)?;
             set_size(Some(planned));
         }
         Step::Restore(saved) => {
@@ -254,7 +254,7 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
             write_record(host, id, true, false)?;
             // The restored VM keeps waiting whatever the cause, and continues once the copy is possible.
             let temporary = |error| Failure::new(not_created(error).reason, false);
-            set_size(Some(host.volumes.create_from(id, &from).map_err(temporary)?));
+            set_size(Some(host.disks.create_from(id, &from).map_err(temporary)?));
         }
         Step::Copy(_) => {}
         Step::Return => {
@@ -286,7 +286,7 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
                 return Err(reason.into());
             }
             if step == Step::Remove {
-                host.volumes.remove(id).map_err(|error| sentence(&error))?;
+                host.disks.remove(id).map_err(|error| sentence(&error))?;
                 tracing::info!(volume = %id, "deleted a named volume");
             } else {
                 kept::keep(host, id).map_err(|error| sentence(&error))?;
@@ -344,7 +344,7 @@ pub fn import(host: &Host, id: VmId, file: OwnedFd) -> Result<(), Problem> {
     };
     let begun = write_record(host, id, true, false);
     let filled =
-        begun.and_then(|()| host.volumes.import(id, size_bytes, &file).map_err(|error| sentence(&error)));
+        begun.and_then(|()| host.disks.import(id, size_bytes, &file).map_err(|error| sentence(&error)));
     if filled.is_ok() {
         host.core().change_volume(id, |volume| volume.size_bytes = Some(size_bytes));
         finish(host, id);

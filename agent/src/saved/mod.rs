@@ -12,7 +12,7 @@ use blixard_vmm_api::VmId;
 use sha2::{Digest as _, Sha256};
 
 use crate::config::Config;
-use crate::{disks, durable};
+use crate::{durable, vm_disks};
 
 /// Largest state file of a VMM in bytes (`vmm/src/snapshot/README.md`).
 pub const STATE_BYTES_MAX: usize = 4 << 20;
@@ -63,7 +63,7 @@ pub fn remove(config: &Config, vm: VmId) -> io::Result<()> {
 
 /// The disks of a plan, as [`SavedMemory::disks`](crate::record::SavedMemory::disks) lists them.
 pub fn disks_of(plan: &VmPlan) -> Vec<(VmId, bool)> {
-    disks::planned(plan).into_iter().map(|disk| (disk.volume, disk.read_only)).collect()
+    vm_disks::planned(plan).into_iter().map(|disk| (disk.volume, disk.read_only)).collect()
 }
 
 /// See [`SavedMemory::machine`](crate::record::SavedMemory::machine).

@@ -150,7 +150,7 @@ impl Server {
 
     /// Does what must be done before a plan is stored. The plan may lack VMs that have not changed.
     fn prepare_for(&self, plan: &HostPlan) -> Result<(), Problem> {
-        // No later agent may find a kept volume under a planned id.
+        // No later agent may find a kept disk under a planned id.
         let ids =
             plan.vms.iter().map(|vm| vm.vm).chain(plan.volumes.iter().map(|volume| volume.id.untyped()));
         for id in ids.filter(|id| self.host.kept.contains(*id)) {

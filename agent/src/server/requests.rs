@@ -11,13 +11,13 @@ use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
 use super::{Counted, Server};
+use crate::disk::handover;
 use crate::error::{refused, sentence};
 use crate::named::{capture, copying, work};
 use crate::permits::Permit;
 use crate::plan_check::check_project;
 use crate::store::StoreError;
 use crate::system::boottime_ms;
-use crate::volume::handover;
 use crate::{doctor, guest_stream, kept, launch, lease, moves, sleep, usage, vmm_stats};
 
 /// Maximum number of copies of content at a time.
@@ -198,9 +198,9 @@ impl Server {
                 let _one = Counted::take(&self.examinations, EXAMINATIONS_MAX)
                     .ok_or_else(|| refused(ProblemKind::Host, "the host is being examined already"))?;
                 let mut findings = doctor::examine(&host.config);
-                findings.push(doctor::volumes(host.volumes.as_ref()));
+                findings.push(doctor::volumes(host.disks.as_ref()));
                 findings.push(doctor::templates(host.templates.status(Instant::now())));
-                findings.extend(doctor::kept_disks(host.kept.volumes().len()));
+                findings.extend(doctor::kept_disks(host.kept.disks().len()));
                 Ok((Reply::Findings(findings), vec![]))
             }
         }
@@ -210,7 +210,7 @@ impl Server {
         let cgroups = self.host.cgroups.as_ref().map_err(|why| refused(ProblemKind::Host, why.as_str()))?;
         // The node would conclude from an empty list that no VM runs.
         let tree = cgroups.as_ref().ok_or_else(|| refused(ProblemKind::Host, "VMs run without cgroups"))?;
-        let usage = usage::read(tree, self.host.volumes.as_ref(), scope);
+        let usage = usage::read(tree, self.host.disks.as_ref(), scope);
         let mut usage = usage.map_err(|error| refused(ProblemKind::Host, sentence(&error)))?;
         let core = self.host.core();
         for vm in &mut usage.vms {

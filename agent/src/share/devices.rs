@@ -8,7 +8,7 @@ use blixard_vmm_api::guest::stack::SharePart;
 
 use crate::cgroup::Limits;
 use crate::passthrough::offer::Offer;
-use crate::{disks, passthrough};
+use crate::{passthrough, vm_disks};
 
 /// Memory in MiB for the inodes and the page cache of all daemons of a VM. It holds about 100,000 inodes.
 const FILES_MIB: u64 = 192;
@@ -28,9 +28,9 @@ pub fn planned(plan: &VmPlan) -> Vec<(String, Source<'_>)> {
         shares.entry(&part.share).or_default().push(part);
     }
     let shares = shares.into_iter().enumerate();
-    let volumes = disks::mounts(plan).filter(|mount| mount.shared);
+    let volumes = vm_disks::mounts(plan).filter(|mount| mount.shared);
     volumes
-        .map(|mount| (disks::serial(mount.volume.untyped()), Source::Volume(mount)))
+        .map(|mount| (vm_disks::serial(mount.volume.untyped()), Source::Volume(mount)))
         .chain(shares.map(|(number, (name, parts))| (format!("share-{number}"), Source::Share(name, parts))))
         .collect()
 }

@@ -15,12 +15,12 @@ use blixard_vmm_api::snapshot::{DISK_PIECE, PRE_COPY_PIECE, SnapshotKind};
 
 use super::{MEMORY, STATE, SnapshotError, failed, mounts};
 use crate::cgroup::Limits;
-use crate::disks::{self, Disk};
+use crate::disk::Saved;
 use crate::error::sentence;
 use crate::host::Host;
 use crate::saved::STATE_BYTES_MAX;
+use crate::vm_disks::{self, Disk};
 use crate::vmm_call::{CallError, VmmCall};
-use crate::volume::Saved;
 use crate::{copy, durable, guest_stream, vmm_link};
 
 /// How long a VMM may take to pause its VM. The disks complete their requests first.
@@ -67,14 +67,14 @@ pub fn capture(host: &Host, saved: Saved, of: &VmPlan) -> Result<(), SnapshotErr
     let [state, memory] = WRITTEN;
     let written = [new_file(folder, state)?, new_file(folder, memory)?];
     let volumes = volumes(&saved, of)?;
-    let planned = disks::planned(of);
+    let planned = vm_disks::planned(of);
     let mut copies = vec![];
     for (volume, to) in &volumes {
         match planned.iter().find(|disk| disk.volume == *volume && !disk.read_only) {
             Some(disk) => copies.push(DiskCopy { disk, to }),
             // This volume can be copied without a pause, because the VM does not write to it. It is either
             // read-only, or the unused disk of a VM whose root is on a named volume.
-            None => host.volumes.save(*volume, to).map_err(SnapshotError::Volume)?,
+            None => host.disks.save(*volume, to).map_err(SnapshotError::Volume)?,
         }
     }
     let sizes = begin_copies(host, of.vm, &copies)?;
@@ -171,7 +171,7 @@ fn finish_copies(
     for (copy, size) in copies.iter().zip(sizes) {
         match size {
             Some(size) => save_rest(host, *copy, vmm, *size)?,
-            None => host.volumes.save(copy.disk.volume, copy.to).map_err(SnapshotError::Volume)?,
+            None => host.disks.save(copy.disk.volume, copy.to).map_err(SnapshotError::Volume)?,
         }
     }
     Ok(())
@@ -207,7 +207,7 @@ fn save_ahead(host: &Host, of: VmId, copy: DiskCopy<'_>) -> Result<Option<u64>, 
     let vmm = connect(host, of)?;
     // From now on the VMM tracks what the VM writes.
     take_written(&vmm, copy.disk)?;
-    let size = host.volumes.save_ahead(copy.disk.volume, copy.to).map_err(SnapshotError::Volume)?;
+    let size = host.disks.save_ahead(copy.disk.volume, copy.to).map_err(SnapshotError::Volume)?;
     let Some(size) = size else { return Ok(None) };
     // Limits the work for a VM that writes faster than it is copied.
     let mut most = size;
@@ -242,7 +242,7 @@ fn save_part(host: &Host, copy: DiskCopy<'_>, vmm: &VmmCall, most: u64) -> Resul
             return Err(wrong("get the written pieces of the volume")(CallError::Confused));
         }
         let part = begin..begin + length;
-        host.volumes.save_part(copy.disk.volume, copy.to, part).map_err(SnapshotError::Volume)?;
+        host.disks.save_part(copy.disk.volume, copy.to, part).map_err(SnapshotError::Volume)?;
     }
     Ok(bytes)
 }

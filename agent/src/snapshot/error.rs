@@ -5,9 +5,9 @@ use std::io;
 use blixard_vmm_api::VmId;
 
 use crate::cgroup::CgroupError;
+use crate::disk::DiskError;
 use crate::kept::KeptError;
 use crate::vmm_call::CallError;
-use crate::volume::VolumeError;
 
 /// Why a snapshot was not taken or kept.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,7 @@ pub enum SnapshotError {
     },
     /// The parent's volume cannot be copied.
     #[error("cannot copy the volume of the VM")]
-    Volume(#[source] VolumeError),
+    Volume(#[source] DiskError),
     /// A disk of a snapshot that is given up cannot be kept.
     #[error("cannot keep a disk of the snapshot")]
     Keep(#[source] KeptError),

@@ -14,7 +14,7 @@
 //!
 //! The snapshot of a suspended VM is all that exists of it, so it is treated like a volume. The file
 //! `kept/ID/VMID` says that this VM continues from it, and since when the VM has not been planned. Such a
-//! snapshot stays unless a user removed the VM, and its disks are listed as kept volumes (`orphans`).
+//! snapshot stays unless a user removed the VM, and its disks are listed as kept disks (`orphans`).
 //!
 //! The VMM writes state and memory to files that it may keep open, and whose pages are charged to its cgroup.
 //! The agent copies them to files of its own. So the VMM cannot change what forks start from, the memory
@@ -30,13 +30,13 @@ use blixard_agent_api::{ForkPlan, Inactive, Phase, SavedPlan, VmPlan};
 use blixard_vmm_api::VmId;
 
 use self::error::failed;
+use crate::disk::Saved;
 use crate::error::sentence;
 use crate::host::snapshots::Complete;
 use crate::host::{Core, Host};
 use crate::steps::SnapshotState;
 use crate::system::unix_ms;
-use crate::volume::Saved;
-use crate::{disks, durable};
+use crate::{durable, vm_disks};
 
 mod capture;
 mod error;
@@ -125,7 +125,7 @@ pub fn take(host: &Host, fork: &ForkPlan, with_volumes: bool) -> Result<(), Snap
                 return Err(SnapshotError::NotRunning(fork.of));
             }
             (_, Some(of)) if of.start != fork.start => return Err(SnapshotError::Restarted(fork.of)),
-            (_, Some(of)) if writes != disks::to_record(of) || !(with_volumes || of.mounts.is_empty()) => {
+            (_, Some(of)) if writes != vm_disks::to_record(of) || !(with_volumes || of.mounts.is_empty()) => {
                 return Err(SnapshotError::HasVolumes(fork.of));
             }
             (Some(Phase::Running), Some(of)) => Arc::clone(of),
@@ -164,7 +164,7 @@ pub fn flush(host: &Host, fork: &ForkPlan) -> Result<bool, SnapshotError> {
     let (from, to) = (boot_folder(host).join(id.to_string()), flushed_folder(host).join(id.to_string()));
     let saved = Saved { snapshot: id, folder: from.clone() };
     let of_mounts = mounts::all(&saved);
-    let kept = of_mounts.iter().chain([&saved]).try_for_each(|saved| host.volumes.keep_saved(saved));
+    let kept = of_mounts.iter().chain([&saved]).try_for_each(|saved| host.disks.keep_saved(saved));
     let moved = kept.map_err(SnapshotError::Volume).and_then(|()| {
         [STATE, MEMORY]
             .iter()

@@ -4,7 +4,7 @@
 use blixard_agent_api::plan::MOUNTS_MAX;
 use blixard_vmm_api::VmId;
 
-use crate::volume::Saved;
+use crate::disk::Saved;
 
 /// The copy of the volume that the VM had as its mount with this index. `own` is the copy of its own disk.
 pub(super) fn of_mount(own: &Saved, index: usize) -> Saved {

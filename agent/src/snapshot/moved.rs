@@ -7,9 +7,9 @@ use blixard_agent_api::plan::MOUNTS_MAX;
 use blixard_vmm_api::VmId;
 
 use super::{MEMORY, STATE, discard, flushed_folder, mounts};
+use crate::disk::Saved;
 use crate::durable;
 use crate::host::Host;
-use crate::volume::Saved;
 
 fn own(host: &Host, snapshot: VmId) -> Saved {
     Saved { snapshot, folder: flushed_folder(host).join(snapshot.to_string()) }

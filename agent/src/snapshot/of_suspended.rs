@@ -7,8 +7,8 @@ use blixard_agent_api::VmPlan;
 
 use super::capture::{new_file, volumes};
 use super::{MEMORY, STATE, SnapshotError, failed};
+use crate::disk::Saved;
 use crate::host::{Core, Host};
-use crate::volume::Saved;
 use crate::{copy, saved};
 
 /// Checks that another VM can continue from the saved memory.
@@ -38,7 +38,7 @@ pub(super) fn copy(host: &Host, to: Saved, of: &VmPlan) -> Result<(), SnapshotEr
     };
     check_unchanged()?;
     for (volume, to) in volumes(&to, of)? {
-        host.volumes.save(volume, &to).map_err(SnapshotError::Volume)?;
+        host.disks.save(volume, &to).map_err(SnapshotError::Volume)?;
     }
     for (from, name) in files.iter().zip([STATE, MEMORY]) {
         let length = from.metadata().map_err(&wrong)?.len();

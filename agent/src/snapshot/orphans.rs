@@ -1,5 +1,5 @@
 //! The snapshot of a suspended VM that no plan lists. The VM may return, so it stays whole. Its disks may be
-//! the only copies of their data, so they are listed as kept volumes. The first use of one gives it up.
+//! the only copies of their data, so they are listed as kept disks. The first use of one gives it up.
 //!
 //! The memory goes first. That makes room, and it tells the next agent to finish the job. Each disk then
 //! leaves the snapshot in one step, and the folder goes last.
@@ -9,18 +9,18 @@ use std::io::{self, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use blixard_agent_api::plan::MOUNTS_MAX;
-use blixard_agent_api::{BlobRef, KeptVolume, Problem, ProblemKind, ProjectName};
+use blixard_agent_api::{BlobRef, KeptDisk, Problem, ProblemKind, ProjectName};
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
 use super::{MEMORY, SnapshotError, failed, folder_of, mounts};
+use crate::disk::{DiskError, Saved};
 use crate::error::refused;
 use crate::host::Host;
 use crate::host::kept::State;
 use crate::host::named::NAMED_EPOCH;
 use crate::host::snapshots::ListedDisk;
 use crate::system::unix_ms;
-use crate::volume::{Saved, VolumeError};
 use crate::{durable, kept};
 
 /// Largest size of a label in bytes.
@@ -69,8 +69,8 @@ fn copy_of(host: &Host, snapshot: VmId, mount: Option<usize>) -> Saved {
 
 /// The size of a copy in bytes; `None` if it has left its snapshot.
 fn size_of_copy(host: &Host, saved: &Saved) -> Result<Option<u64>, SnapshotError> {
-    match host.volumes.open_saved(saved) {
-        Err(VolumeError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
+    match host.disks.open_saved(saved) {
+        Err(DiskError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
         opened => {
             let size = File::from(opened.map_err(SnapshotError::Volume)?).seek(SeekFrom::End(0));
             size.map(Some).map_err(failed("measure a disk of the snapshot"))
@@ -80,10 +80,10 @@ fn size_of_copy(host: &Host, saved: &Saved) -> Result<Option<u64>, SnapshotError
 
 /// Describes a copy as a named volume that no plan knows. Under the id of its VM, it would be replaced by a
 /// new copy if that VM came back.
-fn describe(host: &Host, saved: &Saved, label: Label) -> Result<Option<KeptVolume>, SnapshotError> {
+fn describe(host: &Host, saved: &Saved, label: Label) -> Result<Option<KeptDisk>, SnapshotError> {
     let Some(size_bytes) = size_of_copy(host, saved)? else { return Ok(None) };
     let new_id = || kept::new_id().map_err(failed("find a name for a disk of the snapshot"));
-    Ok(Some(KeptVolume {
+    Ok(Some(KeptDisk {
         id: new_id()?,
         vm: new_id()?,
         name: label.name,
@@ -115,7 +115,7 @@ fn disks(host: &Host, snapshot: VmId, owner: VmId) -> Result<Vec<ListedDisk>, Sn
     Ok(all)
 }
 
-/// Lists the disks of a reserved snapshot as kept volumes.
+/// Lists the disks of a reserved snapshot as kept disks.
 pub(super) fn list(host: &Host, snapshot: VmId, owners: &[VmId]) -> Result<(), SnapshotError> {
     let Some(owner) = owners.first() else { return Ok(()) };
     let all = disks(host, snapshot, *owner)?;
@@ -141,9 +141,7 @@ pub(super) fn list_again(host: &Host, snapshot: VmId) {
 
 fn show(host: &Host, snapshot: VmId, all: Vec<ListedDisk>) {
     if let Some(complete) = host.core().snapshots.complete.get_mut(&snapshot) {
-        host.kept
-            .volumes()
-            .extend(all.iter().map(|disk| (disk.volume.id, (disk.volume.clone(), State::Here))));
+        host.kept.disks().extend(all.iter().map(|disk| (disk.volume.id, (disk.volume.clone(), State::Here))));
         complete.listed = all;
     }
     host.kept_changed();
@@ -158,7 +156,7 @@ pub(super) fn unlist(host: &Host, snapshot: VmId) {
             return;
         };
         for disk in complete.listed.drain(..) {
-            host.kept.volumes().remove(&disk.volume.id);
+            host.kept.disks().remove(&disk.volume.id);
         }
     }
     host.kept_changed();
@@ -167,7 +165,7 @@ pub(super) fn unlist(host: &Host, snapshot: VmId) {
     }
 }
 
-/// If this kept volume is still part of a snapshot, gives that up, so that the volume can be used.
+/// If this kept disk is still part of a snapshot, gives that up, so that the volume can be used.
 ///
 /// # Errors
 /// The VM of the snapshot has returned, or its disks cannot be kept.
@@ -226,12 +224,12 @@ pub(super) fn keep_disks(host: &Host, snapshot: VmId, owners: &[VmId]) -> Result
     Ok(())
 }
 
-/// Turns a copy without name and project into a kept volume, unless it is gone.
+/// Turns a copy without name and project into a kept disk, unless it is gone.
 pub(super) fn keep_unknown(host: &Host, saved: &Saved) -> Result<(), SnapshotError> {
     describe(host, saved, Label::default())?.map_or(Ok(()), |volume| keep(host, saved, volume))
 }
 
-fn keep(host: &Host, saved: &Saved, volume: KeptVolume) -> Result<(), SnapshotError> {
+fn keep(host: &Host, saved: &Saved, volume: KeptDisk) -> Result<(), SnapshotError> {
     let (id, name) = (volume.id, volume.name.clone());
     kept::put_as(host, volume, saved).map_err(SnapshotError::Keep)?;
     tracing::warn!(%id, name, "a disk of a snapshot is kept until you remove it");

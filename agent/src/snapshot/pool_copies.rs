@@ -1,6 +1,6 @@
 //! The copies of disks in a thin pool. They outlive a state folder that is lost, not mounted or restored from
 //! a backup, and may then be the only disks of suspended VMs. So a copy is deleted only if the state folder
-//! shows that it is not needed. Any other that the agent finds at its start becomes a kept volume.
+//! shows that it is not needed. Any other that the agent finds at its start becomes a kept disk.
 //!
 //! ```text
 //! STATE/snapshots/BOOT/ID.dropped/    the copies of ID are not needed, but may still be in the pool
@@ -18,10 +18,10 @@ use std::path::{Path, PathBuf};
 use blixard_vmm_api::VmId;
 
 use super::{SnapshotError, boot_folder, failed, flushed_folder, mounts, orphans};
+use crate::disk::Saved;
 use crate::durable;
 use crate::error::sentence;
 use crate::host::Host;
-use crate::volume::Saved;
 
 /// The end of the name of a mark.
 pub(super) const MARK: &str = ".dropped";
@@ -48,7 +48,7 @@ fn list(host: &Host) -> Result<Vec<VmId>, SnapshotError> {
         found.borrow_mut().push(copy);
         true
     };
-    host.volumes.drop_saved(&is_needed).map_err(SnapshotError::Volume)?;
+    host.disks.drop_saved(&is_needed).map_err(SnapshotError::Volume)?;
     Ok(found.take())
 }
 
@@ -99,7 +99,7 @@ pub(super) fn clean(host: &Host) {
         core.snapshots.unknown.contains(&copy)
             || mounts::possible_snapshots(copy).any(|id| core.snapshots.has(id))
     };
-    let dropped = host.volumes.drop_saved(&is_needed).map_err(SnapshotError::Volume);
+    let dropped = host.disks.drop_saved(&is_needed).map_err(SnapshotError::Volume);
     if let Err(error) = dropped.and_then(|()| remove_marks(host)) {
         tracing::warn!(error = sentence(&error), "cannot remove the copy of a volume");
     }

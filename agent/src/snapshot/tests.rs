@@ -7,10 +7,10 @@ use std::path::Path;
 use blixard_agent_api::HostPlan;
 
 use super::*;
+use crate::disk::file::FileDisks;
+use crate::disk::{DiskDriver, DiskError};
 use crate::host::tests::host;
 use crate::observe::observe_host;
-use crate::volume::file::FileVolumes;
-use crate::volume::{VolumeDriver, VolumeError};
 
 fn id(number: u128) -> VmId {
     VmId::from_parts(1_795_000_000_000, number)
@@ -30,9 +30,9 @@ fn names(folder: &Path) -> BTreeSet<String> {
     fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
-/// The content of each kept volume.
+/// The content of each kept disk.
 fn kept(host: &Host) -> Vec<String> {
-    let read = |id| io::read_to_string(File::from(host.volumes.open_to_read(id).unwrap())).unwrap();
+    let read = |id| io::read_to_string(File::from(host.disks.open_to_read(id).unwrap())).unwrap();
     host.kept.list().iter().map(|volume| read(volume.id)).collect()
 }
 
@@ -40,7 +40,7 @@ fn kept(host: &Host) -> Vec<String> {
 /// device mapper.
 #[derive(Debug)]
 struct Pool {
-    files: Box<dyn VolumeDriver>,
+    files: Box<dyn DiskDriver>,
     copies: PathBuf,
 }
 
@@ -56,44 +56,44 @@ macro_rules! as_with_files {
     };
 }
 
-impl VolumeDriver for Pool {
-    fn drop_saved(&self, is_needed: &dyn Fn(VmId) -> bool) -> Result<(), VolumeError> {
+impl DiskDriver for Pool {
+    fn drop_saved(&self, is_needed: &dyn Fn(VmId) -> bool) -> Result<(), DiskError> {
         for name in names(&self.copies).iter().filter(|name| !is_needed(name.parse().unwrap())) {
             fs::remove_dir_all(self.copies.join(name)).unwrap();
         }
         Ok(())
     }
 
-    fn adopt(&self, saved: &Saved, volume: VmId) -> Result<u64, VolumeError> {
+    fn adopt(&self, saved: &Saved, volume: VmId) -> Result<u64, DiskError> {
         let size_bytes = self.files.adopt(&self.place(saved), volume)?;
         fs::remove_dir(self.place(saved).folder).unwrap();
         Ok(size_bytes)
     }
 
-    fn open_saved(&self, saved: &Saved) -> Result<OwnedFd, VolumeError> {
+    fn open_saved(&self, saved: &Saved) -> Result<OwnedFd, DiskError> {
         self.files.open_saved(&self.place(saved))
     }
 
     as_with_files! {
-        create(vm: VmId, size_bytes: u64) -> Result<(), VolumeError>;
-        save_ahead(vm: VmId, to: &Saved) -> Result<Option<u64>, VolumeError>;
-        begin_parts(vm: VmId, to: &Saved) -> Result<bool, VolumeError>;
-        save_part(vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), VolumeError>;
-        save(vm: VmId, to: &Saved) -> Result<(), VolumeError>;
-        create_saved(saved: &Saved, size_bytes: u64) -> Result<(), VolumeError>;
-        keep_saved(saved: &Saved) -> Result<(), VolumeError>;
-        create_from(vm: VmId, from: &Saved) -> Result<u64, VolumeError>;
-        import(volume: VmId, size_bytes: u64, from: &File) -> Result<(), VolumeError>;
-        grow(volume: VmId, size_bytes: u64) -> Result<(), VolumeError>;
-        open(vm: VmId) -> Result<OwnedFd, VolumeError>;
-        open_to_read(volume: VmId) -> Result<OwnedFd, VolumeError>;
-        drop_unfinished() -> Result<(), VolumeError>;
-        remove(vm: VmId) -> Result<(), VolumeError>;
-        rename(from: VmId, to: VmId) -> Result<Option<u64>, VolumeError>;
-        list() -> Result<BTreeMap<VmId, u64>, VolumeError>;
+        create(vm: VmId, size_bytes: u64) -> Result<(), DiskError>;
+        save_ahead(vm: VmId, to: &Saved) -> Result<Option<u64>, DiskError>;
+        begin_parts(vm: VmId, to: &Saved) -> Result<bool, DiskError>;
+        save_part(vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), DiskError>;
+        save(vm: VmId, to: &Saved) -> Result<(), DiskError>;
+        create_saved(saved: &Saved, size_bytes: u64) -> Result<(), DiskError>;
+        keep_saved(saved: &Saved) -> Result<(), DiskError>;
+        create_from(vm: VmId, from: &Saved) -> Result<u64, DiskError>;
+        import(volume: VmId, size_bytes: u64, from: &File) -> Result<(), DiskError>;
+        grow(volume: VmId, size_bytes: u64) -> Result<(), DiskError>;
+        open(vm: VmId) -> Result<OwnedFd, DiskError>;
+        open_to_read(volume: VmId) -> Result<OwnedFd, DiskError>;
+        drop_unfinished() -> Result<(), DiskError>;
+        remove(vm: VmId) -> Result<(), DiskError>;
+        rename(from: VmId, to: VmId) -> Result<Option<u64>, DiskError>;
+        list() -> Result<BTreeMap<VmId, u64>, DiskError>;
         used_bytes(vm: VmId) -> Option<u64>;
         has_free_copies() -> bool;
-        space() -> crate::volume::Space;
+        space() -> crate::disk::Space;
         problem() -> Option<String>;
     }
 }
@@ -102,8 +102,8 @@ impl VolumeDriver for Pool {
 fn a_copy_in_a_pool_is_deleted_only_if_the_state_folder_shows_that_it_is_not_needed() {
     let folder = tempfile::tempdir().unwrap();
     let (mut host, copies) = (host(folder.path()), folder.path().join("pool"));
-    let files = Box::new(FileVolumes::open(&host.config.state).unwrap());
-    host.volumes = Box::new(Pool { files, copies: copies.clone() });
+    let files = Box::new(FileDisks::open(&host.config.state).unwrap());
+    host.disks = Box::new(Pool { files, copies: copies.clone() });
     let [unknown, known, dropped] = [1, 2, 3].map(|number| id(number).to_string());
     for (name, text) in [(&unknown, "unknown"), (&known, "known"), (&dropped, "dropped")] {
         put(&copies.join(name), "volume", text);

@@ -83,7 +83,7 @@ pub enum Step {
     RemoveSockets,
     /// Delete the volume.
     RemoveVolume,
-    /// Turn the volume into a kept volume, which has an identity of its own.
+    /// Turn the volume into a kept disk, which has an identity of its own.
     KeepVolume,
     /// Return the volume that was kept when the VM left this host.
     ReturnVolume,
@@ -109,7 +109,7 @@ impl Step {
         self.launches() || matches!(self, Self::Begin(_) | Self::Arrive { resume: true } | Self::Resume)
     }
 
-    /// Whether the step changes the VM's own volume.
+    /// Whether the step changes the VM's own disk.
     pub fn uses_volume(&self) -> bool {
         matches!(
             self,
@@ -139,7 +139,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// What is wrong with the VM's own volume.
+    /// What is wrong with the VM's own disk.
     fn of_volume(desired: Desired, recorded: &Recorded, observed: &Observed) -> Option<Self> {
         let must_exist = desired.volume_bytes > 0 && (recorded.volume_bytes.is_some() || recorded.ran);
         match (recorded.volume_bytes, observed.volume_bytes) {

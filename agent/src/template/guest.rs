@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use blixard_vmm_api::exit::ExitRecord;
 
 use crate::cgroup::CgroupError;
+use crate::disk::DiskError;
 use crate::guest_text::printable;
 use crate::jail::JailedProcess;
 use crate::launch::{self, LaunchError};
 use crate::process;
 use crate::store::StoreError;
 use crate::vmm_call::{CallError, VmmCall};
-use crate::volume::VolumeError;
 
 /// Why making a template, its trial start or a spare VMM has failed.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +35,7 @@ pub enum MakeError {
     Launch(#[from] LaunchError),
     /// The disks for the trial start cannot be created.
     #[error(transparent)]
-    Volume(#[from] VolumeError),
+    Volume(#[from] DiskError),
     /// A request to the VMM has failed.
     #[error("cannot {0}")]
     Vmm(&'static str, #[source] CallError),

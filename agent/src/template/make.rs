@@ -15,6 +15,7 @@ use blixard_vmm_api::template::PLACEHOLDER_BYTES;
 use super::guest::{MakeError, failed, when_ready};
 use super::trial;
 use crate::cgroup::{CgroupTree, Limits};
+use crate::disk::Space;
 use crate::error::sentence;
 use crate::host::Host;
 use crate::launch::Jail;
@@ -23,7 +24,6 @@ use crate::record::Slot;
 use crate::shape::Shape;
 use crate::template_files::{Template, unnamed};
 use crate::vmm_call::CallError;
-use crate::volume::Space;
 use crate::{durable, system};
 
 /// The id of the guest. Its cgroup and its folder have other names than those of a VM with this id.

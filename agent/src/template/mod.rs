@@ -17,12 +17,12 @@ use std::time::Instant;
 
 use blixard_agent_api::VmPlan;
 
+use crate::disk::Space;
 use crate::error::sentence;
 use crate::host::Host;
 use crate::host::templates::Task;
 use crate::shape::Shape;
 use crate::template_files::Template;
-use crate::volume::Space;
 
 /// Makes and verifies templates until the agent ends.
 pub fn run(host: &Host) -> ! {

@@ -14,13 +14,13 @@ use blixard_vmm_api::control::{Reply, Request};
 use blixard_vmm_api::snapshot::WORKING_SET_BYTES_MAX;
 
 use super::guest::{MakeError, failed, when_ready};
+use crate::disk::file::make_file_system;
+use crate::disk::new_file;
 use crate::launch::LaunchError;
 use crate::launch::template::Guests;
 use crate::store::Store;
 use crate::template_files::Template;
 use crate::vmm_call::CallError;
-use crate::volume::file::make_file_system;
-use crate::volume::new_file;
 use crate::{copy, durable, jail};
 
 /// How long one trial may take. VMs cannot use the template until the trials have ended.

@@ -2,7 +2,7 @@
 //!
 //! * `plan`: converts the stored plan at the start, and keeps a copy; `two_files`: reads the old one
 //! * `ledger`: completes old records
-//! * `kept`: descriptions of kept volumes that stay safe if an operator goes back
+//! * `kept`: descriptions of kept disks that stay safe if an operator goes back
 
 pub(crate) mod kept;
 pub(crate) mod ledger;

@@ -6,11 +6,11 @@ use blixard_vmm_api::VmId;
 use blixard_vmm_api::shortage::Killed;
 
 use super::Vm;
-use crate::disks;
 use crate::reason::Reason;
 use crate::record::{Launch, Recorded, SavedMemory};
 use crate::steps::SnapshotState;
 use crate::store::Store;
+use crate::vm_disks;
 
 /// How the report about a VM has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,7 +97,7 @@ impl Vm {
             memory_bytes: None,
             refused: end.is_some_and(|end| end.refused),
             interrupted: end.is_some_and(|end| end.interrupted),
-            filling: plan.into_iter().flat_map(disks::growing).filter_map(filling).collect(),
+            filling: plan.into_iter().flat_map(vm_disks::growing).filter_map(filling).collect(),
             stored_mib: Vec::new(),
             memory_permille: self.volatile.shortage.memory_permille,
             asleep: asleep.is_some(),

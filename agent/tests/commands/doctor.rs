@@ -7,7 +7,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_agent::volume::file::MKFS;
+use blixard_agent::disk::file::MKFS;
 use blixard_agent_api::Finding;
 use blixard_agent_api::request::FindingState::{self, Bad, Ok as Good, Warning};
 use blixard_ipc::Listener;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use blixard_agent::volume::file::MKFS;
+use blixard_agent::disk::file::MKFS;
 use blixard_agent_api::plan::NicPlan;
 use blixard_agent_api::{AgentClient, BlobRef, Digest, Generation, HostPlan, Phase, Start, VmPlan};
 use blixard_netd_api::{NetdClient, NetworkSpec, NicId, NicSpec, Subnet};

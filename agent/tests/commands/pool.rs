@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::process::Command;
 
-use blixard_agent::volume::index::{Index, METADATA};
+use blixard_agent::disk::index::{Index, METADATA};
 
 use crate::host::{Ended, Host, Mounts, write};
 

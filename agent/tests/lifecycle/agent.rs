@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use blixard_agent_api::plan::OnLeaseEnd;
 use blixard_agent_api::{
-    AgentClient, BlobRef, Digest, Epoch, Generation, HostPlan, HostReport, Phase, ProjectName, Run, Start,
-    VmPlan, VmReport, VolumePlan,
+    AgentClient, BlobRef, Digest, DiskPlan, Epoch, Generation, HostPlan, HostReport, Phase, ProjectName, Run,
+    Start, VmPlan, VmReport,
 };
 use blixard_tests::patience::Patience;
 use blixard_vmm_api::VmId;
@@ -240,7 +240,7 @@ pub fn vm(number: u128, name: &str) -> VmPlan {
         cmdline: String::new(),
         image: blob(CONTENT[2]),
         image_fs: "erofs".into(),
-        volume: VolumePlan { size_bytes: 64 << 20 },
+        volume: DiskPlan { size_bytes: 64 << 20 },
         nic: None,
         resolvers: vec![],
         workload: None,
@@ -294,7 +294,7 @@ pub fn files(agent: &Agent) -> BTreeSet<String> {
     found
 }
 
-/// Deletes all kept volumes.
+/// Deletes all kept disks.
 pub fn drop_kept(agent: &Agent) {
     for kept in agent.client.observe(0, 0, 0).unwrap().kept {
         agent.client.drop_volume(kept.id).unwrap();

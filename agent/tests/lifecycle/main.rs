@@ -53,7 +53,7 @@ mod writer;
 use std::path::Path;
 use std::process::ExitCode;
 
-use blixard_agent::volume::file::MKFS;
+use blixard_agent::disk::file::MKFS;
 use libtest_mimic::{Arguments, Failed, Trial};
 
 fn main() -> ExitCode {

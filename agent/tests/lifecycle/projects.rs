@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use blixard_agent_api::{
-    ForkPlan, HostPlan, HostReport, KeptVolume, NamedVolumePlan, Phase, ProjectName, Run, Start, VmPlan,
+    ForkPlan, HostPlan, HostReport, KeptDisk, NamedVolumePlan, Phase, ProjectName, Run, Start, VmPlan,
 };
 use blixard_vmm_api::VolumeId;
 
@@ -19,7 +19,7 @@ fn volume_of(project: &str) -> NamedVolumePlan {
 }
 
 /// Waits until a disk of this project is kept.
-fn kept_of(agent: &Agent, project: &str) -> KeptVolume {
+fn kept_of(agent: &Agent, project: &str) -> KeptDisk {
     let find = |report: &HostReport| report.kept.iter().find(|kept| kept.project == project).cloned();
     find(&agent.until("a disk is kept", |report| find(report).is_some())).unwrap()
 }

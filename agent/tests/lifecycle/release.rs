@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::Command;
 
 use blixard_agent_api::plan::{NicPlan, OnLeaseEnd};
-use blixard_agent_api::{ForkPlan, Generation, HostPlan, Phase, Run, Start, VmPlan, VolumePlan};
+use blixard_agent_api::{DiskPlan, ForkPlan, Generation, HostPlan, Phase, Run, Start, VmPlan};
 use blixard_netd_api::{NetworkSpec, NicId, NicSpec, Subnet};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::config::MacAddr;
@@ -50,7 +50,7 @@ fn boottime_ms() -> u64 {
 
 /// A VM with a volume of this many MiB.
 fn sized(mib: u64, vm: VmPlan) -> VmPlan {
-    VmPlan { volume: VolumePlan { size_bytes: mib * MIB }, ..vm }
+    VmPlan { volume: DiskPlan { size_bytes: mib * MIB }, ..vm }
 }
 
 pub fn with_nic(vm: VmPlan, number: u8) -> VmPlan {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use blixard_agent::launch::CONTROL_SOCKET;
 use blixard_agent::vmm_watch::Link;
-use blixard_agent_api::{AgentError, ForkPlan, Inactive, Phase, Run, Start, VmPlan, VolumePlan};
+use blixard_agent_api::{AgentError, DiskPlan, ForkPlan, Inactive, Phase, Run, Start, VmPlan};
 use blixard_vmm_api::control::{self, FromVmm, Reply, Status};
 use blixard_vmm_api::{ExitReason, VmId};
 
@@ -198,7 +198,7 @@ pub fn disks() {
     agent.client.apply(with(&[&data], plan(2, &[suspended(&a)]))).unwrap();
     agent.until_phase(a.vm, Phase::Suspended);
 
-    (a.volume, data.size_bytes) = (VolumePlan { size_bytes: 80 << 20 }, 80 << 20);
+    (a.volume, data.size_bytes) = (DiskPlan { size_bytes: 80 << 20 }, 80 << 20);
     agent.client.apply(with(&[&data], plan(3, &[suspended(&a), b.clone()]))).unwrap();
     until_reason(&agent, &b, Phase::Preparing, "the volume data is in use by the VM a, which is suspended");
     agent.client.export_volume(data.id.untyped()).unwrap();

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_agent::volume::Space;
+use blixard_agent::disk::Space;
 use blixard_agent_api::plan::KernelPlan;
 use blixard_agent_api::{HostPlan, Phase, Run, Start, VmPlan};
 use blixard_tests::patience::Patience;

@@ -7,8 +7,8 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use blixard_agent_api::{
-    AgentError, Epoch, ForkPlan, HostPlan, HostReport, MountPlan, NamedVolumePlan, Phase, ProblemKind,
-    ProjectName, Run, SavedPlan, Start, VmPlan, VolumePlan, VolumeReport,
+    AgentError, DiskPlan, Epoch, ForkPlan, HostPlan, HostReport, MountPlan, NamedVolumePlan, Phase,
+    ProblemKind, ProjectName, Run, SavedPlan, Start, VmPlan, VolumeReport,
 };
 use blixard_tests::patience::Patience;
 use blixard_vmm_api::snapshot::DISK_PIECE;
@@ -222,7 +222,7 @@ pub fn copied() {
     assert_eq!((kept.len(), kept[0].vm, read(&agent, kept[0].id)), (1, a.vm, *b"bad"));
     // The copy of a stopped VM's disk, and a disk that has grown since.
     let again = copy(5, a.vm);
-    let start = VmPlan { start: Start(2), volume: VolumePlan { size_bytes: 96 * MIB }, ..a.clone() };
+    let start = VmPlan { start: Start(2), volume: DiskPlan { size_bytes: 96 * MIB }, ..a.clone() };
     agent.client.apply(with(&[&data, &again], plan(5, &[stopped(&a)]))).unwrap();
     until_size(&agent, &again, 64);
     assert_eq!(read(&agent, again.id.untyped()), *b"own");

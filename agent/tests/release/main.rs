@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_agent::volume::index::{Index, Use};
+use blixard_agent::disk::index::{Index, Use};
 use blixard_agent_api::{
     AgentClient, AgentError, Epoch, Generation, HostPlan, HostReport, Phase, ProblemKind, Start, VmReport,
 };
@@ -181,7 +181,7 @@ fn all_vms_of_the_first_release_are_there_as_they_were_with_their_volumes() {
     }
     assert!(of(&after, 4).reason.as_ref().unwrap().contains("exit code 9"));
 
-    // The volume of the VM that was leaving is kept.
+    // The disk of the VM that was leaving is kept.
     let [kept] = after.kept.as_slice() else { panic!("{:?}", after.kept) };
     assert_eq!((kept.vm, kept.epoch, kept.size_bytes), (vm(2), Epoch(1), 64 * MIB));
     let volumes = [
@@ -238,8 +238,8 @@ fn the_index_of_a_pool_of_the_first_release_names_the_same_volumes() {
     let (mut index, size) = open();
     assert_eq!((index.damaged(), size), (0, 300 * MIB));
     let mut expected = vec![
-        (Use::Volume(vm(1)), 64),
-        (Use::Volume(vm(2)), 32),
+        (Use::Disk(vm(1)), 64),
+        (Use::Disk(vm(2)), 32),
         (Use::Saved(vm(1001)), 64),
         (Use::Template, 64),
         (Use::Template, 32),
@@ -259,7 +259,7 @@ fn the_index_of_a_pool_of_the_first_release_names_the_same_volumes() {
         pieces.iter().map(|piece| (piece.begin / MIB, piece.length / MIB)).collect();
     assert_eq!(pieces, [(8, 16), (24, 276)]);
     // A new volume gets a number that none of them has.
-    let new = index.begin(Use::Volume(vm(5)), 16 * MIB).unwrap();
+    let new = index.begin(Use::Disk(vm(5)), 16 * MIB).unwrap();
     assert!(!found.contains_key(&new));
     assert_eq!(open().0.entries().count(), found.len() + 1);
 }

@@ -6,7 +6,7 @@ use std::io::Read;
 use std::path::Path;
 use std::process::Command;
 
-use blixard_agent::volume::index::{Index, Use};
+use blixard_agent::disk::index::{Index, Use};
 use blixard_agent_api::{HostReport, Phase, VmReport};
 use blixard_netd_api::Request;
 use tempfile::TempDir;
@@ -98,7 +98,7 @@ fn the_index_of_a_grown_pool_has_the_same_volumes_and_layout() {
     assert!(index.entries().all(|(_, entry)| entry.whole));
 
     let volumes = index.entries().filter_map(|(_, entry)| match entry.of {
-        Use::Volume(id) => Some((id, entry.size_bytes)),
+        Use::Disk(id) => Some((id, entry.size_bytes)),
         _ => None,
     });
     let reported: BTreeMap<_, _> = report.volumes.iter().map(|it| (it.id.untyped(), it.size_bytes)).collect();

@@ -34,7 +34,7 @@ pub struct Host {
     /// The starts for which VMMs were launched.
     pub launched: Vec<(Epoch, Start)>,
     pub volume: Option<Volume>,
-    /// Kept volumes, each with its placement.
+    /// Kept disks, each with its placement.
     pub kept_volumes: Vec<(Epoch, Volume)>,
     /// Placements in which a VMM has run, according to the cluster.
     pub placements: BTreeSet<Epoch>,

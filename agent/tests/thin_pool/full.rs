@@ -7,8 +7,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use blixard_agent::volume::VolumeDriver;
-use blixard_agent::volume::thin::ThinVolumes;
+use blixard_agent::disk::DiskDriver;
+use blixard_agent::disk::thin::ThinDisks;
 
 use super::{Loop, MIB, run, vm};
 
@@ -31,7 +31,7 @@ fn aligned(room: &mut [u8]) -> &mut [u8] {
 }
 
 impl Writer {
-    pub(super) fn new(volumes: &ThinVolumes, number: u64) -> Self {
+    pub(super) fn new(volumes: &ThinDisks, number: u64) -> Self {
         Self { volume: volumes.open(vm(number)).unwrap().into(), room: vec![0; PIECE + PAGE] }
     }
 
@@ -67,7 +67,7 @@ impl Writer {
 
 pub(super) fn data(state: &Path, _: &Path) {
     let disk = Loop::new(300 * MIB);
-    let volumes = ThinVolumes::open(state, &disk.disk, 10).unwrap();
+    let volumes = ThinDisks::open(state, &disk.disk, 10).unwrap();
     (1..=3).for_each(|number| volumes.create(vm(number), 1024 * MIB).unwrap());
     let [mut first, mut second, mut third] = [1, 2, 3].map(|number| Writer::new(&volumes, number));
     (300..308).for_each(|mib| second.write(mib).unwrap());
@@ -90,7 +90,7 @@ pub(super) fn data(state: &Path, _: &Path) {
     drop(volumes);
     disk.file.as_file().set_len(320 * MIB).unwrap();
     run("losetup", &["--set-capacity", disk.name()]);
-    let volumes = ThinVolumes::open(state, &disk.disk, 11).unwrap();
+    let volumes = ThinDisks::open(state, &disk.disk, 11).unwrap();
     let last = first.fill(next);
     assert!(last >= next + 19, "{next}, {last}");
     first.check(refused - 8..last);

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use blixard_agent::config::{Config, Settings};
+use blixard_agent::disk::Saved;
 use blixard_agent::host::Host;
 use blixard_agent::observe::observe_host;
 use blixard_agent::server::Server;
-use blixard_agent::volume::Saved;
 use blixard_agent_api::{AgentClient, WantedDisk};
 use blixard_ipc::Listener;
 
@@ -39,13 +39,13 @@ fn start(folder: &Path, disk: &Loop) -> Host {
 fn save(host: &Host, number: u64, folder: &str) -> Saved {
     let saved = Saved { snapshot: vm(number), folder: host.config.state.join("snapshots").join(folder) };
     fs::create_dir_all(&saved.folder).unwrap();
-    host.volumes.create(vm(1), number * MIB).unwrap();
-    host.volumes.save(vm(1), &saved).unwrap();
-    host.volumes.remove(vm(1)).unwrap();
+    host.disks.create(vm(1), number * MIB).unwrap();
+    host.disks.save(vm(1), &saved).unwrap();
+    host.disks.remove(vm(1)).unwrap();
     saved
 }
 
-/// The sizes of the kept volumes in MiB.
+/// The sizes of the kept disks in MiB.
 fn kept(host: &Host) -> Vec<u64> {
     host.kept.list().iter().map(|volume| volume.size_bytes / MIB).collect()
 }
@@ -71,7 +71,7 @@ pub(super) fn older(_: &Path, _: &Path) {
     for _ in 0..2 {
         let host = start(folder.path(), &disk);
         assert_eq!(kept(&host), [68]);
-        let is_there = [&known, &interrupted, &rebooted].map(|copy| host.volumes.open_saved(copy).is_ok());
+        let is_there = [&known, &interrupted, &rebooted].map(|copy| host.disks.open_saved(copy).is_ok());
         assert_eq!(is_there, [true, false, false]);
     }
 }
@@ -79,7 +79,7 @@ pub(super) fn older(_: &Path, _: &Path) {
 pub(super) fn exported(_: &Path, _: &Path) {
     let (folder, disk) = (tempfile::tempdir().unwrap(), Loop::new(300 * MIB));
     // No VM has this volume, so the next agent lists it as kept.
-    start(folder.path(), &disk).volumes.create(vm(1), 64 * MIB).unwrap();
+    start(folder.path(), &disk).disks.create(vm(1), 64 * MIB).unwrap();
     let host = Arc::new(start(folder.path(), &disk));
     let socket = folder.path().join("agent.sock");
     let listener = Listener::bind(&socket, 0o600).unwrap();
@@ -93,7 +93,7 @@ pub(super) fn exported(_: &Path, _: &Path) {
 
 pub(super) fn captured(_: &Path, _: &Path) {
     let (folder, disk) = (tempfile::tempdir().unwrap(), Loop::new(300 * MIB));
-    start(folder.path(), &disk).volumes.create(vm(1), 64 * MIB).unwrap();
+    start(folder.path(), &disk).disks.create(vm(1), 64 * MIB).unwrap();
     let host = Arc::new(start(folder.path(), &disk));
     let socket = folder.path().join("agent.sock");
     let (listener, server) = (Listener::bind(&socket, 0o600).unwrap(), Server::new(Arc::clone(&host)));
@@ -104,13 +104,13 @@ pub(super) fn captured(_: &Path, _: &Path) {
     let capture =
         |since| client.capture(&[WantedDisk { id: vm(1), since, in_place: false }]).unwrap().disks.remove(0);
     let first = capture(None);
-    host.volumes.grow(vm(1), 72 * MIB).unwrap();
+    host.disks.grow(vm(1), 72 * MIB).unwrap();
     let second = capture(first.mark);
     assert_eq!((first.changed, second.changed), (None, Some([16, 17].into())));
 
     let file = tempfile::tempfile().unwrap();
     file.write_all_at(b"new", 0).unwrap();
-    host.volumes.import(vm(1), 72 * MIB, &file).unwrap();
+    host.disks.import(vm(1), 72 * MIB, &file).unwrap();
     let third = capture(second.mark);
     assert_eq!(third.changed, None);
     let read = |copy| {

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use blixard_agent_api::{Epoch, KeptVolume};
+use blixard_agent_api::{Epoch, KeptDisk};
 use blixard_api::VmId;
 
 use super::Agent;
@@ -20,7 +20,7 @@ pub(super) struct Disposable(BTreeSet<VmId>);
 
 impl Disposable {
     /// Takes in the kept disks of a report before the state records them. Returns those to delete.
-    pub(super) fn update(&mut self, state: &State, here: NodeId, kept: &[KeptVolume]) -> Vec<VmId> {
+    pub(super) fn update(&mut self, state: &State, here: NodeId, kept: &[KeptDisk]) -> Vec<VmId> {
         let mut unneeded = Vec::new();
         let known = std::mem::take(&mut self.0);
         for disk in kept {
@@ -36,7 +36,7 @@ impl Disposable {
 }
 
 /// The disposable VM that has left this disk with its placement, or is about to.
-fn former_owner<'a>(state: &'a State, disk: &KeptVolume) -> Option<&'a Arc<VmRecord>> {
+fn former_owner<'a>(state: &'a State, disk: &KeptDisk) -> Option<&'a Arc<VmRecord>> {
     // Named volumes have epoch 0. A VM with the id of one, or of another project, is not the disk's owner.
     let is_own = disk.epoch != Epoch(0) && !disk.vm_removed && !disk.went_back;
     let vm = state.vm(disk.vm).filter(|vm| is_own && vm.project == disk.project)?;

@@ -131,17 +131,17 @@ pub trait Agent: Send + Sync + 'static {
     fn usage(&self, _scope: Scope) -> Result<HostUsage, AgentError> {
         Err(AgentError::Confused)
     }
-    /// Delete a kept volume.
+    /// Delete a kept disk.
     ///
     /// # Errors
     /// See [`AgentError`].
     fn drop_volume(&self, id: VmId) -> Result<(), AgentError>;
-    /// Attach a kept volume to a VM that does not run.
+    /// Attach a kept disk to a VM that does not run.
     ///
     /// # Errors
     /// See [`AgentError`].
     fn attach_volume(&self, id: VmId, vm: VmId) -> Result<(), AgentError>;
-    /// Move a kept volume to another project.
+    /// Move a kept disk to another project.
     ///
     /// # Errors
     /// See [`AgentError`].

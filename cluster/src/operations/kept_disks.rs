@@ -1,4 +1,4 @@
-//! Kept volumes: list, delete, attach to a VM, make a named volume again.
+//! Kept disks: list, delete, attach to a VM, make a named volume again.
 //!
 //! Each node knows those of its own host from the newest report of its agent, and forwards requests about
 //! others to their nodes. That works without a majority. Each operation has an endpoint for the cluster and
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_agent_api::{Epoch, KeptVolume};
+use blixard_agent_api::{Epoch, KeptDisk};
 use blixard_api::endpoint::body::Empty;
 use blixard_api::volume::{
     AdoptDisk, AdoptVolume, AttachDisk, AttachVolume, NamedVolume, VolumeList, VolumeView, check_volume_name,
@@ -131,7 +131,7 @@ impl Operation for endpoint::AdoptKeptDisk {
     }
 }
 
-/// Gives a kept volume its record again. The agent then finds the volume by its former id.
+/// Gives a kept disk its record again. The agent then finds the volume by its former id.
 async fn adopt_kept(
     cx: &Context,
     scope: Scope<'_>,
@@ -200,7 +200,7 @@ async fn adopt_kept(
     api.volume_answer(StatusCode::CREATED, revision, outcome.map_err(volume_failure)?)
 }
 
-/// Returns a kept volume to its project, because `new` was refused or has reached no leader.
+/// Returns a kept disk to its project, because `new` was refused or has reached no leader.
 async fn move_back(api: &Api, node: NodeId, id: VmId, project: &ProjectStr, new: &NewVolume) {
     // Another request may have adopted the same disk.
     let is_adopted =
@@ -210,7 +210,7 @@ async fn move_back(api: &Api, node: NodeId, id: VmId, project: &ProjectStr, new:
     }
 }
 
-/// Moves a kept volume to another project, because its agent returns it only to a volume of its own project.
+/// Moves a kept disk to another project, because its agent returns it only to a volume of its own project.
 async fn assign(api: &Api, node: NodeId, id: VmId, project: &ProjectStr) -> Replied<Empty> {
     if node == api.consensus.node() {
         return api.assign_here(id, project.to_owned()).await;
@@ -306,12 +306,12 @@ pub(super) fn check_stopped(vm: &VmRecord) -> Result<(), Failure> {
 }
 
 /// Whether it was a named volume: the placements of VMs begin at 1.
-fn was_named(kept: &KeptVolume) -> bool {
+fn was_named(kept: &KeptDisk) -> bool {
     kept.epoch == Epoch(0)
 }
 
 /// Why a volume was kept, as far as the state shows.
-fn reason(state: &ClusterState, here: NodeId, kept: &KeptVolume) -> String {
+fn reason(state: &ClusterState, here: NodeId, kept: &KeptDisk) -> String {
     if kept.is_stray() {
         return "its host has no record of it".into();
     }
@@ -350,7 +350,7 @@ impl Api {
         let Some(seen) = self.local.host().seen else { return Vec::new() };
         let (state, here) = (self.consensus.replica().state(), self.consensus.node());
         let name = state.node(here).map_or_else(|| self.node_name.clone(), |node| node.name.clone());
-        let view = |kept: &KeptVolume| VolumeView {
+        let view = |kept: &KeptDisk| VolumeView {
             id: kept.id,
             node: name.clone(),
             vm: kept.vm,
@@ -416,7 +416,7 @@ impl Api {
     }
 
     /// Checks the id that a client has chosen for a new VM or volume on this node, or on any node. An agent
-    /// returns a kept volume without a project to any object with its id. A node that does not answer is
+    /// returns a kept disk without a project to any object with its id. A node that does not answer is
     /// skipped, because its failure must not stop the whole cluster.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::KeptVolume;
+use blixard_agent_api::KeptDisk;
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
@@ -269,7 +269,7 @@ fn a_kept_disk_of_the_first_node_stays_if_another_node_refuses_the_caller() {
     let pair = Pair::start();
     let Pair { one, two, port, ci, .. } = &pair;
     let agent = SimAgent::start(&two.agent_socket(), Manner::Prompt).unwrap();
-    agent.keep(KeptVolume { name: "old".into(), ..kept_disk(100, 7) });
+    agent.keep(KeptDisk { name: "old".into(), ..kept_disk(100, 7) });
     two.until("its room is known", || two.get("/v1/nodes/two").json()["room"].is_object());
     two.until("the disk is listed", || two.get("/v1/volumes").json()["items"][0].is_object());
     let mut vm = create(3, "here");

@@ -4,7 +4,7 @@ use std::io::{BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use blixard_agent_api::{Epoch, KeptVolume, Phase};
+use blixard_agent_api::{Epoch, KeptDisk, Phase};
 use blixard_api::{ProjectName, VmId};
 use blixard_tests::sim_agent::{Manner, Moves, SimAgent};
 use serde_json::{Value, json};
@@ -233,7 +233,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
     changes.bytes(&format!("POST {snapshot}:hold"), br#"{"vm": "web"}"#, &snapshot);
 
     for (number, epoch) in [(100, 1), (101, 1), (102, 0)] {
-        agent.keep(KeptVolume {
+        agent.keep(KeptDisk {
             id: vm_id(number),
             vm: vm_id(number + 100),
             name: "old".into(),
@@ -254,7 +254,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
 
     for (number, epoch) in [(103, 1), (104, 1), (105, 0)] {
         let (name, project) = ("own".into(), "default".into());
-        agent.keep(KeptVolume {
+        agent.keep(KeptDisk {
             name,
             project,
             epoch: Epoch(epoch),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::three::{leader_of, without_agents};
 use crate::common::{Node, VMS, create, id};
-use blixard_agent_api::{Epoch, KeptVolume};
+use blixard_agent_api::{Epoch, KeptDisk};
 use blixard_api::VmId;
 use blixard_tests::patience::Patience;
 use blixard_tests::sim_agent::{Manner, SimAgent};
@@ -186,7 +186,7 @@ fn a_disposable_vm_leaves_no_kept_disk_and_takes_no_other_along() {
         ("moved", moves, "default", 1),
     ];
     let keep = |number, (name, vm, project, epoch): (&str, VmId, &str, u64)| {
-        agent.keep(KeptVolume {
+        agent.keep(KeptDisk {
             id: VmId::from_u128(number),
             vm,
             name: name.into(),

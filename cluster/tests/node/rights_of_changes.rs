@@ -1,6 +1,6 @@
 //! Each action beyond those of a viewer succeeds for the lowest role that permits it.
 
-use blixard_agent_api::{Epoch, KeptVolume, Phase};
+use blixard_agent_api::{Epoch, KeptDisk, Phase};
 use blixard_policy::{Action, Group};
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
@@ -230,7 +230,7 @@ fn volumes(roles: &mut Roles<'_>, agent: &SimAgent) {
 
     // The epoch 0 marks a disk that was a named volume.
     for (number, epoch) in [(100, 1), (101, 1), (102, 0)] {
-        agent.keep(KeptVolume { name: "old".into(), epoch: Epoch(epoch), ..kept_disk(number, number + 100) });
+        agent.keep(KeptDisk { name: "old".into(), epoch: Epoch(epoch), ..kept_disk(number, number + 100) });
     }
     let node = roles.node;
     node.until("they are listed", || node.get("/v1/volumes").json()["items"][2].is_object());
@@ -244,7 +244,7 @@ fn volumes(roles: &mut Roles<'_>, agent: &SimAgent) {
 
     for (number, epoch) in [(103, 1), (104, 1), (105, 0)] {
         let (name, project) = ("own".into(), "default".into());
-        agent.keep(KeptVolume { name, project, epoch: Epoch(epoch), ..kept_disk(number, number + 100) });
+        agent.keep(KeptDisk { name, project, epoch: Epoch(epoch), ..kept_disk(number, number + 100) });
     }
     node.until("they are listed", || node.get("/v1/volumes").text().contains(&id(105)));
     roles.send(Action::KeptDiskAttach, &format!("POST P/kept-disks/{}:attach", id(103)), br#"{"vm": "web"}"#);

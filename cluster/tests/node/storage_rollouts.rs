@@ -1,6 +1,6 @@
 //! Rollouts of applications that have data on storages.
 
-use blixard_agent_api::KeptVolume;
+use blixard_agent_api::KeptDisk;
 use blixard_api::update::merge;
 use serde_json::{Value, json};
 
@@ -41,7 +41,7 @@ fn a_successor_stays_on_the_storage_and_a_rollback_brings_the_newest_disk_back()
         storages.iter().for_each(|storage| move_disk(&node, storage));
         // A real agent keeps the disk from before the first move.
         let (vm, project) = (first.parse().unwrap(), "default".into());
-        agent.keep(KeptVolume { vm, project, ..kept_disk(100, 100) });
+        agent.keep(KeptDisk { vm, project, ..kept_disk(100, 100) });
         node.until("it is listed", || node.get("/v1/volumes").text().contains(&id(100)));
         ok(&node, "POST P/vms/web:start", json!({}));
         let storage = get(&node, "P/vms/web?wait=healthy")["spec"]["storage"].clone();

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::three::{three, without_agents};
 use crate::common::{Answer, Node, VMS, create};
-use blixard_agent_api::{Epoch, KeptVolume};
+use blixard_agent_api::{Epoch, KeptDisk};
 use blixard_api::{ProjectName, VmId};
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
@@ -59,8 +59,8 @@ fn a_removal_that_keeps_the_disk_is_not_undone_by_another() {
 }
 
 /// A kept disk with this number, of the VM `web` with the number `vm`.
-pub fn kept_disk(number: u128, vm: u128) -> KeptVolume {
-    KeptVolume {
+pub fn kept_disk(number: u128, vm: u128) -> KeptDisk {
+    KeptDisk {
         id: id(number),
         vm: id(vm),
         name: "web".into(),
@@ -125,7 +125,7 @@ fn kept_volumes_of_all_nodes_are_listed_deleted_and_attached_at_any_node() {
 fn a_kept_disk_can_become_the_named_volume_that_it_was() {
     let (node, agent) = Node::with_agent(Manner::Prompt);
     for (number, was, epoch) in [(100, 50, 0), (101, 51, 1)] {
-        agent.keep(KeptVolume {
+        agent.keep(KeptDisk {
             id: id(number),
             vm: id(was),
             name: "data".into(),
@@ -160,8 +160,8 @@ fn a_kept_disk_can_become_the_named_volume_that_it_was() {
 }
 
 /// A kept disk that was a named volume of the project `shop`.
-fn kept_in_shop(number: u128, name: &str) -> KeptVolume {
-    KeptVolume {
+fn kept_in_shop(number: u128, name: &str) -> KeptDisk {
+    KeptDisk {
         id: id(number),
         vm: id(number + 100),
         name: name.into(),
@@ -223,7 +223,7 @@ fn no_new_volume_vm_or_fork_gets_a_kept_disk_without_a_project_by_its_id() {
     node.create(1, "web");
     assert_eq!(node.get(&format!("{VMS}/web?wait=ready")).status, 200);
     for (number, was, epoch) in [(100, 50, 0), (101, 51, 1), (102, 1, 1)] {
-        agent.keep(KeptVolume {
+        agent.keep(KeptDisk {
             id: id(number),
             vm: id(was),
             name: "old".into(),

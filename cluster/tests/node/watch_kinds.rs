@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::BufRead;
 
-use blixard_agent_api::KeptVolume;
+use blixard_agent_api::KeptDisk;
 use blixard_api::watch::{Event, Kind};
 use blixard_tests::sim_agent::{Manner, Moves};
 use nix::sys::signal::Signal;
@@ -189,7 +189,7 @@ fn a_watch_names_backups_schedules_moves_rollouts_and_kept_disks_to_those_who_ma
     let (_two, _other) = second(&node, Moves::Stuck);
     until_movable(&node, "web");
     send("POST", "P/vms/web:migrate", json!({"id": id(5)}));
-    agent.keep(KeptVolume { project: "default".into(), ..kept_disk(6, 7) });
+    agent.keep(KeptDisk { project: "default".into(), ..kept_disk(6, 7) });
     let (port, kinds) = (Port::of(&node), NAMED.map(Kind::name).join(","));
     let seen = |token: &str, last: &str| {
         let (status, mut watch) =

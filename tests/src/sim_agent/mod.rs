@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::report::Capacity;
 use blixard_agent_api::storage::StorageState;
-use blixard_agent_api::{BlobRef, HostPlan, KeptVolume, VmReport};
+use blixard_agent_api::{BlobRef, HostPlan, KeptDisk, VmReport};
 use blixard_ipc::{Connection, IpcError, Listener};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
@@ -187,12 +187,12 @@ impl SimAgent {
         self.shared.world().lease
     }
 
-    /// Adds a kept volume.
-    pub fn keep(&self, volume: KeptVolume) {
+    /// Adds a kept disk.
+    pub fn keep(&self, volume: KeptDisk) {
         self.shared.change(|world| world.kept.push(volume));
     }
 
-    /// Kept volumes that were attached to VMs: volume and VM.
+    /// Kept disks that were attached to VMs: volume and VM.
     pub fn attached(&self) -> Vec<(VmId, VmId)> {
         self.shared.world().attached.clone()
     }

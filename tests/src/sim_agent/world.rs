@@ -7,8 +7,8 @@ use blixard_agent_api::report::Capacity;
 use blixard_agent_api::storage::{Space, StorageState};
 use blixard_agent_api::usage::{HostUsage, Scope, VmUsage};
 use blixard_agent_api::{
-    BlobRef, Digest, HostPlan, HostReport, Inactive, KeptVolume, NamedVolumePlan, Phase, Run, VmPlan,
-    VmReport, VolumeReport,
+    BlobRef, Digest, HostPlan, HostReport, Inactive, KeptDisk, NamedVolumePlan, Phase, Run, VmPlan, VmReport,
+    VolumeReport,
 };
 use blixard_vmm_api::health::{Health, HealthState};
 use blixard_vmm_api::{ExitReason, VmId};
@@ -38,8 +38,8 @@ pub(super) struct World {
     /// VMs whose metrics are not answered.
     pub(super) hanging: BTreeSet<VmId>,
     pub(super) lease: Option<u64>,
-    pub(super) kept: Vec<KeptVolume>,
-    /// Kept volumes that were attached to VMs: volume and VM.
+    pub(super) kept: Vec<KeptDisk>,
+    /// Kept disks that were attached to VMs: volume and VM.
     pub(super) attached: Vec<(VmId, VmId)>,
     /// Content of the named volumes that exist.
     pub(super) volumes: BTreeMap<VmId, Vec<u8>>,
@@ -125,7 +125,7 @@ impl World {
     pub(super) fn keep_disks(&mut self, next: &HostPlan) {
         for vm in &self.plan.vms {
             let Some(keep) = next.keep.get(&vm.vm) else { continue };
-            self.kept.push(KeptVolume {
+            self.kept.push(KeptDisk {
                 id: VmId::from_u128(vm.vm.to_u128() ^ (1 << 64)),
                 vm: vm.vm,
                 name: vm.name.clone(),

@@ -13,7 +13,7 @@ use blixard_vmm_api::guest::FILES_WORD;
 
 use crate::copied::RECORD;
 use crate::exec::Executor;
-use crate::root::Volume;
+use crate::root::MountedDisk;
 use crate::stack::Stack;
 use crate::workload::Event;
 use crate::{cmdline, console};
@@ -36,7 +36,7 @@ pub enum FilesError {
 }
 
 /// Whether the workload has to wait, which the kernel's command line says.
-pub fn are_awaited(disk: Option<&Volume>) -> bool {
+pub fn are_awaited(disk: Option<&MountedDisk>) -> bool {
     cmdline::has(FILES_WORD) && !disk.is_some_and(|disk| were_copied(&disk.path()))
 }
 
@@ -51,7 +51,7 @@ pub fn were_copied(disk: &Path) -> bool {
 /// See [`FilesError`].
 pub fn wait(
     executor: &Executor,
-    disk: Option<&Volume>,
+    disk: Option<&MountedDisk>,
     stack: &mut Stack,
     events: &Receiver<Event>,
 ) -> Result<bool, FilesError> {

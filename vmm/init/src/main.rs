@@ -151,9 +151,9 @@ struct Guest {
     streams: Arc<OnceLock<Arc<Streams>>>,
     executor: Option<Arc<Executor>>,
     checks: Option<Arc<Checks>>,
-    volume: Option<root::Volume>,
+    volume: Option<root::MountedDisk>,
     /// Further disks that are written to, in the order in which they were mounted.
-    mounted: Vec<root::Volume>,
+    mounted: Vec<root::MountedDisk>,
     /// It resets instead of powering off.
     restarts: bool,
 }
@@ -265,7 +265,7 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
         link.report(LinkRecord::Mounted);
     }
     // A volume may have to grow while it is filled.
-    let growing = guest.volume.iter().chain(&guest.mounted).map(root::Volume::growing);
+    let growing = guest.volume.iter().chain(&guest.mounted).map(root::MountedDisk::growing);
     let growing = growing.collect::<io::Result<Vec<_>>>();
     if let Err(error) = growing.and_then(|disks| grow::follow(disks, resizes)) {
         console::line(&format!("cannot enlarge file systems while the VM runs: {error}"));
@@ -298,7 +298,7 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     }
 
     let executor = Executor::new(Arc::clone(&children), config.workload.clone().unwrap_or_default());
-    executor.set_volumes(guest.mounted.iter().map(root::Volume::path).collect());
+    executor.set_volumes(guest.mounted.iter().map(root::MountedDisk::path).collect());
     guest.executor = Some(Arc::clone(&executor));
     let serve = || {
         if let Err(error) = vsock::serve_exec(Arc::clone(&executor)) {

@@ -12,7 +12,7 @@ use blixard_vmm_api::guest::MountConfig;
 use nix::mount::{MsFlags, mount};
 
 use crate::devices::Disks;
-use crate::root::{self, Volume};
+use crate::root::{self, MountedDisk};
 use crate::{console, modprobe, open_folder, shortage, sys};
 
 /// Time between two attempts to mount a virtio-fs device that the kernel has not found yet.
@@ -104,7 +104,7 @@ impl Hidden {
         &mut self,
         mounts: &[MountConfig],
         disks: &mut Disks,
-        written: &mut Vec<Volume>,
+        written: &mut Vec<MountedDisk>,
     ) -> Result<Vec<Source>, MountError> {
         let mut sources = vec![];
         for config in mounts {
@@ -123,11 +123,11 @@ impl Hidden {
         &mut self,
         config: &MountConfig,
         disk: &str,
-        written: &mut Vec<Volume>,
+        written: &mut Vec<MountedDisk>,
     ) -> io::Result<Arc<File>> {
         if !config.read_only {
             let top = self.mount(disk, "ext4", MsFlags::empty(), root::options_for(disk.as_ref()))?;
-            written.push(Volume::new(top.try_clone()?, disk.as_ref()));
+            written.push(MountedDisk::new(top.try_clone()?, disk.as_ref()));
             return Ok(top);
         }
         // After an unclean end, the journal cannot be replayed on a disk that cannot be written.

@@ -73,14 +73,14 @@ pub enum RootError {
 
 /// A disk that the guest writes to, mounted. It is made read-only again before power-off.
 #[derive(Debug)]
-pub struct Volume {
+pub struct MountedDisk {
     top: File,
     disk: PathBuf,
     /// Size of the disk when it was mounted; 0 if the file system could not be made to fill it.
     checked_bytes: u64,
 }
 
-impl Volume {
+impl MountedDisk {
     /// The file system with this top folder on this disk. It grows to the size of the disk.
     pub fn new(top: File, disk: &Path) -> Self {
         let mut volume = Self { top, disk: disk.into(), checked_bytes: 0 };
@@ -200,7 +200,7 @@ pub fn enter(
     folders: &[String],
     stack: &Stack,
     disks: &mut Disks,
-) -> Result<Option<Volume>, RootError> {
+) -> Result<Option<MountedDisk>, RootError> {
     let mut find = |serial: &str| find_disk(serial, disks);
     // A journal cannot be replayed on a shared read-only disk.
     let options = if config.image_fs == "ext4" { "noload" } else { "" };
@@ -232,7 +232,7 @@ pub fn enter(
     {
         console::line(&console::chain(&error));
     }
-    Ok(disk.map(|disk| Volume::new(volume, Path::new(&disk))))
+    Ok(disk.map(|disk| MountedDisk::new(volume, Path::new(&disk))))
 }
 
 /// The device node of the disk with this serial number. Waits for the kernel to find it.

@@ -20,8 +20,8 @@ use crate::storage::StoragePlan;
 
 pub use vm::{DomainsPlan, Epoch, ForkPlan, Inactive, LimitsPlan, NicPlan, OnLeaseEnd, Run, Start, VmPlan};
 pub use volume::{
-    MOUNT_PATH_MAX, MOUNTS_MAX, MountPlan, NamedVolumePlan, SERIAL_BITS, SavedPlan, SharePlan,
-    VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VolumePlan,
+    DiskPlan, MOUNT_PATH_MAX, MOUNTS_MAX, MountPlan, NamedVolumePlan, SERIAL_BITS, SavedPlan, SharePlan,
+    VOLUME_BYTES_MAX, VOLUME_BYTES_MIN,
 };
 
 /// Maximum number of VMs in a plan.
@@ -58,8 +58,8 @@ pub struct HostPlan {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub cluster: u64,
     /// VMs and named volumes that a user removed: their volumes are deleted. Nothing else in a plan deletes a
-    /// named volume or the volume of a VM that has run. If such a VM or volume left this host earlier and was
-    /// kept then, this list does not delete the kept volume.
+    /// named volume or the disk of a VM that has run. If such a VM or volume left this host earlier and was
+    /// kept then, this list does not delete the kept disk.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<VmId>,
     /// The projects of the ids in `removed`. The agent keeps a disk of another project with such an id.
@@ -85,7 +85,7 @@ pub struct HostPlan {
     /// Search domains and options for the resolvers of all guests.
     #[serde(default, skip_serializing_if = "NameOptions::is_empty")]
     pub name_options: NameOptions,
-    /// Named volumes that must exist on this host. One that is no longer listed becomes a kept volume
+    /// Named volumes that must exist on this host. One that is no longer listed becomes a kept disk
     /// ([`HostReport::kept`](crate::report::HostReport::kept)) with the volume's id as `vm`, unless `removed`
     /// lists it: then it is deleted. In both cases the agent first waits for VMs that have it attached. A
     /// kept one becomes the named volume again when it is listed again in its project.

@@ -13,7 +13,7 @@ use blixard_vmm_api::names::NameOptions;
 use blixard_vmm_api::outbound::Rule;
 use serde::{Deserialize, Serialize};
 
-use super::volume::{MountPlan, SharePlan, VolumePlan};
+use super::volume::{DiskPlan, MountPlan, SharePlan};
 use crate::blob::BlobRef;
 
 /// Number of a VM's placement, increased each time that the VM is placed. It is a fencing token: an older
@@ -65,7 +65,7 @@ pub struct VmPlan {
     /// File system of the image: `erofs`, `squashfs` or `ext4`.
     pub image_fs: String,
     /// The VM's own writable layer.
-    pub volume: VolumePlan,
+    pub volume: DiskPlan,
     /// Its first nic, if any. Only this one has published ports.
     #[serde(default)]
     pub nic: Option<NicPlan>,
@@ -203,7 +203,7 @@ impl LimitsPlan {
 ///
 /// A VM can also go back to a suspended fork of itself, with memory and disk: plan it in a newer placement
 /// (`epoch`) with a new start, `has_volume` false, and the `fork` of the suspended VM. That VM stays as it
-/// is, and the disk of the older placement becomes a kept volume.
+/// is, and the disk of the older placement becomes a kept disk.
 ///
 /// The snapshot of a fork also has copies of the named volumes that the parent mounts. To go back
 /// to it, the VM mounts new volumes that are made from them (`NamedVolumePlan::saved`).

@@ -15,10 +15,10 @@ pub const SERIAL_BITS: u128 = (1 << 100) - 1;
 /// Longest path of a mount in bytes.
 pub const MOUNT_PATH_MAX: usize = 1024;
 
-/// A volume that belongs to one VM.
+/// A VM's own disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct VolumePlan {
+pub struct DiskPlan {
     /// Size in bytes, a multiple of 1 MiB, [`VOLUME_BYTES_MIN`] to [`VOLUME_BYTES_MAX`]. A volume that is
     /// smaller grows, also while its VM runs. None ever shrinks.
     pub size_bytes: u64,
@@ -39,10 +39,10 @@ pub struct NamedVolumePlan {
     /// Its project, as in `VmPlan::project`.
     #[serde(default, skip_serializing_if = "str::is_empty")]
     pub project: ProjectName,
-    /// Size in bytes, as in [`VolumePlan`]. A volume that is smaller grows, also while a VM has it mounted. A
+    /// Size in bytes, as in [`DiskPlan`]. A volume that is smaller grows, also while a VM has it mounted. A
     /// copy of a larger volume stays larger.
     pub size_bytes: u64,
-    /// The named or kept volume, or the VM with the disk, that this one is a copy of. Its original is on this
+    /// The volume or kept disk, or the VM with the disk, that this one is a copy of. Its original is on this
     /// host. It is copied once, when this volume does not exist yet. Absent: a new volume is empty.
     ///
     /// The agent has a running guest write everything to its disks before they are copied. The VM keeps

@@ -43,6 +43,7 @@ const MOVED_WHOLE: &[(&str, &str)] = &[
     ("blixard_service", "blixard_daemon"),
     ("blixard_node::service", "blixard_node::operations"),
     ("blixard_node::host::restore", "blixard_node::host::recovery"),
+    ("blixard_agent::volume", "blixard_agent::disk"),
 ];
 
 /// The levels that `given` has for the module `old` and within it, for the path `present`. There are none if

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_agent_api::plan::{NicPlan, OnLeaseEnd};
 use blixard_agent_api::{
-    BlobRef, Digest, Epoch, Generation, HostPlan, MountPlan, Run, Start, VmPlan, VolumePlan,
+    BlobRef, Digest, DiskPlan, Epoch, Generation, HostPlan, MountPlan, Run, Start, VmPlan,
 };
 use blixard_netd_api::{NetworkSpec, NicId, NicSpec, PortSpec, Protocol, Subnet};
 use blixard_simulation::plans::{MEMORY, host_name, wrong};
@@ -43,7 +43,7 @@ fn vm(number: u8, memory_mib: u32, port: PortSpec) -> VmPlan {
         module_image: None,
         image: blob(),
         image_fs: "erofs".into(),
-        volume: VolumePlan { size_bytes: 1 << 30 },
+        volume: DiskPlan { size_bytes: 1 << 30 },
         nic: Some(NicPlan { spec, addresses: vec![], gateways: vec![] }),
         resolvers: vec![],
         workload: Some(Command { args: vec!["true".into()], env, ..Command::default() }),

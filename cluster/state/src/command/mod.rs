@@ -188,7 +188,7 @@ pub enum Command {
     },
     /// Has a VM continue from a snapshot with its memory: a suspended fork of it, which stays as it is. Legal
     /// if the VM does not run, is on the node of the snapshot, and has the same mounts as then. Its disk and
-    /// its named volumes become kept volumes.
+    /// its named volumes become kept disks.
     RestoreVm {
         /// The VM.
         id: VmId,

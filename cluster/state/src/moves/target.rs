@@ -199,7 +199,7 @@ impl State {
             return Some(Explanation::words(Reason::Mesh, &Placement::default()));
         } else if self.moves_on(node).any(is_cleaning) {
             "the node is still deleting its copy from an earlier move"
-        } else if self.has_kept_volume(node, &group.volumes) {
+        } else if self.has_kept_disk_among(node, &group.volumes) {
             // Its agent would take the older data for the volume.
             "the node has an older copy of a volume as a kept disk, which must be removed first"
         } else {
@@ -208,7 +208,7 @@ impl State {
         Some(why.into())
     }
 
-    fn has_kept_volume(&self, node: NodeId, volumes: &[VolumeId]) -> bool {
+    fn has_kept_disk_among(&self, node: NodeId, volumes: &[VolumeId]) -> bool {
         let is_it = |of| volumes.binary_search(&VolumeId::from_untyped(of)).is_ok();
         !volumes.is_empty() && self.kept_disks_on(node).any(|kept| is_it(kept.of))
     }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use blixard_agent_api::plan::{DomainsPlan, NicPlan, OnLeaseEnd};
 use blixard_agent_api::{
-    Epoch, ForkPlan, LimitsPlan, MountPlan, NamedVolumePlan, Run, Start, VmPlan, VolumePlan,
+    DiskPlan, Epoch, ForkPlan, LimitsPlan, MountPlan, NamedVolumePlan, Run, Start, VmPlan,
 };
 use blixard_api::attachments::{HostAddress, Mount, Port};
 use blixard_api::placement::OnNodeLoss;
@@ -70,7 +70,7 @@ pub(crate) fn plan_with_volumes(state: &State, vm: &VmRecord) -> VmPlan {
         },
         image: config.pins.image,
         image_fs: config.pins.image_fs.clone(),
-        volume: VolumePlan { size_bytes: config.spec.disk_mib.saturating_mul(1 << 20) },
+        volume: DiskPlan { size_bytes: config.spec.disk_mib.saturating_mul(1 << 20) },
         // Other VMs get those of their host: see `names`.
         resolvers: config.attachments.dns.clone(),
         nic: nics.next(),

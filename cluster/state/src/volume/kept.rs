@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use blixard_agent_api::{BlobRef, HostReport, KeptVolume};
+use blixard_agent_api::{BlobRef, HostReport, KeptDisk};
 use blixard_api::watch::Kind;
 use blixard_api::{ProjectName, ProjectStr, VmId};
 use serde::{Deserialize, Serialize};
@@ -111,7 +111,7 @@ impl KeptRecord {
         })
     }
 
-    fn reported(node: NodeId, kept: &KeptVolume, counts: bool) -> Self {
+    fn reported(node: NodeId, kept: &KeptDisk, counts: bool) -> Self {
         Self {
             id: kept.id,
             node,
@@ -226,7 +226,7 @@ impl State {
         }
         let has_removed = report.kept.iter().any(|kept| kept.vm_removed);
         let spares = if has_removed { self.predecessors() } else { BTreeSet::new() };
-        let record = |kept: &KeptVolume| {
+        let record = |kept: &KeptDisk| {
             let is_spare = kept.vm_removed && spares.contains(&(kept.project.borrowed(), kept.vm));
             (kept.id, KeptRecord::reported(node, kept, !is_spare))
         };

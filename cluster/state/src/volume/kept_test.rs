@@ -9,8 +9,8 @@ use crate::testing::{Cluster, create, id, volume_id};
 use crate::{Command, Outcome};
 
 /// The kept disk of the volume with this number.
-fn disk(number: u128) -> KeptVolume {
-    KeptVolume {
+fn disk(number: u128) -> KeptDisk {
+    KeptDisk {
         id: id(number + 100),
         vm: id(number),
         name: "data".into(),
@@ -31,7 +31,7 @@ pub(crate) fn change(node: NodeId, put: u128, gone: u128) -> VolumeCommand {
     VolumeCommand::ReportKept { node, put, gone: [disk(gone).id].into() }
 }
 
-fn report(cluster: &mut Cluster, generation: u64, kept: Vec<KeptVolume>) {
+fn report(cluster: &mut Cluster, generation: u64, kept: Vec<KeptDisk>) {
     let report = HostReport { generation: Generation(generation), kept, ..HostReport::default() };
     if let Some(command) = cluster.state.kept_news(NodeId(1), &report) {
         cluster.run(Command::Volume(command)).unwrap();
@@ -86,7 +86,7 @@ fn a_project_beyond_its_quota_can_do_all_that_adds_no_disk() {
         cluster.run(command).unwrap();
     }
     assert!(is_over(&cluster.run(create(2, "web"))));
-    report(&mut cluster, 0, vec![KeptVolume { vm_removed: true, ..disk(5) }]);
+    report(&mut cluster, 0, vec![KeptDisk { vm_removed: true, ..disk(5) }]);
     assert!(is_over(&cluster.run(create(2, "web"))), "the disk of a removed VM counts too");
     report(&mut cluster, 0, vec![]);
     cluster.run(create(2, "web")).unwrap();

@@ -27,7 +27,7 @@ use stores::Stores;
 
 use crate::mounts::{Hidden, MountError, Source, at};
 use crate::open_folder::path_of;
-use crate::root::Volume;
+use crate::root::MountedDisk;
 use crate::{console, copied, names, shortage};
 
 /// The file on the VM's disk with a line for each part of a volume that the VM has had, with its digest.
@@ -54,11 +54,11 @@ impl Stack {
     pub fn new(
         config: &GuestConfig,
         hidden: Hidden,
-        disk: Option<&Volume>,
+        disk: Option<&MountedDisk>,
         sources: &[Source],
         awaits_files: bool,
     ) -> Result<Self, MountError> {
-        let disk = File::open(disk.map_or_else(|| hidden.path(), Volume::path)).map_err(at("/"))?;
+        let disk = File::open(disk.map_or_else(|| hidden.path(), MountedDisk::path)).map_err(at("/"))?;
         let known = std::fs::read_to_string(path_of(&disk).join(KNOWN)).unwrap_or_default();
         let stores = Stores { disk: Arc::new(disk), volumes: BTreeMap::new() };
         let mut stack =

@@ -1,4 +1,4 @@
-//! Volumes as sparse files, for hosts without a disk for volumes.
+//! Disks as sparse files, for hosts without a thin pool.
 //!
 //! `volumes/VMID.img` is a copy of `templates/ext4-BYTES.img`, an empty file system that `mkfs.ext4` created
 //! once for this size. The copy is instant if the file system can share extents. If not, only the few hundred
@@ -19,7 +19,7 @@ use blixard_vmm_api::VmId;
 
 use super::geometry::Geometry;
 use super::spares::Spares;
-use super::{Saved, Space, VolumeDriver, VolumeError, handover, new_file};
+use super::{DiskDriver, DiskError, Saved, Space, handover, new_file};
 use crate::{copy, durable};
 
 /// Possible paths of `mkfs.ext4`. The agent runs as root, so it uses no search path.
@@ -27,16 +27,16 @@ pub const MKFS: [&str; 4] =
     ["/usr/sbin/mkfs.ext4", "/sbin/mkfs.ext4", "/usr/bin/mkfs.ext4", "/run/current-system/sw/bin/mkfs.ext4"];
 /// Name of a copy in the folder of its snapshot.
 const SAVED: &str = "volume";
-/// Name of an empty file among the volumes. Agents that do not track changes take it for an unfinished
-/// volume, and remove it when they start.
+/// Name of an empty file among the disks. Agents that do not track changes take it for an unfinished
+/// disk, and remove it when they start.
 pub(crate) const WITNESS: &str = "tracking.new";
 /// Maximum number of templates. They are cheap to create again.
 pub(super) const TEMPLATES_MAX: usize = 64;
 
 /// The driver.
 #[derive(Debug)]
-pub struct FileVolumes {
-    volumes: PathBuf,
+pub struct FileDisks {
+    disks: PathBuf,
     templates: PathBuf,
     /// Locked while templates are looked up, created or removed.
     making: Mutex<()>,
@@ -44,18 +44,18 @@ pub struct FileVolumes {
     has_reflinks: bool,
 }
 
-pub(super) fn failed(operation: &'static str) -> impl Fn(io::Error) -> VolumeError {
-    move |source| VolumeError::Io { operation, source }
+pub(super) fn failed(operation: &'static str) -> impl Fn(io::Error) -> DiskError {
+    move |source| DiskError::Io { operation, source }
 }
 
-impl FileVolumes {
+impl FileDisks {
     /// Opens the driver with its folders in `state`.
     ///
     /// # Errors
     /// The folders cannot be created.
-    pub fn open(state: &Path) -> Result<Self, VolumeError> {
-        let (volumes, templates) = (state.join("volumes"), state.join("templates"));
-        durable::folder(&volumes).map_err(failed("create the folder for"))?;
+    pub fn open(state: &Path) -> Result<Self, DiskError> {
+        let (disks, templates) = (state.join("volumes"), state.join("templates"));
+        durable::folder(&disks).map_err(failed("create the folder for"))?;
         durable::folder(&templates).map_err(failed("create the folder for"))?;
         let spares = Spares::open(state.join("spares")).map_err(failed("create the folder for"))?;
         let unnamed = |folder: &Path| {
@@ -68,42 +68,42 @@ impl FileVolumes {
                 .ok()
         };
         let has_reflinks =
-            unnamed(&volumes).zip(unnamed(state)).is_some_and(|(from, to)| copy::reflink(&from, &to));
-        Ok(Self { volumes, templates, making: Mutex::new(()), spares, has_reflinks })
+            unnamed(&disks).zip(unnamed(state)).is_some_and(|(from, to)| copy::reflink(&from, &to));
+        Ok(Self { disks, templates, making: Mutex::new(()), spares, has_reflinks })
     }
 
-    /// Whether a VM has a volume that is a file.
+    /// Whether a VM has a disk that is a file.
     pub(super) fn has(&self, vm: VmId) -> bool {
         self.path(vm).exists()
     }
 
     fn path(&self, vm: VmId) -> PathBuf {
-        self.volumes.join(format!("{vm}.img"))
+        self.disks.join(format!("{vm}.img"))
     }
 
-    /// The path of a volume until it is complete.
+    /// The path of a disk until it is complete.
     fn unfinished(&self, vm: VmId) -> PathBuf {
-        self.volumes.join(format!("{vm}.new"))
+        self.disks.join(format!("{vm}.new"))
     }
 
-    fn not_made(&self, vm: VmId, size_bytes: u64, error: VolumeError) -> VolumeError {
+    fn not_made(&self, vm: VmId, size_bytes: u64, error: DiskError) -> DiskError {
         // The unfinished file would take up the space that is missing.
         let _ = durable::remove_file(&self.unfinished(vm));
         self.no_space(size_bytes, error)
     }
 
-    fn no_space(&self, size_bytes: u64, error: VolumeError) -> VolumeError {
+    fn no_space(&self, size_bytes: u64, error: DiskError) -> DiskError {
         match error {
-            VolumeError::Io { source, .. }
+            DiskError::Io { source, .. }
                 if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) =>
             {
-                VolumeError::NoSpace { size_bytes, place: self.volumes.display().to_string() }
+                DiskError::NoSpace { size_bytes, place: self.disks.display().to_string() }
             }
             other => other,
         }
     }
 
-    fn template(&self, size_bytes: u64) -> Result<File, VolumeError> {
+    fn template(&self, size_bytes: u64) -> Result<File, DiskError> {
         let _one_at_a_time = ignore_poison(self.making.lock());
         let path = self.templates.join(format!("ext4-{size_bytes}.img"));
         match File::open(&path) {
@@ -134,7 +134,7 @@ impl FileVolumes {
         }
     }
 
-    fn size(&self, vm: VmId) -> Result<Option<u64>, VolumeError> {
+    fn size(&self, vm: VmId) -> Result<Option<u64>, DiskError> {
         match fs::metadata(self.path(vm)) {
             Ok(data) => Ok(Some(data.len())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -142,34 +142,34 @@ impl FileVolumes {
         }
     }
 
-    fn open_whole(&self, vm: VmId) -> Result<(File, u64), VolumeError> {
-        let volume = File::open(self.path(vm)).map_err(failed("open"))?;
-        let size_bytes = volume.metadata().map_err(failed("get the size of"))?.len();
-        Ok((volume, size_bytes))
+    fn open_whole(&self, vm: VmId) -> Result<(File, u64), DiskError> {
+        let disk = File::open(self.path(vm)).map_err(failed("open"))?;
+        let size_bytes = disk.metadata().map_err(failed("get the size of"))?.len();
+        Ok((disk, size_bytes))
     }
 
-    /// Copies a volume. Returns its size in bytes, and whether both files share their extents.
-    fn copy_to(&self, vm: VmId, to: &Saved) -> Result<(u64, bool), VolumeError> {
-        let (volume, size_bytes) = self.open_whole(vm)?;
+    /// Copies a disk. Returns its size in bytes, and whether both files share their extents.
+    fn copy_to(&self, vm: VmId, to: &Saved) -> Result<(u64, bool), DiskError> {
+        let (disk, size_bytes) = self.open_whole(vm)?;
         let to = new_file(&to.folder.join(SAVED)).map_err(failed("create the copy of"))?;
-        let copied = copy::sparse(&volume, &to, size_bytes).map_err(failed("copy"));
+        let copied = copy::sparse(&disk, &to, size_bytes).map_err(failed("copy"));
         copied.map(|shared| (size_bytes, shared)).map_err(|error| self.no_space(size_bytes, error))
     }
 
-    fn copy_template(&self, vm: VmId, size_bytes: u64) -> Result<(), VolumeError> {
+    fn copy_template(&self, vm: VmId, size_bytes: u64) -> Result<(), DiskError> {
         if self.spares.take(size_bytes, &self.path(vm)) {
             return durable::sync_folder_of(&self.path(vm)).map_err(failed("rename"));
         }
         self.fill(vm, &self.template(size_bytes)?, size_bytes)
     }
 
-    fn fill(&self, vm: VmId, from: &File, size_bytes: u64) -> Result<(), VolumeError> {
+    fn fill(&self, vm: VmId, from: &File, size_bytes: u64) -> Result<(), DiskError> {
         let file = self.copy_unfinished(vm, from, size_bytes)?;
         self.complete(vm, &file)
     }
 
-    /// Creates a volume that begins with the content of a file.
-    fn take_or_copy(&self, vm: VmId, from: &File, size_bytes: u64) -> Result<(), VolumeError> {
+    /// Creates a disk that begins with the content of a file.
+    fn take_or_copy(&self, vm: VmId, from: &File, size_bytes: u64) -> Result<(), DiskError> {
         let length = copy::length(from).map_err(failed("get the size of"))?.min(size_bytes);
         let taken = handover::take(from, &self.unfinished(vm)).map_err(failed("fill"))?;
         let file = taken.map_or_else(|| self.copy_unfinished(vm, from, length), Ok)?;
@@ -177,13 +177,13 @@ impl FileVolumes {
         self.complete(vm, &file)
     }
 
-    fn copy_unfinished(&self, vm: VmId, from: &File, length: u64) -> Result<File, VolumeError> {
+    fn copy_unfinished(&self, vm: VmId, from: &File, length: u64) -> Result<File, DiskError> {
         let file = new_file(&self.unfinished(vm)).map_err(failed("create"))?;
         copy::sparse(from, &file, length).map_err(failed("fill"))?;
         Ok(file)
     }
 
-    fn complete(&self, vm: VmId, file: &File) -> Result<(), VolumeError> {
+    fn complete(&self, vm: VmId, file: &File) -> Result<(), DiskError> {
         let unfinished = self.unfinished(vm);
         file.sync_all().map_err(failed("flush"))?;
         fs::rename(&unfinished, self.path(vm)).map_err(failed("rename"))?;
@@ -191,7 +191,7 @@ impl FileVolumes {
     }
 }
 
-/// Size of the journal in MiB: small volumes keep their space for files, and large ones do not wait for a
+/// Size of the journal in MiB: small disks keep their space for files, and large ones do not wait for a
 /// full journal.
 fn journal_mib(size_bytes: u64) -> u32 {
     match size_bytes >> 20 {
@@ -202,22 +202,22 @@ fn journal_mib(size_bytes: u64) -> u32 {
 }
 
 /// Creates an empty ext4 file system in a file or device that reads as zeros.
-pub(crate) fn make_file_system(path: &Path, size_bytes: u64) -> Result<(), VolumeError> {
+pub(crate) fn make_file_system(path: &Path, size_bytes: u64) -> Result<(), DiskError> {
     run_mkfs(path, &[format!("-Jsize={}", journal_mib(size_bytes))], "")
 }
 
-/// Like [`make_file_system`], with the geometry of another volume.
+/// Like [`make_file_system`], with the geometry of another disk.
 pub(crate) fn make_file_system_like(
     path: &Path,
     size_bytes: u64,
     geometry: Geometry,
-) -> Result<(), VolumeError> {
+) -> Result<(), DiskError> {
     let (sizes, extended) = geometry.options(size_bytes);
     run_mkfs(path, &sizes, &extended)
 }
 
-fn run_mkfs(path: &Path, sizes: &[String], extended: &str) -> Result<(), VolumeError> {
-    let program = MKFS.iter().map(Path::new).find(|p| p.exists()).ok_or(VolumeError::NoMkfs)?;
+fn run_mkfs(path: &Path, sizes: &[String], extended: &str) -> Result<(), DiskError> {
+    let program = MKFS.iter().map(Path::new).find(|p| p.exists()).ok_or(DiskError::NoMkfs)?;
     let run = |options: &[&str]| {
         Command::new(program)
             .env_clear()
@@ -230,7 +230,7 @@ fn run_mkfs(path: &Path, sizes: &[String], extended: &str) -> Result<(), VolumeE
             .map_err(failed("run mkfs.ext4 for"))
     };
     // Neither mkfs nor the guest has to write zeros. With an orphan file, guest kernels before 5.15 cannot
-    // write to a volume that a newer one has not unmounted. Versions of mkfs before 1.47 know neither option.
+    // write to a disk that a newer one has not unmounted. Versions of mkfs before 1.47 know neither option.
     let mut output =
         run(&["-E", &format!("assume_storage_prezeroed=1,nodiscard{extended}"), "-O", "^orphan_file"])?;
     if !output.status.success() {
@@ -243,11 +243,11 @@ fn run_mkfs(path: &Path, sizes: &[String], extended: &str) -> Result<(), VolumeE
         return Err(failed("run mkfs.ext4 for")(io::Error::other(output.status.to_string())));
     }
     let output_text = String::from_utf8_lossy(&output.stderr).trim().chars().take(300).collect();
-    Err(VolumeError::Mkfs { output_text })
+    Err(DiskError::Mkfs { output_text })
 }
 
-impl VolumeDriver for FileVolumes {
-    fn create(&self, vm: VmId, size_bytes: u64) -> Result<(), VolumeError> {
+impl DiskDriver for FileDisks {
+    fn create(&self, vm: VmId, size_bytes: u64) -> Result<(), DiskError> {
         if self.has(vm) {
             return Ok(());
         }
@@ -260,102 +260,102 @@ impl VolumeDriver for FileVolumes {
         }
     }
 
-    fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<u64>, VolumeError> {
+    fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<u64>, DiskError> {
         self.copy_to(vm, to).map(|(size_bytes, shared)| (!shared).then_some(size_bytes))
     }
 
-    fn begin_parts(&self, vm: VmId, to: &Saved) -> Result<bool, VolumeError> {
-        let (volume, size_bytes) = self.open_whole(vm)?;
+    fn begin_parts(&self, vm: VmId, to: &Saved) -> Result<bool, DiskError> {
+        let (disk, size_bytes) = self.open_whole(vm)?;
         let begin = |to: File| {
-            if copy::reflink(&volume, &to) { Ok(false) } else { to.set_len(size_bytes).map(|()| true) }
+            if copy::reflink(&disk, &to) { Ok(false) } else { to.set_len(size_bytes).map(|()| true) }
         };
         let begun = new_file(&to.folder.join(SAVED)).and_then(begin);
         begun.map_err(|error| self.no_space(size_bytes, failed("create the copy of")(error)))
     }
 
-    fn save_part(&self, vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), VolumeError> {
-        let (volume, size_bytes) = self.open_whole(vm)?;
+    fn save_part(&self, vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), DiskError> {
+        let (disk, size_bytes) = self.open_whole(vm)?;
         let to =
             OpenOptions::new().write(true).open(to.folder.join(SAVED)).map_err(failed("open the copy of"))?;
         let copied = to
             .metadata()
             .and_then(|copy| if copy.len() == size_bytes { Ok(()) } else { to.set_len(size_bytes) })
-            .and_then(|()| copy::part(&volume, &to, bytes.start, bytes.end.min(size_bytes)));
+            .and_then(|()| copy::part(&disk, &to, bytes.start, bytes.end.min(size_bytes)));
         copied.map_err(|error| self.no_space(size_bytes, failed("copy")(error)))
     }
 
-    fn save(&self, vm: VmId, to: &Saved) -> Result<(), VolumeError> {
+    fn save(&self, vm: VmId, to: &Saved) -> Result<(), DiskError> {
         self.copy_to(vm, to).map(drop)
     }
 
-    fn create_saved(&self, saved: &Saved, size_bytes: u64) -> Result<(), VolumeError> {
+    fn create_saved(&self, saved: &Saved, size_bytes: u64) -> Result<(), DiskError> {
         let created = new_file(&saved.folder.join(SAVED)).and_then(|file| file.set_len(size_bytes));
         created.map_err(|error| self.no_space(size_bytes, failed("create the copy of")(error)))
     }
 
-    fn keep_saved(&self, saved: &Saved) -> Result<(), VolumeError> {
+    fn keep_saved(&self, saved: &Saved) -> Result<(), DiskError> {
         let flushed = File::open(saved.folder.join(SAVED)).and_then(|file| file.sync_all());
         flushed.map_err(failed("flush the copy of"))
     }
 
-    fn drop_saved(&self, _is_needed: &dyn Fn(VmId) -> bool) -> Result<(), VolumeError> {
+    fn drop_saved(&self, _is_needed: &dyn Fn(VmId) -> bool) -> Result<(), DiskError> {
         Ok(())
     }
 
-    fn create_from(&self, vm: VmId, from: &Saved) -> Result<u64, VolumeError> {
+    fn create_from(&self, vm: VmId, from: &Saved) -> Result<u64, DiskError> {
         let from = File::open(from.folder.join(SAVED)).map_err(failed("open the copy of"))?;
         let size_bytes = from.metadata().map_err(failed("get the size of the copy of"))?.len();
         self.fill(vm, &from, size_bytes).map_err(|error| self.not_made(vm, size_bytes, error))?;
         Ok(size_bytes)
     }
 
-    fn adopt(&self, saved: &Saved, volume: VmId) -> Result<u64, VolumeError> {
+    fn adopt(&self, saved: &Saved, disk: VmId) -> Result<u64, DiskError> {
         let path = saved.folder.join(SAVED);
         let copy = File::open(&path).map_err(failed("open the copy of"))?;
         let size_bytes = copy.metadata().map_err(failed("get the size of the copy of"))?.len();
         copy.sync_all().map_err(failed("flush the copy of"))?;
-        match fs::rename(&path, self.path(volume)) {
+        match fs::rename(&path, self.path(disk)) {
             // The folders may be on different file systems.
             Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-                self.create_from(volume, saved)?;
+                self.create_from(disk, saved)?;
                 durable::remove_file(&path).map_err(failed("remove the copy of"))?;
                 Ok(size_bytes)
             }
             renamed => {
                 renamed.map_err(failed("rename"))?;
-                durable::sync_folder_of(&self.path(volume)).map_err(failed("rename"))?;
+                durable::sync_folder_of(&self.path(disk)).map_err(failed("rename"))?;
                 Ok(size_bytes)
             }
         }
     }
 
-    fn open_saved(&self, saved: &Saved) -> Result<OwnedFd, VolumeError> {
+    fn open_saved(&self, saved: &Saved) -> Result<OwnedFd, DiskError> {
         File::open(saved.folder.join(SAVED)).map(Into::into).map_err(failed("open the copy of"))
     }
 
-    fn import(&self, volume: VmId, size_bytes: u64, from: &File) -> Result<(), VolumeError> {
-        self.take_or_copy(volume, from, size_bytes).map_err(|error| self.not_made(volume, size_bytes, error))
+    fn import(&self, disk: VmId, size_bytes: u64, from: &File) -> Result<(), DiskError> {
+        self.take_or_copy(disk, from, size_bytes).map_err(|error| self.not_made(disk, size_bytes, error))
     }
 
-    fn grow(&self, volume: VmId, size_bytes: u64) -> Result<(), VolumeError> {
-        let file = OpenOptions::new().write(true).open(self.path(volume)).map_err(failed("open"))?;
+    fn grow(&self, disk: VmId, size_bytes: u64) -> Result<(), DiskError> {
+        let file = OpenOptions::new().write(true).open(self.path(disk)).map_err(failed("open"))?;
         if file.metadata().map_err(failed("get the size of"))?.len() < size_bytes {
             file.set_len(size_bytes).and_then(|()| file.sync_all()).map_err(failed("enlarge"))?;
         }
         Ok(())
     }
 
-    fn open(&self, vm: VmId) -> Result<OwnedFd, VolumeError> {
+    fn open(&self, vm: VmId) -> Result<OwnedFd, DiskError> {
         let file = OpenOptions::new().read(true).write(true).open(self.path(vm)).map_err(failed("open"))?;
         Ok(file.into())
     }
 
-    fn open_to_read(&self, volume: VmId) -> Result<OwnedFd, VolumeError> {
-        File::open(self.path(volume)).map(Into::into).map_err(failed("open"))
+    fn open_to_read(&self, disk: VmId) -> Result<OwnedFd, DiskError> {
+        File::open(self.path(disk)).map(Into::into).map_err(failed("open"))
     }
 
-    fn drop_unfinished(&self) -> Result<(), VolumeError> {
-        for entry in fs::read_dir(&self.volumes).map_err(failed("list"))? {
+    fn drop_unfinished(&self) -> Result<(), DiskError> {
+        for entry in fs::read_dir(&self.disks).map_err(failed("list"))? {
             let path = entry.map_err(failed("list"))?.path();
             if path.extension().is_some_and(|extension| extension == "new") && !path.ends_with(WITNESS) {
                 durable::remove_file(&path).map_err(failed("remove the unfinished file of"))?;
@@ -364,13 +364,13 @@ impl VolumeDriver for FileVolumes {
         Ok(())
     }
 
-    fn remove(&self, vm: VmId) -> Result<(), VolumeError> {
+    fn remove(&self, vm: VmId) -> Result<(), DiskError> {
         durable::remove_file(&self.unfinished(vm)).map_err(failed("remove"))?;
         durable::remove_file(&self.path(vm)).map_err(failed("remove"))?;
         durable::sync_folder_of(&self.path(vm)).map_err(failed("remove"))
     }
 
-    fn rename(&self, from: VmId, to: VmId) -> Result<Option<u64>, VolumeError> {
+    fn rename(&self, from: VmId, to: VmId) -> Result<Option<u64>, DiskError> {
         durable::remove_file(&self.unfinished(from)).map_err(failed("remove the unfinished file of"))?;
         let (old, new) = (self.size(from)?, self.size(to)?);
         if old.is_some() {
@@ -383,9 +383,9 @@ impl VolumeDriver for FileVolumes {
         Ok(old.or(new))
     }
 
-    fn list(&self) -> Result<BTreeMap<VmId, u64>, VolumeError> {
+    fn list(&self) -> Result<BTreeMap<VmId, u64>, DiskError> {
         let mut found = BTreeMap::new();
-        for entry in fs::read_dir(&self.volumes).map_err(failed("list"))? {
+        for entry in fs::read_dir(&self.disks).map_err(failed("list"))? {
             let entry = entry.map_err(failed("list"))?;
             let name = entry.file_name();
             let vm = name.to_str().and_then(|n| n.strip_suffix(".img")).and_then(|n| n.parse().ok());
@@ -406,7 +406,7 @@ impl VolumeDriver for FileVolumes {
     }
 
     fn space(&self) -> Space {
-        Space::of(&self.volumes)
+        Space::of(&self.disks)
     }
 
     fn problem(&self) -> Option<String> {

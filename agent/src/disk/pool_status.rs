@@ -8,12 +8,12 @@ use super::layout::BLOCK_BYTES;
 struct Bounds {
     /// From here on the operator is warned.
     filling: u64,
-    /// From here on no new volumes and copies are created.
+    /// From here on no new disks and copies are created.
     full: u64,
 }
 
 const DATA: Bounds = Bounds { filling: 80, full: 95 };
-/// Existing volumes need more metadata whenever they write to a block that they share with a copy. The rest
+/// Existing disks need more metadata whenever they write to a block that they share with a copy. The rest
 /// is reserved for this.
 const METADATA: Bounds = Bounds { filling: 50, full: 70 };
 
@@ -47,7 +47,7 @@ impl Filled {
         [("", percent(self.data), DATA), ("the metadata of ", percent(self.metadata), METADATA)]
     }
 
-    /// Whether no new volumes and copies are created.
+    /// Whether no new disks and copies are created.
     pub fn is_full(self) -> bool {
         self.kinds().iter().any(|(_, percent, bounds)| *percent >= bounds.full)
     }
@@ -65,17 +65,17 @@ impl Filled {
         Space { bytes: bytes(all), free_bytes: bytes(free) }
     }
 
-    /// A problem of the pool on `disk` that the operator must fix.
-    pub fn problem(self, disk: &std::path::Display<'_>) -> Option<String> {
+    /// A problem of the pool on `drive` that the operator must fix.
+    pub fn problem(self, drive: &std::path::Display<'_>) -> Option<String> {
         if self.needs_check {
             return Some(format!(
-                "the metadata of the thin pool on {disk} needs a check. Until then the pool can be neither written nor enlarged. The steps are \
+                "the metadata of the thin pool on {drive} needs a check. Until then the pool can be neither written nor enlarged. The steps are \
                  in docs/how-to/use-a-thin-pool.md"
             ));
         }
         if !self.writable {
             return Some(format!(
-                "the thin pool on {disk} cannot be written, because it is full. VMs that need room are paused: remove VMs, or make the \
+                "the thin pool on {drive} cannot be written, because it is full. VMs that need room are paused: remove VMs, or make the \
                  disk larger and start the agent again"
             ));
         }
@@ -83,7 +83,7 @@ impl Filled {
         let (what, percent, Bounds { full, .. }) =
             scarce.max_by_key(|(_, percent, bounds)| percent * 100 / bounds.full)?;
         Some(format!(
-            "{what}the thin pool on {disk} is {percent} % full, and it creates no new volumes from {full} % on: remove VMs, or make the disk \
+            "{what}the thin pool on {drive} is {percent} % full, and it creates no new volumes from {full} % on: remove VMs, or make the disk \
              larger and start the agent again"
         ))
     }
@@ -117,12 +117,12 @@ mod tests {
 
     #[test]
     fn whichever_room_is_scarcer_is_told_and_stops_new_volumes() {
-        let disk = Path::new("/dev/vdb").display();
+        let drive = Path::new("/dev/vdb").display();
         let of = |metadata, data| {
             let (metadata, data) = ((metadata, 1000), (data, 1000));
             let filled = Filled { metadata, data, writable: true, needs_check: false };
             let free = filled.space().free_bytes / BLOCK_BYTES;
-            (free, filled.is_full(), filled.problem(&disk).unwrap_or_default())
+            (free, filled.is_full(), filled.problem(&drive).unwrap_or_default())
         };
         assert_eq!(of(10, 100), (900, false, String::new()));
         assert_eq!(of(340, 100), (900, false, String::new()), "volumes that share nothing fill a third");

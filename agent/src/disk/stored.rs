@@ -15,7 +15,7 @@ use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
 use super::file::{failed, make_file_system};
-use super::{Saved, Space, VolumeDriver, VolumeError, new_file};
+use super::{DiskDriver, DiskError, Saved, Space, new_file};
 use crate::config::Config;
 use crate::{copy, durable};
 
@@ -50,11 +50,11 @@ impl Storages {
     }
 
     /// Maps and opens the image of a volume; `None` for a local one.
-    pub fn open(&self, volume: VmId, read_only: bool) -> Option<Result<OwnedFd, VolumeError>> {
+    pub fn open(&self, volume: VmId, read_only: bool) -> Option<Result<OwnedFd, DiskError>> {
         let (image, standby) = ignore_poison(self.images.lock()).get(&volume).cloned()?;
         let opened =
             if standby { self.rbd.join(&image, read_only) } else { self.rbd.open(&image, read_only) };
-        Some(opened.map_err(VolumeError::Stored))
+        Some(opened.map_err(DiskError::Stored))
     }
 
     /// Stops using the image of a volume, and leaves it as it is.
@@ -71,12 +71,12 @@ impl Storages {
         ignore_poison(self.copies.lock()).get(&saved.snapshot).cloned()
     }
 
-    fn import(&self, image: &Image, size_bytes: u64, from: &File) -> Result<(), VolumeError> {
-        self.rbd.import(image, size_bytes, from.as_fd()).map(drop).map_err(VolumeError::Stored)
+    fn import(&self, image: &Image, size_bytes: u64, from: &File) -> Result<(), DiskError> {
+        self.rbd.import(image, size_bytes, from.as_fd()).map(drop).map_err(DiskError::Stored)
     }
 
     /// Creates an image with an empty file system, of which only the metadata is sent.
-    fn create(&self, image: &Image, size_bytes: u64) -> Result<(), VolumeError> {
+    fn create(&self, image: &Image, size_bytes: u64) -> Result<(), DiskError> {
         let path = self.templates.join(format!("{}.new", image.volume));
         let file = new_file(&path).and_then(|file| file.set_len(size_bytes).map(|()| file));
         let made = file.map_err(failed("create the template of"));
@@ -88,67 +88,67 @@ impl Storages {
 
 /// The driver.
 #[derive(Debug)]
-pub struct StoredVolumes {
+pub struct StoredDisks {
     /// The driver for all other volumes.
-    pub local: Box<dyn VolumeDriver>,
+    pub local: Box<dyn DiskDriver>,
     /// The volumes on storages.
     pub storages: Arc<Storages>,
 }
 
-impl StoredVolumes {
+impl StoredDisks {
     /// Refuses an operation that exists only for local volumes and their copies.
-    fn only_local(&self, volume: VmId, saved: Option<&Saved>) -> Result<&dyn VolumeDriver, VolumeError> {
+    fn only_local(&self, volume: VmId, saved: Option<&Saved>) -> Result<&dyn DiskDriver, DiskError> {
         if self.storages.image(volume).is_some() || saved.is_some_and(|it| self.storages.copy(it).is_some()) {
-            return Err(VolumeError::OnlyLocal);
+            return Err(DiskError::OnlyLocal);
         }
         Ok(self.local.as_ref())
     }
 }
 
-impl VolumeDriver for StoredVolumes {
-    fn create(&self, vm: VmId, size_bytes: u64) -> Result<(), VolumeError> {
+impl DiskDriver for StoredDisks {
+    fn create(&self, vm: VmId, size_bytes: u64) -> Result<(), DiskError> {
         match self.storages.image(vm) {
             Some(image) => self.storages.create(&image, size_bytes),
             None => self.local.create(vm, size_bytes),
         }
     }
 
-    fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<u64>, VolumeError> {
+    fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<u64>, DiskError> {
         if self.storages.image(vm).is_some() { Ok(None) } else { self.local.save_ahead(vm, to) }
     }
 
-    fn begin_parts(&self, vm: VmId, to: &Saved) -> Result<bool, VolumeError> {
+    fn begin_parts(&self, vm: VmId, to: &Saved) -> Result<bool, DiskError> {
         if self.storages.image(vm).is_some() { Ok(false) } else { self.local.begin_parts(vm, to) }
     }
 
-    fn save_part(&self, vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), VolumeError> {
+    fn save_part(&self, vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), DiskError> {
         self.only_local(vm, None)?.save_part(vm, to, bytes)
     }
 
-    fn save(&self, vm: VmId, to: &Saved) -> Result<(), VolumeError> {
+    fn save(&self, vm: VmId, to: &Saved) -> Result<(), DiskError> {
         let Some(image) = self.storages.image(vm) else { return self.local.save(vm, to) };
-        let snapshot = self.storages.rbd.snapshot(&image).map_err(VolumeError::Stored)?;
+        let snapshot = self.storages.rbd.snapshot(&image).map_err(DiskError::Stored)?;
         ignore_poison(self.storages.copies.lock()).insert(to.snapshot, (image.pool, Arc::new(snapshot)));
         Ok(())
     }
 
-    fn create_saved(&self, saved: &Saved, size_bytes: u64) -> Result<(), VolumeError> {
+    fn create_saved(&self, saved: &Saved, size_bytes: u64) -> Result<(), DiskError> {
         self.local.create_saved(saved, size_bytes)
     }
 
-    fn keep_saved(&self, saved: &Saved) -> Result<(), VolumeError> {
+    fn keep_saved(&self, saved: &Saved) -> Result<(), DiskError> {
         self.only_local(saved.snapshot, Some(saved))?.keep_saved(saved)
     }
 
-    fn create_from(&self, vm: VmId, from: &Saved) -> Result<u64, VolumeError> {
+    fn create_from(&self, vm: VmId, from: &Saved) -> Result<u64, DiskError> {
         self.only_local(vm, Some(from))?.create_from(vm, from)
     }
 
-    fn adopt(&self, saved: &Saved, volume: VmId) -> Result<u64, VolumeError> {
+    fn adopt(&self, saved: &Saved, volume: VmId) -> Result<u64, DiskError> {
         match (self.storages.copy(saved), self.storages.image(volume)) {
             (None, None) => self.local.adopt(saved, volume),
             (Some((pool, snapshot)), Some(image)) if pool == image.pool => {
-                snapshot.clone_to(&image).map_err(VolumeError::Stored)
+                snapshot.clone_to(&image).map_err(DiskError::Stored)
             }
             _ => {
                 let from = File::from(self.open_saved(saved)?);
@@ -158,45 +158,45 @@ impl VolumeDriver for StoredVolumes {
         }
     }
 
-    fn open_saved(&self, saved: &Saved) -> Result<OwnedFd, VolumeError> {
+    fn open_saved(&self, saved: &Saved) -> Result<OwnedFd, DiskError> {
         match self.storages.copy(saved) {
-            Some((_, snapshot)) => snapshot.open().map_err(VolumeError::Stored),
+            Some((_, snapshot)) => snapshot.open().map_err(DiskError::Stored),
             None => self.local.open_saved(saved),
         }
     }
 
-    fn import(&self, volume: VmId, size_bytes: u64, from: &File) -> Result<(), VolumeError> {
+    fn import(&self, volume: VmId, size_bytes: u64, from: &File) -> Result<(), DiskError> {
         match self.storages.image(volume) {
             Some(image) => self.storages.import(&image, size_bytes, from),
             None => self.local.import(volume, size_bytes, from),
         }
     }
 
-    fn grow(&self, volume: VmId, size_bytes: u64) -> Result<(), VolumeError> {
+    fn grow(&self, volume: VmId, size_bytes: u64) -> Result<(), DiskError> {
         match self.storages.image(volume) {
-            Some(image) => self.storages.rbd.grow(&image, size_bytes).map(drop).map_err(VolumeError::Stored),
+            Some(image) => self.storages.rbd.grow(&image, size_bytes).map(drop).map_err(DiskError::Stored),
             None => self.local.grow(volume, size_bytes),
         }
     }
 
-    fn open(&self, vm: VmId) -> Result<OwnedFd, VolumeError> {
+    fn open(&self, vm: VmId) -> Result<OwnedFd, DiskError> {
         self.storages.open(vm, false).unwrap_or_else(|| self.local.open(vm))
     }
 
-    fn open_to_read(&self, volume: VmId) -> Result<OwnedFd, VolumeError> {
+    fn open_to_read(&self, volume: VmId) -> Result<OwnedFd, DiskError> {
         self.storages.open(volume, true).unwrap_or_else(|| self.local.open_to_read(volume))
     }
 
     /// This never deletes an image. That is a step of its own.
-    fn remove(&self, vm: VmId) -> Result<(), VolumeError> {
+    fn remove(&self, vm: VmId) -> Result<(), DiskError> {
         self.local.remove(vm)
     }
 
-    fn rename(&self, from: VmId, to: VmId) -> Result<Option<u64>, VolumeError> {
+    fn rename(&self, from: VmId, to: VmId) -> Result<Option<u64>, DiskError> {
         self.local.rename(from, to)
     }
 
-    fn list(&self) -> Result<BTreeMap<VmId, u64>, VolumeError> {
+    fn list(&self) -> Result<BTreeMap<VmId, u64>, DiskError> {
         self.local.list()
     }
 
@@ -204,11 +204,11 @@ impl VolumeDriver for StoredVolumes {
         self.local.prepare();
     }
 
-    fn drop_saved(&self, is_needed: &dyn Fn(VmId) -> bool) -> Result<(), VolumeError> {
+    fn drop_saved(&self, is_needed: &dyn Fn(VmId) -> bool) -> Result<(), DiskError> {
         self.local.drop_saved(is_needed)
     }
 
-    fn drop_unfinished(&self) -> Result<(), VolumeError> {
+    fn drop_unfinished(&self) -> Result<(), DiskError> {
         self.local.drop_unfinished()
     }
 

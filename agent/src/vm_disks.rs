@@ -1,4 +1,4 @@
-//! Which volumes are the disks of a VM: its own one, and the named volumes that it mounts.
+//! Which disks a VM has: its own one, and those of the volumes that it mounts.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use blixard_vmm_api::config::NAME_MAX;
 use blixard_vmm_api::{VmId, VolumeId};
 
 /// Disk id and serial number of the volume with the writable layer over the image.
-pub const VOLUME_DISK: &str = "volume";
+pub const OWN_DISK: &str = "volume";
 /// The path of that layer.
 const ROOT: &str = "/";
 /// Folders with file systems of the guest's kernel. Programs do not work without them.
@@ -40,7 +40,7 @@ pub fn serial(volume: VmId) -> String {
 /// The disks of a plan, beginning with the writable layer.
 pub fn planned(plan: &VmPlan) -> Vec<Disk> {
     let top = plan.mounts.iter().find(|mount| is_root(mount)).map_or(plan.vm, |mount| mount.volume.untyped());
-    let top = Disk { id: VOLUME_DISK.into(), volume: top, read_only: false };
+    let top = Disk { id: OWN_DISK.into(), volume: top, read_only: false };
     let others = mounts(plan)
         .filter(|mount| !mount.shared)
         .map(|mount| Disk::new(mount.volume.untyped(), mount.read_only && !mount.private));
@@ -51,7 +51,7 @@ pub fn planned(plan: &VmPlan) -> Vec<Disk> {
 /// its own.
 pub fn written(vm: VmId, recorded: &[VmId]) -> Vec<Disk> {
     let (top, others) = recorded.split_first().unwrap_or((&vm, &[]));
-    let top = Disk { id: VOLUME_DISK.into(), volume: *top, read_only: false };
+    let top = Disk { id: OWN_DISK.into(), volume: *top, read_only: false };
     std::iter::once(top).chain(others.iter().map(|volume| Disk::new(*volume, false))).collect()
 }
 
@@ -67,7 +67,7 @@ pub fn to_record(plan: &VmPlan) -> Vec<VmId> {
 /// The volumes that grow, each with the serial number or tag by which the guest knows it.
 pub fn growing(plan: &VmPlan) -> impl Iterator<Item = (VmId, String)> {
     let top = plan.mounts.iter().find(|mount| is_root(mount)).map_or(plan.vm, |mount| mount.volume.untyped());
-    plan.growing.iter().map(move |id| (*id, if *id == top { VOLUME_DISK.into() } else { serial(*id) }))
+    plan.growing.iter().map(move |id| (*id, if *id == top { OWN_DISK.into() } else { serial(*id) }))
 }
 
 fn is_root(mount: &MountPlan) -> bool {

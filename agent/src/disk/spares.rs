@@ -1,4 +1,4 @@
-//! Empty volumes that are made ahead, so that a start only has to rename one instead of writing and flushing
+//! Empty disks that are made ahead, so that a start only has to rename one instead of writing and flushing
 //! it.
 
 use std::collections::VecDeque;
@@ -11,10 +11,10 @@ use blixard_util::locks::ignore_poison;
 
 use crate::{copy, durable};
 
-/// Most spare volumes, of all sizes together.
+/// Most spare disks, of all sizes together.
 const SPARES_MAX: usize = 4;
 
-/// The spare volumes. Each volume that is created asks for one of its size, so there are as many as were
+/// The spare disks. Each disk that is created asks for one of its size, so there are as many as were
 /// needed at once lately.
 #[derive(Debug)]
 pub struct Spares {
@@ -52,7 +52,7 @@ impl Spares {
             let at = state.ready.iter().position(|(size, _)| *size == size_bytes);
             at.and_then(|at| state.ready.remove(at))
         };
-        // The volumes may be on another file system.
+        // The disks may be on another file system.
         spare.is_some_and(|(_, spare)| fs::rename(&spare, path).inspect_err(|_| discard(&spare)).is_ok())
     }
 
@@ -67,7 +67,7 @@ impl Spares {
                 (size_bytes, self.folder.join(state.made.to_string()))
             };
             if empty(size_bytes).is_none_or(|empty| write(&empty, &path, size_bytes).is_err()) {
-                // The next start makes its volume itself, and reports what is wrong.
+                // The next start makes its disk itself, and reports what is wrong.
                 discard(&path);
                 continue;
             }

@@ -1,4 +1,4 @@
-//! The kernel's device mapper, as far as thin volumes need it: devices, their state, and messages to them.
+//! The kernel's device mapper, as far as thin disks need it: devices, their state, and messages to them.
 //!
 //! Every call is one `ioctl` on `/dev/mapper/control`. It passes a header, followed by targets, a message, or
 //! room for the reply (Linux `include/uapi/linux/dm-ioctl.h`). Numbers are in host byte order.

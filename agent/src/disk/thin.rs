@@ -1,24 +1,24 @@
-//! Volumes in a thin pool that has a disk to itself. A new volume, a fork's volume and the copy for a
+//! Disks in a thin pool that has a drive to itself. A new disk, a fork's disk and the copy for a
 //! snapshot take no time and no space at first, whatever their size: they share blocks of 64 KiB until one of
 //! them is written.
 //!
 //! ```text
-//! disk ── linear ──► PREFIX-metadata ─┐
-//!      └─ linear ──► PREFIX-data ─────┴─ thin-pool ──► PREFIX-pool ── thin ──► PREFIX-N, the volume of a VM
+//! drive ── linear ──► PREFIX-metadata ─┐
+//!       └─ linear ──► PREFIX-data ─────┴─ thin-pool ──► PREFIX-pool ── thin ──► PREFIX-N, the disk of a VM
 //! ```
 //!
-//! The [`Index`] at the beginning of the disk says what device N is. The devices outlive the agent, but not a
-//! reboot of the host. The agent sets up the pool when it starts, and a volume when its VM starts. VMs whose
-//! volume was a file before there was a pool keep that file.
+//! The [`Index`] at the beginning of the drive says what device N is. The devices outlive the agent, but not
+//! a reboot of the host. The agent sets up the pool when it starts, and a disk when its VM starts. VMs whose
+//! disk was a file before there was a pool keep that file.
 //!
 //! Failures:
-//! * An agent dies in the middle of a change: the next one removes what is incomplete, and resumes volumes
+//! * An agent dies in the middle of a change: the next one removes what is incomplete, and resumes disks
 //!   that were being copied.
-//! * The pool becomes full, because volumes promise more space than there is: no new ones are created when
+//! * The pool becomes full, because disks promise more space than there is: no new ones are created when
 //!   little is left (`pool_status.rs`). When no data or metadata is left, writes that need some fail at
 //!   once, and the VMM pauses its VM and repeats them. Without metadata the kernel removes nothing either, so
 //!   each removal gives the pool some metadata that was held in reserve.
-//! * The disk grows: metadata and data of the pool grow when the agent starts (`layout.rs`).
+//! * The drive grows: metadata and data of the pool grow when the agent starts (`layout.rs`).
 
 mod driver;
 
@@ -34,57 +34,57 @@ use blixard_vmm_api::VmId;
 use nix::errno::Errno;
 use nix::sys::stat::{major, minor};
 
-use super::VolumeError;
+use super::DiskError;
 use super::device_mapper::{Device, DeviceMapper, SECTOR, Target};
-use super::file::{FileVolumes, TEMPLATES_MAX, failed, make_file_system};
+use super::file::{FileDisks, TEMPLATES_MAX, failed, make_file_system};
 use super::index::{self, Entry, Index, IndexError, Use};
 use super::layout::{self, BLOCK_BYTES, Layout, Piece};
 use super::pool_status::Filled;
 
 /// The driver.
 #[derive(Debug)]
-pub struct ThinVolumes {
-    files: FileVolumes,
+pub struct ThinDisks {
+    files: FileDisks,
     mapper: DeviceMapper,
-    disk: PathBuf,
+    drive: PathBuf,
     /// The beginning of the names of all devices.
     prefix: String,
     /// Major and minor number of the pool's device.
     pool: (u64, u64),
-    /// Major and minor number of the disk.
-    disk_number: (u64, u64),
-    /// Where metadata and data are on the disk.
+    /// Major and minor number of the drive.
+    drive_number: (u64, u64),
+    /// Where metadata and data are on the drive.
     layout: Layout,
     /// Length of the metadata that the pool has, in bytes. Changed only while the index is locked.
     metadata_bytes: AtomicU64,
-    /// Locked during each change of the index or of a volume's device. So no number is used twice, and no
-    /// volume is resumed while it is being copied.
+    /// Locked during each change of the index or of a disk's device. So no number is used twice, and no
+    /// disk is resumed while it is being copied.
     index: Mutex<Index>,
 }
 
-impl ThinVolumes {
-    /// Sets up the pool on `disk`, a new one if the disk is empty. Volumes that are files are in `state`.
+impl ThinDisks {
+    /// Sets up the pool on `drive`, a new one if the drive is empty. Disks that are files are in `state`.
     /// `random` becomes the number of a new pool.
     ///
     /// # Errors
-    /// See [`VolumeError`]. A disk that is not empty or is in use is not changed. On a host without device
-    /// mapper or without its thin pools no disk is changed.
-    pub fn open(state: &Path, disk: &Path, random: u64) -> Result<Self, VolumeError> {
-        let wrong = |operation| move |source| VolumeError::Pool { operation, disk: disk.into(), source };
-        // These checks come first, because opening the disk may write to it.
+    /// See [`DiskError`]. A drive that is not empty or is in use is not changed. On a host without device
+    /// mapper or without its thin pools no drive is changed.
+    pub fn open(state: &Path, drive: &Path, random: u64) -> Result<Self, DiskError> {
+        let wrong = |operation| move |source| DiskError::Pool { operation, drive: drive.into(), source };
+        // These checks come first, because opening the drive may write to it.
         let mapper = DeviceMapper::open().map_err(wrong("open device mapper"))?;
         if mapper.lacks_target("thin-pool") {
-            return Err(VolumeError::NoThinPools { disk: disk.into() });
+            return Err(DiskError::NoThinPools { drive: drive.into() });
         }
-        let of_disk = |source| VolumeError::Disk { disk: disk.into(), source };
-        let (mut index, size, disk_number) = open_disk(disk, random).map_err(of_disk)?;
-        let (layout, metadata_bytes) = grown(disk, &mut index, size).map_err(of_disk)?;
+        let of_drive = |source| DiskError::Drive { drive: drive.into(), source };
+        let (mut index, size, drive_number) = open_drive(drive, random).map_err(of_drive)?;
+        let (layout, metadata_bytes) = grown(drive, &mut index, size).map_err(of_drive)?;
         let prefix = format!("blixard-{:016x}", index.pool);
         let device =
             |what: &str, targets: &[Target<'_>]| ready(&mapper, &format!("{prefix}-{what}"), targets);
-        let metadata = device("metadata", &pieces(disk_number, &layout.metadata_up_to(metadata_bytes)));
+        let metadata = device("metadata", &pieces(drive_number, &layout.metadata_up_to(metadata_bytes)));
         let metadata = metadata.map_err(wrong("create the device for metadata"))?.number;
-        let data = pieces(disk_number, &layout.data());
+        let data = pieces(drive_number, &layout.data());
         let sectors = data.iter().map(|piece| piece.sectors).sum();
         let data = device("data", &data).map_err(wrong("create the device for data"))?.number;
         let block = BLOCK_BYTES / SECTOR;
@@ -94,23 +94,23 @@ impl ThinVolumes {
         let pool = device("pool", &[Target { kind: "thin-pool", sectors, parameters }])
             .map_err(wrong("create the pool"))?
             .number;
-        let files = FileVolumes::open(state)?;
-        let volumes = Self {
+        let files = FileDisks::open(state)?;
+        let disks = Self {
             files,
             mapper,
-            disk: disk.into(),
+            drive: drive.into(),
             prefix,
             pool,
-            disk_number,
+            drive_number,
             layout,
             metadata_bytes: metadata_bytes.into(),
             index: Mutex::new(index),
         };
-        volumes.repair();
-        Ok(volumes)
+        disks.repair();
+        Ok(disks)
     }
 
-    /// Removes devices that are incomplete, and resumes volumes that a dead process was copying.
+    /// Removes devices that are incomplete, and resumes disks that a dead process was copying.
     fn repair(&self) {
         let mut index = self.index();
         let entries: Vec<(u32, Entry)> = index.entries().collect();
@@ -138,12 +138,12 @@ impl ThinVolumes {
         format!("{}-{number}", self.prefix)
     }
 
-    fn wrong(&self, operation: &'static str) -> impl Fn(io::Error) -> VolumeError + '_ {
-        move |source| VolumeError::Pool { operation, disk: self.disk.clone(), source }
+    fn wrong(&self, operation: &'static str) -> impl Fn(io::Error) -> DiskError + '_ {
+        move |source| DiskError::Pool { operation, drive: self.drive.clone(), source }
     }
 
-    fn of_disk(&self, source: IndexError) -> VolumeError {
-        VolumeError::Disk { disk: self.disk.clone(), source }
+    fn of_drive(&self, source: IndexError) -> DiskError {
+        DiskError::Drive { drive: self.drive.clone(), source }
     }
 
     fn send_message(&self, message: &str) -> io::Result<()> {
@@ -155,11 +155,11 @@ impl ThinVolumes {
     }
 
     /// Removes a thin device, complete or not.
-    fn discard(&self, index: &mut Index, number: u32) -> Result<(), VolumeError> {
+    fn discard(&self, index: &mut Index, number: u32) -> Result<(), DiskError> {
         self.mapper.remove(&self.name(number)).map_err(self.wrong("remove the device of a volume"))?;
-        index.set_whole(number, false).map_err(|e| self.of_disk(e))?;
+        index.set_whole(number, false).map_err(|e| self.of_drive(e))?;
         self.delete(number).map_err(self.wrong("delete a volume"))?;
-        index.free(number).map_err(|e| self.of_disk(e))
+        index.free(number).map_err(|e| self.of_drive(e))
     }
 
     /// Deletes a thin device. The kernel refuses that when no metadata is left.
@@ -180,9 +180,9 @@ impl ThinVolumes {
     fn release_metadata(&self) -> io::Result<bool> {
         let has = self.metadata_bytes.load(Ordering::Relaxed);
         let Some(bytes) = self.layout.more_metadata_bytes(has) else { return Ok(false) };
-        let disk = self.disk.display();
-        tracing::warn!(%disk, bytes, "the thin pool is out of metadata and gets some that was held in reserve");
-        let metadata = pieces(self.disk_number, &self.layout.metadata_up_to(bytes));
+        let drive = self.drive.display();
+        tracing::warn!(disk = %drive, bytes, "the thin pool is out of metadata and gets some that was held in reserve");
+        let metadata = pieces(self.drive_number, &self.layout.metadata_up_to(bytes));
         self.mapper.make(&format!("{}-metadata", self.prefix), &metadata)?;
         // The kernel looks for more metadata when the pool is resumed.
         let pool = format!("{}-pool", self.prefix);
@@ -199,20 +199,15 @@ impl ThinVolumes {
         index: &mut Index,
         of: Use,
         size_bytes: u64,
-        make: impl FnOnce(u32) -> Result<(), VolumeError>,
-    ) -> Result<u32, VolumeError> {
+        make: impl FnOnce(u32) -> Result<(), DiskError>,
+    ) -> Result<u32, DiskError> {
         let number = self.begin(index, of, size_bytes, make)?;
         self.finish(index, number, Ok(())).map(|()| number)
     }
 
     /// Records that a thin device is complete, or removes it if filling it failed.
-    fn finish(
-        &self,
-        index: &mut Index,
-        number: u32,
-        filled: Result<(), VolumeError>,
-    ) -> Result<(), VolumeError> {
-        let done = filled.and_then(|()| index.set_whole(number, true).map_err(|e| self.of_disk(e)));
+    fn finish(&self, index: &mut Index, number: u32, filled: Result<(), DiskError>) -> Result<(), DiskError> {
+        let done = filled.and_then(|()| index.set_whole(number, true).map_err(|e| self.of_drive(e)));
         if done.is_err() {
             // If this fails, the next start of the agent removes what is left.
             let _ = self.discard(index, number);
@@ -226,16 +221,16 @@ impl ThinVolumes {
         index: &mut Index,
         of: Use,
         size_bytes: u64,
-        make: impl FnOnce(u32) -> Result<(), VolumeError>,
-    ) -> Result<u32, VolumeError> {
+        make: impl FnOnce(u32) -> Result<(), DiskError>,
+    ) -> Result<u32, DiskError> {
         if self.filled().is_some_and(Filled::is_full) {
-            let place = format!("the thin pool on {}", self.disk.display());
-            return Err(VolumeError::NoSpace { size_bytes, place });
+            let place = format!("the thin pool on {}", self.drive.display());
+            return Err(DiskError::NoSpace { size_bytes, place });
         }
         if let Some((old, _)) = index.find(of).filter(|_| of != Use::Template) {
             self.discard(index, old)?;
         }
-        let number = index.begin(of, size_bytes).map_err(|e| self.of_disk(e))?;
+        let number = index.begin(of, size_bytes).map_err(|e| self.of_drive(e))?;
         make(number).map(|()| number).inspect_err(|_| {
             // If this fails, the next start of the agent removes what is left.
             let _ = self.discard(index, number);
@@ -243,7 +238,7 @@ impl ThinVolumes {
     }
 
     /// Creates a thin device that begins as a copy of another one.
-    fn snap(&self, index: &mut Index, from: u32, of: Use, size_bytes: u64) -> Result<(), VolumeError> {
+    fn snap(&self, index: &mut Index, from: u32, of: Use, size_bytes: u64) -> Result<(), DiskError> {
         let make = |number| {
             self.send_message(&format!("create_snap {number} {from}")).map_err(self.wrong("copy a volume"))
         };
@@ -251,7 +246,7 @@ impl ThinVolumes {
     }
 
     /// The number of an empty file system of this size, which is created if there is none.
-    fn template(&self, index: &mut Index, size_bytes: u64) -> Result<u32, VolumeError> {
+    fn template(&self, index: &mut Index, size_bytes: u64) -> Result<u32, DiskError> {
         let templates: Vec<(u32, Entry)> =
             index.entries().filter(|(_, entry)| entry.of == Use::Template && entry.whole).collect();
         if let Some((number, _)) = templates.iter().find(|(_, entry)| entry.size_bytes == size_bytes) {
@@ -270,68 +265,68 @@ impl ThinVolumes {
     }
 
     /// Sets up a thin device, so that it can be opened.
-    fn device(&self, number: u32, size_bytes: u64) -> Result<Device, VolumeError> {
+    fn device(&self, number: u32, size_bytes: u64) -> Result<Device, DiskError> {
         let parameters = format!("{}:{} {number}", self.pool.0, self.pool.1);
         let target = Target { kind: "thin", sectors: size_bytes / SECTOR, parameters };
         ready(&self.mapper, &self.name(number), &[target]).map_err(self.wrong("set up a volume"))
     }
 
-    /// Sets up the volume of a VM in the pool. Returns its number, entry and path. The lock keeps this from
-    /// resuming a volume that is being copied.
-    fn volume(&self, vm: VmId) -> Result<(u32, Entry, PathBuf), VolumeError> {
+    /// Sets up the disk of a VM in the pool. Returns its number, entry and path. The lock keeps this from
+    /// resuming a disk that is being copied.
+    fn disk(&self, vm: VmId) -> Result<(u32, Entry, PathBuf), DiskError> {
         let index = self.index();
         let (number, entry) =
             whole(&index, vm).ok_or_else(|| failed("find")(io::ErrorKind::NotFound.into()))?;
         Ok((number, entry, self.device(number, entry.size_bytes)?.path()))
     }
 
-    /// Flushes the page cache of a volume to the pool, because a copy would lack what is only there.
-    fn flush(&self, vm: VmId) -> Result<(u32, Entry), VolumeError> {
-        let (number, entry, path) = self.volume(vm)?;
+    /// Flushes the page cache of a disk to the pool, because a copy would lack what is only there.
+    fn flush(&self, vm: VmId) -> Result<(u32, Entry), DiskError> {
+        let (number, entry, path) = self.disk(vm)?;
         File::open(path).and_then(|file| file.sync_all()).map_err(failed("flush"))?;
         Ok((number, entry))
     }
 }
 
-/// The number and entry of a VM's complete volume.
+/// The number and entry of a VM's complete disk.
 fn whole(index: &Index, vm: VmId) -> Option<(u32, Entry)> {
-    index.find(Use::Volume(vm)).filter(|(_, entry)| entry.whole)
+    index.find(Use::Disk(vm)).filter(|(_, entry)| entry.whole)
 }
 
-/// Reads the index on `disk`, or writes a new one. Returns it, and the disk's size in bytes and device
+/// Reads the index on `drive`, or writes a new one. Returns it, and the drive's size in bytes and device
 /// number.
-fn open_disk(disk: &Path, random: u64) -> Result<(Index, u64, (u64, u64)), IndexError> {
+fn open_drive(drive: &Path, random: u64) -> Result<(Index, u64, (u64, u64)), IndexError> {
     let wrong = |operation| move |source| IndexError::Io { operation, source };
     let mut options = OpenOptions::new();
     options.read(true).write(true);
-    let mut file = options.open(disk).map_err(wrong("open"))?;
+    let mut file = options.open(drive).map_err(wrong("open"))?;
     let metadata = file.metadata().map_err(wrong("get the type of"))?;
     if !metadata.file_type().is_block_device() {
-        return Err(IndexError::NoDisk);
+        return Err(IndexError::NoDrive);
     }
     let size = file.seek(SeekFrom::End(0)).map_err(wrong("get the size of"))?;
     let number = (major(metadata.rdev()), minor(metadata.rdev()));
     if let Some(index) = Index::read(file.try_clone().map_err(wrong("open"))?, size)? {
         return Ok((index, size, number));
     }
-    // This fails for a disk that is mounted or part of something else.
+    // This fails for a drive that is mounted or part of something else.
     let alone =
-        options.custom_flags(nix::libc::O_EXCL).open(disk).map_err(wrong("get exclusive access to"))?;
+        options.custom_flags(nix::libc::O_EXCL).open(drive).map_err(wrong("get exclusive access to"))?;
     let index = Index::write(file, size, random)?;
     drop(alone);
     Ok((index, size, number))
 }
 
-/// Where metadata and data are on a disk of this size, and the length of the metadata that the pool gets. If
-/// the disk has grown since the pool was created, both get more space.
-fn grown(disk: &Path, index: &mut Index, size: u64) -> Result<(Layout, u64), IndexError> {
+/// Where metadata and data are on a drive of this size, and the length of the metadata that the pool gets. If
+/// the drive has grown since the pool was created, both get more space.
+fn grown(drive: &Path, index: &mut Index, size: u64) -> Result<(Layout, u64), IndexError> {
     let layout = index.layout(size)?;
     let wrong = |source| IndexError::Io { operation: "read the metadata on", source };
-    let superblock = read_superblock(disk).map_err(wrong)?;
+    let superblock = read_superblock(drive).map_err(wrong)?;
     let has = layout::metadata_bytes(&superblock).unwrap_or(0);
     let part = layout::data_bytes(&superblock).and_then(|bytes| layout.next_part(bytes));
     let Some(part) = part else { return Ok((layout.clone(), layout.first_metadata_bytes(has))) };
-    tracing::info!(disk = %disk.display(), bytes = part.metadata_bytes, "the thin pool gets more metadata");
+    tracing::info!(disk = %drive.display(), bytes = part.metadata_bytes, "the thin pool gets more metadata");
     index.add_part(part)?;
     let layout = index.layout(size)?;
     let metadata_bytes = layout.first_metadata_bytes(has);
@@ -340,9 +335,9 @@ fn grown(disk: &Path, index: &mut Index, size: u64) -> Result<(Layout, u64), Ind
 
 /// The first block of the pool's metadata. This bypasses the page cache, as the kernel does when it writes
 /// the block.
-fn read_superblock(disk: &Path) -> io::Result<Vec<u8>> {
+fn read_superblock(drive: &Path) -> io::Result<Vec<u8>> {
     const LENGTH: usize = 4096;
-    let file = OpenOptions::new().read(true).custom_flags(nix::libc::O_DIRECT).open(disk)?;
+    let file = OpenOptions::new().read(true).custom_flags(nix::libc::O_DIRECT).open(drive)?;
     // Such a read needs an aligned buffer.
     let mut room = vec![0; 2 * LENGTH];
     let begin = room.as_ptr().align_offset(LENGTH);
@@ -352,7 +347,7 @@ fn read_superblock(disk: &Path) -> io::Result<Vec<u8>> {
     Ok(block.to_vec())
 }
 
-/// Maps these pieces of the disk with this number to one device.
+/// Maps these pieces of the drive with this number to one device.
 fn pieces((major, minor): (u64, u64), pieces: &[Piece]) -> Vec<Target<'static>> {
     let target = |piece: &Piece| Target {
         kind: "linear",

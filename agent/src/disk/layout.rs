@@ -1,28 +1,28 @@
-//! Where metadata and data of a thin pool are on its disk.
+//! Where metadata and data of a thin pool are on its drive.
 //!
 //! ```text
 //! index │ metadata │ data               │ metadata │ data
-//!       └ the disk as it was ───────────┴ what it got later ── the end of the disk
+//!       └ the drive as it was ──────────┴ what it got later ── the end of the drive
 //! ```
 //!
 //! The kernel numbers the blocks across all pieces of a kind, so pieces never move. Only the last piece of
-//! data grows with the disk.
+//! data grows with the drive.
 //!
 //! The pool does not get the last part of its metadata at first. When all other metadata is in use, the
-//! kernel removes no volume before there is more. So each removal can then give the pool a piece of this
+//! kernel removes no disk before there is more. So each removal can then give the pool a piece of this
 //! reserve.
 
 /// Block size of the pool's data: 64 KiB, which the kernel's documentation advises for many snapshots.
 pub const BLOCK_BYTES: u64 = 64 << 10;
 /// Maximum number of parts: their description must fit into one request to the kernel.
 pub const PARTS_MAX: usize = 32;
-/// Minimum and maximum length of the metadata in bytes: what a hundred small volumes need, and the most that
+/// Minimum and maximum length of the metadata in bytes: what a hundred small disks need, and the most that
 /// the kernel uses.
 const METADATA_BYTES: (u64, u64) = (16 << 20, 15 << 30);
-/// Bytes of the disk for each byte of metadata. An independent volume needs 4 KiB of metadata for some MiB. A
+/// Bytes of the drive for each byte of metadata. An independent disk needs 4 KiB of metadata for some MiB. A
 /// fork that writes a little everywhere needs 4 KiB for each block. So such forks can fill a quarter of the
-/// disk, and independent volumes all of it.
-const DISK_PER_METADATA: u64 = 64;
+/// drive, and independent disks all of it.
+const DRIVE_PER_METADATA: u64 = 64;
 /// Maximum length of the metadata that is held in reserve, and of the pieces in which it is released, in
 /// bytes. VMs that write at the same time use up the rest of a piece. The kernel itself reserves a tenth of
 /// the metadata, at most 16 MiB, so a smaller piece might not help.
@@ -44,7 +44,7 @@ impl Part {
     }
 }
 
-/// A range of the disk, in bytes.
+/// A range of the drive, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Piece {
     /// Where it begins.
@@ -53,21 +53,21 @@ pub struct Piece {
     pub length: u64,
 }
 
-/// All parts of a disk.
+/// All parts of a drive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
     parts: Vec<Part>,
     size: u64,
 }
 
-/// How much metadata a disk of this size should have.
+/// How much metadata a drive of this size should have.
 pub fn metadata_for(size: u64) -> u64 {
     let (least, most) = METADATA_BYTES;
-    (size / DISK_PER_METADATA).next_multiple_of(MIB).clamp(least, most)
+    (size / DRIVE_PER_METADATA).next_multiple_of(MIB).clamp(least, most)
 }
 
 impl Layout {
-    /// The layout of a disk of `size` bytes; `None` if these parts do not fit on it.
+    /// The layout of a drive of `size` bytes; `None` if these parts do not fit on it.
     pub fn new(parts: Vec<Part>, size: u64) -> Option<Self> {
         let first = parts.first()?;
         let ends = parts.iter().skip(1).map(|part| part.begin).chain([size]);
@@ -123,7 +123,7 @@ impl Layout {
         self.parts.iter().zip(ends).map(piece).filter(|piece| piece.length > 0).collect()
     }
 
-    /// The part to add if the disk has grown since the pool was created or last grew. `data_bytes` is the
+    /// The part to add if the drive has grown since the pool was created or last grew. `data_bytes` is the
     /// length of the pool's data. `None` if there is enough metadata, or too little space behind the data:
     /// then the data extends to the new end.
     pub fn next_part(&self, data_bytes: u64) -> Option<Part> {

@@ -1,16 +1,16 @@
-//! The index of a thin pool. The kernel knows its devices only by number, so the beginning of the pool's disk
-//! says what each of them is.
+//! The index of a thin pool. The kernel knows its devices only by number, so the beginning of the pool's
+//! drive says what each of them is.
 //!
 //! ```text
-//!  0        header: what the disk is, which pool, how long its metadata is
+//!  0        header: what the drive is, which pool, how long its metadata is
 //!  4 KiB    entries of 64 bytes for further parts: where one begins, how long its metadata is
 //!  1 MiB    65,536 entries of 64 bytes: what the thin device of this number is; zeros where there is none
 //!  8 MiB    the pool's metadata, which is the kernel's
-//!  behind   its data, to the end of the disk
+//!  behind   its data, to the end of the drive
 //! ```
 //!
 //! Header and entries consist of words, followed by the first 8 bytes of the SHA-256 of their place and all
-//! these words. An entry never crosses a sector, and disks write a sector whole or not at all. So each entry
+//! these words. An entry never crosses a sector, and drives write a sector whole or not at all. So each entry
 //! has either its old or its new content. An entry is written before its device is created, and is *whole*
 //! only once the device is complete. This shows what a power loss has left unfinished.
 
@@ -23,12 +23,12 @@ use sha2::{Digest as _, Sha256};
 
 use super::layout::{Layout, PARTS_MAX, Part, metadata_for};
 
-/// The first bytes of a disk with an index.
+/// The first bytes of a drive with an index.
 const MAGIC: &[u8; 16] = b"blixard volumes\n";
 /// The format that is described above, without further parts.
 const VERSION: u64 = 1;
 /// The same format with further parts. Programs that do not know them would take their metadata for data, so
-/// they must refuse the disk.
+/// they must refuse the drive.
 const VERSION_PARTS: u64 = 2;
 /// Size of an entry, and of the header, in bytes.
 const ENTRY: usize = 64;
@@ -42,18 +42,18 @@ const PARTS: u64 = 4096;
 const TABLE: u64 = 1 << 20;
 /// Where the pool's metadata begins.
 pub const METADATA: u64 = 8 << 20;
-/// Smallest disk in bytes.
-const DISK_BYTES_MIN: u64 = 256 << 20;
-/// This many bytes at the beginning of an empty disk are zero. Partition tables and file systems are
+/// Smallest drive in bytes.
+const DRIVE_BYTES_MIN: u64 = 256 << 20;
+/// This many bytes at the beginning of an empty drive are zero. Partition tables and file systems are
 /// recognised by what they have there, and the kernel creates new metadata where it finds zeros.
 const EMPTY: u64 = METADATA + 4096;
 
-/// Why a disk cannot be used.
+/// Why a drive cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IndexError {
     /// It is not a block device.
     #[error("it is not a block device")]
-    NoDisk,
+    NoDrive,
     /// Something else is on it.
     #[error(
         "it is not empty (at byte {at}). If nothing on it is needed, erase it, which cannot be undone: `blkdiscard --force --zeroout --length 9MiB DISK`"
@@ -63,7 +63,7 @@ pub enum IndexError {
         at: u64,
     },
     /// It is too small.
-    #[error("it has {bytes} bytes, at least {DISK_BYTES_MIN} are needed")]
+    #[error("it has {bytes} bytes, at least {DRIVE_BYTES_MIN} are needed")]
     TooSmall {
         /// Its size.
         bytes: u64,
@@ -98,11 +98,11 @@ fn failed(operation: &'static str) -> impl Fn(io::Error) -> IndexError {
 /// What a thin device is used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Use {
-    /// The volume of a VM.
-    Volume(VmId),
-    /// The copy of a volume that belongs to a snapshot.
+    /// The disk of a VM or a volume.
+    Disk(VmId),
+    /// The copy of a disk that belongs to a snapshot.
     Saved(VmId),
-    /// An empty file system, from which volumes of the same size are created.
+    /// An empty file system, from which disks of the same size are created.
     Template,
 }
 
@@ -120,7 +120,7 @@ pub struct Entry {
 impl Entry {
     fn to_words(self) -> [u64; 7] {
         let (kind, id) = match self.of {
-            Use::Volume(vm) => (1, vm.to_u128()),
+            Use::Disk(vm) => (1, vm.to_u128()),
             Use::Saved(snapshot) => (2, snapshot.to_u128()),
             Use::Template => (3, 0),
         };
@@ -132,7 +132,7 @@ impl Entry {
         let [kind, whole @ (0 | 1), low, high, size_bytes, 0, 0] = words else { return None };
         let id = VmId::from_u128(u128::from(high) << 64 | u128::from(low));
         let of = match kind {
-            1 => Use::Volume(id),
+            1 => Use::Disk(id),
             2 => Use::Saved(id),
             3 => Use::Template,
             _ => return None,
@@ -149,7 +149,7 @@ fn halves(number: u128) -> [u64; 2] {
     [half(0), half(8)]
 }
 
-/// Words with their checksum, which is valid only at this place of the disk.
+/// Words with their checksum, which is valid only at this place of the drive.
 fn sealed(place: u64, words: [u64; 7]) -> [u8; ENTRY] {
     let mut bytes = [0; ENTRY];
     let (body, sum) = bytes.split_at_mut(SUMMED);
@@ -179,7 +179,7 @@ enum Place {
 /// The index of a pool.
 #[derive(Debug)]
 pub struct Index {
-    disk: File,
+    drive: File,
     /// A number that no other pool has.
     pub pool: u64,
     /// Never empty.
@@ -188,14 +188,14 @@ pub struct Index {
 }
 
 impl Index {
-    /// Reads the index of a disk of this size; `None` if there is none, and the disk may be empty.
+    /// Reads the index of a drive of this size; `None` if there is none, and the drive may be empty.
     ///
     /// # Errors
     /// See [`IndexError`].
-    pub fn read(disk: File, size: u64) -> Result<Option<Self>, IndexError> {
+    pub fn read(drive: File, size: u64) -> Result<Option<Self>, IndexError> {
         let wrong = failed("read");
         let mut header = [0; ENTRY];
-        disk.read_exact_at(&mut header, 0).map_err(&wrong)?;
+        drive.read_exact_at(&mut header, 0).map_err(&wrong)?;
         if !header.starts_with(MAGIC) {
             let Some(at) = header.iter().position(|byte| *byte != 0) else { return Ok(None) };
             return Err(IndexError::NotEmpty { at: u64::try_from(at).unwrap_or_default() });
@@ -206,14 +206,14 @@ impl Index {
         let mut parts = vec![Part { begin: METADATA, metadata_bytes }];
         match version {
             VERSION => {}
-            VERSION_PARTS => parts.extend(read_parts(&disk)?),
+            VERSION_PARTS => parts.extend(read_parts(&drive)?),
             _ => return Err(IndexError::Newer { version }),
         }
         if Layout::new(parts.clone(), size).is_none() {
             return Err(IndexError::Damaged);
         }
         let mut table = vec![0; ENTRIES * ENTRY];
-        disk.read_exact_at(&mut table, TABLE).map_err(&wrong)?;
+        drive.read_exact_at(&mut table, TABLE).map_err(&wrong)?;
         let (entries, _) = table.as_chunks::<ENTRY>();
         let place = |(number, bytes): (usize, &[u8; ENTRY])| {
             if *bytes == [0; ENTRY] {
@@ -222,41 +222,41 @@ impl Index {
             opened(place_of(number), bytes).and_then(Entry::from_words).map_or(Place::Damaged, Place::Taken)
         };
         let places = entries.iter().enumerate().map(place).collect();
-        Ok(Some(Self { disk, pool, parts, places }))
+        Ok(Some(Self { drive, pool, parts, places }))
     }
 
-    /// Writes a new index to an empty disk. `pool` is a number that no other pool has.
+    /// Writes a new index to an empty drive. `pool` is a number that no other pool has.
     ///
     /// # Errors
     /// See [`IndexError`]. With [`IndexError::NotEmpty`] nothing was written.
-    pub fn write(disk: File, size: u64, pool: u64) -> Result<Self, IndexError> {
-        if size < DISK_BYTES_MIN {
+    pub fn write(drive: File, size: u64, pool: u64) -> Result<Self, IndexError> {
+        if size < DRIVE_BYTES_MIN {
             return Err(IndexError::TooSmall { bytes: size });
         }
-        is_empty(&disk)?;
+        is_empty(&drive)?;
         let metadata_bytes = metadata_for(size);
-        write_words(&disk, 0, header(VERSION, pool, metadata_bytes))?;
+        write_words(&drive, 0, header(VERSION, pool, metadata_bytes))?;
         let parts = vec![Part { begin: METADATA, metadata_bytes }];
-        Ok(Self { disk, pool, parts, places: vec![Place::Free; ENTRIES] })
+        Ok(Self { drive, pool, parts, places: vec![Place::Free; ENTRIES] })
     }
 
-    /// Where metadata and data are on the disk, which has this size.
+    /// Where metadata and data are on the drive, which has this size.
     ///
     /// # Errors
-    /// [`IndexError::Damaged`] if the parts do not fit on the disk.
+    /// [`IndexError::Damaged`] if the parts do not fit on the drive.
     pub fn layout(&self, size: u64) -> Result<Layout, IndexError> {
         Layout::new(self.parts.clone(), size).ok_or(IndexError::Damaged)
     }
 
-    /// Adds a part. From then on, programs that do not know parts refuse the disk.
+    /// Adds a part. From then on, programs that do not know parts refuse the drive.
     ///
     /// # Errors
     /// See [`IndexError`].
     pub fn add_part(&mut self, part: Part) -> Result<(), IndexError> {
         let place = place_of_part(self.parts.len());
-        write_words(&self.disk, place, [part.begin, part.metadata_bytes, 0, 0, 0, 0, 0])?;
+        write_words(&self.drive, place, [part.begin, part.metadata_bytes, 0, 0, 0, 0, 0])?;
         if let [first] = self.parts.as_slice() {
-            write_words(&self.disk, 0, header(VERSION_PARTS, self.pool, first.metadata_bytes))?;
+            write_words(&self.drive, 0, header(VERSION_PARTS, self.pool, first.metadata_bytes))?;
         }
         self.parts.push(part);
         Ok(())
@@ -270,8 +270,8 @@ impl Index {
             Place::Taken(entry) => sealed(offset, entry.to_words()),
             _ => [0; ENTRY],
         };
-        self.disk.write_all_at(&bytes, offset).map_err(failed("write"))?;
-        self.disk.sync_data().map_err(failed("flush"))?;
+        self.drive.write_all_at(&bytes, offset).map_err(failed("write"))?;
+        self.drive.sync_data().map_err(failed("flush"))?;
         *old = place;
         Ok(())
     }
@@ -361,22 +361,22 @@ fn header(version: u64, pool: u64, metadata_bytes: u64) -> [u64; 7] {
     words
 }
 
-fn write_words(disk: &File, place: u64, words: [u64; 7]) -> Result<(), IndexError> {
-    disk.write_all_at(&sealed(place, words), place).map_err(failed("write"))?;
-    disk.sync_data().map_err(failed("flush"))
+fn write_words(drive: &File, place: u64, words: [u64; 7]) -> Result<(), IndexError> {
+    drive.write_all_at(&sealed(place, words), place).map_err(failed("write"))?;
+    drive.sync_data().map_err(failed("flush"))
 }
 
-/// Where a part is described on the disk. The first part is in the header.
+/// Where a part is described on the drive. The first part is in the header.
 fn place_of_part(number: usize) -> u64 {
     PARTS + u64::try_from(number * ENTRY).unwrap_or_default()
 }
 
 /// All parts but the first one.
-fn read_parts(disk: &File) -> Result<Vec<Part>, IndexError> {
+fn read_parts(drive: &File) -> Result<Vec<Part>, IndexError> {
     let mut parts = vec![];
     for number in 1..PARTS_MAX {
         let (mut bytes, place) = ([0; ENTRY], place_of_part(number));
-        disk.read_exact_at(&mut bytes, place).map_err(failed("read"))?;
+        drive.read_exact_at(&mut bytes, place).map_err(failed("read"))?;
         if bytes == [0; ENTRY] {
             break;
         }
@@ -386,14 +386,14 @@ fn read_parts(disk: &File) -> Result<Vec<Part>, IndexError> {
     Ok(parts)
 }
 
-/// Where the entry of a number is on the disk.
+/// Where the entry of a number is on the drive.
 fn place_of(number: usize) -> u64 {
     TABLE + u64::try_from(number * ENTRY).unwrap_or_default()
 }
 
-fn is_empty(disk: &File) -> Result<(), IndexError> {
+fn is_empty(drive: &File) -> Result<(), IndexError> {
     let mut begin = vec![0; usize::try_from(EMPTY).unwrap_or_default()];
-    disk.read_exact_at(&mut begin, 0).map_err(failed("read"))?;
+    drive.read_exact_at(&mut begin, 0).map_err(failed("read"))?;
     match begin.iter().position(|byte| *byte != 0) {
         Some(at) => Err(IndexError::NotEmpty { at: u64::try_from(at).unwrap_or_default() }),
         None => Ok(()),

@@ -1,4 +1,4 @@
-//! Lets the node fill a file that then becomes a volume, so that a restore writes its data only once.
+//! Lets the node fill a file that then becomes a disk, so that a restore writes its data only once.
 //!
 //! The file belongs to the agent, so the node can write it only through the descriptor that it has got. It
 //! has no name until the agent takes it, so nothing is left if the node gives up.
@@ -29,7 +29,7 @@ fn path_of(file: &File) -> String {
 /// Creates the file. Returns a descriptor for writing and one for reading.
 ///
 /// # Errors
-/// New volumes are not files, or the file cannot be created.
+/// New disks are not files, or the file cannot be created.
 pub fn open(config: &Config) -> Result<Vec<OwnedFd>, Problem> {
     if config.pool.is_some() {
         return Err(refused(ProblemKind::Invalid, "the volumes of this host are in a thin pool"));
@@ -88,20 +88,20 @@ mod tests {
     use blixard_vmm_api::VmId;
 
     use super::*;
-    use crate::volume::VolumeDriver;
-    use crate::volume::file::FileVolumes;
+    use crate::disk::DiskDriver;
+    use crate::disk::file::FileDisks;
 
     #[test]
     fn a_file_becomes_a_volume_once_and_only_if_it_has_no_writer() {
         let folder = tempfile::tempdir().unwrap();
-        let volumes = FileVolumes::open(folder.path()).unwrap();
+        let disks = FileDisks::open(folder.path()).unwrap();
         let [writer, reader] = create(&folder.path().join("volumes")).unwrap();
         let import = |number, from: &File| {
             let id = VmId::from_u128(number);
-            volumes.import(id, 6, from).unwrap();
-            let volume = File::from(volumes.open_to_read(id).unwrap());
-            let is_taken = volume.metadata().unwrap().ino() == from.metadata().unwrap().ino();
-            (is_taken, fs::read(path_of(&volume)).unwrap())
+            disks.import(id, 6, from).unwrap();
+            let disk = File::from(disks.open_to_read(id).unwrap());
+            let is_taken = disk.metadata().unwrap().ino() == from.metadata().unwrap().ino();
+            (is_taken, fs::read(path_of(&disk)).unwrap())
         };
         writer.write_all_at(b"data", 0).unwrap();
         assert_eq!(import(1, &reader), (false, b"data\0\0".to_vec()), "the writer is still open");
@@ -112,7 +112,7 @@ mod tests {
         drop(writer);
         assert_eq!(import(2, &reader), (true, b"more\0\0".to_vec()));
         assert_eq!(import(3, &reader), (false, b"more\0\0".to_vec()), "two volumes must not share a file");
-        volumes.remove(VmId::from_u128(2)).unwrap();
+        disks.remove(VmId::from_u128(2)).unwrap();
         assert_eq!(import(4, &reader), (false, b"more\0\0".to_vec()), "a deleted volume stays deleted");
         assert_eq!(fs::read_dir(folder.path().join("volumes")).unwrap().count(), 3);
     }

@@ -1,5 +1,5 @@
-//! The sizes of an ext4 file system that do not follow from the size of its volume. Growth keeps the journal
-//! and the density of inodes, so the files of a grown volume may not fit into a new one of the same size.
+//! The sizes of an ext4 file system that do not follow from the size of its disk. Growth keeps the journal
+//! and the density of inodes, so the files of a grown disk may not fit into a new one of the same size.
 
 use std::fs::File;
 use std::io;
@@ -19,7 +19,7 @@ const JOURNAL_BYTES: u64 = 0x14C;
 const PRJ_QUOTA_INUM: u64 = 0x26C;
 const ORPHAN_FILE_INUM: u64 = 0x280;
 
-/// The sizes with which a new volume gets as much room as another one.
+/// The sizes with which a new disk gets as much room as another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Geometry {
     inodes: u32,
@@ -28,19 +28,19 @@ pub struct Geometry {
     reserved_blocks: u32,
 }
 
-fn field(volume: &File, offset: u64) -> io::Result<u32> {
+fn field(disk: &File, offset: u64) -> io::Result<u32> {
     let mut bytes = [0; 4];
-    volume.read_exact_at(&mut bytes, SUPERBLOCK + offset)?;
+    disk.read_exact_at(&mut bytes, SUPERBLOCK + offset)?;
     Ok(u32::from_le_bytes(bytes))
 }
 
 impl Geometry {
-    /// Reads the geometry of a volume that only this host has written.
-    pub(crate) fn of(volume: &File) -> io::Result<Self> {
+    /// Reads the geometry of a disk that only this host has written.
+    pub(crate) fn of(disk: &File) -> io::Result<Self> {
         Ok(Self {
-            inodes: field(volume, INODES_COUNT)?,
-            journal_mib: field(volume, JOURNAL_BYTES)? >> 20,
-            reserved_blocks: field(volume, RESERVED_GDT_BLOCKS)? & 0xFFFF,
+            inodes: field(disk, INODES_COUNT)?,
+            journal_mib: field(disk, JOURNAL_BYTES)? >> 20,
+            reserved_blocks: field(disk, RESERVED_GDT_BLOCKS)? & 0xFFFF,
         })
     }
 
@@ -59,9 +59,9 @@ impl Geometry {
 }
 
 /// The number of inodes that belong to the file system itself, including the root folder.
-pub(crate) fn own_inodes(volume: &File) -> io::Result<u32> {
-    let has = |offset| field(volume, offset).map(|inode| u32::from(inode != 0));
-    Ok(field(volume, FIRST_INO)?
+pub(crate) fn own_inodes(disk: &File) -> io::Result<u32> {
+    let has = |offset| field(disk, offset).map(|inode| u32::from(inode != 0));
+    Ok(field(disk, FIRST_INO)?
         .saturating_sub(1)
         .saturating_add(has(PRJ_QUOTA_INUM)? + has(ORPHAN_FILE_INUM)?))
 }

@@ -1,49 +1,49 @@
-//! Tests volumes in files, and their file systems.
+//! Tests disks in files, and their file systems.
 
 use super::*;
 
 #[test]
 fn a_volume_has_one_identity_at_a_time_and_never_takes_the_place_of_another() {
     let folder = tempfile::tempdir().unwrap();
-    let volumes = FileVolumes::open(folder.path()).unwrap();
+    let disks = FileDisks::open(folder.path()).unwrap();
     let [a, b] = [1, 2].map(VmId::from_u128);
-    assert_eq!(volumes.rename(a, b).unwrap(), None);
-    fs::write(volumes.path(a), b"data").unwrap();
-    fs::write(volumes.unfinished(a), b"ha").unwrap();
+    assert_eq!(disks.rename(a, b).unwrap(), None);
+    fs::write(disks.path(a), b"data").unwrap();
+    fs::write(disks.unfinished(a), b"ha").unwrap();
     // The second call is like that of an agent that died after the first one.
     for _ in 0..2 {
-        assert_eq!(volumes.rename(a, b).unwrap(), Some(4));
-        assert_eq!(volumes.list().unwrap(), BTreeMap::from([(b, 4)]));
+        assert_eq!(disks.rename(a, b).unwrap(), Some(4));
+        assert_eq!(disks.list().unwrap(), BTreeMap::from([(b, 4)]));
     }
-    fs::write(volumes.path(a), b"other").unwrap();
-    assert!(volumes.rename(a, b).is_err());
-    assert_eq!(fs::read(volumes.path(b)).unwrap(), b"data");
+    fs::write(disks.path(a), b"other").unwrap();
+    assert!(disks.rename(a, b).is_err());
+    assert_eq!(fs::read(disks.path(b)).unwrap(), b"data");
     assert_eq!(fs::read_dir(folder.path().join("volumes")).unwrap().count(), 2, "no unfinished file is left");
 }
 
 #[test]
 fn a_copy_becomes_a_volume_that_only_grows_and_an_imported_one_is_zero_behind_its_content() {
     let folder = tempfile::tempdir().unwrap();
-    let volumes = FileVolumes::open(folder.path()).unwrap();
+    let disks = FileDisks::open(folder.path()).unwrap();
     let [a, b, c] = [1, 2, 3].map(VmId::from_u128);
-    fs::write(volumes.path(a), b"data").unwrap();
+    fs::write(disks.path(a), b"data").unwrap();
     let saved = Saved { snapshot: b, folder: folder.path().into() };
-    volumes.save(a, &saved).unwrap();
-    fs::write(volumes.path(a), b"later").unwrap();
+    disks.save(a, &saved).unwrap();
+    fs::write(disks.path(a), b"later").unwrap();
     let mut text = String::new();
-    io::Read::read_to_string(&mut File::from(volumes.open_saved(&saved).unwrap()), &mut text).unwrap();
-    assert_eq!((volumes.adopt(&saved, b).unwrap(), text.as_str()), (4, "data"));
-    assert!(volumes.adopt(&saved, b).is_err(), "the copy is used up");
+    io::Read::read_to_string(&mut File::from(disks.open_saved(&saved).unwrap()), &mut text).unwrap();
+    assert_eq!((disks.adopt(&saved, b).unwrap(), text.as_str()), (4, "data"));
+    assert!(disks.adopt(&saved, b).is_err(), "the copy is used up");
     for size_bytes in [6, 5] {
-        volumes.grow(b, size_bytes).unwrap();
-        assert_eq!(fs::read(volumes.path(b)).unwrap(), b"data\0\0");
+        disks.grow(b, size_bytes).unwrap();
+        assert_eq!(fs::read(disks.path(b)).unwrap(), b"data\0\0");
     }
-    volumes.import(c, 7, &File::open(volumes.path(a)).unwrap()).unwrap();
-    assert_eq!(fs::read(volumes.path(c)).unwrap(), b"later\0\0");
-    fs::write(volumes.unfinished(a), b"half").unwrap();
-    volumes.drop_unfinished().unwrap();
-    assert_eq!(volumes.list().unwrap(), BTreeMap::from([(a, 5), (b, 6), (c, 7)]));
-    assert!(!volumes.unfinished(a).exists());
+    disks.import(c, 7, &File::open(disks.path(a)).unwrap()).unwrap();
+    assert_eq!(fs::read(disks.path(c)).unwrap(), b"later\0\0");
+    fs::write(disks.unfinished(a), b"half").unwrap();
+    disks.drop_unfinished().unwrap();
+    assert_eq!(disks.list().unwrap(), BTreeMap::from([(a, 5), (b, 6), (c, 7)]));
+    assert!(!disks.unfinished(a).exists());
 }
 
 fn has_mkfs() -> bool {
@@ -94,26 +94,26 @@ fn a_failure_of_mkfs_is_reported_with_its_output_and_templates_do_not_pile_up() 
         return;
     }
     let folder = tempfile::tempdir().unwrap();
-    let volumes = FileVolumes::open(folder.path()).unwrap();
+    let disks = FileDisks::open(folder.path()).unwrap();
     for number in 0..TEMPLATES_MAX {
-        fs::write(volumes.templates.join(format!("ext4-{number}.img")), b"").unwrap();
+        fs::write(disks.templates.join(format!("ext4-{number}.img")), b"").unwrap();
     }
-    let error = volumes.create(VmId::from_u128(1), 4096).unwrap_err();
-    assert!(matches!(&error, VolumeError::Mkfs { output_text } if !output_text.is_empty()), "{error}");
-    assert!(volumes.list().unwrap().is_empty());
-    assert!(fs::read_dir(&volumes.templates).unwrap().count() <= 1);
+    let error = disks.create(VmId::from_u128(1), 4096).unwrap_err();
+    assert!(matches!(&error, DiskError::Mkfs { output_text } if !output_text.is_empty()), "{error}");
+    assert!(disks.list().unwrap().is_empty());
+    assert!(fs::read_dir(&disks.templates).unwrap().count() <= 1);
 }
 
 #[test]
 fn a_file_that_cannot_be_examined_does_not_count_as_missing() {
     let folder = tempfile::tempdir().unwrap();
-    let volumes = FileVolumes::open(folder.path()).unwrap();
+    let disks = FileDisks::open(folder.path()).unwrap();
     let [a, b] = [1, 2].map(VmId::from_u128);
-    for path in [volumes.templates.join("ext4-4096.img"), volumes.path(b)] {
+    for path in [disks.templates.join("ext4-4096.img"), disks.path(b)] {
         std::os::unix::fs::symlink(&path, &path).unwrap();
     }
-    assert_eq!(volumes.create(a, 4096).unwrap_err().to_string(), "cannot open the template of a volume");
-    fs::write(volumes.path(a), b"data").unwrap();
-    assert_eq!(volumes.rename(a, b).unwrap_err().to_string(), "cannot get the size of a volume");
-    assert_eq!(fs::read(volumes.path(a)).unwrap(), b"data");
+    assert_eq!(disks.create(a, 4096).unwrap_err().to_string(), "cannot open the template of a volume");
+    fs::write(disks.path(a), b"data").unwrap();
+    assert_eq!(disks.rename(a, b).unwrap_err().to_string(), "cannot get the size of a volume");
+    assert_eq!(fs::read(disks.path(a)).unwrap(), b"data");
 }
