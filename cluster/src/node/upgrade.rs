@@ -1,5 +1,5 @@
-//! What a node does instead of its start while its state is old: it takes part in consensus, and in nothing
-//! else. Its agent gets no plan, so the VMs of its host stay as they are.
+//! What a node does instead of its start while its state is old: it takes part in consensus and sends
+//! heartbeats. Its agent gets no plan, so the VMs of its host stay as they are.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::config::Config;
 use super::{NodeError, RestartReason};
 use crate::auth::tls::Tls;
+use crate::background::heartbeats;
 use crate::http::{self, port, serve};
 use crate::images::blobs::BlobStore;
 use crate::operations::Failure;
@@ -46,6 +47,8 @@ pub(super) async fn convert(
             PeerServer::new(consensus.clone(), identity.cluster, raft, content, requests, serving.clone());
         drop(port::open(listener, tls, peers, consensus.clone(), config.tuning.clone(), serving.clone()));
     }
+    // Members with the older program would declare this node down, and start its VMs with empty disks.
+    let beating = tokio::spawn(heartbeats::beat(consensus.clone(), serving.clone()));
     let message = watch::Sender::new(WHAT.to_owned());
     let shown = message.subscribe();
     let refuse = move || {
@@ -79,6 +82,7 @@ pub(super) async fn convert(
     };
     serving.cancel();
     refusing.await.ok();
+    beating.await.ok();
     consensus.shutdown().await;
     std::fs::remove_file(&config.socket).ok();
     result

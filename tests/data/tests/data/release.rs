@@ -17,6 +17,7 @@ pub const ALL: &[Case] = &[
     case!(0, nodes_whose_states_end_at_different_entries_agree_at_level_17),
     case!(0, a_node_with_an_old_state_says_what_it_waits_for_and_keeps_a_copy_for_a_week),
     case!(0, a_node_with_an_old_state_gets_that_of_a_leader_which_has_raised_its_level),
+    case!(0, an_encryption_of_old_values_that_fails_halfway_is_repeated),
     case!(0, nodes_apply_the_raise_of_the_level_from_their_logs),
     case!(0, a_restored_cluster_knows_what_it_waits_for),
     case!(0, an_imported_cluster_knows_what_has_returned),
@@ -172,6 +173,20 @@ fn a_node_with_an_old_state_gets_that_of_a_leader_which_has_raised_its_level(c: 
     start_node(c, 1);
     c.catch_up();
     start_nodes(c, &[2]);
+    assert_whole(c, &[1, 2, 3]);
+}
+
+fn an_encryption_of_old_values_that_fails_halfway_is_repeated(c: &Cluster) {
+    unpack(c, "level-17", "");
+    // The state's database is rewritten first.
+    c.good("mkdir 2/node/raft/log.redb.new");
+    start_nodes(c, &[1, 2, 3]);
+    c.until("grep -q 'cannot update the encryption' 2/node.log");
+    assert!(c.on(2).get("/v1/doctor").to_string().contains("in plain text"));
+    c.kill("node", 2);
+    c.good("cd 2/node/raft; rmdir log.redb.new; head -c 9999 log.redb >log.redb.new");
+    start_nodes(c, &[2]);
+    assert_no_plain_text(c);
     assert_whole(c, &[1, 2, 3]);
 }
 
