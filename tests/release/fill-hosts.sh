@@ -26,7 +26,7 @@ settings() {
     echo 'forbid (principal, action == Action::"backup:delete", resource);' >keep.cedar
     blixard policy put -p team keep.cedar
     printf 'first value' | blixard secret set password
-    blixard image import -p team image.tar --name own:1
+    blixard image import -p team --private image.tar --name own:1
     blixard image tag -p team own:1 own:stable
     mkdir folder
     chown 7:8 folder

@@ -92,8 +92,9 @@ pub enum Refusal {
     /// There is no such kernel.
     #[error("there is no kernel {0:?}")]
     NoKernel(String),
-    /// During an upgrade: the init in the VM's kernel would ignore this setting.
-    #[error("the cluster is being upgraded, and until then VMs with this kernel cannot have {0}")]
+    /// During an upgrade: the init in the VM's kernel would ignore this setting. A job stores the text, so it
+    /// is that of the last release.
+    #[error("the kernel was imported before feature level 18, so its guests cannot have {0}")]
     OldInit(String),
     /// There is no such network.
     #[error("there is no network {0:?}")]

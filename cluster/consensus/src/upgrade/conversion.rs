@@ -14,7 +14,7 @@ use crate::state::upgrade::handover::{self, Handover};
 use crate::state::upgrade::is_old;
 use crate::state::{Command, MemberCommand, NodeId, Proposal, State, feature_level};
 
-/// For how long all members run this program before the leader raises the level. Until then an operator who
+/// For how long all hosts work with this program before the leader raises the level. Until then an operator who
 /// sees a fault on the last host can go back on that host alone.
 pub const RAISE_AFTER: Duration = Duration::from_mins(10);
 /// Time between two looks at a state that is being converted.
@@ -69,11 +69,12 @@ pub async fn run(consensus: Consensus, stop: CancellationToken) {
     stop.run_until_cancelled(work).await;
 }
 
+/// A host that does not work may be on its way back to the last release.
 fn may_raise(state: &State) -> bool {
     let level = feature_level();
     state.cluster().is_some_and(|cluster| cluster.feature_level < level)
         && !is_old(state)
-        && state.nodes().all(|node| node.feature_level >= level)
+        && state.nodes().all(|node| node.feature_level >= level && node.works())
 }
 
 impl Consensus {
@@ -112,24 +113,30 @@ impl Consensus {
     }
 
     async fn ask_for_conversion(&self) -> Result<(), String> {
-        let is_under_way = || handover::is_under_way(&self.replica.state());
-        let leader_is_old = is_under_way() || self.survey().await?;
+        let converted = self.survey().await?;
         // After the survey: a leader that is not old may have sent its state just now.
         self.linearize().await.map_err(|error| error.to_string())?;
         if !is_old(&self.replica.state()) {
-            Ok(())
-        } else if self.leads() {
-            self.send_state().await
-        } else if leader_is_old || is_under_way() {
-            Ok(())
-        } else {
-            self.agree(Handover::Begin.into()).await.map(drop)
+            return Ok(());
         }
+        if self.leads() {
+            return match converted.into_iter().find(|node| self.votes(*node)) {
+                // Its state is exact, and this member's may not be.
+                Some(voter) => self.hand_over_to(voter, ANSWER_MAX).await,
+                None => self.send_state().await,
+            };
+        }
+        // A leader with an old state begins by itself.
+        let must_ask = self.leader_id().is_some_and(|leader| converted.contains(&leader));
+        if must_ask && !handover::is_under_way(&self.replica.state()) {
+            self.agree(Handover::Begin.into()).await?;
+        }
+        Ok(())
     }
 
     /// Checks that no member with an older program runs, because it would stop at the first entry of the
-    /// hand-over. Returns whether the state of the leader is old, as far as that is known.
-    async fn survey(&self) -> Result<bool, String> {
+    /// hand-over. Returns the members whose state is not old.
+    async fn survey(&self) -> Result<Vec<NodeId>, String> {
         let others: Vec<NodeId> =
             self.replica.state().nodes().map(|node| node.id).filter(|node| *node != self.node).collect();
         let questions: Vec<_> = others.into_iter().map(|node| self.format_of(node)).collect();
@@ -138,7 +145,7 @@ impl Consensus {
         let older = formats.iter().filter(|(_, format)| format.knows < feature_level());
         let older: Vec<NodeId> = older.map(|(node, _)| *node).collect();
         if older.is_empty() {
-            return Ok(!formats.iter().any(|(node, it)| Some(*node) == self.leader_id() && !it.is_old));
+            return Ok(formats.iter().filter(|(_, format)| !format.is_old).map(|(node, _)| *node).collect());
         }
         // Those members still serve their users and VMs, for which they need a leader that does too.
         if let Some(voter) = older.iter().find(|node| self.votes(**node)) {

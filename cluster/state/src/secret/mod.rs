@@ -123,8 +123,11 @@ pub enum SecretRefusal {
     /// There are too many secrets, or they are too long together.
     #[error("the limit of {0} is reached")]
     Full(String),
-    /// During an upgrade: the init in the kernel would start the workload without its secrets.
-    #[error("the cluster is being upgraded, and until then VMs with this kernel cannot get secrets")]
+    /// During an upgrade: the init in the kernel would start the workload without its secrets. A job stores
+    /// the text, so it is that of the last release.
+    #[error(
+        "the kernel of the VM was imported before the cluster had feature level 13, and cannot get secrets"
+    )]
     OldKernel,
     /// A fork would write the secrets to the host's disk.
     #[error("the VM {0:?} has secrets, and a fork or a snapshot of its memory would write them to a disk")]

@@ -70,7 +70,7 @@ impl NodeRecord {
     }
 
     /// Whether it is up, and its agent works.
-    pub(crate) fn works(&self) -> bool {
+    pub fn works(&self) -> bool {
         self.offer.status == NodeStatus::Up && self.offer.agent.is_none()
     }
 

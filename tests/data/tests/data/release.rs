@@ -168,10 +168,9 @@ fn a_node_with_an_old_state_gets_that_of_a_leader_which_has_raised_its_level(c: 
     unpack(c, "raised", "");
     // Only n3 has stored a state of level 18.
     start_node(c, 3);
-    c.until("[ -S 3/api.sock ]");
-    // Its first election is due before that of n1, so it usually leads.
     start_node(c, 1);
     c.catch_up();
+    c.until("grep -q 'has converted its state' 3/node.log");
     start_nodes(c, &[2]);
     assert_whole(c, &[1, 2, 3]);
 }

@@ -182,7 +182,7 @@ fn documented(heading: &str) -> String {
 /// Replaces the programs of a host, and waits until its node runs them and is up.
 fn install(cluster: &Cluster, host: Host, programs: &str) {
     if programs == RELEASED_HOST && levels(host)[1] > RELEASED_LEVEL {
-        host.enter(&documented("Before the level is raised"));
+        host.enter(&documented("Before the level is raised").replace("NODE", &host.name()));
     }
     host.install(programs).good();
     host.until(&format!("cmp {programs}/blixard-node /proc/$(systemctl show -P MainPID blixard-node)/exe"));

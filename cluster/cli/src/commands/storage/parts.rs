@@ -73,10 +73,17 @@ pub async fn take(
     }
     let taken = complete_copy(context, &disk).await?;
     let whole = async {
+        if has_volumes && !taken.labels.contains_key(PARTS_LABEL) {
+            return Err(CliError::Vm {
+                message: format!("this node is too old to save the volumes of {} with its disk", vm.name),
+                suggestion: "upgrade it, or add --disk-only".into(),
+                code: code::CONFLICT,
+            });
+        }
         for (_, part) in of(&taken) {
             until_there(context, &part).await?;
         }
-        Ok::<_, CliError>(())
+        Ok(())
     };
     if let Err(error) = whole.await {
         context
