@@ -75,13 +75,12 @@ test("output loses the sequences of terminals, and nothing else", () => {
   expect(plain("\x1b[1;31mred\x1b[0m\r\n\x1b]0;title\x07<b>\tü")).toBe("red\n<b>\tü");
 });
 
-test("a drain that moves no data also names the disks of VMs that have no target yet", () => {
+test("a drain names the disks that it leaves behind", () => {
   const vms = [
     { vm: "placed", target: "two", keeps_disk: false },
     { vm: "waiting", keeps_disk: false },
     { vm: "on-ceph", target: "two", keeps_disk: true },
   ];
-  const loss = (moves_data: boolean) => lossOf({ vms, volumes: [], moves_data } as unknown as DrainStatus);
-  expect(loss(false)).toBe("These VMs will start with empty disks: placed, waiting.");
-  expect(loss(true)).toBe("These VMs will start with empty disks: placed.");
+  const loss = lossOf({ vms, volumes: [] } as unknown as DrainStatus);
+  expect(loss).toBe("These VMs will start with empty disks: placed.");
 });

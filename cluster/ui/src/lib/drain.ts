@@ -13,8 +13,7 @@ export function drained(status: DrainStatus): Drained[] {
 }
 
 export function lossOf(status: DrainStatus): string | false {
-  // A VM that has no target yet may get one later.
-  const emptied = drained(status).filter((it) => !it.keeps_disk && (it.target || !status.moves_data));
+  const emptied = drained(status).filter((it) => !it.keeps_disk && it.target);
   return (
     emptied.length > 0 && `These VMs will start with empty disks: ${some(emptied.map((it) => it.title))}.`
   );

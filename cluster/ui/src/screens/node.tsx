@@ -66,7 +66,6 @@ function drain(name: string): Action {
     async load() {
       const status = await readDrain(name);
       action.preview = <DrainTable status={status} />;
-      if (!status.moves_data) action.about = "The node gets no new VMs. Its VMs leave without their data.";
       action.loses = () => lossOf(status);
       return { values: {} };
     },

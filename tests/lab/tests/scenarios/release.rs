@@ -302,13 +302,14 @@ fn a_host_goes_back_with_the_copies_of_its_upgrade(host: Host) {
     host.until("blixard cluster raise-level");
     // The kernel is of the release, and the init of today.
     workers::run(host, "new", &[]);
+    let new = host.vm("new")["id"].take();
     host.retry(&["exec", "old", "sh", "-c", "echo later >/file"]);
 
     host.enter(&documented("After it is raised"));
     host.install(RELEASED_HOST).good();
     eventually("the release runs", || levels(host), |levels| *levels == [RELEASED_LEVEL; 2]);
     assert_eq!((boot(), host.retry(&["exec", "old", "cat", "/file"])), (before, "later\n".into()));
-    host.soon_shows("blixard volume ls --kept", "new");
+    host.soon_shows("blixard volume ls --kept", new.as_str().unwrap());
 }
 
 fn nodes_of_both_versions_elect_each_other_and_exchange_snapshots(cluster: &Cluster) {
