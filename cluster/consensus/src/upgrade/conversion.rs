@@ -14,8 +14,8 @@ use crate::state::upgrade::handover::{self, Handover};
 use crate::state::upgrade::is_old;
 use crate::state::{Command, MemberCommand, NodeId, Proposal, State, feature_level};
 
-/// For how long all hosts work with this program before the leader raises the level. Until then an operator who
-/// sees a fault on the last host can go back on that host alone.
+/// For how long all hosts work with this program before the leader raises the level. Until then an operator
+/// who sees a fault on the last host can go back on that host alone.
 pub const RAISE_AFTER: Duration = Duration::from_mins(10);
 /// Time between two looks at a state that is being converted.
 const LOOK: Duration = Duration::from_millis(100);
@@ -113,8 +113,10 @@ impl Consensus {
     }
 
     async fn ask_for_conversion(&self) -> Result<(), String> {
+        // Without a leader, the members that will elect one may not run yet, and the survey would miss them.
+        self.linearize().await.map_err(|error| error.to_string())?;
         let converted = self.survey().await?;
-        // After the survey: a leader that is not old may have sent its state just now.
+        // A leader that is not old may have sent its state just now.
         self.linearize().await.map_err(|error| error.to_string())?;
         if !is_old(&self.replica.state()) {
             return Ok(());
@@ -142,6 +144,11 @@ impl Consensus {
         let questions: Vec<_> = others.into_iter().map(|node| self.format_of(node)).collect();
         let formats: Vec<_> = stream::iter(questions).buffered(AT_ONCE).collect().await;
         let formats: Vec<_> = formats.into_iter().flatten().collect();
+        let (voters, _) = self.standing();
+        let is_silent = |node: &&NodeId| **node != self.node && formats.iter().all(|(it, _)| it != *node);
+        if voters.iter().filter(is_silent).count() * 2 >= voters.len() {
+            return Err("too few voters answer".into());
+        }
         let older = formats.iter().filter(|(_, format)| format.knows < feature_level());
         let older: Vec<NodeId> = older.map(|(node, _)| *node).collect();
         if older.is_empty() {
