@@ -309,6 +309,13 @@ fn only_the_backup_program_links_the_libraries_for_backups() {
 }
 
 #[test]
+fn the_vmm_and_init_link_no_decoders_of_text() {
+    let links = |package| linked_by(package).lines().any(|line| line.starts_with("encoding_rs "));
+    assert!(links("blixard-cli"));
+    assert!(!["blixard-vmm", "blixard-init"].into_iter().any(links));
+}
+
+#[test]
 fn only_the_link_links_iroh() {
     let links = |package| linked_by(package).lines().any(|line| line.starts_with("iroh"));
     assert!(links("blixard-link"));

@@ -1,17 +1,16 @@
 //! Parses a file of settings so that a syntax error does not hide other problems.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::Read;
 use std::path::Path;
 
+use blixard_text::Text;
 use toml::Table;
 use toml::de::Error;
 
 use crate::Problem;
 
-/// Largest file in bytes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Largest file in MiB.
+const FILE_MIB_MAX: u64 = 1;
 /// Maximum number of syntax errors that are reported.
 const ERRORS_MAX: usize = 20;
 
@@ -21,9 +20,9 @@ pub fn parse(path: &Path) -> (Table, Vec<Problem>) {
         let allowed = "a file in TOML of at most 1 MiB".into();
         Problem { field: path.display().to_string(), value: None, origin: None, reason, allowed }
     };
-    let text = match read(path) {
+    let text = match blixard_text::read_file(path, FILE_MIB_MAX).and_then(Text::intact) {
         Ok(text) => text,
-        Err(reason) => return (Table::new(), vec![wrong(reason)]),
+        Err(error) => return (Table::new(), vec![wrong(format!("cannot read it: {error}"))]),
     };
     // The parser can recover by itself, but it then stops early and keeps invalid lines as keys.
     let mut reasons = BTreeMap::new();
@@ -45,14 +44,6 @@ pub fn parse(path: &Path) -> (Table, Vec<Problem>) {
     };
     let unchecked = table.is_none().then(|| "its other lines cannot be checked".to_owned());
     (table.unwrap_or_default(), reasons.into_values().chain(unchecked).map(wrong).collect())
-}
-
-fn read(path: &Path) -> Result<String, String> {
-    let mut text = String::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text));
-    let bytes = read.map_err(|error| format!("cannot read it: {error}"))?;
-    let fits = u64::try_from(bytes).is_ok_and(|bytes| bytes <= FILE_BYTES_MAX);
-    if fits { Ok(text) } else { Err("is too large".into()) }
 }
 
 /// Empties the lines with syntax errors. After an invalid header it empties the whole table, whose keys would

@@ -44,12 +44,6 @@ fn refuse<T>(message: &'static str, suggestion: &'static str) -> Result<T, Place
     Err(PlaceError { message, suggestion })
 }
 
-/// The text of a file with a key, without a byte order mark and line ends. `None` if it has no text.
-pub fn key_text(bytes: &[u8]) -> Option<String> {
-    let text = str::from_utf8(bytes).ok()?.trim_start_matches('\u{feff}').trim();
-    (!text.is_empty()).then(|| text.to_owned())
-}
-
 impl GivenPlace {
     /// Returns a request with the place and its secret key. `environment` returns the value of a variable.
     ///

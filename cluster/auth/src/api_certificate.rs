@@ -22,7 +22,8 @@ use super::protocols::PEER;
 /// [`AuthError::File`].
 pub fn read(certificate: &Path, key: &Path) -> Result<(String, String), AuthError> {
     let read = |path: &Path| {
-        std::fs::read_to_string(path).map_err(|source| AuthError::File { path: path.to_owned(), source })
+        let text = blixard_text::read_file(path, 1).map(|text| text.lossy().to_owned());
+        text.map_err(|source| AuthError::File { path: path.to_owned(), source })
     };
     Ok((read(certificate)?, read(key)?))
 }

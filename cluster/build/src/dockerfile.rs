@@ -38,7 +38,6 @@ impl Dockerfile {
     /// # Errors
     /// What is wrong, and where.
     pub fn parse(text: &str, args: &Variables) -> Result<Self, String> {
-        let text = text.trim_start_matches('\u{feff}');
         let parsed = parse_dockerfile::parse(text).map_err(|error| error.to_string())?;
         let mut variables = automatic();
         variables.iter_mut().for_each(|(name, value)| *value = args.get(name).unwrap_or(value).clone());

@@ -39,7 +39,7 @@ impl Rules {
     /// The line that is not a pattern, and why.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut rules = vec![];
-        for (line, number) in text.trim_start_matches('\u{feff}').lines().zip(1_usize..) {
+        for (line, number) in text.lines().zip(1_usize..) {
             if line.starts_with('#') || line.trim().is_empty() {
                 continue;
             }
@@ -188,7 +188,7 @@ mod tests {
             ("a/**", "a/b a/b/c", "a"),
             ("[a-c][^0-9]", "ax c-", "a1 dx a/b"),
             ("\\*\n\\#a\n #b", "* #a #b", "a"),
-            ("\u{feff}#a\r\n\r\n  b  \r\n", "b", "#a"),
+            ("#a\r\n\r\n  b  \r\n", "b", "#a"),
             (".", "", "a .a"),
             ("*.md\n!README*.md\nREADME-secret.md", "a.md README-secret.md", "README.md"),
             ("*\n! src\nsrc/*.o", "a src/a.o", "src src/a.c"),

@@ -4,11 +4,9 @@ use std::io;
 use std::path::PathBuf;
 
 use hyper::{Request, header};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 
 use crate::client::{Client, Options};
-use crate::trust::{Roots, Trust, TrustError};
+use crate::trust::{Roots, Trust, TrustError, read_certificates};
 use crate::url::Url;
 
 /// A collector of traces. Its URL and its headers may contain keys, so errors do not show them.
@@ -44,8 +42,8 @@ impl Collector {
 
     fn trust(&self) -> Result<Trust, TrustError> {
         let Some(file) = &self.ca_file else { return Trust::fixed(Roots::HostAnd(vec![])) };
-        let found = CertificateDer::pem_file_iter(file);
+        let found = read_certificates(file);
         let found = found.map_err(|error| TrustError::File(file.clone(), error.to_string()))?;
-        Trust::fixed(Roots::Only(found.map_while(Result::ok).collect()))
+        Trust::fixed(Roots::Only(found))
     }
 }

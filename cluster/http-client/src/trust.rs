@@ -15,6 +15,8 @@ use tokio_rustls::TlsConnector;
 use crate::exchange::Stream;
 use crate::url::Url;
 
+/// Largest file of certificates in MiB.
+const FILE_MIB_MAX: u64 = 16;
 /// What `ring` can verify.
 pub const KEY_TYPES: &str = "RSA, Ed25519, or ECDSA P-256 or P-384 with SHA-256 or SHA-384";
 /// Algorithms that it cannot verify, by their object identifiers in DER (RFC 5480, 5758, 8410 and 3279).
@@ -147,7 +149,8 @@ fn configure(roots: Roots, like_docker: bool) -> Result<Loaded, TrustError> {
 
 /// Reads all certificates of a PEM file.
 pub fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
-    CertificateDer::pem_file_iter(file)?.collect()
+    let text = blixard_text::read_file(file, FILE_MIB_MAX).map_err(pem::Error::Io)?;
+    CertificateDer::pem_slice_iter(text.lossy().as_bytes()).collect()
 }
 
 /// The error of rustls with which a handshake has failed.

@@ -1,12 +1,11 @@
 //! Reads the documents of a file.
 
-use std::fs::File;
-use std::io;
 use std::path::Path;
+
+use blixard_text::Text;
 
 use super::tree::{self, Node, Problem, problem};
 use crate::error::ManifestError;
-use crate::local::text_file;
 
 /// Largest file in MiB.
 const FILE_MIB_MAX: u64 = 4;
@@ -16,20 +15,13 @@ const FILE_MIB_MAX: u64 = 4;
 /// # Errors
 /// It cannot be read, or is not valid.
 pub fn read(path: &Path) -> Result<Vec<Node>, ManifestError> {
-    let is_stdin = path == Path::new("-");
     if path.is_dir() {
         return Err(ManifestError::Usage {
             message: format!("{} is a folder", path.display()),
             suggestion: "name one of its files: -f FILE".into(),
         });
     }
-    let bytes = if is_stdin {
-        text_file::read(io::stdin().lock(), FILE_MIB_MAX)
-    } else {
-        File::open(path).and_then(|file| text_file::read(file, FILE_MIB_MAX))
-    };
-    let not_text = |_| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8 text");
-    let text = bytes.and_then(|bytes| String::from_utf8(bytes).map_err(not_text));
+    let text = blixard_text::read_argument(path, FILE_MIB_MAX).and_then(Text::intact);
     let text =
         text.map_err(|error| ManifestError::local(format!("cannot read {}", path.display()), error))?;
     let is_toml = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("toml"));

@@ -16,9 +16,12 @@ pub fn acceptor(certificate: &Path, key: &Path) -> Result<TlsAcceptor, StartErro
         what: format!("cannot use the {what} {}", path.display()),
         source: io::Error::other(error.to_string()),
     };
-    let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
+    let read = |what, path| blixard_text::read_file(path, 1).map_err(|error| failed(what, path, &error));
+    let (chain, private) = (read("certificate", certificate)?, read("TLS key", key)?);
+    let chain: Result<_, _> = CertificateDer::pem_slice_iter(chain.lossy().as_bytes()).collect();
     let chain: Vec<_> = chain.map_err(|error| failed("certificate", certificate, &error))?;
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| failed("TLS key", key, &error))?;
+    let private = PrivateKeyDer::from_pem_slice(private.lossy().as_bytes());
+    let private = private.map_err(|error| failed("TLS key", key, &error))?;
     let mut config = ServerConfig::builder_with_provider(blixard_tls::provider())
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private))

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use blixard_api::IDEMPOTENCY_HEADER;
 use blixard_http_client::trust::{Roots, Trust, read_certificates};
 use blixard_http_client::{Client, Error, Options, Url, UrlError};
+use blixard_text::Text;
 use http_body_util::BodyExt;
 use hyper::{Request, StatusCode, header};
 
@@ -56,8 +57,9 @@ impl Endpoint {
             request = request.header(TRACEPARENT, context.to_string());
         }
         // It is read each time, so that it can be replaced while the node runs.
-        if let Some(file) = &self.token_file {
-            let token = tokio::fs::read_to_string(file).await;
+        if let Some(file) = self.token_file.clone() {
+            let token = tokio::task::spawn_blocking(move || blixard_text::read_file(&file, 1)).await;
+            let token = token.map_err(std::io::Error::other).flatten().and_then(Text::intact);
             let token = token.map_err(|error| format!("cannot read its token-file: {error}"))?;
             request = request.header(header::AUTHORIZATION, format!("Bearer {}", token.trim()));
         }

@@ -1,11 +1,10 @@
 //! `context`: names for the clusters that this user works with.
 
-use std::io::Read;
-
 use blixard_api::client::Host;
 use blixard_api::token::ApiToken;
 use blixard_api::volume::check_volume_name;
 use blixard_api::{ProjectName, ProjectStr, endpoint};
+use blixard_text::Text;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
@@ -14,9 +13,6 @@ use crate::local::contexts::{Contexts, DEFAULT, Saved};
 use crate::output::results::{change_each, created, inspect_each, list};
 use crate::output::{Output, Table};
 use crate::remote::choice::{Choice, Wishes};
-
-/// Most bytes of a token on standard input.
-const TOKEN_BYTES_MAX: u64 = 4096;
 
 /// `context …`
 #[derive(Debug, Subcommand)]
@@ -166,9 +162,8 @@ fn new_context(wishes: &Wishes, reads_token: bool) -> Result<Choice, CliError> {
         wishes.address().ok_or_else(|| usage("a context needs the address of a node".into(), example))?;
     let mut choice = wishes.applied(None, Saved { host: host.into(), ..Saved::default() });
     if reads_token {
-        let mut text = String::new();
-        let read = std::io::stdin().take(TOKEN_BYTES_MAX).read_to_string(&mut text);
-        read.map_err(|error| CliError::local("cannot read the token from standard input", error))?;
+        let read = blixard_text::read(std::io::stdin(), 1).and_then(Text::intact);
+        let text = read.map_err(|error| CliError::local("cannot read the token from standard input", error))?;
         choice.saved.token = Some(text);
     }
     choice.saved.token = choice.saved.token.map(|text| text.trim().to_owned());

@@ -1,10 +1,9 @@
 //! `join`: this node joins another cluster.
 
-use std::io::Read;
-
 use blixard_api::cluster::{JoinCluster, Nat};
 use blixard_api::endpoint;
 use blixard_api::token::JoinToken;
+use blixard_text::Text;
 use clap::Args;
 
 use crate::error::CliError;
@@ -13,9 +12,6 @@ use crate::output::cluster::show_status;
 use crate::remote::context::Context;
 use crate::remote::mesh::warn_of_outsiders;
 use crate::remote::poll::until;
-
-/// Longest token that is read, in bytes.
-const TOKEN_BYTES_MAX: u64 = 8192;
 
 /// Options of `join`.
 #[derive(Debug, Args)]
@@ -73,10 +69,7 @@ pub async fn join(context: &Context, options: JoinOptions) -> Result<u8, CliErro
     Ok(0)
 }
 
-/// Reads the token from standard input, up to a length that no valid token has.
 fn typed_token() -> Result<String, CliError> {
-    let mut text = String::new();
-    let read = std::io::stdin().take(TOKEN_BYTES_MAX).read_to_string(&mut text);
-    read.map_err(|source| CliError::local("cannot read the token from standard input", source))?;
-    Ok(text)
+    let read = blixard_text::read(std::io::stdin(), 1).and_then(Text::intact);
+    read.map_err(|source| CliError::local("cannot read the token from standard input", source))
 }

@@ -1,11 +1,11 @@
 //! `policy`: rules that permit or forbid more than the roles do.
 
-use std::io::Read;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use blixard_api::ProjectStr;
 use blixard_api::policy::{Draft, PolicyView, PutPolicy, TEXT_BYTES_MAX, TestPolicies};
+use blixard_text::Text;
 use clap::Subcommand;
 
 use crate::error::{CliError, code};
@@ -118,20 +118,13 @@ fn read(file: &Path, name: Option<String>) -> Result<Draft, CliError> {
         suggestion: "add --name NAME".into(),
     })?;
     let cannot = |error| CliError::local(format!("cannot read {}", file.display()), error);
-    let source: Box<dyn Read> = if is_input {
-        Box::new(std::io::stdin())
-    } else {
-        Box::new(std::fs::File::open(file).map_err(cannot)?)
-    };
-    let mut bytes = Vec::new();
-    source.take(TEXT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(cannot)?;
-    if bytes.len() > TEXT_BYTES_MAX {
+    let text = blixard_text::read_argument(file, 1).and_then(Text::intact).map_err(cannot)?;
+    if text.len() > TEXT_BYTES_MAX {
         return Err(CliError::Usage {
             message: format!("a policy can have at most {TEXT_BYTES_MAX} bytes"),
             suggestion: "split it into several policies".into(),
         });
     }
-    let text = String::from_utf8(bytes).map_err(|error| cannot(std::io::Error::other(error)))?;
     Ok(Draft { name, text })
 }
 

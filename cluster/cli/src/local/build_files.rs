@@ -8,6 +8,7 @@ use blixard_build::dockerfile::BYTES_MAX;
 use blixard_build::ignore::Rules;
 use blixard_copy::pack::{Source, pack_selected};
 use blixard_manifest::build::Place;
+use blixard_text::Text;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::upload;
@@ -15,6 +16,8 @@ use crate::error::CliError;
 
 /// The names of a Dockerfile that no option names, the first choice first.
 const USUAL: [&str; 3] = ["Dockerfile", "dockerfile", "Containerfile"];
+/// Largest Dockerfile or ignore file in MiB.
+const FILE_MIB_MAX: u64 = (BYTES_MAX >> 20) as u64;
 /// Largest secret in bytes, as in Docker.
 const SECRET_MAX: usize = 500 << 10;
 /// The first bytes of gzip, bzip2, xz and zstd.
@@ -109,20 +112,16 @@ fn with_own_rules(path: &Path, ignore_files: &mut Vec<PathBuf>) -> Result<(Strin
 }
 
 fn input_text(head: Vec<u8>) -> Result<(String, String), CliError> {
-    let bytes = bounded(Read::chain(Cursor::new(head), io::stdin()), BYTES_MAX).and_then(text);
+    let text = blixard_text::read(Read::chain(Cursor::new(head), io::stdin()), FILE_MIB_MAX).and_then(Text::intact);
     Ok((
         "standard input".into(),
-        bytes.map_err(|error| CliError::local("cannot read standard input", error))?,
+        text.map_err(|error| CliError::local("cannot read standard input", error))?,
     ))
 }
 
 fn file_text(path: &Path) -> Result<String, CliError> {
-    let read = File::open(path).and_then(|file| bounded(file, BYTES_MAX)).and_then(text);
+    let read = blixard_text::read_file(path, FILE_MIB_MAX).and_then(Text::intact);
     read.map_err(|error| CliError::local(format!("cannot read {}", path.display()), error))
-}
-
-fn text(bytes: Vec<u8>) -> io::Result<String> {
-    String::from_utf8(bytes).map_err(|_| io::Error::other("it is not text in UTF-8"))
 }
 
 fn bounded(source: impl Read, most: usize) -> io::Result<Vec<u8>> {

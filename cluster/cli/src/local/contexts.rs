@@ -7,6 +7,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use blixard_api::ProjectName;
+use blixard_text::Text;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -14,6 +15,8 @@ use crate::error::{CliError, code};
 
 /// The context that always exists. It stands for the node of this host.
 pub const DEFAULT: &str = "default";
+/// Largest file in MiB.
+const FILE_MIB_MAX: u64 = 16;
 
 /// How to reach one cluster.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,8 +59,9 @@ impl Contexts {
             return Ok(Self::default());
         }
         let what = || format!("cannot read the contexts in {}", path.display());
-        let bytes = fs::read(path).map_err(|error| CliError::local(what(), error))?;
-        serde_json::from_slice(&bytes).map_err(|error| CliError::Local {
+        let text = blixard_text::read_file(path, FILE_MIB_MAX).and_then(Text::intact);
+        let text = text.map_err(|error| CliError::local(what(), error))?;
+        serde_json::from_str(&text).map_err(|error| CliError::Local {
             what: what(),
             // The text of the error could quote a token.
             source: io::Error::other(format!(

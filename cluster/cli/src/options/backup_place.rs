@@ -1,12 +1,11 @@
 //! The options that name a folder or a bucket for backups, with its credentials.
 
-use std::fs::File;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use blixard_api::backup::PutBackupTarget;
-use blixard_api::backup_place::{GivenPlace, key_text};
-use blixard_manifest::local::text_file;
+use blixard_api::backup_place::GivenPlace;
+use blixard_text::Text;
 use clap::Args;
 
 use crate::error::CliError;
@@ -74,17 +73,13 @@ fn is_input(file: &Path) -> bool {
 fn read(option: &str, file: Option<&Path>) -> Result<Option<String>, CliError> {
     let Some(file) = file else { return Ok(None) };
     let forms = format!("{option} FILE, or a pipe and {option} -");
-    let bytes = match is_input(file) {
-        true if io::stdin().is_terminal() => {
-            return Err(usage(
-                format!("{option} does not read from a terminal, which would show the text"),
-                forms,
-            ));
-        }
-        true => text_file::read(io::stdin(), 1),
-        false => File::open(file).and_then(|file| text_file::read(file, 1)),
-    };
-    let bytes = bytes.map_err(|error| CliError::local(format!("cannot read the file of {option}"), error))?;
-    let text = key_text(&bytes);
-    text.map(Some).ok_or_else(|| usage(format!("the file of {option} is empty, or is not text"), forms))
+    if is_input(file) && io::stdin().is_terminal() {
+        return Err(usage(format!("{option} does not read from a terminal, which would show the text"), forms));
+    }
+    let text = blixard_text::read_argument(file, 1).and_then(Text::intact);
+    let text = text.map_err(|error| CliError::local(format!("cannot read the file of {option}"), error))?;
+    match text.trim() {
+        "" => Err(usage(format!("the file of {option} is empty"), forms)),
+        text => Ok(Some(text.to_owned())),
+    }
 }

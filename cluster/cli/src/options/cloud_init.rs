@@ -1,7 +1,5 @@
 //! Options of `run` for images with cloud-init.
 
-use std::fs::File;
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use base64::Engine;
@@ -54,6 +52,12 @@ impl CloudInitOptions {
         let mut user_data = None;
         if let Some(path) = &self.user_data {
             let text = read(path)?;
+            if text.trim().is_empty() {
+                return Err(CliError::Usage {
+                    message: format!("{} is empty", path.display()),
+                    suggestion: "check the program that writes it, or leave out --user-data".into(),
+                });
+            }
             if !BEGINNINGS.iter().chain(&MIME_BEGINNINGS).any(|beginning| text.starts_with(beginning)) {
                 return Err(CliError::Usage {
                     message: format!("{} does not begin as user data do", path.display()),
@@ -122,7 +126,7 @@ fn public_keys(named: &str) -> Result<String, CliError> {
         true => (named.to_owned(), "the key".to_owned()),
         false => (read(Path::new(named))?, named.to_owned()),
     };
-    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let lines = text.lines().map(|line| line.trim_matches(blixard_text::is_blank)).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let lines: Vec<&str> = lines.collect();
     if lines.is_empty() || !lines.iter().all(|line| is_key(line)) {
         let is_private = text.contains("PRIVATE KEY");
@@ -143,17 +147,14 @@ fn public_keys(named: &str) -> Result<String, CliError> {
 
 fn read(path: &Path) -> Result<String, CliError> {
     let shown = path.display();
-    let open = || -> io::Result<Box<dyn Read>> {
-        Ok(if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) })
-    };
-    let mut text = vec![];
-    let result = open().and_then(|source| source.take(BYTES_MAX + 1).read_to_end(&mut text));
-    result.map_err(|error| CliError::local(format!("cannot read {shown}"), error))?;
-    too_long(&shown.to_string(), text.len() as u64)?;
-    String::from_utf8(text).map_err(|_| CliError::Usage {
-        message: format!("{shown} is not text in UTF-8"),
+    let text = blixard_text::read_argument(path, 1);
+    let text = text.map_err(|error| CliError::local(format!("cannot read {shown}"), error))?;
+    let text = text.intact().map_err(|error| CliError::Usage {
+        message: format!("{shown}: {error}"),
         suggestion: "unpack the file first if it is compressed".into(),
-    })
+    })?;
+    too_long(&shown.to_string(), text.len() as u64)?;
+    Ok(text)
 }
 
 fn too_long(what: &str, length: u64) -> Result<(), CliError> {
@@ -247,6 +248,7 @@ mod tests {
         assert!(data(None, &["/no/such/file"]).unwrap_err().contains("/no/such/file"));
         let user_data = |text: &[u8]| data(Some(&file(text)), &[]);
         assert!(user_data(b"packages: [nginx]\n").unwrap_err().contains("#cloud-config"));
+        assert!(user_data(b" \n").unwrap_err().contains("is empty"));
         assert!(user_data(b"#!\xff").unwrap_err().contains("UTF-8"));
         assert!(user_data(&[b'#'; 60 << 10]).unwrap_err().contains("#include"));
         let text = "#cloud-config\npackages: [nginx]\n";

@@ -1,10 +1,10 @@
 //! Files with environment variables, as `docker run --env-file` reads them.
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::text_file;
+use blixard_text::{Text, is_blank};
+
 use crate::error::ManifestError;
 
 /// Largest file in MiB. A command's environment is smaller.
@@ -42,16 +42,21 @@ fn inherit(
         .collect()
 }
 
-/// The bytes of a file with variables.
+/// The text of a file with variables.
 ///
 /// # Errors
 /// The file cannot be read, or is too large.
-pub fn content(path: &Path) -> Result<Vec<u8>, ManifestError> {
-    let bytes = File::open(path).and_then(|file| text_file::read(file, FILE_MIB_MAX));
-    bytes.map_err(|error| match error.kind() {
+pub fn content(path: &Path) -> Result<Text, ManifestError> {
+    blixard_text::read_file(path, FILE_MIB_MAX).map_err(|error| match error.kind() {
         io::ErrorKind::FileTooLarge => wrong(path, &error.to_string()),
         _ => ManifestError::local(format!("cannot read {}", path.display()), error),
     })
+}
+
+/// The text with LF as its line end. A file with CR alone would be one line, and often one comment.
+pub(crate) fn with_line_feeds(text: &Text) -> String {
+    let text = text.lossy();
+    if text.contains('\n') { text.to_owned() } else { text.replace('\r', "\n") }
 }
 
 /// The error for a file that is not valid.
@@ -66,13 +71,15 @@ pub fn wrong(path: &Path, reason: &str) -> ManifestError {
 ///
 /// # Errors
 /// The first line that is not valid, and why.
-pub fn parse(text: &[u8]) -> Result<Vec<(String, Option<String>)>, String> {
+pub fn parse(text: &Text) -> Result<Vec<(String, Option<String>)>, String> {
     let mut variables = vec![];
-    for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
-        let line = str::from_utf8(line).map_err(|_| format!("line {number} is not UTF-8"))?;
-        let line = line.trim_suffix('\r').trim_start();
+    for (number, line) in (1..).zip(with_line_feeds(text).split('\n')) {
+        let line = line.trim_suffix('\r').trim_start_matches(is_blank);
         if line.is_empty() || line.starts_with('#') {
             continue;
+        }
+        if text.is_damaged(line) {
+            return Err(format!("line {number} is not UTF-8; save the file in that encoding"));
         }
         // Files that a shell reads too.
         let line = line.strip_prefix("export ").map_or(line, str::trim_start);
@@ -97,7 +104,7 @@ mod tests {
 
     fn parsed(text: &str) -> Result<String, String> {
         let known = |name: &str| (name == "KNOWN").then(|| "here".to_owned());
-        let variables = inherit(parse(&text_file::read(text.as_bytes(), 1).unwrap())?, known);
+        let variables = inherit(parse(&blixard_text::read(text.as_bytes(), 1).unwrap())?, known);
         Ok(variables.iter().map(|(name, value)| format!("[{name}|{value}]")).collect())
     }
 
@@ -106,6 +113,7 @@ mod tests {
         for (text, expected) in [
             ("A=b\nB=c", "[A|b][B|c]"),
             ("\u{feff}A=b\r\nB=c\r\n", "[A|b][B|c]"),
+            ("\u{feff}A=b\n\u{feff}B=c\n\u{feff}# no", "[A|b][B|c]"),
             ("# no\n\n  # no\n  A=b", "[A|b]"),
             ("A=\"b c\" # d ", "[A|\"b c\" # d ]"),
             ("A=b=c\nB=", "[A|b=c][B|]"),
@@ -128,6 +136,7 @@ mod tests {
             let error = parsed(text).unwrap_err();
             assert!(error.contains(reason), "{text:?}: {error}");
         }
-        assert!(parse(b"A=\xff").unwrap_err().contains("line 1 is not UTF-8"));
+        let damaged = blixard_text::read(&b"# \xff\nA=\xff"[..], 1).unwrap();
+        assert!(parse(&damaged).unwrap_err().contains("line 2 is not UTF-8"));
     }
 }

@@ -4,4 +4,3 @@ pub mod env_file;
 pub mod folder;
 pub mod host_paths;
 pub(crate) mod paths;
-pub mod text_file;

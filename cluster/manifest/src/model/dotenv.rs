@@ -1,6 +1,5 @@
 //! Reads the files with variables of a compose project: `.env`, `env_file` and `label_file`.
 
-use std::borrow::Cow;
 use std::path::Path;
 
 use super::reading::Reading;
@@ -30,13 +29,11 @@ pub fn read(
     found: &mut Variables,
     reading: &mut Reading,
 ) -> Result<(), ManifestError> {
-    let bytes = env_file::content(path)?;
-    // Comments may have any encoding.
-    let text = String::from_utf8_lossy(&bytes);
-    let is_damaged = |part: &str| matches!(text, Cow::Owned(_)) && part.contains(char::REPLACEMENT_CHARACTER);
+    let content = env_file::content(path)?;
+    let text = env_file::with_line_feeds(&content);
     let of_outer = |name: &str| outer.iter().find_map(|variables| variables.get(name));
     let mut line = reading.notes.add_file(path) + 1;
-    reading.count(line, bytes.len())?;
+    reading.count(line, text.len())?;
     let (mut counted, mut rest): (&str, &str) = (&text, skip_comments(&text));
     while !rest.is_empty() {
         line += counted.bytes().take(counted.len() - rest.len()).filter(|byte| *byte == b'\n').count();
@@ -51,7 +48,7 @@ pub fn read(
             }
         };
         let Some(value) = value else { continue };
-        if is_damaged(name) || is_damaged(&value) {
+        if content.is_damaged(name) || content.is_damaged(&value) {
             return Err(reading.wrong(line, "the line is not UTF-8; save the file in that encoding"));
         }
         reading.count(line, NODE_BYTES + value.len())?;
@@ -70,9 +67,9 @@ pub fn read_raw(
     found: &mut Variables,
     reading: &mut Reading,
 ) -> Result<(), ManifestError> {
-    let (bytes, line) = (env_file::content(path)?, reading.notes.add_file(path) + 1);
-    reading.count(line, bytes.len())?;
-    for (name, value) in env_file::parse(&bytes).map_err(|why| env_file::wrong(path, &why))? {
+    let (text, line) = (env_file::content(path)?, reading.notes.add_file(path) + 1);
+    reading.count(line, text.lossy().len())?;
+    for (name, value) in env_file::parse(&text).map_err(|why| env_file::wrong(path, &why))? {
         if let Some(value) = value.or_else(|| outer.iter().find_map(|known| known.get(&name)).cloned()) {
             reading.count(line, NODE_BYTES + value.len())?;
             found.insert(name, value);
@@ -104,10 +101,10 @@ fn value<'v>(
 }
 
 fn skip_comments(mut text: &str) -> &str {
-    while let Some(comment) = text.trim_start().strip_prefix('#') {
+    while let Some(comment) = text.trim_start_matches(blixard_text::is_blank).strip_prefix('#') {
         text = split_line(comment).1;
     }
-    text.trim_start()
+    text.trim_start_matches(blixard_text::is_blank)
 }
 
 fn split_line(text: &str) -> (&str, &str) {

@@ -1,18 +1,15 @@
 //! The options of `blixard-node --restore`.
 
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, ensure};
-use blixard_api::backup_place::{GivenPlace, key_text};
+use blixard_api::backup_place::GivenPlace;
 use blixard_backup_api::Target;
+use blixard_text::Text;
 use clap::Args;
 
 use crate::auth::secret_keys::SecretKey;
 use crate::operations::backups::targets;
-
-/// Most bytes that are read of a file with a key or with certificates.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Restores the state, or lists its backups, instead of running the node.
 #[derive(Debug, Clone, Default, Args)]
@@ -49,13 +46,10 @@ fn parse_time(text: &str) -> Result<u64, String> {
 
 /// The message does not repeat the name of the file, because it may be the key.
 fn read(option: &str, file: &Path) -> anyhow::Result<String> {
-    let mut bytes = Vec::new();
-    let read = match file.to_str() {
-        Some("-") => io::stdin().take(FILE_BYTES_MAX).read_to_end(&mut bytes),
-        _ => std::fs::File::open(file).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)),
-    };
-    read.with_context(|| format!("cannot read the file of {option}"))?;
-    key_text(&bytes).with_context(|| format!("the file of {option} is empty, or is not text"))
+    let text = blixard_text::read_argument(file, 1).and_then(Text::intact);
+    let text = text.with_context(|| format!("cannot read the file of {option}"))?;
+    ensure!(!text.trim().is_empty(), "the file of {option} is empty");
+    Ok(text.trim().to_owned())
 }
 
 impl RestoreOptions {

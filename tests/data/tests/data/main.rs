@@ -40,6 +40,7 @@ mod spread;
 mod stand_in;
 mod state_backups;
 mod storages;
+mod texts;
 mod tokens;
 mod unknown;
 mod upgrade;
@@ -87,6 +88,7 @@ const ALL: &[&[Case]] = &[
     spread::ALL,
     state_backups::ALL,
     verbs::ALL,
+    texts::ALL,
     tokens::ALL,
     unknown::ALL,
     upgrade::ALL,

@@ -7,18 +7,18 @@ mod helper;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
 use blixard_api::image::Credentials;
 use blixard_api::reference::Reference;
+use blixard_text::Text;
 use serde::Deserialize;
 
-/// Largest configuration that is read.
-const BYTES_MAX: u64 = 4 << 20;
+/// Largest configuration that is read, in MiB.
+const MIB_MAX: u64 = 4;
 /// The registry of images that name none, and what Docker calls it in its configuration and to its helpers.
 const DOCKER_HUB: (&str, &str) = ("docker.io", "https://index.docker.io/v1/");
 /// Other names of that registry.
@@ -90,10 +90,8 @@ pub async fn find(image: &Reference, places: &Places, mut warn: impl FnMut(Strin
 
 /// Reads a configuration. One that does not exist is empty.
 fn read(path: &Path) -> Result<Config, String> {
-    let mut text = String::new();
-    match File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_string(&mut text)) {
-        Ok(length) if length as u64 > BYTES_MAX => Err("it is too large".into()),
-        Ok(_) => Config::parse(&text),
+    match blixard_text::read_file(path, MIB_MAX).and_then(Text::intact) {
+        Ok(text) => Config::parse(&text),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             Ok(Config::default())
         }
