@@ -4,7 +4,7 @@ use std::path::Path;
 
 use blixard_text::Text;
 
-use super::tree::{self, Node, Problem, problem};
+use super::tree::{self, Node, Problem, Tag, Value, problem};
 use crate::error::ManifestError;
 
 /// Largest file in MiB.
@@ -32,6 +32,21 @@ pub fn read(path: &Path) -> Result<Vec<Node>, ManifestError> {
         (Err(_), Some(cause)) => Err(wrong(path, &cause)),
         (documents, _) => documents,
     }
+}
+
+/// Whether the documents of a file have no value, as after a generator has failed.
+pub fn are_empty(documents: &[Node]) -> bool {
+    let is_empty = |node: &Node| match &node.value {
+        _ if matches!(node.tag, Tag::Reset | Tag::Override) => false,
+        Value::Null => true,
+        Value::Text(_) => false,
+        Value::List(items) => items.is_empty(),
+        Value::Map(entries) => entries.is_empty(),
+    };
+    documents.iter().all(|document| match &document.value {
+        Value::Map(entries) => entries.iter().all(|entry| is_empty(&entry.node)),
+        _ => is_empty(document),
+    })
 }
 
 /// Finds a no-break space in place of a space of the syntax. Text from a web page often has them.

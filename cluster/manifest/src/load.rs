@@ -79,7 +79,7 @@ fn content(paths: &[PathBuf], choice: &Choice) -> Result<Content, ManifestError>
 }
 
 fn load_own(path: &PathBuf, documents: &[Node], choice: &Choice) -> Result<Loaded, ManifestError> {
-    if documents.is_empty() {
+    if documents::are_empty(documents) {
         return Err(documents::wrong(path, &problem(1, "the file is empty")));
     }
     let base = folder_of(std::slice::from_ref(path), choice)?;
@@ -89,6 +89,10 @@ fn load_own(path: &PathBuf, documents: &[Node], choice: &Choice) -> Result<Loade
     let wanted = own::read(documents, usual.as_deref(), &|name| std::env::var(name).ok());
     let mut wanted = wanted.map_err(|error| documents::wrong(path, &error))?;
     wanted.notes.first_file.clone_from(path);
+    let has_vms = !wanted.services.is_empty() || !wanted.jobs.is_empty();
+    if !has_vms && wanted.volumes.is_empty() && wanted.networks.is_empty() && wanted.quota.is_none() {
+        wanted.notes.empty_file = Some(path.clone());
+    }
     Ok(Loaded { wanted, base, model: None })
 }
 

@@ -17,6 +17,8 @@ const NAMED_MAX: usize = 3;
 pub struct Notes {
     /// The file whose lines have no offset.
     pub first_file: PathBuf,
+    /// A file that describes nothing.
+    pub(crate) empty_file: Option<PathBuf>,
     further_files: Vec<PathBuf>,
     /// The lines and subjects for each field and text.
     kinds: BTreeMap<(String, String), BTreeSet<(usize, String)>>,
@@ -53,6 +55,18 @@ impl Notes {
         for name in names {
             self.add(line, &format!("the variable {name}"), "is not set and counts as empty");
         }
+    }
+
+    /// Checks that the files can tell what is no longer wanted. `option` is the one that removes it.
+    ///
+    /// # Errors
+    /// A file describes nothing. Its generator may have failed.
+    pub fn check_removal(&self, option: &str) -> Result<(), ManifestError> {
+        let Some(file) = &self.empty_file else { return Ok(()) };
+        Err(ManifestError::Usage {
+            message: format!("{} is empty: it describes nothing, so {option} is refused", file.display()),
+            suggestion: "complete the file or leave it out; `delete` and `compose down` remove an application".into(),
+        })
     }
 
     /// The error for a problem, with its file and line.

@@ -77,6 +77,9 @@ impl Assembler<'_> {
     fn project(&mut self, files: Vec<File>, folder: &Path) -> Result<Node, ManifestError> {
         let mut all = Node::new(1, Value::Map(vec![]));
         for (path, documents) in files {
+            if documents::are_empty(&documents) {
+                self.reading.notes.empty_file.get_or_insert_with(|| path.clone());
+            }
             for mut document in documents {
                 let discarded = self.prepare(&mut document, &path, folder)?;
                 let include = document.remove("include");

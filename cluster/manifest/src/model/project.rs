@@ -54,6 +54,10 @@ impl Model {
         let services = document.remove("services");
         let services = services.ok_or_else(|| inputs.reading.wrong(1, "the file has no services"))?;
         let mut services = inputs.reading.located(map(&services, "services"))?.to_vec();
+        if services.is_empty() {
+            let notes = &mut inputs.reading.notes;
+            notes.empty_file.get_or_insert_with(|| notes.first_file.clone());
+        }
         for service in &mut services {
             remove_replaced(&mut service.node);
             let own = service.node.get("profiles").map(|node| texts(node, "profiles"));

@@ -6,6 +6,7 @@ use crate::harness::{Case, Cluster, case};
 
 pub const ALL: &[Case] = &[
     case!(1, files_from_windows_have_the_same_content),
+    case!(1, an_empty_file_removes_nothing),
 ];
 
 fn files_from_windows_have_the_same_content(c: &Cluster) {
@@ -41,4 +42,36 @@ fn files_from_windows_have_the_same_content(c: &Cluster) {
     c.write("compose.yaml", utf16("name: shop\r\nservices: {a: {image: img, env_file: app.env}}\r\n"));
     let config: serde_json::Value = c.good("blixard compose config --format json").parse().unwrap();
     assert_eq!(config["services"]["a"]["environment"], json!({"A": "1", "B": "2"}));
+}
+
+fn an_empty_file_removes_nothing(c: &Cluster) {
+    c.write("app.toml", "[vms.db]\nimage = 'img'\nmemory = '64M'\ncommand = ['work']\n");
+    c.good("blixard apply -f app.toml");
+    for (file, texts) in [
+        ("app.toml", &["", " \r\n# none\n", "\u{feff}", "[vms]"][..]),
+        ("app.yaml", &["", "# none\n", "---\n---\n", "vms:", "name: app"]),
+        ("app.json", &["{}", "null", r#"{"vms": {}}"#, r#"{"services": {}}"#]),
+    ] {
+        for text in texts {
+            c.write(file, text);
+            c.fails(format!("blixard apply --prune -f {file}"), "is empty");
+        }
+    }
+    c.fails(": | blixard apply --prune -f -", "is empty");
+    c.fails("echo 'name: app' | blixard diff --prune -f -", "is empty");
+    assert_eq!(c.vm("db")["phase"], "running");
+
+    let service = "{image: img, command: work, mem_limit: 128m, pull_policy: never}";
+    c.write("compose.yaml", format!("name: shop\ninclude: [part.yaml]\nservices: {{a: {service}}}"));
+    c.write("part.yaml", format!("services: {{b: {service}}}"));
+    c.write("compose.override.yaml", "# nothing yet\n");
+    c.good("blixard compose up -d");
+    let up = "blixard compose up -d --remove-orphans";
+    c.fails(up, "compose.override.yaml is empty");
+    c.fails(format!("rm compose.override.yaml; : >part.yaml; {up}"), "part.yaml is empty");
+    c.write("compose.yaml", "name: shop\nservices: {}");
+    c.fails(up, "compose.yaml is empty");
+    for vm in ["shop-a-1", "shop-b-1"] {
+        assert_eq!(c.vm(vm)["phase"], "running");
+    }
 }

@@ -141,6 +141,9 @@ async fn compare(
 ) -> Result<u8, CliError> {
     let compared = async {
         let wanted = wanted?;
+        if options.prune {
+            wanted.notes.check_removal(PRUNE)?;
+        }
         warn(context, &wanted);
         let (secrets, mut wanted) = Values::take(context, &wanted).await?;
         secrets.assume_unchanged(context, &mut wanted).await?;
@@ -209,6 +212,9 @@ pub async fn deploy(
     options: RolloutOptions,
     prune: &str,
 ) -> Result<u8, CliError> {
+    if goal == Goal::Apply && options.prune {
+        wanted.notes.check_removal(prune)?;
+    }
     let (secrets, wanted) = match goal {
         Goal::Remove => (Values::default(), wanted.clone()),
         _ => Values::take(context, wanted).await?,
