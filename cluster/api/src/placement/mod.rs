@@ -22,8 +22,19 @@ pub const EVICTION_GRACE_MS: u64 = 30_000;
 pub const PRIORITY_MAX: u16 = 1000;
 /// Most entries of each list of a placement.
 pub const PLACEMENT_ITEMS_MAX: usize = 32;
-/// Longest key, value, group or name of an accelerator in characters.
-pub const PLACEMENT_CHARS_MAX: usize = 128;
+/// Longest name of a group, or of a kind of accelerators or devices, in characters.
+const PLACEMENT_CHARS_MAX: usize = 128;
+
+/// Checks the name of a group, or of a kind of accelerators or devices.
+///
+/// # Errors
+/// What a valid name looks like.
+pub fn check_kind(name: &str) -> Result<(), String> {
+    if (1..=PLACEMENT_CHARS_MAX).contains(&name.chars().count()) && !name.contains(char::is_control) {
+        return Ok(());
+    }
+    Err(format!("groups and kinds need 1 to {PLACEMENT_CHARS_MAX} characters without control characters"))
+}
 
 /// The kind of devices that `--gpus` asks for.
 pub const GPU: &str = "gpu";

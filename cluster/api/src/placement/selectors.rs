@@ -5,7 +5,6 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::PLACEMENT_CHARS_MAX;
 use crate::tolerant::{UnknownName, open_enum};
 
 /// A condition on one label of a node. As text: `zone=a`, `zone!=a`, `zone in (a,b)`, `ssd`.
@@ -39,6 +38,16 @@ pub enum Condition {
 open_enum!(Condition);
 
 impl Constraint {
+    /// The labels that it names. They have the limits of labels.
+    pub fn labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        let values = match &self.is {
+            Condition::Equal(value) | Condition::NotEqual(value) => vec![value.as_str()],
+            Condition::In(values) if !values.is_empty() => values.iter().map(String::as_str).collect(),
+            _ => vec![""],
+        };
+        values.into_iter().map(move |value| (self.key.as_str(), value))
+    }
+
     /// Returns true if the constraint holds for a node whose label has this value, or which has
     /// no such label.
     pub fn holds(&self, value: Option<&str>) -> bool {
@@ -71,9 +80,9 @@ pub struct PlacementFormError {
     form: &'static str,
 }
 
+/// The node checks the length, and its refusal names the limit.
 fn word(text: &str, form: &'static str) -> Result<String, PlacementFormError> {
     let good = !text.is_empty()
-        && text.chars().count() <= PLACEMENT_CHARS_MAX
         && !text.contains(|c: char| c.is_control() || c.is_whitespace() || "=!(),:".contains(c));
     if good { Ok(text.to_owned()) } else { Err(PlacementFormError { form }) }
 }

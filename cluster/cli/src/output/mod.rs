@@ -25,6 +25,9 @@ use screen::is_control;
 /// The least room between two columns of a table.
 const GAP: &str = "   ";
 
+/// Most characters of a cell before the last column. Each other row is filled up to the widest cell.
+const CELL_CHARS_MAX: usize = 1024;
+
 static HIDES_PROGRESS: AtomicBool = AtomicBool::new(false);
 
 /// Turns off lines of progress for the rest of this process. Results and notes are still printed.
@@ -69,7 +72,11 @@ impl Table {
     }
 
     pub fn row(&mut self, cells: Vec<String>) {
-        self.rows.push(cells.into_iter().map(|c| printable(&c)).collect());
+        let mut cells: Vec<String> = cells.iter().map(|cell| printable(cell)).collect();
+        for cell in cells.iter_mut().rev().skip(1).filter(|cell| cell.chars().count() > CELL_CHARS_MAX) {
+            *cell = cell.chars().take(CELL_CHARS_MAX - 1).chain(['…']).collect();
+        }
+        self.rows.push(cells);
     }
 
     /// The table as text. Each line ends with a newline.
@@ -85,7 +92,8 @@ impl Table {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(&widths) {
                 let cell = if cell.is_empty() { "-" } else { cell };
-                line.push_str(&format!("{cell:<width$}{GAP}"));
+                // `format!` panics for a width above 65,535.
+                line.extend([cell, " ".repeat(width.saturating_sub(cell.chars().count())).as_str(), GAP]);
             }
             text.push_str(line.trim_end());
             text.push('\n');
@@ -281,6 +289,13 @@ mod tests {
         table.row(vec!["a-long-name".into(), "1".into()]);
         table.row(vec!["b".into(), String::new()]);
         assert_eq!(table.render(), "NAME          ID\na-long-name   1\nb             -\n");
+    }
+
+    #[test]
+    fn a_long_cell_is_cut_unless_it_is_the_last() {
+        let (mut table, long) = (Table::new(&["A", "B"]), "ä".repeat(70_000));
+        table.row(vec![long.clone(), long.clone()]);
+        assert_eq!(table.render(), format!("A{}B\n{}…   {long}\n", " ".repeat(1026), "ä".repeat(1023)));
     }
 
     #[test]

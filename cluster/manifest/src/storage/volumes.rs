@@ -17,9 +17,6 @@ use crate::syntax::units::parse_mib;
 use crate::tree::{Entry, Node, Problem, Value, problem};
 use crate::wanted::{ComposeService, FileDetails, ONE_TMPFS_USER};
 
-/// Longest key and value of a volume's label.
-const LABEL_MAX: usize = 128;
-
 /// A volume of the file.
 pub struct Volume {
     spec: VolumeSpec,
@@ -73,11 +70,14 @@ fn volume(entry: &Entry, usual: &str, notes: &mut Notes) -> Result<Volume, Probl
             "labels" => {
                 for (name, value) in pairs(node, key)? {
                     let value = value.unwrap_or_default();
-                    if name.len().max(value.len()) > LABEL_MAX || name.starts_with(OWNER_LABELS) {
-                        notes.add(node.line, "volumes: labels", "that are too long or reserved are left out");
+                    if name.starts_with(OWNER_LABELS) {
+                        notes.add(node.line, "volumes: labels", "that are reserved are left out");
                     } else {
                         spec.labels.insert(name, value);
                     }
+                }
+                if let Some((_, why)) = blixard_api::labels::problems(&spec.labels).first() {
+                    return Err(problem(node.line, format!("labels: {why}")));
                 }
             }
             "x-blixard" => {

@@ -17,6 +17,10 @@ impl Options {
     /// Notes all problems. Some mistakes cause only a warning, because earlier releases accept them.
     pub(super) fn check(&self, reading: &mut Reading) {
         setting_rules::check(self, reading);
+        let labels = self.labels.iter().filter_map(|text| text.split_once('='));
+        for (_, limit) in blixard_api::labels::problems(labels) {
+            reading.wrong_table("labels", "is beyond the limits of labels", &limit);
+        }
         self.check_registries(reading);
         self.check_action_rates(reading);
         if self.bind.is_some()
@@ -90,11 +94,9 @@ pub(super) fn token(text: &str) -> Result<JoinToken, garde::Error> {
 }
 
 pub(super) fn label(text: &str) -> Result<(String, String), garde::Error> {
-    let form = "KEY=VALUE, each with at most 63 letters, digits, hyphens, dots and underscores";
-    let plain = |text: &str| {
-        (1..=63).contains(&text.len())
-            && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
-    };
+    let form = "KEY=VALUE, without spaces and commas";
+    // An empty value is often a variable that was not set, and the other characters join two labels.
+    let plain = |text: &str| !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || ",=".contains(c));
     let pair = text.split_once('=').filter(|(key, value)| plain(key) && plain(value));
     pair.map(|(key, value)| (key.into(), value.into())).ok_or_else(|| wrong(text, "is not a label", form))
 }

@@ -177,12 +177,8 @@ impl Operation for endpoint::AdmitNode {
         if certificate::public_key_bytes(&applicant.public_key).is_none() {
             return Err(Failure::field("public_key", "bad_format", "64 hexadecimal digits are needed"));
         }
-        if applicant.labels.len() > 64 || applicant.labels.iter().any(|(k, v)| k.len() > 63 || v.len() > 63) {
-            return Err(Failure::field(
-                "labels",
-                "out_of_range",
-                "at most 64 labels with keys and values of up to 63 characters are allowed",
-            ));
+        if let Some((code, text)) = blixard_api::labels::problems(&applicant.labels).pop() {
+            return Err(Failure::field("labels", code, text));
         }
         let link_key = link_of(cx, &applicant).await?;
         let facts = NodeFacts {

@@ -1,6 +1,7 @@
 //! Nodes: list, read, cordon, drain, declare down, remove, and what they offer to the scheduler.
 
 mod drain_plan;
+mod policy;
 mod rebalance;
 mod removal;
 pub(super) mod view;
@@ -99,6 +100,12 @@ impl Operation for endpoint::PutNodePolicy {
 
     async fn run(cx: &Call<Self>, (): (), body: Input<NodePolicy>) -> Replied<NodeView> {
         let policy: NodePolicy = body.value()?;
+        let node = cx.api.node_id(&cx.name).await?;
+        let stored = cx.api.consensus.replica().state().node(node).map(|node| node.offer.policy.clone());
+        let details = policy::problems(&stored.unwrap_or_default(), &policy);
+        if !details.is_empty() {
+            return Err(Failure::invalid(details));
+        }
         change(cx, body.bytes(), NodeChange::Policy(Box::new(policy))).await
     }
 }

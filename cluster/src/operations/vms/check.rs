@@ -20,7 +20,7 @@ impl Api {
         let Parsed { value, mut details } = parsed;
         let Some(mut wanted) = value else { return Err(Failure::invalid(details)) };
         blixard_api::upgrade::spelling::store(&mut wanted.spec);
-        let known: Vec<String> = details.iter().map(|d| d.field.clone()).collect();
+        let mut known: Vec<String> = details.iter().map(|d| d.field.clone()).collect();
         validate::names(project, wanted.name.as_deref(), &mut details);
         validate::mounts(&wanted.attachments, &mut details);
         shares::check(&wanted.attachments, &mut details);
@@ -32,6 +32,16 @@ impl Api {
             && let Some(image) = state.image_called(project, &wanted.spec.image)
         {
             wanted.spec.image.clone_from(&image.name);
+        }
+        // Earlier releases have stored longer values, which must not stand in the way of other changes.
+        if let Some(vm) = state.vm(wanted.id).filter(|vm| vm.project == project) {
+            let (old, new) = (&vm.spec.placement, &wanted.spec.placement);
+            if new.constraints.iter().all(|it| old.constraints.contains(it)) {
+                known.push("spec.placement.constraints".into());
+            }
+            if new.tolerations.iter().all(|it| old.tolerations.contains(it)) {
+                known.push("spec.placement.tolerations".into());
+            }
         }
         validate::spec(&state, project, &wanted.spec, &known, &mut details);
         storages::defaults::check(&state, project, &mut wanted, &mut details);

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use blixard_api::ProjectStr;
+use blixard_api::{ProjectStr, labels};
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::{
-    PLACEMENT_CHARS_MAX, PLACEMENT_ITEMS_MAX, PRIORITY_MAX, Placement, PlacementView, Preemption, RankedNode,
-    RefusedBy, Restart,
+    PLACEMENT_ITEMS_MAX, PRIORITY_MAX, Placement, PlacementView, Preemption, RankedNode,
+    RefusedBy, Restart, check_kind,
 };
 use blixard_api::vm::{CreateVm, VmSpec};
 use blixard_policy::Action;
@@ -326,19 +326,15 @@ pub fn check(spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
             format!("at most {PLACEMENT_ITEMS_MAX} entries of each kind are allowed"),
         );
     }
-    let good = |text: &str| {
-        (1..=PLACEMENT_CHARS_MAX).contains(&text.chars().count()) && !text.contains(char::is_control)
-    };
-    let words = constraints
-        .iter()
-        .map(|c| c.key.as_str())
-        .chain(tolerations.iter().map(|t| t.key.as_str()))
-        .chain(anti_affinity.iter().map(|a| a.group.as_str()))
-        .chain(accelerators.keys().chain(devices.keys()).map(String::as_str));
-    if !words.into_iter().all(good) {
-        let form = format!(
-            "keys, groups and kinds need 1 to {PLACEMENT_CHARS_MAX} characters without control characters"
-        );
+    let tolerated = tolerations.iter().map(|it| (&it.key, it.value.as_deref().unwrap_or_default()));
+    for (field, problems) in [
+        ("placement.constraints", labels::problems(constraints.iter().flat_map(|it| it.labels()))),
+        ("placement.tolerations", labels::problems(tolerated)),
+    ] {
+        problems.into_iter().for_each(|(code, text)| wrong(field, code, text));
+    }
+    let names = anti_affinity.iter().map(|it| &it.group).chain(accelerators.keys()).chain(devices.keys());
+    if let Err(form) = names.map(String::as_str).try_for_each(check_kind) {
         wrong("placement", "bad_format", form);
     }
     let mut groups: Vec<&str> = anti_affinity.iter().map(|entry| entry.group.as_str()).collect();

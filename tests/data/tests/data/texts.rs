@@ -7,6 +7,7 @@ use crate::harness::{Case, Cluster, case};
 pub const ALL: &[Case] = &[
     case!(1, files_from_windows_have_the_same_content),
     case!(1, an_empty_file_removes_nothing),
+    case!(1, labels_and_selectors_have_one_limit_and_break_no_table),
 ];
 
 fn files_from_windows_have_the_same_content(c: &Cluster) {
@@ -74,4 +75,28 @@ fn an_empty_file_removes_nothing(c: &Cluster) {
     for vm in ["shop-a-1", "shop-b-1"] {
         assert_eq!(c.vm(vm)["phase"], "running");
     }
+}
+
+fn labels_and_selectors_have_one_limit_and_break_no_table(c: &Cluster) {
+    c.write("most", format!("k={}", "x".repeat(65_535)));
+    c.write("more", format!("k={}", "x".repeat(65_536)));
+    for command in [
+        "create --pull never -m 64M --label LABEL img",
+        "volume create data --label LABEL",
+        "service create web --selector LABEL",
+        "node set n1 --label LABEL",
+        "create --pull never -m 64M --constraint LABEL img",
+        "create --pull never -m 64M --toleration LABEL img",
+        "node set n1 --taint LABEL:prefer-no-schedule",
+    ] {
+        let with = |file: &str| format!("blixard {} >/dev/null", command.replace("LABEL", &format!("$(cat {file})")));
+        c.fails(with("more"), "65537 bytes of labels, at most 65536 are allowed");
+        c.good(with("most"));
+    }
+    for list in ["service ls", "service ls -o wide", "node ls -o wide"] {
+        assert!(c.quietly(format!("blixard {list}")).out.contains("k=xxxx"), "{list}");
+    }
+    c.good("blixard ps -a -o wide >/dev/null; blixard volume ls -o wide >/dev/null");
+    c.good("blixard service rm web; blixard node set n1 --label k= --untaint k");
+    assert_eq!(c.get("/v1/nodes/n1/policy")["labels"], json!({}));
 }
