@@ -87,7 +87,8 @@ mod tests {
         let text = "a\r\ngrün \u{fffd} 🙂\n";
         let marked = format!("\u{feff}{text}");
         let utf16 = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
-        for bytes in [text.as_bytes(), marked.as_bytes(), &utf16(u16::to_le_bytes), &utf16(u16::to_be_bytes)] {
+        for bytes in [text.as_bytes(), marked.as_bytes(), &utf16(u16::to_le_bytes), &utf16(u16::to_be_bytes)]
+        {
             assert_eq!(intact(bytes).as_deref(), Ok(text));
         }
     }

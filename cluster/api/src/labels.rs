@@ -11,7 +11,9 @@ const COUNT_MAX: usize = 1024;
 const BYTES_MAX: usize = 64 << 10;
 
 /// What is wrong with these labels: the codes and messages for the details of an error.
-pub fn problems(labels: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Vec<(&'static str, String)> {
+pub fn problems(
+    labels: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>,
+) -> Vec<(&'static str, String)> {
     let pairs: Vec<_> = labels.into_iter().collect();
     let labels: Vec<(&str, &str)> = pairs.iter().map(|(key, value)| (key.as_ref(), value.as_ref())).collect();
     let mut found = Vec::new();

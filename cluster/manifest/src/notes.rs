@@ -65,7 +65,8 @@ impl Notes {
         let Some(file) = &self.empty_file else { return Ok(()) };
         Err(ManifestError::Usage {
             message: format!("{} is empty: it describes nothing, so {option} is refused", file.display()),
-            suggestion: "complete the file or leave it out; `delete` and `compose down` remove an application".into(),
+            suggestion:
+                "complete the file or leave it out; `delete` and `compose down` remove an application".into(),
         })
     }
 

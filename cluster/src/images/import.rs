@@ -54,11 +54,19 @@ const CONVERSIONS_MAX: usize = 1;
 /// Most volumes that are exported at the same time. The host's disk has a copy of each meanwhile.
 const EXPORTS_MAX: usize = 4;
 
+fn beside(wanted: u64) -> String {
+    if wanted == 0 { String::new() } else { format!(" beside the {} MiB to store", wanted.div_ceil(1 << 20)) }
+}
+
 /// Why an import failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportFailure {
     /// There is not enough disk space.
-    #[error("there is not enough space for images: {free} bytes are free, {wanted} are needed")]
+    #[error("there is not enough space for images: the node's disk has {} MiB free, and {} MiB must stay free{}",
+        .free >> 20,
+        FREE_BYTES_MIN >> 20,
+        beside(*wanted)
+    )]
     NoSpace {
         /// Free bytes.
         free: u64,
@@ -333,8 +341,8 @@ impl Importer {
     pub async fn check_space(&self, wanted: u64) -> Result<(), ImportFailure> {
         self.blobs.make_room(wanted.saturating_add(FREE_BYTES_MIN)).await;
         let Some(free) = self.blobs.free_bytes() else { return Ok(()) };
-        let free = free.saturating_sub(FREE_BYTES_MIN);
-        if free == 0 || free < wanted { Err(ImportFailure::NoSpace { free, wanted }) } else { Ok(()) }
+        let room = free.saturating_sub(FREE_BYTES_MIN);
+        if room == 0 || room < wanted { Err(ImportFailure::NoSpace { free, wanted }) } else { Ok(()) }
     }
 }
 

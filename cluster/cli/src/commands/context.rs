@@ -163,7 +163,8 @@ fn new_context(wishes: &Wishes, reads_token: bool) -> Result<Choice, CliError> {
     let mut choice = wishes.applied(None, Saved { host: host.into(), ..Saved::default() });
     if reads_token {
         let read = blixard_text::read(std::io::stdin(), 1).and_then(Text::intact);
-        let text = read.map_err(|error| CliError::local("cannot read the token from standard input", error))?;
+        let text =
+            read.map_err(|error| CliError::local("cannot read the token from standard input", error))?;
         choice.saved.token = Some(text);
     }
     choice.saved.token = choice.saved.token.map(|text| text.trim().to_owned());

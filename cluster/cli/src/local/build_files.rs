@@ -112,11 +112,9 @@ fn with_own_rules(path: &Path, ignore_files: &mut Vec<PathBuf>) -> Result<(Strin
 }
 
 fn input_text(head: Vec<u8>) -> Result<(String, String), CliError> {
-    let text = blixard_text::read(Read::chain(Cursor::new(head), io::stdin()), FILE_MIB_MAX).and_then(Text::intact);
-    Ok((
-        "standard input".into(),
-        text.map_err(|error| CliError::local("cannot read standard input", error))?,
-    ))
+    let text =
+        blixard_text::read(Read::chain(Cursor::new(head), io::stdin()), FILE_MIB_MAX).and_then(Text::intact);
+    Ok(("standard input".into(), text.map_err(|error| CliError::local("cannot read standard input", error))?))
 }
 
 fn file_text(path: &Path) -> Result<String, CliError> {

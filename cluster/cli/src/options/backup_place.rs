@@ -74,7 +74,10 @@ fn read(option: &str, file: Option<&Path>) -> Result<Option<String>, CliError> {
     let Some(file) = file else { return Ok(None) };
     let forms = format!("{option} FILE, or a pipe and {option} -");
     if is_input(file) && io::stdin().is_terminal() {
-        return Err(usage(format!("{option} does not read from a terminal, which would show the text"), forms));
+        return Err(usage(
+            format!("{option} does not read from a terminal, which would show the text"),
+            forms,
+        ));
     }
     let text = blixard_text::read_argument(file, 1).and_then(Text::intact);
     let text = text.map_err(|error| CliError::local(format!("cannot read the file of {option}"), error))?;

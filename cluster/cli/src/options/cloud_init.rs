@@ -126,7 +126,10 @@ fn public_keys(named: &str) -> Result<String, CliError> {
         true => (named.to_owned(), "the key".to_owned()),
         false => (read(Path::new(named))?, named.to_owned()),
     };
-    let lines = text.lines().map(|line| line.trim_matches(blixard_text::is_blank)).filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let lines = text
+        .lines()
+        .map(|line| line.trim_matches(blixard_text::is_blank))
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
     let lines: Vec<&str> = lines.collect();
     if lines.is_empty() || !lines.iter().all(|line| is_key(line)) {
         let is_private = text.contains("PRIVATE KEY");

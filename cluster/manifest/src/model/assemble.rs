@@ -32,8 +32,8 @@ struct Assembler<'a> {
     root: &'a Path,
     variables: &'a Variables,
     reading: &'a mut Reading,
-    /// Number of includes that have led to this project.
-    depth: usize,
+    /// The files of each include that has led to this project.
+    includes: Vec<Vec<PathBuf>>,
     documents: usize,
     /// The files that `extends` has named.
     libraries: HashMap<String, Rc<Library>>,
@@ -66,10 +66,19 @@ pub fn assemble(
     reading: &mut Reading,
 ) -> Result<Node, ManifestError> {
     let mut assembler =
-        Assembler { root, variables, reading, depth: 0, documents: 0, libraries: HashMap::new() };
+        Assembler { root, variables, reading, includes: vec![], documents: 0, libraries: HashMap::new() };
     let mut all = assembler.project(files, Path::new(""))?;
     assembler.extend_all(&mut all, Discarded::default(), false)?;
     Ok(all)
+}
+
+/// Only the limit ends a chain, because a step may repeat with other variables.
+fn check_chain<T: PartialEq>(steps: &[T], what: &str) -> Result<(), String> {
+    match steps.split_last() {
+        _ if steps.len() <= CHAIN_MAX => Ok(()),
+        Some((last, earlier)) if earlier.contains(last) => Err(format!("{what} in a circle")),
+        _ => Err(format!("{what} in a chain of more than {CHAIN_MAX} steps; shorten it")),
+    }
 }
 
 impl Assembler<'_> {
@@ -145,11 +154,12 @@ impl Assembler<'_> {
 
     /// The project of an item of `include`.
     fn included(&mut self, item: &Node, folder: &Path) -> Result<Node, ManifestError> {
-        if self.depth >= CHAIN_MAX {
-            return Err(self.reading.wrong(item.line, "include: files include each other in a circle"));
-        }
         let names =
             self.reading.located(texts(item.get("path").unwrap_or(item), "the path of an include"))?;
+        let mut includes = self.includes.clone();
+        includes.push(names.iter().map(|name| self.absolute(folder, name)).collect());
+        check_chain(&includes, "include: files include each other")
+            .map_err(|why| self.reading.wrong(item.line, why))?;
         let files = names.iter().map(|name| self.file(item.line, folder, name)).collect::<Result<_, _>>()?;
         let of_file = names.first().and_then(|name| Path::new(name).parent());
         let own = item.text_of("project_directory").map(Path::new).or(of_file).unwrap_or(Path::new(""));
@@ -166,7 +176,7 @@ impl Assembler<'_> {
             root: self.root,
             variables: &variables,
             reading: self.reading,
-            depth: self.depth + 1,
+            includes,
             documents: self.documents,
             libraries: HashMap::new(),
         };
@@ -186,7 +196,7 @@ impl Assembler<'_> {
         if document.section("services").iter().any(|service| service.node.get("extends").is_some()) {
             let library = Library::of(document, discarded, is_partial);
             for service in document.section_mut("services") {
-                service.node = self.extended(&service.key, service.node.take(), &library, 0)?;
+                service.node = self.extended(&service.key, service.node.take(), &library, vec![])?;
             }
         }
         Ok(())
@@ -198,14 +208,14 @@ impl Assembler<'_> {
         name: &str,
         mut service: Node,
         library: &Library,
-        depth: usize,
+        mut chain: Vec<(usize, String)>,
     ) -> Result<Node, ManifestError> {
         let Some(extends) = service.remove("extends") else { return Ok(service) };
-        if depth >= CHAIN_MAX {
-            return Err(self.reading.wrong(extends.line, "extends: services extend each other in a circle"));
-        }
         let other =
             self.reading.located(text(extends.get("service").unwrap_or(&extends), "extends.service"))?;
+        chain.push((extends.line, other.to_owned()));
+        check_chain(&chain, "extends: services extend each other")
+            .map_err(|why| self.reading.wrong(extends.line, why))?;
         let file = extends.get("file").map(|file| self.library(file)).transpose()?;
         let source = file.as_deref().unwrap_or(library);
         let Some(base) = source.services.get(other) else {
@@ -219,7 +229,7 @@ impl Assembler<'_> {
             return Ok(service);
         };
         self.reading.count(extends.line, base.size())?;
-        let mut base = self.extended(other, base.clone(), source, depth + 1)?;
+        let mut base = self.extended(other, base.clone(), source, chain)?;
         library.discarded.apply(&mut base, &["services", name]);
         Ok(merge(base, service, &["services", name]))
     }
@@ -254,7 +264,7 @@ impl Assembler<'_> {
         }
         // For a map, Docker does not use the variables of an included project.
         for entry in environment.entries_mut().iter_mut().filter(|entry| entry.node.value == Value::Null) {
-            if let Some(value) = self.variables.get(&entry.key).filter(|_| self.depth == 0) {
+            if let Some(value) = self.variables.get(&entry.key).filter(|_| self.includes.is_empty()) {
                 self.reading.count(entry.line, value.len())?;
                 entry.node = Node::of_text(entry.line, value);
             }

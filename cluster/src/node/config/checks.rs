@@ -96,7 +96,8 @@ pub(super) fn token(text: &str) -> Result<JoinToken, garde::Error> {
 pub(super) fn label(text: &str) -> Result<(String, String), garde::Error> {
     let form = "KEY=VALUE, without spaces and commas";
     // An empty value is often a variable that was not set, and the other characters join two labels.
-    let plain = |text: &str| !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || ",=".contains(c));
+    let plain =
+        |text: &str| !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || ",=".contains(c));
     let pair = text.split_once('=').filter(|(key, value)| plain(key) && plain(value));
     pair.map(|(key, value)| (key.into(), value.into())).ok_or_else(|| wrong(text, "is not a label", form))
 }

@@ -18,7 +18,8 @@ pub(super) fn problems(old: &NodePolicy, new: &NodePolicy) -> Vec<Detail> {
     if new.taints.len() > old.taints.len() || new.taints.iter().any(|taint| !old.taints.contains(taint)) {
         wrong("taints", labels::problems(new.taints.iter().map(|taint| (&taint.key, &taint.value))));
     }
-    let added: Vec<_> = new.accelerators.keys().filter(|kind| !old.accelerators.contains_key(*kind)).collect();
+    let added: Vec<_> =
+        new.accelerators.keys().filter(|kind| !old.accelerators.contains_key(*kind)).collect();
     if let Err(form) = added.iter().try_for_each(|kind| check_kind(kind)) {
         wrong("accelerators", vec![("bad_format", form)]);
     } else if !added.is_empty() && new.accelerators.len() > PLACEMENT_ITEMS_MAX {
@@ -38,7 +39,10 @@ mod tests {
             let long = |key: &&str| key.repeat(70_000);
             NodePolicy {
                 labels: keys.iter().map(|key| (long(key), "v".into())).collect(),
-                taints: keys.iter().map(|key| format!("{}:no-schedule", long(key)).parse().unwrap()).collect(),
+                taints: keys
+                    .iter()
+                    .map(|key| format!("{}:no-schedule", long(key)).parse().unwrap())
+                    .collect(),
                 accelerators: keys.iter().map(|key| (long(key), 1)).collect(),
                 ..NodePolicy::default()
             }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use blixard_api::{ProjectStr, labels};
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::{
-    PLACEMENT_ITEMS_MAX, PRIORITY_MAX, Placement, PlacementView, Preemption, RankedNode,
-    RefusedBy, Restart, check_kind,
+    PLACEMENT_ITEMS_MAX, PRIORITY_MAX, Placement, PlacementView, Preemption, RankedNode, RefusedBy, Restart,
+    check_kind,
 };
 use blixard_api::vm::{CreateVm, VmSpec};
+use blixard_api::{ProjectStr, labels};
 use blixard_policy::Action;
 
 use super::vm_network;

@@ -8,6 +8,7 @@ pub const ALL: &[Case] = &[
     case!(1, files_from_windows_have_the_same_content),
     case!(1, an_empty_file_removes_nothing),
     case!(1, labels_and_selectors_have_one_limit_and_break_no_table),
+    case!(1, a_refusal_at_a_limit_names_it),
 ];
 
 fn files_from_windows_have_the_same_content(c: &Cluster) {
@@ -89,7 +90,9 @@ fn labels_and_selectors_have_one_limit_and_break_no_table(c: &Cluster) {
         "create --pull never -m 64M --toleration LABEL img",
         "node set n1 --taint LABEL:prefer-no-schedule",
     ] {
-        let with = |file: &str| format!("blixard {} >/dev/null", command.replace("LABEL", &format!("$(cat {file})")));
+        let with = |file: &str| {
+            format!("blixard {} >/dev/null", command.replace("LABEL", &format!("$(cat {file})")))
+        };
         c.fails(with("more"), "65537 bytes of labels, at most 65536 are allowed");
         c.good(with("most"));
     }
@@ -99,4 +102,26 @@ fn labels_and_selectors_have_one_limit_and_break_no_table(c: &Cluster) {
     c.good("blixard ps -a -o wide >/dev/null; blixard volume ls -o wide >/dev/null");
     c.good("blixard service rm web; blixard node set n1 --label k= --untaint k");
     assert_eq!(c.get("/v1/nodes/n1/policy")["labels"], json!({}));
+}
+
+fn a_refusal_at_a_limit_names_it(c: &Cluster) {
+    let chain = |steps: usize| {
+        let services: String = (1..=steps).map(|at| format!("  s{at}: {{extends: s{}}}\n", at - 1)).collect();
+        c.write("extends.yaml", format!("name: a\nservices:\n  s0: {{image: img}}\n{services}"));
+        (0..steps)
+            .for_each(|at| c.write(&format!("i{at}.yaml"), format!("name: a\ninclude: [i{}.yaml]", at + 1)));
+        c.write(&format!("i{steps}.yaml"), "services: {a: {image: img}}");
+        ["extends", "i0"].map(|file| format!("blixard compose -f {file}.yaml config -q"))
+    };
+    for command in chain(32) {
+        c.good(command);
+    }
+    for command in chain(33) {
+        c.fails(command, "in a chain of more than 32 steps");
+    }
+    c.write("i2.yaml", "include: [./i1.yaml]");
+    c.fails("blixard compose -f i0.yaml config -q", "in a circle");
+    c.good("mount -t tmpfs -o size=100M none $(find 1/node -name blobs)");
+    let import = "tar -c i0.yaml | blixard image import - --name other";
+    c.fails(import, "the node's disk has 100 MiB free, and 256 MiB must stay free");
 }
