@@ -179,7 +179,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM runs or has never continued from its snapshot.
     pub async fn rescue_vm(&self, project: &ProjectStr, name: &str) -> Result<VmView, ClientError> {
-        self.call(endpoint::StartVm.at((project, name)).json(&StartVm { rescue: true })).await
+        self.call(endpoint::StartVm.at((project, name)).json(&StartVm { rescue: true, stay: false })).await
     }
 
     /// Changes a VM by a merge patch of its `name`, `spec` and `attachments`

@@ -42,7 +42,7 @@ pub struct Event {
 }
 
 /// All actions that this version knows.
-pub const ACTIONS: [&str; 43] = [
+pub const ACTIONS: [&str; 44] = [
     "agent-back",
     "agent-trouble",
     "anomaly",
@@ -66,6 +66,7 @@ pub const ACTIONS: [&str; 43] = [
     "move-failed",
     "moved",
     "moving",
+    "not-resumed",
     "not-suspended",
     "oom",
     "paused",

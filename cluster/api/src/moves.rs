@@ -115,6 +115,8 @@ words! {
         Rebalance = "rebalance",
         /// A VM with a higher priority needs its room.
         Preemption = "preemption",
+        /// Its VM is to continue from saved memory, and its node has no room for that.
+        Resume = "resume",
     }
 }
 

@@ -108,6 +108,7 @@ impl From<WorkError> for CliError {
         let code = match kind {
             Kind::NotFound => code::NOT_FOUND,
             Kind::Conflict => code::CONFLICT,
+            Kind::NoCapacity => code::NO_CAPACITY,
             Kind::Timeout => code::TIMEOUT,
             Kind::NotStarted(code) => code.clamp(126, 127),
             Kind::Other => code::ERROR,

@@ -95,6 +95,9 @@ impl From<WorkError> for Error {
         match error {
             WorkError::Client(error) => error.into(),
             WorkError::State { message, kind: Kind::NotFound, .. } => Self::not_found(message),
+            WorkError::State { message, kind: Kind::NoCapacity, .. } => {
+                Self::new(StatusCode::TOO_MANY_REQUESTS, message)
+            }
             WorkError::State { message, .. } => Self::internal(message),
         }
     }

@@ -111,9 +111,10 @@ fn deleted_volumes(world: &World) {
 fn over_capacity(world: &World, on: NodeId, state: &State) {
     for node in state.view().nodes() {
         let Some(room) = node.info.room else { continue };
-        // A suspended fork needs only disk. The scheduler holds the rest for it until its host has saved it.
-        let is_suspended =
-            |vm: &&Arc<VmRecord>| vm.node == node.info.id && vm.fork.is_some() && vm.start == 0;
+        // During an upgrade the scheduler holds memory for a suspended fork until its host has saved it.
+        let is_suspended = |vm: &&Arc<VmRecord>| {
+            vm.node == node.info.id && vm.fork.is_some() && vm.start == 0 && !vm.upkeep.needs_only_disk
+        };
         let mut used = node.used;
         for held in state.vms().filter(is_suspended).filter_map(|vm| scheduling::placed(vm)) {
             used.cpu_milli -= held.size.cpu_milli;

@@ -256,7 +256,8 @@ impl Client {
         let id = self.id(made);
         let name = format!("vm-{}-{made}", self.number);
         let begin = self.history.moment();
-        let fork = json!({ "id": id, "name": name, "suspended": suspended });
+        // The history knows no request that the cluster accepts and gives up later.
+        let fork = json!({ "id": id, "name": name, "suspended": suspended, "stay": true });
         let request = Request::new(Method::POST, format!("{}:fork", vm_path(of))).with(fork);
         let (known, told) = match self.change(member, request).await {
             // The parent VM neither runs nor is suspended, or there is no room on its node.
@@ -381,7 +382,7 @@ impl Client {
                 (true, VmOp::Read(seen))
             }
             5..=6 => {
-                let result = self.change(member, verb("start")).await;
+                let result = self.change(member, verb("start").with(json!({ "stay": true }))).await;
                 let Some((known, told)) = self.told(result) else { return false };
                 (known, VmOp::Start(if_generation, told))
             }

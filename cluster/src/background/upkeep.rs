@@ -1,7 +1,7 @@
 //! The leader's own work: it places VMs that have no node, empties drained nodes, restarts VMs that have
-//! ended, and hands over idle volumes on storages. Each round derives what to do from the replicated state,
-//! so a new leader continues where the old one stopped. Repeating a command changes nothing, because each
-//! names the placement or start that it is for.
+//! ended, resumes VMs on other nodes, and hands over idle volumes on storages. Each round derives what to do
+//! from the replicated state, so a new leader continues where the old one stopped. Repeating a command
+//! changes nothing, because each names the placement or start that it is for.
 
 mod drains;
 mod victims;
@@ -45,6 +45,8 @@ pub struct Memory {
     waiting: Selection,
     /// The VMs that are restarted when their pause is over.
     restartable: Selection,
+    /// The VMs that are to continue on another node.
+    resuming: Selection,
 }
 
 /// Since when each of some things has been seen in every round.
@@ -89,6 +91,9 @@ impl Round {
         memory.failed.see(state.moves().filter(|it| it.failure.is_some()).map(|record| record.id), now_ms);
         let mut others = drains(state, memory, now_ms);
         others.extend(restarts(state, memory, now_ms));
+        for vm in memory.resuming.of(state, |vm| vm.resumes_on().is_some()) {
+            others.extend(state.resumption_step(vm, move_id(state, vm.id, memory.unix_ms), memory.unix_ms));
+        }
         let victims = victims::Victims::of(state, memory);
         others.extend(victims.too_slow(state));
         let waiting = memory.waiting.of(state, |vm| state.may_be_placed(vm));

@@ -19,14 +19,14 @@ const UNKNOWN_PAUSE: Duration = Duration::from_millis(200);
 /// secrets.
 fn meets(state: &State, vm: &VmRecord, condition: Condition) -> bool {
     match condition {
-        Condition::In(phase) => vm.observed.phase == phase,
+        Condition::In(phase) => vm.shown_phase() == phase,
         Condition::Ready => vm.observed.phase == Phase::Running,
         Condition::Health(state) => {
             vm.observed.start == vm.start && vm.observed.health.as_ref().is_some_and(|h| h.state == state)
         }
         Condition::Warm => !state.is_warming(vm),
         Condition::Asleep => vm.observed.start == vm.start && vm.observed.asleep,
-        Condition::Active => vm.inactive.is_none(),
+        Condition::Active => vm.inactive.is_none() || vm.resumes_on().is_some(),
         Condition::Gone => false,
     }
 }
@@ -72,7 +72,7 @@ impl Api {
     pub async fn wait_for(&self, id: VmId, conditions: &[Condition], time: Duration) -> Result<(), Failure> {
         let missing = |state: &State| {
             let vm = state.vm(id).filter(|vm| !conditions.iter().any(|one| meets(state, vm, *one)))?;
-            Some(format!("the VM is still {}", vm.observed.phase))
+            Some(format!("the VM is still {}", vm.shown_phase()))
         };
         let unknown = || {
             let host = self.local.host();

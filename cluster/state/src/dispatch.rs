@@ -23,7 +23,7 @@ impl State {
                 self.create_vm(*id, project, name, (spec, attachments), place, now_ms)
             }
             Command::ForkVm { id, project, name, of, with, suspended, own } => {
-                let wanted = Forked { of: *of, with: *with, suspended: *suspended, own };
+                let wanted = Forked { of: *of, with: *with, suspended: *suspended, own, elsewhere: &[] };
                 self.fork_vm(*id, project, name, wanted, now_ms)
             }
             Command::StartVm { id, if_generation } => self.start_vm(*id, *if_generation),
@@ -90,6 +90,7 @@ impl State {
                 self.check_version(resource, *expected)?;
                 self.run(command, now_ms)
             }
+            Command::Anywhere { nodes, command } => self.run_anywhere(nodes, command, now_ms),
             Command::KeepResponse(response) => Ok(Answer::Response(Arc::clone(response))),
             Command::Handover(entry) => crate::upgrade::handover::apply(self, entry),
         }

@@ -195,8 +195,18 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
         let why = departure(leaving.why);
         found.push(("leaving", reason.map_or_else(|| why.into(), |reason| format!("{why}: {reason}"))));
     }
-    if let Command::RestoreVm { snapshot, .. } = command {
-        let name = state.vm(*snapshot).map_or_else(|| snapshot.to_string(), |from| from.name.clone());
+    if let Some(why) = vm.why_not_resumed().filter(|_| before.resumes_on().is_some()) {
+        found.push(("not-resumed", why.to_owned()));
+    }
+    let snapshot = match command {
+        Command::RestoreVm { snapshot, .. } => Some(*snapshot),
+        Command::Vm { change: VmChange::Resume(_), .. } => {
+            before.upkeep.resumption.as_ref().and_then(|resumption| resumption.snapshot)
+        }
+        _ => None,
+    };
+    if let Some(snapshot) = snapshot.filter(|_| vm.epoch != before.epoch) {
+        let name = state.vm(snapshot).map_or_else(|| snapshot.to_string(), |from| from.name.clone());
         found.push(("restored", format!("from {name}")));
         return found;
     }
@@ -236,7 +246,9 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
         });
     } else if vm.start > before.start {
         found.push(match command {
-            Command::StartVm { .. } => ("starting", "requested".into()),
+            Command::StartVm { .. } | Command::Vm { change: VmChange::Resume(_), .. } => {
+                ("starting", "requested".into())
+            }
             Command::RescueVm { .. } => ("starting", "without its workload".into()),
             Command::RestartVm { .. } | Command::UpdateVm { .. } => ("restarted", "requested".into()),
             Command::Vm { change: VmChange::Unhealthy { .. }, .. } => ("restarted", "it is unhealthy".into()),

@@ -45,7 +45,7 @@ pub const INVARIANTS: &[Invariant] = &[
     Invariant { name: "a fork that has not begun is on the node of its parent", holds: forks_begin_once },
     Invariant { name: "a VM that waits for a node is parked or on no plan", holds: released_means_unlisted },
     Invariant {
-        name: "every placed VM is in the scheduler's view, on its node and the target of its move",
+        name: "every placed VM is in the scheduler's view, on its node and where it is going",
         holds: view_is_the_records,
     },
     Invariant { name: "the used room of a node is the sum of its VMs", holds: sums_are_right },
@@ -175,6 +175,8 @@ fn released_means_unlisted(state: &State) -> bool {
 fn view_is_the_records(state: &State) -> bool {
     let placed = state.vms.values().filter_map(|vm| Some((vm.node, scheduling::placed(vm)?)));
     let placed = placed.chain(state.volumes.values().filter_map(|volume| scheduling::placed_volume(volume)));
+    let awaited = state.vms.values().filter_map(|vm| scheduling::awaited(vm));
+    let placed = placed.chain(awaited.filter(|(node, _)| state.nodes.contains_key(node)));
     let mut count = 0;
     for (node, placed) in placed.chain(moves::invariants::reservations(state)) {
         count += 1;

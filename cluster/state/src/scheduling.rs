@@ -68,22 +68,28 @@ fn room(capacity: &Capacity, policy: &NodePolicy) -> Size {
 
 /// The room that a placed VM takes now; `None` if nothing of it is left on its node. A VM that has ended
 /// or is suspended takes only disk. One that its restart policy will start again keeps all its room, and
-/// cannot be preempted meanwhile.
+/// cannot be preempted meanwhile. So does one that has come to its node to continue there.
 pub fn placed(vm: &VmRecord) -> Option<Placed> {
     if !vm.has_node() {
         return None;
     }
     let whole = placed_whole(vm);
     let has_halted = vm.halted_since() > 0;
-    let runs = !vm.has_ended() && !has_halted && !vm.stays_suspended();
+    let runs = !vm.has_ended() && !has_halted && !vm.stays_suspended() && !vm.upkeep.needs_only_disk;
     if runs {
         return Some(whole);
     }
-    if !has_halted && vm.restarts_by_itself() {
+    if !has_halted && (vm.restarts_by_itself() || vm.resumes_on() == Some(vm.node)) {
         return Some(Placed { stays: true, ..whole });
     }
     let size = Size { disk_mib: whole.size.disk_mib, ..Size::default() };
     Some(Placed { size, accelerators: BTreeMap::new(), stays: true, ..whole })
+}
+
+/// The room that another node holds for a VM that is to continue there.
+pub fn awaited(vm: &VmRecord) -> Option<(NodeId, Placed)> {
+    let node = vm.resumes_on().filter(|node| *node != vm.node)?;
+    Some((node, Placed { stays: true, ..placed_whole(vm) }))
 }
 
 /// A VM with all the room that it takes while it runs.
@@ -117,8 +123,11 @@ pub fn placed_volume(volume: &VolumeRecord) -> Option<(NodeId, Placed)> {
     Some((volume.node?, placed))
 }
 
-/// Updates a VM in the view; see [`placed`].
+/// Updates a VM in the view; see [`placed`] and [`awaited`].
 pub fn put(view: &mut View, vm: &VmRecord) {
+    if let Some((node, placed)) = awaited(vm) {
+        view.put(node, placed);
+    }
     match placed(vm) {
         Some(placed) => view.put(vm.node, placed),
         None => drop(view.take(vm.node, vm.id)),

@@ -30,6 +30,8 @@ pub enum Kind {
     NotFound,
     /// Something is in the wrong state, or its name is taken.
     Conflict,
+    /// No node can run a VM.
+    NoCapacity,
     /// A wait has timed out.
     Timeout,
     /// The program of a VM could not be started. This is the exit code of a shell for that.
@@ -54,6 +56,7 @@ impl From<Error> for RolloutError {
         let (status, code) = match kind {
             Kind::NotFound => (404, "not_found"),
             Kind::Conflict => (409, "conflict"),
+            Kind::NoCapacity => (507, "no_capacity"),
             Kind::Timeout => (408, "timeout"),
             Kind::Other if retryable => (503, "unavailable"),
             Kind::Other | Kind::NotStarted(_) => (500, "error"),

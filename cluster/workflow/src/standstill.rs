@@ -70,6 +70,8 @@ fn progress(view: &VmView, memory_steps: u64) -> Progress {
 fn patience(view: &VmView) -> Duration {
     Duration::from_secs(match view.phase {
         _ if view.unknown.is_some() => 60,
+        // Its memory is being copied, and a move that makes no progress fails by itself.
+        _ if view.has_reason(ReasonCode::ResumesElsewhere) => 3600,
         // Its host has said why it cannot continue.
         Phase::Suspended if view.reason.is_some() => 15,
         Phase::Pending | Phase::Paused => 60,

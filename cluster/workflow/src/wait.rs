@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::client::{Client, ClientError, WAIT_SLACK, Wait};
-use blixard_api::vm::{Desired, Phase, VmView};
+use blixard_api::vm::{Desired, Phase, ReasonCode, VmView};
 use blixard_api::volume::NamedVolume;
 use blixard_api::{ProjectStr, endpoint};
 
@@ -113,6 +113,7 @@ impl VmRef<'_> {
             }
             match view.phase {
                 _ if view.unknown.is_some() => {}
+                _ if view.has_reason(ReasonCode::NotResumed) => return Err(not_resumed(&view)),
                 Phase::Failed => return Err(failed(&view)),
                 Phase::Paused | Phase::Suspended if view.inactive.is_some() => return Err(held(&view)),
                 // Its host has not resumed it yet.
@@ -267,6 +268,16 @@ fn held(view: &VmView) -> Error {
         message: format!("VM {:?} is not ready: it is {}", view.name, view.phase),
         suggestion: format!("blixard resume {}", view.name),
         kind: Kind::Conflict,
+    }
+}
+
+/// The error for a VM whose node had no room, and that no other node has taken.
+fn not_resumed(view: &VmView) -> Error {
+    let reason = view.reason.as_deref().unwrap_or_default();
+    Error::State {
+        message: format!("VM {:?} stays {}, because {reason}", view.name, view.phase),
+        suggestion: "its saved memory is kept; make room (blixard node ls), and try again".into(),
+        kind: Kind::NoCapacity,
     }
 }
 

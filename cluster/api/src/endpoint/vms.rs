@@ -84,7 +84,9 @@ endpoints! {
     /// Let a suspended or paused VM continue
     ResumeVm: POST "/v1/projects/{project}/vms/{name}:resume", VmStart,
         NoBody => Json<vm::VmView>, [
-            Note("The response is 507 if its node has no room. Move the VM first in that case."),
+            Note("If its node has no room, the cluster moves it to another one. Meanwhile it has the \
+                `reason_code` `resumes_elsewhere`, and `not_resumed` if that fails. The response is 507 if no \
+                node can take it. `:start`, `:fork` and `:restore` do the same."),
             Keyed, Conditional, Tagged, Fails(&[507]),
         ];
 

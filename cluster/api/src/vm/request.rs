@@ -66,6 +66,9 @@ pub struct ForkVm {
     /// The new VM waits if its node is lost, even if its parent would start elsewhere with an empty disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub waits_for_node: bool,
+    /// Refuse if the node of the parent has no room. Otherwise the new VM then goes to another node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stay: bool,
 }
 
 impl ForkVm {
@@ -81,6 +84,7 @@ impl ForkVm {
             outbound: None,
             isolated: false,
             waits_for_node: false,
+            stay: false,
         }
     }
 }
@@ -300,6 +304,9 @@ pub struct StartVm {
     /// workload again. Refused while the VM runs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub rescue: bool,
+    /// Refuse if the VM is suspended and its node has no room. Otherwise it then goes to another node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stay: bool,
 }
 
 /// Body of a stop or restart request; it may be empty.

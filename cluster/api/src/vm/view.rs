@@ -224,6 +224,10 @@ pub enum ReasonCode {
     OutOfMemory,
     /// It keeps running, because its host could not suspend it.
     SuspensionFailed,
+    /// Its node has no room for it, so it moves to another one with its saved memory, and continues there.
+    ResumesElsewhere,
+    /// That has not worked. It keeps its saved memory, and does not run.
+    NotResumed,
     /// A value in the response of a later version.
     #[serde(skip)]
     Unknown(UnknownName),

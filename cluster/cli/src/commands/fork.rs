@@ -58,9 +58,7 @@ pub async fn fork(context: &Context, options: &ForkOptions) -> Result<u8, CliErr
     let progress = Progress::start(output, &format!("forking {parent}"));
     let made = match &options.node {
         Some(node) => forks::on_node(context, parent, &requests, node).await?,
-        None => {
-            forks::spill(context, parent, &requests, forks::beside(context, parent, &requests).await).await
-        }
+        None => forks::create(context, parent, &requests).await,
     };
     drop(progress);
     let (mut views, refused) = report_errors(context.output, made);

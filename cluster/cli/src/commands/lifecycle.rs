@@ -143,7 +143,8 @@ pub async fn stop_one(
     let request = StopVm { grace_ms: seconds.map(units::seconds_in_ms) };
     let mut view = vm.client.call(endpoint::StopVm.at((vm.project, vm.name)).json(&request)).await?;
     let grace = Duration::from_millis(view.spec.grace_ms(request.grace_ms));
-    if !waiting.no_wait && !ended(&view) {
+    // A fork that has not started stays suspended.
+    if !waiting.no_wait && !ended(&view) && view.start > 0 {
         view = vm.wait(&["stopped", "failed"], Some(waiting.timeout.unwrap_or(DONE_TIME) + grace)).await?;
     }
     if !waiting.no_wait {

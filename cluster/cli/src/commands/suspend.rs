@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use blixard_api::endpoint;
 use blixard_api::moves::Inactive;
-use blixard_api::vm::{Phase, VmView};
+use blixard_api::vm::{Phase, ReasonCode, StartVm, VmView};
 use blixard_workflow::wait::{DONE_TIME, VmRef};
 use clap::Args;
 
@@ -76,46 +76,39 @@ pub async fn unpause(context: &Context, options: &PauseOptions) -> Result<u8, Cl
 /// `resume`.
 pub async fn resume(context: &Context, ResumeOptions { on, common }: &ResumeOptions) -> Result<u8, CliError> {
     each(context, "resuming", &common.vms.vms, async |vm: VmRef<'_>| {
-        if let Some(node) = on {
-            move_first(context, vm, node).await?;
-        }
-        let view = match vm.client.call(endpoint::ResumeVm.at((vm.project, vm.name))).await {
-            Err(full) if full.status() == Some(507) && on.is_none() => {
-                let moved = match move_vm(context, vm.name, None).await {
-                    Err(CliError::Client(refused)) if refused.refusal().is_some() => {
-                        let why = CliError::from(refused).to_api().message;
-                        context.note(&format!("{} cannot move to another node: {why}", vm.name));
-                        return Err(full.into());
-                    }
-                    other => other?,
-                };
-                context.note(&format!(
-                    "{} had no room for {}, which is on {} now.",
-                    moved.from, vm.name, moved.to
-                ));
-                vm.client.call(endpoint::ResumeVm.at((vm.project, vm.name))).await?
-            }
-            other => other?,
+        let is_waiting = match on {
+            Some(node) => move_first(context, vm, node).await?,
+            None => false,
         };
+        let view = if is_waiting {
+            let here = StartVm { stay: true, ..StartVm::default() };
+            vm.client.call(endpoint::StartVm.at((vm.project, vm.name)).json(&here)).await?
+        } else {
+            vm.client.call(endpoint::ResumeVm.at((vm.project, vm.name))).await?
+        };
+        if let Some(reason) = view.reason.as_ref().filter(|_| view.has_reason(ReasonCode::ResumesElsewhere)) {
+            context.note(&format!("{reason}."));
+        }
         running(context, vm, view, common).await
     })
     .await
 }
 
-/// Moves a paused or suspended VM to a node, unless it is there.
-async fn move_first(context: &Context, vm: VmRef<'_>, node: &str) -> Result<(), CliError> {
+/// Moves a paused or suspended VM to a node, unless it is there. Returns whether it is such a VM.
+async fn move_first(context: &Context, vm: VmRef<'_>, node: &str) -> Result<bool, CliError> {
     let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
+    let is_waiting = view.inactive.is_some() || view.phase == Phase::Suspended;
     if view.node.as_deref() == Some(node) {
-        return Ok(());
+        return Ok(is_waiting);
     }
-    if view.inactive.is_none() && view.phase != Phase::Suspended {
+    if !is_waiting {
         return Err(CliError::Vm {
             message: format!("VM {:?} is neither suspended nor paused: it is {}", view.name, view.phase),
             suggestion: format!("blixard migrate --to {node} {}", view.name),
             code: code::CONFLICT,
         });
     }
-    move_vm(context, vm.name, Some(node)).await.map(drop)
+    move_vm(context, vm.name, node).await.map(|_| true)
 }
 
 async fn running(

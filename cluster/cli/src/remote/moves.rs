@@ -24,8 +24,8 @@ pub fn request(to: Option<&str>) -> Result<Migrate, CliError> {
 }
 
 /// Moves a VM that does not run, and waits until it has arrived.
-pub async fn move_vm(context: &Context, vm: &str, to: Option<&str>) -> Result<MoveView, CliError> {
-    let begun = context.client.migrate(&context.project, (MoveSubject::Vm, vm), &request(to)?).await?;
+pub async fn move_vm(context: &Context, vm: &str, to: &str) -> Result<MoveView, CliError> {
+    let begun = context.client.migrate(&context.project, (MoveSubject::Vm, vm), &request(Some(to))?).await?;
     follow(context, begun, None).await
 }
 

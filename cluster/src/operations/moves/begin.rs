@@ -66,7 +66,7 @@ async fn begin(
         .state()
         .vm(subject.id())
         .is_some_and(|vm| vm.observed.phase == Phase::Suspended);
-    // The owner of a suspended VM must be able to resume it when its node is full.
+    // The owner of a suspended VM could also cause this move by resuming it on a full node.
     if wanted.to.is_some() || !is_suspended {
         cx.caller.need(Action::NodeRead)?;
     }

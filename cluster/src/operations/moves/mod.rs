@@ -175,7 +175,7 @@ impl Operation for endpoint::CancelMove {
         let (_, Listed { view: before, members, .. }) = find_readable(cx).await?;
         conditions::check_constant(cx.expected()?)?;
         permit_members(&cx.caller, &members)?;
-        if before.cause != MoveCause::User {
+        if !matches!(before.cause, MoveCause::User | MoveCause::Resume) {
             cx.caller.need(Action::NodeDrain)?;
         }
         let (id, kind, reason) = (before.id, MoveFailure::Cancelled, "a user has cancelled it".to_owned());

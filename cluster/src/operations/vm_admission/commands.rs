@@ -10,7 +10,7 @@ use crate::state::{Command, Expected, JobCommand, NewJob, NodeId, Resource, VmUp
 
 fn has_settings(command: &Command) -> bool {
     match command {
-        Command::If { command, .. } => has_settings(command),
+        Command::If { command, .. } | Command::Anywhere { command, .. } => has_settings(command),
         Command::BackupRestore(restore) => matches!(restore.change, RestoreChange::Swap(_)),
         other => matches!(
             other,
@@ -38,6 +38,11 @@ impl Admitted<Command> {
 
     pub(in crate::operations) fn into_inner(self) -> Command {
         self.0
+    }
+
+    /// See [`Command::Anywhere`].
+    pub(in crate::operations) fn anywhere(self, nodes: Vec<NodeId>) -> Self {
+        Self(Command::Anywhere { nodes, command: Box::new(self.0) })
     }
 
     /// See [`conditions::only_if`].

@@ -6,11 +6,12 @@ use blixard_api::endpoint;
 use blixard_api::vm::{ForkVm, RestoreVm, VmView};
 use http::StatusCode;
 
+use super::elsewhere::{self, Memory};
 use super::{expiry, inactive, validate};
-use crate::operations::vm_admission::{Fork, admit, default_name};
+use crate::operations::vm_admission::{Admitted, Fork, admit, default_name};
 use crate::operations::{Call, Input, Operation, Replied};
 use crate::state::vm::fork::OwnSettings;
-use crate::state::{Answer, Command, Resource, VmRecord};
+use crate::state::{Answer, Command, Resource, VmRecord, upgrade};
 
 impl Operation for endpoint::ForkVm {
     type Options = ();
@@ -33,8 +34,11 @@ impl Operation for endpoint::ForkVm {
             outbound,
             isolated,
             waits_for_node,
+            stay,
         } = parsed.complete()?;
-        let settings = OwnSettings { expiry, annotations, outbound, isolated, waits_for_node };
+        let needs_only_disk = suspended && upgrade::is_finished(&api.consensus.replica().state());
+        let settings =
+            OwnSettings { expiry, annotations, outbound, isolated, waits_for_node, needs_only_disk };
         let (key, kept) = cx.recall(body.bytes())?;
         let request_us = api.consensus.clock().monotonic_us();
         if let Some((revision, kept)) = kept {
@@ -54,7 +58,8 @@ impl Operation for endpoint::ForkVm {
             let fork = admit(&cx.caller, &api.consensus.replica().state(), fork, ())?;
             Ok(fork.command(id, with.unwrap_or(id), suspended).only_if(expected, Resource::Vm(parent.id)))
         };
-        let (revision, done) = match api.change_vm_admitted(key, project, name, command).await {
+        let memory = (!suspended && !stay).then_some(Memory::Fork);
+        let (revision, done) = match elsewhere::change_vm(cx, key, name, memory, command).await {
             Err(failure) if failure.status == StatusCode::CONFLICT => {
                 let parent = api.find(project, name).ok().filter(|parent| !parent.can_be_forked());
                 parent.map_or(Ok(()), |parent| inactive::check_active(&parent))?;
@@ -84,9 +89,13 @@ impl Operation for endpoint::RestoreVm {
         let snapshot = api.find_newest(&cx.project, &wanted.snapshot).await?;
         let (name, if_generation) =
             api.before_restore(key.as_ref(), &cx.name, &snapshot, if_generation).await?;
-        let command = |vm: &VmRecord| Command::RestoreVm { id: vm.id, snapshot: snapshot.id, if_generation };
-        let (revision, done) = api.change_vm(key, &cx.project, &name, command).await?;
-        if let Answer::Vm { vm, .. } = &done {
+        let command = |vm: &Arc<VmRecord>| {
+            Admitted::plain(Command::RestoreVm { id: vm.id, snapshot: snapshot.id, if_generation })
+        };
+        let (revision, done) = elsewhere::change_vm(cx, key, &name, Some(Memory::Snapshot), command).await?;
+        if let Answer::Vm { vm, .. } = &done
+            && vm.resumes_on().is_none()
+        {
             api.local.requested(vm.id, vm.start, request_us);
         }
         api.vm_answer(revision, done)

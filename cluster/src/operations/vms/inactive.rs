@@ -1,12 +1,16 @@
 //! Pauses, suspends and resumes VMs.
 
+use std::sync::Arc;
+
 use blixard_agent_api::plan::Inactive;
 use blixard_api::attachments::Attachments;
 use blixard_api::moves::{self, IDLE_MS};
 use blixard_api::vm::VmView;
 use blixard_api::{Detail, endpoint};
 
+use super::elsewhere::{self, Memory};
 use crate::operations::error::detail;
+use crate::operations::vm_admission::Admitted;
 use crate::operations::{Call, Context, Failure, Operation, Replied, conditions};
 use crate::state::{Answer, Command, Resource, VmRecord};
 
@@ -47,20 +51,25 @@ async fn set(cx: &Context, inactive: Option<Inactive>) -> Replied<VmView> {
     let change = async |key, if_generation| {
         api.catch_up().await?;
         let found = api.find(&cx.project, &cx.name)?;
-        if inactive == Some(Inactive::Suspended) && found.is_suspended_fork() {
+        if inactive == Some(Inactive::Suspended) && found.is_suspended_fork() && found.resumes_on().is_none()
+        {
             let state = api.consensus.replica().state();
             conditions::check(&state, expected, &Resource::Vm(found.id))?;
             return Ok((state.revision(), Answer::Vm { vm: found, created: false }));
         }
-        let command = |vm: &VmRecord| match inactive {
-            None if vm.is_suspended_fork() => Command::StartVm { id: vm.id, if_generation },
-            _ => conditions::only_if(
-                expected,
-                Resource::Vm(vm.id),
-                Command::SetInactive { id: vm.id, inactive },
-            ),
+        let command = |vm: &Arc<VmRecord>| {
+            Admitted::plain(match inactive {
+                None if vm.start == 0 && vm.waits_with_memory() => {
+                    Command::StartVm { id: vm.id, if_generation }
+                }
+                _ => conditions::only_if(
+                    expected,
+                    Resource::Vm(vm.id),
+                    Command::SetInactive { id: vm.id, inactive },
+                ),
+            })
         };
-        api.change_vm(key, &cx.project, &cx.name, command).await
+        elsewhere::change_vm(cx, key, &cx.name, inactive.is_none().then_some(Memory::Own), command).await
     };
     let (revision, done) = cx.once(change).await?;
     api.vm_answer(revision, done)
@@ -68,7 +77,7 @@ async fn set(cx: &Context, inactive: Option<Inactive>) -> Replied<VmView> {
 
 /// How a user keeps a VM from running.
 pub(super) fn shown(vm: &VmRecord) -> Option<moves::Inactive> {
-    vm.inactive.map(|inactive| match inactive {
+    vm.inactive.filter(|_| vm.resumes_on().is_none()).map(|inactive| match inactive {
         Inactive::Paused => moves::Inactive::Paused,
         Inactive::Suspended => moves::Inactive::Suspended,
     })
@@ -78,6 +87,7 @@ pub(super) fn shown(vm: &VmRecord) -> Option<moves::Inactive> {
 /// only sleeps.
 pub(super) fn check_active(vm: &VmRecord) -> Result<(), Failure> {
     let (state, verb) = match vm.inactive {
+        Some(_) if vm.resumes_on().is_some() => ("being resumed on another node", "wait --for ready"),
         Some(Inactive::Paused) => ("paused", "unpause"),
         Some(Inactive::Suspended) => ("suspended", "resume"),
         None => return Ok(()),

@@ -5,6 +5,7 @@ mod auto_remove;
 mod check;
 mod create;
 pub(super) mod disk_image;
+mod elsewhere;
 mod expiry;
 mod fork;
 mod hooks;
@@ -35,13 +36,14 @@ use blixard_api::{Page, ProjectStr, endpoint};
 use blixard_policy::Action;
 use http::StatusCode;
 
+use self::elsewhere::Memory;
 use self::view::view;
 use super::authz::Grant;
 use super::options::{Condition, Labelled, Listing, ReadVm, RemoveVm};
 use super::vm_admission::Admitted;
 use super::{Api, Call, Failure, Input, Operation, Replied, Reply, items, lookup};
 use crate::hooks::settings::Event;
-use crate::state::{Answer, Command, Key, Refusal, Resource, VmRecord, labels_match};
+use crate::state::{Answer, Command, Key, Outcome, Refusal, Resource, VmRecord, labels_match};
 
 /// How often a patch is applied again to a VM that others change at the same time.
 const TRIES_MAX: usize = 8;
@@ -125,15 +127,16 @@ impl Operation for endpoint::StartVm {
         }
         let if_generation = cx.if_generation()?;
         let mut start_before = None;
-        let command = |vm: &VmRecord| {
+        let command = |vm: &Arc<VmRecord>| {
             start_before = Some(vm.start);
-            if wanted.rescue {
+            Admitted::plain(if wanted.rescue {
                 Command::RescueVm { id: vm.id, if_generation }
             } else {
                 Command::StartVm { id: vm.id, if_generation }
-            }
+            })
         };
-        let (revision, done) = api.change_vm(key, &cx.project, &cx.name, command).await?;
+        let memory = (!wanted.rescue && !wanted.stay).then_some(Memory::Own);
+        let (revision, done) = elsewhere::change_vm(cx, key, &cx.name, memory, command).await?;
         if let Answer::Vm { vm, .. } = &done
             && start_before.is_some_and(|before| vm.start > before)
         {
@@ -241,21 +244,33 @@ impl Api {
         key: Option<Key>,
         project: &ProjectStr,
         name: &str,
-        mut command: impl FnMut(&Arc<VmRecord>) -> Result<Admitted<Command>, Failure>,
+        command: impl FnMut(&Arc<VmRecord>) -> Result<Admitted<Command>, Failure>,
     ) -> Result<(u64, Answer), Failure> {
+        let (revision, outcome) = self.try_change_vm(key, project, name, command).await?;
+        Ok((revision, outcome?))
+    }
+
+    /// Like [`Self::change_vm_admitted`], but returns a refusal of the state as it is.
+    async fn try_change_vm(
+        &self,
+        key: Option<Key>,
+        project: &ProjectStr,
+        name: &str,
+        mut command: impl FnMut(&Arc<VmRecord>) -> Result<Admitted<Command>, Failure>,
+    ) -> Result<(u64, Outcome), Failure> {
         let mut caught_up = false;
         loop {
             match self.find(project, name) {
                 Ok(vm) => match self.propose_admitted(key.clone(), command(&vm)?).await? {
                     // This node has applied the refused command, so by now it knows which VM has the name.
                     (_, Err(Refusal::NoVm)) if !caught_up => {}
-                    (revision, outcome) => return Ok((revision, outcome?)),
+                    applied => return Ok(applied),
                 },
                 Err(failure) if failure.status == StatusCode::NOT_FOUND && !caught_up => {
                     self.catch_up().await?;
                     // An earlier attempt of this request may have removed the VM.
-                    if let Some(kept) = self.recall(key.as_ref())? {
-                        return Ok(kept);
+                    if let Some((revision, kept)) = self.recall(key.as_ref())? {
+                        return Ok((revision, Ok(kept)));
                     }
                 }
                 Err(failure) => return Err(failure),

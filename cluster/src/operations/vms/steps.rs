@@ -13,7 +13,7 @@ use blixard_policy::Action;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 
-use super::{placement, sizes, vm_network};
+use super::{elsewhere, placement, sizes, vm_network};
 use crate::operations::authz::Grant;
 use crate::operations::vm_admission::admit;
 use crate::operations::{
@@ -105,7 +105,7 @@ impl Trial<'_> {
             (VmAction::Stop | VmAction::Remove | VmAction::RemoveKeepingDisk, None) => return Ok(()),
             (VmAction::Update | VmAction::Start, None) => Err(Refusal::NoVm.into()),
             (VmAction::Update, Some(vm)) => self.update(&vm, config),
-            (VmAction::Start, Some(_)) => Ok(Command::StartVm { id, if_generation: None }),
+            (VmAction::Start, Some(vm)) => Ok(elsewhere::rehearsed_start(&self.state, &vm)),
             (VmAction::Stop, Some(_)) => Ok(Command::StopVm { id, grace_ms: 0, if_generation: None }),
             (VmAction::Remove, Some(vm)) => self.removal(&vm, false),
             (VmAction::RemoveKeepingDisk, Some(vm)) => self.removal(&vm, true),
@@ -183,7 +183,7 @@ impl Trial<'_> {
 
     /// Applies what the VM's node would report after a step, which frees room, ports and volumes.
     fn complete(&mut self, id: VmId) -> Result<(), Failure> {
-        let Some(vm) = self.state.vm(id) else { return Ok(()) };
+        let Some(vm) = self.state.vm(id).filter(|vm| vm.resumes_on().is_none()) else { return Ok(()) };
         let (node, epoch, start) = (vm.node, vm.epoch, vm.start);
         let phase = match vm.desired {
             Desired::Gone => return self.apply(Command::ForgetVm { id, epoch }),

@@ -4,7 +4,7 @@ use blixard_agent_api::VmReport;
 use blixard_agent_api::report::ReasonKind;
 use blixard_api::application::APP_LABEL;
 use blixard_api::attachments::Mount;
-use blixard_api::vm::{Phase, ReasonCode, Timing, UnknownState, VmView};
+use blixard_api::vm::{Desired, Phase, ReasonCode, Timing, UnknownState, VmView};
 
 use super::update;
 use crate::host::local::{Host, Link};
@@ -33,7 +33,8 @@ fn view_with(api: &Api, state: &State, host: &Host, vm: &VmRecord, unknown: Opti
     let secrets = || Some((api.secrets.problem(vm)?, Some(ReasonCode::SecretsUndelivered)));
     let silence = || Some((unknown.as_ref()?.reason.clone(), None));
     let delay = delay_by_agent(host, vm).filter(|_| here);
-    let (reason, code) = delay.or_else(silence).or_else(|| reason(vm, current)).or_else(secrets).unzip();
+    let first = delay.or_else(silence).or_else(|| resumption(state, vm));
+    let (reason, code) = first.or_else(|| reason(vm, current)).or_else(secrets).unzip();
     let is_current = fresh && unknown.is_none();
     VmView {
         id: vm.id,
@@ -48,9 +49,9 @@ fn view_with(api: &Api, state: &State, host: &Host, vm: &VmRecord, unknown: Opti
         generation: vm.generation,
         created_at_ms: vm.created_at_ms,
         expires_at_ms: state.expires_at_ms(vm),
-        desired: vm.desired,
+        desired: if vm.resumes_on().is_some() { Desired::Running } else { vm.desired },
         inactive: super::inactive::shown(vm),
-        phase: observed.phase,
+        phase: vm.shown_phase(),
         unknown: unknown.map(Box::new),
         asleep: observed.asleep && is_current,
         withheld: vm.is_withheld(),
@@ -111,6 +112,20 @@ fn delay_by_agent(host: &Host, vm: &VmRecord) -> Option<(String, Option<ReasonCo
         }
     }
     None
+}
+
+fn resumption(state: &State, vm: &VmRecord) -> Option<(String, Option<ReasonCode>)> {
+    if let Some(why) = vm.why_not_resumed() {
+        return Some((format!("it could not continue: {why}"), Some(ReasonCode::NotResumed)));
+    }
+    let (on, name) = (vm.resumes_on()?, &vm.name);
+    let (from, to) = (state.node_name(vm.node), state.node_name(on));
+    let text = if on == vm.node {
+        format!("{name} continues on {to}")
+    } else {
+        format!("{from} had no room for {name}, which continues on {to}")
+    };
+    Some((text, Some(ReasonCode::ResumesElsewhere)))
 }
 
 fn reason(vm: &VmRecord, report: Option<&VmReport>) -> Option<(String, Option<ReasonCode>)> {

@@ -392,6 +392,14 @@ pub enum Command {
         /// The other command.
         command: Box<Command>,
     },
+    /// Applies a command that resumes, restores or forks a VM with its memory. If its node has no room, the
+    /// VM stays suspended until the leader has moved it to another one.
+    Anywhere {
+        /// The other nodes. The first one that has room holds it for the VM.
+        nodes: Vec<NodeId>,
+        /// The other command.
+        command: Box<Command>,
+    },
     /// Changes nothing and returns this response, so that it is kept for the proposal's idempotency key.
     KeepResponse(Arc<KeptResponse>),
     /// A step in which the leader gives all members its converted state.

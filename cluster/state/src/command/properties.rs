@@ -7,10 +7,10 @@ use crate::table::Record;
 use crate::{Resource, State};
 
 impl Command {
-    /// The command without its condition.
+    /// The command without its condition and its choice of nodes.
     pub fn unconditional(&self) -> &Self {
         match self {
-            Self::If { command, .. } => command.unconditional(),
+            Self::If { command, .. } | Self::Anywhere { command, .. } => command.unconditional(),
             other => other,
         }
     }
@@ -62,7 +62,7 @@ impl Command {
             Self::Move(command) => command.kind(),
             Self::SetInactive { .. } => "set_inactive",
             Self::RenewVm { .. } => "renew_vm",
-            Self::If { command, .. } => command.kind(),
+            Self::If { command, .. } | Self::Anywhere { command, .. } => command.kind(),
             Self::KeepResponse(_) => "keep_response",
             Self::Handover(_) => "handover",
         }
@@ -84,6 +84,7 @@ impl Command {
             | Self::TagImage { .. }
             | Self::ConvertImage { .. }
             | Self::PutKernel(_) => true,
+            Self::Anywhere { command, .. } => command.may_be_repeated(),
             Self::Member(command) => command.may_be_repeated(),
             Self::Volume(command) => command.may_be_repeated(),
             Self::Network(command) => command.may_be_repeated(),
@@ -138,7 +139,7 @@ impl Command {
                 )
                 .then(|| Resource::Schedule(project.clone(), name.clone())),
             },
-            Self::If { command, .. } => command.configures(state),
+            Self::If { command, .. } | Self::Anywhere { command, .. } => command.configures(state),
             Self::InitCluster { .. }
             | Self::RenameNode { .. }
             | Self::CreateVm { .. }

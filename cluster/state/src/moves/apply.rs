@@ -202,6 +202,9 @@ impl State {
             self.start_at_source(stamp.id);
             self.spend_epoch(stamp.id, stamp.next_epoch);
         }
+        if record.cause == MoveCause::Resume {
+            self.note_failed_resumption(record.subject.id(), record.to, kind, why);
+        }
         let failure = Some((kind, why.chars().take(REASON_MAX).collect()));
         self.enter(&MoveRecord { failure, ..record.clone() }, MovePhase::Failed)
     }

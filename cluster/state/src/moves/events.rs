@@ -54,6 +54,7 @@ fn manner(record: &MoveRecord) -> String {
         MoveCause::Drain => "its node is drained",
         MoveCause::Rebalance => "the cluster is rebalanced",
         MoveCause::Preemption => "a VM of higher priority needs its room",
+        MoveCause::Resume => "its node has no room to run it",
         MoveCause::User | MoveCause::Unknown(_) => "requested",
     };
     format!(", {how}: {why}")

@@ -140,5 +140,6 @@ impl State {
                 self.leave_copy(&record);
             }
         }
+        self.drop_resumptions();
     }
 }

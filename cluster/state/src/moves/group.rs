@@ -184,7 +184,7 @@ impl State {
         })
     }
 
-    fn check_source(&self, node: NodeId) -> Result<(), MoveRefusal> {
+    pub(super) fn check_source(&self, node: NodeId) -> Result<(), MoveRefusal> {
         self.check_agent_moves(node)?;
         if self.awaits_operator() || self.is_unheard(node) {
             return Err(MoveRefusal::Restored);

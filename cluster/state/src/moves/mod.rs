@@ -6,6 +6,7 @@
 //! * `follow`: what any other command means for unfinished moves
 //! * `handover`: the one command that gives a group to its target, and which reports count after it
 //! * `evidence`: whether the target has the data, so that the source may delete its copy
+//! * `resume`: moves that take saved memory to a node on which it can run
 //! * `plan`: what the agents of source and target get
 //! * `events`, `invariants`: the parts of `crate::events` and `crate::invariants` about moves
 
@@ -19,6 +20,7 @@ mod handover;
 pub(crate) mod invariants;
 pub(crate) mod plan;
 mod refusal;
+mod resume;
 mod target;
 #[cfg(test)]
 pub(crate) mod tests;

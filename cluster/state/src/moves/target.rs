@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_api::placement::Placement;
-use blixard_api::{ProjectStr, VolumeId};
+use blixard_api::{ProjectStr, VmId, VolumeId};
 
 use super::{Group, MoveRecord, MoveRefusal, Passage};
 use crate::project::outbound::rules_plan_bytes;
@@ -94,7 +94,7 @@ impl State {
     /// Why it cannot.
     pub fn check_move_target(&self, group: &Group, node: NodeId) -> Result<(), Refusal> {
         self.suits_target(group, node)?;
-        self.refuse_target(node, self.demand(group).obstacle(node))
+        self.refuse_target(node, self.demand(group, None).obstacle(node))
     }
 
     /// The part of [`Self::check_move_target`] that the scheduler does not know.
@@ -108,8 +108,29 @@ impl State {
 
     /// The nodes that can take a group now, the best first.
     pub fn targets(&self, group: &Group) -> Vec<NodeId> {
-        let demand = self.demand(group);
-        let fits = |node: &NodeId| demand.obstacle(*node).or_else(|| self.mismatch(group, *node)).is_none();
+        self.ranked(group, &self.demand(group, None), |_| None)
+    }
+
+    /// The nodes that can take a group and then run this VM of it, the best first, or why there is none.
+    pub(super) fn targets_to_run(
+        &self,
+        group: &Group,
+        vm: VmId,
+        objection: impl Fn(NodeId) -> Option<String>,
+    ) -> Result<Vec<NodeId>, String> {
+        let demand = self.demand(group, Some(vm));
+        let nodes = self.ranked(group, &demand, &objection);
+        if nodes.is_empty() { Err(self.explain_targets(group, &demand, objection)) } else { Ok(nodes) }
+    }
+
+    fn ranked(
+        &self,
+        group: &Group,
+        demand: &Demand<'_>,
+        objection: impl Fn(NodeId) -> Option<String>,
+    ) -> Vec<NodeId> {
+        let why_not = |node| demand.obstacle(node).or_else(|| self.mismatch(group, node));
+        let fits = |node: &NodeId| why_not(*node).or_else(|| objection(*node)).is_none();
         let mut nodes: Vec<NodeId> = self.nodes.keys().copied().filter(fits).collect();
         nodes.sort_by_cached_key(|node| Reverse(demand.merit(*node)));
         nodes
@@ -117,10 +138,19 @@ impl State {
 
     /// Why each other node cannot take a group.
     pub fn why_no_target(&self, group: &Group) -> String {
-        let demand = self.demand(group);
+        self.explain_targets(group, &self.demand(group, None), |_| None)
+    }
+
+    fn explain_targets(
+        &self,
+        group: &Group,
+        demand: &Demand<'_>,
+        objection: impl Fn(NodeId) -> Option<String>,
+    ) -> String {
         let mut refused: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for node in self.nodes().filter(|node| node.id != group.node) {
-            if let Some(why) = self.mismatch(group, node.id).or_else(|| demand.obstacle(node.id)) {
+            let why = self.mismatch(group, node.id).or_else(|| objection(node.id));
+            if let Some(why) = why.or_else(|| demand.obstacle(node.id)) {
                 refused.entry(why).or_default().push(&node.name);
             }
         }
@@ -149,13 +179,18 @@ impl State {
         group.volumes.iter().chain(&group.stored).filter_map(|id| self.volume(*id))
     }
 
-    fn demand<'a>(&'a self, group: &Group) -> Demand<'a> {
+    /// The VM `runs` needs all its room on the target, even if it takes only disk now.
+    fn demand<'a>(&'a self, group: &Group, runs: Option<VmId>) -> Demand<'a> {
         let disk_mib = self.volumes_in_group(group).map(|it| it.local_mib()).fold(0, u64::saturating_add);
         let size = Size { disk_mib, ..Size::default() };
         let (view, vms) = (Cow::Borrowed(&self.view), self.vms_in_group(group).collect());
         let mut demand = Demand { view, vms, size, resumed: size, accelerators: BTreeMap::new() };
         for vm in self.vms_in_group(group) {
-            let Some(placed) = scheduling::placed(vm) else { continue };
+            let whole = (runs == Some(vm.id)).then(|| scheduling::placed_whole(vm));
+            let Some(placed) = whole.or_else(|| scheduling::placed(vm)) else { continue };
+            if let Some((node, _)) = scheduling::awaited(vm) {
+                demand.view.to_mut().take(node, vm.id);
+            }
             let may_resume = vm.is_suspended() || (vm.is_suspended_fork() && group.vms.len() == 1);
             let resumed = if may_resume { scheduling::size(&vm.largest()) } else { placed.size };
             (demand.size, demand.resumed) = (demand.size.plus(placed.size), demand.resumed.plus(resumed));
@@ -251,7 +286,9 @@ impl State {
 
     /// The room that a move takes on its target until the handover.
     pub(super) fn reservations(&self, record: &MoveRecord) -> Vec<Placed> {
-        let vms = self.vms_in_group(&record.group).filter_map(|vm| scheduling::placed(vm));
+        // The target holds room already for a VM that is to continue there.
+        let vms = self.vms_in_group(&record.group).filter(|vm| vm.resumes_on() != Some(record.to));
+        let vms = vms.filter_map(|vm| scheduling::placed(vm));
         let local = self.volumes_in_group(&record.group).filter(|volume| volume.storage.is_none());
         let volumes = local.filter_map(|volume| Some(scheduling::placed_volume(volume)?.1));
         vms.chain(volumes).map(|placed| Placed { stays: true, ..placed }).collect()
@@ -267,7 +304,8 @@ impl State {
         for id in record.left_behind() {
             self.view.take(record.to, id);
             // The command that ends the move may have placed it there.
-            if let Some(vm) = self.vms.get(&id).filter(|vm| vm.node == record.to) {
+            let is_there = |vm: &&Arc<VmRecord>| vm.node == record.to || vm.resumes_on() == Some(record.to);
+            if let Some(vm) = self.vms.get(&id).filter(is_there) {
                 scheduling::put(&mut self.view, vm);
             }
         }

@@ -184,7 +184,8 @@ impl State {
         }
         // Only a VM that is not stopped or suspended yet can use another grace time.
         let ends = vm.start > 0 && !vm.has_ended();
-        if vm.desired != Desired::Stopped || (vm.grace_ms != grace_ms && ends) {
+        let was_to_resume = vm.upkeep.resumption.take().is_some();
+        if vm.desired != Desired::Stopped || was_to_resume || (vm.grace_ms != grace_ms && ends) {
             vm.desired = Desired::Stopped;
             vm.grace_ms = grace_ms;
             self.withdraw(&mut vm, grace_ms);

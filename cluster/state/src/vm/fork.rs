@@ -5,9 +5,9 @@
 //! forked from it.
 //!
 //! Once its guest has run, a fork is a VM like any other: it has its own disk and boots from it. Until
-//! then it can only begin on its present node. Elsewhere it would be an empty VM with a familiar name, so it
-//! is never moved. A start that fails can be repeated, because the agent continues from the same snapshot
-//! until a VMM has run.
+//! then it can only begin where its snapshot is. Elsewhere it would be an empty VM with a familiar name, so
+//! it moves only while it is suspended. A start that fails can be repeated, because the agent continues from
+//! the same snapshot until a VMM has run.
 //!
 //! A suspended fork is also a snapshot with memory: its parent can be restored from it repeatedly.
 //! `volume/saved.rs` has what that means for named volumes.
@@ -27,7 +27,9 @@ use serde::{Deserialize, Serialize};
 use crate::scheduler::{Request, Size};
 use crate::secret::SecretRefusal;
 use crate::vm::apply::{Content, repeated};
-use crate::{Fork, KeptRecord, Outcome, Refusal, ShareRefusal, State, UpdateRefusal, VmRecord, scheduling};
+use crate::{
+    Fork, KeptRecord, NodeId, Outcome, Refusal, ShareRefusal, State, UpdateRefusal, VmRecord, scheduling,
+};
 
 /// The settings that a fork does not get from its parent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +50,9 @@ pub struct OwnSettings {
     /// It waits if its node is lost, even if its parent does not.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub waits_for_node: bool,
+    /// A suspended fork takes no memory while its host saves it. Nodes of the last release count that memory.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_only_disk: bool,
 }
 
 impl OwnSettings {
@@ -64,6 +69,8 @@ pub(crate) struct Forked<'a> {
     pub(crate) with: VmId,
     pub(crate) suspended: bool,
     pub(crate) own: &'a OwnSettings,
+    /// The nodes on which a suspended fork is to run as soon as it has been saved and moved.
+    pub(crate) elsewhere: &'a [NodeId],
 }
 
 impl State {
@@ -72,7 +79,7 @@ impl State {
         id: VmId,
         project: &ProjectStr,
         name: &str,
-        Forked { of, with, suspended, own }: Forked<'_>,
+        Forked { of, with, suspended, own, elsewhere }: Forked<'_>,
         now_ms: u64,
     ) -> Outcome {
         if let Some(vm) = self.vms.get(&id) {
@@ -141,9 +148,21 @@ impl State {
         };
         if suspended {
             (vm.start, vm.desired) = (0, Desired::Stopped);
+            let leaves = !elsewhere.is_empty();
+            vm.upkeep.needs_only_disk = own.needs_only_disk || leaves;
             // It may move to another node before its start, which checks the memory.
             let size = Size { disk_mib: vm.local_disk_mib(), ..Size::default() };
-            self.has_room_for(&vm, node, &Request { size, ..scheduling::request(&vm) })?;
+            if leaves && vm.spec.placement.anti_affinity.is_empty() {
+                // It only passes through, which a cordon or a taint does not forbid.
+                self.check_disk(node, size.disk_mib, 0)?;
+                self.fits_plan(&vm, node)?;
+            } else {
+                self.has_room_for(&vm, node, &Request { size, ..scheduling::request(&vm) })?;
+            }
+            if leaves {
+                let other = self.first_with_room(&vm, elsewhere)?;
+                vm.resume_on(other, None);
+            }
         } else {
             self.has_room(&vm, node)?;
         }

@@ -49,6 +49,10 @@ impl State {
         if vm.desired == Desired::Gone {
             return Err(Refusal::Leaving(vm.name));
         }
+        if inactive == Some(Inactive::Suspended) && vm.waits_with_memory() && vm.upkeep.resumption.is_some() {
+            (vm.upkeep.resumption, vm.generation) = (None, vm.generation.saturating_add(1));
+            return self.changed_vm(vm);
+        }
         if vm.inactive == inactive {
             return if vm.has_ended() {
                 Err(MoveRefusal::NotRunning(vm.name).into())

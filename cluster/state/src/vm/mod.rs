@@ -13,6 +13,7 @@ mod parked;
 pub(crate) mod place;
 pub(crate) mod plan_size;
 mod reboot;
+pub mod resumption;
 pub mod running;
 pub(crate) mod store;
 mod unstarted;

@@ -42,6 +42,7 @@ impl State {
             VmChange::Warm { start } => self.warmed(vm, *start),
             VmChange::Remove(ending) => self.auto_remove(vm, *ending),
             VmChange::Expire(seen) => self.expire(vm, *seen),
+            VmChange::Resume(step) => self.advance_resumption(vm, step),
         }
     }
 

@@ -140,12 +140,16 @@ impl State {
         self.forget_ended(&mut vm);
         self.forget_withdrawal(&mut vm);
         self.forget_inactive(&mut vm);
+        vm.forget_resumption();
         self.follow_expiry(&mut vm);
         if vm.moved_in_this_start().is_none() {
             vm.former_nodes.clear();
         }
         self.note_storages(&mut vm);
         self.follow_member(vm.id, Some(&vm));
+        if let Some(node) = self.vms.get(&vm.id).and_then(|before| before.resumes_on()) {
+            self.view.take(node, vm.id);
+        }
         scheduling::put(&mut self.view, &vm);
         self.note_root_image(&vm);
         self.vms.table.put(vm)

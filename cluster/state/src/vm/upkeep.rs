@@ -13,6 +13,7 @@ use crate::table::is_zero;
 use crate::vm::auto_remove::Ending;
 use crate::vm::expiry::Deadline;
 use crate::vm::growth::{Filling, Growth};
+use crate::vm::resumption::{Resumption, ResumptionStep};
 
 /// What the cluster itself does with a VM, besides what users ask for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +63,12 @@ pub struct Upkeep {
     /// The start in which a restored cluster has found it on a host. That start may be the attempt of a job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub adopted_start: Option<u64>,
+    /// Set if it was asked to continue from saved memory, and its node had no room.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resumption: Option<Box<Resumption>>,
+    /// It is a suspended fork that takes no memory even before its host has saved it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_only_disk: bool,
 }
 
 impl Upkeep {
@@ -153,6 +160,8 @@ pub enum VmChange {
     Remove(Ending),
     /// Its time to live has ended. No effect if it was renewed, suspended or resumed since.
     Expire(Deadline),
+    /// A step of its resumption on another node. No effect if it has none, or while it moves.
+    Resume(ResumptionStep),
     /// One of its disks is getting full. No effect if the report is outdated, or was refused before.
     Filling(Filling),
     /// Its services have let go of it, so its guest may stop. No effect on another withdrawal.

@@ -4,6 +4,7 @@ mod failures;
 mod groups;
 mod inactive;
 mod random;
+mod resumptions;
 mod steps;
 mod world;
 
@@ -62,6 +63,10 @@ fn fork(number: u128, of: u128, suspended: bool) -> Command {
         suspended,
         own: Box::default(),
     }
+}
+
+fn anywhere(command: Command) -> Command {
+    Command::Anywhere { nodes: world::NODES.into(), command: Box::new(command) }
 }
 
 /// Gives a node room for so many VMs of the usual size.

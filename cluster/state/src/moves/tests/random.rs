@@ -38,7 +38,7 @@ fn command(world: &World, step: Step) -> Option<Command> {
         .into(),
         10 => cancel(state.moving(id(number))?.id),
         11 => new_vm(number, step),
-        12 => start(number),
+        12 => anywhere(start(number)),
         13 => stop(number),
         14 if flags[0] => remove(number),
         14 => Command::DeleteVmKeepingDisk {
@@ -49,7 +49,7 @@ fn command(world: &World, step: Step) -> Option<Command> {
         },
         15 => set(number, [None, Some(Inactive::Paused), Some(Inactive::Suspended)][pick % 3]),
         16 if flags[2] => copy(fresh, &format!("c@{fresh}"), subject.id()),
-        16 => fork(fresh, number, flags[0]),
+        16 => anywhere(fork(fresh, number, flags[0])),
         17 if flags[0] => update(vm?, |it| (it.spec.vcpus, it.restart_grace_ms) = (2, flags[1].then_some(1))),
         17 => Command::Volume(VolumeCommand::Delete {
             id: volume?.id,
@@ -96,10 +96,20 @@ fn steps(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Step>> {
     )
 }
 
-fn check(vms: Vec<Step>, steps: Vec<Step>) {
+/// With `is_full`, the steps begin while VMs wait to continue on other nodes.
+fn check(vms: Vec<Step>, steps: Vec<Step>, is_full: bool) {
     let mut world = World::new();
     (1..).zip(vms).for_each(|(number, step)| drop(world.run(new_vm(number, step))));
     world.settle();
+    if is_full {
+        for command in [suspend(1), suspend(2), room_for(NodeId(1), 0), room_for(NodeId(2), 1)] {
+            drop(world.run(command));
+        }
+        world.settle();
+        for command in [start(1), fork(4, 2, false), fork(5, 3, false), start(2)] {
+            drop(world.run(anywhere(command)));
+        }
+    }
     steps.into_iter().for_each(|step| take(&mut world, step));
     let state = world.state();
     let records =
@@ -115,15 +125,21 @@ fn check(vms: Vec<Step>, steps: Vec<Step>) {
     let state = world.state();
     assert_eq!(state.unfinished_moves().next(), None, "each move ends");
     for node in state.view().nodes() {
-        assert!(node.vms.keys().all(|id| state.is_on(*id, node.info.id)), "no room stays reserved");
+        // Another VM of its group may wait for room, and keep it from moving.
+        let is_awaited = |id: VmId| {
+            state.vm(id).is_some_and(|vm| vm.resumes_on() == Some(node.info.id))
+                && state.group_of(Subject::Vm(id), false).is_err_and(|refusal| refusal.passes())
+        };
+        let belongs = |id: &VmId| state.is_on(*id, node.info.id) || is_awaited(*id);
+        assert!(node.vms.keys().all(belongs), "no room stays reserved");
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
     #[test]
-    fn no_vm_runs_twice_and_no_only_copy_is_removed(vms in steps(3..4), steps in steps(0..50)) {
-        check(vms, steps);
+    fn no_vm_runs_twice_and_no_only_copy_is_removed(vms in steps(3..4), steps in steps(0..50), is_full in any::<bool>()) {
+        check(vms, steps, is_full);
     }
 }
 
@@ -131,7 +147,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
     #[ignore = "takes minutes in a development build"]
-    fn the_same_holds_in_thousands_of_runs(vms in steps(3..4), steps in steps(0..80)) {
-        check(vms, steps);
+    fn the_same_holds_in_thousands_of_runs(vms in steps(3..4), steps in steps(0..80), is_full in any::<bool>()) {
+        check(vms, steps, is_full);
     }
 }

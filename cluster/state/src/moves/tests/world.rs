@@ -352,7 +352,7 @@ impl World {
         self.hosts[&node].report()
     }
 
-    /// What the leader does about VMs without a node, restarts and idle volumes.
+    /// What the leader does about VMs without a node, restarts, resumptions and idle volumes.
     pub(super) fn lead(&mut self) {
         for vm in self.state().vms().cloned().collect::<Vec<_>>() {
             let state = self.state();
@@ -364,6 +364,12 @@ impl World {
                 vm.restarts_by_itself().then_some(VmChange::Restart { start: vm.start })
             };
             change.map(|change| self.run(Command::Vm { id: vm.id, epoch: vm.epoch, change }));
+        }
+        for vm in self.state().vms().map(|vm| vm.id).collect::<Vec<_>>() {
+            let state = self.state();
+            let id = move_id(10_000 + u128::from(state.revision()));
+            let step = state.vm(vm).and_then(|vm| state.resumption_step(vm, id, u64::MAX));
+            step.map(|command| self.run(command));
         }
         for command in self.state().storage_upkeep() {
             self.run(command).unwrap();
@@ -388,7 +394,7 @@ impl World {
 
     /// Lets hosts, sources and the leader work until nothing changes.
     pub(super) fn settle(&mut self) {
-        for _ in 0..16 {
+        for _ in 0..64 {
             let mut before = self.state().clone();
             self.sync();
             for record in self.state().unfinished_moves().cloned().collect::<Vec<_>>() {

@@ -2,6 +2,7 @@
 
 mod drains;
 mod faults;
+mod full_hosts;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -12,7 +13,7 @@ use serde_json::Value;
 
 use crate::harness::{Case, Cluster, case, stays, until, within};
 
-pub const ALL: [&[Case]; 3] = [OWN, drains::ALL, faults::ALL];
+pub const ALL: [&[Case]; 4] = [OWN, drains::ALL, faults::ALL, full_hosts::ALL];
 
 const OWN: &[Case] = &[
     case!(2, a_stopped_vm_moves_with_its_volume_its_snapshots_and_their_holes),

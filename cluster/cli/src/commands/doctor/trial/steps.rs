@@ -123,7 +123,7 @@ async fn names(trial: &Trial<'_>, from: &VmView, of: &VmView) -> Result<(), CliE
 async fn fork(trial: &Trial<'_>, parent: &VmView, workload: &str) -> Result<(), CliError> {
     let Context { client, project, .. } = trial.context;
     let name = Some(format!("{}-fork", trial.name));
-    let request = ForkVm::new(new_id()?, name);
+    let request = ForkVm { stay: true, ..ForkVm::new(new_id()?, name) };
     let fork = trial.create(client.call(endpoint::ForkVm.at((project, &parent.name)).json(&request))).await?;
     let fork = trial.running(&fork).await?;
     if trial.call(parent, &fork, IpAddr::is_ipv4).await? != workload {

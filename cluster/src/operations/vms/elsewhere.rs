@@ -1,0 +1,82 @@
+//! Lets saved memory continue on another node if its own has no room.
+
+use std::sync::Arc;
+
+use blixard_policy::Action;
+
+use crate::operations::vm_admission::Admitted;
+use crate::operations::{Context, Failure};
+use crate::state::moves::Subject;
+use crate::state::{Answer, Command, Key, NodeId, Refusal, State, VmRecord, upgrade};
+
+/// What a request lets continue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Memory {
+    /// That of the VM, if it has any.
+    Own,
+    /// That of a snapshot of the VM.
+    Snapshot,
+    /// A copy for a new fork.
+    Fork,
+}
+
+/// Proposes a command about the VM with this name. Without `memory` it stays on its node.
+pub(super) async fn change_vm(
+    cx: &Context,
+    key: Option<Key>,
+    name: &str,
+    memory: Option<Memory>,
+    mut command: impl FnMut(&Arc<VmRecord>) -> Result<Admitted<Command>, Failure>,
+) -> Result<(u64, Answer), Failure> {
+    let api = &cx.api;
+    let (revision, outcome) = api.try_change_vm(key.clone(), &cx.project, name, &mut command).await?;
+    let (Some(memory), Err(full @ Refusal::NoRoom { .. })) = (memory, &outcome) else {
+        return Ok((revision, outcome?));
+    };
+    let anywhere = |vm: &Arc<VmRecord>| {
+        let (nodes, running) = {
+            let state = api.consensus.replica().state();
+            (hosts(&state, vm, memory, full)?, live_companion(&state, vm).filter(|_| memory != Memory::Fork))
+        };
+        // The right to start a VM covers its own placement, but not that of another running VM.
+        if let Some(other) = running {
+            cx.caller.need_for(Action::VmMigrate, &other.name, &other.spec.labels)?;
+        }
+        Ok(command(vm)?.anywhere(nodes))
+    };
+    Box::pin(api.change_vm_admitted(key, &cx.project, name, anywhere)).await
+}
+
+/// The start of a VM for a copy of the state. It is refused only if a request would be.
+pub(super) fn rehearsed_start(state: &State, vm: &VmRecord) -> Command {
+    let start = Command::StartVm { id: vm.id, if_generation: None };
+    let may_leave = vm.waits_with_memory() && upgrade::is_finished(state);
+    match may_leave.then(|| state.hosts_to_resume(vm)) {
+        Some(Ok(nodes)) => Command::Anywhere { nodes, command: Box::new(start) },
+        _ => start,
+    }
+}
+
+fn hosts(state: &State, vm: &VmRecord, memory: Memory, full: &Refusal) -> Result<Vec<NodeId>, Failure> {
+    let hosts = match memory {
+        _ if state.nodes().nth(1).is_none() => return Err(full.clone().into()),
+        Memory::Own if !vm.waits_with_memory() => return Err(full.clone().into()),
+        _ if !upgrade::is_finished(state) => {
+            let text = format!("{full}, and the cluster chooses another node only after its upgrade");
+            return Err(Failure::no_capacity(text)
+                .suggest("name a node: blixard resume --on NODE, or blixard fork --node NODE"));
+        }
+        Memory::Own | Memory::Snapshot => state.hosts_to_resume(vm),
+        Memory::Fork => state.hosts_to_fork(vm),
+    };
+    hosts.map_err(|why| {
+        Failure::no_capacity(format!("{full}, and {why}"))
+            .suggest("remove, stop or suspend other VMs; blixard node ls shows the nodes and their room")
+    })
+}
+
+/// The running VM that would move with this one, because they use the same volumes.
+fn live_companion(state: &State, vm: &VmRecord) -> Option<Arc<VmRecord>> {
+    let live = state.group_of(Subject::Vm(vm.id), false).ok()?.live?;
+    state.vm(live).filter(|other| other.id != vm.id).cloned()
+}
