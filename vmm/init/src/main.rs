@@ -16,6 +16,7 @@
 //!   or forked guest; [`clock`]: the host's time
 //! * [`command`] with [`users`], [`children`], [`namespace`]: programs; [`workload`], [`exec`], [`health`]:
 //!   the workload, further commands, and health checks; [`streams`]: the workload's streams
+//! * [`log_paths`]: the paths at which other programs write to the workload's output
 //! * [`probe`]: health checks over HTTP and TCP
 //! * [`files`]: files of the user's computer that the workload waits for; [`secrets`]: its secrets;
 //!   [`console_mask`]: keeps them out of the log of the console
@@ -42,6 +43,7 @@ mod grow;
 mod health;
 mod identity;
 mod link;
+mod log_paths;
 mod modprobe;
 mod modules;
 mod mounts;
@@ -96,6 +98,7 @@ use exec::Executor;
 use health::Checks;
 use identity::CurrentIdentity;
 use link::Link;
+use log_paths::LogPaths;
 use network::Nics;
 use stack::Stack;
 use streams::{SecretIndex, Streams};
@@ -336,14 +339,16 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     stack.seal(&config, is_rescue)?;
     executor.pass_signals(send.clone());
     let _trial_memory = is_template.then(template::simulate_workload);
+    let log_paths = LogPaths::cover();
     let workload = match &config.workload {
         Some(command) => {
             let with_secrets = awaits_secrets.then(|| Arc::clone(&executor));
-            start(guest, &children, command, config.streams, with_secrets, send)?
+            start(guest, &children, command, config.streams, with_secrets, log_paths.as_ref(), send)?
         }
         None => {
             let shell = workload::shell().or_else(|refusal| workload::placeholder().ok_or(refusal))?;
             let shell = Command { env: executor.secrets.variables(), ..shell };
+            log_paths.iter().for_each(LogPaths::lead_to_console);
             let mut shell = Workload::start(&children, &shell, None, send)?;
             shell.hang_up_too();
             shell
@@ -394,9 +399,11 @@ fn start(
     command: &Command,
     mode: Option<StreamMode>,
     with_secrets: Option<Arc<Executor>>,
+    log_paths: Option<&LogPaths>,
     send: Sender<Event>,
 ) -> Result<Workload, Problem> {
     let Some(mode) = mode.filter(|mode| !workload::keeps_console(&command.args, *mode)) else {
+        log_paths.into_iter().for_each(LogPaths::lead_to_console);
         return Ok(Workload::start(children, command, None, send)?);
     };
     let secrets = with_secrets.map(|executor| -> SecretIndex {
@@ -405,7 +412,8 @@ fn start(
         drop(executor.secrets.index());
         Arc::new(move || executor.secrets.index())
     });
-    let opened = Streams::open(mode, streams::PATIENCE, secrets, || vsock::connect_to(OUTPUT_PORT));
+    let pipe = |stream| log_paths.map_or_else(command::pipe, |paths| paths.pipe(stream));
+    let opened = Streams::open(mode, streams::PATIENCE, secrets, pipe, || vsock::connect_to(OUTPUT_PORT));
     let (streams, mut theirs) = opened.map_err(Problem::Thread)?;
     if command.process.stdin_open && mode == StreamMode::Recorded {
         let (input, writer) = command::pipe().map_err(Problem::Thread)?;

@@ -20,6 +20,7 @@ pub const HIDDEN: &str = "/mnt";
 const IMAGE: &str = "/mnt/image";
 const VOLUME: &str = "/mnt/volume";
 const ROOT: &str = "/mnt/root";
+const WHOLE_PROC: &str = "/mnt/proc";
 /// The outermost mounts of [`mount_kernel`].
 const KERNEL_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
 /// How long a disk may take to appear. Usually it is there when its module has been loaded. The limit is for
@@ -152,6 +153,8 @@ pub fn mount_kernel(minor: impl Fn(&RootError)) -> Result<(), RootError> {
     let safe = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
     mount_on("dev", "devtmpfs", "/dev", MsFlags::MS_NOSUID, "mode=0755")?;
     mount_on("proc", "proc", "/proc", safe | MsFlags::MS_NODEV, "")?;
+    // The kernel lets a user namespace mount its own `/proc` only if one has nothing mounted below it.
+    mount_on("proc", "proc", WHOLE_PROC, safe | MsFlags::MS_NODEV, "")?;
     mount_on("sysfs", "sysfs", "/sys", safe | MsFlags::MS_NODEV, "")?;
     mount_on("devpts", "devpts", "/dev/pts", safe, "mode=0620,gid=5,ptmxmode=0666")?;
     mount_on("shm", "tmpfs", "/dev/shm", MsFlags::MS_NOSUID | MsFlags::MS_NODEV, "mode=1777")?;

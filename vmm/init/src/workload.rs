@@ -231,6 +231,10 @@ fn spawn(
     }
     match (streams, console) {
         (Some(streams), _) => {
+            // Some programs open /dev/stdout for reading too.
+            for output in [&streams.stdout, &streams.stderr] {
+                let _still_root = std::os::unix::fs::fchown(output, Some(identity.uid), None);
+            }
             command.stdin(streams.stdin).stdout(streams.stdout).stderr(streams.stderr);
         }
         (None, Some(console)) => {

@@ -130,6 +130,15 @@ fn exit_codes_and_signals_of_a_workload_are_reported(host: Host) {
     assert_eq!(host.inspect("three")["phase"], "stopped");
     assert_eq!(host.inspect("three")["workload"]["code"], 3);
     host.remove("three");
+    // Cron jobs write to process 1, also when the workload has closed its own output.
+    let cron = "echo own; exec >/dev/null 2>&1; echo out >/proc/1/fd/1; echo err >/proc/1/fd/2
+        cat /proc/1/environ || cat /proc/1/task/1/fd/0 || kill -0 1 || echo closed >>/proc/1/fd/1";
+    let answer = host.blixard(&["run", "--name", "cron", "-u", "nobody", "busybox", "sh", "-c", cron]);
+    assert_eq!((answer.out.as_str(), answer.err.as_str()), ("own\nout\nclosed\n", "err\n"));
+    host.shows("blixard logs cron 2>&1 | sort | xargs", "closed err out own");
+    host.remove("cron");
+    let nested = "unshare -Urmpf --mount-proc echo nested >/proc/1/fd/1";
+    assert_eq!(host.blixard(&["run", "--rm", "busybox", "sh", "-c", nested]).good(), "nested\n");
     let answer = host.blixard(&["run", "--rm", "busybox", "no-such-program"]);
     assert_eq!(answer.code, 127, "{answer:?}");
     let answer = host.blixard(&["run", "--rm", "busybox", "sh", "-c", "kill -TERM $$"]);

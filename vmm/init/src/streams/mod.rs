@@ -132,7 +132,7 @@ pub fn frame(stream: OutputStream, bytes: Vec<u8>) -> Frame {
 impl Streams {
     /// Opens the streams of a workload. It waits for readers as long as `patience`, which is [`PATIENCE`]
     /// except in tests. `connect` connects to the host, which records the output. `secrets` are masked in
-    /// that record.
+    /// that record. `pipe` opens the pipe for each output.
     ///
     /// # Errors
     /// A pipe or a thread cannot be created.
@@ -140,10 +140,11 @@ impl Streams {
         mode: StreamMode,
         patience: Duration,
         secrets: Option<SecretIndex>,
+        pipe: impl Fn(OutputStream) -> io::Result<(PipeReader, PipeWriter)>,
         connect: impl Fn() -> io::Result<OwnedFd> + Send + 'static,
     ) -> io::Result<(Arc<Self>, Theirs)> {
-        let (stdout, theirs_out) = command::pipe()?;
-        let (stderr, theirs_err) = command::pipe()?;
+        let (stdout, theirs_out) = pipe(OutputStream::Stdout)?;
+        let (stderr, theirs_err) = pipe(OutputStream::Stderr)?;
         let (ended, alive) = io::pipe()?;
         let (mut theirs_in, mut stdin) = (Stdio::null(), None);
         if mode == StreamMode::Connected {

@@ -29,7 +29,7 @@ fn start(
     script: &str,
     connect: impl Fn() -> io::Result<OwnedFd> + Send + 'static,
 ) -> Running {
-    run(Streams::open(mode, patience, None, connect).unwrap(), script)
+    run(Streams::open(mode, patience, None, |_| command::pipe(), connect).unwrap(), script)
 }
 
 fn run((streams, theirs): (Arc<Streams>, Theirs), script: &str) -> Running {
@@ -95,7 +95,7 @@ fn open_with_secret(mode: StreamMode) -> ((Arc<Streams>, Theirs), mpsc::Sender<U
     let index: SecretIndex = Arc::new(move || Arc::clone(&pieces));
     let (offer, connections) = mpsc::channel::<UnixStream>();
     let connect = move || connections.recv().map(OwnedFd::from).map_err(io::Error::other);
-    (Streams::open(mode, LONG, Some(index), connect).unwrap(), offer)
+    (Streams::open(mode, LONG, Some(index), |_| command::pipe(), connect).unwrap(), offer)
 }
 
 fn accept(offer: &mpsc::Sender<UnixStream>) -> UnixStream {
