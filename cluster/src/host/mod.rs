@@ -14,6 +14,7 @@
 //! * [`routing`]: sends tunnels, routes and services to netd, and announces the host's key
 //! * [`sync`]: the loops that exchange plans, reports and content
 //! * `news`: what a report says that the state lacks; `copies`: which content is sent next; both pure
+//! * `order`: the order in which the news of a report enter the log
 //! * `upgrade`: keeps the lease of an agent that was not restarted with this node
 
 mod agent_trouble;
@@ -26,6 +27,7 @@ mod feed;
 pub mod local;
 pub mod names;
 pub(crate) mod news;
+mod order;
 mod preparations;
 mod recovery;
 pub mod routing;

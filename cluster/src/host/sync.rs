@@ -17,7 +17,7 @@ use blixard_api::VmId;
 use blixard_state::planner::NextPlan;
 use blixard_state::selection::{self, Selection};
 use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt, TryFutureExt};
+use futures::{FutureExt, TryFutureExt};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -31,6 +31,7 @@ use super::feed::{PlanFeed, ReplicaFeed};
 use super::local::{Host, Link, Local, Trouble};
 use super::names::{NameService, Names, Readers, RunningGuests};
 use super::news::{is_ending, news, subject};
+use super::order;
 use super::preparations::Preparations;
 use super::recovery;
 use crate::errors::chain;
@@ -47,8 +48,6 @@ const OBSERVE_WAIT_MS: u64 = 30_000;
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// Pause after the agent refused a plan or content could not be sent.
 const REFUSED_PAUSE: Duration = Duration::from_secs(2);
-/// Most proposals in flight.
-const PROPOSALS_AT_ONCE: usize = 64;
 
 /// The node's side of the communication with its agent.
 #[derive(Clone)]
@@ -303,9 +302,7 @@ impl HostSync {
                 again = true;
             }
             preparations.hold_back(&mut news, &self.consensus.replica().state(), Instant::now());
-            let results = futures::stream::iter(news).map(|command| self.propose(command, Arc::clone(mask)));
-            let all_done = results.buffer_unordered(PROPOSALS_AT_ONCE).fold(true, async |a, b| a && b).await;
-            again |= !all_done;
+            again |= !order::propose_all(news, |command| self.propose(command, Arc::clone(mask))).await;
             for blob in copies.next(&missing, Instant::now()) {
                 sending.spawn(self.clone().send(blob));
             }
