@@ -197,6 +197,7 @@ impl Api {
         key: Option<Key>,
         command: Admitted<Command>,
     ) -> Result<(u64, Outcome), Failure> {
+        self.consensus.replica().state().check_held_volumes(&command)?;
         for _ in 0..SUBNETS_V4_MAX {
             let result = self.propose_once(key.clone(), Command::clone(&command)).await?;
             let (_, Err(Refusal::NetworkFull(name))) = &result else { return Ok(result) };

@@ -2,7 +2,7 @@
 //!
 //! Such a move may have been handed over, so its target may run the group. The source's plan lists it as
 //! outgoing until all hosts have answered or are given up. Until then its agent neither resumes a sealed
-//! guest nor starts one.
+//! guest nor starts one. That also holds for a newer VM that mounts a volume of the group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +10,8 @@ use blixard_agent_api::{HostPlan, MovePlan};
 use blixard_api::VmId;
 use serde::{Deserialize, Serialize};
 
-use super::Order;
-use crate::{NodeId, State};
+use super::{Order, RecoveryRefusal};
+use crate::{Command, NodeId, State};
 
 /// An outgoing move of a stored plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +58,22 @@ impl State {
     /// Whether a node was sending this volume before that revision of the lost state.
     pub(super) fn was_sent_before(&self, node: NodeId, id: VmId, at: u64) -> bool {
         self.held_moves().any(|held| held.node == node && held.at < at && held.group.has(id))
+    }
+
+    /// For the proposer. The log has such commands that have succeeded, so `apply` cannot check this.
+    ///
+    /// # Errors
+    /// A new VM would mount a volume of which another host may have a newer copy.
+    pub fn check_held_volumes(&self, command: &Command) -> Result<(), RecoveryRefusal> {
+        let Command::CreateVm { project, attachments, .. } = command.unconditional() else { return Ok(()) };
+        let Some(host) = self.awaited_hosts().next() else { return Ok(()) };
+        let mut volumes = attachments.mounts.iter().filter_map(|it| self.volume_named(project, &it.volume));
+        let held = volumes.find(|volume| {
+            self.held_moves().any(|held| volume.node.is_some_and(|node| held.holds(node, volume.id.untyped())))
+        });
+        held.map_or(Ok(()), |volume| {
+            Err(RecoveryRefusal::MayRunElsewhere { vm: volume.name.clone(), host: host.name.clone() })
+        })
     }
 
     /// What a user has asked of a VM that this node was sending.
@@ -119,8 +135,13 @@ impl State {
         }
         let volumes = plan.volumes.iter().map(|volume| volume.id.untyped());
         let listed: BTreeSet<VmId> = plan.vms.iter().map(|vm| vm.vm).chain(volumes).collect();
+        // A VM can be in only one group.
+        let mut members: BTreeSet<VmId> = self.held_moves().flat_map(|held| held.group.ids()).collect();
         let groups = held.map(|held| {
             let mut group = held.group.clone();
+            let users =
+                plan.vms.iter().filter(|vm| vm.mounts.iter().any(|it| held.group.volumes.contains(&it.volume)));
+            group.vms.extend(users.map(|vm| vm.vm).filter(|id| members.insert(*id)));
             group.vms.retain(|id| listed.contains(id));
             for ids in [&mut group.volumes, &mut group.stored] {
                 ids.retain(|id| listed.contains(&id.untyped()));

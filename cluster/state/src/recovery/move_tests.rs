@@ -9,8 +9,8 @@ use super::{RecoveryRefusal, compare};
 use crate::job::apply::tests::{begin, job, put};
 use crate::moves::{MoveCommand, MoveMethod, MoveRefusal, NewMove, Subject};
 use crate::plan::plan_for;
-use crate::testing::{Cluster, create, id, mobile, move_id, tell};
-use crate::{Command, JoinTokenRecord, MemberCommand, NodeFacts, NodeId, Observed, State};
+use crate::testing::{Cluster, create, create_with_volume, id, mobile, move_id, tell};
+use crate::{Command, JoinTokenRecord, MemberCommand, NodeFacts, NodeId, Observed, State, VolumeCommand};
 
 fn join(cluster: &mut Cluster, name: &str) -> NodeId {
     let token = JoinTokenRecord { sha256: name.into(), created_at_ms: 1, expires_at_ms: u64::MAX };
@@ -108,6 +108,33 @@ fn a_source_continues_without_its_newer_target_only_if_the_operator_names_that()
     finish(&mut cluster, FinishRestore { without: vec!["two".into()], ..FinishRestore::default() }).unwrap();
     let source = plan_for(&cluster.state, NodeId(1)).unwrap();
     assert!(source.moves.is_empty() && source.vms[0].run == Run::Running);
+}
+
+#[test]
+fn no_newer_vm_starts_on_a_volume_that_may_have_moved_to_a_newer_host() {
+    let mut cluster = Cluster::new(16);
+    run(&mut cluster, [mobile(NodeId(1)), create_with_volume(1, "gone")]);
+    let data = cluster.state.volume_named("default".into(), "data").unwrap().id;
+    let exists = VolumeCommand::Report { id: data, node: NodeId(1), exists: true, problem: None };
+    let delete = Command::DeleteVm { id: id(1), force: true, if_generation: None };
+    run(&mut cluster, [Command::Volume(exists), delete, Command::ForgetVm { id: id(1), epoch: 1 }]);
+    let backup = cluster.state.clone();
+    let to = join(&mut cluster, "two");
+    let new = NewMove::new(move_id(900), "default".into(), Subject::Volume(data), to);
+    run(&mut cluster, [tell(to), mobile(to), MoveCommand::Begin(new).into()]);
+    let copying = cluster.state.clone();
+    cluster.recover(&backup);
+    hear(&mut cluster, NodeId(1), &copying);
+
+    let refusal = RecoveryRefusal::MayRunElsewhere { vm: "data".into(), host: "two".into() };
+    assert_eq!(cluster.state.check_held_volumes(&create_with_volume(2, "db")), Err(refusal));
+    assert_eq!(cluster.state.check_held_volumes(&create(2, "db")), Ok(()));
+    // It may have been accepted before the source answered.
+    run(&mut cluster, [create_with_volume(2, "db")]);
+    assert!(plan_for(&cluster.state, NodeId(1)).unwrap().moves.outgoing_of(id(2)).is_some());
+    finish(&mut cluster, FinishRestore { without: vec!["two".into()], ..FinishRestore::default() }).unwrap();
+    assert!(plan_for(&cluster.state, NodeId(1)).unwrap().moves.is_empty());
+    assert_eq!(cluster.state.check_held_volumes(&create_with_volume(3, "web")), Ok(()));
 }
 
 #[test]
