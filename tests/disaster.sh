@@ -93,7 +93,7 @@ is "" blixard ps -a -A -q
 step "one command restores everything"
 head -c 32 /dev/urandom | base64 >wrong
 refused blixard cluster restore from $place --key-file wrong
-try blixard cluster restore from $place --key-file recovery.key
+try blixard cluster restore from $place --key-file recovery.key --start
 soon 900 blixard exec db pg_isready -h 127.0.0.1
 is 1 sql "$sums"
 restored=$(transactions)

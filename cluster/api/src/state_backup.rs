@@ -77,6 +77,10 @@ pub struct RestoreState {
     /// of the old cluster. With false they are left alone. Required if the old cluster had such volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopt_volumes: Option<bool>,
+    /// The old hosts are off, so start the VMs that ran and take the pool addresses at once. Otherwise both
+    /// wait until the restore is finished. Adopting the volumes implies this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub start: bool,
 }
 
 impl fmt::Debug for RestoreState {

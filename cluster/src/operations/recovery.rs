@@ -36,6 +36,10 @@ impl Operation for endpoint::FinishRestore {
             cx.api.catch_up().await?;
             cx.api.consensus.replica().state().check_services_decided()?;
         }
+        if !options.accept_vms {
+            cx.api.catch_up().await?;
+            cx.api.consensus.replica().state().check_waiting_start()?;
+        }
         let command = Command::Recovery(Box::new(RecoveryCommand::Finish(options)));
         let (key, command) = (cx.key(body.bytes())?, cx.guarded(Resource::Cluster, command)?);
         let (revision, _) = cx.api.propose(key, command).await?;

@@ -189,7 +189,8 @@ impl Work<'_> {
         RestoreCounts { done: done as u64, total: plan.wanted.len() as u64, running: None }
     }
 
-    /// Restores those of these VMs and volumes that are missing, and starts the VMs that ran.
+    /// Restores those of these VMs and volumes that are missing, and starts the VMs that ran. If the import
+    /// holds them, it leaves that to the finish.
     async fn restore_some(
         &self,
         plan: &mut Plan,
@@ -235,6 +236,7 @@ impl Work<'_> {
             };
             counts.done += self.read(|new| before.iter().filter(|it| it.is_in(new)).count()) as u64;
         }
+        let mut waiting = Vec::new();
         for position in positions {
             let Some(wanted) = plan.wanted.get_mut(*position) else { continue };
             let is_new = |new: &State| {
@@ -247,6 +249,12 @@ impl Work<'_> {
             } else if wanted.subject.kind == SubjectKind::Volume {
                 // It keeps its problem if the backup of a VM has brought it instead.
                 wanted.problem.take_if(|_| before.iter().any(|it| it.id == wanted.id));
+            } else if wanted.runs && self.import.choices.holds {
+                wanted.problem = None;
+                waiting.extend(self.read(|new| {
+                    let vm = new.vm_named(&wanted.project, &wanted.subject.name)?;
+                    (vm.start == 0 && !new.import()?.waiting.contains(&vm.id)).then_some(vm.id)
+                }));
             } else if wanted.runs && self.read(is_new) {
                 let (path, body) =
                     ((wanted.project.borrowed(), wanted.subject.name.as_str()), Input::from_json(Vec::new()));
@@ -255,7 +263,7 @@ impl Work<'_> {
                 wanted.problem = own_problem(started.await)?;
             }
         }
-        Ok(())
+        if waiting.is_empty() { Ok(()) } else { self.change(ImportChange::Wait(waiting)).await }
     }
 
     /// Waits for the end of a restore, and returns its problems.

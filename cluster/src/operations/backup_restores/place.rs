@@ -39,6 +39,9 @@ pub(super) fn place(
     let replaced: BTreeSet<VmId> = items.iter().filter_map(|item| item.replaces).collect();
     let restored: BTreeSet<&str> = items.iter().filter(|it| !it.is_vm()).map(|it| it.name.as_str()).collect();
     let mut view = state.view().clone();
+    for vm in state.waiting_for_finish() {
+        view.put(vm.node, scheduling::placed_whole(vm));
+    }
     for vm in replaced.iter().filter_map(|id| state.vm(*id)) {
         // Only its disk stays.
         let size = Size { disk_mib: if vm.has_own_volume { 0 } else { vm.spec.disk_mib }, ..Size::default() };

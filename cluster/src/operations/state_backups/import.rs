@@ -57,7 +57,7 @@ impl Operation for endpoint::RestoreState {
 async fn begin(cx: &Context, wanted: RestoreState) -> Replied<StateRestoreView> {
     let api = &cx.api;
     api.check_now(cx.expected()?, Resource::Cluster).await?;
-    let RestoreState { place, secret_key, recovery_key, at_ms, cluster, unshare, storage, adopt_volumes } =
+    let RestoreState { place, secret_key, recovery_key, at_ms, cluster, unshare, storage, adopt_volumes, start } =
         wanted;
     let Some(given) = SecretKey::permanent_from_text(&recovery_key) else {
         return Err(Failure::field("recovery_key", "bad_format", "is not what `blixard backup key` prints"));
@@ -121,7 +121,7 @@ async fn begin(cx: &Context, wanted: RestoreState) -> Replied<StateRestoreView> 
     let settings = old.cluster().ok_or_else(|| Failure::conflict("the backup has no cluster"))?;
     let (defaults, automatic_sizes, down_limit) =
         (settings.defaults, settings.automatic_sizes, settings.down_limit);
-    let choices = ImportChoices { unshare, storage, adopts };
+    let choices = ImportChoices { unshare, storage, adopts, holds: !(start || adopts) };
     let new = NewImport { source, target, defaults, automatic_sizes, down_limit, choices };
     let command = Command::from(StateBackupCommand::BeginImport(Box::new(new)));
     if begun.is_none() {

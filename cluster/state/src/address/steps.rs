@@ -82,6 +82,9 @@ impl State {
         let holders = self.holders.values();
         let mut steps: Vec<Step> =
             holders.filter_map(|it| Some(it.step(self.next_for_holder(it, &gates, now_ms)?))).collect();
+        if self.holds_import() {
+            return steps;
+        }
         // A host may have got the address after the restored state.
         let delay = if self.is_recovering() { Delay::Lease } else { Delay::None };
         let mut load: BTreeMap<NodeId, usize> =

@@ -181,6 +181,7 @@ impl State {
             self.differences.remove(&subject);
         }
         self.unheard.edit_where(|host| !host.is_given_up).for_each(|host| host.is_given_up = true);
+        self.start_waiting();
         self.forget_import();
         if let Some(recovery) = self.recovery.edit(()) {
             recovery.finished_at_ms.get_or_insert(now_ms);

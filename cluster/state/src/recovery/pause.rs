@@ -228,6 +228,7 @@ impl State {
     }
 
     fn order(&mut self, vm: &VmRecord, order: Order) {
+        self.end_wait_for_finish(vm.id);
         self.order_held(vm.node, vm.id, order);
         if let Some(host) = self.unheard.edit_if(&vm.node, |host| host.awaited.contains(&vm.id)) {
             host.orders.insert(vm.id, order);

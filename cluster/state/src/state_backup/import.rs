@@ -2,8 +2,10 @@
 //!
 //! The record names only the backup. Each leader reads it from the target again, and adds what is missing.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use blixard_api::VmId;
 use blixard_api::cluster::DownLimit;
 use blixard_api::restore::Difference;
 use blixard_api::sizes::Sizes;
@@ -61,6 +63,9 @@ pub struct ImportChoices {
     pub storage: Option<String>,
     /// The volumes that are still on storages are taken over.
     pub adopts: bool,
+    /// VMs and pool addresses wait for the finish.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub holds: bool,
 }
 
 /// The import of another cluster's backup.
@@ -77,6 +82,9 @@ pub struct Import {
     pub choices: ImportChoices,
     /// How many VMs and volumes are back.
     pub progress: RestoreCounts,
+    /// The VMs that the finish starts.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub waiting: BTreeSet<VmId>,
     /// Set at its end: what differs, or why it has failed.
     pub outcome: Option<Result<Vec<Difference>, String>>,
 }
@@ -101,6 +109,8 @@ pub enum ImportChange {
     Add(Vec<Imported>),
     /// Reports that the records that VMs need are there, and how many VMs and volumes are back.
     Advance(RestoreCounts),
+    /// Lets the finish start these VMs.
+    Wait(Vec<VmId>),
     /// Ends it, with what differs or why it has failed.
     End(Result<Vec<Difference>, String>),
 }
@@ -179,6 +189,7 @@ impl State {
             has_records: false,
             choices: new.choices.clone(),
             progress: RestoreCounts::default(),
+            waiting: BTreeSet::new(),
             outcome: None,
         })
     }
@@ -196,6 +207,7 @@ impl State {
             ImportChange::Advance(progress) => {
                 (import.has_records, import.progress) = (true, progress.clone())
             }
+            ImportChange::Wait(vms) => import.waiting.extend(vms),
             ImportChange::End(outcome) => {
                 import.outcome = Some(outcome.clone().map_err(|reason| shortened(&reason)));
                 import.progress.running = None;

@@ -5,12 +5,14 @@
 //! * `plan`: from which backup each VM and volume returns
 //! * `adopt`: the volumes that have survived on storages
 //! * `report`: what an import has not brought back
+//! * `waiting`: what an import holds back until it is finished
 
 mod adopt;
 mod import;
 mod plan;
 mod records;
 mod report;
+mod waiting;
 
 use std::sync::Arc;
 

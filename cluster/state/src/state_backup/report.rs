@@ -294,7 +294,13 @@ impl State {
             Some(Err(reason)) => {
                 vec![difference(named, &format!("it has failed: {reason}"), repeat, Some(FORGET_MISSING))]
             }
-            Some(Ok(report)) => report.iter().filter(|it| !is_back(it)).cloned().collect(),
+            Some(Ok(report)) => {
+                let count = self.waiting_for_finish().count();
+                let found = format!("the VMs that ran ({count}) are not started, because they could run twice");
+                let step = "once the old hosts are off: blixard cluster restore finish";
+                let waiting = (count > 0).then(|| difference(named, &found, step, None));
+                report.iter().filter(|it| !is_back(it)).cloned().chain(waiting).collect()
+            }
         }
     }
 }

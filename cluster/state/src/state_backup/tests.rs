@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_api::BackupId;
 use blixard_api::backup::TargetPlace;
+use blixard_api::placement::Arch;
 use blixard_api::restore::FinishRestore;
 use blixard_api::state_backup::RestoreCounts;
 
@@ -15,7 +16,7 @@ use crate::job::apply::tests::job;
 use crate::recovery::{RecoveryCommand, RecoveryRefusal};
 use crate::secret::Sealed;
 use crate::storage::{Access, StorageCommand};
-use crate::testing::{Cluster, create, create_with_volume, id, network, service, volume_id};
+use crate::testing::{Cluster, create, create_with_volume, id, network, service, stopped, volume_id};
 use crate::{JobCommand, NodeId, VolumeCommand};
 
 /// Commands that create a record in the state of `table_test.rs`.
@@ -144,6 +145,30 @@ fn an_import_needs_an_empty_cluster_and_keeps_others_from_its_addresses() {
     let records =
         new.state.keys().into_iter().map(|key| (key.to_string(), new.state.record(&key).unwrap().unwrap()));
     assert!(State::from_records(new.state.revision(), records).unwrap() == new.state);
+}
+
+#[test]
+fn a_held_import_starts_its_vms_and_takes_its_addresses_at_the_finish() {
+    let (old, mut new) = (old(), Cluster::new(16));
+    let mut held = serde_json::json!(begin(&old.state, 1));
+    held["state_backup"]["begin_import"]["choices"]["holds"] = true.into();
+    new.run(serde_json::from_value(held).unwrap()).unwrap();
+    add(&mut new, old.state.records_before_vms());
+    step(&mut new, ImportChange::Advance(RestoreCounts::default()));
+    new.run(stopped(create(1, "a"))).unwrap();
+    step(&mut new, ImportChange::Wait(vec![id(1)]));
+    step(&mut new, ImportChange::End(Ok(vec![])));
+    let taken = |state: &State| (state.vm(id(1)).unwrap().start, state.address_steps(0).len());
+    assert_eq!((taken(&new.state), new.state.check_waiting_start()), ((0, 0), Ok(())));
+
+    let mut full = Cluster::new(16);
+    full.state = new.state.clone();
+    let capacity = crate::Capacity { cpus: 1, memory_mib: 1, disk_mib: 1 << 20, arch: Arch::X86_64 };
+    full.run(Command::Node { node: NodeId(1), change: crate::NodeChange::Capacity(capacity) }).unwrap();
+    assert!(matches!(full.state.check_waiting_start(), Err(RecoveryRefusal::Undecided { count: 1, .. })));
+
+    new.run(finish(false)).unwrap();
+    assert_eq!(taken(&new.state), (1, 1));
 }
 
 #[test]

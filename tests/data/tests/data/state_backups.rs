@@ -23,7 +23,7 @@ pub const ALL: &[Case] = &[
 ];
 
 const RESTORE: &str = "blixard-node --state $PWD/1/node --restore";
-const FROM: &str = "blixard cluster restore from $PWD/nas --key-file key";
+const FROM: &str = "blixard cluster restore from $PWD/nas --key-file key --start";
 /// Changes 8 bytes in the middle of `$file`.
 const DAMAGE: &str = "chmod u+w $file
     dd if=/dev/urandom of=$file bs=1 seek=$(($(stat -c %s $file) / 2)) count=8 conv=notrunc status=none";
@@ -146,7 +146,7 @@ fn a_cluster_returns_onto_an_empty_host_with_one_command(c: &Cluster) {
     c.fails(FROM, "this one has VMs");
     wipe(c, 1);
 
-    c.says("blixard cluster restore from $PWD/nas --key-file - <key", "with 5 of 5 VMs and volumes");
+    c.says("blixard cluster restore from $PWD/nas --start --key-file - <key", "with 5 of 5 VMs and volumes");
     assert_eq!(lists(), before);
     shop.has("db", "/data/file", "orders");
     shop.has("db", "/file", "own");

@@ -22,7 +22,8 @@ pub enum RestoreCommand {
     Status,
     /// End the restored state, so that schedules, failover and other automatic work continue
     ///
-    /// It is refused while `status` lists a decision that no option covers.
+    /// After `from`, it starts the VMs that ran, so the old hosts must be off. It is refused while `status`
+    /// lists a decision that no option covers.
     Finish(FinishOptions),
 }
 

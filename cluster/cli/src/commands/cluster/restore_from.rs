@@ -45,6 +45,9 @@ pub struct FromOptions {
     /// Restore all disks to this storage, or to `local` [default: the one that each had]
     #[arg(long, value_name = "NAME")]
     storage: Option<String>,
+    /// The old hosts are off: start the VMs that ran at once, not at `finish`. --adopt-volumes implies this
+    #[arg(long)]
+    start: bool,
     /// Return as soon as the cluster has accepted the request
     #[arg(short, long)]
     detach: bool,
@@ -66,6 +69,7 @@ pub async fn restore_from(context: &Context, options: FromOptions) -> Result<u8,
         unshare: options.unshare,
         storage: options.storage,
         adopt_volumes: (options.adopt_volumes || options.no_adopt_volumes).then_some(options.adopt_volumes),
+        start: options.start,
     };
     let reading = Progress::start(context.output, "reading the backup of the cluster's state");
     let mut view = context.client.call(endpoint::RestoreState.at([]).json(&wanted)).await?;

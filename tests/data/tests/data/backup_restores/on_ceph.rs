@@ -72,7 +72,7 @@ pub fn a_cluster_on_ceph_returns_from_its_backups_or_with_its_newest_data(c: &Cl
     wipe();
     let images = ceph.count_images();
     c.fails(FROM, "--adopt-volumes");
-    c.fails(format!("{FROM} --no-adopt-volumes"), "was not adopted");
+    c.fails(format!("{FROM} --no-adopt-volumes --start"), "was not adopted");
     c.has("db", "/a /data/a", "old\nold");
     assert_eq!(
         (storages(c, "db", "data"), ceph.count_images()),
