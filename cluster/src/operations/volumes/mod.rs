@@ -5,6 +5,7 @@ pub(crate) mod of_vm;
 mod own_disk;
 mod parts;
 pub(super) mod refusals;
+mod shares_marker;
 pub(crate) mod transfer;
 
 use std::sync::Arc;
@@ -83,6 +84,10 @@ impl Operation for endpoint::CreateVolume {
         if let Some(node) = with_volumes {
             api.check_now(expected, list).await?;
             return api.remembered(key, of_vm::take(api, node, new)).await;
+        }
+        if expected.is_none() && shares_marker::is_marker(&new) {
+            let (revision, done) = shares_marker::write(api, key, &new).await?;
+            return api.volume_answer(StatusCode::CREATED, revision, done);
         }
         let command =
             conditions::only_if(expected, list, Command::Volume(VolumeCommand::Create(Box::new(new))));
