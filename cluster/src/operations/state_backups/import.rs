@@ -57,8 +57,17 @@ impl Operation for endpoint::RestoreState {
 async fn begin(cx: &Context, wanted: RestoreState) -> Replied<StateRestoreView> {
     let api = &cx.api;
     api.check_now(cx.expected()?, Resource::Cluster).await?;
-    let RestoreState { place, secret_key, recovery_key, at_ms, cluster, unshare, storage, adopt_volumes, start } =
-        wanted;
+    let RestoreState {
+        place,
+        secret_key,
+        recovery_key,
+        at_ms,
+        cluster,
+        unshare,
+        storage,
+        adopt_volumes,
+        start,
+    } = wanted;
     let Some(given) = SecretKey::permanent_from_text(&recovery_key) else {
         return Err(Failure::field("recovery_key", "bad_format", "is not what `blixard backup key` prints"));
     };

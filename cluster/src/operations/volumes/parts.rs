@@ -57,7 +57,19 @@ fn data_beside<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a str> {
     let others = state.volumes_of(&volume.project, None).filter(|it| !it.labels.contains_key(NAMED_LABEL));
     let names = others.map(|other| other.name.as_str());
     let left_out = volume.labels.get(LEFT_OUT_LABEL).into_iter().flat_map(|names| names.split_whitespace());
-    names.filter(|name| name.ends_with(&suffix)).chain(left_out).collect()
+    let known: Vec<&str> = names.filter(|name| name.ends_with(&suffix)).chain(left_out).collect();
+    if known.is_empty() { data_of_adopted(state, volume).unwrap_or_default() } else { known }
+}
+
+/// A recovery adopts a snapshot without its labels. It lacks the data that was on volumes by its time.
+fn data_of_adopted<'a>(state: &'a State, snapshot: &VolumeRecord) -> Option<Vec<&'a str>> {
+    let recovered_ms = state.recovered_at_ms()?;
+    // Ids begin with a time.
+    let is_adopted =
+        snapshot.created_at_ms >= recovered_ms && snapshot.id < VolumeId::from_parts(recovered_ms, 0);
+    let vm = state.vm(snapshot.copy_of.as_ref()?.id).filter(|_| is_adopted && snapshot.labels.is_empty())?;
+    let is_older = |name: &&str| state.volume_named(&vm.project, name).is_some_and(|it| it.id < snapshot.id);
+    Some(data_of(vm).into_iter().filter(is_older).collect())
 }
 
 fn check(source: &str, others: &[&str]) -> Result<(), Failure> {

@@ -69,7 +69,8 @@ impl State {
         let Some(host) = self.awaited_hosts().next() else { return Ok(()) };
         let mut volumes = attachments.mounts.iter().filter_map(|it| self.volume_named(project, &it.volume));
         let held = volumes.find(|volume| {
-            self.held_moves().any(|held| volume.node.is_some_and(|node| held.holds(node, volume.id.untyped())))
+            self.held_moves()
+                .any(|held| volume.node.is_some_and(|node| held.holds(node, volume.id.untyped())))
         });
         held.map_or(Ok(()), |volume| {
             Err(RecoveryRefusal::MayRunElsewhere { vm: volume.name.clone(), host: host.name.clone() })
@@ -139,8 +140,10 @@ impl State {
         let mut members: BTreeSet<VmId> = self.held_moves().flat_map(|held| held.group.ids()).collect();
         let groups = held.map(|held| {
             let mut group = held.group.clone();
-            let users =
-                plan.vms.iter().filter(|vm| vm.mounts.iter().any(|it| held.group.volumes.contains(&it.volume)));
+            let users = plan
+                .vms
+                .iter()
+                .filter(|vm| vm.mounts.iter().any(|it| held.group.volumes.contains(&it.volume)));
             group.vms.extend(users.map(|vm| vm.vm).filter(|id| members.insert(*id)));
             group.vms.retain(|id| listed.contains(id));
             for ids in [&mut group.volumes, &mut group.stored] {

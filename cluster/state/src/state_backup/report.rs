@@ -296,7 +296,8 @@ impl State {
             }
             Some(Ok(report)) => {
                 let count = self.waiting_for_finish().count();
-                let found = format!("the VMs that ran ({count}) are not started, because they could run twice");
+                let found =
+                    format!("the VMs that ran ({count}) are not started, because they could run twice");
                 let step = "once the old hosts are off: blixard cluster restore finish";
                 let waiting = (count > 0).then(|| difference(named, &found, step, None));
                 report.iter().filter(|it| !is_back(it)).cloned().chain(waiting).collect()

@@ -30,6 +30,7 @@ mod projects;
 mod recovery;
 mod refs;
 mod release;
+mod rivals;
 mod schedules;
 mod scope;
 mod scripts;
@@ -80,6 +81,7 @@ const ALL: &[&[Case]] = &[
     refs::ALL,
     release::ALL,
     recovery::ALL,
+    rivals::ALL,
     schedules::ALL,
     scope::ALL,
     scripts::ALL,

@@ -64,6 +64,7 @@ pub fn arrange<'a>(
         let planned = planned.and_then(|planned| without_list(new, site, &planned.0).map(|()| planned));
         (arranged.relocations, arranged.to_share) = match planned {
             Ok(planned) => planned,
+            Err(_) if site.lacks_read && site.vms.is_empty() => return Err(refusal(no_list())),
             // This form needs no right for volumes.
             Err(_) if site.lacks_list && site.vms.is_empty() => {
                 return on_disks(no_list());

@@ -40,6 +40,8 @@ pub struct Site {
     pub volumes: BTreeMap<String, NamedVolume>,
     /// The user may not list them, so `volumes` has only those that could be read by name.
     pub lacks_list: bool,
+    /// The user may not read one of those either, so a volume that is not in `volumes` may have data.
+    pub lacks_read: bool,
     pub images: Images,
     /// What was applied last with success.
     pub applied: Option<ApplicationSpec>,
@@ -64,9 +66,9 @@ impl Site {
         if site.lacks_list {
             for name in site.possible_volumes(wanted) {
                 let found =
-                    unless(404, unless(403, client.call(endpoint::GetVolume.at((project, &name))).await))?
-                        .flatten();
-                site.volumes.extend(found.map(|volume| (name, volume)));
+                    unless(404, unless(403, client.call(endpoint::GetVolume.at((project, &name))).await))?;
+                site.lacks_read |= matches!(found, Some(None));
+                site.volumes.extend(found.flatten().map(|volume| (name, volume)));
             }
         }
         namesakes::check(wanted, site.vms.values(), site.volumes.values())?;

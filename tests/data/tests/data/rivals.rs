@@ -1,0 +1,81 @@
+//! Two clients or two clusters that work on the same thing neither overwrite nor double it.
+
+use std::thread;
+
+use serde_json::{Value, json};
+
+use crate::backups::add_target;
+use crate::compose_data::{DB, UP, write};
+use crate::harness::{Case, Cluster, case, until};
+
+pub const ALL: &[Case] = &[
+    case!(1, clients_that_record_shared_folders_at_once_keep_those_of_each_other),
+    case!(1, a_trial_restore_starts_no_vm_until_it_is_finished),
+    case!(1, a_user_who_cannot_see_volumes_starts_no_service_beside_its_data),
+    case!(1, a_snapshot_without_its_folders_is_not_exported_after_a_recovery),
+];
+
+fn clients_that_record_shared_folders_at_once_keep_those_of_each_other(c: &Cluster) {
+    thread::scope(|scope| {
+        for number in 0..6 {
+            let user = c.on(1);
+            // No client has seen the folder of another one.
+            let folders = json!({ format!("s{number}:/a"): ["a", "n1"] });
+            let labels = json!({ "blixard.shares": folders.to_string() });
+            let body = json!({
+                "id": format!("01ARZ3NDEKTSV4RRFFQ69G5FA{number}"), "name": "shop.shares", "size_mib": 16,
+                "storage": "local", "labels": labels, "replace": number % 2 == 0,
+            });
+            scope.spawn(move || {
+                let answer =
+                    user.request("POST", "/v1/projects/default/volumes", body.to_string().as_bytes());
+                assert!(answer["error"].is_null() && answer["name"] == "shop.shares", "{answer}");
+            });
+        }
+    });
+    let marker = c.get("volumes/shop.shares");
+    let folders: Value = serde_json::from_str(marker["labels"]["blixard.shares"].as_str().unwrap()).unwrap();
+    assert_eq!(folders.as_object().unwrap().len(), 6, "{folders}");
+}
+
+fn a_trial_restore_starts_no_vm_until_it_is_finished(c: &Cluster) {
+    add_target(c);
+    for name in ["db", "mail", "web"] {
+        c.run(format!("--name {name} img serve"));
+    }
+    c.good("blixard exec db put /file orders + sync; blixard backup create project");
+    c.good("blixard -q backup key >key; blixard cluster backup create");
+    let trial = c.add_cluster(2);
+    trial.says("blixard cluster restore from $PWD/nas --key-file key", "VMs that ran (3) are not started");
+    let starts = || ["db", "mail", "web"].map(|name| trial.vm(name)["start"].as_u64().unwrap_or(0));
+    assert_eq!(starts(), [0, 0, 0]);
+    trial.good("blixard start db; blixard stop mail");
+    trial.has("db", "/file", "orders");
+    assert_eq!(starts(), [1, 0, 0]);
+    trial.good("blixard cluster restore finish");
+    assert_eq!(starts(), [1, 0, 1]);
+    trial.until_phase("web", "running");
+}
+
+fn a_user_who_cannot_see_volumes_starts_no_service_beside_its_data(c: &Cluster) {
+    write(c, "db", "volumes: ['./rows:/rows']");
+    c.good(format!("{UP}; blixard exec {DB} put /rows/a orders; blixard compose down"));
+    let user = c.member("default", "user");
+    let rule = r#"forbid (principal == Token::"default-user", action == Action::"volume:list", resource);"#;
+    let text = format!("{rule}{}", rule.replace("list", "read"));
+    c.request("PUT", "/v1/policies/blind", json!({ "text": text }).to_string().as_bytes());
+    // The volume would have to become a shared one.
+    write(c, "db", "volumes: ['./rows:/rows'], deploy: {replicas: 2}");
+    user.fails(UP, "nothing was changed");
+    assert_eq!(c.list("ps -a").len(), 0);
+}
+
+fn a_snapshot_without_its_folders_is_not_exported_after_a_recovery(c: &Cluster) {
+    write(c, "db", "volumes: ['./rows:/rows']");
+    c.good(UP);
+    c.back_up();
+    c.good(format!("blixard snapshot --disk-only {DB} bare"));
+    c.restore_backup(|| ());
+    until("the snapshot is adopted", || c.quietly(format!("blixard volume inspect {DB}@bare")).is_good);
+    c.fails(format!("blixard volume export {DB}@bare -o disk"), "would lack its data");
+}
