@@ -11,7 +11,7 @@ use blixard_api::upgrade::spelling;
 use blixard_api::{Detail, docker_names, endpoint};
 use blixard_policy::Action;
 use blixard_workflow::plan::present::Images;
-use blixard_workflow::revision;
+use blixard_workflow::{revision, scaling};
 use http::StatusCode;
 
 use super::error::detail;
@@ -37,7 +37,14 @@ impl Operation for endpoint::StartRollout {
             revision
         } else {
             let order = order(cx, body.value()?).await?;
-            let (digest, author) = (order.application.digest(), cx.sender.author(&cx.api).await?);
+            let (order, continued) = if order.goal == Goal::Scale {
+                cx.api.catch_up().await?;
+                scaled(cx, &cx.api.consensus.replica().state(), order)?
+            } else {
+                (order, None)
+            };
+            let digest = continued.unwrap_or_else(|| order.application.digest());
+            let author = cx.sender.author(&cx.api).await?;
             // The next rollback takes this revision, also if it comes before the leader has planned this one.
             let target = (order.goal == Goal::Rollback).then(|| revision::unfinished(&order));
             let begin = RolloutChange::Begin { order: Arc::new(order), digest, author, target }
@@ -84,10 +91,24 @@ async fn order(cx: &Context, request: StartRollout) -> Result<Order, Failure> {
     Ok(Order { goal, application, options })
 }
 
+/// Fits an order to scale to the state of its application. If it continues a rollout, that rollout's digest
+/// is returned too, so that its client keeps following.
+fn scaled(cx: &Context, state: &State, mut order: Order) -> Result<(Order, Option<String>), Failure> {
+    let record = state.rollout(&cx.project, &cx.name);
+    let baseline = record.and_then(|record| record.baseline.as_ref()).map(|it| &it.application);
+    scaling::leave_others(&mut order, baseline, |vm| state.vm_named(&cx.project, vm).is_some());
+    let Some(record) = record.filter(|record| record.ended_at_ms.is_none()) else { return Ok((order, None)) };
+    let joined = scaling::join(&record.order, &record.progress, &order).ok_or_else(|| {
+        Failure::conflict(format!("{:?} can be scaled only after the rollout that is under way", cx.name))
+            .suggest(format!("blixard rollout status {}", cx.name))
+    })?;
+    Ok((joined, Some(record.digest.clone())))
+}
+
 fn previous(cx: &Context, state: &State) -> Result<ApplicationSpec, Failure> {
     let images = Images(state.images_in(&cx.project).map(|image| images::view(image)).collect());
     let known = applications::view(cx, state);
-    let restored = revision::previous(&known).and_then(|revision| revision::restore(revision, &images));
+    let restored = revision::previous(&known).and_then(|revision| revision::restore(&revision, &images));
     let (application, warnings) = restored.map_err(|error| Failure::not_found(error.to_string()))?;
     match warnings.into_iter().next() {
         Some(warning) => Err(Failure::conflict(warning).suggest("send the wanted state as `application`")),

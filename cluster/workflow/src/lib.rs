@@ -8,6 +8,7 @@ mod owner;
 pub mod plan;
 pub mod revision;
 pub mod run;
+pub mod scaling;
 pub mod snapshot;
 mod standstill;
 pub mod survey;

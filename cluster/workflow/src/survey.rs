@@ -14,11 +14,11 @@ use blixard_api::volume::NamedVolume;
 use blixard_api::{ProjectStr, endpoint};
 
 use crate::error::{Error, Kind, unless};
-use crate::owner;
 use crate::plan::compare::{Plan, unmounted};
 use crate::plan::present::{Images, Present};
 use crate::plan::steps::Facts;
 use crate::upgrade::NodeLoss;
+use crate::{owner, revision};
 
 /// What exists. Each kind takes one request.
 ///
@@ -34,6 +34,9 @@ pub async fn present(client: &Client, project: &ProjectStr, order: &Order) -> Re
         jobs(client, project, order)
     )?;
     let mut present = Present { application, vms, images, jobs, ..Present::default() };
+    if let Some(known) = present.application.as_ref().filter(|_| order.goal == Goal::Rollback) {
+        present.released_jobs = revision::released_jobs(known, &present.jobs);
+    }
     let listed = client
         .call(endpoint::ListServices.at([project]).labelled(&[format!("{APP_LABEL}={}", wanted.name)]))
         .await;

@@ -17,7 +17,7 @@ pub async fn before(context: &Context, name: &str) -> Result<Restored, CliError>
         context.note("This repeats an interrupted rollback. Another rollback would undo it.");
     }
     let revision = revision::previous(&known)?;
-    Ok(revision::restore(revision, &survey::images(&context.client, &context.project).await?)?)
+    Ok(revision::restore(&revision, &survey::images(&context.client, &context.project).await?)?)
 }
 
 /// What was applied last.

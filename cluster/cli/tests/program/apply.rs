@@ -148,11 +148,14 @@ fn an_apply_that_changes_nothing_completes_what_was_interrupted() {
     let node = Node::start(folder.path());
     assert_eq!(run(folder.path(), FILE, &["apply"]).0, 0);
     node.lock().unwrap().revisions[0]["complete"] = json!(false);
-    let (code, _, err) = code_out_err_of(folder.path(), &["scale", "app=3"]);
-    assert!(code == 3 && err.contains("blixard apply -f FILE"), "{err}");
+    let is_complete = || node.lock().unwrap().revisions[0]["complete"] == true;
+    for count in ["app=3", "app=2"] {
+        let (code, _, err) = code_out_err_of(folder.path(), &["scale", count]);
+        assert!(code == 0 && !is_complete(), "{err}");
+    }
     let (code, _, err) = run(folder.path(), FILE, &["apply"]);
     assert_eq!((code, err.as_str()), (0, "shop is up to date.\n"));
-    assert_eq!(code_out_err_of(folder.path(), &["scale", "app=3"]).0, 0);
+    assert!(is_complete());
 }
 
 #[test]

@@ -34,6 +34,19 @@ fn applied_by_an_older_version(folder: &Path) -> Arc<Mutex<Node>> {
     node
 }
 
+/// Gives the node a release before its only one. It has no quota, and these numbers of replicas.
+fn add_earlier_release(node: &mut Node, counts: [(&str, usize); 3]) {
+    let mut earlier: Value = serde_json::from_str(node.revisions[0]["content"].as_str().unwrap()).unwrap();
+    let mut newest = earlier.clone();
+    newest["wanted"]["quota"] = json!({ "vms": 99 });
+    for service in earlier["wanted"]["services"].as_array_mut().unwrap() {
+        let (_, count) = counts.iter().find(|(name, _)| service["name"] == *name).unwrap();
+        service["vms"].as_array_mut().unwrap().truncate(*count);
+    }
+    let revision = |content: Value| json!({ "at_ms": 1, "complete": true, "content": content.to_string() });
+    node.revisions = vec![revision(newest), revision(earlier)];
+}
+
 #[test]
 fn disks_stay_if_an_older_version_did_not_record_whether_they_have_data() {
     let folder = tempfile::tempdir().unwrap();
@@ -43,11 +56,11 @@ fn disks_stay_if_an_older_version_did_not_record_whether_they_have_data() {
         std::mem::take(&mut node.lock().unwrap().disks)
     };
     let scale = |count| disks(code_out_err_of(folder.path(), &["scale", count]));
-    // The revisions that `scale` stores also lack the record of data.
     for count in ["db=1", "log=1", "web=2"] {
         assert_eq!(scale(count), ["stays"], "{count}");
     }
     assert_eq!(scale("db=2"), [""; 0]);
+    add_earlier_release(&mut node.lock().unwrap(), [("db", 1), ("log", 1), ("web", 2)]);
     assert_eq!(disks(code_out_err_of(folder.path(), &["apply", "--rollback=shop"])), ["stays"]);
     assert_eq!(disks(run(folder.path(), STATELESS, &["apply"])), [""; 0]);
     // Only the third replica is new.

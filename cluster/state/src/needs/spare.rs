@@ -39,7 +39,7 @@ struct Spec {
     image: String,
 }
 
-/// The digests of the images that rollbacks return to, or their names for jobs and services without VMs.
+/// The digests of the images that rollbacks return to, or their names where a revision has no digest.
 fn rollback_images(project: &ProjectRecord, may_match: &dyn Fn(&str) -> bool) -> BTreeSet<String> {
     let (mut counts, mut images) = (BTreeMap::<&str, usize>::new(), BTreeSet::new());
     for applied in project.applied.iter().filter(|applied| applied.revision.complete) {

@@ -95,7 +95,7 @@ pub enum Action<'a> {
 pub fn plan<'a>(order: &'a Order, present: &'a Present) -> Result<Plan<'a>, Error> {
     let plan = match order.goal {
         Goal::Apply | Goal::Rollback => {
-            let jobs = jobs::compare(&order.application, &present.jobs, &order.options)?;
+            let jobs = jobs::compare(&order.application, present, &order.options)?;
             let mut plan = Plan { jobs, ..of_vms(order, present) };
             add_resources(&mut plan, &order.application, present);
             storages::check(&order.application, present, &plan)?;

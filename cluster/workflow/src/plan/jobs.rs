@@ -9,6 +9,7 @@ use blixard_api::rollout::RolloutOptions;
 use blixard_api::vm::VmSpec;
 use sha2::{Digest, Sha256};
 
+use super::present::Present;
 use crate::error::{Error, Kind};
 use crate::upgrade::stored_form;
 
@@ -40,10 +41,10 @@ fn is_inactive(job: &JobView, wanted: &ApplicationSpec) -> bool {
 /// What has to be done to get from the `present` jobs to those of the file.
 pub fn compare<'a>(
     wanted: &'a ApplicationSpec,
-    present: &[JobView],
+    present: &Present,
     options: &RolloutOptions,
 ) -> Result<JobPlan<'a>, Error> {
-    let mut known: BTreeMap<&str, &JobView> = present.iter().map(|job| (job.name.as_str(), job)).collect();
+    let mut known: BTreeMap<&str, &JobView> = present.jobs.iter().map(|job| (job.name.as_str(), job)).collect();
     let is_own = |job: &JobView| belongs_to(job, wanted);
     let mut plan = JobPlan::default();
     for job in &wanted.jobs {
@@ -68,8 +69,8 @@ pub fn compare<'a>(
         }
     }
     let others = known.into_values().filter(|job| is_own(job) && !is_inactive(job, wanted));
-    *(if options.prune { &mut plan.removed } else { &mut plan.left }) =
-        others.map(|job| job.name.clone()).collect();
+    (plan.removed, plan.left) =
+        others.map(|job| job.name.clone()).partition(|name| options.prune || present.released_jobs.contains(name));
     Ok(plan)
 }
 

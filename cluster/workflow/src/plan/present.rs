@@ -1,6 +1,6 @@
 //! What exists of an application.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use blixard_api::application::Application;
 use blixard_api::image::{ImageConfig, ImageView};
@@ -23,6 +23,8 @@ pub struct Present {
     pub balancers: Vec<ServiceView>,
     /// The jobs of the project.
     pub jobs: Vec<JobView>,
+    /// The names of the jobs that a rollback removes, unless its release has them too.
+    pub released_jobs: BTreeSet<String>,
     /// The images that the project can use.
     pub images: Images,
     /// The networks of the project by name.

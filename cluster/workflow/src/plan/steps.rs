@@ -237,7 +237,10 @@ impl List<'_> {
             for after in
                 service.after.iter().filter(|after| !changes.is_empty() || rerun.contains(&after.service))
             {
-                self.add(&after.service, Task::AwaitService(after.until));
+                // Scaling neither starts nor mends other services, so it would wait for them in vain.
+                if self.order.goal != Goal::Scale || planned.contains_key(&after.service) {
+                    self.add(&after.service, Task::AwaitService(after.until));
+                }
             }
             begun.extend(self.creations(service, changes));
             for change in changes {

@@ -78,11 +78,12 @@ impl<'a> Runner<'a> {
     /// The first advance of a rollout with these steps.
     pub fn planned(&self, steps: Vec<Step>, present: &Present, trials: &Trials) -> Advance {
         let gone = trials.keys().filter(|id| present.vms.iter().all(|vm| vm.id != **id));
-        let has_changes = steps.iter().any(is_change) && self.order.goal != Goal::Remove;
+        let is_release = steps.iter().any(is_change)
+            && revision::is_release(self.order, present.application.as_ref(), &present.images);
         Advance {
             steps: Some(steps),
             trials: gone.map(|id| (*id, None)).collect(),
-            history: has_changes.then(|| HistoryChange::Keep(revision::unfinished(self.order))),
+            history: is_release.then(|| HistoryChange::Keep(revision::unfinished(self.order))),
             ..Advance::default()
         }
     }
@@ -94,21 +95,18 @@ impl<'a> Runner<'a> {
             let jobs = survey::jobs(client, project, order).await?;
             let has_jobs = jobs.iter().any(|job| job.spec.labels.get(JOB_APP_LABEL) == Some(&wanted.name));
             (vms.is_empty() && !has_jobs).then_some(HistoryChange::Forget)
+        } else if order.goal == Goal::Scale {
+            None
         } else {
+            let known = survey::application(client, project, &wanted.name).await?;
+            let images = survey::images(client, project).await?;
             // Without changes, it may still complete a rollout that was interrupted.
             let is_known = !progress.finished().any(|(step, _)| is_change(step))
-                && survey::application(client, project, &wanted.name)
-                    .await?
-                    .as_ref()
-                    .is_none_or(revision::is_complete);
-            if is_known {
-                None
-            } else {
-                let images = survey::images(client, project).await?;
-                Some(HistoryChange::Keep(revision::complete(wanted, &vms, &images)))
-            }
+                && known.as_ref().is_none_or(|known| revision::is_current(known, wanted, &images));
+            (!is_known).then(|| HistoryChange::Keep(revision::complete(wanted, known.as_ref(), &vms, &images)))
         };
-        Ok(Advance { history, has_ended: true, ..Advance::default() })
+        let has_ended = !matches!(&history, Some(HistoryChange::Keep(revision)) if !revision.complete);
+        Ok(Advance { history, has_ended, ..Advance::default() })
     }
 
     /// A failure does not cancel the other steps, which may have stopped their VMs by then.

@@ -31,6 +31,7 @@ mod recovery;
 mod refs;
 mod release;
 mod rivals;
+mod rollbacks;
 mod schedules;
 mod scope;
 mod scripts;
@@ -82,6 +83,7 @@ const ALL: &[&[Case]] = &[
     release::ALL,
     recovery::ALL,
     rivals::ALL,
+    rollbacks::ALL,
     schedules::ALL,
     scope::ALL,
     scripts::ALL,
