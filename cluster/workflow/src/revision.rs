@@ -150,7 +150,8 @@ pub(crate) fn with_services(
     let releases: Vec<Content> =
         known.revisions.iter().filter(|it| it.complete).map_while(Content::read).collect();
     for name in names {
-        let (attempt, release) = (attempt.as_ref().filter(|it| it.entry(name).is_some()), last_with(&releases, name));
+        let (attempt, release) =
+            (attempt.as_ref().filter(|it| it.entry(name).is_some()), last_with(&releases, name));
         if let Some(source) = attempt.filter(|_| has_arrived(name)).or(release).or(attempt) {
             content.adopt(source, name);
         }
@@ -200,7 +201,8 @@ pub fn restore(revision: &Revision, images: &Images) -> Result<(ApplicationSpec,
     }
     let content = Content::read(revision)
         .ok_or_else(|| unknown("another version of blixard has applied what is kept"))?;
-    let Content { together, inactive, mut digests, settings, records_data, default_sizes, wanted, .. } = content;
+    let Content { together, inactive, mut digests, settings, records_data, default_sizes, wanted, .. } =
+        content;
     let inactive = inactive.into_iter().map(|name| (name, InactiveService::default())).collect();
     let mut wanted = ApplicationSpec { inactive, together, data_unknown: !records_data, ..wanted };
     let mut warnings = vec![];

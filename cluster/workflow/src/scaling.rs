@@ -25,7 +25,9 @@ pub fn wanted(
     images: &Images,
 ) -> Result<(ApplicationSpec, Vec<String>), Error> {
     let is_under_way = known.rollout.as_ref().is_some_and(|last| {
-        last.ended_at_ms.is_none() && last.error.is_none() && matches!(last.goal, Goal::Apply | Goal::Rollback)
+        last.ended_at_ms.is_none()
+            && last.error.is_none()
+            && matches!(last.goal, Goal::Apply | Goal::Rollback)
     });
     let attempt = known.revisions.first().filter(|newest| !newest.complete);
     let attempt = attempt.and_then(|attempt| revision::restore(attempt, images).ok());
@@ -33,8 +35,10 @@ pub fn wanted(
         let Some((wanted, _)) = &attempt else { return false };
         let Some(service) = wanted.service(name) else { return false };
         let template = Template { wanted, service, is_rollback: false };
-        let mut replicas = vms.iter().filter(|vm| vm.spec.labels.get(SERVICE) == Some(&service.name)).peekable();
-        replicas.peek().is_some() && replicas.all(|vm| !has_failed(vm) && template.patch(vm, images) == json!({}))
+        let mut replicas =
+            vms.iter().filter(|vm| vm.spec.labels.get(SERVICE) == Some(&service.name)).peekable();
+        replicas.peek().is_some()
+            && replicas.all(|vm| !has_failed(vm) && template.patch(vm, images) == json!({}))
     };
     let source = revision::with_services(known, names, |name| is_under_way || has_arrived(name))?;
     revision::restore(&source, images)

@@ -68,6 +68,9 @@ pub struct VmView {
     /// to the other replicas meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub withheld: bool,
+    /// It has ended, and the cluster will start it again, for example because of its restart policy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restarting: bool,
     /// It is being moved to another node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<Migration>,

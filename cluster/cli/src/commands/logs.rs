@@ -1,5 +1,7 @@
 //! `logs`: the output of one VM, or of several with their names in front of the lines.
 
+pub mod position;
+
 use std::collections::VecDeque;
 
 use blixard_api::client::{ByteStream, ClientError, LogsQuery};
@@ -101,15 +103,7 @@ pub async fn logs(context: &Context, options: &LogsOptions) -> Result<u8, CliErr
         return copied.map(|()| 0);
     }
     let names = if options.vms.is_empty() { labelled(context, options).await? } else { options.vms.clone() };
-    if names.len() > VMS_MAX {
-        return Err(CliError::Usage {
-            message: format!(
-                "these are {} VMs, and logs of at most {VMS_MAX} can be read together",
-                names.len()
-            ),
-            suggestion: "name some of them, or add another label".into(),
-        });
-    }
+    check_count(names.len())?;
     let by_label = options.vms.is_empty();
     let opened = names.iter().map(|name| async move {
         match open(context, name, query).await {
@@ -129,6 +123,17 @@ pub async fn logs(context: &Context, options: &LogsOptions) -> Result<u8, CliErr
     let printed = if options.follow { printer.as_they_come(logs).await } else { printer.by_time(logs).await };
     let (_, later) = report_errors(context.output, printed?.into_iter().map(Err::<(), _>).collect());
     Ok(if code == 0 { later } else { code })
+}
+
+/// Refuses more VMs than can be read together.
+pub fn check_count(count: usize) -> Result<(), CliError> {
+    if count > VMS_MAX {
+        return Err(CliError::Usage {
+            message: format!("these are {count} VMs, and logs of at most {VMS_MAX} can be read together"),
+            suggestion: "name some of them, or add another label".into(),
+        });
+    }
+    Ok(())
 }
 
 /// Prints whole lines of one log as they arrive. With a `width`, the VM's name precedes each.
@@ -215,9 +220,7 @@ impl Log {
     fn end(&mut self) {
         self.ended = true;
         if !self.begun.is_empty() {
-            let mut rest = std::mem::take(&mut self.begun);
-            rest.push(b'\n');
-            self.add(&rest);
+            self.lines.push_back(split(std::mem::take(&mut self.begun), &self.time));
         }
     }
 

@@ -82,7 +82,8 @@ fn is_recorded(order: &Order, present: &Present) -> bool {
         let has_succeeded = last.reported && last.error.is_none() && last.repair_error.is_none();
         has_succeeded && last.goal != Goal::Remove && last.digest == order.application.digest()
     };
-    revision::is_current(known, &order.application, &present.images) && known.rollout.as_ref().is_some_and(is_this)
+    revision::is_current(known, &order.application, &present.images)
+        && known.rollout.as_ref().is_some_and(is_this)
 }
 
 /// Pulls the images that a plan needs and the cluster lacks. Only the client has credentials for registries.

@@ -55,6 +55,7 @@ fn view_with(api: &Api, state: &State, host: &Host, vm: &VmRecord, unknown: Opti
         unknown: unknown.map(Box::new),
         asleep: observed.asleep && is_current,
         withheld: vm.is_withheld(),
+        restarting: vm.has_ended() && !vm.is_over(),
         migration: crate::operations::moves::migration(state, vm.id),
         reason,
         reason_code: code.flatten(),

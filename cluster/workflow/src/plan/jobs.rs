@@ -44,7 +44,8 @@ pub fn compare<'a>(
     present: &Present,
     options: &RolloutOptions,
 ) -> Result<JobPlan<'a>, Error> {
-    let mut known: BTreeMap<&str, &JobView> = present.jobs.iter().map(|job| (job.name.as_str(), job)).collect();
+    let mut known: BTreeMap<&str, &JobView> =
+        present.jobs.iter().map(|job| (job.name.as_str(), job)).collect();
     let is_own = |job: &JobView| belongs_to(job, wanted);
     let mut plan = JobPlan::default();
     for job in &wanted.jobs {
@@ -69,8 +70,9 @@ pub fn compare<'a>(
         }
     }
     let others = known.into_values().filter(|job| is_own(job) && !is_inactive(job, wanted));
-    (plan.removed, plan.left) =
-        others.map(|job| job.name.clone()).partition(|name| options.prune || present.released_jobs.contains(name));
+    (plan.removed, plan.left) = others
+        .map(|job| job.name.clone())
+        .partition(|name| options.prune || present.released_jobs.contains(name));
     Ok(plan)
 }
 

@@ -99,7 +99,9 @@ impl Content {
     /// Whether it only repeats an earlier content, or a part of it, perhaps with other numbers of replicas.
     pub fn repeats(&self, earlier: &Self) -> bool {
         let (new, old) = (&self.wanted, &earlier.wanted);
-        let had = |it: &VolumeSpec| old.volumes.iter().any(|was| was.name == it.name && was.size_mib == it.size_mib);
+        let had = |it: &VolumeSpec| {
+            old.volumes.iter().any(|was| was.name == it.name && was.size_mib == it.size_mib)
+        };
         let is_same = |entry: &ServiceSpec| {
             earlier.entry(&entry.name).is_some_and(|before| {
                 configuration(entry) == configuration(before) && self.has_image_of(earlier, &entry.name)

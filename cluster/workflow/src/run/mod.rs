@@ -103,7 +103,8 @@ impl<'a> Runner<'a> {
             // Without changes, it may still complete a rollout that was interrupted.
             let is_known = !progress.finished().any(|(step, _)| is_change(step))
                 && known.as_ref().is_none_or(|known| revision::is_current(known, wanted, &images));
-            (!is_known).then(|| HistoryChange::Keep(revision::complete(wanted, known.as_ref(), &vms, &images)))
+            (!is_known)
+                .then(|| HistoryChange::Keep(revision::complete(wanted, known.as_ref(), &vms, &images)))
         };
         let has_ended = !matches!(&history, Some(HistoryChange::Keep(revision)) if !revision.complete);
         Ok(Advance { history, has_ended, ..Advance::default() })

@@ -7,6 +7,7 @@ mod backups;
 mod compose_commands;
 mod compose_data;
 mod compose_guards;
+mod compose_logs;
 mod compose_secrets;
 mod copies;
 mod costs;
@@ -61,6 +62,7 @@ const ALL: &[&[Case]] = &[
     compose_commands::ALL,
     compose_data::ALL,
     compose_guards::ALL,
+    compose_logs::ALL,
     compose_secrets::ALL,
     copies::ALL,
     costs::ALL,

@@ -73,7 +73,12 @@ pub async fn scale(context: &Context, options: &ScaleOptions) -> Result<u8, CliE
     }
 }
 
-async fn attempt(context: &Context, options: &ScaleOptions, app: &str, known: &Application) -> Result<u8, CliError> {
+async fn attempt(
+    context: &Context,
+    options: &ScaleOptions,
+    app: &str,
+    known: &Application,
+) -> Result<u8, CliError> {
     let (client, project) = (&context.client, &context.project);
     let services: Vec<String> = options.services.iter().map(|(service, _)| service.clone()).collect();
     let images = survey::images(client, project).await?;

@@ -9,12 +9,15 @@ mod migration;
 use std::fs::File;
 use std::io::{BufReader, Write};
 use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixListener;
 use std::sync::Mutex;
+use std::time::UNIX_EPOCH;
 use std::{process, thread};
 
 use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::guest::{Command, GuestConfig, WorkloadExit};
+use blixard_vmm_api::output::{OutputStream, OutputWriter};
 use blixard_vmm_api::{ExitReason, VmConfig};
 use nix::sys::socket::accept;
 
@@ -44,6 +47,7 @@ pub fn run(config: RawFd) -> ! {
     match vm.workload()[..] {
         ["missing"] => vm.refuse(127),
         ["unexecutable"] => vm.refuse(126),
+        ["talker"] => vm.say("begin\n"),
         _ => {}
     }
     let streams = UnixListener::from(OwnedFd::from(vm.file(&vm.config.vsock.as_ref().unwrap().listener)));
@@ -87,7 +91,19 @@ impl Vm {
         self.guest().workload.as_ref().map(words).unwrap_or_default()
     }
 
+    /// Records output of the workload.
+    fn say(&self, text: &str) {
+        let file = self.file(self.config.vsock.as_ref().unwrap().output.as_ref().unwrap());
+        let now_ms = u64::try_from(UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+        let mut writer = OutputWriter::open(|into, at| file.read_at(into, at)).unwrap();
+        let pieces = [(OutputStream::Stdout, text.as_bytes())];
+        writer.append(now_ms, &pieces, &mut |from, at| file.write_all_at(from, at)).unwrap();
+    }
+
     fn shut_down(&self, workload: WorkloadExit) -> ! {
+        if self.workload() == ["talker"] {
+            self.say("end");
+        }
         self.flush();
         self.end(ExitReason::PowerOff, Some(workload))
     }

@@ -5,10 +5,12 @@ use std::io::IsTerminal;
 
 use blixard_api::application::APP_LABEL;
 use blixard_api::attachments::Protocol;
+use blixard_api::client::LogsQuery;
 use blixard_api::vm::{Phase, VmView};
 use clap::{ArgAction, Args};
 
-use super::project::{Files, Project, ServiceArgs};
+use super::follow_logs;
+use super::project::{Files, Project, ServiceArgs, service_of};
 use crate::commands::cp::{self, CopyOptions, Side};
 use crate::commands::exec::{self, ExecOptions};
 use crate::commands::logs::{self, LogsOptions};
@@ -46,7 +48,7 @@ struct Replica {
 /// Options of `compose logs`.
 #[derive(Debug, Args)]
 pub struct ServiceLogsOptions {
-    /// Keep printing new output until the VMs have ended
+    /// Keep printing new output, also of restarted and new VMs, until all have ended
     #[arg(short, long)]
     follow: bool,
     /// Print only this many lines from the end of each log
@@ -178,7 +180,17 @@ pub async fn logs(
         context.note("These services have no VMs.");
         return Ok(0);
     }
-    let vms = vms.iter().map(|vm| vm.name.clone()).collect();
+    let vms: Vec<String> = vms.iter().map(|vm| vm.name.clone()).collect();
+    if follow {
+        let is_chosen = |vm: &VmView| match index {
+            None => named.is_empty() || named.iter().any(|name| name == service_of(vm)),
+            Some(_) => vms.contains(&vm.name),
+        };
+        let query = LogsQuery { follow, tail, stream: None, since_ms: since, until_ms: until, timestamps };
+        let has_names = vms.len() != 1 && !no_prefix;
+        return Box::pin(follow_logs::follow(context, &project.wanted.name, is_chosen, query, has_names))
+            .await;
+    }
     let label = vec![(APP_LABEL.to_owned(), project.wanted.name.clone())];
     let options = LogsOptions {
         follow,

@@ -4,6 +4,7 @@ mod attach;
 mod check;
 mod config;
 mod down;
+mod follow_logs;
 mod guests;
 mod images;
 mod lists;
