@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use blixard_vmm_api::guest::HOSTS_MAX;
-use blixard_vmm_api::names::{NameOptions, SERVERS_MAX, WORDS_MAX};
+use blixard_vmm_api::names::{NameOptions, SERVERS_MAX, WORD_BYTES_MAX, WORDS_MAX};
 
 use crate::Detail;
 use crate::attachments::{Attachments, HostAddress};
@@ -52,7 +52,7 @@ pub fn check(spec: &VmSpec, attachments: &Attachments, found: &mut Vec<Detail>) 
         wrong("links", "out_of_range", format!("at most {HOSTS_MAX} links are allowed"));
     }
     for name in attachments.links.iter().flat_map(|(alias, to)| [alias, to]).filter(|name| !is_name(name)) {
-        wrong("links", "bad_format", format!("{name:?}: {FORM}"));
+        wrong("links", "bad_format", format!("{name:?}: at most {} {FORM}", NAME_MAX.0));
     }
     for (field, words) in [("dns_search", &attachments.dns_search), ("dns_options", &attachments.dns_options)]
     {
@@ -60,7 +60,11 @@ pub fn check(spec: &VmSpec, attachments: &Attachments, found: &mut Vec<Detail>) 
             wrong(field, "out_of_range", format!("at most {WORDS_MAX} entries are allowed"));
         }
         if let Some(word) = words.iter().find(|word| !NameOptions::is_word(word)) {
-            wrong(field, "bad_format", format!("{word:?}: one word of letters, digits and -._: is needed"));
+            wrong(
+                field,
+                "bad_format",
+                format!("{word:?}: one word of at most {WORD_BYTES_MAX} letters, digits and -._: is needed"),
+            );
         }
     }
     if attachments.dns.len() > SERVERS_MAX {
@@ -79,7 +83,7 @@ pub fn check(spec: &VmSpec, attachments: &Attachments, found: &mut Vec<Detail>) 
         wrong("more_hosts", "out_of_range", format!("at most {HOSTS_MAX} further addresses are allowed"));
     }
     for name in hosts.keys().chain(more.keys()).filter(|name| !is_name(name)) {
-        wrong("hosts", "bad_format", format!("{name:?}: {FORM}"));
+        wrong("hosts", "bad_format", format!("{name:?}: at most {} {FORM}", NAME_MAX.0));
     }
     if !has_network
         && hosts.values().chain(more.values().flatten()).any(|address| *address == HostAddress::Gateway)
@@ -111,7 +115,7 @@ fn check_nics(nics: &[Nic], wrong: &mut impl FnMut(&str, &str, String)) {
             wrong("aliases", "out_of_range", text);
         }
         for name in aliases.iter().filter(|name| !is_name(name)) {
-            wrong("aliases", "bad_format", format!("{name:?}: {FORM}"));
+            wrong("aliases", "bad_format", format!("{name:?}: at most {} {FORM}", NAME_MAX.0));
         }
     }
 }

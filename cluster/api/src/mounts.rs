@@ -39,7 +39,7 @@ impl Mount {
                 Some("digest and create_subpath need a subpath")
             }
             _ if !self.fill_from.as_deref().is_none_or(is_absolute) => {
-                Some("fill_from must be an absolute path without . and ..")
+                Some("fill_from must be an absolute path of at most 1024 bytes without . and ..")
             }
             _ => digest_problem(self.digest.as_deref()),
         }
@@ -51,7 +51,8 @@ impl Mount {
     }
 }
 
-const SUBPATH: &str = "a subpath must be a relative path without . and .. and / at the end";
+const SUBPATH: &str =
+    "a subpath must be a relative path of less than 1024 bytes without . and .. and / at the end";
 
 impl Attachments {
     /// One entry for each volume, with the path of its first mount. It is read-only if no mount writes.
@@ -133,7 +134,10 @@ impl Attachments {
             let is_wrong = options.len() > OPTIONS_MAX || !options.iter().all(|it| Tmpfs::is_option(it));
             all.push(("tmpfs", path, mode_problem(*mode).or(is_wrong.then_some("an option is unknown"))));
         }
-        let too_long = |path: &str| (stored_name(path).len() > NAME_MAX).then_some("the path is too long");
+        let too_long = |path: &str| {
+            (stored_name(path).len() > NAME_MAX)
+                .then_some("the path may have 255 bytes, in which / and % count three times")
+        };
         for copy in &self.copies {
             let problem = mode_problem(copy.mode).or(digest_problem(copy.digest.as_deref()));
             all.push(("copies", &copy.path, problem.or(too_long(&copy.path))));
@@ -178,6 +182,9 @@ fn path_problem(field: &str, path: &str) -> Option<String> {
     let is_volume = field == "mounts";
     if path == "/" {
         return (!is_volume).then(|| "only a named volume can be at /".into());
+    }
+    if path.len() > PATH_MAX {
+        return Some(format!("a path has {} bytes, at most {PATH_MAX} are allowed", path.len()));
     }
     if !is_absolute(path) {
         return Some(format!(

@@ -19,7 +19,7 @@ pub const SERVERS_MAX: usize = 3;
 /// Most search domains, and most options.
 pub const WORDS_MAX: usize = 32;
 /// Longest word: that of a domain (RFC 1035 section 2.3.4).
-const WORD_BYTES_MAX: usize = 253;
+pub const WORD_BYTES_MAX: usize = 253;
 
 /// What a resolver needs besides its name servers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

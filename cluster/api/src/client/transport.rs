@@ -16,6 +16,8 @@ use super::upload::{RequestBody, Upload};
 use crate::endpoint::{Content, Parts, Property};
 use crate::{ApiError, BODY_BYTES_MAX, IDEMPOTENCY_HEADER, PROGRESS_HEADER, UPGRADE};
 
+/// Longest path with its query. The crate `http` refuses more, without naming the limit.
+const PATH_BYTES_MAX: usize = 65_534;
 /// Longest JSON response in bytes.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// Longest body of an error response in bytes.
@@ -102,6 +104,10 @@ impl Call {
     }
 
     fn request(&mut self, host: &Host) -> Result<Request<RequestBody>, ClientError> {
+        if self.path.len() > PATH_BYTES_MAX {
+            let why = format!("its names and filters have more than {PATH_BYTES_MAX} bytes");
+            return Err(ClientError::BadRequest(why));
+        }
         let mut builder = Request::builder()
             .method(self.method.clone())
             .uri(&self.path)

@@ -13,7 +13,7 @@ const TEXT_MAX: usize = 1024;
 const PEM_MAX: usize = 256 << 10;
 
 fn is_line(text: &str) -> bool {
-    (1..=TEXT_MAX).contains(&text.len()) && !text.contains(char::is_control)
+    !text.is_empty() && !text.contains(char::is_control)
 }
 
 /// Whether a path has only one spelling, so that two targets cannot have one place.
@@ -42,8 +42,26 @@ fn check_bucket(bucket: &TargetBucket, secret_key: Option<&str>) -> Vec<Detail> 
     broken.map(|(field, _, text)| detail(field, "bad_format", text)).collect()
 }
 
+fn check_lengths(place: &TargetPlace, secret_key: Option<&str>) -> Result<(), Failure> {
+    let bucket = place.bucket.as_ref();
+    let texts = [
+        ("place.folder", place.folder.as_deref().map(|path| path.trim_prefix('/'))),
+        ("place.bucket.endpoint", bucket.map(|it| it.endpoint.as_str())),
+        ("place.bucket.name", bucket.map(|it| it.name.as_str())),
+        ("place.bucket.prefix", bucket.map(|it| it.prefix.as_str())),
+        ("place.bucket.region", bucket.map(|it| it.region.as_str())),
+        ("place.bucket.access_key", bucket.map(|it| it.access_key.as_str())),
+        ("secret_key", secret_key),
+    ];
+    let long = texts.into_iter().filter(|(_, text)| text.is_some_and(|text| text.len() > TEXT_MAX));
+    let form = format!("at most {TEXT_MAX} bytes are allowed");
+    let wrong: Vec<_> = long.map(|(field, _)| detail(field, "bad_format", form.as_str())).collect();
+    if wrong.is_empty() { Ok(()) } else { Err(Failure::invalid(wrong)) }
+}
+
 /// The place as the program takes it. The error is 422.
 pub(super) fn with_secret(place: &TargetPlace, secret_key: Option<&str>) -> Result<Place, Failure> {
+    check_lengths(place, secret_key)?;
     match (&place.folder, &place.bucket) {
         (Some(path), None) => {
             if !path.strip_prefix('/').is_some_and(is_plain) {

@@ -121,6 +121,20 @@ fn a_refusal_at_a_limit_names_it(c: &Cluster) {
     }
     c.write("i2.yaml", "include: [./i1.yaml]");
     c.fails("blixard compose -f i0.yaml config -q", "in a circle");
+    c.write("long", "x".repeat(2000));
+    for (command, limit) in [
+        ("create --dns-search LONG img", "at most 253 letters"),
+        ("create --network-alias LONG img", "at most 253 letters"),
+        ("create --outbound LONG.org img", "63 characters"),
+        ("create --anti-affinity LONG img", "1 to 128 characters"),
+        ("create --tmpfs /LONG img", "at most 1024"),
+        ("create --mount src=data,dst=/a,volume-subpath=LONG img", "1024 bytes"),
+        ("backup target add nas /LONG", "at most 1024 bytes"),
+    ] {
+        c.fails(format!("blixard {}", command.replace("LONG", "$(cat long)")), limit);
+    }
+    c.write("long", "x".repeat(70_000));
+    c.fails("blixard volume inspect $(cat long)", "more than 65534 bytes");
     c.good("mount -t tmpfs -o size=100M none $(find 1/node -name blobs)");
     let import = "tar -c i0.yaml | blixard image import - --name other";
     c.fails(import, "the node's disk has 100 MiB free, and 256 MiB must stay free");

@@ -90,9 +90,11 @@ fn domain(text: &str) -> Result<Target, String> {
     if name.contains('*') {
         return Err("* must be the first part of a name, as in *.example.com; 0.0.0.0/0 allows all".into());
     }
+    if name.split('.').any(|label| label.len() > LABEL_MAX) {
+        return Err(format!("a name can have {LABEL_MAX} characters between two dots"));
+    }
     let is_label = |label: &str| {
-        (1..=LABEL_MAX).contains(&label.len())
-            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
     // A mistyped address must not count as a name.
     let has_zone = name.rsplit('.').next().is_some_and(|zone| zone.starts_with(char::is_alphabetic));
