@@ -75,6 +75,7 @@ pub fn through_memory(from: &File, to: &File, length: u64) -> io::Result<()> {
             let left = usize::try_from(end - at).unwrap_or(usize::MAX).min(CHUNK);
             let part = buffer.get_mut(..left).ok_or(io::ErrorKind::InvalidInput)?;
             from.read_exact_at(part, at)?;
+            leave_blocks_of_root(to, left)?;
             to.write_all_at(part, at)?;
             at += to_u64(left)?;
         }
@@ -167,6 +168,7 @@ fn without_zeros(from: &File, to: &File, end: u64) -> io::Result<()> {
         from.read_exact_at(chunk, at)?;
         for block in chunk.chunks(ZEROS.len()) {
             if !ZEROS.starts_with(block) {
+                leave_blocks_of_root(to, block.len())?;
                 to.write_all_at(block, at)?;
             }
             at += to_u64(block.len())?;
@@ -175,10 +177,22 @@ fn without_zeros(from: &File, to: &File, end: u64) -> io::Result<()> {
     Ok(())
 }
 
+/// Fails if `bytes` more would fit only into the blocks that ext4 keeps for root. While those are in use, the
+/// node gets none of the room that it releases from its reserve.
+fn leave_blocks_of_root(to: &File, bytes: usize) -> io::Result<()> {
+    let Ok(disk) = nix::sys::statvfs::fstatvfs(to) else { return Ok(()) };
+    let fits = disk.blocks_available().saturating_mul(disk.fragment_size()) >= to_u64(bytes)?;
+    if fits || disk.blocks_free() <= disk.blocks_available() || !to.metadata()?.is_file() {
+        return Ok(());
+    }
+    Err(Errno::ENOSPC.into())
+}
+
 fn copy_range(from: &File, to: &File, begin: i64, end: i64) -> io::Result<()> {
     let (mut input, mut output) = (begin, begin);
     while input < end {
         let left = usize::try_from(end - input).unwrap_or(usize::MAX).min(CHUNK);
+        leave_blocks_of_root(to, left)?;
         match nix::fcntl::copy_file_range(from, Some(&mut input), to, Some(&mut output), left) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(_) => {}
@@ -228,6 +242,7 @@ pub fn hashed(from: &File, to: &mut File, length: u64) -> io::Result<Option<[u8;
         hash.update(part);
         // Zeros need not be written: `to` already reads as zeros.
         if !shared && part.iter().any(|b| *b != 0) {
+            leave_blocks_of_root(to, read)?;
             to.seek(SeekFrom::Start(at))?;
             to.write_all(part)?;
         }
@@ -270,6 +285,21 @@ mod tests {
         assert!(sparse(&pipe, to.as_file(), 4).is_err());
         let write_only = File::options().write(true).open(&from).unwrap();
         assert!(hashed(&write_only, file(b"").as_file_mut(), 4).is_err());
+    }
+
+    #[test]
+    fn a_copy_does_not_take_the_blocks_that_ext4_keeps_for_root() {
+        crate::durable::tests::on_small_disk(|place| {
+            let script = "mkdir ext4; mkfs.ext4 -q -m 50 -O ^has_journal image 6M; mount -o loop image ext4";
+            let mounted = std::process::Command::new("sh").args(["-ec", script]).current_dir(place).output();
+            if !mounted.unwrap().status.success() {
+                return blixard_needs::missing_optional("a kernel with ext4 and loop devices");
+            }
+            let (from, to) = (file(&vec![1; 4 << 20]), File::create(place.join("ext4/copy")).unwrap());
+            assert_eq!(sparse(from.as_file(), &to, 4 << 20).unwrap_err().kind(), io::ErrorKind::StorageFull);
+            assert!(nix::sys::statvfs::fstatvfs(&to).unwrap().blocks_available() > 0);
+            to.write_all_at(&vec![1; 4 << 20], 0).expect("root has room for it");
+        });
     }
 
     #[test]

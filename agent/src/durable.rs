@@ -14,7 +14,16 @@ pub use blixard_util::file::sync_folder_of;
 /// # Errors
 /// An I/O error.
 pub fn folder(path: &Path) -> io::Result<()> {
-    reserve::write(path, || fs::DirBuilder::new().recursive(true).mode(0o700).create(path))
+    reserve::write(path, || folder_for_data(path))
+}
+
+/// Like [`folder`], but without the reserve. Data needs more room than its folder, and each further attempt
+/// would cost a part of the reserve.
+///
+/// # Errors
+/// An I/O error.
+pub fn folder_for_data(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 /// Replaces the content of the file at `path`: writes beside it, flushes, renames, flushes the folder.
@@ -108,18 +117,21 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_full_disk_takes_a_file_as_long_as_there_is_a_reserve() {
+    fn files_on_a_full_disk_cost_little_more_of_the_reserve_than_they_need() {
         on_small_disk(|place| {
             let kept = place.join("kept");
             folder(&kept).unwrap();
             let plan = kept.join("plan.json");
-            for content in [1, 2] {
+            for content in 1..=40 {
                 fill(place);
                 replace(&plan, &[content; 1 << 20]).unwrap();
             }
             fill(place);
-            assert_eq!(replace(&plan, &[3; 1 << 20]).unwrap_err().kind(), io::ErrorKind::StorageFull);
-            assert!(fs::read(&plan).unwrap() == [2; 1 << 20]);
+            assert!(reserve::is_disk_full(place));
+            assert_eq!(replace(&plan, &vec![0; 18 << 20]).unwrap_err().kind(), io::ErrorKind::StorageFull);
+            assert!(fs::read(&plan).unwrap() == [40; 1 << 20]);
+            let left = place.join("blixard.reserve").metadata().unwrap().len();
+            assert!(left > 12 << 20, "{left} bytes are left");
         });
     }
 

@@ -202,13 +202,13 @@ fn create(host: &Host, id: MoveId, mark: &Mark, parts: &[Part], facts: &Facts) -
                 recorded.map_err(failed)?;
             }
             Place::Saved(saved) => {
-                durable::folder(&saved.folder).map_err(of_file)?;
+                durable::folder_for_data(&saved.folder).map_err(of_file)?;
                 host.disks.create_saved(&saved, size_bytes).map_err(of_volume)?;
                 folders.insert(saved.folder);
             }
             Place::File(path) => {
                 let folder = path.parent().unwrap_or(&path).to_owned();
-                let file = durable::folder(&folder).and_then(|()| new_file(&path));
+                let file = durable::folder_for_data(&folder).and_then(|()| new_file(&path));
                 file.and_then(|file| file.set_len(size_bytes)).map_err(of_file)?;
                 folders.insert(folder);
             }

@@ -200,7 +200,7 @@ impl<'a> Reserved<'a> {
             Saved { snapshot: *id, folder }
         };
         let all: Vec<Saved> = self.copies.iter().map(saved).collect();
-        let created = all.iter().try_for_each(|saved| durable::folder(&saved.folder));
+        let created = all.iter().try_for_each(|saved| durable::folder_for_data(&saved.folder));
         let created = created.map_err(|e| format!("cannot create a folder for the copy: {e}"));
         let taken = created.and_then(|()| work(&all));
         for saved @ Saved { snapshot: id, folder } in &all {

@@ -52,7 +52,7 @@ pub(super) fn volumes(saved: &Saved, of: &VmPlan) -> Result<Vec<(VmId, Saved)>, 
     let mut volumes = vec![(of.vm, saved.clone())];
     for (index, mount) in of.mounts.iter().enumerate() {
         let to = mounts::of_mount(saved, index);
-        durable::folder(&to.folder).map_err(failed("create a folder for the copy of a volume"))?;
+        durable::folder_for_data(&to.folder).map_err(failed("create a folder for the copy of a volume"))?;
         volumes.push((mount.volume.untyped(), to));
     }
     Ok(volumes)

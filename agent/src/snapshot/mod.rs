@@ -238,7 +238,7 @@ fn make(host: &Host, fork: &ForkPlan, of: &VmPlan, is_suspended: bool) -> Result
     let fill = if is_suspended { of_suspended::copy } else { capture::capture };
     let complete = boot_folder(host).join(fork.snapshot.to_string());
     let unfinished = unfinished(host, fork.snapshot, fork.of);
-    durable::folder(&unfinished).map_err(failed("create a folder for the snapshot"))?;
+    durable::folder_for_data(&unfinished).map_err(failed("create a folder for the snapshot"))?;
     let made = fill(host, Saved { snapshot: fork.snapshot, folder: unfinished.clone() }, of)
         .and_then(|()| fs::rename(&unfinished, &complete).map_err(failed("rename the snapshot")));
     if made.is_err()

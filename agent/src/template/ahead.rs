@@ -54,6 +54,7 @@ impl Ahead {
     }
 
     fn store(&self, host: &Host) -> std::io::Result<()> {
-        durable::put(&host.config.state.join(FILE), &serde_json::to_vec(&self.recent)?)
+        // Templates are not worth the reserve.
+        blixard_util::file::put(&host.config.state.join(FILE), 0o600, &serde_json::to_vec(&self.recent)?)
     }
 }

@@ -83,7 +83,7 @@ fn boot_and_run_trial(
     mut jail: Jail<'_>,
 ) -> Result<Template, MakeError> {
     let folder = folder(host);
-    durable::folder(&folder).map_err(failed("create the folder of the template"))?;
+    durable::folder_for_data(&folder).map_err(failed("create the folder of the template"))?;
     if let Some(tree) = cgroups(host) {
         let file_bytes = shape.template_bytes();
         tree.create(ID, &Limits::of(shape.vcpus, shape.boot_mib()).with_room(file_bytes))?;

@@ -14,6 +14,7 @@ use std::io::Read;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use blixard_agent_api::reserve;
 use blixard_util::file;
 use rcgen::{KeyPair, PKCS_ED25519, PublicKeyData};
 use serde::{Deserialize, Serialize};
@@ -210,12 +211,12 @@ pub fn read(path: &Path) -> Result<String, AuthError> {
     Ok(text)
 }
 
-/// Replaces a file atomically and durably. Only its owner can read it.
+/// Replaces a file atomically and durably, also on a full disk. Only its owner can read it.
 ///
 /// # Errors
 /// [`AuthError::File`].
 pub fn replace(path: &Path, text: &str) -> Result<(), AuthError> {
-    file::replace(path, 0o600, text.as_bytes())
+    reserve::write(path.parent().unwrap_or(path), || file::replace(path, 0o600, text.as_bytes()))
         .map_err(|source| AuthError::File { path: path.to_owned(), source })
 }
 

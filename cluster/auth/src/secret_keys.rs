@@ -171,8 +171,8 @@ impl SecretKey {
     pub fn store(&self, state: &Path) -> Result<(), AuthError> {
         let _alone = ignore_poison(STORING.lock());
         let path = folder(state);
-        let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
-        created
+        let create = || std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
+        blixard_agent_api::reserve::write(state, create)
             .and_then(|()| std::fs::File::open(state)?.sync_all())
             .map_err(|source| AuthError::File { path: path.clone(), source })?;
         identity::replace(&path.join(&self.name), &self.reveal())

@@ -191,7 +191,7 @@ async fn fetch_from(
     }
     let begin = tokio::time::timeout(ANSWER_MAX, next(&mut stream, Kind::SnapshotBegin));
     let begin = serde_json::from_slice(&begin.await.map_err(late)??)?;
-    let data = snapshot::receive(&mut stream, tempfile::tempfile_in(folder)?).await?;
+    let data = snapshot::receive(&mut stream, folder).await?;
     Ok(Ok(Fetched { begin, data }))
 }
 

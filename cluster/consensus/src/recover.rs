@@ -129,7 +129,7 @@ pub async fn create_from(folder: &Path, node: NodeId, backup: Replayed) -> Resul
 }
 
 fn spool(backup: &Replayed, folder: &Path) -> io::Result<SnapshotData> {
-    let mut spool = Spool::new(tempfile::tempfile_in(folder)?)?;
+    let mut spool = Spool::new(folder)?;
     for keys in backup.state.keys().chunks(RECORDS_AT_ONCE) {
         let mut part = Vec::new();
         for key in keys {

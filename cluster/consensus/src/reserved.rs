@@ -1,11 +1,11 @@
-//! A database file that gets room from the node's reserve when its disk is full.
+//! A file of the log or the state that gets room from the node's reserve when its disk is full.
 
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
 use blixard_agent_api::reserve;
 use redb::backends::FileBackend;
-use redb::{BackendError, DatabaseError, StorageBackend};
+use redb::{BackendError, StorageBackend};
 
 /// The file, and the folder with the reserve.
 #[derive(Debug)]
@@ -15,9 +15,9 @@ pub(super) struct Reserved {
 }
 
 impl Reserved {
-    /// Opens the database with this name in the folder of a member, or creates it. The reserve is in
+    /// Opens the file with this name in the folder of a member, or creates it. The reserve is in
     /// the folder above.
-    pub fn open(member: &Path, name: &str) -> Result<Self, DatabaseError> {
+    pub fn open(member: &Path, name: &str) -> std::io::Result<Self> {
         let mut options = std::fs::OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).open(member.join(name))?;
         let folder = member.parent().unwrap_or(member).to_owned();
@@ -35,7 +35,14 @@ impl StorageBackend for Reserved {
     }
 
     fn set_len(&self, length: u64) -> Result<(), BackendError> {
-        Ok(reserve::write(&self.folder, || Ok(self.file.set_len(length)?))?)
+        // redb shortens its file and extends it again. Guests must not get the room in between.
+        let freed = self.file.len()?.saturating_sub(length);
+        let is_owed = freed > 0 && reserve::is_disk_full(&self.folder);
+        reserve::write(&self.folder, || Ok(self.file.set_len(length)?))?;
+        if is_owed {
+            reserve::take_back(&self.folder, freed);
+        }
+        Ok(())
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
@@ -132,6 +139,7 @@ mod tests {
         for number in 1..=300 {
             let made = consensus.propose(proposal(create(number, &format!("vm{number}")))).await;
             made.unwrap().1.unwrap();
+            disk.fill();
         }
         consensus.shutdown().await;
         assert!(reserve.metadata().unwrap().len() < 96 << 20, "there was room");
@@ -150,5 +158,7 @@ mod tests {
             assert_eq!(vm(&consensus), removed);
             consensus.shutdown().await;
         }
+        let left = reserve.metadata().unwrap().len();
+        assert!(left > 80 << 20, "{left} bytes are left");
     }
 }

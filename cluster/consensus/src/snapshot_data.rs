@@ -2,10 +2,13 @@
 
 use std::borrow::Cow;
 use std::fs::File;
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Read, Seek};
 use std::ops::Bound;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use blixard_agent_api::reserve;
 use redb::{ReadTransaction, ReadableTable, TableDefinition};
 
 use super::db::io_error;
@@ -26,22 +29,29 @@ pub enum SnapshotData {
 /// A temporary file for the parts of a snapshot. They have plain values, so the file has a key of its own.
 pub struct Spool {
     file: File,
+    folder: PathBuf,
     cipher: Cipher,
     /// The bytes of each part in the file.
     lengths: Vec<usize>,
+    /// Their sum.
+    end: u64,
 }
 
 impl Spool {
-    pub(super) fn new(file: File) -> io::Result<Box<Self>> {
+    /// The file may use the reserve: a member that does not catch up never learns of removals.
+    pub(super) fn new(folder: &Path) -> io::Result<Box<Self>> {
+        let file = reserve::write(folder, || tempfile::tempfile_in(folder))?;
         let cipher = Cipher::temporary().map_err(io::Error::other)?;
-        Ok(Box::new(Self { file, cipher, lengths: Vec::new() }))
+        Ok(Box::new(Self { file, folder: folder.to_owned(), cipher, lengths: Vec::new(), end: 0 }))
     }
 
     /// Adds whole records, as [`put_record`] writes them.
     pub(super) fn add(&mut self, part: Vec<u8>) -> io::Result<()> {
         let sealed = self.cipher.seal(&[], part).map_err(io::Error::other)?;
+        reserve::write(&self.folder, || self.file.write_all_at(&sealed, self.end))?;
         self.lengths.push(sealed.len());
-        self.file.write_all(&sealed)
+        self.end += sealed.len() as u64;
+        Ok(())
     }
 
     fn for_each(&self, mut each: impl FnMut(&str, &[u8]) -> io::Result<()>) -> io::Result<()> {

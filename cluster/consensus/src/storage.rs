@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use blixard_api::BODY_BYTES_MAX;
-use redb::backends::FileBackend;
 use redb::{Database, StorageBackend};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -124,11 +123,11 @@ impl Storage for Folder {
     }
 
     fn journal(&self) -> io::Result<(Box<dyn StorageBackend>, usize)> {
-        let mut options = std::fs::OpenOptions::new();
-        let file = options.read(true).write(true).create(true).truncate(false).open(self.0.join(JOURNAL))?;
+        // On a file system that copies on write, overwriting needs room too.
+        let file = Reserved::open(&self.0, JOURNAL)?;
         // Flush the folder, too: otherwise a new file may be gone after a power loss.
         std::fs::File::open(&self.0)?.sync_all()?;
-        Ok((Box::new(FileBackend::new(file)), JOURNAL_BYTES))
+        Ok((Box::new(file), JOURNAL_BYTES))
     }
 
     fn run(&self, writer: Writer) -> io::Result<()> {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use blixard_agent_api::{BlobRef, Digest};
+use blixard_agent_api::{BlobRef, Digest, reserve};
 use blixard_registry::Cache;
 use blixard_util::locks::ignore_poison;
 use ring::digest::{Context, SHA256};
@@ -98,7 +98,8 @@ impl BlobStore {
         fs::create_dir_all(&partial).map_err(wrong(&partial))?;
         match fs::remove_dir_all(&spool) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(wrong(&spool)(error)),
-            _ => fs::create_dir_all(&spool).map_err(wrong(&spool))?,
+            // The node must also start on a full disk.
+            _ => reserve::write(folder, || fs::create_dir_all(&spool)).map_err(wrong(&spool))?,
         }
         let (blobs, unneeded, spool) = (blobs.into(), unneeded.into(), spool.into());
         let layers = Cache::open(&layers).map_err(wrong(&layers))?;

@@ -238,7 +238,9 @@ fn a_disk_that_fills_up_during_a_pull_ends_it_with_the_reason_and_leaves_nothing
     let (registry, folder) = (Registry::start(), TempDir::new().unwrap());
     let settings = registry.settings(folder.path());
     // The node gets a file system of its own, with 64 MiB more than it keeps free. `$3` is its state folder.
-    let mount = r#"mkdir -p "$3" && mount -t tmpfs -o size=320m,mode=700 tmpfs "$3" && exec "$@""#;
+    // A reserve of holes takes none of them.
+    let mount = r#"mkdir -p "$3" && mount -t tmpfs -o size=320m,mode=700 tmpfs "$3" &&
+        truncate -s 256M "$3/blixard.reserve" && exec "$@""#;
     let wrapper = ["unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh"];
     let node = Node::named("one", &wrapper, &["--config", settings.to_str().unwrap()]);
     let state = format!("/proc/{}/root{}/state", node.pid(), node.folder.path().display());

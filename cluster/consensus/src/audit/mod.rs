@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
+use blixard_agent_api::reserve;
 use blixard_api::audit::{Entry, Head};
 use blixard_util::locks::ignore_poison;
 
@@ -121,7 +122,9 @@ impl AuditLog {
         let Some(folder) = &self.folder else { return Ok((Path::new(""), segments)) };
         let mut lines = std::mem::take(&mut *ignore_poison(self.waiting.lock()));
         while !lines.is_empty() {
-            match segment::append(folder, &mut segments, lines.make_contiguous()) {
+            // With a strict retention, a node that cannot write its lines would refuse removals.
+            let append = || segment::append(folder, &mut segments, lines.make_contiguous());
+            match reserve::write_from_surplus(folder, append) {
                 Ok(count) => drop(lines.drain(..count)),
                 Err(error) => {
                     self.note(|trouble| trouble.error = Some(error.to_string()));

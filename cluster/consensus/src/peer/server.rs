@@ -431,8 +431,7 @@ impl PeerServer {
     async fn snapshot(&self, mut stream: impl Stream, first: &Frame, node: NodeId) -> io::Result<()> {
         let begin: Begin = serde_json::from_slice(&first.content)?;
         check_sender(node, begin.vote.leader_id.node_id)?;
-        let file = tempfile::tempfile_in(&self.folder)?;
-        let data = snapshot::receive(&mut stream, file).await?;
+        let data = snapshot::receive(&mut stream, &self.folder).await?;
         self.consensus.before_snapshot(&begin.vote, &begin.meta).await;
         let snapshot = Snapshot { meta: begin.meta, snapshot: data };
         let answer = match self.consensus.raft().install_full_snapshot(begin.vote, snapshot).await {

@@ -1,9 +1,9 @@
 //! Transfers a snapshot to another member: a beginning, parts with whole records, an end, and the answer.
 //! Neither side has more than one part of it in memory.
 
-use std::fs::File;
 use std::future::Future;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use openraft::errors::ReplicationClosed;
@@ -91,9 +91,9 @@ pub(super) async fn send(
     }
 }
 
-/// Receives the parts of a snapshot into one file.
-pub async fn receive(stream: &mut (impl AsyncRead + Unpin), file: File) -> io::Result<SnapshotData> {
-    let mut spool = Spool::new(file)?;
+/// Receives the parts of a snapshot into one file in `folder`.
+pub async fn receive(stream: &mut (impl AsyncRead + Unpin), folder: &Path) -> io::Result<SnapshotData> {
+    let mut spool = Spool::new(folder)?;
     let mut length = 0_u64;
     loop {
         let part = timed_out(tokio::time::timeout(PART_MAX, frame::read(stream)).await)?;

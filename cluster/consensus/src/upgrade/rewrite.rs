@@ -52,7 +52,7 @@ pub(crate) fn rewrite(
         return Err(io::Error::other(format!("the disk has no room for a copy of {name}")));
     }
     let copy = |from| {
-        let file = Reserved::open(folder, &next).map_err(io_error)?;
+        let file = Reserved::open(folder, &next)?;
         let new = writes.count(|| Database::builder().set_cache_size(cache_bytes).create_with_backend(file));
         let new = new.map_err(io_error)?;
         let mut copying = Copying { from, to: new.begin_write().map_err(io_error)?, writes };

@@ -10,7 +10,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use blixard_agent_api::reserve;
 use blixard_api::ProjectStr;
 use serde::{Deserialize, Serialize};
 
@@ -149,7 +148,7 @@ impl Keyring {
     fn ensure_permanent_key(&mut self) -> io::Result<()> {
         if !self.wrapping.iter().any(|key| key.is_permanent() && self.load(key.name()).is_some()) {
             let key = SecretKey::permanent().map_err(io::Error::other)?;
-            self.write(|| key.store(self.node_folder()))?;
+            key.store(self.node_folder()).map_err(io::Error::other)?;
             tracing::info!(key = key.name(), "stored values have a new key; keep a copy of secret-keys");
             self.wrapping.push(key);
         }
@@ -192,7 +191,7 @@ impl Keyring {
         if text.is_empty() || std::fs::read_to_string(&path).is_ok_and(|stored| stored == text) {
             return Ok(());
         }
-        self.write(|| identity::replace(&path, &text))
+        identity::replace(&path, &text).map_err(io::Error::other)
     }
 
     fn store(&self) -> io::Result<()> {
@@ -204,16 +203,6 @@ impl Keyring {
             keys: self.data.iter().map(|data| data.key.name().to_owned()).collect(),
             copies: copies.ok_or_else(|| io::Error::other(AuthError::Random))?,
         })?;
-        self.write(|| identity::replace(&self.folder.join(FILE), &json))
-    }
-
-    /// Writes a file, also if the disk is full.
-    fn write(&self, write: impl Fn() -> Result<(), AuthError>) -> io::Result<()> {
-        reserve::write(self.node_folder(), || {
-            write().map_err(|error| match &error {
-                AuthError::File { source, .. } => io::Error::new(source.kind(), error),
-                _ => io::Error::other(error),
-            })
-        })
+        identity::replace(&self.folder.join(FILE), &json).map_err(io::Error::other)
     }
 }
