@@ -314,6 +314,7 @@ fn report_problems(host: &Host) {
     host.problem("cgroups", cgroups);
     let program = host.program.as_ref().err().map(|reason| format!("VMs cannot start: {reason}"));
     host.problem("program", program);
+    host.note_full_disk();
     host.problem("init", host.init.as_ref().err().map(|reason| format!("VMs cannot boot: {reason}")));
 }
 

@@ -33,8 +33,8 @@ use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
     addresses, audit, audit_notes, auto_remove, backends, backup_restores, backups, events, expiry,
-    heartbeats, job_images, job_results, jobs, keep, link, membership, memory_keys, mesh, moves, paths,
-    replicas, reserve, resolvers, rollouts, schedules, secret_delivery, secret_keys, state_backups,
+    full_disk, heartbeats, job_images, job_results, jobs, keep, link, membership, memory_keys, mesh, moves,
+    paths, replicas, reserve, resolvers, rollouts, schedules, secret_delivery, secret_keys, state_backups,
     stored_values, subnets, sweep, telemetry, upkeep,
 };
 use crate::clock::Clock;
@@ -386,6 +386,7 @@ async fn start<S: Storage>(
     driver.start("auto-remove", |stop| auto_remove::run(consensus.clone(), Arc::clone(&hooks), stop));
     driver.start("expiry", |stop| expiry::run(consensus.clone(), Arc::clone(&hooks), stop));
     driver.start("hooks", |stop| hooks::follow::run(hooks, consensus.clone(), &config.state, stop));
+    driver.start("full disk", |stop| full_disk::run(Arc::clone(&api), stop));
     driver.start("mesh", |stop| mesh::run(Arc::clone(&api), stop));
     driver.start("routing", |stop| routing.run(stop));
     driver.start("host sync", |stop| sync.run(api, stop));

@@ -38,6 +38,9 @@ pub struct HostReport {
     /// The one of these problems that says that netd cannot be reached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub netd_unreachable: Option<String>,
+    /// The agent can write its records only with its [reserve](crate::reserve).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_full_disk: bool,
     /// The host has a lease and the agent enforces it. This is also true after the lease has ended.
     #[serde(default)]
     pub leased: bool,

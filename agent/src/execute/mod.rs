@@ -103,6 +103,8 @@ fn carry_out(host: &Host, vm: VmId, step: &Step) -> Result<(), Failure> {
         Step::RemoveVolume => {
             host.record(Record::Discard { vm })?;
             host.disks.remove(vm).map_err(|e| Failure::temporary(&e))?;
+            // The user's next command may come before the next poll.
+            host.note_full_disk();
             host.change(vm, Vm::lost_volume);
             Ok(())
         }
@@ -204,7 +206,7 @@ fn begin(host: &Host, vm: VmId, start: Start) -> Result<(), Failure> {
 
 fn make_folders(host: &Host, vm: VmId) -> Result<(), Failure> {
     for folder in [host.config.sockets_of(vm), host.config.files_of(vm)] {
-        durable::folder(&folder).map_err(|error| Failure {
+        durable::folder_for_data(&folder).map_err(|error| Failure {
             reason: format!("cannot create {}: {error}", folder.display()),
             ..Failure::of(&error)
         })?;

@@ -67,6 +67,8 @@ const STARTS_PER_CPU: u32 = 2;
 
 /// What a [problem](Host::problem) is about if netd cannot be reached.
 pub(crate) const NETD_UNREACHABLE: &str = "connection to netd";
+/// What a problem is about if the disk of the state folder is full.
+const FULL_DISK: &str = "full disk";
 
 /// Everything that the agent's threads share.
 #[derive(Debug)]

@@ -3,10 +3,11 @@
 use std::thread;
 use std::time::Duration;
 
+use blixard_agent_api::reserve;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
-use super::Host;
+use super::{FULL_DISK, Host};
 use crate::share::{daemon, declared};
 use crate::vm::Vm;
 
@@ -14,6 +15,14 @@ use crate::vm::Vm;
 const PAUSE: Duration = Duration::from_secs(1);
 
 impl Host {
+    /// Reports whether the agent can write its records only with its reserve.
+    pub fn note_full_disk(&self) {
+        let state = &self.config.state;
+        let problem = reserve::is_disk_full(state)
+            .then(|| format!("the disk of {} is full; remove VMs, or make it larger", state.display()));
+        self.problem(FULL_DISK, problem);
+    }
+
     /// Only the first one of each start counts, because the cluster replicates it.
     fn note_refused_databases(&self) {
         let vms = self.core().with_virtiofsd.clone();
@@ -47,6 +56,7 @@ impl Host {
         loop {
             thread::sleep(PAUSE);
             self.note_refused_databases();
+            self.note_full_disk();
             let (now, _) = declared::read(&self.config);
             let before = std::mem::replace(&mut *ignore_poison(self.sharing.lock()), now.clone());
             let devices = crate::passthrough::inventory(&self.config.devices);

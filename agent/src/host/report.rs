@@ -77,6 +77,7 @@ impl Host {
             capacity: self.capacity(),
             problems: core.problems.values().cloned().chain(self.kept.problem()).collect(),
             netd_unreachable: core.problems.get(crate::host::NETD_UNREACHABLE).cloned(),
+            has_full_disk: core.problems.contains_key(super::FULL_DISK),
             leased: self.freezer.lease().is_some(),
             has_free_copies: self.disks.has_free_copies(),
             volumes: core.named.report(),

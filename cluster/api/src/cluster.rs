@@ -365,6 +365,9 @@ pub struct NodeView {
     /// down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent_trouble: Option<String>,
+    /// Present while its disk is full, as a sentence. Nothing starts on it until there is room.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_disk: Option<String>,
     /// Version of its program.
     pub version: String,
     /// Highest feature level that its program supports.

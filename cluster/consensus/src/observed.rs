@@ -36,7 +36,10 @@ impl Proposing {
             Err(error) => {
                 let is_refused = matches!(
                     error,
-                    ProposeError::Level { .. } | ProposeError::Revoked | ProposeError::Outdated
+                    ProposeError::Level { .. }
+                        | ProposeError::FullDisk(_)
+                        | ProposeError::Revoked
+                        | ProposeError::Outdated
                 );
                 PROPOSALS.add(&[if is_refused { "refused" } else { "failed" }], 1);
                 self.span.fail(error);

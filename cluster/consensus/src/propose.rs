@@ -14,7 +14,7 @@ use super::peer::call::{Proposed, Question, ReadIndex};
 use super::types::{Applied, Command};
 use super::{Consensus, Ordering};
 use crate::auth::access::{self, Basis};
-use crate::state::{NodeId, Outcome, Proposal};
+use crate::state::{FullDisk, NodeId, Outcome, Proposal};
 
 /// Pause before the leader is looked for again, after a member replied that it does not lead.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -38,6 +38,9 @@ pub enum ProposeError {
         /// The feature level of the cluster.
         has: u32,
     },
+    /// The command would take room that a node does not have.
+    #[error(transparent)]
+    FullDisk(FullDisk),
     /// Another leader was elected before the command was agreed on, and this member's log follows that
     /// leader. The command may have been applied, or may still be.
     #[error("another leader was elected before the command was agreed on")]
@@ -78,7 +81,8 @@ pub(super) fn no_leader(name: Option<&str>) -> String {
 impl Consensus {
     /// Proposes a command, through the leader if that is another member. Returns the revision at which it was
     /// applied, and its result. By then this member has applied it, too. After an error the command may still
-    /// be applied later, except with [`ProposeError::NotLeader`] and [`ProposeError::Level`].
+    /// be applied later, except with [`ProposeError::NotLeader`], [`ProposeError::Level`] and
+    /// [`ProposeError::FullDisk`].
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -115,6 +119,13 @@ impl Consensus {
             // This node may not have applied the newest change of the level.
             let _ = self.linearize().await;
             self.check_level(&proposal.command)?;
+        }
+        // Here and not when it is applied, because a refused command takes room in the log too.
+        let check_disks = || self.replica.state().check_disks(&proposal.command);
+        if check_disks().is_err() {
+            // This node may not have applied the report that there is room again.
+            let _ = self.linearize().await;
+            check_disks().map_err(ProposeError::FullDisk)?;
         }
         let mut was_discarded = false;
         loop {

@@ -31,6 +31,7 @@
 //! * `audit`, `audit_notes`: trim and complete the audit log, and add requests that change nothing
 //! * `stored_values`: keeps the encryption of this node's files up to date
 //! * `sweep`, `reserve`: remove content that is not needed, and keep a reserve of disk space
+//! * `full_disk`: tells the cluster while a disk of this host is full
 //! * `telemetry`, `vm_metrics`, `metric_export`, `starts`: metrics and spans, and their export
 //! * `usage`: keeps the history of the host and its VMs, and reports anomalies
 //!
@@ -49,6 +50,7 @@ pub(crate) mod backups;
 pub(crate) mod driver;
 pub(crate) mod events;
 pub(crate) mod expiry;
+pub(crate) mod full_disk;
 pub mod heartbeats;
 pub(crate) mod identity;
 pub(crate) mod job_images;
@@ -122,7 +124,9 @@ async fn propose(consensus: &Consensus, mut commands: Vec<Command>) {
     // These would be refused in each round.
     commands.retain(|command| {
         let state = consensus.replica().state();
-        state.check_recovery(command).is_ok() && crate::state::upgrade::check(&state, command).is_ok()
+        state.check_recovery(command).is_ok()
+            && state.check_disks(command).is_ok()
+            && crate::state::upgrade::check(&state, command).is_ok()
     });
     let proposals = futures::stream::iter(commands).map(async |command| {
         let kind = command.kind();

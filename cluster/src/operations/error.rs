@@ -213,6 +213,7 @@ impl From<ProposeError> for Failure {
             ProposeError::Level { .. } => {
                 Self::conflict(text).suggest(crate::state::upgrade::Unfinished::SUGGESTION)
             }
+            ProposeError::FullDisk(_) => Self::no_capacity(text).suggest(crate::state::FullDisk::SUGGESTION),
             ProposeError::Stopped(_) => {
                 Self::unknown(text).suggest("look at the log of blixard-node; its disk may be full")
             }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use blixard_api::job::{CreateJob, JOB_NAME_MAX, JobOutput, JobSettings, JobView};
+use blixard_api::job::{CreateJob, JOB_NAME_MAX, JobOutput, JobRun, JobSettings, JobView, RunPhase};
 use blixard_api::placement::Restart;
 use blixard_api::vm::CreateVm;
 use blixard_api::{Page, ProjectStr, endpoint};
@@ -51,7 +51,7 @@ impl Operation for endpoint::ListJobs {
 }
 
 fn page(state: &ClusterState, project: &ProjectStr, listing: &Listing) -> Page<JobView> {
-    let views = state.jobs_of(project, listing.after.as_deref()).map(|job| view(job));
+    let views = state.jobs_of(project, listing.after.as_deref()).map(|job| view(state, job));
     items::page(views, listing.limit, state.revision(), |job| &job.name)
 }
 
@@ -64,7 +64,7 @@ impl Operation for endpoint::GetJob {
 }
 
 fn find_view(state: &ClusterState, project: &ProjectStr, name: &str) -> items::Found<JobView> {
-    find(state, project, name).map(|job| (view(&job), Some(state.version(&resource(&job)))))
+    find(state, project, name).map(|job| (view(state, &job), Some(state.version(&resource(&job)))))
 }
 
 fn resource(job: &JobRecord) -> Resource {
@@ -243,10 +243,14 @@ fn job_answer(api: &Api, status: StatusCode, revision: u64, done: Answer) -> Rep
         return Err(Failure::internal("the state returned something other than a job"));
     };
     let state = api.consensus.replica().state();
-    Ok(conditions::change_answer(&state, &resource(&job), status, revision, view(&job)))
+    Ok(conditions::change_answer(&state, &resource(&job), status, revision, view(&state, &job)))
 }
 
-pub(super) fn view(job: &JobRecord) -> JobView {
+pub(super) fn view(state: &ClusterState, job: &JobRecord) -> JobView {
+    let shown = |run: &JobRun| {
+        let disk = (run.phase == RunPhase::Waiting).then(|| state.holds_attempt(job)).flatten();
+        JobRun { reason: disk.map(|disk| disk.to_string()).or_else(|| run.reason.clone()), ..run.clone() }
+    };
     JobView {
         id: job.id,
         name: job.name.clone(),
@@ -261,7 +265,7 @@ pub(super) fn view(job: &JobRecord) -> JobView {
         succeeded: job.succeeded,
         failed: job.failed,
         skipped: job.skipped,
-        runs: job.runs.iter().rev().map(|run| run.run.clone()).collect(),
+        runs: job.runs.iter().rev().map(|run| shown(&run.run)).collect(),
     }
 }
 

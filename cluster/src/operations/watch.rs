@@ -260,7 +260,7 @@ async fn item_view(api: &Api, caller: &Grant, item: &Item) -> Option<watch::Chan
         Item::Volume(volume) if state().owner_of_disk(volume).is_some() => return None,
         Item::Volume(volume) => watch::Change::Volume(Box::new(volumes::view(&state(), volume))),
         Item::Network(network) => watch::Change::Network(Box::new(networks::view(&state(), network))),
-        Item::Job(job) => watch::Change::Job(Box::new(jobs::view(job))),
+        Item::Job(job) => watch::Change::Job(Box::new(jobs::view(&state(), job))),
         Item::Service(service) => {
             let service = services::Unfiltered::of(&state(), service);
             watch::Change::Service(Box::new(service.shown_to(caller).await))

@@ -72,7 +72,8 @@ pub use network::{DEFAULT_NETWORK, NO_NETWORK, NetworkCommand, NetworkRecord, Ne
 pub use node::NodeRecord;
 pub use node::anomalies::{ANOMALIES_MAX, AnomalyRecord};
 pub use node::apply::LACKS_MAX;
-pub use node::offer::{AgentTrouble, Capacity, NodeChange, NodeOffer, NodeStatus};
+pub use node::full_disk::FullDisk;
+pub use node::offer::{AgentTrouble, Capacity, DiskRoom, NodeChange, NodeOffer, NodeStatus};
 pub use node::silence::Silence;
 pub use outcome::{Answer, KeptResponse, Outcome, Refusal};
 pub use plan::PLAN_BYTES_MAX;

@@ -41,6 +41,7 @@ pub fn node_info(node: &NodeRecord) -> NodeInfo {
         up: offer.status == NodeStatus::Up,
         cordoned: node.cordoned,
         agentless: offer.agent.is_some(),
+        has_full_disk: !offer.disk.is_free(),
         cost: policy.cost,
         lacks: Arc::new(offer.lacks.iter().copied().collect()),
         storages: offer.storages.keys().filter(|name| node.has_storage(name)).cloned().collect(),

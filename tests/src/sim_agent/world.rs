@@ -89,6 +89,7 @@ impl World {
             problems: self.problems.clone(),
             netd_unreachable: self.problems.iter().find(|text| text.starts_with("netd")).cloned(),
             leased: self.lease.is_some(),
+            has_full_disk: false,
             has_free_copies: false,
             volumes: self.plan.volumes.iter().map(|planned| self.volume_report(planned)).collect(),
             kept: self.kept.clone(),

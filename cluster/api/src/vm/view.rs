@@ -231,6 +231,8 @@ pub enum ReasonCode {
     ResumesElsewhere,
     /// That has not worked. It keeps its saved memory, and does not run.
     NotResumed,
+    /// Its restart waits until the disk of a node has room.
+    DiskFull,
     /// A value in the response of a later version.
     #[serde(skip)]
     Unknown(UnknownName),

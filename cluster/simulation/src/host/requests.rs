@@ -21,6 +21,7 @@ impl Host {
             problems: Vec::new(),
             netd_unreachable: None,
             leased: table.lease.is_some(),
+            has_full_disk: false,
             has_free_copies: false,
             volumes: table.volumes.reports(),
             kept: Vec::new(),

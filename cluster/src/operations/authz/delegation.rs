@@ -167,7 +167,9 @@ pub async fn propose(api: &Api, proposal: Proposal) -> Result<(u64, Outcome), Fa
                 }
                 behalf.grant.confirm_objects().map_err(|refused| behalf.refuse(refused))?;
             }
-            Err(error @ (ProposeError::Behind | ProposeError::NotLeader { .. })) => return Err(error.into()),
+            Err(
+                error @ (ProposeError::Behind | ProposeError::NotLeader { .. } | ProposeError::FullDisk(_)),
+            ) => return Err(error.into()),
             result => {
                 behalf.has_proposed.store(true, Ordering::Relaxed);
                 return Ok(result?);

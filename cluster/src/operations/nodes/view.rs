@@ -83,6 +83,7 @@ impl Roles {
                 NodeStatus::Down => NodeState::Down,
             },
             agent_trouble: node.offer.agent.as_ref().map(|trouble| trouble.reason.clone()),
+            full_disk: node.full_disk().map(|disk| disk.to_string()),
             version: node.version.clone(),
             feature_level: node.feature_level,
             lacks: node.offer.lacks.len(),

@@ -34,7 +34,8 @@ fn view_with(api: &Api, state: &State, host: &Host, vm: &VmRecord, unknown: Opti
     let silence = || Some((unknown.as_ref()?.reason.clone(), None));
     let delay = delay_by_agent(host, vm).filter(|_| here);
     let first = delay.or_else(silence).or_else(|| resumption(state, vm));
-    let (reason, code) = first.or_else(|| reason(vm, current)).or_else(secrets).unzip();
+    let own = || held_restart(state, vm, current).or_else(|| reason(vm, current));
+    let (reason, code) = first.or_else(own).or_else(secrets).unzip();
     let is_current = fresh && unknown.is_none();
     VmView {
         id: vm.id,
@@ -127,6 +128,16 @@ fn resumption(state: &State, vm: &VmRecord) -> Option<(String, Option<ReasonCode
         format!("{from} had no room for {name}, which continues on {to}")
     };
     Some((text, Some(ReasonCode::ResumesElsewhere)))
+}
+
+fn held_restart(
+    state: &State,
+    vm: &VmRecord,
+    report: Option<&VmReport>,
+) -> Option<(String, Option<ReasonCode>)> {
+    let disk = state.holds_restart(vm)?;
+    let end = reason(vm, report).map(|(text, _)| format!("{text}; ")).unwrap_or_default();
+    Some((format!("{end}its restart waits: {disk}"), Some(ReasonCode::DiskFull)))
 }
 
 fn reason(vm: &VmRecord, report: Option<&VmReport>) -> Option<(String, Option<ReasonCode>)> {

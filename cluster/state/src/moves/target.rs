@@ -56,6 +56,8 @@ impl Demand<'_> {
         let Some(there) = self.view.node(node) else { return Some(words(Reason::Down)) };
         let reason = if there.info.cordoned {
             Reason::Cordoned
+        } else if there.info.has_full_disk {
+            Reason::FullDisk
         } else if there.info.room.is_none() {
             Reason::UnknownCapacity
         } else if !there.has_accelerators(&self.accelerators) {

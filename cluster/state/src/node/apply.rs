@@ -62,6 +62,7 @@ impl State {
             NodeChange::Leased(leased) => offer.leased = *leased,
             NodeChange::Lacks(images) => offer.lacks = images.iter().take(LACKS_MAX).copied().collect(),
             NodeChange::Agent(trouble) => offer.agent.clone_from(trouble),
+            NodeChange::Disk(room) => offer.disk = *room,
             NodeChange::Sharing(sharing) => offer.sharing.clone_from(sharing),
             NodeChange::Devices(devices) => offer.devices.clone_from(devices),
             NodeChange::UnusableDevices(causes) => offer.unusable_devices.clone_from(causes),

@@ -4,6 +4,7 @@ mod agent;
 pub(crate) mod anomalies;
 pub(crate) mod apply;
 mod cpu;
+pub(crate) mod full_disk;
 pub(crate) mod offer;
 pub(crate) mod silence;
 mod zone;

@@ -79,12 +79,36 @@ pub struct NodeOffer {
     /// another node can take them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<AgentTrouble>,
+    /// Whether its host has room for the records of node and agent.
+    #[serde(skip_serializing_if = "DiskRoom::is_free")]
+    pub disk: DiskRoom,
     /// The anomalies of its host and its VMs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub anomalies: Vec<AnomalyRecord>,
     /// The `since_ms` of the newest anomaly for which it was drained.
     #[serde(skip_serializing_if = "is_zero")]
     pub drained_slow_ms: u64,
+}
+
+/// Whether a host has room for the records of its node and its agent.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiskRoom {
+    /// It has.
+    #[default]
+    Free,
+    /// They need their reserves, so nothing begins on this host.
+    Full,
+    /// What is left of the node's reserve is for removals. Each node stores all changes, so this concerns the
+    /// whole cluster.
+    OnlyForRemovals,
+}
+
+impl DiskRoom {
+    /// Whether nothing is held.
+    pub fn is_free(&self) -> bool {
+        *self == Self::Free
+    }
 }
 
 /// What is wrong with the agent of a node.
@@ -189,6 +213,8 @@ pub enum NodeChange {
     Lacks(Vec<Digest>),
     /// The node reports what is wrong with its agent, or that nothing is.
     Agent(Option<AgentTrouble>),
+    /// The node reports whether its disk is full.
+    Disk(DiskRoom),
     /// The node reports what its host can share.
     Sharing(Sharing),
     /// The node reports the PCI devices that its host offers.

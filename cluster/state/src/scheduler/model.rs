@@ -132,6 +132,8 @@ pub struct NodeInfo {
     pub cordoned: bool,
     /// Its agent does not work.
     pub agentless: bool,
+    /// Its disk is full, whatever its VMs have been promised.
+    pub has_full_disk: bool,
     /// What it costs, in any unit that all nodes share.
     pub cost: u32,
     /// Images of the cluster that it does not have yet.
@@ -262,6 +264,8 @@ pub enum Reason {
     AntiAffinity,
     /// The agent of the node does not work, and that of another node does.
     Agent,
+    /// The disk of the node is full.
+    FullDisk,
     /// The node has not reported its capacity yet.
     UnknownCapacity,
     /// Moves are making room there for a VM of higher priority.
@@ -301,6 +305,7 @@ impl Explanation {
             Reason::Mesh => "the node does not reach other hosts; see blixard cluster mesh".into(),
             Reason::AntiAffinity => "anti-affinity".into(),
             Reason::Agent => "the agent of the node does not work".into(),
+            Reason::FullDisk => "the disk of the node is full".into(),
             Reason::UnknownCapacity => "the node has not reported its capacity yet".into(),
             Reason::Reserved => "its free room is reserved for a VM of higher priority".into(),
             Reason::Accelerators if !placement.devices.is_empty() => {

@@ -133,6 +133,9 @@ impl<'a> Search<'a> {
         if node.info.agentless && self.view.has_agents() {
             return Some(Reason::Agent);
         }
+        if node.info.has_full_disk {
+            return Some(Reason::FullDisk);
+        }
         if !node.has_accelerators(&self.counted) {
             return Some(Reason::Accelerators);
         }

@@ -16,6 +16,7 @@ mod density;
 mod disks;
 mod exchanges;
 mod from_nix;
+mod full_disk;
 mod harness;
 mod image_defaults;
 mod image_settings;
@@ -71,6 +72,7 @@ const ALL: &[&[Case]] = &[
     disks::ALL,
     exchanges::ALL,
     from_nix::ALL,
+    full_disk::ALL,
     image_defaults::ALL,
     image_settings::ALL,
     images::ALL,

@@ -161,6 +161,9 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
                     if node.expected_by_ms.is_some() && node.status != NodeState::Up {
                         output.note(&format!("{} reboots; its VMs wait for it", node.name));
                     }
+                    if let Some(disk) = &node.full_disk {
+                        output.note(disk);
+                    }
                     if let Some(trouble) = &node.agent_trouble {
                         let name = &node.name;
                         output.note(&format!(
@@ -279,7 +282,7 @@ fn table(nodes: &[NodeView], wide: bool) -> String {
                 "?".into()
             } else if node.draining {
                 "draining".into()
-            } else if node.cordoned || node.agent_trouble.is_some() {
+            } else if node.cordoned || node.agent_trouble.is_some() || node.full_disk.is_some() {
                 "no".into()
             } else {
                 "yes".into()
@@ -335,6 +338,7 @@ mod tests {
             expected_by_ms: None,
             leased: true,
             agent_trouble: None,
+            full_disk: None,
             version: "0.1.0".into(),
             feature_level: 2,
             lacks: 0,

@@ -71,6 +71,9 @@ fn a_full_target_fails_the_move_before_or_during_the_copy(c: &Cluster) {
         ended["progress"]["disk_bytes"].as_u64().unwrap()
     };
     is_refused(&id);
+    // A target that the copy has filled takes no move until that is deleted.
+    c.until("[ $(df -m --output=avail 2/agent | tail -1) -ge 3 ]");
+    c.until("! blixard node ls 2>&1 | grep 'is full'");
     assert_eq!(is_refused(&begin(c, "db")), 0);
     c.says("blixard events", "no room");
     c.good("rm 2/agent/ballast");
