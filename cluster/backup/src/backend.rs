@@ -10,7 +10,9 @@ use blixard_util::locks::ignore_poison;
 use bytes::Bytes;
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
 
+use crate::cipher::digest;
 use crate::lock::Watch;
+use crate::store::PACKS;
 use crate::{Error, Store};
 
 /// The folder of a kind of file. For the configuration it is the name of the file.
@@ -20,7 +22,7 @@ pub fn folder(kind: FileType) -> &'static str {
         FileType::Index => "index",
         FileType::Key => "keys",
         FileType::Snapshot => "snapshots",
-        FileType::Pack => "data",
+        FileType::Pack => PACKS,
     }
 }
 
@@ -33,15 +35,18 @@ pub fn path(kind: FileType, id: &Id) -> String {
     }
 }
 
+/// A size as rustic_core takes it.
+pub fn size(bytes: u64) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX)
+}
+
 /// The files of a kind with their sizes. Files of other programs are left out.
 pub fn list(store: &Store, kind: FileType) -> Result<Vec<(Id, u32)>, Error> {
-    let size = |bytes: u64| u32::try_from(bytes).unwrap_or(u32::MAX);
     if kind == FileType::Config {
         let config = store.read(folder(kind))?;
         return Ok(config.map(|config| (Id::default(), size(config.len() as u64))).into_iter().collect());
     }
-    let files = store.list(folder(kind))?.into_iter();
-    Ok(files.filter_map(|(name, bytes)| Some((name.parse().ok()?, size(bytes)))).collect())
+    Ok(store.list(folder(kind))?.into_iter().map(|file| (file.id, size(file.bytes))).collect())
 }
 
 pub struct Backend {
@@ -135,7 +140,9 @@ impl ReadBackend for Backend {
             return Ok(config.clone());
         }
         let name = path(kind, id);
-        self.noted(self.store.read(&name))?.ok_or_else(|| missing(&name))
+        // restic also refuses a file of the index that has the content of another one.
+        let is_intact = |content: &Bytes| kind != FileType::Index || digest(content) == *id;
+        self.noted(self.store.read(&name))?.filter(is_intact).ok_or_else(|| missing(&name))
     }
 
     fn read_partial(

@@ -10,7 +10,7 @@ use crate::session::{Indexed, Session};
 use crate::{BackupId, Error, Repository};
 
 /// The number of whole segments in a group, by its tree and the size of its disk. Backups share most trees.
-type Counts = BTreeMap<(TreeId, u64), u64>;
+pub type Counts = BTreeMap<(TreeId, u64), u64>;
 
 impl Repository {
     pub(crate) fn incomplete(&self, session: &Session, engine: &Indexed) -> Result<Vec<BackupId>, Error> {
@@ -27,7 +27,7 @@ impl Repository {
     }
 }
 
-fn is_complete(backup: &Reader, counts: &mut Counts) -> Result<bool, Error> {
+pub fn is_complete(backup: &Reader, counts: &mut Counts) -> Result<bool, Error> {
     backup.content(backup.description()?)?;
     for name in backup.disk_names()? {
         let (disk, mut total) = (backup.disk(&name)?, 0);

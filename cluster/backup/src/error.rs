@@ -15,6 +15,9 @@ pub enum Error {
         /// The reason, and what the operator can do.
         cause: String,
     },
+    /// The target has backups that can be read, but it takes no file.
+    #[error("{0}")]
+    Unwritable(String),
     /// The target has no marker.
     #[error("{place} has no file blixard-target; {advice}")]
     NotPrepared {

@@ -184,9 +184,8 @@ pub fn clear(store: &Store, cipher: &Cipher) -> Result<(), Error> {
 
 /// The names of the locks. An interrupted upload can leave an empty file, which restic ignores too.
 fn names(store: &Store) -> Result<impl Iterator<Item = String>, Error> {
-    let files = store.list(FOLDER)?.into_iter();
-    let locks = files.filter(|(id, bytes)| *bytes > 0 && id.parse::<rustic_core::Id>().is_ok());
-    Ok(locks.map(|(id, _)| format!("{FOLDER}/{id}")))
+    let locks = store.list(FOLDER)?.into_iter().filter(|file| file.bytes > 0);
+    Ok(locks.map(|file| format!("{FOLDER}/{}", file.id.to_hex().as_str())))
 }
 
 /// A lock that is renewed until it is dropped.

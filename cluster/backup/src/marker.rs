@@ -62,7 +62,14 @@ impl Store {
             }
             Err(other) => return Err(other),
         };
-        self.probe()?;
+        match self.probe() {
+            Err(error @ Error::Target { operation: "write", .. })
+                if is_marked && !self.repositories()?.is_empty() =>
+            {
+                return Err(Error::Unwritable(error.to_string()));
+            }
+            other => other?,
+        }
         if !is_marked {
             let json = serde_json::to_vec(&Marker::new(key, random_text()));
             self.write(MARKER, vec![json.map_err(|error| Error::Invalid(error.to_string()))?.into()])?;
@@ -72,7 +79,10 @@ impl Store {
 
     /// The repositories `cluster` and `projects/NAME` that exist, in order.
     pub fn repositories(&self) -> Result<Vec<String>, Error> {
-        let projects = self.folders(PROJECTS)?.into_iter().map(|name| format!("{PROJECTS}/{name}"));
+        // A NAS adds folders such as `@eaDir`.
+        let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        let projects = self.folders(PROJECTS)?.into_iter().filter(|name| name.bytes().all(is_plain));
+        let projects = projects.map(|name| format!("{PROJECTS}/{name}"));
         let has_cluster = !self.folders(CLUSTER)?.is_empty();
         let mut found: Vec<_> = projects.chain(has_cluster.then(|| CLUSTER.to_owned())).collect();
         found.sort();

@@ -5,9 +5,13 @@ use std::collections::BTreeSet;
 use rustic_core::repofile::IndexFile;
 use rustic_core::{FileType, Id, LimitOption, PruneOptions};
 
-use crate::session::{Access, Engine, Session};
-use crate::survey::{Survey, survey};
-use crate::{Error, Progress, Repository, StoredFile, backend};
+use crate::repair::rebuild_index;
+use crate::session::{Access, Engine, Indexed, Session};
+use crate::survey::Survey;
+use crate::{BackupId, Error, Progress, Repository, StoredFile, backend};
+
+/// The room that a prune needs beside that for the index.
+const SPARE_BYTES: u64 = 1 << 20;
 
 impl Repository {
     /// Deletes data that no backup needs. It refuses while a file or a backup is known to be damaged.
@@ -21,30 +25,71 @@ impl Repository {
     /// Returns the files that must be repaired first.
     pub(crate) fn prune_unless_damaged(&self) -> Result<BTreeSet<StoredFile>, Error> {
         let (session, engine) = self.begin(Access::Delete)?;
-        let Survey { mut packs, mut damaged } = survey(&session, &engine)?;
+        let Survey { packs, mut damaged, .. } = self.inspect(&session, &engine)?;
         if damaged.is_empty() {
             // rustic_core keeps any one copy of a blob, without reading it.
             let doubled = packs_with_duplicates(&session, &engine)?;
-            packs.retain(|(id, _)| doubled.contains(id));
-            damaged.extend(self.changed_packs(packs, &Progress::default())?);
+            let doubled = packs.iter().filter(|(id, _)| doubled.contains(id)).copied().collect();
+            damaged.extend(self.changed_packs(doubled, &Progress::default())?);
         }
         if !damaged.is_empty() {
             return Ok(damaged);
         }
         // rustic_core can panic if it cannot read a tree.
-        let engine = session.index(engine)?;
+        let engine = session.step("read the index", engine.to_indexed())?;
         if let Some(id) = self.incomplete(&session, &engine)?.first() {
             return Err(Error::Damaged(format!("the backup {id} lacks data; repair or remove it first")));
         }
+        self.store.delete_partial_packs()?;
+        // rustic_core writes the new packs and the new index before it deletes anything. Each gets half.
+        let index = backend::list(&self.store, FileType::Index)?;
+        let needed = 2 * index.iter().map(|(_, bytes)| u64::from(*bytes)).sum::<u64>() + SPARE_BYTES;
+        let is_short = || self.store.room().is_some_and(|room| room < needed);
+        let used = is_short().then(|| used_packs(&session, &engine)).transpose()?;
         let engine = engine.drop_index();
-        // By default rustic_core would only mark packs, in a way that restic does not know.
-        let options = PruneOptions::default().instant_delete(true).max_repack(LimitOption::Unlimited);
-        let plan = session.step("find the unused data", engine.prune_plan(&options))?;
-        session.step("delete the unused data", engine.prune(&options, plan))?;
+        if let Some(used) = used {
+            for (id, _) in packs.iter().filter(|(id, _)| !used.contains(id)) {
+                session.backend.confirm()?;
+                self.store.delete(&StoredFile::Pack(*id).to_string())?;
+            }
+            rebuild_index(&session, &engine)?;
+        }
+        if !is_short() {
+            let half = self.store.room().and_then(|room| (room / 2).to_string().parse::<LimitOption>().ok());
+            // By default rustic_core would only mark packs, in a way that restic does not know.
+            let options = PruneOptions::default().instant_delete(true);
+            let options = options.max_repack(half.unwrap_or(LimitOption::Unlimited));
+            let plan = session.step("find the unused data", engine.prune_plan(&options))?;
+            session.step("delete the unused data", engine.prune(&options, plan))?;
+        }
         session.backend.confirm()?;
-        self.store.delete_partial_files(backend::folder(FileType::Pack))?;
         Ok(BTreeSet::new())
     }
+}
+
+/// The packs that some snapshot needs, also one of another program.
+fn used_packs(session: &Session, engine: &Indexed) -> Result<BTreeSet<Id>, Error> {
+    const STEP: &str = "find the unused data";
+    let (mut trees, mut seen, mut used) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    for (id, _) in backend::list(&session.store, FileType::Snapshot)? {
+        match session.snapshot(engine, BackupId(id)) {
+            Err(Error::NoBackup(_)) => {}
+            other => trees.push(other?.tree),
+        }
+    }
+    while let Some(tree) = trees.pop() {
+        if !seen.insert(tree) {
+            continue;
+        }
+        used.insert(session.step(STEP, engine.get_index_entry(&tree))?.pack.into_inner());
+        for node in session.step(STEP, engine.get_tree(&tree))?.nodes {
+            trees.extend(node.subtree);
+            for blob in node.content.iter().flatten() {
+                used.insert(session.step(STEP, engine.get_index_entry(blob))?.pack.into_inner());
+            }
+        }
+    }
+    Ok(used)
 }
 
 /// Backups that run at the same time can store a blob twice.

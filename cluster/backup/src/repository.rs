@@ -10,7 +10,7 @@ use rayon::prelude::*;
 use rustic_core::repofile::{Chunker, ConfigFile, MasterKey, SnapshotFile};
 use rustic_core::{Credentials, FileType, Id, KeyOptions};
 
-use crate::cipher::{Cipher, derive_master_key};
+use crate::cipher::{Cipher, derive_master_key, digest};
 use crate::session::{Access, Session};
 use crate::{Error, Store, backend, layout, lock};
 
@@ -112,8 +112,9 @@ impl Repository {
         lock::clear(&self.store, &self.cipher)
     }
 
-    /// Opens the repository, and first creates it if there is none. `key` must be random, with at least 128
-    /// bits, because the master key is derived from it without a slow function.
+    /// Opens the repository, and first creates it if there is none. It also replaces what restic lacks to
+    /// open it. `key` must be random, with at least 128 bits, because the master key is derived from it
+    /// without a slow function.
     pub fn create(store: &Store, key: &str) -> Result<Self, Error> {
         let repository = match Self::open(store, key) {
             Err(Error::NoRepository(_)) => {
@@ -123,12 +124,33 @@ impl Repository {
             }
             other => other?,
         };
-        // An earlier call may have been interrupted here.
-        if backend::list(store, FileType::Key)?.is_empty() {
-            let (session, engine) = repository.begin(Access::Snapshots)?;
+        repository.put_config_back()?;
+        repository.provide_password(key)?;
+        Ok(Self { spare_config: None, ..repository })
+    }
+
+    pub(crate) fn put_config_back(&self) -> Result<(), Error> {
+        let Some(config) = &self.spare_config else { return Ok(()) };
+        self.store.write(backend::folder(FileType::Config), vec![config.clone()])
+    }
+
+    /// restic needs an intact file for `key`, and stops at a damaged one.
+    fn provide_password(&self, key: &str) -> Result<(), Error> {
+        let (mut has_own, mut damaged) = (false, Vec::new());
+        for (id, _) in backend::list(&self.store, FileType::Key)? {
+            let name = backend::path(FileType::Key, &id);
+            let Some(content) = self.store.read(&name)? else { continue };
+            match serde_json::from_slice::<serde_json::Value>(&content) {
+                // Those that an operator adds with restic name a user. Trying the key would take seconds.
+                Ok(file) if digest(&content) == id => has_own |= file.get("username").is_none(),
+                _ => damaged.push(name),
+            }
+        }
+        if !has_own {
+            let (session, engine) = self.begin(Access::Snapshots)?;
             session.step("add a password", engine.add_key(key, &KeyOptions::default()))?;
         }
-        Ok(repository)
+        damaged.iter().try_for_each(|name| self.store.set_aside(name))
     }
 
     /// Lists the backups, the oldest first. Snapshots of other programs are left out.

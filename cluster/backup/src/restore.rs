@@ -11,11 +11,12 @@ use rayon::prelude::*;
 use rustic_core::{FileType, Id};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
+use crate::complete::{Counts, is_complete};
 use crate::error::unless_damaged;
 use crate::layout::{self, Piece, Reader};
 use crate::repository::workers;
 use crate::segments::is_zero;
-use crate::session::{Access, Session};
+use crate::session::{Access, Indexed, Session};
 use crate::{BackupId, Error, Progress, Repository, StoredFile, backend};
 
 /// Most bytes of a pack that one request reads.
@@ -75,10 +76,16 @@ impl Repository {
         mut each: impl FnMut(Vec<u8>, Vec<String>) -> Result<(), E>,
     ) -> Result<(), E> {
         let (session, engine) = self.begin(Access::Read)?;
-        let engine = session.index(engine)?;
+        let describe = |engine: &Indexed, id: &BackupId| {
+            let backup = Reader::new(&session, engine, &session.snapshot(engine, *id)?)?;
+            Ok::<_, Error>((backup.content(backup.description()?)?, backup.disk_names()?))
+        };
+        let engine = self.index(&session, engine, |engine| {
+            Ok(unless_damaged(ids.iter().try_for_each(|id| describe(engine, id).map(drop)))?.is_some())
+        })?;
         for id in ids {
-            let backup = Reader::new(&session, &engine, &session.snapshot(&engine, *id)?)?;
-            each(backup.content(backup.description()?)?, backup.disk_names()?)?;
+            let (description, disks) = describe(&engine, id)?;
+            each(description, disks)?;
         }
         Ok(())
     }
@@ -105,7 +112,10 @@ impl Repository {
     ) -> Result<T, Error> {
         let (session, engine) = self.begin(Access::Read)?;
         let snapshot = session.snapshot(&engine, id)?;
-        let engine = session.index(engine)?;
+        let engine = self.index(&session, engine, |engine| {
+            let backup = Reader::new(&session, engine, &snapshot);
+            Ok(unless_damaged(backup.and_then(|it| is_complete(&it, &mut Counts::new())))? == Some(true))
+        })?;
         work(&session, &Reader::new(&session, &engine, &snapshot)?)
     }
 

@@ -12,7 +12,6 @@ use rustic_core::{BackupOptions, ParentOptions};
 
 use crate::layout::{self, Reader};
 use crate::segments::{Context, Plan};
-use crate::session::Access;
 use crate::{BackupId, Disk, Error, Progress, Repository};
 
 /// Longest name of a file in Linux.
@@ -45,14 +44,14 @@ pub struct Saved {
 }
 
 impl Repository {
-    /// Saves a backup. It is listed only once all of its data is stored.
+    /// Saves a backup. It is listed only once all of its data is stored. Damaged files are repaired first.
     pub fn save(&self, new: NewBackup, progress: &Arc<Progress>) -> Result<Saved, Error> {
         let NewBackup { time, subject, tags, description, mut disks, base } = new;
         disks.sort_by(|a, b| a.name.cmp(&b.name));
         check_names(&disks)?;
         let time = Timestamp::try_from(time).map_err(|error| Error::Invalid(error.to_string()))?;
-        let (session, engine) = self.begin(Access::Append)?;
-        let engine = session.index(engine)?;
+        let (session, engine) = self.begin_undamaged()?;
+        let engine = session.step("read the index", engine.to_indexed())?;
 
         let base = base.filter(|_| disks.iter().any(|disk| disk.changed.is_some()));
         let read_base = |id| Reader::new(&session, &engine, &session.snapshot(&engine, id)?);

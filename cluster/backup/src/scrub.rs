@@ -1,4 +1,4 @@
-//! Finds packs whose content has changed. A backup does not notice them, because it skips indexed data.
+//! Finds packs whose content has changed.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -8,7 +8,7 @@ use rustic_core::Id;
 
 use crate::cipher::digest;
 use crate::repository::workers;
-use crate::session::Access;
+use crate::session::{Access, Engine, Session};
 use crate::survey::{Survey, survey};
 use crate::{Error, Progress, Repository, StoredFile};
 
@@ -30,7 +30,7 @@ impl Repository {
         progress: &Progress,
     ) -> Result<BTreeSet<StoredFile>, Error> {
         let (session, engine) = self.begin(Access::Read)?;
-        let Survey { mut packs, mut damaged } = survey(&session, &engine)?;
+        let Survey { mut packs, mut damaged, .. } = survey(&session, &engine)?;
         packs.retain(|(id, _)| is_read(id));
         progress.expect(packs.iter().map(|(_, bytes)| u64::from(*bytes)).sum());
         damaged.extend(self.changed_packs(packs, progress)?);
@@ -38,6 +38,21 @@ impl Repository {
         // Files also vanish if the folder is unmounted.
         session.backend.confirm()?;
         Ok(damaged)
+    }
+
+    /// Finds all damage that the list of files shows. For that it reads the packs with a newer time than
+    /// their index. Whatever relies on packs or gives them a new index must do this first.
+    pub(crate) fn inspect(&self, session: &Session, engine: &Engine) -> Result<Survey, Error> {
+        let mut found = survey(session, engine)?;
+        for (index, packs) in std::mem::take(&mut found.touched) {
+            let changed = self.changed_packs(packs, &Progress::default())?;
+            if changed.is_empty() {
+                // If this fails, they are only read again the next time.
+                self.store.touch(&StoredFile::Index(index).to_string()).ok();
+            }
+            found.damaged.extend(changed);
+        }
+        Ok(found)
     }
 
     pub(crate) fn changed_packs(

@@ -13,11 +13,17 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
-use rustix::fs::{Mode, OFlags, open};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, fstatvfs, open, utimensat};
 use tokio::runtime::Runtime;
 
+use crate::folder::{self, Listed};
 use crate::{Bucket, Error, Patience, cause};
+
+/// Damaged files are moved to this folder. An expert may still recover something from them.
+const DAMAGED: &str = "damaged";
+/// The folder of the packs. Only its files are in groups.
+pub const PACKS: &str = "data";
 
 /// A folder, or a part of a bucket. Cheap to clone.
 #[derive(Clone)]
@@ -108,9 +114,15 @@ impl Store {
         self.folder.is_some()
     }
 
-    /// The files below a folder, if the root is one.
-    fn local_files(&self, folder: &str) -> object_store::Result<Vec<(PathBuf, u64)>> {
-        list_folder(format!("/{}", self.path(folder)).as_ref()).map_err(of_folder)
+    /// The path of a file on this host, if the root is a folder.
+    fn local(&self, name: &str) -> PathBuf {
+        format!("/{}", self.path(name)).into()
+    }
+
+    /// How many more bytes the target takes, if it tells.
+    pub(crate) fn room(&self) -> Option<u64> {
+        let status = fstatvfs(self.folder.as_deref()?).ok().filter(|status| status.f_blocks > 0)?;
+        Some(status.f_bavail.saturating_mul(status.f_frsize))
     }
 
     fn run<T>(
@@ -146,47 +158,59 @@ impl Store {
         self.run(operation, name, request)
     }
 
-    /// The names and sizes of the files in a folder and below it.
-    pub(crate) fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Error> {
+    /// The files in a folder of a repository. Those of other programs are left out.
+    pub(crate) fn list(&self, name: &str) -> Result<Vec<Listed>, Error> {
+        let is_grouped = name == PACKS;
         if self.is_folder() {
-            let found = async { self.local_files(folder) };
-            let name = |path: PathBuf| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            return Ok(self
-                .run("list", folder, found)?
-                .into_iter()
-                .map(|(it, size)| (name(it), size))
-                .collect());
+            return self.run("list", name, async {
+                folder::files(&self.local(name), is_grouped).map_err(of_folder)
+            });
         }
-        let found = self.objects.list(Some(&self.path(folder)));
-        let found = found.map_ok(|file| (file.location.filename().unwrap_or_default().to_owned(), file.size));
-        self.run("list", folder, found.try_collect())
+        let path = self.path(name);
+        let (all, start): (Vec<ObjectMeta>, _) =
+            (self.run("list", name, self.objects.list(Some(&path)).try_collect())?, format!("{path}/"));
+        let own = all.into_iter().filter_map(|file| {
+            let location: &str = file.location.as_ref();
+            let id = folder::id_at(location.strip_prefix(&start)?, is_grouped)?;
+            Some(Listed { id, bytes: file.size, times: [(file.last_modified.timestamp(), 0); 2] })
+        });
+        Ok(own.collect())
     }
 
     /// The names of the folders in a folder.
-    pub(crate) fn folders(&self, folder: &str) -> Result<Vec<String>, Error> {
-        let found = self.run("list", folder, self.objects.list_with_delimiter(Some(&self.path(folder))))?;
+    pub(crate) fn folders(&self, name: &str) -> Result<Vec<String>, Error> {
+        if self.is_folder() {
+            return self.run("list", name, async { folder::folders(&self.local(name)).map_err(of_folder) });
+        }
+        let found = self.run("list", name, self.objects.list_with_delimiter(Some(&self.path(name))))?;
         Ok(found.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
-    /// Deletes what killed processes were writing in a folder. `object_store` ends such names with `#1`.
-    pub(crate) fn delete_partial_files(&self, folder: &str) -> Result<(), Error> {
+    /// Deletes the packs that killed processes were writing.
+    pub(crate) fn delete_partial_packs(&self) -> Result<(), Error> {
         if !self.is_folder() {
             return Ok(());
         }
-        let is_partial = |path: &PathBuf| {
-            let parts = path.file_name().and_then(|name| name.to_str()?.split_once('#'));
-            parts.is_some_and(|(id, n)| id.parse::<rustic_core::Id>().is_ok() && n.parse::<u32>().is_ok())
-        };
         let request = async {
-            let files = self.local_files(folder)?;
-            files
-                .into_iter()
-                .map(|(path, _)| path)
-                .filter(is_partial)
-                .try_for_each(fs::remove_file)
-                .map_err(of_folder)
+            let partial = folder::partial_packs(&self.local(PACKS));
+            partial.and_then(|paths| paths.into_iter().try_for_each(fs::remove_file)).map_err(of_folder)
         };
-        self.change("delete partial files in", folder, request)
+        self.change("delete partial files in", PACKS, request)
+    }
+
+    /// Gives a file the present time of the target's clock.
+    pub(crate) fn touch(&self, name: &str) -> Result<(), Error> {
+        if !self.is_folder() {
+            return self.read(name)?.map_or(Ok(()), |content| self.write(name, vec![content]));
+        }
+        // On NFS, a new file in its place would break the reads of other hosts.
+        let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+        let times = Timestamps { last_access: now, last_modification: now };
+        let request = async {
+            utimensat(CWD, self.local(name), &times, AtFlags::empty())
+                .map_err(|error| of_folder(error.into()))
+        };
+        self.change("write", name, request)
     }
 
     /// The content of a file, if it exists.
@@ -228,9 +252,10 @@ impl Store {
         self.change("delete", name, async { present(self.objects.delete(&self.path(name)).await) }).map(drop)
     }
 
-    /// Renames a file, if it exists.
-    pub(crate) fn rename(&self, name: &str, new: &str) -> Result<(), Error> {
-        let request = async { present(self.objects.rename(&self.path(name), &self.path(new)).await) };
+    /// Takes a damaged file out of its repository, if it exists.
+    pub(crate) fn set_aside(&self, name: &str) -> Result<(), Error> {
+        let new = self.path(&format!("{DAMAGED}/{name}"));
+        let request = async { present(self.objects.rename(&self.path(name), &new).await) };
         self.change("rename", name, request).map(drop)
     }
 }
@@ -244,23 +269,4 @@ fn present<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>
 
 fn of_folder(error: io::Error) -> object_store::Error {
     object_store::Error::Generic { store: "folder", source: error.into() }
-}
-
-/// `object_store` leaves out a file whose status cannot be read. A prune would then delete needed data.
-fn list_folder(path: &std::path::Path) -> io::Result<Vec<(PathBuf, u64)>> {
-    let mut found = Vec::new();
-    let entries = match fs::read_dir(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
-        other => other?,
-    };
-    for entry in entries {
-        let entry = entry?;
-        match fs::metadata(entry.path()) {
-            Ok(status) if status.is_dir() => found.extend(list_folder(&entry.path())?),
-            Ok(status) => found.push((entry.path(), status.len())),
-            Err(error) if error.kind() == io::ErrorKind::NotFound && !entry.path().is_symlink() => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(found)
 }

@@ -7,7 +7,7 @@ use rustic_core::repofile::{IndexFile, IndexId};
 use rustic_core::{FileType, Id};
 
 use crate::error::unless_damaged;
-use crate::session::{Engine, Indexed, Session};
+use crate::session::{Engine, Session};
 use crate::{Error, backend};
 
 /// No pack is smaller, because each blob and the header have a nonce and a tag.
@@ -44,43 +44,44 @@ impl fmt::Display for StoredFile {
     }
 }
 
+#[derive(Default)]
 pub struct Survey {
     /// All packs with their sizes.
     pub packs: Vec<(Id, u32)>,
     /// The damage that shows without reading a pack.
     pub damaged: BTreeSet<StoredFile>,
+    /// The packs that no intact file of the index lists.
+    pub unindexed: Vec<(Id, u32)>,
+    /// The packs that may have been written to since they were indexed, by their files of the index.
+    pub touched: BTreeMap<Id, Vec<(Id, u32)>>,
 }
 
 pub fn survey(session: &Session, engine: &Engine) -> Result<Survey, Error> {
-    let (mut damaged, mut sizes) = (BTreeSet::new(), BTreeMap::new());
+    let (mut found, mut indexed) = (Survey::default(), BTreeMap::new());
     // A running backup writes its packs before their index, so the index is listed first.
-    for (id, _) in backend::list(&session.store, FileType::Index)? {
-        match unless_damaged(session.step("read the index", engine.get_file(&IndexId::from(id))))? {
+    let index_files = session.store.list(backend::folder(FileType::Index))?;
+    for file in &index_files {
+        match unless_damaged(session.step("read the index", engine.get_file(&IndexId::from(file.id))))? {
             Some(IndexFile { packs, .. }) => {
-                sizes.extend(packs.iter().map(|pack| (pack.id.into_inner(), pack.pack_size())));
+                indexed.extend(packs.iter().map(|pack| (pack.id.into_inner(), (pack.pack_size(), file))));
             }
-            None => damaged.extend([StoredFile::Index(id)]),
+            None => found.damaged.extend([StoredFile::Index(file.id)]),
         }
     }
-    let packs = backend::list(&session.store, FileType::Pack)?;
-    for (id, bytes) in &packs {
-        if sizes.remove(id).map_or(*bytes < PACK_BYTES_MIN, |expected| expected != *bytes) {
-            damaged.insert(StoredFile::Pack(*id));
+    for pack in session.store.list(backend::folder(FileType::Pack))? {
+        let (id, bytes) = (pack.id, backend::size(pack.bytes));
+        found.packs.push((id, bytes));
+        match indexed.remove(&id) {
+            None if bytes >= PACK_BYTES_MIN => found.unindexed.push((id, bytes)),
+            Some((expected, index)) if expected == bytes => {
+                // Clocks are coarse, so a change can have the same time as the index.
+                if pack.times.iter().zip(&index.times).any(|(own, of_index)| own >= of_index) {
+                    found.touched.entry(index.id).or_default().push((id, bytes));
+                }
+            }
+            _ => found.damaged.extend([StoredFile::Pack(id)]),
         }
     }
-    damaged.extend(sizes.into_keys().map(StoredFile::Pack));
-    Ok(Survey { packs, damaged })
-}
-
-impl Session {
-    /// Reads the index. It leaves out packs that are missing or cut off, so a backup stores their data again.
-    /// Instead of a damaged file of the index, it reads the headers of the packs.
-    pub fn index(&self, engine: Engine) -> Result<Indexed, Error> {
-        let damaged = survey(self, &engine)?.damaged;
-        if damaged.is_empty() {
-            return self.step("read the index", engine.to_indexed());
-        }
-        self.backend.hide(damaged.iter().filter_map(StoredFile::id).collect());
-        self.step("read the index", engine.to_indexed_checked())
-    }
+    found.damaged.extend(indexed.into_keys().map(StoredFile::Pack));
+    Ok(found)
 }

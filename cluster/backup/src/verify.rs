@@ -57,7 +57,8 @@ impl Repository {
         progress: &Progress,
     ) -> Result<Check, Error> {
         let (session, engine) = self.begin(Access::Read)?;
-        let engine = session.index(engine)?;
+        // What only the headers of packs list is lost for restic.
+        let engine = self.index(&session, engine, |_| Ok(true))?;
         let (mut check, mut suspects) = (Check { intact, ..Check::default() }, BTreeSet::new());
         for id in ids.iter().copied() {
             let (before, whole) = (check.findings.len(), Finding { id, disk: None, lost: Vec::new() });

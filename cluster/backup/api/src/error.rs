@@ -18,6 +18,8 @@ pub struct Error {
 pub enum ErrorKind {
     /// The folder or the bucket has refused a request, or cannot be reached.
     Target,
+    /// Only from `prepare`: the target has backups that can be read, but it takes no file.
+    Unwritable,
     /// The target has no marker. A folder is probably not mounted.
     NotPrepared,
     /// The target has no such repository.

@@ -27,6 +27,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let kind = match error {
             Error::Target { .. } => ErrorKind::Target,
+            Error::Unwritable(_) => ErrorKind::Unwritable,
             Error::NotPrepared { .. } => ErrorKind::NotPrepared,
             Error::NoRepository(_) => ErrorKind::NoRepository,
             Error::WrongKey(_) => ErrorKind::WrongKey,

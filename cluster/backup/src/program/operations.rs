@@ -88,7 +88,9 @@ fn in_repository(job: &Job, store: &Store, mut files: Vec<OwnedFd>) -> Result<()
             Ok(existing()?.map_or(Ok(()), |it| ids.into_iter().try_for_each(|id| it.remove(id)))?)
         }
         Operation::Upkeep { prune, share, shares } => {
-            let done = open()?.upkeep(*prune, *share, *shares)?;
+            // The folder may be that of another program.
+            let Some(repository) = existing()? else { return caller.item(Upkeep::default(), &[]) };
+            let done = repository.upkeep(*prune, *share, *shares)?;
             caller.item(Upkeep { pruned: done.pruned, damaged_files: done.damaged_files }, &[])
         }
         Operation::Unlock => Ok(open()?.unlock()?),

@@ -17,11 +17,11 @@ pub fn change_a_byte(file: &Path) {
     fs::write(file, bytes).unwrap();
 }
 
-fn cut_off(file: &Path) {
+pub fn cut_off(file: &Path) {
     fs::write(file, &fs::read(file).unwrap()[..100]).unwrap();
 }
 
-fn remove(file: &Path) {
+pub fn remove(file: &Path) {
     fs::remove_file(file).unwrap();
 }
 
@@ -146,7 +146,7 @@ fn a_missing_index_is_rebuilt() {
     let (folder, data) = (Folder::new(), disk(MIB, &[(0, MIB)]));
     let id = save(&folder.repository, backup_of(&data)).unwrap();
     remove(&folder.files("index")[0]);
-    assert_fails(restore(&folder.repository, id), &["damaged"]);
+    assert_restores(&folder.repository, id, &content(&data));
     assert_fails(folder.repository.prune(), &["lacks data"]);
     assert_eq!(folder.repository.repair(&BTreeSet::new()), Ok(vec![]));
     assert_restores(&folder.repository, id, &content(&data));

@@ -5,6 +5,7 @@ mod bucket;
 mod changes;
 mod damage;
 mod disks;
+mod places;
 mod process;
 mod remote;
 mod server;

@@ -100,7 +100,8 @@ async fn the_program_uses_a_bucket_and_explains_its_failures_in_time() {
         (only("DELETE", || Fate::Answer(403)), "cannot delete"),
     ] {
         let began = Instant::now();
-        assert_refused(worker.prepare(&target(bucket, None)).await, ErrorKind::Target, &[words]);
+        let kind = if words == "507" { ErrorKind::Unwritable } else { ErrorKind::Target };
+        assert_refused(worker.prepare(&target(bucket, None)).await, kind, &[words]);
         assert!(began.elapsed() < Duration::from_secs(17), "{words}");
     }
 

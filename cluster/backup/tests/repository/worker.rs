@@ -140,10 +140,11 @@ async fn snapshots_are_saved_listed_restored_and_removed() {
     }
     assert_refused(site.restore(&first.id).await, ErrorKind::NoSnapshot, &[&first.id]);
     assert_refused(site.save(changes_of(&data, &first.id, &[])).await, ErrorKind::NoBase, &[]);
-    let (partial, bytes) = (site.path(SHOP).join(format!("data/{}#1", first.id)), || {
+    let (partial, bytes) = (site.path(SHOP).join(format!("data/{:.2}/{}#1", first.id, first.id)), || {
         site.files("data").iter().map(|file| file.metadata().unwrap().len()).sum::<u64>()
     });
     let unpruned = bytes();
+    fs::create_dir_all(partial.parent().unwrap()).unwrap();
     fs::write(&partial, "left by a process that was killed").unwrap();
     assert_eq!(
         worker.upkeep(target, SHOP, true, (0, 1)).await,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use blixard_api::backup::{BackupTargetView, PutBackupTarget};
 use blixard_api::endpoint::body::Empty;
 use blixard_api::{BODY_BYTES_MAX, Page, ProjectStr, check_name, endpoint};
-use blixard_backup_api::{ErrorKind, Target};
+use blixard_backup_api::{Error, ErrorKind, Target};
 use blixard_policy::Action;
 use futures::{StreamExt, stream};
 use http::Method;
@@ -99,8 +99,21 @@ impl Api {
         Ok(password(&self.recovery_key().await?))
     }
 
+    /// Checks that all hosts can use a place. One with backups may be full or read-only when it is needed for
+    /// a restore, so it only has to be readable. Returns why it takes no files now.
+    pub(crate) async fn check_place(&self, target: &Target) -> Result<Option<Error>, Failure> {
+        let refusal = match worker().prepare(target).await {
+            Ok(()) => None,
+            Err(error) if error.kind == ErrorKind::Unwritable => Some(error),
+            Err(error) => return Err(error.into()),
+        };
+        let read_only = target.read_only || refusal.is_some();
+        self.check_other_hosts(&Target { read_only, ..target.clone() }).await?;
+        Ok(refusal)
+    }
+
     /// Checks that the other hosts see the same folder or bucket. Those that do not answer are left out.
-    pub(crate) async fn check_other_hosts(&self, target: &Target) -> Result<(), Failure> {
+    async fn check_other_hosts(&self, target: &Target) -> Result<(), Failure> {
         let body = serde_json::to_vec(target).map_err(|error| Failure::internal(error.to_string()))?;
         let nodes: Vec<_> = {
             let state = self.consensus.replica().state();
@@ -222,8 +235,13 @@ async fn put(cx: &Context, wanted: PutBackupTarget) -> Replied<BackupTargetView>
             _ => error.into(),
         })?;
     }
-    worker().prepare(&target).await?;
-    api.check_other_hosts(&target).await?;
+    let refusal = api.check_place(&target).await?;
+    // New credentials that cannot write would end the backups.
+    if let Some(error) = &refusal
+        && api.open_backup_target(name).await.is_ok_and(|known| known.place != target.place)
+    {
+        return Err(error.clone().into());
+    }
 
     let recovery_key = api.recovery_key_or(given.as_ref()).await?;
     let (place, default, read_only) = (wanted.place, wanted.default, target.read_only);
@@ -233,9 +251,14 @@ async fn put(cx: &Context, wanted: PutBackupTarget) -> Replied<BackupTargetView>
     if let Some(key) = &given {
         api.note_fetched(key).await;
     }
-    let findings = api.list_backup_target(name).await.map_err(|failure| {
+    let mut findings = api.list_backup_target(name).await.map_err(|failure| {
         failure.suggest(format!("the target was added; list its backups: blixard backup target sync {name}"))
     })?;
+    if let Some(error) = refusal {
+        findings.problems.push(format!("it serves restores, but takes no backups now: {error}"));
+        let problem = Some(findings.problems.join("; "));
+        api.propose(None, BackupCommand::Tended { name: name.clone(), problem }.into()).await?;
+    }
     reply(cx, &findings)
 }
 

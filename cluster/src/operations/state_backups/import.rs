@@ -9,7 +9,7 @@ use blixard_backup_api::Target;
 use super::snapshots::{Content, Listed, Listing};
 use super::{blocking, refused};
 use crate::auth::secret_keys::SecretKey;
-use crate::operations::backups::{targets, worker};
+use crate::operations::backups::targets;
 use crate::operations::options::Freshness;
 use crate::operations::progress::Step;
 use crate::operations::{Api, Call, Context, Failure, Input, Operation, Replied, Reply};
@@ -103,8 +103,7 @@ async fn begin(cx: &Context, wanted: RestoreState) -> Replied<StateRestoreView> 
         Content::download(&target, &snapshot, &api.folder).await.map_err(refused)?;
     let Replayed { state: old, at_ms: state_at_ms, .. } = blocking(move || source.replay(until)).await?;
     let adopts = check_storages(&old, &api.consensus.replica().state(), storage.as_deref(), adopt_volumes)?;
-    worker().prepare(&target).await?;
-    api.check_other_hosts(&target).await?;
+    api.check_place(&target).await?;
 
     let lacks_key = || Failure::conflict("the backup lacks the recovery key of its cluster");
     let key = keys.iter().find(|key| key.name() == origin.recovery_key).ok_or_else(lacks_key)?;

@@ -3,6 +3,7 @@
 
 mod backup_owners;
 mod backup_restores;
+mod backup_targets;
 mod backups;
 mod compose_commands;
 mod compose_data;
@@ -59,6 +60,7 @@ use harness::{Case, enclosure};
 const ALL: &[&[Case]] = &[
     backup_owners::ALL,
     backup_restores::ALL,
+    backup_targets::ALL,
     backups::ALL,
     compose_commands::ALL,
     compose_data::ALL,
