@@ -5,6 +5,8 @@ pub const APP_LABEL: &str = "blixard.app";
 /// The same for a job. Its VMs have the label too, so it differs from that of the VMs that `apply` looks
 /// after.
 pub const JOB_APP_LABEL: &str = "blixard.job-app";
+/// Label of the VMs in which images and templates are built.
+pub const BUILDER_LABEL: &str = "blixard.builder";
 /// Most labels.
 const COUNT_MAX: usize = 1024;
 /// Most bytes of all keys and values together.

@@ -21,7 +21,7 @@ use crate::{cache, failed};
 /// Buildah's own image.
 pub const DEFAULT_IMAGE: &str = "quay.io/buildah/stable";
 /// The label of builders.
-pub const LABEL: &str = "blixard.builder";
+pub const LABEL: &str = blixard_api::labels::BUILDER_LABEL;
 /// The folder of the cache in the builder.
 pub const CACHE: &str = "/cache";
 

@@ -12,10 +12,12 @@ use serde::{Deserialize, Serialize};
 pub const KEY: &str = blixard_api::annotations::SANDBOX;
 /// Annotations whose keys begin with this are not metadata.
 pub const RESERVED: &str = "blixard.";
+const NAME_PREFIX: &str = "sandbox-";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The VM. A fork that the gateway has not made inherits the annotation, but has another id.
+    /// The VM. A fork that the gateway has not made inherits the annotation, but has another id. Nodes
+    /// change this field when they restore a backup.
     pub id: VmId,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_snapshot: bool,
@@ -102,7 +104,12 @@ pub fn vm_id(text: &str) -> Option<VmId> {
     text.to_ascii_uppercase().parse().ok()
 }
 
+/// The id that the clients of a sandbox know. A restore gives its VM a new id, and keeps its name.
+pub fn known_id(vm: &VmView) -> VmId {
+    vm.name.strip_prefix(NAME_PREFIX).and_then(vm_id).unwrap_or(vm.id)
+}
+
 /// The name of a sandbox's VM.
 pub fn vm_name(id: VmId) -> String {
-    format!("sandbox-{}", sandbox_id(id))
+    format!("{NAME_PREFIX}{}", sandbox_id(id))
 }

@@ -34,6 +34,9 @@ pub struct Grant {
     pub project: ProjectName,
     /// Each request must read the sandbox's record, because it has variables or resumes by itself.
     pub has_options: bool,
+    /// The VM of a restored sandbox, whose id differs from that of the sandbox.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vm: Option<VmId>,
 }
 
 /// The key of a gateway.
@@ -112,7 +115,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let key = |name: &str| Key::of_file(&folder.path().join("new").join(name)).unwrap();
         let (own, other) = (VmId::from_u128(1), VmId::from_u128(2));
-        let grant = Grant { token: "secret".into(), project: "web".into(), has_options: false };
+        let grant = Grant { token: "secret".into(), project: "web".into(), has_options: false, vm: None };
         let text = key("a").seal(Scope::Ports, own, &grant).unwrap();
         assert_eq!(key("a").open(Scope::Ports, own, &text).unwrap().token, "secret");
         assert!(key("a").open(Scope::Ports, other, &text).is_none());

@@ -109,10 +109,14 @@ pub async fn connect(
     options::refuse_others(&wanted.others)?;
     options::refuse_without_memory(wanted.memory)?;
     let renewal = RenewVm::to(options::ttl_ms(wanted.timeout)?);
-    let (found, state) = Found::live(&caller, &id).await?;
+    let (mut found, state) = Found::live(&caller, &id).await?;
     options::refuse_resize(&found.vm, wanted.cpu_count, wanted.memory_mib)?;
     if wanted.auto_pause.is_some_and(|pauses| pauses != record::pauses(&found.vm)) {
         return Err(Error::unsupported("a change of autoPause", LEAVE_OUT));
+    }
+    // A backup has no memory, so a restored sandbox boots from its disk.
+    if found.vm.start == 0 {
+        found.vm = caller.client.call(endpoint::StartVm.at((&caller.project, &found.id))).await?;
     }
     if !runs(&found.vm) {
         let name = &found.vm.name;

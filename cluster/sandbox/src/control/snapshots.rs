@@ -21,7 +21,7 @@ use super::{fork, template};
 use crate::body::JsonBody;
 use crate::caller::Caller;
 use crate::error::Error;
-use crate::record::{Record, sandbox_id, vm_id};
+use crate::record::{Record, known_id, sandbox_id, vm_id};
 
 #[derive(Deserialize)]
 pub struct NewSnapshot {
@@ -94,12 +94,17 @@ async fn replace(caller: Caller, earlier: VmView, id: String) -> Result<(), Erro
 
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Error> {
     let query: Query = options::query(&uri)?;
+    let all = caller.client.call(endpoint::ListVms.at([&caller.project])).await?.items;
+    let parent = query
+        .sandbox
+        .as_deref()
+        .map(vm_id)
+        .map(|id| all.iter().find(|vm| Some(known_id(vm)) == id).map(|vm| vm.id).or(id));
     let fits = |vm: &&VmView| {
         is_snapshot(vm)
-            && query.sandbox.as_ref().is_none_or(|id| vm_id(id) == vm.forked_from)
+            && parent.is_none_or(|id| id == vm.forked_from)
             && query.name.as_deref().is_none_or(|name| template::untagged(name) == vm.name)
     };
-    let all = caller.client.call(endpoint::ListVms.at([&caller.project])).await?.items;
     let entries = all.iter().filter(fits).map(|vm| (list::position(vm), entry(&vm.name))).collect();
     list::page(entries, Order::Desc, query.next_token.as_deref(), query.limit)
 }

@@ -36,11 +36,13 @@ impl Found {
     /// Finds a sandbox, even if its guest has ended.
     pub async fn any(caller: &Caller, id: &str) -> Result<Self, Error> {
         let parsed = record::vm_id(id).ok_or_else(|| missing(id))?;
-        let vm = unless(
-            404,
-            caller.client.call(endpoint::GetVm.at((&caller.project, &parsed.to_string()))).await,
-        )?;
-        vm.and_then(Self::of).ok_or_else(|| missing(id))
+        for name in [parsed.to_string(), record::vm_name(parsed)] {
+            let vm = unless(404, caller.client.call(endpoint::GetVm.at((&caller.project, &name))).await)?;
+            if let Some(found) = vm.and_then(Self::of) {
+                return Ok(found);
+            }
+        }
+        Err(missing(id))
     }
 
     /// Finds a sandbox that runs or is paused.
@@ -62,13 +64,15 @@ impl Found {
 
     /// What a client needs to use the sandbox. Its access tokens have the rights of the caller.
     pub fn connection(&self, caller: &Caller) -> Result<Value, Error> {
+        let known = record::known_id(&self.vm);
         let grant = Grant {
+            vm: (known != self.vm.id).then_some(self.vm.id),
             token: caller.token.to_string(),
             project: caller.project.clone(),
             has_options: self.record.resumes || !self.record.env.is_empty(),
         };
         let seal = |scope| {
-            let sealed = caller.gateway.key.seal(scope, self.vm.id, &grant);
+            let sealed = caller.gateway.key.seal(scope, known, &grant);
             sealed.map_err(|error| Error::internal(error.to_string()))
         };
         let mut value = self.identity();
@@ -122,7 +126,7 @@ impl Found {
 
     fn identity(&self) -> Value {
         json!({
-            "sandboxID": record::sandbox_id(self.vm.id),
+            "sandboxID": record::sandbox_id(record::known_id(&self.vm)),
             "templateID": self.record.template,
             "alias": self.record.template,
             "clientID": "blixard",

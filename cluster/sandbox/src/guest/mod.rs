@@ -135,7 +135,7 @@ async fn open(gateway: &Shared, address: Address, request: &mut Request) -> Resu
     let mut sandbox = Sandbox {
         client,
         project: grant.project,
-        vm: vm.to_string(),
+        vm: grant.vm.unwrap_or(vm).to_string(),
         user: if port == DAEMON_PORT { user_in(request.headers())? } else { None },
         env: BTreeMap::new(),
         _place: places::admit(request.extensions(), &holder)?,

@@ -75,8 +75,12 @@ pub async fn link(
     let found = working(join_all(all.iter().map(|vm| has(&caller, vm, &path))).await)?;
     let vm = all.first().ok_or_else(|| job::missing(&template))?.id;
     // The SDKs send no API key with the upload.
-    let grant =
-        Grant { token: caller.token.to_string(), project: caller.project.clone(), has_options: false };
+    let grant = Grant {
+        token: caller.token.to_string(),
+        project: caller.project.clone(),
+        has_options: false,
+        vm: None,
+    };
     let sealed = caller.gateway.key.seal(Scope::Upload, vm, &grant);
     let sealed = sealed.map_err(|error| Error::internal(error.to_string()))?;
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());

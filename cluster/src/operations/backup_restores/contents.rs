@@ -138,7 +138,8 @@ impl Contents {
     }
 
     fn add_part(&mut self, part: &Part, id: &str, described: Described) -> Result<(), Failure> {
-        let description = Description::read(serde_json::from_slice(&described.description))?;
+        let mut description = Description::read(serde_json::from_slice(&described.description))?;
+        description.vms.values_mut().for_each(|vm| vm.id = Some(part.id));
         for disk in &part.disks {
             self.disks.insert(owner(part, disk), StoredDisk { snapshot: id.to_owned(), name: disk.name() });
             // Only this description has the size and the image of the time of the disk.

@@ -16,6 +16,7 @@ use serde_json::Value;
 
 use super::format::{Description, Job, VERSION, Vm, Volume};
 use crate::operations::{Api, Failure};
+use crate::state::application::rollout::{Author, Baseline};
 use crate::state::backup::{BackupRecord, Part};
 use crate::state::content::disk_image::DiskImage;
 use crate::state::vm::workload;
@@ -132,6 +133,11 @@ fn of_rest(state: &State, backup: &BackupRecord) -> Description {
     }
     for name in state.applications_of(project).into_iter().filter(|name| belongs(Some(name))) {
         let revisions = state.applied(project, &name).cloned().collect();
+        if let Some(baseline) = state.rollout(project, &name).and_then(|record| record.baseline.as_deref()) {
+            description
+                .baselines
+                .insert(name.clone(), Baseline { author: Author::default(), ..baseline.clone() });
+        }
         description.applications.insert(name, revisions);
     }
     if is_project {
@@ -207,6 +213,8 @@ fn of_vm(state: &State, vm: &VmRecord) -> Result<Vm, Failure> {
             && !vm.is_rescue()
             && vm.inactive.is_none()
             && (!vm.has_ended() || vm.restarts_by_itself()),
+        aged: state.expires_at_ms(vm).is_some(),
+        id: Some(vm.id),
         spec,
         workload,
         health,

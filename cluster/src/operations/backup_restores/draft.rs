@@ -19,17 +19,19 @@ use blixard_policy::Action;
 
 use super::contents::Contents;
 use super::format::{Job, Vm, Volume};
-use super::select::{configuration, disown};
+use super::owners::disown;
+use super::select::configuration;
 use super::storages;
 use crate::auth::secret_keys::SecretKey;
 use crate::operations::vm_admission::{Admitted, admit};
 use crate::operations::{Context, Failure};
 use crate::schedule::Schedule;
+use crate::state::application::rollout::Baseline;
 use crate::state::backup_restore::{
     BackupRestoreRecord, RestoreChange, RestoreItem, RestoredJob, RestoredVolume, Swap,
 };
 use crate::state::secret::{Sealed, SecretChange, SecretCommand};
-use crate::state::{Command, NewJob, Proposal, Refusal, State};
+use crate::state::{Command, NewJob, Proposal, Refusal, State, upgrade};
 
 /// Most bytes of the command that puts everything in place.
 const SWAP_BYTES_MAX: usize = 8 << 20;
@@ -209,6 +211,14 @@ impl Draft<'_> {
             };
             caller.need_for(Action::ApplicationUpdate, name, &Default::default())?;
             swap.add_revisions(name, revisions.get(..count).unwrap_or_default());
+        }
+        for (name, baseline) in description.baselines.iter().filter(|(name, _)| self.includes(Some(name))) {
+            let stays = self.record.request.existing == OnExisting::Keep
+                && self.state.applied(project, name).next().is_some();
+            let may = caller.need_for(Action::ApplicationUpdate, name, &Default::default()).is_ok();
+            if may && !stays && upgrade::is_finished(self.state) {
+                swap.baselines.push(Baseline { author: self.record.author.clone(), ..baseline.clone() });
+            }
         }
         Ok(())
     }

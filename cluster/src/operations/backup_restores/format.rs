@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use blixard_api::VmId;
 use blixard_api::application::Revision;
 use blixard_api::attachments::Attachments;
 use blixard_api::job::JobSettings;
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::operations::Failure;
+use crate::state::application::rollout::Baseline;
 use crate::state::content::disk_image::DiskImage;
 use crate::state::{ImageRecord, KernelRecord, NetworkRecord, Pins};
 
@@ -34,6 +36,8 @@ pub(super) struct Description {
     pub jobs: BTreeMap<String, Job>,
     /// The revisions of applications, the newest first.
     pub applications: BTreeMap<String, Vec<Revision>>,
+    /// The replicas that the cluster has maintained, without their author.
+    pub baselines: BTreeMap<String, Baseline>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -54,6 +58,12 @@ pub(super) struct Vm {
     /// Name of its node.
     pub node: String,
     pub ran: bool,
+    /// Its time to live was passing.
+    #[serde(default)]
+    pub aged: bool,
+    /// The id that it had, which its part has stored.
+    #[serde(skip)]
+    pub id: Option<VmId>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -99,7 +109,8 @@ impl Description {
                 known.entry(name).or_insert(value);
             }
         }
-        let Self { version: _, vms, volumes, networks, secrets, services, jobs, applications } = other;
+        let Self { version: _, vms, volumes, networks, secrets, services, jobs, applications, baselines } =
+            other;
         add(&mut self.vms, vms);
         add(&mut self.volumes, volumes);
         add(&mut self.networks, networks);
@@ -107,6 +118,7 @@ impl Description {
         add(&mut self.services, services);
         add(&mut self.jobs, jobs);
         add(&mut self.applications, applications);
+        add(&mut self.baselines, baselines);
     }
 }
 

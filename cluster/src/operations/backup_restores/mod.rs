@@ -3,6 +3,7 @@
 //! * `format`, `describe`: what a backup stores beside its disks; `contents` reads that again
 //! * `search`: the backup that a request means
 //! * `select`, `storages`, `place`: the VMs and volumes of a restore, their storages and their nodes
+//! * `owners`: who looks after a restored VM, and when it ends
 //! * `draft`, `images`, `networks`: its commands, and the rights that they need
 //! * `begin`, `steps`: the request, and what the leader does later
 
@@ -13,6 +14,7 @@ mod draft;
 mod format;
 mod images;
 mod networks;
+mod owners;
 mod place;
 mod search;
 mod select;

@@ -2,15 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_api::application::{APP_LABEL, OWNER_LABELS};
+use blixard_api::application::APP_LABEL;
 use blixard_api::attachments::Attachments;
 use blixard_api::backup::{BackupSubject, SubjectKind};
 use blixard_api::backup_restore::{OnExisting, RestoreBackup};
+use blixard_api::labels::BUILDER_LABEL;
 use blixard_api::volume::check_volume_name;
 use blixard_api::{ProjectStr, VmId, VolumeId, docker_names};
 
 use super::contents::{Contents, named};
 use super::format::{Description, Vm};
+use super::owners;
 use super::storages::{self, has_own_disk};
 use crate::operations::Failure;
 use crate::state::backup_restore::{RestoreItem, RestoredVm};
@@ -70,6 +72,19 @@ fn wanted(contents: &Contents) -> Result<BTreeSet<BackupSubject>, Failure> {
         wanted.extend(found.into_iter().cloned());
     }
     Ok(wanted)
+}
+
+/// Takes builders out of `wanted`. Their clients are gone, and they would keep the caches from new builds.
+fn leave_out_builders(wanted: &mut BTreeSet<BackupSubject>, contents: &Contents) -> Result<(), Failure> {
+    let is_builder = |subject: &BackupSubject| {
+        vm_in(&contents.description, subject).is_some_and(|vm| vm.spec.labels.contains_key(BUILDER_LABEL))
+    };
+    if let Some(named) = contents.scope.iter().find(|subject| is_builder(subject)) {
+        return Err(Failure::conflict(format!("{named} is a builder, and its build cannot continue"))
+            .suggest("build the image again, or restore a copy with --as NAME"));
+    }
+    wanted.retain(|subject| !is_builder(subject));
+    Ok(())
 }
 
 /// Adds the volumes of the wanted VMs. One that they only read has the data of another writer, so it stays
@@ -155,6 +170,9 @@ pub(super) fn select(
     mut new_id: impl FnMut() -> VmId,
 ) -> Result<Selection, Failure> {
     let (mut wanted, mut selection) = (wanted(contents)?, Selection::default());
+    if request.copy_as.is_none() {
+        leave_out_builders(&mut wanted, contents)?;
+    }
     let exists = |volume: &str| request.copy_as.is_none() && state.volume_named(project, volume).is_some();
     selection.notes = add_volumes(&mut wanted, &contents.description, exists);
     if request.existing == OnExisting::Keep {
@@ -240,11 +258,6 @@ fn unshare(
     Ok(())
 }
 
-/// Removes the labels by which an application or a job would take a copy for its own.
-pub(super) fn disown(labels: &mut BTreeMap<String, String>) {
-    labels.retain(|label, _| !label.starts_with(OWNER_LABELS));
-}
-
 /// The configuration that a VM gets. Adds notes about what it has lost.
 pub(super) fn configuration(
     state: &State,
@@ -256,14 +269,9 @@ pub(super) fn configuration(
     let (mut spec, mut attachments, mut addresses) =
         (vm.spec.clone(), vm.attachments.clone(), vm.addresses.clone());
     storages::configure((state, project), (&mut spec, &attachments), item, notes);
-    if spec.auto_remove.take().is_some() {
-        notes.push("a restored VM is not removed at its end, although it had --rm".to_owned());
-    }
-    if spec.expiry.take().is_some() {
-        notes.push("a restored VM does not expire, although it had --ttl".to_owned());
-    }
+    let awaits_start = request.copy_as.is_none() && owners::give_back(state, (item, vm), &mut spec, notes);
     if let Some(copy) = &request.copy_as {
-        disown(&mut spec.labels);
+        owners::make_copy(&mut spec, notes);
         spec.placement.anti_affinity.clear();
         addresses.clear();
         detach(&mut attachments, copy, notes);
@@ -278,7 +286,8 @@ pub(super) fn configuration(
             }
         }
     }
-    RestoredVm { spec, attachments, workload: vm.workload.clone(), health: vm.health.clone(), addresses }
+    let (workload, health) = (vm.workload.clone(), vm.health.clone());
+    RestoredVm { spec, attachments, workload, health, addresses, awaits_start }
 }
 
 /// Lets a copy run beside its original, without its clients and without changing its data.

@@ -366,20 +366,39 @@ impl State {
         self.note_version(Resource::Application(project.to_owned(), name.to_owned()));
     }
 
-    /// Adds a rollout of another cluster. The leader would replace the missing VMs of an application with
-    /// empty ones, so all must be back.
-    pub(crate) fn import_rollout(&mut self, record: &RolloutRecord) {
+    /// The leader would replace the missing VMs of an application with empty ones, so it maintains a restored
+    /// one only if all are back.
+    fn has_all_of(&self, project: &ProjectStr, application: &ApplicationSpec) -> bool {
         let is_back = |name: &String| {
-            let vm = self.vm_named(&record.project, name);
-            vm.is_some_and(|vm| vm.spec.labels.get(APP_LABEL).is_some_and(|app| app == record.name()))
+            let vm = self.vm_named(project, name);
+            vm.is_some_and(|vm| vm.spec.labels.get(APP_LABEL) == Some(&application.name))
         };
-        let is_whole = record.baseline.iter().all(|baseline| {
-            let mut services = baseline.application.services.iter();
-            baseline.application.vms().all(is_back)
-                && services.all(|it| {
-                    it.vms.is_empty() || self.lacks_volume(&record.project, &it.attachments).is_none()
-                })
-        });
+        let mut services = application.services.iter();
+        application.vms().all(is_back)
+            && services.all(|it| it.vms.is_empty() || self.lacks_volume(project, &it.attachments).is_none())
+    }
+
+    /// Maintains the replicas of an application from a backup, unless the leader looks after it already.
+    pub(crate) fn restore_baseline(&mut self, project: &ProjectStr, baseline: &Baseline, now_ms: u64) {
+        let application = &baseline.application;
+        let known = self.rollout(project, &application.name);
+        let is_left = known.is_none_or(|record| record.ended_at_ms.is_some() && record.baseline.is_none());
+        let order =
+            Order { goal: Goal::Apply, application: application.clone(), options: Default::default() };
+        // Without a digest, no client takes the restore for the success of its own file.
+        if is_left
+            && self.has_all_of(project, application)
+            && self.begin_rollout(project, &Arc::new(order), "", &baseline.author, now_ms).is_ok()
+            && let Some(record) = self.rollouts.edit((project.to_owned(), application.name.clone()))
+        {
+            (record.ended_at_ms, record.reported) = (Some(now_ms), true);
+            record.baseline = Some(Arc::new(baseline.clone()));
+        }
+    }
+
+    /// Adds a rollout of another cluster.
+    pub(crate) fn import_rollout(&mut self, record: &RolloutRecord) {
+        let is_whole = record.baseline.iter().all(|it| self.has_all_of(&record.project, &it.application));
         if is_whole && record.ended_at_ms.is_some() {
             let mut record = record.clone();
             (record.id, record.version, record.fence) = (self.revision, self.revision, self.revision);

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::BackupRestoreRecord;
 use crate::application::Applied;
+use crate::application::rollout::Baseline;
 use crate::content::disk_image::DiskImage;
 use crate::{Command, NewJob, NodeId, Pins, Refusal};
 
@@ -83,6 +84,9 @@ pub struct Swap {
     pub jobs: Vec<RestoredJob>,
     /// Revisions of applications, the oldest first. The node encrypts them because of this field's name.
     pub applied: Vec<Applied>,
+    /// The replicas that the leader maintains from now on, for each application of which all are back.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub baselines: Vec<Baseline>,
     /// See [`BackupRestoreRecord::services`].
     pub services: Vec<CreateService>,
     /// See [`BackupRestoreRecord::notes`].
@@ -110,6 +114,9 @@ pub struct RestoredVm {
     pub health: Option<HealthCheck>,
     /// The addresses that it gets if they are free, by the names of their networks.
     pub addresses: BTreeMap<String, Ipv4Addr>,
+    /// Its time to live begins with its first start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_start: bool,
 }
 
 /// The settings of a restored volume.

@@ -14,6 +14,7 @@ use super::{
 use crate::application::Applied;
 use crate::network::address::{HostRange, nic};
 use crate::scheduler::{Explanation, Reason};
+use crate::vm::expiry::Deadline;
 use crate::{
     JobCommand, KeptRecord, NewVolume, NicRecord, NodeStatus, Refusal, Resource, State, VmRecord,
     VolumeCommand, VolumeRecord, scheduling,
@@ -62,6 +63,7 @@ impl State {
         }
         swap.jobs.iter().try_for_each(|job| self.put_restored_job(job, now_ms))?;
         swap.applied.iter().try_for_each(|applied| self.put_restored_revision(&project, applied))?;
+        swap.baselines.iter().for_each(|baseline| self.restore_baseline(&project, baseline, now_ms));
         record.restored = items.iter().map(RestoreItem::restored_as).collect();
         record.services.clone_from(&swap.services);
         self.backup_restores.put(record);
@@ -199,6 +201,11 @@ impl State {
             workload: restored.workload.clone(),
             health: restored.health.clone(),
             generation: staged.generation.saturating_add(1),
+            deadline: restored.awaits_start.then_some(Deadline {
+                renewed: self.revision,
+                at_ms: None,
+                awaits_start: true,
+            }),
             ..staged.as_ref().clone()
         };
         for mount in &mut Arc::make_mut(&mut vm.attachments).mounts {

@@ -86,6 +86,7 @@ fn staged() -> (Cluster, BackupRestoreRecord, Swap) {
         workload: original.workload,
         health: None,
         addresses: [("default".to_owned(), original.nic.unwrap().v4)].into(),
+        awaits_start: false,
     };
     let labels = [("tier".to_owned(), "db".to_owned())].into();
     let volume = RestoredVolume { size_mib: 64, labels, grows: true, shared: false, root_image: None };
@@ -186,6 +187,7 @@ fn disks_on_a_storage_get_new_images_and_the_replaced_ones_become_snapshots() {
             workload: None,
             health: None,
             addresses: BTreeMap::new(),
+            awaits_start: false,
         };
         let labels = BTreeMap::new();
         let volume = RestoredVolume { size_mib: 64, labels, grows: false, shared: false, root_image: None };

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::backup::{BackupSubject, SubjectKind};
+use blixard_api::labels::BUILDER_LABEL;
 use blixard_api::placement::RestartWhen;
 use blixard_api::vm::Desired;
 use blixard_api::{BackupId, ProjectName, ProjectStr, VmId, VolumeId};
@@ -136,7 +137,8 @@ impl Plan {
         let whole = BackupSubject { kind: SubjectKind::Project, name: String::new() };
         let members = old.backup_members(project, &whole).unwrap_or_default();
         let volumes = members.volumes.iter().map(|it| (SubjectKind::Volume, &it.name, it.id.untyped(), None));
-        let vms = members.vms.iter().map(|vm| (SubjectKind::Vm, &vm.name, vm.id, Some(*vm)));
+        let vms = members.vms.iter().filter(|vm| !vm.spec.labels.contains_key(BUILDER_LABEL));
+        let vms = vms.map(|vm| (SubjectKind::Vm, &vm.name, vm.id, Some(*vm)));
         let own: Vec<_> = volumes.chain(vms).collect();
         let mut names: BTreeSet<_> = own.iter().map(|(kind, name, ..)| (*kind, (*name).clone())).collect();
         let namesakes = namesakes(old, new, project, at_ms);

@@ -159,6 +159,8 @@ fn changes(before: &VmRecord, now: &VmRecord) -> Vec<String> {
         (old.env != new.env, "environment"),
         (old.vcpus != new.vcpus || old.memory_mib != new.memory_mib, "sizes"),
         (old.labels != new.labels, "labels"),
+        (old.expiry.map(|it| it.action) != new.expiry.map(|it| it.action), "--ttl"),
+        (old.auto_remove != new.auto_remove, "--rm"),
         (mounts(before) != mounts(now), "volumes"),
         (ports(before) != ports(now), "ports"),
         (networks(before) != networks(now), "networks"),

@@ -18,6 +18,9 @@ pub struct Deadline {
     /// The moment in milliseconds of Unix time. Absent while the time does not pass.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_ms: Option<u64>,
+    /// The VM is from a backup, and its time does not pass before its first start or renewal.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_start: bool,
 }
 
 impl VmRecord {
@@ -64,10 +67,15 @@ impl State {
     /// Begins or stops the time to live. Called for each record that is stored.
     pub(crate) fn follow_expiry(&self, vm: &mut VmRecord) {
         vm.deadline = vm.spec.expiry.map(|expiry| {
-            let Deadline { renewed, at_ms } =
-                vm.deadline.unwrap_or(Deadline { renewed: self.revision, at_ms: None });
+            let Deadline { renewed, at_ms, awaits_start } =
+                vm.deadline.unwrap_or(Deadline { renewed: self.revision, at_ms: None, awaits_start: false });
+            let awaits_start = awaits_start && vm.start == 0;
             let at_ms = at_ms.unwrap_or(self.now_ms.saturating_add(expiry.ttl_ms));
-            Deadline { renewed, at_ms: vm.ages(expiry.action).then_some(at_ms) }
+            Deadline {
+                renewed,
+                at_ms: (vm.ages(expiry.action) && !awaits_start).then_some(at_ms),
+                awaits_start,
+            }
         });
     }
 

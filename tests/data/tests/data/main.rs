@@ -33,6 +33,7 @@ mod projects;
 mod recovery;
 mod refs;
 mod release;
+mod restored_owners;
 mod rivals;
 mod rollbacks;
 mod schedules;
@@ -90,6 +91,7 @@ const ALL: &[&[Case]] = &[
     recovery::ALL,
     rivals::ALL,
     rollbacks::ALL,
+    restored_owners::ALL,
     schedules::ALL,
     scope::ALL,
     scripts::ALL,
