@@ -242,6 +242,7 @@ mod tests {
             renew_image: false,
             renew_kernel: false,
             restart_grace_ms: None,
+            takes_schedules: false,
         };
         let update = Command::UpdateVm { id: id(1), update: Box::new(update), if_generation: None };
         cluster.run(update).unwrap();

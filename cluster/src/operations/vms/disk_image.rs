@@ -44,6 +44,7 @@ pub(in crate::operations) async fn ask_hooks(
         renew_image: true,
         renew_kernel: false,
         restart_grace_ms: None,
+        takes_schedules: false,
     };
     api.before_update(vm, &update, Some(vm.generation)).await
 }

@@ -196,8 +196,10 @@ impl Api {
             return Err(Failure::conflict(text).suggest("give the job other --retries or volumes"));
         }
         super::node_loss::of_patched(&state, vm, patch, &mut wanted);
+        let name = wanted.name.unwrap_or_else(|| vm.name.clone());
         let mut update = VmUpdate {
-            name: wanted.name.unwrap_or_else(|| vm.name.clone()),
+            takes_schedules: name != vm.name && state.schedules_of_vm(vm).next().is_some(),
+            name,
             spec: wanted.spec,
             attachments: wanted.attachments,
             renew_image,

@@ -119,6 +119,7 @@ fn ports_have_the_scopes_of_their_host_and_other_nodes_wait_for_it() {
         renew_image: false,
         renew_kernel: false,
         restart_grace_ms: None,
+        takes_schedules: false,
     });
     let lost = lose(
         &mut cluster,
@@ -409,6 +410,7 @@ fn the_operator_learns_of_a_vm_that_is_back_in_a_service() {
         renew_image: false,
         renew_kernel: false,
         restart_grace_ms: None,
+        takes_schedules: false,
     };
     let lost =
         step(&mut cluster, [Command::UpdateVm { id: id(2), update: Box::new(update), if_generation: None }]);

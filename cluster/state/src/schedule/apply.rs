@@ -10,7 +10,7 @@ use super::{
 };
 use crate::backup::{NewBackup, OfSchedule};
 use crate::recovery::RecoveryRefusal;
-use crate::{Answer, Outcome, Refusal, State};
+use crate::{Answer, Outcome, Refusal, State, VmRecord};
 
 impl ScheduleRecord {
     fn plans(&self, planned_ms: u64, times: &Times) -> bool {
@@ -91,6 +91,14 @@ impl State {
         }
         self.schedules.put(ScheduleRecord { spec, frequent: new.frequent, ..schedule });
         Ok(())
+    }
+
+    pub(crate) fn rename_in_schedules(&mut self, vm: &VmRecord, name: &str) {
+        let all: Vec<_> = self.schedules_of_vm(vm).map(|it| ScheduleRecord::clone(it)).collect();
+        for mut schedule in all {
+            name.clone_into(&mut schedule.spec.subject.name);
+            self.schedules.put(schedule);
+        }
     }
 
     fn check_new_schedule(&self, new: &NewSchedule) -> Result<(), Refusal> {

@@ -13,6 +13,7 @@ mod snapshots;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use blixard_api::backup::SubjectKind;
 use blixard_api::schedule::{ScheduleRun, ScheduleSpec};
 use blixard_api::watch::Kind;
 use blixard_api::{ProjectName, ProjectStr, VmId, VolumeId};
@@ -24,10 +25,10 @@ pub use self::hold::Hold;
 pub(crate) use self::hold::held_reason;
 pub use self::replaced::DiskHistory;
 pub use self::snapshots::Copies;
-use crate::State;
 use crate::backup::TargetRecord;
 use crate::changes::Item;
 use crate::table::{Record, owns};
+use crate::{State, VmRecord};
 
 owns!(ScheduleRecord);
 
@@ -163,6 +164,12 @@ impl State {
         let begin = Bound::Excluded((project.to_owned(), after.unwrap_or_default().to_owned()));
         let later = self.schedules.range((begin, Bound::Unbounded)).map(|(_, schedule)| schedule);
         later.take_while(move |schedule| schedule.project == project)
+    }
+
+    /// The schedules that have this VM alone as their subject.
+    pub fn schedules_of_vm<'a>(&'a self, vm: &'a VmRecord) -> impl Iterator<Item = &'a Arc<ScheduleRecord>> {
+        self.schedules_of(&vm.project, None)
+            .filter(|it| it.spec.subject.kind == SubjectKind::Vm && it.spec.subject.name == vm.name)
     }
 
     /// Describes a schedule that needs this target, if there is one.

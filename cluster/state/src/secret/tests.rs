@@ -38,6 +38,7 @@ fn update(vm: &VmRecord, secrets: Vec<SecretUse>, renew_kernel: bool) -> Command
         renew_image: false,
         renew_kernel,
         restart_grace_ms: None,
+        takes_schedules: false,
     };
     Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: None }
 }

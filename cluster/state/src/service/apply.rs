@@ -116,6 +116,7 @@ impl State {
             renew_image: false,
             renew_kernel: false,
             restart_grace_ms: None,
+            takes_schedules: false,
         };
         let vm = self.updated(id, &update, Some(new.generation))?;
         self.ports.remove(&before);

@@ -178,6 +178,7 @@ fn updates_during_a_withdrawal_change_only_the_next_start() {
                 renew_image: false,
                 renew_kernel: false,
                 restart_grace_ms: restarts.then_some(9),
+                takes_schedules: false,
             });
             cluster.run(Command::UpdateVm { id: id(1), update, if_generation: None }).unwrap();
             assert_eq!(VmPlan { replace_grace_ms: None, ..plan(&cluster) }, before);

@@ -101,6 +101,7 @@ fn a_fork_does_not_belong_to_the_application_or_job_of_its_parent() {
         renew_image: false,
         renew_kernel: false,
         restart_grace_ms: None,
+        takes_schedules: false,
     };
     cluster.run(Command::UpdateVm { id: id(1), update: Box::new(update), if_generation: None }).unwrap();
     let forked = cluster.vm(fork(2, "b", 1));
@@ -288,6 +289,7 @@ fn a_stopped_vm_can_be_restored_repeatedly_from_a_suspended_fork() {
         renew_image: false,
         renew_kernel: false,
         restart_grace_ms: None,
+        takes_schedules: false,
     };
     (update.spec.memory_mib, update.spec.image) = (512, "newer".into());
     let mut newer = crate::ImageRecord { blob: crate::testing::blob(7), ..crate::testing::image("newer") };

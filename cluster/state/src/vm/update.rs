@@ -38,6 +38,9 @@ pub struct VmUpdate {
     /// shut down, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart_grace_ms: Option<u64>,
+    /// The schedules that name the VM get its new name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_schedules: bool,
 }
 
 /// Why a VM cannot be changed, rescued or restored.
@@ -141,6 +144,9 @@ impl State {
         if vm.name != before.name {
             self.give_up_replica(&before);
             self.rename_addresses(&vm.project, &before.name, &vm.name);
+            if update.takes_schedules {
+                self.rename_in_schedules(&before, &vm.name);
+            }
         }
         self.unindex(&before);
         self.index(&vm);

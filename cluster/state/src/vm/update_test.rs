@@ -91,6 +91,7 @@ fn update(cluster: &Cluster, number: u128, change: impl FnOnce(&mut VmUpdate)) -
         renew_image: false,
         renew_kernel: false,
         restart_grace_ms: None,
+        takes_schedules: false,
     };
     change(&mut update);
     Command::UpdateVm { id: id(number), update: Box::new(update), if_generation: None }

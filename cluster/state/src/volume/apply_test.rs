@@ -309,6 +309,7 @@ fn give_volume(vm: &VmRecord, disk_mib: u64) -> Command {
         renew_image: false,
         renew_kernel: false,
         restart_grace_ms: None,
+        takes_schedules: false,
     };
     Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: None }
 }

@@ -86,6 +86,7 @@ fn set_mounts(cluster: &mut Cluster, volumes: &[&str]) -> Outcome {
         renew_image: false,
         renew_kernel: false,
         restart_grace_ms: None,
+        takes_schedules: false,
     };
     cluster.run(Command::UpdateVm { id: id(1), update: Box::new(update), if_generation: None })
 }

@@ -6,6 +6,7 @@ mod patch;
 use std::time::Duration;
 
 use blixard_api::attachments::Attachments;
+use blixard_api::backup::SubjectKind;
 use blixard_api::endpoint;
 use blixard_api::image::PullImage;
 use blixard_api::update::{self, UpdatePlan};
@@ -180,6 +181,14 @@ pub async fn rename(context: &Context, options: &RenameOptions) -> Result<u8, Cl
     let how = update::UpdateOptions::default();
     let patch = json!({ "name": options.name });
     let view = context.client.update_vm(&context.project, &options.vm, &patch, how).await?;
+    // Some tokens may not list schedules.
+    let schedules = context.client.call(endpoint::ListSchedules.at([&context.project])).await;
+    for schedule in schedules.map(|page| page.items).unwrap_or_default() {
+        let subject = &schedule.spec.subject;
+        if subject.kind == SubjectKind::Vm && subject.name == view.name {
+            context.output.note(&format!("the schedule {} now covers {subject}", schedule.name));
+        }
+    }
     created(context.output, &view, &view.name)
 }
 

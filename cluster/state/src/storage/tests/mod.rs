@@ -73,6 +73,7 @@ pub(crate) fn update(vm: &Arc<VmRecord>, edit: impl FnOnce(&mut VmUpdate)) -> Co
         renew_image: false,
         renew_kernel: false,
         restart_grace_ms: None,
+        takes_schedules: false,
     };
     edit(&mut update);
     Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: None }
