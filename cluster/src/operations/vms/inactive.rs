@@ -12,7 +12,7 @@ use super::elsewhere::{self, Memory};
 use crate::operations::error::detail;
 use crate::operations::vm_admission::Admitted;
 use crate::operations::{Call, Context, Failure, Operation, Replied, conditions};
-use crate::state::{Answer, Command, Resource, VmRecord};
+use crate::state::{Answer, Command, NodeStatus, Resource, State, VmRecord};
 
 impl Operation for endpoint::PauseVm {
     type Options = ();
@@ -57,6 +57,9 @@ async fn set(cx: &Context, inactive: Option<Inactive>) -> Replied<VmView> {
             conditions::check(&state, expected, &Resource::Vm(found.id))?;
             return Ok((state.revision(), Answer::Vm { vm: found, created: false }));
         }
+        if inactive.is_none() {
+            check_memory_in_reach(&api.consensus.replica().state(), &found)?;
+        }
         let command = |vm: &Arc<VmRecord>| {
             Admitted::plain(match inactive {
                 None if vm.start == 0 && vm.waits_with_memory() => {
@@ -73,6 +76,15 @@ async fn set(cx: &Context, inactive: Option<Inactive>) -> Replied<VmView> {
     };
     let (revision, done) = cx.once(change).await?;
     api.vm_answer(revision, done)
+}
+
+/// The VM would otherwise resume long after its client has given up, and then expire with its data.
+fn check_memory_in_reach(state: &State, vm: &VmRecord) -> Result<(), Failure> {
+    let is_saved = vm.inactive == Some(Inactive::Suspended) || vm.is_suspended_fork();
+    let lost = state.node(vm.node).filter(|node| is_saved && node.offer.status == NodeStatus::Down);
+    let Some(node) = lost else { return Ok(()) };
+    let text = format!("the memory of the VM {:?} is on node {}, which is down", vm.name, node.name);
+    Err(Failure::conflict(text).suggest("wait for that node; see blixard node ls"))
 }
 
 /// How a user keeps a VM from running.

@@ -254,6 +254,13 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     at::check_unused(&all, &view, &included)?;
     let progress = Progress::start(context.output, &format!("restoring {name}"));
     let runs = !ended(&view);
+    if let Some(unknown) = &view.unknown {
+        return Err(CliError::Vm {
+            message: format!("the VM {name:?} cannot be stopped for a restore, because {}", unknown.reason),
+            suggestion: format!("wait for {}; see blixard node ls", unknown.waits_for),
+            code: code::CONFLICT,
+        });
+    }
     if runs && view.spec.auto_remove.is_some() {
         return Err(CliError::Vm {
             message: format!("the VM {name:?} has --rm, so the stop before a restore would remove it"),
