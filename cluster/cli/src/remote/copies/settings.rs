@@ -44,6 +44,11 @@ pub fn check_original(vm: &VmView) -> Result<(), CliError> {
             ),
             "copy its volumes with `blixard volume copy`, and apply its file there".to_owned(),
         )
+    } else if vm.start == 0 && vm.phase == Phase::Suspended {
+        (
+            format!("{name:?} is a snapshot with memory, and memory cannot go to another cluster"),
+            "copy the VM that it was taken of".to_owned(),
+        )
     } else if vm.spec.auto_remove.is_some() {
         (format!("the VM {name:?} is removed when it stops"), format!("blixard volume clone vm:{name} NAME"))
     } else if !matches!(vm.phase, Phase::Stopped | Phase::Failed) {
