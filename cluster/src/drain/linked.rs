@@ -18,6 +18,12 @@ pub(super) fn among(state: &State, vms: &[&VmRecord]) -> BTreeSet<VmId> {
     groups(state, vms, false).into_iter().flatten().map(|vm| vm.id).collect()
 }
 
+/// Whether a VM is linked to another VM of its node, or to a job.
+pub(crate) fn must_stay(state: &State, vm: &VmRecord) -> bool {
+    let others = state.vms_on(vm.node).filter(|it| it.project == vm.project && it.desired != Desired::Gone);
+    among(state, &Vec::from_iter(others.map(AsRef::as_ref))).contains(&vm.id)
+}
+
 /// The VMs of these lost nodes that wait for them, because a linked VM cannot go to another node.
 pub(crate) fn waiting_for(state: &State, nodes: &BTreeSet<NodeId>) -> BTreeSet<VmId> {
     let all = nodes.iter().flat_map(|node| state.vms_on(*node));

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use blixard_api::{MoveId, VmId};
 
 use super::{Memory, change, move_id};
+use crate::drain::linked;
 use crate::drain::room::Load;
 use crate::scheduler::View;
 use crate::state::moves::{MoveCause, MoveCommand, MoveFailure, MoveRecord, NewMove, Subject};
@@ -91,7 +92,7 @@ impl Victims {
     ) -> Option<Command> {
         let subject = Subject::Vm(victim.id);
         let group = state.group_of(subject, false).ok().filter(|group| group.live == Some(victim.id))?;
-        if self.failed.contains(&victim.id) {
+        if self.failed.contains(&victim.id) || linked::must_stay(state, victim) {
             return None;
         }
         let load = Load::of(state, group);
