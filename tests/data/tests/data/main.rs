@@ -29,6 +29,7 @@ mod model;
 mod moves;
 mod networks;
 mod older;
+mod pairs;
 mod projects;
 mod recovery;
 mod refs;
@@ -84,6 +85,7 @@ const ALL: &[&[Case]] = &[
     mishaps::ALL,
     model::ALL,
     networks::ALL,
+    pairs::ALL,
     services::ALL,
     projects::ALL,
     refs::ALL,
@@ -118,7 +120,8 @@ fn main() -> ExitCode {
             None => cases.find(|case| case.name() == name).unwrap().play(),
         },
         _ => {
-            let trials = cases.map(Case::trial).chain(model::trials()).collect();
+            let table = pairs::table::trial(cases.clone());
+            let trials = cases.map(Case::trial).chain(model::trials()).chain([table]).collect();
             return libtest_mimic::run(&Arguments::from_args(), trials).exit_code();
         }
     }
