@@ -107,8 +107,8 @@ pub struct ServiceSpec {
     pub balancer: Option<Balancer>,
 }
 
-/// What a removal needs to know about a service that is not described in full.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// What the cluster needs to know about a service that is not described in full.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct InactiveService {
@@ -118,6 +118,9 @@ pub struct InactiveService {
     /// Seconds that its guests get to shut down.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_grace_seconds: Option<u32>,
+    /// The names of the volumes that it mounts. They are kept on one node.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
 }
 
 /// Data that a service has on the VM's own disk. If it has both kinds, the later one counts.
@@ -258,7 +261,8 @@ impl ServiceSpec {
     /// Its entry for [`ApplicationSpec::inactive`].
     pub fn as_inactive(&self) -> (String, InactiveService) {
         let Self { data_on_disk, stop_grace_seconds, .. } = *self;
-        (self.name.clone(), InactiveService { data_on_disk, stop_grace_seconds })
+        let volumes = self.attachments.disks().into_iter().map(|mount| mount.volume).collect();
+        (self.name.clone(), InactiveService { data_on_disk, stop_grace_seconds, volumes })
     }
 }
 

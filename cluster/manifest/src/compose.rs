@@ -3,6 +3,8 @@
 //! An application `shop` gets a network `shop`, in which its VMs find each other by the names of their
 //! services. Its service `web` runs in the VM `shop-web-1`, and its volume `data` is called `shop-data`.
 
+use std::collections::BTreeMap;
+
 use blixard_api::application_spec::{DiskData, InactiveService};
 use blixard_api::check_name;
 
@@ -11,7 +13,7 @@ use super::fields::map;
 use super::model::project::Model;
 use super::names::{plain, series, usual_image};
 use super::networks::{self, Membership};
-use super::storage::{secrets, sockets, volumes};
+use super::storage::{secrets, sockets, volumes, volumes_from};
 use super::tree::{Entry, Problem, problem};
 use super::wanted::{ComposeService, Wanted};
 use super::{dependencies, extension, jobs};
@@ -50,12 +52,17 @@ pub fn read(model: &Model) -> Result<Wanted, Problem> {
         node.retain(|field| field.key != "env_file" && field.key != "label_file");
         drafts.push(reader.service(&entry.key, entry.line, &node)?);
     }
-    let inactive = model.inactive.iter().map(|entry| inactive(entry, &mut reader)).collect();
+    let inactive = model.inactive.iter().map(|entry| inactive(entry, &mut reader, &volumes)).collect();
     let mut wanted = Wanted { name: name.clone(), inactive, together: true, ..Wanted::default() };
     let mut members = drafts.into_iter().map(|draft| service(draft, &name)).collect::<Result<Vec<_>, _>>()?;
     wanted.networks = networks::connect(&mut members, &networks, &name, &mut reader.notes)?;
     let mut services: Vec<ComposeService> = members.into_iter().map(|(service, _)| service).collect();
     wanted.volumes = volumes::attach(&mut services, volumes)?;
+    for entry in &model.inactive {
+        if let Some(known) = wanted.inactive.get_mut(&entry.key) {
+            known.volumes.extend(volumes_from::of_inactive(entry, &services));
+        }
+    }
     sockets::refuse(&mut services);
     dependencies::leave_out_inactive(&mut services, model)?;
     let services = jobs::take(services, &mut wanted.jobs)?;
@@ -90,8 +97,8 @@ fn service(draft: Draft, app: &str) -> Result<(ComposeService, Membership), Prob
     Ok((service, Membership { own_name: draft.own_name, ..draft.membership }))
 }
 
-/// What a removal needs to know about a service whose profile is off. Such a service is not judged.
-fn inactive(entry: &Entry, reader: &mut Reader<'_>) -> (String, InactiveService) {
+/// What the cluster needs to know about a service whose profile is off. Such a service is not judged.
+fn inactive(entry: &Entry, reader: &mut Reader<'_>, declared: &BTreeMap<String, volumes::Volume>) -> (String, InactiveService) {
     let mut node = entry.node.clone();
     node.retain(|field| ["image", "build", "volumes", "stop_grace_period"].contains(&field.key.as_str()));
     let notes = std::mem::take(&mut reader.notes);
@@ -99,7 +106,10 @@ fn inactive(entry: &Entry, reader: &mut Reader<'_>) -> (String, InactiveService)
     reader.notes = notes;
     // If its volumes cannot be read, its disks may have any data.
     let unknown = InactiveService { data_on_disk: Some(DiskData::Folder), ..InactiveService::default() };
-    draft.map_or_else(|_| (entry.key.clone(), unknown), |draft| draft.service.as_inactive())
+    let (name, mut known) =
+        draft.map_or_else(|_| (entry.key.clone(), unknown), |draft| draft.service.as_inactive());
+    known.volumes = known.volumes.iter().filter_map(|key| declared.get(key)?.name()).collect();
+    (name, known)
 }
 
 #[cfg(test)]

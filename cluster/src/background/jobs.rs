@@ -185,7 +185,8 @@ fn place(state: &State, job: &JobRecord) -> Option<(NodeId, bool)> {
     let any = state.nodes().next().map(|node| node.id)?;
     let needs = state.attempt_needs(job);
     // The state refuses the VM for the same reason, and keeps that for users.
-    let Ok(needs) = needs else { return Some((any, false)) };
+    let Ok(mut needs) = needs else { return Some((any, false)) };
+    state.follow_ties(&job.project, (&job.spec, &job.attachments), &mut needs);
     let image = state.image_in(&job.project, &job.spec.image).filter(|_| state.all_keep_images());
     let image = image.map(|image| image.blob.digest);
     let request = scheduling::new_request(&job.project, &job.spec, image, &needs);

@@ -64,6 +64,7 @@ pub async fn run(api: Shared, clients: Clients, stop: CancellationToken) {
                         .trials
                         .keys()
                         .all(|vm| api.consensus.replica().state().vm(*vm).is_none())
+                    && !api.consensus.replica().state().describes_volumes(&record)
                 {
                     stop.run_until_cancelled(change(&api, &record, RolloutChange::Forget)).await;
                 }

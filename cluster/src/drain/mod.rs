@@ -3,6 +3,7 @@
 //!
 //! * this file: the order of a drain
 //! * `moving`, `attempts`: the moves of a drain, and what follows a failed one
+//! * `parts`: tied volumes that move one after the other
 //! * `linked`: VMs that must stay with others of their application
 //! * `rebalance`: moves that even out the load
 //! * `room`: the search for a target, for all planners
@@ -10,6 +11,7 @@
 mod attempts;
 pub(crate) mod linked;
 mod moving;
+mod parts;
 pub(crate) mod rebalance;
 pub(crate) mod room;
 

@@ -1,10 +1,10 @@
 //! Plans the moves of a drain: the method and the target of each group.
 
-use std::sync::Arc;
+use blixard_api::VolumeId;
 
 use super::attempts::{Attempts, FAILURES_MAX, Retry};
 use super::room::Load;
-use super::{Drain, Stay, Way};
+use super::{Drain, Stay};
 use crate::state::moves::{Group, MoveFailure, MoveMethod, MoveRefusal, Subject};
 use crate::state::vm::disk::Tie;
 use crate::state::{NodeId, NodeStatus, VmRecord};
@@ -27,6 +27,14 @@ pub struct Planned {
     pub retry: Option<Retry>,
 }
 
+/// A move without its target.
+#[derive(Debug, Clone)]
+pub(super) struct Part {
+    subject: Subject,
+    pub(super) group: Group,
+    force_restart: bool,
+}
+
 impl<'a> Drain<'a> {
     /// A snapshot with memory follows its VM, which could not be restored to it from another node.
     pub(super) fn subject_of(&self, vm: &'a VmRecord) -> Subject {
@@ -39,37 +47,21 @@ impl<'a> Drain<'a> {
         Subject::Vm(std::iter::successors(Some(vm), parent).take(FORK_DEPTH_MAX).last().unwrap_or(vm).id)
     }
 
-    /// Decides for the whole group of a VM or volume, and reserves its room on the target.
-    pub(super) fn moves(&mut self, subject: Subject, node: NodeId) -> Result<Way, Stay> {
-        if let Some(record) = self.state.moving(subject.id()).filter(|it| it.is_before_handover()) {
-            return Ok(Way::Begun(Arc::clone(record)));
-        }
-        if let Some(decided) = self.decided.get(&subject.id()) {
-            return decided.clone();
-        }
-        if self.state.node(node).is_some_and(|node| node.offer.status == NodeStatus::Down) {
-            return Err(Stay::Down);
-        }
-        let (group, force_restart) = self.group(subject)?;
-        let ids: Vec<_> = group.ids().collect();
-        let decided = self.decide(subject, group, force_restart).map(|planned| Way::Moves(Arc::new(planned)));
-        self.decided.extend(ids.into_iter().map(|id| (id, decided.clone())));
-        decided
-    }
-
-    fn group(&self, subject: Subject) -> Result<(Group, bool), Stay> {
-        match self.state.group_of(subject, false) {
-            Ok(group) => Ok((group, false)),
+    /// The move of a VM or volume with these tied volumes.
+    pub(super) fn part(&self, subject: Subject, tied: &[VolumeId]) -> Result<Part, Stay> {
+        match self.state.group_with(subject, tied, false) {
+            Ok(group) => Ok(Part { subject, group, force_restart: false }),
             Err(MoveRefusal::Unsettled { .. }) if self.overdue.contains(&subject.id()) => {
-                Ok((self.restarted(subject, "its guest does not become ready")?, true))
+                let group = self.restarted(subject, tied, "its guest does not become ready")?;
+                Ok(Part { subject, group, force_restart: true })
             }
             Err(MoveRefusal::OnlyLive { .. }) if self.state.is_attempt(subject.id()) => Err(Tie::Job.into()),
             Err(refusal) => Err(refusal.into()),
         }
     }
 
-    fn restarted(&self, subject: Subject, why: &str) -> Result<Group, Stay> {
-        match self.state.group_of(subject, true) {
+    fn restarted(&self, subject: Subject, tied: &[VolumeId], why: &str) -> Result<Group, Stay> {
+        match self.state.group_with(subject, tied, true) {
             Ok(group) => Ok(Group { reason: group.reason.as_ref().map(|_| why.into()), ..group }),
             Err(MoveRefusal::OnlyLive { .. }) if self.state.is_attempt(subject.id()) => Err(Tie::Job.into()),
             Err(MoveRefusal::OnlyLive { vm, why: only, .. }) => {
@@ -79,7 +71,9 @@ impl<'a> Drain<'a> {
         }
     }
 
-    fn decide(&mut self, subject: Subject, group: Group, force_restart: bool) -> Result<Planned, Stay> {
+    /// Chooses the target, which may have to be `only` one node, and reserves the room there.
+    pub(super) fn decide(&mut self, part: &Part, only: Option<NodeId>) -> Result<Planned, Stay> {
+        let Part { subject, group, force_restart } = part.clone();
         if group.vms.iter().any(|vm| self.linked.contains(vm)) {
             return Err(Stay::Linked);
         }
@@ -90,7 +84,7 @@ impl<'a> Drain<'a> {
         }
         let (load, from) = (Load::of(self.state, group.clone()), group.node);
         load.take(&mut self.view, from);
-        let chosen = self.choose(subject, &load, &attempts);
+        let chosen = self.choose(subject, &load, &attempts, only);
         load.put(&mut self.view, chosen.as_ref().map_or(from, |(to, _)| *to));
         let (to, restarted) = chosen?;
         let force_restart = force_restart || restarted.is_some();
@@ -103,11 +97,12 @@ impl<'a> Drain<'a> {
         subject: Subject,
         load: &Load<'a>,
         attempts: &Attempts<'_>,
+        only: Option<NodeId>,
     ) -> Result<(NodeId, Option<Group>), Stay> {
         let is_live = load.group.method == MoveMethod::Live;
         let converges = attempts.targets(&[MoveFailure::NotConverging]).is_empty();
         if (converges || !is_live)
-            && let Some(to) = self.target_of(load, attempts)
+            && let Some(to) = self.target_of(load, attempts, only)
         {
             return Ok((to, None));
         }
@@ -119,22 +114,28 @@ impl<'a> Drain<'a> {
         if is_live {
             let why =
                 if converges { "no node can take it live" } else { "it writes faster than the nodes copy" };
-            let restarted = self.restarted(subject, why);
+            let restarted = self.restarted(subject, &load.group.tied, why);
             let cold = Group { live: None, method: MoveMethod::Restart, ..load.group.clone() };
-            if let Some(to) = self.target_of(&Load::of(self.state, cold), attempts) {
+            if let Some(to) = self.target_of(&Load::of(self.state, cold), attempts, only) {
                 return Ok((to, Some(restarted?)));
             }
+        }
+        if only.is_some() {
+            return Err(Stay::NoRoom("none can take it with the volumes that are used with its own".into()));
         }
         let refusal = attempts.retry().map(|last| format!("the last attempt has failed: {}", last.reason));
         Err(Stay::NoRoom(refusal.unwrap_or_else(|| self.why_no_target(&load.group))))
     }
 
     /// A node that has failed for an unknown reason is chosen only if no other is possible.
-    fn target_of(&self, load: &Load<'_>, attempts: &Attempts<'_>) -> Option<NodeId> {
+    fn target_of(&self, load: &Load<'_>, attempts: &Attempts<'_>, only: Option<NodeId>) -> Option<NodeId> {
         let mut excluded = attempts.targets(&[MoveFailure::NoRoom]);
         match load.group.live {
             Some(_) => excluded.extend(attempts.targets(&[MoveFailure::Incompatible])),
             None => excluded.extend(attempts.incompatible_at_rest()),
+        }
+        if only.is_some() {
+            return only.filter(|node| !excluded.contains(node) && load.fits(&self.view, *node));
         }
         let doubtful = attempts.targets(&[MoveFailure::Other]);
         let preferred =

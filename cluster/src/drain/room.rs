@@ -78,6 +78,7 @@ impl<'a> Load<'a> {
         has_room
             && self.vms.iter().all(|vm| refuses(view, &self.request(vm, &[]), node).is_none())
             && self.state.suits_target(&self.group, node).is_ok()
+            && self.state.strands(&self.group, node).is_none()
     }
 
     /// How much the scheduler wants it on a node. Higher is better.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use blixard_api::attachments::Attachments;
 use blixard_api::job::{CreateJob, JOB_NAME_MAX, JobOutput, JobRun, JobSettings, JobView, RunPhase};
 use blixard_api::placement::Restart;
 use blixard_api::vm::CreateVm;
@@ -146,6 +147,7 @@ async fn put(cx: &Context, name: Option<String>, body: Input<CreateJob>) -> Repl
         }
         checked => checked?,
     };
+    check_together(api, project, &new.attachments)?;
     let new = {
         let state = api.consensus.replica().state();
         admit(&cx.caller, &state, new, &*state)?
@@ -167,7 +169,7 @@ impl Operation for endpoint::RunJob {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<JobView> {
-        change(cx, |job, _| Ok(JobCommand::Run { id: job.id })).await
+        change(cx, run).await
     }
 }
 
@@ -175,7 +177,7 @@ impl Operation for endpoint::PauseJob {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<JobView> {
-        change(cx, |job, _| pause(job, None)).await
+        change(cx, |_, job| pause(job, None)).await
     }
 }
 
@@ -183,24 +185,34 @@ impl Operation for endpoint::ResumeJob {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<JobView> {
-        change(cx, |job, now_ms| pause(job, Some(now_ms))).await
+        change(cx, |api, job| pause(job, Some(api.consensus.clock().now_ms()))).await
     }
 }
 
 async fn change(
     cx: &Context,
-    command: fn(&JobRecord, u64) -> Result<JobCommand, Failure>,
+    command: fn(&Api, &JobRecord) -> Result<JobCommand, Failure>,
 ) -> Replied<JobView> {
     let api = &cx.api;
     let expected = cx.expected()?;
     let (revision, done) = cx
         .once(async |key, _| {
             let job = api.find_job(&cx.project, &cx.name).await?;
-            let command = command(&job, api.consensus.clock().now_ms())?;
+            let command = command(api, &job)?;
             api.propose(key, conditions::only_if(expected, resource(&job), Command::Job(command))).await
         })
         .await?;
     job_answer(api, StatusCode::OK, revision, done)
+}
+
+fn run(api: &Api, job: &JobRecord) -> Result<JobCommand, Failure> {
+    check_together(api, &job.project, &job.attachments)?;
+    Ok(JobCommand::Run { id: job.id })
+}
+
+/// Refuses volumes that are on different nodes, for which a run would wait for ever.
+fn check_together(api: &Api, project: &ProjectStr, attachments: &Attachments) -> Result<(), Failure> {
+    Ok(api.consensus.replica().state().check_together(project, attachments)?)
 }
 
 /// Suspends the schedule of a job, or lets it continue from a moment on.

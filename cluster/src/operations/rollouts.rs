@@ -20,7 +20,7 @@ use super::rollout_view::view;
 use super::vms::GRACE_MS_MAX;
 use super::{Call, Context, Failure, Input, Operation, Replied, Reply, applications, images};
 use crate::state::application::rollout::RolloutChange;
-use crate::state::{Resource, State};
+use crate::state::{Resource, State, upgrade};
 
 /// Most VMs and jobs of an application. The steps for them must fit into one record.
 const ENTRIES_MAX: usize = 4000;
@@ -37,7 +37,7 @@ impl Operation for endpoint::StartRollout {
             revision
         } else {
             let order = order(cx, body.value()?).await?;
-            let (order, continued) = if order.goal == Goal::Scale {
+            let (mut order, continued) = if order.goal == Goal::Scale {
                 cx.api.catch_up().await?;
                 scaled(cx, &cx.api.consensus.replica().state(), order)?
             } else {
@@ -45,6 +45,10 @@ impl Operation for endpoint::StartRollout {
             };
             let digest = continued.unwrap_or_else(|| order.application.digest());
             let author = cx.sender.author(&cx.api).await?;
+            if !upgrade::is_finished(&cx.api.consensus.replica().state()) {
+                // The last release refuses an order with this field.
+                order.application.inactive.values_mut().for_each(|service| service.volumes.clear());
+            }
             // The next rollback takes this revision, also if it comes before the leader has planned this one.
             let target = (order.goal == Goal::Rollback).then(|| revision::unfinished(&order));
             let begin = RolloutChange::Begin { order: Arc::new(order), digest, author, target }

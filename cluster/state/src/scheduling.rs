@@ -186,7 +186,7 @@ pub fn new_request<'a>(
         data: match &volumes.node {
             Some(node) => Data::Only(std::slice::from_ref(node)),
             None if volumes.serving.is_empty() => Data::Anywhere,
-            None if !volumes.needs_virtiofsd => Data::Storages(&volumes.storages),
+            None if !volumes.needs_virtiofsd && !volumes.is_narrowed => Data::Storages(&volumes.storages),
             None => Data::Only(&volumes.serving),
         },
         avoid: &[],

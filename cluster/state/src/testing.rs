@@ -232,7 +232,12 @@ impl Cluster {
 
     /// The same with nodes 1 to `nodes`.
     pub fn with_nodes(prefix: u8, nodes: u64) -> Self {
-        let mut cluster = Self::new(prefix);
+        Self::with_nodes_at(prefix, nodes, crate::feature_level())
+    }
+
+    /// The same with this feature level.
+    pub fn with_nodes_at(prefix: u8, nodes: u64, level: u32) -> Self {
+        let mut cluster = Self::at_level(prefix, level);
         for id in (2..=nodes).map(NodeId) {
             let mut record = crate::NodeRecord::new(id, &format!("n{id}"));
             (record.plan_generation, record.lease_generation) = (1, 1);

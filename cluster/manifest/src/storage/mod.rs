@@ -13,4 +13,4 @@ pub mod secrets;
 pub(crate) mod sockets;
 pub mod upgrade;
 pub(crate) mod volumes;
-mod volumes_from;
+pub(crate) mod volumes_from;

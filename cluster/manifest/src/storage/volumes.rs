@@ -25,6 +25,13 @@ pub struct Volume {
     line: usize,
 }
 
+impl Volume {
+    /// Its name in the cluster, if it is a disk.
+    pub(crate) fn name(&self) -> Option<String> {
+        matches!(self.backing, Backing::Disk).then(|| self.spec.name.clone())
+    }
+}
+
 /// What the driver's options put behind a volume.
 enum Backing {
     Disk,

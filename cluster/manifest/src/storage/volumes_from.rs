@@ -5,8 +5,10 @@ use std::collections::{HashMap, HashSet};
 
 use blixard_api::application_spec::CopiedFiles;
 use blixard_api::attachments::Mount;
+use blixard_api::mounts::ANONYMOUS_SUFFIX;
 
-use crate::tree::{Problem, problem};
+use crate::fields::texts;
+use crate::tree::{Entry, Problem, problem};
 use crate::wanted::ComposeService;
 
 /// Afterwards `volumes_from` also lists the indirect sources, and the one that takes precedence first.
@@ -30,6 +32,18 @@ pub(super) fn inherit(services: &mut [ComposeService]) -> Result<(), Problem> {
         }
     }
     Ok(())
+}
+
+/// The names of the volumes that a service whose profile is off would get from these.
+pub(crate) fn of_inactive(entry: &Entry, services: &[ComposeService]) -> Vec<String> {
+    let listed = entry.node.get("volumes_from").and_then(|node| texts(node, "volumes_from").ok());
+    let is_listed = |name: &str| listed.iter().flatten().any(|it| it.split(':').next() == Some(name));
+    let mut names = vec![];
+    for source in services.iter().filter(|source| is_listed(&source.name)) {
+        names.extend(source.attachments.mounts.iter().map(|mount| mount.volume.clone()));
+        names.extend(source.vms.first().map(|vm| format!("{vm}{ANONYMOUS_SUFFIX}")));
+    }
+    names
 }
 
 fn add(service: &mut ComposeService, source: &ComposeService, read_only: bool) {

@@ -139,6 +139,7 @@ impl<'a> Moves<'a> {
             force_restart: *force_restart,
             grace_ms: vms().filter(|vm| !vm.has_ended()).map(|vm| grace_ms(offer, vm)).max(),
             cause: MoveCause::Drain,
+            with: group.tied.clone(),
             ..NewMove::new(move_id(state, subject.id(), self.memory.unix_ms), project, *subject, *to)
         };
         // The plan counts on room that other moves have yet to free. A refusal would be a log entry.

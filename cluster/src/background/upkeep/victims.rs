@@ -92,7 +92,8 @@ impl Victims {
     ) -> Option<Command> {
         let subject = Subject::Vm(victim.id);
         let group = state.group_of(subject, false).ok().filter(|group| group.live == Some(victim.id))?;
-        if self.failed.contains(&victim.id) || linked::must_stay(state, victim) {
+        // The important VM does not wait for tied volumes, which the victim does not use.
+        if self.failed.contains(&victim.id) || !group.tied.is_empty() || linked::must_stay(state, victim) {
             return None;
         }
         let load = Load::of(state, group);

@@ -1,7 +1,7 @@
 //! Chooses the nodes of a restore. VMs and their volumes get one node together. Pure.
 //!
-//! What was on one node stays together if there is room, because local volumes never move, and a later VM may
-//! need several of them.
+//! What was on one node stays together if there is room, because a later VM may need several of its volumes.
+//! Volumes that are known to be used together always do.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,10 +10,11 @@ use blixard_api::attachments::Attachments;
 use blixard_api::placement::Placement;
 use blixard_api::{ProjectStr, VmId};
 
-use super::format::Description;
+use super::format::{Description, Volume};
 use crate::operations::Failure;
 use crate::scheduler::{self, Data, Explanation, Member, Placed, Reason, Request, Size, View};
 use crate::state::backup_restore::{RestoreItem, RestoredVm};
+use crate::state::volume::ties::{Partner, Partners};
 use crate::state::{MountNeeds, NodeId, State, scheduling};
 
 /// An item with what the choice depends on.
@@ -52,7 +53,12 @@ pub(super) fn place(
         let local = |disk_mib| if storage_of(item).is_some() { 0 } else { disk_mib };
         let Some(vm) = vms.get(&item.id) else {
             let volume = description.volumes.get(&item.subject.name)?;
-            let ties = vec![item.name.clone()];
+            let mut ties = vec![item.name.clone()];
+            if item.storage.is_none() {
+                let (unplaced, placed) = partners(state, project, item);
+                ties.extend(unplaced.into_iter().chain(placed.into_iter().map(|it| it.volume.name.clone())));
+                ties.extend(users_in_backup(state, project, description, (&item.name, volume)));
+            }
             return Some(Unplaced {
                 item,
                 vm: None,
@@ -89,6 +95,32 @@ pub(super) fn place(
         nodes.extend(group.iter().map(|it| (it.item.id, node)));
     }
     Ok(nodes)
+}
+
+/// The volumes that the cluster uses with a restored one: the names of those without a node, and the others.
+/// A restore need not join what is apart, or wait for a lost node.
+fn partners<'a>(state: &'a State, project: &'a ProjectStr, item: &RestoreItem) -> (Vec<String>, Vec<Partner<'a>>) {
+    let Partners { mut placed, unplaced, .. } = state.partners(project, &[item.name.as_str()]);
+    placed.retain(|it| state.node(it.node).is_some_and(|node| node.works()));
+    let home = item.replaces.and_then(|id| node_of(state, id)).or(placed.first().map(|it| it.node));
+    placed.retain(|it| Some(it.node) == home);
+    (unplaced, placed)
+}
+
+/// The ties of a volume through the jobs of the backup, or through an application that was down.
+fn users_in_backup(
+    state: &State,
+    project: &ProjectStr,
+    description: &Description,
+    (name, volume): (&str, &Volume),
+) -> Vec<String> {
+    let has_it = |attachments: &Attachments| attachments.mounts.iter().any(|mount| mount.volume == name);
+    let jobs = description.jobs.iter().filter(|(_, job)| has_it(&job.attachments));
+    let mut ties: Vec<String> = jobs.map(|(job, _)| format!("job/{job}/{}", volume.node)).collect();
+    let is_unknown = ties.is_empty() && !description.vms.values().any(|vm| has_it(&vm.attachments));
+    let application = volume.labels.get(APP_LABEL).filter(|it| state.rollout(project, it).is_none());
+    ties.extend(application.filter(|_| is_unknown).map(|it| format!("{it}/{}", volume.node)));
+    ties
 }
 
 /// The storage that the node of an item must be able to use.
@@ -134,6 +166,9 @@ fn required(
         let Some(vm) = vm else {
             let users = state.users_of(project, &item.name).filter(|user| !replaced.contains(&user.id));
             limits.extend(users.filter(|_| item.storage.is_none()).map(|user| BTreeSet::from([user.node])));
+            let (_, mut staying) = partners(state, project, item);
+            staying.retain(|it| item.storage.is_none() && !restored.contains(it.volume.name.as_str()));
+            limits.extend(staying.first().map(|it| BTreeSet::from([it.node])));
             continue;
         };
         let staying = vm.attachments.mounts.iter().filter(|mount| !restored.contains(mount.volume.as_str()));

@@ -94,6 +94,7 @@ async fn begin(
             force_restart: wanted.restart == MoveRestart::Always,
             grace_ms: wanted.grace_ms,
             verify: wanted.verify,
+            with: group.tied.clone(),
             cause: if wanted.rebalances { MoveCause::Rebalance } else { MoveCause::User },
             ..NewMove::new(MoveId::from_untyped(wanted.id), &cx.project, subject, to)
         };
@@ -146,6 +147,9 @@ fn choose(
         Failure::no_capacity(format!("no other node can take it: {}", state.why_no_target(&group)))
             .suggest("blixard node ls shows the nodes and their room")
     })?;
+    if let Some(why) = state.strands(&group, to) {
+        return Err(MoveRefusal::Target { node: state.node_name(to), why }.into());
+    }
     Ok((group, to))
 }
 

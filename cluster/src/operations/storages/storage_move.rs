@@ -127,12 +127,20 @@ async fn change(
                 api.check_now(cx.expected()?, subject.resource).await?;
                 return Ok((api.consensus.replica().state().revision(), Answer::Done));
             }
+            let node = node.or_else(|| tied_node(&api.consensus.replica().state(), of, &storage));
             let id = VolumeId::from_parts(api.consensus.clock().now_ms(), rand::random());
             StorageCommand::Move(NewStorageMove { id, project, of, storage, node })
         }
     };
     let (revision, outcome) = api.propose_raw(key, cx.guarded(subject.resource, command.into())?).await?;
     Ok((revision, outcome.map_err(failure)?))
+}
+
+/// The node for a volume that becomes local, unless it has a VM, whose node the state chooses.
+fn tied_node(state: &State, of: VmId, storage: &str) -> Option<NodeId> {
+    let volume = state.volume(VolumeId::from_untyped(of)).filter(|_| named(Some(storage)).is_none())?;
+    let has_no_vm = state.users_of(&volume.project, &volume.name).next().is_none();
+    state.tied_node(&volume.project, &volume.name).filter(|_| has_no_vm)
 }
 
 fn is_repeated(state: &State, subject: &Subject, storage: &str, node: Option<NodeId>) -> bool {

@@ -37,6 +37,8 @@ struct Plan {
     view: View,
     image: Option<blixard_agent_api::Digest>,
     volumes: MountNeeds,
+    /// Why volumes that it does not mount decide its node.
+    tie: Option<String>,
 }
 
 impl Plan {
@@ -48,8 +50,9 @@ impl Plan {
     ) -> Result<Self, Refusal> {
         // Where few nodes keep images, the others do not report which ones they lack.
         let image = state.image_in(project, &spec.image).filter(|_| state.all_keep_images());
-        let volumes = state.vm_needs(id, project, spec, attachments)?;
-        Ok(Self { view: state.view().clone(), image: image.map(|image| image.blob.digest), volumes })
+        let mut volumes = state.vm_needs(id, project, spec, attachments)?;
+        let tie = state.follow_ties(project, (spec, attachments), &mut volumes);
+        Ok(Self { view: state.view().clone(), image: image.map(|image| image.blob.digest), volumes, tie })
     }
 }
 
@@ -284,6 +287,7 @@ fn no_room(
         spec.disk_mib,
         counts.join(", ")
     );
+    text.extend(plan.tie.iter().map(|tie| format!("; {tie}")));
     let lacks_devices = why.refused.contains_key(&Reason::Accelerators) && !spec.placement.devices.is_empty();
     if lacks_devices {
         let ranking = scheduler::rank(&plan.view, &request(project, spec, plan));

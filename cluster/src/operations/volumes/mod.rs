@@ -329,9 +329,11 @@ impl Api {
             // The storage or the default may just have been set through another node.
             self.catch_up().await?;
             let storage = self.consensus.replica().state().storage_for(&new)?;
-            new.node = Some(match storage {
-                Some(storage) => self.consensus.replica().state().node_for_storage(&storage)?,
-                None => self.node_for(new.size_mib.unwrap_or(VOLUME_MIB), &new.project).await?,
+            let tied = self.consensus.replica().state().tied_node(&new.project, &new.name);
+            new.node = Some(match (storage, tied) {
+                (Some(storage), _) => self.consensus.replica().state().node_for_storage(&storage)?,
+                (None, Some(node)) => node,
+                (None, None) => self.node_for(new.size_mib.unwrap_or(VOLUME_MIB), &new.project).await?,
             });
         }
         Ok(new)

@@ -45,9 +45,9 @@ impl From<VolumeRefusal> for Failure {
             VolumeRefusal::MountedByJob { job, .. } => {
                 Self::conflict(text).suggest(format!("remove the job first: blixard job rm {job}"))
             }
-            VolumeRefusal::Apart { other, node, .. } => Self::conflict(text).suggest(format!(
-                "copy one of them to the other node: blixard volume export {other} | blixard volume import --node {node} NEW-NAME -"
-            )),
+            VolumeRefusal::Apart { other, node, .. } => {
+                Self::conflict(text).suggest(format!("join them: blixard volume move {other} --node {node}"))
+            }
             VolumeRefusal::OriginalElsewhere { .. } => Self::conflict(text)
                 .suggest("blixard volume export NAME | blixard volume import --node NODE NEW-NAME -"),
             VolumeRefusal::Shrinks { .. } => Self::conflict(text).suggest("ask for at least this size"),

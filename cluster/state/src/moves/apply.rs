@@ -82,7 +82,7 @@ impl State {
     /// What [`MoveCommand::Begin`] would be refused with.
     pub fn check_move(&self, new: &NewMove) -> Result<Group, Refusal> {
         let name = self.name_in(&new.project, new.subject).ok_or(MoveRefusal::NoSubject)?.to_owned();
-        let group = self.group_of(new.subject, new.force_restart)?;
+        let group = self.group_with(new.subject, &new.with, new.force_restart)?;
         if new.to == group.node {
             return Err(MoveRefusal::Arrived { name, node: self.node_name(new.to) }.into());
         }

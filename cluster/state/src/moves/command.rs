@@ -1,6 +1,6 @@
 //! The commands about moves.
 
-use blixard_api::{MoveId, ProjectName, ProjectStr};
+use blixard_api::{MoveId, ProjectName, ProjectStr, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::{MoveCause, MoveFailure, MoveProgress, Subject};
@@ -15,6 +15,9 @@ pub struct NewMove {
     pub project: ProjectName,
     /// The VM or volume. Its whole group moves.
     pub subject: Subject,
+    /// Further volumes of its node that move with their groups, from [`Group::tied`](super::Group::tied).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub with: Vec<VolumeId>,
     /// The target.
     pub to: NodeId,
     /// VMs that cannot move live may be restarted.
@@ -44,6 +47,7 @@ impl NewMove {
             id,
             project: project.to_owned(),
             subject,
+            with: Vec::new(),
             to,
             may_restart: false,
             force_restart: false,

@@ -80,7 +80,7 @@ impl State {
     }
 
     fn change_of_group(&self, record: &MoveRecord) -> Option<String> {
-        let Ok(members) = self.members_with(record.subject) else {
+        let Ok(members) = self.members_with(record.subject, &record.group.tied) else {
             return Some("its volume was removed or replaced".into());
         };
         if !members.are(&record.group) {

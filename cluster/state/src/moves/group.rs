@@ -2,6 +2,7 @@
 //!
 //! A VM takes its local volumes along, and a local volume takes all VMs that mount it. Both take their
 //! snapshots. A stored volume moves only if a VM of the group holds it, and then with all its holders.
+//! The proposer adds the volumes that jobs and applications [tie](crate::volume::ties) to these.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,6 +26,9 @@ pub struct Group {
     pub volumes: Vec<VolumeId>,
     /// Its volumes on storages, in order of id.
     pub stored: Vec<VolumeId>,
+    /// The volumes that belong to it only because of ties. Each has brought its own VMs and snapshots.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tied: Vec<VolumeId>,
     /// The VM that keeps running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<VmId>,
@@ -51,6 +55,15 @@ impl Group {
             || self.volumes.binary_search(&volume).is_ok()
             || self.stored.binary_search(&volume).is_ok()
     }
+}
+
+/// The volumes that will be used with those of a VM or volume, although no VM has them together now.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Ties {
+    /// Those on its node: one of each group that they would form alone.
+    pub here: Vec<VolumeId>,
+    /// Those on other nodes.
+    pub elsewhere: Vec<VolumeId>,
 }
 
 /// How one VM gets to the target.
@@ -131,7 +144,46 @@ impl State {
     /// # Errors
     /// Why it cannot move now.
     pub fn group_of(&self, subject: Subject, force_restart: bool) -> Result<Group, MoveRefusal> {
-        let members = self.members_with(subject)?;
+        self.group_with(subject, &self.ties_of(subject).here, force_restart)
+    }
+
+    /// What jobs and applications tie to a VM or volume, directly or through others.
+    pub fn ties_of(&self, subject: Subject) -> Ties {
+        let mut ties = Ties::default();
+        let Ok(members) = self.members_with(subject, &[]) else { return ties };
+        let mut found: BTreeSet<VmId> = members.ids().map(|(id, _)| id).collect();
+        let Members { node, volumes: mut next, .. } = members;
+        while let Some(first) = next.first().copied() {
+            let local = std::mem::take(&mut next).into_iter().filter(|it| it.binds());
+            let names: Vec<&str> = local.map(|it| it.name.as_str()).collect();
+            for partner in self.partners(&first.project, &names).placed {
+                let id = partner.volume.id;
+                if !found.insert(id.untyped()) {
+                    continue;
+                }
+                if partner.node != node {
+                    ties.elsewhere.push(id);
+                } else if let Ok(part) = self.members_with(Subject::Volume(id), &[]) {
+                    ties.here.push(id);
+                    found.extend(part.ids().map(|(id, _)| id));
+                    next.extend(part.volumes);
+                }
+            }
+        }
+        ties
+    }
+
+    /// Like [`Self::group_of`], with exactly these of the tied volumes.
+    ///
+    /// # Errors
+    /// Why it cannot move now.
+    pub fn group_with(
+        &self,
+        subject: Subject,
+        tied: &[VolumeId],
+        force_restart: bool,
+    ) -> Result<Group, MoveRefusal> {
+        let members = self.members_with(subject, tied)?;
         self.check_source(members.node)?;
         for (id, name) in members.ids() {
             if let Some(record) = self.moving(id) {
@@ -152,7 +204,7 @@ impl State {
         }
         self.check_complete(&members)?;
         self.check_no_backup(&members)?;
-        let reason = self.why_restart(&running, force_restart);
+        let reason = self.why_restart(&running, force_restart, !tied.is_empty());
         if let Some(reason) = &reason {
             running.iter().try_for_each(|(vm, _)| self.check_restartable(vm, reason))?;
             // Its host refuses the move if it has shared files open, but only after the others have stopped.
@@ -173,6 +225,7 @@ impl State {
             vms: members.vms.iter().map(|vm| vm.id).collect(),
             volumes: ids(false),
             stored: ids(true),
+            tied: tied.to_vec(),
             live: live.map(|vm| vm.id),
             method: match (live, &reason) {
                 (Some(_), _) => MoveMethod::Live,
@@ -199,19 +252,23 @@ impl State {
         if has_moves { Ok(()) } else { Err(MoveRefusal::NotReported(self.node_name(node))) }
     }
 
-    pub(super) fn members_with(&self, subject: Subject) -> Result<Members<'_>, MoveRefusal> {
-        let node = match subject {
-            Subject::Vm(id) => self.vm(id).ok_or(MoveRefusal::NoSubject)?.node,
+    pub(super) fn members_with(&self, subject: Subject, tied: &[VolumeId]) -> Result<Members<'_>, MoveRefusal> {
+        let (node, project) = match subject {
+            Subject::Vm(id) => self.vm(id).map(|vm| (vm.node, &vm.project)).ok_or(MoveRefusal::NoSubject)?,
             Subject::Volume(id) => {
                 let volume = self.volume(id).filter(|volume| volume.removed_since == 0 && !volume.is_move);
                 let volume = volume.ok_or(MoveRefusal::NoSubject)?;
                 if volume.storage.is_some() {
                     return Err(MoveRefusal::Stored(volume.name.clone()));
                 }
-                volume.node.ok_or_else(|| MoveRefusal::Unplaced(volume.name.clone()))?
+                (volume.node.ok_or_else(|| MoveRefusal::Unplaced(volume.name.clone()))?, &volume.project)
             }
         };
         let (mut found, mut next) = (BTreeSet::new(), vec![subject.id()]);
+        // A tied volume may have been removed or moved since the proposer looked.
+        let tied = tied.iter().filter_map(|id| self.volume(*id)).filter(|it| it.is_listed() && it.binds());
+        let here = tied.filter(|it| it.node == Some(node) && it.project == *project);
+        next.extend(here.map(|it| it.id.untyped()));
         while let Some(id) = next.pop() {
             if found.insert(id) {
                 self.add_companions(id, node, &mut next);
@@ -344,10 +401,13 @@ impl State {
     }
 
     /// Why these running VMs cannot move live.
-    fn why_restart(&self, running: &[(&VmRecord, Passage)], force_restart: bool) -> Option<String> {
+    fn why_restart(&self, running: &[(&VmRecord, Passage)], force_restart: bool, is_tied: bool) -> Option<String> {
         let ((vm, passage), others) = running.split_first()?;
         Some(match others.first() {
             _ if force_restart => "a restart was requested".into(),
+            Some((other, _)) if is_tied => {
+                format!("the volumes of the VMs {} and {} are used together", vm.name, other.name)
+            }
             Some((other, _)) => format!("the VMs {} and {} use the same volumes", vm.name, other.name),
             None if *passage == Passage::Restart => "it is about to be started again".into(),
             None if [&vm.attachments, vm.config().attachments]

@@ -35,7 +35,7 @@ use blixard_api::{MoveId, ProjectName, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 pub use self::command::{MoveCommand, NewMove};
-pub use self::group::{Group, Passage};
+pub use self::group::{Group, Passage, Ties};
 pub use self::handover::{Arrival, Moved};
 pub use self::refusal::MoveRefusal;
 use crate::backup::Part;

@@ -73,7 +73,7 @@ impl State {
         match hosts {
             Ok(nodes) if nodes.contains(&on) => {
                 let new = NewMove::new(id, &vm.project, Subject::Vm(vm.id), on);
-                let new = NewMove { cause: MoveCause::Resume, ..new };
+                let new = NewMove { cause: MoveCause::Resume, with: self.ties_of(new.subject).here, ..new };
                 self.check_move(&new).ok()?;
                 // A user may withdraw the request meanwhile.
                 let (resource, expected) = (Resource::Vm(vm.id), Expected::Version(vm.generation));
@@ -151,7 +151,7 @@ fn alone(vm: &VmRecord) -> Group {
         node: vm.node,
         vms: vec![vm.id],
         volumes: Vec::new(),
-        stored: Vec::new(),
+        stored: Vec::new(), tied: Vec::new(),
         live: Some(vm.id),
         method: MoveMethod::Live,
         reason: None,

@@ -108,6 +108,15 @@ impl State {
         self.refuse_target(node, self.mismatch(group, node))
     }
 
+    /// Why the volumes of a group would be of no use on a node. Only proposers ask this.
+    pub fn strands(&self, group: &Group, node: NodeId) -> Option<String> {
+        let mut local = self.volumes_in_group(group).filter(|it| it.binds() && node != group.node);
+        local.find_map(|volume| {
+            let job = self.job_kept_from(volume, node)?;
+            Some(format!("the job {job:?} needs the volume {:?}, and cannot run there", volume.name))
+        })
+    }
+
     /// The nodes that can take a group now, the best first.
     pub fn targets(&self, group: &Group) -> Vec<NodeId> {
         self.ranked(group, &self.demand(group, None), |_| None)
@@ -134,6 +143,7 @@ impl State {
         let why_not = |node| demand.obstacle(node).or_else(|| self.mismatch(group, node));
         let fits = |node: &NodeId| why_not(*node).or_else(|| objection(*node)).is_none();
         let mut nodes: Vec<NodeId> = self.nodes.keys().copied().filter(fits).collect();
+        nodes.retain(|node| self.strands(group, *node).is_none());
         nodes.sort_by_cached_key(|node| Reverse(demand.merit(*node)));
         nodes
     }
@@ -152,7 +162,8 @@ impl State {
         let mut refused: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for node in self.nodes().filter(|node| node.id != group.node) {
             let why = self.mismatch(group, node.id).or_else(|| objection(node.id));
-            if let Some(why) = why.or_else(|| demand.obstacle(node.id)) {
+            let why = why.or_else(|| demand.obstacle(node.id));
+            if let Some(why) = why.or_else(|| self.strands(group, node.id)) {
                 refused.entry(why).or_default().push(&node.name);
             }
         }

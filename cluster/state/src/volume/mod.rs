@@ -11,6 +11,7 @@ mod root;
 pub mod saved;
 pub(crate) mod stack;
 mod store;
+pub mod ties;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -118,7 +119,7 @@ impl Record for VolumeRecord {
 
 impl VolumeRecord {
     /// Whether it has its name.
-    fn is_listed(&self) -> bool {
+    pub(crate) fn is_listed(&self) -> bool {
         self.removed_since == 0 && !self.is_move
     }
 

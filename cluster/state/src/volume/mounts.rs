@@ -28,6 +28,8 @@ pub struct MountNeeds {
     pub(crate) storages: Vec<String>,
     /// It has shares or shared volumes.
     pub(crate) needs_virtiofsd: bool,
+    /// The other users of its volumes have taken nodes out of `serving`.
+    pub(crate) is_narrowed: bool,
     /// Its own disk takes no room on its node.
     pub(crate) has_own_volume: bool,
     /// Volumes that do not have a node yet.
