@@ -85,6 +85,9 @@ pub struct VmStep {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Object))]
     pub config: serde_json::Map<String, Value>,
+    /// For `create`: a VM on whose node the new one must be, such as one from an earlier step.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub beside: Option<VmId>,
 }
 
 /// What a step does with a VM.

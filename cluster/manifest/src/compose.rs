@@ -98,7 +98,11 @@ fn service(draft: Draft, app: &str) -> Result<(ComposeService, Membership), Prob
 }
 
 /// What the cluster needs to know about a service whose profile is off. Such a service is not judged.
-fn inactive(entry: &Entry, reader: &mut Reader<'_>, declared: &BTreeMap<String, volumes::Volume>) -> (String, InactiveService) {
+fn inactive(
+    entry: &Entry,
+    reader: &mut Reader<'_>,
+    declared: &BTreeMap<String, volumes::Volume>,
+) -> (String, InactiveService) {
     let mut node = entry.node.clone();
     node.retain(|field| ["image", "build", "volumes", "stop_grace_period"].contains(&field.key.as_str()));
     let notes = std::mem::take(&mut reader.notes);

@@ -63,7 +63,8 @@ impl Drain<'_> {
     fn subject_with(&self, id: VolumeId) -> Subject {
         let state = self.state;
         let user = state.volume(id).and_then(|volume| {
-            let here = state.users_of(&volume.project, &volume.name).filter(|vm| Some(vm.node) == volume.node);
+            let here =
+                state.users_of(&volume.project, &volume.name).filter(|vm| Some(vm.node) == volume.node);
             here.min_by_key(|vm| vm.has_ended())
         });
         user.map_or(Subject::Volume(id), |vm| self.subject_of(vm))

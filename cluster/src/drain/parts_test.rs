@@ -41,7 +41,8 @@ fn cluster(level: u32) -> Cluster {
 /// Begins the removal of `shop`, whose services mount these volumes.
 fn take_down(cluster: &mut Cluster, services: &[&[&str]]) {
     let service = |(at, names): (usize, &&[&str])| {
-        let mounts: Vec<_> = names.iter().map(|it| json!({ "volume": it, "path": format!("/{it}") })).collect();
+        let mounts: Vec<_> =
+            names.iter().map(|it| json!({ "volume": it, "path": format!("/{it}") })).collect();
         json!({ "name": format!("s{at}"), "vms": [], "spec": { "image": "img" }, "attachments": { "mounts": mounts } })
     };
     let services: Vec<_> = services.iter().enumerate().map(service).collect();

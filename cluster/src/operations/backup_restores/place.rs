@@ -99,7 +99,11 @@ pub(super) fn place(
 
 /// The volumes that the cluster uses with a restored one: the names of those without a node, and the others.
 /// A restore need not join what is apart, or wait for a lost node.
-fn partners<'a>(state: &'a State, project: &'a ProjectStr, item: &RestoreItem) -> (Vec<String>, Vec<Partner<'a>>) {
+fn partners<'a>(
+    state: &'a State,
+    project: &'a ProjectStr,
+    item: &RestoreItem,
+) -> (Vec<String>, Vec<Partner<'a>>) {
     let Partners { mut placed, unplaced, .. } = state.partners(project, &[item.name.as_str()]);
     placed.retain(|it| state.node(it.node).is_some_and(|node| node.works()));
     let home = item.replaces.and_then(|id| node_of(state, id)).or(placed.first().map(|it| it.node));

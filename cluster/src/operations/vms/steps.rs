@@ -10,6 +10,7 @@ use blixard_api::removal::{CheckSteps, KeepDisk, ServiceStep, VmAction, VmStep};
 use blixard_api::vm::{CreateVm, Desired, Phase};
 use blixard_api::{ProjectStr, VmId, endpoint};
 use blixard_policy::Action;
+use blixard_workflow::plan::links::on_node;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 
@@ -93,7 +94,7 @@ struct Trial<'a> {
 }
 
 impl Trial<'_> {
-    fn step(&mut self, VmStep { action, id, config }: VmStep) -> Result<(), Failure> {
+    fn step(&mut self, VmStep { action, id, config, beside }: VmStep) -> Result<(), Failure> {
         let known = self.state.vm(id).filter(|vm| vm.project == self.project);
         let known = known
             .filter(|vm| self.caller.reads(Action::VmRead, &vm.project, &vm.name, &vm.spec.labels))
@@ -101,7 +102,7 @@ impl Trial<'_> {
         let name = known.as_ref().map(|vm| vm.name.as_str()).or_else(|| config.get("name")?.as_str());
         let name = name.map_or_else(|| id.to_string(), str::to_owned);
         let command = match (action, known) {
-            (VmAction::Create, _) => self.creation(id, config),
+            (VmAction::Create, _) => self.creation(id, config, beside),
             (VmAction::Stop | VmAction::Remove | VmAction::RemoveKeepingDisk, None) => return Ok(()),
             (VmAction::Update | VmAction::Start, None) => Err(Refusal::NoVm.into()),
             (VmAction::Update, Some(vm)) => self.update(&vm, config),
@@ -132,6 +133,7 @@ impl Trial<'_> {
     fn job(&mut self, name: &str, job: &CreateJob) -> Result<(), Failure> {
         let body = Input::from_json(json!(job).to_string().into_bytes());
         let new = self.api.check_job(self.project, Some(name), &body)?;
+        self.state.check_together(self.project, &new.attachments)?;
         let new = admit(self.caller, &self.state, new, &self.state)?;
         let next_ms = new.next_ms;
         self.apply(new.command(next_ms).into_inner())
@@ -146,20 +148,37 @@ impl Trial<'_> {
         Ok(new_ports)
     }
 
-    fn creation(&mut self, id: VmId, config: Map<String, Value>) -> Result<Command, Failure> {
+    fn creation(
+        &mut self,
+        id: VmId,
+        config: Map<String, Value>,
+        beside: Option<VmId>,
+    ) -> Result<Command, Failure> {
         self.created.extend(config);
         self.created.insert("id".into(), json!(id));
         let text = json!(self.created).to_string();
         self.count(&text)?;
         let mut parsed = input::parse::<CreateVm>(text.as_bytes())?;
+        let first = beside.and_then(|id| self.state.vm(id)).filter(|vm| {
+            vm.project == self.project
+                && self.caller.reads(Action::VmRead, &vm.project, &vm.name, &vm.spec.labels)
+        });
         if let Some(vm) = &mut parsed.value {
+            vm.spec.placement.constraints.extend(first.map(|it| on_node(&self.state.node_name(it.node))));
             sizes::fill(&self.state, self.project, text.as_bytes(), vm, None);
             storages::defaults::fill(&self.state, self.project, &mut vm.spec, None);
         }
         let mut wanted = self.api.check(self.project, parsed)?;
         super::node_loss::of_new(&self.state, self.project, text.as_bytes(), &mut wanted);
         let wanted = admit(self.caller, &self.state, wanted, ())?;
-        let (node, begin) = placement::place_in(&self.state, self.project, &wanted)?;
+        let (node, begin) =
+            placement::place_in(&self.state, self.project, &wanted).map_err(|mut failure| {
+                failure
+                    .body
+                    .message
+                    .extend(first.map(|it| format!("; it must be on the node of {:?}", it.name)));
+                failure
+            })?;
         Ok(wanted.command(self.project, node, begin).into_inner())
     }
 

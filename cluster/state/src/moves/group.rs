@@ -252,7 +252,11 @@ impl State {
         if has_moves { Ok(()) } else { Err(MoveRefusal::NotReported(self.node_name(node))) }
     }
 
-    pub(super) fn members_with(&self, subject: Subject, tied: &[VolumeId]) -> Result<Members<'_>, MoveRefusal> {
+    pub(super) fn members_with(
+        &self,
+        subject: Subject,
+        tied: &[VolumeId],
+    ) -> Result<Members<'_>, MoveRefusal> {
         let (node, project) = match subject {
             Subject::Vm(id) => self.vm(id).map(|vm| (vm.node, &vm.project)).ok_or(MoveRefusal::NoSubject)?,
             Subject::Volume(id) => {
@@ -401,7 +405,12 @@ impl State {
     }
 
     /// Why these running VMs cannot move live.
-    fn why_restart(&self, running: &[(&VmRecord, Passage)], force_restart: bool, is_tied: bool) -> Option<String> {
+    fn why_restart(
+        &self,
+        running: &[(&VmRecord, Passage)],
+        force_restart: bool,
+        is_tied: bool,
+    ) -> Option<String> {
         let ((vm, passage), others) = running.split_first()?;
         Some(match others.first() {
             _ if force_restart => "a restart was requested".into(),

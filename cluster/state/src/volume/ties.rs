@@ -166,10 +166,11 @@ impl State {
         (spec, attachments): (&VmSpec, &Attachments),
         needs: &mut MountNeeds,
     ) -> Option<String> {
-        let local = attachments.mounts.iter().filter(|mount| match self.volume_named(project, &mount.volume) {
-            Some(volume) => volume.binds(),
-            None => named(mount.storage.as_deref().or(spec.storage.as_deref())).is_none(),
-        });
+        let local =
+            attachments.mounts.iter().filter(|mount| match self.volume_named(project, &mount.volume) {
+                Some(volume) => volume.binds(),
+                None => named(mount.storage.as_deref().or(spec.storage.as_deref())).is_none(),
+            });
         let names: Vec<&str> = local.map(|mount| mount.volume.as_str()).collect();
         if needs.node.is_some() || names.is_empty() {
             return None;
@@ -212,7 +213,11 @@ impl State {
     ///
     /// # Errors
     /// [`VolumeRefusal::Apart`].
-    pub fn check_together(&self, project: &ProjectStr, attachments: &Attachments) -> Result<(), VolumeRefusal> {
+    pub fn check_together(
+        &self,
+        project: &ProjectStr,
+        attachments: &Attachments,
+    ) -> Result<(), VolumeRefusal> {
         let volumes = mounted(attachments).filter_map(|name| self.volume_named(project, name));
         let mut placed = volumes.filter(|it| it.binds()).filter_map(|it| Some((&it.name, it.node?)));
         let Some((volume, node)) = placed.next() else { return Ok(()) };

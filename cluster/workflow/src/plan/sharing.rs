@@ -1,14 +1,13 @@
-//! The services and jobs that have to be on one node because they share files.
+//! The services and jobs that have to be on one node because of a folder of a host.
 //!
-//! The cluster places a VM where its volumes are. That is not enough for a backup service that mounts the
-//! volumes of two others: those two must have been placed together.
+//! The cluster keeps volumes together by itself, and can move them. Several hosts may offer a share under one
+//! name, so its users need a constraint, and so do the services that share a volume with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::{ApplicationSpec, SERVICE, ServiceSpec};
 use blixard_api::attachments::Attachments;
-use blixard_api::mounts::ANONYMOUS_SUFFIX;
 use blixard_api::port_scope::PortScope;
 use blixard_api::vm::VmView;
 use blixard_api::volume::NamedVolume;
@@ -63,13 +62,12 @@ pub fn home(application: &str, volumes: &[NamedVolume], vms: &[VmView]) -> Optio
 
 /// Services and jobs that share files, directly or through others.
 pub struct Sharers<'a> {
-    wanted: &'a ApplicationSpec,
     members: BTreeMap<&'a String, &'a ServiceSpec>,
     stores: BTreeSet<Store>,
 }
 
 impl<'a> Sharers<'a> {
-    /// Those around a service. `None` if each of its VMs has only its own files.
+    /// Those around a service. `None` if none of them has a share.
     pub fn of(wanted: &'a ApplicationSpec, service: &'a ServiceSpec) -> Option<Self> {
         let mut users: BTreeMap<Store, Vec<&ServiceSpec>> = BTreeMap::new();
         for user in wanted.services.iter().chain(&wanted.jobs) {
@@ -77,7 +75,7 @@ impl<'a> Sharers<'a> {
                 users.entry(store).or_default().push(user);
             }
         }
-        let mut found = Self { wanted, members: BTreeMap::new(), stores: BTreeSet::new() };
+        let mut found = Self { members: BTreeMap::new(), stores: BTreeSet::new() };
         let mut waiting = vec![service];
         while let Some(next) = waiting.pop() {
             if found.members.insert(&next.name, next).is_none() {
@@ -86,7 +84,12 @@ impl<'a> Sharers<'a> {
                 found.stores.extend(own);
             }
         }
-        (found.members.len() > 1 || service.attachments.has_local_data()).then_some(found)
+        found.stores.iter().any(|store| matches!(store, Store::Share(_))).then_some(found)
+    }
+
+    /// Their names.
+    pub fn names(&self) -> Vec<String> {
+        self.members.keys().map(|name| (*name).clone()).collect()
     }
 
     /// Their node, if the volumes of the project or the VMs of the application have decided it.
@@ -104,16 +107,6 @@ impl<'a> Sharers<'a> {
         node_of(&self.stores, volumes)
             .or_else(|| shares.find_map(|share| share.node.clone()))
             .or_else(|| vms.iter().filter(stays).find_map(|vm| vm.node.clone()))
-            .or_else(|| self.node_of_other_volumes(volumes))
-    }
-
-    /// A profile, a further compose file or `compose run` may mount any of its volumes together later.
-    fn node_of_other_volumes(&self, volumes: &[NamedVolume]) -> Option<String> {
-        let own = volumes.iter().filter(|it| it.labels.get(APP_LABEL) == Some(&self.wanted.name));
-        let mut named = own.filter(|it| !it.name.ends_with(ANONYMOUS_SUFFIX));
-        named
-            .find_map(|it| it.node.clone())
-            .filter(|_| self.wanted.together || !self.wanted.inactive.is_empty())
     }
 
     /// The member with the most demands on their node, if following the volumes cannot keep them together.

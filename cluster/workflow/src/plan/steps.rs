@@ -57,8 +57,10 @@ pub fn steps(order: &Order, present: &Present, plan: &Plan<'_>, trials: &Trials,
             !plan.services.is_empty() || !plan.jobs.put.is_empty() || !plan.balancers.created.is_empty();
         let removes = !leaving.is_empty() || !plan.balancers.removed.is_empty();
         let may_lose = removes && has_changes;
-        // A refusal of a later VM would leave a part of a compose file running.
-        let may_halt = order.application.together && plan.services.len() > 1;
+        // A refusal of a later VM or job would leave a part of a compose file running, or volumes apart.
+        let mut entries = plan.services.iter().map(|it| it.0).chain(plan.jobs.put.iter().map(|it| it.0));
+        let may_halt = plan.services.len() + plan.jobs.put.len() > 1
+            && (order.application.together || entries.any(|it| !it.attachments.mounts.is_empty()));
         // A balancer changes after its VMs, so its refusal would leave it leading to their old ports.
         if may_lose || may_halt || !plan.balancers.changed.is_empty() || facts.kept_disks_count {
             list.add(&order.application.name, Task::CheckSteps);

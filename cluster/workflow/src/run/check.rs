@@ -11,6 +11,7 @@ use blixard_api::service::ServiceConfig;
 use serde_json::{Value, json};
 
 use super::Runner;
+use super::placement::Beside;
 use crate::error::{Error, unless};
 use crate::plan::balancers::meets;
 use crate::plan::inherit;
@@ -19,7 +20,7 @@ use crate::plan::present::Present;
 use crate::survey;
 
 fn with(action: VmAction, id: VmId, config: &Value) -> VmStep {
-    VmStep { action, id, config: config.as_object().cloned().unwrap_or_default() }
+    VmStep { action, id, config: config.as_object().cloned().unwrap_or_default(), beside: None }
 }
 
 fn plain(action: VmAction, id: VmId) -> VmStep {
@@ -33,6 +34,8 @@ impl Runner<'_> {
         let vms: HashMap<_, _> = present.vms.iter().map(|vm| (vm.id, vm)).collect();
         let (mut all, mut removed, mut last_created) = (vec![], vec![], None);
         let (mut jobs, mut services) = (vec![], vec![]);
+        // The first new VM of each service, and where the VMs of the present service have to be.
+        let (mut firsts, mut beside) = (HashMap::<String, VmId>::new(), Beside::Anywhere);
         // The VMs that no step has changed or removed yet. They can still give ports to a balancer.
         let mut unchanged: BTreeMap<_, _> = present.vms.iter().map(|vm| (vm.id, vm.clone())).collect();
         for Step { name, task, .. } in steps {
@@ -74,8 +77,8 @@ impl Runner<'_> {
                     let kind = (&template.service.name, &creation.spec);
                     if last_created.replace(kind) != Some(kind) {
                         let mut request = template.request(id, name, &present.images);
-                        let beside = self.beside_others(template.service, &removed).await?;
-                        inherit::complete(&mut request, creation, beside);
+                        beside = self.beside(template.service, &removed).await?;
+                        inherit::complete(&mut request, creation, beside.constraint());
                         config =
                             json!({ "name": name, "spec": request.spec, "attachments": request.attachments });
                     } else if template.service.fresh_root {
@@ -83,7 +86,12 @@ impl Runner<'_> {
                         let attachments = template.request(id, name, &present.images).attachments;
                         config = json!({ "name": name, "attachments": attachments });
                     }
-                    all.push(with(VmAction::Create, id, &config));
+                    let first = match &beside {
+                        Beside::First(services) => services.iter().find_map(|it| firsts.get(it).copied()),
+                        _ => None,
+                    };
+                    all.push(VmStep { beside: first, ..with(VmAction::Create, id, &config) });
+                    firsts.entry(template.service.name.clone()).or_insert(id);
                     if creation.replaces {
                         // Later VMs follow the new one, which will be where the old one is.
                         removed.pop();

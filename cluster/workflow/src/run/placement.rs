@@ -1,4 +1,4 @@
-//! Keeps VMs that share files on one node. Without the mesh, it does the same for the VMs of a compose file
+//! Keeps the users of a share on one node. Without the mesh, it does the same for the VMs of a compose file
 //! and for those that `depends_on` links.
 
 use std::collections::HashSet;
@@ -19,6 +19,21 @@ use crate::plan::present::Images;
 use crate::plan::sharing::{self, Sharers};
 use crate::plan::{anonymous, storages};
 use crate::survey;
+
+/// Where a new VM has to be.
+pub(super) enum Beside {
+    /// The cluster or the constraints of the file decide.
+    Anywhere,
+    Node(String),
+    /// The first VM of these services decides, and there is none yet.
+    First(Vec<String>),
+}
+
+impl Beside {
+    pub fn constraint(&self) -> Option<Constraint> {
+        if let Self::Node(node) = self { Some(on_node(node)) } else { None }
+    }
+}
 
 /// VMs of one service that are created at the same time. What they all need is looked up once.
 pub(super) struct Neighbours {
@@ -75,8 +90,12 @@ impl Runner<'_> {
         service: &ServiceSpec,
         ignored: &[VmId],
     ) -> Result<Option<Constraint>, Error> {
+        Ok(self.beside(service, ignored).await?.constraint())
+    }
+
+    pub(super) async fn beside(&self, service: &ServiceSpec, ignored: &[VmId]) -> Result<Beside, Error> {
         if !service.spec.placement.constraints.is_empty() {
-            return Ok(None);
+            return Ok(Beside::Anywhere);
         }
         if self.spreads().await? {
             self.beside_files(service, ignored).await
@@ -95,20 +114,18 @@ impl Runner<'_> {
         Ok(sharing::home(&self.order.application.name, &volumes, &vms))
     }
 
-    async fn beside_files(
-        &self,
-        service: &ServiceSpec,
-        ignored: &[VmId],
-    ) -> Result<Option<Constraint>, Error> {
-        let Some(sharers) = Sharers::of(&self.order.application, service) else { return Ok(None) };
+    async fn beside_files(&self, service: &ServiceSpec, ignored: &[VmId]) -> Result<Beside, Error> {
+        let Some(sharers) = Sharers::of(&self.order.application, service) else {
+            return Ok(Beside::Anywhere);
+        };
         let mut volumes = survey::volumes(self.client, self.project).await?;
         // A constraint would keep the VM from starting elsewhere when its node is lost.
         if storages::has_all_volumes(service, &volumes, self.default_storage().await?.as_deref()) {
-            return Ok(None);
+            return Ok(Beside::Anywhere);
         }
         volumes.retain(|volume| volume.storage.is_none());
         if sharing::has_node(service, &volumes) {
-            return Ok(None);
+            return Ok(Beside::Anywhere);
         }
         let mut vms = self.vms().await?;
         vms.retain(|vm| !ignored.contains(&vm.id));
@@ -116,7 +133,7 @@ impl Runner<'_> {
             (None, Some(member)) => self.node_for(member).await?,
             (node, _) => node,
         };
-        Ok(node.as_deref().map(on_node))
+        Ok(node.map_or_else(|| Beside::First(sharers.names()), Beside::Node))
     }
 
     async fn default_storage(&self) -> Result<Option<String>, Error> {
@@ -135,19 +152,16 @@ impl Runner<'_> {
         Ok(self.client.explain_vm(self.project, &request).await.ok().and_then(|placed| placed.node))
     }
 
-    async fn beside_linked(
-        &self,
-        service: &ServiceSpec,
-        ignored: &[VmId],
-    ) -> Result<Option<Constraint>, Error> {
+    async fn beside_linked(&self, service: &ServiceSpec, ignored: &[VmId]) -> Result<Beside, Error> {
         let wanted = &self.order.application;
-        let Some(group) = group_of(wanted, service) else { return Ok(None) };
+        let Some(group) = group_of(wanted, service) else { return Ok(Beside::Anywhere) };
+        let first = || Beside::First(group.iter().map(|service| service.name.clone()).collect());
         // Some tokens may not see nodes. The services of their compose files must still reach each other.
         let nodes = unless(403, self.client.call(endpoint::ListNodes.at([])).await)?
             .map(|page| page.items)
             .unwrap_or_default();
         if nodes.len() == 1 || (nodes.is_empty() && !wanted.together) {
-            return Ok(None);
+            return Ok(Beside::Anywhere);
         }
         let mut vms = self.vms().await?;
         vms.retain(|vm| !ignored.contains(&vm.id));
@@ -161,21 +175,21 @@ impl Runner<'_> {
                 node = volumes.filter(|volume| own.contains(&volume.name)).find_map(|volume| volume.node);
                 node = node.or_else(|| shares.find_map(|share| share.node.clone()));
             }
-            return Ok(node.as_deref().map(on_node));
+            return Ok(node.map_or_else(first, Beside::Node));
         }
         let has_mounts = group.iter().any(|service| !service.attachments.mounts.is_empty());
         let volumes = self.volumes_if(has_mounts).await?;
         // The cluster places a VM where its volume is, and a constraint could only contradict that.
         if node_of_volumes(&[service], &volumes).is_some() {
-            return Ok(None);
+            return Ok(Beside::Anywhere);
         }
         let node = match node_of_volumes(&group, &volumes) {
             None => self.node_of(&members(&group, &vms)).await?,
             node => node,
         };
-        let takes_vms =
-            |name: &&str| nodes.iter().any(|node| node.name == *name && !node.cordoned && !node.draining);
-        Ok(node.as_deref().filter(takes_vms).map(on_node))
+        let Some(name) = node else { return Ok(first()) };
+        let takes_vms = nodes.iter().any(|node| node.name == name && !node.cordoned && !node.draining);
+        Ok(if takes_vms { Beside::Node(name) } else { Beside::Anywhere })
     }
 
     /// The node of the first VM that has one. Waits for a placement if none has.

@@ -48,6 +48,7 @@ mod stand_in;
 mod state_backups;
 mod storages;
 mod texts;
+mod ties;
 mod tokens;
 mod unknown;
 mod upgrade;
@@ -103,6 +104,7 @@ const ALL: &[&[Case]] = &[
     state_backups::ALL,
     verbs::ALL,
     texts::ALL,
+    ties::ALL,
     tokens::ALL,
     unknown::ALL,
     upgrade::ALL,
