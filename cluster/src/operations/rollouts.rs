@@ -45,10 +45,7 @@ impl Operation for endpoint::StartRollout {
             };
             let digest = continued.unwrap_or_else(|| order.application.digest());
             let author = cx.sender.author(&cx.api).await?;
-            if !upgrade::is_finished(&cx.api.consensus.replica().state()) {
-                // The last release refuses an order with this field.
-                order.application.inactive.values_mut().for_each(|service| service.volumes.clear());
-            }
+            settle_inactive_volumes(cx, &cx.api.consensus.replica().state(), &mut order);
             // The next rollback takes this revision, also if it comes before the leader has planned this one.
             let target = (order.goal == Goal::Rollback).then(|| revision::unfinished(&order));
             let begin = RolloutChange::Begin { order: Arc::new(order), digest, author, target }
@@ -107,6 +104,21 @@ fn scaled(cx: &Context, state: &State, mut order: Order) -> Result<(Order, Optio
             .suggest(format!("blixard rollout status {}", cx.name))
     })?;
     Ok((joined, Some(record.digest.clone())))
+}
+
+/// A revision lacks the volumes of inactive services, so an order that may come from one keeps the known
+/// ones. The last release refuses an order that has any.
+fn settle_inactive_volumes(cx: &Context, state: &State, order: &mut Order) {
+    let inherits = matches!(order.goal, Goal::Rollback | Goal::Scale);
+    let earlier = state.rollout(&cx.project, &cx.name).filter(|_| inherits);
+    for (name, service) in &mut order.application.inactive {
+        let known = earlier.and_then(|record| record.order.application.inactive.get(name));
+        if !upgrade::is_finished(state) {
+            service.volumes.clear();
+        } else if let Some(known) = known.filter(|_| service.volumes.is_empty()) {
+            service.volumes.clone_from(&known.volumes);
+        }
+    }
 }
 
 fn previous(cx: &Context, state: &State) -> Result<ApplicationSpec, Failure> {

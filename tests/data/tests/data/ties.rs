@@ -88,6 +88,7 @@ fn services_that_a_profile_ties_are_drained_live_to_one_node(c: &Cluster) {
     c.good(format!("{UP} --wait"));
     let [from, other] = hosts(c, ["s-a", "s-b"]);
     assert_eq!(from, other);
+    c.good("blixard scale y=0; blixard scale y=1");
     c.fails("blixard migrate s-x-1", "are used together");
     c.good(format!("blixard node drain --wait n{from}"));
     let [to, other] = hosts(c, ["s-a", "s-b"]);
