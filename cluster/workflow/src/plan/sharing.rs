@@ -44,6 +44,14 @@ pub fn has_node(service: &ServiceSpec, volumes: &[NamedVolume]) -> bool {
         || service.attachments.shares.iter().any(|it| it.node.is_some())
 }
 
+/// Whether a volume or a share of a service is on another node than this one.
+pub fn has_data_off(node: &str, service: &ServiceSpec, volumes: &[NamedVolume]) -> bool {
+    let stores = stores(service);
+    let used = volumes.iter().filter(|it| stores.contains(&Store::Volume(it.name.clone())));
+    let shares = service.attachments.shares.iter().map(|it| &it.node);
+    used.map(|it| &it.node).chain(shares).flatten().any(|other| other != node)
+}
+
 /// Whether a VM has a port that only the processes of its own host reach.
 pub fn has_local_port(attachments: &Attachments) -> bool {
     attachments.ports.iter().any(|port| port.is_loopback() && port.scope != Some(PortScope::Cluster))

@@ -167,13 +167,18 @@ impl Runner<'_> {
         vms.retain(|vm| !ignored.contains(&vm.id));
         if wanted.together {
             let mut node = self.node_of(&Vec::from_iter(&vms)).await?;
+            let has_data = service.fresh_root || !service.attachments.mounts.is_empty();
+            let volumes = self.volumes_if(has_data || (vms.is_empty() && !wanted.volumes.is_empty())).await?;
             if vms.is_empty() {
                 let mut own: HashSet<String> = wanted.volumes.iter().map(|own| own.name.clone()).collect();
                 own.extend(wanted.vms().filter(|_| service.fresh_root).map(|vm| anonymous::volume_of(vm)));
-                let volumes = self.volumes_if(!own.is_empty()).await?.into_iter();
                 let mut shares = group.iter().flat_map(|service| &service.attachments.shares);
-                node = volumes.filter(|volume| own.contains(&volume.name)).find_map(|volume| volume.node);
+                node = volumes.iter().filter(|it| own.contains(&it.name)).find_map(|it| it.node.clone());
                 node = node.or_else(|| shares.find_map(|share| share.node.clone()));
+            }
+            // A user may have moved a part of the application, and data cannot follow a constraint.
+            if node.as_ref().is_some_and(|node| sharing::has_data_off(node, service, &volumes)) {
+                return Ok(Beside::Anywhere);
             }
             return Ok(node.map_or_else(first, Beside::Node));
         }
