@@ -57,7 +57,7 @@ fn a_cluster_returns_from_a_read_only_folder(c: &Cluster) {
     new.good("mkdir empty; mount -t tmpfs -o ro none empty");
     new.fails("blixard backup target add empty $PWD/empty", "Read-only file system");
     new.says(ADD, "Read-only file system");
-    new.good("blixard cluster restore from $PWD/nas --key-file key");
+    new.good("blixard cluster restore from $PWD/nas --key-file key --start");
     new.has("db", "/data/file", "rows");
 }
 
