@@ -19,6 +19,7 @@ mod prune;
 mod repair;
 mod repository;
 mod restore;
+mod room;
 mod save;
 mod scrub;
 mod segments;

@@ -17,7 +17,7 @@ const COMPRESSED: u8 = 2;
 
 /// A blob, and its place in a pack.
 pub struct Blob {
-    id: Id,
+    pub id: Id,
     is_tree: bool,
     offset: u32,
     length: u32,
@@ -67,11 +67,11 @@ pub fn blobs_in(cipher: &Cipher, pack: &[u8]) -> Option<Vec<Blob>> {
     open_header(cipher, pack.get(usize::try_from(start).ok()?..usize::try_from(end).ok()?)?, start)
 }
 
-/// A pack with the intact blobs of a damaged one, if there are any.
-pub fn repack(cipher: &Cipher, damaged: &[u8], blobs: &[Blob]) -> Result<Option<Vec<u8>>, Error> {
+/// A pack with those of these blobs of another one that are intact, if there are any.
+pub fn repack(cipher: &Cipher, old: &[u8], blobs: &[Blob]) -> Result<Option<Vec<u8>>, Error> {
     let (mut pack, mut header) = (Vec::new(), Vec::new());
     for Blob { id, is_tree, offset, length, uncompressed } in blobs {
-        let sealed = damaged.get(*offset as usize..).and_then(|rest| rest.get(..*length as usize));
+        let sealed = old.get(*offset as usize..).and_then(|rest| rest.get(..*length as usize));
         let plain = sealed.and_then(|sealed| cipher.open_blob(sealed, id, *uncompressed));
         let Some((sealed, plain)) = sealed.zip(plain) else { continue };
         pack.extend_from_slice(sealed);

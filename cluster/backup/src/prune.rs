@@ -6,12 +6,15 @@ use rustic_core::repofile::IndexFile;
 use rustic_core::{FileType, Id, LimitOption, PruneOptions};
 
 use crate::repair::rebuild_index;
-use crate::session::{Access, Engine, Indexed, Session};
+use crate::room::used_packs;
+use crate::session::{Access, Engine, Session};
 use crate::survey::Survey;
-use crate::{BackupId, Error, Progress, Repository, StoredFile, backend};
+use crate::{Error, Progress, Repository, StoredFile, backend};
 
 /// The room that a prune needs beside that for the index.
 const SPARE_BYTES: u64 = 1 << 20;
+/// With so much more, rustic_core can repack several packs.
+const REPACK_BYTES: u64 = 128 << 20;
 
 impl Repository {
     /// Deletes data that no backup needs. It refuses while a file or a backup is known to be damaged.
@@ -48,10 +51,7 @@ impl Repository {
         let used = is_short().then(|| used_packs(&session, &engine)).transpose()?;
         let engine = engine.drop_index();
         if let Some(used) = used {
-            for (id, _) in packs.iter().filter(|(id, _)| !used.contains(id)) {
-                session.backend.confirm()?;
-                self.store.delete(&StoredFile::Pack(*id).to_string())?;
-            }
+            self.make_room(&session, packs, &used, needed + REPACK_BYTES)?;
             rebuild_index(&session, &engine)?;
         }
         if !is_short() {
@@ -65,31 +65,6 @@ impl Repository {
         session.backend.confirm()?;
         Ok(BTreeSet::new())
     }
-}
-
-/// The packs that some snapshot needs, also one of another program.
-fn used_packs(session: &Session, engine: &Indexed) -> Result<BTreeSet<Id>, Error> {
-    const STEP: &str = "find the unused data";
-    let (mut trees, mut seen, mut used) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
-    for (id, _) in backend::list(&session.store, FileType::Snapshot)? {
-        match session.snapshot(engine, BackupId(id)) {
-            Err(Error::NoBackup(_)) => {}
-            other => trees.push(other?.tree),
-        }
-    }
-    while let Some(tree) = trees.pop() {
-        if !seen.insert(tree) {
-            continue;
-        }
-        used.insert(session.step(STEP, engine.get_index_entry(&tree))?.pack.into_inner());
-        for node in session.step(STEP, engine.get_tree(&tree))?.nodes {
-            trees.extend(node.subtree);
-            for blob in node.content.iter().flatten() {
-                used.insert(session.step(STEP, engine.get_index_entry(blob))?.pack.into_inner());
-            }
-        }
-    }
-    Ok(used)
 }
 
 /// Backups that run at the same time can store a blob twice.
