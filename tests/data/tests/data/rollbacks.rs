@@ -5,7 +5,8 @@ use crate::harness::{Case, Cluster, case, until};
 pub const ALL: &[Case] = &[
     case!(1, a_rollback_takes_jobs_back),
     case!(1, scaling_does_not_hide_the_way_back),
-    case!(1, a_rollback_takes_back_a_service_that_the_release_before_has_left_out),
+    case!(1, no_form_of_scaling_a_compose_file_adds_a_revision).long(),
+    case!(1, a_rollback_takes_back_a_service_that_the_release_before_has_left_out).long(),
     case!(1, scaling_works_after_a_failed_rollout_and_in_a_stopped_application),
     case!(1, scaling_continues_a_rollout_that_is_under_way),
 ];
@@ -75,6 +76,15 @@ services:
 ";
 
 fn scaling_does_not_hide_the_way_back(c: &Cluster) {
+    c.write("compose.yaml", COMPOSE);
+    c.good("blixard compose up -d; export WEB=2; blixard compose up -d; blixard scale web=2");
+    c.good("WEB=2 blixard compose scale web=3");
+    assert_eq!(in_each(c, "web", "env V"), "2 2 2");
+    c.good(ROLLBACK);
+    assert_eq!(in_each(c, "web", "env V"), "1");
+}
+
+fn no_form_of_scaling_a_compose_file_adds_a_revision(c: &Cluster) {
     c.write("compose.yaml", COMPOSE);
     c.good("blixard compose up -d; export DB=2 WEB=2; blixard compose up -d; blixard scale web=2");
     // Together these are more than the cluster keeps revisions.
