@@ -7,16 +7,16 @@ use crate::harness::{Case, Cluster, User, case, stays, until};
 pub const ALL: &[Case] = &[
     case!(0, restarts_leave_the_reserves_for_removals),
     case!(0, restarts_and_jobs_wait_for_room_and_say_so),
-    case!(0, a_full_follower_holds_only_its_own_vms_until_its_reserve_is_low),
+    case!(0, a_full_follower_holds_only_its_own_vms_until_its_reserve_is_low).long(),
 ];
 
-/// Puts these services of a host on one file system, with whole reserves.
+/// Puts these services of a host on one file system, with reserves that are not low.
 fn mount_disk(c: &Cluster, host: u32, services: &str) {
     c.good(format!(
         "mkdir disk; mount -t tmpfs -o size=2G none disk
         for it in {services}; do
             mkdir -p {host}/$it; mkdir -m 700 disk/$it; mount --bind disk/$it {host}/$it
-            fallocate -l 256M disk/$it/blixard.reserve
+            fallocate -l 80M disk/$it/blixard.reserve
         done"
     ));
 }
@@ -24,7 +24,7 @@ fn mount_disk(c: &Cluster, host: u32, services: &str) {
 /// Until the result is dropped, takes all room like a guest that continues whenever there is some.
 fn fill(c: &Cluster) -> impl Sized + use<> {
     c.until("mount -o remount,size=$(($(df -k --output=used disk | tail -n 1) + 4096))k disk");
-    c.spawn("sh -c 'while :; do head -c 300M /dev/zero >>disk/filler 2>/dev/null; sleep .1; done'")
+    c.spawn("sh -c 'while :; do head -c 32M /dev/zero >>disk/filler 2>/dev/null; sleep .1; done'")
 }
 
 fn make_room(c: &Cluster, writer: impl Sized) {
@@ -49,8 +49,6 @@ fn restarts_leave_the_reserves_for_removals(c: &Cluster) {
     c.form(1);
     c.run("--name db img work");
     c.run("--name hog img work");
-    c.write("shop.yaml", "{name: shop, vms: {web: {image: img, command: work, memory: 64M, disk: 64M}}}");
-    c.good("blixard apply -f shop.yaml; blixard volume create spare");
     let _writer = fill(c);
     // The first ones are accepted, because the node waits whether the disk stays full.
     until("restarts are refused", || {
@@ -61,18 +59,20 @@ fn restarts_leave_the_reserves_for_removals(c: &Cluster) {
         c.start(service, 1);
     }
     c.until_serves(1);
-    c.good("blixard rm -f hog; blixard volume rm spare; blixard delete -f shop.yaml");
+    c.good("blixard rm -f hog");
     c.restart("node", 1);
     c.good("blixard rm -f db");
     assert_eq!(c.good("blixard ps -aq"), "");
     for service in ["node", "agent"] {
-        assert!(reserve_mib(service) > 240, "the {service} has {} MiB left", reserve_mib(service));
+        assert!(reserve_mib(service) > 72, "the {service} has {} MiB left", reserve_mib(service));
     }
 }
 
 fn restarts_and_jobs_wait_for_room_and_say_so(c: &Cluster) {
     mount_disk(c, 1, "node");
     c.form(1);
+    c.write("shop.yaml", "{name: shop, vms: {web: {image: img, command: work, memory: 64M, disk: 64M}}}");
+    c.good("blixard apply -f shop.yaml; blixard volume create spare");
     c.run("--name db --restart always img work");
     c.good("blixard run -d --pull never --name pay --retries 1 --deadline 10m img work");
     c.until_phase("pay-1", "running");
@@ -82,6 +82,8 @@ fn restarts_and_jobs_wait_for_room_and_say_so(c: &Cluster) {
     c.fails("blixard restart db", &reason);
     c.fails("blixard network create other", &reason);
     c.fails("blixard run -d --pull never img work", "is full");
+    c.fails("sed s/web/next/ shop.yaml >next.yaml; blixard apply -f next.yaml", "is full");
+    c.good("blixard volume rm spare; blixard delete -f shop.yaml");
 
     c.kill_vmms(1);
     let run = || c.get("jobs/pay")["runs"][0].take();
