@@ -39,6 +39,9 @@ fn two_nodes(moves: Moves) -> ([Node; 2], [SimAgent; 2]) {
         assert_eq!(one.post(VMS, &vm).status, 201);
     }
     let (two, other) = second(&one, moves);
+    // A VM can move before the mesh forms, but not while only its own node has joined it.
+    let is_in_mesh = |at: usize| one.get("/v1/cluster/mesh").json()["nodes"][at]["in_mesh"] == true;
+    one.until("both are in the mesh", || is_in_mesh(0) && is_in_mesh(1));
     until_movable(&one, "web");
     until_movable(&one, "db");
     ([one, two], [agent, other])
