@@ -44,6 +44,13 @@ pub(super) fn give_back(
         record.insert("id".to_owned(), json!(item.id));
         *text = Value::Object(record).to_string();
     }
+    // Its user may have decided to keep it since the backup.
+    if let Some(replaced) = item.replaces.and_then(|id| state.vm(id)) {
+        (spec.auto_remove, spec.expiry) = (replaced.spec.auto_remove, replaced.spec.expiry);
+    }
+    if spec.auto_remove.is_some() {
+        notes.push("a VM with --rm is removed at its end; to keep it: blixard update VM --keep".to_owned());
+    }
     let is_removed = spec.expiry.is_some_and(|expiry| expiry.action == ExpiryAction::Remove);
     // A suspended VM comes back stopped, and a stopped one would expire before its owner has returned.
     let awaits_start = is_removed && !item.starts && (vm.ran || !vm.aged);

@@ -2,11 +2,8 @@
 
 use std::sync::Arc;
 
-use blixard_policy::Action;
-
 use crate::operations::vm_admission::Admitted;
 use crate::operations::{Context, Failure};
-use crate::state::moves::Subject;
 use crate::state::{Answer, Command, Key, NodeId, Refusal, State, VmRecord, upgrade};
 
 /// What a request lets continue.
@@ -34,14 +31,7 @@ pub(super) async fn change_vm(
         return Ok((revision, outcome?));
     };
     let anywhere = |vm: &Arc<VmRecord>| {
-        let (nodes, running) = {
-            let state = api.consensus.replica().state();
-            (hosts(&state, vm, memory, full)?, live_companion(&state, vm).filter(|_| memory != Memory::Fork))
-        };
-        // The right to start a VM covers its own placement, but not that of another running VM.
-        if let Some(other) = running {
-            cx.caller.need_for(Action::VmMigrate, &other.name, &other.spec.labels)?;
-        }
+        let nodes = hosts(&api.consensus.replica().state(), vm, memory, full)?;
         Ok(command(vm)?.anywhere(nodes))
     };
     Box::pin(api.change_vm_admitted(key, &cx.project, name, anywhere)).await
@@ -73,10 +63,4 @@ fn hosts(state: &State, vm: &VmRecord, memory: Memory, full: &Refusal) -> Result
         Failure::no_capacity(format!("{full}, and {why}"))
             .suggest("remove, stop or suspend other VMs; blixard node ls shows the nodes and their room")
     })
-}
-
-/// The running VM that would move with this one, because they use the same volumes.
-fn live_companion(state: &State, vm: &VmRecord) -> Option<Arc<VmRecord>> {
-    let live = state.group_of(Subject::Vm(vm.id), false).ok()?.live?;
-    state.vm(live).filter(|other| other.id != vm.id).cloned()
 }

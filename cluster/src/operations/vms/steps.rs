@@ -214,6 +214,7 @@ impl Trial<'_> {
     }
 
     fn apply(&mut self, command: Command) -> Result<(), Failure> {
+        self.state.check_disks(&command).map_err(crate::raft::ProposeError::FullDisk)?;
         let proposal = Proposal { now_ms: self.api.consensus.clock().now_ms(), key: None, by: None, command };
         match self.state.apply(self.state.revision().saturating_add(1), &proposal) {
             // The real request creates the default kernel and network. `Api::check` has refused other names.

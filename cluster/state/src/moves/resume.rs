@@ -104,6 +104,10 @@ impl State {
                 "it cannot move without a restart of the VMs that use its volumes: {reason}"
             ));
         }
+        // The right to start a VM covers its own placement, but not that of another one that runs.
+        if let Some(other) = group.live.filter(|live| *live != vm.id).and_then(|live| self.vm(live)) {
+            return Err(format!("its volumes move only with {}, which needs blixard migrate", other.name));
+        }
         let objection = |node: NodeId| match unfit.iter().find(|(it, _)| *it == node) {
             Some((_, why)) => Some(why.clone()),
             None => self.missing_features(group, node),

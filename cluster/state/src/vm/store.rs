@@ -210,6 +210,9 @@ impl State {
     pub(crate) fn remove_vm(&mut self, vm: Arc<VmRecord>) {
         self.unindex(&vm);
         self.follow_member(vm.id, None);
+        if let Some(node) = vm.resumes_on() {
+            self.view.take(node, vm.id);
+        }
         self.vms.table.remove(&vm.id);
         self.removed.0.push(vm);
     }

@@ -74,12 +74,15 @@ fn restarts_and_jobs_wait_for_room_and_say_so(c: &Cluster) {
     c.write("shop.yaml", "{name: shop, vms: {web: {image: img, command: work, memory: 64M, disk: 64M}}}");
     c.good("blixard apply -f shop.yaml; blixard volume create spare");
     c.run("--name db --restart always img work");
+    c.good("blixard snapshot db before");
     c.good("blixard run -d --pull never --name pay --retries 1 --deadline 10m img work");
     c.until_phase("pay-1", "running");
     let (writer, reason) = (fill(c), only_removals("n1"));
     until_full(c, "n1", &reason);
     c.says("blixard node ls", &reason);
     c.fails("blixard restart db", &reason);
+    c.fails("blixard restore --stop db before", &reason);
+    assert_eq!(c.vm("db")["desired"], "running");
     c.fails("blixard network create other", &reason);
     c.fails("blixard run -d --pull never img work", "is full");
     c.fails("sed s/web/next/ shop.yaml >next.yaml; blixard apply -f next.yaml", "is full");

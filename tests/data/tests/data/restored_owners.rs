@@ -86,6 +86,9 @@ fn vms_keep_their_lifetimes_and_builders_and_attempts_stay_away(c: &Cluster) {
 
     c.says("blixard backup restore vm:brief --as copy", "the copy does not expire");
     assert!(c.vm("copy")["spec"]["expiry"].is_null());
+
+    c.good("blixard update brief --ttl never; blixard stop brief; blixard backup restore vm:brief --replace");
+    assert!(c.vm("brief")["spec"]["expiry"].is_null());
 }
 
 fn a_restored_application_replaces_a_lost_replica(c: &Cluster) {

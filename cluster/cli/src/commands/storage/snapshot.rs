@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use blixard_api::attachments::Mount;
 use blixard_api::endpoint;
 use blixard_api::moment;
+use blixard_api::removal::{CheckSteps, VmAction, VmStep};
 use blixard_api::storage::vm_of_disk;
 use blixard_api::vm::{StopVm, VmView};
 use blixard_api::volume::{CreateVolume, NamedVolume, RestoreSnapshot, VolumeSource};
@@ -277,6 +278,9 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
             code: code::CONFLICT,
         });
     }
+    if runs {
+        check_room_to_start(context, &view).await?;
+    }
     let hold = at::Hold::of(context, &view, &all, &included);
     hold.take().await?;
     if runs {
@@ -354,6 +358,18 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     }
     context.output.line(name)?;
     Ok(0)
+}
+
+/// Fails if a VM could not start again after a stop, for example because its host's disk is full.
+async fn check_room_to_start(context: &Context, vm: &VmView) -> Result<(), CliError> {
+    let step = |action| VmStep { action, id: vm.id, config: serde_json::Map::new(), beside: None };
+    let steps =
+        CheckSteps { steps: vec![step(VmAction::Stop), step(VmAction::Start)], ..CheckSteps::default() };
+    match context.client.call(endpoint::CheckVmSteps.at([&vm.project]).json(&steps)).await {
+        Err(error) if error.refusal().is_some_and(|refusal| refusal.status == 507) => Err(error.into()),
+        // The check needs a right that a restore does not.
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]
