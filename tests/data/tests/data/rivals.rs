@@ -10,7 +10,7 @@ use crate::harness::{Case, Cluster, case, until};
 
 pub const ALL: &[Case] = &[
     case!(1, clients_that_record_shared_folders_at_once_keep_those_of_each_other),
-    case!(1, a_trial_restore_starts_no_vm_until_it_is_finished),
+    case!(1, a_trial_restore_starts_no_vm_until_it_is_finished).long(),
     case!(1, a_user_who_cannot_see_volumes_starts_no_service_beside_its_data),
     case!(1, a_snapshot_without_its_folders_is_not_exported_after_a_recovery),
 ];
