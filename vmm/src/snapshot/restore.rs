@@ -4,6 +4,7 @@
 //!   open ──► memory ──► device order ──► cpu, clock, vCPUs ──► device registers ──► finish: nothing left
 //! ```
 
+mod mapping;
 mod same_vm;
 
 use std::fs::File;
@@ -13,7 +14,6 @@ use std::sync::Arc;
 use blixard_vmm_api::snapshot::{MemoryConfig, Paging, RestoreConfig, SnapshotFiles};
 use kvm_bindings::kvm_clock_data;
 use kvm_ioctls::VcpuFd;
-use vm_memory::bitmap::Bitmap;
 
 use super::codec::Reader;
 use super::file::{FileError, State};
@@ -28,15 +28,9 @@ use crate::arch::x86_64::vcpu_state::{HostState, VcpuState, VcpuStateError};
 use crate::bus::Bus;
 use crate::descriptors::{DescriptorError, Descriptors};
 use crate::device_id::DeviceId;
-use crate::image::Images;
 use crate::kvm::Vm;
 use crate::layout::MIB;
-use crate::memory::dirty::PAGE;
-use crate::memory::pages::{self, Extent, Pages};
-use crate::memory::ram::{Base, Ram};
-use crate::memory::userfault::Userfault;
-use crate::memory::{self, sparse};
-use crate::virtio::device::GuestMemory;
+use crate::memory::pages::Extent;
 use crate::worker::Slot;
 
 /// Deviation of the time stamp frequency that KVM ignores, in parts per million.
@@ -151,94 +145,9 @@ impl Restore {
         Ok(())
     }
 
-    /// Maps guest memory. Also returns the pager for it, if page faults are handled by userfault.
-    ///
-    /// # Errors
-    /// It cannot be mapped or read.
-    pub fn memory(&self) -> Result<(Ram, Option<Userfault>), RestoreError> {
-        let (Some(full), diffs) = (self.layers.first(), self.layers.get(1..).unwrap_or_default()) else {
-            return Err(RestoreError::MemoryFile("none".into()));
-        };
-        if self.is_template && !self.options.track_writes {
-            return Ok((self.template_memory(&full.file)?, None));
-        }
-        let size = self.machine.memory;
-        let memory = match self.paging {
-            Paging::Map => memory::map_private(&full.file, size, self.options)?,
-            Paging::Userfault => memory::map_empty(size)?,
-        };
-        let is_second_trial = self.is_template && !self.working_set.touched.is_empty();
-        if is_second_trial {
-            // The other pages stay read-only, so KVM logs them only if the guest writes to them. The
-            // prefetch avoids asynchronous page faults, which KVM always handles as writes.
-            sparse::unshare(&memory, &self.working_set.loaded);
-            sparse::prefetch(&memory, &self.working_set.touched);
-        } else if self.is_template {
-            // KVM maps a page that is writable here as writable for the guest, even on a read fault, and logs
-            // it as written (`make_spte` in arch/x86/kvm/mmu/spte.c). So the log gets the read pages too.
-            sparse::unshare(&memory, &sparse::data(&full.file, size).map_err(RestoreError::ReadMemory)?);
-        } else if self.paging == Paging::Map {
-            sparse::prefetch(&memory, &self.working_set.loaded);
-        } else {
-            let read = sparse::read(&memory, &self.working_set.loaded, &full.file);
-            read.map_err(RestoreError::ReadMemory)?;
-        }
-        let mut own = Pages::new(size / 4096);
-        for diff in diffs {
-            sparse::read(&memory, &diff.memory.extents, &diff.file).map_err(RestoreError::ReadMemory)?;
-            diff.memory.extents.iter().for_each(|extent| own.add(*extent));
-        }
-        let userfault = match self.paging {
-            Paging::Map => None,
-            Paging::Userfault => {
-                let pager = Userfault::new(self.userfaultfd.as_ref(), &memory, &full.file)?;
-                let (pages, used) = (size / 4096, pager.used());
-                for (first, count) in
-                    self.working_set.loaded.iter().filter(|(first, _)| u64::from(*first) < pages)
-                {
-                    let bytes = |pages: u32| usize::try_from(pages).unwrap_or(0).saturating_mul(PAGE);
-                    used.mark_dirty(bytes(*first), bytes(*count));
-                }
-                Some(pager)
-            }
-        };
-        let base = Base { state: full.state.clone(), memory: full.file.clone(), id: full.memory.id };
-        let mut ram = Ram::restored(&memory, base, own, self.memory.id, self.options);
-        ram.first_trial = is_second_trial.then(|| self.working_set.clone());
-        Ok((ram, userfault))
-    }
-
-    /// Copies the memory of a full snapshot into `memory`, which is zero.
-    ///
-    /// # Errors
-    /// The snapshot is a diff, or cannot be read.
-    pub fn copy_memory(&self, memory: &GuestMemory) -> Result<(), RestoreError> {
-        let [Layer { file, .. }] = self.layers.as_slice() else {
-            return Err(RestoreError::MemoryFile("a diff needs KVM".into()));
-        };
-        let data = sparse::data(file, self.machine.memory);
-        data.and_then(|data| sparse::read(memory, &data, file)).map_err(RestoreError::ReadMemory)
-    }
-
     /// The sections that are not restored yet.
     pub fn state(&mut self) -> &mut State {
         &mut self.state
-    }
-
-    /// Memory like that of a VM that boots, with the parts that the template has used mapped over it. So the
-    /// rest can have huge pages, and writes are not tracked.
-    fn template_memory(&self, file: &File) -> Result<Ram, RestoreError> {
-        let mib = u32::try_from(self.machine.memory / MIB).unwrap_or(u32::MAX);
-        let options = MemoryConfig { huge_pages: false, fork_ready: false, ..self.options };
-        let (memory, _) = memory::create_as(mib, options)?;
-        let mapped = Images::of_template(&memory, file).map_err(RestoreError::ReadMemory)?;
-        let extents: Vec<Extent> = mapped.extents().collect();
-        // Outside of the mapped parts, one page of the working set would allocate a whole huge page.
-        sparse::unshare(&memory, &pages::overlap(&self.working_set.loaded, &extents));
-        sparse::prefetch(&memory, &extents);
-        let mut ram = Ram::new(&memory, None, options);
-        ram.keep(mapped);
-        Ok(ram)
     }
 
     /// The configured devices, in the order in which the guest knows them. A balloon that it does not know is
