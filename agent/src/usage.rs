@@ -38,13 +38,14 @@ pub fn read(tree: &CgroupTree, volumes: &dyn DiskDriver, scope: Scope) -> Result
             return usage;
         }
         let memory_bytes = files.text("memory.current").and_then(|text| text.trim().parse().ok());
-        let used_bytes = files
-            .text("memory.stat")
-            .and_then(|text| Some(value(text, "anon")?.saturating_add(value(text, "shmem")?)));
+        let kinds = files.text("memory.stat").unwrap_or_default();
+        let sum = |first, second| Some(value(kinds, first)?.saturating_add(value(kinds, second)?));
+        let (used_bytes, huge_bytes) = (sum("anon", "shmem"), sum("anon_thp", "shmem_thp"));
         let disks = files.text("io.stat").map(|text| traffic(text, &stacked));
         VmUsage {
             memory_bytes,
             used_bytes,
+            huge_bytes,
             read_bytes: disks.map(|(read, _)| read),
             written_bytes: disks.map(|(_, written)| written),
             disk_bytes: volumes.used_bytes(vm),
@@ -141,7 +142,7 @@ mod tests {
             (bare, "cpu.stat", "usage_usec 5\n"),
             (whole, "cpu.stat", "usage_usec 1234\nuser_usec 1000\n"),
             (whole, "memory.current", "900\n"),
-            (whole, "memory.stat", "anon 500\nfile 300\nkernel 100\nshmem 20\n"),
+            (whole, "memory.stat", "anon 500\nfile 300\nkernel 100\nshmem 20\nanon_thp 400\nshmem_thp 8\n"),
             (whole, "io.stat", "259:0 rbytes=10 wbytes=20 rios=1 wios=2 dbytes=0 dios=0\n9:1 rbytes=10\n"),
         ] {
             let leaf = folder.path().join(format!("vm-{vm}"));
@@ -157,6 +158,7 @@ mod tests {
                 cpu_us: Some(1234),
                 memory_bytes: Some(900),
                 used_bytes: Some(520),
+                huge_bytes: Some(408),
                 read_bytes: first.read_bytes,
                 written_bytes: Some(20),
                 ..VmUsage::unknown(whole)

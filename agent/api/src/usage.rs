@@ -39,6 +39,9 @@ pub struct VmUsage {
     /// The part of it that belongs to no file: the memory that the guest has used, and a little of the VMM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_bytes: Option<u64>,
+    /// The part of the used memory that is in huge pages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub huge_bytes: Option<u64>,
     /// Bytes read from disks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_bytes: Option<u64>,
@@ -59,6 +62,7 @@ impl VmUsage {
             cpu_us: None,
             memory_bytes: None,
             used_bytes: None,
+            huge_bytes: None,
             read_bytes: None,
             written_bytes: None,
             disk_bytes: None,

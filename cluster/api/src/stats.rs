@@ -76,6 +76,9 @@ pub struct VmStats {
     /// Memory that the guest has used, in bytes. The host gets back only what the guest returns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_used_bytes: Option<u64>,
+    /// The part of the used memory that the host keeps in huge pages, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_huge_bytes: Option<u64>,
     /// All memory that the host spends on the VM, in bytes: also for its VMM, and as a cache of its disks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,

@@ -107,6 +107,7 @@ fn vm_stats(vm: &VmRecord, node: &str, usage: &VmUsage, reading: &Reading) -> Vm
         cpu_us: usage.cpu_us,
         memory_limit_bytes: u64::from(spec.memory_mib) << 20,
         memory_used_bytes: usage.used_bytes,
+        memory_huge_bytes: usage.huge_bytes,
         memory_bytes: usage.memory_bytes,
         memory_full_permille: None,
         disk_bytes: spec.disk_mib.saturating_mul(1 << 20),

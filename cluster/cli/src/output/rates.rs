@@ -140,6 +140,7 @@ pub mod tests {
             cpu_us: Some(used),
             memory_limit_bytes: 256 << 20,
             memory_used_bytes: Some(64 << 20),
+            memory_huge_bytes: None,
             memory_full_permille: None,
             memory_bytes: Some(80 << 20),
             disk_bytes: 1 << 30,
