@@ -16,10 +16,12 @@ mod qmp;
 mod recipe;
 mod run;
 mod say;
+mod server;
 mod shell;
 mod snapshot;
 mod ssh;
 mod switch;
+mod symptoms;
 mod unpack;
 mod work;
 
@@ -99,6 +101,10 @@ struct RunArgs {
     /// Give the hosts an IOMMU and PCI devices for passthrough. They boot: QEMU cannot save NVMe disks
     #[arg(long)]
     iommu: bool,
+    /// Give the hosts two NUMA nodes, two threads per core, and disks with 4 KiB sectors. One of these is
+    /// mounted at /var/lib/blixard
+    #[arg(long)]
+    server: bool,
     /// Copy the console logs of the hosts to this folder
     #[arg(long, value_name = "DIR")]
     logs: Option<PathBuf>,
@@ -185,7 +191,7 @@ fn perform(verb: Verb, suite: Suite, leash: &Leash) -> Result<u8, Box<dyn Error>
             let options = run::Options {
                 suite,
                 hosts: args.hosts,
-                shape: qemu::Shape { cpus: args.cpus, mem: args.mem, iommu: args.iommu },
+                shape: qemu::Shape { cpus: args.cpus, mem: args.mem, iommu: args.iommu, server: args.server },
                 shares: args.share,
                 timeout: Duration::from_secs(args.timeout.into()),
                 boot: args.boot || args.iommu,

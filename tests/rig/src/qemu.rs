@@ -1,10 +1,11 @@
-//! One emulated host: a QEMU process with two disks, two network cards and four slots for shared folders.
+//! One emulated host: a QEMU process with its disks, two network cards and four slots for shared folders.
 
 use crate::accel::Accel;
 use crate::leash::{self, Leash, Running};
 use crate::qcow2::{self, Base};
 use crate::qmp::{self, Qmp};
-use crate::{iommu, programs, recipe, shell};
+use crate::symptoms::{hung, last_words, places};
+use crate::{iommu, programs, recipe, server, shell};
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::io;
@@ -21,8 +22,6 @@ pub const MAX_HOSTS: u8 = 4;
 
 /// How many times the registers of a host that does not respond are read.
 const SAMPLES: usize = 6;
-/// The processor flag that enables interrupts (EFLAGS.IF).
-const INTERRUPTS: u64 = 1 << 9;
 /// Time between two of these samples.
 const BETWEEN_SAMPLES: Duration = Duration::from_millis(300);
 /// How long QEMU may take to return the registers of a host that does not respond.
@@ -81,6 +80,15 @@ pub struct Shape {
     pub mem: u32,
     /// It has an IOMMU, and devices for passthrough.
     pub iommu: bool,
+    /// It has NUMA nodes, threads and large sectors.
+    pub server: bool,
+}
+
+impl Shape {
+    /// The files behind the disks that are empty in each run.
+    fn empty_disks(&self) -> &'static [&'static str] {
+        if self.server { &["scratch", server::STATE_DISK] } else { &["scratch"] }
+    }
 }
 
 /// A folder of this machine that is mounted in the hosts.
@@ -153,7 +161,7 @@ impl Plan<'_> {
         let (cpus, line) = match (self.accel.emulated, cpus) {
             (false, _) => (cpus, KERNEL_LINE.to_owned()),
             // QEMU's XRSTOR race cannot occur with one processor, so no spare one is needed (README.md).
-            (true, 1) => (cpus, format!("{KERNEL_LINE} {TCG_OPTIONS}")),
+            (true, 1) if !self.shape.server => (cpus, format!("{KERNEL_LINE} {TCG_OPTIONS}")),
             (true, _) => (cpus.saturating_add(1), format!("{KERNEL_LINE} {TCG_OPTIONS} isolcpus=0")),
         };
         let mut args: Vec<String> = "-nodefaults -no-user-config -display none -vga none"
@@ -168,19 +176,27 @@ impl Plan<'_> {
             line
         };
         let mut add = |option: &str, value: String| args.extend([option.to_owned(), value]);
-        add("-smp", cpus.to_string());
-        add("-m", format!("{mem}M"));
-        add("-machine", "q35,memory-backend=ram,vmport=off".into());
         // Unlike a mapped snapshot, anonymous memory can have huge pages. It is not reserved, so three large
         // hosts fit on a small machine as long as they do not use all of it.
-        add("-object", format!("memory-backend-ram,id=ram,size={mem}M,reserve=off"));
+        if self.shape.server {
+            add("-m", format!("{mem}M"));
+            add("-machine", "q35,vmport=off".into());
+            server::options(cpus, mem).into_iter().for_each(|(option, value)| add(option, value));
+        } else {
+            add("-smp", cpus.to_string());
+            add("-m", format!("{mem}M"));
+            add("-machine", "q35,memory-backend=ram,vmport=off".into());
+            add("-object", format!("memory-backend-ram,id=ram,size={mem}M,reserve=off"));
+        }
         add("-kernel", self.image.join("kernel").to_string_lossy().into_owned());
         add("-initrd", self.image.join("initramfs").to_string_lossy().into_owned());
         add("-append", line);
-        for (id, format) in [("root", "qcow2"), ("scratch", "raw")] {
+        let sectors = if self.shape.server { server::SECTORS } else { "" };
+        let empty = self.shape.empty_disks().iter().map(|&id| (id, "raw", sectors));
+        for (id, format, sectors) in [("root", "qcow2", "")].into_iter().chain(empty) {
             let file = file(&folder.join(id));
             add("-drive", format!("if=none,id={id},format={format},file={file},cache=unsafe,discard=unmap"));
-            add("-device", format!("virtio-blk-pci,drive={id},serial={id}"));
+            add("-device", format!("virtio-blk-pci,drive={id},serial={id}{sectors}"));
         }
         add("-netdev", "user,id=control,hostfwd=tcp:127.0.0.1:0-:22".into());
         add("-device", "virtio-net-pci,netdev=control,romfile=".into());
@@ -222,12 +238,11 @@ impl Plan<'_> {
             Origin::Snapshot(snapshot) => (snapshot.join("root"), Base::Qcow2),
         };
         qcow2::create(&folder.join("root"), &base, format, recipe::ROOT_SIZE)?;
-        let scratch = folder.join("scratch");
-        File::create_new(&scratch)
-            .and_then(|file| file.set_len(recipe::SCRATCH_SIZE))
-            .map_err(failed(&scratch))?;
-        for disk in iommu::DISKS.iter().filter(|_| self.shape.iommu).map(|name| folder.join(name)) {
-            File::create_new(&disk).and_then(|file| file.set_len(iommu::DISK_SIZE)).map_err(failed(&disk))?;
+        let empty = self.shape.empty_disks().iter().map(|name| (name, recipe::SCRATCH_SIZE));
+        let passed = iommu::DISKS.iter().filter(|_| self.shape.iommu).map(|name| (name, iommu::DISK_SIZE));
+        for (name, size) in empty.chain(passed) {
+            let disk = folder.join(name);
+            File::create_new(&disk).and_then(|file| file.set_len(size)).map_err(failed(&disk))?;
         }
         let log = File::create(folder.join("qemu.log")).map_err(failed(folder))?;
         let (ours, theirs) = UnixStream::pair().map_err(failed(folder))?;
@@ -358,47 +373,6 @@ impl Host {
     }
 }
 
-/// The last lines of a log. If the kernel reported errors, all lines from the first one on, because the cause
-/// is there and not at the end.
-fn last_words(log: &str) -> String {
-    const LAST: usize = 15;
-    const MOST: usize = 200;
-    const COMPLAINTS: [&str; 5] =
-        ["BUG: ", "Oops: ", "general protection fault", "Kernel panic", "WARNING: "];
-    let lines: Vec<&str> = log.lines().collect();
-    let complaint = lines.iter().position(|line| COMPLAINTS.iter().any(|word| line.contains(word)));
-    let last = lines.len().saturating_sub(LAST);
-    let from = complaint.map_or(last, |first| first.min(last));
-    lines.into_iter().skip(from).take(MOST).collect::<Vec<_>>().join("\n")
-}
-
-/// The instruction pointer of each processor, from `info registers -a`.
-fn places(registers: &str) -> String {
-    let wanted = |line: &&str| line.starts_with("CPU#") || line.contains("RIP=");
-    registers.lines().filter(wanted).map(|line| format!("{}\n", line.trim())).collect()
-}
-
-/// Whether a processor hangs: in all samples of [`places`] it is at the same instruction of the kernel, not
-/// halted, and has interrupts off. A loop in a guest has interrupts on, or is interrupted by the host, and a
-/// kernel that waits for something runs several instructions.
-fn hung(samples: &[String]) -> bool {
-    let Some((first, rest)) = samples.split_first() else { return false };
-    let place = |line: &str| line.split_whitespace().next().unwrap_or_default().to_owned();
-    let interrupts = |line: &str| {
-        let flags = line.split_whitespace().find_map(|word| word.strip_prefix("RFL="));
-        flags
-            .and_then(|flags| u64::from_str_radix(flags, 16).ok())
-            .is_none_or(|flags| flags & INTERRUPTS != 0)
-    };
-    let running = |line: &str| line.contains("RIP=ffffffff") && line.contains("HLT=0") && !interrupts(line);
-    first.lines().enumerate().any(|(number, line)| {
-        let same = |other: &String| {
-            other.lines().nth(number).is_some_and(|other| running(other) && place(other) == place(line))
-        };
-        running(line) && !rest.is_empty() && rest.iter().all(same)
-    })
-}
-
 /// Finds the forwarded port in the table of `info usernet`: protocol with state, descriptor, address, port, …
 fn parse_port(table: &str) -> Option<u16> {
     let line = table.lines().find(|line| line.contains("HOST_FORWARD"))?;
@@ -427,52 +401,20 @@ mod tests {
     }
 
     #[test]
-    fn the_positions_of_processors_are_parsed() {
-        let registers = "\r\nCPU#0\r\nRAX=0 RBX=1\r\nRIP=ffffffff81000000 RFL=00000246\r\nES =0000\r\n";
-        assert_eq!(places(registers), "CPU#0\nRIP=ffffffff81000000 RFL=00000246\n");
-    }
-
-    #[test]
-    fn a_busy_processor_whose_position_does_not_change_hangs() {
-        let sample = |first: &str, second: &str| format!("CPU#0\n{first}\nCPU#1\n{second}\n");
-        let (idle, busy) =
-            ("RIP=ffffffff81000000 RFL=00000046 HLT=1", "RIP=ffffffff81000010 RFL=00000046 HLT=0");
-        let elsewhere = "RIP=ffffffff81000020 RFL=00000046 HLT=0";
-        let interruptible = "RIP=ffffffff81000010 RFL=00000246 HLT=0";
-        let program = "RIP=0000000000400010 RFL=00000046 HLT=0";
-        assert!(hung(&[sample(idle, busy), sample(idle, busy)]));
-        assert!(!hung(&[sample(idle, busy), sample(idle, elsewhere)]));
-        for fine in [idle, interruptible, program] {
-            assert!(!hung(&[sample(idle, fine), sample(idle, fine)]), "{fine}");
-        }
-        assert!(!hung(&[sample(idle, busy)]) && !hung(&[]));
-    }
-
-    #[test]
-    fn the_console_excerpt_begins_with_the_first_kernel_error() {
-        let quiet: String = (0..40).map(|n| format!("line {n}\n")).collect();
-        assert_eq!(last_words(&quiet).lines().next(), Some("line 25"));
-        let oops = format!("boot\n[1.0] BUG: unable to handle page fault\n{quiet}");
-        assert_eq!(last_words(&oops).lines().next(), Some("[1.0] BUG: unable to handle page fault"));
-        assert_eq!(last_words(&oops).lines().count(), 41);
-        assert_eq!(last_words(""), "");
-    }
-
-    #[test]
     fn a_snapshot_depends_on_the_size_of_the_host_and_not_on_shared_folders() {
         let (accel, image) = (accel(), Path::new("/image"));
-        let shape = Shape { cpus: 2, mem: 1024, iommu: false };
+        let shape = Shape { cpus: 2, mem: 1024, iommu: false, server: false };
         let plan = Plan { accel: &accel, shape: &shape, image, shares: &[], switch: None };
         let share = [Share { folder: "/x".into(), target: "/y".into(), read_only: false }];
         let shared = Plan { shares: &share, switch: Some(Path::new("/s")), ..plan };
         assert_eq!(plan.fingerprint(), shared.fingerprint());
-        let more = Shape { cpus: 3, mem: 1024, iommu: false };
+        let more = Shape { cpus: 3, mem: 1024, iommu: false, server: false };
         assert_ne!(plan.fingerprint(), Plan { shape: &more, ..plan }.fingerprint());
     }
 
     #[test]
     fn an_emulated_host_has_an_additional_isolated_processor() {
-        let shape = Shape { cpus: 2, mem: 512, iommu: false };
+        let shape = Shape { cpus: 2, mem: 512, iommu: false, server: false };
         let line = |accel: &Accel| {
             let image = Path::new("/i");
             let plan = Plan { accel, shape: &shape, image, shares: &[], switch: None };
@@ -485,7 +427,7 @@ mod tests {
 
     #[test]
     fn commas_in_folders_do_not_become_options() {
-        let (accel, shape) = (accel(), Shape { cpus: 1, mem: 512, iommu: false });
+        let (accel, shape) = (accel(), Shape { cpus: 1, mem: 512, iommu: false, server: false });
         let share = [Share { folder: "/a,path=/etc".into(), target: "/y".into(), read_only: false }];
         let plan =
             Plan { accel: &accel, shape: &shape, image: Path::new("/i"), shares: &share, switch: None };

@@ -9,7 +9,7 @@ use crate::recipe::Suite;
 use crate::say::say;
 use crate::ssh::{self, Address, Shell};
 use crate::work::{self, WorkFolder};
-use crate::{image, power, shell, snapshot, switch};
+use crate::{image, power, server, shell, snapshot, switch};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::process::ExitStatusExt;
@@ -170,7 +170,8 @@ fn prepare(
         }
     }
     for ((_, shell), host) in channels.iter_mut().zip(hosts.iter()) {
-        shell.begin(host, &setup_script(host.index, &options.shares, &random()?, now()))?;
+        let script = setup_script(host.index, &options.shares, &random()?, now());
+        shell.begin(host, &(script + if options.shape.server { server::SETUP } else { "" }))?;
     }
     for ((_, shell), host) in channels.iter_mut().zip(hosts.iter()) {
         shell.end(host)?;

@@ -121,6 +121,7 @@ impl Place {
             ]),
         };
         command.arg(format!("--hosts={}", scenario.hosts));
+        command.args(scenario.needs_server.then_some("--server"));
         command.arg(share(own.parent().unwrap().to_str().unwrap(), "/opt/scenarios"));
         command.args(scenario.needs_nix.then(|| share("/usr", MACHINE_USR)));
         command.args(scenario.release.map(|release| share(&release.programs(), RELEASE)));

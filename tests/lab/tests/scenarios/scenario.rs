@@ -21,6 +21,7 @@ pub struct Scenario {
     pub only_in: Option<Place>,
     pub is_long: bool,
     pub tests_real_host: bool,
+    pub needs_server: bool,
     pub imports: bool,
     pub release: Option<Release>,
 }
@@ -58,6 +59,7 @@ impl Scenario {
             only_in: None,
             is_long: false,
             tests_real_host: false,
+            needs_server: false,
             imports: false,
             release: None,
             runs_release: false,
@@ -111,6 +113,11 @@ impl Scenario {
     /// It needs KVM, the real VMM, cgroup limits, a block device or the host's clock.
     pub const fn only_in_rig(self) -> Self {
         Self { only_in: Some(Place::Rig), ..self.also_in_rig() }
+    }
+
+    /// Its hosts have two NUMA nodes, two threads per core, and their state on a disk with 4 KiB sectors.
+    pub const fn on_server(self) -> Self {
+        Self { needs_server: true, ..self.only_in_rig() }
     }
 
     /// It needs development builds of the programs.
