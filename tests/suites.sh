@@ -16,15 +16,15 @@ paired+=" selinux rpm api backups ceph-pool compose-files registry passthrough"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="slow simulation lab data crowd first-hour release web-application images small-guests system-calls rig kernels"
 alone+=" php-application disaster ceph-manual ceph-lab ceph-rig cargo docker mesh-13 mesh-12 operations"
-alone+=" maintenance-lab maintenance-rig"
+alone+=" maintenance-lab maintenance-rig witness"
 
 # expand NAME...: prints the suites that these names stand for.
 expand() {
     local name
     for name; do
         case $name in
-        # `make test`, `slow` and `lab` together have the scenarios of `first-hour`.
-        full) echo "$paired ${alone/first-hour /}" ;;
+        # `make test`, `slow`, `lab` and `rig` together have the scenarios of `first-hour` and `witness`.
+        full) echo "$paired $alone" | sed 's/ first-hour//; s/ witness//' ;;
         install) expand package servers reboot rpm selinux neighbours cargo first-hour registry web-application images ;;
         # Debian 12 has the oldest supported versions of systemd, nft, firewalld and iptables.
         package | servers | neighbours | mesh) echo "$name-13 $name-12" ;;
@@ -81,7 +81,12 @@ suite_release() {
 }
 suite_first_hour() { BLIXARD_PROGRAMS=$installed sh tests/scenarios.sh lab first_hour::; }
 suite_rig() {
-    BLIXARD_PROGRAMS=$installed BLIXARD_SCENARIOS_IN=rig sh tests/nextest.sh --workspace --test scenarios --profile rig
+    BLIXARD_PROGRAMS=$installed BLIXARD_SCENARIOS_IN=rig sh tests/nextest.sh --workspace --test scenarios \
+        --profile rig "$@"
+}
+suite_witness() {
+    long_scenarios 'test(::witness::)'
+    suite_rig -E 'test(::witness::)'
 }
 suite_kernels() { sh tests/kernels.sh cloud generic backports; }
 

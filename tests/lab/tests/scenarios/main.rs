@@ -43,6 +43,7 @@ mod terminal;
 mod upgrade;
 mod warm;
 mod websocket;
+mod witness;
 mod workers;
 mod workload;
 
@@ -95,6 +96,7 @@ const ALL: &[&[Scenario]] = &[
     systemd::ALL,
     upgrade::ALL,
     warm::ALL,
+    witness::ALL,
     workload::ALL,
 ];
 

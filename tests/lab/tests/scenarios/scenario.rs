@@ -40,6 +40,13 @@ macro_rules! three_hosts {
     };
 }
 
+/// The same with two hosts.
+macro_rules! two_hosts {
+    ($story:ident) => {
+        Scenario::new(concat!(module_path!(), "::", stringify!($story)), 2, $story)
+    };
+}
+
 /// The same with two hosts that have not joined each other. Only the first has a kernel and an image.
 macro_rules! two_clusters {
     ($story:ident) => {
@@ -47,7 +54,7 @@ macro_rules! two_clusters {
     };
 }
 
-pub(crate) use {one_host, three_hosts, two_clusters};
+pub(crate) use {one_host, three_hosts, two_clusters, two_hosts};
 
 impl Scenario {
     pub const fn new(path: &'static str, hosts: u8, story: fn(&Cluster)) -> Self {
