@@ -98,6 +98,14 @@ pub struct VmConfig {
     /// Where guest memory comes from.
     #[serde(default)]
     pub memory: MemoryConfig,
+    /// An empty file on a tmpfs, which becomes the memory of a VM with `file_systems`. Absent: a memfd, which
+    /// most hosts give no huge pages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_file: Option<DescriptorName>,
+    /// `memory.swap.current` of a cgroup that may not swap. While it says 0, a copy of memory skips the pages
+    /// that are not resident. Absent: it does so only if the host has no swap space.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub swap_counter: Option<DescriptorName>,
     /// CPU features that the guest may see. Absent: all features of the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<CpuBaseline>,
@@ -143,6 +151,8 @@ impl VmConfig {
             exit_record: None,
             boot_timer: false,
             memory: MemoryConfig::default(),
+            memory_file: None,
+            swap_counter: None,
             cpu: None,
             restore: None,
             incoming: None,

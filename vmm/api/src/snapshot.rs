@@ -106,7 +106,8 @@ pub struct MemoryConfig {
     /// Use pages of 2 MiB from the host's pool (`hugetlbfs`), which must have enough of them.
     #[serde(default)]
     pub huge_pages: bool,
-    /// Allow transparent huge pages, also on hosts that use them only on request (`madvise`).
+    /// Allow transparent huge pages, also on hosts that use them only on request (`madvise`). A restored VM
+    /// then tracks writes only with [`Self::track_writes`], because KVM tracks small pages.
     #[serde(default)]
     pub transparent_huge_pages: bool,
     /// Share equal pages between VMs: the host may merge them (KSM), and kernel and initramfs are mapped from
@@ -162,15 +163,15 @@ pub const PRE_COPY_PIECE: u64 = 4 << 20;
 /// Size in bytes of the disk pieces that [`crate::control::Request::TakeWritten`] reports.
 pub const DISK_PIECE: u64 = 64 << 10;
 
-/// Copies a VM's memory ahead while the VM runs, until a snapshot has little left to write. It ends after
-/// copying twice the VM's memory, because a guest may write as fast as its memory is copied. `ask` sends one
-/// [`crate::control::Request::PreCopy`] and returns the bytes left.
+/// Copies a VM's memory ahead while the VM runs, until a snapshot has little left to write. The VMM slows
+/// down a guest that writes faster, so that this needs at most about three times the VM's memory. It gives up
+/// after four. `ask` sends one [`crate::control::Request::PreCopy`] and returns the bytes left.
 ///
 /// # Errors
 /// That of `ask`.
 pub fn pre_copy<E>(mut ask: impl FnMut() -> Result<u64, E>) -> Result<(), E> {
     let mut left = ask()?;
-    let mut pieces = 2 * (left / PRE_COPY_PIECE);
+    let mut pieces = 4 * (left / PRE_COPY_PIECE);
     while left > PRE_COPY_PIECE && pieces > 0 {
         left = ask()?;
         pieces -= 1;
@@ -195,7 +196,7 @@ mod tests {
         let piece = PRE_COPY_PIECE;
         assert_eq!(asked(&mut [piece].into_iter()), (1, Ok(())));
         assert_eq!(asked(&mut [6 * piece, 5 * piece, 9 * piece, 0].into_iter()), (4, Ok(())));
-        assert_eq!(asked(&mut std::iter::repeat(10 * piece)), (21, Ok(())));
+        assert_eq!(asked(&mut std::iter::repeat(10 * piece)), (41, Ok(())));
         assert_eq!(asked(&mut [10 * piece].into_iter()), (2, Err("no reply")));
     }
 }

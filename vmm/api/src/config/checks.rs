@@ -104,6 +104,9 @@ impl VmConfig {
         check(count == 0 || !is_excluded, "file_systems", || {
             "excludes restore, memory.merge, memory.track_writes and memory.write_rings".into()
         })?;
+        check(self.memory_file.is_none() || (count > 0 && !self.memory.huge_pages), "memory_file", || {
+            "needs file_systems, and excludes memory.huge_pages".into()
+        })?;
         let mut tags = BTreeSet::new();
         for (i, tag) in self.file_systems.iter().map(|one| &one.tag).enumerate() {
             let field = format!("file_systems[{i}].tag");
@@ -167,6 +170,8 @@ impl VmConfig {
             ("control", &self.control),
             ("exit_record", &self.exit_record),
             ("handover", &self.handover),
+            ("memory_file", &self.memory_file),
+            ("swap_counter", &self.swap_counter),
             ("console.log", &self.console.log),
             ("console.listener", &self.console.listener),
         ];
