@@ -107,12 +107,23 @@ class Refresh(Node):
         return len(data)
 
 
+class Age(Node):
+    """After a write of 1, the kernel is too old for the type of the key. 0 takes that back."""
+
+    is_old = False
+
+    def write(self, handle: int, offset: int, data: bytes) -> int:
+        self.is_old = data.startswith(b"1")
+        return len(data)
+
+
 class Control(Node):
     """A write has CEPH_CONF and the arguments of `rbd`, separated by tabs. Reads return the result."""
 
     def __init__(self) -> None:
         self.details: dict[str, Node] = {}
-        self.files: dict[str, Node] = {"control": self, "devices": Folder(self.details)}
+        self.age = Age()
+        self.files: dict[str, Node] = {"control": self, "old": self.age, "devices": Folder(self.details)}
         self.devices: dict[int, Device] = {}
         self.replies: dict[int, bytes] = {}
         self.lock = threading.Lock()
@@ -128,7 +139,10 @@ class Control(Node):
         options, others = parser.parse_known_args(words[:at] + words[at + 3:])
         action, options.target = (words + [""])[at + 1:at + 3]
         try:
-            if action == "map":
+            if action == "map" and self.age.is_old:
+                reply = (f"12\nrbd: failed to add secret 'client.{options.id}' to kernel\n"
+                         "rbd: map failed: (524) Unknown error 524\n")
+            elif action == "map":
                 reply = f"0\n{self.add(Device(settings, options, others))}\n"
             elif action == "unmap":
                 self.remove(int(re.findall(r"\d+$", options.target)[0]))

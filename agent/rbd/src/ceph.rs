@@ -107,7 +107,7 @@ impl Ceph<'_> {
         if status.success() {
             return Ok(String::from_utf8_lossy_owned(stdout));
         }
-        let errors = String::from_utf8_lossy(&stderr);
+        let errors = failures::without_keys(&String::from_utf8_lossy(&stderr));
         tracing::debug!(what, %status, ?errors, "a command has failed");
         Err(failures::interpret(self.pool, what, status.code(), &errors))
     }

@@ -1,6 +1,6 @@
 //! Checks that this host can use a pool.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -10,17 +10,23 @@ use blixard_util::locks::ignore_poison;
 use serde::Deserialize;
 
 use crate::ceph::Ceph;
-use crate::fence;
+use crate::devices::Devices;
 use crate::mapping::BUS;
+use crate::{fence, trial};
 
 /// How long the space of a pool is remembered. The program `ceph` takes a third of a second to start.
 const SPACE_TIME: Duration = Duration::from_secs(120);
 /// An address that no client has, from the range for documentation (RFC 5737).
 const NO_CLIENT: &str = "192.0.2.0:0/1";
 
-/// The pools that have passed a check, each with its space at that time.
+/// What earlier checks have found.
 #[derive(Debug, Default)]
-pub struct Checks(Mutex<BTreeMap<Pool, (Instant, Space)>>);
+pub struct Checks {
+    /// The space of each pool, and when it was read.
+    spaces: Mutex<BTreeMap<Pool, (Instant, Space)>>,
+    /// The pools that have passed the trial.
+    tried: Mutex<BTreeSet<Pool>>,
+}
 
 #[derive(Debug, Deserialize)]
 struct Usage {
@@ -41,7 +47,7 @@ struct Stats {
 
 impl Checks {
     /// Checks a pool. Its space is zero while Ceph does not know it.
-    pub fn check(&self, ceph: Ceph<'_>) -> Result<Space, Problem> {
+    pub fn check(&self, devices: &Devices, ceph: Ceph<'_>) -> Result<Space, Problem> {
         // Looking for an image needs a monitor, the key, the pool and an OSD.
         match ceph.rbd("use the pool", &["info", &ceph.spec("blixard.check")]) {
             Err(problem) if problem.kind != ProblemKind::Missing => return Err(problem),
@@ -51,16 +57,25 @@ impl Checks {
             let text = "the kernel has not loaded the module rbd; run `modprobe rbd`";
             return Err(Problem::new(ProblemKind::Unusable, text));
         }
-        let known = ignore_poison(self.0.lock()).get(ceph.pool).copied();
-        match known {
-            Some((at, space)) if at.elapsed() < SPACE_TIME => return Ok(space),
-            Some(_) => {}
+        if !ignore_poison(self.tried.lock()).contains(ceph.pool) {
             // Otherwise the lack of this right would show only when a host is lost.
-            None => fence::blocklist(ceph, NO_CLIENT, "1")?,
+            fence::blocklist(ceph, NO_CLIENT, "1")?;
+            if trial::run(devices, ceph.pool)? {
+                ignore_poison(self.tried.lock()).insert(ceph.pool.clone());
+            }
+        }
+        let known = ignore_poison(self.spaces.lock()).get(ceph.pool).copied();
+        if let Some((_, space)) = known.filter(|(at, _)| at.elapsed() < SPACE_TIME) {
+            return Ok(space);
         }
         let space = space(ceph)?;
-        ignore_poison(self.0.lock()).insert(ceph.pool.clone(), (Instant::now(), space));
+        ignore_poison(self.spaces.lock()).insert(ceph.pool.clone(), (Instant::now(), space));
         Ok(space)
+    }
+
+    /// Has the next check of a pool repeat the trial, because its key or its rights may have changed.
+    pub fn doubt(&self, pool: &Pool) {
+        ignore_poison(self.tried.lock()).remove(pool);
     }
 }
 

@@ -197,12 +197,26 @@ impl Devices {
     fn map(&self, volume: &Image, fence: Fence<'_>, standby: bool, access: Access) -> Result<File, Problem> {
         let (name, joined) = (fence.image, standby.then_some(fence.claim));
         self.strays.expect(volume, name)?;
-        let mapping = Mapping { joined, standby, ..Mapping::new(fence.ceph, volume, name)? };
+        let mapping = Mapping { joined, standby, ..Mapping::new(fence.ceph, volume, name, "")? };
         let opened = fence.admit(&mapping.address).and_then(|()| self.hand_out(&mapping, access));
         let file = opened.inspect_err(|_| drop(self.unmap(&mapping)))?;
         self.strays.forget(name);
         tracing::info!(image = name, device = %mapping.device.display(), "mapped");
         Ok(file)
+    }
+
+    /// Maps an image that no other host knows, lets `work` write to it, and unmaps it.
+    pub(crate) fn try_out(&self, image: &Image, work: fn(&File) -> io::Result<()>) -> Result<(), Problem> {
+        let (ceph, name) = (self.ceph(image), image.name());
+        let _turn = self.turn(&name);
+        self.strays.expect(image, &name)?;
+        // By default the kernel would wait for an OSD without limit.
+        let limit = format!(",osd_request_timeout={}", self.timeout.as_secs());
+        let mapping = Mapping::new(ceph, image, &name, &limit)?;
+        let worked = mapping.open(Access::Write).and_then(|device| work(&device));
+        let unmapped = mapping::unmap(ceph, &mapping.device).map(|()| self.strays.forget(&name));
+        let failed = |error| Problem::failed(format!("cannot write to a mapped image: {error}"));
+        worked.map_err(failed).and(unmapped)
     }
 
     fn remove_keys(&self, volume: &Image, name: &str, keys: Vec<String>) {

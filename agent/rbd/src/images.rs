@@ -107,14 +107,20 @@ fn create(
     created
 }
 
+/// Creates an image with the features of a volume.
+pub fn create_empty(ceph: Ceph<'_>, name: &str, size_bytes: u64) -> Result<(), Problem> {
+    let (spec, size) = (ceph.spec(name), format!("{size_bytes}B"));
+    let create = ["create", &spec, "--size", &size];
+    ceph.rbd("create the image", &[create.as_slice(), &FEATURES].concat()).map(drop)
+}
+
 /// Creates an image that begins with the content of a file or device. Returns its size.
 pub fn import(devices: &Devices, volume: &Image, size_bytes: u64, from: &File) -> Result<u64, Problem> {
     let ceph = devices.ceph(volume);
     create(devices, volume, |new| {
-        let (spec, size) = (ceph.spec(new), format!("{size_bytes}B"));
-        ceph.rbd("create the image", &[["create", &spec, "--size", &size].as_slice(), &FEATURES].concat())?;
+        create_empty(ceph, new, size_bytes)?;
         // With a cache, an error of the last writes would come after the exit code is decided.
-        let fill = ["import-diff", "--rbd-cache=false", "-", &spec];
+        let fill = ["import-diff", "--rbd-cache=false", "-", &ceph.spec(new)];
         ceph.long("fill the image", &fill, |input| diff::write(from, size_bytes, input))?;
         Ok(size_bytes)
     })
@@ -163,7 +169,8 @@ pub fn remove(devices: &Devices, volume: &Image) -> Result<(), Problem> {
     Ok(())
 }
 
-fn delete(ceph: Ceph<'_>, name: &str) -> Result<(), Problem> {
+/// Deletes an image without a look at its claims.
+pub fn delete(ceph: Ceph<'_>, name: &str) -> Result<(), Problem> {
     let arguments = ["rm", &ceph.spec(name), "--rbd-move-parent-to-trash-on-remove=true"];
     if_there(ceph.long("delete the image", &arguments, |_| Ok(()))).map(drop)
 }

@@ -5,7 +5,8 @@
 //!   parents
 //! * `claims`: what the metadata of an image says about its users; `fence`: locks out earlier users
 //! * [`devices`]: the mapped images of this host; `mapping`: one of them; `strays`: unrecorded ones
-//! * [`ceph`]: runs Ceph's programs; `failures`: interprets their errors; `check`: checks a pool
+//! * [`ceph`]: runs Ceph's programs; `failures`: interprets their errors; `check`: checks a pool;
+//!   `trial`: uses an image for that
 #![forbid(unsafe_code)]
 
 pub mod ceph;
@@ -20,3 +21,4 @@ mod mapping;
 pub mod server;
 mod strays;
 mod trash;
+mod trial;

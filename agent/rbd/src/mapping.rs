@@ -49,12 +49,16 @@ pub enum Access {
 }
 
 impl Mapping {
-    /// Maps an image with a client of its own, so that it can be blocklisted alone.
-    pub fn new(ceph: Ceph<'_>, volume: &Image, name: &str) -> Result<Self, Problem> {
-        let map = |options| ceph.rbd("map the image", &["device", "map", &ceph.spec(name), "-o", options]);
-        let mapped = match map("noudev,noshare") {
+    /// Maps an image with a client of its own, so that it can be blocklisted alone. `more` has further
+    /// options, each after a comma.
+    pub fn new(ceph: Ceph<'_>, volume: &Image, name: &str, more: &str) -> Result<Self, Problem> {
+        let map = |mode| {
+            let options = format!("noudev,noshare{more}{mode}");
+            ceph.rbd("map the image", &["device", "map", &ceph.spec(name), "-o", &options])
+        };
+        let mapped = match map("") {
             // The monitors speak only version 2 of the protocol, which needs this option and Linux 5.11.
-            Err(problem) if problem.message.contains(MS_MODE) => map("noudev,noshare,ms_mode=prefer-crc"),
+            Err(problem) if problem.message.contains(MS_MODE) => map(",ms_mode=prefer-crc"),
             mapped => mapped,
         };
         let device = PathBuf::from(mapped?.trim());

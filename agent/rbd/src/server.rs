@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_ipc::{Connection, IpcError, Listener, Message, Threads};
-use blixard_rbd_api::{Image, Problem, ProblemKind, Reply, Request};
+use blixard_rbd_api::{Image, Pool, Problem, ProblemKind, Reply, Request};
 
 use crate::ceph::Ceph;
 use crate::check::Checks;
@@ -77,12 +77,27 @@ impl Server {
         snapshot: &mut Option<Snapshot>,
     ) -> Result<(Reply, Option<File>), Problem> {
         let request: Request = message.decode().map_err(|error| Problem::failed(error.to_string()))?;
+        let result = self.carry_out(&request, message, snapshot);
+        if let Some(pool) = pool_of(&request)
+            && result.as_ref().is_err_and(|problem| problem.kind == ProblemKind::Unusable)
+        {
+            self.checks.doubt(pool);
+        }
+        result
+    }
+
+    fn carry_out(
+        &self,
+        request: &Request,
+        message: Message,
+        snapshot: &mut Option<Snapshot>,
+    ) -> Result<(Reply, Option<File>), Problem> {
         let devices = self.devices.as_ref();
         let no_snapshot = || Problem::failed("this connection has no snapshot");
-        let reply = match &request {
+        let reply = match request {
             Request::Check(pool) => {
                 pool.check().map_err(unusable)?;
-                Reply::Space(self.checks.check(Ceph { pool, timeout: self.timeout })?)
+                Reply::Space(self.checks.check(devices, Ceph { pool, timeout: self.timeout })?)
             }
             Request::Size(image) => Reply::Size(images::size(devices, valid(image)?)?),
             Request::Import { image, size_bytes } => {
@@ -116,6 +131,17 @@ impl Server {
             }
         };
         Ok((reply, None))
+    }
+}
+
+/// The pool of a request that does what the trial does.
+fn pool_of(request: &Request) -> Option<&Pool> {
+    match request {
+        Request::Check(pool) => Some(pool),
+        Request::Import { image, .. } | Request::Open { image, .. } | Request::Join { image, .. } => {
+            Some(&image.pool)
+        }
+        _ => None,
     }
 }
 

@@ -141,6 +141,12 @@ impl Host<'_> {
         self.service = self.ceph.service(&self.kernel, &self.folder);
     }
 
+    /// Has the kernel refuse or accept the type of the key.
+    pub fn set_kernel_old(&self, is_old: bool) {
+        let path = format!("/proc/{}/root/sys/bus/rbd/old", self.kernel.id());
+        fs::write(path, u8::from(is_old).to_string()).unwrap();
+    }
+
     pub fn mapped(&self) -> usize {
         fs::read_dir(format!("/proc/{}/root/sys/bus/rbd/devices", self.kernel.id())).unwrap().count()
     }

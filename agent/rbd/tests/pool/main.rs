@@ -5,7 +5,7 @@ mod harness;
 
 use std::thread;
 
-use blixard_rbd_api::{Pool, ProblemKind};
+use blixard_rbd_api::{Pool, Problem, ProblemKind};
 use harness::{Ceph, SIZE, eventually, image, pool, read, write};
 
 const LEFT_IN_POOL: &str =
@@ -182,4 +182,42 @@ fn a_pool_that_cannot_be_used_is_reported_with_the_cause() {
         ceph.sh(&format!("cluster resume $DIR {daemon}"));
     }
     eventually("Ceph is back", || host.rbd.size(&image(1, 1)) == Ok(SIZE));
+}
+
+#[test]
+#[ignore = "needs Ceph"]
+fn a_pool_passes_its_check_only_if_a_volume_would_work() {
+    let Some(ceph) = Ceph::start() else { return };
+    let mut host = ceph.host("host");
+    let assert_unusable = |checked: Result<_, Problem>, cause: &str| {
+        let problem = checked.unwrap_err();
+        assert!(problem.kind == ProblemKind::Unusable && problem.message.contains(cause), "{problem:?}");
+    };
+    // The key has the length of aes256k, and a type that no Ceph knows.
+    ceph.sh("ceph auth get-or-create client.reader mon 'profile rbd' osd 'profile rbd-read-only' \
+            -o $DIR/ceph.client.reader.keyring
+        printf '[client.new]\\nkey = fwAAAAAAAAAAACAA%043d=\\n' 0 >$DIR/ceph.client.new.keyring
+        rbd create blixard/blixard.pool_check.00000016000000000000000001 --size 1");
+    assert_unusable(host.rbd.check(&Pool { user: "reader".into(), ..pool() }), "lacks a right");
+    assert_unusable(
+        host.rbd.check(&Pool { user: "new".into(), ..pool() }),
+        "too new for this host's ceph-common",
+    );
+    host.set_kernel_old(true);
+    assert_unusable(host.rbd.check(&pool()), "for aes256k, install Linux 7.0");
+    host.set_kernel_old(false);
+    host.rbd.check(&pool()).unwrap();
+    assert_eq!((ceph.sh(LEFT_IN_POOL), host.mapped(), ceph.blocked()), (String::new(), 0, 0));
+
+    // The key is replaced by a newer one.
+    host.import(&image(1, 1), 1);
+    host.set_kernel_old(true);
+    assert_eq!(host.rbd.open(&image(1, 1), false).unwrap_err().kind, ProblemKind::Unusable);
+    assert_unusable(host.rbd.check(&pool()), "aes256k");
+    host.set_kernel_old(false);
+
+    ceph.sh("ceph osd pool set-quota blixard max_objects 1");
+    eventually("the pool is full", || ceph.sh("ceph osd pool ls detail").contains("full_quota"));
+    host.restart_service();
+    host.rbd.check(&pool()).expect("the agent must still use a full pool");
 }
