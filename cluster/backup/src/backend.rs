@@ -2,9 +2,12 @@
 //!
 //! rustic_core only logs many errors, and then saves a snapshot that lacks files. So this backend remembers
 //! the first failure, changes nothing after it, and holds snapshots back until the caller has checked them.
+//!
+//! Packs are written in the background. Every other change waits for them, so that no index names a pack
+//! that has failed, and no pack is deleted before its replacement is stored.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use blixard_util::locks::ignore_poison;
 use bytes::Bytes;
@@ -13,6 +16,7 @@ use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, 
 use crate::cipher::digest;
 use crate::lock::Watch;
 use crate::store::PACKS;
+use crate::uploads::Uploads;
 use crate::{Error, Store};
 
 /// The folder of a kind of file. For the configuration it is the name of the file.
@@ -49,14 +53,34 @@ pub fn list(store: &Store, kind: FileType) -> Result<Vec<(Id, u32)>, Error> {
     Ok(store.list(folder(kind))?.into_iter().map(|file| (file.id, size(file.bytes))).collect())
 }
 
+/// Decides whether the repository may still be changed.
+struct Guard {
+    lock: Option<Watch>,
+    failure: OnceLock<Error>,
+}
+
+impl Guard {
+    fn fail(&self, error: Error) {
+        self.failure.get_or_init(|| error);
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+
+    fn confirm(&self) -> Result<(), Error> {
+        self.check().and_then(|()| self.lock.as_ref().map_or(Ok(()), Watch::confirm))
+    }
+}
+
 pub struct Backend {
     store: Store,
-    lock: Option<Watch>,
+    guard: Arc<Guard>,
+    uploads: Uploads,
     /// Takes the place of a configuration that is missing or damaged.
     config: Option<Bytes>,
     /// Damaged files, which are left out of lists.
     hidden: OnceLock<BTreeSet<Id>>,
-    failure: OnceLock<Error>,
     snapshot: Mutex<Option<(Id, Vec<Bytes>)>>,
     packs_read: Mutex<BTreeSet<Id>>,
 }
@@ -65,10 +89,10 @@ impl Backend {
     pub fn new(store: Store, lock: Option<Watch>, config: Option<Bytes>) -> Self {
         Self {
             store,
-            lock,
+            guard: Arc::new(Guard { lock, failure: OnceLock::new() }),
+            uploads: Uploads::default(),
             config,
             hidden: OnceLock::new(),
-            failure: OnceLock::new(),
             snapshot: Mutex::default(),
             packs_read: Mutex::default(),
         }
@@ -85,17 +109,34 @@ impl Backend {
 
     /// Records a failure, unless there is an earlier one.
     pub fn fail(&self, error: Error) {
-        self.failure.get_or_init(|| error);
+        self.guard.fail(error);
     }
 
-    /// Returns the first failure.
+    /// Returns the first failure so far.
     pub fn check(&self) -> Result<(), Error> {
-        self.failure.get().cloned().map_or(Ok(()), Err)
+        self.guard.check()
     }
 
-    /// Checks that nothing has failed, and that the lock has been held without a gap.
+    /// Waits for the packs that are under way, and returns the first failure.
+    pub fn settle(&self) -> Result<(), Error> {
+        self.uploads.wait();
+        self.check()
+    }
+
+    /// Checks that all packs are stored, that nothing has failed, and that the lock has been held without a
+    /// gap.
     pub fn confirm(&self) -> Result<(), Error> {
-        self.check().and_then(|()| self.lock.as_ref().map_or(Ok(()), Watch::confirm))
+        self.settle().and_then(|()| self.guard.confirm())
+    }
+
+    fn begin_upload(&self, name: String, parts: Vec<Bytes>) -> Result<(), Error> {
+        self.check()?;
+        let (store, guard) = (self.store.clone(), Arc::clone(&self.guard));
+        self.uploads.begin(move || {
+            if let Err(error) = guard.confirm().and_then(|()| store.write(&name, parts)) {
+                guard.fail(error);
+            }
+        })
     }
 
     /// Writes the snapshot that was held back.
@@ -166,11 +207,15 @@ impl ReadBackend for Backend {
 
 impl WriteBackend for Backend {
     fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
-        if kind == FileType::Snapshot {
-            *ignore_poison(self.snapshot.lock()) = Some((*id, content.into_vec()));
-            return Ok(());
+        let (name, parts) = (path(kind, id), content.into_vec());
+        match kind {
+            FileType::Snapshot => {
+                *ignore_poison(self.snapshot.lock()) = Some((*id, parts));
+                Ok(())
+            }
+            FileType::Pack => self.noted(self.begin_upload(name, parts)),
+            _ => self.noted(self.confirm().and_then(|()| self.store.write(&name, parts))),
         }
-        self.noted(self.confirm().and_then(|()| self.store.write(&path(kind, id), content.into_vec())))
     }
 
     fn remove(&self, kind: FileType, id: &Id, _: bool) -> RusticResult<()> {

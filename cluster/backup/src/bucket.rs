@@ -1,14 +1,18 @@
 //! Connects `object_store` to an S3 server through our HTTP client.
 
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use blixard_http_client::{Client, Url};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use blixard_http_client::{Client, Pool, Url};
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
-use hyper::Method;
-use hyper::header::CONTENT_LENGTH;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use hyper::header::{CONTENT_LENGTH, HeaderValue};
+use hyper::{Method, Request, StatusCode};
+use md5::{Digest, Md5};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AwsAuthorizer, AwsCredential};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
@@ -16,11 +20,12 @@ use object_store::{ClientOptions, RetryConfig};
 use tokio::time::timeout;
 
 use crate::cause::UNUSABLE;
+use crate::uploads::UPLOADS_MAX;
 
 /// Largest response. It is twice the largest pack that restic writes.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
-/// Slowest upload that does not count as stalled, in bytes per second.
-const UPLOAD_RATE_MIN: u64 = 32 << 10;
+/// Slowest upload that does not count as stalled, in bytes per second. Several share the link.
+const UPLOAD_RATE_MIN: usize = (32 << 10) / UPLOADS_MAX;
 
 /// A bucket of an S3 server. It has no `Debug`, because it contains a secret.
 #[derive(Clone)]
@@ -53,6 +58,13 @@ impl Bucket {
             retry_timeout: patience.retries,
             ..RetryConfig::default()
         };
+        let (key_id, secret_key) = (self.access_key.clone(), self.secret_key.clone());
+        let transport = Transport {
+            pool: Pool::new(client),
+            silence: patience.silence,
+            credential: Arc::new(AwsCredential { key_id, secret_key, token: None }),
+            region: self.region.clone(),
+        };
         AmazonS3Builder::new()
             .with_endpoint(&self.endpoint)
             .with_bucket_name(&self.name)
@@ -60,18 +72,22 @@ impl Bucket {
             // Without a key, `object_store` would ask the metadata service of a cloud for the host's.
             .with_access_key_id(&self.access_key)
             .with_secret_access_key(&self.secret_key)
+            // The transport signs, because it adds a header.
+            .with_skip_signature(true)
             // Some servers, such as Google's, cannot delete several objects with one request.
             .with_disable_bulk_delete(true)
             .with_retry(retries)
-            .with_http_connector(Transport { client, silence: patience.silence })
+            .with_http_connector(transport)
             .build()
     }
 }
 
 #[derive(Clone)]
 struct Transport {
-    client: Client,
+    pool: Pool,
     silence: Duration,
+    credential: Arc<AwsCredential>,
+    region: String,
 }
 
 impl fmt::Debug for Transport {
@@ -90,15 +106,11 @@ impl HttpConnector for Transport {
 impl HttpService for Transport {
     /// Receives the whole response, so that `object_store` also repeats a request whose response breaks off.
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (mut head, body) = request.into_parts();
-        let url = Url::parse(&head.uri.to_string()).ok_or_else(|| permanent("its address is not valid"))?;
-        let body = body.collect().await?.to_bytes();
-        // Some servers refuse an empty request for a copy without it.
-        if head.method == Method::PUT {
-            head.headers.insert(CONTENT_LENGTH, body.len().into());
-        }
-        let time = self.silence + Duration::from_secs(body.len() as u64 / UPLOAD_RATE_MIN);
-        let sent = timeout(time, self.client.send(&url, hyper::Request::from_parts(head, body)));
+        let url =
+            Url::parse(&request.uri().to_string()).ok_or_else(|| permanent("its address is not valid"))?;
+        let request = self.signed(request).await?;
+        let time = self.silence + Duration::from_secs((request.body().len() / UPLOAD_RATE_MIN) as u64);
+        let sent = timeout(time, self.pool.send(&url, request));
         let response = sent.await.map_err(|_| late(time))?.map_err(temporary)?;
         let (head, body) = response.into_parts();
         if head.status.is_redirection() {
@@ -108,11 +120,31 @@ impl HttpService for Transport {
                 None => "it redirects requests, so the bucket has another endpoint or region".into(),
             }));
         }
+        if head.status == StatusCode::PAYLOAD_TOO_LARGE {
+            return Err(permanent("it refuses large files; let it and its proxies accept uploads of 32 MiB"));
+        }
         Ok(HttpResponse::from_parts(head, self.receive(body).await?.into()))
     }
 }
 
 impl Transport {
+    async fn signed(&self, request: HttpRequest) -> Result<Request<Bytes>, HttpError> {
+        let (mut head, body) = request.into_parts();
+        let body = body.collect().await?.to_bytes();
+        if head.method == Method::PUT {
+            head.headers.insert(CONTENT_LENGTH, body.len().into());
+            // A bucket with Object Lock needs a checksum. `object_store` has only newer ones, which some
+            // servers refuse.
+            let checksum = HeaderValue::try_from(BASE64_STANDARD.encode(Md5::digest(&body)));
+            head.headers.insert("content-md5", checksum.map_err(temporary)?);
+        }
+        let mut request = HttpRequest::from_parts(head, body.clone().into());
+        AwsAuthorizer::new(&self.credential, "s3", &self.region)
+            .try_authorize(&mut request, None)
+            .map_err(|_| permanent("a request cannot be signed; check the access key and the region"))?;
+        Ok(request.map(|_| body))
+    }
+
     async fn receive(&self, mut body: blixard_http_client::Body) -> Result<Bytes, HttpError> {
         let mut received = BytesMut::new();
         while let Some(frame) = timeout(self.silence, body.frame()).await.map_err(|_| late(self.silence))? {

@@ -67,6 +67,10 @@ fn advice_for(code: &str) -> Option<&'static str> {
         "AuthorizationHeaderMalformed" | "InvalidRegion" | "InvalidRegionName" => {
             "name the bucket's region with --region"
         }
+        // Google's and Cloudflare's locks forbid deletions. Object Lock only keeps the old versions.
+        "RetentionPolicyNotMet" | "ObjectLockedByBucketPolicy" => {
+            "use a bucket in which objects can be deleted, because each backup deletes its lock"
+        }
         "RequestTimeTooSkewed" => "set the clock of this host",
         "QuotaExceeded" | "XMinioStorageFull" => "make room in the bucket",
         _ => return None,

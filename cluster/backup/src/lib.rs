@@ -15,6 +15,7 @@ mod layout;
 mod lock;
 mod marker;
 mod pack;
+mod probe;
 mod prune;
 mod repair;
 mod repository;
@@ -27,6 +28,7 @@ mod session;
 mod store;
 mod survey;
 mod upkeep;
+mod uploads;
 mod verify;
 
 pub use bucket::{Bucket, Patience};

@@ -21,7 +21,7 @@ const STALE: Duration = Duration::from_mins(30);
 const VALID: Duration = Duration::from_mins(15);
 const RENEWAL: Duration = Duration::from_mins(4);
 /// Like restic, wait this long for a new file to show in the list.
-const SETTLE: Duration = Duration::from_millis(200);
+pub const SETTLE: Duration = Duration::from_millis(200);
 /// How often the locks are listed if one vanishes before it is read.
 const LOOKS_MAX: usize = 4;
 

@@ -3,7 +3,6 @@
 //! The marker tells a target from the empty folder on which it should be mounted.
 
 use blixard_util::hex;
-use bytes::Bytes;
 use ring::hmac;
 use rustic_core::FileType;
 use serde::{Deserialize, Serialize};
@@ -62,7 +61,9 @@ impl Store {
             }
             Err(other) => return Err(other),
         };
-        match self.probe() {
+        // After a copy by root, only the root of a folder may have the right owner. No project has this name.
+        let above = if self.folders(PROJECTS)?.is_empty() { "" } else { PROJECTS };
+        match self.probe(format!("{above}/blixard_probe_{}", random_text()).trim_start_matches('/')) {
             Err(error @ Error::Target { operation: "write", .. })
                 if is_marked && !self.repositories()?.is_empty() =>
             {
@@ -117,17 +118,5 @@ impl Store {
             }
         }
         Ok(false)
-    }
-
-    fn probe(&self) -> Result<(), Error> {
-        let (name, content) = (format!("blixard-probe-{}", random_text()), Bytes::from(random_text()));
-        self.write(&name, vec![content.clone()])?;
-        let read = self.read(&name);
-        self.delete(&name)?;
-        if read? != Some(content) {
-            let (place, cause) = (format!("{}/{name}", self.address()), "it is not as it was written".into());
-            return Err(Error::Target { operation: "read", place, cause });
-        }
-        self.folders(PROJECTS).map(drop)
     }
 }

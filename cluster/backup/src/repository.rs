@@ -15,7 +15,7 @@ use crate::session::{Access, Session};
 use crate::{Error, Store, backend, layout, lock};
 
 /// Several packs are in memory at once. By default they would grow with the repository.
-const PACK_BYTES: u32 = 16 << 20;
+pub(crate) const PACK_BYTES: u32 = 16 << 20;
 /// restic needs an irreducible polynomial of degree 53, although only its own backups use it.
 const POLYNOMIAL: u64 = 0x3D_A335_8B4D_C173;
 /// How many snapshots are tried to find out whether the key fits, if the configuration does not tell.

@@ -44,7 +44,7 @@ impl Session {
 
     /// Runs a step of rustic_core. If it fails although the target works, the repository is damaged.
     pub fn step<T>(&self, operation: &str, result: RusticResult<T>) -> Result<T, Error> {
-        self.backend.check()?;
+        self.backend.settle()?;
         result.map_err(|error| {
             let text = error.display_log();
             let text = text.trim_start_matches("Error: ").split(" (kind: ").next().unwrap_or_default();

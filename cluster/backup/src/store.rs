@@ -236,7 +236,15 @@ impl Store {
 
     /// Creates or replaces a file in one step. It is durable when this returns.
     pub(crate) fn write(&self, name: &str, parts: Vec<Bytes>) -> Result<(), Error> {
-        let (path, content) = (self.path(name), PutPayload::from_iter(parts));
+        // A request needs its content in one piece. Joining it there would keep the parts in memory too.
+        let content = if self.is_folder() || parts.len() == 1 {
+            PutPayload::from_iter(parts)
+        } else {
+            let whole = parts.concat();
+            drop(parts);
+            whole.into()
+        };
+        let path = self.path(name);
         let request = async {
             match self.objects.put(&path, content.clone()).await {
                 // An upload that stalls uses up the time in which `object_store` would repeat it.
@@ -247,6 +255,23 @@ impl Store {
         self.change("write", name, request).map(drop)
     }
 
+    /// Begins to write a file, and gives up without an error after `time`.
+    pub(crate) fn write_for(&self, name: &str, content: Bytes, time: Duration) -> Result<(), Error> {
+        let path = self.path(name);
+        let request = async {
+            let written = tokio::time::timeout(time, self.objects.put(&path, content.into())).await;
+            written.map_or(Ok(()), |written| written.map(drop))
+        };
+        self.change("write", name, request)
+    }
+
+    /// A bucket has no empty folders.
+    pub(crate) fn delete_empty_folder(&self, name: &str) {
+        if self.is_folder() {
+            self.change("delete", name, async { fs::remove_dir(self.local(name)).map_err(of_folder) }).ok();
+        }
+    }
+
     /// Deletes a file, if it exists.
     pub(crate) fn delete(&self, name: &str) -> Result<(), Error> {
         self.change("delete", name, async { present(self.objects.delete(&self.path(name)).await) }).map(drop)
@@ -254,8 +279,13 @@ impl Store {
 
     /// Takes a damaged file out of its repository, if it exists.
     pub(crate) fn set_aside(&self, name: &str) -> Result<(), Error> {
-        let new = self.path(&format!("{DAMAGED}/{name}"));
-        let request = async { present(self.objects.rename(&self.path(name), &new).await) };
+        let new = format!("{DAMAGED}/{name}");
+        // A bucket is tried only with reads, writes and deletions, so this does not ask it for a copy.
+        if !self.is_folder() {
+            let Some(content) = self.read(name)? else { return Ok(()) };
+            return self.write(&new, vec![content]).and_then(|()| self.delete(name));
+        }
+        let request = async { present(self.objects.rename(&self.path(name), &self.path(&new)).await) };
         self.change("rename", name, request).map(drop)
     }
 }

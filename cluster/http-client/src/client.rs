@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::body::Bytes;
+use hyper::body::{Bytes, Incoming};
 use hyper::{Request, Response, StatusCode};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::address::{is_allowed, is_loopback, is_private};
 use crate::dial::dial;
 use crate::error::Error;
-use crate::exchange::{Body, Stream, exchange};
+use crate::exchange::{Body, Link, Stream};
 use crate::lookup::Lookups;
 use crate::proxy::{Proxies, Proxy};
 use crate::trust::{Trust, is_closed, tls_cause};
@@ -47,8 +47,8 @@ pub struct Reach {
     pub plain: bool,
 }
 
-struct Connection {
-    stream: Box<dyn Stream>,
+pub(crate) struct Connection {
+    pub(crate) link: Link,
     /// The other end is on this host.
     is_local: bool,
     /// The other end is a proxy, which forwards single requests.
@@ -81,7 +81,7 @@ impl Client {
 
     /// Sends a request to any address. The caller limits the time for the response.
     pub async fn send(&self, url: &Url, request: Request<Bytes>) -> Result<Response<Body>, Error> {
-        self.open(url, None).await?.send(url, request).await
+        self.open(url, None).await?.send_last(url, request).await
     }
 
     /// Sends a request to an address within `reach`, and waits `time` for the response to begin. It narrows
@@ -96,10 +96,10 @@ impl Client {
         let connection = self.open(url, Some(*reach)).await?;
         // Only a server on this host may lead to this host.
         reach.local &= connection.is_local;
-        timeout(time, connection.send(url, request)).await.map_err(|_| Error::Late(time))?
+        timeout(time, connection.send_last(url, request)).await.map_err(|_| Error::Late(time))?
     }
 
-    async fn open(&self, url: &Url, reach: Option<Reach>) -> Result<Connection, Error> {
+    pub(crate) async fn open(&self, url: &Url, reach: Option<Reach>) -> Result<Connection, Error> {
         let before = self.options.trust.as_ref().map(|trust| (trust, trust.config()));
         let trust_has_changed = || before.iter().any(|(trust, config)| !Arc::ptr_eq(config, &trust.config()));
         let opening = async {
@@ -128,7 +128,7 @@ impl Client {
             }
             result => result?,
         };
-        Ok(Connection { stream, is_local, proxy: None })
+        Ok(Connection { link: Link::new(stream).await?, is_local, proxy: None })
     }
 
     /// Connects through a proxy. The operator chose it, so it may have any address.
@@ -136,10 +136,10 @@ impl Client {
         let (tcp, _) = self.connect(&proxy.server, None).await.map_err(|error| proxy.unreachable(error))?;
         let stream = self.secure(&proxy.server, Box::new(tcp)).await?;
         if !url.tls {
-            return Ok(Connection { stream, is_local: false, proxy: Some(proxy) });
+            return Ok(Connection { link: Link::new(stream).await?, is_local: false, proxy: Some(proxy) });
         }
         let stream = self.secure(url, proxy.tunnel(stream, url).await?).await?;
-        Ok(Connection { stream, is_local: false, proxy: None })
+        Ok(Connection { link: Link::new(stream).await?, is_local: false, proxy: None })
     }
 
     /// Begins TLS if the URL has `https`.
@@ -194,12 +194,21 @@ impl Client {
 }
 
 impl Connection {
-    async fn send(self, url: &Url, mut request: Request<Bytes>) -> Result<Response<Body>, Error> {
+    async fn send_last(mut self, url: &Url, request: Request<Bytes>) -> Result<Response<Body>, Error> {
+        let response = self.send(url, request).await?;
+        Ok(self.link.end_with(response))
+    }
+
+    pub(crate) async fn send(
+        &mut self,
+        url: &Url,
+        mut request: Request<Bytes>,
+    ) -> Result<Response<Incoming>, Error> {
         let host = url.spelled.clone().unwrap_or_else(|| url.authority());
-        let Some(proxy) = self.proxy else { return exchange(self.stream, &host, &url.path, request).await };
+        let Some(proxy) = &self.proxy else { return self.link.send(&host, &url.path, request).await };
         proxy.authorize(&mut request);
         // A proxy that forwards requests needs the whole URL (RFC 9112 section 3.2.2).
-        let response = exchange(self.stream, &host, &format!("http://{host}{}", url.path), request).await?;
+        let response = self.link.send(&host, &format!("http://{host}{}", url.path), request).await?;
         if response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
             return Err(Error::ProxyRefuses(proxy.server.authority(), response.status()));
         }

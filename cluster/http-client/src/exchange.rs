@@ -1,14 +1,16 @@
-//! One request and its response on an open connection.
+//! Requests and their responses on an open connection.
 
 use std::time::{Duration, SystemTime};
 
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full};
-use hyper::body::Bytes;
+use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{HOST, RETRY_AFTER, USER_AGENT};
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::JoinSet;
 
 use crate::error::Error;
 
@@ -19,27 +21,61 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// The body of a response. The caller limits its length and its time. Dropping it closes the connection.
 pub type Body = BoxBody<Bytes, hyper::Error>;
 
-/// Sends the method, the headers and the body of `request`.
+/// HTTP on a connection. Dropping it closes the connection.
+pub(crate) struct Link {
+    sender: SendRequest<Full<Bytes>>,
+    /// Dropping the set ends the task. A detached one would stay as long as the server does not read.
+    _task: JoinSet<hyper::Result<()>>,
+}
+
+impl Link {
+    pub(crate) async fn new(stream: Box<dyn Stream>) -> Result<Self, Error> {
+        let (sender, driver) = handshake(TokioIo::new(stream)).await?;
+        let mut task = JoinSet::new();
+        task.spawn(driver.with_upgrades());
+        Ok(Self { sender, _task: task })
+    }
+
+    /// Sends the method, the headers and the body of `request`.
+    pub(crate) async fn send(
+        &mut self,
+        host: &str,
+        target: &str,
+        request: Request<Bytes>,
+    ) -> Result<Response<Incoming>, Error> {
+        let (head, body) = request.into_parts();
+        let request = Request::builder().method(head.method).uri(target).header(HOST, host);
+        let request = request.header(USER_AGENT, concat!("blixard/", env!("CARGO_PKG_VERSION")));
+        let mut request = request.body(Full::new(body))?;
+        request.headers_mut().extend(head.headers);
+        Ok(self.sender.send_request(request).await?)
+    }
+
+    /// Waits for the end of the last exchange. Returns whether the connection takes another request.
+    pub(crate) async fn is_reusable(&mut self) -> bool {
+        self.sender.ready().await.is_ok()
+    }
+
+    /// Keeps the connection open for as long as the body of its last response lives.
+    pub(crate) fn end_with(self, response: Response<Incoming>) -> Response<Body> {
+        let owner = move |error| {
+            let _owned = &self;
+            error
+        };
+        response.map(|body| body.map_err(owner).boxed())
+    }
+}
+
+/// Sends the only request of a connection.
 pub(crate) async fn exchange(
     stream: Box<dyn Stream>,
     host: &str,
     target: &str,
     request: Request<Bytes>,
 ) -> Result<Response<Body>, Error> {
-    let (head, body) = request.into_parts();
-    let request = Request::builder().method(head.method).uri(target).header(HOST, host);
-    let request = request.header(USER_AGENT, concat!("blixard/", env!("CARGO_PKG_VERSION")));
-    let mut request = request.body(Full::new(body))?;
-    request.headers_mut().extend(head.headers);
-    let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    // Dropping the set ends the task. A detached one would stay as long as the server does not read.
-    let mut task = tokio::task::JoinSet::new();
-    task.spawn(driver.with_upgrades());
-    let owner = move |error| {
-        let _owned = &task;
-        error
-    };
-    Ok(sender.send_request(request).await?.map(|body| body.map_err(owner).boxed()))
+    let mut link = Link::new(stream).await?;
+    let response = link.send(host, target, request).await?;
+    Ok(link.end_with(response))
 }
 
 /// Reads `Retry-After`: seconds or a date (RFC 9110 section 10.2.3).

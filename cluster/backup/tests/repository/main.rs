@@ -10,4 +10,5 @@ mod process;
 mod remote;
 mod server;
 mod support;
+mod uploads;
 mod worker;

@@ -5,6 +5,7 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -95,7 +96,7 @@ pub fn store(bucket: &Bucket, seconds: u64) -> Store {
 /// What the relay does with a request.
 pub enum Fate {
     Pass,
-    /// Closes the connection after the first bytes of its first response.
+    /// Closes the connection after the first bytes of the response.
     Cut,
     /// Closes the connection without passing it on.
     Drop,
@@ -105,7 +106,8 @@ pub enum Fate {
     Stall,
 }
 
-/// The bucket behind a relay, which asks `decide` about the first line of each request.
+/// The bucket behind a relay, which asks `decide` about the head of each request. Each connection has its
+/// own thread.
 pub fn relayed(decide: impl Fn(&str) -> Fate + Send + Sync + 'static) -> Bucket {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
@@ -121,24 +123,38 @@ pub fn relayed(decide: impl Fn(&str) -> Fate + Send + Sync + 'static) -> Bucket 
 
 fn relay(mut client: TcpStream, decide: &dyn Fn(&str) -> Fate) -> io::Result<()> {
     let (mut server, mut part) = (None, vec![0; 1 << 16]);
+    let is_cut = Arc::new(AtomicBool::new(false));
     while let length @ 1.. = client.read(&mut part)? {
-        let line = String::from_utf8_lossy(&part[..length.min(512)]);
-        let line = line.lines().next().filter(|line| line.ends_with(" HTTP/1.1"));
-        let limit = match line.map_or(Fate::Pass, decide) {
-            Fate::Pass => u64::MAX,
-            Fate::Cut => 1000,
+        let text = String::from_utf8_lossy(&part[..length.min(2048)]);
+        let is_head = text.lines().next().is_some_and(|line| line.ends_with(" HTTP/1.1"));
+        match text.split("\r\n\r\n").next().filter(|_| is_head).map_or(Fate::Pass, decide) {
+            Fate::Pass => {}
+            Fate::Cut => is_cut.store(true, Ordering::SeqCst),
             Fate::Drop => break,
             Fate::Answer(status) => {
-                return write!(client, "HTTP/1.1 {status} No\r\nContent-Length: 0\r\n\r\n");
+                write!(client, "HTTP/1.1 {status} No\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")?;
+                // Closing a connection with unread data would discard the answer.
+                return io::copy(&mut client, &mut io::sink()).map(drop);
             }
             Fate::Stall => return io::copy(&mut client, &mut io::sink()).map(drop),
-        };
+        }
         if server.is_none() {
             let from = server.insert(TcpStream::connect(ADDRESS)?).try_clone()?;
-            let mut to = client.try_clone()?;
-            thread::spawn(move || io::copy(&mut from.take(limit), &mut to).and(to.shutdown(Shutdown::Both)));
+            let (to, is_cut) = (client.try_clone()?, Arc::clone(&is_cut));
+            thread::spawn(move || pass_back(from, &to, &is_cut).and(to.shutdown(Shutdown::Both)));
         }
         server.as_ref().unwrap().write_all(&part[..length])?;
     }
     server.map_or(Ok(()), |server| server.shutdown(Shutdown::Both))
+}
+
+fn pass_back(mut from: TcpStream, mut to: &TcpStream, is_cut: &AtomicBool) -> io::Result<()> {
+    let mut part = vec![0; 1 << 16];
+    while let length @ 1.. = from.read(&mut part)? {
+        if is_cut.load(Ordering::SeqCst) {
+            return to.write_all(&part[..length.min(1000)]);
+        }
+        to.write_all(&part[..length])?;
+    }
+    Ok(())
 }
