@@ -9,6 +9,7 @@ tests=$(cd "$(dirname "$0")" && pwd)
 folder=/tmp
 # tests/rig/README.md describes these devices.
 disk=0000:01:00.0 pair=0000:02:00.0 pair2=0000:02:00.1 sata=0000:03:00.0 card=0000:04:00.0 card2=0000:05:00.0
+video=0000:06:00.0 sound=0000:06:00.1
 
 # says TEXT COMMAND...: the command prints the text, whatever its exit code.
 says() { step "\$ $*"; has "$@" || fail "$*: not printed"; }
@@ -62,8 +63,9 @@ denied "not enough free devices for nvme=1" blixard run --rm --accelerator nvme=
 denied "the host uses $disk with the driver nvme" blixard run --rm --accelerator nvme=1 busybox true
 denied "not enough free devices for pair=1" blixard run --rm --accelerator pair=1 busybox true
 denied "with $pair2, which it could reach" blixard run --rm --accelerator pair=1 busybox true
-for address in $disk $pair2 $sata $card $card2; do try driverctl set-override "$address" vfio-pci; done
-offer "\"nvme=$disk\", \"pair=$pair+$pair2\", \"sata=$sata\", \"gpu=$card\", \"gpu=$card2\""
+for address in $disk $pair2 $sata $card $card2 $video $sound; do try driverctl set-override "$address" vfio-pci; done
+offer "\"nvme=$disk\", \"pair=$pair+$pair2\", \"sata=$sata\", \"gpu=$card\", \"gpu=$card2\",
+    \"bus=$video+$sound\""
 counts gpu 2 0
 counts nvme 1 0
 
@@ -137,6 +139,18 @@ is "55aa 55aa 0x00000001 0x00000002" inside third 'n=0 words=
 # 256 MiB for the guest, 53 for the VMM, and 16 for the tables of 2 GiB of BARs.
 is 325 sh -c 'echo $(($(cat /sys/fs/cgroup/blixard/vm-*/memory.max | sort -n | tail -n 1) >> 20))'
 try blixard rm -f third
+
+step "a card whose functions only their bus resets starts twice, and keeps nothing of the first VM"
+is bus cat "/sys/bus/pci/devices/$video/reset_method"
+# The address of the sound card's ring of commands.
+ring='cd "$(dirname "$(grep -l 0x293e /sys/bus/pci/devices/*/device)")"; echo 1 >enable
+    ring=$(($(head -c 18 resource) + 0x40))'
+for name in one two; do
+    counts bus 1 0
+    start $name --accelerator bus=1
+    is "0x00000000 0x00001000" inside $name "$ring"'; echo $(devmem $ring; devmem $ring 32 4096; devmem $ring)'
+    try blixard rm -f $name
+done
 
 step "a VM gets its device again, although one before it in the settings has become free"
 counts gpu 2 0

@@ -150,4 +150,34 @@ mod tests {
             assert!(got.fix.unwrap_or_default().contains(fix.unwrap_or_default()), "{entry}");
         }
     }
+
+    #[test]
+    fn a_card_that_only_its_bus_resets_is_offered_with_all_functions_on_that_bus() {
+        let root = tempfile::tempdir().unwrap();
+        let (root, folder) = (root.path(), root.path().join("devices"));
+        for (address, group, methods) in [
+            ("0000:01:00.0", 1, "bus"),
+            ("0000:01:00.1", 2, ""),
+            ("0000:02:00.0", 3, "flr bus"),
+            ("0000:02:00.1", 4, ""),
+            ("0000:03:00.0", 5, "bus"),
+        ] {
+            add(root, address, 0x0300, "vfio-pci", Some(group), !methods.is_empty());
+            fs::write(folder.join(address).join("reset_method"), format!("{methods}\n")).unwrap();
+        }
+        let part = offered(&Offer::parse("gpu=01:00.0").unwrap(), &folder);
+        assert!(part.found.ends_with("can reset 0000:01:00.0 only together with 0000:01:00.1"), "{part:?}");
+        assert!(part.fix.unwrap().contains("add +0000:01:00.1 to"));
+
+        let examine = |entry| usable::examine(&Offer::parse(entry).unwrap(), &folder).unwrap();
+        for entry in ["gpu=01:00.0+01:00.1", "gpu=01:00.1+01:00.0", "gpu=03:00.0+01:00.0+01:00.1"] {
+            let (whole, functions) = (examine(entry), ["0000:01:00.0", "0000:01:00.1"].map(String::from));
+            assert_eq!(whole.visible, Offer::parse(entry).unwrap().addresses);
+            assert_eq!(whole.buses, [usable::Bus { functions: functions.into(), groups: [1, 2].into() }]);
+        }
+        for entry in ["gpu=02:00.0", "gpu=02:00.0+02:00.1", "gpu=03:00.0", "gpu=03:00.0+01:00.0"] {
+            let single = examine(entry);
+            assert_eq!((single.visible.len(), single.buses.len()), (1, 0), "{entry}");
+        }
+    }
 }

@@ -98,15 +98,17 @@ pub fn claim(
     }
     let users = Users::new(state);
     let ordered = users.order(vm, offers, is_here);
-    let (mut taken, mut groups, mut addresses) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut taken, mut groups) = (Vec::new(), BTreeMap::new());
+    let (mut addresses, mut buses) = (Vec::new(), Vec::new());
     for (kind, count) in wanted {
         for (offer, device, opened) in take(&ordered, kind, *count)? {
             taken.push(offer);
-            groups.extend(opened);
+            groups.extend(device.groups.into_iter().zip(opened));
             addresses.extend(device.visible);
+            buses.extend(device.buses);
         }
     }
-    let claim = vfio::attach(groups, &addresses)?;
+    let claim = vfio::attach(groups, &addresses, &buses)?;
     for offer in taken {
         // A full disk must not keep the VM from starting.
         if let Err(error) = users.record(vm, offer) {
@@ -117,7 +119,7 @@ pub fn claim(
     Ok(Some(claim))
 }
 
-/// A device with its open groups.
+/// A device with its open groups, in the order of their numbers.
 type Taken<'a> = (&'a Offer, Usable, Vec<OwnedFd>);
 
 /// Opens the groups of the first `count` free devices of one kind.

@@ -1,5 +1,6 @@
 //! Reads what the kernel knows about PCI functions. Nothing here reaches a device.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -7,6 +8,33 @@ use std::path::Path;
 pub const DEVICES: &str = "/sys/bus/pci/devices";
 /// The driver that hands functions to VMs.
 pub const VFIO_DRIVER: &str = "vfio-pci";
+
+/// How the kernel can reset a function.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reset {
+    /// Without touching other functions.
+    Own,
+    /// Only with its whole bus. The kernel notes this for the first function that it finds on a bus, and
+    /// does not take it back when it finds more.
+    Bus,
+    /// Not at all.
+    None,
+}
+
+impl Reset {
+    fn read(folder: &Path) -> Self {
+        if !folder.join("reset").exists() {
+            return Self::None;
+        }
+        // Linux names the methods since 5.15. An operator can turn off all of them, and `reset` stays.
+        let Ok(methods) = fs::read_to_string(folder.join("reset_method")) else { return Self::Own };
+        match methods.split_whitespace().collect::<Vec<_>>() {
+            methods if methods.is_empty() => Self::None,
+            methods if methods.iter().all(|method| ["bus", "cxl_bus"].contains(method)) => Self::Bus,
+            _ => Self::Own,
+        }
+    }
+}
 
 /// A PCI function of the host.
 #[derive(Debug, Clone)]
@@ -21,8 +49,8 @@ pub struct Function {
     pub driver: Option<String>,
     /// Its IOMMU group; `None` without an IOMMU.
     pub group: Option<u32>,
-    /// The kernel can reset it without touching other functions.
-    pub can_reset: bool,
+    /// How the kernel can reset it.
+    pub reset: Reset,
 }
 
 impl Function {
@@ -43,11 +71,7 @@ impl Function {
             class: number("class")? >> 8,
             driver: target("driver"),
             group: target("iommu_group").filter(|_| !is_made_up).and_then(|name| name.parse().ok()),
-            // Since Linux 5.15 an operator can turn off all methods, and the file `reset` stays.
-            can_reset: folder.join("reset").exists()
-                && fs::read_to_string(folder.join("reset_method"))
-                    .ok()
-                    .is_none_or(|it| !it.trim().is_empty()),
+            reset: Reset::read(&folder),
         })
     }
 
@@ -59,6 +83,12 @@ impl Function {
     /// The functions of its IOMMU group, including itself.
     pub fn group_members(&self, devices: &Path) -> Vec<Self> {
         listed(devices, &devices.join(&self.address).join("iommu_group/devices"))
+    }
+
+    /// The addresses of the functions on its bus, including itself.
+    pub fn bus_members(&self, devices: &Path) -> Vec<String> {
+        let bus = |address: &str| address.rsplit_once(':').map(|(bus, _)| bus.to_owned());
+        addresses(devices).into_iter().filter(|other| bus(other) == bus(&self.address)).collect()
     }
 }
 
@@ -79,8 +109,10 @@ pub fn all(devices: &Path) -> Vec<Function> {
 }
 
 fn listed(devices: &Path, folder: &Path) -> Vec<Function> {
-    let names = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
-    let mut functions: Vec<_> = names.filter_map(|name| Function::read(devices, name.to_str()?)).collect();
-    functions.sort_by(|one, other| one.address.cmp(&other.address));
-    functions
+    addresses(folder).iter().filter_map(|address| Function::read(devices, address)).collect()
+}
+
+fn addresses(folder: &Path) -> BTreeSet<String> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }

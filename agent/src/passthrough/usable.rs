@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::offer::Offer;
-use super::sysfs::{Function, VFIO_DRIVER};
+use super::sysfs::{Function, Reset, VFIO_DRIVER};
 
 /// How to turn the IOMMU on.
 pub const ENABLE_IOMMU: &str = "turn on VT-d or AMD-Vi in the firmware, and boot with intel_iommu=on";
@@ -27,6 +27,8 @@ pub enum Problem {
     PartOfGroup { address: String, group: u32, others: Vec<String> },
     #[error("the kernel cannot reset {0}, so a VM would find what the one before it has left")]
     NoReset(String),
+    #[error("the kernel can reset {address} only together with {}", .others.join(", "))]
+    PartOfBus { address: String, others: Vec<String> },
 }
 
 impl Problem {
@@ -44,6 +46,10 @@ impl Problem {
                 others.join("+")
             ),
             Self::NoReset(_) => "name a function first that can be reset, or offer another device".into(),
+            Self::PartOfBus { others, .. } => format!(
+                "if the host does not need them, add +{} to the entry; otherwise offer another device",
+                others.join("+")
+            ),
         }
     }
 }
@@ -56,6 +62,17 @@ pub struct Usable {
     /// The functions that the guest sees. One that cannot be reset, such as the sound of many graphics cards,
     /// stays hidden. The other functions of its group may still reach it by DMA.
     pub visible: Vec<String>,
+    /// The buses that are reset as a whole. The other visible functions are reset one by one.
+    pub buses: Vec<Bus>,
+}
+
+/// A bus with several functions, which all belong to one device.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Bus {
+    /// Their addresses.
+    pub functions: Vec<String>,
+    /// Their IOMMU groups.
+    pub groups: BTreeSet<u32>,
 }
 
 /// Examines an offer in the folder `devices` of sysfs.
@@ -67,8 +84,21 @@ pub fn examine(offer: &Offer, devices: &Path) -> Result<Usable, Problem> {
     let read = |address: &String| Function::read(devices, address).ok_or(Problem::Missing(address.clone()));
     let functions: Vec<Function> = offer.addresses.iter().map(read).collect::<Result<_, _>>()?;
     let groups = functions.iter().map(|it| whole_group(it, offer, devices)).collect::<Result<_, _>>()?;
-    if let Some(first) = functions.first().filter(|first| !first.can_reset) {
-        return Err(Problem::NoReset(first.address.clone()));
+    let (mut visible, mut buses) = (BTreeSet::new(), Vec::new());
+    let mut obstacle = None;
+    for function in functions.iter().filter(|function| function.reset != Reset::None) {
+        match shared_bus(function, &functions, devices) {
+            Ok(Some(bus)) if buses.contains(&bus) => {}
+            Ok(Some(bus)) => {
+                visible.extend(bus.functions.iter().cloned());
+                buses.push(bus);
+            }
+            Ok(None) => _ = visible.insert(function.address.clone()),
+            Err(problem) => _ = obstacle.get_or_insert(problem),
+        }
+    }
+    if let Some(first) = offer.addresses.first().filter(|first| !visible.contains(*first)) {
+        return Err(obstacle.unwrap_or_else(|| Problem::NoReset(first.clone())));
     }
     for Function { address, driver, .. } in functions.iter().cloned() {
         match driver {
@@ -77,10 +107,23 @@ pub fn examine(offer: &Offer, devices: &Path) -> Result<Usable, Problem> {
             None => return Err(Problem::Unbound(address)),
         }
     }
-    Ok(Usable {
-        groups,
-        visible: functions.into_iter().filter(|it| it.can_reset).map(|it| it.address).collect(),
-    })
+    let visible = offer.addresses.iter().filter(|address| visible.contains(*address)).cloned().collect();
+    Ok(Usable { groups, visible, buses })
+}
+
+/// The bus that must be reset for a function, unless that reaches no other one. All must be `offered`.
+fn shared_bus(function: &Function, offered: &[Function], devices: &Path) -> Result<Option<Bus>, Problem> {
+    if function.reset != Reset::Bus {
+        return Ok(None);
+    }
+    let functions = function.bus_members(devices);
+    let find = |address: &String| offered.iter().find(|it| it.address == *address);
+    let others: Vec<String> = functions.iter().filter(|it| find(it).is_none()).cloned().collect();
+    if !others.is_empty() {
+        return Err(Problem::PartOfBus { address: function.address.clone(), others });
+    }
+    let groups = functions.iter().filter_map(|it| find(it)?.group).collect();
+    Ok((functions.len() > 1).then_some(Bus { functions, groups }))
 }
 
 /// The group of a function, if the offer has all of it. The IOMMU cannot keep a group's functions apart.

@@ -18,7 +18,7 @@ pub fn args(folder: &Path, is_emulated: bool) -> Vec<String> {
     }
     add("-device", "intel-iommu,intremap=on");
     // Each port has an IOMMU group of its own, and the bus with its number.
-    for port in 1..=5 {
+    for port in 1..=6 {
         add("-device", &format!("pcie-root-port,id=port{port},chassis={port}"));
     }
     for disk in DISKS {
@@ -34,5 +34,9 @@ pub fn args(folder: &Path, is_emulated: bool) -> Vec<String> {
         add("-object", &format!("memory-backend-ram,id=card{port},size=1G,reserve=off"));
         add("-device", &format!("ivshmem-plain,bus=port{port},memdev=card{port},romfile=vgabios-stdvga.bin"));
     }
+    // Neither function has a reset of its own.
+    add("-object", "memory-backend-ram,id=card6,size=1M");
+    add("-device", "ivshmem-plain,bus=port6,addr=0.0,multifunction=on,memdev=card6");
+    add("-device", "ich9-intel-hda,bus=port6,addr=0.1");
     args
 }
