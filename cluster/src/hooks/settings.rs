@@ -7,6 +7,7 @@ use std::ptr;
 
 use blixard_api::ProjectName;
 use garde::Validate;
+use nix::unistd::{AccessFlags, access};
 use serde::{Deserialize, Serialize};
 
 use super::http::Endpoint;
@@ -166,7 +167,10 @@ fn has_one_target<C>(hook: &HookSettings, _: &C) -> garde::Result {
 fn is_program<C>(command: &[String], _: &C) -> garde::Result {
     let Some(program) = command.first() else { return Ok(()) };
     let is_file = Path::new(program).is_absolute() && Path::new(program).is_file();
-    require(is_file, program, "is not a file", "the absolute path of a program")
+    require(is_file, program, "is not a file", "the absolute path of a program")?;
+    // The kernel also refuses this on a mount with `noexec`.
+    let may_run = access(program.as_str(), AccessFlags::X_OK).is_ok();
+    require(may_run, program, "cannot be executed", "a program that the node's user may execute")
 }
 
 fn has_no_files<C>(hook: &HookSettings) -> impl FnOnce(&[String], &C) -> garde::Result {

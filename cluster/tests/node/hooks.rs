@@ -402,6 +402,10 @@ fn all_problems_of_hooks_are_listed_at_the_start() {
         "[[hooks]]\nname = 'b'\non = ['after-stop']\nurl = 'ftp://127.0.0.1/hidden-path'\n".into(),
         "[[hooks]]\nname = 'c'\non = ['after-stop']\ncommand = ['notify']\n".into(),
         "[[hooks]]\nname = 'd'\non = ['after-stop']\nurl = 'http://127.0.0.1:99999/'\n".into(),
+        format!(
+            "[[hooks]]\nname = 'e'\non = ['after-stop']\ncommand = ['{}']\n",
+            folder.write("plain", "true")
+        ),
     ];
     let file = folder.write("node.toml", &settings.concat());
     let mut check = Command::new(env!("CARGO_BIN_EXE_blixard-node"));
@@ -415,6 +419,7 @@ fn all_problems_of_hooks_are_listed_at_the_start() {
         "hooks[2].url",
         "hooks[3].command",
         "hooks[4].url",
+        "cannot be executed",
     ] {
         assert!(text.contains(part), "{part}: {text}");
     }
