@@ -52,7 +52,9 @@ pub async fn join(context: &Context, options: JoinOptions) -> Result<u8, CliErro
         }))
         .await?;
     let (address, late) = if admission.contacts.is_empty() {
-        (Some(address), "the node has joined, but has not received the state of the cluster yet")
+        let late = "the node has joined, but has not received the state of the cluster yet; the other hosts \
+                    must reach its TCP port";
+        (Some(address), late)
     } else {
         context
             .output
