@@ -118,6 +118,7 @@ for group in "$@"; do
         program ip iproute2
         program nft nftables
         program iptables-nft iptables
+        program ethtool ethtool
         file /usr/share/keyrings/debian-archive-keyring.gpg debian-archive-keyring
         program mkfs.ext4 e2fsprogs
         program fsck.erofs erofs-utils
