@@ -10,9 +10,10 @@
 //! 3. Its only mount is an empty read-only tmpfs, which it inherits from its launcher (`launcher.rs`).
 //! 4. Limits of the process: number of descriptors, no core file (it would hold the guest's memory), locked
 //!    memory, and size of a file (those that it writes to are on the host's disk).
-//! 5. No supplementary group, an empty bounding set, its own uid and gid, and no new privileges: the process
+//! 5. Nothing else runs on a core at the same time as the process, where the kernel can do that ([`cores`]).
+//! 6. No supplementary group, an empty bounding set, its own uid and gid, and no new privileges: the process
 //!    has no privileges and gains none.
-//! 6. The program is executed by descriptor. It is a sealed copy in memory without read permission, so the
+//! 7. The program is executed by descriptor. It is a sealed copy in memory without read permission, so the
 //!    kernel makes the process undumpable: no ptrace, and its `/proc` files belong to root. `PR_SET_DUMPABLE`
 //!    before `execve` cannot do this.
 
@@ -27,6 +28,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
+pub mod cores;
 mod launcher;
 mod spawn;
 

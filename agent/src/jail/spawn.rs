@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 
-use super::{JailError, prepare, setup};
+use super::{JailError, cores, prepare, setup};
 
 /// Maximum number of descriptors of a process (`RLIMIT_NOFILE`): 32 vCPUs, 16 disks and 8 nics with their
 /// event descriptors, and 256 connections.
@@ -232,6 +232,8 @@ fn set_up_jail(child: &Child) -> Result<!, Failure> {
         let args = [Number(0), Number(*number), Limit(value), Null, Null];
         call(libc::SYS_prlimit64, args).map_err(at("set its limits"))?;
     }
+
+    cores::separate().map_err(|errno| ("get cores of its own", errno as i32))?;
 
     call(libc::SYS_setgroups, [Null; 5]).map_err(at("drop its supplementary groups"))?;
     for capability in 0..64 {

@@ -23,6 +23,7 @@ use nix::unistd::{self, AccessFlags, Gid, Uid};
 use super::supervisor::Supervisor;
 use super::turns::Writer;
 use super::{no_setuid, tree};
+use crate::jail::cores;
 use crate::system;
 
 /// The name under which the agent's program is this helper.
@@ -84,6 +85,7 @@ fn serve() -> Result<(), String> {
 }
 
 pub(super) fn give_up_root() -> io::Result<()> {
+    cores::separate().map_err(|errno| io::Error::other(format!("core scheduling: {errno}")))?;
     unistd::setsid()?;
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWNET)?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
