@@ -55,7 +55,7 @@
 //! * [`doctor`]: checks whether the host can run VMs
 //! * [`upgrade`]: reads what earlier releases have stored
 //! * [`privileges`]: the capabilities that this process keeps
-//! * [`system`], [`error`]: clocks and facts about the host; errors as text
+//! * [`system`], `processors`: clocks and facts about the host; [`error`]: errors as text
 
 pub mod cgroup;
 pub mod config;
@@ -115,6 +115,7 @@ mod moving;
 mod named;
 mod oversized;
 mod permits;
+mod processors;
 mod saved;
 mod shape;
 mod shutdown;

@@ -53,7 +53,7 @@ impl Queue {
 /// A thread cannot be started.
 pub fn run(host: &Arc<Host>) -> std::io::Result<!> {
     let queue = Arc::new(Queue::default());
-    let workers = thread::available_parallelism().map_or(1, usize::from).saturating_mul(2).clamp(4, 32);
+    let workers = host.cpus().saturating_mul(2).clamp(4, 32);
     for number in 0..workers {
         let (host, queue) = (Arc::clone(host), Arc::clone(&queue));
         thread::Builder::new().name(format!("worker-{number}")).spawn(move || {

@@ -26,7 +26,8 @@ fn run(config: Config) -> anyhow::Result<()> {
     log::detach();
     // Otherwise most memory would be returned only after four times MIMALLOC_PURGE_DELAY.
     mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_mult, 1);
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let threads = blixard_daemon::worker_threads();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     let result = runtime.block_on(async {
         let stop = CancellationToken::new();

@@ -28,7 +28,7 @@ mod table;
 
 pub use loaded::{Changes, Loaded, NEEDS_RESTART};
 pub use problem::{Problem, Problems};
-pub use process::notify_ready;
+pub use process::{notify_ready, worker_threads};
 pub use read::Reading;
 pub use table::Number;
 

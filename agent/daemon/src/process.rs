@@ -33,6 +33,12 @@ impl Program {
     }
 }
 
+/// How many threads the async runtime of a daemon has. Each keeps a stack and free memory of its own, so with
+/// one for each of hundreds of processors, a burst of requests could reach the memory limit of the unit.
+pub fn worker_threads() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from).min(16)
+}
+
 /// Tells the service manager that this program serves requests.
 pub fn notify_ready() {
     // Not an error: there may be no service manager.

@@ -16,6 +16,7 @@ mod lock;
 mod marker;
 mod pack;
 mod probe;
+pub mod processors;
 mod prune;
 mod repair;
 mod repository;

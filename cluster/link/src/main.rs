@@ -96,7 +96,9 @@ fn main() -> ExitCode {
             )?,
         };
         config.loaded.follow_hangups(move || options.complete().map(|config| config.loaded));
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+        let threads = blixard_daemon::worker_threads();
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
         runtime.context("cannot start threads")?.block_on(run(listener))
     };
     PROGRAM.main(settings, only_check, |config| &config.loaded, serve)

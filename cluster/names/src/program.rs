@@ -115,12 +115,14 @@ pub fn main() -> ExitCode {
         let (reloaded, resolvers) = watch::channel(config.resolvers.clone());
         let read = move || options.clone().complete().map(|new| (new.loaded, new.resolvers));
         config.loaded.follow_hangups_with(read, move |new| drop(reloaded.send_replace(new)));
-        run(config, resolvers)
+        let threads = blixard_daemon::worker_threads();
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
+        runtime.context("cannot start threads")?.block_on(run(config, resolvers))
     };
     PROGRAM.main(settings, only_check, |config| &config.loaded, serve)
 }
 
-#[tokio::main]
 async fn run(config: Config, resolvers: watch::Receiver<Vec<SocketAddr>>) -> anyhow::Result<()> {
     let known = stored::load(&config.state).unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {

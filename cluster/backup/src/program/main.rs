@@ -30,6 +30,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Linux derives the priority of I/O from it too.
 const NICE: i32 = 10;
+/// These compress and encrypt faster than disks and networks deliver.
+const PROCESSORS_MAX: usize = 16;
 const TICK: Duration = Duration::from_millis(100);
 const STACK_BYTES: usize = 8 << 20;
 /// How long it may take to prepare a target, or to delete locks.
@@ -61,6 +63,7 @@ fn main() -> ExitCode {
     // Threads inherit the priority. If memory runs out, Linux must end this process instead of the node.
     rustix::process::setpriority_process(None, NICE).ok();
     fs::write("/proc/self/oom_score_adj", "1000").ok();
+    blixard_backup::processors::use_at_most(PROCESSORS_MAX).ok();
     match caller.request() {
         Ok((request, files)) => {
             let job = Arc::new(Job { caller, request, progress: Arc::default(), opened: OnceLock::new() });

@@ -87,7 +87,9 @@ pub async fn sandbox(context: &Context, command: SandboxCommand) -> Result<u8, C
         log: Arc::new(move |line| output.note(&printable(line))),
     };
     // The runtime of the command line has only one thread.
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    // A thread for each of hundreds of processors would only cost memory.
+    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(16);
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
     let runtime = runtime.map_err(|error| CliError::local("cannot start the async runtime", error))?;
     let served = runtime.spawn(async move {
         let server = Server::bind(settings).await.map_err(explain)?;
