@@ -58,7 +58,7 @@ impl Spare {
         let (Source::Snapshot(mut restore), Some(mut first)) = (source, vcpus.next()) else {
             return Err(SpareError::Differs.into());
         };
-        restore.set_first_cpuid(&first, &board.template)?;
+        restore.set_first_features(&board.vm, &first, &board.template)?;
         // A read of anonymous memory would map the huge zero page, which the guest's first write splits.
         let pages = pages::overlap(restore.touched(), &board.ram.mapped());
         let memory = board.ram.memory().clone();

@@ -49,6 +49,7 @@ const KVM_IOEVENTFD: u64 = 0x4040_AE79;
 const KVM_SIGNAL_MSI: u64 = 0x4020_AEA5;
 const KVM_CHECK_EXTENSION: u64 = 0xAE03;
 const KVM_GET_MSR_INDEX_LIST: u64 = 0xC004_AE02;
+const KVM_GET_MSR_FEATURE_INDEX_LIST: u64 = 0xC004_AE0A;
 const KVM_GET_CLOCK: u64 = 0x8030_AE7C;
 const KVM_GET_DIRTY_LOG: u64 = 0x4010_AE42;
 const KVM_SET_USER_MEMORY_REGION: u64 = 0x4020_AE46;
@@ -122,6 +123,7 @@ const VHOST_SET_VRING_ERR: u64 = 0x4008_AF22;
 const VHOST_NET_SET_BACKEND: u64 = 0x4008_AF30;
 const KVM_CREATE_DEVICE: u64 = 0xC00C_AEE0;
 const KVM_SET_DEVICE_ATTR: u64 = 0x4018_AEE1;
+const KVM_GET_DEVICE_ATTR: u64 = 0x4018_AEE2;
 pub(crate) const VFIO_DEVICE_GET_REGION_INFO: u32 = 0x3B6C;
 pub(crate) const VFIO_DEVICE_SET_IRQS: u32 = 0x3B6E;
 pub(crate) const VFIO_IOMMU_MAP_DMA: u32 = 0x3B71;
@@ -178,6 +180,9 @@ pub const SETUP: &[Row] = &[
     ioctl!(KVM_SET_MP_STATE),
     ioctl!(KVM_SET_VCPU_EVENTS),
     ioctl!(KVM_SET_CLOCK),
+    ioctl!(KVM_GET_DEVICE_ATTR),         // restore: the offset of a time stamp counter, as the next one
+    ioctl!(KVM_SET_DEVICE_ATTR),
+    ioctl!(KVM_GET_MSR_FEATURE_INDEX_LIST), // a spare
     ioctl!(UFFD_NEW),                    // restore by page faults, as the next ones
     ioctl!(UFFDIO_API),
     ioctl!(UFFDIO_REGISTER),
@@ -329,8 +334,7 @@ pub const VCPU: &[Row] = &[
 /// groups.
 #[rustfmt::skip]
 pub const PASSTHROUGH_SETUP: &[Row] = &[
-    ioctl!(KVM_CREATE_DEVICE),           // tells KVM of the IOMMU groups, as the next one
-    ioctl!(KVM_SET_DEVICE_ATTR),
+    ioctl!(KVM_CREATE_DEVICE),           // tells KVM of the IOMMU groups
     ioctl!(VFIO_IOMMU_MAP_DMA as u64),
     ioctl!(VFIO_DEVICE_GET_REGION_INFO as u64),
 ];

@@ -22,9 +22,9 @@ use super::restore_error::RestoreError;
 use super::save::{device_section, optional_section};
 use super::sections::{Machine, Memory};
 use super::working_set::WorkingSet;
-use crate::arch::x86_64::capabilities;
 use crate::arch::x86_64::cpuid::Template;
-use crate::arch::x86_64::vcpu_state::{HostState, VcpuState, VcpuStateError};
+use crate::arch::x86_64::vcpu_state::{VcpuState, VcpuStateError};
+use crate::arch::x86_64::{capabilities, tsc};
 use crate::bus::Bus;
 use crate::descriptors::{DescriptorError, Descriptors};
 use crate::device_id::DeviceId;
@@ -203,12 +203,33 @@ impl Restore {
         &self.working_set.touched
     }
 
-    /// Gives the first vCPU of a spare its CPUID. KVM refuses to change that after the vCPU has run.
+    /// Gives the first vCPU of a spare its CPUID and the registers that describe its features. KVM refuses to
+    /// change these after the vCPU has run, and the template's may differ from the host's.
     ///
     /// # Errors
-    /// This host lacks a part of it.
-    pub fn set_first_cpuid(&mut self, vcpu: &VcpuFd, host: &Template) -> Result<(), RestoreError> {
-        set_cpuid(vcpu, 0, &self.template(host)?)
+    /// This host lacks a part of them.
+    pub fn set_first_features(
+        &mut self,
+        vm: &Vm,
+        vcpu: &VcpuFd,
+        host: &Template,
+    ) -> Result<(), RestoreError> {
+        let template = self.template(host)?;
+        let (state, features) = (self.vcpu_state(vm, 0, &template)?, vm.feature_msrs()?);
+        set_cpuid(vcpu, 0, &template)?;
+        state.set_some_msrs(vcpu, |msr| features.as_slice().contains(&msr)).map_err(of_vcpu(0))
+    }
+
+    /// The state of a vCPU, if this host keeps what it promises about vulnerabilities.
+    fn vcpu_state(&mut self, vm: &Vm, index: usize, template: &Template) -> Result<VcpuState, RestoreError> {
+        let mut state = self.state.take(&format!("vcpu.{index}"), VcpuState::restore)?;
+        // Older versions saved all registers that KVM lists.
+        state.retain_msrs(|msr| template.has_msr(msr));
+        for promised in state.arch_capabilities().filter(|_| template.has_arch_capabilities()) {
+            let kept = capabilities::check(promised, vm.arch_capabilities()?);
+            kept.map_err(|error| of_vcpu(index)(error.into()))?;
+        }
+        Ok(state)
     }
 
     /// Restores vCPUs and clock. With `first_has_run`, the first vCPU keeps its CPUID.
@@ -224,21 +245,18 @@ impl Restore {
     ) -> Result<(), RestoreError> {
         let clock: kvm_clock_data = self.state.take("clock", |from| plain::read(from, "clock"))?;
         let host = vm.host_state(template)?;
-        let states: Result<Vec<VcpuState>, FileError> = (0..vcpus.len())
-            .map(|index| self.state.take(&format!("vcpu.{index}"), VcpuState::restore))
-            .collect();
-        let here = if template.has_arch_capabilities() { vm.arch_capabilities()? } else { None };
-        for (index, (state, vcpu)) in states?.iter_mut().zip(vcpus).enumerate() {
-            // Older versions saved all registers that KVM lists.
-            state.retain_msrs(|msr| template.has_msr(msr));
-            for promised in state.arch_capabilities().filter(|_| template.has_arch_capabilities()) {
-                let kept = capabilities::check(promised, here);
-                kept.map_err(|error| RestoreError::Vcpu { index, source: error.into() })?;
-            }
+        let mut states = Vec::with_capacity(vcpus.len());
+        for (index, vcpu) in vcpus.iter().enumerate() {
+            let state = self.vcpu_state(vm, index, template)?;
             if index > 0 || !first_has_run {
                 set_cpuid(vcpu, index, template)?;
             }
-            set_vcpu(vm, vcpu, index, state, &host)?;
+            set_tsc_frequency(vm, vcpu, index, state.tsc_khz())?;
+            states.push(state);
+        }
+        tsc::restore(vcpus, &states).map_err(of_vcpu(0))?;
+        for (index, (state, vcpu)) in states.iter().zip(vcpus).enumerate() {
+            state.set(vcpu, &host).map_err(of_vcpu(index))?;
         }
         // After the vCPUs, because the clock starts from their time stamp counters.
         vm.set_clock(&clock, self.clock_went_on).map_err(RestoreError::Clock)
@@ -290,16 +308,8 @@ fn set_cpuid(vcpu: &VcpuFd, index: usize, template: &Template) -> Result<(), Res
     vcpu.set_cpuid2(&cpuid).map_err(|source| failed(VcpuStateError::Call { call: "KVM_SET_CPUID2", source }))
 }
 
-fn set_vcpu(
-    vm: &Vm,
-    vcpu: &VcpuFd,
-    index: usize,
-    state: &VcpuState,
-    host: &HostState,
-) -> Result<(), RestoreError> {
-    set_tsc_frequency(vm, vcpu, index, state.tsc_khz())?;
-    let prepared = if index == 0 { state.prevent_tsc_sync(vcpu) } else { Ok(()) };
-    prepared.and_then(|()| state.set(vcpu, host)).map_err(|source| RestoreError::Vcpu { index, source })
+fn of_vcpu(index: usize) -> impl Fn(VcpuStateError) -> RestoreError {
+    move |source| RestoreError::Vcpu { index, source }
 }
 
 fn set_tsc_frequency(vm: &Vm, vcpu: &VcpuFd, index: usize, saved: u32) -> Result<(), RestoreError> {

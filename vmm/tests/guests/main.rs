@@ -11,6 +11,7 @@
     reason = "tests"
 )]
 
+mod clocks;
 mod code;
 mod devices;
 mod disk;

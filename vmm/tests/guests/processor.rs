@@ -11,11 +11,11 @@ use crate::snapshot::{Snapshot, hundred, kill, refusal, restore, seal, sections}
 use crate::vm::{Ended, Vm, possible};
 
 /// Bits of the register that report weaknesses.
-const WEAKNESSES: u64 = 1 << 2 | 1 << 19;
+pub const WEAKNESSES: u64 = 1 << 2 | 1 << 19;
 
 /// The baseline of this host and its `IA32_ARCH_CAPABILITIES`; `None` if no guest can run or read that
 /// register.
-fn host() -> Option<(CpuBaseline, u64)> {
+pub fn host() -> Option<(CpuBaseline, u64)> {
     if !possible() {
         return None;
     }

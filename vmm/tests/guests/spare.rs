@@ -5,13 +5,16 @@ use std::io::{Read, Seek, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use blixard_vmm::fd_passing;
+use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::snapshot::SnapshotKind;
 use blixard_vmm_api::spare::{FIRST_NUMBER, READY, RUN};
 
+use crate::clocks::saved_msr;
+use crate::processor::{WEAKNESSES, host};
 use crate::puppet::{Parts, Puppet};
 use crate::snapshot::Snapshot;
-use crate::template::{USED, first_byte_of_disk, template, warm, working_set};
+use crate::template::{USED, first_byte_of_disk, template, template_of, warm, working_set};
 use crate::vm::{listen, possible};
 
 struct Spare {
@@ -76,6 +79,23 @@ fn a_spare_runs_its_vm_with_the_unchanged_memory_of_the_template() {
         // The spare had its own program and page tables there.
         assert!(before[0x8000..0xC000] == after[0x8000..0xC000]);
     }
+}
+
+#[test]
+fn a_spare_runs_a_vm_whose_cluster_promises_less_about_vulnerabilities_than_this_host() {
+    const MSR_ARCH_CAPABILITIES: u32 = 0x10A;
+    let Some((baseline, here)) = host() else { return };
+    let promised = here & WEAKNESSES;
+    if promised == here {
+        return blixard_needs::missing_optional("a processor that lacks some vulnerability");
+    }
+    let mut parts = Parts::new();
+    parts.config.cpu = Some(CpuBaseline { arch_capabilities: Some(promised), ..baseline });
+    let template = template_of(parts);
+    let guest = Spare::of(&template).run(warm(&template, 5));
+    assert_eq!(first_byte_of_disk(&guest), 5);
+    let copy = Snapshot::take(&guest.0.control(), SnapshotKind::Full).0;
+    assert_eq!(saved_msr(&copy, 0, MSR_ARCH_CAPABILITIES), promised);
 }
 
 #[test]

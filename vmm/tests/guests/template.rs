@@ -28,7 +28,10 @@ fn disk(byte: u8) -> File {
 }
 
 pub fn template() -> Snapshot {
-    let mut parts = Parts::new();
+    template_of(Parts::new())
+}
+
+pub fn template_of(mut parts: Parts) -> Snapshot {
     parts.add_disk(&disk(0));
     let _door = parts.add_streams();
     let guest = parts.start();

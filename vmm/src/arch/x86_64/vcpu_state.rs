@@ -1,8 +1,14 @@
 //! The complete state of a vCPU: read for a snapshot, and written into a fresh vCPU before it runs.
 //!
 //! `KVM_GET_XSAVE2` and `KVM_SET_XSAVE` transfer the floating-point state, together with which parts are
-//! valid. A fresh vCPU would lose what `KVM_SET_FPU` sets. The local APIC is restored before the MSRs,
-//! because the TSC deadline only takes effect if the APIC's timer is already in that mode.
+//! valid. A fresh vCPU would lose what `KVM_SET_FPU` sets.
+//!
+//! The order of a restore matters, most of all where the processor runs the local APIC (APICv, AVIC):
+//! * The special registers choose between xAPIC and x2APIC, which have different layouts.
+//! * The local APIC comes next. That drops the timer and posted interrupts, so nothing may be sent before.
+//!   Reading it has moved those that were posted into its registers.
+//! * The TSC deadline, an MSR, only takes effect if the APIC's timer is already in that mode.
+//! * Events come last, because setting the general registers drops a pending exception.
 
 use std::os::fd::AsRawFd;
 
@@ -28,7 +34,7 @@ const KVM_GET_XSAVE: libc::Ioctl = ioctl::number(0x9000_AEA4);
 const KVM_GET_XSAVE2: libc::Ioctl = ioctl::number(0x9000_AECF);
 const KVM_SET_XSAVE: libc::Ioctl = ioctl::number(0x5000_AEA5);
 /// `IA32_TIME_STAMP_COUNTER`.
-const MSR_TSC: u32 = 0x10;
+pub(super) const MSR_TSC: u32 = 0x10;
 /// `IA32_TSC_DEADLINE`.
 const MSR_TSC_DEADLINE: u32 = 0x6E0;
 /// Size of the area without `KVM_CAP_XSAVE2`.
@@ -67,7 +73,7 @@ pub enum VcpuStateError {
     Xsave(usize),
 }
 
-fn failed(call: &'static str) -> impl Fn(kvm_ioctls::Error) -> VcpuStateError {
+pub(super) fn failed(call: &'static str) -> impl Fn(kvm_ioctls::Error) -> VcpuStateError {
     move |source| VcpuStateError::Call { call, source }
 }
 
@@ -120,7 +126,7 @@ impl VcpuState {
         })
     }
 
-    /// Writes the state into a fresh vCPU, whose CPUID must be set already.
+    /// Writes the state into a fresh vCPU, whose CPUID and time stamp counter must be set already.
     ///
     /// # Errors
     /// The kernel refuses a part.
@@ -133,22 +139,21 @@ impl VcpuState {
         set_xsave(vcpu, &self.xsave, host)?;
         vcpu.set_debug_regs(&self.debug).map_err(failed("KVM_SET_DEBUGREGS"))?;
         vcpu.set_lapic(&self.lapic).map_err(failed("KVM_SET_LAPIC"))?;
-        set_msrs(vcpu, &self.msrs)?;
+        self.set_some_msrs(vcpu, |msr| msr != MSR_TSC)?;
         vcpu.set_vcpu_events(&self.events).map_err(failed("KVM_SET_VCPU_EVENTS"))
     }
 
-    /// Must be called for the first vCPU before [`Self::set`]. If a new value of the time stamp counter is
-    /// within a second of the current one, kernels before 6.7 take it for an attempt to synchronise counters
-    /// and ignore it. The counter of a VM that was young at its snapshot would then go backwards. Setting it
-    /// to a distant value first prevents that.
+    /// Writes the model-specific registers for which `wanted` is true.
     ///
     /// # Errors
-    /// The kernel refuses.
-    pub fn prevent_tsc_sync(&self, vcpu: &VcpuFd) -> Result<(), VcpuStateError> {
-        match self.msrs.iter().find(|(index, _)| *index == MSR_TSC) {
-            Some((index, value)) => set_msrs(vcpu, &[(*index, value.wrapping_add(1 << 50))]),
-            None => Ok(()),
-        }
+    /// The kernel refuses one.
+    pub fn set_some_msrs(&self, vcpu: &VcpuFd, wanted: impl Fn(u32) -> bool) -> Result<(), VcpuStateError> {
+        set_msrs(vcpu, &self.msrs.iter().copied().filter(|(index, _)| wanted(*index)).collect::<Vec<_>>())
+    }
+
+    /// The value of a model-specific register.
+    pub fn msr(&self, msr: u32) -> Option<u64> {
+        self.msrs.iter().find(|(index, _)| *index == msr).map(|(_, value)| *value)
     }
 
     /// The values of `IA32_ARCH_CAPABILITIES` that the guest was promised. A hostile state may contain
@@ -218,6 +223,11 @@ fn with_timer(mut msrs: Vec<(u32, u64)>) -> Vec<(u32, u64)> {
     msrs
 }
 
+/// What the guest of a restored vCPU reads in `IA32_ARCH_CAPABILITIES`, if the kernel tells.
+pub fn shown_capabilities(vcpu: &VcpuFd) -> Option<u64> {
+    get_msrs(vcpu, &[capabilities::MSR]).ok()?.first().map(|(_, value)| *value)
+}
+
 /// Makes a guest read `promised` in `IA32_ARCH_CAPABILITIES`. The vCPU must have its CPUID. A software
 /// implementation of KVM may refuse any value; that is fine if the guest sees no more than `promised`.
 ///
@@ -279,7 +289,7 @@ fn entry(index: u32, data: u64) -> kvm_msr_entry {
 }
 
 /// Reads registers; those that this processor does not have are left out.
-fn get_msrs(vcpu: &VcpuFd, indices: &[u32]) -> Result<Vec<(u32, u64)>, VcpuStateError> {
+pub(super) fn get_msrs(vcpu: &VcpuFd, indices: &[u32]) -> Result<Vec<(u32, u64)>, VcpuStateError> {
     let mut values = Vec::with_capacity(indices.len());
     let mut rest = indices;
     while !rest.is_empty() {
@@ -294,7 +304,7 @@ fn get_msrs(vcpu: &VcpuFd, indices: &[u32]) -> Result<Vec<(u32, u64)>, VcpuState
     Ok(values)
 }
 
-fn set_msrs(vcpu: &VcpuFd, values: &[(u32, u64)]) -> Result<(), VcpuStateError> {
+pub(super) fn set_msrs(vcpu: &VcpuFd, values: &[(u32, u64)]) -> Result<(), VcpuStateError> {
     let mut rest = values;
     while !rest.is_empty() {
         let part: Vec<_> =

@@ -5,9 +5,7 @@ use blixard_vmm_api::snapshot::Paging;
 use kvm_ioctls::VcpuFd;
 
 use super::{Restore, sections, set_tsc_frequency};
-use crate::arch::x86_64::capabilities;
 use crate::arch::x86_64::cpuid::Template;
-use crate::arch::x86_64::vcpu_state::VcpuState;
 use crate::kvm::Vm;
 use crate::layout::MIB;
 use crate::snapshot::file::State;
@@ -53,11 +51,7 @@ impl Restore {
     /// It lacks one of them.
     pub fn check_processor(&mut self, vm: &Vm, first: &VcpuFd, host: &Template) -> Result<(), RestoreError> {
         let template = self.template(host)?;
-        let state = self.state.take("vcpu.0", VcpuState::restore)?;
-        for promised in state.arch_capabilities().filter(|_| template.has_arch_capabilities()) {
-            let kept = capabilities::check(promised, vm.arch_capabilities()?);
-            kept.map_err(|error| RestoreError::Vcpu { index: 0, source: error.into() })?;
-        }
+        let state = self.vcpu_state(vm, 0, &template)?;
         set_tsc_frequency(vm, first, 0, state.tsc_khz())
     }
 
