@@ -23,7 +23,7 @@ printf '%s\n' "$messages" | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | while
     name=${program##*/}
     case $name in
     # The rig runs these test programs. Their names end with a hash.
-    stock_kernels-* | guests-* | syscalls-* | thin_pool-*) name=${name%-*} ;;
+    stock_kernels-* | guests-* | syscalls-* | thin_pool-* | mesh-*) name=${name%-*} ;;
     # The example that is a simulated agent.
     agent) ;;
     *) case " $names " in *" $name "*) ;; *) continue ;; esac ;;

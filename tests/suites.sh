@@ -12,7 +12,7 @@ installed=$(realpath -m "${INSTALLED:-$programs}")
 
 # Each of these suites uses one processor, so two run at a time. The longest ones come first.
 paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 reboot thin-pool"
-paired+=" selinux rpm api backups ceph-pool compose-files registry passthrough"
+paired+=" selinux rpm api backups ceph-pool compose-files registry passthrough uplinks"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="slow simulation lab data crowd first-hour release web-application images small-guests system-calls rig kernels"
 alone+=" php-application disaster ceph-manual ceph-lab ceph-rig cargo docker mesh-13 mesh-12 operations"
@@ -163,6 +163,7 @@ suite_system_calls() {
 }
 
 suite_thin_pool() { test_in_rig "BLIXARD_POOL_DISK=/dev/vdb $built/thin_pool"; }
+suite_uplinks() { test_in_rig "$built/mesh --test-threads=1 uplinks:: wireguard"; }
 
 # package deb|rpm VERSION: builds it in $work. An emulated host would take long to decompress it.
 package() {
@@ -358,7 +359,7 @@ main() {
     [ $# -gt 0 ] || refuse "no suite is named"
     wanted=$(expand "$@")
     sh tests/prerequisites.sh rig
-    sh tests/build.sh --example agent --test guests --test syscalls --test thin_pool
+    sh tests/build.sh --example agent --test guests --test syscalls --test thin_pool --test mesh
     "$programs/blixard-rig" guest-images "$images"
     # An emulated processor is fastest if it is the only one of its host, because it never waits for another.
     case $("$programs/blixard-rig" doctor 2>&1) in
