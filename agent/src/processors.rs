@@ -7,8 +7,8 @@ const KERNEL_MAX: usize = 8192;
 
 /// Counts those on which this process may run, within its limit of processor time.
 pub fn count() -> u32 {
-    // The kernel refuses a set that cannot hold all processors, also those that could be plugged in later. The
-    // C library's has 1,024 bits, and musl then counts one processor.
+    // The kernel refuses a set that cannot hold all processors, also those that could be plugged in later.
+    // The C library's has 1,024 bits, and musl then counts one processor.
     let beyond_libc = allowed::<{ size_of::<libc::cpu_set_t>() }>().is_none();
     let all = beyond_libc.then(allowed::<{ KERNEL_MAX / 8 }>).flatten();
     all.or_else(|| u32::try_from(available_parallelism().ok()?.get()).ok()).unwrap_or(1)

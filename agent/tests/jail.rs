@@ -14,6 +14,8 @@ use blixard_agent::jail::{FIRST_DESCRIPTOR, JailCommand, JailError, JailedProces
 use blixard_agent::process;
 use libtest_mimic::{Arguments, Trial};
 use nix::errno::Errno;
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
 
 const LIMIT: u64 = 3 << 20;
 
@@ -32,6 +34,7 @@ fn main() {
         a_program_that_writes_without_end_cannot_fill_the_disk,
         each_jail_has_a_cookie_for_core_scheduling_that_its_threads_inherit,
         a_jail_without_cores_of_its_own_starts_only_if_the_kernel_has_none_to_give,
+        a_jail_asks_for_no_cookie_while_the_host_has_loaded_a_scheduler,
     ];
     let trial = |(name, test): (&str, fn())| {
         Trial::test(name, move || {
@@ -138,15 +141,27 @@ fn refuse_cookies(errno: i32) {
     assert_eq!(unsafe { libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const filter) }, 0);
 }
 
+/// How a jailed process ends where sched_ext has this state, and cookies are refused with `errno`.
+fn start_on(state: &'static str, errno: i32) -> String {
+    let attempt = thread::spawn(move || {
+        let none = None::<&str>;
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+        mount(Some("tmpfs"), "/sys/kernel", Some("tmpfs"), MsFlags::empty(), none).unwrap();
+        std::fs::create_dir("/sys/kernel/sched_ext").unwrap();
+        std::fs::write("/sys/kernel/sched_ext/state", state).unwrap();
+        refuse_cookies(errno);
+        let (root, log) = (tempfile::tempdir().unwrap(), tempfile::tempfile().unwrap());
+        jailed(root.path(), c"fill", log.as_fd()).map(|jailed| outcome(&jailed))
+    });
+    attempt.join().unwrap().unwrap_or_else(|error| error.to_string())
+}
+
 fn a_jail_without_cores_of_its_own_starts_only_if_the_kernel_has_none_to_give() {
-    let start_with = |errno| {
-        let attempt = thread::spawn(move || {
-            refuse_cookies(errno);
-            let (root, log) = (tempfile::tempdir().unwrap(), tempfile::tempfile().unwrap());
-            jailed(root.path(), c"fill", log.as_fd()).map(|jailed| outcome(&jailed))
-        });
-        attempt.join().unwrap().unwrap_or_else(|error| error.to_string())
-    };
-    assert_eq!([libc::EINVAL, libc::ENODEV].map(start_with), ["exit code 9"; 2]);
-    assert_eq!(start_with(libc::ENOMEM), "the jailed process could not get cores of its own");
+    assert_eq!([libc::EINVAL, libc::ENODEV].map(|errno| start_on("disabled\n", errno)), ["exit code 9"; 2]);
+    assert_eq!(start_on("disabled\n", libc::ENOMEM), "the jailed process could not get cores of its own");
+}
+
+fn a_jail_asks_for_no_cookie_while_the_host_has_loaded_a_scheduler() {
+    assert_eq!(start_on("enabled\n", libc::ENOMEM), "exit code 9");
 }

@@ -9,7 +9,7 @@ use blixard_agent_api::Finding;
 use blixard_agent_api::request::FindingState::{Bad, Ok as Good, Warning};
 
 use super::finding;
-use crate::jail::cores::{self, Sharing};
+use crate::jail::cores::{self, Scheduler, Sharing};
 
 const CHECK: &str = "core scheduling";
 /// The files in `vulnerabilities` about attacks that work between the threads of a core.
@@ -29,7 +29,7 @@ const OPEN: [&str; 4] = ["Vulnerable", "SMT vulnerable", "STIBP: disabled", "SMT
 
 /// Makes the check. A cookie cannot be given back, so a thread of its own tries it.
 pub fn cores() -> Finding {
-    let thread = thread::Builder::new().spawn(cores::separate);
+    let thread = thread::Builder::new().spawn(|| cores::separate(Scheduler::current()));
     match thread.and_then(|thread| thread.join().map_err(|_| io::Error::other("the trial has crashed"))) {
         Ok(Ok(sharing)) => judge(sharing, Path::new("/sys/devices/system/cpu")),
         Ok(Err(errno)) => {
@@ -49,7 +49,14 @@ fn judge(sharing: Sharing, processors: &Path) -> Finding {
     let is_open = |state: &String| OPEN.iter().any(|words| state.contains(words));
     let open = states.iter().filter(|(_, state)| state.as_ref().is_some_and(is_open));
     let open = open.map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
-    let fix = "boot with nosmt or use a kernel with CONFIG_SCHED_CORE, unless all VMs here trust each other";
+    let (cause, remedy) = match sharing {
+        Sharing::LoadedScheduler => {
+            ("not used, because it can hang a host with sched_ext", "stop that scheduler")
+        }
+        _ => ("missing", "use a kernel with CONFIG_SCHED_CORE"),
+    };
+    let fix = format!("unless all VMs here trust each other, boot with nosmt or {remedy}");
+    let warn = |what: &str| finding(CHECK, Warning, format!("{cause}: {what}"), Some(&fix));
     match (sharing, open.as_str()) {
         (Sharing::OwnTasks, "") => finding(CHECK, Good, "no two VMs run on one core at a time", None),
         (Sharing::OwnTasks, open) => {
@@ -59,18 +66,13 @@ fn judge(sharing: Sharing, processors: &Path) -> Finding {
             finding(CHECK, Good, found, None)
         }
         _ if states.iter().all(|(_, state)| state.is_none()) => {
-            let found =
-                "missing: VMs may share a core, and it is unknown whether this processor leaks data there";
-            finding(CHECK, Warning, found, Some(fix))
+            warn("VMs may share cores, and it is unknown whether this processor leaks data there")
         }
         (_, "") => {
-            let found = "missing: VMs share cores, but the kernel knows of no leak between their threads";
+            let found = format!("{cause}: VMs share cores, but the kernel knows of no leak between threads");
             finding(CHECK, Good, found, None)
         }
-        (_, open) => {
-            let found = format!("missing: VMs share cores, where this processor leaks their data ({open})");
-            finding(CHECK, Warning, found, Some(fix))
-        }
+        (_, open) => warn(&format!("VMs share cores, where this processor leaks their data ({open})")),
     }
 }
 
@@ -106,6 +108,7 @@ mod tests {
                 "{shared:?}"
             );
             assert!(shared.fix.unwrap().contains("nosmt"));
+            assert!(host(Sharing::LoadedScheduler, "1\n", &files).fix.unwrap().contains("that scheduler"));
             let apart = host(Sharing::OwnTasks, "1\n", &files);
             assert!(apart.state == Good && apart.found.ends_with(file.0), "{apart:?}");
             let single = host(Sharing::Unsupported, "0\n", &files);

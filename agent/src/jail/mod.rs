@@ -210,8 +210,15 @@ pub fn start(command: &JailCommand) -> Result<JailedProcess, JailError> {
         own.chain(streams).chain(command.descriptors.iter().copied()).collect();
     let JailCommand { identity, file_bytes_max, pinned_bytes, ends_with_caller, .. } = *command;
     let (arguments, has_cgroup) = (command.arguments.clone(), command.cgroup.is_some());
-    let settings =
-        spawn::Settings { arguments, identity, file_bytes_max, pinned_bytes, ends_with_caller, has_cgroup };
+    let settings = spawn::Settings {
+        arguments,
+        identity,
+        file_bytes_max,
+        pinned_bytes,
+        ends_with_caller,
+        has_cgroup,
+        scheduler: cores::Scheduler::current(),
+    };
     let (pid, pidfd) = launcher::start(command.root, settings, &descriptors)?;
     Ok(JailedProcess { pid, pidfd, stderr })
 }

@@ -33,6 +33,7 @@ pub struct Settings {
     pub pinned_bytes: u64,
     pub ends_with_caller: bool,
     pub has_cgroup: bool,
+    pub scheduler: cores::Scheduler,
 }
 
 /// The operation that has failed, and the error code.
@@ -233,7 +234,7 @@ fn set_up_jail(child: &Child) -> Result<!, Failure> {
         call(libc::SYS_prlimit64, args).map_err(at("set its limits"))?;
     }
 
-    cores::separate().map_err(|errno| ("get cores of its own", errno as i32))?;
+    cores::separate(child.settings.scheduler).map_err(|errno| ("get cores of its own", errno as i32))?;
 
     call(libc::SYS_setgroups, [Null; 5]).map_err(at("drop its supplementary groups"))?;
     for capability in 0..64 {

@@ -85,7 +85,8 @@ fn serve() -> Result<(), String> {
 }
 
 pub(super) fn give_up_root() -> io::Result<()> {
-    cores::separate().map_err(|errno| io::Error::other(format!("core scheduling: {errno}")))?;
+    cores::separate(cores::Scheduler::current())
+        .map_err(|errno| io::Error::other(format!("core scheduling: {errno}")))?;
     unistd::setsid()?;
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWNET)?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
