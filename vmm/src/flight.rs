@@ -109,7 +109,9 @@ pub fn note_request(request: &Request) {
         Request::Migrate(migration::Request::Finish { .. }) => "finish migration",
         Request::Migrate(migration::Request::Cancel) => "cancel migration",
         // These are frequent and change nothing.
-        Request::Status | Request::Stats | Request::Metrics { .. } | Request::Migrate(_) => return,
+        Request::Status | Request::Stats | Request::Cpu | Request::Metrics { .. } | Request::Migrate(_) => {
+            return;
+        }
     };
     note(Subject::Control, event);
 }

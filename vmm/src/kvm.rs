@@ -10,16 +10,16 @@ use std::sync::Arc;
 use blixard_vmm_api::cpu::CpuBaseline;
 use kvm_bindings::{
     KVM_API_VERSION, KVM_CAP_PMU_CAPABILITY, KVM_CAP_SPLIT_IRQCHIP, KVM_CLOCK_REALTIME,
-    KVM_MAX_CPUID_ENTRIES, KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, KVM_PMU_CAP_DISABLE, Msrs,
+    KVM_MAX_CPUID_ENTRIES, KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, KVM_PMU_CAP_DISABLE, MsrList, Msrs,
     kvm_clock_data, kvm_enable_cap, kvm_msr_entry, kvm_userspace_memory_region,
 };
 use kvm_ioctls::{Cap, Kvm, VcpuFd, VmFd};
 use vm_memory::{GuestMemoryBackend, GuestMemoryRegion};
 
-use crate::arch::x86_64::capabilities;
 use crate::arch::x86_64::cpuid::Template;
 use crate::arch::x86_64::registers::MSR_MTRR_DEF_TYPE;
 use crate::arch::x86_64::vcpu_state::HostState;
+use crate::arch::x86_64::{capabilities, errata};
 use crate::layout::{IOAPIC_PINS, KVM_TSS};
 use crate::memory::rings::{RingsError, WriteRings};
 use crate::virtio::device::GuestMemory;
@@ -167,17 +167,35 @@ impl Vm {
         Ok(Template::new(supported.as_slice(), vcpus, deadline))
     }
 
-    /// The host's `IA32_ARCH_CAPABILITIES`, as far as KVM shows them to guests.
+    /// The promises of `IA32_ARCH_CAPABILITIES` that this host keeps.
     ///
     /// # Errors
     /// The kernel refuses.
     pub fn arch_capabilities(&self) -> Result<Option<u64>, KvmError> {
+        let has_tsx = || std::arch::x86_64::__cpuid_count(7, 0).ebx & errata::TSX != 0;
+        Ok(self.offered_capabilities()?.map(|offered| capabilities::kept(offered, has_tsx)))
+    }
+
+    /// The value of that register that KVM shows to guests by default.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn offered_capabilities(&self) -> Result<Option<u64>, KvmError> {
         let wanted = kvm_msr_entry { index: capabilities::MSR, ..Default::default() };
         let failed = || failed("KVM_GET_MSRS");
         let list = Msrs::from_entries(&[wanted]);
         let mut msrs = list.map_err(|_| failed()(kvm_ioctls::Error::new(libc::ENOMEM)))?;
         let got = self.kvm.get_msrs(&mut msrs).map_err(failed())?;
         Ok(msrs.as_slice().first().filter(|_| got == 1).map(|msr| msr.data))
+    }
+
+    /// The model-specific registers that describe features. Since Linux 6.4, KVM refuses to change them after
+    /// a vCPU has run.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn feature_msrs(&self) -> Result<MsrList, KvmError> {
+        self.kvm.get_msr_feature_index_list().map_err(failed("KVM_GET_MSR_FEATURE_INDEX_LIST"))
     }
 
     /// The properties of the host that reading and writing vCPU state needs.
@@ -239,6 +257,15 @@ impl Vm {
 pub fn host_baseline(kvm: OwnedFd) -> Result<CpuBaseline, KvmError> {
     let vm = Vm::new(kvm)?;
     let template = vm.cpuid(1)?;
-    let arch_capabilities = if template.has_arch_capabilities() { vm.arch_capabilities()? } else { None };
+    let arch_capabilities = if template.has_arch_capabilities() { vm.offered_capabilities()? } else { None };
     Ok(CpuBaseline { arch_capabilities, ..template.baseline() })
+}
+
+/// What saved or received guests may have on this host. That is more than new guests get.
+///
+/// # Errors
+/// The descriptor is not `/dev/kvm`, or the kernel refuses.
+pub fn all_host_features(kvm: OwnedFd) -> Result<CpuBaseline, KvmError> {
+    let vm = Vm::new(kvm)?;
+    Ok(CpuBaseline { arch_capabilities: Some(vm.arch_capabilities()?.unwrap_or(0)), ..vm.cpuid(1)?.all() })
 }

@@ -93,7 +93,7 @@ pub fn command(words: &[&str], times: &Arc<Times>, extras: Option<&Extras>) -> O
         }
         ["probe"] => Some(tell(&probe::probe().to_string())),
         ["probe", "--json"] => Some(tell(&serde_json::to_string(&probe::probe()).unwrap_or_default())),
-        ["cpu"] => Some(match baseline() {
+        ["cpu"] | ["cpu", "--all"] => Some(match baseline(words.len() > 1) {
             Ok(json) => tell(&json),
             Err(detail) => finish(End::refused(ExitReason::HostProblem { detail })),
         }),
@@ -101,13 +101,14 @@ pub fn command(words: &[&str], times: &Arc<Times>, extras: Option<&Extras>) -> O
     }
 }
 
-/// The CPU features that this host offers to guests, as JSON.
+/// The CPU features that this host offers to new guests, or `all` that saved guests may have, as JSON.
 // Not inlined, because its locals would enlarge a stack frame that lasts as long as the VM.
 #[inline(never)]
-fn baseline() -> Result<String, String> {
+fn baseline(all: bool) -> Result<String, String> {
     let kvm = File::options().read(true).write(true).open("/dev/kvm");
     let kvm = kvm.map_err(|error| format!("cannot open /dev/kvm: {error}"))?;
-    let baseline = crate::host_baseline(kvm.into()).map_err(|error| crate::chain(&error))?;
+    let read = if all { crate::kvm::all_host_features } else { crate::host_baseline };
+    let baseline = read(kvm.into()).map_err(|error| crate::chain(&error))?;
     serde_json::to_string(&baseline).map_err(|error| error.to_string())
 }
 

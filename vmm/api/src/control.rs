@@ -12,6 +12,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Changes;
+use crate::cpu::CpuBaseline;
 use crate::exit::ExitReason;
 use crate::guest::WorkloadExit;
 use crate::health::Health;
@@ -44,6 +45,8 @@ pub enum Request {
     Kill,
     /// Returns [`Reply::Stats`].
     Stats,
+    /// Returns [`Reply::Cpu`].
+    Cpu,
     /// Writes a snapshot to the two files that are passed with the request: state, then memory. Both must be
     /// regular files that are open for writing; their content is replaced. Returns [`Reply::Snapshot`].
     ///
@@ -138,6 +141,8 @@ pub enum Reply {
     /// for gauges such as `blk.root.in_flight` and the memory statistics that the guest reports through its
     /// balloon.
     Stats(std::collections::BTreeMap<String, u64>),
+    /// The processor features that the guest has. A host needs them all to continue it from saved memory.
+    Cpu(CpuBaseline),
     /// The snapshot is written.
     Snapshot(SnapshotMade),
     /// A piece of memory is copied.

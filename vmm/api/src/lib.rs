@@ -27,6 +27,7 @@ pub mod cmdline;
 pub mod config;
 pub mod control;
 pub mod cpu;
+mod cpu_names;
 pub mod exit;
 pub mod guest;
 pub mod health;

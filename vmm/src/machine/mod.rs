@@ -25,6 +25,7 @@ use kvm_ioctls::{VcpuFd, VmFd};
 pub use self::error::StartError;
 use self::error::set;
 use crate::arch::x86_64::acpi::HostDevices;
+use crate::arch::x86_64::vcpu_state;
 use crate::boot;
 use crate::bus::Bus;
 use crate::control::Control;
@@ -114,7 +115,8 @@ impl<'a> Assembled<'a> {
             Passthrough::new(wanted, &mut given, (&fd, &routes), ram.memory(), template.address_bits())
         };
         let attached = config.passthrough.as_deref().map(attach).transpose()?;
-        let processor = Kvm { vm, template: Arc::new(template), vcpus: Vcpus::default(), used };
+        let template = Arc::new(template);
+        let processor = Kvm { vm, template, capabilities: None, vcpus: Vcpus::default(), used };
         let (signal, passthrough) = (fd.clone(), attached.as_ref());
         let platform = Platform { processor, ram, pmems, passthrough, signal, routes, kernel: Some(fd) };
         let worker = platform.with_devices(config, given, &from, times)?;
@@ -155,6 +157,13 @@ impl<'a> Assembled<'a> {
                 let mut restore = receiver.receive(self.config, &mut machine.slots, machine.ram.memory())?;
                 restore_all(&mut restore, machine, self.config, &self.vcpus, false)?
             }
+        };
+        let kvm = &mut machine.processor;
+        kvm.capabilities = match (&begin, kvm.template.arch_capabilities()) {
+            _ if !kvm.template.has_arch_capabilities() => None,
+            (Begin::Restored, _) => self.vcpus.first().and_then(vcpu_state::shown_capabilities),
+            (_, None) => kvm.vm.offered_capabilities()?,
+            (_, promised) => promised,
         };
         Ok(Loaded { begin, vcpus: self.vcpus, first_thread: self.first_thread, worker: self.worker })
     }

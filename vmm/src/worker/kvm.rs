@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::control::Reply;
+use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::snapshot::{SnapshotKind, SnapshotMade};
 
 use super::pause::{refused, system};
@@ -32,12 +33,18 @@ pub(crate) struct Kvm {
     pub(crate) vm: Vm,
     /// The CPUID that vCPUs were promised.
     pub(crate) template: Arc<Template>,
+    /// What the guest reads in `IA32_ARCH_CAPABILITIES`, if it has that register.
+    pub(crate) capabilities: Option<u64>,
     pub(crate) vcpus: Vcpus,
     /// Pages that were used since a restore, if they are recorded.
     pub(crate) used: Option<Arc<DirtyMap>>,
 }
 
 impl Kvm {
+    pub(super) fn features(&self) -> CpuBaseline {
+        CpuBaseline { arch_capabilities: self.capabilities, ..self.template.baseline() }
+    }
+
     fn save_vcpus(&self) -> Result<Vec<VcpuState>, SaveError> {
         Ok(self.vcpus.save(self.vm.host_state(&self.template)?)?)
     }

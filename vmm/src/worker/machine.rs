@@ -314,6 +314,9 @@ impl<P: Processor> Machine<P> {
                 Reply::Done
             }
             Request::Stats => Reply::Stats(self.stats()),
+            Request::Cpu => {
+                return self.ask_kvm(|machine| (Reply::Cpu(machine.processor.features()), vec![]));
+            }
             Request::Snapshot(kind) => return self.snapshot(*kind, given, poll),
             Request::PreCopy => return self.ask_kvm(|machine| machine.pre_copy(given, poll)),
             Request::TakeWritten { id } => self.take_written(id),

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use blixard_vmm_api::control::Request;
+use blixard_vmm_api::control::{Reply, Request};
 use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::snapshot::SnapshotKind;
 
@@ -82,6 +82,42 @@ fn a_snapshot_that_needs_missing_cpu_features_is_refused() {
     seal(&mut state, &name, content, length);
     let end = refusal(&snapshot, &state).expect("the snapshot is refused");
     assert!(end.problems.contains("section vcpu.0") && end.problems.contains("of MSR 0x10a"), "{end:?}");
+}
+
+#[test]
+fn a_guest_tells_its_features_also_after_a_restore_and_a_missing_one_is_refused_by_name() {
+    let Some((new, host)) = host() else { return };
+    let output = Command::new(env!("CARGO_BIN_EXE_blixard-vmm")).args(["cpu", "--all"]).output().unwrap();
+    let all: CpuBaseline = serde_json::from_slice(&output.stdout).unwrap();
+    let features = |vm: &Vm| match vm.control().ask(&Request::Cpu) {
+        Reply::Cpu(features) => features,
+        other => panic!("{other:?}"),
+    };
+    let vm = Vm::run(code::prints_letters(), &["--control", "DIR/control", "--rng", "--memory", "16"]);
+    hundred(&vm);
+    assert_eq!((features(&vm), new.misfit_on(&all)), (new.clone(), None));
+    vm.control().ask(&Request::Pause);
+    let (snapshot, _) = Snapshot::take(&vm.control(), SnapshotKind::Full);
+    kill(vm);
+    let vm = restore(&snapshot, &[], &["--rng", "--paused"]);
+    let restored = features(&vm);
+    kill(vm);
+    assert_eq!((&restored.features, restored.misfit_on(&all)), (&new.features, None));
+    assert!(restored.arch_capabilities.is_some_and(|value| value & !host == 0), "{restored:?}");
+
+    // No processor has both TSX and XOP. The section has a count, and entries of ten numbers.
+    let (leaf, register, bit, lacking) = match all.vendor.as_str() {
+        "GenuineIntel" => (0x8000_0001_u32, 2, 11, "lacks XOP; if an update"),
+        _ => (7, 1, 11, "lacks TSX (RTM); if an update"),
+    };
+    let mut state = std::fs::read(snapshot.path("state")).unwrap();
+    let (name, content, length) = sections(&state).into_iter().find(|(name, ..)| name == "cpu").unwrap();
+    let mut entries = (content + 4..content + length).step_by(40);
+    let entry = entries.find(|at| state[*at..][..4] == leaf.to_le_bytes()).unwrap();
+    state[entry + 12 + 4 * register + bit / 8] |= 1 << (bit % 8);
+    seal(&mut state, &name, content, length);
+    let end = refusal(&snapshot, &state).expect("the snapshot is refused");
+    assert!(end.problems.contains(lacking), "{end:?}");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::arch::x86_64::CpuidResult;
 
 use kvm_bindings::{CpuId, KVM_MAX_CPUID_ENTRIES, kvm_cpuid_entry2};
 
-use blixard_vmm_api::cpu::{CpuBaseline, CpuFeatures};
+use blixard_vmm_api::cpu::{CpuBaseline, CpuFeatures, WAY_OUT};
 
 use super::{capabilities, features};
 use crate::snapshot::codec::{Invalid, Reader, Writer};
@@ -171,35 +171,21 @@ impl Template {
     /// # Errors
     /// The host lacks a feature, or its processor is of another vendor.
     pub fn check_on(&self, host: &Self) -> Result<(), Invalid> {
-        let vendor = |set: &Self| set.find(0, 0).map_or((0, 0, 0), |e| (e.ebx, e.ecx, e.edx));
-        if vendor(self) != vendor(host) {
-            return Err(Invalid::Mismatch("the processor is of another vendor".into()));
-        }
-        let version = self.avx10_version();
-        if version > host.avx10_version() {
-            return Err(Invalid::Mismatch(format!("the processor lacks features: AVX10.{version}")));
-        }
-        for entry in &self.entries {
-            let here = host.find(entry.function, entry.index).unwrap_or_default();
-            let registers = [entry.eax, entry.ebx, entry.ecx, entry.edx];
-            for (number, (wanted, has)) in
-                registers.iter().zip([here.eax, here.ebx, here.ecx, here.edx]).enumerate()
-            {
-                let lacking = wanted & !(has | host.withheld(entry.function, entry.index, number));
-                if is_features(entry.function, entry.index, number) && lacking != 0 {
-                    let (leaf, subleaf) = (entry.function, entry.index);
-                    let register = ["EAX", "EBX", "ECX", "EDX"].get(number).copied().unwrap_or_default();
-                    return Err(Invalid::Mismatch(format!(
-                        "the processor lacks features: CPUID leaf {leaf:#x}, subleaf {subleaf}, {register} bits {lacking:#x}"
-                    )));
-                }
-            }
-        }
-        Ok(())
+        let misfit = self.baseline().misfit_on(&host.all());
+        misfit.map_or(Ok(()), |why| Err(Invalid::Mismatch(format!("the processor {why}; {WAY_OUT}"))))
+    }
+
+    /// The features of the set together with the hidden ones that this host has.
+    pub fn all(&self) -> CpuBaseline {
+        self.features(&self.withheld)
     }
 
     /// The features of the set, as a baseline.
     pub fn baseline(&self) -> CpuBaseline {
+        self.features(&[])
+    }
+
+    fn features(&self, withheld: &[(u32, u32, usize, u32)]) -> CpuBaseline {
         let vendor = self.find(0, 0).unwrap_or_default();
         let name: Vec<u8> =
             [vendor.ebx, vendor.edx, vendor.ecx].iter().flat_map(|part| part.to_le_bytes()).collect();
@@ -209,6 +195,8 @@ impl Template {
                 if !is_features(entry.function, entry.index, register) {
                     *bits = 0;
                 }
+                let place = (entry.function, entry.index, register);
+                withheld.iter().filter(|it| (it.0, it.1, it.2) == place).for_each(|it| *bits |= it.3);
             }
             if (entry.function, entry.index) == (AVX10_LEAF, 0) {
                 // Baselines are intersected bit by bit, so each version after the first is a bit of its own.
@@ -229,22 +217,13 @@ impl Template {
     /// # Errors
     /// This host lacks a feature of the baseline, or its processor is of another vendor.
     pub fn limit(&mut self, baseline: &CpuBaseline) -> Result<(), Invalid> {
-        let mine = self.baseline();
+        let mine = self.all();
         let which = baseline.name.as_ref().map(|name| format!("baseline {name:?}: ")).unwrap_or_default();
         if mine.vendor != baseline.vendor {
             return Err(Invalid::Mismatch(format!("cpu: {which}this is a processor of {}", mine.vendor)));
         }
-        for wanted in &baseline.features {
-            let has = mine.bits(wanted.leaf, wanted.subleaf);
-            for (number, (wanted_bits, has)) in wanted.bits.iter().zip(has).enumerate() {
-                let (leaf, subleaf) = (wanted.leaf, wanted.subleaf);
-                let lacking = wanted_bits & !(has | self.withheld(leaf, subleaf, number));
-                if lacking != 0 {
-                    return Err(Invalid::Mismatch(format!(
-                        "cpu: {which}this host lacks bits {lacking:#x} of CPUID leaf {leaf:#x}, subleaf {subleaf}"
-                    )));
-                }
-            }
+        if let Some(why) = baseline.misfit_on(&mine) {
+            return Err(Invalid::Mismatch(format!("cpu: {which}this host {why}")));
         }
         self.arch_capabilities = baseline.arch_capabilities;
         for entry in &mut self.entries {
@@ -280,12 +259,6 @@ impl Template {
     fn avx10_version(&self) -> u32 {
         let has_it = self.find(7, 1).is_some_and(|entry| entry.edx & AVX10 != 0);
         self.find(AVX10_LEAF, 0).filter(|_| has_it).map_or(0, |entry| entry.ebx & AVX10_VERSION)
-    }
-
-    /// The hidden features of a register that this host has.
-    fn withheld(&self, function: u32, index: u32, register: usize) -> u32 {
-        let here = self.withheld.iter().filter(|(f, i, r, _)| (*f, *i, *r) == (function, index, register));
-        here.fold(0, |all, (.., bits)| all | bits)
     }
 
     fn find(&self, function: u32, index: u32) -> Option<kvm_cpuid_entry2> {
@@ -378,7 +351,7 @@ mod tests {
         guest.limit(&both).unwrap();
         guest.check_on(&old).unwrap();
         guest.check_on(&new).unwrap();
-        assert!(new.check_on(&old).unwrap_err().to_string().contains("CPUID leaf 0x1, subleaf 0, ECX"));
+        assert!(new.check_on(&old).unwrap_err().to_string().contains("the processor lacks "));
         assert!(host(0).limit(&both).unwrap_err().to_string().contains("this host lacks"));
     }
 
@@ -403,7 +376,7 @@ mod tests {
         // TSA_SQ_NO and TSA_L1_NO: the processor is immune to transient scheduler attacks.
         let (mut immune, affected) = (host(0b110), host(0));
         let refused = immune.check_on(&affected).unwrap_err().to_string();
-        assert!(refused.contains("leaf 0x80000021, subleaf 0, ECX bits 0x6"), "{refused}");
+        assert!(refused.contains("lacks TSA_SQ_NO, TSA_L1_NO;"), "{refused}");
         immune.limit(&affected.baseline()).unwrap();
         immune.check_on(&affected).unwrap();
     }

@@ -33,7 +33,11 @@ fn host(text: &str) -> Template {
 
 /// A guest whose snapshot has all that KVM reports. The guests of older versions have a part of that.
 fn older(text: &str) -> Template {
-    let (entries, mut to) = (table(text), Writer::new());
+    saved(&table(text))
+}
+
+fn saved(entries: &[kvm_cpuid_entry2]) -> Template {
+    let mut to = Writer::new();
     to.u32(entries.len() as u32);
     entries.iter().for_each(|entry| plain::write(&mut to, entry));
     Template::restore(&mut Reader::new(&to.into_bytes()), 6).unwrap()
@@ -84,10 +88,10 @@ fn incomplete(guest: &Template) -> Vec<&'static str> {
 fn each_processor_offers_whole_features_and_loses_only_the_hidden_ones() {
     // XCR0, IA32_XSS, and the bits that leaf 7 loses.
     let expected = [
-        (SKYLAKE, 0x2FF, 0, [0; 4]),
+        (SKYLAKE, 0x2E7, 0, [0, 0x4810, 0, 0]),
         (ICE_LAKE, 0x2E7, 0, [0, 1 << 2, 1 << 30, 0]),
-        (SAPPHIRE_RAPIDS, 0x2E7, 0, [0, 0, 0x20, 0x340_0000]),
-        (GRANITE_RAPIDS, 0x2E7, 0x1800, [0, 0, 0xA0, 0x340_0000]),
+        (SAPPHIRE_RAPIDS, 0x2E7, 0, [0, 0, 0x20, 0x341_0000]),
+        (GRANITE_RAPIDS, 0x2E7, 0x1800, [0, 0, 0xA0, 0x341_0000]),
         (ALDER_LAKE, 0x207, 0, [0, 0, 0x20, 0]),
         (MILAN, 0x207, 0, [0; 4]),
         (GENOA, 0x2E7, 0, [0, 0, 0x80, 0]),
@@ -97,7 +101,7 @@ fn each_processor_offers_whole_features_and_loses_only_the_hidden_ones() {
         assert_eq!(incomplete(&host(text)), [""; 0]);
         assert_eq!((cpuid(0xD, 0)[0], cpuid(0xD, 1)[2]), (xcr0, xss));
         assert_eq!([0, 1, 2, 3].map(|at| kvm(7, 0)[at] ^ cpuid(7, 0)[at]), lost);
-        assert_eq!(cpuid(1, 0)[2], 0xF7FA_3203);
+        assert_eq!(cpuid(1, 0)[2], if text == ALDER_LAKE { 0xF7F8_3203 } else { 0xF7FA_3203 });
         for leaf in [0xA, 0x12, 0x1D, 0x1E, 0x1F, 0x8000_000A, 0x8000_001F, 0x8000_0022] {
             assert_eq!(cpuid(leaf, 0), [0; 4], "{leaf:#x}");
         }
@@ -174,6 +178,43 @@ fn snapshots_and_baselines_of_older_versions_fit_their_host() {
         older(text).check_on(&here).unwrap();
     }
     assert!(older(SAPPHIRE_RAPIDS).check_on(&host(ICE_LAKE)).is_err());
+}
+
+#[test]
+fn an_update_that_withdraws_a_feature_strands_only_guests_of_older_versions() {
+    type Withdraw = fn(&mut kvm_cpuid_entry2);
+    let rdseed: Withdraw = |e| e.ebx &= !(1 << 18);
+    // A table, the signature of a processor, and what an update changes in one leaf.
+    let updates: [(&str, u32, (u32, u32), Withdraw, &str); 6] = [
+        (GENOA, 0xB0_0F21, (7, 0), rdseed, "RDSEED"),
+        (GENOA, 0xB4_0F40, (7, 0), rdseed, "RDSEED"),
+        (MILAN, 0x83_0F10, (0xD, 1), |e| e.eax &= !(1 << 3), "XSAVES"),
+        (ALDER_LAKE, 0xB_0671, (1, 0), |e| e.ecx &= !(1 << 17), "PCID"),
+        (SKYLAKE, 0x5_0654, (7, 0), |e| e.ebx &= !0x810, "TSX (HLE), TSX (RTM)"),
+        (SKYLAKE, 0x5_0654, (7, 0), |e| e.ebx &= !(1 << 14), "MPX"),
+    ];
+    let processor = |text, signature| {
+        let mut entries = table(text);
+        entries.iter_mut().filter(|e| e.function == 1).for_each(|e| e.eax = signature);
+        entries
+    };
+    for (text, signature, leaf, withdraw, name) in updates {
+        let mut entries = processor(text, signature);
+        let (before, old) = (Template::new(&entries, 6, true), saved(&entries));
+        entries.iter_mut().filter(|e| (e.function, e.index) == leaf).for_each(withdraw);
+        let after = Template::new(&entries, 6, true);
+        assert_eq!(before.baseline(), after.baseline(), "{name}");
+        assert_eq!(incomplete(&after), [""; 0]);
+        before.check_on(&after).unwrap();
+        old.check_on(&before).unwrap();
+        let refusal = old.check_on(&after).unwrap_err().to_string();
+        assert!(refusal.contains(&format!("lacks {name};")) && refusal.contains("microcode"), "{refusal}");
+    }
+    // Zen 4 and Zen 6 lose nothing.
+    for signature in [0xA1_0F11, 0xB5_0F00] {
+        let cpuid = instruction(&Template::new(&processor(GENOA, signature), 6, true));
+        assert_eq!((cpuid(7, 0)[1], cpuid(0xD, 1)[0]), (0xF1BF_07AB, 0xF));
+    }
 }
 
 #[test]

@@ -7,6 +7,8 @@ use std::ops::RangeInclusive;
 
 use kvm_bindings::kvm_cpuid_entry2;
 
+use super::errata;
+
 const EAX: usize = 0;
 const EBX: usize = 1;
 const ECX: usize = 2;
@@ -74,8 +76,6 @@ static FEATURES: &[Feature] = &[
     },
     // AVX10.
     Feature { leaves: &[0x24], ..offered(Bits(7, 1, EDX, 1 << 19), AVX512) },
-    // MPX.
-    Feature { components: &[3, 4], msrs: &[RangeInclusive::new(0xD90, 0xD90)], ..offered(Bits(7, 0, EBX, 1 << 14), XSAVE) },
     // PKU.
     Feature { components: &[9], ..offered(Bits(7, 0, ECX, 1 << 3), XSAVE) },
     // CET: indirect branch tracking, which shares its state with shadow stacks.
@@ -103,6 +103,20 @@ static FEATURES: &[Feature] = &[
     },
     // APX: snapshots are not tested with its additional general registers.
     Feature { flags: &[Bits(7, 1, EDX, 1 << 21)], components: &[19], leaves: &[0x29], ..HIDDEN },
+    // TSX: kernels and microcode have turned it off on most processors that had it. Where the processor can,
+    // KVM also lets the transactions of such a guest abort. Elsewhere the mitigation of MDS covers TSX.
+    Feature {
+        flags: &[Bits(7, 0, EBX, errata::TSX), Bits(7, 0, EDX, 1 << 16)], // HLE, RTM; TSXLDTRK
+        msrs: &[RangeInclusive::new(0x122, 0x122)],
+        ..HIDDEN
+    },
+    // MPX: Intel, Linux and GCC have given it up.
+    Feature {
+        flags: &[Bits(7, 0, EBX, 1 << 14)],
+        components: &[3, 4],
+        msrs: &[RangeInclusive::new(0xD90, 0xD90)],
+        ..HIDDEN
+    },
     // Performance counters reveal what neighbours on the same core do.
     Feature {
         flags: &[
@@ -157,6 +171,7 @@ static FEATURES: &[Feature] = &[
 
 /// Removes all parts of the features that are hidden or incomplete.
 pub fn keep_whole(entries: &mut [kvm_cpuid_entry2]) {
+    errata::remove_uncertain(entries);
     for feature in FEATURES {
         if !feature.is_whole(entries) {
             feature.remove(entries);

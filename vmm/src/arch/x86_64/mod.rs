@@ -7,7 +7,9 @@ pub mod capabilities;
 pub mod cpuid;
 #[cfg(test)]
 mod cpuid_test;
+pub mod errata;
 mod features;
 pub mod prefault;
 pub mod registers;
+pub mod tsc;
 pub mod vcpu_state;
