@@ -200,6 +200,11 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     spawn("lease", move || lease::run(&leasing))?;
     let keeping = Arc::clone(&host);
     spawn("reserve", move || keep_reserve(&keeping))?;
+    // Before any guest starts or continues. And before the first report, because a baseline that comes and
+    // goes would change the plans of all hosts.
+    if let Err(reason) = learn_processor(&host) {
+        tracing::warn!("the processor features of this host are unknown: {reason}");
+    }
     let checking = Arc::clone(&host);
     spawn("content", move || content_check::run(&checking))?;
     let warming = Arc::clone(&host);
@@ -214,16 +219,17 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     spawn("damage", move || damage::run(&repairing))?;
     let watching_idle = Arc::clone(&host);
     spawn("sleep", move || blixard_agent::sleep::run(&watching_idle))?;
-    // Before the first report, because a baseline that comes and goes would change the plans of all hosts.
-    match blixard_agent::cpu::baseline(&host.config.vmm) {
-        Ok(baseline) => {
-            host.cpu.get_or_init(|| baseline);
-        }
-        Err(reason) => tracing::warn!("the processor features of this host are unknown: {reason}"),
-    }
     notify_ready();
     tracing::info!(node_uid = host.config.node_uid, "serving");
     Server::new(host).serve(&listener).map_err(|e| sentence(&e))
+}
+
+fn learn_processor(host: &Host) -> Result<(), String> {
+    let baseline = blixard_agent::cpu::baseline(&host.config.vmm)?;
+    host.cpu.get_or_init(|| baseline);
+    let all = blixard_agent::cpu::all(&host.config.vmm)?;
+    host.all_cpu.get_or_init(|| all);
+    Ok(())
 }
 
 /// Starts a thread that the agent cannot do without. If it fails, the agent ends with the reason, and systemd

@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 
 use blixard_agent_api::memory_key::{CURRENT, NAME_BYTES_MAX};
 use blixard_agent_api::{Phase, Problem, ProblemKind, Start, VmPlan};
+use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::migration::Stage;
 use blixard_vmm_api::{MoveId, VmId};
 use serde::{Deserialize, Serialize};
@@ -41,6 +42,11 @@ impl Facts {
         self.saved.as_ref().is_some_and(|memory| memory.streamed.is_some())
     }
 
+    /// The processor features of its saved memory, if it has any and they are known.
+    pub fn features(&self) -> Option<&Baseline> {
+        self.saved.as_ref()?.cpu.as_ref()
+    }
+
     /// Whether the facts can be about a VM with this plan. They come from another host.
     fn fit(&self, plan: &VmPlan, is_live: bool) -> bool {
         let start = self.begun.map_or(Start(0), |(start, _)| start);
@@ -52,6 +58,7 @@ impl Facts {
             memory.disks == saved::disks_of(plan) && key.is_none_or(is_name)
         };
         start <= plan.start
+            && self.features().is_none_or(crate::cpu::is_plausible)
             && self.end.as_ref().is_none_or(|end| end.start == start)
             && self.saved.as_deref().is_none_or(|memory| self.end.is_none() && fits(memory))
             && (!is_live || (goes_on && self.saved.is_none()))

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_agent_api::{BlobRef, Digest, Epoch, ProjectName, ProjectStr, Start};
 use blixard_vmm_api::control::BootTimes;
+use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::Health;
 use blixard_vmm_api::{ExitReason, MoveId, VmId};
@@ -146,6 +147,9 @@ pub struct SavedMemory {
     /// Present if the files hold a stream instead of a snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub streamed: Option<Streamed>,
+    /// The processor features of the guest, if its VMM has told them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu: Option<Baseline>,
 }
 
 /// How the memory of a VM with secrets or virtio-fs is saved.
@@ -190,9 +194,12 @@ pub struct StartOutcome {
     /// It failed because of the host, not the VM.
     #[serde(default)]
     pub refused: bool,
-    /// It ended because the host went down.
+    /// It ended because the host went down, or could not wake it from its sleep.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub interrupted: bool,
+    /// It slept because it was idle, and could not wake.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub not_woken: bool,
     /// The guest was ready during this start.
     #[serde(default)]
     pub guest_ready: bool,

@@ -241,6 +241,10 @@ pub enum ReasonKind {
     DatabaseInUse,
     /// It keeps running, because its host could not suspend it.
     SuspensionFailed,
+    /// It is suspended, and the processor of its host lacks features that its saved memory needs.
+    UnfitProcessor,
+    /// It slept because it was idle, and has failed because it could not wake.
+    NotWoken,
 }
 
 impl VmReport {

@@ -252,6 +252,8 @@ pub enum ProblemKind {
     Busy,
     /// The host lacks the disk space for a move.
     NoRoom,
+    /// The processor lacks features that saved memory of a move needs.
+    UnfitProcessor,
 }
 
 /// The result of one check of a host.

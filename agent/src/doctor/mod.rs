@@ -3,10 +3,12 @@
 //! namespace of its own and does not see the host's settings there.
 
 mod capabilities;
+mod cores;
 mod devices;
 mod firewall;
 mod io_uring;
 mod kvm;
+mod saved;
 mod sharing;
 mod user_ids;
 mod vhost_net;
@@ -19,6 +21,7 @@ use blixard_agent_api::request::{FindingCode, FindingState};
 use blixard_vmm_api::template::finding::CHECK;
 use nix::sys::resource::{Resource, getrlimit};
 
+pub use self::saved::saved_memory;
 use crate::cgroup::{self, CONTROLLERS};
 use crate::config::Config;
 use crate::disk::file::MKFS;
@@ -46,6 +49,7 @@ pub fn examine(config: &Config) -> Vec<Finding> {
         tun(),
         vhost_net::vhost_net(config),
         io_uring::io_uring(),
+        cores::cores(),
         mkfs(),
         user_ids::user_ids(config, Path::new("/")),
     ];

@@ -54,6 +54,7 @@ pub(super) fn wake(host: &Host, vm: VmId) -> Result<(), Failure> {
     let memory = host.core().saved(vm).filter(|memory| memory.disks == saved::disks_of(&plan)).cloned();
     let memory =
         memory.ok_or_else(|| Failure::permanent("its volumes have changed since it was suspended"))?;
+    launching::check_processor(host, vm)?;
     host.watch.drop_taps_of(vm);
     host.change(vm, |entry| entry.sleep.is_listening = false);
     let result = match &memory.streamed {

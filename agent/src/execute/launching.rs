@@ -8,6 +8,7 @@ use std::sync::Arc;
 use blixard_agent_api::report::StepTime;
 use blixard_agent_api::{BlobRef, VmPlan};
 use blixard_vmm_api::VmId;
+use blixard_vmm_api::cpu::WAY_OUT;
 use blixard_vmm_api::names::NameOptions;
 
 use super::planned::{mtu, plan, slot};
@@ -123,8 +124,15 @@ pub(super) fn attach_vmm(host: &Host, vm: VmId, process: JailedProcess) -> Resul
     Ok(ProcessId { pid, started: process::started(pid).unwrap_or(0) })
 }
 
+/// Refuses saved memory that the VMM would refuse. The launch would use a fork's snapshot up.
+pub(super) fn check_processor(host: &Host, vm: VmId) -> Result<(), Failure> {
+    let why = host.why_unfit(&host.core(), vm);
+    why.map_or(Ok(()), |why| Err(Failure::permanent(why)))
+}
+
 pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let mut plan = plan(host, vm)?;
+    check_processor(host, vm).map_err(|it| Failure { reason: format!("{}; {WAY_OUT}", it.reason), ..it })?;
     // A restored cluster does not know the volumes of a newer snapshot. A launch would use the snapshot up.
     if plan.fork.is_some_and(|fork| snapshot::count_mounts(host, &fork) > plan.mounts.len()) {
         return Err(Failure::permanent("its snapshot has volumes that the cluster does not know"));
@@ -182,6 +190,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     // A VM takes the slot of its spare VMM.
     let jail = Jail { identity: host.config.uid_base.saturating_add(slot), ..jail };
     let cpu = host.core().plan.as_ref().and_then(|plan| plan.cpu.clone());
+    let cpu = crate::cpu::for_new_guest(cpu, host.cpu.get());
     let resources = Resources {
         sockets: &host.config.sockets_of(vm),
         files: &host.config.files_of(vm),

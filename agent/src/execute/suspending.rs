@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::{Inactive, VmPlan};
+use blixard_agent_api::{Inactive, Run, VmPlan};
 use blixard_vmm_api::control::{Phase, Reply, Request};
 use blixard_vmm_api::guest::secret::SECRETS_WORD;
 use blixard_vmm_api::snapshot::{SnapshotKind, pre_copy};
@@ -117,6 +117,7 @@ fn save(host: &Host, plan: &VmPlan, guest: &Exclusive<'_>) -> Result<bool, Strin
     let key =
         has_secrets.then(|| host.current_key(vm).ok_or("the node has sent no key to encrypt its secrets"));
     let (key, is_stream) = (key.transpose()?, has_secrets || plan.needs_virtiofsd());
+    let cpu = crate::cpu::of_guest(&host.config.sockets_of(vm));
     let files = create_files(host, vm)?;
     let [_, memory] = &files;
     let deadline = deadline_for(plan);
@@ -145,7 +146,8 @@ fn save(host: &Host, plan: &VmPlan, guest: &Exclusive<'_>) -> Result<bool, Strin
         let entry = core.vms.get(&vm);
         (entry.and_then(|it| it.vmm.status()?.health.clone()), entry.map(|it| it.sleep.requests))
     };
-    let memory = SavedMemory { asleep, disks, claims, machine: saved::machine_of(plan), health, streamed };
+    let machine = saved::machine_of(plan);
+    let memory = SavedMemory { asleep, disks, claims, machine, health, streamed, cpu };
     let recorded = host.amend(vm, |recorded| recorded.saved = Some(Box::new(memory)));
     // From here on a request has the VM woken. One that came in between would not.
     host.change(vm, |entry| {
@@ -316,8 +318,15 @@ pub(super) fn end_start(host: &Host, vm: VmId, fault: Option<String>) -> Result<
     let start = host.core().recorded(vm).map(|recorded| recorded.begun_start()).unwrap_or_default();
     let exit = fault.is_none().then_some(ExitReason::Killed);
     tracing::info!(%vm, start = start.0, ?fault, "saved memory discarded");
+    let not_woken = fault.is_some() && {
+        let core = host.core();
+        let runs = |it: &VmPlan| it.run == Run::Running && it.start == start && it.inactive.is_none();
+        core.saved(vm).is_some_and(|memory| memory.asleep) && core.planned.get(&vm).is_some_and(|it| runs(it))
+    };
     let end =
         StartOutcome { start, at_ms: unix_ms(), exit, fault, guest_ready: true, ..StartOutcome::default() };
+    // A cluster that is being upgraded ignores the cause, but knows interruptions.
+    let end = StartOutcome { not_woken, interrupted: not_woken, ..end };
     host.record(Record::Ended { vm, end: Box::new(end) })?;
     host.change(vm, |entry| (entry.failing, entry.sleep.is_wanted) = (None, false));
     Ok(())

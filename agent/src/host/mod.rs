@@ -39,6 +39,7 @@ pub(crate) mod named;
 mod planned;
 mod polling;
 pub(crate) mod projects;
+mod processor;
 mod report;
 mod report_log;
 mod roles;
@@ -105,8 +106,10 @@ pub struct Host {
     pub boot_id: String,
     /// Memory of the host in MiB.
     pub memory_mib: u64,
-    /// The processor features that guests can have here, if the VMM can tell.
+    /// The processor features that new guests can have here, if the VMM can tell.
     pub cpu: OnceLock<Baseline>,
+    /// Those that saved guests can have.
+    pub all_cpu: OnceLock<Baseline>,
     /// Holds the lease, and freezes VMs when it ends.
     pub freezer: Arc<Freezer>,
     /// When the processors were last counted, and their number.
@@ -161,6 +164,7 @@ impl Host {
             core: Mutex::new(Core::new(Arc::clone(&freezer), system::random()?)),
             freezer,
             cpu: OnceLock::new(),
+            all_cpu: OnceLock::new(),
             cpus: Mutex::default(),
             sharing: Mutex::new(declared::read(&config).0),
             devices: Mutex::new(crate::passthrough::inventory(&config.devices)),
@@ -273,8 +277,9 @@ impl Host {
         core.note_mark(vm);
         let planned = core.planned.get(&vm).cloned();
         let snapshot = planned.as_ref().and_then(|plan| plan.fork).map(|fork| core.snapshots.state_of(&fork));
-        let instance = core.instance;
+        let (instance, unfit) = (core.instance, self.why_unfit(core, vm));
         let Some(entry) = core.vms.get_mut(&vm) else { return };
+        entry.unfit = unfit;
         entry.inactive = planned.as_ref().and_then(|plan| plan.inactive);
         if let Some(at) = entry.update_volatile(Instant::now()) {
             core.timers.insert((at, vm));
@@ -387,8 +392,7 @@ impl Host {
     pub(crate) fn cpus(&self) -> u32 {
         let mut counted = ignore_poison(self.cpus.lock());
         if counted.is_none_or(|(at, _)| at.elapsed() > CPUS_PAUSE) {
-            let cpus = std::thread::available_parallelism();
-            *counted = Some((Instant::now(), cpus.map_or(1, |n| u32::try_from(n.get()).unwrap_or(u32::MAX))));
+            *counted = Some((Instant::now(), crate::processors::count()));
         }
         counted.map_or(1, |(_, cpus)| cpus)
     }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::{ForkPlan, KeptDisk, VmPlan};
 use blixard_vmm_api::VmId;
+use blixard_vmm_api::cpu::Baseline;
 use serde::{Deserialize, Serialize};
 
 use crate::steps::SnapshotState;
@@ -38,6 +39,8 @@ pub struct Complete {
     pub given_up: bool,
     /// Its disks that are listed as kept disks, although they are still part of it.
     pub listed: Vec<ListedDisk>,
+    /// The processor features of its guest, if its VMM has told them.
+    pub cpu: Option<Baseline>,
 }
 
 /// A disk of a snapshot whose VM no plan lists.
@@ -71,6 +74,7 @@ impl Complete {
             suspended: BTreeMap::new(),
             given_up: false,
             listed: Vec::new(),
+            cpu: None,
         }
     }
 

@@ -228,7 +228,8 @@ impl Core {
             not_suspended: entry.start.not_suspended.as_ref().is_some_and(|(_, retry_at)| now < *retry_at),
             not_received: entry.receiving.failure.is_some(),
             idle: entry.sleep.is_idle,
-            wanted: entry.sleep.is_wanted,
+            // If it cannot wake, it boots before a client has to wait for that.
+            wanted: entry.sleep.is_wanted || (entry.is_asleep() && host.why_unfit(self, vm).is_some()),
             listening: entry.sleep.is_listening && !entry.sleep.has_lost_tap,
             ..entry.observed.clone()
         };

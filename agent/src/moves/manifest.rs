@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use blixard_agent_api::moves::{Changes, DIRECT_ALIGNMENT, FileKind, Manifest, PARTS_MAX, PartName};
 use blixard_agent_api::plan::{MOUNTS_MAX, VOLUME_BYTES_MAX};
 use blixard_agent_api::{HostPlan, MovePlan, ProjectStr, VmPlan};
+use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::output::HALF_BYTES;
 use blixard_vmm_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,12 @@ pub struct Facts {
     /// The volumes that the source has recorded as shared.
     #[serde(default)]
     pub shared: BTreeMap<VmId, Geometry>,
+    /// The processor features of the guests in the snapshots, where they are known.
+    #[serde(default)]
+    pub features: BTreeMap<VmId, Baseline>,
+    /// The VMs whose saved memory does not fit the source either, and so loses nothing on any target.
+    #[serde(default)]
+    pub unfit: BTreeSet<VmId>,
 }
 
 impl Facts {
@@ -63,6 +70,9 @@ impl Allowed {
 pub fn check(plan: &HostPlan, moved: &MovePlan, manifest: &Manifest, facts: &Facts) -> Result<(), String> {
     if manifest.parts.len() > PARTS_MAX {
         return Err(format!("it has more than {PARTS_MAX} parts"));
+    }
+    if !facts.features.values().all(crate::cpu::is_plausible) {
+        return Err("it has too many processor features".into());
     }
     let mut allowed = allowed(plan, moved, facts)?;
     for part in &manifest.parts {

@@ -103,6 +103,7 @@ fn find(host: &Host, core: &mut Core, moved: &MovePlan) -> Result<Found, Problem
             return Err(not_now(format!("the disk of the VM {} is being copied or changed", plan.name)));
         }
         found.facts.vms.insert(vm, moving::facts(core, vm));
+        found.facts.unfit.extend(host.why_unfit(core, vm).map(|_| vm));
         let Some((fork, recorded)) = plan.fork.zip(core.recorded(vm).filter(|it| !it.ran)) else { continue };
         match core.snapshots.state_of(&fork) {
             SnapshotState::Busy => {
@@ -112,6 +113,8 @@ fn find(host: &Host, core: &mut Core, moved: &MovePlan) -> Result<Found, Problem
             SnapshotState::Absent => {}
             SnapshotState::Complete | SnapshotState::Flushed => {
                 found.forks.push(fork);
+                let cpu = core.saved_features(vm).flatten();
+                found.facts.features.extend(cpu.map(|cpu| (fork.snapshot, cpu.clone())));
                 found.facts.forks.insert(vm, recorded.suspended);
             }
         }

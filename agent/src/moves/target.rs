@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use blixard_agent_api::moves::{Changes, Manifest, Part, PartName};
-use blixard_agent_api::{MovePlan, Problem, ProblemKind};
+use blixard_agent_api::{HostPlan, MovePlan, Problem, ProblemKind};
 use blixard_vmm_api::{MoveId, VmId};
 
 use super::manifest::{self, Facts};
@@ -42,6 +42,7 @@ pub fn prepare(host: &Host, id: MoveId, manifest: Manifest) -> Result<(), Proble
         Some(_) => {}
         None => {
             manifest::check(&plan, &moved, &manifest, &facts).map_err(invalid)?;
+            check_processor(host, &plan, &facts)?;
             check_room(host, &manifest.parts)?;
             // Otherwise the content can arrive while the parts are copied.
             if moved.live.is_some() {
@@ -55,6 +56,26 @@ pub fn prepare(host: &Host, id: MoveId, manifest: Manifest) -> Result<(), Proble
     }
     let (live, others): (Vec<_>, Vec<_>) = facts.vms.iter().partition(|(vm, _)| moved.live == Some(**vm));
     others.into_iter().chain(live).try_for_each(|(vm, facts)| moving::prepare(host, *vm, id, facts))
+}
+
+/// Refuses saved memory that could continue on the source, but not here. A live VM's receiver checks its own.
+fn check_processor(host: &Host, plan: &HostPlan, facts: &Facts) -> Result<(), Problem> {
+    for vm in plan.vms.iter().filter(|vm| !facts.unfit.contains(&vm.vm)) {
+        let Some(own) = facts.vms.get(&vm.vm) else { continue };
+        let (needed, way_out) = match vm.fork.filter(|_| facts.forks.contains_key(&vm.vm)) {
+            Some(fork) => (facts.features.get(&fork.snapshot), "rm"),
+            None => (own.features(), "kill"),
+        };
+        if let Some(why) = host.misfit(needed) {
+            let name = &vm.name;
+            let text = format!(
+                "the saved memory of {name} does not fit its processor, which {why}; choose another node, \
+                 or discard that memory with `blixard {way_out} {name}`"
+            );
+            return Err(refused(ProblemKind::UnfitProcessor, text));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses parts that would take the space that must stay free. Without it the host deletes kept disks.
@@ -213,6 +234,10 @@ fn create(host: &Host, id: MoveId, mark: &Mark, parts: &[Part], facts: &Facts) -
                 folders.insert(folder);
             }
         }
+    }
+    for (id, cpu) in facts.features.iter().filter(|(id, _)| mark.snapshots.contains(id)) {
+        let noted = snapshot::moved::set_features(host, *id, cpu);
+        noted.map_err(|error| not_created("a file of a snapshot", &error))?;
     }
     // This is done now, because `Complete` comes while a live VM is paused.
     let flush = |folder: &std::path::PathBuf| {

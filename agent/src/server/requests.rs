@@ -200,6 +200,7 @@ impl Server {
                 let mut findings = doctor::examine(&host.config);
                 findings.push(doctor::volumes(host.disks.as_ref()));
                 findings.push(doctor::templates(host.templates.status(Instant::now())));
+                findings.extend(doctor::saved_memory(host));
                 findings.extend(doctor::kept_disks(host.kept.disks().len()));
                 Ok((Reply::Findings(findings), vec![]))
             }

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! STATE/snapshots/BOOT/ID.OF.new/                      while it is being taken
-//! STATE/snapshots/BOOT/ID/{state,memory,…}             once it is complete
-//! STATE/snapshots/kept/ID/{state,memory,…}             once it is flushed to disk
+//! STATE/snapshots/BOOT/ID/{state,memory,cpu,…}         once it is complete
+//! STATE/snapshots/kept/ID/{state,memory,cpu,…}         once it is flushed to disk
 //! ```
 //!
 //! A snapshot is taken when the first fork needs it. While planned VMs name it, it is kept for a while after
@@ -28,6 +28,7 @@ use std::sync::Arc;
 
 use blixard_agent_api::{ForkPlan, Inactive, Phase, SavedPlan, VmPlan};
 use blixard_vmm_api::VmId;
+use blixard_vmm_api::cpu::Baseline;
 
 use self::error::failed;
 use crate::disk::Saved;
@@ -40,6 +41,7 @@ use crate::{durable, vm_disks};
 
 mod capture;
 mod error;
+mod features;
 mod mounts;
 pub mod moved;
 mod of_suspended;
@@ -135,12 +137,17 @@ pub fn take(host: &Host, fork: &ForkPlan, with_volumes: bool) -> Result<(), Snap
         core.snapshots.busy.extend([fork.snapshot, fork.of]);
         (of, phase == Some(Phase::Suspended))
     };
-    let taken = make(host, fork, &of, is_suspended);
+    let cpu = if is_suspended {
+        host.core().saved(fork.of).and_then(|memory| memory.cpu.clone())
+    } else {
+        crate::cpu::of_guest(&host.config.sockets_of(fork.of))
+    };
+    let taken = make(host, fork, &of, is_suspended, cpu.as_ref());
     let mut core = host.core();
     core.snapshots.busy.remove(&fork.snapshot);
     core.snapshots.busy.remove(&fork.of);
     if taken.is_ok() {
-        core.snapshots.complete.insert(fork.snapshot, Complete::new(false));
+        core.snapshots.complete.insert(fork.snapshot, Complete { cpu, ..Complete::new(false) });
     }
     wake_forks(host, &mut core);
     taken
@@ -169,6 +176,7 @@ pub fn flush(host: &Host, fork: &ForkPlan) -> Result<bool, SnapshotError> {
         [STATE, MEMORY]
             .iter()
             .try_for_each(|name| File::open(from.join(name))?.sync_all())
+            .and_then(|()| features::flush(&from))
             .and_then(|()| of_mounts.iter().try_for_each(|saved| File::open(&saved.folder)?.sync_all()))
             .and_then(|()| File::open(&from)?.sync_all())
             .and_then(|()| fs::rename(&from, &to))
@@ -234,12 +242,19 @@ fn wake_forks(host: &Host, core: &mut Core) {
     host.wake.notify_one();
 }
 
-fn make(host: &Host, fork: &ForkPlan, of: &VmPlan, is_suspended: bool) -> Result<(), SnapshotError> {
+fn make(
+    host: &Host,
+    fork: &ForkPlan,
+    of: &VmPlan,
+    is_suspended: bool,
+    cpu: Option<&Baseline>,
+) -> Result<(), SnapshotError> {
     let fill = if is_suspended { of_suspended::copy } else { capture::capture };
     let complete = boot_folder(host).join(fork.snapshot.to_string());
     let unfinished = unfinished(host, fork.snapshot, fork.of);
     durable::folder_for_data(&unfinished).map_err(failed("create a folder for the snapshot"))?;
     let made = fill(host, Saved { snapshot: fork.snapshot, folder: unfinished.clone() }, of)
+        .and_then(|()| features::write(&unfinished, cpu).map_err(failed("note the guest's processor")))
         .and_then(|()| fs::rename(&unfinished, &complete).map_err(failed("rename the snapshot")));
     if made.is_err()
         && let Err(error) = discard(host, fork.snapshot, &unfinished)

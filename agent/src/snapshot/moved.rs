@@ -5,8 +5,9 @@ use std::path::PathBuf;
 
 use blixard_agent_api::plan::MOUNTS_MAX;
 use blixard_vmm_api::VmId;
+use blixard_vmm_api::cpu::Baseline;
 
-use super::{MEMORY, STATE, discard, flushed_folder, mounts};
+use super::{MEMORY, STATE, discard, features, flushed_folder, mounts};
 use crate::disk::Saved;
 use crate::durable;
 use crate::host::Host;
@@ -29,6 +30,19 @@ pub fn copy(host: &Host, snapshot: VmId, mount: Option<usize>) -> Saved {
 /// The mounts of which a snapshot has copies.
 pub fn saved_mounts(host: &Host, snapshot: VmId) -> Vec<usize> {
     (0..MOUNTS_MAX).filter(|index| copy(host, snapshot, Some(*index)).folder.exists()).collect()
+}
+
+/// Stores the processor features of a snapshot that is being received. Its folder must exist.
+///
+/// # Errors
+/// An I/O error.
+pub fn set_features(host: &Host, snapshot: VmId, cpu: &Baseline) -> io::Result<()> {
+    let folder = own(host, snapshot).folder;
+    features::write(&folder, Some(cpu)).and_then(|()| features::flush(&folder))?;
+    if let Some(complete) = host.core().snapshots.complete.get_mut(&snapshot) {
+        complete.cpu = Some(cpu.clone());
+    }
+    Ok(())
 }
 
 /// Deletes a snapshot that a failed move has left. It must be reserved.

@@ -45,7 +45,8 @@ pub fn load(host: &Host) -> io::Result<BTreeSet<VmId>> {
             if let Ok(id) = name.parse() {
                 let suspended = owners(&entry.path())?;
                 let given_up = !suspended.is_empty() && !entry.path().join(MEMORY).try_exists()?;
-                complete.insert(id, Complete { suspended, given_up, ..Complete::new(kept) });
+                let cpu = super::features::read(&entry.path());
+                complete.insert(id, Complete { suspended, given_up, cpu, ..Complete::new(kept) });
                 continue;
             }
             if name.ends_with(pool_copies::MARK) {

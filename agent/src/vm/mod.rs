@@ -69,6 +69,8 @@ pub struct Vm {
     pub start: StartProgress,
     /// How its plan keeps it from running.
     pub inactive: Option<Inactive>,
+    /// Why its saved memory cannot continue on this processor.
+    pub unfit: Option<String>,
     /// A worker is saving its memory.
     pub is_saving: bool,
     /// When a step that waits for another thread is checked again.

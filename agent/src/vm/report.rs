@@ -3,6 +3,7 @@
 use blixard_agent_api::report::ReasonKind;
 use blixard_agent_api::{Inactive, Phase, Run, Start, VmPlan, VmReport};
 use blixard_vmm_api::VmId;
+use blixard_vmm_api::cpu::WAY_OUT;
 use blixard_vmm_api::shortage::Killed;
 
 use super::Vm;
@@ -72,6 +73,9 @@ impl Vm {
         let end = recorded.and_then(|k| k.end.as_ref());
         let status = self.vmm.status();
         let (phase, reason) = self.phase(plan, store);
+        let unfit = self.unfit.as_ref().filter(|_| phase == Phase::Suspended);
+        let reason =
+            unfit.map(|why| Reason::new(ReasonKind::UnfitProcessor, format!("{why}; {WAY_OUT}"))).or(reason);
         let cause = reason.as_ref().and_then(|reason| reason.cause);
         let saved = recorded.and_then(|k| k.saved.as_deref());
         let asleep = saved.filter(|memory| memory.asleep && phase == Phase::Running);
@@ -214,7 +218,8 @@ impl Vm {
             let killed =
                 end.out_of_memory.then(|| Reason::new(ReasonKind::WorkloadKilled, "it ran out of memory"));
             let exit = end.exit.as_ref().map(|exit| exit.to_string().into());
-            return (phase, end.fault.clone().map(Reason::from).or(killed).or(exit));
+            let cause = end.not_woken.then_some(ReasonKind::NotWoken);
+            return (phase, end.fault.clone().map(|text| Reason { text, cause }).or(killed).or(exit));
         }
         if plan.fork.is_some() && plan.start == Start(0) {
             return (if self.suspended { Phase::Suspended } else { Phase::Preparing }, why);

@@ -323,6 +323,7 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
         let reply = match request {
             Request::Migrate(request) => guest::migrate(&request, files),
             Request::Stats => guest::stats(),
+            Request::Cpu => Reply::Refused { reason: "the stand-in has no processor".into() },
             // A guest that stands still cannot shut down.
             Request::Stop if PAUSED.load(Ordering::SeqCst) => {
                 let config = config.clone();

@@ -49,7 +49,7 @@ const LOG_BYTES_MAX: u64 = 64 << 20;
 struct Failure {
     kind: MoveFailure,
     reason: String,
-    /// The reason comes from the VMM on the target, which ends after it has refused the VM.
+    /// The target has refused the move. If that was its VMM, it ends afterwards.
     #[serde(skip)]
     is_refusal: bool,
 }
@@ -116,6 +116,9 @@ impl MoveAgent {
         match error {
             AgentError::Refused(problem) if problem.kind == ProblemKind::NoRoom => {
                 Failure { kind: MoveFailure::NoRoom, ..self.cannot(what, &problem.message) }
+            }
+            AgentError::Refused(problem) if problem.kind == ProblemKind::UnfitProcessor => {
+                Failure { kind: MoveFailure::Incompatible, ..self.cannot(what, &problem.message) }
             }
             AgentError::Refused(problem) => self.cannot(what, &problem.message),
             _ => self.cannot(what, chain(error)),

@@ -384,6 +384,7 @@ impl From<AgentError> for Failure {
                 ProblemKind::NotNow => {
                     Self::conflict(problem.message.clone()).suggest("wait until the VM is ready")
                 }
+                ProblemKind::UnfitProcessor => Self::conflict(problem.message.clone()),
                 ProblemKind::Invalid | ProblemKind::Stale => Self::internal(chain(&error)),
                 ProblemKind::Host | ProblemKind::Busy | ProblemKind::NoRoom => {
                     Self::unavailable(problem.message.clone())

@@ -258,6 +258,10 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
             Command::RecordReport { observed, .. } if observed.exit == Some(ExitReason::Reset) => {
                 ("restarted", "its guest rebooted".into())
             }
+            Command::RecordReport { observed, .. } if observed.cause == Some(ReasonKind::NotWoken) => {
+                let why = observed.reason.as_deref().unwrap_or_default();
+                ("restarted", format!("it could not wake from its sleep: {why}"))
+            }
             Command::RecordReport { .. } => ("restarted", "its host went down while it ran".into()),
             _ => ("restarted", "by its restart policy".into()),
         });

@@ -233,6 +233,8 @@ pub enum ReasonCode {
     NotResumed,
     /// Its restart waits until the disk of a node has room.
     DiskFull,
+    /// It is suspended, and the processor of its host lacks features that its saved memory needs.
+    UnfitProcessor,
     /// A value in the response of a later version.
     #[serde(skip)]
     Unknown(UnknownName),

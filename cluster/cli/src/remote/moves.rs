@@ -153,6 +153,7 @@ fn failed(now: &MoveView) -> CliError {
         Some(MoveFailure::Incompatible) if now.method == MoveMethod::Live => {
             (format!("choose another node, or let the guest boot there: {restart}"), code::ERROR)
         }
+        Some(MoveFailure::Incompatible) => ("choose another node".into(), code::ERROR),
         Some(MoveFailure::NotConverging) => {
             (format!("repeat the command when the guest writes less, or: {restart}"), code::ERROR)
         }

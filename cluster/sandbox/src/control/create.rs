@@ -97,6 +97,7 @@ async fn from_template(caller: &Caller, mut wanted: Wanted) -> Result<Found, Err
     let Some(built) = image.and_then(Built::of) else { return from_image(caller, wanted, None).await };
     if let Some(parent) = built.snapshot(caller).await?
         && options::refuse_resize(&parent, wanted.vcpus, wanted.memory_mib).is_ok()
+        && !parent.has_reason(blixard_api::vm::ReasonCode::UnfitProcessor)
     {
         return from_vm(caller, wanted, &parent).await;
     }

@@ -38,8 +38,13 @@ impl Source {
     /// Lets the target create blank parts. Returns the connection for further requests.
     pub(super) async fn prepare(&self, manifest: Manifest) -> Result<Link, Failure> {
         let mut requests = self.watched(self.target.open(Purpose::Requests)).await?;
-        self.within(TARGET_MAX, self.target.ask(&mut requests, &MoveRequest::Prepare(manifest))).await?;
-        Ok(requests)
+        match self.within(TARGET_MAX, self.target.ask(&mut requests, &MoveRequest::Prepare(manifest))).await {
+            // The target refuses a snapshot. A drain would conclude that a restart of the guest helps.
+            Err(it) if it.kind == MoveFailure::Incompatible && self.record.group.live.is_some() => {
+                Err(Failure { kind: MoveFailure::Other, is_refusal: true, ..it })
+            }
+            prepared => prepared.map(|()| requests),
+        }
     }
 
     /// Copies a group in which nothing runs.

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use blixard_agent_api::report::ReasonKind;
+
 use crate::operations::vm_admission::Admitted;
 use crate::operations::{Context, Failure};
 use crate::state::{Answer, Command, Key, NodeId, Refusal, State, VmRecord, upgrade};
@@ -26,6 +28,13 @@ pub(super) async fn change_vm(
     mut command: impl FnMut(&Arc<VmRecord>) -> Result<Admitted<Command>, Failure>,
 ) -> Result<(u64, Answer), Failure> {
     let api = &cx.api;
+    let mut command = |vm: &Arc<VmRecord>| {
+        let admitted = command(vm)?;
+        if matches!(memory, Some(Memory::Own | Memory::Fork)) {
+            check_processor(&api.consensus.replica().state(), vm)?;
+        }
+        Ok(admitted)
+    };
     let (revision, outcome) = api.try_change_vm(key.clone(), &cx.project, name, &mut command).await?;
     let (Some(memory), Err(full @ Refusal::NoRoom { .. })) = (memory, &outcome) else {
         return Ok((revision, outcome?));
@@ -35,6 +44,22 @@ pub(super) async fn change_vm(
         Ok(command(vm)?.anywhere(nodes))
     };
     Box::pin(api.change_vm_admitted(key, &cx.project, name, anywhere)).await
+}
+
+/// Refuses to continue saved memory that its agent has found unfit for the processor.
+pub(super) fn check_processor(state: &State, vm: &VmRecord) -> Result<(), Failure> {
+    // Until its move has ended, the record has what the source has found.
+    if vm.observed.cause() != Some(ReasonKind::UnfitProcessor) || state.moving(vm.id).is_some() {
+        return Ok(());
+    }
+    let (name, why) = (&vm.name, vm.observed.reason.as_deref().unwrap_or_default());
+    let text = format!("{name:?} cannot continue on node {}: {why}", state.node_name(vm.node));
+    let discard = match vm.start {
+        0 => format!("blixard rm {name}"),
+        _ => format!("blixard kill {name}; blixard start {name}"),
+    };
+    Err(Failure::conflict(text)
+        .suggest(format!("blixard migrate --to NODE {name}; or discard it: {discard}")))
 }
 
 /// The start of a VM for a copy of the state. It is refused only if a request would be.

@@ -87,6 +87,7 @@ impl Operation for endpoint::RestoreVm {
         }
         let if_generation = cx.if_generation()?;
         let snapshot = api.find_newest(&cx.project, &wanted.snapshot).await?;
+        elsewhere::check_processor(&api.consensus.replica().state(), &snapshot)?;
         let (name, if_generation) =
             api.before_restore(key.as_ref(), &cx.name, &snapshot, if_generation).await?;
         let command = |vm: &Arc<VmRecord>| {

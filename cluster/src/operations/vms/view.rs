@@ -156,6 +156,7 @@ fn reason(vm: &VmRecord, report: Option<&VmReport>) -> Option<(String, Option<Re
         Some(ReasonKind::Queued) => Some(ReasonCode::Queued),
         Some(ReasonKind::WorkloadKilled) => Some(ReasonCode::OutOfMemory),
         Some(ReasonKind::SuspensionFailed) => Some(ReasonCode::SuspensionFailed),
+        Some(ReasonKind::UnfitProcessor) => Some(ReasonCode::UnfitProcessor),
         _ => None,
     };
     Some((shown, code))

@@ -3,7 +3,6 @@
 //! The log has only the results, so these choices may differ between releases.
 
 use blixard_api::{MoveId, VmId};
-use blixard_vmm_api::cpu::{CpuBaseline, CpuFeatures, broken_promises};
 
 use super::{Arrival, Group, MoveCause, MoveCommand, MoveMethod, MoveRefusal, NewMove, Subject};
 use crate::scheduler::{self, Request, Size};
@@ -116,15 +115,17 @@ impl State {
             .map_err(|why| format!("no other node can take it: {why}"))
     }
 
-    /// A move of saved memory does not try the guest on its target, and the state does not know the features
-    /// of a guest. But it has at most those of its host, and of all nodes that there were at its boot.
+    /// Only agents know the features of a guest, and not of each. But it has at most those of its host, and
+    /// of all nodes that there were at its boot.
     fn missing_features(&self, group: &Group, node: NodeId) -> Option<String> {
         let (source, target) = (self.node(group.node)?, self.node(node)?);
         let (ours, theirs) = (source.offer.cpu.as_ref()?, target.offer.cpu.as_ref()?);
         let mut saved = self.vms_in_group(group).filter(|vm| !vm.has_ended() || vm.is_suspended_fork());
         let is_older = |id| self.booted_at_ms(id).is_none_or(|at_ms| at_ms <= target.joined_at_ms);
-        (ours.vendor == theirs.vendor && !covers(theirs, ours) && saved.any(|vm| is_older(vm.id)))
-            .then(|| format!("its processor lacks features of {} that the guest may use", source.name))
+        let why = ours.misfit_on(theirs).filter(|_| ours.vendor == theirs.vendor)?;
+        saved
+            .any(|vm| is_older(vm.id))
+            .then(|| format!("its processor {why}, which the guest may use on {}", source.name))
     }
 
     /// When the guest of a VM has booted, if the state still knows that.
@@ -138,15 +139,6 @@ impl State {
         }
         None
     }
-}
-
-/// Whether a host can run each guest that the other one can.
-fn covers(host: &CpuBaseline, other: &CpuBaseline) -> bool {
-    let has = |wanted: &CpuFeatures| {
-        wanted.bits.iter().zip(host.bits(wanted.leaf, wanted.subleaf)).all(|(wanted, has)| wanted & !has == 0)
-    };
-    let promises = other.arch_capabilities.zip(host.arch_capabilities);
-    other.features.iter().all(has) && promises.is_none_or(|(given, here)| broken_promises(given, here) == 0)
 }
 
 /// A group with only the memory and the disk of this VM.

@@ -1,7 +1,8 @@
-//! Starts VMs again that have not ended for good: their guest has rebooted, or their host went down while
-//! they ran. The command that records such an end also begins the next start, so that there is exactly one,
-//! even if a node fails.
+//! Starts VMs again that have not ended for good: their guest has rebooted, their host went down while they
+//! ran, or they could not wake from their sleep. The command that records such an end also begins the next
+//! start, so that there is exactly one, even if a node fails.
 
+use blixard_agent_api::report::ReasonKind;
 use blixard_api::placement::RestartWhen;
 use blixard_api::vm::{Desired, Phase};
 use blixard_vmm_api::ExitReason;
@@ -18,7 +19,9 @@ impl State {
         }
         let has_rebooted = vm.has_rebooted();
         let waits = vm.could_not_continue() || (has_rebooted && vm.restarts_in_a_row() > 0);
-        if !waits && !has_rebooted && !vm.continues_after_boot() {
+        // Neither its user nor its workload has asked for that end, so its restart policy does not matter.
+        let was_not_woken = vm.observed.cause == Some(ReasonKind::NotWoken);
+        if !waits && !has_rebooted && !was_not_woken && !vm.continues_after_boot() {
             return;
         }
         // If others have its volumes or its room by now, it stays ended until a user starts it.

@@ -114,8 +114,9 @@ fn main() -> ExitCode {
     let mut cases = ALL.iter().chain(&moves::ALL).chain(&storages::ALL).copied().flatten();
     let words: Vec<String> = std::env::args().skip(1).collect();
     match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        // The agent calls its VMM in these two ways.
+        // The agent calls its VMM in these ways.
         ["--config-fd", number, ..] => stand_in::run(number.parse().unwrap()),
+        ["cpu", ..] => return stand_in::print_processor(),
         ["probe", ..] => println!(r#"{{"guests":"no_kvm","reason":"a stand-in"}}"#),
         [enclosure::INSIDE, name] => match name.strip_prefix(model::PREFIX) {
             Some(seed) => model::play(seed.parse().unwrap()),

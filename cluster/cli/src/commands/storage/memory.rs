@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use blixard_api::attachments::Mount;
 use blixard_api::update::UpdateOptions;
-use blixard_api::vm::{ForkVm, VmView};
+use blixard_api::vm::{ForkVm, ReasonCode, VmView};
 use blixard_api::volume::{NamedVolume, VolumeSource};
 use blixard_api::{VmId, VolumeId, client, endpoint, moment};
 use serde_json::json;
@@ -79,6 +79,19 @@ impl MemorySnapshots {
 /// A snapshot with memory is a VM, so its name cannot contain `@`.
 fn full_name(vm: &VmView, own: &str) -> String {
     format!("{}-{own}", vm.name)
+}
+
+/// Refuses a snapshot that its host cannot continue, before the VM is stopped for it.
+pub fn check_processor(vm: &VmView, snapshot: &VmView) -> Result<(), CliError> {
+    let Some(why) = snapshot.reason.as_ref().filter(|_| snapshot.has_reason(ReasonCode::UnfitProcessor))
+    else {
+        return Ok(());
+    };
+    Err(CliError::Vm {
+        message: format!("the snapshot {:?} cannot be restored: {why}", snapshot.name),
+        suggestion: format!("blixard migrate --to NODE {}; or blixard rm {}", vm.name, snapshot.name),
+        code: code::CONFLICT,
+    })
 }
 
 /// Checks whether the volumes of a running VM can be restored from a snapshot. The node checks that too, but

@@ -285,6 +285,7 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     hold.take().await?;
     if runs {
         if let Some(snapshot) = found.1 {
+            memory::check_processor(&view, snapshot)?;
             memory::check_volumes(&view, snapshot, &all)?;
         }
         let stop = StopVm::default();

@@ -153,7 +153,7 @@ fn a_node_whose_processor_may_lack_features_of_the_guest_is_not_chosen() {
     let mut world = suspended();
     world.settled([processor(N1, "a", 3), processor(N2, "a", 1), processor(N3, "b", 3)]);
     let why = world.state().hosts_to_resume(&world.vm(1)).unwrap_err();
-    assert!(why.contains("n2: its processor lacks features of one"), "{why}");
+    assert!(why.contains("n2: its processor lacks PCLMULQDQ, which the guest may use on one"), "{why}");
     assert!(why.contains("n3: its processor is of another vendor"), "{why}");
 
     let booted = Observed { started_at_ms: Some(u64::MAX), ..world.vm(1).observed.clone() };

@@ -3,6 +3,7 @@
 mod drains;
 mod faults;
 mod full_hosts;
+mod processors;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -13,7 +14,7 @@ use serde_json::Value;
 
 use crate::harness::{Case, Cluster, case, stays, until, within};
 
-pub const ALL: [&[Case]; 4] = [OWN, drains::ALL, faults::ALL, full_hosts::ALL];
+pub const ALL: [&[Case]; 5] = [OWN, drains::ALL, faults::ALL, full_hosts::ALL, processors::ALL];
 
 const OWN: &[Case] = &[
     case!(2, a_stopped_vm_moves_with_its_volume_its_snapshots_and_their_holes),

@@ -53,6 +53,8 @@ pub fn serve(vm: &Vm, connection: &OwnedFd) {
                 Reply::Changes(vm.written.lock().unwrap().entry(id).or_default().take_changes(token))
             }
             Request::Snapshot(_) => snapshot(vm, &passed[1]),
+            Request::Cpu => Reply::Cpu(vm.config.cpu.clone().unwrap_or_else(|| super::processor(true))),
+            Request::Stats => Reply::Stats(Default::default()),
             Request::ResizeDisk { .. } => Reply::Done,
             _ => Reply::Refused { reason: "the stand-in cannot do this".into() },
         };

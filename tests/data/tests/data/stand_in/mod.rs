@@ -5,6 +5,7 @@ mod control;
 mod exec;
 mod files;
 mod migration;
+mod processor;
 
 use std::fs::File;
 use std::io::{BufReader, Write};
@@ -22,6 +23,7 @@ use blixard_vmm_api::{ExitReason, VmConfig};
 use nix::sys::socket::accept;
 
 pub use files::VERSION_MARK;
+pub use processor::{print_processor, processor};
 
 struct Vm {
     config: VmConfig,
