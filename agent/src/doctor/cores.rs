@@ -12,6 +12,7 @@ use super::finding;
 use crate::jail::cores::{self, Scheduler, Sharing};
 
 const CHECK: &str = "core scheduling";
+const APART: &str = "no two VMs run on one core at a time";
 /// The files in `vulnerabilities` about attacks that work between the threads of a core.
 const BETWEEN_THREADS: [&str; 8] = [
     "gather_data_sampling",
@@ -58,11 +59,9 @@ fn judge(sharing: Sharing, processors: &Path) -> Finding {
     let fix = format!("unless all VMs here trust each other, boot with nosmt or {remedy}");
     let warn = |what: &str| finding(CHECK, Warning, format!("{cause}: {what}"), Some(&fix));
     match (sharing, open.as_str()) {
-        (Sharing::OwnTasks, "") => finding(CHECK, Good, "no two VMs run on one core at a time", None),
+        (Sharing::OwnTasks, "") => finding(CHECK, Good, APART, None),
         (Sharing::OwnTasks, open) => {
-            let found = format!(
-                "no two VMs run on one core at a time; only nosmt also protects the host's kernel against {open}"
-            );
+            let found = format!("{APART}; only nosmt also protects the host's kernel against {open}");
             finding(CHECK, Good, found, None)
         }
         _ if states.iter().all(|(_, state)| state.is_none()) => {
