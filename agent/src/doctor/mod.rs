@@ -9,12 +9,13 @@ mod firewall;
 mod io_uring;
 mod kvm;
 mod saved;
+mod scratch;
 mod sharing;
 mod user_ids;
 mod vhost_net;
 
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
 
 use blixard_agent_api::Finding;
 use blixard_agent_api::request::{FindingCode, FindingState};
@@ -22,9 +23,10 @@ use blixard_vmm_api::template::finding::CHECK;
 use nix::sys::resource::{Resource, getrlimit};
 
 pub use self::saved::saved_memory;
+use self::scratch::Scratch;
 use crate::cgroup::{self, CONTROLLERS};
 use crate::config::Config;
-use crate::disk::file::MKFS;
+use crate::disk::file::{MKFS, make_file_system};
 use crate::disk::{DiskDriver, Space};
 use crate::guest_init::{self, GuestInit};
 use crate::host::templates::TemplateStatus;
@@ -208,23 +210,33 @@ pub fn kept_disks(count: usize) -> Option<Finding> {
 }
 
 fn tun() -> Finding {
-    if Path::new("/dev/net/tun").exists() {
-        finding("/dev/net/tun", FindingState::Ok, "there", None)
-    } else {
-        let found = "missing: VMs cannot have a nic";
-        finding("/dev/net/tun", FindingState::Bad, found, Some("modprobe tun"))
-    }
+    // The file also exists if its module cannot be loaded, as after an upgrade of the kernel's package.
+    let found = match fs::File::open("/dev/net/tun") {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => "missing: VMs cannot have a nic".into(),
+        // netd has rights of its own.
+        Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
+            format!("cannot be opened, so VMs cannot have a nic: {error}")
+        }
+        _ => return finding("/dev/net/tun", FindingState::Ok, "there", None),
+    };
+    finding("/dev/net/tun", FindingState::Bad, found, Some("modprobe tun"))
 }
 
 fn mkfs() -> Finding {
-    match MKFS.iter().find(|path| Path::new(path).exists()) {
-        Some(path) => finding("mkfs.ext4", FindingState::Ok, *path, None),
-        None => finding(
-            "mkfs.ext4",
-            FindingState::Bad,
-            "missing: volumes cannot be created",
-            Some("install the package e2fsprogs"),
-        ),
+    const BYTES: u64 = 16 << 20;
+    let (check, fix) = ("mkfs.ext4", Some("install the package e2fsprogs"));
+    let Some(path) = MKFS.iter().find(|path| Path::new(path).exists()) else {
+        return finding(check, FindingState::Bad, "missing: volumes cannot be created", fix);
+    };
+    let tried = Scratch::new().and_then(|scratch| {
+        let disk = scratch.0.join("disk");
+        fs::File::create(&disk)?.set_len(BYTES)?;
+        Ok(make_file_system(&disk, BYTES))
+    });
+    match tried {
+        Ok(Ok(())) => finding(check, FindingState::Ok, *path, None),
+        Ok(Err(error)) => finding(check, FindingState::Bad, crate::error::sentence(&error), fix),
+        Err(error) => finding(check, FindingState::Warning, format!("cannot be tried: {error}"), None),
     }
 }
 

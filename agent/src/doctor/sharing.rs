@@ -1,15 +1,25 @@
 //! Whether the host can serve shares and shared volumes.
 
-use std::fs;
+use std::cmp::Reverse;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use blixard_agent_api::Finding;
 use blixard_agent_api::request::FindingState;
+use blixard_vmm_api::share::Share;
 
 use super::finding;
+use super::scratch::Scratch;
 use crate::config::Config;
-use crate::share::declared;
+use crate::share::daemon::{self, Served};
+use crate::share::{declared, tree};
+
+/// After this time no further share is tried. A host may have a thousand.
+const TRIALS_TIME: Duration = Duration::from_secs(5);
 
 /// Checks the program, what it needs of the kernel, and the declarations.
 pub fn sharing(config: &Config) -> Vec<Finding> {
@@ -22,7 +32,43 @@ pub fn sharing(config: &Config) -> Vec<Finding> {
         let fix = "repair that, or remove the share: sudo blixard share rm NAME";
         findings.push(finding("shares", FindingState::Warning, problems.join("; "), Some(fix)));
     }
+    // Only root can start a daemon.
+    if let Some(program) = declared::program(config).filter(|_| nix::unistd::geteuid().is_root()) {
+        let mut shares = sharing.shares;
+        shares.retain(|share| is_folder(Path::new(&share.path)));
+        // `share add` relies on the finding for the newest one.
+        let file = |share: &Share| config.shares.join(format!("{}.json", share.name));
+        shares.sort_by_cached_key(|it| Reverse(file(it).metadata().and_then(|it| it.modified()).ok()));
+        let began = Instant::now();
+        let in_time = shares.iter().take_while(|_| began.elapsed() < TRIALS_TIME);
+        findings.extend(in_time.map(|share| tried(program, share)));
+    }
     findings
+}
+
+fn tried(program: &Path, share: &Share) -> Finding {
+    let check = format!("share {}", share.name);
+    match serve(program, &share.path, (share.uid, share.gid)) {
+        Ok(()) => finding(&check, FindingState::Ok, "can be served", None),
+        Err(error) => {
+            let fix = "repair that, or remove the share: sudo blixard share rm NAME";
+            finding(&check, FindingState::Warning, format!("cannot serve {}: {error}", share.path), Some(fix))
+        }
+    }
+}
+
+/// Starts a daemon as for a VM, and ends it. It only reads, because VMs may write to a folder below one that
+/// they cannot change.
+fn serve(program: &Path, folder: &str, owner: (u32, u32)) -> io::Result<()> {
+    let parts = vec![(String::new(), true)];
+    let served = Served { tree: tree::of_folder(folder)?, read_only: true, owner: Some(owner), parts };
+    daemon::start(program, &served, &Scratch::new()?.0, false, |_| Ok(())).map(drop)
+}
+
+fn serve_empty_folder(program: &Path) -> io::Result<()> {
+    let empty = Scratch::new()?;
+    fs::set_permissions(&empty.0, Permissions::from_mode(0o755))?;
+    serve(program, &empty.0.canonicalize()?.to_string_lossy(), (0, 0))
 }
 
 fn program(config: &Config) -> Finding {
@@ -41,8 +87,15 @@ fn program(config: &Config) -> Finding {
         let fix = "set user.max_user_namespaces = 10000 in a file in /etc/sysctl.d, and run sysctl --system";
         return warning("cannot run: user namespaces are turned off", fix);
     }
-    if !Path::new("/dev/loop-control").exists() {
-        return warning("cannot serve shared volumes: there are no loop devices", "modprobe loop");
+    if nix::unistd::geteuid().is_root() {
+        if let Err(error) = serve_empty_folder(path) {
+            let fix = "look for what refuses it in `dmesg` and in the log of AppArmor or SELinux";
+            return warning(&format!("does not start: {error}"), fix);
+        }
+        if let Err(error) = File::open("/dev/loop-control") {
+            let found = format!("cannot serve shared volumes: there are no loop devices: {error}");
+            return warning(&found, "modprobe loop");
+        }
     }
     finding(check, FindingState::Ok, path.display().to_string(), None)
 }

@@ -13,6 +13,7 @@ use blixard_agent_api::request::FindingState::{self, Bad, Ok as Good, Warning};
 use blixard_ipc::Listener;
 use blixard_netd_api::{Obstacle, Reply, Request};
 use nix::sys::resource::{Resource, setrlimit};
+use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
 use crate::host::{Host, Mounts, Process, write};
 
@@ -188,6 +189,23 @@ fn a_bare_host_is_told_what_to_install() {
         let findings = examine(&host, &PLAIN);
         assert_found(&findings, "device mapper", Good, "not needed", "");
         assert_found(&findings, "/dev/vhost-net", Good, "not used", "");
+    });
+}
+
+#[test]
+fn a_device_or_a_program_that_is_there_and_does_not_work_is_bad() {
+    let Some(mkfs) = MKFS.iter().find(|path| Path::new(path).exists()) else {
+        return blixard_needs::missing("the program mkfs.ext4");
+    };
+    let host = Host::new();
+    Mounts::with_devices(&[], |mounts| {
+        // No driver has this number, which is reserved for local use.
+        fs::create_dir("/dev/net").unwrap();
+        mknod("/dev/net/tun", SFlag::S_IFCHR, Mode::S_IRUSR, makedev(60, 0)).unwrap();
+        mounts.replace(mkfs, "/bin/false");
+        let findings = examine(&host, &PLAIN);
+        assert_found(&findings, "/dev/net/tun", Bad, "cannot be opened", "modprobe tun");
+        assert_found(&findings, "mkfs.ext4", Bad, "mkfs.ext4", "e2fsprogs");
     });
 }
 

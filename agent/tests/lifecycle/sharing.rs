@@ -204,4 +204,12 @@ pub fn declarations() {
     agent.client.apply(plan(2, &good)).unwrap();
     let part = served(&agent, &good[0]).join("0");
     assert_eq!(part.metadata().unwrap().ino(), agent.path("site/pages").metadata().unwrap().ino());
+
+    // Root reads this folder with any mode, and guests do not.
+    for (mode, found) in [(0o755, "can be served"), (0o700, "guests have no right")] {
+        fs::set_permissions(agent.path("site"), Permissions::from_mode(mode)).unwrap();
+        let findings = agent.client.doctor().unwrap();
+        let of = |check: &str| findings.iter().find(|it| it.check == check).unwrap();
+        assert!(of("share site").found.contains(found) && of("virtiofsd").fix.is_none(), "{findings:#?}");
+    }
 }

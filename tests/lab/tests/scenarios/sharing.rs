@@ -27,6 +27,8 @@ fn two_vms_write_to_one_volume_and_to_a_folder_of_the_host(host: Host) {
     )
     .good();
     host.blixard(&["share", "add", "/home/ann/app"]).refused(4, &["chown"]);
+    host.blixard(&["share", "add", "--read-only", "/home/ann"]).refused(4, &["guests have no right"]);
+    host.sh("test ! -e /etc/blixard/shares/ann.json").good();
     host.sh("chown -R 1234:1234 /home/ann").good();
     assert_eq!(host.blixard(&["share", "add", "/home/ann/app"]).good(), "app\n");
     host.blixard(&["share", "add", "--name", "app", "/home/ann/other"]).refused(4, &["/home/ann/app"]);

@@ -178,8 +178,9 @@ async fn add(context: &Context, folder: &Path, offer: &Offer) -> Result<u8, CliE
         return Err(refusal(code::CONFLICT, "shares need virtiofsd", INSTALL_VIRTIOFSD));
     }
     // VMs know a share by its name, and would silently get other files.
-    let rival = match share_files::read(folder, name) {
-        Some(before) => Some(before.path).filter(|path| *path != share.path),
+    let before = share_files::read(folder, name);
+    let rival = match &before {
+        Some(before) => Some(before.path.clone()).filter(|path| *path != share.path),
         None if offer.name.is_some() => None,
         None => {
             known.items.iter().find(|it| it.name == *name).map(|it| format!("{} on {}", it.path, it.node))
@@ -195,7 +196,21 @@ async fn add(context: &Context, folder: &Path, offer: &Offer) -> Result<u8, CliE
         ((view.uid, view.read_only) == (share.uid, share.read_only)).then_some(view)
     })
     .await?;
+    if let Some(problem) = problem_of(context, name).await {
+        before.map_or_else(|| share_files::remove(folder, name), |it| share_files::write(folder, &it))?;
+        return Err(refusal(code::CONFLICT, printable(&problem), "repair that, and repeat the command"));
+    }
     created(context.output, &view, name)
+}
+
+/// Has the agent serve a share. Root can read folders that the users of guests cannot.
+async fn problem_of(context: &Context, name: &str) -> Option<String> {
+    let findings = context.client.call(endpoint::CheckHost.at([])).await.unwrap_or_default();
+    let Some(own) = findings.into_iter().find(|it| it.check == format!("share {name}")) else {
+        context.note("the agent has not tried the share; blixard doctor does that");
+        return None;
+    };
+    (own.state != blixard_doctor::OK).then_some(own.found)
 }
 
 /// This also works while the node is down.
