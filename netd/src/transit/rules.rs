@@ -109,6 +109,9 @@ const ALONE: &str = r"
 /// entries as *kept*. If the VM was called, its new host tracks them in the zone of the former one. If it has
 /// called, they are *diverted*: the mark of their entry names the former host.
 ///
+/// Other programs act on marks and change them. Podman, for example, masquerades packets with the bit of
+/// `$passed`. So a mark is set as late as possible, and removed as soon as it has had its effect.
+///
 /// Most packets go from guest to guest. Each chain and rule that they pass costs throughput, so their rules
 /// come first.
 const MESH: &str = r#"
@@ -133,8 +136,8 @@ const MESH: &str = r#"
   }
   chain wrapped {
     type filter hook output priority raw; policy accept;
-    udp dport $vxlan $to_peer $hops set 64 notrack accept
-    udp dport $link_port ip daddr $linked ip ttl set 64 notrack accept
+    udp dport $vxlan $to_peer $hops set 64 meta mark set 0 notrack accept
+    udp dport $link_port ip daddr $linked ip ttl set 64 meta mark set 0 notrack accept
     oifname "bxm" icmp type redirect drop
   }
   chain tracked {
@@ -186,8 +189,8 @@ const MESH: &str = r#"
 
   chain input {
     type filter hook input priority -1; policy accept;
-    # With one hop, the sender's filter is missing. Without the mark, the device drops the inner packet.
-    udp dport $vxlan $from_peer $hops != 1 meta mark set $admitted $approve
+    # With one hop, the sender's filter is missing.
+    udp dport $vxlan $from_peer $hops != 1 $approve
     udp dport $vxlan drop
     udp dport $ports iifname "bx*" drop
     udp dport $ports $approve
@@ -196,6 +199,11 @@ const MESH: &str = r#"
     $ip saddr $range $approve
     $is_kept $approve
     drop
+  }
+  # Without this mark, the device drops the inner packet.
+  chain admitting {
+    type filter hook input priority 300; policy accept;
+    udp dport $vxlan meta mark set $admitted
   }
   chain forward {
     type filter hook forward priority -1; policy accept;
@@ -253,6 +261,7 @@ const MESH: &str = r#"
     $approve
   }
   chain to_mesh {
+    meta mark set meta mark & $unmask
     $is_diverted $ip daddr $detour $ip daddr set ct original $ip daddr
     $ip daddr $detour $ip daddr set ct original $ip saddr
     $is_diverted ct direction original $approve
@@ -267,7 +276,7 @@ const MESH: &str = r#"
   }
 
   chain departing {
-    type filter hook postrouting priority 0; policy accept;
+    type filter hook postrouting priority 300; policy accept;
     # The main table removes the approval. Without that table, nothing has checked the sender's address.
     meta priority $approved drop
     oifname "bxm" goto wrapping
