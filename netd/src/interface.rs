@@ -4,7 +4,7 @@ use std::io;
 
 use blixard_netd_api::Subnet;
 use blixard_vmm_api::config::MacAddr;
-use rtnetlink::packet_route::address::AddressMessage;
+use rtnetlink::packet_route::address::{AddressHeaderFlags, AddressMessage};
 
 /// Why an interface could not be read or changed.
 #[derive(Debug, thiserror::Error)]
@@ -69,4 +69,11 @@ pub struct Address {
     /// The address and the length of its prefix.
     pub subnet: Subnet,
     pub(crate) message: AddressMessage,
+}
+
+impl Address {
+    /// Whether the host may choose it as the sender of a new connection.
+    pub fn is_preferred(&self) -> bool {
+        !self.message.header.flags.contains(AddressHeaderFlags::Deprecated)
+    }
 }

@@ -24,6 +24,7 @@
 //! * `moves`: the connections of VMs that move between hosts
 //! * `outbound`: the outbound rules of nics
 //! * `forwarding`: keeps the host from routing between its other networks
+//! * `ways`: applies the operator's routing rules for the host's addresses to packets of VMs
 //! * `ingress`: filters of tc, which stay when nftables is flushed
 //! * `lan`: pool addresses
 //! * `ports`: published ports, and who has one already
@@ -72,5 +73,6 @@ mod raw;
 mod routes;
 mod sysctl;
 mod transit;
+mod ways;
 
 pub use node::Node;

@@ -19,11 +19,11 @@ use rtnetlink::packet_route::link::{
 use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
-use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkGetRequest, LinkUnspec, NeighbourMessageBuilder};
+use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkUnspec, NeighbourMessageBuilder};
 use tokio::runtime::Runtime;
 
 use crate::interface::{Address, Link, LinkError, LinkKind};
-use crate::link_list::Lister;
+use crate::link_list::{self, Lister};
 
 /// Longest wait for a reply of the kernel. It replies at once, so this only ends the wait for a reply that
 /// was lost.
@@ -288,18 +288,19 @@ impl Links {
 
     /// The interface with this number, if there is one.
     pub(crate) fn find_index(&self, index: u32) -> Result<Option<Link>, LinkError> {
-        Ok(self
-            .first(self.handle.link().dump().match_ifindex(index), "an interface")?
-            .as_ref()
-            .and_then(read_link))
+        let found = self.lister.one(index, link_list::read_link);
+        found.map_err(|source| LinkError::Refused { operation: "find an interface".into(), source })
+    }
+
+    /// Whether the interface with this number exists, and its link is up.
+    pub(crate) fn has_carrier(&self, index: u32) -> Result<bool, LinkError> {
+        let found = self.lister.one(index, link_list::read_carrier).map(|found| found == Some(true));
+        found
+            .map_err(|source| LinkError::Refused { operation: "read the state of the uplink".into(), source })
     }
 
     pub(crate) fn message(&self, name: &str) -> Result<Option<LinkMessage>, LinkError> {
-        self.first(self.handle.link().dump().match_name(name), name)
-    }
-
-    fn first(&self, request: LinkGetRequest, name: &str) -> Result<Option<LinkMessage>, LinkError> {
-        let mut found = Box::pin(request.execute());
+        let mut found = Box::pin(self.handle.link().dump().match_name(name).execute());
         match self.wait(async { found.next().await.transpose() }, || format!("find {name}")) {
             Ok(message) => Ok(message),
             Err(LinkError::Refused { source, .. }) if is_absent(&source) => Ok(None),

@@ -1,7 +1,8 @@
 //! Lists all interfaces, and reads the kernel's messages about them.
 //!
 //! rtnetlink decodes all of the about 100 attributes of each interface, which takes most of a second for
-//! 10,000 nics. No nic can be made meanwhile.
+//! 10,000 nics. No nic can be made meanwhile. It also refuses a whole message for one attribute that it
+//! cannot decode, and those of the host's own interfaces come from any driver and any operator.
 
 use std::io;
 
@@ -23,6 +24,8 @@ const GET_LINK: u16 = 18;
 const LINK_HEADER: usize = 16;
 /// IFF_UP.
 const UP: u32 = 1;
+/// IFF_LOWER_UP.
+const LOWER_UP: u32 = 1 << 16;
 /// IFLA_ADDRESS, IFLA_IFNAME, IFLA_MTU, IFLA_MASTER, IFLA_LINKINFO, IFLA_GROUP and IFLA_EXT_MASK.
 const ADDRESS: u16 = 1;
 const NAME: u16 = 3;
@@ -62,6 +65,25 @@ impl Lister {
         settled(|| self.dump())
     }
 
+    /// Reads the kernel's message about the interface with this number, if there is one.
+    ///
+    /// # Errors
+    /// The system's error.
+    pub fn one<T>(&self, index: u32, read: fn(&[u8]) -> Option<T>) -> io::Result<Option<T>> {
+        let rest = [&index.to_ne_bytes()[..], &[0; 8], &encode(MASK, &SKIP_STATS.to_ne_bytes())].concat();
+        let mut buffer = Buffer::default();
+        while buffer.receive(&self.socket).is_ok() {}
+        self.socket.send(&request(GET_LINK, 0, 0, 0, &rest), 0)?;
+        let reply = messages(buffer.receive(&self.socket)?).next().ok_or(io::ErrorKind::InvalidData)?;
+        if reply.kind == NEW_LINK {
+            return Ok(read(reply.content));
+        }
+        match error_of(reply) {
+            Err(error) if error.raw_os_error() != Some(nix::libc::ENODEV) => Err(error),
+            _ => Ok(None),
+        }
+    }
+
     /// The interfaces, and whether none came or went meanwhile.
     fn dump(&self) -> io::Result<(Vec<Link>, bool)> {
         let mut is_whole = true;
@@ -81,6 +103,11 @@ impl Lister {
             }
         }
     }
+}
+
+/// Reads from a message about an interface whether its link is up.
+pub fn read_carrier(content: &[u8]) -> Option<bool> {
+    Some(u32::from_ne_bytes(*content.get(8..)?.first_chunk()?) & LOWER_UP != 0)
 }
 
 /// Reads a message about an interface.

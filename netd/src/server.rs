@@ -42,6 +42,7 @@ pub fn serve(listener: &Listener, agent_uid: u32, mut node: Node, marks: Marks) 
     watch(&node, &damage);
     crate::outbound::keep(&node);
     crate::forwarding::follow(&node);
+    crate::ways::follow(&node);
     let loading = std::thread::Builder::new().name("modules".into()).spawn(|| {
         if let Err(error) = nft::load_modules() {
             warn!(error = chain(&error), "this host cannot have the packet filter that VMs need");

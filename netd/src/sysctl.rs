@@ -205,12 +205,26 @@ pub fn accept_any_sender(interface: &str) -> Result<(), SysctlError> {
     set(&format!("net/ipv4/conf/{interface}/accept_local"), "1")
 }
 
+/// Has a strict reverse path filter of IPv4 look for the sender of a packet with the packet's mark.
+///
+/// # Errors
+/// As [`forward_v4`].
+pub fn check_senders_by_mark(interface: &str) -> Result<(), SysctlError> {
+    let has = |mode| ["all", interface].iter().any(|of| is(&format!("net/ipv4/conf/{of}/rp_filter"), mode));
+    if has("1") && !has("2") {
+        set(&format!("net/ipv4/conf/{interface}/src_valid_mark"), "1")
+    } else {
+        Ok(())
+    }
+}
+
 fn set(switch: &str, value: &'static str) -> Result<(), SysctlError> {
     if is(switch, value) {
         return Ok(());
     }
     fs::write(path(switch), value).map_err(|source| SysctlError::Write {
-        name: switch.replace('/', "."),
+        // The program sysctl takes a slash for the dot in the name of a VLAN, such as bond0.7.
+        name: switch.split('/').map(|part| part.replace('.', "/")).collect::<Vec<_>>().join("."),
         value,
         source,
     })

@@ -5,10 +5,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 
 use blixard_vmm_api::config::MacAddr;
-use futures::TryStreamExt;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::AddressFlags;
-use rtnetlink::packet_route::link::{LinkFlags, LinkMessage, MacVlanMode};
+use rtnetlink::packet_route::link::MacVlanMode;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
@@ -63,13 +62,6 @@ impl Links {
     /// The kernel announces the addresses of a device whose hardware address is set, even to the same one.
     pub(super) fn announce(&self, device: &Link) -> Result<(), LinkError> {
         device.mac.map_or(Ok(()), |mac| self.set_mac(device.index, &device.name, mac))
-    }
-
-    pub(super) fn has_carrier(&self, index: u32) -> Result<bool, LinkError> {
-        let found = self.handle.link().dump().match_ifindex(index).execute();
-        let found: Vec<LinkMessage> =
-            self.wait(found.try_collect(), || "read the state of the uplink".into())?;
-        Ok(found.iter().any(|link| link.header.flags.contains(LinkFlags::LowerUp)))
     }
 
     /// Has the kernel ask the LAN who has an address. An answer appears in [`Self::answers`].

@@ -35,7 +35,7 @@ pub fn ensure(links: &Links, devices: &mut BTreeMap<IpAddr, Link>, marks: Marks)
         routes.push((route, Value::Next { address: None, device: Some(device.index) }));
         // Filters look the sender up as if the host itself wanted to reach it.
         let (input, mask) = ("lo".into(), marks.mask());
-        rules.insert(Rule { is_ipv6: true, priority: PRIORITY, input, mark, mask, table, goto: 0 });
+        rules.insert(Rule { is_ipv6: true, priority: PRIORITY, input, mark, mask, table, ..Rule::default() });
     }
     write(&routes, &rules).map_err(refused("route the senders of packets to pool addresses"))
 }

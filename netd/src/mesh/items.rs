@@ -12,7 +12,7 @@ use super::uplink::{Uplink, first_address};
 use crate::naming::VXLAN;
 
 /// RT_TABLE_MAIN.
-const MAIN: u32 = 254;
+pub const MAIN: u32 = 254;
 /// The table with the routes to remote VMs. That of an edge host has this number plus its index.
 const REMOTE: u32 = 6_278_000;
 /// The metric of routes in netd's tables.
@@ -82,6 +82,8 @@ pub struct Rule {
     pub table: u32,
     /// The priority at which the search continues.
     pub goto: u32,
+    /// The search continues if the table has only a default route.
+    pub skips_default: bool,
 }
 
 /// A slot with its value.

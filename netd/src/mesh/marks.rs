@@ -17,6 +17,10 @@ pub const SEEN: u32 = 0x1800;
 /// Another program may copy the mark of a connection to its packets, so no routing rule matches these either.
 const KEPT: u32 = SEEN + 1;
 const UNCOPIED: u32 = SEEN + 2;
+/// The marks that lead packets the way of one of the host's addresses begin here.
+const WAYS: u32 = SEEN + 0x100;
+/// The number of these marks.
+pub const WAYS_MAX: u32 = 1024;
 /// The mark that VXLAN carries with the packets of a client that a host passes on. The packet filter of the
 /// receiver removes it.
 pub const PASSED: u32 = 0x2000;
@@ -43,6 +47,21 @@ impl Marks {
     /// The mark of packets that arrive on the device of a pool address. `number` must be below 2048.
     pub fn of_lan(self, number: u32) -> u32 {
         (LAN | number) << self.shift
+    }
+
+    /// The mark of packets that take the way of some of the host's addresses. `number` must be below 1024.
+    pub fn of_way(self, number: u32) -> u32 {
+        (WAYS + number) << self.shift
+    }
+
+    /// Whether a routing rule selects such a mark, with any mask that netd may have had.
+    pub fn is_of_way(mark: u32, mask: u32) -> bool {
+        Self::of_mask(mask).is_some_and(|marks| (WAYS..WAYS + WAYS_MAX).contains(&(mark >> marks.shift)))
+    }
+
+    fn of_mask(mask: u32) -> Option<Self> {
+        let shift = mask.trailing_zeros();
+        (mask.checked_shr(shift) == Some(BITS)).then_some(Self { shift })
     }
 
     /// The mark of packets that must go to this host.
@@ -77,8 +96,6 @@ impl FromStr for Marks {
     /// Parses a mask. The error says what is allowed.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mask = text.strip_prefix("0x").and_then(|digits| u32::from_str_radix(digits, 16).ok());
-        mask.filter(|mask| mask.checked_shr(mask.trailing_zeros()) == Some(BITS))
-            .map(|mask| Self { shift: mask.trailing_zeros() })
-            .ok_or("14 adjacent bits, such as 0x3fff or 0x3fff0000")
+        mask.and_then(Self::of_mask).ok_or("14 adjacent bits, such as 0x3fff or 0x3fff0000")
     }
 }

@@ -11,7 +11,7 @@ pub(crate) mod netlink;
 mod tables;
 mod uplink;
 mod watch;
-mod wire;
+pub(crate) mod wire;
 mod wireguard;
 
 use std::collections::BTreeMap;
@@ -22,10 +22,10 @@ use blixard_netd_api::routing::{Entry, Key, MeshIndex, MeshKey, MeshSpec};
 use blixard_util::errors::chain;
 use blixard_vmm_api::config::MacAddr;
 
-use self::items::{Devices, Layout, RULE_REMOTE};
-pub(crate) use self::items::{NOWHERE, Rule, Slot, Value, ranges};
+use self::items::{Devices, Layout};
+pub(crate) use self::items::{MAIN, NOWHERE, RULE_REMOTE, Rule, Slot, Value, ranges};
 pub use self::marks::Marks;
-pub(crate) use self::marks::{ADMITTED, PASSED, SEEN};
+pub(crate) use self::marks::{ADMITTED, PASSED, SEEN, WAYS_MAX};
 pub(crate) use self::tables::Tables;
 use self::uplink::Uplink;
 pub(crate) use self::uplink::first_address;

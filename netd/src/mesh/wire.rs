@@ -28,6 +28,7 @@ const FRA_IIFNAME: u16 = 3;
 const FRA_GOTO: u16 = 4;
 const FRA_PRIORITY: u16 = 6;
 const FRA_FWMARK: u16 = 10;
+const FRA_SUPPRESS_PREFIXLEN: u16 = 14;
 const FRA_TABLE: u16 = 15;
 const FRA_FWMASK: u16 = 16;
 const FRA_PROTOCOL: u16 = 21;
@@ -102,6 +103,7 @@ pub fn write(slot: &Slot, value: Option<Value>, vxlan: u32) -> Option<(u16, u16,
                 number(FRA_FWMASK, rule.mask),
                 number(FRA_TABLE, rule.table),
                 number(FRA_GOTO, rule.goto),
+                if rule.skips_default { encode(FRA_SUPPRESS_PREFIXLEN, &[0; 4]) } else { Vec::new() },
             ];
             (RTM_NEWRULE, CREATE, RTM_DELRULE, content)
         }
@@ -139,7 +141,8 @@ pub fn read(message: Message<'_>, vxlan: u32) -> Option<(Slot, Option<Value>)> {
                     .map(|kind| number(kind).unwrap_or(0));
             let input = attribute(attributes, FRA_IIFNAME).and_then(|name| name.strip_suffix(&[0]));
             let input = String::from_utf8_lossy(input.unwrap_or_default()).into_owned();
-            let rule = Rule { is_ipv6: family == AF_INET6, priority, input, mark, mask, table, goto };
+            let (is_ipv6, skips_default) = (family == AF_INET6, number(FRA_SUPPRESS_PREFIXLEN) == Some(0));
+            let rule = Rule { is_ipv6, priority, input, mark, mask, table, goto, skips_default };
             (Slot::Rule(Box::new(rule)), Some(Value::Present))
         }
         (RTM_NEWNEIGH | RTM_DELNEIGH, AF_BRIDGE) if is_own => {

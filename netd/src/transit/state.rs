@@ -50,6 +50,8 @@ pub struct Transit {
     owned: BTreeMap<Key, Vec<Frontend>>,
     /// Pairs of a VM's address and a service whose published ports lead to it.
     published: BTreeSet<(IpAddr, Key)>,
+    /// The pool address from which a VM sends.
+    senders: BTreeMap<IpAddr, IpAddr>,
     /// The sockets of the host's daemons at the last look.
     daemons: Vec<Listening>,
     /// The ports that were skipped because of a daemon, and when it last had them.
@@ -71,6 +73,14 @@ impl Transit {
     /// Whether published ports of a service lead to this address.
     pub fn is_published(&self, vm: IpAddr) -> bool {
         self.published.range((vm, Key::Mesh)..).next().is_some_and(|(found, _)| *found == vm)
+    }
+
+    pub fn has_frontends(&self) -> bool {
+        !self.frontends.is_empty()
+    }
+
+    pub fn senders(&self) -> &BTreeMap<IpAddr, IpAddr> {
+        &self.senders
     }
 
     /// The index of this host, if it has tunnels.
@@ -283,6 +293,7 @@ impl Transit {
             "sources",
             sources.iter().map(|(vm, held)| element("sources", *vm, format!("{vm} : {held}"))),
         );
+        self.senders = sources;
     }
 }
 

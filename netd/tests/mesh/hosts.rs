@@ -311,6 +311,7 @@ impl Host {
         self.netd.ensure_network(network).unwrap();
         let (guest, inner) = Computer::with_nic(network, nic);
         let ends = [self.netd.open_nic(nic).unwrap().into(), inner];
+        ends.iter().for_each(offload);
         thread::spawn(move || pass_frames(&ends, None));
         guest.serve(80, name);
         guest
@@ -335,6 +336,14 @@ impl Drop for Host {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+/// Lets a TAP pass what that of a Linux guest passes: missing checksums, and TCP frames above the MTU.
+fn offload(tap: &File) {
+    // TUNSETOFFLOAD, and TUN_F_CSUM to TUN_F_TSO_ECN.
+    nix::ioctl_write_int_bad!(set, nix::request_code_write!(b'T', 208, 4));
+    // SAFETY: the argument is a number.
+    unsafe { set(tap.as_raw_fd(), 0xf) }.unwrap();
 }
 
 /// Does the work of a VMM until one of two TAPs is removed, or the other end of `stop` is closed.

@@ -15,3 +15,4 @@ mod services;
 mod site;
 mod tunnels;
 mod updates;
+mod uplinks;
