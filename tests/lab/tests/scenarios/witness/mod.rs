@@ -79,6 +79,9 @@ fn the_long_trial_passes_with_numa_threads_and_large_sectors(host: Host) {
     assert_eq!(host.sh(places).good(), "0,0\n0,0\n1,1\n1,1\n");
     let sector = format!("blockdev --getss $(findmnt -no source -T {STATE}/agent)");
     assert_eq!(host.sh(&sector).good(), "4096\n");
+    // Debian builds its kernels without core scheduling.
+    let findings = host.blixard(&["doctor", "-o", "json"]).out;
+    assert!(findings.contains("missing: VMs share cores"), "{findings}");
 
     let report = pass(host);
     assert_eq!(report["system"]["NUMA nodes"], "0-1");
