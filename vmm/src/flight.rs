@@ -91,6 +91,7 @@ pub fn note_request(request: &Request) {
     let event = match request {
         Request::Pause => "pause",
         Request::Resume => "resume",
+        Request::Proceed => "proceed",
         Request::Stop => "stop",
         Request::Kill => "kill",
         Request::Subscribe => "subscribe",

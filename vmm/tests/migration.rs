@@ -283,6 +283,7 @@ fn a_sealed_vm_continues_only_when_its_migration_is_cancelled() {
     assert_eq!(moving.source.ask(&Migrate(Request::Written { disk: id() })), Reply::Written { runs: vec![] });
     is_refused(&moving.source, &Migrate(Request::Round), "last round");
     is_refused(&moving.source, &Resume, "may already run");
+    is_refused(&moving.source, &control::Request::Proceed, "is being migrated");
     target.kill();
     vmm.rests();
     moving.cancel();
@@ -365,6 +366,23 @@ fn a_broken_stream_ends_the_target_and_does_not_pause_the_source() {
     );
     assert_eq!(stage(&moving.source), Some(Stage::Sending));
     vmm.works(PAGES);
+    vmm.kill();
+}
+
+#[test]
+fn a_vm_that_proceeds_keeps_the_written_pieces_of_its_disks() {
+    use control::Request::{Pause, Proceed, ResizeDisk, Resume, TakeWritten};
+    let vmm = Vmm::start(Origin::Kernel);
+    let (control, id) = (vmm.control(), || "disk0".to_owned());
+    for (request, runs) in [(Proceed, vec![(0, 16)]), (Resume, vec![])] {
+        control.ask(&TakeWritten { id: id() });
+        // This marks the whole disk as written.
+        control.ask(&ResizeDisk { id: id() });
+        control.ask(&Pause);
+        assert_eq!(control.ask(&request), Reply::Done);
+        assert!(vmm.cpu.0.lock().unwrap().runs);
+        assert_eq!(control.ask(&TakeWritten { id: id() }), Reply::Written { runs });
+    }
     vmm.kill();
 }
 

@@ -39,6 +39,10 @@ pub enum Request {
     /// Lets all vCPUs run. On a running VM it only discards what [`Request::PreCopy`] has copied. Refused
     /// while the VM is [sealed](migration::Stage::Sealed).
     Resume,
+    /// Ends a [`Request::Pause`] like [`Request::Resume`], but keeps what [`Request::PreCopy`] has copied and
+    /// what [`Request::TakeWritten`] tracks. With short pauses a client slows a guest that writes faster than
+    /// it is copied. Has no effect on a running VM. Refused while the VM is migrated.
+    Proceed,
     /// Asks the guest over the guest link to end its workload and power off. Does not wait for it.
     Stop,
     /// Ends the VM at once with [`ExitReason::Killed`]. The reply may or may not arrive.

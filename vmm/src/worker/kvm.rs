@@ -120,7 +120,9 @@ impl Machine<Kvm> {
         match self.copy_piece(given, poll) {
             Ok(left_bytes) => (Reply::PreCopied { left_bytes }, vec![]),
             Err(error) => {
-                self.forget_pre_copy();
+                // The client may go on copying disks, so their written pieces stay.
+                self.ram.forget_pre_copy(&self.processor.vm);
+                self.pre_copy_pause_us = 0;
                 refused(&error)
             }
         }

@@ -302,6 +302,13 @@ impl<P: Processor> Machine<P> {
                 self.resume(poll);
                 Reply::Done
             }
+            Request::Proceed if self.outgoing.is_some() || self.received.is_some() => {
+                Reply::Refused { reason: "the VM is being migrated".into() }
+            }
+            Request::Proceed => {
+                self.resume(poll);
+                Reply::Done
+            }
             Request::Stop => match &self.notifier {
                 Some(guest) => {
                     guest.request_stop();

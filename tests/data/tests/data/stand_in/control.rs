@@ -41,7 +41,7 @@ pub fn serve(vm: &Vm, connection: &OwnedFd) {
             Request::Kill => vm.end(ExitReason::Killed, None),
             Request::Migrate(request) => vm.migrate(&mut state, request, passed),
             Request::Resume if state.is_sealed() => Reply::Refused { reason: "the VM is sealed".into() },
-            Request::Pause | Request::Resume => {
+            Request::Pause | Request::Resume | Request::Proceed => {
                 state.migration.take_if(|it| it.stage == Stage::Received && request == Request::Resume);
                 state.is_paused = request == Request::Pause;
                 Reply::Done
