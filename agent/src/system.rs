@@ -60,7 +60,7 @@ pub fn memory_mib() -> Result<u64, String> {
 /// # Errors
 /// It cannot be read, as one sentence.
 pub fn available_mib() -> Result<u64, String> {
-    meminfo_mib("MemAvailable")
+    Ok(meminfo_mib("MemAvailable")? + (blixard_agent_api::usage::zfs_cache_bytes() >> 20))
 }
 
 fn meminfo_mib(name: &str) -> Result<u64, String> {

@@ -3,6 +3,22 @@
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
+/// Bytes of its cache that ZFS gives up when programs need them. Linux counts them as used, and ZFS may cache
+/// nearly all memory. 0 on a host without ZFS.
+pub fn zfs_cache_bytes() -> u64 {
+    let text = std::fs::read_to_string("/proc/spl/kstat/zfs/arcstats").unwrap_or_default();
+    above_minimum(&text).unwrap_or(0)
+}
+
+/// Each line has a name, a type and a value.
+fn above_minimum(arcstats: &str) -> Option<u64> {
+    let value = |name: &str| {
+        let line = arcstats.lines().find(|line| line.split_whitespace().next() == Some(name))?;
+        line.split_whitespace().nth(2)?.parse::<u64>().ok()
+    };
+    value("size")?.checked_sub(value("c_min")?)
+}
+
 /// Which counters are read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Scope {
@@ -67,5 +83,18 @@ impl VmUsage {
             written_bytes: None,
             disk_bytes: None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zfs_gives_up_its_cache_down_to_its_minimum() {
+        let with =
+            |size| format!("name  type data\nc  4  900\nc_min  4  100\ndata_size  4  7\nsize  4  {size}\n");
+        let found = [with(800), with(50), String::new()].map(|text| above_minimum(&text));
+        assert_eq!(found, [Some(700), None, None]);
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_agent_api::usage::{HostUsage, Scope};
+use blixard_agent_api::usage::{HostUsage, Scope, zfs_cache_bytes};
 use blixard_api::VmId;
 use blixard_api::stats::NodeStats;
 use blixard_netd_api::NicId;
@@ -53,6 +53,7 @@ impl Reading {
         }
         let interfaces = interfaces(&text("/proc/net/dev"));
         add_memory(&mut host, &text("/proc/meminfo"));
+        host.memory_used_bytes = host.memory_used_bytes.map(|used| used.saturating_sub(zfs_cache_bytes()));
         add_disks(&mut host, &disks::read());
         // Bridges and the like pass on what a device has counted already.
         let is_device = |name: &str| Path::new("/sys/class/net").join(name).join("device").exists();

@@ -138,7 +138,8 @@ impl ImportFailure {
 
     /// Returns true if a cause is a full disk.
     pub fn is_full_disk(&self) -> bool {
-        matches!(self, Self::NoSpace { .. }) || has_kind(self, io::ErrorKind::StorageFull)
+        let kinds = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
+        matches!(self, Self::NoSpace { .. }) || kinds.into_iter().any(|kind| has_kind(self, kind))
     }
 
     /// Returns true if a cause is an upload that did not arrive in time.

@@ -67,7 +67,7 @@ pub(super) async fn first_sender<F: Future<Output = io::Result<bool>>>(
                 }
             }
             // The disk of this node is full, whichever member sends the content.
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => return Err(error),
+            Err(error) if blixard_agent_api::reserve::is_no_room(&error) => return Err(error),
             Err(error) => {
                 attempt.failed(&error);
                 last = error;

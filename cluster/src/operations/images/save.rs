@@ -79,7 +79,7 @@ pub(in crate::operations) async fn fetch(api: &Api, blob: BlobRef) -> Result<(),
     }
     let fetched = api.controls.progress.transfer(api.transfers.fetch_content(blob, blobs)).await;
     fetched.map_err(|error| match error.kind() {
-        io::ErrorKind::StorageFull => {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             Failure::no_capacity(format!("this node has no room for the content of the image: {error}"))
                 .suggest("remove images that are no longer needed: blixard image rm NAME")
         }

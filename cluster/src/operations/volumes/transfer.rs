@@ -202,8 +202,10 @@ pub(crate) async fn import_here(
     let received = received.map_err(|error| Failure::internal(format!("cannot receive a disk: {error}")))?;
     let disk = received.map_err(|error| match error.kind() {
         io::ErrorKind::FileTooLarge => too_large(volume),
-        io::ErrorKind::StorageFull => Failure::no_capacity(format!("cannot store the disk: {error}"))
-            .suggest("remove images and volumes that are no longer needed"),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            Failure::no_capacity(format!("cannot store the disk: {error}"))
+                .suggest("remove images and volumes that are no longer needed")
+        }
         io::ErrorKind::TimedOut => Failure::timeout(error.to_string()),
         io::ErrorKind::InvalidData => Failure::field("body", "bad_format", error.to_string())
             .suggest("make one: mkfs.ext4 -d FOLDER FILE SIZE"),
