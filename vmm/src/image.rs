@@ -1,5 +1,5 @@
 //! Places kernel and initramfs in guest memory. Files are read, or mapped for VMs that share equal pages
-//! (`memory.merge`). The memory of a template is mapped in the same way.
+//! (`memory.merge`).
 //!
 //! ```text
 //!   guest memory   │ memory │ kernel file, private │ memory │ initramfs file, private │ memory │
@@ -16,19 +16,16 @@
 //! renaming.
 
 use std::fs::File;
-use std::io;
 use std::os::fd::AsRawFd;
 
-use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
+use vm_memory::{GuestAddress, GuestMemoryBackend};
 
-use crate::memory::{self, LoadError, sparse};
+use crate::memory::{self, LoadError};
 use crate::virtio::device::GuestMemory;
 
 const PAGE: u64 = 4096;
 /// Smallest range that is mapped, in bytes; reading is faster for less.
 const MAP_MIN: u64 = 64 << 10;
-/// Size of a huge page in bytes.
-const HUGE_PAGE: u64 = 2 << 20;
 
 /// Places files in guest memory, and keeps the ranges that are mapped from them, in whole pages.
 #[derive(Debug, Default)]
@@ -41,32 +38,6 @@ impl Images {
     /// With `share`, files are mapped instead of read.
     pub fn new(share: bool) -> Self {
         Self { share, mapped: vec![] }
-    }
-
-    /// Maps each huge page of a template's memory file that has data. The rest of memory stays as it is.
-    ///
-    /// # Errors
-    /// The file cannot be mapped.
-    pub fn of_template(guest: &GuestMemory, file: &File) -> io::Result<Self> {
-        let (mut mapped, mut begin) = (vec![], 0);
-        for region in guest.iter() {
-            let (mut at, end) = (begin, begin + region.len());
-            while let Some(data) = sparse::next_data(file, at)?.filter(|data| *data < end) {
-                let start = data / HUGE_PAGE * HUGE_PAGE;
-                at = end.min(start + HUGE_PAGE);
-                while at < end && sparse::next_data(file, at)?.is_some_and(|data| data < at + HUGE_PAGE) {
-                    at = end.min(at + HUGE_PAGE);
-                }
-                let size = usize::try_from(at - start).map_err(io::Error::other)?;
-                let address = region.start_addr().0 + (start - begin);
-                if !map(guest, address, file, start, size).map_err(io::Error::other)? {
-                    return Err(io::Error::last_os_error());
-                }
-                mapped.push((start, size));
-            }
-            begin = end;
-        }
-        Ok(Self { share: true, mapped })
     }
 
     /// Places `length` bytes from `offset` of `file` at guest address `to`. The file must have that many.

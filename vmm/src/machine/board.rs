@@ -48,7 +48,7 @@ impl Board {
         extras: Option<&Extras>,
     ) -> Result<Self, StartError> {
         let mut vm = Vm::new(given.take(&config.kvm)?)?;
-        let (ram, userfault) = from.ram(config)?;
+        let (ram, userfault) = from.ram(config, given)?;
         // Before the memory slots are set: KVM would otherwise give them a log that is never read.
         if let Some(extras) = extras.filter(|_| config.memory.write_rings) {
             (extras.use_rings)(&mut vm, ram.memory())?;
@@ -109,16 +109,23 @@ impl Source {
         }))
     }
 
-    fn ram(&self, config: &VmConfig) -> Result<(Ram, Option<Userfault>), StartError> {
+    fn ram(
+        &self,
+        config: &VmConfig,
+        given: &mut Descriptors,
+    ) -> Result<(Ram, Option<Userfault>), StartError> {
         match self {
             Self::Kernel(_) | Self::Stream(_) => {
                 let mut options = config.memory;
                 // The daemons map the memory, so it needs a file, as for forks.
                 options.fork_ready |= !config.file_systems.is_empty();
-                let (memory, file) = memory::create_as(config.memory_mib, options)?;
+                let file = config.memory_file.as_ref().map(|name| given.take(name)).transpose()?;
+                let (memory, file) = memory::create_in(file.map(File::from), config.memory_mib, options)?;
                 Ok((Ram::new(&memory, file, options), None))
             }
-            Self::Snapshot(restore) => Ok(restore.memory()?),
+            Self::Snapshot(restore) => {
+                Ok(restore.memory(Restored::of(config).is_some_and(|how| how.same_vm))?)
+            }
         }
     }
 

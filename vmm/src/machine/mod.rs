@@ -105,10 +105,11 @@ impl<'a> Assembled<'a> {
             None => None,
         };
         let from = Source::new(config, &mut given)?;
-        let Board { vm, ram, userfault, pmems, template, vcpus, first_thread } = match spare {
+        let Board { vm, mut ram, userfault, pmems, template, vcpus, first_thread } = match spare {
             Some(spare) => spare.into_board(config, &from)?,
             None => Board::new(config, &mut given, &from, extras)?,
         };
+        ram.swap_counter = config.swap_counter.as_ref().map(|it| given.take(it)).transpose()?.map(File::from);
         let (fd, used) = (vm.fd().clone(), userfault.as_ref().map(Userfault::used));
         let routes = Arc::new(Routes::new(fd.clone()));
         let attach = |wanted| {

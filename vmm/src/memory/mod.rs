@@ -5,7 +5,9 @@
 //! in proportion to the size of memory; a page is allocated when it is first written.
 
 pub mod dirty;
+pub mod overlay;
 pub mod pages;
+pub mod promotion;
 pub mod ram;
 pub mod rings;
 pub mod sparse;
@@ -94,6 +96,18 @@ pub fn create(mib: u32) -> Result<GuestMemory, MemoryError> {
 /// # Errors
 /// It is more than the host has, or the system refuses.
 pub fn create_as(mib: u32, options: MemoryConfig) -> Result<(GuestMemory, Option<Arc<File>>), MemoryError> {
+    create_in(None, mib, options)
+}
+
+/// The same. If the options need a file, it is the empty one that is `given`, or else a new one.
+///
+/// # Errors
+/// As [`create_as`].
+pub fn create_in(
+    given: Option<File>,
+    mib: u32,
+    options: MemoryConfig,
+) -> Result<(GuestMemory, Option<Arc<File>>), MemoryError> {
     let host = host().map_err(MemoryError::Create)?.memory / MIB;
     if u64::from(mib) > host {
         return Err(MemoryError::MoreThanHost { asked: mib, host });
@@ -107,7 +121,11 @@ pub fn create_as(mib: u32, options: MemoryConfig) -> Result<(GuestMemory, Option
         advise(&memory, options);
         return Ok((memory, None));
     }
-    let file = Arc::new(memory_file(size, options.huge_pages).map_err(MemoryError::Create)?);
+    let file = match given {
+        Some(file) => file.set_len(0).and_then(|()| file.set_len(size)).map(|()| file),
+        None => memory_file(size, options.huge_pages),
+    };
+    let file = Arc::new(file.map_err(MemoryError::Create)?);
     // Huge pages are reserved now. Otherwise the VMM would get SIGBUS when it finds the pool empty.
     let flags = if options.huge_pages { libc::MAP_SHARED } else { libc::MAP_SHARED | libc::MAP_NORESERVE };
     let memory = map(Some(&file), size, flags).map_err(|error| match error {

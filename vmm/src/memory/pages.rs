@@ -93,7 +93,8 @@ impl Pages {
         taken
     }
 
-    fn remove(&mut self, extents: &[Extent]) {
+    /// Removes the pages of these extents.
+    pub fn remove(&mut self, extents: &[Extent]) {
         extents.iter().for_each(|extent| self.words(*extent, |word, bits| *word &= !bits));
     }
 

@@ -2,7 +2,7 @@
 //! snapshots and forks.
 //!
 //! ```text
-//!   Anonymous  no file: the resident pages are the memory                  ── freeze(), by copying ──►  Base
+//!   Anonymous  its resident pages, and what is mapped over it              ── freeze(), by copying ──►  Base
 //!   Own        a memfd, mapped shared: its data is the memory              ── freeze(), in place ────►  Base
 //!   Base       a frozen file, mapped private: the file's data, and on top the pages that were written since
 //! ```
@@ -11,23 +11,28 @@
 //! than of a memfd's small ones. The first fork copies the resident pages to a file, once. A VM that is made
 //! to be forked (`memory.fork_ready`) has that file from the start.
 //!
+//! A VM that is restored with huge pages has anonymous memory too, with an [`Overlay`] from its snapshot.
+//!
 //! On top of a base, the first write to a page costs a fault anyway. So writes are always tracked there, and
 //! the VM's own pages are known exactly. A VM that boots is not tracked before its first snapshot, even if
 //! diffs are wanted (`memory.track_writes`): KVM tracks pages of 4 KiB, and a guest that boots writes
 //! thousands of them for the first time.
 
 mod outgoing;
+mod pre_copy;
+mod promoting;
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
-use blixard_vmm_api::snapshot::{MemoryConfig, PRE_COPY_PIECE};
+use blixard_vmm_api::snapshot::MemoryConfig;
 use vm_memory::{GuestMemoryBackend, GuestMemoryRegion};
 
+use super::overlay::{self, Overlay};
 use super::pages::{Extent, Pages};
+use super::promotion::Promotion;
 use super::{MemoryError, advise, memory_file, sparse};
 use crate::image::Images;
 use crate::kvm::{KvmError, Vm};
@@ -115,29 +120,14 @@ struct PreCopy {
     for_fork: bool,
     /// Pages that are not copied yet; the file has a hole in their place.
     missing: Pages,
-    /// Pages that were written since they were copied. Writes by vhost-net are known only when the VM is
-    /// paused.
+    /// Pages that were written since they were copied.
     changed: Pages,
     /// Bytes copied.
     bytes: u64,
-}
-
-impl PreCopy {
-    fn is_to(&self, file: Option<&File>) -> io::Result<bool> {
-        let Some(file) = file else { return Ok(self.for_fork) };
-        let [mine, other] = [self.file.metadata()?, file.metadata()?];
-        Ok((mine.dev(), mine.ino()) == (other.dev(), other.ino()))
-    }
-
-    fn left(&self) -> u64 {
-        self.missing.count() + self.changed.count()
-    }
-
-    /// Copies the rest. The VM must be paused. Returns the number of bytes since the beginning.
-    fn finish(&self, memory: &GuestMemory) -> io::Result<u64> {
-        let missing = sparse::write(memory, self.missing.runs(), &self.file)?;
-        Ok(self.bytes + missing + sparse::overwrite(memory, self.changed.runs(), &self.file)?)
-    }
+    /// Pages that were left when this round began.
+    round: u64,
+    /// A round has left more than half of its pages to the next.
+    is_outrun: bool,
 }
 
 /// Guest memory.
@@ -147,6 +137,8 @@ pub struct Ram {
     origin: Origin,
     /// Kernel and initramfs, if they are mapped from their files.
     images: Images,
+    overlay: Overlay,
+    promotion: Option<Box<Promotion>>,
     /// Pages that the VM has written on top of its base, if it has one.
     own: Pages,
     tracked: bool,
@@ -158,6 +150,8 @@ pub struct Ram {
     unsent: Option<Pages>,
     /// In the second trial start of a template: the result of the first.
     pub first_trial: Option<WorkingSet>,
+    /// See [`blixard_vmm_api::VmConfig::swap_counter`].
+    pub swap_counter: Option<File>,
 }
 
 impl Ram {
@@ -186,6 +180,8 @@ impl Ram {
             options,
             origin,
             images: Images::default(),
+            overlay: Overlay::default(),
+            promotion: None,
             own: Pages::new(pages),
             tracked,
             snapshot: None,
@@ -193,6 +189,7 @@ impl Ram {
             pre_copy: None,
             unsent: None,
             first_trial: None,
+            swap_counter: None,
         }
     }
 
@@ -201,9 +198,9 @@ impl Ram {
         self.images = images;
     }
 
-    /// The pages that are mapped from kernel, initramfs or template.
+    /// The pages that are mapped from kernel and initramfs, or from a snapshot or template.
     pub fn mapped(&self) -> Vec<Extent> {
-        self.images.extents().collect()
+        self.images.extents().chain(self.overlay.extents()).collect()
     }
 
     /// Whether KVM has to log writes.
@@ -268,87 +265,23 @@ impl Ram {
     pub fn content(&self) -> Result<Pages, RamError> {
         let size = sparse::size(&self.memory);
         let mut pages = match &self.origin {
-            Origin::Anonymous => sparse::resident(&self.memory).map_err(RamError::Resident)?,
+            Origin::Anonymous => {
+                sparse::used(&self.memory, self.swap_counter.as_ref()).map_err(RamError::Resident)?
+            }
             Origin::Own(_) => Pages::new(size / 4096),
             Origin::Base(_) => self.own.clone(),
         };
         if let Origin::Own(file) | Origin::Base(Base { memory: file, .. }) = &self.origin {
             sparse::data(file, size).map_err(RamError::Write)?.into_iter().for_each(|e| pages.add(e));
         }
-        self.images.extents().for_each(|extent| pages.add(extent));
+        self.mapped().into_iter().for_each(|extent| pages.add(extent));
         Ok(pages)
-    }
-
-    /// Whether [`Self::pre_copy`] continues with this file, or without one, with the file for the next fork.
-    ///
-    /// # Errors
-    /// The file cannot be identified.
-    pub fn pre_copies_to(&self, file: Option<&File>) -> Result<bool, RamError> {
-        self.pre_copy.as_ref().map_or(Ok(false), |copy| copy.is_to(file)).map_err(RamError::Write)
     }
 
     /// Whether the next fork has to copy memory. Memory of any other origin is frozen in place, or has a
     /// frozen base.
     pub fn moves_for_fork(&self) -> bool {
         matches!(self.origin, Origin::Anonymous)
-    }
-
-    /// Starts to record writes, for [`Self::pre_copy`]. The VM must be paused.
-    ///
-    /// # Errors
-    /// KVM cannot record writes.
-    pub fn prepare_pre_copy(&mut self, vm: &Vm) -> Result<(), RamError> {
-        self.pre_copy = None;
-        self.begin_tracking(vm)?;
-        // Clears the record: what was written until now is copied as it is.
-        self.collect(vm)
-    }
-
-    /// Starts to copy memory while the VM runs, to `file` or for the next fork. Must be called right after
-    /// [`Self::prepare_pre_copy`].
-    ///
-    /// # Errors
-    /// The pages with content cannot be found, or the file cannot be written.
-    pub fn begin_pre_copy(&mut self, file: Option<File>) -> Result<(), RamError> {
-        let for_fork = file.is_none();
-        let file = match file {
-            Some(file) => {
-                self.empty(&file)?;
-                Arc::new(file)
-            }
-            None => self.new_file()?,
-        };
-        let changed = Pages::new(sparse::size(&self.memory) / 4096);
-        self.pre_copy = Some(PreCopy { file, for_fork, missing: self.content()?, changed, bytes: 0 });
-        Ok(())
-    }
-
-    /// Copies a piece. Returns the number of bytes that are left.
-    ///
-    /// # Errors
-    /// KVM does not report what was written, or the file cannot be written.
-    pub fn pre_copy(&mut self, vm: &Vm) -> Result<u64, RamError> {
-        let Some(copy) = &mut self.pre_copy else { return Ok(0) };
-        let missing = copy.missing.take(PIECE_PAGES);
-        let copied = if missing.is_empty() {
-            sparse::overwrite(&self.memory, copy.changed.take(PIECE_PAGES).into_iter(), &copy.file)
-        } else {
-            sparse::write(&self.memory, missing.into_iter(), &copy.file)
-        };
-        copy.bytes += copied.map_err(RamError::Write)?;
-        // Each look write-protects the written pages again, so one in a round is enough.
-        if copy.left() <= PIECE_PAGES.into() {
-            self.collect(vm)?;
-        }
-        Ok(self.pre_copy.as_ref().map_or(0, PreCopy::left) * 4096)
-    }
-
-    /// Drops the copy that was made while the VM ran.
-    pub fn forget_pre_copy(&mut self, vm: &Vm) {
-        if self.pre_copy.take().is_some() {
-            // If this fails, KVM continues to record writes, which only costs the guest time.
-            let _ = self.end_tracking(vm);
-        }
     }
 
     /// Writes all memory that is not zero to `file`, which becomes the memory file of snapshot `id`.
@@ -368,8 +301,6 @@ impl Ram {
         };
         if self.options.track_writes {
             self.begin_tracking(vm)?;
-        } else {
-            self.end_tracking(vm)?;
         }
         self.begin_interval(id);
         Ok(Written { parent: None, extents: vec![], bytes })
@@ -436,6 +367,7 @@ impl Ram {
                 }
             };
             self.images = Images::default();
+            self.keep_overlay(Overlay::default(), None);
             moved
         };
         self.freeze_own(vm, &memory)?;
@@ -457,8 +389,7 @@ impl Ram {
     /// it: the kernel reports pages of a memfd as resident, like anonymous ones. So the VM can continue, and
     /// the next fork starts over.
     fn move_to(&mut self, file: &File) -> Result<u64, RamError> {
-        let mut pages = sparse::resident(&self.memory).map_err(RamError::Resident)?;
-        self.images.extents().for_each(|extent| pages.add(extent));
+        let pages = self.content()?;
         let (mut bytes, mut at, size) = (0, 0, sparse::size(&self.memory));
         while at < size {
             let end = size.min(at + MOVE_PIECE);
@@ -473,37 +404,8 @@ impl Ram {
     /// Maps bytes `from` to `to` of the file over guest memory that has the same content. Later writes do not
     /// change the file.
     fn map_frozen(&self, file: &File, from: u64, to: u64) -> Result<(), RamError> {
-        let freeze = |source| RamError::Freeze { call: "mmap", source };
-        let mut start = 0;
-        for region in self.memory.iter() {
-            let end = start + region.len();
-            let (first, behind) = (from.clamp(start, end), to.clamp(start, end));
-            let number = |bytes: u64| usize::try_from(bytes).map_err(|e| freeze(io::Error::other(e)));
-            let (skip, length) = (number(first - start)?, number(behind - first)?);
-            start = end;
-            if length == 0 {
-                continue;
-            }
-            let offset = libc::off_t::try_from(first).map_err(|e| freeze(io::Error::other(e)))?;
-            // SAFETY: `skip` is below the length of the region, as `length` is not 0.
-            let address = unsafe { region.get_mmap().as_ptr().add(skip) };
-            // SAFETY: the range is a part of the region's mapping. The new mapping has the same content and
-            // protection, so everything that uses it by address stays right. The kernel notifies KVM.
-            let mapped = unsafe {
-                libc::mmap(
-                    address.cast(),
-                    length,
-                    libc::PROT_READ | libc::PROT_WRITE,
-                    libc::MAP_PRIVATE | libc::MAP_FIXED | libc::MAP_NORESERVE,
-                    file.as_raw_fd(),
-                    offset,
-                )
-            };
-            if mapped == libc::MAP_FAILED {
-                return Err(freeze(io::Error::last_os_error()));
-            }
-        }
-        Ok(())
+        overlay::map_over(&self.memory, file, from, to)
+            .map_err(|source| RamError::Freeze { call: "mmap", source })
     }
 
     /// Seals the file, which is mapped: from now on the VM keeps its writes to itself.
@@ -534,21 +436,20 @@ impl Ram {
         Ok(())
     }
 
-    /// Stops recording the guest's writes, unless something needs them. The VMM's own writes are still
-    /// recorded, which costs next to nothing.
-    fn end_tracking(&mut self, vm: &Vm) -> Result<(), RamError> {
-        let needed = self.options.track_writes || matches!(self.origin, Origin::Base(_));
+    /// Stops recording the guest's writes, unless something needs them. KVM goes through its page tables to
+    /// use huge pages again, so the VM should run meanwhile. The VMM's own writes are still recorded, which
+    /// costs next to nothing.
+    pub fn end_tracking(&mut self, vm: &Vm) {
+        let is_copied = self.pre_copy.is_some() || self.unsent.is_some();
+        let needed = is_copied || self.options.track_writes || matches!(self.origin, Origin::Base(_));
         if self.tracked && !needed {
-            vm.set_memory(&self.memory, false)?;
+            // If this fails, KVM continues to record writes, which only costs the guest time.
+            let _ = vm.set_memory(&self.memory, false);
             self.tracked = false;
         }
-        Ok(())
     }
 }
 
-/// Pages that are copied at a time while the VM runs. Its devices wait for that, some milliseconds.
-const PIECE_PAGES: u32 = 1024;
-const _: () = assert!(PIECE_PAGES as u64 * 4096 == PRE_COPY_PIECE);
 /// Bytes that are moved to a file at a time, a multiple of the largest page of anonymous memory.
 const MOVE_PIECE: u64 = 8 << 20;
 /// Seal that forbids all writes to a file, except through shared mappings that exist already. That of the VM

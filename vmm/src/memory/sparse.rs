@@ -43,7 +43,7 @@ fn pieces(
 }
 
 /// Whether `length` bytes at `address` are zero. Both must be multiples of 8.
-fn is_zero(address: *const u8, length: usize) -> bool {
+pub(super) fn is_zero(address: *const u8, length: usize) -> bool {
     let words = address.cast::<u64>();
     (0..length / 8).all(|word| {
         // SAFETY: the caller passes a piece of mapped guest memory, aligned to a page, of this length.
@@ -186,37 +186,65 @@ fn populate(memory: &GuestMemory, extents: &[Extent], advice: libc::c_int) {
     }
 }
 
-/// The resident pages of memory. All others were never touched, or were given back, and are zero. If the host
-/// swaps, the kernel reports a page that is swapped out like one that never existed; then all pages are
-/// returned.
+/// Reads from `file` without moving its position. Returns the number of bytes.
+pub(super) fn read_at(file: &File, to: &mut [u8], at: u64) -> Option<usize> {
+    let piece = libc::iovec { iov_base: to.as_mut_ptr().cast(), iov_len: to.len() };
+    // SAFETY: `piece` describes `to`. (The sandbox of a running VM does not allow pread.)
+    usize::try_from(unsafe { libc::preadv(file.as_raw_fd(), &raw const piece, 1, off(at).ok()?) }).ok()
+}
+
+/// The pages of anonymous memory that may have content. All others were never touched, or were given back.
+/// The kernel reports a page in swap like one that never existed, so all pages are returned unless the host
+/// has no swap space or the `swap_counter` of the process is 0.
+///
+/// # Errors
+/// The system refuses.
+pub fn used(memory: &GuestMemory, swap_counter: Option<&File>) -> io::Result<Pages> {
+    let is_counted_as_none = |counter| {
+        let mut text = [0; 2];
+        read_at(counter, &mut text, 0).is_some() && text == *b"0\n"
+    };
+    let is_all_resident = || match swap_counter {
+        Some(counter) => Ok(is_counted_as_none(counter)),
+        None => super::host().map(|host| host.swap == 0),
+    };
+    if is_all_resident()? {
+        let pages = resident(memory)?;
+        // Somebody may have allowed swapping meanwhile.
+        if is_all_resident()? {
+            return Ok(pages);
+        }
+    }
+    let mut pages = Pages::new(size(memory) / PAGE_64);
+    pages.add(all(memory)?);
+    Ok(pages)
+}
+
+fn all(memory: &GuestMemory) -> io::Result<Extent> {
+    Ok((0, u32::try_from(size(memory) / PAGE_64).map_err(io::Error::other)?))
+}
+
+/// The pages of memory that are in RAM.
 ///
 /// # Errors
 /// The system refuses.
 pub fn resident(memory: &GuestMemory) -> io::Result<Pages> {
     let mut pages = Pages::new(size(memory) / PAGE_64);
-    let all = (0, u32::try_from(size(memory) / PAGE_64).map_err(io::Error::other)?);
-    if super::host()?.swap == 0 {
-        let mut there = vec![0u8; CHUNK / PAGE];
-        pieces(memory, all, |at, slice| {
-            let guard = slice.ptr_guard();
-            // SAFETY: the range is mapped, and begins at a page; the buffer has a byte for each of its pages.
-            let got = unsafe {
-                libc::mincore(guard.as_ptr().cast_mut().cast(), slice.len(), there.as_mut_ptr().cast())
-            };
-            if got != 0 {
-                return Err(io::Error::last_os_error());
-            }
-            let first = u32::try_from(at / PAGE_64).map_err(io::Error::other)?;
-            let answers = there.iter().take(slice.len() / PAGE).zip(first..);
-            answers.filter(|(there, _)| **there & 1 != 0).for_each(|(_, page)| pages.add((page, 1)));
-            Ok(())
-        })?;
-        // If swap was added meanwhile, some pages may have moved there.
-        if super::host()?.swap == 0 {
-            return Ok(pages);
+    let mut there = vec![0u8; CHUNK / PAGE];
+    pieces(memory, all(memory)?, |at, slice| {
+        let guard = slice.ptr_guard();
+        // SAFETY: the range is mapped, and begins at a page; the buffer has a byte for each of its pages.
+        let got = unsafe {
+            libc::mincore(guard.as_ptr().cast_mut().cast(), slice.len(), there.as_mut_ptr().cast())
+        };
+        if got != 0 {
+            return Err(io::Error::last_os_error());
         }
-    }
-    pages.add(all);
+        let first = u32::try_from(at / PAGE_64).map_err(io::Error::other)?;
+        let answers = there.iter().take(slice.len() / PAGE).zip(first..);
+        answers.filter(|(there, _)| **there & 1 != 0).for_each(|(_, page)| pages.add((page, 1)));
+        Ok(())
+    })?;
     Ok(pages)
 }
 

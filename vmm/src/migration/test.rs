@@ -221,7 +221,6 @@ fn zero_pages_take_almost_no_room_in_the_stream_and_none_in_the_receiver() {
     assert!(source.stream.len() - before < 256);
     let memory = memory_of(PAGES);
     receive(&source.stream, &memory).unwrap();
-    // With swap, all pages count as resident.
     assert_eq!(sparse::resident(&memory).unwrap(), sparse::resident(&memory_of(PAGES)).unwrap());
 }
 

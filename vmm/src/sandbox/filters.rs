@@ -220,6 +220,7 @@ pub const IO: &[Row] = &[
     only(libc::SYS_preadv2, &[(5, RWF_NOWAIT, Only::Equal)]), // blk: what is in the page cache
     unseen(any(libc::SYS_pwritev), DISK),
     unseen(only(libc::SYS_getrusage, &[(0, 1, Only::Equal)]), "blk: whether a slow write has waited"),
+    unseen(only(libc::SYS_getrusage, &[(0, 0, Only::Equal)]), "a host with transparent huge pages"),
     any(libc::SYS_close),
     only(libc::SYS_fcntl, &[(1, 1, Only::Equal)]), // F_GETFD: std looks before it closes, in debug builds
     any(libc::SYS_epoll_pwait),

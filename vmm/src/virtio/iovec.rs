@@ -1,6 +1,7 @@
 //! Vectored I/O between chains and a descriptor: the place where reads and writes use guest memory directly.
 
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::Arc;
 
@@ -127,6 +128,12 @@ impl IoVecs {
             Some([piece]) => Some((piece.iov_base.cast(), u32::try_from(piece.iov_len).ok()?)),
             _ => None,
         }
+    }
+
+    /// Whether a piece that is left has one of these addresses of the process.
+    pub fn overlaps(&self, addresses: &Range<usize>) -> bool {
+        let mut pieces = self.list.iter().skip(self.first).map(|it| (it.iov_base.addr(), it.iov_len));
+        pieces.any(|(start, length)| start < addresses.end && addresses.start < start + length)
     }
 
     fn slices(&self) -> impl Iterator<Item = VolatileSlice<'_>> {

@@ -115,13 +115,15 @@ impl Machine<Kvm> {
         Ok(self.state(ProcessorState { vcpus, sections }, id, written))
     }
 
-    /// Copies a piece of memory. Only the first call pauses the VM, for a moment.
+    /// Copies a piece of memory. Only the first call pauses the VM, for a moment. A guest that writes too
+    /// fast runs only between two calls.
     pub(super) fn pre_copy(&mut self, given: Vec<OwnedFd>, poll: &mut Poll) -> Response {
         match self.copy_piece(given, poll) {
             Ok(left_bytes) => (Reply::PreCopied { left_bytes }, vec![]),
             Err(error) => {
                 // The client may go on copying disks, so their written pieces stay.
-                self.ram.forget_pre_copy(&self.processor.vm);
+                self.ram.forget_pre_copy();
+                self.end_unused_tracking();
                 self.pre_copy_pause_us = 0;
                 refused(&error)
             }
@@ -137,12 +139,21 @@ impl Machine<Kvm> {
             return Ok(0);
         }
         if !self.ram.pre_copies_to(file.as_ref())? {
-            let ((), pause_us) = self
-                .while_paused(poll, |machine| Ok(machine.ram.prepare_pre_copy(&machine.processor.vm)?))?;
-            self.ram.begin_pre_copy(file)?;
+            self.ram.prepare_pre_copy(&self.processor.vm)?;
+            let ((), pause_us) = self.while_paused(poll, |_| Ok(()))?;
+            self.ram.begin_pre_copy(&self.processor.vm, file)?;
             self.pre_copy_pause_us = pause_us.unwrap_or(0);
         }
-        Ok(self.ram.pre_copy(&self.processor.vm)?)
+        let holds = self.ram.outruns_pre_copy();
+        if holds {
+            self.hold_vcpus(true);
+        }
+        self.slots.iter().for_each(|slot| slot.device.collect_writes());
+        let left = self.ram.pre_copy(&self.processor.vm);
+        if holds {
+            self.hold_vcpus(false);
+        }
+        Ok(left?)
     }
 
     pub(super) fn fork(&mut self, poll: &mut Poll) -> Response {

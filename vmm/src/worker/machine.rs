@@ -300,6 +300,7 @@ impl<P: Processor> Machine<P> {
                 }
                 self.received = None;
                 self.resume(poll);
+                self.end_unused_tracking();
                 Reply::Done
             }
             Request::Proceed if self.outgoing.is_some() || self.received.is_some() => {

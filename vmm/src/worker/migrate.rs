@@ -271,7 +271,7 @@ impl<P: Processor> Machine<P> {
     }
 
     /// Stops or releases the vCPUs, unless they are stopped for another reason.
-    fn hold_vcpus(&self, holds: bool) {
+    pub(super) fn hold_vcpus(&self, holds: bool) {
         if self.phase == Phase::Running && !self.storage.is_full() {
             if holds { self.processor.pause() } else { self.processor.resume() }
         }

@@ -6,6 +6,7 @@ mod machine;
 mod migrate;
 mod patience;
 mod pause;
+mod promote;
 mod storage;
 
 use std::io;
@@ -77,7 +78,9 @@ impl<P: Processor> Worker<P> {
             if is_late {
                 break ExitReason::GuestFault { detail: "it does not continue from its template".into() };
             }
-            let deadlines = [self.machine.storage.next_try(), asks_by, self.machine.throttle_switches_at()];
+            let machine = &self.machine;
+            let deadlines =
+                [machine.storage.next_try(), asks_by, machine.throttle_switches_at(), machine.promotes_at()];
             let deadline = deadlines.into_iter().flatten().min();
             if let Err(error) = self.poll.wait(wait_ms(deadline), &mut ready) {
                 break ExitReason::Internal { detail: format!("epoll_wait: {error}") };
@@ -89,6 +92,7 @@ impl<P: Processor> Worker<P> {
             }
             self.machine.check_room(&mut self.poll);
             self.machine.check_throttle();
+            self.machine.check_promotion(&mut self.poll);
             self.send_status();
         };
         self.console.finish(&mut self.poll);

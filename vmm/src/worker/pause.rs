@@ -72,6 +72,13 @@ impl<P: Processor> Machine<P> {
         self.processor.resume();
     }
 
+    /// Ends the tracking of writes that a copy has begun, as soon as the guest need not wait for that.
+    pub(super) fn end_unused_tracking(&mut self) {
+        if let Some(machine) = P::on_kvm(self).filter(|machine| machine.phase == Phase::Running) {
+            machine.ram.end_tracking(&machine.processor.vm);
+        }
+    }
+
     /// Starts a restored VM, or leaves it paused.
     pub(super) fn start_restored(&mut self, poll: &mut Poll, Restored { paused, same_vm }: Restored) {
         if paused {
@@ -144,6 +151,7 @@ impl<P: Processor> Machine<P> {
 
     pub(super) fn snapshot(&mut self, kind: SnapshotKind, given: Vec<OwnedFd>, poll: &mut Poll) -> Response {
         let made = self.while_paused(poll, |machine| machine.write_snapshot(kind, given));
+        self.end_unused_tracking();
         match made.map(|made| self.with_pause(made)) {
             Ok(made) => (Reply::Snapshot(made), vec![]),
             Err(error) => refused(&error),
@@ -151,9 +159,7 @@ impl<P: Processor> Machine<P> {
     }
 
     pub(super) fn forget_pre_copy(&mut self) {
-        if let Some(machine) = P::on_kvm(self) {
-            machine.ram.forget_pre_copy(&machine.processor.vm);
-        }
+        self.ram.forget_pre_copy();
         self.pre_copy_pause_us = 0;
         self.slots
             .iter_mut()

@@ -11,6 +11,7 @@ use blixard_vmm_api::snapshot::SnapshotKind;
 
 use crate::driver::{Buffer, Device};
 use crate::every::{ALONE, Backings, Driver};
+use crate::huge::{has_huge_pages, maps};
 use crate::network::{Nic, Wire};
 use crate::puppet::{Parts, Puppet};
 use crate::snapshot::{Snapshot, fork, fork_with_pre_copy, kill};
@@ -49,7 +50,7 @@ struct Host<'a> {
 impl Host<'_> {
     fn start(&self, mut parts: Parts) -> (Puppet, Door) {
         parts.config.vcpus = OTHERS as u8 + 1;
-        parts.config.memory.track_writes = true;
+        parts.config.memory.track_writes = !parts.config.memory.transparent_huge_pages;
         parts.add_all_alone(self.backings);
         self.wire.iter().for_each(|wire| parts.add_nic(&wire.tap));
         let door = parts.add_streams();
@@ -164,6 +165,29 @@ fn busy_devices_and_vcpus_continue_from_a_precopied_snapshot() {
     assert_eq!((again.read(CHANGES, 5), again.read(EMPTIES, 5)), (b"later".to_vec(), vec![0; 5]));
     kill(again.0);
     known.goes_on(&snapshot.open(), &host);
+}
+
+#[test]
+fn busy_devices_and_vcpus_continue_while_their_memory_moves_into_huge_pages() {
+    if !possible() || !has_huge_pages() {
+        return;
+    }
+    let (backings, wire) = (Backings::new(), Wire::new());
+    let host = Host { backings: &backings, wire: wire.as_ref() };
+    let (guest, door) = host.start(Parts::new());
+    let (mut known, _client) = Known::begin(&guest, &door, &host);
+    known.work(&guest, &host, "before it was saved");
+    let (snapshot, _) = Snapshot::take(&guest.0.control(), SnapshotKind::Full);
+    kill(guest.0);
+    let mut parts = Parts::going_on(&snapshot.open());
+    parts.config.restore.as_mut().unwrap().same_vm = true;
+    parts.config.memory.transparent_huge_pages = true;
+    let (guest, _door) = host.start(parts);
+    while maps(&guest.0, &snapshot) {
+        known.work(&guest, &host, "while it was moved");
+    }
+    known.work(&guest, &host, "after it was moved");
+    guest.power_off();
 }
 
 #[test]

@@ -19,6 +19,7 @@ mod driver;
 mod every;
 mod golden;
 mod hostile;
+mod huge;
 mod large;
 mod live;
 mod migration;

@@ -29,7 +29,7 @@ impl Snapshot {
         (snapshot, made)
     }
 
-    fn fill(&self, control: &Control, kind: SnapshotKind) -> SnapshotMade {
+    pub fn fill(&self, control: &Control, kind: SnapshotKind) -> SnapshotMade {
         let files = ["state", "memory"].map(|name| self.create(name));
         match control.ask_with(&Request::Snapshot(kind), &files.each_ref().map(AsRawFd::as_raw_fd)) {
             (Reply::Snapshot(made), _) => made,
@@ -45,7 +45,7 @@ impl Snapshot {
         (snapshot, made)
     }
 
-    fn create(&self, name: &str) -> File {
+    pub fn create(&self, name: &str) -> File {
         let path = self.directory.path().join(name);
         File::options().read(true).write(true).create(true).truncate(false).open(path).unwrap()
     }

@@ -32,7 +32,6 @@ impl Ram {
     /// Stops recording writes, unless something else needs them.
     pub fn end_migration(&mut self, vm: &Vm) {
         self.unsent = None;
-        // If this fails, KVM continues to record writes, which only costs the guest time.
-        let _ = self.end_tracking(vm);
+        self.end_tracking(vm);
     }
 }

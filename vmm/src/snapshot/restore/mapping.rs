@@ -6,10 +6,11 @@ use blixard_vmm_api::snapshot::{MemoryConfig, Paging};
 use vm_memory::bitmap::Bitmap;
 
 use super::{Layer, Restore};
-use crate::image::Images;
 use crate::layout::MIB;
 use crate::memory::dirty::PAGE;
+use crate::memory::overlay::Overlay;
 use crate::memory::pages::{self, Extent, Pages};
+use crate::memory::promotion::Promotion;
 use crate::memory::ram::{Base, Ram};
 use crate::memory::userfault::Userfault;
 use crate::memory::{self, sparse};
@@ -18,15 +19,19 @@ use crate::virtio::device::GuestMemory;
 
 impl Restore {
     /// Maps guest memory. Also returns the pager for it, if page faults are handled by userfault.
+    /// `same_vm` says that no other VM uses the snapshot.
     ///
     /// # Errors
     /// It cannot be mapped or read.
-    pub fn memory(&self) -> Result<(Ram, Option<Userfault>), RestoreError> {
+    pub fn memory(&self, same_vm: bool) -> Result<(Ram, Option<Userfault>), RestoreError> {
         let (Some(full), diffs) = (self.layers.first(), self.layers.get(1..).unwrap_or_default()) else {
             return Err(RestoreError::MemoryFile("none".into()));
         };
         if self.is_template && !self.options.track_writes {
             return Ok((self.template_memory(&full.file)?, None));
+        }
+        if self.options.transparent_huge_pages && !self.options.track_writes && self.paging == Paging::Map {
+            return Ok((self.memory_for_huge_pages(full, diffs, same_vm)?, None));
         }
         let size = self.machine.memory;
         let memory = match self.paging {
@@ -86,19 +91,42 @@ impl Restore {
         data.and_then(|data| sparse::read(memory, &data, file)).map_err(RestoreError::ReadMemory)
     }
 
-    /// Memory like that of a VM that boots, with the parts that the template has used mapped over it. So the
+    /// Memory like that of a VM that boots, with the parts of `file` that have data mapped over it. So the
     /// rest can have huge pages, and writes are not tracked.
-    fn template_memory(&self, file: &File) -> Result<Ram, RestoreError> {
+    fn overlaid(&self, file: &File) -> Result<(Ram, Overlay), RestoreError> {
         let mib = u32::try_from(self.machine.memory / MIB).unwrap_or(u32::MAX);
         let options = MemoryConfig { huge_pages: false, fork_ready: false, ..self.options };
         let (memory, _) = memory::create_as(mib, options)?;
-        let mapped = Images::of_template(&memory, file).map_err(RestoreError::ReadMemory)?;
-        let extents: Vec<Extent> = mapped.extents().collect();
+        let overlay = Overlay::new(&memory, file).map_err(RestoreError::ReadMemory)?;
+        Ok((Ram::new(&memory, None, options), overlay))
+    }
+
+    /// The blocks of a template stay mapped: they are few, and all its VMs share them.
+    fn template_memory(&self, file: &File) -> Result<Ram, RestoreError> {
+        let (mut ram, overlay) = self.overlaid(file)?;
+        let extents: Vec<Extent> = overlay.extents().collect();
         // Outside of the mapped parts, one page of the working set would allocate a whole huge page.
-        sparse::unshare(&memory, &pages::overlap(&self.working_set.loaded, &extents));
-        sparse::prefetch(&memory, &extents);
-        let mut ram = Ram::new(&memory, None, options);
-        ram.keep(mapped);
+        sparse::unshare(ram.memory(), &pages::overlap(&self.working_set.loaded, &extents));
+        sparse::prefetch(ram.memory(), &extents);
+        ram.keep_overlay(overlay, None);
+        Ok(ram)
+    }
+
+    fn memory_for_huge_pages(
+        &self,
+        full: &Layer,
+        diffs: &[Layer],
+        same_vm: bool,
+    ) -> Result<Ram, RestoreError> {
+        let (mut ram, overlay) = self.overlaid(&full.file)?;
+        // The kernel then reads the file in pieces of a huge page.
+        memory::advise(ram.memory(), self.options);
+        let extents: Vec<Extent> = overlay.extents().collect();
+        sparse::prefetch(ram.memory(), &pages::overlap(&self.working_set.loaded, &extents));
+        for diff in diffs {
+            sparse::read(ram.memory(), &diff.memory.extents, &diff.file).map_err(RestoreError::ReadMemory)?;
+        }
+        ram.keep_overlay(overlay, Some(Promotion::new((!same_vm).then(|| full.file.clone()), self.options)));
         Ok(ram)
     }
 }

@@ -15,6 +15,7 @@
 mod ring;
 
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -215,6 +216,11 @@ impl Engine {
         self.ring.as_ref().map_or(0, |ring| ring.in_flight)
     }
 
+    /// Whether an operation in flight has a buffer at one of these addresses of the process.
+    pub fn uses(&self, addresses: &Range<usize>) -> bool {
+        self.ring.iter().flat_map(Ring::buffers).any(|buffers| buffers.overlaps(addresses))
+    }
+
     /// Starts an operation with an `id` that no operation in flight has. Returns it if it finishes at once.
     /// Otherwise the next [`Self::poll`] submits it to the kernel.
     pub fn start(&mut self, id: u16, mut operation: Operation, mut buffers: IoVecs) -> Option<Finished> {
@@ -367,7 +373,32 @@ fn all(
 
 #[cfg(test)]
 mod tests {
+    use vm_memory::{GuestAddress, GuestMemoryBackend};
+
     use super::*;
+    use crate::virtio::guest_driver::{Buffer, DriverQueue, guest_memory};
+
+    #[test]
+    fn the_buffers_of_an_operation_are_in_use_until_it_has_finished() {
+        let memory = std::sync::Arc::new(guest_memory(0x20000));
+        let mut driver = DriverQueue::new(&memory, 0x1000, 8, false);
+        driver.post(&[0x4000, 0x6000].map(|at| Buffer::Readable(at, 512))).unwrap();
+        let chain = driver.device_side(0).pop().unwrap().unwrap();
+        let mut buffers = IoVecs::new(&memory);
+        buffers.add_readable(chain.reader(&memory)).unwrap();
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(4096).unwrap();
+        let mut engine = Engine::new(Backing::new(file.into(), false).unwrap());
+        if blixard_needs::check(engine.event_fd().is_some(), "io_uring") {
+            assert!(engine.start(0, Operation::Write { offset: 0, durable: true }, buffers).is_none());
+            let base = memory.get_host_address(GuestAddress(0)).unwrap().addr();
+            let uses = |engine: &Engine, from: usize, to: usize| engine.uses(&(base + from..base + to));
+            assert!(uses(&engine, 0x3000, 0x4001) && uses(&engine, 0x61FF, 0x7000));
+            assert!(!uses(&engine, 0x4200, 0x6000));
+            engine.drain(&mut vec![]);
+            assert!(!uses(&engine, 0, 0x20000));
+        }
+    }
 
     #[test]
     fn the_kernel_counts_the_waits_of_a_thread() {

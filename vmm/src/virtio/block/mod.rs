@@ -327,6 +327,11 @@ impl Block {
         !self.limits.read_only && !self.engine.has_lost()
     }
 
+    /// Whether the kernel may be using one of these addresses of the process for a request.
+    pub fn uses(&self, addresses: &std::ops::Range<usize>) -> bool {
+        self.engine.uses(addresses)
+    }
+
     fn run(&mut self, watch: &mut dyn Watch) {
         if !self.paused {
             self.act(Active::serve, watch);

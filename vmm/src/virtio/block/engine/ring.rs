@@ -59,6 +59,10 @@ impl Ring {
         Ok(Self { io, slots: Vec::new(), in_flight: 0, completed: Vec::new() })
     }
 
+    pub(super) fn buffers(&self) -> impl Iterator<Item = &IoVecs> {
+        self.slots.iter().flatten().map(|slot| &slot.buffers)
+    }
+
     pub(super) fn start(&mut self, slot: Slot) -> Option<Finished> {
         let index = usize::from(slot.id);
         if self.slots.len() <= index {
