@@ -235,11 +235,15 @@ impl CgroupTree {
     }
 
     /// Creates the leaf of a VM with these limits. An existing leaf gets the new limits.
+    /// Only this sets the limit of swap, because a running VMM relies on it: see [`Self::swap_counter`].
     ///
     /// # Errors
     /// See [`CgroupError`].
     pub fn create(&self, vm: VmId, limits: &Limits) -> Result<(), CgroupError> {
         create_folder(&self.leaf(vm))?;
+        if self.has_limits {
+            self.limit_swap(&self.leaf(vm))?;
+        }
         self.limit(vm, limits)
     }
 
@@ -264,7 +268,6 @@ impl CgroupTree {
         let memory = MemController::new(path.clone(), self.root.clone(), true);
         memory.set_limit(number(limits.memory_max)).map_err(wrong("memory.max"))?;
         write(&path.join("memory.high"), &limits.memory_high.to_string())?;
-        self.limit_swap(&path)?;
         for (file, most) in IO_WEIGHTS {
             let file = path.join(file);
             if file.exists() {
@@ -282,6 +285,14 @@ impl CgroupTree {
         // Does not exist if the kernel does not count swap space.
         let file = leaf.join("memory.swap.max");
         if file.exists() { write(&file, if self.swap { "max" } else { "0" }) } else { Ok(()) }
+    }
+
+    /// Opens the counter of a VM's pages in swap, if its leaf may have none. Otherwise a page could go there
+    /// and back between two readings.
+    pub fn swap_counter(&self, vm: VmId) -> Option<OwnedFd> {
+        let leaf = self.leaf(vm);
+        words(&leaf.join("memory.swap.max")).ok().filter(|limit| limit == &["0"])?;
+        File::open(leaf.join("memory.swap.current")).ok().map(Into::into)
     }
 
     /// Creates and opens the leaf of spare VMMs. Their pages stay charged to it after they have moved to the
@@ -439,11 +450,14 @@ mod tests {
     fn memory_of_a_guest_is_not_swapped_out_unless_the_operator_wants_it() {
         let folder = tempfile::tempdir().unwrap();
         let vm = VmId::from_u128(1);
-        let leaf = leaf(folder.path(), vm, &["memory.swap.max"]);
+        let leaf = leaf(folder.path(), vm, &["memory.swap.max", "memory.swap.current"]);
         let tree = CgroupTree::of_others(folder.path());
-        for (tree, written) in [(tree.clone(), "0"), (tree.with_swap(true), "max")] {
-            tree.limit(vm, &Limits::of(1, 128)).unwrap();
+        for (swap, written) in [(false, "0"), (true, "max")] {
+            tree.clone().with_swap(swap).create(vm, &Limits::of(1, 128)).unwrap();
+            // A restarted agent with the other setting leaves a running VM as it is.
+            tree.clone().with_swap(!swap).limit(vm, &Limits::of(1, 128)).unwrap();
             assert_eq!(fs::read_to_string(leaf.join("memory.swap.max")).unwrap(), written);
+            assert_eq!(tree.swap_counter(vm).is_some(), !swap);
         }
     }
 

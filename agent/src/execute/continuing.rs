@@ -159,6 +159,7 @@ fn launch(
         file_systems,
         module_image,
         devices: None,
+        swap_counter: launching::swap_counter(host, vm),
         taps: launching::take_taps(host, vm, wakes || plan.idle_suspend_ms.is_some()),
         vhost: launching::vhost(host, plan),
         mtu: mtu(host, plan),

@@ -33,6 +33,10 @@ pub(super) fn name_options(host: &Host) -> NameOptions {
     host.core().plan.as_ref().map(|plan| plan.name_options.clone()).unwrap_or_default()
 }
 
+pub(super) fn swap_counter(host: &Host, vm: VmId) -> Option<OwnedFd> {
+    host.cgroups.as_ref().ok()?.as_ref()?.swap_counter(vm)
+}
+
 pub(super) fn open_content(host: &Host, blob: &BlobRef) -> Result<OwnedFd, Failure> {
     // The check of content may have just removed a damaged file, which the node then sends again.
     host.store
@@ -203,6 +207,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         file_systems,
         devices,
         module_image,
+        swap_counter: swap_counter(host, vm),
         taps: take_taps(host, vm, plan.idle_suspend_ms.is_some()),
         vhost: vhost(host, &plan),
         mtu: mtu(host, &plan),

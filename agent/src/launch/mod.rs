@@ -23,10 +23,10 @@ use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, Backlog, SockFlag, SockType, UnixAddr, bind, listen, socket};
 
 use self::configure::{KERNEL, SNAPSHOT, config_from, first_names, machine, memory, numbered, restore};
-use crate::durable;
 use crate::jail::{self, FIRST_DESCRIPTOR, JailCommand, JailError, JailedProcess, Program};
 use crate::passthrough::Claim;
 use crate::record::Slot;
+use crate::{durable, share};
 
 pub use configure::{CMDLINE, CONSOLE_LOG_BYTES_MAX, MODULES_DISK, Origin, config};
 
@@ -120,6 +120,8 @@ pub struct Resources<'a> {
     pub devices: Option<Claim>,
     /// All modules of the kernel, open for reading, when the plan has them.
     pub module_image: Option<OwnedFd>,
+    /// The counter of its pages in swap, if it may have none.
+    pub swap_counter: Option<OwnedFd>,
     /// The TAP of each nic.
     pub taps: Vec<OwnedFd>,
     /// The result of [`vhost_net`] for each nic, when [`can_use_vhost`] allows it.
@@ -182,6 +184,10 @@ pub fn invocation(plan: &VmPlan, resources: Resources) -> Result<Invocation, Lau
         return Err(failed("pass the TAP to the VMM")(io::Error::from(io::ErrorKind::NotFound)));
     }
     add_working_set(&mut config, &mut descriptors, resources.working_set);
+    config.swap_counter = resources.swap_counter.map(|it| add(&mut config, &mut descriptors, "swap", it));
+    if let Some(file) = (!config.file_systems.is_empty()).then(share::memory::file).flatten() {
+        config.memory_file = Some(add(&mut config, &mut descriptors, "shared-memory", file));
+    }
     match resources.devices {
         Some(claim) => add_devices(&mut config, &mut descriptors, claim).map_err(LaunchError::Config)?,
         None if plan.devices.is_empty() => {}
@@ -236,9 +242,15 @@ fn first_descriptors(
 fn add_working_set(config: &mut VmConfig, descriptors: &mut Vec<OwnedFd>, working_set: Option<OwnedFd>) {
     if let (Some(restore), Some(file)) = (&mut config.restore, working_set) {
         restore.working_set = Some(WORKING_SET.into());
-        config.descriptors.insert(WORKING_SET.into(), next_number(descriptors));
-        descriptors.push(file);
+        add(config, descriptors, WORKING_SET, file);
     }
+}
+
+/// Adds a descriptor, and returns its name.
+fn add(config: &mut VmConfig, descriptors: &mut Vec<OwnedFd>, name: &str, descriptor: OwnedFd) -> String {
+    config.descriptors.insert(name.into(), next_number(descriptors));
+    descriptors.push(descriptor);
+    name.into()
 }
 
 /// The number that the VMM sees for the descriptor after these.

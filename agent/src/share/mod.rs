@@ -3,7 +3,7 @@
 //! The agent prepares a mount that is attached nowhere, and only the daemon's namespace gets it. So the
 //! kernel removes mounts and loop devices with the last daemon, and nothing has to be recorded.
 //!
-//! * `declared`: the shares of this host; `devices`: which file systems a VM has
+//! * `declared`: the shares of this host; `devices`: which file systems a VM has; `memory`: its memory file
 //! * `daemon`: starts a daemon; [`helper`]: prepares its namespaces; `supervisor`: stays its parent
 //! * `databases`: the files that need locks; `turns`: gives each of them one writer at a time
 //! * `intercept`, `open_call`: open files in place of a daemon; `seccomp`: builds filters
@@ -22,6 +22,7 @@ pub mod helper;
 mod ids;
 mod intercept;
 mod loop_device;
+pub(crate) mod memory;
 mod no_setuid;
 mod open_call;
 pub(crate) mod open_files;

@@ -42,8 +42,13 @@ pub fn of(place: BorrowedFd<'_>) -> io::Result<OwnedFd> {
 
 /// A new mount of the ext4 file system on a device. All mounts of one device are the same file system.
 pub fn of_ext4(device: &str) -> io::Result<OwnedFd> {
-    // SAFETY: the kernel reads only the constant string.
-    let context = descriptor(unsafe { libc::syscall(libc::SYS_fsopen, c"ext4".as_ptr(), CLOSE_ON_EXEC) })?;
+    of_new(c"ext4", &[(c"source", &CString::new(device)?), (c"errors", c"remount-ro")])
+}
+
+/// A new mount of a file system of this kind.
+pub fn of_new(kind: &CStr, options: &[(&CStr, &CStr)]) -> io::Result<OwnedFd> {
+    // SAFETY: the kernel reads only the string, which outlives the call.
+    let context = descriptor(unsafe { libc::syscall(libc::SYS_fsopen, kind.as_ptr(), CLOSE_ON_EXEC) })?;
     let configure = |command: i32, words: [Option<&CStr>; 2]| {
         let [key, value] = words.map(|word| word.map_or(std::ptr::null(), CStr::as_ptr));
         // SAFETY: the kernel reads the strings, which outlive the call.
@@ -51,8 +56,9 @@ pub fn of_ext4(device: &str) -> io::Result<OwnedFd> {
             libc::syscall(libc::SYS_fsconfig, context.as_raw_fd(), command, key, value, 0)
         })
     };
-    configure(FSCONFIG_SET_STRING, [Some(c"source"), Some(CString::new(device)?.as_c_str())])?;
-    configure(FSCONFIG_SET_STRING, [Some(c"errors"), Some(c"remount-ro")])?;
+    for (key, value) in options {
+        configure(FSCONFIG_SET_STRING, [Some(key), Some(value)])?;
+    }
     configure(FSCONFIG_CMD_CREATE, [None, None])?;
     // SAFETY: the call takes only numbers.
     descriptor(unsafe { libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), CLOSE_ON_EXEC, 0) })

@@ -58,6 +58,7 @@ fn failed_launch(stage: &Stage, plan: &VmPlan) -> String {
         working_set: None,
         volumes: vec![file()],
         module_image: None,
+        swap_counter: None,
         taps: vec![],
         vhost: None,
         mtu: 1500,
