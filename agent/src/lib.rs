@@ -108,6 +108,7 @@ mod guest_stream;
 mod guest_text;
 mod histories;
 mod host_check;
+mod host_memory;
 mod kept;
 mod ledger;
 mod moves;

@@ -1,6 +1,5 @@
 //! The clocks of this host, and facts about it.
 
-use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::errno::Errno;
@@ -45,30 +44,6 @@ pub fn boottime_ms() -> u64 {
 /// It cannot be read, as one sentence.
 pub fn boot_id() -> Result<String, String> {
     blixard_agent_api::held::boot_id().map_err(|e| format!("cannot read the boot id: {e}"))
-}
-
-/// Memory of the host in MiB.
-///
-/// # Errors
-/// It cannot be read, as one sentence.
-pub fn memory_mib() -> Result<u64, String> {
-    meminfo_mib("MemTotal")
-}
-
-/// Memory in MiB that programs can get without swapping.
-///
-/// # Errors
-/// It cannot be read, as one sentence.
-pub fn available_mib() -> Result<u64, String> {
-    Ok(meminfo_mib("MemAvailable")? + (blixard_agent_api::usage::zfs_cache_bytes() >> 20))
-}
-
-fn meminfo_mib(name: &str) -> Result<u64, String> {
-    let path = "/proc/meminfo";
-    let text = fs::read_to_string(path).map_err(|e| format!("cannot read {path}: {e}"))?;
-    let total = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    let kib = total.and_then(|rest| rest.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
-    kib.map(|kib| kib / 1024).ok_or_else(|| format!("{path} has no {name}"))
 }
 
 /// A random number. It is never 0, which means that there is none.

@@ -19,6 +19,7 @@ use crate::error::sentence;
 use crate::freezer::Freezer;
 use crate::guest_init::{self, GuestInit};
 use crate::histories::{Histories, TrackedDisks};
+use crate::host_memory::HostMemory;
 use crate::jail::Program;
 use crate::ledger::{self, Ledger, LedgerError, Position};
 use crate::record::{Record, Recorded};
@@ -38,8 +39,8 @@ pub(crate) mod moves;
 pub(crate) mod named;
 mod planned;
 mod polling;
-pub(crate) mod projects;
 mod processor;
+pub(crate) mod projects;
 mod report;
 mod report_log;
 mod roles;
@@ -142,6 +143,7 @@ impl Host {
         let freezer = Arc::new(Freezer::new(cgroups.clone().ok().flatten()));
         let histories = Arc::new(Histories::new(&config.state));
         let storages = Arc::new(Storages::new(&config));
+        let memory_mib = HostMemory::read(&cgroups)?.total_mib;
         let host = Self {
             ledger,
             program: Program::load(&config.vmm).map_err(|e| sentence(&e)),
@@ -160,7 +162,7 @@ impl Host {
             nic_change: Mutex::default(),
             watch: Watch::new().map_err(|e| format!("cannot watch VMMs: {e}"))?,
             boot_id: system::boot_id()?,
-            memory_mib: system::memory_mib()?,
+            memory_mib,
             core: Mutex::new(Core::new(Arc::clone(&freezer), system::random()?)),
             freezer,
             cpu: OnceLock::new(),

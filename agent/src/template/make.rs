@@ -16,15 +16,16 @@ use super::guest::{MakeError, failed, when_ready};
 use super::trial;
 use crate::cgroup::{CgroupTree, Limits};
 use crate::disk::Space;
+use crate::durable;
 use crate::error::sentence;
 use crate::host::Host;
+use crate::host_memory::HostMemory;
 use crate::launch::Jail;
 use crate::launch::template::Guests;
 use crate::record::Slot;
 use crate::shape::Shape;
 use crate::template_files::{Template, unnamed};
 use crate::vmm_call::CallError;
-use crate::{durable, system};
 
 /// The id of the guest. Its cgroup and its folder have other names than those of a VM with this id.
 const ID: VmId = VmId::from_u128(0);
@@ -46,7 +47,7 @@ fn cgroups(host: &Host) -> Option<CgroupTree> {
 pub fn make(host: &Host, shape: &Shape) -> Result<Template, MakeError> {
     let (Ok(program), Ok(_)) = (&host.program, &host.cgroups) else { return Err(MakeError::Lacks("a VMM")) };
     // The scheduler does not count this memory: once for the guest, and once for its file.
-    if !system::available_mib().is_ok_and(|mib| mib >= 2 * u64::from(shape.boot_mib())) {
+    if !HostMemory::read(&host.cgroups).is_ok_and(|it| it.available_mib >= 2 * u64::from(shape.boot_mib())) {
         return Err(MakeError::Lacks("free memory"));
     }
     if Space::of(&host.config.state).less(shape.template_bytes()).is_crowded() {

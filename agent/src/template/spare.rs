@@ -12,11 +12,11 @@ use crate::cgroup::CgroupTree;
 use crate::error::sentence;
 use crate::host::Host;
 use crate::host::spares::Spare;
+use crate::host_memory::HostMemory;
 use crate::launch::spare::SpareVmm;
 use crate::launch::{Invocation, Jail, LaunchError};
 use crate::record::{Recorded, Slot};
 use crate::shape::Shape;
-use crate::system;
 use crate::template_files::Template;
 
 /// How long a template gets no spares after one has failed.
@@ -26,7 +26,8 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(600);
 pub(crate) fn provide(host: &Host, shape: &Shape) {
     let begin = Instant::now();
     // The scheduler does not count the memory of spares.
-    let has_memory = system::available_mib().is_ok_and(|mib| mib >= 2 * u64::from(shape.boot_mib()));
+    let has_memory =
+        HostMemory::read(&host.cgroups).is_ok_and(|it| it.available_mib >= 2 * u64::from(shape.boot_mib()));
     let Some(template) = host.templates.get(shape).filter(|it| has_memory && it.allows_spares(begin)) else {
         return;
     };
