@@ -3,9 +3,13 @@
 
 use std::arch::global_asm;
 use std::fs;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::process::Command;
 use std::time::Duration;
 
+use blixard_vmm_api::config::FileSystemConfig;
 use blixard_vmm_api::control::{Reply, Request};
 use blixard_vmm_api::snapshot::{PRE_COPY_PIECE, SnapshotKind, pre_copy};
 
@@ -186,7 +190,7 @@ fn a_snapshot_reads_unused_memory_only_while_some_of_the_vm_is_in_swap() {
         let faults = || -> u64 { of_process(&guest.0, "stat").split(' ').nth(9).unwrap().parse().unwrap() };
         let faults_with = |text: &str| {
             counter.set_len(0).unwrap();
-            std::os::unix::fs::FileExt::write_all_at(&counter, text.as_bytes(), 0).unwrap();
+            counter.write_all_at(text.as_bytes(), 0).unwrap();
             let before = faults();
             Snapshot::take(&guest.0.control(), SnapshotKind::Full);
             faults() - before
@@ -195,4 +199,28 @@ fn a_snapshot_reads_unused_memory_only_while_some_of_the_vm_is_in_swap() {
         let [_, without, with] = ["0\n", "0\n", "4096\n"].map(faults_with);
         assert!(with > without + 8, "{with} and {without} page faults");
     }
+}
+
+#[test]
+fn the_memory_of_a_guest_with_shared_files_is_the_given_file() {
+    let Some(program) = blixard_needs::virtiofsd().filter(|_| possible()) else { return };
+    let (folder, file) = (tempfile::tempdir().unwrap(), tempfile::tempfile().unwrap());
+    let path = folder.path().join("socket");
+    let mut daemon = Command::new(program);
+    daemon.stdin(OwnedFd::from(UnixListener::bind(&path).unwrap()));
+    daemon.args(["--fd=0", "--sandbox=none", "--log-level=off", "--shared-dir"]).arg(folder.path());
+    let mut parts = Parts::new();
+    let socket = parts.give("files", UnixStream::connect(path).unwrap());
+    let mut daemon = daemon.spawn().unwrap();
+    parts.config.file_systems.push(FileSystemConfig { tag: "files".into(), socket });
+    parts.config.memory_file = Some(parts.give("shared", file.try_clone().unwrap()));
+    let guest = parts.start();
+    guest.write32(8 * MIB, 7);
+    assert_eq!(guest.read32(8 * MIB), 7);
+    let mut word = [0; 4];
+    file.read_exact_at(&mut word, (8 * MIB).into()).unwrap();
+    assert_eq!(u32::from_le_bytes(word), 7);
+    guest.power_off();
+    // It ends with its connection.
+    daemon.wait().unwrap();
 }
