@@ -96,8 +96,16 @@ macro_rules! write_msr {
     };
 }
 
-// In x2APIC mode, it prints w while interrupt 0x50 is in service. That delays interrupt 0x40 and its timer.
-// After some input it prints a, and then b and c in their handlers.
+/// Code that prints 1 if interrupt 0x50 is in service, and otherwise 0. It leaves the serial port in DX.
+macro_rules! print_in_service {
+    () => {
+        "mov ecx, 0x812\nrdmsr\nshr eax, 16\nadd al, 0x30\nmov dx, 0x3f8\nout dx, al\n"
+    };
+}
+
+// In x2APIC mode, it handles interrupt 0x50 while its task priority delays interrupt 0x40 and its timer. It
+// prints what is in service and w. After some input it prints what is in service and a. Then the two other
+// handlers print b and c.
 guest!(
     delays_interrupts, apic_start, apic_end, pvh: true,
     ".code32",
@@ -116,6 +124,7 @@ guest!(
     "hlt",
     "jmp 4b",
     "5:",
+    write_msr!("0x808", "0x40"),
     write_msr!("0x83f", "0x40"),
     // The timer, with a deadline in 2^30 cycles.
     write_msr!("0x832", "0x40030"),
@@ -125,13 +134,16 @@ guest!(
     "mov ecx, 0x6e0",
     "wrmsr",
     "sti",
-    "mov dx, 0x3f8",
+    print_in_service!(),
     "mov al, 0x77",
     "out dx, al",
     "mov dx, 0x3fd",
     "2: in al, dx",
     "test al, 1",
     "jz 2b",
+    print_in_service!(),
+    "cli",
+    write_msr!("0x808", "0"),
     "mov al, 0x61",
     // Prints a letter, and ends the interrupt.
     "3: mov dx, 0x3f8",
@@ -159,7 +171,9 @@ fn an_x2apic_keeps_its_timer_and_the_interrupts_that_wait_or_are_in_service() {
     let first = Vm::run(delays_interrupts(), &["--control", "DIR/control", "--memory", "16"]);
     first.wait_for(b'w');
     let (snapshot, _) = Snapshot::take(&first.control(), SnapshotKind::Full);
-    assert_eq!(kill(first).output, "w");
+    // Software implementations of KVM may have no interrupt in service.
+    let expected = kill(first).output.replace('w', "abc");
+    assert!(["1abc", "0abc"].contains(&expected.as_str()), "{expected}");
     // This VM is saved before any of its vCPUs has run.
     let paused = restore(&snapshot, &[], &["--paused"]);
     let (again, _) = Snapshot::take(&paused.control(), SnapshotKind::Full);
@@ -168,6 +182,6 @@ fn an_x2apic_keeps_its_timer_and_the_interrupts_that_wait_or_are_in_service() {
         let vm = restore(&snapshot, &[], &[]);
         vm.stdin.as_ref().unwrap().write_all(b"x").unwrap();
         let end = vm.end();
-        assert_eq!((end.code, end.output.as_str()), (Some(0), "abc"), "{end:?}");
+        assert_eq!((end.code, end.output.as_str()), (Some(0), expected.as_str()), "{end:?}");
     }
 }
