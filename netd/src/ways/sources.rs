@@ -42,7 +42,7 @@ pub fn read() -> io::Result<(Vec<Source>, BTreeSet<Rule>)> {
 fn senders(content: &[u8]) -> Option<Subnet> {
     let (head, rest) = content.split_first_chunk::<{ wire::HEAD }>()?;
     // `struct fib_rule_hdr` has the lengths of destination and source, the type of service, and the action 1.
-    let [_, 0, prefix @ 1.., 0, _, _, _, 1, flags @ ..] = *head else { return None };
+    let [_, 0, prefix @ 1..=128, 0, _, _, _, 1, flags @ ..] = *head else { return None };
     let is_plain = u32::from_ne_bytes(flags) & FIB_RULE_INVERT == 0
         && attributes(rest).all(|(kind, _)| PLAIN.contains(&kind))
         && attribute(rest, FRA_SUPPRESS_PREFIXLEN).is_none_or(|length| length == [0xff; 4]);
