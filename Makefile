@@ -20,7 +20,8 @@ packaged-programs: prerequisites-build
 # In one build with the others, iroh would turn on features of the libraries that they share.
 	$(CARGO) build --release -p blixard-link
 	$(CARGO) build --profile lean -p blixard-vmm -p blixard-init --bin blixard-vmm --bin blixard-init
-	install $(LEAN)/blixard-vmm $(LEAN)/blixard-init $(RELEASE)
+	$(CARGO) build --profile lean -p blixard-witness
+	install $(LEAN)/blixard-vmm $(LEAN)/blixard-init $(LEAN)/blixard-witness $(RELEASE)
 
 .PHONY: release
 release: packaged-programs ## build all programs for installation, in target/x86_64-unknown-linux-musl/release

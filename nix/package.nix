@@ -32,7 +32,8 @@ pkgsStatic.rustPlatform.buildRustPackage {
   postBuild = ''
     cargo build --offline --target ${target} --release --package blixard-link
     cargo build --offline --target ${target} --profile lean --package blixard-vmm --package blixard-init
-    install target/${target}/lean/blixard-{vmm,init} target/${target}/release
+    cargo build --offline --target ${target} --profile lean --package blixard-witness
+    install target/${target}/lean/blixard-{vmm,init,witness} target/${target}/release
   '';
   # The tests need programs and rights that a build does not have.
   doCheck = false;

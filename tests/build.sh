@@ -12,7 +12,7 @@ names="blixard blixard-agent blixard-init blixard-names blixard-netd blixard-nod
 if [ "${1:-}" = --first-vm ]; then
     shift
 else
-    names="$names blixard-backup blixard-link blixard-rbd blixard-lab blixard-lab-vmm blixard-vmm-run"
+    names="$names blixard-backup blixard-link blixard-rbd blixard-lab blixard-lab-vmm blixard-vmm-run blixard-witness"
 fi
 for name in $names; do set -- "$@" --bin "$name"; done
 messages=$(${CARGO:-cargo} build --workspace --message-format=json-render-diagnostics "$@")

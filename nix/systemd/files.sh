@@ -24,6 +24,11 @@ make_tree() {
         echo "warning: $1 has no blixard-backup, which backup targets need; make release builds it" >&2
     fi
     for program in blixard-link blixard-rbd; do [ ! -e "$1/$program" ] || cp "$1/$program" "$2$libexec/"; done
+    if [ -e "$1/blixard-witness" ]; then
+        cp "$1/blixard-witness" "$2$libexec/"
+    else
+        echo "warning: $1 has no blixard-witness, which doctor --try --long needs; make release builds it" >&2
+    fi
     chmod 755 "$2/usr/bin/"* "$2$libexec/"*
     for folder in systemd/system sysusers.d tmpfiles.d sysctl.d; do mkdir -p "$2/usr/lib/$folder"; done
     cp "$units"/*.service "$units"/*.socket "$2/usr/lib/systemd/system/"

@@ -7,9 +7,10 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::Phase;
+use blixard_agent_api::{KeptDisk, Phase};
 use blixard_tests::kernel::fake_kernel;
 use blixard_tests::sim_agent::{Manner, SimAgent};
+use blixard_vmm_api::VmId;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -44,6 +45,7 @@ impl Host {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name);
         fs::write(path("blixard-init"), "a program").unwrap();
+        fs::write(path("blixard-witness"), "another program").unwrap();
         fs::write(path("kernel"), fake_kernel()).unwrap();
         let drivers = "virtio_pci vmw_vsock_virtio_transport virtio_blk erofs overlay ext4 virtio_net";
         let built_in: Vec<String> = drivers.split(' ').map(|name| format!("kernel/{name}.ko\n")).collect();
@@ -85,6 +87,29 @@ impl Host {
 
     fn trial(&self) -> Process {
         Process(self.command("doctor --try -o json --bin-dir .").stdout(Stdio::piped()).spawn().unwrap())
+    }
+
+    /// Begins a long trial, and returns when that waits for its witness.
+    fn long_trial(&self, format: &str) -> Process {
+        let mut command = self.command(&format!("doctor --try --long -o {format} --bin-dir ."));
+        let trial = Process(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+        let own = format!("-{}-", trial.0.id());
+        until(|| {
+            self.agent.finish_removals();
+            self.agent.plan().vms.iter().any(|vm| vm.name.contains(&own))
+        });
+        trial
+    }
+
+    /// The exit code, the report and the progress of a long trial.
+    fn long_result(&self, mut trial: Process) -> (Option<i32>, String, String) {
+        until(|| {
+            self.agent.finish_removals();
+            trial.0.try_wait().unwrap().is_some()
+        });
+        let report = std::io::read_to_string(trial.0.stdout.take().unwrap()).unwrap();
+        let progress = std::io::read_to_string(trial.0.stderr.take().unwrap()).unwrap();
+        (trial.0.wait().unwrap().code(), report, progress)
     }
 
     /// The number of VMs, volumes and images that the trial with this process id has.
@@ -159,4 +184,73 @@ fn a_trial_removes_what_a_killed_one_has_left_but_nothing_of_a_running_one_or_of
         assert!(code == Some(expected) && steps.contains("try cold start: warning: interrupted"), "{steps}");
     }
     assert_eq!(host.objects(), "blixard-trial-mine\n");
+}
+
+/// Name and state of each step in the report of a long trial.
+fn long_steps(report: &str) -> Vec<String> {
+    let report: Value = serde_json::from_str(report).unwrap();
+    let line = |step: &Value| ["step", "state"].map(|key| step[key].as_str().unwrap()).join(" ");
+    report["steps"].as_array().unwrap().iter().map(line).collect()
+}
+
+#[test]
+fn the_report_of_a_long_trial_has_the_cause_and_the_host_but_no_name_or_address() {
+    let host = Host::new(Manner::Manual);
+    let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let reason = "nft says no on one to 10.9.8.7 and fd00::7 for \"the shop\" in /home/ann";
+    for format in ["table", "json"] {
+        let trial = host.long_trial(format);
+        let vm = host.agent.plan().vms.remove(0);
+        host.agent.happen(vm.vm, |it| {
+            (it.start, it.phase, it.reason) = (vm.start, Phase::Failed, Some(reason.into()));
+        });
+        let (code, report, progress) = host.long_result(trial);
+        assert!(progress.contains("image: ok") && progress.contains(reason), "{progress}");
+        for part in ["nft says no", kernel.trim(), "processor microcode", "file system", "swap", "SMT"] {
+            assert!(report.contains(part), "{part}: {report}");
+        }
+        let (id, folder) = (vm.vm.to_string(), host.folder.path().to_str().unwrap());
+        for part in [" one ", "10.9.8.7", "fd00", "shop", "/home", "blixard-trial", &id, folder] {
+            assert!(!report.contains(part), "{part}: {report}");
+        }
+        assert_eq!((code, host.objects().as_str()), (Some(1), ""), "{report}");
+    }
+}
+
+#[test]
+fn a_witness_that_says_nothing_does_not_pass() {
+    let host = Host::new(Manner::Prompt);
+    let output = host.command("doctor --try --long -o json --bin-dir .").output().unwrap();
+    let report = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(long_steps(&report), ["image ok", "start bad", "removal ok"], "{report}");
+    assert_eq!((output.status.code(), host.objects().as_str()), (Some(1), ""));
+}
+
+#[test]
+fn an_interrupted_long_trial_reports_and_removes_its_kept_disk_but_not_that_of_a_user() {
+    let host = Host::new(Manner::Manual);
+    let trial = host.long_trial("json");
+    let witness = host.agent.plan().vms.remove(0);
+    for (number, name) in [(1, witness.name.as_str()), (2, "my-witness")] {
+        host.agent.keep(KeptDisk {
+            id: VmId::from_u128(number),
+            vm: VmId::from_u128(number + 2),
+            name: name.into(),
+            project: "default".into(),
+            epoch: witness.epoch,
+            size_bytes: 1 << 20,
+            since_ms: 0,
+            went_back: true,
+            image: None,
+            vm_removed: false,
+            shared: false,
+        });
+    }
+    until(|| host.run("volume ls --kept").contains("my-witness"));
+    kill(Pid::from_raw(trial.0.id().cast_signed()), Signal::SIGINT).unwrap();
+    let (code, report, _) = host.long_result(trial);
+    assert_eq!(long_steps(&report), ["image ok", "start warning", "removal ok"], "{report}");
+    assert_eq!((code, host.run("ps -a -o name") + &host.run("image ls -o name")), (Some(130), String::new()));
+    let kept = host.run("volume ls --kept");
+    assert!(kept.contains("my-witness") && !kept.contains("blixard-trial"), "{kept}");
 }

@@ -45,6 +45,7 @@ impl Layers {
         let mut programs = UNDER_TEST.map(|name| (name, under_test.join(name))).to_vec();
         programs
             .extend([("blixard-vmm", own.with_file_name("blixard-lab-vmm")), ("blixard-lab", own.clone())]);
+        programs.push(("blixard-witness", own.with_file_name("blixard-witness")));
         let debian: PathBuf = output(Command::new(&rig).arg("unpack"))?.into();
         if !images.join("debian.tar").exists() {
             output(Command::new(&rig).arg("guest-images").arg(&images))?;

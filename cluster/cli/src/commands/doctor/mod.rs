@@ -8,7 +8,7 @@
 //! * `findings`: their table and exit code
 //! * `repair`: `--fix`
 //! * `nodes`: `--cluster`
-//! * `trial`: `--try`
+//! * `trial`: `--try` and `--long`
 //! * `report`: `--report`
 
 mod commands;
@@ -20,6 +20,7 @@ mod repair;
 mod report;
 mod trial;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use blixard_api::client::{ClientError, Host};
@@ -31,6 +32,7 @@ use clap::Args;
 use crate::error::{CliError, code};
 use crate::remote::context::Context;
 use findings::{exit_code, text};
+use trial::Outcome;
 
 /// Options of `doctor`.
 #[derive(Debug, Args)]
@@ -44,6 +46,11 @@ pub struct DoctorOptions {
     /// Also run real VMs on the node: cold and warm start, volume, network, names and fork
     #[arg(long = "try")]
     pub trial: bool,
+    /// With --try: instead, check that a guest loses nothing in snapshot, restore, suspension, fork and move
+    ///
+    /// It takes a few minutes, and prints a report without secrets, names or addresses.
+    #[arg(long, requires = "trial", conflicts_with = "report")]
+    pub long: bool,
     /// Print what a bug report needs: versions, checks, settings and logs, without secrets
     #[arg(long)]
     pub report: bool,
@@ -73,10 +80,15 @@ pub async fn doctor(context: &Context, options: &DoctorOptions) -> Result<u8, Cl
         findings = examine(root, folder).await;
     }
     merge(&mut findings, node(context).await);
-    let (steps, signal) = if options.trial { trial::run(context, folder).await? } else { (vec![], None) };
-    findings.extend(steps);
-    let code = signal.unwrap_or(if is_repaired { exit_code(&findings) } else { code::ERROR });
-    if options.report {
+    let system =
+        if options.long { Some(before_long_trial(context, root, folder, &findings).await) } else { None };
+    let tried =
+        if options.trial { trial::run(context, folder, options.long).await? } else { Outcome::default() };
+    findings.extend(tried.findings());
+    let code = tried.signal.unwrap_or(if is_repaired { exit_code(&findings) } else { code::ERROR });
+    if let Some(system) = system {
+        trial::summary::print(context.output, system, tried)?;
+    } else if options.report {
         report::print(context, root, folder, findings).await?;
     } else if context.output.structured() {
         context.output.value(&findings)?;
@@ -84,6 +96,25 @@ pub async fn doctor(context: &Context, options: &DoctorOptions) -> Result<u8, Cl
         context.output.text(&text(&findings))?;
     }
     Ok(code)
+}
+
+/// Shows the findings that need attention, and returns the facts for the report of `--long`. That only counts
+/// the findings, because they have names and addresses.
+async fn before_long_trial(
+    context: &Context,
+    root: &Path,
+    folder: Option<&Path>,
+    findings: &[Finding],
+) -> BTreeMap<String, String> {
+    let problems: Vec<Finding> = findings.iter().filter(|f| f.state != OK).cloned().collect();
+    if !problems.is_empty() && !context.output.quiet {
+        context.output.note(&text(&problems));
+    }
+    let mut system = report::public_facts(context, root, folder).await;
+    let counts =
+        [OK, WARNING, BAD].map(|state| (state, findings.iter().filter(|f| f.state == state).count()));
+    system.insert("checks".into(), counts.map(|(state, count)| format!("{count} {state}")).join(", "));
+    system
 }
 
 /// All checks that need no node.

@@ -1,11 +1,12 @@
 //! `doctor --report`: what a bug report needs. It needs no node, and never reads the VMs of users.
 //!
-//! * `system`: versions and hardware
+//! * `system`, `machine`: versions and hardware, and how the host is set up
 //! * `settings`, `logs`: those parts that a list allows
 //! * `sections`: what these share
 //! * `mask`: a second defence for the free text of errors
 
 mod logs;
+mod machine;
 mod mask;
 mod sections;
 mod settings;
@@ -23,6 +24,7 @@ use crate::output::printable;
 use crate::remote::context::Context;
 use mask::Mask;
 use sections::Sections;
+pub use system::public_facts;
 
 #[derive(Serialize)]
 struct Report {

@@ -1,5 +1,5 @@
-//! The guests of a trial. Their only program is a copy of `blixard-init`; `vmm/init/src/trial.rs` has its
-//! commands.
+//! The guests of a trial. Their only program is a copy of `blixard-init`, whose commands are in
+//! `vmm/init/src/trial.rs`, or with `--long` of `blixard-witness`.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -14,7 +14,7 @@ use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
 
 use super::name::{LABEL, LIFETIME};
 use super::state::{Trial, cause, failure};
-use crate::error::CliError;
+use crate::error::{CliError, code};
 use crate::exit::{ended, exit_code};
 use crate::local::{programs, upload};
 use crate::output::Output;
@@ -23,8 +23,7 @@ use crate::remote::exec;
 use crate::remote::pump::converse;
 use crate::units::{now_ms, show_short};
 
-const PROGRAM: &str = "/blixard-trial";
-const PORT: &str = "7000";
+pub const PORT: &str = "7000";
 /// Size of each disk.
 pub const DISK_MIB: u64 = 32;
 /// Longest time of a command. Those that use the network give up earlier, with the cause.
@@ -38,20 +37,29 @@ pub fn new_id() -> Result<VmId, CliError> {
     Ok(VmId::from_parts(now_ms(), client::random()?))
 }
 
-/// The image of a trial. It contains the name, so that no two trials have the same digest.
-pub fn image(folder: Option<&Path>, name: String) -> Result<Upload, CliError> {
-    let path = programs::find(folder, "blixard-init")?;
-    let program =
-        std::fs::read(&path).map_err(|e| CliError::local(format!("cannot read {}", path.display()), e))?;
-    let files = vec![(PROGRAM.trim_start_matches('/'), program), ("etc/trial", name.into_bytes())];
-    Ok(upload::of_files(0o755, files))
-}
-
 impl Trial<'_> {
+    /// The path of the program in the guests.
+    pub(super) fn program(&self) -> &'static str {
+        if self.is_long { "/blixard-witness" } else { "/blixard-trial" }
+    }
+
+    /// The image of a trial. It contains the name, so that no two trials have the same digest.
+    pub(super) fn image(&self, folder: Option<&Path>) -> Result<Upload, CliError> {
+        let path = programs::find(folder, if self.is_long { "blixard-witness" } else { "blixard-init" })?;
+        let program = std::fs::read(&path)
+            .map_err(|e| CliError::local(format!("cannot read {}", path.display()), e))?;
+        let name = self.name.clone().into_bytes();
+        Ok(upload::of_files(
+            0o755,
+            vec![(self.program().trim_start_matches('/'), program), ("etc/trial", name)],
+        ))
+    }
+
     /// The request for a VM. It is small whatever the default sizes are, so that it fits on a busy host.
     pub(super) fn vm(&self, role: &str, placement: &Placement) -> Result<CreateVm, CliError> {
+        let seconds = LIFETIME.as_secs().to_string();
         let spec = VmSpec {
-            command: Some([PROGRAM, "serve", PORT, &LIFETIME.as_secs().to_string()].map(String::from).into()),
+            command: Some([self.program(), "serve", PORT, &seconds].map(String::from).into()),
             disk_mib: DISK_MIB,
             storage: self.storage.clone(),
             stdio: Stdio::Recorded,
@@ -104,7 +112,7 @@ impl Trial<'_> {
 
     /// Runs a command of the trial's program in a VM, and returns its output.
     pub(super) async fn ask(&self, vm: &VmView, words: &[&str]) -> Result<String, CliError> {
-        let args = [PROGRAM].iter().chain(words).map(|word| (*word).to_owned()).collect();
+        let args = [self.program()].iter().chain(words).map(|word| (*word).to_owned()).collect();
         let command = Command { args, ..Command::default() };
         let start = Frame::Start(ExecRequest { command, terminal: None, stdin: false });
         let mut output = Vec::new();
@@ -126,6 +134,7 @@ impl Trial<'_> {
         let reason = match result {
             Ok(Ok(0)) => return Ok(output),
             Ok(Ok(code)) => format!("{output} (exit code {code})"),
+            Ok(Err(error)) if error.code() == code::DENIED => return Err(error),
             Ok(Err(error)) => cause(&error),
             Err(_) => format!("no result within {}", show_short(COMMAND_TIME)),
         };

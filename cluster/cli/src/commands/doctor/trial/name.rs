@@ -12,6 +12,8 @@ use crate::error::CliError;
 
 /// The label that holds the name, and the beginning of the name. Forks would lose a label with `blixard.`.
 pub const LABEL: &str = "blixard-trial";
+/// How the name of the witness ends.
+pub const WITNESS: &str = "witness";
 /// The VMs of a trial end by themselves after this time.
 pub const LIFETIME: Duration = Duration::from_secs(3 * 3600);
 

@@ -11,7 +11,7 @@ use blixard_api::volume::CreateVolume;
 use blixard_doctor::{BAD, WARNING};
 use blixard_vmm_api::names::{NAMES_ADDRESS, NAMES_DOMAIN};
 
-use super::guest::{self, DISK_MIB, new_id};
+use super::guest::{DISK_MIB, new_id};
 use super::state::{Trial, failure};
 use super::{name, removal, warm};
 use crate::error::CliError;
@@ -20,8 +20,8 @@ use crate::remote::context::{self, Context};
 /// Where the guest mounts the volume.
 const MOUNT_PATH: &str = "/volume";
 
-/// Runs the steps on a node. `folder` has the programs of Blixard, if the user named one.
-pub async fn all(trial: &Trial<'_>, node: &str, folder: Option<&Path>) -> Result<(), CliError> {
+/// The steps before the first VM. Returns what keeps VMs on the node.
+pub async fn prepare(trial: &Trial<'_>, node: &str, folder: Option<&Path>) -> Result<Placement, CliError> {
     let client = &trial.context.client;
     let taints = client.call(endpoint::GetNodePolicy.at([node])).await?.taints;
     let placement = Placement {
@@ -38,14 +38,14 @@ pub async fn all(trial: &Trial<'_>, node: &str, folder: Option<&Path>) -> Result
     }
 
     trial.begin("image");
-    trial
-        .create(client.import_image(
-            blixard_api::image::COMMON,
-            &trial.name,
-            guest::image(folder, trial.name.clone())?,
-        ))
-        .await?;
+    trial.create(client.import_image(blixard_api::image::COMMON, &trial.name, trial.image(folder)?)).await?;
     trial.pass("the node has imported an image");
+    Ok(placement)
+}
+
+/// Runs the steps on a node. `folder` has the programs of Blixard, if the user named one.
+pub async fn all(trial: &Trial<'_>, node: &str, folder: Option<&Path>) -> Result<(), CliError> {
+    let placement = prepare(trial, node, folder).await?;
 
     trial.begin("cold start");
     let first = boot(trial, node, &placement).await?;
