@@ -94,6 +94,8 @@ fn until(is_done: impl Fn() -> bool) {
 }
 
 pub fn maps(vm: &Vm, snapshot: &Snapshot) -> bool {
+    // The reply comes after the restore.
+    vm.control().status();
     of_process(vm, "maps").contains(&snapshot.path("memory"))
 }
 
