@@ -121,6 +121,8 @@ for group in "$@"; do
         program ethtool ethtool
         file /usr/share/keyrings/debian-archive-keyring.gpg debian-archive-keyring
         program mkfs.ext4 e2fsprogs
+        program mkfs.xfs xfsprogs
+        program mkfs.btrfs btrfs-progs
         program fsck.erofs erofs-utils
         program pzstd zstd
         program xz xz-utils

@@ -7,7 +7,6 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::FileExt;
 
 use nix::errno::Errno;
-use nix::fcntl::FallocateFlags;
 use nix::unistd::{Whence, lseek64};
 use sha2::{Digest as _, Sha256};
 
@@ -15,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 const CHUNK: usize = 1 << 20;
 
 /// Shares the extents of `from` with `to` (`ioctl_ficlone(2)`). Returns false if the file system cannot; `to`
-/// is then unchanged.
+/// may then have some of them. Nothing can write to `from` until all are shared.
 pub fn reflink(from: &impl AsFd, to: &impl AsFd) -> bool {
     let (source, target) = (from.as_fd().as_raw_fd(), to.as_fd().as_raw_fd());
     // SAFETY: FICLONE takes a descriptor by value and touches no memory of ours. Both are open while they are
@@ -32,18 +31,26 @@ pub fn length(mut file: &File) -> io::Result<u64> {
     file.seek(SeekFrom::End(0))
 }
 
-/// Copies `length` bytes of `from` to the empty file `to`. Holes stay holes. Returns whether the files share
-/// their extents.
+/// Copies `length` bytes of `from` to the empty file `to`. Holes stay holes.
 ///
 /// # Errors
 /// An I/O error; `to` is then incomplete.
-pub fn sparse(from: &File, to: &File, length: u64) -> io::Result<bool> {
-    let shared = reflink(from, to);
-    if !shared {
-        to.set_len(length)?;
-        content(from, to, length)?;
+pub fn sparse(from: &File, to: &File, length: u64) -> io::Result<()> {
+    if reflink(from, to) {
+        return Ok(());
     }
-    Ok(shared)
+    blank(to, length)?;
+    content(from, to, length)
+}
+
+/// Makes a file a hole of this length, whatever a failed [`reflink`] has left in it. ZFS gives up at the
+/// first block that it has not flushed.
+fn blank(file: &File, length: u64) -> io::Result<()> {
+    // ext4 would flush a truncated file when it is closed.
+    if file.metadata()?.len() > 0 {
+        file.set_len(0)?;
+    }
+    file.set_len(length)
 }
 
 /// Copies a file to the beginning of a device that reads as zeros, at most `most` bytes.
@@ -81,40 +88,6 @@ pub fn through_memory(from: &File, to: &File, length: u64) -> io::Result<()> {
         }
         Ok(())
     })
-}
-
-/// Copies the bytes from `begin` to before `end` to the same place in `to`, whatever was there. Holes become
-/// holes.
-///
-/// # Errors
-/// An I/O error; `to` is then incomplete.
-pub fn part(from: &File, to: &File, begin: u64, end: u64) -> io::Result<()> {
-    let number = |at: u64| i64::try_from(at).map_err(|_| io::ErrorKind::FileTooLarge);
-    let (begin, end) = (number(begin)?, number(end)?);
-    if begin >= end {
-        return Ok(());
-    }
-    let hole = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-    match nix::fcntl::fallocate(to, hole, begin, end - begin) {
-        Ok(()) => parts(from, to, begin, end, copy_range),
-        // This file system cannot punch holes, so copy the zeros too.
-        Err(Errno::EOPNOTSUPP) => copy_range(from, to, begin, end),
-        Err(errno) => Err(errno.into()),
-    }
-}
-
-/// How many bytes from `begin` to before `end` are not in holes.
-///
-/// # Errors
-/// An I/O error.
-pub fn data_bytes(file: &File, begin: u64, end: u64) -> io::Result<u64> {
-    let number = |at: u64| i64::try_from(at).map_err(|_| io::ErrorKind::FileTooLarge);
-    let mut bytes = 0;
-    parts(file, file, number(begin)?, number(end)?, |_, _, begin, end| {
-        bytes += to_u64(end - begin)?;
-        Ok(())
-    })?;
-    Ok(bytes)
 }
 
 fn to_u64(number: impl TryInto<u64>) -> io::Result<u64> {
@@ -179,7 +152,7 @@ fn without_zeros(from: &File, to: &File, end: u64) -> io::Result<()> {
 
 /// Fails if `bytes` more would fit only into the blocks that ext4 keeps for root. While those are in use, the
 /// node gets none of the room that it releases from its reserve.
-fn leave_blocks_of_root(to: &File, bytes: usize) -> io::Result<()> {
+pub fn leave_blocks_of_root(to: &File, bytes: usize) -> io::Result<()> {
     let Ok(disk) = nix::sys::statvfs::fstatvfs(to) else { return Ok(()) };
     let fits = disk.blocks_available().saturating_mul(disk.fragment_size()) >= to_u64(bytes)?;
     if fits || disk.blocks_free() <= disk.blocks_available() || !to.metadata()?.is_file() {
@@ -221,7 +194,7 @@ fn copy_range(from: &File, to: &File, begin: i64, end: i64) -> io::Result<()> {
 pub fn hashed(from: &File, to: &mut File, length: u64) -> io::Result<Option<[u8; 32]>> {
     let shared = reflink(from, to);
     if !shared {
-        to.set_len(length)?;
+        blank(to, length)?;
     } else if to.metadata()?.len() != length {
         return Ok(None);
     }
@@ -267,8 +240,6 @@ mod tests {
     #[test]
     fn a_copy_changes_nothing_outside_of_its_range() {
         let (from, to) = (file(b"data"), file(&[0; 6]));
-        part(from.as_file(), to.as_file(), 2, 2).unwrap();
-        assert_eq!(fs::read(&to).unwrap(), [0; 6]);
         for (most, copied) in [(2, b"da\0\0\0\0"), (6, b"data\0\0")] {
             to_device(from.as_file(), to.as_file(), most).unwrap();
             assert_eq!(fs::read(&to).unwrap(), copied);
@@ -280,7 +251,6 @@ mod tests {
         let (from, to) = (file(b"data"), file(b""));
         let read_only = File::open(&to).unwrap();
         assert!(to_device(from.as_file(), &read_only, 4).is_err());
-        assert!(part(from.as_file(), &read_only, 0, 4).is_err());
         let pipe = File::from(OwnedFd::from(io::pipe().unwrap().0));
         assert!(sparse(&pipe, to.as_file(), 4).is_err());
         let write_only = File::options().write(true).open(&from).unwrap();
@@ -300,6 +270,13 @@ mod tests {
             assert!(nix::sys::statvfs::fstatvfs(&to).unwrap().blocks_available() > 0);
             to.write_all_at(&vec![1; 4 << 20], 0).expect("root has room for it");
         });
+    }
+
+    #[test]
+    fn what_a_failed_reflink_has_left_is_not_in_content_with_a_digest() {
+        let mut to = file(b"left");
+        hashed(file(&[0; 4]).as_file(), to.as_file_mut(), 4).unwrap().unwrap();
+        assert_eq!(fs::read(&to).unwrap(), [0; 4]);
     }
 
     #[test]

@@ -45,7 +45,7 @@
 //! * [`launch`], [`jail`], [`cgroup`], [`process`]: how a VMM is started, confined and ended
 //! * [`guest_init`]: the init with which guests boot
 //! * `oversized`: ends VMMs whose logs or exit records are too large
-//! * `store`, [`disk`], `copy`: images and other content; the disks of VMs and volumes
+//! * `store`, [`disk`], `copy`, `holes`: images and other content; the disks of VMs and volumes
 //! * `named`: named volumes, which outlive their VMs; `vm_disks`: which disks a VM has
 //! * `tracking`: which segments of a volume have changed since a backup; `histories`: stores that
 //! * [`share`]: serves folders of the host and shared volumes with virtiofsd
@@ -107,6 +107,7 @@ mod exit;
 mod guest_stream;
 mod guest_text;
 mod histories;
+mod holes;
 mod host_check;
 mod host_memory;
 mod kept;

@@ -202,12 +202,18 @@ impl<'a> Tracked<'a> {
         &self.history
     }
 
-    /// Adds the newest changes of a running VM with a disk of this many segments. Returns false if changes
-    /// may be missing from now on.
+    /// Adds the newest changes of a running VM with a disk of this many segments, and passes their runs to
+    /// `changed`. Returns false if changes may be missing from now on.
     ///
     /// # Errors
     /// The VMM does not reply.
-    pub fn update(&mut self, vmm: &VmmCall, segments: usize, is_paused: bool) -> io::Result<bool> {
+    pub fn update(
+        &mut self,
+        vmm: &VmmCall,
+        segments: usize,
+        is_paused: bool,
+        mut changed: impl FnMut(&(u32, u32)),
+    ) -> io::Result<bool> {
         let Writer::Vmm { disk, token, .. } = &mut self.writer else { return Ok(true) };
         for _ in 0..=segments / RUNS_MAX {
             let next = random()?;
@@ -216,6 +222,7 @@ impl<'a> Tracked<'a> {
                 return Ok(false);
             };
             *token = next;
+            runs.iter().for_each(&mut changed);
             if runs.len() < RUNS_MAX {
                 return Ok(true);
             }

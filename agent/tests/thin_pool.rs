@@ -150,7 +150,7 @@ fn named(state: &Path, disk: &Path) {
     };
     volume.write_all_at(b"one", place).unwrap();
     let begin = Instant::now();
-    assert_eq!(volumes.save_ahead(vm(1), &saved(state, 1)).unwrap(), None);
+    assert!(volumes.save_ahead(vm(1), &saved(state, 1)).unwrap().is_none());
     volumes.save(vm(1), &saved(state, 1)).unwrap();
     assert_eq!(volumes.adopt(&saved(state, 1), vm(2)).unwrap(), 100 << 30);
     let time = begin.elapsed();
@@ -259,7 +259,7 @@ fn copies(state: &Path, disk: &Path) {
     };
     fill(&volume, 1);
     // Nothing is flushed by hand: the copy must include what is in the page cache.
-    assert_eq!(volumes.save_ahead(vm(1), &saved(state, 1)).unwrap(), None);
+    assert!(volumes.save_ahead(vm(1), &saved(state, 1)).unwrap().is_none());
     fill(&volume, 2);
     let begin = Instant::now();
     volumes.save(vm(1), &saved(state, 1)).unwrap();

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -17,6 +16,7 @@ use std::sync::Mutex;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
+use super::file_copy::FileCopy;
 use super::geometry::Geometry;
 use super::spares::Spares;
 use super::{DiskDriver, DiskError, Saved, Space, handover, new_file};
@@ -93,14 +93,7 @@ impl FileDisks {
     }
 
     fn no_space(&self, size_bytes: u64, error: DiskError) -> DiskError {
-        match error {
-            DiskError::Io { source, .. }
-                if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) =>
-            {
-                DiskError::NoSpace { size_bytes, place: self.disks.display().to_string() }
-            }
-            other => other,
-        }
+        error.or_no_space(size_bytes, &self.disks)
     }
 
     fn template(&self, size_bytes: u64) -> Result<File, DiskError> {
@@ -142,18 +135,11 @@ impl FileDisks {
         }
     }
 
-    fn open_whole(&self, vm: VmId) -> Result<(File, u64), DiskError> {
+    /// Opens a disk, and creates the file for its copy.
+    fn with_copy(&self, vm: VmId, to: &Saved) -> Result<(File, File), DiskError> {
         let disk = File::open(self.path(vm)).map_err(failed("open"))?;
-        let size_bytes = disk.metadata().map_err(failed("get the size of"))?.len();
-        Ok((disk, size_bytes))
-    }
-
-    /// Copies a disk. Returns its size in bytes, and whether both files share their extents.
-    fn copy_to(&self, vm: VmId, to: &Saved) -> Result<(u64, bool), DiskError> {
-        let (disk, size_bytes) = self.open_whole(vm)?;
-        let to = new_file(&to.folder.join(SAVED)).map_err(failed("create the copy of"))?;
-        let copied = copy::sparse(&disk, &to, size_bytes).map_err(failed("copy"));
-        copied.map(|shared| (size_bytes, shared)).map_err(|error| self.no_space(size_bytes, error))
+        let copy = new_file(&to.folder.join(SAVED)).map_err(failed("create the copy of"));
+        Ok((disk, copy.map_err(|error| self.no_space(self.size(vm).ok().flatten().unwrap_or(0), error))?))
     }
 
     fn copy_template(&self, vm: VmId, size_bytes: u64) -> Result<(), DiskError> {
@@ -260,32 +246,16 @@ impl DiskDriver for FileDisks {
         }
     }
 
-    fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<u64>, DiskError> {
-        self.copy_to(vm, to).map(|(size_bytes, shared)| (!shared).then_some(size_bytes))
-    }
-
-    fn begin_parts(&self, vm: VmId, to: &Saved) -> Result<bool, DiskError> {
-        let (disk, size_bytes) = self.open_whole(vm)?;
-        let begin = |to: File| {
-            if copy::reflink(&disk, &to) { Ok(false) } else { to.set_len(size_bytes).map(|()| true) }
-        };
-        let begun = new_file(&to.folder.join(SAVED)).and_then(begin);
-        begun.map_err(|error| self.no_space(size_bytes, failed("create the copy of")(error)))
-    }
-
-    fn save_part(&self, vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), DiskError> {
-        let (disk, size_bytes) = self.open_whole(vm)?;
-        let to =
-            OpenOptions::new().write(true).open(to.folder.join(SAVED)).map_err(failed("open the copy of"))?;
-        let copied = to
-            .metadata()
-            .and_then(|copy| if copy.len() == size_bytes { Ok(()) } else { to.set_len(size_bytes) })
-            .and_then(|()| copy::part(&disk, &to, bytes.start, bytes.end.min(size_bytes)));
-        copied.map_err(|error| self.no_space(size_bytes, failed("copy")(error)))
+    fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<FileCopy>, DiskError> {
+        let (disk, copy) = self.with_copy(vm, to)?;
+        FileCopy::new(disk, copy, self.has_reflinks, self.disks.clone()).map(Some)
     }
 
     fn save(&self, vm: VmId, to: &Saved) -> Result<(), DiskError> {
-        self.copy_to(vm, to).map(drop)
+        let (disk, copy) = self.with_copy(vm, to)?;
+        let size_bytes = disk.metadata().map_err(failed("get the size of"))?.len();
+        copy::sparse(&disk, &copy, size_bytes)
+            .map_err(|error| self.no_space(size_bytes, failed("copy")(error)))
     }
 
     fn create_saved(&self, saved: &Saved, size_bytes: u64) -> Result<(), DiskError> {

@@ -1,6 +1,6 @@
 //! Disks: what VMs write to, be it a VM's own or that of a volume. They outlive the starts of their VM.
 //!
-//! * [`mod@file`]: disks as sparse files
+//! * [`mod@file`]: disks as sparse files; [`file_copy`]: copies one in steps
 //! * [`thin`]: disks in a thin pool on a drive of its own, through `device_mapper`; [`index`] lists what
 //!   is in the pool, `layout` where it is on the drive, `pool_status` how full it is
 //! * [`stored`]: disks on Ceph, beside either of these
@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -21,6 +20,7 @@ use crate::system;
 
 mod device_mapper;
 pub mod file;
+pub mod file_copy;
 pub(crate) mod geometry;
 pub mod handover;
 pub mod index;
@@ -31,6 +31,7 @@ pub mod stored;
 pub mod thin;
 
 use file::FileDisks;
+use file_copy::FileCopy;
 use index::IndexError;
 use thin::ThinDisks;
 
@@ -100,6 +101,18 @@ pub enum DiskError {
     },
 }
 
+impl DiskError {
+    /// The error for a disk of this size in the folder `place`, if this one says that there is no room.
+    fn or_no_space(self, size_bytes: u64, place: &Path) -> Self {
+        match self {
+            Self::Io { source, .. } if blixard_agent_api::reserve::is_no_room(&source) => {
+                Self::NoSpace { size_bytes, place: place.display().to_string() }
+            }
+            other => other,
+        }
+    }
+}
+
 /// The copy of a disk that belongs to a snapshot of its VM.
 #[derive(Debug, Clone)]
 pub struct Saved {
@@ -159,29 +172,14 @@ pub trait DiskDriver: Send + Sync + std::fmt::Debug {
     /// Does work ahead, so that the next calls of [`Self::create`] are quicker.
     fn prepare(&self) {}
 
-    /// Copies a disk while its VM runs. What the VM writes meanwhile may or may not be in the copy. Returns
-    /// the size in bytes, or `None` if this is not needed because [`Self::save`] takes no time, whatever the
-    /// size.
+    /// Begins a copy that the caller fills in steps while the VM runs. Returns `None` if that is not needed,
+    /// because [`Self::save`] takes no time, whatever the disk holds.
     ///
     /// # Errors
     /// See [`DiskError`].
-    fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<u64>, DiskError>;
+    fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<FileCopy>, DiskError>;
 
-    /// Creates an empty copy of a disk's size for [`Self::save_part`]. Returns false if that is not needed,
-    /// because [`Self::save`] takes no time and no space.
-    ///
-    /// # Errors
-    /// See [`DiskError`].
-    fn begin_parts(&self, vm: VmId, to: &Saved) -> Result<bool, DiskError>;
-
-    /// Copies a range of a disk to such a copy again, up to the end of the disk. The copy gets the
-    /// disk's current size.
-    ///
-    /// # Errors
-    /// See [`DiskError`].
-    fn save_part(&self, vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), DiskError>;
-
-    /// Copies a disk whose VM is paused. The copy need not be durable.
+    /// Copies a disk to which nothing writes meanwhile. The copy need not be durable.
     ///
     /// # Errors
     /// See [`DiskError`].

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -15,6 +14,7 @@ use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
 use super::file::{failed, make_file_system};
+use super::file_copy::FileCopy;
 use super::{DiskDriver, DiskError, Saved, Space, new_file};
 use crate::config::Config;
 use crate::{copy, durable};
@@ -113,16 +113,8 @@ impl DiskDriver for StoredDisks {
         }
     }
 
-    fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<u64>, DiskError> {
+    fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<FileCopy>, DiskError> {
         if self.storages.image(vm).is_some() { Ok(None) } else { self.local.save_ahead(vm, to) }
-    }
-
-    fn begin_parts(&self, vm: VmId, to: &Saved) -> Result<bool, DiskError> {
-        if self.storages.image(vm).is_some() { Ok(false) } else { self.local.begin_parts(vm, to) }
-    }
-
-    fn save_part(&self, vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), DiskError> {
-        self.only_local(vm, None)?.save_part(vm, to, bytes)
     }
 
     fn save(&self, vm: VmId, to: &Saved) -> Result<(), DiskError> {

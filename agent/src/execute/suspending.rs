@@ -122,7 +122,12 @@ fn save(host: &Host, plan: &VmPlan, guest: &Exclusive<'_>) -> Result<bool, Strin
     let [_, memory] = &files;
     let deadline = deadline_for(plan);
     if host.core().vms.get(&vm).and_then(|it| it.vmm.status()).is_some_and(|it| it.phase == Phase::Running) {
-        copy_ahead(host, vm, (!is_stream).then_some(memory), deadline);
+        let memory = (!is_stream).then_some(memory);
+        flush_guest(host, vm);
+        copy_ahead(host, vm, memory, deadline);
+        // A request that comes during the pause waits for the flush in it, so little must be left for that.
+        flush(host, plan, &files)?;
+        copy_ahead(host, vm, memory, deadline);
     }
     if !is_unused() {
         return Ok(false);
@@ -201,14 +206,16 @@ fn create_files(host: &Host, vm: VmId) -> Result<[File; 2], String> {
     Ok([create(state).map_err(&wrong)?, create(memory).map_err(&wrong)?])
 }
 
-/// Lets the guest flush its disks, and copies its memory while it still runs. Both may fail. Without the
-/// copy, the pause is longer. Without the flush, the disks lack cached writes if the guest never continues.
-fn copy_ahead(host: &Host, vm: VmId, memory: Option<&File>, deadline: Instant) {
-    let sockets = host.config.sockets_of(vm);
-    if let Err(error) = guest_stream::flush(&sockets) {
+/// This may fail. The disks then lack cached writes if the guest never continues.
+fn flush_guest(host: &Host, vm: VmId) {
+    if let Err(error) = guest_stream::flush(&host.config.sockets_of(vm)) {
         tracing::info!(%vm, error = sentence(&error), "suspending a guest that has not flushed its disks");
     }
-    let Some(memory) = memory else { return };
+}
+
+/// Copies the memory of a guest while it still runs. This may fail, and the pause is longer then.
+fn copy_ahead(host: &Host, vm: VmId, memory: Option<&File>, deadline: Instant) {
+    let (Some(memory), sockets) = (memory, host.config.sockets_of(vm)) else { return };
     let copied = VmmCall::connect(&sockets).and_then(|vmm| {
         pre_copy(|| match vmm.ask(&Request::PreCopy, &[memory.as_fd()], deadline)? {
             Reply::PreCopied { left_bytes } => Ok(left_bytes),

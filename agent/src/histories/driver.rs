@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +9,7 @@ use std::time::Duration;
 use blixard_vmm_api::VmId;
 
 use super::files::{Histories, Stamp, Writer};
+use crate::disk::file_copy::FileCopy;
 use crate::disk::{DiskDriver, DiskError, Saved, Space};
 
 /// A driver whose volumes may be tracked.
@@ -95,9 +95,7 @@ impl DiskDriver for TrackedDisks {
 
     unchanged! {
         prepare() -> ();
-        save_ahead(vm: VmId, to: &Saved) -> Result<Option<u64>, DiskError>;
-        begin_parts(vm: VmId, to: &Saved) -> Result<bool, DiskError>;
-        save_part(vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), DiskError>;
+        save_ahead(vm: VmId, to: &Saved) -> Result<Option<FileCopy>, DiskError>;
         save(vm: VmId, to: &Saved) -> Result<(), DiskError>;
         create_saved(saved: &Saved, size_bytes: u64) -> Result<(), DiskError>;
         keep_saved(saved: &Saved) -> Result<(), DiskError>;

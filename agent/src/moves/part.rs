@@ -15,6 +15,7 @@ use nix::unistd::{Whence, lseek64};
 
 use crate::disk::Saved;
 use crate::error::sentence;
+use crate::holes::Finder;
 use crate::host::Host;
 use crate::launch::{CONSOLE_LOG, OUTPUT_LOG};
 use crate::snapshot::moved;
@@ -138,6 +139,18 @@ pub fn label(name: PartName) -> String {
     }
 }
 
+/// Like [`used`], for a disk to which a guest writes. The ranges have more holes in them.
+pub fn used_beside_guest(file: &File, from: u64, end: u64) -> io::Result<MoveReply> {
+    if !file.metadata()?.is_file() {
+        return used(file, from, end);
+    }
+    let found = Finder::beside_guest(file).data(file, from..end).take(RANGES_MAX);
+    let ranges =
+        found.map(|data| data.map(|it| (it.start, it.end - it.start))).collect::<io::Result<Vec<_>>>()?;
+    let behind = ranges.last().map(|(begin, length)| begin + length);
+    Ok(MoveReply::Ranges { next: behind.filter(|at| ranges.len() == RANGES_MAX && *at < end), ranges })
+}
+
 /// The ranges from `from` to before `end` that may have data. A device does not tell where its holes are.
 pub fn used(file: &File, from: u64, end: u64) -> io::Result<MoveReply> {
     let is_file = file.metadata()?.is_file();
@@ -184,6 +197,12 @@ mod tests {
             MoveReply::Ranges { ranges: first.into(), next: Some(next) }
         );
         assert_eq!(used(&file, next, end).unwrap(), MoveReply::Ranges { ranges: rest.into(), next: None });
+        let MoveReply::Ranges { ranges, next: None } = used_beside_guest(&file, 0, end).unwrap() else {
+            panic!()
+        };
+        let has = |at: u64| ranges.iter().any(|(begin, length)| (*begin..begin + length).contains(&at));
+        assert!(blocks.iter().all(|(at, _)| has(*at)) && !has(end / 2));
+        assert!(ranges.iter().all(|(begin, length)| (begin | length).is_multiple_of(DIRECT_ALIGNMENT)));
         let device = File::open("/dev/zero").unwrap();
         assert_eq!(used(&device, 0, end).unwrap(), MoveReply::Ranges { ranges: vec![(0, end)], next: None });
     }

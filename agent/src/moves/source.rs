@@ -225,7 +225,8 @@ pub fn read(host: &Host, id: MoveId, index: u32) -> Result<OwnedFd, Problem> {
 /// The ranges of a part that may have data.
 pub fn used(host: &Host, id: MoveId, index: u32, from: u64) -> Result<MoveReply, Problem> {
     let (part, file) = open(host, id, index)?;
-    part::used(&file, from, part.size_bytes).map_err(not_read(part.name))
+    let used = if part.changes == Changes::Tracked { part::used_beside_guest } else { part::used };
+    used(&file, from, part.size_bytes).map_err(not_read(part.name))
 }
 
 /// The live VM of a move that has begun. With `must_be_sendable` it is checked again.

@@ -8,18 +8,15 @@ use blixard_vmm_api::VmId;
 
 use super::attach::writer_of;
 use super::copying::{Reserved, has_ended_soon};
-use super::segments::{SegmentCopy, check_room};
+use super::segments::{Reason, SegmentCopy, check_room};
 use crate::disk::Saved;
-use crate::error::{refused, sentence};
+use crate::error::refused;
 use crate::host::Host;
+use crate::snapshot::Pauses;
+use crate::snapshot::cycles::{self, Copying};
 use crate::system::unix_ms;
 use crate::vmm_call::VmmCall;
 use crate::{kept, snapshot};
-
-/// If a round of copying has no more bytes than this, the next one is short enough for a pause.
-const LITTLE_BYTES: u64 = 16 << 20;
-/// Limits the rounds for a VM that writes faster than it is copied.
-const ROUNDS_MAX: usize = 6;
 
 /// Copies disks and opens the copies, which are removed when their descriptors are closed.
 ///
@@ -71,43 +68,54 @@ fn fill(
     all: &[Saved],
     wanted: &[WantedDisk],
 ) -> Result<Capture, String> {
-    let connect = |vm| VmmCall::connect(&host.config.sockets_of(vm)).map(|vmm| (vm, vmm));
-    // All requests about changes use one connection, so that they fail if another VMM takes its place.
-    let writer = reserved.writer.map(connect).transpose().map_err(|error| sentence(&error))?;
+    let (copies, at_ms) = match reserved.writer {
+        None => {
+            let (at_ms, mut copies) = (unix_ms(), begin(host, reserved, all, wanted, None)?);
+            copies.iter_mut().try_for_each(SegmentCopy::complete)?;
+            (copies, at_ms)
+        }
+        Some(id) => Pauses::during(host, id, |vm| beside_guest(host, reserved, all, wanted, (id, vm)))
+            .map_err(|Reason(text)| text)?,
+    };
+    let disks = copies.into_iter().map(SegmentCopy::finish).collect::<Result<_, _>>()?;
+    Ok(Capture { at_ms, disks })
+}
+
+/// Begins all copies, if there is room for them.
+fn begin<'a>(
+    host: &'a Host,
+    reserved: &'a Reserved<'_>,
+    all: &'a [Saved],
+    wanted: &[WantedDisk],
+    writer: Option<(VmId, &VmmCall)>,
+) -> Result<Vec<SegmentCopy<'a>>, String> {
     let mut copies = vec![];
     for (((_, disk), to), wanted) in reserved.copies.iter().zip(all).zip(wanted) {
-        let writer = writer.as_ref().filter(|_| !disk.id.is_empty()).map(|(vm, vmm)| (*vm, vmm));
+        let writer = writer.filter(|_| !disk.id.is_empty());
         let mut copy = SegmentCopy::begin(host, (disk, to), writer, *wanted)?;
         if let Some((_, vmm)) = writer {
-            copy.update(vmm, false)?;
+            (&mut copy).collect(vmm, false).map_err(|Reason(text)| text)?;
         }
         copies.push(copy);
     }
     let needed = copies.iter().map(SegmentCopy::needed_bytes).sum::<Result<u64, String>>()?;
     all.first().map_or(Ok(()), |to| check_room(to, needed))?;
-    let mut at_ms = unix_ms();
-    let (mut written, resting): (Vec<_>, Vec<_>) = copies.iter_mut().partition(|copy| copy.is_written());
-    resting.into_iter().try_for_each(SegmentCopy::complete)?;
-    if let Some((vm, vmm)) = &writer {
-        catch_up(&mut written, vmm)?;
-        snapshot::flush_guest(host, *vm);
-        catch_up(&mut written, vmm)?;
-        let paused = snapshot::while_paused(host, *vm, |_| {
-            at_ms = unix_ms();
-            Ok(written.iter_mut().try_for_each(|copy| copy.complete_paused(vmm)))
-        });
-        paused.map_err(|error| sentence(&error))??;
-    }
-    let disks = copies.into_iter().map(SegmentCopy::finish).collect::<Result<_, _>>()?;
-    Ok(Capture { at_ms, disks })
+    Ok(copies)
 }
 
-/// Copies while the VM runs, until little is left.
-fn catch_up(copies: &mut [&mut SegmentCopy<'_>], vmm: &VmmCall) -> Result<(), String> {
-    for _ in 0..ROUNDS_MAX {
-        if copies.iter_mut().map(|copy| copy.catch_up(vmm)).sum::<Result<u64, String>>()? <= LITTLE_BYTES {
-            break;
-        }
-    }
-    Ok(())
+/// Makes the copies while a VM writes to some of the disks. Returns them in their order, and their moment.
+fn beside_guest<'a>(
+    host: &'a Host,
+    reserved: &'a Reserved<'_>,
+    all: &'a [Saved],
+    wanted: &[WantedDisk],
+    (id, vm): (VmId, &mut Pauses<'_>),
+) -> Result<(Vec<SegmentCopy<'a>>, u64), Reason> {
+    let mut copies = begin(host, reserved, all, wanted, Some((id, &vm.vmm))).map_err(Reason)?;
+    let (mut written, resting): (Vec<_>, Vec<_>) = copies.iter_mut().partition(|copy| copy.is_written());
+    resting.into_iter().try_for_each(SegmentCopy::complete).map_err(Reason)?;
+    cycles::catch_up(vm, &mut written)?;
+    snapshot::flush_guest(host, id);
+    cycles::complete(vm, &mut written)?;
+    Ok((copies, unix_ms()))
 }

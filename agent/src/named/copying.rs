@@ -213,12 +213,9 @@ impl<'a> Reserved<'a> {
     }
 
     fn fill(&self, all: &[Saved]) -> Result<(), String> {
-        let copies = self.copies.iter().zip(all);
-        if let Some(vm) = self.writer {
-            let copies: Vec<DiskCopy<'_>> = copies.map(|((_, disk), to)| DiskCopy { disk, to }).collect();
-            return snapshot::copy_disks(self.host, vm, &copies).map_err(|error| sentence(&error));
-        }
-        for ((_, disk), to) in copies {
+        let copies = self.copies.iter().zip(all).map(|((_, disk), to)| DiskCopy { disk, to });
+        let (resting, written): (Vec<_>, Vec<_>) = copies.partition(|copy| copy.disk.id.is_empty());
+        for DiskCopy { disk, to } in resting {
             // A VM may run without a record of its volumes, if the ledger was lost.
             let unchanged = attach::open_unchanged(self.host, disk.volume);
             let is_shared = self.host.core().named.is_shared(disk.volume);
@@ -232,7 +229,8 @@ impl<'a> Reserved<'a> {
                 Err(reason) => return Err(reason),
             }
         }
-        Ok(())
+        let Some(vm) = self.writer else { return Ok(()) };
+        snapshot::copy_disks(self.host, vm, &written).map_err(|error| sentence(&error))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The copy of one disk for a backup. If copies take time and space, it gets only the changed segments.
+//! The copy of one disk for a backup. If it is made in steps, it gets only the changed segments.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -8,20 +8,18 @@ use std::time::{Duration, SystemTime};
 
 use blixard_agent_api::{CapturedDisk, Mark, SEGMENT_BYTES, WantedDisk};
 use blixard_vmm_api::VmId;
-use blixard_vmm_api::snapshot::DISK_PIECE;
 
 use super::{attach, shared};
 use crate::disk::{DiskError, Saved, Space};
 use crate::error::sentence;
+use crate::histories;
 use crate::host::Host;
-use crate::snapshot::{self, SnapshotError};
+use crate::snapshot::cycles::Copying;
+use crate::snapshot::{LiveCopy, SnapshotError};
 use crate::tracking::Tracked;
 use crate::vm_disks::Disk;
-use crate::vmm_call::{CallError, VmmCall};
-use crate::{copy, histories};
+use crate::vmm_call::VmmCall;
 
-/// Most segments that are copied between two checks of the free space, which guests and other copies use too.
-const BATCH: usize = 64;
 /// A write changes a modification time that is older than this, even if the file system stores only seconds.
 const SETTLED: Duration = Duration::from_secs(2);
 
@@ -31,19 +29,32 @@ pub struct SegmentCopy<'a> {
     disk: &'a Disk,
     to: &'a Saved,
     /// The volume. If no VM writes to it, this keeps VMs from opening it.
-    original: File,
+    _original: File,
     size_bytes: u64,
     /// A shared volume that the host has mounted.
     must_freeze: bool,
-    /// `None` if the copy is whole, and takes no time.
-    copied: Option<Vec<bool>>,
-    /// Whether the VMM reports the pieces that are written after they were copied.
-    reports_pieces: bool,
+    live: LiveCopy<'a>,
     tracked: Option<Tracked<'a>>,
     /// A mark that the history knows.
     since: Option<Mark>,
     /// See [`CapturedDisk::modified`].
     modified: Option<SystemTime>,
+}
+
+/// Why a copy has failed, as one sentence.
+pub struct Reason(pub String);
+
+impl From<SnapshotError> for Reason {
+    fn from(error: SnapshotError) -> Self {
+        Self(reason(error))
+    }
+}
+
+fn reason(error: SnapshotError) -> String {
+    match error {
+        SnapshotError::Volume(error) => not_copied(error),
+        other => sentence(&other),
+    }
 }
 
 /// The modification time of a volume, if the next write changes it.
@@ -65,15 +76,18 @@ fn not_copied(error: DiskError) -> String {
     }
 }
 
-fn offset(segment: usize) -> u64 {
-    u64::try_from(segment).unwrap_or(u64::MAX).saturating_mul(SEGMENT_BYTES)
+fn bytes_of(first: u64, count: u64) -> Range<u64> {
+    first * SEGMENT_BYTES..(first + count) * SEGMENT_BYTES
 }
 
 /// Refuses a copy of this many bytes if the host would become short of space. It would then delete kept
 /// volumes early, and soon pause guests.
 pub fn check_room(to: &Saved, bytes: u64) -> Result<(), String> {
+    if bytes == 0 {
+        return Ok(());
+    }
     let space = Space::of(&to.folder);
-    if bytes == 0 || !space.less(bytes).is_crowded() {
+    if !space.less(bytes).is_crowded() {
         return Ok(());
     }
     let (needed, reserve) = (bytes.div_ceil(1 << 20), space.reserve_bytes() >> 20);
@@ -99,11 +113,11 @@ impl<'a> SegmentCopy<'a> {
             None => (open()?, false),
             Some(Ok(locked)) => (locked, false),
             Some(Err(_)) if is_shared => (open()?, true),
-            Some(Err(reason)) => return Err(reason),
+            Some(Err(text)) => return Err(text),
         };
         let size = original.seek(SeekFrom::End(0));
         let size_bytes = size.map_err(|error| format!("cannot get the size of a volume: {error}"))?;
-        let needs_parts = host.disks.begin_parts(volume, to).map_err(not_copied)?;
+        let live = LiveCopy::begin(host, disk, to, false).map_err(reason)?;
         let tracked = match writer {
             Some((vm, vmm)) => Tracked::running(host, vm, vmm, disk).map_err(not_tracked)?,
             // The host's kernel writes to it.
@@ -112,22 +126,23 @@ impl<'a> SegmentCopy<'a> {
         };
         let since = since.filter(|mark| tracked.as_ref().is_some_and(|it| it.history().knows(*mark)));
         let is_unused = writer.is_none() && !is_shared;
-        let modified = settled_time(&original).filter(|_| in_place && needs_parts && is_unused);
-        let copied = needs_parts.then(|| vec![modified.is_some(); histories::segments(size_bytes)]);
-        let reports_pieces = needs_parts && writer.is_some();
-        Ok(Self {
+        let modified = settled_time(&original).filter(|_| in_place && live.takes_space() && is_unused);
+        let mut copy = Self {
             host,
             disk,
             to,
-            original,
+            _original: original,
             size_bytes,
             must_freeze,
-            copied,
-            reports_pieces,
+            live,
             tracked,
             since,
             modified,
-        })
+        };
+        if modified.is_none() {
+            copy.wanted().into_iter().for_each(|segment| copy.live.backlog.want(bytes_of(segment, 1)));
+        }
+        Ok(copy)
     }
 
     /// Whether a running VM writes to the volume.
@@ -135,124 +150,30 @@ impl<'a> SegmentCopy<'a> {
         !self.disk.id.is_empty()
     }
 
-    fn is_wanted(&self, segment: usize) -> bool {
+    /// The segments that the copy needs.
+    fn wanted(&self) -> Vec<u64> {
         let known = self.tracked.as_ref().zip(self.since);
-        known.is_none_or(|(tracked, since)| tracked.history().has_changed(segment, since))
-    }
-
-    /// The segments that the copy needs and does not have, in batches.
-    fn missing(&self) -> Vec<Range<usize>> {
-        let mut batches: Vec<Range<usize>> = vec![];
-        let all = self.copied.iter().flatten().enumerate();
-        for (segment, _) in all.filter(|(segment, copied)| !**copied && self.is_wanted(*segment)) {
-            match batches.last_mut() {
-                Some(batch) if batch.end == segment && batch.len() < BATCH => batch.end += 1,
-                _ => batches.push(segment..segment + 1),
-            }
-        }
-        batches
-    }
-
-    fn data_bytes(&self, batch: &Range<usize>) -> Result<u64, String> {
-        let used = copy::data_bytes(&self.original, offset(batch.start), offset(batch.end));
-        used.map_err(|error| format!("cannot find the data of a volume: {error}"))
+        let is_wanted = |segment| known.is_none_or(|(it, since)| it.history().has_changed(segment, since));
+        let all = (0..histories::segments(self.size_bytes)).zip(0_u64..);
+        all.filter(|(segment, _)| is_wanted(*segment)).map(|(_, number)| number).collect()
     }
 
     /// The space that the missing segments need, in bytes.
     pub fn needed_bytes(&self) -> Result<u64, String> {
-        self.missing().iter().map(|batch| self.data_bytes(batch)).sum()
+        self.live.needed_bytes().map_err(reason)
     }
 
-    fn copy_part(&self, bytes: Range<u64>) -> Result<(), String> {
-        self.host.disks.save_part(self.disk.volume, self.to, bytes).map_err(not_copied)
-    }
-
-    /// Copies the missing segments. Returns the number of bytes.
-    fn copy_missing(&mut self) -> Result<u64, String> {
-        let mut total = 0;
-        for batch in self.missing() {
-            let bytes = self.data_bytes(&batch)?;
-            check_room(self.to, bytes)?;
-            self.copy_part(offset(batch.start)..offset(batch.end))?;
-            if let Some(copied) = self.copied.as_mut().and_then(|copied| copied.get_mut(batch)) {
-                copied.fill(true);
-            }
-            total += bytes;
-        }
-        Ok(total)
-    }
-
-    /// Copies again what the VM has written to copied segments. Returns the number of bytes that the VMM has
-    /// reported, at most `most`. If the VMM cannot tell, the whole copy is made during the pause.
-    fn copy_written(&mut self, vmm: &VmmCall, most: u64) -> Result<u64, String> {
-        let Some(copied) = self.copied.as_mut().filter(|_| self.reports_pieces) else { return Ok(0) };
-        let runs = match snapshot::take_written(vmm, self.disk) {
-            Err(SnapshotError::Vmm { source: CallError::Refused(_) | CallError::Confused, .. }) => None,
-            runs => Some(runs.map_err(|error| sentence(&error))?),
-        };
-        let bytes = |runs: &[(u32, u32)]| runs.iter().map(|(_, count)| u64::from(*count) * DISK_PIECE).sum();
-        let most = most.next_multiple_of(DISK_PIECE);
-        let Some((total, runs)) = runs.map(|runs| (bytes(&runs), runs)).filter(|(total, _)| *total <= most)
-        else {
-            copied.fill(false);
-            self.reports_pieces = false;
-            return Ok(0);
-        };
-        let mut parts = vec![];
-        for (first, count) in runs {
-            let (mut at, end) =
-                (u64::from(first) * DISK_PIECE, (u64::from(first) + u64::from(count)) * DISK_PIECE);
-            while at < end {
-                let segment = usize::try_from(at / SEGMENT_BYTES).unwrap_or(usize::MAX);
-                let next = (at + 1).next_multiple_of(SEGMENT_BYTES).min(end);
-                parts.extend((copied.get(segment) == Some(&true)).then_some(at..next));
-                at = next;
-            }
-        }
-        parts.into_iter().try_for_each(|part| self.copy_part(part)).map(|()| total)
-    }
-
-    /// Gets the newest changes from the VMM.
-    pub fn update(&mut self, vmm: &VmmCall, is_paused: bool) -> Result<(), String> {
-        let segments = histories::segments(self.size_bytes);
-        let Some(tracked) = &mut self.tracked else { return Ok(()) };
-        if !tracked.update(vmm, segments, is_paused).map_err(not_tracked)? {
-            self.tracked = None;
-            // The rest of the disk may have no room, and would be copied during the pause.
-            if self.since.take().is_some() && self.copied.is_some() {
-                return Err("the VMM has lost track of the changes of a volume; try again".into());
-            }
-        }
-        Ok(())
-    }
-
-    /// Copies what has changed since the last call, while the VM runs. Returns the number of bytes.
-    pub fn catch_up(&mut self, vmm: &VmmCall) -> Result<u64, String> {
-        // The first request starts the recording of pieces, so it must come before the first segment.
-        let written = self.copy_written(vmm, self.size_bytes)?;
-        if !self.reports_pieces {
-            return Ok(0);
-        }
-        self.update(vmm, false)?;
-        Ok(written + self.copy_missing()?)
-    }
-
-    /// Completes the copy while its VM is paused.
-    pub fn complete_paused(&mut self, vmm: &VmmCall) -> Result<(), String> {
-        let mut left = self.size_bytes;
-        while let bytes @ 1.. = self.copy_written(vmm, left)? {
-            left = left.saturating_sub(bytes);
-        }
-        self.update(vmm, true)?;
-        self.complete()
-    }
-
-    /// Completes the copy of a volume to which no guest writes now.
+    /// Completes the copy of a volume to which no guest writes.
     pub fn complete(&mut self) -> Result<(), String> {
         let (host, volume, must_freeze) = (self.host, self.disk.volume, self.must_freeze);
-        let mut save = || match self.copied {
-            Some(_) => self.copy_missing().map(drop),
-            None => host.disks.save(volume, self.to).map_err(not_copied),
+        let mut save = || {
+            if !self.live.takes_space() {
+                return host.disks.save(volume, self.to).map_err(not_copied);
+            }
+            while let Some(bytes) = self.live.step_at_rest().map_err(reason)? {
+                check_room(self.to, bytes)?;
+            }
+            Ok(())
         };
         if !must_freeze {
             return save();
@@ -264,16 +185,45 @@ impl<'a> SegmentCopy<'a> {
     /// Opens the complete copy, and marks its position in the history.
     pub fn finish(mut self) -> Result<CapturedDisk, String> {
         let file = match self.modified {
-            // `original` has a lock, which would keep VMs from starting.
+            // `_original` has a lock, which would keep VMs from starting.
             Some(_) => self.host.disks.open_to_read(self.disk.volume),
             None => self.host.disks.open_saved(self.to),
         };
         let file = file.map_err(not_copied)?;
-        let all = (0..histories::segments(self.size_bytes)).zip(0_u64..);
-        let wanted = all.filter(|(segment, _)| self.is_wanted(*segment)).map(|(_, number)| number);
-        let changed: Option<BTreeSet<u64>> = self.since.map(|_| wanted.collect());
+        let changed: Option<BTreeSet<u64>> = self.since.map(|_| self.wanted().into_iter().collect());
         let mark = self.tracked.take().map(Tracked::mark).transpose().map_err(not_tracked)?;
         Ok(CapturedDisk { file, mark, changed, modified: self.modified })
+    }
+}
+
+impl<'a> Copying<'a> for &mut SegmentCopy<'a> {
+    type Error = Reason;
+
+    fn live(&mut self) -> &mut LiveCopy<'a> {
+        &mut self.live
+    }
+
+    /// Also gets the segments that have changed.
+    fn collect(&mut self, vmm: &VmmCall, is_paused: bool) -> Result<(), Reason> {
+        self.live.collect(vmm, is_paused)?;
+        let Some(tracked) = &mut self.tracked else { return Ok(()) };
+        let want =
+            |&(first, count): &(u32, u32)| self.live.backlog.want(bytes_of(first.into(), count.into()));
+        let updated = tracked.update(vmm, histories::segments(self.size_bytes), is_paused, want);
+        if !updated.map_err(|error| Reason(not_tracked(error)))? {
+            self.tracked = None;
+            // The rest of the disk may have no room.
+            if self.since.take().is_some() && self.live.takes_space() {
+                return Err(Reason("the VMM has lost track of the changes of a volume; try again".into()));
+            }
+            self.live.backlog.want(0..self.size_bytes);
+        }
+        Ok(())
+    }
+
+    /// Guests and other copies use the free space too.
+    fn wrote(&mut self, bytes: u64) -> Result<(), Reason> {
+        if self.live.takes_space() { check_room(self.to, bytes).map_err(Reason) } else { Ok(()) }
     }
 }
 

@@ -58,6 +58,8 @@ impl Mounted {
 
     /// Flushes the file system, and holds back all writes while `work` runs.
     pub fn while_frozen<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
+        // A freeze holds back writes before it flushes, so little must be left for it.
+        nix::unistd::syncfs(&self.root)?;
         // SAFETY: the kernel ignores the argument.
         unsafe { freeze(self.root.as_raw_fd(), &mut 0) }?;
         let result = work();

@@ -1,7 +1,6 @@
 //! Copies disks of a running VM, and for a snapshot also its memory and devices: most while the VM runs, the
 //! rest while it is paused.
 
-use std::error::Error;
 use std::fs::{self, File, OpenOptions};
 use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
@@ -11,9 +10,12 @@ use std::time::{Duration, Instant};
 use blixard_agent_api::VmPlan;
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Reply, Request};
-use blixard_vmm_api::snapshot::{DISK_PIECE, PRE_COPY_PIECE, SnapshotKind};
+use blixard_vmm_api::snapshot::SnapshotKind;
 
-use super::{MEMORY, STATE, SnapshotError, failed, mounts};
+use super::error::wrong;
+use super::live_copy::LiveCopy;
+use super::pauses::Pauses;
+use super::{MEMORY, STATE, SnapshotError, cycles, failed, mounts};
 use crate::cgroup::Limits;
 use crate::disk::Saved;
 use crate::error::sentence;
@@ -21,10 +23,10 @@ use crate::host::Host;
 use crate::saved::STATE_BYTES_MAX;
 use crate::vm_disks::{self, Disk};
 use crate::vmm_call::{CallError, VmmCall};
-use crate::{copy, durable, guest_stream, vmm_link};
+use crate::{copy, durable, guest_stream};
 
-/// How long a VMM may take to pause its VM. The disks complete their requests first.
-const REST_TIME_MAX: Duration = Duration::from_secs(30);
+/// If the disks take longer to catch up after the memory, that is copied ahead again.
+const CATCH_UP_TIME_MAX: Duration = Duration::from_millis(100);
 /// How long a VMM may take to write the memory of a small VM.
 const WRITE_TIME_BASE: Duration = Duration::from_secs(300);
 /// The time that each MiB of memory adds. It allows for a disk that writes 20 MiB/s.
@@ -77,7 +79,6 @@ pub fn capture(host: &Host, saved: Saved, of: &VmPlan) -> Result<(), SnapshotErr
             None => host.disks.save(*volume, to).map_err(SnapshotError::Volume)?,
         }
     }
-    let sizes = begin_copies(host, of.vm, &copies)?;
     let limits = Limits::of_plan(of, &host.config.devices);
     let set_limits = |limits: &Limits| match &host.cgroups {
         Ok(Some(tree)) => tree.limit(of.vm, limits).map_err(SnapshotError::Room),
@@ -85,7 +86,7 @@ pub fn capture(host: &Host, saved: Saved, of: &VmPlan) -> Result<(), SnapshotErr
     };
     let memory_bytes = u64::from(of.memory_mib) << 20;
     set_limits(&limits.with_room(memory_bytes))?;
-    let copied = write(host, of, &written, (&copies, &sizes)).and_then(|()| {
+    let copied = write(host, of, &written, &copies).and_then(|()| {
         let wrong = failed("copy what the VMM wrote");
         for (from, (what, most)) in
             written.iter().zip([(STATE, STATE_BYTES_MAX as u64), (MEMORY, memory_bytes)])
@@ -107,22 +108,22 @@ pub fn capture(host: &Host, saved: Saved, of: &VmPlan) -> Result<(), SnapshotErr
     removed.map_err(failed("remove a file of the snapshot"))
 }
 
-/// Logs that something cannot be copied while its VM runs, for example by an older VMM. The VM is then paused
-/// for longer.
-fn log_postponed(of: VmId, what: &'static str, error: &dyn Error) {
-    tracing::info!(vm = %of, error = sentence(error), "cannot copy {what} in advance");
-}
-
 /// Copies disks of a running VM as they are at one moment. The guest flushes its file systems shortly before.
 /// If it does not, the copies are like the disks after a power failure.
 ///
 /// # Errors
 /// See [`SnapshotError`]; the VM keeps running.
 pub fn copy_disks(host: &Host, of: VmId, copies: &[DiskCopy<'_>]) -> Result<(), SnapshotError> {
-    let sizes = begin_copies(host, of, copies)?;
-    flush_guest(host, of);
-    follow(host, of, copies, &sizes)?;
-    while_paused(host, of, |vmm| finish_copies(host, vmm, copies, &sizes))
+    let mut copies = begin(host, copies)?;
+    Pauses::during(host, of, |vm| {
+        cycles::catch_up(vm, &mut copies)?;
+        flush_guest(host, of);
+        cycles::complete(vm, &mut copies)
+    })
+}
+
+fn begin<'a>(host: &'a Host, copies: &[DiskCopy<'a>]) -> Result<Vec<LiveCopy<'a>>, SnapshotError> {
+    copies.iter().map(|copy| LiveCopy::begin(host, copy.disk, copy.to, true)).collect()
 }
 
 /// Has a guest flush its file systems before its disks are copied. One that is paused cannot answer.
@@ -133,135 +134,38 @@ pub fn flush_guest(host: &Host, of: VmId) {
     }
 }
 
-/// Copies disks while their VM runs. Returns the size of each, or `None` for one that is copied during the
-/// pause.
-fn begin_copies(host: &Host, of: VmId, copies: &[DiskCopy<'_>]) -> Result<Vec<Option<u64>>, SnapshotError> {
-    let begin = |copy: &DiskCopy<'_>| match save_ahead(host, of, *copy) {
-        Err(error @ SnapshotError::Vmm { .. }) => {
-            log_postponed(of, "its volume", &error);
-            Ok(None)
-        }
-        size => size,
-    };
-    copies.iter().map(begin).collect()
-}
-
-/// Copies again what was written since, while the VM runs.
-fn follow(
-    host: &Host,
-    of: VmId,
-    copies: &[DiskCopy<'_>],
-    sizes: &[Option<u64>],
-) -> Result<(), SnapshotError> {
-    for (copy, size) in copies.iter().zip(sizes) {
-        if let Some(size) = size {
-            save_part(host, *copy, &connect(host, of)?, *size)?;
-        }
-    }
-    Ok(())
-}
-
-/// Completes the copies while the VM is paused.
-fn finish_copies(
-    host: &Host,
-    vmm: &VmmCall,
-    copies: &[DiskCopy<'_>],
-    sizes: &[Option<u64>],
-) -> Result<(), SnapshotError> {
-    for (copy, size) in copies.iter().zip(sizes) {
-        match size {
-            Some(size) => save_rest(host, *copy, vmm, *size)?,
-            None => host.disks.save(copy.disk.volume, copy.to).map_err(SnapshotError::Volume)?,
-        }
-    }
-    Ok(())
-}
-
-/// Has the VMM write state and memory of its VM to `files`, and completes the copies of its disks at the same
+/// Has the VMM write state and memory of its VM to `files`, and copies its disks as they are at the same
 /// moment.
 fn write(
     host: &Host,
     plan: &VmPlan,
     files: &[File; 2],
-    (copies, sizes): (&[DiskCopy<'_>], &[Option<u64>]),
+    copies: &[DiskCopy<'_>],
 ) -> Result<(), SnapshotError> {
     let (of, time) = (plan.vm, WRITE_TIME_BASE + WRITE_TIME_PER_MIB * plan.memory_mib);
     let [_, memory] = files;
-    if let Err(error) = pre_copy(host, of, memory, time) {
-        log_postponed(of, "its memory", &error);
-    }
-    follow(host, of, copies, sizes)?;
-    while_paused(host, of, |vmm| {
-        finish_copies(host, vmm, copies, sizes)?;
+    let copy_memory = || {
+        let copied = pre_copy(host, of, memory, time);
+        let log = |error: &CallError| {
+            tracing::info!(vm = %of, error = sentence(error), "cannot copy its memory in advance");
+        };
+        copied.inspect_err(log).is_ok()
+    };
+    let mut copies = begin(host, copies)?;
+    Pauses::during(host, of, |vm| {
+        cycles::catch_up(vm, &mut copies)?;
+        if copy_memory() {
+            let copied_at = Instant::now();
+            cycles::catch_up(vm, &mut copies)?;
+            if copied_at.elapsed() > CATCH_UP_TIME_MAX {
+                copy_memory();
+            }
+        }
+        cycles::complete(vm, &mut copies)?;
         let passed = files.each_ref().map(AsFd::as_fd);
-        let deadline = Instant::now() + time;
-        vmm.ask(&Request::Snapshot(SnapshotKind::Full), &passed, deadline)
-            .map_err(wrong("take a snapshot of the VM"))
-    })?;
-    Ok(())
-}
-
-/// Copies the volume while its VM runs, and then what the VM has written meanwhile, until that is little.
-/// Returns the volume's size, or `None` if copying takes no time: then it is done while the VM is paused.
-fn save_ahead(host: &Host, of: VmId, copy: DiskCopy<'_>) -> Result<Option<u64>, SnapshotError> {
-    let vmm = connect(host, of)?;
-    // From now on the VMM tracks what the VM writes.
-    take_written(&vmm, copy.disk)?;
-    let size = host.disks.save_ahead(copy.disk.volume, copy.to).map_err(SnapshotError::Volume)?;
-    let Some(size) = size else { return Ok(None) };
-    // Limits the work for a VM that writes faster than it is copied.
-    let mut most = size;
-    loop {
-        let bytes = save_part(host, copy, &vmm, size)?;
-        most = most.saturating_sub(bytes);
-        if bytes <= PRE_COPY_PIECE || most == 0 {
-            return Ok(Some(size));
-        }
-    }
-}
-
-/// Copies what is still missing of a volume of this size while its VM is paused.
-fn save_rest(host: &Host, copy: DiskCopy<'_>, vmm: &VmmCall, size: u64) -> Result<(), SnapshotError> {
-    let mut left = size;
-    loop {
-        match save_part(host, copy, vmm, left)? {
-            0 => return Ok(()),
-            bytes => left = left.saturating_sub(bytes),
-        }
-    }
-}
-
-/// Copies pieces of a volume that were written since they were last copied. Each reply of the VMM has only
-/// some of them, and each piece once. More than `most` bytes are an error. Returns the number of bytes.
-fn save_part(host: &Host, copy: DiskCopy<'_>, vmm: &VmmCall, most: u64) -> Result<u64, SnapshotError> {
-    let mut bytes = 0;
-    for (first, count) in take_written(vmm, copy.disk)? {
-        let (begin, length) = (u64::from(first) * DISK_PIECE, u64::from(count) * DISK_PIECE);
-        bytes += length;
-        if bytes > most.next_multiple_of(DISK_PIECE) {
-            return Err(wrong("get the written pieces of the volume")(CallError::Confused));
-        }
-        let part = begin..begin + length;
-        host.disks.save_part(copy.disk.volume, copy.to, part).map_err(SnapshotError::Volume)?;
-    }
-    Ok(bytes)
-}
-
-fn connect(host: &Host, of: VmId) -> Result<VmmCall, SnapshotError> {
-    VmmCall::connect(&host.config.sockets_of(of)).map_err(wrong("reach the VM"))
-}
-
-/// The pieces of a disk that were written since the last call. The first call starts the recording.
-///
-/// # Errors
-/// [`SnapshotError::Vmm`].
-pub fn take_written(vmm: &VmmCall, disk: &Disk) -> Result<Vec<(u32, u32)>, SnapshotError> {
-    let request = Request::TakeWritten { id: disk.id.clone() };
-    let asked = vmm.ask(&request, &[], Instant::now() + REST_TIME_MAX).and_then(|reply| match reply {
-        Reply::Written { runs } => Ok(runs),
-        _ => Err(CallError::Confused),
-    });
-    asked.map_err(wrong("get the written pieces of the volume"))
+        let taken = vm.vmm.ask(&Request::Snapshot(SnapshotKind::Full), &passed, Instant::now() + time);
+        taken.map(drop).map_err(wrong("take a snapshot of the VM"))
+    })
 }
 
 /// Has the VMM copy memory while its VM runs, so that little is left to copy during the pause.
@@ -272,45 +176,4 @@ fn pre_copy(host: &Host, of: VmId, memory: &File, time: Duration) -> Result<(), 
         Reply::PreCopied { left_bytes } => Ok(left_bytes),
         _ => Err(CallError::Confused),
     })
-}
-
-fn wrong(operation: &'static str) -> impl Fn(CallError) -> SnapshotError {
-    move |source| SnapshotError::Vmm { operation, source }
-}
-
-/// Pauses all processors and devices of a VM while `work` runs.
-///
-/// # Errors
-/// Those of `work`, and [`SnapshotError::Vmm`].
-pub fn while_paused<T>(
-    host: &Host,
-    of: VmId,
-    work: impl FnOnce(&VmmCall) -> Result<T, SnapshotError>,
-) -> Result<T, SnapshotError> {
-    let vmm = connect(host, of)?;
-    let set_copying = |copying| {
-        host.change(of, |entry| {
-            if let Some(vmm) = entry.vmm.running_mut() {
-                vmm.copying = copying;
-            }
-        });
-    };
-    set_copying(true);
-    let begin = Instant::now();
-    let rested = vmm.ask(&Request::Pause, &[], begin + REST_TIME_MAX).map_err(wrong("pause the VM"));
-    let done = rested.and_then(|_| work(&vmm));
-    // Use a new connection: a late reply may still arrive on the first one.
-    let resume = || {
-        let vmm = VmmCall::connect(&host.config.sockets_of(of))?;
-        vmm.ask(&Request::Resume, &[], Instant::now() + REST_TIME_MAX).map(drop)
-    };
-    let stays_paused = host.core().stays_paused(of);
-    let resumed = if stays_paused { Ok(()) } else { resume() };
-    tracing::info!(vm = %of, stood_still_ms = begin.elapsed().as_millis(), "paused a VM to copy it");
-    set_copying(false);
-    if resumed.is_err() {
-        vmm_link::set_interrupted(host, of);
-    }
-    resumed.map_err(wrong("resume the VM"))?;
-    done
 }

@@ -71,3 +71,7 @@ pub enum SnapshotError {
 pub(super) fn failed(operation: &'static str) -> impl Fn(io::Error) -> SnapshotError {
     move |source| SnapshotError::Io { operation, source }
 }
+
+pub(super) fn wrong(operation: &'static str) -> impl Fn(CallError) -> SnapshotError {
+    move |source| SnapshotError::Vmm { operation, source }
+}

@@ -39,21 +39,28 @@ use crate::steps::SnapshotState;
 use crate::system::unix_ms;
 use crate::{durable, vm_disks};
 
+mod backlog;
 mod capture;
+pub mod cycles;
 mod error;
 mod features;
+mod live_copy;
 mod mounts;
 pub mod moved;
 mod of_suspended;
 mod orphans;
+mod pace;
+mod pauses;
 mod pool_copies;
 #[cfg(test)]
 mod tests;
 mod upkeep;
 
-pub use capture::{DiskCopy, copy_disks, flush_guest, take_written, while_paused};
+pub use capture::{DiskCopy, copy_disks, flush_guest};
 pub use error::SnapshotError;
+pub use live_copy::LiveCopy;
 pub use orphans::take_out;
+pub use pauses::Pauses;
 pub use pool_copies::discard;
 pub use upkeep::{clean, load};
 

@@ -1,13 +1,13 @@
 //! Tests of snapshots whose files are unknown or cannot be changed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::path::Path;
 
 use blixard_agent_api::HostPlan;
 
 use super::*;
 use crate::disk::file::FileDisks;
+use crate::disk::file_copy::FileCopy;
 use crate::disk::{DiskDriver, DiskError};
 use crate::host::tests::host;
 use crate::observe::observe_host;
@@ -76,9 +76,7 @@ impl DiskDriver for Pool {
 
     as_with_files! {
         create(vm: VmId, size_bytes: u64) -> Result<(), DiskError>;
-        save_ahead(vm: VmId, to: &Saved) -> Result<Option<u64>, DiskError>;
-        begin_parts(vm: VmId, to: &Saved) -> Result<bool, DiskError>;
-        save_part(vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), DiskError>;
+        save_ahead(vm: VmId, to: &Saved) -> Result<Option<FileCopy>, DiskError>;
         save(vm: VmId, to: &Saved) -> Result<(), DiskError>;
         create_saved(saved: &Saved, size_bytes: u64) -> Result<(), DiskError>;
         keep_saved(saved: &Saved) -> Result<(), DiskError>;

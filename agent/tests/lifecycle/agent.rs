@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{Read, Write};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -45,7 +45,11 @@ impl Agent {
     }
 
     pub fn new() -> Self {
-        let folder = tempfile::Builder::new().prefix("bxa").tempdir_in("/tmp").unwrap();
+        Self::in_folder(Path::new("/tmp"))
+    }
+
+    pub fn in_folder(place: &Path) -> Self {
+        let folder = tempfile::Builder::new().prefix("bxa").tempdir_in(place).unwrap();
         let client = AgentClient::new(folder.path().join("run/agent.sock"));
         let mut agent = Self { folder, process: None, client, options: vec![] };
         std::fs::write(agent.path("init"), "an init").unwrap();

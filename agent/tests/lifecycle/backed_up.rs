@@ -98,7 +98,11 @@ impl Host {
     }
 
     pub fn with(data: NamedVolumePlan) -> Self {
-        let (agent, vm) = (Agent::new(), mounted(&data, "/data", writer(1, "a")));
+        Self::on(Agent::new(), data)
+    }
+
+    pub fn on(agent: Agent, data: NamedVolumePlan) -> Self {
+        let vm = mounted(&data, "/data", writer(1, "a"));
         with_content(&agent);
         let mut host = Self { agent, vm, data, others: vec![], generation: 0 };
         host.apply();

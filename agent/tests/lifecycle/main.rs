@@ -23,6 +23,7 @@ mod copy_faults;
 mod devices;
 mod doubts;
 mod forks;
+mod fragmented;
 mod guest;
 mod kept;
 mod lost;

@@ -318,7 +318,8 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
             return;
         }
         let request = serde_json::from_slice(&buffer[..length]).unwrap();
-        let is_announced = matches!(request, Request::Migrate(_) | Request::Pause | Request::Resume);
+        let is_announced = matches!(request, Request::Migrate(_) | Request::Pause | Request::Resume)
+            || request == Request::Proceed && PAUSED.load(Ordering::SeqCst);
         let is_subscription = request == Request::Subscribe;
         let reply = match request {
             Request::Migrate(request) => guest::migrate(&request, files),
@@ -340,6 +341,7 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
             Request::Kill => end(config, ExitReason::Killed),
             Request::TakeWritten { id } if name == WRITER => writer::take_written(&id),
             Request::TakeChanges { id, token } if name == WRITER => writer::take_changes(&id, token),
+            Request::TakeChanges { .. } => Reply::Refused { reason: "not known".into() },
             Request::Pause if name == WRITER => {
                 let reply = writer::pause(config);
                 PAUSED.store(true, Ordering::SeqCst);
@@ -374,7 +376,11 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
             }
             // Close the connection without a reply.
             Request::Resume if name == "deaf" && !TOLD.swap(true, Ordering::SeqCst) => return,
-            Request::Resume => guest::resume(),
+            Request::Resume => {
+                writer::stop_hammering();
+                guest::resume()
+            }
+            Request::Proceed => guest::resume(),
             Request::WorkingSet => {
                 assert!(config.is_warm() && config.memory.track_writes);
                 let is_second = config.restore.as_ref().unwrap().working_set.is_some();

@@ -2,6 +2,8 @@
 //!
 //! * `write DISK OFFSET LENGTH BYTE` writes at once, and `late …` just before the next pause
 //! * `scribble` writes to all disks until the next pause
+//! * `hammer DISK BYTES RATE` writes so many scattered blocks in 10 ms, until the VM is resumed after a copy
+//! * `rest` ends that too, and replies for how many milliseconds a write was held at most
 //! * `fault NAME` makes the VMM misbehave from now on, and `off` ends it
 //! * `hangs` replies whether a request to pause hangs
 
@@ -10,16 +12,17 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::Ordering;
 use std::sync::{LazyLock, Mutex, MutexGuard};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use blixard_vmm_api::changes::{Changes, SEGMENT_BYTES};
+use blixard_vmm_api::changes::{Changes, RUNS_MAX, SEGMENT_BYTES};
 use blixard_vmm_api::control::Reply;
 use blixard_vmm_api::snapshot::DISK_PIECE;
 use blixard_vmm_api::{ExitReason, VmConfig};
 
-use super::vmm::{end, own_ref};
+use super::vmm::{PAUSED, end, own_ref};
 
 /// The host name of this guest.
 pub const WRITER: &str = "writer";
@@ -36,6 +39,10 @@ struct Guest {
     disks: BTreeMap<String, Disk>,
     late: Vec<String>,
     scribbles: bool,
+    hammers: bool,
+    /// Returns the longest time of a write.
+    hammer: Option<thread::JoinHandle<Duration>>,
+    hammered: u64,
     fault: String,
     hangs: bool,
 }
@@ -45,10 +52,12 @@ fn guest() -> MutexGuard<'static, Guest> {
     GUEST.lock().unwrap()
 }
 
+/// Takes as many runs as fit into a reply.
 fn runs(numbers: &mut BTreeSet<u32>) -> Vec<(u32, u32)> {
-    let numbers: Vec<u32> = std::mem::take(numbers).into_iter().collect();
-    let runs = numbers.chunk_by(|one, next| one + 1 == *next);
-    runs.map(|run| (run[0], u32::try_from(run.len()).unwrap())).collect()
+    let all: Vec<u32> = numbers.iter().copied().collect();
+    let runs: Vec<&[u32]> = all.chunk_by(|one, next| one + 1 == *next).take(RUNS_MAX).collect();
+    numbers.retain(|number| runs.last().is_some_and(|run| *number > run[run.len() - 1]));
+    runs.iter().map(|run| (run[0], u32::try_from(run.len()).unwrap())).collect()
 }
 
 impl Guest {
@@ -88,6 +97,40 @@ fn scribble(config: &VmConfig) {
     }
 }
 
+fn hammer(config: &VmConfig, words: &str) -> Duration {
+    let words: Vec<&str> = words.split(' ').collect();
+    let (blocks, rate) = (words[1].parse::<u64>().unwrap() / 4096, words[2].parse::<u32>().unwrap());
+    let (mut longest, mut wanted_at) = (Duration::ZERO, Instant::now());
+    loop {
+        let mut guest = guest();
+        if !guest.hammers {
+            return longest.max(wanted_at.elapsed());
+        }
+        if PAUSED.load(Ordering::SeqCst) {
+            drop(guest);
+            thread::sleep(Duration::from_micros(200));
+            continue;
+        }
+        guest.hammered += 1;
+        let step = guest.hammered;
+        guest.write(
+            config,
+            &format!("{} {} 4096 {}", words[0], step * 7_654_321 % blocks * 4096, step % 255 + 1),
+        );
+        drop(guest);
+        longest = longest.max(wanted_at.elapsed());
+        // Three at a time, because a sleep is never very short.
+        if step.is_multiple_of(3) {
+            thread::sleep(Duration::from_millis(30) / rate);
+        }
+        wanted_at = Instant::now();
+    }
+}
+
+pub fn stop_hammering() {
+    guest().hammers = false;
+}
+
 /// Serves a stream to the exec port. The agent's request to flush does not begin with `>`.
 pub fn serve(mut stream: UnixStream, config: &VmConfig) {
     stream.write_all(b"OK 1025\n").unwrap();
@@ -96,7 +139,7 @@ pub fn serve(mut stream: UnixStream, config: &VmConfig) {
     if first == *b">" {
         reader.read_line(&mut line).unwrap();
     }
-    let mut reply = "done";
+    let mut reply = "done".to_owned();
     match line.trim_end().split_once(' ').unwrap_or((line.trim_end(), "")) {
         ("write", words) => guest().write(config, words),
         ("late", words) => guest().late.push(words.into()),
@@ -105,8 +148,18 @@ pub fn serve(mut stream: UnixStream, config: &VmConfig) {
             let config = config.clone();
             thread::spawn(move || scribble(&config));
         }
+        ("hammer", words) => {
+            let (config, words, mut guest) = (config.clone(), words.to_owned(), guest());
+            guest.hammers = true;
+            guest.hammer = Some(thread::spawn(move || hammer(&config, &words)));
+        }
+        ("rest", _) => {
+            stop_hammering();
+            let hammer = guest().hammer.take().unwrap();
+            reply = hammer.join().unwrap().as_millis().to_string();
+        }
         ("fault", name) => guest().fault = name.into(),
-        ("hangs", _) if !guest().hangs => reply = "no",
+        ("hangs", _) if !guest().hangs => reply = "no".into(),
         ("off", _) => end(config, ExitReason::PowerOff),
         _ => {}
     }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
@@ -14,6 +13,7 @@ use blixard_vmm_api::VmId;
 use super::{ThinDisks, whole};
 use crate::copy;
 use crate::disk::file::failed;
+use crate::disk::file_copy::FileCopy;
 use crate::disk::index::{Entry, Index, Use};
 use crate::disk::pool_status::Filled;
 use crate::disk::{DiskDriver, DiskError, Saved, Space};
@@ -28,22 +28,11 @@ impl DiskDriver for ThinDisks {
         self.snap(&mut index, template, Use::Disk(vm), size_bytes)
     }
 
-    fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<u64>, DiskError> {
+    fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<FileCopy>, DiskError> {
         if self.files.has(vm) {
             return self.files.save_ahead(vm, to);
         }
         self.flush(vm).map(|_| None)
-    }
-
-    fn begin_parts(&self, vm: VmId, to: &Saved) -> Result<bool, DiskError> {
-        if self.files.has(vm) {
-            return self.files.begin_parts(vm, to);
-        }
-        self.flush(vm).map(|_| false)
-    }
-
-    fn save_part(&self, vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), DiskError> {
-        self.files.save_part(vm, to, bytes)
     }
 
     fn save(&self, vm: VmId, to: &Saved) -> Result<(), DiskError> {
