@@ -197,7 +197,7 @@ fn long_steps(report: &str) -> Vec<String> {
 fn the_report_of_a_long_trial_has_the_cause_and_the_host_but_no_name_or_address() {
     let host = Host::new(Manner::Manual);
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-    let reason = "nft says no on one to 10.9.8.7 and fd00::7 for \"the shop\" in /home/ann";
+    let reason = "nft says no on one to 10.9.8.7 and fd00::7 for \"the bakery\" in /home/ann";
     for format in ["table", "json"] {
         let trial = host.long_trial(format);
         let vm = host.agent.plan().vms.remove(0);
@@ -210,7 +210,7 @@ fn the_report_of_a_long_trial_has_the_cause_and_the_host_but_no_name_or_address(
             assert!(report.contains(part), "{part}: {report}");
         }
         let (id, folder) = (vm.vm.to_string(), host.folder.path().to_str().unwrap());
-        for part in [" one ", "10.9.8.7", "fd00", "shop", "/home", "blixard-trial", &id, folder] {
+        for part in [" one ", "10.9.8.7", "fd00", "bakery", "/home", "blixard-trial", &id, folder] {
             assert!(!report.contains(part), "{part}: {report}");
         }
         assert_eq!((code, host.objects().as_str()), (Some(1), ""), "{report}");
