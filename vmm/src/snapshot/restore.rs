@@ -279,9 +279,6 @@ impl Restore {
             };
             self.state.take(&device_section(name), restore)?;
             self.state.take_optional(&optional_section(name), |from| device.restore_optional(from))?;
-            if self.is_template && transport.has_other_blocks() {
-                return Err(RestoreError::Machine(format!("device {} has another block size", slot.name)));
-            }
             // A VM that boots instead does not send discards, each of which its kernel would log as an error.
             if self.is_template && transport.lacks_discard() {
                 return Err(RestoreError::Machine(format!("device {} cannot discard", slot.name)));

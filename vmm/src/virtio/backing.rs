@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 
@@ -103,6 +104,18 @@ impl Backing {
         self.block_size
     }
 
+    /// The whole blocks in a range of bytes. If it has none, the result is empty but still within it.
+    pub fn whole_blocks(&self, offset: u64, length: u64) -> Range<u64> {
+        let (block, end) = (u64::from(self.block_size), offset + length);
+        let start = offset.next_multiple_of(block).min(end);
+        start..(end - end % block).max(start)
+    }
+
+    /// Whether a range of bytes begins or ends within a block.
+    pub fn splits_blocks(&self, offset: u64, length: u64) -> bool {
+        !(offset | length).is_multiple_of(self.block_size.into())
+    }
+
     /// Whether reads and writes go through the host's page cache. Otherwise they wait for the storage.
     pub fn is_cached(&self) -> bool {
         self.is_cached
@@ -136,15 +149,20 @@ impl Backing {
         self.file.sync_data()
     }
 
-    /// Frees the space of a range of bytes. Its content is lost.
+    /// Frees the space of the whole blocks in a range of bytes. Their content is lost.
     ///
     /// # Errors
     /// The system call failed.
     pub fn discard(&self, offset: u64, length: u64) -> io::Result<()> {
-        if self.is_device { self.discard_device(offset, length) } else { self.punch(offset, length) }
+        let Range { start, end } = self.whole_blocks(offset, length);
+        match end - start {
+            0 => Ok(()),
+            length if self.is_device => self.discard_device(start, length),
+            length => self.punch(start, length),
+        }
     }
 
-    /// Makes a range of bytes read as zeroes. With `unmap` its space may be freed.
+    /// Makes a range of whole blocks read as zeroes. With `unmap` its space may be freed.
     ///
     /// # Errors
     /// The system call failed.
@@ -279,7 +297,7 @@ fn device_size(file: &File) -> Result<(u64, u32), BackingError> {
     // SAFETY: BLKSSZGET writes one int, to `block_size`.
     let result = unsafe { libc::ioctl(file.as_raw_fd(), BLKSSZGET, &raw mut block_size) };
     answer(result).map_err(|e| BackingError::Ask("its block size", e))?;
-    Ok((size, u32::try_from(block_size).unwrap_or(512)))
+    Ok((size, u32::try_from(block_size).unwrap_or(0).max(512)))
 }
 
 #[cfg(test)]

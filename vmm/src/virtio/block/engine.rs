@@ -139,6 +139,8 @@ pub struct Engine {
     budget: InlineWriteBudget,
     /// A flush or a durable write has failed, so any of the writes before it may be lost.
     lost: bool,
+    /// Operations that had to finish before a write to a part of a block, and that no caller has taken.
+    settled: Vec<Finished>,
 }
 
 impl Engine {
@@ -148,13 +150,13 @@ impl Engine {
             IO_URING_ERRNO.get_or_init(|| error.raw_os_error().unwrap_or(libc::EIO));
         };
         let ring = Ring::new(&backing).inspect_err(note).ok();
-        Self { backing, ring, budget: InlineWriteBudget::default(), lost: false }
+        Self { backing, ring, budget: InlineWriteBudget::default(), lost: false, settled: vec![] }
     }
 
     /// Creates an engine without io_uring.
     #[cfg(any(test, feature = "guest-driver"))]
     pub fn plain(backing: Backing) -> Self {
-        Self { backing, ring: None, budget: InlineWriteBudget::default(), lost: false }
+        Self { backing, ring: None, budget: InlineWriteBudget::default(), lost: false, settled: vec![] }
     }
 
     /// The backing.
@@ -227,7 +229,13 @@ impl Engine {
         if self.lost && operation.is_durable() {
             return Some(Finished { id, operation, buffers, result: Err(lost()) });
         }
-        let Some(ring) = &mut self.ring else {
+        let is_alone = match operation {
+            Operation::Write { offset, .. } if self.backing.is_direct() => {
+                self.settle_for(offset, buffers.left() as u64)
+            }
+            _ => false,
+        };
+        let Some(ring) = self.ring.as_mut().filter(|_| !is_alone) else {
             let result = transfer(&self.backing, &mut operation, &mut buffers);
             self.lost |= is_loss(&self.backing, operation, &result);
             return Some(Finished { id, operation, buffers, result });
@@ -240,12 +248,33 @@ impl Engine {
         ring.start(Slot { id, operation, buffers })
     }
 
+    /// Makes a range of bytes read as zeroes before it returns. With `unmap` its space may be freed.
+    ///
+    /// # Errors
+    /// A system call failed.
+    pub fn write_zeroes(&mut self, offset: u64, length: u64, unmap: bool) -> io::Result<()> {
+        self.settle_for(offset, length);
+        bounce::write_zeroes(&self.backing, offset, length, unmap)
+    }
+
+    /// Whether a write to this range changes a part of a block. If so, this waits until nothing is in flight.
+    fn settle_for(&mut self, offset: u64, length: u64) -> bool {
+        let splits = self.backing.splits_blocks(offset, length);
+        if splits {
+            let mut done = vec![];
+            self.drain(&mut done);
+            self.settled = done;
+        }
+        splits
+    }
+
     /// Submits started operations to the kernel and adds finished ones to `done`. Returns true if the kernel
     /// could not take all of them, so that the caller must call again.
     ///
     /// # Errors
     /// The ring is broken.
     pub fn poll(&mut self, done: &mut Vec<Finished>) -> io::Result<bool> {
+        done.append(&mut self.settled);
         let Some(ring) = &mut self.ring else { return Ok(false) };
         let before = done.len();
         let again = ring.poll(&self.backing, done);
@@ -266,6 +295,7 @@ impl Engine {
 
     /// Waits until nothing is in flight and adds all finished operations to `done`.
     pub fn drain(&mut self, done: &mut Vec<Finished>) {
+        done.append(&mut self.settled);
         let before = done.len();
         if let Some(ring) = &mut self.ring
             && ring.drain(&self.backing, done).is_err()

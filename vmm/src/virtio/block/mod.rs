@@ -60,6 +60,9 @@ const TURN: u64 = 0;
 const ENGINE: u64 = 1;
 const LIMIT: u64 = 2;
 
+/// The block size that a guest is told, whatever the backing has. So its memory fits any host and template.
+const BLOCK_SIZE: u32 = 512;
+
 /// Bits of virtio 1.3 section 5.2.3.
 mod feature {
     pub const SEG_MAX: u64 = 1 << 2;
@@ -152,15 +155,14 @@ impl Block {
         }
         let backing = Backing::new(backing, read_only).map_err(|e| BlockError::Backing(id.to_owned(), e))?;
         let limits = Limits { sectors: backing.sectors(), read_only, discard: backing.can_discard() };
-        let block_size = backing.block_size();
         let zero_sectors = if limit.bytes.is_some() { ZERO_SECTORS_LIMITED } else { ZERO_SECTORS_MAX };
         let event = |e| BlockError::Event(id.to_owned(), e);
         Ok(Self {
             id: serial,
             limits,
-            block_size,
+            block_size: BLOCK_SIZE,
             zero_sectors,
-            config: ConfigSpace::new(config_bytes(limits, block_size, zero_sectors)),
+            config: ConfigSpace::new(config_bytes(limits, BLOCK_SIZE, zero_sectors)),
             engine: engine(backing),
             limiter: Limiter::new(limit).map_err(event)?,
             watched: None,
@@ -233,16 +235,14 @@ impl Block {
         self.block_size
     }
 
-    /// Presents the block size that the guest knows from another backing. Drivers do not read it again.
+    /// Presents the block size that the guest knows, which an earlier release took from the backing. Drivers
+    /// do not read it again.
     ///
     /// # Errors
-    /// This backing has larger blocks.
+    /// It is less than a sector.
     pub fn keep_block_size(&mut self, known: u32) -> Result<(), Invalid> {
-        let here = self.engine.backing().block_size();
-        if here > known {
-            let problem =
-                format!("its block size is {here} bytes, more than the {known} that the guest uses");
-            return Err(Invalid::Mismatch(problem));
+        if known < BLOCK_SIZE {
+            return Err(Invalid::Mismatch(format!("the guest uses blocks of {known} bytes")));
         }
         if std::mem::replace(&mut self.block_size, known) != known {
             self.config.set(config_bytes(self.limits, known, self.zero_sectors));
@@ -273,10 +273,6 @@ impl Block {
     pub fn swap(&mut self, backing: OwnedFd, watch: &mut dyn Watch) -> Result<(), String> {
         let problem = |error: &dyn std::error::Error| crate::chain(error);
         let backing = Backing::new(backing, self.limits.read_only).map_err(|e| problem(&e))?;
-        if backing.block_size() > self.block_size {
-            let (new, old) = (backing.block_size(), self.block_size);
-            return Err(format!("its block size is {new} bytes, more than the {old} that the guest uses"));
-        }
         self.act(Active::drain, watch);
         self.engine.swap(backing).map_err(|e| problem(&e))?;
         self.reconfigure();

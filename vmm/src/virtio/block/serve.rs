@@ -270,7 +270,7 @@ impl Active {
                 let begun = paid.map_or_else(|| counts.begin(Kind::WriteZeroes), |paid| paid.begun);
                 let full = Cell::new(false);
                 let zero = |r: &Range| {
-                    let result = work.engine.backing().write_zeroes(r.offset, r.length, r.unmap);
+                    let result = work.engine.write_zeroes(r.offset, r.length, r.unmap);
                     result.inspect_err(|error| full.set(work.engine.backing().write_must_wait(error)))
                 };
                 ranges.iter().for_each(|r| work.changed.add(r.offset, r.length));
@@ -368,7 +368,7 @@ impl Active {
     }
 }
 
-fn each(ranges: &[Range], act: impl Fn(&Range) -> io::Result<()>) -> Status {
+fn each(ranges: &[Range], mut act: impl FnMut(&Range) -> io::Result<()>) -> Status {
     let mut wanted = ranges.iter().filter(|range| range.length > 0);
     if wanted.all(|range| act(range).is_ok()) { Status::Ok } else { Status::IoError }
 }

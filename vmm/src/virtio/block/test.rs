@@ -4,6 +4,7 @@
 mod backing;
 mod changes;
 mod in_flight;
+mod large_sectors;
 
 use std::fs::File;
 use std::io::Write;

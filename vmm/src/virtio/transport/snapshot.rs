@@ -97,12 +97,6 @@ impl Transport {
         Ok(())
     }
 
-    /// Whether this is a disk whose block size differs from that in the snapshot. Drivers do not read it
-    /// again.
-    pub fn has_other_blocks(&self) -> bool {
-        self.kind == DeviceKind::Block && self.saved_block_size() != self.config.field(BLOCK_SIZE)
-    }
-
     /// For a restored disk: its block size in the snapshot.
     pub fn saved_block_size(&self) -> u32 {
         self.state().saved_block_size

@@ -223,10 +223,10 @@ fn a_read_that_ends_after_the_dirty_map_was_taken_marks_its_memory_again() {
 }
 
 #[test]
-fn a_disk_presents_the_block_size_that_the_guest_knows_unless_its_own_is_larger() {
+fn a_disk_presents_the_block_size_that_the_guest_knows() {
     let mut disk = Disk::new(&pattern(8 * 512), false).machine.device;
     disk.keep_block_size(4096).unwrap();
     assert_eq!((disk.info().config.field(20), disk.block_size()), (4096, 4096));
     let refused = disk.keep_block_size(256).unwrap_err().to_string();
-    assert_eq!(refused, "its block size is 512 bytes, more than the 256 that the guest uses");
+    assert_eq!(refused, "the guest uses blocks of 256 bytes");
 }
