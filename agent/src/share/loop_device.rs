@@ -12,6 +12,9 @@ use std::sync::Mutex;
 
 use blixard_util::locks::ignore_poison;
 use nix::errno::Errno;
+use nix::sys::statfs::fstatfs;
+
+use crate::holes::ZFS;
 
 /// Size of a block in bytes, of the device and of the file system.
 pub const BLOCK_BYTES: u32 = 4096;
@@ -75,7 +78,9 @@ impl LoopDevice {
             opened.map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))
         };
         let control = open("/dev/loop-control")?;
-        let info = Info { flags: AUTOCLEAR | DIRECT_IO, ..Info::default() };
+        // Direct I/O of a loop device crashes the kernel with OpenZFS 2.3.0.
+        let direct = if fstatfs(volume)?.filesystem_type() == ZFS { 0 } else { DIRECT_IO };
+        let info = Info { flags: AUTOCLEAR | direct, ..Info::default() };
         let setup = Setup { fd: volume.as_raw_fd(), block_bytes: BLOCK_BYTES, info, reserved: [0; 8] };
         for _ in 0..ATTEMPTS {
             // SAFETY: the call has no argument.
