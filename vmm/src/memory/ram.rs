@@ -126,8 +126,8 @@ struct PreCopy {
     bytes: u64,
     /// Pages that were left when this round began.
     round: u64,
-    /// A round has left more than half of its pages to the next.
-    is_outrun: bool,
+    /// See [`Ram::held_pieces`].
+    held_pieces: u32,
 }
 
 /// Guest memory.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::control::Reply;
 use blixard_vmm_api::cpu::CpuBaseline;
-use blixard_vmm_api::snapshot::{SnapshotKind, SnapshotMade};
+use blixard_vmm_api::snapshot::{PRE_COPY_PIECE, SnapshotKind, SnapshotMade};
 
 use super::pause::{refused, system};
 use super::{Machine, Processor};
@@ -144,13 +144,18 @@ impl Machine<Kvm> {
             self.ram.begin_pre_copy(&self.processor.vm, file)?;
             self.pre_copy_pause_us = pause_us.unwrap_or(0);
         }
-        let holds = self.ram.outruns_pre_copy();
-        if holds {
+        let held_pieces = self.ram.held_pieces();
+        if held_pieces > 0 {
             self.hold_vcpus(true);
         }
         self.slots.iter().for_each(|slot| slot.device.collect_writes());
-        let left = self.ram.pre_copy(&self.processor.vm);
-        if holds {
+        let mut left = self.ram.pre_copy(&self.processor.vm);
+        for _ in 1..held_pieces {
+            if left.as_ref().is_ok_and(|left| *left > PRE_COPY_PIECE) {
+                left = self.ram.pre_copy(&self.processor.vm);
+            }
+        }
+        if held_pieces > 0 {
             self.hold_vcpus(false);
         }
         Ok(left?)

@@ -16,6 +16,8 @@ use crate::virtio::device::GuestMemory;
 /// Pages that are copied at a time. The VM's devices wait for that, some milliseconds.
 const PIECE_PAGES: u32 = 1024;
 const _: () = assert!(PIECE_PAGES as u64 * 4096 == PRE_COPY_PIECE);
+/// The guest waits for these at a time, some tens of milliseconds.
+const HELD_PIECES_MAX: u32 = 16;
 
 impl PreCopy {
     pub(super) fn is_to(&self, file: Option<&File>) -> io::Result<bool> {
@@ -71,13 +73,14 @@ impl Ram {
         self.collect(vm)?;
         let (missing, changed) = (self.content()?, Pages::new(sparse::size(&self.memory) / 4096));
         let round = missing.count();
-        self.pre_copy = Some(PreCopy { file, for_fork, missing, changed, bytes: 0, round, is_outrun: false });
+        self.pre_copy = Some(PreCopy { file, for_fork, missing, changed, bytes: 0, round, held_pieces: 0 });
         Ok(())
     }
 
-    /// Whether the guest writes so fast that the rest shrinks only if its vCPUs wait for each piece.
-    pub fn outruns_pre_copy(&self) -> bool {
-        self.pre_copy.as_ref().is_some_and(|copy| copy.is_outrun)
+    /// For how many pieces in a row the vCPUs must wait, so that the rest shrinks. It is 0 at first, and
+    /// doubles with each round that leaves more than half of its pages to the next.
+    pub fn held_pieces(&self) -> u32 {
+        self.pre_copy.as_ref().map_or(0, |copy| copy.held_pieces)
     }
 
     /// Copies a piece. Returns the number of bytes that are left.
@@ -99,7 +102,9 @@ impl Ram {
             self.collect(vm)?;
             if let Some(copy) = &mut self.pre_copy {
                 left = copy.left();
-                copy.is_outrun |= left > u64::from(PIECE_PAGES).max(copy.round / 2);
+                if left > u64::from(PIECE_PAGES).max(copy.round / 2) {
+                    copy.held_pieces = (2 * copy.held_pieces).clamp(1, HELD_PIECES_MAX);
+                }
                 copy.round = left;
             }
         }
