@@ -58,9 +58,11 @@ impl Checks {
             return Err(Problem::new(ProblemKind::Unusable, text));
         }
         if !ignore_poison(self.tried.lock()).contains(ceph.pool) {
-            // Otherwise the lack of this right would show only when a host is lost.
+            let has_passed = trial::run(devices, ceph.pool)?;
+            // Otherwise the lack of this right would show only when a host is lost. It comes last, because
+            // a check that fails is repeated often, and each entry makes Ceph publish a new map.
             fence::blocklist(ceph, NO_CLIENT, "1")?;
-            if trial::run(devices, ceph.pool)? {
+            if has_passed {
                 ignore_poison(self.tried.lock()).insert(ceph.pool.clone());
             }
         }
