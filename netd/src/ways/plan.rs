@@ -10,8 +10,8 @@ use crate::mesh::{MAIN, Marks, RULE_REMOTE, Rule, WAYS_MAX};
 use crate::table::Item;
 use crate::transit::element;
 
-/// The priority of the rules that keep all routes of the main table but its default route. An operator's
-/// table has none to guests or containers.
+/// The priority of the rules that keep routes of the main table. An operator's table has none to guests or
+/// containers.
 const RULE_NEARBY: u32 = RULE_REMOTE + 1;
 
 /// The first chain comes after the translation of destinations, and before the reverse path filters of other
@@ -44,18 +44,14 @@ const CHAINS: &str = r#"
   chain called {
     $called
   }
-  # A rule for a whole subnet also applies to the neighbours there, and would keep their packets from guests.
-  # This comes after the mesh has removed its marks.
-  chain neighbours {
-    type filter hook prerouting priority 300; policy accept;
-    meta mark != 0 accept
-    $neighbours
-  }
-  chain only_to_guest {
-    fib daddr . mark oifname "bx*" accept
-    meta mark set 0
-  }
 "#;
+
+/// The rule that finds local guests for every sender, also in checks of the reverse path. Their interfaces
+/// have a group, unlike those of the host.
+pub fn to_guests(is_ipv6: bool) -> Rule {
+    let (skips_default, needs_group) = (true, true);
+    Rule { is_ipv6, priority: RULE_NEARBY, table: MAIN, skips_default, needs_group, ..Rule::default() }
+}
 
 /// A rule of the operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,6 +100,7 @@ impl Ways {
             let is_ipv6 = range.gateway.is_ipv6();
             let rule = Rule { is_ipv6, mark, mask: self.marks.mask(), ..Rule::default() };
             let mut priority = RULE_NEARBY;
+            rules.insert(to_guests(is_ipv6));
             rules.insert(Rule { priority, table: MAIN, skips_default: true, ..rule.clone() });
             let covers = |it: &&Source| it.from.prefix <= range.prefix && it.from.contains(range.gateway);
             for source in self.sources.iter().filter(covers) {
@@ -120,17 +117,12 @@ impl Ways {
             return String::new();
         }
         let marks: Vec<String> = self.ranges.iter().map(|(_, mark)| mark.to_string()).collect();
-        let for_ranges = |field: &str, verdict: &str| -> String {
-            let line = |(range, mark): &(Subnet, u32)| {
-                let field = field.replace("$ip", if range.gateway.is_ipv4() { "ip" } else { "ip6" });
-                format!("{field} {range} meta mark set {mark} {verdict}\n")
-            };
-            self.ranges.iter().map(line).collect()
+        let line = |(range, mark): &(Subnet, u32)| {
+            let ip = if range.gateway.is_ipv4() { "ip" } else { "ip6" };
+            format!("ct original {ip} daddr {range} meta mark set {mark} accept\n")
         };
-        CHAINS
-            .replace("$marks", &format!("{{ {} }}", marks.join(", ")))
-            .replace("$called", &for_ranges("ct original $ip daddr", "accept"))
-            .replace("$neighbours", &for_ranges("$ip saddr", "goto only_to_guest"))
+        let called: String = self.ranges.iter().map(line).collect();
+        CHAINS.replace("$marks", &format!("{{ {} }}", marks.join(", "))).replace("$called", &called)
     }
 
     /// The elements for VMs that send from a pool address.

@@ -134,7 +134,9 @@ fn vms_answer_over_the_uplink_that_a_rule_chooses_for_the_called_address() {
     host.sh("ip rule del priority 99; ip rule del priority 1000 from 203.0.113.1/24
              ip -6 rule del priority 900 from 2001:db8:1::/64");
     eventually("the copies go with their originals", || {
-        !rules().contains("fwmark 0x19") && !host.sh("nft list tables").contains("ways")
+        !rules().contains("fwmark 0x19")
+            && !rules().contains("624:")
+            && !host.sh("nft list tables").contains("ways")
     });
 }
 
