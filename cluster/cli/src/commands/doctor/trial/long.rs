@@ -51,13 +51,13 @@ pub async fn all(trial: &Trial<'_>, node: &str, folder: Option<&Path>) -> Result
     let first = guests.examine(None, Step { is_timed: false, ..Step::default() }).await?;
 
     guests.begin("snapshot").await;
-    let snapshot = guests.fork("snapshot", true).await?.name;
-    trial.context.vm(&snapshot).wait_ready(None, &()).await?;
+    let snapshot = guests.fork("snapshot", true).await?;
+    trial.context.vm(&snapshot.name).wait_ready(None, &()).await?;
     guests.examine(Some(&first), Step::default()).await?;
 
     guests.begin("restore").await;
     guests.kill().await?;
-    trial.running(&trial.create(client.restore_vm(project, vm.name, &snapshot)).await?).await?;
+    trial.running(&trial.create(client.restore_vm(project, vm.name, &snapshot.name)).await?).await?;
     let restored = guests.examine(Some(&first), Step { peer: "anew", ..Step::default() }).await?;
 
     guests.begin("suspension").await;
@@ -78,7 +78,7 @@ pub async fn all(trial: &Trial<'_>, node: &str, folder: Option<&Path>) -> Result
     removal::remove_vm(trial.context, &fork).await?;
     trial.judge(Measured { checks, huge_percent, standstill_ms: None });
 
-    if let Some(reason) = guests.why_no_move(nodes.len()).await? {
+    if let Some(reason) = guests.why_no_move(nodes.len(), &snapshot).await? {
         for step in ["move", "move_back"] {
             trial.begin(step);
             trial.note(SKIPPED, &reason, None);
@@ -192,11 +192,13 @@ impl<'a> Guests<'a> {
     }
 
     /// Lets the witness leave its node. Returns the reason if no other one can take it.
-    async fn why_no_move(&self, nodes: usize) -> Result<Option<String>, CliError> {
+    async fn why_no_move(&self, nodes: usize, snapshot: &VmView) -> Result<Option<String>, CliError> {
         if nodes < 2 {
             return Ok(Some("the cluster has no other host".into()));
         }
         self.trial.begin("move");
+        // A snapshot moves with its VM, and has the constraint that the VM had then.
+        removal::remove_vm(self.trial.context, snapshot).await?;
         let (Context { client, project, .. }, name) = (self.trial.context, &self.witness.name);
         let anywhere = json!({ "spec": { "placement": { "constraints": [] } } });
         client.update_vm(project, name, &anywhere, UpdateOptions::default()).await?;
