@@ -10,7 +10,7 @@ use blixard_api::moves::{Inactive, Migrate, MoveSubject};
 use blixard_api::placement::Placement;
 use blixard_api::update::UpdateOptions;
 use blixard_api::vm::{CreateVm, ForkVm, StopVm, VmView};
-use blixard_doctor::BAD;
+use blixard_doctor::{BAD, WARNING};
 use blixard_witness::{Observation, Outcomes, VCPUS};
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -81,7 +81,7 @@ pub async fn all(trial: &Trial<'_>, node: &str, folder: Option<&Path>) -> Result
     if let Some(reason) = guests.why_no_move(nodes.len(), &snapshot).await? {
         for step in ["move", "move_back"] {
             trial.begin(step);
-            trial.note(SKIPPED, &reason, None);
+            trial.note(if nodes.len() < 2 { SKIPPED } else { WARNING }, &reason, None);
         }
     } else {
         for (step, to) in [("move", None), ("move_back", Some(node))] {
