@@ -84,8 +84,8 @@ pub struct Rule {
     pub goto: u32,
     /// The search continues if the table has only a default route.
     pub skips_default: bool,
-    /// It also continues if the route's interface is in the default group.
-    pub needs_group: bool,
+    /// The destinations: the first address and the length of the prefix.
+    pub to: Option<(IpAddr, u8)>,
 }
 
 /// A slot with its value.

@@ -24,11 +24,11 @@ const RTA_METRICS: u16 = 8;
 const RTAX_LOCK: u16 = 1;
 const RTAX_MTU: u32 = 2;
 // From linux/fib_rules.h.
+const FRA_DST: u16 = 1;
 const FRA_IIFNAME: u16 = 3;
 const FRA_GOTO: u16 = 4;
 const FRA_PRIORITY: u16 = 6;
 const FRA_FWMARK: u16 = 10;
-const FRA_SUPPRESS_IFGROUP: u16 = 13;
 const FRA_SUPPRESS_PREFIXLEN: u16 = 14;
 const FRA_TABLE: u16 = 15;
 const FRA_FWMASK: u16 = 16;
@@ -96,7 +96,7 @@ pub fn write(slot: &Slot, value: Option<Value>, vxlan: u32) -> Option<(u16, u16,
                 _ => FR_ACT_GOTO,
             };
             let content = vec![
-                vec![family, 0, 0, 0, 0, 0, 0, action, 0, 0, 0, 0],
+                vec![family, rule.to.map_or(0, |(_, prefix)| prefix), 0, 0, 0, 0, 0, action, 0, 0, 0, 0],
                 encode(FRA_PROTOCOL, &[RTPROT_KERNEL]),
                 number(FRA_PRIORITY, rule.priority),
                 text(FRA_IIFNAME, &rule.input),
@@ -105,7 +105,7 @@ pub fn write(slot: &Slot, value: Option<Value>, vxlan: u32) -> Option<(u16, u16,
                 number(FRA_TABLE, rule.table),
                 number(FRA_GOTO, rule.goto),
                 if rule.skips_default { encode(FRA_SUPPRESS_PREFIXLEN, &[0; 4]) } else { Vec::new() },
-                if rule.needs_group { encode(FRA_SUPPRESS_IFGROUP, &[0; 4]) } else { Vec::new() },
+                rule.to.map(|(to, _)| ip(FRA_DST, to)).unwrap_or_default(),
             ];
             (RTM_NEWRULE, CREATE, RTM_DELRULE, content)
         }
@@ -144,8 +144,8 @@ pub fn read(message: Message<'_>, vxlan: u32) -> Option<(Slot, Option<Value>)> {
             let input = attribute(attributes, FRA_IIFNAME).and_then(|name| name.strip_suffix(&[0]));
             let input = String::from_utf8_lossy(input.unwrap_or_default()).into_owned();
             let (is_ipv6, skips_default) = (family == AF_INET6, number(FRA_SUPPRESS_PREFIXLEN) == Some(0));
-            let needs_group = number(FRA_SUPPRESS_IFGROUP) == Some(0);
-            let rule = Rule { is_ipv6, priority, input, mark, mask, table, goto, skips_default, needs_group };
+            let to = ip(FRA_DST).map(|to| (to, prefix));
+            let rule = Rule { is_ipv6, priority, input, mark, mask, table, goto, skips_default, to };
             (Slot::Rule(Box::new(rule)), Some(Value::Present))
         }
         (RTM_NEWNEIGH | RTM_DELNEIGH, AF_BRIDGE) if is_own => {

@@ -39,7 +39,8 @@ impl Node {
         if ways.is_empty() && found.is_empty() && written.is_none() {
             return Ok(());
         }
-        write_rules(&found, &ways.rules()).map_err(refused("copy the routing rules for own addresses"))?;
+        let rules = ways.rules(self.subnets.borrow().values().flatten().copied());
+        write_rules(&found, &rules).map_err(refused("copy the routing rules for own addresses"))?;
         let senders = if ways.is_empty() { BTreeMap::new() } else { transit.senders().clone() };
         let wanted = (ways, senders);
         if written.as_ref() != Some(&wanted) {

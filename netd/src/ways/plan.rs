@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use blixard_netd_api::Subnet;
 
-use crate::mesh::{MAIN, Marks, RULE_REMOTE, Rule, WAYS_MAX};
+use crate::mesh::{MAIN, Marks, RULE_REMOTE, Rule, WAYS_MAX, first_address};
 use crate::table::Item;
 use crate::transit::element;
 
@@ -46,11 +46,9 @@ const CHAINS: &str = r#"
   }
 "#;
 
-/// The rule that finds local guests for every sender, also in checks of the reverse path. Their interfaces
-/// have a group, unlike those of the host.
-pub fn to_guests(is_ipv6: bool) -> Rule {
-    let (skips_default, needs_group) = (true, true);
-    Rule { is_ipv6, priority: RULE_NEARBY, table: MAIN, skips_default, needs_group, ..Rule::default() }
+/// Whether this is one of [`Ways::rules`], also with another mask for marks.
+pub fn is_ours(rule: &Rule) -> bool {
+    Marks::is_of_way(rule.mark, rule.mask) || (rule.priority == RULE_NEARBY && rule.to.is_some())
 }
 
 /// A rule of the operator.
@@ -93,14 +91,19 @@ impl Ways {
     }
 
     /// A copy has the priority of its original, so other rules stay before or behind it. But it never comes
-    /// before the routes to VMs.
-    pub fn rules(&self) -> BTreeSet<Rule> {
-        let mut rules = BTreeSet::new();
+    /// before the routes to VMs. The subnets of `guests` need these for every sender, also without a mark:
+    /// the check of a guest's own address looks up the reverse path.
+    pub fn rules(&self, guests: impl Iterator<Item = Subnet>) -> BTreeSet<Rule> {
+        let to_guests = |subnet: Subnet| {
+            let (is_ipv6, to) = (subnet.gateway.is_ipv6(), Some((first_address(subnet), subnet.prefix)));
+            Rule { is_ipv6, priority: RULE_NEARBY, to, table: MAIN, ..Rule::default() }
+        };
+        let has_family = |rule: &Rule| self.ranges.iter().any(|(it, _)| it.gateway.is_ipv6() == rule.is_ipv6);
+        let mut rules: BTreeSet<Rule> = guests.map(to_guests).filter(has_family).collect();
         for &(range, mark) in &self.ranges {
             let is_ipv6 = range.gateway.is_ipv6();
             let rule = Rule { is_ipv6, mark, mask: self.marks.mask(), ..Rule::default() };
             let mut priority = RULE_NEARBY;
-            rules.insert(to_guests(is_ipv6));
             rules.insert(Rule { priority, table: MAIN, skips_default: true, ..rule.clone() });
             let covers = |it: &&Source| it.from.prefix <= range.prefix && it.from.contains(range.gateway);
             for source in self.sources.iter().filter(covers) {

@@ -7,9 +7,9 @@ use std::net::IpAddr;
 use blixard_netd_api::Subnet;
 use nix::libc::{RT_TABLE_LOCAL, RTM_GETRULE};
 
-use super::plan::{Source, to_guests};
+use super::plan::{Source, is_ours};
 use crate::mesh::netlink::{Netlink, ROUTE};
-use crate::mesh::{Marks, Rule, Slot, first_address, wire};
+use crate::mesh::{Rule, Slot, first_address, wire};
 use crate::message::{ALL, attribute, attributes};
 
 // From linux/fib_rules.h.
@@ -31,9 +31,7 @@ pub fn read() -> io::Result<(Vec<Source>, BTreeSet<Rule>)> {
                 let source = Source { from, priority: rule.priority, table: rule.table };
                 sources.extend((rule.table != u32::from(RT_TABLE_LOCAL)).then_some(source));
             }
-            _ if Marks::is_of_way(rule.mark, rule.mask) || *rule == to_guests(rule.is_ipv6) => {
-                _ = own.insert(*rule)
-            }
+            _ if is_ours(&rule) => _ = own.insert(*rule),
             _ => {}
         }
     })?;

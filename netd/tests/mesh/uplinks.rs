@@ -72,10 +72,7 @@ fn vms_answer_over_the_uplink_that_a_rule_chooses_for_the_called_address() {
          ip rule add from 203.0.113.1 lookup 8 priority 99
          ip rule add from 203.0.113.1/24 lookup 7 priority 1000
          ip -6 rule add from 2001:db8:1::/64 lookup 7 priority 900
-         ip rule add from 192.0.2.1 dport 25 lookup 7 priority 101
-         nft 'table inet firewalld {{ chain reverse {{ type filter hook prerouting priority 10
-             icmpv6 type nd-neighbor-solicit accept
-             meta nfproto ipv6 fib saddr . mark . iif oif missing drop; }}; }}'",
+         ip rule add from 192.0.2.1 dport 25 lookup 7 priority 101",
         second.path()
     ));
     second.sh("ip link del uplink; echo 0 >/proc/sys/net/ipv6/conf/public/accept_dad; ip link set public up
@@ -121,6 +118,9 @@ fn vms_answer_over_the_uplink_that_a_rule_chooses_for_the_called_address() {
     host.sh("(echo flush ruleset; nft list ruleset) | nft -c -f -");
 
     // The rules also select a client in the subnet.
+    host.sh("nft 'table inet firewalld { chain reverse { type filter hook prerouting priority 10
+                 icmpv6 type nd-neighbor-solicit accept
+                 meta nfproto ipv6 fib saddr . mark . iif oif missing drop; }; }'");
     second.sh("ip route replace 203.0.113.0/24 dev public; ip route del 2001:db8:1::/65");
     assert_answers("203.0.113.N", "203.0.113.9");
     assert_answers("[2001:db8:1::N]", "2001:db8:1::9");
