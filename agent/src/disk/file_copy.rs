@@ -23,8 +23,9 @@ use crate::holes::{Finder, ZFS};
 /// time than a write there.
 const BLOCK: usize = 4096;
 const BLOCK_OVER_DATA: usize = 64 << 10;
-/// Few pages are dirty if their writes are started within this time.
+/// Few pages are dirty if their writes are started within the first time, and many if it takes the second.
 const FEW_PAGES_TIME: Duration = Duration::from_millis(5);
+const MANY_PAGES_TIME: Duration = Duration::from_millis(30);
 /// How often to start them for a guest that writes as fast as its drive.
 const WRITEBACKS_MAX: usize = 8;
 
@@ -88,9 +89,19 @@ impl FileCopy {
         Ok(self.finder.next_data(&self.from, at).map_err(not_copied)?.unwrap_or(self.size_bytes))
     }
 
-    /// Starts to write all dirty pages, so that the following steps do not wait for them one by one.
+    /// Starts to write all dirty pages, so that the following steps do not wait for them one by one. If they
+    /// are many, this flushes them. A step would otherwise wait with the disk locked: behind them, or for a
+    /// write to the journal, which first empties the cache of the drive.
     pub(crate) fn start_writeback(&self) -> Result<(), DiskError> {
-        if self.shares { self.write_back(0..0, false).map_err(not_copied) } else { Ok(()) }
+        for _ in (0..WRITEBACKS_MAX).filter(|_| self.shares) {
+            let begin = Instant::now();
+            self.write_back(0..0, false).map_err(not_copied)?;
+            if begin.elapsed() < MANY_PAGES_TIME {
+                break;
+            }
+            self.from.sync_data().map_err(not_copied)?;
+        }
+        Ok(())
     }
 
     /// Copies a range for the first time. Returns how many bytes it had to write.
