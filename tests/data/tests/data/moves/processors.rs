@@ -66,8 +66,8 @@ fn saved_memory_does_not_move_to_a_processor_that_lacks_its_features(c: &Cluster
     set_rdseed(c, 2, false);
     c.fails("blixard migrate --to n2 db", "lacks RDSEED; choose another node, or discard");
     c.fails("blixard migrate --to n2 web-warm", "blixard rm web-warm");
-    c.good("blixard stop web; blixard node drain n1");
-    c.until(format!("blixard node drain --dry-run n1 | grep db | grep -q '{LACKS}'"));
+    c.good("blixard stop web");
+    c.fails("blixard node drain --wait n1", LACKS);
     assert_eq!(["db", "web-warm"].map(|vm| c.host_of(vm)), [1, 1]);
     c.good("blixard node uncordon n1");
 
