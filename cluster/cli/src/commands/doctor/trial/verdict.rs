@@ -161,7 +161,8 @@ mod tests {
 
     #[test]
     fn what_the_guest_cannot_notice_is_a_fault_too() {
-        let cases: [(fn(&mut Testimony), &str); 8] = [
+        type Change = fn(&mut Testimony);
+        let cases: [(Change, &str); 8] = [
             (|now| now.life = 1, "bad memory: the guest has booted"),
             (|now| now.questions = 3, "bad memory: the guest continues from another moment"),
             (|now| now.vcpus = 1, "bad registers: the guest has 1 of 2 vCPUs"),
