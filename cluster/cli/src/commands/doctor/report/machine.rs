@@ -1,4 +1,4 @@
-//! The settings of this host on which saving and moving guests depends. None of them names a device or a path.
+//! The settings of this host on which saving and moving guests depends, without devices or paths.
 
 use std::path::{Path, PathBuf};
 
