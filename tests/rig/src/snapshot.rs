@@ -66,8 +66,7 @@ pub fn ensure(cache: &Cache, image: &Entry, plan: &Plan<'_>, leash: &Leash) -> R
 }
 
 fn make(new: &Path, image: &Entry, plan: &Plan<'_>, leash: &Leash) -> Result<(), Error> {
-    let qemu::Shape { cpus, mem, .. } = plan.shape;
-    say(format_args!("first run with {cpus} processors and {mem} MiB: booting a host to take a snapshot"));
+    say("first run with hosts of this shape: booting one to take a snapshot");
     let start = Instant::now();
     leash.limit(BOOT_LIMIT)?;
     let plan = Plan { shares: &[], switch: None, ..*plan };

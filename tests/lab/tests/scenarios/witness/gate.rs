@@ -6,8 +6,14 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::Stdio;
 use std::sync::mpsc::{self, Sender};
 use std::thread;
+use std::time::Duration;
 
 use blixard_lab::{Answer, Host};
+
+use crate::emulator::has_hung_a_guest;
+
+/// After this time without a verb, a guest may hang.
+const SILENCE: Duration = Duration::from_secs(120);
 
 /// A request such as `POST /v1/projects/default/vms/web:resume`, which the node has not seen yet.
 pub struct Held {
@@ -37,9 +43,11 @@ pub fn run(host: Host, args: &[&str], mut before: impl FnMut(Held)) -> Answer {
     thread::spawn(move || end.send(Event::End(child.wait_with_output().unwrap().into())).is_ok());
     thread::spawn(move || listener.incoming().flatten().for_each(|client| relay(client, host, &events)));
     loop {
-        match received.recv().unwrap() {
-            Event::Request(vm, verb, _hold) => before(Held { vm, verb, pid }),
-            Event::End(answer) => return answer,
+        match received.recv_timeout(SILENCE) {
+            Ok(Event::Request(vm, verb, _hold)) => before(Held { vm, verb, pid }),
+            Ok(Event::End(answer)) => return answer,
+            // The command would remove such a guest, and the scenario would not be repeated.
+            Err(_) => assert!(!has_hung_a_guest(), "the emulator has hung a guest"),
         }
     }
 }

@@ -84,8 +84,8 @@ fn the_long_trial_passes_with_numa_threads_and_large_sectors(host: Host) {
     assert!(findings.contains("missing: VMs share cores"), "{findings}");
 
     let report = pass(host);
-    assert_eq!(report["system"]["NUMA nodes"], "0-1");
-    assert_eq!(report["system"]["file system"], "xfs");
+    let facts = ["NUMA nodes", "SMT", "file system", "sector size"].map(|name| &report["system"][name]);
+    assert_eq!(facts, ["0-1", "on", "xfs", "4096"]);
     assert_eq!(step(&report, "move")["state"], "skipped");
     assert_nothing_is_left(host);
 }
