@@ -1,7 +1,7 @@
 //! Tries what backups and restores will do with a target.
 
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use bytes::Bytes;
 
@@ -12,8 +12,14 @@ use crate::{Error, Store};
 
 /// A server that limits the size of uploads refuses at once. So a slow link need not carry a whole pack.
 const PACK_TIME: Duration = Duration::from_secs(4);
-/// All hosts use this name. So an upload that was broken off, and still arrives, is deleted by the next try.
-const PACK_NAME: &str = "blixard-probe";
+
+/// Hosts try at the same time, and Cloudflare R2 takes one write to a name per second. So each has its own
+/// name. It keeps it, so that its next try deletes an upload that was broken off and has still arrived.
+fn pack_name() -> String {
+    let host = fs::read("/proc/sys/kernel/random/boot_id");
+    let host = Bytes::from(host.unwrap_or_else(|_| rand::random::<[u8; 32]>().to_vec()));
+    format!("blixard-probe-{}", digest(&host).to_hex().as_str())
+}
 
 impl Store {
     /// Writes a file into the new folder `folder`, finds it in the list, reads it, and deletes both.
@@ -30,8 +36,8 @@ impl Store {
         if self.is_folder() {
             return Ok(());
         }
-        let pack = vec![0; PACK_BYTES as usize + (2 << 20)];
-        self.write_for(PACK_NAME, pack.into(), PACK_TIME).and_then(|()| self.delete(PACK_NAME))
+        let (name, pack) = (pack_name(), vec![0; PACK_BYTES as usize + (2 << 20)]);
+        self.write_for(&name, pack.into(), PACK_TIME).and_then(|()| self.delete(&name))
     }
 
     fn read_back(&self, folder: &str, name: &str, content: &Bytes) -> Result<(), Error> {
