@@ -137,7 +137,6 @@ impl Server {
 /// The pool of a request that does what the trial does.
 fn pool_of(request: &Request) -> Option<&Pool> {
     match request {
-        Request::Check(pool) => Some(pool),
         Request::Import { image, .. } | Request::Open { image, .. } | Request::Join { image, .. } => {
             Some(&image.pool)
         }

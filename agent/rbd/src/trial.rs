@@ -22,8 +22,18 @@ const BLOCK_BYTES: usize = 4096;
 #[repr(align(4096))]
 struct Block([u8; BLOCK_BYTES]);
 
-/// Creates, maps, writes, reads and deletes an image. Returns false if the trial must be repeated later.
-pub fn run(devices: &Devices, pool: &Pool) -> Result<bool, Problem> {
+/// How a trial has ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    Passed,
+    /// The pool has volumes, and takes no new image.
+    Full,
+    /// The image was created, and could not be used or deleted.
+    Failed(Problem),
+}
+
+/// Creates, maps, writes, reads and deletes an image. An error means that it has created none.
+pub fn run(devices: &Devices, pool: &Pool) -> Result<Verdict, Problem> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let id = format!("{now:016}{:010}", RandomState::new().hash_one(now) % 10_u64.pow(10));
     let volume = id.parse().map_err(|error| Problem::failed(format!("cannot name an image: {error}")))?;
@@ -36,11 +46,11 @@ pub fn run(devices: &Devices, pool: &Pool) -> Result<bool, Problem> {
     }
     match images::create_empty(ceph, &name, 1 << 20) {
         // A pool that is full must stay in use, because only deleting volumes makes room.
-        Err(problem) if problem.kind == ProblemKind::Failed && has_volumes => return Ok(false),
+        Err(problem) if problem.kind == ProblemKind::Failed && has_volumes => return Ok(Verdict::Full),
         created => created?,
     }
     let tried = devices.try_out(&image, write_and_read);
-    tried.and(images::delete(ceph, &name)).map(|()| true)
+    Ok(tried.and(images::delete(ceph, &name)).map_or_else(Verdict::Failed, |()| Verdict::Passed))
 }
 
 /// When the trial of this image has begun. `None` for any other image.

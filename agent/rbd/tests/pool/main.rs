@@ -206,6 +206,9 @@ fn a_pool_passes_its_check_only_if_a_volume_would_work() {
     host.set_kernel_old(true);
     assert_unusable(host.rbd.check(&pool()), "for aes256k, install Linux 7.0");
     host.set_kernel_old(false);
+    // The result stays for a while, unless the key is written anew.
+    assert_unusable(host.rbd.check(&pool()), "aes256k");
+    ceph.sh(&format!("touch -c $DIR/ceph.client.{}.keyring", pool().user));
     host.rbd.check(&pool()).unwrap();
     assert_eq!((ceph.sh(LEFT_IN_POOL), host.mapped(), ceph.blocked()), (String::new(), 0, 0));
 
