@@ -26,8 +26,11 @@ const RULE_UNCHECKED: u32 = 619;
 /// The priority of the first rule that chooses a route.
 const RULE_FIRST: u32 = 620;
 const RULE_EDGE: u32 = RULE_FIRST + 2;
-/// The priority of the last rule.
-pub const RULE_REMOTE: u32 = RULE_FIRST + 3;
+/// The priority of the last rule of the mesh.
+const RULE_REMOTE: u32 = RULE_FIRST + 3;
+/// The last priority that netd reserves. Its rules keep routes of the main table, because an operator's table
+/// has none to guests or containers.
+pub const RULE_NEARBY: u32 = RULE_REMOTE + 1;
 /// No host has this index, so the VXLAN device drops what is sent there. A route without a gateway would do
 /// the same, but would add a neighbour entry for each address that a guest tries.
 pub const NOWHERE: MeshIndex = 0;

@@ -23,7 +23,7 @@ use blixard_util::errors::chain;
 use blixard_vmm_api::config::MacAddr;
 
 use self::items::{Devices, Layout};
-pub(crate) use self::items::{MAIN, NOWHERE, RULE_REMOTE, Rule, Slot, Value, ranges};
+pub(crate) use self::items::{MAIN, NOWHERE, RULE_NEARBY, Rule, Slot, Value, ranges};
 pub use self::marks::Marks;
 pub(crate) use self::marks::{ADMITTED, PASSED, SEEN, WAYS_MAX};
 pub(crate) use self::tables::Tables;
@@ -217,7 +217,7 @@ impl Mesh {
         if found.is_ok_and(|route| route.and_then(|route| route.index) != Some(devices.vxlan)) {
             self.failure.get_or_insert(format!(
                 "a routing rule of another program hides the routes of the mesh; find it with `ip rule`, and \
-                 give it a priority above {RULE_REMOTE}"
+                 give it a priority above {RULE_NEARBY}"
             ));
         }
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use blixard_util::errors::chain;
 
-use self::plan::Ways;
+use self::plan::{Source, Ways};
 use crate::error::ChangeError;
 use crate::mesh::{Rule, Slot, Tables, Value, refused};
 use crate::turn::locked;
@@ -29,18 +29,22 @@ const LOOK_PAUSE: Duration = Duration::from_secs(1);
 type Written = Option<(Ways, BTreeMap<IpAddr, IpAddr>)>;
 
 impl Node {
-    fn follow_ways(&self, written: &mut Written) -> Result<(), ChangeError> {
+    fn follow_ways(
+        &self,
+        sources: &[Source],
+        found: &BTreeSet<Rule>,
+        written: &mut Written,
+    ) -> Result<(), ChangeError> {
         let transit = self.transit.borrow();
         let has_networks = self.filter.look(|firewall| !firewall.is_empty());
         // A netd that has just started leaves what it finds until it knows whether there are VMs.
         let Some(is_needed) = transit.has_frontends().then_some(true).or(has_networks) else { return Ok(()) };
-        let (sources, found) = sources::read().map_err(refused("list the routing rules"))?;
-        let ways = Ways::new(if is_needed { &sources } else { &[] }, self.marks);
+        let ways = Ways::new(if is_needed { sources } else { &[] }, self.marks);
         if ways.is_empty() && found.is_empty() && written.is_none() {
             return Ok(());
         }
         let rules = ways.rules(self.subnets.borrow().values().flatten().copied());
-        write_rules(&found, &rules).map_err(refused("copy the routing rules for own addresses"))?;
+        write_rules(found, &rules).map_err(refused("copy the routing rules for own addresses"))?;
         let senders = if ways.is_empty() { BTreeMap::new() } else { transit.senders().clone() };
         let wanted = (ways, senders);
         if written.as_ref() != Some(&wanted) {
@@ -79,13 +83,19 @@ fn write_rules(found: &BTreeSet<Rule>, wanted: &BTreeSet<Rule>) -> io::Result<()
     wanted.difference(found).try_for_each(|new| tables.write(&slot(new), Some(Value::Present)))
 }
 
+/// Only this thread changes the copies, so no request need wait while it lists the rules.
+fn look(node: &Mutex<Node>, written: &mut Written) -> Result<(), ChangeError> {
+    let (sources, found) = sources::read().map_err(refused("list the routing rules"))?;
+    locked(node, |node| node.follow_ways(&sources, &found, written))
+}
+
 /// Starts a thread that follows the rules of the operator.
 pub fn follow(node: &Arc<Mutex<Node>>) {
     let (node, mut written, mut logged) = (Arc::clone(node), None, None);
     let started = std::thread::Builder::new().name("ways".into()).spawn(move || {
         loop {
             std::thread::sleep(LOOK_PAUSE);
-            let problem = locked(&node, |node| node.follow_ways(&mut written)).err().map(|it| chain(&it));
+            let problem = look(&node, &mut written).err().map(|it| chain(&it));
             if let Some(error) = problem.as_ref().filter(|_| problem != logged) {
                 tracing::warn!(error, "VMs may answer over the wrong interface of this host");
             }

@@ -6,13 +6,9 @@ use std::net::IpAddr;
 
 use blixard_netd_api::Subnet;
 
-use crate::mesh::{MAIN, Marks, RULE_REMOTE, Rule, WAYS_MAX, first_address};
+use crate::mesh::{MAIN, Marks, RULE_NEARBY, Rule, WAYS_MAX, first_address};
 use crate::table::Item;
 use crate::transit::element;
-
-/// The priority of the rules that keep routes of the main table. An operator's table has none to guests or
-/// containers.
-const RULE_NEARBY: u32 = RULE_REMOTE + 1;
 
 /// The first chain comes after the translation of destinations, and before the reverse path filters of other
 /// programs. The mark is gone before their rules for forwarded packets.
@@ -46,9 +42,11 @@ const CHAINS: &str = r#"
   }
 "#;
 
-/// Whether this is one of [`Ways::rules`], also with another mask for marks.
-pub fn is_ours(rule: &Rule) -> bool {
-    Marks::is_of_way(rule.mark, rule.mask) || (rule.priority == RULE_NEARBY && rule.to.is_some())
+/// Whether it has the form of one of [`Ways::rules`], also with another mask for marks.
+pub fn has_our_form(rule: &Rule) -> bool {
+    let Rule { is_ipv6, to, .. } = *rule;
+    let to_guests = Rule { is_ipv6, priority: RULE_NEARBY, to, table: MAIN, ..Rule::default() };
+    Marks::is_of_way(rule.mark, rule.mask) || (to.is_some() && *rule == to_guests)
 }
 
 /// A rule of the operator.

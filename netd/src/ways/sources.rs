@@ -5,9 +5,9 @@ use std::io;
 use std::net::IpAddr;
 
 use blixard_netd_api::Subnet;
-use nix::libc::{RT_TABLE_LOCAL, RTM_GETRULE};
+use nix::libc::{RT_TABLE_LOCAL, RTM_GETRULE, RTPROT_KERNEL};
 
-use super::plan::{Source, is_ours};
+use super::plan::{Source, has_our_form};
 use crate::mesh::netlink::{Netlink, ROUTE};
 use crate::mesh::{Rule, Slot, first_address, wire};
 use crate::message::{ALL, attribute, attributes};
@@ -15,10 +15,11 @@ use crate::message::{ALL, attribute, attributes};
 // From linux/fib_rules.h.
 const FRA_SRC: u16 = 2;
 const FRA_SUPPRESS_PREFIXLEN: u16 = 14;
+const FRA_PROTOCOL: u16 = 21;
 const FIB_RULE_INVERT: u32 = 2;
 /// FRA_SRC, FRA_IIFNAME, FRA_PRIORITY, FRA_SUPPRESS_PREFIXLEN, FRA_TABLE, FRA_PAD and FRA_PROTOCOL. Any other
 /// attribute limits a rule to some packets of its senders.
-const PLAIN: [u16; 7] = [FRA_SRC, 3, 6, FRA_SUPPRESS_PREFIXLEN, 15, 18, 21];
+const PLAIN: [u16; 7] = [FRA_SRC, 3, 6, FRA_SUPPRESS_PREFIXLEN, 15, 18, FRA_PROTOCOL];
 
 /// The rules of the operator in the order in which the kernel tries them, and those of netd.
 pub fn read() -> io::Result<(Vec<Source>, BTreeSet<Rule>)> {
@@ -31,11 +32,17 @@ pub fn read() -> io::Result<(Vec<Source>, BTreeSet<Rule>)> {
                 let source = Source { from, priority: rule.priority, table: rule.table };
                 sources.extend((rule.table != u32::from(RT_TABLE_LOCAL)).then_some(source));
             }
-            _ if is_ours(&rule) => _ = own.insert(*rule),
+            _ if has_our_form(&rule) && has_our_protocol(message.content) => _ = own.insert(*rule),
             _ => {}
         }
     })?;
     Ok((sources, own))
+}
+
+/// netd gives its rules the protocol of the kernel. `ip rule` and network managers give theirs another one.
+fn has_our_protocol(content: &[u8]) -> bool {
+    let protocol = content.get(wire::HEAD..).and_then(|rest| attribute(rest, FRA_PROTOCOL));
+    protocol.is_some_and(|protocol| protocol == [RTPROT_KERNEL])
 }
 
 /// The addresses for all of whose packets a rule looks into a table.

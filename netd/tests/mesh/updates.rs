@@ -100,7 +100,7 @@ fn the_mesh_forms_when_its_range_and_its_port_become_free() {
     // This is what wg-quick does.
     b.sh("ip rule add table main suppress_prefixlength 0");
     eventually("the rule is noticed", || !b.status().problems.is_empty());
-    assert_problem(&b.status(), &Key::Mesh, "priority above 623");
+    assert_problem(&b.status(), &Key::Mesh, "priority above 624");
     b.sh("ip rule del table main suppress_prefixlength 0
           ip rule add priority 700 table main suppress_prefixlength 0");
     b.send_all();

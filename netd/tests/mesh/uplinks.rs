@@ -72,6 +72,7 @@ fn vms_answer_over_the_uplink_that_a_rule_chooses_for_the_called_address() {
          ip rule add from 203.0.113.1 lookup 8 priority 99
          ip rule add from 203.0.113.1/24 lookup 7 priority 1000
          ip -6 rule add from 2001:db8:1::/64 lookup 7 priority 900
+         ip rule add to 198.51.100.0/24 lookup main priority 624
          ip rule add from 192.0.2.1 dport 25 lookup 7 priority 101",
         second.path()
     ));
@@ -135,9 +136,10 @@ fn vms_answer_over_the_uplink_that_a_rule_chooses_for_the_called_address() {
              ip -6 rule del priority 900 from 2001:db8:1::/64");
     eventually("the copies go with their originals", || {
         !rules().contains("fwmark 0x19")
-            && !rules().contains("624:")
+            && rules().matches("624:").count() == 1
             && !host.sh("nft list tables").contains("ways")
     });
+    assert!(rules().contains("to 198.51.100.0/24 lookup main"), "the operator's rule stays");
 }
 
 /// Sends 1 MiB to an echo server in large writes, and compares what returns.
