@@ -12,7 +12,8 @@ use super::finding;
 use crate::jail::cores::{self, Scheduler, Sharing};
 
 const CHECK: &str = "core scheduling";
-const APART: &str = "no two VMs run on one core at a time";
+/// The trial shows only what a new VMM gets. One that runs already may have no cookie.
+const APART: &str = "a VM that starts now shares no core with another";
 /// The files in `vulnerabilities` about attacks that work between the threads of a core.
 const BETWEEN_THREADS: [&str; 8] = [
     "gather_data_sampling",
