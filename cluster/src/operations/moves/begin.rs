@@ -100,7 +100,7 @@ async fn begin(
         };
         {
             let state = api.consensus.replica().state();
-            let group = state.check_move(&new)?;
+            let group = state.check_move(&new).map_err(|it| state.name_cause(it, &group, to))?;
             if dry_run {
                 return Ok(Reply::at(state.revision(), OrDryRun::DryRun(outline(&state, &group, to))));
             }

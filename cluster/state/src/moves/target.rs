@@ -68,6 +68,23 @@ impl Demand<'_> {
         Some(words(reason))
     }
 
+    /// [`Self::obstacle`], and whose placement it is if the group has several VMs.
+    fn named_obstacle(&self, node: NodeId) -> Option<String> {
+        let why = self.obstacle(node)?;
+        let first = self.vms.iter().find_map(|vm| {
+            scheduler::refuses(&self.view, &Self::request(vm, self.size), node).map(|reason| (vm, reason))
+        });
+        match first {
+            Some((vm, Reason::Constraint(_) | Reason::Taint | Reason::AntiAffinity))
+                if self.vms.len() > 1 =>
+            {
+                let kind = if vm.is_suspended_fork() { "snapshot" } else { "VM" };
+                Some(format!("{why} (because of the {kind} {:?})", vm.name))
+            }
+            _ => Some(why),
+        }
+    }
+
     /// Whether suspended VMs could be resumed on this node, and the scheduler's score for it.
     fn merit(&self, node: NodeId) -> (bool, i64) {
         let is_roomy =
@@ -97,6 +114,18 @@ impl State {
     pub fn check_move_target(&self, group: &Group, node: NodeId) -> Result<(), Refusal> {
         self.suits_target(group, node)?;
         self.refuse_target(node, self.demand(group, None).obstacle(node))
+    }
+
+    /// Adds to a refusal of [`Self::check_move_target`] which VM or snapshot is its cause. Only proposers ask
+    /// this, because the refusals of commands are stored and must not change.
+    pub fn name_cause(&self, refusal: Refusal, group: &Group, to: NodeId) -> Refusal {
+        match refusal {
+            Refusal::Move(MoveRefusal::Target { node, why }) if self.mismatch(group, to).is_none() => {
+                let why = self.demand(group, None).named_obstacle(to).unwrap_or(why);
+                MoveRefusal::Target { node, why }.into()
+            }
+            other => other,
+        }
     }
 
     /// The part of [`Self::check_move_target`] that the scheduler does not know.
@@ -162,7 +191,7 @@ impl State {
         let mut refused: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for node in self.nodes().filter(|node| node.id != group.node) {
             let why = self.mismatch(group, node.id).or_else(|| objection(node.id));
-            let why = why.or_else(|| demand.obstacle(node.id));
+            let why = why.or_else(|| demand.named_obstacle(node.id));
             if let Some(why) = why.or_else(|| self.strands(group, node.id)) {
                 refused.entry(why).or_default().push(&node.name);
             }

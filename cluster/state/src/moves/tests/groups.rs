@@ -69,6 +69,20 @@ fn what_cannot_move_is_refused_with_a_next_step() {
 }
 
 #[test]
+fn a_refusal_names_the_linked_vm_whose_constraint_it_is() {
+    let bound = vm_with(1, NodeId(1), &["a:local"], |spec| {
+        spec.placement.constraints = vec!["node=one".parse().unwrap()];
+    });
+    let mut world = World::with([bound, stop(1), vm(2, NodeId(1), &["a:local"])]);
+    let (group, why) = (world.group(2).unwrap(), r#"node=one (because of the VM "v1")"#);
+    assert_eq!(world.state().why_no_target(&group), format!("n2, n3: {why}"));
+    let stored = refusal(world.run(begin(2, NodeId(2))));
+    assert_eq!(stored.to_string(), "node n2 cannot take it: node=one");
+    let named = world.state().name_cause(stored.into(), &group, NodeId(2));
+    assert_eq!(named.to_string(), format!("node n2 cannot take it: {why}"));
+}
+
+#[test]
 fn a_node_records_that_its_agent_can_move_vms() {
     let report = blixard_agent_api::HostReport::default();
     assert_eq!(Cluster::new(16).state.mobility_news(NodeId(1), &report), Some(mobile(NodeId(1))));
