@@ -23,13 +23,18 @@ const CHAINS: &str = r#"
     meta mark != 0 accept
     iifname "bx*" goto from_guest
     ct status dnat ct direction original fib daddr oifname "bx*" goto called
+    # The uplink answers ARP for pool addresses too, so their packets may meet its reverse path filter.
+    ct direction reply goto calling
   }
   chain from_guest {
     ct direction reply ct status dnat goto called
     ct direction reply accept
     ct status & confirmed == 0 meta mark set ip saddr map @senders4
     ct status & confirmed == 0 meta mark set ip6 saddr map @senders6
-    # A connection that is older than the pool address keeps its way.
+    goto calling
+  }
+  # A connection that is older than the pool address keeps its way.
+  chain calling {
     ct status snat meta mark set ct reply ip daddr map @held4
     ct status snat meta mark set ct reply ip6 daddr map @held6
   }
