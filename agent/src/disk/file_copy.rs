@@ -16,7 +16,7 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, FsType, fstatfs};
 
 use super::DiskError;
-use crate::copy::leave_blocks_of_root;
+use crate::copy::{leave_blocks_of_root, reflink};
 use crate::holes::{Finder, ZFS};
 
 /// Blocks of zeros of this size become holes. Over older data only larger ones do, because a hole costs more
@@ -102,6 +102,12 @@ impl FileCopy {
             self.from.sync_data().map_err(not_copied)?;
         }
         Ok(())
+    }
+
+    /// Shares all extents at once, and returns whether that has worked. A file system that can share extents
+    /// may still refuse those of one file.
+    pub(crate) fn share_all(&self) -> bool {
+        self.shares && reflink(&self.from, &self.to)
     }
 
     /// Copies a range for the first time. Returns how many bytes it had to write.

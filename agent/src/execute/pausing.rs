@@ -26,7 +26,8 @@ pub(super) struct Exclusive<'a> {
 impl<'a> Exclusive<'a> {
     /// `None` if another thread has begun a copy since the step was chosen. The step is chosen again then.
     pub fn take(host: &'a Host, vm: VmId) -> Option<Self> {
-        let is_free = snapshot::reserve(&mut host.core(), &[], Some(vm));
+        // Unlike a copy, a step cannot wait until an interrupted VM is resumed: its own worker does that.
+        let is_free = host.core().snapshots.busy.insert(vm);
         is_free.then(|| Self { host, vm })
     }
 

@@ -167,8 +167,8 @@ impl<'a> SegmentCopy<'a> {
     pub fn complete(&mut self) -> Result<(), String> {
         let (host, volume, must_freeze) = (self.host, self.disk.volume, self.must_freeze);
         let mut save = || {
-            if !self.live.takes_space() {
-                return host.disks.save(volume, self.to).map_err(not_copied);
+            if self.live.share_at_rest().map_err(reason)? {
+                return Ok(());
             }
             while let Some(bytes) = self.live.step_at_rest().map_err(reason)? {
                 check_room(self.to, bytes)?;
@@ -221,9 +221,9 @@ impl<'a> Copying<'a> for &mut SegmentCopy<'a> {
         Ok(())
     }
 
-    /// Guests and other copies use the free space too.
+    /// Guests and other copies use the free space too, and a copy writes what it fails to share.
     fn wrote(&mut self, bytes: u64) -> Result<(), Reason> {
-        if self.live.takes_space() { check_room(self.to, bytes).map_err(Reason) } else { Ok(()) }
+        check_room(self.to, bytes).map_err(Reason)
     }
 }
 

@@ -144,21 +144,23 @@ fn write(
 ) -> Result<(), SnapshotError> {
     let (of, time) = (plan.vm, WRITE_TIME_BASE + WRITE_TIME_PER_MIB * plan.memory_mib);
     let [_, memory] = files;
-    let copy_memory = || {
-        let copied = pre_copy(host, of, memory, time);
-        let log = |error: &CallError| {
-            tracing::info!(vm = %of, error = sentence(error), "cannot copy its memory in advance");
-        };
-        copied.inspect_err(log).is_ok()
+    let copy_memory = |vm: &Pauses<'_>, copies: &mut [LiveCopy<'_>]| -> Result<bool, SnapshotError> {
+        let Err(error) = pre_copy(host, of, memory, time) else { return Ok(true) };
+        tracing::info!(vm = %of, error = sentence(&error), "cannot copy its memory in advance");
+        // A VMM that does not know `Proceed` forgets the written pieces of the disks when it refuses.
+        if !vm.can_proceed {
+            copies.iter_mut().try_for_each(LiveCopy::lose_track)?;
+        }
+        Ok(false)
     };
     let mut copies = begin(host, copies)?;
     Pauses::during(host, of, |vm| {
         cycles::catch_up(vm, &mut copies)?;
-        if copy_memory() {
+        if copy_memory(vm, &mut copies)? {
             let copied_at = Instant::now();
             cycles::catch_up(vm, &mut copies)?;
             if copied_at.elapsed() > CATCH_UP_TIME_MAX {
-                copy_memory();
+                copy_memory(vm, &mut copies)?;
             }
         }
         cycles::complete(vm, &mut copies)?;

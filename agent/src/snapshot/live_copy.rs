@@ -85,12 +85,7 @@ impl<'a> LiveCopy<'a> {
                 total = runs.iter().fold(total, |sum: u64, run| sum.saturating_add(run.end - run.start));
                 runs.iter().all(|run| !run.is_empty() && run.end <= end) && !(is_paused && total > end)
             };
-            let Some(runs) = runs.filter(fits) else {
-                tracing::info!(volume = %self.disk.volume, "cannot copy a volume in advance");
-                self.backlog.note_written(0..size_bytes);
-                self.is_blind = true;
-                return Ok(());
-            };
+            let Some(runs) = runs.filter(fits) else { return self.lose_track() };
             let is_last = if is_paused { runs.is_empty() } else { runs.len() < FEW_RUNS || total > end };
             runs.into_iter().for_each(|run| self.backlog.note_written(run));
             if is_last {
@@ -99,6 +94,17 @@ impl<'a> LiveCopy<'a> {
         }
         // This takes as long as there are dirty pages.
         if is_paused { Ok(()) } else { file.start_writeback().map_err(SnapshotError::Volume) }
+    }
+
+    /// Notes that the VMM cannot tell what is written, so that all is copied during one pause.
+    pub(super) fn lose_track(&mut self) -> Result<(), SnapshotError> {
+        let Some(file) = &mut self.file else { return Ok(()) };
+        tracing::info!(volume = %self.disk.volume, "cannot copy a volume in advance");
+        let size_bytes = file.follow_size().map_err(SnapshotError::Volume)?;
+        self.backlog.grow(size_bytes, true);
+        self.backlog.note_written(0..size_bytes);
+        self.is_blind = true;
+        Ok(())
     }
 
     /// Copies stale pieces if `again`, or else the next step that was not read. Returns how many bytes it had
@@ -122,6 +128,11 @@ impl<'a> LiveCopy<'a> {
             thread::sleep(std::mem::take(&mut self.locked_time) / 4);
         }
         written.map(Some).map_err(SnapshotError::Volume)
+    }
+
+    /// Copies a whole disk to which no guest writes, if that takes no space. Returns whether it has.
+    pub fn share_at_rest(&self) -> Result<bool, SnapshotError> {
+        self.file.as_ref().map_or_else(|| self.complete().map(|()| true), |file| Ok(file.share_all()))
     }
 
     /// Copies the next step of a disk to which no guest writes. Returns the same as [`Self::step`].

@@ -91,14 +91,19 @@ pub fn unfinished(host: &Host, id: VmId, of: VmId) -> PathBuf {
 }
 
 /// Reserves these copies and the VM that is copied, if it runs, so that no other worker copies it. Returns
-/// false if one does.
+/// false if one does, or if an earlier copy has yet to be ended.
 pub fn reserve(core: &mut Core, copies: &[VmId], of: Option<VmId>) -> bool {
-    let busy = &mut core.snapshots.busy;
-    let is_free = of.is_none_or(|of| !busy.contains(&of));
+    let is_free = of.is_none_or(|of| !core.snapshots.busy.contains(&of) && !awaits_resume(core, of));
     if is_free {
-        busy.extend(copies.iter().copied().chain(of));
+        core.snapshots.busy.extend(copies.iter().copied().chain(of));
     }
     is_free
+}
+
+/// Whether the VMM has yet to get the `Resume` that ends an interrupted copy. That makes it forget the
+/// written pieces of its disks, so no other copy may begin before.
+fn awaits_resume(core: &Core, vm: VmId) -> bool {
+    core.vms.get(&vm).is_some_and(|entry| entry.interrupted && entry.vmm.is_running())
 }
 
 /// Ends a reservation.
@@ -137,6 +142,7 @@ pub fn take(host: &Host, fork: &ForkPlan, with_volumes: bool) -> Result<(), Snap
             (_, Some(of)) if writes != vm_disks::to_record(of) || !(with_volumes || of.mounts.is_empty()) => {
                 return Err(SnapshotError::HasVolumes(fork.of));
             }
+            _ if awaits_resume(&core, fork.of) => return Err(SnapshotError::NotReady(fork.of)),
             (Some(Phase::Running), Some(of)) => Arc::clone(of),
             (Some(Phase::Paused), Some(of)) if of.inactive == Some(Inactive::Paused) => Arc::clone(of),
             _ => return Err(SnapshotError::NotReady(fork.of)),

@@ -1,6 +1,7 @@
 //! Tests of snapshots whose files are unknown or cannot be changed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use blixard_agent_api::HostPlan;
@@ -11,6 +12,9 @@ use crate::disk::file_copy::FileCopy;
 use crate::disk::{DiskDriver, DiskError};
 use crate::host::tests::host;
 use crate::observe::observe_host;
+use crate::vm::{RunningVmm, VmmState};
+use crate::vm_disks::Disk;
+use crate::vmm_watch::VmmProcess;
 
 fn id(number: u128) -> VmId {
     VmId::from_parts(1_795_000_000_000, number)
@@ -194,4 +198,49 @@ fn no_snapshot_is_taken_of_a_vm_that_has_yet_to_start_or_if_another_worker_takes
     assert!(reserve(&mut host.core(), &[fork.snapshot], Some(fork.of)));
     take(&host, &fork, false).unwrap();
     assert!(names(&boot_folder(&host)).is_empty());
+}
+
+#[test]
+fn no_copy_begins_until_the_vmm_of_an_interrupted_one_is_resumed_or_gone() {
+    let folder = tempfile::tempdir().unwrap();
+    let host = host(folder.path());
+    for (interrupted, runs, may_begin) in [(true, true, false), (false, true, true), (true, false, true)] {
+        let process = VmmProcess { pid: 0, pidfd: File::open("/dev/null").unwrap().into(), stderr: None };
+        let vmm = VmmState::Running(RunningVmm::new(Arc::new(process), None));
+        host.change(id(1), |entry| {
+            (entry.interrupted, entry.vmm) = (interrupted, if runs { vmm } else { VmmState::Absent });
+        });
+        assert_eq!(reserve(&mut host.core(), &[id(2)], Some(id(1))), may_begin);
+        release_reserved(&host, &[id(2)], Some(id(1)));
+    }
+}
+
+#[test]
+fn a_copy_whose_vmm_has_lost_track_gets_the_writes_that_nobody_has_reported() {
+    let folder = tempfile::tempdir().unwrap();
+    let host = host(folder.path());
+    let disk = Disk { id: "volume".into(), volume: id(1), read_only: false };
+    let [before, to] = [2, 3].map(|number| {
+        let saved = Saved { snapshot: id(number), folder: folder.path().join(number.to_string()) };
+        fs::create_dir(&saved.folder).unwrap();
+        saved
+    });
+    host.disks.create_saved(&before, 4096).unwrap();
+    host.disks.create_from(id(1), &before).unwrap();
+    let original = host.disks.open_to_read(id(1)).unwrap();
+    let write = |byte| fs::write(format!("/proc/self/fd/{}", original.as_raw_fd()), [byte; 4096]).unwrap();
+    let drain = |copy: &mut LiveCopy<'_>| {
+        for again in [false, true] {
+            while copy.step(again, true).unwrap().is_some() {}
+        }
+    };
+    write(b'a');
+    let mut copy = LiveCopy::begin(&host, &disk, &to, true).unwrap();
+    drain(&mut copy);
+    write(b'b');
+    copy.lose_track().unwrap();
+    assert!(copy.is_blind());
+    drain(&mut copy);
+    let copied = io::read_to_string(File::from(host.disks.open_saved(&to).unwrap())).unwrap();
+    assert_eq!(copied, "b".repeat(4096));
 }
