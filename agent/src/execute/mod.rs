@@ -85,6 +85,7 @@ fn carry_out(host: &Host, vm: VmId, step: &Step) -> Result<(), Failure> {
             Ok(())
         }
         Step::Listen => suspending::listen(host, vm),
+        Step::KeepMemory => suspending::keep_memory(host, vm),
         Step::Wake => continuing::wake(host, vm),
         Step::DropMemory => suspending::drop_memory(host, vm),
         Step::DiscardMemory => suspending::end_start(host, vm, None),

@@ -294,6 +294,12 @@ pub(super) fn listen(host: &Host, vm: VmId) -> Result<(), Failure> {
     })
 }
 
+pub(super) fn keep_memory(host: &Host, vm: VmId) -> Result<(), Failure> {
+    let position = host.amend(vm, |recorded| recorded.saved.iter_mut().for_each(|it| it.asleep = false))?;
+    host.ledger.sync_to(position)?;
+    Ok(())
+}
+
 /// Makes the files invalid, so that the guest may run.
 pub(super) fn drop_memory(host: &Host, vm: VmId) -> Result<(), Failure> {
     // A copy would resume the guest before the record is flushed.

@@ -59,6 +59,8 @@ pub enum Step {
     ForgetVmm,
     /// Watch the TAPs of a sleeping VM.
     Listen,
+    /// Record that a sleeping VM is suspended now, so that its memory stays if it cannot continue.
+    KeepMemory,
     /// Start a VMM from the saved memory, with its guest paused.
     Wake,
     /// Record that the saved memory is invalid, because the guest is about to run.

@@ -86,6 +86,9 @@ pub(super) fn without_vmm(
             None => vec![],
         };
     }
+    if memory.asleep && desired.inactive == Some(Inactive::Suspended) && desired.role == Role::Resident {
+        return vec![Step::KeepMemory];
+    }
     let listens = memory.asleep && desired.run && desired.nic && desired.inactive.is_none();
     if !listens {
         return tidy(observed);

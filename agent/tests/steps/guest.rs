@@ -150,6 +150,10 @@ impl Host {
                 assert!(self.nic && agent.tap);
                 part!(agent.listening = true);
             }
+            Step::KeepMemory => {
+                part!(self.amend(|recorded| recorded.saved.iter_mut().for_each(|it| it.asleep = false)));
+                part!(self.flush());
+            }
             Step::DropMemory => {
                 part!(self.amend(|recorded| recorded.saved = None));
                 part!(self.flush());

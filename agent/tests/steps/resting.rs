@@ -84,6 +84,14 @@ fn a_resting_vm_does_not_wake_after_its_volume_has_got_another_claim() {
     }
 }
 
+#[test]
+fn a_sleeping_vm_that_a_user_suspends_no_longer_counts_as_asleep() {
+    let is_asleep = |events: &[Event]| play(events).0.recorded().unwrap().saved.unwrap().asleep;
+    assert!(is_asleep(&[Event::Idle, Event::Work(9)]));
+    let suspend = Event::Inactive(Some(Inactive::Suspended));
+    assert!(!is_asleep(&[Event::Idle, Event::Work(9), suspend, Event::Work(9), Event::PowerLoss]));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..Default::default() })]
 
