@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use blixard_agent_api::report::ReasonKind;
+use blixard_api::vm::Desired;
 
 use crate::operations::vm_admission::Admitted;
 use crate::operations::{Context, Failure};
@@ -19,12 +20,13 @@ pub(super) enum Memory {
     Fork,
 }
 
-/// Proposes a command about the VM with this name. Without `memory` it stays on its node.
+/// Proposes a command about the VM with this name. Without `memory` or with `stay` it stays on its node.
 pub(super) async fn change_vm(
     cx: &Context,
     key: Option<Key>,
     name: &str,
     memory: Option<Memory>,
+    stay: bool,
     mut command: impl FnMut(&Arc<VmRecord>) -> Result<Admitted<Command>, Failure>,
 ) -> Result<(u64, Answer), Failure> {
     let api = &cx.api;
@@ -36,7 +38,7 @@ pub(super) async fn change_vm(
         Ok(admitted)
     };
     let (revision, outcome) = api.try_change_vm(key.clone(), &cx.project, name, &mut command).await?;
-    let (Some(memory), Err(full @ Refusal::NoRoom { .. })) = (memory, &outcome) else {
+    let (Some(memory), Err(full @ Refusal::NoRoom { .. })) = (memory.filter(|_| !stay), &outcome) else {
         return Ok((revision, outcome?));
     };
     let anywhere = |vm: &Arc<VmRecord>| {
@@ -46,13 +48,27 @@ pub(super) async fn change_vm(
     Box::pin(api.change_vm_admitted(key, &cx.project, name, anywhere)).await
 }
 
-/// Refuses to continue saved memory that its agent has found unfit for the processor.
-pub(super) fn check_processor(state: &State, vm: &VmRecord) -> Result<(), Failure> {
+/// Why its agent has found the memory of a suspended VM unfit for the processor.
+fn why_unfit<'a>(state: &State, vm: &'a VmRecord) -> Option<&'a str> {
     // Until its move has ended, the record has what the source has found.
-    if vm.observed.cause() != Some(ReasonKind::UnfitProcessor) || state.moving(vm.id).is_some() {
-        return Ok(());
-    }
-    let (name, why) = (&vm.name, vm.observed.reason.as_deref().unwrap_or_default());
+    let is_unfit = vm.observed.cause() == Some(ReasonKind::UnfitProcessor) && state.moving(vm.id).is_none();
+    is_unfit.then(|| vm.observed.reason.as_deref().unwrap_or_default())
+}
+
+/// Refuses a stop for which a guest would have to continue from unfit memory, because that memory would be
+/// lost. A fork that has not started stays suspended.
+pub(super) fn check_stop(state: &State, vm: &VmRecord, grace_ms: u64) -> Result<(), Failure> {
+    let shuts_down = grace_ms > 0 && vm.start > 0 && vm.desired == Desired::Running;
+    let Some(why) = why_unfit(state, vm).filter(|_| shuts_down) else { return Ok(()) };
+    let name = &vm.name;
+    Err(Failure::conflict(format!("{name:?} cannot shut down on node {}: {why}", state.node_name(vm.node)))
+        .suggest(format!("blixard migrate --to NODE {name}; or discard it: blixard kill {name}")))
+}
+
+/// Refuses to continue saved memory that is unfit for the processor.
+pub(super) fn check_processor(state: &State, vm: &VmRecord) -> Result<(), Failure> {
+    let Some(why) = why_unfit(state, vm) else { return Ok(()) };
+    let name = &vm.name;
     let text = format!("{name:?} cannot continue on node {}: {why}", state.node_name(vm.node));
     let discard = match vm.start {
         0 => format!("blixard rm {name}"),

@@ -58,8 +58,8 @@ impl Operation for endpoint::ForkVm {
             let fork = admit(&cx.caller, &api.consensus.replica().state(), fork, ())?;
             Ok(fork.command(id, with.unwrap_or(id), suspended).only_if(expected, Resource::Vm(parent.id)))
         };
-        let memory = (!suspended && !stay).then_some(Memory::Fork);
-        let (revision, done) = match elsewhere::change_vm(cx, key, name, memory, command).await {
+        let memory = (!suspended).then_some(Memory::Fork);
+        let (revision, done) = match elsewhere::change_vm(cx, key, name, memory, stay, command).await {
             Err(failure) if failure.status == StatusCode::CONFLICT => {
                 let parent = api.find(project, name).ok().filter(|parent| !parent.can_be_forked());
                 parent.map_or(Ok(()), |parent| inactive::check_active(&parent))?;
@@ -93,7 +93,8 @@ impl Operation for endpoint::RestoreVm {
         let command = |vm: &Arc<VmRecord>| {
             Admitted::plain(Command::RestoreVm { id: vm.id, snapshot: snapshot.id, if_generation })
         };
-        let (revision, done) = elsewhere::change_vm(cx, key, &name, Some(Memory::Snapshot), command).await?;
+        let memory = Some(Memory::Snapshot);
+        let (revision, done) = elsewhere::change_vm(cx, key, &name, memory, false, command).await?;
         if let Answer::Vm { vm, .. } = &done
             && vm.resumes_on().is_none()
         {

@@ -72,7 +72,8 @@ async fn set(cx: &Context, inactive: Option<Inactive>) -> Replied<VmView> {
                 ),
             })
         };
-        elsewhere::change_vm(cx, key, &cx.name, inactive.is_none().then_some(Memory::Own), command).await
+        let memory = inactive.is_none().then_some(Memory::Own);
+        elsewhere::change_vm(cx, key, &cx.name, memory, false, command).await
     };
     let (revision, done) = cx.once(change).await?;
     api.vm_answer(revision, done)

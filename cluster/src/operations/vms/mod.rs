@@ -135,8 +135,8 @@ impl Operation for endpoint::StartVm {
                 Command::StartVm { id: vm.id, if_generation }
             })
         };
-        let memory = (!wanted.rescue && !wanted.stay).then_some(Memory::Own);
-        let (revision, done) = elsewhere::change_vm(cx, key, &cx.name, memory, command).await?;
+        let memory = (!wanted.rescue).then_some(Memory::Own);
+        let (revision, done) = elsewhere::change_vm(cx, key, &cx.name, memory, wanted.stay, command).await?;
         if let Answer::Vm { vm, .. } = &done
             && start_before.is_some_and(|before| vm.start > before)
         {
@@ -160,12 +160,12 @@ impl Operation for endpoint::StopVm {
         let if_generation = cx.if_generation()?;
         let name = &api.before_change(Event::BeforeStop, key.as_ref(), &cx.project, name).await?;
         api.share_name(&cx.project, name).await;
-        let command = |vm: &VmRecord| Command::StopVm {
-            id: vm.id,
-            grace_ms: vm.spec.grace_ms(wanted.grace_ms),
-            if_generation,
+        let command = |vm: &Arc<VmRecord>| {
+            let grace_ms = vm.spec.grace_ms(wanted.grace_ms);
+            elsewhere::check_stop(&api.consensus.replica().state(), vm, grace_ms)?;
+            Admitted::plain(Command::StopVm { id: vm.id, grace_ms, if_generation })
         };
-        let (revision, done) = api.change_vm(key, &cx.project, name, command).await?;
+        let (revision, done) = api.change_vm_admitted(key, &cx.project, name, command).await?;
         api.vm_answer(revision, done)
     }
 }

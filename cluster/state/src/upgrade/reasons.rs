@@ -2,6 +2,7 @@
 //! upgrade. These are their sentences, which never change.
 
 use blixard_agent_api::report::ReasonKind;
+use blixard_api::vm::Phase;
 
 use super::is_finished;
 use crate::{AgentTrouble, Observed, State};
@@ -9,7 +10,7 @@ use crate::{AgentTrouble, Observed, State};
 impl Observed {
     /// What kind of reason it has, whichever program has recorded it.
     pub fn cause(&self) -> Option<ReasonKind> {
-        self.cause.or_else(|| cause_of(self.reason.as_deref()?))
+        self.cause.or_else(|| cause_of(self.reason.as_deref()?, self.phase))
     }
 
     /// The same in the form that all members can read.
@@ -32,7 +33,7 @@ impl AgentTrouble {
     }
 }
 
-fn cause_of(reason: &str) -> Option<ReasonKind> {
+fn cause_of(reason: &str, phase: Phase) -> Option<ReasonKind> {
     let begins = |words| reason.starts_with(words);
     Some(match reason {
         "it is queued behind other VMs that are starting" => ReasonKind::Queued,
@@ -42,6 +43,10 @@ fn cause_of(reason: &str) -> Option<ReasonKind> {
         _ if begins("it waits for the volume ") && reason.contains(": ") => ReasonKind::VolumeProblem,
         _ if begins("it could not write to the database") => ReasonKind::DatabaseInUse,
         _ if begins("it cannot be suspended: ") => ReasonKind::SuspensionFailed,
+        // A start that has failed for this reason has no memory any more.
+        _ if begins("its saved memory does not fit this host") && phase == Phase::Suspended => {
+            ReasonKind::UnfitProcessor
+        }
         _ => return None,
     })
 }
@@ -67,6 +72,16 @@ mod tests {
         assert_eq!(killed("other words").for_members(&state).cause(), Some(ReasonKind::WorkloadKilled));
         let trouble = AgentTrouble { lost: false, stands_still: false, silent: true, reason: "mute".into() };
         assert!(trouble.for_members(&state).is_silent());
+    }
+
+    #[test]
+    fn the_sentence_about_unfit_memory_counts_only_for_a_suspended_vm() {
+        let cause = |phase| {
+            let reason = Some("its saved memory does not fit this host, whose processor lacks RDSEED".into());
+            Observed { phase, reason, ..Observed::nothing(1) }.cause()
+        };
+        let causes = [Phase::Suspended, Phase::Running, Phase::Failed].map(cause);
+        assert_eq!(causes, [Some(ReasonKind::UnfitProcessor), None, None]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use blixard_api::endpoint;
 use blixard_api::removal::KeepDisk;
 use blixard_api::rollout::progress::Disposal;
-use blixard_api::vm::{Desired, StopVm, VmView};
+use blixard_api::vm::{Desired, ReasonCode, StopVm, VmView};
 
 use super::Runner;
 use crate::error::{Error, Kind, unless};
@@ -68,7 +68,8 @@ impl Runner<'_> {
     }
 
     pub(super) async fn stop(&self, vm: VmRef<'_>, view: &VmView) -> Result<(), Error> {
-        let grace_ms = self.grace_ms(view);
+        // A guest that cannot continue cannot shut down either.
+        let grace_ms = if view.has_reason(ReasonCode::UnfitProcessor) { 0 } else { self.grace_ms(view) };
         vm.client
             .call(endpoint::StopVm.at((vm.project, vm.name)).json(&StopVm { grace_ms: Some(grace_ms) }))
             .await?;

@@ -7,7 +7,7 @@ use blixard_api::endpoint;
 use blixard_api::moment;
 use blixard_api::removal::{CheckSteps, VmAction, VmStep};
 use blixard_api::storage::vm_of_disk;
-use blixard_api::vm::{StopVm, VmView};
+use blixard_api::vm::{ReasonCode, StopVm, VmView};
 use blixard_api::volume::{CreateVolume, NamedVolume, RestoreSnapshot, VolumeSource};
 use blixard_workflow::snapshot::written_volumes;
 use clap::{Args, Subcommand};
@@ -288,7 +288,8 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
             memory::check_processor(&view, snapshot)?;
             memory::check_volumes(&view, snapshot, &all)?;
         }
-        let stop = StopVm::default();
+        // A guest that cannot continue cannot shut down either.
+        let stop = StopVm { grace_ms: view.has_reason(ReasonCode::UnfitProcessor).then_some(0) };
         vm.client.call(endpoint::StopVm.at((vm.project, vm.name)).json(&stop)).await?;
         vm.wait(&["stopped", "failed"], None).await?;
     }

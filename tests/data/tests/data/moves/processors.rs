@@ -41,6 +41,9 @@ fn after_an_update_a_sleeping_vm_boots_and_other_saved_memory_is_refused_by_name
     for words in ["resume db", "start db", "fork db copy", "fork web-warm copy", "restore --stop web warm"] {
         c.fails(format!("blixard {words}"), "lacks RDSEED; if an update of the host");
     }
+    for words in ["resume --on n1 db", "fork --node n1 db copy", "stop db"] {
+        c.fails(format!("blixard {words}"), "or discard it: blixard kill db");
+    }
     assert_eq!((c.vm("web")["phase"].take(), c.vm("web")["start"].take()), ("running".into(), 1.into()));
     c.fails("blixard resume old", "blixard kill old; blixard start old");
     c.good("blixard kill old; blixard start old");
