@@ -193,7 +193,7 @@ fn a_vm_is_placed_where_its_volume_is() {
     let both = nodes[0].post(VMS, &with_volume(4, "both", &json!([a, { "volume": "b", "path": "/b" }])));
     assert_eq!(both.status, 409);
     assert!(
-        both.text().contains("is on node two") && suggestion(&both).contains("volume export"),
+        both.text().contains("is on node two") && suggestion(&both).contains("volume move b --node two"),
         "{}",
         both.text()
     );

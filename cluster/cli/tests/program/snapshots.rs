@@ -47,6 +47,7 @@ fn a_vm_that_cannot_be_restored_runs_again() {
         answer("200 OK", &vm("running", "")),
         page(&[]),
         page(&[vm("running", ""), snapshot("suspended")]),
+        answer("200 OK", "{}"),
         answer("200 OK", &vm("stopping", "")),
         answer("200 OK", &vm("stopped", "")),
         refusal("409 Conflict", "conflict"),
@@ -55,7 +56,7 @@ fn a_vm_that_cannot_be_restored_runs_again() {
     let asked = node(folder.path(), answers);
     let (code, out, err) = code_out_err(&blixard(folder.path(), &["restore", "--stop", "web", "warm"]));
     assert!(code == 4 && out.is_empty() && err.contains("it is so"), "{err}");
-    let start = asked.iter().nth(6).unwrap();
+    let start = asked.iter().nth(7).unwrap();
     assert!(start.starts_with("POST /v1/projects/default/vms/web:start"), "{start}");
 }
 
@@ -66,6 +67,7 @@ fn a_restored_vm_continues_from_a_snapshot_with_memory() {
         answer("200 OK", &vm("running", "")),
         page(&[]),
         page(&[vm("running", ""), snapshot("suspended")]),
+        answer("200 OK", "{}"),
         answer("200 OK", &vm("stopping", "")),
         answer("200 OK", &vm("stopped", "")),
         answer("200 OK", &vm("pending", "")),
@@ -74,7 +76,7 @@ fn a_restored_vm_continues_from_a_snapshot_with_memory() {
     let asked = node(folder.path(), answers);
     let (code, out, err) = code_out_err(&blixard(folder.path(), &["restore", "--stop", "web", "warm"]));
     assert_eq!((code, out.as_str()), (0, "web\n"), "{err}");
-    let restore = asked.iter().nth(5).unwrap();
+    let restore = asked.iter().nth(6).unwrap();
     assert!(restore.starts_with(&format!("POST /v1/projects/default/vms/{ID}:restore")), "{restore}");
     assert!(restore.ends_with(&format!(r#"{{"snapshot":"{SNAPSHOT}"}}"#)), "{restore}");
 }
