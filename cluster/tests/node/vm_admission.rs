@@ -34,7 +34,7 @@ struct Setting {
 
 fn settings() -> Vec<Setting> {
     let placed = |placement: Value| json!({"spec": {"placement": placement}});
-    let of_lifetime = [Denied, Unfit("a job removes"), Unfit("their VMs themselves"), Harmless, Harmless];
+    let of_lifetime = [Denied, Unfit("a job removes"), Unfit("their VMs themselves"), Harmless, Denied];
     let expiry = |action, on_expiry: &str| Setting {
         action,
         patch: json!({"spec": {"expiry": {"ttl_ms": 86_400_000, "action": on_expiry}}}),
