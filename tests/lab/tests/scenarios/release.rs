@@ -110,6 +110,9 @@ fn the_released_command_line_manages_all_kinds_of_resources(host: Host) {
     for command in REMOVALS {
         host.enter(&format!("blixard {command}"));
     }
+    // The changelog names this step.
+    host.shows("blixard image ls", "stable");
+    host.enter(&format!("{PROGRAMS}/blixard image prune -f --all"));
     for list in ["ps -a", "job ls", "snapshot ls", "secret ls", "token ls", "image ls", "kernel ls"] {
         assert_eq!(host.enter(&format!("blixard {list} -q")), "", "{list}");
     }
@@ -302,14 +305,13 @@ fn a_host_goes_back_with_the_copies_of_its_upgrade(host: Host) {
     host.until("blixard cluster raise-level");
     // The kernel is of the release, and the init of today.
     workers::run(host, "new", &[]);
-    let new = host.vm("new")["id"].take();
     host.retry(&["exec", "old", "sh", "-c", "echo later >/file"]);
 
     host.enter(&documented("After it is raised"));
     host.install(RELEASED_HOST).good();
     eventually("the release runs", || levels(host), |levels| *levels == [RELEASED_LEVEL; 2]);
     assert_eq!((boot(), host.retry(&["exec", "old", "cat", "/file"])), (before, "later\n".into()));
-    host.soon_shows("blixard volume ls --kept", new.as_str().unwrap());
+    host.soon_shows("blixard volume ls --kept", "does not know its VM");
 }
 
 fn nodes_of_both_versions_elect_each_other_and_exchange_snapshots(cluster: &Cluster) {
