@@ -185,7 +185,7 @@ fn an_update_that_withdraws_a_feature_strands_only_guests_of_older_versions() {
     type Withdraw = fn(&mut kvm_cpuid_entry2);
     let rdseed: Withdraw = |e| e.ebx &= !(1 << 18);
     // A table, the signature of a processor, and what an update changes in one leaf.
-    let updates: [(&str, u32, (u32, u32), Withdraw, &str); 6] = [
+    let updates: [(_, u32, (u32, u32), Withdraw, _); 6] = [
         (GENOA, 0xB0_0F21, (7, 0), rdseed, "RDSEED"),
         (GENOA, 0xB4_0F40, (7, 0), rdseed, "RDSEED"),
         (MILAN, 0x83_0F10, (0xD, 1), |e| e.eax &= !(1 << 3), "XSAVES"),
