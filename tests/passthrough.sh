@@ -148,8 +148,8 @@ ring='cd "$(dirname "$(grep -l 0x293e /sys/bus/pci/devices/*/device)")"; echo 1 
 for name in one two; do
     counts bus 1 0
     start $name --accelerator bus=1
-    is "0x00000000 0x00001000" inside $name "$ring"'; echo $(devmem $ring; devmem $ring 32 4096; devmem $ring)'
-    try blixard rm -f $name
+    is "0x00000000 0x00001000" inside "$name" "$ring"'; echo $(devmem $ring; devmem $ring 32 4096; devmem $ring)'
+    try blixard rm -f "$name"
 done
 
 step "a VM gets its device again, although one before it in the settings has become free"
