@@ -29,7 +29,7 @@ enum Event {
     End(Answer),
 }
 
-/// Runs `blixard ARGS`, and calls `before` for each of its verbs on a VM. Its standard error is passed through.
+/// Runs `blixard ARGS`, and calls `before` for each of its verbs on a VM. It keeps our standard error.
 pub fn run(host: Host, args: &[&str], mut before: impl FnMut(Held)) -> Answer {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("node.sock");
