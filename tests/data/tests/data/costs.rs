@@ -28,8 +28,9 @@ struct Counts {
 /// The limits for calls and bytes lie about a quarter above what a start takes.
 const LIMITS: Counts = Counts { calls: 400, bytes: 64_000, flushes: 8, log_entries: 3 };
 
-/// The limit for the VMM of the development profile, without symbols. It lies 5 % above the size.
-const VMM_BYTES_MAX: u64 = 3_920_000;
+/// The limit for the VMM of the development profile, without symbols. It leaves as much room as the
+/// Makefile's limit for the installed VMM.
+const VMM_BYTES_MAX: u64 = 4_000_000;
 
 fn the_vmm_stays_small(_: &Cluster) {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/programs/blixard-vmm");
