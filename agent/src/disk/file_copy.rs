@@ -28,6 +28,9 @@ const FEW_PAGES_TIME: Duration = Duration::from_millis(5);
 const MANY_PAGES_TIME: Duration = Duration::from_millis(30);
 /// How often to start them for a guest that writes as fast as its drive.
 const WRITEBACKS_MAX: usize = 8;
+/// The parts in which the dirty pages of a disk are written. Each costs a system call, even if it is clean.
+const PART_BYTES_MIN: u64 = 8 << 20;
+const PARTS_MAX: u64 = 4096;
 
 /// A disk and its copy, which has holes wherever nothing was copied.
 #[derive(Debug)]
@@ -95,11 +98,27 @@ impl FileCopy {
     pub(crate) fn start_writeback(&self) -> Result<(), DiskError> {
         for _ in (0..WRITEBACKS_MAX).filter(|_| self.shares) {
             let begin = Instant::now();
-            self.write_back(0..0, false).map_err(not_copied)?;
+            self.write_back_in_parts().map_err(not_copied)?;
             if begin.elapsed() < MANY_PAGES_TIME {
                 break;
             }
             self.from.sync_data().map_err(not_copied)?;
+        }
+        Ok(())
+    }
+
+    /// Lets the drive store each part that has many dirty pages before the next. A guest's write can wait
+    /// for the journal, and that waits for everything in the cache of the drive.
+    fn write_back_in_parts(&self) -> io::Result<()> {
+        let length = PART_BYTES_MIN.max(self.size_bytes / PARTS_MAX);
+        for part in (0..self.size_bytes.div_ceil(length)).map(|it| it * length..(it + 1) * length) {
+            let begin = Instant::now();
+            self.write_back(part.clone(), false)?;
+            if begin.elapsed() > FEW_PAGES_TIME {
+                self.write_back(part, true)?;
+                // This empties the cache of the drive. A flush of the disk would take all its pages.
+                self.to.sync_data()?;
+            }
         }
         Ok(())
     }
