@@ -84,7 +84,6 @@ fn resumed(vm: Vm) -> Option<Vm> {
     }
     let end = vm.end();
     assert!(PROCESSOR.iter().any(|name| end.problems.contains(name)), "{end:?}");
-    eprintln!("{}", end.problems);
     blixard_needs::missing_optional("a processor that can restore the golden snapshots");
     None
 }
