@@ -74,10 +74,10 @@ fn count(c: &Cluster, command: &str) -> Counts {
     counts
 }
 
-/// The costs of a start and of a removal.
-fn measure(c: &Cluster) -> [Counts; 2] {
-    let start = |number: u32| count(c, &RUN.replace("img", &format!("--name counted-{number} img")));
-    let removal = |number: u32| count(c, &format!("blixard rm -f --wait counted-{number}"));
+/// The costs of a start and of a removal. More VMs may be started than removed, so `name` must be new.
+fn measure(c: &Cluster, name: &str) -> [Counts; 2] {
+    let start = |number: u32| count(c, &RUN.replace("img", &format!("--name {name}-{number} img")));
+    let removal = |number: u32| count(c, &format!("blixard rm -f --wait {name}-{number}"));
     // Now and then a guest is ready so soon that two reports become one. That saves an entry by chance.
     let starts = (0..30).map(start).filter(|it| it.log_entries >= LIMITS.log_entries);
     [least(starts), least((0..).take(SAMPLES).map(removal))]
@@ -105,9 +105,9 @@ fn a_start_beside_1000_vms_costs_what_it_does_beside_10(c: &Cluster) {
     c.good("blixard node set n1 --overcommit-cpu 100000 --overcommit-memory 1000 --overcommit-disk 1000");
     let add = |count: u32| assert!(c.quietly(format!("seq {count} | xargs -P 32 -I% {RUN}")).is_good);
     add(10);
-    let [few, few_removed] = measure(c);
+    let [few, few_removed] = measure(c, "few");
     (0..20).for_each(|_| add(50));
-    let [many, many_removed] = measure(c);
+    let [many, many_removed] = measure(c, "many");
     println!("beside 10 VMs: {few:?}\nbeside 1,000 VMs: {many:?}");
     println!("a removal beside 10 VMs: {few_removed:?}\na removal beside 1,000 VMs: {many_removed:?}");
     for (few, many) in [(few, many), (few_removed, many_removed)] {
