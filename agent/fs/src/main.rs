@@ -1,0 +1,3 @@
+//! The program `blixard-fs`.
+
+fn main() {}
