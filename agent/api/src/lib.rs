@@ -16,6 +16,7 @@
 //! * [`memory_key`]: keys for the saved memory of VMs with secrets
 //! * [`held`]: the node's own record of its lease, in a file
 //! * [`reserve`]: reserved disk space, with which both can write their records on a full disk
+//! * [`offer`]: the call with which a user of the host offers a folder
 //! * [`client`]: typed calls for the node
 #![forbid(unsafe_code)]
 
@@ -26,6 +27,7 @@ pub mod client;
 pub mod held;
 pub mod memory_key;
 pub mod moves;
+pub mod offer;
 pub mod plan;
 pub mod protocol;
 pub mod report;

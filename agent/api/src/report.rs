@@ -237,7 +237,7 @@ pub enum ReasonKind {
     ProcessKilled,
     /// Its workload has ended for lack of memory.
     WorkloadKilled,
-    /// It could not write to a shared database that was open elsewhere.
+    /// It could not write to a shared database that was open elsewhere. Only stored reasons have it.
     DatabaseInUse,
     /// It keeps running, because its host could not suspend it.
     SuspensionFailed,

@@ -182,6 +182,7 @@ pub fn declarations() {
     let using = |number, project: &str, share: &str, subpath: &str, read_only| VmPlan {
         project: project.into(),
         shares: vec![SharePlan {
+            user: None,
             share: share.into(),
             subpath: subpath.into(),
             path: "/site".into(),

@@ -108,6 +108,10 @@ pub struct MountPlan {
 pub struct SharePlan {
     /// Name of the share. The start fails unless the host offers it to the VM's project.
     pub share: String,
+    /// With a user, `share` is the id of an [offer](crate::offer). The start fails unless this user has made
+    /// it, for the VM's project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<u32>,
     /// Relative path in the share; empty for all of it.
     pub subpath: String,
     /// Absolute path in the guest.
