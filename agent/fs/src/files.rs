@@ -1,0 +1,83 @@
+//! The host's files behind the numbers that the guest uses: a node for each inode that it knows, and a handle
+//! for each that it has open.
+//!
+//! The daemon's working folder is its `/proc/self/fd`, so the number of a descriptor is a path to its file.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
+use std::path::PathBuf;
+
+use virtiofsd::filesystem::{Context, FileSystem, ZeroCopyWriter};
+use virtiofsd::fuse::Attr;
+use virtiofsd::oslib::ReadvFlags;
+use virtiofsd::passthrough::xattrmap::XattrMap;
+use virtiofsd::passthrough::{Config, MigrationOnError, PassthroughFs};
+
+/// Other attributes hold capabilities, access lists and labels, which the host would obey.
+const ONLY_USER_ATTRIBUTES: &str = ":ok:all:user.:user.::unsupported:all:::";
+
+/// The files below the daemon's root.
+pub struct Files {
+    /// It does what the guest asks with the daemon's rights.
+    pub host: PassthroughFs,
+}
+
+/// The library shows the file of a handle only to the receiver of a read.
+struct Borrower(Option<File>);
+
+impl ZeroCopyWriter for Borrower {
+    fn read_from_file_at(&mut self, file: &File, _: usize, _: u64, _: Option<ReadvFlags>) -> io::Result<usize> {
+        self.0 = Some(file.try_clone()?);
+        Ok(0)
+    }
+}
+
+/// With these ids, the library keeps the daemon's own.
+pub fn daemon() -> Context {
+    Context { uid: 0.into(), gid: 0.into(), pid: 0 }
+}
+
+/// A path that leads to an open file, also after it was moved. Reading it as a link gives the file's place
+/// below the root.
+pub fn link_to(file: impl AsFd) -> PathBuf {
+    file.as_fd().as_raw_fd().to_string().into()
+}
+
+impl Files {
+    /// Nodes and handles together use at most so many `descriptors`.
+    pub fn new(descriptors: u64) -> io::Result<Self> {
+        let attributes = XattrMap::try_from(ONLY_USER_ATTRIBUTES);
+        let config = Config {
+            proc_sfd_rawfd: Some(File::open(".")?),
+            guest_fd_limit: descriptors,
+            xattr: true,
+            xattrmap: Some(attributes.map_err(|error| io::Error::other(error.to_string()))?),
+            // Without it, a guest asks for the file's capabilities before each write.
+            killpriv_v2: true,
+            // Otherwise one deleted file in the guest's cache would make a saved state invalid.
+            migration_on_error: MigrationOnError::GuestError,
+            ..Config::default()
+        };
+        Ok(Self { host: PassthroughFs::new(config)? })
+    }
+
+    /// What the host says about a node now.
+    pub fn attributes(&self, node: u64) -> io::Result<Attr> {
+        Ok(self.host.getattr(daemon(), node, None)?.0)
+    }
+
+    /// Another descriptor for the open file description of a handle.
+    pub fn of_handle(&self, node: u64, handle: u64) -> io::Result<File> {
+        let mut borrower = Borrower(None);
+        self.host.read(daemon(), node, handle, &mut borrower, 0, 0, None, 0)?;
+        borrower.0.ok_or_else(|| io::Error::from_raw_os_error(libc::EBADF))
+    }
+
+    /// A new open file description of a regular file or a folder, with the `flags` of `open(2)`.
+    pub fn open(&self, node: u64, flags: i32) -> io::Result<File> {
+        let handle = self.host.open(daemon(), node, false, flags.cast_unsigned())?.0.unwrap_or_default();
+        let file = self.of_handle(node, handle);
+        self.host.release(daemon(), node, 0, handle, false, false, None).and(file)
+    }
+}
