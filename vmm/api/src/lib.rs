@@ -17,6 +17,7 @@
 //! * [`process`]: limits and privileges of a workload; [`signal`]: names of signals
 //! * [`rate`]: rate limits of devices; [`shortage`]: full disks and lack of memory
 //! * [`share`]: folders that a host offers; [`outbound`]: where a VM may connect
+//! * [`share_link`]: messages between init and the daemon that serves shared files
 //! * [`stats`]: counters of a VMM, and the events of its flight recorder
 #![forbid(unsafe_code)]
 
@@ -44,6 +45,7 @@ pub mod process;
 pub mod process_1;
 pub mod rate;
 pub mod share;
+pub mod share_link;
 pub mod shortage;
 pub mod signal;
 pub mod snapshot;
