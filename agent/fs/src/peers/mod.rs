@@ -47,13 +47,29 @@ impl Peers {
         Vec::new()
     }
 
-    /// How long the guest may trust the name or the attributes that it is about to get.
-    pub fn timeout(&mut self) -> Duration {
+    /// The high-priority queue was kicked, and has no request.
+    pub fn quiesce(&mut self) {}
+
+    /// How long the guest may trust these attributes of a node.
+    pub fn timeout(&mut self, _node: u64, _attributes: &Attr) -> Duration {
         Duration::from_secs(1)
     }
 
-    /// The guest gets `node` as `name` in the folder `parent`.
-    pub fn found(&mut self, _files: &Files, _parent: u64, _name: &CStr, _node: u64, _attributes: &Attr) {}
+    /// The guest gets `node` as `name` in the folder `parent`. Returns how long it may trust the name.
+    pub fn found(&mut self, _files: &Files, _parent: u64, _name: &CStr, _node: u64, _: &Attr) -> Duration {
+        Duration::from_secs(1)
+    }
+
+    /// How long the guest may trust that `parent` has no `name`.
+    pub fn missing(&mut self, _parent: u64, _name: &CStr) -> Duration {
+        Duration::ZERO
+    }
+
+    /// The guest has removed a name.
+    pub fn removed(&mut self, _files: &Files, _parent: u64, _name: &CStr) {}
+
+    /// The guest has renamed a file, with the `flags` of `renameat2(2)`.
+    pub fn renamed(&mut self, _files: &Files, _from: (u64, &CStr), _to: (u64, &CStr), _flags: u32) {}
 
     /// The guest has dropped `count` of the references that [`Self::found`] has counted.
     pub fn forgotten(&mut self, _node: u64, _count: u64) {}
