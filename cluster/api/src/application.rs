@@ -10,9 +10,6 @@ use crate::rollout::RolloutView;
 pub const COMPOSE_LABEL: &str = "blixard.compose";
 /// Label of a volume that stands for a folder of a client. The client recognises the folder by its value.
 pub const FOLDER_LABEL: &str = "blixard.folder";
-/// Label of the empty volume `APPLICATION.shares`, with the folders that its services have had from shares.
-/// A request that creates this volume again adds to them.
-pub const SHARES_LABEL: &str = "blixard.shares";
 /// Label of the empty volume `VM.old-disk`, with the id of a removed VM whose kept disk has its data.
 pub const DISK_OF_LABEL: &str = "blixard.disk-of";
 /// Labels that begin so say what looks after a VM, such as an application or a job.

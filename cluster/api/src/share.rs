@@ -1,17 +1,16 @@
-//! Shares: folders of a host that its operator offers to VMs.
+//! Shares: folders of a host that its operator, or one of its users, offers to VMs.
 
 use serde::{Deserialize, Serialize};
 
-/// What to do if a host has no virtiofsd.
-pub const INSTALL_VIRTIOFSD: &str =
-    "install virtiofsd 1.10 or later on the host: sudo apt install virtiofsd, or sudo dnf install virtiofsd";
+/// What to do if a host cannot serve shared files.
+pub const INSTALL_VIRTIOFSD: &str = "install the current package of Blixard on the host; it has blixard-fs";
 
 /// A folder or file of a share that the guest mounts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ShareMount {
-    /// Name of the share.
+    /// Name of the share. With `offer`, the id that the host's agent has given to the folder.
     pub share: String,
     /// Relative path in the share, without `.` and `..`. A missing folder is created. Absent: all of it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -24,6 +23,29 @@ pub struct ShareMount {
     /// Name of the node whose share is meant. Absent: any node that offers a share with this name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+    /// A user of `node` has offered the folder. Only that user or root, at the socket of that node, may mount
+    /// it, and enter or change the VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offer: Option<Offered>,
+}
+
+impl ShareMount {
+    /// The path on the host, if it is that of an offer and known.
+    pub fn offered_path(&self) -> Option<String> {
+        let from = &self.offer.as_ref().filter(|offer| !offer.from.is_empty())?.from;
+        Some(if self.subpath.is_empty() { from.clone() } else { format!("{from}/{}", self.subpath) })
+    }
+}
+
+/// A folder or file that a user has offered on a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Offered {
+    /// The number of the user, with whose rights the host serves the files.
+    pub uid: u32,
+    /// The path that the client has offered. It is only shown; the host knows the folder by its id.
+    pub from: String,
 }
 
 /// A share of one node.
@@ -52,7 +74,7 @@ pub struct ShareView {
 pub struct ShareList {
     /// The shares, grouped by node.
     pub items: Vec<ShareView>,
-    /// Some node has virtiofsd, which shares and shared volumes need.
+    /// Some node can serve shares and shared volumes.
     pub has_virtiofsd: bool,
     /// Name of the node that responds.
     pub node: String,

@@ -54,8 +54,8 @@ pub fn take(
         if job.job.as_ref().is_some_and(|settings| settings.schedule.is_none()) {
             return wrong("a job needs a `schedule`, such as \"0 3 * * *\" or @daily");
         }
-        if !job.files.is_empty() {
-            return wrong("a job cannot have files of this computer; put them into a volume or the image");
+        if job.details.values().any(|details| details.is_copy || details.asks_copy) {
+            return wrong("a job cannot have copies of files; mount the files, or put them into the image");
         }
         let [vm] = job.vms.as_slice() else { return wrong("a job has no replicas") };
         // Names of VMs in compose files end with their number.

@@ -93,9 +93,11 @@ pub struct FileDetails {
     pub must_exist: bool,
     /// It is always a read-only copy, such as a config.
     pub is_copy: bool,
+    /// The file asks for a copy, also if the path could be shared.
+    pub asks_copy: bool,
     /// Its name under `secrets` in a compose file. It becomes a secret of the project instead of a copy.
     pub secret: Option<String>,
-    /// Its volume is shared even if only one VM uses it.
+    /// The volume of its copy is shared even if only one VM uses it.
     pub is_shared: bool,
     /// The content of a secret or config without a file.
     pub content: Option<String>,

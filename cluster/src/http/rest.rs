@@ -88,6 +88,7 @@ fn sender(request: &Request) -> Sender {
         caller: extensions.get::<Caller>().cloned().unwrap_or(Caller::Applicant),
         uid: extensions.get::<LocalUser>().map(|user| user.uid),
         user_name: None,
+        user_node: None,
         address: remote.and_then(|remote| remote.0),
         // The ids are random, and simulated requests, which have no connection, must be repeatable.
         request_id: remote.and(extensions.get::<RequestId>()).map(|id| id.0.clone()).unwrap_or_default(),

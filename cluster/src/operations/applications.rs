@@ -77,6 +77,10 @@ impl Operation for endpoint::PutApplication {
             let text = format!("{} bytes, at most {CONTENT_BYTES_MAX} are allowed", revision.content.len());
             return Err(Failure::field("content", "out_of_range", text));
         }
+        if let Some(application) = blixard_workflow::revision::wanted_in(&revision.content) {
+            let state = cx.api.consensus.replica().state();
+            cx.caller.user().check_application(&state, &cx.project, &application)?;
+        }
         let key = cx.key(body.bytes())?;
         change(cx, key, Some(revision)).await
     }

@@ -7,7 +7,7 @@ use blixard_api::rights::CallerView;
 use blixard_api::{DEFAULT_PROJECT, Page, ProjectName, ProjectStr, endpoint};
 use blixard_policy::Action;
 
-use super::authz::Target;
+use super::authz::{Target, lends_folders};
 use super::options::{Freshness, ReadCaller};
 use super::quotas::check_project;
 use super::{Call, Operation, Replied, Reply};
@@ -27,6 +27,9 @@ impl Operation for endpoint::GetCaller {
             if let Some(vm) = vm.as_ref().filter(|_| action.kind() == blixard_policy::Kind::Vm) {
                 resource = Target::named(*action, &project, &vm.name).resource;
                 resource.labels.clone_from(&vm.spec.labels);
+                if lends_folders(*action) && caller.user().check_vm(vm).is_err() {
+                    return false;
+                }
             }
             caller.may_on(*action, &resource)
         };

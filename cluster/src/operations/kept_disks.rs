@@ -252,6 +252,7 @@ async fn attach_kept(
     if scope.is_some() {
         cx.caller.need_for(Action::VmRestore, &vm.name, &vm.spec.labels)?;
     }
+    cx.caller.user().check_vm(&vm)?;
     check_attach(&api.consensus.replica().state(), &vm, node, &volume)?;
     api.check_exchange(&vm, volume.size_bytes >> 20, Some(volume.id)).await?;
     let image = api.consensus.replica().state().image_below_kept(node, volume.id, volume.vm);

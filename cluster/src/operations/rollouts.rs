@@ -43,6 +43,10 @@ impl Operation for endpoint::StartRollout {
             } else {
                 (order, None)
             };
+            if order.goal != Goal::Remove {
+                let state = cx.api.consensus.replica().state();
+                cx.caller.user().check_application(&state, &cx.project, &order.application)?;
+            }
             let digest = continued.unwrap_or_else(|| order.application.digest());
             let author = cx.sender.author(&cx.api).await?;
             settle_inactive_volumes(cx, &cx.api.consensus.replica().state(), &mut order);

@@ -14,6 +14,9 @@ use super::options::Freshness;
 use super::{Call, Failure, Operation, Replied, Reply};
 use crate::state::{NodeRecord, ShareRefusal, State};
 
+/// Longest path of an offer, in bytes.
+const FROM_MAX: usize = 1024;
+
 impl Operation for endpoint::ListShares {
     type Options = Freshness;
 
@@ -34,7 +37,8 @@ impl Operation for endpoint::ListShares {
 fn views(state: &State, node: &NodeRecord, project: &ProjectStr) -> Vec<ShareView> {
     let mut users: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for vm in state.vms_on(node.id).filter(|vm| vm.project == project) {
-        for mount in vm.attachments.shares.iter().chain(&vm.config().attachments.shares) {
+        let mounts = vm.attachments.shares.iter().chain(&vm.config().attachments.shares);
+        for mount in mounts.filter(|mount| mount.offer.is_none()) {
             users.entry(&mount.share).or_default().insert(vm.name.clone());
         }
     }
@@ -61,6 +65,16 @@ pub(super) fn check(attachments: &Attachments, found: &mut Vec<Detail>) {
     if let Some((name, form)) = names.iter().find_map(|name| Some((name, check_name(name, false).err()?))) {
         wrong("bad_format", format!("the name of the share {name:?} {form}"));
     }
+    for (mount, offer) in attachments.shares.iter().filter_map(|it| Some((it, it.offer.as_ref()?))) {
+        if mount.node.is_none() {
+            wrong("required", format!("the offer at {:?} needs its node", mount.path));
+        }
+        if offer.from.len() > FROM_MAX || offer.from.contains(char::is_control) {
+            let text =
+                format!("the path of an offer has at most {FROM_MAX} bytes, and no control characters");
+            wrong("bad_format", text);
+        }
+    }
     if let Some(mount) = attachments.shares.iter().find(|mount| !is_subpath(&mount.subpath)) {
         wrong("bad_format", format!("{:?} is not a relative path without . and ..", mount.subpath));
     }
@@ -75,6 +89,7 @@ impl From<ShareRefusal> for Failure {
                 return Self::not_found(text).suggest(next);
             }
             ShareRefusal::NoVirtiofsd(_) => INSTALL_VIRTIOFSD,
+            ShareRefusal::Elsewhere { .. } => "add :copy to the folder, or run the command on the VM's host",
             ShareRefusal::ReadOnly(_) => "mount it with :ro",
             ShareRefusal::Root(_) => "mount it at another path",
             ShareRefusal::Foreign(_) => "copy the files in a VM that mounts both volumes",

@@ -4,7 +4,7 @@ use blixard_agent_api::HostReport;
 use blixard_agent_api::plan::SharePlan;
 use blixard_api::ProjectStr;
 use blixard_api::attachments::Attachments;
-use blixard_api::share::ShareMount;
+use blixard_api::share::{Offered, ShareMount};
 use serde::{Deserialize, Serialize};
 
 use crate::{Command, NodeChange, NodeId, NodeRecord, Refusal, State, VolumeRefusal};
@@ -13,11 +13,19 @@ use crate::{Command, NodeChange, NodeId, NodeRecord, Refusal, State, VolumeRefus
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ShareRefusal {
     /// The node with this name lacks the program, or all possible nodes do.
-    #[error("shares and shared volumes need virtiofsd, and {} it", lacks(.0.as_deref()))]
+    #[error("shares and shared volumes need blixard-fs, and {} it", lacks(.0.as_deref()))]
     NoVirtiofsd(Option<String>),
     /// No possible node offers this share to the project.
     #[error("no node on which the VM can run offers the share {0:?} to this project")]
     Unknown(String),
+    /// The VM cannot run on the host of a user's folder.
+    #[error("the folder {path:?} is on node {node}, where the VM cannot run")]
+    Elsewhere {
+        /// The path on the host.
+        path: String,
+        /// The name of its node.
+        node: String,
+    },
     /// The VM wants to write to this share.
     #[error("the share {0:?} is read-only")]
     ReadOnly(String),
@@ -27,7 +35,7 @@ pub enum ShareRefusal {
     /// This volume would be shared although a guest or a user has written its blocks.
     #[error("{0:?} cannot be shared, because its content does not come from a shared volume")]
     Foreign(String),
-    /// The memory of this VM refers to files that its virtiofsd has open.
+    /// The memory of this VM refers to files that its file daemon has open.
     #[error("the VM {0:?} has shares or shared volumes, so its memory cannot be forked, saved or restored")]
     Memory(String),
 }
@@ -77,13 +85,19 @@ impl State {
     ) -> Result<Vec<NodeId>, ShareRefusal> {
         let mut nodes: Vec<_> = self.nodes().filter(|node| only.is_none_or(|id| id == node.id)).collect();
         for mount in shares {
-            let is_read_only =
-                |node: &NodeRecord| Some(node.offer.sharing.find(&mount.share, project)?.read_only);
+            // Only its agent knows what users have offered.
+            let is_read_only = |node: &NodeRecord| match mount.offer {
+                Some(_) => Some(false),
+                None => Some(node.offer.sharing.find(&mount.share, project)?.read_only),
+            };
             nodes.retain(|node| {
                 is_read_only(node).is_some() && mount.node.as_ref().is_none_or(|it| *it == node.name)
             });
             if nodes.is_empty() {
-                return Err(ShareRefusal::Unknown(mount.share.clone()));
+                return Err(match (mount.offered_path(), mount.node.clone()) {
+                    (Some(path), Some(node)) => ShareRefusal::Elsewhere { path, node },
+                    _ => ShareRefusal::Unknown(mount.share.clone()),
+                });
             }
             nodes.retain(|node| mount.read_only || is_read_only(node) == Some(false));
             if nodes.is_empty() {
@@ -108,8 +122,9 @@ impl State {
 
 /// The shares of a VM in its plan.
 pub(crate) fn planned(attachments: &Attachments) -> Vec<SharePlan> {
-    let plan = |ShareMount { share, subpath, path, read_only, node: _ }| SharePlan {
+    let plan = |ShareMount { share, subpath, path, read_only, node: _, offer }| SharePlan {
         share,
+        user: offer.map(|offer| offer.uid),
         subpath,
         path,
         read_only,
@@ -117,14 +132,15 @@ pub(crate) fn planned(attachments: &Attachments) -> Vec<SharePlan> {
     attachments.shares.iter().cloned().map(plan).collect()
 }
 
-/// The reverse of [`planned`], for a restored cluster.
-pub(crate) fn adopt(attachments: &mut Attachments, plans: &[SharePlan]) {
-    let mount = |SharePlan { share, subpath, path, read_only }| ShareMount {
+/// The reverse of [`planned`], for a restored cluster. `node` is the name of the host that has the plan.
+pub(crate) fn adopt(attachments: &mut Attachments, plans: &[SharePlan], node: Option<&str>) {
+    let mount = |SharePlan { share, user, subpath, path, read_only }| ShareMount {
         share,
         subpath,
         path,
         read_only,
-        node: None,
+        node: user.and(node).map(str::to_owned),
+        offer: user.map(|uid| Offered { uid, from: String::new() }),
     };
     if planned(attachments) != plans {
         attachments.shares = plans.iter().cloned().map(mount).collect();

@@ -42,7 +42,7 @@ fn several_vms_write_to_a_shared_volume_on_a_node_with_virtiofsd() {
     let imported = cluster.run(shared(11, "data", |new| new.import = true));
     assert_eq!(imported, Err(ShareRefusal::Foreign("data".into()).into()));
     cluster.run(shared(11, "data", |_| {})).unwrap();
-    assert!(cluster.run(create_with_volume(1, "a")).unwrap_err().to_string().contains("virtiofsd"));
+    assert!(cluster.run(create_with_volume(1, "a")).unwrap_err().to_string().contains("blixard-fs"));
     offer(&mut cluster, NodeId(1), "*", false);
     cluster.vm(create_with_volume(1, "a"));
     cluster.vm(create_with_volume(2, "b"));
@@ -75,6 +75,7 @@ fn a_vm_goes_to_a_node_that_offers_its_share_and_stays_there() {
             read_only,
             node: node.map(Into::into),
             subpath: "a".into(),
+            offer: None,
         };
         Attachments { shares: vec![mount], ..Attachments::default() }
     };
@@ -96,6 +97,36 @@ fn a_vm_goes_to_a_node_that_offers_its_share_and_stays_there() {
         assert_eq!(cluster.state.may_give_up_disk(&vm, cause), Err(Tie::Shares));
     }
     let mut restored = Attachments::default();
-    adopt(&mut restored, &plan_for(&cluster.state, NodeId(1)).unwrap().vms[0].shares);
+    adopt(&mut restored, &plan_for(&cluster.state, NodeId(1)).unwrap().vms[0].shares, Some("n1"));
     assert_eq!(restored, *vm.attachments);
+}
+
+#[test]
+fn the_folder_of_a_user_needs_no_declaration_and_keeps_its_owner_in_a_recovery() {
+    let mut cluster = cluster();
+    offer(&mut cluster, NodeId(1), "other", false);
+    let mount = ShareMount {
+        share: "folder-1".into(),
+        path: "/a".into(),
+        node: Some("n1".into()),
+        offer: Some(Offered { uid: 1000, from: "/home/ann/a".into() }),
+        ..ShareMount::default()
+    };
+    let wanted = Attachments { shares: vec![mount.clone()], ..Attachments::default() };
+    let nodes = |only| cluster.state.nodes_to_serve("default".into(), &wanted, only);
+    assert_eq!(nodes(None), Ok(vec![NodeId(1)]));
+    let elsewhere = ShareRefusal::Elsewhere { path: "/home/ann/a".into(), node: "n1".into() };
+    assert_eq!(nodes(Some(NodeId(2))), Err(elsewhere));
+
+    let mut command = create(1, "web");
+    if let Command::CreateVm { attachments, .. } = &mut command {
+        **attachments = wanted;
+    }
+    cluster.vm(command);
+    let plan = plan_for(&cluster.state, NodeId(1)).unwrap();
+    assert!(!serde_json::to_string(&plan.vms[0].shares).unwrap().contains("/home"));
+    let mut restored = Attachments::default();
+    adopt(&mut restored, &plan.vms[0].shares, Some("n1"));
+    let offer = Some(Offered { uid: 1000, from: String::new() });
+    assert_eq!(restored.shares, [ShareMount { offer, ..mount }]);
 }

@@ -64,7 +64,14 @@ async fn services(folder: &Path) -> Shared {
 }
 
 fn sender(caller: Caller) -> Sender {
-    Sender { caller, uid: Some(0), user_name: None, address: None, request_id: String::new() }
+    Sender {
+        caller,
+        uid: Some(0),
+        user_name: None,
+        user_node: None,
+        address: None,
+        request_id: String::new(),
+    }
 }
 
 /// A user with this role in the project `a`.

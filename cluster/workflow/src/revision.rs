@@ -26,6 +26,11 @@ pub fn unfinished(order: &Order) -> KeepRevision {
     content.revision(false)
 }
 
+/// The wanted state in the content of a revision, if this version can read it.
+pub fn wanted_in(content: &str) -> Option<ApplicationSpec> {
+    serde_json::from_str::<Content>(content).ok().map(|content| content.wanted)
+}
+
 /// Whether an order brings another release than the last complete one.
 pub(crate) fn is_release(order: &Order, known: Option<&Application>, images: &Images) -> bool {
     let mut content = Content::of(&order.application);

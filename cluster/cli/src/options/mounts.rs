@@ -18,14 +18,15 @@ pub struct MountOptions {
     ///
     /// The forms are `NAME:/PATH`, `NAME:/PATH:size=20G`, `./FOLDER:/PATH`, and `/PATH` for an anonymous
     /// volume. With `:ro` the VM cannot write there. With `:nocopy` an empty volume does not get the image's
-    /// files. `:storage=NAME` puts a new volume on another storage than the VM's disk. A folder is copied,
-    /// unless it is in a share.
+    /// files. `:storage=NAME` puts a new volume on another storage than the VM's disk. A folder is shared
+    /// if this computer is the VM's host; otherwise it needs `:ro` or `:copy`, and is copied. With `:copy` it
+    /// is always copied.
     #[arg(short = 'v', long = "volume", value_name = "SOURCE:/PATH[:ro]", value_parser = parse_volume)]
     pub volumes: Vec<Source>,
     /// The same in the other form of Docker: type=volume,src=NAME,dst=/PATH,readonly
     ///
-    /// The types are volume, bind and tmpfs. Further keys are volume-subpath, volume-nocopy, size, storage,
-    /// tmpfs-size and tmpfs-mode.
+    /// The types are volume, bind and tmpfs. Further keys are copy, volume-subpath, volume-nocopy, size,
+    /// storage, tmpfs-size and tmpfs-mode.
     #[arg(long, value_name = "KEY=VALUE,...", value_parser = parse_mount)]
     pub mount: Vec<Source>,
     /// Empty folder in the VM's memory
@@ -92,7 +93,9 @@ impl MountOptions {
             // A path of the system is refused later, with a better reason.
             let must_exist = source.must_exist && refusal(source.from.as_ref()).is_none();
             let make = if must_exist { Folder::new } else { Folder::optional };
-            make(&source.from, &source.to, source.read_only || is_setting(source.from.as_ref()))
+            let is_setting = is_setting(source.from.as_ref());
+            let folder = make(&source.from, &source.to, source.read_only || is_setting);
+            folder.map(|folder| Folder { asks_copy: source.asks_copy || is_setting, ..folder })
         };
         Ok(needed.map(folder).collect::<Result<_, _>>()?)
     }

@@ -14,5 +14,6 @@ pub fn parse_share(text: &str) -> Result<ShareMount, String> {
     }
     let (share, subpath) = source.split_once('/').unwrap_or((source, ""));
     let plain = |path: &str| path.strip_suffix('/').filter(|it| !it.is_empty()).unwrap_or(path).to_owned();
-    Ok(ShareMount { share: share.into(), subpath: plain(subpath), path: plain(path), read_only, node: None })
+    let (subpath, path) = (plain(subpath), plain(path));
+    Ok(ShareMount { share: share.into(), subpath, path, read_only, ..ShareMount::default() })
 }

@@ -1,62 +1,59 @@
-//! Decides for each path of this computer whether a VM shares it or gets a copy.
-
-use std::path::Path;
+//! Decides for each path of this computer whether a VM shares it, gets a copy, or is refused.
 
 use blixard_api::attachments::Attachments;
+use blixard_api::endpoint;
+use blixard_api::placement::Placement;
 use blixard_manifest::local::folder::Folder;
-use blixard_manifest::local::host_paths::{LOGS, refusal};
+use blixard_workflow::error::unless;
 
 use super::context::Context;
-use super::shares::Sharing;
+use super::offers::Offers;
+use super::shares::{Sharing, check_path};
 use crate::error::CliError;
 
-/// Adds a share or a copy for each folder. Returns those whose files have to be sent. With `is_brief`,
-/// the user waits for the end of the VM, so a copy of the system's logs serves it.
+/// The VM that gets the folders.
+pub struct Receiver<'a> {
+    pub placement: &'a Placement,
+    /// Its node, if it has one already.
+    pub node: Option<&'a String>,
+    /// The user waits for its end, so a copy of the system's logs serves it.
+    pub is_brief: bool,
+    pub is_dry_run: bool,
+}
+
+/// Adds a share or a copy for each folder. Returns those whose files have to be sent.
 pub async fn attach(
     context: &Context,
-    folders: Vec<Folder>,
+    folders: &[Folder],
     attachments: &mut Attachments,
-    is_brief: bool,
+    vm: Receiver<'_>,
 ) -> Result<Vec<Folder>, CliError> {
-    if folders.is_empty() {
-        return Ok(folders);
-    }
-    let (sharing, mut copied) = (Sharing::ask(context).await?, Vec::new());
-    for folder in folders {
-        if let Some(share) = sharing.locate(&folder.from, &folder.to, folder.read_only) {
-            attachments.shares.push(share);
-        } else {
-            check(&folder, is_brief)?;
-            attachments.copies.push(folder.on_disk()?);
-            copied.push(folder);
+    let (mut sharing, mut nodes) = (Sharing::default(), Vec::from_iter(vm.node.cloned()));
+    if folders.iter().any(|folder| !folder.asks_copy) {
+        sharing = Sharing::ask(context).await?;
+        for disk in attachments.disks() {
+            let volume = context.client.call(endpoint::GetVolume.at((&context.project, &disk.volume))).await;
+            let volume = unless(404, unless(403, volume))?.flatten();
+            nodes.extend(volume.filter(|volume| volume.storage.is_none()).and_then(|volume| volume.node));
         }
     }
-    let writable: Vec<&Path> = copied.iter().filter(|it| !it.read_only).map(|it| it.from.as_path()).collect();
-    if let Some(first) = writable.first() {
-        let names: Vec<_> = writable.iter().map(|path| path.to_string_lossy()).collect();
-        context.note(&sharing.copy_note(&names.join(", "), first));
+    let (reach, mut copied) = (sharing.reach(vm.placement, nodes.iter()), Vec::new());
+    for folder in folders {
+        let Folder { from, to, read_only, asks_copy, .. } = folder;
+        if let Some(share) = sharing.locate(&reach, from, to, *read_only).filter(|_| !asks_copy) {
+            if share.offer.is_some() {
+                check_path(from, true)?;
+            }
+            attachments.shares.push(share);
+            continue;
+        }
+        check_path(from, vm.is_brief)?;
+        if !read_only && !asks_copy {
+            return Err(reach.refusal(&from.to_string_lossy(), to));
+        }
+        attachments.copies.push(folder.on_disk()?);
+        copied.extend((!folder.is_missing()).then(|| folder.clone()));
     }
-    copied.retain(|folder| !folder.is_missing());
+    Offers::new(context, vm.is_dry_run).make(attachments).await?;
     Ok(copied)
-}
-
-fn check(folder: &Folder, is_brief: bool) -> Result<(), CliError> {
-    refusal(&folder.from).filter(|why| !(is_brief && *why == LOGS)).map_or(Ok(()), |why| {
-        Err(CliError::Usage {
-            message: format!("a VM cannot have {}: {why}", folder.from.display()),
-            suggestion: "leave out this mount, or run this program on the host".into(),
-        })
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_brief_work_gets_a_copy_of_the_logs() {
-        let accepts = |path, is_brief| check(&Folder::optional(path, "/in", true).unwrap(), is_brief).is_ok();
-        assert!(accepts("/var/log/syslog", true));
-        assert!(!accepts("/var/log/syslog", false) && !accepts("/proc", true));
-    }
 }

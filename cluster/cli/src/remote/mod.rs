@@ -20,6 +20,7 @@ pub mod local_mounts;
 pub mod mesh;
 pub mod moves;
 pub mod node_removal;
+pub mod offers;
 pub mod poll;
 pub mod pull;
 pub mod pump;

@@ -1,4 +1,4 @@
-//! A folder of this computer that a new VM gets a copy of.
+//! A folder of this computer that a VM shares, or gets a copy of.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -8,7 +8,7 @@ use blixard_copy::delivery::Original;
 use super::paths;
 use crate::error::ManifestError;
 
-/// A folder or file of this computer, and where the guest gets its copy.
+/// A folder or file of this computer, and where the guest gets it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Folder {
     /// Here.
@@ -17,6 +17,8 @@ pub struct Folder {
     pub to: String,
     /// The guest cannot write to it.
     pub read_only: bool,
+    /// It is copied also if it could be shared.
+    pub asks_copy: bool,
     /// The content of a file that exists only in memory.
     pub content: Option<Vec<u8>>,
 }
@@ -68,13 +70,13 @@ impl Folder {
             Some(home) => Path::new(&home).join(from.trim_start_matches(['~', '/'])),
             None => PathBuf::from(from),
         };
-        Ok(Self { from, to: clean(to).unwrap_or_default(), read_only, content: None })
+        Ok(Self { from, to: clean(to).unwrap_or_default(), read_only, asks_copy: false, content: None })
     }
 
     /// Refuses a source that does not exist.
     pub fn require(&self) -> Result<(), ManifestError> {
         std::fs::metadata(&self.from).map(drop).map_err(|source| ManifestError::Local {
-            what: format!("cannot copy {} into the VM", self.from.display()),
+            what: format!("cannot give {} to the VM", self.from.display()),
             source,
             suggestion: Some("create it, or name a volume: -v NAME:/PATH".into()),
         })

@@ -1,4 +1,4 @@
-//! Paths of this computer that are not ordinary files: a copy of them would not do what the user wants.
+//! Paths of this computer that are not ordinary files: in a VM they would not do what the user wants.
 
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
@@ -7,8 +7,8 @@ const ENGINE: &str = "it controls the container engine of this computer, which a
 const SOCKET: &str = "it leads to programs of this computer, which a VM reaches only over the network";
 const KERNEL: &str = "it shows the kernel of this computer, and a VM has its own";
 const DEVICE: &str = "it is a device of this computer, and a VM has its own devices";
-const LIVE: &str = "it shows the running system of this computer, and a VM would only get a copy";
-/// The reason that does not hold for work that reads the files once.
+const LIVE: &str = "it shows the running system of this computer, whose sockets and mounts a VM cannot use";
+/// The reason that does not hold for a shared folder, or for work that reads the files once.
 pub const LOGS: &str = "the running system of this computer logs there, and a VM would only get a copy";
 
 /// Paths, separated by spaces. One that ends with a slash includes all below it.
@@ -39,7 +39,7 @@ pub fn is_needless(from: &Path, to: &str) -> bool {
         || (is_setting(from) && !from.exists())
 }
 
-/// Why a VM cannot get a copy of this path.
+/// Why a VM cannot get this path.
 pub fn refusal(path: &Path) -> Option<&'static str> {
     let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     if is_setting(path) || is_setting(&real) {

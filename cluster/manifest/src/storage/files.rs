@@ -1,4 +1,4 @@
-//! Finds the files of this computer that services get copies of.
+//! Finds the files of this computer that services and jobs get.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -35,7 +35,10 @@ pub fn complete(wanted: &mut Wanted, base: &Path, is_compose: bool) -> Result<()
         }
         let found = service.each_file().map(|(files, details)| match &details.content {
             Some(text) => Folder::inline(text.clone().into_bytes(), &files.to),
-            None => folder_of(files, base, details.must_exist || !is_compose),
+            None => {
+                let is_optional = is_compose || !(files.read_only || details.asks_copy);
+                folder_of(files, base, details.must_exist || !is_optional)
+            }
         });
         service.folders = found.collect::<Result<_, _>>()?;
     }
@@ -48,7 +51,9 @@ fn judge_host_paths(service: &mut ComposeService, base: &Path) {
         let path = absolute(&files.from, base);
         let Some(details) = service.details.get_mut(&files.to).filter(|it| !it.is_copy) else { continue };
         details.is_copy = host_paths::is_setting(&path);
-        let refusal = host_paths::refusal(&path).map(|why| format!("volumes: {:?}: {why}", files.from));
+        // The client refuses logs later, unless it can share them.
+        let why = host_paths::refusal(&path).filter(|why| *why != host_paths::LOGS);
+        let refusal = why.map(|why| format!("volumes: {:?}: {why}", files.from));
         service.refusals.extend(refusal.map(|text| (details.line, text)));
     }
 }
@@ -84,7 +89,11 @@ pub fn content_digest(service: &ComposeService) -> Result<String, ManifestError>
             .map_err(|error| ManifestError::local(format!("cannot read {}", folder.from.display()), error))?;
     }
     for share in &service.attachments.shares {
-        hasher.update(short_digest(share));
+        // An offer gets its id later.
+        hasher.update(match share.offered_path() {
+            Some(from) => short_digest(&(from, &share.path, share.read_only)),
+            None => short_digest(share),
+        });
     }
     Ok(shortened(hasher))
 }

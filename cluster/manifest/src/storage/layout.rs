@@ -17,7 +17,7 @@ use crate::wanted::{ComposeService, FileDetails};
 /// A service with more volumes gets one for all its new folders. A VM can have 13, and the rest is for later.
 const VOLUMES_MAX: usize = 9;
 
-/// Finds the share that has a path, for this entry of a service.
+/// Finds the share or offer for a path, for this entry of a service.
 pub type Shares<'a> = &'a dyn Fn(&Path, &CopiedFiles) -> Option<ShareMount>;
 
 /// The entries that a service writes to, with their absolute paths.
@@ -26,7 +26,7 @@ pub fn written<'a>(service: &'a ComposeService, base: &Path) -> Vec<(PathBuf, &'
     written.map(|(files, _)| (absolute(&files.from, base), files)).collect()
 }
 
-/// Adds volumes for the writable paths that have none, except for those that `is_shared`.
+/// Adds volumes for the writable paths that have none, except for those that are meant to be shared.
 pub fn add_volumes(
     volumes: &mut FolderVolumes,
     services: &[&ComposeService],
@@ -81,24 +81,21 @@ pub fn arrange(
     volumes: &FolderVolumes,
     base: &Path,
     shares: Shares<'_>,
-    has_virtiofsd: bool,
 ) -> Result<(), ManifestError> {
     let entries: Vec<_> =
         service.each_file().map(|(files, details)| (files.clone(), details.clone())).collect();
     let mut inner = vec![];
     for (files, details) in &entries {
         let path = absolute(&files.from, base);
-        // A configuration file inside a writable folder is no reason to require virtiofsd.
-        let is_part = volumes.around(&path).is_some_and(|(folder, _)| *folder != path);
-        let is_apart = details.is_copy || (!has_virtiofsd && files.read_only && is_part && path.is_file());
-        if let Some(mut mount) = volumes.mount(&path, &files.to, files.read_only).filter(|_| !is_apart) {
+        if let Some(mut mount) = volumes.mount(&path, &files.to, files.read_only).filter(|_| !details.is_copy)
+        {
             mount.digest = digest(service, &files.to)?;
             // Docker fills a volume from the image, also if it is an empty folder of the host.
             if details.volume.as_ref().is_some_and(|volume| !volume.no_copy) && is_empty(&path) {
                 (mount.no_copy, mount.digest) = (false, None);
             }
             service.attachments.mounts.push(mount);
-        } else if let Some(share) = shares(&path, files).filter(|_| !details.is_copy) {
+        } else if let Some(share) = shares(&path, files) {
             service.attachments.shares.push(share);
         } else {
             copy(service, &files.to, true, details)?;
@@ -126,7 +123,7 @@ pub fn arrange(
     Ok(())
 }
 
-/// The same for a VM of our own format, which has all copies on its disk.
+/// The same for a VM of our own format, which has all copies on its disk, and for a job.
 ///
 /// # Errors
 /// A file cannot be read.

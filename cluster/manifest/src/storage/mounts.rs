@@ -113,7 +113,8 @@ fn short(node: &Node, is_compose: bool, notes: &mut Notes) -> Result<Item, Probl
         no_copy: source.no_copy,
         ..Mount::default()
     };
-    Ok(Item { mount, ..Item::default() })
+    let details = FileDetails { asks_copy: source.asks_copy, ..FileDetails::default() };
+    Ok(Item { mount, details, ..Item::default() })
 }
 
 fn long(node: &Node, notes: &mut Notes) -> Result<Item, Problem> {
@@ -140,7 +141,7 @@ fn long(node: &Node, notes: &mut Notes) -> Result<Item, Problem> {
     let source = &mut item.mount.volume;
     match kind {
         _ if item.mount.path.is_empty() => return Err(problem(node.line, "the volume has no target")),
-        _ if item.details.is_shared && kind != "bind" => {
+        _ if (item.details.is_shared || item.details.asks_copy) && kind != "bind" => {
             return Err(wrong("x-blixard of a named volume belongs to its entry at the top level".into()));
         }
         "tmpfs" => item.is_tmpfs = true,
@@ -163,6 +164,7 @@ fn option(item: &mut Item, kind: &str, setting: &Entry, notes: &mut Notes) -> Re
             item.mount.subpath = Some(names.collect::<Vec<_>>().join("/")).filter(|path| !path.is_empty());
         }
         ("x-blixard", "shared") => item.details.is_shared = truth(node, key)?,
+        ("x-blixard", "copy") => item.details.asks_copy = truth(node, key)?,
         ("tmpfs", "size") => item.tmpfs.size_bytes = size(node, key)?,
         ("tmpfs", "mode") => item.tmpfs.mode = Some(mode(node)?),
         ("bind", "propagation") if matches!(text(node, key)?, "shared" | "rshared") => {

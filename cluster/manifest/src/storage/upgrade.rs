@@ -21,6 +21,7 @@ pub fn impossible(wanted: &Wanted) -> Option<&'static str> {
         let fields = [
             (service.spec.health.as_ref().is_some_and(HealthSpec::connects), "an HTTP or TCP health check"),
             (!service.volumes_from.is_empty(), "volumes_from"),
+            (service.job.is_some() && !service.files.is_empty(), "a folder for a job"),
             (service.details.values().any(|it| it.content.is_some()), "a secret or config without a file"),
             (
                 service.attachments.secrets.iter().any(|it| it.path.is_some()),

@@ -174,7 +174,7 @@ pub fn attach(
     Ok(volumes.into_values().filter(|volume| !volume.is_external).map(|volume| volume.spec).collect())
 }
 
-/// Guests share no memory, and jobs get no files of this computer.
+/// Guests share no memory.
 fn refuse_uses(services: &[ComposeService], volumes: &mut BTreeMap<String, Volume>) {
     let mut uses: HashMap<&String, usize> = HashMap::new();
     for service in services {
@@ -182,14 +182,9 @@ fn refuse_uses(services: &[ComposeService], volumes: &mut BTreeMap<String, Volum
             let Some(volume) = volumes.get_mut(&mount.volume) else { continue };
             let count = uses.entry(&mount.volume).or_default();
             *count += service.vms.len();
-            let why = match volume.backing {
-                Backing::Memory(_) if *count > 1 => ONE_TMPFS_USER,
-                Backing::Folder(_) if service.job.is_some() => {
-                    "a job gets no folder of this computer; leave out `driver_opts` for an ordinary volume"
-                }
-                _ => continue,
-            };
-            volume.backing = Backing::Refused(why.into());
+            if *count > 1 && matches!(volume.backing, Backing::Memory(_)) {
+                volume.backing = Backing::Refused(ONE_TMPFS_USER.into());
+            }
         }
     }
 }

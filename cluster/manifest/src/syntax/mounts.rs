@@ -22,6 +22,8 @@ pub struct Source {
     pub storage: Option<String>,
     /// An empty volume does not get the image's files.
     pub no_copy: bool,
+    /// A path of this computer is copied instead of shared.
+    pub asks_copy: bool,
     /// The folder or file in the volume.
     pub subpath: Option<String>,
     /// A missing path of this computer is an error.
@@ -63,7 +65,7 @@ pub fn parse_volume_leniently(text: &str) -> Result<(Source, Vec<String>), Strin
 }
 
 fn not_possible(option: &str) -> String {
-    format!("{option:?} is not possible; ro, rw, nocopy, size=SIZE and storage=NAME are")
+    format!("{option:?} is not possible; ro, rw, copy, nocopy, size=SIZE and storage=NAME are")
 }
 
 /// Splits a line of CSV, in which a field with commas has quotes.
@@ -150,6 +152,7 @@ impl Source {
             ("ro" | "readonly", value) => self.read_only = parse_flag(value)?,
             ("rw", "") => self.read_only = false,
             ("nocopy", "") => self.no_copy = true,
+            ("copy", "") => self.asks_copy = true,
             // How Docker labels and caches folders, and follows mounts of the host.
             (
                 "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate" | "slave"
@@ -210,6 +213,9 @@ mod tests {
         ] {
             assert_eq!(parse_volume(text), Ok(expected), "{text}");
         }
+        let copied = Ok(Source { asks_copy: true, must_exist: true, ..source("./a", "/a", true, None) });
+        assert_eq!(parse_mount("type=bind,src=./a,dst=/a,ro,copy"), copied);
+        assert!(parse_volume("./a:/a:copy").unwrap().asks_copy);
         let data = source("data", "/srv", true, None);
         let stored = Ok(Source { storage: Some("ceph".into()), ..data.clone() });
         assert_eq!(parse_volume("data:/srv:storage=ceph,ro"), stored);

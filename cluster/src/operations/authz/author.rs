@@ -9,6 +9,7 @@ use super::{Caller, Sender};
 use crate::auth::access;
 use crate::operations::{Api, Failure};
 use crate::state::application::rollout::Author;
+use crate::state::upgrade;
 
 /// The name and the rights that a token had when the cluster accepted its work.
 #[derive(Debug)]
@@ -52,6 +53,8 @@ impl Sender {
         }
         if let Some(uid) = self.uid {
             author.user = Some((uid, self.name(api, uid).await?));
+            let is_known = upgrade::is_finished(&api.consensus.replica().state());
+            author.node = self.node(api).filter(|_| is_known).map(str::to_owned);
         }
         Ok(author)
     }
@@ -104,6 +107,7 @@ impl Sender {
 
     fn for_author(caller: Caller, author: &Author) -> Self {
         let (uid, user_name) = author.user.clone().filter(|(uid, _)| *uid != Author::NO_UID).unzip();
-        Self { caller, uid, user_name, address: author.address, request_id: author.request_id.clone() }
+        let (user_node, request_id) = (author.node.clone(), author.request_id.clone());
+        Self { caller, uid, user_name, user_node, address: author.address, request_id }
     }
 }

@@ -12,6 +12,7 @@ use blixard_util::locks::ignore_poison;
 
 use super::Asked;
 use super::claim::{Claim, Refused};
+use super::folders::HostUser;
 use super::refusal::{detail, refusal};
 use super::rules::{Rules, RulesCache};
 use crate::auth::access::{self, Basis};
@@ -63,7 +64,7 @@ impl Target {
 
 /// The rights of the caller of a request. Its methods do not lock the state, unless they say so.
 #[derive(Clone)]
-pub struct Grant(Rights);
+pub struct Grant(Rights, HostUser);
 
 #[derive(Clone)]
 enum Rights {
@@ -114,11 +115,13 @@ impl Limits {
 
 impl Grant {
     /// For unrestricted users of this host, and for other members.
-    pub(in crate::operations) const ALL: Self = Self(Rights::All);
+    pub(in crate::operations) const ALL: Self = Self(Rights::All, HostUser::None);
+    /// For a step of the node itself that follows from a permitted request.
+    pub(in crate::operations) const NODE: Self = Self(Rights::All, HostUser::Node);
     /// For the name server, which reads names in all projects.
-    pub(in crate::operations) const NAMES: Self = Self(Rights::Names);
+    pub(in crate::operations) const NAMES: Self = Self(Rights::Names, HostUser::None);
     /// For a node that wants to join.
-    pub(super) const NONE: Self = Self(Rights::None);
+    pub(super) const NONE: Self = Self(Rights::None, HostUser::None);
 
     /// Decides the request of a caller with limited rights. Corrects `asked` by what the state knows.
     pub(super) async fn decide(
@@ -166,7 +169,7 @@ impl Grant {
             cache,
             evaluated,
         };
-        Ok(Ok(Self(Rights::Limited(Arc::new(limits), rules))))
+        Ok(Ok(Self(Rights::Limited(Arc::new(limits), rules), HostUser::None)))
     }
 
     /// Decides a permitted request again, with the present state of this node. If this node is behind the
@@ -204,7 +207,7 @@ impl Grant {
             cache,
             evaluated,
         };
-        Ok(Self(Rights::Limited(Arc::new(limits), rules)))
+        Ok(Self(Rights::Limited(Arc::new(limits), rules), HostUser::None))
     }
 
     /// The request for another node, if policies apply to its caller.
@@ -236,6 +239,15 @@ impl Grant {
     /// Whether the caller is an unrestricted user of this host.
     pub fn is_host(&self) -> bool {
         matches!(self.0, Rights::All)
+    }
+
+    pub(super) fn of_user(self, user: HostUser) -> Self {
+        Self(self.0, user)
+    }
+
+    /// Whose offered folders the caller may use.
+    pub fn user(&self) -> &HostUser {
+        &self.1
     }
 
     /// Whether the caller is the name server.
@@ -470,7 +482,7 @@ mod tests {
                 evaluated: AtomicUsize::new(0),
             };
             let rules = Rules::default().with("shop".into(), "own", &text);
-            let grant = Grant(Rights::Limited(Arc::new(limits), Arc::new(rules)));
+            let grant = Grant(Rights::Limited(Arc::new(limits), Arc::new(rules)), HostUser::None);
             let mut names: Vec<String> = (0..10).map(|number| number.to_string()).collect();
             let reads = |name: &String| ask(&grant, name);
             let mut list = Box::pin(grant.retain(&mut names, reads));

@@ -5,6 +5,7 @@
 //! * `author`: the caller in whose name the leader carries out a rollout
 //! * `rules`: the policies of the state
 //! * `grant`: decisions about a caller with limited rights
+//! * `folders`: who may use the folders that users of hosts have offered
 //! * `refusal`: what the caller is told
 //! * `delegation`, `claim`: the second check, by the node that serves a request or by the leader
 
@@ -12,6 +13,7 @@ mod asked;
 mod author;
 mod claim;
 pub(crate) mod delegation;
+mod folders;
 mod grant;
 pub(crate) mod refusal;
 mod rules;
@@ -34,6 +36,8 @@ pub(crate) use self::asked::Asked;
 use self::author::Mandate;
 use self::claim::Refused;
 use self::delegation::Behalf;
+use self::folders::HostUser;
+pub(crate) use self::folders::lends_folders;
 pub use self::grant::{Grant, Target};
 use self::rules::RulesCache;
 use super::audit::notes::Notes;
@@ -150,6 +154,8 @@ pub struct Sender {
     pub uid: Option<u32>,
     /// The name of that user, if the number is from another host or an earlier time.
     pub user_name: Option<String>,
+    /// The node of that user in the same case, if it is known.
+    pub user_node: Option<String>,
     /// Its address, if it calls over the network.
     pub address: Option<IpAddr>,
     /// The id of the request for the audit log, or empty.
@@ -159,6 +165,16 @@ pub struct Sender {
 impl Sender {
     fn address(&self) -> Option<IpAddr> {
         self.address.map(|address| address.to_canonical())
+    }
+
+    /// The node on whose host `uid` names a user.
+    fn node<'a>(&'a self, api: &'a Api) -> Option<&'a str> {
+        if self.user_name.is_some() { self.user_node.as_deref() } else { Some(&api.node_name) }
+    }
+
+    fn host_user(&self, api: &Api) -> HostUser {
+        let known = self.uid.zip(self.node(api));
+        known.map_or(HostUser::None, |(uid, node)| HostUser::Known { uid, node: node.into() })
     }
 
     async fn name(&self, api: &Api, uid: u32) -> Result<String, Failure> {
@@ -236,6 +252,21 @@ async fn decide(api: &Api, sender: &Sender, asked: &mut Asked) -> Result<Grant, 
     Err(failure)
 }
 
+/// Refuses a request for a VM or job that has the folder of another user.
+async fn check_folders(api: &Api, sender: &Sender, grant: &Grant, asked: &Asked) -> Result<(), Failure> {
+    let check = || grant.user().check_object(&api.consensus.replica().state(), asked);
+    let mut checked = check();
+    if checked.is_none() {
+        // The handler would ask the leader too, and might find the object.
+        api.catch_up().await?;
+        checked = check();
+    }
+    let Some(Err(failure)) = checked else { return Ok(()) };
+    let detail = "folder of another user".to_owned();
+    api.guard.notes.denied(api, Activity { detail, ..sender.activity(api, asked).await });
+    Err(failure)
+}
+
 /// Checks access rights before the handler runs, and tells the audit log who asks.
 ///
 /// # Errors
@@ -246,7 +277,10 @@ pub(super) async fn permit<R, F: Future<Output = Result<R, Failure>>>(
     mut asked: Asked,
     handler: impl FnOnce(Grant) -> F,
 ) -> Result<R, Failure> {
-    let grant = decide(api, sender, &mut asked).await?;
+    let grant = decide(api, sender, &mut asked).await?.of_user(sender.host_user(api));
+    if lends_folders(asked.action) {
+        Box::pin(check_folders(api, sender, &grant, &asked)).await?;
+    }
     let is_limited = grant.principal().is_some();
     let is_recorded = matches!(
         asked.action,

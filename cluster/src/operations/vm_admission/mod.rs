@@ -81,6 +81,7 @@ pub(super) fn admit<B, T: Wanted<B>>(
             Origin::Changed { attachments, .. } => attachments,
             Origin::New | Origin::Copied => None,
         };
+        had.into_iter().chain([attachments]).try_for_each(|it| caller.user().check_mounts(name, it))?;
         if attachments.shares.iter().any(|mount| had.is_none_or(|had| !had.shares.contains(mount))) {
             caller.need(Action::ShareMount)?;
         }

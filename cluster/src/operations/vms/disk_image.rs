@@ -204,7 +204,7 @@ async fn prepare(
     let state = api.consensus.replica().state();
     state.updated(id, &update, None)?;
     // The image belongs to the disk, so it needs no right of the caller.
-    Ok(Some(admit(&Grant::ALL, &state, update, &*vm)?.command(id, Some(vm.generation))))
+    Ok(Some(admit(&Grant::NODE, &state, update, &*vm)?.command(id, Some(vm.generation))))
 }
 
 /// Records the image below a kept disk under its digest. The disk may come from another project, or be newer

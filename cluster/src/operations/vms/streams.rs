@@ -116,6 +116,9 @@ async fn open(cx: &Context, vm: &VmRecord, name: &str, kind: Kind) -> Replied<Se
 
 /// Opens a stream to a VM of this node.
 pub(crate) async fn here(api: &Api, caller: &Grant, vm: VmId, kind: Kind) -> Result<Session, Failure> {
+    // Another node may have forwarded the request, or its name may have belonged to another VM a moment ago.
+    let record = api.consensus.replica().state().vm(vm).cloned();
+    record.map_or(Ok(()), |record| caller.user().check_vm(&record))?;
     Ok(Session::new(caller, kind, api.descriptor(vm, kind).await?))
 }
 

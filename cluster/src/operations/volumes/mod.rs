@@ -5,7 +5,6 @@ pub(crate) mod of_vm;
 mod own_disk;
 mod parts;
 pub(super) mod refusals;
-mod shares_marker;
 pub(crate) mod transfer;
 
 use std::sync::Arc;
@@ -72,6 +71,8 @@ impl Operation for endpoint::CreateVolume {
             check_not_disk(&api.consensus.replica().state(), project, name)?;
         }
         let new = api.new_volume(project.clone(), wanted).await?;
+        let original = new.copy_of.and_then(|id| api.consensus.replica().state().vm(id).cloned());
+        original.map_or(Ok(()), |vm| cx.caller.user().check_vm(&vm))?;
         let with_volumes = of_vm::node_for(&api.consensus.replica().state(), &new);
         if with_volumes.is_none() {
             parts::check_copy(&api.consensus.replica().state(), &new)?;
@@ -84,10 +85,6 @@ impl Operation for endpoint::CreateVolume {
         if let Some(node) = with_volumes {
             api.check_now(expected, list).await?;
             return api.remembered(key, of_vm::take(api, node, new)).await;
-        }
-        if expected.is_none() && shares_marker::is_marker(&new) {
-            let (revision, done) = shares_marker::write(api, key, &new).await?;
-            return api.volume_answer(StatusCode::CREATED, revision, done);
         }
         let command =
             conditions::only_if(expected, list, Command::Volume(VolumeCommand::Create(Box::new(new))));

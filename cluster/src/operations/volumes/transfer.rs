@@ -80,6 +80,7 @@ impl Operation for endpoint::RestoreSnapshot {
             let (volume, node) = located(api, project, &cx.name, cx.expected()?).await?;
             let RestoreSnapshot { vm, disk_only } = body.value()?;
             let vm = api.find_newest(project, &vm).await?;
+            cx.caller.user().check_vm(&vm)?;
             check_not_run_since(api.earlier_intent(key.as_ref()), &vm)?;
             if !disk_only {
                 super::parts::check_restore(&api.consensus.replica().state(), &vm, &volume)?;

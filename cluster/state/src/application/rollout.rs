@@ -39,6 +39,9 @@ pub struct Author {
     /// The number and name of a user on the host that has accepted the rollout, or [`Self::NO_UID`] and the
     /// name of the token.
     pub user: Option<(u32, String)>,
+    /// The name of the node at whose socket that user has called.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
     /// The rights of the token, or those of the user if the settings of the node limit them. A stored token
     /// may have none.
     pub rights: Option<Vec<Rights>>,

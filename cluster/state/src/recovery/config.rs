@@ -92,6 +92,8 @@ impl State {
         }
         let derived = vm_plan(self, vm);
         adopt_settings(vm, plan, &derived);
+        let node = self.node(vm.node).map(|node| node.name.as_str());
+        crate::share::adopt(Arc::make_mut(&mut vm.attachments), &plan.shares, node);
         unknown
     }
 
@@ -182,7 +184,6 @@ fn adopt_settings(vm: &mut VmRecord, plan: &VmPlan, derived: &VmPlan) {
     }
     let attachments = Arc::make_mut(&mut vm.attachments);
     stack::adopt(attachments, &plan.stack);
-    crate::share::adopt(attachments, &plan.shares);
     if derived.hostname != plan.hostname {
         attachments.hostname = Some(plan.hostname.clone()).filter(|name| !name.is_empty());
     }

@@ -1,42 +1,16 @@
 //! Two clients or two clusters that work on the same thing neither overwrite nor double it.
 
-use std::thread;
-
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::backups::add_target;
 use crate::compose_data::{DB, UP, write};
 use crate::harness::{Case, Cluster, case, until};
 
 pub const ALL: &[Case] = &[
-    case!(1, clients_that_record_shared_folders_at_once_keep_those_of_each_other),
     case!(1, a_trial_restore_starts_no_vm_until_it_is_finished).long(),
     case!(1, a_user_who_cannot_see_volumes_starts_no_service_beside_its_data),
     case!(1, a_snapshot_without_its_folders_is_not_exported_after_a_recovery),
 ];
-
-fn clients_that_record_shared_folders_at_once_keep_those_of_each_other(c: &Cluster) {
-    thread::scope(|scope| {
-        for number in 0..6 {
-            let user = c.on(1);
-            // No client has seen the folder of another one.
-            let folders = json!({ format!("s{number}:/a"): ["a", "n1"] });
-            let labels = json!({ "blixard.shares": folders.to_string() });
-            let body = json!({
-                "id": format!("01ARZ3NDEKTSV4RRFFQ69G5FA{number}"), "name": "shop.shares", "size_mib": 16,
-                "storage": "local", "labels": labels, "replace": number % 2 == 0,
-            });
-            scope.spawn(move || {
-                let answer =
-                    user.request("POST", "/v1/projects/default/volumes", body.to_string().as_bytes());
-                assert!(answer["error"].is_null() && answer["name"] == "shop.shares", "{answer}");
-            });
-        }
-    });
-    let marker = c.get("volumes/shop.shares");
-    let folders: Value = serde_json::from_str(marker["labels"]["blixard.shares"].as_str().unwrap()).unwrap();
-    assert_eq!(folders.as_object().unwrap().len(), 6, "{folders}");
-}
 
 fn a_trial_restore_starts_no_vm_until_it_is_finished(c: &Cluster) {
     add_target(c);

@@ -56,8 +56,8 @@ fn check(options: &RunOptions, has_copies: bool, has_schedule: bool) -> Result<(
         (options.settings.placement.restart.is_some(), "--restart", "use --retries N"),
         (
             has_copies,
-            "a folder of this computer",
-            "use a volume: -v NAME:/PATH; or share the folder: sudo blixard share add FOLDER",
+            "a copy of a folder",
+            "run the command on the host of the folder, without :copy; or use a volume: -v NAME:/PATH",
         ),
         (
             options.rm && (has_schedule || options.detach),

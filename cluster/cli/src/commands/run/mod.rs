@@ -31,7 +31,7 @@ use crate::output::terminal::RawMode;
 use crate::remote::console::{self, ConsoleEnd};
 use crate::remote::context::Context;
 use crate::remote::folders;
-use crate::remote::local_mounts;
+use crate::remote::local_mounts::{self, Receiver};
 use crate::remote::pull;
 use crate::units::now_ms;
 use options::RunOptions;
@@ -47,13 +47,14 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
         chose_node_loss: options.settings.placement.on_node_loss.is_some(),
     };
     links::add_variables(context, &options.settings.names.link, &mut request).await?;
-    let folders = local_mounts::attach(context, folders, &mut request.attachments, !options.detach).await?;
-    if let Some(settings) =
-        options.job.settings().filter(|_| !options.explain.explain && !options.explain.dry_run)
-    {
+    let is_dry_run = options.explain.dry_run || options.explain.explain;
+    let vm =
+        Receiver { placement: &request.spec.placement, node: None, is_brief: !options.detach, is_dry_run };
+    let folders = local_mounts::attach(context, &folders, &mut request.attachments, vm).await?;
+    if let Some(settings) = options.job.settings().filter(|_| !is_dry_run) {
         return job::create(context, &options, request, settings).await.map_err(|e| advise(e, &options));
     }
-    if options.explain.dry_run || options.explain.explain {
+    if is_dry_run {
         return dry_run::explain(context, &request, &options.explain).await.map_err(|e| advise(e, &options));
     }
     let created = if options.stopped {

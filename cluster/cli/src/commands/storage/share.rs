@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blixard_api::check_name;
+use blixard_api::client::Host;
 use blixard_api::share::{INSTALL_VIRTIOFSD, ShareList, ShareView};
 use blixard_api::{ProjectStr, endpoint};
 use blixard_vmm_api::share::{FOLDER, Share};
@@ -18,7 +19,7 @@ use crate::output::results::{change_each, created, list};
 use crate::output::{Table, printable};
 use crate::remote::context::Context;
 use crate::remote::poll;
-use crate::remote::shares::{is_local, shell_word};
+use crate::remote::shares::shell_word;
 
 /// How long the cluster may take to learn of a change.
 const REPORT_TIME: Duration = Duration::from_secs(30);
@@ -37,7 +38,7 @@ pub struct ShareOptions {
 enum ShareCommand {
     /// Offer a folder of this host, or change its offer; needs root
     ///
-    /// From then on `-v` and compose files on this host share paths below it instead of copying them.
+    /// All users of the project may then mount it and enter its VMs, also from other computers.
     Add(Offer),
     /// List the shares that the project may use
     #[command(visible_alias = "list")]
@@ -158,6 +159,10 @@ async fn list_with(context: &Context, share: &Share) -> Result<ShareList, CliErr
     Ok(context.client.call(endpoint::ListShares.at([project])).await?)
 }
 
+fn is_local(context: &Context) -> bool {
+    matches!(context.client.host(), Host::Unix(_))
+}
+
 fn own(list: &ShareList, name: &str) -> Option<ShareView> {
     list.items.iter().find(|view| view.name == name && view.node == list.node).cloned()
 }
@@ -166,8 +171,8 @@ async fn add(context: &Context, folder: &Path, offer: &Offer) -> Result<u8, CliE
     let share = offer.share(&context.project)?;
     let name = &share.name;
     let known = list_with(context, &share).await?;
-    if !is_local(&known) {
-        let message = format!("node {} runs on another host", known.node);
+    if !is_local(context) {
+        let message = format!("this command does not reach node {} through its own socket", known.node);
         return Err(refusal(
             code::USAGE,
             message,
@@ -175,7 +180,7 @@ async fn add(context: &Context, folder: &Path, offer: &Offer) -> Result<u8, CliE
         ));
     }
     if !known.has_virtiofsd {
-        return Err(refusal(code::CONFLICT, "shares need virtiofsd", INSTALL_VIRTIOFSD));
+        return Err(refusal(code::CONFLICT, "shares need blixard-fs", INSTALL_VIRTIOFSD));
     }
     // VMs know a share by its name, and would silently get other files.
     let before = share_files::read(folder, name);
@@ -216,7 +221,8 @@ async fn problem_of(context: &Context, name: &str) -> Option<String> {
 /// This also works while the node is down.
 async fn remove(context: &Context, folder: &Path, name: &str) -> Result<(), CliError> {
     let share = share_files::read(folder, name);
-    let listed = async || own(&list_with(context, share.as_ref()?).await.ok().filter(is_local)?, name);
+    let share = share.filter(|_| is_local(context));
+    let listed = async || own(&list_with(context, share.as_ref()?).await.ok()?, name);
     let users = listed().await.map(|view| view.used_by).unwrap_or_default();
     share_files::remove(folder, name)?;
     if !users.is_empty() {

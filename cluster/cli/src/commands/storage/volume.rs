@@ -30,7 +30,7 @@ pub enum VolumeCommand {
     Create {
         #[command(flatten)]
         wanted: NewVolume,
-        /// Let several VMs of one node write to it at the same time; the node needs virtiofsd
+        /// Let several VMs of one node write to it at the same time
         #[arg(long)]
         shared: bool,
     },

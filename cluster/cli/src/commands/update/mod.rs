@@ -11,6 +11,7 @@ use blixard_api::endpoint;
 use blixard_api::image::PullImage;
 use blixard_api::update::{self, UpdatePlan};
 use blixard_api::vm::{Desired, VmView};
+use blixard_manifest::local::folder::Folder;
 use blixard_workflow::wait::VmRef;
 use clap::Args;
 use serde_json::json;
@@ -24,7 +25,7 @@ use crate::output::results::created;
 use crate::remote::context::Context;
 use crate::remote::folders::deliver_to_any;
 use crate::remote::lifecycle::{LONG_GRACE, each, started};
-use crate::remote::local_mounts;
+use crate::remote::local_mounts::{self, Receiver};
 use crate::remote::pull::{self, lacks_only_the_image};
 use crate::units;
 
@@ -51,9 +52,9 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
         other => other.clone(),
     };
     let image = image.as_deref();
-    let mut local = Attachments::default();
-    let copied = local_mounts::attach(context, options.settings.mounts.folders()?, &mut local, false).await?;
+    let folders = options.settings.mounts.folders()?;
     each(context, "changing", &options.vms.vms, async |vm: VmRef<'_>| {
+        let (local, copied) = attach(context, &folders, vm, options.dry_run).await?;
         if options.dry_run {
             let patch = patch(
                 options,
@@ -115,6 +116,40 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
         Ok(Some(view.name))
     })
     .await
+}
+
+/// The mounts for the folders of this computer, and the folders whose files have to be sent.
+async fn attach(
+    context: &Context,
+    folders: &[Folder],
+    vm: VmRef<'_>,
+    is_dry_run: bool,
+) -> Result<(Attachments, Vec<Folder>), CliError> {
+    let mut local = Attachments::default();
+    if folders.is_empty() {
+        return Ok((local, Vec::new()));
+    }
+    let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
+    let has_data = |to: &String| view.attachments.copies.iter().any(|it| it.path == *to && !it.read_only);
+    if let Some(Folder { to, .. }) =
+        folders.iter().find(|it| !it.asks_copy && !it.read_only && has_data(&it.to))
+    {
+        return Err(CliError::Usage {
+            message: format!(
+                "{:?} has its own copy at {to}, whose data a shared folder would hide",
+                view.name
+            ),
+            suggestion: format!(
+                "add :copy to send your changes; to share the folder, fetch the data with blixard cp -a \
+                 {}:{to}/. FOLDER, and create a new VM",
+                view.name
+            ),
+        });
+    }
+    let receiver =
+        Receiver { placement: &view.spec.placement, node: view.node.as_ref(), is_brief: false, is_dry_run };
+    let copied = local_mounts::attach(context, folders, &mut local, receiver).await?;
+    Ok((local, copied))
 }
 
 /// Changes a VM. If another user changes it at the same time, both changes are made.

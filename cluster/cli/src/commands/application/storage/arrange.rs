@@ -6,18 +6,20 @@ use std::path::Path;
 use blixard_api::application_spec::{CopiedFiles, ONE_OFF, VolumeSpec};
 use blixard_api::attachments::Mount;
 use blixard_api::rollout::{Goal, RolloutOptions};
+use blixard_api::vm::VmView;
 use blixard_api::volume::NamedVolume;
 use blixard_manifest::storage::folder_volumes::{FolderVolumes, absolute};
 use blixard_manifest::storage::layout;
 use blixard_manifest::wanted::{ComposeService, Wanted};
 use blixard_workflow::plan::anonymous;
-use blixard_workflow::plan::root::has_data_apart;
+use blixard_workflow::plan::root::{has_data_apart, is_derived};
 
+use super::local::{self, Local};
 use super::origin::Folders;
 use super::site::{Obstacle, Site, refusal};
 use super::upgrade::on_disks;
 use super::upgrade::relocation::{self, Relocation};
-use super::{hidden, host_shares, sharing};
+use super::{hidden, sharing};
 use crate::error::CliError;
 use crate::remote::context::Context;
 
@@ -44,12 +46,10 @@ pub fn arrange<'a>(
     if site.lacks_list && !site.vms.is_empty() && !site.vms.values().any(has_data_apart) {
         return on_disks(no_list());
     }
-    let shares = |path: &Path, files: &CopiedFiles| site.sharing.locate(path, &files.to, files.read_only);
     let mut arranged = Arranged { wanted: wanted.clone(), ..Arranged::default() };
     if wanted.together {
         let new = &mut arranged.wanted;
-        on_volumes(new, base, site, &shares)?;
-        host_shares::check(wanted, new, site).map_err(refusal)?;
+        on_volumes(new, base, site)?;
         let folders = Folders::new(wanted, new, base, site);
         folders.check(new).map_err(refusal)?.iter().for_each(|note| context.note(note));
         // A rollout needs the list to create volumes with labels.
@@ -76,12 +76,15 @@ pub fn arrange<'a>(
             }
             Err(obstacle) => return on_disks(obstacle),
         };
+        note_volumes(context, wanted, &arranged.wanted, base, site);
     } else {
         for service in &mut arranged.wanted.services {
-            layout::arrange_on_disk(service, base, &shares)?;
+            let local = Local::of(service, site);
+            local.check(service, base, None)?;
+            layout::arrange_on_disk(service, base, &|path, files| local.share(path, files))?;
         }
+        local::arrange_jobs(&mut arranged.wanted.jobs, base, site, None)?;
     }
-    note_copies(context, wanted, &arranged.wanted, base, site);
     Ok(arranged)
 }
 
@@ -117,30 +120,23 @@ fn stored(mut wanted: Wanted, site: &Site, goal: Goal) -> Result<Arranged<'_>, C
     Ok(Arranged { wanted, to_share, relocations: vec![] })
 }
 
-fn on_volumes(
-    wanted: &mut Wanted,
-    base: &Path,
-    site: &Site,
-    shares: layout::Shares<'_>,
-) -> Result<(), CliError> {
+fn on_volumes(wanted: &mut Wanted, base: &Path, site: &Site) -> Result<(), CliError> {
     for service in wanted.services.iter_mut().chain(&mut wanted.declared) {
         // A volume that was used in the place of its folder has the data.
         service.use_volumes_for_folders(|volume| site.is_used(volume));
     }
-    let mut volumes = FolderVolumes::existing(&wanted.name, base, site.volume_names());
-    // A share would hide the data on the disk of a VM.
-    let is_shared = |service: &ComposeService, path: &Path, files: &CopiedFiles| {
-        let mut vms = site.vms_of(service).into_iter();
-        shares(path, files).is_some()
-            && !vms.any(|vm| relocation::is_on_disk(site, service, vm, path, &files.to))
-    };
-    layout::add_volumes(&mut volumes, &Vec::from_iter(wanted.all_services()), base, &is_shared);
+    let volumes = folder_volumes(wanted, base, site).map_err(refusal)?;
+    for service in &wanted.services {
+        Local::of(service, site).check(service, base, Some(&volumes))?;
+    }
+    local::arrange_jobs(&mut wanted.jobs, base, site, Some(&volumes))?;
     let asked =
         wanted.all_services().flat_map(ComposeService::each_file).filter(|(_, details)| details.is_shared);
     let asked = asked.filter_map(|(files, _)| volumes.around(&absolute(&files.from, base)));
     let asked: BTreeSet<&String> = asked.map(|(_, name)| name).collect();
     for service in wanted.services.iter_mut().chain(&mut wanted.declared) {
-        layout::arrange(service, &volumes, base, shares, site.sharing.has_virtiofsd())?;
+        let local = Local::of(service, site);
+        layout::arrange(service, &volumes, base, &|path, files| local.share(path, files))?;
     }
     let folder = |name: &String| VolumeSpec {
         name: name.clone(),
@@ -151,6 +147,52 @@ fn on_volumes(
     wanted.volumes.extend(volumes.names().map(folder));
     inherit_anonymous(wanted, site);
     Ok(())
+}
+
+/// The volumes that folders have, and new ones for the copies that the file asks for or that VMs have on their
+/// disks.
+fn folder_volumes(wanted: &Wanted, base: &Path, site: &Site) -> Result<FolderVolumes, Obstacle> {
+    let mut volumes = FolderVolumes::existing(&wanted.name, base, site.volume_names());
+    let mut with_data: BTreeSet<String> = volumes.names().cloned().collect();
+    let is_on_disk = |service: &ComposeService, path: &Path, files: &CopiedFiles| {
+        site.vms_of(service).into_iter().any(|vm| relocation::is_on_disk(site, service, vm, path, &files.to))
+    };
+    let is_shared = |service: &ComposeService, path: &Path, files: &CopiedFiles| {
+        let local = Local::of(service, site);
+        let is_meant =
+            if files.read_only { local.share(path, files).is_some() } else { !local.is_copied(files) };
+        is_meant && !is_on_disk(service, path, files)
+    };
+    layout::add_volumes(&mut volumes, &Vec::from_iter(wanted.all_services()), base, &is_shared);
+    let mut shared = vec![];
+    for service in wanted.all_services() {
+        for (path, files) in layout::written(service, base) {
+            let volume = volumes.around(&path).map(|(_, name)| name.clone());
+            if is_on_disk(service, &path, files) {
+                with_data.extend(volume);
+            } else if is_shared(service, &path, files) {
+                shared.push((service, files, volume));
+            }
+        }
+    }
+    for (service, files, volume) in shared {
+        let has_share = |vm: &&VmView| vm.attachments.shares.iter().any(|share| share.path == files.to);
+        match volume {
+            // It may have a volume, whose data a share would hide.
+            None if site.lacks_read && !site.vms_of(service).iter().any(has_share) => return Err(no_list()),
+            Some(volume) if !with_data.contains(&volume) => {
+                let (name, from) = (&service.name, &files.from);
+                return Err(Obstacle {
+                    cause: format!(
+                        "{name} would share {from}, which another entry copies to the volume {volume}"
+                    ),
+                    step: "add :copy to all entries for that folder, or to none".into(),
+                });
+            }
+            _ => {}
+        }
+    }
+    Ok(volumes)
 }
 
 /// Gives services the anonymous volumes of the first VM of those in their `volumes_from`.
@@ -179,28 +221,21 @@ fn inherit_anonymous(wanted: &mut Wanted, site: &Site) {
     }));
 }
 
-/// Says which writable paths are not shared.
-fn note_copies(context: &Context, read: &Wanted, arranged: &Wanted, base: &Path, site: &Site) {
-    let (mut copied, mut offered, mut above) = (BTreeSet::new(), BTreeSet::new(), None);
+/// Names the volumes that stand for folders although the file does not ask for copies.
+fn note_volumes(context: &Context, read: &Wanted, arranged: &Wanted, base: &Path, site: &Site) {
+    let mut volumes = BTreeSet::new();
     for (read, service) in read.services.iter().zip(&arranged.services) {
-        for (path, files) in layout::written(read, base) {
-            let mount = service.attachments.mounts.iter().find(|mount| mount.path == files.to);
-            if site.sharing.locate(&path, &files.to, false).is_some() {
-                offered.extend(mount.map(|mount| mount.volume.as_str()));
-            } else {
-                copied.insert(files.from.as_str());
-                above.get_or_insert(if path.starts_with(base) { base.to_owned() } else { path });
-            }
+        let local = Local::of(read, site);
+        for (_, files) in layout::written(read, base).into_iter().filter(|(_, it)| !local.is_copied(it)) {
+            let mount = service.attachments.mounts.iter().find(|it| it.path == files.to && is_derived(it));
+            volumes.extend(mount.map(|mount| mount.volume.as_str()));
         }
     }
-    if let Some(folder) = above {
-        context.note(&site.sharing.copy_note(&Vec::from_iter(copied).join(", "), &folder));
-    }
-    if !offered.is_empty() {
+    if !volumes.is_empty() {
         context.note(&format!(
-            "Not shared, because their data is on volumes. To share these folders, fetch the data with \
-             blixard cp, and run: blixard compose down; blixard volume rm {}",
-            Vec::from_iter(offered).join(" ")
+            "Some folders have their data on volumes, and are not shared. Add :copy to keep that; or on the \
+             host, fetch the data with blixard cp, and run: blixard compose down; blixard volume rm {}",
+            Vec::from_iter(volumes).join(" ")
         ));
     }
 }

@@ -5,7 +5,7 @@ mod arrange;
 mod convert;
 mod guest;
 mod hidden;
-mod host_shares;
+mod local;
 mod one_off;
 mod origin;
 mod sharing;
@@ -38,7 +38,8 @@ pub async fn preview(
     name::check(context, wanted).await?;
     let site = Site::ask(context, wanted).await?;
     renamed::check(wanted, &site, options).map_err(refusal)?;
-    let arranged = arrange::arrange(context, wanted, &site, Goal::Apply, options)?;
+    let mut arranged = arrange::arrange(context, wanted, &site, Goal::Apply, options)?;
+    local::offer(context, &mut arranged.wanted, &site, true).await?;
     let volumes = arranged.to_share.iter().map(|volume| format!("~ volume {}: becomes shared", volume.name));
     let vms = arranged.relocations.iter().map(|it| format!("~ VM {}: its data moves to volumes", it.vm.name));
     let lines = volumes.chain(vms).collect();
@@ -77,9 +78,9 @@ pub async fn prepare(
     if revive::removed_vms(context, wanted, &site).await? || has_tidied {
         site = Site::ask(context, wanted).await?;
     }
-    let arranged = arrange::arrange(context, wanted, &site, goal, options)?;
+    let mut arranged = arrange::arrange(context, wanted, &site, goal, options)?;
+    local::offer(context, &mut arranged.wanted, &site, false).await?;
     sharing::note_local(context, &arranged.wanted, &site).await;
-    host_shares::record(context, &arranged.wanted, &site).await?;
     if let Some(model) = wanted.services.first() {
         for volume in &arranged.to_share {
             convert::to_shared(context, volume, &model.spec, &site).await?;

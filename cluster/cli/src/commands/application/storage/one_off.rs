@@ -36,11 +36,11 @@ pub fn twin<'a>(wanted: &Wanted, site: &'a Site) -> Option<&'a VmView> {
     (program(&service.spec) == program(&vm.spec)).then_some(vm)
 }
 
-/// Servers keep a second instance away from their data with a lock, which another VM does not see.
+/// Servers such as PostgreSQL look for a second instance among the processes, which are those of one VM.
 pub fn second_server(vm: &VmView, volume: &str) -> Obstacle {
     Obstacle {
         cause: format!(
-            "{} runs the same command with the volume {volume}, and file locks do not work between VMs",
+            "{} runs the same command with the volume {volume}, and may not notice a server in another VM",
             vm.name
         ),
         step: format!("give another command; or blixard compose exec; or first: blixard stop {}", vm.name),

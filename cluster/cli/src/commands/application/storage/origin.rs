@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use blixard_api::application::FOLDER_LABEL;
+use blixard_api::application_spec::ONE_OFF;
 use blixard_api::volume::NamedVolume;
 use blixard_manifest::names::plain;
 use blixard_manifest::storage::folder_volumes::FolderVolumes;
 use blixard_manifest::storage::layout;
 use blixard_manifest::wanted::Wanted;
 
-use super::host_shares;
 use super::site::{Obstacle, Site};
 use super::upgrade::relocation;
 use crate::local::place::{Place, fingerprint};
@@ -74,7 +74,9 @@ impl<'a> Folders<'a> {
         let mut written: BTreeMap<PathBuf, BTreeSet<String>> = BTreeMap::new();
         for service in read.all_services() {
             for (path, files) in layout::written(service, base) {
-                written.entry(path).or_default().insert(host_shares::key(service, &files.to));
+                // A VM of `compose run` counts as its service.
+                let name = service.spec.labels.get(ONE_OFF).unwrap_or(&service.name);
+                written.entry(path).or_default().insert(format!("{name}:{}", files.to));
             }
         }
         Self { read, base, site, volumes: FolderVolumes::existing(&read.name, base, names), written }
@@ -127,7 +129,10 @@ impl<'a> Folders<'a> {
                 let has_returned = rival.has_moved && own.is_inside && rival.origin.is_inside;
                 volume.is_none_or(|it| has_returned && it.created_at_ms < rival.volume.created_at_ms)
             };
+            // The copy of another application takes nothing from a folder that is shared.
+            let is_copied = self.volumes.around(&path).is_some();
             let (siblings, others): (Vec<_>, Vec<_>) = rivals
+                .filter(|rival| is_copied || rival.has_moved || rival.application == self.read.name)
                 .filter(is_newer)
                 .partition(|rival| rival.application != self.read.name && own.is_sibling(rival.origin));
             if let Some(rival) = others.first() {
@@ -150,14 +155,14 @@ impl<'a> Folders<'a> {
     fn needed(&self, arranged: &Wanted) -> Vec<PathBuf> {
         let mounts = arranged.services.iter().flat_map(|service| &service.attachments.mounts);
         let mounted: BTreeSet<&String> = mounts.map(|mount| &mount.volume).collect();
-        let shared = host_shares::recorded(&self.read.name, self.site);
         let (mut needed, mut settled) = (BTreeSet::new(), BTreeSet::new());
         for (at, service) in self.read.all_services().enumerate() {
             for (path, files) in layout::written(service, self.base) {
                 let mut vms = self.site.vms_of(service).into_iter();
-                if shared.contains_key(&host_shares::key(service, &files.to))
-                    || vms.any(|vm| relocation::is_on_disk(self.site, service, vm, &path, &files.to))
-                {
+                if vms.any(|vm| {
+                    vm.attachments.shares.iter().any(|share| share.path == files.to)
+                        || relocation::is_on_disk(self.site, service, vm, &path, &files.to)
+                }) {
                     settled.insert(path);
                 } else if at < self.read.services.len()
                     || self.volumes.around(&path).is_some_and(|(_, name)| mounted.contains(name))
@@ -200,8 +205,7 @@ impl<'a> Folders<'a> {
                 leave = format!("blixard volume create {new} -l {label}");
             }
             if !rival.has_moved && !is_own {
-                let outer = rival.folder.as_path().min(path).to_string_lossy();
-                keep = format!("{keep}; on the node's host: sudo blixard share add {}", shell_word(&outer));
+                keep = format!("{keep}; run both applications on the node's host, without :copy");
             } else if *folder == rival.folder {
                 let users = rival.volume.used_by.iter().filter(|user| user.active);
                 let users: BTreeSet<String> = users.map(|it| format!("blixard stop {}; ", it.vm)).collect();

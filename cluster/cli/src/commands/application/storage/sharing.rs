@@ -120,7 +120,7 @@ pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolu
                 to_share.extend(plain.filter(|_| is_due && (!is_one_off || of_one_off.contains(&name))));
             }
             Some(_) if is_needed && !site.volumes.get(&name).is_some_and(|volume| volume.shared) => {
-                let cause = format!("{cause}, and no node has virtiofsd");
+                let cause = format!("{cause}, and no node has blixard-fs");
                 return Err(Obstacle { cause, step: INSTALL_VIRTIOFSD.into() });
             }
             None if is_needed && plain.is_some() => {

@@ -26,16 +26,13 @@ pub fn disk_marker(vm: &str) -> String {
     format!("{vm}.old-disk")
 }
 
-/// The name of the marker for an application whose data is in shares.
-pub fn shares_marker(application: &str) -> String {
-    format!("{application}.shares")
-}
-
 #[derive(Default)]
 pub struct Site {
     pub sharing: Sharing,
     /// The VMs of a compose application, by name.
     pub vms: BTreeMap<String, VmView>,
+    /// The same for an application file with paths of this computer.
+    pub machines: BTreeMap<String, VmView>,
     /// The volumes of the project, by name.
     pub volumes: BTreeMap<String, NamedVolume>,
     /// The user may not list them, so `volumes` has only those that could be read by name.
@@ -50,15 +47,17 @@ pub struct Site {
 impl Site {
     pub async fn ask(context: &Context, wanted: &Wanted) -> Result<Self, CliError> {
         let (client, project, mut site) = (&context.client, &context.project, Self::default());
-        let has_files = wanted.services.iter().any(|service| !service.files.is_empty());
-        if wanted.together || has_files {
-            site.sharing = Sharing::ask(context).await?;
-        }
-        if !wanted.together {
+        let has_files = wanted.services.iter().chain(&wanted.jobs).any(|service| !service.files.is_empty());
+        if !wanted.together && !has_files {
             return Ok(site);
         }
+        site.sharing = Sharing::ask(context).await?;
         let vms = survey::vms(client, project, &wanted.name).await?.into_iter();
         site.vms = vms.filter(|vm| vm.desired != Desired::Gone).map(|vm| (vm.name.clone(), vm)).collect();
+        if !wanted.together {
+            site.machines = std::mem::take(&mut site.vms);
+            return Ok(site);
+        }
         let listed = unless(403, volumes::named(context, &[]).await)?;
         let has_data = wanted.all_services().any(|service| service.data_on_disk.is_some());
         site.lacks_list = has_data && listed.is_none();
@@ -89,8 +88,7 @@ impl Site {
     fn possible_volumes(&self, wanted: &Wanted) -> BTreeSet<String> {
         let base = wanted.base.clone().unwrap_or_default();
         let folders = FolderVolumes::existing(&wanted.name, &base, std::iter::empty());
-        let mut names =
-            BTreeSet::from_iter(self.volume_names().cloned().chain([shares_marker(&wanted.name)]));
+        let mut names = BTreeSet::from_iter(self.volume_names().cloned());
         for service in wanted.all_services() {
             names.extend(service.vms.iter().map(|vm| disk_marker(vm)));
             names.extend(service.files.iter().flat_map(|files| folders.possible_names(&files.from)));
