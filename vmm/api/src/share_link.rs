@@ -6,12 +6,13 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The ioctl with which init announces itself. Its argument is 1 if init can repeat changes.
+/// The ioctl with which init announces itself. Its argument is 1 if init can repeat changes. It returns how
+/// many files the guest may keep in its cache.
 pub const HELLO: u32 = 0xB100;
 /// The ioctl that ends a wait for a lock. Its argument is [`Waiter::request`].
 pub const INTERRUPT: u32 = 0xB101;
 /// The ioctl that confirms the last [`Work`] and waits for the next. It returns the length of its JSON.
-pub const NEXT: u32 = 0x8000_B102 | (WORK_BYTES as u32) << 16;
+pub const NEXT: u32 = 0x8000_B102 | ((WORK_BYTES as u32) << 16);
 /// The size of the buffer of [`NEXT`].
 pub const WORK_BYTES: u16 = 16_000;
 
@@ -47,8 +48,8 @@ pub struct Waiter {
 /// What has happened to one name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// The FUSE node of its folder.
-    pub folder: u64,
+    /// The path of its folder, from the top.
+    pub folder: Vec<u8>,
     /// The name, or `.` for the folder itself.
     pub name: Vec<u8>,
     /// In the order in which init repeats them.
