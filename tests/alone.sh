@@ -7,6 +7,13 @@ packages=$(sed -n '/^cargo install /,/[^\\]$/p' README.md | grep -oE 'blixard-[a
     { echo "README.md names no packages for cargo install" >&2; exit 1; }
 # In a folder of its own, it blocks no other build.
 export CARGO_TARGET_DIR=target/alone
+# The linter has checked many libraries with the same features, and has built their macros and C code.
+libraries=x86_64-unknown-linux-musl/debug/build
+if [ ! -d target/alone ] && [ -d target/$libraries ]; then
+    mkdir target/alone
+    tar -C target --format=posix --exclude='blixard-*' -c debug/build --exclude='*.rlib' $libraries |
+        tar -C target/alone -x
+fi
 for package in $packages; do
     ${CARGO:-cargo} check --quiet --locked -p "$package" || { echo "$package does not compile alone" >&2; exit 1; }
     echo "$package compiles alone"
